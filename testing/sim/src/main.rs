@@ -16,6 +16,9 @@ use pontoon_sim::{
     counts::Counts, scenario::Scenario, shrink::shrink, time::SECOND, trace::Trace, world::FaultKind,
 };
 
+#[global_allocator]
+static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
+
 /// Tests whole clusters in a simulator: random runs, or one of the commands.
 #[derive(Debug, Parser)]
 #[command(args_conflicts_with_subcommands = true)]
