@@ -15,6 +15,7 @@
 
 mod estimates;
 mod garbage;
+mod levels;
 mod maintenance;
 mod ranges;
 mod reads;

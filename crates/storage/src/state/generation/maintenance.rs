@@ -1,15 +1,12 @@
 //! Flushes and compactions, which run on a generation's own threads.
 
-use std::sync::{Arc, atomic::Ordering};
+use std::sync::atomic::Ordering;
 
-use lsm_tree::{
-    AbstractTree, AnyTree, InternalValue, SeqNo, Slice, Table, ValueType,
-    compaction::{Choice, CompactionStrategy, Leveled},
-};
+use lsm_tree::{AbstractTree, AnyTree, InternalValue, SeqNo, Slice, Table, ValueType, compaction::Choice};
 use parking_lot::MutexGuard;
 use pontoon_kv::Index;
 
-use super::{Generation, read_seqno, seqno_of, stall::LEVEL0_RUNS_MAX};
+use super::{Generation, levels, read_seqno, seqno_of, stall::LEVEL0_RUNS_MAX};
 use crate::{
     disk,
     state::{
@@ -19,12 +16,6 @@ use crate::{
         records::PRELOAD_MAX,
     },
 };
-
-/// Number of flushed memtables that are compacted into the next level together. The tree's default
-/// is 4. With a higher number, records that are overwritten often are written to disk less often,
-/// but reads check more filters. The next level has up to this many tables, too, and a compaction
-/// may have to read all of them.
-pub(super) const LEVEL0_TABLES: u8 = 8;
 
 /// Returns the approximate number of records in all levels, without tombstones.
 pub(super) fn record_count(tree: &AnyTree) -> u64 {
@@ -100,8 +91,7 @@ impl Generation {
     /// or the threads must end. A compaction that might fill the disk waits until it can't be
     /// avoided.
     pub(in crate::state) fn compact(&self) -> lsm_tree::Result<bool> {
-        let strategy =
-            Leveled::default().with_l0_threshold(LEVEL0_TABLES).with_table_target_size(self.table_bytes);
+        let strategy = levels::strategy(&self.tree, self.table_bytes);
         let version = self.tree.current_version();
         let is_due = match strategy.choose(&version, self.tree.tree_config(), &Default::default()) {
             Choice::DoNothing => false,
@@ -116,7 +106,7 @@ impl Generation {
         if !is_due || self.signals.is_stopping() {
             return Ok(false);
         }
-        self.tree.compact(Arc::new(strategy), self.gc_watermark())?;
+        self.tree.compact(strategy, self.gc_watermark())?;
         // Otherwise the merged tables would stay during the next compaction.
         self.drop_old_versions()?;
         self.update_tree_size();

@@ -13,7 +13,7 @@ use std::iter;
 use lsm_tree::{AbstractTree, InternalValue, KeyRange, Table, merge::Merger};
 use parking_lot::MutexGuard;
 
-use super::{Generation, garbage::TableBytes, maintenance::LEVEL0_TABLES, seqno_of};
+use super::{Generation, garbage::TableBytes, levels::LEVEL0_TABLES, seqno_of};
 
 /// Maximum size of a range's needed records. They must fit into one table, and the tree begins a
 /// second one at 64 MiB.

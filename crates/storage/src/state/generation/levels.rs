@@ -1,0 +1,70 @@
+//! Target sizes of the tree's levels. They follow the size of the tree, like RocksDB's dynamic
+//! level sizes: the level above the last one has a tenth of it.
+//!
+//! lsm-tree 3.1.10 has fixed targets, so that level may be as large as the last one. And it limits
+//! only the lower level's part of a merge. New values have ascending ids, so they all fall into the
+//! range of one table below. One merge would copy most of the data, and the writer would stall.
+
+use std::sync::Arc;
+
+use lsm_tree::{
+    AbstractTree, AnyTree,
+    compaction::{CompactionStrategy, Leveled, MoveDown},
+};
+
+/// Number of flushed memtables that are compacted into the next level together. The tree's default
+/// is 4. With a higher number, records that are overwritten often are written to disk less often,
+/// but reads check more filters. The next level has up to this many tables, too, and a compaction
+/// may have to read all of them.
+pub(super) const LEVEL0_TABLES: u8 = 8;
+
+/// Maximum size of a level, as a multiple of the level above it.
+const RATIO: f32 = 10.0;
+
+/// Returns the strategy for the tree's next compaction.
+pub(super) fn strategy(tree: &AnyTree, table_bytes: u64) -> Arc<dyn CompactionStrategy> {
+    let is_used: Vec<bool> = tree.current_version().iter_levels().map(|level| !level.is_empty()).collect();
+    // A debug build of `Leveled` asserts that no empty level is below a used one.
+    if let Some(level) = (1..is_used.len() - 1).rfind(|level| is_used[*level] && !is_used[level + 1]) {
+        return Arc::new(MoveDown(level as u8, level as u8 + 1));
+    }
+    let levels = is_used[1..].iter().filter(|is_used| **is_used).count();
+    let level1_bytes = u64::from(LEVEL0_TABLES) * table_bytes;
+    let level2_bytes = tree.disk_space() as f32 / RATIO.powi(levels.max(2) as i32 - 2);
+    // Once this ratio is at its maximum, the last level outgrows its target, and the tree adds one.
+    let first_ratio = (level2_bytes / level1_bytes as f32).clamp(1.0, RATIO);
+    let leveled = Leveled::default().with_l0_threshold(LEVEL0_TABLES).with_table_target_size(table_bytes);
+    Arc::new(leveled.with_level_ratio_policy(vec![first_ratio, RATIO]))
+}
+
+#[cfg(test)]
+mod tests {
+    use lsm_tree::{Config, SeqNo, SequenceNumberCounter, compaction::Choice};
+
+    use super::*;
+
+    #[test]
+    fn no_merge_copies_much_of_a_large_tree() {
+        const TABLE_BYTES: u64 = 16 << 10;
+        let (folder, seqno) = (tempfile::tempdir().unwrap(), SequenceNumberCounter::default());
+        let tree = Config::new(folder.path(), seqno.clone(), Default::default()).open().unwrap();
+        for flush in 0..240 {
+            // The last key stands for the position record.
+            for key in (flush * 101..).take(101).chain([u32::MAX]) {
+                tree.insert(key.to_be_bytes(), [0; 150], seqno.next());
+            }
+            tree.flush_active_memtable(SeqNo::MAX).unwrap();
+            loop {
+                let (strategy, version) = (strategy(&tree, TABLE_BYTES), tree.current_version());
+                match strategy.choose(&version, tree.tree_config(), &Default::default()) {
+                    Choice::DoNothing => break,
+                    Choice::Merge(input) => {
+                        assert!(input.table_ids.len() <= 40, "{} of {flush} tables", input.table_ids.len())
+                    }
+                    Choice::Move(_) | Choice::Drop(_) => {}
+                }
+                tree.compact(strategy, SeqNo::MAX).unwrap();
+            }
+        }
+    }
+}
