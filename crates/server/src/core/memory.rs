@@ -62,12 +62,15 @@ pub(crate) struct Memory {
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct Usage {
     pub(crate) buffers: usize,
+    /// The part of `buffers` that holds replies.
+    pub(crate) small_replies: usize,
     pub(crate) large_replies: usize,
 }
 
 #[derive(Debug, Default)]
 struct Counters {
     buffers: AtomicUsize,
+    small_replies: AtomicUsize,
     large_replies: AtomicUsize,
 }
 
@@ -162,7 +165,8 @@ impl Memory {
     /// Evicts connections until the buffers fit. One connection's request doesn't count.
     fn limit_buffers(&self, holders: &mut Holders, limits: &Limits) {
         let fit = |holders: &Holders| {
-            let largest = holders.values().map(|holder| holder.usage.get().buffers).max().unwrap_or(0);
+            let usages = holders.values().map(|holder| holder.usage.get());
+            let largest = usages.map(|usage| usage.buffers - usage.small_replies).max().unwrap_or(0);
             self.total.get().buffers - largest.min(request_bytes_max(limits)) <= self.share_bytes()
         };
         while !fit(holders) {
@@ -215,16 +219,20 @@ impl Counters {
     fn get(&self) -> Usage {
         Usage {
             buffers: self.buffers.load(Ordering::Relaxed),
+            small_replies: self.small_replies.load(Ordering::Relaxed),
             large_replies: self.large_replies.load(Ordering::Relaxed),
         }
     }
 
     /// Replaces a part of the counted memory. Only one thread at a time may call this.
     fn replace(&self, old: Usage, new: Usage) {
-        let own = self.get();
-        self.buffers.store(own.buffers - old.buffers + new.buffers, Ordering::Relaxed);
-        self.large_replies
-            .store(own.large_replies - old.large_replies + new.large_replies, Ordering::Relaxed);
+        for (counter, old, new) in [
+            (&self.buffers, old.buffers, new.buffers),
+            (&self.small_replies, old.small_replies, new.small_replies),
+            (&self.large_replies, old.large_replies, new.large_replies),
+        ] {
+            counter.store(counter.load(Ordering::Relaxed) - old + new, Ordering::Relaxed);
+        }
     }
 }
 
@@ -236,8 +244,9 @@ impl Share<'_> {
         let stalled_since = stalled_since.map_or(u64::MAX, |instant| memory.millis(instant));
         holder.stalled_since.store(stalled_since, Ordering::Relaxed);
         let before = holder.usage.get();
-        let change =
-            usage.buffers.abs_diff(before.buffers) + usage.large_replies.abs_diff(before.large_replies);
+        let change = usage.buffers.abs_diff(before.buffers)
+            + usage.small_replies.abs_diff(before.small_replies)
+            + usage.large_replies.abs_diff(before.large_replies);
         if change < STEP_BYTES {
             return;
         }
@@ -316,11 +325,11 @@ mod tests {
     }
 
     fn buffers(mib: usize) -> Usage {
-        Usage { buffers: mib * MIB, large_replies: 0 }
+        Usage { buffers: mib * MIB, ..Usage::default() }
     }
 
     fn replies(mib: usize) -> Usage {
-        Usage { buffers: 0, large_replies: mib * MIB }
+        Usage { large_replies: mib * MIB, ..Usage::default() }
     }
 
     fn is_evicted(share: &Share<'_>) -> bool {
@@ -354,6 +363,16 @@ mod tests {
         only.set(buffers(110), None, LIMITS);
         assert!(!is_evicted(&only));
         only.set(buffers(111), None, LIMITS);
+        assert!(is_evicted(&only));
+    }
+
+    #[tokio::test]
+    async fn small_replies_get_none_of_the_room_for_a_request() {
+        let memory = memory();
+        let mut only = memory.open();
+        only.set(Usage { small_replies: 10 * MIB, ..buffers(50) }, None, LIMITS);
+        assert!(!is_evicted(&only));
+        only.set(Usage { small_replies: 11 * MIB, ..buffers(51) }, None, LIMITS);
         assert!(is_evicted(&only));
     }
 

@@ -196,9 +196,11 @@ impl Connection<'_> {
             + state.transaction.bytes() as usize
             + state.tracking.bytes()
             + state.subscription.as_ref().map_or(0, |subscription| subscription.bytes());
-        let large_replies = self.large_reply_bytes.min(self.machine.reply_bytes() + self.host.output.len());
+        let replies = self.machine.reply_bytes() + self.host.output.len();
+        let large_replies = self.large_reply_bytes.min(replies);
         self.large_reply_bytes = large_replies;
-        let usage = Usage { buffers: bytes - large_replies, large_replies };
+        let usage =
+            Usage { buffers: bytes - large_replies, small_replies: replies - large_replies, large_replies };
         self.memory.set(usage, self.host.output.stalled_since(), &self.input.limits);
         self.in_transit.clear();
         bytes
