@@ -129,6 +129,20 @@ fn a_transaction_moves_to_the_shard_of_its_first_key() {
     assert_eq!(script.send(1, "GET bar"), ["x < GET bar"], "that shard refuses the transaction");
 }
 
+/// The link may lead to another cluster, which must get no request.
+#[test]
+fn a_transaction_leaves_an_unaccepted_link_without_a_word() {
+    let mut script = before_split();
+    script.send(1, "MULTI");
+    script.reply(1, "+OK");
+    script.notify(1, Notice::State(ReportedState { transaction: Some(true), ..ReportedState::default() }));
+    script.lose_link(1);
+    script.pass(5);
+    assert_eq!(script.send(1, "GET foo"), ["1 -> a", "a < MULTI"]);
+    script.has_split = true;
+    assert_eq!(script.pass(200), ["1 -> x", "x < MULTI"]);
+}
+
 #[test]
 fn a_pipelined_transaction_begins_in_its_shard() {
     let mut script = after_split();
