@@ -73,6 +73,8 @@ pub struct Run {
     machine: Machine<MemStore>,
     model: Model,
     log: Vec<Entry>,
+    /// Length of the log before the last request.
+    earlier_entries: usize,
     clock: u64,
     session: SessionId,
     requests: u64,
@@ -84,13 +86,14 @@ pub struct Run {
 
 impl Run {
     pub fn new(shape: Shape) -> Run {
-        let settings = shape.limits.settings();
+        let limits = shape.limits;
         let mut run = Run {
             model: Model::new(&shape),
             generator: Generator::new(shape),
             commands: 0,
             machine: Machine::open(MemStore::new(), Applied::default()).expect("an empty store opens"),
             log: Vec::new(),
+            earlier_entries: 0,
             clock: START_MS,
             session: SessionId(0),
             requests: 0,
@@ -99,11 +102,16 @@ impl Run {
             work: 0,
             recent: VecDeque::new(),
         };
-        run.apply(&[Proposal::Admin { call: CALL, change: Change::Set { settings } }]);
-        let open = Proposal::Open { call: CALL, kind: SessionKind::Server, random: 0 };
-        let Some(Outcome::Opened(session)) = run.apply(&[open]) else { panic!("no session") };
-        run.session = session;
+        run.begin(limits);
         run
+    }
+
+    /// Sets the limits, and opens the session for the writes.
+    fn begin(&mut self, limits: Limits) {
+        self.apply(&[Proposal::Admin { call: CALL, change: Change::Set { settings: limits.settings() } }]);
+        let open = Proposal::Open { call: CALL, kind: SessionKind::Server, random: 0 };
+        let Some(Outcome::Opened(session)) = self.apply(&[open]) else { panic!("no session") };
+        self.session = session;
     }
 
     pub fn is_over(&self) -> bool {
@@ -167,6 +175,7 @@ impl Run {
             self.recent.pop_front();
         }
         self.recent.push_back(command.clone());
+        self.earlier_entries = self.log.len();
         let is_logged = !command.is_read()
             || self.generator.shape.target == Target::Fuzzer
             || self.generator.rng.chance(0.1)
@@ -196,6 +205,19 @@ impl Run {
             self.model.compare_all(&state);
         }
         reply
+    }
+
+    /// Returns the reply that the last request would have got if the limits had changed just
+    /// before it.
+    pub fn last_reply_with(&self, limits: Limits) -> Reply {
+        let mut other = Run::new(self.generator.shape.clone());
+        for entry in &self.log[other.log.len()..self.earlier_entries] {
+            other.machine.apply(slice::from_ref(entry)).unwrap();
+            other.log.push(entry.clone());
+        }
+        other.clock = self.clock;
+        other.begin(limits);
+        other.write(self.recent.back().expect("there was a request"))
     }
 
     /// Whether a server would execute a read in the log, because a key may have just expired.

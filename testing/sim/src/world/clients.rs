@@ -198,7 +198,8 @@ impl World {
                     let client = &mut self.clients[id];
                     client.in_flight -= 1;
                     if let Some(swarm) = &mut client.swarm {
-                        let checked = swarm.check(&outcome, self.counts.get("new-limits") > 0);
+                        let lowered = (self.counts.get("new-limits") > 0).then_some(self.setup.config.limits);
+                        let checked = swarm.check(&outcome, lowered);
                         self.counts.add("replies to random commands", u64::from(checked == Ok(true)));
                         self.record(checked.map(drop));
                         self.history.end(op, outcome);

@@ -400,10 +400,14 @@ impl World {
     }
 }
 
+/// Values of `value-bytes-max` that some writes exceed.
+pub(super) const LOW_VALUE_LIMITS: [u32; 2] = [300, 3_000];
+
 /// Draws limits that some writes exceed, and a longer session lifetime.
 fn new_limits(usual: Limits, rng: &mut Rng) -> Limits {
+    let [lowest, low] = LOW_VALUE_LIMITS;
     Limits {
-        value_bytes_max: *rng.pick(&[300, 3_000, usual.value_bytes_max]),
+        value_bytes_max: *rng.pick(&[lowest, low, usual.value_bytes_max]),
         session_ttl_ms: usual.session_ttl_ms * rng.within((1, 2)),
         ..usual
     }

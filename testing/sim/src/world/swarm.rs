@@ -4,10 +4,10 @@
 //! No other client uses its keys. So each reply must be that of a single state machine that
 //! executes each command once, whatever fails in the cluster meanwhile.
 
-use pontoon_kv::{ClusterMode, Command, Reply};
+use pontoon_kv::{ClusterMode, Command, Limits, Reply};
 use pontoon_swarm::{Run, Shape, Target, exceeds_limit};
 
-use super::World;
+use super::{World, faults::LOW_VALUE_LIMITS};
 use crate::{
     check::{Violation, ensure},
     client::as_received,
@@ -55,8 +55,8 @@ impl World {
 
 impl SwarmClient {
     /// Checks the outcome of the request in flight. Returns whether a reply was compared.
-    /// `has_new_limits`: whether the cluster's limits may differ from those of the reference.
-    pub(super) fn check(&mut self, outcome: &Outcome, has_new_limits: bool) -> Result<bool, Violation> {
+    /// `lowered`: the cluster's usual limits, if a fault may have lowered them.
+    pub(super) fn check(&mut self, outcome: &Outcome, lowered: Option<Limits>) -> Result<bool, Violation> {
         let (command, is_well_formed) = self.pending.take().expect("a request is in flight");
         let reply: &Reply = match outcome {
             Outcome::NotExecuted => return Ok(false),
@@ -71,9 +71,9 @@ impl SwarmClient {
         };
         let expected = as_received(self.reference.execute(&command, is_well_formed));
         // A read of streams returns only the entries that fit into a reply.
-        if has_new_limits && reads_streams(&command) && leaves(reply) < leaves(&expected) {
+        if *reply != expected && lowered.is_some_and(|usual| self.is_due_to_limits(reply, usual)) {
             self.is_in_step = false;
-            return Ok(false);
+            return Ok(true);
         }
         ensure!(
             *reply == expected,
@@ -82,16 +82,12 @@ impl SwarmClient {
         );
         Ok(true)
     }
-}
 
-fn reads_streams(batch: &Command) -> bool {
-    batch.parts().iter().any(|command| matches!(command.name(), "xread" | "xreadgroup"))
-}
-
-/// Number of the parts of a reply that aren't arrays.
-fn leaves(reply: &Reply) -> usize {
-    match reply {
-        Reply::Array(parts) => parts.iter().map(leaves).sum(),
-        _ => 1,
+    /// Whether the reference gives this reply to the last request under one of the lower limits.
+    fn is_due_to_limits(&self, reply: &Reply, Limits { reply_bytes_max, .. }: Limits) -> bool {
+        LOW_VALUE_LIMITS.into_iter().any(|value_bytes_max| {
+            let limits = Limits { value_bytes_max, reply_bytes_max, ..self.reference.generator.shape.limits };
+            *reply == as_received(self.reference.last_reply_with(limits))
+        })
     }
 }
