@@ -69,6 +69,7 @@ fn seeds_pass_in_which_a_split_was_stuck() {
         ("all addresses change after the cut", Scenario::from_seed(1396)),
         ("snapshots skip the cut", Scenario::from_seed(4181)),
         ("the shard is saturated", Scenario::from_seed(200_438).with_proxy()),
+        ("skipped writes flood the log", Scenario::from_seed(200_593).with_proxy()),
     ] {
         assert_eq!(scenario.with_splits(None).run(Trace::Off).violation, None, "{reason}");
     }
