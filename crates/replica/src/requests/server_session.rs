@@ -16,7 +16,7 @@ use crate::io::Ticket;
 ///
 /// The state machine also skips the rest of an entry whose replies are too large. If each attempt
 /// then had all writes, the log would grow with the square of their number. So there's a congestion
-/// window, as in TCP (RFC 5681): a gap halves the writes in flight, and each outcome permits one more.
+/// window, as in TCP (RFC 5681): a gap halves the writes in flight, and each outcome adds one.
 ///
 /// A client's repetition of a write is a write of its own here. The state machine recognizes it by
 /// its [`WriteId`], as it does if the repetition goes to another server.
