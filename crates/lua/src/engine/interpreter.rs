@@ -41,7 +41,7 @@ pub struct Interpreter {
     compiled_bounds: Bounds,
 }
 
-/// Maximum memory for compiled scripts. A small script takes 50 KiB.
+/// Maximum memory for compiled scripts. A small script takes 36 KiB.
 const COMPILED_BYTES_MAX: usize = 16 << 20;
 
 /// A script or library, with the inputs of one run.
@@ -99,6 +99,7 @@ impl Interpreter {
             compiled_bounds: Bounds::default(),
         };
         interpreter.check_arithmetic();
+        interpreter.clear_cache();
         interpreter
     }
 
@@ -218,11 +219,16 @@ impl Interpreter {
     fn begin(&mut self, bounds: Bounds) {
         let on_memory = Bounds { cost_max: 0, ..bounds };
         if self.compiled_bounds != on_memory || self.compiled_bytes > COMPILED_BYTES_MAX {
-            self.compiled.clear();
-            self.libraries.clear();
-            (self.compiled_bytes, self.compiled_bounds) = (0, on_memory);
+            self.clear_cache();
+            self.compiled_bounds = on_memory;
         }
         self.run.begin(bounds);
+    }
+
+    fn clear_cache(&mut self) {
+        self.compiled.clear();
+        self.libraries.clear();
+        self.compiled_bytes = 0;
     }
 
     /// Checks that Lua's arithmetic doesn't depend on the processor or the C library. A compiler
@@ -294,6 +300,14 @@ mod tests {
             interpreter.compile(text.as_bytes(), Bounds { cost_max, ..Bounds::default() }).expect("a script");
         }
         assert!(interpreter.compiled.contains_key(&b"return 1"[..]));
+    }
+
+    /// Valkey's tests expect that of `used_memory_lua`.
+    #[test]
+    fn an_interpreter_with_one_script_keeps_less_than_100_kib() {
+        let mut interpreter = Interpreter::new();
+        interpreter.compile(b"return redis.call('incr', KEYS[1])", Bounds::default()).expect("a script");
+        assert!(interpreter.kept_bytes() < 100 << 10, "{} bytes", interpreter.kept_bytes());
     }
 
     #[test]
