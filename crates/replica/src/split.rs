@@ -19,5 +19,4 @@ mod throttle;
 pub(crate) use self::{
     coordinator::Coordinator,
     new_server::{Decision, NewServer, Stage},
-    throttle::LogPositions,
 };

@@ -121,10 +121,7 @@ impl Replica {
             return;
         }
         self.propose_split_step();
-        if self.coordinator.throttles() && self.leads() {
-            return;
-        }
-        while self.propose_batch() {}
+        while !self.is_throttled() && self.propose_batch() {}
     }
 
     /// Whether the log has entries that are neither durable here nor committed.

@@ -9,7 +9,7 @@ use crate::{
     apply_lag::ApplyLag,
     convert,
     io::{Output, Persist},
-    split::{Decision, LogPositions, NewServer, Stage},
+    split::{Decision, NewServer, Stage},
 };
 
 /// Time between two reports of a new server that still copies the shard.
@@ -42,11 +42,15 @@ impl Replica {
         }
     }
 
+    /// Whether this leader lets proposals wait, so that the new servers of a split catch up.
+    pub(super) fn is_throttled(&self) -> bool {
+        self.leads() && self.coordinator.throttles(Index(self.raft.raft.raft_log.last_index()))
+    }
+
     pub(super) fn tick_split(&mut self) {
         if self.members.split.is_some() {
             let log = &self.raft.raft.raft_log;
-            let (last, committed) = (Index(log.last_index()), Index(log.committed));
-            self.coordinator.on_tick(LogPositions { last, committed, applied: self.applied }, &self.config);
+            self.coordinator.on_tick(Index(log.last_index()), Index(log.committed), &self.config);
         }
         let election_ticks = u64::from(self.config.election_ticks);
         let is_due = match self.new_server.stage {

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use pontoon_kv::{Index, NodeId, Split, SplitStep, Term};
 
-use super::throttle::{LogPositions, Throttle};
+use super::throttle::Throttle;
 use crate::{Config, Readiness, Report};
 
 /// Time from `Cut` to `Retry`. With the entries before and after, writes wait for up to 2 s.
@@ -52,14 +52,14 @@ impl Coordinator {
         }
     }
 
-    pub(crate) fn on_tick(&mut self, log: LogPositions, config: &Config) {
+    pub(crate) fn on_tick(&mut self, log_end: Index, commit: Index, config: &Config) {
         if let (Some(split), Some(close)) = (&self.split, self.commits.front()) {
-            self.throttle.on_tick(&split.servers, *close, log, config);
+            self.throttle.on_tick(&split.servers, *close, log_end, config);
         }
         if self.commits.len() as u64 == CLOSE_TICKS {
             self.commits.pop_front();
         }
-        self.commits.push_back(log.committed);
+        self.commits.push_back(commit);
     }
 
     /// Takes note of a report from a server of this shard.
@@ -68,9 +68,8 @@ impl Coordinator {
             return;
         }
         let is_close = self.commits.front().is_some_and(|commit| report.shard.index >= *commit);
-        if report.readiness == Readiness::Connected {
-            self.throttle.on_progress(report.from, report.shard.index);
-        }
+        // A server that lags may not know of the split yet, so any readiness counts.
+        self.throttle.on_progress(report.from, report.shard.index);
         match report.readiness {
             Readiness::Connected if is_close => drop(self.close_at.insert(report.from, now)),
             Readiness::Stopped(cut) => drop(self.stopped.insert((cut, report.from))),
@@ -102,8 +101,8 @@ impl Coordinator {
     }
 
     /// Whether the leader should let proposals wait at this tick, so that the new servers catch up.
-    pub(crate) fn throttles(&self) -> bool {
-        self.throttle.is_pausing()
+    pub(crate) fn throttles(&self, log_end: Index) -> bool {
+        self.throttle.is_exhausted(log_end)
     }
 
     pub(crate) fn on_proposed(&mut self, term: Term) {

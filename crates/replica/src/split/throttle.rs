@@ -8,39 +8,28 @@ use crate::Config;
 
 const PERIOD_MS: u64 = 1_000;
 
-/// The pause changes by this much after a period.
-const STEP_MS: u64 = 100;
-
-/// The pause grows until the new servers would catch up within this many periods.
-const PERIODS_MAX: u64 = 20;
-
-/// A pause at the start of each period, in which the leader appends no proposals.
+/// Limits the entries that the leader appends in a period to a quarter of those that the slowest
+/// new server has applied in the period before, like the flow control of MySQL's Group Replication.
+/// Writes lose less than that, because more of them share an entry.
 ///
 /// A saturated shard writes as fast as its servers can, so slower new servers would never catch up.
-/// The pause grows until they do, like QEMU's auto-converge in a live migration. A new server that
-/// makes no progress shortens it, because waiting wouldn't help.
-///
-/// The pause counts only once the shard has worked off its log. Until then, the voters are as busy
-/// as ever, and a new proposal would wait anyway.
+/// A shard that writes less than its quota doesn't notice it. There is no quota while a new server
+/// makes no progress, because waiting wouldn't help.
 #[derive(Debug, Default)]
 pub(super) struct Throttle {
     /// Time since the start of this period.
     elapsed_ms: u64,
-    pause_ms: u64,
     /// The end of the log at the start of this period.
-    backlog: Index,
+    log_end: Index,
+    /// The position of the slowest new server at the start of this period, if all had reported one.
+    slowest: Option<Index>,
     /// The last entry that each new server has applied, if it has reported that in this period.
     applied: BTreeMap<NodeId, Index>,
-    /// The position of the slowest new server after the last period, and its lag in entries.
-    last: Option<(Index, u64)>,
-}
-
-/// The progress of this member's own log.
-#[derive(Debug, Clone, Copy)]
-pub(crate) struct LogPositions {
-    pub(crate) last: Index,
-    pub(crate) committed: Index,
-    pub(crate) applied: Index,
+    /// The number of entries for this period.
+    quota: Option<u64>,
+    /// The leader may append while its log ends here or earlier. The unit is an entry divided by
+    /// [`PERIOD_MS`], so that the limit can rise evenly, by the quota in each millisecond.
+    limit: u64,
 }
 
 impl Throttle {
@@ -49,29 +38,35 @@ impl Throttle {
     }
 
     /// `goal` is the entry that a server must have applied to count as caught up.
-    pub(super) fn on_tick(&mut self, servers: &[NodeId], goal: Index, log: LogPositions, config: &Config) {
-        if self.is_pausing() && log.applied < self.backlog.min(log.last) {
-            return;
+    pub(super) fn on_tick(&mut self, servers: &[NodeId], goal: Index, log_end: Index, config: &Config) {
+        let used = log_end.0 * PERIOD_MS;
+        if self.quota.is_none() {
+            self.limit = used;
         }
         self.elapsed_ms += config.tick_ms;
-        if self.elapsed_ms < PERIOD_MS {
-            return;
+        if self.elapsed_ms >= PERIOD_MS {
+            self.begin_period(servers, goal, log_end);
         }
-        let slowest = servers.iter().map(|server| self.applied.get(server).copied()).min().flatten();
-        let now = slowest.map(|index| (index, goal.0.saturating_sub(index.0)));
-        let pause_ms_max = PERIOD_MS.min(config.request_timeout_ticks * config.tick_ms) / 2;
-        let pause_ms = match self.last.zip(now) {
-            Some(((before, lag_before), (index, lag))) if index > before => {
-                let is_late = lag > lag_before.saturating_sub(lag) * PERIODS_MAX;
-                pause_ms_max.min(self.pause_ms + if is_late { STEP_MS } else { 0 })
-            }
-            _ => self.pause_ms.saturating_sub(STEP_MS),
-        };
-        *self = Throttle { pause_ms, backlog: log.last, last: now, ..Throttle::default() };
+        if let Some(quota) = self.quota {
+            // A batch may pass the limit. The next one waits for that, but mustn't time out.
+            let wait_ms_max = PERIOD_MS.min(config.request_timeout_ticks * config.tick_ms) / 2;
+            let lowest = used.saturating_sub(quota * wait_ms_max);
+            self.limit = self.limit.clamp(lowest, used) + quota * config.tick_ms;
+        }
     }
 
-    pub(super) fn is_pausing(&self) -> bool {
-        self.elapsed_ms < self.pause_ms
+    fn begin_period(&mut self, servers: &[NodeId], goal: Index, log_end: Index) {
+        let slowest = servers.iter().map(|server| self.applied.get(server).copied()).min().flatten();
+        let catching_up = self.slowest.zip(slowest).filter(|(before, now)| before < now && *now < goal);
+        // One bad period of a new server costs the shard at most half of its entries.
+        let quota_min = log_end.0.saturating_sub(self.log_end.0) / 2;
+        let quota = catching_up.map(|(before, now)| (now.0 - before.0).div_ceil(4).max(quota_min));
+        *self = Throttle { log_end, slowest, quota, limit: self.limit, ..Throttle::default() };
+    }
+
+    /// Whether proposals must wait for a later tick.
+    pub(super) fn is_exhausted(&self, log_end: Index) -> bool {
+        self.quota.is_some() && log_end.0 * PERIOD_MS > self.limit
     }
 }
 
@@ -81,47 +76,61 @@ mod tests {
 
     use super::*;
 
-    /// Returns the pause in each of eight periods. The leader commits 100 entries at each tick
-    /// outside of a pause. The new server begins 10,000 entries behind.
-    fn pauses_ms(applied_per_tick: u64, reports: bool) -> Vec<u64> {
-        let (config, server) = (Config::new(GroupId(1), NodeId(1), 7), NodeId(2));
-        let (mut throttle, mut commit, mut applied) = (Throttle::default(), 10_000, 0);
-        let mut paused_ms_in_tick = || {
-            let is_pausing = throttle.is_pausing();
-            commit += if is_pausing { 0 } else { 100 };
-            applied += applied_per_tick;
-            if reports {
-                throttle.on_progress(server, Index(applied));
-            }
-            let last = Index(commit);
-            throttle.on_tick(&[server], last, LogPositions { last, committed: last, applied: last }, &config);
-            u64::from(is_pausing) * config.tick_ms
-        };
-        (0..8).map(|_| (0..PERIOD_MS / config.tick_ms).map(|_| paused_ms_in_tick()).sum()).collect()
+    /// A shard whose clients want 100 entries at each tick, which are 4,000 in a period.
+    struct Shard {
+        entries_per_batch: u64,
+        applied_per_tick: u64,
+        reports: bool,
     }
 
-    #[test]
-    fn the_pause_grows_until_the_new_servers_come_closer() {
-        assert_eq!(pauses_ms(120, true), [0; 8]);
-        assert_eq!(pauses_ms(2_000, true), [0; 8], "it has caught up");
-        assert_eq!(pauses_ms(100, true), [0, 0, 100, 200, 200, 200, 200, 200]);
-        assert_eq!(pauses_ms(1, true), [0, 0, 100, 200, 300, 400, 500, 500]);
-    }
+    const SHARD: Shard = Shard { entries_per_batch: 1, applied_per_tick: 100, reports: true };
 
-    #[test]
-    fn a_pause_begins_when_the_backlog_is_applied() {
-        let config = Config::new(GroupId(1), NodeId(1), 7);
-        let mut throttle = Throttle { pause_ms: STEP_MS, backlog: Index(9), ..Throttle::default() };
-        for (applied, pauses) in [(Index(8), true), (Index(9), false)] {
-            let log = LogPositions { last: Index(10), committed: applied, applied };
-            (0..STEP_MS / config.tick_ms).for_each(|_| throttle.on_tick(&[], applied, log, &config));
-            assert_eq!(throttle.is_pausing(), pauses);
+    impl Shard {
+        /// Returns the entries of each tick. The new server begins 50,000 entries behind.
+        fn run(&self) -> Vec<u64> {
+            let (config, server) = (Config::new(GroupId(1), NodeId(1), 7), NodeId(2));
+            let (mut throttle, mut end, mut applied) = (Throttle::default(), 50_000, 0);
+            let mut tick = || {
+                let before = end;
+                while end < before + 100 && !throttle.is_exhausted(Index(end)) {
+                    end += self.entries_per_batch;
+                }
+                applied = end.min(applied + self.applied_per_tick);
+                if self.reports {
+                    throttle.on_progress(server, Index(applied));
+                }
+                throttle.on_tick(&[server], Index(end), Index(end), &config);
+                end - before
+            };
+            (0..800).map(|_| tick()).collect()
+        }
+
+        /// Returns the entries of the first eight periods, in hundreds.
+        fn hundreds(&self) -> Vec<u64> {
+            self.run().chunks(40).take(8).map(|period| (period.iter().sum::<u64>() + 50) / 100).collect()
         }
     }
 
     #[test]
+    fn a_shard_appends_a_quarter_of_what_new_servers_apply() {
+        let hundreds = |applied_per_tick| Shard { applied_per_tick, ..SHARD }.hundreds();
+        assert_eq!(hundreds(100), [40, 40, 20, 10, 10, 10, 10, 10]);
+        assert_eq!(hundreds(5), [40, 40, 20, 10, 5, 3, 1, 1]);
+        assert_eq!(hundreds(400), [40; 8], "the quota is enough");
+        assert_eq!(hundreds(2_000), [40; 8], "it has caught up");
+    }
+
+    #[test]
+    fn large_batches_count_but_wait_at_most_half_a_period() {
+        let ticks = Shard { entries_per_batch: 100, applied_per_tick: 50, ..SHARD }.run();
+        assert_eq!(ticks[400..].iter().sum::<u64>(), 5_000);
+        let ticks = Shard { entries_per_batch: 100, applied_per_tick: 1, ..SHARD }.run();
+        assert_eq!(ticks.split(|entries| *entries > 0).map(<[u64]>::len).max(), Some(19));
+    }
+
+    #[test]
     fn a_stuck_or_silent_server_slows_nothing_down() {
-        assert_eq!(pauses_ms(0, true), [0; 8]);
-        assert_eq!(pauses_ms(75, false), [0; 8]);
+        assert_eq!(Shard { applied_per_tick: 0, ..SHARD }.hundreds(), [40; 8]);
+        assert_eq!(Shard { reports: false, ..SHARD }.hundreds(), [40; 8]);
     }
 }
