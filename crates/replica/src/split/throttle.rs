@@ -6,30 +6,40 @@ use pontoon_kv::{Index, NodeId};
 
 use crate::Config;
 
-const PERIOD_MS: u64 = 1_000;
+const SECOND_MS: u64 = 1_000;
 
-/// Limits the entries that the leader appends in a period to a quarter of those that the slowest
-/// new server has applied in the period before, like the flow control of MySQL's Group Replication.
-/// Writes lose less than that, because more of them share an entry.
+/// A new server counts as stuck after this time without progress. A slow one needs seconds for each
+/// batch of entries.
+const STUCK_MS: u64 = 10_000;
+
+/// Limits the rate at which the leader appends entries to a quarter of the rate at which the
+/// slowest new server applies them, like the flow control of MySQL's Group Replication.
 ///
 /// A saturated shard writes as fast as its servers can, so slower new servers would never catch up.
 /// A shard that writes less than its quota doesn't notice it. There is no quota while a new server
-/// makes no progress, because waiting wouldn't help.
+/// is stuck, because waiting wouldn't help.
+///
+/// Rates are measured over periods. A period lasts a second, and then until the slowest new server
+/// has made progress or is stuck.
 #[derive(Debug, Default)]
 pub(super) struct Throttle {
-    /// Time since the start of this period.
-    elapsed_ms: u64,
-    /// The end of the log at the start of this period.
-    log_end: Index,
-    /// The position of the slowest new server at the start of this period, if all had reported one.
-    slowest: Option<Index>,
-    /// The last entry that each new server has applied, if it has reported that in this period.
+    /// The last entry that each new server has reported as applied.
     applied: BTreeMap<NodeId, Index>,
-    /// The number of entries for this period.
+    period: Period,
+    /// Entries per second.
     quota: Option<u64>,
-    /// The leader may append while its log ends here or earlier. The unit is an entry divided by
-    /// [`PERIOD_MS`], so that the limit can rise evenly, by the quota in each millisecond.
+    /// The leader may append while its log ends here or earlier, in thousandths of an entry. The
+    /// limit rises by the quota in each millisecond.
     limit: u64,
+}
+
+#[derive(Debug, Default)]
+struct Period {
+    elapsed_ms: u64,
+    /// The end of the log at the start.
+    log_end: Index,
+    /// The position of the slowest new server at the start, if all had reported one.
+    slowest: Option<Index>,
 }
 
 impl Throttle {
@@ -39,34 +49,38 @@ impl Throttle {
 
     /// `goal` is the entry that a server must have applied to count as caught up.
     pub(super) fn on_tick(&mut self, servers: &[NodeId], goal: Index, log_end: Index, config: &Config) {
-        let used = log_end.0 * PERIOD_MS;
+        let used = log_end.0 * SECOND_MS;
         if self.quota.is_none() {
             self.limit = used;
         }
-        self.elapsed_ms += config.tick_ms;
-        if self.elapsed_ms >= PERIOD_MS {
-            self.begin_period(servers, goal, log_end);
+        let slowest = servers.iter().map(|server| self.applied.get(server).copied()).min().flatten();
+        self.period.elapsed_ms += config.tick_ms;
+        if self.period.elapsed_ms >= if slowest == self.period.slowest { STUCK_MS } else { SECOND_MS } {
+            let lagging = slowest.filter(|slowest| *slowest < goal);
+            self.quota = lagging.and_then(|slowest| self.period.next_quota(slowest, log_end));
+            self.period = Period { elapsed_ms: 0, log_end, slowest };
         }
         if let Some(quota) = self.quota {
             // A batch may pass the limit. The next one waits for that, but mustn't time out.
-            let wait_ms_max = PERIOD_MS.min(config.request_timeout_ticks * config.tick_ms) / 2;
+            let wait_ms_max = SECOND_MS.min(config.request_timeout_ticks * config.tick_ms) / 2;
             let lowest = used.saturating_sub(quota * wait_ms_max);
             self.limit = self.limit.clamp(lowest, used) + quota * config.tick_ms;
         }
     }
 
-    fn begin_period(&mut self, servers: &[NodeId], goal: Index, log_end: Index) {
-        let slowest = servers.iter().map(|server| self.applied.get(server).copied()).min().flatten();
-        let catching_up = self.slowest.zip(slowest).filter(|(before, now)| before < now && *now < goal);
-        // One bad period of a new server costs the shard at most half of its entries.
-        let quota_min = log_end.0.saturating_sub(self.log_end.0) / 2;
-        let quota = catching_up.map(|(before, now)| (now.0 - before.0).div_ceil(4).max(quota_min));
-        *self = Throttle { log_end, slowest, quota, limit: self.limit, ..Throttle::default() };
-    }
-
     /// Whether proposals must wait for a later tick.
     pub(super) fn is_exhausted(&self, log_end: Index) -> bool {
-        self.quota.is_some() && log_end.0 * PERIOD_MS > self.limit
+        self.quota.is_some() && log_end.0 * SECOND_MS > self.limit
+    }
+}
+
+impl Period {
+    /// The quota after this period, which ends with these positions.
+    fn next_quota(&self, slowest: Index, log_end: Index) -> Option<u64> {
+        let applied = slowest.0 - self.slowest.filter(|before| *before < slowest)?.0;
+        // One bad period of a new server costs the shard at most half of its entries.
+        let entries = applied.div_ceil(4).max(log_end.0.saturating_sub(self.log_end.0) / 2);
+        Some((entries * SECOND_MS).div_ceil(self.elapsed_ms))
     }
 }
 
@@ -76,38 +90,38 @@ mod tests {
 
     use super::*;
 
-    /// A shard whose clients want 100 entries at each tick, which are 4,000 in a period.
+    /// A shard whose clients want 100 entries at each tick, which are 4,000 in a second.
     struct Shard {
         entries_per_batch: u64,
         applied_per_tick: u64,
-        reports: bool,
+        ticks_per_report: u64,
     }
 
-    const SHARD: Shard = Shard { entries_per_batch: 1, applied_per_tick: 100, reports: true };
+    const SHARD: Shard = Shard { entries_per_batch: 1, applied_per_tick: 100, ticks_per_report: 1 };
 
     impl Shard {
         /// Returns the entries of each tick. The new server begins 50,000 entries behind.
         fn run(&self) -> Vec<u64> {
             let (config, server) = (Config::new(GroupId(1), NodeId(1), 7), NodeId(2));
             let (mut throttle, mut end, mut applied) = (Throttle::default(), 50_000, 0);
-            let mut tick = || {
+            let tick = |now: u64| {
                 let before = end;
                 while end < before + 100 && !throttle.is_exhausted(Index(end)) {
                     end += self.entries_per_batch;
                 }
                 applied = end.min(applied + self.applied_per_tick);
-                if self.reports {
+                if now.is_multiple_of(self.ticks_per_report) {
                     throttle.on_progress(server, Index(applied));
                 }
                 throttle.on_tick(&[server], Index(end), Index(end), &config);
                 end - before
             };
-            (0..800).map(|_| tick()).collect()
+            (1..=800).map(tick).collect()
         }
 
-        /// Returns the entries of the first eight periods, in hundreds.
+        /// Returns the entries of the first eight seconds, in hundreds.
         fn hundreds(&self) -> Vec<u64> {
-            self.run().chunks(40).take(8).map(|period| (period.iter().sum::<u64>() + 50) / 100).collect()
+            self.run().chunks(40).take(8).map(|second| (second.iter().sum::<u64>() + 50) / 100).collect()
         }
     }
 
@@ -121,7 +135,7 @@ mod tests {
     }
 
     #[test]
-    fn large_batches_count_but_wait_at_most_half_a_period() {
+    fn large_batches_count_but_wait_at_most_half_a_second() {
         let ticks = Shard { entries_per_batch: 100, applied_per_tick: 50, ..SHARD }.run();
         assert_eq!(ticks[400..].iter().sum::<u64>(), 5_000);
         let ticks = Shard { entries_per_batch: 100, applied_per_tick: 1, ..SHARD }.run();
@@ -129,8 +143,14 @@ mod tests {
     }
 
     #[test]
+    fn progress_that_shows_only_every_few_seconds_counts() {
+        let ticks = Shard { ticks_per_report: 120, ..SHARD }.run();
+        assert_eq!(ticks[400..].iter().sum::<u64>(), 10_000);
+    }
+
+    #[test]
     fn a_stuck_or_silent_server_slows_nothing_down() {
         assert_eq!(Shard { applied_per_tick: 0, ..SHARD }.hundreds(), [40; 8]);
-        assert_eq!(Shard { reports: false, ..SHARD }.hundreds(), [40; 8]);
+        assert_eq!(Shard { ticks_per_report: u64::MAX, ..SHARD }.hundreds(), [40; 8]);
     }
 }
