@@ -194,3 +194,20 @@ fn info_has_the_fields_that_agents_for_redis_read() {
     assert_eq!(["pubsub_channels", "pubsub_patterns", "pubsubshard_channels"].map(figure), [2.0, 1.0, 0.0]);
     assert!(figure("used_memory_lua") > 0.0 && figure("total_system_memory") > figure("used_memory"));
 }
+
+#[test]
+fn script_flush_frees_the_compiled_scripts() {
+    let cluster = Cluster::start(1, &["--request-timeout", "1m"]);
+    let mut client = cluster.connect(1);
+    let kib = || {
+        let info = text(&cluster.connect(1).call(&["INFO", "memory"]));
+        let bytes = info.lines().find_map(|line| line.strip_prefix("used_memory_lua:")?.parse::<u64>().ok());
+        bytes.expect("a number") >> 10
+    };
+    for number in 0..10 {
+        client.call(&["SCRIPT", "LOAD", &format!("return {number}")]);
+    }
+    wait_until("the scripts count", || kib() > 300);
+    client.call(&["SCRIPT", "FLUSH"]);
+    wait_until("the scripts are freed", || kib() < 50);
+}

@@ -81,9 +81,17 @@ thread_local! {
     static INTERPRETER_BYTES: Cell<usize> = const { Cell::new(0) };
 }
 
-/// The memory that this thread's interpreter has kept after its last script, for operators.
+/// The memory that this thread's interpreter keeps between scripts, for operators.
 pub fn interpreter_bytes() -> usize {
     INTERPRETER_BYTES.get()
+}
+
+fn with_interpreter<T>(action: impl FnOnce(&mut Interpreter) -> T) -> T {
+    INTERPRETER.with_borrow_mut(|interpreter| {
+        let result = action(interpreter);
+        INTERPRETER_BYTES.set(interpreter.kept_bytes());
+        result
+    })
 }
 
 fn eval(call: &mut Call) -> Result<Reply, Failure> {
@@ -136,8 +144,7 @@ fn prepare<T>(
     compile: impl FnOnce(&mut Interpreter, Bounds) -> Result<T, ScriptFailure>,
 ) -> Result<T, Failure> {
     let bounds = bounds(call);
-    let (result, cost) =
-        INTERPRETER.with_borrow_mut(|interpreter| (compile(interpreter, bounds), interpreter.cost()));
+    let (result, cost) = with_interpreter(|interpreter| (compile(interpreter, bounds), interpreter.cost()));
     call.spend(cost / COST_PER_STEP)?;
     result.map_err(|failure| match failure {
         ScriptFailure::Error(text) => error_of(&text).into(),
@@ -165,12 +172,11 @@ pub(super) fn run(call: &mut Call, text: &[u8], function: Option<&Function>) -> 
     let (database, user) = (call.database(), call.script_user()?);
     let reply_bytes_left = call.reply_bytes_left();
     let mut host = Data { call, only_reads, user, compared: 0, database, failure: None };
-    let (result, cost) = INTERPRETER.with_borrow_mut(|interpreter| {
+    let (result, cost) = with_interpreter(|interpreter| {
         let result = match function {
             None => interpreter.run(&script, bounds, &mut host),
             Some(function) => interpreter.run_function(&function.name, &script, bounds, &mut host),
         };
-        INTERPRETER_BYTES.set(interpreter.kept_bytes());
         (result, interpreter.cost())
     });
     let Data { failure, compared, .. } = host;
@@ -330,10 +336,12 @@ fn exists(call: &mut Call) -> Result<Reply, Failure> {
 
 fn flush(call: &mut Call) -> Result<Reply, Failure> {
     match &call.args()[1..] {
-        [] => cache::flush(call),
-        [mode] if matches!(&*Word::new(mode), "sync" | "async") => cache::flush(call),
-        _ => Err(CommandError::new("ERR SCRIPT FLUSH only support SYNC|ASYNC option").into()),
+        [] => {}
+        [mode] if matches!(&*Word::new(mode), "sync" | "async") => {}
+        _ => return Err(CommandError::new("ERR SCRIPT FLUSH only support SYNC|ASYNC option").into()),
     }
+    with_interpreter(Interpreter::clear_cache);
+    cache::flush(call)
 }
 
 pub(super) fn kill(_: &mut Call) -> Result<Reply, Failure> {

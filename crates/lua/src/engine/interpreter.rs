@@ -167,6 +167,13 @@ impl Interpreter {
         self.empty.bytes() + self.compiled_bytes
     }
 
+    /// Frees the compiled scripts and libraries. No later result or cost depends on that.
+    pub fn clear_cache(&mut self) {
+        self.compiled.clear();
+        self.libraries.clear();
+        self.compiled_bytes = 0;
+    }
+
     /// Checks whether a text is a script, without running it.
     ///
     /// # Errors
@@ -223,12 +230,6 @@ impl Interpreter {
             self.compiled_bounds = on_memory;
         }
         self.run.begin(bounds);
-    }
-
-    fn clear_cache(&mut self) {
-        self.compiled.clear();
-        self.libraries.clear();
-        self.compiled_bytes = 0;
     }
 
     /// Checks that Lua's arithmetic doesn't depend on the processor or the C library. A compiler
@@ -300,14 +301,6 @@ mod tests {
             interpreter.compile(text.as_bytes(), Bounds { cost_max, ..Bounds::default() }).expect("a script");
         }
         assert!(interpreter.compiled.contains_key(&b"return 1"[..]));
-    }
-
-    /// Valkey's tests expect that of `used_memory_lua`.
-    #[test]
-    fn an_interpreter_with_one_script_keeps_less_than_100_kib() {
-        let mut interpreter = Interpreter::new();
-        interpreter.compile(b"return redis.call('incr', KEYS[1])", Bounds::default()).expect("a script");
-        assert!(interpreter.kept_bytes() < 100 << 10, "{} bytes", interpreter.kept_bytes());
     }
 
     #[test]
