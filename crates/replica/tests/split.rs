@@ -1,8 +1,8 @@
 //! A split of a shard with one voter, n1, and one new server, n2.
 
 use pontoon_kv::{
-    Addresses, Applied, Change, ClusterMode, ConfState, Entry, FolderId, ForSplit, GroupId, Index, Levels,
-    Limits, Machine, MemStore, NodeId, Refusal, Reply, SplitStep, Term,
+    Addresses, Applied, Change, ClusterMode, ClusterTime, ConfState, Entry, FolderId, ForSplit, GroupId,
+    Index, Levels, Limits, Machine, MemStore, NodeId, Refusal, Reply, SplitStep, Term,
 };
 use pontoon_replica::{
     Answer, Config, HardState, Input, Message, MessageKind, NotExecuted, Output, Persist, Replica, Request,
@@ -22,6 +22,8 @@ struct Server {
     answers: Vec<Answer>,
     /// Whether the reports to this server get lost.
     misses_reports: bool,
+    /// When the state machine claims to have data to remove.
+    next_work: Option<ClusterTime>,
 }
 
 #[derive(Default)]
@@ -61,7 +63,7 @@ impl Server {
         };
         let mut replica = Replica::new(config, restored);
         replica.step(Input::Members(machine.members().clone()));
-        Server { replica, machine, disk, answers: Vec::new(), misses_reports: false }
+        Server { replica, machine, disk, answers: Vec::new(), misses_reports: false, next_work: None }
     }
 
     fn write(&mut self, persist: Persist) {
@@ -77,7 +79,7 @@ impl Server {
         let outcomes = self.machine.apply(entries).unwrap();
         let index = self.machine.applied().index;
         self.replica.step(Input::Members(self.machine.members().clone()));
-        self.replica.step(Input::Applied { index, outcomes, next_work: None, slow_steps: 0 });
+        self.replica.step(Input::Applied { index, outcomes, next_work: self.next_work, slow_steps: 0 });
     }
 
     fn slots(&self) -> String {
@@ -162,6 +164,22 @@ fn a_child_has_a_leader_without_an_election_timeout() {
     assert_eq!(pair.0[PARENT].machine.members().len(), 1);
     assert_eq!(pair.0[PARENT].replica.directory().address_of(Slot::LAST), Some("n2:7001"));
     assert_eq!(pair.0[NEW].replica.directory().address_of(Slot::default()), Some("n1:7001"));
+}
+
+#[test]
+fn empty_entries_leave_the_quota_of_a_split_to_writes() {
+    let mut pair = Pair::splitting();
+    (pair.0[PARENT].misses_reports, pair.0[PARENT].next_work) = (true, Some(ClusterTime(0)));
+    let mut report = pair.0[NEW].replica.report();
+    // The new server seems to apply one entry in each second.
+    for second in 0..10 {
+        report.shard.index = Index(second);
+        pair.0[PARENT].replica.step(Input::Report(report.clone()));
+        pair.pass(40);
+    }
+    pair.request(PARENT, "INCR a");
+    pair.pass(45);
+    assert_eq!(pair.0[PARENT].answers, [Answer::Reply(Reply::Integer(1))]);
 }
 
 #[test]

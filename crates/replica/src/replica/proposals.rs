@@ -261,7 +261,8 @@ impl Replica {
     pub(super) fn append_empty_entry(&mut self) {
         let (last, uptime_ms) = (Index(self.raft.raft.raft_log.last_index()), self.clock.uptime_ms());
         let is_turn = self.now.is_multiple_of((empty_entries::INTERVAL_MS / self.config.tick_ms).max(1));
-        let is_idle = self.leads() && self.applied == last;
+        // Under a quota, the log may be at rest although proposals wait.
+        let is_idle = self.leads() && self.applied == last && !self.is_throttled();
         let appends = is_turn && is_idle && self.empty_entries.is_due(self.clock.now(), uptime_ms);
         if appends && self.hand_to_raft(vec![eraftpb::Entry::default()]) {
             self.empty_entries.on_appended(Index(last.0 + 1), uptime_ms);

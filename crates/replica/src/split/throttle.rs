@@ -61,7 +61,7 @@ impl Throttle {
             self.period = Period { elapsed_ms: 0, log_end, slowest };
         }
         if let Some(quota) = self.quota {
-            // A batch may pass the limit. The next one waits for that, but mustn't time out.
+            // A batch may pass the limit. The next one waits for that, but not for long.
             let wait_ms_max = SECOND_MS.min(config.request_timeout_ticks * config.tick_ms) / 2;
             let lowest = used.saturating_sub(quota * wait_ms_max);
             self.limit = self.limit.clamp(lowest, used) + quota * config.tick_ms;
