@@ -282,7 +282,9 @@ impl World {
         if self.nodes[server].disk_fault.is_some() {
             return self.fail_stop(server, "a flush of the state failed");
         }
-        let state = self.alter_flush(server, state);
+        // A flush doesn't repair damage that came after its start.
+        let key = state.key.clone().or(self.nodes[server].running().machine.store().key.clone());
+        let state = self.alter_flush(server, Damaged { key, ..state });
         let index = state.pairs.index();
         let disk = &mut self.nodes[server].disk;
         // A snapshot may have been installed in the meantime.
