@@ -12,7 +12,11 @@ use std::{
     time::{Duration, UNIX_EPOCH},
 };
 
-use pontoon_kv::{ClusterMode, Keyspace, Members, NodeId, REDIS_VERSION};
+use bytes::Bytes;
+use pontoon_kv::{
+    ClusterMode, Keyspace, Members, NodeId, REDIS_VERSION,
+    registry::{INFO, Spec},
+};
 
 use crate::{
     client::service::Service,
@@ -51,6 +55,12 @@ const SECTIONS: [Section; 12] = [
     section("Cluster", cluster),
     section("Raft", raft),
 ];
+
+/// Whether this is `INFO raft`, which `pontoon up` and `pontoon status` keep sending. `MONITOR` and
+/// `SLOWLOG` leave it out.
+pub(crate) fn is_poll(command: &Spec, words: &[Bytes]) -> bool {
+    *command == INFO && matches!(words, [_, section] if section == "raft")
+}
 
 /// Returns the sections with these lower-case names. Without names, returns all sections that
 /// aren't extra. Unknown names are ignored.

@@ -8,7 +8,7 @@ use pontoon_kv::registry::*;
 use pontoon_resp::Reply;
 
 use super::{
-    Action, Reject,
+    Action, Reject, info,
     table::{Handler, ServerCommand, command},
 };
 use crate::client::{
@@ -44,8 +44,7 @@ pub(super) fn show(
     if !service.monitors.exist() || state.command.has(ADMIN) || *state.command == NO_COMMAND {
         return;
     }
-    // `pontoon up` and `pontoon status` keep sending this request.
-    if *state.command == INFO && matches!(words, [_, section] if section == "raft") {
+    if info::is_poll(state.command, words) {
         return;
     }
     match action {
