@@ -27,7 +27,9 @@ const PART_BYTES: u64 = 16 << 20;
 const PARTS_MAX: u64 = 10_000;
 
 /// A request that fails is repeated for this long. The archiver then repeats it forever.
-const RETRY_TIME: Duration = Duration::from_secs(10);
+///
+/// The time includes the attempts, so it must outlast one that reaches the library's limit of 30 s.
+const RETRY_TIME: Duration = Duration::from_secs(60);
 const RETRIES_MAX: usize = 4;
 
 const CREDENTIALS: &str = "check AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY and their rights";
