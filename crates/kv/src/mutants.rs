@@ -53,6 +53,13 @@ pub enum Mutant {
     /// Members are stored in the order in which raft-rs returns them.
     MembersNotSorted,
 
+    /// A leader that can't replicate keeps leading.
+    StalledLeaderStays,
+    /// A proxy judges a server by its heartbeats alone, although its requests hang.
+    ProxyIgnoresRequests,
+    /// Any message from a member counts as proof of its health.
+    HealthFromHeartbeats,
+
     // Bugs of the parts that the simulator replaces: the server's threads and disks.
     /// A client is registered as waiting only after its request has reached the core, so the reply
     /// can come too early.
