@@ -148,6 +148,16 @@ impl ErrorCode {
     pub fn begins(self, text: &str) -> bool {
         ErrorCode::of(text) == Some(self)
     }
+
+    /// Whether the same request may succeed later, or on another server of the shard. After
+    /// [`ErrorCode::Unknown`], retry only a request that is safe to execute twice.
+    pub const fn is_retryable(self) -> bool {
+        use ErrorCode::*;
+        matches!(
+            self,
+            TryAgain | Unknown | NoReplicas | ClusterDown | NotReady | ReadOnly | DiskFull | MaxClients
+        )
+    }
 }
 
 impl fmt::Display for ErrorCode {

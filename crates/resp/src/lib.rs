@@ -28,6 +28,7 @@
 #![deny(missing_docs, clippy::missing_errors_doc)]
 #![forbid(unsafe_code)]
 
+mod address;
 pub mod cluster;
 mod encode;
 mod error_code;
@@ -38,6 +39,7 @@ mod reply;
 mod reply_parser;
 mod request;
 
+pub use address::Address;
 pub use encode::{Sink, encode, encode_request, encode_request_start, encode_word};
 pub use error_code::ErrorCode;
 pub use frame::FrameParser;
