@@ -1,0 +1,73 @@
+//! The reply by which a client recognizes a server.
+
+use crate::{
+    Reply,
+    cluster::{Slot, SlotRange},
+};
+
+/// The reply to `PONTOON ID`: `[cluster, member, first slot, last slot]`.
+///
+/// A server that waits for a split sends null for the cluster, so that no client stays with it. It
+/// appends the cluster as a fifth element, for tools that only watch it.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Identity {
+    /// The cluster's id. `None`: the server hasn't applied the cluster's first entries.
+    pub cluster: Option<String>,
+    /// The server's id in its shard.
+    pub member: u64,
+    /// The slots of the server's shard.
+    pub slots: SlotRange,
+    /// Whether the server waits for a split, after which it belongs to another shard.
+    pub is_for_split: bool,
+}
+
+impl Identity {
+    /// Creates the reply.
+    pub fn to_reply(&self) -> Reply {
+        let cluster = self.cluster.clone().map_or(Reply::Nil, |id| Reply::Bytes(id.into()));
+        let member = Reply::Integer(self.member.cast_signed());
+        let [first, last] =
+            [self.slots.first, self.slots.last].map(|slot| Reply::Integer(slot.number().into()));
+        Reply::Array(match self.is_for_split {
+            true => vec![Reply::Nil, member, first, last, cluster],
+            false => vec![cluster, member, first, last],
+        })
+    }
+
+    /// Reads the reply. `None`: it has another shape. Later versions may append fields.
+    pub fn from_reply(reply: &Reply) -> Option<Identity> {
+        let Reply::Array(fields) = reply else { return None };
+        let [cluster, Reply::Integer(member), Reply::Integer(first), Reply::Integer(last), rest @ ..] =
+            &fields[..]
+        else {
+            return None;
+        };
+        let (cluster, is_for_split) = match (cluster, rest) {
+            (Reply::Bytes(id), _) => (Some(id), false),
+            (Reply::Nil, [Reply::Bytes(id), ..]) => (Some(id), true),
+            (Reply::Nil, _) => (None, false),
+            _ => return None,
+        };
+        Some(Identity {
+            cluster: cluster.map(|id| String::from_utf8_lossy(id).into_owned()),
+            member: member.cast_unsigned(),
+            slots: SlotRange { first: Slot::new(*first)?, last: Slot::new(*last)? },
+            is_for_split,
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn each_kind_of_server_is_recognized_by_its_reply() {
+        for (cluster, is_for_split) in [(None, false), (Some("ab"), false), (Some("ab"), true)] {
+            let slots = "100-8191".parse().unwrap();
+            let identity = Identity { cluster: cluster.map(String::from), member: 7, slots, is_for_split };
+            assert_eq!(Identity::from_reply(&identity.to_reply()), Some(identity));
+        }
+        assert_eq!(Identity::from_reply(&Reply::Array(vec![Reply::Nil, Reply::Integer(1)])), None);
+    }
+}
