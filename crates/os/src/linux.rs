@@ -2,9 +2,12 @@
 
 use std::{fs, io, os::fd::AsFd, path::Path, time::Duration};
 
-use nix::sys::{
-    prctl,
-    resource::{UsageWho, getrusage},
+use nix::{
+    fcntl::{PosixFadviseAdvice, posix_fadvise},
+    sys::{
+        prctl,
+        resource::{UsageWho, getrusage},
+    },
 };
 use socket2::SockRef;
 
@@ -40,6 +43,11 @@ pub fn thread_sleeps() -> Option<i64> {
 /// The socket isn't one of TCP.
 pub fn limit_unacknowledged(socket: &impl AsFd, limit: Duration) -> io::Result<()> {
     SockRef::from(socket).set_tcp_user_timeout(Some(limit))
+}
+
+/// Makes the next read of a synced file go to its disk, if the file system allows that.
+pub fn evict_from_page_cache(file: &fs::File) {
+    let _ = posix_fadvise(file, 0, 0, PosixFadviseAdvice::POSIX_FADV_DONTNEED);
 }
 
 /// Makes freed memory go back to the system. The C library returns each block of at least this many

@@ -2,7 +2,7 @@
 
 #![allow(missing_docs, clippy::missing_errors_doc, reason = "the documentation is built on Linux")]
 
-use std::{io, os::fd::AsFd, time::Duration};
+use std::{fs, io, os::fd::AsFd, time::Duration};
 
 pub fn resident_bytes() -> Option<u64> {
     None
@@ -28,6 +28,8 @@ pub fn thread_sleeps() -> Option<i64> {
 pub fn limit_unacknowledged(_: &impl AsFd, _: Duration) -> io::Result<()> {
     Ok(())
 }
+
+pub fn evict_from_page_cache(_: &fs::File) {}
 
 pub fn return_large_blocks(_: usize) {}
 

@@ -43,7 +43,12 @@ impl ApplyLag {
     /// Whether the state machine is stuck in one batch of entries, as during a slow write. One that
     /// is behind but makes progress isn't stalled.
     pub(crate) fn is_stalled(&self, now: u64) -> bool {
-        self.ticks(now).min(now - self.progress_at) >= STALL_TICKS
+        self.stalled_ticks(now) >= STALL_TICKS
+    }
+
+    /// Number of ticks for which the state machine has had entries, and has finished none.
+    pub(crate) fn stalled_ticks(&self, now: u64) -> u64 {
+        self.ticks(now).min(now - self.progress_at)
     }
 
     /// Whether committed entries wait for the state machine longer than usual.

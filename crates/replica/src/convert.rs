@@ -146,7 +146,10 @@ fn kind_to_raft(kind: MessageKind) -> eraftpb::MessageType {
         MessageKind::TimeoutNow => Raft::MsgTimeoutNow,
         MessageKind::ReadIndex => Raft::MsgReadIndex,
         MessageKind::ReadIndexResponse => Raft::MsgReadIndexResp,
-        MessageKind::ClientQuery | MessageKind::ProposalsDropped => {
+        MessageKind::ClientQuery
+        | MessageKind::ProposalsDropped
+        | MessageKind::Probe
+        | MessageKind::ProbeResponse => {
             unreachable!("raft-rs gets no message of the kind {kind:?}")
         }
     }
@@ -172,6 +175,7 @@ pub(crate) fn message_from_raft(mut raft: eraftpb::Message) -> Message {
         origin_ms: 0,
         listens: false,
         disk_full: false,
+        vitals: None,
     }
 }
 

@@ -94,11 +94,23 @@ pub enum Input {
         /// Unix time in milliseconds. It may be wrong, and may go back.
         unix_ms: u64,
         /// Time of a clock that never goes back. Only differences count.
-        uptime_ms: u64,
+        uptime_us: u64,
     },
     /// A tick of the driver's clock has passed ([`Config::tick_ms`](crate::Config)).
     Tick,
     Message(Message),
+    /// More of a [bulk](crate::MessageKind::is_bulk) message has arrived, but not all of it. Report
+    /// this a few times in each election timeout, so that a slow link doesn't count as broken.
+    Receiving {
+        from: NodeId,
+        /// The part of the message that has arrived so far.
+        bytes: u64,
+    },
+    /// The speed of the state's disk. Report it a few times in each election timeout.
+    StateDisk {
+        /// The duration of the latest probe, or the age of an operation that hangs.
+        delay_us: u64,
+    },
     /// Whether this server has clients that wait for other clients' writes, such as subscribers. If
     /// so, the leader tells this member of each commit at once, not with the next heartbeat.
     Listening(bool),
@@ -270,6 +282,11 @@ pub struct Persist {
 }
 
 impl Persist {
+    /// Whether this write changes nothing, and only tests that the disk of an idle log works.
+    pub fn is_probe(&self) -> bool {
+        *self == Persist { number: self.number, sync: true, ..Persist::default() }
+    }
+
     /// Returns the write that resets a log which ends before the last applied entry. A crash can
     /// leave such a log: during the installation of a snapshot, or after a flush of the state with
     /// entries that weren't in the log yet.

@@ -67,7 +67,9 @@
 //!   leader that hears from no majority steps down (CheckQuorum; thesis, sections 9.6 and 6.2). So
 //!   a member with a bad connection doesn't disturb the others.
 //! - A leader needn't wait for its own disk. An entry is committed and applied once the disks of
-//!   any majority have it. A leader whose disk hangs hands leadership over.
+//!   any majority have it.
+//! - A leader makes way for another voter if it can't replicate, if its disk hangs, or if it stays
+//!   several times slower than that voter would be ([`health`]).
 //! - The leader stamps each entry with the cluster clock, which follows a majority of the
 //!   servers' clocks, and never goes back. Keys and sessions expire by this clock, so they
 //!   expire at the same entry on every member.
@@ -81,6 +83,7 @@
 //! | `requests` | this member's writes without an outcome, and writes forwarded by other members |
 //! | `read_index` | linearizable reads |
 //! | [`reconciler`] | chooses the next change of the membership |
+//! | [`health`] | probes of links and disks, the health of the group, and when a leader resigns |
 //! | `log` | the newest log entries in memory, pending disk writes, and the rule for trimming |
 //! | `clock` | the cluster clock |
 //! | `apply_lag` | how long committed entries wait to be applied |
@@ -104,6 +107,7 @@ mod directory;
 mod disk_space;
 mod empty_entries;
 mod gossip;
+pub mod health;
 pub mod io;
 mod log;
 pub mod message;
@@ -117,6 +121,7 @@ mod status;
 
 pub use config::{Config, Restored};
 pub use directory::{Directory, Masters};
+pub use health::{Condition, Fault, Handicap, Health, MemberHealth, Part, Slowness};
 pub use io::{
     Answer, DiskSpace, Input, LogRead, NotExecuted, Outage, Output, Persist, Read, Recipient, Request,
     Ticket, Unknown,
@@ -125,4 +130,4 @@ pub use log::flush_threshold;
 pub use message::{HardState, Message, MessageKind, SnapshotMeta};
 pub use replica::Replica;
 pub use report::{Readiness, Report};
-pub use status::{Follower, Role, Status};
+pub use status::{Role, Status};

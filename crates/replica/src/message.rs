@@ -6,6 +6,8 @@
 use bytes::Bytes;
 use pontoon_kv::{ClusterTime, ConfState, Entry, Index, NodeId, Term};
 
+use crate::health::Vitals;
+
 /// The persistent state of a member besides its log (Raft paper, figure 2).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct HardState {
@@ -77,6 +79,23 @@ pub enum MessageKind {
     /// The leader had no room for some of the receiver's proposals. Those that it has accepted are
     /// in its log up to `index`.
     ProposalsDropped = 16,
+    /// Tests the path of appends between any two members, in any term: `index` is the sender's
+    /// uptime in microseconds, and `context` is padding.
+    Probe = 17,
+    /// The response to a probe: the probe's `index`, and `vitals`. A member that gets no probes
+    /// sends it anyway, with index 0.
+    ProbeResponse = 18,
+}
+
+impl MessageKind {
+    /// Whether such messages can be large. They share a connection, and all others share a second
+    /// one, so that heartbeats and votes never wait for a large entry.
+    pub fn is_bulk(self) -> bool {
+        matches!(
+            self,
+            MessageKind::Append | MessageKind::Propose | MessageKind::ClientQuery | MessageKind::Probe
+        )
+    }
 }
 
 /// A message between two members of a group. The fields that its kind doesn't use are zero or
@@ -117,6 +136,8 @@ pub struct Message {
     /// In a response to a heartbeat: the sender's disk is nearly full. In a heartbeat: no majority
     /// of the voters has space.
     pub disk_full: bool,
+    /// In a response to a probe: the sender's measurements.
+    pub vitals: Option<Box<Vitals>>,
 }
 
 impl Message {
@@ -141,6 +162,7 @@ impl Message {
             origin_ms: 0,
             listens: false,
             disk_full: false,
+            vitals: None,
         }
     }
 }

@@ -28,9 +28,9 @@ use pontoon_kv::{ConfState, Members, NodeId};
 /// Maximum number of voters. More voters would make every write slower.
 const VOTERS_MAX: usize = 5;
 
-/// The state of all members, as far as the leader knows it.
+/// The members' part in replication over the leader's last checks.
 #[derive(Debug, Clone, Default)]
-pub struct Health {
+pub struct Activity {
     /// Members that store entries now. Since the leader's last check, each has sent a message, and
     /// has stored an entry or needed none.
     pub storing: BTreeSet<NodeId>,
@@ -54,7 +54,7 @@ pub enum Step {
 }
 
 /// Returns the next step toward the member records, or `None` if the membership agrees with them.
-pub fn next_step(leader: NodeId, now: &ConfState, members: &Members, health: &Health) -> Option<Step> {
+pub fn next_step(leader: NodeId, now: &ConfState, members: &Members, activity: &Activity) -> Option<Step> {
     if now.is_joint() {
         if now.voters.contains(&leader) {
             return Some(Step::Change(completed(now)));
@@ -74,16 +74,16 @@ pub fn next_step(leader: NodeId, now: &ConfState, members: &Members, health: &He
     }
 
     let waits = |node: &&NodeId| members.get(**node).is_some_and(|member| member.for_split.is_some());
-    let stays = |node: &&NodeId| !is_leaving(node) && !waits(node) && health.responsive.contains(node);
+    let stays = |node: &&NodeId| !is_leaving(node) && !waits(node) && activity.responsive.contains(node);
     let (spares, lagging): (Vec<NodeId>, Vec<NodeId>) =
-        now.learners.iter().filter(stays).partition(|node| health.caught_up.contains(node));
+        now.learners.iter().filter(stays).partition(|node| activity.caught_up.contains(node));
     // Voters that don't answer leave first, so that more of the remaining voters answer.
     let leaving = now.voters.iter().filter(is_leaving);
-    let leaving = leaving.min_by_key(|voter| (health.responsive.contains(voter), **voter == leader));
+    let leaving = leaving.min_by_key(|voter| (activity.responsive.contains(voter), **voter == leader));
     if leaving.is_some() && spares.is_empty() && !lagging.is_empty() {
         return Some(Step::Await(lagging)); // One of them is about to become a spare.
     }
-    let silent = || now.voters.iter().find(|voter| health.silent.contains(voter) && !spares.is_empty());
+    let silent = || now.voters.iter().find(|voter| activity.silent.contains(voter) && !spares.is_empty());
     let (promoted, demoted) = match leaving.or_else(silent) {
         Some(voter) => (&spares[..spares.len().min(1)], Some(*voter)),
         None => (&spares[..promotions(now.voters.len(), spares.len())], None),
@@ -92,7 +92,7 @@ pub fn next_step(leader: NodeId, now: &ConfState, members: &Members, health: &He
         return None;
     }
     let next = joint(now, promoted, demoted);
-    let stores = |voter: &&NodeId| **voter == leader || health.storing.contains(voter);
+    let stores = |voter: &&NodeId| **voter == leader || activity.storing.contains(voter);
     let (storing, others): (Vec<NodeId>, Vec<NodeId>) = next.voters.iter().partition(stores);
     Some(if storing.len() > others.len() { Step::Change(next) } else { Step::Await(others) })
 }

@@ -1,8 +1,10 @@
 //! The state of one member, and the function that steps it.
 
+mod flow_control;
 mod founding;
 mod inputs;
 mod membership;
+mod monitoring;
 mod mutants;
 mod proposals;
 mod ready;
@@ -28,6 +30,7 @@ use crate::{
     disk_space::ClusterSpace,
     empty_entries::EmptyEntries,
     gossip::Gossip,
+    health::{Monitor, Resignation},
     io::{Answer, DiskSpace, Input, Output, Ticket},
     log::{DiskProgress, LogWindow, SnapshotViews, Trim, WriteQueue},
     read_index::ReadIndex,
@@ -80,7 +83,11 @@ pub struct Replica {
     coordinator: Coordinator,
     new_server: NewServer,
     gossip: Gossip,
-    /// The tick of the last message from each member.
+    monitor: Monitor,
+    resignation: Resignation,
+    /// On a leader: the tick at which it last asked each paused follower for its position.
+    asked_at: BTreeMap<NodeId, u64>,
+    /// The tick of the last Raft message from each member.
     heard_at: BTreeMap<NodeId, u64>,
     /// The last tick at which this member led, or got a message from its leader.
     led_at: u64,
@@ -110,6 +117,9 @@ impl Replica {
             forwarded: Forwarded::new(config.uncommitted_bytes_max),
             repeat_at: None,
             commit_notifier: CommitNotifier::default(),
+            monitor: Monitor::new(&config),
+            resignation: Resignation::new(config.election_ticks.into()),
+            asked_at: BTreeMap::new(),
             config,
             raft,
             now: 0,
@@ -154,9 +164,11 @@ impl Replica {
     /// disk write, one message to each follower and one [`Output::Apply`].
     pub fn step(&mut self, input: Input) {
         match input {
-            Input::Clock { unix_ms, uptime_ms } => self.on_clock(unix_ms, uptime_ms),
+            Input::Clock { unix_ms, uptime_us } => self.on_clock(unix_ms, uptime_us),
             Input::Tick => self.on_tick(),
             Input::Message(message) | Input::SnapshotReceived(message) => self.on_message(message),
+            Input::Receiving { from, bytes } => self.monitor.on_receiving(from, bytes),
+            Input::StateDisk { delay_us } => self.monitor.on_state_disk(delay_us),
             Input::Listening(listens) => self.listens = listens,
             // A request only joins a queue, so raft-rs keeps its election timeout.
             Input::Request(ticket, request) => return self.on_request(ticket, request),
@@ -197,6 +209,7 @@ impl Replica {
         if !self.new_server.has_left() {
             self.take_part();
         }
+        self.monitor.observe_log(self.writes.disk().oldest_pending());
         if !self.messages.is_empty() {
             self.report_own_state();
             self.outputs.push(Output::Send(std::mem::take(&mut self.messages)));
@@ -257,6 +270,7 @@ impl Replica {
             waiting: self.waiting() as u64,
             is_stopping: self.stopping,
             is_removed: self.is_removed(),
+            resignation: self.resignation.recent(),
         }
     }
 

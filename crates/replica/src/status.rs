@@ -4,6 +4,8 @@ use std::sync::Arc;
 
 use pontoon_kv::{ConfState, Index, NodeId, Term};
 
+use crate::Handicap;
+
 /// A member's role in its current term (Raft paper, section 5.1).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum Role {
@@ -26,21 +28,6 @@ impl Role {
             Role::Learner => "learner",
         }
     }
-}
-
-/// Another member, as its leader sees it.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Follower {
-    pub node: NodeId,
-    /// The last entry that is known to be in the member's log.
-    pub matched: Index,
-    /// Whether the member has sent a message recently.
-    pub is_responsive: bool,
-    pub has_space: bool,
-    /// False if the member lacked entries at the last two checks, and stored none in between.
-    pub stores_entries: bool,
-    /// Whether the next change of the membership waits for this member.
-    pub is_awaited: bool,
 }
 
 /// The role, log positions and queue sizes of a member.
@@ -77,6 +64,9 @@ pub struct Status {
     pub is_stopping: bool,
     /// Whether other members say that this one was removed from the cluster.
     pub is_removed: bool,
+    /// The tick and the reason of the member's last attempt to make way for a better leader.
+    /// `None`: it has made none in the last minutes.
+    pub resignation: Option<(u64, Handicap)>,
 }
 
 impl Status {

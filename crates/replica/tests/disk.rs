@@ -37,8 +37,9 @@ fn a_leader_whose_disk_hangs_hands_over() {
     let mut leader = Script::leader(3);
     leader.disk_hangs = true;
     leader.client(1, "INCR n");
-    let attempts = ["+65 n3 < lead", "+129 n3 < lead", "+193 n3 < lead"];
+    let attempts = ["+113 n3 < lead", "+145 n3 < lead"];
     assert_eq!(leader.pass(200), [&["+1 apply 1", "+1 1: 1"], &attempts[..]].concat());
+    assert_eq!(leader.replica.status().leader, None, "it steps down, because the transfer has failed");
 }
 
 #[test]

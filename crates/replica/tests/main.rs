@@ -2,7 +2,9 @@
 
 mod bounds;
 mod disk;
+mod flow_control;
 mod founding;
+mod health;
 mod membership;
 mod reads;
 mod reconciler;

@@ -9,7 +9,7 @@ use pontoon_kv::{
     Addresses, Applied, CallId, Change, ConfState, Entry, FolderId, Index, Levels, Machine, MemStore, NodeId,
     Proposal, Proposals, Term,
 };
-use pontoon_replica::reconciler::{Health, Step, next_step};
+use pontoon_replica::reconciler::{Activity, Step, next_step};
 
 struct Cluster {
     machine: Machine<MemStore>,
@@ -61,8 +61,8 @@ impl Cluster {
             let responsive: BTreeSet<NodeId> = nodes.difference(&self.dead).copied().collect();
             let caught_up: BTreeSet<NodeId> = responsive.difference(&self.lagging).copied().collect();
             let storing = caught_up.clone();
-            let health = Health { storing, responsive, silent: self.dead.clone(), caught_up };
-            match next_step(NodeId(self.leader), &membership, self.machine.members(), &health) {
+            let activity = Activity { storing, responsive, silent: self.dead.clone(), caught_up };
+            match next_step(NodeId(self.leader), &membership, self.machine.members(), &activity) {
                 None => return lines,
                 Some(Step::Await(members)) => {
                     lines.push(format!("awaits {}", ids(&members)));

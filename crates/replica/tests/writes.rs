@@ -171,7 +171,7 @@ fn no_voter_leaves_while_another_one_misses_heartbeats() {
     leader.step(Input::Members(members));
     let outputs: Vec<String> = pass_without_2(&mut leader, check_ticks);
     assert!(!outputs.iter().any(|line| line.starts_with("write")), "{outputs:?}");
-    assert!(leader.replica.followers().expect("it leads")[0].is_awaited);
+    assert!(leader.replica.health().expect("it leads").members[1].is_awaited);
     let outputs = leader.pass(check_ticks);
     assert!(outputs.iter().any(|line| line.contains("write")), "{outputs:?}");
 }

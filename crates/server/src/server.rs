@@ -40,9 +40,9 @@ use crate::{
     peer::{self, GroupSink, Peers},
     settings::{GROUP, LOG_BYTES_DEFAULT, MemoryCheck},
     workers::{
-        Applier, Core, DiskThreads, DiskTimeout, Disks, Fatal, LogFaults, LogReader, LogWriter, OnDemand,
-        PinnedViews, Prefetcher, QueuedBytes, ReadScheduler, ReadWorker, SpaceWatch, StagedSnapshots, digest,
-        pin_for_backups,
+        Applier, Core, DiskDelay, DiskProbe, DiskThreads, DiskTimeout, Disks, Fatal, LogFaults, LogReader,
+        LogWriter, OnDemand, PinnedViews, Prefetcher, QueuedBytes, ReadScheduler, ReadWorker, SpaceWatch,
+        StagedSnapshots, digest, pin_for_backups,
         threads::{Spawner, Threads},
     },
 };
@@ -418,6 +418,7 @@ impl CoreBuilder {
             reader: log_reader.clone(),
             queued_entries: queued_entries.clone(),
             disk: disks.log.watch.clone(),
+            probe: DiskProbe::new(disks.log.folder.clone()),
             faults: LogFaults {
                 fsync_delay: settings.fault_fsync_delay,
                 hang_file: settings.fault_hang_file.clone(),
@@ -430,6 +431,7 @@ impl CoreBuilder {
         // A lower limit of the log doesn't count, because the state store needs the space.
         let log_bytes_max = settings.snapshot_log_bytes.unwrap_or_default().max(LOG_BYTES_DEFAULT);
         let low_bytes = settings.disk_reserve_bytes.unwrap_or(LOW_PER_LOG * log_bytes_max);
+        let state_delay = Arc::new(DiskDelay::new(disks.state.watch.clone()));
         let space = SpaceWatch {
             folders: [disks.log.folder.clone(), disks.state.folder.clone()],
             data_folder: self.data_folder.clone(),
@@ -437,6 +439,8 @@ impl CoreBuilder {
             low_bytes,
             exhausted_bytes: low_bytes / 2,
             state: state.clone(),
+            state_probe: DiskProbe::new(disks.state.folder.clone()),
+            state_delay: state_delay.clone(),
             staged: self.staged.clone(),
             core: core(),
             core_runs,
@@ -448,6 +452,7 @@ impl CoreBuilder {
             apply,
             reads,
             state,
+            state_delay,
             queued_entries,
             queued_outcomes,
             pinned,

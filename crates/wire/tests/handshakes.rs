@@ -285,20 +285,20 @@ fn two_programs_use_the_lower_of_their_highest_protocols() {
 
 #[test]
 fn programs_without_a_common_protocol_name_each_other() {
-    let newer = Identity { program: program("9.1", 8..=9), ..identity(1) };
+    let newer = Identity { program: program("9.1", 9..=10), ..identity(1) };
     let (left, right) = run_unchanged(newer.clone(), identity(2));
     let (ours, theirs) = (Program::default(), newer.program);
     assert_eq!(right, Err(HandshakeError::Version { ours, theirs }));
     let Err(HandshakeError::Refused(Refusal { text: why, .. })) = left else { panic!("{left:?}") };
-    assert!(why.contains("runs Pontoon 9.1 (versions 8 to 9), this one Pontoon "), "{why}");
+    assert!(why.contains("runs Pontoon 9.1 (versions 9 to 10), this one Pontoon "), "{why}");
     assert!(why.ends_with("upgrade the older one"), "{why}");
 }
 
 #[test]
 fn a_newer_version_is_named_before_its_fields_are_parsed() {
-    let mut hello = BytesMut::from(&b"PONT\x01\x0f\0\0\0\x08\0\x09\0\x01\08\x01\0\0\0\x01\0\0\0"[..]);
+    let mut hello = BytesMut::from(&b"PONT\x01\x0f\0\0\0\x09\0\x0a\0\x01\08\x01\0\0\0\x01\0\0\0"[..]);
     let end = responder(identity(2)).step(&mut hello, &mut BytesMut::new());
-    let (ours, theirs) = (Program::default(), program("8", 8..=9));
+    let (ours, theirs) = (Program::default(), program("8", 9..=10));
     assert_eq!(end, Err(HandshakeError::Version { ours, theirs }));
 }
 

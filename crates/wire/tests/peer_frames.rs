@@ -5,7 +5,10 @@ use std::{fs, path::Path};
 use bytes::{Bytes, BytesMut};
 use pontoon_kv::{ClusterTime, ConfState, Entry, GroupId, Index, NodeId, Term};
 use pontoon_random::{Rng, for_seeds};
-use pontoon_replica::{Message, MessageKind, SnapshotMeta};
+use pontoon_replica::{
+    Message, MessageKind, SnapshotMeta,
+    health::{DiskVitals, Latency, LinkVitals, Vitals},
+};
 use pontoon_wire::{
     handshake::{Handshake, Identity, Program, Purpose, peek},
     peer::{
@@ -14,7 +17,7 @@ use pontoon_wire::{
 };
 use xxhash_rust::xxh3::xxh3_64;
 
-const KINDS: [MessageKind; 16] = [
+const KINDS: [MessageKind; 18] = [
     MessageKind::Propose,
     MessageKind::Append,
     MessageKind::AppendResponse,
@@ -31,6 +34,8 @@ const KINDS: [MessageKind; 16] = [
     MessageKind::ReadIndexResponse,
     MessageKind::ClientQuery,
     MessageKind::ProposalsDropped,
+    MessageKind::Probe,
+    MessageKind::ProbeResponse,
 ];
 
 fn message(random: &mut Rng) -> Message {
@@ -77,6 +82,33 @@ fn message(random: &mut Rng) -> Message {
         context: data(random),
         clock: ClusterTime(random.magnitude()),
         origin_ms: random.magnitude(),
+        vitals: random.one_in(3).then(|| Box::new(vitals(random))),
+    }
+}
+
+fn vitals(random: &mut Rng) -> Vitals {
+    let latency = |random: &mut Rng| {
+        random.one_in(2).then(|| Latency { mean_us: random.magnitude(), min_us: random.magnitude() })
+    };
+    let disk = |random: &mut Rng| DiskVitals { is_stalled: random.one_in(2), latency: latency(random) };
+    let link = |random: &mut Rng| LinkVitals {
+        peer: NodeId(random.magnitude()),
+        is_heard: random.one_in(2),
+        works_inbound: random.one_in(2),
+        works_outbound: random.one_in(2),
+        is_receiving: random.one_in(2),
+        round_trip_us: random.magnitude(),
+        latency: latency(random),
+    };
+    Vitals {
+        last: Index(random.magnitude()),
+        stored: Index(random.magnitude()),
+        applied: Index(random.magnitude()),
+        log: disk(random),
+        state: disk(random),
+        is_loaded: random.one_in(2),
+        has_resigned: random.one_in(2),
+        links: (0..random.index(4)).map(|_| link(random)).collect(),
     }
 }
 

@@ -9,7 +9,7 @@ use crate::io::Persist;
 /// Approximate memory of a pending write without the data of its entries, in bytes.
 const WRITE_BYTES: u64 = 256;
 
-/// Pending writes of the log, and whether the disk hangs.
+/// Pending writes of the log.
 ///
 /// - `pending` has the unfinished writes that need an fsync, in order. A trim needs no fsync and
 ///   may be delayed, so it isn't tracked.
@@ -21,7 +21,6 @@ pub(crate) struct DiskProgress {
     written: Index,
     pending: VecDeque<PendingWrite>,
     pending_bytes: u64,
-    stalled_ticks: u64,
 }
 
 struct PendingWrite {
@@ -64,14 +63,7 @@ impl DiskProgress {
             let write = self.pending.pop_front().expect("there is a front");
             self.written = write.last;
             self.pending_bytes -= write.bytes;
-            self.stalled_ticks = 0;
         }
-    }
-
-    /// Counts a tick. `committed` is the current commit index.
-    pub(crate) fn tick(&mut self, committed: Index) {
-        let stalls = self.pending.front().is_some_and(|oldest| oldest.last <= committed);
-        self.stalled_ticks = if stalls { self.stalled_ticks + 1 } else { 0 };
     }
 
     pub(crate) fn written(&self) -> Index {
@@ -85,14 +77,6 @@ impl DiskProgress {
 
     pub(crate) fn pending_bytes(&self) -> u64 {
         self.pending_bytes
-    }
-
-    /// Returns the number of ticks for which this disk has hung. A disk hangs if it finishes no
-    /// write, although a majority of the members already has the entries of its oldest pending
-    /// write. If the other disks are slow, too, the result is 0, because another leader wouldn't be
-    /// faster.
-    pub(crate) fn stalled_ticks(&self) -> u64 {
-        self.stalled_ticks
     }
 }
 
@@ -131,18 +115,5 @@ mod tests {
         assert_eq!(disk.written(), Index(150));
         disk.finish(2);
         assert_eq!(disk.written(), Index(160));
-    }
-
-    #[test]
-    fn a_disk_stalls_if_others_commit_its_pending_entries() {
-        let mut disk = DiskProgress::default();
-        disk.begin(&append(1, 1..=4));
-        (0..9).for_each(|_| disk.tick(Index(3)));
-        assert_eq!(disk.stalled_ticks(), 0, "the other disks are no faster");
-        (0..9).for_each(|_| disk.tick(Index(4)));
-        assert_eq!(disk.stalled_ticks(), 9);
-        disk.begin(&append(2, 5..=5));
-        disk.finish(1);
-        assert_eq!(disk.stalled_ticks(), 0);
     }
 }

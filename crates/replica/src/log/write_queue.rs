@@ -2,8 +2,6 @@
 
 use std::collections::VecDeque;
 
-use pontoon_kv::Index;
-
 use super::DiskProgress;
 use crate::{
     io::Persist,
@@ -64,10 +62,6 @@ impl WriteQueue {
         self.disk.oldest_pending().is_none_or(|oldest| oldest > number)
     }
 
-    pub(crate) fn tick(&mut self, committed: Index) {
-        self.disk.tick(committed);
-    }
-
     pub(crate) fn is_installing(&self) -> bool {
         self.installing.is_some()
     }
@@ -87,8 +81,9 @@ impl WriteQueue {
     pub(crate) fn push(&mut self, mut persist: Persist) -> Option<Persist> {
         self.last += 1;
         persist.number = self.last;
-        let pending = self.hard_state.take();
-        persist.hard_state = persist.hard_state.or(pending);
+        if !persist.is_probe() {
+            persist.hard_state = persist.hard_state.or(self.hard_state.take());
+        }
         if persist.sync {
             self.last_synced = self.last;
             self.disk.begin(&persist);

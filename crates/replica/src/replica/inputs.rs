@@ -4,7 +4,7 @@ use pontoon_kv::{
     Index, NodeId, Term,
     mutants::{Mutant, planted},
 };
-use raft::{ProgressState, SnapshotStatus, StateRole, eraftpb::EntryType};
+use raft::{SnapshotStatus, StateRole, eraftpb::EntryType};
 
 use super::Replica;
 use crate::{
@@ -12,9 +12,6 @@ use crate::{
     io::{Answer, LogRead, NotExecuted, Output},
     requests::GiveUp,
 };
-
-/// A leader's disk counts as hanging if it finishes no write for this many election timeouts.
-const DISK_TIMEOUT_ELECTIONS: u64 = 4;
 
 /// An [`Input::Removed`](crate::Input::Removed) expires after this many election timeouts. If this
 /// server was really removed, the input comes again before that.
@@ -29,7 +26,7 @@ impl Replica {
         self.read_index.on_tick(&mut self.raft, self.now);
         let committed = self.new_server.pause().unwrap_or(Index(self.raft.raft.raft_log.committed));
         self.apply_lag.on_tick(self.now, committed, self.applied);
-        self.check_disk();
+        self.check_health();
         self.leave_again();
         self.append_empty_entry();
         self.check_members();
@@ -62,18 +59,6 @@ impl Replica {
         }
     }
 
-    /// Hands leadership over if this leader's disk hangs and the other disks don't. Tries again if
-    /// that fails.
-    fn check_disk(&mut self) {
-        self.writes.tick(Index(self.raft.raft.raft_log.committed));
-        let timeout = DISK_TIMEOUT_ELECTIONS * u64::from(self.config.election_ticks);
-        let stalled = self.writes.disk().stalled_ticks();
-        let hangs = stalled > 0 && stalled.is_multiple_of(timeout);
-        if hangs && self.leads() {
-            self.hand_over();
-        }
-    }
-
     /// Hands leadership over again if this server is stopping and still leads: the successor may
     /// have failed.
     fn leave_again(&mut self) {
@@ -98,9 +83,20 @@ impl Replica {
     /// that can't be handled now is dropped, and its sender repeats it.
     pub(super) fn on_message(&mut self, message: Message) {
         let is_other = message.to != self.config.node || message.kind == MessageKind::ClientQuery;
-        if is_other || self.new_server.drops(message.kind) || self.is_stale_rejection(&message) {
+        if is_other || self.new_server.drops(message.kind) {
             return;
         }
+        if message.kind.is_bulk() {
+            self.monitor.on_bulk(&message);
+        }
+        match message.kind {
+            MessageKind::Probe => self.on_probe(&message),
+            MessageKind::ProbeResponse => self.monitor.on_response(message),
+            _ => self.on_raft_message(message),
+        }
+    }
+
+    fn on_raft_message(&mut self, message: Message) {
         // In a `TransferLeader`, `from` is the member that should lead, not the sender.
         if message.kind != MessageKind::TransferLeader {
             self.heard_at.insert(message.from, self.now);
@@ -143,32 +139,24 @@ impl Replica {
             MessageKind::RequestPreVoteResponse if !message.reject && self.is_founding() => {
                 return self.on_first_pre_vote(message);
             }
-            MessageKind::Heartbeat => self.disk_space.on_heartbeat(message.disk_full),
+            MessageKind::Heartbeat => {
+                self.disk_space.on_heartbeat(message.disk_full);
+                self.step_raft(message);
+            }
             MessageKind::HeartbeatResponse => {
                 self.read_index.on_heartbeat_response(message.from, &message.context);
-                self.probe_after(message.commit, message.from);
                 self.commit_notifier.set_listening(message.from, message.listens);
                 self.disk_space.on_response(message.from, message.disk_full);
+                self.step_heartbeat_response(message);
             }
-            _ => {}
+            MessageKind::AppendResponse => self.step_append_response(message),
+            _ => self.step_raft(message),
         }
-        // An error means that the message is outdated, such as one from a removed member.
-        let _ = self.raft.step(convert::message_to_raft(message));
         if planted(Mutant::CountsOlderTerms) {
             self.commit_older_terms();
         }
         if planted(Mutant::NewVotersCommit) {
             self.commit_with_new_voters();
-        }
-    }
-
-    /// Makes raft-rs start its next probe of a follower's log behind `committed`, the follower's
-    /// own commit index. The follower has all entries up to there. Otherwise, a follower whose disk
-    /// hangs would get those entries again with every probe, because it can't acknowledge them.
-    fn probe_after(&mut self, committed: Index, follower: NodeId) {
-        let progress = self.raft.raft.mut_prs().get_mut(follower.0);
-        if let Some(progress) = progress.filter(|progress| progress.state == ProgressState::Probe) {
-            progress.next_idx = progress.next_idx.max(committed.0 + 1);
         }
     }
 
@@ -185,25 +173,6 @@ impl Replica {
     pub(super) fn would_lead_too_early(&self) -> bool {
         let raft = &self.raft.raft;
         !self.leads() && raft.prs().is_singleton() && raft.raft_log.last_index() > raft.raft_log.persisted
-    }
-
-    /// Whether the message rejects an append, but a later acknowledgement has overtaken it.
-    ///
-    /// raft-rs 0.7.0 would act on the rejection, and end up with `next <= matched` (fixed upstream,
-    /// unreleased). Dropping the rejection is safe, because a follower never loses entries that it
-    /// has acknowledged.
-    fn is_stale_rejection(&self, message: &Message) -> bool {
-        if message.kind != MessageKind::AppendResponse
-            || !message.reject
-            || message.request_snapshot != Index(0)
-        {
-            return false;
-        }
-        let progress = self.raft.raft.prs().get(message.from.0);
-        progress.is_some_and(|progress| {
-            progress.state != ProgressState::Replicate
-                && (message.index.0 <= progress.matched || message.reject_hint.0 < progress.matched)
-        })
     }
 
     pub(super) fn on_persisted(&mut self, number: u64) {
@@ -277,7 +246,7 @@ impl Replica {
     }
 
     /// Hands leadership over to the responsive voter with the longest log, if possible to one that
-    /// stores entries and has disk space. A voter that is being replaced doesn't count.
+    /// stores entries, has disk space and is healthy. A voter that is being replaced doesn't count.
     pub(super) fn hand_over(&mut self) {
         let (raft, voters, since) = (&self.raft.raft, &self.membership.voters, self.responsive_since());
         let can_lead = |id: NodeId| {
@@ -285,9 +254,10 @@ impl Replica {
             id.0 != raft.id && is_responsive && voters.contains(&id)
         };
         let voters = raft.prs().iter().filter(|(id, _)| can_lead(NodeId(**id)));
+        let survey = self.survey();
         let rank = |id: u64, matched| {
             let (stores_entries, node) = (self.membership_changes.stores_entries(NodeId(id)), NodeId(id));
-            (stores_entries, self.disk_space.has_space(node), matched, id)
+            (stores_entries, self.disk_space.has_space(node), survey.rank(node), matched, id)
         };
         if let Some((to, _)) = voters.max_by_key(|(id, progress)| rank(**id, progress.matched)) {
             let to = *to;

@@ -23,9 +23,8 @@ use raft::eraftpb::{self, ConfChangeSingle, ConfChangeTransition, ConfChangeType
 use super::Replica;
 use crate::{
     convert,
-    reconciler::{Health, Step, next_step},
+    reconciler::{Activity, Step, next_step},
     split::Stage,
-    status::Follower,
 };
 
 /// A learner has caught up when it had nearly the whole log at this many consecutive checks of the
@@ -65,6 +64,11 @@ impl MembershipChanges {
     /// answer heartbeats without storing anything.
     pub(super) fn stores_entries(&self, member: NodeId) -> bool {
         !self.stalled.contains(&member)
+    }
+
+    /// Whether the next change of the membership waits for this member.
+    pub(super) fn awaits(&self, member: NodeId) -> bool {
+        self.awaited.contains(&member)
     }
 
     /// Remembers each membership that a committed entry contains, until the state machine has
@@ -257,7 +261,7 @@ impl Replica {
         }
         self.membership_changes.is_due = false;
         self.membership_changes.awaited.clear();
-        match next_step(self.config.node, &self.membership, &self.members, &self.health()) {
+        match next_step(self.config.node, &self.membership, &self.members, &self.activity()) {
             None => {}
             Some(Step::Await(members)) => self.membership_changes.awaited = members,
             Some(Step::HandOver) if self.may_transfer() => self.hand_over(),
@@ -266,26 +270,7 @@ impl Replica {
         }
     }
 
-    /// Returns the other members, or `None` if this server doesn't lead.
-    pub fn followers(&self) -> Option<Vec<Follower>> {
-        if !self.leads() {
-            return None;
-        }
-        let responsive = self.health().responsive;
-        let progress = |node: NodeId| self.raft.raft.prs().get(node.0);
-        let follower = |node| Follower {
-            node,
-            matched: Index(progress(node).map_or(0, |progress| progress.matched)),
-            is_responsive: responsive.contains(&node),
-            has_space: self.disk_space.has_space(node),
-            stores_entries: self.membership_changes.stores_entries(node),
-            is_awaited: self.membership_changes.awaited.contains(&node),
-        };
-        let others = self.membership.nodes().filter(|node| *node != self.config.node);
-        Some(others.collect::<BTreeSet<_>>().into_iter().map(follower).collect())
-    }
-
-    fn health(&self) -> Health {
+    fn activity(&self) -> Activity {
         let leader_since = self.membership_changes.leader_since;
         let heard_at = |node: &NodeId| self.heard_at.get(node).copied();
         let silence = |node: &NodeId| self.now - heard_at(node).unwrap_or_default().max(leader_since);
@@ -303,7 +288,7 @@ impl Replica {
             stored >= changes.last_checked || has_progress() || planted(Mutant::LearnerVotesEarly)
         });
         let checks_kept_up = changes.checks_kept_up.iter();
-        Health {
+        Activity {
             storing,
             responsive: heard_since(self.responsive_since()),
             silent: others()

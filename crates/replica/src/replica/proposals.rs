@@ -33,6 +33,7 @@ impl Replica {
     }
 
     pub(super) fn on_request(&mut self, ticket: Ticket, request: Request) {
+        self.monitor.on_request();
         if self.stopping {
             self.answers.push((ticket, Answer::NotExecuted(NotExecuted::Stopping)));
             return;

@@ -37,6 +37,7 @@ impl Replica {
         if !self.leads() {
             // The members that sent these requests ask the next leader.
             self.forwarded.clear();
+            self.asked_at.clear();
             self.commit_notifier.clear();
             self.read_index.reads.clear_requests();
         }
@@ -159,6 +160,8 @@ impl Replica {
                     self.messages.push(Message { term: Term(self.raft.raft.term), ..message });
                 }
                 MessageKind::Snapshot => self.send(message),
+                // This member's longer log would win against a better candidate.
+                MessageKind::RequestPreVote if self.resignation.abstains(self.led_at) => {}
                 _ => kept.push(message),
             }
         }

@@ -17,15 +17,20 @@
 
 #![allow(unreachable_pub, reason = "a module of a test")]
 
+mod lines;
+mod peers;
+
 use bytes::Bytes;
 use pontoon_kv::{
     Applied, ClusterTime, Command, ConfState, Database, Entry, GroupId, Index, Machine, MemStore, NodeId,
-    Proposal, Proposals, Reply, Seq, SessionId, Term,
+    Proposal, Proposals, Seq, SessionId, Term,
 };
 use pontoon_replica::{
     Answer, Config, HardState, Input, LogRead, Message, MessageKind, Output, Persist, Replica, Request,
     Restored, Role, SnapshotMeta, Ticket,
 };
+
+use self::{lines::describe_answer, peers::Network};
 
 pub const NOTHING: [&str; 0] = [];
 
@@ -41,6 +46,7 @@ pub struct Script {
     pub other_disks_hang: bool,
     /// Whether n1's state machine applies no entries.
     pub applies_nothing: bool,
+    pub network: Network,
     unapplied: Vec<Entry>,
     /// The number and size of each unfinished write.
     writes: Vec<(u64, usize)>,
@@ -111,6 +117,7 @@ impl Script {
             disk_hangs: false,
             other_disks_hang: false,
             applies_nothing: false,
+            network: Network::default(),
             unapplied: Vec::new(),
             writes: Vec::new(),
             log: entries,
@@ -162,7 +169,8 @@ impl Script {
     pub fn step(&mut self, input: Input) -> Vec<String> {
         if matches!(input, Input::Tick) {
             self.clock_ms += config().tick_ms;
-            self.replica.step(Input::Clock { unix_ms: self.clock_ms, uptime_ms: self.clock_ms });
+            self.replica.step(Input::Clock { unix_ms: self.clock_ms, uptime_us: 1_000 * self.clock_ms });
+            self.replica.step(Input::StateDisk { delay_us: 0 });
         }
         self.replica.step(input);
         let mut lines = Vec::new();
@@ -194,6 +202,12 @@ impl Script {
             if status.role == Role::Follower && status.leader.is_some() {
                 new.extend(self.heartbeat(LEADER, status.term.0));
             }
+            let probes: Vec<_> = self.sent.extract_if(.., |sent| sent.kind == MessageKind::Probe).collect();
+            for probe in probes {
+                for answer in self.network.answer(&probe, &status, self.other_disks_hang) {
+                    new.extend(self.step(Input::Message(answer)));
+                }
+            }
             while let Some(response) = self.next_response() {
                 new.extend(self.step(Input::Message(response)));
             }
@@ -217,7 +231,9 @@ impl Script {
                 MessageKind::RequestPreVote => (MessageKind::RequestPreVoteResponse, 0),
                 MessageKind::RequestVote => (MessageKind::RequestVoteResponse, 0),
                 MessageKind::Heartbeat => (MessageKind::HeartbeatResponse, 0),
-                MessageKind::Append if !self.other_disks_hang => {
+                MessageKind::Append
+                    if !self.other_disks_hang && self.network.delivers_appends(request.to) =>
+                {
                     (MessageKind::AppendResponse, request.index.0 + request.entries.len() as u64)
                 }
                 _ => continue,
@@ -349,7 +365,9 @@ impl Script {
             Output::Send(mut messages) => {
                 messages.sort_by_key(|message| message.to);
                 for message in messages {
-                    lines.push(self.describe(&message));
+                    if !matches!(message.kind, MessageKind::Probe | MessageKind::ProbeResponse) {
+                        lines.push(self.describe(&message));
+                    }
                     self.sent.push(message);
                 }
             }
@@ -425,58 +443,6 @@ impl Script {
             self.writes.clear();
             self.replica.step(Input::Persisted(persist.number));
         }
-    }
-
-    fn describe(&mut self, message: &Message) -> String {
-        let index = self.relative(message.index.0);
-        let action = match message.kind {
-            MessageKind::Append => {
-                format!("append {index}+{} commit {}", message.entries.len(), self.relative(message.commit.0))
-            }
-            MessageKind::AppendResponse if message.reject => format!("reject {index}"),
-            MessageKind::AppendResponse => format!("acknowledge {index}"),
-            MessageKind::Heartbeat if message.context.is_empty() => "heartbeat".to_string(),
-            MessageKind::Heartbeat => format!("confirm {}", self.round(&message.context)),
-            MessageKind::HeartbeatResponse => "heartbeat response".to_string(),
-            MessageKind::Propose => format!("propose {}", message.entries.len()),
-            MessageKind::ReadIndex => {
-                let round = self.round(&message.entries[0].data);
-                format!("read index for {round} in term {}?", message.term.0)
-            }
-            MessageKind::ReadIndexResponse => {
-                format!("read index for {}: {index}", self.round(&message.entries[0].data))
-            }
-            MessageKind::ProposalsDropped => format!("repeat after {index}"),
-            MessageKind::TimeoutNow => "lead".to_string(),
-            other => format!("{other:?}"),
-        };
-        format!("n{} < {action}", message.to.0)
-    }
-
-    fn round(&mut self, name: &Bytes) -> char {
-        if name == "x" {
-            return 'x';
-        }
-        let at = self.rounds.iter().position(|round| round == name).unwrap_or_else(|| {
-            self.rounds.push(name.clone());
-            self.rounds.len() - 1
-        });
-        (b'a' + at as u8) as char
-    }
-
-    fn relative(&self, index: u64) -> i64 {
-        index as i64 - self.first as i64
-    }
-}
-
-fn describe_answer(Ticket(ticket): Ticket, answer: &Answer) -> String {
-    match answer {
-        Answer::Reply(Reply::Integer(number)) => format!("{ticket}: {number}"),
-        Answer::Reply(reply) => format!("{ticket}: {reply:?}"),
-        Answer::Opened(_) => format!("{ticket}: opened"),
-        Answer::Done => format!("{ticket}: done"),
-        Answer::NotExecuted(reason) => format!("{ticket}: not executed ({reason:?})"),
-        Answer::Unknown(reason) => format!("{ticket}: unknown ({reason:?})"),
     }
 }
 

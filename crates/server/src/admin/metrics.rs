@@ -111,20 +111,21 @@ fn add_cluster(exposition: &mut Exposition, service: &Service) {
             .map(|health| (String::new(), health.failures_survived)),
     );
     // Only the leader knows which members answer. On other servers, this list is empty.
-    let followers = service.core.followers().unwrap_or_default();
-    let of_member = |value: fn(&pontoon_replica::Follower, u64) -> u64| {
+    let followers = service.core.health().into_iter().flat_map(|health| health.members);
+    let followers: Vec<_> = followers.filter(|member| member.node != service.settings.node).collect();
+    let of_member = |value: fn(&pontoon_replica::MemberHealth, u64) -> u64| {
         let last = replica.last.0;
         followers.iter().map(move |other| (format!("member=\"{}\"", other.node), value(other, last)))
     };
     exposition.gauges(
         "pontoon_member_up",
         "Whether another server answers. Only the leader has this figure.",
-        of_member(|other, _| u64::from(other.is_responsive)),
+        of_member(|other, _| u64::from(other.applied.is_some())),
     );
     exposition.gauges(
         "pontoon_member_lag_entries",
         "Log entries that another server still lacks. Only the leader has this figure.",
-        of_member(|other, last| last.saturating_sub(other.matched.0)),
+        of_member(|other, last| last.saturating_sub(other.stored.0)),
     );
     exposition.histograms(
         "pontoon_core_late_seconds",

@@ -19,7 +19,7 @@ use crossbeam_channel::TrySendError;
 use parking_lot::{Mutex, RwLock};
 use pontoon_connection::notify::{BlockedClients, Notifier, Subscribers, Trackers};
 use pontoon_kv::{Command, Limits, Members, Observer, ReadContext, acl::Users};
-use pontoon_replica::{Answer, Follower, Input, Message, NotExecuted, Request, Ticket};
+use pontoon_replica::{Answer, Health, Input, Message, NotExecuted, Request, Ticket};
 use tokio::sync::{
     mpsc::{Receiver, Sender, UnboundedReceiver, channel},
     watch,
@@ -77,7 +77,7 @@ struct Shared {
     users: watch::Sender<Arc<Users>>,
     notice: watch::Sender<Notice>,
     /// The other members, or `None` if this server isn't the leader.
-    followers: Mutex<Option<Vec<Follower>>>,
+    health: Mutex<Option<Health>>,
     is_disk_full: AtomicBool,
     notifier: Notifier,
     about_clients: Sender<Message>,
@@ -110,7 +110,7 @@ impl CoreHandle {
                 members: RwLock::default(),
                 users: watch::Sender::default(),
                 notice: watch::Sender::default(),
-                followers: Mutex::default(),
+                health: Mutex::default(),
                 is_disk_full: AtomicBool::new(false),
                 notifier: Notifier::default(),
                 about_clients,
@@ -323,13 +323,13 @@ impl CoreHandle {
         });
     }
 
-    /// The other members at the last tick, or `None` if this server isn't the leader.
-    pub(crate) fn followers(&self) -> Option<Vec<Follower>> {
-        self.shared.followers.lock().clone()
+    /// The group's health at the last tick, or `None` if this server isn't the leader.
+    pub(crate) fn health(&self) -> Option<Health> {
+        self.shared.health.lock().clone()
     }
 
-    pub(crate) fn publish_followers(&self, followers: Option<Vec<Follower>>) {
-        *self.shared.followers.lock() = followers;
+    pub(crate) fn publish_health(&self, health: Option<Health>) {
+        *self.shared.health.lock() = health;
     }
 
     /// Whether the cluster has no disk space for more data.

@@ -7,8 +7,8 @@ mod electorate;
 
 use std::fmt;
 
-use pontoon_kv::{ConfState, NodeId};
-use pontoon_replica::Follower;
+use pontoon_kv::NodeId;
+use pontoon_replica::{Fault, MemberHealth};
 use pontoon_resp::Reply;
 
 pub(crate) use self::electorate::Electorate;
@@ -35,49 +35,22 @@ pub(crate) struct ClusterHealth {
 impl ClusterHealth {
     /// Returns the cluster's current health if this server is the leader. Only the leader knows it.
     pub(crate) fn now(core: &CoreHandle, history: &History) -> Option<ClusterHealth> {
-        let replica = core.status().replica;
-        let full_leader = replica.leader.filter(|_| core.metrics().disk().is_some_and(|disk| disk.is_full));
-        let followers = core.followers()?;
-        let behind = doctor::servers_behind(replica.leader?.0, &history.frames());
-        let health = ClusterHealth::of(&replica.membership, &followers, full_leader, &behind);
-        let leaving = core.members().iter().find(|(_, member)| member.leaving).map(|(node, _)| node);
-        Some(ClusterHealth { leaving, ..health })
-    }
-
-    /// Computes the health. `full_leader` is the leader, if its own disk is nearly full.
-    fn of(
-        membership: &ConfState,
-        followers: &[Follower],
-        full_leader: Option<NodeId>,
-        behind: &[u64],
-    ) -> ClusterHealth {
-        let nodes_with = |is_wanted: &dyn Fn(&Follower) -> bool| {
-            followers.iter().filter(|other| is_wanted(other)).map(|other| other.node).collect()
+        let health = core.health()?;
+        let lagging = doctor::servers_behind(health.leader.0, &history.frames());
+        let nodes = |is_wanted: &dyn Fn(&MemberHealth) -> bool| {
+            health.members.iter().filter(|member| is_wanted(member)).map(|member| member.node).collect()
         };
-        let silent: Vec<NodeId> = nodes_with(&|other| !other.is_responsive);
-        let behind: Vec<NodeId> = nodes_with(&|other| other.is_responsive && behind.contains(&other.node.0));
-        let mut full: Vec<NodeId> = nodes_with(&|other| !other.has_space);
-        full.extend(full_leader);
-        full.sort();
-        let survived = |voters: &Vec<NodeId>| {
-            let is_failed =
-                |voter: &&NodeId| [&silent, &behind, &full].iter().any(|nodes| nodes.contains(voter));
-            let failed = voters.iter().filter(is_failed).count();
-            ((voters.len() - 1) / 2).saturating_sub(failed)
-        };
-        // While the set of voters changes, a majority of the old voters and a majority of the new
-        // voters must agree.
-        let majorities = [&membership.voters, &membership.voters_outgoing];
-        let majorities = majorities.into_iter().filter(|voters| !voters.is_empty());
-        let failures_survived = majorities.map(survived).min().unwrap_or(0);
-        let mut awaited: Vec<NodeId> = nodes_with(&|other| other.is_awaited);
-        // The leader may wait for the next answer of a healthy voter for a moment. Leave such
-        // voters out.
-        let lagging: Vec<NodeId> = nodes_with(&|other| !other.stores_entries);
-        awaited.retain(|node| {
-            silent.contains(node) || lagging.contains(node) || membership.learners.contains(node)
-        });
-        ClusterHealth { failures_survived, silent, behind, full, leaving: None, awaited }
+        Some(ClusterHealth {
+            failures_survived: health.failures_survived,
+            silent: nodes(&|member| matches!(member.fault, Some(Fault::Silent | Fault::CutOff))),
+            behind: nodes(&|member| {
+                lagging.contains(&member.node.0)
+                    || matches!(member.fault, Some(Fault::Behind | Fault::LogStalled | Fault::StateStalled))
+            }),
+            full: nodes(&|member| member.fault == Some(Fault::DiskFull)),
+            leaving: core.members().iter().find(|(_, member)| member.leaving).map(|(node, _)| node),
+            awaited: nodes(&|member| member.is_awaited && member.fault.is_some()),
+        })
     }
 
     /// Encodes the health for another server: whether it's good, and its sentence. It's good if all
@@ -129,81 +102,4 @@ impl fmt::Display for ClusterHealth {
 
 fn ids(nodes: &[NodeId]) -> String {
     nodes.iter().map(NodeId::to_string).collect::<Vec<_>>().join(", ")
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    fn healthy(node: NodeId) -> Follower {
-        Follower {
-            node,
-            matched: pontoon_kv::Index(0),
-            is_responsive: true,
-            has_space: true,
-            stores_entries: true,
-            is_awaited: false,
-        }
-    }
-
-    fn health(membership: &ConfState, silent: &[u64]) -> ClusterHealth {
-        let follower = |node: NodeId| {
-            let is_silent = silent.contains(&node.0);
-            Follower { is_responsive: !is_silent, is_awaited: is_silent, ..healthy(node) }
-        };
-        ClusterHealth::of(
-            membership,
-            &membership.nodes().skip(1).map(follower).collect::<Vec<_>>(),
-            None,
-            &[],
-        )
-    }
-
-    #[test]
-    fn a_cluster_survives_failures_while_a_majority_is_left() {
-        let survived = |voters: u64, silent: &[u64]| {
-            health(&ConfState::of_voters((1..=voters).map(NodeId)), silent).failures_survived
-        };
-        assert_eq!([1, 2, 3, 4, 5].map(|voters| survived(voters, &[])), [0, 0, 1, 1, 2]);
-        assert_eq!([survived(3, &[2]), survived(5, &[2]), survived(5, &[2, 3])], [0, 1, 0]);
-    }
-
-    #[test]
-    fn a_change_of_voters_needs_both_majorities() {
-        let mut membership = ConfState::of_voters((1..=3).map(NodeId));
-        assert_eq!(health(&membership, &[]).failures_survived, 1);
-        membership.voters_outgoing = [1, 2].map(NodeId).to_vec();
-        assert_eq!(health(&membership, &[]).failures_survived, 0);
-    }
-
-    #[test]
-    fn a_removal_names_no_healthy_voter() {
-        let mut membership = ConfState::of_voters((1..=3).map(NodeId));
-        membership.learners = vec![NodeId(4)];
-        let awaited = |node| Follower { is_awaited: true, ..healthy(NodeId(node)) };
-        assert_eq!(ClusterHealth::of(&membership, &[awaited(2), awaited(4)], None, &[]).awaited, [NodeId(4)]);
-    }
-
-    #[test]
-    fn a_voter_with_a_full_disk_replaces_no_failed_one() {
-        let full = Follower { has_space: false, ..healthy(NodeId(3)) };
-        let health = ClusterHealth::of(
-            &ConfState::of_voters((1..=3).map(NodeId)),
-            &[healthy(NodeId(2)), full],
-            None,
-            &[],
-        );
-        let text = "at risk: all servers answer, and the cluster can't survive another failure; the disk of server 3 is \
-            nearly full";
-        assert_eq!(health.to_string(), text);
-    }
-
-    #[test]
-    fn another_server_gets_the_same_health() {
-        let health = health(&ConfState::of_voters((1..=5).map(NodeId)), &[2, 4]);
-        let health = ClusterHealth { leaving: Some(NodeId(3)), ..health };
-        let text = "degraded: no answer from server 2, 4, and the cluster can't survive another failure; the removal of \
-            server 3 waits for server 2, 4: start it, or remove it, too";
-        assert_eq!(ClusterHealth::find(&[Reply::Nil, health.to_answer()]), Some((false, text.to_string())));
-    }
 }

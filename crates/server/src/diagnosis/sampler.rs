@@ -6,7 +6,7 @@ use std::{
     time::{Duration, Instant, SystemTime},
 };
 
-use pontoon_replica::Follower;
+use pontoon_replica::MemberHealth;
 use pontoon_storage::DiskWatch;
 
 use super::{
@@ -153,10 +153,10 @@ fn leadership(
     has_applied: bool,
 ) -> Option<Leadership> {
     // The list of followers may be a tick older than the status.
-    let followers = core.followers().filter(|_| replica.leader == Some(settings.node))?;
+    let followers = core.health().filter(|_| replica.leader == Some(settings.node))?.members;
     let (timeline, frames) = (&core.metrics().timeline, history.frames());
-    let lag = |follower: &Follower| {
-        let matched = follower.matched.0;
+    let lag = |follower: &MemberHealth| {
+        let matched = follower.stored.0;
         // Under load, the timeline covers less than a second.
         let in_history = frames
             .iter()
@@ -172,7 +172,11 @@ fn leadership(
     Some(Leadership {
         term: replica.term.0,
         health: ClusterHealth::now(core, history)?.to_string(),
-        lag_ms: followers.iter().filter(|follower| follower.is_responsive).map(lag).collect(),
+        lag_ms: followers
+            .iter()
+            .filter(|follower| follower.node != settings.node && follower.applied.is_some())
+            .map(lag)
+            .collect(),
         snapshot_bytes: core.metrics().transfers.sent_bytes(),
         clock_ahead_ms: replica.clock_ahead_ms,
         entry_us: entry.map(|entry| stages.map(|stage| micros(entry.get(stage)))),

@@ -240,6 +240,11 @@ impl FrameReader {
         })
     }
 
+    /// The number of bytes that have been read, but aren't a whole frame yet.
+    pub(super) fn buffered_bytes(&self) -> usize {
+        self.read.len()
+    }
+
     /// Reads more bytes from the socket. Cancel safe.
     pub(super) async fn read(&mut self) -> Result<(), ConnectionError> {
         let missing = self.decoder.missing(&self.read);

@@ -1,13 +1,19 @@
 //! Receives the messages of one other member and delivers them to the
 //! [`PeerSink`](super::PeerSink).
 
-use std::convert::Infallible;
+use std::{
+    convert::Infallible,
+    time::{Duration, Instant},
+};
 
 use parking_lot::Mutex;
 use pontoon_kv::{FolderId, GroupId, NodeId};
-use pontoon_replica::{Message, MessageKind};
+use pontoon_replica::{Input, Message, MessageKind};
 use pontoon_resp::cluster::ShardId;
-use pontoon_wire::peer::{Body, Frame};
+use pontoon_wire::{
+    handshake::Purpose,
+    peer::{Body, Frame},
+};
 use tokio::sync::oneshot;
 
 use super::{
@@ -17,6 +23,9 @@ use super::{
     sink::deliver,
 };
 use crate::core::Event;
+
+/// Minimum time between two reports that a message is still arriving.
+const RECEIVING_PERIOD: Duration = Duration::from_millis(50);
 
 /// The receiver of a member's latest connection. A new connection ends the previous receiver, whose
 /// connection may be silently dead.
@@ -32,7 +41,8 @@ impl ReceiverSlot {
 /// Receives messages until the connection fails or the member opens another one. Returns the reason
 /// for the end.
 pub(super) async fn receive(context: &Context, route: &Route, connection: Connection) -> ConnectionError {
-    let link = route.link(connection.peer.purpose);
+    let purpose = connection.peer.purpose;
+    let link = route.link(purpose);
     let (latest, replaced) = oneshot::channel();
     *link.receiver.0.lock() = Some(latest);
     let (folder, shard) = (connection.peer.folder, connection.peer.place.shard);
@@ -43,7 +53,7 @@ pub(super) async fn receive(context: &Context, route: &Route, connection: Connec
     // Dropping the write half would tell the other side that the connection has ended.
     let (mut frames, _write_half) = connection.into_frames(context.message_decoder());
     tokio::select! {
-        Err(error) = receive_messages(context, route, folder, shard, &mut frames) => error,
+        Err(error) = receive_messages(context, route, purpose, folder, shard, &mut frames) => error,
         _ = replaced => ConnectionError::Closed,
         _ = is_refused => ConnectionError::Closed,
     }
@@ -52,10 +62,12 @@ pub(super) async fn receive(context: &Context, route: &Route, connection: Connec
 async fn receive_messages(
     context: &Context,
     route: &Route,
+    purpose: Purpose,
     folder: FolderId,
     shard: Option<ShardId>,
     frames: &mut FrameReader,
 ) -> Result<Infallible, ConnectionError> {
+    let mut reported = Instant::now();
     loop {
         let mut batch: Option<(GroupId, Vec<Message>)> = None;
         while let Some(frame) = frames.next_buffered()? {
@@ -75,6 +87,14 @@ async fn receive_messages(
         }
         if let Some((group, messages)) = batch {
             deliver(&*context.sink, group, Event::Messages(shard, messages)).await?;
+            reported = Instant::now();
+        } else if purpose == Purpose::Messages
+            && frames.buffered_bytes() > 0
+            && reported.elapsed() >= RECEIVING_PERIOD
+        {
+            let bytes = frames.buffered_bytes() as u64;
+            deliver(&*context.sink, None, Input::Receiving { from: route.node, bytes }).await?;
+            reported = Instant::now();
         }
         frames.read().await?;
     }

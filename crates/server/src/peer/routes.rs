@@ -7,7 +7,7 @@ use std::{collections::BTreeMap, net::IpAddr, sync::Arc};
 
 use parking_lot::{Mutex, RwLock};
 use pontoon_kv::{FolderId, GroupId, Members, NodeId};
-use pontoon_replica::{Message, MessageKind};
+use pontoon_replica::Message;
 use pontoon_wire::handshake::{Peer, Purpose, Refusal, RefusalCode};
 use tokio::{
     sync::{Notify, watch},
@@ -80,10 +80,7 @@ impl Route {
     /// Queues messages for this member. Messages without a connection, or without room in the
     /// queue, are dropped, and the member is reported as unreachable.
     pub(super) fn send(&self, group: GroupId, messages: Vec<Message>, sink: &dyn PeerSink) {
-        let is_bulk = |message: &Message| {
-            matches!(message.kind, MessageKind::Append | MessageKind::Propose | MessageKind::ClientQuery)
-        };
-        let (bulk, urgent) = messages.into_iter().partition(is_bulk);
+        let (bulk, urgent) = messages.into_iter().partition(|message| message.kind.is_bulk());
         self.urgent.queue.send(group, urgent, sink);
         self.bulk.queue.send(group, bulk, sink);
     }

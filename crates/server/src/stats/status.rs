@@ -10,6 +10,8 @@ pub struct Status {
     pub connected: Vec<pontoon_kv::NodeId>,
     /// The masters of the other shards at the last tick.
     pub masters: pontoon_replica::Masters,
+    /// This server's verdict on itself at the last tick.
+    pub condition: pontoon_replica::Condition,
     pub sessions: u64,
     /// Size of the state on the disk, in bytes.
     pub state_bytes: u64,

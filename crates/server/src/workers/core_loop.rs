@@ -10,7 +10,7 @@ use crossbeam_channel::{Receiver, Sender};
 use pontoon_connection::reply;
 use pontoon_kv::{Entry, GroupId, Index, Members};
 use pontoon_replica::{
-    Answer, Input, Message, MessageKind, NotExecuted, Outage, Output, Persist, Read, Replica, Role,
+    Answer, Handicap, Input, Message, MessageKind, NotExecuted, Outage, Output, Persist, Read, Replica, Role,
     SnapshotMeta, Ticket,
 };
 use pontoon_resp::cluster::ShardId;
@@ -18,7 +18,7 @@ use pontoon_storage::state::StateHandle;
 use tokio::sync::mpsc::UnboundedSender;
 
 use super::{
-    ApplyJob, LogReadJob, PinnedViews, QueuedBytes, ReadJob,
+    ApplyJob, DiskDelay, LogReadJob, PinnedViews, QueuedBytes, ReadJob,
     apply_thread::entry_bytes,
     counted_source::CountedSource,
     reads::{ReadBatch, ReadScheduler},
@@ -68,6 +68,7 @@ pub(crate) struct DiskThreads {
     pub(crate) apply: UnboundedSender<ApplyJob>,
     pub(crate) reads: UnboundedSender<ReadJob>,
     pub(crate) state: StateHandle,
+    pub(crate) state_delay: Arc<DiskDelay>,
     /// Counts the bytes of committed entries that aren't applied yet.
     pub(crate) queued_entries: Arc<QueuedBytes>,
     /// Counts the bytes of outcomes that the core hasn't taken yet.
@@ -110,8 +111,8 @@ impl Drop for Core {
 
 impl Core {
     fn read_clocks(&mut self) {
-        let uptime_ms = self.started.elapsed().as_millis() as u64;
-        self.replica.step(Input::Clock { unix_ms: unix_ms(), uptime_ms });
+        let uptime_us = self.started.elapsed().as_micros() as u64;
+        self.replica.step(Input::Clock { unix_ms: unix_ms(), uptime_us });
     }
 
     fn on_event(&mut self, event: Event) {
@@ -226,11 +227,14 @@ impl Core {
             }
         }
         if ticks > 0 {
-            self.handle.publish_followers(self.replica.followers());
+            self.replica.step(Input::StateDisk { delay_us: self.disk_threads.state_delay.micros() });
+            self.handle.publish_health(self.replica.health());
+            let condition = self.replica.condition();
             let (connected, masters) = (self.peers.connected(), self.replica.directory().masters);
             self.handle.update_status(|status| {
                 status.connected = connected;
                 status.masters = masters;
+                status.condition = condition;
             });
         }
     }
@@ -349,6 +353,16 @@ impl Core {
             status.core_due = Some(self.next_tick);
             std::mem::replace(&mut status.replica, now.clone())
         });
+        if now.resignation != before.resignation
+            && let Some((_, handicap)) = now.resignation
+        {
+            let reason = match handicap {
+                Handicap::NoQuorum => "its entries reach no majority",
+                Handicap::StalledDisk => "its log or its state has stalled",
+                Handicap::Slow => "another server would be several times faster",
+            };
+            tracing::warn!(reason, "this server gives up leadership");
+        }
         if (before.role, before.term, before.leader) != (now.role, now.term, now.leader) {
             let leader = now.leader.map_or(0, |leader| leader.0);
             let (role, last) = (now.role.name(), now.last.0);

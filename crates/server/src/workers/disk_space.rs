@@ -1,5 +1,5 @@
 //! Watches the free space of the disks, so that the cluster refuses new data before they are full.
-//! Also notices if somebody deletes the data folder.
+//! Also probes the state's disk, and notices if somebody deletes the data folder.
 
 use std::{
     convert::Infallible,
@@ -13,7 +13,7 @@ use nix::sys::statvfs::statvfs;
 use pontoon_replica::{DiskSpace, Input};
 use pontoon_storage::{FolderWatch, state::StateHandle};
 
-use super::{Fatal, StagedSnapshots};
+use super::{DiskDelay, DiskProbe, Fatal, StagedSnapshots};
 use crate::{core::CoreHandle, stats::Disk};
 
 const INTERVAL: Duration = Duration::from_secs(1);
@@ -31,6 +31,8 @@ pub(crate) struct SpaceWatch {
     /// commit without this server.
     pub(crate) exhausted_bytes: u64,
     pub(crate) state: StateHandle,
+    pub(crate) state_probe: DiskProbe,
+    pub(crate) state_delay: Arc<DiskDelay>,
     pub(crate) staged: Arc<StagedSnapshots>,
     pub(crate) core: CoreHandle,
     /// Disconnected when the core ends.
@@ -40,11 +42,14 @@ pub(crate) struct SpaceWatch {
 impl SpaceWatch {
     /// Checks the free space regularly until the core ends, and reports each change of
     /// [`DiskSpace`] to the core.
-    pub(crate) fn run(self) {
+    pub(crate) fn run(mut self) {
         let (mut space, mut next_reclaim) = (DiskSpace::Enough, Instant::now());
         while matches!(self.core_runs.recv_timeout(INTERVAL), Err(RecvTimeoutError::Timeout)) {
             if let Err(reason) = self.data_folder.check() {
                 return self.fatal.report(reason);
+            }
+            if let Err(error) = self.state_delay.measure(&mut self.state_probe) {
+                return self.fatal.report(error);
             }
             let disks = self.folders.iter().filter_map(|folder| measure(folder));
             let Some((free_bytes, size_bytes)) = disks.min() else { continue };

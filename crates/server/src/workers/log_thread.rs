@@ -2,6 +2,7 @@
 //! lag and for archivers, and deletes trimmed files.
 
 use std::{
+    error::Error,
     path::PathBuf,
     sync::Arc,
     thread,
@@ -11,10 +12,10 @@ use std::{
 use crossbeam_channel::{Receiver, Sender};
 use pontoon_kv::{GroupId, Index};
 use pontoon_replica::{Input, LogRead, Persist};
-use pontoon_storage::{DiskWatch, Log, WriteError};
+use pontoon_storage::{DiskWatch, Log};
 use tokio::sync::oneshot;
 
-use super::{Fatal, QueuedBytes, Worker};
+use super::{DiskProbe, Fatal, QueuedBytes, Worker};
 use crate::core::{CommittedEntries, CoreHandle};
 
 /// Maximum number of persists that share one fsync.
@@ -34,23 +35,31 @@ pub(crate) struct LogWriter {
     /// log thread waits.
     pub(crate) queued_entries: Arc<QueuedBytes>,
     pub(crate) disk: Arc<DiskWatch>,
+    pub(crate) probe: DiskProbe,
     pub(crate) faults: LogFaults,
     pub(crate) core: CoreHandle,
 }
 
 impl Worker for LogWriter {
     type Job = (GroupId, Persist);
-    type Error = WriteError;
+    type Error = Box<dyn Error>;
     const JOBS_MAX: usize = PERSISTS_PER_WRITE_MAX;
 
-    fn perform(&mut self, persists: Vec<(GroupId, Persist)>) -> Result<(), WriteError> {
+    fn perform(&mut self, persists: Vec<(GroupId, Persist)>) -> Result<(), Self::Error> {
         self.queued_entries.wait();
         let began = Instant::now();
-        self.disk.run(|| {
+        self.disk.run(|| -> Result<(), Self::Error> {
             self.faults.inject();
-            self.log.write(&persists)
+            match &persists[..] {
+                // In the log itself, probes would pile up: an idle log is never trimmed.
+                [(_, persist)] if persist.is_probe() => Ok(self.probe.run()?),
+                _ => {
+                    self.log.write(&persists)?;
+                    self.core.metrics().log_sync.record(began.elapsed());
+                    Ok(())
+                }
+            }
         })?;
-        self.core.metrics().log_sync.record(began.elapsed());
         if persists.iter().any(|(_, persist)| persist.trim_to.is_some() || persist.reset_to.is_some()) {
             let _ = self.reader.send(LogReadJob::Purge);
         }

@@ -12,7 +12,7 @@
 //! - `core_loop` is one iteration of the core loop.
 //! - `log_thread`, `apply_thread` and `reads` wait for disks. `worker` is the loop that they share.
 //!   `prefetcher` lets them wait for many records at once.
-//! - `disk_space` and `disk_timeout` watch the disks.
+//! - `disk_probe`, `disk_space` and `disk_timeout` watch the disks.
 //!
 //! The core loop never waits for a disk or a socket. An iteration takes all events that have
 //! arrived (up to a limit) before it asks the replica for outputs. And a leader appends nothing
@@ -23,6 +23,7 @@ mod apply_thread;
 mod backups;
 mod core_loop;
 mod counted_source;
+mod disk_probe;
 mod disk_space;
 mod disk_timeout;
 mod log_thread;
@@ -40,6 +41,7 @@ pub(crate) use self::{
     apply_thread::{Applier, ApplyJob},
     backups::pin_for_backups,
     core_loop::{Core, DiskThreads},
+    disk_probe::{DiskDelay, DiskProbe},
     disk_space::SpaceWatch,
     disk_timeout::{Disk, DiskTimeout, Disks},
     log_thread::{LogFaults, LogReadJob, LogReader, LogWriter},

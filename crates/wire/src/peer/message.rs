@@ -4,12 +4,13 @@ use bytes::{Buf, BufMut, Bytes, BytesMut};
 use pontoon_kv::{ClusterTime, ConfState, Entry, Index, NodeId, Term};
 use pontoon_replica::{Message, MessageKind, SnapshotMeta};
 
-use super::FrameError;
+use super::{FrameError, vitals};
 
 const REJECT: u8 = 1;
 const SNAPSHOT: u8 = 2;
 const LISTENS: u8 = 4;
 const DISK_FULL: u8 = 8;
+const VITALS: u8 = 16;
 
 /// Length of a message's fixed part: kind, flags, eleven numbers and two lengths.
 const FIXED_BYTES: usize = 2 + 11 * 8 + 4 + 4;
@@ -22,7 +23,11 @@ pub(super) fn bytes(message: &Message) -> usize {
         let nodes: usize = members(&snapshot.conf_state).iter().map(|nodes| nodes.len()).sum();
         SNAPSHOT_FIXED_BYTES + 8 * nodes
     });
-    FIXED_BYTES + message.context.len() + entries + snapshot
+    FIXED_BYTES
+        + message.context.len()
+        + entries
+        + snapshot
+        + message.vitals.as_deref().map_or(0, vitals::bytes)
 }
 
 pub(super) fn encode(message: &Message, out: &mut BytesMut) {
@@ -31,7 +36,8 @@ pub(super) fn encode(message: &Message, out: &mut BytesMut) {
     out.put_u8(message.kind as u8);
     let listens = if message.listens { LISTENS } else { 0 };
     let disk_full = if message.disk_full { DISK_FULL } else { 0 };
-    out.put_u8(reject | snapshot | listens | disk_full);
+    let has_vitals = if message.vitals.is_some() { VITALS } else { 0 };
+    out.put_u8(reject | snapshot | listens | disk_full | has_vitals);
     out.put_u64_le(message.from.0);
     out.put_u64_le(message.to.0);
     out.put_u64_le(message.term.0);
@@ -63,6 +69,9 @@ pub(super) fn encode(message: &Message, out: &mut BytesMut) {
             nodes.iter().for_each(|node| out.put_u64_le(node.0));
         }
     }
+    if let Some(vitals) = &message.vitals {
+        vitals::encode(vitals, out);
+    }
 }
 
 /// Decodes any bytes to a message or to an error. Allocates at most twice the length of `body`.
@@ -70,7 +79,7 @@ pub(super) fn decode(body: Bytes) -> Result<Message, FrameError> {
     let mut reader = Reader(body);
     let kind = message_kind(reader.u8()?)?;
     let flags = reader.u8()?;
-    if flags & !(REJECT | SNAPSHOT | LISTENS | DISK_FULL) != 0 {
+    if flags & !(REJECT | SNAPSHOT | LISTENS | DISK_FULL | VITALS) != 0 {
         return Err(FrameError::Malformed("unknown flags of a message"));
     }
     // Rust evaluates the fields in the order of this literal, which is the order of the bytes.
@@ -93,6 +102,7 @@ pub(super) fn decode(body: Bytes) -> Result<Message, FrameError> {
         context: reader.bytes()?,
         entries: entries(&mut reader)?,
         snapshot: if flags & SNAPSHOT != 0 { Some(snapshot(&mut reader)?) } else { None },
+        vitals: if flags & VITALS != 0 { Some(Box::new(vitals::decode(&mut reader)?)) } else { None },
     };
     if !reader.0.is_empty() {
         return Err(FrameError::Malformed("bytes after a message's end"));
@@ -141,12 +151,12 @@ fn members(conf_state: &ConfState) -> [&[NodeId]; 4] {
     [&conf_state.voters, &conf_state.learners, &conf_state.voters_outgoing, &conf_state.learners_next]
 }
 
-fn put_count(count: usize, out: &mut BytesMut) {
+pub(super) fn put_count(count: usize, out: &mut BytesMut) {
     out.put_u32_le(u32::try_from(count).expect("a part of a frame is below 4 GiB, as the frame is"));
 }
 
 fn message_kind(byte: u8) -> Result<MessageKind, FrameError> {
-    const KINDS: [MessageKind; 16] = [
+    const KINDS: [MessageKind; 18] = [
         MessageKind::Propose,
         MessageKind::Append,
         MessageKind::AppendResponse,
@@ -163,15 +173,17 @@ fn message_kind(byte: u8) -> Result<MessageKind, FrameError> {
         MessageKind::ReadIndexResponse,
         MessageKind::ClientQuery,
         MessageKind::ProposalsDropped,
+        MessageKind::Probe,
+        MessageKind::ProbeResponse,
     ];
     KINDS.into_iter().find(|&kind| kind as u8 == byte).ok_or(FrameError::Malformed("unknown kind of message"))
 }
 
 /// Removes numbers and strings from the front of a body.
-struct Reader(Bytes);
+pub(super) struct Reader(Bytes);
 
 impl Reader {
-    fn u8(&mut self) -> Result<u8, FrameError> {
+    pub(super) fn u8(&mut self) -> Result<u8, FrameError> {
         self.0.try_get_u8().map_err(|_| SHORT)
     }
 
@@ -179,7 +191,7 @@ impl Reader {
         self.0.try_get_u32_le().map_err(|_| SHORT)
     }
 
-    fn u64(&mut self) -> Result<u64, FrameError> {
+    pub(super) fn u64(&mut self) -> Result<u64, FrameError> {
         self.0.try_get_u64_le().map_err(|_| SHORT)
     }
 
@@ -194,7 +206,7 @@ impl Reader {
 
     /// Reads the length of a list of items that take at least `each_bytes_min`. Refuses a length
     /// that the rest of the body can't hold.
-    fn count(&mut self, each_bytes_min: usize) -> Result<usize, FrameError> {
+    pub(super) fn count(&mut self, each_bytes_min: usize) -> Result<usize, FrameError> {
         let count = self.u32()? as usize;
         if count > self.0.len() / each_bytes_min {
             return Err(SHORT);

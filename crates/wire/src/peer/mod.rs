@@ -20,6 +20,7 @@ mod decoder;
 mod encode;
 mod message;
 mod report;
+mod vitals;
 
 use bytes::Bytes;
 use pontoon_kv::{GroupId, Index, NodeId};

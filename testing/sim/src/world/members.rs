@@ -8,7 +8,7 @@ use pontoon_kv::{
 };
 use pontoon_replica::{
     Input, Request, Role,
-    reconciler::{Health, next_step},
+    reconciler::{Activity, next_step},
 };
 
 use super::{
@@ -344,8 +344,12 @@ impl World {
             }
         }
         let all: BTreeSet<NodeId> = members.iter().map(|(node, _)| node).collect();
-        let health =
-            Health { storing: all.clone(), responsive: all.clone(), silent: BTreeSet::new(), caught_up: all };
+        let health = Activity {
+            storing: all.clone(),
+            responsive: all.clone(),
+            silent: BTreeSet::new(),
+            caught_up: all,
+        };
         let step = next_step(self.node_id(leader), &status.membership, members, &health);
         step.map(|step| format!("the next step is {step:?}"))
     }

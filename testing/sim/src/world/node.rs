@@ -392,7 +392,7 @@ impl World {
         let process = self.nodes[server].process();
         process.iteration_is_due = false;
         let (before, outage) = (process.replica.status(), process.replica.outage());
-        process.replica.step(Input::Clock { unix_ms, uptime_ms: self.now / MS });
+        process.replica.step(Input::Clock { unix_ms, uptime_us: self.now });
         process.replica.step(Input::Listening(process.notifier.has_listeners()));
         let mut offered = Vec::new();
         for input in mem::take(&mut process.inbox) {

@@ -16,7 +16,9 @@ use crate::{
     GROUP, Settings,
     core::{CoreHandle, Event, Inbox, reactor::Reactor},
     settings::MemoryCheck,
-    workers::{Applier, ApplyJob, Fatal, LogFaults, LogWriter, PinnedViews, StagedSnapshots, Worker},
+    workers::{
+        Applier, ApplyJob, DiskProbe, Fatal, LogFaults, LogWriter, PinnedViews, StagedSnapshots, Worker,
+    },
 };
 
 /// A core that takes no events.
@@ -56,6 +58,7 @@ async fn the_log_thread_waits_for_unapplied_entries() {
     let (folder, (core, events)) = (tempfile::tempdir().expect("a folder"), idle_core());
     let queued = Arc::new(QueuedBytes::new(100));
     let mut writer = LogWriter {
+        probe: DiskProbe::new(folder.path().into()),
         log: Log::open(folder.path(), LogOptions::for_trim_bytes(Some(0))).expect("a new log"),
         reader: crossbeam_channel::unbounded().0,
         queued_entries: queued.clone(),

@@ -1,0 +1,114 @@
+//! Probes the connections with one other member.
+//!
+//! A probe takes the connection of appends, and its response that of acknowledgements. The receiver
+//! judges a link, because only it sees the bytes of a large entry arrive while the probes wait.
+
+use bytes::Bytes;
+use pontoon_kv::NodeId;
+
+use super::{LinkVitals, Now, Vitals, latency::LatencyWindow};
+
+/// A link has stalled if nothing arrives for this many election timeouts.
+pub(super) const STALL_ELECTIONS: u64 = 2;
+
+/// The padding of a large probe. It exceeds a jumbo frame, so it finds any wrong MTU.
+static PADDING: [u8; 10_000] = [0; _];
+/// Election timeouts between two large probes. Most probes are small, because traffic between
+/// availability zones costs money.
+const PADDING_ELECTIONS: u64 = 5;
+/// A link fails without a large message for this many election timeouts. One probe may get lost.
+const LARGE_ELECTIONS: u64 = 2 * PADDING_ELECTIONS + STALL_ELECTIONS;
+
+/// The link with one other member. All `_at` fields are ticks.
+#[derive(Debug, Default)]
+pub(super) struct Link {
+    /// The peer's latest vitals, with the tick of their arrival.
+    vitals: Option<(u64, Box<Vitals>)>,
+    /// The last arrival of bytes on the connection of appends.
+    bytes_at: Option<u64>,
+    /// The last arrival of a large message. A stall clears it: small messages pass a wrong MTU on
+    /// each new connection, until the first large one blocks it again.
+    large_at: Option<u64>,
+    /// The last arrival of a part of a message.
+    part_at: Option<u64>,
+    /// The time at which the last large probe was sent.
+    padded: Option<Now>,
+    /// The uptime at which the newest answered probe was sent.
+    answered_us: u64,
+    /// The last time at which this member sent its vitals to the peer.
+    pub(super) reported_at: u64,
+    round_trips: LatencyWindow,
+}
+
+impl Link {
+    /// Records the arrival of a message with this payload on the connection of appends.
+    pub(super) fn on_bytes(&mut self, bytes: u64, now: Now) {
+        if bytes >= PADDING.len() as u64 {
+            self.large_at = Some(now.tick);
+        } else if !now.is_within(STALL_ELECTIONS, self.bytes_at) {
+            self.large_at = None;
+        }
+        self.bytes_at = Some(now.tick);
+    }
+
+    /// Records that a message has arrived up to this size.
+    pub(super) fn on_part(&mut self, bytes: u64, now: Now) {
+        self.on_bytes(bytes, now);
+        self.part_at = Some(now.tick);
+    }
+
+    /// Records a response. `sent_us` is the uptime in its probe, or 0 if it has no probe.
+    pub(super) fn on_response(&mut self, sent_us: u64, vitals: Box<Vitals>, now: Now) {
+        self.vitals = Some((now.tick, vitals));
+        if self.answered_us < sent_us && sent_us <= now.uptime_us {
+            self.answered_us = sent_us;
+            self.round_trips.record(now.uptime_us - sent_us);
+        }
+    }
+
+    /// Returns the padding of the next probe. A link that the peer doubts gets a large probe early,
+    /// but not while another one is on its way: they would fill a thin link.
+    pub(super) fn next_padding(&mut self, own: NodeId, now: Now) -> Bytes {
+        let is_due = self.padded.is_none_or(|padded| {
+            !now.is_within(PADDING_ELECTIONS, padded.tick)
+                || self.answered_us >= padded.uptime_us && !self.works_outbound(own, now)
+        });
+        if !is_due {
+            return Bytes::new();
+        }
+        self.padded = Some(now);
+        Bytes::from_static(&PADDING)
+    }
+
+    pub(super) fn finish_period(&mut self, own: NodeId, now: Now) {
+        // The link is so slow that all probes still wait.
+        if self.round_trips.current().is_none() && self.works_outbound(own, now) {
+            self.round_trips.record(now.uptime_us.saturating_sub(self.answered_us));
+        }
+        self.round_trips.finish_period();
+    }
+
+    /// The peer's vitals, unless they are outdated.
+    pub(super) fn peer_vitals(&self, now: Now) -> Option<&Vitals> {
+        let (at, vitals) = self.vitals.as_ref()?;
+        now.is_within(STALL_ELECTIONS, *at).then_some(vitals)
+    }
+
+    pub(super) fn vitals(&self, own: NodeId, peer: NodeId, now: Now) -> LinkVitals {
+        let has_vitals = self.peer_vitals(now).is_some();
+        let has_bytes = now.is_within(STALL_ELECTIONS, self.bytes_at);
+        LinkVitals {
+            peer,
+            is_heard: has_vitals || has_bytes,
+            works_inbound: has_vitals && has_bytes && now.is_within(LARGE_ELECTIONS, self.large_at),
+            works_outbound: self.works_outbound(own, now),
+            is_receiving: now.is_within(1, self.part_at),
+            round_trip_us: self.round_trips.recent_us().map_or(0, |us| us.max(1)),
+            latency: self.round_trips.latency(),
+        }
+    }
+
+    fn works_outbound(&self, own: NodeId, now: Now) -> bool {
+        self.peer_vitals(now).and_then(|vitals| vitals.link(own)).is_some_and(|link| link.works_inbound)
+    }
+}

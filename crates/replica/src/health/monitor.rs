@@ -1,0 +1,229 @@
+//! Measures the progress of this member's links and disks, and exchanges [`Vitals`].
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+
+use pontoon_kv::{ConfState, Index, NodeId};
+
+use super::{
+    DiskVitals, Now, Survey, Vitals,
+    latency::{LatencyWindow, PERIOD_ELECTIONS, PERIODS},
+    link::{Link, STALL_ELECTIONS},
+};
+use crate::{Config, Message, MessageKind};
+
+/// Probes of each link in one election timeout.
+const PROBES_PER_ELECTION: u64 = 4;
+/// An idle log gets a probe after this many election timeouts.
+pub(super) const LOG_IDLE_ELECTIONS: u64 = 2;
+/// The log has stalled if it finishes no write for this many election timeouts.
+const LOG_STALL_ELECTIONS: u64 = 3;
+/// The state has stalled, or a member is behind, after this many election timeouts. By default,
+/// that's when a server begins to refuse requests.
+const LAG_ELECTIONS: u64 = 6;
+
+/// A member counts as loaded from this much work on: 500 requests or 100 KB of entries a second.
+const LOADED_BYTES_PER_MS: u64 = 100;
+/// The work of a request, apart from its entry.
+const REQUEST_BYTES: u64 = 200;
+
+/// The part of the vitals that the replica knows.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Positions {
+    pub(crate) last: Index,
+    pub(crate) stored: Index,
+    pub(crate) applied: Index,
+    /// The time for which the state machine has had entries, and has finished none.
+    pub(crate) apply_stalled_ticks: u64,
+    pub(crate) has_resigned: bool,
+}
+
+/// The measurements of one member, and the latest vitals of the others.
+#[derive(Debug, Default)]
+pub(crate) struct Monitor {
+    own: NodeId,
+    now: Now,
+    election_ms: u64,
+    links: BTreeMap<NodeId, Link>,
+    /// The number of the log's oldest unfinished write, or `None` while the log is idle.
+    log_write: Option<u64>,
+    /// The time at which `log_write` last changed.
+    log_since: Now,
+    log_latency: LatencyWindow,
+    state_delay_us: u64,
+    state_latency: LatencyWindow,
+    /// The work of the current period.
+    work_bytes: u64,
+    loaded_at: Option<u64>,
+    /// The commit index at each round of probes within [`LAG_ELECTIONS`], with its tick.
+    commits: VecDeque<(u64, Index)>,
+    /// On a leader: the last entry that each follower has stored, and the tick of its last progress.
+    replication: BTreeMap<NodeId, (Index, u64)>,
+}
+
+impl Monitor {
+    pub(crate) fn new(config: &Config) -> Monitor {
+        let election_ticks = u64::from(config.election_ticks);
+        Monitor {
+            own: config.node,
+            now: Now { election_ticks, ..Now::default() },
+            election_ms: election_ticks * config.tick_ms,
+            ..Monitor::default()
+        }
+    }
+
+    pub(crate) fn on_clock(&mut self, uptime_us: u64) {
+        self.now.uptime_us = uptime_us;
+    }
+
+    /// Counts a tick. Returns whether a round of probes is due.
+    pub(crate) fn on_tick(&mut self) -> bool {
+        self.now.tick += 1;
+        if self.now.tick.is_multiple_of(PERIOD_ELECTIONS * self.now.election_ticks) {
+            self.finish_period();
+        }
+        self.now.tick.is_multiple_of(self.probe_ticks())
+    }
+
+    fn finish_period(&mut self) {
+        for link in self.links.values_mut() {
+            link.finish_period(self.own, self.now);
+        }
+        self.log_latency.finish_period();
+        self.state_latency.finish_period();
+        if std::mem::take(&mut self.work_bytes) >= LOADED_BYTES_PER_MS * PERIOD_ELECTIONS * self.election_ms {
+            self.loaded_at = Some(self.now.tick);
+        }
+    }
+
+    fn probe_ticks(&self) -> u64 {
+        (self.now.election_ticks / PROBES_PER_ELECTION).max(1)
+    }
+
+    pub(crate) fn on_request(&mut self) {
+        self.work_bytes += REQUEST_BYTES;
+    }
+
+    pub(crate) fn on_state_disk(&mut self, delay_us: u64) {
+        self.state_delay_us = delay_us;
+        self.state_latency.record(delay_us);
+    }
+
+    /// Records the number of the log's oldest unfinished write, after each batch of inputs.
+    pub(crate) fn observe_log(&mut self, write: Option<u64>) {
+        if write == self.log_write {
+            return;
+        }
+        if self.log_write.is_some() {
+            self.log_latency.record(self.now.uptime_us.saturating_sub(self.log_since.uptime_us));
+        }
+        self.log_write = write;
+        self.log_since = self.now;
+    }
+
+    pub(crate) fn is_log_idle(&self) -> bool {
+        self.log_write.is_none() && !self.now.is_within(LOG_IDLE_ELECTIONS, self.log_since.tick)
+    }
+
+    /// Records the commit index, at each round of probes.
+    pub(crate) fn observe_commit(&mut self, commit: Index) {
+        // The child of a split begins before its parent's last commit.
+        self.commits.retain(|(at, index)| self.now.is_within(LAG_ELECTIONS, *at) && *index <= commit);
+        self.commits.push_back((self.now.tick, commit));
+    }
+
+    /// Records how much of a leader's log, which ends at `last`, each follower has stored. The
+    /// arrival of bytes is progress, too, so that a large entry may take its time.
+    pub(crate) fn observe_followers(&mut self, last: Index, stored: impl Iterator<Item = (NodeId, Index)>) {
+        let before = std::mem::take(&mut self.replication);
+        for (node, stored) in stored {
+            let vitals = self.links.get(&node).and_then(|link| link.peer_vitals(self.now));
+            let is_working = vitals.is_some_and(|vitals| {
+                vitals.stored < vitals.last || vitals.link(self.own).is_some_and(|link| link.is_receiving)
+            });
+            let progress_at = match before.get(&node) {
+                Some(&(known, at)) if known == stored && stored < last && !is_working => at,
+                _ => self.now.tick,
+            };
+            self.replication.insert(node, (stored, progress_at));
+        }
+    }
+
+    /// Probes the links with these members, and forgets all other links.
+    pub(crate) fn probe(&mut self, peers: &BTreeSet<NodeId>, positions: Positions, out: &mut Vec<Message>) {
+        self.links.retain(|peer, _| peers.contains(peer));
+        for &peer in peers {
+            let link = self.links.entry(peer).or_default();
+            out.push(Message {
+                index: Index(self.now.uptime_us),
+                context: link.next_padding(self.own, self.now),
+                ..Message::new(MessageKind::Probe, self.own, peer)
+            });
+            // A peer whose probes don't arrive needs these vitals most.
+            if self.now.tick - link.reported_at > self.probe_ticks() {
+                out.push(self.respond(peer, Index(0), positions));
+            }
+        }
+    }
+
+    /// Returns the response to the probe with this `index`.
+    pub(crate) fn respond(&mut self, peer: NodeId, index: Index, positions: Positions) -> Message {
+        if let Some(link) = self.links.get_mut(&peer) {
+            link.reported_at = self.now.tick;
+        }
+        let vitals = Some(Box::new(self.vitals(positions)));
+        Message { index, vitals, ..Message::new(MessageKind::ProbeResponse, self.own, peer) }
+    }
+
+    pub(crate) fn on_response(&mut self, response: Message) {
+        if let Some((link, vitals)) = self.links.get_mut(&response.from).zip(response.vitals) {
+            link.on_response(response.index.0, vitals, self.now);
+        }
+    }
+
+    /// Records a message that has come on the connection of appends.
+    pub(crate) fn on_bulk(&mut self, message: &Message) {
+        let entry_bytes: u64 = message.entries.iter().map(|entry| entry.data.len() as u64).sum();
+        self.work_bytes += entry_bytes;
+        if let Some(link) = self.links.get_mut(&message.from) {
+            link.on_bytes(entry_bytes + message.context.len() as u64, self.now);
+        }
+    }
+
+    pub(crate) fn on_receiving(&mut self, from: NodeId, bytes: u64) {
+        if let Some(link) = self.links.get_mut(&from) {
+            link.on_part(bytes, self.now);
+        }
+    }
+
+    /// Returns all that this member knows about the group now.
+    pub(crate) fn survey<'a>(&'a self, membership: &'a ConfState, positions: Positions) -> Survey<'a> {
+        let others = self.links.iter().filter_map(|(peer, link)| Some((*peer, link.peer_vitals(self.now)?)));
+        let stuck = self.replication.iter().filter(|(_, (_, at))| !self.now.is_within(STALL_ELECTIONS, *at));
+        Survey {
+            own: self.own,
+            membership,
+            own_vitals: self.vitals(positions),
+            others: others.collect(),
+            stuck: stuck.map(|(node, _)| *node).collect(),
+            old_commit: self.commits.front().map_or(Index(0), |(_, commit)| *commit),
+        }
+    }
+
+    fn vitals(&self, positions: Positions) -> Vitals {
+        let Positions { last, stored, applied, apply_stalled_ticks, has_resigned } = positions;
+        let now = self.now;
+        let log = DiskVitals {
+            is_stalled: self.log_write.is_some() && !now.is_within(LOG_STALL_ELECTIONS, self.log_since.tick),
+            latency: self.log_latency.latency(),
+        };
+        let state = DiskVitals {
+            is_stalled: apply_stalled_ticks >= LAG_ELECTIONS * now.election_ticks
+                || self.state_delay_us / 1_000 >= LAG_ELECTIONS * self.election_ms,
+            latency: self.state_latency.latency(),
+        };
+        // The periods of other members end at other times.
+        let is_loaded = now.is_within((PERIODS as u64 + 1) * PERIOD_ELECTIONS, self.loaded_at);
+        let links = self.links.iter().map(|(peer, link)| link.vitals(self.own, *peer, now)).collect();
+        Vitals { last, stored, applied, log, state, is_loaded, has_resigned, links }
+    }
+}

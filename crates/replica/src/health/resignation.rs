@@ -1,0 +1,91 @@
+//! Decides when a leader makes way for a better one, and when it campaigns again.
+
+use super::{Now, latency::PERIOD_ELECTIONS, monitor::LOG_IDLE_ELECTIONS};
+
+/// A leader whose transfer has had no effect for this many election timeouts steps down.
+const TRANSFER_ELECTIONS: u64 = 2;
+/// After a resignation, a member counts as a bad candidate for this many election timeouts. It may
+/// have had evidence that only a leader gets.
+const DISTRUST_ELECTIONS: u64 = 10;
+/// A bad candidate campaigns after this many election timeouts without a leader. By then, the others
+/// have had two attempts, so they may need its longer log.
+const ABSTAIN_ELECTIONS: u64 = 5;
+/// After a resignation, no slow leader hands over to the member for this many election timeouts.
+const RESIGNED_ELECTIONS: u64 = 300;
+
+/// The reason why another voter would be a better leader.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Handicap {
+    /// The member's entries reach no majority.
+    NoQuorum,
+    /// The member's log or state has stalled.
+    StalledDisk,
+    /// A write takes several times as long as it would with the other voter.
+    Slow,
+}
+
+/// A leader's step toward a better leader.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Action {
+    /// Hand over once the successor has the whole log (thesis, section 3.10).
+    Transfer,
+    /// Stop leading now, and tell the successor to campaign.
+    StepDown,
+}
+
+/// This member's handicap, and its last resignation.
+#[derive(Debug)]
+pub(crate) struct Resignation {
+    now: Now,
+    handicap: Option<Handicap>,
+    /// The tick since which this member has led with `handicap`.
+    since: u64,
+    last: Option<(u64, Handicap)>,
+}
+
+impl Handicap {
+    /// Election timeouts for which the handicap must last. A fault of all members shows on one of
+    /// them first, so this exceeds the time by which their measurements can differ.
+    fn patience(self) -> u64 {
+        match self {
+            Handicap::NoQuorum => 1,
+            Handicap::StalledDisk => LOG_IDLE_ELECTIONS + 2,
+            Handicap::Slow => PERIOD_ELECTIONS + 2,
+        }
+    }
+}
+
+impl Resignation {
+    pub(crate) fn new(election_ticks: u64) -> Resignation {
+        Resignation { now: Now { election_ticks, ..Now::default() }, handicap: None, since: 0, last: None }
+    }
+
+    /// Records the current handicap, and returns the action that is due.
+    pub(crate) fn review(&mut self, tick: u64, leads: bool, handicap: Option<Handicap>) -> Option<Action> {
+        self.now.tick = tick;
+        if std::mem::replace(&mut self.handicap, handicap) != handicap || !leads {
+            self.since = tick;
+        }
+        let handicap = handicap.filter(|handicap| !self.now.is_within(handicap.patience(), self.since))?;
+        let action = match self.last.filter(|(at, _)| *at > self.since) {
+            _ if handicap == Handicap::NoQuorum => Action::StepDown,
+            None => Action::Transfer,
+            Some((at, _)) if self.now.is_within(TRANSFER_ELECTIONS, at) => return None,
+            Some(_) => Action::StepDown,
+        };
+        self.last = Some((tick, handicap));
+        Some(action)
+    }
+
+    /// Whether this member, which last had a leader at this tick, leaves the election to others.
+    pub(crate) fn abstains(&self, led_at: u64) -> bool {
+        let is_bad = matches!(self.handicap, Some(Handicap::NoQuorum | Handicap::StalledDisk))
+            || self.now.is_within(DISTRUST_ELECTIONS, self.last.map(|(at, _)| at));
+        is_bad && self.now.is_within(ABSTAIN_ELECTIONS, led_at.min(self.now.tick))
+    }
+
+    /// The tick and the reason of the last resignation, unless that's long ago.
+    pub(crate) fn recent(&self) -> Option<(u64, Handicap)> {
+        self.last.filter(|(at, _)| self.now.is_within(RESIGNED_ELECTIONS, *at))
+    }
+}

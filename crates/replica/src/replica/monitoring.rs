@@ -1,0 +1,131 @@
+//! Feeds the [rule for health](crate::health), and acts on its verdicts.
+
+use std::collections::BTreeSet;
+
+use pontoon_kv::{
+    Index, NodeId, Term,
+    mutants::{Mutant, planted},
+};
+use raft::ProgressState;
+
+use super::Replica;
+use crate::{
+    DiskSpace, Message, MessageKind, Output, Persist,
+    health::{Action, Condition, Fault, Handicap, Health, MemberHealth, Positions, Survey},
+};
+
+impl Replica {
+    /// The group's health, or `None` if this member doesn't lead.
+    pub fn health(&self) -> Option<Health> {
+        if !self.leads() {
+            return None;
+        }
+        let survey = self.survey();
+        let nodes: BTreeSet<NodeId> = self.membership.nodes().collect();
+        let members: Vec<_> = nodes.into_iter().map(|node| self.member_health(node, &survey)).collect();
+        let has_quorum = survey.has_quorum();
+        let mut failures_survived = if has_quorum { survey.failures_survived(&members) } else { 0 };
+        if planted(Mutant::HealthFromHeartbeats) {
+            let silent = members.iter().filter(|member| member.fault == Some(Fault::Silent)).count();
+            failures_survived = ((self.membership.voters.len() - 1) / 2).saturating_sub(silent);
+        }
+        Some(Health {
+            leader: self.config.node,
+            commit: Index(self.raft.raft.raft_log.committed),
+            failures_survived,
+            has_quorum,
+            broken_links: survey.broken_links(&members),
+            members,
+        })
+    }
+
+    /// This member's verdict on itself, in any role.
+    pub fn condition(&self) -> Condition {
+        self.survey().condition(self.leader())
+    }
+
+    fn member_health(&self, node: NodeId, survey: &Survey) -> MemberHealth {
+        let (stored, has_space) = if node == self.config.node {
+            (self.writes.disk().written(), !self.disk_space.is_own_low())
+        } else {
+            let matched = self.raft.raft.prs().get(node.0).map_or(0, |progress| progress.matched);
+            (Index(matched), self.disk_space.has_space(node))
+        };
+        MemberHealth {
+            node,
+            fault: survey.fault(node, stored, has_space),
+            slowness: survey.slowness(node),
+            stored,
+            applied: survey.vitals(node).map(|vitals| vitals.applied),
+            round_trips_us: survey.round_trips_us(node),
+            is_awaited: self.membership_changes.awaits(node),
+        }
+    }
+
+    /// Sends a round of probes and reviews the leadership, if that's due at this tick.
+    pub(super) fn check_health(&mut self) {
+        if !self.monitor.on_tick() || self.new_server.has_left() {
+            return;
+        }
+        let (raft, leads) = (&self.raft.raft, self.leads());
+        let followers = raft.prs().iter().filter(|(id, _)| leads && **id != raft.id);
+        let stored = followers.map(|(id, progress)| (NodeId(*id), Index(progress.matched)));
+        self.monitor.observe_followers(Index(raft.raft_log.last_index()), stored);
+        self.monitor.observe_commit(Index(raft.raft_log.committed));
+        // A new member knows only its leader, until it has caught up.
+        let peers = self.membership.nodes().chain(self.leader()).filter(|node| *node != self.config.node);
+        self.monitor.probe(&peers.collect(), self.positions(), &mut self.messages);
+        self.probe_log();
+        self.review_leadership();
+    }
+
+    pub(super) fn on_probe(&mut self, probe: &Message) {
+        let response = self.monitor.respond(probe.from, probe.index, self.positions());
+        self.messages.push(response);
+    }
+
+    fn probe_log(&mut self) {
+        let may_write = self.disk_space.own != DiskSpace::Exhausted && self.new_server.pause().is_none();
+        if may_write && self.monitor.is_log_idle() && self.writes.disk().oldest_pending().is_none() {
+            let probe = self.writes.push(Persist { sync: true, ..Persist::default() });
+            self.outputs.extend(probe.map(Output::Persist));
+        }
+    }
+
+    fn review_leadership(&mut self) {
+        let sends_snapshot =
+            || self.raft.raft.prs().iter().any(|(_, to)| to.state == ProgressState::Snapshot);
+        let verdict = match self.survey().handicap(|node| self.disk_space.has_space(node)) {
+            // A snapshot would fill the link of the next leader, too, and would start over.
+            Some((Handicap::Slow, _)) if sends_snapshot() => None,
+            Some((Handicap::NoQuorum, _)) if planted(Mutant::StalledLeaderStays) => None,
+            verdict => verdict,
+        };
+        let (handicap, successor) = verdict.unzip();
+        match self.resignation.review(self.now, self.leads(), handicap).zip(successor) {
+            None => {}
+            Some((Action::Transfer, successor)) => self.raft.transfer_leader(successor.0),
+            Some((Action::StepDown, successor)) => {
+                let term = self.raft.raft.term;
+                // The successor may lack entries, but it can't win without all committed ones.
+                let campaign = Message::new(MessageKind::TimeoutNow, self.config.node, successor);
+                self.messages.push(Message { term: Term(term), ..campaign });
+                self.raft.raft.become_follower(term, raft::INVALID_ID);
+            }
+        }
+    }
+
+    pub(super) fn survey(&self) -> Survey<'_> {
+        self.monitor.survey(&self.membership, self.positions())
+    }
+
+    fn positions(&self) -> Positions {
+        Positions {
+            last: Index(self.raft.raft.raft_log.last_index()),
+            stored: self.writes.disk().written(),
+            applied: self.applied,
+            apply_stalled_ticks: self.apply_lag.stalled_ticks(self.now),
+            has_resigned: self.resignation.recent().is_some(),
+        }
+    }
+}

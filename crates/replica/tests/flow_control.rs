@@ -1,0 +1,53 @@
+//! A follower on a slow link, as transcripts. See [`script`] for the lines.
+
+use pontoon_kv::{Index, NodeId};
+use pontoon_replica::{Config, Input, Message, MessageKind};
+
+use crate::script::{NOTHING, Script, config, message};
+
+/// n1 has lost its connection to n3, and has then sent it entry 1.
+fn probing_leader() -> Script {
+    let mut leader = Script::leader(3);
+    leader.step(Input::Unreachable(NodeId(3)));
+    assert!(leader.client(1, "INCR n").contains(&"n3 < append 0+1 commit 0".to_string()));
+    leader
+}
+
+#[test]
+fn a_response_to_a_heartbeat_repeats_no_entry() {
+    let mut leader = probing_leader();
+    assert_eq!(leader.confirm_heartbeat(3), ["n3 < append 0+0 commit 0"]);
+    assert_eq!(leader.confirm_heartbeat(3), NOTHING, "once in a tick is enough");
+    assert!(leader.acknowledge(3, 1).contains(&"1: 1".to_string()));
+    assert_eq!(leader.acknowledge(3, 0), NOTHING);
+}
+
+#[test]
+fn lost_entries_follow_the_response_to_an_empty_append() {
+    let mut leader = probing_leader();
+    leader.confirm_heartbeat(3);
+    assert_eq!(leader.acknowledge(3, 0), ["n3 < append 0+1 commit 0"]);
+    assert_eq!(leader.acknowledge(3, 0), NOTHING);
+}
+
+#[test]
+fn heartbeats_do_not_widen_the_window_of_appends() {
+    let mut leader = Script::leader_with(Config { append_inflight_max: 2, ..config() }, 3);
+    for ticket in 1..=3 {
+        leader.client(ticket, "INCR n");
+    }
+    assert_eq!(leader.confirm_heartbeat(3), ["n3 < append 2+0 commit 0"]);
+}
+
+/// raft-rs 0.7.0 lacks the fix of its pull request 557, and would send entry 1 again.
+#[test]
+fn an_overtaken_rejection_repeats_no_acknowledged_entry() {
+    let mut leader = Script::leader(3);
+    leader.client(1, "INCR n");
+    let index = leader.replica.status().last;
+    leader.acknowledge(3, 1);
+    leader.step(Input::Unreachable(NodeId(3)));
+    let response = message(MessageKind::AppendResponse, 3, leader.term());
+    let rejection = Message { reject: true, index, reject_hint: Index(index.0 - 1), ..response };
+    assert_eq!(leader.step(Input::Message(rejection)), NOTHING);
+}

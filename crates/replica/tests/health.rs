@@ -1,0 +1,146 @@
+//! Members that are half alive, as transcripts. See [`script`] for the lines.
+
+use pontoon_kv::NodeId;
+use pontoon_replica::{Condition, Fault, Part, Role, health::Latency};
+
+use crate::script::{NOTHING, Script};
+
+const SECOND: u64 = 40;
+
+fn healthy_leader(members: u64) -> Script {
+    let mut leader = Script::leader(members);
+    leader.pass(SECOND);
+    assert_eq!(verdict(&leader), ((members as usize - 1) / 2, vec![]));
+    leader
+}
+
+/// The number of failures that the group survives, and the members' faults.
+fn verdict(leader: &Script) -> (usize, Vec<(u64, Fault)>) {
+    let health = leader.replica.health().expect("n1 leads");
+    let faults = health.members.iter().filter_map(|member| Some((member.node.0, member.fault?)));
+    (health.failures_survived, faults.collect())
+}
+
+/// Ticks pass until n1 tells another member to lead. Returns whether it has.
+fn resigns_within(leader: &mut Script, ticks: u64) -> bool {
+    (0..ticks).any(|_| leader.pass(1).iter().any(|line| line.ends_with("lead")))
+}
+
+fn always_ms(ms: u64) -> Latency {
+    Latency { mean_us: 1_000 * ms, min_us: 1_000 * ms }
+}
+
+#[test]
+fn a_group_survives_the_failure_of_any_minority() {
+    (1..=5).for_each(|members| drop(healthy_leader(members)));
+}
+
+#[test]
+fn heartbeats_alone_make_no_member_healthy() {
+    let mut leader = healthy_leader(3);
+    for _ in 0..SECOND {
+        leader.pass_in_silence(1);
+        leader.confirm_heartbeat(2);
+        leader.confirm_heartbeat(3);
+    }
+    assert_eq!(verdict(&leader), (0, vec![(2, Fault::Silent), (3, Fault::Silent)]));
+}
+
+#[test]
+fn any_broken_link_of_an_idle_group_is_named() {
+    for (from, to) in [(1, 2), (2, 1), (1, 3), (3, 1), (2, 3), (3, 2)] {
+        for members in [3, 5] {
+            let mut leader = healthy_leader(members);
+            leader.network.cuts = vec![(from, to)];
+            assert_eq!(leader.pass(3 * SECOND), NOTHING);
+            let health = leader.replica.health().expect("n1 leads");
+            assert_eq!(health.broken_links, [(NodeId(from), NodeId(to))]);
+            assert_eq!(health.failures_survived as u64, members / 2 - 1);
+            leader.network.cuts.clear();
+            leader.pass(SECOND);
+            assert_eq!(verdict(&leader), (members as usize / 2, vec![]));
+        }
+    }
+}
+
+#[test]
+fn a_leader_that_gets_only_small_messages_steps_down() {
+    let mut leader = healthy_leader(3);
+    leader.network.loses_padding = true;
+    assert!(resigns_within(&mut leader, 6 * SECOND));
+}
+
+#[test]
+fn a_leader_that_cannot_replicate_steps_down_and_abstains() {
+    let mut leader = healthy_leader(3);
+    leader.network.holds_appends = true;
+    leader.client(1, "INCR n");
+    assert!(!resigns_within(&mut leader, SECOND) && resigns_within(&mut leader, SECOND / 2));
+    assert_eq!(leader.replica.status().role, Role::Follower);
+    assert_eq!(leader.pass(2 * SECOND - 4), NOTHING);
+    leader.pass(SECOND);
+    assert_eq!(leader.replica.status().role, Role::Leader, "nobody else has campaigned");
+}
+
+#[test]
+fn a_large_entry_may_take_its_time() {
+    let mut leader = healthy_leader(3);
+    leader.network.holds_appends = true;
+    leader.network.is_receiving = true;
+    leader.client(1, "INCR n");
+    assert!(!resigns_within(&mut leader, 10 * SECOND));
+}
+
+#[test]
+fn a_leader_stays_if_the_others_cannot_replicate_either() {
+    let mut leader = healthy_leader(3);
+    leader.network.cuts = vec![(1, 2), (1, 3), (2, 3)];
+    assert!(!resigns_within(&mut leader, 10 * SECOND));
+    assert!(!leader.replica.health().expect("n1 leads").has_quorum);
+    assert_eq!(leader.replica.condition(), Condition::Sound, "its clients have no better place");
+}
+
+#[test]
+fn a_leader_whose_idle_log_hangs_hands_over() {
+    let mut leader = healthy_leader(3);
+    leader.disk_hangs = true;
+    leader.pass(2 * SECOND + 4);
+    assert_eq!(verdict(&leader), (0, vec![(1, Fault::LogStalled)]));
+    assert_eq!(leader.replica.condition(), Condition::Faulty);
+    assert!(resigns_within(&mut leader, 2 * SECOND));
+}
+
+#[test]
+fn a_leader_that_applies_nothing_hands_over() {
+    let mut leader = healthy_leader(3);
+    leader.applies_nothing = true;
+    leader.client(1, "INCR n");
+    leader.pass(3 * SECOND);
+    assert_eq!(verdict(&leader), (0, vec![(1, Fault::StateStalled)]));
+    assert!(resigns_within(&mut leader, 2 * SECOND));
+}
+
+#[test]
+fn a_slow_leader_hands_over_but_has_no_fault() {
+    let mut leader = healthy_leader(3);
+    leader.network.to_n1 = always_ms(100);
+    assert!(!resigns_within(&mut leader, 12 * SECOND));
+    let slowness = leader.replica.health().expect("n1 leads").members[0].slowness;
+    assert_eq!(slowness.map(|slowness| slowness.part), Some(Part::Network));
+    assert_eq!((verdict(&leader), leader.replica.condition()), ((1, vec![]), Condition::Slow));
+    assert!(resigns_within(&mut leader, 5 * SECOND));
+}
+
+#[test]
+fn a_leader_stays_if_all_are_slow_or_if_load_explains_it() {
+    let queues = Latency { mean_us: 300_000, min_us: 20_000 };
+    for (to_n1, others_ms, is_loaded) in
+        [(always_ms(100), 20, false), (always_ms(5), 0, false), (queues, 0, true)]
+    {
+        let mut leader = healthy_leader(3);
+        leader.network.to_n1 = to_n1;
+        leader.network.between_others = always_ms(others_ms);
+        leader.network.is_loaded = is_loaded;
+        assert!(!resigns_within(&mut leader, 60 * SECOND), "{to_n1:?}");
+    }
+}

@@ -1,0 +1,100 @@
+//! Probes a disk, so that a server knows that it hangs or is slow before a request needs it.
+
+use std::{
+    fs::File,
+    io::{self, ErrorKind},
+    os::unix::fs::FileExt,
+    path::PathBuf,
+    sync::{
+        Arc,
+        atomic::{AtomicU64, Ordering},
+    },
+    time::{Duration, Instant},
+};
+
+use pontoon_storage::DiskWatch;
+
+/// A younger operation doesn't count as hanging. It may just be large.
+const HANGS_AFTER: Duration = Duration::from_secs(1);
+
+/// Writes, syncs and reads one block of a file. The file has no name, so no crash leaves it behind.
+pub(crate) struct DiskProbe {
+    folder: PathBuf,
+    file: Option<File>,
+}
+
+/// A disk has refused a probe, as it would refuse real work.
+#[derive(Debug, thiserror::Error)]
+#[error("can't write and read a block in {}: {source}", folder.display())]
+pub(crate) struct ProbeError {
+    folder: PathBuf,
+    source: io::Error,
+}
+
+/// The speed of the state's disk, for [`Input::StateDisk`](pontoon_replica::Input).
+pub(crate) struct DiskDelay {
+    watch: Arc<DiskWatch>,
+    probe_us: AtomicU64,
+}
+
+impl DiskProbe {
+    /// Opens the file now if it can, because the process may run out of file descriptors later.
+    pub(crate) fn new(folder: PathBuf) -> DiskProbe {
+        DiskProbe { file: tempfile::tempfile_in(&folder).ok(), folder }
+    }
+
+    /// Runs one probe. A full disk passes, because its server must go on to free space.
+    pub(crate) fn run(&mut self) -> Result<(), ProbeError> {
+        match self.write_and_read() {
+            Err(error) if matches!(error.kind(), ErrorKind::StorageFull | ErrorKind::QuotaExceeded) => Ok(()),
+            done => done.map_err(|source| ProbeError { folder: self.folder.clone(), source }),
+        }
+    }
+
+    fn write_and_read(&mut self) -> io::Result<()> {
+        let file = match &self.file {
+            Some(file) => file,
+            None => self.file.insert(tempfile::tempfile_in(&self.folder)?),
+        };
+        let mut block = [1; 4096];
+        file.write_all_at(&block, 0)?;
+        file.sync_data()?;
+        pontoon_os::evict_from_page_cache(file);
+        file.read_exact_at(&mut block, 0)
+    }
+}
+
+impl DiskDelay {
+    pub(crate) fn new(watch: Arc<DiskWatch>) -> DiskDelay {
+        DiskDelay { watch, probe_us: AtomicU64::new(0) }
+    }
+
+    /// Runs a probe, and records its duration.
+    pub(crate) fn measure(&self, probe: &mut DiskProbe) -> Result<(), ProbeError> {
+        let began = Instant::now();
+        self.watch.run(|| probe.run())?;
+        self.probe_us.store(began.elapsed().as_micros() as u64, Ordering::Relaxed);
+        Ok(())
+    }
+
+    /// The duration of the latest probe, or the age of a hanging operation if that's longer.
+    pub(crate) fn micros(&self) -> u64 {
+        let stalled = self.watch.stalled_for();
+        let hanging_us = if stalled >= HANGS_AFTER { stalled.as_micros() as u64 } else { 0 };
+        hanging_us.max(self.probe_us.load(Ordering::Relaxed))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_probe_leaves_no_file_and_fails_without_its_folder() {
+        let folder = tempfile::tempdir().expect("a folder");
+        let mut probe = DiskProbe::new(folder.path().into());
+        probe.run().expect("the disk works");
+        assert_eq!(folder.path().read_dir().expect("it exists").count(), 0);
+        DiskProbe::new(folder.path().join("missing")).run().expect_err("there's no such folder");
+    }
+}
