@@ -2,6 +2,7 @@
 
 use std::{sync::Arc, time::Duration};
 
+use pontoon_resp::Address;
 use rustls::ClientConfig;
 
 /// Servers, timeouts and limits of a [`Clerk`](crate::Clerk).
@@ -152,8 +153,7 @@ impl ClerkOptions {
     }
 }
 
-/// Whether the text is `host:port`. Names of hosts have at most 253 characters.
+/// Whether the text is `host:port`.
 pub(crate) fn is_address(text: &str) -> bool {
-    let is_host = |host: &str| (1..=253).contains(&host.len());
-    text.rsplit_once(':').is_some_and(|(host, port)| is_host(host) && port.parse::<u16>().is_ok())
+    Address::parse(text).is_some()
 }

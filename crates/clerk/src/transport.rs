@@ -3,6 +3,7 @@
 use std::{collections::BTreeMap, io, sync::Arc};
 
 use bytes::{Bytes, BytesMut};
+use pontoon_resp::Address;
 use rustls::pki_types::ServerName;
 use tokio::{
     io::{AsyncRead, AsyncWrite},
@@ -119,7 +120,7 @@ pub async fn open(options: &ClerkOptions, name: &str, socket: TcpStream) -> io::
         let (reader, writer) = socket.into_split();
         return Ok((Box::new(reader), Box::new(writer)));
     };
-    let host = name.rsplit_once(':').map_or(name, |(host, _)| host).trim_matches(['[', ']']);
+    let host = Address::parse(name).map_or(name, |address| address.host);
     let host = ServerName::try_from(host.to_string()).map_err(io::Error::other)?;
     let (reader, writer) = tokio::io::split(TlsConnector::from(config.clone()).connect(host, socket).await?);
     Ok((Box::new(reader), Box::new(writer)))

@@ -4,7 +4,7 @@ use std::path::PathBuf;
 
 use clap::Args;
 use pontoon_kv::ClusterId;
-use pontoon_resp::cluster::ShardId;
+use pontoon_resp::{Address, cluster::ShardId};
 
 use crate::{login::PasswordArgs, terminal::units::HumanDuration};
 
@@ -63,22 +63,9 @@ pub struct ShardArg {
     pub shard: Option<ShardId>,
 }
 
-/// Returns the port of `host:port` (`[host]:port` for IPv6). `None`: the address has another form.
-pub fn port(address: &str) -> Option<u16> {
-    let (host, port) = address.rsplit_once(':')?;
-    let bare = host.strip_prefix('[').and_then(|host| host.strip_suffix(']'));
-    let well_formed = match bare {
-        Some(v6) => v6.parse::<std::net::Ipv6Addr>().is_ok(),
-        None => {
-            !host.is_empty() && !host.contains([':', '/', '[', ']']) && !host.contains(char::is_whitespace)
-        }
-    };
-    if well_formed { port.parse().ok() } else { None }
-}
-
 fn server_address(text: &str) -> Result<String, String> {
-    match port(text.trim()) {
-        Some(port) if port > 0 => Ok(text.trim().to_string()),
+    match Address::parse(text.trim()) {
+        Some(Address { port, .. }) if port > 0 => Ok(text.trim().to_string()),
         _ => Err("use HOST:PORT for each server, such as 127.0.0.1:7001".to_string()),
     }
 }

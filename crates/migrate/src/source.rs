@@ -15,7 +15,7 @@ use pontoon_cli_support::{
     },
     terminal::failure::Failure,
 };
-use pontoon_resp::{ErrorCode, Reply};
+use pontoon_resp::{Address, ErrorCode, Reply};
 use pontoon_wire::tls;
 use rustls::{ClientConfig, RootCertStore};
 
@@ -52,11 +52,7 @@ impl Source {
         if !matches!(path, "" | "0") {
             return Err(Failure::new("the source's URL stands for all its databases: end it after the port"));
         }
-        let address = match host.rsplit_once(':').filter(|_| !host.ends_with(']')) {
-            None if !host.is_empty() => format!("{host}:{PORT_DEFAULT}"),
-            Some((name, port)) if !name.is_empty() && port.parse::<u16>().is_ok() => host.to_string(),
-            _ => return Err(malformed()),
-        };
+        let address = Address::parse_with_default_port(host, PORT_DEFAULT).ok_or_else(malformed)?.to_string();
         // As for redis-cli, a single word is the password, unless the flags have one.
         let (user, password) = match login.split_once(':') {
             Some(both) => both,

@@ -12,7 +12,7 @@ use std::{
 
 use pontoon_kv::{Addresses, FolderId, GroupId, Index, Limits, NodeId, Setting};
 use pontoon_replica::Config;
-use pontoon_resp::cluster::ShardId;
+use pontoon_resp::{Address, cluster::ShardId};
 use pontoon_storage::{DataFolder, FolderError, Owner};
 use pontoon_wire::handshake::{Identity, Place, Program};
 
@@ -331,7 +331,7 @@ impl Settings {
         let founder = self.cluster.founders.get(&self.node).filter(|address| !address.is_empty());
         let peer = self.advertise.as_ref().or(founder).cloned().unwrap_or_else(|| peer.to_string());
         let client = match client.ip().is_unspecified() {
-            true => format!("{}:{}", peer.rsplit_once(':').map_or("", |(host, _)| host), client.port()),
+            true => Address { port: client.port(), ..Address::parse(&peer).unwrap_or_default() }.to_string(),
             false => client.to_string(),
         };
         Addresses { peer, client }

@@ -9,6 +9,7 @@ use std::{
 use bytes::{Bytes, BytesMut};
 use pontoon_kv::{Entry, NodeId};
 use pontoon_replica::{Message, MessageKind};
+use pontoon_resp::Address;
 use pontoon_server::Settings;
 use pontoon_wire::handshake::{Handshake, Purpose};
 
@@ -198,7 +199,7 @@ fn a_stopping_member_sends_its_queue_first() {
 #[test]
 fn a_member_is_reached_although_its_name_is_out_of_date() {
     let mut settings = members(2);
-    let port = settings[1].peer_listen.rsplit_once(':').expect("it has a port").1.to_string();
+    let port = Address::parse(&settings[1].peer_listen).expect("it has a port").port;
     // The system reads this name as 127.0.0.2, where the member doesn't listen.
     let name = format!("127.2:{port}");
     for member in &mut settings {

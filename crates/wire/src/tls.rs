@@ -6,6 +6,7 @@ use std::{
     time::{Duration, SystemTime},
 };
 
+use pontoon_resp::Address;
 use rustls::{
     ClientConfig, RootCertStore,
     crypto::{CryptoProvider, ring},
@@ -107,8 +108,8 @@ pub fn client_config(
 ///
 /// The host is neither a DNS name nor an IP address.
 pub fn server_name(address: &str) -> Result<ServerName<'static>, String> {
-    let host = address.rsplit_once(':').map_or(address, |(host, _)| host);
-    ServerName::try_from(host.trim_matches(['[', ']']).to_string()).map_err(text)
+    let host = Address::parse(address).map_or(address, |address| address.host);
+    ServerName::try_from(host.to_string()).map_err(text)
 }
 
 fn text(error: impl Display) -> String {

@@ -8,12 +8,14 @@ use std::{
 };
 
 use pontoon_cli_support::{
-    args::port,
     login::{self, SECRET_BYTES_MAX},
     terminal::units::{ByteSize, HumanDuration},
 };
 use pontoon_kv::NodeId;
-use pontoon_resp::cluster::{ShardId, Slot};
+use pontoon_resp::{
+    Address,
+    cluster::{ShardId, Slot},
+};
 use pontoon_server::{ClusterSettings, Settings, TlsFiles};
 use pontoon_wire::handshake::Program;
 
@@ -319,8 +321,8 @@ fn ticks(raw: &RawSettings, heartbeat: u32, election: u32) -> Result<(u32, u32),
 
 /// Validates a `host:port`. `any_port` allows port 0, with which the system chooses a free port.
 fn address(setting: &str, value: String, any_port: bool) -> Result<String, String> {
-    match port(&value) {
-        Some(port) if port > 0 || any_port => Ok(value),
+    match Address::parse(&value) {
+        Some(Address { port, .. }) if port > 0 || any_port => Ok(value),
         _ => Err(format!("{setting} {value:?} isn't an address: use HOST:PORT, such as 127.0.0.1:7001")),
     }
 }

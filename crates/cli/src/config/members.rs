@@ -1,8 +1,8 @@
 //! Parsers for lists of members, and for addresses.
 
-use std::{collections::BTreeMap, fmt, net::IpAddr, str::FromStr};
+use std::{collections::BTreeMap, fmt, str::FromStr};
 
-use pontoon_cli_support::args::port;
+use pontoon_resp::Address;
 use serde::{Deserialize, Deserializer, de};
 
 /// Ids and peer addresses of all members, as in `1=10.0.0.1:8001,2=10.0.0.2:8001`.
@@ -25,7 +25,7 @@ impl Members {
                 .ok()
                 .filter(|number| *number > 0)
                 .ok_or_else(|| format!("{id:?} isn't a member id: use a number from 1"))?;
-            if port(&address).is_none_or(|port| port == 0) {
+            if Address::parse(&address).is_none_or(|address| address.port == 0) {
                 return Err(format!(
                     "member {number}'s address {address:?} is invalid: use HOST:PORT, such as 127.0.0.1:8001"
                 ));
@@ -94,9 +94,8 @@ impl<'de> de::Visitor<'de> for MembersVisitor {
 /// Whether only this machine can reach a `host:port`. Returns false for names other than
 /// `localhost`, because they may resolve to any address.
 pub fn is_loopback(address: &str) -> bool {
-    let host = address.rsplit_once(':').map_or(address, |(host, _)| host);
-    let host = host.trim_start_matches('[').trim_end_matches(']');
-    host == "localhost" || host.parse::<IpAddr>().is_ok_and(|ip| ip.is_loopback())
+    Address::parse(address)
+        .is_some_and(|address| address.host == "localhost" || address.ip().is_some_and(|ip| ip.is_loopback()))
 }
 
 #[cfg(test)]

@@ -16,7 +16,7 @@ use std::{
 use bytes::Bytes;
 use pontoon_kv::ClusterMode;
 use pontoon_replica::Input;
-use pontoon_resp::Reply;
+use pontoon_resp::{Address, Reply};
 use tokio::time::{Instant, sleep};
 
 use super::service::Service;
@@ -51,7 +51,7 @@ pub(crate) enum Endpoint {
 impl Endpoint {
     /// Returns the push for such a client, unless the client couldn't use the successor's address.
     pub(crate) fn push(self, successor: &Successor) -> Option<Reply> {
-        let host = successor.address.rsplit_once(':')?.0;
+        let host = Address::parse(&successor.address)?.host;
         let (seconds, address) = match self {
             Endpoint::None => (MOVE_TIMEOUT.as_secs().cast_signed(), Reply::Nil),
             // The libraries can't parse an IPv6 address.

@@ -9,6 +9,7 @@ use std::{
 
 use bytes::BytesMut;
 use pontoon_kv::NodeId;
+use pontoon_resp::Address;
 use pontoon_wire::{
     handshake::{Admission, Handshake, HandshakeError, Identity, Nonce, Peer, Purpose, Refusal, refusal},
     peer::{Decoder, Frame, FrameError},
@@ -275,7 +276,7 @@ pub(super) fn source_address(advertised: &str, source: IpAddr) -> Option<String>
     if advertised.parse::<SocketAddr>().is_ok() {
         return None;
     }
-    let port = advertised.rsplit_once(':')?.1.parse().ok()?;
+    let port = Address::parse(advertised)?.port;
     Some(SocketAddr::new(source.to_canonical(), port).to_string())
 }
 

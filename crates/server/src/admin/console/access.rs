@@ -13,6 +13,7 @@ use hyper::{
 };
 use parking_lot::Mutex;
 use pontoon_kv::acl::{PasswordHash, User, UserId, Users, hash_password};
+use pontoon_resp::Address;
 use serde::Deserialize;
 
 use super::Refusal;
@@ -107,9 +108,7 @@ pub(super) fn check_host(header: Option<&HeaderValue>, settings: &Settings) -> R
 
 /// Removes the port, and the brackets of an IPv6 address.
 fn host_of(address: &str) -> &str {
-    let is_port = |(_, port): &(&str, &str)| port.bytes().all(|digit| digit.is_ascii_digit());
-    let host = address.rsplit_once(':').filter(is_port).map_or(address, |(host, _)| host);
-    host.strip_prefix('[').and_then(|host| host.strip_suffix(']')).unwrap_or(host)
+    Address::parse_with_default_port(address, 0).map_or(address, |address| address.host)
 }
 
 #[derive(Deserialize)]

@@ -10,13 +10,12 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use pontoon_kv::{FolderId, Member, Members, NodeId, ShardServer, registry::*};
 use pontoon_resp::{
-    Reply,
+    Address, Reply,
     cluster::{ShardId, ShardMap, Slot, SlotRange},
 };
 
 use super::{
     Reject,
-    sentinel::host_and_port,
     table::{Handler, ServerCommand, command, container, help},
     words::{bulk, verbatim},
 };
@@ -68,8 +67,8 @@ impl Node {
     fn new(node: NodeId, folder: FolderId, address: &str, is_own: bool) -> Node {
         // The folder's id tells apart servers of different shards and clusters.
         let id = format!("{:032x}{:08x}", folder.0, node.0 as u32);
-        let (host, port) = host_and_port(address);
-        Node { id, host: host.to_string(), port: port.parse().unwrap_or(0), is_own }
+        let Address { host, port } = Address::parse(address).unwrap_or_default();
+        Node { id, host: host.to_string(), port: port.into(), is_own }
     }
 }
 

@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 
 use bytes::Bytes;
 use pontoon_kv::{Change, Database, EventFlags, Limits, Setting, Unit, glob::matches, registry::*};
-use pontoon_resp::{BULK_BYTES_HARD_MAX, Reply};
+use pontoon_resp::{Address, BULK_BYTES_HARD_MAX, Reply};
 
 pub(crate) use self::adjustable::Adjustable;
 use self::adjustable::main_name;
@@ -168,7 +168,7 @@ fn settings(service: &Service) -> Vec<(String, String)> {
         ("save", String::new()),
         ("appendonly", "yes".to_string()),
         ("appendfsync", "always".to_string()),
-        ("bind", settings.listen.rsplit_once(':').map_or("", |(host, _)| host).to_string()),
+        ("bind", Address::parse(&settings.listen).unwrap_or_default().host.to_string()),
         ("daemonize", "no".to_string()),
         ("databases", Database::COUNT.to_string()),
         ("latency-monitor-threshold", "0".to_string()),

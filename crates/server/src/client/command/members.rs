@@ -6,7 +6,7 @@ use bytes::Bytes;
 use pontoon_kv::{ArchiveRecord, Change, ClusterId, ConfState, Index, NodeId, SplitStep, registry::*};
 use pontoon_replica::Input;
 use pontoon_resp::{
-    Reply,
+    Address, Reply,
     cluster::{Shards, Slot},
 };
 
@@ -208,7 +208,7 @@ fn meet(words: &[Bytes], _: &mut ConnectionState, service: &Service) -> Result<R
     const ADDRESSES_MAX: usize = 1024;
     let address = |word: &Bytes| {
         let text = str::from_utf8(word).ok()?;
-        text.rsplit_once(':')?.1.parse::<u16>().ok().map(|_| text.to_string())
+        Address::parse(text).map(|_| text.to_string())
     };
     let addresses: Option<Vec<String>> = words[2..].iter().map(address).collect();
     let addresses = addresses.filter(|addresses| addresses.len() <= ADDRESSES_MAX).ok_or_else(|| {

@@ -9,7 +9,7 @@ use std::{sync::Arc, time::Duration};
 use bytes::Bytes;
 use pontoon_connection::notify::SWITCH_MASTER;
 use pontoon_kv::{Audience, Member, Message, NodeId, registry::*};
-use pontoon_resp::Reply;
+use pontoon_resp::{Address, Reply};
 
 use super::{
     Reject,
@@ -51,7 +51,7 @@ const SUBCOMMANDS: &[ServerCommand] = &[
 fn master_address(words: &[Bytes], _: &mut ConnectionState, service: &Service) -> Result<Reply, Reject> {
     let leader = check_name(&words[2], service).ok().and_then(|()| leader(service));
     Ok(leader.map_or(Reply::NullArray, |(_, leader)| {
-        let (host, port) = address(&leader);
+        let Address { host, port } = address(&leader);
         Reply::Array(vec![bulk(host.to_string()), bulk(port.to_string())])
     }))
 }
@@ -106,14 +106,8 @@ fn leader(service: &Service) -> Option<(NodeId, Member)> {
 }
 
 /// The host and the port at which clients reach a server.
-fn address(member: &Member) -> (&str, &str) {
-    host_and_port(&member.addresses.client)
-}
-
-/// Splits `host:port`. An IPv6 address loses its brackets.
-pub(super) fn host_and_port(address: &str) -> (&str, &str) {
-    let (host, port) = address.rsplit_once(':').unwrap_or_default();
-    (host.trim_start_matches('[').trim_end_matches(']'), port)
+fn address(member: &Member) -> Address<'_> {
+    Address::parse(&member.addresses.client).unwrap_or_default()
 }
 
 /// Describes the leader, in the fields that client libraries read.
@@ -130,12 +124,12 @@ fn describe_master(name: &str, leader: &Member, service: &Service) -> Reply {
 }
 
 fn fields(name: &str, member: &Member, role: &str) -> Vec<(Reply, Reply)> {
-    let (host, port) = address(member);
+    let Address { host, port } = address(member);
     let run_id = format!("{:040x}", member.folder.0);
     let fields = [
         ("name", name),
         ("ip", host),
-        ("port", port),
+        ("port", &port.to_string()),
         ("runid", &run_id),
         ("flags", role),
         ("role-reported", role),
@@ -150,12 +144,12 @@ pub(crate) async fn announce_leaders(service: Arc<Service>) {
         tokio::time::sleep(CHECK_PERIOD).await;
         let Some(new) = leader(&service) else { continue };
         if let Some(old) = known.replace(new.clone()).filter(|old| old.0 != new.0) {
-            let [(old_host, old_port), (host, port)] = [&old.1, &new.1].map(address);
+            let [from, to] = [&old.1, &new.1].map(address);
             let message = |name: &str| Message {
                 index: Default::default(),
                 audience: Audience::Channel,
                 channel: SWITCH_MASTER.into(),
-                text: format!("{name} {old_host} {old_port} {host} {port}").into(),
+                text: format!("{name} {} {} {} {}", from.host, from.port, to.host, to.port).into(),
             };
             service.core.subscribers().deliver(names(&service).map(message).collect());
         }
