@@ -30,8 +30,8 @@ use pontoon_cli_support::{
     login::random_hex,
     remote::{
         access::Access,
-        connection::{Connection, ConnectionError, Identity},
-        servers::{Patience, Servers},
+        client::{Patience, ShardClient},
+        connection::{ConnectionError, DEAD_AFTER},
     },
     terminal::failure::{Failure, TEMPORARY},
 };
@@ -226,26 +226,19 @@ fn probe(store: &dyn Store, location: &Location, empty: &Scratch) -> Result<(), 
 
 /// Asks for the servers' cluster. The servers may be starting, too.
 fn find_cluster(servers: &[String], access: &Access) -> Result<ClusterId, Failure> {
-    let end = Instant::now() + CLUSTER_TIMEOUT;
-    loop {
-        let mut reasons = Vec::new();
-        for server in servers {
-            let deadline = Instant::now() + RETRY_PAUSE;
-            match Connection::open(server, access, deadline).and_then(|mut open| open.identity(deadline)) {
-                Ok(Identity { cluster: Some(cluster), .. }) => return Ok(cluster),
-                Ok(_) => reasons.push(format!("{server}: {}", ConnectionError::NoClusterId)),
-                Err(error) if stream::is_lasting(&error) => {
-                    return Err(Failure::new(format_args!("{server}: {error}")));
-                }
-                Err(error) => reasons.push(format!("{server}: {error}")),
-            }
+    let mut client = ShardClient::new(servers.to_vec(), access.clone());
+    let found = client.retry(2 * DEAD_AFTER, CLUSTER_TIMEOUT, |attempt| {
+        attempt.connection.identity(attempt.deadline)?.cluster.ok_or(ConnectionError::NoClusterId)
+    });
+    found.map_err(|round| {
+        if client.is_permanent(&round) || round.errors().any(stream::is_permanent) {
+            return Failure::new(round);
         }
-        if Instant::now() >= end {
-            let text = format!("no server answers: start one, or correct --servers ({})", reasons.join("; "));
-            return Err(Failure::with_code(TEMPORARY, text));
-        }
-        thread::sleep(POLL_INTERVAL);
-    }
+        Failure::with_code(
+            TEMPORARY,
+            format_args!("no server answers: start one, or correct --servers ({round})"),
+        )
+    })
 }
 
 /// Finds the last entry that the newest base and the log after it can restore.
@@ -260,7 +253,7 @@ fn resume(archive: &Archive) -> Result<Progress, Failure> {
 
 /// Tells the cluster of each change of the progress.
 fn report(shared: &Shared) {
-    let mut servers = Servers::new(shared.servers(), shared.access.clone());
+    let mut servers = ShardClient::new(shared.servers(), shared.access.clone());
     let (mut reported, mut warnings) = (None, Warnings::new("reporting to the cluster"));
     while shared.pause(POLL_INTERVAL) {
         let Some(record) = shared.progress.lock().record().filter(|record| Some(*record) != reported) else {
@@ -278,7 +271,7 @@ fn report(shared: &Shared) {
             }
             Err(failure) => {
                 warnings.on_failure(failure);
-                servers = Servers::new(shared.servers(), shared.access.clone());
+                servers = ShardClient::new(shared.servers(), shared.access.clone());
                 shared.pause(RETRY_PAUSE);
             }
         }

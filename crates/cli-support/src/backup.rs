@@ -3,7 +3,7 @@
 mod folder;
 
 use std::{
-    cmp::Reverse,
+    collections::VecDeque,
     fmt::Display,
     fs::{self, File},
     io::{self, Write},
@@ -23,8 +23,9 @@ use crate::{
     login::random_hex,
     remote::{
         access::Access,
+        client::{Prefer, ShardClient, Unanswered},
         connection::{Connection, ConnectionError},
-        info::{Info, Row, ask_all},
+        info::{Row, ask_all},
         shards::{self, Shard},
     },
     terminal::{
@@ -36,6 +37,10 @@ use crate::{
 /// Time limit for the first reply, and for each part of the backup. Before the first reply, the
 /// server may have to wait for a majority of the servers.
 const SILENCE_MAX: Duration = Duration::from_secs(60);
+
+/// A server that fails within this many bytes of a backup is replaced by the next one. Its first
+/// reply is too short to show that its disk and its network work.
+const TRIAL_BYTES: usize = 256 << 10;
 
 /// Time limit for telling the server that the backup is stored.
 const CONFIRMATION_TIMEOUT: Duration = Duration::from_secs(1);
@@ -148,11 +153,13 @@ pub struct Incoming {
     pub entry: String,
     pub slots: SlotRange,
     connection: Connection,
+    /// Replies that have arrived, and aren't written yet.
+    first_parts: VecDeque<Reply>,
 }
 
 impl Incoming {
     /// Asks the servers of one shard one after the other, until one sends a backup.
-    pub fn begin(mut servers: Vec<Row>, access: &Access, freshness: Freshness) -> Result<Incoming, Failure> {
+    pub fn begin(servers: Vec<Row>, access: &Access, freshness: Freshness) -> Result<Incoming, Failure> {
         let infos = || servers.iter().filter_map(|(_, info)| info.as_ref().ok());
         let advice = match infos().next() {
             None => NO_SERVER,
@@ -162,32 +169,23 @@ impl Incoming {
             }
             Some(_) => REFUSED,
         };
-        let request: &[&str] = match freshness {
-            Freshness::Current => {
-                servers.sort_by_key(|(_, info)| preference(info));
-                &["PONTOON", "BACKUP"]
-            }
-            Freshness::Stale => {
-                servers.sort_by_key(|(_, info)| Reverse(info.as_ref().ok().map(|info| info.applied_index)));
-                &["PONTOON", "BACKUP", "STALE"]
-            }
+        let cluster = infos().next().map(|info| info.cluster_name.clone()).unwrap_or_default();
+        let (prefer, request): (_, &[&str]) = match freshness {
+            Freshness::Current => (Prefer::Follower, &["PONTOON", "BACKUP"]),
+            Freshness::Stale => (Prefer::Any, &["PONTOON", "BACKUP", "STALE"]),
         };
-        let mut reasons = Vec::new();
-        for (server, info) in servers {
-            let begun = info.and_then(|info| {
-                let deadline = Instant::now() + SILENCE_MAX;
-                let mut connection = Connection::visit(&server, access, deadline)?;
-                let reply = connection.call(request, deadline)?;
-                Ok((connection, entry_of(reply)?, info.cluster_name))
-            });
-            match begun {
-                Ok((connection, (entry, slots), cluster)) => {
-                    return Ok(Incoming { server, cluster, entry, slots, connection });
-                }
-                Err(error) => reasons.push(format!("{server}: {error}")),
-            }
-        }
-        Err(Failure::new(format_args!("no server makes a backup: {advice} ({})", reasons.join("; "))))
+        let (answering, silent): (Vec<_>, _) = servers.into_iter().partition(|(_, info)| info.is_ok());
+        let mut client = ShardClient::preferring(prefer, &answering, access.clone()).visiting();
+        let begun = client.try_each(SILENCE_MAX, |attempt| {
+            let (entry, slots) = entry_of(attempt.connection.call(request, attempt.deadline)?)?;
+            Ok((attempt.server.to_string(), entry, slots, first_parts(attempt.connection)?))
+        });
+        let (server, entry, slots, first_parts) = begun.map_err(|mut round| {
+            round.0.extend(Unanswered::of(silent).0);
+            Failure::new(format_args!("no server makes a backup: {advice} ({round})"))
+        })?;
+        let connection = client.disconnect().expect("an attempt has succeeded");
+        Ok(Incoming { server, cluster, entry, slots, connection, first_parts })
     }
 
     /// Tells the server that the backup is stored. If that fails, the backup is still complete.
@@ -203,7 +201,8 @@ impl Incoming {
     fn copy_with(&mut self, out: &mut impl Write, target: &str, progress: &Progress) -> Result<u64, Failure> {
         let mut bytes = 0;
         loop {
-            let reason = match self.connection.receive(Instant::now() + SILENCE_MAX) {
+            let receive = || self.connection.receive(Instant::now() + SILENCE_MAX);
+            let reason = match self.first_parts.pop_front().map_or_else(receive, Ok) {
                 Ok(Reply::Bytes(part)) => {
                     out.write_all(&part).map_err(|error| cannot_write(target, &error))?;
                     bytes += part.len() as u64;
@@ -226,14 +225,19 @@ impl Incoming {
     }
 }
 
-/// Sort key for the servers to ask: followers first, and among them the one that has applied the
-/// most entries.
-fn preference(info: &Result<Info, ConnectionError>) -> (u8, u64) {
-    match info {
-        Ok(info) if info.role == "follower" => (0, u64::MAX - info.applied_index),
-        Ok(info) => (1, u64::MAX - info.applied_index),
-        Err(_) => (2, 0),
+/// Receives [`TRIAL_BYTES`] of a backup, or all replies of a shorter one.
+fn first_parts(connection: &mut Connection) -> Result<VecDeque<Reply>, ConnectionError> {
+    let (mut parts, mut bytes) = (VecDeque::new(), 0);
+    while bytes < TRIAL_BYTES {
+        let reply = connection.receive(Instant::now() + SILENCE_MAX)?;
+        bytes += match &reply {
+            Reply::Bytes(part) => part.len().max(1),
+            Reply::Error(error) => return Err(ConnectionError::Refused(error.to_string())),
+            _ => TRIAL_BYTES,
+        };
+        parts.push_back(reply);
     }
+    Ok(parts)
 }
 
 /// Returns the index of the log entry and the slots in a reply such as `BACKUP 1234 0-8191 ...`.

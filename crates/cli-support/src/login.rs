@@ -57,20 +57,20 @@ pub fn read(path: &Path) -> Result<String, String> {
     read.map(|_| text.trim_end_matches(['\r', '\n']).to_string())
 }
 
-/// Adds advice to the refusal of a request or a connection.
+/// Adds advice to a server's error, if the login or TLS is its cause.
 pub fn with_advice(refusal: &str) -> String {
-    // The Clerk's errors quote a server's error, after words of their own.
-    let quotes = |code: ErrorCode| refusal.contains(code.as_str());
-    let advice = match () {
-        () if quotes(ErrorCode::NeedsTls) => " (set --tls-ca-cert-file)",
-        () if quotes(ErrorCode::NoAuth) => " (set PONTOON_PASSWORD or --password-file)",
-        () if quotes(ErrorCode::WrongPass) => " (check --user and the password)",
-        () if refusal.contains("Connection refused") => {
-            " (check --servers, and run `pontoon status`: without a majority, running servers refuse connections, too)"
-        }
-        () => "",
-    };
-    format!("{refusal}{advice}")
+    format!("{refusal}{}", advice(refusal).unwrap_or_default())
+}
+
+/// Returns the flags to change after an error with the code of a login or of TLS, in parentheses.
+pub fn advice(refusal: &str) -> Option<&'static str> {
+    // The Clerk's errors quote a server's error, after a colon.
+    refusal.split(": ").find_map(|part| match ErrorCode::of(part)? {
+        ErrorCode::NeedsTls => Some(" (set --tls-ca-cert-file)"),
+        ErrorCode::NoAuth => Some(" (set PONTOON_PASSWORD or --password-file)"),
+        ErrorCode::WrongPass => Some(" (check --user and the password)"),
+        _ => None,
+    })
 }
 
 pub fn random_hex<const BYTES: usize>() -> String {

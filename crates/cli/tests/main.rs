@@ -40,6 +40,7 @@ mod shard_operations;
 mod split;
 mod support;
 mod tls;
+mod tool_failover;
 mod up;
 mod upgrades;
 mod users;

@@ -2,7 +2,7 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    thread,
+    fmt::Display,
     time::{Duration, Instant, UNIX_EPOCH},
 };
 
@@ -10,8 +10,8 @@ use bytes::{Bytes, BytesMut};
 use pontoon_cli_support::{
     args::ClientArgs,
     remote::{
-        access::Access,
-        connection::{Connection, is_passing},
+        client::{Prefer, ShardClient, Unanswered},
+        connection::{Connection, ConnectionError},
         import::Status,
         info::{Row, ask_all},
         shards::{self, Shard},
@@ -26,7 +26,6 @@ use crate::source::Source;
 const REPLY_TIMEOUT: Duration = Duration::from_secs(60);
 /// Time for which a new cluster may lack a leader, and so an id.
 const ELECTION_TIMEOUT: Duration = Duration::from_secs(5);
-const RETRY_PAUSE: Duration = Duration::from_millis(100);
 /// A pipeline ends after this many bytes of requests. They must fit into the sockets' buffers,
 /// because a server may stop reading until its replies are read.
 const PIPELINE_BYTES: usize = 32 << 10;
@@ -42,14 +41,17 @@ type Connected = Result<Reader, Failure>;
 pub(crate) struct Reader {
     /// The server's name in messages.
     pub(crate) name: String,
-    connection: Connection,
-    /// The servers of the cluster, to go on after a failure. `None`: this is the source.
-    cluster: Option<(Vec<String>, Access)>,
+    side: Side,
     database: u64,
     /// Whether the server knows `PEXPIRETIME` (Redis 7.0). Otherwise, deadlines are estimates.
     pub(crate) has_exact_deadlines: bool,
     /// Whether the server knows `HPEXPIRETIME` (Redis 7.4, Valkey 9).
     pub(crate) has_field_deadlines: bool,
+}
+
+enum Side {
+    Source(Connection),
+    Pontoon(ShardClient),
 }
 
 /// The type and the deadline of a key.
@@ -65,7 +67,7 @@ impl Reader {
     pub(crate) fn of_source(source: &Source) -> Result<Reader, Failure> {
         let connection =
             source.connect().map_err(|error| Failure::new(format_args!("cannot use {source}: {error}")))?;
-        let mut reader = Reader::new(source.to_string(), connection);
+        let mut reader = Reader::new(source.to_string(), Side::Source(connection));
         reader.has_exact_deadlines = !is_unknown(&reader.try_call(words(&["PEXPIRETIME", "key"]))?);
         let probe = words(&["HPEXPIRETIME", "key", "FIELDS", "1", "field"]);
         reader.has_field_deadlines = !is_unknown(&reader.try_call(probe)?);
@@ -83,35 +85,20 @@ impl Reader {
     }
 
     /// Connects to the leader if possible, because its reads are the quickest.
-    fn of_shard(shard: &Shard, mut servers: Vec<Row>) -> Connected {
-        let access = shard.access.clone();
-        servers.sort_by_key(|(_, info)| !info.as_ref().is_ok_and(|info| info.role == "leader"));
-        let mut reasons = Vec::new();
-        for (server, info) in servers {
-            let opened =
-                info.and_then(|_| Connection::visit(&server, &access, Instant::now() + REPLY_TIMEOUT));
-            match opened.and_then(|open| open.await_pin(&server, &access, Instant::now() + ELECTION_TIMEOUT))
-            {
-                Ok(connection) => {
-                    let cluster = Some((shard.servers.clone(), access));
-                    return Ok(Reader { cluster, ..Reader::new("Pontoon".to_string(), connection) });
-                }
-                Err(error) => reasons.push(format!("{server}: {error}")),
-            }
-        }
-        let reasons = reasons.join("; ");
-        Err(Failure::new(format_args!("no server answers: start one, or correct --servers ({reasons})")))
+    fn of_shard(shard: &Shard, servers: Vec<Row>) -> Connected {
+        let mut client = ShardClient::preferring(Prefer::Leader, &servers, shard.access.clone());
+        let connected = match servers.iter().any(|(_, info)| info.is_ok()) {
+            true => client.retry(REPLY_TIMEOUT, ELECTION_TIMEOUT, |_| Ok(())),
+            false => Err(Unanswered::of(servers)),
+        };
+        connected.map_err(|round| {
+            Failure::new(format_args!("no server answers: start one, or correct --servers ({round})"))
+        })?;
+        Ok(Reader::new("Pontoon".to_string(), Side::Pontoon(client)))
     }
 
-    fn new(name: String, connection: Connection) -> Reader {
-        Reader {
-            name,
-            connection,
-            cluster: None,
-            database: 0,
-            has_exact_deadlines: true,
-            has_field_deadlines: true,
-        }
+    fn new(name: String, side: Side) -> Reader {
+        Reader { name, side, database: 0, has_exact_deadlines: true, has_field_deadlines: true }
     }
 
     /// Sends all requests, and hands each reply to `take` with the request's index.
@@ -139,42 +126,29 @@ impl Reader {
 
     /// Returns the reply to the first of these requests. If a Pontoon server fails, sends all of
     /// them to the next one, which is safe because they are reads.
-    fn receive(&mut self, unanswered: &[u8], mut are_sent: bool) -> Result<Reply, Failure> {
-        let deadline = Instant::now() + REPLY_TIMEOUT;
-        loop {
-            let sent = if are_sent { Ok(()) } else { self.connection.send_encoded(unanswered, deadline) };
-            let reason = match sent.and_then(|()| self.connection.receive(deadline)) {
-                Ok(Reply::Error(error)) if self.cluster.is_some() && is_passing(&error) => error.into_owned(),
-                Ok(reply) => return Ok(reply),
-                Err(error) => error.to_string(),
-            };
-            if !self.reconnect(deadline) {
-                return Err(Failure::new(format_args!(
-                    "lost the connection to {}: run this again ({reason})",
-                    self.name
-                )));
+    fn receive(&mut self, unanswered: &[u8], are_sent: bool) -> Result<Reply, Failure> {
+        let lost = |reason: &dyn Display| {
+            Failure::new(format_args!("lost the connection to {}: run this again ({reason})", self.name))
+        };
+        match &mut self.side {
+            Side::Source(connection) => {
+                let deadline = Instant::now() + REPLY_TIMEOUT;
+                let sent = if are_sent { Ok(()) } else { connection.send_encoded(unanswered, deadline) };
+                sent.and_then(|()| connection.receive(deadline)).map_err(|error| lost(&error))
             }
-            are_sent = false;
-        }
-    }
-
-    /// Connects to the next server of the cluster that answers. Returns whether there is one.
-    fn reconnect(&mut self, deadline: Instant) -> bool {
-        let Some((servers, access)) = &mut self.cluster else { return false };
-        while Instant::now() < deadline {
-            thread::sleep(RETRY_PAUSE);
-            servers.rotate_left(1);
-            let deadline = deadline.min(Instant::now() + REPLY_TIMEOUT / 10);
-            if let Ok(mut connection) = Connection::open(&servers[0], access, deadline)
-                && connection
-                    .call(&["SELECT", &self.database.to_string()], deadline)
-                    .is_ok_and(|reply| reply == Reply::Ok)
-            {
-                self.connection = connection;
-                return true;
+            Side::Pontoon(client) => {
+                let reply = client.retry(REPLY_TIMEOUT, REPLY_TIMEOUT, |mut attempt| {
+                    if attempt.is_new {
+                        select(attempt.connection, self.database, attempt.deadline)?;
+                    }
+                    if attempt.is_new || !are_sent {
+                        attempt.send(unanswered)?;
+                    }
+                    attempt.receive()
+                });
+                reply.map_err(|round| lost(&round))
             }
         }
-        false
     }
 
     /// Returns the replies to requests whose replies are short.
@@ -292,6 +266,13 @@ impl Reader {
             }
             reply => Err(self.unexpected("FUNCTION LIST", &reply)),
         }
+    }
+}
+
+fn select(connection: &mut Connection, database: u64, deadline: Instant) -> Result<(), ConnectionError> {
+    match connection.call(&["SELECT", &database.to_string()], deadline)? {
+        Reply::Error(error) => Err(ConnectionError::Refused(error.into_owned())),
+        _ => Ok(()),
     }
 }
 

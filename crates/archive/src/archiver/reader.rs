@@ -4,7 +4,11 @@ use std::time::{Duration, Instant};
 
 use pontoon_cli_support::{
     login::random_hex,
-    remote::{connection::ConnectionError, info::ask_all},
+    remote::{
+        client::{Attempt, Prefer, ShardClient},
+        connection::ConnectionError,
+        info::ask_all,
+    },
     terminal::failure::Failure,
 };
 use pontoon_kv::ClusterTime;
@@ -13,7 +17,7 @@ use tracing::{error, info};
 use super::{
     Shared, Warnings, resume,
     spool::{Job, Spool},
-    stream::{Event, Stream, is_dead, is_lasting, is_trimmed},
+    stream::{Event, Stream, is_dead, is_permanent, is_trimmed},
 };
 use crate::{
     compression::compress,
@@ -80,27 +84,26 @@ impl Reader<'_> {
     /// All servers that run refuse the archiver, or belong to another cluster.
     pub(super) fn run(mut self) -> Result<(), Failure> {
         loop {
-            let mut errors = Vec::new();
-            for server in self.servers() {
-                let result = self.follow(&server);
+            let rows = ask_all(self.shared.servers(), &self.shared.access);
+            let mut client = ShardClient::preferring(Prefer::Follower, &rows, self.shared.access.clone());
+            let followed = client.try_each(self.silence, |attempt| {
+                let result = self.follow(attempt);
                 // The cluster may be gone for good.
                 if self.cutter.as_ref().is_some_and(Cutter::has_writes) {
                     self.cut();
                 }
-                let Err(error) = result else { return Ok(()) };
-                errors.push((server, error));
-            }
-            let reasons: Vec<String> =
-                errors.iter().map(|(server, error)| format!("{server}: {error}")).collect();
-            let answers: Vec<_> = errors.iter().filter(|(_, error)| !is_dead(error)).collect();
-            let is_refused = !answers.is_empty() && answers.iter().all(|(_, error)| is_lasting(error));
+                result
+            });
+            let Err(round) = followed else { return Ok(()) };
+            let answers: Vec<_> = round.errors().filter(|error| !is_dead(error)).collect();
+            let is_refused = !answers.is_empty() && answers.iter().copied().all(is_permanent);
             self.refused_rounds = if is_refused { self.refused_rounds + 1 } else { 0 };
-            if is_refused && (answers.len() == errors.len() || self.refused_rounds >= REFUSED_ROUNDS) {
-                return Err(Failure::new(format_args!("cannot read the log: {}", reasons.join("; "))));
+            if is_refused && (answers.len() == round.0.len() || self.refused_rounds >= REFUSED_ROUNDS) {
+                return Err(Failure::new(format_args!("cannot read the log: {round}")));
             }
-            self.warnings.on_failure(reasons.join("; "));
+            self.warnings.on_failure(&round);
             self.silence = SILENCE_MAX.min(2 * self.silence);
-            self.trimmed_rounds += u32::from(errors.iter().any(|(_, error)| is_trimmed(error)));
+            self.trimmed_rounds += u32::from(round.errors().any(is_trimmed));
             if self.trimmed_rounds >= TRIMMED_ROUNDS {
                 self.skip_trimmed();
             }
@@ -131,21 +134,10 @@ impl Reader<'_> {
         }
     }
 
-    /// The servers to ask: first those that answer, and among them the followers.
-    fn servers(&self) -> Vec<String> {
-        let mut rows = ask_all(self.shared.servers(), &self.shared.access);
-        rows.sort_by_key(|(_, info)| match info {
-            Ok(info) if info.leader.is_some() => u8::from(info.role == "leader"),
-            Ok(_) => 2,
-            Err(_) => 3,
-        });
-        rows.into_iter().map(|(server, _)| server).collect()
-    }
-
     /// Reads from one server, until that fails or the archiver stops.
-    fn follow(&mut self, server: &str) -> Result<(), ConnectionError> {
+    fn follow(&mut self, Attempt { server, connection, .. }: Attempt) -> Result<(), ConnectionError> {
         let last = self.cutter.as_ref().map(|cutter| cutter.last().index);
-        let mut stream = Stream::open(server, &self.shared.access, last, self.silence)?;
+        let mut stream = Stream::open(connection, last, self.silence)?;
         let mut event = stream.next()?;
         if self.cutter.is_none() {
             self.cutter = Some(Cutter::new(stream.applied, SEGMENT_BYTES));

@@ -11,9 +11,9 @@ use crossbeam_channel::{Receiver, Sender, unbounded};
 use pontoon_cli_support::{
     remote::{
         access::Access,
+        client::{Patience, ShardClient},
         connection::Identity,
         pin::Pin,
-        servers::{Patience, Servers},
         shards,
     },
     terminal::failure::Failure,
@@ -41,7 +41,7 @@ pub struct Archivers<'a> {
     cluster: ClusterId,
     access: Access,
     /// The given servers, and all others that were in the latest map.
-    servers: Servers,
+    servers: ShardClient,
     running: BTreeMap<ShardId, Archiver>,
     /// The time of each shard's latest failure.
     failed_at: BTreeMap<ShardId, Instant>,
@@ -81,7 +81,7 @@ impl<'a> Archivers<'a> {
             group,
             store,
             cluster,
-            servers: Servers::new(args.client.servers.clone(), access.clone()),
+            servers: ShardClient::new(args.client.servers.clone(), access.clone()),
             access,
             running: BTreeMap::new(),
             failed_at: BTreeMap::new(),
@@ -136,7 +136,7 @@ impl<'a> Archivers<'a> {
         }
         let found = shards::find(&self.servers.promising(), &self.access, deadline)?;
         let known = found.iter().flat_map(|shard| &shard.servers).chain(given);
-        self.servers = Servers::new(known.cloned().collect(), self.access.clone());
+        self.servers = ShardClient::new(known.cloned().collect(), self.access.clone());
         let reachable = found.into_iter().filter(|shard| !shard.servers.is_empty());
         reachable.map(|shard| self.archive(shard.id(), shard.servers)).fold(Ok(()), Result::and)
     }

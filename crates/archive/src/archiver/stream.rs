@@ -2,22 +2,19 @@
 
 use std::time::{Duration, Instant};
 
-use pontoon_cli_support::remote::{
-    access::Access,
-    connection::{Connection, ConnectionError},
-};
+use pontoon_cli_support::remote::connection::{Connection, ConnectionError};
 use pontoon_kv::{ClusterTime, Encoding, Entries, Entry, Index};
 use pontoon_resp::{ErrorCode, Reply};
 
 use crate::rules::Moment;
 
 /// The committed entries of one server.
-pub(super) struct Stream {
+pub(super) struct Stream<'a> {
     /// The server's version.
     pub(super) program: String,
     /// The entry that the server had applied when the stream began.
     pub(super) applied: Moment,
-    connection: Connection,
+    connection: &'a mut Connection,
     last: Index,
     timeout: Duration,
 }
@@ -29,17 +26,15 @@ pub(super) enum Event {
     CaughtUp { clock: ClusterTime, level: u64 },
 }
 
-impl Stream {
+impl<'a> Stream<'a> {
     /// Asks for the entries after `last`, or after the server's last applied one. Each reply must
     /// come within `timeout`.
     pub(super) fn open(
-        server: &str,
-        access: &Access,
+        connection: &'a mut Connection,
         last: Option<Index>,
         timeout: Duration,
-    ) -> Result<Stream, ConnectionError> {
+    ) -> Result<Stream<'a>, ConnectionError> {
         let deadline = Instant::now() + timeout;
-        let mut connection = Connection::open(server, access, deadline)?;
         let mut words = vec!["PONTOON".to_string(), "LOG".to_string()];
         words.extend(last.map(|index| index.to_string()));
         let fields = match connection.call(&words, deadline)? {
@@ -84,7 +79,7 @@ impl Stream {
 }
 
 pub(super) fn is_trimmed(error: &ConnectionError) -> bool {
-    matches!(error, ConnectionError::Refused(text) if ErrorCode::Trimmed.begins(text))
+    error.code() == Some(ErrorCode::Trimmed)
 }
 
 pub(super) fn is_dead(error: &ConnectionError) -> bool {
@@ -92,13 +87,10 @@ pub(super) fn is_dead(error: &ConnectionError) -> bool {
 }
 
 /// Whether only the operator can remove the cause of an error.
-pub(super) fn is_lasting(error: &ConnectionError) -> bool {
+pub(super) fn is_permanent(error: &ConnectionError) -> bool {
     use ErrorCode::{NoAuth, NoPerm, WrongPass};
-    match error {
-        ConnectionError::Refused(text) => matches!(ErrorCode::of(text), Some(NoAuth | NoPerm | WrongPass)),
-        ConnectionError::OtherCluster { .. } => true,
-        _ => false,
-    }
+    matches!(error.code(), Some(NoAuth | NoPerm | WrongPass))
+        || matches!(error, ConnectionError::OtherCluster { .. })
 }
 
 fn unexpected(reply: Reply) -> ConnectionError {

@@ -18,7 +18,7 @@ use pontoon_resp::{
 use pontoon_wire::{REOPEN_TIME, tls};
 use rustls::{AlertDescription, CertificateError, ClientConfig, ClientConnection};
 
-use super::access::Access;
+use super::{access::Access, pin::Pin};
 use crate::login::{Login, with_advice};
 
 /// Time after which a server counts as dead if it has neither accepted a connection nor shown that
@@ -55,6 +55,11 @@ pub enum ConnectionError {
 }
 
 impl ConnectionError {
+    /// The code of a Pontoon server's refusal.
+    pub fn code(&self) -> Option<ErrorCode> {
+        if let ConnectionError::Refused(error) = self { ErrorCode::of(error) } else { None }
+    }
+
     pub fn is_not_listening(&self) -> bool {
         matches!(self, ConnectionError::NotListening)
     }
@@ -165,16 +170,15 @@ impl Connection {
         Err(last_error)
     }
 
-    /// Waits until the access has pinned an id. A command that reconnects calls this before its
+    /// Waits until the cluster's id is pinned. A command that reconnects calls this before its
     /// first request, because a server of a new cluster may have no id yet.
-    pub fn await_pin(
-        mut self,
+    pub(super) fn await_pin(
+        &mut self,
         address: &str,
-        access: &Access,
+        pin: &Pin,
         deadline: Instant,
-    ) -> Result<Connection, ConnectionError> {
+    ) -> Result<(), ConnectionError> {
         const PAUSE: Duration = Duration::from_millis(20);
-        let Some(pin) = &access.pin else { return Ok(self) };
         while !pin.is_set() {
             if Instant::now() + 2 * PAUSE >= deadline {
                 return Err(ConnectionError::NoClusterId);
@@ -182,7 +186,7 @@ impl Connection {
             thread::sleep(PAUSE);
             pin.check(address, self.identity(deadline)?.cluster)?;
         }
-        Ok(self)
+        Ok(())
     }
 
     /// Asks for the server's cluster and shard.
@@ -258,15 +262,6 @@ impl Connection {
     pub fn into_parts(self) -> (TcpStream, Option<ClientConnection>) {
         (self.stream, self.tls)
     }
-}
-
-/// Whether a request may succeed later, or on another server, after this error of Pontoon.
-pub fn is_passing(error: &str) -> bool {
-    use ErrorCode::*;
-    matches!(
-        ErrorCode::of(error),
-        Some(TryAgain | Unknown | NoReplicas | ClusterDown | NotReady | ReadOnly | DiskFull | MaxClients)
-    )
 }
 
 /// Repeats an attempt while its error is a refused connection, for up to [`REOPEN_TIME`]. A server

@@ -15,10 +15,10 @@ use pontoon_resp::cluster::{ShardId, ShardMap, Shards, SlotRange};
 
 use super::{
     access::Access,
+    client::{Patience, ShardClient},
     connection::{DEAD_AFTER, Identity},
     info::{Row, ask_all},
     pin::Pin,
-    servers::{Patience, Servers},
 };
 use crate::terminal::failure::Failure;
 
@@ -37,7 +37,7 @@ pub struct Shard {
 
 impl Shard {
     /// The only shard of a cluster.
-    pub fn whole(servers: Vec<String>, access: Access) -> Shard {
+    pub fn unsharded(servers: Vec<String>, access: Access) -> Shard {
         Shard { slots: SlotRange::ALL, servers, access }
     }
 
@@ -46,13 +46,13 @@ impl Shard {
     }
 
     /// Whether the cluster has no other shard. Messages then don't speak of shards.
-    pub fn is_whole(&self) -> bool {
+    pub fn is_unsharded(&self) -> bool {
         self.slots == SlotRange::ALL
     }
 
     /// The beginning of a line about this shard: `shard 8192: `, or nothing for the only one.
     pub fn prefix(&self) -> String {
-        if self.is_whole() { String::new() } else { format!("shard {}: ", self.id()) }
+        if self.is_unsharded() { String::new() } else { format!("shard {}: ", self.id()) }
     }
 
     /// Puts the [prefix](Shard::prefix) before each line, except for a suggested command.
@@ -71,11 +71,11 @@ impl Shard {
 ///
 /// None of `servers` answers before the deadline, or the user may not ask for the shards.
 pub fn find(servers: &[String], access: &Access, deadline: Instant) -> Result<Vec<Shard>, Failure> {
-    let mut given = Servers::new(servers.to_vec(), access.clone());
+    let mut given = ShardClient::new(servers.to_vec(), access.clone());
     let identity = Identity::from_reply(given.call(&["PONTOON", "ID"], Patience::Request, deadline)?);
     let Identity { cluster, slots } = identity.map_err(Failure::new)?;
     if slots == SlotRange::ALL {
-        return Ok(vec![Shard::whole(given.into_addresses(), access.clone())]);
+        return Ok(vec![Shard::unsharded(given.addresses().to_vec(), access.clone())]);
     }
     let pin = access.pin.clone().unwrap_or_else(|| Arc::new(Pin::new(cluster)));
     let access = Access { pin: Some(pin), ..access.clone() };
@@ -98,7 +98,7 @@ pub fn find(servers: &[String], access: &Access, deadline: Instant) -> Result<Ve
         }
         // A silent shard must leave the command time for the others.
         let deadline = Instant::now() + DEAD_AFTER;
-        let answers = in_parallel(&new, |shard| ask(&mut Servers::of(shard), deadline));
+        let answers = in_parallel(&new, |shard| ask(&mut ShardClient::of(shard), deadline));
         for answer in answers.iter().flatten() {
             learn(&mut addresses, answer);
         }
@@ -116,7 +116,7 @@ pub fn survey(given: Vec<Row>, access: &Access) -> Result<Vec<(Shard, Vec<Row>)>
     let parts: Vec<String> = given.iter().filter(is_part).map(|(server, _)| server.clone()).collect();
     if parts.is_empty() {
         let servers = given.iter().map(|(server, _)| server.clone()).collect();
-        return Ok(vec![(Shard::whole(servers, access.clone()), given)]);
+        return Ok(vec![(Shard::unsharded(servers, access.clone()), given)]);
     }
     let shards = find(&parts, access, Instant::now() + SURVEY_TIMEOUT)?;
     Ok(in_parallel(shards, |shard| {
@@ -125,7 +125,7 @@ pub fn survey(given: Vec<Row>, access: &Access) -> Result<Vec<(Shard, Vec<Row>)>
     }))
 }
 
-fn ask(servers: &mut Servers, deadline: Instant) -> Result<Shards, Failure> {
+fn ask(servers: &mut ShardClient, deadline: Instant) -> Result<Shards, Failure> {
     let reply = servers.call(&["PONTOON", "SHARDS"], Patience::Poll, deadline)?;
     Shards::from_reply(&reply).ok_or_else(|| Failure::new("the server's list of shards is malformed"))
 }
@@ -205,7 +205,7 @@ pub fn all_of<T>(shards: &[Shard], results: Vec<Result<T, Failure>>) -> Result<V
     for (shard, result) in shards.iter().zip(results) {
         match result {
             Ok(value) => done.push(value),
-            Err(failure) if shard.is_whole() => return Err(failure),
+            Err(failure) if shard.is_unsharded() => return Err(failure),
             Err(failure) => failures.push((shard, failure)),
         }
     }

@@ -201,7 +201,7 @@ impl Slot {
 fn targets(args: &BenchArgs) -> Result<Vec<Shard>, Failure> {
     let (servers, access) = (&args.client.servers, args.client.access()?);
     if !args.cluster {
-        return Ok(vec![Shard::whole(servers.clone(), access)]);
+        return Ok(vec![Shard::unsharded(servers.clone(), access)]);
     }
     let mut shards = shards::find(servers, &access, Instant::now() + CONNECT_TIMEOUT)?;
     if args.clients < shards.len() {

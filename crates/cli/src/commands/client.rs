@@ -11,7 +11,7 @@ use bytes::Bytes;
 use pontoon_clerk::{Clerk, ClerkError, ClerkOptions, Reply};
 use pontoon_cli_support::{
     args::{CallArgs, ClientArgs},
-    login::with_advice,
+    login,
     remote::{access::Access, connection::DEAD_AFTER},
     terminal::{
         failure::{FAILED, Failure, NOT_FOUND, UNKNOWN},
@@ -81,15 +81,24 @@ fn with_clerk<T>(
 
 fn failed_write(error: ClerkError) -> Failure {
     let code = if error.may_have_happened() { UNKNOWN } else { FAILED };
-    Failure::with_code(code, with_advice(&error.to_string()))
+    Failure::with_code(code, with_advice(&error))
 }
 
 /// A failed read changed nothing, so its outcome is never unknown.
 fn failed_read(error: ClerkError) -> Failure {
     match error {
         ClerkError::Unknown { reason } => Failure::new(format_args!("not read: {reason}")),
-        error => Failure::new(with_advice(&error.to_string())),
+        error => Failure::new(with_advice(&error)),
     }
+}
+
+fn with_advice(error: &ClerkError) -> String {
+    let otherwise = match error {
+        // Without a majority, running servers refuse connections, too. `status` still reaches them.
+        ClerkError::NotExecuted { .. } => " (run `pontoon status` with the same --servers)",
+        _ => "",
+    };
+    format!("{error}{}", login::advice(&error.to_string()).unwrap_or(otherwise))
 }
 
 /// Returns the value of a write: the argument, or stdin for `-`.

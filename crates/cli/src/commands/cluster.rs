@@ -10,10 +10,10 @@ use pontoon_cli_support::{
     args::CallArgs,
     remote::{
         access::Access,
+        client::{Patience, ShardClient},
         connection::{Connection, ConnectionError, DEAD_AFTER},
         import,
         info::{self, Info, Probe, ask_all},
-        servers::{Patience, Servers},
         shards::{self, Shard},
     },
     terminal::{
@@ -186,7 +186,7 @@ fn report_health(shards: &[Shard], timeout: Duration) -> Result<(), Failure> {
     let mut clusters: Vec<_> = shards.iter().map(|shard| Cluster::of_shard(shard, timeout)).collect();
     let deadline = Instant::now() + timeout;
     let check = || match &mut clusters[..] {
-        [only] if shards[0].is_whole() => only.check_health().map(drop),
+        [only] if shards[0].is_unsharded() => only.check_health().map(drop),
         several => {
             // Otherwise, a lack of time would make healthy shards look silent in the last check.
             several.iter_mut().for_each(|cluster| cluster.deadline = deadline + DEAD_AFTER);
@@ -316,18 +316,18 @@ pub fn shards_to_change(args: &CallArgs) -> Result<Vec<Shard>, Failure> {
 
 /// A client of one shard, which sends each command to a server that answers.
 pub struct Cluster {
-    servers: Servers,
+    servers: ShardClient,
     deadline: Instant,
 }
 
 impl Cluster {
     pub fn of(servers: Vec<String>, access: Access, timeout: Duration) -> Cluster {
-        Cluster::of_shard(&Shard::whole(servers, access), timeout)
+        Cluster::of_shard(&Shard::unsharded(servers, access), timeout)
     }
 
     /// Creates the client of one shard.
     pub fn of_shard(shard: &Shard, timeout: Duration) -> Cluster {
-        Cluster { servers: Servers::of(shard), deadline: Instant::now() + timeout }
+        Cluster { servers: ShardClient::of(shard), deadline: Instant::now() + timeout }
     }
 
     pub fn access(&self) -> &Access {
@@ -343,6 +343,11 @@ impl Cluster {
     /// may be executed twice. All commands in this module can be repeated without harm.
     pub fn call(&mut self, words: &[&str]) -> Result<Reply, Failure> {
         self.servers.call(words, Patience::Request, self.deadline)
+    }
+
+    /// Like [`Cluster::call`], but doesn't retry after `UNKNOWN`.
+    pub fn call_for_user(&mut self, words: &[&str]) -> Result<Reply, Failure> {
+        self.servers.call(words, Patience::UserCommand, self.deadline)
     }
 
     pub fn members(&mut self) -> Result<Vec<Member>, Failure> {

@@ -69,7 +69,7 @@ pub fn doctor(args: DoctorArgs) -> Result<(), Failure> {
                 is_well &= !has_problems;
                 answering.push(shard.clone());
             }
-            Err(failure) if shard.is_whole() => return Err(failure),
+            Err(failure) if shard.is_unsharded() => return Err(failure),
             Err(failure) => problems.push(Problem::current(
                 "silent-shard",
                 format!(
@@ -142,14 +142,14 @@ fn find_shards(args: &CallArgs) -> Result<Vec<Shard>, Failure> {
 
 /// Returns a line of JSON. If there are several shards, the object names its own.
 pub fn json_line(shard: &Shard, mut object: Json) -> String {
-    if let Some(fields) = object.as_object_mut().filter(|_| !shard.is_whole()) {
+    if let Some(fields) = object.as_object_mut().filter(|_| !shard.is_unsharded()) {
         fields.insert("shard".to_string(), shard.id().0.number().into());
     }
     format!("{object}\n")
 }
 
 fn reply_line(shard: &Shard, json: String) -> String {
-    if shard.is_whole() {
+    if shard.is_unsharded() {
         json + "\n"
     } else {
         json_line(shard, serde_json::from_str(&json).unwrap_or_default())

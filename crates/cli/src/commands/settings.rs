@@ -111,7 +111,8 @@ pub fn each(EachArgs { mut command, only, call }: EachArgs) -> Result<(), Failur
         *last = io::read_to_string(io::stdin()).map_err(unreadable)?;
     }
     let words: Vec<&str> = command.iter().map(String::as_str).collect();
-    let done = run_in_shards(&call, only.shard, |cluster| cluster.call(&words).map(|reply| lines(&reply)))?;
+    let done =
+        run_in_shards(&call, only.shard, |cluster| cluster.call_for_user(&words).map(|reply| lines(&reply)))?;
     report(done, false)
 }
 
@@ -161,7 +162,7 @@ fn run_in_shards(
         let deadline = Instant::now() + call.timeout.0;
         new = shards::find(&servers, &access, deadline).unwrap_or_else(|reason| {
             // The command may have changed its own user's password.
-            if !outcomes[0].0.is_whole() {
+            if !outcomes[0].0.is_unsharded() {
                 let advice = "if a shard was split meanwhile, run the command again";
                 Failure::new(format_args!("done, but the shards can't be listed: {reason}; {advice}"))
                     .report();

@@ -42,7 +42,7 @@ pub fn run(args: StatusArgs) -> Result<(), Failure> {
     let rows = ask_all(args.client.servers, &access);
     let has_conflict = conflict(&rows).is_some();
     let shards = match has_conflict {
-        true => vec![(Shard::whole(Vec::new(), access), rows)],
+        true => vec![(Shard::unsharded(Vec::new(), access), rows)],
         false => shards::survey(rows, &access)?,
     };
     let (mut working, mut failing) = (Vec::new(), Vec::new());
@@ -58,7 +58,7 @@ pub fn run(args: StatusArgs) -> Result<(), Failure> {
 }
 
 fn describe_shard((shard, rows): (Shard, Vec<Row>)) -> String {
-    if shard.is_whole() {
+    if shard.is_unsharded() {
         return describe_cluster(rows, shard.access);
     }
     let text = match rows.is_empty() {
@@ -314,7 +314,7 @@ cluster id 0123456789abcdef, feature level 1
 
     #[test]
     fn json_has_an_object_for_each_server() {
-        let text = json_lines(&Shard::whole(Vec::new(), Access::default()), &rows());
+        let text = json_lines(&Shard::unsharded(Vec::new(), Access::default()), &rows());
         let lines: Vec<serde_json::Value> =
             text.lines().map(|line| serde_json::from_str(line).unwrap()).collect();
         assert_eq!(lines[1]["raft"]["leader"], 1);

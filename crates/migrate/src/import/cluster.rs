@@ -3,7 +3,6 @@
 
 use std::{
     io::{self, Write},
-    thread,
     time::{Duration, Instant},
 };
 
@@ -11,8 +10,8 @@ use pontoon_cli_support::{
     args::CallArgs,
     login::with_advice,
     remote::{
-        access::Access,
-        connection::{Connection, ConnectionError, DEAD_AFTER, Identity, is_passing},
+        client::{Attempt, ShardClient},
+        connection::{ConnectionError, DEAD_AFTER, Identity},
         import::{Status, fields, text},
         shards::{self, Shard},
     },
@@ -28,20 +27,13 @@ use pontoon_resp::{
 const REPLY_TIMEOUT: Duration = Duration::from_secs(40);
 /// An importer that has begun gives up after this long without success.
 const PATIENCE: Duration = Duration::from_secs(600);
-/// Time between two attempts, and between two messages about them.
-const PAUSE: Duration = Duration::from_millis(50);
-const REPORT_INTERVAL: Duration = Duration::from_secs(10);
 
 pub(crate) struct Cluster {
-    servers: Vec<String>,
-    access: Access,
+    client: ShardClient,
     /// The slots of the shard that the servers belong to.
     pub(crate) slots: SlotRange,
-    connection: Option<Connection>,
-    /// Time after which [`Cluster::pause`] gives up.
+    /// Time after which [`Cluster::retry`] gives up.
     pub(crate) patience: Duration,
-    /// Time of the first failure since the last success, and that of the last message.
-    failing: Option<(Instant, Instant)>,
     /// The epoch of this importer's reservation, until its import begins.
     reservation: Option<u64>,
 }
@@ -66,29 +58,14 @@ impl Shards {
     }
 }
 
-/// A request without a usable reply.
-pub(crate) enum Setback {
-    /// The request may be sent again.
-    Passing(String),
-    Lasting(Failure),
-}
-
 impl Cluster {
     pub(crate) fn new(args: &CallArgs) -> Result<Cluster, Failure> {
         let access = args.client.pinned_access()?;
-        Ok(Cluster::of(&Shard::whole(args.client.servers.clone(), access), args.timeout.0))
+        Ok(Cluster::of(&Shard::unsharded(args.client.servers.clone(), access), args.timeout.0))
     }
 
-    fn of(Shard { slots, servers, access }: &Shard, patience: Duration) -> Cluster {
-        Cluster {
-            servers: access.live_first(servers.clone()),
-            access: access.clone(),
-            slots: *slots,
-            connection: None,
-            patience,
-            failing: None,
-            reservation: None,
-        }
+    fn of(shard: &Shard, patience: Duration) -> Cluster {
+        Cluster { client: ShardClient::of(shard), slots: shard.slots, patience, reservation: None }
     }
 
     /// Returns a connection to each shard. If `may_be_down` is set, a cluster that doesn't answer
@@ -100,23 +77,23 @@ impl Cluster {
         };
         if slots == SlotRange::ALL {
             return Ok(Shards {
-                all: vec![Shard::whole(self.servers.clone(), self.access.clone())],
+                all: vec![Shard::unsharded(self.client.addresses().to_vec(), self.client.access.clone())],
                 clusters: vec![self],
             });
         }
-        let all = shards::find(&self.servers, &self.access, Instant::now() + self.patience)?;
+        let all = shards::find(self.client.addresses(), &self.client.access, Instant::now() + self.patience)?;
         if all.iter().any(|shard| shard.servers.is_empty()) {
             return Err(Failure::new("the shards don't know each other's addresses: run `pontoon meet`"));
         }
         Ok(Shards { clusters: all.iter().map(|shard| Cluster::of(shard, self.patience)).collect(), all })
     }
 
-    pub(crate) fn is_whole(&self) -> bool {
+    pub(crate) fn is_unsharded(&self) -> bool {
         self.slots == SlotRange::ALL
     }
 
     pub(crate) fn owns(&self, key: &[u8]) -> bool {
-        self.is_whole() || self.slots.contains(Slot::of(key))
+        self.is_unsharded() || self.slots.contains(Slot::of(key))
     }
 
     /// Like [`Cluster::call`]. If `is_brief` is set, gives up soon.
@@ -227,89 +204,29 @@ impl Cluster {
 
     /// Sends a request until it gets a reply. It may be executed several times.
     pub(crate) fn try_call(&mut self, words: &[impl AsRef<[u8]>]) -> Result<Reply, Failure> {
-        loop {
-            match self
-                .with_connection(|connection, deadline| connection.send(words, deadline))
-                .and_then(|()| self.receive())
-            {
-                Ok(reply) => return Ok(reply),
-                Err(setback) => self.pause(setback)?,
-            }
-        }
+        self.retry(|attempt| {
+            attempt.connection.send(words, attempt.deadline)?;
+            attempt.receive()
+        })
     }
 
-    pub(crate) fn send(&mut self, encoded: &[u8]) -> Result<(), Setback> {
-        self.with_connection(|connection, deadline| connection.send_encoded(encoded, deadline))
-    }
-
-    pub(crate) fn receive(&mut self) -> Result<Reply, Setback> {
-        match self.with_connection(Connection::receive)? {
-            Reply::Error(error) if is_passing(&error) => {
-                // An operator may need any time to free space.
-                self.failing = self.failing.map(|(first, reported)| {
-                    (if ErrorCode::DiskFull.begins(&error) { Instant::now() } else { first }, reported)
-                });
-                Err(Setback::Passing(error.into_owned()))
+    /// Runs `work` with one server after the other, until it succeeds or there's no hope.
+    pub(crate) fn retry<T>(
+        &mut self,
+        work: impl FnMut(Attempt) -> Result<T, ConnectionError>,
+    ) -> Result<T, Failure> {
+        self.client.retry(REPLY_TIMEOUT.min(self.patience), self.patience, work).map_err(|round| {
+            if self.client.is_permanent(&round) {
+                return Failure::new(round);
             }
-            reply => {
-                self.failing = None;
-                Ok(reply)
-            }
-        }
+            let advice = "check --servers and `pontoon status`, then run the same command again";
+            Failure::new(format_args!("the cluster doesn't answer ({round}): {advice}"))
+        })
     }
 
     /// Closes the connection, which discards the replies that are still due.
     pub(crate) fn disconnect(&mut self) {
-        self.connection = None;
-    }
-
-    /// Prepares the next attempt, on the next server. Fails if there's no hope.
-    pub(crate) fn pause(&mut self, setback: Setback) -> Result<(), Failure> {
-        let reason = match setback {
-            Setback::Passing(reason) => format!("{}: {reason}", self.servers[0]),
-            Setback::Lasting(failure) => return Err(failure),
-        };
-        self.disconnect();
-        self.servers.rotate_left(1);
-        let (first, reported) = self.failing.get_or_insert((Instant::now(), Instant::now()));
-        if first.elapsed() > self.patience {
-            self.failing = None;
-            let advice = "check --servers and `pontoon status`, then run the same command again";
-            return Err(Failure::new(format_args!("the cluster doesn't answer ({reason}): {advice}")));
-        }
-        if reported.elapsed() > REPORT_INTERVAL {
-            *reported = Instant::now();
-            let _ = writeln!(io::stderr(), "waiting for the cluster ({reason})");
-        }
-        thread::sleep(PAUSE);
-        Ok(())
-    }
-
-    fn with_connection<T>(
-        &mut self,
-        action: impl FnOnce(&mut Connection, Instant) -> Result<T, ConnectionError>,
-    ) -> Result<T, Setback> {
-        let connection = match self.connection.take() {
-            Some(connection) => Ok(connection),
-            None => {
-                let (server, deadline) = (&self.servers[0], Instant::now() + DEAD_AFTER);
-                Connection::open(server, &self.access, deadline)
-                    .and_then(|open| open.await_pin(server, &self.access, deadline))
-            }
-        };
-        let is_pinned = self.access.pin.as_ref().is_some_and(|pin| pin.is_set());
-        let deadline = Instant::now() + REPLY_TIMEOUT.min(self.patience);
-        connection.and_then(|connection| action(self.connection.insert(connection), deadline)).map_err(
-            |error| match error {
-                ConnectionError::Refused(error) if is_passing(&error) => Setback::Passing(error),
-                // Any program may take over the address of a lost server.
-                ConnectionError::NotPontoon(_) if is_pinned => Setback::Passing(error.to_string()),
-                ConnectionError::Refused(_) | ConnectionError::NotPontoon(_) => {
-                    Setback::Lasting(Failure::new(format_args!("{}: {error}", self.servers[0])))
-                }
-                error => Setback::Passing(error.to_string()),
-            },
-        )
+        self.client.disconnect();
     }
 }
 

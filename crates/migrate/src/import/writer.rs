@@ -12,7 +12,7 @@ use pontoon_kv::registry::{self, CommandTree};
 use pontoon_resp::{ErrorCode, Protocol, Reply};
 
 use super::{
-    cluster::{Cluster, Setback, is_another, refusal},
+    cluster::{Cluster, is_another, refusal},
     id::ImportId,
     position::Position,
     slots,
@@ -147,7 +147,7 @@ impl<'c> Writer<'c> {
 
     /// Adds the next operation of the current record, unless it belongs to another shard.
     pub(crate) fn push(&mut self, operation: Operation) -> Result<(), Failure> {
-        let own = if self.cluster.is_whole() {
+        let own = if self.cluster.is_unsharded() {
             Some(operation)
         } else {
             slots::part_for(self.cluster.slots, operation)
@@ -186,34 +186,33 @@ impl<'c> Writer<'c> {
         if !self.filling.marks.is_empty() {
             self.queue.push_back(mem::take(&mut self.filling));
         }
-        while let Err(setback) = self.try_send_until(len) {
-            self.sent = 0;
-            self.cluster.pause(setback)?;
-        }
-        Ok(())
-    }
-
-    fn try_send_until(&mut self, len: usize) -> Result<(), Setback> {
-        loop {
-            while let Some(request) = self.queue.get(self.sent) {
-                let earlier = self.queue.iter().take(self.sent).map(|request| request.marks.len() as u64);
-                self.cluster.send(&request.encode(self.epoch, self.acknowledged + earlier.sum::<u64>()))?;
-                self.sent += 1;
-            }
-            if self.queue.len() <= len {
-                return Ok(());
-            }
-            let reply = self.cluster.receive()?;
+        while let Some(reply) = self.exchange(len)? {
             let request = self.queue.pop_front().expect("the queue isn't empty");
             let Reply::Error(error) = reply else {
                 self.acknowledged += request.marks.len() as u64;
                 self.sent -= 1;
                 continue;
             };
-            self.on_error(request, &error).map_err(Setback::Lasting)?;
+            self.on_error(request, &error)?;
             self.cluster.disconnect();
             self.sent = 0;
         }
+        Ok(())
+    }
+
+    /// Sends the unsent requests. If more than `len` lack a reply, returns that of the first.
+    fn exchange(&mut self, len: usize) -> Result<Option<Reply>, Failure> {
+        self.cluster.retry(|mut attempt| {
+            if attempt.is_new {
+                self.sent = 0;
+            }
+            while let Some(request) = self.queue.get(self.sent) {
+                let earlier = self.queue.iter().take(self.sent).map(|request| request.marks.len() as u64);
+                attempt.send(&request.encode(self.epoch, self.acknowledged + earlier.sum::<u64>()))?;
+                self.sent += 1;
+            }
+            (self.queue.len() > len).then(|| attempt.receive()).transpose()
+        })
     }
 
     /// Puts a request that wasn't executed back into the queue, in a form that may succeed.
