@@ -17,9 +17,9 @@ use tokio::sync::mpsc::{UnboundedSender, unbounded_channel};
 
 use crate::peer_support::*;
 
-const BLOCK_BYTES: usize = 256 << 10;
+pub(crate) const BLOCK_BYTES: usize = 256 << 10;
 
-fn blocks(count: usize) -> Vec<Bytes> {
+pub(crate) fn blocks(count: usize) -> Vec<Bytes> {
     (0..count).map(|number| Bytes::from(vec![number as u8; BLOCK_BYTES - number])).collect()
 }
 
@@ -37,7 +37,7 @@ fn arrivals(events: &[Event]) -> Vec<Message> {
     events.iter().filter_map(arrival).collect()
 }
 
-fn end_of_transfer(sender: &Member) -> Vec<bool> {
+pub(crate) fn end_of_transfer(sender: &Member) -> Vec<bool> {
     ends(&sender.events_until("the transfer ends", |events| !ends(events).is_empty()))
 }
 
@@ -185,7 +185,7 @@ fn a_stalled_transfer_is_given_up() {
 }
 
 /// Sends the results of transfers to a channel.
-struct Ends(UnboundedSender<bool>);
+pub(crate) struct Ends(pub(crate) UnboundedSender<bool>);
 
 impl PeerSink for Ends {
     fn deliver(&self, _: Option<GroupId>, event: Event) -> Result<(), TrySendError<Event>> {

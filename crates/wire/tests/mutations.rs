@@ -53,6 +53,7 @@ fn frames() {
     let mut valid = BytesMut::new();
     let server = ShardServer { node: NodeId(4), folder: FolderId(5), addresses: Addresses::default() };
     let bodies = [
+        Body::SnapshotResume(message.clone()),
         Body::SnapshotBegin(message.clone()),
         Body::Message(message),
         Body::SnapshotBlock { sequence: 3, bytes: Bytes::from("block") },

@@ -113,7 +113,7 @@ fn vitals(random: &mut Rng) -> Vitals {
 }
 
 fn frame(random: &mut Rng) -> Frame {
-    let body = match random.index(7) {
+    let body = match random.index(8) {
         0 => Body::Message(message(random)),
         1 => Body::SnapshotBegin(message(random)),
         2 => {
@@ -123,6 +123,7 @@ fn frame(random: &mut Rng) -> Frame {
         3 => Body::SnapshotEnd { blocks: random.magnitude() },
         4 => Body::SnapshotAck { next: random.magnitude() },
         5 => Body::Progress(Index(random.magnitude())),
+        6 => Body::SnapshotResume(message(random)),
         _ => Body::SnapshotDone { ok: random.one_in(2) },
     };
     Frame { group: GroupId(random.magnitude()), body }

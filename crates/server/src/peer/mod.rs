@@ -47,7 +47,7 @@ use std::{
 
 use crossbeam_channel::{Receiver, Sender, bounded};
 use parking_lot::Mutex;
-use pontoon_kv::{GroupId, Index, Limits, Members, NodeId};
+use pontoon_kv::{GroupId, Index, Limits, Members, NodeId, Term};
 use pontoon_replica::{Message, Recipient, Report};
 use pontoon_storage::ProgressFile;
 use pontoon_wire::{
@@ -152,6 +152,7 @@ impl Peers {
         let context = Arc::new(Context {
             log_end: AtomicU64::new(identity.log_end.0),
             progress: AtomicU64::new(0),
+            term: watch::channel(Term(0)).0,
             identity,
             runtime: runtime.clone(),
             stop: watch::channel(false).0,
@@ -231,6 +232,11 @@ impl Peers {
         self.shared.context.reports.send(&self.shared.context, to, report);
     }
 
+    /// Sets this server's term, which ends the transfers of snapshots from earlier terms.
+    pub fn set_term(&self, term: Term) {
+        self.shared.context.term.send_replace(term);
+    }
+
     /// Streams a snapshot to the receiver of `message`, and reports the result as
     /// [`Input::SnapshotSent`](pontoon_replica::Input). Cancels an unfinished snapshot of the group
     /// to that member, without a report.
@@ -296,6 +302,8 @@ struct Context {
     log_end: AtomicU64,
     /// Last entry that is both applied and on the disk. The other members remember this index.
     progress: AtomicU64,
+    /// The replica's term.
+    term: watch::Sender<Term>,
     runtime: Handle,
     /// Turns true when the tasks that send messages must write their queues and end.
     stop: watch::Sender<bool>,

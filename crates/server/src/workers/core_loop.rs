@@ -364,6 +364,7 @@ impl Core {
             tracing::warn!(reason, "this server gives up leadership");
         }
         if (before.role, before.term, before.leader) != (now.role, now.term, now.leader) {
+            self.peers.set_term(now.term);
             let leader = now.leader.map_or(0, |leader| leader.0);
             let (role, last) = (now.role.name(), now.last.0);
             if now.leader.is_some() && now.leader != before.leader {

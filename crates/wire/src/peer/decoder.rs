@@ -105,6 +105,7 @@ fn decode_body(kind: u8, mut body: Bytes) -> Result<Body, FrameError> {
     match kind {
         kind::MESSAGE => Ok(Body::Message(message::decode(body)?)),
         kind::SNAPSHOT_BEGIN => Ok(Body::SnapshotBegin(message::decode(body)?)),
+        kind::SNAPSHOT_RESUME => Ok(Body::SnapshotResume(message::decode(body)?)),
         kind::SNAPSHOT_BLOCK => {
             if body.len() < 8 {
                 return Err(FrameError::Malformed("a snapshot block without a sequence number"));

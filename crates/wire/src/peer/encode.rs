@@ -33,6 +33,11 @@ pub fn encode(Frame { group, body }: &Frame, out: &mut BytesMut) {
                 message::encode(message, out)
             });
         }
+        Body::SnapshotResume(message) => {
+            frame(group, kind::SNAPSHOT_RESUME, message::bytes(message), out, |out| {
+                message::encode(message, out)
+            });
+        }
         Body::SnapshotBlock { sequence, bytes } => {
             frame(group, kind::SNAPSHOT_BLOCK, 8 + bytes.len(), out, |out| {
                 out.put_u64_le(*sequence);

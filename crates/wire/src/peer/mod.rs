@@ -15,6 +15,9 @@
 //!   SnapshotEnd(blocks)         ───────────►
 //!                               ◄───────────  SnapshotDone(ok)     durable, or given up
 //! ```
+//!
+//! After a cut, a new connection begins with `SnapshotResume`. Its first `SnapshotAck` says where
+//! the blocks continue.
 
 mod decoder;
 mod encode;
@@ -52,6 +55,8 @@ pub enum Body {
     /// Starts the transfer of a snapshot. The receiver's replica gets the message once the snapshot
     /// is durable.
     SnapshotBegin(Message),
+    /// Continues the transfer that this message has begun on an earlier connection.
+    SnapshotResume(Message),
     SnapshotBlock {
         /// Number of the block, counted from 0 without gaps.
         sequence: u64,
@@ -114,4 +119,5 @@ mod kind {
     pub(super) const PROGRESS: u8 = 8;
     pub(super) const REDIRECT: u8 = 9;
     pub(super) const REPORT: u8 = 10;
+    pub(super) const SNAPSHOT_RESUME: u8 = 11;
 }
