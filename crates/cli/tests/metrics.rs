@@ -12,7 +12,7 @@ use std::{
 use pontoon_resp::Reply;
 use rcgen::{CertificateParams, KeyPair, date_time_ymd};
 
-use crate::support::{Cluster, bulk, eventually, http_get, text, wait_until};
+use crate::support::{Cluster, bulk, eventually, free_port, http_get, proxy::Proxy, text, wait_until};
 
 /// The values of all metrics, by name and labels.
 fn scrape(port: u16) -> BTreeMap<String, f64> {
@@ -135,8 +135,11 @@ fn promtool_accepts_the_metrics() {
         return;
     }
     let cluster = Cluster::start(1, &[]);
-    cluster.connect(1).call(&["SET", "k", "v"]);
-    let (_, text) = http_get(cluster.admin_port(1), "/metrics");
+    let proxy_port = free_port();
+    let proxy = Proxy::start(&cluster, &["--admin-listen", &format!("127.0.0.1:{proxy_port}")]);
+    proxy.connect().call(&["SET", "k", "v"]);
+    let text = [cluster.admin_port(1), proxy_port].map(|port| http_get(port, "/metrics").1).concat();
+    assert!(text.contains("pontoon_request_seconds_bucket{") && text.contains("pontoon_proxy_moves_total{"));
     let promtool = Command::new("promtool").args(["check", "metrics"]).stdin(Stdio::piped()).spawn();
     let mut promtool = promtool.unwrap();
     promtool.stdin.take().unwrap().write_all(text.as_bytes()).unwrap();

@@ -345,7 +345,8 @@ fn a_shard_without_a_majority_stops_only_its_own_slots() {
     assert!(script.router.problem(script.now).unwrap().starts_with("shard 0: "));
     let metrics = script.router.metrics(script.now, 0, 0);
     assert!(
-        metrics.contains("serving{shard=\"0\"} 0\npontoon_proxy_serving{shard=\"8192\"} 1\n"),
+        metrics.contains("serving{shard=\"0\"} 0\n")
+            && metrics.contains("pontoon_proxy_serving{shard=\"8192\"} 1\n"),
         "{metrics}"
     );
 }

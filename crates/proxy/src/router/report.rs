@@ -1,8 +1,17 @@
 //! The router's view for operators: problems, warnings and metrics.
 
-use std::{collections::BTreeMap, fmt::Write, time::Duration};
+use std::{collections::BTreeMap, sync::atomic::AtomicU64, time::Duration};
+
+use prometheus_client::{
+    encoding::prometheus_text,
+    metrics::{counter::Counter, family::Family, gauge::Gauge},
+    registry::Registry,
+};
 
 use super::{Router, Shard, shard::Trouble};
+
+/// The names and values of a sample's labels.
+type Labels = Vec<(&'static str, String)>;
 
 /// Counts of events since the proxy's start.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -76,30 +85,24 @@ impl Router {
 
     /// Returns the metrics in the text format of Prometheus. The driver knows the arguments.
     pub fn metrics(&self, now: Duration, clients: usize, memory_bytes: usize) -> String {
-        let mut text = String::new();
-        let mut family = |name: &str, help: &str, samples: Vec<(String, u64)>| {
-            let kind = if name.ends_with("_total") { "counter" } else { "gauge" };
-            let name = format!("pontoon_proxy_{name}");
-            writeln!(text, "# HELP {name} {help}\n# TYPE {name} {kind}").expect("a string takes any text");
-            for (labels, value) in samples {
-                writeln!(text, "{name}{labels} {value}").expect("a string takes any text");
-            }
-        };
+        let mut registry = Registry::with_prefix("pontoon_proxy");
+        let mut family = |name: &str, help: &str, samples| register(&mut registry, name, help, samples);
         let route = |shard: &Shard| {
             let (server, cluster) = (shard.server()?, self.cluster_id()?);
-            let own = shard.name().map(|name| format!(",shard=\"{name}\"")).unwrap_or_default();
-            Some((
-                format!("{{cluster={cluster:?},member=\"{}\",server={:?}{own}}}", server.member, server.name),
-                1,
-            ))
+            let mut labels = vec![
+                ("cluster", cluster.to_string()),
+                ("member", server.member.to_string()),
+                ("server", server.name.to_string()),
+            ];
+            labels.extend(shard_label(shard));
+            Some((labels, 1))
         };
         family("route", "The server that new links go to", self.shards().filter_map(route).collect());
         let moves =
-            self.counts.moves.iter().map(|(reason, count)| (format!("{{reason={reason:?}}}"), *count));
+            self.counts.moves.iter().map(|(reason, count)| (vec![("reason", reason.to_string())], *count));
         family("moves_total", "Changes of the route", moves.collect());
         let each = |value: &dyn Fn(&Shard) -> usize| {
-            let label = |shard: &Shard| shard.name().map(|name| format!("{{shard=\"{name}\"}}"));
-            self.shards().map(|shard| (label(shard).unwrap_or_default(), value(shard) as u64)).collect()
+            self.shards().map(|shard| (shard_label(shard), value(shard) as u64)).collect()
         };
         family(
             "serving",
@@ -136,10 +139,34 @@ impl Router {
             ("unknown_requests_total", "Requests that the proxy ended as unknown", counts.unknown_requests),
             ("refused_clients_total", "Clients refused or closed at a limit", counts.refused_clients),
         ] {
-            family(name, help, vec![(String::new(), value)]);
+            family(name, help, vec![(Vec::new(), value)]);
         }
+        let mut text = String::new();
+        prometheus_text::encode(&mut text, &registry).expect("a string takes any text");
         text
     }
+}
+
+/// Adds a counter if the name ends with `_total`, and otherwise a gauge.
+fn register(registry: &mut Registry, name: &str, help: &str, samples: Vec<(Labels, u64)>) {
+    if let Some(name) = name.strip_suffix("_total") {
+        let counters = Family::<Labels, Counter>::default();
+        for (labels, value) in samples {
+            counters.get_or_create(&labels).inc_by(value);
+        }
+        registry.register(name, help, counters);
+    } else {
+        let gauges = Family::<Labels, Gauge<u64, AtomicU64>>::default();
+        for (labels, value) in samples {
+            gauges.get_or_create(&labels).set(value);
+        }
+        registry.register(name, help, gauges);
+    }
+}
+
+/// The label that names a shard, if there are several.
+fn shard_label(shard: &Shard) -> Labels {
+    Vec::from_iter(shard.name().map(|name| ("shard", name.to_string())))
 }
 
 /// Begins a text with its shard, if there are several.

@@ -8,13 +8,13 @@ use pontoon_resp::cluster::SlotRange;
 use crate::{
     client::{Service, archive},
     diagnosis::cluster_health::ClusterHealth,
-    stats::{Disk, Exposition, process},
+    stats::{Disk, Exposition, label, process},
 };
 
 pub(super) fn text(service: &Service) -> String {
     let slots = Some(service.core.members().slots).filter(|slots| *slots != SlotRange::ALL);
-    let label = slots.map(|slots| format!("shard=\"{}\"", slots.shard()));
-    let mut exposition = Exposition::with_label(label.unwrap_or_default());
+    let shard = slots.map(|slots| label("shard", slots.shard()));
+    let mut exposition = Exposition::new(shard.unwrap_or_default());
     add_requests(&mut exposition, service);
     add_clients(&mut exposition, service);
     add_cluster(&mut exposition, service);
@@ -27,14 +27,14 @@ pub(super) fn text(service: &Service) -> String {
 fn add_requests(exposition: &mut Exposition, service: &Service) {
     let totals = service.core.command_totals();
     let [reads, writes] = totals.read_and_write_times();
-    let requests = totals.commands.iter().map(|(name, calls)| (format!("command=\"{name}\""), calls.count()));
+    let requests = totals.commands.iter().map(|(name, calls)| (label("command", name), calls.count()));
     exposition.counters("pontoon_requests_total", "Executed requests of clients.", requests);
     exposition.histograms(
         "pontoon_request_seconds",
         "Time from the beginning of a request to its result.",
-        [("kind=\"read\"", &reads), ("kind=\"write\"", &writes)],
+        [(label("kind", "read"), reads), (label("kind", "write"), writes)],
     );
-    let errors = totals.errors.iter().map(|(code, count)| (format!("kind=\"{code}\""), count));
+    let errors = totals.errors.iter().map(|(code, count)| (label("kind", code), *count));
     exposition.counters("pontoon_errors_total", "Errors that clients got, by their first word.", errors);
     if service.is_cluster_mode() {
         exposition.counter(
@@ -47,7 +47,9 @@ fn add_requests(exposition: &mut Exposition, service: &Service) {
     exposition.counters(
         "pontoon_network_bytes_total",
         "Bytes that clients have sent (in) and received (out).",
-        network.map(|(direction, bytes)| (format!("side=\"client\",direction=\"{direction}\""), bytes)),
+        network.map(|(direction, bytes)| {
+            ([label("side", "client"), label("direction", direction)].concat(), bytes)
+        }),
     );
 }
 
@@ -64,7 +66,7 @@ fn add_clients(exposition: &mut Exposition, service: &Service) {
     exposition.gauges(
         "pontoon_certificate_expiry_timestamp_seconds",
         "Unix time at which the TLS certificate for clients expires.",
-        expiry.map(|time| (String::new(), seconds(time))),
+        expiry.map(|time| (Vec::new(), seconds(time))),
     );
     exposition.gauge("pontoon_sessions", "Open sessions of the cluster.", status.sessions);
     exposition.gauge("pontoon_requests_waiting", "Requests without a result.", status.replica.waiting);
@@ -77,11 +79,11 @@ fn add_clients(exposition: &mut Exposition, service: &Service) {
 
 fn add_cluster(exposition: &mut Exposition, service: &Service) {
     let (metrics, replica) = (service.core.metrics(), service.core.status().replica);
-    let leads = u8::from(replica.role == Role::Leader);
+    let leads = u32::from(replica.role == Role::Leader);
     exposition.gauge(
         "pontoon_has_leader",
         "Whether this server knows a leader.",
-        u8::from(replica.leader.is_some() && !replica.is_removed),
+        u32::from(replica.leader.is_some() && !replica.is_removed),
     );
     exposition.gauge("pontoon_raft_leader", "Whether this server leads.", leads);
     let context = service.core.read_context();
@@ -91,9 +93,9 @@ fn add_cluster(exposition: &mut Exposition, service: &Service) {
         "Cluster clock, by which keys expire, minus this server's own clock.",
         cluster_clock - seconds(SystemTime::now()),
     );
-    exposition.gauge("pontoon_raft_term", "Number of the present leadership.", replica.term);
-    exposition.gauge("pontoon_raft_commit_index", "The last log entry on a majority.", replica.commit);
-    exposition.gauge("pontoon_raft_applied_index", "The last executed log entry.", replica.applied);
+    exposition.gauge("pontoon_raft_term", "Number of the present leadership.", replica.term.0);
+    exposition.gauge("pontoon_raft_commit_index", "The last log entry on a majority.", replica.commit.0);
+    exposition.gauge("pontoon_raft_applied_index", "The last executed log entry.", replica.applied.0);
     exposition.counter(
         "pontoon_leader_changes_total",
         "Leaders that this server has seen.",
@@ -101,21 +103,21 @@ fn add_cluster(exposition: &mut Exposition, service: &Service) {
     );
     let learners = replica.membership.learners.len() + replica.membership.learners_next.len();
     let members = [("voter", replica.membership.voters.len()), ("learner", learners)];
-    let members = members.map(|(role, count)| (format!("role=\"{role}\""), count));
+    let members = members.map(|(role, count)| (label("role", role), count));
     exposition.gauges("pontoon_members", "Servers of the cluster.", members);
 
     exposition.gauges(
         "pontoon_failures_survived",
         "Servers that can fail now without stopping writes. Only the leader has this figure.",
         ClusterHealth::now(&service.core, &service.history)
-            .map(|health| (String::new(), health.failures_survived)),
+            .map(|health| (Vec::new(), health.failures_survived)),
     );
     // Only the leader knows which members answer. On other servers, this list is empty.
     let followers = service.core.health().into_iter().flat_map(|health| health.members);
     let followers: Vec<_> = followers.filter(|member| member.node != service.settings.node).collect();
     let of_member = |value: fn(&pontoon_replica::MemberHealth, u64) -> u64| {
         let last = replica.last.0;
-        followers.iter().map(move |other| (format!("member=\"{}\"", other.node), value(other, last)))
+        followers.iter().map(move |other| (label("member", other.node), value(other, last)))
     };
     exposition.gauges(
         "pontoon_member_up",
@@ -130,7 +132,7 @@ fn add_cluster(exposition: &mut Exposition, service: &Service) {
     exposition.histograms(
         "pontoon_core_late_seconds",
         "Delay of the core loop's clock ticks: high if the processors are busy.",
-        [("", &metrics.core_late.get())],
+        [(Vec::new(), metrics.core_late.get())],
     );
 }
 
@@ -139,7 +141,7 @@ fn add_shard(exposition: &mut Exposition, service: &Service, slots: Option<SlotR
     exposition.gauges(
         "pontoon_shard_slots",
         "Slots of this server's shard. Only a cluster with several shards has this figure.",
-        slots.map(|slots| (String::new(), slots.last.number() - slots.first.number() + 1)),
+        slots.map(|slots| (Vec::new(), u32::from(slots.last.number() - slots.first.number()) + 1)),
     );
     let phase = service
         .core
@@ -150,7 +152,7 @@ fn add_shard(exposition: &mut Exposition, service: &Service, slots: Option<SlotR
     exposition.gauges(
         "pontoon_split",
         "1 during a split: while its servers copy the shard, or while writes are held.",
-        phase.map(|phase| (format!("phase=\"{phase}\""), 1)),
+        phase.map(|phase| (label("phase", phase), 1)),
     );
 }
 
@@ -159,9 +161,9 @@ fn add_disk(exposition: &mut Exposition, service: &Service) {
     exposition.histograms(
         "pontoon_log_sync_seconds",
         "Time to write to the log's disk.",
-        [("", &metrics.log_sync.get())],
+        [(Vec::new(), metrics.log_sync.get())],
     );
-    let disk = |value: fn(Disk) -> u64| metrics.disk().map(|disk| (String::new(), value(disk)));
+    let disk = |value: fn(Disk) -> u64| metrics.disk().map(|disk| (Vec::new(), value(disk)));
     exposition.gauges(
         "pontoon_disk_free_bytes",
         "Free space on the data folder's disk.",
@@ -175,7 +177,7 @@ fn add_disk(exposition: &mut Exposition, service: &Service) {
     exposition.gauges(
         "pontoon_disk_full",
         "Whether the disk has too little space for new data.",
-        disk(|disk| u8::from(disk.is_full).into()),
+        disk(|disk| disk.is_full.into()),
     );
     exposition.gauge(
         "pontoon_damaged_keys",
@@ -199,17 +201,17 @@ fn add_disk(exposition: &mut Exposition, service: &Service) {
     exposition.gauges(
         "pontoon_archive_lag_seconds",
         "Age of the oldest log entry that the archive can't restore. Missing without an archiver.",
-        archive::state(service).map(|archive| (String::new(), archive.lag.as_secs_f64())),
+        archive::state(service).map(|archive| (Vec::new(), archive.lag.as_secs_f64())),
     );
     exposition.gauges(
         "pontoon_archive_gap_timestamp_seconds",
         "Unix time at which the archiver has last found a gap or a damaged object. 0: it never has.",
-        service.core.members().cluster.archive.map(|record| (String::new(), record.gap_unix_ms / 1000)),
+        service.core.members().cluster.archive.map(|record| (Vec::new(), record.gap_unix_ms / 1000)),
     );
 }
 
 fn add_process(exposition: &mut Exposition, service: &Service) {
-    let version = format!("version=\"{}\"", service.settings.program.version);
+    let version = label("version", &service.settings.program.version);
     exposition.gauges("pontoon_build_info", "Version of this server.", [(version, 1)]);
     let processor = process::processor_time();
     exposition.counter(

@@ -1,6 +1,15 @@
-//! Prometheus's text format for metrics.
+//! The metrics of one scrape. The server keeps its own counters, and `prometheus-client` encodes
+//! copies of them.
 
-use std::fmt::{Display, Write};
+use std::fmt::{self, Debug, Display};
+
+use prometheus_client::{
+    encoding::{
+        EncodeCounterValue, EncodeGaugeValue, EncodeMetric, MetricEncoder, NoLabelSet, prometheus_text,
+    },
+    metrics::{MetricType, counter::ConstCounter, gauge::ConstGauge},
+    registry::{Metric, Registry},
+};
 
 use super::Times;
 
@@ -8,98 +17,105 @@ use super::Times;
 /// exponent of 2.
 const BOUNDS: std::ops::RangeInclusive<usize> = 6..=21;
 
-/// The text of a response, in which each metric has a description, a type and its values.
-#[derive(Debug, Default)]
-pub(crate) struct Exposition {
-    text: String,
-    /// A label for all values, such as `shard="0"`, or nothing.
-    common: String,
+/// The names and values of a sample's labels.
+type Labels = Vec<(&'static str, String)>;
+
+/// Returns a set of one label.
+pub(crate) fn label(name: &'static str, value: impl Display) -> Labels {
+    vec![(name, value.to_string())]
 }
 
+/// The metrics of one response. Each gets its full name, and whole sentences as its help.
+#[derive(Debug)]
+pub(crate) struct Exposition(Registry);
+
+/// The samples of one metric. The library's `Family` would shuffle them, and would leave out the
+/// description of a metric that has none on this server.
+#[derive(Debug)]
+struct Samples<M>(MetricType, Vec<(Labels, M)>);
+
 impl Exposition {
-    /// Creates a text in which all values have this label.
-    pub(crate) fn with_label(common: String) -> Exposition {
-        Exposition { text: String::new(), common }
+    /// Begins a response in which all samples have these labels.
+    pub(crate) fn new(common: Labels) -> Exposition {
+        Exposition(Registry::with_labels(common.into_iter().map(|(name, value)| (name.into(), value.into()))))
     }
 
+    /// Returns the response in Prometheus's text format.
     pub(crate) fn into_text(self) -> String {
-        self.text
+        let mut text = String::new();
+        prometheus_text::encode(&mut text, &self.0).expect("a string takes any text");
+        text
     }
 
-    /// Adds a number that only grows.
-    pub(crate) fn counter(&mut self, name: &str, help: &str, value: impl Display) {
-        self.counters(name, help, [(String::new(), value)]);
+    pub(crate) fn counter<V>(&mut self, name: &str, help: &str, value: V)
+    where
+        V: EncodeCounterValue + Debug + Send + Sync + 'static,
+    {
+        self.counters(name, help, [(Vec::new(), value)]);
     }
 
-    /// Adds a number that may also shrink.
-    pub(crate) fn gauge(&mut self, name: &str, help: &str, value: impl Display) {
-        self.gauges(name, help, [(String::new(), value)]);
+    pub(crate) fn gauge<V>(&mut self, name: &str, help: &str, value: V)
+    where
+        V: EncodeGaugeValue + Debug + Send + Sync + 'static,
+    {
+        self.gauges(name, help, [(Vec::new(), value)]);
     }
 
-    /// Adds a counter for each of these labels, such as `command="get"`.
-    pub(crate) fn counters<V: Display>(
+    pub(crate) fn counters<V>(
         &mut self,
         name: &str,
         help: &str,
-        values: impl IntoIterator<Item = (String, V)>,
-    ) {
-        self.family(name, help, "counter", values);
+        values: impl IntoIterator<Item = (Labels, V)>,
+    ) where
+        V: EncodeCounterValue + Debug + Send + Sync + 'static,
+    {
+        let samples = values.into_iter().map(|(labels, value)| (labels, ConstCounter::new(value)));
+        self.register(name, help, Samples(MetricType::Counter, samples.collect()));
     }
 
-    pub(crate) fn gauges<V: Display>(
-        &mut self,
-        name: &str,
-        help: &str,
-        values: impl IntoIterator<Item = (String, V)>,
-    ) {
-        self.family(name, help, "gauge", values);
+    pub(crate) fn gauges<V>(&mut self, name: &str, help: &str, values: impl IntoIterator<Item = (Labels, V)>)
+    where
+        V: EncodeGaugeValue + Debug + Send + Sync + 'static,
+    {
+        let samples = values.into_iter().map(|(labels, value)| (labels, ConstGauge::new(value)));
+        self.register(name, help, Samples(MetricType::Gauge, samples.collect()));
     }
 
-    pub(crate) fn histograms<'a>(
-        &mut self,
-        name: &str,
-        help: &str,
-        histograms: impl IntoIterator<Item = (&'a str, &'a Times)>,
-    ) {
-        self.describe(name, help, "histogram");
-        for (labels, times) in histograms {
-            let more = if labels.is_empty() { String::new() } else { format!("{labels},") };
-            for doublings in BOUNDS {
-                let bound = (1_u64 << doublings) as f64 / 1e6;
-                let count = times.count_below(doublings);
-                self.sample(&format!("{name}_bucket"), &format!("{more}le=\"{bound}\""), count);
-            }
-            self.sample(&format!("{name}_bucket"), &format!("{more}le=\"+Inf\""), times.count());
-            self.sample(&format!("{name}_sum"), labels, times.sum_us as f64 / 1e6);
-            self.sample(&format!("{name}_count"), labels, times.count());
+    pub(crate) fn histograms(&mut self, name: &str, help: &str, times: impl Into<Vec<(Labels, Times)>>) {
+        self.register(name, help, Samples(MetricType::Histogram, times.into()));
+    }
+
+    fn register(&mut self, name: &str, help: &str, metric: impl Metric) {
+        // The library appends both again. Callers spell them, so that a search finds each name.
+        self.0.register(name.trim_end_matches("_total"), help.trim_end_matches('.'), metric);
+    }
+}
+
+impl<M: EncodeMetric> EncodeMetric for Samples<M> {
+    fn encode(&self, mut encoder: MetricEncoder) -> fmt::Result {
+        self.1.iter().try_for_each(|(labels, sample)| sample.encode(encoder.encode_family(labels)?))
+    }
+
+    fn metric_type(&self) -> MetricType {
+        self.0
+    }
+}
+
+impl EncodeMetric for Times {
+    fn encode(&self, mut encoder: MetricEncoder) -> fmt::Result {
+        let mut buckets = Vec::new();
+        let mut counted = 0;
+        for doublings in BOUNDS {
+            let below = self.count_below(doublings);
+            buckets.push(((1_u64 << doublings) as f64 / 1e6, below - counted));
+            counted = below;
         }
+        buckets.push((f64::INFINITY, self.count() - counted));
+        encoder.encode_histogram::<NoLabelSet>(self.sum_us as f64 / 1e6, self.count(), &buckets, None)
     }
 
-    fn family<V: Display>(
-        &mut self,
-        name: &str,
-        help: &str,
-        kind: &str,
-        values: impl IntoIterator<Item = (String, V)>,
-    ) {
-        self.describe(name, help, kind);
-        values.into_iter().for_each(|(labels, value)| self.sample(name, &labels, value));
-    }
-
-    fn describe(&mut self, name: &str, help: &str, kind: &str) {
-        self.line(format_args!("# HELP {name} {help}\n# TYPE {name} {kind}"));
-    }
-
-    fn sample(&mut self, name: &str, labels: &str, value: impl Display) {
-        let separator = if labels.is_empty() || self.common.is_empty() { "" } else { "," };
-        match &*format!("{}{separator}{labels}", self.common) {
-            "" => self.line(format_args!("{name} {value}")),
-            labels => self.line(format_args!("{name}{{{labels}}} {value}")),
-        }
-    }
-
-    fn line(&mut self, line: impl Display) {
-        writeln!(self.text, "{line}").expect("a string takes everything");
+    fn metric_type(&self) -> MetricType {
+        MetricType::Histogram
     }
 }
 
@@ -112,9 +128,9 @@ mod tests {
 
     #[test]
     fn a_metric_has_a_description_a_type_and_values() {
-        let mut exposition = Exposition::default();
+        let mut exposition = Exposition::new(Vec::new());
         exposition.gauge("clients", "Connected clients.", 3);
-        exposition.counters("requests_total", "Requests.", [("command=\"get\"".to_string(), 7)]);
+        exposition.counters("requests_total", "Requests.", [(label("command", "get"), 7_u64)]);
         let expected = "\
 # HELP clients Connected clients.
 # TYPE clients gauge
@@ -130,11 +146,11 @@ requests_total{command=\"get\"} 7
     fn the_buckets_of_a_histogram_are_cumulative() {
         let histogram = Histogram::default();
         [50, 100, 5_000_000].map(Duration::from_micros).iter().for_each(|time| histogram.record(*time));
-        let mut exposition = Exposition::default();
-        exposition.histograms("seconds", "Times.", [("kind=\"read\"", &histogram.get())]);
+        let mut exposition = Exposition::new(Vec::new());
+        exposition.histograms("seconds", "Times.", [(label("kind", "read"), histogram.get())]);
         let text = exposition.into_text();
         for line in [
-            "seconds_bucket{kind=\"read\",le=\"0.000064\"} 1",
+            "seconds_bucket{kind=\"read\",le=\"6.4e-05\"} 1",
             "seconds_bucket{kind=\"read\",le=\"0.000128\"} 2",
             "seconds_bucket{kind=\"read\",le=\"2.097152\"} 2",
             "seconds_bucket{kind=\"read\",le=\"+Inf\"} 3",

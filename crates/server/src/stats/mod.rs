@@ -19,7 +19,7 @@ use parking_lot::Mutex;
 
 pub(crate) use self::{
     damaged_keys::DamagedKeys,
-    exposition::Exposition,
+    exposition::{Exposition, label},
     histogram::{Histogram, Times},
 };
 
