@@ -1,3 +1,4 @@
+# Runs the short form of each check. The long forms are in `.ci/release`, which runs before a tag.
 name: CI
 
 on:

@@ -19,17 +19,19 @@ WITH_KILLS = {
 }
 
 parser = argument_parser(__doc__, 17000)
-parser.add_argument("--short", action="store_true", help="fewer jobs, which still outlast the kills in a debug build")
+parser.add_argument("--short", action="store_true", help="only socket.io and BullMQ, with fewer jobs, which still outlast the kills in a debug build")
 options = parser.parse_args()
 if options.short:
     os.environ["PONTOON_CI_JOBS"] = "600"
+with_kills = {"bullmq.js": "node-applications"} if options.short else WITH_KILLS
 
-install("node-applications", "python-applications", "sidekiq")
+install(*set(with_kills.values()))
 with Cluster(options.pontoon, options.port, *PATIENT) as cluster, ThreadPoolExecutor(1) as background:
     cluster.up()
     run_client("node-applications", "socket_io.js", *cluster.ports())
-    run_client("python-applications", "expiring_fields.py", cluster.port)
-    for script, tool in WITH_KILLS.items():
+    if not options.short:
+        run_client("python-applications", "expiring_fields.py", cluster.port)
+    for script, tool in with_kills.items():
         kills = background.submit(cluster.kill_each_in_turn)
         run_client(tool, script, cluster.port)
         kills.result()
