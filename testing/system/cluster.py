@@ -3,6 +3,8 @@
 import argparse
 import contextlib
 import csv
+import functools
+import json
 import os
 import shutil
 import signal
@@ -11,6 +13,7 @@ import subprocess
 import sys
 import tempfile
 import time
+import urllib.request
 from pathlib import Path
 
 SYSTEM = Path(__file__).resolve().parent
@@ -98,6 +101,19 @@ def running(command, **options):
 def install(*tools):
     """Installs missing tools into `TOOLS`."""
     run(ROOT / ".ci/install", *tools)
+
+
+@functools.cache
+def preload(library):
+    """Compiles a library of preload/, and returns the environment in which a program loads it."""
+    # The folder for temporary files may forbid programs.
+    built = ROOT / f"target/{library}.so"
+    built.parent.mkdir(exist_ok=True)
+    # Other tests may be loading the library now.
+    with tempfile.TemporaryDirectory(dir=built.parent) as folder:
+        run("cc", "-shared", "-fPIC", "-o", f"{folder}/new", SYSTEM / f"preload/{library}.c")
+        os.replace(f"{folder}/new", built)
+    return {"LD_PRELOAD": built}
 
 
 def client_command(tool, script, *arguments):
@@ -271,6 +287,11 @@ class Cluster(Programs):
         wait_for("the proxy", lambda: Connection(self.port).call("SET", "ready", "yes"))
         return process
 
+    def proxy_samples(self, name):
+        """Returns the lines of the proxy's metrics that begin with `pontoon_proxy_` and this name."""
+        with urllib.request.urlopen(f"http://127.0.0.1:{self.port + ADMIN}/metrics") as page:
+            return [line for line in page.read().decode().splitlines() if line.startswith(f"pontoon_proxy_{name}")]
+
     def start_load(self, *flags):
         """Starts `pontoon bench`. It runs for an hour, or until it's killed."""
         return self.spawn("load", [self.binary, "bench", "--seconds", 3600, *flags], env=self.environment)
@@ -326,13 +347,24 @@ class Cluster(Programs):
 ISOLATED = ["unshare", "--net", "--mount", "--pid", "--fork", "--kill-child", "--mount-proc"]
 
 
+def run_isolated(title, arguments, seconds):
+    """Runs this script again in new namespaces, with further arguments. Returns the JSON that it prints, and whether it passed."""
+    # A script that runs out of time can't remove its own folder.
+    with tempfile.TemporaryDirectory() as folder:
+        command = [*ISOLATED, sys.executable, *sys.argv, *arguments]
+        result = subprocess.run(command, capture_output=True, text=True, timeout=seconds, env={**os.environ, "TMPDIR": folder})
+    progress(f"{result.stderr}{title}: {'FAILED' if result.returncode else 'done'}")
+    return json.loads(result.stdout or "{}"), result.returncode == 0
+
+
 class Machines:
     """Three machines that can fail, each a network namespace, and numbered like `SERVERS`.
 
-    The calling process plays a fourth machine, that of the application. It must have been started by `ISOLATED`.
+    The calling process plays a fourth machine, that of the application. It must have been started by `run_isolated`.
     """
 
     HOSTS = {1: "10.0.0.1", 2: "10.0.0.2", 3: "10.0.0.3"}
+    OWN_HOST = "10.0.0.100"
     # The DNS name of all three.
     NAME = "store.test"
 
@@ -340,7 +372,7 @@ class Machines:
         run("mount", "-t", "tmpfs", "run", "/run")
         Path("/run/hosts").write_text("127.0.0.1 localhost\n" + "".join(f"{host} {self.NAME}\n" for host in self.HOSTS.values()))
         run("mount", "--bind", "/run/hosts", "/etc/hosts")
-        run("ip", "-batch", "-", input="link set lo up\nlink add name switch up type bridge\naddress add 10.0.0.100/24 dev switch\n")
+        run("ip", "-batch", "-", input=f"link set lo up\nlink add name switch up type bridge\naddress add {self.OWN_HOST}/24 dev switch\n")
         for host in self.HOSTS.values():
             run("ip", "netns", "add", host)
             run(*f"ip link add name to-{host} up master switch type veth peer name eth0 netns {host}".split())
@@ -374,6 +406,21 @@ class Machines:
             chain output {{ type filter hook output priority 0; ip daddr {{ {others} }} drop; }}
         }}\n"""
         run(*self.on(machine, ["nft", "--file", "-"]), input=rules)
+
+
+class ClusterOnMachines(Cluster):
+    """Three servers, each on its own machine. They and the proxy have the same port."""
+
+    def __init__(self, machines, program, port, *flags):
+        super().__init__(program, port, "--insecure", *flags)
+        self.machines = machines
+        self.environment["PONTOON_SECRET"] = os.urandom(16).hex()
+
+    def endpoint(self, server):
+        return Machines.HOSTS[server], self.port
+
+    def spawn(self, name, command, **options):
+        return super().spawn(name, self.machines.on(name, command) if name in SERVERS else command, **options)
 
 
 def redis_benchmark(port, words, requests, keys=100_000, in_flight=16):

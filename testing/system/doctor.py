@@ -15,7 +15,7 @@ import sys
 import time
 import urllib.request
 
-from cluster import ADMIN, ROOT, SERVERS, SYSTEM, Cluster, argument_parser, print_header, print_row, redis_benchmark, run
+from cluster import ADMIN, SERVERS, Cluster, argument_parser, preload, print_header, print_row, redis_benchmark
 
 FAULTY, ASKED = 2, 1
 FAULTS = ["slow-disk", "little-memory", "wrong-clock"]
@@ -24,12 +24,7 @@ KEYS = 20_000
 
 def start(cluster, *flags, library=None):
     """Starts three servers. Only the faulty one gets the flags and the library."""
-    environment = {}
-    if library:
-        # The folder of the data may forbid programs.
-        built = ROOT / f"target/{library}.so"
-        run("cc", "-shared", "-fPIC", "-o", built, SYSTEM / f"preload/{library}.c")
-        environment = {"LD_PRELOAD": built, "SLOW_READS_FILE": cluster.folder / "slow"}
+    environment = {**preload(library), "SLOW_READS_FILE": cluster.folder / "slow"} if library else {}
     cluster.start_founder(FAULTY, *flags, env=environment)
     for server in set(SERVERS) - {FAULTY}:
         cluster.start_founder(server)

@@ -15,17 +15,15 @@ import concurrent.futures
 import contextlib
 import json
 import math
-import os
 import re
 import signal
 import subprocess
 import sys
-import tempfile
 import threading
 import time
 
-from cluster import ADMIN, ISOLATED, SERVERS, Cluster, Connection, Machines, Programs
-from cluster import argument_parser, client_command, eventually, info, install, print_header, print_row, progress, run, wait_for
+from cluster import ADMIN, SERVERS, ClusterOnMachines, Connection, Machines, Programs
+from cluster import argument_parser, client_command, eventually, info, install, print_header, print_row, run, run_isolated, wait_for
 
 WAYS = {
     "proxy": "`pontoon proxy` on the application's machine",
@@ -59,20 +57,7 @@ WATCH_SECONDS = 6
 TRIAL_SECONDS_MAX = 900
 
 
-class Pontoon(Cluster):
-    """Three servers, each on its own machine."""
-
-    def __init__(self, machines, program, *flags):
-        super().__init__(program, PORT, "--insecure", *flags)
-        self.machines = machines
-        self.environment["PONTOON_SECRET"] = os.urandom(16).hex()
-
-    def endpoint(self, server):
-        return HOSTS[server], PORT
-
-    def spawn(self, name, command, **options):
-        return super().spawn(name, self.machines.on(name, command) if name in SERVERS else command, **options)
-
+class Pontoon(ClusterOnMachines):
     def restart_each(self):
         for server in SERVERS:
             self.stop(server, signal.SIGTERM)
@@ -305,7 +290,7 @@ def broken_promises(options, way, fault, outcomes):
 def trial(options, way, fault, role):
     """Causes one fault on new machines, and prints the outcomes as JSON. Fails if a promise is broken."""
     flags = ["--no-moving", "--drain-time", "2s"] if way == "balancer" else []
-    with Redis(Machines(), options.redis) if way == "redis" else Pontoon(Machines(), options.pontoon, *flags) as system:
+    with Redis(Machines(), options.redis) if way == "redis" else Pontoon(Machines(), options.pontoon, PORT, *flags) as system:
         system.found()
         outcomes = cause_fault(options, system, way, fault, role)
         print(json.dumps(outcomes))
@@ -315,12 +300,7 @@ def trial(options, way, fault, role):
 
 def isolated_trial(way, fault, role):
     """Runs a trial in new namespaces. Returns its outcomes, and whether it ran and kept all promises."""
-    # A trial that runs out of time can't remove its own folder.
-    with tempfile.TemporaryDirectory() as folder:
-        command = [*ISOLATED, sys.executable, __file__, *sys.argv[1:], "--trial", way, fault, role]
-        result = subprocess.run(command, capture_output=True, text=True, timeout=TRIAL_SECONDS_MAX, env={**os.environ, "TMPDIR": folder})
-    progress(f"{result.stderr}{way}:{fault} at the {role}: {'FAILED' if result.returncode else 'done'}")
-    return json.loads(result.stdout or "{}"), result.returncode == 0
+    return run_isolated(f"{way}:{fault} at the {role}", ["--trial", way, fault, role], TRIAL_SECONDS_MAX)
 
 
 def print_table(options, rows):

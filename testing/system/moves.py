@@ -14,9 +14,8 @@ import socket
 import statistics
 import sys
 import time
-import urllib.request
 
-from cluster import ADMIN, SERVERS, Cluster, Connection, argument_parser, print_header, print_row
+from cluster import SERVERS, Cluster, Connection, argument_parser, print_header, print_row
 
 PAUSES_MAX = {"follower": 0.4, "leader": 0.9}
 
@@ -38,17 +37,12 @@ def cluster_with_proxy(options):
         yield cluster
 
 
-def samples(cluster, name):
-    with urllib.request.urlopen(f"http://127.0.0.1:{cluster.port + ADMIN}/metrics") as page:
-        return [line for line in page.read().decode().splitlines() if line.startswith(f"pontoon_proxy_{name}")]
-
-
 def silent(options):
     pauses = {role: [] for role in PAUSES_MAX}
     with cluster_with_proxy(options) as cluster:
         client = Connection(cluster.port)
         for role in [*PAUSES_MAX] * options.rounds:
-            route = int(samples(cluster, "route")[0].split('member="')[1].split('"')[0])
+            route = int(cluster.proxy_samples("route")[0].split('member="')[1].split('"')[0])
             leader = route if role == "leader" else route % 3 + 1
             while cluster.leader() != leader:
                 cluster.run("transfer", leader)
@@ -82,7 +76,7 @@ def busy(options):
             # redis-benchmark ends at its first error.
             for at in [at for at, process in enumerate(processes) if process.poll() is not None]:
                 processes[at], errors = start(commands[at]), errors + 1
-        moves, elections = [line for line in samples(cluster, "moves_total") if not line.endswith(" 0")], term() - first_term
+        moves, elections = [line for line in cluster.proxy_samples("moves_total") if not line.endswith(" 0")], term() - first_term
         requests = sum(int(cluster.info(server, "stats")["total_commands_processed"]) for server in SERVERS)
     print_header("requests", "slow writes", "slowest, s", "errors", "elections", "moves")
     print_row(f"{requests:,}", len(times), f"{max(times):.1f}", errors, elections, ", ".join(moves) or 0)
