@@ -32,7 +32,8 @@ impl Sick {
                     scope.spawn(|| self.relay(&client.unwrap(), &sound, &was_hit));
                 }
             });
-            let ended = run(&[command, &["--servers", &format!("{sick},{sound}")]].concat());
+            let ended =
+                run(&[&[command[0], "--servers", &format!("{sick},{sound}")], &command[1..]].concat());
             has_ended.store(true, Ordering::SeqCst);
             TcpStream::connect(sick).unwrap();
             ended
@@ -70,7 +71,13 @@ fn cluster_with_a_key() -> Cluster {
 fn a_full_server_stops_no_tool() {
     let cluster = cluster_with_a_key();
     let file = cluster.path("copy").display().to_string();
-    for command in [&["slow"][..], &["config"], &["each", "PING"], &["backup", &file], &["export", &file]] {
+    for command in [
+        &["slow"][..],
+        &["config"],
+        &["each", "PING"],
+        &["backup", &file],
+        &["export", &file, "--for", "redis-8.8"],
+    ] {
         Sick { word: "", reply: FULL }.expect(&cluster, command, 0);
     }
 }
@@ -101,7 +108,11 @@ fn a_backup_that_fails_early_comes_from_the_next_server() {
 fn readers_and_importers_go_on_at_the_next_server() {
     let (source, target) = (cluster_with_a_key(), Cluster::start(1, &[]));
     let file = source.path("dump.rdb").display().to_string();
-    Sick { word: "keyspace", reply: "-TRYAGAIN busy\r\n" }.expect(&source, &["export", &file], 0);
+    Sick { word: "keyspace", reply: "-TRYAGAIN busy\r\n" }.expect(
+        &source,
+        &["export", &file, "--for", "redis-8.8"],
+        0,
+    );
     Sick { word: "APPLY", reply: UNKNOWN }.expect(&target, &["import", &file], 0);
     assert_eq!(target.connect(1).ask("GET k"), Reply::Bytes("v".into()));
 }
