@@ -56,7 +56,7 @@ pub(crate) struct Monitor {
     loaded_at: Option<u64>,
     /// The commit index at each round of probes within [`LAG_ELECTIONS`], with its tick.
     commits: VecDeque<(u64, Index)>,
-    /// On a leader: the last entry that each follower has stored, and the tick of its last progress.
+    /// On a leader: each follower's last stored entry, and the tick of its last progress.
     replication: BTreeMap<NodeId, (Index, u64)>,
 }
 

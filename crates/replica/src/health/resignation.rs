@@ -7,8 +7,8 @@ const TRANSFER_ELECTIONS: u64 = 2;
 /// After a resignation, a member counts as a bad candidate for this many election timeouts. It may
 /// have had evidence that only a leader gets.
 const DISTRUST_ELECTIONS: u64 = 10;
-/// A bad candidate campaigns after this many election timeouts without a leader. By then, the others
-/// have had two attempts, so they may need its longer log.
+/// A bad candidate campaigns after this many election timeouts without a leader. By then, the
+/// others have had two attempts, so they may need its longer log.
 const ABSTAIN_ELECTIONS: u64 = 5;
 /// After a resignation, no slow leader hands over to the member for this many election timeouts.
 const RESIGNED_ELECTIONS: u64 = 300;

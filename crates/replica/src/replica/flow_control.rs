@@ -1,9 +1,9 @@
 //! Keeps a leader from sending a follower entries that are still on their way.
 //!
 //! raft-rs 0.7.0 takes each response to a heartbeat as a sign that an append may be lost, and sends
-//! entries again. But heartbeats overtake appends, and each round of reads is a heartbeat. So a slow
-//! link would fill up with copies. Like etcd's Raft, this leader asks with an *empty* append, which
-//! waits behind the entries. The response to it says whether they have arrived.
+//! entries again. But heartbeats overtake appends, and each round of reads is a heartbeat. So a
+//! slow link would fill up with copies. Like etcd's Raft, this leader asks with an *empty* append,
+//! which waits behind the entries. The response to it says whether they have arrived.
 
 use pontoon_kv::{Index, NodeId, Term};
 use raft::{Progress, ProgressState, Storage};

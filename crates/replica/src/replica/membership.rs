@@ -228,9 +228,7 @@ impl Replica {
         changes.checks_kept_up = raft
             .prs()
             .iter()
-            .filter(|(_, progress)| {
-                progress.matched >= changes.last_checked || planted(Mutant::LearnerVotesEarly)
-            })
+            .filter(|(_, progress)| progress.matched >= changes.last_checked)
             .map(|(id, _)| {
                 (NodeId(*id), changes.checks_kept_up.get(&NodeId(*id)).map_or(1, |checks| checks + 1))
             })
@@ -285,20 +283,25 @@ impl Replica {
         storing.retain(|node| {
             let stored = progress.get(node.0).map_or(0, |progress| progress.matched);
             let has_progress = || changes.stored.get(node).is_some_and(|before| stored > *before);
-            stored >= changes.last_checked || has_progress() || planted(Mutant::LearnerVotesEarly)
+            stored >= changes.last_checked || has_progress()
         });
         let checks_kept_up = changes.checks_kept_up.iter();
-        Activity {
+        let activity = Activity {
             storing,
             responsive: heard_since(self.responsive_since()),
             silent: others()
                 .filter(|node| silence(node) >= SILENT_CHECKS * self.config.member_check_ticks)
                 .collect(),
             caught_up: checks_kept_up
-                .filter(|(_, checks)| **checks >= CAUGHT_UP_CHECKS || planted(Mutant::LearnerVotesEarly))
+                .filter(|(_, checks)| **checks >= CAUGHT_UP_CHECKS)
                 .map(|(id, _)| *id)
                 .collect(),
+        };
+        if planted(Mutant::LearnerVotesEarly) {
+            let caught_up = changes.stored.keys().copied().collect();
+            return Activity { storing: heard_since(changes.checked_at), caught_up, ..activity };
         }
+        activity
     }
 
     /// Appends a change of the membership to this leader's log.
