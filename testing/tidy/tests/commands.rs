@@ -48,6 +48,7 @@ const PLACES: [(&str, &[&str]); 4] = [
             "kv/src/redis/event_flags.rs",
             "lua/",
             "os/src/linux.rs",
+            "proxy/src/router/report.rs",
             "resp/src/error_code.rs",
             "server/src/client/first_users.rs",
             "server/src/client/service.rs",
