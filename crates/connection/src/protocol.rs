@@ -17,6 +17,7 @@ use std::{str::FromStr, time::Duration};
 
 use bytes::{Bytes, BytesMut};
 use pontoon_kv::{Database, Index, Seq, SessionId, Topic};
+pub use pontoon_replica::Condition;
 use pontoon_resp::{cluster::ShardId, encode_request_start, encode_word};
 
 pub use self::notice::{Cause, Changes, Notice, ReportedState, Role, Status, UnknownNotice};
@@ -26,7 +27,7 @@ pub const PROXY: &str = "PROXY";
 
 /// The version of this protocol. Proxies and servers are upgraded apart, so a proxy names its
 /// version on each connection.
-pub const VERSION: u32 = 1;
+pub const VERSION: u32 = 2;
 
 /// Interval of [`Notice::Status`], while a server owes replies to a proxy's router.
 pub const STATUS_INTERVAL: Duration = Duration::from_millis(40);
@@ -37,16 +38,30 @@ pub const ENVELOPE_WORDS_MAX: usize = 10;
 /// Interval at which an idle subscriber's proxy learns its position.
 pub const POSITION_INTERVAL: Duration = Duration::from_millis(500);
 
+/// The padding of a large heartbeat and of its reply. It fills a packet of any usual network.
+pub const PADDING: &[u8] = &[b'.'; 10_000];
+
+/// The bits of a `CLIENT ID` above these are the id of its server.
+pub const CLIENT_NUMBER_BITS: u32 = 40;
+
+/// A server cuts a proxy's name to this length.
+const NAME_BYTES_MAX: usize = 200;
+
 /// A request that a proxy makes itself. None needs a right of its own.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Control {
     /// `PROXY BEGIN version cluster [shard]`: the connection is a link of a proxy that has pinned
     /// the cluster with this id. The link is meant for this shard, or else for shard 0.
     Begin(Bytes, ShardId),
-    /// `PROXY PING version`: a read, which shows that the server can serve. The reply has
-    /// `session-ttl` in milliseconds, `session-window`, and the shard's last slot. From now on, the
-    /// connection gets [`Notice::Status`].
-    Ping,
+    /// `PROXY PING version name is-route padding`: a read, which shows that the server can serve.
+    /// The reply has `session-ttl` in milliseconds, `session-window`, and the shard's last slot.
+    /// From now on, the connection gets [`Notice::Status`].
+    Ping {
+        /// The sender.
+        proxy: Announcement,
+        /// Whether the request has padding. If so, [`PADDING`] is the reply's fourth element.
+        is_padded: bool,
+    },
     /// One of these two requests names a version that this server doesn't know.
     OtherVersion(u32),
     /// `PROXY STATE`: asks for [`Notice::State`].
@@ -60,6 +75,16 @@ pub enum Control {
     Watch(Database, i64, Bytes),
     /// `PROXY RENEW position topic name...`: the client has subscribed on another server.
     Renew(Position, Vec<(Topic, Bytes)>),
+}
+
+/// A proxy's description of itself, in each heartbeat.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Announcement {
+    /// The proxy's host and listen address, such as `web1/127.0.0.1:6379`. On a server, this has at
+    /// most 200 visible ASCII characters.
+    pub name: String,
+    /// Whether the proxy's new links go to this server.
+    pub is_route: bool,
 }
 
 /// The words that a proxy puts in front of its client's request.
@@ -93,7 +118,14 @@ impl Control {
             }
             (b"BEGIN", [_, cluster]) => Control::Begin(cluster.clone(), ShardId::default()),
             (b"BEGIN", [_, cluster, shard]) => Control::Begin(cluster.clone(), number(shard)?),
-            (b"PING", [_]) => Control::Ping,
+            (b"PING", [_, name, is_route, padding]) => {
+                let visible = |byte: &u8| if byte.is_ascii_graphic() { char::from(*byte) } else { '?' };
+                let name = name.iter().take(NAME_BYTES_MAX).map(visible).collect();
+                Control::Ping {
+                    proxy: Announcement { name, is_route: is_route == "1" },
+                    is_padded: !padding.is_empty(),
+                }
+            }
             (b"STATE", []) => Control::State,
             (b"ABORT", []) => Control::Abort,
             (b"DISCARD", []) => Control::Discard,
@@ -109,6 +141,22 @@ impl Control {
             }
             _ => return None,
         })
+    }
+}
+
+impl Announcement {
+    /// Returns the words of [`Control::Ping`].
+    pub fn into_ping(self, is_padded: bool) -> Vec<Bytes> {
+        let is_route = if self.is_route { "1" } else { "0" };
+        let padding = if is_padded { PADDING } else { &[] };
+        vec![
+            PROXY.into(),
+            "PING".into(),
+            VERSION.to_string().into(),
+            self.name.into(),
+            is_route.into(),
+            padding.into(),
+        ]
     }
 }
 

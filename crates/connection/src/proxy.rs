@@ -14,7 +14,7 @@ use pontoon_resp::{
 use crate::{
     Action, Progress, Task, is_quick,
     notify::{Subscription, Topic},
-    protocol::{Changes, Envelope, Notice, Position, ReportedState, VERSION},
+    protocol::{Changes, Envelope, Notice, PADDING, Position, ReportedState, VERSION},
     pubsub::encode_deliveries,
     tracking::Tracking,
     transaction::Transaction,
@@ -160,11 +160,12 @@ pub fn other_version(version: u32) -> String {
 }
 
 /// The action of [`Control::Ping`](crate::protocol::Control::Ping).
-pub fn ping<S>(limits: &Limits, slots: SlotRange) -> Action<S> {
+pub fn ping<S>(limits: &Limits, slots: SlotRange, is_padded: bool) -> Action<S> {
     let numbers =
         [limits.session_ttl_ms.cast_signed(), limits.session_window.into(), slots.last.number().into()];
-    let numbers = numbers.map(Reply::Integer);
-    Action::Task(Task::after_reply(Command::barrier(), |_, _| vec![Reply::Array(numbers.into())]))
+    let padding = is_padded.then(|| Reply::Bytes(PADDING.into()));
+    let elements = numbers.into_iter().map(Reply::Integer).chain(padding).collect();
+    Action::Task(Task::after_reply(Command::barrier(), |_, _| vec![Reply::Array(elements)]))
 }
 
 /// The action of an envelope without a request: a read that needs no rights, and whose reply is an

@@ -1,10 +1,10 @@
-//! Version 1 of the proxy's protocol, as released proxies speak it. These texts never change.
+//! Version 2 of the proxy's protocol, as released proxies speak it. These texts never change.
 
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
 use pontoon_connection::protocol::{
-    Cause, Changes, Control, Envelope, Notice, Position, ReportedState, Role, Status,
+    Announcement, Cause, Changes, Condition, Control, Envelope, Notice, Position, ReportedState, Role, Status,
 };
 use pontoon_kv::{Database, Seq, SessionId, Topic};
 
@@ -23,12 +23,17 @@ fn assert_notice(notice: Notice, array: &str) {
 }
 
 #[test]
-fn requests_of_version_1_are_understood() {
+fn requests_of_version_2_are_understood() {
     let topics = [(Topic::Channel, "a"), (Topic::Pattern, "b"), (Topic::ShardChannel, "c")];
     let topics = topics.map(|(topic, name)| (topic, Bytes::from(name))).to_vec();
+    let ping = |name: &str, is_route, is_padded| Control::Ping {
+        proxy: Announcement { name: name.into(), is_route },
+        is_padded,
+    };
     for (request, control) in [
-        ("PROXY BEGIN 1 id 8192", Control::Begin("id".into(), "8192".parse().unwrap())),
-        ("PROXY PING 1", Control::Ping),
+        ("PROXY BEGIN 2 id 8192", Control::Begin("id".into(), "8192".parse().unwrap())),
+        ("PROXY PING 2 web1/:6379 1 ", ping("web1/:6379", true, false)),
+        ("PROXY PING 2 a\nb 0 ...", ping("a?b", false, true)),
         ("PROXY STATE", Control::State),
         ("PROXY ABORT", Control::Abort),
         ("PROXY DISCARD", Control::Discard),
@@ -45,7 +50,7 @@ fn requests_of_version_1_are_understood() {
 }
 
 #[test]
-fn notices_are_those_of_version_1() {
+fn notices_are_those_of_version_2() {
     for (cause, name) in [
         (Cause::Unavailable, "unavailable"),
         (Cause::Rejected, "rejected"),
@@ -62,8 +67,12 @@ fn notices_are_those_of_version_1() {
         (Role::Leaderless, "leaderless"),
         (Role::Leaving, "leaving"),
     ] {
-        let status = Status { role, is_busy: true, connections: 2, connections_max: 3 };
-        assert_notice(Notice::Status(status), &format!("*5 +status +{name} #t :2 :3"));
+        for (condition, health) in
+            [(Condition::Sound, "sound"), (Condition::Slow, "slow"), (Condition::Faulty, "faulty")]
+        {
+            let status = Status { role, condition, is_busy: true, connections: 2, connections_max: 3 };
+            assert_notice(Notice::Status(status), &format!("*6 +status +{name} +{health} #t :2 :3"));
+        }
     }
     assert_notice(Notice::Unknown("ERR".into()), "*2 +unknown $3 ERR");
     assert_notice(Notice::Messages(Position(9), "m".into()), "*3 +messages $1 9 $1 m");

@@ -25,3 +25,12 @@ pub fn machine_memory_bytes() -> u64 {
 pub fn usable_memory_bytes() -> u64 {
     machine_memory_bytes().min(system::memory_limit_bytes().unwrap_or(u64::MAX))
 }
+
+/// The machine's host name. `None`: the system doesn't tell it.
+pub fn host_name() -> Option<String> {
+    let mut name = [0u8; 256];
+    #[expect(unsafe_code, reason = "the C library writes at most the given number of bytes")]
+    let code = unsafe { libc::gethostname(name.as_mut_ptr().cast(), name.len()) };
+    let name = std::ffi::CStr::from_bytes_until_nul(&name).ok()?;
+    (code == 0).then(|| name.to_string_lossy().into_owned())
+}

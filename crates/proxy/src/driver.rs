@@ -115,6 +115,7 @@ impl Proxy {
         // Without random numbers, all proxies prefer the same servers.
         let seed = getrandom::u64().unwrap_or_default();
         let mut router = Router::new(settings.clerk.clone(), settings.request_timeout, seed);
+        router.set_name(listener.name()?);
         if settings.splits_commands {
             router.split_commands();
         }

@@ -16,6 +16,8 @@
 //! - After any failure, a relay does the same: it opens a new link, restores the connection's state
 //!   there, and sends the unanswered requests again. [`pontoon_connection::protocol`] has the
 //!   messages for this.
+//! - A request that stalls is retried on another server, and counts against the route. The router
+//!   also keeps looking for a nearer server, to which the relays follow if that costs them nothing.
 //! - With several shards, the router does all this for each one, and a relay has a link to each
 //!   shard that it uses.
 //!

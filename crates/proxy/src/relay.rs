@@ -8,6 +8,7 @@
 //!   server's report of that state. So the [`Context`] always fits the replies.
 //! - If a link breaks, a server refuses a request, or the router leaves the server, the relay gives
 //!   up the link. The next link gets the context, and then all unanswered requests.
+//! - A link that works is replaced in a [`failover`]: if a request stalls, or for a better route.
 //! - A client that caches keys misses invalidations between two links. So it's told to empty its
 //!   cache when the old link ends, and again when the new one is ready.
 //! - The relay has a [`Lane`] for each shard that it uses. [`steering`] chooses among them, and
@@ -15,6 +16,7 @@
 
 mod context;
 mod deadline;
+mod failover;
 mod gather;
 mod intake;
 mod lane;
@@ -34,10 +36,12 @@ use bytes::{Bytes, BytesMut};
 use pontoon_connection::protocol::{Envelope, PROXY};
 use pontoon_resp::{cluster::ShardId, encode_request};
 
+pub(crate) use self::deadline::GRACE;
 pub use self::lane::{LinkEnd, Links};
 use self::{
     context::Context,
     deadline::Deadline,
+    failover::Failover,
     gather::Gather,
     intake::{Admission, Intake},
     lane::Lane,
@@ -89,6 +93,8 @@ pub struct Relay {
     gather: Option<Box<Gather>>,
     scripts: Scripts,
     deadline: Deadline,
+    /// Set while the first request is slow, or changes its server.
+    failover: Option<Box<Failover>>,
 }
 
 /// The bytes between a relay and its client's socket.
@@ -114,6 +120,7 @@ impl Relay {
             gather: None,
             scripts: Scripts::default(),
             deadline: Deadline::default(),
+            failover: None,
         }
     }
 
@@ -123,8 +130,12 @@ impl Relay {
         if self.lane.must_close(&self.context, now, router) {
             self.drop_link(now, |_, _| true);
         }
-        if self.is_late(now, router) {
-            self.give_up(now, router);
+        self.deadline.observe(!self.takes_replies(), self.link_bytes(), now);
+        if self.slow_at(router).is_some_and(|at| at <= now) {
+            match self.is_late(now, router) {
+                true => self.give_up(now, router),
+                false => self.retry_if_stalled(now, router),
+            }
         }
         if self.context.is_pinned && self.lane.link.stream().is_none() {
             self.disconnect(now, router);
@@ -142,6 +153,10 @@ impl Relay {
         } else if self.queue.first().is_some_and(|first| first.scope.is_wide()) {
             self.steer(now, router);
         }
+        let may_fail_over = self.failover.is_some() || router.shard(self.lane.shard).has_several_routes();
+        if may_fail_over && self.advance_failover(now, router) {
+            return;
+        }
         if self.lane.link.stream().is_none() && self.needs_link() {
             self.lane.open(&self.context, true, now, router);
         }
@@ -152,7 +167,13 @@ impl Relay {
 
     /// The time of the next call of [`advance`](Relay::advance), unless an event comes first.
     pub fn wake_at(&self, now: Duration, router: &Router) -> Option<Duration> {
-        let deadline = self.time_limit(router).map(|limit| self.deadline.wake_at(limit, now));
+        let deadline = match self.slow_at(router) {
+            Some(at) if at <= now || self.failover.is_some() => {
+                let deadline = self.time_limit(router).map(|limit| self.deadline.wake_at(limit, now));
+                deadline.into_iter().chain(self.failover_wake_at(now, router)).min()
+            }
+            at => at,
+        };
         let earlier = |at: Option<Duration>, lane: &Lane| match lane.link.wake_at() {
             Some(own) if own > now => Some(at.map_or(own, |at| at.min(own))),
             _ => at,
@@ -163,7 +184,11 @@ impl Relay {
     /// Lends the client's buffers, and the connections to servers that the relay needs.
     pub fn ends(&mut self) -> (&mut Buffers, Links<'_>) {
         let has_client_left = self.is_abandoned() && self.queue.awaited().is_some();
-        (&mut self.buffers, Links { active: &mut self.lane, idle: &mut self.idle, has_client_left })
+        let successor = self.failover.as_mut().and_then(|failover| failover.successor_mut());
+        (
+            &mut self.buffers,
+            Links { successor, active: &mut self.lane, idle: &mut self.idle, has_client_left },
+        )
     }
 
     /// Reports that the link with this id has ended, or can't be opened, for this reason.
@@ -171,7 +196,16 @@ impl Relay {
         let is_meant = |lane: &Lane| lane.link.stream().is_some_and(|stream| stream.id == id);
         if is_meant(&self.lane) {
             self.lane.on_lost(reason, now, router);
+            let had_request = self.queue.sent() > 0;
             self.drop_link(now, |_, _| true);
+            if had_request {
+                self.retry_if_links_break(now, router);
+            }
+        } else if let Some(lane) = self.failover.as_mut().and_then(|failover| failover.successor_mut())
+            && is_meant(lane)
+        {
+            lane.on_lost(reason, now, router);
+            lane.close(now);
         } else if let Some(lane) = self.idle.iter_mut().find(|lane| is_meant(lane)) {
             lane.on_lost(reason, now, router);
             if lane.close(now) {
@@ -233,7 +267,8 @@ impl Relay {
         let buffers = self.buffers.from_client.len() + self.buffers.to_client.len();
         let lanes: usize = self.lanes().map(Lane::bytes).sum();
         let gathered = self.gather.as_deref().map_or(0, Gather::bytes);
-        let state = self.context.bytes() + self.scripts.bytes();
+        let state =
+            self.context.bytes() + self.scripts.bytes() + self.failover.as_deref().map_or(0, Failover::bytes);
         buffers + lanes + gathered + state + self.intake.bytes() + self.queue.bytes()
     }
 
@@ -272,8 +307,12 @@ impl Relay {
         (!first.kind.blocks() || is_hopeless).then_some((first.received_at, router.request_timeout?))
     }
 
+    /// The time before which the first request needs neither a retry nor an error.
+    fn slow_at(&self, router: &Router) -> Option<Duration> {
+        Some(self.deadline.began_at(self.queue.first()?.received_at) + router.slow_after)
+    }
+
     fn is_late(&mut self, now: Duration, router: &Router) -> bool {
-        self.deadline.observe(!self.takes_replies(), self.link_bytes(), now);
         let Some(limit) = self.time_limit(router) else { return false };
         self.deadline.is_overdue(limit, now) && {
             let is_served = self.is_served(now, router);

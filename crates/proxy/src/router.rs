@@ -20,10 +20,13 @@ use tracing::info;
 pub use self::report::Counts;
 use self::shard::HEARTBEAT_INTERVAL;
 pub(crate) use self::shard::{Route, RouteId, Shard};
-use crate::sessions::RelayId;
+use crate::{relay::GRACE, sessions::RelayId};
 
 /// Interval at which the router looks at its clock.
 const TICK: Duration = Duration::from_millis(25);
+
+/// Bounds of the time without progress after which a request is retried on another server.
+const STALL_TIMEOUT: (Duration, Duration) = (Duration::from_millis(500), Duration::from_millis(1800));
 
 /// The state machine that all relays of a proxy share.
 ///
@@ -32,6 +35,8 @@ const TICK: Duration = Duration::from_millis(25);
 /// that time, and wake other relays.
 #[derive(Debug)]
 pub struct Router {
+    /// The name under which the servers list the proxy.
+    name: String,
     /// Shard 0, which most clusters have alone, and which needs no lookup.
     lowest: Shard,
     others: BTreeMap<ShardId, Shard>,
@@ -42,6 +47,10 @@ pub struct Router {
     last_link: u64,
     /// The time after which a request ends with an error while no server serves. `None`: it waits.
     pub(crate) request_timeout: Option<Duration>,
+    /// The time without progress after which a request is retried on another server.
+    pub(crate) stall_timeout: Duration,
+    /// A request that has waited for less than this is neither slow nor near its deadline.
+    pub(crate) slow_after: Duration,
     pub(crate) splits_commands: bool,
     pub(crate) counts: Counts,
     tick_at: Duration,
@@ -61,17 +70,27 @@ impl Router {
     /// rights `+session` and `+pontoon|members`, and with several shards `+pontoon|shards`. Without
     /// a `request_timeout`, requests wait for a majority.
     pub fn new(options: ClerkOptions, request_timeout: Option<Duration>, seed: u64) -> Router {
+        let timeout = request_timeout.unwrap_or(Duration::MAX);
+        let stall_timeout = (timeout / 2).clamp(STALL_TIMEOUT.0, STALL_TIMEOUT.1);
         Router {
+            name: "proxy".to_string(),
             lowest: Shard::new(options, request_timeout, seed),
             others: BTreeMap::new(),
             map_error: None,
             asks_at: Duration::ZERO,
             last_link: 0,
             request_timeout,
+            stall_timeout,
+            slow_after: timeout.saturating_sub(GRACE).min(stall_timeout / 2),
             splits_commands: false,
             counts: Counts::default(),
             tick_at: Duration::ZERO,
         }
+    }
+
+    /// Sets the name under which the servers list the proxy: its host and its listen address.
+    pub fn set_name(&mut self, name: String) {
+        self.name = name;
     }
 
     /// Lets the relays split `MGET`, `MSET`, `DEL`, `UNLINK`, `EXISTS` and `TOUCH` into one command
@@ -194,7 +213,7 @@ impl Router {
 
     fn step_shard(&mut self, id: ShardId, now: Duration, input: Input) {
         let shard = self.others.get_mut(&id).unwrap_or(&mut self.lowest);
-        match shard.step(now, input, &mut self.counts) {
+        match shard.step(now, input, &self.name, &mut self.counts) {
             Some(Ok(shards)) => self.on_map(&shards),
             Some(Err(error)) => self.map_error = Some(error),
             None => {}

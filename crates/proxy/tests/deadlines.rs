@@ -35,6 +35,7 @@ fn each_error_says_whether_its_request_may_have_run() {
 #[test]
 fn a_slow_request_goes_on_while_its_server_serves() {
     let mut script = with_requests("GET k");
+    script.set(&["b", "c"], Server::Silent);
     assert_eq!(script.pass(10_000), NOTHING);
     assert_eq!(script.pass(5_000), ["1 < -NOREPLICAS"], "its link is silent");
 }
@@ -46,7 +47,7 @@ fn a_stall_of_the_proxy_ends_no_request() {
     let now = script.now;
     let (relay, router) = script.parts(1);
     relay.advance(now, router);
-    assert_eq!(script.pass(1_000), NOTHING);
+    assert_eq!(script.pass(900), ["1 -> b"], "the first link stays meanwhile");
     assert_eq!(script.reply(1, "$-1"), ["1 < $-1"]);
 }
 

@@ -1,7 +1,9 @@
 //! The crate's integration tests, with a module for each subject.
 
+mod choice;
 mod deadlines;
 mod relay;
+mod retries;
 mod router;
 mod script;
 mod shards;

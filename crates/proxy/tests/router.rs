@@ -20,12 +20,12 @@ fn with_request() -> Script {
 }
 
 #[test]
-fn the_leader_is_preferred_only_in_a_choice() {
+fn the_leader_is_preferred_at_the_start_and_in_a_failover() {
     let mut script = started(&["b:1", "c:1", "a:1"]);
     assert_eq!(script.route(), "a");
     script.set(&["a"], Server::Serves(Role::Follower));
     script.set(&["c"], Server::Serves(Role::Leader));
-    script.pass(10_000);
+    script.pass(2_000);
     assert_eq!(script.route(), "a");
     script.set(&["a"], Server::Silent);
     script.pass(400);
@@ -82,7 +82,10 @@ fn a_stall_of_all_servers_moves_nobody() {
         script.set(&["b"], Server::Serves(Role::Leader));
         script.pass(50);
         script.set(&["a", "c"], Server::Serves(Role::Follower));
-        assert_eq!(script.pass(1_000), NOTHING);
+        assert_eq!(script.pass(200), NOTHING);
+        assert_eq!(script.reply(1, ":1"), ["1 < :1"]);
+        script.pass(1_000);
+        assert_eq!(script.moves(), NOTHING);
     }
 }
 

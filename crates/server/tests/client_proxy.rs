@@ -1,6 +1,6 @@
 //! The server's side of the proxy's protocol.
 
-use pontoon_connection::protocol::{Cause, Notice};
+use pontoon_connection::protocol::{Announcement, Cause, Notice};
 use pontoon_kv::{CommandError, Refusal, Reply};
 use pontoon_replica::{Answer, NotExecuted, Unknown};
 
@@ -18,13 +18,13 @@ async fn notice(link: &mut Client, lines: usize) -> Notice {
 #[tokio::test]
 async fn a_link_needs_this_version_and_this_cluster() {
     let server = Server::start().await;
-    let mut early = server.send("PROXY BEGIN 1 00000000000000ab\r\n").await;
+    let mut early = server.send("PROXY BEGIN 2 00000000000000ab\r\n").await;
     early.expect_line("-TRYAGAIN this server is starting").await;
     let mut link = server.connect_proxy().await;
     for (request, error) in [
-        ("PROXY BEGIN 1 00000000000000cd", "-ERR this server belongs to cluster 00000000000000ab"),
-        ("PROXY BEGIN 2 any other words", "upgrade the servers"),
-        ("PROXY PING 0", "upgrade the proxy"),
+        ("PROXY BEGIN 2 00000000000000cd", "-ERR this server belongs to cluster 00000000000000ab"),
+        ("PROXY BEGIN 3 any other words", "upgrade the servers"),
+        ("PROXY PING 1", "upgrade the proxy"),
     ] {
         link.send(&format!("{request}\r\n")).await;
         let line = link.line().await;
@@ -58,9 +58,24 @@ async fn only_an_error_about_the_attempt_is_a_notice() {
 #[tokio::test]
 async fn a_router_hears_from_a_server_that_owes_a_reply() {
     let server = Server::start().await;
-    let mut router = server.send("PROXY PING 1\r\n").await;
+    let mut router = server.send("PROXY PING 2 web1 1 .\r\n").await;
     server.next().await;
     for _ in 0..3 {
-        assert!(matches!(notice(&mut router, 8).await, Notice::Status(status) if status.connections == 1));
+        assert!(matches!(notice(&mut router, 9).await, Notice::Status(status) if status.connections == 1));
     }
+}
+
+#[tokio::test]
+async fn a_server_lists_each_proxy_once() {
+    let server = Server::start().await;
+    let mut routers = Vec::new();
+    for words in ["web2 0", "web1 1", "web1 0"] {
+        routers.push(server.send(format!("PROXY PING 2 {words} .\r\n")).await);
+        server.next().await;
+    }
+    let proxies = [("web1", true), ("web2", false)];
+    assert_eq!(
+        server.service.proxies(),
+        proxies.map(|(name, is_route)| Announcement { name: name.into(), is_route })
+    );
 }

@@ -7,7 +7,7 @@ use pontoon_clerk::{
     ClerkOptions,
     machine::{ConnectionId, Input, Output, WireRequest},
 };
-use pontoon_connection::protocol::{Notice, Role, Status};
+use pontoon_connection::protocol::{Condition, Notice, Role, Status};
 use pontoon_proxy::{Relay, RelayId, Router, Settings};
 use pontoon_resp::{Parsed, ReplyLimits, ReplyParser, RequestLimits, RequestParser};
 
@@ -112,7 +112,13 @@ impl Proxy {
         if matches!(request, WireRequest::Identify | WireRequest::Members) {
             return vec![reply];
         }
-        let status = Status { role: Role::Leader, is_busy: false, connections: 1, connections_max: 1000 };
+        let status = Status {
+            role: Role::Leader,
+            condition: Condition::Sound,
+            is_busy: false,
+            connections: 1,
+            connections_max: 1000,
+        };
         vec![Input::Reply(connection, Notice::Status(status).into()), reply]
     }
 }

@@ -28,7 +28,6 @@ const PLACES: [(&str, &[&str]); 4] = [
             "cli-support/",
             "connection/src/pubsub.rs",
             "connection/src/tracking",
-            "proxy/src/router/shard.rs",
             "server/src/admin/",
             "server/src/client/access_log.rs",
             "server/src/client/moving.rs",

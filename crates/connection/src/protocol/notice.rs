@@ -8,7 +8,7 @@ use std::fmt;
 use bytes::{Bytes, BytesMut};
 use pontoon_resp::{Protocol, Reply, ReplyLimits, ReplyParser, Sink, cluster::SlotRange};
 
-use super::{Position, VERSION, number};
+use super::{Condition, Position, VERSION, number};
 
 /// The first bytes of each notice.
 const START: &[u8] = b">2\r\n+proxy\r\n";
@@ -58,11 +58,13 @@ pub enum Cause {
     Moved,
 }
 
-/// The condition of a server.
+/// A server's report about itself.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Status {
     /// The server's part in its cluster.
     pub role: Role,
+    /// The server's health, compared with the other members.
+    pub condition: Condition,
     /// Whether the server is behind with executing its log, as during a slow write.
     pub is_busy: bool,
     /// Number of open client connections.
@@ -103,6 +105,9 @@ const ROLES: [(Role, &str); 4] = [
     (Role::Leaderless, "leaderless"),
     (Role::Leaving, "leaving"),
 ];
+
+const CONDITIONS: [(Condition, &str); 3] =
+    [(Condition::Sound, "sound"), (Condition::Slow, "slow"), (Condition::Faulty, "faulty")];
 
 /// The state of a connection, in the form in which a proxy passes it to the next server.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -145,10 +150,19 @@ impl From<Notice> for Reply {
         let (kind, fields) = match notice {
             Notice::Refused(cause, error) => ("refused", vec![name(&CAUSES, cause), Reply::Bytes(error)]),
             Notice::Unknown(error) => ("unknown", vec![Reply::Bytes(error)]),
-            Notice::Status(Status { role, is_busy, connections, connections_max }) => {
+            Notice::Status(Status { role, condition, is_busy, connections, connections_max }) => {
                 let [open, max] =
                     [connections, connections_max].map(|count| Reply::Integer(count.cast_signed()));
-                ("status", vec![name(&ROLES, role), Reply::Boolean(is_busy), open, max])
+                (
+                    "status",
+                    vec![
+                        name(&ROLES, role),
+                        name(&CONDITIONS, condition),
+                        Reply::Boolean(is_busy),
+                        open,
+                        max,
+                    ],
+                )
             }
             Notice::Messages(position, encoded) => {
                 ("messages", vec![Reply::Bytes(position.0.to_string().into()), Reply::Bytes(encoded)])
@@ -207,12 +221,15 @@ impl Notice {
         Some(match (&**kind, fields) {
             ("refused", [cause, Bytes(error)]) => Notice::Refused(named(&CAUSES, cause)?, error.clone()),
             ("unknown", [Bytes(error)]) => Notice::Unknown(error.clone()),
-            ("status", [role, Boolean(is_busy), Integer(open), Integer(max)]) => Notice::Status(Status {
-                role: named(&ROLES, role)?,
-                is_busy: *is_busy,
-                connections: open.cast_unsigned(),
-                connections_max: max.cast_unsigned(),
-            }),
+            ("status", [role, condition, Boolean(is_busy), Integer(open), Integer(max)]) => {
+                Notice::Status(Status {
+                    role: named(&ROLES, role)?,
+                    condition: named(&CONDITIONS, condition)?,
+                    is_busy: *is_busy,
+                    connections: open.cast_unsigned(),
+                    connections_max: max.cast_unsigned(),
+                })
+            }
             ("messages", [Bytes(position), Bytes(encoded)]) => {
                 Notice::Messages(Position(number(position)?), encoded.clone())
             }

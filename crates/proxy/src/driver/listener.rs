@@ -56,6 +56,17 @@ impl Listener {
         if let Socket::Tcp(listener) = &self.0 { listener.local_addr().ok() } else { None }
     }
 
+    /// The host's name and the socket's address, such as `web1/127.0.0.1:6379`.
+    pub(super) fn name(&self) -> io::Result<String> {
+        let address = match &self.0 {
+            Socket::Tcp(own) => own.local_addr()?.to_string(),
+            Socket::Unix(own) => {
+                own.local_addr()?.as_pathname().unwrap_or(Path::new("")).display().to_string()
+            }
+        };
+        Ok(format!("{}/{}", pontoon_os::host_name().unwrap_or_default(), address.trim_start_matches('/')))
+    }
+
     /// Hands the socket to the runtime of the calling task.
     pub(super) fn register(self) -> io::Result<Socket<TcpListener, UnixListener>> {
         match self.0 {

@@ -96,6 +96,11 @@ impl Context {
         !self.subscriptions.elements.is_empty() || self.has_cache
     }
 
+    /// Whether a new link may be unable to continue: it lacks keyspace events, and the client's id.
+    pub(super) fn is_bound_to_server(&self) -> bool {
+        self.is_pinned || !self.subscriptions.elements.is_empty()
+    }
+
     /// Whether a route suits this client. A cache is only as fresh as its server.
     pub(super) fn may_use(&self, route: &Route) -> bool {
         route.allows_caches || !(self.has_cache || self.is_pinned)

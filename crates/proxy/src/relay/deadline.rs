@@ -4,7 +4,7 @@ use std::time::Duration;
 
 /// Time between the first sign that a request must end, and its end. If the proxy itself has
 /// stalled, the replies and a heartbeat arrive meanwhile.
-const GRACE: Duration = Duration::from_millis(250);
+pub(crate) const GRACE: Duration = Duration::from_millis(250);
 
 /// A request ends after this many timeouts in which its link has moved no byte, even if the server
 /// answers heartbeats.
@@ -20,6 +20,8 @@ pub(super) struct Deadline {
     doubt_at: Option<Duration>,
     /// The lengths of the link's buffers, and the time since which they have these lengths.
     buffers: ([usize; 2], Duration),
+    /// The time at which a part of a reply last arrived.
+    pub(super) receiving_at: Duration,
 }
 
 impl Deadline {
@@ -34,6 +36,9 @@ impl Deadline {
             self.on_reply(now);
         }
         if self.buffers.0 != buffers {
+            if buffers[0] > self.buffers.0[0] {
+                self.receiving_at = now;
+            }
             self.buffers = (buffers, now);
         }
     }

@@ -3,7 +3,10 @@
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
-use pontoon_connection::{is_http, protocol::PROXY};
+use pontoon_connection::{
+    is_http,
+    protocol::{CLIENT_NUMBER_BITS, PROXY},
+};
 use pontoon_kv::limits::COMMAND_PARTS_MAX;
 use pontoon_resp::{Parsed, Protocol, Reply, RequestLimits, RequestParser, cluster::Slot, encode};
 
@@ -30,6 +33,8 @@ pub(super) struct Intake {
     /// any of these requests, so only the time at which later writes are sent depends on this.
     transaction_has_write: Option<bool>,
     reply_mode: ReplyMode,
+    /// The server of the client that the latest `REDIRECT` names. No other one accepts it.
+    pub(super) redirect_member: Option<u64>,
 }
 
 #[derive(Debug, PartialEq, Eq)]
@@ -77,6 +82,7 @@ impl Intake {
             has_ended: false,
             transaction_has_write: None,
             reply_mode: ReplyMode::On,
+            redirect_member: None,
         }
     }
 
@@ -164,9 +170,12 @@ impl Intake {
                 reply = mode.map(|_| OK);
             }
             (Kind::OfServer, _)
-                if !router.is_whole() && self.transaction_has_write.is_none() && redirects(&words) =>
+                if self.transaction_has_write.is_none()
+                    && let Some(at) = redirect_at(&words) =>
             {
-                reply = Some(NO_REDIRECT);
+                let client = words.get(at + 1).and_then(|id| pontoon_resp::parse_integer(id));
+                self.redirect_member = client.map(|id| id.cast_unsigned() >> CLIENT_NUMBER_BITS);
+                reply = (!router.is_whole()).then_some(NO_REDIRECT);
             }
             (Kind::Unknown, 2)
                 if is(0, PROXY) && is(1, "warnings") && self.transaction_has_write.is_none() =>
@@ -192,12 +201,13 @@ impl Intake {
     }
 }
 
-/// Whether a request is `CLIENT TRACKING ... REDIRECT`, which names a client of one server.
-fn redirects(words: &[Bytes]) -> bool {
+/// The position of `REDIRECT` in `CLIENT TRACKING`. The next word names a client of one server.
+fn redirect_at(words: &[Bytes]) -> Option<usize> {
     let is = |at: usize, name: &str| is_word(words, at, name);
-    is(0, "client")
-        && is(1, "tracking")
-        && (3..words.len()).any(|at| is(at, "redirect") && !is(at - 1, "prefix"))
+    if !(is(0, "client") && is(1, "tracking")) {
+        return None;
+    }
+    (3..words.len()).find(|&at| is(at, "redirect") && !is(at - 1, "prefix"))
 }
 
 /// The reply to `PROXY WARNINGS`: a list of texts.

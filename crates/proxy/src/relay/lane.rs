@@ -11,7 +11,7 @@ use pontoon_resp::{
 };
 
 use super::{context::Context, link::Link, session::Session};
-use crate::Router;
+use crate::{Router, router::RouteId};
 
 #[derive(Debug)]
 pub(super) struct Lane {
@@ -27,12 +27,13 @@ pub(super) struct Lane {
     pub(super) to_server: BytesMut,
 }
 
-/// The connections that a [`Relay`](super::Relay) needs: at most one for each shard. Close all
-/// others, and ignore their bytes.
+/// The connections that a [`Relay`](super::Relay) needs: one for each shard, and one more during a
+/// failover. Close all others, and ignore their bytes.
 #[derive(Debug)]
 pub struct Links<'a> {
     pub(super) active: &'a mut Lane,
     pub(super) idle: &'a mut [Lane],
+    pub(super) successor: Option<&'a mut Lane>,
     pub(super) has_client_left: bool,
 }
 
@@ -69,7 +70,8 @@ pub(super) enum Received {
 impl Links<'_> {
     /// Lends the connections. Their order changes only when the relay advances.
     pub fn each(&mut self) -> impl Iterator<Item = LinkEnd<'_>> {
-        let idle = self.idle.iter_mut().filter_map(|lane| lane.end(false));
+        let idle =
+            self.idle.iter_mut().chain(self.successor.as_deref_mut()).filter_map(|lane| lane.end(false));
         self.active.end(self.has_client_left).into_iter().chain(idle)
     }
 }
@@ -105,13 +107,30 @@ impl Lane {
     /// Opens a link if there's none, and if a route suits the client. Only the active lane gets the
     /// client's transaction.
     pub(super) fn open(&mut self, context: &Context, is_active: bool, now: Duration, router: &mut Router) {
-        let route = router.shard(self.shard).route();
+        if let Some(route) = router.shard(self.shard).route() {
+            self.open_on(route.id, context, is_active, now, router);
+        }
+    }
+
+    /// Opens a link like [`open`](Self::open), but on a given route.
+    pub(super) fn open_on(
+        &mut self,
+        route_id: RouteId,
+        context: &Context,
+        is_active: bool,
+        now: Duration,
+        router: &mut Router,
+    ) {
+        let route = router.shard(self.shard).find_route(route_id);
         if !route.is_some_and(|route| self.link.may_open(route.id, now) && context.may_use(route)) {
             return;
         }
         let id = router.new_link_id();
-        let (route, cluster) =
-            router.shard(self.shard).route().zip(router.cluster_id()).expect("a route is verified");
+        let (route, cluster) = router
+            .shard(self.shard)
+            .find_route(route_id)
+            .zip(router.cluster_id())
+            .expect("a route is verified");
         let begin = [PROXY, "BEGIN", &VERSION.to_string(), cluster, &self.shard.to_string()];
         encode_request(&begin, &mut self.to_server);
         self.link.open(id, route, now);

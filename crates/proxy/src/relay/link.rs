@@ -1,6 +1,6 @@
 //! The states of a relay's connection to a server.
 
-use std::time::Duration;
+use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use pontoon_clerk::machine::Endpoint;
@@ -49,6 +49,10 @@ pub(super) struct Stream {
     pub(super) failures: u32,
     /// Whether the link has been ready. It may get further requests about the context.
     pub(super) is_restored: bool,
+    /// The link follows no other route by choice before this time.
+    pub(super) stays_until: Duration,
+    /// See [`Route::links`].
+    _counted: Arc<()>,
 }
 
 /// The route of a link that has ended gets no new one before this time.
@@ -88,6 +92,29 @@ impl Link {
         }
     }
 
+    /// The route of this link, or of the one that has ended.
+    pub(super) fn route(&self) -> Option<RouteId> {
+        match self {
+            Link::Down(pause) => pause.map(|pause| pause.route),
+            _ => self.stream().map(|stream| stream.route),
+        }
+    }
+
+    /// See [`Stream::failures`].
+    pub(super) fn failures(&self) -> u32 {
+        match self {
+            Link::Down(pause) => pause.map_or(0, |pause| pause.failures),
+            _ => self.stream().map_or(0, |stream| stream.failures),
+        }
+    }
+
+    /// Keeps the link from following another route by choice before this time.
+    pub(super) fn stay_until(&mut self, until: Duration) {
+        if let Some(stream) = self.stream_mut() {
+            stream.stays_until = stream.stays_until.max(until);
+        }
+    }
+
     pub(super) fn is_ready(&self) -> bool {
         matches!(self, Link::Ready { .. })
     }
@@ -98,10 +125,16 @@ impl Link {
     }
 
     pub(super) fn open(&mut self, id: u64, route: &Route, now: Duration) {
-        let failures = if let Link::Down(Some(pause)) = self { pause.failures } else { 0 };
-        let (route, server) = (route.id, route.endpoint.clone());
-        let stream =
-            Stream { id, route, server, frames: FrameParser::default(), failures, is_restored: false };
+        let stream = Stream {
+            id,
+            route: route.id,
+            server: route.endpoint.clone(),
+            frames: FrameParser::default(),
+            failures: self.failures(),
+            is_restored: false,
+            stays_until: now,
+            _counted: route.links.clone(),
+        };
         *self = Link::Opening { stream, timeout_at: now + OPEN_TIMEOUT, requests: 0 };
     }
 

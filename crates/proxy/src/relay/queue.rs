@@ -62,6 +62,14 @@ impl Queue {
         self.sent
     }
 
+    pub(super) fn in_flight(&self) -> impl Iterator<Item = &PendingRequest> {
+        self.requests.range(..self.sent)
+    }
+
+    pub(super) fn has_unsent(&self) -> bool {
+        self.sent < self.requests.len()
+    }
+
     pub(super) fn behind(&self, at: usize) -> impl Iterator<Item = &PendingRequest> {
         self.requests.range(at + 1..)
     }

@@ -124,6 +124,10 @@ impl Relay {
         router.on_last_slot(self.lane.shard, state.slots.last);
         self.lane.last_slot = state.slots.last;
         let first = self.queue.first().expect("a reply has a request");
+        if is_word(&first.words, 0, "client") && is_word(&first.words, 1, "id") {
+            // The id ends with the link, and the application may still use it.
+            self.lane.link.stay_until(Duration::MAX);
+        }
         let concerns_idle_lanes = !self.idle.is_empty() && !first.scope.is_wide();
         let words = concerns_idle_lanes.then(|| first.words.clone());
         self.finish_deferred(now, router);
@@ -239,6 +243,9 @@ impl Relay {
     /// Ends the first request. A command that a server answers itself may have several replies.
     fn finish(&mut self, replies: &[Bytes], now: Duration, router: &mut Router) {
         let request = self.queue.pop();
+        if self.failover.is_some() {
+            self.end_failover(request.kind, now, router);
+        }
         if let Some(stream) = self.lane.link.stream_mut() {
             stream.failures = 0;
         }

@@ -10,7 +10,7 @@ use pontoon_kv::{
 };
 use pontoon_resp::cluster::{ShardId, Slot};
 
-use super::place::Scope;
+use super::place::{Scope, is_subscription, is_word};
 
 /// Memory of a word in addition to its bytes.
 const WORD_OVERHEAD_BYTES: usize = 48;
@@ -144,6 +144,15 @@ impl PendingRequest {
     /// Whether the request is sent while the link has no other.
     pub(super) fn is_alone(&self) -> bool {
         self.kind.blocks() || self.scope.is_wide()
+    }
+
+    /// Whether a second attempt is as good as the first. That of an operator's command is refused.
+    pub(super) fn is_retryable(&self) -> bool {
+        let is_any = |at, names: &[&str]| names.iter().any(|name| is_word(&self.words, at, name));
+        self.kind != Kind::OfServer
+            || is_subscription(&self.words)
+            || is_any(0, &["auth", "discard", "echo", "hello", "ping", "reset", "select", "unwatch", "watch"])
+            || is_any(0, &["client"]) && is_any(1, &["caching", "setinfo", "setname"])
     }
 
     /// Whether the request is sent in `PROXY RANGE`.

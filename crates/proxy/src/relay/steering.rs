@@ -92,6 +92,7 @@ impl Relay {
             self.idle.push(Lane::new(shard));
             self.idle.len() - 1
         });
+        self.failover = None;
         self.lane.release_session(router);
         if self.context.may_have_transaction() {
             self.lane.update([vec![PROXY.into(), "DISCARD".into()]], now);

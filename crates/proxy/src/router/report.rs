@@ -34,9 +34,8 @@ pub struct Counts {
 
 impl Default for Counts {
     fn default() -> Counts {
-        let troubles = [Trouble::Unreachable, Trouble::Unfit, Trouble::Full, Trouble::Busy, Trouble::Late];
         Counts {
-            moves: troubles.map(|trouble| (trouble.name(), 0)).into(),
+            moves: Trouble::ALL.map(|trouble| (trouble.name(), 0)).into(),
             link_failures: 0,
             repeated_writes: 0,
             refused_attempts: 0,

@@ -1,28 +1,33 @@
 //! The router's part for one shard: it chooses the servers, and manages the sessions.
 //!
-//! A relay can't judge its server, because its client may wait for data, or run a slow command. So
-//! the router sends **heartbeats** to all members: linearizable reads, which only a server with a
+//! The router sends **heartbeats** to all members: linearizable reads, which only a server with a
 //! majority answers. Until it answers, a server keeps sending its status. That tells a busy server
-//! from a silent one. [`routes`] has the rules for leaving a server.
+//! from a silent one, and measures its [`latency`].
+//!
+//! [`routes`] has the rules for leaving a server that fails, and [`choice`] those for preferring a
+//! faster one. In [`retries`], the outcomes of real requests count.
 
+mod choice;
+mod latency;
 mod probe;
 mod problems;
+mod quarantine;
+mod retries;
 mod routes;
 
 use std::{collections::BTreeMap, time::Duration};
 
-use bytes::Bytes;
 use pontoon_clerk::{
     ClerkOptions, Reply,
     machine::{ConnectionId, Event, Input, Pool, Verdict, WireRequest},
 };
-use pontoon_connection::protocol::{Notice, PROXY, UnknownNotice, VERSION};
+use pontoon_connection::protocol::{Announcement, Notice, UnknownNotice};
 use pontoon_kv::SessionId;
 use pontoon_resp::cluster::{ShardId, Shards, Slot, SlotRange};
 
-use self::probe::Probe;
 pub(super) use self::routes::Trouble;
 pub(crate) use self::routes::{Route, RouteId};
+use self::{choice::Choice, probe::Probe, quarantine::Quarantine};
 use super::Counts;
 use crate::sessions::{Call, Sessions};
 
@@ -60,6 +65,10 @@ pub(crate) struct Shard {
     /// The servers in use. New links go to the last one.
     routes: Vec<Route>,
     last_route: u64,
+    choice: Choice,
+    quarantine: Quarantine,
+    /// No request counts as stalled before this time, because slow ones get their replies.
+    overloaded_until: Duration,
     cache_lease: Duration,
     pub(crate) sessions: Sessions,
     /// The shard's `session-window`: the maximum number of a relay's unanswered writes.
@@ -104,6 +113,9 @@ impl Shard {
             probes: BTreeMap::new(),
             routes: Vec::new(),
             last_route: 0,
+            choice: Choice::default(),
+            quarantine: Quarantine::default(),
+            overloaded_until: Duration::ZERO,
             cache_lease,
             sessions: Sessions::default(),
             window: 1,
@@ -123,6 +135,7 @@ impl Shard {
         &mut self,
         now: Duration,
         input: Input,
+        proxy_name: &str,
         counts: &mut Counts,
     ) -> Option<Result<Shards, String>> {
         if matches!(input, Input::Close) {
@@ -141,7 +154,8 @@ impl Shard {
         if !self.is_closing {
             self.pool.maintain();
             self.review_routes(now, counts);
-            self.send_heartbeats(now);
+            self.review_choice(now, counts);
+            self.send_heartbeats(proxy_name, now);
         }
         if self.swept_at + self.sweep_period <= now {
             self.swept_at = now;
@@ -180,25 +194,29 @@ impl Shard {
         self.session_refusal.is_some()
     }
 
-    fn send_heartbeats(&mut self, now: Duration) {
-        let has_doubt = self.routes.is_empty() || self.routes.iter().any(Route::is_in_doubt);
+    fn send_heartbeats(&mut self, proxy_name: &str, now: Duration) {
+        let has_doubt =
+            self.routes.is_empty() || self.routes.iter().any(Route::is_in_doubt) || self.choice.is_pending();
         let mut due = Vec::new();
         for (connection, endpoint) in self.pool.usable() {
             let is_used = self.routes.iter().any(|route| route.endpoint == *endpoint);
             let interval = if is_used || has_doubt { HEARTBEAT_INTERVAL } else { STANDBY_INTERVAL };
-            if self.probes.entry(connection).or_default().begin_heartbeat(now, interval) {
-                due.push(connection);
+            let probe = self.probes.entry(connection).or_default();
+            if probe.begin_heartbeat(now, interval) {
+                probe.endpoint.clone_from(endpoint);
+                let is_route = self.routes.last().is_some_and(|route| route.endpoint == *endpoint);
+                let announcement = Announcement { name: proxy_name.to_string(), is_route };
+                due.push((connection, announcement.into_ping(probe.is_padded())));
             }
         }
-        for connection in due {
-            let words = [PROXY.into(), "PING".into(), Bytes::from(VERSION.to_string())];
+        for (connection, words) in due {
             self.pool.send(connection, Purpose::Heartbeat, WireRequest::Plain(words.into()));
         }
     }
 
     /// Any call may be repeated. At worst, an unused session expires.
     fn send_calls(&mut self, now: Duration) {
-        let Some(connection) = self.route().and_then(|route| self.connection_of(route)) else { return };
+        let Some(connection) = self.connection_for_calls(now) else { return };
         let probe = self.probes.entry(connection).or_default();
         // Waiting clients must leave room for the renewal of the open sessions.
         let opening_max = if self.session_refusal.is_some() { 1 } else { CALLS_MAX / 2 };
@@ -231,7 +249,7 @@ impl Shard {
             Event::Push(connection, elements) => {
                 let probe = self.probes.entry(connection).or_default();
                 match elements.get(1).and_then(Notice::of_array) {
-                    Some(Notice::Status(status)) => probe.status = Some((status, now)),
+                    Some(Notice::Status(status)) => probe.on_status(status, now),
                     // The connection ends next.
                     Some(_) => {}
                     None => probe.error = Some(UnknownNotice.to_string()),
@@ -252,7 +270,7 @@ impl Shard {
     fn on_heartbeat(&mut self, connection: ConnectionId, reply: Reply, now: Duration) {
         let probe = self.probes.entry(connection).or_default();
         if let Reply::Array(limits) = &reply
-            && let [Reply::Integer(ttl_ms @ 1..), Reply::Integer(window @ 1..), Reply::Integer(last)] =
+            && let [Reply::Integer(ttl_ms @ 1..), Reply::Integer(window @ 1..), Reply::Integer(last), ..] =
                 limits[..]
             && let Some(last) = Slot::new(last)
         {

@@ -17,7 +17,7 @@ use pontoon_clerk::{
     ClerkOptions, Reply,
     machine::{ConnectionId, Input, Output, WireRequest},
 };
-use pontoon_connection::protocol::{Notice, ReportedState, Role, Status};
+use pontoon_connection::protocol::{Announcement, Condition, Control, Notice, ReportedState, Role, Status};
 use pontoon_proxy::{LinkEnd, Relay, RelayId, Router, Settings, Woken};
 use pontoon_resp::{
     FrameParser, Parsed, RequestLimits, RequestParser,
@@ -41,12 +41,29 @@ pub enum Server {
     OfOtherCluster,
 }
 
+/// The figures of a server, and of the way to it.
+#[derive(Debug, Default)]
+pub struct Profile {
+    pub round_trip_ms: u64,
+    /// Requests wait in a queue for up to this long.
+    pub queue_ms: u64,
+    /// Time that the server needs to confirm a read.
+    pub read_ms: u64,
+    pub loses_large_packets: bool,
+    pub condition: Condition,
+    /// The proxy's words in its latest heartbeat.
+    pub announcement: Option<Announcement>,
+}
+
 pub struct Script {
     pub router: Router,
     pub now: Duration,
     servers: BTreeMap<String, Server>,
-    /// The router's connections, each with its server and its unanswered requests.
-    connections: BTreeMap<ConnectionId, (String, VecDeque<WireRequest>)>,
+    profiles: BTreeMap<String, Profile>,
+    /// Number of the router's requests so far.
+    requests: u64,
+    /// The router's connections, each with its server, and its unanswered requests by arrival.
+    connections: BTreeMap<ConnectionId, (String, VecDeque<(Duration, WireRequest)>)>,
     /// Number of sessions that the servers have opened.
     pub sessions: u64,
     /// Number of times that they have kept one alive.
@@ -80,6 +97,8 @@ impl Script {
             router: Router::new(ClerkOptions::new(given.iter().copied()), request_timeout, 0),
             now: Duration::ZERO,
             servers: roles.map(|(name, role)| (name.to_string(), Server::Serves(role))).into(),
+            profiles: BTreeMap::new(),
+            requests: 0,
             connections: BTreeMap::new(),
             sessions: 0,
             renewals: 0,
@@ -96,6 +115,23 @@ impl Script {
         self.servers.extend(servers.iter().map(|name| (name.to_string(), server)));
     }
 
+    pub fn profile(&mut self, server: &str) -> &mut Profile {
+        self.profiles.entry(server.to_string()).or_default()
+    }
+
+    /// The reason of each change of the route so far, in alphabetical order.
+    pub fn moves(&self) -> Vec<&str> {
+        self.router.counts().moves.iter().flat_map(|(reason, count)| vec![*reason; *count as usize]).collect()
+    }
+
+    /// Lets a client connect, and send a request after which its connection has this state.
+    pub fn connect_with(&mut self, client: u64, request: &str, state: ReportedState) {
+        self.connect(client);
+        self.send(client, request);
+        self.reply(client, "+OK");
+        self.notify(client, Notice::State(state));
+    }
+
     /// The server for new links.
     pub fn route(&self) -> &str {
         self.router.server().map_or("", |server| host(&server.name))
@@ -110,10 +146,8 @@ impl Script {
 
     /// Lets a client connect, and turn on the tracking of its cache.
     pub fn connect_with_cache(&mut self, client: u64) {
-        self.connect(client);
-        self.send(client, "CLIENT TRACKING ON");
-        self.reply(client, "+OK");
-        self.notify(client, Notice::State(ReportedState { has_cache: true, ..ReportedState::default() }));
+        let state = ReportedState { has_cache: true, ..ReportedState::default() };
+        self.connect_with(client, "CLIENT TRACKING ON", state);
     }
 
     /// Passes on a client's requests, which `;` separates.
@@ -205,7 +239,7 @@ impl Script {
                         inputs.push_back(Input::Connected(connection, server));
                     }
                     Output::Send { connection, request } => {
-                        self.connections.get_mut(&connection).expect("it's open").1.push_back(request);
+                        self.transmit(connection, request);
                         inputs.extend(self.answer(connection));
                     }
                     Output::Disconnect(connection) => drop(self.connections.remove(&connection)),
@@ -220,6 +254,23 @@ impl Script {
         woken.into_iter().flat_map(|client| self.advance(client)).collect()
     }
 
+    fn transmit(&mut self, connection: ConnectionId, request: WireRequest) {
+        let (name, requests) = self.connections.get_mut(&connection).expect("it's open");
+        let profile = self.profiles.entry(name.clone()).or_default();
+        self.requests += 1;
+        let queued_ms = self.requests * 37 % (profile.queue_ms + 1);
+        let mut arrival = self.now + Duration::from_millis(profile.round_trip_ms + queued_ms);
+        if let WireRequest::Plain(words) = &request
+            && let Some(Control::Ping { proxy, is_padded }) = Control::parse(words)
+        {
+            profile.announcement = Some(proxy);
+            if is_padded && profile.loses_large_packets {
+                arrival = Duration::MAX;
+            }
+        }
+        requests.push_back((arrival, request));
+    }
+
     fn answer(&mut self, connection: ConnectionId) -> Vec<Input> {
         let (name, requests) = self.connections.get_mut(&connection).expect("it's open");
         let server = self.servers.get(name).copied().unwrap_or(Server::Silent);
@@ -232,22 +283,19 @@ impl Script {
         let slots = slots_of(name, self.has_split);
         let bulk = |text: &str| Reply::Bytes(Bytes::copy_from_slice(text.as_bytes()));
         let mut replies = Vec::new();
-        while let Some(request) = requests.front() {
+        let Profile { condition, read_ms, .. } = *self.profiles.entry(name.clone()).or_default();
+        while let Some((arrival, request)) = requests.front().filter(|(arrival, _)| *arrival <= self.now) {
             if !matches!(request, WireRequest::Identify | WireRequest::Members | WireRequest::Shards) {
-                replies.push(
-                    Notice::Status(Status {
-                        role,
-                        is_busy: server == Server::Busy,
-                        connections,
-                        connections_max: 100,
-                    })
-                    .into(),
-                );
-                if matches!(server, Server::Waits(_) | Server::Busy) {
+                let is_busy = server == Server::Busy;
+                let status = Status { role, condition, is_busy, connections, connections_max: 100 };
+                replies.push(Notice::Status(status).into());
+                if matches!(server, Server::Waits(_) | Server::Busy)
+                    || self.now < *arrival + Duration::from_millis(read_ms)
+                {
                     break;
                 }
             }
-            replies.push(match requests.pop_front().expect("it was just seen") {
+            replies.push(match requests.pop_front().expect("it was just seen").1 {
                 WireRequest::Identify => {
                     let cluster = if server == Server::OfOtherCluster { "staging" } else { "ours" };
                     let ids = [name.as_bytes()[0].into(), slots.first.number(), slots.last.number()];
@@ -306,7 +354,7 @@ impl Script {
                 RequestParser::new(RequestLimits::default()).parse(link.to_server)
             {
                 let text = String::from_utf8(words.join(&b' ')).expect("requests are text");
-                let begin = format!("PROXY BEGIN 1 ours {}", slots_of(server, true).shard());
+                let begin = format!("PROXY BEGIN 2 ours {}", slots_of(server, true).shard());
                 match known_links.insert(link.id) {
                     false => lines.push(format!("{server} < {}", text.replace("PROXY ", ""))),
                     true if text == begin => lines.push(format!("{client} -> {server}")),

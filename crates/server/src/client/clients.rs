@@ -1,10 +1,10 @@
 //! Connected clients of this server, for `CLIENT LIST` and `CLIENT KILL`.
 
-use std::{collections::BTreeMap, net::SocketAddr, ops::Deref, sync::Arc};
+use std::{collections::BTreeMap, net::SocketAddr, ops::Deref, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use parking_lot::{Mutex, MutexGuard};
-use pontoon_connection::notify::Mailbox;
+use pontoon_connection::{notify::Mailbox, protocol::Announcement};
 use pontoon_kv::Database;
 use pontoon_resp::{Protocol, Reply};
 use tokio::{
@@ -13,6 +13,9 @@ use tokio::{
 };
 
 use super::moving::Endpoint;
+
+/// A proxy is listed for this long after a heartbeat. The connection of a dead machine stays open.
+const ANNOUNCEMENT_TTL: Duration = Duration::from_secs(10);
 
 #[derive(Debug, Default)]
 pub(crate) struct Clients {
@@ -50,6 +53,8 @@ pub(crate) struct Labels {
     pub(crate) library: Bytes,
     /// `CLIENT SETINFO LIB-VER`
     pub(crate) library_version: Bytes,
+    /// `PROXY PING`
+    pub(crate) proxy: Option<Announcement>,
 }
 
 /// State of a connection after its latest requests, for `CLIENT LIST`.
@@ -131,6 +136,19 @@ impl Clients {
     /// All clients in the order of their ids.
     pub(crate) fn list(&self) -> Vec<Arc<ClientInfo>> {
         self.by_id.lock().values().cloned().collect()
+    }
+
+    /// The proxies that send heartbeats, in the order of their names.
+    pub(crate) fn proxies(&self) -> Vec<Announcement> {
+        // A proxy has a connection for each name under which it knows this server.
+        let mut proxies = BTreeMap::new();
+        for client in self.list() {
+            let Some(Announcement { name, is_route }) = client.labels().proxy.clone() else { continue };
+            if client.activity.lock().at.elapsed() < ANNOUNCEMENT_TTL {
+                *proxies.entry(name).or_default() |= is_route;
+            }
+        }
+        proxies.into_iter().map(|(name, is_route)| Announcement { name, is_route }).collect()
     }
 
     /// Makes a client's connection close, and removes the client from the list.

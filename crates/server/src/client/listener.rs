@@ -214,7 +214,7 @@ impl Connections {
 /// Position of the lowest bit of the server's id in a client id. The server's id makes client ids
 /// unique in the cluster. JavaScript represents integers exactly up to 53 bits, which leaves 13
 /// bits for the server's id.
-const NODE_SHIFT: u32 = 40;
+const NODE_SHIFT: u32 = pontoon_connection::protocol::CLIENT_NUMBER_BITS;
 
 /// The limit that applies to a new connection. One percent of the connections is reserved for
 /// programs on this machine, such as `pontoon status`.

@@ -6,7 +6,7 @@ use std::{
     time::{Instant, SystemTime, UNIX_EPOCH},
 };
 
-use pontoon_connection::protocol::{Role, Status};
+use pontoon_connection::protocol::{Announcement, Role, Status};
 use pontoon_kv::{ClusterId, ClusterMode, Keyspace, Limits, Slot, acl::Users};
 use pontoon_replica::Directory;
 
@@ -168,6 +168,11 @@ impl Service {
         }
     }
 
+    /// The proxies that have sent this server a heartbeat in the last 10 s, sorted by name.
+    pub fn proxies(&self) -> Vec<Announcement> {
+        self.clients.proxies()
+    }
+
     /// The figures by which proxies choose their servers.
     pub(crate) fn status_for_proxies(&self) -> Status {
         let status = self.core.status();
@@ -187,6 +192,7 @@ impl Service {
         let connections_max = connections_max(self.settings.connections_max, false) as u64;
         Status {
             role,
+            condition: status.condition,
             is_busy: status.replica.is_busy,
             connections: self.clients.len() as u64,
             connections_max,

@@ -41,6 +41,7 @@ pub const TIMEOUT: Duration = Duration::from_secs(60);
 pub struct Server {
     pub address: SocketAddr,
     pub core: CoreHandle,
+    pub service: Arc<Service>,
     pub inbox: Receiver<Event>,
     pub stop: watch::Sender<bool>,
     pub serving: JoinHandle<()>,
@@ -78,8 +79,8 @@ impl Server {
         let keyspaces = OnDemand::new(|| Ok(Vec::new()));
         let pin_view = Arc::new(|| Err("there is no state".to_string()));
         let service = Service::new(settings, core.clone(), &listener, digests, pin_view, keyspaces);
-        let serving = tokio::spawn(listener.serve(service, stopped));
-        Server { address, core, inbox, stop, serving, digest, _watchdog: Watchdog::start() }
+        let serving = tokio::spawn(listener.serve(service.clone(), stopped));
+        Server { address, core, service, inbox, stop, serving, digest, _watchdog: Watchdog::start() }
     }
 
     pub async fn connect(&self) -> Client {
@@ -100,7 +101,7 @@ impl Server {
         members.cluster.id = CLUSTER_ID.parse().ok();
         self.core.publish_members(Arc::new(members));
         let mut link = self.connect().await;
-        link.ask(&["PROXY", "BEGIN", "1", CLUSTER_ID], "+OK\r\n").await;
+        link.ask(&["PROXY", "BEGIN", "2", CLUSTER_ID], "+OK\r\n").await;
         link
     }
 

@@ -234,7 +234,7 @@ impl State {
             Control::Watch(database, revision, key) => {
                 drop(self.transaction.watch_since(database, &key, revision))
             }
-            Control::Ping => return ping(limits, slots),
+            Control::Ping { is_padded, .. } => return ping(limits, slots, is_padded),
             Control::Renew(position, names) => {
                 return pubsub::renew(position, names, |own, _, _| Ok(&mut own.subscription));
             }

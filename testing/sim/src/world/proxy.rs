@@ -119,6 +119,7 @@ impl World {
         let is_full = self.fault_of(&wire.address).is_some_and(|(fault, _)| fault == AddressFault::Full);
         Some(Status {
             role,
+            condition: process.replica.condition(),
             is_busy: status.is_busy,
             connections: if is_full { 100 } else { 1 },
             connections_max: 100,

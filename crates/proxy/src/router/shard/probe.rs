@@ -2,15 +2,38 @@
 
 use std::time::Duration;
 
-use pontoon_clerk::Reply;
-use pontoon_connection::protocol::{Role, Status};
+use pontoon_clerk::{Reply, machine::Endpoint};
+use pontoon_connection::protocol::{Condition, Role, Status};
+use pontoon_kv::mutants::{Mutant, planted};
 use pontoon_resp::ErrorCode;
 
-use super::DOUBT_AFTER;
+use super::{DOUBT_AFTER, latency::Latency};
+
+/// One in this many heartbeats is large. No request would show that the large packets for a
+/// subscriber or a blocked client get lost.
+const PADDED_ONE_IN: u64 = 16;
+
+/// A heartbeat that takes this long has stalled.
+const STALLED_AFTER: Duration = Duration::from_millis(750);
+
+/// Time from the end of a stall until the server is steady. After an election or a slow write, one
+/// server is always the first to answer.
+const STEADY_AFTER: Duration = Duration::from_millis(500);
 
 #[derive(Debug, Default)]
 pub(super) struct Probe {
+    pub(super) endpoint: Endpoint,
     heartbeat: Heartbeat,
+    /// Number of heartbeats so far.
+    heartbeats: u64,
+    /// The time of the heartbeat that the next status answers, if that's certain.
+    timed_from: Option<Duration>,
+    /// The time from which the server is steady, unless another heartbeat fails or stalls.
+    steady_at: Duration,
+    /// The times from a heartbeat to its first status, for which the server needs no other one.
+    pub(super) round_trips: Latency,
+    /// The times from a heartbeat to its reply.
+    pub(super) reads: Latency,
     /// The server's latest status, and the time of its arrival.
     pub(super) status: Option<(Status, Duration)>,
     pub(super) served: Option<Served>,
@@ -49,12 +72,31 @@ impl Probe {
         };
         if is_due {
             self.heartbeat = Heartbeat::InFlight(now);
+            self.heartbeats += 1;
+            self.timed_from = (self.calls == 0).then_some(now);
         }
         is_due
     }
 
+    /// Whether the latest heartbeat is a large one. The first isn't, so a proxy starts in any case.
+    pub(super) fn is_padded(&self) -> bool {
+        self.heartbeats % PADDED_ONE_IN == 2
+    }
+
+    pub(super) fn on_status(&mut self, status: Status, now: Duration) {
+        self.status = Some((status, now));
+        if let Some(sent_at) = self.timed_from.take() {
+            self.round_trips.record(sent_at, now);
+        }
+    }
+
     pub(super) fn on_served(&mut self, now: Duration) {
-        self.served = Some(Served { sent_at: self.end_heartbeat(), answered_at: now });
+        if self.is_stalled(now) {
+            self.steady_at = now + STEADY_AFTER;
+        }
+        let sent_at = self.end_heartbeat();
+        self.reads.record(sent_at, now);
+        self.served = Some(Served { sent_at, answered_at: now });
         self.error = None;
         // The status is older than the reply.
         if let Some((Status { role: role @ Role::Leaderless, .. }, _)) = &mut self.status {
@@ -71,7 +113,13 @@ impl Probe {
         // A server that sends its clients away refuses at once, without a status.
         if ErrorCode::of(&error) == Some(ErrorCode::ReadOnly) {
             self.status = Some((
-                Status { role: Role::Leaving, is_busy: false, connections: 0, connections_max: 0 },
+                Status {
+                    role: Role::Leaving,
+                    condition: Condition::Sound,
+                    is_busy: false,
+                    connections: 0,
+                    connections_max: 0,
+                },
                 now,
             ));
         }
@@ -83,7 +131,37 @@ impl Probe {
         self.error.is_some() || matches!(self.heartbeat, Heartbeat::InFlight(at) if at + DOUBT_AFTER <= now)
     }
 
+    /// Whether the latest heartbeat has failed, or takes longer than any distance explains.
+    pub(super) fn is_stalled(&self, now: Duration) -> bool {
+        self.error.is_some() || matches!(self.heartbeat, Heartbeat::InFlight(at) if at + STALLED_AFTER <= now)
+    }
+
+    /// Whether the server has served its recent heartbeats, and knows of no fault.
+    pub(super) fn is_steady(&self, now: Duration) -> bool {
+        self.served.is_some()
+            && self.steady_at <= now
+            && !self.is_stalled(now)
+            && matches!(self.role(), Some(Role::Leader | Role::Follower))
+            && self.condition() != Condition::Faulty
+            && !planted(Mutant::ProxyIgnoresRequests)
+    }
+
+    pub(super) fn role(&self) -> Option<Role> {
+        self.status.map(|(status, _)| status.role)
+    }
+
+    /// The server's own verdict. One that hasn't sent any counts as faulty.
+    pub(super) fn condition(&self) -> Condition {
+        self.status.map_or(Condition::Faulty, |(status, _)| status.condition)
+    }
+
+    /// Whether half of the server's connections are in use.
+    pub(super) fn is_crowded(&self) -> bool {
+        self.status.is_none_or(|(status, _)| status.connections >= status.connections_max / 2)
+    }
+
     fn end_heartbeat(&mut self) -> Duration {
+        self.timed_from = None;
         let Heartbeat::InFlight(sent_at) = self.heartbeat else { unreachable!("a reply has a request") };
         self.heartbeat = Heartbeat::Answered(sent_at);
         sent_at

@@ -5,13 +5,13 @@
 //! better. After a stall of the proxy or of the whole cluster, any server may be the first to
 //! answer.
 
-use std::time::Duration;
+use std::{sync::Arc, time::Duration};
 
 use pontoon_clerk::machine::{ConnectionId, Endpoint};
-use pontoon_connection::protocol::{Role, Status};
+use pontoon_connection::protocol::{Condition, Role, Status};
 use tracing::info;
 
-use super::{Counts, Shard, probe::Probe};
+use super::{Counts, Shard, choice, probe::Probe, retries::Strikes};
 
 /// Time for which a served heartbeat or a failed link says something about its server.
 const RECENT: Duration = Duration::from_secs(1);
@@ -34,6 +34,13 @@ pub(crate) struct Route {
     /// The time and the reason of a failure to open a link, unless a link has opened since.
     link_failure: Option<(Duration, String)>,
     doubt: Option<Doubt>,
+    pub(super) strikes: Strikes,
+    /// The time since which the server is in use, or takes the new links.
+    pub(super) since: Duration,
+    /// Whether the links needn't follow the new ones, because the server was only full.
+    pub(super) keeps_links: bool,
+    /// Each link has a clone. A route that takes no new links ends with its last one.
+    pub(crate) links: Arc<()>,
 }
 
 /// A reason for leaving a server.
@@ -49,6 +56,16 @@ pub(crate) enum Trouble {
     Busy,
     /// The server executes no heartbeat for another reason, such as a disk that hangs.
     Late,
+    /// The server reports a fault of its own.
+    Faulty,
+    /// The server executes heartbeats, but fails at requests that another one answers at once.
+    Failing,
+    /// The server reports that it's several times slower than the others.
+    Slow,
+    /// Another server is nearer.
+    Far,
+    /// The leader is as near.
+    Follower,
 }
 
 #[derive(Debug, Clone, Copy)]
@@ -60,6 +77,19 @@ struct Doubt {
 }
 
 impl Trouble {
+    pub(crate) const ALL: [Trouble; 10] = [
+        Trouble::Unreachable,
+        Trouble::Unfit,
+        Trouble::Full,
+        Trouble::Busy,
+        Trouble::Late,
+        Trouble::Faulty,
+        Trouble::Failing,
+        Trouble::Slow,
+        Trouble::Far,
+        Trouble::Follower,
+    ];
+
     pub(crate) fn name(self) -> &'static str {
         match self {
             Trouble::Unreachable => "unreachable",
@@ -67,17 +97,40 @@ impl Trouble {
             Trouble::Full => "full",
             Trouble::Busy => "busy",
             Trouble::Late => "late",
+            Trouble::Faulty => "faulty",
+            Trouble::Failing => "failing",
+            Trouble::Slow => "slow",
+            Trouble::Far => "far",
+            Trouble::Follower => "follower",
         }
     }
 
     /// The time for which another server must do better.
-    fn patience(self) -> Duration {
+    pub(super) fn patience(self) -> Duration {
         Duration::from_millis(match self {
-            Trouble::Unreachable | Trouble::Unfit | Trouble::Full => 125,
+            Trouble::Unreachable | Trouble::Unfit | Trouble::Full | Trouble::Failing => 125,
+            Trouble::Faulty => 1_000,
             Trouble::Late => 2_000,
-            // Servers can end the same slow write seconds apart.
+            // Servers can end the same slow write seconds apart. Retries bridge the time.
             Trouble::Busy => 8_000,
+            Trouble::Slow | Trouble::Far | Trouble::Follower => return choice::PATIENCE,
         })
+    }
+
+    /// The least time for which the router avoids the server afterward. It's longer if heartbeats
+    /// may not show whether the trouble is over.
+    fn quarantine(self) -> Option<Duration> {
+        Some(Duration::from_secs(match self {
+            Trouble::Follower => return None,
+            Trouble::Unreachable | Trouble::Unfit | Trouble::Full | Trouble::Far => 10,
+            Trouble::Busy | Trouble::Late | Trouble::Faulty | Trouble::Slow => 60,
+            Trouble::Failing => 300,
+        }))
+    }
+
+    /// Whether all links must leave at once, whatever that costs their clients.
+    fn ends_links(self) -> bool {
+        !matches!(self, Trouble::Full | Trouble::Slow | Trouble::Far | Trouble::Follower)
     }
 
     /// Whether one trouble continues the other. A server that sends its clients away also closes
@@ -126,27 +179,34 @@ impl Shard {
         }
     }
 
-    /// The router's connection to a route's server, unless that server is silent.
-    pub(super) fn connection_of(&self, route: &Route) -> Option<ConnectionId> {
-        self.pool
-            .usable()
-            .find(|(_, endpoint)| **endpoint == route.endpoint)
-            .map(|(connection, _)| connection)
+    /// The router's connection to a server, unless that server is silent.
+    pub(super) fn connection_of(&self, server: &Endpoint) -> Option<ConnectionId> {
+        self.pool.usable().find(|(_, endpoint)| *endpoint == server).map(|(connection, _)| connection)
     }
 
     pub(super) fn probe_of(&self, route: &Route) -> Option<&Probe> {
-        self.probes.get(&self.connection_of(route)?)
+        self.probes.get(&self.connection_of(&route.endpoint)?)
+    }
+
+    /// The probe of a server, even of a silent one. A distant server is silent in each heartbeat.
+    pub(super) fn probe_at(&self, server: &Endpoint) -> Option<&Probe> {
+        self.probes.values().find(|probe| probe.endpoint == *server)
     }
 
     pub(super) fn review_routes(&mut self, now: Duration, counts: &mut Counts) {
         if self.routes.is_empty() {
             self.choose_first_route(now);
         }
+        let newest = self.route().map(|route| route.id);
+        self.routes.retain(|route| {
+            Some(route.id) == newest
+                || Arc::strong_count(&route.links) > 1
+                || route.link_failure(now).is_some()
+        });
         for at in (0..self.routes.len()).rev() {
             self.renew_cache_lease(at, now);
             if let Some((trouble, better)) = self.review(at, now) {
-                *counts.moves.entry(trouble.name()).or_default() += 1;
-                return self.leave(at, trouble, better, now);
+                return self.leave(at, trouble, better, now, counts);
             }
         }
     }
@@ -187,8 +247,8 @@ impl Shard {
             _ => Doubt { trouble, since: now, outdone_since: None },
         };
         let own = &self.routes[at].endpoint;
-        let better = self
-            .best_server(now, |endpoint, probe| endpoint != own && self.outdoes(endpoint, probe, doubt, now));
+        let better =
+            self.best_server(now, |endpoint, probe| endpoint != own && self.outdoes(probe, own, doubt, now));
         doubt.outdone_since = better.as_ref().map(|_| doubt.outdone_since.unwrap_or(now));
         self.routes[at].doubt = Some(doubt);
         if doubt.outdone_since? + trouble.patience() <= now { Some((trouble, better?)) } else { None }
@@ -200,8 +260,11 @@ impl Shard {
             return Some(Trouble::Unreachable);
         };
         let takes_new_links = at + 1 == self.routes.len();
+        let has_alternative = || self.alternative(&route.endpoint, now).is_some();
         match status.role {
             Role::Leaderless | Role::Leaving => Some(Trouble::Unfit),
+            _ if route.strikes.end_route(now) && has_alternative() => Some(Trouble::Failing),
+            _ if probe.condition() == Condition::Faulty && has_alternative() => Some(Trouble::Faulty),
             _ if takes_new_links && self.is_full(&route.endpoint, status, now) => Some(Trouble::Full),
             _ if !probe.is_late(now) => None,
             _ if status.is_busy => Some(Trouble::Busy),
@@ -210,7 +273,8 @@ impl Shard {
     }
 
     /// Whether a server has done better than one in doubt.
-    fn outdoes(&self, endpoint: &Endpoint, probe: &Probe, doubt: Doubt, now: Duration) -> bool {
+    fn outdoes(&self, probe: &Probe, own: &Endpoint, doubt: Doubt, now: Duration) -> bool {
+        let endpoint = &probe.endpoint;
         let Some((status, heard_at)) = &probe.status else { return false };
         let serves =
             probe.served.is_some_and(|it| it.sent_at >= doubt.since && now < it.answered_at + RECENT);
@@ -219,6 +283,7 @@ impl Shard {
             Trouble::Unreachable => *heard_at >= doubt.since,
             Trouble::Unfit | Trouble::Busy | Trouble::Late => serves,
             Trouble::Full => serves && !self.is_full(endpoint, status, now),
+            _ => serves && probe.is_steady(now) && endpoint.member != own.member,
         }
     }
 
@@ -229,15 +294,24 @@ impl Shard {
 
     /// Chooses among the servers that qualify. The leader saves each request a hop, but not all
     /// proxies should crowd it. Among equals, the pool's random order decides.
-    fn best_server(&self, now: Duration, qualifies: impl Fn(&Endpoint, &Probe) -> bool) -> Option<Endpoint> {
+    pub(super) fn best_server(
+        &self,
+        now: Duration,
+        qualifies: impl Fn(&Endpoint, &Probe) -> bool,
+    ) -> Option<Endpoint> {
         let drawbacks = self.pool.usable().filter_map(|(connection, endpoint)| {
             let probe = self.probes.get(&connection).filter(|probe| qualifies(endpoint, probe))?;
             let (status, _) = probe.status.as_ref().filter(|(status, _)| status.role != Role::Leaving)?;
             let drawbacks = [
                 status.role == Role::Leaderless,
                 self.is_full(endpoint, status, now),
+                probe.condition() == Condition::Faulty,
+                probe.is_stalled(now),
+                probe.condition() == Condition::Slow,
+                self.quarantine.contains(endpoint.member, now),
                 probe.is_late(now),
-                status.connections >= status.connections_max / 2,
+                probe.is_crowded(),
+                self.is_far(probe, now),
                 status.role != Role::Leader,
             ];
             Some((drawbacks, endpoint))
@@ -245,7 +319,14 @@ impl Shard {
         drawbacks.min_by_key(|(drawbacks, _)| *drawbacks).map(|(_, endpoint)| endpoint.clone())
     }
 
-    fn leave(&mut self, at: usize, trouble: Trouble, better: Endpoint, now: Duration) {
+    pub(super) fn leave(
+        &mut self,
+        at: usize,
+        trouble: Trouble,
+        better: Endpoint,
+        now: Duration,
+        counts: &mut Counts,
+    ) {
         let took_new_links = at + 1 == self.routes.len();
         info!(
             shard = self.name(),
@@ -254,30 +335,47 @@ impl Shard {
             "leaving server"
         );
         self.wakes_all = true;
-        if trouble != Trouble::Full {
+        if let Some(length) = trouble.quarantine() {
+            self.quarantine.add(self.routes[at].endpoint.member, length, now);
+        }
+        self.routes[at].keeps_links = trouble == Trouble::Full;
+        if trouble.ends_links() {
             self.routes.remove(at);
         }
         if took_new_links {
+            *counts.moves.entry(trouble.name()).or_default() += 1;
             self.use_server(better, now);
         }
     }
 
     fn use_server(&mut self, endpoint: Endpoint, now: Duration) {
         info!(shard = self.name(), server = endpoint.name, "using server");
-        self.last_route += 1;
-        let route = match self.routes.iter().position(|route| route.endpoint == endpoint) {
-            Some(at) => self.routes.remove(at),
-            None => Route {
-                id: RouteId(self.last_route),
-                endpoint,
-                allows_caches: true,
-                confirmed_at: now,
-                served_at: None,
-                link_failure: None,
-                doubt: None,
-            },
-        };
-        self.routes.push(route);
+        let at = self.add_route(endpoint, now);
+        self.routes[at].since = now;
+        self.routes[at..].rotate_left(1);
         self.wakes_all = true;
+    }
+
+    /// Returns the position of a server's route. A new one comes first, and so takes no new links.
+    pub(super) fn add_route(&mut self, endpoint: Endpoint, now: Duration) -> usize {
+        if let Some(at) = self.routes.iter().position(|route| route.endpoint == endpoint) {
+            return at;
+        }
+        self.last_route += 1;
+        let route = Route {
+            id: RouteId(self.last_route),
+            endpoint,
+            allows_caches: true,
+            confirmed_at: now,
+            served_at: None,
+            link_failure: None,
+            doubt: None,
+            strikes: Strikes::None,
+            since: now,
+            keeps_links: false,
+            links: Arc::default(),
+        };
+        self.routes.insert(0, route);
+        0
     }
 }

@@ -28,9 +28,10 @@ pub(super) fn execute(control: Control, state: &mut ConnectionState) -> Result<A
         Control::State if pubsub::is_subscriber(state) => Action::Task(Task::new(describe_subscriber)),
         Control::State => Action::Notices(vec![describe(state)]),
         _ if !state.is_authenticated() => return Err(Reject::NoAuth),
-        Control::Ping => {
+        Control::Ping { proxy, is_padded } => {
+            state.client.labels().proxy = Some(proxy);
             state.is_router = true;
-            ping(&state.service.limits(), state.service.core.members().slots)
+            ping(&state.service.limits(), state.service.core.members().slots, is_padded)
         }
         Control::Discard => {
             state.transaction = Transaction::default();

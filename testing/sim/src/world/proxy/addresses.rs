@@ -3,7 +3,7 @@
 
 use bytes::{Bytes, BytesMut};
 use pontoon_connection::{
-    protocol::{Control, Notice, Role, Status},
+    protocol::{Condition, Control, Notice, Role, Status},
     proxy::check_cluster,
 };
 use pontoon_kv::{ClusterId, Member, NodeId};
@@ -168,9 +168,10 @@ impl World {
                     requests.clear();
                     Reply::Error(error.into())
                 }
-                Some(Control::Ping) => {
+                Some(Control::Ping { .. }) => {
                     Notice::Status(Status {
                         role: Role::Leader,
+                        condition: Condition::Sound,
                         is_busy: false,
                         connections: 1,
                         connections_max: 100,

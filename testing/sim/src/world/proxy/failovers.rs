@@ -56,11 +56,12 @@ impl World {
             );
         }
         let took_us = self.now - start;
-        let server = match self.shards() {
-            1 => self.route_of_proxy().expect("the proxy has served"),
-            _ => self.server_for("probe"),
-        };
-        let found = outcome(self, server, "GET probe")?;
+        let mut found = self.read_probe()?;
+        if found == Outcome::NotExecuted {
+            // A retry on another server can succeed before the router has left one that stops.
+            self.run_for(SECOND)?;
+            found = self.read_probe()?;
+        }
         let is_there = found == Outcome::Reply(Reply::Bytes(start.to_string().into()));
         ensure!(is_there, "a write is in the right cluster", "{found:?}");
         Ok(took_us)
@@ -79,6 +80,14 @@ impl World {
             self.write_through_proxy()?;
         }
         self.run_for(SERVES_WITHIN_US + SECOND)
+    }
+
+    fn read_probe(&mut self) -> Result<Outcome, Violation> {
+        let server = match self.shards() {
+            1 => self.route_of_proxy().expect("the proxy has served"),
+            _ => self.server_for("probe"),
+        };
+        outcome(self, server, "GET probe")
     }
 
     fn end_probe(&mut self) {

@@ -1,0 +1,121 @@
+//! Failovers by choice: the route works, but another server would be faster.
+//!
+//! The nearest server is best. Among equally near ones, the leader saves each write a hop. The old
+//! route keeps its links until their relays follow.
+
+use std::time::Duration;
+
+use pontoon_connection::protocol::{Condition, Role};
+
+use super::{Counts, DOUBT_AFTER, Route, RouteId, Shard, Trouble, latency::WINDOW, probe::Probe};
+
+/// Time for which another server must be better. By then, all samples are younger than the doubt.
+pub(super) const PATIENCE: Duration = WINDOW.saturating_add(Duration::from_secs(1));
+
+/// Round trips within one zone differ by less than this.
+const ZONE_MARGIN: Duration = Duration::from_micros(500);
+
+/// A difference that counts although the samples are few, or include the work of servers.
+const NOISE_MARGIN: Duration = Duration::from_millis(10);
+
+/// The route than which another server is better, and the time since which that is so.
+#[derive(Debug, Default)]
+pub(super) struct Choice(Option<(RouteId, Duration)>);
+
+impl Choice {
+    pub(super) fn is_pending(&self) -> bool {
+        self.0.is_some()
+    }
+}
+
+impl Shard {
+    /// Whether some links may be elsewhere than on the route for new ones.
+    pub(crate) fn has_several_routes(&self) -> bool {
+        self.routes.len() > 1
+    }
+
+    /// The route to which a link on `own` should move, if any. Its client may need a `member`.
+    pub(crate) fn destination(&self, own: RouteId, member: Option<u64>, now: Duration) -> Option<&Route> {
+        let route = match self.routes.iter().rfind(|route| Some(route.endpoint.member) == member) {
+            Some(route) => route,
+            None if self.find_route(own)?.keeps_links => return None,
+            None => self.route()?,
+        };
+        (route.id != own && self.is_steady(route.id, now)).then_some(route)
+    }
+
+    pub(super) fn review_choice(&mut self, now: Duration, counts: &mut Counts) {
+        let earlier = self.choice.0.take();
+        let Some(route) = self.route() else { return };
+        let Some(own) = self.probe_at(&route.endpoint) else { return };
+        let candidates = self.probes.values().filter(|other| self.is_candidate(own, other, now));
+        let better = candidates.filter_map(|other| Some((drawback(own, other)?, other)));
+        let rank = |other: &Probe| {
+            let is_nearest = self.probes.values().all(|third| !is_farther(other, third));
+            let is_avoided = self.quarantine.contains(other.endpoint.member, now);
+            (
+                is_avoided,
+                !is_nearest,
+                other.role() != Some(Role::Leader),
+                other.round_trips.summary.map(|it| it.min),
+            )
+        };
+        let Some((trouble, best)) = better.min_by_key(|(_, other)| rank(other)) else { return };
+        let since = earlier.filter(|(id, _)| *id == route.id).map_or(now, |(_, since)| since);
+        if now < since + trouble.patience() {
+            self.choice = Choice(Some((route.id, since)));
+        } else {
+            self.leave(self.routes.len() - 1, trouble, best.endpoint.clone(), now, counts);
+        }
+    }
+
+    /// Whether a single sample suffices to tell that another server is nearer.
+    pub(super) fn is_far(&self, probe: &Probe, now: Duration) -> bool {
+        let steady = self.probes.values().filter(|other| !other.is_stalled(now));
+        let mut others = steady.filter_map(|other| other.round_trips.summary);
+        probe
+            .round_trips
+            .summary
+            .is_none_or(|own| others.any(|other| own.floor > other.min * 2 + NOISE_MARGIN))
+    }
+
+    fn is_candidate(&self, own: &Probe, other: &Probe, now: Duration) -> bool {
+        let is_sound = other.is_steady(now) && other.condition() == Condition::Sound;
+        // A lost packet costs at least TCP's timeout.
+        let is_lossless = other.round_trips.summary.is_some_and(|it| it.max < it.min + DOUBT_AFTER);
+        let is_trusted =
+            is_lossless && !other.is_crowded() && !self.quarantine.contains(other.endpoint.member, now);
+        other.endpoint.member != own.endpoint.member
+            && is_sound
+            && (is_trusted || own.condition() == Condition::Slow)
+    }
+}
+
+/// The reason why a sound server is better than the one in use, if it is. The limits for leaving a
+/// server and for returning to it lie apart.
+fn drawback(own: &Probe, other: &Probe) -> Option<Trouble> {
+    if own.condition() == Condition::Slow {
+        return Some(Trouble::Slow);
+    }
+    let (own_trips, other_trips) = own.round_trips.summary.zip(other.round_trips.summary)?;
+    let (own_reads, other_reads) = own.reads.summary.zip(other.reads.summary)?;
+    let is_as_near = |other: Duration, own: Duration| other <= own + own / 8 + ZONE_MARGIN / 2;
+    if is_farther(own, other) && other_reads.min <= own_reads.min + NOISE_MARGIN {
+        Some(Trouble::Far)
+    } else if other.role() != Some(Role::Leader) {
+        None
+    } else if own_reads.floor > other_reads.min * 2 + NOISE_MARGIN {
+        // The follower is near the proxy, but far from the leader.
+        Some(Trouble::Far)
+    } else {
+        // The leader has more work than a follower, so its queues must not count.
+        let is_near_now =
+            is_as_near(other_trips.floor, own_trips.min) && other_trips.min <= own_trips.min + NOISE_MARGIN;
+        (is_near_now && is_as_near(other_trips.min_ever, own_trips.min_ever)).then_some(Trouble::Follower)
+    }
+}
+
+fn is_farther(one: &Probe, other: &Probe) -> bool {
+    let trips = one.round_trips.summary.zip(other.round_trips.summary);
+    trips.is_some_and(|(one, other)| one.floor > other.min + other.min / 2 + ZONE_MARGIN)
+}

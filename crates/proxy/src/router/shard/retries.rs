@@ -1,0 +1,107 @@
+//! The router's part in retries: it names the other server, and learns from the outcome.
+//!
+//! A stall alone says nothing about a server: the command may be slow, or the cluster overloaded.
+//! So a retry is an experiment. Only if the other server answers at once, the route gets a
+//! **strike**. The second one ends the route.
+
+use std::time::Duration;
+
+use pontoon_clerk::machine::{ConnectionId, Endpoint};
+use pontoon_connection::protocol::Condition;
+
+use super::{DOUBT_AFTER, RouteId, Shard};
+
+/// Time for which a strike counts.
+const STRIKE_TTL: Duration = Duration::from_secs(60);
+
+/// Time after a slow reply for which the other requests are taken to be in a queue that moves.
+const OVERLOAD_TTL: Duration = Duration::from_millis(750);
+
+/// The strikes of a route, with the time of the latest one.
+#[derive(Debug, Clone, Copy)]
+pub(super) enum Strikes {
+    None,
+    One(Duration),
+    Two(Duration),
+}
+
+impl Strikes {
+    pub(super) fn end_route(self, now: Duration) -> bool {
+        matches!(self, Strikes::Two(at) if now < at + STRIKE_TTL)
+    }
+
+    /// Counts a request that began at this time. Those that fail together count once.
+    fn add(&mut self, began_at: Duration, now: Duration) {
+        *self = match *self {
+            Strikes::One(at) if began_at < at => return,
+            Strikes::One(at) | Strikes::Two(at) if now < at + STRIKE_TTL => Strikes::Two(now),
+            _ => Strikes::One(now),
+        };
+    }
+}
+
+impl Shard {
+    /// Returns a route for a request that fails on this one. `None`: no server is likely to do
+    /// better, and a retry would only add to the load.
+    pub(crate) fn route_for_retry(&mut self, failed: RouteId, now: Duration) -> Option<RouteId> {
+        let own = &self.find_route(failed)?.endpoint;
+        let is_sound = self.probe_at(own).is_some_and(|probe| probe.condition() == Condition::Sound);
+        if is_sound && now < self.overloaded_until {
+            return None;
+        }
+        let other = self.alternative(own, now)?;
+        let at = self.add_route(other, now);
+        Some(self.routes[at].id)
+    }
+
+    /// Records that a request has got its reply after a long wait.
+    pub(crate) fn on_slow_reply(&mut self, now: Duration) {
+        self.overloaded_until = now + OVERLOAD_TTL;
+    }
+
+    /// Records the reply of `server` to a retry that has taken this `time`. `suspect` has the route
+    /// of the failed attempt and its beginning, unless the heartbeats explain that failure.
+    pub(crate) fn on_retry_answered(
+        &mut self,
+        suspect: Option<(RouteId, Duration)>,
+        server: &Endpoint,
+        time: Duration,
+        now: Duration,
+    ) {
+        let reads = self.probe_at(server).and_then(|probe| probe.reads.summary);
+        let has_helped = reads.is_some_and(|reads| time <= DOUBT_AFTER + reads.min * 3);
+        if !has_helped {
+            self.on_slow_reply(now);
+        }
+        if let Some((id, began_at)) = suspect
+            && let Some(route) =
+                self.routes.iter_mut().find(|route| route.id == id && route.since <= began_at)
+        {
+            match has_helped {
+                true => route.strikes.add(began_at, now),
+                false => route.strikes = Strikes::None,
+            }
+        }
+    }
+
+    /// Whether the heartbeats show nothing wrong with a route's server.
+    pub(crate) fn is_steady(&self, id: RouteId, now: Duration) -> bool {
+        self.find_route(id)
+            .and_then(|route| self.probe_at(&route.endpoint))
+            .is_some_and(|probe| probe.is_steady(now))
+    }
+
+    /// The connection for calls about sessions. A call that stalls holds up the next heartbeat, and
+    /// is then made again on another server.
+    pub(super) fn connection_for_calls(&self, now: Duration) -> Option<ConnectionId> {
+        let own = self.server()?;
+        let is_stalled = self.probe_at(own).is_some_and(|probe| probe.is_stalled(now));
+        let other = if is_stalled { self.alternative(own, now) } else { None };
+        self.connection_of(other.as_ref().unwrap_or(own))
+    }
+
+    /// The best steady server other than this one.
+    pub(super) fn alternative(&self, own: &Endpoint, now: Duration) -> Option<Endpoint> {
+        self.best_server(now, |endpoint, probe| endpoint.member != own.member && probe.is_steady(now))
+    }
+}

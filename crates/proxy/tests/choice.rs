@@ -1,0 +1,170 @@
+//! Failovers by choice: to a nearer or faster server.
+
+use pontoon_connection::protocol::{Announcement, Changes, Condition, Notice, ReportedState, Role};
+
+use crate::script::{NOTHING, Script, Server};
+
+fn set_round_trips(script: &mut Script, times_ms: [u64; 3]) {
+    for (server, ms) in ["a", "b", "c"].into_iter().zip(times_ms) {
+        script.profile(server).round_trip_ms = ms;
+    }
+}
+
+/// Makes c the nearest server, and waits until it's the route. No client notices that.
+fn choose_c(script: &mut Script) {
+    set_round_trips(script, [40, 40, 0]);
+    assert_eq!(script.pass(11_000), NOTHING);
+    assert_eq!(script.route(), "c");
+}
+
+#[test]
+fn a_proxy_starts_in_its_own_zone_and_returns_there() {
+    let mut script = Script::with(&["a:1", "b:1", "c:1"], None);
+    set_round_trips(&mut script, [40, 40, 0]);
+    script.pass(500);
+    assert_eq!(script.route(), "c");
+    script.set(&["c"], Server::Silent);
+    script.pass(5_000);
+    assert_eq!(script.route(), "a");
+    script.set(&["c"], Server::Serves(Role::Follower));
+    script.pass(60_000);
+    assert_eq!((script.route(), script.moves()), ("c", vec!["far", "unreachable"]));
+}
+
+#[test]
+fn a_server_whose_heartbeats_are_all_late_is_left() {
+    for round_trip_ms in [100, 200] {
+        let mut script = Script::new();
+        script.profile("a").round_trip_ms = round_trip_ms;
+        script.profile("a").read_ms = 100;
+        script.pass(11_000);
+        assert_eq!(script.moves(), ["far"]);
+    }
+}
+
+#[test]
+fn with_equal_distances_the_proxy_follows_the_leader() {
+    let mut script = Script::new();
+    set_round_trips(&mut script, [40; 3]);
+    script.pass(60_000);
+    assert_eq!(script.moves(), NOTHING);
+    script.set(&["a"], Server::Serves(Role::Follower));
+    script.set(&["c"], Server::Serves(Role::Leader));
+    script.pass(60_000);
+    assert_eq!((script.route(), script.moves()), ("c", vec!["follower"]));
+}
+
+#[test]
+fn a_near_follower_that_is_far_from_the_leader_is_left() {
+    let mut script = Script::with(&["a:1", "b:1", "c:1"], None);
+    choose_c(&mut script);
+    script.profile("c").read_ms = 140;
+    script.pass(60_000);
+    assert_eq!((script.route(), script.moves()), ("a", vec!["far"]));
+}
+
+#[test]
+fn ten_minutes_of_load_cause_no_failover() {
+    for (round_trips_ms, route) in [([0; 3], "a"), ([20, 20, 0], "c")] {
+        let mut script = Script::with(&["a:1", "b:1", "c:1"], None);
+        set_round_trips(&mut script, round_trips_ms);
+        script.pass(1_000);
+        // Each heartbeat waits for 30 to 90 ms.
+        script.profile(route).round_trip_ms = 30;
+        script.profile(route).queue_ms = 60;
+        script.pass(600_000);
+        assert_eq!((script.route(), script.moves()), (route, vec![]));
+    }
+}
+
+#[test]
+fn a_server_that_is_slow_only_in_use_is_avoided() {
+    let mut script = Script::new();
+    script.profile("a").condition = Condition::Slow;
+    script.pass(5_500);
+    script.profile("a").condition = Condition::Sound;
+    script.pass(60_000);
+    assert_eq!((script.route(), script.moves()), ("b", vec!["slow"]));
+}
+
+#[test]
+fn a_client_follows_between_its_requests() {
+    let mut script = Script::new();
+    script.connect(1);
+    script.send(1, "BLPOP jobs 0");
+    choose_c(&mut script);
+    assert_eq!(script.send(1, "INCR n"), NOTHING);
+    assert_eq!(script.reply(1, "*0"), ["1 < *0", "1 -> c"]);
+    assert_eq!(script.reply_from(1, "c", "+OK"), ["c < WRITE 1 2 2 INCR n"]);
+}
+
+#[test]
+fn a_pipeline_that_never_ends_follows_too() {
+    let mut script = Script::new();
+    script.connect(1);
+    script.profile("a").condition = Condition::Slow;
+    script.pass(4_800);
+    assert_eq!(script.send(1, "GET k"), ["a < GET k"]);
+    script.pass(500);
+    assert_eq!(script.send(1, "GET l"), NOTHING);
+    assert_eq!(script.reply(1, ":1"), ["1 < :1", "1 -> b"]);
+}
+
+#[test]
+fn a_client_that_could_notice_stays() {
+    let one = || Changes { is_reset: false, elements: vec![(vec!["0".into(), "k".into()], true)] };
+    for (request, state) in [
+        ("WATCH k", ReportedState { watched: one(), ..ReportedState::default() }),
+        ("MULTI", ReportedState { transaction: Some(true), ..ReportedState::default() }),
+        ("SUBSCRIBE k", ReportedState { subscriptions: one(), ..ReportedState::default() }),
+        ("CLIENT TRACKING ON", ReportedState { has_cache: true, ..ReportedState::default() }),
+        ("CLIENT ID", ReportedState::default()),
+    ] {
+        let mut script = Script::new();
+        script.connect_with(1, request, state);
+        choose_c(&mut script);
+        assert_eq!(script.send(1, "GET k"), ["a < GET k"], "{request}");
+    }
+}
+
+#[test]
+fn a_client_stays_if_its_password_has_changed() {
+    let mut script = Script::new();
+    let login = Some(vec!["AUTH".into(), "old".into()]);
+    script.connect_with(1, "AUTH old", ReportedState { login, ..ReportedState::default() });
+    choose_c(&mut script);
+    assert_eq!(script.send(1, "GET k"), ["1 -> c", "c < AUTH old"]);
+    script.reply_from(1, "c", "+OK");
+    assert_eq!(script.reply_from(1, "c", "-WRONGPASS"), ["a < GET k"]);
+}
+
+#[test]
+fn a_client_stays_if_its_new_link_does_not_open() {
+    let mut script = Script::new();
+    script.connect(1);
+    choose_c(&mut script);
+    assert_eq!(script.send(1, "GET k"), ["1 -> c"]);
+    assert_eq!(script.pass(1_000), ["a < GET k"]);
+}
+
+#[test]
+fn a_redirect_goes_to_the_server_of_its_target() {
+    let mut script = Script::new();
+    script.connect(1);
+    script.notify(1, Notice::Pinned);
+    choose_c(&mut script);
+    let request = format!("CLIENT TRACKING ON REDIRECT {}", (u64::from(b'a') << 40) + 1);
+    assert_eq!(script.send(2, &request), ["2 -> c"]);
+    assert_eq!(script.reply(2, "+OK"), ["2 -> a"]);
+    assert_eq!(script.reply_from(2, "a", "+OK")[0], format!("a < {request}"));
+}
+
+#[test]
+fn each_server_learns_whether_it_is_the_route() {
+    let mut script = Script::new();
+    script.router.set_name("web1".into());
+    choose_c(&mut script);
+    for (server, is_route) in [("a", false), ("b", false), ("c", true)] {
+        assert_eq!(script.profile(server).announcement, Some(Announcement { name: "web1".into(), is_route }));
+    }
+}

@@ -1,0 +1,189 @@
+//! Retries on another server, and their effect on the route.
+
+use pontoon_connection::protocol::{Cause, Condition, Notice, ReportedState, Role};
+
+use crate::script::{NOTHING, Script, Server};
+
+fn with_request(request: &str) -> Script {
+    let mut script = Script::new();
+    script.connect(1);
+    script.send(1, request);
+    script
+}
+
+/// A new client's read stalls on a, and b answers it after this time.
+fn stall(script: &mut Script, client: u64, retry_ms: u64) {
+    script.connect(client);
+    script.send(client, "GET k");
+    assert_eq!(script.pass(1_805), [format!("{client} -> b")]);
+    assert_eq!(script.reply_from(client, "b", "+OK"), ["b < AGAIN 1805 GET k"]);
+    assert_eq!(script.pass(retry_ms), NOTHING);
+    assert_eq!(script.reply(client, ":1"), [format!("{client} < :1")]);
+    script.pass(500);
+}
+
+#[test]
+fn a_stalled_write_is_retried_elsewhere_with_its_number() {
+    let mut script = with_request("INCR n;INCR m");
+    assert_eq!(script.pass(1_795), NOTHING);
+    assert_eq!(script.pass(5), ["1 -> b"]);
+    let sent = ["b < AGAIN 1800 WRITE 1 1 1 INCR n", "b < AGAIN 1800 WRITE 1 2 1 INCR m"];
+    assert_eq!(script.reply_from(1, "b", "+OK"), sent);
+    assert_eq!(script.reply(1, ":1;:1"), ["1 < :1"; 2]);
+    script.pass(3_000);
+    assert_eq!(script.send(1, "GET k"), ["1 -> a"], "one stall doesn't end the route");
+}
+
+#[test]
+fn a_reply_cancels_a_retry_that_has_not_begun() {
+    let mut script = with_request("INCR n");
+    assert_eq!(script.pass(1_800), ["1 -> b"]);
+    assert_eq!(script.reply_from(1, "a", ":1"), ["1 < :1"]);
+    assert_eq!(script.send(1, "GET k"), ["a < GET k"]);
+    assert_eq!(script.parts(1).0.ends().1.each().count(), 1);
+}
+
+#[test]
+fn a_server_whose_requests_fail_is_avoided_ever_longer() {
+    let mut script = Script::new();
+    for (client, quarantine_ms) in [(1, 300_000), (3, 600_000)] {
+        stall(&mut script, client, 0);
+        stall(&mut script, client + 1, 0);
+        assert_eq!(script.route(), "b");
+        script.pass(quarantine_ms);
+        assert_eq!(script.route(), "b");
+        script.pass(6_000);
+    }
+    assert_eq!(script.moves(), ["failing", "failing", "follower", "follower"]);
+}
+
+#[test]
+fn requests_that_stall_together_count_once() {
+    let mut script = with_request("GET k");
+    script.connect(2);
+    script.send(2, "GET k");
+    assert_eq!(script.pass(1_800), ["1 -> b", "2 -> b"]);
+    for client in [1, 2] {
+        script.reply_from(client, "b", "+OK");
+        script.reply(client, ":1");
+    }
+    script.pass(1_000);
+    assert_eq!(script.moves(), NOTHING);
+}
+
+#[test]
+fn a_slow_command_is_retried_once_and_blames_no_server() {
+    let mut script = Script::new();
+    for client in 1..=4 {
+        stall(&mut script, client, 6_000);
+    }
+    assert_eq!(script.moves(), NOTHING);
+}
+
+#[test]
+fn a_request_whose_links_break_is_retried_elsewhere() {
+    let mut script = with_request("INCR n");
+    script.lose_link(1);
+    assert_eq!(script.pass(5), ["1 -> a"]);
+    script.reply(1, "+OK");
+    assert_eq!(script.lose_link(1), ["1 -> b"]);
+    assert_eq!(script.reply(1, "+OK"), ["b < AGAIN 5 WRITE 1 1 1 INCR n"]);
+}
+
+#[test]
+fn refusals_are_no_progress() {
+    let mut script = with_request("INCR n");
+    for _ in 0..5 {
+        script.notify(1, Notice::Refused(Cause::Unavailable, "TRYAGAIN".into()));
+        assert_eq!(script.pass(300), ["1 -> a"]);
+        script.reply(1, "+OK");
+    }
+    assert_eq!(script.pass(300), ["1 -> b"]);
+}
+
+#[test]
+fn a_reply_that_arrives_slowly_is_progress() {
+    let mut script = with_request("LRANGE l 0 -1");
+    for part in ["*5", ":1", ":2", ":3"] {
+        script.reply(1, part);
+        assert_eq!(script.pass(1_500), NOTHING);
+    }
+    assert_eq!(script.pass(300), ["1 -> b"]);
+}
+
+#[test]
+fn a_write_and_its_session_avoid_a_busy_server() {
+    let mut script = Script::new();
+    script.connect(1);
+    script.set(&["a"], Server::Busy);
+    assert_eq!(script.send(1, "INCR n"), NOTHING);
+    assert_eq!(script.pass(1_800), ["a < WRITE 1 1 1 INCR n", "1 -> b"]);
+    script.reply_from(1, "b", "+OK");
+    assert_eq!(script.reply(1, ":1"), ["1 < :1"]);
+    script.pass(4_000);
+    assert_eq!(script.send(1, "GET k"), ["b < GET k"], "a is still busy");
+    assert_eq!(script.moves(), NOTHING);
+}
+
+#[test]
+fn a_slow_write_on_all_servers_causes_no_retry() {
+    let mut script = with_request("INCR n");
+    script.set(&["a", "b", "c"], Server::Busy);
+    assert_eq!(script.pass(3_000), NOTHING);
+    script.set(&["b"], Server::Serves(Role::Follower));
+    assert_eq!(script.pass(400), NOTHING);
+}
+
+#[test]
+fn a_long_queue_that_moves_causes_no_retry() {
+    let mut script = Script::new();
+    for client in 0..20 {
+        script.connect(client);
+        script.send(client, "INCR n");
+    }
+    for client in 0..20 {
+        assert_eq!(script.pass(300), NOTHING);
+        assert_eq!(script.reply(client, ":1"), [format!("{client} < :1")]);
+    }
+}
+
+#[test]
+fn blocking_commands_and_those_of_operators_never_stall() {
+    for request in ["BLPOP jobs 0", "XREAD BLOCK 0 STREAMS s 0", "CONFIG SET x 1", "GET k;SHUTDOWN"] {
+        assert_eq!(with_request(request).pass(10_000), NOTHING, "{request}");
+    }
+}
+
+#[test]
+fn a_retry_empties_a_cache_and_spares_a_redirect() {
+    let mut script = Script::new();
+    script.connect_with_cache(1);
+    script.connect_with(2, "CLIENT TRACKING ON REDIRECT 7", ReportedState::default());
+    script.notify(2, Notice::Pinned);
+    script.send(1, "GET k");
+    script.send(2, "GET k");
+    assert_eq!(script.pass(1_800), ["1 -> b"]);
+    assert_eq!(script.reply_from(1, "b", "+OK"), ["1 < invalidate", "b < AGAIN 1800 GET k"]);
+}
+
+#[test]
+fn a_blocked_client_leaves_a_server_that_reports_a_fault() {
+    let mut script = with_request("BLPOP jobs 0");
+    for server in ["a", "b", "c"] {
+        script.profile(server).condition = Condition::Faulty;
+    }
+    assert_eq!(script.pass(10_000), NOTHING);
+    script.profile("c").condition = Condition::Sound;
+    assert_eq!(script.pass(2_300), ["1 -> c"]);
+    assert_eq!(script.moves(), ["faulty"]);
+}
+
+#[test]
+fn a_server_that_loses_large_packets_is_left_once() {
+    let mut script = with_request("BLPOP jobs 0");
+    script.profile("a").loses_large_packets = true;
+    assert_eq!(script.pass(2_000), ["1 -> b"]);
+    script.reply(1, "+OK");
+    script.pass(120_000);
+    assert_eq!(script.moves(), ["unreachable"]);
+}
