@@ -146,7 +146,7 @@ impl Relay {
             self.intake.close();
             self.queue.truncate_after(|_, _| false);
         }
-        if !router.is_whole() {
+        if !router.is_unsharded() {
             self.tend_idle_lanes(now, router);
             self.steer(now, router);
             self.open_idle_links(now, router);
@@ -348,7 +348,7 @@ impl Relay {
         while self.lane.link.is_ready()
             && let Some((request, dispatch)) = self.queue.next(self.lane.session.has_writes_in_flight())
         {
-            if !router.is_whole() {
+            if !router.is_unsharded() {
                 if self.target(request, self.queue.sent(), router) != Some(shard) {
                     break;
                 }

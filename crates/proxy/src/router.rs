@@ -154,7 +154,7 @@ impl Router {
     }
 
     /// Whether the proxy knows of no split.
-    pub(crate) fn is_whole(&self) -> bool {
+    pub(crate) fn is_unsharded(&self) -> bool {
         self.lowest.slots.last == Slot::LAST
     }
 

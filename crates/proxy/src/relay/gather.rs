@@ -138,7 +138,7 @@ impl Relay {
             return self.queue.push_first(request.for_slot(next));
         }
         let reply = match &gather.pieces[..] {
-            [only] if router.is_whole() => only.reply.clone(),
+            [only] if router.is_unsharded() => only.reply.clone(),
             pieces => merge.apply(pieces, now.subsec_micros() as usize),
         };
         if merge == Merge::Subscription && gather.pieces.len() > 1 && merge::is_error(&reply) {

@@ -175,7 +175,7 @@ impl Intake {
             {
                 let client = words.get(at + 1).and_then(|id| pontoon_resp::parse_integer(id));
                 self.redirect_member = client.map(|id| id.cast_unsigned() >> CLIENT_NUMBER_BITS);
-                reply = (!router.is_whole()).then_some(NO_REDIRECT);
+                reply = (!router.is_unsharded()).then_some(NO_REDIRECT);
             }
             (Kind::Unknown, 2)
                 if is(0, PROXY) && is(1, "warnings") && self.transaction_has_write.is_none() =>

@@ -252,7 +252,7 @@ impl Relay {
         self.deadline.on_reply(now);
         self.lane.session.acknowledge(request.seq);
         self.context.on_reply(&request.words, &replies[0]);
-        if !router.is_whole() {
+        if !router.is_unsharded() {
             self.scripts.on_reply(&request.words, &replies[0], self.lane.shard);
         }
         let may_be_recorded = request.may_be_recorded();

@@ -57,7 +57,7 @@ impl Relay {
         }
         // A change that can't reach all shards had better reach none.
         let begins_change = request.scope == Scope::Every(Merge::Change) && self.gather.is_none();
-        if begins_change && !router.is_whole() && router.shards().any(|shard| shard.is_down) {
+        if begins_change && !router.is_unsharded() && router.shards().any(|shard| shard.is_down) {
             return None;
         }
         match request.slot.map_or_else(|| self.place(request, at), Place::Slot) {

@@ -75,7 +75,7 @@ impl Router {
 
     /// The texts of `PROXY WARNINGS`: the problems that a successful request doesn't show.
     pub(crate) fn warnings(&self, now: Duration) -> Vec<String> {
-        let problems = self.shards().filter_map(|shard| match self.is_whole() {
+        let problems = self.shards().filter_map(|shard| match self.is_unsharded() {
             true => shard.session_problem(),
             false => self.problem_of(shard, now),
         });
