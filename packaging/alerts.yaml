@@ -9,6 +9,33 @@ groups:
         labels: { severity: critical }
         annotations:
           summary: "{{ $labels.job }}{{ with $labels.shard }} shard {{ . }}{{ end }} has no leader: requests fail"
+      - alert: PontoonNoQuorum
+        expr: max by (job, shard) (pontoon_has_quorum) == 0
+        for: 10s
+        labels: { severity: critical }
+        annotations:
+          summary: "the writes of {{ $labels.job }}{{ with $labels.shard }} shard {{ . }}{{ end }} reach no majority"
+      - alert: PontoonCommitStalled
+        expr: >-
+          max by (job, shard) (changes(pontoon_raft_commit_index[1m])) == 0
+          and max by (job, shard) (pontoon_raft_leader * (pontoon_raft_last_index - pontoon_raft_commit_index)) > 0
+        for: 30s
+        labels: { severity: critical }
+        annotations:
+          summary: "the leader of {{ $labels.job }}{{ with $labels.shard }} shard {{ . }}{{ end }} has writes, but commits none"
+      - alert: PontoonHealthUnknown
+        # Only the leader has the verdict. Without its metrics, the alerts about servers and links are blind.
+        expr: max by (job, shard) (pontoon_has_leader) == 1 unless max by (job, shard) (pontoon_healthy)
+        for: 1m
+        labels: { severity: critical }
+        annotations:
+          summary: "no leader of {{ $labels.job }}{{ with $labels.shard }} shard {{ . }}{{ end }} reports its health"
+      - alert: PontoonMetricsMissing
+        expr: up{job=~".*pontoon.*"} == 0 or absent(pontoon_has_leader)
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: "there are no metrics of {{ with $labels.instance }}{{ . }}{{ else }}any Pontoon server{{ end }}"
       - alert: PontoonShardDown
         # A shard whose servers are all down has no figures, so its slots are missing from the sum.
         expr: 16384 - sum by (job) (max by (job, shard) (pontoon_shard_slots)) > 0
@@ -28,12 +55,30 @@ groups:
         labels: { severity: critical }
         annotations:
           summary: "{{ $labels.job }}{{ with $labels.shard }} shard {{ . }}{{ end }} stops if one more server fails"
-      - alert: PontoonMemberSilent
+      - alert: PontoonNotHealthy
+        expr: max by (job, shard) (pontoon_healthy) == 0
+        for: 15m
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.job }}{{ with $labels.shard }} shard {{ . }}{{ end }} isn't healthy: run pontoon doctor"
+      - alert: PontoonMemberFaulty
         expr: max by (job, shard, member) (pontoon_member_up) == 0
         for: 5m
         labels: { severity: warning }
         annotations:
-          summary: "server {{ $labels.member }} of {{ $labels.job }}{{ with $labels.shard }} shard {{ . }}{{ end }} doesn't answer"
+          summary: "server {{ $labels.member }} of {{ $labels.job }}{{ with $labels.shard }} shard {{ . }}{{ end }} doesn't work"
+      - alert: PontoonLinkBroken
+        expr: max by (job, shard, from, to) (pontoon_link_broken) > 0
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: "server {{ $labels.from }} of {{ $labels.job }}{{ with $labels.shard }} shard {{ . }}{{ end }} can't reach server {{ $labels.to }}"
+      - alert: PontoonMemberSlow
+        expr: max by (job, shard, member, part) (pontoon_member_slow) > 0
+        for: 15m
+        labels: { severity: warning }
+        annotations:
+          summary: "the {{ $labels.part }} of server {{ $labels.member }} of {{ $labels.job }}{{ with $labels.shard }} shard {{ . }}{{ end }} is several times slower than that of the others"
       - alert: PontoonWritesSlow
         expr: >-
           histogram_quantile(0.99, sum by (job, shard, le) (rate(pontoon_request_seconds_bucket{kind="write"}[5m]))) > 0.25

@@ -82,6 +82,8 @@ def logs_in():
     inspect("login")
     log_in()
     see("Healthy:")
+    page.get_by_role("group", name="Round trips").get_by_text(re.compile("[mµ]s$")).first.wait_for()
+    see("No proxy is connected")
 
 
 def shows_import():

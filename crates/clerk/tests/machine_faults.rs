@@ -352,7 +352,12 @@ impl Cluster {
                 self.sessions.insert(self.next_sid, Session::default());
                 Reply::Bytes(self.next_sid.to_string().into())
             }
-            ["PONTOON", "ID"] => Reply::Array(vec![Reply::Bytes("id".into()), Reply::Integer(1)]),
+            ["PONTOON", "ID"] => Reply::Array(vec![
+                Reply::Bytes("id".into()),
+                Reply::Integer(1),
+                Reply::Integer(0),
+                Reply::Integer(16_383),
+            ]),
             // Members come and go.
             ["PONTOON", "MEMBERS"] => {
                 let member = |id: u64| {

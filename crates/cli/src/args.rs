@@ -77,7 +77,7 @@ pub enum Command {
     Get(GetArgs),
     /// Delete keys in one atomic step, and print how many existed
     Del(DelArgs),
-    /// Show each server's role and progress
+    /// Show each server's role and progress, and whether the cluster is healthy
     Status(StatusArgs),
     /// Name the cluster's problems, each with a command that helps
     Doctor(DoctorArgs),
@@ -99,7 +99,7 @@ pub enum Command {
     Upgrade(UpgradeArgs),
     /// Set the cluster's time back to that of the servers' clocks, if it's ahead
     ResetClock(CallArgs),
-    /// Wait until all servers answer and have caught up
+    /// Wait until the cluster is healthy
     Wait(WaitArgs),
     /// Check that clients can use one server, or a proxy
     Ready(ReadyArgs),
@@ -301,12 +301,13 @@ Columns:
   WAITING    requests without a reply
   VERSION    the server's version of Pontoon
 
-Exit codes: 0 a majority of --servers answers, and one of them leads; 1 otherwise. With several shards, this must \
-hold in each.")]
+Below the table are the round-trip times between the servers, the proxies, the current problems, and the leader's verdict.
+
+Exit codes: 0 the verdict is healthy; 1 otherwise. With several shards, each must be healthy.")]
 pub struct StatusArgs {
     #[command(flatten)]
     pub client: ClientArgs,
-    /// Print a JSON object for each server instead of a table
+    /// Print a JSON object for each shard instead of tables
     #[arg(long)]
     pub json: bool,
 }

@@ -20,7 +20,7 @@ use std::process::ExitCode;
 use args::Command;
 use commands::{
     archive, backup, client, cluster, containers, diagnosis, folders, meet, proxy, reference, serve,
-    settings, split, status,
+    settings, split, status, wait,
 };
 use nix::sys::stat::{Mode, umask};
 use process::allocator;
@@ -56,7 +56,7 @@ fn main() -> ExitCode {
         Command::Meet(args) => meet::run(args.call),
         Command::Upgrade(args) => settings::upgrade(args.call),
         Command::ResetClock(args) => settings::reset_clock(args),
-        Command::Wait(args) => cluster::wait(args),
+        Command::Wait(args) => wait::run(args),
         Command::Ready(args) => containers::ready(args),
         Command::Secret(args) => containers::secret(args),
         Command::Status(args) => status::run(args),

@@ -297,14 +297,14 @@ fn the_overview_shows_all_members_also_without_a_leader() {
     };
     let overview = await_overview(&|overview| {
         let mut members = overview["members"].as_array().unwrap().iter();
-        overview["health"].as_str().is_some_and(|health| health.starts_with("healthy"))
+        overview["health"]["verdict"] == "healthy"
             && members.all(|member| member["sample"]["version"] == env!("CARGO_PKG_VERSION"))
     });
     let after = overview["points"].as_array().unwrap().last().unwrap()["at_ms"].as_u64();
     let later = browser.get(&format!("/api/overview?after={}", after.unwrap())).json();
     assert!(later["points"].as_array().unwrap().iter().all(|point| point["at_ms"].as_u64() > after));
     (2..=3).for_each(|id| cluster.kill(id));
-    let overview = await_overview(&|overview| overview["problems"].to_string().contains("no-leader"));
+    let overview = await_overview(&|overview| overview["problems"].to_string().contains("pontoon recover"));
     let members = overview["members"].as_array().unwrap();
     assert_eq!(
         members.iter().map(|member| member["is_up"] == true).collect::<Vec<_>>(),

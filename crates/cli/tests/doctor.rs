@@ -51,6 +51,9 @@ fn a_crash_and_its_election_are_named_but_no_orderly_stop() {
     cluster.kill(leader);
     cluster.restart(leader);
     await_line(&cluster, [asked; 2], "doctor", &[&format!("Server {leader} crashed or was killed")]);
+    if cfg!(target_os = "linux") {
+        await_line(&cluster, [asked; 2], "doctor", &["$ tail ", &format!("/server-{leader}.log")]);
+    }
     await_line(&cluster, [asked; 2], "doctor", &["elect", " ago"]);
     let findings = cluster.run_at(asked, &["doctor"]).stdout;
     assert!(!findings.contains(&format!("Server {stopped} crashed")), "{findings}");

@@ -9,6 +9,7 @@ use std::{
     time::{Duration, Instant},
 };
 
+use pontoon_admin::{Member, ServerStatus};
 use pontoon_resp::Reply;
 use socket2::{Domain, Socket, Type};
 
@@ -93,7 +94,7 @@ fn all_servers_are_drained_one_after_the_other() {
     }
     let drained = drain.wait_with_output().unwrap();
     assert!(drained.status.success(), "{drained:?}");
-    assert!(drained.stdout.ends_with(b"healthy: all servers answer and have caught up\n"));
+    assert!(String::from_utf8_lossy(&drained.stdout).lines().last().unwrap().starts_with("healthy: "));
 }
 
 #[test]
@@ -154,10 +155,12 @@ fn a_server_that_refuses_the_connection_has_not_stopped() {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let address = listener.local_addr().unwrap().to_string();
     let id = "*4\r\n$16\r\n00000000000000ab\r\n:1\r\n:0\r\n:16383\r\n";
-    let members = format!("*1\r\n*4\r\n:1\r\n$5\r\nvoter\r\n${}\r\n{address}\r\n$0\r\n\r\n", address.len());
+    let members = vec![Member { id: 1, client: address.clone(), ..Member::default() }];
+    let status = serde_json::to_string(&ServerStatus { members, ..ServerStatus::default() }).unwrap();
+    let status = format!("${}\r\n{status}\r\n", status.len());
     let server = thread::spawn(move || {
         // The command first finds the shards, and then the members.
-        let known = [[id, id], [id, &members]].map(|replies| {
+        let known = [[id, id], [id, &status]].map(|replies| {
             let (mut known, _) = listener.accept().unwrap();
             for reply in replies {
                 assert!(known.read(&mut [0; 100]).unwrap() > 0);

@@ -44,4 +44,5 @@ mod tool_failover;
 mod up;
 mod upgrades;
 mod users;
+mod verdict;
 mod workers;

@@ -92,7 +92,7 @@ fn health_checks_tell_what_is_wrong() {
         });
         found.unwrap_or_else(|| panic!("{path} is {:?}\n{}", page(cluster, path), cluster.logs()));
     };
-    let healthy = "healthy: all servers answer, and the cluster survives one more failure";
+    let healthy = "healthy: all servers work, and the cluster survives one more failure";
     await_page(&cluster, "/clusterz", 200, healthy);
     await_page(&cluster, "/readyz", 200, "ready");
     cluster.kill(3);
@@ -102,31 +102,6 @@ fn health_checks_tell_what_is_wrong() {
     cluster.kill(2);
     await_page(&cluster, "/readyz", 503, "this server");
     assert_eq!(page(&cluster, "/livez"), (200, "alive\n".to_string()), "a restart wouldn't help");
-}
-
-#[test]
-fn a_cluster_with_a_voter_that_lags_is_not_healthy() {
-    let cluster = Cluster::start(3, &["--fault-hang-file", "hang", "--disk-timeout", "2m"]);
-    let leader = cluster.await_leader();
-    let (lagging, other) = (leader % 3 + 1, (leader + 1) % 3 + 1);
-    cluster.await_caught_up(lagging);
-    fs::write(cluster.data(lagging).join("hang"), "").unwrap();
-    let sentence = format!(
-        "degraded: all servers answer, and the cluster can't survive another failure; server {lagging} is behind"
-    );
-    let is_degraded = || {
-        let mut client = cluster.connect(other);
-        client.call(&["SET", "k", "v"]);
-        let health = client.call(&["PONTOON", "HEALTH"]);
-        let page = http_get(cluster.admin_port(other), "/clusterz");
-        (health == Reply::Bytes(sentence.clone().into()) && page == (503, format!("{sentence}\n")))
-            .then_some(())
-    };
-    eventually(is_degraded)
-        .unwrap_or_else(|| panic!("{:?}", http_get(cluster.admin_port(other), "/clusterz")));
-    // An orchestrator must not restart a server for this, or send its clients away.
-    assert_eq!(http_get(cluster.admin_port(lagging), "/livez").0, 200);
-    wait_until("it's ready", || http_get(cluster.admin_port(other), "/readyz").0 == 200);
 }
 
 #[test]

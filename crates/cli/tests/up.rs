@@ -138,7 +138,7 @@ fn a_cluster_survives_a_kill_and_a_restart() {
     assert_eq!(client(port, &["get", "missing"]), (2, String::new()), "a missing key doesn't");
     assert_eq!(client(port, &["put", "number", "-5"]), printed("OK"));
     assert_eq!(client(port, &["del", "number", "empty", "missing"]), printed("2"));
-    assert_eq!(client(port, &["status"]).0, 0);
+    wait_until("the cluster is healthy", || client(port, &["status"]).0 == 0);
 
     kill(Pid::from_raw(up.pids[0]), Signal::SIGKILL).unwrap();
     let through_proxy = run(&["get", "greeting", "--servers", &format!("127.0.0.1:{}", port - 1)]);

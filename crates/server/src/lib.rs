@@ -25,7 +25,6 @@ mod admin;
 
 pub mod server;
 
-pub use pontoon_replica::reconciler::promotions;
 pub use server::{Server, StartError};
 pub use settings::{ClusterSettings, GROUP, Settings, TlsFiles};
 pub use stats::status::Status;

@@ -32,8 +32,7 @@ use crate::{
     Settings, Status,
     admin::AdminPort,
     client::{
-        Listener, Service, announce_leaders, archive, expire_caches, first_users, move_clients,
-        redirect_clients, survey,
+        Listener, Service, announce_leaders, expire_caches, first_users, move_clients, redirect_clients,
     },
     core::{CoreHandle, Event, Inbox, memory::Pacer, reactor::Network},
     diagnosis::sampler::Sampler,
@@ -177,8 +176,9 @@ impl Server {
         }
         runtime.spawn(announce_leaders(service.clone()));
         runtime.spawn(expire_caches(service.clone()));
-        runtime.spawn(archive::watch(service.clone()));
-        runtime.spawn(survey::collect_samples(service.clone(), sampler));
+        runtime.spawn(service.survey.archive.clone().run());
+        let sampled = service.clone();
+        runtime.spawn(service.survey.clone().collect_samples(sampler, move || sampled.client_port()));
         let shared = service.clone();
         let served = runtime.spawn(async move {
             let listen = listener.address();

@@ -14,7 +14,7 @@ async fn start() -> (Server, Client, Client) {
 async fn a_monitor_sees_requests_without_their_secrets() {
     let (_server, mut monitor, mut client) = start().await;
     client.send(frame(&["SET", "k", "a b'\t\0é\"\\\x07\x08"])).await;
-    let requests = "HELLO 2 AUTH default secret;CONFIG GET port;INFO raft;GET;NOTHING;SELECT 1;MULTI;GET a;DISCARD;MULTI;GET b;EXEC;";
+    let requests = "HELLO 2 AUTH default secret;CONFIG GET port;PONTOON STATUS;GET;NOTHING;SELECT 1;MULTI;GET a;DISCARD;MULTI;GET b;EXEC;";
     client.send(requests.replace(';', "\r\n")).await;
     let address = client.stream.local_addr().expect("it's connected");
     for (database, words) in [

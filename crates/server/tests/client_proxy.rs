@@ -1,6 +1,7 @@
 //! The server's side of the proxy's protocol.
 
-use pontoon_connection::protocol::{Announcement, Cause, Notice};
+use pontoon_admin::Proxy;
+use pontoon_connection::protocol::{Cause, Notice};
 use pontoon_kv::{CommandError, Refusal, Reply};
 use pontoon_replica::{Answer, NotExecuted, Unknown};
 
@@ -76,6 +77,6 @@ async fn a_server_lists_each_proxy_once() {
     let proxies = [("web1", true), ("web2", false)];
     assert_eq!(
         server.service.proxies(),
-        proxies.map(|(name, is_route)| Announcement { name: name.into(), is_route })
+        proxies.map(|(name, is_route)| Proxy { name: name.into(), is_route })
     );
 }

@@ -113,7 +113,7 @@ async fn slow_requests_are_in_the_slow_log() {
 async fn the_slow_log_can_have_all_requests_or_none() {
     let (_server, mut client) = connect().await;
     send_all(&mut client, &["CONFIG SET slowlog-log-slower-than 0", "SET k v", "AUTH secret"]).await;
-    client.send("INFO raft\r\n").await;
+    client.send("PONTOON STATUS\r\n").await;
     client.text().await;
     client.send("SLOWLOG GET 1\r\n").await;
     client.expect("*1\r\n*6\r\n:2\r\n:").await;

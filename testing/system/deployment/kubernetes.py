@@ -298,7 +298,7 @@ def lists(name):
 
 def await_archive():
     """Waits until the archive has all writes so far. Returns the cluster's id."""
-    (cluster_id,) = set(re.findall(r"cluster id (\w+)", run(*pontoon(), "status")))
+    (cluster_id,) = set(re.findall(r"cluster id (\w+)", attempt(*pontoon(), "status").stdout))
     for key in keys("last"):
         run(*pontoon(), "put", key, "write", TIMEOUT)
     history = [sys.argv[1], "history", ARCHIVE, "--cluster-id", cluster_id, "--key", "last:*"]

@@ -2,15 +2,12 @@
 
 use bytes::Bytes;
 use pontoon_resp::{
-    Reply,
+    Identity, Reply,
     cluster::{ShardId, Slot, SlotRange},
 };
 
 use super::{Clerk, unexpected_reply};
-use crate::{
-    ClerkError,
-    machine::{ClerkRequest, slots_in_id},
-};
+use crate::{ClerkError, machine::ClerkRequest};
 
 const ADVICE: &str = "the cluster has several shards: send this command to each of Clerk::shards";
 
@@ -75,9 +72,7 @@ impl Clerk {
 
     /// Asks for the slots of this handle's shard. That needs no right.
     async fn slots(&self) -> Result<SlotRange, ClerkError> {
-        match self.submit(ClerkRequest::Read(["PONTOON", "ID"].map(Bytes::from).into())).await? {
-            Reply::Array(ids) => Ok(slots_in_id(&ids)),
-            other => Err(unexpected_reply(&other)),
-        }
+        let reply = self.submit(ClerkRequest::Read(["PONTOON", "ID"].map(Bytes::from).into())).await?;
+        Identity::from_reply(&reply).map(|identity| identity.slots).ok_or_else(|| unexpected_reply(&reply))
     }
 }

@@ -51,7 +51,6 @@ use pontoon_resp::{
 
 use crate::ClerkError;
 
-pub(crate) use pool::slots_in_id;
 pub use pool::{Endpoint, Event, Pool};
 pub use routing::ClerkMachine;
 pub use verdict::Verdict;

@@ -19,7 +19,6 @@ use pontoon_resp::{
     cluster::{ShardId, Shards},
 };
 
-pub(crate) use self::identity::slots_in_id;
 use self::{
     identity::Identity,
     members::MemberList,

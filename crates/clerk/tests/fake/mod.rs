@@ -176,7 +176,12 @@ impl Cluster {
                     authenticated = self.lock().password.as_deref().map(str::as_bytes) == Some(&words[1]);
                     if authenticated { Reply::Ok } else { Reply::Error("WRONGPASS invalid password".into()) }
                 } else if words == ["PONTOON", "ID"] {
-                    Reply::Array(vec![Reply::Bytes("id".into()), Reply::Integer(1)])
+                    Reply::Array(vec![
+                        Reply::Bytes("id".into()),
+                        Reply::Integer(1),
+                        Reply::Integer(0),
+                        Reply::Integer(16_383),
+                    ])
                 } else if !authenticated {
                     Reply::Error("NOAUTH Authentication required.".into())
                 } else if words == ["PONTOON", "MEMBERS"] {

@@ -160,9 +160,12 @@ impl Script {
             vec![Input::Connected(connection, "10.0.0.1:7001".into()), Input::Reply(connection, reply)]
         };
         match listener {
-            Listener::Of(cluster) => {
-                reply(Reply::Array(vec![Reply::Bytes(cluster.into()), Reply::Integer(1)]))
-            }
+            Listener::Of(cluster) => reply(Reply::Array(vec![
+                Reply::Bytes(cluster.into()),
+                Reply::Integer(1),
+                Reply::Integer(0),
+                Reply::Integer(16_383),
+            ])),
             Listener::OfShard(first, last) => {
                 let numbers = [1, first, last].map(Reply::Integer);
                 reply(Reply::Array([Reply::Bytes("ours".into())].into_iter().chain(numbers).collect()))

@@ -13,12 +13,13 @@ use std::{
     time::{Duration, Instant},
 };
 
+use pontoon_admin::{Role, ServerStatus};
 use pontoon_resp::{ErrorCode, Reply};
 
 use super::{
     access::Access,
     connection::{Connection, ConnectionError, DEAD_AFTER, while_refused},
-    info::{Info, Row},
+    info::Row,
     shards::Shard,
 };
 use crate::{login::with_advice, terminal::failure::Failure};
@@ -283,10 +284,10 @@ impl ShardClient {
 
 impl Prefer {
     /// Sort key of a server. The greatest is tried first.
-    fn merit(self, info: &Info) -> impl Ord + use<> {
+    fn merit(self, info: &ServerStatus) -> impl Ord + use<> {
         let (has_role, has_leader) = match self {
-            Prefer::Leader => (info.role == "leader", info.leader.is_some()),
-            Prefer::Follower => (info.role == "follower", info.leader.is_some()),
+            Prefer::Leader => (info.role == Role::Leader, info.leader.is_some()),
+            Prefer::Follower => (info.role == Role::Follower, info.leader.is_some()),
             Prefer::Any => (true, true),
         };
         (has_leader, has_role, info.applied_index)
@@ -358,7 +359,7 @@ impl Attempt<'_> {
 
 impl Unanswered {
     /// Collects the errors of the servers that haven't told their state.
-    pub fn of(rows: Vec<Row>) -> Unanswered {
+    pub fn of<T>(rows: Vec<Row<T>>) -> Unanswered {
         Unanswered(rows.into_iter().filter_map(|(server, info)| Some((server, info.err()?))).collect())
     }
 

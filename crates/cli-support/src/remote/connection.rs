@@ -13,7 +13,7 @@ use bytes::BytesMut;
 use pontoon_kv::ClusterId;
 use pontoon_resp::{
     ErrorCode, Reply, ReplyLimits, ReplyParser,
-    cluster::{ShardId, Slot, SlotRange},
+    cluster::{ShardId, SlotRange},
 };
 use pontoon_wire::{REOPEN_TIME, tls};
 use rustls::{AlertDescription, CertificateError, ClientConfig, ClientConnection};
@@ -65,7 +65,7 @@ impl ConnectionError {
     }
 }
 
-/// The reply to `PONTOON ID`.
+/// The cluster and the shard in the reply to `PONTOON ID`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Identity {
     /// `None`: the server doesn't know its cluster yet.
@@ -79,24 +79,17 @@ impl Identity {
         let not_pontoon =
             || ConnectionError::NotPontoon("it has no cluster id: correct --servers".to_string());
         match reply {
-            Reply::Array(ids) => Identity::from_ids(&ids).ok_or_else(not_pontoon),
             // For example, the server has too many clients, or needs TLS.
             Reply::Error(error) if !ErrorCode::UnknownCommand.begins(&error) => {
                 Err(ConnectionError::Refused(error.into_owned()))
             }
-            _ => Err(not_pontoon()),
+            reply => Identity::decode(&reply).ok_or_else(not_pontoon),
         }
     }
 
-    fn from_ids(ids: &[Reply]) -> Option<Identity> {
-        let [cluster, _, Reply::Integer(first), Reply::Integer(last), ..] = ids else { return None };
-        // A server that waits for a split hides the id from clients that would stay with it.
-        let cluster = match ids.get(4).unwrap_or(cluster) {
-            Reply::Nil => None,
-            Reply::Bytes(id) => Some(String::from_utf8_lossy(id).parse().ok()?),
-            _ => return None,
-        };
-        Some(Identity { cluster, slots: SlotRange { first: Slot::new(*first)?, last: Slot::new(*last)? } })
+    fn decode(reply: &Reply) -> Option<Identity> {
+        let pontoon_resp::Identity { cluster, slots, .. } = pontoon_resp::Identity::from_reply(reply)?;
+        Some(Identity { cluster: cluster.map(|id| id.parse()).transpose().ok()?, slots })
     }
 }
 

@@ -12,7 +12,7 @@ Copies each write to the archive within about two seconds, and a base with all d
 after any interruption, and two archivers of the same URL do no harm.
 
 S3 needs AWS_REGION, and either AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY or the role of a machine or \
-pod. For another server than AWS, set AWS_ENDPOINT. The archiver's user needs the rights +info, \
+pod. For another server than AWS, set AWS_ENDPOINT. The archiver's user needs the rights +pontoon|status, \
 +pontoon|backup, +pontoon|log and +pontoon|archived. With shards, it also needs +pontoon|shards.
 
 Examples:

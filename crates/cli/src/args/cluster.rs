@@ -26,7 +26,7 @@ pub struct RemoveArgs {
 
 #[derive(Debug, Args)]
 #[command(after_help = "\
-The command first waits until all servers answer and have caught up, like `pontoon wait`. Then it stops the server, as \
+The command first waits until the cluster is healthy, like `pontoon wait`. Then it stops the server, as \
 SIGTERM does: the server hands over its leadership, replies to the requests in flight, and exits. If a service manager \
 runs the server, it may start it again.
 

@@ -5,7 +5,8 @@ use pontoon_cli_support::args::CallArgs;
 
 #[derive(Debug, Args)]
 #[command(after_help = "\
-Looks at the last 15 minutes of all servers for servers that are silent or behind, slow disks and links, write stalls, too little \
+Asks all servers, and looks at the last 15 minutes for servers that are silent, cut off or behind, \
+slow or broken disks and links, write stalls, too little \
 processor time or memory, crashes, elections, wrong clocks, damaged keys, disks that fill up, \
 expiring certificates and old backups.
 

@@ -1,4 +1,4 @@
-//! Commands about the servers of a cluster: `remove`, `drain`, `transfer` and `wait`.
+//! Commands about the servers of a cluster: `remove`, `drain` and `transfer`.
 
 use std::{
     io::{self, IsTerminal, Write},
@@ -6,47 +6,27 @@ use std::{
     time::{Duration, Instant},
 };
 
+use pontoon_admin::{Change, Health, Member, MemberRole, ServerStatus};
 use pontoon_cli_support::{
     args::CallArgs,
     remote::{
         access::Access,
         client::{Patience, ShardClient},
-        connection::{Connection, ConnectionError, DEAD_AFTER},
+        connection::{Connection, ConnectionError},
         import,
-        info::{self, Info, Probe, ask_all},
+        info::{self, HEALTH, STATUS},
         shards::{self, Shard},
     },
-    terminal::{
-        failure::Failure,
-        output,
-        progress::{Progress, Unit},
-    },
+    terminal::{failure::Failure, output},
 };
-use pontoon_resp::{ErrorCode, Reply};
+use pontoon_resp::Reply;
+use serde::de::DeserializeOwned;
 
-use super::status;
-use crate::args::{DrainArgs, RemoveArgs, TransferArgs, WaitArgs};
+use super::wait::{self, another_answers, has_no_address};
+use crate::args::{DrainArgs, RemoveArgs, TransferArgs};
 
 /// Pause between two checks of the cluster.
 pub const POLL_INTERVAL: Duration = Duration::from_millis(200);
-
-/// Time limit for a server's answer. A slower server doesn't count as healthy.
-const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
-/// Number of entries by which a healthy server may lag: about as many as are committed between two
-/// heartbeats under load.
-const LAG_MAX: u64 = 1_000;
-
-/// A member, as the command `PONTOON MEMBERS` shows it.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Member {
-    pub id: u64,
-    /// `voter`, `learner`, `joining`, `leaving` or `for-split`.
-    pub role: String,
-    /// Address for clients.
-    pub client: String,
-    /// Address for other servers.
-    pub peer: String,
-}
 
 /// Removes a server, and waits until it's no longer a member.
 pub fn remove(args: RemoveArgs) -> Result<(), Failure> {
@@ -60,13 +40,15 @@ pub fn remove(args: RemoveArgs) -> Result<(), Failure> {
     }
     cluster.call(&["PONTOON", "REMOVE", &id.to_string()])?;
     output::print_line(format_args!("server {id} is leaving"));
-    let mut health = String::new();
+    let mut shown = None;
     while cluster.members()?.iter().any(|member| member.id == id) {
-        let now = cluster.health();
-        if now != health && now.contains("the removal of") {
-            output::print_line(&now);
+        let health = cluster.health();
+        let is_held_up =
+            matches!(&health.change, Some(Change::Removal { awaited, .. }) if !awaited.is_empty());
+        if is_held_up && shown.as_ref() != Some(&health.reason) {
+            output::print_line(&health);
+            shown = Some(health.reason.clone());
         }
-        health = now;
         cluster.pause(format_args!(
             "server {id} is still a member ({health}): the servers go on with the change"
         ))?;
@@ -85,7 +67,7 @@ pub fn drain(args: DrainArgs) -> Result<(), Failure> {
     let shards = shards::narrow(shards, only.shard)?;
     let drained = shards.iter().map(|shard| drain_shard(shard, None, yes, timeout)).collect();
     shards::all_of(&shards, drained)?;
-    report_health(&shards, timeout)
+    wait::report_health(&shards, timeout)
 }
 
 fn drain_shard(shard: &Shard, id: Option<u64>, yes: bool, timeout: Duration) -> Result<(), Failure> {
@@ -95,7 +77,7 @@ fn drain_shard(shard: &Shard, id: Option<u64>, yes: bool, timeout: Duration) -> 
         Some(id) => vec![find(&members, id)?],
         None => members.iter().collect(),
     };
-    let is_voter = |member: &&Member| member.role == "voter";
+    let is_voter = |member: &&Member| member.role == MemberRole::Voter;
     if !yes && servers.iter().any(is_voter) && members.iter().filter(is_voter).count() < 3 {
         confirm("no majority is left without this server, so requests fail until it's back:")?;
     }
@@ -103,7 +85,7 @@ fn drain_shard(shard: &Shard, id: Option<u64>, yes: bool, timeout: Duration) -> 
     for id in ids {
         if all || !yes {
             // A server may announce a new address during the wait.
-            members = await_condition(cluster.deadline, || cluster.check_health()).map_err(|reason| {
+            members = wait::await_health(shard, cluster.deadline).map_err(|reason| {
                 let advice = if all { "" } else { "; --yes stops it in spite of that" };
                 Failure::new(format_args!("server {id} still runs: {reason}{advice}"))
             })?;
@@ -126,8 +108,8 @@ fn stop(server: &Member, prefix: &str, cluster: &Cluster) -> Result<(), Failure>
     // After `SHUTDOWN`, a closed connection means that the server has stopped. But a server with
     // too many clients closes new connections, too. The reply to this request proves that the
     // server has accepted the connection.
-    let info = connection.call(&["INFO", "raft"], cluster.deadline).and_then(Info::from_reply);
-    let found = info.map_err(failed)?.node_id;
+    let status = connection.call(STATUS, cluster.deadline).and_then(info::decode::<ServerStatus>);
+    let found = status.map_err(failed)?.node_id;
     if found != id {
         return Err(Failure::new(another_answers(server, found)));
     }
@@ -169,121 +151,6 @@ pub fn transfer(args: TransferArgs) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Waits until every member answers, knows the leader, and has caught up.
-pub fn wait(WaitArgs { only, call }: WaitArgs) -> Result<(), Failure> {
-    let (given, access) = (call.client.servers.clone(), call.client.access()?);
-    let deadline = Instant::now() + call.timeout.0;
-    let find = || {
-        // A silent server must not take all the time: another one may start meanwhile.
-        let deadline = deadline.min(Instant::now() + DEAD_AFTER * given.len() as u32);
-        shards::find(&given, &access, deadline).map_err(Unmet::Unanswered)
-    };
-    let shards = shards::narrow(await_condition(deadline, find).map_err(is_unhealthy)?, only.shard)?;
-    report_health(&shards, deadline.saturating_duration_since(Instant::now()))
-}
-
-fn report_health(shards: &[Shard], timeout: Duration) -> Result<(), Failure> {
-    let mut clusters: Vec<_> = shards.iter().map(|shard| Cluster::of_shard(shard, timeout)).collect();
-    let deadline = Instant::now() + timeout;
-    let check = || match &mut clusters[..] {
-        [only] if shards[0].is_unsharded() => only.check_health().map(drop),
-        several => {
-            // Otherwise, a lack of time would make healthy shards look silent in the last check.
-            several.iter_mut().for_each(|cluster| cluster.deadline = deadline + DEAD_AFTER);
-            let checks = shards::in_parallel(several, Cluster::check_health);
-            let reason =
-                |(shard, check): (&Shard, Result<_, Unmet>)| Some(shard.label(&check.err()?.to_string()));
-            let reasons: Vec<String> = shards.iter().zip(checks).filter_map(reason).collect();
-            if reasons.is_empty() { Ok(()) } else { Err(Unmet::Because(reasons.join("; "))) }
-        }
-    };
-    await_condition(deadline, check).map_err(is_unhealthy)?;
-    output::print_line("healthy: all servers answer and have caught up");
-    Ok(())
-}
-
-fn is_unhealthy(reason: String) -> Failure {
-    Failure::new(format_args!("the cluster isn't healthy: {reason}"))
-}
-
-/// The reason why a command goes on waiting.
-#[derive(Debug, thiserror::Error)]
-enum Unmet {
-    #[error("{0}")]
-    Because(String),
-    #[error("{0}")]
-    Unanswered(Failure),
-}
-
-/// Repeats a check until it passes. At the deadline, returns the reason why it doesn't.
-fn await_condition<T>(deadline: Instant, mut check: impl FnMut() -> Result<T, Unmet>) -> Result<T, String> {
-    let progress = Progress::new("waiting", None, Unit::Items);
-    let mut missing = String::new();
-    loop {
-        let reason = match check() {
-            Ok(result) => return Ok(result),
-            // Close to the deadline, a call fails for lack of time. The earlier reason says more.
-            Err(Unmet::Unanswered(_)) if !missing.is_empty() => missing.clone(),
-            Err(unmet) => unmet.to_string(),
-        };
-        if Instant::now() >= deadline {
-            return Err(reason);
-        }
-        if reason != missing {
-            progress.println(&format!("waiting: {reason}"));
-            progress.note(reason.as_str());
-            missing = reason;
-        }
-        thread::sleep(POLL_INTERVAL);
-    }
-}
-
-/// Returns the first reason why the cluster isn't healthy, or `None` if it's healthy.
-fn unhealthy(members: &[Member], access: &Access) -> Option<String> {
-    let mut infos = Vec::new();
-    for member in members {
-        let Member { id, role, client, .. } = member;
-        if !["voter", "learner", "for-split"].contains(&&**role) {
-            return Some(format!("server {id} is {role}"));
-        }
-        if client.is_empty() {
-            return Some(has_no_address(*id));
-        }
-        match Probe::new(client.clone(), access.clone()).info(PROBE_TIMEOUT) {
-            Ok(info) if info.node_id != *id => return Some(another_answers(member, info.node_id)),
-            Ok(info) => infos.push(info),
-            Err(error) => return Some(format!("server {id} at {client}: {error}")),
-        }
-    }
-    let Some(leader) = info::leader(&infos) else { return Some("there is no leader".to_string()) };
-    let lags = |info: &&Info| {
-        info.leader != Some(leader.node_id) || info.applied_index + LAG_MAX < leader.commit_index
-    };
-    infos
-        .iter()
-        .find(lags)
-        .map(|info| format!("server {} hasn't caught up", info.node_id))
-        .or_else(|| due_promotion(members))
-}
-
-/// Says so if learners are about to become voters. Until then, the cluster survives fewer failures.
-fn due_promotion(members: &[Member]) -> Option<String> {
-    let count = |role: &str| members.iter().filter(|member| member.role == role).count();
-    let is_due = pontoon_server::promotions(count("voter"), count("learner")) > 0;
-    is_due.then(|| "new servers don't vote yet".to_string())
-}
-
-fn has_no_address(id: u64) -> String {
-    format!("server {id} hasn't told the others its address yet")
-}
-
-fn another_answers(Member { id, client, .. }: &Member, found: u64) -> String {
-    format!(
-        "at the address of server {id}, {client}, server {found} answers: restart server {id} with a `listen` address that \
-         other machines can reach"
-    )
-}
-
 fn find(members: &[Member], id: u64) -> Result<&Member, Failure> {
     let found = members.iter().find(|member| member.id == id);
     found.ok_or_else(|| Failure::new(format_args!("server {id} isn't a member: `pontoon status` lists them")))
@@ -291,8 +158,9 @@ fn find(members: &[Member], id: u64) -> Result<&Member, Failure> {
 
 /// Whether the removal of this server leaves a cluster of two voters without a spare.
 fn leaves_two(members: &[Member], id: u64) -> bool {
-    let stays = |role: &str| members.iter().filter(|member| member.id != id && member.role == role).count();
-    stays("voter") == 2 && stays("learner") == 0
+    let stays =
+        |role: MemberRole| members.iter().filter(|member| member.id != id && member.role == role).count();
+    stays(MemberRole::Voter) == 2 && stays(MemberRole::Learner) == 0
 }
 
 /// Asks the user, and fails if the answer isn't yes.
@@ -334,11 +202,6 @@ impl Cluster {
         &self.servers.access
     }
 
-    /// Shortens the time that is left.
-    pub fn within(self, timeout: Duration) -> Cluster {
-        Cluster { deadline: self.deadline.min(Instant::now() + timeout), ..self }
-    }
-
     /// Sends a command to the first server that can execute it. If a connection breaks, the command
     /// may be executed twice. All commands in this module can be repeated without harm.
     pub fn call(&mut self, words: &[&str]) -> Result<Reply, Failure> {
@@ -351,33 +214,26 @@ impl Cluster {
     }
 
     pub fn members(&mut self) -> Result<Vec<Member>, Failure> {
-        self.ask_for_members(Patience::Request)
-    }
-
-    fn ask_for_members(&mut self, patience: Patience) -> Result<Vec<Member>, Failure> {
-        let reply = self.servers.call(&["PONTOON", "MEMBERS"], patience, self.deadline)?;
-        parse(&reply).ok_or_else(|| Failure::new("the server's list of members is malformed"))
+        Ok(self.status()?.members)
     }
 
     fn leader(&mut self) -> Result<Option<u64>, Failure> {
-        Ok(self.info()?.leader)
+        Ok(self.status()?.leader)
     }
 
-    pub fn info(&mut self) -> Result<Info, Failure> {
-        Info::from_reply(self.call(&["INFO", "raft"])?).map_err(Failure::new)
+    pub fn status(&mut self) -> Result<ServerStatus, Failure> {
+        self.ask(STATUS, Patience::Request)
     }
 
-    /// Describes the cluster in a sentence.
-    pub fn health(&mut self) -> String {
-        match self.call(&["PONTOON", "HEALTH"]) {
-            Ok(Reply::Bytes(text)) => String::from_utf8_lossy(&text).into_owned(),
-            Ok(_) => "unhealthy: a server's description of the cluster is malformed".to_string(),
-            Err(failure) => failure
-                .to_string()
-                .trim_start_matches(ErrorCode::NoReplicas.as_str())
-                .trim_start()
-                .to_string(),
-        }
+    /// Sends a request of the admin API, and decodes the reply.
+    pub fn ask<T: DeserializeOwned>(&mut self, request: &[&str], patience: Patience) -> Result<T, Failure> {
+        info::decode(self.servers.call(request, patience, self.deadline)?).map_err(Failure::new)
+    }
+
+    /// Returns the leader's verdict, which is unhealthy if no server can tell it.
+    fn health(&mut self) -> Health {
+        self.ask(HEALTH, Patience::Request)
+            .unwrap_or_else(|failure| Health::without_leader(failure.to_string()))
     }
 
     /// Returns a line about the open import, or an empty text.
@@ -386,18 +242,6 @@ impl Cluster {
         open.filter(import::Status::is_open).map_or(String::new(), |open| {
             format!("an import of {} is open: clients can't write, and no key expires\n", open.source)
         })
-    }
-
-    /// Returns the members if each of them answers, knows the leader, and has caught up.
-    fn check_health(&mut self) -> Result<Vec<Member>, Unmet> {
-        let members = self.ask_for_members(Patience::Poll).map_err(Unmet::Unanswered)?;
-        let reason = unhealthy(&members, &self.servers.access).or_else(|| self.conflict());
-        reason.map_or(Ok(members), |reason| Err(Unmet::Because(reason)))
-    }
-
-    /// Returns an error message if the given servers belong to different clusters.
-    fn conflict(&self) -> Option<String> {
-        status::conflict(&ask_all(self.servers.promising(), &self.servers.access))
     }
 
     /// Waits until the next check. If no time is left for that check, fails with an error that
@@ -411,45 +255,20 @@ impl Cluster {
     }
 }
 
-fn parse(reply: &Reply) -> Option<Vec<Member>> {
-    let Reply::Array(rows) = reply else { return None };
-    let text = |value: &Reply| match value {
-        Reply::Bytes(text) => Some(String::from_utf8_lossy(text).into_owned()),
-        _ => None,
-    };
-    let member = |row: &Reply| match row {
-        Reply::Array(row) => match &row[..] {
-            [Reply::Integer(id), role, client, peer, ..] => Some(Member {
-                id: id.cast_unsigned(),
-                role: text(role)?,
-                client: text(client)?,
-                peer: text(peer)?,
-            }),
-            _ => None,
-        },
-        _ => None,
-    };
-    rows.iter().map(member).collect()
-}
-
 #[cfg(test)]
 mod tests {
+    use pontoon_admin::MemberRole::{Learner, Voter};
+
     use super::*;
 
-    fn members(roles: &[&str]) -> Vec<Member> {
-        let member = |(id, role): (u64, &&str)| Member {
-            id,
-            role: role.to_string(),
-            client: String::new(),
-            peer: String::new(),
-        };
-        (1..).zip(roles).map(member).collect()
+    fn members(roles: &[MemberRole]) -> Vec<Member> {
+        (1..).zip(roles).map(|(id, &role)| Member { id, role, ..Member::default() }).collect()
     }
 
     #[test]
     fn a_removal_that_leaves_two_voters_needs_a_confirmation() {
-        assert!(leaves_two(&members(&["voter", "voter", "voter"]), 1));
-        assert!(!leaves_two(&members(&["voter", "voter", "voter", "learner"]), 1), "the learner will vote");
-        assert!(!leaves_two(&members(&["voter"; 5]), 1));
+        assert!(leaves_two(&members(&[Voter, Voter, Voter]), 1));
+        assert!(!leaves_two(&members(&[Voter, Voter, Voter, Learner]), 1), "the learner will vote");
+        assert!(!leaves_two(&members(&[Voter; 5]), 1));
     }
 }

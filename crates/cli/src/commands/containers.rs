@@ -34,7 +34,9 @@ pub fn ready(args: ReadyArgs) -> Result<(), Failure> {
     }
     let login = args.password.password().map(|password| Login { user: args.user, password });
     let mut cluster = Cluster::of(vec![proxy.clone()], Access { login, ..Access::default() }, ANSWER_TIMEOUT);
-    cluster.members().map_err(|reason| Failure::new(format_args!("{proxy} isn't ready: {reason}")))?;
+    cluster
+        .call(&["PONTOON", "MEMBERS"])
+        .map_err(|reason| Failure::new(format_args!("{proxy} isn't ready: {reason}")))?;
     output::print_line("ready");
     // A proxy that couldn't fail over still serves, so its pod must stay ready.
     if let Ok(Reply::Array(warnings)) = cluster.call(&["PROXY", "WARNINGS"]) {

@@ -2,61 +2,22 @@
 
 use std::time::{Duration, Instant};
 
+use pontoon_admin::{Cause, Diagnosis, Problem, SlowReport, SlowRequest};
 use pontoon_cli_support::{
     args::CallArgs,
-    remote::shards::{self, Shard},
+    remote::{
+        client::Patience,
+        shards::{self, Shard},
+    },
     terminal::{
         failure::{FAILED, Failure},
         output,
     },
 };
-use pontoon_resp::Reply;
-use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use serde_json::{Value as Json, json};
 
-use super::{cluster::Cluster, differences};
+use super::{cluster::Cluster, differences, examination};
 use crate::args::{DoctorArgs, SlowArgs};
-
-/// The reply to `PONTOON DOCTOR`.
-#[derive(Deserialize)]
-struct Diagnosis {
-    server: u64,
-    /// Length of the server's history.
-    seconds: u64,
-    problems: Vec<Problem>,
-}
-
-#[derive(Serialize, Deserialize)]
-pub struct Problem {
-    cause: String,
-    sentence: String,
-    command: String,
-    is_past: bool,
-}
-
-impl Problem {
-    pub fn current(cause: &str, sentence: String, command: &str) -> Problem {
-        Problem { cause: cause.to_string(), sentence, command: command.to_string(), is_past: false }
-    }
-}
-
-/// The reply to `PONTOON SLOW`.
-#[derive(Deserialize)]
-struct SlowReport {
-    requests: Vec<SlowRequest>,
-    slowest: Vec<SlowRequest>,
-    silent: Vec<u64>,
-}
-
-#[derive(Deserialize)]
-struct SlowRequest {
-    age_ms: u64,
-    time_us: u64,
-    command: String,
-    arguments: Option<Vec<String>>,
-    cause: String,
-    cause_us: u64,
-}
 
 pub fn doctor(args: DoctorArgs) -> Result<(), Failure> {
     let shards = find_shards(&args.call)?;
@@ -70,8 +31,8 @@ pub fn doctor(args: DoctorArgs) -> Result<(), Failure> {
                 answering.push(shard.clone());
             }
             Err(failure) if shard.is_unsharded() => return Err(failure),
-            Err(failure) => problems.push(Problem::current(
-                "silent-shard",
+            Err(failure) => problems.push(Problem::new(
+                Cause::SilentShard,
                 format!(
                     "Shard {} has no majority, so requests for the slots {} fail ({failure}).",
                     shard.id(),
@@ -100,33 +61,26 @@ pub fn doctor(args: DoctorArgs) -> Result<(), Failure> {
 fn examine(shard: &Shard, args: &DoctorArgs) -> Result<(String, bool), Failure> {
     /// Without a leader, no server tells whether an import is open.
     const IMPORT_TIMEOUT: Duration = Duration::from_secs(2);
-    let mut cluster = Cluster::of_shard(shard, args.call.timeout.0);
-    let (json, Diagnosis { server, seconds, problems }) = ask(&mut cluster, "DOCTOR")?;
+    let diagnosis = examination::examine(&shard.servers, &shard.access, args.call.timeout.0)?;
+    let Diagnosis { seconds, health, problems, .. } = &diagnosis;
     let has_problems = problems.iter().any(|problem| !problem.is_past);
     let text = match &problems[..] {
-        _ if args.json => return Ok((reply_line(shard, json), has_problems)),
-        [] => format!("no problems in the last {}, as server {server} has seen them\n", age(seconds)),
+        _ if args.json => return Ok((json_line(shard, json!(diagnosis)), has_problems)),
+        [] => format!("no problems in the last {}\n", age(*seconds)),
         current if has_problems => describe_problems(current),
-        past => format!(
-            "no current problems. Earlier, as server {server} has seen it:\n{}",
-            describe_problems(past)
-        ),
+        past => format!("no current problems. Earlier:\n{}", describe_problems(past)),
     };
-    Ok((shard.label(&(text + &cluster.within(IMPORT_TIMEOUT).import_note())), has_problems))
-}
-
-/// Describes the current problems for `pontoon status`. The text is empty if the user may not ask.
-pub fn current_problems(cluster: &mut Cluster) -> String {
-    let problems = ask::<Diagnosis>(cluster, "DOCTOR").map(|(_, diagnosis)| diagnosis.problems);
-    describe_problems(problems.iter().flatten().filter(|problem| !problem.is_past))
+    let import = Cluster::of_shard(shard, IMPORT_TIMEOUT.min(args.call.timeout.0)).import_note();
+    Ok((shard.label(&format!("{text}{import}{health}\n")), has_problems))
 }
 
 pub fn slow(args: SlowArgs) -> Result<(), Failure> {
     let shards = find_shards(&args.call)?;
     let texts = shards::in_parallel(&shards, |shard| {
-        let (json, report) = ask::<SlowReport>(&mut Cluster::of_shard(shard, args.call.timeout.0), "SLOW")?;
+        let mut cluster = Cluster::of_shard(shard, args.call.timeout.0);
+        let report: SlowReport = cluster.ask(&["PONTOON", "SLOW"], Patience::Request)?;
         Ok(if args.json {
-            reply_line(shard, json)
+            json_line(shard, json!(report))
         } else {
             shard.label(&describe_report(&report, args.slowest))
         })
@@ -146,22 +100,6 @@ pub fn json_line(shard: &Shard, mut object: Json) -> String {
         fields.insert("shard".to_string(), shard.id().0.number().into());
     }
     format!("{object}\n")
-}
-
-fn reply_line(shard: &Shard, json: String) -> String {
-    if shard.is_unsharded() {
-        json + "\n"
-    } else {
-        json_line(shard, serde_json::from_str(&json).unwrap_or_default())
-    }
-}
-
-/// Returns the JSON that a subcommand of `PONTOON` replies with, as text and parsed.
-fn ask<T: DeserializeOwned>(cluster: &mut Cluster, subcommand: &str) -> Result<(String, T), Failure> {
-    let malformed = || Failure::new(format_args!("the server's reply to PONTOON {subcommand} is malformed"));
-    let Reply::Bytes(json) = cluster.call(&["PONTOON", subcommand])? else { return Err(malformed()) };
-    let parsed = serde_json::from_slice(&json).map_err(|_| malformed())?;
-    Ok((String::from_utf8_lossy(&json).into_owned(), parsed))
 }
 
 pub fn describe_problems<'a>(problems: impl IntoIterator<Item = &'a Problem>) -> String {
@@ -215,7 +153,8 @@ mod tests {
 
     #[test]
     fn a_slow_request_is_one_line_with_its_cause() {
-        let json = r#"{"silent": [3], "slowest": [], "requests": [{"age_ms": 4000, "time_us": 412000, "command": "SET",
+        let json = r#"{"server": 1, "commands": {}, "silent": [3], "slowest": [], "requests": [{
+            "server": 1, "stages_us": {}, "age_ms": 4000, "time_us": 412000, "command": "SET",
             "arguments": ["cart:81", "x"], "cause": "fsync on server 1", "cause_us": 398000}]}"#;
         let expected = "    4 s ago   412 ms  SET cart:81 x: 398 ms fsync on server 1\n\
             server 3 didn't answer: its requests are missing\n";

@@ -6,6 +6,7 @@ use std::{
     time::Duration,
 };
 
+use pontoon_admin::{Cause, Problem};
 use pontoon_cli_support::remote::{
     import::{fields, text},
     shards::{self, Shard},
@@ -13,7 +14,7 @@ use pontoon_cli_support::remote::{
 use pontoon_kv::Setting;
 use pontoon_resp::Reply;
 
-use super::{cluster::Cluster, diagnosis::Problem};
+use super::cluster::Cluster;
 
 /// Time limit for all answers of a shard.
 const TIMEOUT: Duration = Duration::from_secs(3);
@@ -57,7 +58,7 @@ pub fn find(shards: &[Shard]) -> Vec<Problem> {
             if let Some((other, _)) = known.iter().find(|(_, found)| found.get(name) != expected.get(name)) {
                 let sentence =
                     format!("The {noun} {name:?} differs between shard {first} and shard {other}.");
-                problems.push(Problem::current("shards-differ", sentence, remedy));
+                problems.push(Problem::new(Cause::ShardsDiffer, sentence, *remedy));
             }
         }
     }

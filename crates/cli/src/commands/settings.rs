@@ -5,10 +5,11 @@ use std::{
     time::{Duration, Instant},
 };
 
+use pontoon_admin::{ServerStatus, Upgrade, list_ids};
 use pontoon_cli_support::{
     args::CallArgs,
     remote::{
-        info::{self, Info, ask_all},
+        info::{self, ask_all},
         shards::{self, Shard},
     },
     terminal::{failure::Failure, output},
@@ -64,16 +65,17 @@ pub fn upgrade(args: CallArgs) -> Result<(), Failure> {
     in_all_shards(&args, None, |cluster| {
         let announced_by = Instant::now() + ANNOUNCEMENT_TIME;
         loop {
-            let Info { feature_level, upgrade, .. } = cluster.info()?;
-            match &*upgrade {
-                "none" => {
+            let ServerStatus { feature_level, upgrade, .. } = cluster.status()?;
+            match upgrade {
+                Upgrade::None => {
                     return Ok(format!(
                         "the cluster has feature level {feature_level}, the highest that its servers know\n"
                     ));
                 }
-                "ready" => drop(cluster.call(&["PONTOON", "UPGRADE"])?),
+                Upgrade::Ready => drop(cluster.call(&["PONTOON", "UPGRADE"])?),
                 _ if Instant::now() < announced_by => thread::sleep(POLL_INTERVAL),
-                servers => {
+                Upgrade::WaitsFor(servers) => {
+                    let servers = list_ids(&servers);
                     return Err(Failure::new(format_args!(
                         "not all servers have the new version: start it on server {servers}, or remove what no longer runs \
                          (`pontoon remove ID`)"

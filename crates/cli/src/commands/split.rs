@@ -1,15 +1,15 @@
 //! `pontoon split`: begins the split of a shard, and shows its progress. The servers do the rest.
 
 use std::{
-    collections::BTreeMap,
     thread,
     time::{Duration, Instant},
 };
 
+use pontoon_admin::{Member, MemberRole, ServerStatus};
 use pontoon_cli_support::{
     remote::{
         access::Access,
-        info::{ANSWER_TIMEOUT, Probe},
+        info::{ANSWER_TIMEOUT, Probe, STATUS},
         shards::{self, Shard},
     },
     terminal::{
@@ -18,26 +18,15 @@ use pontoon_cli_support::{
         progress::{Progress, Unit},
     },
 };
-use pontoon_resp::{
-    Reply,
-    cluster::{ShardId, Slot, SlotRange},
-};
+use pontoon_resp::cluster::{ShardId, Slot, SlotRange};
 
-use super::cluster::{Cluster, Member};
+use super::cluster::Cluster;
 use crate::args::SplitArgs;
 
 /// Time limit of each single request.
 const CALL_TIMEOUT: Duration = Duration::from_secs(10);
 /// Pause between two checks of the split.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
-
-/// The parent's state, as one of its servers has applied it.
-struct Parent {
-    applied: u64,
-    slots: SlotRange,
-    /// The first slot of the new shard, and the ids of its servers.
-    split: Option<(Slot, Vec<u64>)>,
-}
 
 pub fn run(args: SplitArgs) -> Result<(), Failure> {
     let deadline = Instant::now() + args.timeout.0;
@@ -53,19 +42,19 @@ pub fn run(args: SplitArgs) -> Result<(), Failure> {
     }
     // The given server may die, or become one of the new shard.
     let members = client(&shard).members()?;
-    let stays = |member: &Member| member.role != "for-split" && !member.client.is_empty();
+    let stays = |member: &Member| member.role != MemberRole::ForSplit && !member.client.is_empty();
     shard.servers.extend(members.into_iter().filter(stays).map(|member| member.client));
     shard.access.shard = Some(id);
     if args.cancel {
         return cancel(&shard);
     }
-    let in_progress = Parent::ask(&mut client(&shard))?.split.map(|(at, _)| at);
+    let in_progress = client(&shard).status()?.split.map(|split| split.at);
     let at = args.at.or(in_progress).or(shard.slots.middle()).ok_or_else(|| {
         Failure::new("nothing was done, because the shard has only one slot: spread its keys with other tags")
     })?;
     let mut first = client(&shard);
     first.call(&["PONTOON", "SPLIT", &at.to_string()])?;
-    let begun = Parent::ask(&mut first).map_or(0, |parent| parent.applied);
+    let begun = first.status().map_or(0, |parent| parent.applied_index);
     let progress = Progress::new("splitting", None, Unit::Items);
     await_that(&progress, deadline, || check_parent(&shard, at, begun))?;
     await_that(&progress, deadline, || {
@@ -91,12 +80,12 @@ fn print_result(lower: SlotRange, upper: SlotRange) {
 
 fn cancel(shard: &Shard) -> Result<(), Failure> {
     let mut parent = client(shard);
-    let Some((at, _)) = Parent::ask(&mut parent)?.split else {
+    let Some(at) = parent.status()?.split.map(|split| split.at) else {
         output::print_line(format_args!("shard {} isn't being split", shard.id()));
         return Ok(());
     };
     parent.call(&["PONTOON", "SPLIT", "CANCEL"])?;
-    if !Parent::ask(&mut parent)?.slots.contains(at) {
+    if !parent.status()?.slots.contains(at) {
         return Err(Failure::new(format_args!("too late: shard {at} exists, and shards never merge")));
     }
     output::print_line("the split is canceled: its servers wait for the next one, or for `pontoon remove`");
@@ -128,20 +117,18 @@ fn await_that(
 /// Returns the reason why the parent hasn't given up the slots yet. It had begun the split at the
 /// entry `begun`.
 fn check_parent(shard: &Shard, at: Slot, begun: u64) -> Result<Option<String>, Failure> {
-    let mut cluster = client(shard);
-    let (parent, members) =
-        match Parent::ask(&mut cluster).and_then(|parent| Ok((parent, cluster.members()?))) {
-            Ok(answers) => answers,
-            Err(failure) => return Ok(Some(failure.to_string())),
-        };
+    let parent = match client(shard).status() {
+        Ok(parent) => parent,
+        Err(failure) => return Ok(Some(failure.to_string())),
+    };
     match parent.split {
         _ if !parent.slots.contains(at) => Ok(None),
-        Some((slot, servers)) if slot == at => {
-            let new = members.iter().filter(|member| servers.contains(&member.id));
-            let states = new.map(|server| describe(server, parent.applied, &shard.access));
+        Some(split) if split.at == at => {
+            let new = parent.members.iter().filter(|member| split.servers.contains(&member.id));
+            let states = new.map(|server| describe(server, parent.applied_index, &shard.access));
             Ok(Some(states.collect::<Vec<_>>().join(", ")))
         }
-        _ if parent.applied < begun => Ok(Some("a server of the shard lags".to_string())),
+        _ if parent.applied_index < begun => Ok(Some("a server of the shard lags".to_string())),
         _ => Err(Failure::new(
             "nothing has changed: the split was canceled, or one of its servers was removed or replaced; run \
              this command again",
@@ -152,9 +139,9 @@ fn check_parent(shard: &Shard, at: Slot, begun: u64) -> Result<Option<String>, F
 /// Describes a new server's progress. The parent has applied `wanted` entries.
 fn describe(server: &Member, wanted: u64, access: &Access) -> String {
     let (id, access) = (server.id, Access { shard: None, ..access.clone() });
-    match Probe::new(server.client.clone(), access).info(ANSWER_TIMEOUT) {
-        Ok(info) if info.applied_index >= wanted => format!("server {id} has the data"),
-        Ok(info) => format!("server {id} lacks {} entries", wanted - info.applied_index),
+    match Probe::new(server.client.clone(), access).ask::<ServerStatus>(STATUS, ANSWER_TIMEOUT) {
+        Ok(status) if status.applied_index >= wanted => format!("server {id} has the data"),
+        Ok(status) => format!("server {id} lacks {} entries", wanted - status.applied_index),
         // A new member accepts no clients before it has caught up.
         Err(_) => format!("server {id} copies the data, or doesn't run"),
     }
@@ -165,7 +152,7 @@ fn check_child(parent: &Shard, child: ShardId) -> Result<(), Failure> {
     let all = shards::find(&parent.servers, &parent.access, Instant::now() + CALL_TIMEOUT)?;
     let child = all.iter().find(|shard| shard.id() == child);
     let child = child.ok_or_else(|| Failure::new("a server of the shard lags"))?;
-    if fields(&mut client(child))?.get("raft_leader").is_none_or(String::is_empty) {
+    if client(child).status()?.leader.is_none() {
         return Err(Failure::new("the new shard has no leader"));
     }
     let is_left = |member: &Member| child.servers.contains(&member.client);
@@ -173,27 +160,4 @@ fn check_child(parent: &Shard, child: ShardId) -> Result<(), Failure> {
         true => Err(Failure::new("the new servers are leaving the old shard")),
         false => Ok(()),
     }
-}
-
-impl Parent {
-    fn ask(cluster: &mut Cluster) -> Result<Parent, Failure> {
-        let fields = fields(cluster)?;
-        let field = |name: &str| fields.get(name).map_or("", String::as_str);
-        let servers = field("raft_split_servers").split(',').filter_map(|id| id.parse().ok());
-        Ok(Parent {
-            applied: field("raft_applied_index").parse().unwrap_or(0),
-            slots: field("raft_slots").parse().unwrap_or(SlotRange::ALL),
-            split: field("raft_split_slot").parse().ok().map(|at| (at, servers.collect())),
-        })
-    }
-}
-
-/// The fields of a server's `INFO raft`.
-fn fields(cluster: &mut Cluster) -> Result<BTreeMap<String, String>, Failure> {
-    let (Reply::Bytes(text) | Reply::Verbatim(text)) = cluster.call(&["INFO", "raft"])? else {
-        return Err(Failure::new("the server's INFO isn't text"));
-    };
-    let text = String::from_utf8_lossy(&text);
-    let pairs = text.lines().filter_map(|line| line.split_once(':'));
-    Ok(pairs.map(|(name, value)| (name.to_string(), value.to_string())).collect())
 }

@@ -6,11 +6,12 @@ use std::{
 };
 
 use crossbeam_channel::{Receiver, bounded};
+use pontoon_admin::ServerStatus;
 use pontoon_cli_support::{
     login::Login,
     remote::{
         access::Access,
-        info::{Info, Probe},
+        info::{Probe, STATUS},
     },
     terminal::failure::Failure,
 };
@@ -24,7 +25,7 @@ const INTERVAL: Duration = Duration::from_millis(200);
 const TIMEOUT: Duration = Duration::from_secs(1);
 
 /// A server and its state. `None`: the server doesn't reply.
-pub type Observation = (u64, Option<Info>);
+pub type Observation = (u64, Option<ServerStatus>);
 
 /// Observes each server on a separate thread. The threads end when the receiver is dropped.
 pub fn start(plan: &Plan) -> Result<Receiver<Observation>, Failure> {
@@ -36,7 +37,7 @@ pub fn start(plan: &Plan) -> Result<Receiver<Observation>, Failure> {
         let observe = move || {
             loop {
                 let asked = Instant::now();
-                if sender.send((node, probe.info(TIMEOUT).ok())).is_err() {
+                if sender.send((node, probe.ask(STATUS, TIMEOUT).ok())).is_err() {
                     return;
                 }
                 thread::sleep(INTERVAL.saturating_sub(asked.elapsed()));

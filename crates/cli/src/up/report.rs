@@ -10,8 +10,9 @@ use std::{
     time::{Duration, Instant},
 };
 
+use pontoon_admin::{Role, ServerStatus};
 use pontoon_cli_support::{
-    remote::info::{self, Info},
+    remote::info,
     terminal::{failure::Failure, output},
 };
 use serde_json::json;
@@ -35,7 +36,7 @@ pub struct Report<'a> {
     /// The place for the line of JSON that replaces the welcome, until that line is written.
     json: Option<File>,
     /// The latest state of each server that replies.
-    infos: BTreeMap<u64, Info>,
+    infos: BTreeMap<u64, ServerStatus>,
     /// Servers that were restarted and don't work yet.
     returning: BTreeSet<u64>,
     /// Whether the cluster has been ready: it had a leader, and every running server replied.
@@ -72,7 +73,7 @@ pub fn take_stdout() -> Result<File, Failure> {
 }
 
 impl Shard {
-    fn find_leader(&mut self, now: Instant, infos: &BTreeMap<u64, Info>) -> Option<Leader> {
+    fn find_leader(&mut self, now: Instant, infos: &BTreeMap<u64, ServerStatus>) -> Option<Leader> {
         let own = || infos.iter().filter(|(node, _)| self.servers.contains(node));
         // A server that joined got its id from the cluster. This id can differ from its number in
         // `pontoon up`.
@@ -135,7 +136,7 @@ impl<'a> Report<'a> {
     }
 
     /// Notes a server's state. `None`: the server doesn't reply.
-    pub fn observe(&mut self, node: u64, info: Option<Info>) {
+    pub fn observe(&mut self, node: u64, info: Option<ServerStatus>) {
         match info {
             Some(info) => drop(self.infos.insert(node, info)),
             None => drop(self.infos.remove(&node)),
@@ -241,7 +242,8 @@ impl<'a> Report<'a> {
     fn print_returned(&mut self) {
         let infos = &self.infos;
         self.returning.retain(|node| {
-            let works = infos.get(node).is_some_and(|info| info.leader.is_some() || info.role == "leader");
+            let works =
+                infos.get(node).is_some_and(|info| info.leader.is_some() || info.role == Role::Leader);
             if works {
                 output::print_line(format_args!("server {node} is back"));
             }

@@ -34,7 +34,7 @@ use tokio::{sync::Mutex, time::timeout};
 
 use self::access::Sessions;
 pub(super) use self::access::Visitor;
-use crate::client::{Service, check_rights, survey};
+use crate::client::{Service, check_rights};
 
 /// Maximum length of a request's body. An escaped key takes up to five times its length.
 const BODY_BYTES_MAX: usize = 512 << 10;
@@ -147,12 +147,12 @@ async fn route(
         "/api/overview" if is_get => {
             require(&*user()?, &["pontoon", "doctor"])?;
             let after_ms = head.uri.query().and_then(|query| query.strip_prefix("after=")?.parse().ok());
-            cluster::overview(service, after_ms)
+            cluster::overview(service, after_ms).await
         }
         "/api/slow" if is_get => {
             let user = user()?;
             require(&user, &["pontoon", "slow"])?;
-            json!(survey::slow_requests(service, &user).await)
+            json!(service.slow_requests(&user).await)
         }
         "/api/cluster" if is_get => cluster::configuration(service, &*user()?).await,
         "/api/keys" | "/api/key" if is_post => {

@@ -2,7 +2,6 @@
 
 use std::time::Duration;
 
-use bytes::Bytes;
 use hyper::StatusCode;
 use pontoon_connection::reply;
 use pontoon_kv::Reply;
@@ -10,7 +9,7 @@ use pontoon_replica::{Answer, NotExecuted};
 use tokio::time::timeout;
 
 use super::Page;
-use crate::{client::Service, core::CoreHandle, diagnosis::cluster_health::ClusterHealth};
+use crate::{client::Service, core::CoreHandle};
 
 /// If the core loop is overdue by more than this, the server counts as stuck.
 const CORE_DELAY_MAX: Duration = Duration::from_secs(10);
@@ -48,20 +47,10 @@ pub(super) async fn readyz(service: &Service) -> Page {
     unavailable(reason)
 }
 
-/// Reports whether all servers work, and whether the cluster would survive the failure of one. Only
-/// the leader knows this, so the other servers ask all members.
+/// Reports the leader's verdict.
 pub(super) async fn clusterz(service: &Service) -> Page {
-    let answers = match ClusterHealth::now(&service.core, &service.history) {
-        Some(health) => vec![health.to_answer()],
-        None => {
-            service.members.ask(vec![Bytes::from_static(b"PONTOON"), Bytes::from_static(b"HEALTH")]).await
-        }
-    };
-    match ClusterHealth::find(&answers) {
-        Some((true, sentence)) => ok(sentence),
-        Some((false, sentence)) => unavailable(sentence),
-        None => unavailable("no leader answers"),
-    }
+    let health = service.survey.health().await;
+    if health.is_healthy() { ok(health.to_string()) } else { unavailable(health.to_string()) }
 }
 
 fn ok(text: impl Into<String>) -> Page {

@@ -2,23 +2,25 @@
 
 use std::time::{SystemTime, UNIX_EPOCH};
 
-use pontoon_replica::Role;
+use pontoon_admin::{Role, ServerStatus, Verdict};
 use pontoon_resp::cluster::SlotRange;
 
 use crate::{
-    client::{Service, archive},
-    diagnosis::cluster_health::ClusterHealth,
+    client::Service,
+    diagnosis::{health, status},
     stats::{Disk, Exposition, label, process},
 };
 
 pub(super) fn text(service: &Service) -> String {
-    let slots = Some(service.core.members().slots).filter(|slots| *slots != SlotRange::ALL);
+    let status = status::of_server(&service.core, &service.settings);
+    let slots = Some(status.slots).filter(|slots| *slots != SlotRange::ALL);
     let shard = slots.map(|slots| label("shard", slots.shard()));
     let mut exposition = Exposition::new(shard.unwrap_or_default());
     add_requests(&mut exposition, service);
     add_clients(&mut exposition, service);
-    add_cluster(&mut exposition, service);
-    add_shard(&mut exposition, service, slots);
+    add_cluster(&mut exposition, service, &status);
+    add_health(&mut exposition, service, &status);
+    add_shard(&mut exposition, &status, slots);
     add_disk(&mut exposition, service);
     add_process(&mut exposition, service);
     exposition.into_text()
@@ -77,9 +79,9 @@ fn add_clients(exposition: &mut Exposition, service: &Service) {
     );
 }
 
-fn add_cluster(exposition: &mut Exposition, service: &Service) {
+fn add_cluster(exposition: &mut Exposition, service: &Service, status: &ServerStatus) {
     let (metrics, replica) = (service.core.metrics(), service.core.status().replica);
-    let leads = u32::from(replica.role == Role::Leader);
+    let leads = u32::from(status.role == Role::Leader);
     exposition.gauge(
         "pontoon_has_leader",
         "Whether this server knows a leader.",
@@ -93,9 +95,10 @@ fn add_cluster(exposition: &mut Exposition, service: &Service) {
         "Cluster clock, by which keys expire, minus this server's own clock.",
         cluster_clock - seconds(SystemTime::now()),
     );
-    exposition.gauge("pontoon_raft_term", "Number of the present leadership.", replica.term.0);
-    exposition.gauge("pontoon_raft_commit_index", "The last log entry on a majority.", replica.commit.0);
-    exposition.gauge("pontoon_raft_applied_index", "The last executed log entry.", replica.applied.0);
+    exposition.gauge("pontoon_raft_term", "Number of the present leadership.", status.term);
+    exposition.gauge("pontoon_raft_last_index", "The last entry in this server's log.", status.last_index);
+    exposition.gauge("pontoon_raft_commit_index", "The last log entry on a majority.", status.commit_index);
+    exposition.gauge("pontoon_raft_applied_index", "The last executed log entry.", status.applied_index);
     exposition.counter(
         "pontoon_leader_changes_total",
         "Leaders that this server has seen.",
@@ -105,30 +108,6 @@ fn add_cluster(exposition: &mut Exposition, service: &Service) {
     let members = [("voter", replica.membership.voters.len()), ("learner", learners)];
     let members = members.map(|(role, count)| (label("role", role), count));
     exposition.gauges("pontoon_members", "Servers of the cluster.", members);
-
-    exposition.gauges(
-        "pontoon_failures_survived",
-        "Servers that can fail now without stopping writes. Only the leader has this figure.",
-        ClusterHealth::now(&service.core, &service.history)
-            .map(|health| (Vec::new(), health.failures_survived)),
-    );
-    // Only the leader knows which members answer. On other servers, this list is empty.
-    let followers = service.core.health().into_iter().flat_map(|health| health.members);
-    let followers: Vec<_> = followers.filter(|member| member.node != service.settings.node).collect();
-    let of_member = |value: fn(&pontoon_replica::MemberHealth, u64) -> u64| {
-        let last = replica.last.0;
-        followers.iter().map(move |other| (label("member", other.node), value(other, last)))
-    };
-    exposition.gauges(
-        "pontoon_member_up",
-        "Whether another server answers. Only the leader has this figure.",
-        of_member(|other, _| u64::from(other.applied.is_some())),
-    );
-    exposition.gauges(
-        "pontoon_member_lag_entries",
-        "Log entries that another server still lacks. Only the leader has this figure.",
-        of_member(|other, last| last.saturating_sub(other.stored.0)),
-    );
     exposition.histograms(
         "pontoon_core_late_seconds",
         "Delay of the core loop's clock ticks: high if the processors are busy.",
@@ -136,19 +115,78 @@ fn add_cluster(exposition: &mut Exposition, service: &Service) {
     );
 }
 
+/// Adds the leader's verdict. The alerts treat its absence as bad news.
+fn add_health(exposition: &mut Exposition, service: &Service, status: &ServerStatus) {
+    let health = health::of_leader(&service.core);
+    let health = health.as_ref();
+    let members = || health.into_iter().flat_map(|health| &health.members);
+    let link = |from: u64, to: u64| [label("from", from), label("to", to)].concat();
+    exposition.gauges(
+        "pontoon_healthy",
+        "Whether the verdict is healthy. Only the leader has this figure.",
+        health.map(|health| (Vec::new(), u32::from(health.is_healthy()))),
+    );
+    exposition.gauges(
+        "pontoon_has_quorum",
+        "Whether writes reach a majority. Only the leader has this figure.",
+        health.map(|health| (Vec::new(), u32::from(health.verdict != Verdict::Unhealthy))),
+    );
+    exposition.gauges(
+        "pontoon_failures_survived",
+        "Servers that can fail now without stopping writes. Only the leader has this figure.",
+        health.map(|health| (Vec::new(), health.failures_survived)),
+    );
+    exposition.gauges(
+        "pontoon_member_up",
+        "Whether a server works, so that it has no fault. Only the leader has this figure.",
+        members().map(|member| (label("member", member.id), u32::from(member.fault.is_none()))),
+    );
+    exposition.gauges(
+        "pontoon_member_fault",
+        "1 for each server that doesn't work, with the reason. Only the leader has this figure.",
+        members().filter_map(|member| {
+            Some(([label("member", member.id), label("fault", member.fault?)].concat(), 1))
+        }),
+    );
+    exposition.gauges(
+        "pontoon_member_slow",
+        "1 for each server that is several times slower than the others. Only the leader has this figure.",
+        members().filter_map(|member| {
+            Some(([label("member", member.id), label("part", member.slowness?.part)].concat(), 1))
+        }),
+    );
+    exposition.gauges(
+        "pontoon_member_lag_entries",
+        "Log entries that a server has yet to store. Only the leader has this figure.",
+        members().map(|member| {
+            (label("member", member.id), status.last_index.saturating_sub(member.stored_index))
+        }),
+    );
+    exposition.gauges(
+        "pontoon_link_broken",
+        "1 for each link that fails although both servers run. Only the leader has this figure.",
+        health
+            .into_iter()
+            .flat_map(|health| &health.broken_links)
+            .map(|broken| (link(broken.from, broken.to), 1)),
+    );
+    exposition.gauges(
+        "pontoon_link_round_trip_seconds",
+        "Round-trip time of each link that works. Only the leader has this figure.",
+        members().flat_map(|member| {
+            member.round_trips_us.iter().map(|(to, us)| (link(member.id, *to), *us as f64 / 1e6))
+        }),
+    );
+}
+
 /// `slots` is `None` if the cluster has only this shard.
-fn add_shard(exposition: &mut Exposition, service: &Service, slots: Option<SlotRange>) {
+fn add_shard(exposition: &mut Exposition, status: &ServerStatus, slots: Option<SlotRange>) {
     exposition.gauges(
         "pontoon_shard_slots",
         "Slots of this server's shard. Only a cluster with several shards has this figure.",
         slots.map(|slots| (Vec::new(), u32::from(slots.last.number() - slots.first.number()) + 1)),
     );
-    let phase = service
-        .core
-        .members()
-        .split
-        .as_ref()
-        .map(|split| if split.cut.is_some() { "cut" } else { "copying" });
+    let phase = status.split.as_ref().map(|split| split.phase);
     exposition.gauges(
         "pontoon_split",
         "1 during a split: while its servers copy the shard, or while writes are held.",
@@ -201,7 +239,7 @@ fn add_disk(exposition: &mut Exposition, service: &Service) {
     exposition.gauges(
         "pontoon_archive_lag_seconds",
         "Age of the oldest log entry that the archive can't restore. Missing without an archiver.",
-        archive::state(service).map(|archive| (Vec::new(), archive.lag.as_secs_f64())),
+        service.survey.archive.state().map(|archive| (Vec::new(), archive.lag.as_secs_f64())),
     );
     exposition.gauges(
         "pontoon_archive_gap_timestamp_seconds",

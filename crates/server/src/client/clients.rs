@@ -4,6 +4,7 @@ use std::{collections::BTreeMap, net::SocketAddr, ops::Deref, sync::Arc, time::D
 
 use bytes::Bytes;
 use parking_lot::{Mutex, MutexGuard};
+use pontoon_admin::Proxy;
 use pontoon_connection::{notify::Mailbox, protocol::Announcement};
 use pontoon_kv::Database;
 use pontoon_resp::{Protocol, Reply};
@@ -139,7 +140,7 @@ impl Clients {
     }
 
     /// The proxies that send heartbeats, in the order of their names.
-    pub(crate) fn proxies(&self) -> Vec<Announcement> {
+    pub(crate) fn proxies(&self) -> Vec<Proxy> {
         // A proxy has a connection for each name under which it knows this server.
         let mut proxies = BTreeMap::new();
         for client in self.list() {
@@ -148,7 +149,7 @@ impl Clients {
                 *proxies.entry(name).or_default() |= is_route;
             }
         }
-        proxies.into_iter().map(|(name, is_route)| Announcement { name, is_route }).collect()
+        proxies.into_iter().map(|(name, is_route)| Proxy { name, is_route }).collect()
     }
 
     /// Makes a client's connection close, and removes the client from the list.

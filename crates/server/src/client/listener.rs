@@ -20,7 +20,6 @@ use tokio::{
 
 use self::port::Port;
 use super::{
-    command::member_queries,
     connection,
     service::Service,
     tls::{Tls, TlsError},
@@ -106,7 +105,7 @@ impl Listener {
         // An error means that the sender was dropped, which is a stop as well.
         let mut stopped = pin!(async move { drop(stop.wait_for(|stop| *stop).await) });
         let mut measuring = pin!(service.statistics.measure_rate(&service.core));
-        let mut answering = pin!(member_queries::serve(service.clone()));
+        let mut answering = pin!(service.answer_members());
         let mut reporting = pin!(super::command::report_subscriptions(&service));
         let mut following_files = pin!(wait(self.tls.map(Tls::follow_files)));
         let (mut port, mut notices) = (self.port, service.core.notices());

@@ -15,11 +15,9 @@
 //! - `clients` lists all connections, for `CLIENT LIST`.
 //! - `moving` sends clients to another server before a planned stop.
 //! - `access_log` records refused logins and requests, for `ACL LOG`.
-//! - `archive` measures the lag of the cluster's archive.
-//! - `survey` collects the figures of all members, and `rights` says which keys a user may see.
+//! - `rights` says which keys a user may see.
 
 mod access_log;
-pub(crate) mod archive;
 mod clients;
 mod command;
 mod connection;
@@ -31,12 +29,11 @@ pub(crate) mod rights;
 mod service;
 mod state;
 mod statistics;
-pub(crate) mod survey;
 mod tls;
 
 use pontoon_connection::reply;
 
-pub(crate) use command::{announce_leaders, check_rights, member_role, tracking::expire_caches};
+pub(crate) use command::{announce_leaders, check_rights, tracking::expire_caches};
 pub use listener::{BindError, Listener};
 pub(crate) use moving::{move_clients, redirect_clients};
 pub use service::Service;

@@ -6,18 +6,22 @@ use std::{
     time::{Instant, SystemTime, UNIX_EPOCH},
 };
 
-use pontoon_connection::protocol::{Announcement, Role, Status};
-use pontoon_kv::{ClusterId, ClusterMode, Keyspace, Limits, Slot, acl::Users};
+use pontoon_admin::{Proxy, SlowReport};
+use pontoon_connection::protocol::{Role, Status};
+use pontoon_kv::{
+    ClusterId, ClusterMode, Keyspace, Limits, Slot,
+    acl::{User, Users},
+};
 use pontoon_replica::Directory;
 
 use super::{
     Listener,
     access_log::AccessLog,
-    archive::OldestUnarchived,
     clients::Clients,
-    command::{Adjustable, member_queries::MemberQueries},
+    command::{self, Adjustable},
     listener::connections_max,
     monitors::Monitors,
+    rights,
     statistics::Statistics,
     tls::Tls,
 };
@@ -26,8 +30,9 @@ use crate::{
     core::{
         CoreHandle,
         admission::{ADMITTED_BYTES_MAX, Admission},
+        member_queries::MemberQueries,
     },
-    diagnosis::{history::History, slow_log::SlowLog},
+    diagnosis::{sampler::ClientPort, slow, slow_log::SlowLog, survey::Survey},
     net::{log_throttle::LogThrottle, unauthenticated::UnauthenticatedList},
     peer::Peers,
     workers::{OnDemand, PinView},
@@ -52,8 +57,7 @@ pub struct Service {
     pub(crate) statistics: Statistics,
     pub(crate) slow_log: SlowLog,
     pub(crate) monitors: Arc<Monitors>,
-    pub(crate) history: History,
-    pub(crate) oldest_unarchived: OldestUnarchived,
+    pub(crate) survey: Arc<Survey>,
     pub(crate) clients: Arc<Clients>,
     pub(crate) members: Arc<MemberQueries>,
     /// Settings that clients may change (`CONFIG SET`).
@@ -81,11 +85,12 @@ impl Service {
         keyspaces: Arc<OnDemand<Vec<Keyspace>>>,
     ) -> Arc<Service> {
         let first_question = UNIX_EPOCH.elapsed().map_or(0, |time| time.as_micros() as u64);
-        let members = MemberQueries::new(core.clone(), settings.node, first_question);
+        let members = Arc::new(MemberQueries::new(core.clone(), settings.node, first_question));
         core.memory().set_share(settings.client_memory_bytes_max);
         let service = Arc::new(Service {
             admission: Admission::new(ADMITTED_BYTES_MAX, settings.request_timeout),
-            members: Arc::new(members),
+            survey: Arc::new(Survey::new(core.clone(), settings.clone(), members.clone())),
+            members,
             core,
             peers: OnceLock::new(),
             digests,
@@ -94,8 +99,6 @@ impl Service {
             statistics: Statistics::default(),
             slow_log: SlowLog::default(),
             monitors: Arc::default(),
-            history: History::default(),
-            oldest_unarchived: OldestUnarchived::default(),
             clients: Arc::default(),
             access_log: AccessLog::default(),
             adjustable: Adjustable::default(),
@@ -169,7 +172,7 @@ impl Service {
     }
 
     /// The proxies that have sent this server a heartbeat in the last 10 s, sorted by name.
-    pub fn proxies(&self) -> Vec<Announcement> {
+    pub fn proxies(&self) -> Vec<Proxy> {
         self.clients.proxies()
     }
 
@@ -197,6 +200,40 @@ impl Service {
             connections: self.clients.len() as u64,
             connections_max,
         }
+    }
+
+    /// The figures of the client port, for a sample.
+    pub(crate) fn client_port(&self) -> ClientPort {
+        ClientPort {
+            uptime: self.started.elapsed(),
+            clients: self.clients.len(),
+            proxies: self.proxies(),
+            certificate_expiry: self.tls.as_ref().and_then(|tls| tls.expiry()),
+        }
+    }
+
+    /// Asks all members for their slow requests. Only a user who may read all keys gets the
+    /// arguments: the slow log cuts long words, so nobody can tell whose keys they were.
+    pub(crate) async fn slow_requests(&self, user: &User) -> SlowReport {
+        let mut report = self.survey.slow_requests(self.own_slow_requests()).await;
+        if !rights::may_see_arguments(user) {
+            report.hide_arguments();
+        }
+        report
+    }
+
+    fn own_slow_requests(&self) -> SlowReport {
+        let totals = self.statistics.now(&self.core).requests;
+        slow::own(self.settings.node.0, &self.core, &self.survey.history.frames(), &self.slow_log, totals)
+    }
+
+    /// Answers the questions of other members, as long as the server runs.
+    pub(super) async fn answer_members(&self) {
+        let answer = |words: &[_]| {
+            let figures = self.survey.answer(words, || self.own_slow_requests());
+            figures.or_else(|| command::answer_member(words, self))
+        };
+        self.members.serve(answer).await;
     }
 
     /// Logs the reason why the server closed a client's connection.

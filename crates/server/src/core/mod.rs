@@ -4,11 +4,13 @@
 //! - `handle` connects the core with client connections, and with the threads that work for it.
 //! - [`reactor`] is the event loop of a network thread.
 //! - `admission` limits the large writes in flight, and `memory` the memory of all connections.
+//! - `member_queries` sends questions to the other members, and collects their answers.
 
 pub(crate) mod admission;
 mod committed;
 pub(crate) mod handle;
 mod inbox;
+pub(crate) mod member_queries;
 pub(crate) mod memory;
 pub mod reactor;
 

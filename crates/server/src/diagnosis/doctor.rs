@@ -1,18 +1,25 @@
 //! Finds the problems of a cluster, for `pontoon doctor`, `pontoon status` and the console.
 //!
+//! Faults of servers and links come from the leader's verdict: see `verdict`. The rules here only
+//! add problems that don't decide about health.
+//!
 //! A figure such as the time of an fsync is a problem only if it's bad in [`STREAK`] samples in a
 //! row. Every machine has a bad second now and then.
 
 mod archive;
 mod leadership;
+mod verdict;
 
-use std::{sync::Arc, time::Duration};
+use std::{
+    sync::Arc,
+    time::{Duration, Instant},
+};
 
-use serde::Serialize;
+use pontoon_admin::{Cause, Fault, Health, Member, Part, Problem};
 
 pub(crate) use self::archive::ArchiveState;
 use super::{
-    history::{Frame, HISTORY_TIME, Leadership, SILENT_FRAMES, Sample},
+    history::{Frame, HISTORY_TIME, SAMPLE_INTERVAL, Sample},
     platform::Platform,
 };
 
@@ -24,7 +31,6 @@ const FSYNC_US_MAX: u64 = 20_000;
 const LATE_US_MAX: u64 = 25_000;
 const ROUND_TRIP_US_MAX: u64 = 100_000;
 const APPLY_WAIT_US_MAX: u64 = 250_000;
-const LAG_MS_MAX: u64 = 5_000;
 const DISK_READS_MAX: u64 = 100;
 const CLOCK_OFFSET_MS_MAX: u64 = 1_000;
 /// The next three limits are those of the alerts in `packaging/alerts.yaml`.
@@ -33,64 +39,85 @@ const BACKUP_AGE_S_MAX: u64 = 26 * 3600;
 const CERTIFICATE_LEFT_S_MIN: u64 = 14 * DAY_S;
 const DAY_S: u64 = 24 * 3600;
 
-/// A problem, with a command that helps.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
-pub(crate) struct Problem {
-    /// A fixed name for programs, such as `slow-disk`.
-    pub(crate) cause: &'static str,
-    /// `None`: the problem concerns the whole cluster.
-    pub(crate) server: Option<u64>,
-    pub(crate) sentence: String,
-    pub(crate) command: String,
-    /// Whether the problem was seen in the last 15 minutes, but not lately.
-    pub(crate) is_past: bool,
+/// All that one server knows about its cluster.
+#[derive(Clone, Copy)]
+pub(crate) struct Case<'a> {
+    /// The server that has collected the frames.
+    pub(crate) own: u64,
+    pub(crate) now: Instant,
+    pub(crate) health: &'a Health,
+    pub(crate) members: &'a [Member],
+    /// Empty in a server's first second.
+    pub(crate) frames: &'a [Arc<Frame>],
+    /// `None`: the cluster has never had a backup.
+    pub(crate) backup_age_s: Option<u64>,
+    pub(crate) archive: Option<ArchiveState>,
 }
 
-/// Returns the problems that the frames of server `own` show, the current ones first.
-/// `backup_age_s` is `None` if the cluster has never had a backup.
-pub(crate) fn examine(own: u64, frames: &[Arc<Frame>], backup_age_s: Option<u64>) -> Vec<Problem> {
-    let Some(latest) = frames.last() else { return Vec::new() };
-    let mut problems = of_cluster(own, frames, latest, backup_age_s);
-    for &server in latest.members.keys() {
-        let patient = Patient { own, server, frames, latest };
-        let rules = [
-            Patient::silent,
-            Patient::crashed,
-            Patient::cut_off,
-            Patient::behind,
-            Patient::slow_disk,
-            Patient::little_memory,
-            Patient::low_memory_limit,
-            Patient::little_processor_time,
-            Patient::slow_link,
-            Patient::write_stalls,
-            Patient::wrong_clock,
-            Patient::damaged_keys,
-            Patient::filling_disk,
-            Patient::expiring_certificate,
-        ];
-        problems.extend(rules.iter().filter_map(|rule| rule(&patient)));
+impl Case<'_> {
+    /// Returns the problems, the current ones first.
+    pub(crate) fn examine(&self) -> Vec<Problem> {
+        let mut found = match self.health.leader {
+            Some(_) => verdict::explain(self),
+            None => leadership::no_leader(self),
+        };
+        found.extend(self.archive.into_iter().flat_map(ArchiveState::problems));
+        if let Some(latest) = self.frames.last() {
+            found.extend(of_cluster(self, latest));
+            for &server in latest.members.keys() {
+                found.extend(Patient { case: self, server, latest }.examine());
+            }
+        }
+        found.extend(verdict::past(self));
+        Problem::distinct(found)
     }
-    problems.sort_by_key(|problem| problem.is_past);
-    problems
+
+    fn member(&self, server: u64) -> Option<&Member> {
+        self.members.iter().find(|member| member.id == server)
+    }
+
+    fn last_sample(&self, server: u64) -> Option<&Sample> {
+        self.frames.iter().rev().find_map(|frame| frame.get(server))
+    }
+
+    /// The number of the latest frames that lack a member's sample.
+    fn missing_samples(&self, server: u64) -> usize {
+        self.frames.iter().rev().take_while(|frame| matches!(frame.members.get(&server), Some(None))).count()
+    }
+
+    /// The platform of a server. If it's unknown, it's probably that of this server.
+    fn platform(&self, server: u64) -> &Platform {
+        match (self.last_sample(server), self.last_sample(self.own)) {
+            (Some(sample), _) => &sample.platform,
+            (None, Some(own)) if !matches!(own.platform, Platform::File(_)) => &own.platform,
+            _ => &Platform::Other,
+        }
+    }
+
+    fn log_command(&self, server: u64) -> String {
+        self.platform(server).log_command(self.member(server).map_or("", |member| &member.client))
+    }
+
+    /// The host at which other members reach a server.
+    fn host(&self, server: u64) -> &str {
+        self.member(server).map_or("HOST", Member::host)
+    }
+
+    /// A command of `pontoon` for this cluster. Without `--servers`, it would go to whatever runs
+    /// on the default ports of the operator's machine.
+    fn pontoon(&self, arguments: &str) -> String {
+        match self.member(self.own).filter(|own| !own.client.is_empty()) {
+            Some(own) => format!("pontoon {arguments} --servers {}", own.client),
+            None => format!("pontoon {arguments}"),
+        }
+    }
 }
 
-/// Returns the servers for which [`examine`] reports `behind` as a current problem.
-pub(crate) fn servers_behind(own: u64, frames: &[Arc<Frame>]) -> Vec<u64> {
-    let Some(latest) = frames.last() else { return Vec::new() };
-    let problems =
-        latest.members.keys().filter_map(|&server| Patient { own, server, frames, latest }.behind());
-    problems.filter(|problem| !problem.is_past).filter_map(|problem| problem.server).collect()
-}
-
-fn of_cluster(own: u64, frames: &[Arc<Frame>], latest: &Frame, backup_age_s: Option<u64>) -> Vec<Problem> {
-    let mut problems = Vec::new();
-    problems.extend(leadership::no_leader(own, frames, latest));
-    problems.extend(leadership::elections(own, frames, latest));
-    let mut add = |cause, sentence, command, is_past| {
-        problems.push(Problem { cause, server: None, sentence, command, is_past });
-    };
-    let pontoon = |arguments| pontoon_at(latest.get(own), arguments);
+fn of_cluster(case: &Case, latest: &Frame) -> Vec<Problem> {
+    let Case { own, frames, backup_age_s, .. } = *case;
+    let mut problems = Vec::from_iter(leadership::elections(case, latest));
+    let mut add =
+        |cause, sentence, arguments| problems.push(Problem::new(cause, sentence, case.pontoon(arguments)));
     if let Some((_, leader)) =
         latest.leader().filter(|(_, leader)| leader.clock_ahead_ms >= CLOCK_AHEAD_MS_MAX)
     {
@@ -98,7 +125,7 @@ fn of_cluster(own: u64, frames: &[Arc<Frame>], latest: &Frame, backup_age_s: Opt
         let sentence = format!(
             "The cluster's time is {ahead} ahead of the servers' clocks: if these are right, reset it."
         );
-        add("time-ahead", sentence, pontoon("reset-clock"), false);
+        add(Cause::TimeAhead, sentence, "reset-clock");
     }
     let cut_at = |frame: &Arc<Frame>| frame.get(own)?.cut_at;
     let held = frames.iter().rev().map_while(cut_at).count();
@@ -106,7 +133,7 @@ fn of_cluster(own: u64, frames: &[Arc<Frame>], latest: &Frame, backup_age_s: Opt
         let sentence = format!(
             "The split at slot {at} has held writes for {held} s: its shard needs a majority to end it."
         );
-        add("hanging-split", sentence, pontoon("status"), false);
+        add(Cause::HangingSplit, sentence, "status");
     }
     let uptime_s = latest.samples().map(|sample| sample.uptime_s).max().unwrap_or(0);
     if backup_age_s.unwrap_or(uptime_s) > BACKUP_AGE_S_MAX {
@@ -114,31 +141,15 @@ fn of_cluster(own: u64, frames: &[Arc<Frame>], latest: &Frame, backup_age_s: Opt
             Some(age_s) => format!("The last backup is {} old.", span(Duration::from_secs(age_s))),
             None => "The cluster has never had a backup.".into(),
         };
-        add("old-backup", sentence, pontoon("backup pontoon.backup"), false);
+        add(Cause::OldBackup, sentence, "backup pontoon.backup");
     }
     problems
 }
 
-/// A command of `pontoon` for this cluster. Without `--servers`, it would go to whatever runs on
-/// the default ports of the operator's machine.
-fn pontoon_at(server: Option<&Sample>, arguments: &str) -> String {
-    match server.filter(|server| !server.address.is_empty()) {
-        Some(server) => format!("pontoon {arguments} --servers {}", server.address),
-        None => format!("pontoon {arguments}"),
-    }
-}
-
-/// The platform of a server, and its address for clients.
-fn home(server: Option<&Sample>) -> (Platform, &str) {
-    server.map_or((Platform::Other, ""), |server| (server.platform, &server.address))
-}
-
 /// One server under examination.
 struct Patient<'a> {
-    /// The server that has collected the frames.
-    own: u64,
+    case: &'a Case<'a>,
     server: u64,
-    frames: &'a [Arc<Frame>],
     latest: &'a Frame,
 }
 
@@ -150,28 +161,57 @@ struct Streak {
 }
 
 impl Patient<'_> {
-    fn silent(&self) -> Option<Problem> {
-        let is_silent =
-            |frame: &&Arc<Frame>| frame.members.contains_key(&self.server) && !frame.is_up(self.server);
-        let frames = self.frames.iter().rev().take_while(is_silent).count();
-        let (own, server) = (self.own, self.server);
-        if let Some(successor) = self.latest.successors.get(&server) {
-            let text = format!("Server {successor} replaces server {server}: stop no server until it votes");
-            return Some(self.problem("replaced", text, &self.pontoon("wait --timeout 10m"), None));
-        }
-        let text = match self.latest.leader() {
-            Some(_) => format!("Server {server} doesn't answer: start it, or replace it"),
-            // The others may be well, and only this server cut off.
-            None => format!("Server {server} doesn't answer server {own}: start it, or check the network"),
+    fn examine(&self) -> Vec<Problem> {
+        let rules = [
+            Patient::no_sample,
+            Patient::crashed,
+            Patient::slow_disk,
+            Patient::little_memory,
+            Patient::low_memory_limit,
+            Patient::little_processor_time,
+            Patient::write_stalls,
+            Patient::wrong_clock,
+            Patient::damaged_keys,
+            Patient::filling_disk,
+            Patient::expiring_certificate,
+        ];
+        let links = self
+            .latest
+            .members
+            .keys()
+            .filter(|peer| **peer < self.server)
+            .filter_map(|peer| self.slow_link(*peer));
+        rules.iter().filter_map(|rule| rule(self)).chain(links).collect()
+    }
+
+    /// Finds a server about which the other rules know nothing, unless the verdict says why.
+    fn no_sample(&self) -> Option<Problem> {
+        let (Case { own, health, now, .. }, server) = (*self.case, self.server);
+        let is_explained = health.leader.is_none()
+            || health.fault(server).is_some()
+            || health.is_broken(own, server)
+            || health.is_broken(server, own);
+        let time = match () {
+            () if server == own => now - self.latest.at,
+            () if is_explained => return None,
+            () => SAMPLE_INTERVAL * self.case.missing_samples(server) as u32,
         };
-        let (platform, _) = home(self.last_sample(server).or(self.latest.get(own)));
-        (frames >= SILENT_FRAMES).then(|| self.problem("silent", text, platform.status_command(), None))
+        if time < SAMPLE_INTERVAL * STREAK as u32 {
+            return None;
+        }
+        let text = format!(
+            "Server {own} has had no metrics of server {server} for {}: that server may hang, or its link may be overloaded",
+            span(time)
+        );
+        Some(self.problem(Cause::NoSample, text, &self.case.log_command(server), None))
     }
 
     /// Finds a start after a crash. That's a past problem: while a server is down, it's silent.
     fn crashed(&self) -> Option<Problem> {
         let (mut count, mut last, mut uptime_s) = (0, None, u64::MAX);
-        for (at, sample) in self.frames.iter().filter_map(|frame| Some((frame.at, frame.get(self.server)?))) {
+        for (at, sample) in
+            self.case.frames.iter().filter_map(|frame| Some((frame.at, frame.get(self.server)?)))
+        {
             let is_new_run = sample.uptime_s < std::mem::replace(&mut uptime_s, sample.uptime_s);
             let age = (self.latest.at - at).saturating_add(Duration::from_secs(sample.uptime_s));
             if is_new_run && sample.follows_crash && age <= HISTORY_TIME {
@@ -188,38 +228,14 @@ impl Patient<'_> {
             ago(age)
         );
         let command = sample.platform.crash_command(&sample.address);
-        Some(Problem { is_past: true, ..self.problem("crashed", text, &command, None) })
-    }
-
-    /// Finds a server that answers this one, but not the leader.
-    fn cut_off(&self) -> Option<Problem> {
-        let is_cut_off = |frame: &&Arc<Frame>| {
-            let is_missed = |(id, leader): (u64, &Leadership)| {
-                id != self.server && !leader.lag_ms.contains_key(&self.server)
-            };
-            frame.get(self.server).is_some() && frame.leader().is_some_and(is_missed)
-        };
-        if self.frames.iter().rev().take_while(is_cut_off).count() < STREAK {
-            return None;
-        }
-        let (server, (leader, _)) = (self.server, self.latest.leader()?);
-        let text = format!("Server {server} runs, but server {leader}, which leads, gets no answer from it");
-        Some(self.problem("cut-off", text, &self.ping(leader), None))
-    }
-
-    fn behind(&self) -> Option<Problem> {
-        let streak =
-            self.streak(LAG_MS_MAX, |_, frame| frame.leader()?.1.lag_ms.get(&self.server).copied())?;
-        let (server, time) = (self.server, span(Duration::from_millis(streak.median)));
-        let text = format!("Server {server} is {time} behind: its clients wait until it has caught up");
-        Some(self.problem("behind", text, &self.pontoon("wait --timeout 10m"), Some(streak)))
+        Some(Problem { is_past: true, ..self.problem(Cause::Crashed, text, &command, None) })
     }
 
     fn slow_disk(&self) -> Option<Problem> {
         let streak = self.streak(FSYNC_US_MAX, |sample, _| sample.fsync_us)?;
         let time = span(Duration::from_micros(streak.median));
         let text = format!("Server {} has a slow disk: an fsync takes {time}", self.server);
-        Some(self.problem("slow-disk", text, "iostat -x 1", Some(streak)))
+        Some(self.problem(Cause::SlowDisk, text, "iostat -x 1", Some(streak)))
     }
 
     fn little_memory(&self) -> Option<Problem> {
@@ -227,7 +243,7 @@ impl Patient<'_> {
         let is_large = |sample: &Sample| sample.state_bytes > sample.store_bytes / 2;
         let streak =
             self.streak(DISK_READS_MAX, |sample, _| Some(sample.disk_reads).filter(|_| is_large(sample)))?;
-        let sample = self.last_sample(self.server)?;
+        let sample = self.case.last_sample(self.server)?;
         let text = format!(
             "Server {} has too little memory for the data in use: {} reads per second wait for its disk",
             self.server, streak.median
@@ -235,7 +251,7 @@ impl Patient<'_> {
         // The state store gets at least half of a server's memory.
         let gibibytes = sample.state_bytes.max(2 * sample.store_bytes).div_ceil(1 << 29);
         let command = format!("pontoon serve --memory-bytes {gibibytes}GiB ...");
-        Some(self.problem("little-memory", text, &command, Some(streak)))
+        Some(self.problem(Cause::LittleMemory, text, &command, Some(streak)))
     }
 
     fn low_memory_limit(&self) -> Option<Problem> {
@@ -250,7 +266,7 @@ impl Patient<'_> {
         );
         (1..needed)
             .contains(&usable)
-            .then(|| self.problem("low-memory-limit", text, &self.pontoon("config"), None))
+            .then(|| self.problem(Cause::LowMemoryLimit, text, &self.case.pontoon("config"), None))
     }
 
     fn little_processor_time(&self) -> Option<Problem> {
@@ -258,19 +274,32 @@ impl Patient<'_> {
         let time = span(Duration::from_micros(streak.median));
         let text =
             format!("Server {} gets too little processor time: its work starts {time} late", self.server);
-        Some(self.problem("little-processor-time", text, "top", Some(streak)))
+        Some(self.problem(Cause::LittleProcessorTime, text, "top", Some(streak)))
     }
 
-    fn slow_link(&self) -> Option<Problem> {
-        // A busy server answers late over any link. Four threads take part in a round trip.
+    /// Finds a link that is slow although neither end is slower than the other servers.
+    fn slow_link(&self, peer: u64) -> Option<Problem> {
+        let server = self.server;
+        let is_slow = |health: &Health| {
+            [server, peer]
+                .iter()
+                .filter_map(|end| health.member(*end)?.slowness)
+                .any(|slowness| slowness.part == Part::Network)
+        };
+        if is_slow(self.case.health) {
+            return None;
+        }
         let streak = self.streak(ROUND_TRIP_US_MAX, |sample, frame| {
-            let late_us = sample.late_us.saturating_add(frame.get(self.own)?.late_us);
-            Some(sample.round_trip_us.saturating_sub(late_us.saturating_mul(2)))
+            let round_trip_us = frame.leader()?.1.health.member(server)?.round_trips_us.get(&peer)?;
+            // A busy server answers late over any link. Four threads take part in a round trip.
+            let late_us = sample.late_us.saturating_add(frame.get(peer)?.late_us);
+            Some(round_trip_us.saturating_sub(late_us.saturating_mul(2)))
         })?;
-        let (own, server, time) = (self.own, self.server, span(Duration::from_micros(streak.median)));
+        let time = span(Duration::from_micros(streak.median));
         let text =
-            format!("The link from server {own} to server {server} is slow: a round trip takes {time}");
-        Some(self.problem("slow-link", text, &self.ping(server), Some(streak)))
+            format!("The link from server {server} to server {peer} is slow: a round trip takes {time}");
+        let command = format!("ping {}", self.case.host(peer));
+        Some(Problem { peer: Some(peer), ..self.problem(Cause::SlowLink, text, &command, Some(streak)) })
     }
 
     fn write_stalls(&self) -> Option<Problem> {
@@ -280,7 +309,7 @@ impl Patient<'_> {
             self.server,
             span(Duration::from_micros(streak.median))
         );
-        Some(self.problem("write-stalls", text, &self.pontoon("slow"), Some(streak)))
+        Some(self.problem(Cause::WriteStalls, text, &self.case.pontoon("slow"), Some(streak)))
     }
 
     /// A clock is wrong if it agrees with no majority of the clocks that are known.
@@ -305,7 +334,7 @@ impl Patient<'_> {
             None => "the others".to_string(),
         };
         let text = format!("The clock of server {} is {time} {direction} {reference}", self.server);
-        Some(self.problem("wrong-clock", text, "timedatectl set-ntp true", None))
+        Some(self.problem(Cause::WrongClock, text, "timedatectl set-ntp true", None))
     }
 
     fn damaged_keys(&self) -> Option<Problem> {
@@ -316,15 +345,15 @@ impl Patient<'_> {
         };
         let text =
             format!("Server {} has found {keys}: its log has the names, and DEL removes them", self.server);
-        let (platform, address) = home(self.latest.get(self.server));
-        Some(self.problem("damaged-keys", text, &platform.search_command(address, "damaged"), None))
+        let Sample { platform, address, .. } = self.latest.get(self.server)?;
+        Some(self.problem(Cause::DamagedKeys, text, &platform.search_command(address, "damaged"), None))
     }
 
     fn filling_disk(&self) -> Option<Problem> {
         /// Compactions take and free much space within minutes, so a trend needs longer.
         const TREND_TIME: Duration = Duration::from_secs(10 * 60);
         let now = self.latest.get(self.server).filter(|sample| sample.disk_size_bytes > 0)?;
-        let measured = self.frames.iter().filter_map(|frame| Some((frame.at, frame.get(self.server)?)));
+        let measured = self.case.frames.iter().filter_map(|frame| Some((frame.at, frame.get(self.server)?)));
         let measured: Vec<_> = measured.filter(|(_, sample)| sample.disk_size_bytes > 0).collect();
         // The slowest third counts, so that a snapshot or a backup makes no trend.
         let borders = [0, 1, 2, 3].map(|third| measured[(measured.len() - 1) * third / 3]);
@@ -335,14 +364,13 @@ impl Patient<'_> {
         let left_s = now.disk_free_bytes.checked_div((0..3).map(bytes_per_s).min()?);
         let time = self.latest.at - borders[0].0;
         let state = match left_s.filter(|left_s| time >= TREND_TIME && *left_s < 3600) {
-            _ if now.is_disk_full || now.disk_free_bytes < now.disk_size_bytes / 20 => {
-                "is nearly full".to_string()
-            }
+            _ if self.case.health.fault(self.server) == Some(Fault::DiskFull) => return None,
+            _ if now.disk_free_bytes < now.disk_size_bytes / 20 => "is nearly full".to_string(),
             Some(left_s) => format!("will be full in {}", span(Duration::from_secs(left_s))),
             None => return None,
         };
         let text = format!("The disk of server {} {state}: add space, or delete data", self.server);
-        Some(self.problem("filling-disk", text, "df -h", None))
+        Some(self.problem(Cause::FillingDisk, text, "df -h", None))
     }
 
     fn expiring_certificate(&self) -> Option<Problem> {
@@ -353,13 +381,17 @@ impl Patient<'_> {
         };
         let text = format!("The certificate of server {} {state}: renew it", self.server);
         let command = "openssl x509 -noout -enddate -in CERTIFICATE";
-        (left_s < CERTIFICATE_LEFT_S_MIN).then(|| self.problem("expiring-certificate", text, command, None))
+        (left_s < CERTIFICATE_LEFT_S_MIN)
+            .then(|| self.problem(Cause::ExpiringCertificate, text, command, None))
     }
 
     /// Finds the latest streak of figures above `max`. Samples without the figure are skipped.
     fn streak(&self, max: u64, figure: impl Fn(&Sample, &Frame) -> Option<u64>) -> Option<Streak> {
-        let figures =
-            self.frames.iter().filter_map(|frame| Some((frame.at, figure(frame.get(self.server)?, frame)?)));
+        let figures = self
+            .case
+            .frames
+            .iter()
+            .filter_map(|frame| Some((frame.at, figure(frame.get(self.server)?, frame)?)));
         let figures: Vec<_> = figures.collect();
         let streak =
             figures.windows(STREAK).rfind(|streak| streak.iter().all(|(_, figure)| *figure > max))?;
@@ -368,25 +400,19 @@ impl Patient<'_> {
         Some(Streak { median: sorted[STREAK / 2], age: self.latest.at - streak[STREAK - 1].0 })
     }
 
-    fn last_sample(&self, server: u64) -> Option<&Sample> {
-        self.frames.iter().rev().find_map(|frame| frame.get(server))
+    fn problem(&self, cause: Cause, text: String, command: &str, streak: Option<Streak>) -> Problem {
+        let problem = Problem::new(cause, text + ".", command).of(self.server);
+        match streak {
+            Some(Streak { age, .. }) if age >= PAST_AFTER => last_seen(problem, age),
+            _ => problem,
+        }
     }
+}
 
-    fn ping(&self, server: u64) -> String {
-        let address = self.last_sample(server).and_then(|sample| sample.address.rsplit_once(':'));
-        format!("ping {}", address.map_or("HOST", |(host, _)| host.trim_matches(['[', ']'])))
-    }
-
-    fn pontoon(&self, arguments: &str) -> String {
-        pontoon_at(self.latest.get(self.own), arguments)
-    }
-
-    fn problem(&self, cause: &'static str, text: String, command: &str, streak: Option<Streak>) -> Problem {
-        let age = streak.map(|streak| streak.age).filter(|age| *age >= PAST_AFTER);
-        let end = age.map(|age| format!(" (last seen {} ago)", span(age))).unwrap_or_default();
-        let (server, sentence) = (Some(self.server), format!("{text}{end}."));
-        Problem { cause, server, sentence, command: command.into(), is_past: age.is_some() }
-    }
+/// Turns a problem into a past one.
+fn last_seen(problem: Problem, age: Duration) -> Problem {
+    let sentence = format!("{} (last seen {} ago).", problem.sentence.trim_end_matches('.'), ago(age));
+    Problem { sentence, is_past: true, ..problem }
 }
 
 /// Formats the age of an event, which is known only to the second.
@@ -397,6 +423,7 @@ fn ago(age: Duration) -> String {
 /// Formats a time for a sentence: `40 ms`, `3 min`.
 fn span(time: Duration) -> String {
     match time.as_secs() {
+        0 if time.as_millis() == 0 => format!("{} µs", time.as_micros()),
         ..2 => format!("{} ms", time.as_millis()),
         2..120 => format!("{:.0} s", time.as_secs_f64()),
         120..7_200 => format!("{:.0} min", time.as_secs_f64() / 60.0),

@@ -7,6 +7,7 @@ use std::{
 };
 
 use parking_lot::Mutex;
+use pontoon_admin::{Fault, Health, Proxy};
 use serde::{Deserialize, Serialize};
 
 use super::platform::Platform;
@@ -33,6 +34,7 @@ pub(crate) struct Sample {
     pub(crate) follows_crash: bool,
     pub(crate) platform: Platform,
     pub(crate) clients: u64,
+    pub(crate) proxies: Vec<Proxy>,
     /// Requests of this server's clients, per second.
     pub(crate) reads: u64,
     pub(crate) writes: u64,
@@ -57,7 +59,6 @@ pub(crate) struct Sample {
     /// Both are 0 if the disk hasn't been measured.
     pub(crate) disk_free_bytes: u64,
     pub(crate) disk_size_bytes: u64,
-    pub(crate) is_disk_full: bool,
     pub(crate) damaged_keys: u64,
     /// Time until the certificate for clients expires.
     pub(crate) certificate_left_s: Option<u64>,
@@ -80,9 +81,8 @@ pub(crate) struct Sample {
 #[serde(default)]
 pub(crate) struct Leadership {
     pub(crate) term: u64,
-    /// The sentence of `PONTOON HEALTH`.
-    pub(crate) health: String,
-    /// For each follower that answers: the age of the oldest entry that it lacks.
+    pub(crate) health: Health,
+    /// For each member that isn't silent: the age of the oldest entry that it lacks.
     pub(crate) lag_ms: BTreeMap<u64, u64>,
     /// For each follower that is getting a snapshot: the bytes so far.
     pub(crate) snapshot_bytes: BTreeMap<u64, u64>,
@@ -98,8 +98,6 @@ pub(crate) struct Frame {
     pub(crate) at: Instant,
     /// `None`: the member didn't answer in time.
     pub(crate) members: BTreeMap<u64, Option<Sample>>,
-    /// For each member that is being replaced: the server that has its address now.
-    pub(crate) successors: BTreeMap<u64, u64>,
 }
 
 impl Frame {
@@ -121,7 +119,9 @@ impl Frame {
     /// first snapshot answers only the leader.
     pub(crate) fn is_up(&self, server: u64) -> bool {
         self.get(server).is_some()
-            || self.leader().is_some_and(|(_, leader)| leader.lag_ms.contains_key(&server))
+            || self.leader().is_some_and(|(_, leader)| {
+                leader.health.member(server).is_some_and(|member| member.fault != Some(Fault::Silent))
+            })
     }
 }
 
@@ -212,16 +212,8 @@ pub(crate) mod tests {
         };
         let frame = |number| {
             let members = (1..=3).map(|server| (server, Some(sample(server)))).collect();
-            let mut frame =
-                Frame { at: start + SAMPLE_INTERVAL * number, members, successors: BTreeMap::new() };
+            let mut frame = Frame { at: start + SAMPLE_INTERVAL * number, members };
             change(number, &mut frame);
-            // By default, the leader hears all servers that have a sample.
-            let heard: BTreeMap<_, _> = frame.samples().map(|sample| (sample.server, 0)).collect();
-            let leaders =
-                frame.members.values_mut().flatten().filter_map(|sample| sample.leadership.as_mut());
-            for leader in leaders.filter(|leader| leader.lag_ms.is_empty()) {
-                leader.lag_ms.clone_from(&heard);
-            }
             Arc::new(frame)
         };
         (0..count).map(frame).collect()

@@ -9,15 +9,19 @@
 //! - `sampler` describes this server once a second. `history` keeps the samples of all members.
 //! - `doctor` has the rules that find problems. `platform` chooses the commands in its advice.
 //! - `slow_log` keeps slow requests, and `slow` names the cause of each.
-//! - `cluster_health` says how many failures the cluster survives. It asks the doctor who lags.
+//! - `health` turns the replica's health into the verdict that all tools and pages show.
+//! - `status` describes this server and the members. `archive` measures the lag of the archive.
+//! - `survey` asks the other members. No other module here uses the network.
 //!
-//! Nothing here uses the network: [`survey`](crate::client::survey) asks the other members. The
-//! [`timeline`](crate::stats::timeline) is one of the core's figures, because the core writes it.
+//! The [`timeline`](crate::stats::timeline) is one of the core's figures: the core writes it.
 
-pub(crate) mod cluster_health;
+mod archive;
 pub(crate) mod doctor;
+pub(crate) mod health;
 pub(crate) mod history;
 mod platform;
 pub(crate) mod sampler;
 pub(crate) mod slow;
 pub(crate) mod slow_log;
+pub(crate) mod status;
+pub(crate) mod survey;

@@ -6,11 +6,12 @@ use std::{
     time::{Duration, Instant, SystemTime},
 };
 
-use pontoon_replica::MemberHealth;
+use pontoon_admin::{Fault, MemberHealth, Proxy};
+use pontoon_resp::Address;
 use pontoon_storage::DiskWatch;
 
 use super::{
-    cluster_health::ClusterHealth,
+    health,
     history::{History, Leadership, SAMPLE_INTERVAL, Sample},
     platform::Platform,
 };
@@ -33,6 +34,7 @@ pub(crate) struct Sampler {
 pub(crate) struct ClientPort {
     pub(crate) uptime: Duration,
     pub(crate) clients: usize,
+    pub(crate) proxies: Vec<Proxy>,
     pub(crate) certificate_expiry: Option<SystemTime>,
 }
 
@@ -90,7 +92,8 @@ impl Sampler {
                 .as_ref()
                 .filter(|split| split.cut.is_some())
                 .map(|split| split.at.number()),
-            platform: self.platform,
+            platform: self.platform.clone(),
+            proxies: port.proxies.clone(),
             clients: port.clients as u64,
             reads: per_second(new.reads.count()),
             writes: per_second(new.writes.count()),
@@ -107,7 +110,6 @@ impl Sampler {
             usable_memory_bytes: usable_bytes,
             disk_free_bytes: disk.map_or(0, |disk| disk.free_bytes),
             disk_size_bytes: disk.map_or(0, |disk| disk.size_bytes),
-            is_disk_full: disk.is_some_and(|disk| disk.is_full),
             damaged_keys: core.damaged_keys().count() as u64,
             certificate_left_s: port
                 .certificate_expiry
@@ -152,11 +154,10 @@ fn leadership(
     replica: &pontoon_replica::Status,
     has_applied: bool,
 ) -> Option<Leadership> {
-    // The list of followers may be a tick older than the status.
-    let followers = core.health().filter(|_| replica.leader == Some(settings.node))?.members;
+    let health = health::of_leader(core)?;
     let (timeline, frames) = (&core.metrics().timeline, history.frames());
-    let lag = |follower: &MemberHealth| {
-        let matched = follower.stored.0;
+    let lag = |member: &MemberHealth| {
+        let matched = member.stored_index;
         // Under load, the timeline covers less than a second.
         let in_history = frames
             .iter()
@@ -165,18 +166,14 @@ fn leadership(
         let since = in_history.last().map(|frame| frame.at).into_iter();
         let since: Option<Instant> = since.chain(timeline.since(|position| position.last > matched)).min();
         let lag = since.map_or(Duration::ZERO, |since| since.elapsed().saturating_sub(settings.tick));
-        (follower.node.0, lag.as_millis() as u64)
+        (member.id, lag.as_millis() as u64)
     };
     let entry = timeline.of_latest_entry().filter(|_| has_applied);
     let stages = [Stage::Fsync, Stage::Replication, Stage::Apply];
     Some(Leadership {
         term: replica.term.0,
-        health: ClusterHealth::now(core, history)?.to_string(),
-        lag_ms: followers
-            .iter()
-            .filter(|follower| follower.node != settings.node && follower.applied.is_some())
-            .map(lag)
-            .collect(),
+        lag_ms: health.members.iter().filter(|member| member.fault != Some(Fault::Silent)).map(lag).collect(),
+        health,
         snapshot_bytes: core.metrics().transfers.sent_bytes(),
         clock_ahead_ms: replica.clock_ahead_ms,
         entry_us: entry.map(|entry| stages.map(|stage| micros(entry.get(stage)))),
@@ -185,9 +182,10 @@ fn leadership(
 
 /// The address of a port that listens at `listen`. The host of `other` replaces `0.0.0.0`.
 fn reachable(listen: &str, other: &str) -> Option<String> {
-    let (host, port) = listen.rsplit_once(':')?;
-    let is_unspecified = host.trim_matches(['[', ']']).parse().is_ok_and(|ip: IpAddr| ip.is_unspecified());
-    Some(format!("{}:{port}", if is_unspecified { other.rsplit_once(':')?.0 } else { host }))
+    let listen = Address::parse(listen)?;
+    let is_unspecified = listen.host.parse().is_ok_and(|ip: IpAddr| ip.is_unspecified());
+    let host = if is_unspecified { Address::parse(other)?.host } else { listen.host };
+    Some(Address { host, ..listen }.to_string())
 }
 
 fn micros(time: Duration) -> u64 {

@@ -1,14 +1,12 @@
 //! The slow requests of all servers, each with its cause.
 
 use std::{
-    cmp::Reverse,
-    collections::BTreeMap,
     sync::Arc,
     time::{Duration, Instant},
 };
 
+use pontoon_admin::{SlowReport, SlowRequest};
 use pontoon_kv::NodeId;
-use serde::{Deserialize, Serialize};
 
 use super::{
     history::{Frame, SAMPLE_INTERVAL},
@@ -20,65 +18,8 @@ use crate::{
     stats::{command_counters::CommandTotals, timeline::Stage},
 };
 
-/// Maximum number of requests in a report, and of arguments in each.
-const REQUESTS_MAX: usize = 50;
+/// Maximum number of arguments of a request in a report.
 const ARGUMENTS_MAX: usize = 5;
-
-/// The reply to `PONTOON SLOW`, as JSON.
-#[derive(Debug, Default, Serialize, Deserialize)]
-#[serde(default)]
-pub(crate) struct Report {
-    /// The newest first.
-    requests: Vec<SlowRequest>,
-    /// The slowest of the last 15 minutes, the slowest first.
-    slowest: Vec<SlowRequest>,
-    /// For each command: its calls, and the sum of their times in microseconds.
-    commands: BTreeMap<String, (u64, u64)>,
-    /// Members whose requests are missing, because they didn't answer in time.
-    silent: Vec<u64>,
-    /// The server that has made this report.
-    server: u64,
-}
-
-#[derive(Debug, Default, Serialize, Deserialize)]
-#[serde(default)]
-struct SlowRequest {
-    /// The client's server.
-    server: u64,
-    age_ms: u64,
-    time_us: u64,
-    command: String,
-    /// The first arguments, escaped. `None`: the user may not see them.
-    arguments: Option<Vec<String>>,
-    stages_us: BTreeMap<String, u64>,
-    /// The longest stage, and the servers that it has waited for.
-    cause: String,
-    cause_us: u64,
-}
-
-impl Report {
-    /// Adds the reports of the other members. Those of `members` without one count as silent.
-    pub(crate) fn merge(&mut self, members: &[NodeId], others: impl Iterator<Item = Report>) {
-        self.silent = members.iter().map(|node| node.0).filter(|node| *node != self.server).collect();
-        for other in others {
-            self.silent.retain(|node| *node != other.server);
-            self.requests.extend(other.requests);
-            self.slowest.extend(other.slowest);
-            for (name, (calls, time_us)) in other.commands {
-                let sum = self.commands.entry(name).or_default();
-                *sum = (sum.0.saturating_add(calls), sum.1.saturating_add(time_us));
-            }
-        }
-        self.requests.sort_by_key(|request| (request.age_ms, Reverse(request.time_us)));
-        self.requests.truncate(REQUESTS_MAX);
-        self.slowest.sort_by_key(|request| Reverse(request.time_us));
-        self.slowest.truncate(REQUESTS_MAX);
-    }
-
-    pub(crate) fn hide_arguments(&mut self) {
-        self.requests.iter_mut().chain(&mut self.slowest).for_each(|request| request.arguments = None);
-    }
-}
 
 /// The report about this server's own clients.
 pub(crate) fn own(
@@ -87,7 +28,7 @@ pub(crate) fn own(
     frames: &[Arc<Frame>],
     slow_log: &SlowLog,
     totals: CommandTotals,
-) -> Report {
+) -> SlowReport {
     let membership = core.status().replica.membership;
     let describe = |entry: Entry| {
         let stages =
@@ -107,8 +48,8 @@ pub(crate) fn own(
         }
     };
     let commands = totals.commands.into_iter().filter(|(_, calls)| calls.times.sum_us > 0);
-    Report {
-        requests: slow_log.newest(REQUESTS_MAX).into_iter().map(describe).collect(),
+    SlowReport {
+        requests: slow_log.newest(SlowReport::REQUESTS_MAX).into_iter().map(describe).collect(),
         slowest: slow_log.slowest(Instant::now()).into_iter().map(describe).collect(),
         commands: commands
             .map(|(name, calls)| (name.into(), (calls.times.count(), calls.times.sum_us)))

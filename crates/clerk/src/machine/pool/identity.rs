@@ -4,10 +4,7 @@
 //! Unless the options name the id, the pool waits until each given server has answered or failed.
 //! If the answers differ, it never serves: asking again could pin whichever cluster is up then.
 
-use pontoon_resp::{
-    Reply,
-    cluster::{Slot, SlotRange},
-};
+use pontoon_resp::Reply;
 use tracing::{error, warn};
 
 use super::{Pool, server::ServerState};
@@ -43,28 +40,21 @@ impl<T: Copy + PartialEq> Pool<T> {
 
     /// Handles the reply to `PONTOON ID`.
     pub(super) fn on_identity(&mut self, at: usize, connection: ConnectionId, reply: Reply) {
-        let (cluster, member, slots) = match Verdict::of(reply) {
-            Verdict::Result(Reply::Array(ref ids))
-                if let [Reply::Bytes(cluster), Reply::Integer(member), ..] = &ids[..] =>
-            {
-                (
-                    String::from_utf8_lossy(cluster).into_owned(),
-                    member.cast_unsigned(),
-                    Some(slots_in_id(ids)),
-                )
+        let identity = match Verdict::of(reply) {
+            Verdict::Result(reply) => pontoon_resp::Identity::from_reply(&reply),
+            Verdict::Retry { reason, .. } => return self.disconnect(at, reason),
+            _ => None,
+        };
+        let (cluster, member, slots) = match identity {
+            // A server that waits for a split will change shards, and its sessions with it.
+            Some(pontoon_resp::Identity { cluster: Some(cluster), member, slots, is_for_split }) => {
+                (cluster, member, (!is_for_split).then_some(slots))
             }
-            // The server waits for a split. It will change shards, and its sessions with it.
-            Verdict::Result(Reply::Array(ref ids))
-                if let [Reply::Nil, Reply::Integer(member), _, _, Reply::Bytes(cluster), ..] = &ids[..] =>
-            {
-                (String::from_utf8_lossy(cluster).into_owned(), member.cast_unsigned(), None)
-            }
-            Verdict::Result(Reply::Array(ids)) if ids.first() == Some(&Reply::Nil) => {
+            Some(_) => {
                 return self
                     .disconnect(at, "it is starting, or its cluster has never had a majority".to_string());
             }
-            Verdict::Retry { reason, .. } => return self.disconnect(at, reason),
-            _ => {
+            None => {
                 let error =
                     "it does not know PONTOON ID: is it a Pontoon server of this version?".to_string();
                 self.on_refusal(at, format!("{}: {error}", self.servers[at].endpoint.name));
@@ -131,11 +121,4 @@ impl<T: Copy + PartialEq> Pool<T> {
             _ => None,
         })
     }
-}
-
-/// Reads the slots of the server's shard in the reply to `PONTOON ID`, which is
-/// `[cluster, member, first slot, last slot]`. A server that names none has all.
-pub(crate) fn slots_in_id(ids: &[Reply]) -> SlotRange {
-    let slot = |at: usize| if let Some(Reply::Integer(slot)) = ids.get(at) { Slot::new(*slot) } else { None };
-    SlotRange { first: slot(2).unwrap_or_default(), last: slot(3).unwrap_or(Slot::LAST) }
 }

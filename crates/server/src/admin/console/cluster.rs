@@ -5,6 +5,7 @@ use std::{
     time::{Duration, Instant},
 };
 
+use pontoon_admin::{Diagnosis, Fault, Proxy};
 use pontoon_kv::{Index, Limits, Setting, acl::User};
 use pontoon_resp::cluster::{ShardId, ShardMap, SlotRange};
 use serde_json::{Value as Json, json};
@@ -12,15 +13,16 @@ use tokio::time::timeout;
 
 use super::{keys, require};
 use crate::{
-    client::{Service, archive, member_role, survey},
-    diagnosis::history::{self, Event, Frame, Sample},
+    client::Service,
+    diagnosis::{
+        history::{self, Event, Frame, Sample},
+        status,
+    },
     net::text::escape,
 };
 
 /// Maximum number of events in the overview.
 const EVENTS_MAX: usize = 50;
-/// An older frame says nothing about the cluster's health.
-const FRAME_AGE_S_MAX: u64 = 5;
 const IMPORT_TIMEOUT: Duration = Duration::from_secs(2);
 
 pub(super) fn session(service: &Service, user: &User, has_logged_in: bool) -> Json {
@@ -33,8 +35,9 @@ pub(super) fn session(service: &Service, user: &User, has_logged_in: bool) -> Js
 }
 
 /// Times are milliseconds since this server started. `points` has only the frames after `after_ms`.
-pub(super) fn overview(service: &Service, after_ms: Option<u64>) -> Json {
-    let frames = service.history.frames();
+pub(super) async fn overview(service: &Service, after_ms: Option<u64>) -> Json {
+    let diagnosis = service.survey.diagnose().await;
+    let frames = service.survey.history.frames();
     let ms = |time: Instant| (time - service.started).as_millis() as u64;
     let new = frames.iter().filter(|frame| after_ms.is_none_or(|after_ms| ms(frame.at) > after_ms));
     let events = history::events(&frames);
@@ -48,16 +51,18 @@ pub(super) fn overview(service: &Service, after_ms: Option<u64>) -> Json {
         };
         json!({ "at_ms": ms(*at), "kind": kind, "text": text })
     });
+    let samples = frames.last().into_iter().flat_map(|latest| latest.samples());
     json!({
         "now_ms": ms(Instant::now()),
-        "health": frames.last().map(|latest| health(latest, Instant::now())),
-        "problems": survey::problems(service, &frames),
-        "members": members(service, &frames),
+        "health": diagnosis.health,
+        "problems": diagnosis.problems,
+        "members": members(&diagnosis, &frames),
+        "proxies": Proxy::routes(samples.map(|sample| (sample.server, &sample.proxies))),
         "shards": shards(service),
         "points": new.map(|frame| point(frame, ms(frame.at))).collect::<Json>(),
         "events": events.collect::<Json>(),
-        "backup_age_s": survey::backup_age_s(service),
-        "archive_lag_s": archive::state(service).map(|archive| archive.lag.as_secs()),
+        "backup_age_s": service.survey.backup_age_s(),
+        "archive_lag_s": service.survey.archive.state().map(|archive| archive.lag.as_secs()),
         "feature_level": service.core.limits().level.0,
     })
 }
@@ -76,20 +81,9 @@ fn shards(service: &Service) -> Json {
     json!({
         "own": members.slots.first.number(),
         "slots": members.slots.to_string(),
-        "split": members.split.as_ref().map(|split| json!({ "at": split.at.number(), "is_cut": split.cut.is_some() })),
+        "split": status::split(&service.core),
         "all": map.shards().map(row).collect::<Json>(),
     })
-}
-
-fn health(latest: &Frame, now: Instant) -> String {
-    match ((now - latest.at).as_secs(), latest.leader()) {
-        // The admin port answers even if the rest of the server hangs.
-        (seconds @ FRAME_AGE_S_MAX.., _) => {
-            format!("unknown: this server has taken no figures for {seconds} s")
-        }
-        (_, Some((_, leader))) => leader.health.clone(),
-        (_, None) => "unhealthy: no leader answers".into(),
-    }
 }
 
 /// The whole cluster at one time. Percentiles can't be added, so they're the slowest server's.
@@ -108,23 +102,27 @@ fn point(frame: &Frame, at_ms: u64) -> Json {
     })
 }
 
-fn members(service: &Service, frames: &[Arc<Frame>]) -> Json {
-    let (members, membership) = (service.core.members(), service.core.status().replica.membership);
+fn members(Diagnosis { health, members, .. }: &Diagnosis, frames: &[Arc<Frame>]) -> Json {
     let latest = frames.last();
     let leader = latest.and_then(|frame| frame.leader());
-    let rows = members.iter().map(|(node, member)| {
-        let mut samples = frames.iter().rev().filter_map(|frame| frame.get(node.0));
-        let is_leader = leader.is_some_and(|(server, _)| server == node.0);
-        let lag_ms = leader.and_then(|(_, leader)| leader.lag_ms.get(&node.0).copied());
+    let rows = members.iter().map(|member| {
+        let mut samples = frames.iter().rev().filter_map(|frame| frame.get(member.id));
+        let is_leader = health.leader == Some(member.id);
+        let is_up = match health.member(member.id) {
+            Some(judged) => judged.fault != Some(Fault::Silent),
+            None => latest.is_none_or(|frame| frame.is_up(member.id)),
+        };
+        let lag_ms = leader.and_then(|(_, leader)| leader.lag_ms.get(&member.id).copied());
         json!({
-            "id": node.0,
-            "role": if member.leaving { "leaving" } else { member_role(&membership, node) },
+            "id": member.id,
+            "role": member.role,
             "is_leader": is_leader,
-            "is_up": latest.is_none_or(|frame| frame.is_up(node.0)),
+            "is_up": is_up,
+            "health": health.member(member.id),
             "lag_ms": if is_leader { Some(0) } else { lag_ms },
-            "snapshot_bytes": leader.and_then(|(_, leader)| leader.snapshot_bytes.get(&node.0)),
-            "address": member.addresses.client,
-            "peer_address": member.addresses.peer,
+            "snapshot_bytes": leader.and_then(|(_, leader)| leader.snapshot_bytes.get(&member.id)),
+            "address": member.client,
+            "peer_address": member.peer,
             // The latest sample, which is old if the member is down.
             "sample": samples.clone().next(),
             "fsync_us": samples.find_map(|sample| sample.fsync_us),
@@ -158,18 +156,4 @@ pub(super) async fn configuration(service: &Service, user: &User) -> Json {
         "users": may(&["acl", "list"]).then(|| users.iter().map(describe).collect::<Json>()),
         "import": import,
     })
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::diagnosis::history::tests::{frames, sample};
-
-    #[test]
-    fn a_server_that_hangs_does_not_repeat_its_last_health() {
-        let frames =
-            frames(1, |_, frame| sample(frame, 1).leadership.as_mut().unwrap().health = "healthy".into());
-        let after = |seconds| health(&frames[0], frames[0].at + Duration::from_secs(seconds));
-        assert_eq!([2, 9].map(after), ["healthy", "unknown: this server has taken no figures for 9 s"]);
-    }
 }

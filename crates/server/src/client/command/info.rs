@@ -12,14 +12,12 @@ use std::{
     time::{Duration, UNIX_EPOCH},
 };
 
-use bytes::Bytes;
-use pontoon_kv::{
-    ClusterMode, Keyspace, Members, NodeId, REDIS_VERSION,
-    registry::{INFO, Spec},
-};
+use pontoon_admin::{ServerStatus, Upgrade};
+use pontoon_kv::{ClusterMode, Keyspace, REDIS_VERSION};
 
 use crate::{
     client::service::Service,
+    diagnosis::status,
     stats::process::{self, ProcessorTime},
 };
 
@@ -55,12 +53,6 @@ const SECTIONS: [Section; 12] = [
     section("Cluster", cluster),
     section("Raft", raft),
 ];
-
-/// Whether this is `INFO raft`, which `pontoon up` and `pontoon status` keep sending. `MONITOR` and
-/// `SLOWLOG` leave it out.
-pub(crate) fn is_poll(command: &Spec, words: &[Bytes]) -> bool {
-    *command == INFO && matches!(words, [_, section] if section == "raft")
-}
 
 /// Returns the sections with these lower-case names. Without names, returns all sections that
 /// aren't extra. Unknown names are ignored.
@@ -235,11 +227,11 @@ fn replication(service: &Service) -> Fields {
 fn cluster(service: &Service) -> Fields {
     let mut fields = vec![field("cluster_enabled", u8::from(service.is_cluster_mode()))];
     if service.is_cluster_mode() {
-        let requests = service.core.metrics().cross_slot.get();
-        fields.push(field("cross_slot_requests", requests.map_or(0, |requests| requests.count)));
+        let requests = status::cross_slot(&service.core);
+        fields.push(field("cross_slot_requests", requests.as_ref().map_or(0, |requests| requests.count)));
         if let Some(requests) = requests {
-            fields.push(field("cross_slot_last_command", requests.last));
-            fields.push(field("cross_slot_last_seconds_ago", requests.last_at.elapsed().as_secs()));
+            fields.push(field("cross_slot_last_command", requests.last_command));
+            fields.push(field("cross_slot_last_seconds_ago", requests.last_age_s));
         }
     }
     fields
@@ -256,66 +248,61 @@ fn cpu(_: &Service) -> Fields {
     ]
 }
 
+/// Prints the reply to `PONTOON STATUS` for people, and for agents that only know `INFO`.
 fn raft(service: &Service) -> Fields {
-    let status = service.core.status();
-    let members = service.core.members();
-    let replica = &status.replica;
-    let leader = replica.leader.map(|leader| leader.to_string()).unwrap_or_default();
-    let leader_address = replica.leader.and_then(|leader| members.get(leader));
+    let status = status::of_server(&service.core, &service.settings);
+    let leader = status.leader.and_then(|leader| status.member(leader));
+    let upgrade = match &status.upgrade {
+        Upgrade::None => "none".to_string(),
+        Upgrade::Ready => "ready".to_string(),
+        Upgrade::WaitsFor(servers) => list(servers),
+    };
     let mut fields = vec![
-        field("raft_cluster_name", &service.settings.cluster.name),
-        field("raft_cluster_id", members.cluster.id.map_or(String::new(), |id| id.to_string())),
-        field("raft_founders", service.settings.cluster.founder_ids()),
-        field("raft_node_id", service.settings.node),
-        field("raft_folder_id", members.get(service.settings.node).map_or(0, |member| member.folder.0)),
-        field("raft_members", members.len()),
-        field("raft_program_version", &service.settings.program.version),
-        field("raft_feature_level", members.limits.level),
-        field("raft_upgrade", upgrade(&members)),
-        field("raft_role", replica.role.name()),
-        field("raft_term", replica.term),
-        field("raft_leader", leader),
-        field(
-            "raft_leader_addr",
-            leader_address.map(|leader| leader.addresses.peer.as_str()).unwrap_or_default(),
-        ),
-        field("raft_commit_index", replica.commit),
-        field("raft_applied_index", replica.applied),
-        field("raft_last_index", replica.last),
-        field("raft_trimmed_index", replica.trimmed),
-        field("raft_log_bytes", replica.log_bytes),
+        field("raft_cluster_name", &status.cluster_name),
+        field("raft_cluster_id", status.cluster_id.as_deref().unwrap_or_default()),
+        field("raft_founders", list(&status.founders)),
+        field("raft_node_id", status.node_id),
+        field("raft_folder_id", &status.folder_id),
+        field("raft_members", status.members.len()),
+        field("raft_program_version", &status.program_version),
+        field("raft_feature_level", status.feature_level),
+        field("raft_upgrade", upgrade),
+        field("raft_role", status.role),
+        field("raft_term", status.term),
+        field("raft_leader", list(status.leader.as_slice())),
+        field("raft_leader_addr", leader.map_or("", |leader| &leader.peer)),
+        field("raft_commit_index", status.commit_index),
+        field("raft_applied_index", status.applied_index),
+        field("raft_last_index", status.last_index),
+        field("raft_trimmed_index", status.trimmed_index),
+        field("raft_log_bytes", status.log_bytes),
         field("raft_state_bytes", status.state_bytes),
         field("raft_sessions", status.sessions),
-        field("raft_waiting", replica.waiting),
-        field("raft_damaged_keys", service.core.damaged_keys().count()),
-        field("raft_clock_ahead_ms", replica.clock_ahead_ms),
+        field("raft_waiting", status.waiting),
+        field("raft_damaged_keys", status.damaged_keys),
+        field("raft_clock_ahead_ms", status.clock_ahead_ms),
     ];
-    if members.limits.cluster_mode == ClusterMode::Strict {
-        fields.extend(shard(&members));
+    if service.core.limits().cluster_mode == ClusterMode::Strict {
+        fields.extend(shard(&status));
     }
     fields
 }
 
-fn shard(members: &Members) -> Fields {
-    let mut fields = vec![
-        field("raft_shard", members.slots.shard()),
-        field("raft_slots", members.slots),
-        field("raft_split", members.split_phase()),
-    ];
-    if let Some(split) = &members.split {
-        let servers: Vec<String> = split.servers.iter().map(ToString::to_string).collect();
-        fields.extend([field("raft_split_slot", split.at), field("raft_split_servers", servers.join(","))]);
+fn shard(status: &ServerStatus) -> Fields {
+    let mut fields = vec![field("raft_shard", status.slots.shard()), field("raft_slots", status.slots)];
+    match &status.split {
+        None => fields.push(field("raft_split", "none")),
+        Some(split) => fields.extend([
+            field("raft_split", split.phase),
+            field("raft_split_slot", split.at),
+            field("raft_split_servers", list(&split.servers)),
+        ]),
     }
     fields
 }
 
-/// Whether the feature level can rise: `none`, `ready`, or the servers that need a newer version.
-fn upgrade(members: &Members) -> String {
-    match members.next_level() {
-        None => "none".to_string(),
-        Some((_, unaware)) if unaware.is_empty() => "ready".to_string(),
-        Some((_, unaware)) => unaware.iter().map(NodeId::to_string).collect::<Vec<_>>().join(","),
-    }
+fn list(ids: &[u64]) -> String {
+    ids.iter().map(u64::to_string).collect::<Vec<_>>().join(",")
 }
 
 /// Formats a size as Redis does: `1.50M`.

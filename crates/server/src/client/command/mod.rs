@@ -10,6 +10,7 @@
 //! - `words` parses arguments, and builds replies.
 
 mod acl;
+pub(crate) mod admin;
 mod blocking;
 mod client;
 mod cluster;
@@ -18,9 +19,7 @@ mod config;
 mod connection;
 mod diagnosis;
 mod dispatch;
-pub(crate) mod info;
-pub(crate) mod member_queries;
-mod members;
+mod info;
 mod monitor;
 mod proxy;
 mod pubsub;
@@ -42,7 +41,6 @@ use pontoon_resp::cluster::Moved;
 pub(crate) use self::{
     config::Adjustable,
     dispatch::{answer_member, interpret},
-    members::role as member_role,
     pubsub::{is_subscriber, report_subscriptions},
     sentinel::announce_leaders,
     slots::count_slots,

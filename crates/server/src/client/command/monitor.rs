@@ -8,7 +8,7 @@ use pontoon_kv::registry::*;
 use pontoon_resp::Reply;
 
 use super::{
-    Action, Reject, info,
+    Action, Reject, admin,
     table::{Handler, ServerCommand, command},
 };
 use crate::client::{
@@ -44,7 +44,7 @@ pub(super) fn show(
     if !service.monitors.exist() || state.command.has(ADMIN) || *state.command == NO_COMMAND {
         return;
     }
-    if info::is_poll(state.command, words) {
+    if *state.command == admin::STATUS {
         return;
     }
     match action {

@@ -5,7 +5,7 @@ use pontoon_kv::{acl::User, registry::*};
 use pontoon_resp::Reply;
 
 use super::{
-    Action, Reject, acl, client, cluster, command_info, config, connection, diagnosis, members, monitor,
+    Action, Reject, acl, admin, client, cluster, command_info, config, connection, diagnosis, monitor,
     pubsub, replication, sentinel, server, session, transaction,
 };
 use crate::client::{service::Service, state::ConnectionState};
@@ -100,7 +100,7 @@ pub(super) static SERVER_COMMANDS: [&[ServerCommand]; 15] = [
     config::COMMANDS,
     connection::COMMANDS,
     diagnosis::COMMANDS,
-    members::COMMANDS,
+    admin::COMMANDS,
     monitor::COMMANDS,
     pubsub::COMMANDS,
     command_info::COMMANDS,

@@ -20,7 +20,7 @@ use tokio::sync::watch;
 use super::output::Output;
 use crate::{
     client::{
-        command::{info, is_subscriber},
+        command::{admin, is_subscriber},
         monitors::MONITOR_BYTES_MAX,
         service::Service,
         state::{ConnectionState, Replies},
@@ -157,7 +157,7 @@ impl Host for ServerHost<'_> {
             && outcome != Outcome::Rejected
             && !timer.words.is_empty()
             && self.service.slow_log.admits(time)
-            && !info::is_poll(timer.command, &timer.words)
+            && *timer.command != admin::STATUS
         {
             let name = self.state.client.labels().name.clone();
             let timeline = &self.service.core.metrics().timeline;

@@ -2,7 +2,9 @@
 
 use std::time::Duration;
 
-use super::{DAY_S, Problem, ago, span};
+use pontoon_admin::{Cause, Problem};
+
+use super::{DAY_S, ago, span};
 
 const LAG_MAX: Duration = Duration::from_secs(60);
 /// A gap is reported for this long.
@@ -20,15 +22,13 @@ pub(crate) struct ArchiveState {
 impl ArchiveState {
     pub(crate) fn problems(self) -> Vec<Problem> {
         let mut problems = Vec::new();
-        let mut add = |cause, sentence, command: &str| {
-            problems.push(Problem { cause, server: None, sentence, command: command.into(), is_past: false });
-        };
+        let mut add = |cause, sentence, command| problems.push(Problem::new(cause, sentence, command));
         if self.lag > LAG_MAX {
             let sentence = format!(
                 "The archive lacks the writes of the last {}: start the archiver, or see its log.",
                 span(self.lag)
             );
-            add("late-archive", sentence, "pontoon archive URL");
+            add(Cause::LateArchive, sentence, "pontoon archive URL");
         }
         if let Some(age) = self.gap_age.filter(|age| *age < GAP_AGE_MAX) {
             let sentence = format!(
@@ -36,7 +36,7 @@ impl ArchiveState {
                  moments may be lost. See its log.",
                 ago(age)
             );
-            add("archive-gap", sentence, "pontoon verify URL");
+            add(Cause::ArchiveGap, sentence, "pontoon verify URL");
         }
         problems
     }
@@ -53,7 +53,7 @@ mod tests {
                 ArchiveState { lag: Duration::from_secs(lag_s), gap_age: gap_s.map(Duration::from_secs) };
             state.problems().into_iter().map(|problem| problem.cause).collect::<Vec<_>>()
         };
-        assert_eq!(causes(61, Some(DAY_S - 1)), ["late-archive", "archive-gap"]);
+        assert_eq!(causes(61, Some(DAY_S - 1)), [Cause::LateArchive, Cause::ArchiveGap]);
         assert!(causes(60, Some(DAY_S)).is_empty() && causes(0, None).is_empty());
     }
 }

@@ -1,39 +1,49 @@
 //! The doctor's rules about leaders and elections.
 
-use std::{sync::Arc, time::Duration};
+use std::time::Duration;
 
-use super::{Problem, ago, home, pontoon_at};
+use pontoon_admin::{Cause, MemberRole, Problem, list_ids};
+
+use super::{Case, ago};
 use crate::diagnosis::history::{self, Event, Frame, SILENT_FRAMES};
 
 /// Frequent elections are a past problem after this time without one.
 const ELECTIONS_PAST_AFTER: Duration = Duration::from_secs(5 * 60);
 
-pub(super) fn no_leader(own: u64, frames: &[Arc<Frame>], latest: &Frame) -> Option<Problem> {
-    if frames.iter().rev().take_while(|frame| frame.leader().is_none()).count() < SILENT_FRAMES {
-        return None;
-    }
-    let silent = latest.members.iter().filter(|(_, sample)| sample.is_none());
-    let silent: Vec<String> = silent.map(|(server, _)| server.to_string()).collect();
-    let (platform, address) = home(latest.get(own));
-    let (sentence, command) = match silent.join(", ") {
-        servers if servers.is_empty() => (
-            format!("Server {own} finds no leader, although all servers answer: the logs say why."),
-            platform.log_command(address),
-        ),
-        servers => (
+/// Explains a missing verdict. The others may be well, and only this server cut off.
+pub(super) fn no_leader(case: &Case) -> Vec<Problem> {
+    let own = case.own;
+    let is_silent = |server: &u64| case.missing_samples(*server) >= SILENT_FRAMES;
+    let silent: Vec<u64> = case.members.iter().map(|member| member.id).filter(is_silent).collect();
+    let voters = case.members.iter().filter(|member| member.role == MemberRole::Voter);
+    let (missed, heard): (Vec<u64>, Vec<u64>) = voters.map(|voter| voter.id).partition(is_silent);
+    let (sentence, command) = match missed.is_empty() || heard.len() > missed.len() {
+        true => (
             format!(
-                "Server {own} finds no leader, and misses server {servers}: requests fail until a majority \
-                 is back. Only if that is permanently lost, begin a new cluster with a survivor's data."
+                "No leader answers server {own}: if that lasts, check the links between the servers, and their logs."
+            ),
+            case.log_command(own),
+        ),
+        false => (
+            format!(
+                "Server {own} finds no leader, and misses server {}: requests fail until a majority \
+                 is back. Only if that is permanently lost, begin a new cluster with a survivor's data.",
+                list_ids(&missed)
             ),
             "pontoon recover --help".to_string(),
         ),
     };
-    Some(Problem { cause: "no-leader", server: None, sentence, command, is_past: false })
+    let silent = silent.into_iter().map(|server| {
+        let sentence =
+            format!("Server {server} doesn't answer server {own}: start it, or check the network.");
+        Problem::new(Cause::Silent, sentence, case.platform(server).status_command()).of(server)
+    });
+    [Problem::new(Cause::NoLeader, sentence, command)].into_iter().chain(silent).collect()
 }
 
 /// Names the latest election. Only frequent ones are a current problem.
-pub(super) fn elections(own: u64, frames: &[Arc<Frame>], latest: &Frame) -> Option<Problem> {
-    let elections = history::events(frames).into_iter().filter_map(|(at, event)| match event {
+pub(super) fn elections(case: &Case, latest: &Frame) -> Option<Problem> {
+    let elections = history::events(case.frames).into_iter().filter_map(|(at, event)| match event {
         Event::Leads { server, term } => Some((latest.at - at, server, term)),
         _ => None,
     });
@@ -41,17 +51,18 @@ pub(super) fn elections(own: u64, frames: &[Arc<Frame>], latest: &Frame) -> Opti
     let (count, &(age, server, term)) = (elections.len(), elections.last()?);
     // A rolling restart needs up to one election for each server.
     if count > latest.members.len().max(3) + 1 {
-        let (platform, address) = home(latest.get(own));
         let sentence =
             format!("There were {count} elections, the last one {} ago: the logs say why.", ago(age));
-        let (command, is_past) = (platform.log_command(address), age >= ELECTIONS_PAST_AFTER);
-        return Some(Problem { cause: "elections", server: None, sentence, command, is_past });
+        let problem = Problem::new(Cause::Elections, sentence, case.log_command(case.own));
+        return Some(Problem { is_past: age >= ELECTIONS_PAST_AFTER, ..problem });
     }
     let others = if count > 1 { format!(", the last of {count} elections") } else { String::new() };
     let sentence = format!(
         "Server {server} was elected {} ago (term {term}{others}): requests wait during an election.",
         ago(age)
     );
-    let command = pontoon_at(latest.get(own), "slow --slowest");
-    Some(Problem { cause: "elected", server: Some(server), sentence, command, is_past: true })
+    Some(Problem {
+        is_past: true,
+        ..Problem::new(Cause::Elected, sentence, case.pontoon("slow --slowest")).of(server)
+    })
 }

@@ -1,38 +1,68 @@
-use super::*;
-use crate::diagnosis::history::tests::{frames, sample};
+use pontoon_admin::MemberRole;
+use pontoon_kv::NodeId;
+use pontoon_replica as replica;
 
-fn causes(frames: &[Arc<Frame>]) -> Vec<(&'static str, Option<u64>)> {
-    examine(1, frames, None).into_iter().map(|problem| (problem.cause, problem.server)).collect()
+use super::*;
+use crate::diagnosis::{
+    health::tests::{health, voters},
+    history::{
+        Leadership,
+        tests::{frames, sample},
+    },
+};
+
+fn case<'a>(health: &'a Health, members: &'a [Member], frames: &'a [Arc<Frame>]) -> Case<'a> {
+    let now = frames.last().map_or_else(Instant::now, |latest| latest.at);
+    Case { own: 1, now, health, members, frames, backup_age_s: None, archive: None }
+}
+
+/// The problems of three voters, which are healthy unless the latest frame has no leader.
+fn examine(frames: &[Arc<Frame>], backup_age_s: Option<u64>) -> Vec<Problem> {
+    let health = match frames.last() {
+        Some(latest) if latest.leader().is_none() => Health::without_leader("no leader answers"),
+        _ => health(&voters(3), |_| {}),
+    };
+    Case { backup_age_s, ..case(&health, &voters(3), frames) }.examine()
+}
+
+/// The problems of three voters with this verdict.
+fn judged(frames: &[Arc<Frame>], change: impl FnOnce(&mut replica::Health)) -> Vec<Problem> {
+    case(&health(&voters(3), change), &voters(3), frames).examine()
+}
+
+fn named(problems: Vec<Problem>) -> Vec<(Cause, Option<u64>)> {
+    problems.into_iter().map(|problem| (problem.cause, problem.server)).collect()
+}
+
+fn causes(frames: &[Arc<Frame>]) -> Vec<(Cause, Option<u64>)> {
+    named(examine(frames, None))
 }
 
 /// The sentence and the command of each problem.
 fn advice(frames: &[Arc<Frame>]) -> Vec<String> {
     let line = |problem: Problem| format!("{} $ {}", problem.sentence, problem.command);
-    examine(1, frames, None).into_iter().map(line).collect()
+    examine(frames, None).into_iter().map(line).collect()
 }
 
 #[test]
 fn each_fault_is_named_with_its_server_and_no_other() {
     type Fault = fn(&mut Sample);
-    let faults: [(&str, Fault); 11] = [
-        ("low-memory-limit", |sample| {
+    let faults: [(Cause, Fault); 9] = [
+        (Cause::LowMemoryLimit, |sample| {
             (sample.usable_memory_bytes, sample.needed_memory_bytes) = (1 << 30, 2 << 30)
         }),
-        ("slow-disk", |sample| sample.fsync_us = Some(40_000)),
-        ("little-memory", |sample| (sample.disk_reads, sample.state_bytes) = (900, 1 << 30)),
-        ("little-processor-time", |sample| (sample.late_us, sample.round_trip_us) = (90_000, 200_000)),
-        ("slow-link", |sample| sample.round_trip_us = 200_000),
-        ("write-stalls", |sample| sample.apply_wait_us = 900_000),
-        ("wrong-clock", |sample| sample.clock_offset_ms = -5_000),
-        ("damaged-keys", |sample| sample.damaged_keys = 2),
-        ("filling-disk", |sample| sample.is_disk_full = true),
-        ("filling-disk", |sample| sample.disk_free_bytes = 4 << 30),
-        ("expiring-certificate", |sample| sample.certificate_left_s = Some(13 * DAY_S)),
+        (Cause::SlowDisk, |sample| sample.fsync_us = Some(40_000)),
+        (Cause::LittleMemory, |sample| (sample.disk_reads, sample.state_bytes) = (900, 1 << 30)),
+        (Cause::LittleProcessorTime, |sample| sample.late_us = 90_000),
+        (Cause::WriteStalls, |sample| sample.apply_wait_us = 900_000),
+        (Cause::WrongClock, |sample| sample.clock_offset_ms = -5_000),
+        (Cause::DamagedKeys, |sample| sample.damaged_keys = 2),
+        (Cause::FillingDisk, |sample| sample.disk_free_bytes = 4 << 30),
+        (Cause::ExpiringCertificate, |sample| sample.certificate_left_s = Some(13 * DAY_S)),
     ];
     for (cause, fault) in faults {
         assert_eq!(causes(&frames(10, |_, frame| fault(sample(frame, 2)))), [(cause, Some(2))]);
     }
-    assert_eq!(causes(&frames(10, |_, frame| drop(frame.members.insert(2, None)))), [("silent", Some(2))]);
 }
 
 #[test]
@@ -40,7 +70,7 @@ fn a_split_hangs_if_it_holds_writes_for_seconds() {
     let cut_from =
         |first| frames(10, |number, frame| sample(frame, 1).cut_at = (number >= first).then_some(8192));
     assert_eq!(causes(&cut_from(8)), []);
-    assert_eq!(causes(&cut_from(2)), [("hanging-split", None)]);
+    assert_eq!(causes(&cut_from(2)), [(Cause::HangingSplit, None)]);
 }
 
 #[test]
@@ -59,7 +89,7 @@ fn a_few_bad_seconds_are_no_problem() {
 #[test]
 fn a_past_problem_is_named_with_its_age() {
     let frames = frames(190, |number, frame| sample(frame, 3).fsync_us = (number < 10).then_some(40_000));
-    let [problem] = &examine(1, &frames, None)[..] else { panic!("one problem") };
+    let [problem] = &examine(&frames, None)[..] else { panic!("one problem") };
     assert_eq!(problem.sentence, "Server 3 has a slow disk: an fsync takes 40 ms (last seen 3 min ago).");
     assert!(problem.is_past);
 }
@@ -68,7 +98,7 @@ fn a_past_problem_is_named_with_its_age() {
 fn a_server_finds_that_its_own_clock_is_the_wrong_one() {
     let frames =
         frames(1, |_, frame| (2..=3).for_each(|other| sample(frame, other).clock_offset_ms = -60_000));
-    let sentences: Vec<_> = examine(1, &frames, None).into_iter().map(|problem| problem.sentence).collect();
+    let sentences: Vec<_> = examine(&frames, None).into_iter().map(|problem| problem.sentence).collect();
     assert_eq!(sentences, ["The clock of server 1 is 60 s ahead of the others."]);
 }
 
@@ -78,7 +108,7 @@ fn a_disk_is_named_an_hour_before_it_is_full() {
         let used_bytes = |number| (u64::from(number) * mebibytes_per_s) << 20;
         causes(&frames(700, |number, frame| sample(frame, 3).disk_free_bytes -= used_bytes(number)))
     };
-    assert_eq!((filling(5), filling(20)), (vec![], vec![("filling-disk", Some(3))]));
+    assert_eq!((filling(5), filling(20)), (vec![], vec![(Cause::FillingDisk, Some(3))]));
 }
 
 #[test]
@@ -86,57 +116,121 @@ fn problems_of_the_whole_cluster_name_no_server() {
     let with = |leadership: fn(u64) -> Option<Leadership>| {
         causes(&frames(10, |number, frame| sample(frame, 1).leadership = leadership(number.into())))
     };
-    assert_eq!(with(|_| None), [("no-leader", None)]);
-    assert_eq!(with(|term| Some(Leadership { term, ..Leadership::default() })), [("elections", None)]);
+    assert_eq!(with(|_| None), [(Cause::NoLeader, None)]);
+    assert_eq!(with(|term| Some(Leadership { term, ..Leadership::default() })), [(Cause::Elections, None)]);
     assert_eq!(
         with(|number| Some(Leadership { term: number / 3, ..Leadership::default() })),
-        [("elected", Some(1))]
+        [(Cause::Elected, Some(1))]
     );
     let ahead = with(|_| Some(Leadership { clock_ahead_ms: 10_000, ..Leadership::default() }));
-    assert_eq!(ahead, [("time-ahead", None)]);
+    assert_eq!(ahead, [(Cause::TimeAhead, None)]);
 }
 
 #[test]
 fn a_backup_is_due_after_26_hours() {
     let old = frames(1, |_, frame| sample(frame, 1).uptime_s = 2 * DAY_S);
-    let count = |backup_age_s| examine(1, &old, backup_age_s).len();
+    let count = |backup_age_s| examine(&old, backup_age_s).len();
     assert_eq!([None, Some(DAY_S), Some(2 * DAY_S)].map(count), [1, 0, 1]);
 }
 
 #[test]
-fn a_follower_that_lags_or_misses_the_leader_is_named() {
-    let with = |lag_ms: &[(u64, u64)]| {
-        let leadership = Leadership { lag_ms: lag_ms.iter().copied().collect(), ..Leadership::default() };
-        advice(&frames(10, |_, frame| sample(frame, 1).leadership = Some(leadership.clone())))
+fn each_fault_of_the_verdict_is_named_without_any_sample() {
+    let faults = [
+        (replica::Fault::Silent, Cause::Silent),
+        (replica::Fault::CutOff, Cause::CutOff),
+        (replica::Fault::DiskFull, Cause::DiskFull),
+        (replica::Fault::StateStalled, Cause::StateStalled),
+        (replica::Fault::LogStalled, Cause::LogStalled),
+        (replica::Fault::Behind, Cause::Behind),
+    ];
+    let without_sample = frames(10, |_, frame| drop(frame.members.insert(2, None)));
+    for (fault, cause) in faults {
+        for frames in [&without_sample[..], &[]] {
+            assert_eq!(
+                named(judged(frames, |health| health.members[1].fault = Some(fault))),
+                [(cause, Some(2))]
+            );
+        }
+    }
+}
+
+#[test]
+fn each_slow_part_is_named_once() {
+    use replica::Part::*;
+    for (part, cause) in [(Network, Cause::SlowServer), (Log, Cause::SlowDisk), (State, Cause::SlowStateDisk)]
+    {
+        let frames = frames(10, |_, frame| sample(frame, 2).fsync_us = (part == Log).then_some(90_000));
+        let slowness = Some(replica::Slowness { part, own_us: 90_000, others_us: 900 });
+        assert_eq!(
+            named(judged(&frames, |health| health.members[1].slowness = slowness)),
+            [(cause, Some(2))]
+        );
+    }
+}
+
+#[test]
+fn broken_links_are_blamed_on_their_common_end() {
+    let problems = judged(&[], |health| {
+        health.members[1].fault = Some(replica::Fault::CutOff);
+        health.broken_links = [(2, 1), (2, 3), (3, 2)].map(|(from, to)| (NodeId(from), NodeId(to))).into();
+    });
+    assert_eq!(problems[1].command, "ping -s 1472 10.0.0.3");
+    assert_eq!(named(problems), [(Cause::CutOff, Some(2)), (Cause::BrokenLink, Some(2))]);
+}
+
+#[test]
+fn a_bad_verdict_without_a_fault_is_a_problem_too() {
+    assert_eq!(named(judged(&[], |health| health.has_quorum = false)), [(Cause::NoQuorum, None)]);
+    assert_eq!(named(judged(&[], |health| health.failures_survived = 0)), [(Cause::UnprovenLinks, None)]);
+    let mut members = voters(4);
+    members[3].role = MemberRole::Joining;
+    assert_eq!(named(case(&health(&members, |_| {}), &members, &[]).examine()), [(Cause::Changing, None)]);
+}
+
+#[test]
+fn a_missing_sample_is_a_problem() {
+    let frames = frames(10, |_, frame| drop(frame.members.insert(2, None)));
+    assert_eq!([causes(&frames[..2]), causes(&frames)], [vec![], vec![(Cause::NoSample, Some(2))]]);
+    let (members, now) = (voters(3), frames[9].at);
+    let problems = Case { now, ..case(&health(&members, |_| {}), &members, &frames[..2]) }.examine();
+    assert_eq!(named(problems), [(Cause::NoSample, Some(1))]);
+}
+
+#[test]
+fn a_fault_that_has_ended_is_a_past_problem() {
+    let are_past = |seconds| {
+        let frames = frames(40, |number, frame| {
+            let fault = (number < seconds).then_some(replica::Fault::Behind);
+            sample(frame, 1).leadership.as_mut().unwrap().health =
+                health(&voters(3), |health| health.members[2].fault = fault);
+        });
+        examine(&frames, None).into_iter().map(|problem| problem.is_past).collect::<Vec<_>>()
+    };
+    assert_eq!([2, 10].map(are_past), [vec![], vec![true]]);
+}
+
+#[test]
+fn a_link_is_slow_unless_a_busy_server_explains_it() {
+    let with = |late_us| {
+        causes(&frames(10, |_, frame| {
+            sample(frame, 2).late_us = late_us;
+            sample(frame, 1).leadership.as_mut().unwrap().health =
+                health(&voters(3), |health| health.members[2].round_trips_us = vec![(NodeId(2), 200_000)]);
+        }))
     };
     assert_eq!(
-        with(&[(2, 0), (3, 40_000)]),
-        [
-            "Server 3 is 40 s behind: its clients wait until it has caught up. $ pontoon wait --timeout 10m --servers 10.0.0.1:7001"
-        ]
-    );
-    assert_eq!(
-        with(&[(2, 0)]),
-        ["Server 3 runs, but server 1, which leads, gets no answer from it. $ ping 10.0.0.1"]
+        [0, 90_000].map(with),
+        [[(Cause::SlowLink, Some(3))], [(Cause::LittleProcessorTime, Some(2))]]
     );
 }
 
 #[test]
-fn a_server_that_has_caught_up_is_no_longer_behind() {
-    let frames = frames(40, |number, frame| {
-        let lag_ms = [(2, 0), (3, if number < 10 { 40_000 } else { 0 })].into();
-        sample(frame, 1).leadership = Some(Leadership { lag_ms, ..Leadership::default() });
-    });
-    assert_eq!([3, 10, 40].map(|count| servers_behind(1, &frames[..count])), [vec![], vec![3], vec![]]);
-}
-
-#[test]
-fn a_member_that_receives_its_first_snapshot_is_no_problem() {
-    let frames = frames(60, |_, frame| {
-        frame.members.insert(4, None);
-        sample(frame, 1).leadership.as_mut().unwrap().lag_ms = [(2, 0), (3, 0), (4, 900_000)].into();
-    });
-    assert_eq!(causes(&frames), []);
+fn a_server_that_hears_a_majority_advises_no_recovery() {
+    let advice = advice(&frames(10, |_, frame| {
+        sample(frame, 1).leadership = None;
+        frame.members.insert(2, None);
+    }));
+    assert!(advice.len() == 2 && !advice.concat().contains("recover"), "{advice:?}");
 }
 
 #[test]
@@ -178,7 +272,7 @@ fn a_rolling_restart_and_old_elections_are_no_current_problem() {
                 .members
                 .extend((4..=servers).map(|server| (server, Some(Sample { server, ..Sample::default() }))));
         });
-        examine(1, &frames, None).into_iter().map(|problem| problem.is_past).collect::<Vec<_>>()
+        examine(&frames, None).into_iter().map(|problem| problem.is_past).collect::<Vec<_>>()
     };
     assert_eq!([are_past(10, 5), are_past(10, 3), are_past(400, 3)], [vec![true], vec![false], vec![true]]);
 }
@@ -209,15 +303,16 @@ fn crashes_are_counted_for_fifteen_minutes() {
 
 #[test]
 fn advice_has_the_commands_of_the_platform() {
-    let on = |platform| {
+    let on = |platform: Platform| {
         let frames = frames(10, |_, frame| {
-            (1..=3).for_each(|server| sample(frame, server).platform = platform);
+            (1..=3).for_each(|server| sample(frame, server).platform = platform.clone());
             frame.members.insert(3, None);
             let sample = sample(frame, 2);
             sample.address = "pontoon-1.pontoon-servers:7001".into();
             sample.follows_crash = true;
         });
-        examine(1, &frames, None).into_iter().map(|problem| problem.command).collect::<Vec<_>>()
+        let problems = judged(&frames, |health| health.members[2].fault = Some(replica::Fault::Silent));
+        problems.into_iter().map(|problem| problem.command).collect::<Vec<_>>()
     };
     assert_eq!(on(Platform::Systemd), ["systemctl status pontoon", "journalctl -u pontoon --since -15min"]);
     assert_eq!(on(Platform::Kubernetes), ["kubectl get pods", "kubectl logs pontoon-1 --previous"]);
@@ -226,9 +321,8 @@ fn advice_has_the_commands_of_the_platform() {
 
 #[test]
 fn nobody_is_told_to_start_a_replaced_server() {
-    let advice = advice(&frames(10, |_, frame| {
-        frame.members.extend([(3, None), (4, Some(Sample { server: 4, ..Sample::default() }))]);
-        frame.successors.insert(3, 4);
-    }));
-    assert!(advice.len() == 1 && advice[0].starts_with("Server 4 replaces server 3"), "{advice:?}");
+    let mut members = voters(4);
+    members[2].successor = Some(4);
+    let health = health(&members, |health| health.members[2].fault = Some(replica::Fault::Silent));
+    assert_eq!(named(case(&health, &members, &[]).examine()), [(Cause::Replaced, Some(3))]);
 }

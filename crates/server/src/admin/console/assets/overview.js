@@ -2,11 +2,13 @@
 
 import { charts, eventShape } from "./chart.js";
 import { shardNotice, splitNotice } from "./shards.js";
-import { bytes, clock, count, h, importNotice, micros, notice, problemList, section, sign, span, table } from "./view.js";
+import { bytes, clock, count, empty, h, importNotice, micros, notice, problemList, section, sign, span, table } from "./view.js";
 
 const STATES = { healthy: "good", unhealthy: "bad" };
 /** The left end of the lag's scale is 10^4 ms. */
 const LAG_DECADES = 4;
+/** The tiles cover this many points, one for each second, so that they can be read before they change. */
+const TILE_POINTS = 5;
 
 export function overviewPage({ overview, cluster }, width) {
   const problems = overview.problems.filter(problem => !problem.is_past);
@@ -16,20 +18,22 @@ export function overviewPage({ overview, cluster }, width) {
     figures(overview),
     servers(overview.members),
     h("section", charts(overview, width), events(overview)),
+    h("div.pair", overview.members.length > 1 && roundTrips(overview), proxies(overview)),
   ];
 }
 
-function health(sentence) {
-  const [word, ...rest] = (sentence ?? "starting: the first figures arrive in a moment").split(": ");
-  const title = word[0].toUpperCase() + word.slice(1);
-  return h("h1.health", { "aria-live": "polite" },
-    sign(sentence ? STATES[word] ?? "warning" : "past"), h("span", h("b", `${title}:`), ` ${rest.join(": ")}.`));
-}
+const health = ({ verdict, reason }) =>
+  h("h1.health", { "aria-live": "polite" },
+    sign(STATES[verdict] ?? "warning"), h("span", h("b", `${verdict[0].toUpperCase()}${verdict.slice(1)}:`), ` ${reason}.`));
 
 function figures({ points, members }) {
-  // A mean over a few seconds can be read before it changes.
-  const latest = points.slice(-3);
-  const rate = field => count(latest.reduce((sum, point) => sum + point[field], 0) / (latest.length || 1));
+  const latest = points.slice(-TILE_POINTS);
+  const period = `last ${TILE_POINTS} s`;
+  const rate = field => {
+    const mean = latest.reduce((sum, point) => sum + point[field], 0) / (latest.length || 1);
+    // A single request has a latency, so its rate must not be rounded to 0.
+    return mean > 0 && mean < 1 ? mean.toFixed(1) : count(mean);
+  };
   const p99 = field => Math.max(0, ...latest.map(point => point[field][1]));
   const time = field => (p99(field) ? micros(p99(field)) : "–");
   const disk = Math.max(-1, ...members.map(member => diskPercent(member.sample) ?? -1));
@@ -38,11 +42,11 @@ function figures({ points, members }) {
     return h("div", h("dt", label), h("dd", number, unit && h("small", ` ${unit}`)));
   };
   return h("dl.figures", [
-    ["reads per second", rate("reads")],
-    ["writes per second", rate("writes")],
-    ["read p99", time("read_us")],
-    ["write p99", time("write_us")],
-    ["fullest disk", disk >= 0 ? `${disk} %` : "–"],
+    [`reads per second, ${period}`, rate("reads")],
+    [`writes per second, ${period}`, rate("writes")],
+    [`read p99, ${period}`, time("read_us")],
+    [`write p99, ${period}`, time("write_us")],
+    ["fullest disk, now", disk >= 0 ? `${disk} %` : "–"],
   ].map(figure));
 }
 
@@ -52,7 +56,27 @@ export const serverName = member => h("span.server", h("b", `${member.id}`), h("
 
 export function role(member) {
   if (!member.is_up) return h("span.role.down", sign("bad"), "no answer");
-  return member.is_leader ? h("span.role.leader", "leader") : h("span.role", member.role === "voter" ? "follower" : member.role);
+  const name = member.is_leader ? "leader" : member.role === "voter" ? "follower" : member.role;
+  const { fault, slowness } = member.health ?? {};
+  if (fault) return h("span.role.down", sign("bad"), fault.replace("-", " "));
+  return h(member.is_leader ? "span.role.leader" : "span.role", slowness && sign("warning"), slowness ? `slow ${name}` : name);
+}
+
+function roundTrips({ members, health }) {
+  const cell = (from, to) => {
+    if (health.broken_links.some(link => link.from === from.id && link.to === to.id)) return h("b.bad", "broken");
+    const us = from.health?.round_trips_us[to.id];
+    return from === to ? "" : us === undefined ? "–" : micros(us);
+  };
+  return section("Round trips", "between the servers", h("div.matrix", { tabindex: 0, role: "group", "aria-label": "Round trips" },
+    table([["From"], ...members.map(({ id }) => [`to ${id}`, "number"])],
+      members.map(from => [h("b", `${from.id}`), ...members.map(to => cell(from, to))]))));
+}
+
+function proxies({ proxies }) {
+  const rows = Object.entries(proxies).map(([name, servers]) => [name, servers.join(", ") || "unknown"]);
+  return section("Proxies", "and the server that each uses",
+    rows.length ? table([["Proxy", "data.rest"], ["Server", "number"]], rows) : empty("No proxy is connected."));
 }
 
 function servers(members) {

@@ -28,5 +28,5 @@ export function shardNotice({ overview }, subject) {
 
 export function splitNotice({ overview }) {
   const split = overview?.shards?.split;
-  return split && notice("past", `This shard is being split at slot ${split.at}: ${split.is_cut ? "writes are held for a moment" : "the new servers copy its data"}.`);
+  return split && notice("past", `This shard is being split at slot ${split.at}: ${split.phase === "cut" ? "writes are held for a moment" : "the new servers copy its data"}.`);
 }

@@ -138,4 +138,4 @@ export function importNotice(cluster) {
 
 export const problemList = problems =>
   h("ul.problems", problems.map(({ is_past, cause, sentence, command: text }) =>
-    h("li", sign(is_past ? "past" : cause === "no-leader" ? "bad" : "warning"), h("p", sentence), command(text))));
+    h("li", sign(is_past ? "past" : ["no-leader", "no-quorum"].includes(cause) ? "bad" : "warning"), h("p", sentence), command(text))));

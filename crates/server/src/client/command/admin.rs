@@ -3,10 +3,11 @@
 //! Each subcommand has its own rights: `+pontoon|members` doesn't allow `PONTOON REMOVE`.
 
 use bytes::Bytes;
-use pontoon_kv::{ArchiveRecord, Change, ClusterId, ConfState, Index, NodeId, SplitStep, registry::*};
+use pontoon_admin::{ServerStatus, to_reply};
+use pontoon_kv::{ArchiveRecord, Change, Index, NodeId, SplitStep, registry::*};
 use pontoon_replica::Input;
 use pontoon_resp::{
-    Address, Reply,
+    Address, Identity, Reply,
     cluster::{Shards, Slot},
 };
 
@@ -21,16 +22,18 @@ use crate::{
         reply,
         service::Service,
         state::{ConnectionState, Exit, Freshness, LogStart},
-        survey,
     },
-    diagnosis::cluster_health::{ClusterHealth, Electorate},
+    diagnosis::status,
 };
 
 const OPERATES: Class = class(&[ADMIN, NOSCRIPT]);
 const SHOWS: Class = class(&[LOADING, STALE, FAST]);
 
+/// `pontoon up` and other tools keep sending this command, so `MONITOR` and `SLOWLOG` leave it out.
+pub(crate) const STATUS: Spec = Spec::of_server("pontoon|status", 2, SHOWS);
+
 pub(super) const COMMANDS: &[ServerCommand] = &[container("pontoon", PONTOON).summary(
-    "Operates the cluster: PONTOON ARCHIVED | BACKUP | DOCTOR | FORGET-ARCHIVE | HEALTH | ID | LOG | MEET | MEMBERS | READY | REMOVE | RESET-CLOCK | SHARDS | SLOW | SPLIT | TRANSFER | UPGRADE",
+    "Operates the cluster: PONTOON ARCHIVED | BACKUP | DOCTOR | FORGET-ARCHIVE | HEALTH | ID | LOG | MEET | MEMBERS | READY | REMOVE | RESET-CLOCK | SHARDS | SLOW | SPLIT | STATUS | TRANSFER | UPGRADE",
 )];
 
 const PONTOON: &[ServerCommand] = &[
@@ -41,12 +44,13 @@ const PONTOON: &[ServerCommand] = &[
         .takes("[STALE]")
         .audited()
         .summary("Sends a backup of all data and closes the connection: use pontoon backup"),
-    command("pontoon|doctor", 2, SHOWS, Handler::Reply(doctor))
+    command("pontoon|doctor", 2, SHOWS, Handler::Action(doctor))
         .summary("Returns the problems of the last 15 minutes as JSON: use pontoon doctor"),
     command("pontoon|forget-archive", 2, OPERATES.and(WRITE), Handler::Action(forget_archive))
         .audited()
         .summary("Stops keeping log entries for the archiver, and reporting its lag"),
-    command("pontoon|health", 2, SHOWS, Handler::All(health, describe_health))
+    command("pontoon|health", -2, SHOWS, Handler::Action(health))
+        .takes("[JSON]")
         .summary("Tells whether all servers work, and how many failures the cluster survives"),
     command("pontoon|id", 2, SHOWS.and(NO_AUTH), Handler::Reply(id))
         .summary("Returns the id of the cluster, that of this server, and its first and last slot"),
@@ -77,6 +81,8 @@ const PONTOON: &[ServerCommand] = &[
         .takes("<slot>|CANCEL")
         .audited()
         .summary("Begins to give the slots from this one on to a new shard: use pontoon split"),
+    ServerCommand::new(STATUS, Handler::Reply(server_status))
+        .summary("Returns this server's role and progress, and the members, as JSON: use pontoon status"),
     command("pontoon|transfer", -2, OPERATES, Handler::Reply(transfer))
         .takes("[id]")
         .audited()
@@ -125,67 +131,54 @@ fn forget_archive(_: &[Bytes], state: &mut ConnectionState, _: &Service) -> Resu
     Ok(change(Change::ForgetArchive, state))
 }
 
-fn doctor(_: &[Bytes], _: &mut ConnectionState, service: &Service) -> Result<Reply, Reject> {
-    let frames = service.history.frames();
-    let problems = survey::problems(service, &frames);
-    let seconds = frames.first().map_or(0, |first| first.at.elapsed().as_secs());
-    let report =
-        serde_json::json!({ "server": service.settings.node.0, "seconds": seconds, "problems": problems });
-    Ok(survey::encode(&report))
+fn doctor(_: &[Bytes], _: &mut ConnectionState, service: &Service) -> Result<Action, Reject> {
+    let survey = service.survey.clone();
+    Ok(later(async move { to_reply(&survey.diagnose().await) }))
 }
 
 fn slow(_: &[Bytes], state: &mut ConnectionState, _: &Service) -> Result<Action, Reject> {
     let (service, user) = (state.service.clone(), state.user.clone().ok_or(Reject::NoAuth)?);
-    Ok(later(async move { survey::encode(&survey::slow_requests(&service, &user).await) }))
+    Ok(later(async move { to_reply(&service.slow_requests(&user).await) }))
 }
 
-/// Returns the cluster's health, or the voters if this server isn't the leader.
-fn health(_: &[Bytes], _: Option<&mut ConnectionState>, service: &Service) -> Result<Reply, Reject> {
-    let voters = || Electorate::of(service.settings.node, &service.core.status().replica).to_answer();
-    Ok(ClusterHealth::now(&service.core, &service.history).map_or_else(voters, |health| health.to_answer()))
+fn health(words: &[Bytes], _: &mut ConnectionState, service: &Service) -> Result<Action, Reject> {
+    let wants_json = match &words[2..] {
+        [] => false,
+        [option] if option.eq_ignore_ascii_case(b"json") => true,
+        _ => return Err(Reject::Syntax),
+    };
+    let survey = service.survey.clone();
+    Ok(later(async move {
+        match survey.health().await {
+            health if wants_json => to_reply(&health),
+            health if health.leader.is_none() => reply::error(format_args!("NOREPLICAS {health}")),
+            health => bulk(health.to_string()),
+        }
+    }))
 }
 
-fn describe_health(answers: Vec<Reply>) -> Reply {
-    let missing = Electorate::describe_missing(&answers).map(|text| format!(": {text}")).unwrap_or_default();
-    match ClusterHealth::find(&answers) {
-        Some((_, sentence)) => bulk(sentence),
-        None => reply::error(format_args!("NOREPLICAS unhealthy: no leader answers{missing}")),
-    }
+fn server_status(_: &[Bytes], state: &mut ConnectionState, service: &Service) -> Result<Reply, Reject> {
+    let status = status::of_server(&service.core, &service.settings);
+    Ok(to_reply(&ServerStatus { proxies: service.proxies(), is_proxied: state.proxy.is_some(), ..status }))
 }
 
-/// Returns the cluster's id, or null until this server has applied it, the server's own id, and the
-/// first and the last slot of its shard. It needs no login, so that a client can check a server
-/// before it sends a password.
+/// Needs no login, so that a client can check a server before it sends a password.
 fn id(_: &[Bytes], _: &mut ConnectionState, service: &Service) -> Result<Reply, Reject> {
-    // In this order, a server that has just moved can't name its old shard with the id.
-    let (for_clients, members) = (service.cluster_id(), service.core.members());
-    let text = |id: Option<ClusterId>| id.map_or(Reply::Nil, |id| bulk(id.to_string()));
-    let [first, last] =
-        [members.slots.first, members.slots.last].map(|slot| Reply::Integer(slot.number().into()));
-    let mut ids = vec![text(for_clients), Reply::Integer(service.settings.node.0.cast_signed()), first, last];
-    if for_clients != members.cluster.id {
-        // The server waits for a split. Tools that only watch it still need the id.
-        ids.push(text(members.cluster.id));
-    }
-    Ok(Reply::Array(ids))
+    let members = service.core.members();
+    let identity = Identity {
+        cluster: members.cluster.id.map(|id| id.to_string()),
+        member: service.settings.node.0,
+        slots: members.slots,
+        is_for_split: members.get(service.settings.node).is_some_and(|own| own.for_split.is_some()),
+    };
+    Ok(identity.to_reply())
 }
 
-/// Lists the members, as of the entries that this server has applied.
+/// Lists the members for client libraries, which may have no JSON parser.
 fn members(_: &[Bytes], _: &mut ConnectionState, service: &Service) -> Result<Reply, Reject> {
-    let membership = service.core.status().replica.membership;
-    let members = service.core.members();
-    let rows = members.iter().map(|(node, member)| {
-        let role = match () {
-            () if member.leaving => "leaving",
-            () if member.for_split.is_some() => "for-split",
-            () => role(&membership, node),
-        };
-        Reply::Array(vec![
-            Reply::Integer(node.0.cast_signed()),
-            bulk(role),
-            bulk(member.addresses.client.clone()),
-            bulk(member.addresses.peer.clone()),
-        ])
+    let rows = status::members(&service.core).into_iter().map(|member| {
+        let id = Reply::Integer(member.id.cast_signed());
+        Reply::Array(vec![id, bulk(member.role.to_string()), bulk(member.client), bulk(member.peer)])
     });
     Ok(Reply::Array(rows.collect()))
 }
@@ -245,18 +238,6 @@ fn ready(_: &[Bytes], _: Option<&mut ConnectionState>, service: &Service) -> Res
 fn concatenate(answers: Vec<Reply>) -> Reply {
     let list = |answer| if let Reply::Array(list) = answer { list } else { Vec::new() };
     Reply::Array(answers.into_iter().flat_map(list).collect())
-}
-
-pub(crate) fn role(membership: &ConfState, node: NodeId) -> &'static str {
-    // In a joint configuration, a majority of the old voters must agree, too. So a new voter is
-    // shown as joining until that configuration ends.
-    let voted = !membership.is_joint() || membership.voters_outgoing.contains(&node);
-    match () {
-        () if membership.voters.contains(&node) && voted => "voter",
-        () if membership.learners.contains(&node) => "learner",
-        () if membership.voters_outgoing.contains(&node) => "leaving",
-        () => "joining",
-    }
 }
 
 fn remove(words: &[Bytes], state: &mut ConnectionState, _: &Service) -> Result<Action, Reject> {

@@ -1,14 +1,11 @@
-//! Questions about the clients of all servers, such as `CLIENT LIST` and `CLIENT KILL`.
+//! Questions to the other members: about their clients, as for `CLIENT LIST`, and their figures.
 //!
 //! Questions and answers travel on the connections between members. A member is left out of the
 //! reply if it has no connection, or doesn't answer within half a second.
 
 use std::{
     collections::HashMap,
-    sync::{
-        Arc,
-        atomic::{AtomicU64, Ordering},
-    },
+    sync::atomic::{AtomicU64, Ordering},
     time::{Duration, Instant},
 };
 
@@ -22,10 +19,7 @@ use tokio::{
     time::timeout,
 };
 
-use crate::{
-    client::{command, service::Service, survey},
-    core::CoreHandle,
-};
+use super::CoreHandle;
 
 /// Time limit for the answers of all other members.
 const ANSWER_TIMEOUT: Duration = Duration::from_millis(500);
@@ -69,7 +63,12 @@ impl MemberQueries {
 
     /// Like [`MemberQueries::ask`], and also returns the time that each reply took.
     pub(crate) async fn ask_timed(&self, words: Vec<Bytes>) -> Vec<(Reply, Duration)> {
-        let (others, asked) = (self.others(), Instant::now());
+        self.ask_some(&self.others(), words).await
+    }
+
+    /// Like [`MemberQueries::ask_timed`], but asks only these members.
+    pub(crate) async fn ask_some(&self, others: &[NodeId], words: Vec<Bytes>) -> Vec<(Reply, Duration)> {
+        let asked = Instant::now();
         if others.is_empty() {
             return Vec::new();
         }
@@ -78,7 +77,7 @@ impl MemberQueries {
         self.unanswered.lock().insert(number, sender);
         let _unanswered = Unanswered(self, number);
         let words = Reply::Array(words.into_iter().map(Reply::Bytes).collect());
-        self.send(&others, vec![QUESTION, Reply::Integer(number.cast_signed()), words]);
+        self.send(others, vec![QUESTION, Reply::Integer(number.cast_signed()), words]);
         let mut replies = Vec::new();
         let all_answers = async {
             while replies.len() < others.len() {
@@ -88,6 +87,16 @@ impl MemberQueries {
         // After a timeout, earlier answers still count.
         let _ = timeout(ANSWER_TIMEOUT, all_answers).await;
         replies
+    }
+
+    /// Answers the questions of other members, and receives their answers, as long as the server
+    /// runs. `answer` returns `None` for a question that it doesn't know.
+    pub(crate) async fn serve(&self, answer: impl Fn(&[Bytes]) -> Option<Reply>) {
+        let mut messages = self.core.messages_about_clients();
+        while let Some(message) = messages.recv().await {
+            self.on_message(&message, &answer);
+            tokio::task::yield_now().await;
+        }
     }
 
     /// Sends a message to members. The message may get lost.
@@ -104,7 +113,7 @@ impl MemberQueries {
 
     /// Executes another member's question, or delivers the answer to one of this server's
     /// questions.
-    fn on_message(&self, message: &Message, service: &Service) {
+    fn on_message(&self, message: &Message, answer: impl Fn(&[Bytes]) -> Option<Reply>) {
         let mut text = BytesMut::from(&message.context[..]);
         let Ok(Some(Reply::Array(parts))) = ReplyParser::new(ReplyLimits::default()).parse(&mut text) else {
             return;
@@ -116,8 +125,7 @@ impl MemberQueries {
                     _ => Bytes::new(),
                 });
                 let words: Vec<Bytes> = words.collect();
-                let reply = survey::answer_member(&words, service);
-                if let Some(reply) = reply.or_else(|| command::answer_member(&words, service)) {
+                if let Some(reply) = answer(&words) {
                     self.send(&[message.from], vec![ANSWER, number.clone(), reply]);
                 }
             }
@@ -134,14 +142,5 @@ impl MemberQueries {
 impl Drop for Unanswered<'_> {
     fn drop(&mut self) {
         self.0.unanswered.lock().remove(&self.1);
-    }
-}
-
-/// Answers the questions of other members, as long as the server runs.
-pub(crate) async fn serve(service: Arc<Service>) {
-    let mut messages = service.core.messages_about_clients();
-    while let Some(message) = messages.recv().await {
-        service.members.on_message(&message, &service);
-        tokio::task::yield_now().await;
     }
 }

@@ -1,0 +1,240 @@
+//! One server's description of itself, and of the members that it knows.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use pontoon_resp::{
+    Address,
+    cluster::{Slot, SlotRange},
+};
+use serde::{Deserialize, Serialize};
+
+/// The reply to `PONTOON STATUS`. The server asks no other one, so it also answers without a
+/// leader. Facts about the cluster are as of `applied_index`.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ServerStatus {
+    /// The name that the operator has given the cluster.
+    pub cluster_name: String,
+    /// 16 hex digits. `None`: the server hasn't applied the cluster's first entries.
+    pub cluster_id: Option<String>,
+    /// Ids of the cluster's first members. A restored cluster has its old name, but a new founder.
+    pub founders: Vec<u64>,
+    /// The slots of the server's shard, such as `"0-8191"`. Node ids and log positions mean nothing
+    /// in other shards.
+    #[serde(with = "as_text")]
+    pub slots: SlotRange,
+    /// The server's id in its shard.
+    pub node_id: u64,
+    /// Identifies the server's data folder. Servers of different clusters may share a `node_id`.
+    pub folder_id: String,
+    /// The server's role in `term`.
+    pub role: Role,
+    /// The newest Raft term that the server knows.
+    pub term: u64,
+    /// The id of the leader of `term`, if the server knows it.
+    pub leader: Option<u64>,
+    /// The last log entry that is on a majority, as far as the server knows.
+    pub commit_index: u64,
+    /// The last log entry that the server has executed.
+    pub applied_index: u64,
+    /// The last entry in the server's log.
+    pub last_index: u64,
+    /// The last entry that the server has deleted from its log. 0: it has deleted none.
+    pub trimmed_index: u64,
+    /// Size of the entries after `trimmed_index`.
+    pub log_bytes: u64,
+    /// Size of the data on the disk.
+    pub state_bytes: u64,
+    /// Number of open sessions in the shard.
+    pub sessions: u64,
+    /// Number of requests without a reply.
+    pub waiting: u64,
+    /// Number of keys in which commands have found a damaged value.
+    pub damaged_keys: u64,
+    /// On the leader: by how much the cluster's time is ahead of the clocks of most servers.
+    pub clock_ahead_ms: u64,
+    /// The server's version of Pontoon, such as `0.1.0`.
+    pub program_version: String,
+    /// The level of commands and formats that the cluster has enabled.
+    pub feature_level: u32,
+    /// Whether the feature level can rise.
+    pub upgrade: Upgrade,
+    /// The split of this shard that is in progress.
+    pub split: Option<Split>,
+    /// `None`: no request has used several slots, or the cluster mode is off.
+    pub cross_slot: Option<CrossSlot>,
+    /// All members of the shard, in the order of their ids.
+    pub members: Vec<Member>,
+    /// The proxies that are connected to this server, in the order of their names.
+    pub proxies: Vec<Proxy>,
+    /// Whether the request came through a proxy. The asked address then isn't this server's.
+    pub is_proxied: bool,
+}
+
+/// A server's role in its current term.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum Role {
+    /// Orders all writes.
+    Leader,
+    /// Replicates the log, and votes.
+    #[default]
+    Follower,
+    /// Asks the others for their votes.
+    Candidate,
+    /// Replicates the log, but has no vote.
+    Learner,
+}
+
+/// A server in the list of a shard's members.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Member {
+    /// Unique in the shard, and never used again.
+    pub id: u64,
+    /// The member's place in the shard. Elections don't change it.
+    pub role: MemberRole,
+    /// Address for clients, `host:port`. Empty until the server has announced it.
+    pub client: String,
+    /// Address for other servers, `host:port`.
+    pub peer: String,
+    /// The server that has joined at this member's address, and will replace it.
+    pub successor: Option<u64>,
+}
+
+/// A member's place in its shard.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum MemberRole {
+    /// Counts toward a majority.
+    #[default]
+    Voter,
+    /// Keeps a copy, and gets a vote when the shard needs one.
+    Learner,
+    /// Is becoming a learner or a voter.
+    Joining,
+    /// Is being removed.
+    Leaving,
+    /// Keeps a copy, and will serve the new shard after a split.
+    ForSplit,
+}
+
+/// A proxy, as one server sees it. Each proxy keeps a connection to every server.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Proxy {
+    /// The proxy's host name and its address for clients, such as `web-1/127.0.0.1:6379`.
+    pub name: String,
+    /// Whether the proxy sends its new clients to this server.
+    pub is_route: bool,
+}
+
+/// Whether a cluster's feature level can rise.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum Upgrade {
+    /// No server knows a higher level.
+    #[default]
+    None,
+    /// All servers know the next level.
+    Ready,
+    /// The servers with these ids need a newer version first.
+    WaitsFor(Vec<u64>),
+}
+
+/// A split in progress.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Split {
+    /// The first slot of the new shard, such as `"8192"`.
+    #[serde(with = "as_text")]
+    pub at: Slot,
+    /// Ids of the new shard's servers.
+    pub servers: Vec<u64>,
+    /// The step that the split has reached.
+    pub phase: SplitPhase,
+}
+
+/// A step of a split.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum SplitPhase {
+    /// The new servers copy the shard.
+    Copying,
+    /// Writes are held until the new servers have all entries.
+    Cut,
+}
+
+/// One server's requests with several slots, which `cluster-mode strict` refuses.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct CrossSlot {
+    /// Number since the server started.
+    pub count: u64,
+    /// Name of the latest request's command, in lower case.
+    pub last_command: String,
+    /// Time since the latest request.
+    pub last_age_s: u64,
+}
+
+display_as_in_json!(Role, MemberRole, SplitPhase);
+
+impl ServerStatus {
+    /// Returns the member with this id.
+    pub fn member(&self, id: u64) -> Option<&Member> {
+        self.members.iter().find(|member| member.id == id)
+    }
+}
+
+impl Member {
+    /// The host of the address for other servers, or the placeholder `HOST` if there is none.
+    pub fn host(&self) -> &str {
+        Address::parse(&self.peer).map_or("HOST", |address| address.host)
+    }
+}
+
+impl Proxy {
+    /// Merges the lists of several servers, each with its server's id. Returns the servers that
+    /// each proxy uses: usually one, but none or two during a failover.
+    pub fn routes<'a>(
+        lists: impl Iterator<Item = (u64, &'a Vec<Proxy>)>,
+    ) -> BTreeMap<&'a str, BTreeSet<u64>> {
+        let mut routes = BTreeMap::<_, BTreeSet<_>>::new();
+        for (server, proxies) in lists {
+            for proxy in proxies {
+                routes.entry(&*proxy.name).or_default().extend(proxy.is_route.then_some(server));
+            }
+        }
+        routes
+    }
+}
+
+/// Serializes a value with `Display` and `FromStr`, so that `resp` needs no serde.
+mod as_text {
+    use std::{fmt::Display, str::FromStr};
+
+    use serde::{Deserialize, Deserializer, Serializer, de::Error};
+
+    pub(super) fn serialize<S: Serializer>(value: &impl Display, serializer: S) -> Result<S::Ok, S::Error> {
+        serializer.collect_str(value)
+    }
+
+    pub(super) fn deserialize<'a, D: Deserializer<'a>, T: FromStr<Err: Display>>(
+        deserializer: D,
+    ) -> Result<T, D::Error> {
+        String::deserialize(deserializer)?.parse().map_err(Error::custom)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+    use crate::{from_reply, to_reply};
+
+    #[test]
+    fn a_new_field_is_ignored_and_a_missing_one_refused() {
+        let status = ServerStatus { slots: "8192-16383".parse().unwrap(), ..ServerStatus::default() };
+        let mut object = json!(status);
+        object["of_a_later_version"] = json!(1);
+        assert_eq!(from_reply::<ServerStatus>(&to_reply(&object)).unwrap(), status);
+        object.as_object_mut().unwrap().remove("slots");
+        assert!(from_reply::<ServerStatus>(&to_reply(&object)).is_err());
+    }
+}

@@ -1,0 +1,195 @@
+//! Asks all servers of a shard for their diagnoses, and merges them.
+//!
+//! One witness isn't enough: it may be full, may have just started, or may be the one that is cut
+//! off. The command also knows more than any server: a server that answers it certainly runs.
+
+use std::{cmp::Reverse, collections::BTreeSet, time::Duration};
+
+use pontoon_admin::{Cause, Diagnosis, Health, Member, MemberRole, Problem, list_ids};
+use pontoon_cli_support::{
+    remote::{
+        access::Access,
+        client::Unanswered,
+        connection::ConnectionError,
+        info::{HEALTH, Row, answers, ask_each},
+    },
+    terminal::failure::Failure,
+};
+
+/// Time limit for a diagnosis or a verdict. A server may wait a second for its leader.
+pub const TIMEOUT: Duration = Duration::from_secs(4);
+pub const DOCTOR: &[&str] = &["PONTOON", "DOCTOR"];
+
+/// Asks the given servers, and then the other members that they name.
+pub fn examine(given: &[String], access: &Access, timeout: Duration) -> Result<Diagnosis, Failure> {
+    let ask = |servers| ask_each::<Diagnosis>(servers, access, DOCTOR, timeout.min(TIMEOUT));
+    let mut rows = ask(given.to_vec());
+    let clusters: BTreeSet<_> =
+        answers(&rows).filter_map(|(_, diagnosis)| diagnosis.cluster_id.clone()).collect();
+    if clusters.len() > 1 {
+        return Err(Failure::new("the given servers belong to different clusters: see `pontoon status`"));
+    }
+    let members = witnesses(&rows).first().map(|best| best.members.clone()).unwrap_or_default();
+    let others = ask(unasked(&members, &rows, |diagnosis| diagnosis.server));
+    // Only the given addresses may lead to the cluster from here, through a tunnel for example.
+    rows.extend(others.into_iter().filter(|(_, answer)| match answer {
+        Ok(diagnosis) => diagnosis.cluster_id.as_ref() == clusters.first(),
+        Err(error) => matches!(error, ConnectionError::Refused(_)),
+    }));
+    merge(&rows).ok_or_else(|| {
+        Failure::new(format_args!("no server answers ({}); name others with --servers", Unanswered::of(rows)))
+    })
+}
+
+/// Asks these servers only for the verdict, and returns the one with the most authority.
+pub fn verdict(servers: Vec<String>, access: &Access) -> Health {
+    let rows: Vec<Row<Health>> = ask_each(servers, access, HEALTH, TIMEOUT);
+    match answers(&rows).map(|(_, health)| health).max_by_key(|health| health.authority()) {
+        Some(health) => health.clone(),
+        None if rows.is_empty() => Health::without_leader("no server answers"),
+        None => Health::without_leader(format!("no server tells the verdict ({})", Unanswered::of(rows))),
+    }
+}
+
+/// Returns the addresses of the members that have no row yet.
+pub fn unasked<T>(members: &[Member], rows: &[Row<T>], id_of: fn(&T) -> u64) -> Vec<String> {
+    let has_row = |member: &Member| {
+        rows.iter().any(|(server, _)| *server == member.client)
+            || answers(rows).any(|(_, answer)| id_of(answer) == member.id)
+    };
+    let unasked = members.iter().filter(|member| !member.client.is_empty() && !has_row(member));
+    unasked.map(|member| member.client.clone()).collect()
+}
+
+/// Returns `None` if no server has answered.
+pub fn merge(rows: &[Row<Diagnosis>]) -> Option<Diagnosis> {
+    let witnesses = witnesses(rows);
+    let (best, others) = witnesses.split_first()?;
+    let running: BTreeSet<u64> = witnesses.iter().map(|witness| witness.server).collect();
+    let mut problems: Vec<Problem> =
+        best.problems.iter().map(|problem| correct(problem, best, &running)).collect();
+    for witness in others {
+        // A server without the current leader has outdated news of all others.
+        let is_informed = witness.health.term == best.health.term;
+        let counts = |problem: &&Problem| {
+            !problem.explains_verdict() && (is_informed || problem.server == Some(witness.server))
+        };
+        problems.extend(witness.problems.iter().filter(counts).cloned());
+    }
+    for (address, answer) in rows {
+        if let Err(error) = answer
+            && let Some(&Member { id, .. }) = best.members.iter().find(|member| member.client == *address)
+            && !problems.iter().any(|problem| problem.server == Some(id) && problem.explains_verdict())
+        {
+            let sentence = format!(
+                "Server {id} doesn't answer this client at {address} ({error}): check that port, and its number of clients."
+            );
+            problems.push(
+                Problem::new(Cause::Unreachable, sentence, format!("pontoon status --servers {address}"))
+                    .of(id),
+            );
+        }
+    }
+    let seconds = witnesses.iter().map(|witness| witness.seconds).max()?;
+    Some(Diagnosis { seconds, problems: Problem::distinct(problems), ..Diagnosis::clone(best) })
+}
+
+/// Returns the diagnoses, the one with the most authority first.
+fn witnesses(rows: &[Row<Diagnosis>]) -> Vec<&Diagnosis> {
+    let mut witnesses: Vec<_> = answers(rows).map(|(_, diagnosis)| diagnosis).collect();
+    witnesses.sort_by_key(|witness| Reverse((witness.health.authority(), witness.seconds)));
+    witnesses
+}
+
+/// Replaces advice that assumes that running servers are down.
+fn correct(problem: &Problem, witness: &Diagnosis, running: &BTreeSet<u64>) -> Problem {
+    let members = &witness.members;
+    let ping_from = |server| {
+        let other = members.iter().find(|member| member.id != server && running.contains(&member.id));
+        format!("ping {}", other.map_or("HOST", Member::host))
+    };
+    let voters = members.iter().filter(|member| member.role == MemberRole::Voter).map(|voter| voter.id);
+    let (up, down): (Vec<u64>, Vec<u64>) = voters.partition(|voter| running.contains(voter));
+    match (problem.cause, problem.server) {
+        (Cause::Silent, Some(server)) if running.contains(&server) => {
+            let sentence = format!(
+                "Server {server} runs, but server {} doesn't hear it: check the network and the firewall of the peer ports.",
+                witness.server
+            );
+            Problem::new(Cause::CutOff, sentence, ping_from(server)).of(server)
+        }
+        (Cause::NoLeader, _) if up.len() > down.len() => {
+            let sentence = format!(
+                "No leader answers, although a majority runs (server {}): if that lasts, check the links between them, and their logs.",
+                list_ids(&up)
+            );
+            Problem::new(Cause::NoLeader, sentence, ping_from(witness.server))
+        }
+        _ => problem.clone(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use pontoon_admin::Verdict;
+
+    use super::*;
+
+    type Finding = (Cause, Option<u64>);
+
+    /// The answer of one of three servers. In term 0, it finds no leader.
+    fn row(server: u64, term: u64, findings: &[Finding]) -> Row<Diagnosis> {
+        let health = match term {
+            0 => Health::without_leader("no leader answers"),
+            _ => Health { verdict: Verdict::Degraded, leader: Some(2), term, ..Health::default() },
+        };
+        let members =
+            (1..=3).map(|id| Member { id, client: format!("host:{id}"), ..Member::default() }).collect();
+        let problem = |&(cause, server): &Finding| Problem { server, ..Problem::new(cause, "", "original") };
+        let problems = findings.iter().map(problem).collect();
+        (
+            format!("host:{server}"),
+            Ok(Diagnosis { server, health, members, problems, ..Diagnosis::default() }),
+        )
+    }
+
+    fn merged(rows: &[Row<Diagnosis>]) -> Vec<Finding> {
+        merge(rows).unwrap().problems.iter().map(|problem| (problem.cause, problem.server)).collect()
+    }
+
+    #[test]
+    fn an_isolated_server_is_believed_only_about_itself() {
+        let isolated = [
+            (Cause::NoLeader, None),
+            (Cause::Silent, Some(2)),
+            (Cause::LateArchive, None),
+            (Cause::SlowDisk, Some(1)),
+        ];
+        let others = [(Cause::Silent, Some(1)), (Cause::Crashed, Some(2))];
+        let rows = [row(1, 0, &isolated), row(2, 5, &others[..1]), row(3, 5, &others)];
+        assert_eq!(
+            merged(&rows),
+            [(Cause::CutOff, Some(1)), (Cause::Crashed, Some(2)), (Cause::SlowDisk, Some(1))]
+        );
+    }
+
+    #[test]
+    fn a_replaced_leader_has_no_say() {
+        let rows = [row(1, 4, &[(Cause::NoQuorum, None)]), row(2, 5, &[(Cause::Behind, Some(1))])];
+        assert_eq!(merged(&rows), [(Cause::Behind, Some(1))]);
+    }
+
+    #[test]
+    fn no_recovery_is_advised_while_a_majority_runs() {
+        let rows = [1, 2].map(|server| row(server, 0, &[(Cause::NoLeader, None)]));
+        let command = |count| merge(&rows[..count]).unwrap().problems.remove(0).command;
+        assert_eq!([1, 2].map(command), ["original", "ping HOST"]);
+    }
+
+    #[test]
+    fn a_member_without_an_answer_is_one_problem() {
+        let down = |server| (format!("host:{server}"), Err(ConnectionError::NotListening));
+        let rows = [down(1), row(2, 5, &[(Cause::Silent, Some(3))]), down(3), down(9)];
+        assert_eq!(merged(&rows), [(Cause::Silent, Some(3)), (Cause::Unreachable, Some(1))]);
+    }
+}

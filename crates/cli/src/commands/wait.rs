@@ -1,0 +1,171 @@
+//! `pontoon wait`, and the same wait before `pontoon drain` stops a server.
+//!
+//! The leader's verdict decides. But the leader needs a moment to miss a server, and these commands
+//! often run right after a stop. So each member must also confirm that the verdict applies to its
+//! present run: it answers, follows that leader, and has applied the entries of before the wait.
+
+use std::{
+    thread,
+    time::{Duration, Instant},
+};
+
+use pontoon_admin::{Health, Member, ServerStatus};
+use pontoon_cli_support::{
+    remote::{
+        client::{Patience, ShardClient},
+        connection::DEAD_AFTER,
+        info::{self, Row, STATUS, answers, ask_all},
+        shards::{self, Shard},
+    },
+    terminal::{
+        failure::Failure,
+        output,
+        progress::{Progress, Unit},
+    },
+};
+
+use super::{cluster::POLL_INTERVAL, examination, status};
+use crate::args::WaitArgs;
+
+/// Repeated checks of one shard.
+struct Watch {
+    client: ShardClient,
+    /// The commit index of the first verdict.
+    committed: Option<u64>,
+}
+
+pub fn run(WaitArgs { only, call }: WaitArgs) -> Result<(), Failure> {
+    let (given, access) = (call.client.servers.clone(), call.client.access()?);
+    let deadline = Instant::now() + call.timeout.0;
+    let find = || {
+        // A silent server must not take all the time: another one may start meanwhile.
+        let deadline = deadline.min(Instant::now() + DEAD_AFTER * given.len() as u32);
+        shards::find(&given, &access, deadline).map_err(Unmet::Unanswered)
+    };
+    let shards = shards::narrow(await_condition(deadline, find).map_err(is_unhealthy)?, only.shard)?;
+    report_health(&shards, deadline.saturating_duration_since(Instant::now()))
+}
+
+/// Waits until all these shards are healthy at the same time, and prints their verdicts.
+pub fn report_health(shards: &[Shard], timeout: Duration) -> Result<(), Failure> {
+    let mut watches: Vec<_> = shards.iter().map(Watch::of).collect();
+    let deadline = Instant::now() + timeout;
+    let check = || {
+        let (mut verdicts, mut reasons) = (Vec::new(), Vec::new());
+        for (shard, check) in
+            shards.iter().zip(shards::in_parallel(&mut watches, |watch| watch.check(deadline)))
+        {
+            match check {
+                Ok((health, _)) => verdicts.push(shard.label(&health.to_string())),
+                Err(unmet) if shard.is_unsharded() => return Err(unmet),
+                Err(unmet) => reasons.push(shard.label(&unmet.to_string())),
+            }
+        }
+        if reasons.is_empty() { Ok(verdicts) } else { Err(Unmet::Because(reasons.join("; "))) }
+    };
+    output::print_line(await_condition(deadline, check).map_err(is_unhealthy)?.join("\n"));
+    Ok(())
+}
+
+/// Returns the members of a shard once it's healthy, or at the deadline the reason why it isn't.
+pub fn await_health(shard: &Shard, deadline: Instant) -> Result<Vec<Member>, String> {
+    let mut watch = Watch::of(shard);
+    await_condition(deadline, || watch.check(deadline)).map(|(_, members)| members)
+}
+
+fn is_unhealthy(reason: String) -> Failure {
+    Failure::new(format_args!("the cluster isn't healthy: {reason}"))
+}
+
+/// The reason why a command goes on waiting.
+#[derive(Debug, thiserror::Error)]
+enum Unmet {
+    #[error("{0}")]
+    Because(String),
+    #[error("{0}")]
+    Unanswered(Failure),
+}
+
+/// Repeats a check until it passes. At the deadline, returns the reason why it doesn't.
+fn await_condition<T>(deadline: Instant, mut check: impl FnMut() -> Result<T, Unmet>) -> Result<T, String> {
+    let progress = Progress::new("waiting", None, Unit::Items);
+    let mut missing = String::new();
+    loop {
+        let reason = match check() {
+            Ok(result) => return Ok(result),
+            // Close to the deadline, a call fails for lack of time. The earlier reason says more.
+            Err(Unmet::Unanswered(_)) if !missing.is_empty() => missing.clone(),
+            Err(unmet) => unmet.to_string(),
+        };
+        if Instant::now() >= deadline {
+            return Err(reason);
+        }
+        if reason != missing {
+            progress.println(&format!("waiting: {reason}"));
+            progress.note(reason.as_str());
+            missing = reason;
+        }
+        thread::sleep(POLL_INTERVAL);
+    }
+}
+
+impl Watch {
+    fn of(shard: &Shard) -> Watch {
+        Watch { client: ShardClient::of(shard), committed: None }
+    }
+
+    /// Returns the verdict and the members, if it's healthy and all of them confirm it.
+    fn check(&mut self, deadline: Instant) -> Result<(Health, Vec<Member>), Unmet> {
+        // Otherwise, a lack of time would make a healthy shard look silent in the last check.
+        let reply = self.client.call(STATUS, Patience::Poll, deadline + DEAD_AFTER);
+        let ServerStatus { members, .. } =
+            reply.and_then(|reply| info::decode(reply).map_err(Failure::new)).map_err(Unmet::Unanswered)?;
+        let access = &self.client.access;
+        let mut servers: Vec<String> = members.iter().map(|member| member.client.clone()).collect();
+        let aliases: Vec<_> =
+            self.client.promising().into_iter().filter(|given| !servers.contains(given)).collect();
+        servers.extend(aliases);
+        let rows = ask_all(servers, access);
+        if let Some(conflict) = status::conflict(&rows) {
+            return Err(Unmet::Because(conflict));
+        }
+        let health = examination::verdict(answers(&rows).map(|(server, _)| server.clone()).collect(), access);
+        if health.leader.is_some() {
+            self.committed.get_or_insert(health.commit_index);
+        }
+        let doubt = members.iter().zip(&rows).find_map(|(member, row)| self.doubt(member, row, &health));
+        let has_all = health.members.iter().all(|judged| members.iter().any(|member| member.id == judged.id));
+        Err(Unmet::Because(match (doubt, health.is_healthy()) {
+            (None, true) if has_all => return Ok((health, members)),
+            (None, true) => "not all servers know the newest member".to_string(),
+            (Some(doubt), true) => doubt,
+            (Some(doubt), false) => format!("{doubt}; {health}"),
+            (None, false) => health.to_string(),
+        }))
+    }
+
+    /// Returns the reason why a member's answer doesn't confirm the verdict.
+    fn doubt(&self, member: &Member, (address, answer): &Row, health: &Health) -> Option<String> {
+        let id = member.id;
+        match answer {
+            _ if address.is_empty() => Some(has_no_address(id)),
+            Err(error) => Some(format!("server {id} at {address}: {error}")),
+            Ok(status) if status.node_id != id => Some(another_answers(member, status.node_id)),
+            Ok(status) => {
+                let lags = status.leader != health.leader || Some(status.applied_index) < self.committed;
+                (health.is_healthy() && lags).then(|| format!("server {id} hasn't caught up"))
+            }
+        }
+    }
+}
+
+pub fn has_no_address(id: u64) -> String {
+    format!("server {id} hasn't told the others its address yet")
+}
+
+pub fn another_answers(Member { id, client, .. }: &Member, found: u64) -> String {
+    format!(
+        "at the address of server {id}, {client}, server {found} answers: restart server {id} with a `listen` address that \
+         other machines can reach"
+    )
+}

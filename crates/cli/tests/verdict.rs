@@ -1,0 +1,143 @@
+//! All tools and pages show the same verdict, and the doctor explains it.
+
+use std::fs;
+
+use pontoon_admin::{Cause, Diagnosis, Verdict};
+use serde_json::Value as Json;
+
+use crate::support::{Cluster, Connection, eventually, http_get, proxy::Proxy, run};
+
+fn start_healthy(count: usize, flags: &[&str]) -> Cluster {
+    let cluster = Cluster::start(count, flags);
+    cluster.run(&["wait", "--timeout", "1m"]).expect(0, &["healthy: "]);
+    cluster
+}
+
+fn overview(cluster: &Cluster, server: usize) -> Json {
+    serde_json::from_str(&http_get(cluster.admin_port(server), "/api/overview").1).unwrap_or_default()
+}
+
+fn leader_metrics(cluster: &Cluster) -> String {
+    http_get(cluster.admin_port(cluster.await_leader()), "/metrics").1
+}
+
+/// Waits until each tool has shown this verdict, and each page of the `asked` server.
+fn await_verdict(cluster: &Cluster, asked: usize, verdict: Verdict, reason: &str) {
+    let is_healthy = verdict == Verdict::Healthy;
+    let sentence = format!("{verdict}: {reason}");
+    let await_view = |name: &str, view: &dyn Fn() -> (bool, String)| {
+        let agrees = |(is_good, text): &(bool, String)| *is_good == is_healthy && text.contains(&sentence);
+        eventually(|| Some(view()).filter(agrees)).unwrap_or_else(|| panic!("{name} says {:?}", view()));
+    };
+    await_view("/clusterz", &|| {
+        let (status, text) = http_get(cluster.admin_port(asked), "/clusterz");
+        (status == 200, text)
+    });
+    for command in [&["status"][..], &["wait", "--timeout", "1s"]] {
+        await_view(command[0], &|| {
+            let ended = cluster.run(command);
+            (ended.code == 0, ended.text())
+        });
+    }
+    // A busy machine may give the doctor further problems.
+    await_view("doctor", &|| {
+        let ended = cluster.run(&["doctor"]);
+        (is_healthy || ended.code == 0, ended.text())
+    });
+    cluster.wait_until("PONTOON HEALTH agrees", || {
+        format!("{:?}", cluster.connect(asked).call(&["PONTOON", "HEALTH"])).contains(&sentence)
+    });
+    cluster.wait_until("the console agrees", || {
+        overview(cluster, asked)["health"]["verdict"] == verdict.to_string()
+    });
+    let gauge = format!("\npontoon_healthy {}\n", u8::from(is_healthy));
+    cluster.wait_until("the metrics agree", || leader_metrics(cluster).contains(&gauge));
+}
+
+/// Waits until `pontoon doctor` has this current problem.
+fn await_problem(cluster: &Cluster, cause: Cause, server: usize) -> Diagnosis {
+    let has_it = |diagnosis: &Diagnosis| {
+        let mut current = diagnosis.problems.iter().filter(|problem| !problem.is_past);
+        current.any(|problem| (problem.cause, problem.server) == (cause, Some(server as u64)))
+    };
+    let doctor = || cluster.run(&["doctor", "--json"]);
+    eventually(|| serde_json::from_str(&doctor().stdout).ok().filter(has_it))
+        .unwrap_or_else(|| panic!("{:?}", doctor()))
+}
+
+#[test]
+fn a_lone_voter_has_the_same_verdict_everywhere() {
+    await_verdict(
+        &start_healthy(1, &[]),
+        1,
+        Verdict::Healthy,
+        "all servers work, but the cluster needs three",
+    );
+}
+
+#[test]
+fn a_member_with_a_closed_peer_port_is_cut_off() {
+    let mut cluster = start_healthy(3, &[]);
+    // Server 1 still reaches the others, but they connect to a port at which it no longer listens.
+    let members = (1..=3).map(|id| (id, cluster.peer_port(id))).collect();
+    cluster.kill(1);
+    cluster.relocate(1);
+    cluster.restart_among(1, members);
+    await_verdict(&cluster, 2, Verdict::Degraded, "server 1 is cut off from the leader");
+    let diagnosis = await_problem(&cluster, Cause::CutOff, 1);
+    assert_eq!(diagnosis.health.failures_survived, 0);
+    assert!(diagnosis.problems.iter().all(|problem| !problem.command.contains("recover")), "{diagnosis:?}");
+    assert_eq!(http_get(cluster.admin_port(1), "/clusterz").0, 503);
+    let fault = "pontoon_member_fault{member=\"1\",fault=\"cut-off\"} 1";
+    cluster.wait_until("a metric names the fault", || leader_metrics(&cluster).contains(fault));
+}
+
+#[test]
+fn a_hanging_disk_is_noticed_without_any_write() {
+    let cluster = start_healthy(3, &["--fault-hang-file", "hang", "--disk-timeout", "5m"]);
+    let leader = cluster.await_leader();
+    let (sick, other) = (leader % 3 + 1, (leader + 1) % 3 + 1);
+    fs::write(cluster.data(sick).join("hang"), "").unwrap();
+    await_verdict(&cluster, other, Verdict::Degraded, &format!("the log of server {sick} has stalled"));
+    await_problem(&cluster, Cause::LogStalled, sick);
+    cluster.run(&["drain", &other.to_string(), "--timeout", "2s"]).expect(1, &[]);
+    // An orchestrator must not restart a server for this, or send the clients of the others away.
+    assert_eq!(http_get(cluster.admin_port(sick), "/livez").0, 200);
+    cluster.wait_until("it's ready", || http_get(cluster.admin_port(other), "/readyz").0 == 200);
+}
+
+#[test]
+fn the_doctor_names_a_full_server_and_asks_the_others() {
+    let cluster = start_healthy(3, &["--connections-max", "20"]);
+    let mut crowd: Vec<Connection> = Vec::new();
+    cluster.wait_until("the server is full", || {
+        let mut client = cluster.connect(1);
+        if client.try_call(&["SELECT", "0"]) == Some(pontoon_resp::Reply::Ok) {
+            crowd.push(client);
+        }
+        crowd.len() == 20
+    });
+    await_problem(&cluster, Cause::Unreachable, 1);
+}
+
+#[test]
+fn status_and_the_console_show_proxies_and_round_trips() {
+    let cluster = start_healthy(3, &[]);
+    let proxy = Proxy::start(&cluster, &[]);
+    let address = format!("127.0.0.1:{}", proxy.port());
+    let status = || run(&["status", "--servers", &address]).stdout;
+    let is_complete = |text: &String| {
+        let has_times =
+            text.lines().any(|line| line.starts_with("from 3") && line.matches(" ms").count() == 2);
+        has_times && text.contains(&format!("{address}  server "))
+    };
+    let text = eventually(|| Some(status()).filter(is_complete)).unwrap_or_else(|| panic!("{}", status()));
+    let rows = |address: &String| text.lines().filter(|line| line.starts_with(address)).count();
+    assert!(rows(&address) == 0 && cluster.addresses().iter().all(|server| rows(server) == 1), "{text}");
+    cluster.wait_until("the console has both", || {
+        let overview = overview(&cluster, 2);
+        let mut proxies = overview["proxies"].as_object().into_iter().flatten();
+        proxies.any(|(name, servers)| name.ends_with(&address) && servers[0].is_u64())
+            && overview["members"][2]["health"]["round_trips_us"]["1"].is_u64()
+    });
+}

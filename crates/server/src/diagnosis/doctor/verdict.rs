@@ -1,0 +1,143 @@
+//! Gives advice for each finding in the leader's verdict. Nothing here judges.
+
+use std::{collections::BTreeSet, time::Duration};
+
+use pontoon_admin::{Cause, Fault, Health, Link, Part, Problem, Slowness, Verdict};
+
+use super::{Case, STREAK, last_seen, span};
+
+/// Arguments of the command that shows when the cluster has recovered.
+const WAIT: &str = "wait --timeout 10m";
+const CHECK_LINK: &str = "check the firewall of the peer ports, and the MTU";
+
+/// Returns the problems in a leader's verdict. Unless it's healthy, at least one explains it.
+pub(super) fn explain(case: &Case) -> Vec<Problem> {
+    let health = case.health;
+    let mut problems = Vec::new();
+    if health.verdict == Verdict::Unhealthy {
+        let sentence = "The leader's entries reach no majority: writes fail until more servers work.";
+        problems.push(Problem::new(Cause::NoQuorum, sentence, case.pontoon("status")));
+    }
+    problems.extend(of_servers(case));
+    if let Some(change) = &health.change {
+        let sentence = format!("The members are changing, because {change}: stop no server meanwhile.");
+        problems.push(Problem::new(Cause::Changing, sentence, case.pontoon(WAIT)));
+    }
+    if !health.is_healthy() && !problems.iter().any(Problem::explains_verdict) {
+        let sentence = "Not all links between the servers have passed a probe: stop no server meanwhile.";
+        problems.push(Problem::new(Cause::UnprovenLinks, sentence, case.pontoon(WAIT)));
+    }
+    problems
+}
+
+/// Returns the findings that earlier verdicts had for several seconds, the latest first.
+pub(super) fn past(case: &Case) -> Vec<Problem> {
+    let verdicts: Vec<_> =
+        case.frames.iter().filter_map(|frame| Some((frame.at, &frame.leader()?.1.health))).collect();
+    let periods = verdicts.chunk_by(|(_, one), (_, next)| has_same_findings(one, next));
+    let mut problems = Vec::new();
+    for period in periods.rev().filter(|period| period.len() >= STREAK) {
+        let (at, health) = period[period.len() - 1];
+        let found = of_servers(&Case { health, ..*case }).into_iter();
+        // A stop may have been planned, and a crash has its own rule.
+        let found = found.filter(|problem| !matches!(problem.cause, Cause::Silent | Cause::Replaced));
+        problems.extend(found.map(|problem| last_seen(problem, case.now - at)));
+    }
+    problems
+}
+
+fn has_same_findings(one: &Health, other: &Health) -> bool {
+    let [ones, others] = [one, other].map(|health| {
+        health.members.iter().map(|member| (member.id, member.fault, member.slowness.map(|slow| slow.part)))
+    });
+    ones.eq(others) && one.broken_links == other.broken_links
+}
+
+fn of_servers(case: &Case) -> Vec<Problem> {
+    let Health { members, broken_links, .. } = case.health;
+    let faults = members.iter().filter_map(|member| Some(fault(case, member.id, member.fault?)));
+    let pairs: BTreeSet<_> =
+        broken_links.iter().map(|&Link { from, to }| [from.min(to), from.max(to)]).collect();
+    let links = pairs.into_iter().filter_map(|ends| broken_link(case, ends));
+    let slow = members.iter().filter_map(|member| Some(slowness(case, member.id, member.slowness?)));
+    faults.chain(links).chain(slow).collect()
+}
+
+fn fault(case: &Case, server: u64, fault: Fault) -> Problem {
+    let problem = |cause, text: &str, command: &str| {
+        Problem::new(cause, format!("Server {server} {text}."), command).of(server)
+    };
+    if let Some(successor) = case.member(server).and_then(|member| member.successor) {
+        let sentence = format!("Server {successor} replaces server {server}: stop no server until it votes.");
+        return Problem::new(Cause::Replaced, sentence, case.pontoon(WAIT)).of(server);
+    }
+    match fault {
+        Fault::Silent => {
+            let text = "doesn't answer any other server: start it, check its network, or replace it";
+            problem(Cause::Silent, text, case.platform(server).status_command())
+        }
+        Fault::CutOff => {
+            let leader = case.health.leader.unwrap_or(case.own);
+            let text = format!("runs, but its link with server {leader}, which leads, fails: {CHECK_LINK}");
+            Problem { peer: Some(leader), ..problem(Cause::CutOff, &text, &large_ping(case, leader)) }
+        }
+        Fault::DiskFull => {
+            problem(Cause::DiskFull, "has a nearly full disk: add space, or delete data", "df -h")
+        }
+        Fault::LogStalled => {
+            problem(Cause::LogStalled, "can't write its log: that disk hangs", "iostat -x 1")
+        }
+        Fault::StateStalled => {
+            let text = "can't use its data: that disk hangs, or a very slow command runs";
+            problem(Cause::StateStalled, text, "iostat -x 1")
+        }
+        Fault::Behind => {
+            let text = "is behind: wait until it has caught up, or else check its disk and its link";
+            problem(Cause::Behind, text, &case.pontoon(WAIT))
+        }
+    }
+}
+
+/// Returns `None` if the fault of one end already describes this link.
+fn broken_link(case: &Case, mut ends: [u64; 2]) -> Option<Problem> {
+    let health = case.health;
+    let is_cut_off = |end: &u64| health.fault(*end) == Some(Fault::CutOff);
+    if ends.iter().any(is_cut_off) && ends.iter().any(|end| health.leader == Some(*end)) {
+        return None;
+    }
+    // The end with more broken links is the likelier cause.
+    let count =
+        |end: &u64| health.broken_links.iter().filter(|link| [link.from, link.to].contains(end)).count();
+    ends.sort_by_key(|end| (is_cut_off(end), count(end)));
+    let [peer, server] = ends;
+    let link = match (health.is_broken(server, peer), health.is_broken(peer, server)) {
+        (true, true) => format!("between server {server} and server {peer}"),
+        (true, false) => format!("from server {server} to server {peer}"),
+        (false, _) => format!("from server {peer} to server {server}"),
+    };
+    let sentence = format!("The link {link} fails, although both run: {CHECK_LINK}.");
+    Some(Problem {
+        peer: Some(peer),
+        ..Problem::new(Cause::BrokenLink, sentence, large_ping(case, peer)).of(server)
+    })
+}
+
+fn slowness(case: &Case, server: u64, Slowness { part, own_us, others_us }: Slowness) -> Problem {
+    let (cause, text, command) = match part {
+        Part::Network => {
+            let text = "has a slow or lossy network, or too little CPU time: a round trip";
+            let peer = case.members.iter().find(|member| member.id != server);
+            (Cause::SlowServer, text, format!("ping {}", case.host(peer.map_or(server, |peer| peer.id))))
+        }
+        Part::Log => (Cause::SlowDisk, "has a slow disk: an fsync", "iostat -x 1".into()),
+        Part::State => (Cause::SlowStateDisk, "has its data on a slow disk: an access", "iostat -x 1".into()),
+    };
+    let [own, others] = [own_us, others_us].map(|us| span(Duration::from_micros(us)));
+    let sentence = format!("Server {server} {text} takes {own}, and {others} on the others.");
+    Problem::new(cause, sentence, command).of(server)
+}
+
+/// A ping that fills an Ethernet frame, so that it also fails if only large packets get lost.
+fn large_ping(case: &Case, server: u64) -> String {
+    format!("ping -s 1472 {}", case.host(server))
+}

@@ -1,0 +1,160 @@
+//! Turns the replica's health into that of the admin API, which every tool and page shows.
+//!
+//! The replica alone judges servers and links. The doctor's other findings don't count: an old
+//! backup or an expiring certificate must not block a restart.
+
+mod electorate;
+
+use std::time::Duration;
+
+use pontoon_admin::{
+    Change, Fault, Health, Link, Member, MemberHealth, MemberRole, Part, Slowness, Verdict, list_ids,
+};
+use pontoon_replica::{self as replica, reconciler::promotions};
+
+pub(super) use self::electorate::Electorate;
+use super::status;
+use crate::core::CoreHandle;
+
+/// A core loop that is overdue by this much has left an outdated health behind. The admin port
+/// answers even if the rest of the server hangs.
+const CORE_DELAY_MAX: Duration = Duration::from_secs(2);
+
+/// Returns the cluster's current health if this server is the leader. Only the leader knows it.
+pub(crate) fn of_leader(core: &CoreHandle) -> Option<Health> {
+    let (judged, status) = (core.health()?, core.status());
+    is_current(&judged, &status).then(|| convert(&judged, status.replica.term.0, &status::members(core)))
+}
+
+fn is_current(judged: &replica::Health, status: &crate::Status) -> bool {
+    status.replica.leader == Some(judged.leader)
+        && status.core_delay().is_some_and(|delay| delay < CORE_DELAY_MAX)
+}
+
+fn convert(judged: &replica::Health, term: u64, members: &[Member]) -> Health {
+    let has_faults = judged.members.iter().any(|member| member.fault.is_some());
+    let change = change(judged, members);
+    let voters = count(members, MemberRole::Voter);
+    let mut health = Health {
+        verdict: match () {
+            () if !judged.has_quorum => Verdict::Unhealthy,
+            () if has_faults || !judged.broken_links.is_empty() => Verdict::Degraded,
+            () if change.is_some() => Verdict::Changing,
+            () if judged.failures_survived < voters.saturating_sub(1) / 2 => Verdict::Degraded,
+            () => Verdict::Healthy,
+        },
+        reason: String::new(),
+        leader: Some(judged.leader.0),
+        term,
+        commit_index: judged.commit.0,
+        failures_survived: judged.failures_survived,
+        members: judged.members.iter().map(convert_member).collect(),
+        broken_links: judged.broken_links.iter().map(|(from, to)| Link { from: from.0, to: to.0 }).collect(),
+        change,
+    };
+    health.reason = reason(&health);
+    health
+}
+
+fn convert_member(member: &replica::MemberHealth) -> MemberHealth {
+    MemberHealth {
+        id: member.node.0,
+        fault: member.fault.map(|fault| match fault {
+            replica::Fault::Silent => Fault::Silent,
+            replica::Fault::CutOff => Fault::CutOff,
+            replica::Fault::DiskFull => Fault::DiskFull,
+            replica::Fault::StateStalled => Fault::StateStalled,
+            replica::Fault::LogStalled => Fault::LogStalled,
+            replica::Fault::Behind => Fault::Behind,
+        }),
+        slowness: member.slowness.map(|slowness| Slowness {
+            part: match slowness.part {
+                replica::Part::Network => Part::Network,
+                replica::Part::Log => Part::Log,
+                replica::Part::State => Part::State,
+            },
+            own_us: slowness.own_us,
+            others_us: slowness.others_us,
+        }),
+        stored_index: member.stored.0,
+        applied_index: member.applied.map(|index| index.0),
+        round_trips_us: member.round_trips_us.iter().map(|(other, us)| (other.0, *us)).collect(),
+    }
+}
+
+fn change(judged: &replica::Health, members: &[Member]) -> Option<Change> {
+    let with_role = |role| members.iter().filter(move |member| member.role == role).map(|member| member.id);
+    if let Some(server) = with_role(MemberRole::Leaving).next() {
+        // The leader may wait for the next answer of a sound voter for a moment. That's no news.
+        let delays = |member: &&replica::MemberHealth| {
+            let is_learner = with_role(MemberRole::Learner).any(|id| id == member.node.0);
+            member.is_awaited && (member.fault.is_some() || is_learner)
+        };
+        let awaited = judged.members.iter().filter(delays).map(|member| member.node.0).collect();
+        return Some(Change::Removal { server, awaited });
+    }
+    if let Some(server) = with_role(MemberRole::Joining).next() {
+        return Some(Change::Join { server });
+    }
+    let due = promotions(count(members, MemberRole::Voter), count(members, MemberRole::Learner));
+    (due > 0).then_some(Change::Promotion)
+}
+
+fn count(members: &[Member], role: MemberRole) -> usize {
+    members.iter().filter(|member| member.role == role).count()
+}
+
+fn reason(health: &Health) -> String {
+    let faults = health.members.iter().filter_map(|member| Some(describe_fault(member.fault?, member.id)));
+    // A server that is cut off is reason enough. The doctor lists its links.
+    let is_news =
+        |link: &&Link| [link.from, link.to].iter().all(|end| health.fault(*end) != Some(Fault::CutOff));
+    let links = health.broken_links.iter().filter(is_news);
+    let links = links.map(|Link { from, to }| format!("server {from} can't reach server {to}"));
+    let findings: Vec<String> = faults.chain(links).collect();
+    let mut text = match health.verdict {
+        _ if !findings.is_empty() => findings.join(", "),
+        Verdict::Healthy | Verdict::Changing => "all servers work".to_string(),
+        Verdict::Degraded | Verdict::Unhealthy => "not all links have passed a probe".to_string(),
+    };
+    text += &match (health.verdict, health.failures_survived) {
+        (Verdict::Unhealthy, _) => ", and writes reach no majority".to_string(),
+        (Verdict::Healthy, 0) => ", but the cluster needs three voters to survive a failure".to_string(),
+        (_, 0) => ", and the cluster can't survive another failure".to_string(),
+        (_, 1) => ", and the cluster survives one more failure".to_string(),
+        (_, survived) => format!(", and the cluster survives {survived} more failures"),
+    };
+    for member in health.members.iter().filter(|member| member.slowness.is_some()) {
+        text += &format!("; server {} is slow", member.id);
+    }
+    if let Some(change) = &health.change {
+        text += &format!("; {}", describe_change(change, health));
+    }
+    text
+}
+
+fn describe_fault(fault: Fault, server: u64) -> String {
+    match fault {
+        Fault::Silent => format!("no answer from server {server}"),
+        Fault::CutOff => format!("server {server} is cut off from the leader"),
+        Fault::DiskFull => format!("the disk of server {server} is nearly full"),
+        Fault::StateStalled => format!("the data of server {server} has stalled"),
+        Fault::LogStalled => format!("the log of server {server} has stalled"),
+        Fault::Behind => format!("server {server} is behind"),
+    }
+}
+
+fn describe_change(change: &Change, health: &Health) -> String {
+    let Change::Removal { server, awaited } = change else { return change.to_string() };
+    let silent: Vec<u64> =
+        awaited.iter().copied().filter(|id| health.fault(*id) == Some(Fault::Silent)).collect();
+    let end = match (&awaited[..], &silent[..]) {
+        ([], _) => return change.to_string(),
+        (_, []) => format!("until server {} has caught up", list_ids(awaited)),
+        _ => format!("for server {}: start it, or remove it, too", list_ids(&silent)),
+    };
+    format!("the removal of server {server} waits {end}")
+}
+
+#[cfg(test)]
+pub(super) mod tests;

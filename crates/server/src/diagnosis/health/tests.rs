@@ -1,0 +1,94 @@
+use std::time::Instant;
+
+use pontoon_kv::{Index, NodeId};
+
+use super::*;
+
+pub(crate) fn voters(count: u64) -> Vec<Member> {
+    let voter = |id| Member {
+        id,
+        client: format!("10.0.0.{id}:7001"),
+        peer: format!("10.0.0.{id}:8001"),
+        ..Member::default()
+    };
+    (1..=count).map(voter).collect()
+}
+
+fn sound(members: &[Member]) -> replica::Health {
+    let member = |member: &Member| replica::MemberHealth {
+        node: NodeId(member.id),
+        fault: None,
+        slowness: None,
+        stored: Index(9),
+        applied: Some(Index(9)),
+        round_trips_us: Vec::new(),
+        is_awaited: false,
+    };
+    replica::Health {
+        leader: NodeId(1),
+        commit: Index(9),
+        failures_survived: (count(members, MemberRole::Voter) - 1) / 2,
+        has_quorum: true,
+        members: members.iter().map(member).collect(),
+        broken_links: Vec::new(),
+    }
+}
+
+/// The health of sound members, of which the first leads, after a change.
+pub(crate) fn health(members: &[Member], change: impl FnOnce(&mut replica::Health)) -> Health {
+    let mut judged = sound(members);
+    change(&mut judged);
+    convert(&judged, 1, members)
+}
+
+#[test]
+fn a_lone_voter_is_healthy_but_promises_nothing() {
+    let text = "healthy: all servers work, but the cluster needs three voters to survive a failure";
+    assert_eq!(health(&voters(1), |_| {}).to_string(), text);
+}
+
+#[test]
+fn only_a_cluster_that_is_known_to_work_is_healthy() {
+    let verdict = |change: fn(&mut replica::Health)| health(&voters(5), change).verdict;
+    assert_eq!(verdict(|_| {}), Verdict::Healthy);
+    assert_eq!(verdict(|judged| judged.members[4].fault = Some(replica::Fault::Behind)), Verdict::Degraded);
+    assert_eq!(verdict(|judged| judged.broken_links.push((NodeId(2), NodeId(3)))), Verdict::Degraded);
+    assert_eq!(verdict(|judged| judged.failures_survived = 1), Verdict::Degraded);
+    assert_eq!(verdict(|judged| judged.has_quorum = false), Verdict::Unhealthy);
+}
+
+#[test]
+fn a_slow_server_is_named_but_blocks_no_restart() {
+    let slowness = replica::Slowness { part: replica::Part::Log, own_us: 90_000, others_us: 900 };
+    let health = health(&voters(3), |judged| judged.members[1].slowness = Some(slowness));
+    assert!(health.is_healthy() && health.reason.ends_with("; server 2 is slow"), "{health}");
+}
+
+#[test]
+fn two_learners_are_a_change_and_one_is_a_spare() {
+    let verdict = |count| {
+        let mut members = voters(count);
+        members[3..].iter_mut().for_each(|member| member.role = MemberRole::Learner);
+        health(&members, |_| {}).verdict
+    };
+    assert_eq!([4, 5].map(verdict), [Verdict::Healthy, Verdict::Changing]);
+}
+
+#[test]
+fn a_removal_names_no_sound_voter() {
+    let mut members = voters(4);
+    members[2].role = MemberRole::Leaving;
+    members[3].role = MemberRole::Learner;
+    let health = health(&members, |judged| judged.members.iter_mut().for_each(|one| one.is_awaited = true));
+    assert_eq!(health.change, Some(Change::Removal { server: 3, awaited: vec![4] }));
+}
+
+#[test]
+fn a_leader_that_hangs_does_not_repeat_its_last_health() {
+    let with = |leader, due| {
+        let replica = replica::Status { leader: Some(NodeId(leader)), ..Default::default() };
+        is_current(&sound(&voters(3)), &crate::Status { replica, core_due: Some(due), ..Default::default() })
+    };
+    let (overdue, later) = (Instant::now() - CORE_DELAY_MAX, Instant::now() + Duration::from_secs(3600));
+    assert_eq!([with(1, later), with(1, overdue), with(2, later)], [true, false, false]);
+}

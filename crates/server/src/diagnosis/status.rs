@@ -1,0 +1,105 @@
+//! Describes this server and the members in the types of the admin API.
+
+use pontoon_admin::{CrossSlot, Member, MemberRole, Role, ServerStatus, Split, SplitPhase, Upgrade};
+use pontoon_kv::{ClusterMode, ConfState, NodeId};
+
+use crate::{core::CoreHandle, settings::Settings};
+
+/// Returns the server's status, without the fields about its client port.
+pub(crate) fn of_server(core: &CoreHandle, settings: &Settings) -> ServerStatus {
+    // In this order, the records are at least as new as the applied index.
+    let status = core.status();
+    let records = core.members();
+    let replica = &status.replica;
+    ServerStatus {
+        cluster_name: settings.cluster.name.clone(),
+        cluster_id: records.cluster.id.map(|id| id.to_string()),
+        founders: ids(settings.cluster.founders.keys()),
+        slots: records.slots,
+        node_id: settings.node.0,
+        folder_id: records.get(settings.node).map_or(0, |own| own.folder.0).to_string(),
+        role: match replica.role {
+            pontoon_replica::Role::Leader => Role::Leader,
+            pontoon_replica::Role::Follower => Role::Follower,
+            pontoon_replica::Role::Candidate => Role::Candidate,
+            pontoon_replica::Role::Learner => Role::Learner,
+        },
+        term: replica.term.0,
+        leader: replica.leader.map(|leader| leader.0),
+        commit_index: replica.commit.0,
+        applied_index: replica.applied.0,
+        last_index: replica.last.0,
+        trimmed_index: replica.trimmed.0,
+        log_bytes: replica.log_bytes,
+        state_bytes: status.state_bytes,
+        sessions: status.sessions,
+        waiting: replica.waiting,
+        damaged_keys: core.damaged_keys().count() as u64,
+        clock_ahead_ms: replica.clock_ahead_ms,
+        program_version: settings.program.version.to_string(),
+        feature_level: records.limits.level.0,
+        upgrade: match records.next_level() {
+            None => Upgrade::None,
+            Some((_, unaware)) if unaware.is_empty() => Upgrade::Ready,
+            Some((_, unaware)) => Upgrade::WaitsFor(ids(&unaware)),
+        },
+        split: split(core),
+        cross_slot: cross_slot(core),
+        members: members(core),
+        proxies: Vec::new(),
+        is_proxied: false,
+    }
+}
+
+/// Lists the members, as of the entries that this server has applied.
+pub(crate) fn members(core: &CoreHandle) -> Vec<Member> {
+    let membership = core.status().replica.membership;
+    let records = core.members();
+    let members = records.iter().map(|(node, record)| Member {
+        id: node.0,
+        role: match () {
+            () if record.leaving => MemberRole::Leaving,
+            () if record.for_split.is_some() => MemberRole::ForSplit,
+            () => role(&membership, node),
+        },
+        client: record.addresses.client.clone(),
+        peer: record.addresses.peer.clone(),
+        successor: records.successor(node).map(|successor| successor.0),
+    });
+    members.collect()
+}
+
+pub(crate) fn split(core: &CoreHandle) -> Option<Split> {
+    core.members().split.as_ref().map(|split| Split {
+        at: split.at,
+        servers: ids(&split.servers),
+        phase: if split.cut.is_some() { SplitPhase::Cut } else { SplitPhase::Copying },
+    })
+}
+
+pub(crate) fn cross_slot(core: &CoreHandle) -> Option<CrossSlot> {
+    if core.limits().cluster_mode == ClusterMode::No {
+        return None;
+    }
+    core.metrics().cross_slot.get().map(|requests| CrossSlot {
+        count: requests.count,
+        last_command: requests.last.to_string(),
+        last_age_s: requests.last_at.elapsed().as_secs(),
+    })
+}
+
+fn role(membership: &ConfState, node: NodeId) -> MemberRole {
+    // In a joint configuration, a majority of the old voters must agree, too. So a new voter is
+    // shown as joining until that configuration ends.
+    let voted = !membership.is_joint() || membership.voters_outgoing.contains(&node);
+    match () {
+        () if membership.voters.contains(&node) && voted => MemberRole::Voter,
+        () if membership.learners.contains(&node) => MemberRole::Learner,
+        () if membership.voters_outgoing.contains(&node) => MemberRole::Leaving,
+        () => MemberRole::Joining,
+    }
+}
+
+pub(super) fn ids<'a>(nodes: impl IntoIterator<Item = &'a NodeId>) -> Vec<u64> {
+    nodes.into_iter().map(|node| node.0).collect()
+}

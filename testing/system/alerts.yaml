@@ -1,0 +1,82 @@
+# Tests of the alerts about health: promtool test rules testing/system/alerts.yaml
+rule_files: [../../packaging/alerts.yaml]
+evaluation_interval: 10s
+tests:
+  - name: an idle cluster
+    interval: 10s
+    input_series:
+      - { series: 'pontoon_has_leader{job="pontoon"}', values: 1x120 }
+      - { series: 'pontoon_raft_leader{job="pontoon"}', values: 1x120 }
+      - { series: 'pontoon_healthy{job="pontoon"}', values: 1x120 }
+      - { series: 'pontoon_has_quorum{job="pontoon"}', values: 1x120 }
+      - { series: 'pontoon_raft_last_index{job="pontoon"}', values: 9x120 }
+      - { series: 'pontoon_raft_commit_index{job="pontoon"}', values: 9x120 }
+    promql_expr_test:
+      - expr: count by (alertname) (ALERTS{alertstate="firing"})
+        eval_time: 20m
+        exp_samples: []
+  - name: a busy cluster
+    interval: 10s
+    input_series:
+      - { series: 'pontoon_has_leader{job="pontoon"}', values: 1x120 }
+      - { series: 'pontoon_raft_leader{job="pontoon"}', values: 1x120 }
+      - { series: 'pontoon_healthy{job="pontoon"}', values: 1x120 }
+      - { series: 'pontoon_has_quorum{job="pontoon"}', values: 1x120 }
+      - { series: 'pontoon_raft_last_index{job="pontoon"}', values: 9+5x120 }
+      - { series: 'pontoon_raft_commit_index{job="pontoon"}', values: 7+5x120 }
+    promql_expr_test:
+      - expr: count by (alertname) (ALERTS{alertstate="firing"})
+        eval_time: 20m
+        exp_samples: []
+  - name: a leader that can't replicate
+    interval: 10s
+    input_series:
+      - { series: 'pontoon_has_leader{job="pontoon"}', values: 1x120 }
+      - { series: 'pontoon_raft_leader{job="pontoon"}', values: 1x120 }
+      - { series: 'pontoon_healthy{job="pontoon"}', values: 0x120 }
+      - { series: 'pontoon_has_quorum{job="pontoon"}', values: 0x120 }
+      - { series: 'pontoon_raft_last_index{job="pontoon"}', values: 9x120 }
+      - { series: 'pontoon_raft_commit_index{job="pontoon"}', values: 7x120 }
+    promql_expr_test:
+      - expr: count by (alertname) (ALERTS{alertstate="firing"})
+        eval_time: 20m
+        exp_samples:
+          - { labels: '{alertname="PontoonNoQuorum"}', value: 1 }
+          - { labels: '{alertname="PontoonCommitStalled"}', value: 1 }
+          - { labels: '{alertname="PontoonNotHealthy"}', value: 1 }
+  - name: a sick follower
+    interval: 10s
+    input_series:
+      - { series: 'pontoon_has_leader{job="pontoon"}', values: 1x120 }
+      - { series: 'pontoon_raft_leader{job="pontoon"}', values: 1x120 }
+      - { series: 'pontoon_healthy{job="pontoon"}', values: 0x120 }
+      - { series: 'pontoon_member_up{job="pontoon",member="3"}', values: 0x120 }
+      - { series: 'pontoon_member_slow{job="pontoon",member="3",part="log"}', values: 1x120 }
+      - { series: 'pontoon_link_broken{job="pontoon",from="2",to="3"}', values: 1x120 }
+    promql_expr_test:
+      - expr: count by (alertname) (ALERTS{alertstate="firing"})
+        eval_time: 20m
+        exp_samples:
+          - { labels: '{alertname="PontoonNotHealthy"}', value: 1 }
+          - { labels: '{alertname="PontoonMemberFaulty"}', value: 1 }
+          - { labels: '{alertname="PontoonMemberSlow"}', value: 1 }
+          - { labels: '{alertname="PontoonLinkBroken"}', value: 1 }
+  - name: only a follower is scraped
+    interval: 10s
+    input_series:
+      - { series: 'pontoon_has_leader{job="pontoon"}', values: 1x120 }
+      - { series: 'up{job="pontoon",instance="leader"}', values: 0x120 }
+    promql_expr_test:
+      - expr: count by (alertname) (ALERTS{alertstate="firing"})
+        eval_time: 20m
+        exp_samples:
+          - { labels: '{alertname="PontoonHealthUnknown"}', value: 1 }
+          - { labels: '{alertname="PontoonMetricsMissing"}', value: 1 }
+  - name: nothing is scraped
+    interval: 10s
+    input_series: []
+    promql_expr_test:
+      - expr: count by (alertname) (ALERTS{alertstate="firing"})
+        eval_time: 20m
+        exp_samples:
+          - { labels: '{alertname="PontoonMetricsMissing"}', value: 1 }
