@@ -6,4 +6,5 @@ pub mod connection;
 pub mod import;
 pub mod info;
 pub mod pin;
+pub mod polling;
 pub mod shards;

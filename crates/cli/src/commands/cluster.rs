@@ -2,7 +2,6 @@
 
 use std::{
     io::{self, IsTerminal, Write},
-    thread,
     time::{Duration, Instant},
 };
 
@@ -15,6 +14,7 @@ use pontoon_cli_support::{
         connection::{Connection, ConnectionError},
         import,
         info::{self, HEALTH, STATUS},
+        polling::{POLL_INTERVAL, Unmet, wait_until},
         shards::{self, Shard},
     },
     terminal::{failure::Failure, output},
@@ -24,9 +24,6 @@ use serde::de::DeserializeOwned;
 
 use super::wait::{self, another_answers, has_no_address};
 use crate::args::{DrainArgs, RemoveArgs, TransferArgs};
-
-/// Pause between two checks of the cluster.
-pub const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Removes a server, and waits until it's no longer a member.
 pub fn remove(args: RemoveArgs) -> Result<(), Failure> {
@@ -41,7 +38,10 @@ pub fn remove(args: RemoveArgs) -> Result<(), Failure> {
     cluster.call(&["PONTOON", "REMOVE", &id.to_string()])?;
     output::print_line(format_args!("server {id} is leaving"));
     let mut shown = None;
-    while cluster.members()?.iter().any(|member| member.id == id) {
+    cluster.wait_until(|cluster| {
+        if cluster.members()?.iter().all(|member| member.id != id) {
+            return Ok(());
+        }
         let health = cluster.health();
         let is_held_up =
             matches!(&health.change, Some(Change::Removal { awaited, .. }) if !awaited.is_empty());
@@ -49,10 +49,10 @@ pub fn remove(args: RemoveArgs) -> Result<(), Failure> {
             output::print_line(&health);
             shown = Some(health.reason.clone());
         }
-        cluster.pause(format_args!(
+        Err(Unmet::Because(format!(
             "server {id} is still a member ({health}): the servers go on with the change"
-        ))?;
-    }
+        )))
+    })?;
     output::print_line(format_args!("server {id} has left: stop it, and delete its data folder"));
     Ok(())
 }
@@ -139,14 +139,11 @@ pub fn transfer(args: TransferArgs) -> Result<(), Failure> {
         Some(id) => cluster.call(&["PONTOON", "TRANSFER", &id.to_string()])?,
         None => cluster.call(&["PONTOON", "TRANSFER"])?,
     };
-    let wanted = |leader: Option<u64>| match args.id {
-        Some(id) => leader == Some(id),
-        None => leader.is_some() && leader != before,
-    };
-    while !wanted(cluster.leader()?) {
-        cluster.pause("leadership hasn't moved: only a server that runs and has caught up can lead")?;
-    }
-    let leader = cluster.leader()?.unwrap_or_default();
+    let is_wanted = |leader: &u64| args.id.map_or(Some(*leader) != before, |id| *leader == id);
+    let reason = "leadership hasn't moved: only a server that runs and has caught up can lead";
+    let leader = cluster.wait_until(|cluster| {
+        cluster.leader()?.filter(is_wanted).ok_or_else(|| Unmet::Because(reason.into()))
+    })?;
     output::print_line(format_args!("server {leader} leads now"));
     Ok(())
 }
@@ -182,7 +179,7 @@ pub fn shards_to_change(args: &CallArgs) -> Result<Vec<Shard>, Failure> {
     shards::find(&args.client.servers, &args.client.pinned_access()?, Instant::now() + args.timeout.0)
 }
 
-/// A client of one shard, which sends each command to a server that answers.
+/// The requests of one command to one shard, under a common deadline.
 pub struct Cluster {
     servers: ShardClient,
     deadline: Instant,
@@ -196,6 +193,11 @@ impl Cluster {
     /// Creates the client of one shard.
     pub fn of_shard(shard: &Shard, timeout: Duration) -> Cluster {
         Cluster { servers: ShardClient::of(shard), deadline: Instant::now() + timeout }
+    }
+
+    /// The shard's addresses, beginning with the server that has answered last.
+    pub fn addresses(&self) -> &[String] {
+        self.servers.addresses()
     }
 
     pub fn access(&self) -> &Access {
@@ -244,14 +246,13 @@ impl Cluster {
         })
     }
 
-    /// Waits until the next check. If no time is left for that check, fails with an error that
-    /// begins with `otherwise`.
-    pub fn pause(&self, otherwise: impl std::fmt::Display) -> Result<(), Failure> {
-        if Instant::now() + 2 * POLL_INTERVAL >= self.deadline {
-            return Err(Failure::new(format_args!("{otherwise}; see `pontoon status`")));
-        }
-        thread::sleep(POLL_INTERVAL);
-        Ok(())
+    /// Repeats a check until it passes, or until no time is left for another one.
+    pub fn wait_until<T>(
+        &mut self,
+        mut check: impl FnMut(&mut Cluster) -> Result<T, Unmet>,
+    ) -> Result<T, Failure> {
+        wait_until(self.deadline - 2 * POLL_INTERVAL, |_| (), || check(self))
+            .map_err(|unmet| unmet.into_failure(|reason| format!("{reason}; see `pontoon status`")))
     }
 }
 

@@ -10,6 +10,7 @@ use pontoon_cli_support::{
     remote::{
         access::Access,
         connection::Identity,
+        polling::Unmet,
         shards::{self, Shard},
     },
     terminal::{failure::Failure, output},
@@ -36,19 +37,18 @@ pub fn run(args: CallArgs) -> Result<(), Failure> {
         let peers = others().flat_map(|(_, members)| members.iter().map(|member| &*member.peer));
         let words: Vec<&str> =
             ["PONTOON", "MEET"].into_iter().chain(peers.filter(|peer| !peer.is_empty())).collect();
-        let mut cluster = Cluster::of_shard(shard, timeout);
-        loop {
+        Cluster::of_shard(shard, timeout).wait_until(|cluster| {
             let map = Shards::from_reply(&cluster.call(&["PONTOON", "SHARDS"])?).unwrap_or_default().map;
             let stranger = others().find(|(other, members)| {
                 members.iter().all(|member| !map.servers(other.id()).contains(&member.client))
             });
-            let Some((stranger, _)) = stranger else { break };
+            let Some((stranger, _)) = stranger else { return Ok(()) };
             cluster.call(&words)?;
-            cluster.pause(format_args!(
+            Err(Unmet::Because(format!(
                 "it doesn't reach shard {}: give all servers the same secret, and open their peer ports",
                 stranger.id()
-            ))?;
-        }
+            )))
+        })?;
         output::print_line(format_args!("shard {} has {}, and knows the others", shard.id(), shard.slots));
         Ok(())
     });
@@ -89,8 +89,9 @@ fn gather(servers: &[String], access: &Access, timeout: Duration) -> Result<Vec<
 /// Waits until a server that has just started leads or follows, and has told its addresses.
 fn identify(server: &str, access: &Access, timeout: Duration) -> Result<Identity, Failure> {
     let mut cluster = Cluster::of(vec![server.to_string()], access.clone(), timeout);
-    while cluster.members()?.iter().all(|member| member.peer.is_empty()) {
-        cluster.pause("the server has no leader")?;
-    }
+    cluster.wait_until(|cluster| match cluster.members()?.iter().all(|member| member.peer.is_empty()) {
+        true => Err(Unmet::Because("the server has no leader".into())),
+        false => Ok(()),
+    })?;
     Identity::from_reply(cluster.call(&["PONTOON", "ID"])?).map_err(Failure::new)
 }

@@ -1,7 +1,7 @@
 //! Commands that make the same change in all shards: `config`, `upgrade`, `reset-clock` and `each`.
 
 use std::{
-    io, thread,
+    io,
     time::{Duration, Instant},
 };
 
@@ -10,6 +10,7 @@ use pontoon_cli_support::{
     args::CallArgs,
     remote::{
         info::{self, ask_all},
+        polling::Unmet,
         shards::{self, Shard},
     },
     terminal::{failure::Failure, output},
@@ -17,7 +18,7 @@ use pontoon_cli_support::{
 use pontoon_kv::Setting;
 use pontoon_resp::{Reply, cluster::ShardId};
 
-use super::cluster::{Cluster, POLL_INTERVAL, shards_to_change};
+use super::cluster::{Cluster, shards_to_change};
 use crate::{
     args::{ConfigArgs, EachArgs},
     config::parse_setting,
@@ -64,41 +65,39 @@ pub fn config(args: ConfigArgs) -> Result<(), Failure> {
 pub fn upgrade(args: CallArgs) -> Result<(), Failure> {
     in_all_shards(&args, None, |cluster| {
         let announced_by = Instant::now() + ANNOUNCEMENT_TIME;
-        loop {
-            let ServerStatus { feature_level, upgrade, .. } = cluster.status()?;
-            match upgrade {
-                Upgrade::None => {
-                    return Ok(format!(
-                        "the cluster has feature level {feature_level}, the highest that its servers know\n"
-                    ));
-                }
-                Upgrade::Ready => drop(cluster.call(&["PONTOON", "UPGRADE"])?),
-                _ if Instant::now() < announced_by => thread::sleep(POLL_INTERVAL),
-                Upgrade::WaitsFor(servers) => {
-                    let servers = list_ids(&servers);
-                    return Err(Failure::new(format_args!(
-                        "not all servers have the new version: start it on server {servers}, or remove what no longer runs \
-                         (`pontoon remove ID`)"
-                    )));
-                }
+        let level = cluster.wait_until(|cluster| {
+            if cluster.status()?.upgrade == Upgrade::Ready {
+                cluster.call(&["PONTOON", "UPGRADE"])?;
             }
-        }
+            let ServerStatus { feature_level, upgrade, .. } = cluster.status()?;
+            let servers = match upgrade {
+                Upgrade::None => return Ok(feature_level),
+                Upgrade::Ready => return Err(Unmet::Because("the feature level hasn't risen".into())),
+                Upgrade::WaitsFor(servers) => list_ids(&servers),
+            };
+            let reason = format!(
+                "not all servers have the new version: start it on server {servers}, or remove what no longer runs \
+                 (`pontoon remove ID`)"
+            );
+            Err(if Instant::now() < announced_by { Unmet::Because(reason) } else { Failure::new(reason).into() })
+        })?;
+        Ok(format!("the cluster has feature level {level}, the highest that its servers know\n"))
     })
 }
 
 /// Sets the cluster's time back, and waits until the leader has done that.
 pub fn reset_clock(args: CallArgs) -> Result<(), Failure> {
     in_all_shards(&args, None, |cluster| {
-        loop {
+        cluster.wait_until(|cluster| {
             cluster.call(&["PONTOON", "RESET-CLOCK"])?;
             let members = cluster.members()?.into_iter().map(|member| member.client).collect();
             let rows = ask_all(members, cluster.access());
             let leader = info::leader(rows.iter().filter_map(|(_, info)| info.as_ref().ok()));
             if leader.is_some_and(|leader| leader.clock_ahead_ms <= REMAINDER_MS) {
-                break;
+                return Ok(());
             }
-            cluster.pause("no leader has confirmed the new time: see `pontoon status`")?;
-        }
+            Err(Unmet::Because("no leader has confirmed the new time".into()))
+        })?;
         // This entry follows the correction in the log. So the correction is committed afterward.
         cluster.call(&["PONTOON", "RESET-CLOCK"])?;
         Ok("the cluster's time is that of most servers' clocks\n".to_string())

@@ -1,15 +1,13 @@
 //! `pontoon split`: begins the split of a shard, and shows its progress. The servers do the rest.
 
-use std::{
-    thread,
-    time::{Duration, Instant},
-};
+use std::time::{Duration, Instant};
 
 use pontoon_admin::{Member, MemberRole, ServerStatus};
 use pontoon_cli_support::{
     remote::{
         access::Access,
         info::{ANSWER_TIMEOUT, Probe, STATUS},
+        polling::{Unmet, wait_until},
         shards::{self, Shard},
     },
     terminal::{
@@ -25,8 +23,6 @@ use crate::args::SplitArgs;
 
 /// Time limit of each single request.
 const CALL_TIMEOUT: Duration = Duration::from_secs(10);
-/// Pause between two checks of the split.
-const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 pub fn run(args: SplitArgs) -> Result<(), Failure> {
     let deadline = Instant::now() + args.timeout.0;
@@ -55,11 +51,17 @@ pub fn run(args: SplitArgs) -> Result<(), Failure> {
     let mut first = client(&shard);
     first.call(&["PONTOON", "SPLIT", &at.to_string()])?;
     let begun = first.status().map_or(0, |parent| parent.applied_index);
+    // A server that couldn't begin the split may never learn of its end.
+    shard.servers = first.addresses().to_vec();
     let progress = Progress::new("splitting", None, Unit::Items);
-    await_that(&progress, deadline, || check_parent(&shard, at, begun))?;
-    await_that(&progress, deadline, || {
-        Ok(check_child(&shard, ShardId(at)).err().map(|why| why.to_string()))
-    })?;
+    let show = |reason: &str| progress.note(reason);
+    let has_child = || check_child(&shard, ShardId(at)).map_err(|reason| Unmet::Because(reason.to_string()));
+    let unfinished = |reason| {
+        format!("the split isn't finished ({reason}): the servers go on with it; see `pontoon status`")
+    };
+    wait_until(deadline, show, || check_parent(&shard, at, begun))
+        .and_then(|()| wait_until(deadline, show, has_child))
+        .map_err(|unmet| unmet.into_failure(unfinished))?;
     drop(progress);
     let (lower, upper) = shard.slots.split(at).expect("the servers have checked the slot");
     print_result(lower, upper);
@@ -92,47 +94,21 @@ fn cancel(shard: &Shard) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Repeats `check` until it returns no reason to wait, and shows each new reason.
-fn await_that(
-    progress: &Progress,
-    deadline: Instant,
-    mut check: impl FnMut() -> Result<Option<String>, Failure>,
-) -> Result<(), Failure> {
-    let mut shown = String::new();
-    while let Some(reason) = check()? {
-        if Instant::now() >= deadline {
-            return Err(Failure::new(format_args!(
-                "the split isn't finished ({reason}): the servers go on with it; see `pontoon status`"
-            )));
-        }
-        if reason != shown {
-            progress.note(reason.as_str());
-            shown = reason;
-        }
-        thread::sleep(POLL_INTERVAL);
-    }
-    Ok(())
-}
-
-/// Returns the reason why the parent hasn't given up the slots yet. It had begun the split at the
-/// entry `begun`.
-fn check_parent(shard: &Shard, at: Slot, begun: u64) -> Result<Option<String>, Failure> {
-    let parent = match client(shard).status() {
-        Ok(parent) => parent,
-        Err(failure) => return Ok(Some(failure.to_string())),
-    };
+/// Succeeds once the parent has given up the slots. It had begun the split at the entry `begun`.
+fn check_parent(shard: &Shard, at: Slot, begun: u64) -> Result<(), Unmet> {
+    let parent = client(shard).status().map_err(|failure| Unmet::Because(failure.to_string()))?;
     match parent.split {
-        _ if !parent.slots.contains(at) => Ok(None),
+        _ if !parent.slots.contains(at) => Ok(()),
         Some(split) if split.at == at => {
             let new = parent.members.iter().filter(|member| split.servers.contains(&member.id));
             let states = new.map(|server| describe(server, parent.applied_index, &shard.access));
-            Ok(Some(states.collect::<Vec<_>>().join(", ")))
+            Err(Unmet::Because(states.collect::<Vec<_>>().join(", ")))
         }
-        _ if parent.applied_index < begun => Ok(Some("a server of the shard lags".to_string())),
-        _ => Err(Failure::new(
+        _ if parent.applied_index < begun => Err(Unmet::Because("a server of the shard lags".to_string())),
+        _ => Err(Unmet::Permanent(Failure::new(
             "nothing has changed: the split was canceled, or one of its servers was removed or replaced; run \
              this command again",
-        )),
+        ))),
     }
 }
 

@@ -4,10 +4,7 @@
 //! often run right after a stop. So each member must also confirm that the verdict applies to its
 //! present run: it answers, follows that leader, and has applied the entries of before the wait.
 
-use std::{
-    thread,
-    time::{Duration, Instant},
-};
+use std::time::{Duration, Instant};
 
 use pontoon_admin::{Health, Member, ServerStatus};
 use pontoon_cli_support::{
@@ -15,6 +12,7 @@ use pontoon_cli_support::{
         client::{Patience, ShardClient},
         connection::DEAD_AFTER,
         info::{self, Row, STATUS, answers, ask_all},
+        polling::{Unmet, wait_until},
         shards::{self, Shard},
     },
     terminal::{
@@ -24,7 +22,7 @@ use pontoon_cli_support::{
     },
 };
 
-use super::{cluster::POLL_INTERVAL, examination, status};
+use super::{examination, status};
 use crate::args::WaitArgs;
 
 /// Repeated checks of one shard.
@@ -77,36 +75,14 @@ fn is_unhealthy(reason: String) -> Failure {
     Failure::new(format_args!("the cluster isn't healthy: {reason}"))
 }
 
-/// The reason why a command goes on waiting.
-#[derive(Debug, thiserror::Error)]
-enum Unmet {
-    #[error("{0}")]
-    Because(String),
-    #[error("{0}")]
-    Unanswered(Failure),
-}
-
 /// Repeats a check until it passes. At the deadline, returns the reason why it doesn't.
-fn await_condition<T>(deadline: Instant, mut check: impl FnMut() -> Result<T, Unmet>) -> Result<T, String> {
+fn await_condition<T>(deadline: Instant, check: impl FnMut() -> Result<T, Unmet>) -> Result<T, String> {
     let progress = Progress::new("waiting", None, Unit::Items);
-    let mut missing = String::new();
-    loop {
-        let reason = match check() {
-            Ok(result) => return Ok(result),
-            // Close to the deadline, a call fails for lack of time. The earlier reason says more.
-            Err(Unmet::Unanswered(_)) if !missing.is_empty() => missing.clone(),
-            Err(unmet) => unmet.to_string(),
-        };
-        if Instant::now() >= deadline {
-            return Err(reason);
-        }
-        if reason != missing {
-            progress.println(&format!("waiting: {reason}"));
-            progress.note(reason.as_str());
-            missing = reason;
-        }
-        thread::sleep(POLL_INTERVAL);
-    }
+    let show = |reason: &str| {
+        progress.println(&format!("waiting: {reason}"));
+        progress.note(reason);
+    };
+    wait_until(deadline, show, check).map_err(|reason| reason.to_string())
 }
 
 impl Watch {
