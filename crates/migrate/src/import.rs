@@ -43,7 +43,7 @@ use pontoon_cli_support::{
 
 use self::{
     check::Checked,
-    cluster::{Cluster, Shards, is_another},
+    cluster::{ImportClient, Shards, is_another},
     id::ImportId,
     spool::Spool,
     writer::{OnFailure, Writer},
@@ -61,7 +61,7 @@ pub(crate) fn replication_offset(status: &Status) -> Option<u64> {
 }
 
 pub fn run(args: ImportArgs) -> Result<(), Failure> {
-    let cluster = Cluster::new(&args.call)?;
+    let cluster = ImportClient::new(&args.call)?;
     if args.finish {
         let forced = args.force.then_some(&args.spool);
         return cluster.into_shards(false)?.each(|cluster| cutover::finish(cluster, forced)).map(drop);
@@ -117,7 +117,7 @@ pub fn run(args: ImportArgs) -> Result<(), Failure> {
     // An open import needs the spool. So may an operator, if somebody else has finished it early.
     let is_needed =
         |last: Status| last.is_open() || last.state == ImportState::Finished && spool.has_stream();
-    let is_spare = |cluster: &mut Cluster| {
+    let is_spare = |cluster: &mut ImportClient| {
         cluster.patience = Duration::from_secs(2);
         cluster.status().is_ok_and(|last| !last.is_some_and(is_needed))
     };
@@ -226,7 +226,7 @@ fn have_finished(starts: &[Start]) -> bool {
 /// Decides where an import starts. Changes nothing, because `--restart` must not remove the old
 /// data before the new data has passed its check.
 fn prepare(
-    cluster: &mut Cluster,
+    cluster: &mut ImportClient,
     restarts: bool,
     is_same: impl Fn(&Status) -> bool,
 ) -> Result<Start, Failure> {

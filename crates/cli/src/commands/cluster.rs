@@ -29,7 +29,7 @@ use crate::args::{DrainArgs, RemoveArgs, TransferArgs};
 pub fn remove(args: RemoveArgs) -> Result<(), Failure> {
     let RemoveArgs { id, yes, only, call } = args;
     let mut cluster =
-        Cluster::of_shard(&shards::select(shards_to_change(&call)?, only.shard)?, call.timeout.0);
+        AdminClient::of_shard(&shards::select(shards_to_change(&call)?, only.shard)?, call.timeout.0);
     let members = cluster.members()?;
     find(&members, id)?;
     if leaves_two(&members, id) && !yes {
@@ -71,7 +71,7 @@ pub fn drain(args: DrainArgs) -> Result<(), Failure> {
 }
 
 fn drain_shard(shard: &Shard, id: Option<u64>, yes: bool, timeout: Duration) -> Result<(), Failure> {
-    let (mut cluster, all) = (Cluster::of_shard(shard, timeout), id.is_none());
+    let (mut cluster, all) = (AdminClient::of_shard(shard, timeout), id.is_none());
     let mut members = cluster.members()?;
     let servers = match id {
         Some(id) => vec![find(&members, id)?],
@@ -97,7 +97,7 @@ fn drain_shard(shard: &Shard, id: Option<u64>, yes: bool, timeout: Duration) -> 
 }
 
 /// Stops a server, and waits until its process has ended.
-fn stop(server: &Member, prefix: &str, cluster: &Cluster) -> Result<(), Failure> {
+fn stop(server: &Member, prefix: &str, cluster: &AdminClient) -> Result<(), Failure> {
     let id = server.id;
     if server.client.is_empty() {
         return Err(Failure::new(format_args!("{}: try again, or send it SIGTERM", has_no_address(id))));
@@ -129,7 +129,7 @@ fn stop(server: &Member, prefix: &str, cluster: &Cluster) -> Result<(), Failure>
 /// Hands leadership over, and waits for the new leader.
 pub fn transfer(args: TransferArgs) -> Result<(), Failure> {
     let shard = shards::select(shards_to_change(&args.call)?, args.only.shard)?;
-    let mut cluster = Cluster::of_shard(&shard, args.call.timeout.0);
+    let mut cluster = AdminClient::of_shard(&shard, args.call.timeout.0);
     let before = cluster.leader()?;
     if before.is_some() && before == args.id {
         output::print_line(format_args!("server {} leads already", before.unwrap_or_default()));
@@ -180,19 +180,19 @@ pub fn shards_to_change(args: &CallArgs) -> Result<Vec<Shard>, Failure> {
 }
 
 /// The requests of one command to one shard, under a common deadline.
-pub struct Cluster {
+pub struct AdminClient {
     servers: ShardClient,
     deadline: Instant,
 }
 
-impl Cluster {
-    pub fn of(servers: Vec<String>, access: Access, timeout: Duration) -> Cluster {
-        Cluster::of_shard(&Shard::unsharded(servers, access), timeout)
+impl AdminClient {
+    pub fn of(servers: Vec<String>, access: Access, timeout: Duration) -> AdminClient {
+        AdminClient::of_shard(&Shard::unsharded(servers, access), timeout)
     }
 
     /// Creates the client of one shard.
-    pub fn of_shard(shard: &Shard, timeout: Duration) -> Cluster {
-        Cluster { servers: ShardClient::of(shard), deadline: Instant::now() + timeout }
+    pub fn of_shard(shard: &Shard, timeout: Duration) -> AdminClient {
+        AdminClient { servers: ShardClient::of(shard), deadline: Instant::now() + timeout }
     }
 
     /// The shard's addresses, beginning with the server that has answered last.
@@ -210,7 +210,7 @@ impl Cluster {
         self.servers.call(words, Patience::Request, self.deadline)
     }
 
-    /// Like [`Cluster::call`], but doesn't retry after `UNKNOWN`.
+    /// Like [`AdminClient::call`], but doesn't retry after `UNKNOWN`.
     pub fn call_for_user(&mut self, words: &[&str]) -> Result<Reply, Failure> {
         self.servers.call(words, Patience::UserCommand, self.deadline)
     }
@@ -249,7 +249,7 @@ impl Cluster {
     /// Repeats a check until it passes, or until no time is left for another one.
     pub fn wait_until<T>(
         &mut self,
-        mut check: impl FnMut(&mut Cluster) -> Result<T, Unmet>,
+        mut check: impl FnMut(&mut AdminClient) -> Result<T, Unmet>,
     ) -> Result<T, Failure> {
         wait_until(self.deadline - 2 * POLL_INTERVAL, |_| (), || check(self))
             .map_err(|unmet| unmet.into_failure(|reason| format!("{reason}; see `pontoon status`")))

@@ -15,7 +15,7 @@ use pontoon_cli_support::{
     terminal::{failure::Failure, output},
 };
 
-use super::cluster::Cluster;
+use super::cluster::AdminClient;
 use crate::args::{ReadyArgs, SecretArgs};
 
 /// Time limit for the answer of a proxy, or of `/readyz`, which itself waits for a second at most.
@@ -33,7 +33,8 @@ pub fn ready(args: ReadyArgs) -> Result<(), Failure> {
         )));
     }
     let login = args.password.password().map(|password| Login { user: args.user, password });
-    let mut cluster = Cluster::of(vec![proxy.clone()], Access { login, ..Access::default() }, ANSWER_TIMEOUT);
+    let mut cluster =
+        AdminClient::of(vec![proxy.clone()], Access { login, ..Access::default() }, ANSWER_TIMEOUT);
     cluster
         .call(&["PONTOON", "MEMBERS"])
         .map_err(|reason| Failure::new(format_args!("{proxy} isn't ready: {reason}")))?;

@@ -16,7 +16,7 @@ use pontoon_cli_support::{
 };
 use serde_json::{Value as Json, json};
 
-use super::{cluster::Cluster, differences, examination};
+use super::{cluster::AdminClient, differences, examination};
 use crate::args::{DoctorArgs, SlowArgs};
 
 pub fn doctor(args: DoctorArgs) -> Result<(), Failure> {
@@ -70,14 +70,14 @@ fn examine(shard: &Shard, args: &DoctorArgs) -> Result<(String, bool), Failure> 
         current if has_problems => describe_problems(current),
         past => format!("no current problems. Earlier:\n{}", describe_problems(past)),
     };
-    let import = Cluster::of_shard(shard, IMPORT_TIMEOUT.min(args.call.timeout.0)).import_note();
+    let import = AdminClient::of_shard(shard, IMPORT_TIMEOUT.min(args.call.timeout.0)).import_note();
     Ok((shard.label(&format!("{text}{import}{health}\n")), has_problems))
 }
 
 pub fn slow(args: SlowArgs) -> Result<(), Failure> {
     let shards = find_shards(&args.call)?;
     let texts = shards::in_parallel(&shards, |shard| {
-        let mut cluster = Cluster::of_shard(shard, args.call.timeout.0);
+        let mut cluster = AdminClient::of_shard(shard, args.call.timeout.0);
         let report: SlowReport = cluster.ask(&["PONTOON", "SLOW"], Patience::Request)?;
         Ok(if args.json {
             json_line(shard, json!(report))

@@ -14,7 +14,7 @@ use pontoon_cli_support::remote::{
 use pontoon_kv::Setting;
 use pontoon_resp::Reply;
 
-use super::cluster::Cluster;
+use super::cluster::AdminClient;
 
 /// Time limit for all answers of a shard.
 const TIMEOUT: Duration = Duration::from_secs(3);
@@ -25,7 +25,7 @@ type Definitions = BTreeMap<String, String>;
 struct Subject {
     noun: &'static str,
     /// `None`: the shard doesn't answer, or the user may not ask. Then it isn't compared.
-    read: fn(&mut Cluster) -> Option<Definitions>,
+    read: fn(&mut AdminClient) -> Option<Definitions>,
     /// The command that makes the shards agree.
     remedy: &'static str,
 }
@@ -42,7 +42,7 @@ pub fn find(shards: &[Shard]) -> Vec<Problem> {
         return Vec::new();
     }
     let answers = shards::in_parallel(shards, |shard| {
-        let mut cluster = Cluster::of_shard(shard, TIMEOUT);
+        let mut cluster = AdminClient::of_shard(shard, TIMEOUT);
         SUBJECTS.map(|subject| (subject.read)(&mut cluster))
     });
     let mut problems = Vec::new();
@@ -65,18 +65,18 @@ pub fn find(shards: &[Shard]) -> Vec<Problem> {
     problems
 }
 
-fn settings(cluster: &mut Cluster) -> Option<Definitions> {
+fn settings(cluster: &mut AdminClient) -> Option<Definitions> {
     let words: Vec<&str> = ["CONFIG", "GET"].into_iter().chain(Setting::ALL.map(Setting::name)).collect();
     cluster.call(&words).ok().map(fields)
 }
 
-fn users(cluster: &mut Cluster) -> Option<Definitions> {
+fn users(cluster: &mut AdminClient) -> Option<Definitions> {
     let Reply::Array(lines) = cluster.call(&["ACL", "LIST"]).ok()? else { return None };
     let user = |line: String| Some((line.split(' ').nth(1)?.to_string(), line));
     lines.into_iter().map(text).map(user).collect()
 }
 
-fn libraries(cluster: &mut Cluster) -> Option<Definitions> {
+fn libraries(cluster: &mut AdminClient) -> Option<Definitions> {
     let Reply::Array(libraries) = cluster.call(&["FUNCTION", "LIST", "WITHCODE"]).ok()? else { return None };
     let library = |mut fields: Definitions| fields.remove("library_name").zip(fields.remove("library_code"));
     libraries.into_iter().map(fields).map(library).collect()

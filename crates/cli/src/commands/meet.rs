@@ -17,7 +17,7 @@ use pontoon_cli_support::{
 };
 use pontoon_resp::cluster::{Shards, check_coverage};
 
-use super::cluster::Cluster;
+use super::cluster::AdminClient;
 
 pub fn run(args: CallArgs) -> Result<(), Failure> {
     let timeout = args.timeout.0;
@@ -28,8 +28,8 @@ pub fn run(args: CallArgs) -> Result<(), Failure> {
              shards from the same backup"
         ))
     })?;
-    let mut clusters: Vec<_> = shards.iter().map(|shard| Cluster::of_shard(shard, timeout)).collect();
-    let members = shards::in_parallel(&mut clusters, Cluster::members);
+    let mut clusters: Vec<_> = shards.iter().map(|shard| AdminClient::of_shard(shard, timeout)).collect();
+    let members = shards::in_parallel(&mut clusters, AdminClient::members);
     let answering: Vec<_> =
         shards.iter().zip(&members).filter_map(|(shard, list)| Some((shard, list.as_ref().ok()?))).collect();
     let met = shards::in_parallel(&shards, |shard| {
@@ -37,7 +37,7 @@ pub fn run(args: CallArgs) -> Result<(), Failure> {
         let peers = others().flat_map(|(_, members)| members.iter().map(|member| &*member.peer));
         let words: Vec<&str> =
             ["PONTOON", "MEET"].into_iter().chain(peers.filter(|peer| !peer.is_empty())).collect();
-        Cluster::of_shard(shard, timeout).wait_until(|cluster| {
+        AdminClient::of_shard(shard, timeout).wait_until(|cluster| {
             let map = Shards::from_reply(&cluster.call(&["PONTOON", "SHARDS"])?).unwrap_or_default().map;
             let stranger = others().find(|(other, members)| {
                 members.iter().all(|member| !map.servers(other.id()).contains(&member.client))
@@ -88,7 +88,7 @@ fn gather(servers: &[String], access: &Access, timeout: Duration) -> Result<Vec<
 
 /// Waits until a server that has just started leads or follows, and has told its addresses.
 fn identify(server: &str, access: &Access, timeout: Duration) -> Result<Identity, Failure> {
-    let mut cluster = Cluster::of(vec![server.to_string()], access.clone(), timeout);
+    let mut cluster = AdminClient::of(vec![server.to_string()], access.clone(), timeout);
     cluster.wait_until(|cluster| match cluster.members()?.iter().all(|member| member.peer.is_empty()) {
         true => Err(Unmet::Because("the server has no leader".into())),
         false => Ok(()),

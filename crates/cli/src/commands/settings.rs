@@ -18,7 +18,7 @@ use pontoon_cli_support::{
 use pontoon_kv::Setting;
 use pontoon_resp::{Reply, cluster::ShardId};
 
-use super::cluster::{Cluster, shards_to_change};
+use super::cluster::{AdminClient, shards_to_change};
 use crate::{
     args::{ConfigArgs, EachArgs},
     config::parse_setting,
@@ -136,7 +136,7 @@ type Outcomes = Vec<(Shard, Result<String, Failure>)>;
 fn in_all_shards(
     call: &CallArgs,
     only: Option<ShardId>,
-    work: impl Fn(&mut Cluster) -> Result<String, Failure> + Sync,
+    work: impl Fn(&mut AdminClient) -> Result<String, Failure> + Sync,
 ) -> Result<(), Failure> {
     let outcomes = run_in_shards(call, only, work)?;
     let agree = outcomes.iter().all(|(_, text)| text.is_ok() && *text == outcomes[0].1);
@@ -146,14 +146,14 @@ fn in_all_shards(
 fn run_in_shards(
     call: &CallArgs,
     only: Option<ShardId>,
-    work: impl Fn(&mut Cluster) -> Result<String, Failure> + Sync,
+    work: impl Fn(&mut AdminClient) -> Result<String, Failure> + Sync,
 ) -> Result<Outcomes, Failure> {
     let mut new = shards::narrow(shards_to_change(call)?, only)?;
     let Shard { servers, access, .. } = new[0].clone();
     let mut outcomes = Outcomes::new();
     while !new.is_empty() {
         outcomes.extend(shards::in_parallel(new, |shard| {
-            let text = work(&mut Cluster::of_shard(&shard, call.timeout.0));
+            let text = work(&mut AdminClient::of_shard(&shard, call.timeout.0));
             (shard, text)
         }));
         if only.is_some() || outcomes.iter().any(|(_, text)| text.is_err()) {

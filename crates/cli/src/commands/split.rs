@@ -18,7 +18,7 @@ use pontoon_cli_support::{
 };
 use pontoon_resp::cluster::{ShardId, Slot, SlotRange};
 
-use super::cluster::Cluster;
+use super::cluster::AdminClient;
 use crate::args::SplitArgs;
 
 /// Time limit of each single request.
@@ -68,8 +68,8 @@ pub fn run(args: SplitArgs) -> Result<(), Failure> {
     Ok(())
 }
 
-fn client(shard: &Shard) -> Cluster {
-    Cluster::of_shard(shard, CALL_TIMEOUT)
+fn client(shard: &Shard) -> AdminClient {
+    AdminClient::of_shard(shard, CALL_TIMEOUT)
 }
 
 fn print_result(lower: SlotRange, upper: SlotRange) {

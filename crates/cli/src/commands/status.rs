@@ -18,7 +18,7 @@ use pontoon_cli_support::{
 use serde_json::json;
 
 use super::{
-    cluster::Cluster,
+    cluster::AdminClient,
     cross_slot, diagnosis, differences,
     examination::{self, DOCTOR},
 };
@@ -82,8 +82,8 @@ impl Report {
         text += &diagnosis::describe_problems(problems);
         text += &cross_slot::note(rows);
         if health.leader.is_some() {
-            text +=
-                &Cluster::of_shard(shard, ANSWER_TIMEOUT * (shard.servers.len() as u32 + 1)).import_note();
+            text += &AdminClient::of_shard(shard, ANSWER_TIMEOUT * (shard.servers.len() as u32 + 1))
+                .import_note();
         }
         match shard.is_unsharded() {
             true => format!("{text}{health}\n"),

@@ -28,11 +28,11 @@ const REPLY_TIMEOUT: Duration = Duration::from_secs(40);
 /// An importer that has begun gives up after this long without success.
 const PATIENCE: Duration = Duration::from_secs(600);
 
-pub(crate) struct Cluster {
+pub(crate) struct ImportClient {
     client: ShardClient,
     /// The slots of the shard that the servers belong to.
     pub(crate) slots: SlotRange,
-    /// Time after which [`Cluster::retry`] gives up.
+    /// Time after which [`ImportClient::retry`] gives up.
     pub(crate) patience: Duration,
     /// The epoch of this importer's reservation, until its import begins.
     reservation: Option<u64>,
@@ -41,31 +41,31 @@ pub(crate) struct Cluster {
 /// All shards of a cluster, and a connection to each.
 pub(crate) struct Shards {
     all: Vec<Shard>,
-    pub(crate) clusters: Vec<Cluster>,
+    pub(crate) clusters: Vec<ImportClient>,
 }
 
 impl Shards {
     /// Runs a step in one shard after the other, also if it fails in some.
     pub(crate) fn each<T>(
         &mut self,
-        step: impl FnMut(&mut Cluster) -> Result<T, Failure>,
+        step: impl FnMut(&mut ImportClient) -> Result<T, Failure>,
     ) -> Result<Vec<T>, Failure> {
         shards::all_of(&self.all, self.clusters.iter_mut().map(step).collect())
     }
 
     pub(crate) fn release(&mut self) {
-        self.clusters.iter_mut().for_each(Cluster::release);
+        self.clusters.iter_mut().for_each(ImportClient::release);
     }
 }
 
-impl Cluster {
-    pub(crate) fn new(args: &CallArgs) -> Result<Cluster, Failure> {
+impl ImportClient {
+    pub(crate) fn new(args: &CallArgs) -> Result<ImportClient, Failure> {
         let access = args.client.pinned_access()?;
-        Ok(Cluster::of(&Shard::unsharded(args.client.servers.clone(), access), args.timeout.0))
+        Ok(ImportClient::of(&Shard::unsharded(args.client.servers.clone(), access), args.timeout.0))
     }
 
-    fn of(shard: &Shard, patience: Duration) -> Cluster {
-        Cluster { client: ShardClient::of(shard), slots: shard.slots, patience, reservation: None }
+    fn of(shard: &Shard, patience: Duration) -> ImportClient {
+        ImportClient { client: ShardClient::of(shard), slots: shard.slots, patience, reservation: None }
     }
 
     /// Returns a connection to each shard. If `may_be_down` is set, a cluster that doesn't answer
@@ -85,7 +85,7 @@ impl Cluster {
         if all.iter().any(|shard| shard.servers.is_empty()) {
             return Err(Failure::new("the shards don't know each other's addresses: run `pontoon meet`"));
         }
-        Ok(Shards { clusters: all.iter().map(|shard| Cluster::of(shard, self.patience)).collect(), all })
+        Ok(Shards { clusters: all.iter().map(|shard| ImportClient::of(shard, self.patience)).collect(), all })
     }
 
     pub(crate) fn is_unsharded(&self) -> bool {
@@ -96,7 +96,7 @@ impl Cluster {
         self.is_unsharded() || self.slots.contains(Slot::of(key))
     }
 
-    /// Like [`Cluster::call`]. If `is_brief` is set, gives up soon.
+    /// Like [`ImportClient::call`]. If `is_brief` is set, gives up soon.
     fn briefly_if(&mut self, is_brief: bool, words: &[&str]) -> Result<Reply, Failure> {
         let patience = self.patience;
         self.patience = if is_brief { DEAD_AFTER.min(patience) } else { patience };
@@ -194,7 +194,7 @@ impl Cluster {
         Ok(fields.iter().fold(Limits::default(), |limits, field| with(limits, field).unwrap_or(limits)))
     }
 
-    /// Like [`Cluster::try_call`], but an error reply is a failure.
+    /// Like [`ImportClient::try_call`], but an error reply is a failure.
     pub(crate) fn call(&mut self, words: &[impl AsRef<[u8]>]) -> Result<Reply, Failure> {
         match self.try_call(words)? {
             Reply::Error(error) => Err(refusal(&error)),

@@ -20,7 +20,7 @@ use pontoon_cli_support::{
 use pontoon_resp::{ErrorCode, Reply};
 
 use super::{
-    cluster::{Cluster, Shards, refusal},
+    cluster::{ImportClient, Shards, refusal},
     commands::CommandReader,
     position::Position,
     spool::{Cursor, Spool, SpoolReader},
@@ -29,7 +29,7 @@ use super::{
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Finishes the import. `forced` is the spool, if that must happen without the importer.
-pub(crate) fn finish(cluster: &mut Cluster, forced: Option<&PathBuf>) -> Result<(), Failure> {
+pub(crate) fn finish(cluster: &mut ImportClient, forced: Option<&PathBuf>) -> Result<(), Failure> {
     let first = cluster.status()?.filter(|last| last.state != ImportState::Aborted).ok_or_else(none_open)?;
     let at = Position::parse(&first.position).unwrap_or(Position::START);
     if first.is_open() && (at.section != Position::STREAM || forced.is_some() && at.done > 0) {
@@ -82,7 +82,7 @@ fn check_spool(folder: &Path, at: Position) -> Result<(), Failure> {
 }
 
 /// Asks each importer for the cutover, until one has finished. Gives up if none makes progress.
-fn await_importer(cluster: &mut Cluster, id: &str) -> Result<(), Failure> {
+fn await_importer(cluster: &mut ImportClient, id: &str) -> Result<(), Failure> {
     let _progress = Progress::new("finishing", None, Unit::Share);
     let (mut asked, mut operations, mut progressed) = (None, 0, Instant::now());
     loop {
@@ -116,7 +116,7 @@ fn await_importer(cluster: &mut Cluster, id: &str) -> Result<(), Failure> {
 }
 
 /// Asks for the cutover, or takes that back. Returns false if the epoch is over.
-pub(crate) fn request(cluster: &mut Cluster, epoch: u64, is_wanted: bool) -> Result<bool, Failure> {
+pub(crate) fn request(cluster: &mut ImportClient, epoch: u64, is_wanted: bool) -> Result<bool, Failure> {
     match cluster.try_call(&["IMPORT", "CUTOVER", &epoch.to_string(), if is_wanted { "1" } else { "0" }])? {
         Reply::Error(error) if ErrorCode::Fenced.begins(&error) => Ok(false),
         Reply::Error(error) => Err(refusal(&error)),
@@ -125,7 +125,7 @@ pub(crate) fn request(cluster: &mut Cluster, epoch: u64, is_wanted: bool) -> Res
 }
 
 /// Finishes the import, if the cutover is still wanted in this epoch. Returns whether it has.
-pub(crate) fn try_finish(cluster: &mut Cluster, epoch: u64) -> Result<bool, Failure> {
+pub(crate) fn try_finish(cluster: &mut ImportClient, epoch: u64) -> Result<bool, Failure> {
     // The reply may be that to a second copy of the request.
     cluster.try_call(&["IMPORT", "FINISH", &epoch.to_string()])?;
     Ok(cluster
@@ -133,7 +133,7 @@ pub(crate) fn try_finish(cluster: &mut Cluster, epoch: u64) -> Result<bool, Fail
         .is_some_and(|status| status.state == ImportState::Finished && status.epoch == epoch + 1))
 }
 
-pub(crate) fn finish_now(cluster: &mut Cluster, epoch: u64) -> Result<(), Failure> {
+pub(crate) fn finish_now(cluster: &mut ImportClient, epoch: u64) -> Result<(), Failure> {
     if request(cluster, epoch, true)? && try_finish(cluster, epoch)? {
         Ok(())
     } else {

@@ -20,7 +20,7 @@ use pontoon_cli_support::{
 
 use super::{
     Filter, NOT_INCLUDED, check,
-    cluster::{Cluster, is_another, refusal},
+    cluster::{ImportClient, is_another, refusal},
     commands::{CommandReader, Translator},
     cutover,
     id::{ImportId, LinkId},
@@ -45,7 +45,7 @@ const REMOVALS: [&[u8]; 3] = [b"del", b"unlink", b"hdel"];
 
 /// Imports the source. `open` is the import that this one continues.
 pub(crate) fn run(
-    cluster: &mut Cluster,
+    cluster: &mut ImportClient,
     args: &ImportArgs,
     source: &Source,
     spool: &Spool,

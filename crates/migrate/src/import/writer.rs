@@ -12,7 +12,7 @@ use pontoon_kv::registry::{self, CommandTree};
 use pontoon_resp::{ErrorCode, Protocol, Reply};
 
 use super::{
-    cluster::{Cluster, is_another, refusal},
+    cluster::{ImportClient, is_another, refusal},
     id::ImportId,
     position::Position,
     slots,
@@ -75,7 +75,7 @@ enum Cause {
 }
 
 pub(crate) struct Writer<'c> {
-    pub(crate) cluster: &'c mut Cluster,
+    pub(crate) cluster: &'c mut ImportClient,
     /// Applies to the operations that are pushed from now on.
     pub(crate) on_failure: OnFailure,
     /// The caller takes these, and reports them.
@@ -116,7 +116,7 @@ impl<'c> Writer<'c> {
     /// Begins an import, or continues it. The caller must go on with the record at
     /// [`Writer::position`]. If `restarts` is set, aborts the open import first.
     pub(crate) fn begin(
-        cluster: &'c mut Cluster,
+        cluster: &'c mut ImportClient,
         id: ImportId,
         source: &str,
         restarts: bool,
