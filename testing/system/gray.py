@@ -403,7 +403,7 @@ def main():
     arguments.add_argument("scenarios", nargs="*", metavar="SCENARIO", help=f"{', '.join(SCENARIOS)}. Default: all but the last")
     arguments.add_argument("--short", action="store_true", help=f"for a busy machine: awaits recovery without timing it, in {', '.join(SHORT)}")
     arguments.add_argument("--minutes", type=float, help="the duration of full-load (default: 10) and zones (default: 1)")
-    arguments.add_argument("--jobs", type=int, default=4, help="light scenarios at a time")
+    arguments.add_argument("--jobs", type=int, default=4, help="light scenarios at a time; with a debug build, each needs half a core")
     arguments.add_argument("--trial", help=argparse.SUPPRESS)
     options = arguments.parse_args()
     if options.trial:
