@@ -18,7 +18,7 @@ export function overviewPage({ overview, cluster }, width) {
     figures(overview),
     servers(overview.members),
     h("section", charts(overview, width), events(overview)),
-    h("div.pair", overview.members.length > 1 && roundTrips(overview), proxies(overview)),
+    h("div.network", overview.members.length > 1 && roundTrips(overview), proxies(overview)),
   ];
 }
 
