@@ -3,6 +3,7 @@
 //! - [`world`]: a simulated cluster, in one thread and virtual time. One seed decides all
 //!   randomness.
 //! - [`scenario`]: random runs, drawn from a seed. [`shrink`] makes a failing scenario smaller.
+//! - [`gray`]: random runs in which a cluster must serve while servers are half alive.
 //! - [`scripts`]: runs that reach a rare situation on purpose.
 //! - [`lab`]: the tests of MIT's Raft-based key-value lab, for any [`cluster`]: simulated, or of
 //!   real [`processes`].
@@ -14,6 +15,7 @@ pub mod client;
 pub mod cluster;
 pub mod command;
 pub mod counts;
+pub mod gray;
 pub mod history;
 pub mod lab;
 pub use pontoon_linearizability as linearizability;

@@ -13,7 +13,13 @@ use std::{
 
 use clap::{CommandFactory, Parser, Subcommand};
 use pontoon_sim::{
-    counts::Counts, scenario::Scenario, shrink::shrink, time::SECOND, trace::Trace, world::FaultKind,
+    counts::Counts,
+    gray,
+    scenario::{Report, Scenario},
+    shrink::shrink,
+    time::SECOND,
+    trace::Trace,
+    world::FaultKind,
 };
 
 #[global_allocator]
@@ -40,6 +46,10 @@ struct Args {
     /// Like --applications, and they use a proxy
     #[arg(long)]
     proxy: bool,
+    /// Check that clusters with default settings serve while servers are half alive
+    #[arg(long, conflicts_with_all = ["applications", "proxy", "splits"])]
+    #[arg(conflicts_with_all = ["faults", "clerks", "plain_clients", "swarm", "faults_for_us"])]
+    gray: bool,
     /// Let an operator split shards
     #[arg(long)]
     splits: bool,
@@ -102,6 +112,10 @@ fn main() -> ExitCode {
         }
         #[cfg(feature = "mutants")]
         (Some(Command::Mutants { names, .. }), ..) => mutants_command::hunt(names),
+        (None, Some(seed), _) if args.gray => {
+            report_panics(&repeat(seed, &args));
+            conclude(seed, &gray::run(seed, trace(args.trace)))
+        }
         (None, Some(seed), _) => run_one(seed, &args),
         (None, None, Some(seeds)) => run_many(seeds, &args),
         (None, None, None) => {
@@ -143,8 +157,12 @@ fn draw(seed: u64, args: &Args) -> Scenario {
 
 /// The options that repeat a seed's run with its trace.
 fn repeat(seed: u64, args: &Args) -> String {
-    let flags =
-        [(args.applications, " --applications"), (args.proxy, " --proxy"), (args.splits, " --splits")];
+    let flags = [
+        (args.applications, " --applications"),
+        (args.proxy, " --proxy"),
+        (args.splits, " --splits"),
+        (args.gray, " --gray"),
+    ];
     let flags: String = flags.iter().filter(|(is_set, _)| *is_set).map(|(_, flag)| *flag).collect();
     let shards = args.shards.map(|shards| format!(" --shards {shards}")).unwrap_or_default();
     format!("--seed {seed} --trace{flags}{shards}")
@@ -170,7 +188,11 @@ fn run_one(seed: u64, args: &Args) -> bool {
     scenario.faults_for_us = args.faults_for_us.unwrap_or(scenario.faults_for_us);
     report_panics(&replay(seed, args, &scenario));
     say(format_args!("{scenario:#?}"));
-    let report = scenario.run(trace(args.trace));
+    conclude(seed, &scenario.run(trace(args.trace)))
+}
+
+/// Prints the result of a run. Returns whether it passed.
+fn conclude(seed: u64, report: &Report) -> bool {
     say(&report.counts);
     match &report.violation {
         None => say(format_args!("seed {seed} passed")),
@@ -183,18 +205,21 @@ fn run_many(seeds: u64, args: &Args) -> bool {
     let (from, start) = (args.from, Instant::now());
     let (mut total, mut virtual_us, mut failed) = (Counts::default(), 0, Vec::new());
     for seed in from..from + seeds {
-        let scenario = draw(seed, args);
+        let run = || if args.gray { gray::run(seed, Trace::Off) } else { draw(seed, args).run(Trace::Off) };
         let repeat = repeat(seed, args);
         report_panics(&repeat);
         // In release builds, a panic ends the program, after the panic hook has printed the seed.
-        let Ok(report) = std::panic::catch_unwind(|| scenario.run(Trace::Off)) else {
+        let Ok(report) = std::panic::catch_unwind(run) else {
             failed.push(seed);
             continue;
         };
         if let Some(violation) = &report.violation {
             say(format_args!("\rseed {seed} FAILED: {violation}\n  replay: {COMMAND} {repeat}"));
-            let shrunk = shrink(&scenario, |scenario| scenario.run(Trace::Off).violation.is_some());
-            say(format_args!("  shrunk: {COMMAND} {}", replay(seed, args, &shrunk)));
+            if !args.gray {
+                let shrunk =
+                    shrink(&draw(seed, args), |scenario| scenario.run(Trace::Off).violation.is_some());
+                say(format_args!("  shrunk: {COMMAND} {}", replay(seed, args, &shrunk)));
+            }
             failed.push(seed);
         }
         total.merge(&report.counts);

@@ -2,7 +2,7 @@
 
 use pontoon_kv::mutants::Mutant::{self, *};
 
-use crate::{check::Violation, lab::Row, scenario::Scenario, scripts::Script, trace::Trace};
+use crate::{check::Violation, gray, lab::Row, scenario::Scenario, scripts::Script, trace::Trace};
 
 #[derive(Debug, Clone, Copy)]
 pub enum Test {
@@ -12,6 +12,8 @@ pub enum Test {
     Applications,
     /// Random runs with applications behind a proxy.
     Proxy,
+    /// Random runs with gray faults.
+    Gray,
     Row(&'static str),
     Script(Script),
 }
@@ -63,6 +65,9 @@ pub const CASES: &[(Mutant, Test, u64)] = &[
     (ScriptsShareState, Test::Seeds, 20),
     (MovesInTwoEntries, Test::Seeds, 100),
     (HangingReadWaits, Test::Script(Script::HangingReads), 1),
+    (StalledLeaderStays, Test::Gray, 200),
+    (ProxyIgnoresRequests, Test::Gray, 200),
+    (HealthFromHeartbeats, Test::Gray, 200),
 ];
 
 impl Test {
@@ -74,6 +79,7 @@ impl Test {
                 Scenario::from_seed(seed).with_applications().run(trace).violation.map_or(Ok(()), Err)
             }
             Test::Proxy => Scenario::from_seed(seed).with_proxy().run(trace).violation.map_or(Ok(()), Err),
+            Test::Gray => gray::run(seed, trace).violation.map_or(Ok(()), Err),
             Test::Row(name) => Row::find(name).expect("the row exists").simulate(seed, trace).map(drop),
             Test::Script(script) => script.run(seed, trace),
         }

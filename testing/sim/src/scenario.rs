@@ -51,6 +51,12 @@ pub struct Report {
     pub violation: Option<Violation>,
 }
 
+impl Report {
+    pub(crate) fn of(world: &World, violation: Option<Violation>) -> Report {
+        Report { counts: world.counts(), took_us: world.now(), trace: world.trace().to_string(), violation }
+    }
+}
+
 impl Scenario {
     pub fn from_seed(seed: u64) -> Scenario {
         let mut rng = Rng::new(seed ^ 0x5ce7_a810);
@@ -72,7 +78,8 @@ impl Scenario {
                 ordered: false,
             };
         }
-        let kinds = FaultKind::value_variants().iter().copied().filter(|_| rng.chance(0.45)).collect();
+        let kinds = FaultKind::value_variants().iter().copied();
+        let kinds = kinds.filter(|kind| *kind != FaultKind::Gray && rng.chance(0.45)).collect();
         let (clerks, plain_clients) = (1 + rng.below(5) as usize, rng.below(4) as usize);
         // With few concurrent requests per key, the checker has few possible orders to try.
         let keys = rng.within((1 + (clerks + plain_clients) as u64 / 2, 8));
@@ -106,6 +113,8 @@ impl Scenario {
             setup.drift_percent = 0;
             faults.kinds.retain(|kind| ![FaultKind::ClockJump, FaultKind::ClocksAhead].contains(kind));
         }
+        // This kind stands for many faults, so it gets more weight.
+        faults.kinds.extend(vec![FaultKind::Gray; *rng.pick(&[0, 0, 1, 4])]);
         Scenario {
             setup,
             clerks,
@@ -153,7 +162,7 @@ impl Scenario {
     pub fn run(&self, trace: Trace) -> Report {
         let mut world = World::new(self.setup.clone(), trace);
         let violation = self.run_in(&mut world).err();
-        Report { counts: world.counts(), took_us: world.now(), trace: world.trace().to_string(), violation }
+        Report::of(&world, violation)
     }
 
     fn run_in(&self, world: &mut World) -> Result<(), Violation> {

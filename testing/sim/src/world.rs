@@ -26,6 +26,7 @@ mod disk;
 mod disk_faults;
 mod event;
 mod faults;
+mod gray_faults;
 mod groups;
 mod idioms;
 mod intruder;
@@ -42,13 +43,14 @@ mod routes;
 mod shards;
 mod splits;
 mod swarm;
+mod tcp;
 mod transfers;
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use pontoon_kv::{FolderId, GroupId, MemStore, NodeId, Reader};
-use pontoon_replica::{Answer, Config, Status};
+use pontoon_replica::{Answer, Config, Health, Status};
 use pontoon_swarm::Rng;
 
 use self::{
@@ -71,9 +73,10 @@ pub(crate) use self::{
 pub use self::{
     disk_faults::Hangs,
     faults::{FaultKind, FaultPlan},
+    gray_faults::{Channel, Defect, Direction, GrayFault, Host, Scope, Symptom},
     idioms::Idioms,
     network::Links,
-    proxy::AddressFault,
+    proxy::{AddressFault, TimedLoad},
     splits::SplitPlan,
 };
 use crate::{
@@ -113,6 +116,9 @@ pub struct Setup {
     pub scheduling_us_max: u64,
     /// Whether log writes that need no sync wait for the next write that needs one.
     pub lazy_writes: bool,
+    /// Whether the proxy's connections are as good as [`Links::GOOD`]. Otherwise, they stall and
+    /// break at random.
+    pub steady_proxy_links: bool,
 }
 
 impl Setup {
@@ -131,6 +137,7 @@ impl Setup {
             drift_percent: 0,
             scheduling_us_max: 30 * MS,
             lazy_writes: false,
+            steady_proxy_links: false,
         }
     }
 
@@ -151,6 +158,7 @@ pub struct World {
     queue: Queue,
     rng: Rng,
     network: Network,
+    tcp: tcp::Tcp,
     /// All servers that are or were members, in the order of their joins. A server is a data
     /// folder: if a machine loses its disk, the machine comes back as another server.
     nodes: Vec<Node>,
@@ -180,6 +188,7 @@ pub struct World {
     /// Size of the last snapshot that was sent.
     snapshot_bytes: Option<u64>,
     faults: faults::Faults,
+    gray_faults: gray_faults::GrayFaults,
     /// Total number of ticks by which the servers' clocks have jumped ahead.
     ticks_jumped: u64,
     /// The servers whose clocks are or were wrong.
@@ -200,6 +209,7 @@ impl World {
             now: 0,
             queue: Queue::default(),
             network,
+            tcp: tcp::Tcp::default(),
             nodes,
             joiners: BTreeMap::new(),
             groups: vec![Group::new(setup.founders())],
@@ -221,6 +231,7 @@ impl World {
             stalled: None,
             snapshot_bytes: None,
             faults: faults::Faults::new(rng.fork()),
+            gray_faults: gray_faults::GrayFaults::default(),
             ticks_jumped: 0,
             wrong_clocks: BTreeSet::new(),
             clock_error_ms_max: 0,
@@ -240,6 +251,20 @@ impl World {
 
     pub fn status(&self, server: Server) -> Option<Status> {
         self.nodes[server].process.as_ref().map(|process| process.replica.status())
+    }
+
+    /// The health of the first shard, if it has a running leader.
+    pub fn health(&self) -> Option<Health> {
+        self.nodes[self.leader_of(0)?].process.as_ref()?.replica.health()
+    }
+
+    /// Total size of the messages that others have queued for a server on [`Channel::Bulk`].
+    pub fn bulk_bytes_to(&self, server: Server) -> u64 {
+        self.nodes[server].bulk_bytes
+    }
+
+    pub(crate) fn count(&mut self, name: &'static str) {
+        self.counts.add(name, 1);
     }
 
     /// A server's state.
@@ -318,6 +343,7 @@ impl World {
                 }
             }
             Event::Message { from, shard, to, bytes } => self.on_message(from, shard, to, bytes),
+            Event::Stream(id) => self.on_stream(id),
             Event::Report(sent) => self.on_report(sent),
             Event::Split(event) => self.on_split_event(event),
             Event::Transfer(number) => self.on_transfer(number),

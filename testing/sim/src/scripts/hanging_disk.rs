@@ -17,7 +17,7 @@ pub(super) const UNCOMMITTED_BYTES_MAX: u64 = 4_000;
 const WRITE_US_MAX: u64 = 3 * SECOND;
 
 pub(super) fn run(world: &mut World, old: Server) -> Result<(), Violation> {
-    world.hang_disk(old, Hangs { log: true, flushes: true, reads: false });
+    world.hang_disk(old, Hangs { log: true, flushes: true, ..Hangs::NONE });
     for round in 0..60 {
         let start = world.now();
         append(world, (old + round) % 3, 1)?;

@@ -19,7 +19,7 @@ pub(super) fn run(world: &mut World, leader: Server) -> Result<(), Violation> {
         ensure!(outcome == expected, "an answer is as expected", "{outcome:?}, not {expected:?}");
         Ok(())
     };
-    world.hang_disk(server, Hangs { log: false, flushes: false, reads: true });
+    world.hang_disk(server, Hangs::READS);
     expect(world, "GET k", Outcome::NotExecuted)?;
     expect(world, "SET k v;", Outcome::Reply(Reply::Ok))?;
     // The first read ends now. Its client already has an answer, so the result of the read must be

@@ -56,7 +56,7 @@ pub(super) fn founder_restarts(world: &mut World, leader: Server) -> Result<(), 
             world.servers().contains(&server) && world.status(server).is_some_and(|own| own.applied.0 > 0)
         };
         writers.run_until(world, HELD_US_MAX, has_state)?;
-        world.hang_disk(server, Hangs { log: false, flushes: true, reads: false });
+        world.hang_disk(server, Hangs { flushes: true, ..Hangs::NONE });
     }
     writers.run_until(world, HELD_US_MAX, |world| world.shards() == 2)?;
     world.run_for(SECOND)?;

@@ -27,11 +27,22 @@ pub struct Hangs {
     pub flushes: bool,
     /// Reads of the state.
     pub reads: bool,
+    /// The application of entries, as when it reads a cold key or has no room for another memtable.
+    pub applies: bool,
+}
+
+impl Hangs {
+    pub const NONE: Hangs = Hangs { log: false, flushes: false, reads: false, applies: false };
+    pub const LOG: Hangs = Hangs { log: true, ..Hangs::NONE };
+    pub const READS: Hangs = Hangs { reads: true, ..Hangs::NONE };
+    pub const STATE: Hangs = Hangs { flushes: true, applies: true, ..Hangs::NONE };
+    pub const ALL: Hangs = Hangs { log: true, flushes: true, reads: true, applies: true };
 }
 
 #[derive(Debug)]
 pub(crate) struct Hang {
     hangs: Hangs,
+    since: u64,
     /// Operations that will end when the disk recovers, with the incarnation of their process.
     held: Vec<(u64, ProcessEvent)>,
 }
@@ -39,13 +50,13 @@ pub(crate) struct Hang {
 impl Node {
     /// Holds back an event if the disk operation behind it hangs. Otherwise, returns the event.
     pub(super) fn unless_disk_hangs(&mut self, event: ProcessEvent) -> Option<ProcessEvent> {
-        let Some(Hang { hangs, held }) = &mut self.hang else { return Some(event) };
+        let Some(Hang { hangs, held, .. }) = &mut self.hang else { return Some(event) };
         let installs =
             matches!(self.process.as_ref().and_then(|process| process.jobs.front()), Some(Job::Install(_)));
         let is_held = match event {
             ProcessEvent::Written { .. } | ProcessEvent::ReadLog { .. } => hangs.log,
             ProcessEvent::Flushed(_) => hangs.flushes,
-            ProcessEvent::Applied => hangs.flushes && installs,
+            ProcessEvent::Applied => hangs.applies || hangs.flushes && installs,
             ProcessEvent::Read(_) => hangs.reads,
             _ => false,
         };
@@ -65,7 +76,17 @@ impl World {
     /// Makes operations of a disk hang until [`World::release_disk`].
     pub fn hang_disk(&mut self, server: Server, hangs: Hangs) {
         trace!(self, "n{}'s disk hangs: {hangs:?}", label(server));
-        self.nodes[server].hang.get_or_insert(Hang { hangs, held: Vec::new() }).hangs = hangs;
+        self.nodes[server].hang.get_or_insert(Hang { hangs, since: self.now, held: Vec::new() }).hangs =
+            hangs;
+    }
+
+    /// The time of the latest probe of the state's disk, or the age of a hanging one. A server
+    /// probes once a second.
+    pub(super) fn state_probe_us(&mut self, server: Server) -> u64 {
+        let node = &mut self.nodes[server];
+        let hang = node.hang.as_ref().filter(|hang| hang.hangs.reads || hang.hangs.flushes);
+        let age_us = hang.map_or(0, |hang| self.now.saturating_sub(hang.since.next_multiple_of(SECOND)));
+        age_us.max(node.rng.within(node.sync_us) + self.gray_faults.state_delay_us(server))
     }
 
     /// Ends a hang. The operations that hung finish.

@@ -25,6 +25,8 @@ pub(crate) enum Event {
         to: Server,
         bytes: Bytes,
     },
+    /// A connection with a gray fault sends its next bytes.
+    Stream(super::tcp::StreamId),
     Report(super::shards::SentReport),
     Split(super::splits::SplitEvent),
     /// The next block of a snapshot transfer arrives.

@@ -7,7 +7,10 @@ use pontoon_kv::{Change, Limits};
 use pontoon_replica::{DiskSpace, Input, Request};
 use pontoon_swarm::Rng;
 
-use super::{Event, Hangs, Links, SplitPlan, World, disk_faults::DiskFault, groups::GroupNumber, label};
+use super::{
+    Event, GrayFault, Hangs, Links, SplitPlan, Symptom, World, disk_faults::DiskFault,
+    gray_faults::GrayFaults, groups::GroupNumber, label,
+};
 use crate::{
     cluster::{Cluster, Server},
     time::{MS, SECOND},
@@ -68,6 +71,8 @@ pub enum FaultKind {
     Move,
     /// Leadership is handed over to any server
     Transfer,
+    /// A server is half alive: connections lose packets or are thin, or its CPU or disk is slow
+    Gray,
 }
 
 impl FaultKind {
@@ -111,6 +116,7 @@ enum Temporary {
     LittleSpace(Server),
     FailingDisk(Server),
     HangingDisk(Server),
+    Gray(GrayFault),
     /// The server through which the operator resets the time.
     ClocksAhead(Server),
     /// New limits, and the next server that restarts with them.
@@ -136,6 +142,7 @@ impl World {
     pub(super) fn end_faults(&mut self) {
         self.faults.plan = None;
         self.faults.temporary.clear();
+        self.gray_faults = GrayFaults::default();
         for server in self.servers() {
             let node = &mut self.nodes[server];
             node.crash_after = None;
@@ -254,8 +261,13 @@ impl World {
             FaultKind::HangingDisk => {
                 let rng = &mut self.faults.rng;
                 let [log, flushes, reads] = [rng.chance(0.7), rng.chance(0.5), rng.chance(0.5)];
-                self.hang_disk(server, Hangs { log, flushes, reads });
+                self.hang_disk(server, Hangs { log, flushes, reads, applies: false });
                 self.end_after(lasting, Temporary::HangingDisk(server));
+            }
+            FaultKind::Gray => {
+                let fault = GrayFault { server, symptom: Symptom::draw(other, &mut self.faults.rng) };
+                self.begin_gray_fault(fault);
+                self.end_after(lasting * 4, Temporary::Gray(fault));
             }
             FaultKind::BitFlip => self.flip_bit(server),
             FaultKind::ClockJump => self.jump_clock(server, (lasting * 2).min(5 * SECOND)),
@@ -345,6 +357,7 @@ impl World {
             Some(Temporary::Cut(links)) => {
                 links.into_iter().for_each(|(from, to)| self.network.set(from, to, true));
             }
+            Some(Temporary::Gray(fault)) => self.end_gray_fault(fault),
             Some(Temporary::BadLinks(before)) => self.network.links = before,
             Some(Temporary::SlowDisk(server, before)) => self.nodes[server].sync_us = before,
             Some(Temporary::LittleSpace(server)) => self.set_disk_space(server, DiskSpace::Enough),

@@ -5,7 +5,7 @@ use pontoon_replica::{Input, Message};
 use pontoon_resp::cluster::ShardId;
 use pontoon_wire::peer::{Body, Decoder, encode_message};
 
-use super::{Event, GROUP, World, label};
+use super::{Channel, Event, GROUP, World, gray_faults::Path, label, tcp::StreamId};
 use crate::{cluster::Server, trace::trace};
 
 const MESSAGE_BYTES_MAX: usize = 64 << 20;
@@ -27,8 +27,13 @@ impl World {
         let mut bytes = BytesMut::new();
         encode_message(GROUP, message, &mut bytes);
         let (bytes, shard) = (bytes.freeze(), self.shard_of(from));
+        let channel = if message.kind.is_bulk() { Channel::Bulk } else { Channel::Urgent };
+        if channel == Channel::Bulk {
+            self.nodes[to].bulk_bytes += bytes.len() as u64;
+        }
+        let stream = StreamId { path: Path::between(from, to, channel), connection: None };
         for at in arrivals {
-            self.queue.push(at, Event::Message { from, shard, to, bytes: bytes.clone() });
+            self.transmit(stream, bytes.len(), at, Event::Message { from, shard, to, bytes: bytes.clone() });
         }
     }
 

@@ -66,6 +66,8 @@ pub(crate) struct Node {
     pub(crate) clock_ahead_ms: i64,
     /// The process crashes after this many outputs, and restarts after this many microseconds.
     pub(crate) crash_after: Option<(u64, u64)>,
+    /// Total size of the bulk messages that others have queued for this server.
+    pub(crate) bulk_bytes: u64,
     pub(crate) rng: Rng,
     /// Length of a tick, which depends on the clock's drift.
     tick_us: u64,
@@ -136,6 +138,7 @@ impl Node {
             clock_stops_until: 0,
             clock_ahead_ms: 0,
             crash_after: None,
+            bulk_bytes: 0,
             tick_us: setup.config.tick_ms * MS * percent / 100,
             rng,
         }
@@ -270,6 +273,7 @@ impl World {
         self.record(result);
         trace!(self, "n{} crashes", label(server));
         self.transfers.retain(|_, transfer| transfer.from != server);
+        self.tcp.on_crash(server);
         self.break_connections(server);
         for waiting in process.tickets.into_values() {
             self.end_connection(waiting, None);
@@ -326,6 +330,12 @@ impl World {
         if let Some(held) = &mut node.paused {
             return held.push(Event::Process(server, node.incarnation, event));
         }
+        // Ticks pile up in the inbox of a process that waits for a CPU.
+        if !matches!(event, ProcessEvent::Tick)
+            && let Some(wait_us) = self.gray_faults.cpu_wait_us(server, self.now)
+        {
+            return self.schedule_in_process(server, wait_us, event);
+        }
         let Some(event) = node.unless_disk_hangs(event) else { return };
         match event {
             ProcessEvent::Tick => {
@@ -333,6 +343,8 @@ impl World {
                 self.schedule_in_process(server, tick_us, ProcessEvent::Tick);
                 if clock_runs {
                     self.input(server, Input::Tick);
+                    let delay_us = self.state_probe_us(server);
+                    self.input(server, Input::StateDisk { delay_us });
                 }
                 self.connect_to_others(server);
                 self.report_subscriptions(server);

@@ -124,7 +124,11 @@ impl World {
         let batch: Vec<Persist> = process.persists.drain(..).collect();
         let sync = batch.iter().any(|persist| persist.sync);
         node.disk.written.push(batch);
-        let delay = node.rng.within(if sync { node.sync_us } else { (0, 100) });
+        let delay = if sync {
+            node.rng.within(node.sync_us) + self.gray_faults.log_delay_us(server)
+        } else {
+            node.rng.within((0, 100))
+        };
         self.schedule_in_process(server, delay, ProcessEvent::Written { sync });
     }
 
@@ -169,7 +173,7 @@ impl World {
         let process = self.nodes[server].process();
         if !process.is_applying && !process.jobs.is_empty() {
             process.is_applying = true;
-            let delay = self.scheduling_delay(server);
+            let delay = self.scheduling_delay(server) + self.gray_faults.state_delay_us(server);
             self.schedule_in_process(server, delay, ProcessEvent::Applied);
         }
     }
@@ -224,17 +228,23 @@ impl World {
     }
 
     /// Executes reads at once, as if their records were in memory, or leaves them to the reader
-    /// thread.
+    /// thread. Reads without a key, such as the heartbeats of proxies, never wait for a sick disk.
     fn read(&mut self, server: Server, delay: u64, reads: Vec<Read>) {
         let node = &mut self.nodes[server];
-        let in_background = node.reads_hang() || delay.is_multiple_of(2);
+        let disk_us = self.gray_faults.state_delay_us(server);
+        let is_sick = node.reads_hang() || disk_us > 0;
+        let waits = |command: &Command| {
+            if is_sick { command.keys().next().is_some() } else { delay.is_multiple_of(2) }
+        };
         let deadlines = reads.iter().map(|read| (read.ticket, read.deadline)).collect();
-        let reads = reads.into_iter().map(|read| (read.ticket, read.command)).collect();
+        let reads = reads.into_iter().map(|read| (read.ticket, read.command));
+        let (later, at_once): (Vec<_>, Vec<_>) = reads.partition(|(_, command)| waits(command));
         node.process().replica.step(Input::ReadsBegun(deadlines));
-        if in_background {
-            self.schedule_in_process(server, delay, ProcessEvent::Read(reads));
-        } else {
-            self.execute(server, reads);
+        if !later.is_empty() {
+            self.schedule_in_process(server, delay + disk_us, ProcessEvent::Read(later));
+        }
+        if !at_once.is_empty() {
+            self.execute(server, at_once);
         }
     }
 

@@ -7,6 +7,7 @@
 
 mod addresses;
 mod failovers;
+mod timed_clients;
 
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -22,12 +23,14 @@ use pontoon_connection::protocol::{Role, Status};
 use pontoon_proxy::{LinkEnd, Relay, RelayId, Router, Settings, Woken};
 use pontoon_resp::{Parsed, ReplyParser, RequestLimits, RequestParser, encode_request};
 
-pub use self::addresses::AddressFault;
 pub(super) use self::addresses::describe;
-use self::{addresses::Listener, failovers::PROBE};
+pub use self::{addresses::AddressFault, timed_clients::TimedLoad};
+use self::{addresses::Listener, failovers::PROBE, timed_clients::TimedClient};
 use super::{
-    Event, World,
+    Channel, Event, Host, Links, World,
     connections::{ConnectionId, Peer},
+    gray_faults::Path,
+    tcp::StreamId,
 };
 use crate::{
     cluster::Server,
@@ -48,6 +51,7 @@ pub(super) struct Proxy {
     faults: BTreeMap<String, (AddressFault, u64)>,
     /// The replies for the [`PROBE`].
     probed: BytesMut,
+    timed_clients: BTreeMap<usize, TimedClient>,
 }
 
 #[derive(Debug)]
@@ -70,6 +74,8 @@ enum Owner {
 pub(crate) enum ProxyEvent {
     Tick,
     Advance(usize),
+    /// A timed client sends its next request.
+    TimedRequest(usize),
     /// An address gets a random fault.
     Fault,
     /// Whole requests arrive at a server. `None`: the server learns that the proxy has left.
@@ -99,6 +105,7 @@ impl World {
             wires: BTreeMap::new(),
             faults: BTreeMap::new(),
             probed: BytesMut::new(),
+            timed_clients: BTreeMap::new(),
         });
         self.schedule(0, Event::Proxy(ProxyEvent::Tick));
     }
@@ -136,6 +143,7 @@ impl World {
         let (relay, _) = self.proxy().relays.entry(application).or_insert_with(new);
         let link = relay.ends().1.each().next().map(|link| link.id);
         if let Some(wire) = link.and_then(|link| self.wire_of(Owner::Relay(application, link)))
+            && !self.setup.steady_proxy_links
             && self.rng.chance(0.03)
         {
             let delay = self.rng.below(20 * MS);
@@ -155,7 +163,7 @@ impl World {
         // A crash may take the last replies with it.
         let is_lost = bytes.is_none() && self.rng.chance(0.5);
         let at = if is_lost { self.now } else { self.arrival(id, 1) };
-        self.queue.push(at, Event::Proxy(ProxyEvent::Replies(id, bytes)));
+        self.transmit_on_wire(id, at, ProxyEvent::Replies(id, bytes));
     }
 
     pub(super) fn on_proxy_event(&mut self, event: ProxyEvent) {
@@ -172,6 +180,7 @@ impl World {
             }
             _ if self.proxy.is_none() => {}
             ProxyEvent::Tick => self.step_router(Input::Tick),
+            ProxyEvent::TimedRequest(id) => self.send_timed_request(id),
             ProxyEvent::Fault => self.inject_address_fault(),
             ProxyEvent::Advance(application) => self.advance_relay(application),
             ProxyEvent::Replies(id, bytes) => self.on_server_bytes(id, bytes),
@@ -295,6 +304,9 @@ impl World {
         if application == PROBE {
             return self.proxy().probed.unsplit(replies);
         }
+        if self.proxy().timed_clients.contains_key(&application) {
+            return self.on_timed_replies(application, replies);
+        }
         self.on_replies(application, &mut replies);
         if is_done {
             self.on_closed(application);
@@ -332,7 +344,7 @@ impl World {
         match self.proxy().wires[&id].listener {
             Listener::Member(_) => {
                 let at = self.arrival(id, 0);
-                self.queue.push(at, Event::Proxy(ProxyEvent::Requests(id, Some(bytes.freeze()))));
+                self.transmit_on_wire(id, at, ProxyEvent::Requests(id, Some(bytes.freeze())));
             }
             Listener::OtherCluster => self.serve_other_cluster(id, bytes),
             Listener::Dropping | Listener::Refusing | Listener::Full => {}
@@ -342,14 +354,36 @@ impl World {
     fn leave_wire(&mut self, owner: Owner) {
         if let Some(id) = self.wire_of(owner) {
             let at = self.arrival(id, 0) + *self.rng.pick(&[0, 100 * MS, 3 * SECOND]);
-            self.queue.push(at, Event::Proxy(ProxyEvent::Requests(id, None)));
+            self.transmit_on_wire(id, at, ProxyEvent::Requests(id, None));
             self.proxy().wires.remove(&id);
         }
     }
 
+    /// Sends requests or replies. Without a gray fault, they arrive `at` this time.
+    fn transmit_on_wire(&mut self, id: ConnectionId, at: u64, event: ProxyEvent) {
+        let listener = self.proxy.as_ref().and_then(|proxy| proxy.wires.get(&id)).map(|wire| wire.listener);
+        let (from, to, bytes) = match (listener, &event) {
+            (Some(Listener::Member(server)), ProxyEvent::Requests(_, bytes)) => {
+                (Host::Proxy, Host::Server(server), bytes)
+            }
+            (Some(Listener::Member(server)), ProxyEvent::Replies(_, bytes)) => {
+                (Host::Server(server), Host::Proxy, bytes)
+            }
+            _ => return self.queue.push(at, Event::Proxy(event)),
+        };
+        let stream = StreamId { path: Path { from, to, channel: Channel::Proxy }, connection: Some(id) };
+        self.transmit(stream, bytes.as_ref().map_or(0, Bytes::len), at, Event::Proxy(event));
+    }
+
     /// Draws the arrival of the next bytes in one direction of a connection.
     fn arrival(&mut self, id: ConnectionId, direction: usize) -> u64 {
-        let longest = if self.rng.chance(0.002) { 2 * SECOND } else { *self.rng.pick(&[MS, MS, 10 * MS]) };
+        let longest = if self.setup.steady_proxy_links {
+            Links::GOOD.delay_us.1
+        } else if self.rng.chance(0.002) {
+            2 * SECOND
+        } else {
+            *self.rng.pick(&[MS, MS, 10 * MS])
+        };
         let mut at = self.now + self.rng.below(longest);
         let Some(Proxy { wires, faults, .. }) = &mut self.proxy else { return at };
         let Some(wire) = wires.get_mut(&id) else { return at };

@@ -4,7 +4,7 @@ use bytes::Bytes;
 use pontoon_kv::{MemStore, SnapshotReader, SnapshotWriter, StoreError, snapshot::Part};
 use pontoon_replica::{Input, Message};
 
-use super::{Event, GROUP, ProcessEvent, World};
+use super::{Channel, Event, GROUP, ProcessEvent, World, gray_faults::Path};
 use crate::{cluster::Server, time::MS};
 
 /// Time until a sender notices a dead connection, in microseconds.
@@ -71,11 +71,16 @@ impl World {
             self.transfers.insert(number, transfer);
             return self.schedule(10 * MS, Event::Transfer(number));
         }
-        if !self.can_connect(from, to) || self.nodes[to].incarnation != transfer.to_incarnation {
+        let path = Path::between(from, to, Channel::Bulk);
+        let bytes = transfer.blocks.as_slice().first().map_or(0, |block| block.len() as u64);
+        if !self.can_connect(from, to)
+            || self.gray_faults.lose(path, bytes, &mut self.rng)
+            || self.nodes[to].incarnation != transfer.to_incarnation
+        {
             return self.end_transfer(from, to, false, DEAD_AFTER_US);
         }
         let longest = if self.rng.chance(0.1) { 200 * MS } else { 2 * MS };
-        let delay = self.rng.below(longest);
+        let delay = self.rng.below(longest) + self.gray_faults.transmission_us(path, bytes);
         if let Some(block) = transfer.blocks.next() {
             if let Part::Pairs(pairs) = transfer.reader.push(block).expect("a sent block is sound") {
                 transfer.pairs.extend(pairs);

@@ -1,0 +1,55 @@
+//! Random runs with gray faults.
+
+use std::ops::RangeInclusive;
+
+use pontoon_sim::{
+    counts::Counts,
+    gray::{self, Trial},
+    trace::Trace,
+};
+
+const SEEDS: RangeInclusive<u64> = 1..=100;
+
+fn run(trial: Trial) -> Counts {
+    let mut total = Counts::default();
+    for seed in SEEDS.filter(|seed| Trial::of(*seed) == trial) {
+        let report = gray::run(seed, Trace::Off);
+        let replay = format!("cargo run --release -p pontoon-sim -- --seed {seed} --trace --gray");
+        assert_eq!(report.violation, None, "seed {seed}, replay: {replay}");
+        total.merge(&report.counts);
+    }
+    total
+}
+
+#[test]
+fn a_sick_minority_costs_no_error_and_no_long_pause() {
+    let total = run(Trial::SickMinority);
+    assert!(total.get("timed replies") > 5_000 && total.get("connections reset") > 10, "{total}");
+}
+
+#[test]
+fn a_cluster_survives_the_failures_that_it_promises() {
+    let total = run(Trial::HonestHealth);
+    assert!(total.get("promises proved") >= 5 && total.get("promises withheld") >= 5, "{total}");
+}
+
+#[test]
+fn equally_slow_servers_keep_their_roles() {
+    run(Trial::EquallySlow);
+}
+
+#[test]
+fn a_slow_leader_hands_over() {
+    run(Trial::SlowLeader);
+}
+
+#[test]
+fn catching_up_on_a_thin_link_sends_each_entry_once() {
+    run(Trial::CatchUp);
+}
+
+#[test]
+fn the_same_seed_gives_the_same_gray_run() {
+    let run = || gray::run(1, Trace::Kept(String::new())).trace;
+    assert!(run() == run());
+}
