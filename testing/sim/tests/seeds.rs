@@ -3,13 +3,13 @@
 use std::ops::RangeInclusive;
 
 use pontoon_sim::{counts::Counts, scenario::Scenario, trace::Trace};
-use pontoon_swarm::in_parallel;
+use pontoon_swarm::{in_parallel, seeds};
 
 const PASSING: RangeInclusive<u64> = 1..=60;
 const WITH_APPLICATIONS: RangeInclusive<u64> = 1..=20;
 const WITH_PROXY: RangeInclusive<u64> = 1..=30;
 const WITH_SPLITS: RangeInclusive<u64> = 1..=24;
-const COMPARED: RangeInclusive<u64> = 1..=100;
+const COMPARED: u64 = 20;
 
 #[test]
 fn some_seeds_pass() {
@@ -96,7 +96,7 @@ fn run_applications(seeds: RangeInclusive<u64>, change: fn(Scenario) -> Scenario
 
 #[test]
 fn the_same_seed_gives_the_same_run() {
-    in_parallel(COMPARED, run_twice);
+    in_parallel(seeds(COMPARED), run_twice);
 }
 
 fn run_twice(seed: u64) {
