@@ -18,6 +18,11 @@ impl Replica {
         let Some(append) = self.empty_append(&response) else { return self.step_raft(response) };
         // Rounds of reads can be thousands a second.
         if self.asked_at.insert(follower, self.now) != Some(self.now) {
+            // A follower whose log hangs can't respond to any append. It needs further entries
+            // anyway, to answer its own clients.
+            if self.survey().vitals(follower).is_some_and(|vitals| vitals.log.is_stalled) {
+                return self.step_raft(response);
+            }
             self.messages.push(append);
         }
         // `Snapshot` is the only state in which raft-rs sends nothing.
