@@ -37,7 +37,7 @@ fn a_leader_whose_disk_hangs_hands_over() {
     let mut leader = Script::leader(3);
     leader.disk_hangs = true;
     leader.client(1, "INCR n");
-    let attempts = ["+113 n3 < lead", "+145 n3 < lead"];
+    let attempts = ["+112 n3 < lead", "+144 n3 < lead"];
     assert_eq!(leader.pass(200), [&["+1 apply 1", "+1 1: 1"], &attempts[..]].concat());
     assert_eq!(leader.replica.status().leader, None, "it steps down, because the transfer has failed");
 }

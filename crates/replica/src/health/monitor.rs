@@ -81,7 +81,10 @@ impl Monitor {
         if self.now.tick.is_multiple_of(PERIOD_ELECTIONS * self.now.election_ticks) {
             self.finish_period();
         }
-        self.now.tick.is_multiple_of(self.probe_ticks())
+        // Each round takes another tick of its interval. A CPU quota has a period of 100 ms, too,
+        // so regular probes could always arrive just when a throttled member runs.
+        let (tick, interval) = (self.now.tick, self.probe_ticks());
+        tick % interval == tick / interval % interval
     }
 
     fn finish_period(&mut self) {
@@ -159,7 +162,7 @@ impl Monitor {
                 ..Message::new(MessageKind::Probe, self.own, peer)
             });
             // A peer whose probes don't arrive needs these vitals most.
-            if self.now.tick - link.reported_at > self.probe_ticks() {
+            if self.now.tick - link.reported_at > self.probe_ticks() + 1 {
                 out.push(self.respond(peer, Index(0), positions));
             }
         }
