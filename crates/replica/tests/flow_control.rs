@@ -51,3 +51,14 @@ fn an_overtaken_rejection_repeats_no_acknowledged_entry() {
     let rejection = Message { reject: true, index, reject_hint: Index(index.0 - 1), ..response };
     assert_eq!(leader.step(Input::Message(rejection)), NOTHING);
 }
+
+#[test]
+fn an_empty_append_never_overtakes_entries() {
+    let mut leader = Script::leader(3);
+    leader.client(1, "INCR n");
+    let index = leader.replica.status().last;
+    let response = message(MessageKind::AppendResponse, 3, leader.term());
+    let rejection = Message { reject: true, index, reject_hint: Index(index.0 - 1), ..response };
+    leader.replica.step(Input::Message(rejection));
+    assert_eq!(leader.confirm_heartbeat(3), ["n3 < append 0+1 commit 0"]);
+}

@@ -6,7 +6,7 @@
 //! which waits behind the entries. The response to it says whether they have arrived.
 
 use pontoon_kv::{Index, NodeId, Term};
-use raft::{Progress, ProgressState, Storage};
+use raft::{Progress, ProgressState, Storage, eraftpb::MessageType};
 
 use super::Replica;
 use crate::{Message, MessageKind, convert};
@@ -16,8 +16,11 @@ impl Replica {
     pub(super) fn step_heartbeat_response(&mut self, response: Message) {
         let follower = response.from;
         let Some(append) = self.empty_append(&response) else { return self.step_raft(response) };
+        // The question would overtake an append that raft-rs hasn't handed out yet.
+        let mut unsent = self.raft.raft.msgs.iter().filter(|message| message.to == follower.0);
+        let would_overtake = unsent.any(|message| message.get_msg_type() == MessageType::MsgAppend);
         // Rounds of reads can be thousands a second.
-        if self.asked_at.insert(follower, self.now) != Some(self.now) {
+        if !would_overtake && self.asked_at.insert(follower, self.now) != Some(self.now) {
             // A follower whose log hangs can't respond to any append. It needs further entries
             // anyway, to answer its own clients.
             if self.survey().vitals(follower).is_some_and(|vitals| vitals.log.is_stalled) {
