@@ -97,6 +97,7 @@ fn vitals(random: &mut Rng) -> Vitals {
         works_inbound: random.one_in(2),
         works_outbound: random.one_in(2),
         is_receiving: random.one_in(2),
+        is_late: random.one_in(2),
         round_trip_us: random.magnitude(),
         latency: latency(random),
     };

@@ -3,9 +3,12 @@
 use std::ops::RangeInclusive;
 
 use pontoon_sim::{
+    cluster::{Cluster, await_leader},
     counts::Counts,
     gray::{self, Trial},
+    time::{MS, SECOND},
     trace::Trace,
+    world::{Defect, GrayFault, Scope, Setup, Symptom, World},
 };
 
 const SEEDS: RangeInclusive<u64> = 1..=100;
@@ -31,6 +34,18 @@ fn a_sick_minority_costs_no_error_and_no_long_pause() {
 fn a_cluster_survives_the_failures_that_it_promises() {
     let total = run(Trial::HonestHealth);
     assert!(total.get("promises proved") >= 5 && total.get("promises withheld") >= 5, "{total}");
+}
+
+#[test]
+fn a_server_too_distant_for_an_election_is_no_spare() {
+    for (by_us, survived) in [(100 * MS, 1), (250 * MS, 0)] {
+        let mut world = World::new(Setup::new(1, 3), Trace::Off);
+        let server = (await_leader(&mut world).unwrap() + 1) % 3;
+        let symptom = Symptom::Network(Scope::PEERS, Defect::Delayed { by_us });
+        world.begin_gray_fault(GrayFault { server, symptom });
+        world.run_for(4 * SECOND).unwrap();
+        assert_eq!(world.health().unwrap().failures_survived, survived, "{by_us} µs each way");
+    }
 }
 
 #[test]

@@ -11,6 +11,9 @@ use super::{LinkVitals, Now, Vitals, latency::LatencyWindow};
 /// A link has stalled if nothing arrives for this many election timeouts.
 pub(super) const STALL_ELECTIONS: u64 = 2;
 
+/// A link is late if all its round trips are too long for this many election timeouts.
+const LATE_ELECTIONS: u64 = 3;
+
 /// The padding of a large probe. It exceeds a jumbo frame, so it finds any wrong MTU.
 static PADDING: [u8; 10_000] = [0; _];
 /// Election timeouts between two large probes. Most probes are small, because traffic between
@@ -35,6 +38,8 @@ pub(super) struct Link {
     padded: Option<Now>,
     /// The uptime at which the newest answered probe was sent.
     answered_us: u64,
+    /// The tick since which each response has taken longer than an election timeout.
+    late_since: Option<u64>,
     /// The last time at which this member sent its vitals to the peer.
     pub(super) reported_at: u64,
     round_trips: LatencyWindow,
@@ -58,11 +63,13 @@ impl Link {
     }
 
     /// Records a response. `sent_us` is the uptime in its probe, or 0 if it has no probe.
-    pub(super) fn on_response(&mut self, sent_us: u64, vitals: Box<Vitals>, now: Now) {
+    pub(super) fn on_response(&mut self, sent_us: u64, vitals: Box<Vitals>, election_us: u64, now: Now) {
         self.vitals = Some((now.tick, vitals));
         if self.answered_us < sent_us && sent_us <= now.uptime_us {
             self.answered_us = sent_us;
-            self.round_trips.record(now.uptime_us - sent_us);
+            let round_trip_us = now.uptime_us - sent_us;
+            self.round_trips.record(round_trip_us);
+            self.late_since = (round_trip_us >= election_us).then_some(self.late_since.unwrap_or(now.tick));
         }
     }
 
@@ -103,6 +110,7 @@ impl Link {
             works_inbound: has_vitals && has_bytes && now.is_within(LARGE_ELECTIONS, self.large_at),
             works_outbound: self.works_outbound(own, now),
             is_receiving: now.is_within(1, self.part_at),
+            is_late: self.late_since.is_some_and(|since| !now.is_within(LATE_ELECTIONS, since)),
             round_trip_us: self.round_trips.recent_us().map_or(0, |us| us.max(1)),
             latency: self.round_trips.latency(),
         }

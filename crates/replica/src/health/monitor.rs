@@ -179,7 +179,7 @@ impl Monitor {
 
     pub(crate) fn on_response(&mut self, response: Message) {
         if let Some((link, vitals)) = self.links.get_mut(&response.from).zip(response.vitals) {
-            link.on_response(response.index.0, vitals, self.now);
+            link.on_response(response.index.0, vitals, 1_000 * self.election_ms, self.now);
         }
     }
 

@@ -53,7 +53,7 @@ impl Survey<'_> {
         let is_sound = |member: &&MemberHealth| member.fault.is_none() && self.votes(member.node);
         let mut sound: Vec<NodeId> = members.iter().filter(is_sound).map(|member| member.node).collect();
         loop {
-            let broken = |node| sound.iter().filter(|other| !self.reaches(node, **other)).count();
+            let broken = |node| sound.iter().filter(|other| !self.could_elect(node, **other)).count();
             match sound.iter().map(|node| (broken(*node), *node)).max() {
                 Some((1.., worst)) => sound.retain(|node| *node != worst),
                 _ => break,
@@ -155,6 +155,15 @@ impl Survey<'_> {
 
     fn reaches(&self, from: NodeId, to: NodeId) -> bool {
         from == to || self.link(from, to).is_some_and(LinkVitals::works)
+    }
+
+    /// Whether two members reach each other fast enough for an election. Under load, probes may
+    /// wait behind entries in one direction, which votes don't.
+    fn could_elect(&self, a: NodeId, b: NodeId) -> bool {
+        let [there, back] =
+            [self.link(a, b), self.link(b, a)].map(|link| link.is_some_and(|link| link.is_late));
+        let is_late = if self.is_loaded() { there && back } else { there || back };
+        self.reaches(a, b) && !is_late
     }
 
     fn runs(&self, node: NodeId) -> bool {

@@ -40,6 +40,8 @@ pub struct LinkVitals {
     pub works_outbound: bool,
     /// Whether a large message of the peer is arriving.
     pub is_receiving: bool,
+    /// Whether each recent probe has taken longer than an election timeout.
+    pub is_late: bool,
     /// The mean round-trip time of the last seconds. 0: no probe was answered in that time.
     pub round_trip_us: u64,
     /// The round-trip time over a longer period. `None`: not measured for long enough.

@@ -41,6 +41,7 @@ impl Network {
             works_inbound: !self.cuts.contains(&(peer.0, own)),
             works_outbound: !self.cuts.contains(&(own, peer.0)),
             is_receiving: self.is_receiving,
+            is_late: false,
             round_trip_us: 1,
             latency: Some(if peer.0 == 1 { self.to_n1 } else { self.between_others }),
         };

@@ -26,7 +26,10 @@ pub(super) fn encode(vitals: &Vitals, out: &mut BytesMut) {
     put_latency(vitals.state.latency, out);
     put_count(vitals.links.len(), out);
     for link in &vitals.links {
-        put_flags([link.is_heard, link.works_inbound, link.works_outbound, link.is_receiving], out);
+        put_flags(
+            [link.is_heard, link.works_inbound, link.works_outbound, link.is_receiving, link.is_late],
+            out,
+        );
         out.put_u64_le(link.peer.0);
         out.put_u64_le(link.round_trip_us);
         put_latency(link.latency, out);
@@ -41,7 +44,7 @@ pub(super) fn decode(reader: &mut Reader) -> Result<Vitals, FrameError> {
     let count = reader.count(LINK_BYTES)?;
     let mut links = Vec::with_capacity(count);
     for _ in 0..count {
-        let [is_heard, works_inbound, works_outbound, is_receiving] = flags(reader)?;
+        let [is_heard, works_inbound, works_outbound, is_receiving, is_late] = flags(reader)?;
         let (peer, round_trip_us, latency) = (NodeId(reader.u64()?), reader.u64()?, latency(reader)?);
         links.push(LinkVitals {
             peer,
@@ -49,6 +52,7 @@ pub(super) fn decode(reader: &mut Reader) -> Result<Vitals, FrameError> {
             works_inbound,
             works_outbound,
             is_receiving,
+            is_late,
             round_trip_us,
             latency,
         });
