@@ -49,6 +49,20 @@ fn a_server_too_distant_for_an_election_is_no_spare() {
 }
 
 #[test]
+fn a_log_that_stalls_in_each_write_shows_its_fault() {
+    let mut world = World::new(Setup::new(1, 3), Trace::Off);
+    let server = (await_leader(&mut world).unwrap() + 1) % 3;
+    world.run_for(SECOND).unwrap();
+    world.begin_gray_fault(GrayFault { server, symptom: Symptom::SlowLog { by_us: 1_250 * MS } });
+    let mut faults = 0;
+    for _ in 0..200 {
+        world.run_for(100 * MS).unwrap();
+        faults += u64::from(world.health().unwrap().members[server].fault.is_some());
+    }
+    assert!(faults > 50, "{faults}");
+}
+
+#[test]
 fn equally_slow_servers_keep_their_roles() {
     run(Trial::EquallySlow);
 }

@@ -48,6 +48,8 @@ pub(crate) struct Monitor {
     log_write: Option<u64>,
     /// The time at which `log_write` last changed.
     log_since: Now,
+    /// Whether the log's last finished write had stalled.
+    had_log_stalled: bool,
     log_latency: LatencyWindow,
     state_delay_us: u64,
     state_latency: LatencyWindow,
@@ -118,6 +120,7 @@ impl Monitor {
         }
         if self.log_write.is_some() {
             self.log_latency.record(self.now.uptime_us.saturating_sub(self.log_since.uptime_us));
+            self.had_log_stalled = !self.now.is_within(LOG_STALL_ELECTIONS, self.log_since.tick);
         }
         self.log_write = write;
         self.log_since = self.now;
@@ -215,8 +218,10 @@ impl Monitor {
     fn vitals(&self, positions: Positions) -> Vitals {
         let Positions { last, stored, applied, apply_stalled_ticks, has_resigned } = positions;
         let now = self.now;
+        // Otherwise, a log whose writes all just exceed the limit would mostly look sound.
+        let log_elections = if self.had_log_stalled { 1 } else { LOG_STALL_ELECTIONS };
         let log = DiskVitals {
-            is_stalled: self.log_write.is_some() && !now.is_within(LOG_STALL_ELECTIONS, self.log_since.tick),
+            is_stalled: self.log_write.is_some() && !now.is_within(log_elections, self.log_since.tick),
             latency: self.log_latency.latency(),
         };
         let state = DiskVitals {
