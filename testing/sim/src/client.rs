@@ -24,24 +24,27 @@ pub(crate) use plain::outcome;
 pub type Attempt = u64;
 
 /// The server at each address for clients, with the slots of its shard. Connections take no time
-/// in the simulator, so all clients share this list.
+/// in the simulator, so all clients share this list. A split's new server has no slots until it has
+/// left its parent.
 #[derive(Debug, Clone, Default)]
-pub struct Listeners(Rc<RefCell<BTreeMap<String, (Server, SlotRange)>>>);
+pub struct Listeners(Rc<RefCell<BTreeMap<String, Listener>>>);
+
+type Listener = (Server, Option<SlotRange>);
 
 impl Listeners {
-    pub(crate) fn insert(&self, address: String, server: Server, slots: SlotRange) {
+    pub(crate) fn insert(&self, address: String, server: Server, slots: Option<SlotRange>) {
         let mut listeners = self.0.borrow_mut();
         listeners.retain(|_, (own, _)| *own != server);
         listeners.insert(address, (server, slots));
     }
 
-    pub(crate) fn get(&self, address: &str) -> Option<(Server, SlotRange)> {
+    pub(crate) fn get(&self, address: &str) -> Option<Listener> {
         self.0.borrow().get(address).copied()
     }
 
     fn slots_of(&self, server: Server) -> SlotRange {
         let listeners = self.0.borrow();
-        listeners.values().find(|(own, _)| *own == server).map(|(_, slots)| *slots).unwrap_or_default()
+        listeners.values().find(|(own, _)| *own == server).and_then(|(_, slots)| *slots).unwrap_or_default()
     }
 }
 

@@ -102,7 +102,9 @@ impl ClerkClient {
             Output::Connect { connection, server } => {
                 let given =
                     server.parse().ok().map(|number: usize| self.servers[number % self.servers.len()]);
-                let Some(server) = given.or_else(|| Some(self.listeners.get(&server)?.0)) else {
+                // A pool must not take a new server for one of its parent.
+                let listener = self.listeners.get(&server).filter(|(_, slots)| slots.is_some());
+                let Some(server) = given.or(listener.map(|(server, _)| server)) else {
                     return Some(Input::Lost(connection, "nobody has the address".to_string()));
                 };
                 self.connections.insert(connection, Connection { server, pending: VecDeque::new() });

@@ -48,9 +48,12 @@ impl World {
         }
         let index = process.machine.applied().index;
         trace!(self, "n{} knows the members {}", label(server), Summary(&members));
-        // A pool must not take a new server for one of its parent.
-        if members.get(self.node_id(server)).is_some_and(|own| own.for_split.is_none()) {
-            self.listeners.insert(self.address_of(server), server, members.slots);
+        if let Some(own) = members.get(self.node_id(server)) {
+            self.listeners.insert(
+                self.address_of(server),
+                server,
+                own.for_split.is_none().then_some(members.slots),
+            );
         }
         let result = self.on_members(self.nodes[server].disk.group, index, &members);
         self.record(result);
