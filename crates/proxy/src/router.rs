@@ -19,7 +19,7 @@ use tracing::info;
 
 pub use self::report::Counts;
 use self::shard::HEARTBEAT_INTERVAL;
-pub(crate) use self::shard::{Route, RouteId, Shard};
+pub(crate) use self::shard::{ReplyCount, Route, RouteId, Shard};
 use crate::{relay::GRACE, sessions::RelayId};
 
 /// Interval at which the router looks at its clock.

@@ -57,6 +57,30 @@ fn a_busy_server_is_left_only_after_a_long_time() {
 }
 
 #[test]
+fn a_server_under_load_may_be_silent_for_longer() {
+    let mut script = Script::new();
+    script.profile("a").queue_ms = 120;
+    script.pass(3_000);
+    script.set(&["a"], Server::Silent);
+    script.pass(600);
+    assert_eq!(script.route(), "a");
+    script.pass(600);
+    assert_eq!(script.route(), "b");
+}
+
+#[test]
+fn many_replies_excuse_a_silent_server_for_a_second() {
+    let mut script = with_request();
+    script.set(&["a"], Server::Silent);
+    for _ in 0..10 {
+        script.send(1, &["GET k"; 20].join(";"));
+        script.reply(1, &[":1"; 20].join(";"));
+        assert_eq!(script.pass(100), NOTHING);
+    }
+    assert_eq!(script.pass(200), ["1 -> b"]);
+}
+
+#[test]
 fn a_busy_server_is_named_before_dead_addresses() {
     let mut script = started(&["0:1", "a:1"]);
     script.set(&["a", "b", "c"], Server::Waits(Role::Follower));

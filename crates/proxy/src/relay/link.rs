@@ -7,7 +7,7 @@ use pontoon_clerk::machine::Endpoint;
 use pontoon_connection::protocol::Position;
 use pontoon_resp::FrameParser;
 
-use crate::router::{Route, RouteId};
+use crate::router::{ReplyCount, Route, RouteId};
 
 /// Time limit for opening a link. TCP alone would wait longer and longer for its next attempt.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(3);
@@ -52,7 +52,7 @@ pub(super) struct Stream {
     /// The link follows no other route by choice before this time.
     pub(super) stays_until: Duration,
     /// See [`Route::links`].
-    _counted: Arc<()>,
+    pub(super) replies: Arc<ReplyCount>,
 }
 
 /// The route of a link that has ended gets no new one before this time.
@@ -133,7 +133,7 @@ impl Link {
             failures: self.failures(),
             is_restored: false,
             stays_until: now,
-            _counted: route.links.clone(),
+            replies: route.links.clone(),
         };
         *self = Link::Opening { stream, timeout_at: now + OPEN_TIMEOUT, requests: 0 };
     }

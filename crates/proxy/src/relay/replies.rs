@@ -248,6 +248,7 @@ impl Relay {
         }
         if let Some(stream) = self.lane.link.stream_mut() {
             stream.failures = 0;
+            stream.replies.increment();
         }
         self.deadline.on_reply(now);
         self.lane.session.acknowledge(request.seq);

@@ -26,7 +26,7 @@ use pontoon_kv::SessionId;
 use pontoon_resp::cluster::{ShardId, Shards, Slot, SlotRange};
 
 pub(super) use self::routes::Trouble;
-pub(crate) use self::routes::{Route, RouteId};
+pub(crate) use self::routes::{ReplyCount, Route, RouteId};
 use self::{choice::Choice, probe::Probe, quarantine::Quarantine};
 use super::Counts;
 use crate::sessions::{Call, Sessions};

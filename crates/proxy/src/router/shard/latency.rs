@@ -5,6 +5,8 @@
 
 use std::{collections::VecDeque, time::Duration};
 
+use super::DOUBT_AFTER;
+
 /// Time for which a sample counts.
 pub(super) const WINDOW: Duration = Duration::from_secs(4);
 
@@ -23,6 +25,8 @@ pub(super) struct Summary {
     pub(super) floor: Duration,
     pub(super) min: Duration,
     pub(super) max: Duration,
+    /// The longest wait in a queue. Waits that are as long as that for a lost packet don't count.
+    pub(super) jitter: Duration,
     /// The lowest `min` so far, which no later load can raise.
     pub(super) min_ever: Duration,
 }
@@ -38,6 +42,11 @@ impl Latency {
             floor: min.saturating_sub((upper_quartile - min) * 2),
             min,
             max: times[times.len() - 1],
+            jitter: times
+                .iter()
+                .map(|time| *time - min)
+                .rfind(|wait| *wait < DOUBT_AFTER)
+                .unwrap_or_default(),
             min_ever: self.summary.map_or(min, |earlier| earlier.min_ever.min(min)),
         });
     }

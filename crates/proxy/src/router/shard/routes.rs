@@ -5,7 +5,13 @@
 //! better. After a stall of the proxy or of the whole cluster, any server may be the first to
 //! answer.
 
-use std::{sync::Arc, time::Duration};
+use std::{
+    sync::{
+        Arc,
+        atomic::{AtomicU64, Ordering::Relaxed},
+    },
+    time::Duration,
+};
 
 use pontoon_clerk::machine::{ConnectionId, Endpoint};
 use pontoon_connection::protocol::{Condition, Role, Status};
@@ -15,6 +21,13 @@ use super::{Counts, Shard, choice, probe::Probe, retries::Strikes};
 
 /// Time for which a served heartbeat or a failed link says something about its server.
 const RECENT: Duration = Duration::from_secs(1);
+
+/// A server under load may be silent for this many times its recent jitter: up to 0.9 s.
+const SILENT_JITTERS_MAX: u32 = 6;
+
+/// This many replies to clients show that a silent server is only loaded. They excuse it for at
+/// most [`RECENT`], because it may lose only large packets.
+const LOADED_REPLIES_MIN: u64 = 16;
 
 /// Identifies one period of a server's use.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -40,8 +53,12 @@ pub(crate) struct Route {
     /// Whether the links needn't follow the new ones, because the server was only full.
     pub(super) keeps_links: bool,
     /// Each link has a clone. A route that takes no new links ends with its last one.
-    pub(crate) links: Arc<()>,
+    pub(crate) links: Arc<ReplyCount>,
 }
+
+/// Number of replies on the links of a route. Only one thread at a time uses it.
+#[derive(Debug, Default)]
+pub(crate) struct ReplyCount(AtomicU64);
 
 /// A reason for leaving a server.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -74,6 +91,18 @@ struct Doubt {
     since: Duration,
     /// The time since which another server has done better.
     outdone_since: Option<Duration>,
+    /// The route's [`ReplyCount`] at `since`, or when its replies last excused the server.
+    replies: u64,
+}
+
+impl ReplyCount {
+    pub(crate) fn increment(&self) {
+        self.0.store(self.get() + 1, Relaxed);
+    }
+
+    fn get(&self) -> u64 {
+        self.0.load(Relaxed)
+    }
 }
 
 impl Trouble {
@@ -242,16 +271,31 @@ impl Shard {
     fn review(&mut self, at: usize, now: Duration) -> Option<(Trouble, Endpoint)> {
         let earlier = self.routes[at].doubt.take();
         let trouble = self.trouble(at, now)?;
+        let replies = self.routes[at].links.get();
         let mut doubt = match earlier {
             Some(doubt) if trouble.continues(doubt.trouble) => Doubt { trouble, ..doubt },
-            _ => Doubt { trouble, since: now, outdone_since: None },
+            _ => Doubt { trouble, since: now, outdone_since: None, replies },
         };
+        if trouble == Trouble::Unreachable
+            && replies >= doubt.replies + LOADED_REPLIES_MIN
+            && now < doubt.since + RECENT
+        {
+            doubt = Doubt { outdone_since: None, replies, ..doubt };
+        }
         let own = &self.routes[at].endpoint;
         let better =
             self.best_server(now, |endpoint, probe| endpoint != own && self.outdoes(probe, own, doubt, now));
         doubt.outdone_since = better.as_ref().map(|_| doubt.outdone_since.unwrap_or(now));
+        let excused = match self.probe_at(own).and_then(|probe| probe.round_trips.summary) {
+            Some(trips) if trouble == Trouble::Unreachable => trips.jitter * SILENT_JITTERS_MAX,
+            _ => Duration::ZERO,
+        };
         self.routes[at].doubt = Some(doubt);
-        if doubt.outdone_since? + trouble.patience() <= now { Some((trouble, better?)) } else { None }
+        if doubt.outdone_since? + trouble.patience() <= now && doubt.since + excused <= now {
+            Some((trouble, better?))
+        } else {
+            None
+        }
     }
 
     fn trouble(&self, at: usize, now: Duration) -> Option<Trouble> {
