@@ -76,9 +76,16 @@ pub fn merge(rows: &[Row<Diagnosis>]) -> Option<Diagnosis> {
         };
         problems.extend(witness.problems.iter().filter(counts).cloned());
     }
+    add_unreachable(&best.members, rows, &mut problems);
+    let seconds = witnesses.iter().map(|witness| witness.seconds).max()?;
+    Some(Diagnosis { seconds, problems: Problem::distinct(problems), ..Diagnosis::clone(best) })
+}
+
+/// Adds a problem for each member that hasn't answered, unless the verdict explains that.
+pub fn add_unreachable<T>(members: &[Member], rows: &[Row<T>], problems: &mut Vec<Problem>) {
     for (address, answer) in rows {
         if let Err(error) = answer
-            && let Some(&Member { id, .. }) = best.members.iter().find(|member| member.client == *address)
+            && let Some(&Member { id, .. }) = members.iter().find(|member| member.client == *address)
             && !problems.iter().any(|problem| problem.server == Some(id) && problem.explains_verdict())
         {
             let sentence = format!(
@@ -90,8 +97,6 @@ pub fn merge(rows: &[Row<Diagnosis>]) -> Option<Diagnosis> {
             );
         }
     }
-    let seconds = witnesses.iter().map(|witness| witness.seconds).max()?;
-    Some(Diagnosis { seconds, problems: Problem::distinct(problems), ..Diagnosis::clone(best) })
 }
 
 /// Returns the diagnoses, the one with the most authority first.

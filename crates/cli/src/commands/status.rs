@@ -4,7 +4,7 @@ mod tables;
 
 use std::collections::BTreeSet;
 
-use pontoon_admin::{Health, Problem, Role, ServerStatus, Verdict};
+use pontoon_admin::{Cause, Health, Problem, Role, ServerStatus, Verdict};
 use pontoon_cli_support::{
     remote::{
         info::{ANSWER_TIMEOUT, Row, answers, ask_all, ask_each},
@@ -47,16 +47,13 @@ pub fn run(args: StatusArgs) -> Result<(), Failure> {
         false => shards::in_parallel(&reports, Report::describe).concat() + &summary(&reports),
     };
     output::write_result(&[text.as_bytes()])?;
-    if reports.iter().all(|report| report.health.is_healthy()) {
-        Ok(())
-    } else {
-        Err(Failure::silent(FAILED))
-    }
+    if reports.iter().all(Report::is_good) { Ok(()) } else { Err(Failure::silent(FAILED)) }
 }
 
 impl Report {
     /// Adds the other members to the rows of the given servers, and asks all for the verdict.
     fn ask(mut shard: Shard, mut rows: Vec<Row>) -> Report {
+        let given = rows.len();
         let statuses = answers(&rows).map(|(_, status)| status);
         if let Some(newest) =
             statuses.max_by_key(|status| (status.role == Role::Leader, status.applied_index))
@@ -71,9 +68,14 @@ impl Report {
                 Health::without_leader("no server's address is known: name one with `pontoon meet`"),
                 Vec::new(),
             ),
-            None => ask_for_verdict(&shard),
+            None => ask_for_verdict(&shard, &rows[..given]),
         };
         Report { shard, rows: without_proxies(rows), health, problems }
+    }
+
+    /// Whether the shard is healthy, and this client reaches the members that it was given.
+    fn is_good(&self) -> bool {
+        self.health.is_healthy() && self.problems.iter().all(|problem| problem.cause != Cause::Unreachable)
     }
 
     fn describe(&self) -> String {
@@ -103,11 +105,12 @@ impl Report {
 }
 
 /// Returns the verdict, and the current problems of the same moment.
-fn ask_for_verdict(Shard { servers, access, .. }: &Shard) -> (Health, Vec<Problem>) {
+fn ask_for_verdict(Shard { servers, access, .. }: &Shard, given: &[Row]) -> (Health, Vec<Problem>) {
     if let Some(mut diagnosis) =
         examination::merge(&ask_each(servers.clone(), access, DOCTOR, examination::TIMEOUT))
     {
         diagnosis.problems.retain(|problem| !problem.is_past);
+        examination::add_unreachable(&diagnosis.members, given, &mut diagnosis.problems);
         return (diagnosis.health, diagnosis.problems);
     }
     // The user may lack the right to ask the doctor.
