@@ -61,7 +61,7 @@ pub(super) fn proxies(rows: &[Row]) -> String {
         return String::new();
     }
     let rows = routes.into_iter().map(|(name, servers)| match &Vec::from_iter(servers)[..] {
-        [] => vec![name.to_string(), "no server that answers".to_string()],
+        [] => vec![name.to_string(), "not known".to_string()],
         servers => vec![name.to_string(), format!("server {}", list_ids(servers))],
     });
     table(vec!["PROXY".to_string(), "USES".to_string()], rows, &[0, 1]) + "\n"

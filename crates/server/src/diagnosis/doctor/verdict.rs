@@ -8,7 +8,7 @@ use super::{Case, STREAK, last_seen, span};
 
 /// Arguments of the command that shows when the cluster has recovered.
 const WAIT: &str = "wait --timeout 10m";
-const CHECK_LINK: &str = "check the firewall of the peer ports, and the MTU";
+const CHECK_LINK: &str = "if that lasts, check the firewall of the peer ports, and the MTU";
 
 /// Returns the problems in a leader's verdict. Unless it's healthy, at least one explains it.
 pub(super) fn explain(case: &Case) -> Vec<Problem> {
