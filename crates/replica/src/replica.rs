@@ -38,6 +38,10 @@ use crate::{
     split::{Coordinator, NewServer},
 };
 
+/// From its second attempt on, a candidate that nobody has rejected waits this many times as long.
+/// Each vote needs an fsync, and on a slow disk that outlasts every ordinary election timeout.
+const SLOW_VOTE_FACTOR: u64 = 4;
+
 /// A member of a Raft group. See the [crate] for how to drive it.
 pub struct Replica {
     config: Config,
@@ -91,6 +95,8 @@ pub struct Replica {
     heard_at: BTreeMap<NodeId, u64>,
     /// The last tick at which this member led, or got a message from its leader.
     led_at: u64,
+    /// The last term in which this member knew a leader, or else the term at its start.
+    led_term: u64,
     /// Term, leader and role after the last ready loop.
     leadership: (u64, u64, StateRole),
     messages: Vec<Message>,
@@ -120,6 +126,7 @@ impl Replica {
             monitor: Monitor::new(&config),
             resignation: Resignation::new(config.election_ticks.into()),
             asked_at: BTreeMap::new(),
+            led_term: raft.raft.term,
             config,
             raft,
             now: 0,
@@ -335,7 +342,14 @@ impl Replica {
         let raft = &mut self.raft.raft;
         let min = u64::from(self.config.election_ticks);
         let drawn = mix(self.config.seed ^ mix(raft.id) ^ mix(raft.term << 2 | raft.state as u64));
-        raft.set_randomized_election_timeout((min + drawn % min) as usize);
+        if raft.leader_id != raft::INVALID_ID {
+            self.led_term = raft.term;
+        }
+        let awaits_votes = raft.state == StateRole::Candidate
+            && raft.term > self.led_term + 1
+            && matches!(raft.prs().tally_votes(), (_, 0, _));
+        let factor = if awaits_votes { SLOW_VOTE_FACTOR } else { 1 };
+        raft.set_randomized_election_timeout((factor * min + drawn % min) as usize);
     }
 }
 
@@ -343,6 +357,7 @@ fn raw_node(config: &Config, restored: Restored) -> RawNode<LogWindow> {
     let raft_config = raft::Config {
         id: config.node.0,
         election_tick: config.election_ticks as usize,
+        max_election_tick: (SLOW_VOTE_FACTOR as usize + 1) * config.election_ticks as usize,
         heartbeat_tick: config.heartbeat_ticks as usize,
         applied: restored.applied.index.0,
         max_size_per_msg: config.append_bytes_max,

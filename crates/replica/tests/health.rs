@@ -1,9 +1,9 @@
 //! Members that are half alive, as transcripts. See [`script`] for the lines.
 
 use pontoon_kv::NodeId;
-use pontoon_replica::{Condition, Fault, Part, Role, health::Latency};
+use pontoon_replica::{Condition, Fault, Input, MessageKind, Part, Role, health::Latency};
 
-use crate::script::{NOTHING, Script};
+use crate::script::{NOTHING, Script, message};
 
 const SECOND: u64 = 40;
 
@@ -143,4 +143,18 @@ fn a_leader_stays_if_all_are_slow_or_if_load_explains_it() {
         leader.network.is_loaded = is_loaded;
         assert!(!resigns_within(&mut leader, 60 * SECOND), "{to_n1:?}");
     }
+}
+
+#[test]
+fn a_candidate_learns_to_wait_for_the_vote_of_a_slow_disk() {
+    let mut candidate = Script::follower();
+    candidate.pass_in_silence(SECOND);
+    let attempts = [(); 2].map(|()| {
+        let term = candidate.term() + 1;
+        candidate.step(Input::Message(message(MessageKind::RequestPreVoteResponse, 3, term)));
+        candidate.pass_in_silence(SECOND + SECOND / 5);
+        candidate.step(Input::Message(message(MessageKind::RequestVoteResponse, 3, term)));
+        candidate.replica.status().role
+    });
+    assert_eq!(attempts, [Role::Candidate, Role::Leader]);
 }

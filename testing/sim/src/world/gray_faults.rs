@@ -100,7 +100,8 @@ pub(super) struct GrayFaults(Vec<GrayFault>);
 impl Symptom {
     /// Draws any symptom. `other` is the server at the other end, if only one link is affected.
     pub fn draw(other: Server, rng: &mut Rng) -> Symptom {
-        let by_us = *rng.pick(&[5 * MS, 30 * MS, 100 * MS, 200 * MS, 500 * MS, 1_200 * MS]);
+        let by_us =
+            *rng.pick(&[5 * MS, 30 * MS, 100 * MS, 200 * MS, 500 * MS, 700 * MS, 900 * MS, 1_200 * MS]);
         match rng.below(16) {
             0 => Symptom::SlowCpu {
                 running_us: *rng.pick(&[MS, 10 * MS]),
