@@ -20,7 +20,7 @@ pub enum Handicap {
     NoQuorum,
     /// The member's log or state has stalled.
     StalledDisk,
-    /// A write takes several times as long as it would with the other voter.
+    /// The member is slow, and a write takes at least twice as long as with the other voter.
     Slow,
 }
 

@@ -11,7 +11,7 @@ const SLOW_FACTOR: u64 = 4;
 /// Smaller differences are usual between availability zones, and on busy machines.
 const SLOW_US_MIN: u64 = 10_000;
 /// Under load, a member is slow only if even its shortest round trip exceeds this.
-const LOADED_SLOW_US_MIN: u64 = 50_000;
+const LOADED_SLOW_US_MIN: u64 = 25_000;
 
 /// One member's knowledge of its group, at one moment.
 pub(crate) struct Survey<'a> {
@@ -125,7 +125,9 @@ impl Survey<'_> {
         // If leading itself makes a member slow, each one tries it only once.
         let fresh = self.successors().filter(|(node, vitals)| !vitals.has_resigned && has_space(*node));
         let (best_us, best) = fresh.filter_map(|(node, _)| Some((self.write_us(node)?, node))).min()?;
-        self.is_slower(self.write_us(self.own)?, best_us).then_some((Handicap::Slow, best))
+        let is_worthwhile = self.slowness(self.own).is_some()
+            && self.write_us(self.own)? >= best_us.saturating_add(best_us.max(SLOW_US_MIN));
+        is_worthwhile.then_some((Handicap::Slow, best))
     }
 
     /// Orders voters by their fitness to succeed this member. The greatest is best.

@@ -359,7 +359,7 @@ impl Core {
             let reason = match handicap {
                 Handicap::NoQuorum => "its entries reach no majority",
                 Handicap::StalledDisk => "its log or its state has stalled",
-                Handicap::Slow => "another server would be several times faster",
+                Handicap::Slow => "it's several times slower than the others",
             };
             tracing::warn!(reason, "this server gives up leadership");
         }
