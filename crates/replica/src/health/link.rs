@@ -64,6 +64,10 @@ impl Link {
 
     /// Records a response. `sent_us` is the uptime in its probe, or 0 if it has no probe.
     pub(super) fn on_response(&mut self, sent_us: u64, vitals: Box<Vitals>, election_us: u64, now: Now) {
+        // Probes that have waited through an outage don't measure the link.
+        if self.vitals.is_some() && self.peer_vitals(now).is_none() {
+            self.answered_us = now.uptime_us;
+        }
         self.vitals = Some((now.tick, vitals));
         if self.answered_us < sent_us && sent_us <= now.uptime_us {
             self.answered_us = sent_us;
