@@ -118,6 +118,8 @@ fn the_doctor_names_a_full_server_and_asks_the_others() {
         crowd.len() == 20
     });
     await_problem(&cluster, Cause::Unreachable, 1);
+    let status = run(&["status", "--servers", &cluster.addresses().join(",")]);
+    assert_eq!(status.code, 1, "{}", status.stdout);
 }
 
 #[test]
