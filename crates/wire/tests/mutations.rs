@@ -5,7 +5,10 @@ use pontoon_fuzz_support::Target;
 use pontoon_kv::{
     Addresses, ClusterId, ConfState, Entry, FolderId, GroupId, Index, NodeId, Shard, ShardServer,
 };
-use pontoon_replica::{Message, MessageKind, Readiness, Report, SnapshotMeta};
+use pontoon_replica::{
+    Message, MessageKind, Readiness, Report, SnapshotMeta,
+    health::{LinkVitals, Vitals},
+};
 use pontoon_resp::{Protocol, Reply, encode, encode_request};
 use pontoon_wire::{
     fuzz,
@@ -48,6 +51,7 @@ fn frames() {
             ..SnapshotMeta::default()
         }),
         context: Bytes::from("context"),
+        vitals: Some(Box::new(Vitals { links: vec![LinkVitals::default()], ..Vitals::default() })),
         ..Message::new(MessageKind::Append, NodeId(1), NodeId(2))
     };
     let mut valid = BytesMut::new();
