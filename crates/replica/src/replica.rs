@@ -124,7 +124,7 @@ impl Replica {
             repeat_at: None,
             commit_notifier: CommitNotifier::default(),
             monitor: Monitor::new(&config),
-            resignation: Resignation::new(config.election_ticks.into()),
+            resignation: Resignation::new(&config),
             asked_at: BTreeMap::new(),
             led_term: raft.raft.term,
             config,

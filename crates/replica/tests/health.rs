@@ -132,6 +132,23 @@ fn a_slow_leader_hands_over_but_has_no_fault() {
 }
 
 #[test]
+fn a_slow_leader_that_misses_ticks_hands_over_as_soon() {
+    let mut leader = healthy_leader(3);
+    leader.network.to_n1 = always_ms(100);
+    leader.tick_ms *= 4;
+    assert!(resigns_within(&mut leader, 18 * SECOND / 4));
+}
+
+#[test]
+fn a_leader_that_is_slow_and_stalled_in_turns_hands_over() {
+    let mut leader = healthy_leader(3);
+    assert!([500_000, 3_000_000].repeat(12).into_iter().any(|delay_us| {
+        leader.state_delay_us = delay_us;
+        resigns_within(&mut leader, SECOND)
+    }));
+}
+
+#[test]
 fn a_leader_stays_if_all_are_slow_or_if_load_explains_it() {
     let queues = Latency { mean_us: 300_000, min_us: 20_000 };
     for (to_n1, others_ms, is_loaded) in

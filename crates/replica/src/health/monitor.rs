@@ -53,6 +53,9 @@ pub(crate) struct Monitor {
     log_latency: LatencyWindow,
     state_delay_us: u64,
     state_latency: LatencyWindow,
+    /// The uptime at which the current period began. Ticks would stretch the periods of a member
+    /// that lacks CPU time.
+    period_since_us: Option<u64>,
     /// The work of the current period.
     work_bytes: u64,
     loaded_at: Option<u64>,
@@ -80,7 +83,9 @@ impl Monitor {
     /// Counts a tick. Returns whether a round of probes is due.
     pub(crate) fn on_tick(&mut self) -> bool {
         self.now.tick += 1;
-        if self.now.tick.is_multiple_of(PERIOD_ELECTIONS * self.now.election_ticks) {
+        let period_us = self.now.uptime_us - *self.period_since_us.get_or_insert(self.now.uptime_us);
+        if period_us / 1_000 >= PERIOD_ELECTIONS * self.election_ms {
+            self.period_since_us = Some(self.now.uptime_us);
             self.finish_period();
         }
         // Each round takes another tick of its interval. A CPU quota has a period of 100 ms, too,

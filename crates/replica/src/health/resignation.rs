@@ -1,6 +1,7 @@
 //! Decides when a leader makes way for a better one, and when it campaigns again.
 
 use super::{Now, latency::PERIOD_ELECTIONS, monitor::LOG_IDLE_ELECTIONS};
+use crate::Config;
 
 /// A leader whose transfer has had no effect for this many election timeouts steps down.
 const TRANSFER_ELECTIONS: u64 = 2;
@@ -37,9 +38,13 @@ pub(crate) enum Action {
 #[derive(Debug)]
 pub(crate) struct Resignation {
     now: Now,
+    election_ms: u64,
     handicap: Option<Handicap>,
     /// The tick since which this member has led with `handicap`.
     since: u64,
+    /// The uptime since which this member has led with any handicap. A sick member may alternate
+    /// between two of them, and misses ticks if it lacks CPU time.
+    any_since_ms: Option<u64>,
     last: Option<(u64, Handicap)>,
 }
 
@@ -56,18 +61,40 @@ impl Handicap {
 }
 
 impl Resignation {
-    pub(crate) fn new(election_ticks: u64) -> Resignation {
-        Resignation { now: Now { election_ticks, ..Now::default() }, handicap: None, since: 0, last: None }
+    pub(crate) fn new(config: &Config) -> Resignation {
+        let election_ticks = u64::from(config.election_ticks);
+        Resignation {
+            now: Now { election_ticks, ..Now::default() },
+            election_ms: election_ticks * config.tick_ms,
+            handicap: None,
+            since: 0,
+            any_since_ms: None,
+            last: None,
+        }
     }
 
     /// Records the current handicap, and returns the action that is due.
-    pub(crate) fn review(&mut self, tick: u64, leads: bool, handicap: Option<Handicap>) -> Option<Action> {
+    pub(crate) fn review(
+        &mut self,
+        tick: u64,
+        uptime_ms: u64,
+        leads: bool,
+        handicap: Option<Handicap>,
+    ) -> Option<Action> {
         self.now.tick = tick;
         if std::mem::replace(&mut self.handicap, handicap) != handicap || !leads {
             self.since = tick;
         }
-        let handicap = handicap.filter(|handicap| !self.now.is_within(handicap.patience(), self.since))?;
-        let action = match self.last.filter(|(at, _)| *at > self.since) {
+        let Some(handicap) = handicap.filter(|_| leads) else {
+            self.any_since_ms = None;
+            return None;
+        };
+        let any_elections =
+            (uptime_ms - *self.any_since_ms.get_or_insert(uptime_ms)) / self.election_ms.max(1);
+        if self.now.is_within(handicap.patience(), self.since) && any_elections < Handicap::Slow.patience() {
+            return None;
+        }
+        let action = match self.last.filter(|(at, _)| *at >= self.since) {
             _ if handicap == Handicap::NoQuorum => Action::StepDown,
             None => Action::Transfer,
             Some((at, _)) if self.now.is_within(TRANSFER_ELECTIONS, at) => return None,

@@ -102,7 +102,8 @@ impl Replica {
             verdict => verdict,
         };
         let (handicap, successor) = verdict.unzip();
-        match self.resignation.review(self.now, self.leads(), handicap).zip(successor) {
+        match self.resignation.review(self.now, self.clock.uptime_ms(), self.leads(), handicap).zip(successor)
+        {
             None => {}
             Some((Action::Transfer, successor)) => self.raft.transfer_leader(successor.0),
             Some((Action::StepDown, successor)) => {

@@ -47,6 +47,10 @@ pub struct Script {
     /// Whether n1's state machine applies no entries.
     pub applies_nothing: bool,
     pub network: Network,
+    /// The time between two ticks. A member that lacks CPU time gets fewer than it should.
+    pub tick_ms: u64,
+    /// The speed of the disk with n1's state.
+    pub state_delay_us: u64,
     unapplied: Vec<Entry>,
     /// The number and size of each unfinished write.
     writes: Vec<(u64, usize)>,
@@ -118,6 +122,8 @@ impl Script {
             other_disks_hang: false,
             applies_nothing: false,
             network: Network::default(),
+            tick_ms: self::config().tick_ms,
+            state_delay_us: 0,
             unapplied: Vec::new(),
             writes: Vec::new(),
             log: entries,
@@ -168,9 +174,9 @@ impl Script {
 
     pub fn step(&mut self, input: Input) -> Vec<String> {
         if matches!(input, Input::Tick) {
-            self.clock_ms += config().tick_ms;
+            self.clock_ms += self.tick_ms;
             self.replica.step(Input::Clock { unix_ms: self.clock_ms, uptime_us: 1_000 * self.clock_ms });
-            self.replica.step(Input::StateDisk { delay_us: 0 });
+            self.replica.step(Input::StateDisk { delay_us: self.state_delay_us });
         }
         self.replica.step(input);
         let mut lines = Vec::new();
