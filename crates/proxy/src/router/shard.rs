@@ -200,8 +200,9 @@ impl Shard {
         let mut due = Vec::new();
         for (connection, endpoint) in self.pool.usable() {
             let is_used = self.routes.iter().any(|route| route.endpoint == *endpoint);
-            let interval = if is_used || has_doubt { HEARTBEAT_INTERVAL } else { STANDBY_INTERVAL };
             let probe = self.probes.entry(connection).or_default();
+            let interval =
+                if is_used || has_doubt { HEARTBEAT_INTERVAL } else { STANDBY_INTERVAL - probe.jitter() };
             if probe.begin_heartbeat(now, interval) {
                 probe.endpoint.clone_from(endpoint);
                 let is_route = self.routes.last().is_some_and(|route| route.endpoint == *endpoint);

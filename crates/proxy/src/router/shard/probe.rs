@@ -8,6 +8,7 @@ use pontoon_kv::mutants::{Mutant, planted};
 use pontoon_resp::ErrorCode;
 
 use super::{DOUBT_AFTER, latency::Latency};
+use crate::router::TICK;
 
 /// One in this many heartbeats is large. No request would show that the large packets for a
 /// subscriber or a blocked client get lost.
@@ -76,6 +77,12 @@ impl Probe {
             self.timed_from = (self.calls == 0).then_some(now);
         }
         is_due
+    }
+
+    /// The time by which a rare heartbeat comes early. Regular ones could always meet the pause of
+    /// a server with a CPU quota, which would look like distance.
+    pub(super) fn jitter(&self) -> Duration {
+        TICK * (self.heartbeats % 4) as u32
     }
 
     /// Whether the latest heartbeat is a large one. The first isn't, so a proxy starts in any case.
