@@ -98,7 +98,7 @@ impl Proxy {
     /// Answers a request of the router.
     fn answer(&mut self, connection: ConnectionId, request: &WireRequest) -> Vec<Input> {
         let text = match request {
-            WireRequest::Identify => "*2\r\n$7\r\ncluster\r\n:1\r\n",
+            WireRequest::Identify => "*4\r\n$7\r\ncluster\r\n:1\r\n:0\r\n:16383\r\n",
             WireRequest::Members => "*1\r\n*3\r\n:1\r\n$-1\r\n$8\r\nserver:1\r\n",
             WireRequest::OpenSession => {
                 self.sessions += 1;
