@@ -215,7 +215,7 @@ impl<S: Store> Machine<S> {
 
     /// Total work of the slow writes in the applied entries, for [`Proposer`](crate::Proposer).
     pub fn slow_steps(&self) -> u64 {
-        self.slow_steps.0
+        self.slow_steps.total
     }
 
     /// Number of open sessions, of clients and of servers.

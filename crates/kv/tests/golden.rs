@@ -207,8 +207,8 @@ fn the_pages_of_collections() {
         hashes,
         [
             "bd7d5d473d03f43a8b9f7cda1a5b885a",
-            "c979466ad49b6f6d49f98ee0a050e697",
-            "dd69a782e5cfc7225897b4434e043163"
+            "9651f49c17173308842dd81e152b97a3",
+            "5a60a25b03823d0c4312678902d94524"
         ]
     );
 }

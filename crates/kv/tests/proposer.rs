@@ -63,7 +63,7 @@ fn behind_slow_writes_only_slow_requests_are_refused() {
     group.restart();
     let script = |text| words(&["EVAL", text, "0"]);
     let flushes = Command::batch([command("INCR n"), command("SCRIPT FLUSH")]);
-    let computes = script("redis.call('INCR', 'n') for _ = 1, 1e6 do end return 0");
+    let computes = script("redis.call('INCR', 'n') for _ = 1, 1e7 do end return 0");
     for slow in [flushes, computes.clone()] {
         assert_eq!(execute(&mut group, ROOMY, slow), Outcome::Refused(Refusal::Gap { attempt: 1 }));
     }
@@ -72,6 +72,23 @@ fn behind_slow_writes_only_slow_requests_are_refused() {
     let caught_up = Proposer { slow_steps: group.machine.slow_steps(), ..ROOMY };
     assert_eq!(execute(&mut group, caught_up, computes), integer(0));
     assert_eq!(group.get("n"), value("3"));
+}
+
+#[test]
+fn late_writes_of_moderate_size_get_a_bounded_share() {
+    let mut group = Group::new();
+    let moderate = words(&["EVAL", "for _ = 1, 2000 do redis.call('INCR', 'n') end return 0", "0"]);
+    for (flushes, share) in [(5, 5 << 14), (20, 1 << 17)] {
+        for _ in 0..flushes {
+            group.run("SCRIPT FLUSH");
+        }
+        group.restart();
+        let before = group.machine.slow_steps();
+        let executed =
+            (0..100).take_while(|_| execute(&mut group, ROOMY, moderate.clone()) == integer(0)).count();
+        let steps = group.machine.slow_steps() - before;
+        assert!(executed >= 4 && steps <= share + 1024, "{executed} writes have taken {steps} steps");
+    }
 }
 
 #[test]

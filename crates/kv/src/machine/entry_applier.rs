@@ -153,15 +153,17 @@ impl EntryApplier<'_, '_> {
             let is_late = seen.is_some_and(|seen| self.slow_steps.is_late(seen));
             let must_wait = match proposal {
                 _ if self.is_full() => true,
-                Proposal::Server { command, .. } if is_late => {
-                    is_slow(command, &self.members.limits, self.state)?
+                // A write that its session refuses anyway isn't worth a trial.
+                Proposal::Server { session, seq, ack, command, .. } if is_late => {
+                    self.sessions.is_next(*session, *seq, *ack)
+                        && is_slow(command, *self.slow_steps, &self.members.limits, self.state)?
                 }
                 _ => false,
             };
             let steps_before = self.state.steps;
             let outcome = self.proposal(position, proposal, wanted, must_wait)?;
             if let Proposal::Server { command, .. } = proposal {
-                self.slow_steps.count(command, self.state.steps - steps_before, self.state);
+                self.slow_steps.count(command, self.state.steps - steps_before, is_late, self.state);
             }
             if wanted {
                 outcomes.push((proposal.wait_key(), outcome));

@@ -7,9 +7,11 @@
 //! requests aren't executed. Their server proposes them again, unless they have timed out
 //! meanwhile.
 //!
-//! A follower could lose that race each time. So a server whose oldest request was skipped proposes
-//! a [priority entry](Proposer::with_priority), for which only its own slow work counts. Exempting
-//! every skipped request would let a pipeline of slow writes fill the log at its second attempt.
+//! A follower could lose that race each time. So slow writes that are on time earn an *allowance*,
+//! which late writes of moderate size may spend. And a server whose oldest request was skipped
+//! proposes a [priority entry](Proposer::with_priority), for which only its own slow work counts.
+//! Exempting every skipped request would let a pipeline of slow writes fill the log at its second
+//! attempt.
 
 use super::execute;
 use crate::{
@@ -31,46 +33,62 @@ const TRIAL_STEPS: u64 = 4 * ORDINARY_STEPS;
 /// may take.
 const WAITED_STEPS_MAX: u64 = 1 << 18;
 
-/// Total number of steps by which writes have exceeded the work of an ordinary write.
+/// A write that is on time adds this fraction of its slow steps to the allowance.
+const ALLOWANCE_DIVISOR: u64 = 4;
+const ALLOWANCE_MAX: u64 = 1 << 17;
+/// The part of the allowance that one write may spend. A trial that fails wastes as much.
+const WRITE_ALLOWANCE_MAX: u64 = 1 << 15;
+
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub(crate) struct SlowSteps(pub(crate) u64);
+pub(crate) struct SlowSteps {
+    /// Number of steps by which writes have exceeded the work of an ordinary write.
+    pub(crate) total: u64,
+    /// Slow steps that late writes may still take.
+    allowance: u64,
+}
 
 impl SlowSteps {
     pub(crate) fn load(reader: &dyn Reader) -> Result<SlowSteps, StoreError> {
-        let Some(record) = reader.get(&[SYSTEM, SLOW_STEPS])? else { return Ok(SlowSteps(0)) };
+        let Some(record) = reader.get(&[SYSTEM, SLOW_STEPS])? else { return Ok(SlowSteps::default()) };
         SlowSteps::decode(record).map_err(|error| damaged("the count of slow steps", error))
     }
 
     /// Counts a command that has taken this many steps.
-    pub(crate) fn count(&mut self, command: &Command, steps: u64, state: &mut Overlay<'_>) {
+    pub(crate) fn count(&mut self, command: &Command, steps: u64, is_late: bool, state: &mut Overlay<'_>) {
         if steps > ORDINARY_STEPS && steps - ORDINARY_STEPS > command.bytes() {
-            self.0 = self.0.saturating_add(steps - ORDINARY_STEPS - command.bytes());
+            let slow = steps - ORDINARY_STEPS - command.bytes();
+            self.total = self.total.saturating_add(slow);
+            self.allowance = match is_late {
+                true => self.allowance.saturating_sub(slow),
+                false => self.allowance.saturating_add(slow / ALLOWANCE_DIVISOR).min(ALLOWANCE_MAX),
+            };
             state.put(system_key(SLOW_STEPS, b""), Some(self.encode()));
         }
     }
 
-    /// Returns the count from which the requests of a payload wait. `self` is the count at the
+    /// Returns the total from which the requests of a payload wait. `self` is the count at the
     /// start of the payload.
-    pub(crate) fn seen_by(self, proposer: Proposer) -> SlowSteps {
-        SlowSteps(self.0.min(proposer.slow_steps))
+    pub(crate) fn seen_by(self, proposer: Proposer) -> u64 {
+        self.total.min(proposer.slow_steps)
     }
 
-    /// Whether a request has waited for too much slow work since the count `seen`.
-    pub(crate) fn is_late(self, seen: SlowSteps) -> bool {
-        self.0 - seen.0 > WAITED_STEPS_MAX
+    /// Whether a request has waited for too much slow work since the total `seen`.
+    pub(crate) fn is_late(self, seen: u64) -> bool {
+        self.total - seen > WAITED_STEPS_MAX
     }
 }
 
-/// Whether a command is slow. Tries the command with few steps, and undoes it.
+/// Whether a late command is too slow to be executed. Tries it with few steps, and undoes it.
 ///
 /// Skipping every late request would starve the clients of followers, whose proposals arrive behind
 /// the next slow write each time.
 pub(crate) fn is_slow(
     command: &Command,
+    slow_steps: SlowSteps,
     limits: &Limits,
     state: &mut Overlay<'_>,
 ) -> Result<bool, StoreError> {
-    let steps_max = TRIAL_STEPS + command.bytes();
+    let steps_max = TRIAL_STEPS + command.bytes() + slow_steps.allowance.min(WRITE_ALLOWANCE_MAX);
     let (steps_end, savepoint) = (state.steps + steps_max, state.open_savepoint());
     let mut budget = Budget::new(limits.write_reply_bytes_max(), false);
     budget.trial_steps = Some(steps_max);
@@ -87,10 +105,20 @@ impl Encoding for SlowSteps {
     const VERSION: u8 = 1;
 
     fn write(&self, out: &mut Vec<u8>) {
-        put_varint(out, self.0);
+        put_varint(out, self.total);
+        if self.allowance > 0 {
+            put_varint(out, self.allowance);
+        }
     }
 
     fn read(from: &mut Decoder) -> Result<SlowSteps, DecodeError> {
-        from.varint().map(SlowSteps)
+        let total = from.varint()?;
+        if from.remaining() == 0 {
+            return Ok(SlowSteps { total, allowance: 0 });
+        }
+        match from.varint()? {
+            0 => Err(DecodeError::Invalid("an allowance of 0 is left out")),
+            allowance => Ok(SlowSteps { total, allowance }),
+        }
     }
 }

@@ -204,6 +204,12 @@ impl Sessions {
         Ok(Outcome::Reply(reply))
     }
 
+    /// Whether a server's session would execute this request now.
+    pub(crate) fn is_next(&self, id: SessionId, seq: Seq, ack: Seq) -> bool {
+        let kind = self.by_id.get(&id).map(|session| &session.kind);
+        matches!(kind, Some(Kind::Server(server)) if server.next.max(ack) == seq)
+    }
+
     /// Counts a request in a server's session as executed, if it's the next one in order.
     pub(crate) fn server(&mut self, request: Use, attempt: u32) -> Result<(), Refusal> {
         let Some(session) = self.by_id.get_mut(&request.session) else { return Err(Refusal::SessionUnknown) };
