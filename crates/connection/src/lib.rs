@@ -45,7 +45,7 @@ pub mod proxy;
 mod machine;
 
 pub use machine::{ConnectionMachine, End, Host};
-pub use pipeline::{RequestTimer, copies, is_quick};
+pub use pipeline::{RequestTimer, UNCHAINED_BYTES, copies};
 pub use task::{Action, Progress, Task, Wakeup};
 
 /// Default time within which the core answers a request. redis-py waits for 5 s, and then sends a

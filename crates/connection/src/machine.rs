@@ -3,6 +3,7 @@
 mod host;
 mod phase;
 mod running;
+mod submission;
 mod timers;
 
 use std::{
@@ -76,8 +77,8 @@ impl<S> ConnectionMachine<S> {
     pub fn advance(&mut self, host: &mut impl Host<State = S>, now: Instant) -> bool {
         self.phase.advance(self.refusal.is_some(), self.awaits_request(), host, now);
         self.pipeline.encode(host.output());
-        for (number, read) in self.pipeline.resume(host.output_bytes(), now) {
-            host.submit(number, read);
+        if self.pipeline.has_postponed() {
+            self.resume_postponed(host, now);
         }
         let may_begin = self.may_begin(host);
         if let Some((request, timer)) = self.unsent.take_if(|_| may_begin) {
@@ -385,27 +386,6 @@ impl<S> ConnectionMachine<S> {
 
     fn running(&self) -> Option<&Running<S>> {
         self.task.as_deref().filter(|running| running.has_begun)
-    }
-
-    fn begin_request(
-        &mut self,
-        request: Request,
-        mut timer: RequestTimer,
-        host: &mut impl Host,
-        now: Instant,
-    ) {
-        if let Some(refusal) = self.refusal() {
-            return self.refuse(refusal, &timer, host);
-        }
-        let Some(access) = self.pipeline.access(&request) else {
-            self.unsent = Some((request, timer));
-            return;
-        };
-        timer.start(now);
-        self.limit.on_submit(self.pipeline.in_flight(), now, host.request_timeout());
-        let (number, request) = self.pipeline.submit(request, access, reply_protocol(host), timer);
-        host.tracking().0.on_submit(number, &request, true);
-        host.submit(number, request);
     }
 
     fn begin_task(&mut self, mut running: Box<Running<S>>, host: &mut impl Host<State = S>, now: Instant) {

@@ -7,14 +7,14 @@ mod timer;
 
 use std::{collections::VecDeque, sync::Arc, time::Instant};
 
-use pontoon_kv::Command;
+use pontoon_kv::{Command, Refusal};
 use pontoon_replica::{Answer, NotExecuted, Request};
 use pontoon_resp::{self as resp, Protocol, Reply, Sink};
 
-pub(crate) use self::in_flight_limit::InFlightLimit;
 use self::order::{Access, Order};
+pub(crate) use self::{in_flight_limit::InFlightLimit, order::Chaining};
 pub use self::{
-    order::is_quick,
+    order::UNCHAINED_BYTES,
     timer::{RequestTimer, copies},
 };
 use crate::{
@@ -51,13 +51,15 @@ const ARGUMENT_OVERHEAD_BYTES: u64 = 64;
 /// For the same reason, the pipeline postpones a read that has overtaken an earlier one. That's
 /// rare: the earlier read has lost its read index, or its key expires about now.
 ///
+/// The deferred requests of a [chain](order) are postponed, too. They never join another chain.
+///
 /// Invariants:
 ///
 /// - `slots[i]` belongs to request number `first + i`.
 /// - `waiting`, `postponed`, `request_bytes`, `reply_bytes`, `values` and `order` are sums
 ///   over the slots.
 /// - `bulk_write` is the number of an unanswered request.
-/// - No slot before number `postponed_from` is postponed.
+/// - `postponed_from` is the number of the first postponed request, if there is one.
 #[derive(Debug)]
 pub(crate) struct Pipeline {
     first: u32,
@@ -107,8 +109,8 @@ struct Waiting {
     bytes: u64,
     values: usize,
     access: Access,
-    /// A copy of a read, in case it's postponed.
-    read: Option<Box<Request>>,
+    /// A copy of a request that may be postponed.
+    copy: Option<Box<Request>>,
     timer: RequestTimer,
 }
 
@@ -174,8 +176,8 @@ impl Pipeline {
     }
 
     /// Returns how a request can be submitted now, or `None` if it must wait for earlier requests.
-    pub(crate) fn access(&self, request: &Request) -> Option<Access> {
-        self.order.access(request)
+    pub(crate) fn access(&self, request: &Request, chaining: impl FnOnce() -> Chaining) -> Option<Access> {
+        self.order.access(request, chaining)
     }
 
     /// Adds a request that has this [`access`](Pipeline::access). Returns the request's number, and
@@ -195,25 +197,39 @@ impl Pipeline {
             // The reply may have far fewer values, so it tells nothing about their size.
             values = 0;
         }
-        let (request, read) = match (request, access) {
-            // A logged read is never postponed. Submitted again, it would see later writes.
-            (Request::Plain(command), Access::LoggedRead) => (Request::LoggedRead(command), None),
-            (request, Access::Write | Access::LoggedRead) => (request, None),
-            (request, _) => {
-                let read = request.command().is_some_and(Command::is_read).then(|| Box::new(request.clone()));
-                (request, read)
-            }
+        let may_write = match access {
+            Access::Guarded(_) => !command.is_some_and(Command::is_read),
+            access => access == Access::Write,
         };
-        self.order.enter(access);
+        let mut waiting = Waiting { bytes, values, access, copy: None, timer };
+        let request = self.begin(number, request, &mut waiting);
         self.request_bytes += bytes;
-        self.values += values;
-        self.waiting += 1;
-        if read.is_some() {
-            self.reads.push_back(number);
-        }
-        let state = State::Waiting(Waiting { bytes, values, access, read, timer });
-        self.slots.push_back(Slot { protocol, may_write: access == Access::Write, state });
+        self.slots.push_back(Slot { protocol, may_write, state: State::Waiting(waiting) });
         (number, request)
+    }
+
+    /// Counts a request as in flight. Returns the form in which the core gets it.
+    #[inline(always)]
+    fn begin(&mut self, number: u32, request: Request, waiting: &mut Waiting) -> Request {
+        self.order.enter(waiting.access, waiting.bytes);
+        self.values += waiting.values;
+        self.waiting += 1;
+        match (request, waiting.access) {
+            // A logged read is never postponed. Submitted again, it would see later writes.
+            (Request::Plain(command), Access::LoggedRead) => Request::LoggedRead(command),
+            (Request::Plain(command), Access::Guarded(guard)) => {
+                waiting.copy = Some(Box::new(Request::Plain(command.clone())));
+                Request::Guarded(guard, command)
+            }
+            (request, Access::Read | Access::Unordered)
+                if request.command().is_some_and(Command::is_read) =>
+            {
+                waiting.copy = Some(Box::new(request.clone()));
+                self.reads.push_back(number);
+                request
+            }
+            (request, _) => request,
+        }
     }
 
     /// Returns a number for a request outside of the pipeline, which must be empty.
@@ -294,67 +310,75 @@ impl Pipeline {
         Some(self.end(number, State::Done(notice.into())))
     }
 
-    /// Postpones a read if the core has postponed that read or an earlier one, or if the read has
-    /// overtaken an earlier one. Returns whether the read is postponed.
+    /// Postpones a deferred request of a chain. Also postpones a read if the core has postponed
+    /// that read or an earlier one, or if the read has overtaken an earlier one. Returns whether
+    /// the request is postponed.
     fn postpones(&mut self, number: u32, answer: &Answer) -> bool {
         let at = number.wrapping_sub(self.first) as usize;
         let behind = self.postponed > 0 && at > self.postponed_from.wrapping_sub(self.first) as usize;
-        let has_overtaken = matches!(answer, Answer::Reply(_)) && self.reads.front() != Some(&number);
-        let may_be_stale = (behind || has_overtaken) && self.is_read(at);
-        if *answer != Answer::NotExecuted(NotExecuted::Postponed) && !may_be_stale {
-            return false;
-        }
         let state = &mut self.slots[at].state;
-        let State::Waiting(was) = std::mem::replace(state, State::Done(Reply::Nil)) else {
-            panic!("request {number} was answered twice");
+        let State::Waiting(waiting) = state else { panic!("request {number} was answered twice") };
+        let is_postponed = match answer {
+            Answer::NotExecuted(NotExecuted::Postponed | NotExecuted::Refused(Refusal::Deferred)) => {
+                waiting.copy.is_some()
+            }
+            Answer::Reply(_) => waiting.is_unlogged_read() && (behind || self.reads.front() != Some(&number)),
+            _ => waiting.is_unlogged_read() && behind,
         };
-        self.waiting -= 1;
-        remove(&mut self.reads, number);
-        self.values -= was.values;
-        if !behind {
-            self.postponed_from = number;
+        if is_postponed && let State::Waiting(was) = std::mem::replace(state, State::Done(Reply::Nil)) {
+            self.order.leave(was.access);
+            self.waiting -= 1;
+            self.values -= was.values;
+            if was.is_unlogged_read() {
+                remove(&mut self.reads, number);
+            }
+            if !behind {
+                self.postponed_from = number;
+            }
+            self.postponed += 1;
+            *state = State::Postponed(was);
         }
-        self.postponed += 1;
-        *state = State::Postponed(was);
-        true
+        is_postponed
     }
 
-    fn is_read(&self, at: usize) -> bool {
-        matches!(&self.slots[at].state, State::Waiting(Waiting { read: Some(_), .. }))
-    }
-
-    /// Returns the postponed reads whose replies have room now. The caller must submit them again
+    /// Returns the postponed requests that needn't wait any more. The caller must submit them again
     /// with the same numbers. Returns none while the core has other reads, because reads must stay
     /// in order. Also returns none until the client has taken enough replies.
-    #[inline]
     pub(crate) fn resume(&mut self, encoded_bytes: usize, now: Instant) -> Vec<(u32, Request)> {
-        let may_resume = self.postponed > 0 && self.reads.is_empty() && encoded_bytes < REPLY_BYTES_MAX;
-        if may_resume { self.resume_postponed(encoded_bytes, now) } else { Vec::new() }
+        let mut resumed = Vec::new();
+        if !self.reads.is_empty() || encoded_bytes >= REPLY_BYTES_MAX {
+            return resumed;
+        }
+        while self.postponed > 0 {
+            let (number, at) = (self.postponed_from, self.postponed_from.wrapping_sub(self.first) as usize);
+            if let State::Postponed(Waiting { copy: Some(request), .. }) = &self.slots[at].state {
+                // One request needs no room, because the replies behind it may take all of that.
+                let has_room = self.waiting == 0 || self.has_room_for_replies(encoded_bytes);
+                match self.order.access(request, || Chaining::Never) {
+                    Some(access) if has_room => resumed.push((number, self.begin_again(number, access, now))),
+                    _ => break,
+                }
+            }
+            self.postponed_from = number.wrapping_add(1);
+        }
+        resumed
     }
 
-    fn resume_postponed(&mut self, encoded_bytes: usize, now: Instant) -> Vec<(u32, Request)> {
-        let mut resumed = Vec::new();
-        let mut at = self.postponed_from.wrapping_sub(self.first) as usize;
-        // Resumes at least one read, because the replies behind the postponed reads may take all
-        // the room.
-        while self.postponed > 0 && (resumed.is_empty() || self.has_room_for_replies(encoded_bytes)) {
-            let state = &mut self.slots[at].state;
-            if let State::Postponed(_) = state
-                && let State::Postponed(mut waiting) = std::mem::replace(state, State::Done(Reply::Nil))
-            {
-                let read = waiting.read.as_deref().expect("only reads are postponed").clone();
-                resumed.push((self.first.wrapping_add(at as u32), read));
-                self.values += waiting.values;
-                waiting.timer.start(now);
-                *state = State::Waiting(waiting);
-                self.postponed -= 1;
-            }
-            at += 1;
-        }
-        self.postponed_from = self.first.wrapping_add(at as u32);
-        self.waiting += resumed.len();
-        self.reads.extend(resumed.iter().map(|(number, _)| number));
-        resumed
+    pub(crate) fn has_postponed(&self) -> bool {
+        self.postponed > 0
+    }
+
+    fn begin_again(&mut self, number: u32, access: Access, now: Instant) -> Request {
+        let at = number.wrapping_sub(self.first) as usize;
+        let state = std::mem::replace(&mut self.slots[at].state, State::Done(Reply::Nil));
+        let State::Postponed(mut waiting) = state else { panic!("request {number} isn't postponed") };
+        let request = *waiting.copy.take().expect("a postponed request has a copy");
+        waiting.access = access;
+        waiting.timer.start(now);
+        let request = self.begin(number, request, &mut waiting);
+        self.slots[at].state = State::Waiting(waiting);
+        self.postponed -= 1;
+        request
     }
 
     fn end(&mut self, number: u32, done: State) -> RequestTimer {
@@ -370,7 +394,7 @@ impl Pipeline {
         self.reply_bytes += reply_bytes;
         self.values -= was.values;
         self.waiting -= 1;
-        if was.read.is_some() {
+        if was.is_unlogged_read() {
             remove(&mut self.reads, number);
         }
         if let Some(value_bytes) = reply_bytes.checked_div(was.values) {
@@ -416,6 +440,13 @@ impl Pipeline {
             self.slots.pop_front();
             self.first = self.first.wrapping_add(1);
         }
+    }
+}
+
+impl Waiting {
+    /// Whether the request is one of [`Pipeline::reads`].
+    fn is_unlogged_read(&self) -> bool {
+        self.copy.is_some() && !matches!(self.access, Access::Guarded(_))
     }
 }
 

@@ -12,7 +12,7 @@ use pontoon_resp::{
 };
 
 use crate::{
-    Action, Progress, Task, is_quick,
+    Action, Progress, Task,
     notify::{Subscription, Topic},
     protocol::{Changes, Envelope, Notice, PADDING, Position, ReportedState, VERSION},
     pubsub::encode_deliveries,
@@ -33,7 +33,7 @@ pub struct Proxied {
 
 impl Proxied {
     /// Gives the write of an action the envelope's id. Other requests don't use the id:
-    /// those that the server answers itself, and reads whose cost depends on the data.
+    /// those that the server answers itself, and reads that never go into the log.
     pub fn with_id<S: 'static>(&mut self, envelope: Envelope, action: Action<S>) -> Action<S> {
         let action = match action {
             Action::Request(Request::Plain(command)) if envelope.has_range => {
@@ -45,7 +45,7 @@ impl Proxied {
         let after = self.latest.filter(|latest| latest.0 == session).map_or(Seq(0), |latest| latest.1);
         let write_id = WriteId { session, seq, ack, kind: WriteKind::Ordered { after } };
         let mut first = |request| match request {
-            Request::Plain(command) if !command.is_read() || is_quick(&command) => {
+            Request::Plain(command) if !command.is_read() || command.is_quick() || command.is_triable() => {
                 self.latest = Some((session, seq));
                 Request::WithId(write_id, command)
             }

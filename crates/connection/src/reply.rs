@@ -57,6 +57,7 @@ pub(crate) fn notice(answer: &Answer, wording: impl Wording) -> Option<Notice> {
     let cause = match reason {
         NotExecuted::Refused(Refusal::SessionUnknown) => Cause::SessionExpired,
         NotExecuted::Refused(Refusal::OutsideWindow) => Cause::OutsideWindow,
+        NotExecuted::Refused(Refusal::Deferred) => Cause::Deferred,
         NotExecuted::Refused(Refusal::Stale) => Cause::Overtaken,
         NotExecuted::Refused(Refusal::Moved(_)) => Cause::Moved,
         NotExecuted::Refused(Refusal::Gap { .. } | Refusal::SessionExists) => Cause::Unavailable,
@@ -157,6 +158,7 @@ fn refused(refusal: Refusal) -> &'static str {
         }
         Refusal::LastMember => "ERR not executed: this is the last member: add another server first",
         Refusal::TooManyMembers => "ERR not executed: the cluster has 32 members: remove one first",
+        Refusal::Deferred => "ERR not executed: the read is too large for the log; send it without a number",
         Refusal::Held => "TRYAGAIN not executed: the shard is being split; try again",
         Refusal::Split(refusal) => split_refused(refusal),
     }

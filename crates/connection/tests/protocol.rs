@@ -57,6 +57,7 @@ fn notices_are_those_of_version_2() {
         (Cause::SessionExpired, "session-expired"),
         (Cause::OutsideWindow, "outside-window"),
         (Cause::Overtaken, "overtaken"),
+        (Cause::Deferred, "deferred"),
         (Cause::Moved, "moved"),
     ] {
         assert_notice(Notice::Refused(cause, "ERR".into()), &format!("*3 +refused +{name} $3 ERR"));

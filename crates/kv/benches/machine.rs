@@ -7,7 +7,7 @@ use bytes::Bytes;
 use divan::{AllocProfiler, Bencher, black_box, counter::ItemsCount};
 use mimalloc::MiMalloc;
 use pontoon_kv::{
-    Applied, CallId, ClusterTime, Command, Entry, Index, Machine, MemStore, NodeId, Outcome, Proposal,
+    Applied, CallId, ClusterTime, Command, Entry, Guard, Index, Machine, MemStore, NodeId, Outcome, Proposal,
     Proposals, Refusal, Reply, Seq, SessionId, SessionKind, Term, WriteId, WriteKind,
 };
 
@@ -61,7 +61,15 @@ fn set(number: u64) -> Command {
 }
 
 fn of_server(seq: u64, write_id: Option<WriteId>, command: Command) -> Proposal {
-    Proposal::Server { session: SERVER, seq: Seq(seq), ack: Seq(seq), attempt: 1, write_id, command }
+    Proposal::Server {
+        session: SERVER,
+        seq: Seq(seq),
+        ack: Seq(seq),
+        attempt: 1,
+        guard: Guard::None,
+        write_id,
+        command,
+    }
 }
 
 /// A client's `SET`, which acknowledges the requests of all earlier entries.

@@ -3,6 +3,7 @@
 pub(crate) mod applying;
 pub(crate) mod archive;
 mod entry_applier;
+pub(crate) mod guard;
 pub(crate) mod members;
 mod new_cluster;
 pub(crate) mod prefetch;
@@ -347,6 +348,7 @@ impl<S: Store> Machine<S> {
             value_bytes: 0,
             reply_steps: 0,
             weight_end: 0,
+            chain: None,
         };
         let (mut entry_bytes, mut value_bytes) = (0, 0);
         for entry in entries {
@@ -394,7 +396,7 @@ impl<S: Store> Machine<S> {
 mod tests {
     use super::*;
     use crate::{
-        Addresses, CallId, Change, ConfState, Database, FolderId, Index, MemStore, NodeId, Proposal,
+        Addresses, CallId, Change, ConfState, Database, FolderId, Guard, Index, MemStore, NodeId, Proposal,
         Proposals, Term, WriteId, WriteKind, fuzz::user_change,
     };
 
@@ -440,12 +442,28 @@ mod tests {
                 0 | 1 => Proposal::Open { call, kind, random: index },
                 2 => Proposal::KeepAlive { call, kind, session },
                 3 => Proposal::Close { call, kind, session },
-                4 | 5 => Proposal::Server { session, seq, ack, attempt: 1, write_id: None, command },
+                4 | 5 => Proposal::Server {
+                    session,
+                    seq,
+                    ack,
+                    attempt: 1,
+                    guard: Guard::None,
+                    write_id: None,
+                    command,
+                },
                 6 => Proposal::Admin { call, change },
                 _ => {
                     let write_id = Some(WriteId { session, seq, ack, kind: WriteKind::Unordered });
                     let (session, seq) = (opened.last().copied().unwrap_or(session), Seq(index));
-                    Proposal::Server { session, seq, ack: seq, attempt: 1, write_id, command }
+                    Proposal::Server {
+                        session,
+                        seq,
+                        ack: seq,
+                        attempt: 1,
+                        guard: Guard::None,
+                        write_id,
+                        command,
+                    }
                 }
             };
             let clock = ClusterTime(index * 50);

@@ -98,6 +98,8 @@ pub enum Mutant {
     MovesInTwoEntries,
     /// A read doesn't wait for earlier writes of its connection, because they concern other keys.
     PipelineOrderedByKey,
+    /// The writes behind a deferred read are executed.
+    WriteOvertakesDeferredRead,
     /// The attempt of a blocking command ends at the request timeout, although it's in the log.
     PopHasDeadline,
     /// A connection closes while the attempt of its blocking command is in the log.

@@ -12,6 +12,7 @@ mod encoding;
 mod feature_levels;
 mod fields;
 mod golden;
+mod guards;
 mod hyperloglog;
 mod import;
 mod key_events;

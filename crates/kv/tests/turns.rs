@@ -1,7 +1,7 @@
 //! An attempt of a waiting client leaves elements for earlier claims.
 
 use pontoon_kv::{
-    Command, CommandError, NodeId, Outcome, Proposal, Reply, Seq, WriteId, WriteKind,
+    Command, CommandError, Guard, NodeId, Outcome, Proposal, Reply, Seq, WriteId, WriteKind,
     blocking::{GRACE_MS, Miss, Source, Waiter},
 };
 
@@ -114,7 +114,15 @@ fn a_session_records_no_miss_of_any_kind() {
     for (seq, (write, reply)) in (1..).map(Seq).zip(steps) {
         group.run(write);
         let (write_id, command) = (Some(write_id), turn('a'));
-        let proposal = Proposal::Server { session: server, seq, ack: seq, attempt: 0, write_id, command };
+        let proposal = Proposal::Server {
+            session: server,
+            seq,
+            ack: seq,
+            attempt: 0,
+            guard: Guard::None,
+            write_id,
+            command,
+        };
         assert_eq!(group.apply_one(proposal), Outcome::Reply(reply), "after {write}");
     }
 }

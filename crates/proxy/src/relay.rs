@@ -3,7 +3,7 @@
 //! - A write gets a number in a session when it's first sent, and keeps that number. The session
 //!   executes the numbers in order, and each once.
 //! - A write isn't sent before the reads in front of it are answered. So a repeated read doesn't
-//!   see a later write. A quick read between writes gets a number instead.
+//!   see a later write. A small read between writes gets a number instead.
 //! - A reply that changes the connection's state reaches the client only together with the
 //!   server's report of that state. So the [`Context`] always fits the replies.
 //! - If a link breaks, a server refuses a request, or the router leaves the server, the relay gives
@@ -95,6 +95,8 @@ pub struct Relay {
     deadline: Deadline,
     /// Set while the first request is slow, or changes its server.
     failover: Option<Box<Failover>>,
+    /// No trial read gets a number before this time, because one was deferred.
+    tries_from: Duration,
 }
 
 /// The bytes between a relay and its client's socket.
@@ -121,6 +123,7 @@ impl Relay {
             scripts: Scripts::default(),
             deadline: Deadline::default(),
             failover: None,
+            tries_from: Duration::ZERO,
         }
     }
 
@@ -346,7 +349,8 @@ impl Relay {
     fn send_requests(&mut self, now: Duration, router: &mut Router) -> bool {
         let shard = self.lane.shard;
         while self.lane.link.is_ready()
-            && let Some((request, dispatch)) = self.queue.next(self.lane.session.has_writes_in_flight())
+            && let Some((request, dispatch)) =
+                self.queue.next(self.lane.session.has_writes_in_flight(), || self.may_try(now))
         {
             if !router.is_unsharded() {
                 if self.target(request, self.queue.sent(), router) != Some(shard) {
@@ -382,6 +386,11 @@ impl Relay {
             }
         }
         false
+    }
+
+    /// Whether a trial read is worth the risk: if it's deferred, the relay needs another link.
+    fn may_try(&self, now: Duration) -> bool {
+        self.tries_from <= now && !self.context.is_bound_to_server() && !self.context.has_cache
     }
 
     /// Gives up the active link. `may_have_run` says of each sent request, with its position,

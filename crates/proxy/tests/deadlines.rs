@@ -25,7 +25,7 @@ fn a_whole_pipeline_ends_before_five_seconds() {
 
 #[test]
 fn each_error_says_whether_its_request_may_have_run() {
-    let mut script = with_requests("INCR n;HGETALL h;INCR m");
+    let mut script = with_requests("INCR n;XREAD STREAMS s 0;INCR m");
     script.set(&ALL, Server::Silent);
     assert_eq!(script.pass(4_600), ["1 < -UNKNOWN", "1 < -NOREPLICAS", "1 < -NOREPLICAS"]);
     let counts = script.router.counts();

@@ -37,6 +37,28 @@ fn a_write_waits_for_the_reads_before_it() {
 }
 
 #[test]
+fn writes_behind_a_deferred_read_wait_and_get_new_numbers() {
+    let mut script = Script::new();
+    script.connect(1);
+    let sent = ["a < WRITE 1 1 1 INCR n", "a < WRITE 1 2 1 HGETALL h", "a < WRITE 1 3 1 DEL h"];
+    assert_eq!(script.send(1, "INCR n;HGETALL h;DEL h"), sent);
+    script.reply(1, ":1");
+    let lines = [script.notify(1, refused(Cause::Deferred)), script.pass(5)];
+    assert_eq!(lines.concat(), ["1 -> a"]);
+    assert_eq!(script.reply(1, "+OK"), ["a < HGETALL h"]);
+    assert_eq!(script.reply(1, "*0"), ["1 < *0", "a < WRITE 1 4 4 DEL h"]);
+    assert_eq!(script.send(1, "HGETALL h;DEL h"), ["a < HGETALL h"], "trials pause");
+}
+
+#[test]
+fn a_command_of_an_operator_waits_for_trial_reads() {
+    let mut script = Script::new();
+    script.connect(1);
+    assert_eq!(script.send(1, "INCR n;HGETALL h;DEL h;CLIENT KILL ID 7").len(), 3);
+    assert!(script.reply(1, ":1;*0").contains(&"a < CLIENT KILL ID 7".to_string()));
+}
+
+#[test]
 fn an_error_is_final_whatever_its_text_is() {
     for text in ["NOREPLICAS not executed: quota", "UNKNOWN it may have been executed", "ERR Protocol error"]
     {
@@ -78,7 +100,7 @@ fn a_write_of_an_expired_session_is_never_repeated() {
 fn a_transaction_ends_with_the_session_of_its_writes() {
     let mut script = Script::new();
     script.connect(1);
-    script.send(1, "INCR n;MULTI;SET a 1;SMEMBERS s;SET b 1;EXEC");
+    script.send(1, "INCR n;MULTI;SET a 1;XREAD STREAMS s 0;SET b 1;EXEC");
     script.lose_link(1);
     script.pass(5);
     script.reply(1, "+OK");

@@ -3,8 +3,8 @@
 use std::sync::Arc;
 
 use pontoon_kv::{
-    Applied, Change, ClusterTime, Command, Entry, Index, Members, NodeId, Outcome, Refusal, Reply, Seq,
-    SessionId, Slot, Term, WaitKey, WriteId, WriteKind,
+    Applied, Change, ClusterTime, Command, Entry, Guard, Index, Members, NodeId, Outcome, Refusal, Reply,
+    Seq, SessionId, Slot, Term, WaitKey, WriteId, WriteKind,
 };
 
 use crate::{
@@ -26,6 +26,9 @@ pub enum Request {
     /// replica proposes the read in the log, after those writes, so the client needn't wait for
     /// their answers.
     LoggedRead(Command),
+    /// A logged read or a plain write that may be [deferred](Refusal::Deferred). A
+    /// [chained](Guard::Chained) one must be the next input after its client's previous request.
+    Guarded(Guard, Command),
     /// A plain write that takes data for a blocking command, such as `BLPOP`. The data is lost
     /// unless the client gets the reply. So once the write is proposed, it has no deadline until
     /// [`Input::ClientLeft`].
@@ -35,6 +38,7 @@ pub enum Request {
     /// server. The answer is about this request alone, not about others with the same id.
     ///
     /// The read of a `ONCE` is executed outside of the session, because reading twice is harmless.
+    /// A proxy's read is a [trial](Guard::Trial), unless it's quick.
     WithId(WriteId, Command),
     OpenSession {
         /// 63 random bits from the driver, so that the session's id can't be guessed.
@@ -61,6 +65,7 @@ impl Request {
         match self {
             Request::Plain(command)
             | Request::LoggedRead(command)
+            | Request::Guarded(_, command)
             | Request::Take(command)
             | Request::WithId(_, command) => Some(command),
             _ => None,

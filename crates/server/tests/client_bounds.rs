@@ -192,7 +192,7 @@ async fn take_all_permits(server: &Server) -> [(Client, pontoon_replica::Ticket)
 #[tokio::test]
 async fn requests_behind_a_timeout_are_refused_with_it() {
     let (server, mut client) = server_and_client().await;
-    let (get, set) = (frame(&["MGET", "k", "k"]), frame(&["SET", "k", "v"]));
+    let (get, set) = (frame(&["KEYS", "pattern*"]), frame(&["SET", "k", "v"]));
     for (timeout, error) in [
         (Answer::NotExecuted(NotExecuted::NoMajority), "-NOREPLICAS not executed"),
         (Answer::Unknown(Unknown::TimedOut), "-UNKNOWN"),
@@ -347,7 +347,7 @@ async fn a_higher_limit_of_this_server_is_left_to_the_machine() {
 #[tokio::test]
 async fn a_half_closed_client_gets_all_replies() {
     let server = Server::start().await;
-    let mut client = server.send("SET k 1\r\nMGET k k\r\nPING\r\n*1\r\n$4\r\nPI").await;
+    let mut client = server.send("SET k 1\r\nKEYS k\r\nPING\r\n*1\r\n$4\r\nPI").await;
     client.stream.shutdown().await.expect("half of it can be closed");
     server.answer_next(Reply::Ok).await;
     server.answer_next(Reply::Bytes("1".into())).await;
@@ -380,7 +380,7 @@ async fn a_stopping_server_answers_only_requests_in_flight() {
     let server = Server::start().await;
     let (mut idle, mut client) = (server.connect().await, server.connect().await);
     idle.ask(&["PING"], "+PONG\r\n").await;
-    client.send("SET k 1\r\nMGET k k\r\nPING\r\n").await;
+    client.send("SET k 1\r\nKEYS k\r\nPING\r\n").await;
     let batch = server.next().await;
     server.stop.send(true).expect("the server runs");
     idle.expect_closed().await;

@@ -6,8 +6,8 @@
 use std::{collections::BTreeMap, num::NonZero};
 
 use bytes::BytesMut;
-use pontoon_kv::{Command, Seq, SessionId};
-use pontoon_replica::{Answer, Request};
+use pontoon_kv::{Command, Guard, Refusal, Seq, SessionId};
+use pontoon_replica::{Answer, NotExecuted, Request};
 use pontoon_resp::{Protocol, Reply};
 use pontoon_server::core::{Inbox, reactor::Network};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -36,7 +36,8 @@ async fn replies_leave_in_the_order_of_their_requests() {
 }
 
 /// Sends a pipeline, answers each batch that it submits with `reply`, and returns the batches. In a
-/// batch, `W` is a write, `L` a logged read, and `R` another read.
+/// batch, `W` is a write, `L` a logged read, `T` a trial read, `C` a chained request, and `R`
+/// another read.
 async fn batches(server: &Server, client: &mut Client, pipeline: &[&str], reply: &str) -> Vec<String> {
     client.send(pipeline.join("\r\n") + "\r\n").await;
     let mut batches = Vec::<String>::new();
@@ -49,6 +50,8 @@ async fn batches(server: &Server, client: &mut Client, pipeline: &[&str], reply:
         }
         let letter = |request: &Request| match request {
             Request::LoggedRead(_) => 'L',
+            Request::Guarded(Guard::Trial, _) => 'T',
+            Request::Guarded(..) => 'C',
             request if command_of(request).is_read() => 'R',
             _ => 'W',
         };
@@ -69,7 +72,7 @@ async fn reads_and_writes_keep_their_order_across_keys() {
         (&["GET count", "DEL lock"], &["R", "W"]),
         (&["GET a", "GET b", "SET c 1", "GET d", "SET e 1", "GET f"], &["RR", "WLWL"]),
         (&["SET a 1", "SET b 1", "KEYS *", "HGETALL c", "GET d"], &["WW", "RRR"]),
-        (&["SET a 1", "GET b", "HGETALL c", "SET d 1"], &["WL", "R", "W"]),
+        (&["SET a 1", "GET b", "HGETALL c", "SET d 1"], &["WLTC"]),
         (&["GET a", "PUBLISH channel text"], &["R", "W"]),
     ];
     for (pipeline, expected) in cases {
@@ -78,10 +81,29 @@ async fn reads_and_writes_keep_their_order_across_keys() {
 }
 
 #[tokio::test]
-async fn a_read_that_may_be_large_never_goes_through_the_log() {
+async fn a_chain_takes_only_small_requests() {
     let (server, mut client) = server_and_client().await;
-    let pipeline = ["HSET a f v", "HGETALL b"].repeat(8);
-    assert_eq!(batches(&server, &mut client, &pipeline, "x").await, ["W", "R"].repeat(8));
+    let large = format!("SET k {}", "v".repeat(4 << 10));
+    for (last, letter) in [(&large[..], "W"), ("LPOP k 33", "W"), ("KEYS *", "R")] {
+        let pipeline = ["DEL a", "HGETALL b", "DEL a", "HGETALL b", last];
+        assert_eq!(batches(&server, &mut client, &pipeline, "x").await, ["WTCC", letter]);
+    }
+}
+
+#[tokio::test]
+async fn a_refused_read_ends_the_writes_that_it_has_deferred() {
+    let server = Server::start().await;
+    let mut client = server.send("DEL a\r\nHGETALL b\r\nDEL b\r\n").await;
+    let batch = server.next_requests(3).await;
+    server.answer(batch[0].0, Reply::Ok);
+    let deferred = Answer::NotExecuted(NotExecuted::Refused(Refusal::Deferred));
+    server.core.answer(vec![(batch[1].0, deferred.clone()), (batch[2].0, deferred)]);
+    assert_eq!(server.next().await, [(batch[1].0, Request::Plain(command("HGETALL b")))]);
+    server.core.answer(vec![(batch[1].0, Answer::NotExecuted(NotExecuted::TimedOut))]);
+    for line in ["+OK", "-NOTREADY not executed", "-NOREPLICAS not executed"] {
+        client.expect_line(line).await;
+    }
+    server.assert_nothing_submitted();
 }
 
 #[tokio::test]

@@ -41,6 +41,7 @@ async fn only_an_error_about_the_attempt_is_a_notice() {
         (NotExecuted::Refused(Refusal::SessionUnknown), Cause::SessionExpired),
         (NotExecuted::Refused(Refusal::OutsideWindow), Cause::OutsideWindow),
         (NotExecuted::Refused(Refusal::Stale), Cause::Overtaken),
+        (NotExecuted::Refused(Refusal::Deferred), Cause::Deferred),
     ] {
         let mut link = server.connect_proxy().await;
         link.send("PROXY WRITE 7 1 1 INCR n\r\n").await;

@@ -2,9 +2,9 @@
 
 use bytes::Bytes;
 use pontoon_kv::{
-    Addresses, Applied, CallId, Change, ClusterMode, ClusterTime, Command, Entry, FolderId, ForSplit, Index,
-    Levels, Limits, Machine, NodeId, Outcome, Proposal, Proposals, Seq, SessionKind, Slot, SplitStep, Term,
-    verify,
+    Addresses, Applied, CallId, Change, ClusterMode, ClusterTime, Command, Entry, FolderId, ForSplit, Guard,
+    Index, Levels, Limits, Machine, NodeId, Outcome, Proposal, Proposals, Seq, SessionKind, Slot, SplitStep,
+    Term, verify,
 };
 use pontoon_storage::StateStore;
 
@@ -46,7 +46,15 @@ fn a_split_frees_the_space_of_the_other_half() {
             let command = Command::set(format!("key{}", seq.0), rng.bytes(value_bytes));
             apply(
                 &mut machine,
-                &[Proposal::Server { session, seq, ack: seq, attempt: 1, write_id: None, command }],
+                &[Proposal::Server {
+                    session,
+                    seq,
+                    ack: seq,
+                    attempt: 1,
+                    guard: Guard::None,
+                    write_id: None,
+                    command,
+                }],
             );
         }
         machine.store().handle().request_flush();

@@ -14,8 +14,8 @@ use pontoon_connection::{
     tracking::{Recipient, Tracking},
 };
 use pontoon_kv::{
-    Applied, CallId, ClusterTime, Command, Database, Entry, GroupId, Index, Limits, Machine, NodeId, Outcome,
-    Proposal, Proposals, ProposalsBuilder, Seq, SessionId, SessionKind, Term,
+    Applied, CallId, ClusterTime, Command, Database, Entry, GroupId, Guard, Index, Limits, Machine, NodeId,
+    Outcome, Proposal, Proposals, ProposalsBuilder, Seq, SessionId, SessionKind, Term,
 };
 use pontoon_replica::{Answer, Request};
 use pontoon_resp::{Parsed, Protocol, RequestLimits, RequestParser, Sink};
@@ -96,7 +96,7 @@ impl Server {
             for (number, request) in connection.host.submitted.drain(..) {
                 match request {
                     Request::Plain(command) if command.is_read() => reads.push(((client, number), command)),
-                    Request::Plain(command) | Request::LoggedRead(command) => {
+                    Request::Plain(command) | Request::LoggedRead(command) | Request::Guarded(_, command) => {
                         writes.push(((client, number), command));
                     }
                     request => panic!("no workload makes this request: {request:?}"),
@@ -138,6 +138,7 @@ impl Server {
                 seq: self.last_seq,
                 ack,
                 attempt: 1,
+                guard: Guard::None,
                 write_id: None,
                 command,
             });

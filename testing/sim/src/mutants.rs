@@ -43,6 +43,7 @@ pub const CASES: &[(Mutant, Test, u64)] = &[
     (HeartbeatCommitsAll, Test::Seeds, 200),
     (UnknownIsNotExecuted, Test::Seeds, 20),
     (PipelineOrderedByKey, Test::Applications, 20),
+    (WriteOvertakesDeferredRead, Test::Applications, 20),
     (PopHasDeadline, Test::Applications, 100),
     (ClosesDuringPop, Test::Applications, 20),
     (ProxyForgetsWatch, Test::Proxy, 20),

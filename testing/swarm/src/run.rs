@@ -8,7 +8,7 @@ use std::{collections::VecDeque, env, iter, ops::Range, slice, sync::Mutex, thre
 use bytes::Bytes;
 use pontoon_kv::{
     Addresses, Applied, CallId, Change, ClusterTime, Command, CommandError, Database, Entry, FolderId,
-    ForSplit, Index, Levels, Limits, Machine, MemStore, NodeId, Outcome, Proposal, Proposals, Reader,
+    ForSplit, Guard, Index, Levels, Limits, Machine, MemStore, NodeId, Outcome, Proposal, Proposals, Reader,
     Refusal, Reply, Seq, SessionId, SessionKind, Slot, SplitStep, Store, Term, Unanswered, read, read_record,
     sole_key, state_hash, verify,
 };
@@ -230,8 +230,15 @@ impl Run {
     fn write(&mut self, command: &Command) -> Reply {
         self.writes += 1;
         let (session, seq) = (self.session, Seq(self.writes));
-        let proposal =
-            Proposal::Server { session, seq, ack: seq, attempt: 1, write_id: None, command: command.clone() };
+        let proposal = Proposal::Server {
+            session,
+            seq,
+            ack: seq,
+            attempt: 1,
+            guard: Guard::None,
+            write_id: None,
+            command: command.clone(),
+        };
         match self.apply(&[proposal]) {
             Some(Outcome::Reply(reply)) => reply,
             // `Machine::read` has the same reply.

@@ -31,6 +31,12 @@ pub trait Host {
     /// exactly one answer for each to [`on_answer`](super::ConnectionMachine::on_answer).
     fn submit(&mut self, number: u32, request: Request);
 
+    /// Whether the core will get the next request right behind the latest one, with no request of
+    /// another client between them. That needn't hold for one of [`crate::UNCHAINED_BYTES`].
+    fn has_batch(&self) -> bool {
+        false
+    }
+
     /// The buffer for encoded replies.
     fn output(&mut self) -> &mut impl Sink;
 

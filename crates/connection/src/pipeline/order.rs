@@ -8,25 +8,44 @@
 //! A mixed pipeline would change paths at each request. Therefore a quick read behind a write
 //! becomes a [`Request::LoggedRead`], and stays on the path of the writes. Requests with `ONCE`
 //! have no order.
+//!
+//! A read whose cost depends on the data, such as `HGETALL`, follows as a [trial](Guard::Trial).
+//! It begins a **chain**: the requests behind it are executed only if it was. The core must get a
+//! chain all at once, so requests that come later wait for its answers.
 
 use pontoon_kv::{
-    Command,
+    Command, Guard,
     mutants::{Mutant, planted},
-    registry::FAST,
 };
 use pontoon_replica::Request;
 
-/// Maximum number of arguments of a quick read.
-const QUICK_ARGUMENTS_MAX: usize = 8;
+use super::WRITE_VALUES_MAX;
+
+/// A request of this many bytes is never in a chain. So a driver may hold back such a write.
+pub const UNCHAINED_BYTES: u64 = 4 << 10;
+/// A chain ends once its requests have this size. It must fit into one log entry.
+const CHAIN_BYTES_MAX: u64 = 64 << 10;
 
 /// Counts a connection's requests in flight.
 ///
-/// Invariant: while there are `reads`, there are no `writes` and no `logged_reads`.
+/// Invariant: while there are `reads`, the other counts are 0.
 #[derive(Debug, Default)]
 pub(crate) struct Order {
     writes: u32,
     logged_reads: u32,
     reads: u32,
+    chained: u32,
+    /// Size of all requests of the latest chain.
+    chain_bytes: u64,
+}
+
+/// The part that a connection's next request may have in a chain.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Chaining {
+    Never,
+    Begin,
+    /// The core will get the request together with the one before it.
+    BeginOrContinue,
 }
 
 /// The way in which a request is ordered.
@@ -38,13 +57,20 @@ pub(crate) enum Access {
     LoggedRead,
     /// A read that waits for a read index.
     Read,
+    /// A read or a write in a chain.
+    Guarded(Guard),
 }
 
 impl Order {
     /// Returns how a request can be submitted now, or `None` if it must wait for earlier requests.
-    pub(crate) fn access(&self, request: &Request) -> Option<Access> {
+    pub(crate) fn access(&self, request: &Request, chaining: impl FnOnce() -> Chaining) -> Option<Access> {
+        if self.chained > 0 {
+            let is_open = self.chain_bytes < CHAIN_BYTES_MAX && chaining() == Chaining::BeginOrContinue;
+            let continues = is_open && matches!(request, Request::Plain(command) if fits_chain(command));
+            return continues.then_some(Access::Guarded(Guard::Chained));
+        }
         match request {
-            Request::Plain(command) if command.is_read() => self.read_access(command),
+            Request::Plain(command) if command.is_read() => self.read_access(command, chaining),
             Request::WithId(..) if request.is_once() => Some(Access::Unordered),
             Request::Plain(_) | Request::WithId(..) => (self.reads == 0).then_some(Access::Write),
             Request::LoggedRead(_) => (self.reads == 0).then_some(Access::LoggedRead),
@@ -52,19 +78,23 @@ impl Order {
         }
     }
 
-    fn read_access(&self, command: &Command) -> Option<Access> {
+    fn read_access(&self, command: &Command, chaining: impl FnOnce() -> Chaining) -> Option<Access> {
         if self.writes == 0 || planted(Mutant::PipelineOrderedByKey) {
             // If this read followed the logged reads into the log, one write could send an endless
             // stream of reads there.
             return (self.logged_reads == 0).then_some(Access::Read);
         }
-        // All servers execute a logged read, with the limits of a write. So a read whose cost
-        // depends on the data, such as `HGETALL`, waits instead.
-        is_quick(command).then_some(Access::LoggedRead)
+        if command.is_quick() {
+            return Some(Access::LoggedRead);
+        }
+        (fits_chain(command) && chaining() != Chaining::Never).then_some(Access::Guarded(Guard::Trial))
     }
 
-    /// Counts a request that was submitted.
-    pub(crate) fn enter(&mut self, access: Access) {
+    /// Counts a request of this size that was submitted.
+    pub(crate) fn enter(&mut self, access: Access, bytes: u64) {
+        if let Access::Guarded(guard) = access {
+            self.chain_bytes = bytes + if guard == Guard::Chained { self.chain_bytes } else { 0 };
+        }
         if let Some(count) = self.count(access) {
             *count += 1;
         }
@@ -83,11 +113,13 @@ impl Order {
             Access::Write => Some(&mut self.writes),
             Access::LoggedRead => Some(&mut self.logged_reads),
             Access::Read => Some(&mut self.reads),
+            Access::Guarded(_) => Some(&mut self.chained),
         }
     }
 }
 
-/// Whether a read is cheap, whatever the data is.
-pub fn is_quick(read: &Command) -> bool {
-    read.spec().has(FAST) && read.args().len() <= QUICK_ARGUMENTS_MAX && read.only_key().is_some()
+fn fits_chain(command: &Command) -> bool {
+    let is_bounded =
+        if command.is_read() { command.is_triable() } else { command.values() <= WRITE_VALUES_MAX };
+    is_bounded && command.bytes() < UNCHAINED_BYTES
 }

@@ -7,7 +7,7 @@ use super::{in_flight_limit::REQUESTS_MAX, *};
 
 fn submit(pipeline: &mut Pipeline, command: Command) -> u32 {
     let request = Request::Plain(command);
-    let access = pipeline.access(&request).expect("the request needn't wait");
+    let access = pipeline.access(&request, || Chaining::Never).expect("the request needn't wait");
     pipeline.submit(request, access, Some(Protocol::Resp2), RequestTimer::new(get().spec(), Vec::new())).0
 }
 
@@ -136,4 +136,21 @@ fn request_numbers_wrap_around() {
     let mut out = BytesMut::new();
     pipeline.encode(&mut out);
     assert_eq!(&out[..], b":1\r\n:2\r\n");
+}
+
+#[test]
+fn a_finished_reply_may_stand_between_postponed_reads() {
+    let mut pipeline = Pipeline::default();
+    let first = submit(&mut pipeline, get());
+    pipeline.complete(Reply::Ok, Some(Protocol::Resp2));
+    let numbers = [first, submit(&mut pipeline, get())];
+    for number in numbers {
+        pipeline.answer(number, Answer::NotExecuted(NotExecuted::Postponed), wording);
+    }
+    for number in numbers {
+        assert_eq!(resume(&mut pipeline, REPLY_BYTES_MAX - 1), [(number, Request::Plain(get()))]);
+        pipeline.answer(number, Answer::Reply(Reply::Nil), wording);
+        pipeline.encode(&mut BytesMut::new());
+    }
+    assert!(pipeline.is_empty());
 }

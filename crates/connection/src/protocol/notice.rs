@@ -56,6 +56,9 @@ pub enum Cause {
     /// Another shard owns the slot, and the error names one of its servers. A write's session has
     /// answered first, so no attempt was or will be executed in this shard.
     Moved,
+    /// A numbered read is too large for the log. The session has executed no later number, and
+    /// executes none until this one is acknowledged.
+    Deferred,
 }
 
 /// A server's report about itself.
@@ -90,13 +93,14 @@ pub enum Role {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct UnknownNotice;
 
-const CAUSES: [(Cause, &str); 6] = [
+const CAUSES: [(Cause, &str); 7] = [
     (Cause::Unavailable, "unavailable"),
     (Cause::Rejected, "rejected"),
     (Cause::SessionExpired, "session-expired"),
     (Cause::OutsideWindow, "outside-window"),
     (Cause::Overtaken, "overtaken"),
     (Cause::Moved, "moved"),
+    (Cause::Deferred, "deferred"),
 ];
 
 const ROLES: [(Role, &str); 4] = [

@@ -5,8 +5,8 @@ use std::iter;
 use bytes::Bytes;
 
 use crate::{
-    CallId, Change, ClusterTime, Command, Entry, Index, Limits, NodeId, Proposal, Proposals, Seq, SessionId,
-    SessionKind, Term, WriteId, WriteKind,
+    CallId, Change, ClusterTime, Command, Entry, Guard, Index, Limits, NodeId, Proposal, Proposals, Seq,
+    SessionId, SessionKind, Term, WriteId, WriteKind,
 };
 
 /// Limits so small that short logs reach them. The first entry of a log sets them.
@@ -143,7 +143,15 @@ impl<'a> SessionLog<'a> {
             (SessionKind::Client, false) | (SessionKind::Server, true) => {
                 self.once(id, WriteId { session, seq, ack, kind: WriteKind::Unordered }, command)
             }
-            _ => Proposal::Server { session, seq, ack, attempt, write_id: self.write_id(), command },
+            _ => Proposal::Server {
+                session,
+                seq,
+                ack,
+                attempt,
+                guard: Guard::None,
+                write_id: self.write_id(),
+                command,
+            },
         }
     }
 
@@ -162,7 +170,15 @@ impl<'a> SessionLog<'a> {
         let Some((session, _, last)) = newest else { return self.open(id, SessionKind::Server) };
         *last += 1;
         let seq = Seq(*last);
-        Proposal::Server { session: *session, seq, ack: seq, attempt: 0, write_id: Some(write_id), command }
+        Proposal::Server {
+            session: *session,
+            seq,
+            ack: seq,
+            attempt: 0,
+            guard: Guard::None,
+            write_id: Some(write_id),
+            command,
+        }
     }
 
     /// Sometimes draws the id of a proxy's write, in a session of any kind.

@@ -4,14 +4,15 @@ use std::sync::Arc;
 
 use super::{
     applying::{Applying, applying},
+    guard::try_read,
     proposal::Proposals,
     session::{Sessions, Use},
     slow_steps::{SlowSteps, is_slow},
     system,
 };
 use crate::{
-    Applied, ClusterTime, Command, ConfState, Database, DecodeError, Entry, Levels, Limits, Members, Outcome,
-    Proposal, Refusal, Reply, SessionId, StoreError, WaitKey, WriteId, WriteKind,
+    Applied, ClusterTime, Command, ConfState, Database, DecodeError, Entry, Guard, Levels, Limits, Members,
+    Outcome, Proposal, Refusal, Reply, Seq, SessionId, StoreError, WaitKey, WriteId, WriteKind,
     data::{
         databases::Databases,
         expiry::{Expiry, RECORDS_PER_KEY},
@@ -32,6 +33,8 @@ const ENTRY_WEIGHT_MAX: u64 = 1 << 17;
 
 /// Number of proposals whose head records are loaded into the processor's cache together.
 const PRELOADED_PROPOSALS: usize = 32;
+
+const DEFERRED: Outcome = Outcome::IdRefused(Refusal::Deferred);
 
 fn only_key(proposal: &Proposal) -> Option<(Database, &[u8])> {
     let Proposal::Server { command, .. } = proposal else { return None };
@@ -69,6 +72,8 @@ pub(crate) struct EntryApplier<'a, 's> {
     pub(super) reply_steps: u64,
     /// Weight of the batch at which the entry is full.
     pub(super) weight_end: u64,
+    /// The request that may be [chained](Guard::Chained) to the latest executed one of this entry.
+    pub(super) chain: Option<(SessionId, Seq)>,
 }
 
 impl EntryApplier<'_, '_> {
@@ -99,6 +104,7 @@ impl EntryApplier<'_, '_> {
         let elapsed_ms = self.applied.clock.0 - before.0;
         self.state.begin(entry.index, self.applied.clock);
         self.value_bytes = 0;
+        self.chain = None;
         self.weight_end = self.weight() + ENTRY_WEIGHT_MAX;
         // An outage counts as at most half of the sessions' time to live, because clients can't
         // keep a session alive while the cluster is down.
@@ -199,6 +205,7 @@ impl EntryApplier<'_, '_> {
     fn write(
         &mut self,
         command: &Command,
+        guard: Guard,
         write_id: Option<WriteId>,
         wanted: bool,
     ) -> Result<Outcome, StoreError> {
@@ -207,8 +214,11 @@ impl EntryApplier<'_, '_> {
         // All replicas record the reply to a write with an id.
         let mut budget = Budget::new(limits.write_reply_bytes_max(), wanted || write_id.is_some());
         let mut execute = |state: &mut _| {
-            let reply = execute(state, command, limits, &mut budget)?;
-            Ok(if let SlotUse::Foreign(slot) = budget.slots { moved(slot) } else { Outcome::Reply(reply) })
+            let outcome = match guard != Guard::None && command.is_read() {
+                true => try_read(state, command, limits, &mut budget)?.map_or(DEFERRED, Outcome::Reply),
+                false => Outcome::Reply(execute(state, command, limits, &mut budget)?),
+            };
+            Ok(if let SlotUse::Foreign(slot) = budget.slots { moved(slot) } else { outcome })
         };
         let outcome = match write_id {
             Some(write_id) => self.sessions.with_id(write_id, now, self.state, execute)?,
@@ -252,11 +262,18 @@ impl EntryApplier<'_, '_> {
             }
             Proposal::KeepAlive { kind, session, .. } => Ok(self.sessions.keep_alive(session, kind, now)),
             Proposal::Close { kind, session, .. } => Ok(self.sessions.close(session, kind, self.state)),
-            Proposal::Server { session, seq, ack, attempt, write_id, ref command } => {
+            Proposal::Server { session, seq, ack, attempt, guard, write_id, ref command } => {
                 if let Err(refusal) = self.sessions.server(Use { session, seq, ack, now }, attempt) {
                     return Ok(Outcome::Refused(refusal));
                 }
-                self.write(command, write_id, wanted)
+                if guard == Guard::Chained && self.chain != Some((session, seq)) {
+                    return Ok(DEFERRED);
+                }
+                let outcome = self.write(command, guard, write_id, wanted);
+                if guard != Guard::None && matches!(outcome, Ok(Outcome::Reply(_))) {
+                    self.chain = Some((session, Seq(seq.0 + 1)));
+                }
+                outcome
             }
             Proposal::Admin { ref change, .. } => {
                 let outcome = system::change(change, self.members, self.users, self.applied, self.state)?;

@@ -149,7 +149,15 @@ mod tests {
         let once = |seq, command| {
             let (seq, ack) = (Seq(seq), Seq(1));
             let write_id = Some(WriteId { session, seq, ack, kind: WriteKind::Unordered });
-            Proposal::Server { session: server, seq, ack, attempt: 0, write_id, command }
+            Proposal::Server {
+                session: server,
+                seq,
+                ack,
+                attempt: 0,
+                guard: crate::Guard::None,
+                write_id,
+                command,
+            }
         };
         apply(&mut machine, once(1, Command::set("k", vec![b'v'; 10_000])));
         // The session stores this long reply in chunks.

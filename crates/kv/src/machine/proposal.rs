@@ -9,8 +9,8 @@ use pontoon_resp::cluster::Slot;
 pub use self::payload::{Proposals, ProposalsBuilder, Proposer};
 use crate::{
     Addresses, ArchiveRecord, ClockState, ClusterId, ClusterTime, Command, ConfState, DecodeError,
-    FeatureLevel, FolderId, ForSplit, Index, Levels, NodeId, Reply, Seq, SessionId, Shard, SplitRefusal,
-    SplitStep, Term,
+    FeatureLevel, FolderId, ForSplit, Guard, Index, Levels, NodeId, Reply, Seq, SessionId, Shard,
+    SplitRefusal, SplitStep, Term,
     exec::acl::{UserChange, UserId},
 };
 
@@ -105,6 +105,7 @@ pub enum Proposal {
         seq: Seq,
         ack: Seq,
         attempt: u32,
+        guard: Guard,
         write_id: Option<WriteId>,
         command: Command,
     },
@@ -200,9 +201,10 @@ pub enum Outcome {
     Done,
     /// This copy of the request wasn't executed. Another copy may have been.
     Refused(Refusal),
-    /// The server's session has accepted the write, but its slot has `Moved`, or the client's
-    /// session of its [`WriteId`] has refused it: `SessionUnknown`, `Stale` or `OutsideWindow`. No
-    /// copy of this proposal is ever executed. Another proposal with the same id may have been.
+    /// The server's session has accepted the write, but it's `Deferred`, its slot has `Moved`, or
+    /// the client's session of its [`WriteId`] has refused it: `SessionUnknown`, `Stale` or
+    /// `OutsideWindow`. No copy of this proposal is ever executed. Another proposal with the same
+    /// id may have been.
     IdRefused(Refusal),
 }
 
@@ -228,6 +230,9 @@ pub enum Refusal {
         /// Value of `attempt` in the refused [`Proposal::Server`].
         attempt: u32,
     },
+    /// The request's [`Guard`] doesn't hold. Its sender submits it again without one.
+    #[error("the request is a read that is too large for the log, or follows one")]
+    Deferred,
     /// Another shard owns the request's slot. If the request has an id whose session is open, this
     /// shard has never executed it.
     #[error("another shard owns slot {0}")]

@@ -37,12 +37,14 @@
 //! other writes. The client's session of the id recognizes the client's repetitions, to any
 //! server. This is the only way into a client's session, for `ONCE` and for a proxy.
 //!
-//! A proxy's writes are [ordered](WriteKind::Ordered). Unless seq is recorded, two rules come
+//! A proxy's writes are [ordered](WriteKind::Ordered). Unless seq is recorded, three rules come
 //! before those of a client's session. With them, the writes of a connection take effect in order
 //! or never:
 //!
 //! 1. A higher seq is recorded: `Stale`.
 //! 2. `after` is neither recorded nor acknowledged: `OutsideWindow`.
+//! 3. The last record is that of a [deferred](crate::Guard) read, and isn't acknowledged:
+//!    `OutsideWindow`. That record also keeps a late copy of the read from succeeding.
 //!
 //! If the client's session refuses the write, the outcome is
 //! [`IdRefused`](crate::Outcome::IdRefused). The server's session has accepted the write by
@@ -152,6 +154,8 @@ enum Recorded {
     /// An encoded reply. Decoded, it could take 40 times as much memory.
     Small(Box<Bytes>),
     Chunked(Box<Chunked>),
+    /// The request was a trial read that has exceeded its budget.
+    Deferred,
 }
 
 /// A session's decision about a request.
@@ -172,7 +176,10 @@ impl Client {
             return Verdict::Refused(Refusal::Stale);
         }
         if let Ok(at) = self.position(seq) {
-            return Verdict::Recorded(&self.records[at].reply);
+            return match &self.records[at].reply {
+                Recorded::Deferred => Verdict::Refused(Refusal::Deferred),
+                reply => Verdict::Recorded(reply),
+            };
         }
         if seq.0 >= self.floor.max(ack).0.saturating_add(u64::from(self.window)) {
             return Verdict::Refused(Refusal::OutsideWindow);
@@ -193,9 +200,11 @@ impl Client {
         let (WriteKind::Ordered { after } | WriteKind::Attempt { after }) = write_id.kind else {
             return Ok(());
         };
+        let holds = |last: &Record| matches!(last.reply, Recorded::Deferred) && last.seq >= write_id.ack;
         match self.position(write_id.seq) {
             Ok(_) => Ok(()),
             Err(at) if at < self.records.len() => Err(Refusal::Stale),
+            Err(_) if self.records.back().is_some_and(holds) => Err(Refusal::OutsideWindow),
             Err(_) if after < self.floor.max(write_id.ack) || self.position(after).is_ok() => Ok(()),
             Err(_) => Err(Refusal::OutsideWindow),
         }
@@ -313,6 +322,7 @@ impl Recorded {
             Recorded::Ok => Ok(Reply::Ok),
             Recorded::Nil => Ok(Reply::Nil),
             Recorded::Integer(n) => Ok(Reply::Integer(*n)),
+            Recorded::Deferred => unreachable!("a copy of a deferred read is refused"),
             Recorded::Small(form) => decode(form),
             Recorded::Chunked(chunked) => {
                 let form = chunked.read(reader, 0..chunked.len)?;

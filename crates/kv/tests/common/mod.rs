@@ -8,7 +8,7 @@ use std::{
 
 use bytes::Bytes;
 use pontoon_kv::{
-    Applied, CallId, Change, ClusterTime, Command, ConfState, Database, Entry, Index, Limits, Machine,
+    Applied, CallId, Change, ClusterTime, Command, ConfState, Database, Entry, Guard, Index, Limits, Machine,
     MemStore, NodeId, Outcome, Proposal, Proposals, Reader, Refusal, Reply, Seq, SessionId, SessionKind,
     Store, StoreError, Term, WriteBatch, WriteId, WriteKind,
 };
@@ -227,7 +227,15 @@ pub fn write_id(session: SessionId, seq: u64, ack: u64) -> WriteId {
 
 /// A write with an id, as request `seq` of a server's session.
 pub fn with_id(session: SessionId, seq: u64, write_id: WriteId, command: Command) -> Proposal {
-    Proposal::Server { session, seq: Seq(seq), ack: Seq(1), attempt: 1, write_id: Some(write_id), command }
+    Proposal::Server {
+        session,
+        seq: Seq(seq),
+        ack: Seq(1),
+        attempt: 1,
+        guard: Guard::None,
+        write_id: Some(write_id),
+        command,
+    }
 }
 
 /// The proposals of the entry at `index`: a server opens its session, proposes these writes, and
@@ -247,7 +255,15 @@ pub fn plain(session: SessionId, seq: u64, command: Command) -> Proposal {
 }
 
 pub fn server_request(session: SessionId, seq: u64, ack: u64, attempt: u32, command: Command) -> Proposal {
-    Proposal::Server { session, seq: Seq(seq), ack: Seq(ack), attempt, write_id: None, command }
+    Proposal::Server {
+        session,
+        seq: Seq(seq),
+        ack: Seq(ack),
+        attempt,
+        guard: Guard::None,
+        write_id: None,
+        command,
+    }
 }
 
 pub fn opening(kind: SessionKind) -> Proposal {

@@ -15,8 +15,8 @@ use super::{
 const REQUESTS_MAX: usize = 1024;
 const REQUEST_BYTES_MAX: usize = 16 << 20;
 
-/// Number of requests behind a quick read among which a write makes it worth a number.
-const LOOKAHEAD: usize = 16;
+/// Number of requests behind a read among which a write makes it worth a number.
+const LOOKAHEAD: usize = 32;
 
 /// Invariants:
 ///
@@ -110,15 +110,32 @@ impl Queue {
     }
 
     /// Returns the next request, unless it must wait for replies. `has_writes_in_flight` says
-    /// whether the session has unanswered numbers.
-    pub(super) fn next(&self, has_writes_in_flight: bool) -> Option<(&PendingRequest, Dispatch)> {
+    /// whether the session has unanswered numbers, and `may_try` whether a trial read may get one.
+    pub(super) fn next(
+        &self,
+        has_writes_in_flight: bool,
+        may_try: impl FnOnce() -> bool,
+    ) -> Option<(&PendingRequest, Dispatch)> {
         let request = self.requests.get(self.sent)?;
         // Behind another request, a blocking command would share that request's deadline.
         if self.sent > 0 && (request.is_alone() || self.requests[0].is_alone()) {
             return None;
         }
+        // The requests behind a deferred read are sent again.
+        let is_trial = |earlier: &PendingRequest| earlier.kind == Kind::TrialRead && earlier.seq.is_some();
+        if request.kind == Kind::OfServer
+            && has_writes_in_flight
+            && !request.is_retryable()
+            && self.in_flight().any(is_trial)
+        {
+            return None;
+        }
+        let may_be_logged = match request.kind {
+            Kind::TrialRead => matches!(request.scope, Scope::One) && may_try(),
+            kind => kind == Kind::QuickRead,
+        };
         let is_new_write = |later: &PendingRequest| later.kind.writes() && later.seq.is_none();
-        let is_between_writes = request.kind == Kind::QuickRead
+        let is_between_writes = may_be_logged
             && self.reads == 0
             && has_writes_in_flight
             && self.requests.range(self.sent..).take(LOOKAHEAD).any(is_new_write);

@@ -21,6 +21,9 @@ use crate::Router;
 const OVERTAKEN: Bytes =
     Bytes::from_static(b"-NOTREADY not executed: a later write of the connection came first\r\n");
 
+/// After a deferred read, the relay numbers no trial reads for this long.
+const TRIAL_PAUSE: Duration = Duration::from_secs(10);
+
 impl Relay {
     pub(super) fn receive_replies(&mut self, now: Duration, router: &mut Router) {
         while let Some(received) = self.lane.receive(now, router) {
@@ -150,6 +153,7 @@ impl Relay {
                 Some(Moved { slot, .. }) => self.on_moved(slot, now, router),
                 None => self.drop_link(now, |_, _| true),
             },
+            (Cause::Deferred, Some(_)) => self.on_deferred(now),
             (Cause::SessionExpired, Some(_)) => self.on_session_expired(now, router),
             (Cause::Overtaken, Some(_)) => self.on_reply(OVERTAKEN, now, router),
             // An earlier attempt may have been executed, and no attempt can tell.
@@ -191,6 +195,22 @@ impl Relay {
             requests.iter_mut().filter(|later| later.shard == shard).for_each(|later| later.seq = None);
             self.lane.session.acknowledge_all();
         }
+    }
+
+    /// Sends the first request again as a plain read, for which the later writes wait. Their
+    /// present numbers are never executed, because the session gets no acknowledgement among them.
+    fn on_deferred(&mut self, now: Duration) {
+        self.tries_from = now + TRIAL_PAUSE;
+        if let Some(stream) = self.lane.link.stream_mut() {
+            stream.failures = 0;
+        }
+        // The server may have executed later requests that change the state of the link.
+        self.drop_link(now, |_, request| request.seq.is_none());
+        let shard = self.lane.shard;
+        for request in self.queue.unsent().iter_mut().filter(|request| request.shard == shard) {
+            request.seq = None;
+        }
+        self.lane.session.acknowledge_all();
     }
 
     fn restart_first(&mut self) {

@@ -3,7 +3,6 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use pontoon_connection::is_quick;
 use pontoon_kv::{
     Command, Database, Seq,
     registry::{self, BATCH, BLOCKING, CommandTree, READONLY, Spec, is_of_server},
@@ -51,6 +50,8 @@ pub(super) enum Kind {
     Read,
     /// A read that may get a number, so that later writes needn't wait for it.
     QuickRead,
+    /// Like `QuickRead`, but the shard may find it too large for its log, and defer it.
+    TrialRead,
     Write,
     /// A write that may wait for data, such as `BLPOP`.
     Pop,
@@ -96,7 +97,8 @@ impl Kind {
             (false, false) => Kind::Write,
             (false, true) => Kind::Pop,
             (true, true) => Kind::BlockingRead,
-            (true, false) if is_quick(&command) => Kind::QuickRead,
+            (true, false) if command.is_quick() => Kind::QuickRead,
+            (true, false) if command.is_triable() => Kind::TrialRead,
             (true, false) => Kind::Read,
         }
     }
@@ -199,7 +201,7 @@ impl PendingRequest {
     pub(super) fn delays_writes(&self) -> bool {
         match self.kind {
             Kind::Read | Kind::BlockingRead | Kind::OfServer | Kind::Unknown => true,
-            Kind::QuickRead => self.seq.is_none(),
+            Kind::QuickRead | Kind::TrialRead => self.seq.is_none(),
             Kind::Exec { has_write } => !has_write,
             Kind::Write | Kind::Pop | Kind::Multi | Kind::Own => false,
         }

@@ -2,8 +2,8 @@
 //! answer once the state machine has executed it.
 
 use pontoon_kv::{
-    CallId, Change, ClusterId, Command, Index, Outcome, Proposal, Proposer, Refusal, SessionKind, WaitKey,
-    WriteId, WriteKind,
+    CallId, Change, ClusterId, Command, Guard, Index, Outcome, Proposal, Proposer, Refusal, SessionKind,
+    WaitKey, WriteId, WriteKind,
 };
 use raft::eraftpb;
 
@@ -58,10 +58,14 @@ impl Replica {
                 return self.read_index.reads.push(ticket, command, deadline);
             }
             Request::Plain(command) | Request::LoggedRead(command) => {
-                return self.server_session.push(ticket, None, command, bytes, deadline);
+                return self.server_session.push(ticket, None, Guard::None, command, bytes, deadline);
+            }
+            Request::Guarded(guard, command) => {
+                return self.server_session.push(ticket, None, guard, command, bytes, deadline);
             }
             Request::WithId(write_id, command) => {
-                return self.server_session.push(ticket, Some(write_id), command, bytes, deadline);
+                let guard = if command.is_read() && !command.is_quick() { Guard::Trial } else { Guard::None };
+                return self.server_session.push(ticket, Some(write_id), guard, command, bytes, deadline);
             }
             // A removed member gets no more entries, so it wouldn't learn the outcome.
             Request::Take(_) if self.may_miss_entries() => {
@@ -69,7 +73,7 @@ impl Replica {
                 return self.answers.push((ticket, Answer::NotExecuted(refusal)));
             }
             Request::Take(command) => {
-                self.server_session.push(ticket, None, command, bytes, deadline);
+                self.server_session.push(ticket, None, Guard::None, command, bytes, deadline);
                 return self.server_session.set_needs_outcome(ticket, true);
             }
             Request::OpenSession { random } => Proposal::Open { call: self.call_id(), kind, random },
@@ -86,7 +90,7 @@ impl Replica {
         for (ticket, command) in reads {
             if let Some(deadline) = self.read_index.reads.take_executing(ticket) {
                 let bytes = command.bytes();
-                self.server_session.push(ticket, None, command, bytes, deadline);
+                self.server_session.push(ticket, None, Guard::None, command, bytes, deadline);
             }
         }
     }

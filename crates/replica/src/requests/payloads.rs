@@ -1,6 +1,6 @@
 //! Packs proposals into log entries.
 
-use pontoon_kv::{Proposal, Proposals, ProposalsBuilder, Proposer};
+use pontoon_kv::{Guard, Proposal, Proposals, ProposalsBuilder, Proposer};
 use raft::eraftpb;
 
 /// Log entries that are being filled with proposals, up to about `payload_bytes_max` in each.
@@ -19,12 +19,14 @@ impl Payloads {
     }
 
     /// Adds a proposal, or returns false if the entries have reached `bytes_max`. The last proposal
-    /// may exceed that limit by any amount.
+    /// may exceed that limit by any amount. So may a chain, which works only within an entry.
     pub(crate) fn push(&mut self, proposal: &Proposal) -> bool {
-        if self.bytes_left == 0 {
+        let is_chained = matches!(proposal, Proposal::Server { guard: Guard::Chained, .. });
+        if self.bytes_left == 0 && !is_chained {
             return false;
         }
-        if self.payload.bytes() >= self.payload_bytes_max || self.payload.len() == Proposals::PROPOSALS_MAX {
+        let is_full = self.payload.bytes() >= self.payload_bytes_max && !is_chained;
+        if is_full || self.payload.len() == Proposals::PROPOSALS_MAX {
             self.seal();
         }
         let before = self.payload.bytes();
@@ -66,6 +68,7 @@ mod tests {
             seq: Seq(1),
             ack: Seq(1),
             attempt: 0,
+            guard: Guard::None,
             write_id: None,
             command,
         };

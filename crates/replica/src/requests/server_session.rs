@@ -2,7 +2,7 @@
 
 use std::collections::VecDeque;
 
-use pontoon_kv::{CallId, Command, Outcome, Proposal, Refusal, Seq, SessionId, SessionKind, WriteId};
+use pontoon_kv::{CallId, Command, Guard, Outcome, Proposal, Refusal, Seq, SessionId, SessionKind, WriteId};
 
 use super::{Answers, GiveUp, RetryTimeout, Waiter};
 use crate::io::Ticket;
@@ -51,6 +51,7 @@ struct Write {
     /// The write's number in the session. 0: none yet.
     seq: u64,
     write_id: Option<WriteId>,
+    guard: Guard,
     command: Command,
     waiter: Waiter,
 }
@@ -133,6 +134,7 @@ impl ServerSession {
         &mut self,
         ticket: Ticket,
         write_id: Option<WriteId>,
+        guard: Guard,
         command: Command,
         bytes: u64,
         deadline: u64,
@@ -141,6 +143,7 @@ impl ServerSession {
         self.writes.push_back(Write {
             seq: 0,
             write_id,
+            guard,
             command,
             waiter: Waiter::new(ticket, bytes, deadline),
         });
@@ -175,6 +178,7 @@ impl ServerSession {
             seq: Seq(write.seq),
             ack,
             attempt,
+            guard: write.guard,
             write_id: write.write_id,
             command: write.command.clone(),
         })
@@ -327,7 +331,7 @@ mod tests {
     }
 
     fn push(session: &mut ServerSession, ticket: u64) {
-        session.push(Ticket(ticket), None, Command::incrby("k", 1), 1, 100 * ticket);
+        session.push(Ticket(ticket), None, Guard::None, Command::incrby("k", 1), 1, 100 * ticket);
     }
 
     /// Proposes all writes that are due. Returns seq, ack and attempt of each.
@@ -450,7 +454,7 @@ mod tests {
     #[test]
     fn a_request_ends_at_its_deadline_before_older_ones() {
         let (mut session, mut answers) = (session_with(1), Vec::new());
-        session.push(Ticket(2), None, Command::get("k"), 1, 50);
+        session.push(Ticket(2), None, Guard::None, Command::get("k"), 1, 50);
         push(&mut session, 3);
         propose(&mut session, 0);
         session.give_up(GiveUp::TimedOut { now: 50 }, &mut answers);

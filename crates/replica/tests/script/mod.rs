@@ -22,8 +22,8 @@ mod peers;
 
 use bytes::Bytes;
 use pontoon_kv::{
-    Applied, ClusterTime, Command, ConfState, Database, Entry, GroupId, Index, Machine, MemStore, NodeId,
-    Proposal, Proposals, Seq, SessionId, Term,
+    Applied, ClusterTime, Command, ConfState, Database, Entry, GroupId, Guard, Index, Machine, MemStore,
+    NodeId, Proposal, Proposals, Seq, SessionId, Term,
 };
 use pontoon_replica::{
     Answer, Config, HardState, Input, LogRead, Message, MessageKind, Output, Persist, Replica, Request,
@@ -84,7 +84,15 @@ pub fn once(session: SessionId, seq: u64, command: Command) -> Request {
 
 /// A write in the session of another server.
 pub fn write(session: SessionId, seq: u64, command: Command) -> Proposal {
-    Proposal::Server { session, seq: Seq(seq), ack: Seq(seq), attempt: 0, write_id: None, command }
+    Proposal::Server {
+        session,
+        seq: Seq(seq),
+        ack: Seq(seq),
+        attempt: 0,
+        guard: Guard::None,
+        write_id: None,
+        command,
+    }
 }
 
 impl Script {

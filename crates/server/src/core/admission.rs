@@ -24,6 +24,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 /// Minimum size of a write that needs a permit. A connection has at most 1,024 requests in flight,
 /// so its shorter writes take at most 4 MiB.
 const LARGE_WRITE_BYTES: u64 = 4 << 10;
+const _: () = assert!(LARGE_WRITE_BYTES >= pontoon_connection::UNCHAINED_BYTES, "no write of a chain waits");
 
 /// Maximum total size of the large writes that the core hasn't answered yet. In a cluster of three
 /// servers, that's up to 96 MiB. Disks that write 50 MiB/s of values need about two seconds for

@@ -385,6 +385,10 @@ impl ClientHandle {
         self.batch.push((ticket, request));
     }
 
+    pub(crate) fn has_batch(&self) -> bool {
+        !self.batch.is_empty()
+    }
+
     /// Submits the batch to the core, in order. Each request gets one answer, but the answers may
     /// arrive in another order. If the core refuses the batch, the error has all answers.
     pub(crate) fn submit(&mut self) -> Result<(), Vec<(u32, Answer)>> {

@@ -14,11 +14,11 @@ use std::{
 use bytes::{Buf, Bytes};
 use crossbeam_channel::Receiver;
 use pontoon_kv::{
-    Applied, CallId, ClusterTime, Command, Database, Entry, Index, Machine, MemStore, NodeId, Observer,
-    Outcome, Proposal, Proposals, Reply, Seq, SessionKind, Term, acl::Users,
+    Applied, CallId, ClusterTime, Command, Database, Entry, Guard, Index, Machine, MemStore, NodeId,
+    Observer, Outcome, Proposal, Proposals, Refusal, Reply, Seq, SessionKind, Term, acl::Users,
 };
 pub use pontoon_random::Rng;
-use pontoon_replica::{Answer, Request, Ticket};
+use pontoon_replica::{Answer, NotExecuted, Request, Ticket};
 use pontoon_server::{
     Settings,
     client::{Listener, Service},
@@ -186,16 +186,25 @@ impl Server {
             while let Ok(event) = inbox.recv_timeout(TIMEOUT) {
                 let Event::Requests(requests) = event else { continue };
                 for (ticket, request) in requests {
-                    let (Request::Plain(command) | Request::LoggedRead(command) | Request::Take(command)) =
-                        request
+                    let (Request::Plain(command)
+                    | Request::LoggedRead(command)
+                    | Request::Guarded(_, command)
+                    | Request::Take(command)) = request
                     else {
                         panic!("only requests without a session: {request:?}")
                     };
                     let reply = if command.is_read() {
                         machine.read(&command).expect("the store works")
                     } else {
-                        let proposal =
-                            Proposal::Server { session, seq, ack: seq, attempt: 1, write_id: None, command };
+                        let proposal = Proposal::Server {
+                            session,
+                            seq,
+                            ack: seq,
+                            attempt: 1,
+                            guard: Guard::None,
+                            write_id: None,
+                            command,
+                        };
                         seq.0 += 1;
                         match apply(&mut machine, proposal) {
                             Outcome::Reply(reply) => reply,
@@ -209,7 +218,7 @@ impl Server {
     }
 
     /// Answers all requests from now on in random order. Writes are executed in the order in which
-    /// they were submitted, reads at any time after that.
+    /// they were submitted, reads at any time after that. Some chains break.
     pub fn run_core(&self, mut random: Rng) {
         let (inbox, core) = (self.inbox.clone(), self.core.clone());
         std::thread::spawn(move || {
@@ -220,11 +229,22 @@ impl Server {
                 let wait = if writes.is_empty() && reads.is_empty() { TIMEOUT } else { Duration::ZERO };
                 match inbox.recv_timeout(wait) {
                     Ok(Event::Requests(requests)) => {
+                        let mut is_deferring = false;
                         for (ticket, request) in requests {
                             match request {
                                 Request::Plain(command) if command.is_read() => reads.push((ticket, command)),
                                 Request::Plain(command) | Request::LoggedRead(command) => {
                                     writes.push_back((ticket, command));
+                                }
+                                Request::Guarded(guard, command) => {
+                                    is_deferring =
+                                        is_deferring && guard == Guard::Chained || random.index(16) == 0;
+                                    let deferred =
+                                        Answer::NotExecuted(NotExecuted::Refused(Refusal::Deferred));
+                                    match is_deferring {
+                                        true => core.answer(vec![(ticket, deferred)]),
+                                        false => writes.push_back((ticket, command)),
+                                    }
                                 }
                                 other => panic!("only requests without a session: {other:?}"),
                             }

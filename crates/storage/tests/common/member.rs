@@ -4,7 +4,7 @@ use std::{path::Path, sync::mpsc::Receiver};
 
 use bytes::Bytes;
 use pontoon_kv::{
-    Applied, CallId, ClusterTime, Command, Entry, FolderId, Index, Machine, NodeId, Outcome, Proposal,
+    Applied, CallId, ClusterTime, Command, Entry, FolderId, Guard, Index, Machine, NodeId, Outcome, Proposal,
     Proposals, Seq, SessionId, SessionKind, Term,
 };
 use pontoon_replica::{HardState, Persist};
@@ -57,7 +57,15 @@ impl Member {
     pub fn next_request(&mut self, command: Command) -> Bytes {
         self.seq += 1;
         let (session, seq) = (self.session, Seq(self.seq));
-        Proposals::encode(&[Proposal::Server { session, seq, ack: seq, attempt: 0, write_id: None, command }])
+        Proposals::encode(&[Proposal::Server {
+            session,
+            seq,
+            ack: seq,
+            attempt: 0,
+            guard: Guard::None,
+            write_id: None,
+            command,
+        }])
     }
 
     /// Writes an entry to the log, durably.

@@ -127,7 +127,9 @@ impl Applications {
                 "GET {left}right",
                 "MGET {left}right {left}right",
             ]);
-            (request.to_string(), Expected::Counter)
+            // With this many values, the reply is too large for a trial read.
+            let padding = if request.starts_with("MGET") && rng.chance(0.1) { 520 } else { 0 };
+            (format!("{request}{}", " left".repeat(padding)), Expected::Counter)
         };
         self.names += 1;
         let name = format!("name-{};", self.names);
@@ -149,7 +151,7 @@ impl Applications {
                 *watches = false;
                 let publish = format!("PUBLISH ticks {name}");
                 let mut tick = vec!["MULTI", "INCR left", "INCR {left}right", &publish];
-                // A proxy sends the rest only after the reply to this read.
+                // A proxy may send the rest only after the reply to this read.
                 if rng.chance(0.3) {
                     tick.insert(2, "MGET left {left}right");
                 }

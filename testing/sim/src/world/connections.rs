@@ -1,6 +1,8 @@
 //! The servers' side of Redis connections: a driver of the real [`ConnectionMachine`], with a table
 //! of the few commands that [applications](super::applications) send.
 
+mod outages;
+
 use std::{
     collections::{BTreeMap, VecDeque},
     fmt, mem,
@@ -144,6 +146,10 @@ impl Host for SimHost {
 
     fn submit(&mut self, number: u32, request: Request) {
         self.batch.push((number, request));
+    }
+
+    fn has_batch(&self) -> bool {
+        !self.batch.is_empty()
     }
 
     fn output(&mut self) -> &mut impl Sink {
@@ -455,40 +461,6 @@ impl World {
             self.schedule_in_process(server, (at - now).as_micros() as u64, ProcessEvent::Serve(id));
         }
         self.connections.open.insert(id, connection);
-    }
-
-    /// Tells the connections of a server that its outage has begun, changed or ended.
-    pub(super) fn report_outage(&mut self, server: Server) {
-        let (now, outage) =
-            (self.connections.instant(self.now), self.nodes[server].running().replica.outage());
-        trace!(self, "n{} has the outage {outage:?}", label(server));
-        if outage.is_some() {
-            self.counts.add("servers out of service", 1);
-        }
-        for connection in self.connections.open.values_mut().filter(|open| open.server == server) {
-            connection.machine.on_outage(outage, &mut connection.host, now);
-            connection.woken.wake_by_ref();
-        }
-    }
-
-    /// Tells the connections of a server that it's stopping.
-    pub(super) fn stop_connections(&mut self, server: Server) {
-        let now = self.connections.instant(self.now);
-        for connection in self.connections.open.values_mut().filter(|open| open.server == server) {
-            connection.machine.on_stop(&connection.host, now);
-            connection.woken.wake_by_ref();
-        }
-    }
-
-    /// Breaks the connections of a server. The job of a pop in flight may be lost.
-    pub(super) fn break_connections(&mut self, server: Server) {
-        let broken: Vec<_> = self.connections.open.extract_if(.., |_, open| open.server == server).collect();
-        for (id, connection) in broken {
-            if connection.pop.is_some() {
-                self.applications.on_lost_pop();
-            }
-            self.on_ended(id, connection.peer);
-        }
     }
 
     fn on_ended(&mut self, id: ConnectionId, peer: Peer) {

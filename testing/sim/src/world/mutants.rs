@@ -3,7 +3,7 @@
 
 use bytes::Bytes;
 use pontoon_kv::{
-    MemStore, Reader, Reply, Store, layout,
+    Guard, MemStore, Reader, Reply, Store, layout,
     mutants::{Mutant, planted},
 };
 use pontoon_replica::{Answer, Input, Message, MessageKind, NotExecuted, Output, Request, Role, Ticket};
@@ -31,6 +31,13 @@ impl World {
             return true;
         }
         let process = self.nodes[server].process();
+        if planted(Mutant::WriteOvertakesDeferredRead)
+            && let Request::Guarded(_, command) = request
+        {
+            process.tickets.insert(ticket, waiting);
+            self.input(server, Input::Request(ticket, Request::Guarded(Guard::Trial, command.clone())));
+            return true;
+        }
         let leads = process.replica.status().role == Role::Leader;
         let (Request::Plain(command) | Request::WithId(_, command)) = request else { return false };
         if planted(Mutant::LeaderReadsOwnState) && leads && command.is_read() {

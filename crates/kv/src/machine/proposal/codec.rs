@@ -3,8 +3,8 @@
 use bytes::Bytes;
 
 use crate::{
-    Addresses, ArchiveRecord, CallId, Change, ClockState, ClusterId, Command, FeatureLevel, FolderId, Levels,
-    NodeId, Proposal, Seq, SessionId, SessionKind, Shard, SplitStep, WriteId, WriteKind,
+    Addresses, ArchiveRecord, CallId, Change, ClockState, ClusterId, Command, FeatureLevel, FolderId, Guard,
+    Levels, NodeId, Proposal, Seq, SessionId, SessionKind, Shard, SplitStep, WriteId, WriteKind,
     codec::{DecodeError, Decoder, Encoding, put_bytes, put_list, put_varint},
     exec::acl::{UserChange, UserId},
 };
@@ -30,12 +30,17 @@ impl Encoding for Proposal {
                 kind.write(out);
                 put_varint(out, session.0);
             }
-            Proposal::Server { session, seq, ack, attempt, write_id, command } => {
-                out.push(match write_id.map(|write_id| write_id.kind) {
+            Proposal::Server { session, seq, ack, attempt, guard, write_id, command } => {
+                let kind = match write_id.map(|write_id| write_id.kind) {
                     None => 5,
                     Some(WriteKind::Ordered { .. }) => 7,
                     Some(WriteKind::Attempt { .. }) => 8,
                     Some(WriteKind::Unordered) => 9,
+                };
+                out.push(match guard {
+                    Guard::None => kind,
+                    Guard::Trial => 0x10 | kind,
+                    Guard::Chained => 0x20 | kind,
                 });
                 put_request(out, *session, *seq, *ack);
                 put_varint(out, u64::from(*attempt));
@@ -68,12 +73,13 @@ impl Encoding for Proposal {
                 kind: SessionKind::read(from)?,
                 session: SessionId(from.varint()?),
             },
-            tag @ (5 | 7..=9) => Proposal::Server {
+            tag @ ..0x30 if let kind @ (5 | 7..=9) = tag & 0x0f => Proposal::Server {
                 session: SessionId(from.varint()?),
                 seq: Seq(from.varint()?),
                 ack: Seq(from.varint()?),
                 attempt: from.varint_u32()?,
-                write_id: if tag == 5 { None } else { Some(read_write_id(from, tag)?) },
+                guard: [Guard::None, Guard::Trial, Guard::Chained][usize::from(tag >> 4)],
+                write_id: if kind == 5 { None } else { Some(read_write_id(from, kind)?) },
                 command: Command::read(from)?,
             },
             6 => Proposal::Admin { call: read_call(from)?, change: Change::read(from)? },

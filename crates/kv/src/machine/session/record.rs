@@ -14,6 +14,7 @@ use crate::{
 };
 
 const CHUNKED: u8 = 0;
+const DEFERRED: u8 = 0xff;
 
 /// Maximum length of a recorded reply, to detect damaged records. Higher than any
 /// [`Limits::write_reply_bytes_max`](crate::Limits::write_reply_bytes_max).
@@ -84,6 +85,7 @@ impl Recorded {
             Recorded::Ok => Reply::Ok.write(out),
             Recorded::Nil => Reply::Nil.write(out),
             Recorded::Integer(n) => Reply::Integer(*n).write(out),
+            Recorded::Deferred => out.put_u8(DEFERRED),
             Recorded::Small(form) => out.put_slice(&form[1..]),
             Recorded::Chunked(chunked) => {
                 out.put_u8(CHUNKED);
@@ -95,6 +97,9 @@ impl Recorded {
 
     fn read(from: &mut Decoder) -> Result<Recorded, DecodeError> {
         let tag = from.byte()?;
+        if tag == DEFERRED {
+            return Ok(Recorded::Deferred);
+        }
         if tag == CHUNKED {
             let id = ValueId(u64::from_be_bytes(from.array()?));
             let len = from.varint()?;
@@ -120,7 +125,8 @@ mod tests {
     fn what_decodes_as_a_session_record_is_what_was_encoded() {
         let chunked = Recorded::Chunked(Box::new(Chunked { id: ValueId(7 << 20), len: 5000 }));
         let small = Recorded::small(&Reply::Array(vec![Reply::Nil, Reply::Bytes("v".into())]).encode());
-        let replies = [Recorded::Ok, Recorded::Nil, Recorded::Integer(-5), small, chunked];
+        let replies =
+            [Recorded::Ok, Recorded::Nil, Recorded::Integer(-5), small, chunked, Recorded::Deferred];
         let records =
             (7..).step_by(3).map(Seq).zip(replies).map(|(seq, reply)| Record { seq, reply }).collect();
         let client = Kind::Client(Client { window: 256, reply_cost: 18, floor: Seq(7), records });

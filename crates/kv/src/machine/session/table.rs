@@ -171,9 +171,9 @@ impl Sessions {
             return refuse(refusal);
         }
         let mut changed = false;
-        let reply = match client.judge(write_id.seq, write_id.ack) {
+        let outcome = match client.judge(write_id.seq, write_id.ack) {
             Verdict::Refused(refusal) => return refuse(refusal),
-            Verdict::Recorded(recorded) => recorded.reply(state)?,
+            Verdict::Recorded(recorded) => Outcome::Reply(recorded.reply(state)?),
             // Above the limit for all sessions, each session may still record one reply.
             Verdict::Execute
                 if self.replies.exceed(REPLIES_MAX) && write_id.seq > client.floor.max(write_id.ack) =>
@@ -181,17 +181,18 @@ impl Sessions {
                 return refuse(Refusal::OutsideWindow);
             }
             Verdict::Execute => {
-                let reply = match execute(state)? {
-                    Outcome::Reply(reply) => reply,
-                    refused => return Ok(refused),
-                };
-                let stays_free =
-                    matches!(write_id.kind, WriteKind::Attempt { .. }) && Miss::of(&reply).is_some();
-                if write_id.seq >= write_id.ack && !stays_free {
-                    client.record(write_id.seq, Recorded::keep(&reply, state));
+                let outcome = execute(state)?;
+                let is_attempt = matches!(write_id.kind, WriteKind::Attempt { .. });
+                match &outcome {
+                    Outcome::Reply(_) | Outcome::IdRefused(Refusal::Deferred)
+                        if write_id.seq < write_id.ack => {}
+                    Outcome::Reply(reply) if is_attempt && Miss::of(reply).is_some() => {}
+                    Outcome::Reply(reply) => client.record(write_id.seq, Recorded::keep(reply, state)),
+                    Outcome::IdRefused(Refusal::Deferred) => client.record(write_id.seq, Recorded::Deferred),
+                    _ => return Ok(outcome),
                 }
                 changed = true;
-                reply
+                outcome
             }
         };
         changed |= client.acknowledge(write_id.ack, state);
@@ -201,7 +202,7 @@ impl Sessions {
         touch(write_id.session, session, now, &mut self.by_active, &mut self.dirty);
         let after = session.replies();
         self.count(before, after);
-        Ok(Outcome::Reply(reply))
+        Ok(outcome)
     }
 
     /// Whether a server's session would execute this request now.

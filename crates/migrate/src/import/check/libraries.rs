@@ -2,8 +2,8 @@
 
 use bytes::Bytes;
 use pontoon_kv::{
-    Applied, CallId, ClusterTime, Command, CommandError, Database, Entry, Index, Machine, MemStore, NodeId,
-    Outcome, Proposal, Proposals, Reply, Seq, SessionId, SessionKind, Term,
+    Applied, CallId, ClusterTime, Command, CommandError, Database, Entry, Guard, Index, Machine, MemStore,
+    NodeId, Outcome, Proposal, Proposals, Reply, Seq, SessionId, SessionKind, Term,
 };
 
 /// The libraries that the cluster will have. Two that load by themselves may still conflict.
@@ -30,7 +30,15 @@ impl Libraries {
         let (session, seq) = (self.session, Seq(self.requests));
         match apply(
             &mut self.machine,
-            Proposal::Server { session, seq, ack: seq, attempt: 0, write_id: None, command },
+            Proposal::Server {
+                session,
+                seq,
+                ack: seq,
+                attempt: 0,
+                guard: Guard::None,
+                write_id: None,
+                command,
+            },
         ) {
             Outcome::Reply(Reply::Error(error)) => Err(error.into()),
             _ => Ok(()),

@@ -62,6 +62,10 @@ impl Host for ServerHost<'_> {
         }
     }
 
+    fn has_batch(&self) -> bool {
+        self.core.has_batch()
+    }
+
     fn output(&mut self) -> &mut impl Sink {
         &mut self.output
     }

@@ -1,0 +1,58 @@
+//! The submission of a pipeline's requests to the core.
+
+use std::time::Instant;
+
+use pontoon_replica::{Answer, Request};
+
+use super::{ConnectionMachine, Host, host::reply_protocol};
+use crate::{RequestTimer, pipeline::Chaining};
+
+impl<S> ConnectionMachine<S> {
+    pub(super) fn begin_request(
+        &mut self,
+        request: Request,
+        mut timer: RequestTimer,
+        host: &mut impl Host,
+        now: Instant,
+    ) {
+        if let Some(refusal) = self.refusal() {
+            return self.refuse(refusal, &timer, host);
+        }
+        let Some(access) = self.pipeline.access(&request, || chaining(host)) else {
+            self.unsent = Some((request, timer));
+            return;
+        };
+        timer.start(now);
+        self.limit.on_submit(self.pipeline.in_flight(), now, host.request_timeout());
+        let (number, request) = self.pipeline.submit(request, access, reply_protocol(host), timer);
+        host.tracking().0.on_submit(number, &request, true);
+        host.submit(number, request);
+    }
+
+    /// Submits postponed requests again. They haven't been executed, so a refusal ends them.
+    pub(super) fn resume_postponed(&mut self, host: &mut impl Host, now: Instant) {
+        loop {
+            let resumed = self.pipeline.resume(host.output_bytes(), now);
+            if resumed.is_empty() {
+                return;
+            }
+            for (number, request) in resumed {
+                match self.refusal() {
+                    Some(refusal) => self.on_answer(number, Answer::NotExecuted(refusal), host, now),
+                    None => host.submit(number, request),
+                }
+            }
+        }
+    }
+}
+
+fn chaining(host: &mut impl Host) -> Chaining {
+    // The tracking of keys expects each write to be submitted only once.
+    if host.tracking().0.options().is_some() {
+        Chaining::Never
+    } else if host.has_batch() {
+        Chaining::BeginOrContinue
+    } else {
+        Chaining::Begin
+    }
+}
