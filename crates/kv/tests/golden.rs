@@ -116,7 +116,7 @@ fn the_records_of_a_store() {
     assert_eq!(records(0), expected(&[("00", "010201e807e80700030102030000000001")]));
     let client = fields(&[
         // version, client, active, window, floor
-        "01 00 e807 8002 01",
+        "01 00 e807 8008 01",
         // seq 1: ok; seq 2: integer 2
         "00 01 01 0304",
         // seq 4: array of bytes and nil
@@ -162,7 +162,7 @@ fn what_missing_settings_stand_for() {
         ("key-bytes-max", "65536"),
         ("value-bytes-max", "16777216"),
         ("sessions-max", "100000"),
-        ("session-window", "256"),
+        ("session-window", "1024"),
         ("session-ttl", "300000"),
         ("reply-bytes-max", "67108864"),
         ("chunks-freed-max", "4096"),

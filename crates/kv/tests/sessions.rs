@@ -161,6 +161,14 @@ fn a_session_keeps_64_mib_of_replies_without_an_acknowledgement() {
 }
 
 #[test]
+fn a_whole_window_of_replies_may_be_in_chunks() {
+    let (mut group, session) = Group::with_session();
+    group.execute(set("k", "x".repeat(200)));
+    let writes = (1..=1024).map(|seq| (write_id(session, seq, 1), command("GETEX k PERSIST")));
+    assert!(group.apply_with_ids(writes).iter().all(|outcome| matches!(outcome, Outcome::Reply(_))));
+}
+
+#[test]
 fn below_the_floor_a_request_is_stale_whether_or_not_it_was_executed() {
     let (mut group, session) = Group::with_session();
     group.once(session, 1, 1, append("k", "1"));
@@ -351,7 +359,7 @@ fn a_refused_request_changes_nothing_in_its_session() {
     group.pass(group.limits.session_ttl_ms - 1);
     let records = group.pairs(SESSION);
     assert_eq!(group.once(session, 2, 9, append("k", "y")), id_refused(Refusal::Stale));
-    assert_eq!(group.once(session, 1000, 9, append("k", "y")), id_refused(Refusal::OutsideWindow));
+    assert_eq!(group.once(session, 5000, 9, append("k", "y")), id_refused(Refusal::OutsideWindow));
     assert_eq!(group.pairs(SESSION), records);
     group.idle(1);
     assert_eq!(group.machine.sessions(), 0, "it was not kept alive");

@@ -18,7 +18,7 @@ use crate::client_support::{
 #[tokio::test]
 async fn at_most_1024_requests_of_a_connection_are_in_flight() {
     let server = Server::with(patient_settings(), 1024).await;
-    let mut client = server.send(frame(&["INCR", "k"]).repeat(3000)).await;
+    let mut client = server.send(frame(&["SUNIONSTORE", "k", "l"]).repeat(3000)).await;
     for count in [128, 256, 512, 1024, 1024, 56] {
         let requests = server.next_requests(count).await;
         server.assert_nothing_submitted();
@@ -29,11 +29,30 @@ async fn at_most_1024_requests_of_a_connection_are_in_flight() {
     }
 }
 
+#[tokio::test]
+async fn only_a_few_connections_get_a_burst_of_cheap_requests() {
+    let server = Server::with(patient_settings(), 1024).await;
+    let mut clients = Vec::new();
+    for count in [1024; 16].into_iter().chain([128]) {
+        clients.push(server.send("SET k v\r\n".repeat(1100)).await);
+        server.next_requests(count).await;
+        server.assert_nothing_submitted();
+    }
+}
+
+#[tokio::test]
+async fn a_costly_request_ends_a_burst() {
+    let server = Server::with(patient_settings(), 1024).await;
+    let _client = server.send("INCR n\r\n".repeat(200) + &"SUNIONSTORE k l\r\n".repeat(9)).await;
+    server.next_requests(201).await;
+    server.assert_nothing_submitted();
+}
+
 /// Otherwise the requests of a burst would time out, or get `-TRYAGAIN`.
 #[tokio::test]
 async fn a_late_answer_slows_its_connection_down() {
     let server = Server::with(patient_settings(), 1024).await;
-    let mut client = server.send(frame(&["INCR", "k"]).repeat(400)).await;
+    let mut client = server.send(frame(&["SUNIONSTORE", "k", "l"]).repeat(400)).await;
     for count in [128, 64, 32, 16, 16] {
         let requests = server.next_requests(count).await;
         pass(patient_settings().request_timeout / 4).await;

@@ -37,6 +37,12 @@ pub trait Host {
         false
     }
 
+    /// Whether the connection may have up to 1,024 cheap requests in flight, before answers have
+    /// shown that the server keeps up. A server must not allow that to many connections at once.
+    fn admit_burst(&mut self) -> bool {
+        true
+    }
+
     /// The buffer for encoded replies.
     fn output(&mut self) -> &mut impl Sink;
 

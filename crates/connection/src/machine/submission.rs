@@ -24,6 +24,7 @@ impl<S> ConnectionMachine<S> {
         };
         timer.start(now);
         self.limit.on_submit(self.pipeline.in_flight(), now, host.request_timeout());
+        self.limit.on_command(request.command(), || host.admit_burst());
         let (number, request) = self.pipeline.submit(request, access, reply_protocol(host), timer);
         host.tracking().0.on_submit(number, &request, true);
         host.submit(number, request);

@@ -4,8 +4,16 @@
 //! of the core, or get them refused. Most clients repeat neither. So the requests wait in the
 //! socket instead, where their timeout hasn't begun. The rules are those of TCP's congestion window
 //! (RFC 5681), with a late answer in place of a lost segment.
+//!
+//! Growing the limit takes round trips. So a **burst** of requests that are known to be cheap gets
+//! the maximum at once, unless too many other connections have just had one.
 
 use std::time::{Duration, Instant};
+
+use pontoon_kv::{
+    Command,
+    registry::{CHEAP, FAST},
+};
 
 /// Maximum number of unanswered requests of a connection.
 pub(super) const REQUESTS_MAX: usize = 1024;
@@ -18,6 +26,19 @@ const REQUESTS_MIN: usize = 16;
 /// first late answer, and the core refuses requests once it's half of the timeout behind.
 const LATE_DIVISOR: u32 = 8;
 
+/// Maximum number of arguments of a cheap request.
+const CHEAP_ARGUMENTS_MAX: usize = 16;
+
+/// The state of the requests since the connection last had none in flight.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Burst {
+    /// All are cheap, and haven't reached the limit.
+    Possible,
+    /// All are cheap, and may exceed the limit.
+    Admitted,
+    None,
+}
+
 #[derive(Debug)]
 pub(crate) struct InFlightLimit {
     requests_max: usize,
@@ -26,18 +47,26 @@ pub(crate) struct InFlightLimit {
     /// Whether an answer was late. Then no request begins until all others are answered.
     is_draining: bool,
     answered_at: Option<Instant>,
+    burst: Burst,
 }
 
 impl Default for InFlightLimit {
     fn default() -> InFlightLimit {
-        InFlightLimit { requests_max: REQUESTS_FIRST, was_full: false, is_draining: false, answered_at: None }
+        InFlightLimit {
+            requests_max: REQUESTS_FIRST,
+            was_full: false,
+            is_draining: false,
+            answered_at: None,
+            burst: Burst::None,
+        }
     }
 }
 
 impl InFlightLimit {
     /// Whether a request may begin while this many are in flight.
     pub(crate) fn has_room(&self, in_flight: usize) -> bool {
-        in_flight == 0 || (!self.is_draining && in_flight < self.requests_max)
+        let fits = in_flight < self.requests_max || self.burst == Burst::Admitted && in_flight < REQUESTS_MAX;
+        in_flight == 0 || (!self.is_draining && fits)
     }
 
     /// Records that a request begins while this many others are in flight.
@@ -47,8 +76,26 @@ impl InFlightLimit {
             if self.answered_at.is_some_and(|at| now.duration_since(at) > timeout / LATE_DIVISOR) {
                 self.requests_max = self.requests_max.min(REQUESTS_FIRST);
             }
+            let may_burst = (REQUESTS_FIRST..REQUESTS_MAX).contains(&self.requests_max);
+            self.burst = if may_burst { Burst::Possible } else { Burst::None };
         }
         self.was_full |= in_flight + 1 >= self.requests_max;
+    }
+
+    /// Takes the command of the request that has just begun. `admit` asks the server for a burst.
+    pub(crate) fn on_command(&mut self, command: Option<&Command>, admit: impl FnOnce() -> bool) {
+        self.burst = match self.burst {
+            Burst::None => return,
+            _ if !command.is_some_and(is_cheap) => Burst::None,
+            Burst::Possible if self.was_full => {
+                if admit() {
+                    Burst::Admitted
+                } else {
+                    Burst::None
+                }
+            }
+            burst => burst,
+        };
     }
 
     /// Records the answer to a request that was submitted at this time.
@@ -63,6 +110,10 @@ impl InFlightLimit {
             self.requests_max = (self.requests_max + 1).min(REQUESTS_MAX);
         }
     }
+}
+
+fn is_cheap(command: &Command) -> bool {
+    command.spec().has(FAST | CHEAP) && command.args().len() <= CHEAP_ARGUMENTS_MAX
 }
 
 #[cfg(test)]

@@ -28,7 +28,7 @@ const TAKES: Class = REMOVES.and(RETURNS_VALUES);
 
 pub(crate) const SPECS: &[Spec] = &[
     spec(1, "get", 2, READS.and(FAST).and(RETURNS_VALUES), FIRST, Reads, get).summary("Returns a value"),
-    spec(2, "set", -3, WRITES.and(RETURNS_VALUES), FIRST, Varies(flags_of_set, "set"), set)
+    spec(2, "set", -3, WRITES.and(CHEAP).and(RETURNS_VALUES), FIRST, Varies(flags_of_set, "set"), set)
         .changes(MODIFIES.union(KeyFlags::ACCESS))
         .returns(count_of_set)
         .summary("Sets a value, on conditions and with a deadline if you like"),
@@ -69,10 +69,10 @@ pub(crate) const SPECS: &[Spec] = &[
         .summary("Sets several keys if all of them are missing"),
     spec(19, "lcs", -3, READS, FIRST_TWO, Reads, lcs)
         .summary("Finds the longest common subsequence of two values"),
-    spec(20, "setex", 4, WRITES, FIRST, Writes("set"), |call| set_for(call, "ex"))
+    spec(20, "setex", 4, WRITES.and(CHEAP), FIRST, Writes("set"), |call| set_for(call, "ex"))
         .changes(REPLACES)
         .summary("Sets a value that expires in seconds"),
-    spec(21, "psetex", 4, WRITES, FIRST, Writes("set"), |call| set_for(call, "px"))
+    spec(21, "psetex", 4, WRITES.and(CHEAP), FIRST, Writes("set"), |call| set_for(call, "px"))
         .changes(REPLACES)
         .summary("Sets a value that expires in milliseconds"),
     spec(22, "getex", -2, TAKES, FIRST, Updates(BY_FUNCTION), getex)

@@ -79,9 +79,9 @@ pub(crate) const REPLY_INLINE_BYTES_MAX: usize = 128;
 
 /// Cost of removing a long reply, in addition to the number of its chunks.
 const LARGE_REPLY_COST: u32 = 16;
-/// Maximum cost of a session's recorded replies: 64 MiB of chunks. A client that exceeds this limit
-/// has to acknowledge some replies before it can continue.
-const REPLY_COST_MAX: u32 = 16 << 10;
+/// Maximum size of a session's recorded replies: 64 MiB. A client that exceeds this limit has to
+/// acknowledge some replies before it can continue. The window bounds their number.
+const REPLY_CHUNKS_MAX: u32 = 16 << 10;
 
 /// A session. It takes [`SESSION_BYTES`] of memory, and [`RECORD_BYTES`] for each recorded reply.
 /// Replies other than nil and numbers take their own size in addition.
@@ -186,9 +186,9 @@ impl Client {
         }
         // Always execute the request with the lowest number. Otherwise, the client could never
         // acknowledge it and the requests after it.
-        if self.reply_cost > REPLY_COST_MAX
+        if self.reply_cost > REPLY_CHUNKS_MAX
             && seq > self.floor.max(ack)
-            && self.reply_cost_from(ack) > REPLY_COST_MAX
+            && self.sum_from(ack, Recorded::chunks) > REPLY_CHUNKS_MAX
         {
             return Verdict::Refused(Refusal::OutsideWindow);
         }
@@ -210,10 +210,10 @@ impl Client {
         }
     }
 
-    /// Cost of the replies that remain after this acknowledgement.
-    fn reply_cost_from(&self, ack: Seq) -> u32 {
+    /// Sums a measure of the replies that remain after this acknowledgement.
+    fn sum_from(&self, ack: Seq, measure: impl Fn(&Recorded) -> u32) -> u32 {
         let left = self.records.iter().filter(|record| record.seq >= ack);
-        left.fold(0, |cost, record| cost.saturating_add(record.reply.cost()))
+        left.fold(0, |sum, record| sum.saturating_add(measure(&record.reply)))
     }
 
     fn record(&mut self, seq: Seq, reply: Recorded) {
@@ -300,6 +300,10 @@ impl Recorded {
     fn small(form: &Bytes) -> Recorded {
         // Copy the bytes, because a slice would keep a larger allocation in memory.
         Recorded::Small(Box::new(Bytes::copy_from_slice(form)))
+    }
+
+    fn chunks(&self) -> u32 {
+        if let Recorded::Chunked(chunked) = self { chunked.count() } else { 0 }
     }
 
     fn cost(&self) -> u32 {

@@ -80,7 +80,7 @@ settings! {
     /// Maximum number of clients' open sessions. Further ones are refused, and none is evicted.
     sessions_max: u32 = "sessions-max", Count, 100_000, 1, 10_000_000, 1;
     /// Maximum number of requests in flight in a session. A change affects only new sessions.
-    session_window: u32 = "session-window", Count, 256, 1, 4_096, 1;
+    session_window: u32 = "session-window", Count, 1_024, 1, 4_096, 1;
     /// Time until an idle session expires. An outage, however long, uses up at most half of it.
     session_ttl_ms: u64 = "session-ttl", Milliseconds, 5 * 60_000, 1_000, 30 * 86_400_000, 1;
     /// Maximum total size of the values in the replies to one log entry. Above this size, the

@@ -1,4 +1,4 @@
-//! Admission control for large writes.
+//! Admission control for large writes, and for bursts of small requests.
 //!
 //! Each connection's requests in flight are limited in bytes. But many connections together could
 //! keep the disks busy for longer than the request timeout. Then every write would time out with an
@@ -14,7 +14,7 @@ use std::{
         Arc,
         atomic::{AtomicUsize, Ordering},
     },
-    time::Duration,
+    time::{Duration, Instant},
 };
 
 use parking_lot::Mutex;
@@ -31,11 +31,17 @@ const _: () = assert!(LARGE_WRITE_BYTES >= pontoon_connection::UNCHAINED_BYTES, 
 /// that.
 pub(crate) const ADMITTED_BYTES_MAX: u32 = 32 << 20;
 
-/// Decides when a connection may submit a large write to the core.
+/// Maximum number of bursts in half of the request timeout. A core that is further behind refuses
+/// requests anyway. Until then, bursts take less than half of its room for waiting requests.
+const BURSTS_MAX: u32 = 16;
+
+/// Decides when a connection may submit a large write or a burst to the core.
 pub(crate) struct Admission {
     free: Arc<Semaphore>,
     bytes_max: u32,
     timeout: Duration,
+    /// The start of the present period, and the number of bursts in it.
+    bursts: Mutex<(Instant, u32)>,
 }
 
 /// Permission to submit one large write. Dropping the permit frees the write's bytes for other
@@ -50,7 +56,23 @@ pub(crate) type PermitFuture = Pin<Box<dyn Future<Output = Option<Permit>> + Sen
 
 impl Admission {
     pub(crate) fn new(bytes_max: u32, timeout: Duration) -> Admission {
-        Admission { free: Arc::new(Semaphore::new(bytes_max as usize)), bytes_max, timeout }
+        Admission {
+            free: Arc::new(Semaphore::new(bytes_max as usize)),
+            bytes_max,
+            timeout,
+            bursts: Mutex::new((Instant::now(), 0)),
+        }
+    }
+
+    /// Counts a [burst](pontoon_connection::Host::admit_burst), unless there have been too many.
+    pub(crate) fn admit_burst(&self) -> bool {
+        let (since, count) = &mut *self.bursts.lock();
+        if since.elapsed() >= self.timeout / 2 {
+            *since = Instant::now();
+            *count = 0;
+        }
+        *count = count.saturating_add(1);
+        *count <= BURSTS_MAX
     }
 
     /// The size of a request, or `None` if the request needs no permit.

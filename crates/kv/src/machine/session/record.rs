@@ -75,7 +75,7 @@ fn read_client(from: &mut Decoder) -> Result<Client, DecodeError> {
         records.push_back(Record { seq, reply: Recorded::read(from)? });
     }
     let mut client = Client { window, reply_cost: 0, floor, records };
-    client.reply_cost = client.reply_cost_from(floor);
+    client.reply_cost = client.sum_from(floor, Recorded::cost);
     Ok(client)
 }
 

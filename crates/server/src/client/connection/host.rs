@@ -66,6 +66,10 @@ impl Host for ServerHost<'_> {
         self.core.has_batch()
     }
 
+    fn admit_burst(&mut self) -> bool {
+        self.service.admission.admit_burst()
+    }
+
     fn output(&mut self) -> &mut impl Sink {
         &mut self.output
     }
