@@ -1,6 +1,9 @@
 //! Waits for data on behalf of clients, for commands such as `BLPOP`. [`pontoon_kv::blocking`]
 //! explains why these commands don't wait in the log.
 //!
+//! Most counts read this server's state without a round trip, because the attempt in the log
+//! decides anyway. [`Freshness`] says when that isn't enough.
+//!
 //! An attempt that takes data is never interrupted, because the data would be lost. It has no
 //! deadline ([`Request::Take`]), and the wait ends only between attempts.
 //!
@@ -51,10 +54,11 @@ pub fn wait_for_data<S>(
     mut unblocked: impl FnMut(&mut S, &Wakeup<'_>) -> Option<Reply> + Send + 'static,
 ) -> Task<S> {
     let bytes = call.bytes();
-    let counts = Vec::new().into_iter();
+    let is_counted = call.sources.iter().all(|source| source.available.is_some() && !source.is_group);
     let state = State::New;
     let mut wait = WaitForData {
         must_attempt: call.sources.iter().any(|source| source.is_group),
+        freshness: if is_counted { Freshness::Unknown } else { Freshness::Confirming },
         due: None,
         call,
         node,
@@ -65,8 +69,7 @@ pub fn wait_for_data<S>(
         end: None,
         unblocked: None,
         is_first: true,
-        has_looked: false,
-        counts,
+        counts: None,
         state,
     };
     let task = Task::new(move |state, mut wakeup| {
@@ -96,17 +99,28 @@ struct WaitForData {
     /// The time at which a source has data without any write, as for `XREADGROUP` with `CLAIM`, or
     /// at the end of another client's claim.
     due: Option<Instant>,
-    /// Whether the next look makes an attempt without counting first.
+    /// Whether an attempt is due even without data, as for a consumer that its group must record.
     must_attempt: bool,
     unblocked: Option<Reply>,
     /// Whether a key of the wrong type makes the command fail. In later looks, `BLPOP` and the like
     /// skip such a key.
     is_first: bool,
-    /// Whether a look has succeeded. Only then may the client get an empty reply.
-    has_looked: bool,
-    /// Numbers of elements of the sources that the current look hasn't reached.
-    counts: vec::IntoIter<Reply>,
+    freshness: Freshness,
+    /// Numbers of elements of the sources that the current look hasn't reached, if it has counted.
+    counts: Option<vec::IntoIter<Reply>>,
     state: State,
+}
+
+/// Whether this server's state has all writes that were acknowledged before the call.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Freshness {
+    /// A local count may lead to an attempt at the first source. It can't show that this source is
+    /// empty, so it says nothing about the others.
+    Unknown,
+    /// The look uses a linearizable read, or the log.
+    Confirming,
+    /// Such a look has succeeded. Only now may the client get an empty reply.
+    Confirmed,
 }
 
 enum State {
@@ -133,7 +147,7 @@ impl WaitForData {
             return end;
         }
         let is_over = self.end.is_some_and(|end| end <= wakeup.now);
-        let has_looked = self.has_looked;
+        let has_looked = self.freshness == Freshness::Confirmed;
         let timed_out = || match has_looked {
             true => Progress::Replies(vec![Reply::NullArray]),
             false => Progress::Disconnect("a command that waits couldn't look for data before its timeout"),
@@ -149,7 +163,13 @@ impl WaitForData {
                 self.client().stop_idling();
                 self.look(wakeup)
             }
-            State::Idle if self.client().take_turn() => self.look(wakeup),
+            // Without a count, an attempt would leave elements even for clients that have theirs.
+            State::Idle if self.client().take_turn() => {
+                match self.must_attempt && self.client().ahead(&self.call.sources[0]) > 0 {
+                    true => self.count(wakeup),
+                    false => self.look(wakeup),
+                }
+            }
             State::Idle => Progress::Wait(self.end.into_iter().chain(self.due).min()),
             State::Paused(until) if until <= wakeup.now => self.look(wakeup),
             State::Paused(until) => Progress::Wait(Some(self.end.map_or(until, |end| end.min(until)))),
@@ -174,8 +194,11 @@ impl WaitForData {
             Answer::Opened(_) | Answer::Done => unreachable!("the request was a command"),
         };
         match (mem::replace(&mut self.state, State::Idle), reply) {
-            (State::Counts, Some(Reply::Array(counts))) => {
-                self.counts = counts.into_iter();
+            (State::Counts, Some(Reply::Array(mut counts))) => {
+                if self.freshness == Freshness::Unknown {
+                    counts.truncate(usize::from(matches!(counts.first(), Some(Reply::Integer(_)))));
+                }
+                self.counts = Some(counts.into_iter());
                 self.attempt(0, wakeup)
             }
             (State::ReadsLastIds, Some(error @ Reply::Error(_))) | (State::Counts, Some(error)) => end(error),
@@ -204,8 +227,13 @@ impl WaitForData {
 
     fn look(&mut self, wakeup: &Wakeup<'_>) -> Progress {
         self.client.get_or_insert_with(|| self.blocked.enter(&self.call.sources, wakeup.waker.clone()));
+        self.counts = None;
+        if self.must_attempt { self.attempt(0, wakeup) } else { self.count(wakeup) }
+    }
+
+    fn count(&mut self, wakeup: &Wakeup<'_>) -> Progress {
         let counts: Vec<_> = self.call.sources.iter().filter_map(|source| source.available.clone()).collect();
-        match counts.is_empty() || self.must_attempt {
+        match counts.is_empty() {
             true => self.attempt(0, wakeup),
             false => self.submit(Command::batch(counts), State::Counts, wakeup),
         }
@@ -214,8 +242,10 @@ impl WaitForData {
     /// Makes an attempt at the first source that may have data, from this position on.
     fn attempt(&mut self, from: usize, wakeup: &Wakeup<'_>) -> Progress {
         for (at, source) in self.call.sources.iter().enumerate().skip(from) {
-            if source.available.is_some() && !self.must_attempt {
-                match self.counts.next() {
+            if source.available.is_some()
+                && let Some(counts) = &mut self.counts
+            {
+                match counts.next() {
                     Some(Reply::Integer(elements @ 1..)) => {
                         if !self.client().share(source, elements as usize) {
                             continue;
@@ -231,11 +261,15 @@ impl WaitForData {
                 }
             }
             // Without a count, only the attempt can leave elements for the clients ahead.
-            let ahead = if self.must_attempt { self.client().ahead(source) } else { 0 };
+            let ahead = if self.counts.is_none() { self.client().ahead(source) } else { 0 };
             let attempt = source.attempt_in_turn(self.waiter(), ahead, self.claims.keys().cloned().collect());
             return self.submit(attempt, State::Attempts(at), wakeup);
         }
-        self.has_looked = true;
+        if self.freshness == Freshness::Unknown {
+            self.freshness = Freshness::Confirming;
+            return self.look(wakeup);
+        }
+        self.freshness = Freshness::Confirmed;
         match self.claim(wakeup.now) {
             Some(claim) => self.submit(claim, State::Claims, wakeup),
             None => self.end_look(State::Idle, wakeup),
@@ -246,9 +280,12 @@ impl WaitForData {
     fn claim(&mut self, now: Instant) -> Option<Command> {
         let queue = self.client().take_woken_in()?;
         let source = self.call.sources.iter().find(|source| source.queue.as_ref() == Some(&queue))?;
+        if self.client().ahead(source) > 0 {
+            return None;
+        }
         self.losses = self.losses.saturating_add(1);
         let has_claimed = self.claims.get(&queue).is_some_and(|at| now < *at + CLAIM_INTERVAL);
-        if self.losses < LOSSES_MAX || has_claimed || self.client().ahead(source) > 0 {
+        if self.losses < LOSSES_MAX || has_claimed {
             return None;
         }
         self.losses = 0;
@@ -291,7 +328,11 @@ impl WaitForData {
     fn submit(&mut self, command: Command, state: State, wakeup: &Wakeup<'_>) -> Progress {
         self.state = state;
         let has_deadline = !self.is_taking() || planted(Mutant::PopHasDeadline);
-        let request = if has_deadline { Request::Plain(command) } else { Request::Take(command) };
+        let request = match self.state {
+            State::Counts if self.freshness != Freshness::Confirming => Request::LocalRead(command),
+            _ if has_deadline => Request::Plain(command),
+            _ => Request::Take(command),
+        };
         self.interruption(wakeup).unwrap_or(Progress::Submit(request))
     }
 

@@ -29,6 +29,9 @@ pub enum Request {
     /// A logged read or a plain write that may be [deferred](Refusal::Deferred). A
     /// [chained](Guard::Chained) one must be the next input after its client's previous request.
     Guarded(Guard, Command),
+    /// A read that may be stale, and needs no other member. It sees all entries that this member
+    /// knows to be committed. Without a leader, it waits like any other read.
+    LocalRead(Command),
     /// A plain write that takes data for a blocking command, such as `BLPOP`. The data is lost
     /// unless the client gets the reply. So once the write is proposed, it has no deadline until
     /// [`Input::ClientLeft`].
@@ -66,6 +69,7 @@ impl Request {
             Request::Plain(command)
             | Request::LoggedRead(command)
             | Request::Guarded(_, command)
+            | Request::LocalRead(command)
             | Request::Take(command)
             | Request::WithId(_, command) => Some(command),
             _ => None,

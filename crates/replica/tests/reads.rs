@@ -1,7 +1,7 @@
 //! Linearizable reads (ReadIndex) as transcripts. See [`script`] for the lines.
 
 use pontoon_kv::NodeId;
-use pontoon_replica::{Input, Role, Ticket};
+use pontoon_replica::{Input, Request, Role, Ticket};
 
 use crate::script::{NOTHING, Script, command, config};
 
@@ -117,4 +117,15 @@ fn a_read_that_depends_on_the_time_is_executed_in_the_log() {
     leader.step(Input::ReadsBegun(vec![(Ticket(1), u64::MAX)]));
     let undecided = Input::ReadsUndecided(vec![(Ticket(1), command("GET k"))]);
     assert_eq!(leader.step(undecided), ["write 0+1", "apply 1", "1: Nil"]);
+}
+
+/// A waiting client is woken while the entry is being applied, and must not miss it.
+#[test]
+fn a_local_read_waits_only_for_committed_entries() {
+    let mut follower = Script::follower();
+    follower.applies_nothing = true;
+    follower.client(1, "RPUSH k x");
+    follower.commit_forwarded();
+    assert_eq!(follower.request(2, Request::LocalRead(command("LLEN k"))), NOTHING);
+    assert!(follower.catch_up().contains(&"2: 1".to_string()));
 }

@@ -29,7 +29,9 @@ async fn subscribe(server: &Server) -> Client {
 /// Takes the next request of a server without a state machine.
 async fn next(server: &Server) -> (Ticket, Command) {
     match server.next_requests(1).await.remove(0) {
-        (ticket, Request::Plain(command)) if command.is_read() => (ticket, command),
+        (ticket, Request::Plain(command) | Request::LocalRead(command)) if command.is_read() => {
+            (ticket, command)
+        }
         (ticket, Request::Take(command)) => (ticket, command),
         other => panic!("a read or a write without a deadline, not {other:?}"),
     }
@@ -84,7 +86,7 @@ async fn a_client_that_has_left_takes_nothing() {
 #[tokio::test]
 async fn a_wait_ends_in_time_without_a_log_entry() {
     let server = Server::start().await;
-    let mut client = server.send("BLPOP k 0.001\r\n").await;
+    let mut client = server.send_pop("BLPOP k 0.001\r\n").await;
     let (ticket, look) = next(&server).await;
     assert_eq!(look, Command::batch([command("LLEN k")]));
     server.answer(ticket, Reply::Array(vec![Reply::Integer(0)]));
@@ -128,7 +130,7 @@ async fn a_deleted_user_takes_nothing() {
 #[tokio::test]
 async fn a_failed_attempt_does_not_end_the_wait() {
     let server = Server::start().await;
-    let mut client = server.send("BLPOP k 0\r\n").await;
+    let mut client = server.send_pop("BLPOP k 0\r\n").await;
     let one = || Reply::Array(vec![Reply::Integer(1)]);
     server.answer(next(&server).await.0, one());
     let (ticket, attempt) = next(&server).await;

@@ -25,9 +25,9 @@ fn count(elements: i64) -> Reply {
 #[tokio::test]
 async fn a_later_client_leaves_the_element_to_an_earlier_one() {
     let server = Server::start().await;
-    let _first = server.send("BLPOP k 0\r\n").await;
+    let _first = server.send_pop("BLPOP k 0\r\n").await;
     let slow_look = server.next().await[0].0;
-    let mut second = server.send("BLPOP k 0.001\r\n").await;
+    let mut second = server.send_pop("BLPOP k 0.001\r\n").await;
     server.answer_next(count(1)).await;
     second.expect("*-1\r\n").await;
     server.assert_nothing_submitted();
@@ -41,9 +41,9 @@ async fn a_later_client_leaves_the_element_to_an_earlier_one() {
 async fn a_later_client_with_a_count_leaves_enough_elements() {
     for (earlier, later) in [(1, 10), (10, 1)] {
         let server = Server::start().await;
-        let _first = server.send(format!("BLMPOP 0 1 k LEFT COUNT {earlier}\r\n")).await;
+        let _first = server.send_pop(format!("BLMPOP 0 1 k LEFT COUNT {earlier}\r\n")).await;
         server.next().await;
-        let mut second = server.send(format!("BLMPOP 0.001 1 k LEFT COUNT {later}\r\n")).await;
+        let mut second = server.send_pop(format!("BLMPOP 0.001 1 k LEFT COUNT {later}\r\n")).await;
         server.answer_next(count(5)).await;
         second.expect("*-1\r\n").await;
         server.assert_nothing_submitted();
@@ -73,7 +73,7 @@ async fn a_client_that_wants_another_type_holds_nobody_up() {
 #[tokio::test]
 async fn a_client_that_keeps_losing_claims_its_queue() {
     let server = Server::start().await;
-    let mut client = server.send("BLPOP k 0\r\n").await;
+    let mut client = server.send_pop("BLPOP k 0\r\n").await;
     for _ in 0..3 {
         let look = server.next().await[0].0;
         server.announce_write();
@@ -93,7 +93,7 @@ async fn a_client_that_keeps_losing_claims_its_queue() {
 #[tokio::test]
 async fn a_client_that_closes_its_side_at_once_takes_nothing() {
     let server = Server::start().await;
-    let mut client = server.send("BLPOP k 0\r\n").await;
+    let mut client = server.send_pop("BLPOP k 0\r\n").await;
     let look = server.next().await[0].0;
     client.stream.shutdown().await.expect("half of it can be closed");
     server.answer(look, count(1));
@@ -105,7 +105,7 @@ async fn a_client_that_closes_its_side_at_once_takes_nothing() {
 #[tokio::test]
 async fn a_client_counts_as_blocked_only_after_its_first_look() {
     let server = Server::start().await;
-    let _client = server.send("BLPOP k 0\r\n").await;
+    let _client = server.send_pop("BLPOP k 0\r\n").await;
     let look = server.next().await[0].0;
     assert!(counts_as_blocked(&server, 0).await);
     server.answer(look, count(0));
@@ -120,12 +120,23 @@ async fn a_key_that_is_replaced_before_the_attempt_fails_only_a_first_look() {
         (vec![count(0), count(1), replaced(), count(1), Reply::Integer(7)], ":7"),
     ] {
         let server = Server::start().await;
-        let mut client = server.send("BLPOP k 0\r\n").await;
+        let mut client = server.send_pop("BLPOP k 0\r\n").await;
         for reply in replies {
             let ticket = server.next().await[0].0;
             server.announce_write();
             server.answer(ticket, reply);
         }
         client.expect_line(expected).await;
+    }
+}
+
+/// This server may lack a push to `a` that was acknowledged before the call.
+#[tokio::test]
+async fn a_stale_count_neither_skips_a_key_nor_ends_a_call() {
+    for stale in [Reply::Integer(0), CommandError::WRONG_TYPE.into()] {
+        let server = Server::start().await;
+        let _client = server.send("BLPOP a b 0.001\r\n").await;
+        server.answer_next(Reply::Array(vec![stale, Reply::Integer(1)])).await;
+        assert!(matches!(&server.next().await[0].1, Request::Plain(count) if count.is_read()));
     }
 }

@@ -155,13 +155,17 @@ impl BlockedClients {
 }
 
 impl State {
-    /// Makes the first idle client of a queue check for data, and returns the client. If no client
-    /// is idle, or the first one keeps its turn, that one checks again after its current check.
+    /// Makes the first idle client of a queue check for data. If no client is idle, or the first
+    /// one keeps its turn, that one checks again after its current check. Returns the earlier one.
     fn give_turn(&mut self, queue: &QueueKey) -> Option<Number> {
         let Queue { clients, idle } = self.queues.get(queue)?;
         let keeps_turn = clients.first().is_some_and(|first| self.clients[first].keeps_turn);
-        let next = idle.first().filter(|_| !keeps_turn).or(clients.first());
-        next.copied().inspect(|number| self.look(*number))
+        let first = if keeps_turn || idle.is_empty() { clients.first().copied() } else { None };
+        let first_idle = idle.first().copied();
+        for number in first.into_iter().chain(first_idle) {
+            self.look(number);
+        }
+        first.or(first_idle)
     }
 
     /// The clients that came before this one, and want the same elements.
@@ -243,8 +247,8 @@ impl BlockedClient {
         let queues = state.clients[&self.number].queues.clone();
         for queue in queues.iter().filter(|(key, _)| source.store_keys.contains(key)) {
             let Queue { clients, idle } = &state.queues[queue];
-            let looking = clients.len() - idle.len();
-            let more: Vec<Number> = idle.iter().take(elements.saturating_sub(looking)).copied().collect();
+            let served = clients.iter().take(elements.min(AHEAD_MAX));
+            let more: Vec<Number> = served.filter(|number| idle.contains(number)).copied().collect();
             more.into_iter().for_each(|number| state.look(number));
         }
         true

@@ -73,6 +73,12 @@ impl Reads {
         self.waiting.push(Read { ticket, command, deadline });
     }
 
+    /// Adds a read that needs no round, and waits only until `index` is applied.
+    pub(crate) fn push_at(&mut self, index: Index, read: Read) {
+        self.len += 1;
+        self.confirmed.entry(index).or_default().push(read);
+    }
+
     pub(crate) fn push_request(&mut self, request: ReadIndexRequest) {
         if self.requests.len() < REQUESTS_MAX {
             self.requests.push(request);

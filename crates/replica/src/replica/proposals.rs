@@ -10,7 +10,7 @@ use raft::eraftpb;
 use super::{Replica, mix};
 use crate::{
     Message, MessageKind, convert, empty_entries,
-    io::{Answer, NotExecuted, Outage, Request, Ticket},
+    io::{Answer, NotExecuted, Outage, Read, Request, Ticket},
     requests::Payloads,
 };
 
@@ -57,6 +57,11 @@ impl Replica {
             {
                 return self.read_index.reads.push(ticket, command, deadline);
             }
+            Request::LocalRead(command) if self.leader().is_some() => {
+                let committed = Index(self.raft.raft.raft_log.committed);
+                return self.read_index.reads.push_at(committed, Read { ticket, command, deadline });
+            }
+            Request::LocalRead(command) => return self.read_index.reads.push(ticket, command, deadline),
             Request::Plain(command) | Request::LoggedRead(command) => {
                 return self.server_session.push(ticket, None, Guard::None, command, bytes, deadline);
             }

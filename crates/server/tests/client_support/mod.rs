@@ -139,6 +139,14 @@ impl Server {
         self.answer(self.next_requests(1).await[0].0, reply);
     }
 
+    /// Sends a blocking command on a new connection, and answers its local count with 0.
+    pub async fn send_pop(&self, request: impl AsRef<[u8]>) -> Client {
+        let client = self.send(request).await;
+        let (ticket, Request::LocalRead(_)) = self.next().await.remove(0) else { panic!("no local count") };
+        self.answer(ticket, Reply::Array(vec![Reply::Integer(0)]));
+        client
+    }
+
     /// Tells the connections that an entry has changed the key `k`.
     pub fn announce_write(&self) {
         let changes = [(pontoon_kv::sole_key(&command("LLEN k")).expect("one key"), None)];
@@ -189,6 +197,7 @@ impl Server {
                     let (Request::Plain(command)
                     | Request::LoggedRead(command)
                     | Request::Guarded(_, command)
+                    | Request::LocalRead(command)
                     | Request::Take(command)) = request
                     else {
                         panic!("only requests without a session: {request:?}")
