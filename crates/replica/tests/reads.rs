@@ -129,3 +129,15 @@ fn a_local_read_waits_only_for_committed_entries() {
     assert_eq!(follower.request(2, Request::LocalRead(command("LLEN k"))), NOTHING);
     assert!(follower.catch_up().contains(&"2: 1".to_string()));
 }
+
+#[test]
+fn further_rounds_are_paced_and_bounded() {
+    for (pause_us, rounds) in [(10, 2), (1_000, 16)] {
+        let (mut follower, mut asked) = (Script::follower(), 0);
+        for ticket in 1..=30 {
+            follower.step(Input::Clock { unix_ms: 0, uptime_us: 10_000_000 + ticket * pause_us });
+            asked += follower.client(ticket, "GET k").len();
+        }
+        assert_eq!(asked, rounds);
+    }
+}

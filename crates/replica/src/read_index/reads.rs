@@ -16,10 +16,15 @@ use crate::{
     requests::{Answers, GiveUp},
 };
 
-/// Maximum number of ReadIndex rounds at the same time. Reads that arrive during these rounds share
-/// the next one. (etcd has one round at a time. With two, a read that has just missed a round
+/// Number of ReadIndex rounds that may start without a pause. Reads that arrive during these rounds
+/// share the next one. (etcd has one round at a time. With two, a read that has just missed a round
 /// needn't wait until that round ends.)
-const ROUNDS_MAX: usize = 2;
+const UNPACED_ROUNDS_MAX: usize = 2;
+/// Maximum number of rounds at the same time. Between distant servers, they spread over a round
+/// trip, so that a read waits for only a small part of one.
+const ROUNDS_MAX: usize = 16;
+/// Minimum pause before a further round. Between near servers, large rounds matter more.
+const PAUSE_US_MIN: u64 = 1_000;
 
 /// Bounds of the time after which an unanswered round is repeated, in ticks. A round can take three
 /// round trips: for the request to the leader, for an earlier round that the leader must finish
@@ -39,6 +44,7 @@ pub(crate) struct ReadIndexRequest {
 struct Round {
     name: Bytes,
     asked_at: u64,
+    asked_us: u64,
     reads: Vec<Read>,
     requests: Vec<ReadIndexRequest>,
 }
@@ -56,6 +62,9 @@ pub(crate) struct Reads {
     /// Twice the duration of the last answered round. Doubles with each round that isn't answered
     /// in time.
     round_timeout_ticks: u64,
+    /// The duration of the last answered round.
+    round_us: u64,
+    uptime_us: u64,
     confirmed: BTreeMap<Index, Vec<Read>>,
     /// Deadlines of the reads that the driver executes.
     executing: BTreeMap<Ticket, u64>,
@@ -89,8 +98,21 @@ impl Reads {
         self.requests.clear();
     }
 
+    pub(crate) fn on_clock(&mut self, uptime_us: u64) {
+        self.uptime_us = uptime_us;
+    }
+
     pub(crate) fn wants_round(&self) -> bool {
-        !(self.waiting.is_empty() && self.requests.is_empty()) && self.rounds.len() < ROUNDS_MAX
+        !(self.waiting.is_empty() && self.requests.is_empty()) && self.has_room_for_round()
+    }
+
+    fn has_room_for_round(&self) -> bool {
+        let pause_us = (self.round_us / ROUNDS_MAX as u64).max(PAUSE_US_MIN);
+        match self.rounds.len() {
+            ..UNPACED_ROUNDS_MAX => true,
+            ROUNDS_MAX.. => false,
+            rounds => self.rounds[rounds - 1].asked_us + pause_us <= self.uptime_us,
+        }
     }
 
     /// Whether the next round would be for a single read or request, with no other round in flight.
@@ -102,7 +124,7 @@ impl Reads {
     pub(crate) fn start_round(&mut self, name: Bytes, now: u64) {
         let reads = std::mem::take(&mut self.waiting);
         let requests = std::mem::take(&mut self.requests);
-        self.rounds.push_back(Round { name, asked_at: now, reads, requests });
+        self.rounds.push_back(Round { name, asked_at: now, asked_us: self.uptime_us, reads, requests });
     }
 
     /// Ends a round. Its reads now wait until `index` is applied. Returns the other members'
@@ -113,6 +135,7 @@ impl Reads {
         };
         let round = self.rounds.remove(at).expect("the round was found there");
         self.round_timeout_ticks = 2 * (now - round.asked_at);
+        self.round_us = self.uptime_us.saturating_sub(round.asked_us);
         if !round.reads.is_empty() {
             append(self.confirmed.entry(index).or_default(), round.reads);
         }
