@@ -128,21 +128,25 @@ def leader(ports):
     raise ConnectionError("etcd has no leader")
 
 
+def command(member, endpoints, folder):
+    """Returns the command line of a member. `endpoints` has each member's host, and its port for clients."""
+    peers = {other: f"http://{host}:{port + PEER}" for other, (host, port) in endpoints.items()}
+    founders = ",".join(f"{other}={peer}" for other, peer in peers.items())
+    url = "http://{}:{}".format(*endpoints[member])
+    words = [shutil.which("etcd") or TOOLS / "deployment/bin/etcd", "--name", member, "--data-dir", folder / str(member)]
+    words += ["--listen-client-urls", url, "--advertise-client-urls", url]
+    words += ["--listen-peer-urls", peers[member], "--initial-advertise-peer-urls", peers[member]]
+    # etcd keeps every version of every key, and by default stops at 2 GB.
+    return words + ["--initial-cluster", founders, "--quota-backend-bytes", 8 << 30]
+
+
 @contextlib.contextmanager
 def members(port, keys):
     """Runs three members, and stores this many keys. Yields the leader."""
-    program = shutil.which("etcd") or TOOLS / "deployment/bin/etcd"
-    peers = {member: f"http://127.0.0.1:{port + member + PEER}" for member in SERVERS}
-    founders = ",".join(f"{member}={peer}" for member, peer in peers.items())
+    endpoints = {member: ("127.0.0.1", port + member) for member in SERVERS}
     with Programs() as programs:
-        for member, peer in peers.items():
-            url = f"http://127.0.0.1:{port + member}"
-            command = [program, "--name", member, "--data-dir", programs.folder / str(member)]
-            command += ["--listen-client-urls", url, "--advertise-client-urls", url]
-            command += ["--listen-peer-urls", peer, "--initial-advertise-peer-urls", peer]
-            # etcd keeps every version of every key, and by default stops at 2 GB.
-            command += ["--initial-cluster", founders, "--quota-backend-bytes", 8 << 30]
-            programs.spawn(f"etcd-{member}", command)
+        for member in SERVERS:
+            programs.spawn(f"etcd-{member}", command(member, endpoints, programs.folder))
         target = Etcd(eventually(lambda: leader([port + member for member in SERVERS])))
         target.call("Put", iter(range(keys)), connections=16, in_flight=64)
         yield target

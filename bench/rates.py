@@ -18,7 +18,7 @@ import urllib.request
 import etcd
 from cluster import ADMIN, ROOT, SERVERS, SYSTEM, TOOLS, Cluster, Connection, Programs, eventually, progress, run
 from pages import markdown
-from workloads import COLD, COMMANDS, COSTS, GET, JOB, LARGE_ZADD, LARGE_ZRANK, LONE, SET, UNTRAINED, ZADD
+from workloads import COLD, COMMANDS, COSTS, GET, JOB, LARGE_ZADD, LARGE_ZRANK, LONE, MIXED, SET, UNTRAINED, ZADD
 from workloads import Target, runs, store
 
 # Distance between the ports of two systems.
@@ -207,6 +207,19 @@ def builds(options):
         store(targets.values(), busy + lone)
         parts = [(busy, rates), (lone, latencies)]
         return "\n\n".join(table(options, targets, rows, cells, RATIOS) for rows, cells in parts if rows)
+
+
+def pipelines(options):
+    assert options.reference, "this table needs --baseline"
+    workloads, pace, rows = chosen(options, MIXED), options.pace or RATIOS, []
+    for way, has_proxy in ("direct", False), ("proxy", True):
+        systems = {name: functools.partial(pontoon, program, proxy=has_proxy) for name, program in options.builds.items()}
+        with started(options, systems) as targets:
+            store(targets.values(), workloads)
+            for workload in workloads:
+                turns = take_turns(targets, workload, pace)
+                rows.append({"pipeline": f"{workload.title}, {way}"} | ratios(turns, options.reference) | medians(turns, unit=", per second"))
+    return f"{markdown(rows)}\n\n{pace}"
 
 
 def commands(options):

@@ -221,6 +221,15 @@ COLD = [
     Workload("`ZSCORE`", "ZSCORE board player:#", BOARD, 300_000),
     Workload("`ZINCRBY`", "ZINCRBY board 1 player:#", BOARD, 300_000),
 ]
+USER = "user:000000000001"
+MIXED = [
+    Workload(title, "; ".join([requests] * times), data, keys=1000, clients=1, in_flight=1, load=converse)
+    for title, times, requests, data in [
+        ("10 x (`HGETALL`, `EXPIRE`)", 10, f"HGETALL {USER}; EXPIRE {USER} 3600", small_hashes),
+        ("100 x (`HGETALL`, `EXPIRE`)", 100, f"HGETALL {USER}; EXPIRE {USER} 3600", small_hashes),
+        ("5 x (`SET`, `GET`, `SET`, `ZRANGE`)", 5, "SET a 1; GET a; SET b 2; ZRANGE board 0 9", BOARD),
+    ]
+]
 LONE = [SET.shaped(1, 1), GET.shaped(1, 1)]
 
 

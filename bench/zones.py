@@ -1,0 +1,211 @@
+#!/usr/bin/env python3
+"""Counts the round trips between three zones that a request takes, through the proxy and in etcd. Needs root.
+
+The clients and the proxy are in the zone of server 1. That server leads at first, and then server 2 does.
+The run fails if a median exceeds its target by more than a quarter of a round trip.
+"""
+
+import argparse
+import contextlib
+import http.client
+import itertools
+import json
+import pathlib
+import queue
+import socket
+import statistics
+import sys
+import time
+
+sys.path.append(str(pathlib.Path(__file__).resolve().parent.parent / "testing/system"))
+
+import etcd
+from cluster import SERVERS, ClusterOnMachines, Connection, Programs, argument_parser, encode, eventually, install
+from cluster import keep_data_in_memory, print_header, print_row, progress, run_isolated, wait_for
+from faults import APPLICATION, HOSTS, Network, in_background
+
+PORT, ETCD_PORT, HOME = 7001, 2379, 1
+LEADERS = {"near": HOME, "far": 2}
+TOLERANCE = 0.25
+SAMPLES = 11
+CONSUMERS, MESSAGES, MESSAGE_PAUSE_SECONDS = 100, 300, 0.01
+
+now = time.monotonic
+
+
+def timed(function, *arguments):
+    began = now()
+    function(*arguments)
+    return now() - began
+
+
+def send(connection, lines):
+    connection.socket.sendall(b"".join(encode(line.split()) for line in lines))
+
+
+def exchange(connection, lines):
+    send(connection, lines)
+    return [connection.read() for _ in lines]
+
+
+def pipeline(*lines):
+    """Each sample has its own connection, so that no limit has grown."""
+
+    def samples():
+        for _ in range(SAMPLES):
+            connection = Connection(PORT)
+            connection.call("PING")
+            yield timed(exchange, connection, lines)
+
+    return samples
+
+
+def new_connection():
+    def read():
+        connection = Connection(PORT)
+        for line in "AUTH anna sesame", "SELECT 1", "GET key":
+            exchange(connection, [line])
+
+    return (timed(read) for _ in range(SAMPLES))
+
+
+def full_list():
+    Connection(PORT).call("LPUSH", "full", *range(SAMPLES))
+    return pipeline("BRPOP full 0")()
+
+
+def await_waiters(count):
+    wait_for("the waiters", lambda: b"blocked_clients:%d\r" % count in Connection(PORT, HOSTS[HOME]).call("INFO", "clients"))
+
+
+def waiter():
+    producer, worker = Connection(PORT), Connection(PORT)
+    for _ in range(SAMPLES):
+        send(worker, ["BRPOP jobs 0"])
+        await_waiters(1)
+        send(producer, ["LPUSH jobs job"])
+        yield timed(worker.read)
+        producer.read()
+
+
+def group():
+    producer, delays = Connection(PORT), queue.SimpleQueue()
+    producer.socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+    exchange(producer, ["DEL stream", "XGROUP CREATE stream group $ MKSTREAM"])
+
+    def consume(name, connection):
+        with contextlib.suppress(OSError):
+            while True:
+                [[_, [[entry, [_, sent]]]]] = connection.call(*f"XREADGROUP GROUP group {name} COUNT 1 BLOCK 0 STREAMS stream >".split())
+                delays.put(now() - float(sent))
+                connection.call("XACK", "stream", "group", entry)
+
+    consumers = [Connection(PORT) for _ in range(CONSUMERS)]
+    for consumer in enumerate(consumers):
+        in_background(consume, *consumer)
+    await_waiters(CONSUMERS)
+    for _ in range(MESSAGES):
+        send(producer, [f"XADD stream * sent {now()}"])
+        time.sleep(MESSAGE_PAUSE_SECONDS)
+    yield from (delays.get(timeout=60) for _ in range(MESSAGES))
+    await_waiters(CONSUMERS)
+    for consumer in consumers:
+        consumer.socket.shutdown(socket.SHUT_RDWR)
+    await_waiters(0)
+
+
+# The function that yields a row's samples in seconds, and the targets near the leader and far from it.
+ROWS = {
+    "`GET`": (pipeline("GET key"), 1, 1),
+    "a new connection, `AUTH`, `SELECT`, `GET`": (new_connection, 1, 1),
+    "`SET`": (pipeline("SET key value"), 1, 2),
+    "10 x (`GET`, `SET`)": (pipeline(*["GET key", "SET key value"] * 10), 2, 3),
+    "5 x (`SET`, `GET`, `SET`, `ZRANGE`)": (pipeline(*["SET key 1", "GET key", "SET key 2", "ZRANGE board 0 9"] * 5), 2, 3),
+    "10 x (`HGETALL`, `EXPIRE`)": (pipeline(*["HGETALL user", "EXPIRE user 3600"] * 10), 2, 3),
+    "1,000 x `SET`": (pipeline(*(f"SET key:{number} value" for number in range(1000))), 2, 3),
+    "`BRPOP` on a list with elements": (full_list, 1, 2),
+    "from `LPUSH` to a waiting `BRPOP`": (waiter, 2, 4),
+    "from `XADD` to one of 100 busy consumers": (group, 3, 5),
+}
+# Keys and values are in Base64.
+ETCD_ROWS = {"`GET`": ("kv/range", {"key": "a2V5"}), "`SET`": ("kv/put", {"key": "a2V5", "value": "dmFsdWU="})}
+
+
+def measure_pontoon(network, program):
+    """Yields the row, the column and the median seconds of each cell."""
+    with ClusterOnMachines(network, program, PORT) as cluster:
+        cluster.found()
+        cluster.start_proxy()
+        wait_for("the proxy to use its zone", lambda: f'member="{HOME}"' in "".join(cluster.proxy_samples("route{")))
+        exchange(Connection(PORT), ["ACL SETUSER anna on >sesame ~* +@all", "HSET user name anna", "ZADD board 1 anna"])
+        for place, leader in LEADERS.items():
+            if cluster.leader() != leader:
+                cluster.run("transfer", leader)
+            for title, (samples, *_) in ROWS.items():
+                progress(f"  {place}: {title}")
+                yield title, place, statistics.median(samples())
+            assert cluster.leader() == leader, "the leader has changed"
+
+
+def measure_etcd(network):
+    """Like `measure_pontoon`. The client uses the JSON gateway of the member in its zone."""
+
+    def call(member, path, body):
+        with contextlib.closing(http.client.HTTPConnection(HOSTS[member], ETCD_PORT, timeout=60)) as connection:
+            connection.request("POST", f"/v3/{path}", json.dumps(body))
+            reply = connection.getresponse()
+            if reply.status != 200:
+                raise ConnectionError(reply.read())
+            return json.load(reply)
+
+    status = lambda member: eventually(lambda: call(member, "maintenance/status", {}))
+    with Programs() as programs:
+        for member in SERVERS:
+            command = etcd.command(member, {one: (HOSTS[one], ETCD_PORT) for one in SERVERS}, programs.folder)
+            programs.spawn(f"etcd-{member}", network.on(member, command))
+        ids = {member: status(member)["header"]["member_id"] for member in SERVERS}
+        for place, leader in LEADERS.items():
+            [old] = wait_for("a leader", lambda: [member for member in SERVERS if status(member).get("leader") == ids[member]])
+            call(old, "maintenance/transfer-leadership", {"targetID": ids[leader]})
+            wait_for("the new leader", lambda: status(HOME).get("leader") == ids[leader])
+            for title, request in ETCD_ROWS.items():
+                yield title, f"etcd, {place}", statistics.median(timed(call, HOME, *request) for _ in range(SAMPLES))
+
+
+def trial(options):
+    network, delay = Network(), options.delay_ms / 1000
+    for link in itertools.combinations(HOSTS, 2):
+        if link != (APPLICATION, HOME):
+            network.delay(*link, delay)
+    trips = {title: {} for title in ROWS}
+    for title, column, seconds in itertools.chain(measure_pontoon(network, options.pontoon), measure_etcd(network)):
+        trips[title][column] = seconds / (2 * delay)
+    print(json.dumps(trips))
+
+
+def main():
+    arguments = argument_parser(__doc__)
+    arguments.add_argument("--delay-ms", type=float, default=20, help="the delay of each direction (default: %(default)s)")
+    arguments.add_argument("--any-time", action="store_true", help="for a busy machine or a debug build: a missed target is no failure")
+    arguments.add_argument("--trial", action="store_true", help=argparse.SUPPRESS)
+    options = arguments.parse_args()
+    if options.trial:
+        # Round trips count here, and no fsync.
+        keep_data_in_memory()
+        return trial(options)
+    install("network")
+    trips, has_passed = run_isolated("zones", ["--trial"], 600)
+    if not has_passed:
+        sys.exit(1)
+    columns, misses = [*LEADERS, *(f"etcd, {place}" for place in LEADERS)], []
+    print_header("round trips", *columns, "targets")
+    for title, (_, *targets) in ROWS.items():
+        row = trips[title]
+        print_row(title, *(f"{row[column]:.2f}" if column in row else "-" for column in columns), ", ".join(map(str, targets)))
+        misses += [f"{title}, {place}" for place, target in zip(LEADERS, targets) if row[place] > target + TOLERANCE]
+    if misses and not options.any_time:
+        sys.exit(f"missed: {'; '.join(misses)}")
+
+
+if __name__ == "__main__":
+    main()
