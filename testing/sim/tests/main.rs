@@ -6,3 +6,4 @@ mod lab_processes;
 mod proxy;
 mod scripts;
 mod seeds;
+mod zones;

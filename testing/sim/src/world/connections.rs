@@ -307,7 +307,7 @@ impl State {
                 queue.add(parse(words), limits).expect("transactions are small");
                 Action::Queued
             }
-            (b"BLPOP", None) => {
+            (b"BLPOP" | b"XREADGROUP", None) => {
                 let mut call = parse(words).blocking_call().ok().flatten().expect("the request is valid");
                 call.timeout_ms = call.timeout_ms.map(|ms| ms.saturating_sub(waited_ms));
                 Action::Task(wait_for_data(call, self.node, self.blocked.clone(), |_, _| None))

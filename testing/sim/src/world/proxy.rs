@@ -8,6 +8,7 @@
 mod addresses;
 mod failovers;
 mod timed_clients;
+mod zones;
 
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -52,6 +53,10 @@ pub(super) struct Proxy {
     /// The replies for the [`PROBE`].
     probed: BytesMut,
     timed_clients: BTreeMap<usize, TimedClient>,
+    /// The unread replies of each [manual client](World::add_manual_client).
+    manual_clients: BTreeMap<usize, BytesMut>,
+    /// The additional delay of each direction between the proxy and an address.
+    distances_us: BTreeMap<String, u64>,
 }
 
 #[derive(Debug)]
@@ -106,6 +111,8 @@ impl World {
             faults: BTreeMap::new(),
             probed: BytesMut::new(),
             timed_clients: BTreeMap::new(),
+            manual_clients: BTreeMap::new(),
+            distances_us: BTreeMap::new(),
         });
         self.schedule(0, Event::Proxy(ProxyEvent::Tick));
     }
@@ -301,6 +308,9 @@ impl World {
             self.queue.push(at, Event::Proxy(ProxyEvent::Advance(application)));
         }
         self.schedule_proxy();
+        if let Some(unread) = self.proxy().manual_clients.get_mut(&application) {
+            return unread.unsplit(replies);
+        }
         if application == PROBE {
             return self.proxy().probed.unsplit(replies);
         }
@@ -385,8 +395,9 @@ impl World {
             *self.rng.pick(&[MS, MS, 10 * MS])
         };
         let mut at = self.now + self.rng.below(longest);
-        let Some(Proxy { wires, faults, .. }) = &mut self.proxy else { return at };
+        let Some(Proxy { wires, faults, distances_us, .. }) = &mut self.proxy else { return at };
         let Some(wire) = wires.get_mut(&id) else { return at };
+        at += distances_us.get(&wire.address).unwrap_or(&0);
         // TCP sends lost packets again.
         if let Some((AddressFault::Drops, until)) = faults.get(&wire.address) {
             at = at.max(*until);
