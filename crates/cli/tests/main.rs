@@ -30,6 +30,7 @@ mod processors;
 mod proxy;
 mod proxy_deployments;
 mod proxy_shards;
+mod proxy_state;
 mod reads;
 mod redis_comparison;
 mod service_manager;

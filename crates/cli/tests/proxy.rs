@@ -21,7 +21,7 @@ pub(crate) fn route(cluster: &Cluster, proxy: &Proxy) -> usize {
 }
 
 /// Returns the server on which a client waits for data.
-fn await_blocked(cluster: &Cluster) -> usize {
+pub(crate) fn await_blocked(cluster: &Cluster) -> usize {
     eventually(|| cluster.ids().into_iter().find(|id| cluster.has_blocked_client(*id))).expect("it waits")
 }
 
@@ -145,12 +145,11 @@ fn a_request_for_a_snapshot_is_told_about_the_export() {
 fn workers_and_subscribers_miss_nothing() {
     let cluster = Cluster::start(3, &[]);
     let proxy = Proxy::start(&cluster, &[]);
-    let [mut worker, mut subscriber, mut of_keys, mut other] = [(); 4].map(|()| proxy.connect());
+    let [mut worker, mut subscriber, mut other] = [(); 3].map(|()| proxy.connect());
     await_all(&cluster);
     for request in ["SUBSCRIBE news.today", "PSUBSCRIBE news.*", "UNSUBSCRIBE"] {
         subscriber.ask(request);
     }
-    of_keys.ask("SUBSCRIBE __keyspace@0__:jobs");
     worker.send(b"BRPOP jobs 0\r\n").unwrap();
     let id = await_blocked(&cluster);
     cluster.pause(id);
@@ -162,7 +161,6 @@ fn workers_and_subscribers_miss_nothing() {
         let message = ["pmessage", "news.*", "news.today", text].map(bulk);
         assert_eq!(subscriber.receive(), Some(Reply::Array(message.into())));
     }
-    assert_eq!(of_keys.receive(), None, "no other server has made these messages");
     other.ask("LPUSH jobs first second");
     assert_eq!(worker.receive(), Some(Reply::Array(vec![bulk("jobs"), bulk("first")])));
     // The old server still waits for the worker, but takes nothing.

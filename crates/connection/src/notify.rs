@@ -24,6 +24,6 @@ pub use self::{
     invalidations::Mailbox,
     notifier::{Notifier, SWITCH_MASTER},
     reporter::Reporter,
-    subscribers::{Cursors, Feed, Subscribers, Subscription, may_get_key_events},
+    subscribers::{Cursors, Feed, Subscribers, Subscription},
     trackers::{Counts, Trackers},
 };

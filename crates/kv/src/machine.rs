@@ -330,8 +330,6 @@ impl<S: Store> Machine<S> {
         state.clock = self.members.clock;
         state.is_importing = self.is_importing;
         state.event_flags = self.members.limits.event_flags();
-        state.has_key_subscribers =
-            self.observer.as_ref().is_some_and(|observer| observer.wants_key_events());
         state.touches.are_wanted = self.observer.as_ref().is_some_and(|observer| observer.wants_touches());
         let mut applier = EntryApplier {
             applied: &mut self.applied,
@@ -365,6 +363,7 @@ impl<S: Store> Machine<S> {
                 || value_bytes > u64::from(applier.members.limits.reply_bytes_max)
                 || applier.state.len() >= BATCH_RECORDS_MAX
                 || applier.weight() >= BATCH_WEIGHT_MAX
+                || applier.state.has_many_messages()
             {
                 break;
             }

@@ -4,7 +4,7 @@ use std::sync::{Arc, Mutex};
 
 use pontoon_kv::{EventFlags, Limits, Message, Observer, Reply, WriteBatch};
 
-use crate::common::{Group, command, restore};
+use crate::common::{Group, command, entry_at, plain, restore};
 
 /// Commands, and the events that Redis sends to `__keyspace@0__:*`.
 const EVENTS: &str = "\
@@ -196,10 +196,6 @@ impl Observer for Subscriber {
         self.0.lock().unwrap().extend(events);
     }
 
-    fn wants_key_events(&self) -> bool {
-        true
-    }
-
     fn on_snapshot(&self) {}
 }
 
@@ -280,12 +276,31 @@ fn the_consumers_of_a_restored_stream_are_no_events() {
 }
 
 #[test]
-fn the_events_of_a_batch_are_bounded_in_bytes() {
+fn the_events_of_an_entry_are_bounded_in_bytes() {
     let mut group = group_with("KA");
     let subscriber = Subscriber::of(&mut group);
     let script = "for i = 1, 1000 do redis.call('set', ARGV[1], '') end";
     group.run(&format!("EVAL \"{script}\" 0 {}", "k".repeat(1 << 16)));
     assert_eq!(subscriber.take().len(), 257, "the 257th key exceeds 16 MiB");
+}
+
+#[test]
+fn an_entry_has_the_same_events_in_any_batch() {
+    let events = |batch_len: usize| {
+        let mut group = group_with("KA");
+        let (session, subscriber) = (group.open_server(), Subscriber::of(&mut group));
+        let first = group.machine.applied().index.0;
+        let entries = [(1, 10), (2, 300)].map(|(seq, sets)| {
+            let script = format!("for i = 1, {sets} do redis.call('set', ARGV[1], '') end");
+            let write = command(&format!("EVAL \"{script}\" 0 {}", "k".repeat(1 << 16)));
+            entry_at(first + seq, plain(session, seq, write))
+        });
+        for batch in entries.chunks(batch_len) {
+            group.machine.apply(batch).unwrap();
+        }
+        subscriber.take().len()
+    };
+    assert_eq!([events(1), events(2)], [267, 267]);
 }
 
 /// Listeners took each message for an expiry (redis/redis-rb #824, redis/redis #1855). The classes

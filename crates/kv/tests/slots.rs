@@ -301,10 +301,6 @@ impl Observer for Events {
         self.keys.lock().unwrap().extend(events.map(|event| Slot::of(&event.text)));
     }
 
-    fn wants_key_events(&self) -> bool {
-        true
-    }
-
     fn on_slots_lost(&self, kept: SlotRange) {
         self.kept.lock().unwrap().push(kept);
     }

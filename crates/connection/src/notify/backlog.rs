@@ -1,22 +1,25 @@
 //! The latest published messages. With them, a subscriber that a proxy moves to this server misses
 //! none. All servers get the same messages from the log, so a position means the same on each.
+//!
+//! Keyspace notifications have a queue of their own. They come with each write, and would otherwise
+//! leave no room for the messages of clients that don't want them.
 
-use std::{collections::VecDeque, sync::Arc};
+use std::{collections::VecDeque, iter, sync::Arc};
 
 use pontoon_kv::{Index, Message};
 
-use super::subscribers::MESSAGE_OVERHEAD_BYTES;
+use super::subscribers::{MESSAGE_OVERHEAD_BYTES, is_key_event};
 use crate::protocol::Position;
 
-/// Maximum memory of the backlog, in bytes.
+/// Maximum memory of each queue, in bytes.
 const BYTES_MAX: usize = 8 << 20;
 
 #[derive(Debug, Default)]
 pub(super) struct Backlog {
-    messages: VecDeque<(Position, Arc<Message>)>,
-    bytes: usize,
-    /// The backlog has all messages after this position. `None`: no entry has been applied since
-    /// the start or the last snapshot.
+    published: Queue,
+    key_events: Queue,
+    /// The queues have got all messages after this position. `None`: no entry has been applied
+    /// since the start or the last snapshot.
     start: Option<Position>,
     /// The position at which this shard was split off, if this process has seen that.
     origin: Option<Position>,
@@ -24,17 +27,19 @@ pub(super) struct Backlog {
     pub(super) end: Position,
 }
 
+#[derive(Debug, Default)]
+struct Queue {
+    messages: VecDeque<(Position, Arc<Message>)>,
+    bytes: usize,
+    /// The position of the latest message that had to make room.
+    dropped: Position,
+}
+
 impl Backlog {
     pub(super) fn push(&mut self, message: Arc<Message>) {
         self.end = Position(self.end.max(Position::start_of(message.index)).0 + 1);
-        self.bytes += bytes(&message);
-        self.messages.push_back((self.end, message));
-        while self.bytes > BYTES_MAX
-            && let Some((position, oldest)) = self.messages.pop_front()
-        {
-            self.bytes -= bytes(&oldest);
-            self.start = self.start.map(|start| start.max(position));
-        }
+        let queue = if is_key_event(&message.channel) { &mut self.key_events } else { &mut self.published };
+        queue.push(self.end, message);
     }
 
     /// Records that all messages up to this entry are delivered.
@@ -55,11 +60,39 @@ impl Backlog {
     }
 
     /// Returns the messages after a position, unless some are missing.
-    pub(super) fn after(&self, position: Position) -> Option<impl Iterator<Item = &Arc<Message>>> {
+    pub(super) fn after(
+        &self,
+        position: Position,
+        with_key_events: bool,
+    ) -> Option<impl Iterator<Item = &Arc<Message>>> {
         let position = if position == Position::ORIGIN { self.origin? } else { position };
+        if !(self.start?..=self.end).contains(&position) {
+            return None;
+        }
+        let mut published = self.published.after(position)?.peekable();
+        let mut events = self.key_events.after(if with_key_events { position } else { self.end })?.peekable();
+        Some(iter::from_fn(move || {
+            let event = events.next_if(|(own, _)| published.peek().is_none_or(|(other, _)| own < other));
+            event.or_else(|| published.next()).map(|(_, message)| message)
+        }))
+    }
+}
+
+impl Queue {
+    fn push(&mut self, position: Position, message: Arc<Message>) {
+        self.bytes += bytes(&message);
+        self.messages.push_back((position, message));
+        while self.bytes > BYTES_MAX
+            && let Some((position, oldest)) = self.messages.pop_front()
+        {
+            self.bytes -= bytes(&oldest);
+            self.dropped = position;
+        }
+    }
+
+    fn after(&self, position: Position) -> Option<impl Iterator<Item = &(Position, Arc<Message>)>> {
         let first = self.messages.partition_point(|(own, _)| *own <= position);
-        let is_complete = (self.start?..=self.end).contains(&position);
-        is_complete.then(|| self.messages.range(first..).map(|(_, message)| message))
+        (self.dropped <= position).then(|| self.messages.range(first..))
     }
 }
 
@@ -74,15 +107,36 @@ mod tests {
     use super::*;
 
     fn publish(backlog: &mut Backlog, index: u64, bytes: usize) -> Position {
-        let (channel, text) = ("c".into(), vec![0; bytes].into());
+        send(backlog, "c", index, bytes)
+    }
+
+    fn send(backlog: &mut Backlog, channel: &'static str, index: u64, bytes: usize) -> Position {
+        let (channel, text) = (channel.into(), vec![0; bytes].into());
         backlog.push(Arc::new(Message { index: Index(index), audience: Audience::Channel, channel, text }));
         backlog.end
     }
 
     #[test]
+    fn key_events_keep_their_order_and_displace_no_message() {
+        const EVENT: &str = "__keyevent@0__:set";
+        let mut backlog = Backlog::default();
+        backlog.on_applied(Index(4));
+        let start = backlog.end;
+        let lengths = |backlog: &Backlog, with_key_events| {
+            Some(backlog.after(start, with_key_events)?.map(|message| message.text.len()).collect::<Vec<_>>())
+        };
+        for (bytes, channel) in ["c", EVENT, EVENT, "c", EVENT].into_iter().enumerate() {
+            send(&mut backlog, channel, 5, bytes);
+        }
+        assert_eq!(lengths(&backlog, true), Some(vec![0, 1, 2, 3, 4]));
+        send(&mut backlog, EVENT, 6, BYTES_MAX);
+        assert_eq!([true, false].map(|with| lengths(&backlog, with)), [None, Some(vec![0, 3])]);
+    }
+
+    #[test]
     fn a_new_shard_has_none_of_its_parents_messages() {
         let mut backlog = Backlog::default();
-        let count = |backlog: &Backlog| backlog.after(Position::ORIGIN).map(Iterator::count);
+        let count = |backlog: &Backlog| backlog.after(Position::ORIGIN, true).map(Iterator::count);
         backlog.on_applied(Index(4));
         assert_eq!(count(&backlog), None);
         backlog.on_split_off(Index(6));
@@ -97,7 +151,7 @@ mod tests {
     #[test]
     fn a_backlog_with_a_gap_returns_no_messages() {
         let mut backlog = Backlog::default();
-        let count = |backlog: &Backlog, position| backlog.after(position).map(Iterator::count);
+        let count = |backlog: &Backlog, position| backlog.after(position, true).map(Iterator::count);
         let before_start = publish(&mut backlog, 5, 1);
         backlog.on_applied(Index(5));
         let [first, second] = [1, BYTES_MAX / 2].map(|bytes| publish(&mut backlog, 6, bytes));

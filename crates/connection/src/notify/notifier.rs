@@ -39,10 +39,6 @@ impl Observer for Notifier {
         self.subscribers.on_applied(last);
     }
 
-    fn wants_key_events(&self) -> bool {
-        self.subscribers.want_key_events()
-    }
-
     fn wants_touches(&self) -> bool {
         self.trackers.exist()
     }

@@ -102,7 +102,7 @@ pub struct Subscription {
 }
 
 impl Subscribers {
-    /// Puts messages into the mailboxes of their subscribers.
+    /// Puts messages of the log into the mailboxes of their subscribers.
     pub fn deliver(&self, messages: Vec<Message>) {
         for message in messages {
             // The locks are taken for each message separately, so that clients can subscribe in
@@ -111,9 +111,11 @@ impl Subscribers {
             // The message is a slice of its log entry. A copy lets the entry's memory be freed.
             let [channel, text] = [&message.channel, &message.text].map(|part| Bytes::copy_from_slice(part));
             let message = Arc::new(Message { channel, text, ..message });
-            if !is_local(&message.channel) {
-                backlog.push(message.clone());
+            backlog.push(message.clone());
+            if !is_key_event(&message.channel) {
                 self.feed(&message);
+            } else if self.of_key_events.load(Ordering::Relaxed) == 0 {
+                continue;
             }
             distribute(&mailboxes, &message, |_| true);
         }
@@ -131,12 +133,6 @@ impl Subscribers {
     /// Whether any client has a subscription, or another shard has a feed.
     pub fn exist(&self) -> bool {
         self.exist.load(Ordering::Relaxed) || self.has_feeds.load(Ordering::Relaxed)
-    }
-
-    /// Whether a client has subscribed to keyspace notifications. Otherwise the notifications
-    /// aren't created.
-    pub(crate) fn want_key_events(&self) -> bool {
-        self.of_key_events.load(Ordering::Relaxed) > 0
     }
 
     /// Disconnects all subscribers, because they have missed messages.
@@ -185,20 +181,19 @@ impl Subscribers {
 }
 
 /// Whether keyspace notifications may match a channel or a pattern.
-pub fn may_get_key_events(topic: Topic, name: &[u8]) -> bool {
+fn may_get_key_events(topic: Topic, name: &[u8]) -> bool {
     let wildcard = name.iter().position(|byte| b"*?[\\".contains(byte)).filter(|_| topic == Topic::Pattern);
     name.starts_with(KEY_EVENTS) || wildcard.is_some_and(|at| KEY_EVENTS.starts_with(&name[..at]))
 }
 
-/// Whether a server makes the messages of this channel or pattern itself, so that other servers
-/// don't have them.
-fn is_local(name: &[u8]) -> bool {
-    name.starts_with(KEY_EVENTS) || name == SWITCH_MASTER.as_bytes()
+/// Whether a channel or a pattern is one of keyspace notifications.
+pub(super) fn is_key_event(name: &[u8]) -> bool {
+    name.starts_with(KEY_EVENTS)
 }
 
 /// Whether the messages of a channel or pattern reach the subscribers of other shards.
 fn crosses_shards(topic: Topic, name: &[u8]) -> bool {
-    topic != Topic::ShardChannel && !is_local(name)
+    topic != Topic::ShardChannel && !is_key_event(name) && name != SWITCH_MASTER.as_bytes()
 }
 
 /// Puts a message into those mailboxes of its subscribers that `is_meant` selects.
@@ -302,19 +297,20 @@ impl Subscription {
         const COMPARED_MAX: u64 = 16 * COMPARED_MIN;
         let is_pattern = |(topic, _): &&(Topic, Bytes)| *topic == Topic::Pattern;
         let patterns: Vec<Bytes> = names.iter().filter(is_pattern).map(|(_, name)| name.clone()).collect();
-        if names.iter().any(|(_, name)| is_local(name)) || !self.has_room_for(&patterns) {
+        if !self.has_room_for(&patterns) {
             return false;
         }
         let subscribers = self.subscribers.clone();
         let backlog = subscribers.backlog.lock();
-        let Some(missed) = backlog.after(position) else { return false };
+        let with_key_events = names.iter().any(|(topic, name)| may_get_key_events(*topic, name));
+        let Some(missed) = backlog.after(position, with_key_events) else { return false };
         names.iter().for_each(|(topic, name)| self.add(*topic, name));
         let mut compared = 0;
         for message in missed.filter(|_| !planted(Mutant::RenewalSkipsMessages)) {
             if self.wants(&(None, message.clone())) {
                 self.mailbox.push((None, message.clone()));
             }
-            for pattern in self.names(Topic::Pattern).filter(|_| message.audience == Audience::Channel) {
+            for pattern in patterns.iter().filter(|_| message.audience == Audience::Channel) {
                 compared += 1;
                 if matches_within(pattern, &message.channel, &mut compared, COMPARED_MAX) {
                     self.mailbox.push((Some(pattern.clone()), message.clone()));

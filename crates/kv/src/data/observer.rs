@@ -33,9 +33,6 @@ pub trait Observer: fmt::Debug + Send {
     /// `messages` are in the order of the log.
     fn on_entries(&self, last: Index, changes: &WriteBatch, messages: Vec<Message>);
 
-    /// Whether a client of this server has subscribed to keyspace notifications.
-    fn wants_key_events(&self) -> bool;
-
     /// Whether a client of this server caches keys.
     fn wants_touches(&self) -> bool {
         false

@@ -77,12 +77,12 @@ pub(crate) struct Overlay<'a> {
     undo_databases: Vec<(Database, Emptied)>,
     /// Messages for subscribers, which get them once the batch is complete.
     pub(crate) messages: Vec<Message>,
-    /// Whether a client of this server has subscribed to keyspace notifications.
-    pub(crate) has_key_subscribers: bool,
+    pub(crate) messages_before_entry: usize,
     /// The value of `notify-keyspace-events` for the running request.
     pub(crate) event_flags: EventFlags,
     /// Total length of the keys in the batch's keyspace notifications.
     pub(crate) notified_key_bytes: usize,
+    pub(crate) key_bytes_before_entry: usize,
     pub(crate) touches: Touches,
     pub(crate) audits: Audits,
     /// Names for [`Machine::cross_slot_writes`](crate::Machine::cross_slot_writes).
@@ -143,9 +143,10 @@ impl<'a> Overlay<'a> {
             savepoints: 0,
             undo_databases: Vec::new(),
             messages: Vec::new(),
-            has_key_subscribers: false,
+            messages_before_entry: 0,
             event_flags: EventFlags::default(),
             notified_key_bytes: 0,
+            key_bytes_before_entry: 0,
             touches: Touches::default(),
             audits: Audits::default(),
             cross_slot_writes: Vec::new(),
@@ -170,6 +171,8 @@ impl<'a> Overlay<'a> {
         self.changes = 0;
         self.seeds = 0;
         self.chunks_created = 0;
+        self.messages_before_entry = self.messages.len();
+        self.key_bytes_before_entry = self.notified_key_bytes;
     }
 
     pub(crate) fn index(&self) -> Index {

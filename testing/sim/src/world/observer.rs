@@ -18,10 +18,6 @@ impl Observer for Tap {
         self.0.on_entries(last, changes, messages);
     }
 
-    fn wants_key_events(&self) -> bool {
-        self.0.wants_key_events()
-    }
-
     fn wants_touches(&self) -> bool {
         self.0.wants_touches()
     }

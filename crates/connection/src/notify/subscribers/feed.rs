@@ -46,7 +46,9 @@ impl Feed {
     pub fn open(subscribers: Arc<Subscribers>, after: Option<Position>) -> Option<Feed> {
         let (backlog, mailbox) = (subscribers.backlog.lock(), Arc::<Mailbox>::default());
         if let Some(position) = after {
-            for message in backlog.after(position)?.filter(|message| message.audience == Audience::Channel) {
+            for message in
+                backlog.after(position, false)?.filter(|message| message.audience == Audience::Channel)
+            {
                 mailbox.push((None, message.clone()));
             }
         }
@@ -79,7 +81,8 @@ impl Subscribers {
         self.of_other_shards.load(Ordering::Relaxed) > 0
     }
 
-    /// Delivers a message that has come by a feed.
+    /// Delivers a message that isn't in this shard's log, such as one from a feed. It has no
+    /// position, so only direct subscribers get it.
     pub fn deliver_foreign(&self, channel: &[u8], text: &[u8]) {
         let [channel, text] = [channel, text].map(Bytes::copy_from_slice);
         let message = Message { index: Index(0), audience: Audience::Channel, channel, text };

@@ -1,13 +1,19 @@
 //! Keyspace notifications: messages about changed keys.
 //!
-//! The state doesn't depend on these messages. So a server creates them only while one of its
-//! clients has subscribed to keyspace notifications, and only those that the setting
-//! `notify-keyspace-events` chooses.
+//! All replicas create the same messages for an entry, whatever their batches and subscribers are.
+//! So a subscriber can continue on another server. `notify-keyspace-events` chooses the events.
 
 use super::{Call, OpenKey};
 use crate::{
-    Audience, Database, Message, data::overlay::Overlay, exec::spec::BY_FUNCTION, store::layout::database_of,
+    Audience, Database, EventFlags, Message, data::overlay::Overlay, exec::spec::BY_FUNCTION,
+    store::layout::database_of,
 };
+
+/// Once a log entry has more messages than this, its later events are dropped. Subscribers couldn't
+/// keep up with them anyway.
+const MESSAGES_MAX: usize = 100_000;
+/// Total length of an entry's notified keys from which its later events are dropped.
+const KEY_BYTES_MAX: usize = 16 << 20;
 
 impl Call<'_, '_> {
     /// Tells subscribers that the command has changed a key.
@@ -36,16 +42,24 @@ impl Call<'_, '_> {
 }
 
 impl Overlay<'_> {
+    /// Whether the batch must end, because the next entry may add many more messages.
+    pub(crate) fn has_many_messages(&self) -> bool {
+        self.messages.len() > MESSAGES_MAX / 4 || self.notified_key_bytes > KEY_BYTES_MAX / 4
+    }
+
     /// Sends the two messages about an event, one to the channel of the key and one to the channel
-    /// of the event. Does nothing without subscribers.
+    /// of the event.
+    #[inline]
     pub(crate) fn notify(&mut self, database: Database, key: &[u8], event: &str) {
-        /// Once a batch of log entries has more messages than this, later events in the batch are
-        /// dropped. Subscribers couldn't keep up with them anyway.
-        const EVENTS_MAX: usize = 100_000;
-        /// Total length of a batch's notified keys from which its later events are dropped.
-        const KEY_BYTES_MAX: usize = 16 << 20;
-        let is_full = self.messages.len() > EVENTS_MAX || self.notified_key_bytes > KEY_BYTES_MAX;
-        if !self.has_key_subscribers || is_full || !self.event_flags.includes(event) {
+        if self.event_flags != EventFlags::default() {
+            self.add_event(database, key, event);
+        }
+    }
+
+    fn add_event(&mut self, database: Database, key: &[u8], event: &str) {
+        let is_full = self.messages.len() - self.messages_before_entry > MESSAGES_MAX
+            || self.notified_key_bytes - self.key_bytes_before_entry > KEY_BYTES_MAX;
+        if is_full || !self.event_flags.includes(event) {
             return;
         }
         self.notified_key_bytes += key.len();

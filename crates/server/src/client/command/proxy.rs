@@ -3,7 +3,6 @@
 use bytes::Bytes;
 use pontoon_connection::{
     Progress, Task,
-    notify::may_get_key_events,
     protocol::{Control, Notice},
     proxy::{Proxied, check_cluster, check_shard, other_version, ping},
     pubsub::renew,
@@ -45,13 +44,6 @@ pub(super) fn execute(control: Control, state: &mut ConnectionState) -> Result<A
         Control::Watch(database, revision, key) => {
             state.check(&WATCH, std::slice::from_ref(&key))?;
             Action::Reply(state.transaction.watch_since(database, &key, revision))
-        }
-        // No server keeps keyspace notifications for the subscribers of other servers.
-        Control::Renew(_, names)
-            if state.service.limits().event_flags().are_on()
-                && names.iter().any(|(topic, name)| may_get_key_events(*topic, name)) =>
-        {
-            return Err(Reject::Other("ERR the subscriber may have missed messages".to_string()));
         }
         Control::Renew(position, names) => renew(position, names, pubsub::permit),
     })

@@ -8,7 +8,7 @@ use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use pontoon_connection::notify::SWITCH_MASTER;
-use pontoon_kv::{Audience, Member, Message, NodeId, registry::*};
+use pontoon_kv::{Member, NodeId, registry::*};
 use pontoon_resp::{Address, Reply};
 
 use super::{
@@ -145,13 +145,10 @@ pub(crate) async fn announce_leaders(service: Arc<Service>) {
         let Some(new) = leader(&service) else { continue };
         if let Some(old) = known.replace(new.clone()).filter(|old| old.0 != new.0) {
             let [from, to] = [&old.1, &new.1].map(address);
-            let message = |name: &str| Message {
-                index: Default::default(),
-                audience: Audience::Channel,
-                channel: SWITCH_MASTER.into(),
-                text: format!("{name} {} {} {} {}", from.host, from.port, to.host, to.port).into(),
-            };
-            service.core.subscribers().deliver(names(&service).map(message).collect());
+            for name in names(&service) {
+                let text = format!("{name} {} {} {} {}", from.host, from.port, to.host, to.port);
+                service.core.subscribers().deliver_foreign(SWITCH_MASTER.as_bytes(), text.as_bytes());
+            }
         }
     }
 }
