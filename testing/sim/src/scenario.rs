@@ -1,7 +1,7 @@
 //! A random run, drawn from a seed: a cluster, its clients and its faults.
 
 use clap::ValueEnum;
-use pontoon_kv::ClusterMode;
+use pontoon_kv::{ClusterMode, EventFlags};
 use pontoon_replica::Config;
 use pontoon_swarm::Rng;
 
@@ -131,7 +131,9 @@ impl Scenario {
     }
 
     /// Replaces most clients with applications.
-    pub fn with_applications(self) -> Scenario {
+    pub fn with_applications(mut self) -> Scenario {
+        let flags = *Rng::new(self.setup.seed ^ 0xe7e7_7000).pick(&["", "", "Ex", "KEAn"]);
+        self.setup.config.limits.keyspace_events = EventFlags::parse(flags).expect("the flags exist").0;
         Scenario { clerks: 1, plain_clients: 0, swarm: false, applications: true, ..self }
     }
 

@@ -91,6 +91,7 @@ fn run_applications(seeds: RangeInclusive<u64>, change: fn(Scenario) -> Scenario
     ] {
         assert!(total.get(checked) > 1_000, "too few {checked}:\n{total}");
     }
+    assert!(total.get("keyspace notifications") > 100, "{total}");
     total
 }
 

@@ -38,12 +38,17 @@ const UNANSWERED_MAX: usize = 16;
 const TYPE_CHANGES: [&str; 3] =
     ["RPUSH {awaited}other bait", "SET {awaited}other text", "DEL {awaited}other"];
 
+/// The channel of expired keys. The checks follow the keys with this prefix, which expire once.
+const EXPIRED: &str = "__keyevent@0__:expired";
+const EXPIRING: &str = "{left}expiring-";
+
 #[derive(Debug, Default)]
 pub(super) struct Applications {
     all: Vec<Application>,
     pub(super) are_stopped: bool,
     jobs: JobDelivery,
     messages: MessageOrder,
+    expiries: MessageOrder,
     /// Number of names that jobs and ticks have got.
     names: u64,
 }
@@ -83,6 +88,10 @@ enum Role {
     TypeChanger(usize),
     /// Subscribes to the messages of ticks.
     Subscriber,
+    /// Sets keys that expire soon.
+    Expirer,
+    /// Subscribes to the keyspace notifications of expired keys.
+    KeySubscriber,
     /// Caches keys, with `CLIENT TRACKING`.
     Cacher,
 }
@@ -113,24 +122,20 @@ impl Applications {
     pub(super) fn on_executed(&mut self, message: Message, shard: ShardId) {
         if message.channel == "ticks" {
             self.messages.on_executed(message.text, shard);
+        } else if message.channel == EXPIRED && message.text.starts_with(EXPIRING.as_bytes()) {
+            self.expiries.on_executed(message.text, shard);
         }
+    }
+
+    /// The applications whose subscriptions are confirmed.
+    pub(super) fn subscribers(&self) -> Vec<usize> {
+        let listens = |own: &Application| own.subscription.is_some() && own.expected.is_empty();
+        (0..self.all.len()).filter(|id| listens(&self.all[*id])).collect()
     }
 
     /// Draws the next requests of an application.
     fn draw(&mut self, id: usize) -> Vec<(String, Expected)> {
         let Application { role, rng, expected, subscription, watches, cache, .. } = &mut self.all[id];
-        let observe = |rng: &mut Rng| {
-            let request = rng.pick(&[
-                "INCRBY left 0",
-                "INCRBY left 0",
-                "GET {left}right",
-                "GET {left}right",
-                "MGET {left}right {left}right",
-            ]);
-            // With this many values, the reply is too large for a trial read.
-            let padding = if request.starts_with("MGET") && rng.chance(0.1) { 520 } else { 0 };
-            (format!("{request}{}", " left".repeat(padding)), Expected::Counter)
-        };
         self.names += 1;
         let name = format!("name-{};", self.names);
         match role {
@@ -173,14 +178,33 @@ impl Applications {
                 *subscription = Some(self.messages.on_subscribe());
                 vec![("SUBSCRIBE ticks".to_string(), Expected::Subscribed)]
             }
+            Role::Expirer => {
+                vec![(format!("PSETEX {EXPIRING}{name} {} x", rng.within((1, 500))), Expected::Any)]
+            }
+            Role::KeySubscriber if subscription.is_none() => {
+                *subscription = Some(self.expiries.on_subscribe());
+                vec![(format!("SUBSCRIBE {EXPIRED}"), Expected::Subscribed)]
+            }
             Role::Cacher => {
                 let requests =
                     if cache.is_some() { caches::draw(rng, &name) } else { caches::handshake(rng) };
                 cache.get_or_insert_default();
                 requests.into_iter().map(|(text, meaning)| (text, Expected::Cache(meaning))).collect()
             }
-            Role::Worker | Role::Subscriber => Vec::new(),
+            Role::Worker | Role::Subscriber | Role::KeySubscriber => Vec::new(),
         }
+    }
+
+    /// Records a subscriber's message. Returns the name of the counter for it.
+    fn on_message(&mut self, subscription: usize, channel: &Bytes, text: Bytes) -> &'static str {
+        if channel != EXPIRED {
+            self.messages.on_message(subscription, text);
+            return "messages for subscribers";
+        }
+        if text.starts_with(EXPIRING.as_bytes()) {
+            self.expiries.on_message(subscription, text);
+        }
+        "keyspace notifications"
     }
 
     /// Checks a reply or a message. Returns the name of the counter for it.
@@ -207,9 +231,8 @@ impl Applications {
             (Some(Expected::Popped(_)), _, Some(error)) if error.starts_with("UNKNOWN") => {
                 self.jobs.on_lost_take(Queue::PoppedList);
             }
-            (None, [_, _, Reply::Bytes(name)], _) if let Some(subscription) = subscription => {
-                self.messages.on_message(*subscription, name.clone());
-                return Ok("messages for subscribers");
+            (None, [_, Reply::Bytes(channel), Reply::Bytes(text)], _) if let Some(own) = *subscription => {
+                return Ok(self.on_message(own, channel, text.clone()));
             }
             (Some(Expected::Pushed(job)), ..) if is_refused => {
                 self.jobs.on_push_end(&job, &Outcome::NotExecuted);
@@ -248,6 +271,20 @@ impl Applications {
     }
 }
 
+/// Draws a request that returns a counter.
+fn observe(rng: &mut Rng) -> (String, Expected) {
+    let request = rng.pick(&[
+        "INCRBY left 0",
+        "INCRBY left 0",
+        "GET {left}right",
+        "GET {left}right",
+        "MGET {left}right {left}right",
+    ]);
+    // With this many values, the reply is too large for a trial read.
+    let padding = if request.starts_with("MGET") && rng.chance(0.1) { 520 } else { 0 };
+    (format!("{request}{}", " left".repeat(padding)), Expected::Counter)
+}
+
 fn counter(value: &Reply) -> Option<i64> {
     match value {
         Reply::Nil => Some(0),
@@ -262,9 +299,12 @@ impl World {
     /// awaited key. They send requests until [`stop_clients`](Cluster::stop_clients).
     pub fn add_applications(&mut self) {
         let always = [Role::Producer, Role::Observer, Role::Worker, Role::Subscriber, Role::Cacher];
-        for (role, count) in
-            always.map(|role| (role, (1, 3))).into_iter().chain([(Role::TypeChanger(0), (0, 1))])
-        {
+        let mut roles = always.map(|role| (role, (1, 3))).to_vec();
+        roles.push((Role::TypeChanger(0), (0, 1)));
+        if self.setup.config.limits.event_flags().are_on() {
+            roles.extend([(Role::Expirer, (1, 1)), (Role::KeySubscriber, (1, 2))]);
+        }
+        for (role, count) in roles {
             for _ in 0..self.rng.within(count) {
                 self.schedule(0, Event::Application(self.applications.all.len()));
                 self.applications.all.push(Application {
@@ -428,6 +468,7 @@ impl World {
         }
         self.servers().for_each(|server| self.break_connections(server));
         self.applications.jobs.check(&jobs)?;
+        self.applications.expiries.check()?;
         self.applications.messages.check()
     }
 }

@@ -399,10 +399,10 @@ impl World {
         }
     }
 
-    /// Number of subscriptions on the open connections of these servers.
+    /// Number of subscribers of ticks on the open connections of these servers.
     pub(super) fn subscriptions(&self, servers: &[Server]) -> usize {
         let open = self.connections.open.values().filter(|open| servers.contains(&open.server));
-        open.map(|open| open.host.state.subscription.all().count()).sum()
+        open.flat_map(|open| open.host.state.subscription.all()).filter(|(_, name)| name == "ticks").count()
     }
 
     /// Schedules the connections whose wakers were called.

@@ -1,4 +1,4 @@
-//! Checks that a proxy which can reach a majority serves within a bound.
+//! Checks that a proxy which can reach a majority serves within a bound, and keeps subscribers.
 
 use std::time::Duration;
 
@@ -72,6 +72,7 @@ impl World {
         // The last faults end, and the proxy learns of the last members.
         self.run_for(10 * SECOND)?;
         self.write_through_proxy()?;
+        let subscribers = self.applications.subscribers();
         if self.known_to_clients.len() > 1 {
             let address = self.proxy().router.server().expect("the proxy has served").address.clone();
             let fault = *self.rng.pick(&AddressFault::ALL);
@@ -79,7 +80,11 @@ impl World {
             self.end_probe();
             self.write_through_proxy()?;
         }
-        self.run_for(SERVES_WITHIN_US + SECOND)
+        self.run_for(SERVES_WITHIN_US + SECOND)?;
+        let left = self.applications.subscribers();
+        let stay = subscribers.iter().all(|id| left.contains(id));
+        ensure!(stay, "a subscriber survives a failover", "{left:?} are left of {subscribers:?}");
+        Ok(())
     }
 
     fn read_probe(&mut self) -> Result<Outcome, Violation> {
