@@ -414,19 +414,6 @@ async fn patterns_of_subscribers_are_bounded() {
     assert_eq!(client.line().await, refusal);
 }
 
-#[tokio::test]
-async fn a_command_waits_for_up_to_1024_keys() {
-    let server = Server::executing().await;
-    let mut client = server.connect().await;
-    let keys = vec!["k"; 1025];
-    client.send(frame(&[&["BLPOP"][..], &keys, &["0"]].concat())).await;
-    assert_eq!(client.line().await, "-ERR not executed: wait for up to 1024 keys at once");
-    let ids = vec!["0"; keys.len()];
-    client.send(frame(&[&["XREAD", "BLOCK", "0", "STREAMS"][..], &keys, &ids].concat())).await;
-    assert_eq!(client.line().await, "-ERR not executed: wait for up to 1024 keys at once");
-    client.ask(&[&["BLPOP"][..], &keys[1..], &["0.001"]].concat(), "*-1\r\n").await;
-}
-
 /// The key held a stream, and was replaced in the same transaction.
 #[tokio::test]
 async fn a_client_goes_on_waiting_if_its_key_gets_another_type() {

@@ -33,6 +33,9 @@ pub struct BlockedClients {
 struct State {
     clients: BTreeMap<Number, Client>,
     queues: BTreeMap<QueueKey, Queue>,
+    /// The clients that aren't idle. With a set for each queue, the cost of a write would grow with
+    /// the number of keys that its woken client waits for.
+    looking: BTreeSet<Number>,
     next: Number,
 }
 
@@ -44,12 +47,11 @@ type QueueKey = (Bytes, Bytes);
 
 #[derive(Debug)]
 struct Client {
-    queues: Arc<[QueueKey]>,
+    queues: Vec<QueueKey>,
     /// Called when this client is idle and gets its turn.
     waker: Waker,
     /// Whether this client must check for data again. Its current check may have missed a write.
     has_turn: bool,
-    is_idle: bool,
     /// Whether this client has finished its first look.
     has_looked: bool,
     /// Whether this client gets its queues' turns even while it looks. Each call of a consumer
@@ -65,8 +67,6 @@ struct Client {
 #[derive(Debug, Default)]
 struct Queue {
     clients: BTreeSet<Number>,
-    /// Clients that aren't checking for data at the moment.
-    idle: BTreeSet<Number>,
 }
 
 /// A blocked client's places in its queues. Dropping this removes the client from the queues.
@@ -110,8 +110,7 @@ impl BlockedClients {
         state.next += 1;
         let mut queues = BTreeSet::new();
         for source in sources {
-            // A client that only reads doesn't compete with others, so it gets its own queue.
-            let queue = source.queue.clone().unwrap_or_else(|| number.to_be_bytes().to_vec().into());
+            let queue = queue_name(source, number);
             queues.extend(source.store_keys.iter().map(|key| (key.clone(), queue.clone())));
         }
         for queue in &queues {
@@ -120,10 +119,10 @@ impl BlockedClients {
         let queues = queues.into_iter().collect();
         let keeps_turn = sources.iter().any(|source| source.is_group);
         let takes = sources.iter().map(|source| source.takes).max().unwrap_or(1);
-        let (has_turn, is_idle, has_looked) = (false, false, false);
-        let client =
-            Client { takes, queues, waker, has_turn, is_idle, has_looked, keeps_turn, woken_in: None };
+        let (has_turn, has_looked) = (false, false);
+        let client = Client { takes, queues, waker, has_turn, has_looked, keeps_turn, woken_in: None };
         state.clients.insert(number, client);
+        state.looking.insert(number);
         self.count.fetch_add(1, Ordering::SeqCst);
         BlockedClient { blocked: self.clone(), number }
     }
@@ -158,10 +157,10 @@ impl State {
     /// Makes the first idle client of a queue check for data. If no client is idle, or the first
     /// one keeps its turn, that one checks again after its current check. Returns the earlier one.
     fn give_turn(&mut self, queue: &QueueKey) -> Option<Number> {
-        let Queue { clients, idle } = self.queues.get(queue)?;
+        let Queue { clients } = self.queues.get(queue)?;
         let keeps_turn = clients.first().is_some_and(|first| self.clients[first].keeps_turn);
-        let first = if keeps_turn || idle.is_empty() { clients.first().copied() } else { None };
-        let first_idle = idle.first().copied();
+        let first_idle = clients.difference(&self.looking).next().copied();
+        let first = if keeps_turn || first_idle.is_none() { clients.first().copied() } else { None };
         for number in first.into_iter().chain(first_idle) {
             self.look(number);
         }
@@ -184,14 +183,7 @@ impl State {
 
     /// Sets whether a client is idle. Returns whether it was idle before.
     fn set_idle(&mut self, number: Number, is_idle: bool) -> bool {
-        let was_idle = std::mem::replace(&mut self.client(number).is_idle, is_idle);
-        if was_idle != is_idle {
-            for queue in self.clients[&number].queues.iter() {
-                let idle = &mut self.queues.get_mut(queue).expect("a client is in its queues").idle;
-                let _ = if is_idle { idle.insert(number) } else { idle.remove(&number) };
-            }
-        }
-        was_idle
+        if is_idle { !self.looking.remove(&number) } else { self.looking.insert(number) }
     }
 
     fn client(&mut self, number: Number) -> &mut Client {
@@ -244,11 +236,11 @@ impl BlockedClient {
             ahead.into_iter().for_each(|number| state.look(number));
             return false;
         }
-        let queues = state.clients[&self.number].queues.clone();
-        for queue in queues.iter().filter(|(key, _)| source.store_keys.contains(key)) {
-            let Queue { clients, idle } = &state.queues[queue];
+        let name = queue_name(source, self.number);
+        for key in &source.store_keys {
+            let Queue { clients } = &state.queues[&(key.clone(), name.clone())];
             let served = clients.iter().take(elements.min(AHEAD_MAX));
-            let more: Vec<Number> = served.filter(|number| idle.contains(number)).copied().collect();
+            let more: Vec<Number> = served.filter(|number| !state.looking.contains(number)).copied().collect();
             more.into_iter().for_each(|number| state.look(number));
         }
         true
@@ -258,16 +250,18 @@ impl BlockedClient {
 impl Drop for BlockedClient {
     fn drop(&mut self) {
         let mut state = self.blocked.state.lock();
-        let was_idle = state.set_idle(self.number, false);
+        let was_idle = !state.looking.remove(&self.number);
         let client = state.clients.remove(&self.number).expect("a blocked client is listed");
         // A client that looks checks all of its keys. So one successor is enough for all queues in
         // which that successor comes next.
         let mut successor = None;
-        for name in client.queues.iter() {
-            let queue = state.queues.get_mut(name).expect("a client is in its queues");
+        for name in &client.queues {
+            let State { queues, looking, .. } = &mut *state;
+            let queue = queues.get_mut(name).expect("a client is in its queues");
             queue.clients.remove(&self.number);
             let is_next = |successor: Number| {
-                queue.clients.contains(&successor) && queue.idle.first().is_none_or(|idle| successor < *idle)
+                queue.clients.contains(&successor)
+                    && queue.clients.range(..successor).all(|ahead| looking.contains(ahead))
             };
             if queue.clients.is_empty() {
                 state.queues.remove(name);
@@ -277,4 +271,9 @@ impl Drop for BlockedClient {
         }
         self.blocked.count.fetch_sub(1, Ordering::SeqCst);
     }
+}
+
+/// A client that only reads doesn't compete with others, so it gets its own queue.
+fn queue_name(source: &Source, client: Number) -> Bytes {
+    source.queue.clone().unwrap_or_else(|| client.to_be_bytes().to_vec().into())
 }

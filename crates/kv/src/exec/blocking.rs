@@ -10,7 +10,7 @@ use xxhash_rust::xxh3::xxh3_128;
 
 use super::read::sole_key;
 pub use super::turn::{Miss, Waiter};
-use crate::{Command, CommandError, Reply, redis::numbers::parse_double};
+use crate::{Command, CommandError, LimitExceeded, Limits, Reply, redis::numbers::parse_double};
 
 /// Time for which an element is left for a client that has [claimed](Command::claim) it, in
 /// milliseconds. If that client is gone, the element waits this long.
@@ -60,9 +60,25 @@ impl BlockingCall {
     /// Memory that a waiting call uses, in bytes: its arguments and its places in the server's
     /// queues.
     pub fn bytes(&self) -> usize {
-        /// Approximate memory of the server's queues for one key and one client.
-        const PLACE_BYTES: usize = 600;
-        self.sources.iter().map(|source| source.attempt.bytes() as usize + PLACE_BYTES).sum()
+        self.sources.iter().map(|source| BlockingCall::bytes_for(&source.attempt)).sum()
+    }
+
+    /// Estimates [`BlockingCall::bytes`] for a command, without taking that memory.
+    pub fn bytes_for(command: &Command) -> usize {
+        /// Approximate memory of a key's source, of its count, and of its place in the queues.
+        const KEY_OVERHEAD_BYTES: usize = 1024;
+        command.bytes() as usize + command.keys().map(|key| key.len() + KEY_OVERHEAD_BYTES).sum::<usize>()
+    }
+
+    /// Checks that the commands of the wait fit into a log entry, as a client's own must.
+    ///
+    /// # Errors
+    ///
+    /// The counts of all sources and an attempt are too large together.
+    pub fn check(&self, limits: &Limits) -> Result<(), LimitExceeded> {
+        let counts = self.sources.iter().filter_map(|source| source.available.clone());
+        let attempt = self.sources.first().map(|source| source.attempt.clone());
+        Command::batch(counts.chain(attempt).collect::<Vec<_>>()).check(limits)
     }
 
     /// Converts the timeout of a command from seconds to milliseconds. `None`: the client waits

@@ -7,7 +7,7 @@ use std::{
 };
 
 use pontoon_connection::{Wakeup, blocking::wait_for_data, copies, proxy::resolve_ids};
-use pontoon_kv::Command;
+use pontoon_kv::{Command, blocking::BlockingCall};
 use pontoon_replica::Request;
 use pontoon_resp::Reply;
 
@@ -20,12 +20,13 @@ use crate::client::{reply, state::ConnectionState};
 /// Starts a command that waits for data. A command that has a blocking option but doesn't use it,
 /// such as `XREAD` without `BLOCK`, becomes an ordinary request.
 pub(super) fn block(command: Command, waited: Duration, state: &ConnectionState) -> Result<Action, Reject> {
-    /// Maximum number of keys that a command may wait for. A write that wakes a client updates the
-    /// queues of all these keys, so this limits the cost of a write.
-    const KEYS_MAX: usize = 1024;
     let service = &state.service;
     let limits = service.limits();
     command.check(&limits)?;
+    // Smaller calls count toward the memory of all clients, once they exist.
+    if BlockingCall::bytes_for(&command) > service.settings.client_memory_bytes_max {
+        return Err(Reject::TooManyKeys);
+    }
     // Without copies, a waiting command would keep the client's whole input in memory.
     let command = Command::new(command.spec(), command.database(), &copies(command.args()))?;
     let Some(mut call) = command.blocking_call()? else {
@@ -34,9 +35,7 @@ pub(super) fn block(command: Command, waited: Duration, state: &ConnectionState)
     check_slots(&command, &limits, service)?;
     count_slots(command.spec(), &command, &limits, service);
     call.timeout_ms = call.timeout_ms.map(|ms| ms.saturating_sub(waited.as_millis() as u64));
-    if call.sources.iter().map(|source| source.store_keys.len()).sum::<usize>() > KEYS_MAX {
-        return Err(Reject::Other(format!("ERR not executed: wait for up to {KEYS_MAX} keys at once")));
-    }
+    call.check(&limits)?;
     if let Some(last_ids) = call.last_ids.take_if(|_| state.proxy.is_some()) {
         return Ok(resolve_ids(call, last_ids));
     }

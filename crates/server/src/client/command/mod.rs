@@ -76,6 +76,11 @@ pub(crate) enum Reject {
     /// executed under other limits.
     #[error("OVERLIMIT not executed by this attempt: {0}")]
     Limit(#[from] LimitExceeded),
+    #[error(
+        "OVERLIMIT not executed: the keys need more memory than all clients may use; wait for fewer keys, or \
+         raise --memory-bytes"
+    )]
+    TooManyKeys,
     /// Error that the command registry finds in a request. The state machine would return the same
     /// text.
     #[error(transparent)]
@@ -101,7 +106,7 @@ impl Reject {
     /// Whether another server, or this one at another time, could have executed the request.
     pub(crate) fn depends_on_server(&self) -> bool {
         match self {
-            Reject::NoAuth | Reject::Denied(_) | Reject::Limit(_) => true,
+            Reject::NoAuth | Reject::Denied(_) | Reject::Limit(_) | Reject::TooManyKeys => true,
             Reject::Command(error) => [CommandError::DISK_FULL, CommandError::CROSS_SLOT].contains(error),
             _ => false,
         }
