@@ -149,7 +149,7 @@ fn info_has_the_fields_that_agents_for_redis_read() {
     const COLLECTD: &str = "uptime_in_seconds connected_clients blocked_clients used_memory used_memory_lua \
         rdb_changes_since_last_save total_connections_received total_commands_processed \
         instantaneous_ops_per_sec expired_keys evicted_keys pubsub_channels pubsub_patterns connected_slaves \
-        keyspace_hits keyspace_misses total_net_input_bytes total_net_output_bytes";
+        mem_fragmentation_ratio keyspace_hits keyspace_misses total_net_input_bytes total_net_output_bytes";
     const TELEGRAF: &str = "total_system_memory instantaneous_input_kbps instantaneous_output_kbps sync_full \
         aof_rewrite_scheduled rdb_current_bgsave_time_sec repl_backlog_active migrate_cached_sockets";
     const DATADOG: &str = "active_defrag_running active_defrag_hits aof_current_size aof_last_rewrite_time_sec \

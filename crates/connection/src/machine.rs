@@ -158,7 +158,7 @@ impl<S> ConnectionMachine<S> {
     pub fn on_answer(&mut self, number: u32, answer: Answer, host: &mut impl Host, now: Instant) {
         host.tracking().0.on_answer(number, &answer);
         let (outcome, error) = reply::outcome(&answer, wording(host));
-        let is_executed = matches!(outcome, Outcome::Done | Outcome::Nil);
+        let is_executed = outcome == Outcome::Done;
         if !self.pipeline.contains(number) {
             if let Some(running) = &mut self.task
                 && let Some(submitted) = running.on_answer(number, answer)

@@ -16,8 +16,6 @@ use crate::protocol::{Cause, Notice};
 pub enum Outcome {
     /// The command was executed.
     Done,
-    /// The command found no value.
-    Nil,
     /// The command returned an error.
     Failed,
     /// The command wasn't executed.
@@ -215,7 +213,6 @@ fn unknown(reason: Unknown) -> &'static str {
 /// The outcome of a request to the core, and the text of its error, if there is one.
 pub(crate) fn outcome(answer: &Answer, wording: impl Wording) -> (Outcome, Option<Cow<'static, str>>) {
     match answer {
-        Answer::Reply(Reply::Nil) => (Outcome::Nil, None),
         Answer::Reply(Reply::Error(error)) => (Outcome::Failed, Some(error.clone())),
         Answer::Reply(_) | Answer::Opened(_) | Answer::Done => (Outcome::Done, None),
         Answer::NotExecuted(_) | Answer::Unknown(_) => {

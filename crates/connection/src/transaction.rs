@@ -11,6 +11,7 @@ use bytes::Bytes;
 use pontoon_kv::{
     Command, Database, LimitExceeded, Limits,
     acl::{Denied, User},
+    registry::INTERNAL,
 };
 use pontoon_replica::Request;
 use pontoon_resp::Reply;
@@ -36,13 +37,24 @@ pub struct Transaction {
 #[derive(Debug)]
 pub struct Queue {
     commands: Vec<Command>,
-    /// Commands that the server answers itself, with their positions among the replies.
-    of_server: Vec<(usize, Vec<Bytes>)>,
+    of_server: Vec<ServerCommand>,
+    /// Number of the client's commands.
+    len: usize,
     /// Database of the next command.
     pub database: Database,
     bytes: u64,
     /// Whether a command was refused. If so, `EXEC` returns an error and executes nothing.
     pub is_broken: bool,
+}
+
+/// A queued command that the server answers itself.
+#[derive(Debug)]
+struct ServerCommand {
+    /// The position among the replies.
+    place: usize,
+    words: Vec<Bytes>,
+    /// Whether the batch has a read for this command, in its place.
+    has_read: bool,
 }
 
 impl Transaction {
@@ -53,7 +65,7 @@ impl Transaction {
 
     /// Number of commands since `MULTI`, and their size in bytes.
     pub fn queued(&self) -> Option<(usize, u64)> {
-        self.queue.as_ref().map(|queue| (queue.len(), queue.bytes))
+        self.queue.as_ref().map(|queue| (queue.len, queue.bytes))
     }
 
     /// Number of watched keys.
@@ -80,7 +92,7 @@ impl Transaction {
     }
 
     /// Handles `EXEC`. `answer` executes a queued command that isn't in the batch, such as
-    /// `SELECT`, unless a watched key has changed.
+    /// `SELECT`, unless a watched key has changed. It gets the reply of the command's read, if any.
     ///
     /// # Errors
     ///
@@ -88,7 +100,7 @@ impl Transaction {
     pub fn exec<S: 'static>(
         &mut self,
         user: &User,
-        answer: fn(&mut S, &[Bytes]) -> Reply,
+        answer: fn(&mut S, &[Bytes], Option<Reply>) -> Reply,
     ) -> Result<Action<S>, Denied> {
         let Some(Queue { commands, mut of_server, is_broken, .. }) = self.queue.take() else {
             return Ok(Action::Reply(reply::error("ERR EXEC without MULTI")));
@@ -102,19 +114,21 @@ impl Transaction {
         let conditions = watched
             .into_iter()
             .map(|((database, key), revision)| Command::unchanged(database, key, revision));
-        let commands = commands.into_iter().map(|command| user.permit(command));
+        let commands = commands
+            .into_iter()
+            .map(|command| if command.spec().has(INTERNAL) { Ok(command) } else { user.permit(command) });
         let commands: Vec<Command> = conditions.map(Ok).chain(commands).collect::<Result<_, _>>()?;
         if of_server.is_empty() && !commands.is_empty() {
             return Ok(Action::Request(Request::Plain(Command::batch(commands))));
         }
-        let bytes = of_server.iter().flat_map(|(_, words)| words).map(Bytes::len).sum();
+        let bytes = of_server.iter().flat_map(|own| &own.words).map(Bytes::len).sum();
         let mut finish = move |state: &mut S, reply| {
             let Reply::Array(executed) = reply else { return vec![reply] };
             let mut executed = executed.into_iter();
             let mut replies = Vec::new();
-            for (place, words) in mem::take(&mut of_server) {
+            for ServerCommand { place, words, has_read } in mem::take(&mut of_server) {
                 replies.extend(executed.by_ref().take(place - replies.len()));
-                replies.push(answer(state, &words));
+                replies.push(answer(state, &words, if has_read { executed.next() } else { None }));
             }
             replies.extend(executed);
             vec![Reply::Array(replies)]
@@ -193,11 +207,7 @@ impl Transaction {
 
 impl Queue {
     fn new(database: Database) -> Queue {
-        Queue { commands: Vec::new(), of_server: Vec::new(), database, bytes: 0, is_broken: false }
-    }
-
-    fn len(&self) -> usize {
-        self.commands.len() + self.of_server.len()
+        Queue { commands: Vec::new(), of_server: Vec::new(), len: 0, database, bytes: 0, is_broken: false }
     }
 
     /// Queues a command on data.
@@ -210,10 +220,12 @@ impl Queue {
         self.reserve(command.bytes(), limits)?;
         self.bytes += ARGUMENT_OVERHEAD_BYTES * command.args().len() as u64;
         self.commands.push(command);
+        self.len += 1;
         Ok(())
     }
 
-    /// Queues a command that the server answers itself, with a reply of about `reply_bytes`.
+    /// Queues a command that the server answers itself, with a reply of about `reply_bytes`. If
+    /// that reply depends on the data, an internal `read` takes the command's place in the batch.
     ///
     /// # Errors
     ///
@@ -221,11 +233,18 @@ impl Queue {
     pub fn add_of_server(
         &mut self,
         words: &[Bytes],
+        read: Option<Command>,
         reply_bytes: u64,
         limits: &Limits,
     ) -> Result<(), LimitExceeded> {
         self.reserve(reply_bytes + words.iter().map(|word| word.len() as u64).sum::<u64>(), limits)?;
-        self.of_server.push((self.len(), copies(words)));
+        self.of_server.push(ServerCommand {
+            place: self.len,
+            words: copies(words),
+            has_read: read.is_some(),
+        });
+        self.commands.extend(read);
+        self.len += 1;
         Ok(())
     }
 

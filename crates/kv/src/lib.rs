@@ -81,7 +81,7 @@ pub use exec::{
     call::Call,
     command::{self, Command},
     key_counts::{Keyspace, keyspaces},
-    read::{ReadContext, Unanswered, read, read_record, sole_key},
+    read::{ReadContext, Unanswered, read, read_record, read_record_counting, sole_key},
 };
 pub use ids::{ClusterId, ClusterTime, Database, FolderId, GroupId, Index, NodeId, Seq, SessionId, Term};
 pub use machine::{
@@ -113,6 +113,7 @@ pub use store::{
     feature_level::{self, FeatureLevel, Levels, UnknownLevel},
     layout,
     limits::{self, ClusterMode, LimitExceeded, Limits, Setting, Unit},
+    lookups::Lookups,
     memory::MemStore,
     snapshot::{self, SnapshotError, SnapshotReader, SnapshotWriter},
     state_hash::state_hash,

@@ -23,7 +23,7 @@ pub(crate) use self::entry_applier::{EntryApplier, execute};
 pub use self::new_cluster::{members_after, shard_of};
 use self::{session::Sessions, slow_steps::SlowSteps};
 use crate::{
-    Applied, Audit, ClusterTime, Command, Damage, Entry, Levels, Limits, Members, Observer, Outcome,
+    Applied, Audit, ClusterTime, Command, Damage, Entry, Levels, Limits, Lookups, Members, Observer, Outcome,
     Prefetch, Reply, Seq, SessionId, SessionKind, Store, StoreError, WaitKey,
     codec::Encoding,
     data::{databases::Databases, expiry::Expiry, import::Import, overlay::Overlay, reaper::Reaper},
@@ -73,6 +73,7 @@ pub struct Machine<S> {
     /// Feature levels that this program knows.
     known: Levels,
     expired_keys: u64,
+    lookups: Lookups,
     /// Damaged values that commands have found since the last call of `take_damage`.
     damage: Vec<Damage>,
     audits: Vec<Audit>,
@@ -124,6 +125,7 @@ impl<S: Store> Machine<S> {
             observer: None,
             known,
             expired_keys: 0,
+            lookups: Lookups::default(),
             damage: Vec::new(),
             audits: Vec::new(),
             cross_slot_writes: Vec::new(),
@@ -195,6 +197,11 @@ impl<S: Store> Machine<S> {
     /// Number of expired keys that this machine has removed, for operators.
     pub fn expired_keys(&self) -> u64 {
         self.expired_keys
+    }
+
+    /// Returns the hits and misses of this server's requests in the log, since the last call.
+    pub fn take_lookups(&mut self) -> Lookups {
+        mem::take(&mut self.lookups)
     }
 
     /// Returns the damaged values that commands in the log have found since the last call, for
@@ -338,6 +345,7 @@ impl<S: Store> Machine<S> {
             sessions: &mut self.sessions,
             expiry: &mut self.expiry,
             expired_keys: &mut self.expired_keys,
+            lookups: &mut self.lookups,
             reaper: &mut self.reaper,
             slow_steps: &mut self.slow_steps,
             state: &mut state,

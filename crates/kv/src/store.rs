@@ -7,6 +7,7 @@ pub(crate) mod damage;
 pub mod feature_level;
 pub mod layout;
 pub mod limits;
+pub(crate) mod lookups;
 pub(crate) mod memory;
 pub mod snapshot;
 pub(crate) mod state_hash;
@@ -14,7 +15,7 @@ pub(crate) mod state_hash;
 use bytes::Bytes;
 
 use crate::{
-    ClusterTime, Damage, FeatureLevel, Index, NodeId, Term, UnknownLevel,
+    ClusterTime, Damage, FeatureLevel, Index, Lookups, NodeId, Term, UnknownLevel,
     mutants::{Mutant, planted},
 };
 
@@ -145,6 +146,9 @@ pub trait Reader {
     /// Reports a read that `cluster-mode strict` would refuse, although the keys that it names
     /// share a slot. The argument is the command's name.
     fn on_cross_slot(&self, _: &'static str) {}
+
+    /// Reports the hits and misses of a read that has a reply.
+    fn on_lookups(&self, _: Lookups) {}
 }
 
 /// The changes of some log entries, in any order, and with each key only once. `None` deletes a

@@ -214,7 +214,10 @@ impl Reader {
 
     /// Whether the server is a part of a Redis Cluster.
     pub(crate) fn is_shard(&mut self) -> Result<bool, Failure> {
-        Ok(self.info("cluster")?.get("cluster_enabled").is_some_and(|enabled| enabled == "1"))
+        let info = self.info("cluster")?;
+        // Pontoon's proxy hides its cluster, but lists only the databases of one shard.
+        Ok(info.get("cluster_enabled").is_some_and(|enabled| enabled == "1")
+            || info.contains_key("cross_slot_requests"))
     }
 
     pub(crate) fn select(&mut self, database: u64) -> Result<(), Failure> {

@@ -88,7 +88,7 @@ async fn a_wait_ends_in_time_without_a_log_entry() {
     let server = Server::start().await;
     let mut client = server.send_pop("BLPOP k 0.001\r\n").await;
     let (ticket, look) = next(&server).await;
-    assert_eq!(look, Command::batch([command("LLEN k")]));
+    assert_eq!(format!("{look:?}"), r#"batch[llen "k"]"#);
     server.answer(ticket, Reply::Array(vec![Reply::Integer(0)]));
     client.expect("*-1\r\n").await;
     server.assert_nothing_submitted();

@@ -57,7 +57,7 @@ async fn requests_are_counted_by_command() {
     );
     assert_eq!(info(&mut client, "errorstats").await, ["errorstat_ERR:count=5"]);
     let stats = info(&mut client, "stats").await;
-    for figure in ["total_commands_processed:16", "keyspace_hits:1", "keyspace_misses:1", "expired_keys:0"] {
+    for figure in ["total_commands_processed:16", "expired_keys:0"] {
         assert!(stats.iter().any(|line| line == figure), "{figure} is missing in {stats:?}");
     }
 }

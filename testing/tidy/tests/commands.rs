@@ -50,7 +50,6 @@ const PLACES: [(&str, &[&str]); 4] = [
             "proxy/src/router/report.rs",
             "resp/src/error_code.rs",
             "server/src/client/first_users.rs",
-            "server/src/client/service.rs",
             "server/src/diagnosis/doctor.rs",
             "server/src/settings.rs",
         ],

@@ -6,6 +6,7 @@
 //! sequence is shrunk and printed as a transcript. Every third sequence goes through the proxy.
 
 mod accepted;
+mod info;
 mod key_specs;
 mod redis;
 mod rights;

@@ -240,7 +240,8 @@ impl BlockedClient {
         for key in &source.store_keys {
             let Queue { clients } = &state.queues[&(key.clone(), name.clone())];
             let served = clients.iter().take(elements.min(AHEAD_MAX));
-            let more: Vec<Number> = served.filter(|number| !state.looking.contains(number)).copied().collect();
+            let more: Vec<Number> =
+                served.filter(|number| !state.looking.contains(number)).copied().collect();
             more.into_iter().for_each(|number| state.look(number));
         }
         true

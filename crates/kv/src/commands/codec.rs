@@ -11,8 +11,8 @@ use crate::{
     codec::{DecodeError, Decoder, Encoding, put_bytes, put_list, put_varint},
     exec::{
         acl::UserId,
-        command::Args,
-        spec::{BATCH, CommandTree, RUNS_SCRIPT, Spec},
+        command::{Args, Sender},
+        spec::{BATCH, Categories, CommandTree, RUNS_SCRIPT, Spec},
         turn::{Claim, Turn, Waiter},
     },
 };
@@ -22,6 +22,9 @@ use crate::{
 const BY_USER: u8 = 0x80;
 /// Flag in the byte of the database. If it's set, the author's name is encoded after the arguments.
 const BY_AUTHOR: u8 = 0x40;
+/// Flags in the byte of the database, for the [`Sender`].
+const FROM_PROXY: u8 = 0x20;
+const FROM_SERVER: u8 = 0x10;
 
 /// Length of the shortest command: a number, a database, and no arguments.
 pub(crate) const COMMAND_BYTES_MIN: usize = 3;
@@ -37,7 +40,12 @@ impl Encoding for Command {
             Args::ByAuthor(..) => BY_AUTHOR,
             _ => 0,
         };
-        out.push(self.database().number() | flag);
+        let sender = match self.sender {
+            Sender::Client => 0,
+            Sender::Proxy => FROM_PROXY,
+            Sender::Server => FROM_SERVER,
+        };
+        out.push(self.database().number() | flag | sender);
         match &self.args {
             Args::Commands(commands) => put_list(out, commands, |out, command| command.write(out)),
             Args::Claim(claim) => {
@@ -70,6 +78,13 @@ fn read(from: &mut Decoder, may_hold_commands: bool) -> Result<Command, DecodeEr
     let number = u16::try_from(from.varint()?).ok();
     let spec = number.and_then(by_number).ok_or(DecodeError::Invalid("a command's number is unknown"))?;
     let database = from.byte()?;
+    let (sender, database) = match database & (FROM_PROXY | FROM_SERVER) {
+        FROM_PROXY if spec.has(RUNS_SCRIPT) => (Sender::Proxy, database & !FROM_PROXY),
+        FROM_SERVER if spec.is_in(Categories::LIST | Categories::SORTEDSET) => {
+            (Sender::Server, database & !FROM_SERVER)
+        }
+        _ => (Sender::Client, database),
+    };
     let flag = match database & (BY_USER | BY_AUTHOR) {
         BY_USER if spec.has(RUNS_SCRIPT) => BY_USER,
         BY_AUTHOR if !spec.has(BATCH) && spec.number != CLAIM.number => BY_AUTHOR,
@@ -101,7 +116,7 @@ fn read(from: &mut Decoder, may_hold_commands: bool) -> Result<Command, DecodeEr
         }
     };
     let spec = spec.resolve(args.as_slice()).map_err(|_| DecodeError::Invalid("a subcommand is invalid"))?;
-    Ok(Command::from_parts(spec, database, args))
+    Ok(Command::from_parts(spec, database, args).sent_by(sender))
 }
 
 /// Reads the arguments of a command that has no words. `None`: this command has words.

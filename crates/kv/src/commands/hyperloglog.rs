@@ -60,9 +60,15 @@ fn pfadd(call: &mut Call) -> Result<Reply, Failure> {
 fn pfcount(call: &mut Call) -> Result<Reply, Failure> {
     let keys = call.args();
     if let [key] = keys {
-        let Some(value) = call.string(key)? else { return Ok(Reply::Integer(0)) };
+        // Without an estimate, the merge counts the hit.
+        let Some(head) = call.peek(key)? else {
+            call.count_lookup(false);
+            return Ok(Reply::Integer(0));
+        };
+        let value = head.into_string()?;
         let value = call.read(&value, 0..value.len())?;
         if let Some(estimate) = kept_estimate(&value)? {
+            call.count_lookup(true);
             return Ok(Reply::length(estimate));
         }
     }

@@ -9,7 +9,7 @@ use super::{
     subcommands::help,
 };
 use crate::{
-    Call, CommandError, Database, Failure, Reply,
+    Call, Command, CommandError, Database, Failure, Reply,
     data::record::{Stored, Value},
     exec::spec::*,
     redis::{
@@ -59,7 +59,11 @@ pub(crate) const SPECS: &[Spec] = &[
         .summary("Exchanges the keys of two databases that have few of them"),
     container(66, "memory", class(&[READONLY]), MEMORY)
         .summary("Estimates the memory of a key: MEMORY USAGE key"),
+    KEY_COUNTS,
 ];
+
+const KEY_COUNTS: Spec = spec(71, "key-counts", 1, READS.and(INTERNAL), NO_KEYS, Inspects, key_counts)
+    .summary("Returns the lines of INFO keyspace");
 
 const OBJECT: &[Spec] = &[
     spec(61, "object|encoding", 3, READS, SECOND, Inspects, |call| {
@@ -174,6 +178,7 @@ fn copy(call: &mut Call) -> Result<Reply, Failure> {
         return Err(SAME_KEY.into());
     }
     let source = call.open(from)?;
+    call.count_lookup(source.exists());
     let target = call.open_in(database, to)?;
     let copies = source.exists() && (replaces || !target.exists());
     if copies {
@@ -240,6 +245,18 @@ fn swapdb(call: &mut Call) -> Result<Reply, Failure> {
     Ok(Reply::Ok)
 }
 
+impl Command {
+    /// Creates a read whose reply has the lines of `INFO keyspace`, for use in a transaction.
+    pub fn key_counts() -> Command {
+        Command::new(&KEY_COUNTS, Database::FIRST, &[]).expect("it has no arguments")
+    }
+}
+
+fn key_counts(call: &mut Call) -> Result<Reply, Failure> {
+    let lines: String = call.keyspaces()?.iter().map(ToString::to_string).collect();
+    call.text(lines.into())
+}
+
 /// `MEMORY USAGE key [SAMPLES count]`
 fn memory(call: &mut Call) -> Result<Reply, Failure> {
     /// Approximate memory of a key, in addition to its name and value.
@@ -252,7 +269,7 @@ fn memory(call: &mut Call) -> Result<Reply, Failure> {
         }
         _ => return Err(CommandError::SYNTAX.into()),
     };
-    let Some(head) = call.load(key)? else { return Ok(Reply::Nil) };
+    let Some(head) = call.peek(key)? else { return Ok(Reply::Nil) };
     let value_bytes = match head.value {
         Value::String(Stored::Sparse(bitmap)) => bitmap.bytes(),
         Value::String(value) => value.len(),

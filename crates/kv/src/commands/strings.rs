@@ -155,7 +155,7 @@ fn set(call: &mut Call) -> Result<Reply, Failure> {
         return Ok(Reply::Ok);
     }
     let opened = call.open(key)?;
-    let old = if returns_old { call.value(opened.string()?.cloned())? } else { Reply::Nil };
+    let old = if returns_old { old_value(call, &opened)? } else { Reply::Nil };
     let sets = options.allow(call, &opened)?;
     if sets && keeps_deadline {
         call.update(opened, value)?;
@@ -234,7 +234,7 @@ fn getex(call: &mut Call) -> Result<Reply, Failure> {
         }
     }
     let opened = call.open(&call.args()[0])?;
-    let value = call.value(opened.string()?.cloned())?;
+    let value = old_value(call, &opened)?;
     if !opened.exists() {
         // As in Redis, an invalid time is no error if the key is missing.
         return Ok(value);
@@ -298,17 +298,23 @@ fn setnx(call: &mut Call) -> Result<Reply, Failure> {
     Ok(Reply::Integer(sets.into()))
 }
 
+/// Reads the value that a write replies with.
+fn old_value(call: &mut Call, opened: &OpenKey) -> Result<Reply, Failure> {
+    call.count_lookup(opened.exists());
+    call.value(opened.string()?.cloned())
+}
+
 fn getset(call: &mut Call) -> Result<Reply, Failure> {
     let args = call.args();
     let opened = call.open(&args[0])?;
-    let old = call.value(opened.string()?.cloned())?;
+    let old = old_value(call, &opened)?;
     call.write(opened, &args[1])?;
     Ok(old)
 }
 
 fn getdel(call: &mut Call) -> Result<Reply, Failure> {
     let opened = call.open(&call.args()[0])?;
-    let old = call.value(opened.string()?.cloned())?;
+    let old = old_value(call, &opened)?;
     if opened.exists() {
         call.remove(opened)?;
     }
@@ -359,7 +365,7 @@ fn msetnx(call: &mut Call) -> Result<Reply, Failure> {
         return Err(call.spec().arity_error().into());
     }
     for [key, _] in pairs {
-        if call.load(key)?.is_some() {
+        if call.peek(key)?.is_some() {
             return Ok(Reply::Integer(0));
         }
     }

@@ -102,7 +102,7 @@ fn revision(call: &mut Call) -> Result<Reply, Failure> {
 fn unchanged(call: &mut Call) -> Result<Reply, Failure> {
     let expected = integer(&call.args()[1])?;
     let holds = match expected {
-        0 => call.load(&call.args()[0])?.is_none(),
+        0 => call.peek(&call.args()[0])?.is_none(),
         _ => revision(call)? == Reply::Integer(expected),
     };
     Ok(Reply::Integer(holds.into()))

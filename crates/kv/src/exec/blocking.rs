@@ -8,8 +8,8 @@
 use bytes::Bytes;
 use xxhash_rust::xxh3::xxh3_128;
 
-use super::read::sole_key;
 pub use super::turn::{Miss, Waiter};
+use super::{command::Sender, read::sole_key};
 use crate::{Command, CommandError, LimitExceeded, Limits, Reply, redis::numbers::parse_double};
 
 /// Time for which an element is left for a client that has [claimed](Command::claim) it, in
@@ -102,6 +102,7 @@ impl Source {
     pub(crate) fn elements(available: Command, attempt: Command) -> Source {
         let store_key = sole_key(&available).expect("a command that counts elements reads one key");
         let store_keys = vec![store_key];
+        let available = available.sent_by(Sender::Server);
         let queue = Some(Source::queue_name(available.name().as_bytes(), &store_keys));
         Source { store_keys, queue, available: Some(available), attempt, takes: 1, is_group: false }
     }

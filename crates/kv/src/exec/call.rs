@@ -21,8 +21,8 @@ use bytes::Bytes;
 
 pub(crate) use self::{budget::Budget, slots::SlotUse, writes::OpenKey};
 use super::{
-    command::Args,
-    spec::{READONLY, RUNS_SCRIPT, Spec},
+    command::{Args, Sender},
+    spec::{INTERNAL, READONLY, RUNS_SCRIPT, Spec},
 };
 use crate::{
     ClockState, ClusterTime, Command, CommandError, Database, Failure, FeatureLevel, Limits, ReadContext,
@@ -151,10 +151,11 @@ impl<'a, 's> Call<'a, 's> {
         if let State::Log(state) = &mut self.state {
             state.steps += steps + (budget.left - self.budget.left) / CHUNK_BYTES as u64;
         }
-        let Budget { is_undecided, slots, .. } = *self.budget;
+        let Budget { is_undecided, slots, lookups, .. } = *self.budget;
         *self.budget = budget;
         self.budget.is_undecided = is_undecided;
         self.budget.slots = slots;
+        self.budget.lookups = lookups;
         self.budget.scanned = None;
         Ok(error.into())
     }
@@ -233,8 +234,26 @@ impl<'a, 's> Call<'a, 's> {
         }
     }
 
-    /// Looks up a key, to read it.
+    /// Looks up a key, to read it. That counts as a hit or a miss.
+    #[inline]
     pub(crate) fn load(&mut self, key: &[u8]) -> Result<Option<Head>, Failure> {
+        let head = self.peek(key);
+        if let Ok(head) = &head {
+            self.count_lookup(head.is_some());
+        }
+        head
+    }
+
+    /// Counts a hit or a miss. Redis does that for some writes, too, such as `GETDEL`.
+    pub(crate) fn count_lookup(&mut self, is_hit: bool) {
+        if self.command.sender != Sender::Server && !self.spec().has(INTERNAL) {
+            self.budget.lookups.hits += u64::from(is_hit);
+            self.budget.lookups.misses += u64::from(!is_hit);
+        }
+    }
+
+    /// Looks up a key without counting a hit or a miss.
+    pub(crate) fn peek(&mut self, key: &[u8]) -> Result<Option<Head>, Failure> {
         self.spend_on_hash(key)?;
         self.use_key(key)?;
         let database = self.command.database();

@@ -26,7 +26,18 @@ use crate::{
 pub struct Command {
     spec: &'static Spec,
     database: Database,
+    pub(crate) sender: Sender,
     pub(crate) args: Args,
+}
+
+/// The origin of a command, where that makes a difference.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Sender {
+    Client,
+    /// A client of a proxy has sent this script, whose `INFO` describes a standalone Redis.
+    Proxy,
+    /// A server looks for data for a waiting client. That's neither a hit nor a miss.
+    Server,
 }
 
 /// Arguments without the command's name. Up to two need no allocation, which covers most `GET` and
@@ -61,7 +72,21 @@ impl Args {
 
 impl Command {
     pub(crate) fn from_parts(spec: &'static Spec, database: Database, args: Args) -> Command {
-        Command { spec, database, args }
+        Command { spec, database, sender: Sender::Client, args }
+    }
+
+    pub(crate) fn sent_by(self, sender: Sender) -> Command {
+        Command { sender, ..self }
+    }
+
+    /// Tells the scripts in this command that their client uses a proxy, which hides the cluster.
+    pub fn through_proxy(mut self) -> Command {
+        if let Args::Commands(commands) = &self.args {
+            self.args = Args::Commands(commands.iter().cloned().map(Command::through_proxy).collect());
+        } else if self.spec.has(RUNS_SCRIPT) {
+            self.sender = Sender::Proxy;
+        }
+        self
     }
 
     pub fn spec(&self) -> &'static Spec {

@@ -1,6 +1,8 @@
 //! Number of keys in each database, for `INFO`.
 
-use crate::{Database, ReadContext, Reader, StoreError, data::counts::Counts};
+use std::fmt;
+
+use crate::{ClusterTime, Database, ReadContext, Reader, StoreError, data::counts::Counts};
 
 /// Key counts of a database that isn't empty.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -15,6 +17,17 @@ pub struct Keyspace {
     pub expiring_hashes: u64,
 }
 
+impl fmt::Display for Keyspace {
+    /// Writes the database's line of `INFO keyspace`, with its end.
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Keyspace { database, keys, expires, average_ttl_ms, expiring_hashes } = self;
+        write!(
+            f,
+            "db{database}:keys={keys},expires={expires},avg_ttl={average_ttl_ms},subexpiry={expiring_hashes}\r\n"
+        )
+    }
+}
+
 /// Reads the key counts of all databases: one record for each. An expired key counts until the
 /// reaper has removed it.
 ///
@@ -22,11 +35,14 @@ pub struct Keyspace {
 ///
 /// The reader fails or abandons the read, or a record is malformed.
 pub fn keyspaces(reader: &dyn Reader, context: &ReadContext) -> Result<Vec<Keyspace>, StoreError> {
+    keyspaces_at(reader, context.now)
+}
+
+pub(crate) fn keyspaces_at(reader: &dyn Reader, now: ClusterTime) -> Result<Vec<Keyspace>, StoreError> {
     let mut keyspaces = Vec::new();
     for database in Database::all() {
         let Counts { keys, expires, deadlines_ms, expiring_hashes } = Counts::load(reader, database)?;
-        let average_ttl_ms =
-            ((deadlines_ms / u128::from(expires.max(1))) as u64).saturating_sub(context.now.0);
+        let average_ttl_ms = ((deadlines_ms / u128::from(expires.max(1))) as u64).saturating_sub(now.0);
         keyspaces.extend((keys > 0).then_some(Keyspace {
             database,
             keys,

@@ -5,8 +5,8 @@ use pontoon_resp::cluster::{Slot, SlotRange};
 
 use super::call::{Budget, Call, SlotUse};
 use crate::{
-    Applied, ClockState, ClusterMode, ClusterTime, Command, CommandError, Database, Index, Limits, Reader,
-    Reply, StoreError,
+    Applied, ClockState, ClusterMode, ClusterTime, Command, CommandError, Database, Index, Limits, Lookups,
+    Reader, Reply, StoreError,
     data::{databases::Databases, record::Revision},
     store::layout::head_key,
 };
@@ -160,6 +160,7 @@ pub fn read(
     if let Some(name) = budget.slots.unnamed_in(command) {
         reader.on_cross_slot(name);
     }
+    reader.on_lookups(budget.lookups);
     Ok(Ok(reply))
 }
 
@@ -180,10 +181,24 @@ const RECORD_REPLY_BYTES_MAX: u64 = 64 << 10;
 /// it doesn't contain the whole value, the reply would be long, the key may have just expired or
 /// is in another shard, or the record is damaged. Then use [`read`].
 pub fn read_record(command: &Command, record: Option<Bytes>, context: &ReadContext) -> Option<Reply> {
+    read_record_counting(command, record, context, &mut Lookups::default())
+}
+
+/// Like [`read_record`]. With a reply, it adds the hit or the miss to `lookups`.
+pub fn read_record_counting(
+    command: &Command,
+    record: Option<Bytes>,
+    context: &ReadContext,
+    lookups: &mut Lookups,
+) -> Option<Reply> {
     let mut budget = Budget::new(context.limits.read_reply_bytes_max().min(RECORD_REPLY_BYTES_MAX), true);
     let reply = Call::on_record(command, context, &mut budget, record).run().ok()?;
     let is_left = budget.is_undecided
         || matches!(budget.slots, SlotUse::Foreign(_))
         || reply == Reply::from(CommandError::REPLY_TOO_LARGE);
-    (!is_left).then_some(reply)
+    if is_left {
+        return None;
+    }
+    *lookups += budget.lookups;
+    Some(reply)
 }

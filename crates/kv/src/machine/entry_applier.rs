@@ -11,8 +11,8 @@ use super::{
     system,
 };
 use crate::{
-    Applied, ClusterTime, Command, ConfState, Database, DecodeError, Entry, Guard, Levels, Limits, Members,
-    Outcome, Proposal, Refusal, Reply, Seq, SessionId, StoreError, WaitKey, WriteId, WriteKind,
+    Applied, ClusterTime, Command, ConfState, Database, DecodeError, Entry, Guard, Levels, Limits, Lookups,
+    Members, Outcome, Proposal, Refusal, Reply, Seq, SessionId, StoreError, WaitKey, WriteId, WriteKind,
     data::{
         databases::Databases,
         expiry::{Expiry, RECORDS_PER_KEY},
@@ -60,6 +60,7 @@ pub(crate) struct EntryApplier<'a, 's> {
     pub(crate) sessions: &'a mut Sessions,
     pub(super) expiry: &'a mut Expiry,
     pub(super) expired_keys: &'a mut u64,
+    pub(super) lookups: &'a mut Lookups,
     pub(super) reaper: &'a mut Reaper,
     pub(super) slow_steps: &'a mut SlowSteps,
     pub(crate) state: &'a mut Overlay<'s>,
@@ -233,6 +234,9 @@ impl EntryApplier<'_, '_> {
                 return Ok(foreign.map_or(outcome, moved));
             }
             _ => {}
+        }
+        if wanted && matches!(outcome, Outcome::Reply(_)) {
+            *self.lookups += budget.lookups;
         }
         if wanted && let Some(name) = budget.slots.unnamed_in(command) {
             self.state.cross_slot_writes.push(name);

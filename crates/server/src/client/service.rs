@@ -156,11 +156,6 @@ impl Service {
         Directory { members: self.core.members(), masters: self.core.status().masters }
     }
 
-    /// Redis's name for the mode of this server.
-    pub(crate) fn mode(&self) -> &'static str {
-        if self.is_cluster_mode() { "cluster" } else { "standalone" }
-    }
-
     /// The users, as of the entries that this server has applied. Until the cluster has stored a
     /// password for the user `default`, the password in this server's settings is valid.
     pub(crate) fn users(&self) -> Arc<Users> {

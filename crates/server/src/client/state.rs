@@ -194,6 +194,7 @@ impl ConnectionState {
     /// Checks whether the client may execute a command on data. A script in the command gets the
     /// client's rights.
     pub(crate) fn permit(&self, command: Command) -> Result<Command, Reject> {
+        let command = if self.proxy.is_some() { command.through_proxy() } else { command };
         Ok(self.user.as_ref().ok_or(Reject::NoAuth)?.permit(command)?)
     }
 
@@ -248,6 +249,17 @@ impl ConnectionState {
             Replies::Skip => Replies::On,
             replies => replies,
         };
+    }
+
+    /// Whether the client gets the answers of a Redis Cluster. A proxy's client never does: with
+    /// them, it would bypass the proxy, and perhaps name its keys differently.
+    pub(crate) fn sees_cluster(&self) -> bool {
+        self.proxy.is_none() && self.service.is_cluster_mode()
+    }
+
+    /// Redis's name for the mode that the client sees.
+    pub(crate) fn mode(&self) -> &'static str {
+        if self.sees_cluster() { "cluster" } else { "standalone" }
     }
 
     /// Refuses a command whose effect on the connection a proxy can't pass on.

@@ -6,6 +6,7 @@ use std::{
 };
 
 use parking_lot::Mutex;
+use pontoon_kv::Lookups;
 use tokio::time::Instant;
 
 use crate::{core::CoreHandle, stats::command_counters::CommandTotals};
@@ -37,6 +38,7 @@ pub(crate) struct Figures {
     pub(crate) accepted: u64,
     pub(crate) refused: u64,
     pub(crate) expired_keys: u64,
+    pub(crate) lookups: Lookups,
 }
 
 impl Statistics {
@@ -48,6 +50,8 @@ impl Statistics {
         figures.accepted -= at_reset.accepted;
         figures.refused -= at_reset.refused;
         figures.expired_keys -= at_reset.expired_keys;
+        figures.lookups.hits -= at_reset.lookups.hits;
+        figures.lookups.misses -= at_reset.lookups.misses;
         figures
     }
 
@@ -86,6 +90,7 @@ impl Figures {
             accepted: core.metrics().accepted.get(),
             refused: core.metrics().refused.get(),
             expired_keys: core.status().expired_keys,
+            lookups: *core.metrics().lookups.lock(),
         }
     }
 }

@@ -36,7 +36,6 @@ struct CallCounters {
     times: Histogram,
     /// Calls without a time: the command waited for other clients, or is part of a transaction.
     untimed: Counter,
-    nil: Counter,
     failed: Counter,
     rejected: Counter,
 }
@@ -56,7 +55,6 @@ pub(crate) struct Calls {
     pub(crate) kind: CommandKind,
     pub(crate) times: Times,
     untimed: u64,
-    pub(crate) nil: u64,
     pub(crate) failed: u64,
     pub(crate) rejected: u64,
 }
@@ -100,7 +98,6 @@ impl CommandCounters {
         };
         match outcome {
             Outcome::Done => {}
-            Outcome::Nil => counters.nil.add(1),
             Outcome::Failed => counters.failed.add(1),
             Outcome::Rejected => return counters.rejected.add(1),
         }
@@ -135,7 +132,6 @@ impl CommandTotals {
             let calls = self.commands.entry(spec.name).or_insert_with(|| Calls::none(spec));
             calls.times.add(&counters.times.get());
             calls.untimed += counters.untimed.get();
-            calls.nil += counters.nil.get();
             calls.failed += counters.failed.get();
             calls.rejected += counters.rejected.get();
         }
@@ -165,7 +161,6 @@ impl CommandTotals {
             let now = self.commands.get_mut(name).expect("a counter stays");
             now.times.subtract(&then.times);
             now.untimed -= then.untimed;
-            now.nil -= then.nil;
             now.failed -= then.failed;
             now.rejected -= then.rejected;
         }
@@ -188,7 +183,7 @@ impl Calls {
             () if spec.has(READONLY) => CommandKind::Read,
             () => CommandKind::Other,
         };
-        Calls { kind, times: Times::default(), untimed: 0, nil: 0, failed: 0, rejected: 0 }
+        Calls { kind, times: Times::default(), untimed: 0, failed: 0, rejected: 0 }
     }
 
     /// Number of calls, without rejected ones.
@@ -223,12 +218,12 @@ mod tests {
     fn rejected_requests_are_no_calls() {
         let counters = CommandCounters::default();
         let get = registry::find(b"get").expect("a command");
-        let outcomes = [Outcome::Done, Outcome::Nil, Outcome::Failed, Outcome::Rejected];
+        let outcomes = [Outcome::Done, Outcome::Done, Outcome::Failed, Outcome::Rejected];
         let time = Some(Duration::from_micros(3));
         outcomes.iter().for_each(|outcome| counters.on_answered(get, time, *outcome));
         counters.on_answered(get, None, Outcome::Done);
         let calls = &totals(&counters).commands["get"];
         assert_eq!((calls.count(), calls.times.count(), calls.times.sum_us), (4, 3, 9));
-        assert_eq!((calls.nil, calls.failed, calls.rejected), (1, 1, 1));
+        assert_eq!((calls.failed, calls.rejected), (1, 1));
     }
 }

@@ -33,6 +33,8 @@ pub(crate) struct Metrics {
     pub(crate) refused: Counter,
     pub(crate) leader_changes: Counter,
     pub(crate) cross_slot: cross_slot::CrossSlot,
+    /// Hits and misses. Several threads execute commands, and each adds those of a whole batch.
+    pub(crate) lookups: Mutex<pontoon_kv::Lookups>,
     /// Durations of writes to the log's disk.
     pub(crate) log_sync: Histogram,
     /// Delays of the core loop's ticks.

@@ -103,6 +103,7 @@ impl Applier {
             self.limit_replay(started.elapsed());
             self.machine.audits().iter().for_each(log_audit);
             self.machine.cross_slot_writes().iter().for_each(|name| self.core.metrics().cross_slot.add(name));
+            *self.core.metrics().lookups.lock() += self.machine.take_lookups();
             self.core.damaged_keys().add(self.machine.take_damage());
             self.state.disk().run(|| self.core.damaged_keys().refresh(self.machine.store()))?;
             self.core.publish_read_context(self.machine.read_context());

@@ -283,6 +283,7 @@ impl Core {
         let scheduled = self.read_scheduler.schedule(reads, |keys| cached.get(keys, context.index), context);
         drop(cached);
         if !scheduled.answers.is_empty() {
+            *self.handle.metrics().lookups.lock() += scheduled.lookups;
             self.handle.answer(scheduled.answers);
         }
         if !scheduled.deadlines.is_empty() {

@@ -10,7 +10,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use pontoon_kv::{Command, ReadContext};
+use pontoon_kv::{Command, Lookups, ReadContext};
 use pontoon_replica::{Answer, NotExecuted, Read, Ticket};
 
 use crate::core::handle::connection_of;
@@ -53,6 +53,8 @@ pub(crate) struct ReadScheduler {
 #[derive(Debug, Default)]
 pub(crate) struct Scheduled {
     pub(crate) answers: Vec<(Ticket, Answer)>,
+    /// The hits and misses of these answers.
+    pub(crate) lookups: Lookups,
     pub(crate) submit: ReadBatch,
     /// Deadlines of the reads that have no answer yet.
     pub(crate) deadlines: Vec<(Ticket, u64)>,
@@ -86,9 +88,9 @@ impl ReadScheduler {
                     unanswered_connections.is_empty() || !unanswered_connections.contains(&connection);
                 let record = if is_next && answered_bytes < ANSWERED_BYTES_MAX { record } else { None };
                 context.seed = ticket.0;
-                if let Some(reply) =
-                    record.and_then(|record| pontoon_kv::read_record(&command, record, &context))
-                {
+                if let Some(reply) = record.and_then(|record| {
+                    pontoon_kv::read_record_counting(&command, record, &context, &mut scheduled.lookups)
+                }) {
                     answered_bytes += reply.bytes();
                     scheduled.answers.push((ticket, Answer::Reply(reply)));
                 } else if self.submitted_bytes >= SUBMITTED_BYTES_MAX {

@@ -297,7 +297,7 @@ impl State {
             (b"MULTI", _) => Action::Reply(transaction.begin(Database::FIRST)),
             (b"WATCH", _) => transaction.watch(Database::FIRST, &words[1..], |own| &mut own.transaction),
             (b"EXEC", _) => {
-                let answer = |_: &mut State, _: &[Bytes]| unreachable!("only commands on data are queued");
+                let answer = |_: &mut State, _: &[Bytes], _| unreachable!("only commands on data are queued");
                 transaction.exec(Users::default().default_user(), answer).expect("the user has all rights")
             }
             (b"SUBSCRIBE", _) => {

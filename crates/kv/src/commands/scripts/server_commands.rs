@@ -57,7 +57,7 @@ fn info(args: &[Bytes], call: &mut Call) -> Result<Value, Failure> {
         return Err(CommandError::from(text).into());
     }
     let members = call.system_records(MEMBER)?;
-    let (mode, cluster) = match call.is_cluster_mode() {
+    let (mode, cluster) = match call.is_cluster_mode() && !call.is_proxied() {
         true => ("cluster", "cluster_enabled:1"),
         false => ("standalone", "cluster_enabled:0"),
     };

@@ -99,6 +99,7 @@ fn parse_min_idle(call: &Call) -> Result<u64, CommandError> {
 pub(super) fn xclaim(call: &mut Call) -> Result<Reply, Failure> {
     let args = call.args();
     let (opened, mut stream, mut group) = open_group(call)?;
+    call.count_lookup(opened.exists());
     let min_idle = parse_min_idle(call)?;
     let ids: Vec<StreamId> = args[4..].iter().map_while(|id| parse_id(id, 0).ok()).collect();
     let now = call.now().0;
@@ -189,6 +190,7 @@ pub(super) fn xautoclaim(call: &mut Call) -> Result<Reply, Failure> {
         }
     }
     let (opened, mut stream, group) = open_group(call)?;
+    call.count_lookup(opened.exists());
     let now = call.now().0;
     let (mut found, mut cursor) = (Vec::new(), StreamId::ZERO);
     // As in Redis, the command examines up to ten times as many entries as it may claim. The

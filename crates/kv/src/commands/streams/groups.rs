@@ -163,6 +163,7 @@ fn remove_consumer(call: &mut Call) -> Result<Reply, Failure> {
 pub(super) fn xack(call: &mut Call) -> Result<Reply, Failure> {
     let args = call.args();
     let (opened, mut stream) = open(call, &args[0])?;
+    call.count_lookup(opened.exists());
     let Some(group) = stream.group(call, &args[1])? else { return Ok(Reply::Integer(0)) };
     let mut removed = 0;
     for id in parse_ids(&args[2..])? {

@@ -163,6 +163,7 @@ pub(super) fn xreadgroup(call: &mut Call) -> Result<Reply, Failure> {
     let mut streams = Vec::new();
     for (key, id) in request.keys.iter().zip(request.ids) {
         let (opened, mut stream) = open(call, key)?;
+        call.count_lookup(opened.exists());
         let mut group = group_of_read(call, Some(&stream), key, group_name)?;
         let last_id = match &id[..] {
             [sign @ (b'$' | b'+')] => {

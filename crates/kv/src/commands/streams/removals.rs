@@ -196,6 +196,7 @@ pub(super) fn xdelex(call: &mut Call) -> Result<Reply, Failure> {
 pub(super) fn xackdel(call: &mut Call) -> Result<Reply, Failure> {
     let args = call.args();
     let (opened, stream) = open(call, &args[0])?;
+    call.count_lookup(opened.exists());
     let (references, ids) = parse_removal(&args[2..])?;
     let Some(group) = stream.group(call, &args[1])? else {
         return Ok(Reply::Array(vec![NOT_FOUND; ids.len()]));

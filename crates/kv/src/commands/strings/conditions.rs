@@ -33,6 +33,9 @@ impl<'a> Condition<'a> {
 
     /// Whether the key meets the condition. Only a string can be compared.
     pub(super) fn holds(self, call: &mut Call, opened: &OpenKey) -> Result<bool, Failure> {
+        if opened.exists() && matches!(self, Condition::Value { .. } | Condition::Digest { .. }) {
+            call.count_lookup(true);
+        }
         match self {
             Condition::Missing => Ok(!opened.exists()),
             Condition::Present => Ok(opened.exists()),
@@ -66,6 +69,7 @@ pub(super) fn delex(call: &mut Call) -> Result<Reply, Failure> {
         [key, option, argument] => {
             let opened = call.open(key)?;
             if opened.string().map_err(|_| NOT_A_STRING)?.is_none() {
+                call.count_lookup(false);
                 return Ok(Reply::Integer(0));
             }
             remove_if(call, opened, Condition::on_value(&Word::new(option), argument).ok_or(UNKNOWN)?)

@@ -12,7 +12,7 @@
 
 use super::{Call, SlotUse, State};
 use crate::{
-    CommandError, Database, Failure, Reply, data::overlay::BYTES_PER_STEP, redis::slot::ScanPosition,
+    CommandError, Database, Failure, Lookups, Reply, data::overlay::BYTES_PER_STEP, redis::slot::ScanPosition,
 };
 
 /// Number of elements that a command can look at in one step.
@@ -51,6 +51,7 @@ pub(crate) struct Budget {
     /// Whether the read ended with [`Failure::Undecided`], so that its reply doesn't count.
     pub(crate) is_undecided: bool,
     pub(crate) slots: SlotUse,
+    pub(crate) lookups: Lookups,
 }
 
 impl Budget {
@@ -68,6 +69,7 @@ impl Budget {
             seeds: 0,
             is_undecided: false,
             slots: SlotUse::None,
+            lookups: Lookups::default(),
         }
     }
 

@@ -16,7 +16,7 @@ impl Call<'_, '_> {
     /// Returns a number that grows with each change of a key, its removal included: twice its
     /// revision, plus 1 if it's missing. A missing key has the revision of its [`Removal`] group.
     pub(crate) fn revision(&mut self, key: &[u8]) -> Result<u64, Failure> {
-        if let Some(head) = self.load(key)? {
+        if let Some(head) = self.peek(key)? {
             if let Value::Collection(hash) = &head.value
                 && head.has_expired_fields(self.expired_until())
             {

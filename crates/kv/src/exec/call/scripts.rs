@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 
-use super::{Call, State};
+use super::{Call, Sender, State};
 use crate::{
     ClusterMode, Failure,
     exec::acl::User,
@@ -63,6 +63,11 @@ impl Call<'_, '_> {
     /// Whether the servers describe themselves as a Redis Cluster.
     pub(crate) fn is_cluster_mode(&self) -> bool {
         self.limits.cluster_mode != ClusterMode::No
+    }
+
+    /// Whether the script's client uses a proxy.
+    pub(crate) fn is_proxied(&self) -> bool {
+        self.command.sender == Sender::Proxy
     }
 
     /// Longest value that the script may write, in bytes.

@@ -74,7 +74,7 @@ impl Node {
 
 /// Returns the shards whose servers are known, in the order of their slots.
 fn all_shards(state: &ConnectionState, service: &Service) -> Result<Vec<Shard>, Reject> {
-    check_mode(service)?;
+    check_mode(state)?;
     let directory = service.directory();
     let describe =
         |server: &ShardServer| Node::new(server.node, server.folder, &server.addresses.client, false);
@@ -109,18 +109,18 @@ fn own_nodes(members: &Members, state: &ConnectionState, service: &Service) -> V
     nodes.into_iter().map(|(_, node)| node).collect()
 }
 
-fn check_mode(service: &Service) -> Result<(), Reject> {
+fn check_mode(state: &ConnectionState) -> Result<(), Reject> {
     // Libraries look for Redis's text.
     let disabled = || Reject::Other("ERR This instance has cluster support disabled".to_string());
-    service.is_cluster_mode().then_some(()).ok_or_else(disabled)
+    state.sees_cluster().then_some(()).ok_or_else(disabled)
 }
 
-fn accept(_: &[Bytes], _: &mut ConnectionState, service: &Service) -> Result<Reply, Reject> {
-    check_mode(service).map(|()| Reply::Ok)
+fn accept(_: &[Bytes], state: &mut ConnectionState, _: &Service) -> Result<Reply, Reject> {
+    check_mode(state).map(|()| Reply::Ok)
 }
 
-fn slot(words: &[Bytes], _: &mut ConnectionState, service: &Service) -> Result<Reply, Reject> {
-    check_mode(service).map(|()| Reply::Integer(Slot::of(&words[2]).number().into()))
+fn slot(words: &[Bytes], state: &mut ConnectionState, _: &Service) -> Result<Reply, Reject> {
+    check_mode(state).map(|()| Reply::Integer(Slot::of(&words[2]).number().into()))
 }
 
 fn own_id(_: &[Bytes], state: &mut ConnectionState, service: &Service) -> Result<Reply, Reject> {

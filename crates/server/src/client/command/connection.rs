@@ -188,7 +188,7 @@ fn greeting(state: &ConnectionState) -> Reply {
         (bulk("version"), bulk(REDIS_VERSION)),
         (bulk("proto"), Reply::Integer(version)),
         (bulk("id"), Reply::Integer(state.client.id.cast_signed())),
-        (bulk("mode"), bulk(state.service.mode())),
+        (bulk("mode"), bulk(state.mode())),
         // Every server takes writes.
         (bulk("role"), bulk("master")),
         (bulk("modules"), Reply::Array(Vec::new())),

@@ -20,7 +20,7 @@ use super::{
     blocking::block,
     command_info, monitor, proxy, pubsub,
     slots::redirect,
-    table::{Handler, ServerCommand, find_server_command, resolve},
+    table::{Handler, ServerCommand, find_server_command, resolve, resolve_for},
     tracking, transaction,
 };
 use crate::client::{
@@ -95,7 +95,7 @@ fn execute(
             spec.resolve(&words[1..])?;
             return Err(Reject::NoAuth);
         }
-        None => resolve(words)?,
+        None => resolve_for(words, state.proxy.is_some())?,
     };
     // No session protects these commands. A repeated `SHUTDOWN` would stop one server after
     // another.

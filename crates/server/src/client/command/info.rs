@@ -2,7 +2,7 @@
 //!
 //! Monitoring agents read many fields about mechanisms that Pontoon lacks, such as forks. These
 //! fields have the values of a Redis server that has never used the mechanism. A field whose value
-//! would be a guess, such as `mem_fragmentation_ratio`, is left out.
+//! would be a guess, such as `used_memory_dataset`, is left out.
 
 mod requests;
 
@@ -13,10 +13,10 @@ use std::{
 };
 
 use pontoon_admin::{ServerStatus, Upgrade};
-use pontoon_kv::{ClusterMode, Keyspace, REDIS_VERSION};
+use pontoon_kv::{ClusterMode, REDIS_VERSION};
 
 use crate::{
-    client::service::Service,
+    client::{service::Service, state::ConnectionState},
     diagnosis::status,
     stats::process::{self, ProcessorTime},
 };
@@ -25,42 +25,42 @@ type Fields = Vec<(Cow<'static, str>, String)>;
 
 struct Section {
     title: &'static str,
-    fields: fn(&Service) -> Fields,
+    fields: fn(&ConnectionState) -> Fields,
     /// Whether the section is missing in the reply to `INFO` without an argument.
     is_extra: bool,
 }
 
-const fn section(title: &'static str, fields: fn(&Service) -> Fields) -> Section {
+const fn section(title: &'static str, fields: fn(&ConnectionState) -> Fields) -> Section {
     Section { title, fields, is_extra: false }
 }
 
-const fn extra(title: &'static str, fields: fn(&Service) -> Fields) -> Section {
+const fn extra(title: &'static str, fields: fn(&ConnectionState) -> Fields) -> Section {
     Section { title, fields, is_extra: true }
 }
 
 /// All sections in the order of Redis. [`with_keyspace`] adds one more at the end.
 const SECTIONS: [Section; 12] = [
     section("Server", server),
-    section("Clients", clients),
-    section("Memory", memory),
-    section("Persistence", persistence),
-    section("Stats", requests::stats),
-    section("Replication", replication),
-    section("CPU", cpu),
-    extra("Commandstats", requests::command_stats),
-    section("Errorstats", requests::error_stats),
-    extra("Latencystats", requests::latency_stats),
+    section("Clients", |state| clients(&state.service)),
+    section("Memory", |state| memory(&state.service)),
+    section("Persistence", |state| persistence(&state.service)),
+    section("Stats", |state| requests::stats(&state.service)),
+    section("Replication", |state| replication(&state.service)),
+    section("CPU", |state| cpu(&state.service)),
+    extra("Commandstats", |state| requests::command_stats(&state.service)),
+    section("Errorstats", |state| requests::error_stats(&state.service)),
+    extra("Latencystats", |state| requests::latency_stats(&state.service)),
     section("Cluster", cluster),
-    section("Raft", raft),
+    section("Raft", |state| raft(&state.service)),
 ];
 
 /// Returns the sections with these lower-case names. Without names, returns all sections that
 /// aren't extra. Unknown names are ignored.
-pub(crate) fn text(names: &[String], service: &Service) -> String {
+pub(crate) fn text(names: &[String], state: &ConnectionState) -> String {
     let mut text = String::new();
     for Section { title, fields, is_extra } in SECTIONS {
         if is_wanted(names, title, is_extra) {
-            add_section(&mut text, title, fields(service));
+            add_section(&mut text, title, fields(state));
         }
     }
     text
@@ -71,15 +71,9 @@ pub(crate) fn wants_keyspace(names: &[String]) -> bool {
 }
 
 /// Adds the section `Keyspace`, which takes a moment to compute.
-pub(crate) fn with_keyspace(mut text: String, keyspaces: &[Keyspace]) -> String {
-    let line = |keyspace: &Keyspace| {
-        let Keyspace { database, keys, expires, average_ttl_ms, expiring_hashes } = keyspace;
-        let counts =
-            format!("keys={keys},expires={expires},avg_ttl={average_ttl_ms},subexpiry={expiring_hashes}");
-        field(format!("db{database}"), counts)
-    };
-    add_section(&mut text, "Keyspace", keyspaces.iter().map(line).collect());
-    text
+pub(crate) fn with_keyspace(mut text: String, lines: &str) -> String {
+    add_section(&mut text, "Keyspace", Fields::new());
+    text + lines
 }
 
 fn is_wanted(names: &[String], title: &str, is_extra: bool) -> bool {
@@ -105,14 +99,15 @@ fn field(name: impl Into<Cow<'static, str>>, value: impl Display) -> (Cow<'stati
     (name.into(), value.to_string())
 }
 
-fn server(service: &Service) -> Fields {
+fn server(state: &ConnectionState) -> Fields {
+    let service = &state.service;
     let uptime = service.started.elapsed().as_secs();
     let now = UNIX_EPOCH.elapsed().unwrap_or_default();
     vec![
         field("redis_version", REDIS_VERSION),
         // As in a Redis that was built from an archive.
         field("redis_git_sha1", "00000000"),
-        field("redis_mode", service.mode()),
+        field("redis_mode", state.mode()),
         field("server_name", "pontoon"),
         field("pontoon_version", &service.settings.program.version),
         field("os", std::env::consts::OS),
@@ -169,6 +164,9 @@ fn memory(service: &Service) -> Fields {
         field("maxmemory", 0),
         field("maxmemory_human", human(0)),
         field("maxmemory_policy", "noeviction"),
+        // Redis divides `used_memory_rss` by `used_memory`. Both are the resident memory here.
+        field("mem_fragmentation_ratio", "1.00"),
+        field("mem_fragmentation_bytes", 0),
         field("mem_clients_slaves", 0),
         field(
             "mem_clients_normal",
@@ -224,8 +222,9 @@ fn replication(service: &Service) -> Fields {
     ]
 }
 
-fn cluster(service: &Service) -> Fields {
-    let mut fields = vec![field("cluster_enabled", u8::from(service.is_cluster_mode()))];
+fn cluster(state: &ConnectionState) -> Fields {
+    let service = &state.service;
+    let mut fields = vec![field("cluster_enabled", u8::from(state.sees_cluster()))];
     if service.is_cluster_mode() {
         let requests = status::cross_slot(&service.core);
         fields.push(field("cross_slot_requests", requests.as_ref().map_or(0, |requests| requests.count)));

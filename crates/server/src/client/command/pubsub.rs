@@ -123,8 +123,8 @@ fn psubscribe(words: &[Bytes], _: &mut ConnectionState, _: &Service) -> Result<A
 }
 
 /// A proxy subscribes in all shards, so it gets no error about slots.
-fn ssubscribe(words: &[Bytes], state: &mut ConnectionState, service: &Service) -> Result<Action, Reject> {
-    if state.proxy.is_none() && service.is_cluster_mode() {
+fn ssubscribe(words: &[Bytes], state: &mut ConnectionState, _: &Service) -> Result<Action, Reject> {
+    if state.sees_cluster() {
         return Ok(pubsub::subscribe_in_slot(&words[1..], permit));
     }
     Ok(pubsub::subscribe(Topic::ShardChannel, &words[1..], permit))

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use pontoon_connection::{Progress, Task};
-use pontoon_kv::registry::*;
+use pontoon_kv::{Command, registry::*};
 use pontoon_resp::Reply;
 use tokio::time::timeout;
 
@@ -79,15 +79,29 @@ fn shutdown(words: &[Bytes], _: &mut ConnectionState, _: &Service) -> Result<Act
     Ok(Action::Task(task.blocking()))
 }
 
-/// Replies to an `INFO` in a transaction. The section `keyspace` is left out, because counting the
-/// keys takes time.
-fn info(words: &[Bytes], _: &mut ConnectionState, service: &Service) -> Result<Reply, Reject> {
-    Ok(verbatim(info::text(&sections(words), service)))
+/// The read that an `INFO` needs in a transaction, whose writes change the section `keyspace`.
+pub(super) fn read_for_info(words: &[Bytes]) -> Option<Command> {
+    info::wants_keyspace(&sections(words)).then(Command::key_counts)
 }
 
-fn info_with_keyspace(words: &[Bytes], _: &mut ConnectionState, service: &Service) -> Result<Action, Reject> {
+/// Replies to an `INFO` in a transaction, with the reply of [`read_for_info`].
+pub(super) fn info_with_counts(words: &[Bytes], counts: Reply, state: &ConnectionState) -> Reply {
+    let Reply::Bytes(lines) = counts else { return counts };
+    verbatim(info::with_keyspace(info::text(&sections(words), state), &String::from_utf8_lossy(&lines)))
+}
+
+/// Replies to an `INFO` in a transaction that needs no read.
+fn info(words: &[Bytes], state: &mut ConnectionState, _: &Service) -> Result<Reply, Reject> {
+    Ok(verbatim(info::text(&sections(words), state)))
+}
+
+fn info_with_keyspace(
+    words: &[Bytes],
+    state: &mut ConnectionState,
+    service: &Service,
+) -> Result<Action, Reject> {
     let sections = sections(words);
-    let text = info::text(&sections, service);
+    let text = info::text(&sections, state);
     if !info::wants_keyspace(&sections) {
         return Ok(Action::Reply(verbatim(text)));
     }
@@ -95,7 +109,9 @@ fn info_with_keyspace(words: &[Bytes], _: &mut ConnectionState, service: &Servic
     Ok(later(async {
         // If the state's disk hangs, the client still gets the other sections.
         verbatim(match timeout(COUNT_TIMEOUT, counted).await {
-            Ok(Ok(keyspaces)) => info::with_keyspace(text, &keyspaces),
+            Ok(Ok(keyspaces)) => {
+                info::with_keyspace(text, &keyspaces.iter().map(ToString::to_string).collect::<String>())
+            }
             _ => text,
         })
     }))

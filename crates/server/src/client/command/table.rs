@@ -121,6 +121,14 @@ pub(super) fn resolve(words: &[Bytes]) -> Result<&'static ServerCommand, Reject>
     Ok(find_server_command(&words[0]).ok_or_else(|| unknown_command(words))?.resolve(&words[1..])?)
 }
 
+/// Like [`resolve`], for a client's request. A proxy is one standalone Redis, which is no Sentinel.
+pub(super) fn resolve_for(words: &[Bytes], is_proxied: bool) -> Result<&'static ServerCommand, Reject> {
+    if is_proxied && words[0].eq_ignore_ascii_case(sentinel::COMMANDS[0].spec.name.as_bytes()) {
+        return Err(unknown_command(words));
+    }
+    resolve(words)
+}
+
 pub(super) fn find_server_command(name: &[u8]) -> Option<&'static ServerCommand> {
     SERVER_COMMANDS
         .into_iter()

@@ -15,8 +15,9 @@ use pontoon_resp::Reply;
 use super::{
     Action, Reject, connection,
     dispatch::answer,
+    server,
     slots::check_slots,
-    table::{Handler, ServerCommand, command, find_server_command, resolve},
+    table::{Handler, ServerCommand, command, find_server_command, resolve, resolve_for},
 };
 use crate::client::{reply, service::Service, state::ConnectionState};
 
@@ -42,7 +43,13 @@ pub(super) const COMMANDS: &[ServerCommand] = &[
 /// counts toward the size of a transaction, because all its replies are in memory together.
 const SERVER_REPLY_BYTES: u64 = 256 << 10;
 
-fn push(queue: &mut Queue, words: &[Bytes], user: &User, service: &Service) -> Result<&'static Spec, Reject> {
+fn push(
+    queue: &mut Queue,
+    words: &[Bytes],
+    user: &User,
+    is_proxied: bool,
+    service: &Service,
+) -> Result<&'static Spec, Reject> {
     let limits = &service.limits();
     if let Some(spec) = registry::find(&words[0]) {
         // A batch can't contain a batch, and `UNCHANGED` has an effect only at the start of a
@@ -53,16 +60,17 @@ fn push(queue: &mut Queue, words: &[Bytes], user: &User, service: &Service) -> R
         let command = user.permit(Command::new(spec, queue.database, &copies(&words[1..]))?)?;
         let spec = command.spec();
         check_slots(&command, limits, service)?;
-        queue.add(command, limits)?;
+        queue.add(if is_proxied { command.through_proxy() } else { command }, limits)?;
         return Ok(spec);
     }
-    let command = resolve(words)?;
+    let command = resolve_for(words, is_proxied)?;
     user.check(&command.spec, &words[1..])?;
     if matches!(command.handler, Handler::Action(_)) {
         return Err(Reject::NotInTransaction);
     }
     let reply_bytes = if command.spec.has(SHORT_REPLY) { 0 } else { SERVER_REPLY_BYTES };
-    queue.add_of_server(words, reply_bytes, limits)?;
+    let read = if command.spec == INFO { server::read_for_info(words) } else { None };
+    queue.add_of_server(words, read, reply_bytes, limits)?;
     if command.spec == SELECT {
         queue.database = connection::database(&words[1]).unwrap_or(queue.database);
     }
@@ -82,7 +90,7 @@ pub(super) fn queue(
     let result = match is_executed {
         true if resolve(words).is_ok() => return None,
         true => resolve(words).map(|command| &command.spec),
-        false => push(queue, words, user, service),
+        false => push(queue, words, user, state.proxy.is_some(), service),
     };
     if result.is_err() || queue.is_broken {
         state.transaction.refuse_command();
@@ -107,12 +115,15 @@ fn exec(words: &[Bytes], state: &mut ConnectionState, _: &Service) -> Result<Act
 }
 
 /// Answers a queued command that isn't in the transaction's batch, such as `SELECT`.
-fn answer_queued(state: &mut ConnectionState, words: &[Bytes]) -> Reply {
+fn answer_queued(state: &mut ConnectionState, words: &[Bytes], read: Option<Reply>) -> Reply {
     let (exec, service) = (state.command, state.service.clone());
     let reply = resolve(words).and_then(|command| {
         state.command = &command.spec;
         let checked = state.check(&command.spec, &words[1..]);
-        let reply = checked.and_then(|()| answer(command, words, state, &service));
+        let reply = checked.and_then(|()| match read {
+            Some(counts) => Ok(server::info_with_counts(words, counts, state)),
+            None => answer(command, words, state, &service),
+        });
         if command.is_audited {
             service.access_log.on_admin_command(command.spec.name, state, reply.as_ref().map(drop));
         }

@@ -7,7 +7,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use pontoon_kv::{Damage, ReadContext, Reader, StoreError, Unanswered};
+use pontoon_kv::{Damage, Lookups, ReadContext, Reader, StoreError, Unanswered};
 use pontoon_replica::{Answer, Input, NotExecuted, Ticket};
 
 use super::ReadBatch;
@@ -53,6 +53,7 @@ pub(crate) struct Executed {
     damage: Vec<Damage>,
     /// Names from [`Reader::on_cross_slot`].
     cross_slot: Vec<&'static str>,
+    lookups: Lookups,
 }
 
 impl Executed {
@@ -60,6 +61,7 @@ impl Executed {
     pub(crate) fn report(self, core: &CoreHandle) -> (ReadBatch, ReadBatch) {
         core.damaged_keys().add(self.damage);
         self.cross_slot.into_iter().for_each(|name| core.metrics().cross_slot.add(name));
+        *core.metrics().lookups.lock() += self.lookups;
         if !self.answers.is_empty() {
             core.blocking_submit(Event::ReadsDone(
                 self.answers,
@@ -108,7 +110,7 @@ pub(crate) fn execute(
     let mut context = context.with_reply_memory(replies.one_bytes_max);
     let mut answers = Vec::with_capacity(reads.len());
     let (mut left, mut rest, mut undecided, mut damage) = (Vec::new(), Vec::new(), Vec::new(), Vec::new());
-    let mut cross_slot = Vec::new();
+    let (mut cross_slot, mut lookups) = (Vec::new(), Lookups::default());
     let mut connections: HashMap<u32, Usage> = HashMap::new();
     for (ticket, command) in reads {
         let usage = connections.entry(connection_of(ticket)).or_default();
@@ -131,6 +133,7 @@ pub(crate) fn execute(
         usage.records = bounded.records.get();
         bounded.damage.take().into_iter().for_each(|found| found.add_to(&mut damage));
         cross_slot.extend(bounded.cross_slot.get());
+        lookups += bounded.lookups.get();
         match result {
             Ok(Ok(reply)) => {
                 usage.has_reply = true;
@@ -149,7 +152,7 @@ pub(crate) fn execute(
             Err(error) => return Err(error),
         }
     }
-    Ok(Executed { answers, reply_bytes, left, rest, undecided, damage, cross_slot })
+    Ok(Executed { answers, reply_bytes, left, rest, undecided, damage, cross_slot, lookups })
 }
 
 /// The amount of work that one connection's reads have used in a job.
@@ -171,12 +174,13 @@ struct Bounded<'a, R> {
     started: OnceCell<Instant>,
     damage: RefCell<Vec<Damage>>,
     cross_slot: Cell<Option<&'static str>>,
+    lookups: Cell<Lookups>,
 }
 
 impl<'a, R: Reader> Bounded<'a, R> {
     fn new(reader: &'a R, records: usize, bounds: &'a ReadBounds) -> Bounded<'a, R> {
-        let (started, damage, cross_slot) = Default::default();
-        Bounded { reader, bounds, records: Cell::new(records), started, damage, cross_slot }
+        let (started, damage, cross_slot, lookups) = Default::default();
+        Bounded { reader, bounds, records: Cell::new(records), started, damage, cross_slot, lookups }
     }
 
     /// Counts a record, and checks the bounds.
@@ -231,6 +235,10 @@ impl<R: Reader> Reader for Bounded<'_, R> {
 
     fn on_cross_slot(&self, name: &'static str) {
         self.cross_slot.set(Some(name));
+    }
+
+    fn on_lookups(&self, lookups: Lookups) {
+        self.lookups.set(lookups);
     }
 }
 

@@ -11,10 +11,8 @@ use crate::{
 };
 
 pub(super) fn stats(service: &Service) -> Fields {
-    let Figures { requests, accepted, refused, expired_keys } = service.statistics.now(&service.core);
-    // Hits and misses count only `GET`, because other replies don't tell whether the key existed.
-    let gets = requests.commands.get("get");
-    let hits = gets.map_or(0, |gets| gets.times.count().saturating_sub(gets.nil + gets.failed));
+    let Figures { requests, accepted, refused, expired_keys, lookups } =
+        service.statistics.now(&service.core);
     let (tracked, rates) = (service.core.trackers().counts(), service.statistics.rates());
     let kibibytes = |bytes: f64| format!("{:.2}", bytes / 1024.0);
     let names = |topic| service.core.subscribers().count_names(topic);
@@ -35,8 +33,8 @@ pub(super) fn stats(service: &Service) -> Fields {
         field("evicted_clients", service.statistics.evicted_clients.load(Ordering::Relaxed)),
         field("total_eviction_exceeded_time", 0),
         field("current_eviction_exceeded_time", 0),
-        field("keyspace_hits", hits),
-        field("keyspace_misses", gets.map_or(0, |gets| gets.nil)),
+        field("keyspace_hits", lookups.hits),
+        field("keyspace_misses", lookups.misses),
         field("pubsub_channels", names(Topic::Channel)),
         field("pubsub_patterns", names(Topic::Pattern)),
         field("pubsubshard_channels", names(Topic::ShardChannel)),
