@@ -15,7 +15,11 @@ use crate::support::{
 
 /// Returns the server that the proxy uses.
 pub(crate) fn route(cluster: &Cluster, proxy: &Proxy) -> usize {
-    let info = text(&proxy.connect().ask("CLIENT INFO"));
+    server_of(cluster, &mut proxy.connect())
+}
+
+fn server_of(cluster: &Cluster, client: &mut Connection) -> usize {
+    let info = text(&client.ask("CLIENT INFO"));
     let is_used = |id: &usize| info.contains(&format!("laddr=127.0.0.1:{} ", cluster.port(*id)));
     cluster.ids().into_iter().find(is_used).expect("a server has answered")
 }
@@ -194,8 +198,7 @@ fn each_client_has_its_own_rights_on_each_server() {
     assert_eq!(shop.ask("AUTH shop secret"), Reply::Ok);
     assert_eq!(root.ask("AUTH root"), Reply::Ok);
     assert_eq!(shop.ask("INCR shop:n"), Reply::Integer(1));
-    let Reply::Integer(id) = root.ask("CLIENT ID") else { panic!("CLIENT ID fails") };
-    cluster.kill((id >> 40) as usize);
+    cluster.kill(server_of(&cluster, &mut root));
     assert_eq!(root.ask("GET shop:n"), bulk("1"));
     assert_eq!(shop.ask("INCR shop:n"), Reply::Integer(2));
     assert!(shop.error_of("INCR other").starts_with("NOPERM"));
@@ -257,10 +260,12 @@ fn limits_of_sessions_cost_no_error() {
     assert_eq!(cluster.connect(cluster.await_leader()).ask("CONFIG SET session-window 4"), Reply::Ok);
     let proxy = Proxy::start(&cluster, &[]);
     let mut client = proxy.connect();
-    let id = client.ask("CLIENT ID");
+    let address =
+        |client: &mut Connection| text(&client.ask("CLIENT INFO")).split(' ').nth(1).map(str::to_string);
+    let link = address(&mut client);
     client.send("INCR n\r\n".repeat(50).as_bytes()).unwrap();
     (1..=50).for_each(|count| assert_eq!(client.receive(), Some(Reply::Integer(count))));
-    assert_eq!(client.ask("CLIENT ID"), id, "the server has refused no write");
+    assert_eq!(address(&mut client), link, "the server has refused no write");
     assert_eq!(cluster.connect(1).ask("CONFIG SET session-ttl 2000"), Reply::Ok);
     wait_until("the sessions expire", || cluster.figure(1, "raft_sessions") == Some(1));
     assert_eq!(client.ask("INCR n"), Reply::Integer(51));

@@ -4,8 +4,8 @@ use nix::sys::signal::Signal;
 use pontoon_resp::Reply;
 
 use crate::{
-    proxy::{await_all, route},
-    support::{Cluster, array, proxy::Proxy, wait_until},
+    proxy::{await_all, await_blocked, route},
+    support::{Cluster, Connection, array, proxy::Proxy, text, wait_until},
 };
 
 #[test]
@@ -35,4 +35,51 @@ fn a_subscriber_gets_the_key_events_of_a_failover() {
         assert_eq!(by_name.receive(), Some(array(&["message", channel, text])));
         assert_eq!(by_pattern.receive(), Some(array(&["pmessage", "*", channel, text])));
     }
+}
+
+fn id_of(client: &mut Connection) -> i64 {
+    let Reply::Integer(id) = client.ask("CLIENT ID") else { panic!("CLIENT ID fails") };
+    id
+}
+
+#[test]
+fn a_client_keeps_its_id_in_a_failover() {
+    let mut cluster = Cluster::start(3, &[]);
+    await_all(&cluster);
+    let [proxy, other] = [(); 2].map(|()| Proxy::start(&cluster, &[]));
+    let (mut reader, mut admin) = (proxy.connect(), other.connect());
+    let id = id_of(&mut reader);
+    assert_ne!(id_of(&mut admin), id);
+    reader.send(b"XREAD BLOCK 0 STREAMS s $\r\n").unwrap();
+    cluster.kill(await_blocked(&cluster));
+
+    wait_until("it waits again", || admin.ask(&format!("CLIENT UNBLOCK {id}")) == Reply::Integer(1));
+    assert_eq!(reader.receive(), Some(Reply::Nil));
+    reader.ask("RESET");
+    assert_eq!(id_of(&mut reader), id);
+    assert!(text(&reader.ask(&format!("CLIENT LIST ID {id}"))).starts_with(&format!("id={id} ")));
+    admin.ask(&format!("CLIENT KILL ID {id}"));
+    assert_eq!(reader.receive(), None);
+}
+
+#[test]
+fn an_id_and_key_events_hold_in_a_new_shard() {
+    let mut cluster = Cluster::start_some(1, 2, &[]);
+    let proxy = Proxy::start(&cluster, &["--servers", &cluster.address(1)]);
+    let [mut worker, mut subscriber, mut admin] = [(); 3].map(|()| proxy.connect());
+    assert_eq!(admin.ask("CONFIG SET notify-keyspace-events E$"), Reply::Ok);
+    subscriber.ask("SUBSCRIBE __keyevent@0__:set");
+    let id = id_of(&mut worker);
+    worker.send(b"BLPOP {a}jobs 0\r\n").unwrap();
+    cluster.split(1, 8192, &[2]);
+
+    for key in ["a", "b"] {
+        admin.call(&["SET", key, "1"]);
+        assert_eq!(subscriber.receive(), Some(array(&["message", "__keyevent@0__:set", key])));
+    }
+    wait_until("it waits in the new shard", || cluster.has_blocked_client(2));
+    assert_eq!(admin.ask(&format!("CLIENT UNBLOCK {id}")), Reply::Integer(1));
+    assert_eq!(worker.receive(), Some(Reply::Nil));
+    assert_eq!(admin.ask(&format!("CLIENT KILL ID {id}")), Reply::Integer(1));
+    assert_eq!(worker.receive(), None);
 }

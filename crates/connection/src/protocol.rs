@@ -13,7 +13,7 @@
 
 mod notice;
 
-use std::{str::FromStr, time::Duration};
+use std::{ops::Range, str::FromStr, time::Duration};
 
 use bytes::{Bytes, BytesMut};
 use pontoon_kv::{Database, Index, Seq, SessionId, Topic};
@@ -41,8 +41,11 @@ pub const POSITION_INTERVAL: Duration = Duration::from_millis(500);
 /// The padding of a large heartbeat and of its reply. It fills a packet of any usual network.
 pub const PADDING: &[u8] = &[b'.'; 10_000];
 
-/// The bits of a `CLIENT ID` above these are the id of its server.
+/// The bits of a direct client's `CLIENT ID` above these are the id of its server.
 pub const CLIENT_NUMBER_BITS: u32 = 40;
+
+/// The ids that proxies give their clients. JavaScript represents all of them exactly.
+pub const PROXY_CLIENT_IDS: Range<u64> = 1 << 52..1 << 53;
 
 /// A server cuts a proxy's name to this length.
 const NAME_BYTES_MAX: usize = 200;
@@ -50,9 +53,9 @@ const NAME_BYTES_MAX: usize = 200;
 /// A request that a proxy makes itself. None needs a right of its own.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Control {
-    /// `PROXY BEGIN version cluster [shard]`: the connection is a link of a proxy that has pinned
-    /// the cluster with this id. The link is meant for this shard, or else for shard 0.
-    Begin(Bytes, ShardId),
+    /// `PROXY BEGIN version cluster shard client`: the connection is a link of a proxy that has
+    /// pinned the cluster with this id. The link is meant for this shard, and has this `CLIENT ID`.
+    Begin(Bytes, ShardId, u64),
     /// `PROXY PING version name is-route padding`: a read, which shows that the server can serve.
     /// The reply has `session-ttl` in milliseconds, `session-window`, and the shard's last slot.
     /// From now on, the connection gets [`Notice::Status`].
@@ -116,8 +119,10 @@ impl Control {
             (b"BEGIN" | b"PING", [version, ..]) if number(version) != Some(VERSION) => {
                 Control::OtherVersion(number(version)?)
             }
-            (b"BEGIN", [_, cluster]) => Control::Begin(cluster.clone(), ShardId::default()),
-            (b"BEGIN", [_, cluster, shard]) => Control::Begin(cluster.clone(), number(shard)?),
+            (b"BEGIN", [_, cluster, shard, client]) => {
+                let client = number(client).filter(|id| PROXY_CLIENT_IDS.contains(id))?;
+                Control::Begin(cluster.clone(), number(shard)?, client)
+            }
             (b"PING", [_, name, is_route, padding]) => {
                 let visible = |byte: &u8| if byte.is_ascii_graphic() { char::from(*byte) } else { '?' };
                 let name = name.iter().take(NAME_BYTES_MAX).map(visible).collect();

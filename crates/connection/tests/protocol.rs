@@ -31,7 +31,10 @@ fn requests_of_version_2_are_understood() {
         is_padded,
     };
     for (request, control) in [
-        ("PROXY BEGIN 2 id 8192", Control::Begin("id".into(), "8192".parse().unwrap())),
+        (
+            "PROXY BEGIN 2 id 8192 4503599627370496",
+            Control::Begin("id".into(), "8192".parse().unwrap(), 1 << 52),
+        ),
         ("PROXY PING 2 web1/:6379 1 ", ping("web1/:6379", true, false)),
         ("PROXY PING 2 a\nb 0 ...", ping("a?b", false, true)),
         ("PROXY STATE", Control::State),

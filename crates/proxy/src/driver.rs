@@ -112,8 +112,7 @@ impl Proxy {
     ) -> io::Result<()> {
         settings.clerk.check().map_err(io::Error::other)?;
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-        // Without random numbers, all proxies prefer the same servers.
-        let seed = getrandom::u64().unwrap_or_default();
+        let seed = getrandom::u64().map_err(|error| io::Error::other(error.to_string()))?;
         let mut router = Router::new(settings.clerk.clone(), settings.request_timeout, seed);
         router.set_name(listener.name()?);
         if settings.splits_commands {

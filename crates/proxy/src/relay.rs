@@ -83,7 +83,6 @@ const NOT_READY: Bytes = Bytes::from_static(
 pub struct Relay {
     /// The bytes on their way from and to the client.
     pub buffers: Buffers,
-    id: RelayId,
     intake: Intake,
     queue: Queue,
     context: Context,
@@ -113,10 +112,9 @@ impl Relay {
     pub fn new(id: RelayId) -> Relay {
         Relay {
             buffers: Buffers::default(),
-            id,
             intake: Intake::new(),
             queue: Queue::default(),
-            context: Context::default(),
+            context: Context::new(id),
             lane: Lane::new(ShardId::default()),
             idle: Vec::new(),
             gather: None,
@@ -243,6 +241,7 @@ impl Relay {
 
     /// Returns the relay's sessions to the router.
     pub fn end(&mut self, router: &mut Router) {
+        router.client_ids.on_end(self.context.relay);
         for lane in iter::once(&mut self.lane).chain(&mut self.idle) {
             lane.session.end(router.shard_mut(lane.shard));
         }
@@ -364,7 +363,8 @@ impl Relay {
             let mut envelope = Envelope { has_range: request.has_range(), ..Envelope::default() };
             if dispatch == Dispatch::Numbered {
                 let need = if request.kind == Kind::Pop { Need::Pop } else { Need::Write };
-                envelope.write = self.lane.session.number(request.seq, (self.id, need), shard, router);
+                envelope.write =
+                    self.lane.session.number(request.seq, (self.context.relay, need), shard, router);
                 if envelope.write.is_none() {
                     return true;
                 }

@@ -5,6 +5,7 @@
 //! asks for the map until that names the new shard. Meanwhile, those slots have no owner, and their
 //! requests wait.
 
+mod client_ids;
 mod report;
 mod shard;
 
@@ -18,8 +19,8 @@ use pontoon_resp::cluster::{ShardId, Shards, Slot};
 use tracing::info;
 
 pub use self::report::Counts;
-use self::shard::HEARTBEAT_INTERVAL;
 pub(crate) use self::shard::{ReplyCount, Route, RouteId, Shard};
+use self::{client_ids::ClientIds, shard::HEARTBEAT_INTERVAL};
 use crate::{relay::GRACE, sessions::RelayId};
 
 /// Interval at which the router looks at its clock.
@@ -45,6 +46,7 @@ pub struct Router {
     /// No further question for the map is due before this time.
     asks_at: Duration,
     last_link: u64,
+    pub(crate) client_ids: ClientIds,
     /// The time after which a request ends with an error while no server serves. `None`: it waits.
     pub(crate) request_timeout: Option<Duration>,
     /// The time without progress after which a request is retried on another server.
@@ -68,7 +70,8 @@ pub enum Woken {
 impl Router {
     /// Creates a router without a route. It logs in as the user of the options, who needs the
     /// rights `+session` and `+pontoon|members`, and with several shards `+pontoon|shards`. Without
-    /// a `request_timeout`, requests wait for a majority.
+    /// a `request_timeout`, requests wait for a majority. The `seed` must be random: it keeps the
+    /// ids of this proxy's clients apart from those of others.
     pub fn new(options: ClerkOptions, request_timeout: Option<Duration>, seed: u64) -> Router {
         let timeout = request_timeout.unwrap_or(Duration::MAX);
         let stall_timeout = (timeout / 2).clamp(STALL_TIMEOUT.0, STALL_TIMEOUT.1);
@@ -79,6 +82,7 @@ impl Router {
             map_error: None,
             asks_at: Duration::ZERO,
             last_link: 0,
+            client_ids: ClientIds::new(seed),
             request_timeout,
             stall_timeout,
             slow_after: timeout.saturating_sub(GRACE).min(stall_timeout / 2),

@@ -10,7 +10,7 @@ use pontoon_kv::{Seq, SessionId};
 const SHARED_OPENING_MAX: usize = 16;
 
 /// Identifies a relay among those of its router.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct RelayId(pub u64);
 
 /// A session that one relay at a time uses. Invariant: the writes from `ack` up to `next` are

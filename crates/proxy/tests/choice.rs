@@ -149,14 +149,17 @@ fn a_client_stays_if_its_new_link_does_not_open() {
 
 #[test]
 fn a_redirect_goes_to_the_server_of_its_target() {
-    let mut script = Script::new();
-    script.connect(1);
-    script.notify(1, Notice::Pinned);
-    choose_c(&mut script);
-    let request = format!("CLIENT TRACKING ON REDIRECT {}", (u64::from(b'a') << 40) + 1);
-    assert_eq!(script.send(2, &request), ["2 -> c"]);
-    assert_eq!(script.reply(2, "+OK"), ["2 -> a"]);
-    assert_eq!(script.reply_from(2, "a", "+OK")[0], format!("a < {request}"));
+    let (direct, of_proxy) = ((u64::from(b'a') << 40) + 1, (1 << 52) + 1);
+    for target in [direct, of_proxy] {
+        let mut script = Script::new();
+        script.connect(1);
+        script.notify(1, Notice::Pinned);
+        choose_c(&mut script);
+        let request = format!("CLIENT TRACKING ON REDIRECT {target}");
+        assert_eq!(script.send(2, &request), ["2 -> c"]);
+        assert_eq!(script.reply(2, "+OK"), ["2 -> a"]);
+        assert_eq!(script.reply_from(2, "a", "+OK")[0], format!("a < {request}"));
+    }
 }
 
 #[test]

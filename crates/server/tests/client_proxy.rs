@@ -19,11 +19,14 @@ async fn notice(link: &mut Client, lines: usize) -> Notice {
 #[tokio::test]
 async fn a_link_needs_this_version_and_this_cluster() {
     let server = Server::start().await;
-    let mut early = server.send("PROXY BEGIN 2 00000000000000ab\r\n").await;
+    let mut early = server.send("PROXY BEGIN 2 00000000000000ab 0 4503599627370496\r\n").await;
     early.expect_line("-TRYAGAIN this server is starting").await;
     let mut link = server.connect_proxy().await;
     for (request, error) in [
-        ("PROXY BEGIN 2 00000000000000cd", "-ERR this server belongs to cluster 00000000000000ab"),
+        (
+            "PROXY BEGIN 2 00000000000000cd 0 4503599627370496",
+            "-ERR this server belongs to cluster 00000000000000ab",
+        ),
         ("PROXY BEGIN 3 any other words", "upgrade the servers"),
         ("PROXY PING 1", "upgrade the proxy"),
     ] {
@@ -80,4 +83,19 @@ async fn a_server_lists_each_proxy_once() {
         server.service.proxies(),
         proxies.map(|(name, is_route)| Proxy { name: name.into(), is_route })
     );
+}
+
+#[tokio::test]
+async fn a_link_cannot_take_the_invalidations_of_another_client() {
+    let server = Server::start().await;
+    let (_target, mut client) = (server.connect_proxy().await, server.connect().await);
+    let redirect = "CLIENT TRACKING ON REDIRECT 4503599627370496\r\n";
+    client.send(redirect).await;
+    client.expect("+OK\r\n").await;
+    let mut twin = server.connect_proxy().await;
+    client.send(redirect).await;
+    client.expect_line("-ERR The client ID").await;
+    // This id is one of a direct client.
+    twin.send("PROXY BEGIN 2 00000000000000ab 0 1099511627777\r\n").await;
+    twin.expect_line("-ERR").await;
 }

@@ -14,11 +14,12 @@ use super::{
     place::{is_word, slot_of},
     request,
 };
-use crate::router::Route;
+use crate::{router::Route, sessions::RelayId};
 
 /// The sum of the states that servers have reported. [`ReportedState`] describes most fields.
 #[derive(Debug, Default)]
 pub(super) struct Context {
+    pub(super) relay: RelayId,
     login: Vec<Bytes>,
     requests: Vec<Vec<Bytes>>,
     /// The request `CLIENT CACHING`, while it applies.
@@ -41,6 +42,10 @@ struct Set {
 }
 
 impl Context {
+    pub(super) fn new(relay: RelayId) -> Context {
+        Context { relay, ..Context::default() }
+    }
+
     /// Takes a server's report. Returns whether the [`requests`](Self::requests) for all links have
     /// changed, apart from their subscriptions.
     pub(super) fn on_state(&mut self, mut state: ReportedState) -> bool {
@@ -96,7 +101,7 @@ impl Context {
         !self.subscriptions.elements.is_empty() || self.has_cache
     }
 
-    /// Whether a new link may be unable to continue: it lacks keyspace events, and the client's id.
+    /// Whether a new link may be unable to continue: it lacks a `REDIRECT`, and perhaps messages.
     pub(super) fn is_bound_to_server(&self) -> bool {
         self.is_pinned || !self.subscriptions.elements.is_empty()
     }

@@ -232,6 +232,7 @@ impl Relay {
         }
         successor.lane.session = mem::take(&mut self.lane.session);
         self.lane = Lane { position: self.lane.position, last_slot: self.lane.last_slot, ..successor.lane };
+        self.lane.note_member(&self.context, router);
         self.queue.rewind(|_, _| true);
         self.invalidate_cache();
         // Notices may have arrived right behind the context.

@@ -3,10 +3,7 @@
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
-use pontoon_connection::{
-    is_http,
-    protocol::{CLIENT_NUMBER_BITS, PROXY},
-};
+use pontoon_connection::{is_http, protocol::PROXY};
 use pontoon_kv::limits::COMMAND_PARTS_MAX;
 use pontoon_resp::{Parsed, Protocol, Reply, RequestLimits, RequestParser, cluster::Slot, encode};
 
@@ -174,7 +171,7 @@ impl Intake {
                     && let Some(at) = redirect_at(&words) =>
             {
                 let client = words.get(at + 1).and_then(|id| pontoon_resp::parse_integer(id));
-                self.redirect_member = client.map(|id| id.cast_unsigned() >> CLIENT_NUMBER_BITS);
+                self.redirect_member = client.and_then(|id| router.client_ids.member_of(id.cast_unsigned()));
                 reply = (!router.is_unsharded()).then_some(NO_REDIRECT);
             }
             (Kind::Unknown, 2)

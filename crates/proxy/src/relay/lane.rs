@@ -110,6 +110,16 @@ impl Lane {
         if let Some(route) = router.shard(self.shard).route() {
             self.open_on(route.id, context, is_active, now, router);
         }
+        if is_active {
+            self.note_member(context, router);
+        }
+    }
+
+    /// Tells the router where a `REDIRECT` finds the client.
+    pub(super) fn note_member(&self, context: &Context, router: &mut Router) {
+        if let Some(stream) = self.link.stream() {
+            router.client_ids.on_link(context.relay, stream.server.member);
+        }
     }
 
     /// Opens a link like [`open`](Self::open), but on a given route.
@@ -131,7 +141,8 @@ impl Lane {
             .find_route(route_id)
             .zip(router.cluster_id())
             .expect("a route is verified");
-        let begin = [PROXY, "BEGIN", &VERSION.to_string(), cluster, &self.shard.to_string()];
+        let client = router.client_ids.of(context.relay).to_string();
+        let begin = [PROXY, "BEGIN", &VERSION.to_string(), cluster, &self.shard.to_string(), &client];
         encode_request(&begin, &mut self.to_server);
         self.link.open(id, route, now);
         context.requests(self.position).for_each(|words| self.restore(&words));

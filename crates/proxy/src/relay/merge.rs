@@ -18,6 +18,7 @@ pub(super) enum Merge {
     /// One shard answers. At its end, the cursor leads to the next one.
     Scan,
     Sum,
+    Max,
     Concatenate,
     /// One of the replies that aren't null.
     Random,
@@ -68,7 +69,9 @@ impl Merge {
             Merge::Scan => pieces[pieces.len() - 1].reply.clone(),
             Merge::Subscription => pieces[0].reply.clone(),
             // `ACL DELUSER` finds no user in a shard that has inherited the deletion.
-            Merge::Change => replies().max_by_key(|reply| integer(reply)).expect("there is a reply").clone(),
+            Merge::Change | Merge::Max => {
+                replies().max_by_key(|reply| integer(reply)).expect("there is a reply").clone()
+            }
             Merge::Sum => number(replies().filter_map(|reply| integer(reply)).sum()),
             Merge::Concatenate => array(&replies().flat_map(|reply| elements(reply)).collect::<Vec<_>>()),
             Merge::Random => {

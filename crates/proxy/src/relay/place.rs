@@ -49,6 +49,10 @@ impl Scope {
         if is(0, "acl") && (is(1, "setuser") || is(1, "deluser")) || is(0, "config") && is(1, "set") {
             return Scope::Every(Merge::Change);
         }
+        // The client with this id may have a link in any shard, or in several.
+        if is(0, "client") && (is(1, "unblock") || is(1, "kill") && is(2, "id") && words.len() == 4) {
+            return Scope::Every(Merge::Max);
+        }
         if is_subscription(words) { Scope::Every(Merge::Subscription) } else { Scope::One }
     }
 

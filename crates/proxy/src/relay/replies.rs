@@ -128,7 +128,7 @@ impl Relay {
         self.lane.last_slot = state.slots.last;
         let first = self.queue.first().expect("a reply has a request");
         if is_word(&first.words, 0, "client") && is_word(&first.words, 1, "id") {
-            // The id ends with the link, and the application may still use it.
+            // A `REDIRECT` to this link may follow, and a move at that moment would break it.
             self.lane.link.stay_until(Duration::MAX);
         }
         let concerns_idle_lanes = !self.idle.is_empty() && !first.scope.is_wide();

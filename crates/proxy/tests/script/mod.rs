@@ -354,7 +354,8 @@ impl Script {
                 RequestParser::new(RequestLimits::default()).parse(link.to_server)
             {
                 let text = String::from_utf8(words.join(&b' ')).expect("requests are text");
-                let begin = format!("PROXY BEGIN 2 ours {}", slots_of(server, true).shard());
+                let id = (1 << 52) + client;
+                let begin = format!("PROXY BEGIN 2 ours {} {id}", slots_of(server, true).shard());
                 match known_links.insert(link.id) {
                     false => lines.push(format!("{server} < {}", text.replace("PROXY ", ""))),
                     true if text == begin => lines.push(format!("{client} -> {server}")),

@@ -1,6 +1,15 @@
 //! Connected clients of this server, for `CLIENT LIST` and `CLIENT KILL`.
 
-use std::{collections::BTreeMap, net::SocketAddr, ops::Deref, sync::Arc, time::Duration};
+use std::{
+    collections::BTreeMap,
+    net::SocketAddr,
+    ops::Deref,
+    sync::{
+        Arc,
+        atomic::{AtomicU64, Ordering},
+    },
+    time::Duration,
+};
 
 use bytes::Bytes;
 use parking_lot::{Mutex, MutexGuard};
@@ -20,14 +29,15 @@ const ANNOUNCEMENT_TTL: Duration = Duration::from_secs(10);
 
 #[derive(Debug, Default)]
 pub(crate) struct Clients {
-    by_id: Mutex<BTreeMap<u64, Arc<ClientInfo>>>,
+    by_number: Mutex<BTreeMap<u64, Arc<ClientInfo>>>,
 }
 
 /// State of a client that other connections can see.
 #[derive(Debug)]
 pub(crate) struct ClientInfo {
-    /// Unique in the cluster (`CLIENT ID`).
-    pub(crate) id: u64,
+    /// Identifies the connection in the shard.
+    pub(crate) number: u64,
+    id: AtomicU64,
     pub(crate) address: SocketAddr,
     /// Address that the client has connected to.
     pub(crate) local_address: SocketAddr,
@@ -90,7 +100,7 @@ pub(crate) struct Registration {
 impl Clients {
     pub(crate) fn add(
         self: &Arc<Clients>,
-        id: u64,
+        number: u64,
         address: SocketAddr,
         local_address: SocketAddr,
         file_descriptor: i32,
@@ -111,7 +121,8 @@ impl Clients {
             tracking: ("", -1),
         };
         let client = Arc::new(ClientInfo {
-            id,
+            number,
+            id: AtomicU64::new(number),
             address,
             local_address,
             file_descriptor,
@@ -122,21 +133,25 @@ impl Clients {
             activity: Mutex::new(activity),
             unblock: Mutex::default(),
         });
-        self.by_id.lock().insert(id, client.clone());
+        self.by_number.lock().insert(number, client.clone());
         Registration { clients: self.clone(), client }
     }
 
     pub(crate) fn len(&self) -> usize {
-        self.by_id.lock().len()
+        self.by_number.lock().len()
     }
 
+    /// Finds a client by its id, unless several links claim that: any of them could be a forgery.
     pub(crate) fn get(&self, id: u64) -> Option<Arc<ClientInfo>> {
-        self.by_id.lock().get(&id).cloned()
+        let clients = self.by_number.lock();
+        let mut found = clients.values().filter(|client| client.id() == id);
+        let first = found.next()?;
+        found.next().is_none().then(|| first.clone())
     }
 
-    /// All clients in the order of their ids.
+    /// All clients in the order of their numbers.
     pub(crate) fn list(&self) -> Vec<Arc<ClientInfo>> {
-        self.by_id.lock().values().cloned().collect()
+        self.by_number.lock().values().cloned().collect()
     }
 
     /// The proxies that send heartbeats, in the order of their names.
@@ -154,13 +169,22 @@ impl Clients {
 
     /// Makes a client's connection close, and removes the client from the list.
     pub(crate) fn kill(&self, client: &ClientInfo) {
-        if self.by_id.lock().remove(&client.id).is_some() {
+        if self.by_number.lock().remove(&client.number).is_some() {
             client.killed.notify_one();
         }
     }
 }
 
 impl ClientInfo {
+    /// The `CLIENT ID`: the connection's number, or the id that a proxy has given its client.
+    pub(crate) fn id(&self) -> u64 {
+        self.id.load(Ordering::Relaxed)
+    }
+
+    pub(crate) fn set_id(&self, id: u64) {
+        self.id.store(id, Ordering::Relaxed);
+    }
+
     /// Waits for [`Clients::kill`]. Only one call returns.
     pub(crate) async fn killed(&self) {
         self.killed.notified().await;
@@ -250,7 +274,7 @@ impl ClientInfo {
              multi={} watch={} qbuf={input_bytes} qbuf-free=0 argv-mem={input_bytes} multi-mem={} rbs=0 rbp=0 obl=0 oll=0 \
              omem=0 tot-mem={memory_bytes} events=r cmd={command} user={} redir={redirect} resp={resp} lib-name={} \
              lib-ver={}\n",
-            self.id,
+            self.id(),
             self.address,
             self.local_address,
             self.file_descriptor,
@@ -285,10 +309,10 @@ impl Registration {
 impl Drop for Registration {
     fn drop(&mut self) {
         self.client.redirected.close();
-        // A killed client no longer has an entry, and a new client may have got the same id.
-        let mut clients = self.clients.by_id.lock();
-        if clients.get(&self.client.id).is_some_and(|listed| Arc::ptr_eq(listed, &self.client)) {
-            clients.remove(&self.client.id);
+        // A killed client no longer has an entry, and a new client may have got the same number.
+        let mut clients = self.clients.by_number.lock();
+        if clients.get(&self.client.number).is_some_and(|listed| Arc::ptr_eq(listed, &self.client)) {
+            clients.remove(&self.client.number);
         }
     }
 }

@@ -226,7 +226,7 @@ impl State {
     fn control(&mut self, control: Control, limits: &Limits) -> Action<State> {
         let slots = self.directory.members.slots;
         match control {
-            Control::Begin(cluster, shard) => {
+            Control::Begin(cluster, shard, _) => {
                 match check_cluster(&cluster, self.directory.members.cluster.id)
                     .and(check_shard(shard, slots))
                 {

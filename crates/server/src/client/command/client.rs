@@ -66,7 +66,7 @@ pub(super) const SUBCOMMANDS: &[ServerCommand] = &[
         .summary("Asks for invalidations of the keys that the client caches"),
     command("client|trackinginfo", 2, OWN, Handler::Reply(tracking::info))
         .summary("Returns the options of CLIENT TRACKING"),
-    command("client|unblock", -3, ALL, Handler::All(unblock, add))
+    command("client|unblock", -3, ALL, Handler::All(unblock, any))
         .takes("<id> [TIMEOUT|ERROR]")
         .summary("Ends the wait of a client, as if its time were over"),
     command("client|unpause", 2, ALL, Handler::Reply(unpause))
@@ -77,7 +77,7 @@ pub(super) const SUBCOMMANDS: &[ServerCommand] = &[
 const NAME_BYTES_MAX: usize = 1024;
 
 fn id(_: &[Bytes], state: &mut ConnectionState, _: &Service) -> Result<Reply, Reject> {
-    Ok(Reply::Integer(state.client.id.cast_signed()))
+    Ok(Reply::Integer(state.client.id().cast_signed()))
 }
 
 fn info(_: &[Bytes], state: &mut ConnectionState, _: &Service) -> Result<Reply, Reject> {
@@ -101,7 +101,7 @@ fn list(words: &[Bytes], state: Option<&mut ConnectionState>, service: &Service)
             let ids: Result<BTreeSet<u64>, Reject> =
                 ids.iter().map(|id| client_id(id, "Invalid client ID")).collect();
             let ids = ids?;
-            Ok(lines(clients.filter(|client| ids.contains(&client.id))))
+            Ok(lines(clients.filter(|client| ids.contains(&client.id()))))
         }
         _ => Err(Reject::Syntax),
     }
@@ -165,15 +165,15 @@ fn kill(words: &[Bytes], state: Option<&mut ConnectionState>, service: &Service)
     if !rest.is_empty() {
         return Err(Reject::Syntax);
     }
-    let own_id = state.as_ref().map(|state| state.client.id);
+    let own_id = state.as_ref().map(|state| state.client.id());
     let is_meant = |client: &ClientInfo| {
         kind.is_none_or(|kind| Some(client.is_subscriber()) == kind)
             && user.is_none_or(|user| client.labels().user == user)
-            && id.is_none_or(|id| id == client.id)
+            && id.is_none_or(|id| id == client.id())
             && address.is_none_or(|address| client.address.to_string().as_bytes() == address)
             && local_address.is_none_or(|address| client.local_address.to_string().as_bytes() == address)
             && client.connected.elapsed() >= age_min
-            && !(skips_caller && Some(client.id) == own_id)
+            && !(skips_caller && Some(client.id()) == own_id)
     };
     Ok(Reply::Integer(kill_all(is_meant, state, service)))
 }
@@ -197,7 +197,7 @@ fn kill_all(
     for client in service.clients.list().iter().filter(|client| is_meant(client)) {
         killed += 1;
         match &mut state {
-            Some(state) if state.client.id == client.id => state.exit = Some(Exit::Quit),
+            Some(state) if state.client.number == client.number => state.exit = Some(Exit::Quit),
             _ => service.clients.kill(client),
         }
     }
@@ -328,9 +328,13 @@ fn unblock(words: &[Bytes], _: Option<&mut ConnectionState>, service: &Service) 
         }
     };
     let clients = service.clients.list();
-    let unblocked =
-        clients.iter().any(|client| client.id.cast_signed() == id && client.unblock(reply.clone()));
-    Ok(Reply::Integer(i64::from(unblocked)))
+    // A link that its proxy has given up may still wait, with the same id.
+    let links = clients.iter().filter(|client| client.id().cast_signed() == id);
+    Ok(any(links.map(|link| Reply::Integer(link.unblock(reply.clone()).into())).collect()))
+}
+
+fn any(replies: Vec<Reply>) -> Reply {
+    Reply::Integer(replies.contains(&Reply::Integer(1)).into())
 }
 
 fn unpause(_: &[Bytes], _: &mut ConnectionState, _: &Service) -> Result<Reply, Reject> {

@@ -187,7 +187,7 @@ fn greeting(state: &ConnectionState) -> Reply {
         (bulk("server"), bulk("redis")),
         (bulk("version"), bulk(REDIS_VERSION)),
         (bulk("proto"), Reply::Integer(version)),
-        (bulk("id"), Reply::Integer(state.client.id.cast_signed())),
+        (bulk("id"), Reply::Integer(state.client.id().cast_signed())),
         (bulk("mode"), bulk(state.mode())),
         // Every server takes writes.
         (bulk("role"), bulk("master")),

@@ -17,10 +17,11 @@ use crate::client::state::ConnectionState;
 pub(super) fn execute(control: Control, state: &mut ConnectionState) -> Result<Action, Reject> {
     Ok(match control {
         Control::OtherVersion(version) => return Err(Reject::Other(other_version(version))),
-        Control::Begin(cluster, shard) => {
+        Control::Begin(cluster, shard, client) => {
             check_cluster(&cluster, state.service.cluster_id()).map_err(Reject::Other)?;
             check_shard(shard, state.service.core.members().slots).map_err(Reject::Other)?;
             state.proxy.get_or_insert_default();
+            state.client.set_id(client);
             Action::Reply(Reply::Ok)
         }
         Control::State if state.proxy.is_none() => return Err(Reject::Syntax),

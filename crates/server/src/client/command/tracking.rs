@@ -95,7 +95,7 @@ fn set(words: &[Bytes], tracking: &mut Tracking, service: &Service) -> Result<()
                 // Other servers have clients, too.
                 let missing = || error("The client ID you want redirect to does not exist on this server");
                 let target = service.clients.get(integer::<i64>(id)?.cast_unsigned()).ok_or_else(missing)?;
-                options.redirect = Some((target.id, target.redirected.clone()));
+                options.redirect = Some((target.id(), target.redirected.clone()));
             }
             _ => return Err(Reject::Syntax),
         }

@@ -163,7 +163,7 @@ impl World {
         self.counts.add("requests to another cluster", 1);
         while let Some(Parsed::Request(words)) = parser.parse(&mut requests).expect("requests are RESP") {
             let reply = match Control::parse(&words) {
-                Some(Control::Begin(pinned, _)) if let Err(error) = check_cluster(&pinned, cluster) => {
+                Some(Control::Begin(pinned, ..)) if let Err(error) = check_cluster(&pinned, cluster) => {
                     // The rest restores the connection's state.
                     requests.clear();
                     Reply::Error(error.into())
