@@ -77,9 +77,11 @@ services:
   archive:
     <<: *service
     profiles: [archive]
-    command: [archive, --spool, /spool]
+    command: [archive]
     environment:
       <<: *client-settings
+      # For the archiver's spool, and for `history --key` and `verify` in this container.
+      TMPDIR: /spool
       PONTOON_ARCHIVE: ${PONTOON_ARCHIVE:-/backups}
       PONTOON_ARCHIVE_KEEP: ${PONTOON_ARCHIVE_KEEP:-7d}
       # These come from your shell, if it has them.

@@ -143,8 +143,8 @@ def archive(options):
             archiver = cluster.spawn(name, [options.pontoon, "archive", url, "--servers", cluster.addresses()])
             cluster.await_log(name, "base stored")
             archived = leader.run(sets, requests).seconds
-            leader.connect().call("SET", "last", turn)
-            history = [options.pontoon, "history", url, "--key", "last", "--since", "1h"]
+            leader.connect().call("GETSET", "last", turn)
+            history = [options.pontoon, "history", url, "--command", "getset", "--since", "1h"]
             wait_for("the last write", lambda: subprocess.run(history, capture_output=True).stdout)
             status = pathlib.Path(f"/proc/{archiver.pid}/status").read_text()
             peak_kib = max(peak_kib, int(re.search(r"VmHWM:\s*(\d+)", status)[1]))

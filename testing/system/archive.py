@@ -35,8 +35,8 @@ def start_archiver(cluster, *flags):
 def await_archive(cluster):
     """Waits until the archive can restore all writes so far."""
     marker = f"marker:{time.time_ns()}"
-    eventually(lambda: Connection(cluster.port).call("SET", marker, 1))
-    has_marker = lambda: "SET" in pontoon("history", URL, "--key", marker, "--since", "5m") and pontoon("history", URL)
+    eventually(lambda: Connection(cluster.port).call("SETNX", marker, 1))
+    has_marker = lambda: marker in pontoon("history", URL, "--command", "setnx", "--since", "5m") and pontoon("history", URL)
     wait_for("the archive", has_marker, errors=AssertionError)
 
 

@@ -10,6 +10,9 @@ BUCKET = "backups"
 KEY, SECRET = "GK" + "1" * 24, "2" * 64
 REGION = "us-east-1"
 
+CURL = ["curl", "--silent", "--fail-with-body", "--aws-sigv4", f"aws:amz:{REGION}:s3", "--user", f"{KEY}:{SECRET}"]
+CURL += ["--header", "x-amz-content-sha256: UNSIGNED-PAYLOAD"]
+
 GARAGE_SETTINGS = """
 metadata_dir = "{folder}/meta"
 data_dir = "{folder}/data"
@@ -69,6 +72,11 @@ class S3:
 
     def await_request(self, method, path):
         """Repeats a request without a body until it succeeds."""
-        signed = ["--aws-sigv4", f"aws:amz:{REGION}:s3", "--user", f"{KEY}:{SECRET}", "--header", "x-amz-content-sha256: UNSIGNED-PAYLOAD"]
-        command = ["curl", "--silent", "--fail-with-body", *signed, "--request", method, "--data", "", f"{self.endpoint}/{path}"]
+        command = [*CURL, "--request", method, "--data", "", f"{self.endpoint}/{path}"]
         wait_for(f"{method} {path}", lambda: [run(*command)], errors=AssertionError)
+
+    def upload(self, folder):
+        """Copies a folder into the bucket, under its own name."""
+        files = (path for path in folder.rglob("*") if path.is_file())
+        lines = (f'upload-file = "{path}"\nurl = "{self.endpoint}/{BUCKET}/{path.relative_to(folder.parent)}"\n' for path in files)
+        run(*CURL, "--no-progress-meter", "--parallel", "--parallel-max", 8, "--fail-early", "--config", "-", input="".join(lines))

@@ -1,5 +1,7 @@
 //! Lists, reads and checks the objects of one shard.
 
+mod listing;
+
 use std::{
     collections::BTreeSet,
     fmt::Display,
@@ -13,30 +15,55 @@ use pontoon_cli_support::terminal::{
     failure::Failure,
     progress::{Progress, Unit},
 };
-use pontoon_kv::{ClockState, ClusterId, ClusterRecord, GroupId, Index, MemStore};
+use pontoon_kv::{ClockState, ClusterId, ClusterRecord, GroupId, MemStore};
 use pontoon_resp::cluster::ShardId;
 use pontoon_storage::backup::{self, BackupReader};
 use xxhash_rust::xxh3::Xxh3Default;
 
+pub(crate) use self::listing::Listing;
 use crate::{
-    args::ReadArgs,
+    args::{InShard, ReadArgs},
     compression::decompress,
-    encryption::PrivateKeys,
-    rules::{Catalog, Kind, Moment, Object, Origin, Segment, Shard},
+    encryption::{NO_KEY, PrivateKeys},
+    rules::{Kind, Moment, Object, Origin, Protection, Refusal, Segment, Shard, Target, Timeline},
     store::{Location, Store},
 };
 
 /// Number of segments that are read at the same time. Most of them are small, so the latency of the
 /// store decides.
-const READERS: usize = 16;
+const READERS_MAX: u64 = 64;
+/// Large segments get fewer readers, which hold about this many bytes.
+const READ_AHEAD_BYTES: u64 = 128 << 20;
 
 /// The archive of one shard.
+#[derive(Clone)]
 pub struct Archive {
     pub(crate) location: Location,
     pub(crate) store: Arc<dyn Store>,
     pub(crate) shard: Shard,
     pub(crate) group: GroupId,
-    pub(crate) keys: PrivateKeys,
+    keys: Arc<PrivateKeys>,
+    /// The only timeline that is listed. `None`: all.
+    timeline: Option<Timeline>,
+    /// The shard that messages name. `None`: the cluster has only one.
+    pub(crate) label: Option<ShardId>,
+}
+
+/// The reason why an object wasn't read.
+pub(crate) enum ReadError {
+    /// The object is lost or damaged. Another one may replace it.
+    Damaged(Failure),
+    /// No private key fits the object's recipients.
+    NoKey(Failure),
+    /// The store or this machine has failed.
+    Other(Failure),
+}
+
+impl From<ReadError> for Failure {
+    fn from(error: ReadError) -> Failure {
+        let (ReadError::Damaged(failure) | ReadError::NoKey(failure) | ReadError::Other(failure)) = error;
+        failure
+    }
 }
 
 /// Passes bytes through, and computes their checksum.
@@ -60,18 +87,31 @@ pub fn clusters(store: &dyn Store) -> io::Result<Vec<ClusterId>> {
 }
 
 impl Archive {
+    pub(crate) fn new(location: &Location, store: Arc<dyn Store>, shard: Shard, group: GroupId) -> Archive {
+        Archive {
+            location: location.clone(),
+            store,
+            shard,
+            group,
+            keys: Arc::default(),
+            timeline: None,
+            label: None,
+        }
+    }
+
     /// Opens the archives of all shards of the only cluster at a location, or of the one that
     /// `args` name. Shard 0 comes first.
     pub fn open(location: &Location, args: &ReadArgs, group: GroupId) -> Result<Vec<Archive>, Failure> {
         let store = location.open()?;
-        let clusters = clusters(&*store).map_err(|error| location.unusable(error))?;
-        let of = |cluster| Archive {
-            location: location.clone(),
-            store: store.clone(),
-            shard: Shard { cluster, id: ShardId::default() },
-            group,
-            keys: PrivateKeys::default(),
-        };
+        let mut clusters = clusters(&*store).map_err(|error| location.unusable(error))?;
+        let of =
+            |cluster| Archive::new(location, store.clone(), Shard { cluster, id: ShardId::default() }, group);
+        if clusters.len() > 1 && args.cluster_id.is_none() {
+            // Some stores still list the folder of a deleted cluster.
+            clusters.retain(|cluster| {
+                !of(*cluster).list(Target::Newest, |_| true).is_ok_and(|found| found.is_empty())
+            });
+        }
         let cluster = match (&clusters[..], args.cluster_id) {
             ([], _) => {
                 return Err(location.unusable("it has no archive: give the URL that `pontoon archive` has"));
@@ -81,75 +121,62 @@ impl Archive {
             _ => {
                 let mut text = "choose one of its clusters with --cluster-id:".to_string();
                 for cluster in clusters {
-                    text += &format!("\n  {cluster}  {}", of(cluster).summary()?);
+                    text += &format!("\n  {cluster}  {}", of(cluster).summary());
                 }
                 return Err(location.unusable(text));
             }
         };
-        let folders = store.folders(&cluster.to_string()).map_err(|error| location.unusable(error))?;
-        let shards: BTreeSet<ShardId> =
-            folders.iter().filter_map(|name| name.parse().ok()).chain([ShardId::default()]).collect();
-        let open = |id| {
-            let keys = args.identity_file.as_deref().map(PrivateKeys::read).transpose()?.unwrap_or_default();
-            Ok(Archive { keys, shard: Shard { cluster, id }, ..of(cluster) })
-        };
-        shards.into_iter().map(open).collect()
+        let keys = args.identity_file.as_deref().map(PrivateKeys::read).transpose()?.unwrap_or_default();
+        let first = Archive { keys: Arc::new(keys), ..of(cluster) };
+        let shards = first.shards()?;
+        let open = |id: &ShardId| Archive { label: (shards.len() > 1).then_some(*id), ..first.sibling(*id) };
+        let mut archives: Vec<Archive> = shards.iter().map(open).collect();
+        for name in &args.timeline {
+            let at = find(&archives, name, "timeline")?;
+            archives[at].timeline = Some(Timeline(name.number));
+        }
+        Ok(archives)
     }
 
-    fn summary(&self) -> Result<String, Failure> {
-        let windows = self.catalog()?.0.windows();
-        Ok(match (windows.first(), windows.last()) {
-            (Some(oldest), Some(newest)) => format!("from {} to {}", oldest.first, newest.last),
-            _ => "no base".to_string(),
-        })
+    /// The archive of another shard of this cluster.
+    pub(crate) fn sibling(&self, id: ShardId) -> Archive {
+        Archive { shard: Shard { id, ..self.shard }, timeline: None, label: Some(id), ..self.clone() }
     }
 
-    /// Lists all objects. Also returns the addresses of those whose names no archiver writes.
-    pub(crate) fn catalog(&self) -> Result<(Catalog, Vec<String>), Failure> {
-        let mut strangers = Vec::new();
-        let catalog = Catalog::list::<Failure>(|| {
-            let mut objects = Vec::new();
-            strangers.clear();
-            // An archiver stores the log up to an end or a base first, so the log is listed last.
-            for kind in [Kind::End, Kind::Base, Kind::Log] {
-                self.list(kind, None, &mut |object| match object {
-                    Ok(object) => objects.push(object),
-                    Err(name) => strangers.push(format!("{}/{name}", self.location)),
-                })?;
-            }
-            Ok(objects)
-        })?;
-        Ok((catalog, strangers))
+    /// Whether [`Archive::open`] would find this archive.
+    pub(crate) fn is_listed(&self) -> Result<bool, Failure> {
+        let clusters = clusters(&*self.store).map_err(|error| self.location.unusable(error))?;
+        Ok(clusters.contains(&self.shard.cluster) && self.shards()?.contains(&self.shard.id))
     }
 
-    /// Lists the objects of a kind that `is_wanted` accepts, and whose last entry isn't before
-    /// `from`.
-    pub(crate) fn objects(
-        &self,
-        kind: Kind,
-        from: Option<Index>,
-        is_wanted: impl Fn(&Object) -> bool,
-    ) -> Result<Vec<Object>, Failure> {
-        let mut objects = Vec::new();
-        let is_wanted = |object: &Object| Some(object.last.index) >= from && is_wanted(object);
-        self.list(kind, from, &mut |object| objects.extend(object.ok().filter(is_wanted)))?;
-        objects.sort_by_key(|object| object.last);
-        Ok(objects)
+    fn shards(&self) -> Result<BTreeSet<ShardId>, Failure> {
+        let folders = self.store.folders(&self.shard.cluster.to_string());
+        let folders = folders.map_err(|error| self.location.unusable(error))?;
+        Ok(folders.iter().filter_map(|name| name.parse().ok()).chain([ShardId::default()]).collect())
     }
 
-    fn list(
-        &self,
-        kind: Kind,
-        from: Option<Index>,
-        visit: &mut dyn FnMut(Result<Object, &str>),
-    ) -> Result<(), Failure> {
-        let prefix = format!("{}/", self.shard);
-        let after = from.map(|index| format!("{prefix}{}", kind.name_before(index)));
-        let listed =
-            self.store.list(&format!("{prefix}{}", kind.folder()), after.as_deref(), &mut |name, bytes| {
-                visit(name.strip_prefix(&prefix).and_then(|name| Object::parse(name, bytes)).ok_or(name));
-            });
-        listed.map_err(|error| self.location.unusable(error))
+    fn summary(&self) -> String {
+        match self.list(Target::Newest, |_| true) {
+            Ok(listing) => match (listing.oldest, listing.timelines(|_| true).spans().last()) {
+                (Some(oldest), Some((_, newest))) => format!("from {} to {}", oldest.last, newest.last),
+                _ => "no base".to_string(),
+            },
+            Err(failure) => failure.to_string(),
+        }
+    }
+
+    /// Says which shard a message belongs to.
+    pub(crate) fn about(&self, message: impl Display) -> String {
+        self.label.map_or_else(|| message.to_string(), |shard| format!("shard {shard}: {message}"))
+    }
+
+    /// The number of an entry or a timeline, as an operator must type it.
+    pub(crate) fn qualify(&self, number: impl Display) -> String {
+        self.label.map_or_else(|| number.to_string(), |shard| format!("{shard}:{number}"))
+    }
+
+    pub(crate) fn refusal(&self, refusal: &Refusal) -> Failure {
+        self.location.unusable(refusal.describe(self.label))
     }
 
     /// The name of an object in the store.
@@ -161,23 +188,33 @@ impl Archive {
     pub(crate) fn refuse(&self, object: &Object, reason: impl Display) -> Failure {
         let (location, name) = (&self.location, self.name(object));
         let advice = match object.kind {
-            Kind::Log => format!("--before-entry {} doesn't need it", object.first.index),
-            Kind::Base | Kind::End => "if you move it away, an earlier base is used".to_string(),
+            Kind::Log => format!("--before-entry {} doesn't need it", self.qualify(object.first.index)),
+            Kind::Base | Kind::End => "an earlier base and its log can replace it".to_string(),
         };
         Failure::new(format_args!("cannot use the object {location}/{name}: {reason}; {advice}"))
     }
 
     /// The failure of a read. Without a key or a connection, the object itself may be good.
-    pub(crate) fn unreadable(&self, object: &Object, error: io::Error) -> Failure {
-        if is_damage(&error) {
-            return self.refuse(object, error);
+    fn unreadable(&self, object: &Object, error: io::Error) -> ReadError {
+        let failure = Failure::new(format_args!(
+            "cannot read the object {}/{}: {error}",
+            self.location,
+            self.name(object)
+        ));
+        match error.kind() {
+            ErrorKind::InvalidData | ErrorKind::UnexpectedEof => {
+                ReadError::Damaged(self.refuse(object, error))
+            }
+            ErrorKind::NotFound => ReadError::Damaged(self.refuse(object, "it's listed, but doesn't exist")),
+            NO_KEY => ReadError::NoKey(failure),
+            _ => ReadError::Other(failure),
         }
-        Failure::new(format_args!("cannot read the object {}/{}: {error}", self.location, self.name(object)))
     }
 
     /// Checks the stored bytes of an object. This needs no key.
-    pub(crate) fn check_bytes(&self, object: &Object) -> io::Result<()> {
-        io::copy(&mut self.stored(object)?, &mut io::sink()).map(drop)
+    pub(crate) fn check_bytes(&self, object: &Object) -> Result<(), ReadError> {
+        let read = self.stored(object).and_then(|mut input| io::copy(&mut input, &mut io::sink()));
+        read.map(drop).map_err(|error| self.unreadable(object, error))
     }
 
     /// Begins to read a base.
@@ -185,7 +222,7 @@ impl Archive {
         &'a self,
         object: &Object,
         progress: &Progress,
-    ) -> Result<BackupReader<impl Read + use<'a>>, Failure> {
+    ) -> Result<BackupReader<impl Read + use<'a>>, ReadError> {
         let input = self.plain(object).map_err(|error| self.unreadable(object, error))?;
         let input = BufReader::with_capacity(1 << 20, progress.reader(input));
         BackupReader::new(input, self.group).map_err(|error| self.refuse_base(object, error))
@@ -196,50 +233,71 @@ impl Archive {
     pub(crate) fn check_base(&self, object: &Object) -> Result<u128, Failure> {
         let progress = Progress::new("checking", Some(object.bytes), Unit::Bytes);
         let mut base = self.base(object, &progress)?;
-        let (cluster, moment) = identify(&mut base).map_err(|error| self.refuse_base(object, error))?;
-        if (cluster, moment) != (Some(self.shard.cluster), object.last) {
-            let cluster = cluster.map_or("without an id".to_string(), |cluster| cluster.to_string());
-            return Err(
-                self.refuse(object, format_args!("it's the state of the cluster {cluster} at {moment}"))
-            );
-        }
+        let found = identify(&mut base).map_err(|error| self.refuse_base(object, error))?;
+        self.check_identity(object, found)?;
         Ok(base.state_hash())
     }
 
-    pub(crate) fn refuse_base(&self, object: &Object, error: backup::Error) -> Failure {
+    /// Checks the cluster and the moment of the state that a base has given.
+    pub(crate) fn check_identity(
+        &self,
+        base: &Object,
+        (cluster, moment): (Option<ClusterId>, Moment),
+    ) -> Result<(), ReadError> {
+        if (cluster, moment) == (Some(self.shard.cluster), base.last) {
+            return Ok(());
+        }
+        let cluster = cluster.map_or("without an id".to_string(), |cluster| cluster.to_string());
+        let reason = format!("it's the state of the cluster {cluster} at {moment}");
+        Err(ReadError::Damaged(self.refuse(base, reason)))
+    }
+
+    pub(crate) fn refuse_base(&self, object: &Object, error: backup::Error) -> ReadError {
         match error {
             backup::Error::Io(error) => self.unreadable(object, error),
-            error => self.refuse(object, error),
+            error => ReadError::Damaged(self.refuse(object, error)),
         }
     }
 
     /// Reads and checks segments, several at a time, and visits them in order.
     pub(crate) fn for_each_segment(
         &self,
+        phase: &str,
         objects: &[Object],
-        mut visit: impl FnMut(&Object, Origin, Segment) -> Result<(), Failure>,
+        mut visit: impl FnMut(&Object, Result<(Origin, Segment), ReadError>, &Progress) -> Result<(), Failure>,
     ) -> Result<(), Failure> {
+        let sizes = || objects.iter().map(|object| object.bytes);
+        let count = (READ_AHEAD_BYTES / sizes().fold(1, u64::max)).clamp(2, READERS_MAX) as usize;
+        let progress = Progress::new(phase, Some(sizes().sum()), Unit::Bytes);
         thread::scope(|scope| {
             let spawn_reader = |first: usize| {
                 let (sender, receiver) = bounded(0);
-                let mut own = objects.iter().skip(first).step_by(READERS);
-                scope.spawn(move || own.all(|object| sender.send(self.segment(object)).is_ok()));
+                let mut own = objects.iter().skip(first).step_by(count);
+                scope.spawn(move || own.all(|object| sender.send(self.download(object)).is_ok()));
                 receiver
             };
-            let readers: Vec<_> = (0..READERS.min(objects.len())).map(spawn_reader).collect();
+            let readers: Vec<_> = (0..count.min(objects.len())).map(spawn_reader).collect();
             for (object, reader) in objects.iter().zip(readers.iter().cycle()) {
-                let (origin, segment) = reader.recv().expect("a reader sends each of its segments")?;
-                visit(object, origin, segment)?;
+                let frame = reader.recv().expect("a reader sends each of its segments");
+                visit(
+                    object,
+                    frame.and_then(|frame| self.decode(object, &frame).map_err(ReadError::Damaged)),
+                    &progress,
+                )?;
+                progress.advance(object.bytes);
             }
             Ok(())
         })
     }
 
-    fn segment(&self, object: &Object) -> Result<(Origin, Segment), Failure> {
-        let mut bytes = Vec::with_capacity(object.bytes.min(16 << 20) as usize);
-        let read = self.plain(object).and_then(|mut input| input.read_to_end(&mut bytes));
-        read.map_err(|error| self.unreadable(object, error))?;
-        bytes = decompress(&bytes).map_err(|error| self.refuse(object, error))?;
+    fn download(&self, object: &Object) -> Result<Vec<u8>, ReadError> {
+        let mut frame = Vec::with_capacity(object.bytes.min(16 << 20) as usize);
+        let read = self.plain(object).and_then(|mut input| input.read_to_end(&mut frame));
+        read.map(|_| frame).map_err(|error| self.unreadable(object, error))
+    }
+
+    fn decode(&self, object: &Object, frame: &[u8]) -> Result<(Origin, Segment), Failure> {
+        let bytes = decompress(frame).map_err(|error| self.refuse(object, error))?;
         let (origin, segment) = Segment::decode(bytes.into()).map_err(|error| self.refuse(object, error))?;
         if (origin.shard, segment.first(), segment.last()) != (self.shard, object.first, object.last) {
             let (shard, first, last) = (origin.shard, segment.first(), segment.last());
@@ -250,7 +308,11 @@ impl Archive {
 
     fn plain(&self, object: &Object) -> io::Result<Box<dyn Read + '_>> {
         let stored = self.stored(object)?;
-        if object.is_encrypted { self.keys.decrypt(stored) } else { Ok(Box::new(stored)) }
+        if object.recipients.protection > Protection::Plain {
+            self.keys.decrypt(stored)
+        } else {
+            Ok(Box::new(stored))
+        }
     }
 
     fn stored(&self, object: &Object) -> io::Result<Checked<'_>> {
@@ -270,21 +332,28 @@ pub(crate) fn identify(
         records.extend(pairs.into_iter().filter(|(key, _)| key.len() == KEY_BYTES));
     }
     let (records, applied) = (MemStore::from_pairs(records)?, base.applied());
-    let moment = Moment::new(applied.index, applied.clock, ClockState::load(&records)?.offset_ms);
+    let moment =
+        Moment::new(applied.index, applied.term, applied.clock, ClockState::load(&records)?.offset_ms);
     Ok((ClusterRecord::load(&records)?.id, moment))
 }
 
-/// Whether a read has failed because of the object's bytes.
-pub(crate) fn is_damage(error: &io::Error) -> bool {
-    matches!(error.kind(), ErrorKind::InvalidData | ErrorKind::UnexpectedEof)
+/// Returns the place of the archive that has an entry or a timeline.
+pub(crate) fn find(archives: &[Archive], name: &InShard<impl Display>, noun: &str) -> Result<usize, Failure> {
+    match name.shard {
+        None if archives.len() == 1 => Ok(0),
+        None => Err(archives[0].location.unusable(format_args!(
+            "it has several shards, so name the {noun} with its shard, as `pontoon history` does: SHARD:{}",
+            name.number
+        ))),
+        Some(shard) => archives
+            .iter()
+            .position(|archive| archive.shard.id == shard)
+            .ok_or_else(|| no_shard(&archives[0], shard)),
+    }
 }
 
-/// Says which shard a message and its log entries belong to. `None`: the cluster has only one.
-pub(crate) fn about(shard: Option<ShardId>, message: impl Display) -> String {
-    match shard {
-        Some(shard) => format!("shard {shard}, whose entries you name as {shard}:N: {message}"),
-        None => message.to_string(),
-    }
+pub(crate) fn no_shard(archive: &Archive, shard: ShardId) -> Failure {
+    archive.location.unusable(format_args!("it has no shard {shard}: `pontoon history` lists them"))
 }
 
 /// Prints a line on stderr.

@@ -13,8 +13,10 @@ mod bases;
 mod progress;
 mod reader;
 mod shards;
+mod split;
 mod spool;
 mod stream;
+mod survey;
 
 use std::{
     io::{self, Read},
@@ -43,9 +45,9 @@ pub use self::shards::Archivers;
 use self::{progress::Progress, reader::Reader};
 use crate::{
     archive::{Archive, Hashing},
-    args::ArchiverArgs,
-    encryption::{PublicKey, encrypt},
-    rules::{Catalog, Kind, Object},
+    args::{ArchiverArgs, now_ms},
+    encryption::{PublicKey, encrypt, recipients},
+    rules::{Object, Recipients},
     store::{Location, Scratch, Store},
 };
 
@@ -76,7 +78,9 @@ struct Shared {
     access: Access,
     keep: Option<Duration>,
     base_interval: Duration,
+    upload_interval: Duration,
     encrypt_to: Vec<PublicKey>,
+    recipients: Recipients,
     spool: PathBuf,
     progress: Mutex<Progress>,
     running: Receiver<()>,
@@ -98,10 +102,7 @@ impl Archiver {
         fail: Sender<(ShardId, Failure)>,
     ) -> Result<Archiver, Failure> {
         let shard = archive.shard;
-        let ends = archive.objects(Kind::End, None, |_| true)?;
-        let progress = resume(&archive)?;
-        info!(archive = %args.location, %shard, entry = progress.stored().map(|last| last.index.0), "archiving");
-
+        info!(archive = %args.location, %shard, "archiving");
         let (running, stopped) = bounded(0);
         let shared = Arc::new(Shared {
             archive,
@@ -109,9 +110,11 @@ impl Archiver {
             access,
             keep: args.keep.map(|keep| keep.0),
             base_interval: args.base_interval.0,
+            upload_interval: args.upload_interval.0,
             encrypt_to: args.encrypt_to.clone(),
+            recipients: recipients(&args.encrypt_to),
             spool: args.spool.clone(),
-            progress: Mutex::new(progress),
+            progress: Mutex::new(Progress::new(args.new_base, now_ms())),
             running: stopped,
         });
         let (jobs, spooled) = spool::new();
@@ -122,7 +125,7 @@ impl Archiver {
             }
         })?;
         shared.spawn("pontoon-upload", move |shared| {
-            spool::upload(shared, &spooled, ends);
+            spool::upload(shared, &spooled);
             drop::<Sender<()>>(uploads);
         })?;
         shared.spawn("pontoon-bases", bases::run)?;
@@ -134,7 +137,7 @@ impl Archiver {
     fn stop(self) {
         drop(self.running);
         let _ = self.uploader_ended.recv_timeout(STOP_TIMEOUT);
-        info!(entry = self.shared.progress.lock().stored().map(|last| last.index.0), "stopped");
+        info!(entry = self.shared.progress.lock().stored().map(|(_, index)| index.0), "stopped");
     }
 }
 
@@ -162,7 +165,11 @@ impl Shared {
     }
 
     /// Repeats an attempt until it succeeds. `None`: the archiver is stopping.
-    fn insist<T>(&self, task: &'static str, mut attempt: impl FnMut() -> io::Result<T>) -> Option<T> {
+    fn insist<T, E: std::fmt::Display>(
+        &self,
+        task: &'static str,
+        mut attempt: impl FnMut() -> Result<T, E>,
+    ) -> Option<T> {
         let mut warnings = Warnings::new(task);
         loop {
             match attempt() {
@@ -184,8 +191,10 @@ impl Shared {
         let mut output = io::BufWriter::with_capacity(256 << 10, Hashing::new(&file.0));
         encrypt(&self.encrypt_to, contents, &mut output)?;
         let checksum = output.into_inner().map_err(io::IntoInnerError::into_error)?.checksum();
-        let (is_encrypted, bytes) = (!self.encrypt_to.is_empty(), file.0.metadata()?.len());
-        Ok((Object { checksum, is_encrypted, bytes, ..object }, file))
+        Ok((
+            Object { checksum, recipients: self.recipients, bytes: file.0.metadata()?.len(), ..object },
+            file,
+        ))
     }
 
     /// Stores an object, however long that takes. `None`: the archiver is stopping.
@@ -241,24 +250,15 @@ fn find_cluster(servers: &[String], access: &Access) -> Result<ClusterId, Failur
     })
 }
 
-/// Finds the last entry that the newest base and the log after it can restore.
-fn resume(archive: &Archive) -> Result<Progress, Failure> {
-    let Some(base) = archive.objects(Kind::Base, None, |_| true)?.pop() else {
-        return Ok(Progress::default());
-    };
-    let catalog = Catalog::new(archive.objects(Kind::Log, Some(base.last.index), |_| true)?);
-    let log_bytes = catalog.chain(base.last.index).map(|segment| segment.bytes).sum();
-    Ok(Progress::resume(base, catalog.reach(base.last), log_bytes))
-}
-
 /// Tells the cluster of each change of the progress.
 fn report(shared: &Shared) {
     let mut servers = ShardClient::new(shared.servers(), shared.access.clone());
     let (mut reported, mut warnings) = (None, Warnings::new("reporting to the cluster"));
     while shared.pause(POLL_INTERVAL) {
-        let Some(record) = shared.progress.lock().record().filter(|record| Some(*record) != reported) else {
+        let record = shared.progress.lock().record();
+        if Some(record) == reported {
             continue;
-        };
+        }
         let ArchiveRecord { stored, restorable, restorable_unix_ms, gap_unix_ms } = record;
         let numbers =
             [stored.0, restorable.0, restorable_unix_ms, gap_unix_ms].map(|number| number.to_string());

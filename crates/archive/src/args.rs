@@ -11,7 +11,7 @@ use clap::{
     builder::{OsStringValueParser, TypedValueParser},
 };
 use pontoon_cli_support::{args::ClientArgs, terminal::units::HumanDuration};
-use pontoon_kv::{ClusterId, Index};
+use pontoon_kv::{ClusterId, registry};
 use pontoon_resp::cluster::ShardId;
 
 use crate::{encryption::PublicKey, store::Location};
@@ -28,9 +28,18 @@ pub struct ArchiverArgs {
     /// Maximum time between two bases. A restore replays the log since the last one
     #[arg(long, value_name = "TIME", env = "PONTOON_ARCHIVE_BASE_INTERVAL", default_value = "1d")]
     pub base_interval: HumanDuration,
+    /// Time between two uploads of the log. About that much is lost with all servers
+    #[arg(long, value_name = "TIME", env = "PONTOON_ARCHIVE_UPLOAD_INTERVAL", default_value = "1s")]
+    pub upload_interval: HumanDuration,
+    /// Store a base of each shard now, and exit. Another archiver may be running
+    #[arg(long)]
+    pub new_base: bool,
     /// Encrypt the archive to these public keys of age. Each private key can read it alone
     #[arg(long, value_name = "KEY,...", env = "PONTOON_ARCHIVE_ENCRYPT_TO", value_delimiter = ',')]
     pub encrypt_to: Vec<PublicKey>,
+    /// Continue an encrypted archive without keys, or a post-quantum one with classic keys
+    #[arg(long, env = "PONTOON_ARCHIVE_ACCEPT_WEAKER_ENCRYPTION")]
+    pub accept_weaker_encryption: bool,
     /// Folder for a base, and for the log while the archive can't be reached
     #[arg(long, value_name = "DIR", env = "TMPDIR", default_value = "/var/tmp")]
     pub spool: PathBuf,
@@ -45,6 +54,9 @@ pub struct ReadArgs {
     /// The cluster, if the URL has the archives of several
     #[arg(long, value_name = "ID")]
     pub cluster_id: Option<ClusterId>,
+    /// Use only this timeline, which `pontoon history` lists. With several shards: SHARD:N,...
+    #[arg(long, value_name = "N", value_delimiter = ',')]
+    pub timeline: Vec<InShard<u32>>,
     /// File with the private key of an encrypted archive, from age-keygen
     #[arg(long, value_name = "FILE", env = "PONTOON_IDENTITY_FILE")]
     pub identity_file: Option<PathBuf>,
@@ -55,23 +67,22 @@ pub struct ReadArgs {
 #[command(next_help_heading = "Options for an archive")]
 pub struct TargetArgs {
     /// Restore the writes up to this time: 2026-12-24T03:06:09Z, or 10m for ten minutes ago
-    #[arg(long, value_name = "TIME", value_parser = unix_ms, conflicts_with = "before_entry")]
+    #[arg(long, value_name = "TIME", value_parser = unix_ms)]
     pub until: Option<u64>,
-    /// Restore the writes before this log entry, which `pontoon history` finds. Other shards are
-    /// restored up to its time
-    #[arg(long, value_name = "N")]
-    pub before_entry: Option<EntryName>,
+    /// Restore the writes before this log entry, which `pontoon history` finds. With shards:
+    /// SHARD:N,... The others are restored up to --until, or up to the time of the first entry
+    #[arg(long, value_name = "N", value_delimiter = ',')]
+    pub before_entry: Vec<InShard<u64>>,
 }
 
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Without options, lists the moments that can be restored. With options, lists the writes that match \
 all of them: time, log entry, database, command and keys. That includes the commands of transactions. \
-A listed request may have failed, or be the copy of an earlier one.
+Without --key, a listed request may have failed, or be the copy of an earlier one.
 
-The log has scripts, but not the commands that they call. For FLUSHALL, FLUSHDB and SWAPDB in a script, \
-search any server's log for `audit`: the line names the log entry. Otherwise, list the scripts with \
---command eval,evalsha,fcall.
+The log has scripts, but not the commands that they call. --key finds their effects, too: it replays \
+the log in TMPDIR, which needs room for the data. Add --since to make that quicker.
 
 Examples:
   pontoon history s3://backups/orders
@@ -83,9 +94,9 @@ pub struct HistoryArgs {
     #[arg(value_name = "URL", value_parser = location())]
     pub location: Location,
     /// Only these commands
-    #[arg(long, value_name = "NAME,...", value_delimiter = ',')]
+    #[arg(long, value_name = "NAME,...", value_delimiter = ',', value_parser = command)]
     pub command: Vec<String>,
-    /// Only commands that name a key with this pattern, as in KEYS
+    /// Only writes that have changed a key with this pattern, as in KEYS
     #[arg(long, value_name = "PATTERN")]
     pub key: Option<String>,
     /// Only from this time on: 2026-12-24T03:06:09Z, or 10m for ten minutes ago
@@ -96,26 +107,35 @@ pub struct HistoryArgs {
     pub until: Option<u64>,
     /// Only the writes of this log entry
     #[arg(long, value_name = "N")]
-    pub entry: Option<EntryName>,
+    pub entry: Option<InShard<u64>>,
     #[command(flatten)]
     pub read: ReadArgs,
 }
 
-/// A log entry: `5678`, or `8192:5678` in a cluster with several shards.
+/// A log entry or a timeline: `5678`, or `8192:5678` in a cluster with several shards.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct EntryName {
+pub struct InShard<T> {
     pub shard: Option<ShardId>,
-    pub index: Index,
+    pub number: T,
 }
 
-impl FromStr for EntryName {
+impl<T: FromStr> FromStr for InShard<T> {
     type Err = &'static str;
 
-    fn from_str(text: &str) -> Result<EntryName, &'static str> {
-        let (shard, index) = text.split_once(':').map_or((None, text), |(shard, index)| (Some(shard), index));
-        let index = index.parse().map_err(|_| "name a log entry as `pontoon history` does")?;
-        Ok(EntryName { shard: shard.map(str::parse).transpose()?, index: Index(index) })
+    fn from_str(text: &str) -> Result<InShard<T>, &'static str> {
+        let (shard, number) = text.split_once(':').map_or((None, text), |(shard, rest)| (Some(shard), rest));
+        let number = number.parse().map_err(|_| "name it as `pontoon history` does")?;
+        Ok(InShard { shard: shard.map(str::parse).transpose()?, number })
     }
+}
+
+/// The name under which `history` lists changes of users.
+pub(crate) const USERS_COMMAND: &str = "acl";
+
+fn command(text: &str) -> Result<String, &'static str> {
+    let name = text.to_ascii_lowercase();
+    let is_known = name == USERS_COMMAND || registry::find(name.as_bytes()).is_some();
+    is_known.then_some(name).ok_or("the log has no such command: name one such as flushall or xgroup")
 }
 
 /// Parses an argument as a [`Location`].

@@ -1,6 +1,7 @@
 //! Encrypts objects to public keys, in the format of [age](https://age-encryption.org).
 
 use std::{
+    collections::BTreeSet,
     fmt,
     io::{self, BufReader, ErrorKind, Read, Write},
     path::Path,
@@ -11,18 +12,31 @@ use std::{
 use age::{DecryptError, Decryptor, Encryptor, Identity, IdentityFile, Recipient, pq};
 use pontoon_cli_support::{remote::access::read, terminal::failure::Failure};
 
+use crate::rules::{Protection, Recipients};
+
+/// The kind of error if no private key decrypts an object.
+pub(crate) const NO_KEY: ErrorKind = ErrorKind::InvalidInput;
+
 /// A post-quantum key (`age1pq1...`), or a classic one (`age1...`).
 #[derive(Clone)]
-pub struct PublicKey(Arc<dyn Recipient + Send + Sync>);
+pub struct PublicKey {
+    recipient: Arc<dyn Recipient + Send + Sync>,
+    protection: Protection,
+    text: String,
+}
 
 impl FromStr for PublicKey {
     type Err = &'static str;
 
     #[allow(deprecated, reason = "age-keygen makes classic keys, unless it's new and gets -pq")]
     fn from_str(text: &str) -> Result<PublicKey, &'static str> {
-        let classic = || Some(PublicKey(Arc::new(text.parse::<age::x25519::Recipient>().ok()?)));
-        let key = text.parse::<pq::Recipient>().ok().map(|key| PublicKey(Arc::new(key))).or_else(classic);
-        key.ok_or("use a public key such as age1..., which `age-keygen -y FILE` prints")
+        let (recipient, protection): (Arc<dyn Recipient + Send + Sync>, _) =
+            match (text.parse::<pq::Recipient>(), text.parse::<age::x25519::Recipient>()) {
+                (Ok(key), _) => (Arc::new(key), Protection::PostQuantum),
+                (_, Ok(key)) => (Arc::new(key), Protection::Classic),
+                _ => return Err("use a public key such as age1..., which `age-keygen -y FILE` prints"),
+            };
+        Ok(PublicKey { recipient, protection, text: text.to_ascii_lowercase() })
     }
 }
 
@@ -32,13 +46,20 @@ impl fmt::Debug for PublicKey {
     }
 }
 
+/// Describes a set of keys, whatever their order.
+pub(crate) fn recipients(keys: &[PublicKey]) -> Recipients {
+    let Some(protection) = keys.iter().map(|key| key.protection).min() else { return Recipients::default() };
+    let texts: BTreeSet<&str> = keys.iter().map(|key| key.text.as_str()).collect();
+    Recipients { protection, fingerprint: xxhash_rust::xxh3::xxh3_64(String::from_iter(texts).as_bytes()) }
+}
+
 /// Copies `input` to `output`, so that the owner of any of the keys can read it. Without keys, the
 /// copy isn't encrypted.
 pub(crate) fn encrypt(keys: &[PublicKey], mut input: impl Read, mut output: impl Write) -> io::Result<()> {
     if keys.is_empty() {
         return io::copy(&mut input, &mut output).map(drop);
     }
-    let encryptor = Encryptor::with_recipients(keys.iter().map(|key| &*key.0 as &dyn Recipient));
+    let encryptor = Encryptor::with_recipients(keys.iter().map(|key| &*key.recipient as &dyn Recipient));
     let mut encrypted = encryptor.map_err(io::Error::other)?.wrap_output(output)?;
     io::copy(&mut input, &mut encrypted)?;
     encrypted.finish().map(drop)
@@ -59,12 +80,13 @@ impl PrivateKeys {
 
     pub(crate) fn decrypt<'a>(&self, input: impl Read + 'a) -> io::Result<Box<dyn Read + 'a>> {
         if self.0.is_empty() {
-            return Err(io::Error::other("it's encrypted: name the private key with --identity-file"));
+            return Err(io::Error::new(NO_KEY, "it's encrypted: name the private key with --identity-file"));
         }
         let keys = self.0.iter().map(|key| &**key as &dyn Identity);
         match Decryptor::new_buffered(BufReader::new(input)).and_then(|decryptor| decryptor.decrypt(keys)) {
             Ok(plain) => Ok(Box::new(plain)),
-            Err(DecryptError::NoMatchingKeys) => Err(io::Error::other(
+            Err(DecryptError::NoMatchingKeys) => Err(io::Error::new(
+                NO_KEY,
                 "--identity-file doesn't decrypt it: add the private key of the archiver's --encrypt-to",
             )),
             Err(DecryptError::Io(error)) => Err(error),

@@ -1,25 +1,32 @@
 //! `pontoon history`: lists the moments of an archive, or searches its log.
 
-use std::fmt::Write;
+mod effects;
+mod write;
 
 use pontoon_cli_support::terminal::{
     failure::Failure,
     output::{print_line, write_result},
-    progress::{Progress, Unit},
+    progress::Progress,
 };
-use pontoon_kv::{Command, Entry, GroupId, Index, Proposal, Proposals, glob};
-use pontoon_resp::cluster::ShardId;
+use pontoon_kv::{GroupId, Index};
 
+use self::{effects::Effects, write::Write};
 use crate::{
-    archive::{Archive, about, warn},
+    archive::{Archive, warn},
     args::HistoryArgs,
-    restore::bytes,
-    rules::{Catalog, Kind, Moment, Object, Refusal, time},
+    restore::{OnDamage, load_base, not_applied, replay, temporary_folder},
+    rules::{Catalog, Kind, Moment, Object, Refusal, Target, Timeline, Timelines, Window, apply, time},
 };
 
-/// Maximum number of keys in a line, and of bytes of each.
-const KEYS_MAX: usize = 8;
-const KEY_BYTES_MAX: usize = 256;
+/// A search in one timeline.
+struct Search<'a> {
+    args: &'a HistoryArgs,
+    archive: &'a Archive,
+    catalog: &'a Catalog,
+    /// `None`: the shard has only one.
+    timeline: Option<Timeline>,
+    is_found: bool,
+}
 
 pub fn run(args: &HistoryArgs, group: GroupId) -> Result<(), Failure> {
     let archives = Archive::open(&args.location, &args.read, group)?;
@@ -30,14 +37,19 @@ pub fn run(args: &HistoryArgs, group: GroupId) -> Result<(), Failure> {
     let wanted = args.entry.and_then(|entry| entry.shard);
     let (mut is_found, mut end_ms) = (false, u64::MAX);
     for archive in archives.iter().filter(|archive| wanted.is_none_or(|shard| shard == archive.shard.id)) {
-        let (catalog, _) = archive.catalog()?;
-        let shard = (archives.len() > 1).then_some(archive.shard.id);
-        match is_search {
-            true => is_found |= search(archive, shard, &catalog, args)?,
-            false => list_moments(archive, shard, &catalog)?,
+        let listing = archive.list(args.start(), |_| true)?;
+        listing.damage(archive).for_each(warn);
+        let timelines = listing.timelines(|_| true);
+        if is_search {
+            for (timeline, catalog) in timelines.iter() {
+                let timeline = timelines.are_several().then_some(timeline);
+                is_found |= Search { args, archive, catalog, timeline, is_found: false }.run()?;
+            }
+        } else {
+            list_moments(archive, &timelines)?;
         }
-        catalog.gaps().iter().for_each(|gap| warn(about(shard, gap)));
-        end_ms = end_ms.min(catalog.end_ms().unwrap_or_default());
+        timelines.gaps().iter().for_each(|gap| warn(archive.about(gap.describe(archive.label))));
+        end_ms = end_ms.min(timelines.newest().map_or(0, |(_, catalog)| catalog.end_ms()));
     }
     if is_search && !is_found {
         warn(format_args!(
@@ -49,99 +61,114 @@ pub fn run(args: &HistoryArgs, group: GroupId) -> Result<(), Failure> {
     Ok(())
 }
 
-/// `shard` is `None` if the cluster has only one, here and below.
-fn list_moments(archive: &Archive, shard: Option<ShardId>, catalog: &Catalog) -> Result<(), Failure> {
-    let windows = catalog.windows();
-    let end_ms = catalog.end_ms().filter(|_| !windows.is_empty());
-    let Some(end_ms) = end_ms else {
-        if shard.is_none() {
-            return Err(archive.location.unusable(Refusal::NoBase));
+fn list_moments(archive: &Archive, timelines: &Timelines) -> Result<(), Failure> {
+    let Some((_, newest)) = timelines.iter().rfind(|(_, catalog)| catalog.span().is_some()) else {
+        if archive.label.is_none() {
+            return Err(archive.refusal(&Refusal::NoBase));
         }
-        warn(about(shard, Refusal::NoBase));
+        warn(archive.about(Refusal::NoBase));
         return Ok(());
     };
-    let subject = shard.map_or("The".to_string(), |shard| format!("Shard {shard} of the"));
+    let subject = archive.label.map_or("The".to_string(), |shard| format!("Shard {shard} of the"));
     print_line(format_args!("{subject} cluster {} can be restored to any moment", archive.shard.cluster));
-    for window in windows {
-        print_line(format_args!("  from {} to {}", window.first, window.last));
+    for (timeline, catalog) in timelines.iter() {
+        for Window { first, last } in catalog.windows() {
+            print_line(format_args!("  from {first} to {last} in timeline {}", archive.qualify(timeline)));
+        }
     }
-    print_line(format_args!("The archive ends at {}.", time(end_ms)));
+    print_line(format_args!("The archive ends at {}.", time(newest.end_ms())));
     Ok(())
 }
 
-/// Returns whether any request matches.
-fn search(
-    archive: &Archive,
-    shard: Option<ShardId>,
-    catalog: &Catalog,
-    args: &HistoryArgs,
-) -> Result<bool, Failure> {
-    let mut segments = catalog.objects(Kind::Log).to_vec();
-    segments.retain(|segment| args.overlaps(segment.first, segment.last));
-    let progress = Progress::new("searching", Some(bytes(&segments)), Unit::Bytes);
-    let (mut done, mut seen, mut is_found) = (0, Index(0), false);
-    archive.for_each_segment(&segments, |object: &Object, _, segment| {
-        let mut lines = String::new();
-        // The segments of two archivers overlap.
-        for entry in segment.entries().iter().filter(|entry| entry.index > seen) {
-            let moment = segment.moment(entry);
-            if args.overlaps(moment, moment) {
-                for command in
-                    requests(entry).iter().flat_map(Command::parts).filter(|part| args.matches(part))
-                {
-                    describe(shard, moment, command, &mut lines);
+impl Search<'_> {
+    /// Returns whether any write matches.
+    fn run(mut self) -> Result<bool, Failure> {
+        let mut segments = self.catalog.objects(Kind::Log).to_vec();
+        segments.retain(|segment| self.args.overlaps(segment.first, segment.last));
+        match &self.args.key {
+            None => self.read_requests(&segments)?,
+            Some(pattern) => {
+                for window in self.catalog.windows() {
+                    self.replay_effects(pattern, window, &segments)?;
                 }
             }
         }
-        seen = seen.max(object.last.index);
-        done += object.bytes;
-        progress.set(done);
-        is_found |= !lines.is_empty();
-        if lines.is_empty() { Ok(()) } else { progress.suspend(|| write_result(&[lines.as_bytes()])) }
-    })?;
-    Ok(is_found)
+        Ok(self.is_found)
+    }
+
+    fn read_requests(&mut self, segments: &[Object]) -> Result<(), Failure> {
+        let mut seen = Index(0);
+        self.archive.for_each_segment("searching", segments, |object, read, progress| {
+            let (_, segment) = read?;
+            // The segments of two archivers overlap.
+            for entry in segment.entries().iter().filter(|entry| entry.index > seen) {
+                self.print(segment.moment(entry), Write::all_of(entry), progress)?;
+            }
+            seen = seen.max(object.last.index);
+            Ok(())
+        })
+    }
+
+    /// Replays the part of a window that these segments have.
+    fn replay_effects(&mut self, pattern: &str, window: Window, segments: &[Object]) -> Result<(), Failure> {
+        let inside = || {
+            let is_inside = move |last: Index| window.first.index < last && last <= window.last.index;
+            segments.iter().filter(move |segment| is_inside(segment.last.index))
+        };
+        let (Some(first), Some(last)) = (inside().next(), inside().map(|segment| segment.last.index).max())
+        else {
+            return Ok(());
+        };
+        let (archive, first) = (self.archive, first.first.index);
+        let is_start = |base: &&Object| base.last.index < first || base.last == window.first;
+        let base =
+            self.catalog.objects(Kind::Base).iter().rfind(is_start).expect("a window begins with a base");
+        let plan = self.catalog.plan_from(base, last).map_err(|refusal| archive.refusal(&refusal))?;
+        let folder = temporary_folder()?;
+        let mut restoring = load_base(archive, base, folder.path())?;
+        let machine = &mut restoring.machine;
+        let effects = Effects::watch(pattern, machine);
+        replay(archive, &plan, OnDamage::Warn, |entries, progress| {
+            let (earlier, searched) = entries.split_at(entries.partition_point(|entry| entry.index < first));
+            apply(machine, earlier).map_err(not_applied)?;
+            searched.iter().try_for_each(|entry| {
+                let writes = effects.apply(machine, entry).map_err(not_applied)?;
+                self.print(Moment::of(machine), writes, progress)
+            })
+        })
+    }
+
+    /// Prints the wanted ones of an entry's writes.
+    fn print(&mut self, moment: Moment, mut writes: Vec<Write>, progress: &Progress) -> Result<(), Failure> {
+        let names = &self.args.command;
+        writes.retain(|write| names.is_empty() || names.iter().any(|name| write.command() == Some(name)));
+        if writes.is_empty() || !self.args.overlaps(moment, moment) {
+            return Ok(());
+        }
+        self.is_found = true;
+        let mut place = format!("{}  entry {}", time(moment.unix_ms), self.archive.qualify(moment.index));
+        if let Some(timeline) = self.timeline {
+            place += &format!("  timeline {}", self.archive.qualify(timeline));
+        }
+        let lines: String = writes.iter().map(|write| format!("{place}  {write}\n")).collect();
+        progress.suspend(|| write_result(&[lines.as_bytes()]))
+    }
 }
 
 impl HistoryArgs {
+    /// The state before the first entry that is asked for.
+    fn start(&self) -> Target {
+        match (self.entry, self.since) {
+            (Some(entry), _) => Target::Before(Index(entry.number)),
+            (None, Some(since)) => Target::Until(since.saturating_sub(1)),
+            (None, None) => Target::BEGINNING,
+        }
+    }
+
     /// Whether a range of entries may have one that is asked for.
     fn overlaps(&self, first: Moment, last: Moment) -> bool {
         self.since.is_none_or(|since| since <= last.unix_ms)
             && self.until.is_none_or(|until| first.unix_ms <= until)
-            && self.entry.is_none_or(|entry| (first.index.0..=last.index.0).contains(&entry.index.0))
+            && self.entry.is_none_or(|entry| (first.index.0..=last.index.0).contains(&entry.number))
     }
-
-    fn matches(&self, command: &Command) -> bool {
-        let has_name = |name: &String| name.eq_ignore_ascii_case(command.name());
-        let has_key = |pattern: &String| command.keys().any(|key| glob::matches(pattern.as_bytes(), key));
-        !command.is_read()
-            && (self.command.is_empty() || self.command.iter().any(has_name))
-            && self.key.as_ref().is_none_or(has_key)
-    }
-}
-
-/// The clients' requests in an entry. Entries of Raft itself have none.
-fn requests(entry: &Entry) -> Vec<Command> {
-    let command = |proposal| match proposal {
-        Proposal::Server { command, .. } => Some(command),
-        _ => None,
-    };
-    Proposals::decode(entry.data.clone()).unwrap_or_default().into_iter().filter_map(command).collect()
-}
-
-/// Adds the line of a command. Values stay out of it.
-fn describe(shard: Option<ShardId>, moment: Moment, command: &Command, lines: &mut String) {
-    let (name, database) = (command.name().to_ascii_uppercase(), command.database());
-    let shard = shard.map(|shard| format!("{shard}:")).unwrap_or_default();
-    // Writing to a string never fails.
-    let _ = write!(lines, "{}  entry {shard}{}  db {database}  {name}", time(moment.unix_ms), moment.index);
-    for key in command.keys().take(KEYS_MAX) {
-        let _ = write!(lines, " \"{}\"", key[..key.len().min(KEY_BYTES_MAX)].escape_ascii());
-    }
-    if command.keys().nth(KEYS_MAX).is_some() {
-        lines.push_str(" and more");
-    }
-    if let Some(user) = command.author() {
-        let _ = write!(lines, "  by {}", user.escape_ascii());
-    }
-    lines.push('\n');
 }

@@ -9,9 +9,12 @@
 //! CLUSTER-ID/SHARD/end/                                                 ◆  no later writes by then
 //! ```
 //!
+//! Each segment names the entry that it continues. If the servers' log doesn't have that entry, the
+//! archiver begins a new *timeline* with a base. So two histories are never joined.
+//!
 //! Objects are only created and deleted, never replaced. The name of an object has its entries,
-//! their times and its checksum. So a listing is enough for all decisions, also without the key of
-//! an encrypted archive, and a plain copy of an archive is an archive.
+//! their times, its size, its checksum and its recipients. So a listing is enough for all
+//! decisions, also without a private key, and a plain copy of an archive is an archive.
 //!
 //! - [`rules`] has all decisions and formats, without I/O. The simulator runs them, too.
 //! - [`store`] is a bucket or a folder. Segments get [`compression`]. [`encryption`] is optional.

@@ -1,61 +1,174 @@
 //! `pontoon restore` of an archive: loads a base, and replays the log after it.
+//!
+//! Each object is read once. After a failure, the unfinished data folder is emptied again.
 
-use std::{collections::BTreeSet, path::Path};
+use std::{collections::BTreeSet, env, path::Path};
 
 use pontoon_cli_support::terminal::{
     failure::Failure,
     progress::{Progress, Unit},
 };
+use pontoon_kv::{Entry, Index, Origin, StoreError};
+use pontoon_resp::cluster::ShardId;
 use pontoon_storage::new_cluster::{self, Restoring};
+use tempfile::TempDir;
 
 use crate::{
-    archive::{Archive, warn},
-    rules::{Moment, Object, Plan, ReplayError, Target, time},
+    archive::{Archive, Listing, ReadError, warn},
+    rules::{Chain, ChainError, Kind, Moment, Object, Plan, Target, Timeline, apply, time},
 };
 
-/// Writes the state at a target into the unfinished folder `data`. Returns it with a sentence that
-/// names the moment.
-///
-/// Reads each object twice, so that a bad one is refused before the folder changes.
-pub(crate) fn load(archive: &Archive, target: Target, data: &Path) -> Result<(Restoring, String), Failure> {
-    let (catalog, strangers) = {
-        let _progress = Progress::new("listing", None, Unit::Share);
-        archive.catalog()?
-    };
-    for name in strangers {
-        warn(format_args!("ignoring {name}: no archiver writes an object with this name"));
-    }
-    let plan = catalog.plan(target).map_err(|refusal| archive.location.unusable(refusal))?;
-    archive.check_base(&plan.base)?;
-    check_segments(archive, &plan.segments)?;
-    let mut restoring = load_base(archive, &plan.base, data)?;
-    replay(archive, &plan, &mut restoring)?;
-
-    let (applied, clock) = (restoring.machine.applied(), restoring.machine.members().clock);
-    let moment = Moment::new(applied.index, applied.clock, clock.offset_ms);
-    let end = time(catalog.end_ms().unwrap_or(moment.unix_ms));
-    if plan.is_after_end {
-        warn(format_args!("the archive ends at {end}, before that moment: later writes may be missing"));
-    }
-    let mut sentence = format!("restored the cluster {} as of {moment}", archive.shard.cluster);
-    if target == Target::Newest {
-        sentence += &format!(". The archive has all writes until {end}");
-    }
-    Ok((restoring, sentence))
+/// The treatment of a segment that can't be read, although others have its entries.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum OnDamage {
+    Warn,
+    Fail,
 }
 
-/// Reads and checks segments, and warns if another version has executed their entries.
-pub(crate) fn check_segments(archive: &Archive, segments: &[Object]) -> Result<(), Failure> {
-    const OWN: &str = env!("CARGO_PKG_VERSION");
-    let progress = Progress::new("checking", Some(bytes(segments)), Unit::Bytes);
-    let (mut done, mut programs) = (0, BTreeSet::new());
-    archive.for_each_segment(segments, |object, origin, _| {
-        programs.insert(origin.program);
-        done += object.bytes;
-        progress.set(done);
-        Ok(())
+/// Writes the state at a target into the unfinished folder `data`. Returns it with its plan. An
+/// earlier base of the same timeline replaces one that can't be read.
+pub(crate) fn load(
+    archive: &Archive,
+    listing: &Listing,
+    target: Target,
+    data: &Path,
+) -> Result<(Restoring, Plan), Failure> {
+    for name in &listing.strangers {
+        warn(format_args!("ignoring {name}: no archiver writes an object with this name"));
+    }
+    listing.damage(archive).for_each(warn);
+    let plan = listing.timelines(|_| true).plan(target).map_err(|refusal| archive.refusal(&refusal))?;
+    execute(archive, plan, data)
+}
+
+fn execute(archive: &Archive, mut plan: Plan, data: &Path) -> Result<(Restoring, Plan), Failure> {
+    let (mut damaged, mut locked) = (Vec::new(), Vec::new());
+    let mut restoring = loop {
+        let error = match load_base(archive, &plan.base, data) {
+            Ok(restoring) => break restoring,
+            Err(error) => error,
+        };
+        match error {
+            ReadError::Damaged(_) => damaged.push(plan.base),
+            ReadError::NoKey(_) => locked.push(plan.base.recipients),
+            ReadError::Other(failure) => return Err(failure),
+        }
+        let is_usable = |object: &Object| !damaged.contains(object) && !locked.contains(&object.recipients);
+        let Some(other) = plan_again(archive, &plan, is_usable)? else { return Err(error.into()) };
+        warn(Failure::from(error));
+        plan = other;
+    };
+    replay(archive, &plan, OnDamage::Warn, |entries, _| {
+        apply(&mut restoring.machine, entries).map_err(not_applied)
     })?;
-    drop(progress);
+    Ok((restoring, plan))
+}
+
+/// Looks for other objects that give the same state as a plan.
+fn plan_again(
+    archive: &Archive,
+    plan: &Plan,
+    is_usable: impl Fn(&Object) -> bool,
+) -> Result<Option<Plan>, Failure> {
+    let timelines =
+        archive.list(Target::Before(Index(plan.certain.0 + 1)), &is_usable)?.timelines(&is_usable);
+    let is_same = |(timeline, _): &(Timeline, _)| *timeline == plan.base.timeline;
+    Ok(timelines.iter().find(is_same).and_then(|(_, catalog)| {
+        let base = catalog.objects(Kind::Base).iter().rfind(|base| base.last.index <= plan.certain)?;
+        let other =
+            (catalog.reach(base.last).index >= plan.last).then(|| catalog.plan_from(base, plan.last))?;
+        Some(Plan { base: *base, segments: other.ok()?.segments, ..*plan })
+    }))
+}
+
+pub(crate) fn load_base(archive: &Archive, base: &Object, data: &Path) -> Result<Restoring, ReadError> {
+    let restoring = match base.parent {
+        Some(parent) => split_off(archive, base, parent, data).map_err(ReadError::Other)?,
+        None => {
+            let progress = Progress::new("loading", Some(base.bytes), Unit::Bytes);
+            Restoring::load(archive.base(base, &progress)?, data, archive.group).map_err(
+                |error| match error {
+                    new_cluster::Error::Backup(error) => archive.refuse_base(base, error),
+                    error => ReadError::Other(Failure::new(error)),
+                },
+            )?
+        }
+    };
+    let members = restoring.machine.members();
+    archive.check_identity(base, (members.cluster.id, Moment::of(&restoring.machine)))?;
+    if members.slots.shard() != archive.shard.id {
+        return Err(ReadError::Damaged(
+            archive.refuse(base, format_args!("it has the slots {}", members.slots)),
+        ));
+    }
+    Ok(restoring)
+}
+
+/// Restores the parent up to a split, and turns that state into the first one of the new shard.
+fn split_off(archive: &Archive, base: &Object, parent: ShardId, data: &Path) -> Result<Restoring, Failure> {
+    let (source, target) = (archive.sibling(parent), Target::Before(base.last.index));
+    let timelines = source.list(target, |_| true)?.timelines(|_| true);
+    let mut reason = Failure::new("its archive lacks that entry");
+    for (_, catalog) in timelines.iter().filter(|(_, catalog)| catalog.covers(target)) {
+        let plan = catalog.plan(target).map_err(|refusal| source.refusal(&refusal));
+        match plan.and_then(|plan| execute(&source, plan, data)) {
+            Ok((mut restoring, _)) if Moment::of(&restoring.machine) == base.first => {
+                let origin = Origin { cut: base.first.index, clock: base.last.clock() };
+                apply(&mut restoring.machine, &[origin.founding_entry(base.first.term)])
+                    .map_err(not_applied)?;
+                return Ok(restoring);
+            }
+            // Another timeline has an entry with the same index.
+            Ok(_) => {}
+            Err(failure) => reason = failure,
+        }
+    }
+    Err(Failure::new(format_args!(
+        "that moment needs the state of shard {parent} at {}: {reason}",
+        base.first
+    )))
+}
+
+/// Visits the entries of a plan in order, each once. Warns if another version has executed them.
+pub(crate) fn replay(
+    archive: &Archive,
+    plan: &Plan,
+    on_damage: OnDamage,
+    mut visit: impl FnMut(&[Entry], &Progress) -> Result<(), Failure>,
+) -> Result<(), Failure> {
+    const OWN: &str = env!("CARGO_PKG_VERSION");
+    let (mut chain, mut programs, mut skipped) = (Chain::new(plan), BTreeSet::new(), Vec::new());
+    // The first of the skipped segments that have entries after the chain's last one.
+    let culprit = |skipped: &mut Vec<(Index, ReadError)>, last: Index| {
+        let at = skipped.iter().position(|(index, _)| *index > last).expect("a plan has no holes");
+        Failure::from(skipped.remove(at).1)
+    };
+    archive.for_each_segment("replaying", &plan.segments, |object, read, progress| {
+        let (origin, segment) = match read {
+            Ok(read) => read,
+            Err(ReadError::Other(failure)) => return Err(failure),
+            Err(ReadError::Damaged(failure)) if on_damage == OnDamage::Fail => return Err(failure),
+            Err(error) => {
+                skipped.push((object.last.index, error));
+                return Ok(());
+            }
+        };
+        programs.insert(origin.program);
+        progress.note(time(object.last.unix_ms));
+        match chain.add(&segment) {
+            Ok(entries) => visit(entries, progress),
+            Err(ChainError::Hole(last)) => Err(culprit(&mut skipped, last)),
+            Err(error) => Err(archive.refuse(object, error)),
+        }
+    })?;
+    if !chain.is_complete() {
+        return Err(culprit(&mut skipped, chain.last().index));
+    }
+    for (_, error) in skipped {
+        if let ReadError::Damaged(failure) = error {
+            warn(format_args!("another archiver's copy was used: {failure}"));
+        }
+    }
     for program in programs.iter().filter(|program| *program != OWN) {
         warn(format_args!(
             "Pontoon {program} has executed log entries that version {OWN} replays: if a command was \
@@ -65,31 +178,13 @@ pub(crate) fn check_segments(archive: &Archive, segments: &[Object]) -> Result<(
     Ok(())
 }
 
-pub(crate) fn load_base(archive: &Archive, base: &Object, data: &Path) -> Result<Restoring, Failure> {
-    let progress = Progress::new("loading", Some(base.bytes), Unit::Bytes);
-    Restoring::load(archive.base(base, &progress)?, data, archive.group).map_err(|error| match error {
-        new_cluster::Error::Backup(error) => archive.refuse_base(base, error),
-        error => Failure::new(error),
-    })
+pub(crate) fn not_applied(error: StoreError) -> Failure {
+    Failure::new(format_args!("cannot replay the log: {error}"))
 }
 
-pub(crate) fn replay(archive: &Archive, plan: &Plan, restoring: &mut Restoring) -> Result<(), Failure> {
-    let progress = Progress::new("replaying", Some(bytes(&plan.segments)), Unit::Bytes);
-    let mut done = 0;
-    archive.for_each_segment(&plan.segments, |object, _, segment| {
-        plan.replay(&mut restoring.machine, &segment).map_err(|error| match error {
-            ReplayError::Foreign(_) => archive.refuse(object, error),
-            ReplayError::Store(_) => {
-                Failure::new(format_args!("cannot replay {}: {error}", archive.name(object)))
-            }
-        })?;
-        done += object.bytes;
-        progress.set(done);
-        progress.note(time(object.last.unix_ms));
-        Ok(())
+/// A folder in TMPDIR for a state that is only looked at.
+pub(crate) fn temporary_folder() -> Result<TempDir, Failure> {
+    tempfile::Builder::new().prefix("pontoon-replay").tempdir().map_err(|error| {
+        Failure::new(format_args!("cannot write to {}: {error}; set TMPDIR", env::temp_dir().display()))
     })
-}
-
-pub(crate) fn bytes(objects: &[Object]) -> u64 {
-    objects.iter().map(|object| object.bytes).sum()
 }

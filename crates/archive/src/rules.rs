@@ -2,19 +2,25 @@
 //! "Archive", describes the names and bytes.
 
 mod catalog;
+mod cost;
 mod cutter;
 mod object;
+mod refusal;
 mod replay;
 mod retention;
 mod segment;
+mod timelines;
 
 pub use self::{
-    catalog::{Catalog, Plan, Refusal, Target, Window},
+    catalog::{Catalog, Fit, Plan, Target, Window},
+    cost::ReplayCost,
     cutter::Cutter,
-    object::{Kind, Moment, Object, time},
-    replay::ReplayError,
+    object::{Kind, Moment, Object, Protection, Recipients, Timeline, time},
+    refusal::Refusal,
+    replay::{Chain, ChainError, apply},
     retention::Retention,
     segment::{Origin, Segment, SegmentError, Shard},
+    timelines::Timelines,
 };
 
 /// Entry point for fuzzers: parses any bytes as a segment and as the name of an object.
@@ -29,11 +35,11 @@ pub fn fuzz(data: &[u8]) {
         assert_eq!(segment.encode(&origin), data);
     }
     let Ok(names) = str::from_utf8(data) else { return };
-    let objects: Vec<_> = names.lines().filter_map(|name| Object::parse(name, 0)).collect();
+    let objects: Vec<_> = names.lines().filter_map(Object::parse).collect();
     assert!(objects.iter().all(|object| names.lines().any(|name| name == object.to_string())));
-    let catalog = Catalog::new(objects);
-    catalog.windows();
+    let timelines = Timelines::new(objects);
+    timelines.gaps();
     for target in [Target::Newest, Target::Until(1_000), Target::Before(pontoon_kv::Index(10))] {
-        let _ = catalog.plan(target).map_err(|refusal| refusal.to_string());
+        let _ = timelines.plan(target).map_err(|refusal| refusal.to_string());
     }
 }

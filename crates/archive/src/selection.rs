@@ -1,61 +1,70 @@
 //! The shards that a cluster had at one moment, for `pontoon restore`.
 //!
-//! A shard's archive begins with its first base, some time after its split. In between, its slots
-//! are in no archive. So each restored shard must end exactly where the next one with a base
-//! begins. If all pass that check, they have each slot once, even if they're restored on different
-//! machines.
+//! A shard's archive begins with its split, unless the archiver was too late for that, or objects
+//! are lost. So each restored shard must end exactly where the next one with a base begins. If all
+//! pass that check, they have each slot once, even if they're restored on different machines.
 
-use std::{ops::Range, path::Path};
+use std::{ops::Range, path::Path, time::Duration};
 
-use pontoon_cli_support::terminal::failure::Failure;
+use pontoon_cli_support::terminal::{
+    failure::Failure,
+    progress::{Progress, Unit},
+};
 use pontoon_kv::{Index, Members};
 use pontoon_resp::cluster::{ShardId, Slot};
 use pontoon_storage::new_cluster::Restoring;
 
 use crate::{
-    archive::{Archive, about},
-    args::{EntryName, TargetArgs},
+    archive::{Archive, Listing, find, no_shard, warn},
+    args::{TargetArgs, now_ms},
     restore,
-    rules::{Kind, Refusal, Target, time},
+    rules::{Fit, Kind, Moment, Plan, Refusal, Target, Timeline, time},
 };
 
 /// The archives of all shards, each with its target.
 pub struct Selection(Vec<Part>);
 
+/// The shards that one command restores.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Scope {
+    All,
+    /// The others may come from elsewhere, so a fault of their archives only causes a warning.
+    One,
+}
+
 struct Part {
     archive: Archive,
+    listing: Listing,
     target: Target,
+    /// The Unix time of the target in milliseconds, as far as the archive tells it.
+    target_ms: u64,
     /// Whether the shard is restored. If not, it has no base before the target.
     is_present: bool,
-    /// Unix time of the oldest base, in milliseconds. `u64::MAX`: there is none.
-    first_ms: u64,
 }
 
 impl Selection {
-    /// Lists the archives, unless there's only one.
+    /// Lists the archives.
     pub fn new(archives: Vec<Archive>, args: &TargetArgs) -> Result<Selection, Failure> {
-        let named =
-            args.before_entry.map(|entry| find(&archives, entry).map(|at| (at, entry.index))).transpose()?;
-        let is_alone = archives.len() == 1;
-        let common = match (named, args.until) {
-            (Some((at, index)), _) if !is_alone => Target::Until(time_before(&archives[at], index)?),
-            (_, Some(unix_ms)) => Target::Until(unix_ms),
-            _ => Target::Newest,
-        };
-        let part = |(at, archive): (usize, Archive)| {
-            let own = named.filter(|(named, _)| *named == at).map(|(_, index)| Target::Before(index));
-            let mut part = Part { archive, target: own.unwrap_or(common), is_present: true, first_ms: 0 };
-            if !is_alone {
-                let (catalog, _) = part.archive.catalog()?;
-                let is_too_early =
-                    matches!(catalog.plan(part.target), Err(Refusal::NoBase | Refusal::TooOld(_)));
-                part.is_present = at == 0 || own.is_some() || !is_too_early;
-                part.first_ms =
-                    catalog.objects(Kind::Base).first().map_or(u64::MAX, |base| base.last.unix_ms);
+        let mut parts: Vec<Option<Part>> = archives.iter().map(|_| None).collect();
+        let mut until_ms = args.until;
+        for entry in &args.before_entry {
+            let at = find(&archives, entry, "entry")?;
+            if parts[at].is_some() || args.until.is_some() && args.before_entry.len() == archives.len() {
+                return Err(Failure::new("give each shard only one moment: --until, or one --before-entry"));
             }
-            Ok(part)
-        };
-        archives.into_iter().enumerate().map(part).collect::<Result<_, _>>().map(Selection)
+            let part = Part::new(archives[at].clone(), Target::Before(Index(entry.number)))?;
+            until_ms.get_or_insert(part.target_ms);
+            parts[at] = Some(part);
+        }
+        let common = until_ms.map_or(Target::Newest, Target::Until);
+        let complete =
+            |(part, archive): (Option<Part>, _)| part.map_or_else(|| Part::new(archive, common), Ok);
+        let mut parts = parts.into_iter().zip(archives).map(complete).collect::<Result<Vec<_>, _>>()?;
+        for at in 1..parts.len() {
+            let lower = parts[..at].iter().rfind(|part| part.is_present).expect("shard 0 is present");
+            parts[at].is_present = parts[at].is_present && !lower.has_taken_back(&parts[at]);
+        }
+        Ok(Selection(parts))
     }
 
     /// The shards to restore, in the order of their slots.
@@ -65,14 +74,29 @@ impl Selection {
 
     /// Writes a shard's state into the unfinished folder `data`. Returns it with a sentence that
     /// names the moment.
-    pub fn load(&self, shard: ShardId, data: &Path) -> Result<(Restoring, String), Failure> {
+    pub fn load(&self, shard: ShardId, scope: Scope, data: &Path) -> Result<(Restoring, String), Failure> {
         let part = self.part(shard).ok_or_else(|| no_shard(&self.0[0].archive, shard))?;
-        let name = (self.0.len() > 1).then_some(shard);
-        let loaded = restore::load(&part.archive, part.target, data);
-        let (restoring, sentence) = loaded.map_err(|failure| Failure::new(about(name, failure)))?;
-        self.check_end(restoring.machine.members())
-            .map_err(|reason| part.archive.location.unusable(reason))?;
-        Ok((restoring, sentence))
+        let loaded = restore::load(&part.archive, &part.listing, part.target, data);
+        let (mut restoring, plan) = loaded.map_err(|failure| Failure::new(part.archive.about(failure)))?;
+        match (self.check_end(restoring.machine.members()), scope) {
+            (Ok(()), _) => {}
+            (Err(reason), Scope::One) => {
+                warn(format_args!("with the other shards of this archive, {reason}"))
+            }
+            (Err(reason), Scope::All) => {
+                return Err(part
+                    .archive
+                    .location
+                    .unusable(format_args!("{reason} (or restore one --shard)")));
+            }
+        }
+        let moment = Moment::of(&restoring.machine);
+        restoring.idle_ms = match plan.fit {
+            Fit::Exact => part.target_ms.saturating_sub(moment.unix_ms),
+            Fit::Skipped => 0,
+            Fit::AfterEnd => plan.end_ms.saturating_sub(moment.unix_ms),
+        };
+        Ok((restoring, part.report(&plan, moment)))
     }
 
     fn part(&self, shard: ShardId) -> Option<&Part> {
@@ -84,7 +108,9 @@ impl Selection {
         let own = members.slots.shard();
         let expected = Slot::new(members.slots.last.number() + 1).map(ShardId);
         let found = self.shards().into_iter().find(|shard| *shard > own);
-        let first_ms = |shard| self.part(shard).map_or(u64::MAX, |part| part.first_ms);
+        let first_ms = |shard| {
+            self.part(shard).and_then(|part| part.listing.oldest).map_or(u64::MAX, |base| base.last.unix_ms)
+        };
         // The times from the beginning of each shard until its first base.
         let origins = members.shards().map(|shard| (shard.id, shard.origin)).chain([(own, members.origin())]);
         let holes: Vec<(ShardId, Range<u64>)> = origins
@@ -119,6 +145,72 @@ impl Selection {
     }
 }
 
+impl Part {
+    fn new(archive: Archive, target: Target) -> Result<Part, Failure> {
+        let progress = Progress::new("listing", None, Unit::Share);
+        let listing = archive.list(target, |_| true)?;
+        drop(progress);
+        let plan = listing.timelines(|_| true).plan(target);
+        let is_too_early = matches!(plan, Err(Refusal::NoBase | Refusal::TooOld(_)));
+        let is_present = archive.shard.id == ShardId::default() || !is_too_early;
+        let target_ms = match (target, plan) {
+            (Target::Newest, _) => u64::MAX,
+            (Target::Until(unix_ms), _) => unix_ms,
+            (Target::Before(_), Ok(plan)) => time_after(&archive, &listing, &plan)?,
+            (Target::Before(_), Err(refusal)) => {
+                listing.damage(&archive).for_each(warn);
+                return Err(Failure::new(archive.about(archive.refusal(&refusal))));
+            }
+        };
+        Ok(Part { archive, listing, target, target_ms, is_present })
+    }
+
+    /// Whether this shard has the slots of another one again, after the end of that one's log. So
+    /// it is if all disks went back to before their split.
+    fn has_taken_back(&self, other: &Part) -> bool {
+        let plan = |part: &Part| part.listing.timelines(|_| true).plan(part.target);
+        let end_ms = match plan(other) {
+            Ok(plan) if plan.fit == Fit::AfterEnd => plan.end_ms,
+            Err(Refusal::Break { before: (_, last), .. }) => last.unix_ms,
+            _ => return false,
+        };
+        let Ok(Plan { base, .. }) = plan(self) else { return false };
+        if base.timeline == Timeline::FIRST || base.last.unix_ms <= end_ms {
+            return false;
+        }
+        let reader = self.archive.base(&base, &Progress::new("checking", None, Unit::Bytes));
+        reader.is_ok_and(|reader| {
+            reader.header().shard.is_none_or(|own| own.slots.contains(other.archive.shard.id.0))
+        })
+    }
+
+    /// Warns if a restored moment may not be the wanted one. Returns the sentence that names it.
+    fn report(&self, plan: &Plan, moment: Moment) -> String {
+        let warn = |text: String| warn(self.archive.about(text));
+        match plan.fit {
+            Fit::Exact => {}
+            Fit::Skipped => {
+                warn("the cluster's time has jumped over that moment: this is the state before".into())
+            }
+            Fit::AfterEnd => warn(format!("{}: later writes may be missing", describe_end(plan.end_ms))),
+        }
+        if self.listing.timelines(|_| true).are_several() {
+            warn(format!(
+                "the archive has several timelines, and this is timeline {}: `pontoon history` lists them, and \
+                 --timeline chooses another",
+                self.archive.qualify(plan.base.timeline)
+            ));
+        }
+        format!("restored the cluster {} as of {moment}", self.archive.shard.cluster)
+    }
+}
+
+/// Says when an archive ends, and how long ago that was.
+pub(crate) fn describe_end(end_ms: u64) -> String {
+    let age = Duration::from_secs(now_ms().saturating_sub(end_ms) / 1000);
+    format!("the archive ends at {}, {} ago", time(end_ms), humantime::format_duration(age))
+}
+
 /// Returns the last time before a hole and the first time after it that are in no other hole.
 fn nearest(mut hole: Range<u64>, holes: &[Range<u64>]) -> impl Iterator<Item = u64> + use<> {
     while let Some(earlier) = holes.iter().find(|other| hole.start > 0 && other.contains(&(hole.start - 1))) {
@@ -130,36 +222,25 @@ fn nearest(mut hole: Range<u64>, holes: &[Range<u64>]) -> impl Iterator<Item = u
     hole.start.checked_sub(1).into_iter().chain((hole.end < u64::MAX).then_some(hole.end))
 }
 
-/// Returns the place of the archive that has an entry.
-fn find(archives: &[Archive], entry: EntryName) -> Result<usize, Failure> {
-    match entry.shard {
-        None if archives.len() == 1 => Ok(0),
-        None => Err(archives[0].location.unusable(format_args!(
-            "it has several shards, so name the entry with its shard, as `pontoon history` does: SHARD:{}",
-            entry.index
-        ))),
-        Some(shard) => archives
-            .iter()
-            .position(|archive| archive.shard.id == shard)
-            .ok_or_else(|| no_shard(&archives[0], shard)),
-    }
-}
-
-fn no_shard(archive: &Archive, shard: ShardId) -> Failure {
-    archive.location.unusable(format_args!("it has no shard {shard}: `pontoon history` lists them"))
-}
-
-/// Returns the last Unix time before that of an entry. If the archive lacks the entry, returns the
-/// time of the last earlier one.
-fn time_before(archive: &Archive, index: Index) -> Result<u64, Failure> {
-    let (catalog, _) = archive.catalog()?;
-    let segments = catalog.objects(Kind::Log);
-    let earlier = segments.iter().chain(catalog.objects(Kind::Base)).map(|object| object.last);
-    let mut unix_ms = earlier.filter(|last| last.index < index).max().map_or(0, |last| last.unix_ms);
-    let holder = segments.iter().find(|segment| (segment.first.index..=segment.last.index).contains(&index));
-    archive.for_each_segment(holder.copied().as_slice(), |_, _, segment| {
-        if let Some(entry) = segment.entries().iter().find(|entry| entry.index == index) {
-            unix_ms = segment.moment(entry).unix_ms.saturating_sub(1);
+/// Returns the last Unix time before the entry that follows a plan. If that entry can't be read,
+/// returns the time of an earlier one.
+fn time_after(archive: &Archive, listing: &Listing, plan: &Plan) -> Result<u64, Failure> {
+    let (timelines, next) = (listing.timelines(|_| true), Index(plan.last.0 + 1));
+    let own = timelines.iter().filter(|(timeline, _)| *timeline == plan.base.timeline);
+    let segments = own.flat_map(|(_, catalog)| catalog.objects(Kind::Log)).copied();
+    let holders: Vec<_> =
+        segments.filter(|object| (object.first.index..=object.last.index).contains(&next)).collect();
+    let earlier = plan.segments.iter().map(|object| object.last).filter(|last| last.index < next);
+    let mut unix_ms = earlier.fold(plan.base.last, Moment::max).unix_ms;
+    archive.for_each_segment("searching", &holders, |_, read, _| {
+        match read {
+            Ok((_, segment)) => {
+                let at = (next.0 - segment.first().index.0) as usize;
+                // The entry itself may correct the time.
+                let offset_ms = if at == 0 { segment.previous() } else { segment.first() }.offset_ms;
+                unix_ms = segment.entries()[at].clock.0.saturating_sub_signed(offset_ms).saturating_sub(1);
+            }
+            Err(error) => warn(Failure::from(error)),
         }
         Ok(())
     })?;

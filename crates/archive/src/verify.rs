@@ -1,7 +1,7 @@
 //! `pontoon verify` of an archive: replays the log from each base to the next, and compares the
 //! states.
 
-use std::env;
+use std::time::Duration;
 
 use pontoon_cli_support::terminal::{failure::Failure, output::print_line};
 use pontoon_kv::{Findings, Index, state_hash};
@@ -9,10 +9,15 @@ use pontoon_resp::cluster::{SlotRange, check_coverage};
 use pontoon_storage::new_cluster::Restoring;
 
 use crate::{
-    archive::{Archive, about},
-    restore::{check_segments, load_base, replay},
-    rules::{Catalog, Kind, Object, Plan, Refusal, Window, time},
+    archive::{Archive, Listing},
+    args::now_ms,
+    restore::{OnDamage, load_base, not_applied, replay, temporary_folder},
+    rules::{Catalog, Kind, Object, Refusal, Target, Window, apply, time},
+    selection::describe_end,
 };
+
+/// The check of a shard begins at most this often, if retention deletes the objects under it.
+const ATTEMPTS_MAX: usize = 10;
 
 /// The last state of a window.
 struct State {
@@ -23,14 +28,18 @@ struct State {
 
 /// Checks all objects and replays the whole log of each shard, in TMPDIR. For each, returns the
 /// damage in its newest state, and a sentence that describes its archive.
-pub fn run(archives: &[Archive]) -> Result<Vec<(Findings, String)>, Failure> {
+///
+/// # Errors
+///
+/// An object is bad, moments are missing, or an archive ends more than `age_max` ago.
+pub fn run(archives: &[Archive], age_max: Duration) -> Result<Vec<(Findings, String)>, Failure> {
     let (mut ranges, mut reports) = (Vec::new(), Vec::new());
     for archive in archives {
-        let shard = (archives.len() > 1).then_some(archive.shard.id);
         let (State { findings, slots, .. }, text) =
-            check_shard(archive).map_err(|failure| Failure::new(about(shard, failure)))?;
+            check_shard(archive, age_max).map_err(|failure| Failure::new(archive.about(failure)))?;
         ranges.push(slots);
-        reports.push((findings, if shard.is_some() { format!("slots {slots}, {text}") } else { text }));
+        reports
+            .push((findings, if archive.label.is_some() { format!("slots {slots}, {text}") } else { text }));
     }
     check_coverage(ranges).map_err(|coverage| {
         Failure::new(format_args!(
@@ -40,30 +49,50 @@ pub fn run(archives: &[Archive]) -> Result<Vec<(Findings, String)>, Failure> {
     Ok(reports)
 }
 
-fn check_shard(archive: &Archive) -> Result<(State, String), Failure> {
-    let (catalog, strangers) = archive.catalog()?;
-    if let Some(name) = strangers.first() {
+fn check_shard(archive: &Archive, age_max: Duration) -> Result<(State, String), Failure> {
+    let mut attempts = 1;
+    loop {
+        let oldest_end_ms = now_ms().saturating_sub(age_max.as_millis() as u64);
+        let listing = archive.list(Target::BEGINNING, |_| true)?;
+        match check_listing(archive, &listing, oldest_end_ms) {
+            Err(_) if attempts < ATTEMPTS_MAX && archive.oldest()? != listing.oldest => attempts += 1,
+            result => return result,
+        }
+    }
+}
+
+fn check_listing(
+    archive: &Archive,
+    listing: &Listing,
+    oldest_end_ms: u64,
+) -> Result<(State, String), Failure> {
+    if let Some(name) = listing.strangers.first() {
         return Err(Failure::new(format_args!("no archiver writes an object such as {name}: move it away")));
     }
-    // These include the segments that a replay doesn't need.
-    check_segments(archive, catalog.objects(Kind::Log))?;
-    let windows = catalog.windows();
-    let mut newest = None;
-    for window in &windows {
-        newest = Some(replay_window(archive, &catalog, window)?);
+    listing.damage(archive).try_for_each(Err)?;
+    let (timelines, mut newest) = (listing.timelines(|_| true), None);
+    for (_, catalog) in timelines.iter().filter(|(_, catalog)| catalog.fork().is_none()) {
+        for window in catalog.windows() {
+            newest = Some((replay_window(archive, catalog, &window)?, window, catalog.end_ms()));
+        }
     }
-    let state = newest.ok_or_else(|| archive.location.unusable(Refusal::NoBase))?;
-    let hash = state.hash;
-    let gaps: Vec<String> = catalog.gaps().iter().map(ToString::to_string).collect();
+    let gaps: Vec<String> = timelines.gaps().iter().map(|gap| gap.describe(archive.label)).collect();
     if !gaps.is_empty() {
         return Err(Failure::new(format_args!(
-            "{}\nAll other moments of this shard are intact. Copy lost objects back, or wait until the \
-             archiver's --keep has deleted those before the gap",
+            "{}\nCopy lost objects back, verify one --timeline, or wait until the archiver's --keep has deleted \
+             the objects before that",
             gaps.join("\n")
         )));
     }
-    let Window { first, last } = windows[0];
-    let (cluster, end) = (archive.shard.cluster, time(catalog.end_ms().unwrap_or(last.unix_ms)));
+    let (state, Window { first, last }, end_ms) = newest.ok_or_else(|| archive.refusal(&Refusal::NoBase))?;
+    if end_ms < oldest_end_ms {
+        return Err(Failure::new(format_args!(
+            "all listed objects are good, but {}: check that the archiver runs, and that the store lists all \
+             objects. For the archive of a former cluster, raise --max-age",
+            describe_end(end_ms)
+        )));
+    }
+    let (cluster, end, hash) = (archive.shard.cluster, time(end_ms), state.hash);
     Ok((
         state,
         format!("archive of the cluster {cluster} from {first} to {end}, state {}:{hash:032x}", last.index),
@@ -71,18 +100,14 @@ fn check_shard(archive: &Archive) -> Result<(State, String), Failure> {
 }
 
 fn replay_window(archive: &Archive, catalog: &Catalog, window: &Window) -> Result<State, Failure> {
-    let folder = tempfile::Builder::new().prefix("pontoon-verify").tempdir().map_err(|error| {
-        Failure::new(format_args!("cannot write to {}: {error}; set TMPDIR", env::temp_dir().display()))
-    })?;
+    let folder = temporary_folder()?;
     let range = window.first.index..=window.last.index;
-    let mut state: Option<(Restoring, &Object)> = None;
-    for base in catalog.objects(Kind::Base).iter().filter(|base| range.contains(&base.last.index)) {
+    let mut bases = catalog.objects(Kind::Base).iter().filter(|base| range.contains(&base.last.index));
+    let mut earlier = bases.next().expect("a window begins with a base");
+    let mut restoring = load_base(archive, earlier, folder.path())?;
+    for base in bases {
         let expected = archive.check_base(base)?;
-        let replayed = match state.take() {
-            Some((restoring, earlier)) => advance(archive, catalog, restoring, earlier, base.last.index)?,
-            None => None,
-        };
-        let restoring = match replayed {
+        restoring = match advance(archive, catalog, restoring, earlier, base.last.index)? {
             Some((_, hash)) if hash != expected => {
                 return Err(Failure::new(format_args!(
                     "the replay of the log gives the state {hash:032x}, but the object {} has {expected:032x}: \
@@ -96,10 +121,9 @@ fn replay_window(archive: &Archive, catalog: &Catalog, window: &Window) -> Resul
             }
             None => load_base(archive, base, folder.path())?,
         };
-        state = Some((restoring, base));
+        earlier = base;
     }
-    let (restoring, base) = state.expect("a window begins with a base");
-    let end = advance(archive, catalog, restoring, base, window.last.index)?;
+    let end = advance(archive, catalog, restoring, earlier, window.last.index)?;
     let (restoring, hash) = end.expect("the log reaches the end of a window");
     Ok(State {
         findings: restoring.find_damage().map_err(Failure::new)?,
@@ -116,18 +140,10 @@ fn advance(
     base: &Object,
     last: Index,
 ) -> Result<Option<(Restoring, u128)>, Failure> {
-    let segments = catalog.chain(base.last.index).take_while(|segment| segment.first.index <= last);
-    let plan = Plan {
-        base: *base,
-        segments: segments.copied().collect(),
-        last,
-        until_ms: u64::MAX,
-        is_after_end: false,
-    };
-    replay(archive, &plan, &mut restoring)?;
-    if restoring.machine.applied().index < last {
-        return Ok(None);
-    }
+    let Ok(plan) = catalog.plan_from(base, last) else { return Ok(None) };
+    replay(archive, &plan, OnDamage::Fail, |entries, _| {
+        apply(&mut restoring.machine, entries).map_err(not_applied)
+    })?;
     let hash = state_hash(restoring.machine.store()).map_err(Failure::new)?;
     Ok(Some((restoring, hash)))
 }

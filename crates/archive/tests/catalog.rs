@@ -1,24 +1,26 @@
 //! The moments that a list of objects can restore, and those that retention keeps.
 
-use pontoon_archive::rules::{Catalog, Kind, Moment, Object, Refusal, Retention, Target};
+use pontoon_archive::rules::{
+    Catalog, Fit, Kind, Moment, Object, Refusal, Retention, Target, Timeline, Timelines,
+};
 use pontoon_kv::{ClusterTime, Index};
 
 /// Entry N has the time 10 × N.
 fn moment(index: u64) -> Moment {
-    Moment { index: Index(index), unix_ms: 10 * index, offset_ms: 0 }
+    Moment { index: Index(index), unix_ms: 10 * index, ..Moment::default() }
 }
 
 fn base(index: u64) -> Object {
-    Object::empty(Kind::Base, moment(index), moment(index))
+    Object::empty(Kind::Base, Timeline::FIRST, moment(index), moment(index))
 }
 
 fn log(first: u64, last: u64) -> Object {
-    Object::empty(Kind::Log, moment(first), moment(last))
+    Object::empty(Kind::Log, Timeline::FIRST, moment(first), moment(last))
 }
 
 fn end(index: u64, unix_ms: u64) -> Object {
     let moment = Moment { unix_ms, ..moment(index) };
-    Object::empty(Kind::End, moment, moment)
+    Object::empty(Kind::End, Timeline::FIRST, moment, moment)
 }
 
 /// Entries 21 to 29 are missing. Two archivers have stored entries 8 to 12.
@@ -33,7 +35,10 @@ fn a_plan_has_the_newest_base_before_its_target() {
     let plan = |target| catalog.plan(target).map(|plan| (plan.base, plan.segments));
     assert_eq!(plan(Target::Newest), Ok((base(31), vec![log(30, 33), log(34, 40)])));
     assert_eq!(plan(Target::Before(Index(15))), Ok((base(14), vec![])));
-    assert_eq!(plan(Target::Before(Index(12))), Ok((base(5), vec![log(3, 7), log(8, 9), log(8, 12)])));
+    assert_eq!(
+        plan(Target::Before(Index(12))),
+        Ok((base(5), vec![log(3, 7), log(8, 9), log(8, 12), log(10, 15)]))
+    );
     assert_eq!(plan(Target::Until(175)), Ok((base(14), vec![log(10, 15), log(16, 20)])));
 }
 
@@ -60,7 +65,7 @@ fn a_refusal_names_the_nearest_moments_that_work() {
     let catalog = Catalog::new(with_gap());
     let refusal = |target| catalog.plan(target).unwrap_err().to_string();
     let gap = refusal(Target::Until(250));
-    for part in ["entries 21 to 29", &log(30, 33).to_string(), "--before-entry 21 (", "--before-entry 32 ("] {
+    for part in ["entries 21 to 29", "--before-entry 21 (", "--before-entry 32 ("] {
         assert!(gap.contains(part), "{gap}");
     }
     assert!(refusal(Target::Until(49)).ends_with("--before-entry 6 (1970-01-01T00:00:00.050Z)"));
@@ -70,7 +75,7 @@ fn a_refusal_names_the_nearest_moments_that_work() {
 #[test]
 fn only_a_moment_after_the_end_gets_a_warning() {
     let catalog = Catalog::new([base(5), log(6, 9), end(7, 75), end(9, 500)]);
-    let warns = |target| catalog.plan(target).unwrap().is_after_end;
+    let warns = |target| catalog.plan(target).unwrap().fit == Fit::AfterEnd;
     assert_eq!([500, 501].map(|unix_ms| warns(Target::Until(unix_ms))), [false, true]);
     assert_eq!([10, 11].map(|index| warns(Target::Before(Index(index)))), [false, true]);
 }
@@ -92,17 +97,22 @@ fn no_time_is_restored_without_a_missing_last_write() {
 #[test]
 fn the_end_of_any_archiver_counts_until_a_clock_reset() {
     // The second archiver has also stored two reports, and has stopped.
-    assert_eq!(Catalog::new([base(5), log(6, 7), log(6, 9), end(7, 900)]).end_ms(), Some(900));
-    let reset = Moment { index: Index(8), unix_ms: 40, offset_ms: 870 };
-    let catalog = Catalog::new([base(5), log(6, 7), end(7, 900), Object::empty(Kind::Log, reset, reset)]);
-    assert_eq!(catalog.end_ms(), Some(40));
+    assert_eq!(Catalog::new([base(5), log(6, 7), log(6, 9), end(7, 900)]).end_ms(), 900);
+    let reset = Moment { unix_ms: 40, offset_ms: 870, ..moment(8) };
+    let catalog = Catalog::new([
+        base(5),
+        log(6, 7),
+        end(7, 900),
+        Object::empty(Kind::Log, Timeline::FIRST, reset, reset),
+    ]);
+    assert_eq!(catalog.end_ms(), 40);
 }
 
 #[test]
 fn a_listing_that_misses_new_segments_shows_no_gap() {
     let list = |listings: [Vec<Object>; 2]| {
         let mut listings = listings.into_iter();
-        Catalog::list(|| listings.next().ok_or("a third listing")).unwrap()
+        Catalog::new(Timelines::list(|| listings.next().ok_or("a third listing")).unwrap())
     };
     let segments =
         |indexes: &[u64]| indexes.iter().map(|index| log(*index, *index)).chain([base(5)]).collect();
@@ -113,10 +123,11 @@ fn a_listing_that_misses_new_segments_shows_no_gap() {
 
 #[test]
 fn a_time_that_has_occurred_twice_is_refused() {
-    let reset = |index: u64| Moment { index: Index(index), unix_ms: 10 * index - 50, offset_ms: 50 };
-    let catalog = Catalog::new([base(5), log(6, 20), Object::empty(Kind::Log, reset(21), reset(40))]);
+    let reset = |index: u64| Moment { unix_ms: 10 * index - 50, offset_ms: 50, ..moment(index) };
+    let catalog =
+        Catalog::new([base(5), log(6, 20), Object::empty(Kind::Log, Timeline::FIRST, reset(21), reset(40))]);
     let is_ambiguous = |unix_ms| matches!(catalog.plan(Target::Until(unix_ms)), Err(Refusal::Ambiguous(_)));
-    assert_eq!([159, 160, 199, 200].map(is_ambiguous), [false, true, true, false]);
+    assert_eq!([159, 160, 209, 210].map(is_ambiguous), [false, true, true, false]);
 }
 
 #[test]
@@ -124,14 +135,14 @@ fn retention_keeps_each_moment_that_is_promised() {
     let (all, now) = (with_gap(), 400);
     let before = Catalog::new(all.clone());
     for keep_ms in 0..=now {
-        let retention = Retention::new(before.objects(Kind::Base), keep_ms, ClusterTime(now), now);
+        let retention = Retention::new(before.objects(Kind::Base), keep_ms, 100, ClusterTime(now), now);
         let kept = all.iter().filter(|object| !retention.is_some_and(|retention| retention.deletes(object)));
         let after = Catalog::new(kept.copied());
         for target in (now - keep_ms..=now).map(Target::Until) {
             assert_eq!(after.plan(target).ok(), before.plan(target).ok(), "{target:?} with {keep_ms} ms");
         }
     }
-    let retention = Retention::new(before.objects(Kind::Base), 260, ClusterTime(now), now).unwrap();
+    let retention = Retention::new(before.objects(Kind::Base), 260, 100, ClusterTime(now), now).unwrap();
     let deleted: Vec<_> = all.into_iter().filter(|object| retention.deletes(object)).collect();
     assert_eq!(deleted, [base(5), log(3, 7), log(8, 12), log(8, 9)]);
 }
@@ -139,6 +150,67 @@ fn retention_keeps_each_moment_that_is_promised() {
 #[test]
 fn one_wrong_clock_deletes_nothing() {
     let bases = [base(5), base(14)];
-    assert_eq!(Retention::new(&bases, 100, ClusterTime(1_000_000), 140), None);
-    assert_eq!(Retention::new(&bases, 100, ClusterTime(140), 1_000_000), None);
+    assert_eq!(Retention::new(&bases, 100, u64::MAX, ClusterTime(1_000_000), 140), None);
+    assert_eq!(Retention::new(&bases, 100, u64::MAX, ClusterTime(140), 1_000_000), None);
+}
+
+#[test]
+fn a_jump_of_both_clocks_deletes_no_promised_moment() {
+    let mut bases = [10, 20, 30, 40].map(base).to_vec();
+    let oldest = |bases: &[Object], now| Retention::new(bases, 200, 100, ClusterTime(now), now).unwrap().base;
+    assert_eq!([oldest(&bases, 450), oldest(&bases, 1_000_000)], [base(20); 2]);
+    bases.extend([100_000, 100_010].map(base));
+    assert_eq!(oldest(&bases, 1_000_150), base(30));
+}
+
+#[test]
+fn a_time_that_was_jumped_over_has_not_occurred() {
+    const DAY_MS: i64 = 86_400_000;
+    let shifted = |object: Object, ahead_ms: i64, offset_ms| {
+        let shift =
+            |moment: Moment| Moment { unix_ms: moment.unix_ms + ahead_ms as u64, offset_ms, ..moment };
+        Object { first: shift(object.first), last: shift(object.last), ..object }
+    };
+    // A running leader changes the offset. After a boot, the cluster clock itself jumps.
+    for (wrong_offset_ms, reset_offset_ms) in [(-DAY_MS, 0), (0, DAY_MS)] {
+        let (wrong, reset) =
+            (shifted(log(11, 20), DAY_MS, wrong_offset_ms), shifted(log(21, 30), 0, reset_offset_ms));
+        let catalog = Catalog::new([base(5), log(6, 10), wrong, reset]);
+        let plan = |unix_ms| catalog.plan(Target::Until(unix_ms)).map(|plan| (plan.certain.0, plan.fit));
+        assert_eq!(plan(250), Ok((21, Fit::Exact)));
+        assert_eq!(plan(DAY_MS as u64 + 150), Ok((11, Fit::Exact)));
+        assert_eq!(plan(150), Ok((10, if wrong_offset_ms == 0 { Fit::Exact } else { Fit::Skipped })));
+        assert_eq!(plan(301), Ok((30, Fit::AfterEnd)));
+    }
+}
+
+/// The object of a second history, whose entries came this much later.
+fn forked(object: Object, timeline: u32, later_ms: u64) -> Object {
+    let shift = |moment: Moment| Moment { unix_ms: moment.unix_ms + later_ms, ..moment };
+    Object { timeline: Timeline(timeline), first: shift(object.first), last: shift(object.last), ..object }
+}
+
+#[test]
+fn no_plan_guesses_between_timelines() {
+    let plan = |later_ms, target| {
+        let objects = [base(5), log(6, 20), forked(base(10), 2, later_ms), forked(log(11, 15), 2, later_ms)];
+        Timelines::new(objects).plan(target).map(|plan| plan.base.timeline.0)
+    };
+    let targets = [Target::Newest, Target::Until(1_120), Target::Until(120), Target::Before(Index(19))];
+    assert_eq!(targets.map(|target| plan(1_000, target)), [2, 2, 1, 1].map(Ok));
+    assert!(matches!(plan(1_000, Target::Until(500)), Err(Refusal::Break { .. })));
+    for (later_ms, target) in
+        [(1_000, Target::Before(Index(12))), (1, Target::Until(120)), (1, Target::Newest)]
+    {
+        assert!(matches!(plan(later_ms, target), Err(Refusal::Timelines(_))), "{target:?}");
+    }
+    let without_base = Timelines::new([base(5), log(6, 20), forked(log(11, 15), 2, 1_000)]);
+    assert!(matches!(without_base.plan(Target::Newest), Err(Refusal::Break { after: None, .. })));
+}
+
+#[test]
+fn names_show_two_histories_in_one_timeline() {
+    let catalog = Catalog::new([base(5), log(6, 10), log(11, 20), forked(log(11, 15), 1, 3)]);
+    assert_eq!(catalog.plan(Target::Newest), Err(Refusal::Forked(Index(11))));
+    assert!(catalog.plan(Target::Before(Index(11))).is_ok());
 }

@@ -1,13 +1,13 @@
 //! The fuzz target of this crate, with random mutations of valid input.
 
-use pontoon_archive::rules::{Cutter, Kind, Moment, Object, Origin, Shard, fuzz};
+use pontoon_archive::rules::{Cutter, Kind, Moment, Object, Origin, Shard, Timeline, fuzz};
 use pontoon_fuzz_support::Target;
 use pontoon_kv::{ClusterId, ClusterTime, Entry, Index, Term};
 use pontoon_resp::cluster::ShardId;
 
 #[test]
 fn segments_and_names() {
-    let moment = |index| Moment::new(Index(index), ClusterTime(100 * index), -7);
+    let moment = |index| Moment::new(Index(index), Term(2), ClusterTime(100 * index), -7);
     let mut cutter = Cutter::new(moment(3), usize::MAX);
     for index in 4..7 {
         let entry =
@@ -23,8 +23,9 @@ fn segments_and_names() {
         (Kind::Base, 17, 17),
         (Kind::End, 20, 20),
     ];
-    let names =
-        objects.map(|(kind, first, last)| Object::empty(kind, moment(first), moment(last)).to_string());
+    let names = objects.map(|(kind, first, last)| {
+        Object::empty(kind, Timeline::FIRST, moment(first), moment(last)).to_string()
+    });
     Target { name: "archive", check: fuzz, held_bytes_max: 64 << 10 }
         .run(&[segment, names.join("\n").into()]);
 }

@@ -2,10 +2,13 @@
 
 use pontoon_archive::{
     compression::{compress, decompress},
-    rules::{Cutter, Moment},
+    rules::{
+        Catalog, Chain, ChainError, Cutter, Kind, Moment, Object, ReplayCost, Segment, Target, Timeline,
+    },
 };
 use pontoon_kv::{
-    ArchiveRecord, CallId, Change, ClockState, ClusterTime, Entry, Index, NodeId, Proposal, Proposals, Term,
+    ArchiveRecord, CallId, Change, ClockState, ClusterTime, Entry, Index, NodeId, Proposal, Proposals,
+    Proposer, Term,
 };
 
 fn entry(index: u64, changes: &[Change]) -> Entry {
@@ -23,7 +26,7 @@ fn reports_of_archivers_alone_need_no_segment() {
     assert_eq!((cutter.push(entry(1, &[report(), report()])), cutter.has_writes()), (None, false));
     assert_eq!((cutter.push(entry(2, &[report(), Change::ResetClock])), cutter.has_writes()), (None, true));
     assert_eq!(cutter.cut().unwrap().entries().len(), 2);
-    assert_eq!((cutter.cut(), cutter.has_writes(), cutter.last_cut()), (None, false, Index(2)));
+    assert_eq!((cutter.cut(), cutter.has_writes(), cutter.last_cut().index), (None, false, Index(2)));
 }
 
 #[test]
@@ -32,12 +35,15 @@ fn a_correction_of_the_time_begins_a_segment() {
     assert_eq!(cutter.push(entry(1, &[Change::ResetClock])), None);
     let correction = Change::SetClock(ClockState { offset_ms: 1_500, ..ClockState::default() });
     assert_eq!(cutter.push(entry(2, &[correction])).unwrap().last().unix_ms, 1_000);
-    assert_eq!(cutter.cut().unwrap().first(), Moment { index: Index(2), unix_ms: 500, offset_ms: 1_500 });
+    assert_eq!(
+        cutter.cut().unwrap().first(),
+        Moment { index: Index(2), term: Term(1), unix_ms: 500, offset_ms: 1_500 }
+    );
 }
 
 #[test]
 fn an_earlier_stamp_gets_the_time_of_the_state_machine() {
-    let mut cutter = Cutter::new(Moment::new(Index(1), ClusterTime(2_500), 0), usize::MAX);
+    let mut cutter = Cutter::new(Moment::new(Index(1), Term(1), ClusterTime(2_500), 0), usize::MAX);
     assert_eq!(cutter.push(entry(2, &[Change::ResetClock])), None);
     assert_eq!(cutter.cut().unwrap().last().unix_ms, 2_500);
 }
@@ -58,4 +64,50 @@ fn only_one_whole_frame_is_decompressed() {
     for other in [&frame[..0], &frame[..frame.len() - 1], &[&frame[..], b"x"].concat(), &bytes] {
         assert!(decompress(other).is_err(), "{} bytes", other.len());
     }
+}
+
+/// The entries `first` to `last` of a history whose times differ from `fork` on.
+fn segment(first: u64, last: u64, fork: u64) -> Segment {
+    let clock = |index| ClusterTime(1_000 * index + u64::from(index >= fork));
+    let mut cutter = Cutter::new(Moment::new(Index(first - 1), Term(1), clock(first - 1), 0), usize::MAX);
+    for index in first..=last {
+        assert_eq!(cutter.push(Entry { clock: clock(index), ..entry(index, &[Change::ResetClock]) }), None);
+    }
+    cutter.cut().unwrap()
+}
+
+#[test]
+fn a_replay_joins_no_two_histories() {
+    let all = segment(3, 9, 99);
+    let objects = [(Kind::Base, all.previous(), all.previous()), (Kind::Log, all.first(), all.last())];
+    let catalog =
+        Catalog::new(objects.map(|(kind, first, last)| Object::empty(kind, Timeline::FIRST, first, last)));
+    let plan = catalog.plan(Target::Newest).unwrap();
+    let add = |second: Segment| {
+        let mut chain = Chain::new(&plan);
+        chain.add(&segment(2, 6, 99)).unwrap();
+        chain.add(&second).map(<[Entry]>::len)
+    };
+    assert_eq!([add(segment(7, 9, 99)), add(segment(4, 9, 99))], [Ok(3), Ok(3)]);
+    assert_eq!(add(segment(7, 9, 5)), Err(ChainError::Foreign(Index(6))));
+    assert_eq!(add(segment(4, 5, 5)), Err(ChainError::Foreign(Index(5))));
+    assert_eq!(add(segment(8, 9, 99)), Err(ChainError::Hole(Index(6))));
+    assert_eq!(Chain::new(&plan).add(&segment(3, 9, 2)), Err(ChainError::Foreign(Index(2))));
+}
+
+#[test]
+fn many_requests_and_slow_ones_cost_more_than_their_bytes() {
+    let estimate_ms = |requests: usize, steps: u64| {
+        let mut cutter = Cutter::new(Moment::default(), usize::MAX);
+        for index in 1..=20 {
+            let entry = entry(index, &vec![Change::ResetClock; requests]);
+            let proposer = Proposer { slow_steps: index * steps, disks_full: false };
+            let data =
+                Proposals::encode_with_proposer(Some(proposer), &Proposals::decode(entry.data).unwrap());
+            assert_eq!(cutter.push(Entry { data, ..entry }), None);
+        }
+        ReplayCost::default().estimate_ms(&cutter.cut().unwrap())
+    };
+    assert_eq!(estimate_ms(1, 0), 1);
+    assert!(estimate_ms(10_000, 0) >= 2_000 && estimate_ms(1, 100_000) >= 2_000);
 }

@@ -115,7 +115,7 @@ fn data_of_all_known_feature_levels_is_readable() {
         run("tar", &["-xzf", sample(level).to_str().unwrap()], folder.path());
         let pontoon = env!("CARGO_BIN_EXE_pontoon");
         for name in ["data", "backup", "archive"] {
-            run(pontoon, &["verify", name], folder.path());
+            run(pontoon, &["verify", name, "--max-age", "36500d"], folder.path());
         }
         run(pontoon, &["restore", "archive", "--data", "replayed"], folder.path());
         for (data, last) in [("data", "entry"), ("replayed", "archived")] {

@@ -315,14 +315,19 @@ fn an_archive_restores_only_moments_with_all_slots() {
     let history = |flags: &[&str]| run(&[&["history", name(&archive)], flags].concat());
     wait_until("the first base", || history(&[]).code == 0);
     fill(&cluster, "before");
-    // The archiver notices the new shard late, so the moments in between lack its slots.
+    // The archiver notices the new shard late, so the moments in between need its parent's state.
     archiver.signal(Signal::SIGSTOP);
     cluster.split(1, 8192, &[2]);
     fill(&cluster, "between");
+    cluster.run_at(1, &["wait"]).expect(0, &[]);
     cluster.connect(1).ask("DEL b");
+    cluster.run_at(1, &["wait"]).expect(0, &[]);
     fill(&cluster, "after");
     archiver.signal(Signal::SIGCONT);
-    wait_until("the new shard's base", || history(&[]).stdout.contains("Shard 8192 of the cluster"));
+    wait_until("the new shard", || history(&[]).stdout.contains("Shard 8192 of the cluster"));
+    let bases = archive.join(&cluster.raft_info(1).unwrap()["raft_cluster_id"]).join("8192/base");
+    let bases = || crate::support::files(&bases, "");
+    wait_until("its own base", || bases().iter().filter(|base| base.extension().is_none()).count() == 2);
     fill(&cluster, "wanted");
     cluster.run_at(1, &["wait"]).expect(0, &[]);
     cluster.connect(2).ask("FLUSHALL");
@@ -342,6 +347,14 @@ fn an_archive_restores_only_moments_with_all_slots() {
     restore("undone", &["--before-entry", &flushes[1]]).expect(0, &[]);
     assert_restored(&cluster.path("undone"), &[0, 8192], "wanted");
 
+    restore("each", &["--before-entry", &flushes.join(",")]).expect(0, &[]);
+    assert_restored(&cluster.path("each"), &[0, 8192], "wanted");
+    restore("between", &["--before-entry", &entries("del")[0]]).expect(0, &[]);
+    assert_restored(&cluster.path("between"), &[0, 8192], "between");
+
+    std::fs::remove_file(&bases()[0]).unwrap();
+    restore("alone", &["--before-entry", &entries("del")[0], "--shard", "0"])
+        .expect(0, &["would be missing"]);
     let refused = restore("hole", &["--before-entry", &entries("del")[0]]);
     refused.expect(1, &["the slots of shard 8192 would be missing"]);
     restore("earlier", &["--until", &word_after(&refused, "work: --until")])

@@ -18,8 +18,8 @@ use std::{
 use bytes::Bytes;
 use parking_lot::Mutex;
 use pontoon_kv::{
-    Applied, CallId, Change, ClockMode, ClockState, ClusterId, Entry, Findings, FolderId, GroupId, Index,
-    Levels, Machine, NodeId, Proposal, Proposals, StoreError,
+    Applied, CallId, Change, ClockMode, ClockState, ClusterId, ClusterTime, Entry, Findings, FolderId,
+    GroupId, Index, Levels, Machine, NodeId, Proposal, Proposals, StoreError,
 };
 use pontoon_replica::{HardState, Persist};
 use pontoon_resp::cluster::SlotRange;
@@ -102,6 +102,8 @@ pub struct Restoring {
     pub id: Option<ClusterId>,
     /// The slots that the shard owns today, if it has split since. `None`: those of the state.
     pub slots: Option<SlotRange>,
+    /// The time from the last entry until the restored moment, in milliseconds.
+    pub idle_ms: u64,
     /// The Unix time of the last entry in milliseconds, if the clock was set since.
     true_unix_ms: Option<u64>,
     new: NewCluster,
@@ -129,11 +131,11 @@ impl Restoring {
         })?;
         let machine = Machine::open(store, Applied::default()).map_err(blame_backup)?;
         let cluster = backup.header().cluster.clone();
-        Ok(Restoring { machine, id: None, slots: None, true_unix_ms: None, new, cluster })
+        Ok(Restoring { machine, id: None, slots: None, idle_ms: 0, true_unix_ms: None, new, cluster })
     }
 
-    /// Makes the time of the last entry equal to `unix_ms`, so that each key has as long to live
-    /// from then on as it had at that entry.
+    /// Makes the restored moment equal to `unix_ms`, so that each key has as long to live
+    /// from then on as it had at that moment.
     ///
     /// # Errors
     ///
@@ -141,6 +143,7 @@ impl Restoring {
     pub fn keep_lifetimes(&mut self, unix_ms: u64) -> Result<(), Error> {
         self.true_unix_ms = Some(last_unix_ms(&self.machine)?);
         let Applied { index, term, clock, .. } = *self.machine.applied();
+        let clock = ClusterTime(clock.0.saturating_add(self.idle_ms));
         let state =
             ClockState { offset_ms: clock.0.wrapping_sub(unix_ms).cast_signed(), mode: ClockMode::Synced };
         let call = CallId { node: NodeId(0), nonce: 0 };

@@ -23,8 +23,9 @@ spec:
       {{- end }}
       containers:
         - name: archive
-          args: [archive, {{ .Values.archive.url | quote }}, --keep, {{ .Values.archive.keep | quote }}, --spool, /spool]
+          args: [archive, {{ .Values.archive.url | quote }}, --keep, {{ .Values.archive.keep | quote }}]
           {{- include "pontoon.container" . | nindent 10 }}
+            - { name: TMPDIR, value: /spool }
             {{- if .Values.tls.existingSecret }}
             - { name: PONTOON_CA_CERT_FILE, value: /secrets/ca.crt }
             {{- end }}

@@ -299,10 +299,10 @@ def lists(name):
 def await_archive():
     """Waits until the archive has all writes so far. Returns the cluster's id."""
     (cluster_id,) = set(re.findall(r"cluster id (\w+)", attempt(*pontoon(), "status").stdout))
-    for key in keys("last"):
-        run(*pontoon(), "put", key, "write", TIMEOUT)
+    # A write before the first base is in no log.
+    write = lambda: [run(*pontoon(), "put", key, "write", TIMEOUT) for key in keys("last")]
     history = [sys.argv[1], "history", ARCHIVE, "--cluster-id", cluster_id, "--key", "last:*"]
-    wait_for("the archive", lambda: set(keys("last")) <= set(attempt(*history).stdout.split('"')))
+    wait_for("the archive", lambda: write() and set(keys("last")) <= set(attempt(*history).stdout.split('"')))
     return cluster_id
 
 

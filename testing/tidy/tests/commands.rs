@@ -24,6 +24,7 @@ const PLACES: [(&str, &[&str]); 4] = [
         "They send commands, or name them in replies and checks of rights",
         &[
             "archive/src/archiver",
+            "archive/src/history/",
             "cli/",
             "cli-support/",
             "connection/src/pubsub.rs",

@@ -10,14 +10,18 @@ use pontoon_cli_support::{
     remote::info::ask_all,
     terminal::failure::Failure,
 };
+use pontoon_kv::Index;
 use pontoon_storage::backup::{self, BackupReader};
 use tracing::{error, info, warn};
 
-use super::{POLL_INTERVAL, Shared, Warnings, resume};
+use super::{
+    POLL_INTERVAL, Shared, Warnings,
+    survey::{Condition, Survey},
+};
 use crate::{
-    archive::{identify, is_damage},
+    archive::{ReadError, identify},
     args::now_ms,
-    rules::{Kind, Object, Retention},
+    rules::{Kind, Object, Retention, Timeline},
     store::Scratch,
 };
 
@@ -29,7 +33,7 @@ const FAILURE_PAUSE_MAX: Duration = Duration::from_secs(300);
 /// Lost and old objects are looked for four times within `--keep` and `--base-interval`, but within
 /// these bounds.
 const UPKEEP_INTERVAL_MIN: Duration = Duration::from_secs(1);
-const UPKEEP_INTERVAL_MAX: Duration = Duration::from_secs(3600);
+const UPKEEP_INTERVAL_MAX: Duration = Duration::from_secs(600);
 
 pub(super) fn run(shared: &Shared) {
     let (mut base_warnings, mut upkeep_warnings) =
@@ -39,7 +43,9 @@ pub(super) fn run(shared: &Shared) {
     let (mut failure_pause, mut last_upkeep, mut retained) = (FAILURE_PAUSE, Instant::now(), None);
     while shared.pause(POLL_INTERVAL) {
         let is_due = shared.progress.lock().wants_base(shared.base_interval.as_millis() as u64);
-        match is_due.then(|| make_base(shared)) {
+        let made = is_due.then(|| make_base(shared));
+        shared.progress.lock().witness.watch(None);
+        match made {
             None => {}
             Some(Ok(())) => {
                 base_warnings.on_success();
@@ -53,7 +59,7 @@ pub(super) fn run(shared: &Shared) {
         }
         if last_upkeep.elapsed() >= upkeep_interval {
             last_upkeep = Instant::now();
-            match find_lost(shared).and_then(|()| delete_old(shared, &mut retained)) {
+            match keep_up(shared, &mut retained) {
                 Ok(()) => upkeep_warnings.on_success(),
                 Err(failure) => upkeep_warnings.on_failure(failure),
             }
@@ -62,33 +68,48 @@ pub(super) fn run(shared: &Shared) {
 }
 
 fn make_base(shared: &Shared) -> Result<(), Failure> {
+    let Some((timeline, _)) = shared.progress.lock().stored() else { return Ok(()) };
+    shared.progress.lock().witness.watch(Some(Index(0)..=Index(u64::MAX)));
     let spool = format!("--spool {}", shared.spool.display());
     let plain =
         Scratch::new(&shared.spool).map_err(|error| Failure::new(format_args!("{spool}: {error}")))?;
     let mut incoming =
         Incoming::begin(ask_all(shared.servers(), &shared.access), &shared.access, Freshness::Current)?;
+    let entry = Index(incoming.entry.parse().map_err(Failure::new)?);
+    shared.progress.lock().witness.watch(Some(entry..=entry));
     incoming.copy_to(&mut BufWriter::new(&plain.0), &spool)?;
-    let (base, file) = verify_and_prepare(shared, plain).map_err(|error| {
+    let (base, file) = verify_and_prepare(shared, timeline, plain).map_err(|error| {
         Failure::new(format_args!("cannot use the backup from {}: {error}", incoming.server))
     })?;
 
     // If the base came first, a kill would leave a gap before it.
-    shared.progress.lock().awaited = base.last.index;
-    while shared.progress.lock().stored().is_none_or(|stored| stored.index < base.last.index) {
+    while shared.progress.lock().stored() < Some(base.position()) {
         if !shared.pause(POLL_INTERVAL) {
             return Ok(());
         }
     }
-    if shared.store(&base, &file).is_some() {
-        shared.progress.lock().on_base(base);
-        incoming.confirm();
-        info!(entry = base.last.index.0, bytes = base.bytes, "base stored");
+    if !shared.progress.lock().witness.has_seen(&base) {
+        return Err(Failure::new(format_args!("the log of timeline {timeline} lacks {}", base.last)));
     }
+    if shared.store(&base, &file).is_none() {
+        return Ok(());
+    }
+    let stored = shared.progress.lock().stored();
+    if !check(shared, stored)? {
+        return Err(Failure::new("it's stored, but a restore wouldn't find it and its log"));
+    }
+    incoming.confirm();
+    info!(entry = base.last.index.0, bytes = base.bytes, "base stored");
+    shared.progress.lock().on_base(base);
     Ok(())
 }
 
 /// Verifies a backup while it can still be read: the archiver has no private key.
-fn verify_and_prepare(shared: &Shared, plain: Scratch) -> Result<(Object, Scratch), backup::Error> {
+fn verify_and_prepare(
+    shared: &Shared,
+    timeline: Timeline,
+    plain: Scratch,
+) -> Result<(Object, Scratch), backup::Error> {
     let group = shared.archive.group;
     let damaged_keys = backup::verify(&plain.0, group, &|_| ())?.findings.keys.len();
     if damaged_keys > 0 {
@@ -96,20 +117,31 @@ fn verify_and_prepare(shared: &Shared, plain: Scratch) -> Result<(Object, Scratc
     }
     let open = || (&plain.0).rewind().map(|()| BufReader::new(&plain.0));
     let (_, moment) = identify(&mut BackupReader::new(open()?, group)?)?;
-    Ok(shared.prepare(Object::empty(Kind::Base, moment, moment), open()?)?)
+    Ok(shared.prepare(Object::empty(Kind::Base, timeline, moment, moment), open()?)?)
 }
 
-/// Checks that the newest base and its log are still there. Otherwise, nothing that is stored from
-/// now on could be restored.
-fn find_lost(shared: &Shared) -> Result<(), Failure> {
+fn keep_up(shared: &Shared, retained: &mut Option<Retention>) -> Result<(), Failure> {
     let promised = shared.progress.lock().promised();
-    let found = resume(&shared.archive)?.promised();
-    if found < promised {
-        let after = found.map(|index| index.0);
-        error!(after, "objects are missing: find out what has deleted them. Making a new base");
-        shared.progress.lock().on_damage(now_ms());
+    // Old objects are the only good ones while new ones can't be restored.
+    if check(shared, promised)? { delete_old(shared, retained) } else { Ok(()) }
+}
+
+/// Returns whether a restore would get to this entry. If not, raises the alert.
+fn check(shared: &Shared, promised: Option<(Timeline, Index)>) -> Result<bool, Failure> {
+    let Some((timeline, _)) = promised else { return Ok(false) };
+    let survey = Survey::take(shared)?;
+    if survey.timeline > timeline || survey.timeline == timeline && survey.condition == Condition::Forked {
+        shared.progress.lock().abandoned = Some(timeline);
+        return Ok(false);
     }
-    Ok(())
+    if survey.reach() < promised || survey.condition == Condition::Damaged {
+        let found = survey.restorable.filter(|found| found.base.timeline == timeline);
+        let after = found.map(|found| found.last.index.0);
+        error!(after, "objects are missing, cut off or unlisted: find out why. Making a new base");
+        shared.progress.lock().on_damage(found, now_ms());
+        return Ok(false);
+    }
+    Ok(true)
 }
 
 /// Deletes the objects that only moments before `--keep` need. `done` is the last retention that
@@ -117,24 +149,37 @@ fn find_lost(shared: &Shared) -> Result<(), Failure> {
 fn delete_old(shared: &Shared, done: &mut Option<Retention>) -> Result<(), Failure> {
     let Some(keep) = shared.keep else { return Ok(()) };
     let archive = &shared.archive;
-    let bases = archive.objects(Kind::Base, None, |_| true)?;
+    let bases = archive.objects(Kind::Base, None)?;
     let now = shared.progress.lock().now;
-    let retention = Retention::new(&bases, keep.as_millis() as u64, now, now_ms());
+    let retention = Retention::new(
+        &bases,
+        keep.as_millis() as u64,
+        shared.base_interval.as_millis() as u64,
+        now,
+        now_ms(),
+    );
     let Some(retention) = retention.filter(|retention| Some(*retention) != *done) else { return Ok(()) };
     match archive.check_bytes(&retention.base) {
         Ok(()) => {}
-        Err(error) if is_damage(&error) => {
-            let reason = archive.refuse(&retention.base, error);
+        Err(ReadError::Damaged(reason)) => {
             error!(%reason, "a base is damaged, so older objects stay");
-            shared.progress.lock().on_damage(now_ms());
+            shared.progress.lock().on_damage(None, now_ms());
             *done = Some(retention);
             return Ok(());
         }
-        Err(error) => return Err(archive.unreadable(&retention.base, error)),
+        Err(error) => return Err(error.into()),
     }
+    // After a start or a failure, objects before the oldest base may be left.
+    let has_leftovers = done.take().is_none_or(|done| done.base != bases[0]);
     // Bases go first. A base without its log would look like a gap.
     for kind in Kind::ALL {
-        let old = archive.objects(kind, None, |object| retention.deletes(object))?;
+        // Some stores end a listing within the names that the last retention has deleted.
+        let mut old = archive.objects(kind, Some(bases[0].position()))?;
+        if has_leftovers {
+            let earlier = archive.objects(kind, None)?.into_iter();
+            old.extend(earlier.filter(|object| object.position() < bases[0].position()));
+        }
+        old.retain(|object| retention.deletes(object));
         for some in old.chunks(10_000) {
             let names = some.iter().map(|object| archive.name(object)).collect();
             archive.store.delete(names).map_err(|error| archive.location.unusable(error))?;

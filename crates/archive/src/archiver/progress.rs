@@ -1,95 +1,110 @@
 //! The state that the archiver's threads share, and the rule for the next base.
 
+use std::ops::RangeInclusive;
+
 use pontoon_kv::{ArchiveRecord, ClusterTime, Index};
 
-use crate::rules::{Moment, Object};
+use super::survey::Restorable;
+use crate::rules::{Moment, Object, Timeline};
 
-/// A shorter log is replayed within about a minute, so it needs no new base.
-const LOG_BYTES_MIN: u64 = 1 << 30;
+/// A log that is replayed within this time needs no new base.
+const REPLAY_MS_MIN: u64 = 300_000;
+/// Nor does a log that is replayed faster than its base is loaded, at about this rate.
+const BASE_BYTES_PER_MS: u64 = 20_000;
 
 #[derive(Debug, Default)]
 pub(super) struct Progress {
-    /// The last entry in the archive. `None`: the archiver hasn't begun.
-    stored: Option<Moment>,
-    /// Equal to `stored`, unless the log has a gap that no base follows yet.
-    restorable: Moment,
+    /// The last entry in the archive. `None`: no server has shown that its log continues one.
+    stored: Option<(Timeline, Moment)>,
+    record: ArchiveRecord,
     /// The newest base. `None`: the stored log follows no base.
     base: Option<Object>,
-    /// The entry after which the stored log has no gap.
-    log_start: Index,
-    /// Size of the segments since the last base.
-    log_bytes: u64,
-    gap_unix_ms: u64,
+    /// The estimated time for the replay of the segments since that base.
+    replay_ms: u64,
     /// The cluster's feature level at the last base, and now. `None`: no server has told it yet.
     levels: Option<(u64, u64)>,
     /// The cluster clock, as a server has last told it.
     pub(super) now: ClusterTime,
-    /// A base waits until the log up to this entry is stored.
-    pub(super) awaited: Index,
+    /// The operator waits for a base.
+    pub(super) is_base_requested: bool,
+    /// A timeline that the reader must leave.
+    pub(super) abandoned: Option<Timeline>,
+    pub(super) witness: Witness,
+}
+
+/// Shows that a base is of the history that the reader reads. They come over different connections.
+#[derive(Debug, Default)]
+pub(super) struct Witness {
+    /// The reader's last entry.
+    last: Option<(Timeline, Moment)>,
+    /// The entries at which the base in progress may be.
+    watched: Option<RangeInclusive<Index>>,
+    seen: Vec<(Timeline, Moment)>,
 }
 
 impl Progress {
-    pub(super) fn resume(base: Object, last: Moment, log_bytes: u64) -> Progress {
-        Progress { stored: Some(last), restorable: last, base: Some(base), log_bytes, ..Progress::default() }
+    pub(super) fn new(is_base_requested: bool, unix_ms: u64) -> Progress {
+        let record = ArchiveRecord { restorable_unix_ms: unix_ms, ..ArchiveRecord::default() };
+        Progress { is_base_requested, record, ..Progress::default() }
     }
 
-    pub(super) fn stored(&self) -> Option<Moment> {
-        self.stored
+    pub(super) fn stored(&self) -> Option<(Timeline, Index)> {
+        self.stored.map(|(timeline, last)| (timeline, last.index))
     }
 
     /// The last entry that the newest base and its log must restore. `None`: a base is missing.
-    pub(super) fn promised(&self) -> Option<Index> {
-        self.base.map(|_| self.restorable.index)
+    pub(super) fn promised(&self) -> Option<(Timeline, Index)> {
+        self.base.and(self.stored())
     }
 
     /// The report for the cluster.
-    pub(super) fn record(&self) -> Option<ArchiveRecord> {
-        Some(ArchiveRecord {
-            stored: self.stored?.index,
-            restorable: self.restorable.index,
-            restorable_unix_ms: self.restorable.unix_ms,
-            gap_unix_ms: self.gap_unix_ms,
-        })
+    pub(super) fn record(&self) -> ArchiveRecord {
+        self.record
     }
 
-    /// Begins the log after this entry, for the first time or after a gap.
-    pub(super) fn on_start(&mut self, start: Moment, unix_ms: u64) {
-        match self.stored.replace(start) {
-            Some(_) => self.gap_unix_ms = unix_ms,
-            // Until there's a base, the cluster must see a lag. So this entry doesn't count.
-            None => self.restorable = Moment { index: Index(start.index.0.saturating_sub(1)), ..start },
-        }
-        self.log_start = start.index;
+    /// Continues a timeline after the entry `last`.
+    pub(super) fn on_start(&mut self, timeline: Timeline, last: Moment, found: Option<Restorable>) {
+        self.stored = Some((timeline, last));
+        self.base = found.filter(|found| found.last == last).map(|found| found.base);
+        self.replay_ms = found.map_or(0, |found| found.replay_ms);
+        self.set_restorable(found.map(|found| found.last));
+    }
+
+    /// Lets the servers trim the entries before this one. A new connection reads it again.
+    pub(super) fn on_anchor(&mut self, anchor: Index) {
+        self.record.stored = Index(anchor.0 - 1);
+    }
+
+    /// Takes note that the servers' log doesn't continue the archive.
+    pub(super) fn on_break(&mut self, unix_ms: u64) {
+        self.on_damage(None, unix_ms);
+        self.stored = None;
+        self.record.stored = Index(0);
+    }
+
+    /// Takes note that only `found` can be restored. A new base doesn't depend on lost objects.
+    pub(super) fn on_damage(&mut self, found: Option<Restorable>, unix_ms: u64) {
+        self.record.gap_unix_ms = unix_ms;
         self.base = None;
-    }
-
-    /// Continues where another archiver has got to.
-    pub(super) fn on_overtaken(&mut self, ahead: Progress) {
-        let Progress { gap_unix_ms, levels, now, awaited, .. } = *self;
-        *self = Progress { gap_unix_ms, levels, now, awaited, ..ahead };
-    }
-
-    /// Takes note that stored objects are lost or damaged. A new base doesn't depend on them.
-    pub(super) fn on_damage(&mut self, unix_ms: u64) {
-        self.gap_unix_ms = unix_ms;
-        self.base = None;
+        self.set_restorable(found.map(|found| found.last));
     }
 
     pub(super) fn on_segment(&mut self, segment: &Object) {
-        self.stored = Some(segment.last);
-        self.log_bytes += segment.bytes;
+        self.stored = Some((segment.timeline, segment.last));
+        self.replay_ms += u64::from(segment.replay_ms);
         if self.base.is_some() {
-            self.restorable = segment.last;
+            self.set_restorable(Some(segment.last));
         }
     }
 
-    /// Takes note of a stored base. The log must be stored up to its entry.
+    /// Takes note of a stored base. The log must be stored from its entry on.
     pub(super) fn on_base(&mut self, base: Object) {
-        // Another gap may have come while the base was made.
-        if let Some(stored) = self.stored.filter(|_| base.last.index >= self.log_start) {
+        // Another timeline may have begun while the base was made.
+        if let Some((_, stored)) = self.stored.filter(|(timeline, _)| *timeline == base.timeline) {
             self.base = Some(base);
-            self.restorable = stored;
-            self.log_bytes = 0;
+            self.set_restorable(Some(stored));
+            self.replay_ms = 0;
+            self.is_base_requested = false;
             self.levels = self.levels.map(|(_, level)| (level, level));
         }
     }
@@ -102,12 +117,42 @@ impl Progress {
     /// Whether to make a base now. A later program may know only the new feature level, so an
     /// upgrade needs one, too.
     pub(super) fn wants_base(&self, interval_ms: u64) -> bool {
-        let Some(stored) = self.stored else { return false };
+        let Some((_, stored)) = self.stored else { return false };
         let Some(base) = self.base else { return true };
         let is_old = self.now.0.saturating_sub(base.last.clock().0) >= interval_ms;
         let is_upgraded = self.levels.is_some_and(|(at_base, level)| at_base < level);
-        stored.index > base.last.index
-            && (is_old || is_upgraded || self.log_bytes >= base.bytes.max(LOG_BYTES_MIN))
+        let is_slow = self.replay_ms >= REPLAY_MS_MIN.max(base.bytes / BASE_BYTES_PER_MS);
+        self.is_base_requested || stored.index > base.last.index && (is_old || is_upgraded || is_slow)
+    }
+
+    fn set_restorable(&mut self, last: Option<Moment>) {
+        self.record.restorable = last.map_or(Index(0), |last| last.index);
+        self.record.restorable_unix_ms = last.map_or(self.record.restorable_unix_ms, |last| last.unix_ms);
+    }
+}
+
+impl Witness {
+    /// Remembers these entries, as far as the reader hasn't passed them, and forgets all others.
+    pub(super) fn watch(&mut self, watched: Option<RangeInclusive<Index>>) {
+        self.seen.extend(self.last);
+        self.seen.retain(|(_, moment)| watched.as_ref().is_some_and(|range| range.contains(&moment.index)));
+        self.watched = watched;
+    }
+
+    /// The entry up to which the log must be stored before the base in progress.
+    pub(super) fn awaited(&self) -> Option<Index> {
+        self.watched.as_ref().map(|range| *range.end())
+    }
+
+    pub(super) fn on_read(&mut self, timeline: Timeline, moment: Moment) {
+        self.last = Some((timeline, moment));
+        if self.watched.as_ref().is_some_and(|range| range.contains(&moment.index)) {
+            self.seen.extend(self.last);
+        }
+    }
+
+    pub(super) fn has_seen(&self, base: &Object) -> bool {
+        self.seen.contains(&(base.timeline, base.last))
     }
 }
 
@@ -116,37 +161,52 @@ mod tests {
     use super::*;
     use crate::rules::Kind;
 
-    fn object(kind: Kind, index: u64, bytes: u64) -> Object {
-        let moment = Moment { index: Index(index), unix_ms: index * 1000, offset_ms: 0 };
-        Object { bytes, ..Object::empty(kind, moment, moment) }
+    fn object(kind: Kind, timeline: u32, index: u64) -> Object {
+        let moment = Moment { index: Index(index), unix_ms: index * 1000, ..Moment::default() };
+        Object::empty(kind, Timeline(timeline), moment, moment)
+    }
+
+    fn after(base: Object) -> Progress {
+        let mut progress = Progress::default();
+        progress.on_start(base.timeline, base.last, Some(Restorable { base, last: base.last, replay_ms: 0 }));
+        progress
     }
 
     #[test]
-    fn after_a_gap_only_a_later_base_makes_the_log_restorable() {
-        let base = object(Kind::Base, 5, 0);
-        let mut progress = Progress::resume(base, base.last, 0);
-        let positions =
-            |progress: &Progress| progress.record().map(|record| (record.stored.0, record.restorable.0));
-        progress.on_start(object(Kind::Log, 20, 0).last, 777);
-        progress.on_segment(&object(Kind::Log, 21, 0));
-        progress.on_base(object(Kind::Base, 19, 0));
-        assert_eq!((positions(&progress), progress.wants_base(u64::MAX)), (Some((21, 5)), true));
-        progress.on_base(object(Kind::Base, 20, 0));
-        assert_eq!((positions(&progress), progress.wants_base(u64::MAX)), (Some((21, 21)), false));
-        assert_eq!(progress.record().unwrap().gap_unix_ms, 777);
+    fn only_its_own_base_makes_a_timeline_restorable() {
+        let mut progress = after(object(Kind::Base, 1, 5));
+        progress.on_break(777);
+        progress.on_start(Timeline(2), object(Kind::Log, 2, 20).last, None);
+        progress.on_segment(&object(Kind::Log, 2, 21));
+        progress.on_base(object(Kind::Base, 1, 20));
+        assert_eq!((progress.record().restorable.0, progress.wants_base(u64::MAX)), (0, true));
+        progress.on_base(object(Kind::Base, 2, 20));
+        assert_eq!((progress.record().restorable.0, progress.wants_base(u64::MAX)), (21, false));
+        assert_eq!(progress.record().gap_unix_ms, 777);
     }
 
     #[test]
-    fn age_a_long_log_and_an_upgrade_each_call_for_a_base() {
-        let wants = |log_bytes, now, level| {
-            let base = object(Kind::Base, 5, 2 * LOG_BYTES_MIN);
-            let mut progress = Progress::resume(base, base.last, 0);
+    fn age_a_slow_replay_and_an_upgrade_each_call_for_a_base() {
+        let wants = |replay_ms, now, level| {
+            let mut progress =
+                after(Object { bytes: 600_000 * BASE_BYTES_PER_MS, ..object(Kind::Base, 1, 5) });
             progress.on_cluster(ClusterTime(5_000), 1);
-            progress.on_segment(&object(Kind::Log, 6, log_bytes));
+            progress.on_segment(&Object { replay_ms, ..object(Kind::Log, 1, 6) });
             progress.on_cluster(ClusterTime(now), level);
             progress.wants_base(10_000)
         };
-        assert!(!wants(2 * LOG_BYTES_MIN - 1, 14_999, 1));
-        assert!(wants(2 * LOG_BYTES_MIN, 0, 1) && wants(0, 15_000, 1) && wants(0, 0, 2));
+        assert!(!wants(599_999, 14_999, 1));
+        assert!(wants(600_000, 0, 1) && wants(0, 15_000, 1) && wants(0, 0, 2));
+    }
+
+    #[test]
+    fn a_base_of_another_history_has_no_witness() {
+        let (mut witness, base) = (Witness::default(), object(Kind::Base, 1, 5));
+        witness.on_read(base.timeline, base.last);
+        witness.watch(Some(Index(0)..=Index(u64::MAX)));
+        witness.on_read(base.timeline, object(Kind::Log, 1, 6).last);
+        witness.watch(Some(Index(5)..=Index(5)));
+        assert!(witness.has_seen(&base));
+        assert!(!witness.has_seen(&Object { last: Moment { unix_ms: 1, ..base.last }, ..base }));
     }
 }

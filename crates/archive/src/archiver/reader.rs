@@ -1,6 +1,9 @@
 //! Reads the committed log from any server, and puts segments into the spool.
 
-use std::time::{Duration, Instant};
+use std::{
+    mem,
+    time::{Duration, Instant},
+};
 
 use pontoon_cli_support::{
     login::random_hex,
@@ -11,24 +14,26 @@ use pontoon_cli_support::{
     },
     terminal::failure::Failure,
 };
-use pontoon_kv::ClusterTime;
+use pontoon_kv::{ClusterTime, Index};
 use tracing::{error, info};
 
 use super::{
-    Shared, Warnings, resume,
+    Shared, Warnings,
     spool::{Job, Spool},
-    stream::{Event, Stream, is_dead, is_permanent, is_trimmed},
+    stream::{Event, Split, Stream, is_dead, is_permanent, is_trimmed},
+    survey::{Condition, Survey},
 };
 use crate::{
     compression::compress,
-    rules::{Cutter, Kind, Moment, Object, Origin, Segment},
+    rules::{Cutter, Kind, Moment, Object, Origin, ReplayCost, Segment, Timeline},
 };
 
-/// A segment ends after this time, or at this size.
-const SEGMENT_TIME: Duration = Duration::from_secs(1);
+/// A segment ends after `--upload-interval`, or at this size.
 const SEGMENT_BYTES: usize = 8 << 20;
 
-/// The end of an idle cluster's archive moves after a pause that doubles up to this time.
+/// The end of an idle cluster's archive moves after a pause that doubles within these bounds. It's
+/// never shorter than `--upload-interval`.
+const END_INTERVAL_MIN: Duration = Duration::from_secs(1);
 const END_INTERVAL_MAX: Duration = Duration::from_secs(60);
 
 /// Time after which a silent server is given up. It doubles while no server works, because a large
@@ -49,8 +54,11 @@ pub(super) struct Reader<'a> {
     shared: &'a Shared,
     spool: Spool,
     origin: Origin,
-    /// `None`: the log begins anew, at the last entry of the next server.
-    cutter: Option<Cutter>,
+    timeline: Timeline,
+    stage: Stage,
+    /// Without meaning, unless the stage is [`Stage::Following`].
+    cutter: Cutter,
+    cost: ReplayCost,
     /// The time of the last job, and the pause between it and the next end.
     last_job: Instant,
     end_interval: Duration,
@@ -60,6 +68,29 @@ pub(super) struct Reader<'a> {
     warnings: Warnings,
 }
 
+/// The place at which the next connection begins.
+enum Stage {
+    /// A timeline begins. A server must tell whether the shard was split off.
+    Undecided,
+    /// A timeline begins at a server's last entry.
+    Beginning,
+    /// A timeline begins at the shard's split.
+    Splitting(Split),
+    /// The archive ends with this entry, which no server has confirmed yet.
+    Resuming(Box<Survey>, Moment),
+    /// After the cutter's last entry.
+    Following,
+}
+
+/// The reason why the servers' log doesn't continue the archive.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+enum Break {
+    #[error("the servers have trimmed the next entries, or the shard was recovered")]
+    Trimmed,
+    #[error("the history has forked: the servers' data went back, or a copy of the cluster uses this URL")]
+    Forked,
+}
+
 impl Reader<'_> {
     pub(super) fn new(shared: &Shared, spool: Spool) -> Reader<'_> {
         let archiver = u64::from_str_radix(&random_hex::<8>(), 16).expect("these are 16 digits");
@@ -67,9 +98,12 @@ impl Reader<'_> {
             shared,
             spool,
             origin: Origin { shard: shared.archive.shard, archiver, program: String::new() },
-            cutter: shared.progress.lock().stored().map(|last| Cutter::new(last, SEGMENT_BYTES)),
+            timeline: Timeline::default(),
+            stage: Stage::Beginning,
+            cutter: Cutter::new(Moment::default(), SEGMENT_BYTES),
+            cost: ReplayCost::default(),
             last_job: Instant::now(),
-            end_interval: SEGMENT_TIME,
+            end_interval: END_INTERVAL_MIN,
             silence: SILENCE,
             trimmed_rounds: 0,
             refused_rounds: 0,
@@ -83,18 +117,19 @@ impl Reader<'_> {
     ///
     /// All servers that run refuse the archiver, or belong to another cluster.
     pub(super) fn run(mut self) -> Result<(), Failure> {
-        loop {
+        self.locate(None);
+        while self.shared.pause(Duration::ZERO) {
             let rows = ask_all(self.shared.servers(), &self.shared.access);
             let mut client = ShardClient::preferring(Prefer::Follower, &rows, self.shared.access.clone());
             let followed = client.try_each(self.silence, |attempt| {
                 let result = self.follow(attempt);
                 // The cluster may be gone for good.
-                if self.cutter.as_ref().is_some_and(Cutter::has_writes) {
+                if self.cutter.has_writes() {
                     self.cut();
                 }
                 result
             });
-            let Err(round) = followed else { return Ok(()) };
+            let Err(round) = followed else { continue };
             let answers: Vec<_> = round.errors().filter(|error| !is_dead(error)).collect();
             let is_refused = !answers.is_empty() && answers.iter().copied().all(is_permanent);
             self.refused_rounds = if is_refused { self.refused_rounds + 1 } else { 0 };
@@ -105,57 +140,130 @@ impl Reader<'_> {
             self.silence = SILENCE_MAX.min(2 * self.silence);
             self.trimmed_rounds += u32::from(round.errors().any(is_trimmed));
             if self.trimmed_rounds >= TRIMMED_ROUNDS {
-                self.skip_trimmed();
+                self.trimmed_rounds = 0;
+                match self.stage {
+                    Stage::Undecided | Stage::Beginning => {}
+                    Stage::Splitting(_) => self.miss_split(),
+                    Stage::Resuming(..) | Stage::Following => self.locate(Some(Break::Trimmed)),
+                }
             }
-            if !self.shared.pause(ROUND_PAUSE) {
-                return Ok(());
-            }
+            self.shared.pause(ROUND_PAUSE);
         }
+        Ok(())
     }
 
-    /// Continues at the archive's end if that's further, and otherwise after a gap. The servers
-    /// keep their logs only for the archiver that is furthest ahead.
-    fn skip_trimmed(&mut self) {
+    /// Continues at the archive's end if that's further, and otherwise with a new timeline. Another
+    /// archiver may have begun that, and the servers keep their logs only for the fastest.
+    fn locate(&mut self, mut reason: Option<Break>) {
         self.cut();
-        self.trimmed_rounds = 0;
-        let after = self.cutter.take().map(|cutter| cutter.last().index);
-        // If the archive can't be listed, a needless base is better than more lost entries.
-        let ahead = resume(&self.shared.archive).unwrap_or_default();
-        match ahead.stored().filter(|last| Some(last.index) > after) {
-            Some(last) => {
-                info!(entry = last.index.0, "continuing after the entries of another archiver");
-                self.cutter = Some(Cutter::new(last, SEGMENT_BYTES));
-                self.spool.add(Job::Skip(Box::new(ahead)));
-            }
-            None => error!(
-                after = after.map(|index| index.0),
-                "the archive has a gap: the servers have trimmed the next entries. Making a new base"
-            ),
+        let Some(survey) = self.shared.insist("listing the archive", || Survey::take(self.shared)) else {
+            return;
+        };
+        let own = self.last().map(|last| last.index);
+        let is_further = |last: &Moment| match reason {
+            Some(Break::Trimmed) => (survey.timeline, Some(last.index)) > (self.timeline, own),
+            Some(Break::Forked) | None => survey.timeline > self.timeline,
+        };
+        if survey.condition == Condition::Forked {
+            reason = Some(Break::Forked);
+        } else if let Some(last) = survey.last.filter(is_further) {
+            self.timeline = survey.timeline;
+            self.stage = Stage::Resuming(Box::new(survey), last);
+            return;
+        }
+        self.timeline = Timeline(self.timeline.max(survey.timeline).0.saturating_add(1));
+        self.stage = Stage::Undecided;
+        if self.timeline > Timeline::FIRST {
+            let reason = reason.map_or("its objects are lost".to_string(), |reason| reason.to_string());
+            error!(
+                after = own.map(|index| index.0),
+                reason, "the archive has a gap. Beginning a new timeline"
+            );
+            self.spool.add(Job::Break);
         }
     }
 
-    /// Reads from one server, until that fails or the archiver stops.
-    fn follow(&mut self, Attempt { server, connection, .. }: Attempt) -> Result<(), ConnectionError> {
-        let last = self.cutter.as_ref().map(|cutter| cutter.last().index);
-        let mut stream = Stream::open(connection, last, self.silence)?;
-        let mut event = stream.next()?;
-        if self.cutter.is_none() {
-            self.cutter = Some(Cutter::new(stream.applied, SEGMENT_BYTES));
-            self.spool.add(Job::Start(stream.applied));
+    fn miss_split(&mut self) {
+        error!("the archive has a gap: the entries around this shard's split are gone");
+        self.spool.add(Job::Break);
+        self.stage = Stage::Beginning;
+    }
+
+    /// The entry that a server's log must have.
+    fn last(&self) -> Option<Moment> {
+        match self.stage {
+            Stage::Undecided | Stage::Beginning | Stage::Splitting(_) => None,
+            Stage::Resuming(_, last) => Some(last),
+            Stage::Following => Some(self.cutter.last()),
         }
+    }
+
+    /// Reads from one server, until that fails, the stage changes, or the archiver stops.
+    fn follow(&mut self, Attempt { server, connection, .. }: Attempt) -> Result<(), ConnectionError> {
+        let from = match self.stage {
+            Stage::Splitting(split) => Some(split.cut),
+            _ => self.last().map(|last| last.index),
+        };
+        let mut stream = Stream::open(connection, from, self.silence)?;
+        let Some(last) = self.join(&mut stream)? else { return Ok(()) };
+        let survey = match mem::replace(&mut self.stage, Stage::Following) {
+            Stage::Following => None,
+            Stage::Resuming(survey, _) => Some(survey),
+            _ => Some(Box::new(Survey { timeline: self.timeline, ..Survey::default() })),
+        };
+        if let Some(survey) = survey {
+            self.cutter = Cutter::new(last, SEGMENT_BYTES);
+            self.cost = ReplayCost::default();
+            self.shared.progress.lock().witness.on_read(self.timeline, last);
+            self.spool.add(Job::Start { survey, last, anchor: stream.anchor });
+        }
+        let mut event = stream.next()?;
         self.origin.program.clone_from(&stream.program);
         self.warnings.on_success();
         self.silence = SILENCE;
         self.trimmed_rounds = 0;
         self.refused_rounds = 0;
         info!(server, "reading the log");
-        loop {
+        while self.shared.progress.lock().abandoned != Some(self.timeline) {
             self.on_event(event);
             if !self.shared.pause(Duration::ZERO) {
                 return Ok(());
             }
             event = stream.next()?;
         }
+        self.locate(Some(Break::Forked));
+        Ok(())
+    }
+
+    /// Reads a stream up to the entry after which the archive goes on, and returns that entry.
+    /// `None`: the stage has changed, and needs another stream.
+    fn join(&mut self, stream: &mut Stream) -> Result<Option<Moment>, ConnectionError> {
+        match (self.last(), &self.stage, stream.split) {
+            (Some(last), ..) => {
+                if stream.applied >= last.index && stream.seek(last.index, last.offset_ms)? == last {
+                    return Ok(Some(last));
+                }
+                self.locate(Some(Break::Forked));
+            }
+            (None, &Stage::Splitting(split), now) if now != Some(split) => self.stage = Stage::Undecided,
+            (None, &Stage::Splitting(split), _) => {
+                let (cut, found) = (stream.seek(split.cut, 0)?, stream.seek(Index(split.cut.0 + 1), 0)?);
+                match split.reference(self.shared, self.timeline, cut, found) {
+                    Some(base) => {
+                        self.spool.add(Job::Reference(base));
+                        return Ok(Some(base.last));
+                    }
+                    None if self.shared.pause(Duration::ZERO) => self.miss_split(),
+                    None => {}
+                }
+            }
+            (None, Stage::Undecided, Some(split)) => {
+                self.stage =
+                    if split.is_due(self.shared) { Stage::Splitting(split) } else { Stage::Beginning };
+            }
+            (None, ..) => return stream.seek(stream.applied, stream.offset_ms).map(Some),
+        }
+        Ok(None)
     }
 
     fn on_event(&mut self, event: Event) {
@@ -163,7 +271,8 @@ impl Reader<'_> {
         match event {
             Event::Entries(entries) => {
                 for entry in entries {
-                    let full = self.cutter().push(entry);
+                    let full = self.cutter.push(entry);
+                    self.shared.progress.lock().witness.on_read(self.timeline, self.cutter.last());
                     self.add(full);
                 }
             }
@@ -176,45 +285,50 @@ impl Reader<'_> {
         if !self.spool.is_empty() {
             return;
         }
-        let (awaited, elapsed) = (self.shared.progress.lock().awaited, self.last_job.elapsed());
-        let cutter = self.cutter();
-        let is_awaited = cutter.last_cut() < awaited && awaited <= cutter.last().index;
-        let has_writes = cutter.has_writes();
-        if is_awaited || has_writes && elapsed >= SEGMENT_TIME {
+        let (awaited, elapsed) = (self.shared.progress.lock().witness.awaited(), self.last_job.elapsed());
+        let is_awaited =
+            Some(self.cutter.last_cut().index) < awaited && awaited <= Some(self.cutter.last().index);
+        // A timeline with only an end would look as if its objects were lost.
+        let has_base = self.shared.progress.lock().promised().is_some();
+        let is_due = elapsed >= self.shared.upload_interval;
+        if is_awaited || is_due && self.cutter.has_writes() {
             self.cut();
-        } else if let Some(clock) = caught_up.filter(|_| !has_writes && elapsed >= self.end_interval) {
+        } else if let Some(clock) = caught_up
+            && is_due
+            && elapsed >= self.end_interval
+            && has_base
+        {
             self.move_end(clock);
         }
     }
 
     /// Records that the archive still had all writes at this time.
     fn move_end(&mut self, clock: ClusterTime) {
-        let cutter = self.cutter();
-        let end = Moment::new(cutter.last_cut(), clock, cutter.last().offset_ms);
-        self.spool.add(Job::End(end));
+        let Moment { index, term, offset_ms, .. } = self.cutter.last_cut();
+        let end = Moment::new(index, term, clock, offset_ms);
+        self.spool.add(Job::End(Object::empty(Kind::End, self.timeline, end, end)));
         self.last_job = Instant::now();
         self.end_interval = END_INTERVAL_MAX.min(2 * self.end_interval);
     }
 
-    fn cutter(&mut self) -> &mut Cutter {
-        self.cutter.as_mut().expect("a stream has begun")
-    }
-
     fn cut(&mut self) {
-        let pending = self.cutter.as_mut().and_then(Cutter::cut);
+        let pending = self.cutter.cut();
         self.add(pending);
     }
 
     fn add(&mut self, segment: Option<Segment>) {
         let Some(segment) = segment else { return };
-        let object = Object::empty(Kind::Log, segment.first(), segment.last());
+        let replay_ms = self.cost.estimate_ms(&segment);
+        let object =
+            Object { replay_ms, ..Object::empty(Kind::Log, self.timeline, segment.first(), segment.last()) };
+        let anchor = segment.entries().iter().rfind(|entry| !entry.data.is_empty()).map(|entry| entry.index);
         let bytes = compress(&segment.encode(&self.origin));
         match self.shared.insist("writing to --spool", || self.shared.prepare(object, &bytes[..])) {
-            Some((object, file)) => self.spool.add(Job::Segment(object, file)),
+            Some((object, file)) => self.spool.add(Job::Segment(object, file, anchor)),
             // A later segment would leave a hole.
             None => self.spool.close(),
         }
         self.last_job = Instant::now();
-        self.end_interval = SEGMENT_TIME;
+        self.end_interval = END_INTERVAL_MIN;
     }
 }

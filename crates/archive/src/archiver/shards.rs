@@ -25,8 +25,8 @@ use super::{Archiver, CLUSTER_TIMEOUT, Warnings, find_cluster, probe};
 use crate::{
     archive::Archive,
     args::ArchiverArgs,
-    encryption::{PrivateKeys, encrypt},
-    rules::Shard,
+    encryption::{encrypt, recipients},
+    rules::{Object, Shard, Target},
     store::{Scratch, Store},
 };
 
@@ -42,6 +42,8 @@ pub struct Archivers<'a> {
     access: Access,
     /// The given servers, and all others that were in the latest map.
     servers: ShardClient,
+    /// The number of shards in that map.
+    shards: usize,
     running: BTreeMap<ShardId, Archiver>,
     /// The time of each shard's latest failure.
     failed_at: BTreeMap<ShardId, Instant>,
@@ -59,7 +61,8 @@ impl<'a> Archivers<'a> {
     ///
     /// # Errors
     ///
-    /// The spool or the archive can't be written, or no server accepts the login.
+    /// The spool or the archive can't be written, no server accepts the login, or the archive had
+    /// stronger encryption.
     pub fn start(args: &'a ArchiverArgs, group: GroupId) -> Result<Archivers<'a>, Failure> {
         encrypt(&args.encrypt_to, io::empty(), io::sink()).map_err(|error| {
             Failure::new(format_args!("give --encrypt-to only classic or only post-quantum keys: {error}"))
@@ -74,6 +77,8 @@ impl<'a> Archivers<'a> {
         probe(&*store, &args.location, &empty)?;
         let access = args.client.pinned_access()?;
         let cluster = find_cluster(&args.client.servers, &access)?;
+        let first = Shard { cluster, id: ShardId::default() };
+        check_protection(args, &Archive::new(&args.location, store.clone(), first, group))?;
         let (fail, failures) = unbounded();
         let access = Access { pin: Some(Arc::new(Pin::new(Some(cluster)))), ..access };
         let mut archivers = Archivers {
@@ -83,6 +88,7 @@ impl<'a> Archivers<'a> {
             cluster,
             servers: ShardClient::new(args.client.servers.clone(), access.clone()),
             access,
+            shards: 1,
             running: BTreeMap::new(),
             failed_at: BTreeMap::new(),
             fail,
@@ -103,7 +109,7 @@ impl<'a> Archivers<'a> {
             if let Some(archiver) = self.running.remove(&shard) {
                 archiver.stop();
             }
-            if self.running.is_empty() {
+            if self.running.is_empty() || self.args.new_base {
                 return Err(failure);
             }
             tracing::error!(%shard, reason = %failure, "this shard isn't archived now");
@@ -114,6 +120,13 @@ impl<'a> Archivers<'a> {
             Err(failure) => self.warnings.on_failure(failure),
         }
         Ok(())
+    }
+
+    /// Whether `--new-base` is given, and each shard has that base.
+    pub fn is_done(&self) -> bool {
+        let done =
+            self.running.values().filter(|archiver| !archiver.shared.progress.lock().is_base_requested);
+        self.args.new_base && done.count() >= self.shards
     }
 
     /// Stores the entries that have arrived, if that's possible within a few seconds.
@@ -135,6 +148,7 @@ impl<'a> Archivers<'a> {
             };
         }
         let found = shards::find(&self.servers.promising(), &self.access, deadline)?;
+        self.shards = found.len();
         let known = found.iter().flat_map(|shard| &shard.servers).chain(given);
         self.servers = ShardClient::new(known.cloned().collect(), self.access.clone());
         let reachable = found.into_iter().filter(|shard| !shard.servers.is_empty());
@@ -146,17 +160,27 @@ impl<'a> Archivers<'a> {
         if let Some(archiver) = self.running.get(&id) {
             *archiver.shared.servers.lock() = servers;
         } else if self.failed_at.get(&id).is_none_or(|failed| failed.elapsed() >= RESTART_PAUSE) {
-            let archive = Archive {
-                location: self.args.location.clone(),
-                store: self.store.clone(),
-                shard: Shard { cluster: self.cluster, id },
-                group: self.group,
-                keys: PrivateKeys::default(),
-            };
+            let shard = Shard { cluster: self.cluster, id };
+            let archive = Archive::new(&self.args.location, self.store.clone(), shard, self.group);
             // Even in a cluster of one shard, a given server may become one of a new shard.
             let access = Access { shard: Some(id), ..self.access.clone() };
             self.running.insert(id, Archiver::start(self.args, archive, servers, access, self.fail.clone())?);
         }
         Ok(())
     }
+}
+
+/// Refuses to store data with less protection than the newest object has. A lost variable is enough
+/// for that mistake.
+fn check_protection(args: &ArchiverArgs, archive: &Archive) -> Result<(), Failure> {
+    let timelines = archive.list(Target::Newest, |_| true)?.timelines(|_| true);
+    let objects = timelines.iter().flat_map(|(_, catalog)| catalog.contents());
+    let before = objects.copied().max_by_key(Object::position).map(|newest| newest.recipients.protection);
+    if before > Some(recipients(&args.encrypt_to).protection) && !args.accept_weaker_encryption {
+        return Err(args.location.unwritable(
+            "the archive has stronger encryption than these settings: give --encrypt-to the same kind of key as \
+             before, or add --accept-weaker-encryption",
+        ));
+    }
+    Ok(())
 }

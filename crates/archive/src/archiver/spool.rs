@@ -5,12 +5,16 @@
 use std::mem;
 
 use crossbeam_channel::{Receiver, Sender, bounded};
-use tracing::debug;
+use pontoon_kv::Index;
+use tracing::{debug, error, info};
 
-use super::{Progress, Shared};
+use super::{
+    Shared,
+    survey::{Condition, Survey},
+};
 use crate::{
     args::now_ms,
-    rules::{Kind, Moment, Object},
+    rules::{Moment, Object},
     store::Scratch,
 };
 
@@ -19,13 +23,19 @@ use crate::{
 const JOBS_MAX: usize = 512;
 
 pub(super) enum Job {
-    /// The log begins after this entry, and needs a base.
-    Start(Moment),
-    /// Another archiver has stored the log this far.
-    Skip(Box<Progress>),
-    Segment(Object, Scratch),
-    /// This entry was still the last write at this time.
-    End(Moment),
+    /// A server's log has this last entry of a timeline.
+    Start {
+        survey: Box<Survey>,
+        last: Moment,
+        anchor: Index,
+    },
+    /// The servers' log doesn't continue the archive.
+    Break,
+    /// The first base of a shard that was split off.
+    Reference(Object),
+    /// A segment, and its last entry that has a time of its own.
+    Segment(Object, Scratch, Option<Index>),
+    End(Object),
 }
 
 /// The reader's end of the queue. `None`: it's closed.
@@ -55,19 +65,29 @@ impl Spool {
     }
 }
 
-/// Performs the jobs in order, until the archiver stops. `ends` are those in the archive.
-pub(super) fn upload(shared: &Shared, jobs: &Receiver<Job>, mut ends: Vec<Object>) -> Option<()> {
+/// Performs the jobs in order, until the archiver stops.
+pub(super) fn upload(shared: &Shared, jobs: &Receiver<Job>) -> Option<()> {
+    let empty = shared.insist("writing to --spool", || Scratch::new(&shared.spool))?;
+    // The stored ends of the current timeline.
+    let mut ends = Vec::new();
     for job in jobs {
         match job {
-            Job::Start(start) => shared.progress.lock().on_start(start, now_ms()),
-            Job::Skip(ahead) => shared.progress.lock().on_overtaken(*ahead),
-            Job::Segment(object, file) => {
-                shared.store(&object, &file)?;
-                shared.progress.lock().on_segment(&object);
+            Job::Start { survey, last, anchor } => {
+                start(shared, &survey, last, anchor);
+                ends = survey.ends;
             }
-            Job::End(moment) => {
-                let end = Object::empty(Kind::End, moment, moment);
-                shared.store(&end, &shared.insist("writing to --spool", || Scratch::new(&shared.spool))?)?;
+            Job::Break => shared.progress.lock().on_break(now_ms()),
+            Job::Reference(base) => shared.store(&base, &empty)?,
+            Job::Segment(object, file, anchor) => {
+                shared.store(&object, &file)?;
+                let mut progress = shared.progress.lock();
+                progress.on_segment(&object);
+                if let Some(anchor) = anchor {
+                    progress.on_anchor(anchor);
+                }
+            }
+            Job::End(end) => {
+                shared.store(&end, &empty)?;
                 let older = mem::replace(&mut ends, vec![end]).into_iter().filter(|older| *older != end);
                 let names = older.map(|older| shared.archive.name(&older)).collect();
                 if let Err(reason) = shared.archive.store.delete(names) {
@@ -77,4 +97,17 @@ pub(super) fn upload(shared: &Shared, jobs: &Receiver<Job>, mut ends: Vec<Object
         }
     }
     Some(())
+}
+
+fn start(shared: &Shared, survey: &Survey, last: Moment, anchor: Index) {
+    info!(timeline = survey.timeline.0, after = last.index.0, "storing the log");
+    let mut progress = shared.progress.lock();
+    progress.on_start(survey.timeline, last, survey.restorable);
+    progress.on_anchor(anchor);
+    if survey.condition == Condition::Damaged {
+        error!("objects are missing or cut off: find out why. Making a new base");
+        progress.on_damage(survey.restorable, now_ms());
+    } else if survey.condition == Condition::OtherKeys && progress.promised().is_none() {
+        info!("the keys of --encrypt-to have changed. Making a new base");
+    }
 }

@@ -1,10 +1,16 @@
 //! The client's side of `PONTOON LOG`.
 
-use std::time::{Duration, Instant};
+use std::{
+    mem,
+    time::{Duration, Instant},
+};
 
 use pontoon_cli_support::remote::connection::{Connection, ConnectionError};
-use pontoon_kv::{ClusterTime, Encoding, Entries, Entry, Index};
-use pontoon_resp::{ErrorCode, Reply};
+use pontoon_kv::{ClusterTime, Encoding, Entries, Entry, Index, Term};
+use pontoon_resp::{
+    ErrorCode, Reply,
+    cluster::{ShardId, Slot},
+};
 
 use crate::rules::Moment;
 
@@ -12,11 +18,30 @@ use crate::rules::Moment;
 pub(super) struct Stream<'a> {
     /// The server's version.
     pub(super) program: String,
-    /// The entry that the server had applied when the stream began.
-    pub(super) applied: Moment,
+    /// The entry that the server had applied when the stream began. No later one was committed
+    /// before.
+    pub(super) applied: Index,
+    /// Cluster time minus Unix time after that entry.
+    pub(super) offset_ms: i64,
+    pub(super) split: Option<Split>,
+    /// The first entry of the stream, once [`Stream::seek`] has returned.
+    pub(super) anchor: Index,
     connection: &'a mut Connection,
-    last: Index,
+    /// The last entry that has arrived.
+    last: Option<Index>,
+    /// Entries that have arrived, and follow the one that was sought.
+    rest: Vec<Entry>,
     timeout: Duration,
+}
+
+/// The split that has made a shard.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) struct Split {
+    /// The last entry that the shard shares with its parent.
+    pub(super) cut: Index,
+    /// The time of the next entry, which has founded the shard.
+    pub(super) clock: ClusterTime,
+    pub(super) parent: ShardId,
 }
 
 pub(super) enum Event {
@@ -27,7 +52,7 @@ pub(super) enum Event {
 }
 
 impl<'a> Stream<'a> {
-    /// Asks for the entries after `last`, or after the server's last applied one. Each reply must
+    /// Asks for the entries from `last` on, or from the server's last applied one. Each reply must
     /// come within `timeout`.
     pub(super) fn open(
         connection: &'a mut Connection,
@@ -44,26 +69,65 @@ impl<'a> Stream<'a> {
         let [
             Reply::Bytes(program),
             Reply::Integer(index @ 1..),
-            Reply::Integer(clock),
             Reply::Integer(offset_ms),
+            Reply::Integer(cut @ 0..),
+            Reply::Integer(clock),
+            Reply::Integer(parent),
         ] = &fields[..]
         else {
             return Err(unexpected(Reply::Nil));
         };
-        let applied =
-            Moment::new(Index(index.cast_unsigned()), ClusterTime(clock.cast_unsigned()), *offset_ms);
-        let program = String::from_utf8_lossy(program).into_owned();
-        Ok(Stream { program, applied, connection, last: last.unwrap_or(applied.index), timeout })
+        let parent = u16::try_from(*parent).ok().and_then(Slot::new).ok_or_else(|| unexpected(Reply::Nil))?;
+        Ok(Stream {
+            program: String::from_utf8_lossy(program).into_owned(),
+            applied: Index(index.cast_unsigned()),
+            offset_ms: *offset_ms,
+            split: (*cut > 0).then_some(Split {
+                cut: Index(cut.cast_unsigned()),
+                clock: ClusterTime(clock.cast_unsigned()),
+                parent: ShardId(parent),
+            }),
+            anchor: Index(0),
+            connection,
+            last: None,
+            rest: Vec::new(),
+            timeout,
+        })
+    }
+
+    /// Reads up to an entry that the server has applied. Returns its moment with this offset.
+    pub(super) fn seek(&mut self, index: Index, offset_ms: i64) -> Result<Moment, ConnectionError> {
+        let (mut last, mut term, mut clock) = (Index(0), Term(0), ClusterTime(0));
+        while self.last < Some(index) || self.rest.first().is_some_and(|next| next.index <= index) {
+            let Event::Entries(mut entries) = self.next()? else { continue };
+            self.rest = entries.split_off(entries.partition_point(|entry| entry.index <= index));
+            for entry in entries {
+                last = entry.index;
+                term = entry.term;
+                clock = clock.max(entry.clock);
+            }
+        }
+        // A busy server may have begun with an entry that has no time. That proves nothing.
+        if last != index || clock.0 == 0 {
+            return Err(unexpected(Reply::Nil));
+        }
+        Ok(Moment::new(index, term, clock, offset_ms))
     }
 
     pub(super) fn next(&mut self) -> Result<Event, ConnectionError> {
+        if !self.rest.is_empty() {
+            return Ok(Event::Entries(mem::take(&mut self.rest)));
+        }
         match self.connection.receive(Instant::now() + self.timeout)? {
             Reply::Bytes(bytes) => {
                 let Entries(entries) = Entries::decode(bytes).map_err(|_| unexpected(Reply::Nil))?;
-                if !entries.iter().zip(self.last.0 + 1..).all(|(entry, next)| entry.index.0 == next) {
-                    return Err(unexpected(Reply::Nil));
+                for entry in &entries {
+                    match self.last.replace(entry.index) {
+                        None if entry.index.0 > 0 => self.anchor = entry.index,
+                        Some(last) if last.0.checked_add(1) == Some(entry.index.0) => {}
+                        _ => return Err(unexpected(Reply::Nil)),
+                    }
                 }
-                self.last.0 += entries.len() as u64;
                 Ok(Event::Entries(entries))
             }
             Reply::Array(fields) => match fields[..] {

@@ -1,18 +1,18 @@
-//! The moments that an archive can restore, and the objects that each of them needs.
-
-use std::fmt;
+//! The moments that a timeline can restore, and the objects that each of them needs.
 
 use pontoon_kv::Index;
 
-use super::{Kind, Moment, Object, time};
+use super::{Kind, Moment, Object, Refusal, cutter::PAUSE_MS_MAX};
 
-/// The objects of one shard's archive.
+/// The objects of one timeline.
 #[derive(Debug, Default)]
 pub struct Catalog {
     /// Each list is ordered by first entry. Segments of two archivers may overlap.
     bases: Vec<Object>,
     segments: Vec<Object>,
     ends: Vec<Object>,
+    /// The entries whose times the names tell, in order. An end has a later time than its entry.
+    moments: Vec<Moment>,
 }
 
 /// The moment that an operator asks for.
@@ -35,33 +35,58 @@ pub struct Window {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Plan {
     pub base: Object,
-    /// In order, and without holes.
+    /// Ordered by first entry, and without holes. The segments of a second archiver are included:
+    /// they replace damaged ones, and show a fork.
     pub segments: Vec<Object>,
-    /// No later entry is applied.
+    /// All entries up to this one are applied.
+    pub certain: Index,
+    /// Later entries are applied up to this one, unless their Unix time is after `until_ms`.
     pub last: Index,
-    /// No entry with a later Unix time is applied.
     pub until_ms: u64,
-    /// Whether the target is after the [end](Catalog::end_ms) of the archive.
-    pub is_after_end: bool,
+    /// The [end](Catalog::end_ms) of the timeline.
+    pub end_ms: u64,
+    pub fit: Fit,
 }
 
-/// The reason why a target can't be restored.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Refusal {
-    NoBase,
-    /// The target is before this moment, the oldest base.
-    TooOld(Moment),
-    /// The target is between two moments that can be restored.
-    Gap {
-        before: Moment,
-        /// `None`: no later moment can be restored.
-        after: Option<Moment>,
-        /// The first object after the missing entries.
-        next: Box<Object>,
-    },
-    /// The cluster's time was set back, so the target's time came before this entry, and again
-    /// after it.
-    Ambiguous(Index),
+/// The relation of a plan's state to its target.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Fit {
+    Exact,
+    /// The cluster's time has jumped over the target. The state is the one before the jump.
+    Skipped,
+    /// The timeline ends before the target. That's always so for [`Target::Newest`].
+    AfterEnd,
+}
+
+/// A place in the log at which the cluster's time has passed a target.
+#[derive(Clone, Copy)]
+struct Passage {
+    /// The first and the last entry that may be the last one up to the target.
+    certain: Index,
+    last: Index,
+    fit: Fit,
+    /// Whether entries around that time show that it has really occurred there.
+    is_proven: bool,
+}
+
+impl Target {
+    /// A target that precedes all moments.
+    pub const BEGINNING: Target = Target::Before(Index(0));
+
+    /// Whether a moment counts for the target.
+    pub fn follows(self, moment: Moment) -> bool {
+        match self {
+            Target::Newest => true,
+            Target::Until(unix_ms) => moment.unix_ms <= unix_ms,
+            Target::Before(index) => moment.index < index,
+        }
+    }
+}
+
+impl Plan {
+    pub(super) fn includes(&self, moment: Moment) -> bool {
+        moment.index <= self.certain || moment.index <= self.last && moment.unix_ms <= self.until_ms
+    }
 }
 
 impl Catalog {
@@ -77,21 +102,10 @@ impl Catalog {
         for list in [&mut catalog.bases, &mut catalog.segments, &mut catalog.ends] {
             list.sort_unstable_by_key(|object| (object.first, object.last, object.checksum));
         }
+        catalog.moments = catalog.contents().flat_map(|object| [object.first, object.last]).collect();
+        catalog.moments.sort_unstable();
+        catalog.moments.dedup();
         catalog
-    }
-
-    /// Lists an archive that may be growing. `list` returns all objects, except perhaps for some
-    /// that are stored or deleted during the call.
-    ///
-    /// A folder is listed in no order, so a listing may have a new segment without the one before
-    /// it. The next listing has that one, but may have new holes after it.
-    pub fn list<E>(mut list: impl FnMut() -> Result<Vec<Object>, E>) -> Result<Catalog, E> {
-        let catalog = Catalog::new(list()?);
-        if catalog.gaps().is_empty() {
-            return Ok(catalog);
-        }
-        let newest = catalog.newest();
-        Ok(Catalog::new(list()?.into_iter().filter(|object| object.first.index <= newest)))
     }
 
     /// The objects of a kind, ordered by their first entries.
@@ -101,6 +115,11 @@ impl Catalog {
             Kind::Log => &self.segments,
             Kind::End => &self.ends,
         }
+    }
+
+    /// The bases and the segments.
+    pub fn contents(&self) -> impl Iterator<Item = &Object> {
+        self.bases.iter().chain(&self.segments)
     }
 
     /// The ranges that can be restored, oldest first. There's a gap between each two of them.
@@ -116,6 +135,16 @@ impl Catalog {
             }
         }
         windows
+    }
+
+    /// The first and the last moment that can be restored. `None`: there's no base.
+    pub fn span(&self) -> Option<Window> {
+        Some(Window { first: self.bases.first()?.last, last: self.reach(self.bases.last()?.last) })
+    }
+
+    /// The last entry of any base or segment.
+    pub fn last(&self) -> Option<Moment> {
+        self.moments.last().copied()
     }
 
     /// The last entry that follows `start` without a hole.
@@ -135,43 +164,60 @@ impl Catalog {
         })
     }
 
-    /// The Unix time up to which the archiver has seen all writes. `None`: the archive is empty.
-    pub fn end_ms(&self) -> Option<u64> {
-        let newest = self.moments().max()?;
+    /// The Unix time up to which the archiver has seen all writes. 0: there's no base or segment.
+    pub fn end_ms(&self) -> u64 {
+        let Some(last) = self.last() else { return 0 };
         // An end may name an earlier entry: another archiver has stored the reports after that one.
-        let ends = self.ends.iter().filter(|end| end.last.offset_ms == newest.offset_ms);
-        Some(ends.map(|end| end.last.unix_ms).fold(newest.unix_ms, u64::max))
+        let counts = |end: &Moment| end.offset_ms == last.offset_ms || end.index > last.index;
+        self.ends
+            .iter()
+            .map(|end| end.last)
+            .filter(counts)
+            .map(|end| end.unix_ms)
+            .fold(last.unix_ms, u64::max)
+    }
+
+    /// The first entry at which the names can't be those of one log.
+    pub fn fork(&self) -> Option<Index> {
+        let is_ordered =
+            |a: Moment, b: Moment| a.index < b.index && a.term <= b.term && a.clock() <= b.clock();
+        self.moments.windows(2).find(|pair| !is_ordered(pair[0], pair[1])).map(|pair| pair[0].index)
+    }
+
+    /// Whether a target is between the oldest base and the end.
+    pub fn covers(&self, target: Target) -> bool {
+        match self.locate(target) {
+            Ok(passage) => passage.fit != Fit::AfterEnd,
+            Err(refusal) => matches!(refusal, Refusal::Ambiguous(_)),
+        }
     }
 
     /// Chooses the newest base before the target, and the segments after that base.
     pub fn plan(&self, target: Target) -> Result<Plan, Refusal> {
-        let oldest = self.bases.first().ok_or(Refusal::NoBase)?.last;
-        let newest = self.newest();
-        // The last entry that certainly counts, and the last one that may.
-        let (certain, last) = match target {
-            Target::Newest => (newest, newest),
-            Target::Before(index) => {
-                let last = Index(index.0.saturating_sub(1)).min(newest);
-                (last, last)
-            }
-            Target::Until(unix_ms) => self.locate(unix_ms, oldest.index, newest)?,
-        };
-        let base =
-            *self.bases.iter().rfind(|base| base.last.index <= certain).ok_or(Refusal::TooOld(oldest))?;
-        let mut segments = Vec::new();
-        let mut reached = base.last;
-        let mut chain = self.chain(base.last.index);
-        while reached.index < last {
-            let segment = chain.next().ok_or_else(|| self.gap_after(reached))?;
-            reached = segment.last;
-            segments.push(*segment);
+        let Passage { certain, last, fit, .. } = self.locate(target)?;
+        let base = self.bases.iter().rfind(|base| base.last.index <= certain).ok_or(Refusal::NoBase)?;
+        let until_ms = if let Target::Until(unix_ms) = target { unix_ms } else { u64::MAX };
+        Ok(Plan { certain, until_ms, fit, ..self.plan_from(base, last)? })
+    }
+
+    /// Plans the replay from a base up to an entry.
+    ///
+    /// # Panics
+    ///
+    /// If the entry is after all objects.
+    pub fn plan_from(&self, base: &Object, last: Index) -> Result<Plan, Refusal> {
+        if let Some(index) = self.fork().filter(|index| *index <= last) {
+            return Err(Refusal::Forked(index));
         }
-        let (until_ms, is_after_end) = match target {
-            Target::Newest => (u64::MAX, false),
-            Target::Before(index) => (u64::MAX, index.0 > newest.0 + 1),
-            Target::Until(unix_ms) => (unix_ms, self.end_ms().is_some_and(|end_ms| unix_ms > end_ms)),
-        };
-        Ok(Plan { base, segments, last, until_ms, is_after_end })
+        let reached = self.reach(base.last);
+        if reached.index < last {
+            return Err(self.gap_after(reached));
+        }
+        let is_needed =
+            |segment: &&Object| segment.last.index.min(last) > base.last.index && segment.first.index <= last;
+        let segments = self.segments.iter().filter(is_needed).copied().collect();
+        let end_ms = self.end_ms();
+        Ok(Plan { base: *base, segments, certain: last, last, until_ms: u64::MAX, end_ms, fit: Fit::Exact })
     }
 
     /// Describes each range of entries after the oldest base that no segment has.
@@ -181,69 +227,58 @@ impl Catalog {
         windows.map(|window| self.gap_after(window.last)).collect()
     }
 
-    /// Returns the first and the last entry that may be the last one up to a time.
-    fn locate(&self, unix_ms: u64, oldest: Index, newest: Index) -> Result<(Index, Index), Refusal> {
-        let moments = || self.moments().filter(|moment| moment.index >= oldest);
-        let earlier = moments().filter(|moment| moment.unix_ms <= unix_ms).map(|moment| moment.index).max();
-        let later = moments().filter(|moment| moment.unix_ms > unix_ms).map(|moment| moment.index).min();
-        match (earlier, later) {
-            (None, _) => Ok((Index(0), Index(0))),
-            (Some(earlier), None) => Ok((earlier, newest)),
-            (Some(earlier), Some(later)) if earlier < later => Ok((earlier, Index(later.0 - 1))),
-            (Some(_), Some(later)) => Err(Refusal::Ambiguous(later)),
+    fn locate(&self, target: Target) -> Result<Passage, Refusal> {
+        let (oldest, newest) = (self.bases.first().ok_or(Refusal::NoBase)?.last, self.newest());
+        let at = |last, fit| Ok(Passage { certain: last, last, fit, is_proven: true });
+        match target {
+            Target::Before(index) if index <= oldest.index => Err(Refusal::TooOld(oldest)),
+            Target::Before(index) if index.0 <= newest.0 + 1 => at(Index(index.0 - 1), Fit::Exact),
+            Target::Before(_) | Target::Newest => at(newest, Fit::AfterEnd),
+            Target::Until(unix_ms) => {
+                let mut passages = self.passages(unix_ms, oldest.index);
+                if passages.iter().any(|passage| passage.is_proven) {
+                    passages.retain(|passage| passage.fit == Fit::Exact);
+                }
+                // A clock is only set back if it was wrong, so the last passage is the true one.
+                let last = passages.pop().ok_or(Refusal::TooOld(oldest))?;
+                let rival = passages.iter().find(|passage| passage.is_proven);
+                rival.map_or(Ok(last), |rival| Err(Refusal::Ambiguous(rival.certain)))
+            }
         }
     }
 
-    /// The entries whose times the names tell. The time of an end is later than that of its entry.
-    fn moments(&self) -> impl Iterator<Item = Moment> {
-        self.bases.iter().chain(&self.segments).flat_map(|object| [object.first, object.last])
+    fn passages(&self, unix_ms: u64, oldest: Index) -> Vec<Passage> {
+        let moments = &self.moments[self.moments.partition_point(|moment| moment.index < oldest)..];
+        let mut passages = Vec::new();
+        for (before, after) in moments.iter().zip(&moments[1..]) {
+            // The later entry may correct the time. Until then, the earlier offset holds.
+            let pause_ms = after.clock().0.saturating_sub(before.clock().0);
+            let fit = match unix_ms.checked_sub(before.unix_ms) {
+                Some(since_ms) if since_ms < pause_ms => Fit::Exact,
+                Some(_) if unix_ms < after.unix_ms => Fit::Skipped,
+                _ => continue,
+            };
+            let last = Index(after.index.0 - 1).max(before.index);
+            let is_proven = fit == Fit::Exact && (last > before.index || pause_ms <= PAUSE_MS_MAX);
+            passages.push(Passage { certain: before.index, last, fit, is_proven });
+        }
+        if let Some(last) = moments.last().filter(|last| last.unix_ms <= unix_ms) {
+            let fit = if unix_ms > self.end_ms() { Fit::AfterEnd } else { Fit::Exact };
+            passages.push(Passage { certain: last.index, last: self.newest(), fit, is_proven: false });
+        }
+        passages
     }
 
     /// The last entry that any name has. An end may show that the last segments are missing.
     fn newest(&self) -> Index {
-        self.moments().chain(self.ends.iter().map(|end| end.last)).max().unwrap_or_default().index
+        self.ends.iter().map(|end| end.last).chain(self.last()).max().unwrap_or_default().index
     }
 
     fn gap_after(&self, before: Moment) -> Refusal {
-        let is_later = |object: &&Object| object.first.index > before.index;
+        let is_later = |object: &&Object| object.last.index > before.index;
         let later = [&self.bases, &self.segments, &self.ends].map(|list| list.iter().find(is_later));
         let next = later.into_iter().flatten().min_by_key(|object| object.first.index);
         let next = Box::new(*next.expect("only a later object shows a gap"));
         Refusal::Gap { before, after: later[0].map(|base| base.last), next }
-    }
-}
-
-impl fmt::Display for Refusal {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let choice =
-            |moment: &Moment| format!("--before-entry {} ({})", moment.index.0 + 1, time(moment.unix_ms));
-        match self {
-            Refusal::NoBase => f.write_str(
-                "the archive has no base: wait for the archiver's first one, or copy the folder `base`, too",
-            ),
-            Refusal::TooOld(oldest) => {
-                write!(
-                    f,
-                    "that moment is before the oldest base: the nearest that works is {}",
-                    choice(oldest)
-                )
-            }
-            Refusal::Gap { before, after, next } => {
-                let last = next.first.index.0 - u64::from(next.kind == Kind::Log);
-                write!(
-                    f,
-                    "the archive has a gap: the log entries {} to {last} are missing before the object {next}. \
-                     The archiver was too late for them, a shard was recovered, or objects are lost. The nearest moments that work: {}",
-                    before.index.0 + 1,
-                    choice(before)
-                )?;
-                after.iter().try_for_each(|after| write!(f, " and {}", choice(after)))
-            }
-            Refusal::Ambiguous(index) => write!(
-                f,
-                "that time may have occurred twice, because the cluster's time was set back after log entry \
-                 {index}: find the entry with `pontoon history`, and use --before-entry"
-            ),
-        }
     }
 }

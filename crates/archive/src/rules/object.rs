@@ -5,12 +5,19 @@ use std::{
     time::{Duration, UNIX_EPOCH},
 };
 
-use pontoon_kv::{ClockState, ClusterTime, Index};
+use pontoon_kv::{ClockState, ClusterTime, Index, Machine, Store, Term};
+use pontoon_resp::cluster::ShardId;
 
-/// A log entry, and its time.
+/// The number of an unbroken log, from 1 on. An archiver begins the next one whenever it can't
+/// prove that the servers' log continues the archive.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default)]
+pub struct Timeline(pub u32);
+
+/// A log entry. Its term and its time distinguish it from one with that index in another history.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default)]
 pub struct Moment {
     pub index: Index,
+    pub term: Term,
     /// Unlike the cluster clock, this time goes back after `pontoon reset-clock`.
     pub unix_ms: u64,
     /// Cluster time minus Unix time after the entry.
@@ -19,7 +26,7 @@ pub struct Moment {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Kind {
-    /// A backup file with the state after an entry.
+    /// A backup file with the state after an entry, or a reference to a [parent](Object::parent).
     Base,
     /// A [`Segment`](super::Segment).
     Log,
@@ -31,22 +38,59 @@ pub enum Kind {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Object {
     pub kind: Kind,
-    /// Equal to `last`, except in a segment.
+    pub timeline: Timeline,
+    /// Equal to `last`, except in a segment, and in a base with a parent.
     pub first: Moment,
     pub last: Moment,
+    /// The first base of a shard that was split off is empty. It stands for the state of this
+    /// other shard at `first`, plus the entry that has founded the new one.
+    pub parent: Option<ShardId>,
+    /// The [estimated](super::ReplayCost) time for the replay of a segment.
+    pub replay_ms: u32,
+    pub bytes: u64,
     /// XXH3 of the stored bytes. Objects with different bytes have different names, so two
     /// archivers never replace each other's objects.
     pub checksum: u64,
-    pub is_encrypted: bool,
-    pub bytes: u64,
+    pub recipients: Recipients,
 }
 
-const ENCRYPTED: &str = ".age";
+/// The public keys to which an object is encrypted.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub struct Recipients {
+    pub protection: Protection,
+    /// A hash of the keys. 0 without encryption.
+    pub fingerprint: u64,
+}
+
+/// The kind of encryption, weakest first.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default)]
+pub enum Protection {
+    #[default]
+    Plain,
+    Classic,
+    PostQuantum,
+}
+
+impl Timeline {
+    pub const FIRST: Timeline = Timeline(1);
+}
+
+impl fmt::Display for Timeline {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.0.fmt(f)
+    }
+}
 
 impl Moment {
-    pub fn new(index: Index, clock: ClusterTime, offset_ms: i64) -> Moment {
+    pub fn new(index: Index, term: Term, clock: ClusterTime, offset_ms: i64) -> Moment {
         let unix_ms = ClockState { offset_ms, ..ClockState::default() }.unix_ms(clock);
-        Moment { index, unix_ms, offset_ms }
+        Moment { index, term, unix_ms, offset_ms }
+    }
+
+    /// The last entry that a machine has applied.
+    pub fn of<S: Store>(machine: &Machine<S>) -> Moment {
+        let applied = machine.applied();
+        Moment::new(applied.index, applied.term, applied.clock, machine.members().clock.offset_ms)
     }
 
     pub fn clock(self) -> ClusterTime {
@@ -78,54 +122,90 @@ impl Kind {
         }
     }
 
-    /// A name that sorts before those of all objects that end with this entry or a later one.
-    pub fn name_before(self, last: Index) -> String {
-        format!("{}/{:020}", self.folder(), last.0)
+    /// A name that sorts before those of all objects at this [position](Object::position) or later.
+    pub fn name_before(self, (timeline, last): (Timeline, Index)) -> String {
+        format!("{}/{timeline:06}_{:020}", self.folder(), last.0)
     }
 }
 
 impl Object {
     /// An object without contents.
-    pub fn empty(kind: Kind, first: Moment, last: Moment) -> Object {
-        Object { kind, first, last, checksum: xxhash_rust::xxh3::xxh3_64(&[]), is_encrypted: false, bytes: 0 }
+    pub fn empty(kind: Kind, timeline: Timeline, first: Moment, last: Moment) -> Object {
+        let (checksum, recipients) = (xxhash_rust::xxh3::xxh3_64(&[]), Recipients::default());
+        Object { kind, timeline, first, last, parent: None, replay_ms: 0, bytes: 0, checksum, recipients }
     }
 
-    /// Parses a name that `Display` has written. `bytes` is the object's size.
-    pub fn parse(name: &str, bytes: u64) -> Option<Object> {
+    /// The place of the object in a listing.
+    pub fn position(&self) -> (Timeline, Index) {
+        (self.timeline, self.last.index)
+    }
+
+    /// The rest of an object that can't be read: its name still shows how far the log went.
+    pub fn as_end(&self) -> Object {
+        Object::empty(Kind::End, self.timeline, self.last, self.last)
+    }
+
+    /// Parses a name that `Display` has written.
+    pub fn parse(name: &str) -> Option<Object> {
         let (folder, file) = name.split_once('/')?;
         let kind = Kind::ALL.into_iter().find(|kind| kind.folder() == folder)?;
-        let fields: Vec<&str> = file.trim_end_matches(ENCRYPTED).split('_').collect();
-        let (last, first, offset, checksum) = match fields[..] {
-            [index, ms, offset, checksum] => ((index, ms), (index, ms), offset, checksum),
-            [index, ms, first, first_ms, offset, checksum] => {
-                ((index, ms), (first, first_ms), offset, checksum)
-            }
+        let (stem, protection, fingerprint) = match file.split('.').collect::<Vec<_>>()[..] {
+            [stem] => (stem, Protection::Plain, "0"),
+            [stem, fingerprint, "age"] => (stem, Protection::Classic, fingerprint),
+            [stem, fingerprint, "pq", "age"] => (stem, Protection::PostQuantum, fingerprint),
             _ => return None,
         };
-        let moment = |(index, ms): (&str, &str)| {
-            // The bound leaves room for arithmetic.
-            let index = index.parse().ok().filter(|index| (1..1 << 63).contains(index))?;
-            Some(Moment { index: Index(index), unix_ms: ms.parse().ok()?, offset_ms: offset.parse().ok()? })
+        let fields: Vec<&str> = stem.split('_').collect();
+        let [timeline, index, term, ms, ref middle @ .., offset, bytes, checksum] = fields[..] else {
+            return None;
         };
-        let object = Object {
-            kind,
-            first: moment(first)?,
-            last: moment(last)?,
+        let moment = |index: &str, term: &str, ms: &str| {
+            Some(Moment {
+                // The bound leaves room for arithmetic.
+                index: Index(index.parse().ok().filter(|index| (1..1 << 63).contains(index))?),
+                term: Term(term.parse().ok()?),
+                unix_ms: ms.parse().ok()?,
+                offset_ms: offset.parse().ok()?,
+            })
+        };
+        let last = moment(index, term, ms)?;
+        let mut object = Object {
+            bytes: bytes.parse().ok()?,
             checksum: u64::from_str_radix(checksum, 16).ok()?,
-            is_encrypted: file.ends_with(ENCRYPTED),
-            bytes,
+            recipients: Recipients { protection, fingerprint: u64::from_str_radix(fingerprint, 16).ok()? },
+            ..Object::empty(kind, Timeline(timeline.parse().ok()?), last, last)
         };
+        if let [index, term, ms, number] = middle {
+            object.first = moment(index, term, ms)?;
+            match kind {
+                Kind::Base => object.parent = Some(number.parse().ok()?),
+                Kind::Log => object.replay_ms = number.parse().ok()?,
+                Kind::End => return None,
+            }
+        }
         (object.first.index <= object.last.index && object.to_string() == name).then_some(object)
+    }
+
+    /// Whether a name is that of a base in format 1, which had no timelines.
+    pub fn is_of_old_format(name: &str) -> bool {
+        let fields: Vec<&str> = name.strip_prefix("base/").unwrap_or_default().split('_').collect();
+        matches!(fields[..], [index, _, _, _] if index.len() == 20)
     }
 }
 
 impl fmt::Display for Object {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}_{}", self.kind.name_before(self.last.index), self.last.unix_ms)?;
-        if self.kind == Kind::Log {
-            write!(f, "_{}_{}", self.first.index, self.first.unix_ms)?;
+        let Object { kind, first, last, .. } = self;
+        write!(f, "{}_{}_{}", kind.name_before(self.position()), last.term, last.unix_ms)?;
+        if *kind == Kind::Log || self.parent.is_some() {
+            let number = self.parent.map_or(self.replay_ms, |parent| parent.0.number().into());
+            write!(f, "_{}_{}_{}_{number}", first.index, first.term, first.unix_ms)?;
         }
-        let extension = if self.is_encrypted { ENCRYPTED } else { "" };
-        write!(f, "_{}_{:016x}{extension}", self.last.offset_ms, self.checksum)
+        write!(f, "_{}_{}_{:016x}", last.offset_ms, self.bytes, self.checksum)?;
+        match self.recipients.protection {
+            Protection::Plain => Ok(()),
+            Protection::Classic => write!(f, ".{:016x}.age", self.recipients.fingerprint),
+            Protection::PostQuantum => write!(f, ".{:016x}.pq.age", self.recipients.fingerprint),
+        }
     }
 }

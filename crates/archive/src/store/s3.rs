@@ -3,19 +3,21 @@
 use std::{
     error::Error as _,
     fs::File,
-    io::{self, Read},
+    io::{self, ErrorKind, Read, Write},
     os::unix::fs::FileExt,
     sync::Arc,
-    time::Duration,
+    thread,
+    time::{Duration, Instant},
 };
 
 use bytes::{Buf, Bytes};
-use futures_util::{StreamExt, stream};
+use futures_util::{StreamExt, TryStreamExt, stream};
 use object_store::{
     ClientConfigKey, Error, MultipartUpload, ObjectStore, ObjectStoreExt, RetryConfig,
-    aws::{AmazonS3, AmazonS3Builder, AmazonS3ConfigKey},
+    aws::{AmazonS3, AmazonS3Builder, AmazonS3ConfigKey, Checksum},
     path::Path,
 };
+use parking_lot::Mutex;
 use pontoon_cli_support::remote::connection::is_unknown_issuer;
 use tokio::runtime::{Builder, Runtime};
 
@@ -26,11 +28,20 @@ const PART_BYTES: u64 = 16 << 20;
 /// S3 accepts this many parts. So objects of more than 156 GiB need larger ones.
 const PARTS_MAX: u64 = 10_000;
 
-/// A request that fails is repeated for this long. The archiver then repeats it forever.
-///
-/// The time includes the attempts, so it must outlast one that reaches the library's limit of 30 s.
-const RETRY_TIME: Duration = Duration::from_secs(60);
+/// The library retries a request this often, within about two seconds if it fails at once. So wrong
+/// settings show quickly. The archiver then retries its writes forever.
 const RETRIES_MAX: usize = 4;
+/// The library begins no retry after this time. It must outlast one [`SILENCE_MAX`].
+const RETRY_TIME: Duration = Duration::from_secs(60);
+
+/// A request fails after this time without a byte of its response. Its total time hardly has a
+/// limit, so a slow link works.
+const SILENCE_MAX: &str = "30s";
+const REQUEST_TIME_MAX: &str = "1day";
+
+/// Once the bucket has answered, a read is retried for this long, with this pause.
+const OUTAGE_MAX: Duration = Duration::from_secs(600);
+const OUTAGE_PAUSE: Duration = Duration::from_secs(1);
 
 const CREDENTIALS: &str = "check AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY and their rights";
 
@@ -39,6 +50,16 @@ pub(super) struct Bucket {
     client: AmazonS3,
     prefix: Path,
     runtime: Runtime,
+    contact: Mutex<Contact>,
+}
+
+/// The outcome of the latest reads.
+#[derive(Debug, Clone, Copy)]
+enum Contact {
+    /// None has succeeded, so the settings may be wrong.
+    Unproven,
+    Working,
+    Interrupted,
 }
 
 /// Reads an object part by part, so that a slow reader meets no time limit.
@@ -60,6 +81,10 @@ impl Bucket {
         let builder = AmazonS3Builder::from_env()
             .with_bucket_name(bucket)
             .with_retry(retry)
+            // A bucket with object lock refuses an upload without a checksum.
+            .with_checksum_algorithm(Checksum::SHA256)
+            .with_config(AmazonS3ConfigKey::Client(ClientConfigKey::ReadTimeout), SILENCE_MAX)
+            .with_config(AmazonS3ConfigKey::Client(ClientConfigKey::Timeout), REQUEST_TIME_MAX)
             // Only an AWS_ENDPOINT that begins with `http:` has no TLS.
             .with_config(AmazonS3ConfigKey::Client(ClientConfigKey::AllowHttp), "true");
         let endpoints = [AmazonS3ConfigKey::Endpoint, AmazonS3ConfigKey::S3Endpoint];
@@ -72,6 +97,7 @@ impl Bucket {
         Ok(Bucket {
             client: builder.build().map_err(advised)?,
             prefix: Path::parse(prefix).map_err(io::Error::other)?,
+            contact: Mutex::new(Contact::Unproven),
             runtime: Builder::new_multi_thread()
                 .worker_threads(1)
                 .thread_name("pontoon-s3")
@@ -92,6 +118,32 @@ impl Bucket {
 
     fn wait<T>(&self, request: impl Future<Output = Result<T, Error>>) -> io::Result<T> {
         self.runtime.block_on(request).map_err(advised)
+    }
+
+    /// Waits for a read, and retries it during an outage.
+    fn read<T>(&self, request: impl AsyncFn() -> Result<T, Error>) -> io::Result<T> {
+        let mut first_failure = None;
+        loop {
+            let error = match self.runtime.block_on(request()) {
+                Ok(result) => {
+                    *self.contact.lock() = Contact::Working;
+                    return Ok(result);
+                }
+                Err(error @ Error::Generic { .. }) => advised(error),
+                Err(error) => return Err(advised(error)),
+            };
+            let is_overdue = first_failure.get_or_insert_with(Instant::now).elapsed() >= OUTAGE_MAX;
+            match &mut *self.contact.lock() {
+                Contact::Unproven => return Err(error),
+                _ if is_overdue => return Err(error),
+                Contact::Interrupted => {}
+                contact @ Contact::Working => {
+                    *contact = Contact::Interrupted;
+                    report_outage(&error);
+                }
+            }
+            thread::sleep(OUTAGE_PAUSE);
+        }
     }
 
     fn put_parts(&self, upload: &mut dyn MultipartUpload, contents: &File, bytes: u64) -> io::Result<()> {
@@ -136,23 +188,22 @@ impl Store for Bucket {
 
     fn list(&self, folder: &str, after: Option<&str>, visit: &mut dyn FnMut(&str, u64)) -> io::Result<()> {
         let folder = self.path(folder);
-        self.wait(async {
-            let mut objects = match after {
+        let objects: Vec<(Path, u64)> = self.read(async || {
+            let objects = match after {
                 Some(after) => self.client.list_with_offset(Some(&folder), &self.path(after)),
                 None => self.client.list(Some(&folder)),
             };
-            while let Some(object) = objects.next().await.transpose()? {
-                // Some programs make an empty object for each folder.
-                if object.location != folder {
-                    visit(self.name(&object.location), object.size);
-                }
-            }
-            Ok(())
-        })
+            objects.map_ok(|object| (object.location, object.size)).try_collect().await
+        })?;
+        // Some programs make an empty object for each folder.
+        for (path, bytes) in objects.into_iter().filter(|(path, _)| *path != folder) {
+            visit(self.name(&path), bytes);
+        }
+        Ok(())
     }
 
     fn folders(&self, folder: &str) -> io::Result<Vec<String>> {
-        let listed = self.wait(self.client.list_with_delimiter(Some(&self.path(folder))))?;
+        let listed = self.read(async || self.client.list_with_delimiter(Some(&self.path(folder))).await)?;
         Ok(listed.common_prefixes.iter().filter_map(|path| Some(path.filename()?.to_owned())).collect())
     }
 
@@ -175,10 +226,21 @@ impl Read for Download<'_> {
         if self.part.is_empty() && self.next < self.bytes {
             let end = self.bytes.min(self.next + PART_BYTES);
             self.part = Bytes::new();
-            self.part = self.bucket.wait(self.bucket.client.get_range(&self.path, self.next..end))?;
+            self.part =
+                self.bucket.read(async || self.bucket.client.get_range(&self.path, self.next..end).await)?;
             self.next = end;
         }
         (&mut self.part).reader().read(out)
+    }
+}
+
+/// The archiver has a log. The other commands have only stderr, which may be closed.
+fn report_outage(reason: &io::Error) {
+    let text = format!("a read has failed, and is retried for {}", humantime::format_duration(OUTAGE_MAX));
+    if tracing::dispatcher::has_been_set() {
+        tracing::warn!(%reason, "{text}");
+    } else {
+        let _ = writeln!(io::stderr(), "warning: {text}: {reason}");
     }
 }
 
@@ -195,6 +257,7 @@ fn advised(error: Error) -> io::Error {
     if let Some(cause) = cause.map(ToString::to_string).filter(|cause| !text.contains(cause)) {
         text = format!("{text}: {cause}");
     }
+    let kind = if matches!(error, Error::NotFound { .. }) { ErrorKind::NotFound } else { ErrorKind::Other };
     let advice = match error {
         Error::NotFound { .. } => {
             "the bucket or the object doesn't exist: create the bucket, or correct the URL".into()
@@ -210,5 +273,5 @@ fn advised(error: Error) -> io::Error {
             "the request failed: check that the bucket exists, AWS_ENDPOINT and AWS_REGION, and {CREDENTIALS}"
         ),
     };
-    io::Error::other(format!("{advice} ({})", text.replace('\n', " ")))
+    io::Error::new(kind, format!("{advice} ({})", text.replace('\n', " ")))
 }

@@ -8,6 +8,7 @@ use pontoon_archive::{
     store::Location,
 };
 use pontoon_cli_support::args::{ClientArgs, ShardArg};
+use pontoon_cli_support::terminal::units::HumanDuration;
 use pontoon_kv::{ClusterId, ProposalId};
 use pontoon_resp::cluster::{ShardId, SlotRange};
 
@@ -73,6 +74,9 @@ pub struct VerifyArgs {
     pub location: Location,
     #[command(flatten)]
     pub read: ReadArgs,
+    /// Fail if the archive ends longer ago than this
+    #[arg(long, value_name = "TIME", default_value = "10m")]
+    pub max_age: HumanDuration,
 }
 
 #[derive(Debug, Args)]

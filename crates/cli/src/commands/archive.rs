@@ -21,9 +21,13 @@ pub fn run(args: &ArchiveArgs) -> Result<(), Failure> {
         notify(NotifyState::Ready);
         let mut result = Ok(());
         while result.is_ok()
+            && !archivers.is_done()
             && signals.recv_timeout(Archivers::POLL_INTERVAL) == Err(RecvTimeoutError::Timeout)
         {
             result = archivers.poll();
+        }
+        if result.is_ok() && args.archiver.new_base && !archivers.is_done() {
+            result = Err(Failure::new("stopped before each shard had a new base: run this again"));
         }
         archivers.stop();
         result

@@ -16,7 +16,7 @@ use std::{
 use pontoon_archive::{
     archive::{Archive, clusters},
     args::now_ms,
-    selection::Selection,
+    selection::{Scope, Selection},
     store::{Location, Scratch, Store},
 };
 use pontoon_cli_support::{
@@ -89,7 +89,7 @@ pub fn verify(args: VerifyArgs) -> Result<(), Failure> {
         Source::Archive => {
             name_request_on_panic();
             for (findings, text) in
-                pontoon_archive::verify::run(&Archive::open(location, &args.read, GROUP)?)?
+                pontoon_archive::verify::run(&Archive::open(location, &args.read, GROUP)?, args.max_age.0)?
             {
                 check_findings(
                     &findings,
@@ -190,9 +190,10 @@ pub fn restore(args: RestoreArgs) -> Result<(), Failure> {
     match Source::at(location, &*store)? {
         Source::Archive => {
             let selection = Selection::new(Archive::open(location, &args.read, GROUP)?, &args.target)?;
-            restore_shards(&selection.shards(), &args, |shard, data| selection.load(shard, data))
+            let scope = if args.shard.is_some() { Scope::One } else { Scope::All };
+            restore_shards(&selection.shards(), &args, |shard, data| selection.load(shard, scope, data))
         }
-        _ if args.target.until.is_some() || args.target.before_entry.is_some() => {
+        _ if args.target.until.is_some() || !args.target.before_entry.is_empty() => {
             Err(location.unusable("it's no archive, so leave out --until and --before-entry"))
         }
         Source::Shards(files) => {

@@ -3,10 +3,10 @@
 use std::{fs, path::Path};
 
 use pontoon_archive::compression::{compress, decompress};
-use pontoon_archive::rules::{Cutter, Moment, Object, Origin, Segment};
-use pontoon_kv::{Entry, Index};
+use pontoon_archive::rules::{Cutter, Object, Origin, Segment};
+use pontoon_kv::Entry;
 
-use super::{Archive, PATIENT, field, name};
+use super::{Archive, ENDS, PATIENT, name, parse};
 use crate::support::{Cluster, bulk};
 
 /// An archive with one base, and at least three segments after it.
@@ -18,7 +18,7 @@ fn filled(cluster: &Cluster) -> Archive {
         archive.await_writes(cluster);
     }
     // Only an end can show that the last segment is missing.
-    let newest = |kind| archive.objects(kind).iter().map(|object| field(object, 0)).max();
+    let newest = |kind| archive.objects(kind).iter().map(|object| parse(object).last.index).max();
     cluster.wait_until("an end follows the last segment", || newest("end") >= newest("log"));
     archive
 }
@@ -32,9 +32,8 @@ fn copy_with(archive: &Archive, kind: &str) -> (Archive, std::path::PathBuf) {
 
 /// Replaces an object, and gives its name the new checksum. Returns that name.
 fn forge(path: &Path, bytes: &[u8]) -> String {
-    let kind = name(path.parent().unwrap());
-    let object = Object::parse(&format!("{kind}/{}", name(path)), 0).unwrap();
-    let forged = Object { checksum: xxhash_rust::xxh3::xxh3_64(bytes), ..object }.to_string();
+    let checksum = xxhash_rust::xxh3::xxh3_64(bytes);
+    let forged = Object { checksum, bytes: bytes.len() as u64, ..parse(path) }.to_string();
     fs::remove_file(path).unwrap();
     fs::write(path.parent().unwrap().with_file_name(&forged), bytes).unwrap();
     forged
@@ -44,13 +43,19 @@ fn forge(path: &Path, bytes: &[u8]) -> String {
 fn rewrite(path: &Path, change: impl Fn(&mut Origin, &mut Entry)) {
     let (mut origin, segment) =
         Segment::decode(decompress(&fs::read(path).unwrap()).unwrap().into()).unwrap();
-    let before = Moment { index: Index(segment.first().index.0 - 1), ..segment.first() };
-    let mut cutter = Cutter::new(before, usize::MAX);
+    let mut cutter = Cutter::new(segment.previous(), usize::MAX);
     for mut entry in segment.entries().iter().cloned() {
         change(&mut origin, &mut entry);
         assert_eq!(cutter.push(entry), None);
     }
     forge(path, &compress(&cutter.cut().unwrap().encode(&origin)));
+}
+
+/// Damages an object in a way that no listing shows.
+fn flip_bit(path: &Path) {
+    let mut bytes = fs::read(path).unwrap();
+    *bytes.iter_mut().nth_back(30).unwrap() ^= 1;
+    fs::write(path, bytes).unwrap();
 }
 
 #[track_caller]
@@ -60,7 +65,7 @@ fn expect_refusal(archive: &Archive, parts: &[&str]) {
 }
 
 #[test]
-fn a_bad_object_is_named_before_the_data_folder_changes() {
+fn a_bad_object_is_named_and_leaves_no_data() {
     let clusters = [(); 2].map(|()| Cluster::start(1, &PATIENT));
     let [archive, other] = clusters.each_ref().map(filled);
     for kind in ["base", "log"] {
@@ -88,14 +93,22 @@ fn a_bad_object_is_named_before_the_data_folder_changes() {
     for path in archive.objects("log").iter().rev().take(2) {
         let copy = archive.copy();
         fs::remove_file(copy.path.join(path.strip_prefix(&archive.path).unwrap())).unwrap();
-        let first = field(path, 2).to_string();
-        expect_refusal(&copy, &[&format!("entries {first} to {} are missing", field(path, 0))]);
+        let first = parse(path).first.index.to_string();
+        expect_refusal(&copy, &[&format!("entries {first} to {} are missing", parse(path).last.index)]);
         copy.restore(&["--before-entry", &first]).0.expect(0, &[]);
     }
     let (copy, path) = copy_with(&archive, "log");
     fs::write(path.with_file_name("notes.txt"), "").unwrap();
     copy.restore(&[]).0.expect(0, &["ignoring", "notes.txt"]);
     copy.run("verify", &[]).expect(1, &["notes.txt"]);
+    fs::write(
+        copy.objects("base")[0].with_file_name("00000000000000000007_1798081569000_0_2d06800538d394c2"),
+        "",
+    )
+    .unwrap();
+    expect_refusal(&copy, &["has format 1"]);
+    clusters[0].run(&["archive", copy.path.to_str().unwrap()]).expect(1, &["has format 1"]);
+    archive.run("verify", &["--max-age", "1ms"]).expect(1, &[ENDS, "--max-age"]);
 }
 
 /// Waits until the doctor knows of a bad base, and a new one restores the data.
@@ -120,7 +133,7 @@ fn retention_reports_and_replaces_a_damaged_base() {
     let cluster = Cluster::start(1, &PATIENT);
     let archive = filled(&cluster);
     let base = archive.objects("base").remove(0);
-    fs::write(&base, "").unwrap();
+    flip_bit(&base);
     let _archiver = archive.start(&cluster, &["--keep", "4s"]);
     await_repair(&cluster, &archive, &base);
 }
@@ -139,4 +152,32 @@ fn a_replay_that_may_differ_or_does_differ_is_reported() {
     archive.run("verify", &[]).expect(0, &["the replay gives the base"]);
     rewrite(&archive.path.join(path.strip_prefix(&copy.path).unwrap()), |_, entry| entry.data.clear());
     archive.run("verify", &[]).expect(1, &["the replay of the log gives", name(&archive.objects("base")[1])]);
+}
+
+#[test]
+fn a_starting_archiver_replaces_an_emptied_base() {
+    let cluster = Cluster::start(1, &PATIENT);
+    let archive = filled(&cluster);
+    let base = archive.objects("base").remove(0);
+    fs::write(&base, "").unwrap();
+    archive.run("history", &[]).expect(1, &[name(&base), "no base"]);
+    let _archiver = archive.start(&cluster, &[]);
+    await_repair(&cluster, &archive, &base);
+}
+
+#[test]
+fn good_objects_replace_a_damaged_segment_and_base() {
+    let cluster = Cluster::start(1, &PATIENT);
+    let archive = filled(&cluster);
+    let segment = archive.objects("log").pop().unwrap();
+    cluster.run(&["archive", archive.path.to_str().unwrap(), "--new-base"]).expect(0, &["base stored"]);
+    let base = archive.objects("base").remove(1);
+    let bytes = fs::read(&segment).unwrap();
+    rewrite(&segment, |origin, _| origin.archiver ^= 1);
+    fs::write(&segment, bytes).unwrap();
+    flip_bit(&segment);
+    flip_bit(&base);
+    let server = archive.serve_despite(&[], &[name(&base), name(&segment), ENDS]);
+    assert_eq!(server.call(&["GET", "counter"]), bulk("3"));
+    archive.run("verify", &[]).expect(1, &[name(&base)]);
 }

@@ -5,7 +5,7 @@ use std::fs;
 use nix::sys::signal::Signal;
 use pontoon_resp::Reply;
 
-use super::{Archive, PATIENT, metric};
+use super::{Archive, ENDS, PATIENT, metric};
 use crate::support::{Cluster, bulk, eventually, run};
 
 const SHORT_LOG: [&str; 4] = ["--snapshot-log-bytes", "1MiB", PATIENT[0], PATIENT[1]];
@@ -71,7 +71,7 @@ fn a_trimmed_log_leaves_a_gap_and_a_new_base() {
     let _archiver = archive.start(&cluster, &[]);
 
     assert!(archive.log().contains("the archive has a gap"));
-    assert_eq!(archive.serve(&[]).call(&["GET", "in-gap"]), bulk("1"));
+    assert_eq!(archive.serve_despite(&[], &[ENDS, "this is timeline 2"]).call(&["GET", "in-gap"]), bulk("1"));
     archive.expect_refusal(&["--before-entry", &(in_gap + 3).to_string()], &["gap", " and --before-entry"]);
     archive.run("verify", &[]).expect(1, &["the archive has a gap"]);
     cluster.wait_until("the doctor names it", || cluster.run(&["doctor"]).stdout.contains("has a gap"));
@@ -113,6 +113,8 @@ fn an_archiver_ends_if_only_another_cluster_answers() {
     let status = eventually(|| archiver.child.try_wait().unwrap());
     assert_eq!(status.and_then(|status| status.code()), Some(1), "{}", archive.log());
     assert!(archive.log().contains("cannot read the log"));
+    let lag = || metric(&cluster, 1, "pontoon_archive_lag_seconds");
+    cluster.wait_until("the restored cluster misses its archiver", || lag() > Some(0.0));
 }
 
 #[test]

@@ -3,6 +3,7 @@
 mod bad_objects;
 mod faults;
 mod moments;
+mod timelines;
 
 use std::{
     fs::{self, File},
@@ -10,12 +11,15 @@ use std::{
     sync::atomic::{AtomicUsize, Ordering},
 };
 
+use pontoon_archive::rules::Object;
 use pontoon_resp::Reply;
 
 use crate::support::{Cluster, Ended, Process, SingleServer, eventually, files, http_get, pontoon, run};
 
 /// With these flags, requests on a busy machine wait instead of failing.
 const PATIENT: [&str; 2] = ["--request-timeout", "1m"];
+
+const ENDS: &str = "the archive ends at";
 
 /// The archive of a cluster, in a folder.
 struct Archive {
@@ -44,10 +48,14 @@ impl Archive {
     fn await_writes(&self, cluster: &Cluster) {
         let leader = cluster.await_leader();
         let now = now_ms(cluster, leader);
-        let is_archived = |object: &PathBuf| field(object, 1) > now && !self.objects("base").is_empty();
+        let is_archived =
+            |object: &PathBuf| parse(object).last.unix_ms > now && !self.objects("base").is_empty();
         // A base must follow each gap.
-        let has_base =
-            || self.run("history", &[]).stderr.lines().all(|gap| gap.contains(" and --before-entry"));
+        let has_base = || {
+            let history = self.run("history", &[]);
+            let mut gaps = history.stderr.lines().filter(|line| line.contains("has a gap"));
+            history.code == 0 && gaps.all(|gap| gap.contains(" and --before-entry"))
+        };
         let found = eventually(|| {
             ([self.objects("end"), self.objects("log")].concat().iter().any(is_archived) && has_base())
                 .then_some(())
@@ -75,20 +83,28 @@ impl Archive {
         (self.run("restore", &[flags, &["--data", data.to_str().unwrap()]].concat()), data)
     }
 
-    /// Restores a moment without a warning, and starts a server with it.
+    /// Restores a moment, and starts a server with it. Only the newest moment may cause a warning.
     #[track_caller]
     fn serve(&self, flags: &[&str]) -> SingleServer {
+        let is_newest = !flags.contains(&"--until") && !flags.contains(&"--before-entry");
+        self.serve_despite(flags, is_newest.then_some(ENDS).as_slice())
+    }
+
+    /// Like [`Archive::serve`], with exactly these warnings.
+    #[track_caller]
+    fn serve_despite(&self, flags: &[&str], warnings: &[&str]) -> SingleServer {
         let (ended, data) = self.restore(flags);
-        assert!(!ended.expect(0, &["restored the cluster"]).stderr.contains("warning"), "{ended:?}");
+        assert_eq!(ended.expect(0, warnings).stderr.matches("warning").count(), warnings.len(), "{ended:?}");
         SingleServer::start(&data, &PATIENT)
     }
 
-    /// Asserts that `restore` fails with these texts, and leaves no trace.
+    /// Asserts that `restore` fails with these texts, and leaves no data.
     #[track_caller]
     fn expect_refusal(&self, flags: &[&str], parts: &[&str]) {
         let (ended, data) = self.restore(flags);
         ended.expect(1, parts);
-        assert!(!data.exists(), "the data folder was touched");
+        let mut left = fs::read_dir(data).into_iter().flatten().flatten();
+        assert!(left.all(|file| file.file_name() == "LOCK"), "the data folder isn't empty");
     }
 
     fn copy(&self) -> Archive {
@@ -111,9 +127,8 @@ fn name(object: &Path) -> &str {
     object.file_name().unwrap().to_str().unwrap()
 }
 
-/// A number in an object's name: 0 is its last entry, and 1 the time of that.
-fn field(object: &Path, number: usize) -> u64 {
-    name(object).split('_').nth(number).unwrap().parse().unwrap()
+fn parse(object: &Path) -> Object {
+    Object::parse(&format!("{}/{}", name(object.parent().unwrap()), name(object))).unwrap()
 }
 
 /// The cluster's time, from a log entry.

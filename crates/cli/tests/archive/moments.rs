@@ -7,8 +7,8 @@ use nix::sys::signal::Signal;
 use pontoon_archive::rules::time;
 use pontoon_resp::Reply;
 
-use super::{Archive, PATIENT, copy_into, field, metric, now_ms};
-use crate::support::{Cluster, bulk, eventually, wait_until};
+use super::{Archive, PATIENT, copy_into, metric, now_ms, parse};
+use crate::support::{Cluster, SingleServer, bulk, eventually, wait_until};
 
 #[test]
 fn a_mistake_is_found_and_undone() {
@@ -39,7 +39,7 @@ fn a_mistake_is_found_and_undone() {
         panic!("{found}");
     };
     let search = |flags: &[&str]| archive.run("history", flags).expect(0, &[]).stdout.clone();
-    assert_eq!(search(&["--key", "user:*"]), format!("{when}  entry {entry}  db 0  SET \"user:1\"\n"));
+    assert_eq!(search(&["--key", "user:*"]), format!("{when}  entry {entry}  db 0  SET \"user:1\"\n{found}"));
     assert_eq!(search(&["--entry", entry]).lines().count(), 2);
     assert_eq!(search(&["--command", "flushall", "--since", when, "--until", when]), found);
     assert_eq!(search(&["--command", "flushall", "--since", "0s"]), "");
@@ -85,7 +85,7 @@ fn an_idle_cluster_writes_nothing_and_has_no_lag() {
     let archive = Archive::of(&cluster);
     let archiver = archive.start(&cluster, &[]);
     let lag = || metric(&cluster, 1, "pontoon_archive_lag_seconds");
-    let end_ms = || archive.objects("end").last().map_or(0, |end| field(end, 1));
+    let end_ms = || archive.objects("end").last().map_or(0, |end| parse(end).last.unix_ms);
     let figures = || (cluster.figure(1, "raft_last_index").unwrap(), archive.objects("log"));
     // The end moves without any entry or segment.
     let idle_ms = eventually(|| {
@@ -161,4 +161,70 @@ fn retention_leaves_an_archive_that_verifies() {
     drop(archive.start(&cluster, &[]));
     archive.run("verify", &[]).expect(0, &["the replay gives the base", "intact"]);
     assert_eq!(archive.serve(&[]).call(&["INCRBY", "counter", "0"]), count);
+}
+
+#[test]
+fn a_key_leads_to_the_writes_that_have_changed_it() {
+    let cluster = Cluster::start(1, &PATIENT);
+    let archive = Archive::of(&cluster);
+    let _archiver = archive.start(&cluster, &[]);
+    let mut client = cluster.connect(1);
+    client.ask("MSET user:1 a top b cart c");
+    client.call(&["EVAL", "redis.call('DEL', unpack(redis.call('KEYS', 'user:*')))", "0"]);
+    let requests = "SORT nothing STORE top, SETNX cart d, SELECT 1, XGROUP CREATE s g 0 MKSTREAM, FLUSHDB, \
+                    SWAPDB 0 1, FLUSHDB, ACL SETUSER eve >secret, ACL DELUSER eve";
+    for request in requests.split(", ") {
+        assert!(!matches!(client.ask(request), Reply::Error(_)), "{request}");
+    }
+    archive.await_writes(&cluster);
+
+    let commands = |key| {
+        let lines = archive.run("history", &["--key", key]).stdout;
+        lines.lines().map(|line| line.split_whitespace().nth(5).unwrap()).collect::<Vec<_>>().join(" ")
+    };
+    assert_eq!(["user:1", "top", "cart"].map(commands), ["MSET EVAL", "MSET SORT", "MSET SWAPDB FLUSHDB"]);
+    let others = archive.run("history", &["--command", "xgroup,acl"]);
+    assert!(!others.expect(0, &["XGROUP CREATE \"s\"", "ACL DELUSER \"eve\""]).stdout.contains("secret"));
+    archive.run("history", &["--command", "flushal"]).expect(1, &["no such command"]);
+}
+
+#[test]
+fn lifetimes_count_from_the_moment_and_not_its_last_write() {
+    let cluster = Cluster::start(1, &PATIENT);
+    let archive = Archive::of(&cluster);
+    let _archiver = archive.start(&cluster, &[]);
+    let deadline_ms = now_ms(&cluster, 1) + 600_000;
+    cluster.connect(1).ask(&format!("SET key value PXAT {deadline_ms}"));
+    archive.await_writes(&cluster);
+    let last_ms = |kind| archive.objects(kind).last().map_or(0, |object| parse(object).last.unix_ms);
+    wait_until("the cluster is idle", || last_ms("end") > last_ms("log") + 2_500);
+
+    let until_ms = last_ms("end");
+    let (_, data) = archive.restore(&["--until", &time(until_ms), "--keep-lifetimes"]);
+    let latest_ms = pontoon_archive::args::now_ms() + deadline_ms - until_ms;
+    let reply = SingleServer::start(&data, &PATIENT).call(&["PEXPIRETIME", "key"]);
+    assert!(matches!(reply, Reply::Integer(unix_ms @ 1..) if unix_ms as u64 <= latest_ms), "{reply:?}");
+}
+
+#[test]
+fn a_new_key_makes_a_base_and_no_key_needs_a_flag() {
+    let cluster = Cluster::start(1, &PATIENT);
+    let archive = Archive::of(&cluster);
+    let [lost, new] = [(); 2].map(|()| Identity::generate());
+    drop(archive.start(&cluster, &["--encrypt-to", &lost.to_public().to_string()]));
+    cluster.connect(1).ask("SET key value");
+    let archiver = archive.start(&cluster, &["--encrypt-to", &new.to_public().to_string()]);
+    wait_until("there's a new base", || archive.objects("base").len() == 2);
+    drop(archiver);
+    let file = cluster.path("key");
+    fs::write(&file, new.to_string().expose_secret()).unwrap();
+    assert_eq!(
+        archive.serve(&["--identity-file", file.to_str().unwrap()]).call(&["GET", "key"]),
+        bulk("value")
+    );
+
+    let plain = ["archive", archive.path.to_str().unwrap(), "--new-base", "--accept-weaker-encryption"];
+    cluster.run(&plain[..3]).expect(1, &[plain[3]]);
+    cluster.run(&plain).expect(0, &["have changed"]);
+    assert_eq!(archive.serve(&[]).call(&["GET", "key"]), bulk("value"));
 }

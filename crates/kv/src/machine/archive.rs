@@ -13,21 +13,23 @@ const REPORT_BYTES_MAX: usize = 256;
 /// The progress of the cluster's archive, as its archivers have reported it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct ArchiveRecord {
-    /// The last log entry in the archive. All servers try to keep the later ones.
+    /// The last log entry that the archiver no longer needs. Servers try to keep later ones.
     pub stored: Index,
-    /// The last entry that can be restored. It's before `stored` while the archive lacks a base.
+    /// The last entry that can be restored. 0: none.
     pub restorable: Index,
-    /// Unix time of `restorable`, in milliseconds.
+    /// Unix time of `restorable` in milliseconds, or since when there's none.
     pub restorable_unix_ms: u64,
-    /// Unix time at which an archiver last found its next entry trimmed, or an object lost or
+    /// Unix time at which an archiver last began a new timeline, or found an object lost or
     /// damaged. 0: never.
     pub gap_unix_ms: u64,
 }
 
 impl ArchiveRecord {
-    /// Adds a report. The record never goes back, because reports may be late or repeated.
+    /// Adds a report. Reports may be late or repeated, so only the archiver that is furthest ahead
+    /// can say that less is restorable than before.
     pub(crate) fn with(self, report: ArchiveRecord) -> ArchiveRecord {
-        let newer = if report.restorable >= self.restorable { report } else { self };
+        let is_loss = report.restorable < self.restorable && report.stored >= self.stored;
+        let newer = if is_loss || report.restorable > self.restorable { report } else { self };
         ArchiveRecord {
             stored: self.stored.max(report.stored),
             gap_unix_ms: self.gap_unix_ms.max(report.gap_unix_ms),

@@ -119,8 +119,12 @@ impl ClusterRecord {
     /// Replaces the id. A cluster that has none gets it from its first leader, with its settings.
     pub(crate) fn renew_id(&mut self, id: ClusterId, state: &mut Overlay<'_>) {
         if self.id.is_some() {
-            // An archive belongs to one id.
-            self.set(ClusterRecord { id: Some(id), archive: None, ..*self }, state);
+            // No archive can restore the new history yet, so its lag grows until an archiver runs.
+            let archive = self.archive.map(|old| ArchiveRecord {
+                restorable_unix_ms: old.restorable_unix_ms,
+                ..ArchiveRecord::default()
+            });
+            self.set(ClusterRecord { id: Some(id), archive, ..*self }, state);
         }
     }
 
@@ -158,9 +162,13 @@ pub(crate) fn change(
             let cluster = &mut Arc::make_mut(members).cluster;
             cluster.set(ClusterRecord { last_backup: *unix_seconds, ..*cluster }, state)
         }
+        // The report is about another history: the servers' disks have gone back.
+        Change::RecordArchive(report) if report.stored.max(report.restorable) >= applied.index => {
+            Outcome::Done
+        }
         Change::RecordArchive(report) => {
             let cluster = &mut Arc::make_mut(members).cluster;
-            let archive = Some(cluster.archive.unwrap_or_default().with(*report));
+            let archive = Some(cluster.archive.map_or(*report, |record| record.with(*report)));
             cluster.set(ClusterRecord { archive, ..*cluster }, state)
         }
         Change::ForgetArchive => {

@@ -11,7 +11,8 @@ use std::{
 
 use bytes::Bytes;
 use pontoon_archive::rules::{
-    Catalog, Cutter, Kind, Moment, Object, Origin, Plan, Refusal, Retention, Segment, Shard, Target,
+    Catalog, Chain, Cutter, Fit, Kind, Moment, Object, Origin, Plan, Refusal, Retention, Segment, Shard,
+    Target, Timeline, apply,
 };
 use pontoon_kv::{
     Applied, ArchiveRecord, Change, ClusterId, ClusterTime, Index, Machine, MemStore, state_hash,
@@ -109,11 +110,12 @@ impl World {
         let catalog = archive.catalog();
         self.counts.add("gaps in archives", catalog.gaps().len() as u64);
         check_gaps(&catalog)?;
+        ensure!(catalog.fork().is_none(), PROPERTY, "one log looks like two at {:?}", catalog.fork());
         for &(moment, hash) in &archive.samples {
             let is_promised = moment.clock() > archive.kept_since
                 && archive.promised.iter().any(|range| range.contains(&moment.index));
             let plan = match catalog.plan(Target::Before(Index(moment.index.0 + 1))) {
-                Ok(plan) if !plan.is_after_end => plan,
+                Ok(plan) if plan.fit == Fit::Exact => plan,
                 other => {
                     ensure!(!is_promised, PROPERTY, "{moment} isn't restored: {other:?}");
                     continue;
@@ -161,10 +163,6 @@ fn catalog_has_correction(catalog: &Catalog) -> bool {
     Kind::ALL.iter().flat_map(|kind| catalog.objects(*kind)).any(|object| object.last.offset_ms != 0)
 }
 
-fn moment_of<S: pontoon_kv::Store>(machine: &Machine<S>) -> Moment {
-    Moment::new(machine.applied().index, machine.applied().clock, machine.members().clock.offset_ms)
-}
-
 impl Archive {
     /// May remember the state of a server that has applied entries (reservoir sampling).
     pub(super) fn sample(&mut self, machine: &State) {
@@ -172,7 +170,7 @@ impl Archive {
         let place = self.rng.below(self.offered) as usize;
         if place < SAMPLES_MAX {
             self.samples
-                .push((moment_of(machine), state_hash(&machine.store().pairs).expect("it's in memory")));
+                .push((Moment::of(machine), state_hash(&machine.store().pairs).expect("it's in memory")));
             if self.samples.len() > SAMPLES_MAX {
                 self.samples.swap_remove(place);
             }
@@ -194,20 +192,20 @@ impl Archive {
             }
             _ => self.begin(machine),
         };
-        let before = archiver.cutter.last_cut();
+        let before = archiver.cutter.last_cut().index;
         let next = Index(archiver.cutter.last().index.0 + 1);
         if next > status.trimmed {
             for entry in log.read(next, Index(status.committed_on_disk().0 + 1), u64::MAX) {
                 self.store(archiver.cutter.push(entry));
             }
         }
-        if archiver.cutter.last() == moment_of(machine) && self.rng.chance(0.02) {
+        if archiver.cutter.last() == Moment::of(machine) && self.rng.chance(0.02) {
             self.store(archiver.cutter.cut());
             self.store_base(machine);
         } else if archiver.cutter.has_writes() && self.rng.chance(0.1) {
             self.store(archiver.cutter.cut());
         }
-        let stored = archiver.cutter.last_cut();
+        let stored = archiver.cutter.last_cut().index;
         if stored > before {
             self.promised.push(archiver.base..=stored);
         }
@@ -224,12 +222,12 @@ impl Archive {
 
     fn begin(&mut self, machine: &State) -> Archiver {
         self.store_base(machine);
-        Archiver { base: machine.applied().index, cutter: Cutter::new(moment_of(machine), SEGMENT_BYTES) }
+        Archiver { base: machine.applied().index, cutter: Cutter::new(Moment::of(machine), SEGMENT_BYTES) }
     }
 
     fn store(&mut self, segment: Option<Segment>) {
         let Some(segment) = segment else { return };
-        let name = Object::empty(Kind::Log, segment.first(), segment.last()).to_string();
+        let name = Object::empty(Kind::Log, Timeline::FIRST, segment.first(), segment.last()).to_string();
         let shard = Shard { cluster: ClusterId(1), id: ShardId::default() };
         let bytes = segment.encode(&Origin { shard, archiver: 0, program: String::new() });
         self.objects.insert(name, Contents::Segment(bytes.into()));
@@ -237,13 +235,13 @@ impl Archive {
 
     /// Stores a base, and deletes old objects.
     fn store_base(&mut self, machine: &State) {
-        let moment = moment_of(machine);
-        let name = Object::empty(Kind::Base, moment, moment).to_string();
+        let moment = Moment::of(machine);
+        let name = Object::empty(Kind::Base, Timeline::FIRST, moment, moment).to_string();
         self.objects.insert(name, Contents::Base(machine.store().pairs.clone()));
         self.kept_since = self.kept_since.max(ClusterTime(moment.clock().0.saturating_sub(KEEP_MS)));
         let catalog = self.catalog();
         if let Some(retention) =
-            Retention::new(catalog.objects(Kind::Base), KEEP_MS, moment.clock(), moment.unix_ms)
+            Retention::new(catalog.objects(Kind::Base), KEEP_MS, KEEP_MS, moment.clock(), moment.unix_ms)
         {
             self.objects.retain(|name, _| !retention.deletes(&parse(name)));
         }
@@ -257,16 +255,17 @@ impl Archive {
     fn restore(&self, plan: &Plan) -> Result<(Moment, u128), Violation> {
         let Contents::Base(base) = &self.objects[&plan.base.to_string()] else { panic!("no base") };
         let mut machine = Machine::open(base.clone(), Applied::default()).expect("a server had this state");
+        let mut chain = Chain::new(plan);
         for object in &plan.segments {
             let Contents::Segment(bytes) = &self.objects[&object.to_string()] else { panic!("no segment") };
             let (_, segment) = Segment::decode(bytes.clone()).expect("a segment can be read");
-            let replayed = plan.replay(&mut machine, &segment);
-            ensure!(replayed.is_ok(), PROPERTY, "{object}: {replayed:?}");
+            let replayed = chain.add(&segment).map(|entries| apply(&mut machine, entries));
+            ensure!(matches!(replayed, Ok(Ok(()))), PROPERTY, "{object}: {replayed:?}");
         }
-        Ok((moment_of(&machine), state_hash(machine.store()).expect("it's in memory")))
+        Ok((Moment::of(&machine), state_hash(machine.store()).expect("it's in memory")))
     }
 }
 
 fn parse(name: &str) -> Object {
-    Object::parse(name, 0).expect("the name of an object can be parsed")
+    Object::parse(name).expect("the name of an object can be parsed")
 }

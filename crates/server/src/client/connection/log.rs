@@ -1,18 +1,22 @@
 //! `PONTOON LOG`: sends committed log entries to an archiver, until the connection ends.
 //!
 //! ```text
-//! *4 version, index, clock, offset   this program's version, and the last applied entry
+//! *6 version, index, offset,         this program's version, the last applied entry,
+//!    cut, clock, parent              and the split that has made this shard, or zeros
 //! $...                               entries, in order and without holes
 //! *2 clock, feature level            all writes that were acknowledged by then have been sent
 //! -TRIMMED ...                       the next entry is gone. Any error ends the stream
 //! ```
 //!
+//! The stream repeats the last entry that the archiver has, which shows whether the log is still
+//! the one in the archive.
+//!
 //! The server looks for new entries at an interval, so no write does any work for an archiver.
 
 use std::{io, time::Duration};
 
-use pontoon_kv::{Encoding, Entries, Index};
-use pontoon_resp::Reply;
+use pontoon_kv::{Encoding, Entries, Index, Members, Origin};
+use pontoon_resp::{Reply, cluster::ShardId};
 use tokio::{io::AsyncWrite, time::sleep};
 
 use super::backup::{catch_up, write};
@@ -33,15 +37,26 @@ pub(super) async fn send(
     reactor: &Reactor,
 ) -> io::Result<()> {
     let number = |number: u64| Reply::Integer(number.cast_signed());
+    // After this, a log that is shorter than the archive proves a fork.
+    if let Err(error) = catch_up(&service.core).await {
+        return write(socket, &error).await;
+    }
     let applied = service.core.read_context();
-    let version = Reply::Bytes(env!("CARGO_PKG_VERSION").into());
-    let offset = Reply::Integer(applied.clock.offset_ms);
-    write(socket, &Reply::Array(vec![version, number(applied.index.0), number(applied.applied.0), offset]))
-        .await?;
-    let mut sent = match start {
+    let (origin, parent) = split_of(&service.core.members()).unwrap_or_default();
+    let header = vec![
+        Reply::Bytes(env!("CARGO_PKG_VERSION").into()),
+        number(applied.index.0),
+        Reply::Integer(applied.clock.offset_ms),
+        number(origin.cut.0),
+        number(origin.clock.0),
+        number(parent.0.number().into()),
+    ];
+    write(socket, &Reply::Array(header)).await?;
+    let last = match start {
         LogStart::After(index) => index,
         LogStart::Now => applied.index,
     };
+    let mut sent = Index(last_stamped(service, last).await.0.saturating_sub(1));
     // The last entry that was committed at some time, and that time.
     let mut committed = None;
     let error = loop {
@@ -73,4 +88,22 @@ pub(super) async fn send(
         committed = Some((applied, clock));
     };
     write(socket, &error).await
+}
+
+/// Returns the last entry up to `index` that has a time. A leader's first entry has none, so it
+/// may be the same in two histories.
+async fn last_stamped(service: &Service, mut index: Index) -> Index {
+    while let Some(CommittedEntries::Found(entries)) = service.core.committed_entries(index, 1).await
+        && entries.first().is_some_and(|entry| entry.clock.0 == 0)
+    {
+        index.0 -= 1;
+    }
+    index
+}
+
+/// Returns this shard's origin and its parent. All shards between the two were split off later.
+fn split_of(members: &Members) -> Option<(Origin, ShardId)> {
+    let (own, origin) = (members.slots.shard(), members.origin());
+    let older = members.shards().filter(|shard| shard.id < own && shard.origin.cut < origin.cut);
+    Some((origin, older.map(|shard| shard.id).max()?))
 }

@@ -1,0 +1,76 @@
+//! Begins the archive of a new shard at its split, however late the archiver comes.
+//!
+//! The shard's first state is that of its parent, so its first base only refers to the parent's
+//! archive. The archiver couldn't compute that state: it has no private key.
+
+use std::{
+    mem,
+    time::{Duration, Instant},
+};
+
+use pontoon_resp::cluster::ShardId;
+
+use super::{RETRY_PAUSE, Shared, stream::Split};
+use crate::rules::{Kind, Moment, Object, Target, Timeline};
+
+/// The parent's archive is given up if it doesn't grow for this long.
+const STALL_MAX: Duration = Duration::from_secs(60);
+/// Time for the parent's archiver to notice a fork. Until then, its last entry means nothing.
+const SETTLING: Duration = Duration::from_secs(10);
+
+impl Split {
+    /// Whether the cluster was archived before the split, and no timeline begins there yet.
+    pub(super) fn is_due(self, shared: &Shared) -> bool {
+        let bases = shared.insist("listing the archive", || shared.archive.objects(Kind::Base, None));
+        if bases.iter().flatten().any(|base| (base.first.index, base.last.clock()) == (self.cut, self.clock))
+        {
+            return false;
+        }
+        // The parent may be new itself, and have no objects yet.
+        let first = objects(shared, ShardId::default(), Target::Before(self.cut));
+        first.iter().any(|object| object.first.index <= self.cut && object.first.clock() <= self.clock)
+    }
+
+    /// Waits until the parent's archive has the entry `cut`, and returns the first base. `found` is
+    /// the entry after it. Only that archive knows the offset of their times.
+    pub(super) fn reference(
+        self,
+        shared: &Shared,
+        timeline: Timeline,
+        cut: Moment,
+        found: Moment,
+    ) -> Option<Object> {
+        let precedes = |a: Moment, b: Moment| a.index <= b.index && a.clock() <= b.clock();
+        let begun = Instant::now();
+        let (mut reached, mut since) = (None, begun);
+        loop {
+            let objects = objects(shared, self.parent, Target::Before(found.index));
+            let has_cut = |object: &&Object| precedes(object.first, cut) && precedes(cut, object.last);
+            if let Some(holder) = objects.iter().rfind(has_cut) {
+                let [first, last] = [cut, found]
+                    .map(|entry| Moment::new(entry.index, entry.term, entry.clock(), holder.last.offset_ms));
+                return Some(Object {
+                    parent: Some(self.parent),
+                    ..Object::empty(Kind::Base, timeline, first, last)
+                });
+            }
+            let newest = objects.into_iter().max_by_key(Object::position);
+            if mem::replace(&mut reached, newest) != newest {
+                since = Instant::now();
+            }
+            let is_missed =
+                begun.elapsed() >= SETTLING && newest.is_some_and(|newest| precedes(cut, newest.last));
+            if is_missed || since.elapsed() >= STALL_MAX || !shared.pause(RETRY_PAUSE) {
+                return None;
+            }
+        }
+    }
+}
+
+/// The bases and segments of a shard, from the last base before a target on.
+fn objects(shared: &Shared, shard: ShardId, target: Target) -> Vec<Object> {
+    let listing =
+        shared.insist("listing the archive", || shared.archive.sibling(shard).list(target, |_| true));
+    let timelines = listing.unwrap_or_default().timelines(|_| true);
+    timelines.iter().flat_map(|(_, catalog)| catalog.contents()).copied().collect()
+}

@@ -1,0 +1,122 @@
+//! Finds the writes that have changed some keys, by applying them.
+//!
+//! The state machine reports each changed key for clients that cache, so no command is missed.
+
+use std::{collections::BTreeSet, mem, slice, sync::Arc};
+
+use bytes::Bytes;
+use parking_lot::Mutex;
+use pontoon_kv::{
+    Command, Database, Entry, Index, Machine, Message, Observer, Proposal, ReadContext, Reader, Reply, Store,
+    StoreError, Touch, WriteBatch, glob, read,
+};
+
+use super::write::{Write, proposals};
+
+/// Watches the keys with a pattern.
+#[derive(Debug, Clone)]
+pub(super) struct Effects {
+    pattern: Bytes,
+    /// The touches of the machine's latest batch.
+    touches: Arc<Mutex<Vec<Touch>>>,
+}
+
+impl Effects {
+    pub(super) fn watch<S: Store>(pattern: &str, machine: &mut Machine<S>) -> Effects {
+        let effects = Effects { pattern: pattern.to_owned().into(), touches: Arc::default() };
+        machine.set_observer(Box::new(effects.clone()));
+        effects
+    }
+
+    /// Applies an entry. Returns those of its writes that have changed a watched key.
+    pub(super) fn apply<S: Store>(
+        &self,
+        machine: &mut Machine<S>,
+        entry: &Entry,
+    ) -> Result<Vec<Write>, StoreError> {
+        let (before, context) = (machine.view(), machine.read_context());
+        machine.apply_for(None, slice::from_ref(entry))?;
+        let touches = mem::take(&mut *self.touches.lock());
+        let mut writes = Vec::new();
+        for touches in touches.chunk_by(|_, next| !matches!(next, Touch::Request(_))) {
+            let (mut changed, mut expiries, mut is_flushed) = (BTreeSet::new(), Vec::new(), false);
+            for touch in touches {
+                match touch {
+                    Touch::Write(key) if glob::matches(&self.pattern, key) => {
+                        changed.insert(key);
+                    }
+                    Touch::Expiry(key) if glob::matches(&self.pattern, key) => {
+                        expiries.push(Write::Expiry(key.clone()));
+                    }
+                    // No state shows the keys that this entry has written before the flush.
+                    Touch::All => is_flushed |= !changed.is_empty() || !writes.is_empty(),
+                    _ => {}
+                }
+            }
+            // An entry with too many touches has only this one.
+            is_flushed |= touches[0] == Touch::All;
+            if !is_flushed && touches.contains(&Touch::All) {
+                let old = self.keys(&before, &context)?;
+                is_flushed = old.is_none() || old != self.keys(machine.store(), &machine.read_context())?;
+            }
+            if is_flushed || !changed.is_empty() {
+                match request(entry, &touches[0]) {
+                    Some(request) => writes.extend(culprits(&request, &changed, is_flushed)),
+                    None => writes.extend(Write::all_of(entry)),
+                }
+            }
+            writes.extend(expiries);
+        }
+        Ok(writes)
+    }
+
+    /// The watched keys of each database. `None`: there are too many keys to tell.
+    fn keys(&self, state: &dyn Reader, context: &ReadContext) -> Result<Option<Vec<Vec<Reply>>>, StoreError> {
+        let of = |database| {
+            let command =
+                Command::parse(database, &["KEYS".into(), self.pattern.clone()]).expect("it's a command");
+            Ok(match read(state, &command, context)? {
+                Ok(Reply::Array(keys)) => Some(keys),
+                _ => None,
+            })
+        };
+        Database::all().map(of).collect()
+    }
+}
+
+/// The request that a [`Touch::Request`] stands for.
+fn request(entry: &Entry, touch: &Touch) -> Option<Command> {
+    proposals(entry).into_iter().find_map(|proposal| match proposal {
+        Proposal::Server { command, .. } if Touch::Request(command.fingerprint()) == *touch => Some(command),
+        _ => None,
+    })
+}
+
+/// The commands of a request that may have changed these keys, or flushed some.
+fn culprits(request: &Command, changed: &BTreeSet<&Bytes>, is_flushed: bool) -> Vec<Write> {
+    let parts = || request.parts().iter().filter(|part| !part.is_read());
+    let named: BTreeSet<&Bytes> = parts().flat_map(Command::keys).collect();
+    let unnamed: Vec<Bytes> = changed.difference(&named).copied().cloned().collect();
+    let write = |part: &Command| {
+        let reaches_others = part.touches_any_key() || !request.touches_any_key();
+        if reaches_others && (is_flushed || !unnamed.is_empty()) {
+            return Some(Write::Command(part.clone(), unnamed.clone()));
+        }
+        part.keys().any(|key| changed.contains(key)).then(|| Write::Command(part.clone(), Vec::new()))
+    };
+    parts().filter_map(write).collect()
+}
+
+impl Observer for Effects {
+    fn on_entries(&self, _: Index, _: &WriteBatch, _: Vec<Message>) {}
+
+    fn wants_touches(&self) -> bool {
+        true
+    }
+
+    fn on_touches(&self, touches: Vec<Touch>) {
+        *self.touches.lock() = touches;
+    }
+
+    fn on_snapshot(&self) {}
+}

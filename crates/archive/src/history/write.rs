@@ -1,0 +1,106 @@
+//! The lines of `pontoon history`. Values and passwords stay out of them.
+
+use std::fmt;
+
+use bytes::Bytes;
+use pontoon_kv::{Change, Command, Entry, Proposal, Proposals, acl::UserChange, registry::RUNS_SCRIPT};
+use sha1::{Digest, Sha1};
+
+use crate::args::USERS_COMMAND;
+
+/// Maximum number of keys in a line, and of bytes of each.
+const KEYS_MAX: usize = 8;
+const KEY_BYTES_MAX: usize = 256;
+
+/// A change in a log entry.
+pub(super) enum Write {
+    /// A command, and the wanted keys that it has changed without naming them.
+    Command(Command, Vec<Bytes>),
+    Users(UserChange),
+    /// A key has expired, or some of its fields have.
+    Expiry(Bytes),
+}
+
+impl Write {
+    /// The requested writes of an entry, whatever their effects.
+    pub(super) fn all_of(entry: &Entry) -> Vec<Write> {
+        let mut writes = Vec::new();
+        for proposal in proposals(entry) {
+            match proposal {
+                Proposal::Server { command, .. } => {
+                    let parts = command.parts().iter().filter(|part| !part.is_read());
+                    writes.extend(parts.map(|part| Write::Command(part.clone(), Vec::new())));
+                }
+                Proposal::Admin { change: Change::Users { change, .. }, .. } => {
+                    writes.push(Write::Users(change))
+                }
+                _ => {}
+            }
+        }
+        writes
+    }
+
+    /// The name for `--command`.
+    pub(super) fn command(&self) -> Option<&str> {
+        match self {
+            Write::Command(command, _) => Some(command.name()),
+            Write::Users(_) => Some(USERS_COMMAND),
+            Write::Expiry(_) => None,
+        }
+    }
+}
+
+/// The proposals of an entry. Entries of Raft itself have none.
+pub(super) fn proposals(entry: &Entry) -> Vec<Proposal> {
+    Proposals::decode(entry.data.clone()).unwrap_or_default()
+}
+
+impl fmt::Display for Write {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let (command, changed) = match self {
+            Write::Command(command, changed) => (command, changed),
+            Write::Users(UserChange::Set { name, .. } | UserChange::Create { name, .. }) => {
+                return list(f, "ACL SETUSER", [name]);
+            }
+            Write::Users(UserChange::Delete { names }) => return list(f, "ACL DELUSER", names),
+            Write::Expiry(key) => return list(f, "expiry of", [key]),
+        };
+        write!(
+            f,
+            "db {}  {}",
+            command.database(),
+            command.spec().name.replace('|', " ").to_ascii_uppercase()
+        )?;
+        if let Some(script) = command.args().first().filter(|_| command.spec().has(RUNS_SCRIPT)) {
+            write!(f, " {}", script_name(script))?;
+        }
+        list(f, "", command.keys())?;
+        if !changed.is_empty() {
+            list(f, "  changes", changed)?;
+        }
+        command.author().map_or(Ok(()), |user| write!(f, "  by {}", user.escape_ascii()))
+    }
+}
+
+fn list<'a>(
+    f: &mut fmt::Formatter<'_>,
+    title: &str,
+    names: impl IntoIterator<Item = &'a Bytes>,
+) -> fmt::Result {
+    f.write_str(title)?;
+    let mut names = names.into_iter();
+    names.by_ref().take(KEYS_MAX).try_for_each(|name| write!(f, " \"{}\"", shortened(name)))?;
+    names.next().map_or(Ok(()), |_| f.write_str(" and more"))
+}
+
+/// A hash or the name of a function is one word. The text of a script may contain values.
+fn script_name(script: &[u8]) -> String {
+    if script.iter().all(|byte| byte.is_ascii_alphanumeric() || *byte == b'_') {
+        return shortened(script).to_string();
+    }
+    Sha1::digest(script).iter().map(|byte| format!("{byte:02x}")).collect()
+}
+
+fn shortened(name: &[u8]) -> impl fmt::Display {
+    name[..name.len().min(KEY_BYTES_MAX)].escape_ascii()
+}

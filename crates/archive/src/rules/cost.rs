@@ -1,0 +1,49 @@
+//! Estimates the time that the replay of a segment takes. The archiver has no state to measure it.
+
+use pontoon_kv::{Proposal, Proposals, registry::RUNS_SCRIPT};
+
+use super::Segment;
+
+/// The download of a segment, next to many others.
+const SEGMENT_US: u64 = 1_000;
+const COMMAND_US: u64 = 10;
+/// A script calls several commands.
+const SCRIPT_US: u64 = 100;
+/// A step of a slow write, which the servers count in their entries.
+const SLOW_STEP_US: u64 = 2;
+const BYTES_PER_US: u64 = 100;
+
+/// About this many entries of a segment are decoded. They stand for the others.
+const SAMPLES: usize = 32;
+
+/// Estimates the segments of one log, in order.
+#[derive(Debug, Default)]
+pub struct ReplayCost {
+    /// The highest count of slow steps in any entry so far.
+    slow_steps: Option<u64>,
+}
+
+impl ReplayCost {
+    pub fn estimate_ms(&mut self, segment: &Segment) -> u32 {
+        let stride = segment.entries.len().div_ceil(SAMPLES);
+        let bytes: u64 = segment.entries.iter().map(|entry| entry.data.len() as u64).sum();
+        let mut total_us = SEGMENT_US + bytes / BYTES_PER_US;
+        for entry in segment.entries.iter().step_by(stride) {
+            let (proposer, proposals) =
+                Proposals::decode_with_proposer(entry.data.clone()).unwrap_or_default();
+            total_us += stride as u64 * proposals.iter().map(proposal_us).sum::<u64>();
+            // A priority entry has no count.
+            if let Some(proposer) = proposer.filter(|proposer| *proposer != proposer.with_priority()) {
+                let known = self.slow_steps.unwrap_or(proposer.slow_steps);
+                total_us += SLOW_STEP_US * proposer.slow_steps.saturating_sub(known);
+                self.slow_steps = Some(known.max(proposer.slow_steps));
+            }
+        }
+        (total_us / 1_000).try_into().unwrap_or(u32::MAX)
+    }
+}
+
+fn proposal_us(proposal: &Proposal) -> u64 {
+    let Proposal::Server { command, .. } = proposal else { return COMMAND_US };
+    command.parts().iter().map(|part| if part.spec().has(RUNS_SCRIPT) { SCRIPT_US } else { COMMAND_US }).sum()
+}

@@ -1,0 +1,303 @@
+#!/usr/bin/env python3
+"""Archives a cluster whose disks go back, that forks and splits, and whose clocks jump, to a bucket that gets damaged.
+
+1. A restore refuses, or equals the cluster at the entry that it names. If that's earlier than asked, it warns.
+2. While the bucket has no damage, each moment restores, except from a fork until the next base.
+
+A seed chooses the steps, but not their timing. Before the seeds, `--stores` tries one fault of the bucket at a time.
+"""
+
+import collections
+import dataclasses
+import datetime
+import glob
+import itertools
+import os
+import random
+import re
+import shutil
+import subprocess
+import time
+
+from cluster import PATIENT, Cluster, argument_parser, eventually, install, progress, wait_for
+from faulty_bucket import URL, FaultyBucket
+
+# Server 1 has both keys until the split, which gives the second one to server 2.
+KEYS, SHARDS, RESTORED = ["{b}", "{a}"], {1: 0, 2: 8192}, 3
+DAY = 86_400
+
+# A key's value after a write, whose log entry is after `after` and at most `until`.
+Write = collections.namedtuple("Write", "value after until")
+Name = collections.namedtuple("Name", "timeline kind unix_ms bytes")
+
+
+@dataclasses.dataclass
+class Moment:
+    unix_ms: int
+    values: dict
+    is_promised: bool
+    # A shard that is split off later can't tell that it didn't exist at a wrong time.
+    flags: list
+
+
+class Run:
+    def __init__(self, cluster, bucket, seed):
+        self.cluster, self.bucket, self.random, self.numbers = cluster, bucket, random.Random(seed), itertools.count()
+        # The writes of each key: in today's history, and in all that there ever were.
+        self.history = {key: [Write(None, 0, 0)] for key in KEYS}
+        self.histories, self.snapshots, self.moments = [self.history], [], []
+        self.archiver, self.is_forked = None, False
+        self.flags = ["--keep", "7d", "--base-interval", self.random.choice(["4s", "1d"])]
+        (library,) = glob.glob("/usr/lib/*/faketime/libfaketimeMT.so.1")
+        cluster.environment.update(LD_PRELOAD=library, FAKETIME_TIMESTAMP_FILE=str(cluster.folder / "clock"))
+        cluster.environment.update(FAKETIME_CACHE_DURATION="1", DONT_FAKE_MONOTONIC="1")
+        self.set_clock(0)
+        self.start([1])
+
+    def pontoon(self, *words):
+        command = [self.cluster.binary, *map(str, words)]
+        done = subprocess.run(command, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True, timeout=900)
+        assert done.returncode in (0, 1), done.stdout
+        return done.returncode == 0, done.stdout
+
+    def start(self, servers):
+        for server in servers:
+            self.cluster.start(server)
+        for server in servers:
+            eventually(lambda: self.cluster.call(server, "DBSIZE"))
+
+    def stop(self):
+        servers = self.cluster.servers()
+        for server in servers:
+            self.cluster.stop(server)
+        return servers
+
+    def set_clock(self, ahead):
+        self.ahead = ahead
+        (self.cluster.folder / "next").write_text(f"{ahead:+}")
+        os.rename(self.cluster.folder / "next", self.cluster.folder / "clock")
+
+    def times_ms(self):
+        """Each shard's time, from a log entry."""
+        script = "redis.call('PUBLISH', 'time', '') local t = redis.call('TIME') return t[1] * 1000 + t[2] / 1000"
+        return [int(eventually(lambda: self.cluster.call(server, "EVAL", script, 0))) for server in self.cluster.servers()]
+
+    def await_clocks(self):
+        wait_for("the clocks", lambda: all(abs(ms / 1000 - time.time() - self.ahead) < 600 for ms in self.times_ms()))
+
+    def values(self):
+        return {key: writes[-1].value for key, writes in self.history.items()}
+
+    def write(self):
+        """Writes to both keys, and remembers the moment after that."""
+        for key, server in zip(KEYS, [1, max(self.cluster.servers())]):
+            for _ in range(self.random.choice([1, 3, 40])):
+                after, text = int(self.cluster.info(server)["raft_applied_index"]), b"%d," % next(self.numbers)
+                self.cluster.call(server, "APPEND", key, text)
+                until = int(self.cluster.info(server)["raft_last_index"])
+                self.history[key].append(Write((self.values()[key] or b"") + text, after, until))
+        unix_ms = max(self.times_ms())
+        wait_for("a later time", lambda: min(self.times_ms()) > unix_ms)
+        flags = ["--shard", 0] if self.ahead and self.cluster.servers() == [1] else []
+        self.moments.append(Moment(unix_ms, self.values(), not self.is_forked, flags))
+
+    def start_archiver(self):
+        command = [self.cluster.binary, "archive", URL, "--servers", self.cluster.address(1), *self.flags]
+        self.archiver = self.archiver or self.cluster.spawn("archiver", command, env=self.cluster.environment)
+
+    def kill_archiver(self):
+        if self.archiver:
+            self.archiver.kill()
+            self.archiver.wait()
+        self.archiver = None
+
+    def catch_up(self):
+        """Waits until the newest timeline of each shard has a base, and all writes."""
+
+        def has_all(server, unix_ms):
+            paths = [re.split("[/_]", name) for name in self.bucket.names(f"/{SHARDS[server]}/")]
+            names = [Name(path[4], path[3], int(path[7]), int(path[-2])) for path in paths]
+            names = [name for name in names if name.timeline == max(names).timeline]
+            has_base = any(name.kind == "base" and name.bytes for name in names)
+            return has_base and any(0 <= name.unix_ms - unix_ms < 600_000 for name in names)
+
+        self.start_archiver()
+        for server, unix_ms in zip(self.cluster.servers(), self.times_ms()):
+            wait_for("the archive", lambda: has_all(server, unix_ms))
+        self.is_forked = False
+
+    def take_snapshot(self):
+        servers, folder = self.stop(), self.cluster.folder / f"snapshot-{len(self.snapshots)}"
+        for server in servers:
+            shutil.copytree(self.cluster.folder / str(server), folder / str(server))
+        self.snapshots.append((folder, servers, {key: [*writes] for key, writes in self.history.items()}))
+        self.start(servers)
+
+    def roll_back(self):
+        """All disks go back to any snapshot, which may be of a history that was given up."""
+        folder, servers, history = self.random.choice(self.snapshots)
+        self.take_snapshot()
+        self.catch_up()
+        if self.random.random() < 0.5:
+            self.kill_archiver()
+        for server in self.stop():
+            shutil.rmtree(self.cluster.folder / str(server))
+        shutil.copytree(folder, self.cluster.folder, dirs_exist_ok=True)
+        self.history, self.is_forked = {key: [*writes] for key, writes in history.items()}, True
+        self.histories.append(self.history)
+        self.start(servers)
+
+    def split(self):
+        if self.cluster.servers() == [1]:
+            if self.random.random() < 0.7:
+                self.kill_archiver()
+            self.cluster.split([2])
+            eventually(lambda: self.cluster.call(2, "GET", KEYS[1]))
+
+    def jump(self):
+        """The clocks are weeks ahead for a while, perhaps from a boot on."""
+        stopped = self.stop() if self.random.random() < 0.5 else []
+        self.set_clock((30 + len(self.moments)) * DAY)
+        self.start(stopped)
+        self.await_clocks()
+        self.write()
+        if self.archiver:
+            self.catch_up()
+        self.set_clock(0)
+        is_right = lambda: max(self.times_ms()) / 1000 < time.time() + DAY
+        wait_for("the reset", lambda: self.pontoon("reset-clock", "--servers", self.cluster.address(1)) and is_right())
+
+    def damage(self):
+        bucket = self.bucket
+        names = bucket.names(self.random.choice(["/log/", "/log/", "/base/", ""])) or bucket.names()
+        name, kind = self.random.choice(names), self.random.choice(["lost", "cut", "stale", "ghost", "unlisted", "short"])
+        progress(f"  {kind}: {name}")
+        size = len(bucket.objects[name])
+        if kind == "lost":
+            del bucket.objects[name]
+        elif kind == "cut":
+            bucket.objects[name] = bucket.objects[name][: size // 2]
+        elif kind == "stale":
+            bucket.objects[name] = bucket.objects[self.random.choice(names)].ljust(size)[:size]
+        elif kind == "ghost":
+            bucket.ghosts.add(name)
+        elif kind == "unlisted":
+            bucket.unlisted.add(name)
+        else:
+            bucket.unlisted |= {other for other in bucket.names() if other.split("/")[-1] >= name.split("/")[-1]}
+
+    def check(self, moment=None, is_damaged=False):
+        """Restores a moment, or the newest one, and checks both rules. Returns whether it wasn't refused."""
+        data, flags = self.cluster.folder / "restored", []
+        shutil.rmtree(data, ignore_errors=True)
+        if moment:
+            until = datetime.datetime(1970, 1, 1) + datetime.timedelta(milliseconds=moment.unix_ms)
+            flags = ["--until", until.isoformat() + "Z", *moment.flags]
+        is_restored, text = self.pontoon("restore", URL, "--data", data, *flags)
+        is_promised, context = not is_damaged and (not moment or moment.is_promised), f"{flags}:\n{text}"
+        assert is_restored or not is_promised, f"rule 2: a moment is refused: {context}"
+        if not is_restored:
+            return False
+        folders, wanted = sorted(data.glob("shard-*")) or [data], moment.values if moment else self.values()
+        entries = re.findall(r"restored the cluster .* \(log entry (\d+)\)", text)
+        for number, (folder, entry) in enumerate(zip(folders, map(int, entries), strict=True)):
+            for key, value in self.read(folder, KEYS if len(folders) == 1 else [KEYS[number]]).items():
+                assert self.has_occurred(key, value, entry), f"rule 1: {key} wasn't {value} at that entry: {context}"
+                assert value == wanted[key] or not is_promised, f"rule 2: {key} is {value}, not {wanted[key]}: {context}"
+                is_warned = re.search("later writes may be missing|has jumped over", text)
+                assert value == wanted[key] or is_warned, f"rule 1: {key} is old without a warning: {context}"
+        return True
+
+    def has_occurred(self, key, value, entry):
+        never = Write(None, 0, float("inf"))
+        pairs = (pair for history in self.histories for pair in itertools.pairwise([*history[key], never]))
+        return any(write.value == value and write.after < entry < later.until for write, later in pairs)
+
+    def read(self, folder, keys):
+        place = folder.rename(self.cluster.folder / str(RESTORED))
+        self.start([RESTORED])
+        values = {key: self.cluster.call(RESTORED, "GET", key) for key in keys}
+        self.cluster.stop(RESTORED)
+        shutil.rmtree(place)
+        return values
+
+
+def random_faults(run):
+    run.catch_up()
+    run.take_snapshot()
+    steps = [run.roll_back, run.split, run.jump, run.bucket.age, run.kill_archiver, run.catch_up]
+    steps += run.random.choices([*steps, run.take_snapshot, run.start_archiver], k=4)
+    run.random.shuffle(steps)
+    for step in steps:
+        run.write()
+        progress(f"  {step.__name__}")
+        step()
+    run.write()
+    run.catch_up()
+    run.kill_archiver()
+    run.stop()
+    restores = [run.check(moment) for moment in [None, *run.moments]]
+    objects = dict(run.bucket.objects)
+    for _ in range(6):
+        run.bucket.objects, run.bucket.unlisted, run.bucket.ghosts = dict(objects), set(), set()
+        for _ in range(run.random.randint(1, 3)):
+            run.damage()
+        restores += [run.check(moment, is_damaged=True) for moment in [None, *run.random.sample(run.moments, 2)]]
+    progress(f"  {sum(restores)} restores, {restores.count(False)} refusals")
+
+
+def a_restore_outlasts_an_outage_and_reads_each_object_once(run):
+    run.flags = []
+    run.catch_up()
+    run.write()
+    run.catch_up()
+    run.kill_archiver()
+    run.bucket.age()
+    times, served = [], []
+
+    def on_read(name):
+        times.append(time.monotonic())
+        return times[-1] < times[0] + options.outage or served.append(name)
+
+    run.bucket.on_read = on_read
+    run.check()
+    assert len(served) == len(set(served)) > 1, served
+
+
+def verify_outlasts_retention(run):
+    run.flags = ["--keep", "3s", "--base-interval", "2s"]
+    run.catch_up()
+    run.write()
+    run.catch_up()
+    held = []
+
+    def on_read(name):
+        if "/log/" in name and not held:
+            held.append(name)
+            wait_for("retention", lambda: run.times_ms() and name not in run.bucket.objects)
+
+    run.bucket.on_read = on_read
+    is_intact, text = run.pontoon("verify", URL)
+    assert is_intact and held[0] not in run.bucket.objects, text
+
+
+def an_archive_that_no_restore_finds_raises_the_alert(run):
+    run.bucket.lists_folders = False
+    run.start_archiver()
+    wait_for("the doctor", lambda: "has a gap" in str(run.cluster.call(1, "PONTOON", "DOCTOR")))
+    assert "base stored" not in run.cluster.log("archiver")
+
+
+parser = argument_parser(__doc__, 17600)
+parser.add_argument("--seeds", type=int, default=20, help="their number")
+parser.add_argument("--first-seed", type=int, default=1)
+parser.add_argument("--stores", action="store_true")
+parser.add_argument("--outage", type=int, default=10, metavar="SECONDS")
+options = parser.parse_args()
+install("faketime")
+STORES = [a_restore_outlasts_an_outage_and_reads_each_object_once, verify_outlasts_retention, an_archive_that_no_restore_finds_raises_the_alert]
+tests = [(test, 0) for test in STORES if options.stores]
+for test, seed in tests + [(random_faults, options.first_seed + number) for number in range(options.seeds)]:
+    progress(f"{test.__name__}, seed {seed}")
+    with FaultyBucket() as bucket, Cluster(options.pontoon, options.port, *PATIENT) as cluster:
+        test(Run(cluster, bucket, seed))
