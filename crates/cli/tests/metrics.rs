@@ -170,6 +170,8 @@ fn info_has_the_fields_that_agents_for_redis_read() {
         figure(name);
     }
     assert_eq!(["pubsub_channels", "pubsub_patterns", "pubsubshard_channels"].map(figure), [2.0, 1.0, 0.0]);
+    let ratio = figure("used_memory_rss") / figure("used_memory");
+    assert!((figure("mem_fragmentation_ratio") - ratio).abs() < 0.01);
     assert!(figure("used_memory_lua") > 0.0 && figure("total_system_memory") > figure("used_memory"));
 }
 

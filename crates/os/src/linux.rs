@@ -16,6 +16,11 @@ pub fn resident_bytes() -> Option<u64> {
     Some(figure("/proc/self/status", "VmRSS:")? * 1024)
 }
 
+/// The heap and stacks of this process in bytes, whether resident or swapped out.
+pub fn allocated_bytes() -> Option<u64> {
+    Some((figure("/proc/self/status", "RssAnon:")? + figure("/proc/self/status", "VmSwap:")?) * 1024)
+}
+
 /// The highest value of [`resident_bytes`] so far.
 pub fn peak_resident_bytes() -> Option<u64> {
     Some(figure("/proc/self/status", "VmHWM:")? * 1024)

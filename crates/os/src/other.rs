@@ -8,6 +8,10 @@ pub fn resident_bytes() -> Option<u64> {
     None
 }
 
+pub fn allocated_bytes() -> Option<u64> {
+    None
+}
+
 pub fn peak_resident_bytes() -> Option<u64> {
     None
 }

@@ -147,9 +147,10 @@ fn clients(service: &Service) -> Fields {
 fn memory(service: &Service) -> Fields {
     let lua = service.core.status().interpreter_bytes as u64;
     let resident = pontoon_os::resident_bytes();
+    let allocated = pontoon_os::allocated_bytes();
     let mut fields = Fields::new();
     for (name, human_name, bytes) in [
-        ("used_memory", "used_memory_human", resident),
+        ("used_memory", "used_memory_human", allocated),
         ("used_memory_rss", "used_memory_rss_human", resident),
         ("used_memory_peak", "used_memory_peak_human", pontoon_os::peak_resident_bytes()),
         ("total_system_memory", "total_system_memory_human", Some(pontoon_os::machine_memory_bytes())),
@@ -159,14 +160,17 @@ fn memory(service: &Service) -> Fields {
             fields.extend([field(name, bytes), field(human_name, human(bytes))]);
         }
     }
+    if let (Some(resident), Some(allocated)) = (resident, allocated) {
+        fields.extend([
+            field("mem_fragmentation_ratio", format!("{:.2}", resident as f64 / allocated as f64)),
+            field("mem_fragmentation_bytes", resident.cast_signed() - allocated.cast_signed()),
+        ]);
+    }
     fields.extend([
         field("used_memory_vm_total", lua),
         field("maxmemory", 0),
         field("maxmemory_human", human(0)),
         field("maxmemory_policy", "noeviction"),
-        // Redis divides `used_memory_rss` by `used_memory`. Both are the resident memory here.
-        field("mem_fragmentation_ratio", "1.00"),
-        field("mem_fragmentation_bytes", 0),
         field("mem_clients_slaves", 0),
         field(
             "mem_clients_normal",
