@@ -27,7 +27,7 @@ pub const PROXY: &str = "PROXY";
 
 /// The version of this protocol. Proxies and servers are upgraded apart, so a proxy names its
 /// version on each connection.
-pub const VERSION: u32 = 2;
+pub const VERSION: u32 = 3;
 
 /// Interval of [`Notice::Status`], while a server owes replies to a proxy's router.
 pub const STATUS_INTERVAL: Duration = Duration::from_millis(40);

@@ -32,11 +32,11 @@ fn requests_of_version_2_are_understood() {
     };
     for (request, control) in [
         (
-            "PROXY BEGIN 2 id 8192 4503599627370496",
+            "PROXY BEGIN 3 id 8192 4503599627370496",
             Control::Begin("id".into(), "8192".parse().unwrap(), 1 << 52),
         ),
-        ("PROXY PING 2 web1/:6379 1 ", ping("web1/:6379", true, false)),
-        ("PROXY PING 2 a\nb 0 ...", ping("a?b", false, true)),
+        ("PROXY PING 3 web1/:6379 1 ", ping("web1/:6379", true, false)),
+        ("PROXY PING 3 a\nb 0 ...", ping("a?b", false, true)),
         ("PROXY STATE", Control::State),
         ("PROXY ABORT", Control::Abort),
         ("PROXY DISCARD", Control::Discard),

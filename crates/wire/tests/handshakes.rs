@@ -296,9 +296,9 @@ fn programs_without_a_common_protocol_name_each_other() {
 
 #[test]
 fn a_newer_version_is_named_before_its_fields_are_parsed() {
-    let mut hello = BytesMut::from(&b"PONT\x01\x0f\0\0\0\x09\0\x0a\0\x01\08\x01\0\0\0\x01\0\0\0"[..]);
+    let mut hello = BytesMut::from(&b"PONT\x01\x0f\0\0\0\x5a\0\x64\0\x01\08\x01\0\0\0\x01\0\0\0"[..]);
     let end = responder(identity(2)).step(&mut hello, &mut BytesMut::new());
-    let (ours, theirs) = (Program::default(), program("8", 9..=10));
+    let (ours, theirs) = (Program::default(), program("8", 90..=100));
     assert_eq!(end, Err(HandshakeError::Version { ours, theirs }));
 }
 
