@@ -18,6 +18,7 @@
 //!   messages for this.
 //! - A request that stalls is retried on another server, and counts against the route. The router
 //!   also keeps looking for a nearer server, to which the relays follow if that costs them nothing.
+//! - A new connection waits for the writes that earlier ones have abandoned.
 //! - With several shards, the router does all this for each one, and a relay has a link to each
 //!   shard that it uses.
 //!
@@ -27,6 +28,7 @@
 #![deny(missing_docs, clippy::missing_errors_doc)]
 #![forbid(unsafe_code)]
 
+mod barriers;
 mod driver;
 mod relay;
 mod router;

@@ -29,6 +29,7 @@ mod request;
 mod scripts;
 mod session;
 mod steering;
+mod succession;
 
 use std::{iter, time::Duration};
 
@@ -50,6 +51,7 @@ use self::{
     request::{Kind, PendingRequest, Progress},
     scripts::Scripts,
     session::Session,
+    succession::{Arrival, Departure},
 };
 use crate::{
     Router,
@@ -96,6 +98,8 @@ pub struct Relay {
     failover: Option<Box<Failover>>,
     /// No trial read gets a number before this time, because one was deferred.
     tries_from: Duration,
+    arrival: Arrival,
+    departure: Option<Box<Departure>>,
 }
 
 /// The bytes between a relay and its client's socket.
@@ -122,6 +126,8 @@ impl Relay {
             deadline: Deadline::default(),
             failover: None,
             tries_from: Duration::ZERO,
+            arrival: Arrival::Silent,
+            departure: None,
         }
     }
 
@@ -153,6 +159,12 @@ impl Relay {
             self.open_idle_links(now, router);
         } else if self.queue.first().is_some_and(|first| first.scope.is_wide()) {
             self.steer(now, router);
+        }
+        if self.arrival != Arrival::Clear {
+            self.review_arrival(now, router);
+        }
+        if self.departure.is_some() {
+            self.review_departure(now, router);
         }
         let may_fail_over = self.failover.is_some() || router.shard(self.lane.shard).has_several_routes();
         if may_fail_over && self.advance_failover(now, router) {
@@ -215,11 +227,6 @@ impl Relay {
         }
     }
 
-    /// Reports that the client sends no more bytes. Its requests so far are still executed.
-    pub fn on_input_ended(&mut self) {
-        self.intake.has_ended = true;
-    }
-
     /// Whether the relay has refused all requests so far, and goes on until
     /// [`on_input_idle`](Relay::on_input_idle).
     pub fn is_refusing(&self) -> bool {
@@ -239,14 +246,6 @@ impl Relay {
         self.intake.close();
     }
 
-    /// Returns the relay's sessions to the router.
-    pub fn end(&mut self, router: &mut Router) {
-        router.client_ids.on_end(self.context.relay);
-        for lane in iter::once(&mut self.lane).chain(&mut self.idle) {
-            lane.session.end(router.shard_mut(lane.shard));
-        }
-    }
-
     /// Whether the client's connection must close, once the client has its bytes.
     pub fn is_done(&self) -> bool {
         self.intake.is_closed() && self.queue.first().is_none()
@@ -261,7 +260,9 @@ impl Relay {
 
     /// Whether to read from the links.
     pub fn takes_replies(&self) -> bool {
+        // Later connections wait for abandoned writes, so these must not wait for their client.
         self.buffers.to_client.len() < REPLY_BYTES_MAX
+            || self.departure.as_deref().is_some_and(Departure::has_writes)
     }
 
     /// The memory of the relay's buffers and requests, in bytes.
@@ -328,6 +329,7 @@ impl Relay {
             return false;
         };
         !matches!(self.lane.session, Session::Wanted(_))
+            && !self.is_at_barrier()
             && (self.queue.sent() > 0 || self.target(first, 0, router).is_some())
             && router.shard(self.lane.shard).find_route(stream.route).is_some_and(|it| it.is_serving(now))
     }
@@ -350,6 +352,7 @@ impl Relay {
         while self.lane.link.is_ready()
             && let Some((request, dispatch)) =
                 self.queue.next(self.lane.session.has_writes_in_flight(), || self.may_try(now))
+            && !self.arrival.holds(dispatch)
         {
             if !router.is_unsharded() {
                 if self.target(request, self.queue.sent(), router) != Some(shard) {

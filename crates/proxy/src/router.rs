@@ -63,7 +63,7 @@ pub struct Router {
 pub enum Woken {
     /// The routes or the shards have changed.
     All,
-    /// These relays have got their sessions.
+    /// These relays have got their sessions, or may pass a barrier.
     Only(Vec<RelayId>),
 }
 
@@ -147,6 +147,7 @@ impl Router {
         let (mut granted, mut wakes_all) = (Vec::new(), false);
         for shard in self.shards_mut() {
             granted.append(&mut shard.sessions.woken);
+            granted.append(&mut shard.barriers.woken);
             wakes_all |= mem::take(&mut shard.wakes_all);
         }
         if wakes_all { Woken::All } else { Woken::Only(granted) }

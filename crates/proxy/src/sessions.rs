@@ -97,12 +97,11 @@ impl Sessions {
         }
     }
 
-    /// Returns a session. Its next write makes sure that no unanswered one is executed afterward.
+    /// Returns a session whose writes have all ended.
     pub(crate) fn release(&mut self, pooled: PooledSession) {
         if !self.open.contains(&pooled.session) {
             return;
         }
-        let pooled = PooledSession { ack: pooled.next, ..pooled };
         match self.waiting.iter_mut().find_map(BTreeMap::pop_first) {
             Some((number, relay)) => {
                 self.granted.insert(number, pooled);
@@ -140,18 +139,23 @@ impl Sessions {
         }
     }
 
+    pub(crate) fn close(&mut self, session: SessionId) {
+        self.open.remove(&session);
+        self.calls.insert(Call::Close(session));
+    }
+
     /// Closes the sessions that nobody has used since the last sweep, and keeps the others alive.
     pub(crate) fn sweep(&mut self) {
-        for PooledSession { session, .. } in self.idle.drain(..self.unused) {
-            self.open.remove(&session);
-            self.calls.insert(Call::Close(session));
+        for PooledSession { session, .. } in self.idle.drain(..self.unused).collect::<Vec<_>>() {
+            self.close(session);
         }
         self.unused = self.idle.len();
         self.calls.extend(self.open.iter().copied().map(Call::KeepAlive));
     }
 
     pub(crate) fn close_all(&mut self) {
-        *self =
-            Sessions { calls: self.open.iter().copied().map(Call::Close).collect(), ..Sessions::default() };
+        let due = self.calls.iter().copied().filter(|call| matches!(call, Call::Close(_)));
+        let calls = due.chain(self.open.iter().copied().map(Call::Close)).collect();
+        *self = Sessions { calls, ..Sessions::default() };
     }
 }

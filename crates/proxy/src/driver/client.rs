@@ -68,7 +68,7 @@ pub(super) async fn serve(proxy: Rc<Proxy>, id: RelayId, mut reader: Reader, mut
     proxy.wakers.borrow_mut().insert(id, waker.clone());
     let has_memory = relay_bytes(&proxy, &mut relay, &waker, &mut reader, &mut writer).await;
     proxy.wakers.borrow_mut().remove(&id);
-    proxy.with_router(|router| relay.end(router));
+    proxy.with_router(|router| relay.end(proxy.start.elapsed(), router));
     if !has_memory {
         proxy.router.borrow_mut().counts.refused_clients += 1;
         return warn!(
@@ -128,7 +128,9 @@ async fn relay_bytes(
                     proxy.with_router(|router| relay.on_link_lost(id, &error.to_string(), proxy.start.elapsed(), router));
                 }
             }
-            received = read(reader, from_client), if takes_requests => received.unwrap_or_else(|_| relay.on_input_ended()),
+            received = read(reader, from_client), if takes_requests => {
+                received.unwrap_or_else(|_| relay.on_input_ended(proxy.start.elapsed()));
+            }
             () = ready(()), if is_refusing => relay.on_input_idle(),
             () = &mut timer, if has_timer => has_timer = false,
             () = &mut woken => woken.set(waker.notified()),

@@ -81,6 +81,7 @@ impl Relay {
     pub(super) fn retry_if_stalled(&mut self, now: Duration, router: &mut Router) {
         let (Some(first), Some(stalled_at)) = (self.queue.first(), self.stalled_at(router)) else { return };
         let awaits_server = !matches!(self.lane.session, Session::Wanted(_))
+            && !self.is_at_barrier()
             && (self.queue.sent() > 0 || self.target(first, 0, router) == Some(self.lane.shard));
         let is_slow = self.deadline.began_at(first.received_at) + router.stall_timeout / 2 <= now;
         let failover = self.failover.get_or_insert_default();

@@ -241,7 +241,7 @@ impl Lane {
 
     /// Returns the session to the router, unless it has unanswered or unknown writes.
     pub(super) fn release_session(&mut self, router: &mut Router) {
-        if !self.session.has_writes_in_flight() && !matches!(self.session, Session::Kept(_) | Session::None) {
+        if !self.session.is_undecided() && !matches!(self.session, Session::None) {
             self.session.end(router.shard_mut(self.shard));
         }
     }

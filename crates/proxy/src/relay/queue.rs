@@ -62,6 +62,10 @@ impl Queue {
         self.sent
     }
 
+    pub(super) fn iter(&self) -> impl Iterator<Item = &PendingRequest> {
+        self.requests.iter()
+    }
+
     pub(super) fn in_flight(&self) -> impl Iterator<Item = &PendingRequest> {
         self.requests.range(..self.sent)
     }

@@ -7,6 +7,7 @@ use pontoon_resp::cluster::ShardId;
 
 use crate::{
     Router,
+    barriers::Stamp,
     router::Shard,
     sessions::{Need, PooledSession, RelayId, Ticket},
 };
@@ -26,6 +27,11 @@ pub(super) enum Session {
 impl Session {
     pub(super) fn has_writes_in_flight(&self) -> bool {
         matches!(self, Session::InUse(pooled) | Session::Kept(pooled) if pooled.ack < pooled.next)
+    }
+
+    /// Whether a server may still execute a write of this session.
+    pub(super) fn is_undecided(&self) -> bool {
+        self.has_writes_in_flight() || matches!(self, Session::Kept(_))
     }
 
     /// Returns the session, the number and the acknowledgement for a write that may have a number
@@ -85,6 +91,14 @@ impl Session {
         if let Some(pooled) = self.pooled() {
             shard.sessions.forget(pooled.session);
             *self = Session::None;
+        }
+    }
+
+    /// Closes the session in the shard. Connections that came after `closed` wait for that.
+    pub(super) fn fence(&mut self, closed: Stamp, shard: &mut Shard) {
+        if let Some(pooled) = mem::take(self).pooled() {
+            shard.sessions.close(pooled.session);
+            shard.barriers.begin_fence(pooled.session, closed);
         }
     }
 

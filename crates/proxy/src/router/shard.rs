@@ -29,7 +29,10 @@ pub(super) use self::routes::Trouble;
 pub(crate) use self::routes::{ReplyCount, Route, RouteId};
 use self::{choice::Choice, probe::Probe, quarantine::Quarantine};
 use super::Counts;
-use crate::sessions::{Call, Sessions};
+use crate::{
+    barriers::Barriers,
+    sessions::{Call, Sessions},
+};
 
 /// Interval of heartbeats to a server in use, and to all servers while one in use is in doubt.
 pub(super) const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(100);
@@ -52,6 +55,10 @@ const SWEEP_PERIOD_MAX: Duration = Duration::from_secs(20);
 /// Bounds of the time for which clients may keep their caches without a served heartbeat.
 const CACHE_LEASE: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(4));
 
+/// New connections wait after this long without a served heartbeat. The proxy doesn't see that a
+/// client has closed while it has no room for the rest of that client's pipeline.
+const STALLED_AFTER: Duration = Duration::from_millis(500);
+
 /// A shard is down after this long without a served heartbeat. An election takes less.
 const DOWN_AFTER: Duration = Duration::from_secs(2);
 
@@ -71,6 +78,7 @@ pub(crate) struct Shard {
     overloaded_until: Duration,
     cache_lease: Duration,
     pub(crate) sessions: Sessions,
+    pub(crate) barriers: Barriers,
     /// The shard's `session-window`: the maximum number of a relay's unanswered writes.
     pub(crate) window: u64,
     /// The error with which a server that works has refused the latest session.
@@ -118,6 +126,7 @@ impl Shard {
             overloaded_until: Duration::ZERO,
             cache_lease,
             sessions: Sessions::default(),
+            barriers: Barriers::default(),
             window: 1,
             session_refusal: None,
             calls_at: Duration::ZERO,
@@ -162,7 +171,9 @@ impl Shard {
             self.sessions.sweep();
         }
         self.send_calls(now);
-        let is_down = *self.served_at.get_or_insert(now) + DOWN_AFTER <= now;
+        let served_at = *self.served_at.get_or_insert(now);
+        self.barriers.set_stalled(served_at + STALLED_AFTER <= now, now);
+        let is_down = served_at + DOWN_AFTER <= now;
         self.wakes_all |= is_down != self.is_down && self.name().is_some();
         self.is_down = is_down;
         map
@@ -259,7 +270,7 @@ impl Shard {
             Event::Lost(pending, _) | Event::Silent(pending) => {
                 for purpose in pending {
                     if let Purpose::Session(call) = purpose {
-                        self.sessions.on_call_failed(call);
+                        self.on_call_failed(call);
                     }
                 }
             }
@@ -285,6 +296,13 @@ impl Shard {
         }
     }
 
+    fn on_call_failed(&mut self, call: Call) {
+        match call {
+            Call::Close(session) if self.barriers.is_fencing(session) => self.sessions.close(session),
+            _ => self.sessions.on_call_failed(call),
+        }
+    }
+
     fn on_call_reply(&mut self, call: Call, reply: Reply, now: Duration) {
         match (call, Verdict::of(reply)) {
             (Call::Open, Verdict::Result(Reply::Bytes(id)))
@@ -294,7 +312,10 @@ impl Shard {
                 self.sessions.on_opened(SessionId(id.cast_unsigned()));
             }
             (Call::KeepAlive(session), Verdict::SessionExpired(_)) => self.sessions.forget(session),
-            (Call::KeepAlive(_), Verdict::Result(_)) | (Call::Close(_), _) => {}
+            (Call::KeepAlive(_), Verdict::Result(_)) => {}
+            (Call::Close(session), Verdict::Result(_) | Verdict::SessionExpired(_)) => {
+                self.barriers.on_session_closed(session);
+            }
             (Call::Open, Verdict::Retry { reason, elsewhere: false } | Verdict::Refused(reason)) => {
                 // Blocking commands now have a deadline.
                 self.wakes_all |= self.session_refusal.replace(reason).is_none();
@@ -302,7 +323,7 @@ impl Shard {
             }
             _ => {
                 self.session_refusal = None;
-                self.sessions.on_call_failed(call);
+                self.on_call_failed(call);
                 self.calls_at = now + HEARTBEAT_INTERVAL;
             }
         }

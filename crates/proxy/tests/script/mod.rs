@@ -68,6 +68,8 @@ pub struct Script {
     pub sessions: u64,
     /// Number of times that they have kept one alive.
     pub renewals: u64,
+    /// The error with which the servers refuse to close a session.
+    pub close_error: Option<&'static str>,
     /// The error with which the servers refuse sessions.
     pub session_error: Option<&'static str>,
     /// Whether the servers tell the router of a split.
@@ -102,6 +104,7 @@ impl Script {
             connections: BTreeMap::new(),
             sessions: 0,
             renewals: 0,
+            close_error: None,
             session_error: None,
             has_split: false,
             map_error: None,
@@ -180,6 +183,13 @@ impl Script {
 
     pub fn notify_from(&mut self, client: u64, server: &str, notice: Notice) -> Vec<String> {
         self.link(client, Some(server), |link| notice.encode(link.from_server));
+        self.settle(client)
+    }
+
+    /// Lets a client close its connection.
+    pub fn close(&mut self, client: u64) -> Vec<String> {
+        let now = self.now;
+        self.relay(client).on_input_ended(now);
         self.settle(client)
     }
 
@@ -313,6 +323,9 @@ impl Script {
                 WireRequest::OpenSession if let Some(error) = self.session_error => {
                     Reply::Error(error.into())
                 }
+                WireRequest::CloseSession { .. } if let Some(error) = self.close_error => {
+                    Reply::Error(error.into())
+                }
                 WireRequest::OpenSession => {
                     self.sessions += 1;
                     bulk(&self.sessions.to_string())
@@ -364,7 +377,7 @@ impl Script {
             }
         }
         if relay.is_done() {
-            relay.end(&mut self.router);
+            relay.end(self.now, &mut self.router);
             self.relays.remove(&client);
             lines.push(format!("{client} is closed"));
         }

@@ -289,7 +289,7 @@ impl World {
         let old: Vec<Owner> = wires.values().map(|wire| wire.owner).filter(is_own).collect();
         let wake_at = earlier(relay.wake_at(now, router), wakes_at, now_us);
         if is_done {
-            relay.end(router);
+            relay.end(now, router);
             relays.remove(&application);
         }
         for owner in old.iter().filter(|old| links.iter().all(|(owner, ..)| owner != *old)) {

@@ -1,0 +1,107 @@
+//! A shard's barriers, at which new connections wait for **abandoned writes**: the undecided writes
+//! of connections that have closed.
+//!
+//! A client that times out closes its connection, opens another, greets, and repeats its write.
+//! Without barriers, each attempt would leave a copy, and a copy could undo a later write.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
+
+use pontoon_kv::SessionId;
+
+use crate::RelayId;
+
+/// The requests that wait at a barrier.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Barrier {
+    /// All requests of open connections, so that a client which greets can't repeat its write. They
+    /// wait for the writes of clients that have timed out, and for a shard that stalls.
+    Requests,
+    /// The writes of open connections. They wait for all abandoned writes.
+    Writes,
+    /// The writes of connections that have closed, too. They wait only for writes that have passed
+    /// this barrier. In single file, clients that send and close would get one write per commit.
+    AbandonedWrites,
+}
+
+/// The time of an event, and its relay. A stall of the shard has none.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct Stamp(pub(crate) Duration, pub(crate) Option<RelayId>);
+
+/// Invariant: a relay waits only for barriers that were raised before its first request. So no two
+/// relays wait for each other, and none starves.
+#[derive(Debug, Default)]
+pub(crate) struct Barriers {
+    raised: BTreeSet<(Barrier, Stamp)>,
+    waiting: BTreeSet<(Barrier, Stamp)>,
+    /// The **fences**: sessions that are being closed, because a server may still have a copy of a
+    /// write that no relay follows. Each keeps all barriers up.
+    fences: BTreeMap<SessionId, Stamp>,
+    stall: Option<Stamp>,
+    /// The relays whose wait has ended since the router last took this list.
+    pub(crate) woken: Vec<RelayId>,
+}
+
+impl Barrier {
+    pub(crate) const ALL: [Barrier; 3] = [Barrier::Requests, Barrier::Writes, Barrier::AbandonedWrites];
+}
+
+impl Barriers {
+    pub(crate) fn raise(&mut self, barrier: Barrier, stamp: Stamp) {
+        self.raised.insert((barrier, stamp));
+    }
+
+    pub(crate) fn lower(&mut self, barrier: Barrier, stamp: Stamp) {
+        self.raised.remove(&(barrier, stamp));
+        while let Some(&(awaited, opened)) = self.waiting.range((barrier, Stamp::default())..).next()
+            && awaited == barrier
+            && !self.holds(barrier, opened)
+        {
+            self.stop_waiting(barrier, opened);
+            self.woken.extend(opened.1);
+        }
+    }
+
+    /// Whether a relay must wait whose first request came at `opened`.
+    pub(crate) fn holds(&self, barrier: Barrier, opened: Stamp) -> bool {
+        self.raised.range((barrier, Stamp::default())..(barrier, opened)).next().is_some()
+    }
+
+    pub(crate) fn wait(&mut self, barrier: Barrier, opened: Stamp) {
+        self.waiting.insert((barrier, opened));
+    }
+
+    pub(crate) fn stop_waiting(&mut self, barrier: Barrier, opened: Stamp) {
+        self.waiting.remove(&(barrier, opened));
+    }
+
+    pub(crate) fn set_stalled(&mut self, is_stalled: bool, now: Duration) {
+        if is_stalled {
+            let stamp = *self.stall.get_or_insert(Stamp(now, None));
+            self.raise(Barrier::Requests, stamp);
+        } else if let Some(stamp) = self.stall.take() {
+            self.lower(Barrier::Requests, stamp);
+        }
+    }
+
+    pub(crate) fn begin_fence(&mut self, session: SessionId, closed: Stamp) {
+        self.fences.insert(session, closed);
+        for barrier in Barrier::ALL {
+            self.raise(barrier, closed);
+        }
+    }
+
+    pub(crate) fn is_fencing(&self, session: SessionId) -> bool {
+        self.fences.contains_key(&session)
+    }
+
+    /// Records that the shard executes no further write of this session.
+    pub(crate) fn on_session_closed(&mut self, session: SessionId) {
+        let Some(closed) = self.fences.remove(&session) else { return };
+        for barrier in Barrier::ALL {
+            self.lower(barrier, closed);
+        }
+    }
+}

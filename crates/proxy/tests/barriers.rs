@@ -1,0 +1,100 @@
+//! How new connections wait for the writes that closed ones have abandoned.
+
+use pontoon_connection::protocol::Role;
+
+use crate::script::{NOTHING, Script, Server};
+
+const ALL: [&str; 3] = ["a", "b", "c"];
+
+/// Client 1 sends a write, and closes this much later.
+fn with_abandoned_write(after_ms: u64) -> Script {
+    let mut script = Script::new();
+    script.connect(1);
+    assert_eq!(script.send(1, "INCR n"), ["a < WRITE 1 1 1 INCR n"]);
+    script.pass(after_ms);
+    script.close(1);
+    script
+}
+
+/// Lets a new client send a request. Returns the lines after the server has accepted its link.
+fn arrive(script: &mut Script, client: u64, request: &str) -> Vec<String> {
+    script.send(client, request);
+    script.reply(client, "+OK")
+}
+
+#[test]
+fn a_greeting_waits_for_a_write_that_timed_out() {
+    let mut script = with_abandoned_write(100);
+    assert_eq!(arrive(&mut script, 2, "HELLO 3"), NOTHING);
+    assert_eq!(script.reply(1, ":1"), ["1 < :1", "1 is closed", "a < HELLO 3", "a < STATE"]);
+}
+
+#[test]
+fn only_writes_wait_for_a_client_that_closes_at_once() {
+    let mut script = with_abandoned_write(0);
+    script.connect(2);
+    assert_eq!(script.send(2, "INCR m"), NOTHING);
+    assert_eq!(script.reply(1, ":1"), ["1 < :1", "1 is closed", "a < WRITE 1 2 2 INCR m"]);
+}
+
+#[test]
+fn an_older_connection_does_not_wait() {
+    let mut script = Script::new();
+    script.connect(1);
+    script.connect(2);
+    script.send(1, "INCR n");
+    script.pass(100);
+    script.close(1);
+    assert_eq!(script.send(2, "INCR m"), ["a < WRITE 2 1 1 INCR m"]);
+}
+
+#[test]
+fn clients_that_send_and_close_pass_together() {
+    let mut script = with_abandoned_write(0);
+    for client in [2, 3] {
+        assert_eq!(arrive(&mut script, client, "INCR n"), NOTHING);
+        assert_eq!(script.close(client), NOTHING);
+    }
+    assert_eq!(arrive(&mut script, 4, "DEL n"), NOTHING);
+    let lines = [script.pass(5), script.reply(1, ":1"), script.pass(5)].concat();
+    assert_eq!(lines[2..], ["a < WRITE 1 2 2 INCR n", "a < WRITE 2 1 1 INCR n"]);
+    assert_eq!(script.reply(2, ":2"), ["2 < :2", "2 is closed"]);
+    assert_eq!(script.reply(3, ":3"), ["3 < :3", "3 is closed", "a < WRITE 2 2 2 DEL n"]);
+}
+
+#[test]
+fn an_unknown_write_is_fenced_before_later_ones() {
+    let mut script = with_abandoned_write(100);
+    script.close_error = Some("UNKNOWN");
+    script.set(&ALL, Server::Waits(Role::Leaderless));
+    assert_eq!(script.pass(5_000), ["1 < -UNKNOWN", "1 is closed"]);
+    script.set(&["a"], Server::Serves(Role::Leader));
+    script.pass(100);
+    assert_eq!([arrive(&mut script, 2, "DEL n"), script.pass(1_000)].concat(), NOTHING);
+    script.close_error = None;
+    assert_eq!(script.pass(200), ["a < WRITE 2 1 1 DEL n"]);
+}
+
+#[test]
+fn a_new_connection_waits_while_no_server_serves() {
+    let mut script = Script::new();
+    script.set(&ALL, Server::Waits(Role::Leader));
+    script.pass(600);
+    assert_eq!(arrive(&mut script, 1, "HELLO 3"), NOTHING);
+    script.set(&ALL, Server::Serves(Role::Leader));
+    assert_eq!(script.pass(5), ["a < HELLO 3", "a < STATE"]);
+}
+
+#[test]
+fn a_shard_that_is_down_holds_only_its_own_requests() {
+    let mut script = Script::new();
+    script.has_split = true;
+    script.pass(500);
+    assert_eq!(arrive(&mut script, 1, "INCR a;INCR b"), ["x < WRITE 1 1 1 INCR a"]);
+    script.set(&["x"], Server::Waits(Role::Leaderless));
+    script.pass(100);
+    script.close(1);
+    assert_eq!(script.pass(2_100), ["1 < -UNKNOWN", "1 < -NOREPLICAS", "1 is closed"]);
+    assert_eq!(arrive(&mut script, 2, "DEL b"), ["a < WRITE 2 1 1 DEL b"]);
+    assert_eq!(arrive(&mut script, 3, "GET a"), NOTHING);
+}
