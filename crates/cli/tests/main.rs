@@ -18,6 +18,7 @@ mod drain;
 mod full_disk;
 mod hanging_disk;
 mod hostile_clients;
+mod impatient_clients;
 mod log_output;
 mod members;
 mod memory;

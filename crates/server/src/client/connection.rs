@@ -123,6 +123,8 @@ struct Connection<'a> {
     /// Number of the oldest request in the pipeline, and the time since which it's the oldest.
     oldest: Option<(u32, Instant)>,
     woken: Arc<Woken>,
+    /// See [`Service::abandoned`].
+    abandoned: Option<Arc<()>>,
 }
 
 /// While a command waits for data, the connection reads ahead up to this many bytes. So it notices
@@ -162,6 +164,7 @@ impl<'a> Connection<'a> {
             time_slice: TimeSlice::default(),
             oldest: None,
             woken,
+            abandoned: None,
         }
     }
 
@@ -181,6 +184,9 @@ impl<'a> Connection<'a> {
             let mut next = self.process_requests();
             if self.machine.refuses_pipeline() {
                 next = self.refuse_arrived(&mut reader).await?;
+            }
+            if self.input.has_ended && self.host.state.proxy.is_none() {
+                self.abandoned = self.machine.is_waiting().then(|| self.host.service.abandoned.clone());
             }
             if let Some(end) = self.machine.end(&self.host) {
                 break end;

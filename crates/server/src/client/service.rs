@@ -63,6 +63,8 @@ pub struct Service {
     /// Settings that clients may change (`CONFIG SET`).
     pub(crate) adjustable: Adjustable,
     pub(crate) admission: Admission,
+    /// Counts, by its clones, the direct clients that have closed with requests in flight.
+    pub(crate) abandoned: Arc<()>,
     pub(crate) access_log: AccessLog,
     /// Connections that haven't authenticated yet, by a certificate or a password.
     pub(crate) unauthenticated: Arc<UnauthenticatedList>,
@@ -100,6 +102,7 @@ impl Service {
             slow_log: SlowLog::default(),
             monitors: Arc::default(),
             clients: Arc::default(),
+            abandoned: Arc::default(),
             access_log: AccessLog::default(),
             adjustable: Adjustable::default(),
             settings,

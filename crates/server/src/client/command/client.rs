@@ -1,14 +1,16 @@
 //! `CLIENT`: the client's own connection, and the connections of all servers.
 
-use std::{collections::BTreeSet, time::Duration};
+use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use bytes::Bytes;
-use pontoon_kv::registry::*;
+use pontoon_connection::{Progress, Task};
+use pontoon_kv::{Command, registry::*};
+use pontoon_replica::Request;
 use pontoon_resp::{Protocol, Reply};
 use tokio::time::Instant;
 
 use super::{
-    Reject,
+    Action, Reject,
     table::{Handler, ServerCommand, command, container, help},
     tracking,
     words::{integer, text},
@@ -55,7 +57,7 @@ pub(super) const SUBCOMMANDS: &[ServerCommand] = &[
     command("client|reply", 3, OWN, Handler::Reply(reply))
         .takes("ON|OFF|SKIP")
         .summary("Chooses whether requests get replies"),
-    command("client|setinfo", 4, OWN, Handler::Reply(set_info))
+    command("client|setinfo", 4, OWN, Handler::Slow(set_info, greet))
         .takes("LIB-NAME|LIB-VER <value>")
         .summary("Names the client's library"),
     command("client|setname", 3, OWN, Handler::Reply(set_name))
@@ -292,6 +294,19 @@ fn set_name(words: &[Bytes], state: &mut ConnectionState, _: &Service) -> Result
 pub(super) fn rename(name: &Bytes, state: &ConnectionState) -> Result<(), Reject> {
     state.client.labels().name = plain(name, "Client names")?;
     Ok(())
+}
+
+/// `CLIENT SETINFO`, with which most libraries greet. One that has timed out would repeat its write
+/// next. So while there are abandoned requests, the reply waits until the cluster serves or refuses
+/// a read. `HELLO` and `AUTH` don't wait, because operators need them in an outage.
+fn greet(words: &[Bytes], state: &mut ConnectionState, service: &Service) -> Result<Action, Reject> {
+    let reply = set_info(words, state, service)?;
+    if state.proxy.is_some() || Arc::strong_count(&service.abandoned) == 1 {
+        return Ok(Action::Reply(reply));
+    }
+    Ok(Action::Task(Task::after_answer(Request::Plain(Command::barrier()), |_, _| {
+        Progress::Replies(vec![reply])
+    })))
 }
 
 fn set_info(words: &[Bytes], state: &mut ConnectionState, _: &Service) -> Result<Reply, Reject> {
