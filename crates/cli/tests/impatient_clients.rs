@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use pontoon_resp::Reply;
 
-use crate::support::{Cluster, Connection, Proxy, bulk, eventually, wait_until};
+use crate::support::{Cluster, Connection, bulk, eventually, proxy::Proxy, wait_until};
 
 /// Makes ten attempts at an `INCR` without a majority. Returns the number of executions.
 fn executions(cluster: &Cluster, leader: usize, port: u16) -> i64 {

@@ -30,6 +30,7 @@ mod peers;
 mod processors;
 mod proxy;
 mod proxy_deployments;
+mod proxy_restarts;
 mod proxy_shards;
 mod proxy_state;
 mod reads;

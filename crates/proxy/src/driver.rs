@@ -27,9 +27,9 @@ use tokio::{
 };
 use tracing::{info, warn};
 
-pub use self::listener::Listener;
+pub use self::listener::{Listener, bind_port};
 use self::memory::Memory;
-use crate::{RelayId, Router, Woken};
+use crate::{RelayId, Router, Woken, relay::DRAIN_TIME_MAX};
 
 /// Time limit for closing the sessions. It's short, because they expire anyway.
 const CLOSE_TIMEOUT: Duration = Duration::from_millis(500);
@@ -90,7 +90,8 @@ pub struct Proxy {
     start: Instant,
     router: RefCell<Router>,
     memory: Memory,
-    is_stopping: Cell<bool>,
+    /// The time at which the proxy was asked to stop.
+    drains_from: Cell<Option<Duration>>,
     /// Wakes the task of each client.
     wakers: RefCell<BTreeMap<RelayId, Rc<Notify>>>,
     /// Wakes the router's task.
@@ -99,7 +100,8 @@ pub struct Proxy {
 
 impl Proxy {
     /// Serves clients on the calling thread until `stop` ends, and metrics on the `admin` port.
-    /// Then waits up to the request timeout for the replies to the requests in flight.
+    /// Then [drains](crate::Relay::drain) the clients, and waits up to the request timeout for the
+    /// replies to the requests in flight.
     ///
     /// # Errors
     ///
@@ -114,7 +116,7 @@ impl Proxy {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
         let seed = getrandom::u64().map_err(|error| io::Error::other(error.to_string()))?;
         let mut router = Router::new(settings.clerk.clone(), settings.request_timeout, seed);
-        router.set_name(listener.name()?);
+        router.set_name(listener.name());
         if settings.splits_commands {
             router.split_commands();
         }
@@ -123,7 +125,7 @@ impl Proxy {
             memory: Memory::new(settings.memory_bytes),
             settings,
             start: Instant::now(),
-            is_stopping: Cell::new(false),
+            drains_from: Cell::new(None),
             wakers: RefCell::default(),
             needed: Notify::new(),
         });
@@ -143,7 +145,8 @@ impl Proxy {
         let (close, closed) = oneshot::channel::<()>();
         let mut unstarted = Some(self.clone().run_router(closed));
         let mut router = unstarted.take_if(|_| !self.settings.is_lazy).map(spawn_local);
-        for id in (0..).map(RelayId) {
+        let mut ids = (0..).map(RelayId);
+        for id in &mut ids {
             let accepted = tokio::select! {
                 accepted = listener.accept() => accepted,
                 Some(_) = clients.join_next() => continue,
@@ -165,12 +168,14 @@ impl Proxy {
                 }
             }
         }
-        drop(listener);
-        self.is_stopping.set(true);
+        for (id, (reader, writer)) in ids.zip(listener.close()) {
+            clients.spawn_local(client::serve(self.clone(), id, reader, writer));
+        }
+        self.drains_from.set(Some(self.start.elapsed()));
         self.wake(Woken::All);
         let all_done = async { while clients.join_next().await.is_some() {} };
         let limit = self.settings.request_timeout.unwrap_or(Settings::REQUEST_TIMEOUT) + CLOSE_TIMEOUT;
-        if timeout(limit, all_done).await.is_err() {
+        if timeout(DRAIN_TIME_MAX + limit, all_done).await.is_err() {
             warn!(clients = clients.len(), "stopping although clients lack replies");
         }
         clients.shutdown().await;

@@ -34,7 +34,7 @@ mod relay;
 mod router;
 mod sessions;
 
-pub use driver::{Listener, Proxy, Settings};
-pub use relay::{Buffers, LinkEnd, Links, Relay};
+pub use driver::{Listener, Proxy, Settings, bind_port};
+pub use relay::{Buffers, Drain, LinkEnd, Links, Relay};
 pub use router::{Counts, Router, Woken};
 pub use sessions::RelayId;

@@ -16,6 +16,7 @@
 
 mod context;
 mod deadline;
+mod drain;
 mod failover;
 mod gather;
 mod intake;
@@ -37,8 +38,6 @@ use bytes::{Bytes, BytesMut};
 use pontoon_connection::protocol::{Envelope, PROXY};
 use pontoon_resp::{cluster::ShardId, encode_request};
 
-pub(crate) use self::deadline::GRACE;
-pub use self::lane::{LinkEnd, Links};
 use self::{
     context::Context,
     deadline::Deadline,
@@ -52,6 +51,11 @@ use self::{
     scripts::Scripts,
     session::Session,
     succession::{Arrival, Departure},
+};
+pub(crate) use self::{deadline::GRACE, drain::DRAIN_TIME_MAX};
+pub use self::{
+    drain::Drain,
+    lane::{LinkEnd, Links},
 };
 use crate::{
     Router,
@@ -238,12 +242,6 @@ impl Relay {
         if !self.intake.is_closed() {
             self.intake.admission = Admission::Open;
         }
-    }
-
-    /// Takes no more requests, because the proxy stops.
-    pub fn stop(&mut self) {
-        self.intake.has_ended = true;
-        self.intake.close();
     }
 
     /// Whether the client's connection must close, once the client has its bytes.

@@ -3,6 +3,7 @@
 mod barriers;
 mod choice;
 mod deadlines;
+mod drain;
 mod relay;
 mod retries;
 mod router;

@@ -24,7 +24,8 @@ Examples:
 
 On SIGTERM or SIGINT, the proxy replies to the requests in flight, and exits.")]
 pub struct ProxyArgs {
-    /// Address for clients, or the path of a Unix socket. Clients connect without TLS
+    /// Address for clients, or the path of a Unix socket. Clients connect without TLS. A socket
+    /// from systemd replaces it
     #[arg(
         long,
         value_name = "HOST:PORT|PATH",
@@ -32,6 +33,9 @@ pub struct ProxyArgs {
         default_value = "127.0.0.1:6379"
     )]
     pub listen: String,
+    /// Let a new proxy with this flag start on the same address before this one stops
+    #[arg(long, env = "PONTOON_PROXY_REUSE_PORT")]
+    pub reuse_port: bool,
     #[command(flatten)]
     pub client: ClientArgs,
     /// Time after which a request gets an error while no server can serve it. Keep it below the

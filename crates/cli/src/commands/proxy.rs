@@ -7,7 +7,7 @@ use pontoon_cli_support::terminal::{
     failure::{FAILED, Failure, TEMPORARY},
     output,
 };
-use pontoon_proxy::{Listener, Proxy, Settings};
+use pontoon_proxy::{Listener, Proxy, Settings, bind_port};
 use tokio::sync::oneshot;
 use tracing::{info, warn};
 
@@ -16,7 +16,7 @@ use crate::{
     args::ProxyArgs,
     process::{
         logging, open_files,
-        service_manager::{NotifyState, notify},
+        service_manager::{NotifyState, notify, take_sockets},
         signals, threads,
     },
 };
@@ -36,10 +36,19 @@ pub fn run(args: ProxyArgs) -> Result<(), Failure> {
         memory_bytes: usize::try_from(args.memory_bytes.0).unwrap_or(usize::MAX),
         ..Settings::new(clerk_options(args.client)?)
     };
-    let listener = bind(&listen, "--listen")?;
+    let listener = match inherited_listener() {
+        Ok(Some(listener)) => listener,
+        Ok(None) => bind(&listen, "--listen", args.reuse_port)?,
+        Err(error) => {
+            return Err(Failure::new(format_args!(
+                "cannot use the service manager's socket: {error}; give the socket unit one ListenStream, \
+                 and Accept=no"
+            )));
+        }
+    };
     let admin = args
         .admin_listen
-        .map(|at| TcpListener::bind(&at).map_err(|error| unusable(&at, "--admin-listen", &error)));
+        .map(|at| bind_port(&at, args.reuse_port).map_err(|error| unusable(&at, "--admin-listen", &error)));
     let admin = admin.transpose()?;
     let (signals, (signaled, stop)) = (signals::listen()?, oneshot::channel::<()>());
     let parent = args.stop_on_stdin_eof.then(stdin_end).transpose()?.unwrap_or_else(never);
@@ -57,7 +66,7 @@ pub fn run(args: ProxyArgs) -> Result<(), Failure> {
     if let Some(Ok(address)) = admin.as_ref().map(TcpListener::local_addr) {
         info!(%address, "serving metrics");
     }
-    let address = listener.address().map_or(listen, |address| address.to_string());
+    let address = listener.location();
     output::print_line(format_args!("ready: the proxy listens on {address}"));
     notify(NotifyState::Ready);
     let served = Proxy::run(listener, admin, settings, async { stop.await.unwrap_or_default() });
@@ -67,8 +76,17 @@ pub fn run(args: ProxyArgs) -> Result<(), Failure> {
 }
 
 /// Opens the proxy's socket. An error names `flag`.
-pub fn bind(address: &str, flag: &str) -> Result<Listener, Failure> {
-    Listener::bind(address).map_err(|error| unusable(address, flag, &error))
+pub fn bind(address: &str, flag: &str, reuses_port: bool) -> Result<Listener, Failure> {
+    Listener::bind(address, reuses_port).map_err(|error| unusable(address, flag, &error))
+}
+
+/// The listener of socket activation, if this process has one.
+fn inherited_listener() -> io::Result<Option<Listener>> {
+    let mut sockets = take_sockets()?;
+    if sockets.len() > 1 {
+        return Err(io::Error::other("there are several"));
+    }
+    sockets.pop().map(Listener::inherit).transpose()
 }
 
 fn unusable(address: &str, flag: &str, error: &io::Error) -> Failure {

@@ -1,7 +1,12 @@
 //! Messages to the service manager that started the server, such as systemd. Without a service
 //! manager, nothing is sent.
 
-use std::time::{Duration, Instant};
+use std::{
+    io,
+    os::fd::{FromRawFd, OwnedFd},
+    sync::atomic::{AtomicBool, Ordering},
+    time::{Duration, Instant},
+};
 
 use crossbeam_channel::{Receiver, never, tick};
 pub use sd_notify::NotifyState;
@@ -12,6 +17,16 @@ pub fn notify(state: NotifyState<'_>) {
     if let Err(error) = sd_notify::notify(&[state]) {
         tracing::warn!(%error, "the service manager can't be notified");
     }
+}
+
+/// Takes the sockets that the service manager has passed to this process. Later calls get none.
+pub fn take_sockets() -> io::Result<Vec<OwnedFd>> {
+    static ARE_TAKEN: AtomicBool = AtomicBool::new(false);
+    if ARE_TAKEN.swap(true, Ordering::Relaxed) {
+        return Ok(Vec::new());
+    }
+    #[expect(unsafe_code, reason = "the descriptors are open, and have no other owner")]
+    Ok(sd_notify::listen_fds()?.map(|descriptor| unsafe { OwnedFd::from_raw_fd(descriptor) }).collect())
 }
 
 /// Regular messages to the watchdog of the service manager. If they stop, the service manager

@@ -19,12 +19,13 @@ use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
     net::TcpStream,
     sync::Notify,
+    task::yield_now,
     time::{sleep_until, timeout},
 };
 use tracing::{debug, warn};
 
 use super::Proxy;
-use crate::{Buffers, LinkEnd, Links, Relay, RelayId};
+use crate::{Buffers, Drain, LinkEnd, Links, Relay, RelayId};
 
 /// Size of a read into an empty buffer. Reads grow with the buffer.
 const READ_BYTES: usize = 4 << 10;
@@ -95,13 +96,14 @@ async fn relay_bytes(
     let (mut timer, mut has_timer) = (pin!(sleep_until(proxy.start)), false);
     loop {
         let now = proxy.start.elapsed();
-        if proxy.is_stopping.get() {
-            relay.stop();
-        }
-        let wake_at = proxy.with_router(|router| {
+        let mut wake_at = proxy.with_router(|router| {
             relay.advance(now, router);
             relay.wake_at(now, router)
         });
+        if let Some(began_at) = proxy.drains_from.get() {
+            let Drain::Until(at) = drain(relay, reader, began_at, now).await else { continue };
+            wake_at = wake_at.into_iter().chain(at).min();
+        }
         if is_gone {
             relay.buffers.to_client.clear();
         }
@@ -137,6 +139,22 @@ async fn relay_bytes(
             () = &mut evicted => return false,
         }
     }
+}
+
+/// Takes the next step of a drain, and returns it.
+async fn drain(relay: &mut Relay, reader: &mut Reader, began_at: Duration, now: Duration) -> Drain {
+    let step = relay.drain(began_at, now);
+    match step {
+        Drain::Until(_) => {}
+        Drain::Over => relay.stop(),
+        // The pause may be the proxy's own. During a yield, the runtime looks at its sockets.
+        Drain::Paused => tokio::select! {
+            biased;
+            Ok(()) = read(reader, &mut relay.buffers.from_client) => {}
+            () = yield_now() => relay.stop(),
+        },
+    }
+    step
 }
 
 impl<'a> Sockets<'a> {

@@ -26,6 +26,8 @@ pub(super) struct Intake {
     pub(super) admission: Admission,
     /// Whether the client sends no more bytes.
     pub(super) has_ended: bool,
+    /// The time of the latest request.
+    pub(super) received_at: Duration,
     /// Set from `MULTI` to `EXEC`: whether a write has come in between. The server may have refused
     /// any of these requests, so only the time at which later writes are sent depends on this.
     transaction_has_write: Option<bool>,
@@ -77,6 +79,7 @@ impl Intake {
             parser: RequestParser::new(limits),
             admission: Admission::Open,
             has_ended: false,
+            received_at: Duration::ZERO,
             transaction_has_write: None,
             reply_mode: ReplyMode::On,
             redirect_member: None,
@@ -120,6 +123,7 @@ impl Intake {
                 request
             }
         };
+        self.received_at = now;
         if let Admission::Refusing(error) = &self.admission
             && request.kind != Kind::Own
         {
