@@ -76,7 +76,7 @@ pub use self::{
     gray_faults::{Channel, Defect, Direction, GrayFault, Host, Scope, Symptom},
     idioms::Idioms,
     network::Links,
-    proxy::{AddressFault, TimedLoad},
+    proxy::{AddressFault, Library, TimedLoad},
     splits::SplitPlan,
 };
 use crate::{

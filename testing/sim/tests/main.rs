@@ -4,6 +4,7 @@ mod gray;
 mod lab;
 mod lab_processes;
 mod proxy;
+mod retrying_clients;
 mod scripts;
 mod seeds;
 mod zones;

@@ -437,6 +437,7 @@ impl World {
         }
         if self.proxy.is_some() {
             self.check_failovers()?;
+            self.check_retrying_clients()?;
         }
         for shard in self.by_group(members) {
             self.check_subscriber_count(&shard)?;

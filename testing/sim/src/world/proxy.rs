@@ -7,6 +7,8 @@
 
 mod addresses;
 mod failovers;
+mod restarts;
+mod retrying_clients;
 mod timed_clients;
 mod zones;
 
@@ -25,8 +27,10 @@ use pontoon_proxy::{LinkEnd, Relay, RelayId, Router, Settings, Woken};
 use pontoon_resp::{Parsed, ReplyParser, RequestLimits, RequestParser, encode_request};
 
 pub(super) use self::addresses::describe;
-pub use self::{addresses::AddressFault, timed_clients::TimedLoad};
-use self::{addresses::Listener, failovers::PROBE, timed_clients::TimedClient};
+pub use self::{addresses::AddressFault, retrying_clients::Library, timed_clients::TimedLoad};
+use self::{
+    addresses::Listener, failovers::PROBE, retrying_clients::RetryingClient, timed_clients::TimedClient,
+};
 use super::{
     Channel, Event, Host, Links, World,
     connections::{ConnectionId, Peer},
@@ -53,6 +57,11 @@ pub(super) struct Proxy {
     /// The replies for the [`PROBE`].
     probed: BytesMut,
     timed_clients: BTreeMap<usize, TimedClient>,
+    retrying_clients: Vec<RetryingClient>,
+    /// Number of connections that the retrying clients have opened.
+    retrying_connections: usize,
+    /// The time at which the proxy was asked to stop.
+    drains_from: Option<Duration>,
     /// The unread replies of each [manual client](World::add_manual_client).
     manual_clients: BTreeMap<usize, BytesMut>,
     /// The additional delay of each direction between the proxy and an address.
@@ -81,6 +90,8 @@ pub(crate) enum ProxyEvent {
     Advance(usize),
     /// A timed client sends its next request.
     TimedRequest(usize),
+    /// A retrying client takes its next step.
+    Retrying(usize),
     /// An address gets a random fault.
     Fault,
     /// Whole requests arrive at a server. `None`: the server learns that the proxy has left.
@@ -98,6 +109,15 @@ impl World {
         if self.rng.chance(0.7) {
             self.schedule(SECOND, Event::Proxy(ProxyEvent::Fault));
         }
+        for _ in 0..self.rng.below(4) {
+            let library = Library {
+                timeout_us: *self.rng.pick(&[100 * MS, 500 * MS, 2 * SECOND, 10 * SECOND]),
+                pipeline: self.rng.within((1, 3)),
+                pause_us_max: 300 * MS,
+                greets: self.rng.chance(0.7),
+            };
+            self.add_retrying_client(library);
+        }
     }
 
     /// Starts a proxy with these names of servers: see [`World::address_of`].
@@ -111,6 +131,9 @@ impl World {
             faults: BTreeMap::new(),
             probed: BytesMut::new(),
             timed_clients: BTreeMap::new(),
+            retrying_clients: Vec::new(),
+            retrying_connections: 0,
+            drains_from: None,
             manual_clients: BTreeMap::new(),
             distances_us: BTreeMap::new(),
         });
@@ -165,6 +188,14 @@ impl World {
         }
     }
 
+    fn close_at_proxy(&mut self, application: usize) {
+        let now = Duration::from_micros(self.now);
+        if let Some((relay, _)) = self.proxy().relays.get_mut(&application) {
+            relay.on_input_ended(now);
+            self.schedule(0, Event::Proxy(ProxyEvent::Advance(application)));
+        }
+    }
+
     /// Passes on a server's bytes for the proxy. `None`: the connection has ended.
     pub(super) fn reply_to_proxy(&mut self, id: ConnectionId, bytes: Option<Bytes>) {
         // A crash may take the last replies with it.
@@ -188,6 +219,7 @@ impl World {
             _ if self.proxy.is_none() => {}
             ProxyEvent::Tick => self.step_router(Input::Tick),
             ProxyEvent::TimedRequest(id) => self.send_timed_request(id),
+            ProxyEvent::Retrying(id) => self.step_retrying_client(id),
             ProxyEvent::Fault => self.inject_address_fault(),
             ProxyEvent::Advance(application) => self.advance_relay(application),
             ProxyEvent::Replies(id, bytes) => self.on_server_bytes(id, bytes),
@@ -274,11 +306,12 @@ impl World {
 
     fn advance_relay(&mut self, application: usize) {
         let (now_us, now) = (self.now, Duration::from_micros(self.now));
-        let Proxy { router, relays, wires, .. } = self.proxy();
+        let Proxy { router, relays, wires, drains_from, .. } = self.proxy();
         let Some((relay, wakes_at)) = relays.get_mut(&application) else { return };
         let repeated = router.counts().repeated_writes;
         relay.advance(now, router);
         relay.on_input_idle();
+        let drains_at = drains_from.and_then(|began_at| restarts::drain(relay, began_at, now));
         let repeated = router.counts().repeated_writes - repeated;
         let (mut replies, is_done) = (relay.buffers.to_client.split(), relay.is_done());
         let take = |end: LinkEnd| {
@@ -287,7 +320,8 @@ impl World {
         let links: Vec<_> = if is_done { Vec::new() } else { relay.ends().1.each().map(take).collect() };
         let is_own = |owner: &Owner| matches!(owner, Owner::Relay(own, _) if *own == application);
         let old: Vec<Owner> = wires.values().map(|wire| wire.owner).filter(is_own).collect();
-        let wake_at = earlier(relay.wake_at(now, router), wakes_at, now_us);
+        let wake_at =
+            earlier(relay.wake_at(now, router).into_iter().chain(drains_at).min(), wakes_at, now_us);
         if is_done {
             relay.end(now, router);
             relays.remove(&application);
@@ -310,6 +344,9 @@ impl World {
         self.schedule_proxy();
         if let Some(unread) = self.proxy().manual_clients.get_mut(&application) {
             return unread.unsplit(replies);
+        }
+        if application >= retrying_clients::FIRST {
+            return self.on_retrying_replies(application, replies, is_done);
         }
         if application == PROBE {
             return self.proxy().probed.unsplit(replies);
