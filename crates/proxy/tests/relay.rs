@@ -54,8 +54,8 @@ fn writes_behind_a_deferred_read_wait_and_get_new_numbers() {
 fn a_command_of_an_operator_waits_for_trial_reads() {
     let mut script = Script::new();
     script.connect(1);
-    assert_eq!(script.send(1, "INCR n;HGETALL h;DEL h;CLIENT KILL ID 7").len(), 3);
-    assert!(script.reply(1, ":1;*0").contains(&"a < CLIENT KILL ID 7".to_string()));
+    assert_eq!(script.send(1, "INCR n;HGETALL h;DEL h;CLIENT KILL USER u").len(), 3);
+    assert!(script.reply(1, ":1;*0").contains(&"a < CLIENT KILL USER u".to_string()));
 }
 
 #[test]

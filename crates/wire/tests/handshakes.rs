@@ -285,12 +285,12 @@ fn two_programs_use_the_lower_of_their_highest_protocols() {
 
 #[test]
 fn programs_without_a_common_protocol_name_each_other() {
-    let newer = Identity { program: program("9.1", 9..=10), ..identity(1) };
+    let newer = Identity { program: program("9.1", 90..=100), ..identity(1) };
     let (left, right) = run_unchanged(newer.clone(), identity(2));
     let (ours, theirs) = (Program::default(), newer.program);
     assert_eq!(right, Err(HandshakeError::Version { ours, theirs }));
     let Err(HandshakeError::Refused(Refusal { text: why, .. })) = left else { panic!("{left:?}") };
-    assert!(why.contains("runs Pontoon 9.1 (versions 9 to 10), this one Pontoon "), "{why}");
+    assert!(why.contains("runs Pontoon 9.1 (versions 90 to 100), this one Pontoon "), "{why}");
     assert!(why.ends_with("upgrade the older one"), "{why}");
 }
 
