@@ -347,7 +347,7 @@ impl Relay {
     /// Sends the requests that needn't wait. Returns whether the next one needs the session.
     fn send_requests(&mut self, now: Duration, router: &mut Router) -> bool {
         let shard = self.lane.shard;
-        while self.lane.link.is_ready()
+        while self.lane.link.takes_request(self.queue.sent())
             && let Some((request, dispatch)) =
                 self.queue.next(self.lane.session.has_writes_in_flight(), || self.may_try(now))
             && !self.arrival.holds(dispatch)

@@ -51,6 +51,19 @@ fn writes_behind_a_deferred_read_wait_and_get_new_numbers() {
 }
 
 #[test]
+fn after_two_timeouts_only_one_request_is_repeated() {
+    let mut script = Script::new();
+    script.connect(1);
+    script.send(1, "INCR n;INCR n;INCR n");
+    for repeated in [3, 1, 1] {
+        script.notify(1, Notice::Unknown("UNKNOWN".into()));
+        assert_eq!(script.pass(50), ["1 -> a"]);
+        assert_eq!(script.reply(1, "+OK").len(), repeated);
+    }
+    assert_eq!(script.reply(1, ":1").len(), 1 + 2);
+}
+
+#[test]
 fn a_command_of_an_operator_waits_for_trial_reads() {
     let mut script = Script::new();
     script.connect(1);

@@ -119,6 +119,13 @@ impl Link {
         matches!(self, Link::Ready { .. })
     }
 
+    /// Whether the link may send a request while this many are in flight. After two failed links,
+    /// it sends only one until that is answered. Otherwise the copies of whole pipelines could keep
+    /// an overloaded shard so far behind that each attempt times out.
+    pub(super) fn takes_request(&self, in_flight: usize) -> bool {
+        matches!(self, Link::Ready { stream, .. } if stream.failures < 2 || in_flight == 0)
+    }
+
     /// Whether the link is down, and may be opened on this route now.
     pub(super) fn may_open(&self, route: RouteId, now: Duration) -> bool {
         matches!(self, Link::Down(pause) if pause.is_none_or(|pause| pause.route != route || pause.until <= now))
