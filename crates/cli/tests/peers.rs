@@ -98,6 +98,32 @@ fn with_no_new_cluster_peers_without_data_wait() {
 }
 
 #[test]
+fn a_restore_on_each_server_gives_only_one_leader() {
+    let mut cluster = three_of(3);
+    let backup = cluster.path("backup").display().to_string();
+    cluster.run(&["backup", &backup]).expect(0, &[]);
+    for id in 1..=3 {
+        lose(&mut cluster, id);
+        run(&["restore", &backup, "--data", cluster.data(id).to_str().unwrap()]).expect(0, &[]);
+    }
+    start(&mut cluster, 1, 3);
+    cluster.await_leader();
+    // A service manager may try again.
+    for _ in 0..2 {
+        start(&mut cluster, 2, 3);
+        assert_eq!(cluster.await_end(2).code(), Some(1));
+    }
+    assert!(cluster.log(2).contains("on only one server"), "{}", cluster.logs());
+    // This server asks no other, as if the network were down.
+    cluster.spawn(3, &[]);
+    cluster.await_log(1, "there are two clusters");
+    cluster.kill(3);
+    cluster.delete_data(2);
+    start(&mut cluster, 2, 3);
+    cluster.await_log(2, "joined the cluster");
+}
+
+#[test]
 fn further_peers_join_and_outlive_all_founders() {
     let mut cluster = three_of(5);
     (4..=5).for_each(|id| start(&mut cluster, id, 5));

@@ -127,6 +127,9 @@ impl Server {
         let (founders, progress) = (&settings.cluster.founders, ProgressFile::of(&settings.data));
         let peers = Peers::start(peer_listener, identity, founders, progress, runtime, sink, staged.clone());
         let peers = Arc::new(peers.map_err(StartError::new)?);
+        if recovered.begins_cluster() {
+            runtime.block_on(peers.check_rivals(&settings.contacts())).map_err(StartError::new)?;
+        }
         peers.set_contacts(settings.contacts(), settings.shard.is_some());
 
         let state = recovered.machine.store().handle();

@@ -58,6 +58,8 @@ pub enum Purpose {
     Reports,
     /// The messages of `PUBLISH`, from the responder to a server of another shard.
     Feed,
+    /// The initiator asks for the responder's cluster, which may be any with the same secret.
+    Inquiry,
 }
 
 impl Purpose {
@@ -68,7 +70,7 @@ impl Purpose {
 
     /// Whether the initiator knows the responder's node id.
     fn names_responder(self) -> bool {
-        !matches!(self, Purpose::Join | Purpose::Introduction) && !self.crosses_shards()
+        !matches!(self, Purpose::Join | Purpose::Introduction | Purpose::Inquiry) && !self.crosses_shards()
     }
 }
 
@@ -400,6 +402,9 @@ impl Handshake {
     fn check_hello(&self, theirs: &Hello, role: Role) -> Result<(), HandshakeError> {
         if theirs.role != role {
             return Err(HandshakeError::Malformed("its hello has our role"));
+        }
+        if theirs.purpose == Purpose::Inquiry {
+            return Ok(());
         }
         // A restored shard has other founders, and node ids are unique only within a shard.
         if theirs.purpose.crosses_shards() {

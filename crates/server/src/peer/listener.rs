@@ -83,7 +83,7 @@ async fn serve(context: Arc<Context>, stream: TcpStream, address: IpAddr, unauth
             return served.unwrap_or_else(|error| refuse(&error.to_string()));
         }
         // The handshake has already exchanged the addresses.
-        Purpose::Introduction => return,
+        Purpose::Introduction | Purpose::Inquiry => return,
         // The other side logs its failures.
         Purpose::Reports => return drop(reports::answer(&context, connection).await),
         Purpose::Feed => return drop(feeds::serve(&context, connection).await),

@@ -29,6 +29,7 @@ mod newcomer;
 mod progress;
 mod receiver;
 mod reports;
+mod rivals;
 mod routes;
 mod sender;
 mod sink;
@@ -51,7 +52,7 @@ use pontoon_kv::{GroupId, Index, Limits, Members, NodeId, Term};
 use pontoon_replica::{Message, Recipient, Report};
 use pontoon_storage::ProgressFile;
 use pontoon_wire::{
-    handshake::{Admission, Identity, Peer, Place, Refusal},
+    handshake::{Admission, Identity, Peer, Place, Purpose, Refusal},
     peer::Decoder,
 };
 use tokio::{
@@ -178,7 +179,13 @@ impl Peers {
     /// `needs_shard`, that waits until the server knows its shard, because they may be of another.
     pub(crate) fn set_contacts(&self, contacts: Vec<String>, needs_shard: bool) {
         let context = &self.shared.context;
+        context.run_until_stop(rivals::watch(context.clone(), contacts.clone()));
         context.run_until_stop(contacts::run(context.clone(), contacts, needs_shard));
+    }
+
+    /// Fails if a server at one of these addresses has the data of another cluster.
+    pub(crate) async fn check_rivals(&self, contacts: &[String]) -> Result<(), rivals::Rival> {
+        rivals::check(&self.shared.context, contacts).await
     }
 
     /// Returns a channel that gets the reason when a member refuses this server, because the
@@ -202,8 +209,7 @@ impl Peers {
     /// The members to which this server has a connection for messages.
     pub(crate) fn connected(&self) -> Vec<NodeId> {
         let routes = self.shared.context.routes.all().into_iter();
-        let routes =
-            routes.filter(|route| route.link(pontoon_wire::handshake::Purpose::Messages).queue.is_open());
+        let routes = routes.filter(|route| route.link(Purpose::Messages).queue.is_open());
         routes.map(|route| route.node).collect()
     }
 
@@ -347,7 +353,7 @@ impl Context {
 
     /// Decides whether an authenticated server may exchange messages with this one.
     fn check(&self, peer: &Peer) -> Result<(), Refusal> {
-        if peer.purpose.crosses_shards() {
+        if peer.purpose.crosses_shards() || peer.purpose == Purpose::Inquiry {
             return Ok(());
         }
         self.routes.check(peer)?;

@@ -76,6 +76,13 @@ impl Recovered {
         Ok(Recovered { log, restored, machine, disks, seed: u64::from_le_bytes(seed) })
     }
 
+    /// Whether `restore`, `recover` or `init` has written the folder, and no server has run on it.
+    pub(crate) fn begins_cluster(&self) -> bool {
+        let members: Vec<_> = self.machine.members().iter().collect();
+        self.restored.entries.is_empty()
+            && matches!(members[..], [(_, only)] if only.addresses.peer.is_empty())
+    }
+
     /// The last entry of the log.
     pub(crate) fn log_end(&self) -> Index {
         self.restored.entries.last().map_or(self.restored.trimmed.0, |entry| entry.index)

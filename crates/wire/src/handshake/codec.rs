@@ -99,6 +99,7 @@ pub(super) fn encode(part: &Part, out: &mut BytesMut) {
                 Purpose::Urgent => 5,
                 Purpose::Reports => 6,
                 Purpose::Feed => 7,
+                Purpose::Inquiry => 8,
             });
             out.put_u64_le(hello.from.0);
             out.put_u64_le(hello.to.0);
@@ -184,6 +185,7 @@ fn decode_hello(mut contents: Bytes, ours: &Program) -> Result<Hello, HandshakeE
         5 => Purpose::Urgent,
         6 => Purpose::Reports,
         7 => Purpose::Feed,
+        8 => Purpose::Inquiry,
         _ => return Err(HandshakeError::Malformed("an unknown purpose")),
     };
     let (from, to) = (NodeId(contents.get_u64_le()), NodeId(contents.get_u64_le()));

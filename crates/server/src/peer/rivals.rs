@@ -1,0 +1,62 @@
+//! Finds a second cluster among the servers that the operator has named.
+//!
+//! `restore`, `recover` and `init` each begin a cluster of one member, which elects itself. If an
+//! operator runs them on each machine, as etcd demands, there would be as many leaders. So such a
+//! server asks its contacts before its first election. It already answers by then, so of any two
+//! servers, at least the later one finds the other.
+//!
+//! A contact that doesn't answer can't delay the start: its machine may be permanently lost.
+
+use std::{sync::Arc, time::Duration};
+
+use pontoon_wire::handshake::{Identity, Peer, Purpose};
+use tokio::{task::JoinSet, time::sleep};
+
+use super::{Context, connection::Connection};
+
+/// Pause between two checks of a running server.
+const WATCH_PAUSE: Duration = Duration::from_secs(10);
+
+/// The peer address of a server that has this shard's slots in another cluster.
+#[derive(Debug, thiserror::Error)]
+#[error(
+    "the server at {0} has the data of another cluster, and both would accept writes: run `pontoon restore`, \
+     `recover` or `init` on only one server, and start the others with empty data folders. If two clusters are \
+     intended, remove that address from --peers or --join"
+)]
+pub(crate) struct Rival(String);
+
+/// Asks all contacts at once.
+pub(super) async fn check(context: &Context, contacts: &[String]) -> Result<(), Rival> {
+    let ask = |contact: &String| {
+        let (contact, own) = (contact.clone(), context.identity());
+        async move {
+            match Connection::open_to(&contact, own.clone(), Purpose::Inquiry).await {
+                Ok(connection) if is_rival(&own, &connection.peer) => Err(Rival(contact)),
+                _ => Ok(()),
+            }
+        }
+    };
+    contacts.iter().map(ask).collect::<JoinSet<_>>().join_all().await.into_iter().collect()
+}
+
+/// Repeats the check while this server is the only member. It only logs a rival: both may have
+/// acknowledged writes by now, so the operator must choose.
+pub(super) async fn watch(context: Arc<Context>, contacts: Vec<String>) {
+    loop {
+        sleep(WATCH_PAUSE).await;
+        let is_alone = context.routes.members.borrow().iter().count() == 1;
+        if is_alone && let Err(reason) = check(&context, &contacts).await {
+            tracing::error!(%reason, "there are two clusters");
+        }
+    }
+}
+
+fn is_rival(own: &Identity, peer: &Peer) -> bool {
+    let is_self = peer.folder == own.folder && peer.addresses == own.addresses;
+    let has_other_id =
+        own.place.cluster_id.zip(peer.place.cluster_id).is_some_and(|(ours, theirs)| ours != theirs);
+    // Two restores of a shard may have the same id.
+    let is_foreign = has_other_id || peer.cluster != own.cluster || peer.node == own.node;
+    !is_self && is_foreign && peer.place.shard == own.place.shard
+}
