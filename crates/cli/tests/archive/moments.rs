@@ -228,3 +228,20 @@ fn a_new_key_makes_a_base_and_no_key_needs_a_flag() {
     cluster.run(&plain).expect(0, &["have changed"]);
     assert_eq!(archive.serve(&[]).call(&["GET", "key"]), bulk("value"));
 }
+
+#[test]
+fn a_restored_cluster_misses_its_archiver() {
+    let mut cluster = Cluster::start(1, &PATIENT);
+    let archive = Archive::of(&cluster);
+    let archiver = archive.start(&cluster, &[]);
+    let lag = |cluster: &Cluster| metric(cluster, 1, "pontoon_archive_lag_seconds");
+    cluster.wait_until("the archiver has reported", || lag(&cluster).is_some());
+    archive.await_writes(&cluster);
+    drop(archiver);
+    cluster.kill(1);
+    cluster.delete_data(1);
+    archive.run("restore", &["--data", cluster.data(1).to_str().unwrap()]).expect(0, &[]);
+    cluster.spawn(1, &[]);
+    cluster.await_leader();
+    cluster.wait_until("the lag grows", || lag(&cluster) > Some(0.0));
+}
