@@ -21,7 +21,7 @@ use pontoon_cli_support::{
     login::PasswordArgs,
     terminal::failure::Failure,
 };
-use pontoon_migrate::args::{CompareArgs, ExportArgs, ImportArgs};
+use pontoon_migrate::args::{CompareArgs, CopyArgs, ExportArgs, ImportArgs};
 
 pub use self::archive::ArchiveArgs;
 use self::bench::BenchArgs;
@@ -121,6 +121,8 @@ pub enum Command {
     Meet(MeetArgs),
     /// Move the data of Redis or Valkey into an empty cluster
     Import(Box<ImportArgs>),
+    /// Copy some keys of another server, such as a restored one, into the running cluster
+    Copy(CopyArgs),
     /// Find the keys in which a Redis server and the cluster differ
     Compare(CompareArgs),
     /// Write all data to a file that Redis or Valkey loads

@@ -69,6 +69,7 @@ fn main() -> ExitCode {
         Command::Verify(args) => folders::verify(args),
         Command::Restore(args) => folders::restore(args),
         Command::Import(args) => pontoon_migrate::import::run(*args),
+        Command::Copy(args) => pontoon_migrate::copy::run(&args),
         Command::Compare(args) => pontoon_migrate::compare::run(args),
         Command::Export(args) => pontoon_migrate::export::run(args, pontoon_server::GROUP),
         Command::Recover(args) => folders::recover(args),

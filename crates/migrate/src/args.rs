@@ -1,4 +1,4 @@
-//! Options of `pontoon import`, `pontoon compare` and `pontoon export`.
+//! Options of `pontoon import`, `copy`, `compare` and `export`.
 
 mod import;
 mod source;
@@ -9,6 +9,37 @@ use clap::{Args, ValueEnum};
 use pontoon_cli_support::args::ClientArgs;
 
 pub use self::{import::ImportArgs, source::SourceArgs};
+
+#[derive(Debug, Args)]
+#[command(after_help = "\
+Copies keys of any size with their deadlines, each into the database that it has in the source. Clients of the cluster \
+continue meanwhile, and see each key whole or not at all. Nobody should write to the source.
+
+If the source has several shards, copy from a server of each in turn.
+
+Examples:
+  pontoon copy redis://127.0.0.1:7101 --match 'user:42:*'
+  pontoon copy redis://127.0.0.1:7101 --match 'cart:*' --databases 0,3 --replace
+
+Exit codes: 0 each key that matches is copied, or exists already; 1 otherwise, or no key matches.")]
+pub struct CopyArgs {
+    /// The source, such as a restored server: redis://HOST:PORT, or rediss://HOST:PORT for TLS
+    #[arg(value_name = "URL")]
+    pub url: String,
+    /// Copy the keys that match a pattern such as 'user:*'. May be repeated
+    #[arg(long = "match", value_name = "PATTERN", required = true)]
+    pub patterns: Vec<OsString>,
+    /// Copy only from these databases [default: all]
+    #[arg(long, value_name = "N,...", value_delimiter = ',')]
+    pub databases: Vec<u64>,
+    /// Replace the keys that the cluster has. Otherwise, they stay as they are
+    #[arg(long)]
+    pub replace: bool,
+    #[command(flatten)]
+    pub source: SourceArgs,
+    #[command(flatten)]
+    pub client: ClientArgs,
+}
 
 #[derive(Debug, Args)]
 #[command(after_help = "\

@@ -1,6 +1,6 @@
 //! Moves data between Redis or Valkey and Pontoon. `docs/move-from-redis.md` is the manual.
 //!
-//! [`import`], [`compare`] and [`export`] are subcommands of `pontoon`. Their tests run that
+//! [`import`], [`copy`], [`compare`] and [`export`] are subcommands of `pontoon`. Their tests run that
 //! program, so they are in the crate `cli`.
 
 // Each module uses only those above it. `tidy` checks that.
@@ -17,6 +17,8 @@ mod pages;
 mod scan;
 
 pub mod import;
+
+pub mod copy;
 
 pub mod compare;
 

@@ -1,4 +1,4 @@
-//! Reads values of any size in pages, for `compare` and `import --scan`.
+//! Reads values of any size in pages, for `compare`, `copy` and `import --scan`.
 //!
 //! Each key has a chain of [`Step`]s. The reply to a step is a [`Part`] of the value, and leads to
 //! the next steps. The steps of many keys share a pipeline.

@@ -272,7 +272,11 @@ impl Reader {
     }
 }
 
-fn select(connection: &mut Connection, database: u64, deadline: Instant) -> Result<(), ConnectionError> {
+pub(crate) fn select(
+    connection: &mut Connection,
+    database: u64,
+    deadline: Instant,
+) -> Result<(), ConnectionError> {
     match connection.call(&["SELECT", &database.to_string()], deadline)? {
         Reply::Error(error) => Err(ConnectionError::Refused(error.into_owned())),
         _ => Ok(()),

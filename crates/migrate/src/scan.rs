@@ -1,10 +1,11 @@
-//! Copies a source that accepts no replicas, key by key, to a file of commands.
+//! Copies a source that accepts no replicas, key by key, to a file of commands. `copy` reads
+//! its keys in the same way.
 //!
 //! The keys are read at different moments, so the copy is right only while nobody writes.
 
 mod streams;
 
-use std::{collections::BTreeMap, io::Write};
+use std::{collections::BTreeMap, io::Write, slice::Chunks};
 
 use bytes::{Bytes, BytesMut};
 use pontoon_cli_support::terminal::{
@@ -29,22 +30,37 @@ const PAYLOAD_BYTES_MAX: usize = 1 << 20;
 /// Fields with versions in the `INFO` of Redis, Valkey and Pontoon. Other products add their own.
 const KNOWN_VERSIONS: [&str; 4] = ["redis_version", "valkey_version", "pontoon_version", "gcc_version"];
 
-/// The file of commands.
-struct Commands<'a> {
+/// A command ends after about this many bytes of elements. With one more, it fits into a request.
+const COMMAND_BYTES: usize = 512 << 10;
+
+/// Takes the commands that create keys, and must execute them in order.
+pub(crate) trait Commands {
+    fn put(&mut self, request: Words) -> Result<(), Failure>;
+
+    /// Adds bytes at the end of a string, whose length is `offset`.
+    fn extend_text(&mut self, key: &Bytes, offset: usize, bytes: &[u8]) -> Result<(), Failure> {
+        self.put(on_key("SETRANGE", key, &[offset.to_string().as_bytes(), bytes]))
+    }
+}
+
+/// Reads keys of the source's selected database.
+pub(crate) struct Scanner<'a> {
+    pub(crate) reader: Reader,
+    progress: &'a Progress,
+    /// If not set, all keys are read with ordinary commands.
+    trusts_dump: bool,
+}
+
+struct CommandFile<'a> {
     out: &'a mut dyn Write,
     encoded: BytesMut,
 }
 
-impl Commands<'_> {
+impl Commands for CommandFile<'_> {
     fn put(&mut self, request: Words) -> Result<(), Failure> {
         self.encoded.clear();
         encode_request(&request, &mut self.encoded);
         self.out.write_all(&self.encoded).map_err(cannot_write)
-    }
-
-    /// Writes a command with all these arguments after the key, unless there are none.
-    fn put_all(&mut self, command: &'static str, key: &Bytes, rest: Vec<Bytes>) -> Result<(), Failure> {
-        if rest.is_empty() { Ok(()) } else { self.put([on_key(command, key, &[]), rest].concat()) }
     }
 }
 
@@ -66,36 +82,29 @@ pub(crate) fn copy(source: &Source, filter: &Filter, out: &mut impl Write) -> Re
     let (databases, changes_before) = (reader.databases()?, changes(&mut reader)?);
     let progress =
         Progress::new("scanning", Some(databases.values().sum()).filter(|keys| *keys > 0), Unit::Items);
-    let trusts_dump = is_known_product(reader.info("server")?.keys());
     if reader.info("keydb").is_ok_and(|fields| fields.contains_key("mvcc_depth")) {
         progress.println(
             "warning: a scan can't find the deadlines of KeyDB's EXPIREMEMBER, so such members stay",
         );
     }
-    let (mut commands, mut copied) = (Commands { out, encoded: BytesMut::new() }, 0);
+    let (mut commands, mut copied) = (CommandFile { out, encoded: BytesMut::new() }, 0);
     for code in reader.libraries()?.into_values() {
         commands.put([words(&["FUNCTION", "LOAD", "REPLACE"]), vec![code]].concat())?;
     }
+    let mut scanner = Scanner::new(reader, &progress)?;
     for database in databases.into_keys().filter(|database| !filter.skips_database(*database)) {
-        reader.select(database)?;
+        scanner.reader.select(database)?;
         commands.put(words(&["SELECT", &database.to_string()]))?;
         let mut cursor = Some("0".to_string());
         while cursor.is_some() {
-            let mut keys = reader.scan(&mut cursor)?;
-            let mut batch = Batch {
-                reader: &mut reader,
-                commands: &mut commands,
-                progress: &progress,
-                database,
-                trusts_dump,
-            };
+            let mut keys = scanner.reader.scan(&mut cursor)?;
             copied += keys.len() as u64;
             keys.retain(|key| !filter.skips(database, key));
-            batch.copy(keys)?;
+            copy_keys(&mut scanner, &mut commands, database, keys)?;
             progress.set(copied);
         }
     }
-    if changes(&mut reader)? != changes_before {
+    if changes(&mut scanner.reader)? != changes_before {
         progress.println(&format!(
             "warning: {source} may have taken writes during the scan, and the copy may lack them: check it with `pontoon compare`"
         ));
@@ -112,28 +121,51 @@ fn is_known_product(fields: impl IntoIterator<Item = impl AsRef<str>>) -> bool {
 }
 
 /// Copies some keys of the selected database.
-struct Batch<'a, 'c> {
-    reader: &'a mut Reader,
-    commands: &'a mut Commands<'c>,
-    progress: &'a Progress,
+fn copy_keys(
+    scanner: &mut Scanner,
+    commands: &mut CommandFile,
     database: u64,
-    /// If not set, all keys are read with ordinary commands.
-    trusts_dump: bool,
+    keys: Vec<Bytes>,
+) -> Result<(), Failure> {
+    let others = scanner.dump_small(keys, |restore| commands.put([restore, words(&["REPLACE"])].concat()))?;
+    let keys: Vec<Bytes> = others.iter().map(|(key, _)| key.clone()).collect();
+    keys.iter().try_for_each(|key| commands.put(on_key("DEL", key, &[])))?;
+    let failures = scanner.read_pages(&others, &keys, commands)?;
+    // The deadline comes last. Otherwise, the key could expire and come back as a part.
+    for (key, deadline) in others.iter().filter_map(|(key, head)| Some((key, head.deadline?))) {
+        commands.put(on_key("PEXPIREAT", key, &[deadline.to_string().as_bytes()]))?;
+    }
+    for (index, reason) in failures {
+        if !scanner.is_gone(&keys[index])? {
+            return Err(Failure::new(format_args!(
+                "cannot copy the key {} of database {database} ({reason}): stop all writes to the source, or leave the key out with --skip",
+                quoted(&keys[index]),
+            )));
+        }
+        commands.put(on_key("DEL", &keys[index], &[]))?;
+    }
+    Ok(())
 }
 
-impl Batch<'_, '_> {
-    fn copy(&mut self, keys: Vec<Bytes>) -> Result<(), Failure> {
-        let heads = self.reader.heads(&keys)?;
-        let found: Vec<(Bytes, Head)> =
-            keys.into_iter().zip(heads).filter_map(|(key, head)| Some((key, head?))).collect();
-        let others = if self.trusts_dump { self.dump_small(found)? } else { found };
-        let (keys, heads): (Vec<Bytes>, Vec<Head>) = others.into_iter().unzip();
-        keys.iter().try_for_each(|key| self.commands.put(on_key("DEL", key, &[])))?;
+impl Scanner<'_> {
+    pub(crate) fn new(mut reader: Reader, progress: &Progress) -> Result<Scanner<'_>, Failure> {
+        let trusts_dump = is_known_product(reader.info("server")?.keys());
+        Ok(Scanner { reader, progress, trusts_dump })
+    }
+
+    /// Writes the commands that create the values of keys under these names, without deadlines.
+    /// Returns the index of each key that the source has refused to read, with the reason.
+    pub(crate) fn read_pages(
+        &mut self,
+        found: &[(Bytes, Head)],
+        names: &[Bytes],
+        commands: &mut dyn Commands,
+    ) -> Result<BTreeMap<usize, String>, Failure> {
         let (mut steps, mut failures) = (Vec::new(), BTreeMap::new());
-        for (index, (key, head)) in keys.iter().zip(&heads).enumerate() {
+        for (index, (key, head)) in found.iter().enumerate() {
             let failure = match Step::first(&head.kind) {
                 first if first.is_empty() => Some(format!("no command reads its type, {}", head.kind)),
-                _ if head.kind == "stream" => streams::copy(self, key)?,
+                _ if head.kind == "stream" => streams::copy(self, key, &names[index], commands)?,
                 first => {
                     steps.extend(first.into_iter().map(|step| (index, step)));
                     None
@@ -141,22 +173,29 @@ impl Batch<'_, '_> {
             };
             failures.extend(failure.map(|reason| (index, reason)));
         }
-        pages::read(self.reader, &keys, steps, |index, part| match part {
+        let keys: Vec<Bytes> = found.iter().map(|(key, _)| key.clone()).collect();
+        pages::read(&mut self.reader, &keys, steps, |index, part| match part {
             Part::Failed(reason) => {
                 failures.insert(index, reason);
                 Ok(())
             }
-            part => put_part(self.commands, &keys[index], &heads[index].kind, part),
+            part => put_part(commands, &names[index], &found[index].1.kind, part),
         })?;
-        // The deadline comes last. Otherwise, the key could expire and come back as a part.
-        for (key, deadline) in keys.iter().zip(&heads).filter_map(|(key, head)| Some((key, head.deadline?))) {
-            self.commands.put(on_key("PEXPIREAT", key, &[deadline.to_string().as_bytes()]))?;
-        }
-        failures.into_iter().try_for_each(|(index, reason)| self.on_failure(&keys[index], &reason))
+        Ok(failures)
     }
 
-    /// Copies the small keys whose `DUMP` works, and returns the others.
-    fn dump_small(&mut self, keys: Vec<(Bytes, Head)>) -> Result<Vec<(Bytes, Head)>, Failure> {
+    /// Visits the `RESTORE` of each small key whose `DUMP` works. Returns the other keys.
+    pub(crate) fn dump_small(
+        &mut self,
+        keys: Vec<Bytes>,
+        mut visit: impl FnMut(Words) -> Result<(), Failure>,
+    ) -> Result<Vec<(Bytes, Head)>, Failure> {
+        let heads = self.reader.heads(&keys)?;
+        let keys: Vec<(Bytes, Head)> =
+            keys.into_iter().zip(heads).filter_map(|(key, head)| Some((key, head?))).collect();
+        if !self.trusts_dump {
+            return Ok(keys);
+        }
         let size = |head: &Head| match &*head.kind {
             "string" => ("STRLEN", DUMP_TEXT_BYTES_MAX),
             "list" => ("LLEN", DUMP_ELEMENTS_MAX),
@@ -180,11 +219,7 @@ impl Batch<'_, '_> {
                     if payload.len() <= PAYLOAD_BYTES_MAX || Step::first(&head.kind).is_empty() =>
                 {
                     let deadline = head.deadline.unwrap_or(0).to_string();
-                    self.commands.put(on_key(
-                        "RESTORE",
-                        key,
-                        &[deadline.as_bytes(), &payload, b"ABSTTL", b"REPLACE"],
-                    ))
+                    visit(on_key("RESTORE", key, &[deadline.as_bytes(), &payload, b"ABSTTL"]))
                 }
                 Reply::Nil => Ok(()),
                 _ => {
@@ -196,38 +231,49 @@ impl Batch<'_, '_> {
         Ok(others)
     }
 
-    /// Fails, unless the key couldn't be read because it has expired.
-    fn on_failure(&mut self, key: &Bytes, reason: &str) -> Result<(), Failure> {
-        if self.reader.heads(std::slice::from_ref(key))?[0].is_none() {
-            return self.commands.put(on_key("DEL", key, &[]));
-        }
-        Err(Failure::new(format_args!(
-            "cannot copy the key {} of database {} ({reason}): stop all writes to the source, or leave the key out with --skip",
-            quoted(key),
-            self.database
-        )))
+    /// Whether a key has expired since it was found.
+    pub(crate) fn is_gone(&mut self, key: &Bytes) -> Result<bool, Failure> {
+        Ok(self.reader.heads(std::slice::from_ref(key))?[0].is_none())
     }
 }
 
 /// Writes the commands that add a part to any value but a stream.
-fn put_part(commands: &mut Commands, key: &Bytes, kind: &str, part: Part) -> Result<(), Failure> {
+fn put_part(commands: &mut dyn Commands, key: &Bytes, kind: &str, part: Part) -> Result<(), Failure> {
     match (part, kind) {
-        (Part::Text(0, bytes), _) => commands.put_all("SET", key, vec![bytes]),
-        (Part::Text(offset, bytes), _) => {
-            commands.put_all("SETRANGE", key, vec![offset.to_string().into(), bytes])
-        }
-        (Part::Elements(elements), "list") => commands.put_all("RPUSH", key, elements),
-        (Part::Elements(members), "set") => commands.put_all("SADD", key, members),
+        (Part::Text(0, bytes), _) => commands.put(on_key("SET", key, &[&bytes])),
+        (Part::Text(offset, bytes), _) => commands.extend_text(key, offset, &bytes),
+        (Part::Elements(elements), "list") => put_all(commands, "RPUSH", key, elements.chunks(1)),
+        (Part::Elements(members), "set") => put_all(commands, "SADD", key, members.chunks(1)),
         (Part::Elements(mut pairs), "zset") => {
             pairs.chunks_exact_mut(2).for_each(|pair| pair.swap(0, 1));
-            commands.put_all("ZADD", key, pairs)
+            put_all(commands, "ZADD", key, pairs.chunks(2))
         }
-        (Part::Elements(pairs), _) => commands.put_all("HSET", key, pairs),
+        (Part::Elements(pairs), _) => put_all(commands, "HSET", key, pairs.chunks(2)),
         (Part::FieldDeadlines(fields), _) => fields.iter().try_for_each(|(field, ms)| {
             commands.put(on_key("HPEXPIREAT", key, &[ms.to_string().as_bytes(), b"FIELDS", b"1", field]))
         }),
         (part, _) => unreachable!("only a stream has {part:?}"),
     }
+}
+
+/// Writes as many commands as these elements need. Each element is one or two arguments.
+fn put_all(
+    commands: &mut dyn Commands,
+    name: &'static str,
+    key: &Bytes,
+    mut elements: Chunks<Bytes>,
+) -> Result<(), Failure> {
+    while elements.len() > 0 {
+        let (mut request, mut bytes) = (on_key(name, key, &[]), 0);
+        while bytes < COMMAND_BYTES
+            && let Some(element) = elements.next()
+        {
+            bytes += element.iter().map(Bytes::len).sum::<usize>();
+            request.extend_from_slice(element);
+        }
+        commands.put(request)?;
+    }
+    Ok(())
 }
 
 #[cfg(test)]

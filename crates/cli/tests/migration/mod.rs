@@ -3,6 +3,7 @@
 #![allow(clippy::print_stderr, reason = "prints a table")]
 
 mod compare;
+mod copy;
 mod data;
 mod encode;
 mod export;

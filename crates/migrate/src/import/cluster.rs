@@ -240,8 +240,8 @@ pub(crate) fn is_another(open: &Status) -> Failure {
 
 pub(crate) fn not_empty() -> Failure {
     Failure::new(
-        "the cluster has keys or functions, and an import needs an empty one: check --servers, or delete all its data \
-         with FLUSHALL and FUNCTION FLUSH",
+        "the cluster has keys or functions, and an import needs an empty one: check --servers, add keys with \
+         `pontoon copy`, or delete all its data with FLUSHALL and FUNCTION FLUSH",
     )
 }
 

@@ -8,7 +8,7 @@ use std::{collections::BTreeSet, slice};
 use bytes::Bytes;
 use pontoon_cli_support::terminal::failure::Failure;
 
-use super::{Batch, Commands};
+use super::{Commands, Scanner};
 use crate::{
     pages::{
         self, Part, Step,
@@ -31,10 +31,15 @@ struct Outline {
     pending: Vec<(Bytes, i64, Vec<Pending>)>,
 }
 
-/// Copies a stream. Returns the reason if the source has refused to read it.
-pub(crate) fn copy(batch: &mut Batch, key: &Bytes) -> Result<Option<String>, Failure> {
+/// Copies the stream `from` to `key`. Returns the reason if the source has refused to read it.
+pub(crate) fn copy(
+    scanner: &mut Scanner,
+    from: &Bytes,
+    key: &Bytes,
+    commands: &mut dyn Commands,
+) -> Result<Option<String>, Failure> {
     let (mut outline, mut failure) = (Outline::default(), None);
-    pages::read(batch.reader, slice::from_ref(key), [(0, Step::Facts)], |_, part| {
+    pages::read(&mut scanner.reader, slice::from_ref(from), [(0, Step::Facts)], |_, part| {
         match part {
             Part::Facts(facts) => outline.facts = Some(facts),
             Part::Groups(groups) => outline.groups = groups,
@@ -47,23 +52,22 @@ pub(crate) fn copy(batch: &mut Batch, key: &Bytes) -> Result<Option<String>, Fai
     })?;
     let Some(facts) = outline.facts.take().filter(|_| failure.is_none()) else { return Ok(failure) };
     if facts.idempotent_ids > 0 {
-        batch.progress.println(&format!("warning: the stream {} loses its idempotent ids", quoted(key)));
+        scanner.progress.println(&format!("warning: the stream {} loses its idempotent ids", quoted(from)));
     }
-    let commands = &mut *batch.commands;
     // This creates the stream even if it has no entries and no groups.
     commands.put(on_key("XGROUP CREATE", key, &[b"", b"0", b"MKSTREAM"]))?;
     commands.put(on_key("XGROUP DESTROY", key, &[b""]))?;
     let mut unseen: BTreeSet<StreamId> =
         outline.pending.iter().flat_map(|(_, _, pending)| pending).map(|pending| pending.id).collect();
     let (mut placeholders, mut first, mut last, mut len) = (Vec::new(), None, facts.last_id, 0);
-    let mut add = |commands: &mut Commands, id: StreamId, fields: Vec<Bytes>| {
+    let mut add = |commands: &mut dyn Commands, id: StreamId, fields: Vec<Bytes>| {
         last = last.max(id);
         commands.put([on_key("XADD", key, &[&id.text()]), fields].concat())
     };
     let placeholder = || vec![Bytes::new(); 2];
     pages::read(
-        batch.reader,
-        slice::from_ref(key),
+        &mut scanner.reader,
+        slice::from_ref(from),
         [(0, Step::Entries { start: StreamId::ZERO })],
         |_, part| {
             let entries = match part {
@@ -126,7 +130,7 @@ pub(crate) fn copy(batch: &mut Batch, key: &Bytes) -> Result<Option<String>, Fai
 }
 
 /// Writes the commands that create the groups, their consumers and their pending entries.
-fn put_groups(commands: &mut Commands, key: &Bytes, outline: &Outline) -> Result<(), Failure> {
+fn put_groups(commands: &mut dyn Commands, key: &Bytes, outline: &Outline) -> Result<(), Failure> {
     for group in &outline.groups {
         commands.put(on_key("XGROUP CREATE", key, &[&group.name, b"0"]))?;
     }

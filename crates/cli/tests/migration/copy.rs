@@ -1,0 +1,104 @@
+//! `pontoon copy` from one cluster into another.
+
+use std::thread;
+
+use pontoon_resp::Reply;
+
+use super::{
+    command,
+    data::{run, write_large, write_random},
+    pontoon,
+    server::Program,
+    start_cluster,
+};
+use crate::support::{Cluster, Ended, array, bulk, text};
+
+const PATIENT: [&str; 2] = ["--request-timeout", "30s"];
+
+fn url(source: &Cluster) -> String {
+    format!("redis://{}", source.address(1))
+}
+
+/// Starts a server with a list that needs about a hundred requests.
+fn with_long_list() -> Cluster {
+    let source = start_cluster();
+    let script = "for i = 1, 20 do redis.call('RPUSH', 'list', ARGV[1] .. i .. string.rep('x', 200000)) end";
+    for round in 0..15 {
+        assert_eq!(source.connect(1).call(&["EVAL", script, "0", &round.to_string()]), Reply::Nil);
+    }
+    source
+}
+
+/// Waits for a temporary key, and returns its name.
+fn await_temporary_key(target: &Cluster) -> String {
+    let (mut client, mut key) = (target.connect(1), Reply::Nil);
+    target.wait_until("the copy has begun", || {
+        key = client.ask("RANDOMKEY");
+        key != Reply::Nil
+    });
+    text(&key)
+}
+
+#[test]
+fn keys_of_all_types_and_sizes_reach_their_shards() {
+    let (source, mut target) = (start_cluster(), Cluster::start_some(1, 2, &PATIENT));
+    target.split(1, 8192, &[2]);
+    write_random(source.port(1), 0..20);
+    write_large(source.port(1), Program::Redis88);
+    let mut client = source.connect(1);
+    run(&mut client, "FUNCTION FLUSH; SETBIT sparse 200000000 1");
+    // No request can carry this hash.
+    for field in 0..36 {
+        client.call(&["HSET", "odd}{name", &field.to_string(), &"x".repeat(1 << 20)]);
+    }
+    for rights in ["+dump", "-dump"] {
+        run(&mut client, &format!("ACL SETUSER default {rights}"));
+        pontoon(&target, &["copy", &url(&source), "--match", "*", "--replace"]).expect(0, &["failed: 0"]);
+        pontoon(&target, &["compare", &url(&source)]).expect(0, &["differences: 0"]);
+    }
+}
+
+#[test]
+fn a_key_is_replaced_only_if_asked_and_if_it_fits() {
+    let (source, target) = (start_cluster(), start_cluster());
+    let long = "x".repeat(2 << 20);
+    run(&mut source.connect(1), &format!("MSET a:1 old a:2 old b old a:text {long}; RPUSH a:list 1 {long}"));
+    let mut client = target.connect(1);
+    run(&mut client, "MSET a:1 new a:text new a:list new; CONFIG SET value-bytes-max 1048576");
+    let copy =
+        |flags: &[&str]| pontoon(&target, &[&["copy", &url(&source), "--match", "a:*"], flags].concat());
+
+    copy(&["--databases", "1"]).expect(1, &["no key"]);
+    copy(&[]).expect(0, &["copied: 1, left as they are: 3", "\"a:text\": it exists"]);
+    assert_eq!(client.ask("MGET a:1 a:2 a:text a:list"), array(&["new", "old", "new", "new"]));
+    copy(&["--replace"]).expect(1, &["copied: 3", "failed: 1", "\"a:list\"", "value-bytes-max"]);
+    assert_eq!(client.ask("MGET a:1 a:text a:list"), array(&["old", &long, "new"]));
+    assert_eq!([client.ask("DBSIZE"), client.ask("TTL a:text")], [4, -1].map(Reply::Integer));
+}
+
+#[test]
+fn a_copy_outlasts_the_loss_of_its_server() {
+    let (source, mut target) = (with_long_list(), Cluster::start(3, &PATIENT));
+    let mut copy = command(&target, &["copy", &url(&source), "--match", "*"]);
+    let copy = thread::spawn(move || Ended::of(&mut copy));
+    await_temporary_key(&target);
+    target.kill(1);
+    copy.join().unwrap().expect(0, &["copied: 1"]);
+    pontoon(&target, &["compare", &url(&source)]).expect(0, &["differences: 0"]);
+}
+
+#[test]
+fn clients_never_get_a_part_of_a_key() {
+    let (source, target) = (with_long_list(), start_cluster());
+    let mut client = target.connect(1);
+    for (request, value) in [("FLUSHALL", Reply::Nil), ("SET list new", bulk("new"))] {
+        let mut copy = command(&target, &["copy", &url(&source), "--match", "*"]);
+        let copy = thread::spawn(move || Ended::of(&mut copy));
+        let temporary = await_temporary_key(&target);
+        assert!(temporary == "list" || client.call(&["TTL", &temporary]) != Reply::Integer(-1));
+        run(&mut client, request);
+        let ended = copy.join().unwrap();
+        assert_eq!(client.ask("GET list"), value, "{ended:?}");
+        assert_eq!(client.ask("KEYS pontoon-copy:*"), array(&[]));
+    }
+}

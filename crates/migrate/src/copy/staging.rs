@@ -1,0 +1,137 @@
+//! Builds a large value under a temporary name, and renames it when it's complete.
+
+use std::mem;
+
+use bytes::Bytes;
+use pontoon_cli_support::{
+    login::random_hex,
+    terminal::{failure::Failure, progress::Progress, units::ByteSize},
+};
+use pontoon_resp::{Reply, cluster::Slot};
+
+use super::{
+    Outcome,
+    target::{Pending, Target},
+};
+use crate::{
+    reader::{Words, on_key, quoted, words},
+    scan::Commands,
+};
+
+/// The temporary key of an interrupted copy expires this long after its last write.
+const LIFETIME_SECONDS: &[u8] = b"3600";
+
+/// A temporary key in the slot of the key that it will become.
+pub(super) struct Staging<'a> {
+    target: &'a mut Target,
+    key: &'a Bytes,
+    name: Bytes,
+    pending: Pending,
+    state: State,
+    progress: &'a Progress,
+    written_bytes: u64,
+}
+
+#[derive(PartialEq, Eq)]
+enum State {
+    Missing,
+    Growing,
+    /// The value lacks a part, for this reason. Later parts are dropped.
+    Broken(String),
+}
+
+impl<'a> Staging<'a> {
+    pub(super) fn new(target: &'a mut Target, key: &'a Bytes, progress: &'a Progress) -> Staging<'a> {
+        // The key itself may be too long for a tag, or contain a brace.
+        let (slot, mut tags) = (Slot::of(key), (0..u32::MAX).map(|number| number.to_string()));
+        let tag = tags.find(|tag| Slot::of(tag.as_bytes()) == slot).expect("each slot has a number");
+        let name = format!("pontoon-copy:{{{tag}}}:{}", random_hex::<8>()).into();
+        Staging {
+            target,
+            key,
+            name,
+            pending: Pending::default(),
+            state: State::Missing,
+            progress,
+            written_bytes: 0,
+        }
+    }
+
+    pub(super) fn name(&self) -> Bytes {
+        self.name.clone()
+    }
+
+    /// Gives the value its name, and its deadline in Unix milliseconds.
+    pub(super) fn commit(&mut self, deadline: Option<i64>, replaces: bool) -> Result<Outcome, Failure> {
+        let rest = mem::take(&mut self.pending);
+        self.write(rest)?;
+        let lifetime = match deadline {
+            Some(unix_ms) => on_key("PEXPIREAT", &self.name, &[unix_ms.to_string().as_bytes()]),
+            None => on_key("PERSIST", &self.name, &[]),
+        };
+        let rename = on_key(if replaces { "RENAME" } else { "RENAMENX" }, &self.name, &[self.key]);
+        Ok(match (self.transact(vec![lifetime, rename])?, &self.state) {
+            (_, State::Broken(reason)) => Outcome::Failed(reason.clone()),
+            (Reply::Integer(0), _) => Outcome::Exists,
+            _ => Outcome::Copied,
+        })
+    }
+
+    pub(super) fn discard(self) -> Result<(), Failure> {
+        self.target.execute(self.key, &[on_key("DEL", &self.name, &[])]).map(drop)
+    }
+
+    fn write(&mut self, pending: Pending) -> Result<(), Failure> {
+        self.written_bytes += pending.bytes as u64;
+        self.progress.note(format!("({}: {})", quoted(self.key), ByteSize(self.written_bytes)));
+        self.transact(pending.requests).map(drop)
+    }
+
+    /// Executes commands in one step, and returns the reply to the last one. Notices if a client has
+    /// deleted the earlier parts, perhaps with `FLUSHDB`.
+    fn transact(&mut self, mut commands: Vec<Words>) -> Result<Reply, Failure> {
+        if matches!(self.state, State::Broken(_)) {
+            return Ok(Reply::Nil);
+        }
+        commands.insert(0, on_key("EXISTS", &self.name, &[]));
+        commands.push(on_key("EXPIRE", &self.name, &[LIFETIME_SECONDS]));
+        let mut batch = words(&["BATCH", &commands.len().to_string()]);
+        for command in commands {
+            batch.push(command.len().to_string().into());
+            batch.extend(command);
+        }
+        let replies = match self.target.execute(self.key, &[batch])?.remove(0) {
+            Reply::Array(replies) => replies,
+            refusal => vec![refusal],
+        };
+        self.state = match (replies.iter().find(|reply| matches!(reply, Reply::Error(_))), &replies[..]) {
+            (Some(Reply::Error(error)), _) => State::Broken(error.to_string()),
+            (_, [Reply::Integer(0), ..]) if self.state == State::Growing => {
+                State::Broken("its temporary key was deleted during the copy".to_string())
+            }
+            // All fields of a hash so far may have expired.
+            (_, [.., Reply::Integer(0)]) => State::Missing,
+            _ => State::Growing,
+        };
+        Ok(replies.into_iter().nth_back(1).unwrap_or(Reply::Nil))
+    }
+}
+
+impl Commands for Staging<'_> {
+    fn put(&mut self, request: Words) -> Result<(), Failure> {
+        self.pending.push(request).map_or(Ok(()), |full| self.write(full))
+    }
+
+    /// A bitmap may be longer than `value-bytes-max`. Only `SETBIT` grows it, and its zeros take no
+    /// space.
+    fn extend_text(&mut self, key: &Bytes, offset: usize, bytes: &[u8]) -> Result<(), Failure> {
+        if !bytes.is_empty() {
+            let last_bit = (offset + bytes.len()) * 8 - 1;
+            self.put(on_key("SETBIT", key, &[last_bit.to_string().as_bytes(), b"0"]))?;
+        }
+        if bytes.iter().any(|byte| *byte != 0) {
+            self.put(on_key("SETRANGE", key, &[offset.to_string().as_bytes(), bytes]))?;
+        }
+        Ok(())
+    }
+}

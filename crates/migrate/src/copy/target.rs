@@ -1,0 +1,135 @@
+//! Executes commands in a running cluster, each exactly once.
+
+use std::{
+    mem,
+    time::{Duration, Instant},
+};
+
+use bytes::{Bytes, BytesMut};
+use pontoon_cli_support::{
+    args::ClientArgs,
+    login::with_advice,
+    remote::{
+        client::{Attempt, ShardClient},
+        connection::ConnectionError,
+        shards,
+    },
+    terminal::failure::Failure,
+};
+use pontoon_resp::{
+    ErrorCode, Reply,
+    cluster::{Slot, SlotRange},
+    encode_request,
+};
+
+use crate::reader::{Words, select, text, words};
+
+/// Time limit for finding the shards.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
+/// Time limit for a server's replies, and for the attempts at all servers.
+const REPLY_TIMEOUT: Duration = Duration::from_secs(40);
+const PATIENCE: Duration = Duration::from_secs(120);
+
+/// Limits of the requests that are sent together. Other clients wait for at most that much work.
+const REQUESTS_MAX: usize = 256;
+const WORDS_MAX: usize = 8 << 10;
+const BYTES_MAX: usize = 1 << 20;
+
+pub(super) struct Target {
+    /// In the order of their slots.
+    shards: Vec<(SlotRange, ShardClient)>,
+    /// The database of the next requests.
+    pub(super) database: u64,
+}
+
+/// Requests that are sent together. Only a single one may exceed the limits.
+#[derive(Default)]
+pub(super) struct Pending {
+    pub(super) requests: Vec<Words>,
+    pub(super) bytes: usize,
+    words: usize,
+}
+
+impl Target {
+    pub(super) fn connect(client: &ClientArgs) -> Result<Target, Failure> {
+        let found =
+            shards::find(&client.servers, &client.pinned_access()?, Instant::now() + CONNECT_TIMEOUT)?;
+        Ok(Target {
+            shards: found.iter().map(|shard| (shard.slots, ShardClient::of(shard))).collect(),
+            database: 0,
+        })
+    }
+
+    /// The number of the shard that has a key.
+    pub(super) fn owner(&self, key: &[u8]) -> usize {
+        let slot = Slot::of(key);
+        self.shards.iter().position(|(slots, _)| slots.contains(slot)).unwrap_or(0)
+    }
+
+    /// Executes requests in the shard of a key, in any order. An error among the replies means that
+    /// its request has changed nothing.
+    ///
+    /// Each call has its own session, because a scan may find no key for longer than one lasts.
+    pub(super) fn execute(&mut self, key: &[u8], requests: &[Words]) -> Result<Vec<Reply>, Failure> {
+        let session = match self.exchange(key, &[words(&["SESSION", "OPEN"])])?.remove(0) {
+            Reply::Error(error) => return Err(Failure::new(with_advice(&error))),
+            reply => text(reply).ok_or_else(|| Failure::new("the cluster has opened no session"))?,
+        };
+        let once = |(seq, request): (u64, &Words)| {
+            [&["ONCE".into(), session.clone(), seq.to_string().into(), "1".into()], &request[..]].concat()
+        };
+        let replies = self.exchange(key, &(1..).zip(requests).map(once).collect::<Vec<_>>())?;
+        self.exchange(key, &[vec!["SESSION".into(), "CLOSE".into(), session]])?;
+        Ok(replies)
+    }
+
+    /// Sends each request until it has a final reply.
+    fn exchange(&mut self, key: &[u8], requests: &[Words]) -> Result<Vec<Reply>, Failure> {
+        let (owner, mut replies) = (self.owner(key), Vec::new());
+        let work = |mut attempt: Attempt| {
+            select(attempt.connection, self.database, attempt.deadline)?;
+            let mut encoded = BytesMut::new();
+            requests[replies.len()..].iter().for_each(|request| encode_request(request, &mut encoded));
+            attempt.send(&encoded)?;
+            while replies.len() < requests.len() {
+                match attempt.connection.receive(attempt.deadline)? {
+                    Reply::Error(error) if is_undecided(&requests[replies.len()], &error) => {
+                        return Err(ConnectionError::Refused(error.into_owned()));
+                    }
+                    reply => replies.push(reply),
+                }
+            }
+            Ok(())
+        };
+        self.shards[owner].1.retry(REPLY_TIMEOUT, PATIENCE, work).map_err(|round| {
+            Failure::new(format_args!(
+                "the copy has stopped, and its last keys may or may not be written ({round}): check `pontoon status`, \
+                 and run the same command again"
+            ))
+        })?;
+        Ok(replies)
+    }
+}
+
+/// Whether a request must be repeated, or an earlier attempt may have executed it.
+fn is_undecided(request: &Words, error: &str) -> bool {
+    ErrorCode::of(error).is_some_and(|code| {
+        code.is_retryable()
+            || request[0] == "ONCE" && matches!(code, ErrorCode::SessionExpired | ErrorCode::Moved)
+    })
+}
+
+impl Pending {
+    /// Adds a request. Returns the earlier ones if it doesn't fit next to them.
+    pub(super) fn push(&mut self, request: Words) -> Option<Pending> {
+        let bytes = request.iter().map(Bytes::len).sum::<usize>();
+        let fits = self.requests.len() < REQUESTS_MAX
+            && self.words + request.len() <= WORDS_MAX
+            && self.bytes + bytes <= BYTES_MAX;
+        let full = (!fits && !self.requests.is_empty()).then(|| mem::take(self));
+        self.bytes += bytes;
+        self.words += request.len();
+        self.requests.push(request);
+        full
+    }
+}
