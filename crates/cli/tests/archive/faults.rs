@@ -154,3 +154,22 @@ fn an_archiver_that_cannot_work_fails_with_advice() {
     assert_eq!(cluster.connect(1).ask("ACL SETUSER default -pontoon|log"), Reply::Ok);
     cluster.run(&["archive", &folder]).expect(1, &["NOPERM", "pontoon|log"]);
 }
+
+#[test]
+fn a_new_shard_keeps_its_log_for_a_late_archiver() {
+    let mut cluster = Cluster::start_some(1, 2, &[&PATIENT[..], &["--snapshot-log-bytes", "1MiB"]].concat());
+    let archive = Archive::of(&cluster);
+    let archiver = archive.start(&cluster, &[]);
+    cluster.wait_until("the archiver has reported", || {
+        metric(&cluster, 1, "pontoon_archive_lag_seconds").is_some()
+    });
+    drop(archiver);
+    cluster.split(1, 8192, &[2]);
+    let mut client = cluster.connect(2);
+    for _ in 0..30 {
+        client.call(&["SET", "a", &"x".repeat(100_000)]);
+    }
+    let ended = cluster.run(&["archive", archive.path.to_str().unwrap(), "--new-base"]);
+    assert!(!ended.expect(0, &[]).text().contains("has a gap"), "{ended:?}");
+    assert_eq!(archive.run("history", &["--key", "a"]).stdout.lines().count(), 30);
+}

@@ -261,7 +261,15 @@ impl Replica {
                 pins_log: snapshot.is_some() || self.coordinator.awaits_stop(node, Term(raft.term)),
             }
         });
-        let archiver = self.members.cluster.archive.map(|archive| Follower::archiver(archive.stored));
+        // A new shard inherits its parent's position, but its archive begins with `Cut`. That entry
+        // and `Found` stay on the disk until the first trim.
+        let start = match self.members.origin().cut.0 {
+            0 => Index(0),
+            cut if log.trimmed().0 == cut + 1 => log.trimmed(),
+            cut => Index(cut - 1),
+        };
+        let archiver =
+            self.members.cluster.archive.map(|archive| Follower::archiver(archive.stored.max(start)));
         followers.chain(archiver).filter(|follower| follower.last >= log.trimmed()).collect()
     }
 

@@ -135,7 +135,10 @@ impl LogReader {
                 LogReadJob::ReadCommitted { low, high, bytes_max, answer } => {
                     let entries = self.log.read(self.group, low, high, bytes_max);
                     let entries = entries.map_err(|error| error.to_string())?;
-                    drop(answer.send(CommittedEntries::Found(entries)));
+                    drop(answer.send(match entries.is_empty() {
+                        true => CommittedEntries::Trimmed,
+                        false => CommittedEntries::Found(entries),
+                    }));
                 }
                 LogReadJob::Purge => self.log.purge().map_err(|error| error.to_string())?,
             }
