@@ -76,8 +76,9 @@ class Handler(http.server.BaseHTTPRequestHandler):
 
     def do_PUT(self):
         body = self.body()
-        # A bucket with object lock demands a checksum.
-        if self.headers["x-amz-checksum-sha256"] != base64.b64encode(hashlib.sha256(body).digest()).decode():
+        # A bucket with object lock demands a checksum, and its algorithm.
+        checksum = base64.b64encode(hashlib.sha256(body).digest()).decode()
+        if (self.headers["x-amz-sdk-checksum-algorithm"], self.headers["x-amz-checksum-sha256"]) != ("SHA256", checksum):
             return self.reply(400)
         self.server.objects[self.name()] = body
         self.reply(200)

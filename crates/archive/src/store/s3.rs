@@ -1,6 +1,7 @@
 //! Objects in a bucket of S3, or of a server with the same protocol.
 
 use std::{
+    env,
     error::Error as _,
     fs::File,
     io::{self, ErrorKind, Read, Write},
@@ -13,12 +14,13 @@ use std::{
 use bytes::{Buf, Bytes};
 use futures_util::{StreamExt, TryStreamExt, stream};
 use object_store::{
-    ClientConfigKey, Error, MultipartUpload, ObjectStore, ObjectStoreExt, RetryConfig,
+    ClientConfigKey, ClientOptions, Error, MultipartUpload, ObjectStore, ObjectStoreExt, RetryConfig,
     aws::{AmazonS3, AmazonS3Builder, AmazonS3ConfigKey, Checksum},
     path::Path,
 };
 use parking_lot::Mutex;
 use pontoon_cli_support::remote::connection::is_unknown_issuer;
+use reqwest::header::{HeaderMap, HeaderName, HeaderValue};
 use tokio::runtime::{Builder, Runtime};
 
 use super::Store;
@@ -48,6 +50,9 @@ const CREDENTIALS: &str = "check AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY and th
 #[derive(Debug)]
 pub(super) struct Bucket {
     client: AmazonS3,
+    /// With object lock, a `PUT` must also name its checksum's algorithm. The library can add that
+    /// header only to all requests of a client, and S3 refuses it in those without a checksum.
+    put_client: AmazonS3,
     prefix: Path,
     runtime: Runtime,
     contact: Mutex<Contact>,
@@ -76,26 +81,11 @@ impl Bucket {
     pub(super) fn new(bucket: &str, prefix: &str) -> io::Result<Bucket> {
         // This fails only if an earlier call has installed it.
         let _ = Arc::unwrap_or_clone(pontoon_wire::tls::provider()).install_default();
-        let retry =
-            RetryConfig { max_retries: RETRIES_MAX, retry_timeout: RETRY_TIME, ..RetryConfig::default() };
-        let builder = AmazonS3Builder::from_env()
-            .with_bucket_name(bucket)
-            .with_retry(retry)
-            // A bucket with object lock refuses an upload without a checksum.
-            .with_checksum_algorithm(Checksum::SHA256)
-            .with_config(AmazonS3ConfigKey::Client(ClientConfigKey::ReadTimeout), SILENCE_MAX)
-            .with_config(AmazonS3ConfigKey::Client(ClientConfigKey::Timeout), REQUEST_TIME_MAX)
-            // Only an AWS_ENDPOINT that begins with `http:` has no TLS.
-            .with_config(AmazonS3ConfigKey::Client(ClientConfigKey::AllowHttp), "true");
-        let endpoints = [AmazonS3ConfigKey::Endpoint, AmazonS3ConfigKey::S3Endpoint];
-        for endpoint in endpoints.iter().filter_map(|key| builder.get_config_value(key)) {
-            // The library would panic in the first request.
-            if !reqwest::Url::parse(&endpoint).is_ok_and(|url| ["http", "https"].contains(&url.scheme())) {
-                return Err(io::Error::other("AWS_ENDPOINT must be an address such as https://HOST:PORT"));
-            }
-        }
+        let algorithm =
+            (HeaderName::from_static("x-amz-sdk-checksum-algorithm"), HeaderValue::from_static("SHA256"));
         Ok(Bucket {
-            client: builder.build().map_err(advised)?,
+            client: client(bucket, HeaderMap::new())?,
+            put_client: client(bucket, HeaderMap::from_iter([algorithm]))?,
             prefix: Path::parse(prefix).map_err(io::Error::other)?,
             contact: Mutex::new(Contact::Unproven),
             runtime: Builder::new_multi_thread()
@@ -159,7 +149,7 @@ impl Store for Bucket {
     fn put(&self, name: &str, contents: &File) -> io::Result<()> {
         let (path, bytes) = (self.path(name), contents.metadata()?.len());
         if bytes <= PART_BYTES {
-            return self.wait(self.client.put(&path, read_part(contents, 0, bytes)?.into())).map(drop);
+            return self.wait(self.put_client.put(&path, read_part(contents, 0, bytes)?.into())).map(drop);
         }
         let mut upload = self.wait(self.client.put_multipart(&path))?;
         let result = self.put_parts(&mut *upload, contents, bytes);
@@ -232,6 +222,36 @@ impl Read for Download<'_> {
         }
         (&mut self.part).reader().read(out)
     }
+}
+
+/// Creates a client that adds these headers to each request.
+fn client(bucket: &str, headers: HeaderMap) -> io::Result<AmazonS3> {
+    // These options replace those that the builder takes from the environment, such as a proxy.
+    let mut options = ClientOptions::new().with_default_headers(headers);
+    for (name, value) in env::vars_os().filter(|(name, _)| name.as_encoded_bytes().starts_with(b"AWS_")) {
+        if let Ok(AmazonS3ConfigKey::Client(key)) = name.to_string_lossy().to_ascii_lowercase().parse() {
+            options = options.with_config(key, value.to_string_lossy());
+        }
+    }
+    let retry = RetryConfig { max_retries: RETRIES_MAX, retry_timeout: RETRY_TIME, ..RetryConfig::default() };
+    let builder = AmazonS3Builder::from_env()
+        .with_client_options(options)
+        .with_bucket_name(bucket)
+        .with_retry(retry)
+        // A bucket with object lock refuses an upload without a checksum.
+        .with_checksum_algorithm(Checksum::SHA256)
+        .with_config(AmazonS3ConfigKey::Client(ClientConfigKey::ReadTimeout), SILENCE_MAX)
+        .with_config(AmazonS3ConfigKey::Client(ClientConfigKey::Timeout), REQUEST_TIME_MAX)
+        // Only an AWS_ENDPOINT that begins with `http:` has no TLS.
+        .with_config(AmazonS3ConfigKey::Client(ClientConfigKey::AllowHttp), "true");
+    let endpoints = [AmazonS3ConfigKey::Endpoint, AmazonS3ConfigKey::S3Endpoint];
+    for endpoint in endpoints.iter().filter_map(|key| builder.get_config_value(key)) {
+        // The library would panic in the first request.
+        if !reqwest::Url::parse(&endpoint).is_ok_and(|url| ["http", "https"].contains(&url.scheme())) {
+            return Err(io::Error::other("AWS_ENDPOINT must be an address such as https://HOST:PORT"));
+        }
+    }
+    builder.build().map_err(advised)
 }
 
 /// The archiver has a log. The other commands have only stderr, which may be closed.
