@@ -157,7 +157,7 @@ fn an_archiver_that_cannot_work_fails_with_advice() {
 
 #[test]
 fn a_new_shard_keeps_its_log_for_a_late_archiver() {
-    let mut cluster = Cluster::start_some(1, 2, &[&PATIENT[..], &["--snapshot-log-bytes", "1MiB"]].concat());
+    let mut cluster = Cluster::start_some(1, 2, &SHORT_LOG);
     let archive = Archive::of(&cluster);
     let archiver = archive.start(&cluster, &[]);
     cluster.wait_until("the archiver has reported", || {

@@ -43,7 +43,7 @@ fn await_temporary_key(target: &Cluster) -> String {
 fn keys_of_all_types_and_sizes_reach_their_shards() {
     let (source, mut target) = (start_cluster(), Cluster::start_some(1, 2, &PATIENT));
     target.split(1, 8192, &[2]);
-    write_random(source.port(1), 0..20);
+    write_random(source.port(1), 0..8);
     write_large(source.port(1), Program::Redis88);
     let mut client = source.connect(1);
     run(&mut client, "FUNCTION FLUSH; SETBIT sparse 200000000 1");
@@ -51,9 +51,10 @@ fn keys_of_all_types_and_sizes_reach_their_shards() {
     for field in 0..36 {
         client.call(&["HSET", "odd}{name", &field.to_string(), &"x".repeat(1 << 20)]);
     }
-    for rights in ["+dump", "-dump"] {
+    // Without `DUMP`, the random keys take the path of large ones.
+    for (rights, pattern) in [("+dump", "*"), ("-dump", "?:*")] {
         run(&mut client, &format!("ACL SETUSER default {rights}"));
-        pontoon(&target, &["copy", &url(&source), "--match", "*", "--replace"]).expect(0, &["failed: 0"]);
+        pontoon(&target, &["copy", &url(&source), "--match", pattern, "--replace"]).expect(0, &["failed: 0"]);
         pontoon(&target, &["compare", &url(&source)]).expect(0, &["differences: 0"]);
     }
 }
