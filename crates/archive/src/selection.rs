@@ -92,7 +92,7 @@ impl Selection {
         }
         let moment = Moment::of(&restoring.machine);
         restoring.idle_ms = match plan.fit {
-            Fit::Exact => part.target_ms.saturating_sub(moment.unix_ms),
+            Fit::Exact | Fit::InPause => part.target_ms.saturating_sub(moment.unix_ms),
             Fit::Skipped => 0,
             Fit::AfterEnd => plan.end_ms.saturating_sub(moment.unix_ms),
         };
@@ -189,6 +189,7 @@ impl Part {
         let warn = |text: String| warn(self.archive.about(text));
         match plan.fit {
             Fit::Exact => {}
+            Fit::InPause => warn("the log has a long pause there: the cluster was idle or down, or its time has jumped over that moment".into()),
             Fit::Skipped => {
                 warn("the cluster's time has jumped over that moment: this is the state before".into())
             }

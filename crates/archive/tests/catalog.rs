@@ -179,8 +179,16 @@ fn a_time_that_was_jumped_over_has_not_occurred() {
         let plan = |unix_ms| catalog.plan(Target::Until(unix_ms)).map(|plan| (plan.certain.0, plan.fit));
         assert_eq!(plan(250), Ok((21, Fit::Exact)));
         assert_eq!(plan(DAY_MS as u64 + 150), Ok((11, Fit::Exact)));
-        assert_eq!(plan(150), Ok((10, if wrong_offset_ms == 0 { Fit::Exact } else { Fit::Skipped })));
+        let jumped = if wrong_offset_ms == 0 { Fit::InPause } else { Fit::Skipped };
+        assert_eq!(plan(150), Ok((10, jumped)));
         assert_eq!(plan(301), Ok((30, Fit::AfterEnd)));
+
+        let without_reset = Catalog::new([base(5), log(6, 10), wrong]);
+        assert_eq!(without_reset.plan(Target::Until(250)).unwrap().fit, jumped);
+        let further = shifted(log(31, 40), 2 * DAY_MS, reset_offset_ms);
+        let second_reset = shifted(log(41, 50), 0, reset_offset_ms + 2 * DAY_MS);
+        let twice = Catalog::new([base(5), log(6, 10), wrong, reset, further, second_reset]);
+        assert_eq!(twice.plan(Target::Until(DAY_MS as u64 + 150)).unwrap().certain, Index(11));
     }
 }
 

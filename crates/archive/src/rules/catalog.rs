@@ -52,6 +52,9 @@ pub struct Plan {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Fit {
     Exact,
+    /// The target is in a long pause of the log. An idle cluster has those, but so has one that
+    /// boots with a wrong clock. Its true moment is then after a reset, whose objects may be lost.
+    InPause,
     /// The cluster's time has jumped over the target. The state is the one before the jump.
     Skipped,
     /// The timeline ends before the target. That's always so for [`Target::Newest`].
@@ -65,8 +68,6 @@ struct Passage {
     certain: Index,
     last: Index,
     fit: Fit,
-    /// Whether entries around that time show that it has really occurred there.
-    is_proven: bool,
 }
 
 impl Target {
@@ -194,7 +195,7 @@ impl Catalog {
 
     /// Chooses the newest base before the target, and the segments after that base.
     pub fn plan(&self, target: Target) -> Result<Plan, Refusal> {
-        let Passage { certain, last, fit, .. } = self.locate(target)?;
+        let Passage { certain, last, fit } = self.locate(target)?;
         let base = self.bases.iter().rfind(|base| base.last.index <= certain).ok_or(Refusal::NoBase)?;
         let until_ms = if let Target::Until(unix_ms) = target { unix_ms } else { u64::MAX };
         Ok(Plan { certain, until_ms, fit, ..self.plan_from(base, last)? })
@@ -229,20 +230,22 @@ impl Catalog {
 
     fn locate(&self, target: Target) -> Result<Passage, Refusal> {
         let (oldest, newest) = (self.bases.first().ok_or(Refusal::NoBase)?.last, self.newest());
-        let at = |last, fit| Ok(Passage { certain: last, last, fit, is_proven: true });
+        let at = |last, fit| Ok(Passage { certain: last, last, fit });
         match target {
             Target::Before(index) if index <= oldest.index => Err(Refusal::TooOld(oldest)),
             Target::Before(index) if index.0 <= newest.0 + 1 => at(Index(index.0 - 1), Fit::Exact),
             Target::Before(_) | Target::Newest => at(newest, Fit::AfterEnd),
             Target::Until(unix_ms) => {
                 let mut passages = self.passages(unix_ms, oldest.index);
-                if passages.iter().any(|passage| passage.is_proven) {
-                    passages.retain(|passage| passage.fit == Fit::Exact);
-                }
                 // A clock is only set back if it was wrong, so the last passage is the true one.
+                // An earlier one counts only if entries show that the time has occurred there.
                 let last = passages.pop().ok_or(Refusal::TooOld(oldest))?;
-                let rival = passages.iter().find(|passage| passage.is_proven);
-                rival.map_or(Ok(last), |rival| Err(Refusal::Ambiguous(rival.certain)))
+                passages.retain(|passage| passage.fit == Fit::Exact);
+                match (&passages[..], last.fit) {
+                    ([], _) => Ok(last),
+                    (&[only], Fit::Skipped | Fit::AfterEnd) => Ok(only),
+                    ([earlier, ..], _) => Err(Refusal::Ambiguous(earlier.certain)),
+                }
             }
         }
     }
@@ -253,18 +256,23 @@ impl Catalog {
         for (before, after) in moments.iter().zip(&moments[1..]) {
             // The later entry may correct the time. Until then, the earlier offset holds.
             let pause_ms = after.clock().0.saturating_sub(before.clock().0);
+            let last = Index(after.index.0 - 1).max(before.index);
+            let is_long_pause = last == before.index && pause_ms > PAUSE_MS_MAX;
             let fit = match unix_ms.checked_sub(before.unix_ms) {
+                Some(since_ms) if since_ms < pause_ms && is_long_pause => Fit::InPause,
                 Some(since_ms) if since_ms < pause_ms => Fit::Exact,
                 Some(_) if unix_ms < after.unix_ms => Fit::Skipped,
                 _ => continue,
             };
-            let last = Index(after.index.0 - 1).max(before.index);
-            let is_proven = fit == Fit::Exact && (last > before.index || pause_ms <= PAUSE_MS_MAX);
-            passages.push(Passage { certain: before.index, last, fit, is_proven });
+            passages.push(Passage { certain: before.index, last, fit });
         }
         if let Some(last) = moments.last().filter(|last| last.unix_ms <= unix_ms) {
-            let fit = if unix_ms > self.end_ms() { Fit::AfterEnd } else { Fit::Exact };
-            passages.push(Passage { certain: last.index, last: self.newest(), fit, is_proven: false });
+            let fit = match self.end_ms() {
+                end_ms if unix_ms > end_ms => Fit::AfterEnd,
+                end_ms if end_ms - last.unix_ms > PAUSE_MS_MAX => Fit::InPause,
+                _ => Fit::Exact,
+            };
+            passages.push(Passage { certain: last.index, last: self.newest(), fit });
         }
         passages
     }
