@@ -67,7 +67,7 @@ def jobs(port):
 def type_page(cluster, section, entry=""):
     """Yields the output of each command of a section. Only the ports and the entry differ from the page."""
     text = PAGE.split(f"\n## {section}\n")[1].split("\n## ")[0]
-    for old, new in {"7000": cluster.port + 1, "7101": cluster.port + 101, "8101": cluster.port + 1101, "81234": entry}.items():
+    for old, new in {"7000": cluster.port, "7101": cluster.port + 101, "8101": cluster.port + 1101, "81234": entry}.items():
         text = text.replace(old, str(new))
     for command in re.findall(r"^\$ (.*(?:\n    .*)*)", text, re.MULTILINE):
         progress(f"$ {command}")

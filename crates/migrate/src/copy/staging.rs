@@ -87,8 +87,8 @@ impl<'a> Staging<'a> {
         self.transact(pending.requests).map(drop)
     }
 
-    /// Executes commands in one step, and returns the reply to the last one. Notices if a client has
-    /// deleted the earlier parts, perhaps with `FLUSHDB`.
+    /// Executes commands in one step, and returns the reply to the last one. Notices if a client
+    /// has deleted the earlier parts, perhaps with `FLUSHDB`.
     fn transact(&mut self, mut commands: Vec<Words>) -> Result<Reply, Failure> {
         if matches!(self.state, State::Broken(_)) {
             return Ok(Reply::Nil);
