@@ -140,12 +140,18 @@ class Run:
         self.catch_up()
         if self.random.random() < 0.5:
             self.kill_archiver()
+        last_index = lambda: int(self.cluster.info(1)["raft_last_index"])
+        archived = last_index()
         for server in self.stop():
             shutil.rmtree(self.cluster.folder / str(server))
         shutil.copytree(folder, self.cluster.folder, dirs_exist_ok=True)
         self.history, self.is_forked = {key: [*writes] for key, writes in history.items()}, True
         self.histories.append(self.history)
         self.start(servers)
+        # A log that has outgrown the archive seems to continue it.
+        if self.random.random() < 0.7:
+            while last_index() <= archived:
+                self.cluster.call(1, "INCR", "{b}filler")
 
     def split(self):
         if self.cluster.servers() == [1]:
@@ -200,8 +206,10 @@ class Run:
             return False
         folders, wanted = sorted(data.glob("shard-*")) or [data], moment.values if moment else self.values()
         entries = re.findall(r"restored the cluster .* \(log entry (\d+)\)", text)
+        # In place of a moment that isn't archived, `--shard` may get a state after the split.
+        is_split = len(folders) > 1 or not is_promised and "--shard" in flags and "has the slots" in text
         for number, (folder, entry) in enumerate(zip(folders, map(int, entries), strict=True)):
-            for key, value in self.read(folder, KEYS if len(folders) == 1 else [KEYS[number]]).items():
+            for key, value in self.read(folder, [KEYS[number]] if is_split else KEYS).items():
                 assert self.has_occurred(key, value, entry), f"rule 1: {key} wasn't {value} at that entry: {context}"
                 assert value == wanted[key] or not is_promised, f"rule 2: {key} is {value}, not {wanted[key]}: {context}"
                 is_warned = re.search("later writes may be missing|has jumped over", text)
