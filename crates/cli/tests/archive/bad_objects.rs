@@ -173,7 +173,7 @@ fn good_objects_replace_a_damaged_segment_and_base() {
     cluster.run(&["archive", archive.path.to_str().unwrap(), "--new-base"]).expect(0, &["base stored"]);
     let base = archive.objects("base").remove(1);
     let bytes = fs::read(&segment).unwrap();
-    rewrite(&segment, |origin, _| origin.archiver ^= 1);
+    rewrite(&segment, |origin, _| origin.archiver = 0);
     fs::write(&segment, bytes).unwrap();
     flip_bit(&segment);
     flip_bit(&base);
