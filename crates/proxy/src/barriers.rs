@@ -69,6 +69,10 @@ impl Barriers {
         self.raised.range((barrier, Stamp::default())..(barrier, opened)).next().is_some()
     }
 
+    pub(crate) fn has_waiter_after(&self, closed: Stamp) -> bool {
+        self.waiting.iter().any(|(_, opened)| closed < *opened)
+    }
+
     pub(crate) fn wait(&mut self, barrier: Barrier, opened: Stamp) {
         self.waiting.insert((barrier, opened));
     }
@@ -91,6 +95,10 @@ impl Barriers {
         for barrier in Barrier::ALL {
             self.raise(barrier, closed);
         }
+    }
+
+    pub(crate) fn has_fences(&self) -> bool {
+        !self.fences.is_empty()
     }
 
     pub(crate) fn is_fencing(&self, session: SessionId) -> bool {

@@ -258,9 +258,7 @@ impl Relay {
 
     /// Whether to read from the links.
     pub fn takes_replies(&self) -> bool {
-        // Later connections wait for abandoned writes, so these must not wait for their client.
         self.buffers.to_client.len() < REPLY_BYTES_MAX
-            || self.departure.as_deref().is_some_and(Departure::has_writes)
     }
 
     /// The memory of the relay's buffers and requests, in bytes.
@@ -321,13 +319,14 @@ impl Relay {
         }
     }
 
-    /// Whether the first request is with a server that serves.
+    /// Whether the first request is with a server that serves. At a barrier, that counts only for
+    /// a client that has closed, and so wouldn't learn of a refusal.
     fn is_served(&self, now: Duration, router: &Router) -> bool {
         let (Link::Ready { stream, .. }, Some(first)) = (&self.lane.link, self.queue.first()) else {
             return false;
         };
         !matches!(self.lane.session, Session::Wanted(_))
-            && !self.is_at_barrier()
+            && (!self.is_at_barrier() || self.departure.is_some())
             && (self.queue.sent() > 0 || self.target(first, 0, router).is_some())
             && router.shard(self.lane.shard).find_route(stream.route).is_some_and(|it| it.is_serving(now))
     }

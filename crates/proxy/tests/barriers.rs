@@ -65,14 +65,30 @@ fn clients_that_send_and_close_pass_together() {
 #[test]
 fn an_unknown_write_is_fenced_before_later_ones() {
     let mut script = with_abandoned_write(100);
-    script.close_error = Some("UNKNOWN");
+    script.close_error = Some("NOPERM");
     script.set(&ALL, Server::Waits(Role::Leaderless));
     assert_eq!(script.pass(5_000), ["1 < -UNKNOWN", "1 is closed"]);
     script.set(&["a"], Server::Serves(Role::Leader));
     script.pass(100);
     assert_eq!([arrive(&mut script, 2, "DEL n"), script.pass(1_000)].concat(), NOTHING);
+    assert!(script.send(3, "PROXY WARNINGS")[0].contains("NOPERM"));
     script.close_error = None;
     assert_eq!(script.pass(200), ["a < WRITE 2 1 1 DEL n"]);
+}
+
+#[test]
+fn a_long_abandoned_pipeline_ends_only_if_others_wait() {
+    let mut script = Script::new();
+    script.connect(1);
+    script.send(1, &["INCR n"; 10].join(";"));
+    script.close(1);
+    for _ in 0..8 {
+        script.pass(500);
+        assert_eq!(script.reply(1, ":1"), ["1 < :1"]);
+    }
+    assert_eq!(arrive(&mut script, 2, "DEL n"), NOTHING);
+    let lines = [script.reply(1, ":1"), script.pass(5)].concat();
+    assert_eq!(lines, ["1 < :1", "1 < -UNKNOWN", "1 is closed", "a < WRITE 2 1 1 DEL n"]);
 }
 
 #[test]

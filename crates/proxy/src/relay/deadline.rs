@@ -14,7 +14,7 @@ const SILENT_TIMEOUTS_MAX: u32 = 3;
 #[derive(Debug, Default)]
 pub(super) struct Deadline {
     /// The time of the last reply, or the last at which the client didn't take its replies.
-    progress_at: Duration,
+    pub(super) progress_at: Duration,
     was_client_slow: bool,
     /// The time at which the request was first overdue, and not served.
     doubt_at: Option<Duration>,

@@ -14,6 +14,10 @@ use crate::{
 /// A client that closes this long after its request has timed out. An earlier one never waited.
 const CLIENT_TIMEOUT_MIN: Duration = Duration::from_millis(10);
 
+/// Time for which a shard may work on an abandoned pipeline while later connections wait. At most
+/// half of it counts between two replies, so that an outage doesn't use it up.
+const ABANDONED_TIME_MAX: Duration = Duration::from_secs(2);
+
 /// A relay's relation to the abandoned writes of earlier connections.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Arrival {
@@ -34,6 +38,8 @@ pub(super) struct Departure {
     has_timed_out: bool,
     /// The time since which the relay is both closed and free to write.
     passed: Option<Stamp>,
+    /// The rest of [`ABANDONED_TIME_MAX`], as of a time. `None`: later connections have gone ahead.
+    time_left: Option<(Duration, Duration)>,
     /// The shard in which the relay's barriers are up. `None`: it has no write left.
     shard: Option<ShardId>,
 }
@@ -53,8 +59,14 @@ impl Arrival {
 }
 
 impl Departure {
-    pub(super) fn has_writes(&self) -> bool {
-        self.shard.is_some()
+    /// Counts the time up to the latest reply. Returns whether no further write may be sent.
+    fn is_overtaken(&mut self, progress_at: Duration, router: &Router) -> bool {
+        let Some((left, counted_at)) = self.time_left else { return true };
+        let left = left.saturating_sub(progress_at.saturating_sub(counted_at).min(ABANDONED_TIME_MAX / 2));
+        let is_over =
+            left.is_zero() && router.shards().any(|shard| shard.barriers.has_waiter_after(self.closed));
+        self.time_left = (!is_over).then_some((left, counted_at.max(progress_at)));
+        is_over
     }
 
     fn move_barriers(&mut self, to: Option<ShardId>, router: &mut Router) {
@@ -84,6 +96,7 @@ impl Relay {
                 .first()
                 .is_some_and(|first| first.received_at + CLIENT_TIMEOUT_MIN <= now),
             passed: None,
+            time_left: Some((ABANDONED_TIME_MAX, now)),
             shard: None,
         }));
     }
@@ -128,12 +141,14 @@ impl Relay {
 
     #[cold]
     pub(super) fn review_departure(&mut self, now: Duration, router: &mut Router) {
-        if self.may_write_past_down_shard(router) {
+        let is_write = |request: &PendingRequest| request.kind.writes() || request.seq.is_some();
+        let is_overtaken =
+            self.departure.as_mut().is_some_and(|own| own.is_overtaken(self.deadline.progress_at, router));
+        if is_overtaken && self.queue.iter().any(is_write) || self.may_write_past_down_shard(router) {
             self.intake.close();
             self.give_up(now, router);
         }
-        let is_write = |request: &PendingRequest| request.kind.writes() || request.seq.is_some();
-        if self.intake.is_closed() && !self.queue.iter().any(is_write) {
+        if is_overtaken || self.intake.is_closed() && !self.queue.iter().any(is_write) {
             return self.end_writes(now, router);
         }
         let departure = self.departure.as_mut().expect("the client has closed");

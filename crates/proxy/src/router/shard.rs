@@ -316,7 +316,11 @@ impl Shard {
             (Call::Close(session), Verdict::Result(_) | Verdict::SessionExpired(_)) => {
                 self.barriers.on_session_closed(session);
             }
-            (Call::Open, Verdict::Retry { reason, elsewhere: false } | Verdict::Refused(reason)) => {
+            (
+                Call::Open | Call::Close(_),
+                Verdict::Retry { reason, elsewhere: false } | Verdict::Refused(reason),
+            ) => {
+                self.on_call_failed(call);
                 // Blocking commands now have a deadline.
                 self.wakes_all |= self.session_refusal.replace(reason).is_none();
                 self.calls_at = now + HEARTBEAT_INTERVAL;

@@ -21,7 +21,8 @@ impl Shard {
 
     /// The reason why writes get no session, if they don't.
     pub(crate) fn session_problem(&self) -> Option<String> {
-        let lacks_sessions = self.sessions.waiting() > 0 || self.sessions.len() == 0;
+        let lacks_sessions =
+            self.sessions.waiting() > 0 || self.sessions.len() == 0 || self.barriers.has_fences();
         self.session_refusal
             .as_ref()
             .filter(|_| lacks_sessions)
