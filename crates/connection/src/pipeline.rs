@@ -221,8 +221,8 @@ impl Pipeline {
                 waiting.copy = Some(Box::new(Request::Plain(command.clone())));
                 Request::Guarded(guard, command)
             }
-            (request, Access::Read | Access::Unordered)
-                if request.command().is_some_and(Command::is_read) =>
+            (request, access @ (Access::Read | Access::Unordered))
+                if access == Access::Read || request.command().is_some_and(Command::is_read) =>
             {
                 waiting.copy = Some(Box::new(request.clone()));
                 self.reads.push_back(number);

@@ -64,6 +64,7 @@ impl Request {
         matches!(self, Request::WithId(WriteId { kind: WriteKind::Unordered, .. }, _))
     }
 
+    #[inline]
     pub fn command(&self) -> Option<&Command> {
         match self {
             Request::Plain(command)
