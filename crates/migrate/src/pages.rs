@@ -32,8 +32,11 @@ pub(crate) enum Part {
     /// Elements of a list, members of a set, or pairs: members and scores, or fields and values. A
     /// scan may repeat some.
     Elements(Vec<Bytes>),
-    /// Fields with their deadlines in Unix ms.
-    FieldDeadlines(Vec<(Bytes, i64)>),
+    /// Fields with their deadlines in Unix ms, and those that are gone since their page was read.
+    FieldDeadlines {
+        fields: Vec<(Bytes, i64)>,
+        gone: Vec<Bytes>,
+    },
     Entries(Vec<(StreamId, Vec<Bytes>)>),
     Facts(Facts),
     Groups(Vec<Group>),
@@ -154,11 +157,15 @@ impl Step {
                 Part::Elements(elements)
             }
             Step::FieldDeadlines(fields) => {
-                let deadline = |(field, time): (&Bytes, Reply)| match time {
-                    Reply::Integer(ms @ 0..) => Some((field.clone(), ms)),
-                    _ => None,
-                };
-                Part::FieldDeadlines(fields.iter().zip(array(reply)?).filter_map(deadline).collect())
+                let (mut expiring, mut gone) = (Vec::new(), Vec::new());
+                for (field, time) in fields.iter().zip(array(reply)?) {
+                    match time {
+                        Reply::Integer(ms @ 0..) => expiring.push((field.clone(), ms)),
+                        Reply::Integer(-2) => gone.push(field.clone()),
+                        _ => {}
+                    }
+                }
+                Part::FieldDeadlines { fields: expiring, gone }
             }
             Step::Entries { .. } => {
                 let entries = streams::entries(reply)?;

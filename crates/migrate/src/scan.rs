@@ -249,9 +249,12 @@ fn put_part(commands: &mut dyn Commands, key: &Bytes, kind: &str, part: Part) ->
             put_all(commands, "ZADD", key, pairs.chunks(2))
         }
         (Part::Elements(pairs), _) => put_all(commands, "HSET", key, pairs.chunks(2)),
-        (Part::FieldDeadlines(fields), _) => fields.iter().try_for_each(|(field, ms)| {
-            commands.put(on_key("HPEXPIREAT", key, &[ms.to_string().as_bytes(), b"FIELDS", b"1", field]))
-        }),
+        (Part::FieldDeadlines { fields, gone }, _) => {
+            put_all(commands, "HDEL", key, gone.chunks(1))?;
+            fields.iter().try_for_each(|(field, ms)| {
+                commands.put(on_key("HPEXPIREAT", key, &[ms.to_string().as_bytes(), b"FIELDS", b"1", field]))
+            })
+        }
         (part, _) => unreachable!("only a stream has {part:?}"),
     }
 }

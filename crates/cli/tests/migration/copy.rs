@@ -103,3 +103,15 @@ fn clients_never_get_a_part_of_a_key() {
         assert_eq!(client.ask("KEYS pontoon-copy:*"), array(&[]));
     }
 }
+
+#[test]
+fn a_field_that_expires_during_a_copy_does_not_stay() {
+    let (source, target) = (start_cluster(), start_cluster());
+    // One field expires each millisecond, so some do between their page and their deadlines.
+    let fill = "redis.call('HSET', 'h', 'lasting', 1) \
+                for i = 1, 5000 do redis.call('HSETEX', 'h', 'PX', i, 'FIELDS', 1, i, i) end";
+    assert_eq!(source.connect(1).call(&["EVAL", fill, "0"]), Reply::Nil);
+    pontoon(&target, &["copy", &url(&source), "--match", "h"]).expect(0, &["copied: 1"]);
+    let mut client = target.connect(1);
+    target.wait_until("the other fields expire", || client.ask("HKEYS h") == array(&["lasting"]));
+}

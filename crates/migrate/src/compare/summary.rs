@@ -96,7 +96,7 @@ impl Summary {
                 }
             },
             Part::Elements(elements) => self.add_elements(&elements),
-            Part::FieldDeadlines(fields) => {
+            Part::FieldDeadlines { fields, .. } => {
                 self.first_field_deadline =
                     fields.iter().map(|(_, ms)| *ms).chain(self.first_field_deadline).min();
                 fields
