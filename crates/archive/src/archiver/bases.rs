@@ -95,7 +95,7 @@ fn make_base(shared: &Shared) -> Result<(), Failure> {
         return Ok(());
     }
     let stored = shared.progress.lock().stored();
-    if !check(shared, stored)? {
+    if !check(shared, stored) {
         return Err(Failure::new("it's stored, but a restore wouldn't find it and its log"));
     }
     incoming.confirm();
@@ -123,25 +123,28 @@ fn verify_and_prepare(
 fn keep_up(shared: &Shared, retained: &mut Option<Retention>) -> Result<(), Failure> {
     let promised = shared.progress.lock().promised();
     // Old objects are the only good ones while new ones can't be restored.
-    if check(shared, promised)? { delete_old(shared, retained) } else { Ok(()) }
+    if check(shared, promised) { delete_old(shared, retained) } else { Ok(()) }
 }
 
-/// Returns whether a restore would get to this entry. If not, raises the alert.
-fn check(shared: &Shared, promised: Option<(Timeline, Index)>) -> Result<bool, Failure> {
-    let Some((timeline, _)) = promised else { return Ok(false) };
-    let survey = Survey::take(shared)?;
+/// Returns whether a restore would get to this entry. If not, raises the alert. Waits while the
+/// store can't be listed.
+fn check(shared: &Shared, promised: Option<(Timeline, Index)>) -> bool {
+    let Some((timeline, _)) = promised else { return false };
+    let take = || Survey::take(shared).inspect_err(|_| shared.progress.lock().on_listing_failed());
+    let Some(survey) = shared.insist("listing the archive", take) else { return false };
     if survey.timeline > timeline || survey.timeline == timeline && survey.condition == Condition::Forked {
         shared.progress.lock().abandoned = Some(timeline);
-        return Ok(false);
+        return false;
     }
     if survey.reach() < promised || survey.condition == Condition::Damaged {
         let found = survey.restorable.filter(|found| found.base.timeline == timeline);
         let after = found.map(|found| found.last.index.0);
         error!(after, "objects are missing, cut off or unlisted: find out why. Making a new base");
         shared.progress.lock().on_damage(found, now_ms());
-        return Ok(false);
+        return false;
     }
-    Ok(true)
+    shared.progress.lock().on_checked();
+    true
 }
 
 /// Deletes the objects that only moments before `--keep` need. `done` is the last retention that

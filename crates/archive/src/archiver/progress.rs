@@ -27,6 +27,8 @@ pub(super) struct Progress {
     pub(super) now: ClusterTime,
     /// The operator waits for a base.
     pub(super) is_base_requested: bool,
+    /// The latest listing has failed, so no restore is known to find new segments.
+    is_unlisted: bool,
     /// A timeline that the reader must leave.
     pub(super) abandoned: Option<Timeline>,
     pub(super) witness: Witness,
@@ -92,9 +94,18 @@ impl Progress {
     pub(super) fn on_segment(&mut self, segment: &Object) {
         self.stored = Some((segment.timeline, segment.last));
         self.replay_ms += u64::from(segment.replay_ms);
-        if self.base.is_some() {
-            self.set_restorable(Some(segment.last));
-        }
+        self.advance();
+    }
+
+    /// Takes note that the store can't be listed. The lag grows from now on.
+    pub(super) fn on_listing_failed(&mut self) {
+        self.is_unlisted = true;
+    }
+
+    /// Takes note that a listing has shown all promised objects.
+    pub(super) fn on_checked(&mut self) {
+        self.is_unlisted = false;
+        self.advance();
     }
 
     /// Takes note of a stored base. The log must be stored from its entry on.
@@ -123,6 +134,12 @@ impl Progress {
         let is_upgraded = self.levels.is_some_and(|(at_base, level)| at_base < level);
         let is_slow = self.replay_ms >= REPLAY_MS_MIN.max(base.bytes / BASE_BYTES_PER_MS);
         self.is_base_requested || stored.index > base.last.index && (is_old || is_upgraded || is_slow)
+    }
+
+    fn advance(&mut self) {
+        if self.base.is_some() && !self.is_unlisted {
+            self.set_restorable(self.stored.map(|(_, last)| last));
+        }
     }
 
     fn set_restorable(&mut self, last: Option<Moment>) {

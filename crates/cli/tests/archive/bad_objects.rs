@@ -6,7 +6,7 @@ use pontoon_archive::compression::{compress, decompress};
 use pontoon_archive::rules::{Cutter, Object, Origin, Segment};
 use pontoon_kv::Entry;
 
-use super::{Archive, ENDS, PATIENT, name, parse};
+use super::{Archive, ENDS, PATIENT, metric, name, parse};
 use crate::support::{Cluster, bulk};
 
 /// An archive with one base, and at least three segments after it.
@@ -180,4 +180,20 @@ fn good_objects_replace_a_damaged_segment_and_base() {
     let server = archive.serve_despite(&[], &[name(&base), name(&segment), ENDS]);
     assert_eq!(server.call(&["GET", "counter"]), bulk("3"));
     archive.run("verify", &[]).expect(1, &[name(&base)]);
+}
+
+#[test]
+fn the_lag_grows_while_the_archive_cannot_be_listed() {
+    let cluster = Cluster::start(1, &PATIENT);
+    let archive = Archive::of(&cluster);
+    let _archiver = archive.start(&cluster, &["--keep", "4s"]);
+    let link = archive.objects("base")[0].with_file_name("loop");
+    std::os::unix::fs::symlink("loop", &link).unwrap();
+    archive.expect_refusal(&[], &["cannot use"]);
+    cluster.wait_until("the archiver notices", || archive.log().contains("symbolic links"));
+    cluster.connect(1).ask("INCR counter");
+    let lag = || metric(&cluster, 1, "pontoon_archive_lag_seconds");
+    cluster.wait_until("the lag grows", || lag() > Some(6.0));
+    fs::remove_file(link).unwrap();
+    cluster.wait_until("the lag ends", || lag() == Some(0.0));
 }
