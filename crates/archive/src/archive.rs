@@ -149,7 +149,7 @@ impl Archive {
         Ok(clusters.contains(&self.shard.cluster) && self.shards()?.contains(&self.shard.id))
     }
 
-    fn shards(&self) -> Result<BTreeSet<ShardId>, Failure> {
+    pub(crate) fn shards(&self) -> Result<BTreeSet<ShardId>, Failure> {
         let folders = self.store.folders(&self.shard.cluster.to_string());
         let folders = folders.map_err(|error| self.location.unusable(error))?;
         Ok(folders.iter().filter_map(|name| name.parse().ok()).chain([ShardId::default()]).collect())

@@ -11,6 +11,7 @@ use pontoon_cli_support::{
     terminal::failure::Failure,
 };
 use pontoon_kv::Index;
+use pontoon_resp::cluster::ShardId;
 use pontoon_storage::backup::{self, BackupReader};
 use tracing::{error, info, warn};
 
@@ -19,7 +20,7 @@ use super::{
     survey::{Condition, Survey},
 };
 use crate::{
-    archive::{ReadError, identify},
+    archive::{Archive, ReadError, identify},
     args::now_ms,
     rules::{Kind, Object, Retention, Timeline},
     store::Scratch,
@@ -162,6 +163,12 @@ fn delete_old(shared: &Shared, done: &mut Option<Retention>) -> Result<(), Failu
         now_ms(),
     );
     let Some(retention) = retention.filter(|retention| Some(*retention) != *done) else { return Ok(()) };
+    if let Some(shard) =
+        dependent_shard(archive, &bases, retention, now.0.saturating_sub(keep.as_millis() as u64))?
+    {
+        info!(%shard, "older objects stay, because a shard that was split off needs them");
+        return Ok(());
+    }
     match archive.check_bytes(&retention.base) {
         Ok(()) => {}
         Err(ReadError::Damaged(reason)) => {
@@ -191,4 +198,28 @@ fn delete_old(shared: &Shared, done: &mut Option<Retention>) -> Result<(), Failu
     info!(oldest = %retention.base.last, "older objects are deleted");
     *done = Some(retention);
     Ok(())
+}
+
+/// Finds a shard whose moments from the cluster time `since_ms` on need a state that a retention
+/// would delete. Until its first real base, a shard is restored from its parent's objects.
+fn dependent_shard(
+    archive: &Archive,
+    bases: &[Object],
+    retention: Retention,
+    since_ms: u64,
+) -> Result<Option<ShardId>, Failure> {
+    // The split of an earlier timeline may be undone, and then its shard never gets a base.
+    let first = bases.iter().find(|base| base.timeline == retention.base.timeline).unwrap_or(&retention.base);
+    let is_threatened = |base: &Object| {
+        base.parent == Some(archive.shard.id)
+            && (first.last.index..retention.base.last.index).contains(&base.first.index)
+            && first.last.clock() <= base.first.clock()
+    };
+    for shard in archive.shards()?.into_iter().filter(|shard| *shard > archive.shard.id) {
+        let others = archive.sibling(shard).objects(Kind::Base, None)?;
+        if others.iter().rfind(|base| base.last.clock().0 <= since_ms).is_some_and(is_threatened) {
+            return Ok(Some(shard));
+        }
+    }
+    Ok(None)
 }

@@ -197,3 +197,24 @@ fn the_lag_grows_while_the_archive_cannot_be_listed() {
     fs::remove_file(link).unwrap();
     cluster.wait_until("the lag ends", || lag() == Some(0.0));
 }
+
+#[test]
+fn retention_spares_the_state_that_a_new_shard_refers_to() {
+    let cluster = Cluster::start(1, &PATIENT);
+    let archive = filled(&cluster);
+    let base = archive.objects("base").remove(0);
+    // Retention reads only the names of another shard.
+    let shard = base.ancestors().nth(3).unwrap().join("8192");
+    fs::create_dir_all(shard.join("base")).unwrap();
+    let plant = |object: Object| fs::write(shard.join(object.to_string()), "").unwrap();
+    plant(Object { parent: Some("0".parse().unwrap()), ..parse(&base) });
+    let _archiver = archive.start(&cluster, &["--keep", "1s", "--base-interval", "2s"]);
+    let is_deleted = || {
+        cluster.connect(1).ask("INCR counter");
+        !base.exists()
+    };
+    cluster.wait_until("retention runs", || is_deleted() || archive.log().contains("older objects stay"));
+    assert!(base.exists());
+    plant(parse(&archive.objects("base")[1]));
+    cluster.wait_until("a real base frees the parent's", is_deleted);
+}
