@@ -11,6 +11,7 @@ mod retention;
 mod segment;
 mod timelines;
 
+pub(crate) use self::cutter::PAUSE_MS_MAX;
 pub use self::{
     catalog::{Catalog, Fit, Plan, Target, Window},
     cost::ReplayCost,

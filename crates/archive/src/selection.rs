@@ -18,7 +18,7 @@ use crate::{
     archive::{Archive, Listing, find, no_shard, warn},
     args::{TargetArgs, now_ms},
     restore,
-    rules::{Fit, Kind, Moment, Plan, Refusal, Target, Timeline, time},
+    rules::{Fit, Kind, Moment, PAUSE_MS_MAX, Plan, Refusal, Target, Timeline, time},
 };
 
 /// The archives of all shards, each with its target.
@@ -91,8 +91,11 @@ impl Selection {
             }
         }
         let moment = Moment::of(&restoring.machine);
+        let pause_ms = part.target_ms.saturating_sub(moment.unix_ms);
         restoring.idle_ms = match plan.fit {
-            Fit::Exact | Fit::InPause => part.target_ms.saturating_sub(moment.unix_ms),
+            // The unwanted entry may be the first one with a wrong clock.
+            Fit::Exact if matches!(part.target, Target::Before(_)) && pause_ms > PAUSE_MS_MAX => 0,
+            Fit::Exact | Fit::InPause => pause_ms,
             Fit::Skipped => 0,
             Fit::AfterEnd => plan.end_ms.saturating_sub(moment.unix_ms),
         };

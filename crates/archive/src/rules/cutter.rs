@@ -7,7 +7,7 @@ use pontoon_kv::Entry;
 use super::{Moment, Segment};
 
 /// A segment ends before a longer pause, so that names show it. The clock may have jumped there.
-pub(super) const PAUSE_MS_MAX: u64 = 300_000;
+pub(crate) const PAUSE_MS_MAX: u64 = 300_000;
 
 /// Collects entries until a segment is full, or the caller cuts it.
 #[derive(Debug)]

@@ -5,6 +5,7 @@ use std::{fs, path::Path};
 use pontoon_archive::compression::{compress, decompress};
 use pontoon_archive::rules::{Cutter, Object, Origin, Segment};
 use pontoon_kv::Entry;
+use pontoon_resp::Reply;
 
 use super::{Archive, ENDS, PATIENT, metric, name, parse};
 use crate::support::{Cluster, bulk};
@@ -217,4 +218,27 @@ fn retention_spares_the_state_that_a_new_shard_refers_to() {
     assert!(base.exists());
     plant(parse(&archive.objects("base")[1]));
     cluster.wait_until("a real base frees the parent's", is_deleted);
+}
+
+/// Moves the last segment a day ahead, as a boot with a wrong clock does. Returns that segment.
+fn jump_ahead(archive: &Archive) -> Object {
+    const DAY_MS: u64 = 86_400_000;
+    let path = archive.objects("log").pop().unwrap();
+    let mut segment = parse(&path);
+    segment.first.unix_ms += DAY_MS;
+    segment.last.unix_ms += DAY_MS;
+    let moved = path.parent().unwrap().with_file_name(segment.to_string());
+    fs::rename(path, &moved).unwrap();
+    rewrite(&moved, |_, entry| entry.clock.0 += DAY_MS);
+    segment
+}
+
+#[test]
+fn the_entry_before_a_clock_jump_keeps_its_lifetimes() {
+    let cluster = Cluster::start(1, &PATIENT);
+    cluster.connect(1).ask("SET key value EX 3600");
+    let archive = filled(&cluster);
+    let entry = jump_ahead(&archive).first.index.to_string();
+    let server = archive.serve(&["--before-entry", &entry, "--keep-lifetimes"]);
+    assert_eq!(server.call(&["EXISTS", "key"]), Reply::Integer(1));
 }
