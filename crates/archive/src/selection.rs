@@ -211,8 +211,10 @@ impl Part {
 
 /// Says when an archive ends, and how long ago that was.
 pub(crate) fn describe_end(end_ms: u64) -> String {
-    let age = Duration::from_secs(now_ms().saturating_sub(end_ms) / 1000);
-    format!("the archive ends at {}, {} ago", time(end_ms), humantime::format_duration(age))
+    let now_ms = now_ms();
+    let distance = Duration::from_secs(now_ms.abs_diff(end_ms) / 1000);
+    let side = if end_ms < now_ms + 1000 { "ago" } else { "ahead of this machine's clock" };
+    format!("the archive ends at {}, {} {side}", time(end_ms), humantime::format_duration(distance))
 }
 
 /// Returns the last time before a hole and the first time after it that are in no other hole.

@@ -1,7 +1,7 @@
 //! `pontoon verify` of an archive: replays the log from each base to the next, and compares the
 //! states.
 
-use std::time::Duration;
+use std::{ops::RangeInclusive, time::Duration};
 
 use pontoon_cli_support::terminal::{failure::Failure, output::print_line};
 use pontoon_kv::{Findings, Index, state_hash};
@@ -31,7 +31,7 @@ struct State {
 ///
 /// # Errors
 ///
-/// An object is bad, moments are missing, or an archive ends more than `age_max` ago.
+/// An object is bad, moments are missing, or an archive ends more than `age_max` from now.
 pub fn run(archives: &[Archive], age_max: Duration) -> Result<Vec<(Findings, String)>, Failure> {
     let (mut ranges, mut reports) = (Vec::new(), Vec::new());
     for archive in archives {
@@ -52,9 +52,11 @@ pub fn run(archives: &[Archive], age_max: Duration) -> Result<Vec<(Findings, Str
 fn check_shard(archive: &Archive, age_max: Duration) -> Result<(State, String), Failure> {
     let mut attempts = 1;
     loop {
-        let oldest_end_ms = now_ms().saturating_sub(age_max.as_millis() as u64);
+        let (begun_ms, age_ms_max) = (now_ms(), age_max.as_millis() as u64);
         let listing = archive.list(Target::BEGINNING, |_| true)?;
-        match check_listing(archive, &listing, oldest_end_ms) {
+        // An end in the future would hide a stopped archiver until that time.
+        let recent_ms = begun_ms.saturating_sub(age_ms_max)..=now_ms().saturating_add(age_ms_max);
+        match check_listing(archive, &listing, recent_ms) {
             Err(_) if attempts < ATTEMPTS_MAX && archive.oldest()? != listing.oldest => attempts += 1,
             result => return result,
         }
@@ -64,7 +66,7 @@ fn check_shard(archive: &Archive, age_max: Duration) -> Result<(State, String), 
 fn check_listing(
     archive: &Archive,
     listing: &Listing,
-    oldest_end_ms: u64,
+    recent_ms: RangeInclusive<u64>,
 ) -> Result<(State, String), Failure> {
     if let Some(name) = listing.strangers.first() {
         return Err(Failure::new(format_args!("no archiver writes an object such as {name}: move it away")));
@@ -85,7 +87,7 @@ fn check_listing(
         )));
     }
     let (state, Window { first, last }, end_ms) = newest.ok_or_else(|| archive.refusal(&Refusal::NoBase))?;
-    if end_ms < oldest_end_ms {
+    if !recent_ms.contains(&end_ms) {
         return Err(Failure::new(format_args!(
             "all listed objects are good, but {}: check that the archiver runs, and that the store lists all \
              objects. For the archive of a former cluster, raise --max-age",

@@ -242,3 +242,11 @@ fn the_entry_before_a_clock_jump_keeps_its_lifetimes() {
     let server = archive.serve(&["--before-entry", &entry, "--keep-lifetimes"]);
     assert_eq!(server.call(&["EXISTS", "key"]), Reply::Integer(1));
 }
+
+#[test]
+fn an_archive_that_ends_in_the_future_is_not_intact() {
+    let cluster = Cluster::start(1, &PATIENT);
+    let archive = filled(&cluster);
+    jump_ahead(&archive);
+    archive.run("verify", &[]).expect(1, &["ahead of this machine's clock"]);
+}
