@@ -37,6 +37,9 @@ impl Effects {
         let (before, context) = (machine.view(), machine.read_context());
         machine.apply_for(None, slice::from_ref(entry))?;
         let touches = mem::take(&mut *self.touches.lock());
+        let is_written = touches
+            .iter()
+            .any(|touch| matches!(touch, Touch::Write(key) if glob::matches(&self.pattern, key)));
         let mut writes = Vec::new();
         for touches in touches.chunk_by(|_, next| !matches!(next, Touch::Request(_))) {
             let (mut changed, mut expiries, mut is_flushed) = (BTreeSet::new(), Vec::new(), false);
@@ -48,8 +51,8 @@ impl Effects {
                     Touch::Expiry(key) if glob::matches(&self.pattern, key) => {
                         expiries.push(Write::Expiry(key.clone()));
                     }
-                    // No state shows the keys that this entry has written before the flush.
-                    Touch::All => is_flushed |= !changed.is_empty() || !writes.is_empty(),
+                    // No state shows the effect of a flush on the keys that its entry also writes.
+                    Touch::All => is_flushed = is_written,
                     _ => {}
                 }
             }

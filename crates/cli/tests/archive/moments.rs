@@ -172,7 +172,8 @@ fn a_key_leads_to_the_writes_that_have_changed_it() {
     client.ask("MSET user:1 a top b cart c");
     client.call(&["EVAL", "redis.call('DEL', unpack(redis.call('KEYS', 'user:*')))", "0"]);
     let requests = "SORT nothing STORE top, SETNX cart d, SELECT 1, XGROUP CREATE s g 0 MKSTREAM, FLUSHDB, \
-                    SWAPDB 0 1, FLUSHDB, ACL SETUSER eve >secret, ACL DELUSER eve";
+                    SWAPDB 0 1, FLUSHDB, ACL SETUSER eve >secret, ACL DELUSER eve, \
+                    SET hot 1, MULTI, FLUSHDB, INCR hot, EXEC";
     for request in requests.split(", ") {
         assert!(!matches!(client.ask(request), Reply::Error(_)), "{request}");
     }
@@ -183,6 +184,7 @@ fn a_key_leads_to_the_writes_that_have_changed_it() {
         lines.lines().map(|line| line.split_whitespace().nth(5).unwrap()).collect::<Vec<_>>().join(" ")
     };
     assert_eq!(["user:1", "top", "cart"].map(commands), ["MSET EVAL", "MSET SORT", "MSET SWAPDB FLUSHDB"]);
+    assert_eq!(commands("hot"), "SET FLUSHDB INCR");
     let others = archive.run("history", &["--command", "xgroup,acl"]);
     assert!(!others.expect(0, &["XGROUP CREATE \"s\"", "ACL DELUSER \"eve\""]).stdout.contains("secret"));
     archive.run("history", &["--command", "flushal"]).expect(1, &["no such command"]);
