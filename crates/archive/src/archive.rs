@@ -134,6 +134,11 @@ impl Archive {
         for name in &args.timeline {
             let at = find(&archives, name, "timeline")?;
             archives[at].timeline = Some(Timeline(name.number));
+            if archives[at].oldest()?.is_none() && archives[at].list(Target::Newest, |_| true)?.is_empty() {
+                let timeline = archives[at].qualify(name.number);
+                return Err(location
+                    .unusable(format_args!("it has no timeline {timeline}: `pontoon history` lists them")));
+            }
         }
         Ok(archives)
     }

@@ -12,7 +12,7 @@ use pontoon_kv::{GroupId, Index};
 
 use self::{effects::Effects, write::Write};
 use crate::{
-    archive::{Archive, warn},
+    archive::{Archive, find, warn},
     args::HistoryArgs,
     restore::{OnDamage, load_base, not_applied, replay, temporary_folder},
     rules::{Catalog, Kind, Moment, Object, Refusal, Target, Timeline, Timelines, Window, apply, time},
@@ -35,6 +35,9 @@ pub fn run(args: &HistoryArgs, group: GroupId) -> Result<(), Failure> {
         || args.entry.is_some()
         || args.since.or(args.until).is_some();
     let wanted = args.entry.and_then(|entry| entry.shard);
+    if let Some(entry) = args.entry.filter(|entry| entry.shard.is_some()) {
+        find(&archives, &entry, "entry")?;
+    }
     let (mut is_found, mut end_ms) = (false, u64::MAX);
     for archive in archives.iter().filter(|archive| wanted.is_none_or(|shard| shard == archive.shard.id)) {
         let listing = archive.list(args.start(), |_| true)?;

@@ -51,6 +51,8 @@ fn a_mistake_is_found_and_undone() {
         Reply::Array(vec![bulk("1"), bulk("2"), Reply::Nil, Reply::Nil])
     );
     assert_eq!(values(&[]), Reply::Array(vec![Reply::Nil, Reply::Nil, Reply::Nil, bulk("1")]));
+    archive.run("history", &["--command", "flushall", "--timeline", "7"]).expect(1, &["no timeline 7"]);
+    archive.run("history", &["--entry", "5:3"]).expect(1, &["no shard 5"]);
     archive.expect_refusal(&["--until", "1d"], &["before the oldest base", "--before-entry"]);
     archive.restore(&["--until", "2999-01-01T00:00:00Z"]).0.expect(0, &["later writes may be missing"]);
 }
