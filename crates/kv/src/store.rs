@@ -104,6 +104,10 @@ impl From<UnknownLevel> for StoreError {
     }
 }
 
+/// Number of keys or elements whose records are [prefetched](Reader::prefetch) together. More might
+/// evict each other from a small cache.
+pub(crate) const PREFETCHED_AT_ONCE: usize = 128;
+
 /// A consistent view of a group's keys.
 pub trait Reader {
     /// Reads the record with this key.
@@ -129,6 +133,16 @@ pub trait Reader {
     /// Announces lookups of these keys. A store may load their records into the processor's cache
     /// together, which is quicker than one by one. This never waits for a disk.
     fn preload(&self, _keys: &[&[u8]]) {}
+
+    /// Whether lookups have lately waited for a disk, so that [`Reader::prefetch`] is worthwhile.
+    /// Replicas differ in this, so no result and no count of steps may depend on it.
+    fn is_cold(&self) -> bool {
+        false
+    }
+
+    /// Brings the records of these keys into memory, with many reads of the disk at a time. Ignores
+    /// errors, because the lookups that follow meet them again.
+    fn prefetch(&self, _keys: Vec<Bytes>) {}
 
     /// Reports that a command is still computing. A command calls this regularly, because it may
     /// need no record for seconds. A store learns that its disk isn't the cause.

@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
+use pontoon_kv::{Proposal, Store};
 
 use crate::common::*;
 
@@ -66,4 +67,79 @@ fn a_long_command_is_prefetched_in_part() {
             "{prefetched} of {needed}"
         );
     }
+}
+
+/// Applies an entry to a cold store. It must read many records, but wait for the disk only a few
+/// times, and have the same result as with a warm store.
+#[track_caller]
+fn assert_reads_together(group: &mut Group, proposals: &[Proposal]) {
+    let mut cold = open(Spy::on(group.machine.store().clone()));
+    cold.store_mut().cached_keys = Some(Default::default());
+    cold.store().asked_keys.take();
+    cold.apply(&[group.entry(proposals)]).unwrap();
+    group.apply(proposals);
+    assert!(cold.store().view() == *group.machine.store());
+    let (records, waits) = (cold.store().asked_keys.take().len() as u64, cold.store().waits.get());
+    assert!(records >= 50 && waits <= records / 5, "{waits} waits for {records} records");
+}
+
+fn words(count: usize, word: impl Fn(usize) -> String) -> String {
+    (0..count).map(word).collect::<Vec<_>>().join(" ")
+}
+
+#[test]
+fn the_reaper_prefetches_expired_and_flushed_keys() {
+    let pairs = words(500, |number| format!("key{number} value"));
+    for lines in [vec![format!("MSETEX 500 {pairs} PX 50")], vec![format!("MSET {pairs}"), "FLUSHALL".into()]]
+    {
+        let mut group = Group::new();
+        lines.iter().for_each(|line| drop(group.run(line)));
+        group.pass(100);
+        assert_reads_together(&mut group, &[]);
+    }
+}
+
+#[test]
+fn the_reaper_prefetches_orphan_records() {
+    let mut group = Group::new();
+    group.run(&format!("MSET {}", words(500, |number| format!("key{number} {}", "v".repeat(5000)))));
+    group.run(&format!("DEL {}", words(500, |number| format!("key{number}"))));
+    group.pass(100);
+    assert_reads_together(&mut group, &[]);
+}
+
+#[test]
+fn the_reaper_prefetches_the_pages_of_expired_fields() {
+    let mut group = Group::new();
+    group.run(&format!("HSET hash {}", words(5000, |number| format!("f{number} {number:0300}"))));
+    group.run(&format!("HPEXPIRE hash 50 FIELDS 300 {}", words(300, |number| format!("f{number}"))));
+    group.pass(100);
+    assert_reads_together(&mut group, &[]);
+}
+
+#[test]
+fn a_write_of_many_elements_prefetches_their_pages() {
+    for start in ["ZADD key", "HSET key", "SADD key"] {
+        let line = |count, step| {
+            format!(
+                "{start} {}",
+                words(count, |at| format!("{} member{}", at * step * step % 9973, at * step))
+            )
+        };
+        let mut group = Group::new();
+        group.run(&line(10_000, 1));
+        let session = group.open_server();
+        assert_reads_together(&mut group, &[plain(session, 1, command(&line(200, 47)))]);
+    }
+}
+
+/// With a share that grew with the time, each late entry made the next one later.
+#[test]
+fn a_late_write_waits_for_few_expired_keys() {
+    let mut group = Group::new();
+    group.run(&format!("MSETEX 500 {} PX 50", words(500, |number| format!("key{number} value"))));
+    let session = group.open_server();
+    group.pass(100);
+    group.apply(&[plain(session, 1, command("SET a 1"))]);
+    assert_eq!(group.machine.expired_keys(), 51);
 }

@@ -13,6 +13,7 @@ use crate::{
     data::collection::{Entry, Hash, Kind},
     exec::{call::OpenKey, spec::*},
     redis::{argv::integer, decimal::Decimal, numbers::parse_integer},
+    store::PREFETCHED_AT_ONCE,
 };
 
 const READS: Class = class(&[READONLY]).of(Categories::HASH);
@@ -92,8 +93,11 @@ fn hset(call: &mut Call) -> Result<Reply, Failure> {
     }
     let (opened, mut hash) = open(call)?;
     let mut added = 0;
-    for [field, value] in pairs {
-        added += i64::from(hash.put(call, field, value, None)?);
+    for pairs in pairs.chunks(PREFETCHED_AT_ONCE) {
+        hash.prefetch(call, pairs.iter().map(|[field, _]| field));
+        for [field, value] in pairs {
+            added += i64::from(hash.put(call, field, value, None)?);
+        }
     }
     save(call, opened, hash)?;
     Ok(Reply::Integer(added))

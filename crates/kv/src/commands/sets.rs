@@ -17,6 +17,7 @@ use crate::{
         argv::integer,
         numbers::{parse_integer, parse_unsigned},
     },
+    store::PREFETCHED_AT_ONCE,
 };
 
 const READS: Class = class(&[READONLY]).of(Categories::SET);
@@ -79,8 +80,11 @@ fn sadd(call: &mut Call) -> Result<Reply, Failure> {
     let args = call.args();
     let (opened, mut set) = open(call, &args[0])?;
     let mut added = 0;
-    for member in &args[1..] {
-        added += i64::from(set.find(call, member)?.is_none() && set.add(call, member)?);
+    for members in args[1..].chunks(PREFETCHED_AT_ONCE) {
+        set.prefetch(call, members.iter());
+        for member in members {
+            added += i64::from(set.find(call, member)?.is_none() && set.add(call, member)?);
+        }
     }
     if added > 0 {
         call.save(opened, set.close())?;

@@ -18,6 +18,7 @@ use crate::{
         argv::Word,
         numbers::{format_double, parse_double},
     },
+    store::PREFETCHED_AT_ONCE,
 };
 
 const READS: Class = class(&[READONLY]).of(Categories::SORTEDSET);
@@ -168,14 +169,17 @@ fn add_all(call: &mut Call, add: Add, pairs: &[Bytes]) -> Result<Reply, Failure>
 pub(super) fn add_scores(call: &mut Call, add: Add, scores: Vec<(f64, &Bytes)>) -> Result<Reply, Failure> {
     let (opened, mut set) = open(call, &call.args()[0])?;
     let (mut added, mut changed, mut last) = (0, 0, None);
-    for (number, member) in scores {
-        let found = set.find(call, member)?;
-        let old = found.as_ref().map(|found| found.score);
-        last = add.score(old, number)?;
-        if let Some(score) = last.filter(|score| old != Some(*score)) {
-            set.put(call, member, found, score)?;
-            changed += 1;
-            added += i64::from(old.is_none());
+    for scores in scores.chunks(PREFETCHED_AT_ONCE) {
+        set.prefetch(call, scores);
+        for &(number, member) in scores {
+            let found = set.find(call, member)?;
+            let old = found.as_ref().map(|found| found.score);
+            last = add.score(old, number)?;
+            if let Some(score) = last.filter(|score| old != Some(*score)) {
+                set.put(call, member, found, score)?;
+                changed += 1;
+                added += i64::from(old.is_none());
+            }
         }
     }
     match changed {

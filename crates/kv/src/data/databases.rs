@@ -11,6 +11,7 @@ use pontoon_resp::cluster::SlotRange;
 use super::{
     overlay::Overlay,
     record::{Head, Revision},
+    removals::Removal,
     slots::{self, LostSlots},
 };
 use crate::{
@@ -114,6 +115,11 @@ impl Databases {
                 found.push((key, record));
                 true
             })?;
+            if state.is_cold() {
+                state.prefetch(
+                    found.iter().map(|(key, _)| Bytes::copy_from_slice(&Removal::key(key))).collect(),
+                );
+            }
             for (key, record) in found {
                 let (head, tail) = Head::of_scan(&key, record);
                 if head.revision < at || head.revision == Revision::UNKNOWN {

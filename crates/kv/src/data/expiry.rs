@@ -16,10 +16,13 @@ use std::{collections::BTreeSet, mem};
 
 use bytes::Bytes;
 
-use super::{overlay::Overlay, reaper, record::Head};
+use super::{overlay::Overlay, reaper, record::Head, removals::Removal};
 use crate::{
-    Database, Reader, StoreError,
-    store::layout::{damaged, database_of, expiry_key, parse_expiry_key, user_key},
+    Database, Limits, Reader, StoreError,
+    store::{
+        PREFETCHED_AT_ONCE,
+        layout::{damaged, database_of, expiry_key, parse_expiry_key, user_key},
+    },
 };
 
 /// Cost of removing an expired key, compared with freeing one chunk. The key's head record has to
@@ -34,6 +37,15 @@ pub(crate) const PART_STEPS_PER_KEY: u64 = 16;
 /// records of the future. A search for the next record has to step over them, so it never looks
 /// further than this, and never twice at the same time.
 const AHEAD_MS: u64 = 10_000;
+
+/// Longest time since the previous entry that counts for an entry with writes, in ms. Otherwise a
+/// slow disk would make an entry late, give the next one more keys, and leave no time for writes.
+const SPAN_MS_MAX: u64 = 10;
+
+/// Number of keys that an entry with writes may look at, `elapsed_ms` after the previous entry.
+pub(crate) fn share_next_to_writes(elapsed_ms: u64, limits: &Limits) -> u64 {
+    reaper::share(elapsed_ms.min(SPAN_MS_MAX), limits) / RECORDS_PER_KEY
+}
 
 /// Progress of the reaper through the expiry records.
 ///
@@ -99,7 +111,10 @@ impl Expiry {
         }
         let (mut removed, mut part_steps) = (0, left as u64 * PART_STEPS_PER_KEY);
         let (steps_end, mut unseen) = (state.steps + reaper::ENTRY_STEPS_MAX, due.iter());
-        for key in recent.iter().chain(&mut unseen) {
+        for (number, key) in recent.iter().chain(&mut unseen).enumerate() {
+            if number % PREFETCHED_AT_ONCE == 0 && state.is_cold() {
+                prefetch(state, recent.iter().chain(&due).skip(number).take(PREFETCHED_AT_ONCE));
+            }
             removed += u64::from(wake(state, key, &mut part_steps)?);
             if state.steps > steps_end {
                 break;
@@ -141,6 +156,13 @@ impl Expiry {
         }
         Ok(())
     }
+}
+
+/// Prefetches the records that [`wake`] reads for these expiry records.
+fn prefetch<'k>(state: &Overlay<'_>, expiry_keys: impl Iterator<Item = &'k Bytes>) {
+    let heads = expiry_keys.filter_map(|key| parse_expiry_key(key)).map(|(_, head_key)| head_key);
+    let owned = heads.filter(|head_key| state.databases.owns(head_key));
+    state.prefetch(owned.flat_map(|key| [Bytes::copy_from_slice(&Removal::key(&key)), key]).collect());
 }
 
 /// Removes an expiry record that is due, and its key if that has expired. Returns whether it has.

@@ -18,6 +18,7 @@ use crate::{
     Limits, Reader, StoreError,
     codec::{DecodeError, Decoder, Encoding, put_varint},
     store::{
+        PREFETCHED_AT_ONCE,
         layout::{ORPHAN, ValueId, damaged, orphan_key},
         try_scan,
     },
@@ -132,7 +133,12 @@ impl Reaper {
                 self.end += 1;
             }
         }
+        let mut prefetched_end = self.first;
         while left > 0 && self.has_work() {
+            if self.first >= prefetched_end && state.is_cold() {
+                prefetched_end = self.end.min(self.first + left.min(PREFETCHED_AT_ONCE as u64));
+                state.prefetch((self.first..prefetched_end).map(orphan_key).collect());
+            }
             let key = orphan_key(self.first);
             let record = state.get(&key)?.ok_or_else(|| damaged("an orphan record", "it is missing"))?;
             let mut orphan = Orphan::decode(record).map_err(|error| damaged("an orphan record", error))?;

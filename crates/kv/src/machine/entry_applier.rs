@@ -15,7 +15,7 @@ use crate::{
     Members, Outcome, Proposal, Refusal, Reply, Seq, SessionId, StoreError, WaitKey, WriteId, WriteKind,
     data::{
         databases::Databases,
-        expiry::{Expiry, RECORDS_PER_KEY},
+        expiry::{self, Expiry},
         overlay::{BYTES_PER_STEP, Overlay},
         reaper::{self, Reaper},
         slots,
@@ -122,7 +122,11 @@ impl EntryApplier<'_, '_> {
         }
         let share = reaper::share(elapsed_ms, &self.members.limits);
         // No client waits for an empty entry.
-        let keys_max = if entry.data.is_empty() { share } else { share / RECORDS_PER_KEY };
+        let keys_max = if entry.data.is_empty() {
+            share
+        } else {
+            expiry::share_next_to_writes(elapsed_ms, &self.members.limits)
+        };
         // The child of a split would report the same keys as expired again.
         if self.members.cut().is_none() {
             *self.expired_keys += self.expiry.reap(self.state, keys_max, elapsed_ms)?;

@@ -383,6 +383,10 @@ pub struct Spy {
     pub last: WriteBatch,
     pub asked: Cell<u64>,
     pub asked_keys: RefCell<BTreeSet<Bytes>>,
+    /// The keys that were read or prefetched. `None`: the store isn't cold.
+    pub cached_keys: Option<RefCell<BTreeSet<Bytes>>>,
+    /// Number of lookups and prefetches that a cold store has had to read from its disk.
+    pub waits: Cell<u64>,
     pub scans: Cell<u64>,
     pub visits: Cell<u64>,
     /// Number of calls of `on_progress`.
@@ -410,6 +414,9 @@ impl Reader for Spy {
     fn get(&self, key: &[u8]) -> Result<Option<Bytes>, StoreError> {
         self.asked.set(self.asked.get() + 1);
         self.asked_keys.borrow_mut().insert(bytes(key));
+        if self.cached_keys.as_ref().is_some_and(|keys| keys.borrow_mut().insert(bytes(key))) {
+            self.waits.set(self.waits.get() + 1);
+        }
         if self.failing_suffix.is_some_and(|suffix| key.ends_with(suffix)) {
             self.failure_place.replace(pontoon_kv::applying());
             return Err(StoreError::Failed("wrong checksum".to_owned()));
@@ -428,6 +435,16 @@ impl Reader for Spy {
             self.visits.set(self.visits.get() + 1);
             visit(key, record)
         })
+    }
+
+    fn is_cold(&self) -> bool {
+        self.cached_keys.is_some()
+    }
+
+    fn prefetch(&self, keys: Vec<Bytes>) {
+        let mut cached = self.cached_keys.as_ref().expect("the store is cold").borrow_mut();
+        self.waits.set(self.waits.get() + u64::from(keys.iter().any(|key| !cached.contains(key))));
+        cached.extend(keys);
     }
 
     fn on_progress(&self) -> Result<(), StoreError> {

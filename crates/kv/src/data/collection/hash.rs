@@ -136,6 +136,15 @@ impl Hash {
         }
     }
 
+    /// Prefetches the pages of these fields, if the state is cold.
+    pub(crate) fn prefetch<'f>(
+        &self,
+        records: &impl Records,
+        fields: impl ExactSizeIterator<Item = &'f Bytes>,
+    ) {
+        self.fields.prefetch(records, fields);
+    }
+
     pub(crate) fn get(&self, records: &mut impl Records, field: &[u8]) -> Result<Option<Bytes>, Failure> {
         let entry = self.find(records, field)?;
         entry.map(|entry| self.value(records, &entry)).transpose()
@@ -265,6 +274,12 @@ impl Hash {
                     Ok(has_passed && due.len() < REAPED_AT_ONCE)
                 },
             )?;
+            if goes_on(records)
+                && let Some(state) = records.cold_state()
+            {
+                let keys: Vec<_> = due.iter().map(|(_, key)| key).collect();
+                self.fields.tree.prefetch(state, &self.fields.pages, &keys);
+            }
             let mut removed = 0;
             for (deadline, key) in &due {
                 if self.take(records, key)? != Some(Some(*deadline)) {

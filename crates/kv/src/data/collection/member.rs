@@ -46,6 +46,12 @@ pub(super) fn hashed_key(records: &mut impl Records, member: &[u8]) -> Result<By
     member_key(records, &hash.to_be_bytes(), member)
 }
 
+/// Like [`hashed_key`], for a prefetch. A long member gets an empty key, because no step would
+/// count its digest.
+pub(super) fn key_to_prefetch(member: &[u8]) -> Vec<u8> {
+    if is_whole(member) { [&member_hash(member).to_be_bytes(), member].concat() } else { Vec::new() }
+}
+
 /// Whether no two entries have the same key.
 pub(super) fn are_unique(entries: &[(Bytes, Bytes)]) -> bool {
     let mut keys: Vec<&[u8]> = entries.iter().map(|(key, _)| &key[..]).collect();

@@ -28,6 +28,10 @@ pub(crate) trait Records {
     /// Reads a page. A missing page is damage.
     fn page(&mut self, id: ValueId, number: u32) -> Result<Record<'_>, Failure>;
 
+    /// Returns the state, if it [is cold](Reader::is_cold). Only prefetches may read it, because
+    /// these reads count no steps.
+    fn cold_state(&self) -> Option<&dyn Reader>;
+
     /// Writes a page. The command must save the collection's head record before it ends.
     fn put_page(&mut self, id: ValueId, number: u32, page: Bytes) -> Result<(), Failure>;
 

@@ -15,7 +15,7 @@ use bytes::Bytes;
 
 use super::{
     Collection, Kind, Records,
-    member::{LONG_BYTES, are_unique, hashed_key, member_of, member_value},
+    member::{LONG_BYTES, are_unique, hashed_key, key_to_prefetch, member_of, member_value},
     page::{At, Entry, KEY_BYTES_MAX, Value},
     pages::{PAGES_SCANNED_AT_ONCE, Pages},
     tree::{Builder, Direction, Located, SORT_ELEMENTS, Sorter, Tree, without_hash},
@@ -161,6 +161,20 @@ impl SortedSet {
             }
         }
         Ok(None)
+    }
+
+    /// Prefetches the pages that giving these scores to these members needs, if the state is cold.
+    pub(crate) fn prefetch(&self, records: &impl Records, scores: &[(f64, &Bytes)]) {
+        let (Some(by_member), [_, _, ..]) = (&self.by_member, scores) else { return };
+        let Some(state) = records.cold_state() else { return };
+        let members: Vec<_> = scores.iter().map(|(_, member)| key_to_prefetch(member)).collect();
+        let mut keys: Vec<_> = scores.iter().map(|(score, member)| score_key(*score, member)).collect();
+        for (position, value) in by_member.prefetch(state, &self.pages, &members) {
+            if let Value::Short(old_score) = value {
+                keys.push([&old_score[..], split(scores[position].1).0].concat());
+            }
+        }
+        self.by_score.prefetch(state, &self.pages, &keys);
     }
 
     /// Sets the score of a member. `old` must be the result of [`SortedSet::find`] for this member,

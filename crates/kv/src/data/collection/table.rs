@@ -6,7 +6,7 @@ use bytes::Bytes;
 
 use super::{
     Collection, Kind, Records,
-    member::{hashed_key, is_whole, member_of, member_value, tail_end},
+    member::{hashed_key, is_whole, key_to_prefetch, member_of, member_value, tail_end},
     page::{At, Entry},
     pages::Pages,
     tree::{Direction, Sorter, Tree, Visit, without_hash},
@@ -59,6 +59,21 @@ impl Table {
     pub(crate) fn find(&self, records: &mut impl Records, member: &[u8]) -> Result<Option<Entry>, Failure> {
         let key = hashed_key(records, member)?;
         self.tree.get(records, &self.pages, At::Key(&key))
+    }
+
+    /// Prefetches the pages of these members, if the state is cold.
+    pub(crate) fn prefetch<'m>(
+        &self,
+        records: &impl Records,
+        members: impl ExactSizeIterator<Item = &'m Bytes>,
+    ) {
+        if members.len() > 1
+            && !self.tree.is_single()
+            && let Some(state) = records.cold_state()
+        {
+            let keys: Vec<_> = members.map(|member| key_to_prefetch(member)).collect();
+            self.tree.prefetch(state, &self.pages, &keys);
+        }
     }
 
     /// Returns the entry at this position, which must be below the length.

@@ -6,6 +6,7 @@
 
 mod build;
 mod edit;
+mod prefetch;
 
 use std::ops::{Deref, Range};
 

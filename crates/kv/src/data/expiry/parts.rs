@@ -99,6 +99,10 @@ impl Records for Reaping<'_, '_> {
         Ok(page.ok_or_else(|| damaged("a collection", format_args!("page {number} is missing")))?)
     }
 
+    fn cold_state(&self) -> Option<&dyn Reader> {
+        self.state.is_cold().then_some(&*self.state)
+    }
+
     fn put_page(&mut self, id: ValueId, number: u32, page: Bytes) -> Result<(), Failure> {
         self.state.put_chunk(id, number, page);
         Ok(())

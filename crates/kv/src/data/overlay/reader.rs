@@ -125,6 +125,15 @@ impl Reader for Overlay<'_> {
         }
     }
 
+    fn is_cold(&self) -> bool {
+        self.store.is_cold()
+    }
+
+    fn prefetch(&self, mut keys: Vec<Bytes>) {
+        keys.retain(|key| matches!(self.batch.get(key), Change::None));
+        self.store.prefetch(keys);
+    }
+
     fn on_progress(&self) -> Result<(), StoreError> {
         self.store.on_progress()
     }

@@ -6,7 +6,7 @@ use bytes::Bytes;
 
 use super::{Call, OpenKey, State};
 use crate::{
-    ClusterTime, CommandError, Failure, Reply, StoreError,
+    ClusterTime, CommandError, Failure, Reader, Reply, StoreError,
     data::{
         collection::{Collection, Kind, Paged, Record, Records, fetch_page},
         expiry::PART_STEPS_PER_KEY,
@@ -211,6 +211,10 @@ impl Records for Call<'_, '_> {
             State::Record(..) => return Err(StoreError::Abandoned.into()),
         };
         Ok(page.ok_or_else(|| damaged("a collection", format_args!("page {number} is missing")))?)
+    }
+
+    fn cold_state(&self) -> Option<&dyn Reader> {
+        Some(self.reader()).filter(|state| state.is_cold())
     }
 
     fn put_page(&mut self, id: ValueId, number: u32, page: Bytes) -> Result<(), Failure> {

@@ -262,6 +262,10 @@ impl Stream {
         })?;
         let start = self.second.rank(records, &self.pages, &own)?;
         self.second.cut(records, &mut self.pages, start..start + ids.len() as u64)?;
+        if let Some(state) = records.cold_state() {
+            let keys: Vec<_> = ids.iter().map(|id| pending_key(group, *id)).collect();
+            self.second.prefetch(state, &self.pages, &keys);
+        }
         for id in &ids {
             self.take_placed(records, group, *id)?;
         }
