@@ -33,6 +33,7 @@ mod disk_watch;
 pub mod folder;
 pub mod log;
 pub mod new_cluster;
+mod read_pool;
 pub mod state;
 pub mod stopped;
 
@@ -40,6 +41,7 @@ pub use disk::has_run_out;
 pub use disk_watch::DiskWatch;
 pub use folder::{DataFolder, FolderError, FolderWatch, Owner, Progress, ProgressFile, RunMark};
 pub use log::{Log, LogOptions, RestoredLog, WriteError};
+pub use read_pool::{PARALLEL_READS_MAX, read_in_parallel};
 pub use state::{StateOptions, StateStore};
 pub use stopped::StoppedServer;
 

@@ -136,7 +136,7 @@ impl Applier {
         }
         let started = Instant::now();
         let (prefetches, context) = (self.machine.prefetches(entries), self.machine.read_context());
-        self.prefetcher.run(self.machine.store(), self.state.disk(), None, &context, prefetches);
+        self.prefetcher.run(|| Arc::new(self.machine.view()), self.state.disk(), None, &context, prefetches);
         self.work_since_flush += started.elapsed();
     }
 

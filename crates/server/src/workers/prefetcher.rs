@@ -1,18 +1,9 @@
-//! Prefetches records on many threads, while the data doesn't fit into memory. A single thread gets
-//! only 1,000 records per second from a disk that answers in a millisecond.
+//! Prefetches records on many threads, while the data doesn't fit into memory.
 
-use std::{
-    mem,
-    sync::atomic::{AtomicUsize, Ordering},
-    thread,
-    time::Instant,
-};
+use std::{mem, sync::Arc, time::Instant};
 
 use pontoon_kv::{Prefetch, ReadContext, Reader};
-use pontoon_storage::DiskWatch;
-
-/// Maximum number of threads that prefetch for one batch of commands.
-const THREADS_MAX: usize = 16;
+use pontoon_storage::{DiskWatch, read_in_parallel};
 
 /// Number of prefetches that cost about as much as one slow read. If slow reads are rarer than
 /// that, prefetching would take more time than it saves.
@@ -29,11 +20,12 @@ pub(crate) struct Prefetcher {
 
 impl Prefetcher {
     /// Runs the prefetches of the next batch, if recent batches have waited for the disk. Returns
-    /// when all have ended. After the time `until`, no further prefetch starts.
-    pub(super) fn run(
+    /// when all have ended. After the time `until`, no further prefetch starts. Calls `view` only
+    /// if there's something to prefetch.
+    pub(super) fn run<R: Reader + Send + Sync + 'static>(
         &mut self,
-        store: &(impl Reader + Sync),
-        disk: &DiskWatch,
+        view: impl FnOnce() -> Arc<R>,
+        disk: &Arc<DiskWatch>,
         until: Option<Instant>,
         context: &ReadContext,
         prefetches: impl Iterator<Item = Prefetch>,
@@ -49,36 +41,34 @@ impl Prefetcher {
         if !(2..=len_max).contains(&prefetches.len()) {
             return;
         }
-        let next = AtomicUsize::new(0);
-        let work = || {
-            while until.is_none_or(|until| Instant::now() < until)
-                && let Some(prefetch) = prefetches.get(next.fetch_add(1, Ordering::Relaxed))
-            {
-                disk.run(|| prefetch.run(store, context));
+        let (view, disk, context) = (view(), disk.clone(), *context);
+        read_in_parallel(prefetches, move |prefetch| {
+            if until.is_none_or(|until| Instant::now() < until) {
+                disk.run(|| prefetch.run(&*view, &context));
             }
-        };
-        // There's no pool, because starting a thread takes less time than a slow read.
-        thread::scope(|scope| {
-            for _ in 1..prefetches.len().min(self.slow_reads_expected).min(THREADS_MAX) {
-                // If a thread can't start, the others do its share.
-                let _ = thread::Builder::new().name("pontoon-fetch".into()).spawn_scoped(scope, work);
-            }
-            work();
         });
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use std::{sync::Barrier, time::Duration};
+    use std::{
+        sync::{
+            Barrier,
+            atomic::{AtomicUsize, Ordering},
+        },
+        thread,
+        time::Duration,
+    };
 
     use bytes::Bytes;
     use pontoon_kv::{Command, StoreError};
+    use pontoon_storage::PARALLEL_READS_MAX;
     use pontoon_watchdog::Watchdog;
 
     use super::*;
 
-    /// An empty store that answers only when [`THREADS_MAX`] reads wait for it.
+    /// An empty store that answers only when [`PARALLEL_READS_MAX`] reads wait for it.
     struct ParallelStore {
         barrier: Barrier,
         reads: AtomicUsize,
@@ -103,12 +93,19 @@ mod tests {
 
     /// Returns the number of prefetched records of a batch with 256 keys.
     fn prefetched_after(slow_reads: usize, until: Option<Instant>) -> usize {
-        let (_watchdog, disk) = (Watchdog::start(), DiskWatch::default());
+        let (_watchdog, disk) = (Watchdog::start(), Arc::new(DiskWatch::default()));
         (0..slow_reads).for_each(|_| disk.read(|| thread::sleep(Duration::from_millis(1))));
-        let store = ParallelStore { barrier: Barrier::new(THREADS_MAX), reads: AtomicUsize::new(0) };
+        let store =
+            Arc::new(ParallelStore { barrier: Barrier::new(PARALLEL_READS_MAX), reads: AtomicUsize::new(0) });
         let prefetches = Prefetch::of_read(&Command::mget(vec!["k".into(); 256]));
-        Prefetcher::default().run(&store, &disk, until, &ReadContext::default(), prefetches.into_iter());
-        store.reads.into_inner()
+        Prefetcher::default().run(
+            || store.clone(),
+            &disk,
+            until,
+            &ReadContext::default(),
+            prefetches.into_iter(),
+        );
+        store.reads.load(Ordering::Relaxed)
     }
 
     #[test]

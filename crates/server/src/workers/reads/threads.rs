@@ -1,7 +1,10 @@
 //! Threads for reads that may wait for the state's disk. They read views of the state, so no read
 //! sees half of a batch, and no write waits for a read.
 
-use std::time::{Duration, Instant};
+use std::{
+    sync::Arc,
+    time::{Duration, Instant},
+};
 
 use pontoon_kv::{Prefetch, StoreError};
 use pontoon_storage::state::StateHandle;
@@ -63,14 +66,14 @@ impl Worker for ReadWorker {
 
     fn perform(&mut self, mut jobs: Vec<ReadJob>) -> Result<(), StoreError> {
         let (disk, context) = (self.state.disk(), self.core.read_context());
-        let view = self.state.view();
-        let context = disk.run(|| context.on_view(&view))?;
+        let view = Arc::new(self.state.view());
+        let context = disk.run(|| context.on_view(&*view))?;
         let bounds = if self.long_reads.is_some() { SHORT_READS } else { LONG_READS };
         let mut execute_job = |ReadJob { mut reads, since }| -> Result<(), StoreError> {
             let bounds = ReadBounds { until: Some(since + self.request_timeout), ..bounds };
             while !reads.is_empty() {
                 self.pacer.wait(self.core.memory(), &context.limits);
-                let executed = disk.run(|| execute(&view, context, reads, &bounds, self.replies))?;
+                let executed = disk.run(|| execute(&*view, context, reads, &bounds, self.replies))?;
                 self.core.metrics().timeline.on_read(since, Instant::now());
                 self.pacer.add(executed.reply_bytes as usize);
                 let (left, rest) = executed.report(&self.core);
@@ -89,7 +92,7 @@ impl Worker for ReadWorker {
         let until = fresh.first().map(|job| job.since + half_time);
         let prefetches =
             fresh.iter().flat_map(|job| &job.reads).flat_map(|(_, read)| Prefetch::of_read(read));
-        self.prefetcher.run(&view, disk, until, &context, prefetches);
+        self.prefetcher.run(|| view.clone(), disk, until, &context, prefetches);
         fresh.into_iter().try_for_each(execute_job)
     }
 }
