@@ -5,7 +5,7 @@ use std::{
     path::{Path, PathBuf},
     process::Stdio,
     sync::{
-        Arc,
+        Arc, LazyLock,
         atomic::{AtomicBool, AtomicU64, Ordering},
     },
     thread::{self, JoinHandle},
@@ -15,7 +15,7 @@ use std::{
 use pontoon_resp::Reply;
 
 use crate::support::{
-    Cluster, Connection, Ended, SingleServer, bulk, eventually, pontoon, run, text, wait_until,
+    Cluster, Connection, Ended, SingleServer, bulk, eventually, noise, pontoon, run, text, wait_until,
 };
 
 /// Runs a command that must succeed, and returns its stdout.
@@ -65,11 +65,16 @@ impl Drop for Load {
     }
 }
 
+fn value(number: usize) -> String {
+    static NOISE: LazyLock<String> = LazyLock::new(|| noise(1 << 20));
+    // LZ4 finds no repetition at this distance.
+    NOISE[number % 16 * 50_000 + number..][..50_000].to_owned()
+}
+
 fn fill(cluster: &Cluster, keys: usize) {
     let mut connection = cluster.connect(cluster.await_leader());
     for number in 0..keys {
-        let value = number.to_string().repeat(20_000);
-        assert_eq!(connection.call(&["SET", &format!("key-{number}"), &value]), Reply::Ok);
+        assert_eq!(connection.call(&["SET", &format!("key-{number}"), &value(number)]), Reply::Ok);
     }
 }
 
@@ -125,7 +130,7 @@ fn a_backup_under_load_has_the_state_of_its_entry() {
     let restored = SingleServer::start(Path::new(data), &[]);
     let count: u64 = text(&restored.call(&["GET", "counter"])).parse().unwrap();
     assert!(count >= acknowledged, "{acknowledged} writes were acknowledged before, and it has {count}");
-    assert_eq!(restored.call(&["GET", "key-299"]), bulk(&"299".repeat(20_000)));
+    assert_eq!(restored.call(&["GET", "key-299"]), bulk(&value(299)));
     assert_eq!(restored.call(&["SET", "new", "1"]), Reply::Ok);
 }
 
@@ -245,7 +250,7 @@ fn the_last_server_is_recovered_only_if_the_others_are_gone() {
     assert!(said.contains("delete its data folder") && said.contains("server 3: "), "{said}");
     assert_eq!(succeed(&["inspect", old]), seen, "the old folder is as it was");
     let restored = SingleServer::start(Path::new(new), &[]);
-    assert_eq!(restored.call(&["GET", "key-9"]), bulk(&"9".repeat(20_000)));
+    assert_eq!(restored.call(&["GET", "key-9"]), bulk(&value(9)));
 }
 
 #[test]
@@ -265,7 +270,7 @@ fn a_survivor_is_backed_up_only_if_a_loss_is_accepted() {
     assert!(refusal.contains("there's no majority") && refusal.contains("--accept-loss"), "{refusal}");
     wait_until("the server sends its data", || run(&backup).code == 0);
     succeed(&["restore", file, "--data", data]);
-    assert_eq!(SingleServer::start(Path::new(data), &[]).call(&["GET", "key-2"]), bulk(&"2".repeat(20_000)));
+    assert_eq!(SingleServer::start(Path::new(data), &[]).call(&["GET", "key-2"]), bulk(&value(2)));
 }
 
 #[test]

@@ -9,7 +9,7 @@ use nix::sys::statvfs::statvfs;
 use pontoon_resp::Reply;
 use pontoon_watchdog::tools;
 
-use crate::support::{Cluster, Connection, bulk, eventually, tables, wait_until};
+use crate::support::{Cluster, Connection, bulk, eventually, noise, tables, wait_until};
 
 const MIB: u64 = 1 << 20;
 /// Free space with which a server works normally.
@@ -71,22 +71,24 @@ fn writes_return_after_few_large_values_are_deleted() {
 fn deleting_short_keys_starts_no_rewrite_that_fills_the_disk() {
     let Some(cluster) = cluster_on_small_disks(1) else { return };
     store_keys(&cluster, 50_000, "");
-    store_large_values(&cluster, 80);
+    // A rewrite would copy long keys, but no large values.
+    let padding = noise(8_000);
+    store_keys(&cluster, 11_000, &padding);
     await_tables(&cluster, 80 * MIB);
     set_free_space(&cluster, 1, 60 * MIB);
     delete(&cluster, (1..=50_000).map(|number| number.to_string()));
     cluster.await_log(1, DECLINED_REWRITE);
-    await_reply(&cluster, 1, &["STRLEN", "large0"], &MIB.to_string());
+    await_reply(&cluster, 1, &["EXISTS", &format!("1{padding}")], "Integer(1)");
 }
 
 #[test]
 fn deleting_long_keys_starts_no_rewrite_that_fills_the_disk() {
     let Some(cluster) = cluster_on_small_disks(1) else { return };
-    let padding = "k".repeat(8_000);
+    let padding = noise(8_000);
     store_keys(&cluster, 9_000, &padding);
     await_tables(&cluster, 68 * MIB);
-    // The remaining keys have 46 MiB, and the log takes 23 MiB for the `DEL`.
-    set_free_space(&cluster, 1, 70 * MIB);
+    // The remaining keys have 46 MiB.
+    set_free_space(&cluster, 1, 47 * MIB);
     delete(&cluster, (1..=3_000).map(|number| format!("{number}{padding}")));
     cluster.await_log(1, DECLINED_REWRITE);
     await_reply(&cluster, 1, &["EXISTS", &format!("9000{padding}")], "Integer(1)");
@@ -99,7 +101,7 @@ fn a_server_without_any_space_stops_and_loses_nothing() {
     let mut client = cluster.connect(1);
     set_free_space(&cluster, 1, 0);
     // `DEL` is never refused, and each one makes the log longer.
-    let long_key = "k".repeat(60_000);
+    let long_key = noise(60_000);
     while client.try_call(&["DEL", &long_key]).is_some() {}
     assert_eq!(cluster.await_end(1).code(), Some(75), "{}", cluster.logs());
     assert!(cluster.log(1).contains("No space left on device"), "{}", cluster.logs());
@@ -189,9 +191,10 @@ fn await_tables(cluster: &Cluster, bytes_min: u64) {
 
 /// Stores values of 1 MiB.
 fn store_large_values(cluster: &Cluster, count: usize) {
-    let offset = (MIB - 1).to_string();
+    // Tables compress each block by itself. So only the log gains from the repetition.
+    let value = noise(4096).repeat(256);
     for number in 0..count {
-        await_reply(cluster, 1, &["SETRANGE", &format!("large{number}"), &offset, "x"], "Integer");
+        await_reply(cluster, 1, &["SET", &format!("large{number}"), &value], "Ok");
     }
 }
 

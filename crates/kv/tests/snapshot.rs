@@ -3,13 +3,14 @@
 use ::bytes::Bytes;
 use pontoon_kv::{
     GroupId, MemStore, Reply, SnapshotError, SnapshotReader, SnapshotWriter, Store,
-    snapshot::{BLOCK_BYTES, Part},
+    snapshot::{BLOCK_BYTES, Part, pairs_of},
     state_hash,
 };
 
 use crate::common::*;
 
 const GROUP: GroupId = GroupId(1);
+const COMPRESSED_PAIRS: u8 = 4;
 
 fn blocks(store: &MemStore) -> Vec<Bytes> {
     let mut writer = SnapshotWriter::new(store.view(), GROUP).unwrap();
@@ -105,6 +106,17 @@ fn blocks_are_bounded_and_the_view_may_be_long_gone_from_the_store() {
     }
     assert!(blocks.len() >= 8, "{} blocks", blocks.len());
     assert_eq!(state_hash(&install(blocks).unwrap()).unwrap(), expected);
+}
+
+#[test]
+fn a_snapshot_is_compressed_where_that_helps() {
+    for (value, bytes_max) in [(vec![b'v'; 1_000_000], 20_000), (Rng::new(1).bytes(1_000_000), 1_005_000)] {
+        let mut group = Group::new();
+        group.execute(set("key", value));
+        let blocks = blocks(group.machine.store());
+        assert!(blocks.concat().len() < bytes_max, "{} bytes", blocks.concat().len());
+        assert_eq!(install(blocks).unwrap(), *group.machine.store());
+    }
 }
 
 #[test]
@@ -205,7 +217,10 @@ fn nonsense_under_a_sound_checksum_is_refused() {
         block[place] = block[place].wrapping_add(random.within((1, 255)) as u8);
         block.extend(xxhash_rust::xxh3::xxh3_64(&block).to_le_bytes());
         forged[at] = block.into();
-        assert!(install(forged).is_err());
+        let pairs = |blocks: &[Bytes]| pairs_of(&blocks[at]).ok();
+        // LZ4 has several forms of the same bytes.
+        let is_same = blocks[at][0] == COMPRESSED_PAIRS && pairs(&forged) == pairs(&blocks);
+        assert_eq!(install(forged).is_ok(), is_same);
     });
 }
 

@@ -14,6 +14,9 @@ use pontoon_os::thread_sleeps;
 /// operating system's cache takes about a tenth of this time, unless the processors are busy.
 const SLOW_READ: Duration = Duration::from_micros(100);
 
+/// Time after a slow read for which further ones are likely.
+const COLD_TIME: Duration = Duration::from_millis(200);
+
 /// Detects that a disk hangs, because an operation on it makes no progress for a long time. The
 /// operating system reports no error for that.
 #[derive(Debug, Default)]
@@ -21,6 +24,7 @@ pub struct DiskWatch {
     /// Time of the last progress of each thread's operation.
     operations: Mutex<HashMap<ThreadId, Instant>>,
     slow_reads: AtomicU64,
+    last_slow_read: Mutex<Option<Instant>>,
 }
 
 impl DiskWatch {
@@ -49,6 +53,7 @@ impl DiskWatch {
             && sleeps_before.is_none_or(|before| thread_sleeps() != Some(before))
         {
             self.slow_reads.fetch_add(1, Ordering::Relaxed);
+            *self.last_slow_read.lock() = Some(Instant::now());
         }
         self.progress();
         record
@@ -57,6 +62,11 @@ impl DiskWatch {
     /// Returns the number of reads that have waited for the disk so far.
     pub fn slow_reads(&self) -> u64 {
         self.slow_reads.load(Ordering::Relaxed)
+    }
+
+    /// Whether a read has lately waited for the disk.
+    pub(crate) fn is_cold(&self) -> bool {
+        self.last_slow_read.lock().is_some_and(|last| last.elapsed() < COLD_TIME)
     }
 
     /// Returns the longest time for which a running operation has made no progress.

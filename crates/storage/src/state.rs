@@ -5,6 +5,8 @@
 //! batches up to some index ([`StateStore::applied`]), and the Raft log replays the rest. The log
 //! may be trimmed up to [`StateStore::durable`], which [`Notice::Durable`] announces.
 //!
+//! The parts of long values are in a second tree, where no compaction copies them (module `blobs`).
+//!
 //! The tree is in the folder of a *generation*. A snapshot is received into a new generation
 //! ([`StateHandle::stage`]), which then replaces the current one atomically
 //! ([`StateStore::install`]). After an I/O error the store refuses all batches. Unflushed batches
@@ -12,6 +14,7 @@
 //!
 //! `docs/formats.md`, section "The state", describes the files.
 
+mod blobs;
 mod current;
 mod error;
 mod folder;
@@ -24,6 +27,7 @@ mod records;
 mod signals;
 mod stage;
 mod stopped;
+mod trees;
 mod workers;
 
 use std::{
@@ -50,7 +54,7 @@ pub use self::{
     handle::{CachedReader, StateHandle},
     stage::{Stage, StageError, Staged},
 };
-use crate::{DiskWatch, disk};
+use crate::{DiskWatch, disk, read_in_parallel};
 
 /// Limits on the memory and the files of a [`StateStore`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -60,7 +64,7 @@ pub struct StateOptions {
     /// Total size of the caches: three quarters for records that are also in the tree, and one
     /// quarter for blocks of the tree's table files.
     pub cache_bytes: u64,
-    /// Approximate size of the table files that a compaction writes.
+    /// Approximate size of the table files that a compaction writes, before compression.
     pub table_bytes: u64,
     pub open_files_max: usize,
 }
@@ -191,7 +195,7 @@ impl StateStore {
         self.generation.durable()
     }
 
-    /// Size of the tree's files, without the memtables.
+    /// Size of the trees' files, without the memtables.
     pub fn disk_bytes(&self) -> u64 {
         self.generation.disk_bytes()
     }
@@ -302,6 +306,18 @@ impl Reader for StateStore {
 
     fn preload(&self, keys: &[&[u8]]) {
         self.generation.records.preload(keys.iter().copied());
+    }
+
+    fn is_cold(&self) -> bool {
+        self.generation.disk.is_cold()
+    }
+
+    fn prefetch(&self, mut keys: Vec<Bytes>) {
+        keys.retain(|key| self.generation.records.get(key, records::NEWEST).is_none());
+        keys.sort_unstable();
+        keys.dedup();
+        let generation = self.generation.clone();
+        read_in_parallel(keys, move |key| drop(generation.get(key, None)));
     }
 
     fn on_progress(&self) -> Result<(), StoreError> {

@@ -8,7 +8,7 @@ mod common;
 
 use std::fs;
 
-use common::{Folder, await_none, member::Member};
+use common::{Folder, Rng, await_none, member::Member};
 use pontoon_kv::{Command, Outcome, Reply};
 use pontoon_storage::{LogOptions, StateOptions};
 
@@ -31,7 +31,10 @@ fn append_bytes(value_bytes: usize) -> u64 {
     // The log preallocates its next file, which always costs the same.
     let spare_bytes = || fs::metadata(folder.join("log/spare")).map_or(0, |spare| spare.len());
     await_none(|| (spare_bytes() != LOG_OPTIONS.file_bytes).then(|| "no file is preallocated".into()));
-    assert_eq!(member.execute(Command::set("key", vec![b'v'; value_bytes])), Outcome::Reply(Reply::Ok));
+    assert_eq!(
+        member.execute(Command::set("key", Rng::new(1).bytes(value_bytes))),
+        Outcome::Reply(Reply::Ok)
+    );
     member.flush();
     let before = bytes_written();
     for append in 1..=APPENDS {

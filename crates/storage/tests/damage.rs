@@ -100,13 +100,15 @@ fn writes(index: u64) -> [Persist; 2] {
 #[test]
 fn damaged_data_is_never_served() {
     let mut table: BTreeMap<&str, BTreeMap<Outcome, usize>> = BTreeMap::new();
-    for (folder, contents) in worked() {
+    let worked = worked();
+    for (folder, contents) in &worked {
         let mut random = Rng::new(7);
         for (path, bytes) in files(folder.path()) {
             let name = path.strip_prefix(folder.path()).expect("below");
+            worked.iter().for_each(|(folder, _)| folder.watchdog.reset());
             for offset in offsets(bytes.len() as u64, &mut random) {
                 let bit = random.below(8);
-                let outcome = flip_and_read(folder.path(), name, offset, bit, &contents);
+                let outcome = flip_and_read(folder.path(), name, offset, bit, contents);
                 *table.entry(kind(name)).or_default().entry(outcome).or_default() += 1;
             }
         }
@@ -128,6 +130,7 @@ fn damaged_data_is_never_served() {
     for kind in ["append file of the log", "rewrite file of the log", "manifest `v<n>`", "table"] {
         assert!(count(&table[kind], Outcome::Refused) > 0, "{kind}: {:?}", table[kind]);
     }
+    assert!(count(&table["table of blobs"], Outcome::Detected) > 0, "{table:?}");
 }
 
 /// Offsets of the bytes to flip.
@@ -153,6 +156,7 @@ fn kind(name: &Path) -> &'static str {
         (_, Some("reserved")) => "log file kept for recycling",
         ("spare", _) => "log file prepared for later",
         (version, None) if version.starts_with('v') => "manifest `v<n>`",
+        (_, None) if name.iter().any(|part| part == "blob-tree") => "table of blobs",
         (_, None) if name.iter().any(|part| part == "tables") => "table",
         _ => panic!("what is {name:?}?"),
     }

@@ -2,7 +2,7 @@
 
 use std::fs;
 
-use pontoon_kv::Index;
+use pontoon_kv::{Entry, Index};
 use pontoon_replica::Persist;
 use pontoon_storage::log::{Log, OpenError, WriteError};
 
@@ -54,6 +54,27 @@ fn a_flipped_bit_in_durable_bytes_is_refused() {
             Ok(_) => panic!("byte {offset} is damaged, and the log opens"),
         }
         assert_eq!(files(crashed.path()), before, "byte {offset}");
+    }
+}
+
+/// No checksum covers this bit.
+#[test]
+fn a_batch_that_names_the_wrong_compression_is_refused() {
+    for (entry_bytes, compression) in [(100, 0), (100_000, 1)] {
+        let folder = Folder::new();
+        let log = open(folder.path());
+        let file = newest_file(folder.path());
+        let start = end_of_data(&file);
+        let entry = Entry { data: vec![7; entry_bytes].into(), ..entry(1, 1, 0) };
+        write(&log, append(vec![entry.clone()]));
+        assert!(end_of_data(&file) < start + 1000);
+        assert_eq!(restore(&log).entries, [entry]);
+        drop(log);
+        let mut bytes = fs::read(&file).expect("readable");
+        assert_eq!(bytes[start + 7], compression);
+        bytes[start + 7] ^= 1;
+        fs::write(&file, bytes).expect("writable");
+        assert!(matches!(Log::open(folder.path(), small()), Err(OpenError::Damaged { .. })));
     }
 }
 

@@ -9,6 +9,7 @@ mod log_forgery;
 mod lost_slots;
 mod new_cluster;
 mod state;
+mod state_blobs;
 mod state_damage;
 mod state_garbage;
 mod state_views;

@@ -12,17 +12,21 @@ use pontoon_storage::{
     new_cluster::{self, Founder},
 };
 
-use crate::common::{Folder, GROUP, Model, contents, files, flip, member::Member, state::open_with};
+use crate::common::{Folder, GROUP, Model, Rng, contents, files, flip, member::Member, state::open_with};
 
 fn start_member(path: &Path) -> Member {
     let options = StateOptions { memtable_bytes: 256 << 10, ..StateOptions::default() };
     Member::start(path, LogOptions::for_trim_bytes(Some(0)), options)
 }
 
+fn value(number: usize) -> Vec<u8> {
+    Rng::new(number as u64).bytes(number % 7 * 1500)
+}
+
 /// Writes keys with short and with long values.
 fn fill(server: &mut Member, keys: usize) {
     for number in 0..keys {
-        server.execute(Command::set(format!("key-{number}"), vec![number as u8; number % 7 * 1500]));
+        server.execute(Command::set(format!("key-{number}"), value(number)));
     }
 }
 
@@ -192,8 +196,7 @@ fn a_recovery_keeps_the_uncommitted_end_and_changes_nothing() {
 
     assert_eq!((founder.owner.node, founder.applied.index), (NodeId(4), Index(last + 1)));
     let (machine, _folder) = start(&new, &founder);
-    for (key, value) in [("uncommitted", b"kept".to_vec()), ("key-499", vec![499_u32 as u8; 499 % 7 * 1500])]
-    {
+    for (key, value) in [("uncommitted", b"kept".to_vec()), ("key-499", value(499))] {
         let reply = machine.read(&Command::get(key)).expect("the state is readable");
         assert_eq!(reply, pontoon_kv::Reply::Bytes(value.into()), "{key}");
     }
@@ -211,5 +214,5 @@ fn a_server_that_has_flushed_nothing_is_recovered_from_its_log() {
     let founder = new_cluster::recover(&survivor, None, &new, GROUP).expect("the survivor is recovered");
     let (machine, _folder) = start(&new, &founder);
     let reply = machine.read(&Command::get("key-2")).expect("the state is readable");
-    assert_eq!(reply, pontoon_kv::Reply::Bytes(vec![2; 3000].into()));
+    assert_eq!(reply, pontoon_kv::Reply::Bytes(value(2).into()));
 }

@@ -357,9 +357,10 @@ fn overwritten_values_and_old_versions_leave_the_disk() {
     assert_eq!(contents(&store), model);
 }
 
-/// Whether a file is a manifest of the tree.
+/// Whether a file is a manifest of the main tree.
 fn is_version(path: &Path) -> bool {
-    path.file_name().is_some_and(|name| name.to_string_lossy().starts_with('v'))
+    path.parent().is_some_and(|folder| folder.ends_with("gen-1"))
+        && path.file_name().is_some_and(|name| name.to_string_lossy().starts_with('v'))
 }
 
 #[test]

@@ -18,13 +18,13 @@ fn try_open(folder: &Folder, group: GroupId) -> Result<StateStore, OpenError> {
     StateStore::open(folder.path(), group, small(), ignore_notices())
 }
 
-/// A closed folder with tables.
+/// A closed folder with tables of records, and of blobs.
 fn filled() -> (Folder, Model) {
     let folder = Folder::new();
     let (mut store, heard) = open_with_notices(folder.path(), small());
     let (mut random, mut model) = (Rng::new(21), Model::new());
     for _ in 0..150 {
-        write(&mut store, &mut model, random_batch(&mut random, 1000));
+        write(&mut store, &mut model, random_batch(&mut random, 2000));
     }
     flush(&store, &heard);
     drop(store);
@@ -34,6 +34,7 @@ fn filled() -> (Folder, Model) {
         drop(open(folder.path()));
         let after = files(folder.path());
         if after == before {
+            assert!(!files(&folder.join("gen-1/blob-tree/tables")).is_empty());
             return (folder, model);
         }
         before = after;

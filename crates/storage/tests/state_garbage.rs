@@ -1,5 +1,7 @@
 //! A state that is too large for a rewrite removes its garbage range by range.
 
+use std::collections::BTreeMap;
+
 use bytes::Bytes;
 use pontoon_kv::{Reader, Store, WriteBatch};
 use pontoon_storage::StateOptions;
@@ -16,6 +18,11 @@ const VALUE_BYTES: u64 = 1000;
 
 fn key(number: u64) -> Bytes {
     Bytes::from(format!("\x01key{number:04}"))
+}
+
+/// Returns a key whose long records are blobs.
+fn blob_key(number: u64) -> Bytes {
+    Bytes::from(format!("\x03key{number:04}"))
 }
 
 fn all_records(rng: &mut Rng) -> WriteBatch {
@@ -60,10 +67,14 @@ fn compactions_of_ranges_change_no_read() {
             (rng.below(KEYS), 1 + rng.below(3), *rng.pick(&[0, 0, 50, 100]));
         let numbers = (0..rng.below(100)).map(|at| (first + at * stride) % KEYS);
         let record = |number| {
+            if step % 3 == 0 {
+                let len = *rng.pick(&[0, 5, 1100, 1100, 4096]);
+                return (blob_key(number % 100), (len > 0).then(|| rng.bytes(len).into()));
+            }
             let is_kept = rng.below(100) >= removed_percent;
             (key(number), is_kept.then(|| rng.bytes(VALUE_BYTES as usize).into()))
         };
-        let batch: WriteBatch = numbers.map(record).collect();
+        let batch: WriteBatch = numbers.map(record).collect::<BTreeMap<_, _>>().into_iter().collect();
         match rng.below(8) {
             0 => {
                 write_durably(&mut store, &mut model, batch);
@@ -88,7 +99,7 @@ fn compactions_of_ranges_change_no_read() {
 
 fn assert_reads(reader: &impl Reader, model: &Model, context: &str) {
     assert!(contents(reader) == *model, "{context}: a scan");
-    for key in (0..KEYS).step_by(7).map(key) {
+    for key in (0..KEYS).step_by(7).map(key).chain((0..100).map(blob_key)) {
         assert!(reader.get(&key).expect("readable").as_ref() == model.get(&key), "{context}: {key:?}");
     }
 }

@@ -17,6 +17,10 @@ use std::{
     time::{Duration, Instant},
 };
 
+use rand_xoshiro::{
+    Xoshiro256StarStar,
+    rand_core::{Rng, SeedableRng},
+};
 use rcgen::{CertifiedKey, generate_simple_self_signed};
 use socket2::{Domain, Socket, Type};
 
@@ -103,7 +107,13 @@ pub fn generation(data: &Path) -> PathBuf {
 
 /// Returns the files to which a server's memtables were flushed.
 pub fn tables(data: &Path) -> Vec<PathBuf> {
-    files(&generation(data).join("tables"), "")
+    ["tables", "blob-tree/tables"].map(|folder| files(&generation(data).join(folder), "")).concat()
+}
+
+/// Returns a text that LZ4 can't make shorter.
+pub fn noise(bytes: usize) -> String {
+    let mut random = Xoshiro256StarStar::seed_from_u64(0);
+    (0..bytes).map(|_| char::from(b'0' + (random.next_u32() % 64) as u8)).collect()
 }
 
 /// Binds the port, but doesn't listen. A process that another test starts now holds a copy of the

@@ -29,6 +29,14 @@ pub const CHUNK_BYTES: usize = 4096;
 /// remaining bytes, a head record's store key has up to 256 bytes.
 pub const USER_KEY_PREFIX_BYTES: usize = 256 - HEAD_PREFIX_BYTES - TAIL_DIGEST_BYTES;
 
+/// Maximum length of a page of a collection's tree.
+pub(crate) const TREE_PAGE_BYTES_MAX: usize = 1025;
+/// First byte of a page with a part of a long element. The pages of trees begin with lower bytes.
+pub(crate) const LONG_PAGE: u8 = 0x80;
+/// A shorter record costs compactions too little to be worth a second lookup.
+const BLOB_BYTES_MIN: usize = 256;
+const CHUNK_KEY_BYTES: usize = 13;
+
 pub(crate) const SESSION: u8 = 0x01;
 pub(crate) const HEAD: u8 = 0x02;
 pub(crate) const CHUNK: u8 = 0x03;
@@ -92,6 +100,14 @@ impl Applied {
         let Some(record) = reader.get(APPLIED_KEY)? else { return Ok(None) };
         Applied::decode(record).map(Some).map_err(|error| damaged("the applied record", error))
     }
+}
+
+/// Whether a record is a *blob*: a part of a long string, or of a collection's long element. Blobs
+/// rarely change, and no command scans them. So a store may keep them apart from the other records.
+pub fn is_blob(key: &[u8], record: &[u8]) -> bool {
+    key.first() == Some(&CHUNK)
+        && key.len() <= CHUNK_KEY_BYTES
+        && (record.len() > TREE_PAGE_BYTES_MAX || record.len() >= BLOB_BYTES_MIN && record[0] == LONG_PAGE)
 }
 
 pub(crate) fn system_key(kind: u8, name: &[u8]) -> Bytes {
@@ -192,8 +208,8 @@ pub(crate) fn key_tail(user_key: &[u8]) -> &[u8] {
     split(user_key).1
 }
 
-pub(crate) fn chunk_key(value: ValueId, number: u32) -> [u8; 13] {
-    let mut key = [CHUNK; 13];
+pub(crate) fn chunk_key(value: ValueId, number: u32) -> [u8; CHUNK_KEY_BYTES] {
+    let mut key = [CHUNK; CHUNK_KEY_BYTES];
     key[1..9].copy_from_slice(&value.0.to_be_bytes());
     key[9..].copy_from_slice(&number.to_be_bytes());
     key

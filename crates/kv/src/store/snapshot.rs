@@ -1,8 +1,10 @@
-//! A snapshot: the sorted contents of the store, in checksummed blocks. `docs/formats.md`, section
-//! "Snapshot", describes the bytes.
+//! A snapshot: the sorted contents of the store, in compressed and checksummed blocks.
+//! `docs/formats.md`, section "Snapshot", describes the bytes.
 //!
 //! The header contains the applied record, which is also the first pair. So the reader notices if a
 //! header belongs to another state.
+
+use std::ops::RangeInclusive;
 
 use bytes::{BufMut, Bytes};
 use xxhash_rust::xxh3::xxh3_64;
@@ -21,6 +23,11 @@ const MAGIC: [u8; 8] = *b"PONTOONS";
 const HEADER: u8 = 1;
 const PAIRS: u8 = 2;
 pub(crate) const END: u8 = 3;
+const COMPRESSED_PAIRS: u8 = 4;
+/// Sizes of the pairs that a compressed block may have. The maximum bounds a reader's memory.
+const COMPRESSED_BYTES: RangeInclusive<usize> = 4 << 10..=2 << 20;
+/// LZ4 makes no bytes shorter by more than this factor.
+const COMPRESSION_RATIO_MAX: usize = 255;
 /// Length of a block's frame: its kind, its number, and the length of its payload.
 pub const FRAME_BYTES: usize = 1 + 4 + 4;
 const CHECKSUM_BYTES: usize = 8;
@@ -131,7 +138,7 @@ impl<R: Reader> SnapshotWriter<R> {
             Stage::Pairs => {
                 let mut block = self.begin(PAIRS);
                 self.fill(&mut block)?;
-                if block.len() > FRAME_BYTES { block } else { self.end() }
+                if block.len() > FRAME_BYTES { compress(block) } else { self.end() }
             }
             Stage::End => self.end(),
             Stage::Done => return Ok(None),
@@ -200,9 +207,11 @@ impl SnapshotReader {
         let (kind, payload) = self.open(block)?;
         let part = match (kind, self.stage) {
             (HEADER, Stage::Header) => self.on_header(payload)?,
-            (PAIRS, Stage::Pairs) => self.on_pairs(payload)?,
+            (PAIRS | COMPRESSED_PAIRS, Stage::Pairs) => self.on_pairs(kind, payload)?,
             (END, Stage::Pairs) => self.on_end(payload)?,
-            (HEADER | PAIRS | END, _) => return Err(self.disorder("a block of this kind has no place here")),
+            (HEADER | PAIRS | COMPRESSED_PAIRS | END, _) => {
+                return Err(self.disorder("a block of this kind has no place here"));
+            }
             _ => return Err(self.damaged("its kind is unknown")),
         };
         self.number += 1;
@@ -256,8 +265,8 @@ impl SnapshotReader {
         Ok(Part::Header(header))
     }
 
-    fn on_pairs(&mut self, payload: Bytes) -> Result<Part, SnapshotError> {
-        let pairs = pairs(payload).map_err(|error| self.unreadable(error))?;
+    fn on_pairs(&mut self, kind: u8, payload: Bytes) -> Result<Part, SnapshotError> {
+        let pairs = pairs(kind, payload).map_err(|error| self.unreadable(error))?;
         for (key, value) in &pairs {
             if self.hash.pairs == 0 {
                 self.check_label(key, value)?;
@@ -343,16 +352,38 @@ pub fn block_len(frame: &[u8; FRAME_BYTES]) -> usize {
 ///
 /// The pairs are malformed, so the block has changed since that check.
 pub fn pairs_of(block: &Bytes) -> Result<Vec<(Bytes, Bytes)>, DecodeError> {
-    pairs(block.slice(FRAME_BYTES..block.len() - CHECKSUM_BYTES))
+    pairs(block[0], block.slice(FRAME_BYTES..block.len() - CHECKSUM_BYTES))
 }
 
-fn pairs(payload: Bytes) -> Result<Vec<(Bytes, Bytes)>, DecodeError> {
-    let mut from = Decoder::new(payload);
+fn pairs(kind: u8, payload: Bytes) -> Result<Vec<(Bytes, Bytes)>, DecodeError> {
+    let mut from = Decoder::new(if kind == COMPRESSED_PAIRS { decompress(&payload)? } else { payload });
     let mut pairs = Vec::new();
     while from.remaining() > 0 {
         pairs.push((from.bytes()?, from.bytes()?));
     }
     Ok(pairs)
+}
+
+/// Compresses an unsealed block of pairs, if that makes it shorter.
+fn compress(block: Vec<u8>) -> Vec<u8> {
+    let (frame, pairs) = block.split_at(FRAME_BYTES);
+    if !COMPRESSED_BYTES.contains(&pairs.len()) {
+        return block;
+    }
+    let payload = lz4::block::compress(pairs, None, true).expect("the pairs aren't too long for LZ4");
+    if payload.len() < pairs.len() { [&[COMPRESSED_PAIRS], &frame[1..], &payload].concat() } else { block }
+}
+
+fn decompress(payload: &[u8]) -> Result<Bytes, DecodeError> {
+    const MALFORMED: DecodeError = DecodeError::Invalid("its compressed pairs are malformed");
+    let len = u32::from_le_bytes(*payload.first_chunk().ok_or(MALFORMED)?) as usize;
+    if !COMPRESSED_BYTES.contains(&len) || len > payload.len() * COMPRESSION_RATIO_MAX {
+        return Err(MALFORMED);
+    }
+    match lz4::block::decompress(payload, None) {
+        Ok(pairs) if pairs.len() == len => Ok(pairs.into()),
+        _ => Err(MALFORMED),
+    }
 }
 
 /// Completes a block: fills in its length and appends its checksum.

@@ -36,7 +36,7 @@ impl LogOptions {
             // A parallel recovery has its own rules for merging partial states. A trimmed log is so
             // short that one thread is enough.
             recovery_threads: 1,
-            batch_compression_threshold: ReadableSize(0),
+            batch_compression_threshold: ReadableSize(COMPRESSED_BYTES_MIN),
             target_file_size: ReadableSize(self.file_bytes),
             purge_threshold: ReadableSize(self.purge_bytes.max(self.file_bytes)),
             enable_log_recycle: true,
@@ -48,6 +48,9 @@ impl LogOptions {
     }
 }
 
+/// Size from which the entries of a batch are compressed. The disk writes whole pages, so a shorter
+/// batch would gain little.
+pub(super) const COMPRESSED_BYTES_MIN: u64 = 8 << 10;
 /// Minimum size of a file. With smaller files, the log would spend noticeable time on creating
 /// them.
 const FILE_BYTES_MIN: u64 = 1 << 20;

@@ -28,6 +28,7 @@ use std::{
 };
 
 use super::{
+    options::COMPRESSED_BYTES_MIN,
     record::{FilePosition, MARK_GROUP, MARK_KEY, Mark},
     secret::LogSecret,
 };
@@ -300,6 +301,8 @@ fn valid_part(bytes: &[u8], number: u64, secret: Option<LogSecret>) -> ValidPart
 }
 
 pub(super) const BATCH_HEADER_BYTES: usize = 16;
+/// Offset of the byte in a batch's header that is 1 for LZ4, and otherwise 0.
+const COMPRESSION_AT: usize = 7;
 const CHECKSUM_BYTES: usize = 4;
 
 /// The parts of a batch. Entries and items end with their checksums.
@@ -314,7 +317,7 @@ pub(super) fn parts_at(bytes: &[u8]) -> Option<Batch<'_>> {
     if bytes.len() < BATCH_HEADER_BYTES {
         return None;
     }
-    let (length, compression) = (usize::try_from(u64_be(bytes) >> 8).ok()?, bytes[7]);
+    let (length, compression) = (usize::try_from(u64_be(bytes) >> 8).ok()?, bytes[COMPRESSION_AT]);
     let footer = usize::try_from(u64_be(&bytes[8..])).ok()?;
     let fits = BATCH_HEADER_BYTES <= footer && footer < length && length <= bytes.len() && compression <= 1;
     fits.then(|| Batch { length, entries: &bytes[BATCH_HEADER_BYTES..footer], items: &bytes[footer..length] })
@@ -332,7 +335,20 @@ fn batch_at(bytes: &[u8], number: u64) -> Result<usize, &'static str> {
     if !batch.entries.is_empty() && !checksum_holds(batch.entries, 0) {
         return Err("a batch's entries do not match their checksum");
     }
+    if bytes[COMPRESSION_AT] != u8::from(are_compressed(batch.entries)) {
+        return Err("a batch's header names the wrong compression");
+    }
     Ok(batch.length)
+}
+
+/// Whether a batch's entries are compressed. Its header says so, too, but has no checksum.
+///
+/// Compressed entries begin with their original length. Others are short, and their fourth byte is
+/// never 0. So they seem to begin with a higher length than LZ4 could have packed into them.
+fn are_compressed(entries: &[u8]) -> bool {
+    const RATIO_MAX: usize = 255;
+    const _: () = assert!((COMPRESSED_BYTES_MIN as usize + CHECKSUM_BYTES) * RATIO_MAX < 1 << 24);
+    entries.first_chunk().is_some_and(|len| u32::from_le_bytes(*len) as usize <= entries.len() * RATIO_MAX)
 }
 
 /// Whether the last four bytes are the CRC of the bytes before them, XORed with `signature`.

@@ -8,7 +8,7 @@ use std::{
 use lsm_tree::SequenceNumberCounter;
 use pontoon_kv::{GroupId, Index};
 
-use super::{OpenError, Resources, current::Current, generation};
+use super::{OpenError, Resources, current::Current, trees};
 use crate::disk;
 
 /// Start of the name of a generation's folder.
@@ -57,8 +57,8 @@ pub(super) fn create_first_generation(
     }
     let current = Current { generation: 1, base: Index(0) };
     let path = generation_path(folder, current.generation);
-    let tree = generation::open_tree(&path, &SequenceNumberCounter::default(), resources);
-    drop(tree.map_err(OpenError::tree(&path))?);
+    let opened = trees::open(&path, &SequenceNumberCounter::default(), resources);
+    drop(opened.map_err(OpenError::tree(&path))?);
     disk::sync_folder(folder).map_err(OpenError::io(folder))?;
     current.write(folder, group).map_err(OpenError::io(folder))?;
     Ok(current)

@@ -13,6 +13,7 @@
 //! - A view holds the unflushed records, and reads the tree at its sequence number. So it doesn't
 //!   matter whether these records are replaced or flushed in the meantime.
 
+mod blob_garbage;
 mod estimates;
 mod garbage;
 mod levels;
@@ -22,28 +23,29 @@ mod reads;
 mod stall;
 
 use std::{
-    fs, io,
-    panic::{AssertUnwindSafe, catch_unwind},
-    path::{Path, PathBuf},
+    fs,
+    path::PathBuf,
     sync::{
         Arc,
         atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering},
     },
+    time::Instant,
 };
 
-use lsm_tree::{
-    AbstractTree, AnyTree, Config, DescriptorTable, SeqNo, SequenceNumberCounter, config::PartitioningPolicy,
-};
+use lsm_tree::{AbstractTree, AnyTree, SeqNo, SequenceNumberCounter};
 use parking_lot::{Condvar, Mutex};
 use pontoon_kv::{GroupId, Index, StoreError, WriteBatch};
 
 pub(super) use self::reads::ReadPoint;
 use super::{
-    Notice, Notify, OpenError, Resources, current,
+    Notice, Notify, OpenError, Resources,
+    blobs::Blobs,
+    current,
     keys::{self, POSITION_KEY, is_key},
     memtable::Memtables,
     records::Records,
     signals::{Pending, Signals},
+    trees::{self, BLOB_FOLDER},
 };
 use crate::DiskWatch;
 
@@ -64,6 +66,10 @@ fn read_seqno(index: Index) -> SeqNo {
 
 pub(super) struct Generation {
     tree: AnyTree,
+    blobs: Blobs,
+    /// The tree has the pointers to all blob groups below this number. A flush may be writing
+    /// the others.
+    flushed_groups_end: AtomicU64,
     pub(super) records: Records,
     /// Shared with the tree, which takes a number for each flush and compaction.
     seqno: SequenceNumberCounter,
@@ -81,9 +87,18 @@ pub(super) struct Generation {
     /// lock while it syncs files.
     level0_runs: AtomicUsize,
     tree_records: AtomicU64,
-    disk_bytes: AtomicU64,
-    /// Only the compaction thread uses this.
+    tree_bytes: AtomicU64,
+    uncompressed_bytes: AtomicU64,
+    blob_bytes: AtomicU64,
+    /// Held while the cached sizes are updated, so that older sizes never replace newer ones.
+    measuring: Mutex<()>,
     last_estimates: Mutex<estimates::Estimates>,
+    /// Earliest time for the next rewrite of the tree, while the disk has space.
+    next_rewrite: Mutex<Instant>,
+    last_flush: Mutex<Instant>,
+    slowdown: Mutex<stall::Slowdown>,
+    /// Held while tables of the tree are replaced. Locked before `flushing`.
+    compacting: Mutex<()>,
     /// Held while tables are added to the first level. Locked before `memtables`.
     flushing: Mutex<()>,
     failure: Mutex<Option<StoreError>>,
@@ -102,9 +117,10 @@ impl Generation {
         notify: Notify,
     ) -> Result<Generation, OpenError> {
         current::check_manifest(&path)?;
+        current::check_manifest(&path.join(BLOB_FOLDER))?;
         let damaged = |reason: String| OpenError::Damaged { path: path.clone(), reason };
         let seqno = SequenceNumberCounter::default();
-        let tree = open_tree(&path, &seqno, resources).map_err(OpenError::tree(&path))?;
+        let (tree, blobs) = trees::open(&path, &seqno, resources).map_err(OpenError::tree(&path))?;
         let highest = tree.get_highest_persisted_seqno();
         let position = match highest {
             None => None,
@@ -121,11 +137,16 @@ impl Generation {
             return Err(damaged(format!("its position record names entry {applied}, but it has later ones")));
         }
         seqno.set(seqno_of(applied) + 1);
-        Ok(Generation {
-            level0_runs: tree.l0_run_count().into(),
-            tree_records: maintenance::record_count(&tree).into(),
-            disk_bytes: tree.disk_space().into(),
+        let generation = Generation {
+            level0_runs: 0.into(),
+            tree_records: 0.into(),
+            tree_bytes: 0.into(),
+            uncompressed_bytes: 0.into(),
+            blob_bytes: 0.into(),
+            measuring: Mutex::default(),
+            flushed_groups_end: blobs.tree.next_table_id().into(),
             tree,
+            blobs,
             records: Records::new(resources.records_bytes, applied),
             seqno,
             path,
@@ -138,12 +159,18 @@ impl Generation {
             durable: applied.0.into(),
             memtables: Mutex::new(Memtables::new(applied)),
             last_estimates: Mutex::default(),
+            next_rewrite: Mutex::new(Instant::now()),
+            last_flush: Mutex::new(Instant::now()),
+            slowdown: Mutex::default(),
+            compacting: Mutex::default(),
             flushing: Mutex::default(),
             failure: Mutex::default(),
             signals: Signals::new(Pending { compact: true, ..Pending::default() }),
             unstalled: Condvar::new(),
             obsolete: AtomicBool::new(false),
-        })
+        };
+        generation.update_tree_size();
+        Ok(generation)
     }
 
     pub(super) fn applied(&self) -> Index {
@@ -155,7 +182,12 @@ impl Generation {
     }
 
     pub(super) fn disk_bytes(&self) -> u64 {
-        self.disk_bytes.load(Ordering::Relaxed)
+        self.tree_bytes() + self.blob_bytes.load(Ordering::Relaxed)
+    }
+
+    /// Size of the main tree's files.
+    fn tree_bytes(&self) -> u64 {
+        self.tree_bytes.load(Ordering::Relaxed)
     }
 
     /// Writes a batch. `None` removes a key. Only one thread may write.
@@ -171,12 +203,14 @@ impl Generation {
             assert!(is_key(key), "a key has 1 to 65535 bytes and does not begin with {POSITION_KEY:?}");
         });
         let mut memtables = self.memtables.lock();
+        let bytes_before = memtables.bytes();
         let sealed = memtables.write(&self.records, index, batch, self.memtable_bytes)
             || (self.is_much_removed(memtables.removed()) || self.slows_scans(memtables.tombstones()))
                 && memtables.seal(&self.records);
         self.applied.store(index.0, Ordering::Release);
         // The sequence numbers that the tree takes next must come after this batch.
         self.seqno.set(seqno_of(index) + 1);
+        self.slow_down(bytes_before, memtables.bytes());
         drop(memtables);
         if sealed {
             self.signals.send(|pending| pending.flush = true);
@@ -221,32 +255,6 @@ impl Drop for Generation {
             // The next start tries again to remove the folder.
             tracing::warn!(folder = %self.path.display(), %error, "a replaced state could not be removed");
         }
-    }
-}
-
-/// Opens the tree in a folder, or creates it. Treats a panic within the tree as damage.
-pub(super) fn open_tree(
-    path: &Path,
-    seqno: &SequenceNumberCounter,
-    resources: &Resources,
-) -> io::Result<AnyTree> {
-    // Each generation has its own table of open files. In a shared table, the files of a removed
-    // generation could stay open and keep their disk space.
-    let files = DescriptorTable::new(resources.open_files_max);
-    // The filter and the index of a table have hundreds of KiB, and the cache holds only a few of
-    // them. With partitions, a read loads 4 KiB of each. The filters of the first level stay in
-    // memory. Its indexes don't, because they can have a sixteenth of the size of its tables.
-    let config = Config::new(path, seqno.clone(), SequenceNumberCounter::default())
-        .filter_block_partitioning_policy(PartitioningPolicy::new([false, true]))
-        .index_block_partitioning_policy(PartitioningPolicy::all(true))
-        .use_cache(resources.cache.clone())
-        .use_descriptor_table(Some(Arc::new(files)));
-    match catch_unwind(AssertUnwindSafe(|| config.open())) {
-        Ok(opened) => opened.map_err(|error| match error {
-            lsm_tree::Error::Io(error) => error,
-            error => io::Error::other(error.to_string()),
-        }),
-        Err(_panic) => Err(io::Error::other("the tree cannot be opened")),
     }
 }
 

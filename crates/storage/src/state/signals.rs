@@ -11,6 +11,8 @@ pub(super) struct Pending {
     /// Whether to announce the last durable batch, even if there's nothing to flush.
     pub(super) announce: bool,
     pub(super) compact: bool,
+    /// Whether to look for garbage, because the tree has changed.
+    pub(super) look: bool,
     /// Whether to reclaim the space of removed records, because the disk is full.
     pub(super) reclaim: bool,
     pub(super) stop: bool,

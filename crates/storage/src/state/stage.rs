@@ -9,10 +9,10 @@ use std::{
 };
 
 use bytes::Bytes;
-use lsm_tree::{AnyTree, SequenceNumberCounter};
+use lsm_tree::{AnyTree, SeqNo, SequenceNumberCounter};
 use pontoon_kv::{GroupId, Index};
 
-use super::{Resources, folder, generation, keys};
+use super::{Resources, blobs::Blobs, folder, generation, keys, trees};
 use crate::disk;
 
 /// The snapshot can't be stored. Its files are removed, and the state hasn't changed.
@@ -157,14 +157,14 @@ struct Writer {
 impl Writer {
     fn run(self, blocks: &Receiver<Message>) -> Result<(), StageError> {
         let seqno = SequenceNumberCounter::default();
-        let tree = generation::open_tree(&self.path, &seqno, &self.resources)
+        let (tree, blobs) = trees::open(&self.path, &seqno, &self.resources)
             .map_err(|error| StageError(error.to_string()))?;
-        self.ingest(&tree, &seqno, blocks).map_err(|error| match error {
+        self.ingest(&tree, &blobs, &seqno, blocks).map_err(|error| match error {
             Failure::Order => StageError("its keys are not in order".to_owned()),
             Failure::Tree(error) => StageError(error.to_string()),
             Failure::Aborted => StageError("it was aborted".to_owned()),
         })?;
-        drop(tree);
+        drop((tree, blobs));
         // The tree has synced its files and folders. This makes the name of the generation's folder
         // durable.
         disk::sync_folder(&self.folder).map_err(|error| StageError(error.to_string()))
@@ -173,10 +173,12 @@ impl Writer {
     fn ingest(
         &self,
         tree: &AnyTree,
+        blobs: &Blobs,
         seqno: &SequenceNumberCounter,
         blocks: &Receiver<Message>,
     ) -> Result<(), Failure> {
         let mut ingestion = tree.ingestion()?;
+        let mut separator = blobs.separator();
         let mut last = Bytes::new();
         loop {
             match blocks.recv() {
@@ -185,7 +187,7 @@ impl Writer {
                         if key <= last || !keys::is_key(&key) {
                             return Err(Failure::Order);
                         }
-                        ingestion.write(&*key, &*value)?;
+                        ingestion.write(&*key, separator.push(&key, &value)?)?;
                         last = key;
                     }
                 }
@@ -193,6 +195,7 @@ impl Writer {
                 Err(_sender_is_gone) => return Err(Failure::Aborted),
             }
         }
+        separator.finish(SeqNo::MAX)?;
         ingestion.write(keys::POSITION_KEY, keys::encode_position(self.group, self.index))?;
         generation::set_ingestion_seqno(seqno, self.index);
         ingestion.finish()?;

@@ -4,7 +4,10 @@ use std::{fs, io, os::unix::fs::symlink, path::Path, sync::Arc};
 
 use pontoon_kv::GroupId;
 
-use super::{OpenError, Resources, StateOptions, View, current::Current, folder, generation::Generation};
+use super::{
+    OpenError, Resources, StateOptions, View, current::Current, folder, generation::Generation,
+    trees::BLOB_FOLDER,
+};
 
 /// Opens a view of the state in `folder`. Returns `None` if the server has never had a state.
 ///
@@ -21,7 +24,7 @@ pub(crate) fn view_stopped(folder: &Path, group: GroupId, scratch: &Path) -> Res
     Ok(Some(View::new(Arc::new(generation))))
 }
 
-/// Copies the files of a folder, and creates links to the files in its subfolders.
+/// Copies the manifests of both trees, and creates links to their tables.
 fn link(from: &Path, to: &Path) -> io::Result<()> {
     fs::create_dir(to)?;
     for entry in fs::read_dir(from)? {
@@ -29,6 +32,10 @@ fn link(from: &Path, to: &Path) -> io::Result<()> {
         let target = to.join(entry.file_name());
         if !entry.file_type()?.is_dir() {
             fs::copy(entry.path(), target)?;
+            continue;
+        }
+        if entry.file_name() == BLOB_FOLDER {
+            link(&entry.path(), &target)?;
             continue;
         }
         fs::create_dir(&target)?;

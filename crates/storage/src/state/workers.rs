@@ -1,4 +1,4 @@
-//! The two threads of a generation: one flushes memtables, the other compacts the tree.
+//! The threads of a generation: they flush memtables, compact the tree, and remove garbage.
 
 use std::{
     panic::{AssertUnwindSafe, catch_unwind},
@@ -6,6 +6,8 @@ use std::{
     thread::{self, JoinHandle},
     time::{Duration, Instant},
 };
+
+use pontoon_kv::Index;
 
 use super::generation::Generation;
 use crate::panic_message;
@@ -15,7 +17,7 @@ const OLD_VERSIONS_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Interval for looking for garbage while the tree doesn't change.
 const GARBAGE_INTERVAL: Duration = Duration::from_secs(10);
-/// After a look for garbage without success, the next one waits this many times as long as it took.
+/// After a look for garbage, the next one waits this many times as long as it took.
 const GARBAGE_PAUSE_FACTOR: u32 = 30;
 /// Maximum pause, unless the look took even longer. On a busy machine, a look takes long although
 /// it costs little.
@@ -31,9 +33,11 @@ pub(super) struct Workers {
 impl Workers {
     pub(super) fn start(generation: &Arc<Generation>) -> std::io::Result<Workers> {
         let mut workers = Workers { generation: Arc::downgrade(generation), threads: Vec::new() };
-        for (name, work) in
-            [("state-flush", flush as fn(&Generation) -> lsm_tree::Result<()>), ("state-compact", compact)]
-        {
+        for (name, work) in [
+            ("state-flush", flush as fn(&Generation) -> lsm_tree::Result<()>),
+            ("state-compact", compact),
+            ("state-garbage", remove_garbage),
+        ] {
             let generation = generation.clone();
             let run = move || match catch_unwind(AssertUnwindSafe(|| work(&generation))) {
                 Ok(Ok(())) => {}
@@ -84,36 +88,62 @@ fn flush(generation: &Generation) -> lsm_tree::Result<()> {
     }
 }
 
-/// Task of the compaction thread.
-enum Task {
-    Stop,
-    ReclaimSpace,
-    Compact,
-}
-
 fn compact(generation: &Generation) -> lsm_tree::Result<()> {
-    let mut next_look = Instant::now() + GARBAGE_INTERVAL;
     loop {
         let timeout = if generation.has_old_versions() { OLD_VERSIONS_INTERVAL } else { GARBAGE_INTERVAL };
-        let task = generation.signals.wait(Some(timeout), |pending| match () {
-            () if pending.stop => Some(Task::Stop),
-            () if std::mem::take(&mut pending.compact) => Some(Task::Compact),
-            () => std::mem::take(&mut pending.reclaim).then_some(Task::ReclaimSpace),
+        generation.signals.wait(Some(timeout), |pending| {
+            (pending.stop || std::mem::take(&mut pending.compact)).then_some(())
         });
-        match task {
-            Some(Task::Stop) => return Ok(()),
-            Some(Task::ReclaimSpace) => _ = generation.reclaim_space(true)?,
-            // One compaction at a time, so that a steady writer can't prevent looks for garbage.
-            Some(Task::Compact) if generation.compact()? => {
-                generation.signals.send(|pending| pending.compact = true)
+        if generation.signals.is_stopping() {
+            return Ok(());
+        }
+        generation.drop_old_versions()?;
+        let has_compacted = generation.compact()?;
+        if !has_compacted {
+            generation.remove_tombstones()?;
+        }
+        generation.signals.send(|pending| {
+            pending.compact |= has_compacted;
+            pending.look = true;
+        });
+    }
+}
+
+/// Looks for garbage after each turn of the compaction thread, and when the disk is full.
+fn remove_garbage(generation: &Generation) -> lsm_tree::Result<()> {
+    let mut next_tree_look = Instant::now() + GARBAGE_INTERVAL;
+    let mut next_blob_look = Instant::now();
+    // The flush after which all garbage among the blobs was removed. Only a flush makes more.
+    let mut cleaned: Option<Index> = None;
+    loop {
+        let is_disk_full = generation.signals.wait(None, |pending| {
+            let has_work = pending.stop || pending.reclaim || std::mem::take(&mut pending.look);
+            has_work.then(|| std::mem::take(&mut pending.reclaim))
+        }) == Some(true);
+        if generation.signals.is_stopping() {
+            return Ok(());
+        }
+        generation.flush_for_blobs(is_disk_full);
+        let (started, durable) = (Instant::now(), generation.durable());
+        if is_disk_full || started >= next_blob_look && cleaned != Some(durable) {
+            let found = generation.find_blob_garbage(is_disk_full)?;
+            next_blob_look = next_look(started);
+            cleaned = Some(durable);
+            for neighbors in found {
+                if !generation.remove_blob_garbage(neighbors)? {
+                    cleaned = None;
+                }
             }
-            Some(Task::Compact) => generation.remove_tombstones()?,
-            None => generation.drop_old_versions()?,
         }
         let started = Instant::now();
-        if started >= next_look && !generation.reclaim_space(false)? {
-            let took = started.elapsed();
-            next_look = Instant::now() + (GARBAGE_PAUSE_FACTOR * took).min(GARBAGE_PAUSE_MAX.max(took));
+        if (is_disk_full || started >= next_tree_look) && !generation.reclaim_space(is_disk_full)? {
+            next_tree_look = next_look(started);
         }
     }
+}
+
+/// Returns the time of the next look for garbage, after one that has just ended.
+fn next_look(started: Instant) -> Instant {
+    let took = started.elapsed();
+    Instant::now() + (GARBAGE_PAUSE_FACTOR * took).min(GARBAGE_PAUSE_MAX.max(took))
 }

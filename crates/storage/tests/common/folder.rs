@@ -8,7 +8,7 @@ use tempfile::TempDir;
 /// A temporary folder. The test that holds it has a time limit.
 pub struct Folder {
     folder: TempDir,
-    _watchdog: Watchdog,
+    pub watchdog: Watchdog,
 }
 
 impl Folder {
@@ -28,7 +28,7 @@ impl Folder {
 
 impl From<TempDir> for Folder {
     fn from(folder: TempDir) -> Folder {
-        Folder { folder, _watchdog: Watchdog::start() }
+        Folder { folder, watchdog: Watchdog::start() }
     }
 }
 

@@ -10,12 +10,12 @@ use pontoon_kv::{ClusterTime, Entry, GroupId, Index, NodeId, Term};
 use pontoon_replica::{HardState, Persist};
 use pontoon_storage::log::{Log, LogOptions, RestoredLog};
 
-use super::GROUP;
+use super::{GROUP, Rng};
 
 pub const OTHER: GroupId = GroupId(2);
 
 pub fn entry(index: u64, term: u64, bytes: usize) -> Entry {
-    let data = (0..bytes).map(|at| (index as usize * 31 + term as usize * 7 + at) as u8).collect::<Vec<u8>>();
+    let data = Rng::new(index * 31 + term * 7).bytes(bytes);
     Entry { index: Index(index), term: Term(term), clock: ClusterTime(index * 10), data: Bytes::from(data) }
 }
 

@@ -80,12 +80,15 @@ pub fn continue_state(log: &RestoredLog, applied: Index) -> Option<Persist> {
 /// Entries from this index on are large.
 pub const LARGE_FROM: u64 = 1 << 40;
 
-/// The entry at an index. One in four contains forged batches.
+/// The entry at an index. One in four of the short ones contains forged batches.
 pub fn entry_at(index: u64) -> Entry {
     let mut random = Rng::new(index);
     let length = if index < LARGE_FROM { random.below(3000) } else { 45_000 + random.below(5000) };
     match index % 4 {
-        0 => entry(index, forged_value(length as usize, (index / 4 % 40) as u32 + 1).into()),
+        // Compression would shrink a large one to almost nothing.
+        0 if index < LARGE_FROM => {
+            entry(index, forged_value(length as usize, (index / 4 % 40) as u32 + 1).into())
+        }
         _ => entry(index, random_value(&mut random, length)),
     }
 }
@@ -107,9 +110,11 @@ pub fn term_at(index: u64) -> Term {
     Term(1 + index / 1000)
 }
 
-/// The changes that an entry makes to the state.
+/// The changes that an entry makes to the state. Long records of every other key are blobs.
 pub fn batch_of(entry: &Entry) -> WriteBatch {
-    let key = |number: u64| Bytes::from(format!("\x01key-{}", number % 97));
+    let key = |number: u64| {
+        Bytes::from(format!("{}key-{}", ["\x01", "\x03"][number as usize % 97 % 2], number % 97))
+    };
     let index = entry.index.0;
     WriteBatch::from([(key(index * 7), Some(entry.data.clone())), (key(index * 11 + 1), None)])
 }

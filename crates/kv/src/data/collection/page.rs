@@ -12,11 +12,14 @@ use bytes::{BufMut, Bytes};
 pub(super) use self::search::At;
 use self::search::{compare, count};
 use super::member::LONG_BYTES;
-use crate::{ClusterTime, Failure, StoreError, store::layout::damaged};
+use crate::{
+    ClusterTime, Failure, StoreError,
+    store::layout::{TREE_PAGE_BYTES_MAX, damaged},
+};
 
 /// Maximum size of a page's items: a larger page is split. A page below a quarter of this size is
 /// merged with its right neighbor, if both together have at most three quarters of it.
-pub(super) const PAGE_BYTES: usize = 1024;
+pub(super) const PAGE_BYTES: usize = TREE_PAGE_BYTES_MAX - HEIGHT_BYTES;
 /// Maximum length of a key that has a value. Only keys of this length, and the empty keys of a
 /// list, may repeat.
 pub(super) const KEY_BYTES_MAX: usize = 248;

@@ -11,14 +11,13 @@ use super::{
 use crate::{
     ClusterTime, Failure, StoreError,
     codec::{DecodeError, Decoder, put_varint, varint_len},
-    store::layout::{ValueId, damaged},
+    store::layout::{LONG_PAGE, ValueId, damaged},
 };
 
 /// Number of a long value's bytes in each of its pages, except for the last one.
 pub(super) const LONG_PAGE_BYTES: usize = 4090;
 
-/// First byte of a page with a part of a long value. The pages of trees begin with lower bytes.
-const LONG: u8 = 0x80;
+/// First byte of a free page.
 const FREE: u8 = 0x81;
 
 /// Maximum number of pages that a single `ZSCAN` may read to return a whole sorted set. A larger
@@ -165,7 +164,7 @@ impl Pages {
         let mut next = 0_u32;
         // Each page names the next one, so the last one is written first.
         for part in value.chunks(LONG_PAGE_BYTES).rev() {
-            next = self.store(records, [&[LONG][..], &next.to_le_bytes(), part].concat())?;
+            next = self.store(records, [&[LONG_PAGE][..], &next.to_le_bytes(), part].concat())?;
         }
         Ok(Value::Long { len: u32::try_from(value.len()).expect("no limit allows 4 GiB"), page: next })
     }
@@ -242,7 +241,7 @@ fn read_start<E: From<StoreError>>(
     while (next > 0 || bytes.len() < len) && !is_enough(&bytes) {
         let expected = (len - bytes.len()).min(LONG_PAGE_BYTES);
         match &read_page(next)?[..] {
-            &[LONG, a, b, c, d, ref part @ ..] if part.len() == expected && expected > 0 => {
+            &[LONG_PAGE, a, b, c, d, ref part @ ..] if part.len() == expected && expected > 0 => {
                 next = u32::from_le_bytes([a, b, c, d]);
                 bytes.extend_from_slice(part);
             }

@@ -73,20 +73,24 @@ impl Generation {
 }
 
 fn estimate(tree: &AnyTree, table: &Table) -> lsm_tree::Result<Estimate> {
+    let garbage_bytes = garbage_bytes(table, |key, seqno| {
+        Ok(tree.get_internal_entry(key, SeqNo::MAX)?.is_some_and(|newest| newest.key.seqno == seqno))
+    })?;
+    Ok(Estimate { keys: table.metadata.key_range.clone(), bytes: table.metadata.file_size, garbage_bytes })
+}
+
+/// Estimates the garbage of a table. `is_live` gets the key and the sequence number of a record.
+pub(super) fn garbage_bytes(
+    table: &Table,
+    is_live: impl Fn(&[u8], SeqNo) -> lsm_tree::Result<bool>,
+) -> lsm_tree::Result<u64> {
     let (blocks, mut dead) = (spread_blocks(table)?, 0);
     let sampled = blocks.len().min(SAMPLED_RECORDS_MAX);
     for number in 0..sampled {
         let block = &blocks[(2 * number + 1) * blocks.len() / (2 * sampled)];
-        let newest = tree.get_internal_entry(block.end_key(), SeqNo::MAX)?;
-        dead +=
-            u64::from(newest.is_none_or(|newest| newest.key.seqno != block.seqno() + table.global_seqno()));
+        dead += u64::from(!is_live(block.end_key(), block.seqno() + table.global_seqno())?);
     }
-    let bytes = table.metadata.file_size;
-    Ok(Estimate {
-        keys: table.metadata.key_range.clone(),
-        bytes,
-        garbage_bytes: bytes * dead / sampled as u64,
-    })
+    Ok(table.metadata.file_size * dead / sampled as u64)
 }
 
 /// Returns entries of a table's index that are spread evenly: enough for a sample, or all.

@@ -2,20 +2,34 @@
 //!
 //! The tree's own compactions go by the sizes of its levels, so they may never reach the garbage.
 //! A tree with few live records is rewritten as a whole. Any other gets its garbage removed range
-//! by range (module `ranges`), which needs little free space.
+//! by range (module `ranges`), which needs little free space. Blobs have their own rules (module
+//! `blob_garbage`).
 
-use std::sync::atomic::Ordering;
+use std::{
+    io,
+    sync::atomic::Ordering,
+    time::{Duration, Instant},
+};
 
-use lsm_tree::{AbstractTree, Guard, SeqNo};
+use lsm_tree::{
+    AbstractTree, Guard, InternalValue, SeqNo, ValueType,
+    table::{Block, DataBlock, block::BlockType},
+};
 
 use super::{Generation, estimates::Estimates};
-use crate::{disk, state::records::NEWEST};
+use crate::{
+    disk,
+    state::{
+        records::NEWEST,
+        trees::{BLOCK_BYTES, COMPRESSION},
+    },
+};
 
 /// Share of garbage, in percent, from which a tree or a range is worth copying.
-const GARBAGE_PERCENT: u64 = 40;
+pub(super) const GARBAGE_PERCENT: u64 = 40;
 /// The lower share that's enough while the disk is full. It's also enough as a share of removed
 /// records, which slow scans.
-const URGENT_GARBAGE_PERCENT: u64 = 25;
+pub(super) const URGENT_GARBAGE_PERCENT: u64 = 25;
 /// Maximum number of removed keys that a scan should have to step over. That takes about ten
 /// milliseconds.
 const TOMBSTONES_MAX: u64 = 50_000;
@@ -27,34 +41,51 @@ const REWRITTEN_TABLES_MAX: u64 = 32;
 /// Minimum garbage that is worth removing while the disk has space, in sizes of a small tree. The
 /// compactions of the first level remove less than that by themselves.
 const GARBAGE_SMALL_TREES_MIN: u64 = 4;
-/// Approximate space that a record takes in a table, in addition to its key and its value.
-const RECORD_OVERHEAD_BYTES: u64 = 16;
-/// Size of the blocks in a table, with records or with a part of the index.
-const BLOCK_BYTES: u64 = 4096;
+/// After a rewrite, the next one waits this many times as long as it took. Otherwise, a mass expiry
+/// would have the tree rewritten again and again.
+const REWRITE_PAUSE_FACTOR: u32 = 20;
+const REWRITE_PAUSE_MAX: Duration = Duration::from_secs(30);
+/// Longest time between the flushes of a busy writer.
+const BUSY_FLUSH_INTERVAL: Duration = Duration::from_secs(5);
+/// Approximate space of a record's sequence number, and of its bits in a filter.
+const RECORD_OVERHEAD_BYTES: u64 = 6;
+/// Space of a block's header.
+const BLOCK_OVERHEAD_BYTES: u64 = 33;
+/// Number of a block's records whose keys share their common start. This is the tree's default.
+const RESTART_INTERVAL: u8 = 16;
 /// Maximum number of a key's copies in a table: the record, and both levels of the index.
 const KEY_COPIES_MAX: u64 = 3;
 
-/// Approximate space that records take in tables.
-#[derive(Default, Clone, Copy)]
+/// Measures the space that ascending records would take in tables, by compressing them.
+#[derive(Default)]
 pub(super) struct TableBytes {
-    /// Space of the records themselves. The tree's own size counts only this.
-    pub(super) records: u64,
+    /// Space of the full blocks. The tree's own size counts only this.
+    pub(super) blocks: u64,
     indexes: u64,
+    open_block: Vec<InternalValue>,
+    open_bytes: u64,
 }
 
 impl TableBytes {
     /// Adds a record. Each level of a table's index repeats the last key of each block below it.
-    pub(super) fn add(&mut self, key: &[u8], value: &[u8]) {
-        let key_bytes = key.len() as u64;
-        let record = key_bytes + value.len() as u64 + RECORD_OVERHEAD_BYTES;
-        let index = key_bytes * record.min(BLOCK_BYTES) / BLOCK_BYTES;
-        let top_index = index * key_bytes.min(BLOCK_BYTES) / BLOCK_BYTES;
-        self.records += record;
-        self.indexes += index + top_index;
+    pub(super) fn add(&mut self, record: InternalValue) -> lsm_tree::Result<()> {
+        let key_bytes = record.key.user_key.len() as u64;
+        self.indexes += RECORD_OVERHEAD_BYTES;
+        self.open_bytes += key_bytes + record.value.len() as u64;
+        self.open_block.push(record);
+        if self.open_bytes >= BLOCK_BYTES {
+            let block = DataBlock::encode_into_vec(&self.open_block, RESTART_INTERVAL, 0.0)?;
+            let header = Block::write_into(&mut io::sink(), &block, BlockType::Data, COMPRESSION)?;
+            self.blocks += BLOCK_OVERHEAD_BYTES + u64::from(header.data_length);
+            self.indexes += key_bytes + key_bytes * key_bytes.min(BLOCK_BYTES) / BLOCK_BYTES;
+            self.open_block.clear();
+            self.open_bytes = 0;
+        }
+        Ok(())
     }
 
-    pub(super) fn total(self) -> u64 {
-        self.records + self.indexes
+    pub(super) fn total(&self) -> u64 {
+        self.blocks + self.open_bytes + self.indexes
     }
 }
 
@@ -62,7 +93,7 @@ impl Generation {
     /// Whether this many removed records are worth a rewrite of the tree.
     pub(super) fn is_much_removed(&self, removed: u64) -> bool {
         let records = self.tree_records.load(Ordering::Relaxed).max(1);
-        let live_bytes = self.disk_bytes() / records * records.saturating_sub(removed);
+        let live_bytes = self.tree_bytes() / records * records.saturating_sub(removed);
         !self.is_small()
             && removed * 100 >= records * URGENT_GARBAGE_PERCENT
             && live_bytes <= self.rewritten_bytes_max()
@@ -77,7 +108,10 @@ impl Generation {
     /// Rewrites the tree without removed records, if there are many.
     pub(in crate::state) fn remove_tombstones(&self) -> lsm_tree::Result<()> {
         let tombstones = self.tree.tombstone_count();
-        if (self.is_much_removed(tombstones) || self.slows_scans(tombstones)) && !self.has_old_view() {
+        if (self.is_much_removed(tombstones) || self.slows_scans(tombstones))
+            && !self.has_old_view()
+            && !self.is_resting()
+        {
             self.rewrite(&self.estimates()?)?;
         }
         let (removed, gone) = {
@@ -93,20 +127,24 @@ impl Generation {
     /// Removes garbage if there's much of it, and returns true if it has removed any. Flushes the
     /// newest writes if they may make enough garbage, so that the next call finds it.
     pub(in crate::state) fn reclaim_space(&self, is_disk_full: bool) -> lsm_tree::Result<bool> {
-        let tree_bytes = self.disk_bytes();
+        let tree_bytes = self.tree_bytes();
         let quarter = tree_bytes * URGENT_GARBAGE_PERCENT / 100;
         let (percent, garbage_min) = match is_disk_full {
             true => (URGENT_GARBAGE_PERCENT, quarter.min(self.table_bytes)),
-            false => (GARBAGE_PERCENT, quarter.max(GARBAGE_SMALL_TREES_MIN * self.small_tree_bytes())),
+            false => (
+                GARBAGE_PERCENT,
+                quarter.max(self.compressed(GARBAGE_SMALL_TREES_MIN * self.small_tree_bytes()))
+                    + self.due_bytes(),
+            ),
         };
-        if tree_bytes <= garbage_min || self.has_old_view() {
+        if tree_bytes <= garbage_min || self.has_old_view() || !is_disk_full && self.is_resting() {
             return Ok(false);
         }
         let estimates = self.estimates()?;
         let garbage = estimates.garbage_bytes();
         let missing = garbage_min.saturating_sub(garbage).max(garbage_min / 4);
         let shrinkage = self.memtables.lock().shrinkage();
-        if shrinkage > missing {
+        if self.compressed(shrinkage) > missing {
             self.request_flush();
         }
         if garbage < garbage_min {
@@ -133,19 +171,26 @@ impl Generation {
         if estimates.live_bytes() > self.rewritten_bytes_max() {
             return Ok(false);
         }
+        let _compacting = self.compacting.lock();
         if !self.live_records_fit(estimates)? {
             tracing::info!("deleted data stays on the disk: removing all of it needs more free space");
             return Ok(false);
         }
-        self.tree.major_compact(self.table_bytes, self.gc_watermark())?;
+        let (started, replaced) = (Instant::now(), self.tree.current_version());
+        self.tree.major_compact(self.table_target_bytes(), self.gc_watermark())?;
+        *self.next_rewrite.lock() =
+            Instant::now() + (REWRITE_PAUSE_FACTOR * started.elapsed()).min(REWRITE_PAUSE_MAX);
+        self.drop_old_versions()?;
         self.update_tree_size();
+        // Deletes the tables outside of the tree's lock.
+        drop(replaced);
         Ok(true)
     }
 
     /// Whether a copy of the live records fits on the disk.
     fn live_records_fit(&self, estimates: &Estimates) -> lsm_tree::Result<bool> {
         let room = self.room_bytes()?;
-        if KEY_COPIES_MAX * self.disk_bytes() <= room {
+        if KEY_COPIES_MAX * self.tree_bytes() <= room {
             return Ok(true);
         }
         // An estimate only saves the measurement. One that is too low must not start a rewrite.
@@ -155,7 +200,7 @@ impl Generation {
         let mut bytes = TableBytes::default();
         for pair in self.tree.iter(SeqNo::MAX, None) {
             let (key, value) = pair.into_inner()?;
-            bytes.add(&key, &value);
+            bytes.add(InternalValue::from_components(key, value, 0, ValueType::Value))?;
             if bytes.total() > room || self.signals.is_stopping() {
                 return Ok(false);
             }
@@ -170,19 +215,30 @@ impl Generation {
     }
 
     /// Whether a view keeps an older version of the tree. Then a copy would free nothing yet.
-    fn has_old_view(&self) -> bool {
+    pub(super) fn has_old_view(&self) -> bool {
         self.records.oldest_held_or(|| NEWEST) < self.durable()
     }
 
-    fn is_small(&self) -> bool {
-        self.disk_bytes() < self.small_tree_bytes()
+    /// Returns the size of the first level, if flushes go on. Its compaction is then due soon, and
+    /// overwrites have left as much garbage for it.
+    fn due_bytes(&self) -> u64 {
+        let is_busy = self.last_flush.lock().elapsed() < BUSY_FLUSH_INTERVAL;
+        if is_busy { self.tree.current_version().l0().size() } else { 0 }
     }
 
-    fn small_tree_bytes(&self) -> u64 {
+    fn is_resting(&self) -> bool {
+        Instant::now() < *self.next_rewrite.lock()
+    }
+
+    fn is_small(&self) -> bool {
+        self.uncompressed_bytes.load(Ordering::Relaxed) < self.small_tree_bytes()
+    }
+
+    pub(super) fn small_tree_bytes(&self) -> u64 {
         self.memtable_bytes.min(SMALL_TREE_BYTES)
     }
 
     fn rewritten_bytes_max(&self) -> u64 {
-        REWRITTEN_TABLES_MAX * self.table_bytes
+        self.compressed(REWRITTEN_TABLES_MAX * self.table_bytes)
     }
 }

@@ -16,24 +16,30 @@ use lsm_tree::{
 /// is 4. With a higher number, records that are overwritten often are written to disk less often,
 /// but reads check more filters. The next level has up to this many tables, too, and a compaction
 /// may have to read all of them.
-pub(super) const LEVEL0_TABLES: u8 = 8;
+const LEVEL0_TABLES_MIN: u8 = 8;
+/// The higher number for a first level that has less than twice the size of the next one. Its
+/// compaction would mostly copy old records.
+pub(super) const LEVEL0_TABLES_MAX: u8 = 16;
 
 /// Maximum size of a level, as a multiple of the level above it.
 const RATIO: f32 = 10.0;
 
 /// Returns the strategy for the tree's next compaction.
 pub(super) fn strategy(tree: &AnyTree, table_bytes: u64) -> Arc<dyn CompactionStrategy> {
-    let is_used: Vec<bool> = tree.current_version().iter_levels().map(|level| !level.is_empty()).collect();
+    let sizes: Vec<u64> = tree.current_version().iter_levels().map(|level| level.size()).collect();
+    let is_used: Vec<bool> = sizes.iter().map(|bytes| *bytes > 0).collect();
     // A debug build of `Leveled` asserts that no empty level is below a used one.
     if let Some(level) = (1..is_used.len() - 1).rfind(|level| is_used[*level] && !is_used[level + 1]) {
         return Arc::new(MoveDown(level as u8, level as u8 + 1));
     }
     let levels = is_used[1..].iter().filter(|is_used| **is_used).count();
-    let level1_bytes = u64::from(LEVEL0_TABLES) * table_bytes;
+    let next_bytes = sizes[1..].iter().find(|bytes| **bytes > 0).unwrap_or(&0);
+    let level0_tables = if sizes[0] < 2 * next_bytes { LEVEL0_TABLES_MAX } else { LEVEL0_TABLES_MIN };
+    let level1_bytes = u64::from(level0_tables) * table_bytes;
     let level2_bytes = tree.disk_space() as f32 / RATIO.powi(levels.max(2) as i32 - 2);
     // Once this ratio is at its maximum, the last level outgrows its target, and the tree adds one.
     let first_ratio = (level2_bytes / level1_bytes as f32).clamp(1.0, RATIO);
-    let leveled = Leveled::default().with_l0_threshold(LEVEL0_TABLES).with_table_target_size(table_bytes);
+    let leveled = Leveled::default().with_l0_threshold(level0_tables).with_table_target_size(table_bytes);
     Arc::new(leveled.with_level_ratio_policy(vec![first_ratio, RATIO]))
 }
 

@@ -1,25 +1,36 @@
 //! Flushes and compactions, which run on a generation's own threads.
 
-use std::sync::atomic::Ordering;
+use std::{sync::atomic::Ordering, time::Instant};
 
 use lsm_tree::{AbstractTree, AnyTree, InternalValue, SeqNo, Slice, Table, ValueType, compaction::Choice};
 use parking_lot::MutexGuard;
 use pontoon_kv::Index;
 
-use super::{Generation, levels, read_seqno, seqno_of, stall::LEVEL0_RUNS_MAX};
+use super::{Generation, levels, read_seqno, seqno_of, stall::LEVEL0_RUNS_SLOW};
 use crate::{
     disk,
     state::{
         Notice,
+        blobs::Separator,
         keys::{self, POSITION_KEY},
         memtable::Sealed,
         records::PRELOAD_MAX,
+        trees::BLOCK_BYTES,
     },
 };
 
+/// Approximate maximum of a table's records. The sizes of the levels follow that of a table, and
+/// the time for merging short records, such as pointers to blobs, depends on their number.
+const TABLE_RECORDS_MAX: u64 = 200_000;
+
 /// Returns the approximate number of records in all levels, without tombstones.
-pub(super) fn record_count(tree: &AnyTree) -> u64 {
+fn record_count(tree: &AnyTree) -> u64 {
     (tree.approximate_len() as u64).saturating_sub(tree.tombstone_count())
+}
+
+/// Returns the approximate size of a table before compression.
+pub(super) fn uncompressed_bytes(table: &Table) -> u64 {
+    (table.metadata.data_block_count.saturating_sub(1) * BLOCK_BYTES).max(table.metadata.file_size)
 }
 
 impl Generation {
@@ -28,9 +39,15 @@ impl Generation {
         let flushing = self.flushing.lock();
         self.disk.run(|| {
             let Some(memtable) = self.memtables.lock().oldest_sealed() else { return Ok(false) };
-            let keys = memtable.keys.all();
-            let tables = self.write_tables(self.values_of(&memtable, &keys), memtable.hold.last)?;
+            let (started, keys) = (Instant::now(), memtable.keys.all());
+            let mut separator = self.blobs.separator();
+            let tables =
+                self.write_tables(self.values_of(&memtable, &keys, &mut separator), memtable.hold.last)?;
+            separator.finish(self.gc_watermark())?;
             self.tree.register_tables(&tables, None, None, &[], self.gc_watermark())?;
+            self.flushed_groups_end.store(self.blobs.tree.next_table_id(), Ordering::Release);
+            self.slowdown.lock().flush_time = started.elapsed();
+            *self.last_flush.lock() = Instant::now();
             let mut memtables = self.memtables.lock();
             memtables.remove_flushed(&self.records);
             if memtable.bytes >= self.unflushed_bytes_max() && memtable.hold.last == self.applied() {
@@ -56,6 +73,7 @@ impl Generation {
         &self,
         memtable: &Sealed,
         sorted_keys: &[Slice],
+        separator: &mut Separator<'_>,
     ) -> impl Iterator<Item = lsm_tree::Result<InternalValue>> {
         let seqno = seqno_of(memtable.hold.last);
         let preloaded = sorted_keys.chunks(PRELOAD_MAX).flat_map(|keys| {
@@ -63,12 +81,13 @@ impl Generation {
             self.records.preload(keys.iter().map(|key| &key[..]));
             keys
         });
-        let records = preloaded
-            .map(|key| (key.clone(), memtable.record(&self.records, key).as_deref().map(Slice::from)));
-        records.map(move |(key, record)| {
-            Ok(match record {
-                Some(value) => InternalValue::from_components(key, value, seqno, ValueType::Value),
-                None => InternalValue::new_tombstone(key, seqno),
+        preloaded.map(move |key| {
+            Ok(match memtable.record(&self.records, key) {
+                Some(record) => {
+                    let value = separator.push(key, &record)?;
+                    InternalValue::from_components(key.clone(), value, seqno, ValueType::Value)
+                }
+                None => InternalValue::new_tombstone(key.clone(), seqno),
             })
         })
     }
@@ -91,18 +110,18 @@ impl Generation {
     /// or the threads must end. A compaction that might fill the disk waits until it can't be
     /// avoided.
     pub(in crate::state) fn compact(&self) -> lsm_tree::Result<bool> {
-        let strategy = levels::strategy(&self.tree, self.table_bytes);
+        let compacting = self.compacting.lock();
+        let strategy = levels::strategy(&self.tree, self.table_target_bytes());
         let version = self.tree.current_version();
         let is_due = match strategy.choose(&version, self.tree.tree_config(), &Default::default()) {
             Choice::DoNothing => false,
             Choice::Merge(input) => {
                 let merged = version.iter_tables().filter(|table| input.table_ids.contains(&table.id()));
                 merged.map(|table| table.metadata.file_size).sum::<u64>() <= disk::free_bytes(&self.path)?
-                    || self.tree.l0_run_count() >= LEVEL0_RUNS_MAX
+                    || self.tree.l0_run_count() >= LEVEL0_RUNS_SLOW
             }
             Choice::Move(_) | Choice::Drop(_) => true,
         };
-        drop(version);
         if !is_due || self.signals.is_stopping() {
             return Ok(false);
         }
@@ -110,17 +129,22 @@ impl Generation {
         // Otherwise the merged tables would stay during the next compaction.
         self.drop_old_versions()?;
         self.update_tree_size();
+        // Deletes the merged tables. The tree would do that under its lock, while reads wait.
+        drop(version);
+        MutexGuard::unlock_fair(compacting);
         Ok(true)
     }
 
     /// Drops versions of the tree, and their files, that no view needs. Otherwise they would stay
     /// until the next flush.
     pub(in crate::state) fn drop_old_versions(&self) -> lsm_tree::Result<()> {
-        self.tree.get_version_history_lock().maintenance(&self.path, self.gc_watermark())
+        [&self.tree, &self.blobs.tree].into_iter().try_for_each(|tree| {
+            tree.get_version_history_lock().maintenance(&tree.tree_config().path, self.gc_watermark())
+        })
     }
 
     pub(in crate::state) fn has_old_versions(&self) -> bool {
-        self.tree.version_free_list_len() > 0
+        self.tree.version_free_list_len() + self.blobs.tree.version_free_list_len() > 0
     }
 
     /// Returns the sequence number of the oldest view or sealed memtable, or else of the current
@@ -131,9 +155,27 @@ impl Generation {
         read_seqno(self.records.oldest_held_or(|| self.applied()))
     }
 
+    /// Returns the size on disk of the tables that a compaction writes.
+    pub(super) fn table_target_bytes(&self) -> u64 {
+        let record_bytes = (self.tree_bytes() + 1).div_ceil(self.tree_records.load(Ordering::Relaxed) + 1);
+        self.compressed(self.table_bytes).min(TABLE_RECORDS_MAX * record_bytes)
+    }
+
+    /// Returns the space that records of this size take in the tree, on average. Limits on work are
+    /// sizes before compression, because a compaction's time depends on those.
+    pub(super) fn compressed(&self, bytes: u64) -> u64 {
+        let ratio =
+            (self.tree_bytes() + 1) as f64 / (self.uncompressed_bytes.load(Ordering::Relaxed) + 1) as f64;
+        (bytes as f64 * ratio.min(1.0)).ceil() as u64
+    }
+
     /// Updates the cached size of the tree after a change, which may end a write stall.
     pub(super) fn update_tree_size(&self) {
-        self.disk_bytes.store(self.tree.disk_space(), Ordering::Relaxed);
+        let _measuring = self.measuring.lock();
+        self.tree_bytes.store(self.tree.disk_space(), Ordering::Relaxed);
+        let uncompressed = self.tree.current_version().iter_tables().map(uncompressed_bytes).sum();
+        self.uncompressed_bytes.store(uncompressed, Ordering::Relaxed);
+        self.blob_bytes.store(self.blobs.tree.disk_space(), Ordering::Relaxed);
         self.level0_runs.store(self.tree.l0_run_count(), Ordering::Relaxed);
         self.tree_records.store(record_count(&self.tree), Ordering::Relaxed);
         self.wake_stalled_writer();

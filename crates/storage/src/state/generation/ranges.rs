@@ -13,7 +13,7 @@ use std::iter;
 use lsm_tree::{AbstractTree, InternalValue, KeyRange, Table, merge::Merger};
 use parking_lot::MutexGuard;
 
-use super::{Generation, garbage::TableBytes, levels::LEVEL0_TABLES, seqno_of};
+use super::{Generation, garbage::TableBytes, levels::LEVEL0_TABLES_MAX, seqno_of, stall::LEVEL0_RUNS_SLOW};
 
 /// Maximum size of a range's needed records. They must fit into one table, and the tree begins a
 /// second one at 64 MiB.
@@ -33,9 +33,10 @@ impl Generation {
     /// or if the rest is too large for a table or for the disk.
     pub(super) fn compact_range(&self, range: &KeyRange, percent: u64) -> lsm_tree::Result<bool> {
         let first_level = || self.tree.l0_run_count();
-        while first_level() >= usize::from(LEVEL0_TABLES) && self.compact()? {}
-        // If the first level can't be compacted, more tables in it would stall the writer.
-        let may_copy = first_level() < 2 * usize::from(LEVEL0_TABLES);
+        while first_level() >= usize::from(LEVEL0_TABLES_MAX) && self.compact()? {}
+        // If the first level can't be compacted, more tables in it would slow the writer.
+        let may_copy = first_level() + 1 < LEVEL0_RUNS_SLOW;
+        let compacting = self.compacting.lock();
 
         // A flush in between would end up below the copy, with newer records.
         let no_flush = self.flushing.lock();
@@ -45,20 +46,20 @@ impl Generation {
         let needed_max = COPIED_BYTES_MAX.min(table_bytes - table_bytes * percent / 200);
         let mut needed = TableBytes::default();
         for record in overlap.needed_records()? {
-            let record = record?;
-            needed.add(&record.key.user_key, &record.value);
-            if needed.records > needed_max {
+            needed.add(self.renumber(record?))?;
+            if needed.blocks > needed_max {
                 return Ok(false);
             }
         }
-        if table_bytes == 0 || needed.records > 0 && (!may_copy || needed.total() > self.room_bytes()?) {
+        if table_bytes == 0 || needed.total() > 0 && (!may_copy || needed.total() > self.room_bytes()?) {
             return Ok(false);
         }
-        if needed.records > 0 {
+        if needed.total() > 0 {
             self.copy(&overlap)?;
         }
         self.tree.drop_range(range.min().clone()..=range.max().clone())?;
         MutexGuard::unlock_fair(no_flush);
+        MutexGuard::unlock_fair(compacting);
 
         self.drop_old_versions()?;
         self.update_tree_size();
@@ -66,13 +67,14 @@ impl Generation {
         Ok(true)
     }
 
+    fn renumber(&self, mut record: InternalValue) -> InternalValue {
+        record.key.seqno = seqno_of(self.durable());
+        record
+    }
+
     /// Writes the needed records again, as if the last flush had written them.
     fn copy(&self, overlap: &Overlap<'_>) -> lsm_tree::Result<()> {
-        let renumber = |mut record: InternalValue| {
-            record.key.seqno = seqno_of(self.durable());
-            record
-        };
-        let records = overlap.needed_records()?.map(|record| record.map(renumber));
+        let records = overlap.needed_records()?.map(|record| Ok(self.renumber(record?)));
         let tables = self.write_tables(records, self.durable())?;
         assert_eq!(tables.len(), 1, "a table without the position record would be dropped with its range");
         self.tree.register_tables(&tables, None, None, &[], self.gc_watermark())

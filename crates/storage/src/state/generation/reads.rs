@@ -65,8 +65,11 @@ impl Generation {
             return Ok(None);
         }
         let flushed = view.map_or_else(|| self.records.flushed(), |view| view.hold.base);
-        let record = self.disk.read(|| self.tree.get(key, seqno_for(view)));
-        let record = record.map_err(|error| self.read_error(&error))?.map(|record| Record::from(&*record));
+        let record = self.disk.read(|| {
+            let Some(value) = self.tree.get(key, seqno_for(view))? else { return Ok(None) };
+            Ok(Some(Record::from(self.blobs.resolve(key, &value, seqno_for(view))?.as_ref())))
+        });
+        let record = record.map_err(|error| self.read_error(&error))?;
         self.records.insert_clean(key, record.clone(), flushed);
         Ok(record.map(Bytes::from_owner))
     }
@@ -125,7 +128,12 @@ impl Generation {
                     return Ok(false);
                 }
             }
-            if !is_old && !visit(into_bytes(key), into_bytes(value)) {
+            // The blob of an old record may be gone by now.
+            if is_old {
+                continue;
+            }
+            let record = self.blobs.resolve(&key, &value, seqno).map_err(|error| self.read_error(&error))?;
+            if !visit(into_bytes(key), into_bytes(record)) {
                 return Ok(false);
             }
         }
@@ -154,6 +162,10 @@ fn range<'a>(from: &'a [u8], to: &'a [u8]) -> Option<Range<'a>> {
 }
 
 /// Shares the memory of long values with the tree's block cache, and copies short ones.
-fn into_bytes(slice: Slice) -> Bytes {
-    if slice.len() <= 256 { Bytes::copy_from_slice(&slice) } else { Bytes::from_owner(slice) }
+fn into_bytes(slice: impl AsRef<[u8]> + Send + 'static) -> Bytes {
+    if slice.as_ref().len() <= 256 {
+        Bytes::copy_from_slice(slice.as_ref())
+    } else {
+        Bytes::from_owner(slice)
+    }
 }

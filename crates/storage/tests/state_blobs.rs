@@ -1,0 +1,91 @@
+//! Blobs are written once, and their space comes back.
+
+use bytes::Bytes;
+use pontoon_kv::{Reader, Store, WriteBatch};
+
+use crate::common::{
+    Folder, Model, Rng, await_none, contents, files,
+    state::{open, open_with_tiny_tables, write_durably},
+};
+
+const BLOB_BYTES: u64 = 4096;
+
+fn key(number: u64) -> Bytes {
+    Bytes::from(format!("\x03{number:04}"))
+}
+
+fn blobs(rng: &mut Rng, numbers: impl Iterator<Item = u64>) -> WriteBatch {
+    numbers.map(|number| (key(number), Some(rng.bytes(BLOB_BYTES as usize).into()))).collect()
+}
+
+#[test]
+fn no_compaction_copies_a_blob() {
+    let (folder, mut model, mut rng) = (Folder::in_memory(), Model::new(), Rng::new(1));
+    let mut store = open_with_tiny_tables(folder.path());
+    write_durably(&mut store, &mut model, blobs(&mut rng, 0..5));
+    let first = files(&folder.join("gen-1/blob-tree/tables"));
+    // The writer would stall if the first level weren't compacted.
+    for flush in 1..60 {
+        write_durably(&mut store, &mut model, blobs(&mut rng, 5 * flush..5 * flush + 5));
+    }
+    let last = files(&folder.join("gen-1/blob-tree/tables"));
+    assert!(!first.is_empty() && first.iter().all(|(path, bytes)| last.get(path) == Some(bytes)));
+    drop(store);
+    assert!(contents(&open(folder.path())) == model);
+}
+
+#[test]
+fn dead_blobs_leave_the_disk_once_no_view_needs_them() {
+    for stub in [None, Some(Bytes::from("free"))] {
+        let (folder, mut model, mut rng) = (Folder::in_memory(), Model::new(), Rng::new(1));
+        let mut store = open(folder.path());
+        write_durably(&mut store, &mut model, blobs(&mut rng, 0..640));
+        // The later rounds copy a copy.
+        for live in [160, 40, 0] {
+            let (view, frozen) = (store.view(), model.clone());
+            write_durably(
+                &mut store,
+                &mut model,
+                (live..640).map(|number| (key(number), stub.clone())).collect(),
+            );
+            assert!(contents(&view) == frozen);
+            drop(view);
+            await_none(|| {
+                let bytes: usize = files(&folder.join("gen-1/blob-tree/tables")).values().map(Vec::len).sum();
+                (bytes as u64 > live * BLOB_BYTES * 11 / 10)
+                    .then(|| format!("{live} blobs take {bytes} bytes"))
+            });
+            assert!(contents(&store) == model);
+        }
+    }
+}
+
+#[test]
+fn small_tables_of_blobs_are_merged() {
+    let (folder, mut model, mut rng) = (Folder::in_memory(), Model::new(), Rng::new(1));
+    let mut store = open(folder.path());
+    for number in 0..40 {
+        write_durably(&mut store, &mut model, blobs(&mut rng, number..number + 1));
+    }
+    let tables = || files(&folder.join("gen-1/blob-tree/tables")).len();
+    await_none(|| (tables() >= 8).then(|| format!("{} tables are left", tables())));
+    assert!(contents(&store) == model);
+}
+
+#[test]
+fn records_and_blobs_are_compressed_and_can_be_prefetched() {
+    let (folder, mut model, mut rng) = (Folder::in_memory(), Model::new(), Rng::new(1));
+    let mut store = open(folder.path());
+    let record =
+        |number| (key(number), Some(rng.bytes(if number < 400 { 500 } else { 2000 }).repeat(2).into()));
+    write_durably(&mut store, &mut model, (0..500).map(record).collect());
+    drop(store);
+    let store = open(folder.path());
+    assert!((400_000..480_000).contains(&store.disk_bytes()), "{} bytes", store.disk_bytes());
+    let keys = [7, 450].map(key);
+    store.prefetch(keys.to_vec());
+    assert_eq!(
+        store.handle().cached().get(&keys, store.applied()),
+        keys.map(|key| Some(model.get(&key).cloned()))
+    );
+}
