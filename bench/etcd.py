@@ -17,7 +17,7 @@ import time
 import urllib.request
 
 from cluster import PEER, SERVERS, TOOLS, Programs, eventually
-from workloads import VALUE, Result, Target
+from workloads import Result, Target, random_value
 
 PREFACE = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"
 DATA, HEADERS, RESET, SETTINGS, PING, GO_AWAY, WINDOW_UPDATE = 0, 1, 3, 4, 6, 7, 8
@@ -45,8 +45,9 @@ class Client:
     def __init__(self, port, method):
         self.socket = socket.create_connection(("127.0.0.1", port))
         self.socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-        self.value = field(2, VALUE) if method == "Put" else b""
-        self.reply_bytes_min = 0 if method == "Put" else len(VALUE)
+        # etcd compresses nothing, so one value is enough.
+        self.value = field(2, random_value()) if method == "Put" else b""
+        self.reply_bytes_min = 0 if method == "Put" else len(random_value())
         self.streams = itertools.count(1, 2)
         self.started = {}
         self.reply_bytes = {}

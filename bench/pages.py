@@ -12,6 +12,7 @@ import re
 from cluster import ROOT, run
 
 PAGE, README, CHART = "bench/README.md", "README.md", "bench/throughput.svg"
+SOAK_CHART = "bench/soak.svg"
 
 SYSTEMS = {
     "Pontoon": "Pontoon, three servers",
@@ -52,6 +53,10 @@ text { fill: #1f2328 } rect { fill: #8c959f } .Pontoon { fill: #0b6e66 }
 PANEL_HEIGHT, BAR_DISTANCE, BAR_LEFT, BAR_WIDTH_MAX = 168, 30, 70, 490
 
 
+class Missed(Exception):
+    """A complete table that misses its targets. It's written, but the run fails."""
+
+
 def markdown(rows):
     """Returns a table. Each row has its cells by the titles of the columns."""
     lines = [rows[0].keys(), ["---"] * len(rows[0]), *(row.values() for row in rows)]
@@ -72,7 +77,7 @@ def number(cell):
 def stamp(program):
     """Returns the day, the commit, the program with the folder that names its profile, and the machine."""
     git = lambda *words: run("git", "-C", ROOT, *words).strip()
-    changes = git("status", "--porcelain", "--", ".", *(f":!{path}" for path in (PAGE, README, CHART)))
+    changes = git("status", "--porcelain", "--", ".", *(f":!{path}" for path in (PAGE, README, CHART, SOAK_CHART)))
     commit = f"`{git('rev-parse', '--short', 'HEAD')}`{' with changes' if changes else ''}"
     profile = pathlib.Path(program).parent.name
     model = re.search(r"model name\s*: (.*)", pathlib.Path("/proc/cpuinfo").read_text())

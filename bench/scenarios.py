@@ -16,7 +16,7 @@ from cluster import SERVERS, Cluster, encode, eventually, info, store_megabytes,
 from pages import markdown
 from rates import PORTS_PER_SYSTEM, pontoon, redis
 from s3 import BUCKET, S3
-from workloads import MILLION, VALUE, Target, Workload, items, store
+from workloads import MILLION, SHORT_VALUE, VALUE, Target, Workload, items, store
 
 OTHER_SETS = Workload("other clients", "SET other:# v")
 REMOVAL_SECONDS_MAX = 1_800
@@ -53,7 +53,7 @@ def expiry(options):
         rows = [row("before")]
         lifetime = 3 + int(3 * sessions / other_rate(options, target))
         first_deadline = time.time() + lifetime
-        writes = Workload("sessions", f"SET session:# {VALUE[:32]} EX {lifetime}", keys=2_000 * MILLION)
+        writes = Workload("sessions", f"SET session:# {SHORT_VALUE} EX {lifetime}", keys=2_000 * MILLION)
         seconds = target.run(writes, sessions).seconds
         assert time.time() < first_deadline, "keys expired before all were written"
         rows.append(row("all keys written"))

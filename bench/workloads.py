@@ -5,6 +5,7 @@ import dataclasses
 import hashlib
 import itertools
 import os
+import random
 import time
 from collections.abc import Callable
 from subprocess import PIPE, Popen
@@ -12,7 +13,9 @@ from subprocess import PIPE, Popen
 from cluster import ROOT, TOOLS, Connection, encode, run
 
 MILLION = 1_000_000
-VALUE = os.urandom(128).hex()
+# 256 bytes. With its random numbers, each value is different, and compresses to about half.
+VALUE = "data" + "#" * 21
+SHORT_VALUE = os.urandom(16).hex()
 ITEMS_PER_COMMAND = 1_000
 STORING_IN_FLIGHT = 16
 # A run has at most this many times the operations of the run before it.
@@ -104,7 +107,14 @@ def items(command, item):
     return commands
 
 
-STRINGS = items("MSET", f"key:# {VALUE}")
+def random_value():
+    return VALUE.replace("#", "%012d") % tuple(random.choices(range(Workload.keys), k=VALUE.count("#")))
+
+
+def strings(keys):
+    return ([random_value() if word == "value" else word for word in words] for words in items("MSET", "key:# value")(keys))
+
+
 LIST = items("RPUSH list", "job:#")
 HASH = items("HSET hash", "field:# #")
 MEMBERS = items("SADD set", "member:#")
@@ -154,9 +164,9 @@ class Workload:
         return dataclasses.replace(self, title=title, clients=clients, in_flight=in_flight)
 
 
-GET = Workload("`GET`", "GET key:#", STRINGS)
-SET = Workload("`SET`", f"SET key:# {VALUE}", STRINGS)
-INCR = Workload("`INCR`", "INCR counter:#", STRINGS)
+GET = Workload("`GET`", "GET key:#", strings)
+SET = Workload("`SET`", f"SET key:# {VALUE}", strings)
+INCR = Workload("`INCR`", "INCR counter:#", strings)
 ZADD = Workload("`ZADD`, 100,000 members", "ZADD board # player:#", BOARD)
 ZRANK = Workload("`ZRANK`, 100,000 members", "ZRANK board player:#", BOARD)
 LARGE_ZADD = Workload("`ZADD`, 2 million members", ZADD.requests, BOARD, 2 * MILLION)
@@ -164,7 +174,7 @@ LARGE_ZRANK = Workload("`ZRANK`, 2 million members", ZRANK.requests, BOARD, 2 * 
 JOB = Workload("BullMQ job", "", in_flight=1, load=bullmq)
 MESSAGE = Workload(
     "stream message: `XADD`, `XREADGROUP`, `XACK`",
-    f"XADD stream:{{client}} {{id}} job {VALUE[:32]}; "
+    f"XADD stream:{{client}} {{id}} job {SHORT_VALUE}; "
     "XREADGROUP GROUP workers me COUNT 1 STREAMS stream:{client} >; "
     "XACK stream:{client} workers {id}",
     streams,
@@ -194,8 +204,8 @@ COSTS = [
 ]
 # The training of profile-guided builds leaves these commands out. They show whether that harms them.
 UNTRAINED = [
-    Workload("`APPEND`", "APPEND key:# #", STRINGS),
-    Workload("`GETRANGE`", "GETRANGE key:# 10 99", STRINGS),
+    Workload("`APPEND`", "APPEND key:# #", strings),
+    Workload("`GETRANGE`", "GETRANGE key:# 10 99", strings),
     Workload("`HINCRBY`", "HINCRBY user:# field:6 1", small_hashes, 30_000),
     Workload("`SISMEMBER`", "SISMEMBER set member:#", MEMBERS),
     Workload("`ZCOUNT`", "ZCOUNT board # +inf", BOARD),
@@ -216,8 +226,8 @@ COMMANDS = [
     JOB,
 ]
 COLD = [
-    Workload("`GET`", "GET key:#", STRINGS, 300_000),
-    Workload("`EXPIRE`", "EXPIRE key:# 3600", STRINGS, 300_000),
+    Workload("`GET`", "GET key:#", strings, 300_000),
+    Workload("`EXPIRE`", "EXPIRE key:# 3600", strings, 300_000),
     Workload("`ZSCORE`", "ZSCORE board player:#", BOARD, 300_000),
     Workload("`ZINCRBY`", "ZINCRBY board 1 player:#", BOARD, 300_000),
 ]

@@ -22,8 +22,8 @@ pub enum Work {
     EveryKey,
 }
 
-/// The source of values. Each value is a piece of a pool of random bytes, which servers can't
-/// compress.
+/// The source of values. Each value is a piece of a pool in which random bytes come twice in a
+/// row. So values compress to about half, like those of RocksDB's `db_bench`.
 #[derive(Debug)]
 pub struct Values {
     pool: Vec<u8>,
@@ -32,13 +32,18 @@ pub struct Values {
 }
 
 /// Number of positions in the pool at which a value can start.
-const VALUE_STARTS: usize = 64 << 10;
+const VALUE_STARTS: usize = 4 << 20;
+/// Number of random bytes that the pool repeats at a time.
+const PIECE_BYTES: usize = 50;
 
 impl Values {
     pub fn new(value_bytes: usize) -> Values {
         let mut random = Xoshiro256StarStar::seed_from_u64(0);
-        let words = (VALUE_STARTS + value_bytes).div_ceil(8);
-        let pool = (0..words).flat_map(|_| random.next_u64().to_le_bytes()).collect();
+        let (mut pool, mut piece) = (Vec::new(), [0; PIECE_BYTES]);
+        while pool.len() < VALUE_STARTS + value_bytes {
+            random.fill_bytes(&mut piece);
+            pool.extend_from_slice([piece; 2].as_flattened());
+        }
         Values { pool, value_bytes, header: format!("${value_bytes}\r\n").into_bytes() }
     }
 
