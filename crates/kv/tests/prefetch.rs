@@ -135,11 +135,13 @@ fn a_write_of_many_elements_prefetches_their_pages() {
 
 /// With a share that grew with the time, each late entry made the next one later.
 #[test]
-fn a_late_write_waits_for_few_expired_keys() {
+fn a_late_entry_removes_no_more_expired_keys() {
     let mut group = Group::new();
     group.run(&format!("MSETEX 500 {} PX 50", words(500, |number| format!("key{number} value"))));
     let session = group.open_server();
     group.pass(100);
     group.apply(&[plain(session, 1, command("SET a 1"))]);
-    assert_eq!(group.machine.expired_keys(), 51);
+    assert_eq!(group.machine.expired_keys(), 32);
+    group.idle(100);
+    assert_eq!(group.machine.expired_keys(), 32 + 256);
 }

@@ -193,8 +193,7 @@ fn the_reaper_limits_its_work_in_a_large_entry() {
     group.clock += 20;
     group.once(session, 1, 1, each(2_000, "'SET', i, 'v', 'EX', 100"));
     assert!(group.machine.has_work(), "32 MiB of the 60 MB are rewritten");
-    group.clock += 100;
-    (0..2).for_each(|_| drop(group.apply(&[])));
+    (0..4).for_each(|_| group.idle(100));
     assert!(!group.machine.has_work());
 }
 

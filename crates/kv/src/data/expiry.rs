@@ -27,7 +27,7 @@ use crate::{
 
 /// Cost of removing an expired key, compared with freeing one chunk. The key's head record has to
 /// be read, often from the disk, while writes wait.
-pub(crate) const RECORDS_PER_KEY: u64 = 8;
+const RECORDS_PER_KEY: u64 = 8;
 
 /// Steps that the reaper may spend on the [parts] of collections in place of one key. They are
 /// enough for about two fields of a hash with a million.
@@ -38,13 +38,16 @@ pub(crate) const PART_STEPS_PER_KEY: u64 = 16;
 /// further than this, and never twice at the same time.
 const AHEAD_MS: u64 = 10_000;
 
-/// Longest time since the previous entry that counts for an entry with writes, in ms. Otherwise a
-/// slow disk would make an entry late, give the next one more keys, and leave no time for writes.
-const SPAN_MS_MAX: u64 = 10;
+/// Maximum [`share`] of an empty entry, unless the limits are above their defaults. Without it, a
+/// slow disk would make an entry late, give the next one more keys, and leave no time for clients.
+const ENTRY_KEYS_MAX: u64 = 256;
 
-/// Number of keys that an entry with writes may look at, `elapsed_ms` after the previous entry.
-pub(crate) fn share_next_to_writes(elapsed_ms: u64, limits: &Limits) -> u64 {
-    reaper::share(elapsed_ms.min(SPAN_MS_MAX), limits) / RECORDS_PER_KEY
+/// Number of keys that an entry may look at, `elapsed_ms` after the previous entry. An empty entry
+/// gets more, because only requests that arrive meanwhile wait for it.
+pub(crate) fn share(elapsed_ms: u64, is_empty: bool, limits: &Limits) -> u64 {
+    let raised = u64::from(limits.chunks_freed_max.div_ceil(Limits::DEFAULT.chunks_freed_max));
+    let records = reaper::share(elapsed_ms, limits).min(raised * ENTRY_KEYS_MAX);
+    if is_empty { records } else { records / RECORDS_PER_KEY }
 }
 
 /// Progress of the reaper through the expiry records.

@@ -121,12 +121,7 @@ impl EntryApplier<'_, '_> {
             None => self.payload(entry, outcomes)?,
         }
         let share = reaper::share(elapsed_ms, &self.members.limits);
-        // No client waits for an empty entry.
-        let keys_max = if entry.data.is_empty() {
-            share
-        } else {
-            expiry::share_next_to_writes(elapsed_ms, &self.members.limits)
-        };
+        let keys_max = expiry::share(elapsed_ms, entry.data.is_empty(), &self.members.limits);
         // The child of a split would report the same keys as expired again.
         if self.members.cut().is_none() {
             *self.expired_keys += self.expiry.reap(self.state, keys_max, elapsed_ms)?;
