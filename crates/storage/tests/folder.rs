@@ -98,7 +98,7 @@ fn any_damage_to_the_identity_is_refused() {
 #[test]
 fn a_newer_or_older_format_is_refused() {
     for (version, text) in
-        [(9, "format version 9, and"), (3, "format version 3 of an older, unreleased build")]
+        [(99, "format version 99, and"), (3, "format version 3 of an older, unreleased build")]
     {
         let folder = created();
         let identity = folder.join("identity");

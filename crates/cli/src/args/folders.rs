@@ -20,7 +20,7 @@ The backup contains all data, so keep it as safe as the servers. If possible, a 
 Examples:
   pontoon backup monday.backup
   pontoon backup monday.backup --servers 10.0.0.1:7001,10.0.0.2:7001,10.0.0.3:7001
-  pontoon backup - | zstd >monday.backup.zst
+  pontoon backup - | ssh vault 'cat >monday.backup'
   pontoon backup /var/backups/pontoon --keep 14
   pontoon backup s3://backups/monday.backup
 
@@ -90,7 +90,7 @@ The restored data is verified. If keys are damaged, they are named, and nothing 
 
 Examples:
   pontoon restore monday.backup --data /var/lib/pontoon
-  zstd -dc monday.backup.zst | pontoon restore - --data /var/lib/pontoon
+  ssh vault cat monday.backup | pontoon restore - --data /var/lib/pontoon
   pontoon restore s3://backups/orders --data /var/lib/pontoon
   pontoon restore s3://backups/orders --before-entry 81234 --data /var/lib/pontoon
 
