@@ -60,6 +60,21 @@ fn dead_blobs_leave_the_disk_once_no_view_needs_them() {
     }
 }
 
+/// An estimate that counted blocks took a fifth of this table for garbage, instead of nearly all.
+#[test]
+fn dead_blobs_leave_the_disk_among_many_that_compress_well() {
+    let (folder, mut model) = (Folder::in_memory(), Model::new());
+    let mut store = open(folder.path());
+    let mut batch = blobs(&mut Rng::new(1), 0..100);
+    batch.extend((100..500).map(|number| (key(number), Some(vec![0; BLOB_BYTES as usize].into()))));
+    write_durably(&mut store, &mut model, batch);
+    write_durably(&mut store, &mut model, (0..100).map(|number| (key(number), None)).collect());
+    await_none(|| (store.disk_bytes() > 100_000).then(|| format!("{} bytes are left", store.disk_bytes())));
+    // A table, a manifest, and the file `current`.
+    let files = || files(&folder.join("gen-1/blob-tree")).len();
+    await_none(|| (files() > 3).then(|| format!("{} files are left", files())));
+}
+
 #[test]
 fn small_tables_of_blobs_are_merged() {
     let (folder, mut model, mut rng) = (Folder::in_memory(), Model::new(), Rng::new(1));

@@ -80,14 +80,16 @@ pub fn continue_state(log: &RestoredLog, applied: Index) -> Option<Persist> {
 /// Entries from this index on are large.
 pub const LARGE_FROM: u64 = 1 << 40;
 
-/// The entry at an index. One in four of the short ones contains forged batches.
+/// The entry at an index. One in four contains forged batches.
 pub fn entry_at(index: u64) -> Entry {
     let mut random = Rng::new(index);
     let length = if index < LARGE_FROM { random.below(3000) } else { 45_000 + random.below(5000) };
     match index % 4 {
-        // Compression would shrink a large one to almost nothing.
-        0 if index < LARGE_FROM => {
-            entry(index, forged_value(length as usize, (index / 4 % 40) as u32 + 1).into())
+        0 => {
+            // Without random bytes, compression would shrink a large entry to almost nothing.
+            let forged = forged_value(length.min(3000) as usize, (index / 4 % 40) as u32 + 1);
+            let rest = random.bytes(length as usize - forged.len());
+            entry(index, [forged, rest].concat().into())
         }
         _ => entry(index, random_value(&mut random, length)),
     }

@@ -34,6 +34,11 @@ pub(in crate::state) struct Neighbors {
 }
 
 impl Generation {
+    /// Returns the free space that a compaction leaves for a copy of blobs at the same time.
+    pub(super) fn blob_copy_bytes_max(&self) -> u64 {
+        self.blob_bytes.load(Ordering::Relaxed).min(self.table_bytes)
+    }
+
     /// Flushes the newest writes if they may have made many blobs dead.
     pub(in crate::state) fn flush_for_blobs(&self, is_disk_full: bool) {
         let blob_bytes = self.blob_bytes.load(Ordering::Relaxed);

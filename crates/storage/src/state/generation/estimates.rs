@@ -1,7 +1,7 @@
 //! Estimates the garbage in each table from a sample of its records.
 //!
-//! A table's index names the last record of each block. Blocks have about the same size, so these
-//! records are a sample in which each byte has the same chance.
+//! A table's index names the last record of each block. A block's chance to be in the sample is its
+//! share of the file, because some blocks compress a hundred times better than others.
 
 use std::{fs::File, sync::Arc};
 
@@ -14,7 +14,7 @@ use super::Generation;
 use crate::state::keys::POSITION_KEY;
 
 /// Size of a table's sample. An estimate is then off by about a tenth of the table.
-const SAMPLED_RECORDS_MAX: usize = 32;
+const SAMPLE_SIZE: usize = 32;
 
 /// The estimates for a version of the tree. They keep no file alive.
 #[derive(Clone, Default)]
@@ -84,16 +84,23 @@ pub(super) fn garbage_bytes(
     table: &Table,
     is_live: impl Fn(&[u8], SeqNo) -> lsm_tree::Result<bool>,
 ) -> lsm_tree::Result<u64> {
-    let (blocks, mut dead) = (spread_blocks(table)?, 0);
-    let sampled = blocks.len().min(SAMPLED_RECORDS_MAX);
-    for number in 0..sampled {
-        let block = &blocks[(2 * number + 1) * blocks.len() / (2 * sampled)];
-        dead += u64::from(!is_live(block.end_key(), block.seqno() + table.global_seqno())?);
+    let blocks = spread_blocks(table)?;
+    let total: u64 = blocks.iter().map(|block| u64::from(block.size())).sum();
+    // The sample is evenly spaced bytes. This returns the number of those before an offset.
+    let sampled_before = |offset: u64| (offset * SAMPLE_SIZE as u64 + total / 2) / total;
+    let (mut start, mut dead) = (0, 0);
+    for block in blocks {
+        let end = start + u64::from(block.size());
+        let sampled = sampled_before(end) - sampled_before(start);
+        if sampled > 0 && !is_live(block.end_key(), block.seqno() + table.global_seqno())? {
+            dead += sampled;
+        }
+        start = end;
     }
-    Ok(table.metadata.file_size * dead / sampled as u64)
+    Ok(table.metadata.file_size * dead / SAMPLE_SIZE as u64)
 }
 
-/// Returns entries of a table's index that are spread evenly: enough for a sample, or all.
+/// Returns the blocks that evenly spread parts of a table's index name: enough for a sample.
 fn spread_blocks(table: &Table) -> lsm_tree::Result<Vec<KeyedBlockHandle>> {
     let file = File::open(&*table.path)?;
     let read = |handle: BlockHandle| -> lsm_tree::Result<Vec<KeyedBlockHandle>> {
@@ -101,10 +108,11 @@ fn spread_blocks(table: &Table) -> lsm_tree::Result<Vec<KeyedBlockHandle>> {
         Ok(index.iter().map(|entry| entry.materialize(index.as_slice())).collect())
     };
     let top = read(table.regions.tli)?;
-    if table.regions.index.is_none() || top.len() >= SAMPLED_RECORDS_MAX {
+    if table.regions.index.is_none() {
         return Ok(top);
     }
-    let partitions: lsm_tree::Result<Vec<_>> =
-        top.into_iter().map(|entry| read(entry.into_inner())).collect();
+    let count = top.len().min(SAMPLE_SIZE);
+    let spread = (0..count).map(|number| &top[(2 * number + 1) * top.len() / (2 * count)]);
+    let partitions: lsm_tree::Result<Vec<_>> = spread.map(|entry| read(entry.clone().into_inner())).collect();
     Ok(partitions?.concat())
 }

@@ -189,7 +189,7 @@ impl Generation {
 
     /// Whether a copy of the live records fits on the disk.
     fn live_records_fit(&self, estimates: &Estimates) -> lsm_tree::Result<bool> {
-        let room = self.room_bytes()?;
+        let room = self.room_bytes()?.saturating_sub(self.blob_copy_bytes_max());
         if KEY_COPIES_MAX * self.tree_bytes() <= room {
             return Ok(true);
         }

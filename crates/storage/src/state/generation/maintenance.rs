@@ -117,7 +117,8 @@ impl Generation {
             Choice::DoNothing => false,
             Choice::Merge(input) => {
                 let merged = version.iter_tables().filter(|table| input.table_ids.contains(&table.id()));
-                merged.map(|table| table.metadata.file_size).sum::<u64>() <= disk::free_bytes(&self.path)?
+                merged.map(|table| table.metadata.file_size).sum::<u64>() + self.blob_copy_bytes_max()
+                    <= disk::free_bytes(&self.path)?
                     || self.tree.l0_run_count() >= LEVEL0_RUNS_SLOW
             }
             Choice::Move(_) | Choice::Drop(_) => true,
