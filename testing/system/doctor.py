@@ -45,7 +45,7 @@ def plant(cluster, cause):
     """Starts the servers, and a load that reveals the fault."""
     if cause == "little-memory":
         start(cluster, "--store-bytes", "1MiB", library="slow_reads")
-        redis_benchmark(cluster.port + ASKED, ["SET", "key:__rand_int__", os.urandom(128).hex()], KEYS, KEYS, in_flight=4)
+        redis_benchmark(cluster.port + ASKED, ["SET", "key:__rand_int__", "__rand_int__" * 21], KEYS, KEYS, in_flight=4)
         (cluster.folder / "slow").touch()
         cluster.spawn("load", ["redis-benchmark", "-p", cluster.port + FAULTY, "-c", 4, "-P", 16, "-r", KEYS, "-l", "-t", "get", "--csv"])
         return

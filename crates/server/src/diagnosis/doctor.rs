@@ -240,7 +240,8 @@ impl Patient<'_> {
 
     fn little_memory(&self) -> Option<Problem> {
         // With little data, reads wait for other reasons, or only while the caches fill.
-        let is_large = |sample: &Sample| sample.state_bytes > sample.store_bytes / 2;
+        // The caches hold records without compression, which usually halves the files.
+        let is_large = |sample: &Sample| sample.state_bytes > sample.store_bytes / 4;
         let streak =
             self.streak(DISK_READS_MAX, |sample, _| Some(sample.disk_reads).filter(|_| is_large(sample)))?;
         let sample = self.case.last_sample(self.server)?;
