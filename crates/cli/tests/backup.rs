@@ -117,7 +117,9 @@ fn a_backup_under_load_has_the_state_of_its_entry() {
 
     let bytes = fs::read(file).unwrap();
     let damaged = cluster.path("damaged");
-    for bytes in [&bytes[..bytes.len() / 2], &[&bytes[..70_000], b"x", &bytes[70_001..]].concat()] {
+    for bytes in
+        [&bytes[..bytes.len() / 2], &[&bytes[..70_000], &[!bytes[70_000]], &bytes[70_001..]].concat()]
+    {
         fs::write(&damaged, bytes).unwrap();
         let damaged = damaged.to_str().unwrap();
         for error in [fail(&["verify", damaged]), fail(&["restore", damaged, "--data", data])] {
