@@ -2,7 +2,7 @@
 //! explains why these commands don't wait in the log.
 //!
 //! Most counts read this server's state without a round trip, because the attempt in the log
-//! decides anyway. [`Freshness`] says when that isn't enough.
+//! decides anyway. `Freshness` says when that isn't enough.
 //!
 //! An attempt that takes data is never interrupted, because the data would be lost. It has no
 //! deadline ([`Request::Take`]), and the wait ends only between attempts.
