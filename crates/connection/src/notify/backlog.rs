@@ -48,9 +48,10 @@ impl Backlog {
         self.start.get_or_insert(self.end);
     }
 
-    /// Records that this entry has split the shard off. The earlier messages are its parent's.
+    /// Records that this entry has split the shard off. The earlier messages are its parent's. The
+    /// entry itself removes the keys that have expired during the split, and may report them.
     pub(super) fn on_split_off(&mut self, index: Index) {
-        let origin = *self.origin.insert(Position::start_of(Index(index.0 + 1)));
+        let origin = *self.origin.insert(Position::start_of(index));
         self.start.get_or_insert(origin);
     }
 
@@ -143,7 +144,7 @@ mod tests {
         for index in [5, 6, 7] {
             publish(&mut backlog, index, 1);
         }
-        assert_eq!(count(&backlog), Some(1));
+        assert_eq!(count(&backlog), Some(2));
         publish(&mut backlog, 8, BYTES_MAX);
         assert_eq!(count(&backlog), None);
     }
