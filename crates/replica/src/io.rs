@@ -193,6 +193,8 @@ pub enum Input {
     SnapshotInstalled(SnapshotMeta),
     /// A member can't be reached at the moment.
     Unreachable(NodeId),
+    /// Messages with entries reach this member again, after some may have been lost.
+    Reconnected(NodeId),
     /// Another member says that this server was removed from the cluster. That may be a lie, so the
     /// replica believes it only while this input is repeated, about once a second.
     Removed,

@@ -201,6 +201,7 @@ impl Replica {
             Input::SnapshotSent { to, ok } => self.on_snapshot_sent(to, ok),
             Input::SnapshotInstalled(meta) => self.on_snapshot_installed(&meta),
             Input::Unreachable(member) => self.on_unreachable(member),
+            Input::Reconnected(member) => self.on_reconnected(member),
             Input::Stop => self.on_stop(),
             Input::Removed => self.on_removed(),
             Input::Abandon => self.on_abandon(),

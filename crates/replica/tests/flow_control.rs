@@ -62,3 +62,12 @@ fn an_empty_append_never_overtakes_entries() {
     leader.replica.step(Input::Message(rejection));
     assert_eq!(leader.confirm_heartbeat(3), ["n3 < append 0+1 commit 0"]);
 }
+
+#[test]
+fn a_new_connection_to_the_leader_repeats_lost_proposals() {
+    let mut follower = Script::follower();
+    follower.client(1, "INCR n");
+    follower.lose_forwarded();
+    assert_eq!(follower.step(Input::Reconnected(NodeId(3))), NOTHING);
+    assert_eq!(follower.step(Input::Reconnected(NodeId(2))), ["n2 < propose 1"]);
+}

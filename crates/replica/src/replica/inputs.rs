@@ -79,6 +79,14 @@ impl Replica {
         self.read_index.release_withheld(&mut self.raft);
     }
 
+    /// Repeats the forwarded proposals. Heartbeats have a connection of their own, so this member
+    /// may have learned of its leader before it could send one.
+    pub(super) fn on_reconnected(&mut self, member: NodeId) {
+        if self.leader() == Some(member) {
+            self.repeat_at = Some(self.applied);
+        }
+    }
+
     /// Passes a message to its handler, mostly raft-rs. Raft tolerates lost messages, so a message
     /// that can't be handled now is dropped, and its sender repeats it.
     pub(super) fn on_message(&mut self, message: Message) {

@@ -107,7 +107,9 @@ async fn serve(context: Arc<Context>, stream: TcpStream, address: IpAddr, unauth
     if purpose == Purpose::Snapshot {
         return snapshot_transfer::receive(&context, node, connection).await;
     }
-    route.link(purpose).reachable.notify_one();
+    for purpose in [Purpose::Urgent, Purpose::Messages] {
+        route.link(purpose).reachable.notify_one();
+    }
     match receiver::receive(&context, &route, connection).await {
         // Connections usually end like this. The task that sends messages to this member logs that
         // the member is gone.

@@ -277,6 +277,10 @@ impl Sender {
             tracing::info!(peer = self.route.node.0, version, "connected to a member");
         }
         self.link().queue.open();
+        if self.purpose == Purpose::Messages && self.link().queue.reported.lock().is_some() {
+            // If a full sink misses this, the proposals' timeout repeats them.
+            let _ = self.context.sink.deliver(None, Input::Reconnected(self.route.node).into());
+        }
         let ended = self.write_queue(connection).await;
         self.link().queue.close();
         // Unlike a refusal during the handshake, this one comes from an authenticated member.
