@@ -6,7 +6,7 @@
 //!
 //! [Redis Cluster]: https://redis.io/docs/latest/operate/oss_and_stack/reference/cluster-spec/
 
-use std::{collections::BTreeMap, fmt, str::FromStr};
+use std::{collections::BTreeMap, fmt, num::NonZeroU16, str::FromStr};
 
 use bytes::Bytes;
 use crc::{CRC_16_XMODEM, Crc, Table};
@@ -37,9 +37,20 @@ pub struct SlotRange {
 /// Shard 0 is always in the map, so each slot has an owner. A map may lack the newest shards. That
 /// costs a [`Moved`], and never gives a wrong result.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct ShardMap(BTreeMap<ShardId, Vec<String>>);
+pub struct ShardMap {
+    servers: BTreeMap<ShardId, Vec<String>>,
+    pins: Pins,
+}
 
-/// The reply to `PONTOON SHARDS`: `[own, [[shard, [address...]]...]]`.
+/// The pinned databases. All keys of such a database count as keys of one slot, its **pin**, so
+/// they stay in one shard. Pins change only before the first split.
+///
+/// The text has `database:slot` for each pin, such as `0:100,2:12000`. It's empty without pins.
+#[derive(Clone, Copy, PartialEq, Eq, Default)]
+pub struct Pins([Option<NonZeroU16>; Pins::DATABASES as usize]);
+
+/// The reply to `PONTOON SHARDS`: `[own, [[shard, [address...]]...], pins]`, with
+/// the text of [`Pins`].
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Shards {
     /// The shard of the server that replies. Its range in `map` is exact.
@@ -183,37 +194,73 @@ impl Default for SlotRange {
     }
 }
 
+impl Pins {
+    const DATABASES: u8 = 16;
+
+    /// The pin of a database. `None`: the database is spread, or doesn't exist.
+    #[inline]
+    pub fn get(&self, database: u8) -> Option<Slot> {
+        self.0.get(usize::from(database))?.map(|above| Slot(above.get() - 1))
+    }
+
+    /// Pins a database, or spreads it. Panics unless `database` is from 0 to 15.
+    pub fn set(&mut self, database: u8, pin: Option<Slot>) {
+        self.0[usize::from(database)] = pin.and_then(|slot| NonZeroU16::new(slot.0 + 1));
+    }
+
+    /// The slot whose shard has a key of this database.
+    #[inline]
+    pub fn slot_of(&self, database: u8, key: &[u8]) -> Slot {
+        self.get(database).unwrap_or_else(|| Slot::of(key))
+    }
+
+    /// The pinned databases in ascending order, each with its pin.
+    pub fn iter(&self) -> impl Iterator<Item = (u8, Slot)> {
+        (0..Pins::DATABASES).filter_map(|database| Some((database, self.get(database)?)))
+    }
+}
+
 impl ShardMap {
+    /// The pinned databases. They're final if they come from a cluster with several shards.
+    pub fn pins(&self) -> Pins {
+        self.pins
+    }
+
+    /// Replaces the pinned databases.
+    pub fn set_pins(&mut self, pins: Pins) {
+        self.pins = pins;
+    }
+
     /// The shard that owns a slot, as far as this map knows.
     pub fn owner(&self, slot: Slot) -> ShardId {
-        self.0.range(..=ShardId(slot)).next_back().map_or_else(ShardId::default, |(shard, _)| *shard)
+        self.servers.range(..=ShardId(slot)).next_back().map_or_else(ShardId::default, |(shard, _)| *shard)
     }
 
     /// The slots from a shard's first one up to the next known shard.
     pub fn slots(&self, shard: ShardId) -> SlotRange {
-        let next = self.0.range(shard..).map(|(next, _)| *next).find(|next| *next != shard);
+        let next = self.servers.range(shard..).map(|(next, _)| *next).find(|next| *next != shard);
         SlotRange { first: shard.0, last: next.map_or(Slot::LAST, |next| Slot(next.0.0 - 1)) }
     }
 
     /// The addresses of a shard's servers. Empty if they're unknown.
     pub fn servers(&self, shard: ShardId) -> &[String] {
-        self.0.get(&shard).map_or(&[], Vec::as_slice)
+        self.servers.get(&shard).map_or(&[], Vec::as_slice)
     }
 
     /// All known shards, in the order of their slots.
     pub fn shards(&self) -> impl ExactSizeIterator<Item = ShardId> + DoubleEndedIterator {
-        self.0.keys().copied()
+        self.servers.keys().copied()
     }
 
     /// Adds a shard, or replaces its addresses.
     pub fn insert(&mut self, shard: ShardId, servers: Vec<String>) {
-        self.0.insert(shard, servers);
+        self.servers.insert(shard, servers);
     }
 }
 
 impl Default for ShardMap {
     fn default() -> ShardMap {
-        ShardMap(BTreeMap::from([(ShardId::default(), Vec::new())]))
+        ShardMap { servers: BTreeMap::from([(ShardId::default(), Vec::new())]), pins: Pins::default() }
     }
 }
 
@@ -225,7 +272,8 @@ impl Shards {
             let servers = servers.iter().map(|server| Reply::Bytes(Bytes::from(server.clone())));
             Reply::Array(vec![id(*shard), Reply::Array(servers.collect())])
         };
-        Reply::Array(vec![id(self.own), Reply::Array(self.map.0.iter().map(row).collect())])
+        let pins = Reply::Bytes(self.map.pins.to_string().into());
+        Reply::Array(vec![id(self.own), Reply::Array(self.map.servers.iter().map(row).collect()), pins])
     }
 
     /// Reads the reply. `None`: it has another shape. Later versions may append fields.
@@ -234,15 +282,15 @@ impl Shards {
             Reply::Integer(number) => Slot::new(*number).map(ShardId),
             _ => None,
         };
-        let address = |reply: &Reply| match reply {
-            Reply::Bytes(address) => String::from_utf8(address.to_vec()).ok(),
+        let text = |reply: &Reply| match reply {
+            Reply::Bytes(text) => String::from_utf8(text.to_vec()).ok(),
             _ => None,
         };
-        let [own, rows, ..] = elements(reply)? else { return None };
-        let mut map = ShardMap::default();
+        let [own, rows, pins, ..] = elements(reply)? else { return None };
+        let mut map = ShardMap { pins: text(pins)?.parse().ok()?, ..ShardMap::default() };
         for row in elements(rows)? {
             let [shard, servers, ..] = elements(row)? else { return None };
-            map.insert(id(shard)?, elements(servers)?.iter().map(address).collect::<Option<_>>()?);
+            map.insert(id(shard)?, elements(servers)?.iter().map(text).collect::<Option<_>>()?);
         }
         Some(Shards { own: id(own)?, map })
     }
@@ -284,6 +332,37 @@ impl FromStr for ShardId {
 
     fn from_str(text: &str) -> Result<ShardId, &'static str> {
         text.parse().map(ShardId).map_err(|_| "name a shard by its first slot, as `pontoon status` does")
+    }
+}
+
+impl FromStr for Pins {
+    type Err = &'static str;
+
+    fn from_str(text: &str) -> Result<Pins, &'static str> {
+        let mut pins = Pins::default();
+        for pin in text.split_terminator(',') {
+            let (database, slot) = pin.split_once(':').ok_or("a pin has the form DATABASE:SLOT")?;
+            let database = database.parse().ok().filter(|number| *number < Pins::DATABASES);
+            let database = database.ok_or("a database is a number from 0 to 15")?;
+            if pins.get(database).is_some() {
+                return Err("a database can have only one pin");
+            }
+            pins.set(database, Some(slot.parse()?));
+        }
+        Ok(pins)
+    }
+}
+
+impl fmt::Display for Pins {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let pins: Vec<String> = self.iter().map(|(database, slot)| format!("{database}:{slot}")).collect();
+        f.write_str(&pins.join(","))
+    }
+}
+
+impl fmt::Debug for Pins {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "Pins({self})")
     }
 }
 
@@ -343,8 +422,19 @@ mod tests {
             let owners: Vec<_> = map.shards().filter(|shard| map.slots(*shard).contains(slot)).collect();
             assert_eq!(owners, [map.owner(slot)]);
         }
+        map.set_pins("0:0,15:16383".parse().unwrap());
         let shards = Shards { own: ShardId(Slot(1)), map };
         assert_eq!(Shards::from_reply(&shards.to_reply()), Some(shards));
+    }
+
+    #[test]
+    fn a_pin_replaces_the_slots_of_its_database() {
+        let pins: Pins = "2:0,0:7".parse().unwrap();
+        assert_eq!([0, 1, 2].map(|database| pins.slot_of(database, b"foo").0), [7, 12182, 0]);
+        assert_eq!(pins.to_string(), "0:7,2:0");
+        for text in ["1", "16:0", "0:16384", "1:1,1:2", ","] {
+            assert!(text.parse::<Pins>().is_err(), "{text}");
+        }
     }
 
     #[test]
