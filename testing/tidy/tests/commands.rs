@@ -12,6 +12,7 @@ const PLACES: [(&str, &[&str]); 4] = [
         &[
             "kv/src/commands/",
             "kv/src/exec/spec.rs",
+            "kv/src/exec/spec/routing.rs",
             "server/src/client/command/",
             "connection/src/protocol.rs",
         ],

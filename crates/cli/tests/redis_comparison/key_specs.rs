@@ -1,4 +1,4 @@
-//! `COMMAND` describes the keys of each command as Redis does.
+//! `COMMAND` describes the keys and the routing of each command as Redis does.
 
 use std::collections::BTreeMap;
 
@@ -41,6 +41,49 @@ fn keys_are_described_as_in_redis() {
         }
     }
     assert!(differences.is_empty(), "{}", differences.join("\n"));
+}
+
+/// Pontoon's commands that need fewer servers than those of Redis, and those that say more.
+const OTHER_POLICIES: [(&str, &str); 4] = [
+    (
+        "The cluster passes the change on",
+        "acl|deluser acl|setuser function|delete function|flush function|load function|restore script|flush \
+         script|load",
+    ),
+    (
+        "One server is enough",
+        "acl|save client|setinfo client|setname config|rewrite function|kill function|stats latency|doctor \
+         latency|graph latency|histogram latency|history latency|latest latency|reset ping script|kill wait waitaof",
+    ),
+    ("Its options concern all keys together", "msetex"),
+    (
+        "Redis has no tips, although one shard isn't enough",
+        "acl|log client|kill client|list client|unblock pubsub|channels pubsub|numpat pubsub|numsub \
+         pubsub|shardchannels pubsub|shardnumsub",
+    ),
+];
+
+#[test]
+fn routing_is_described_as_in_redis() {
+    let Some(redis) = RedisServer::start() else { return };
+    let pontoon = Cluster::start(1, &[]);
+    let [of_redis, of_pontoon] = [redis.port(), pontoon.port(1)]
+        .map(|port| policies_by_command(&Connection::open(port).expect("a connection").call(&["COMMAND"])));
+    let differs = |name: &&String| of_redis.get(*name).is_some_and(|tips| *tips != of_pontoon[*name]);
+    let mut expected: Vec<&str> = OTHER_POLICIES.iter().flat_map(|(_, names)| names.split(' ')).collect();
+    expected.sort_unstable();
+    assert_eq!(of_pontoon.keys().filter(differs).collect::<Vec<_>>(), expected);
+}
+
+fn policies_by_command(commands: &Reply) -> BTreeMap<String, Vec<Reply>> {
+    let mut found = BTreeMap::new();
+    for fields in parts(commands).iter().map(parts) {
+        let Reply::Bytes(name) = &fields[0] else { panic!("{fields:?} has no name") };
+        let policies = parts(&fields[7]).iter().filter(|tip| format!("{tip:?}").contains("_policy:"));
+        found.insert(name.escape_ascii().to_string(), policies.cloned().collect());
+        found.extend(policies_by_command(&fields[9]));
+    }
+    found
 }
 
 /// The first key, last key, step and key specifications of each command and subcommand.

@@ -35,6 +35,7 @@
 //! - **[`Effect`]**: the rights that a user needs to the keys, and the name of the keyspace event.
 //!   A write that only adds, removes or replaces says so with `.changes(INSERTS)` or the like, for
 //!   its [`KeySpec`].
+//! - **[`RequestPolicy`]**: a command without keys needs a row in `exec/spec/routing.rs`.
 //! - **Subcommands**: a `container` lists their specs: see [`CommandTree`].
 //! - **Feature level**: a command that is new since the last release has `.since(level)`.
 //!   [`crate::store::feature_level`] says which level.
@@ -131,6 +132,7 @@ static BY_NUMBER: [Option<&'static Spec>; NUMBERS] = {
             assert!(spec.number > 0, "the number 0 is reserved");
             assert!(found[spec.number as usize].is_none(), "two commands have the same number");
             assert!(spec.name.len() <= NAME_BYTES_MAX, "a command's name is too long");
+            spec.assert_routed();
             found[spec.number as usize] = Some(spec);
             at += 1;
         }

@@ -1,10 +1,11 @@
-//! Specs: the description of a command, with its arity, class, keys, effect and subcommands.
+//! Specs: the description of a command, with its arity, class, keys, effect, routing and subcommands.
 //! [`crate::commands::registry`] has the specs of all commands.
 
 mod class;
 mod effect;
 mod key_arguments;
 mod key_specs;
+mod routing;
 mod tree;
 mod value_counts;
 
@@ -12,14 +13,15 @@ use std::fmt;
 
 use bytes::Bytes;
 
-pub(crate) use self::value_counts::*;
 pub use self::{
     class::*,
     effect::{Access, BY_FUNCTION, Effect, Effect::*},
     key_arguments::*,
     key_specs::*,
+    routing::{Reach, RequestPolicy, ResponsePolicy, server_policies},
     tree::CommandTree,
 };
+pub(crate) use self::{routing::is_of_server, value_counts::*};
 use super::{blocking::BlockingCall, call::Call};
 use crate::{Command, CommandError, Failure, FeatureLevel, Reply};
 
@@ -45,6 +47,8 @@ pub struct Spec {
     pub arity: i32,
     class: Class,
     pub keys: Keys,
+    /// `None`: the command goes to the shard of its keys.
+    policy: Option<RequestPolicy>,
     pub(crate) effect: Effect,
     /// How the effect changes a key that it writes.
     change: KeyFlags,
@@ -79,6 +83,7 @@ pub(crate) const fn spec(
         arity,
         class,
         keys,
+        policy: RequestPolicy::declared_for(name),
         effect,
         change: MODIFIES,
         since,
@@ -176,55 +181,6 @@ impl fmt::Debug for Spec {
     }
 }
 
-/// Commands that a server answers without the state machine, in alphabetical order. Scripts can
-/// call only those whose specs follow below.
-pub const OF_SERVER: &[&str] = &[
-    "acl",
-    "asking",
-    "auth",
-    "bgrewriteaof",
-    "bgsave",
-    "client",
-    "cluster",
-    "command",
-    "config",
-    "debug",
-    "discard",
-    "echo",
-    "exec",
-    "hello",
-    "info",
-    "lastsave",
-    "latency",
-    "module",
-    "monitor",
-    "multi",
-    "once",
-    "ping",
-    "pontoon",
-    "psubscribe",
-    "punsubscribe",
-    "quit",
-    "readonly",
-    "readwrite",
-    "reset",
-    "role",
-    "save",
-    "select",
-    "sentinel",
-    "session",
-    "shutdown",
-    "slowlog",
-    "ssubscribe",
-    "subscribe",
-    "sunsubscribe",
-    "unsubscribe",
-    "unwatch",
-    "wait",
-    "waitaof",
-    "watch",
-];
-
 // Commands that a server answers, but that the state machine also needs to know. Scripts can call
 // all except those of `ACL`.
 pub const ECHO: Spec =
@@ -245,8 +201,3 @@ pub const ACL_DELUSER: Spec =
     Spec::of_server("acl|deluser", -3, MANAGES).summary("Removes users, and closes their connections");
 const SHORT: Class = class(&[FAST, SHORT_REPLY]).of(Categories::CONNECTION);
 const MANAGES: Class = class(&[ADMIN, NOSCRIPT, LOADING, STALE]);
-
-/// Whether a server answers this command itself, without the state machine. Ignores case.
-pub fn is_of_server(name: &[u8]) -> bool {
-    OF_SERVER.iter().any(|own| own.as_bytes().eq_ignore_ascii_case(name))
-}

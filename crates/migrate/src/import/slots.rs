@@ -34,11 +34,7 @@ pub(crate) fn problem(words: &[Bytes]) -> Option<String> {
 
 /// For a command that treats each of its keys separately: the number of words for each.
 fn words_per_key(words: &[Bytes]) -> Option<usize> {
-    match &words.first()?.to_ascii_lowercase()[..] {
-        b"del" | b"unlink" => Some(1),
-        b"mset" => Some(2),
-        _ => None,
-    }
+    pontoon_kv::registry::find(words.first()?)?.arguments_per_key()
 }
 
 fn keys(words: &[Bytes]) -> Vec<Bytes> {

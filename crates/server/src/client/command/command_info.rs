@@ -166,8 +166,7 @@ fn keys(words: &[Bytes]) -> Result<Vec<(Bytes, KeyFlags)>, Reject> {
     Ok(keys)
 }
 
-/// Describes a command in the ten fields of Redis. There are no tips for cluster clients, because
-/// each server has all keys.
+/// Describes a command in the ten fields of Redis.
 fn describe(spec: &'static Spec) -> Reply {
     let key_specs = spec.key_specs();
     let (first, last, step) = match (spec.keys, key_specs.first()) {
@@ -183,7 +182,7 @@ fn describe(spec: &'static Spec) -> Reply {
         Reply::Integer(last.into()),
         Reply::Integer(step.into()),
         set_of(spec.categories().names().map(|name| format!("@{name}"))),
-        Reply::Set(Vec::new()),
+        Reply::Set(spec.request_policy().tips().into_iter().map(bulk).collect()),
         Reply::Set(key_specs.into_iter().map(describe_keys).collect()),
         Reply::Array(subcommands(spec).map(describe).collect()),
     ])

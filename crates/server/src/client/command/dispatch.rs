@@ -86,6 +86,9 @@ fn execute(
             let command = Command::new(spec, state.database, &words[1..])?;
             state.command = command.spec();
             let command = state.permit(command)?;
+            if state.proxy.is_some() {
+                proxy::check_routing(command.spec(), false, service)?;
+            }
             if spec.has(BLOCKING) {
                 return block(command, age.unwrap_or_default(), state);
             }
@@ -119,6 +122,9 @@ fn start(
     service: &Service,
 ) -> Result<Action, Reject> {
     state.command = &command.spec;
+    if state.proxy.is_some() {
+        proxy::check_routing(&command.spec, false, service)?;
+    }
     match command.handler {
         Handler::Action(answer) | Handler::Slow(_, answer) => answer(words, state, service),
         Handler::All(execute, combine) if service.members.are_needed() => {

@@ -8,11 +8,14 @@ use pontoon_connection::{
     pubsub::renew,
     transaction::Transaction,
 };
-use pontoon_kv::Database;
+use pontoon_kv::{
+    ClusterMode, Database,
+    registry::{INFO, RequestPolicy, Spec},
+};
 use pontoon_resp::{Protocol, Reply};
 
 use super::{Action, Reject, pubsub, transaction::WATCH};
-use crate::client::state::ConnectionState;
+use crate::client::{service::Service, state::ConnectionState};
 
 pub(super) fn execute(control: Control, state: &mut ConnectionState) -> Result<Action, Reject> {
     Ok(match control {
@@ -48,6 +51,23 @@ pub(super) fn execute(control: Control, state: &mut ConnectionState) -> Result<A
         }
         Control::Renew(position, names) => renew(position, names, pubsub::permit),
     })
+}
+
+/// Refuses a command of a proxy's client that would reach one of several shards, and seem to reach
+/// all. `is_queued`: it's a server's own command in a transaction.
+#[inline]
+pub(super) fn check_routing(spec: &Spec, is_queued: bool, service: &Service) -> Result<(), Reject> {
+    let advice = match spec.request_policy() {
+        RequestPolicy::Direct => "concerns one shard, so send it to a server instead of the proxy",
+        RequestPolicy::AllShards(..) | RequestPolicy::AllNodes(_) if is_queued && *spec != INFO => {
+            "concerns all shards, so send it outside of transactions"
+        }
+        _ => return Ok(()),
+    };
+    match service.limits().cluster_mode {
+        ClusterMode::Strict => Err(Reject::Other(format!("ERR not executed: '{}' {advice}", spec.name))),
+        ClusterMode::Yes | ClusterMode::No => Ok(()),
+    }
 }
 
 /// Sends the position with the subscriptions. Otherwise the proxy could renew a new subscription

@@ -60,6 +60,9 @@ pub(super) const fn help(name: &'static str) -> ServerCommand {
 
 impl ServerCommand {
     pub(super) const fn new(spec: Spec, handler: Handler) -> ServerCommand {
+        if !matches!(handler, Handler::Subcommands(_)) {
+            spec.assert_routed();
+        }
         ServerCommand { spec, handler, is_audited: false }
     }
 
@@ -165,11 +168,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn scripts_know_which_commands_a_server_answers() {
-        let mut names: Vec<&str> =
-            SERVER_COMMANDS.into_iter().flatten().map(|command| command.spec.name).collect();
-        names.sort_unstable();
-        assert_eq!(names, registry::OF_SERVER);
+    fn each_row_of_the_routing_table_has_a_command() {
+        for (name, policy) in registry::server_policies() {
+            assert_eq!(command_info::find(name.as_bytes()).map(Spec::request_policy), Some(policy), "{name}");
+        }
     }
 
     #[test]

@@ -15,7 +15,7 @@ use pontoon_resp::Reply;
 use super::{
     Action, Reject, connection,
     dispatch::answer,
-    server,
+    proxy, server,
     slots::check_slots,
     table::{Handler, ServerCommand, command, find_server_command, resolve, resolve_for},
 };
@@ -67,6 +67,9 @@ fn push(
     user.check(&command.spec, &words[1..])?;
     if matches!(command.handler, Handler::Action(_)) {
         return Err(Reject::NotInTransaction);
+    }
+    if is_proxied {
+        proxy::check_routing(&command.spec, true, service)?;
     }
     let reply_bytes = if command.spec.has(SHORT_REPLY) { 0 } else { SERVER_REPLY_BYTES };
     let read = if command.spec == INFO { server::read_for_info(words) } else { None };
