@@ -6,6 +6,8 @@ use std::{
     thread,
 };
 
+use pontoon_clerk::{Clerk, ClerkOptions};
+use pontoon_kv::registry::{self, CommandTree, RequestPolicy};
 use pontoon_resp::Reply;
 
 use crate::{
@@ -144,4 +146,79 @@ fn commands_without_keys_reach_all_shards() {
     assert_eq!(late.ask("INCR a"), Reply::Integer(1));
     let ready = run(&["ready", "--proxy", &proxy.address]);
     ready.expect(0, &["ready", "warning: shard 0: "]);
+}
+
+/// Servers 1, 2 and 3 are shards. They have the keys `b`, `d` and `a`.
+fn three_shards() -> (Cluster, Proxy) {
+    let mut cluster = Cluster::start_some(1, 3, &[]);
+    cluster.split(1, 8192, &[2]);
+    cluster.split(2, 12_288, &[3]);
+    let proxy = Proxy::start(&cluster, &["--servers", &cluster.address(1)]);
+    (cluster, proxy)
+}
+
+#[test]
+fn an_operator_sees_and_closes_the_clients_of_all_shards() {
+    let (mut cluster, proxy) = three_shards();
+    let (mut admin, mut direct) = (proxy.connect(), cluster.connect(3));
+    for request in
+        ["CLIENT SETNAME admin", "SET a 1", "SET b 1 EX 999", "ACL SETUSER shop on >secret +get ~*"]
+    {
+        assert_eq!(admin.ask(request), Reply::Ok);
+    }
+    assert_eq!(direct.ask("AUTH shop secret"), Reply::Ok);
+    assert!(direct.error_of("DEL a").starts_with("NOPERM"));
+    assert!(matches!(admin.ask("ACL LOG"), Reply::Array(entries) if entries.len() == 1));
+    assert!(text(&admin.ask("INFO")).contains("db0:keys=2,expires=1,avg_ttl=9"));
+    let clients = text(&admin.ask("CLIENT LIST"));
+    assert_eq!(["name=admin", "user=shop"].map(|field| clients.matches(field).count()), [1, 1], "{clients}");
+    assert!(admin.error_of("SESSION OPEN").contains("concerns one shard"));
+    admin.ask("MULTI");
+    assert!(admin.error_of("CLIENT KILL USER shop").contains("concerns all shards"));
+    admin.ask("DISCARD");
+
+    cluster.kill(1);
+    assert_eq!(proxy.connect().ask("CLIENT KILL USER shop"), Reply::Integer(1));
+    assert_eq!(direct.receive(), None);
+}
+
+#[test]
+fn a_login_outlasts_its_password_in_all_shards() {
+    let (cluster, proxy) = three_shards();
+    let (mut admin, mut client) = (proxy.connect(), proxy.connect());
+    assert_eq!(admin.ask("ACL SETUSER shop on >old +@all ~*"), Reply::Ok);
+    assert_eq!(client.ask("AUTH shop old"), Reply::Ok);
+    assert_eq!(client.ask("INCR a"), Reply::Integer(1));
+    // `HELLO` follows the confirmed login.
+    let is_restored = |line: &str| line.contains("user=shop") && line.contains("cmd=hello");
+    wait_until("an unused shard has the login", || {
+        text(&cluster.connect(2).ask("CLIENT LIST")).lines().any(is_restored)
+    });
+    assert_eq!(admin.ask("ACL SETUSER shop >new <old"), Reply::Ok);
+    assert_eq!(["a", "b", "d"].map(|key| client.call(&["INCR", key])), [2, 1, 1].map(Reply::Integer));
+}
+
+#[test]
+fn an_aborted_transaction_has_not_loaded_its_script() {
+    let (_cluster, proxy) = three_shards();
+    let mut client = proxy.connect();
+    assert_eq!(client.ask("EVAL \"return 1\" 1 b"), Reply::Integer(1));
+    for (end, reply) in [("DISCARD", Reply::Ok), ("EXEC", Reply::Array(vec![Reply::Integer(1)]))] {
+        client.ask("MULTI");
+        client.ask("EVALSHA e0e1f9fabfc9d4800c877a703b823ac0578ff8db 1 a");
+        assert_eq!(client.ask(end), reply);
+    }
+}
+
+#[tokio::test]
+async fn the_clerk_refuses_each_command_for_all_shards() {
+    let (cluster, _) = three_shards();
+    let clerk = Clerk::connect(ClerkOptions::new([cluster.address(1)])).unwrap();
+    let refusal = format!("{:?}", clerk.call(&["DBSIZE"]).await.unwrap_err());
+    for spec in registry::specs().flat_map(|spec| [spec].into_iter().chain(spec.subcommands())) {
+        if let RequestPolicy::AllShards(..) = spec.request_policy() {
+            let words: Vec<&str> = spec.name.split('|').collect();
+            assert_eq!(format!("{:?}", clerk.call(&words).await.unwrap_err()), refusal, "{}", spec.name);
+        }
+    }
 }

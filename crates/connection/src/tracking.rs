@@ -46,7 +46,7 @@ pub struct Tracking {
     redirected: Arc<Mailbox>,
     /// Set from `CLIENT TRACKING ON` to `OFF`.
     tracker: Option<Box<Tracker>>,
-    /// Whether a proxy has got [`Notice::Pinned`].
+    /// Whether a proxy has got [`Notice::Redirect`].
     is_pinned: bool,
 }
 
@@ -228,7 +228,7 @@ impl Tracking {
         let (mut invalidations, is_target) = self.redirected.take(waker);
         let redirects = self.options().is_some_and(|options| options.redirect.is_some());
         if to.is_proxied && (is_target || redirects) && !mem::replace(&mut self.is_pinned, true) {
-            pipeline.complete(Notice::Pinned.into(), Some(Protocol::Resp3));
+            pipeline.complete(Notice::Redirect.into(), Some(Protocol::Resp3));
         }
         if let Some(tracker) = &mut self.tracker {
             let (own, _) = tracker.mailbox.take(waker);

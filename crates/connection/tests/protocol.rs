@@ -82,7 +82,7 @@ fn notices_are_those_of_version_2() {
     assert_notice(Notice::Messages(Position(9), "m".into()), "*3 +messages $1 9 $1 m");
     assert_notice(Notice::Resolved(words("XREAD")), "*2 +resolved *1 $5 XREAD");
     assert_notice(Notice::Invalidation("i".into()), "*2 +invalidation $1 i");
-    assert_notice(Notice::Pinned, "*1 +pinned");
+    assert_notice(Notice::Redirect, "*1 +redirect");
     assert_notice(Notice::Killed, "*1 +killed");
 
     let state = ReportedState {

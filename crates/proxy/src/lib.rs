@@ -20,7 +20,7 @@
 //!   also keeps looking for a nearer server, to which the relays follow if that costs them nothing.
 //! - A new connection waits for the writes that earlier ones have abandoned.
 //! - With several shards, the router does all this for each one, and a relay has a link to each
-//!   shard that it uses.
+//!   shard that it uses. They work at the same time, and the relay puts their replies in order.
 //!
 //! `Router` and `Relay` have no sockets and no clock, so the simulator runs them, too. [`Proxy`]
 //! drives them on one thread.
@@ -32,6 +32,7 @@ mod barriers;
 mod driver;
 mod relay;
 mod router;
+mod scripts;
 mod sessions;
 
 pub use driver::{Listener, Proxy, Settings, bind_port};

@@ -15,13 +15,16 @@ use pontoon_clerk::{
     ClerkOptions,
     machine::{Endpoint, Input, Output},
 };
-use pontoon_resp::cluster::{ShardId, Shards, Slot};
+use pontoon_resp::cluster::{Pins, ShardId, Shards, Slot};
 use tracing::info;
 
 pub use self::report::Counts;
 pub(crate) use self::shard::{ReplyCount, Route, RouteId, Shard};
-use self::{client_ids::ClientIds, shard::HEARTBEAT_INTERVAL};
-use crate::{relay::GRACE, sessions::RelayId};
+use self::{
+    client_ids::ClientIds,
+    shard::{Availability, HEARTBEAT_INTERVAL},
+};
+use crate::{relay::GRACE, scripts::Scripts, sessions::RelayId};
 
 /// Interval at which the router looks at its clock.
 const TICK: Duration = Duration::from_millis(25);
@@ -45,6 +48,13 @@ pub struct Router {
     map_error: Option<String>,
     /// No further question for the map is due before this time.
     asks_at: Duration,
+    /// The latest time at which each slot had a known owner, and the state of those without one.
+    complete_at: Duration,
+    unowned: Availability,
+    /// The pinned databases, once the map has several shards.
+    pub(crate) pins: Pins,
+    /// The scripts of each `SCRIPT LOAD` that has missed a shard.
+    pub(crate) scripts: Scripts,
     last_link: u64,
     pub(crate) client_ids: ClientIds,
     /// The time after which a request ends with an error while no server serves. `None`: it waits.
@@ -81,6 +91,10 @@ impl Router {
             others: BTreeMap::new(),
             map_error: None,
             asks_at: Duration::ZERO,
+            complete_at: Duration::ZERO,
+            unowned: Availability::Up,
+            pins: Pins::default(),
+            scripts: Scripts::default(),
             last_link: 0,
             client_ids: ClientIds::new(seed),
             request_timeout,
@@ -112,6 +126,10 @@ impl Router {
         if is_due {
             self.tick_at = now + TICK;
             self.ask_for_unknown_shards(now);
+            if !self.shards().any(|shard| self.has_unknown_child(shard)) {
+                self.complete_at = now;
+            }
+            self.lowest.wakes_all |= self.unowned.update(self.complete_at, self.request_timeout, now);
         }
         if let Some(own) = own {
             self.step_shard(own, now, input);
@@ -190,6 +208,11 @@ impl Router {
         shard.slots.contains(slot).then(|| shard.id())
     }
 
+    /// Whether requests for slots without an [owner](Self::owner) fail at once.
+    pub(crate) fn refuses_unowned_slots(&self) -> bool {
+        self.unowned == Availability::Dead
+    }
+
     /// Records that a shard owns no slot after `last`.
     pub(crate) fn on_last_slot(&mut self, id: ShardId, last: Slot) {
         self.shard_mut(id).shrink(last);
@@ -230,6 +253,7 @@ impl Router {
         for id in shards.map.shards().skip(1) {
             if !self.others.contains_key(&id) {
                 info!(shard = %id, "found a shard");
+                self.pins = shards.map.pins();
                 self.others.insert(id, self.lowest.sibling(id));
                 self.lowest.wakes_all = true;
                 self.ask_for_step();

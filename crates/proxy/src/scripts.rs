@@ -1,7 +1,7 @@
-//! The scripts that a client has sent with `EVAL` to some of several shards.
+//! Scripts that only some of several shards are known to have.
 //!
-//! After one `EVAL`, libraries such as ioredis use `EVALSHA`, also in transactions, where they
-//! can't recover from `NOSCRIPT`. So the relay sends the text once to each shard.
+//! After one `EVAL` or `SCRIPT LOAD`, libraries use `EVALSHA`, also in transactions, where they can't
+//! recover from `NOSCRIPT`. So a shard gets the text in its place, until it has run the script.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -9,44 +9,50 @@ use bytes::Bytes;
 use pontoon_lua::sha1_hex;
 use pontoon_resp::cluster::ShardId;
 
-use super::{merge::is_error, place::is_word};
-
-/// Maximum memory of a client's scripts. Above that, the relay forgets them all.
+/// Maximum memory of the scripts. Above that, they're all forgotten.
 const BYTES_MAX: usize = 1 << 20;
 const SCRIPT_OVERHEAD_BYTES: usize = 256;
 
 #[derive(Debug, Default)]
-pub(super) struct Scripts {
+pub(crate) struct Scripts {
     /// The text of each script, and the shards that have it, by its SHA-1.
     known: BTreeMap<Vec<u8>, (Bytes, BTreeSet<ShardId>)>,
     bytes: usize,
 }
 
 impl Scripts {
-    pub(super) fn bytes(&self) -> usize {
+    pub(crate) fn bytes(&self) -> usize {
         self.bytes
     }
 
-    /// Records a shard's reply to any request.
-    pub(super) fn on_reply(&mut self, words: &[Bytes], reply: &[u8], shard: ShardId) {
-        if is_word(words, 0, "script") && is_word(words, 1, "flush") || self.bytes > BYTES_MAX {
+    /// Records that only these shards are known to have a script.
+    pub(crate) fn insert(&mut self, text: &[u8], shards: BTreeSet<ShardId>) {
+        if self.bytes > BYTES_MAX {
             *self = Scripts::default();
         }
-        let Some(text) = words.get(1).filter(|_| is_word(words, 0, "eval")) else { return };
-        let (_, shards) = self.known.entry(sha1_hex(text).into_bytes()).or_insert_with(|| {
+        let entry = self.known.entry(sha1_hex(text).into_bytes()).or_insert_with(|| {
             self.bytes += text.len() + SCRIPT_OVERHEAD_BYTES;
             (Bytes::copy_from_slice(text), BTreeSet::new())
         });
-        if !is_error(reply) {
+        entry.1 = shards;
+    }
+
+    /// Records that all shards have a script.
+    pub(crate) fn remove(&mut self, text: &[u8]) {
+        if self.known.remove(sha1_hex(text).as_bytes()).is_some() {
+            self.bytes -= text.len() + SCRIPT_OVERHEAD_BYTES;
+        }
+    }
+
+    pub(crate) fn on_executed(&mut self, sha1: &[u8], shard: ShardId) {
+        if let Some((_, shards)) = self.known.get_mut(&sha1.to_ascii_lowercase()) {
             shards.insert(shard);
         }
     }
 
-    /// Returns the request with the script's text, if it names one that the shard may lack.
-    pub(super) fn with_text(&self, words: &[Bytes], shard: ShardId) -> Option<Vec<Bytes>> {
-        let names = [("evalsha", "EVAL"), ("evalsha_ro", "EVAL_RO")];
-        let (_, name) = names.into_iter().find(|(by_name, _)| is_word(words, 0, by_name))?;
-        let (text, shards) = self.known.get(&words.get(1)?.to_ascii_lowercase())?;
-        (!shards.contains(&shard)).then(|| [&[name.into(), text.clone()], &words[2..]].concat())
+    /// The text of a script that the shard may lack.
+    pub(crate) fn missing(&self, sha1: &[u8], shard: ShardId) -> Option<&Bytes> {
+        let (text, shards) = self.known.get(&sha1.to_ascii_lowercase())?;
+        (!shards.contains(&shard)).then_some(text)
     }
 }

@@ -153,7 +153,7 @@ fn a_redirect_goes_to_the_server_of_its_target() {
     for target in [direct, of_proxy] {
         let mut script = Script::new();
         script.connect(1);
-        script.notify(1, Notice::Pinned);
+        script.notify(1, Notice::Redirect);
         choose_c(&mut script);
         let request = format!("CLIENT TRACKING ON REDIRECT {target}");
         assert_eq!(script.send(2, &request), ["2 -> c"]);

@@ -61,7 +61,7 @@ fn the_time_of_a_client_that_reads_late_does_not_count() {
     for seconds in 0..20 {
         relay.advance(now + Duration::from_secs(seconds), router);
     }
-    assert!(relay.buffers.to_client.ends_with(b"v\r\n"));
+    assert!(relay.buffers().to_client.ends_with(b"v\r\n"));
 }
 
 #[test]

@@ -2,8 +2,10 @@
 
 mod barriers;
 mod choice;
+mod dead_shards;
 mod deadlines;
 mod drain;
+mod lanes;
 mod relay;
 mod retries;
 mod router;

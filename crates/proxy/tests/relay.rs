@@ -202,7 +202,7 @@ fn a_cache_is_emptied_when_no_server_answers() {
     let mut script = Script::new();
     script.connect_with_cache(1);
     script.connect(2);
-    script.notify(2, Notice::Pinned);
+    script.notify(2, Notice::Redirect);
     script.connect(3);
     script.set(&["a", "b", "c"], Server::Silent);
     assert_eq!(script.pass(3_500), NOTHING);

@@ -159,7 +159,7 @@ fn a_retry_empties_a_cache_and_spares_a_redirect() {
     let mut script = Script::new();
     script.connect_with_cache(1);
     script.connect_with(2, "CLIENT TRACKING ON REDIRECT 7", ReportedState::default());
-    script.notify(2, Notice::Pinned);
+    script.notify(2, Notice::Redirect);
     script.send(1, "GET k");
     script.send(2, "GET k");
     assert_eq!(script.pass(1_800), ["1 -> b"]);

@@ -4,23 +4,23 @@ use pontoon_connection::protocol::{Cause, Changes, Notice, Position, ReportedSta
 
 use crate::script::{NOTHING, Script, Server, slots_of};
 
-fn moved(slot: u16) -> Notice {
+pub(crate) fn moved(slot: u16) -> Notice {
     Notice::Refused(Cause::Moved, format!("MOVED {slot} x:1").into())
 }
 
-const FOO: u16 = 12_182;
+pub(crate) const FOO: u16 = 12_182;
 const BAR: u16 = 5061;
 
-fn state(server: &str) -> ReportedState {
+pub(crate) fn state(server: &str) -> ReportedState {
     ReportedState { slots: slots_of(server, true), ..ReportedState::default() }
 }
 
-fn subscribed(server: &str) -> Notice {
+pub(crate) fn subscribed(server: &str) -> Notice {
     let subscriptions = Changes { is_reset: true, elements: vec![(vec!["0".into(), "news".into()], true)] };
     Notice::State(ReportedState { subscriptions, ..state(server) })
 }
 
-fn in_transaction(server: &str) -> Notice {
+pub(crate) fn in_transaction(server: &str) -> Notice {
     Notice::State(ReportedState { transaction: Some(true), ..state(server) })
 }
 
@@ -29,32 +29,23 @@ fn message(position: u128, text: &str) -> Notice {
 }
 
 /// Client 1 has a link to a, and the proxy knows of no split.
-fn before_split() -> Script {
+pub(crate) fn before_split() -> Script {
     let mut script = Script::new();
     script.connect(1);
     script
 }
 
 /// Client 1 has links to both shards, and that to a is active.
-fn after_split() -> Script {
+pub(crate) fn after_split() -> Script {
     let mut script = before_split();
     script.has_split = true;
     script.pass(200);
-    assert_eq!(script.send(1, "GET foo;GET bar"), ["1 -> x"]);
+    assert_eq!(script.send(1, "GET foo"), ["1 -> x"]);
     assert_eq!(script.reply(1, "+OK"), ["x < GET foo"]);
-    assert_eq!(script.reply(1, ":1"), ["1 < :1", "a < GET bar"]);
+    assert_eq!(script.reply(1, ":1"), ["1 < :1"]);
+    assert_eq!(script.send(1, "GET bar"), ["a < GET bar"]);
     script.reply(1, ":2");
     script
-}
-
-#[test]
-fn a_pipeline_does_not_overtake_across_shards() {
-    let mut script = after_split();
-    let sent = script.send(1, "INCR bar;INCR bar;INCR foo;INCR bar");
-    assert_eq!(sent, ["a < WRITE 1 1 1 INCR bar", "a < WRITE 1 2 1 INCR bar"]);
-    assert_eq!(script.reply(1, ":1"), ["1 < :1"]);
-    assert_eq!(script.reply(1, ":2"), ["1 < :2", "x < WRITE 2 1 1 INCR foo"]);
-    assert_eq!(script.reply(1, ":1"), ["1 < :1", "a < WRITE 1 3 3 INCR bar"]);
 }
 
 #[test]
@@ -62,12 +53,11 @@ fn a_refused_pipeline_goes_on_in_order_with_new_numbers() {
     let mut script = before_split();
     assert_eq!(script.send(1, "INCR foo;INCR bar").len(), 2);
     assert_eq!(script.notify(1, moved(FOO)), NOTHING);
-    assert_eq!(script.pass(300), ["1 -> a"], "the map doesn't name the new shard yet");
-    assert_eq!(script.reply(1, "+OK"), NOTHING);
+    assert_eq!(script.pass(300), NOTHING, "the map doesn't name the new shard yet");
     script.has_split = true;
-    assert_eq!(script.pass(200), ["1 -> x"]);
-    assert_eq!(script.reply(1, "+OK"), ["x < WRITE 2 1 1 INCR foo"]);
-    assert_eq!(script.reply(1, ":1"), ["1 < :1", "a < WRITE 1 3 3 INCR bar"]);
+    assert_eq!(script.pass(200), ["1 -> x", "1 -> a"]);
+    assert_eq!(script.reply_from(1, "x", "+OK"), ["x < WRITE 2 1 1 INCR foo"]);
+    assert_eq!(script.reply_from(1, "a", "+OK"), ["a < WRITE 1 3 3 INCR bar"]);
 }
 
 #[test]
@@ -110,9 +100,10 @@ fn a_script_that_two_shards_refuse_uses_several_slots() {
 fn each_shard_gets_the_text_of_a_script_once() {
     const SHA: &str = "372ea08cab33e71c02c651dbc83a474d32c676ea";
     let mut script = after_split();
-    script.send(1, &format!("EVAL text 1 bar;EVALSHA {SHA} 1 foo"));
-    assert_eq!(script.reply(1, ":1"), ["1 < :1", "x < WRITE 2 1 1 EVAL text 1 foo"]);
-    script.reply(1, ":1");
+    let sent = script.send(1, &format!("EVAL text 1 bar;EVALSHA {SHA} 1 foo"));
+    assert_eq!(sent, ["a < WRITE 1 1 1 EVAL text 1 bar", "x < WRITE 2 1 1 EVAL text 1 foo"]);
+    script.reply_from(1, "a", ":1");
+    script.reply_from(1, "x", ":1");
     let request = format!("EVALSHA {SHA} 1 foo");
     assert_eq!(script.send(1, &request), [format!("x < WRITE 2 2 2 {request}")]);
 }
@@ -138,9 +129,11 @@ fn a_transaction_leaves_an_unaccepted_link_without_a_word() {
     script.notify(1, Notice::State(ReportedState { transaction: Some(true), ..ReportedState::default() }));
     script.lose_link(1);
     script.pass(5);
-    assert_eq!(script.send(1, "GET foo"), ["1 -> a", "a < MULTI"]);
+    assert_eq!(script.send(1, "PING"), ["1 -> a", "a < MULTI"]);
     script.has_split = true;
-    assert_eq!(script.pass(200), ["1 -> x", "x < MULTI"]);
+    script.pass(200);
+    script.set(&["a", "b", "c"], Server::Silent);
+    assert_eq!(script.pass(2_100), ["1 -> x", "x < MULTI"]);
 }
 
 #[test]
@@ -205,8 +198,10 @@ fn the_replies_of_all_shards_become_one() {
         ("RANDOMKEY", "$-1", "+foo", "+foo"),
         ("SCRIPT EXISTS s t", "*2;:1;:1", "*2;:0;:1", "*2 :0 :1"),
         ("DBSIZE", ":2", "-DAMAGED", "-DAMAGED"),
-        ("FUNCTION DELETE f", "-ERR no", "-ERR no", "-ERR"),
-        ("FUNCTION DELETE f", "-ERR no", "+OK", "-UNKNOWN"),
+        ("FLUSHALL", "-ERR no", "-ERR no", "-ERR"),
+        ("FLUSHALL", "-ERR no", "+OK", "-UNKNOWN"),
+        ("PUBSUB CHANNELS", "*2;+a;+b", "*2;+b;+c", "*3 +a +b +c"),
+        ("PUBSUB NUMSUB a b", "*4;+a;:10;+b;:0", "*4;+a;:9;+b;:1", "*4 +a :10 +b :1"),
     ] {
         let mut script = after_split();
         script.send(1, request);
@@ -239,31 +234,45 @@ fn a_scan_goes_on_in_the_next_shard() {
 #[test]
 fn a_change_in_some_shards_is_never_called_not_executed() {
     let mut script = after_split();
-    script.send(1, "ACL DELUSER shop");
-    script.reply(1, ":1");
+    script.send(1, "CONFIG RESETSTAT");
+    script.reply(1, "+OK");
     script.set(&["x"], Server::Silent);
-    assert_eq!(script.notify(1, Notice::State(state("a"))), ["x < ACL DELUSER shop", "x < STATE"]);
-    assert_eq!(script.pass(5_000), ["1 < -UNKNOWN", "1 is closed"]);
+    assert_eq!(script.notify(1, Notice::State(state("a"))), ["x < CONFIG RESETSTAT", "x < STATE"]);
+    script.pass(2_500);
+    assert_eq!(script.send(2, "FLUSHALL"), NOTHING, "no shard begins while one is down");
+    assert_eq!(script.pass(2_500), ["1 < -UNKNOWN", "2 < -NOREPLICAS"]);
+}
 
-    assert_eq!(script.send(2, "FLUSHALL"), ["2 -> a"]);
-    assert_eq!(script.reply(2, "+OK"), NOTHING, "no shard begins while one is down");
-    assert_eq!(script.pass(5_000), ["2 < -NOREPLICAS"]);
+#[test]
+fn only_the_owner_gets_users_functions_and_settings() {
+    for request in ["ACL DELUSER shop", "CONFIG SET session-window 9", "FUNCTION FLUSH"] {
+        let mut script = after_split();
+        script.send(1, "GET foo");
+        script.reply(1, ":1");
+        let sent = script.send(1, request);
+        assert!(sent[0].starts_with("a < ") && sent[0].ends_with(request), "{sent:?}");
+        let mut lines = script.reply(1, "+OK");
+        if sent.len() > 1 {
+            lines = script.notify(1, Notice::State(state("a")));
+        }
+        assert_eq!(lines, ["1 < +OK"]);
+    }
 }
 
 #[test]
 fn each_part_of_a_split_command_runs_once() {
     let mut script = after_split();
     script.router.split_commands();
-    assert_eq!(script.send(1, "DEL foo bar {bar}2"), ["a < WRITE 1 1 1 DEL bar {bar}2"]);
-    assert_eq!(script.reply(1, ":2"), ["x < WRITE 2 1 1 DEL foo"]);
+    let sent = script.send(1, "DEL foo bar {bar}2");
+    assert_eq!(sent, ["a < WRITE 1 1 1 DEL bar {bar}2", "x < WRITE 2 1 1 DEL foo"]);
+    assert_eq!(script.reply_from(1, "x", ":1"), NOTHING);
     script.lose_link(1);
-    assert_eq!(script.pass(5), ["1 -> x"]);
-    assert_eq!(script.reply(1, "+OK"), ["x < AGAIN 5 WRITE 2 1 1 DEL foo"]);
-    assert_eq!(script.reply(1, ":1"), ["1 < :3"]);
+    assert_eq!(script.pass(5), ["1 -> a"]);
+    assert_eq!(script.reply(1, "+OK"), ["a < AGAIN 5 WRITE 1 1 1 DEL bar {bar}2"]);
+    assert_eq!(script.reply(1, ":2"), ["1 < :3"]);
 
     script.send(1, "MSET foo 1 bar 2");
     script.set(&["x"], Server::Silent);
-    script.pass(3_000);
     script.reply(1, "+OK");
     assert_eq!(script.pass(5_000), ["1 < -UNKNOWN"]);
 }
@@ -272,11 +281,15 @@ fn each_part_of_a_split_command_runs_once() {
 fn a_split_read_keeps_the_order_of_its_keys() {
     let mut script = after_split();
     script.router.split_commands();
-    assert_eq!(script.send(1, "MGET foo bar foo"), ["a < MGET bar"]);
-    assert_eq!(script.reply(1, "*1;+b"), ["x < MGET foo foo"]);
+    assert_eq!(script.send(1, "MGET foo bar foo"), ["a < MGET bar", "x < MGET foo foo"]);
+    assert_eq!(script.reply(1, "*1;+b"), NOTHING);
     let invalidation = Notice::Invalidation(">1\r\n+bar\r\n".into());
     assert_eq!(script.notify_from(1, "a", invalidation), ["1 < invalidate"]);
-    assert_eq!(script.reply(1, "*2;+f;+g"), ["1 < *3 +f +b +g", "1 < invalidate"], "the value is stale");
+    assert_eq!(
+        script.reply_from(1, "x", "*2;+f;+g"),
+        ["1 < *3 +f +b +g", "1 < invalidate"],
+        "the value is stale"
+    );
 }
 
 #[test]
@@ -326,7 +339,7 @@ fn a_split_empties_each_cache() {
     let mut script = Script::new();
     script.connect_with_cache(1);
     script.connect(2);
-    script.notify(2, Notice::Pinned);
+    script.notify(2, Notice::Redirect);
     script.has_split = true;
     assert_eq!(script.pass(200), ["2 is closed", "1 < invalidate", "1 -> x"]);
     assert_eq!(script.reply_from(1, "x", "+OK"), ["1 < invalidate"]);

@@ -31,7 +31,7 @@ pub(crate) struct Proxy {
 impl System for Proxy {
     fn exchange(&mut self, requests: Vec<BytesMut>) -> Vec<BytesMut> {
         for (relay, input) in self.relays.iter_mut().zip(requests) {
-            relay.buffers.from_client = input;
+            relay.buffers().from_client = input;
         }
         loop {
             for relay in &mut self.relays {
@@ -43,7 +43,7 @@ impl System for Proxy {
             if self.router.is_needed() {
                 self.run_router(START);
             } else if !self.answer_links() {
-                return self.relays.iter_mut().map(|relay| relay.buffers.to_client.split()).collect();
+                return self.relays.iter_mut().map(|relay| relay.buffers().to_client.split()).collect();
             }
         }
     }

@@ -15,6 +15,7 @@ mod log_matching;
 mod message_order;
 mod one_owner;
 mod program_order;
+mod slot_order;
 mod state_machine_safety;
 mod time_to_live;
 
@@ -38,6 +39,7 @@ pub(crate) use log_continues::check_log_continues;
 pub(crate) use message_order::MessageOrder;
 pub(crate) use one_owner::{check_cluster_ids, check_found, check_new_server, check_ranges};
 pub(crate) use program_order::ProgramOrder;
+pub(crate) use slot_order::{CounterRequest, SlotOrder};
 pub use time_to_live::check_time_to_live;
 
 /// A property that a run has violated.

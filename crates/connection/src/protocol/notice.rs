@@ -34,7 +34,7 @@ pub enum Notice {
     Invalidation(Bytes),
     /// The connection is one end of a `REDIRECT`. That names a client of this server, so the proxy
     /// must close the connection instead of moving it.
-    Pinned,
+    Redirect,
     /// The server closes the connection on purpose, as after `CLIENT KILL`. So must the proxy.
     Killed,
 }
@@ -193,7 +193,7 @@ impl From<Notice> for Reply {
             }
             Notice::Resolved(words) => ("resolved", vec![list(words)]),
             Notice::Invalidation(encoded) => ("invalidation", vec![Reply::Bytes(encoded)]),
-            Notice::Pinned => ("pinned", Vec::new()),
+            Notice::Redirect => ("redirect", Vec::new()),
             Notice::Killed => ("killed", Vec::new()),
         };
         let elements = [Reply::Status(kind.into())].into_iter().chain(fields).collect();
@@ -259,7 +259,7 @@ impl Notice {
             }),
             ("resolved", [request]) => Notice::Resolved(words(request)?),
             ("invalidation", [Bytes(encoded)]) => Notice::Invalidation(encoded.clone()),
-            ("pinned", []) => Notice::Pinned,
+            ("redirect", []) => Notice::Redirect,
             ("killed", []) => Notice::Killed,
             _ => return None,
         })

@@ -105,10 +105,10 @@ async fn relay_bytes(
             wake_at = wake_at.into_iter().chain(at).min();
         }
         if is_gone {
-            relay.buffers.to_client.clear();
+            relay.buffers().to_client.clear();
         }
         sockets.follow(relay, proxy);
-        if !share.set(relay) || relay.is_done() && relay.buffers.to_client.is_empty() {
+        if !share.set(relay) || relay.is_done() && relay.buffers().to_client.is_empty() {
             return relay.is_done();
         }
         // A timer that fires too early costs less than setting it for each request.
@@ -150,7 +150,7 @@ async fn drain(relay: &mut Relay, reader: &mut Reader, began_at: Duration, now: 
         // The pause may be the proxy's own. During a yield, the runtime looks at its sockets.
         Drain::Paused => tokio::select! {
             biased;
-            Ok(()) = read(reader, &mut relay.buffers.from_client) => {}
+            Ok(()) = read(reader, &mut relay.buffers().from_client) => {}
             () = yield_now() => relay.stop(),
         },
     }
@@ -215,7 +215,7 @@ impl<'a> Link<'a> {
                 biased;
                 // After an error, the server's last replies may still wait. The read ends the link.
                 Ok(()) = sender.send(end.to_server, end.is_last) => Ok(()),
-                received = read(reader, end.from_server), if reads => received,
+                received = read(reader, end.from_server), if reads && !end.is_paused => received,
                 else => pending().await,
             },
         }

@@ -14,7 +14,7 @@ use std::{
 use pontoon_kv::{Limits, limits::COMMAND_PARTS_MAX};
 use tokio::sync::Notify;
 
-use crate::{Buffers, Relay};
+use crate::Relay;
 
 pub(super) struct Memory {
     bytes_max: usize,
@@ -101,10 +101,9 @@ impl Drop for Share<'_> {
 /// link, and to repeat it on the next one.
 fn exempt_bytes(relay: &Relay, bytes: usize) -> usize {
     let request_bytes_max = Limits::LARGEST.command_bytes_max() as usize + 64 * COMMAND_PARTS_MAX;
-    let (Buffers { from_client, to_client }, [from_server, to_server]) = (&relay.buffers, relay.link_bytes());
-    let replies = from_server + to_client.len();
+    let [from_client, to_server, replies] = relay.buffered_bytes();
     // The input of a client that reads no replies isn't one request, but a pipeline of any length.
-    let waiting = if relay.takes_replies() { 0 } else { from_client.len() };
+    let waiting = if relay.takes_replies() { 0 } else { from_client };
     let kept = bytes - replies - to_server - waiting;
     replies + kept.min(request_bytes_max) + to_server.min(request_bytes_max)
 }

@@ -8,7 +8,10 @@ use pontoon_connection::{
     protocol::{Changes, PROXY, Position, ReportedState},
 };
 use pontoon_kv::mutants::{Mutant, planted};
-use pontoon_resp::cluster::Slot;
+use pontoon_resp::{
+    cluster::{Pins, Slot},
+    parse_integer,
+};
 
 use super::{
     place::{is_word, slot_of},
@@ -16,23 +19,32 @@ use super::{
 };
 use crate::{router::Route, sessions::RelayId};
 
-/// The sum of the states that servers have reported. [`ReportedState`] describes most fields.
+pub(super) const QUEUED: &[u8] = b"+QUEUED\r\n";
+
+/// The sum of the states that servers have reported, as far as it holds on all links.
+/// [`ReportedState`] describes most fields.
 #[derive(Debug, Default)]
 pub(super) struct Context {
     pub(super) relay: RelayId,
     login: Vec<Bytes>,
     requests: Vec<Vec<Bytes>>,
+    pub(super) database: u8,
+    subscriptions: Set,
+    pub(super) has_cache: bool,
+    /// Whether the connection is one end of a `REDIRECT`, which no other link can restore.
+    pub(super) has_redirect: bool,
+}
+
+/// The rest of the state. It concerns only the client's next commands, so only their link has it.
+#[derive(Debug, Default)]
+pub(super) struct Transaction {
     /// The request `CLIENT CACHING`, while it applies.
     caching: Option<Vec<Bytes>>,
     watched: Set,
-    subscriptions: Set,
-    transaction: Option<bool>,
-    /// The commands of the open transaction.
+    /// Set between `MULTI` and `EXEC`: whether all commands so far were accepted.
+    is_intact: Option<bool>,
     queued: Vec<Vec<Bytes>>,
     queued_bytes: usize,
-    pub(super) has_cache: bool,
-    /// Whether the connection is one end of a `REDIRECT`, which no other link can restore.
-    pub(super) is_pinned: bool,
 }
 
 #[derive(Debug, Default)]
@@ -48,71 +60,45 @@ impl Context {
 
     /// Takes a server's report. Returns whether the [`requests`](Self::requests) for all links have
     /// changed, apart from their subscriptions.
-    pub(super) fn on_state(&mut self, mut state: ReportedState) -> bool {
-        self.caching = state.requests.pop_if(|words| is_word(words, 1, "caching"));
+    pub(super) fn on_state(&mut self, state: ReportedState) -> bool {
         let mut has_changed = self.requests != state.requests;
         if let Some(login) = state.login {
             has_changed |= self.login != login;
             self.login = copies(&login);
         }
         self.requests = state.requests;
-        self.transaction = state.transaction;
+        let selection = self.requests.iter().find(|words| is_word(words, 0, "select"));
+        self.database = database(selection.and_then(|words| words.get(1)));
         self.has_cache = state.has_cache;
-        self.watched.change(state.watched);
         self.subscriptions.change(state.subscriptions);
-        if self.transaction != Some(true) {
-            self.queued = Vec::new();
-            self.queued_bytes = 0;
-        }
         has_changed
     }
 
-    /// Records the reply to a request, before the state that follows it.
-    pub(super) fn on_reply(&mut self, words: &[Bytes], reply: &[u8]) {
-        if self.transaction != Some(true) {
-            return;
-        }
-        if reply == b"+QUEUED\r\n" {
-            self.queued_bytes += request::bytes(words);
-            self.queued.push(copies(words));
-        } else {
-            // If this wasn't a refusal, the state corrects that.
-            self.transaction = Some(false);
-        }
+    pub(super) fn has_login(&self) -> bool {
+        !self.login.is_empty()
     }
 
-    pub(super) fn is_in_transaction(&self) -> bool {
-        self.transaction.is_some()
-    }
-
-    /// Whether the active link may have a state that `PROXY DISCARD` ends.
-    pub(super) fn may_have_transaction(&self) -> bool {
-        self.is_in_transaction() || !self.watched.elements.is_empty() || self.has_cache
-    }
-
-    /// The slot of the watched keys, or else of the queued commands.
-    pub(super) fn slot(&self) -> Option<Slot> {
-        let watched = self.watched.elements.first().and_then(|arguments| arguments.last());
-        watched.map(|key| Slot::of(key)).or_else(|| self.queued.iter().find_map(|words| slot_of(words)))
+    pub(super) fn is_subscriber(&self) -> bool {
+        !self.subscriptions.elements.is_empty()
     }
 
     /// Whether the client gets pushes, and so needs links while it has no requests.
     pub(super) fn listens(&self) -> bool {
-        !self.subscriptions.elements.is_empty() || self.has_cache
+        self.is_subscriber() || self.has_cache
     }
 
     /// Whether a new link may be unable to continue: it lacks a `REDIRECT`, and perhaps messages.
     pub(super) fn is_bound_to_server(&self) -> bool {
-        self.is_pinned || !self.subscriptions.elements.is_empty()
+        self.has_redirect || self.is_subscriber()
     }
 
     /// Whether a route suits this client. A cache is only as fresh as its server.
     pub(super) fn may_use(&self, route: &Route) -> bool {
-        route.allows_caches || !(self.has_cache || self.is_pinned)
+        route.allows_caches || !(self.has_cache || self.has_redirect)
     }
 
     pub(super) fn bytes(&self) -> usize {
-        self.queued_bytes + self.watched.bytes + self.subscriptions.bytes
+        self.subscriptions.bytes
     }
 
     /// The requests that each new link gets. A subscriber has its messages up to `position`.
@@ -123,18 +109,83 @@ impl Context {
             .into_iter()
             .filter(|words| !words.is_empty())
             .chain(self.requests.iter().cloned())
-            .chain((!self.subscriptions.elements.is_empty()).then(|| own("RENEW", &renewal)))
+            .chain(self.is_subscriber().then(|| own("RENEW", &renewal)))
+    }
+}
+
+impl Transaction {
+    /// Takes its part out of a server's report.
+    pub(super) fn on_state(&mut self, state: &mut ReportedState) {
+        self.caching = state.requests.pop_if(|words| is_word(words, 1, "caching"));
+        self.is_intact = state.transaction;
+        self.watched.change(std::mem::take(&mut state.watched));
+        if self.is_intact != Some(true) {
+            self.queued = Vec::new();
+            self.queued_bytes = 0;
+        }
     }
 
-    /// The further requests for the active link: they concern only the client's next commands.
-    pub(super) fn transaction_requests(&self) -> impl Iterator<Item = Vec<Bytes>> {
+    /// Records the reply to a request, before the state that follows it.
+    pub(super) fn on_reply(&mut self, words: &[Bytes], reply: &[u8]) {
+        if self.is_intact != Some(true) {
+            return;
+        }
+        if reply == QUEUED {
+            self.queued_bytes += request::bytes(words);
+            self.queued.push(copies(words));
+        } else {
+            // If this wasn't a refusal, the state corrects that.
+            self.is_intact = Some(false);
+        }
+    }
+
+    /// Records a `MULTI` that the proxy has accepted itself.
+    pub(super) fn begin(&mut self) {
+        self.is_intact = Some(true);
+    }
+
+    pub(super) fn is_open(&self) -> bool {
+        self.is_intact.is_some()
+    }
+
+    /// Whether the next request must use the link that has this state.
+    pub(super) fn binds_next_request(&self) -> bool {
+        self.is_open() || self.caching.is_some()
+    }
+
+    pub(super) fn has_watches(&self) -> bool {
+        !self.watched.elements.is_empty()
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        !self.binds_next_request() && !self.has_watches()
+    }
+
+    /// The slot of the watched keys, or else of the queued commands, in a database with this pin.
+    pub(super) fn slot(&self, pin: Option<Slot>, pins: &Pins) -> Option<Slot> {
+        match self.watched.elements.first().map(Vec::as_slice) {
+            Some([own, .., key]) => Some(pins.slot_of(database(Some(own)), key)),
+            _ => self.queued.iter().find_map(|words| slot_of(words, pin)).or(pin),
+        }
+    }
+
+    pub(super) fn bytes(&self) -> usize {
+        self.queued_bytes + self.watched.bytes
+    }
+
+    /// The requests that give a link this state.
+    pub(super) fn requests(&self) -> impl Iterator<Item = Vec<Bytes>> {
         let watched = self.watched.elements.iter().filter(|_| !planted(Mutant::ProxyForgetsWatch));
         (self.caching.iter().cloned())
             .chain(watched.map(|arguments| own("WATCH", arguments)))
-            .chain(self.transaction.map(|_| vec!["MULTI".into()]))
+            .chain(self.is_intact.map(|_| vec!["MULTI".into()]))
             .chain(self.queued.iter().cloned())
-            .chain((self.transaction == Some(false)).then(|| own("ABORT", &[])))
+            .chain((self.is_intact == Some(false)).then(|| own("ABORT", &[])))
     }
+}
+
+fn database(word: Option<&Bytes>) -> u8 {
+    word.and_then(|word| parse_integer(word)?.try_into().ok()).unwrap_or(0)
 }
 
 fn own(name: &'static str, arguments: &[Bytes]) -> Vec<Bytes> {

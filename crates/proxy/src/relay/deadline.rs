@@ -10,7 +10,7 @@ pub(crate) const GRACE: Duration = Duration::from_millis(250);
 /// answers heartbeats.
 const SILENT_TIMEOUTS_MAX: u32 = 3;
 
-/// The times that count for a relay's first request.
+/// The times that count for a lane's first request.
 #[derive(Debug, Default)]
 pub(super) struct Deadline {
     /// The time of the last reply, or the last at which the client didn't take its replies.

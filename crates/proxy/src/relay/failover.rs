@@ -1,16 +1,17 @@
-//! A relay's own change of servers: to retry a request that stalls, or to follow a better route.
+//! A lane's own change of servers: to retry a request that stalls, or to follow a better route.
 //!
 //! The old link may be sound, so the change must not harm the client. The relay first opens a
 //! **successor**, and restores the context there. Only then does it give up the old link. If the
 //! successor fails, as with a password that has changed since the login, the client stays.
 
-use std::{mem, time::Duration};
+use std::time::Duration;
 
 use pontoon_connection::protocol::Notice;
 
 use super::{
-    Relay,
-    lane::{Lane, Received},
+    client::Client,
+    lane::Lane,
+    link::{Link, Received},
     request::{self, Kind, PendingRequest},
     session::Session,
 };
@@ -44,7 +45,7 @@ pub(super) struct Failover {
 
 #[derive(Debug)]
 struct Successor {
-    lane: Lane,
+    link: Link,
     reason: Reason,
     timeout_at: Duration,
 }
@@ -66,23 +67,21 @@ struct Retry {
 }
 
 impl Failover {
-    pub(super) fn successor_mut(&mut self) -> Option<&mut Lane> {
-        self.successor.as_mut().map(|successor| &mut successor.lane)
+    pub(super) fn successor_mut(&mut self) -> Option<&mut Link> {
+        self.successor.as_mut().map(|successor| &mut successor.link)
     }
 
     pub(super) fn bytes(&self) -> usize {
-        self.successor.as_ref().map_or(0, |successor| successor.lane.bytes())
+        self.successor.as_ref().map_or(0, |successor| successor.link.bytes())
     }
 }
 
-impl Relay {
+impl Lane {
     /// Looks at a first request that is slow. Refusals and new links aren't progress.
     #[cold]
-    pub(super) fn retry_if_stalled(&mut self, now: Duration, router: &mut Router) {
+    pub(super) fn retry_if_stalled(&mut self, client: &Client, now: Duration, router: &mut Router) {
         let (Some(first), Some(stalled_at)) = (self.queue.first(), self.stalled_at(router)) else { return };
-        let awaits_server = !matches!(self.lane.session, Session::Wanted(_))
-            && !self.is_at_barrier()
-            && (self.queue.sent() > 0 || self.target(first, 0, router) == Some(self.lane.shard));
+        let awaits_server = !matches!(self.session, Session::Wanted(_)) && !self.is_at_barrier();
         let is_slow = self.deadline.began_at(first.received_at) + router.stall_timeout / 2 <= now;
         let failover = self.failover.get_or_insert_default();
         failover.is_slow = awaits_server && is_slow;
@@ -91,34 +90,32 @@ impl Relay {
         }
         // A command that is slow on two servers must be allowed to end on one.
         let is_slow_everywhere =
-            failover.retry.zip(self.lane.link.stream()).is_some_and(|(retry, stream)| {
-                retry.link == stream.id && router.shard(self.lane.shard).is_steady(stream.route, now)
+            failover.retry.zip(self.link.state.stream()).is_some_and(|(retry, stream)| {
+                retry.link == stream.id && router.shard(self.shard).is_steady(stream.route, now)
             });
         if !awaits_server {
             failover.restarted_at = now;
         } else if !is_slow_everywhere {
-            self.retry(now, router);
+            self.retry(client, now, router);
         }
     }
 
     /// Retries elsewhere if the second link in a row has broken. One says little about its server.
-    pub(super) fn retry_if_links_break(&mut self, now: Duration, router: &mut Router) {
-        if self.lane.link.failures() == 2 {
-            self.retry(now, router);
+    pub(super) fn retry_if_links_break(&mut self, client: &Client, now: Duration, router: &mut Router) {
+        if self.link.state.failures() == 2 {
+            self.retry(client, now, router);
         }
     }
 
     /// Returns whether the requests must wait for a successor.
     #[cold]
-    pub(super) fn advance_failover(&mut self, now: Duration, router: &mut Router) -> bool {
-        if let Some(successor) = self.failover.as_mut().and_then(|failover| failover.successor.take()) {
-            self.advance_successor(successor, now, router);
-        } else if let Some(route) = self.better_route(now, router) {
+    pub(super) fn awaits_successor(&mut self, client: &Client, now: Duration, router: &mut Router) -> bool {
+        if let Some(route) = self.better_route(client, now, router) {
             // A client that always has requests in flight would otherwise never follow.
             if self.queue.sent() > 0 {
                 return true;
             }
-            self.open_successor(route, Reason::Choice, now, router);
+            self.open_successor(route, Reason::Choice, client, now, router);
         }
         self.successor().is_some()
     }
@@ -133,13 +130,13 @@ impl Relay {
     /// Tells the router how the first request, which was of this kind, has ended.
     #[cold]
     pub(super) fn end_failover(&mut self, kind: Kind, now: Duration, router: &mut Router) {
-        let (Some(failover), Some(stream)) = (self.failover.take(), self.lane.link.stream()) else { return };
-        let shard = router.shard_mut(self.lane.shard);
+        let (Some(failover), Some(stream)) = (self.failover.take(), self.link.state.stream()) else { return };
+        let shard = router.shard_mut(self.shard);
         match failover.retry {
             _ if kind == Kind::Own || kind.blocks() => {}
             Some(Retry { link, sent_at, suspect }) if link == stream.id => {
                 shard.on_retry_answered(suspect, &stream.server, now - sent_at, now);
-                self.lane.link.stay_until(now + STAY_AFTER_RETRY);
+                self.link.state.stay_until(now + STAY_AFTER_RETRY);
             }
             _ if failover.is_slow => shard.on_slow_reply(now),
             _ => {}
@@ -160,83 +157,95 @@ impl Relay {
         Some(since + router.stall_timeout + upload)
     }
 
-    fn retry(&mut self, now: Duration, router: &mut Router) {
+    fn retry(&mut self, client: &Client, now: Duration, router: &mut Router) {
         if self.successor().is_none()
-            && self.may_leave_link()
-            && let Some(failed) = self.lane.link.route()
-            && let Some(route) = router.shard_mut(self.lane.shard).route_for_retry(failed, now)
+            && self.may_leave_link(client)
+            && let Some(failed) = self.link.state.route()
+            && let Some(route) = router.shard_mut(self.shard).route_for_retry(failed, now)
         {
-            self.open_successor(route, Reason::Retry, now, router);
+            self.open_successor(route, Reason::Retry, client, now, router);
         }
     }
 
     /// Whether another link can take over without an error for the client.
-    fn may_leave_link(&self) -> bool {
-        self.needs_link()
-            && !self.is_abandoned()
-            && !self.context.is_bound_to_server()
+    fn may_leave_link(&self, client: &Client) -> bool {
+        self.needs_link(client)
+            && !self.is_abandoned(client)
+            && !client.context.is_bound_to_server()
             && self.queue.in_flight().all(PendingRequest::is_retryable)
     }
 
     /// The route for the next request, if that's another one, and the client wouldn't notice.
-    fn better_route(&self, now: Duration, router: &Router) -> Option<RouteId> {
-        let stream = self.lane.link.stream().filter(|stream| stream.stays_until <= now)?;
-        let route =
-            router.shard(self.lane.shard).destination(stream.route, self.intake.redirect_member, now)?;
-        let is_between_requests = self.lane.link.is_ready()
+    fn better_route(&self, client: &Client, now: Duration, router: &Router) -> Option<RouteId> {
+        let stream = self.link.state.stream().filter(|stream| stream.stays_until <= now)?;
+        let route = router.shard(self.shard).destination(stream.route, client.intake.redirect_member, now)?;
+        let is_between_requests = self.link.state.is_ready()
             && self.queue.has_unsent()
             && self.failover.is_none()
-            && self.gather.is_none();
-        let has_state = self.context.listens() || self.context.may_have_transaction();
-        (is_between_requests && !has_state && self.may_leave_link()).then_some(route.id)
+            && client.gather.as_ref().is_none_or(|gather| !gather.has_begun());
+        let has_state = client.context.listens() || !self.transaction.is_empty();
+        (is_between_requests && !has_state && self.may_leave_link(client)).then_some(route.id)
     }
 
-    fn open_successor(&mut self, route: RouteId, reason: Reason, now: Duration, router: &mut Router) {
-        let mut lane = Lane::new(self.lane.shard);
-        lane.open_on(route, &self.context, true, now, router);
-        let Some(stream) = lane.link.stream_mut() else { return };
-        stream.failures = self.lane.link.failures();
+    fn open_successor(
+        &mut self,
+        route: RouteId,
+        reason: Reason,
+        client: &Client,
+        now: Duration,
+        router: &mut Router,
+    ) {
+        let mut link = Link::new(self.shard);
+        if link.open(route, &client.context, now, router) {
+            self.restoring_requests(client, router).iter().for_each(|words| link.restore(words));
+        }
+        let Some(stream) = link.state.stream_mut() else { return };
+        stream.failures = self.link.state.failures();
         let failover = self.failover.get_or_insert_default();
-        failover.successor = Some(Successor { lane, reason, timeout_at: now + SUCCESSOR_TIMEOUT });
+        failover.successor = Some(Successor { link, reason, timeout_at: now + SUCCESSOR_TIMEOUT });
         if reason == Reason::Retry {
             failover.restarted_at = now;
         }
     }
 
-    /// Lets a successor take over, drops it, or puts it back.
-    fn advance_successor(&mut self, mut successor: Successor, now: Duration, router: &mut Router) {
-        if !self.may_leave_link() || successor.lane.must_close(&self.context, now, router) {
+    /// Lets the successor take over, drops it, or keeps it.
+    #[cold]
+    pub(super) fn advance_successor(&mut self, client: &mut Client, now: Duration, router: &mut Router) {
+        let Some(mut successor) = self.failover.as_mut().and_then(|failover| failover.successor.take())
+        else {
+            return;
+        };
+        if !self.may_leave_link(client) || successor.link.must_close(&client.context, now, router) {
             return;
         }
-        let is_opening = successor.lane.link.stream().is_some() && now < successor.timeout_at;
+        let is_opening = successor.link.state.stream().is_some() && now < successor.timeout_at;
         loop {
-            match successor.lane.receive(now, router) {
+            match successor.link.receive(now, router) {
                 // The takeover empties the whole cache.
                 Some(Received::Accepted | Received::Notice(Notice::Invalidation(_))) => {}
-                Some(Received::Restored) => return self.take_over(successor, now, router),
-                Some(Received::Unrestorable) => return self.lane.link.stay_until(Duration::MAX),
+                Some(Received::Restored) => return self.take_over(successor, client, now, router),
+                Some(Received::Unrestorable) => return self.link.state.stay_until(Duration::MAX),
                 None if is_opening => break,
-                _ => return self.lane.link.stay_until(now + STAY_AFTER_FAILURE),
+                _ => return self.link.state.stay_until(now + STAY_AFTER_FAILURE),
             }
         }
         self.failover.get_or_insert_default().successor = Some(successor);
     }
 
-    fn take_over(&mut self, mut successor: Successor, now: Duration, router: &mut Router) {
-        let failed = self.lane.link.route().filter(|id| router.shard(self.lane.shard).is_steady(*id, now));
+    fn take_over(&mut self, successor: Successor, client: &mut Client, now: Duration, router: &mut Router) {
+        let failed = self.link.state.route().filter(|id| router.shard(self.shard).is_steady(*id, now));
         let began_at = self.queue.first().map(|first| self.deadline.began_at(first.received_at));
         if successor.reason == Reason::Retry
-            && let Some(stream) = successor.lane.link.stream()
+            && let Some(stream) = successor.link.state.stream()
         {
             let retry = Retry { link: stream.id, sent_at: now, suspect: failed.zip(began_at) };
             self.failover.get_or_insert_default().retry = Some(retry);
         }
-        successor.lane.session = mem::take(&mut self.lane.session);
-        self.lane = Lane { position: self.lane.position, last_slot: self.lane.last_slot, ..successor.lane };
-        self.lane.note_member(&self.context, router);
+        self.link = successor.link;
+        self.note_member(client, router);
         self.queue.rewind(|_, _| true);
-        self.invalidate_cache();
+        client.invalidate_cache();
         // Notices may have arrived right behind the context.
-        self.receive_replies(now, router);
+        self.receive_replies(client, now, router);
     }
 }

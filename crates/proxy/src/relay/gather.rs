@@ -4,108 +4,106 @@
 //! its reply, and the request goes on at the next slot. So it skips no shard, whatever the map
 //! says. And it doesn't visit a shard that has inherited its effect.
 
-use std::time::Duration;
+use std::{collections::BTreeMap, time::Duration};
 
 use bytes::Bytes;
+use pontoon_connection::protocol::ReportedState;
+use pontoon_kv::registry::{Reach, RequestPolicy, ResponsePolicy};
 use pontoon_resp::cluster::{ShardId, Slot};
 
 use super::{
-    Relay,
-    merge::{self, Merge, Piece},
-    place::Scope,
+    client::Client,
+    merge::{self, Piece, is_error},
+    place::{Scope, is_word},
     request::{Kind, PendingRequest},
 };
-use crate::Router;
+use crate::{Router, scripts::Scripts};
 
-/// The replies so far to the request that has the first places of the queue.
-#[derive(Debug)]
+/// The replies so far to a request for all shards.
+#[derive(Debug, Default)]
 pub(super) struct Gather {
-    task: Task,
     pieces: Vec<Piece>,
+    /// The errors of the shards that the request can do without.
+    skipped: Vec<Piece>,
+    /// The shards below this slot have changed the client's subscriptions.
+    unconfirmed_end: Slot,
     /// Pushes that must follow the reply.
-    held: Vec<Bytes>,
-    bytes: usize,
+    pub(super) held: Vec<Bytes>,
+    /// The latest shard's report of the connection. It counts once all shards have the request.
+    pub(super) state: Option<ReportedState>,
 }
 
+/// The replies so far to a command that is split by slots.
 #[derive(Debug)]
-enum Task {
-    /// The shards below `next` have executed the request.
-    Visit { merge: Merge, next: Slot },
-    /// The request has this many parts. `positions` are those of [`merge::split`].
-    Parts { count: usize, positions: Vec<usize>, writes: bool },
+pub(super) struct Parts {
+    policy: ResponsePolicy,
+    count: usize,
+    /// The positions of [`merge::split`].
+    positions: Vec<usize>,
+    writes: bool,
+    pieces: BTreeMap<u16, Piece>,
 }
 
 impl Gather {
-    fn new(task: Task) -> Box<Gather> {
-        Box::new(Gather { task, pieces: Vec::new(), held: Vec::new(), bytes: 0 })
-    }
-
-    pub(super) fn bytes(&self) -> usize {
-        self.bytes
-    }
-
-    /// Number of the requests in the queue that belong to this one.
-    pub(super) fn requests(&self) -> usize {
-        match self.task {
-            Task::Visit { .. } => 1,
-            Task::Parts { count, .. } => count - self.pieces.len(),
-        }
+    pub(super) fn has_begun(&self) -> bool {
+        !self.pieces.is_empty() || !self.skipped.is_empty()
     }
 
     /// Whether a shard has changed the subscriptions, and the client has no confirmation yet.
     pub(super) fn is_unconfirmed(&self, shard: ShardId) -> bool {
-        matches!(self.task, Task::Visit { merge: Merge::Subscription, next } if shard.0 < next)
+        shard.0 < self.unconfirmed_end
     }
 
-    /// Whether the client may cache values that have already been read.
-    pub(super) fn has_values(&self) -> bool {
-        matches!(self.task, Task::Parts { writes: false, .. })
-    }
-
-    pub(super) fn hold(&mut self, push: Bytes) {
-        self.bytes += push.len();
-        self.held.push(push);
-    }
-
-    fn add(&mut self, piece: Piece) {
-        self.bytes += piece.reply.len();
-        self.pieces.push(piece);
+    fn reply(&self, policy: ResponsePolicy, words: &[Bytes], now: Duration) -> Bytes {
+        let reply = match &self.pieces[..] {
+            [] => return self.skipped[0].reply.clone(),
+            [only] => only.reply.clone(),
+            pieces => merge::combine(policy, pieces, words, now.subsec_micros() as usize),
+        };
+        match self.skipped.first() {
+            Some(skipped) if policy == ResponsePolicy::Info && merge::has_keyspace(&reply) => {
+                // Libraries need the plain `INFO` to connect.
+                match (1..words.len()).any(|at| is_word(words, at, "keyspace")) {
+                    true => skipped.reply.clone(),
+                    false => merge::name_missing_shards(&reply, &self.skipped),
+                }
+            }
+            _ => reply,
+        }
     }
 }
 
-impl Relay {
-    /// Replaces the first request by one for each of its slots.
-    pub(super) fn split_first(&mut self) {
-        let whole = self.queue.pop();
-        let (parts, positions) = merge::split(&whole.words);
-        self.gather =
-            Some(Gather::new(Task::Parts { count: parts.len(), positions, writes: whole.kind.writes() }));
-        for words in parts.into_iter().rev() {
-            let part = PendingRequest::new(words, whole.kind, whole.received_at);
-            self.queue.push_first(PendingRequest {
-                scope: Scope::Part,
-                wants_reply: whole.wants_reply,
-                ..part
-            });
+impl Client {
+    /// Replaces the backlog's first request by one for each of its slots.
+    pub(super) fn split_first(&mut self, policy: ResponsePolicy) {
+        let PendingRequest { position, words, kind, received_at, wants_reply, .. } = self.backlog.pop();
+        let (parts, positions) = merge::split(&words);
+        let (count, writes) = (parts.len(), kind.writes());
+        self.parts.insert(position, Parts { policy, count, positions, writes, pieces: BTreeMap::new() });
+        for (index, words) in parts.into_iter().enumerate().rev() {
+            let (scope, part) = (Scope::Part(index as u16), PendingRequest::new(words, kind, received_at));
+            self.backlog.push_first(PendingRequest { position, scope, wants_reply, ..part });
         }
     }
 
     /// Takes the reply to a part of a split command.
-    pub(super) fn on_part(&mut self, request: &PendingRequest, reply: Bytes) {
-        let gather = self.gather.as_mut().expect("a part belongs to a command");
-        gather.add(Piece { shard: request.shard, reply, is_own: request.kind == Kind::Own });
-        if let Task::Parts { count, positions, writes } = &gather.task
-            && gather.pieces.len() == *count
-        {
-            let reply = merge::join(&gather.pieces, positions, *writes);
-            self.end_gather(request, &reply);
+    pub(super) fn on_part(&mut self, request: &PendingRequest, index: u16, reply: Bytes) {
+        let mut parts = self.parts.remove(&request.position).expect("a part belongs to a command");
+        parts.pieces.insert(index, self.piece(request, request.shard, reply));
+        if parts.pieces.len() < parts.count {
+            self.parts.insert(request.position, parts);
+            return;
         }
+        let pieces: Vec<Piece> = parts.pieces.into_values().collect();
+        self.reorder.bytes -= pieces.iter().map(|piece| piece.reply.len()).sum::<usize>();
+        self.reply(request, &[merge::join(parts.policy, &pieces, &parts.positions, parts.writes)]);
     }
 
     /// Takes one shard's reply to a request for all shards, and goes on to the next shard.
     pub(super) fn on_visit(
         &mut self,
-        (request, merge): (PendingRequest, Merge),
+        mut request: PendingRequest,
+        policy: ResponsePolicy,
         reply: Bytes,
         now: Duration,
         router: &mut Router,
@@ -115,47 +113,106 @@ impl Relay {
         if let Some(last) = last {
             router.on_last_slot(request.shard, last);
         }
-        let mut next = match merge {
+        let mut gather = self.gather.take().unwrap_or_default();
+        let owner = router.owner(slot).map(|id| router.shard(id));
+        let is_skipped = is_own
+            && matches!(request.policy, RequestPolicy::AllShards(Reach::Serving, _))
+            && owner.is_some_and(|owner| owner.id() == request.shard && owner.is_down());
+        let mut next = match (policy, &gather.state) {
             // A shard that has split off since is renewed from its origin, unless it has a lane.
-            Merge::Subscription => {
-                let lanes = self.idle.iter().map(|lane| lane.shard.0).filter(|first| *first > slot);
-                lanes.chain(self.lane.last_slot.next()).min()
+            (ResponsePolicy::Subscription, Some(state)) if !is_own => {
+                let lanes = self.shards.iter().map(|shard| shard.0).filter(|first| *first > slot);
+                lanes.chain(state.slots.last.next()).min()
             }
             // A server's own command has no range. It reaches all shards known after its reply.
             _ => last.unwrap_or(router.shard(request.shard).slots.last).next(),
         };
-        // A change goes on after an error, so that its repetition reaches the shards that lack it.
-        if is_own || merge::is_error(&reply) && merge != Merge::Change {
-            next = None;
-        } else if let (Merge::Scan, Some(first)) = (merge, next) {
-            reply = merge::continue_scan(reply, first);
-            next = (first <= slot).then_some(slot);
+        match policy {
+            _ if is_skipped => {}
+            _ if is_own => next = None,
+            // After an error, a change goes on, so that its retry reaches the shards that lack it.
+            ResponsePolicy::AllSucceeded | ResponsePolicy::OneSucceeded | ResponsePolicy::Killed => {}
+            _ if is_error(&reply) => next = None,
+            ResponsePolicy::Info if !merge::has_keyspace(&reply) => next = None,
+            ResponsePolicy::Cursor if let Some(first) = next => {
+                reply = merge::continue_scan(reply, first);
+                next = (first <= slot).then_some(slot);
+            }
+            _ => {}
         }
-        let gather = self.gather.get_or_insert_with(|| Gather::new(Task::Visit { merge, next: slot }));
-        gather.add(Piece { shard: router.owner(slot).unwrap_or(ShardId(slot)), reply, is_own });
-        if let Some(next) = next {
-            gather.task = Task::Visit { merge, next };
-            return self.queue.push_first(request.for_slot(next));
+        let piece = self.piece(&request, owner.map_or(ShardId(slot), |owner| owner.id()), reply);
+        if is_skipped { &mut gather.skipped } else { &mut gather.pieces }.push(piece);
+        let Some(next) = next else { return self.end_gather(*gather, &request, policy, now, router) };
+        if policy == ResponsePolicy::Subscription {
+            gather.unconfirmed_end = next;
         }
-        let reply = match &gather.pieces[..] {
-            [only] if router.is_unsharded() => only.reply.clone(),
-            pieces => merge.apply(pieces, now.subsec_micros() as usize),
-        };
-        if merge == Merge::Subscription && gather.pieces.len() > 1 && merge::is_error(&reply) {
-            // The shards disagree about the client's subscriptions.
-            gather.held.clear();
-            self.intake.close();
-            self.queue.truncate_after(|_, _| false);
-        }
-        self.end_gather(&request, &reply);
+        self.gather = Some(gather);
+        (request.kind, _) = Kind::of(&request.words);
+        self.backlog.push_first(request.for_slot(next));
     }
 
-    fn end_gather(&mut self, request: &PendingRequest, reply: &[u8]) {
-        if request.wants_reply {
-            self.buffers.to_client.extend_from_slice(reply);
+    /// Handles a shard's news that the request's database is pinned, to a slot of another shard.
+    pub(super) fn on_visit_moved(
+        &mut self,
+        mut request: PendingRequest,
+        policy: ResponsePolicy,
+        pin: Slot,
+        now: Duration,
+        router: &mut Router,
+    ) {
+        match self.gather.take().filter(|gather| gather.has_begun()) {
+            // Only the database's shard can have answered.
+            Some(gather) => self.end_gather(*gather, &request, policy, now, router),
+            None => {
+                request.narrow();
+                self.backlog.push_first(request.for_slot(pin));
+            }
         }
-        for push in self.gather.take().into_iter().flat_map(|gather| gather.held) {
+    }
+
+    fn piece(&mut self, request: &PendingRequest, shard: ShardId, reply: Bytes) -> Piece {
+        self.reorder.on_early(request.position);
+        self.reorder.bytes += reply.len();
+        Piece { shard, reply, is_own: request.kind == Kind::Own }
+    }
+
+    fn end_gather(
+        &mut self,
+        gather: Gather,
+        request: &PendingRequest,
+        policy: ResponsePolicy,
+        now: Duration,
+        router: &mut Router,
+    ) {
+        let reply = gather.reply(policy, &request.words, now);
+        let pieces = || gather.pieces.iter().chain(&gather.skipped);
+        self.reorder.bytes -=
+            pieces().map(|piece| &piece.reply).chain(&gather.held).map(Bytes::len).sum::<usize>();
+        self.reply(request, std::slice::from_ref(&reply));
+        if !is_error(&reply) {
+            self.note_scripts(&request.words, &gather, router);
+        } else if request.scope.is_subscription() && (pieces().count() > 1 || request.kind == Kind::Own) {
+            // The shards may disagree about the client's subscriptions.
+            self.intake.close();
+            return self.backlog.truncate(0);
+        }
+        for push in gather.held {
             self.buffers.to_client.extend_from_slice(&push);
+        }
+        if let Some(state) = gather.state {
+            self.context.on_state(state);
+        }
+    }
+
+    fn note_scripts(&mut self, words: &[Bytes], gather: &Gather, router: &mut Router) {
+        let is = |name| is_word(words, 0, "script") && is_word(words, 1, name);
+        if is("flush") {
+            self.scripts = Scripts::default();
+            router.scripts = Scripts::default();
+        } else if is("load") && !gather.skipped.is_empty() {
+            router.scripts.insert(&words[2], gather.pieces.iter().map(|piece| piece.shard).collect());
+        } else if is("load") && !router.is_unsharded() {
+            router.scripts.remove(&words[2]);
         }
     }
 }

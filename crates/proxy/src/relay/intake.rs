@@ -4,17 +4,17 @@ use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
 use pontoon_connection::{is_http, protocol::PROXY};
-use pontoon_kv::limits::COMMAND_PARTS_MAX;
+use pontoon_kv::{limits::COMMAND_PARTS_MAX, registry::ResponsePolicy};
 use pontoon_resp::{Parsed, Protocol, Reply, RequestLimits, RequestParser, cluster::Slot, encode};
 
 use super::{
-    merge::{Merge, slot_of_scan},
-    place::{Scope, is_subscription, is_word},
+    merge::slot_of_scan,
+    place::{Scope, is_word},
     request::{Kind, PendingRequest},
 };
 use crate::Router;
 
-const OK: Bytes = Bytes::from_static(b"+OK\r\n");
+pub(super) const OK: Bytes = Bytes::from_static(b"+OK\r\n");
 
 const NO_REDIRECT: Bytes = Bytes::from_static(
     b"-ERR not executed: REDIRECT doesn't work through the proxy with several shards; use RESP3 without it\r\n",
@@ -23,7 +23,10 @@ const NO_REDIRECT: Bytes = Bytes::from_static(
 #[derive(Debug)]
 pub(super) struct Intake {
     parser: RequestParser,
-    pub(super) admission: Admission,
+    /// Number of requests so far.
+    pub(super) count: u64,
+    /// Whether the relay ends after the replies to the requests that it has.
+    is_closed: bool,
     /// Whether the client sends no more bytes.
     pub(super) has_ended: bool,
     /// The time of the latest request.
@@ -34,16 +37,6 @@ pub(super) struct Intake {
     reply_mode: ReplyMode,
     /// The server of the client that the latest `REDIRECT` names. No other one accepts it.
     pub(super) redirect_member: Option<u64>,
-}
-
-#[derive(Debug, PartialEq, Eq)]
-pub(super) enum Admission {
-    Open,
-    /// New requests get this error, from a failure until the client's input has run dry. Otherwise
-    /// the end of a long pipeline could be executed after its beginning was refused.
-    Refusing(Bytes),
-    /// The relay ends after the replies to the requests that it has.
-    Closed,
 }
 
 /// The state of `CLIENT REPLY`. The proxy keeps it, because it needs a reply to each request.
@@ -77,7 +70,8 @@ impl Intake {
         };
         Intake {
             parser: RequestParser::new(limits),
-            admission: Admission::Open,
+            count: 0,
+            is_closed: false,
             has_ended: false,
             received_at: Duration::ZERO,
             transaction_has_write: None,
@@ -87,11 +81,11 @@ impl Intake {
     }
 
     pub(super) fn is_closed(&self) -> bool {
-        matches!(self.admission, Admission::Closed)
+        self.is_closed
     }
 
     pub(super) fn close(&mut self) {
-        self.admission = Admission::Closed;
+        self.is_closed = true;
     }
 
     /// The memory of a request that has arrived in part.
@@ -104,7 +98,7 @@ impl Intake {
         &mut self,
         input: &mut BytesMut,
         now: Duration,
-        router: &mut Router,
+        router: &Router,
     ) -> Option<PendingRequest> {
         if self.is_closed() {
             return None;
@@ -124,27 +118,15 @@ impl Intake {
             }
         };
         self.received_at = now;
-        if let Admission::Refusing(error) = &self.admission
-            && request.kind != Kind::Own
-        {
-            router.counts.refused_requests += 1;
-            self.fail(&mut request, error.clone());
-        }
+        request.position = self.count;
+        self.count += 1;
         Some(request)
-    }
-
-    /// Ends a request with an error. If it concerns the connection, that must close: after a failed
-    /// `SELECT` or `MULTI`, later commands would do something else than intended.
-    pub(super) fn fail(&mut self, request: &mut PendingRequest, error: Bytes) {
-        if request.kind.is_of_server() {
-            self.close();
-        }
-        request.answer(error);
     }
 
     fn classify(&mut self, words: Vec<Bytes>, now: Duration, router: &Router) -> PendingRequest {
         let is = |at: usize, name: &str| is_word(&words, at, name);
-        let (mut kind, scope) = Kind::of(&words, router.splits_commands);
+        let (mut kind, policy) = Kind::of(&words);
+        let scope = Scope::of(policy, &words, router.splits_commands);
         let (mut mode, mut reply) = (None, None);
         match (kind, words.len()) {
             (Kind::OfServer, _) if is(0, "multi") => {
@@ -187,14 +169,14 @@ impl Intake {
             _ => {}
         }
         // As in Redis, confirmations of subscriptions are sent in any case.
-        let wants_reply = self.reply_mode.on_request(mode) || is_subscription(&words);
+        let wants_reply = self.reply_mode.on_request(mode) || scope.is_subscription();
         let slot = match scope {
-            Scope::Every(Merge::Scan) => Some(slot_of_scan(&words)),
+            Scope::Every(ResponsePolicy::Cursor) => Some(slot_of_scan(&words)),
             Scope::Every(_) => Some(Slot::default()),
             _ => None,
         };
         let mut request =
-            PendingRequest { wants_reply, scope, slot, ..PendingRequest::new(words, kind, now) };
+            PendingRequest { wants_reply, policy, scope, slot, ..PendingRequest::new(words, kind, now) };
         if let Some(reply) = reply {
             request.answer(reply);
         }

@@ -1,255 +1,349 @@
-//! A relay's lane: its link to one shard, and its session there.
+//! A lane: a relay's requests for one shard, with its link and its session there.
+//!
+//! - A write gets a number in the session when it's first sent, and keeps that number. The session
+//!   executes the numbers in order, and each once.
+//! - A write isn't sent before the reads in front of it are answered. So a repeated read doesn't
+//!   see a later write. A small read between writes gets a number instead.
+//! - If a link breaks, a server refuses a request, or the router leaves the server, the lane gives
+//!   up the link. The next link gets the context, and then all unanswered requests.
+//! - A link that works is replaced in a [failover](super::failover): if a request stalls, or for a
+//!   better route.
 
-use std::time::Duration;
+use std::{mem, time::Duration};
 
-use bytes::{Bytes, BytesMut};
-use pontoon_clerk::machine::Endpoint;
-use pontoon_connection::protocol::{Cause, Notice, PROXY, Position, VERSION};
-use pontoon_resp::{
-    cluster::{ShardId, Slot},
-    encode_request,
+use bytes::Bytes;
+use pontoon_connection::protocol::{Envelope, PROXY, Position};
+use pontoon_resp::{cluster::ShardId, encode_request};
+
+use super::{
+    client::Client,
+    context::Transaction,
+    deadline::Deadline,
+    failover::Failover,
+    link::{Link, LinkEnd, State},
+    queue::{Dispatch, Queue},
+    request::{Kind, PendingRequest, Progress},
+    session::Session,
 };
-
-use super::{context::Context, link::Link, session::Session};
-use crate::{Router, router::RouteId};
+use crate::{Router, barriers::Barrier, sessions::Need};
 
 #[derive(Debug)]
 pub(super) struct Lane {
     pub(super) shard: ShardId,
+    pub(super) queue: Queue,
     pub(super) link: Link,
     pub(super) session: Session,
+    pub(super) transaction: Transaction,
     /// The position up to which a subscriber has this shard's messages. A shard that is younger
-    /// than the subscriptions has all of them since its origin.
-    pub(super) position: Position,
-    /// The shard's last slot, as of the link's latest report of its state.
-    pub(super) last_slot: Slot,
-    pub(super) from_server: BytesMut,
-    pub(super) to_server: BytesMut,
-}
-
-/// The connections that a [`Relay`](super::Relay) needs: one for each shard, and one more during a
-/// failover. Close all others, and ignore their bytes.
-#[derive(Debug)]
-pub struct Links<'a> {
-    pub(super) active: &'a mut Lane,
-    pub(super) idle: &'a mut [Lane],
-    pub(super) successor: Option<&'a mut Lane>,
-    pub(super) has_client_left: bool,
-}
-
-/// A connection to a server, with its bytes.
-#[derive(Debug)]
-pub struct LinkEnd<'a> {
-    /// Identifies the connection among those of all relays.
-    pub id: u64,
-    /// The server to connect to.
-    pub server: &'a Endpoint,
-    /// Bytes that have arrived.
-    pub from_server: &'a mut BytesMut,
-    /// Bytes to send, even if the connection isn't open yet.
-    pub to_server: &'a mut BytesMut,
-    /// Whether to close the sending side after these bytes, because the client has left while its
-    /// command waits for data. Then the server ends the wait, unless it's taking data.
-    pub is_last: bool,
-}
-
-/// The meaning of a frame from a server.
-pub(super) enum Received {
-    Reply(Bytes),
-    Notice(Notice),
-    /// A request of the relay itself has succeeded.
-    Accepted,
-    /// A new link has got the client's context.
-    Restored,
-    /// The link is useless, and must be replaced.
-    Broken,
-    /// The client has lost its login, a right, or messages. A server would close, too.
-    Unrestorable,
-}
-
-impl Links<'_> {
-    /// Lends the connections. Their order changes only when the relay advances.
-    pub fn each(&mut self) -> impl Iterator<Item = LinkEnd<'_>> {
-        let idle =
-            self.idle.iter_mut().chain(self.successor.as_deref_mut()).filter_map(|lane| lane.end(false));
-        self.active.end(self.has_client_left).into_iter().chain(idle)
-    }
+    /// than the subscriptions has all of them since its origin. `None`: it has missed a subscription.
+    pub(super) position: Option<Position>,
+    pub(super) deadline: Deadline,
+    /// Set while the first request is slow, or changes its server.
+    pub(super) failover: Option<Box<Failover>>,
+    /// No trial read gets a number before this time, because one was deferred.
+    pub(super) tries_from: Duration,
+    /// The strictest barrier at which the lane waits for earlier connections.
+    pub(super) barrier: Option<Barrier>,
+    /// New requests get this error, from a failure until the client's input has run dry. Otherwise
+    /// the end of a long pipeline could be executed after its beginning was refused.
+    pub(super) refusal: Option<Bytes>,
+    /// See [`LinkEnd::is_paused`].
+    pub(super) is_paused: bool,
 }
 
 impl Lane {
     pub(super) fn new(shard: ShardId) -> Lane {
         Lane {
             shard,
-            link: Link::Down(None),
+            queue: Queue::default(),
+            link: Link::new(shard),
             session: Session::None,
-            position: Position::ORIGIN,
-            last_slot: Slot::LAST,
-            from_server: BytesMut::new(),
-            to_server: BytesMut::new(),
+            transaction: Transaction::default(),
+            position: Some(Position::ORIGIN),
+            deadline: Deadline::default(),
+            failover: None,
+            tries_from: Duration::ZERO,
+            barrier: None,
+            refusal: None,
+            is_paused: false,
         }
     }
 
-    fn end(&mut self, is_last: bool) -> Option<LinkEnd<'_>> {
-        let Lane { link, from_server, to_server, .. } = self;
-        link.stream().map(|stream| LinkEnd {
-            id: stream.id,
-            server: &stream.server,
-            from_server,
-            to_server,
-            is_last,
-        })
-    }
-
-    pub(super) fn bytes(&self) -> usize {
-        self.from_server.len() + self.to_server.len() + self.link.bytes()
-    }
-
-    /// Opens a link if there's none, and if a route suits the client. Only the active lane gets the
-    /// client's transaction.
-    pub(super) fn open(&mut self, context: &Context, is_active: bool, now: Duration, router: &mut Router) {
-        if let Some(route) = router.shard(self.shard).route() {
-            self.open_on(route.id, context, is_active, now, router);
+    /// Processes the server's bytes, and the time limits.
+    #[inline]
+    pub(super) fn receive(&mut self, client: &mut Client, now: Duration, router: &mut Router) {
+        self.receive_replies(client, now, router);
+        if self.link.must_close(&client.context, now, router) {
+            self.drop_link(client, now, |_, _| true);
         }
-        if is_active {
-            self.note_member(context, router);
+        let buffers = [self.link.from_server.len(), self.link.to_server.len()];
+        self.deadline.observe(self.is_paused || !client.takes_replies(), buffers, now);
+        if self.slow_at(router).is_some_and(|at| at <= now) {
+            match self.is_late(client, now, router) {
+                true => self.give_up(client, now, router),
+                false => self.retry_if_stalled(client, now, router),
+            }
+        }
+        if self.failover.is_some() {
+            self.advance_successor(client, now, router);
         }
     }
 
-    /// Tells the router where a `REDIRECT` finds the client.
-    pub(super) fn note_member(&self, context: &Context, router: &mut Router) {
-        if let Some(stream) = self.link.stream() {
-            router.client_ids.on_link(context.relay, stream.server.member);
-        }
-    }
-
-    /// Opens a link like [`open`](Self::open), but on a given route.
-    pub(super) fn open_on(
+    #[inline]
+    pub(super) fn push(
         &mut self,
-        route_id: RouteId,
-        context: &Context,
-        is_active: bool,
+        request: PendingRequest,
+        client: &mut Client,
         now: Duration,
         router: &mut Router,
     ) {
-        let route = router.shard(self.shard).find_route(route_id);
-        if !route.is_some_and(|route| self.link.may_open(route.id, now) && context.may_use(route)) {
+        let is_own = request.kind == Kind::Own;
+        self.queue.push(request);
+        if is_own {
+            self.pass_own_replies(client, now, router);
+        } else if self.refusal.is_some() {
+            self.refuse_all(client, now, router);
+        }
+    }
+
+    /// Opens the link if it's needed, and sends the requests that needn't wait.
+    #[inline]
+    pub(super) fn send(&mut self, client: &Client, now: Duration, router: &mut Router) {
+        let may_fail_over = self.failover.is_some() || router.shard(self.shard).has_several_routes();
+        if may_fail_over && self.awaits_successor(client, now, router) {
             return;
         }
-        let id = router.new_link_id();
-        let (route, cluster) = router
-            .shard(self.shard)
-            .find_route(route_id)
-            .zip(router.cluster_id())
-            .expect("a route is verified");
-        let client = router.client_ids.of(context.relay).to_string();
-        let begin = [PROXY, "BEGIN", &VERSION.to_string(), cluster, &self.shard.to_string(), &client];
-        encode_request(&begin, &mut self.to_server);
-        self.link.open(id, route, now);
-        context.requests(self.position).for_each(|words| self.restore(&words));
-        if is_active {
-            context.transaction_requests().for_each(|words| self.restore(&words));
+        if self.link.state.stream().is_none() && self.needs_link(client) {
+            self.open(client, now, router);
         }
-    }
-
-    /// Sends requests that change the client's context on the link, if there is one. A link that
-    /// isn't accepted yet may lead to another cluster, so it's closed instead.
-    pub(super) fn update(&mut self, requests: impl IntoIterator<Item = Vec<Bytes>>, now: Duration) {
-        for words in requests {
-            match self.link {
-                Link::Down(_) => {}
-                Link::Opening { .. } => _ = self.close(now),
-                Link::Restoring { .. } | Link::Ready { .. } => self.restore(&words),
-            }
-        }
-    }
-
-    /// Sends a request about the client's context. The client's own requests wait for its reply.
-    fn restore(&mut self, words: &[Bytes]) {
-        encode_request(words, &mut self.to_server);
-        self.link.on_restoring();
-    }
-
-    /// Takes the next frame that has arrived.
-    #[inline]
-    pub(super) fn receive(&mut self, now: Duration, router: &mut Router) -> Option<Received> {
-        Some(match self.link.stream_mut()?.frames.parse(&mut self.from_server).transpose()? {
-            Ok(frame) if frame[0] != b'>' && self.link.is_ready() => Received::Reply(frame),
-            Ok(frame) => self.interpret(frame, now, router),
-            Err(error) => {
-                self.on_lost(&error.to_string(), now, router);
-                Received::Broken
-            }
-        })
-    }
-
-    fn interpret(&mut self, frame: Bytes, now: Duration, router: &mut Router) -> Received {
-        let is_opening = matches!(self.link, Link::Opening { .. });
-        match (Notice::decode(&frame), frame.strip_prefix(b"-")) {
-            (Some(Ok(Notice::Refused(Cause::Rejected, _))), _) if !self.link.is_ready() => {
-                Received::Unrestorable
-            }
-            (Some(Ok(notice)), _) => Received::Notice(notice),
-            (Some(Err(unknown)), _) => {
-                self.report(Err(unknown.to_string()), now, router);
-                Received::Broken
-            }
-            (None, _) if self.link.is_ready() => Received::Reply(frame),
-            // The server is full, belongs to another cluster, or has another version.
-            (None, Some(error)) if is_opening => {
-                self.on_lost(String::from_utf8_lossy(error).trim_end(), now, router);
-                Received::Broken
-            }
-            (None, Some(_)) => Received::Unrestorable,
-            (None, None) => {
-                if is_opening {
-                    self.report(Ok(()), now, router);
-                }
-                if self.link.on_restored() { Received::Restored } else { Received::Accepted }
-            }
-        }
-    }
-
-    /// Whether the link takes too long to open, or the client must leave its server.
-    #[inline]
-    pub(super) fn must_close(&self, context: &Context, now: Duration, router: &mut Router) -> bool {
-        let Some(stream) = self.link.stream() else { return false };
-        if router.shard(self.shard).find_route(stream.route).is_none_or(|route| !context.may_use(route)) {
-            return true;
-        }
-        let is_late = self.link.wake_at().is_some_and(|at| at <= now);
-        if is_late {
-            self.on_lost("it did not answer a new connection in time", now, router);
-        }
-        is_late
-    }
-
-    /// Tells the router if the link has failed before it was open.
-    pub(super) fn on_lost(&self, reason: &str, now: Duration, router: &mut Router) {
-        if let Link::Opening { .. } = self.link {
-            self.report(Err(reason.to_string()), now, router);
-        }
-    }
-
-    /// Gives up the link. Returns whether the client's cache has relied on it.
-    pub(super) fn close(&mut self, now: Duration) -> bool {
-        let was_restored = self.link.stream().is_some_and(|stream| stream.is_restored);
-        self.link.close(now);
-        self.from_server = BytesMut::new();
-        self.to_server = BytesMut::new();
-        was_restored
-    }
-
-    /// Returns the session to the router, unless it has unanswered or unknown writes.
-    pub(super) fn release_session(&mut self, router: &mut Router) {
-        if !self.session.is_undecided() && !matches!(self.session, Session::None) {
+        let awaits_session = self.send_requests(client, now, router);
+        if !awaits_session && !self.session.is_undecided() && !matches!(self.session, Session::None) {
             self.session.end(router.shard_mut(self.shard));
         }
     }
 
-    fn report(&self, outcome: Result<(), String>, now: Duration, router: &mut Router) {
-        router.counts.link_failures += u64::from(outcome.is_err());
-        if let Some(stream) = self.link.stream() {
-            router.shard_mut(self.shard).on_link_outcome(stream.route, outcome, now);
+    #[inline]
+    pub(super) fn wake_at(&self, now: Duration, router: &Router) -> Option<Duration> {
+        let deadline = match self.slow_at(router) {
+            Some(at) if at <= now || self.failover.is_some() => {
+                let deadline = self.time_limit(router).map(|limit| self.deadline.wake_at(limit, now));
+                deadline.into_iter().chain(self.failover_wake_at(now, router)).min()
+            }
+            at => at,
+        };
+        match self.link.state.wake_at() {
+            Some(own) if own > now => Some(deadline.map_or(own, |at| at.min(own))),
+            _ => deadline,
         }
+    }
+
+    /// Lends the link and its successor.
+    pub(super) fn ends(&mut self, is_last: bool) -> impl Iterator<Item = LinkEnd<'_>> {
+        let successor =
+            self.failover.as_mut().and_then(|failover| failover.successor_mut()?.end(false, false));
+        self.link.end(is_last, self.is_paused).into_iter().chain(successor)
+    }
+
+    pub(super) fn on_link_lost(
+        &mut self,
+        id: u64,
+        reason: &str,
+        client: &mut Client,
+        now: Duration,
+        router: &mut Router,
+    ) {
+        if self.link.has_id(id) {
+            self.link.on_lost(reason, now, router);
+            let had_request = self.queue.sent() > 0;
+            self.drop_link(client, now, |_, _| true);
+            if had_request {
+                self.retry_if_links_break(client, now, router);
+            }
+        } else if let Some(link) = self.failover.as_mut().and_then(|failover| failover.successor_mut())
+            && link.has_id(id)
+        {
+            link.on_lost(reason, now, router);
+            link.close(now);
+        }
+    }
+
+    pub(super) fn bytes(&self) -> usize {
+        let successor = self.failover.as_deref().map_or(0, Failover::bytes);
+        self.link.bytes() + successor + self.queue.bytes() + self.transaction.bytes()
+    }
+
+    /// Whether the client has left while its command waits for data.
+    pub(super) fn is_abandoned(&self, client: &Client) -> bool {
+        client.intake.has_ended && self.queue.first().is_some_and(|first| first.kind.blocks())
+    }
+
+    pub(super) fn has_lost_link(&self, router: &Router) -> bool {
+        let has_route = router.shard(self.shard).route().is_some();
+        matches!(self.link.state, State::Down(pause) if pause.is_some() || !has_route)
+    }
+
+    pub(super) fn needs_link(&self, client: &Client) -> bool {
+        // The context lacks the subscriptions that an unconfirmed lane must renew.
+        let is_unconfirmed = client.gather.as_ref().is_some_and(|gather| gather.is_unconfirmed(self.shard));
+        !is_unconfirmed
+            && self.position.is_some()
+            && (!self.queue.is_empty() || client.context.listens() && !client.intake.is_closed())
+    }
+
+    /// Opens a link if there's none, and if a route suits the client.
+    pub(super) fn open(&mut self, client: &Client, now: Duration, router: &mut Router) {
+        if let Some(route) = router.shard(self.shard).route()
+            && self.link.open(route.id, &client.context, now, router)
+        {
+            self.restoring_requests(client, router).iter().for_each(|words| self.link.restore(words));
+            self.note_member(client, router);
+        }
+    }
+
+    /// The requests that give a new link the client's state.
+    pub(super) fn restoring_requests(&self, client: &Client, router: &Router) -> Vec<Vec<Bytes>> {
+        let shared = client.context.requests(self.position.unwrap_or_default());
+        shared.chain(self.transaction_requests(client, router)).collect()
+    }
+
+    /// Gives the lane another transaction, while it has no requests. Returns the old one.
+    pub(super) fn replace_transaction(
+        &mut self,
+        new: Transaction,
+        client: &Client,
+        now: Duration,
+        router: &Router,
+    ) -> Transaction {
+        let old = mem::replace(&mut self.transaction, new);
+        let discard = (!old.is_empty()).then(|| vec![PROXY.into(), "DISCARD".into()]);
+        let requests = self.transaction_requests(client, router);
+        self.link.update(discard.into_iter().chain(requests), now);
+        old
+    }
+
+    fn transaction_requests(&self, client: &Client, router: &Router) -> Vec<Vec<Bytes>> {
+        let with_script = |words: Vec<Bytes>| client.with_script(&words, self.shard, router).unwrap_or(words);
+        self.transaction.requests().map(with_script).collect()
+    }
+
+    /// Tells the router where a `REDIRECT` finds the client.
+    pub(super) fn note_member(&self, client: &Client, router: &mut Router) {
+        if let Some(stream) = self.link.state.stream() {
+            router.client_ids.on_link(client.context.relay, stream.server.member);
+        }
+    }
+
+    /// Gives up the link. `may_have_run` says of each sent request, with its index, whether this
+    /// link may have executed it.
+    pub(super) fn drop_link(
+        &mut self,
+        client: &mut Client,
+        now: Duration,
+        may_have_run: impl Fn(usize, &PendingRequest) -> bool,
+    ) {
+        if self.link.close(now) {
+            client.invalidate_cache();
+        }
+        self.queue.rewind(may_have_run);
+    }
+
+    /// Returns all requests to the backlog, so that each can go to another shard. An open transaction
+    /// goes with them, so the link must not have it.
+    pub(super) fn hand_back(&mut self, client: &mut Client) {
+        self.failover = None;
+        if let Some(first) = self.queue.first_mut()
+            && self.transaction.is_open()
+        {
+            first.transaction = Some(Box::new(mem::take(&mut self.transaction)));
+        }
+        self.queue.move_to(&mut client.backlog);
+    }
+
+    /// Lends the requests that have numbers in the lane's session, while its link has none of them.
+    pub(super) fn numbered<'a>(
+        &'a mut self,
+        client: &'a mut Client,
+    ) -> impl Iterator<Item = &'a mut PendingRequest> {
+        let (shard, requests) = (self.shard, self.queue.unsent().iter_mut().chain(client.backlog.unsent()));
+        requests.filter(move |request| request.shard == shard && request.seq.is_some())
+    }
+
+    /// Whether the first request waits for other connections, and not for a server.
+    pub(super) fn is_at_barrier(&self) -> bool {
+        self.barrier.is_some() && self.queue.sent() == 0
+    }
+
+    /// The arrival and the timeout of the first request, if it has one. A blocking command has
+    /// none: the data that it may have taken would be lost, and errors make some workers exit.
+    fn time_limit(&self, router: &Router) -> Option<(Duration, Duration)> {
+        let first = self.queue.first()?;
+        let is_hopeless =
+            matches!(self.session, Session::Wanted(_)) && router.shard(self.shard).is_refused_sessions();
+        (!first.kind.blocks() || is_hopeless).then_some((first.received_at, router.request_timeout?))
+    }
+
+    /// The time before which the first request needs neither a retry nor an error.
+    fn slow_at(&self, router: &Router) -> Option<Duration> {
+        Some(self.deadline.began_at(self.queue.first()?.received_at) + router.slow_after)
+    }
+
+    fn is_late(&mut self, client: &Client, now: Duration, router: &Router) -> bool {
+        let Some(limit) = self.time_limit(router) else { return false };
+        self.deadline.is_overdue(limit, now) && {
+            let is_served = self.is_served(client, now, router);
+            self.deadline.has_passed(limit, is_served, now)
+        }
+    }
+
+    /// Whether the first request is with a server that serves. At a barrier, that counts only for
+    /// a client that has closed, and so wouldn't learn of a refusal.
+    fn is_served(&self, client: &Client, now: Duration, router: &Router) -> bool {
+        let State::Ready { stream, .. } = &self.link.state else { return false };
+        !matches!(self.session, Session::Wanted(_))
+            && (!self.is_at_barrier() || client.departure.is_some())
+            && router.shard(self.shard).find_route(stream.route).is_some_and(|it| it.is_serving(now))
+    }
+
+    /// Returns whether the next request needs the session.
+    fn send_requests(&mut self, client: &Client, now: Duration, router: &mut Router) -> bool {
+        // If a trial read is deferred, the lane needs another link.
+        let may_try =
+            || self.tries_from <= now && !client.context.is_bound_to_server() && !client.context.has_cache;
+        while self.link.state.takes_request(self.queue.sent())
+            && let Some((request, dispatch)) = self.queue.next(self.session.has_writes_in_flight(), may_try)
+            && self.barrier.is_none_or(|barrier| barrier != Barrier::Requests && dispatch == Dispatch::Plain)
+        {
+            let mut envelope = Envelope { has_range: request.has_range(), ..Envelope::default() };
+            if dispatch == Dispatch::Numbered {
+                let need = if request.kind == Kind::Pop { Need::Pop } else { Need::Write };
+                envelope.write =
+                    self.session.number(request.seq, (client.context.relay, need), self.shard, router);
+                if envelope.write.is_none() {
+                    return true;
+                }
+            }
+            let began_at = self.deadline.began_at(request.received_at);
+            let request = self.queue.send(envelope.write.map(|(_, seq, _)| seq), began_at);
+            envelope.age = match request.progress {
+                Progress::Answered(_) => continue,
+                Progress::Uncertain(at) => Some(now - at),
+                // The command's own timeout counts from then.
+                Progress::Tried(at) if request.kind.blocks() && at < now => Some(now - at),
+                Progress::Tried(_) | Progress::New => None,
+            };
+            router.counts.repeated_writes += u64::from(request.may_be_recorded() && request.kind.writes());
+            let out = &mut self.link.to_server;
+            if !router.is_unsharded()
+                && let Some(words) = client.with_script(&request.words, self.shard, router)
+            {
+                envelope.encode(&words, out);
+            } else {
+                envelope.encode(if request.is_cancelled() { &[] } else { &request.words }, out);
+            }
+            if request.kind.is_of_server() {
+                encode_request(&[PROXY, "STATE"], out);
+            }
+        }
+        false
     }
 }

@@ -1,196 +1,195 @@
-//! The states of a relay's connection to a server.
+//! A link: a relay's connection to a server, with its bytes.
 
-use std::{sync::Arc, time::Duration};
+mod state;
 
-use bytes::Bytes;
+use std::time::Duration;
+
+use bytes::{Bytes, BytesMut};
 use pontoon_clerk::machine::Endpoint;
-use pontoon_connection::protocol::Position;
-use pontoon_resp::FrameParser;
+use pontoon_connection::protocol::{Cause, Notice, PROXY, VERSION};
+use pontoon_resp::{cluster::ShardId, encode_request};
 
-use crate::router::{ReplyCount, Route, RouteId};
-
-/// Time limit for opening a link. TCP alone would wait longer and longer for its next attempt.
-const OPEN_TIMEOUT: Duration = Duration::from_secs(3);
-
-/// Pauses before the next link on the same route. The pause doubles with each failure.
-const PAUSE_MIN: Duration = Duration::from_millis(5);
-const PAUSE_MAX: Duration = Duration::from_millis(250);
+pub(super) use self::state::{Deferred, State};
+use super::context::Context;
+use crate::{Router, router::RouteId};
 
 #[derive(Debug)]
-pub(super) enum Link {
-    /// The relay has no connection. The last one may have left a pause.
-    Down(Option<Pause>),
-    /// The server hasn't accepted the link yet. That many requests restore the context afterward.
-    Opening {
-        stream: Stream,
-        timeout_at: Duration,
-        requests: usize,
-    },
-    /// That many requests of the context are unanswered. The client's requests wait for them,
-    /// because they must not run as another user or in another database.
-    Restoring {
-        stream: Stream,
-        requests: usize,
-    },
-    Ready {
-        stream: Stream,
-        deferred: Deferred,
-    },
+pub(super) struct Link {
+    shard: ShardId,
+    pub(super) state: State,
+    pub(super) from_server: BytesMut,
+    pub(super) to_server: BytesMut,
 }
 
-/// A connection to a server, open or not.
+/// A connection to a server, with its bytes.
 #[derive(Debug)]
-pub(super) struct Stream {
-    pub(super) id: u64,
-    pub(super) route: RouteId,
-    pub(super) server: Endpoint,
-    pub(super) frames: FrameParser,
-    /// Number of links that have failed since the relay's last reply from a server.
-    pub(super) failures: u32,
-    /// Whether the link has been ready. It may get further requests about the context.
-    pub(super) is_restored: bool,
-    /// The link follows no other route by choice before this time.
-    pub(super) stays_until: Duration,
-    /// See [`Route::links`].
-    pub(super) replies: Arc<ReplyCount>,
+pub struct LinkEnd<'a> {
+    /// Identifies the connection among those of all relays.
+    pub id: u64,
+    /// The server to connect to.
+    pub server: &'a Endpoint,
+    /// Bytes that have arrived.
+    pub from_server: &'a mut BytesMut,
+    /// Bytes to send, even if the connection isn't open yet.
+    pub to_server: &'a mut BytesMut,
+    /// Whether to close the sending side after these bytes, because the client has left while its
+    /// command waits for data. Then the server ends the wait, unless it's taking data.
+    pub is_last: bool,
+    /// Whether to leave the socket unread, because many replies wait for those of another shard.
+    pub is_paused: bool,
 }
 
-/// The route of a link that has ended gets no new one before this time.
-#[derive(Debug, Clone, Copy)]
-pub(super) struct Pause {
-    route: RouteId,
-    until: Duration,
-    failures: u32,
-}
-
-/// Replies to the first request, and messages behind them, that wait for the server's report of the
-/// connection's state.
-#[derive(Debug, Default)]
-pub(super) struct Deferred {
-    pub(super) replies: Vec<Bytes>,
-    pub(super) pushes: Vec<Bytes>,
-    /// The position of a subscriber after these pushes.
-    pub(super) position: Option<Position>,
+/// The meaning of a frame from a server.
+pub(super) enum Received {
+    Reply(Bytes),
+    Notice(Notice),
+    /// A request of the relay itself has succeeded.
+    Accepted,
+    /// A new link has got the client's context.
+    Restored,
+    /// The link is useless, and must be replaced.
+    Broken,
+    /// The client has lost its login, a right, or messages. A server would close, too.
+    Unrestorable,
 }
 
 impl Link {
-    pub(super) fn stream(&self) -> Option<&Stream> {
-        match self {
-            Link::Down(_) => None,
-            Link::Opening { stream, .. } | Link::Restoring { stream, .. } | Link::Ready { stream, .. } => {
-                Some(stream)
-            }
-        }
+    pub(super) fn new(shard: ShardId) -> Link {
+        Link { shard, state: State::Down(None), from_server: BytesMut::new(), to_server: BytesMut::new() }
     }
 
-    pub(super) fn stream_mut(&mut self) -> Option<&mut Stream> {
-        match self {
-            Link::Down(_) => None,
-            Link::Opening { stream, .. } | Link::Restoring { stream, .. } | Link::Ready { stream, .. } => {
-                Some(stream)
-            }
-        }
+    pub(super) fn end(&mut self, is_last: bool, is_paused: bool) -> Option<LinkEnd<'_>> {
+        let Link { state, from_server, to_server, .. } = self;
+        let stream = state.stream()?;
+        Some(LinkEnd { id: stream.id, server: &stream.server, from_server, to_server, is_last, is_paused })
     }
 
-    /// The route of this link, or of the one that has ended.
-    pub(super) fn route(&self) -> Option<RouteId> {
-        match self {
-            Link::Down(pause) => pause.map(|pause| pause.route),
-            _ => self.stream().map(|stream| stream.route),
-        }
+    pub(super) fn has_id(&self, id: u64) -> bool {
+        self.state.stream().is_some_and(|stream| stream.id == id)
     }
 
-    /// See [`Stream::failures`].
-    pub(super) fn failures(&self) -> u32 {
-        match self {
-            Link::Down(pause) => pause.map_or(0, |pause| pause.failures),
-            _ => self.stream().map_or(0, |stream| stream.failures),
-        }
-    }
-
-    /// Keeps the link from following another route by choice before this time.
-    pub(super) fn stay_until(&mut self, until: Duration) {
-        if let Some(stream) = self.stream_mut() {
-            stream.stays_until = stream.stays_until.max(until);
-        }
-    }
-
-    pub(super) fn is_ready(&self) -> bool {
-        matches!(self, Link::Ready { .. })
-    }
-
-    /// Whether the link may send a request while this many are in flight. After two failed links,
-    /// it sends only one until that is answered. Otherwise the copies of whole pipelines could keep
-    /// an overloaded shard so far behind that each attempt times out.
-    pub(super) fn takes_request(&self, in_flight: usize) -> bool {
-        matches!(self, Link::Ready { stream, .. } if stream.failures < 2 || in_flight == 0)
-    }
-
-    /// Whether the link is down, and may be opened on this route now.
-    pub(super) fn may_open(&self, route: RouteId, now: Duration) -> bool {
-        matches!(self, Link::Down(pause) if pause.is_none_or(|pause| pause.route != route || pause.until <= now))
-    }
-
-    pub(super) fn open(&mut self, id: u64, route: &Route, now: Duration) {
-        let stream = Stream {
-            id,
-            route: route.id,
-            server: route.endpoint.clone(),
-            frames: FrameParser::default(),
-            failures: self.failures(),
-            is_restored: false,
-            stays_until: now,
-            replies: route.links.clone(),
-        };
-        *self = Link::Opening { stream, timeout_at: now + OPEN_TIMEOUT, requests: 0 };
-    }
-
-    /// Counts a further request that restores the context. No request of the client is in flight.
-    pub(super) fn on_restoring(&mut self) {
-        *self = match std::mem::replace(self, Link::Down(None)) {
-            Link::Opening { stream, timeout_at, requests } => {
-                Link::Opening { stream, timeout_at, requests: requests + 1 }
-            }
-            Link::Restoring { stream, requests } => Link::Restoring { stream, requests: requests + 1 },
-            Link::Ready { stream, .. } => Link::Restoring { stream, requests: 1 },
-            down @ Link::Down(_) => down,
-        };
-    }
-
-    /// Counts a successful reply while the link isn't ready. Returns whether it's ready for the
-    /// first time.
-    pub(super) fn on_restored(&mut self) -> bool {
-        *self = match std::mem::replace(self, Link::Down(None)) {
-            Link::Opening { stream, requests: 0, .. } | Link::Restoring { stream, requests: 1 } => {
-                Link::Ready { stream, deferred: Deferred::default() }
-            }
-            Link::Opening { stream, requests, .. } => Link::Restoring { stream, requests },
-            Link::Restoring { stream, requests } => Link::Restoring { stream, requests: requests - 1 },
-            Link::Down(_) | Link::Ready { .. } => unreachable!("the link restores nothing"),
-        };
-        let Link::Ready { stream, .. } = self else { return false };
-        !std::mem::replace(&mut stream.is_restored, true)
-    }
-
-    pub(super) fn close(&mut self, now: Duration) {
-        if let Some(&Stream { route, failures, .. }) = self.stream() {
-            let until = now + PAUSE_MAX.min(PAUSE_MIN * (1 << failures.min(10)));
-            *self = Link::Down(Some(Pause { route, until, failures: failures.saturating_add(1) }));
-        }
-    }
-
-    /// The end of the pause, or of the time for opening.
-    pub(super) fn wake_at(&self) -> Option<Duration> {
-        match self {
-            Link::Down(pause) => pause.map(|pause| pause.until),
-            Link::Opening { timeout_at, .. } => Some(*timeout_at),
-            Link::Restoring { .. } | Link::Ready { .. } => None,
-        }
-    }
-
-    /// The memory of the frames that are held.
     pub(super) fn bytes(&self) -> usize {
-        let Link::Ready { deferred, .. } = self else { return 0 };
-        deferred.replies.iter().chain(&deferred.pushes).map(Bytes::len).sum()
+        self.from_server.len() + self.to_server.len() + self.state.bytes()
+    }
+
+    /// Opens the link if it's down, and if the route suits the client. Returns whether it did. Then
+    /// the caller must [restore](Self::restore) the client's state.
+    pub(super) fn open(
+        &mut self,
+        route_id: RouteId,
+        context: &Context,
+        now: Duration,
+        router: &mut Router,
+    ) -> bool {
+        let route = router.shard(self.shard).find_route(route_id);
+        if !route.is_some_and(|route| self.state.may_open(route.id, now) && context.may_use(route)) {
+            return false;
+        }
+        let id = router.new_link_id();
+        let (route, cluster) = router
+            .shard(self.shard)
+            .find_route(route_id)
+            .zip(router.cluster_id())
+            .expect("a route is verified");
+        let client = router.client_ids.of(context.relay).to_string();
+        let begin = [PROXY, "BEGIN", &VERSION.to_string(), cluster, &self.shard.to_string(), &client];
+        encode_request(&begin, &mut self.to_server);
+        self.state.open(id, route, now);
+        true
+    }
+
+    /// Sends requests that change the client's context on the link, if there is one. A link that
+    /// isn't accepted yet may lead to another cluster, so it's closed instead.
+    pub(super) fn update(&mut self, requests: impl IntoIterator<Item = Vec<Bytes>>, now: Duration) {
+        for words in requests {
+            match self.state {
+                State::Down(_) => {}
+                State::Opening { .. } => _ = self.close(now),
+                State::Restoring { .. } | State::Ready { .. } => self.restore(&words),
+            }
+        }
+    }
+
+    /// Sends a request about the client's context. The client's own requests wait for its reply.
+    pub(super) fn restore(&mut self, words: &[Bytes]) {
+        encode_request(words, &mut self.to_server);
+        self.state.on_restoring();
+    }
+
+    /// Takes the next frame that has arrived.
+    #[inline]
+    pub(super) fn receive(&mut self, now: Duration, router: &mut Router) -> Option<Received> {
+        Some(match self.state.stream_mut()?.frames.parse(&mut self.from_server).transpose()? {
+            Ok(frame) if frame[0] != b'>' && self.state.is_ready() => Received::Reply(frame),
+            Ok(frame) => self.interpret(frame, now, router),
+            Err(error) => {
+                self.on_lost(&error.to_string(), now, router);
+                Received::Broken
+            }
+        })
+    }
+
+    fn interpret(&mut self, frame: Bytes, now: Duration, router: &mut Router) -> Received {
+        let is_opening = matches!(self.state, State::Opening { .. });
+        match (Notice::decode(&frame), frame.strip_prefix(b"-")) {
+            (Some(Ok(Notice::Refused(Cause::Rejected, _))), _) if !self.state.is_ready() => {
+                Received::Unrestorable
+            }
+            (Some(Ok(notice)), _) => Received::Notice(notice),
+            (Some(Err(unknown)), _) => {
+                self.report(Err(unknown.to_string()), now, router);
+                Received::Broken
+            }
+            (None, _) if self.state.is_ready() => Received::Reply(frame),
+            // The server is full, belongs to another cluster, or has another version.
+            (None, Some(error)) if is_opening => {
+                self.on_lost(String::from_utf8_lossy(error).trim_end(), now, router);
+                Received::Broken
+            }
+            (None, Some(_)) => Received::Unrestorable,
+            (None, None) => {
+                if is_opening {
+                    self.report(Ok(()), now, router);
+                }
+                if self.state.on_restored() { Received::Restored } else { Received::Accepted }
+            }
+        }
+    }
+
+    /// Whether the link takes too long to open, or the client must leave its server.
+    #[inline]
+    pub(super) fn must_close(&self, context: &Context, now: Duration, router: &mut Router) -> bool {
+        let Some(stream) = self.state.stream() else { return false };
+        if router.shard(self.shard).find_route(stream.route).is_none_or(|route| !context.may_use(route)) {
+            return true;
+        }
+        let is_late = self.state.wake_at().is_some_and(|at| at <= now);
+        if is_late {
+            self.on_lost("it did not answer a new connection in time", now, router);
+        }
+        is_late
+    }
+
+    /// Tells the router if the link has failed before it was open.
+    pub(super) fn on_lost(&self, reason: &str, now: Duration, router: &mut Router) {
+        if let State::Opening { .. } = self.state {
+            self.report(Err(reason.to_string()), now, router);
+        }
+    }
+
+    /// Gives up the link. Returns whether the client's cache has relied on it.
+    pub(super) fn close(&mut self, now: Duration) -> bool {
+        let was_restored = self.state.stream().is_some_and(|stream| stream.is_restored);
+        self.state.close(now);
+        self.from_server = BytesMut::new();
+        self.to_server = BytesMut::new();
+        was_restored
+    }
+
+    fn report(&self, outcome: Result<(), String>, now: Duration, router: &mut Router) {
+        router.counts.link_failures += u64::from(outcome.is_err());
+        if let Some(stream) = self.state.stream() {
+            router.shard_mut(self.shard).on_link_outcome(stream.route, outcome, now);
+        }
     }
 }

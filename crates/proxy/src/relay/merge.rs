@@ -1,9 +1,11 @@
 //! Splits commands by slots, and makes one reply out of those of several slots or shards. Replies
 //! stay encoded, so that they keep the client's protocol.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::{Bytes, BytesMut};
+use pontoon_connection::protocol::PROXY_CLIENT_IDS;
+use pontoon_kv::registry::{self, ResponsePolicy, Spec};
 use pontoon_resp::{
     ErrorCode, FrameParser,
     cluster::{ShardId, Slot},
@@ -12,23 +14,8 @@ use pontoon_resp::{
 
 use super::place::is_word;
 
-/// The way in which the replies of all shards become one.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Merge {
-    /// One shard answers. At its end, the cursor leads to the next one.
-    Scan,
-    Sum,
-    Max,
-    Concatenate,
-    /// One of the replies that aren't null.
-    Random,
-    /// Each flag is 1 if it's 1 in all shards.
-    AllFlags,
-    /// All shards must execute the command, or none.
-    Change,
-    /// The first shard's confirmations stand for all.
-    Subscription,
-}
+/// The title of the last section of `INFO`.
+const KEYSPACE: &str = "# Keyspace\r\n";
 
 /// The reply of one shard, or to one part of a command.
 #[derive(Debug)]
@@ -39,53 +26,105 @@ pub(super) struct Piece {
     pub(super) is_own: bool,
 }
 
-/// The commands that the proxy may split, each with its number of words for one key.
-const SPLIT_COMMANDS: [(&str, usize); 6] =
-    [("mget", 1), ("mset", 2), ("del", 1), ("unlink", 1), ("exists", 1), ("touch", 1)];
-
-impl Merge {
-    /// Finds the merge for a command that names no keys. `None`: any shard can answer.
-    pub(super) fn of(name: &str) -> Option<Merge> {
-        Some(match name {
-            "scan" => Merge::Scan,
-            "dbsize" => Merge::Sum,
-            "keys" => Merge::Concatenate,
-            "randomkey" => Merge::Random,
-            "script|exists" => Merge::AllFlags,
-            "flushall" | "flushdb" | "script|load" | "script|flush" => Merge::Change,
-            "function|load" | "function|delete" | "function|flush" | "function|restore" => Merge::Change,
-            _ => return None,
-        })
+/// Combines the replies of at least one shard to a request. `seed` is any number.
+pub(super) fn combine(policy: ResponsePolicy, pieces: &[Piece], words: &[Bytes], seed: usize) -> Bytes {
+    use ResponsePolicy::*;
+    let replies = || pieces.iter().map(|piece| &piece.reply);
+    if let Some(failed) = pieces.iter().rfind(|piece| is_error(&piece.reply)) {
+        return match policy {
+            AllSucceeded if may_have_changed(pieces) => partial_change(failed),
+            // Without a number, `CLIENT KILL` names an address, which only one shard has.
+            OneSucceeded | Killed if !failed.is_own => {
+                replies().find(|reply| reply[0] == b'+').unwrap_or(&failed.reply).clone()
+            }
+            _ => failed.reply.clone(),
+        };
     }
+    let (first, all) = (&pieces[0].reply, || replies().flat_map(|reply| elements(reply)));
+    let reduce = |choose: fn(Bytes, Bytes) -> Bytes| {
+        let each = |one: Vec<Bytes>, other| one.into_iter().zip(other).map(|(a, b)| choose(a, b)).collect();
+        array(&replies().map(|reply| elements(reply)).reduce(each).unwrap_or_default())
+    };
+    let larger = |one, other| std::cmp::max_by_key(one, other, |reply: &Bytes| integer(reply));
+    // The client with this id may have a link in several shards.
+    let names_client = || (2..words.len()).step_by(2).any(|at| is_word(words, at, "id"));
+    match if policy == Killed && names_client() { AggMax } else { policy } {
+        Concatenate | Killed if first[0] == b'+' => first.clone(),
+        AllSucceeded | OneSucceeded | Subscription => first.clone(),
+        Cursor => pieces[pieces.len() - 1].reply.clone(),
+        AggSum | Killed => number(replies().filter_map(|reply| integer(reply)).sum()),
+        AggMax if first[0] == b'*' => reduce(larger),
+        AggMax => replies().cloned().fold(first.clone(), larger),
+        AggLogicalAnd => reduce(Ord::min),
+        Concatenate => array(&all().collect::<Vec<_>>()),
+        Union => array(&Vec::from_iter(all().collect::<BTreeSet<_>>())),
+        Random => {
+            let keys: Vec<_> =
+                replies().filter(|reply| !matches!(&reply[..], b"_\r\n" | b"$-1\r\n")).collect();
+            keys.get(seed % keys.len().max(1)).copied().unwrap_or(first).clone()
+        }
+        Info => with_text(first, &add_keyspaces(&replies().map(|reply| text(reply)).collect::<Vec<_>>())),
+        Clients => {
+            with_text(first, &distinct_clients(&replies().map(|reply| text(reply)).collect::<String>()))
+        }
+    }
+}
 
-    /// Combines the replies of the shards, of which there is at least one. `seed` is any number.
-    pub(super) fn apply(self, pieces: &[Piece], seed: usize) -> Bytes {
-        let replies = || pieces.iter().map(|piece| &piece.reply);
-        if let Some(failed) = pieces.iter().find(|piece| is_error(&piece.reply)) {
-            let is_partial = self == Merge::Change && may_have_changed(pieces);
-            return if is_partial { partial_change(failed) } else { failed.reply.clone() };
-        }
-        match self {
-            Merge::Scan => pieces[pieces.len() - 1].reply.clone(),
-            Merge::Subscription => pieces[0].reply.clone(),
-            // `ACL DELUSER` finds no user in a shard that has inherited the deletion.
-            Merge::Change | Merge::Max => {
-                replies().max_by_key(|reply| integer(reply)).expect("there is a reply").clone()
-            }
-            Merge::Sum => number(replies().filter_map(|reply| integer(reply)).sum()),
-            Merge::Concatenate => array(&replies().flat_map(|reply| elements(reply)).collect::<Vec<_>>()),
-            Merge::Random => {
-                let keys: Vec<_> =
-                    replies().filter(|reply| !matches!(&reply[..], b"_\r\n" | b"$-1\r\n")).collect();
-                keys.get(seed % keys.len().max(1)).copied().unwrap_or(&pieces[0].reply).clone()
-            }
-            Merge::AllFlags => {
-                let and = |one: Vec<Bytes>, other: Vec<Bytes>| {
-                    one.into_iter().zip(other).map(|(one, other)| one.min(other)).collect()
-                };
-                array(&replies().map(|reply| elements(reply)).reduce(and).unwrap_or_default())
+/// Whether a reply to `INFO` counts keys.
+pub(super) fn has_keyspace(reply: &[u8]) -> bool {
+    !is_error(reply) && text(reply).contains(KEYSPACE)
+}
+
+/// Names the shards whose keys a reply to `INFO` lacks, in front of the counts.
+pub(super) fn name_missing_shards(reply: &Bytes, missing: &[Piece]) -> Bytes {
+    let shards: Vec<_> = missing.iter().map(|piece| piece.shard.to_string()).collect();
+    let section = format!("# Proxy\r\nkeyspace_missing_shards:{}\r\n\r\n{KEYSPACE}", shards.join(" "));
+    with_text(reply, &text(reply).replace(KEYSPACE, &section))
+}
+
+/// Returns the first text, with the sums of lines such as `db0:keys=2,expires=1,avg_ttl=9,subexpiry=0`.
+fn add_keyspaces(texts: &[String]) -> String {
+    let Some((start, _)) = texts[0].split_once(KEYSPACE) else { return texts[0].clone() };
+    let mut sums: BTreeMap<u128, [u128; 4]> = BTreeMap::new();
+    for line in texts.iter().filter_map(|text| text.split_once(KEYSPACE)).flat_map(|(_, rest)| rest.lines()) {
+        let numbers = line.split(|c: char| !c.is_ascii_digit()).flat_map(str::parse::<u64>).map(u128::from);
+        if let [database, keys, expires, ttl, hashes] = numbers.collect::<Vec<_>>()[..] {
+            for (sum, own) in
+                sums.entry(database).or_default().iter_mut().zip([keys, expires, expires * ttl, hashes])
+            {
+                *sum = sum.saturating_add(own);
             }
         }
+    }
+    let line = |(database, [keys, expires, ttls, hashes]): (u128, [u128; 4])| {
+        format!(
+            "db{database}:keys={keys},expires={expires},avg_ttl={},subexpiry={hashes}\r\n",
+            ttls / expires.max(1)
+        )
+    };
+    format!("{start}{KEYSPACE}{}", sums.into_iter().map(line).collect::<String>())
+}
+
+/// Keeps the first line of each proxy's client. Direct clients of two shards may share an id.
+fn distinct_clients(lines: &str) -> String {
+    let mut seen = BTreeSet::new();
+    let id = |line: &str| line.strip_prefix("id=")?.split(' ').next()?.parse::<u64>().ok();
+    let is_new = |line: &&str| id(line).is_none_or(|id| !PROXY_CLIENT_IDS.contains(&id) || seen.insert(id));
+    lines.split_inclusive('\n').filter(is_new).collect()
+}
+
+/// The text of a bulk string, or of a verbatim string.
+fn text(reply: &[u8]) -> String {
+    let reply = String::from_utf8_lossy(reply);
+    let text = reply.split_once("\r\n").and_then(|(_, rest)| rest.strip_suffix("\r\n")).unwrap_or_default();
+    text.strip_prefix("txt:").unwrap_or(text).to_string()
+}
+
+/// A string of the same type as `model`.
+fn with_text(model: &[u8], text: &str) -> Bytes {
+    match model[0] {
+        b'=' => format!("={}\r\ntxt:{text}\r\n", text.len() + 4).into(),
+        _ => format!("${}\r\n{text}\r\n", text.len()).into(),
     }
 }
 
@@ -135,7 +174,7 @@ pub(super) fn split(words: &[Bytes]) -> (Vec<Vec<Bytes>>, Vec<usize>) {
 }
 
 /// Combines the replies to the parts of a command. `positions` are those of [`split`].
-pub(super) fn join(pieces: &[Piece], positions: &[usize], writes: bool) -> Bytes {
+pub(super) fn join(policy: ResponsePolicy, pieces: &[Piece], positions: &[usize], writes: bool) -> Bytes {
     const PARTIAL: Bytes = Bytes::from_static(
         b"-UNKNOWN the proxy has split the command by slots, and only some parts may have been executed: \
           look at the data, or repeat the command\r\n",
@@ -143,15 +182,12 @@ pub(super) fn join(pieces: &[Piece], positions: &[usize], writes: bool) -> Bytes
     if let Some(failed) = pieces.iter().find(|piece| is_error(&piece.reply)) {
         return if writes && may_have_changed(pieces) { PARTIAL } else { failed.reply.clone() };
     }
-    match pieces[0].reply[0] {
-        b':' => Merge::Sum.apply(pieces, 0),
-        b'*' => {
-            let values = pieces.iter().flat_map(|piece| elements(&piece.reply));
-            let ordered: BTreeMap<_, _> = positions.iter().zip(values).collect();
-            array(&ordered.into_values().collect::<Vec<_>>())
-        }
-        _ => pieces[0].reply.clone(),
+    if policy != ResponsePolicy::Concatenate {
+        return combine(policy, pieces, &[], 0);
     }
+    let values = pieces.iter().flat_map(|piece| elements(&piece.reply));
+    let ordered: BTreeMap<_, _> = positions.iter().zip(values).collect();
+    array(&ordered.into_values().collect::<Vec<_>>())
 }
 
 /// Adds the proxy's flag to the error of a command that it could split.
@@ -168,8 +204,8 @@ pub(super) fn is_error(reply: &[u8]) -> bool {
 
 /// The words for each key of a command that the proxy can split. Other commands have none.
 fn keys(words: &[Bytes]) -> impl Iterator<Item = &[Bytes]> {
-    match SPLIT_COMMANDS.iter().find(|(name, _)| is_word(words, 0, name)) {
-        Some(&(_, width)) if words[1..].len().is_multiple_of(width) => words[1..].chunks(width),
+    match registry::find(&words[0]).and_then(Spec::arguments_per_key) {
+        Some(width) if words[1..].len().is_multiple_of(width) => words[1..].chunks(width),
         _ => words[..0].chunks(1),
     }
 }
@@ -187,7 +223,7 @@ fn partial_change(failed: &Piece) -> Bytes {
     let shard = failed.shard;
     Bytes::from(format!(
         "-UNKNOWN only some shards may have executed the command, because shard {shard} {what}; once `pontoon \
-         status` shows that all shards work, repeat it with `pontoon each`\r\n"
+         status` shows that all shards work, repeat it\r\n"
     ))
 }
 

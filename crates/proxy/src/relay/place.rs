@@ -1,101 +1,99 @@
-//! The shards that a request concerns.
+//! The shards that a request concerns. The [policy](RequestPolicy) of its command decides.
 
 use bytes::Bytes;
 use pontoon_kv::{
     Command, Database,
-    registry::{self, BATCH, CommandTree, Keys, Spec},
+    registry::{self, BATCH, CommandTree, PUBSUB, Reach, RequestPolicy, ResponsePolicy},
 };
 use pontoon_resp::cluster::Slot;
 
-use super::merge::{self, Merge};
+use super::{merge, request::PendingRequest};
 
 /// The number of shards or slots that must execute a request. Inside of a transaction, it's one.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Scope {
     One,
     /// The request visits the shards one after another, in the order of their slots.
-    Every(Merge),
+    Every(ResponsePolicy),
     /// The request becomes one [`Scope::Part`] for each of its slots.
-    Slots,
-    Part,
+    Slots(ResponsePolicy),
+    /// The part with this index.
+    Part(u16),
 }
 
-/// The shard for a request of [`Scope::One`].
+/// The shard for the next attempt of a request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Place {
     Slot(Slot),
-    /// Each shard gives the same reply, so the request stays in the present one.
+    /// The request stays in the present shard, unless that is down.
     Any,
-    /// The lowest shard that serves. So messages keep their order, and `INFO` its server.
+    /// The lowest shard that serves.
     Lowest,
     /// The shard of the next request that has a key.
     Ahead,
 }
 
 impl Scope {
-    /// The scope of a command on data.
     #[inline]
-    pub(super) fn of_data(spec: &Spec, words: &[Bytes], splits_commands: bool) -> Scope {
-        match spec.keys {
-            Keys::Any => Merge::of(spec.name).map_or(Scope::One, Scope::Every),
-            _ if splits_commands && merge::has_several_slots(words) => Scope::Slots,
+    pub(super) fn of(policy: RequestPolicy, words: &[Bytes], splits_commands: bool) -> Scope {
+        match policy {
+            RequestPolicy::AllShards(_, response) | RequestPolicy::AllNodes(response) => {
+                Scope::Every(response)
+            }
+            RequestPolicy::MultiShard(response) if splits_commands && merge::has_several_slots(words) => {
+                Scope::Slots(response)
+            }
             _ => Scope::One,
         }
     }
 
-    /// The scope of a command that a server answers itself.
-    pub(super) fn of_server(words: &[Bytes]) -> Scope {
-        let is = |at: usize, name: &str| is_word(words, at, name);
-        if is(0, "acl") && (is(1, "setuser") || is(1, "deluser")) || is(0, "config") && is(1, "set") {
-            return Scope::Every(Merge::Change);
-        }
-        // The client with this id may have a link in any shard, or in several.
-        if is(0, "client") && (is(1, "unblock") || is(1, "kill") && is(2, "id") && words.len() == 4) {
-            return Scope::Every(Merge::Max);
-        }
-        if is_subscription(words) { Scope::Every(Merge::Subscription) } else { Scope::One }
+    /// Whether the request concerns several shards or slots.
+    pub(super) fn is_wide(self) -> bool {
+        matches!(self, Scope::Every(_) | Scope::Slots(_))
     }
 
-    /// Whether the request is sent while the link has no other.
-    pub(super) fn is_wide(self) -> bool {
-        matches!(self, Scope::Every(_) | Scope::Slots)
+    /// Whether the request begins or ends subscriptions.
+    pub(super) fn is_subscription(self) -> bool {
+        matches!(self, Scope::Every(ResponsePolicy::Subscription))
     }
 }
 
 impl Place {
-    pub(super) fn of(words: &[Bytes]) -> Place {
-        let is = |at: usize, name: &str| is_word(words, at, name);
-        if let Some(slot) = slot_of(words) {
-            Place::Slot(slot)
-        } else if is(0, "multi") || is(0, "client") && is(1, "caching") {
-            Place::Ahead
-        } else if ["ping", "echo", "select", "unwatch", "discard", "exec"].iter().any(|name| is(0, name)) {
-            Place::Any
-        } else {
-            Place::Lowest
-        }
+    /// The place of a request outside of transactions, in a database with this pin.
+    pub(super) fn of(request: &PendingRequest, pin: Option<Slot>) -> Place {
+        use RequestPolicy::*;
+        let (slot, otherwise) = match request.policy {
+            Key | MultiShard(_) => (slot_of(&request.words, pin).or(pin), Place::Any),
+            AllShards(Reach::Database, _) => (pin, Place::Any),
+            HomeShard => (pin, Place::Lowest),
+            NextKey => (pin, Place::Ahead),
+            Owner => (Some(Slot::default()), Place::Any),
+            AllShards(..) | AllNodes(_) | AnyShard | Direct => (None, Place::Any),
+        };
+        request.slot.or(slot).map_or(otherwise, Place::Slot)
     }
 }
 
-/// The slot of the first key that a request names. A shard refuses a request whose script uses
-/// another shard's key, and names that slot.
-pub(super) fn slot_of(words: &[Bytes]) -> Option<Slot> {
+/// The slot of the first key or shard channel that a request names, in a database with this pin. A
+/// shard refuses a request whose script uses another shard's key, and names that slot.
+pub(super) fn slot_of(words: &[Bytes], pin: Option<Slot>) -> Option<Slot> {
     let (name, args) = words.split_first()?;
+    let of_key = |key: &Bytes| pin.unwrap_or_else(|| Slot::of(key));
     match registry::find(name) {
-        Some(spec) if spec.has(BATCH) => Command::new(spec, Database::FIRST, args).ok()?.slot(),
-        Some(spec) => {
-            let spec = spec.resolve(args).ok()?;
-            spec.keys_of(args).next().or_else(|| spec.named_keys(args).next()).map(|key| Slot::of(key))
+        Some(spec) if spec.has(BATCH) => {
+            let batch = Command::new(spec, Database::FIRST, args).ok()?;
+            batch
+                .parts()
+                .iter()
+                .find_map(|part| part.spec().keys_and_channels(part.args()).next())
+                .map(of_key)
         }
-        None if is_word(words, 0, "watch") => args.first().map(|key| Slot::of(key)),
-        None if is_word(words, 0, "once") && !is_word(words, 4, "once") => slot_of(words.get(4..)?),
+        Some(spec) if spec.has(PUBSUB) => spec.keys_of(args).next().map(|channel| Slot::of(channel)),
+        Some(spec) => spec.resolve(args).ok()?.keys_and_channels(args).next().map(of_key),
+        None if is_word(words, 0, "watch") => args.first().map(of_key),
+        None if is_word(words, 0, "once") && !is_word(words, 4, "once") => slot_of(words.get(4..)?, pin),
         None => None,
     }
-}
-
-/// Whether a request begins or ends subscriptions.
-pub(super) fn is_subscription(words: &[Bytes]) -> bool {
-    words[0].last_chunk::<9>().is_some_and(|end| end.eq_ignore_ascii_case(b"subscribe"))
 }
 
 /// Whether a request has this word at a position, in upper or lower case.

@@ -1,19 +1,14 @@
-//! A relay's unanswered requests, and the rules for the order in which its link sends them.
+//! Unanswered requests, and the rules for the order in which a link sends them.
 
 use std::{collections::VecDeque, time::Duration};
 
 use bytes::Bytes;
 use pontoon_kv::Seq;
-use pontoon_resp::cluster::ShardId;
 
 use super::{
     place::Scope,
     request::{self, Kind, PendingRequest, Progress},
 };
-
-/// Maximum number of unanswered requests, and their memory. Above that, the client has to wait.
-const REQUESTS_MAX: usize = 1024;
-const REQUEST_BYTES_MAX: usize = 16 << 20;
 
 /// Number of requests behind a read among which a write makes it worth a number.
 const LOOKAHEAD: usize = 32;
@@ -40,8 +35,8 @@ pub(super) enum Dispatch {
 }
 
 impl Queue {
-    pub(super) fn has_room(&self) -> bool {
-        self.requests.len() < REQUESTS_MAX && self.bytes < REQUEST_BYTES_MAX
+    pub(super) fn is_empty(&self) -> bool {
+        self.requests.is_empty()
     }
 
     pub(super) fn bytes(&self) -> usize {
@@ -74,10 +69,6 @@ impl Queue {
         self.sent < self.requests.len()
     }
 
-    pub(super) fn behind(&self, at: usize) -> impl Iterator<Item = &PendingRequest> {
-        self.requests.range(at + 1..)
-    }
-
     /// Puts a request in front of all others, while no link has them.
     pub(super) fn push_first(&mut self, request: PendingRequest) {
         assert_eq!(self.sent, 0, "a link has requests");
@@ -85,10 +76,18 @@ impl Queue {
         self.requests.push_front(request);
     }
 
-    /// Lets only one shard get the first request, which no link has.
-    pub(super) fn narrow_first(&mut self) {
-        self.requests[0].scope = Scope::One;
-        self.requests[0].slot = None;
+    /// Lends the first request, whose words must not change.
+    pub(super) fn first_mut(&mut self) -> Option<&mut PendingRequest> {
+        self.requests.front_mut()
+    }
+
+    /// Moves all requests to the front of another queue, while no link has them.
+    pub(super) fn move_to(&mut self, to: &mut Queue) {
+        assert_eq!(self.sent, 0, "a link has requests");
+        for request in self.requests.drain(..).rev() {
+            self.bytes -= request::bytes(&request.words);
+            to.push_first(request);
+        }
     }
 
     /// Gives the next request other words.
@@ -122,7 +121,7 @@ impl Queue {
     ) -> Option<(&PendingRequest, Dispatch)> {
         let request = self.requests.get(self.sent)?;
         // Behind another request, a blocking command would share that request's deadline.
-        if self.sent > 0 && (request.is_alone() || self.requests[0].is_alone()) {
+        if self.sent > 0 && (request.kind.blocks() || self.requests[0].kind.blocks()) {
             return None;
         }
         // The requests behind a deferred read are sent again.
@@ -150,9 +149,8 @@ impl Queue {
     }
 
     /// Counts the next request as sent, with this number. `began_at` counts for its first attempt.
-    pub(super) fn send(&mut self, shard: ShardId, seq: Option<Seq>, began_at: Duration) -> &PendingRequest {
+    pub(super) fn send(&mut self, seq: Option<Seq>, began_at: Duration) -> &PendingRequest {
         let request = &mut self.requests[self.sent];
-        request.shard = shard;
         request.seq = seq;
         if request.progress == Progress::New {
             request.progress = Progress::Tried(began_at);
@@ -192,13 +190,9 @@ impl Queue {
         self.requests.make_contiguous()
     }
 
-    /// Removes the requests behind the last one that `stays` at its position, while no link has
-    /// them.
-    pub(super) fn truncate_after(&mut self, stays: impl Fn(usize, &PendingRequest) -> bool) {
-        let last = self.unsent().iter().enumerate().rposition(|(at, request)| stays(at, request));
-        let len = last.map_or(0, |last| last + 1);
-        for request in self.requests.drain(len..) {
-            self.bytes -= request::bytes(&request.words);
-        }
+    /// Removes the requests from a position of the client on, while no link has them.
+    pub(super) fn truncate(&mut self, end: u64) {
+        self.requests.retain(|request| request.position < end);
+        self.bytes = self.unsent().iter().map(|request| request::bytes(&request.words)).sum();
     }
 }

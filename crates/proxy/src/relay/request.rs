@@ -4,12 +4,15 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use pontoon_kv::{
-    Command, Database, Seq,
-    registry::{self, BATCH, BLOCKING, CommandTree, READONLY, Spec, is_of_server},
+    Command, Database, Seq, Setting,
+    registry::{self, BATCH, BLOCKING, CommandTree, READONLY, RequestPolicy, Spec},
 };
 use pontoon_resp::cluster::{ShardId, Slot};
 
-use super::place::{Scope, is_subscription, is_word};
+use super::{
+    context::Transaction,
+    place::{Scope, is_word},
+};
 
 /// Memory of a word in addition to its bytes.
 const WORD_OVERHEAD_BYTES: usize = 48;
@@ -17,11 +20,14 @@ const WORD_OVERHEAD_BYTES: usize = 48;
 /// A request whose reply the client doesn't have yet.
 #[derive(Debug)]
 pub(super) struct PendingRequest {
+    /// The request's position among all of its client's requests.
+    pub(super) position: u64,
     pub(super) words: Vec<Bytes>,
     pub(super) kind: Kind,
     pub(super) received_at: Duration,
     /// False after `CLIENT REPLY OFF` or `SKIP`.
     pub(super) wants_reply: bool,
+    pub(super) policy: RequestPolicy,
     pub(super) scope: Scope,
     /// The slot that chooses the shard, if the words don't: that of a refusal, or the next one of a
     /// request for all shards.
@@ -31,6 +37,8 @@ pub(super) struct PendingRequest {
     /// The request's number in the relay's session of that shard.
     pub(super) seq: Option<Seq>,
     pub(super) progress: Progress,
+    /// The open transaction that the request continues, while no lane has the two.
+    pub(super) transaction: Option<Box<Transaction>>,
 }
 
 /// The effect of a request's attempts so far. A time is that of the first attempt.
@@ -72,22 +80,27 @@ pub(super) enum Kind {
 }
 
 impl Kind {
-    /// The kind and the scope of a request, without regard to transactions.
-    pub(super) fn of(words: &[Bytes], splits_commands: bool) -> (Kind, Scope) {
+    /// The kind and the policy of a request, without regard to transactions.
+    pub(super) fn of(words: &[Bytes]) -> (Kind, RequestPolicy) {
+        const UNKNOWN: (Kind, RequestPolicy) = (Kind::Unknown, RequestPolicy::Key);
         let Some(spec) = registry::find(&words[0]) else {
-            return match is_of_server(&words[0]) {
-                true => (Kind::OfServer, Scope::of_server(words)),
-                false => (Kind::Unknown, Scope::One),
+            let is_of_cluster = |name: &Bytes| Setting::find(&name.to_ascii_lowercase()).is_some();
+            return match RequestPolicy::of_server(&words[0], words.get(1)) {
+                // `CONFIG SET` changes the settings of the cluster, or else those of a server.
+                Some(RequestPolicy::AllNodes(_)) if words.get(2).is_some_and(is_of_cluster) => {
+                    (Kind::OfServer, RequestPolicy::Owner)
+                }
+                policy => policy.map_or(UNKNOWN, |policy| (Kind::OfServer, policy)),
             };
         };
-        let Ok(resolved) = spec.resolve(&words[1..]) else { return (Kind::Unknown, Scope::One) };
+        let Ok(resolved) = spec.resolve(&words[1..]) else { return UNKNOWN };
         // Most writes can be told without a command, which would copy the list of arguments.
         let kind = if resolved.has(READONLY | BLOCKING | BATCH) {
             Kind::of_command(spec, words)
         } else {
             Kind::Write
         };
-        (kind, Scope::of_data(resolved, words, splits_commands))
+        (kind, resolved.request_policy())
     }
 
     fn of_command(spec: &'static Spec, words: &[Bytes]) -> Kind {
@@ -123,15 +136,18 @@ impl Kind {
 impl PendingRequest {
     pub(super) fn new(words: Vec<Bytes>, kind: Kind, now: Duration) -> PendingRequest {
         PendingRequest {
+            position: 0,
             words,
             kind,
             received_at: now,
             wants_reply: true,
+            policy: RequestPolicy::Key,
             scope: Scope::One,
             slot: None,
             shard: ShardId::default(),
             seq: None,
             progress: Progress::New,
+            transaction: None,
         }
     }
 
@@ -143,16 +159,26 @@ impl PendingRequest {
         self
     }
 
-    /// Whether the request is sent while the link has no other.
-    pub(super) fn is_alone(&self) -> bool {
-        self.kind.blocks() || self.scope.is_wide()
+    /// Lets only one shard get the request.
+    pub(super) fn narrow(&mut self) {
+        self.scope = Scope::One;
+        self.slot = None;
+    }
+
+    /// Whether the request is a command on data that one shard answers at once, and that no shard
+    /// has numbered.
+    pub(super) fn is_ordinary(&self) -> bool {
+        matches!(self.kind, Kind::Read | Kind::QuickRead | Kind::TrialRead | Kind::Write)
+            && !self.scope.is_wide()
+            && self.seq.is_none()
+            && self.transaction.is_none()
     }
 
     /// Whether a second attempt is as good as the first. That of an operator's command is refused.
     pub(super) fn is_retryable(&self) -> bool {
         let is_any = |at, names: &[&str]| names.iter().any(|name| is_word(&self.words, at, name));
         self.kind != Kind::OfServer
-            || is_subscription(&self.words)
+            || self.scope.is_subscription()
             || is_any(0, &["auth", "discard", "echo", "hello", "ping", "reset", "select", "unwatch", "watch"])
             || is_any(0, &["client"]) && is_any(1, &["caching", "setinfo", "setname"])
     }

@@ -1,21 +1,24 @@
-//! A relay's use of several shards.
+//! Steering: the way of requests from the backlog to the lanes of their shards.
 //!
-//! - One lane is **active**: only it has requests in flight. A request for another shard waits
-//!   until all earlier ones are answered. So a pipeline takes effect in order.
-//! - The other lanes are **idle**. Their links stay open, keep the client's context, and pass on
-//!   messages and invalidations.
-//! - Watched keys and an open transaction move to the lane that becomes active.
+//! - Ordinary commands and whole transactions are **independent**: each goes to its lane at once.
+//!   A slot has one lane, so its requests keep their order.
+//! - Any other request is **exclusive**, because it changes the connection, waits for data, or has
+//!   no known slot. It uses the **active** lane, while no other one has requests. Watched keys and
+//!   an open transaction move to the lane that becomes active.
+//! - After a split, the lanes drain before the new shard gets a request. So none overtakes an
+//!   earlier one that the old shard refuses.
 
-use std::{mem, time::Duration};
+use std::{iter, mem, time::Duration};
 
-use bytes::Bytes;
-use pontoon_connection::protocol::{Notice, PROXY};
-use pontoon_resp::cluster::ShardId;
+use pontoon_connection::protocol::Position;
+use pontoon_kv::registry::{Reach, RequestPolicy, ResponsePolicy};
+use pontoon_resp::cluster::{ShardId, Slot};
 
 use super::{
     Relay,
-    lane::{Lane, Received},
-    merge::Merge,
+    context::Transaction,
+    lane::Lane,
+    link::{Link, State},
     place::{Place, Scope, is_word, slot_of},
     request::{Kind, PendingRequest},
 };
@@ -24,150 +27,279 @@ use crate::Router;
 /// Number of requests behind `MULTI` among which a key chooses its shard.
 const LOOKAHEAD: usize = 16;
 
+/// The kind of the requests that the lanes have.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Mode {
+    /// Only the active lane has requests, and the context may lack their effect.
+    Exclusive,
+    /// All requests are independent. They were steered by a map with this many shards.
+    Independent { shards: usize },
+}
+
+enum Target {
+    Shard(ShardId),
+    Wait,
+    Refuse,
+}
+
 impl Relay {
-    /// Prepares the first request, and makes the lane of its shard the active one.
+    /// Moves requests from the backlog to the lanes, until one must wait.
     pub(super) fn steer(&mut self, now: Duration, router: &mut Router) {
-        if let Some(first) = self.queue.awaited() {
-            let is_down = router.shard(self.lane.shard).is_down;
-            if !is_down || self.target(first, 0, router).is_none_or(|target| target == self.lane.shard) {
-                return;
-            }
-            self.drop_link(now, |_, _| true);
-        }
-        match self.queue.first().map(|first| first.scope) {
-            Some(scope) if scope.is_wide() && self.context.is_in_transaction() => self.queue.narrow_first(),
-            Some(Scope::Slots) => self.split_first(),
-            _ => {}
-        }
-        if let Some(target) = self.queue.first().and_then(|first| self.target(first, 0, router))
-            && target != self.lane.shard
+        while !self.client.backlog.is_empty() && !self.client.must_disconnect && self.steer_first(now, router)
         {
-            self.activate(target, now, router);
         }
     }
 
-    /// The shard for the request at a position of the queue. `None`: the request must wait.
-    pub(super) fn target(&self, request: &PendingRequest, at: usize, router: &Router) -> Option<ShardId> {
-        if request.kind == Kind::Own {
-            return Some(self.lane.shard);
+    fn steer_first(&mut self, now: Duration, router: &mut Router) -> bool {
+        let (is_drained, independent) =
+            (self.is_drained(), Mode::Independent { shards: router.shard_count() });
+        if is_drained {
+            let is_bound = router.is_unsharded() || self.transaction().binds_next_request();
+            self.mode = if is_bound { Mode::Exclusive } else { independent };
+        } else if self.client.gather.is_some() || self.mode != Mode::Exclusive && self.mode != independent {
+            return false;
         }
-        // Only the session that has numbered a write knows whether it was executed.
-        if request.seq.is_some() {
-            return Some(request.shard);
+        let pin = router.pins.get(self.client.context.database);
+        if is_drained || self.mode == independent {
+            self.settle_scope(is_drained && self.transaction().is_open(), pin);
         }
-        // A change that can't reach all shards had better reach none.
-        let begins_change = request.scope == Scope::Every(Merge::Change) && self.gather.is_none();
-        if begins_change && !router.is_unsharded() && router.shards().any(|shard| shard.is_down) {
-            return None;
-        }
-        match request.slot.map_or_else(|| self.place(request, at), Place::Slot) {
-            Place::Slot(slot) => router.owner(slot),
-            Place::Any if !router.shard(self.lane.shard).is_down => Some(self.lane.shard),
-            _ => {
-                Some(router.shards().find(|shard| !shard.is_down).map_or(self.lane.shard, |shard| shard.id()))
+        if self.mode == independent
+            && let Some((place, count)) = self.independent_requests(pin)
+            && let Target::Shard(shard) = self.target_of(place, router)
+        {
+            if is_drained && self.lane.transaction.is_empty() {
+                self.activate(shard, now, router);
             }
+            self.has_spread_keys |= pin.is_none() && matches!(place, Place::Slot(_));
+            (0..count).for_each(|_| self.assign_first(shard, now, router));
+            return true;
         }
-    }
-
-    fn place(&self, request: &PendingRequest, at: usize) -> Place {
-        // Behind other requests, the context may be out of date. Then a wrong place only means that
-        // the request waits for them, or that a shard refuses it.
-        let is_in_transaction = at == 0 && self.context.is_in_transaction();
-        match Place::of(&request.words) {
-            Place::Slot(own) if is_in_transaction => Place::Slot(self.context.slot().unwrap_or(own)),
-            _ if is_in_transaction && matches!(request.kind, Kind::Exec { .. }) => {
-                self.context.slot().map_or(Place::Any, Place::Slot)
+        let first = self.first_unassigned();
+        let may_follow = !first.scope.is_wide()
+            && first.transaction.is_none()
+            && self.others.iter().all(|lane| lane.queue.is_empty());
+        match self.target(is_drained, pin, router) {
+            Target::Shard(shard) if is_drained || may_follow && shard == self.lane.shard => {
+                self.activate(shard, now, router);
+                self.assign_first(shard, now, router);
             }
-            _ if is_in_transaction => Place::Any,
-            Place::Ahead => {
-                let ahead = self.queue.behind(at).take(LOOKAHEAD).find_map(|later| slot_of(&later.words));
-                ahead.or_else(|| self.context.slot()).map_or(Place::Lowest, Place::Slot)
+            Target::Refuse if is_drained => {
+                self.assign_first(self.lane.shard, now, router);
+                self.lane.refuse_all(&mut self.client, now, router);
             }
-            place => place,
+            _ => return false,
         }
-    }
-
-    fn activate(&mut self, shard: ShardId, now: Duration, router: &mut Router) {
-        let at = self.idle.iter().position(|lane| lane.shard == shard).unwrap_or_else(|| {
-            self.idle.push(Lane::new(shard));
-            self.idle.len() - 1
-        });
-        self.failover = None;
-        self.lane.release_session(router);
-        if self.context.may_have_transaction() {
-            self.lane.update([vec![PROXY.into(), "DISCARD".into()]], now);
-        }
-        mem::swap(&mut self.lane, &mut self.idle[at]);
-        self.lane.update(self.context.transaction_requests(), now);
-    }
-
-    /// Gives the idle lanes the context that a request has changed in the active one.
-    pub(super) fn share_context(&mut self, words: &[Bytes], now: Duration) {
-        // These two are common enough to be worth keeping the links.
-        if is_word(words, 0, "select") || is_word(words, 0, "auth") {
-            self.idle.iter_mut().for_each(|lane| lane.update([words.to_vec()], now));
-        } else {
-            self.close_idle_links(now);
-        }
-    }
-
-    pub(super) fn close_idle_links(&mut self, now: Duration) {
-        if self.idle.iter_mut().map(|lane| lane.close(now)).filter(|was_used| *was_used).count() > 0 {
-            self.invalidate_cache();
-        }
-    }
-
-    /// Processes the bytes of the idle lanes, and gives up their links where that's needed.
-    pub(super) fn tend_idle_lanes(&mut self, now: Duration, router: &mut Router) {
-        if self.context.listens() && self.idle.len() + 1 < router.shard_count() {
-            for id in router.shards().map(|shard| shard.id()) {
-                if self.lanes().all(|lane| lane.shard != id) {
-                    self.idle.push(Lane::new(id));
-                }
-            }
-            // No server tracks the keys that have moved to a new shard.
-            self.invalidate_cache();
-        }
-        let mut lanes = mem::take(&mut self.idle);
-        let may_stay = lanes.iter_mut().all(|lane| self.tend(lane, now, router));
-        self.idle = lanes;
-        if !may_stay || self.context.is_pinned {
-            self.disconnect(now, router);
-        }
-    }
-
-    /// Returns false if the client's connection must close.
-    fn tend(&mut self, lane: &mut Lane, now: Duration, router: &mut Router) -> bool {
-        let mut is_broken = false;
-        while !is_broken && let Some(received) = lane.receive(now, router) {
-            match received {
-                Received::Notice(Notice::Messages(position, messages)) => {
-                    lane.position = position;
-                    self.pass_messages(lane.shard, messages);
-                }
-                Received::Notice(Notice::Invalidation(push)) => self.pass_invalidation(push),
-                Received::Notice(Notice::Killed | Notice::Pinned) | Received::Unrestorable => return false,
-                Received::Restored => self.invalidate_cache(),
-                Received::Accepted => {}
-                Received::Reply(_) | Received::Notice(_) | Received::Broken => is_broken = true,
-            }
-        }
-        if (is_broken || lane.must_close(&self.context, now, router)) && lane.close(now) {
-            self.invalidate_cache();
-        }
-        lane.release_session(router);
+        self.mode = Mode::Exclusive;
         true
     }
 
-    /// Gives a subscriber or a cache its links to all shards.
-    pub(super) fn open_idle_links(&mut self, now: Duration, router: &mut Router) {
-        if !self.context.listens() || self.intake.is_closed() {
-            return;
+    fn first_unassigned(&self) -> &PendingRequest {
+        self.client.backlog.first().expect("the backlog has a request")
+    }
+
+    /// The state that the backlog's first request continues, once the lanes have drained.
+    fn transaction(&self) -> &Transaction {
+        self.first_unassigned().transaction.as_deref().unwrap_or(&self.lane.transaction)
+    }
+
+    /// Decides whether the first request really concerns several shards or slots.
+    fn settle_scope(&mut self, is_in_transaction: bool, pin: Option<Slot>) {
+        let first = self.client.backlog.first_mut().expect("the backlog has a request");
+        let is_of_database = matches!(
+            first.policy,
+            RequestPolicy::MultiShard(_) | RequestPolicy::AllShards(Reach::Database, _)
+        );
+        match first.scope {
+            scope if !scope.is_wide() || self.client.gather.is_some() => {}
+            _ if is_in_transaction || is_of_database && pin.is_some() => first.narrow(),
+            Scope::Slots(policy) => self.client.split_first(policy),
+            _ => {}
         }
-        for lane in &mut self.idle {
-            if self.gather.as_ref().is_none_or(|gather| !gather.is_unconfirmed(lane.shard)) {
-                lane.open(&self.context, false, now, router);
+    }
+
+    /// The place of the first requests and their number, if they're independent.
+    fn independent_requests(&self, pin: Option<Slot>) -> Option<(Place, usize)> {
+        let first = self.first_unassigned();
+        let (place, count) = match first.kind {
+            _ if first.transaction.is_some() || first.policy == RequestPolicy::Owner => return None,
+            Kind::Multi if first.words.len() == 1 && !self.lane.transaction.has_watches() => {
+                let queued = || self.client.backlog.iter().skip(1).take_while(|later| later.is_ordinary());
+                let count = queued().count() + 2;
+                let last = self.client.backlog.iter().nth(count - 1)?;
+                if !matches!(last.kind, Kind::Exec { .. }) || last.seq.is_some() {
+                    return None;
+                }
+                (Place::Slot(queued().find_map(|later| slot_of(&later.words, pin))?), count)
+            }
+            _ if first.is_ordinary() => (Place::of(first, pin), 1),
+            _ => return None,
+        };
+        // A pinned database keeps the order of all requests, also of those for shard channels.
+        pin.map_or(place != Place::Any, |pin| place == Place::Slot(pin)).then_some((place, count))
+    }
+
+    /// The shard for the first request, which is exclusive.
+    fn target(&self, is_drained: bool, pin: Option<Slot>, router: &Router) -> Target {
+        let (first, transaction) = (self.first_unassigned(), self.transaction());
+        if first.kind == Kind::Own || router.is_unsharded() {
+            return Target::Shard(self.lane.shard);
+        }
+        // Only the session that has numbered a write knows whether it was executed.
+        if first.seq.is_some() {
+            return Target::Shard(first.shard);
+        }
+        // A change that can't reach all shards had better reach none.
+        let begins_change = first.scope == Scope::Every(ResponsePolicy::AllSucceeded)
+            && !matches!(first.policy, RequestPolicy::AllShards(Reach::Serving, _))
+            && self.client.gather.is_none();
+        if begins_change && let Some(down) = router.shards().find(|shard| shard.is_down()) {
+            return if down.is_dead() { Target::Shard(down.id()) } else { Target::Wait };
+        }
+        // Behind other requests, the context may be out of date. Then a wrong place only means that
+        // the request waits for them, or that a shard refuses it.
+        let is_in_transaction = is_drained && transaction.is_open();
+        let so_far = || transaction.slot(pin, &router.pins).map(Place::Slot);
+        let place = match Place::of(first, pin) {
+            place if first.slot.is_some() => place,
+            place @ Place::Slot(_) if is_in_transaction => so_far().unwrap_or(place),
+            _ if is_in_transaction && matches!(first.kind, Kind::Exec { .. }) => {
+                so_far().unwrap_or(Place::Any)
+            }
+            _ if is_in_transaction => Place::Any,
+            Place::Ahead => {
+                let ahead = self.client.backlog.iter().take(LOOKAHEAD).find_map(|it| slot_of(&it.words, pin));
+                let is_up = |place: &Place| matches!(self.target_of(*place, router), Target::Shard(id) if !router.shard(id).is_down());
+                ahead.map(Place::Slot).or_else(so_far).filter(is_up).unwrap_or(Place::Any)
+            }
+            place => place,
+        };
+        match self.target_of(place, router) {
+            Target::Refuse if first.kind.blocks() => Target::Wait,
+            target => target,
+        }
+    }
+
+    fn target_of(&self, place: Place, router: &Router) -> Target {
+        match place {
+            Place::Slot(slot) => match router.owner(slot) {
+                Some(owner) => Target::Shard(owner),
+                None if router.refuses_unowned_slots() => Target::Refuse,
+                None => Target::Wait,
+            },
+            Place::Any if !router.shard(self.lane.shard).is_down() => Target::Shard(self.lane.shard),
+            _ => {
+                Target::Shard(router.shards().find(|it| !it.is_down()).map_or(self.lane.shard, |it| it.id()))
             }
         }
+    }
+
+    /// Moves the backlog's first request to the lane of a shard.
+    fn assign_first(&mut self, shard: ShardId, now: Duration, router: &mut Router) {
+        let lane = match self.other_lane(shard) {
+            Some(at) => &mut self.others[at],
+            None => &mut self.lane,
+        };
+        let client = &mut self.client;
+        let mut request = client.backlog.pop();
+        request.shard = shard;
+        if let Scope::Every(_) = request.scope {
+            client.gather.get_or_insert_default();
+        } else if request.kind == Kind::Write && is_word(&request.words, 0, "eval") {
+            client.scripts.insert(&request.words[1], [shard].into());
+        }
+        if let Some(transaction) = request.transaction.take() {
+            lane.replace_transaction(*transaction, client, now, router);
+        }
+        if lane.queue.is_empty() {
+            lane.deadline.on_reply(now);
+            if router.shard(shard).is_dead() && lane.refusal.is_none() && !request.kind.blocks() {
+                lane.give_up(client, now, router);
+            }
+        }
+        lane.push(request, client, now, router);
+    }
+
+    /// The index of a shard's lane, which may be new. `None`: it's the active one.
+    fn other_lane(&mut self, shard: ShardId) -> Option<usize> {
+        if self.client.shards.insert(shard) {
+            self.others.push(Lane::new(shard));
+        }
+        self.others.iter().position(|lane| lane.shard == shard)
+    }
+
+    /// Makes a shard's lane the active one. If that's a change, the lanes must have drained.
+    fn activate(&mut self, shard: ShardId, now: Duration, router: &Router) {
+        let Some(at) = self.other_lane(shard) else { return };
+        let transaction = self.lane.replace_transaction(Transaction::default(), &self.client, now, router);
+        mem::swap(&mut self.lane, &mut self.others[at]);
+        self.lane.replace_transaction(transaction, &self.client, now, router);
+    }
+
+    /// Lets the other lanes receive, and all lanes follow the changes of the context and the shards.
+    pub(super) fn review_lanes(&mut self, now: Duration, router: &mut Router) {
+        if self.client.context.listens() && self.client.shards.len() < router.shard_count() {
+            router.shards().for_each(|shard| _ = self.other_lane(shard.id()));
+            // No server tracks the keys that have moved to a new shard.
+            self.client.invalidate_cache();
+        }
+        let Relay { lane, others, client, mode, .. } = self;
+        others.iter_mut().for_each(|lane| lane.receive(client, now, router));
+        // An independent transaction changes no context, but may bring its first report.
+        let unshared = mem::take(&mut client.unshared);
+        for words in if *mode == Mode::Exclusive { &unshared[..] } else { &[] } {
+            for lane in others.iter_mut() {
+                // These two are common enough to be worth keeping the links.
+                if is_word(words, 0, "select") || is_word(words, 0, "auth") {
+                    lane.link.update([words.clone()], now);
+                } else {
+                    lane.drop_link(client, now, |_, _| true);
+                    lane.link = Link::new(lane.shard);
+                }
+            }
+        }
+        client.must_disconnect |= client.context.has_redirect;
+        let pin = router.pins.get(client.context.database);
+        for lane in iter::once(lane).chain(others) {
+            let shard = router.shard(lane.shard);
+            if lane.position.is_none() && client.gather.is_none() && !client.context.is_subscriber() {
+                lane.position = Some(Position::ORIGIN);
+            }
+            // The shard is back, and the subscriber may have missed its messages.
+            client.must_disconnect |= lane.position.is_none() && !shard.is_down();
+            let Some(first) = lane.queue.first().filter(|first| !first.kind.blocks()) else { continue };
+            if shard.is_dead() {
+                lane.give_up(client, now, router);
+            } else if shard.is_down()
+                && lane.may_use_any_shard(first, pin)
+                && router.shards().any(|it| !it.is_down())
+            {
+                lane.drop_link(client, now, |_, _| true);
+                lane.hand_back(client);
+            }
+        }
+    }
+
+    /// Logs a client in at each shard that it may use. Later, its password may have been replaced.
+    pub(super) fn spread_login(&mut self, now: Duration, router: &mut Router) {
+        if !self.has_spread_keys || !self.client.context.has_login() || self.client.gather.is_some() {
+            return;
+        }
+        if self.client.shards.len() < router.shard_count() {
+            router.shards().for_each(|shard| _ = self.other_lane(shard.id()));
+        }
+        for lane in &mut self.others {
+            if matches!(lane.link.state, State::Down(None)) && !router.shard(lane.shard).is_down() {
+                lane.open(&self.client, now, router);
+            }
+        }
+    }
+}
+
+impl Lane {
+    fn may_use_any_shard(&self, first: &PendingRequest, pin: Option<Slot>) -> bool {
+        let has_exec = || self.queue.iter().any(|request| matches!(request.kind, Kind::Exec { .. }));
+        first.seq.is_none()
+            && !matches!(Place::of(first, pin), Place::Slot(_))
+            && !(matches!(first.kind, Kind::Multi | Kind::Exec { .. }) && has_exec())
     }
 }

@@ -5,10 +5,11 @@ use std::{iter, time::Duration};
 
 use pontoon_resp::cluster::ShardId;
 
-use super::{Relay, queue::Dispatch, request::PendingRequest};
+use super::{Relay, client::Client, lane::Lane, request::PendingRequest};
 use crate::{
     Router,
     barriers::{Barrier, Stamp},
+    router::Shard,
 };
 
 /// A client that closes this long after its request has timed out. An earlier one never waited.
@@ -19,14 +20,14 @@ const CLIENT_TIMEOUT_MIN: Duration = Duration::from_millis(10);
 const ABANDONED_TIME_MAX: Duration = Duration::from_secs(2);
 
 /// A relay's relation to the abandoned writes of earlier connections.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug)]
 pub(super) enum Arrival {
     /// The client has sent no request. The end of its old connection may not have been seen yet.
     Silent,
-    /// Some shard has barriers from before the first request. The relay may be waiting at one.
+    /// Some shard has barriers from before the first request. The relay waits at some of them.
     Behind {
         opened: Stamp,
-        awaited: Option<(ShardId, Barrier)>,
+        awaited: Vec<(ShardId, Barrier)>,
     },
     Clear,
 }
@@ -40,20 +41,15 @@ pub(super) struct Departure {
     passed: Option<Stamp>,
     /// The rest of [`ABANDONED_TIME_MAX`], as of a time. `None`: later connections have gone ahead.
     time_left: Option<(Duration, Duration)>,
-    /// The shard in which the relay's barriers are up. `None`: it has no write left.
-    shard: Option<ShardId>,
+    /// The shards in which the relay's barriers are up.
+    shards: Vec<ShardId>,
 }
 
 impl Arrival {
-    /// Whether a request must wait.
-    pub(super) fn holds(&self, dispatch: Dispatch) -> bool {
-        matches!(self, Arrival::Behind { awaited: Some((_, barrier)), .. }
-            if *barrier == Barrier::Requests || dispatch == Dispatch::Numbered)
-    }
-
     fn stop_waiting(&self, router: &mut Router) {
-        if let Arrival::Behind { opened, awaited: Some((shard, barrier)) } = *self {
-            router.shard_mut(shard).barriers.stop_waiting(barrier, opened);
+        let Arrival::Behind { opened, awaited } = self else { return };
+        for (shard, barrier) in awaited {
+            router.shard_mut(*shard).barriers.stop_waiting(*barrier, *opened);
         }
     }
 }
@@ -69,18 +65,18 @@ impl Departure {
         is_over
     }
 
-    fn move_barriers(&mut self, to: Option<ShardId>, router: &mut Router) {
+    fn move_barriers(&mut self, to: Vec<ShardId>, router: &mut Router) {
         let stamps = [self.has_timed_out.then_some(self.closed), Some(self.closed), self.passed];
         for (barrier, stamp) in Barrier::ALL.into_iter().zip(stamps) {
             let Some(stamp) = stamp else { continue };
-            if let Some(from) = self.shard.filter(|from| Some(*from) != to) {
-                router.shard_mut(from).barriers.lower(barrier, stamp);
+            for from in self.shards.iter().filter(|from| !to.contains(from)) {
+                router.shard_mut(*from).barriers.lower(barrier, stamp);
             }
-            if let Some(to) = to {
-                router.shard_mut(to).barriers.raise(barrier, stamp);
+            for to in &to {
+                router.shard_mut(*to).barriers.raise(barrier, stamp);
             }
         }
-        self.shard = to;
+        self.shards = to;
     }
 }
 
@@ -88,97 +84,99 @@ impl Relay {
     /// Reports that the client sends no more bytes. Its requests so far are still executed, and
     /// later connections wait for its writes.
     pub fn on_input_ended(&mut self, now: Duration) {
-        self.intake.has_ended = true;
-        self.departure.get_or_insert(Box::new(Departure {
-            closed: Stamp(now, Some(self.context.relay)),
-            has_timed_out: self
-                .queue
-                .first()
-                .is_some_and(|first| first.received_at + CLIENT_TIMEOUT_MIN <= now),
+        self.client.intake.has_ended = true;
+        let has_timed_out = self.requests().any(|request| request.received_at + CLIENT_TIMEOUT_MIN <= now);
+        self.client.departure.get_or_insert(Box::new(Departure {
+            closed: Stamp(now, Some(self.client.context.relay)),
+            has_timed_out,
             passed: None,
             time_left: Some((ABANDONED_TIME_MAX, now)),
-            shard: None,
+            shards: Vec::new(),
         }));
     }
 
     /// Returns the relay's sessions to the router, which fences those with undecided writes.
     pub fn end(&mut self, now: Duration, router: &mut Router) {
-        router.client_ids.on_end(self.context.relay);
+        router.client_ids.on_end(self.client.context.relay);
         self.arrival.stop_waiting(router);
         self.end_writes(now, router);
-    }
-
-    /// Whether the first request waits for other connections, and not for a server.
-    pub(super) fn is_at_barrier(&self) -> bool {
-        self.arrival.holds(Dispatch::Numbered) && self.queue.sent() == 0
     }
 
     #[cold]
     pub(super) fn review_arrival(&mut self, now: Duration, router: &mut Router) {
         let opened = match self.arrival {
-            Arrival::Silent if self.queue.first().is_some() => Stamp(now, Some(self.context.relay)),
+            Arrival::Silent if self.requests().next().is_some() => {
+                Stamp(now, Some(self.client.context.relay))
+            }
             Arrival::Behind { opened, .. } => opened,
             Arrival::Silent | Arrival::Clear => return,
         };
         self.arrival.stop_waiting(router);
-        let barriers: &[Barrier] = match self.departure {
+        let barriers: &[Barrier] = match self.client.departure {
             Some(_) => &[Barrier::AbandonedWrites],
             None => &[Barrier::Requests, Barrier::Writes],
         };
-        self.arrival = Arrival::Clear;
-        for &barrier in barriers {
-            // A closed connection's pipeline may go on in any shard, unless its own is down.
-            let holding = router.shards().filter(|shard| shard.barriers.holds(barrier, opened));
-            let counted =
-                holding.map(|shard| (!shard.is_down || shard.id() == self.lane.shard).then(|| shard.id()));
-            let Some(shard) = counted.max() else { continue };
-            self.arrival = Arrival::Behind { opened, awaited: shard.zip(Some(barrier)) };
-            if let Some(shard) = shard {
-                return router.shard_mut(shard).barriers.wait(barrier, opened);
-            }
+        let first_holding = |shard: &Shard| {
+            Some((shard.id(), *barriers.iter().find(|barrier| shard.barriers.holds(**barrier, opened))?))
+        };
+        let mut awaited: Vec<_> = router.shards().filter_map(first_holding).collect();
+        let is_clear = awaited.is_empty();
+        // A closed connection's pipeline may go on in any shard, unless it waits for one that's down.
+        let concerns = |shard: ShardId, lane: &Lane| shard == lane.shard || !router.shard(shard).is_down();
+        awaited.retain(|(shard, _)| self.lanes().any(|lane| concerns(*shard, lane)));
+        for lane in iter::once(&mut self.lane).chain(&mut self.others) {
+            lane.barrier =
+                awaited.iter().filter(|(shard, _)| concerns(*shard, lane)).map(|(_, barrier)| *barrier).min();
         }
+        for (shard, barrier) in &awaited {
+            router.shard_mut(*shard).barriers.wait(*barrier, opened);
+        }
+        self.arrival = if is_clear { Arrival::Clear } else { Arrival::Behind { opened, awaited } };
     }
 
     #[cold]
     pub(super) fn review_departure(&mut self, now: Duration, router: &mut Router) {
-        let is_write = |request: &PendingRequest| request.kind.writes() || request.seq.is_some();
+        let progress_at = self.lanes().map(|lane| lane.deadline.progress_at).max().unwrap_or_default();
         let is_overtaken =
-            self.departure.as_mut().is_some_and(|own| own.is_overtaken(self.deadline.progress_at, router));
-        if is_overtaken && self.queue.iter().any(is_write) || self.may_write_past_down_shard(router) {
-            self.intake.close();
+            self.client.departure.as_mut().is_some_and(|own| own.is_overtaken(progress_at, router));
+        if is_overtaken && self.requests().any(is_write) || self.may_write_past_down_shard(router) {
             self.give_up(now, router);
         }
-        if is_overtaken || self.intake.is_closed() && !self.queue.iter().any(is_write) {
+        if is_overtaken || self.client.intake.is_closed() && !self.requests().any(is_write) {
             return self.end_writes(now, router);
         }
-        let departure = self.departure.as_mut().expect("the client has closed");
-        if !self.arrival.holds(Dispatch::Numbered) {
-            departure.passed.get_or_insert(Stamp(now, Some(self.context.relay)));
+        let busy = || self.lanes().filter(|lane| !lane.queue.is_empty() || lane.session.is_undecided());
+        let lanes: Vec<&Lane> = busy().chain(self.is_drained().then_some(&self.lane)).collect();
+        let has_passed = lanes.iter().any(|lane| lane.barrier.is_none());
+        let shards = lanes.iter().map(|lane| lane.shard).collect();
+        let departure = self.client.departure.as_mut().expect("the client has closed");
+        if has_passed {
+            departure.passed.get_or_insert(Stamp(now, Some(self.client.context.relay)));
         }
-        departure.move_barriers(Some(self.lane.shard), router);
+        departure.move_barriers(shards, router);
     }
 
-    /// Whether the relay waits for a shard that is down, but concerns others, too. Their new
-    /// clients don't wait for it.
+    /// Whether the relay waits for a shard that is down, and may have further writes for others.
+    /// Their new clients don't wait for it.
     fn may_write_past_down_shard(&self, router: &Router) -> bool {
-        let is_elsewhere = |(at, request): (usize, &PendingRequest)| {
-            request.kind.writes()
-                && (request.scope.is_wide() || self.target(request, at, router) != Some(self.lane.shard))
-        };
+        let Client { intake, backlog, .. } = &self.client;
+        let is_awaited =
+            |id| self.is_drained() || self.lanes().any(|lane| lane.shard == id && !lane.queue.is_empty());
+        let is_wide_write = |first: &PendingRequest| is_write(first) && first.scope.is_wide();
         !router.is_unsharded()
-            && router.shard(self.lane.shard).is_down
-            && (!self.intake.is_closed()
-                || self.idle.iter().any(|lane| lane.session.is_undecided())
-                || self.queue.iter().enumerate().any(is_elsewhere))
+            && (!intake.is_closed()
+                || backlog.iter().any(is_write)
+                || self.lane.queue.first().is_some_and(is_wide_write))
+            && router.shards().any(|shard| shard.is_down() && is_awaited(shard.id()))
     }
 
     fn end_writes(&mut self, now: Duration, router: &mut Router) {
-        let mut closed = Stamp(now, Some(self.context.relay));
-        if let Some(departure) = &mut self.departure {
-            departure.move_barriers(None, router);
+        let mut closed = Stamp(now, Some(self.client.context.relay));
+        if let Some(departure) = &mut self.client.departure {
+            departure.move_barriers(Vec::new(), router);
             closed = departure.closed;
         }
-        for lane in iter::once(&mut self.lane).chain(&mut self.idle) {
+        for lane in iter::once(&mut self.lane).chain(&mut self.others) {
             if lane.session.is_undecided() {
                 lane.session.fence(closed, router.shard_mut(lane.shard));
                 router.ask_for_step();
@@ -187,4 +185,8 @@ impl Relay {
             }
         }
     }
+}
+
+fn is_write(request: &PendingRequest) -> bool {
+    request.kind.writes() || request.seq.is_some()
 }

@@ -7,6 +7,7 @@
 //! [`routes`] has the rules for leaving a server that fails, and [`choice`] those for preferring a
 //! faster one. In [`retries`], the outcomes of real requests count.
 
+mod availability;
 mod choice;
 mod latency;
 mod probe;
@@ -25,8 +26,8 @@ use pontoon_connection::protocol::{Announcement, Notice, UnknownNotice};
 use pontoon_kv::SessionId;
 use pontoon_resp::cluster::{ShardId, Shards, Slot, SlotRange};
 
-pub(super) use self::routes::Trouble;
 pub(crate) use self::routes::{ReplyCount, Route, RouteId};
+pub(super) use self::{availability::Availability, routes::Trouble};
 use self::{choice::Choice, probe::Probe, quarantine::Quarantine};
 use super::Counts;
 use crate::{
@@ -59,9 +60,6 @@ const CACHE_LEASE: (Duration, Duration) = (Duration::from_secs(1), Duration::fro
 /// client has closed while it has no room for the rest of that client's pipeline.
 const STALLED_AFTER: Duration = Duration::from_millis(500);
 
-/// A shard is down after this long without a served heartbeat. An election takes less.
-const DOWN_AFTER: Duration = Duration::from_secs(2);
-
 #[derive(Debug)]
 pub(crate) struct Shard {
     pub(super) pool: Pool<Purpose>,
@@ -89,8 +87,8 @@ pub(crate) struct Shard {
     sweep_period: Duration,
     /// The time of the latest served heartbeat, or else of the first step.
     served_at: Option<Duration>,
-    /// Whether requests that any shard can answer avoid this one.
-    pub(crate) is_down: bool,
+    availability: Availability,
+    request_timeout: Option<Duration>,
     pub(super) wakes_all: bool,
     is_closing: bool,
 }
@@ -105,16 +103,15 @@ impl Shard {
     /// Creates shard 0, without a route.
     pub(super) fn new(options: ClerkOptions, request_timeout: Option<Duration>, seed: u64) -> Shard {
         let options = ClerkOptions { hedge_after: DOUBT_AFTER, silence_max: SILENCE_MAX, ..options };
-        let cache_lease = request_timeout.unwrap_or(Duration::MAX).clamp(CACHE_LEASE.0, CACHE_LEASE.1);
-        Shard::with_pool(Pool::new(options, seed), cache_lease)
+        Shard::with_pool(Pool::new(options, seed), request_timeout)
     }
 
     /// Creates another shard of the same cluster.
     pub(super) fn sibling(&self, id: ShardId) -> Shard {
-        Shard::with_pool(self.pool.for_shard(id), self.cache_lease)
+        Shard::with_pool(self.pool.for_shard(id), self.request_timeout)
     }
 
-    fn with_pool(pool: Pool<Purpose>, cache_lease: Duration) -> Shard {
+    fn with_pool(pool: Pool<Purpose>, request_timeout: Option<Duration>) -> Shard {
         Shard {
             slots: SlotRange { first: pool.shard().0, last: Slot::LAST },
             pool,
@@ -124,7 +121,7 @@ impl Shard {
             choice: Choice::default(),
             quarantine: Quarantine::default(),
             overloaded_until: Duration::ZERO,
-            cache_lease,
+            cache_lease: request_timeout.unwrap_or(Duration::MAX).clamp(CACHE_LEASE.0, CACHE_LEASE.1),
             sessions: Sessions::default(),
             barriers: Barriers::default(),
             window: 1,
@@ -133,7 +130,8 @@ impl Shard {
             swept_at: Duration::ZERO,
             sweep_period: SWEEP_PERIOD_MAX,
             served_at: None,
-            is_down: false,
+            availability: Availability::Up,
+            request_timeout,
             wakes_all: false,
             is_closing: false,
         }
@@ -173,10 +171,19 @@ impl Shard {
         self.send_calls(now);
         let served_at = *self.served_at.get_or_insert(now);
         self.barriers.set_stalled(served_at + STALLED_AFTER <= now, now);
-        let is_down = served_at + DOWN_AFTER <= now;
-        self.wakes_all |= is_down != self.is_down && self.name().is_some();
-        self.is_down = is_down;
+        self.wakes_all |=
+            self.availability.update(served_at, self.request_timeout, now) && self.name().is_some();
         map
+    }
+
+    /// Whether requests that any shard can answer avoid this one.
+    pub(crate) fn is_down(&self) -> bool {
+        self.availability != Availability::Up
+    }
+
+    /// Whether requests for this shard fail at once, so that they don't hold up those for others.
+    pub(crate) fn is_dead(&self) -> bool {
+        self.availability == Availability::Dead && self.name().is_some()
     }
 
     pub(crate) fn id(&self) -> ShardId {

@@ -1,6 +1,6 @@
 //! A router and its relays in virtual time. The servers a, b and c answer the router by themselves,
-//! and a is the leader. After a split, so does x, for the upper half of the slots. The test plays
-//! their part on the links.
+//! and a is the leader. After a split, so does x, for the upper half of the slots. It has the
+//! pinned database 2. The test plays their part on the links.
 //!
 //! Each event returns the lines that follow from it: `1 -> a` is a new link of client 1,
 //! `a < GET k` is a request on a link, and `1 < +OK` is a reply to client 1.
@@ -156,7 +156,7 @@ impl Script {
     /// Passes on a client's requests, which `;` separates.
     pub fn send(&mut self, client: u64, requests: &str) -> Vec<String> {
         self.relay(client)
-            .buffers
+            .buffers()
             .from_client
             .extend(format!("{}\r\n", requests.replace(';', "\r\n")).bytes());
         self.settle(client)
@@ -172,7 +172,9 @@ impl Script {
 
     /// Like `reply`, for the link to this server.
     pub fn reply_from(&mut self, client: u64, server: &str, reply: &str) -> Vec<String> {
-        self.link(client, Some(server), |link| link.from_server.extend(format!("{reply}\r\n").bytes()));
+        self.link(client, Some(server), |link| {
+            link.from_server.extend(format!("{}\r\n", reply.replace(';', "\r\n")).bytes())
+        });
         self.settle(client)
     }
 
@@ -351,7 +353,7 @@ impl Script {
         }
         self.timers.remove(&client);
         self.timers.extend(relay.wake_at(self.now, &self.router).map(|at| (client, at)));
-        let (mut lines, mut replies) = (Vec::new(), relay.buffers.to_client.split());
+        let (mut lines, mut replies) = (Vec::new(), relay.buffers().to_client.split());
         while let Some(frame) = FrameParser::default().parse(&mut replies).expect("replies are RESP") {
             let text = String::from_utf8_lossy(&frame).replace("\r\n", " ");
             let shown = match frame[0] {
@@ -399,6 +401,7 @@ fn map(own: ShardId, has_split: bool) -> Shards {
     let mut shards = Shards { own, ..Shards::default() };
     shards.map.insert(ShardId::default(), vec!["a:1".into()]);
     if has_split {
+        shards.map.set_pins("2:9000".parse().expect("a pin"));
         shards.map.insert(slots_of("x", true).shard(), vec!["x:1".into()]);
     }
     shards

@@ -217,6 +217,10 @@ impl ConnectionState {
         }
     }
 
+    pub(crate) fn has_unconfirmed_password(&self) -> bool {
+        self.unconfirmed.as_ref().is_some_and(|login| login.password.is_some())
+    }
+
     pub(crate) fn confirm_login(&mut self) {
         self.unconfirmed = None;
     }

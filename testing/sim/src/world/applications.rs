@@ -22,7 +22,10 @@ use super::{
     connections::{ConnectionId, Peer},
 };
 use crate::{
-    check::{CacheRequest, FreshCache, JobDelivery, MessageOrder, ProgramOrder, Queue, Violation, ensure},
+    check::{
+        CacheRequest, CounterRequest, FreshCache, JobDelivery, MessageOrder, ProgramOrder, Queue, SlotOrder,
+        Violation, ensure,
+    },
     cluster::{Cluster, Server, outcome},
     command::words,
     history::Outcome,
@@ -66,6 +69,7 @@ struct Application {
     /// The meaning of each outstanding reply.
     expected: VecDeque<Expected>,
     order: ProgramOrder,
+    counters: SlotOrder,
     /// The number of the subscription on this connection, if the application has asked for one.
     subscription: Option<usize>,
     /// The cache of this connection, if the application has turned tracking on.
@@ -94,6 +98,8 @@ enum Role {
     KeySubscriber,
     /// Caches keys, with `CLIENT TRACKING`.
     Cacher,
+    /// Sends pipelines for all shards.
+    Spreader,
 }
 
 #[derive(Debug)]
@@ -110,6 +116,7 @@ enum Expected {
     Popped(u64),
     Subscribed,
     Cache(CacheRequest),
+    Own(CounterRequest),
 }
 
 impl Applications {
@@ -135,7 +142,8 @@ impl Applications {
 
     /// Draws the next requests of an application.
     fn draw(&mut self, id: usize) -> Vec<(String, Expected)> {
-        let Application { role, rng, expected, subscription, watches, cache, .. } = &mut self.all[id];
+        let Application { role, rng, expected, subscription, watches, cache, counters, .. } =
+            &mut self.all[id];
         self.names += 1;
         let name = format!("name-{};", self.names);
         match role {
@@ -191,6 +199,10 @@ impl Applications {
                 cache.get_or_insert_default();
                 requests.into_iter().map(|(text, meaning)| (text, Expected::Cache(meaning))).collect()
             }
+            Role::Spreader => {
+                let requests = counters.draw(rng, &name).into_iter();
+                requests.map(|(text, own)| (text, own.map_or(Expected::Any, Expected::Own))).collect()
+            }
             Role::Worker | Role::Subscriber | Role::KeySubscriber => Vec::new(),
         }
     }
@@ -225,6 +237,7 @@ impl Applications {
             (Some(Expected::Cache(request)), ..) if let Some(cache) = cache => {
                 cache.on_reply(request, &reply, expected.len())?;
             }
+            (Some(Expected::Own(request)), ..) => self.all[id].counters.on_reply(request, &reply)?,
             (Some(Expected::Watched), ..) => *watched = (error.is_none(), None),
             (Some(Expected::WatchedCounter), ..) => watched.1 = counter(&reply).filter(|_| watched.0),
             // Only the end of its session makes the proxy give up a pop.
@@ -301,6 +314,7 @@ impl World {
         let always = [Role::Producer, Role::Observer, Role::Worker, Role::Subscriber, Role::Cacher];
         let mut roles = always.map(|role| (role, (1, 3))).to_vec();
         roles.push((Role::TypeChanger(0), (0, 1)));
+        roles.extend(self.proxy.is_some().then_some((Role::Spreader, (1, 2))));
         if self.setup.config.limits.event_flags().are_on() {
             roles.extend([(Role::Expirer, (1, 1)), (Role::KeySubscriber, (1, 2))]);
         }
@@ -316,6 +330,7 @@ impl World {
                     parser: ReplyParser::default(),
                     expected: VecDeque::new(),
                     order: ProgramOrder::default(),
+                    counters: SlotOrder::default(),
                     subscription: None,
                     cache: None,
                     watches: false,
@@ -397,6 +412,7 @@ impl World {
         (application.connection, application.subscription) = (None, None);
         (application.watches, application.watched) = (false, (false, None));
         application.cache = None;
+        application.counters = SlotOrder::default();
         application.expected.clear();
     }
 

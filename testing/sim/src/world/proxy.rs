@@ -183,7 +183,7 @@ impl World {
 
     pub(super) fn send_to_proxy(&mut self, application: usize, words: &[Bytes]) {
         if let Some((relay, _)) = self.proxy().relays.get_mut(&application) {
-            encode_request(words, &mut relay.buffers.from_client);
+            encode_request(words, &mut relay.buffers().from_client);
             self.schedule(0, Event::Proxy(ProxyEvent::Advance(application)));
         }
     }
@@ -313,7 +313,7 @@ impl World {
         relay.on_input_idle();
         let drains_at = drains_from.and_then(|began_at| restarts::drain(relay, began_at, now));
         let repeated = router.counts().repeated_writes - repeated;
-        let (mut replies, is_done) = (relay.buffers.to_client.split(), relay.is_done());
+        let (mut replies, is_done) = (relay.buffers().to_client.split(), relay.is_done());
         let take = |end: LinkEnd| {
             (Owner::Relay(application, end.id), end.server.address.clone(), end.to_server.split())
         };

@@ -3,10 +3,11 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use pontoon_connection::{Task, copies};
-use pontoon_kv::{Database, REDIS_VERSION, acl::DEFAULT_USER, registry::*};
-use pontoon_resp::{Protocol, Reply};
-use tokio::time::sleep;
+use pontoon_connection::{Progress, Task, copies};
+use pontoon_kv::{Command, Database, REDIS_VERSION, acl::DEFAULT_USER, registry::*};
+use pontoon_replica::{Answer, Request};
+use pontoon_resp::{Protocol, Reply, cluster::SlotRange};
+use tokio::time::{Instant, sleep};
 
 use super::{
     Action, Reject,
@@ -97,6 +98,7 @@ fn log_in(
 ) -> Result<Action, Reject> {
     let words = match attempt(words, state, service) {
         Err(Reject::WrongPassword(_)) => copies(words),
+        Ok(reply) if must_confirm(state, service) => return Ok(confirm_login(reply)),
         result => return result.map(Action::Reply),
     };
     let again = move |state: &mut ConnectionState, ()| {
@@ -108,6 +110,25 @@ fn log_in(
         result.unwrap_or_else(reply::error)
     };
     Ok(Action::Task(Task::after(async { sleep(WRONG_PASSWORD_PAUSE).await }, again)))
+}
+
+/// Whether a link has a new login, which no request may confirm, because those go to other shards.
+fn must_confirm(state: &ConnectionState, service: &Service) -> bool {
+    state.proxy.is_some()
+        && state.has_unconfirmed_password()
+        && service.core.members().slots != SlotRange::ALL
+}
+
+/// Replies after a read. From then on, the removal of the password doesn't close the connection.
+fn confirm_login(reply: Reply) -> Action {
+    let read = Request::Plain(Command::barrier());
+    Action::Task(Task::after_answer(read, |state: &mut ConnectionState, answer| match answer {
+        Answer::Reply(_) => {
+            state.on_executed(Instant::now());
+            Progress::Replies(vec![reply])
+        }
+        failure => Progress::Answer(failure),
+    }))
 }
 
 fn try_auth(arguments: &[Bytes], state: &mut ConnectionState, service: &Service) -> Result<Reply, Reject> {

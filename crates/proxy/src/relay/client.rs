@@ -1,0 +1,166 @@
+//! The client's side of a relay, which all its lanes share.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
+
+use bytes::{Bytes, BytesMut};
+use pontoon_resp::cluster::ShardId;
+
+use super::{
+    context::{Context, QUEUED},
+    gather::{Gather, Parts},
+    intake::Intake,
+    merge::{advise_split, is_error},
+    place::{Scope, is_word},
+    queue::Queue,
+    reorder::{INVALIDATE_ALL, Reorder, joined},
+    request::PendingRequest,
+    succession::Departure,
+};
+use crate::{RelayId, Router, scripts::Scripts};
+
+/// With this many bytes of replies that wait for the client or for their turn, servers have to wait.
+pub(super) const REPLY_BYTES_MAX: usize = 16 << 20;
+
+pub(super) const UNKNOWN: Bytes = Bytes::from_static(
+    b"-UNKNOWN the proxy got no result from the cluster: the request may have been executed, or may be \
+      soon; look at the data before you repeat it\r\n",
+);
+
+/// The bytes between a relay and its client's socket.
+#[derive(Debug, Default)]
+pub struct Buffers {
+    /// Bytes that the client has sent.
+    pub from_client: BytesMut,
+    /// Bytes for the client.
+    pub to_client: BytesMut,
+}
+
+#[derive(Debug)]
+pub(super) struct Client {
+    pub(super) buffers: Buffers,
+    pub(super) intake: Intake,
+    /// The requests that no lane has.
+    pub(super) backlog: Queue,
+    pub(super) reorder: Reorder,
+    pub(super) context: Context,
+    /// The requests that have changed the context on one link, and not yet on the others.
+    pub(super) unshared: Vec<Vec<Bytes>>,
+    /// The shards that have lanes.
+    pub(super) shards: BTreeSet<ShardId>,
+    /// Set while a request visits all shards. No other one is in flight then.
+    pub(super) gather: Option<Box<Gather>>,
+    /// The commands that are split by slots, by their positions.
+    pub(super) parts: BTreeMap<u64, Parts>,
+    /// The scripts of this client's `EVAL`s. They count before a server has checked them, so other
+    /// clients must not see them.
+    pub(super) scripts: Scripts,
+    pub(super) departure: Option<Box<Departure>>,
+    /// Whether a lane has found that the connection must close.
+    pub(super) must_disconnect: bool,
+}
+
+impl Client {
+    pub(super) fn new(id: RelayId) -> Client {
+        Client {
+            buffers: Buffers::default(),
+            intake: Intake::new(),
+            backlog: Queue::default(),
+            reorder: Reorder::default(),
+            context: Context::new(id),
+            unshared: Vec::new(),
+            shards: BTreeSet::from([ShardId::default()]),
+            gather: None,
+            parts: BTreeMap::new(),
+            scripts: Scripts::default(),
+            departure: None,
+            must_disconnect: false,
+        }
+    }
+
+    pub(super) fn takes_replies(&self) -> bool {
+        self.buffers.to_client.len() < REPLY_BYTES_MAX
+    }
+
+    pub(super) fn bytes(&self) -> usize {
+        let requests = self.buffers.from_client.len() + self.intake.bytes() + self.backlog.bytes();
+        requests
+            + self.buffers.to_client.len()
+            + self.reorder.bytes
+            + self.context.bytes()
+            + self.scripts.bytes()
+    }
+
+    /// Takes one shard's replies to a request.
+    #[inline]
+    pub(super) fn finish(
+        &mut self,
+        request: PendingRequest,
+        replies: &[Bytes],
+        now: Duration,
+        router: &mut Router,
+    ) {
+        let may_be_recorded = request.may_be_recorded();
+        if !router.is_unsharded()
+            && is_word(&request.words, 0, "evalsha")
+            && !is_error(&replies[0])
+            && replies[0] != QUEUED
+        {
+            self.scripts.on_executed(&request.words[1], request.shard);
+            router.scripts.on_executed(&request.words[1], request.shard);
+        }
+        match request.scope {
+            Scope::Every(policy) => self.on_visit(request, policy, joined(replies), now, router),
+            Scope::Part(index) => self.on_part(&request, index, replies[0].clone()),
+            _ if is_error(&replies[0])
+                && let Some(advised) = advise_split(&replies[0], &request.words) =>
+            {
+                self.reply(&request, &[advised]);
+            }
+            Scope::One | Scope::Slots(_) => self.reply(&request, replies),
+        }
+        // The session may have recorded this reply before the present link tracked any key.
+        if may_be_recorded {
+            self.invalidate_cache();
+        }
+    }
+
+    #[inline]
+    pub(super) fn reply(&mut self, request: &PendingRequest, replies: &[Bytes]) {
+        let wanted = &replies[usize::from(!request.wants_reply)..];
+        self.reorder.pass(request.position, wanted, &mut self.buffers.to_client);
+    }
+
+    /// Passes on a shard's messages, but not before the confirmation of their subscription.
+    pub(super) fn pass_messages(&mut self, shard: ShardId, messages: Bytes) {
+        match &mut self.gather {
+            Some(gather) if gather.is_unconfirmed(shard) && !messages.is_empty() => {
+                self.reorder.bytes += messages.len();
+                gather.held.push(messages);
+            }
+            _ => self.buffers.to_client.extend_from_slice(&messages),
+        }
+    }
+
+    pub(super) fn pass_invalidation(&mut self, push: Bytes) {
+        self.reorder.invalidate(push, &mut self.buffers.to_client);
+    }
+
+    /// Tells a client that caches keys to forget them all.
+    pub(super) fn invalidate_cache(&mut self) {
+        if self.context.has_cache {
+            self.pass_invalidation(INVALIDATE_ALL);
+        }
+    }
+
+    /// Returns a request with the text of its script, if it names one that the shard may lack.
+    pub(super) fn with_script(&self, words: &[Bytes], shard: ShardId, router: &Router) -> Option<Vec<Bytes>> {
+        let names = [("evalsha", "EVAL"), ("evalsha_ro", "EVAL_RO")];
+        let (_, name) = names.into_iter().find(|(by_name, _)| is_word(words, 0, by_name))?;
+        let sha1 = words.get(1)?;
+        let text = self.scripts.missing(sha1, shard).or_else(|| router.scripts.missing(sha1, shard))?;
+        Some([&[name.into(), text.clone()], &words[2..]].concat())
+    }
+}

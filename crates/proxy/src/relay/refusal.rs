@@ -1,0 +1,105 @@
+//! The errors with which a lane ends its requests if its shard doesn't answer.
+//!
+//! With several shards, the connection stays open if it can: its other requests go on.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use pontoon_kv::registry::RequestPolicy;
+
+use super::{
+    client::{Client, UNKNOWN},
+    context::Transaction,
+    intake::OK,
+    lane::Lane,
+    request::{Kind, PendingRequest, Progress},
+};
+use crate::Router;
+
+const NOT_READY: Bytes = Bytes::from_static(
+    b"-NOTREADY not executed: the proxy got no result from the cluster; don't repeat the requests after \
+      this one\r\n",
+);
+
+impl Lane {
+    /// Ends the requests that only this shard can answer, and refuses further ones for now.
+    #[cold]
+    pub(super) fn give_up(&mut self, client: &mut Client, now: Duration, router: &mut Router) {
+        self.refusal = Some(self.error(now, router));
+        if router.is_unsharded() {
+            return self.refuse_all(client, now, router);
+        }
+        self.drop_link(client, now, |_, _| true);
+        let last_numbered = self.queue.unsent().iter().rposition(|request| request.seq.is_some());
+        self.refuse(last_numbered.map_or(0, |last| last + 1), client, now, router);
+        self.hand_back(client);
+    }
+
+    /// Ends all requests with an error that says whether they may have been executed.
+    #[cold]
+    pub(super) fn refuse_all(&mut self, client: &mut Client, now: Duration, router: &mut Router) {
+        self.drop_link(client, now, |_, _| true);
+        let count = self.queue.unsent().len();
+        self.refuse(count, client, now, router);
+    }
+
+    fn refuse(&mut self, count: usize, client: &mut Client, now: Duration, router: &mut Router) {
+        let refusal = self.refusal.clone().unwrap_or_else(|| self.error(now, router));
+        let last_unknown = self.queue.unsent()[..count].iter().rposition(PendingRequest::may_be_executed);
+        if self.session.has_writes_in_flight()
+            && self.numbered(client).any(|request| request.may_be_executed())
+        {
+            self.session.keep();
+        }
+        self.session.acknowledge_all();
+        for at in 0..count {
+            // Some clients repeat a whole pipeline if they find `NOREPLICAS` in an error.
+            let error = if Some(at) < last_unknown { NOT_READY } else { refusal.clone() };
+            self.refuse_first(error, client, now, router);
+        }
+    }
+
+    fn refuse_first(&mut self, error: Bytes, client: &mut Client, now: Duration, router: &mut Router) {
+        let first = self.queue.first_mut().expect("the caller has counted it");
+        let (kind, has_shards) = (first.kind, !router.is_unsharded());
+        // The commands that follow get the errors. Without `MULTI`, they might run in another shard.
+        let begins_transaction = kind == Kind::Multi && has_shards && !self.transaction.is_open();
+        let reply = match &first.progress {
+            Progress::Answered(reply) => reply.clone(),
+            _ if begins_transaction => OK,
+            _ if first.may_be_executed() => {
+                router.counts.unknown_requests += 1;
+                UNKNOWN
+            }
+            _ => {
+                router.counts.refused_requests += 1;
+                error
+            }
+        };
+        // After a failed `SELECT`, later commands would do something else than intended.
+        let may_change_context = kind == Kind::OfServer && first.policy == RequestPolicy::AnyShard;
+        if may_change_context || kind.is_of_server() && !has_shards {
+            client.intake.close();
+            client.must_disconnect |= has_shards;
+        }
+        if first.scope.is_subscription() && !first.words[0].to_ascii_lowercase().ends_with(b"unsubscribe") {
+            self.position = None;
+        }
+        first.answer(reply.clone());
+        self.finish(&[reply], client, now, router);
+        match kind {
+            Kind::Multi if begins_transaction => self.transaction.begin(),
+            Kind::Exec { .. } => self.transaction = Transaction::default(),
+            _ => {}
+        }
+    }
+
+    fn error(&self, now: Duration, router: &Router) -> Bytes {
+        let reason = router.problem_of(router.shard(self.shard), now).or_else(|| router.problem(now));
+        let reason = reason.unwrap_or_else(|| "no server has answered in time".to_string());
+        Bytes::from(format!(
+            "-NOREPLICAS not executed: try again, or run `pontoon status`; the proxy says: {}\r\n",
+            reason.replace(['\r', '\n'], " ")
+        ))
+    }
+}

@@ -1,0 +1,35 @@
+//! The stages of an outage of some slots.
+
+use std::{mem, time::Duration};
+
+use crate::relay::GRACE;
+
+/// Slots are down after this long without service. An election takes less.
+const DOWN_AFTER: Duration = Duration::from_secs(2);
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Availability {
+    Up,
+    /// The time counts from the router's first look, because the proxy itself may have stalled.
+    Down {
+        since: Duration,
+    },
+    /// The outage has lasted for the request timeout.
+    Dead,
+}
+
+impl Availability {
+    /// Returns whether the stage has changed. Without a `timeout`, no slot is ever dead.
+    pub(crate) fn update(&mut self, served_at: Duration, timeout: Option<Duration>, now: Duration) -> bool {
+        let rest = timeout.map(|timeout| timeout.saturating_sub(DOWN_AFTER).max(GRACE));
+        let next = match *self {
+            _ if now < served_at + DOWN_AFTER => Availability::Up,
+            Availability::Up => Availability::Down { since: now },
+            Availability::Down { since } if rest.is_some_and(|rest| since + rest <= now) => {
+                Availability::Dead
+            }
+            stage => stage,
+        };
+        mem::replace(self, next) != next
+    }
+}

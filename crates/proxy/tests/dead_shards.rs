@@ -1,0 +1,81 @@
+//! A shard without a majority, as transcripts. Server a has `bar`, and the silent x has `foo`.
+
+use pontoon_connection::protocol::{Notice, Role};
+
+use crate::{
+    script::{NOTHING, Script, Server},
+    shards::{after_split, state, subscribed},
+};
+
+fn with_dead_shard() -> Script {
+    let mut script = after_split();
+    script.set(&["x"], Server::Silent);
+    script.pass(5_000);
+    script
+}
+
+#[test]
+fn no_request_waits_beyond_the_timeout_of_the_outage() {
+    let mut script = after_split();
+    script.set(&["x"], Server::Silent);
+    script.pass(4_000);
+    assert_eq!(script.send(1, "GET foo;GET bar"), ["x < GET foo", "a < GET bar"]);
+    assert_eq!(script.reply_from(1, "a", ":1"), NOTHING);
+    assert_eq!(script.pass(600), ["1 < -NOREPLICAS", "1 < :1"]);
+    assert_eq!(script.send(1, "INCR foo;GET bar"), ["1 < -NOREPLICAS", "a < GET bar"]);
+    script.set(&["x"], Server::Serves(Role::Leader));
+    script.reply_from(1, "a", ":1");
+    script.pass(500);
+    assert_eq!(script.send(1, "GET foo"), ["1 -> x"]);
+}
+
+#[test]
+fn without_a_timeout_requests_wait_for_a_majority() {
+    let mut script = Script::with(&["a:1"], None);
+    script.has_split = true;
+    script.set(&["x"], Server::Silent);
+    script.pass(10_000);
+    assert_eq!(script.send(1, "GET foo"), NOTHING);
+    assert_eq!(script.pass(10_000), NOTHING);
+}
+
+#[test]
+fn a_refused_transaction_leaves_the_connection_open() {
+    let lines = with_dead_shard().send(1, "WATCH foo;MULTI;INCR foo;EXEC;GET bar");
+    assert_eq!(lines, ["1 < -NOREPLICAS", "1 < +OK", "1 < -NOREPLICAS", "1 < -NOREPLICAS", "a < GET bar"]);
+}
+
+#[test]
+fn a_shard_gets_the_script_that_it_has_missed() {
+    const SHA: &str = "372ea08cab33e71c02c651dbc83a474d32c676ea";
+    let mut script = with_dead_shard();
+    script.send(1, "SCRIPT LOAD text");
+    assert_eq!(script.reply(1, "*2;+sha;:8191"), ["1 < +sha"]);
+    script.set(&["x"], Server::Serves(Role::Leader));
+    script.pass(500);
+    script.send(2, &format!("EVALSHA {SHA} 1 foo"));
+    assert_eq!(script.reply(2, "+OK"), ["x < WRITE 2 1 1 EVAL text 1 foo"]);
+}
+
+#[test]
+fn a_subscriber_is_closed_when_a_skipped_shard_returns() {
+    let mut script = with_dead_shard();
+    script.send(1, "SUBSCRIBE news");
+    script.reply(1, "+confirmed");
+    assert_eq!(script.notify(1, subscribed("a")), ["1 < +confirmed"]);
+    assert_eq!(script.pass(1_000), NOTHING);
+    script.set(&["x"], Server::Serves(Role::Leader));
+    assert_eq!(script.pass(500), ["1 is closed"]);
+}
+
+#[test]
+fn counts_of_keys_never_hide_a_missing_shard() {
+    let mut script = with_dead_shard();
+    script.send(1, "DBSIZE");
+    assert_eq!(script.reply(1, "*2;:1;:8191"), ["1 < -NOREPLICAS"]);
+    for (request, expected) in [("INFO keyspace", "-NOREPLICAS"), ("INFO", "keyspace_missing_shards:8192")] {
+        script.send(1, request);
+        script.reply(1, "$12;# Keyspace;");
+        assert!(script.notify(1, Notice::State(state("a")))[0].contains(expected));
+    }
+}
