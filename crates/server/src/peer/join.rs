@@ -10,12 +10,14 @@
 //! The cluster's leader then connects to the new server and sends it a snapshot.
 //!
 //! A server that wants another shard gets the addresses of the shard that owns the slot instead.
+//! So does a server that replaces a member of another shard, unless it names a shard.
 
 use std::{io, net::IpAddr, sync::Arc, time::Duration};
 
 use bytes::BytesMut;
 use pontoon_kv::{Change, FolderId, ForSplit, GroupId, Members, NodeId};
 use pontoon_replica::{Directory, Input};
+use pontoon_resp::cluster::ShardId;
 use pontoon_wire::{
     handshake::{Identity, Peer, Place, Purpose},
     peer::{Body, Decoder, Frame, encode},
@@ -114,9 +116,10 @@ pub(super) async fn serve(
     connection: Connection,
     source: IpAddr,
 ) -> Result<(), ConnectionError> {
-    let peer = connection.peer.clone();
+    let mut peer = connection.peer.clone();
     let (_frames, mut write) = connection.into_frames(Decoder::new(FRAME_BYTES_MAX));
     let directory = Directory { members: context.routes.members.borrow().clone(), ..Directory::default() };
+    peer.place.shard = peer.place.shard.or_else(|| shard_at(&peer.addresses.peer, &directory.members));
     let owners = peer.place.shard.map(|wanted| directory.owners(wanted.0)).unwrap_or_default();
     let body = match owners.is_empty() {
         true => Body::Joined(admit(context, peer, &directory.members, source).await),
@@ -125,6 +128,19 @@ pub(super) async fn serve(
     let mut out = BytesMut::new();
     encode(&Frame { group: GroupId(0), body }, &mut out);
     Ok(channel::write(&mut write, &mut out).await?)
+}
+
+/// The shard that a member with this peer address serves. A server that has lost its disk belongs
+/// there, although its flags may still ask for the split that has made that shard.
+fn shard_at(address: &str, members: &Members) -> Option<ShardId> {
+    if let Some((_, own)) =
+        members.iter().find(|(_, member)| !member.leaving && member.addresses.peer == address)
+    {
+        return own.for_split.is_none().then(|| members.slots.shard());
+    }
+    let other =
+        members.shards().find(|shard| shard.servers.iter().any(|server| server.addresses.peer == address));
+    other.map(|shard| shard.id)
 }
 
 /// Adds a new server to this shard.
