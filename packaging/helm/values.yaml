@@ -13,6 +13,10 @@ replicas: 3
 # The first slots of further shards, each with `replicas` servers: [8192] gives two shards, [4096, 8192, 12288] four.
 # This sets `cluster-mode strict`, and can't be undone: read docs/operations/shards.md first.
 shards: []
+# Databases that stay in one shard each, as "DATABASE:SLOT": ["1:0", "2:8192"]. They're set just before the first split, and then final.
+pins: []
+# Accepts that pipelines keep their order only within a slot. The first split needs this if a database without a pin has keys.
+acceptReordering: false
 
 # A job with this image records that the cluster exists. From then on, servers without data never begin an empty one.
 kubectlImage: registry.k8s.io/kubectl:v1.34.3

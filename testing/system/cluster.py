@@ -270,7 +270,7 @@ class Cluster(Programs):
         """Splits the shard of `contact` at this slot. `servers` are new, and as many as it has voters. Sets `strict`."""
         self.start_for_split(servers, contact)
         self.call(contact, "CONFIG", "SET", "cluster-mode", "strict")
-        command = ["split", "--at", at, "--servers", self.address(contact), "--timeout", "10m"]
+        command = ["split", "--at", at, "--accept-reordering", "--skip-logins", "--servers", self.address(contact), "--timeout", "10m"]
         return run(self.binary, *command, env=self.environment)
 
     def up(self, *flags):

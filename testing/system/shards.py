@@ -70,7 +70,8 @@ class Shards(Cluster):
             self.restart(self.leader(parent))
         leader, phase = self.leader(parent), "copying"
         watched = Connection(self.port + leader)
-        command = [self.binary, "split", "--at", at, "--servers", ",".join(map(self.address, parent)), "--timeout", "10m"]
+        command = [self.binary, "split", "--at", at, "--accept-reordering", "--timeout", "10m"]
+        command += ["--servers", ",".join(map(self.address, parent))]
         with concurrent.futures.ThreadPoolExecutor() as threads:
             splitting = threads.submit(run, *command)
             while victim and at_cut and phase == "copying" and not splitting.done():

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use pontoon_resp::{
     Address,
-    cluster::{Slot, SlotRange},
+    cluster::{Pins, Slot, SlotRange},
 };
 use serde::{Deserialize, Serialize};
 
@@ -22,6 +22,9 @@ pub struct ServerStatus {
     /// in other shards.
     #[serde(with = "as_text")]
     pub slots: SlotRange,
+    /// The pinned databases with their slots, such as `"0:100,2:12000"`.
+    #[serde(with = "as_text")]
+    pub pins: Pins,
     /// The server's id in its shard.
     pub node_id: u64,
     /// Identifies the server's data folder. Servers of different clusters may share a `node_id`.
@@ -60,12 +63,15 @@ pub struct ServerStatus {
     pub upgrade: Upgrade,
     /// The split of this shard that is in progress.
     pub split: Option<Split>,
-    /// `None`: no request has used several slots, or the cluster mode is off.
-    pub cross_slot: Option<CrossSlot>,
+    /// The databases in which requests have used several slots. Empty if the cluster mode is off.
+    pub cross_slot: Vec<CrossSlot>,
     /// All members of the shard, in the order of their ids.
     pub members: Vec<Member>,
     /// The proxies that are connected to this server, in the order of their names.
     pub proxies: Vec<Proxy>,
+    /// The proxies and the archiver that have logged in and used this server in the last 12 s, such
+    /// as `the proxy web-1/127.0.0.1:6379`. Each has the same name at all servers.
+    pub visitors: Vec<String>,
     /// Whether the request came through a proxy. The asked address then isn't this server's.
     pub is_proxied: bool,
 }
@@ -164,6 +170,8 @@ pub enum SplitPhase {
 /// One server's requests with several slots, which `cluster-mode strict` refuses.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CrossSlot {
+    /// The database of these requests.
+    pub database: u8,
     /// Number since the server started.
     pub count: u64,
     /// Name of the latest request's command, in lower case.

@@ -20,7 +20,7 @@ use tokio::{
 
 use crate::{
     ClerkError, ClerkOptions, OptionsError,
-    command::{Command, batch, copies},
+    command::{Command, copies},
     driver,
     machine::{CallId, ClerkRequest},
 };
@@ -85,7 +85,7 @@ impl Clerk {
     ///
     /// Any [`ClerkError`]. Commands that wait (`BLPOP`, `XREAD BLOCK`), and commands
     /// about a connection or a server (`MULTI`, `SUBSCRIBE`, `SELECT`, `INFO`) are
-    /// [rejected](ClerkError::Rejected). With several shards, so are commands about all keys or
+    /// [rejected](ClerkError::Rejected). With `cluster-mode strict`, so are commands on all keys or
     /// scripts (`DBSIZE`, `SCAN`, `FLUSHALL`, `SCRIPT`): see [`Clerk::shards`].
     pub async fn call(&self, words: &[impl AsRef<[u8]>]) -> Result<Reply, ClerkError> {
         self.execute(copies(words)).await
@@ -149,13 +149,7 @@ impl Clerk {
             let text = "ERR not executed: give conditions to Clerk::transaction_if, instead of UNCHANGED";
             return Err(ClerkError::Rejected(text.to_string()));
         }
-        let concerns_all_shards = parts.iter().any(Command::concerns_all_shards);
-        let request = batch(conditions, parts);
-        let reply = match concerns_all_shards {
-            true => self.submit_to_only_shard(request).await?,
-            false => self.submit(request).await?,
-        };
-        match reply {
+        match self.submit_batch(conditions, parts).await? {
             Reply::Nil => Ok(None),
             Reply::Array(replies) if replies.len() == commands.len() => Ok(Some(replies)),
             other => Err(unexpected_reply(&other)),
@@ -177,19 +171,17 @@ impl Clerk {
     async fn execute(&self, words: Vec<Bytes>) -> Result<Reply, ClerkError> {
         let command = Command::new(words)?;
         command.check_supported()?;
-        if command.concerns_all_shards() {
-            return self.submit_to_only_shard(command.into_request()).await;
-        }
-        if !command.runs_script() {
+        let is_for_all_shards = self.shard.is_none() && command.concerns_all_shards();
+        if !command.runs_script() && !is_for_all_shards {
             return self.submit(command.into_request()).await;
         }
         // A script can fail with any text. If that were `SESSIONEXPIRED`, the machine would run the
         // script again in a new session. In a batch, the script's error is an element of the reply,
         // so it can't be taken for a refusal by the server.
-        let is_read = command.is_read();
-        match self.submit(batch(Vec::new(), vec![command])).await? {
+        let is_atomic = command.is_read() || is_for_all_shards;
+        match self.submit_batch(Vec::new(), vec![command]).await? {
             Reply::Array(mut replies) if replies.len() == 1 => match replies.remove(0) {
-                Reply::Error(error) if is_read => Err(ClerkError::Rejected(error.into_owned())),
+                Reply::Error(error) if is_atomic => Err(ClerkError::Rejected(error.into_owned())),
                 Reply::Error(error) => Err(ClerkError::ScriptFailed(error.into_owned())),
                 reply => Ok(reply),
             },

@@ -22,6 +22,7 @@ use pontoon_cli_support::{
     terminal::failure::Failure,
 };
 use pontoon_migrate::args::{CompareArgs, CopyArgs, ExportArgs, ImportArgs};
+use pontoon_resp::cluster::Pins;
 
 pub use self::archive::ArchiveArgs;
 use self::bench::BenchArgs;
@@ -32,7 +33,7 @@ pub use self::containers::{ReadyArgs, SecretArgs};
 pub use self::diagnosis::{DoctorArgs, SlowArgs};
 pub use self::folders::{BackupArgs, InspectArgs, RecoverArgs, RestoreArgs, VerifyArgs};
 pub use self::proxy::ProxyArgs;
-pub use self::split::SplitArgs;
+pub use self::split::{PinArgs, SplitArgs, UnpinArgs};
 use crate::config::{self, RawSettings};
 
 /// A replicated key-value store that speaks the Redis protocol and never loses an acknowledged
@@ -91,6 +92,10 @@ pub enum Command {
     Transfer(TransferArgs),
     /// Give a part of the keys to new servers, which become a shard of their own
     Split(SplitArgs),
+    /// Keep all keys of a database in one shard, or print the pinned databases
+    Pin(PinArgs),
+    /// Let splits spread a pinned database again
+    Unpin(UnpinArgs),
     /// Print or change the settings of the whole cluster
     Config(ConfigArgs),
     /// Send a Redis command to each shard
@@ -146,7 +151,7 @@ same --dir.
 Examples:
   pontoon up
   pontoon up --size 5 --dir /tmp/five --port 7101
-  pontoon up --shards 4
+  pontoon up --shards 4 --pin 1:0,2:8192
   pontoon up -- --snapshot-log-bytes 1MiB --log-level debug")]
 pub struct UpArgs {
     /// Number of servers. To add servers to the cluster in an existing --dir, use a higher number
@@ -156,6 +161,12 @@ pub struct UpArgs {
     /// it. To split the cluster in an existing --dir, use a higher number
     #[arg(long, value_name = "N", default_value_t = 1, value_parser = clap::value_parser!(u16).range(1..=64))]
     pub shards: u16,
+    /// Databases to keep in one shard each, as with `pontoon pin`
+    #[arg(long, value_name = "DATABASE:SLOT,...")]
+    pub pin: Option<Pins>,
+    /// Split the cluster in an existing --dir although it has keys: see `pontoon split --help`
+    #[arg(long)]
+    pub accept_reordering: bool,
     /// Folder for data and logs, created if missing
     #[arg(long, value_name = "DIR", default_value = "pontoon-data")]
     pub dir: PathBuf,

@@ -19,7 +19,7 @@ use std::process::ExitCode;
 
 use args::Command;
 use commands::{
-    archive, backup, client, cluster, containers, diagnosis, folders, meet, proxy, reference, serve,
+    archive, backup, client, cluster, containers, diagnosis, folders, meet, pins, proxy, reference, serve,
     settings, split, status, wait,
 };
 use nix::sys::stat::{Mode, umask};
@@ -51,6 +51,8 @@ fn main() -> ExitCode {
         Command::Drain(args) => cluster::drain(args),
         Command::Transfer(args) => cluster::transfer(args),
         Command::Split(args) => split::run(args),
+        Command::Pin(args) => pins::pin(args),
+        Command::Unpin(args) => pins::unpin(args),
         Command::Config(args) => settings::config(args),
         Command::Each(args) => settings::each(args),
         Command::Meet(args) => meet::run(args.call),

@@ -52,10 +52,10 @@ pub fn run(mut args: UpArgs) -> Result<(), Failure> {
     let proxy = proxy::start(&plan, args.proxy_port)?;
     let mut folder = Folder::open(&args.dir, args.size, args.shards).map_err(Failure::new)?;
 
+    let mut splitter = Splitter::new(&args, &folder, Instant::now());
     let mut supervisor = Supervisor::start(&plan, &mut folder, !args.no_restart).map_err(Failure::new)?;
     let observations = poller::start(&plan)?;
     let mut report = Report::new(&plan, &folder, proxy, json, Instant::now());
-    let mut splitter = Splitter::new(Instant::now());
     let servers = servers(args.size * args.shards);
     output::print_line(format_args!("starting {servers} in {}", args.dir.display()));
     let end = loop {
@@ -82,7 +82,7 @@ pub fn run(mut args: UpArgs) -> Result<(), Failure> {
         if let Err(failure) = split(&mut splitter, &mut supervisor, &plan, &mut folder) {
             break Err(failure);
         }
-        if folder.next_split().is_none() {
+        if splitter.is_done(&folder) {
             report.print_changes(Instant::now(), &supervisor);
         }
         if let Some(message) = report.failure(&supervisor) {

@@ -27,6 +27,7 @@ mod migration;
 mod open_files;
 mod out_of_service;
 mod peers;
+mod pins;
 mod processors;
 mod proxy;
 mod proxy_deployments;

@@ -123,7 +123,7 @@ async fn count_keys(clerk: &Clerk) -> Vec<Reply> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_clerk_never_takes_one_shard_for_the_whole_cluster() {
-    let mut cluster = Cluster::start_some(1, 2, &["--cluster-mode", "strict"]);
+    let mut cluster = Cluster::start_some(1, 2, &["--cluster-mode", "yes"]);
     let clerk = clerk(vec![cluster.address(1)]);
     for key in ["a", "b", "c"] {
         clerk.put(key, key).await.unwrap();
@@ -151,7 +151,7 @@ async fn clerks_follow_a_given_server_into_its_new_shard() {
     cluster.start_for_split(1, &[2]);
     let load = append_tokens(&[cluster.address(2)], 4, 8);
     load.await_progress(50).await;
-    cluster.run_at(1, &["split", "0"]).expect(0, &[]);
+    cluster.run_at(1, &["split", "0", "--accept-reordering"]).expect(0, &[]);
     load.await_progress(100).await;
     load.stop_and_check(&clerk(vec![cluster.address(2)])).await;
 }

@@ -16,7 +16,7 @@ use crate::support::{
 const LIBRARY: &str = "#!lua name=shop\nredis.register_function('one', function() return 1 end)";
 
 /// Starts shards of one server each. Server 1 has shard 0, and the next ones the shards `at`.
-fn start(at: &[u16]) -> Cluster {
+pub(crate) fn start(at: &[u16]) -> Cluster {
     let mut cluster = Cluster::start_some(1, 4, &[]);
     cluster.await_leader();
     for (id, at) in (2..).zip(at) {
@@ -43,21 +43,21 @@ fn for_each_key(ports: &[u16], command: &str, rest: &[&str]) -> Vec<Reply> {
     keys().map(ask).collect()
 }
 
-fn ports(cluster: &Cluster) -> Vec<u16> {
+pub(crate) fn ports(cluster: &Cluster) -> Vec<u16> {
     cluster.running().into_iter().map(|id| cluster.port(id)).collect()
 }
 
-fn fill(cluster: &Cluster, value: &str) {
+pub(crate) fn fill(cluster: &Cluster, value: &str) {
     assert!(for_each_key(&ports(cluster), "SET", &[value]).iter().all(|reply| *reply == Reply::Ok));
 }
 
 #[track_caller]
-fn assert_values(ports: &[u16], value: &str) {
+pub(crate) fn assert_values(ports: &[u16], value: &str) {
     let values = for_each_key(ports, "GET", &[]);
     assert!(values.iter().all(|reply| *reply == bulk(value)), "{values:?}");
 }
 
-fn name(path: &Path) -> &str {
+pub(crate) fn name(path: &Path) -> &str {
     path.to_str().unwrap()
 }
 
@@ -75,7 +75,7 @@ fn serve(data: &Path) -> SingleServer {
 
 /// Starts all shards that a restore has written below `data`, and checks their keys.
 #[track_caller]
-fn assert_restored(data: &Path, shards: &[u16], value: &str) {
+pub(crate) fn assert_restored(data: &Path, shards: &[u16], value: &str) {
     let servers: Vec<_> = shards.iter().map(|shard| serve(&data.join(format!("shard-{shard}")))).collect();
     let ports: Vec<u16> = servers.iter().map(|server| server.port).collect();
     meet(&ports).expect(0, &[]);
@@ -231,6 +231,7 @@ fn old_data_gives_up_the_slots_of_a_split_that_it_has_missed() {
     let (backup, survivor) = (cluster.path("old.backup"), cluster.path("survivor"));
     cluster.run_at(1, &["backup", name(&backup)]).expect(0, &[]);
     run(&["restore", name(&backup), "--data", name(&survivor)]).expect(0, &[]);
+    cluster.run_at(1, &["pin", "3:9000"]).expect(0, &[]);
     cluster.split(1, 8192, &[2]);
     cluster.kill(1);
 
@@ -238,18 +239,47 @@ fn old_data_gives_up_the_slots_of_a_split_that_it_has_missed() {
     let recover = ["recover", name(&survivor), "--data", name(&recovered), "--accept-loss"];
     run(&recover).expect(1, &["may have missed a split", "--slots"]);
     run(&[&recover[..], &["--slots", "8192-16383"]].concat()).expect(1, &["correct --slots"]);
-    run(&[&recover[..], &["--slots", "0-8191"]].concat()).expect(0, &["the slots 0-8191", "stays in the"]);
+    run(&[&recover[..], &["--slots", "0-8191"]].concat()).expect(1, &["add --pins"]);
+    run(&[&recover[..], &["--slots", "0-8191", "--pins", "3:9000"]].concat())
+        .expect(0, &["the slots 0-8191", "stays in the"]);
 
     // An archiver would take two logs with the same indexes for one.
     let again = cluster.path("again");
-    run(&["recover", name(&survivor), "--data", name(&again), "--accept-loss", "--slots", "0-8191"])
-        .expect(0, &[]);
+    run(&[
+        "recover",
+        name(&survivor),
+        "--data",
+        name(&again),
+        "--accept-loss",
+        "--slots",
+        "0-8191",
+        "--pins",
+        "3:9000",
+    ])
+    .expect(0, &[]);
     let last_index = |data| word_after(&run(&["inspect", name(data)]), "last index").parse::<u64>().unwrap();
     assert!(last_index(&again) > last_index(&recovered));
 
+    let unpinned = cluster.path("unpinned");
+    run(&[
+        "restore",
+        name(&backup),
+        "--data",
+        name(&unpinned),
+        "--new-id",
+        &id,
+        "--slots",
+        "0-8191",
+        "--pins",
+        "",
+    ])
+    .expect(0, &[]);
+    meet(&[serve(&unpinned).port, cluster.port(2)]).expect(1, &["shard 8192 has '3:9000'"]);
+
     let restored = cluster.path("restored");
     let restore = ["restore", name(&backup), "--data", name(&restored), "--new-id", &id];
-    run(&[&restore[..], &["--slots", "0-8191"]].concat()).expect(0, &[&format!("stays in the cluster {id}")]);
+    run(&[&restore[..], &["--slots", "0-8191", "--pins", "3:9000"]].concat())
+        .expect(0, &[&format!("stays in the cluster {id}")]);
     let parent = SingleServer::start(&restored, &["--secret-file", name(&cluster.path("secret"))]);
     parent.call(&["DBSIZE"]);
     assert!(matches!(parent.call(&["SET", "a", "twice"]), Reply::Error(_)), "even before the shards meet");

@@ -1,12 +1,15 @@
 //! `pontoon split`, with real processes.
 
+use nix::sys::signal::Signal;
 use pontoon_resp::{
     Reply,
     cluster::{Moved, Shards, Slot},
 };
 
 use crate::support::{
-    Cluster, bulk, eventually, text,
+    Cluster, Process, bulk, eventually, pontoon,
+    proxy::Proxy,
+    text,
     tokens::{append_tokens, clerk},
 };
 
@@ -52,7 +55,9 @@ fn shards_and_their_children_split_and_survive_a_restart() {
         assert_eq!(cluster.connect(1).call(&["SET", key, key]), Reply::Ok);
     }
     cluster.start_for_split(1, &[2]);
-    cluster.run_at(1, &["split", "0"]).expect(0, &["shard 0 has 0-8191, shard 8192 has 8192-16383"]);
+    cluster
+        .run_at(1, &["split", "0", "--accept-reordering"])
+        .expect(0, &["shard 0 has 0-8191, shard 8192 has 8192-16383"]);
     cluster.run_at(2, &["split", "0", "--at", "8192"]).expect(0, &["shard 8192 has 8192-16383"]);
     assert_owners(&cluster, [1, 1, 2, 2]);
 
@@ -159,7 +164,9 @@ fn a_refused_or_canceled_split_changes_nothing() {
     assert_eq!(ids[0], Reply::Nil, "no client stays with a server that is going to move");
 
     cluster.kill(2);
-    split(&cluster, &["0", "--timeout", "1ms"]).expect(1, &["server 2 copies the data, or doesn't run"]);
+    split(&cluster, &["0", "--timeout", "1ms"]).expect(1, &["nothing was done, because server 2"]);
+    split(&cluster, &["0", "--timeout", "1ms", "--skip-logins"])
+        .expect(1, &["server 2 copies the data, or doesn't run"]);
     split(&cluster, &["0", "--at", "100"]).expect(1, &["is being split at another slot"]);
     cluster.run_at(1, &["config", "cluster-mode", "yes"]).expect(1, &["must keep cluster-mode strict"]);
     split(&cluster, &["0", "--cancel"]).expect(0, &["the split is canceled"]);
@@ -167,7 +174,8 @@ fn a_refused_or_canceled_split_changes_nothing() {
     assert_eq!(cluster.connect(1).ask("SET a a"), Reply::Ok);
 
     cluster.restart(2);
-    split(&cluster, &["0", "--at", "100"]).expect(0, &["shard 0 has 0-99, shard 100 has 100-16383"]);
+    split(&cluster, &["0", "--at", "100", "--accept-reordering"])
+        .expect(0, &["shard 0 has 0-99, shard 100 has 100-16383"]);
     assert_eq!(cluster.connect(2).ask("GET a"), bulk("a"));
 }
 
@@ -181,4 +189,47 @@ fn a_new_server_finds_its_shard_through_any_other() {
     assert_eq!(cluster.connect(3).ask("SET a a"), Reply::Ok);
     assert_eq!(cluster.members(3).unwrap()[1], (3, "learner".to_string()));
     assert_eq!(cluster.members(1).unwrap().len(), 1);
+}
+
+#[test]
+fn a_replaced_server_returns_to_its_shard_with_old_flags() {
+    let mut cluster = Cluster::start_some(3, 6, &[]);
+    cluster.split(1, 8192, &[4, 5, 6]);
+    cluster.kill(6);
+    cluster.delete_data(6);
+    cluster.start_for_split(1, &[6]);
+    cluster.wait_until("it votes again", || {
+        cluster.members(4).is_some_and(|all| all.contains(&(7, "voter".into())))
+    });
+    assert_eq!(cluster.members(1).unwrap().len(), 3);
+}
+
+#[test]
+fn a_split_waits_until_proxy_and_archiver_have_logged_in() {
+    let mut cluster = Cluster::start_some(1, 2, &STRICT);
+    let (address, password, archive) =
+        (cluster.address(1), cluster.path("password"), cluster.path("archive"));
+    std::fs::write(&password, "sesame").unwrap();
+    let mut root = cluster.connect(1);
+    assert_eq!(root.ask("ACL SETUSER proxy on >sesame +session"), Reply::Ok);
+    let login = ["--servers", &address, "--user", "proxy", "--password-file", password.to_str().unwrap()];
+    let proxy = Proxy::start(&cluster, &login);
+    assert_eq!(proxy.connect().ask("SET a kept"), Reply::Ok);
+    let archiver =
+        Process::spawn(&mut pontoon(&["archive", archive.to_str().unwrap(), "--servers", &address]));
+    cluster.wait_until("the archiver reads", || text(&root.ask("PONTOON STATUS")).contains("the archiver"));
+    archiver.signal(Signal::SIGSTOP);
+    cluster.start_for_split(1, &[2]);
+
+    let split = |flags: &[&str]| cluster.run_at(1, &[&["split", "0", "--accept-reordering"], flags].concat());
+    let misses =
+        |visitor| split(&["--timeout", "1s"]).expect(1, &["nothing was done"]).stderr.contains(visitor);
+    cluster.wait_until("the archiver is missed", || misses("the archiver hasn't logged in"));
+    archiver.signal(Signal::SIGCONT);
+    cluster.wait_until("the proxy is missed", || misses("because the proxy "));
+    assert_eq!(root.ask("ACL SETUSER proxy +pontoon|members"), Reply::Ok);
+    split(&["--check"]).expect(0, &["ready to split", "this command, the archiver, the proxy "]);
+    assert_eq!(map(&cluster, 1).len(), 1);
+    split(&[]).expect(0, &["shard 8192 has"]);
+    assert_eq!(proxy.connect().ask("GET a"), bulk("kept"));
 }

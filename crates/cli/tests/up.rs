@@ -207,7 +207,7 @@ fn a_cluster_grows_by_shards_and_their_servers_restart() {
     let (dir, port) = (folder.path().join("data"), free_ports(7) + 1);
     let servers = format!("127.0.0.1:{port}");
     let client = |args: &[&str]| run(&[args, &["--servers", &servers, "--timeout", "1m"]].concat());
-    let mut up = Up::spawn_with(&dir, port, &["--size", "2", "--shards", "2"]);
+    let mut up = Up::spawn_with(&dir, port, &["--size", "2", "--shards", "2", "--pin", "1:9000"]);
     up.expect("ready: 2 shards");
     let line = up.expect("  server 3  ");
     // The slot of `a` is 15495.
@@ -220,6 +220,7 @@ fn a_cluster_grows_by_shards_and_their_servers_restart() {
     let mut up = Up::spawn_with(&dir, port, &["--size", "2", "--shards", "3"]);
     up.expect("ready: 3 shards");
     up.expect("  shard 12288: ");
+    client(&["pin"]).expect(0, &["1:9000"]);
     client(&["get", "a"]).expect(0, &["kept"]);
     client(&["wait"]).expect(0, &["healthy"]);
 }

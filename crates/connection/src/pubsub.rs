@@ -35,7 +35,7 @@ pub fn subscribe<S: 'static>(topic: Topic, names: &[Bytes], permit: Permit<S>) -
 /// Handles the `SSUBSCRIBE` of a direct client in cluster mode. The read names the channels, so the
 /// rules about the slots of keys apply.
 pub fn subscribe_in_slot<S: 'static>(names: &[Bytes], permit: Permit<S>) -> Action<S> {
-    subscribe_after(Command::exists(copies(names)), Topic::ShardChannel, names, permit)
+    subscribe_after(Command::check_channels(&copies(names)), Topic::ShardChannel, names, permit)
 }
 
 fn subscribe_after<S: 'static>(read: Command, topic: Topic, names: &[Bytes], permit: Permit<S>) -> Action<S> {

@@ -187,6 +187,10 @@ fn split_refused(refusal: SplitRefusal) -> &'static str {
         SplitRefusal::Importing => {
             "ERR not executed: an import is open: end it with `pontoon import --finish` or --abort"
         }
+        SplitRefusal::PinsAreFinal => {
+            "ERR not executed: pins can change only before the first split: use a database that `pontoon pin` \
+             lists, or export the data into a new cluster"
+        }
         SplitRefusal::StaysStrict => {
             "ERR not executed: a cluster that has several shards, or is being split, must keep cluster-mode strict"
         }

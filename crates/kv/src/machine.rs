@@ -23,8 +23,8 @@ pub(crate) use self::entry_applier::{EntryApplier, execute};
 pub use self::new_cluster::{members_after, shard_of};
 use self::{session::Sessions, slow_steps::SlowSteps};
 use crate::{
-    Applied, Audit, ClusterTime, Command, Damage, Entry, Levels, Limits, Lookups, Members, Observer, Outcome,
-    Prefetch, Reply, Seq, SessionId, SessionKind, Store, StoreError, WaitKey,
+    Applied, Audit, ClusterTime, Command, Damage, Database, Entry, Levels, Limits, Lookups, Members,
+    Observer, Outcome, Prefetch, Reply, Seq, SessionId, SessionKind, Store, StoreError, WaitKey,
     codec::Encoding,
     data::{databases::Databases, expiry::Expiry, import::Import, overlay::Overlay, reaper::Reaper},
     exec::{
@@ -77,7 +77,7 @@ pub struct Machine<S> {
     /// Damaged values that commands have found since the last call of `take_damage`.
     damage: Vec<Damage>,
     audits: Vec<Audit>,
-    cross_slot_writes: Vec<&'static str>,
+    cross_slot_writes: Vec<(&'static str, Database)>,
     /// Error of an earlier call of `apply`. Since then, the fields in memory are ahead of the
     /// store.
     failed: Option<StoreError>,
@@ -217,7 +217,7 @@ impl<S: Store> Machine<S> {
 
     /// Like [`Reader::on_cross_slot`](crate::Reader::on_cross_slot), for the requests of this
     /// server in the latest batch of entries.
-    pub fn cross_slot_writes(&self) -> &[&'static str] {
+    pub fn cross_slot_writes(&self) -> &[(&'static str, Database)] {
         &self.cross_slot_writes
     }
 
@@ -377,7 +377,7 @@ impl<S: Store> Machine<S> {
             }
         }
         self.sessions.write_changed(&mut state);
-        let slots_before = mem::replace(&mut self.databases, state.databases).slots;
+        let slots_before = mem::replace(&mut self.databases, state.databases).own.slots;
         self.is_importing = state.is_importing;
         self.applied.time_us = state.time_us;
         state.put(APPLIED_KEY.into(), Some(self.applied.encode()));
@@ -390,8 +390,8 @@ impl<S: Store> Machine<S> {
         let (batch, messages) = state.finish();
         if let Some(observer) = &self.observer {
             observer.on_entries(self.applied.index, &batch, messages);
-            if self.databases.slots != slots_before {
-                observer.on_slots_lost(self.databases.slots);
+            if self.databases.own.slots != slots_before {
+                observer.on_slots_lost(self.databases.own.slots);
             }
         }
         self.store.write(self.applied.index, batch)?;
@@ -403,8 +403,8 @@ impl<S: Store> Machine<S> {
 mod tests {
     use super::*;
     use crate::{
-        Addresses, CallId, Change, ConfState, Database, FolderId, Guard, Index, MemStore, NodeId, Proposal,
-        Proposals, Term, WriteId, WriteKind, fuzz::user_change,
+        Addresses, CallId, Change, ConfState, FolderId, Guard, Index, MemStore, NodeId, Proposal, Proposals,
+        Term, WriteId, WriteKind, fuzz::user_change,
     };
 
     #[test]

@@ -15,7 +15,7 @@ pub(crate) mod state_hash;
 use bytes::Bytes;
 
 use crate::{
-    ClusterTime, Damage, FeatureLevel, Index, Lookups, NodeId, Term, UnknownLevel,
+    ClusterTime, Damage, Database, FeatureLevel, Index, Lookups, NodeId, Term, UnknownLevel,
     mutants::{Mutant, planted},
 };
 
@@ -158,8 +158,8 @@ pub trait Reader {
     fn on_damage(&self, _: Damage) {}
 
     /// Reports a read that `cluster-mode strict` would refuse, although the keys that it names
-    /// share a slot. The argument is the command's name.
-    fn on_cross_slot(&self, _: &'static str) {}
+    /// share a slot. The arguments are the command's name and database.
+    fn on_cross_slot(&self, _: &'static str, _: Database) {}
 
     /// Reports the hits and misses of a read that has a reply.
     fn on_lookups(&self, _: Lookups) {}

@@ -19,6 +19,7 @@ mod key_events;
 mod keyspace;
 mod limits;
 mod members;
+mod pins;
 mod prefetch;
 mod proposer;
 mod reaper;

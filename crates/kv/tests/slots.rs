@@ -13,13 +13,13 @@ use pontoon_resp::cluster::SlotRange;
 
 use crate::common::*;
 
-const STRICT: Limits = Limits { cluster_mode: ClusterMode::Strict, ..Limits::DEFAULT };
+pub(crate) const STRICT: Limits = Limits { cluster_mode: ClusterMode::Strict, ..Limits::DEFAULT };
 /// With these limits, the reaper needs many entries.
-const SLOW: Limits = Limits { chunks_freed_max: 1, keyspace_events: EventFlags::MAX.0, ..STRICT };
+pub(crate) const SLOW: Limits = Limits { chunks_freed_max: 1, keyspace_events: EventFlags::MAX.0, ..STRICT };
 const SET_BOTH: &str = r#"EVAL "redis.call('SET', ARGV[1], 1) redis.pcall('SET', ARGV[2], 1) return 1" 0"#;
 
 /// Splits the shard in one entry, and goes on as the parent (`Commit`) or as the child (`Found`).
-fn split(group: &mut Group, at: u16, end: fn(Index) -> SplitStep) {
+pub(crate) fn split(group: &mut Group, at: u16, end: fn(Index) -> SplitStep) {
     let number = Index(group.machine.applied().index.0 + 1);
     let join = Change::Join {
         folder: FolderId(number.0.into()),
@@ -45,7 +45,7 @@ fn outcome(group: &mut Group, line: &str) -> Outcome {
 }
 
 /// Stores 200 keys of several kinds in each of two databases, and returns those in these slots.
-fn fill(group: &mut Group, slots: &SlotRange) -> usize {
+pub(crate) fn fill(group: &mut Group, slots: &SlotRange) -> usize {
     let long = "v".repeat(9_000);
     let writes = (0..200).flat_map(|number| {
         let write = match number % 40 {
@@ -68,7 +68,7 @@ fn slots(first: u16, last: u16) -> SlotRange {
 }
 
 /// Applies empty entries until the reaper is idle, and restarts the machine after each.
-fn reap(group: &mut Group) {
+pub(crate) fn reap(group: &mut Group) {
     for _ in 0..1_000 {
         group.apply(&[]);
         group.restart();
@@ -114,7 +114,8 @@ fn only_unnamed_slots_are_reported_without_strict() {
         assert!(
             matches!(outcome(&mut group, line), Outcome::Reply(reply) if !matches!(reply, Reply::Error(_)))
         );
-        assert_eq!(group.machine.cross_slot_writes(), expected, "{line}");
+        let names: Vec<_> = group.machine.cross_slot_writes().iter().map(|(name, _)| *name).collect();
+        assert_eq!(names, expected, "{line}");
     }
 }
 

@@ -79,7 +79,12 @@ fn large_tables_leave_no_pages_behind() {
         &|group| assert!(!report(group, (1, 1), false, &counts(0))),
         &|group| assert!(!report(group, (1, 2), true, &[])),
         &|group| {
-            assert!(group.machine.begin_cluster(pontoon_kv::ClusterId(1), Default::default(), 0).is_ok())
+            assert!(
+                group
+                    .machine
+                    .begin_cluster(pontoon_kv::ClusterId(1), Default::default(), Default::default(), 0)
+                    .is_ok()
+            )
         },
     ];
     for end in ends {

@@ -24,10 +24,7 @@ use pontoon_cli_support::{
     },
 };
 use pontoon_kv::Database;
-use pontoon_resp::{
-    ErrorCode, Reply,
-    cluster::{ShardId, Slot},
-};
+use pontoon_resp::{ErrorCode, Reply, cluster::ShardId};
 
 use self::summary::Summary;
 use crate::{
@@ -140,7 +137,7 @@ impl Comparison<'_> {
         let mut cursor = Some("0".to_string());
         while cursor.is_some() {
             let mut keys = self.source.scan(&mut cursor)?;
-            keys.retain(|key| self.shard.slots.contains(Slot::of(key)) && !self.filter.skips(database, key));
+            keys.retain(|key| self.shard.owns(database, key) && !self.filter.skips(database, key));
             for (key, (source, own)) in keys.iter().zip(self.summaries(&keys)?) {
                 if source.difference(&own).or_else(|| source.remark(&own)).is_some() {
                     self.suspect(key)?;

@@ -163,8 +163,9 @@ fn import_files(
     // The commands of a scan are the importer's own.
     let on_failure = if args.scan { OnFailure::Stop } else { OnFailure::Skip };
     // The first shard stands for all. If another one has a lower limit, the import stops there.
-    let (limits, is_sharded) = (shards.clusters[0].limits(args.check)?, shards.clusters.len() > 1);
-    let checked = check::run(&files::list(paths)?, filter, &limits, on_failure, is_sharded)?;
+    let limits = shards.clusters[0].limits(args.check)?;
+    let pins = (shards.clusters.len() > 1).then(|| shards.clusters[0].shard.pins);
+    let checked = check::run(&files::list(paths)?, filter, &limits, on_failure, pins)?;
     if args.check {
         return report_check(&checked);
     }

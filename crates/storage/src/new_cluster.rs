@@ -22,7 +22,7 @@ use pontoon_kv::{
     GroupId, Index, Levels, Machine, NodeId, Proposal, Proposals, StoreError,
 };
 use pontoon_replica::{HardState, Persist};
-use pontoon_resp::cluster::SlotRange;
+use pontoon_resp::cluster::{Pins, SlotRange};
 
 use crate::{
     FolderError, Log, LogOptions, Owner, StateOptions, StateStore, WriteError,
@@ -64,6 +64,13 @@ pub enum Error {
          correct --slots, or use newer data"
     )]
     OtherSlots { has: SlotRange, wanted: SlotRange },
+    #[error(
+        "nothing was done, because this data is from before the first split, and databases may have been pinned \
+         since: add --pins with the output of `pontoon pin` at another shard, or --pins '' if there are none"
+    )]
+    UnknownPins,
+    #[error("nothing was done, because the pins of this data are final: leave out --pins")]
+    OtherPins,
     #[error("the data cannot be copied: {0}")]
     Store(#[from] StoreError),
 }
@@ -90,7 +97,7 @@ pub fn create(cluster: String, data: &Path, group: GroupId) -> Result<Founder, E
     let new = NewCluster::create(data, group)?;
     let initial = Applied { level: Levels::KNOWN.highest, ..Applied::default() };
     let machine = Machine::open(new.open_state()?, initial)?;
-    new.begin(machine, cluster, None, None, 0)
+    new.begin(machine, cluster, None, None, None, 0)
 }
 
 /// The state of a backup in an unfinished data folder. Dropping it removes the files.
@@ -102,6 +109,8 @@ pub struct Restoring {
     pub id: Option<ClusterId>,
     /// The slots that the shard owns today, if it has split since. `None`: those of the state.
     pub slots: Option<SlotRange>,
+    /// The pins of today. Needed if the state has missed the cluster's first split.
+    pub pins: Option<Pins>,
     /// The time from the last entry until the restored moment, in milliseconds.
     pub idle_ms: u64,
     /// The Unix time of the last entry in milliseconds, if the clock was set since.
@@ -131,7 +140,16 @@ impl Restoring {
         })?;
         let machine = Machine::open(store, Applied::default()).map_err(blame_backup)?;
         let cluster = backup.header().cluster.clone();
-        Ok(Restoring { machine, id: None, slots: None, idle_ms: 0, true_unix_ms: None, new, cluster })
+        Ok(Restoring {
+            machine,
+            id: None,
+            slots: None,
+            pins: None,
+            idle_ms: 0,
+            true_unix_ms: None,
+            new,
+            cluster,
+        })
     }
 
     /// Makes the restored moment equal to `unix_ms`, so that each key has as long to live
@@ -171,7 +189,7 @@ impl Restoring {
             return Err(Error::DamagedKeys);
         }
         let last_ms = self.true_unix_ms.map_or_else(|| last_unix_ms(&self.machine), Ok)?;
-        self.new.begin(self.machine, self.cluster, self.id, self.slots, last_ms)
+        self.new.begin(self.machine, self.cluster, self.id, self.slots, self.pins, last_ms)
     }
 }
 
@@ -190,7 +208,7 @@ fn blame_backup(error: StoreError) -> Error {
 ///
 /// Applies all entries of the log, even those after the server's commit index, because they may
 /// contain acknowledged writes. Skips membership changes. One of several shards keeps its
-/// cluster's id, because the other shards go on. `slots` is like [`Restoring::slots`].
+/// cluster's id, because the other shards go on. `slots` and `pins` are as in [`Restoring`].
 ///
 /// # Errors
 ///
@@ -199,6 +217,7 @@ fn blame_backup(error: StoreError) -> Error {
 pub fn recover(
     survivor: &StoppedServer,
     slots: Option<SlotRange>,
+    pins: Option<Pins>,
     data: &Path,
     group: GroupId,
 ) -> Result<Founder, Error> {
@@ -226,7 +245,7 @@ pub fn recover(
     let has_other_shards = slots.unwrap_or(machine.members().slots) != SlotRange::ALL;
     let kept = if has_other_shards { machine.members().cluster.id } else { None };
     let last_ms = last_unix_ms(&machine)?;
-    new.begin(machine, survivor.owner.cluster.clone(), kept, slots, last_ms)
+    new.begin(machine, survivor.owner.cluster.clone(), kept, slots, pins, last_ms)
 }
 
 fn copy_pairs(survivor: &StoppedServer, write: &mut WritePairs<'_>) -> Result<(), Error> {
@@ -296,16 +315,23 @@ impl NewCluster {
         cluster: String,
         id: Option<ClusterId>,
         slots: Option<SlotRange>,
+        pins: Option<Pins>,
         last_unix_ms: u64,
     ) -> Result<Founder, Error> {
         let slots = slots.unwrap_or(machine.members().slots);
         if !machine.members().can_keep(slots) {
             return Err(Error::OtherSlots { has: machine.members().slots, wanted: slots });
         }
+        let has_missed_first_split = machine.members().slots == SlotRange::ALL && slots != SlotRange::ALL;
+        let pins = match pins {
+            _ if has_missed_first_split => pins.ok_or(Error::UnknownPins)?,
+            Some(pins) if pins != machine.members().pins => return Err(Error::OtherPins),
+            _ => machine.members().pins,
+        };
         let keeps_id = id.is_some() && id == machine.members().cluster.id;
         let id = id.unwrap_or(ClusterId(u64::from_le_bytes(random()?)));
         let now_ms = UNIX_EPOCH.elapsed().unwrap_or_default().as_millis() as u64;
-        let node = machine.begin_cluster(id, slots, now_ms.saturating_sub(last_unix_ms))?;
+        let node = machine.begin_cluster(id, slots, pins, now_ms.saturating_sub(last_unix_ms))?;
         let cluster_id = machine.members().cluster.id;
         let applied = machine.applied().clone();
         machine.store().handle().request_flush();

@@ -190,7 +190,8 @@ fn a_recovery_keeps_the_uncommitted_end_and_changes_nothing() {
     assert_eq!(membership, ConfState::of_voters([NodeId(2), NodeId(9)]));
     assert!(members.get(NodeId(9)).is_some());
     assert_eq!(survivor.verify().expect("the state is readable").1, pontoon_kv::Findings::default());
-    let founder = new_cluster::recover(&survivor, None, &new, GROUP).expect("the survivor is recovered");
+    let founder =
+        new_cluster::recover(&survivor, None, None, &new, GROUP).expect("the survivor is recovered");
     drop(survivor);
     assert!(files(&old) == before, "the old folder is as it was");
 
@@ -211,7 +212,8 @@ fn a_server_that_has_flushed_nothing_is_recovered_from_its_log() {
     drop(server);
     let survivor = StoppedServer::open(&old, GROUP).expect("the server has stopped");
     assert!(!survivor.has_state);
-    let founder = new_cluster::recover(&survivor, None, &new, GROUP).expect("the survivor is recovered");
+    let founder =
+        new_cluster::recover(&survivor, None, None, &new, GROUP).expect("the survivor is recovered");
     let (machine, _folder) = start(&new, &founder);
     let reply = machine.read(&Command::get("key-2")).expect("the state is readable");
     assert_eq!(reply, pontoon_kv::Reply::Bytes(value(2).into()));

@@ -10,7 +10,7 @@ from machine import attempt, run, step, succeeds, wait_for
 OPTIONS = [
     "tls.existingSecret=tls,backup.enabled=true,serviceMonitor.enabled=true,example.enabled=true,env.PONTOON_SESSIONS_MAX=1000000",
     "existingSecret=own,antiAffinity=preferred,storage.className=fast,backup.existingClaim=own,priorityClassName=high",
-    "shards={4096,8192},archive.url=s3://backups/orders,archive.existingSecret=s3,archive.serviceAccountName=own,archive.env.AWS_REGION=here",
+    "shards={4096,8192},pins={1:0,2:8192},acceptReordering=true,archive.url=s3://backups/orders,archive.existingSecret=s3,archive.serviceAccountName=own,archive.env.AWS_REGION=here",
 ]
 
 

@@ -280,7 +280,7 @@ def restore_backup(backup):
 def split():
     step("Kubernetes: from one shard to two")
     before = starts(pods())
-    upgrade("shards={8192}")
+    upgrade("shards={8192},pins={1:8192},acceptReordering=true")
     await_condition("complete", "job", "--selector=app.kubernetes.io/component=split")
     await_servers(TWO_SHARDS)
     assert starts(pods()) == before, "the split has restarted a server"

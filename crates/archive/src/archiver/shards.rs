@@ -8,11 +8,13 @@ use std::{
 };
 
 use crossbeam_channel::{Receiver, Sender, unbounded};
+use pontoon_admin::{MemberRole, ServerStatus};
 use pontoon_cli_support::{
     remote::{
         access::Access,
         client::{Patience, ShardClient},
-        connection::Identity,
+        connection::{Connection, DEAD_AFTER, Identity},
+        info::{self, STATUS},
         pin::Pin,
         shards,
     },
@@ -33,6 +35,9 @@ use crate::{
 /// Pause before the archiver of one of several shards starts again, after a lasting failure.
 const RESTART_PAUSE: Duration = Duration::from_secs(30);
 
+/// Interval of the visits to servers that wait for a split.
+const VISIT_INTERVAL: Duration = Duration::from_secs(5);
+
 /// The running archivers of a cluster.
 pub struct Archivers<'a> {
     args: &'a ArchiverArgs,
@@ -51,6 +56,7 @@ pub struct Archivers<'a> {
     fail: Sender<(ShardId, Failure)>,
     failures: Receiver<(ShardId, Failure)>,
     warnings: Warnings,
+    visited_at: Instant,
 }
 
 impl<'a> Archivers<'a> {
@@ -94,6 +100,7 @@ impl<'a> Archivers<'a> {
             fail,
             failures,
             warnings: Warnings::new("starting the archivers of all shards"),
+            visited_at: Instant::now(),
         };
         archivers.follow_map()?;
         Ok(archivers)
@@ -118,6 +125,11 @@ impl<'a> Archivers<'a> {
         match self.follow_map() {
             Ok(()) => self.warnings.on_success(),
             Err(failure) => self.warnings.on_failure(failure),
+        }
+        if self.visited_at.elapsed() >= VISIT_INTERVAL {
+            self.visited_at = Instant::now();
+            let servers = self.running.values().map(|archiver| archiver.shared.servers.lock().clone());
+            shards::in_parallel(servers, |servers| visit_new_servers(servers, &self.access));
         }
         Ok(())
     }
@@ -168,6 +180,22 @@ impl<'a> Archivers<'a> {
         }
         Ok(())
     }
+}
+
+/// Asks each server that waits for a split of this shard for its log. That proves to
+/// `pontoon split` that the new shard will be archived.
+fn visit_new_servers(servers: Vec<String>, access: &Access) {
+    let reply =
+        ShardClient::new(servers, access.clone()).call(STATUS, Patience::Poll, Instant::now() + DEAD_AFTER);
+    // The shard's archiver reports its outages.
+    let Ok(Ok(ServerStatus { members, .. })) = reply.map(info::decode) else { return };
+    shards::in_parallel(members.iter().filter(|member| member.role == MemberRole::ForSplit), |member| {
+        let (server, deadline) = (&member.client, Instant::now() + DEAD_AFTER);
+        let opened = Connection::open(server, access, deadline);
+        if let Err(reason) = opened.and_then(|mut new| new.call(&["PONTOON", "LOG"], deadline)) {
+            tracing::debug!(server, %reason, "cannot use a server that waits for a split");
+        }
+    });
 }
 
 /// Refuses to store data with less protection than the newest object has. A lost variable is enough

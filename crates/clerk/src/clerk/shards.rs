@@ -2,14 +2,18 @@
 
 use bytes::Bytes;
 use pontoon_resp::{
-    Identity, Reply,
+    ErrorCode, Identity, Reply,
     cluster::{ShardId, Slot, SlotRange},
 };
 
 use super::{Clerk, unexpected_reply};
-use crate::{ClerkError, machine::ClerkRequest};
+use crate::{
+    ClerkError,
+    command::{Command, batch},
+    machine::ClerkRequest,
+};
 
-const ADVICE: &str = "the cluster has several shards: send this command to each of Clerk::shards";
+const ADVICE: &str = "the command concerns all shards: send it to each of Clerk::shards";
 
 impl Clerk {
     /// Returns a handle for each shard, in the order of their slots. Such a handle sends commands
@@ -40,33 +44,26 @@ impl Clerk {
         Ok(shards)
     }
 
-    /// Submits a request whose result is complete only if there's a single shard. The Clerk's map
-    /// may be outdated, so a server must confirm that afterward.
-    pub(super) async fn submit_to_only_shard(&self, request: ClerkRequest) -> Result<Reply, ClerkError> {
-        if self.shard.is_some() {
-            return self.submit(request).await;
+    /// In a batch, a server refuses a command that would miss other shards, or redirects it to the
+    /// shard of a pinned database. That holds even if the Clerk's map is outdated.
+    pub(super) async fn submit_batch(
+        &self,
+        conditions: Vec<Command>,
+        parts: Vec<Command>,
+    ) -> Result<Reply, ClerkError> {
+        let concerns_all_shards = parts.iter().any(Command::concerns_all_shards);
+        // A server answers this one for its own shard.
+        let counts_subscribers = parts.iter().any(|part| part.is_one_of("pubsub"));
+        if counts_subscribers && self.shard.is_none() && self.slots().await? != SlotRange::ALL {
+            return Err(ClerkError::Rejected(format!("ERR not executed: {ADVICE}")));
         }
-        let first = Clerk { shard: Some(ShardId::default()), ..self.clone() };
-        let is_write = matches!(request, ClerkRequest::Write(_));
-        if is_write {
-            first.check_only_shard().await?;
-        }
-        let reply = first.submit(request).await?;
-        match first.check_only_shard().await {
-            Ok(()) => Ok(reply),
-            Err(error) if is_write => Err(ClerkError::Unknown {
-                reason: format!(
-                    "shard 0 has executed it, but another may have been split off before ({error})"
-                ),
-            }),
-            Err(error) => Err(error),
-        }
-    }
-
-    async fn check_only_shard(&self) -> Result<(), ClerkError> {
-        match self.slots().await? {
-            SlotRange::ALL => Ok(()),
-            _ => Err(ClerkError::Rejected(format!("ERR not executed: {ADVICE}"))),
+        match self.submit(batch(conditions, parts)).await {
+            Err(ClerkError::Rejected(error))
+                if concerns_all_shards && ErrorCode::CrossSlot.begins(&error) =>
+            {
+                Err(ClerkError::Rejected(format!("{} not executed: {ADVICE}", ErrorCode::CrossSlot)))
+            }
+            result => result,
         }
     }
 

@@ -90,9 +90,12 @@ fn front(queue: &mut VecDeque<CallId>, calls: &BTreeMap<CallId, Call>, state: St
 }
 
 impl Job {
-    /// The slot by which the call is routed.
-    pub(super) fn slot(&self) -> Slot {
-        self.slot.or_else(|| keys::first(self.request.words()).map(|key| Slot::of(key))).unwrap_or_default()
+    /// The slot by which the call is routed. `pin` is that of database 0.
+    pub(super) fn slot(&self, pin: Option<Slot>) -> Slot {
+        self.slot
+            .or(pin)
+            .or_else(|| keys::first(self.request.words()).map(|key| Slot::of(key)))
+            .unwrap_or_default()
     }
 }
 
@@ -278,7 +281,7 @@ impl Shard {
             }
             call.write_id = None;
         }
-        if call.must_leave(self.slots) {
+        if call.must_leave(self.slots, self.pin) {
             return self.hand_over(id);
         }
         let until = self.now + self.backoff.pause(&self.options, call.failures);

@@ -11,6 +11,7 @@ mod identity;
 mod members;
 mod server;
 mod shards;
+mod visits;
 
 use std::{collections::VecDeque, time::Duration};
 
@@ -23,6 +24,7 @@ use self::{
     identity::Identity,
     members::MemberList,
     server::{Listing, Pending, Question, Ready, Server, ServerState},
+    visits::Visits,
 };
 use super::{ConnectionId, Input, Output, Verdict, WireRequest, backoff::Backoff};
 use crate::ClerkOptions;
@@ -81,6 +83,7 @@ pub struct Pool<T> {
     servers: Vec<Server<T>>,
     identity: Identity,
     members: MemberList,
+    visits: Visits,
     /// The time of the next question for the map. `None`: nothing suggests a split.
     ask_for_shards_at: Option<Duration>,
     next_connection: u64,
@@ -101,6 +104,7 @@ impl<T: Copy + PartialEq> Pool<T> {
             servers: given.into_iter().map(|name| Server::new(name, Listing::Given)).collect(),
             identity: options.cluster_id.clone().map_or(Identity::Unknown, Identity::Pinned),
             members: MemberList::default(),
+            visits: Visits::default(),
             ask_for_shards_at: None,
             next_connection: 1,
             events: VecDeque::new(),
@@ -112,6 +116,7 @@ impl<T: Copy + PartialEq> Pool<T> {
     /// Processes an event of a connection, and the timeouts. Any other input counts as a tick.
     pub fn step(&mut self, now: Duration, input: Input) {
         self.now = self.now.max(now);
+        self.step_visit(&input);
         match input {
             Input::Connected(connection, address) if let Some(at) = self.position(connection) => {
                 self.servers[at].endpoint.address = address;

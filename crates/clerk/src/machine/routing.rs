@@ -98,8 +98,12 @@ impl ClerkMachine {
         self.shards.iter().find(|(_, shard)| is_meant(shard)).map(|(id, _)| *id)
     }
 
+    fn owner(&self, job: &Job) -> ShardId {
+        self.map.owner(job.slot(self.map.pins().get(0)))
+    }
+
     fn submit(&mut self, call: CallId, job: Job, now: Duration) {
-        let owner = if self.shards.len() == 1 { ShardId::default() } else { self.map.owner(job.slot()) };
+        let owner = if self.shards.len() == 1 { ShardId::default() } else { self.owner(&job) };
         self.shards.get_mut(&owner).expect("the map has only these shards").submit(call, job);
         self.step_shard(owner, now, Input::Tick);
     }
@@ -128,7 +132,7 @@ impl ClerkMachine {
         }
         for (call, job) in leaving {
             // Only a script can return to a shard, where an old reply would be taken for a new one.
-            let pool = &self.shards[&self.map.owner(job.slot())].pool;
+            let pool = &self.shards[&self.owner(&job)].pool;
             match pool.awaits(None, RequestId::Call(call)) || pool.awaits(None, RequestId::Proof(call)) {
                 true => {
                     self.refuse(call, "the slot of the request keeps changing: declare the script's keys")
@@ -149,6 +153,10 @@ impl ClerkMachine {
     }
 
     fn learn(&mut self, shards: &Shards, now: Duration) {
+        // A lagging server may still have pins from before the first split.
+        if shards.map.shards().len() > 1 {
+            self.map.set_pins(shards.map.pins());
+        }
         self.add_shards(shards.map.shards());
         for shard in self.shards.values_mut() {
             shard.pool.learn(shards);
@@ -167,9 +175,10 @@ impl ClerkMachine {
                 self.map.insert(id, Vec::new());
             }
         }
+        let pin = self.map.pins().get(0);
         for (id, shard) in &mut self.shards {
-            if shard.slots != self.map.slots(*id) {
-                shard.set_slots(self.map.slots(*id));
+            if shard.slots != self.map.slots(*id) || shard.pin != pin {
+                shard.set_slots(self.map.slots(*id), pin);
             }
         }
     }

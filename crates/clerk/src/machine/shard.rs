@@ -7,7 +7,7 @@ use std::{
 
 use pontoon_resp::{
     Reply,
-    cluster::{Shards, SlotRange},
+    cluster::{Shards, Slot, SlotRange},
 };
 
 use super::{
@@ -29,6 +29,8 @@ pub(super) struct Shard {
     pub(super) backoff: Backoff,
     /// The shard's slots according to the Clerk's map. The last ones may have been split off.
     pub(super) slots: SlotRange,
+    /// The pin of database 0 according to that map.
+    pub(super) pin: Option<Slot>,
     pub(super) pool: Pool<RequestId>,
     pub(super) session: Session,
     pub(super) calls: BTreeMap<CallId, Call>,
@@ -90,6 +92,7 @@ impl Shard {
             now: Duration::ZERO,
             backoff: Backoff::new(seed),
             slots,
+            pin: None,
             pool,
             session: Session::None,
             calls: BTreeMap::new(),

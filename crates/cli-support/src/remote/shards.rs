@@ -11,7 +11,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use pontoon_resp::cluster::{ShardId, ShardMap, Shards, SlotRange};
+use pontoon_resp::cluster::{Pins, ShardId, ShardMap, Shards, Slot, SlotRange};
 
 use super::{
     access::Access,
@@ -29,6 +29,8 @@ const SURVEY_TIMEOUT: Duration = Duration::from_secs(5);
 #[derive(Debug, Clone)]
 pub struct Shard {
     pub slots: SlotRange,
+    /// The cluster's pinned databases. Empty for the only shard, which has all keys anyway.
+    pub pins: Pins,
     /// Addresses for clients. Empty after a restore, until the shards have met.
     pub servers: Vec<String>,
     /// Admits only servers of this shard, if there are others.
@@ -38,7 +40,7 @@ pub struct Shard {
 impl Shard {
     /// The only shard of a cluster.
     pub fn unsharded(servers: Vec<String>, access: Access) -> Shard {
-        Shard { slots: SlotRange::ALL, servers, access }
+        Shard { slots: SlotRange::ALL, pins: Pins::default(), servers, access }
     }
 
     pub fn id(&self) -> ShardId {
@@ -48,6 +50,16 @@ impl Shard {
     /// Whether the cluster has no other shard. Messages then don't speak of shards.
     pub fn is_unsharded(&self) -> bool {
         self.slots == SlotRange::ALL
+    }
+
+    /// The pin of a database. Other servers may have databases that Pontoon lacks.
+    pub fn pin_of(&self, database: u64) -> Option<Slot> {
+        self.pins.get(database.try_into().ok()?)
+    }
+
+    /// Whether a key of a database belongs to this shard.
+    pub fn owns(&self, database: u64, key: &[u8]) -> bool {
+        self.is_unsharded() || self.slots.contains(self.pin_of(database).unwrap_or_else(|| Slot::of(key)))
     }
 
     /// The beginning of a line about this shard: `shard 8192: `, or nothing for the only one.
@@ -65,11 +77,11 @@ impl Shard {
 
 /// Returns all shards in the order of their slots, also those that don't answer.
 ///
-/// A cluster of one shard needs no right for this, and keeps the given addresses.
+/// A cluster of one shard keeps the given addresses.
 ///
 /// # Errors
 ///
-/// None of `servers` answers before the deadline, or the user may not ask for the shards.
+/// None of `servers` answers before the deadline.
 pub fn find(servers: &[String], access: &Access, deadline: Instant) -> Result<Vec<Shard>, Failure> {
     let mut given = ShardClient::new(servers.to_vec(), access.clone());
     let identity = Identity::from_reply(given.call(&["PONTOON", "ID"], Patience::Request, deadline)?);
@@ -91,7 +103,7 @@ pub fn find(servers: &[String], access: &Access, deadline: Instant) -> Result<Ve
         }
     }
     loop {
-        let shards = list(&addresses, &access);
+        let shards = list(&addresses, first.map.pins(), &access);
         let new: Vec<Shard> = shards.iter().filter(|shard| asked.insert(shard.id())).cloned().collect();
         if new.is_empty() {
             return Ok(shards);
@@ -140,13 +152,14 @@ fn learn(addresses: &mut BTreeMap<ShardId, Vec<String>>, answer: &Shards) {
     }
 }
 
-fn list(addresses: &BTreeMap<ShardId, Vec<String>>, access: &Access) -> Vec<Shard> {
+fn list(addresses: &BTreeMap<ShardId, Vec<String>>, pins: Pins, access: &Access) -> Vec<Shard> {
     let mut map = ShardMap::default();
     for (shard, servers) in addresses {
         map.insert(*shard, servers.clone());
     }
     let shard = |id: ShardId| Shard {
         slots: map.slots(id),
+        pins,
         servers: map.servers(id).to_vec(),
         access: Access { shard: Some(id), ..access.clone() },
     };
@@ -234,7 +247,7 @@ mod tests {
         let mut addresses = BTreeMap::new();
         learn(&mut addresses, &answer("0", &[("0", "a:1"), ("8192", "old:1")]));
         learn(&mut addresses, &answer("8192", &[("0", "old:2"), ("8192", "b:1"), ("12288", "c:1")]));
-        list(&addresses, &Access::default())
+        list(&addresses, Pins::default(), &Access::default())
     }
 
     #[test]

@@ -13,7 +13,7 @@ after any interruption, and two archivers of the same URL do no harm.
 
 S3 needs AWS_REGION, and either AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY or the role of a machine or \
 pod. For another server than AWS, set AWS_ENDPOINT. The archiver's user needs the rights +pontoon|status, \
-+pontoon|backup, +pontoon|log and +pontoon|archived. With shards, it also needs +pontoon|shards.
++pontoon|backup, +pontoon|log and +pontoon|archived.
 
 Examples:
   pontoon archive s3://backups/orders --keep 7d --servers db1:7001,db2:7001,db3:7001

@@ -10,7 +10,7 @@ use pontoon_archive::{
 use pontoon_cli_support::args::{ClientArgs, ShardArg};
 use pontoon_cli_support::terminal::units::HumanDuration;
 use pontoon_kv::{ClusterId, ProposalId};
-use pontoon_resp::cluster::{ShardId, SlotRange};
+use pontoon_resp::cluster::{Pins, ShardId, SlotRange};
 
 #[derive(Debug, Args)]
 #[command(after_help = "\
@@ -112,6 +112,9 @@ pub struct RestoreArgs {
     /// The shard's slots of today, such as 0-8191. Needed if it returns to its running cluster
     #[arg(long, value_name = "FIRST-LAST", requires = "new_id")]
     pub slots: Option<SlotRange>,
+    /// The output of `pontoon pin` today. Needed if the data has missed the first split
+    #[arg(long, value_name = "DATABASE:SLOT,...", requires = "slots")]
+    pub pins: Option<Pins>,
     /// Restore a backup that has damaged keys. Commands on these keys fail until DEL removes them
     #[arg(long)]
     pub accept_damage: bool,
@@ -153,6 +156,9 @@ pub struct RecoverArgs {
     /// The shard's slots of today, such as 0-8191. Needed with cluster-mode strict
     #[arg(long, value_name = "FIRST-LAST")]
     pub slots: Option<SlotRange>,
+    /// The output of `pontoon pin` today. Needed if the data has missed the first split
+    #[arg(long, value_name = "DATABASE:SLOT,...", requires = "slots")]
+    pub pins: Option<Pins>,
     /// Leave out a request that stops all servers. Their logs name it. May be repeated
     #[arg(long, value_name = "ENTRY:POSITION")]
     pub skip: Vec<ProposalId>,

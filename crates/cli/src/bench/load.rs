@@ -204,6 +204,9 @@ fn targets(args: &BenchArgs) -> Result<Vec<Shard>, Failure> {
         return Ok(vec![Shard::unsharded(servers.clone(), access)]);
     }
     let mut shards = shards::find(servers, &access, Instant::now() + CONNECT_TIMEOUT)?;
+    if shards[0].pin_of(0).is_some() {
+        return Err(Failure::new("database 0 is pinned to one shard: name a proxy, and leave out --cluster"));
+    }
     if args.clients < shards.len() {
         return Err(Failure::new(format_args!(
             "each shard needs a connection: set --clients to {}",
@@ -232,7 +235,7 @@ fn connect(
     values: &Rc<Values>,
 ) -> Result<Pipeline, Failure> {
     let (at, number_in_shard) = (number % shards.len(), number / shards.len());
-    let Shard { slots, servers, access } = &shards[at];
+    let Shard { slots, servers, access, .. } = &shards[at];
     let server = &servers[number_in_shard % servers.len()];
     let failed =
         |error: &dyn Display| Failure::new(format_args!("connection {number} to {server} failed: {error}"));

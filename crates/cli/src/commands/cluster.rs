@@ -227,6 +227,13 @@ impl AdminClient {
         self.ask(STATUS, Patience::Request)
     }
 
+    /// Returns a status with all changes that were acknowledged before the call.
+    pub fn current_status(&mut self) -> Result<ServerStatus, Failure> {
+        // A lagging server answers a read only once it has caught up.
+        self.call(&["TIME"])?;
+        self.status()
+    }
+
     /// Sends a request of the admin API, and decodes the reply.
     pub fn ask<T: DeserializeOwned>(&mut self, request: &[&str], patience: Patience) -> Result<T, Failure> {
         info::decode(self.servers.call(request, patience, self.deadline)?).map_err(Failure::new)

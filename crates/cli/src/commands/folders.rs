@@ -221,6 +221,7 @@ fn restore_shards(
     for (shard, data) in shard_backups::destinations(all, args.shard, &args.data)? {
         let (mut restoring, sentence) = load(shard, &data)?;
         restoring.slots = args.slots;
+        restoring.pins = args.pins;
         let members = restoring.machine.members();
         let slots = args.slots.unwrap_or(members.slots);
         if args.shard.is_some_and(|wanted| wanted != slots.shard()) {
@@ -316,7 +317,8 @@ pub fn recover(args: RecoverArgs) -> Result<(), Failure> {
     if members.limits.cluster_mode == ClusterMode::Strict && args.slots.is_none() {
         return Err(may_have_split(members.slots));
     }
-    let founder = new_cluster::recover(&survivor, args.slots, &args.data, GROUP).map_err(Failure::new)?;
+    let founder =
+        new_cluster::recover(&survivor, args.slots, args.pins, &args.data, GROUP).map_err(Failure::new)?;
     let (term, index) = survivor.last();
     output::print_line(format_args!("recovered all entries up to term {term}, index {index}"));
     print_next_step(&founder, &args.data);

@@ -28,6 +28,15 @@ pub fn run(args: CallArgs) -> Result<(), Failure> {
              shards from the same backup"
         ))
     })?;
+    if let Some(other) = shards.iter().find(|shard| shard.pins != shards[0].pins) {
+        return Err(Failure::new(format_args!(
+            "nothing was done, because shard 0 has the pins '{}', and shard {} has '{}': restore or recover \
+             shard 0 again, with the right --pins",
+            shards[0].pins,
+            other.id(),
+            other.pins
+        )));
+    }
     let mut clusters: Vec<_> = shards.iter().map(|shard| AdminClient::of_shard(shard, timeout)).collect();
     let members = shards::in_parallel(&mut clusters, AdminClient::members);
     let answering: Vec<_> =

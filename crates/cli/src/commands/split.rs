@@ -1,5 +1,7 @@
 //! `pontoon split`: begins the split of a shard, and shows its progress. The servers do the rest.
 
+mod check;
+
 use std::time::{Duration, Instant};
 
 use pontoon_admin::{Member, MemberRole, ServerStatus};
@@ -48,6 +50,14 @@ pub fn run(args: SplitArgs) -> Result<(), Failure> {
     let at = args.at.or(in_progress).or(shard.slots.middle()).ok_or_else(|| {
         Failure::new("nothing was done, because the shard has only one slot: spread its keys with other tags")
     })?;
+    if in_progress.is_none() {
+        check::run(&shard, at, &args, deadline)?;
+    } else if args.check {
+        return Err(Failure::new("the shard is being split already: wait for that, or use --cancel"));
+    }
+    if args.check {
+        return Ok(());
+    }
     let mut first = client(&shard);
     first.call(&["PONTOON", "SPLIT", &at.to_string()])?;
     let begun = first.status().map_or(0, |parent| parent.applied_index);

@@ -19,8 +19,9 @@ use serde_json::json;
 
 use super::{
     cluster::AdminClient,
-    cross_slot, diagnosis, differences,
+    diagnosis, differences,
     examination::{self, DOCTOR},
+    pins,
 };
 use crate::args::StatusArgs;
 
@@ -82,7 +83,7 @@ impl Report {
         let Report { shard, rows, health, problems } = self;
         let mut text = tables::servers(rows) + &tables::round_trips(health) + &tables::proxies(rows);
         text += &diagnosis::describe_problems(problems);
-        text += &cross_slot::note(rows);
+        text += &pins::note(rows);
         if health.leader.is_some() {
             text += &AdminClient::of_shard(shard, ANSWER_TIMEOUT * (shard.servers.len() as u32 + 1))
                 .import_note();

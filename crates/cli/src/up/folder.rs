@@ -247,7 +247,7 @@ impl Folder {
         save(&self.dir, &self.cluster)
     }
 
-    fn has_data(&self, node: u64) -> bool {
+    pub fn has_data(&self, node: u64) -> bool {
         has_data(&self.dir.join(format!("server-{node}")))
     }
 

@@ -1,4 +1,4 @@
-//! Splits off the planned shards, one after the other, with the commands that an operator uses.
+//! Pins databases, and splits off the planned shards, with the commands that an operator uses.
 
 use std::{
     env,
@@ -8,11 +8,13 @@ use std::{
 };
 
 use pontoon_cli_support::terminal::{failure::Failure, output};
+use pontoon_resp::cluster::Pins;
 
 use super::{
     folder::{Folder, Split},
     plan::Plan,
 };
+use crate::args::UpArgs;
 
 /// Pause after a command that has failed, for example because new servers haven't joined yet.
 const RETRY_PAUSE: Duration = Duration::from_millis(200);
@@ -23,24 +25,52 @@ const QUIET_TIME: Duration = Duration::from_secs(10);
 /// servers finish or undo the split by themselves.
 #[derive(Debug)]
 pub struct Splitter {
+    /// The pins that are yet to be set.
+    pins: Option<Pins>,
     is_strict: bool,
+    accepts_reordering: bool,
     running: Option<Child>,
     next_attempt: Instant,
     next_complaint: Instant,
 }
 
+#[derive(Debug, Clone, Copy)]
+enum Step {
+    Pin(Pins),
+    Strict,
+    Split(Split),
+}
+
 impl Splitter {
-    pub fn new(now: Instant) -> Splitter {
-        Splitter { is_strict: false, running: None, next_attempt: now, next_complaint: now + QUIET_TIME }
+    /// Call this before the servers start: no application relies on the order in a new cluster.
+    pub fn new(args: &UpArgs, folder: &Folder, now: Instant) -> Splitter {
+        Splitter {
+            pins: args.pin,
+            is_strict: false,
+            accepts_reordering: args.accept_reordering
+                || !(1..=args.size).any(|node| folder.has_data(node.into())),
+            running: None,
+            next_attempt: now,
+            next_complaint: now + QUIET_TIME,
+        }
+    }
+
+    pub fn is_done(&self, folder: &Folder) -> bool {
+        self.next_step(folder).is_none()
+    }
+
+    fn next_step(&self, folder: &Folder) -> Option<Step> {
+        let of_split = |split| if self.is_strict { Step::Split(split) } else { Step::Strict };
+        self.pins.map(Step::Pin).or_else(|| folder.next_split().map(of_split))
     }
 
     /// Begins or ends a step. Returns whether a shard has been split off.
     pub fn poll(&mut self, now: Instant, plan: &Plan, folder: &mut Folder) -> Result<bool, Failure> {
-        let Some(split) = folder.next_split() else { return Ok(false) };
-        let failed = |error| Failure::new(format_args!("cannot run `pontoon split`: {error}"));
+        let Some(step) = self.next_step(folder) else { return Ok(false) };
+        let failed = |error| Failure::new(format_args!("cannot run `pontoon {}`: {error}", step.command()));
         let Some(child) = &mut self.running else {
             if now >= self.next_attempt {
-                self.running = Some(self.spawn(split, plan).map_err(failed)?);
+                self.running = Some(self.spawn(step, plan).map_err(failed)?);
             }
             return Ok(false);
         };
@@ -54,34 +84,47 @@ impl Splitter {
                 self.next_complaint = now + QUIET_TIME;
                 let reason = errors.lines().last().unwrap_or_default().trim_start_matches("pontoon: ");
                 output::print_line(format_args!(
-                    "still waiting for shard {}: {}",
-                    split.child,
+                    "still waiting for `pontoon {}`: {}",
+                    step.command(),
                     reason.trim()
                 ));
             }
             return Ok(false);
         }
         self.next_complaint = now + QUIET_TIME;
-        if !self.is_strict {
-            self.is_strict = true;
-            return Ok(false);
+        match step {
+            Step::Pin(_) => self.pins = None,
+            Step::Strict => self.is_strict = true,
+            Step::Split(Split { child, .. }) => {
+                folder.mark_split(child).map_err(Failure::new)?;
+                output::print_line(format_args!("shard {child} is split off"));
+            }
         }
-        folder.mark_split(split.child).map_err(Failure::new)?;
-        output::print_line(format_args!("shard {} is split off", split.child));
-        Ok(true)
+        Ok(matches!(step, Step::Split(_)))
     }
 
-    fn spawn(&self, Split { parent, child }: Split, plan: &Plan) -> io::Result<Child> {
+    fn spawn(&self, step: Step, plan: &Plan) -> io::Result<Child> {
         let mut command = Command::new(env::current_exe()?);
-        match self.is_strict {
-            false => command.args(["config", "cluster-mode", "strict"]),
-            true => command.args(["split", &parent.to_string(), "--at", &child.to_string()]),
-        };
+        command.args(step.command().split_whitespace());
+        if let Step::Split(_) = step {
+            // All servers have the same host and settings.
+            command.arg("--skip-logins").args(self.accepts_reordering.then_some("--accept-reordering"));
+        }
         let servers: Vec<String> = plan.ids().map(|node| plan.address(node)).collect();
         // The user's variables may describe another cluster.
         command.env_clear().args(["--servers", &servers.join(",")]);
         command.envs(plan.password.iter().map(|password| ("PONTOON_PASSWORD", password)));
         command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::piped()).spawn()
+    }
+}
+
+impl Step {
+    fn command(self) -> String {
+        match self {
+            Step::Pin(pins) => format!("pin {pins}"),
+            Step::Strict => "config cluster-mode strict".to_string(),
+            Step::Split(Split { parent, child }) => format!("split {parent} --at {child}"),
+        }
     }
 }
 

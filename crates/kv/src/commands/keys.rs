@@ -370,7 +370,7 @@ fn dbsize(call: &mut Call) -> Result<Reply, Failure> {
 /// almost all positions are outside of it. So a second draw chooses among the keys of the slot.
 fn randomkey(call: &mut Call) -> Result<Reply, Failure> {
     let [start, hash] = [(); 2].map(|()| ScanPosition::of(&call.next_seed().to_le_bytes()));
-    let mut found = keys_from(call, start.wrapped_into(call.own_slots()), 2)?;
+    let mut found = keys_from(call, start.wrapped_into(call.placement().positions(call.database())), 2)?;
     if found.is_empty() {
         found = keys_from(call, ScanPosition(0), 2)?;
     }

@@ -30,6 +30,7 @@ pub(crate) const SPECS: &[Spec] = &[
     container(122, "pubsub", class(&[]), SUBCOMMANDS)
         .summary("Shows the subscriptions of all servers' clients"),
     REPORT,
+    CHECK_CHANNELS,
 ];
 
 const SUBCOMMANDS: &[Spec] = &[
@@ -56,6 +57,10 @@ const REPORT: Spec =
     spec(123, "subscriptions", -4, class(&[WRITE, INTERNAL]), NO_KEYS, Writes(BY_FUNCTION), report)
         .summary("Reports the subscribers of a server");
 
+const CHECK_CHANNELS: Spec =
+    spec(124, "check-channels", -2, SHOWS.and(INTERNAL).and(FAST), ALL, Inspects, |_| Ok(Reply::Integer(0)))
+        .summary("Returns 0 if this shard has these shard channels");
+
 /// Time after the end of its lease for which a server keeps its tables, in milliseconds. So after
 /// an outage, the first server's report doesn't make all others report everything again.
 const KEPT_MS: u64 = 60_000;
@@ -73,6 +78,12 @@ const COMPARED_MAX: (u64, u64) = (1 << 20, 16);
 const LIST_COMPARED_MAX: u64 = 1 << 24;
 
 impl Command {
+    /// Creates a read that fails as an `SPUBLISH` would, if these shard channels have the wrong
+    /// slots. Panics without a channel.
+    pub fn check_channels(names: &[Bytes]) -> Command {
+        Command::new(&CHECK_CHANNELS, Database::FIRST, names).expect("there's a channel")
+    }
+
     /// Creates a server's report, which sets its numbers of subscribers and renews its lease. The
     /// first report replaces all earlier ones. The reply is 1, or 0 if the state has no counts of
     /// this process afterward. Then the next report must be a first one.

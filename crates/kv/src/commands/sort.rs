@@ -180,7 +180,10 @@ impl<'a> Plan<'a> {
 
 /// Checks that all keys of a pattern are in the slot of the sorted key, as Redis Cluster does.
 fn check_slot(call: &mut Call, option: &str, pattern: &[u8]) -> Result<(), CommandError> {
-    if !call.is_cluster_mode() || Slot::of_pattern(pattern) == Some(Slot::of(&call.args()[0])) {
+    if !call.is_cluster_mode()
+        || call.pin().is_some()
+        || Slot::of_pattern(pattern) == Some(Slot::of(&call.args()[0]))
+    {
         return Ok(());
     }
     call.use_any_slot(CommandError::from(format!(

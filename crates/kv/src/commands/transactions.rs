@@ -40,7 +40,7 @@ const BARRIER: Spec = spec(100, "barrier", 2, BARRIER_CLASS, FIRST, Inspects, |c
 .summary("Returns 0 once all earlier writes are applied");
 
 const LAST_SLOT: Spec = spec(103, "last-slot", 2, BARRIER_CLASS, FIRST, Inspects, |call| {
-    call.load(&call.args()[0]).map(|_| Reply::Integer(call.own_slots().last.number().into()))
+    call.load(&call.args()[0]).map(|_| Reply::Integer(call.placement().slots.last.number().into()))
 })
 .summary("Returns the last slot of the shard");
 

@@ -12,7 +12,7 @@ use super::{
     overlay::Overlay,
     record::{Head, Revision},
     removals::Removal,
-    slots::{self, LostSlots},
+    slots::{LostSlots, Placement},
 };
 use crate::{
     Database, DecodeError, Reader, StoreError,
@@ -28,8 +28,8 @@ use crate::{
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Databases {
     emptied: [Emptied; Database::COUNT as usize],
-    /// The slots that the shard owns, in each database.
-    pub(crate) slots: SlotRange,
+    /// The keys that the shard owns.
+    pub(crate) own: Placement,
     /// Whether the state has a record of [`LostSlots`].
     pub(super) has_lost_slots: bool,
 }
@@ -53,7 +53,7 @@ impl Emptied {
 impl Default for Databases {
     fn default() -> Databases {
         let emptied = [Emptied { at: Revision(0), next: ScanPosition::END }; Database::COUNT as usize];
-        Databases { emptied, slots: SlotRange::ALL, has_lost_slots: false }
+        Databases { emptied, own: Placement::default(), has_lost_slots: false }
     }
 }
 
@@ -73,9 +73,9 @@ impl AtMut<Database> for Databases {
 
 impl Databases {
     pub(crate) fn load(reader: &dyn Reader) -> Result<Databases, StoreError> {
-        let slots = slots::load(reader)?;
-        let has_lost_slots = slots != SlotRange::ALL && !LostSlots::load_all(reader)?.is_empty();
-        let mut databases = Databases { slots, has_lost_slots, ..Databases::default() };
+        let own = Placement::load(reader)?;
+        let has_lost_slots = own.slots != SlotRange::ALL && !LostSlots::load_all(reader)?.is_empty();
+        let mut databases = Databases { own, has_lost_slots, ..Databases::default() };
         try_scan(reader, &[SYSTEM, DATABASE], &[SYSTEM, DATABASE + 1], |key, record| {
             let number = key.get(2).and_then(|number| Database::new(*number));
             let database = number.ok_or_else(|| damaged("a database record", "its number is unknown"))?;
@@ -88,7 +88,7 @@ impl Databases {
 
     /// Whether the shard owns the slot of this head record.
     pub(crate) fn owns(&self, head_key: &[u8]) -> bool {
-        ScanPosition::range(self.slots).contains(&position_of(head_key))
+        self.own.contains(head_key)
     }
 
     /// Whether the reaper has to remove keys of an emptied database, or of lost slots.

@@ -86,7 +86,7 @@ pub(crate) struct Overlay<'a> {
     pub(crate) touches: Touches,
     pub(crate) audits: Audits,
     /// Names for [`Machine::cross_slot_writes`](crate::Machine::cross_slot_writes).
-    pub(crate) cross_slot_writes: Vec<&'static str>,
+    pub(crate) cross_slot_writes: Vec<(&'static str, Database)>,
     /// Damaged values that the batch's commands have found.
     pub(crate) damage: RefCell<Vec<Damage>>,
 }

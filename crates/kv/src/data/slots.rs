@@ -1,8 +1,8 @@
 //! The slots that a shard owns, and the removal of the keys in those that it has lost.
 //!
-//! A cluster that has never split has no record, and owns all slots. After a split, both shards
-//! still have the records of all keys. No command sees a **foreign key**, and none changes it. The
-//! reaper passes over each lost range twice:
+//! A cluster that has never split owns all slots. After a split, both shards still have the
+//! records of all keys. No command sees a **foreign key**, and none changes it. A pinned database
+//! is foreign as a whole, or not at all. The reaper passes over each lost range twice:
 //!
 //! 1. It subtracts the keys from the [`Counts`]. That only reads, so `DBSIZE` is soon exact again.
 //! 2. It removes their records. Subscribers, caches and `WATCH` notice nothing of that.
@@ -13,12 +13,12 @@
 use std::ops::Range;
 
 use bytes::Bytes;
-use pontoon_resp::cluster::{Slot, SlotRange};
+use pontoon_resp::cluster::{Pins, Slot, SlotRange};
 
 use super::{counts::Counts, databases::scan_heads, overlay::Overlay, reaper, record::Head};
 use crate::{
     Database, DecodeError, Limits, Reader, StoreError,
-    codec::{Decoder, Encoding, put_varint},
+    codec::{Decoder, Encoding, put_list, put_varint},
     redis::slot::ScanPosition,
     store::{
         layout::{
@@ -32,6 +32,13 @@ use crate::{
 const COUNTED_PER_REMOVED: u64 = 4;
 /// An empty entry does this many times the work of another one, because no client waits for it.
 const IDLE_FACTOR: u64 = 4;
+
+/// Says which keys belong to some slots.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub(crate) struct Placement {
+    pub(crate) slots: SlotRange,
+    pub(crate) pins: Pins,
+}
 
 /// Slots that a split has taken, and the progress of the reaper through their keys.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -48,14 +55,35 @@ enum Pass {
     Removing,
 }
 
-pub(crate) fn load(reader: &dyn Reader) -> Result<SlotRange, StoreError> {
-    let Some(record) = reader.get(&[SYSTEM, SLOTS])? else { return Ok(SlotRange::ALL) };
-    SlotRange::decode(record).map_err(|error| damaged("the range of slots", error))
+impl Placement {
+    /// Reads the shard's own placement.
+    pub(crate) fn load(reader: &dyn Reader) -> Result<Placement, StoreError> {
+        let Some(record) = reader.get(&[SYSTEM, SLOTS])? else { return Ok(Placement::default()) };
+        Placement::decode(record).map_err(|error| damaged("the range of slots", error))
+    }
+
+    pub(crate) fn save(self, state: &mut Overlay<'_>) {
+        state.databases.own = self;
+        state.put(system_key(SLOTS, b""), Some(self.encode()));
+    }
+
+    /// The scan positions of a database that belong to the slots. A pin changes no key's position.
+    pub(crate) fn positions(&self, database: Database) -> Range<ScanPosition> {
+        match self.pins.get(database.number()) {
+            None => ScanPosition::range(self.slots),
+            Some(pin) if self.slots.contains(pin) => ScanPosition(0)..ScanPosition::END,
+            Some(_) => ScanPosition::END..ScanPosition::END,
+        }
+    }
+
+    pub(crate) fn contains(&self, head_key: &[u8]) -> bool {
+        self.positions(database_of(head_key)).contains(&position_of(head_key))
+    }
 }
 
 /// Gives up all slots outside of `slots`. From now on, their keys don't exist in this shard.
 pub(crate) fn keep(slots: SlotRange, state: &mut Overlay<'_>) {
-    let before = state.databases.slots;
+    let Placement { slots: before, pins } = state.databases.own;
     let below = before.split(slots.first).map(|(lower, _)| lower);
     let above = Slot::new(slots.last.number() + 1).and_then(|at| before.split(at)).map(|(_, upper)| upper);
     for lost in below.into_iter().chain(above) {
@@ -63,8 +91,7 @@ pub(crate) fn keep(slots: SlotRange, state: &mut Overlay<'_>) {
         state.put(lost.key(), Some(lost.encode()));
         state.databases.has_lost_slots = true;
     }
-    state.databases.slots = slots;
-    state.put(system_key(SLOTS, b""), Some(slots.encode()));
+    Placement { slots, pins }.save(state);
 }
 
 /// Works on the lost slots at the end of an entry, for about the time of removing `share` keys.
@@ -124,18 +151,18 @@ impl LostSlots {
     }
 
     /// Whether the reaper is yet to subtract the key of this head record from the counts.
-    pub(crate) fn will_count(&self, head_key: &[u8]) -> bool {
-        self.pass == Pass::Counting && self.will_remove(head_key) && self.next <= place_of(head_key)
+    pub(crate) fn will_count(&self, head_key: &[u8], pins: Pins) -> bool {
+        self.pass == Pass::Counting && self.will_remove(head_key, pins) && self.next <= place_of(head_key)
     }
 
     /// Whether the reaper is yet to remove this head record.
-    pub(crate) fn will_remove(&self, head_key: &[u8]) -> bool {
+    pub(crate) fn will_remove(&self, head_key: &[u8], pins: Pins) -> bool {
         let is_ahead = self.pass == Pass::Counting || self.next <= place_of(head_key);
-        is_ahead && ScanPosition::range(self.slots).contains(&position_of(head_key))
+        is_ahead && Placement { slots: self.slots, pins }.contains(head_key)
     }
 
     fn begin(slots: SlotRange, pass: Pass) -> LostSlots {
-        LostSlots { slots, pass, next: (Database::FIRST, ScanPosition::range(slots).start) }
+        LostSlots { slots, pass, next: (Database::FIRST, ScanPosition(0)) }
     }
 
     fn key(&self) -> Bytes {
@@ -145,11 +172,12 @@ impl LostSlots {
     /// Goes on in one database, until the work that is `left` is used up. Counting a key is 1, and
     /// more for a long record. Returns whether all keys are removed.
     fn advance(&mut self, state: &mut Overlay<'_>, left: &mut u64) -> Result<bool, StoreError> {
-        let ((database, from), Range { start, end }) = (self.next, ScanPosition::range(self.slots));
+        let (database, from) = self.next;
+        let Range { start, end } = Placement { slots: self.slots, ..state.databases.own }.positions(database);
         let cost = if self.pass == Pass::Counting { 1 } else { COUNTED_PER_REMOVED };
         let (mut counted, mut removed) = (Counts::default(), Vec::new());
         let (mut last, mut stopped) = (None, None);
-        scan_heads(&*state, database, from..end, &mut |key, record| {
+        scan_heads(&*state, database, from.clamp(start, end)..end, &mut |key, record| {
             // A position can't tell its keys apart, so they belong to the same step.
             let position = position_of(&key);
             if *left == 0 && last != Some(position) {
@@ -172,7 +200,7 @@ impl LostSlots {
         removed.into_iter().for_each(|(key, head)| state.remove_foreign(key, &head));
         match (stopped, Database::new(database.number() + 1), self.pass) {
             (Some(position), ..) => self.next = (database, position),
-            (None, Some(next), _) => self.next = (next, start),
+            (None, Some(next), _) => self.next = (next, ScanPosition(0)),
             (None, None, Pass::Counting) => *self = LostSlots::begin(self.slots, Pass::Removing),
             (None, None, Pass::Removing) => return Ok(true),
         }
@@ -182,6 +210,31 @@ impl LostSlots {
 
 fn place_of(head_key: &[u8]) -> (Database, ScanPosition) {
     (database_of(head_key), position_of(head_key))
+}
+
+pub(crate) fn read_database(from: &mut Decoder) -> Result<Database, DecodeError> {
+    Database::new(from.byte()?).ok_or(DecodeError::Invalid("an unknown database"))
+}
+
+impl Encoding for Placement {
+    const NAME: &'static str = "range of slots";
+    const VERSION: u8 = 1;
+
+    fn write(&self, out: &mut Vec<u8>) {
+        self.slots.write(out);
+        put_list(out, &self.pins.iter().collect::<Vec<_>>(), |out, (database, pin)| {
+            out.push(*database);
+            pin.write(out);
+        });
+    }
+
+    fn read(from: &mut Decoder) -> Result<Placement, DecodeError> {
+        let mut placement = Placement { slots: SlotRange::read(from)?, pins: Pins::default() };
+        for (database, pin) in from.list(2, |from| Ok((read_database(from)?, Slot::read(from)?)))? {
+            placement.pins.set(database.number(), Some(pin));
+        }
+        Ok(placement)
+    }
 }
 
 impl Encoding for LostSlots {
@@ -198,10 +251,10 @@ impl Encoding for LostSlots {
     fn read(from: &mut Decoder) -> Result<LostSlots, DecodeError> {
         let slots = SlotRange::read(from)?;
         let pass = if from.bool("is removing")? { Pass::Removing } else { Pass::Counting };
-        let database = Database::new(from.byte()?).ok_or(DecodeError::Invalid("an unknown database"))?;
+        let database = read_database(from)?;
         let position = ScanPosition(from.varint()?);
-        if !ScanPosition::range(slots).contains(&position) {
-            return Err(DecodeError::Invalid("a scan position outside of the slots"));
+        if position >= ScanPosition::END {
+            return Err(DecodeError::Invalid("a scan position behind the last one"));
         }
         Ok(LostSlots { slots, pass, next: (database, position) })
     }

@@ -255,8 +255,8 @@ impl<'a, 's> Call<'a, 's> {
     /// Looks up a key without counting a hit or a miss.
     pub(crate) fn peek(&mut self, key: &[u8]) -> Result<Option<Head>, Failure> {
         self.spend_on_hash(key)?;
-        self.use_key(key)?;
         let database = self.command.database();
+        self.use_key(database, key)?;
         let head = match &mut self.state {
             State::Log(state) => {
                 let store_key = state.head_key(database, key);
@@ -303,7 +303,7 @@ impl<'a, 's> Call<'a, 's> {
         key: &'k [u8],
     ) -> Result<OpenKey<'k>, Failure> {
         self.spend_on_hash(key)?;
-        self.use_key(key)?;
+        self.use_key(database, key)?;
         let state = self.log();
         let store_key = state.head_key(database, key);
         let mut head = state.head(&store_key, key)?;

@@ -4,13 +4,13 @@
 use std::{fmt, slice, sync::Arc};
 
 use bytes::Bytes;
-use pontoon_resp::cluster::Slot;
+use pontoon_resp::cluster::{Pins, Slot};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use super::{
     acl::{DEFAULT_USER, User, UserId},
     blocking::BlockingCall,
-    spec::{ANY_SLOT, DENYOOM, Keys, READONLY, RETURNS_VALUES, RUNS_SCRIPT, Spec, TAKES_DUMP, WRITE},
+    spec::{ANY_SLOT, DENYOOM, Keys, PUBSUB, READONLY, RETURNS_VALUES, RUNS_SCRIPT, Spec, TAKES_DUMP, WRITE},
     turn::{Claim, Turn},
 };
 use crate::{
@@ -34,7 +34,8 @@ pub struct Command {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Sender {
     Client,
-    /// A client of a proxy has sent this script, whose `INFO` describes a standalone Redis.
+    /// A client of a proxy. Its scripts' `INFO` describes a standalone Redis, and its `SCAN` of a
+    /// pinned database must reach that database's shard.
     Proxy,
     /// A server looks for data for a waiting client. That's neither a hit nor a miss.
     Server,
@@ -79,11 +80,11 @@ impl Command {
         Command { sender, ..self }
     }
 
-    /// Tells the scripts in this command that their client uses a proxy, which hides the cluster.
+    /// Tells the command that its client uses a proxy, which hides the cluster.
     pub fn through_proxy(mut self) -> Command {
         if let Args::Commands(commands) = &self.args {
             self.args = Args::Commands(commands.iter().cloned().map(Command::through_proxy).collect());
-        } else if self.spec.has(RUNS_SCRIPT) {
+        } else if self.spec.depends_on_proxy() {
             self.sender = Sender::Proxy;
         }
         self
@@ -195,21 +196,33 @@ impl Command {
         keys.next().is_none().then_some(key)
     }
 
-    /// The slot of the first key or shard channel that the command names.
+    /// The slot of the first key or shard channel that the command names, in a spread database.
     pub fn slot(&self) -> Option<Slot> {
-        self.slots().next()
+        self.slot_with(&Pins::default())
     }
 
-    /// Whether the command names keys or shard channels of several slots.
-    pub fn names_several_slots(&self) -> bool {
-        let mut slots = self.slots();
-        self.only_key().is_none() && slots.next().is_some_and(|first| slots.any(|slot| slot != first))
+    /// The first slot that the command names, if these databases are pinned.
+    pub fn slot_with(&self, pins: &Pins) -> Option<Slot> {
+        self.slots(*pins).next()
     }
 
-    /// The slot of each key and shard channel that the command names.
-    pub(crate) fn slots(&self) -> impl Iterator<Item = Slot> {
+    /// Whether the command names several slots, if these databases are pinned.
+    pub fn names_several_slots(&self, pins: &Pins) -> bool {
+        let mut slots = self.slots(*pins);
+        slots.next().is_some_and(|first| slots.any(|slot| slot != first))
+    }
+
+    /// The slot of each key and shard channel that the command names. In a pinned database, a
+    /// script and a proxy's `SCAN` name the pin even without a key.
+    pub(crate) fn slots(&self, pins: Pins) -> impl Iterator<Item = Slot> {
         let parts = self.parts().iter().filter(|part| !part.spec.has(ANY_SLOT));
-        parts.flat_map(|part| part.spec.keys_and_channels(part.args())).map(|key| Slot::of(key))
+        parts.flat_map(move |part| {
+            // Channels belong to no database.
+            let pin = if part.spec.has(PUBSUB) { None } else { pins.get(part.database.number()) };
+            let implied = if part.spec.has(RUNS_SCRIPT) || part.sender == Sender::Proxy { pin } else { None };
+            let named = part.spec.keys_and_channels(part.args());
+            named.map(move |key| pin.unwrap_or_else(|| Slot::of(key))).chain(implied)
+        })
     }
 
     fn own_keys(&self) -> impl Iterator<Item = &Bytes> {

@@ -82,7 +82,7 @@ impl ReadContext {
         };
         let (databases, mut limits) = (Databases::load(view)?, self.limits);
         // The limits may be from before the split, and from before the mode that it needs.
-        if databases.slots != SlotRange::ALL {
+        if databases.own.slots != SlotRange::ALL {
             limits.cluster_mode = ClusterMode::Strict;
         }
         Ok(ReadContext {
@@ -157,8 +157,8 @@ pub fn read(
     if let SlotUse::Foreign(slot) = budget.slots {
         return Ok(Err(Unanswered::Moved(slot)));
     }
-    if let Some(name) = budget.slots.unnamed_in(command) {
-        reader.on_cross_slot(name);
+    if let Some((name, database)) = budget.slots.unnamed_in(command, &context.databases.own.pins) {
+        reader.on_cross_slot(name, database);
     }
     reader.on_lookups(budget.lookups);
     Ok(Ok(reply))

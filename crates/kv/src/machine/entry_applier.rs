@@ -229,7 +229,8 @@ impl EntryApplier<'_, '_> {
             Outcome::IdRefused(Refusal::SessionUnknown)
                 if write_id.is_some_and(|id| id.kind == WriteKind::Unordered) =>
             {
-                let foreign = command.slot().filter(|slot| !self.members.slots.contains(*slot));
+                let foreign =
+                    command.slot_with(&self.members.pins).filter(|slot| !self.members.slots.contains(*slot));
                 return Ok(foreign.map_or(outcome, moved));
             }
             _ => {}
@@ -237,8 +238,8 @@ impl EntryApplier<'_, '_> {
         if wanted && matches!(outcome, Outcome::Reply(_)) {
             *self.lookups += budget.lookups;
         }
-        if wanted && let Some(name) = budget.slots.unnamed_in(command) {
-            self.state.cross_slot_writes.push(name);
+        if wanted && let Some(blamed) = budget.slots.unnamed_in(command, &self.members.pins) {
+            self.state.cross_slot_writes.push(blamed);
         }
         Ok(outcome)
     }

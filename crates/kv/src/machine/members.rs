@@ -8,7 +8,7 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use pontoon_resp::cluster::{ShardId, SlotRange};
+use pontoon_resp::cluster::{Pins, ShardId, SlotRange};
 
 use super::{
     shards::{Origin, Shard, ShardRecords, ShardServer},
@@ -19,7 +19,10 @@ use crate::{
     Levels, Limits, NodeId, Outcome, Reader, Refusal, Reply, StoreError,
     codec::{Decoder, Encoding, put_bytes, put_list, put_varint},
     commands::run_id,
-    data::{overlay::Overlay, slots},
+    data::{
+        overlay::Overlay,
+        slots::{self, Placement},
+    },
     store::{
         layout::{FORMER_MEMBERS, MEMBER, SYSTEM, damaged},
         try_scan,
@@ -67,6 +70,8 @@ pub struct Members {
     pub cluster: ClusterRecord,
     /// The slots that the members' shard owns.
     pub slots: SlotRange,
+    /// The pinned databases. All shards have inherited the same ones.
+    pub pins: Pins,
     /// The split of this shard that is in progress.
     pub split: Option<Split>,
     pub(super) shards: ShardRecords,
@@ -94,7 +99,7 @@ impl Members {
         let mut members = Members { limits: Limits::load(reader, applied.level)?, ..Members::default() };
         members.clock = ClockState::load(reader)?;
         members.cluster = ClusterRecord::load(reader)?;
-        members.slots = slots::load(reader)?;
+        Placement { slots: members.slots, pins: members.pins } = Placement::load(reader)?;
         members.split = Split::load(reader)?;
         members.shards = ShardRecords::load(reader)?;
         if let Some(record) = reader.get(&[SYSTEM, FORMER_MEMBERS])? {
@@ -170,6 +175,16 @@ impl Members {
     pub fn can_keep(&self, slots: SlotRange) -> bool {
         let may_split = self.limits.cluster_mode == ClusterMode::Strict;
         slots == self.slots || (may_split && slots.first == self.slots.first && slots.last < self.slots.last)
+    }
+
+    pub(super) fn set_pins(&mut self, pins: Pins, state: &mut Overlay<'_>) {
+        self.pins = pins;
+        Placement { slots: self.slots, pins }.save(state);
+    }
+
+    /// Whether the cluster's first split has begun, and wasn't aborted.
+    pub(super) fn has_shards(&self) -> bool {
+        self.slots != SlotRange::ALL || self.split.is_some()
     }
 
     /// Gives up all other slots, at the end of a split.

@@ -3,14 +3,14 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use pontoon_resp::cluster::SlotRange;
+use pontoon_resp::cluster::{Pins, SlotRange};
 
 use super::{Machine, entry_applier::unreadable};
 use crate::{
     Applied, ClusterId, ClusterRecord, ConfState, Entry, MemStore, Members, NodeId, Proposal, Proposals,
     Reader, Store, StoreError,
     codec::Encoding,
-    data::{overlay::Overlay, reaper, slots, subscriptions::SubscribingServers},
+    data::{overlay::Overlay, reaper, slots::Placement, subscriptions::SubscribingServers},
     store::layout::{APPLIED_KEY, FORMER_MEMBERS, IMPORT, MEMBER, SETTING, SHARD, SLOTS, SPLIT, SYSTEM},
 };
 
@@ -34,6 +34,7 @@ impl<S: Store> Machine<S> {
     /// the same state differ. Only one of several shards may keep the id, to rejoin the others.
     ///
     /// `slots` are the shard's, or fewer after a missed split: see [`Members::can_keep`].
+    /// `pins` may differ from the state's only if the state has never split.
     /// `age_ms` is the time since the state's last entry.
     ///
     /// The change takes the next log index and the next term, so ids that are derived from the
@@ -47,6 +48,7 @@ impl<S: Store> Machine<S> {
         &mut self,
         id: ClusterId,
         slots: SlotRange,
+        pins: Pins,
         age_ms: u64,
     ) -> Result<NodeId, StoreError> {
         let mut state = Overlay::new(&self.store, self.applied.index, self.databases, &mut self.arena);
@@ -60,6 +62,7 @@ impl<S: Store> Machine<S> {
         }
         SubscribingServers::clear(&mut state)?;
         let members = Arc::make_mut(&mut self.members);
+        members.set_pins(pins, &mut state);
         let founder = members.begin_cluster(slots, &mut state);
         members.cluster.renew_id(id, &mut state);
         self.applied.conf_state = ConfState::of_voters([founder]);
@@ -78,7 +81,7 @@ impl<S: Store> Machine<S> {
 ///
 /// The state can't be read.
 pub fn shard_of(state: &dyn Reader) -> Result<(Option<ClusterId>, SlotRange), StoreError> {
-    Ok((ClusterRecord::load(state)?.id, slots::load(state)?))
+    Ok((ClusterRecord::load(state)?.id, Placement::load(state)?.slots))
 }
 
 /// Computes Raft's membership and the members after these entries. The first entry must be the one
@@ -165,7 +168,7 @@ mod tests {
         let before = machine.applied().clone();
 
         assert_eq!(
-            machine.begin_cluster(ClusterId(2), SlotRange::ALL, 0).unwrap(),
+            machine.begin_cluster(ClusterId(2), SlotRange::ALL, Pins::default(), 0).unwrap(),
             NodeId(5),
             "4 has joined before"
         );

@@ -8,7 +8,7 @@ use pontoon_resp::cluster::Slot;
 
 pub use self::payload::{Proposals, ProposalsBuilder, Proposer};
 use crate::{
-    Addresses, ArchiveRecord, ClockState, ClusterId, ClusterTime, Command, ConfState, DecodeError,
+    Addresses, ArchiveRecord, ClockState, ClusterId, ClusterTime, Command, ConfState, Database, DecodeError,
     FeatureLevel, FolderId, ForSplit, Guard, Index, Levels, NodeId, Reply, Seq, SessionId, Shard,
     SplitRefusal, SplitStep, Term,
     exec::acl::{UserChange, UserId},
@@ -148,6 +148,11 @@ pub enum Change {
     },
     /// Records the progress of an archiver.
     RecordArchive(ArchiveRecord),
+    /// Pins a database to a slot, or spreads it again. Refused once the first split has begun.
+    Pin {
+        database: Database,
+        slot: Option<Slot>,
+    },
     /// Removes the record of the archive, until an archiver reports again.
     ForgetArchive,
     /// Raises the cluster's feature level to the next one.

@@ -82,6 +82,8 @@ pub enum SplitRefusal {
     Importing,
     #[error("a cluster with several shards must keep cluster-mode strict")]
     StaysStrict,
+    #[error("pins can change only before the first split")]
+    PinsAreFinal,
 }
 
 impl Split {

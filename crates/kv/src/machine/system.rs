@@ -7,12 +7,12 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use pontoon_resp::cluster::SlotRange;
+use pontoon_resp::cluster::Slot;
 
 use super::split;
 use crate::{
-    Applied, ArchiveRecord, Change, ClockMode, ClockState, ClusterId, DecodeError, FeatureLevel, Limits,
-    Members, Outcome, Reader, Refusal, SplitRefusal, StoreError,
+    Applied, ArchiveRecord, Change, ClockMode, ClockState, ClusterId, Database, DecodeError, FeatureLevel,
+    Limits, Members, Outcome, Reader, Refusal, SplitRefusal, StoreError,
     codec::{Decoder, Encoding, put_bytes, put_varint},
     data::overlay::Overlay,
     exec::acl::Users,
@@ -189,8 +189,20 @@ pub(crate) fn change(
             .change(author.as_deref(), change, state)
             .map_or(Outcome::Done, Outcome::Reply),
         Change::Split(step) => split::step(*step, Arc::make_mut(members), applied, state)?,
+        Change::Pin { database, slot } => pin(*database, *slot, Arc::make_mut(members), state),
         Change::RecordShard(shard) => Arc::make_mut(members).record_shard(shard, state),
     })
+}
+
+/// Succeeds at any time if the database has this pin already, so that a script can run again.
+fn pin(database: Database, slot: Option<Slot>, members: &mut Members, state: &mut Overlay<'_>) -> Outcome {
+    let mut pins = members.pins;
+    pins.set(database.number(), slot);
+    if pins != members.pins && members.has_shards() {
+        return Outcome::Refused(Refusal::Split(SplitRefusal::PinsAreFinal));
+    }
+    members.set_pins(pins, state);
+    Outcome::Done
 }
 
 /// Changes all of these settings, or none. Writes only the records whose value changes.
@@ -204,8 +216,7 @@ fn set(settings: &[(Bytes, Bytes)], members: &mut Members, state: &mut Overlay<'
         }
         changed = next;
     }
-    let has_shards = members.slots != SlotRange::ALL || members.split.is_some();
-    if has_shards && changed.cluster_mode != members.limits.cluster_mode {
+    if members.has_shards() && changed.cluster_mode != members.limits.cluster_mode {
         return Outcome::Refused(Refusal::Split(SplitRefusal::StaysStrict));
     }
     members.limits = changed;

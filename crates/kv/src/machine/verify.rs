@@ -186,11 +186,12 @@ impl Census {
 
     fn add(&mut self, key: &[u8], head: &Head) {
         let (database, is_own) = (database_of(key), self.databases.owns(key));
-        let is_counted = is_own || self.lost.iter().any(|lost| lost.will_count(key));
+        let is_counted = is_own || self.lost.iter().any(|lost| lost.will_count(key, self.databases.own.pins));
         if is_counted && head.revision >= self.databases[database].at {
             self.counts[usize::from(database.number())].add(1, head.deadline, &head.value);
         }
-        self.has_stray_key |= !is_own && !self.lost.iter().any(|lost| lost.will_remove(key));
+        self.has_stray_key |=
+            !is_own && !self.lost.iter().any(|lost| lost.will_remove(key, self.databases.own.pins));
     }
 
     /// Returns an inconsistency, if there is one.
@@ -200,7 +201,7 @@ impl Census {
                 return Ok(Some(format!("the counts of keys in database {database} are wrong")));
             }
         }
-        Ok(self.has_stray_key.then(|| format!("a key is outside of the slots {}", self.databases.slots)))
+        Ok(self.has_stray_key.then(|| format!("a key is outside of the slots {}", self.databases.own.slots)))
     }
 }
 

@@ -26,10 +26,9 @@ impl ScanPosition {
         ScanPosition(slots.first.first_cursor())..ScanPosition(slots.last.first_cursor() + (1 << 32))
     }
 
-    /// Maps all positions evenly into these slots.
-    pub(crate) fn wrapped_into(self, slots: SlotRange) -> ScanPosition {
-        let Range { start, end } = ScanPosition::range(slots);
-        ScanPosition(start.0 + self.0 % (end.0 - start.0))
+    /// Maps all positions evenly into a range, or to the start of an empty one.
+    pub(crate) fn wrapped_into(self, Range { start, end }: Range<ScanPosition>) -> ScanPosition {
+        ScanPosition(start.0 + self.0.checked_rem(end.0 - start.0).unwrap_or(0))
     }
 
     pub(crate) fn slot(self) -> u64 {

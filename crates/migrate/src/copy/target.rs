@@ -12,15 +12,11 @@ use pontoon_cli_support::{
     remote::{
         client::{Attempt, ShardClient},
         connection::ConnectionError,
-        shards,
+        shards::{self, Shard},
     },
     terminal::failure::Failure,
 };
-use pontoon_resp::{
-    ErrorCode, Reply,
-    cluster::{Slot, SlotRange},
-    encode_request,
-};
+use pontoon_resp::{ErrorCode, Reply, encode_request};
 
 use crate::reader::{Words, select, text, words};
 
@@ -37,7 +33,7 @@ const BYTES_MAX: usize = 1 << 20;
 
 pub(super) struct Target {
     /// In the order of their slots.
-    shards: Vec<(SlotRange, ShardClient)>,
+    shards: Vec<(Shard, ShardClient)>,
     /// The database of the next requests.
     pub(super) database: u64,
 }
@@ -55,15 +51,14 @@ impl Target {
         let found =
             shards::find(&client.servers, &client.pinned_access()?, Instant::now() + CONNECT_TIMEOUT)?;
         Ok(Target {
-            shards: found.iter().map(|shard| (shard.slots, ShardClient::of(shard))).collect(),
+            shards: found.iter().map(|shard| (shard.clone(), ShardClient::of(shard))).collect(),
             database: 0,
         })
     }
 
     /// The number of the shard that has a key.
     pub(super) fn owner(&self, key: &[u8]) -> usize {
-        let slot = Slot::of(key);
-        self.shards.iter().position(|(slots, _)| slots.contains(slot)).unwrap_or(0)
+        self.shards.iter().position(|(shard, _)| shard.owns(self.database, key)).unwrap_or(0)
     }
 
     /// Executes requests in the shard of a key, in any order. An error among the replies means that

@@ -20,6 +20,7 @@ use pontoon_kv::{
     Database, LimitExceeded, Limits,
     rdb::{self, CRC64, Input, Record, Version},
 };
+use pontoon_resp::cluster::Pins;
 
 use self::{fit::Inspection, libraries::Libraries};
 use super::{
@@ -83,13 +84,13 @@ pub(crate) struct Checked {
     pub(crate) losses: u64,
 }
 
-/// Checks the files, and prints each problem and warning. `is_sharded` concerns the target.
+/// Checks the files, and prints each problem and warning. `pins` are those of a target with shards.
 pub(crate) fn run(
     shards: &[Shard],
     filter: &Filter,
     limits: &Limits,
     on_failure: OnFailure,
-    is_sharded: bool,
+    pins: Option<Pins>,
 ) -> Result<Checked, Failure> {
     let total = shards.iter().flatten().map(|path| path.metadata().map_or(0, |file| file.len())).sum();
     let progress = Progress::new("checking", Some(total), Unit::Bytes);
@@ -100,7 +101,7 @@ pub(crate) fn run(
         progress,
         checked,
         shards: shards.len(),
-        is_sharded,
+        pins,
         keys: HashSet::new(),
         libraries: Libraries::new(),
         fields: HashSet::new(),
@@ -137,7 +138,7 @@ struct Checker<'a> {
     progress: Progress,
     checked: Checked,
     shards: usize,
-    is_sharded: bool,
+    pins: Option<Pins>,
     /// Hashes of the keys so far.
     keys: HashSet<u64>,
     libraries: Libraries,
@@ -353,7 +354,7 @@ impl Checker<'_> {
         let (limits, on_failure, before) = (self.limits, self.checked.on_failure, self.checked.commands);
         let result = translator.translate(words, &mut |operation| {
             self.checked.commands += 1;
-            let spans_slots = || self.is_sharded.then(|| slots::problem(&operation.words)).flatten();
+            let spans_slots = || slots::problem(&operation, self.pins?);
             if let Some(problem) = fit::problem(&operation, limits, on_failure).or_else(spans_slots) {
                 self.refuse(problem);
             } else if operation.words[0].eq_ignore_ascii_case(b"function") {

@@ -18,10 +18,7 @@ use pontoon_cli_support::{
     terminal::failure::Failure,
 };
 use pontoon_kv::{Limits, Setting};
-use pontoon_resp::{
-    ErrorCode, Reply,
-    cluster::{Slot, SlotRange},
-};
+use pontoon_resp::{ErrorCode, Reply, cluster::SlotRange};
 
 /// Time limit for a reply. A server answers each request within seconds.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(40);
@@ -30,8 +27,8 @@ const PATIENCE: Duration = Duration::from_secs(600);
 
 pub(crate) struct ImportClient {
     client: ShardClient,
-    /// The slots of the shard that the servers belong to.
-    pub(crate) slots: SlotRange,
+    /// The shard that the servers belong to.
+    pub(crate) shard: Shard,
     /// Time after which [`ImportClient::retry`] gives up.
     pub(crate) patience: Duration,
     /// The epoch of this importer's reservation, until its import begins.
@@ -65,7 +62,7 @@ impl ImportClient {
     }
 
     fn of(shard: &Shard, patience: Duration) -> ImportClient {
-        ImportClient { client: ShardClient::of(shard), slots: shard.slots, patience, reservation: None }
+        ImportClient { client: ShardClient::of(shard), shard: shard.clone(), patience, reservation: None }
     }
 
     /// Returns a connection to each shard. If `may_be_down` is set, a cluster that doesn't answer
@@ -89,11 +86,7 @@ impl ImportClient {
     }
 
     pub(crate) fn is_unsharded(&self) -> bool {
-        self.slots == SlotRange::ALL
-    }
-
-    pub(crate) fn owns(&self, key: &[u8]) -> bool {
-        self.is_unsharded() || self.slots.contains(Slot::of(key))
+        self.shard.is_unsharded()
     }
 
     /// Like [`ImportClient::call`]. If `is_brief` is set, gives up soon.

@@ -79,7 +79,7 @@ pub(crate) fn run(
             let snapshot = [vec![spool.path(Spool::SNAPSHOT)]];
             let checked = loaded_fingerprint
                 .is_none()
-                .then(|| check::run(&snapshot, filter, &limits, OnFailure::Stop, false))
+                .then(|| check::run(&snapshot, filter, &limits, OnFailure::Stop, None))
                 .transpose()?;
             let snapshot_fingerprint = match &checked {
                 Some(checked) if args.check => return report_check(checked),

@@ -97,7 +97,8 @@ impl Loader<'_, '_> {
             match rdb::read_record(input, version)? {
                 Record::Deadline(ms) => deadline_ms = Some(ms),
                 Record::Key { key, value_type }
-                    if self.filter.skips(database, &key) || !self.writer.cluster.owns(&key) =>
+                    if self.filter.skips(database, &key)
+                        || !self.writer.cluster.shard.owns(database, &key) =>
                 {
                     deadline_ms = None;
                     rdb::read_value(input, value_type, version, &mut |_, _| Ok(()))?;

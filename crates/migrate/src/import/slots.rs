@@ -1,15 +1,19 @@
 //! Divides operations among the shards of a cluster.
 
 use bytes::Bytes;
+use pontoon_cli_support::remote::shards::Shard;
 use pontoon_kv::{Command, Database};
-use pontoon_resp::cluster::{Slot, SlotRange};
+use pontoon_resp::{
+    cluster::{Pins, Slot},
+    parse_integer,
+};
 
 use super::writer::{Operation, shown};
 
-/// Returns the part of an operation that concerns these slots. One without keys concerns all.
+/// Returns the part of an operation that concerns this shard. One without keys concerns all.
 /// The operation must have passed [`problem`].
-pub(crate) fn part_for(slots: SlotRange, mut operation: Operation) -> Option<Operation> {
-    let is_own = |key: &Bytes| slots.contains(Slot::of(key));
+pub(crate) fn part_for(shard: &Shard, mut operation: Operation) -> Option<Operation> {
+    let is_own = |key: &Bytes| shard.owns(operation.database, key);
     match words_per_key(&operation.words) {
         Some(step) => {
             let own = operation.words[1..].chunks(step).filter(|words| is_own(&words[0]));
@@ -17,17 +21,22 @@ pub(crate) fn part_for(slots: SlotRange, mut operation: Operation) -> Option<Ope
             operation.words = words;
             (operation.words.len() > 1).then_some(operation)
         }
-        None => keys(&operation.words).first().is_none_or(is_own).then_some(operation),
+        None => {
+            let slot = parse(&operation).and_then(|command| command.slot_with(&shard.pins));
+            slot.is_none_or(|slot| shard.slots.contains(slot)).then_some(operation)
+        }
     }
 }
 
 /// Returns the reason why a cluster with several shards can't execute an operation.
-pub(crate) fn problem(words: &[Bytes]) -> Option<String> {
+pub(crate) fn problem(operation: &Operation, pins: Pins) -> Option<String> {
+    let (command, words) = (parse(operation)?, &operation.words);
     let is = |name: &str| words[0].eq_ignore_ascii_case(name.as_bytes());
-    let slots: Vec<Slot> = keys(words).iter().map(|key| Slot::of(key)).collect();
+    let is_spread = pins.get(command.database().number()).is_none();
     let has_patterns = is("sort") && words.iter().skip(2).any(|word| word.contains(&b'*'));
-    let spans = words_per_key(words).is_none() && slots.iter().any(|slot| *slot != slots[0]);
-    (spans || has_patterns || is("swapdb")).then(|| {
+    let spans = words_per_key(words).is_none() && command.names_several_slots(&pins);
+    let leaves = slot_of_target(words, pins).is_some_and(|slot| Some(slot) != command.slot_with(&pins));
+    (spans || leaves || (has_patterns && is_spread) || is("swapdb")).then(|| {
         format!("{}: it uses several slots, and the cluster has shards: import an RDB file", shown(words))
     })
 }
@@ -41,9 +50,20 @@ fn words_per_key(words: &[Bytes]) -> Option<usize> {
     }
 }
 
-fn keys(words: &[Bytes]) -> Vec<Bytes> {
-    let command = Command::parse(Database::FIRST, words);
-    command.map(|command| command.keys().cloned().collect()).unwrap_or_default()
+fn parse(operation: &Operation) -> Option<Command> {
+    Command::parse(Database::new(operation.database.try_into().ok()?)?, &operation.words).ok()
+}
+
+/// The slot of the key that `MOVE` or `COPY` writes in another database.
+fn slot_of_target(words: &[Bytes], pins: Pins) -> Option<Slot> {
+    let (key, database) = match (&words[0].to_ascii_lowercase()[..], &words[1..]) {
+        (b"move", [key, database]) => (key, database),
+        (b"copy", [_, key, options @ ..]) => {
+            (key, &options.windows(2).rfind(|pair| pair[0].eq_ignore_ascii_case(b"db"))?[1])
+        }
+        _ => return None,
+    };
+    Some(pins.slot_of(parse_integer(database)?.try_into().ok()?, key))
 }
 
 #[cfg(test)]
@@ -54,10 +74,27 @@ mod tests {
         text.split(' ').map(Bytes::from).collect()
     }
 
+    fn lower() -> Shard {
+        let (slots, pins) = ("0-8191".parse().unwrap(), "1:0,2:9000".parse().unwrap());
+        Shard { slots, pins, ..Shard::unsharded(Vec::new(), Default::default()) }
+    }
+
+    fn is_problem(database: u64, text: &'static str) -> bool {
+        problem(&Operation::new(database, words(text)), lower().pins).is_some()
+    }
+
+    #[test]
+    fn a_pinned_database_goes_to_one_shard_as_a_whole() {
+        for text in ["MSET a 1 b 2", "RENAME a b", "SORT b BY w* STORE a"] {
+            let part =
+                |database| part_for(&lower(), Operation::new(database, words(text))).map(|part| part.words);
+            assert_eq!((is_problem(1, text), part(1), part(2)), (false, Some(words(text)), None));
+        }
+    }
+
     #[test]
     fn a_shard_gets_its_own_keys_and_all_functions() {
         // The slot of `b` is 3300, and that of `a` is 15495.
-        let lower = "0-8191".parse().unwrap();
         for (text, part) in [
             ("SET b 1", Some("SET b 1")),
             ("SET a 1", None),
@@ -68,17 +105,17 @@ mod tests {
             ("FUNCTION FLUSH", Some("FUNCTION FLUSH")),
             ("FLUSHDB", Some("FLUSHDB")),
         ] {
-            assert_eq!(problem(&words(text)), None, "{text}");
-            let found = part_for(lower, Operation::new(0, words(text)));
+            assert!(!is_problem(0, text), "{text}");
+            let found = part_for(&lower(), Operation::new(0, words(text)));
             assert_eq!(found.map(|operation| operation.words), part.map(words), "{text}");
         }
     }
 
     #[test]
     fn a_command_that_joins_slots_is_a_problem() {
-        for text in ["RENAME a b", "SWAPDB 0 1", "SORT a BY w* STORE {a}2"] {
-            assert!(problem(&words(text)).is_some(), "{text}");
+        for text in ["RENAME a b", "SWAPDB 0 1", "MOVE a 1", "COPY a a DB 2", "SORT a BY w* STORE {a}2"] {
+            assert!(is_problem(0, text), "{text}");
         }
-        assert_eq!(problem(&words("RENAME a {a}2")), None);
+        assert!(!is_problem(0, "RENAME a {a}2"));
     }
 }

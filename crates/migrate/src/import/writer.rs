@@ -150,7 +150,7 @@ impl<'c> Writer<'c> {
         let own = if self.cluster.is_unsharded() {
             Some(operation)
         } else {
-            slots::part_for(self.cluster.slots, operation)
+            slots::part_for(&self.cluster.shard, operation)
         };
         let Some(operation) = own else { return Ok(()) };
         if self.repeated > 0 {

@@ -42,7 +42,7 @@ fn add_requests(exposition: &mut Exposition, service: &Service) {
         exposition.counter(
             "pontoon_cross_slot_requests_total",
             "Requests with several slots, which cluster-mode strict refuses.",
-            service.core.metrics().cross_slot.get().map_or(0, |requests| requests.count),
+            service.core.metrics().cross_slot.total(),
         );
     }
     let network = [("in", totals.received_bytes), ("out", totals.sent_bytes)];

@@ -56,7 +56,10 @@ pub(crate) async fn ready_for_clients(
     let must_wait = is_new_member || check(&users.borrow()).is_err();
     let patience = if must_wait { Duration::MAX } else { CATCH_UP_TIME };
     let ready = async {
-        let _ = timeout(patience, catch_up(core)).await;
+        tokio::select! {
+            _ = timeout(patience, catch_up(core)) => {}
+            () = has_joined_for_split(service), if is_new_member => {}
+        }
         if settings.resets_default_user {
             // Until the reset, everyone may be able to use the data.
             let _ = users.wait_for(|users| check(users).is_ok()).await;
@@ -71,6 +74,15 @@ pub(crate) async fn ready_for_clients(
         tracing::error!(%error, "clients can't connect");
     }
     checked.is_ok()
+}
+
+/// Returns once this server has applied the entry that made it wait for a split, and so has the
+/// users of that moment. In a busy shard, it may catch up only after the split has begun, which
+/// waits for logins here.
+async fn has_joined_for_split(Service { core, settings, .. }: &Service) {
+    while core.members().get(settings.node).is_none_or(|own| own.for_split.is_none()) {
+        sleep(Duration::from_millis(200)).await;
+    }
 }
 
 /// Waits until this server has applied all entries that are committed now.

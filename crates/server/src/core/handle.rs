@@ -20,6 +20,7 @@ use parking_lot::{Mutex, RwLock};
 use pontoon_connection::notify::{BlockedClients, Notifier, Subscribers, Trackers};
 use pontoon_kv::{Command, Limits, Members, Observer, ReadContext, acl::Users};
 use pontoon_replica::{Answer, Health, Input, Message, NotExecuted, Request, Ticket};
+use pontoon_resp::cluster::Pins;
 use tokio::sync::{
     mpsc::{Receiver, Sender, UnboundedReceiver, channel},
     watch,
@@ -306,6 +307,10 @@ impl CoreHandle {
     /// The members of the cluster, as of the entries that this server has applied.
     pub(crate) fn members(&self) -> Arc<Members> {
         self.shared.members.read().clone()
+    }
+
+    pub(crate) fn pins(&self) -> Pins {
+        self.shared.members.read().pins
     }
 
     /// The users of the cluster, as of the entries that this server has applied.

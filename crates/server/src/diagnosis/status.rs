@@ -16,6 +16,7 @@ pub(crate) fn of_server(core: &CoreHandle, settings: &Settings) -> ServerStatus 
         cluster_id: records.cluster.id.map(|id| id.to_string()),
         founders: ids(settings.cluster.founders.keys()),
         slots: records.slots,
+        pins: records.pins,
         node_id: settings.node.0,
         folder_id: records.get(settings.node).map_or(0, |own| own.folder.0).to_string(),
         role: match replica.role {
@@ -47,6 +48,7 @@ pub(crate) fn of_server(core: &CoreHandle, settings: &Settings) -> ServerStatus 
         cross_slot: cross_slot(core),
         members: members(core),
         proxies: Vec::new(),
+        visitors: core.metrics().visitors.names(),
         is_proxied: false,
     }
 }
@@ -77,15 +79,12 @@ pub(crate) fn split(core: &CoreHandle) -> Option<Split> {
     })
 }
 
-pub(crate) fn cross_slot(core: &CoreHandle) -> Option<CrossSlot> {
+pub(crate) fn cross_slot(core: &CoreHandle) -> Vec<CrossSlot> {
     if core.limits().cluster_mode == ClusterMode::No {
-        return None;
+        Vec::new()
+    } else {
+        core.metrics().cross_slot.by_database()
     }
-    core.metrics().cross_slot.get().map(|requests| CrossSlot {
-        count: requests.count,
-        last_command: requests.last.to_string(),
-        last_age_s: requests.last_at.elapsed().as_secs(),
-    })
 }
 
 fn role(membership: &ConfState, node: NodeId) -> MemberRole {

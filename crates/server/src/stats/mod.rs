@@ -12,6 +12,7 @@ pub(crate) mod process;
 pub(crate) mod status;
 pub(crate) mod timeline;
 pub(crate) mod transfers;
+mod visitors;
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -33,6 +34,7 @@ pub(crate) struct Metrics {
     pub(crate) refused: Counter,
     pub(crate) leader_changes: Counter,
     pub(crate) cross_slot: cross_slot::CrossSlot,
+    pub(crate) visitors: visitors::Visitors,
     /// Hits and misses. Several threads execute commands, and each adds those of a whole batch.
     pub(crate) lookups: Mutex<pontoon_kv::Lookups>,
     /// Durations of writes to the log's disk.

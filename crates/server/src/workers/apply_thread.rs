@@ -102,7 +102,9 @@ impl Applier {
             let outcomes = self.state.disk().run(|| self.machine.apply_for(own_session, left))?;
             self.limit_replay(started.elapsed());
             self.machine.audits().iter().for_each(log_audit);
-            self.machine.cross_slot_writes().iter().for_each(|name| self.core.metrics().cross_slot.add(name));
+            for (name, database) in self.machine.cross_slot_writes() {
+                self.core.metrics().cross_slot.add(name, *database);
+            }
             *self.core.metrics().lookups.lock() += self.machine.take_lookups();
             self.core.damaged_keys().add(self.machine.take_damage());
             self.state.disk().run(|| self.core.damaged_keys().refresh(self.machine.store()))?;

@@ -12,7 +12,7 @@
 
 use pontoon_resp::{
     Reply,
-    cluster::{Moved, SlotRange},
+    cluster::{Moved, Slot, SlotRange},
 };
 
 use super::Call;
@@ -23,16 +23,17 @@ use crate::machine::{
 
 impl Call {
     /// Whether the call belongs to another shard than that of these slots, and is free to go.
-    pub(super) fn must_leave(&self, slots: SlotRange) -> bool {
-        self.attempts == 0 && !self.may_be_executed() && !slots.contains(self.job.slot())
+    pub(super) fn must_leave(&self, slots: SlotRange, pin: Option<Slot>) -> bool {
+        self.attempts == 0 && !self.may_be_executed() && !slots.contains(self.job.slot(pin))
     }
 }
 
 impl Shard {
-    /// Takes the shard's slots from a new map.
-    pub(in crate::machine) fn set_slots(&mut self, slots: SlotRange) {
+    /// Takes the shard's slots, and the pin of database 0, from a new map.
+    pub(in crate::machine) fn set_slots(&mut self, slots: SlotRange, pin: Option<Slot>) {
         self.slots = slots;
-        let leaving = self.calls.iter().filter(|(_, call)| call.must_leave(slots));
+        self.pin = pin;
+        let leaving = self.calls.iter().filter(|(_, call)| call.must_leave(slots, pin));
         for id in leaving.map(|(id, _)| *id).collect::<Vec<_>>() {
             self.hand_over(id);
         }

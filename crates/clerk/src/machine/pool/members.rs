@@ -64,7 +64,8 @@ impl<T: Copy + PartialEq> Pool<T> {
     pub(super) fn on_members(&mut self, reply: &Reply) {
         // After an error, the user may get the right later.
         self.members.ask_at = Some(self.now + INTERVAL);
-        let members: Vec<Row> = parse(reply).filter(|row| !row.is_for_split).collect();
+        let (waiting, members): (Vec<Row>, Vec<Row>) = parse(reply).partition(|row| row.is_for_split);
+        self.visits.due = Some(waiting.into_iter().filter_map(|row| row.name).collect());
         let Some(newest) = members.iter().map(|row| row.id).max() else { return };
         let names: Vec<String> = members.iter().filter_map(|row| row.name.clone()).collect();
         if names.len() < members.len() {

@@ -4,8 +4,7 @@
 //! belongs to another shard, or waits for a split. The pool asks it for the map, which names the
 //! pool's own servers, and disconnects. It asks again only while it has no usable server.
 //!
-//! A pool never asks for the map until something suggests a split. So the clients of a single shard
-//! don't need the right to do so.
+//! A pool never asks for the map until something suggests a split.
 
 use pontoon_resp::{
     Reply,

@@ -59,7 +59,7 @@ impl Call<'_, '_> {
         let goes_on = self.budget.scanned.is_some_and(|(last, end)| last == database && end <= from);
         let mut steps = if goes_on { CONTINUED_SCAN_STEPS } else { SCAN_STEPS };
         let (steps_left, mut stopped, mut is_undecided) = (self.steps_left(), None, false);
-        let own = ScanPosition::range(self.own_slots());
+        let own = self.placement().positions(database);
         scan_heads(
             self.reader(),
             database,

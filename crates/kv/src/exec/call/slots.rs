@@ -2,14 +2,18 @@
 //!
 //! Each command checks the keys that it names before it begins, and each key again when it looks it
 //! up. So a script's first key fixes its slot, whether the script has declared that key or not.
+//! All keys of a pinned database have the slot of its pin.
+//!
+//! Only `MOVED` depends on the shard's slots. So one shard refuses the same requests as several.
 
 use std::iter;
 
-use pontoon_resp::cluster::{Slot, SlotRange};
+use pontoon_resp::cluster::{Pins, Slot};
 
 use super::{Call, State};
 use crate::{
-    ClusterMode, Command, CommandError, Failure,
+    ClusterMode, Command, CommandError, Database, Failure,
+    data::slots::Placement,
     exec::spec::{ANY_SLOT, Keys},
 };
 
@@ -25,23 +29,31 @@ pub(crate) enum SlotUse {
 }
 
 impl SlotUse {
-    /// The name of the command to blame, if a request has used several slots without naming them.
-    /// A server counts the other requests with several slots by itself.
-    pub(crate) fn unnamed_in(self, request: &Command) -> Option<&'static str> {
-        if self != SlotUse::Several || request.names_several_slots() {
+    /// The name and database of the command to blame, if a request has used several slots without
+    /// naming them. A server counts the other requests with several slots by itself.
+    #[inline]
+    pub(crate) fn unnamed_in(self, request: &Command, pins: &Pins) -> Option<(&'static str, Database)> {
+        if self != SlotUse::Several || request.names_several_slots(pins) {
             return None;
         }
-        Some(request.parts().iter().find(|part| part.touches_any_key()).unwrap_or(request).name())
+        let parts = request.parts();
+        let blamed = parts.iter().find(|part| part.touches_any_key()).or(parts.first())?;
+        Some((blamed.name(), blamed.database()))
     }
 }
 
 impl Call<'_, '_> {
-    /// The slots that the shard owns, in the state that the command reads.
-    pub(crate) fn own_slots(&self) -> SlotRange {
+    /// The keys that the shard owns, in the state that the command reads.
+    pub(crate) fn placement(&self) -> &Placement {
         match &self.state {
-            State::Log(state) => state.databases.slots,
-            State::View(_, context) | State::Record(_, context) => context.databases.slots,
+            State::Log(state) => &state.databases.own,
+            State::View(_, context) | State::Record(_, context) => &context.databases.own,
         }
+    }
+
+    /// The pin of the command's database.
+    pub(crate) fn pin(&self) -> Option<Slot> {
+        self.placement().pins.get(self.database().number())
     }
 
     /// Announces work on keys of any slots. With `cluster-mode strict`, fails with `error`.
@@ -58,29 +70,42 @@ impl Call<'_, '_> {
     /// Checks the slots of the keys that the command names.
     #[inline]
     pub(super) fn use_named_keys(&mut self) -> Result<(), Failure> {
-        if self.is_cluster_mode() { self.use_slots(self.command.slots()) } else { Ok(()) }
+        if self.is_cluster_mode() {
+            self.use_slots(self.command.slots(self.placement().pins))
+        } else {
+            Ok(())
+        }
     }
 
     /// Checks the slot of a key that the command looks up.
     #[inline]
-    pub(super) fn use_key(&mut self, key: &[u8]) -> Result<(), Failure> {
+    pub(super) fn use_key(&mut self, database: Database, key: &[u8]) -> Result<(), Failure> {
         if self.is_cluster_mode() && !self.spec().has(ANY_SLOT) {
-            return self.use_slots(iter::once_with(|| Slot::of(key)));
+            let pin = self.placement().pins.get(database.number());
+            return self.use_slots(iter::once_with(|| pin.unwrap_or_else(|| Slot::of(key))));
         }
         Ok(())
     }
 
     /// Refuses a command such as `FLUSHALL` or `KEYS` in a transaction or a script, where it would
     /// miss the other shards unnoticed.
-    pub(super) fn check_reach(&self, inner: &Command) -> Result<(), CommandError> {
-        let is_partial = matches!(inner.spec().keys, Keys::Any) && self.own_slots() != SlotRange::ALL;
-        if !is_partial || self.is_imported() || self.command.names_last_slot() {
+    pub(super) fn check_reach(&mut self, inner: &Command) -> Result<(), Failure> {
+        let is_wide = matches!(inner.spec().keys, Keys::Any) && self.is_cluster_mode();
+        if !is_wide || self.is_imported() || self.command.names_last_slot() {
             return Ok(());
         }
-        Err(CommandError::from(format!(
-            "CROSSSLOT not executed: '{}' concerns all shards, so send it outside of transactions and scripts",
-            inner.spec().name
-        )))
+        let covers_database = inner.spec().covers_database();
+        let pin = self.placement().pins.get(inner.database().number());
+        if covers_database && let Some(slot) = pin.or_else(|| slot_of_pattern(inner)) {
+            return self.use_slots(iter::once(slot));
+        }
+        self.budget.slots = SlotUse::Several;
+        let (name, other_way) =
+            (inner.spec().name, if covers_database { ", or use a pinned database" } else { "" });
+        Ok(self.use_any_slot(CommandError::from(format!(
+            "CROSSSLOT not executed: '{name}' concerns all shards, so send it outside of transactions and \
+             scripts{other_way}"
+        )))?)
     }
 
     /// Fails if the request has ended because of a slot.
@@ -105,10 +130,21 @@ impl Call<'_, '_> {
             };
         }
         if let SlotUse::One(slot) = self.budget.slots
-            && !self.own_slots().contains(slot)
+            && !self.placement().slots.contains(slot)
         {
             self.budget.slots = SlotUse::Foreign(slot);
         }
         self.check_slots()
     }
+}
+
+/// The slot of all keys that a `KEYS` or a `SCAN` can return, if its pattern has a tag.
+fn slot_of_pattern(command: &Command) -> Option<Slot> {
+    Slot::of_pattern(match (command.name(), command.args()) {
+        ("keys", [pattern]) => pattern,
+        ("scan", [_, options @ ..]) => {
+            options.chunks(2).rfind(|option| option[0].eq_ignore_ascii_case(b"match"))?.get(1)?
+        }
+        _ => return None,
+    })
 }

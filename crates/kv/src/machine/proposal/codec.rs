@@ -4,8 +4,9 @@ use bytes::Bytes;
 
 use crate::{
     Addresses, ArchiveRecord, CallId, Change, ClockState, ClusterId, Command, FeatureLevel, FolderId, Guard,
-    Levels, NodeId, Proposal, Seq, SessionId, SessionKind, Shard, SplitStep, WriteId, WriteKind,
+    Levels, NodeId, Proposal, Seq, SessionId, SessionKind, Shard, Slot, SplitStep, WriteId, WriteKind,
     codec::{DecodeError, Decoder, Encoding, put_bytes, put_list, put_varint},
+    data::slots::read_database,
     exec::acl::{UserChange, UserId},
 };
 
@@ -152,6 +153,12 @@ impl Encoding for Change {
                 out.push(21);
                 shard.write(out);
             }
+            Change::Pin { database, slot } => {
+                out.extend([40, database.number(), u8::from(slot.is_some())]);
+                if let Some(slot) = slot {
+                    slot.write(out);
+                }
+            }
             Change::RecordArchive(report) => {
                 out.push(32);
                 report.write(out);
@@ -187,6 +194,10 @@ impl Encoding for Change {
             21 => Change::RecordShard(Shard::read(from)?.into()),
             32 => Change::RecordArchive(ArchiveRecord::read(from)?),
             33 => Change::ForgetArchive,
+            40 => Change::Pin {
+                database: read_database(from)?,
+                slot: if from.bool("is pinned")? { Some(Slot::read(from)?) } else { None },
+            },
             tag => return Err(DecodeError::Tag { what: Change::NAME, tag }),
         })
     }

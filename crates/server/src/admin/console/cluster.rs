@@ -77,7 +77,16 @@ fn shards(service: &Service) -> Json {
     for shard in members.shards().cloned().chain([members.own_shard(Index(0))]) {
         map.insert(shard.id, shard.servers.into_iter().map(|server| server.addresses.client).collect());
     }
-    let row = |id: ShardId| json!({ "id": id.0.number(), "slots": map.slots(id).to_string(), "servers": map.servers(id) });
+    let row = |id: ShardId| {
+        let pinned =
+            members.pins.iter().filter(|(_, pin)| map.owner(*pin) == id).map(|(database, _)| database);
+        json!({
+            "id": id.0.number(),
+            "slots": map.slots(id).to_string(),
+            "pinned": pinned.collect::<Json>(),
+            "servers": map.servers(id),
+        })
+    };
     json!({
         "own": members.slots.first.number(),
         "slots": members.slots.to_string(),

@@ -13,6 +13,7 @@ use pontoon_resp::{
 
 use super::{
     Action, Reject,
+    connection::database,
     dispatch::{change, later, report},
     table::{Handler, ServerCommand, command, container, help},
     words::{bulk, integer},
@@ -33,7 +34,7 @@ const SHOWS: Class = class(&[LOADING, STALE, FAST]);
 pub(crate) const STATUS: Spec = Spec::of_server("pontoon|status", 2, SHOWS);
 
 pub(super) const COMMANDS: &[ServerCommand] = &[container("pontoon", PONTOON).summary(
-    "Operates the cluster: PONTOON ARCHIVED | BACKUP | DOCTOR | FORGET-ARCHIVE | HEALTH | ID | LOG | MEET | MEMBERS | READY | REMOVE | RESET-CLOCK | SHARDS | SLOW | SPLIT | STATUS | TRANSFER | UPGRADE",
+    "Operates the cluster: PONTOON ARCHIVED | BACKUP | DOCTOR | FORGET-ARCHIVE | HEALTH | ID | LOG | MEET | MEMBERS | PIN | READY | REMOVE | RESET-CLOCK | SHARDS | SLOW | SPLIT | STATUS | TRANSFER | UPGRADE",
 )];
 
 const PONTOON: &[ServerCommand] = &[
@@ -64,6 +65,10 @@ const PONTOON: &[ServerCommand] = &[
         .summary("Tells a restored shard where servers of the other shards are"),
     command("pontoon|members", 2, SHOWS, Handler::Reply(members))
         .summary("Lists the servers of the cluster: id, role, address for clients, address for members"),
+    command("pontoon|pin", 4, OPERATES.and(WRITE), Handler::Action(pin))
+        .takes("<database> <slot>|NONE")
+        .audited()
+        .summary("Keeps all keys of a database in the shard of one slot: use pontoon pin"),
     command("pontoon|ready", 2, SHOWS, Handler::All(ready, concatenate))
         .summary("Lists the addresses of the servers that serve clients now, and aren't about to stop"),
     command("pontoon|remove", 3, OPERATES.and(WRITE), Handler::Action(remove))
@@ -73,8 +78,8 @@ const PONTOON: &[ServerCommand] = &[
     command("pontoon|reset-clock", 2, OPERATES.and(WRITE), Handler::Action(reset_clock))
         .audited()
         .summary("Sets the cluster's time back to that of the servers' clocks"),
-    command("pontoon|shards", 2, SHOWS, Handler::Reply(shards))
-        .summary("Returns this server's shard, and the first slot and the addresses of each shard"),
+    command("pontoon|shards", 2, SHOWS.and(NO_AUTH), Handler::Reply(shards))
+        .summary("Returns this server's shard, the first slot and the addresses of each shard, and the pins"),
     command("pontoon|slow", 2, OPERATES, Handler::Action(slow))
         .summary("Returns the slow requests of all servers and their causes as JSON: use pontoon slow"),
     command("pontoon|split", 3, OPERATES.and(WRITE), Handler::Action(split))
@@ -184,7 +189,13 @@ fn members(_: &[Bytes], _: &mut ConnectionState, service: &Service) -> Result<Re
 }
 
 /// Returns the map of the shards, as far as this server knows it.
-fn shards(_: &[Bytes], _: &mut ConnectionState, service: &Service) -> Result<Reply, Reject> {
+///
+/// Needs a login, but no right. Nobody would miss that right until a split has locked them out,
+/// and `MOVED` tells each user such addresses anyway.
+fn shards(_: &[Bytes], state: &mut ConnectionState, service: &Service) -> Result<Reply, Reject> {
+    if !state.is_authenticated() {
+        return Err(Reject::NoAuth);
+    }
     let (directory, leader) = (service.directory(), service.core.status().replica.leader);
     let mut shards = Shards { own: directory.members.slots.shard(), ..Shards::default() };
     let mut own: Vec<_> = directory.members.iter().filter(|(_, member)| member.takes_clients()).collect();
@@ -193,6 +204,7 @@ fn shards(_: &[Bytes], _: &mut ConnectionState, service: &Service) -> Result<Rep
     for (shard, servers) in directory.others() {
         shards.map.insert(shard, servers.iter().map(|server| server.addresses.client.clone()).collect());
     }
+    shards.map.set_pins(directory.members.pins);
     Ok(shards.to_reply())
 }
 
@@ -210,6 +222,14 @@ fn meet(words: &[Bytes], _: &mut ConnectionState, service: &Service) -> Result<R
         ))
     })?;
     submit(Input::Meet(addresses), service)
+}
+
+fn pin(words: &[Bytes], state: &mut ConnectionState, _: &Service) -> Result<Action, Reject> {
+    let slot = match words[3].eq_ignore_ascii_case(b"none") {
+        true => None,
+        false => Some(Slot::new(integer::<u64>(&words[3])?).ok_or(Reject::Syntax)?),
+    };
+    Ok(change(Change::Pin { database: database(&words[2])?, slot }, state))
 }
 
 /// Begins or cancels a split. The reply doesn't wait for the split's end.

@@ -39,7 +39,7 @@ pub(super) fn block(command: Command, waited: Duration, state: &ConnectionState)
     if let Some(last_ids) = call.last_ids.take_if(|_| state.proxy.is_some()) {
         return Ok(resolve_ids(call, last_ids));
     }
-    let slot = command.slot().filter(|_| state.proxy.is_none());
+    let slot = command.slot_with(&service.core.pins()).filter(|_| state.proxy.is_none());
     let mut receiver = None;
     let unblocked = move |state: &mut ConnectionState, wakeup: &Wakeup<'_>| {
         let receiver = receiver.get_or_insert_with(|| state.client.on_blocked());

@@ -16,6 +16,7 @@ use pontoon_resp::{
 
 use super::{
     Reject,
+    slots::needs_one_shard,
     table::{Handler, ServerCommand, command, container, help},
     words::{bulk, verbatim},
 };
@@ -87,6 +88,20 @@ fn all_shards(state: &ConnectionState, service: &Service) -> Result<Vec<Shard>, 
     Ok(known.map(|(id, nodes)| Shard { slots: map.slots(id), nodes }).collect())
 }
 
+/// Returns the shards by which a cluster client will route. It computes the slots of keys itself,
+/// so in a pinned database it would be redirected without end.
+fn map_for_client(state: &ConnectionState, service: &Service) -> Result<Vec<Shard>, Reject> {
+    let (shards, database) = (all_shards(state, service)?, state.database);
+    if service.core.pins().get(database.number()).is_some() {
+        let error = format!(
+            "ERR database {database} is pinned to one shard, so a cluster client can't use it: connect a plain \
+             client to `pontoon proxy`, or select a database that isn't pinned"
+        );
+        needs_one_shard(state, &error)?;
+    }
+    Ok(shards)
+}
+
 /// Returns the master of this server's shard, and then its replicas.
 fn own_nodes(members: &Members, state: &ConnectionState, service: &Service) -> Vec<Node> {
     let (replica, own) = (service.core.status().replica, service.settings.node);
@@ -150,7 +165,7 @@ fn slots(_: &[Bytes], state: &mut ConnectionState, service: &Service) -> Result<
     let range = |Shard { slots, nodes }| {
         Reply::Array(bounds(slots).into_iter().chain(nodes.into_iter().map(describe)).collect())
     };
-    Ok(Reply::Array(all_shards(state, service)?.into_iter().map(range).collect()))
+    Ok(Reply::Array(map_for_client(state, service)?.into_iter().map(range).collect()))
 }
 
 fn bounds(slots: SlotRange) -> Vec<Reply> {
@@ -159,7 +174,7 @@ fn bounds(slots: SlotRange) -> Vec<Reply> {
 
 fn nodes(_: &[Bytes], state: &mut ConnectionState, service: &Service) -> Result<Reply, Reject> {
     let (epoch, mut text) = (service.core.status().replica.term, String::new());
-    for Shard { slots, nodes } in all_shards(state, service)? {
+    for Shard { slots, nodes } in map_for_client(state, service)? {
         for (at, Node { id, host, port, is_own }) in nodes.iter().enumerate() {
             let own = if *is_own { "myself," } else { "" };
             // The port after `@` would be that of Redis's cluster bus.
@@ -191,5 +206,5 @@ fn shards(_: &[Bytes], state: &mut ConnectionState, service: &Service) -> Result
         let nodes = nodes.into_iter().enumerate().map(describe).collect();
         Reply::Map(vec![(bulk("slots"), Reply::Array(bounds(slots))), (bulk("nodes"), Reply::Array(nodes))])
     };
-    Ok(Reply::Array(all_shards(state, service)?.into_iter().map(shard).collect()))
+    Ok(Reply::Array(map_for_client(state, service)?.into_iter().map(shard).collect()))
 }

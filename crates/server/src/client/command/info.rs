@@ -231,8 +231,8 @@ fn cluster(state: &ConnectionState) -> Fields {
     let mut fields = vec![field("cluster_enabled", u8::from(state.sees_cluster()))];
     if service.is_cluster_mode() {
         let requests = status::cross_slot(&service.core);
-        fields.push(field("cross_slot_requests", requests.as_ref().map_or(0, |requests| requests.count)));
-        if let Some(requests) = requests {
+        fields.push(field("cross_slot_requests", service.core.metrics().cross_slot.total()));
+        if let Some(requests) = requests.into_iter().min_by_key(|requests| requests.last_age_s) {
             fields.push(field("cross_slot_last_command", requests.last_command));
             fields.push(field("cross_slot_last_seconds_ago", requests.last_age_s));
         }

@@ -9,20 +9,37 @@ use pontoon_replica::Request;
 use pontoon_resp::cluster::{Moved, Slot};
 
 use super::{Action, Reject};
-use crate::client::service::Service;
+use crate::client::{service::Service, state::ConnectionState};
 
 /// Counts a request that submits `command`, if that names several slots.
 #[inline]
 pub(crate) fn count_slots(request: &'static Spec, command: &Command, limits: &Limits, service: &Service) {
-    if limits.cluster_mode != ClusterMode::No && command.names_several_slots() {
-        service.core.metrics().cross_slot.add(request.name);
+    if limits.cluster_mode != ClusterMode::No && names_several_slots(command, service) {
+        let blamed = command.parts().iter().find(|part| part.slot().is_some()).unwrap_or(command);
+        service.core.metrics().cross_slot.add(request.name, blamed.database());
     }
+}
+
+#[inline]
+fn names_several_slots(command: &Command, service: &Service) -> bool {
+    command.only_key().is_none() && command.names_several_slots(&service.core.pins())
+}
+
+/// Counts a request of a server's own that several shards can't serve. With `cluster-mode strict`,
+/// also refuses it.
+pub(super) fn needs_one_shard(state: &ConnectionState, error: &str) -> Result<(), Reject> {
+    let service = &state.service;
+    let mode = service.core.limits().cluster_mode;
+    if mode != ClusterMode::No {
+        service.core.metrics().cross_slot.add(state.command.name, state.database);
+    }
+    if mode == ClusterMode::Strict { Err(Reject::Other(error.to_string())) } else { Ok(()) }
 }
 
 /// With `cluster-mode strict`, refuses and counts a command that names several slots.
 pub(super) fn check_slots(command: &Command, limits: &Limits, service: &Service) -> Result<(), Reject> {
-    if limits.cluster_mode == ClusterMode::Strict && command.names_several_slots() {
-        service.core.metrics().cross_slot.add(command.spec().name);
+    if limits.cluster_mode == ClusterMode::Strict && names_several_slots(command, service) {
+        service.core.metrics().cross_slot.add(command.spec().name, command.database());
         return Err(CommandError::CROSS_SLOT.into());
     }
     Ok(())
@@ -34,7 +51,7 @@ pub(super) fn check_slots(command: &Command, limits: &Limits, service: &Service)
 pub(super) fn redirect(action: Action, service: &Service) -> Result<Action, Reject> {
     if service.redirect.get().is_some()
         && let Some(Request::Plain(command)) = action.request()
-        && let Some(moved) = moved(command.slot(), service)
+        && let Some(moved) = moved(command.slot_with(&service.core.pins()), service)
     {
         return Err(Reject::Moved(moved));
     }

@@ -11,6 +11,7 @@ use tokio::time::{Instant, sleep};
 use super::{
     Action, Reject,
     client::{SUBCOMMANDS, on, yes},
+    slots::needs_one_shard,
     words::{bulk, integer, text},
 };
 use crate::client::{service::Service, state::ConnectionState};
@@ -64,7 +65,7 @@ pub(super) fn switch(
     state: &mut ConnectionState,
     service: &Service,
 ) -> Result<Action, Reject> {
-    set(words, &mut state.tracking, service).map(|()| Action::Reply(Reply::Ok))
+    set(words, state, service).map(|()| Action::Reply(Reply::Ok))
 }
 
 /// Handles `CLIENT TRACKING` in a transaction. By then, its reads were executed without tracking.
@@ -73,12 +74,12 @@ pub(super) fn switch_queued(
     state: &mut ConnectionState,
     service: &Service,
 ) -> Result<Reply, Reject> {
-    set(words, &mut state.tracking, service)?;
+    set(words, state, service)?;
     state.tracking.invalidate_all();
     Ok(Reply::Ok)
 }
 
-fn set(words: &[Bytes], tracking: &mut Tracking, service: &Service) -> Result<(), Reject> {
+fn set(words: &[Bytes], state: &mut ConnectionState, service: &Service) -> Result<(), Reject> {
     let (mut options, mut rest) = (Options::default(), words[3..].iter());
     while let Some(option) = rest.next() {
         match &*text(option) {
@@ -92,6 +93,11 @@ fn set(words: &[Bytes], tracking: &mut Tracking, service: &Service) -> Result<()
                 if options.redirect.is_some() {
                     return Err(error("A client can only redirect to a single other client"));
                 }
+                if state.proxy.is_some() {
+                    let text = "ERR not executed: with cluster-mode strict, REDIRECT doesn't work through the proxy; \
+                                use RESP3 without it";
+                    needs_one_shard(state, text)?;
+                }
                 // Other servers have clients, too.
                 let missing = || error("The client ID you want redirect to does not exist on this server");
                 let target = service.clients.get(integer::<i64>(id)?.cast_unsigned()).ok_or_else(missing)?;
@@ -101,9 +107,9 @@ fn set(words: &[Bytes], tracking: &mut Tracking, service: &Service) -> Result<()
         }
     }
     if on(&words[2])? {
-        return tracking.turn_on(options).map_err(Reject::Other);
+        return state.tracking.turn_on(options).map_err(Reject::Other);
     }
-    tracking.turn_off();
+    state.tracking.turn_off();
     Ok(())
 }
 

@@ -37,6 +37,8 @@ pub(super) async fn send(
     reactor: &Reactor,
 ) -> io::Result<()> {
     let number = |number: u64| Reply::Integer(number.cast_signed());
+    let count_visit = || service.core.metrics().visitors.add("the archiver".to_string());
+    count_visit();
     // After this, a log that is shorter than the archive proves a fork.
     if let Err(error) = catch_up(&service.core).await {
         return write(socket, &error).await;
@@ -60,6 +62,7 @@ pub(super) async fn send(
     // The last entry that was committed at some time, and that time.
     let mut committed = None;
     let error = loop {
+        count_visit();
         match service.core.committed_entries(Index(sent.0.saturating_add(1)), REPLY_BYTES).await {
             Some(CommittedEntries::Trimmed) => {
                 break reply::error(format_args!("TRIMMED this server no longer has the entry after {sent}"));

@@ -7,7 +7,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use pontoon_kv::{Damage, Lookups, ReadContext, Reader, StoreError, Unanswered};
+use pontoon_kv::{Damage, Database, Lookups, ReadContext, Reader, StoreError, Unanswered};
 use pontoon_replica::{Answer, Input, NotExecuted, Ticket};
 
 use super::ReadBatch;
@@ -51,8 +51,8 @@ pub(crate) struct Executed {
     pub(crate) undecided: ReadBatch,
     /// Damaged values that the reads have found.
     damage: Vec<Damage>,
-    /// Names from [`Reader::on_cross_slot`].
-    cross_slot: Vec<&'static str>,
+    /// Reports of [`Reader::on_cross_slot`].
+    cross_slot: Vec<(&'static str, Database)>,
     lookups: Lookups,
 }
 
@@ -60,7 +60,9 @@ impl Executed {
     /// Reports answers and undecided reads to the core. Returns `left` and `rest`.
     pub(crate) fn report(self, core: &CoreHandle) -> (ReadBatch, ReadBatch) {
         core.damaged_keys().add(self.damage);
-        self.cross_slot.into_iter().for_each(|name| core.metrics().cross_slot.add(name));
+        self.cross_slot
+            .into_iter()
+            .for_each(|(name, database)| core.metrics().cross_slot.add(name, database));
         *core.metrics().lookups.lock() += self.lookups;
         if !self.answers.is_empty() {
             core.blocking_submit(Event::ReadsDone(
@@ -173,7 +175,7 @@ struct Bounded<'a, R> {
     /// Time at which the bounds were first checked.
     started: OnceCell<Instant>,
     damage: RefCell<Vec<Damage>>,
-    cross_slot: Cell<Option<&'static str>>,
+    cross_slot: Cell<Option<(&'static str, Database)>>,
     lookups: Cell<Lookups>,
 }
 
@@ -233,8 +235,8 @@ impl<R: Reader> Reader for Bounded<'_, R> {
         damage.add_to(&mut self.damage.borrow_mut());
     }
 
-    fn on_cross_slot(&self, name: &'static str) {
-        self.cross_slot.set(Some(name));
+    fn on_cross_slot(&self, name: &'static str, database: Database) {
+        self.cross_slot.set(Some((name, database)));
     }
 
     fn on_lookups(&self, lookups: Lookups) {

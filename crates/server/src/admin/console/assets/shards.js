@@ -17,7 +17,8 @@ export function shardTable(state) {
   const consoles = ({ id, servers }) => id === own ? "this page"
     : servers.length ? servers.map(address => [link(address, state), " "]) : ["unknown: run ", h("code", "pontoon meet")];
   return all.length > 1 && section("Shards", [h("code", "pontoon status"), " shows the health of all"],
-    table([["Shard", "number.first"], ["Slots", "id"], ["Consoles", "rest"]], all.map(shard => [`${shard.id}`, shard.slots, consoles(shard)])));
+    table([["Shard", "number.first"], ["Slots", "id"], ["Pinned databases", "id"], ["Consoles", "rest"]],
+      all.map(shard => [`${shard.id}`, shard.slots, shard.pinned.join(", ") || "none", consoles(shard)])));
 }
 
 /** Says that a page has only the `subject` of one shard. */

@@ -1,0 +1,45 @@
+//! Visits to the servers that wait for a split. They prove to `pontoon split` that this client
+//! reaches those servers, and can log in there.
+
+use std::{collections::BTreeMap, mem};
+
+use super::Pool;
+use crate::machine::{ConnectionId, Input, Output, WireRequest};
+
+#[derive(Debug, Default)]
+pub(super) struct Visits {
+    /// The waiting servers in a list of members that is newer than the latest visits.
+    pub(super) due: Option<Vec<String>>,
+    /// Each visit has its own connection, until the reply to its request or the next visits.
+    open: BTreeMap<ConnectionId, WireRequest>,
+}
+
+impl<T: Copy + PartialEq> Pool<T> {
+    /// Sends a request to each server that waits for a split, once for each new list of members.
+    /// Replies and failures cause no event.
+    pub fn visit_new_servers(&mut self, request: impl Fn() -> WireRequest) {
+        let Some(servers) = self.visits.due.take() else { return };
+        self.outputs.extend(mem::take(&mut self.visits.open).into_keys().map(Output::Disconnect));
+        for server in servers {
+            let connection = ConnectionId::new(self.shard, self.next_connection);
+            self.next_connection += 1;
+            self.visits.open.insert(connection, request());
+            self.outputs.push(Output::Connect { connection, server });
+        }
+    }
+
+    /// Handles an input, if it's about a visit.
+    pub(super) fn step_visit(&mut self, input: &Input) {
+        let Some(connection) = input.connection() else { return };
+        let Some(request) = self.visits.open.get(&connection) else { return };
+        match input {
+            Input::Connected(..) => self.outputs.push(Output::Send { connection, request: request.clone() }),
+            Input::Reply(..) => {
+                self.visits.open.remove(&connection);
+                self.outputs.push(Output::Disconnect(connection));
+            }
+            Input::Lost(..) | Input::AuthFailed(..) => drop(self.visits.open.remove(&connection)),
+            _ => {}
+        }
+    }
+}

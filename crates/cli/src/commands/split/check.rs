@@ -1,0 +1,138 @@
+//! The checks before a split, which can't be undone.
+//!
+//! Only a proxy or an archiver can tell whether it reaches a server, and trusts its certificate. So
+//! they visit the servers that wait for a split, and each server lists its visitors.
+
+use std::{
+    collections::BTreeSet,
+    time::{Duration, Instant},
+};
+
+use pontoon_admin::{Member, MemberRole, ServerStatus, list_ids};
+use pontoon_cli_support::{
+    remote::{
+        access::Access,
+        import::{fields, text},
+        info::{Row, answers, ask_all},
+        polling::{Unmet, wait_until},
+        shards::Shard,
+    },
+    terminal::{
+        failure::Failure,
+        output,
+        progress::{Progress, Unit},
+    },
+};
+use pontoon_resp::cluster::Slot;
+
+use super::client;
+use crate::{args::SplitArgs, commands::pins};
+
+/// Time for several visits, and for the servers to forget a proxy that has ended.
+const VISITS_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// Succeeds if the split may begin. With `--check`, also says what was proved.
+pub(super) fn run(shard: &Shard, at: Slot, args: &SplitArgs, deadline: Instant) -> Result<(), Failure> {
+    check_shard(shard, at, args)?;
+    if args.skip_logins {
+        return Ok(());
+    }
+    let progress = Progress::new("checking the new servers", None, Unit::Items);
+    let show = |reason: &str| progress.note(reason);
+    let soon = || deadline.min(Instant::now() + VISITS_TIMEOUT);
+    // A new server takes no clients while it copies the data, which may take hours.
+    let visitors = wait_until(if args.check { soon() } else { deadline }, show, || log_in(shard))
+        .and_then(|_| wait_until(soon(), show, || check_visitors(shard)))
+        .map_err(|unmet| unmet.into_failure(|reason| format!("nothing was done, because {reason}")))?;
+    drop(progress);
+    // The shard may have changed during the wait.
+    check_shard(shard, at, args)?;
+    if args.check {
+        output::print_line(format_args!(
+            "ready to split shard {} at slot {at}; logged in at each new server: this command{}",
+            shard.id(),
+            visitors.iter().map(|visitor| format!(", {visitor}")).collect::<String>()
+        ));
+    }
+    Ok(())
+}
+
+fn check_shard(shard: &Shard, at: Slot, args: &SplitArgs) -> Result<(), Failure> {
+    let refuse = |reason: &str| Err(Failure::new(format_args!("nothing was done, because {reason}")));
+    let mut parent = client(shard);
+    let status = parent.current_status()?;
+    if !fields(parent.call(&["CONFIG", "GET", "cluster-mode"])?).values().any(|mode| mode == "strict") {
+        return refuse(
+            "with several shards, a request can use only one slot: check with `pontoon status` that your \
+             application is ready, then run `pontoon config cluster-mode strict`",
+        );
+    }
+    if shard.slots.split(at).is_none() {
+        return refuse(&format!("the slot must be one of the shard's ({}), and not its first", shard.slots));
+    }
+    if !parent.import_note().is_empty() {
+        return refuse("an import is open: end it with `pontoon import --finish` or --abort");
+    }
+    if shard.is_unsharded() && !args.accept_reordering {
+        let counts = text(parent.call(&["INFO", "keyspace"])?);
+        let used = counts.lines().filter_map(|line| line.strip_prefix("db")?.split_once(':')?.0.parse().ok());
+        let spread: Vec<u8> = used.filter(|database| status.pins.get(*database).is_none()).collect();
+        if !spread.is_empty() {
+            return refuse(&format!(
+                "the first split would spread the keys of database {}. There, a pipeline then keeps its order only \
+                 within a slot: after `SET job:1`, `LPUSH queue`, a worker may not find the job yet. Add \
+                 --accept-reordering, or first run `{}`",
+                list_ids(&spread.iter().copied().map(u64::from).collect::<Vec<_>>()),
+                pins::suggestion(&spread)
+            ));
+        }
+    }
+    if with_role(&status, MemberRole::ForSplit).count() < with_role(&status, MemberRole::Voter).count() {
+        return refuse(
+            "a split needs as many new servers as the shard has voters: start them with \
+             `pontoon serve --join ADDRESS --for-split`",
+        );
+    }
+    Ok(())
+}
+
+fn with_role(status: &ServerStatus, role: MemberRole) -> impl Iterator<Item = &Member> {
+    status.members.iter().filter(move |member| member.role == role)
+}
+
+/// Logs in at each new server, at the address that clients will be sent to. Returns the statuses.
+fn log_in(shard: &Shard) -> Result<Vec<(String, ServerStatus)>, Unmet> {
+    let parent = client(shard).current_status().map_err(|failure| Unmet::Because(failure.to_string()))?;
+    let new = || with_role(&parent, MemberRole::ForSplit);
+    let access = Access { shard: None, ..shard.access.clone() };
+    let rows = ask_all(new().map(|member| member.client.clone()).collect(), &access);
+    let check = |(Member { id, .. }, (address, answer)): (&Member, Row)| match answer {
+        Ok(status) if status.node_id == *id && status.slots == parent.slots => Ok((address, status)),
+        Ok(_) => {
+            Err(Unmet::Because(format!("{address} doesn't lead to server {id}: correct its --advertise")))
+        }
+        Err(error) => Err(Unmet::Because(format!(
+            "server {id} copies the data, or doesn't run, or clients can't use {address} ({error}): wait for it, \
+             correct its settings, or run `pontoon remove {id}`"
+        ))),
+    };
+    new().zip(rows).map(check).collect()
+}
+
+/// Returns the proxies and the archiver of the shard, if each new server has seen them, too.
+fn check_visitors(shard: &Shard) -> Result<BTreeSet<String>, Unmet> {
+    let old = ask_all(shard.servers.clone(), &shard.access);
+    if answers(&old).next().is_none() {
+        return Err(Unmet::Because("no server of the shard answers: see `pontoon status`".to_string()));
+    }
+    let visitors: BTreeSet<String> = answers(&old).flat_map(|(_, status)| status.visitors.clone()).collect();
+    for (address, new) in log_in(shard)? {
+        if let Some(missing) = visitors.iter().find(|visitor| !new.visitors.contains(visitor)) {
+            return Err(Unmet::Because(format!(
+                "{missing} hasn't logged in at the new server {address}: let it reach that address and trust that \
+                 server's certificate, and give a proxy's user +pontoon|members. --skip-logins splits anyway"
+            )));
+        }
+    }
+    Ok(visitors)
+}
