@@ -78,9 +78,10 @@ pub trait Cluster {
     /// Waits until no server is about to join or to leave. Returns the members.
     fn members(&mut self) -> Result<Vec<Server>, Violation>;
 
-    /// Returns a key of a server's shard that begins with this name.
-    fn key_of(&self, _server: Server, name: &str) -> String {
-        name.to_string()
+    /// Returns the prefix that sends a command to a spread database, and a key of a server's shard
+    /// that begins with this name.
+    fn key_of(&self, _server: Server, name: &str) -> (&'static str, String) {
+        ("", name.to_string())
     }
 
     fn leader(&mut self) -> Option<Server>;

@@ -92,7 +92,10 @@ pub(crate) fn transaction<const N: usize>(commands: [Vec<Bytes>; N]) -> Vec<Byte
 ///
 /// If the request is invalid.
 pub fn parse(words: &[Bytes]) -> Command {
-    parse_in(Database::default(), words)
+    match words {
+        [prefix, rest @ ..] if prefix == "@2" => parse_in(Database::new(2).expect("there are 16"), rest),
+        _ => parse_in(Database::default(), words),
+    }
 }
 
 pub(crate) fn parse_in(database: Database, words: &[Bytes]) -> Command {

@@ -4,7 +4,7 @@ mod expiry;
 
 use bytes::Bytes;
 use pontoon_kv::Reply;
-use pontoon_resp::cluster::ShardId;
+use pontoon_resp::cluster::{ShardId, Slot};
 
 use self::expiry::{Clocks, Deadline, expiries};
 use crate::linearizability::{self, Action, Operation, Response};
@@ -95,6 +95,11 @@ impl History {
     pub(crate) fn set_deadline(&mut self, op: Op, value: Bytes, after_ms: Option<u64>) {
         let operation = self.requests[op].operation.expect("the checkers see requests with a deadline");
         self.deadlines.push(Deadline { operation, value, after_ms });
+    }
+
+    /// Records the pin of the clients' database, whose shard's clock counts for all keys.
+    pub(crate) fn set_pin(&mut self, pin: Option<Slot>) {
+        self.clocks.pin = pin;
     }
 
     /// Records a shard's clock after one of its servers has applied an entry.

@@ -168,6 +168,9 @@ impl Scenario {
     }
 
     fn run_in(&self, world: &mut World) -> Result<(), Violation> {
+        if let Some(SplitPlan { pins: Some(pins), pins_early: true, .. }) = self.splits {
+            world.await_pins(pins)?;
+        }
         for number in 0..self.clerks {
             // The first clerk is impatient: it gives up requests that may still be executed.
             let timeout_us = if number == 0 { 2 * SECOND } else { 60 * SECOND };
@@ -216,8 +219,8 @@ impl Scenario {
         world.run_for(LATEST_US + 4 * ttl_ms * MS)?;
         // Sessions expire when an entry is applied.
         for servers in shards {
-            let key = world.key_of(servers[0], "last");
-            outcome(world, servers[0], &format!("SET {key} yes"))?;
+            let (database, key) = world.key_of(servers[0], "last");
+            outcome(world, servers[0], &format!("{database}SET {key} yes"))?;
             world.come_to_rest(&servers)?;
             let sessions = servers.len() + self.clerks + usize::from(self.swarm);
             servers.iter().try_for_each(|server| check_sessions(world.sessions(*server), sessions))?;

@@ -41,9 +41,9 @@ pub fn settle(cluster: &mut dyn Cluster) -> Result<Vec<Server>, Violation> {
 }
 
 fn serves(cluster: &mut dyn Cluster, server: Server) -> Result<bool, Violation> {
-    let key = cluster.key_of(server, &format!("served-by-{server}"));
-    let written = outcome(cluster, server, &format!("SET {key} yes"))?;
-    let read = outcome(cluster, server, &format!("GET {key}"))?;
+    let (database, key) = cluster.key_of(server, &format!("served-by-{server}"));
+    let written = outcome(cluster, server, &format!("{database}SET {key} yes"))?;
+    let read = outcome(cluster, server, &format!("{database}GET {key}"))?;
     Ok(written == Outcome::Reply(Reply::Ok) && read == Outcome::Reply(Reply::Bytes("yes".into())))
 }
 

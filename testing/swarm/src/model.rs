@@ -23,11 +23,11 @@ use std::{
 
 use bytes::Bytes;
 use pontoon_kv::{
-    Command, Database, Limits, Reply, Slot,
+    Command, Database, Limits, Reply,
     registry::{self, Categories},
 };
 
-use pontoon_resp::cluster::SlotRange;
+use pontoon_resp::cluster::{Pins, SlotRange};
 
 use self::value::{Key, Value};
 use crate::{Shape, exceeds_limit, generator::SCRIPT};
@@ -47,6 +47,7 @@ pub(crate) struct Model {
     has_low_limits: bool,
     /// The slots that the shard owns.
     pub(crate) slots: SlotRange,
+    pub(crate) pins: Pins,
     /// Number of keys that have expired or left since the reaper last had no work. `DBSIZE` may
     /// count them.
     pub(crate) unreaped: usize,
@@ -76,7 +77,12 @@ struct Call<'a> {
 
 impl Model {
     pub(crate) fn new(shape: &Shape) -> Model {
-        Model { limits: shape.limits, has_low_limits: shape.has_low_limits(), ..Model::default() }
+        Model {
+            limits: shape.limits,
+            pins: shape.pins,
+            has_low_limits: shape.has_low_limits(),
+            ..Model::default()
+        }
     }
 
     /// Executes a request that the state machine has just executed, and panics if `reply` is wrong.
@@ -182,7 +188,7 @@ impl Model {
             }
             keys.extend(part.keys().map(|key| (part.database(), key.clone())));
         }
-        keys.retain(|(_, key)| self.slots.contains(Slot::of(key)));
+        keys.retain(|(database, key)| self.slots.contains(self.pins.slot_of(database.number(), key)));
         keys
     }
 

@@ -102,6 +102,11 @@ impl Run {
             work: 0,
             recent: VecDeque::new(),
         };
+        for database in Database::all() {
+            if let slot @ Some(_) = run.model.pins.get(database.number()) {
+                run.apply(&[Proposal::Admin { call: CALL, change: Change::Pin { database, slot } }]);
+            }
+        }
         run.begin(limits);
         run
     }
@@ -128,7 +133,7 @@ impl Run {
             self.execute(&command, is_well_formed);
             let splits = self.generator.shape.splits;
             if splits > 0.0 && self.splits < SPLITS_MAX && self.generator.rng.chance(splits) {
-                self.split(command.slot());
+                self.split(command.slot_with(&self.model.pins));
             }
         }
     }

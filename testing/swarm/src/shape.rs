@@ -6,6 +6,7 @@ use pontoon_kv::{
     ClusterMode, Limits, SIZE_THRESHOLDS,
     layout::{CHUNK_BYTES, USER_KEY_PREFIX_BYTES},
 };
+use pontoon_resp::cluster::{Pins, Slot};
 
 use crate::{Rng, Syntax};
 
@@ -54,6 +55,7 @@ pub struct Shape {
     pub(crate) tags: u64,
     /// Share of requests after which the shard loses slots.
     pub(crate) splits: f64,
+    pub(crate) pins: Pins,
     /// The beginning of all keys: empty, or a `{tag}` that puts them into one slot.
     pub key_prefix: String,
     /// Number of different members, fields or elements.
@@ -136,6 +138,7 @@ impl Shape {
             key_sizes,
             tags: 0,
             splits: 0.0,
+            pins: Pins::default(),
             key_prefix: String::new(),
             members: draw_count(rng, 11),
             member_sizes: Sizes::draw(rng),
@@ -156,13 +159,18 @@ impl Shape {
         }
     }
 
-    /// Draws `cluster-mode`, and how often the shard splits.
+    /// Draws `cluster-mode`, the pins, and how often the shard splits.
     fn with_slots(mut self, rng: &mut Rng) -> Shape {
         self.limits.cluster_mode = *rng.pick(&[ClusterMode::No, ClusterMode::Yes, ClusterMode::Strict]);
         if self.limits.cluster_mode == ClusterMode::Strict {
             self.keys = self.keys.max(*rng.pick(&[1, 10, 100]));
             self.tags = *rng.pick(&[0, 2, 5]);
             self.splits = *rng.pick(&[0.0, 0.01, 0.03]);
+            for database in 0..self.databases as u8 {
+                if rng.chance(0.3) {
+                    self.pins.set(database, Slot::new(*rng.pick(&[0, 5_000, 11_000, 16_383])));
+                }
+            }
         }
         self
     }

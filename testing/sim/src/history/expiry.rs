@@ -28,19 +28,22 @@ pub(super) struct Time(Vec<(u64, u64)>);
 
 /// The cluster clock of each shard.
 #[derive(Debug, Default)]
-pub(super) struct Clocks(BTreeMap<ShardId, Time>);
+pub(super) struct Clocks {
+    times: BTreeMap<ShardId, Time>,
+    pub(super) pin: Option<Slot>,
+}
 
 impl Clocks {
     /// Returns a shard's time. A new shard continues the time that its slots have had so far.
     pub(super) fn of_shard(&mut self, shard: ShardId) -> &mut Time {
-        if !self.0.contains_key(&shard) {
-            self.0.insert(shard, self.of_slot(shard.0).cloned().unwrap_or_default());
+        if !self.times.contains_key(&shard) {
+            self.times.insert(shard, self.of_slot(shard.0).cloned().unwrap_or_default());
         }
-        self.0.get_mut(&shard).expect("the shard was just added")
+        self.times.get_mut(&shard).expect("the shard was just added")
     }
 
     fn of_slot(&self, slot: Slot) -> Option<&Time> {
-        self.0.range(..=ShardId(slot)).next_back().map(|(_, time)| time)
+        self.times.range(..=ShardId(slot)).next_back().map(|(_, time)| time)
     }
 }
 
@@ -91,7 +94,7 @@ pub(super) fn expiries(operations: &[Operation], deadlines: &[Deadline], clocks:
 
 fn expiry(value: &Bytes, setters: &[Setter<'_>], clocks: &Clocks) -> Option<Operation> {
     let writer = setters.iter().find(|setter| setter.operation.action.written() == Some(value))?;
-    let time = clocks.of_slot(Slot::of(&writer.operation.key))?;
+    let time = clocks.of_slot(clocks.pin.unwrap_or_else(|| Slot::of(&writer.operation.key)))?;
     // A request may have set the final deadline, unless another request was certainly executed
     // after it.
     let is_last = |setter: &&Setter<'_>| {

@@ -403,11 +403,12 @@ impl World {
     /// Checks that a shard counts exactly the subscribers that its members have, once the
     /// leases of other processes have ended.
     fn check_subscriber_count(&mut self, members: &[Server]) -> Result<(), Violation> {
-        let (key, end) = (self.key_of(members[0], "counted"), self.now + 60 * SECOND);
+        let ((database, key), end) = (self.key_of(members[0], "counted"), self.now + 60 * SECOND);
         loop {
             self.run_for(2 * SECOND)?;
             // With a write, the clock of a log entry decides about the leases.
-            let found = outcome(self, members[0], &format!("BATCH 2 2 DEL {key} 3 PUBSUB NUMSUB ticks"))?;
+            let found =
+                outcome(self, members[0], &format!("{database}BATCH 2 2 DEL {key} 3 PUBSUB NUMSUB ticks"))?;
             let count =
                 vec![Reply::Bytes("ticks".into()), Reply::Integer(self.subscriptions(members) as i64)];
             let expected = Outcome::Reply(Reply::Array(vec![Reply::Integer(0), Reply::Array(count)]));

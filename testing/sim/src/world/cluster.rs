@@ -129,10 +129,11 @@ impl Cluster for World {
         self.await_members()
     }
 
-    fn key_of(&self, server: Server, name: &str) -> String {
+    fn key_of(&self, server: Server, name: &str) -> (&'static str, String) {
         let slots = self.group_of(server).slots;
         let mut keys = iter::once(name.to_string()).chain((0..).map(|number| format!("{name}-{number}")));
-        keys.find(|key| slots.contains(Slot::of(key.as_bytes()))).expect("each slot has keys")
+        let key = keys.find(|key| slots.contains(Slot::of(key.as_bytes()))).expect("each slot has keys");
+        (if self.pins().get(0).is_some() { "@2 " } else { "" }, key)
     }
 
     fn leader(&mut self) -> Option<Server> {

@@ -312,6 +312,9 @@ impl State {
                 call.timeout_ms = call.timeout_ms.map(|ms| ms.saturating_sub(waited_ms));
                 Action::Task(wait_for_data(call, self.node, self.blocked.clone(), |_, _| None))
             }
+            (_, None) if self.proxy.is_some() => {
+                Action::Request(Request::Plain(parse(words).through_proxy()))
+            }
             (_, None) => Action::Request(Request::Plain(parse(words))),
         }
     }

@@ -96,7 +96,8 @@ impl World {
 
     /// A member of the shard that owns a key.
     pub(super) fn server_for(&self, key: &str) -> Server {
-        let owner = self.groups.iter().find(|group| group.slots.contains(Slot::of(key.as_bytes())));
+        let owner =
+            self.groups.iter().find(|group| group.slots.contains(self.pins().slot_of(0, key.as_bytes())));
         owner.and_then(|group| group.recorded().next()).expect("each slot has an owner with members")
     }
 
@@ -160,6 +161,11 @@ impl World {
         let servers: Vec<Server> = child.servers.values().copied().collect();
         trace!(self, "group {number} has split off group {}, with {}", self.groups.len(), child.slots);
         self.counts.add(if number == 0 { "splits of the first shard" } else { "splits of a child" }, 1);
+        let pin = self.pins().get(0);
+        if pin.is_some_and(|pin| child.slots.contains(pin)) {
+            self.counts.add("moves of a pinned database", 1);
+        }
+        self.history.set_pin(pin);
         self.history.on_clock(id, origin.clock.0);
         for server in &servers {
             check_new_server(&self.nodes[*server].disk, origin.cut)?;

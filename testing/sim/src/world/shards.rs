@@ -5,7 +5,7 @@ use pontoon_kv::{Member, Reader, Refusal, layout::USER_KEY_PREFIX_BYTES};
 use pontoon_replica::{Answer, Directory, Input, NotExecuted, Recipient, Report};
 use pontoon_resp::{
     Reply,
-    cluster::{Moved, ShardId, ShardMap, Shards, Slot},
+    cluster::{Moved, ShardId, ShardMap, Shards},
 };
 
 use super::{Event, World, groups::Group, label};
@@ -153,7 +153,8 @@ impl World {
         let visit = &mut |store_key: Bytes, _| {
             let key = store_key.slice(HEAD_PREFIX_BYTES..);
             // A long key ends with a digest here. `verify` checks those keys.
-            if key.len() <= USER_KEY_PREFIX_BYTES && !slots.contains(Slot::of(&key)) {
+            if key.len() <= USER_KEY_PREFIX_BYTES && !slots.contains(self.pins().slot_of(store_key[1], &key))
+            {
                 keys.push(key);
             }
             true
@@ -180,6 +181,7 @@ pub(super) fn shards_in(directory: &Directory) -> Shards {
     for (shard, servers) in directory.others() {
         map.insert(shard, servers.iter().map(|server| server.addresses.client.clone()).collect());
     }
+    map.set_pins(directory.members.pins);
     Shards { own, map }
 }
 

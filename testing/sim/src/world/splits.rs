@@ -2,15 +2,15 @@
 
 use std::collections::BTreeMap;
 
-use pontoon_kv::{Change, ForSplit, SplitStep};
+use pontoon_kv::{Change, Database, ForSplit, SplitStep};
 use pontoon_replica::Request;
-use pontoon_resp::cluster::{Slot, SlotRange};
+use pontoon_resp::cluster::{Pins, Slot, SlotRange};
 use pontoon_swarm::Rng;
 
 use super::{Event, FaultKind, World, groups::GroupNumber, members::Joiner};
 use crate::{
     check::{Violation, ensure},
-    cluster::{Server, wait_until},
+    cluster::{Cluster, Server, wait_until},
     time::{MS, SECOND},
     trace::trace,
 };
@@ -38,6 +38,10 @@ pub struct SplitPlan {
     pub aimed_faults: f64,
     /// The error of all new servers' clocks, in milliseconds.
     pub clock_error_ms: i64,
+    /// The operator sets these before the first split. Only databases 0 and 1 get pins.
+    pub pins: Option<Pins>,
+    /// Whether the pins are set before any client connects.
+    pub pins_early: bool,
 }
 
 #[derive(Debug)]
@@ -90,6 +94,8 @@ impl SplitPlan {
         cancels: 0.0,
         aimed_faults: 0.0,
         clock_error_ms: 0,
+        pins: None,
+        pins_early: false,
     };
 
     pub fn draw(rng: &mut Rng) -> SplitPlan {
@@ -101,6 +107,8 @@ impl SplitPlan {
             cancels: *rng.pick(&[0.0, 0.0, 0.1, 0.3]),
             aimed_faults: *rng.pick(&[0.0, 0.5, 0.9, 0.9]),
             clock_error_ms: *rng.pick(&[0, 0, 0, -60_000, -3_000, 3_000]),
+            pins: rng.chance(0.5).then(|| draw_pins(rng)),
+            pins_early: rng.chance(0.5),
         }
     }
 }
@@ -110,6 +118,32 @@ impl World {
     pub fn begin_splits(&mut self, plan: SplitPlan) {
         self.operator = Some(Operator { plan, rng: self.rng.fork(), targets: BTreeMap::new() });
         self.schedule(0, Event::Split(SplitEvent::Step));
+    }
+
+    /// Sets the pins of a cluster without faults.
+    ///
+    /// # Errors
+    ///
+    /// That takes too long.
+    pub fn await_pins(&mut self, pins: Pins) -> Result<(), Violation> {
+        let end = self.now + SPLIT_WITHIN_US;
+        while self.pins() != pins {
+            ensure!(self.now < end, "a pin succeeds without faults", "the pins are {:?}", self.pins());
+            self.request_pins(pins);
+            self.run_for(100 * MS)?;
+        }
+        Ok(())
+    }
+
+    pub(super) fn pins(&self) -> Pins {
+        self.groups[0].members.pins
+    }
+
+    fn request_pins(&mut self, pins: Pins) {
+        for (number, slot) in pins.iter() {
+            let database = Database::new(number).expect("only databases have pins");
+            self.request_change(0, Change::Pin { database, slot: Some(slot) });
+        }
     }
 
     pub fn shards(&self) -> usize {
@@ -190,24 +224,28 @@ impl World {
             let addresses = self.new_machine();
             self.begin_join(Joiner { group, addresses, for_split: Some(ForSplit { at }) });
         }
-        if waiting >= servers.into() {
-            self.request_step(group, SplitStep::Begin { at, servers });
+        let pins = self.operator().plan.pins.unwrap_or_default();
+        if self.pins() != pins {
+            self.request_pins(pins);
+        } else if waiting >= servers.into() {
+            self.request_change(group, Change::Split(SplitStep::Begin { at, servers }));
         }
     }
 
     fn cancel_split(&mut self, group: GroupNumber) {
         if let Some(split) = &self.groups[group].members.split {
             self.counts.add("cancellations of splits", 1);
-            self.request_step(group, SplitStep::Abort(split.number));
+            self.request_change(group, Change::Split(SplitStep::Abort(split.number)));
         }
     }
 
-    fn request_step(&mut self, group: GroupNumber, step: SplitStep) {
+    fn request_change(&mut self, group: GroupNumber, change: Change) {
         let contacts = self.running(group);
         if !contacts.is_empty() {
-            trace!(self, "an operator asks group {group} for {step:?}");
-            let contact = *self.operator().rng.pick(&contacts);
-            self.request_directly(contact, Request::Change(Change::Split(step)));
+            trace!(self, "an operator asks group {group} for {change:?}");
+            let contact =
+                *self.operator.as_mut().map_or(&mut self.rng, |operator| &mut operator.rng).pick(&contacts);
+            self.request_directly(contact, Request::Change(change));
         }
     }
 
@@ -241,4 +279,13 @@ fn draw_slot(slots: SlotRange, rng: &mut Rng) -> Option<Slot> {
         _ => None,
     };
     at.filter(|at| slots.split(*at).is_some()).or(slots.middle())
+}
+
+/// Pins the clients' database, that of the intruder, or both. Some splits are right at these slots.
+fn draw_pins(rng: &mut Rng) -> Pins {
+    let mut pins = Pins::default();
+    for database in *rng.pick(&[&[0][..], &[0], &[0, 1], &[1]]) {
+        pins.set(*database, Some(Slot::of(rng.pick(&KEYS).as_bytes())));
+    }
+    pins
 }

@@ -33,7 +33,7 @@ impl World {
     pub fn add_swarm_client(&mut self, workload: &Workload) {
         let id = self.add_clerk_with(Some(Workload { in_flight: 1, ..workload.clone() }), 60 * SECOND);
         let mut shape = Shape::draw(self.setup.seed, Target::Simulator);
-        if self.setup.config.limits.cluster_mode == ClusterMode::Strict {
+        if self.setup.config.limits.cluster_mode == ClusterMode::Strict && self.pins().get(0).is_none() {
             shape.key_prefix = format!("{{{}}}", self.setup.seed);
         }
         let reference = Run::new(shape);

@@ -4,11 +4,11 @@ use std::collections::BTreeSet;
 
 use pontoon_kv::{
     ClusterMode, Command, Reply, Slot,
-    registry::{BATCH, Keys},
+    registry::{BATCH, Keys, PUBSUB},
 };
 use pontoon_resp::{
     ErrorCode,
-    cluster::{Moved, SlotRange},
+    cluster::{Moved, Pins, SlotRange},
 };
 
 use super::{Model, is_script, unwrapped};
@@ -17,9 +17,9 @@ impl Model {
     /// Forgets the keys of all other slots.
     pub(crate) fn keep_slots(&mut self, slots: SlotRange) {
         self.slots = slots;
-        for database in &mut self.databases {
+        for (number, database) in (0..).zip(&mut self.databases) {
             let len = database.len();
-            database.retain(|key, _| slots.contains(Slot::of(key)));
+            database.retain(|key, _| slots.contains(self.pins.slot_of(number, key)));
             self.unreaped += len - database.len();
         }
     }
@@ -38,20 +38,29 @@ impl Model {
             return false;
         }
         let executed: Vec<Command> = request.parts().iter().map(unwrapped).collect();
-        let named = slots_of(request.parts());
-        let possible: BTreeSet<Slot> = named.union(&slots_of(&executed)).copied().collect();
-        // Another script may use any key.
-        let is_known = !executed.iter().any(is_script);
+        let named = self.slots_of(request.parts());
+        let possible: BTreeSet<Slot> = named.union(&self.slots_of(&executed)).copied().collect();
+        // Another script may use any key, and another database may have another pin.
+        let may_leave =
+            |command: &Command| self.pins != Pins::default() && matches!(command.name(), "move" | "copy");
+        let is_known = !executed.iter().any(|command| is_script(command) || may_leave(command));
+        // Within a transaction or a script, `FLUSHALL` or `KEYS` would miss the other shards.
+        let is_nested = request.spec().has(BATCH) || is_script(request);
+        let mut wide =
+            executed.iter().filter(|command| is_nested && matches!(command.spec().keys, Keys::Any));
         if let Some(Moved { slot, .. }) = moved {
             assert!(!self.slots.contains(slot) && named.len() <= 1, "{request:?} gets {reply:?}");
-            assert!(!is_known || possible.contains(&slot), "{request:?} gets {reply:?}");
+            // A pin or a pattern may give such a command a slot.
+            let is_implied = wide.any(|command| command.spec().covers_database());
+            assert!(!is_known || is_implied || possible.contains(&slot), "{request:?} gets {reply:?}");
             return true;
         }
         if is_cross_slot {
-            // Within a transaction or a script, `FLUSHALL` or `KEYS` would miss the other shards.
-            let is_partial = self.slots != SlotRange::ALL
-                && (request.spec().has(BATCH) || is_script(request))
-                && executed.iter().any(|command| matches!(command.spec().keys, Keys::Any));
+            let is_partial = wide.any(|command| {
+                let pin = self.pins.get(command.database().number());
+                !command.spec().covers_database()
+                    || pin.is_none_or(|pin| possible.iter().any(|slot| *slot != pin))
+            });
             assert!(!is_known || is_partial || possible.len() > 1, "{request:?} has one slot");
             return true;
         }
@@ -61,9 +70,18 @@ impl Model {
         assert!(used.len() <= 1 && are_own, "{request:?} was executed in the slots {}", self.slots);
         false
     }
-}
 
-fn slots_of(commands: &[Command]) -> BTreeSet<Slot> {
-    let keys = commands.iter().flat_map(|command| command.spec().keys_and_channels(command.args()));
-    keys.map(|key| Slot::of(key)).collect()
+    fn slots_of(&self, commands: &[Command]) -> BTreeSet<Slot> {
+        let mut slots = BTreeSet::new();
+        for command in commands {
+            let mut keys = command.spec().keys_and_channels(command.args());
+            match self.pins.get(command.database().number()) {
+                Some(pin) if !command.spec().has(PUBSUB) => {
+                    slots.extend((is_script(command) || keys.next().is_some()).then_some(pin))
+                }
+                _ => slots.extend(keys.map(|key| Slot::of(key))),
+            }
+        }
+        slots
+    }
 }
