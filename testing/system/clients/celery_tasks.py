@@ -8,7 +8,8 @@ import time
 import redis
 from celery import Celery, chord
 
-TASKS = int(os.environ.get("PONTOON_CI_JOBS", 2000))
+from job_numbers import job_numbers
+
 IDLE_SECONDS_MAX = 60
 URL = os.environ.get("CELERY_URL") or f"redis://127.0.0.1:{sys.argv[1]}/1"
 
@@ -30,10 +31,10 @@ def total(numbers):
     return sum(numbers)
 
 
-def wait_for_worker():
+def wait_for_worker(tasks):
     """Waits until all tasks have run, or the worker makes no more progress."""
     last, idle_since = 0, time.monotonic()
-    while (last < TASKS or client.llen("celery") > 0) and time.monotonic() < idle_since + IDLE_SECONDS_MAX:
+    while (last < tasks or client.llen("celery") > 0) and time.monotonic() < idle_since + IDLE_SECONDS_MAX:
         time.sleep(0.5)
         if (finished := client.llen("finished")) > last:
             last, idle_since = finished, time.monotonic()
@@ -45,14 +46,12 @@ def main():
     environment = {**os.environ, "CELERY_URL": URL, "PYTHONWARNINGS": "ignore"}
     worker = subprocess.Popen(command, cwd=os.path.dirname(os.path.abspath(__file__)), env=environment)
     try:
-        for task in range(TASKS):
-            finish.apply_async([task], retry=False)
-            time.sleep(0.005)
-        wait_for_worker()
+        tasks = len([finish.apply_async([task], retry=False) for task in job_numbers(0.005)])
+        wait_for_worker(tasks)
         finished = sorted(map(int, client.lrange("finished", 0, -1)))
-        assert finished == list(range(TASKS)), f"{len(finished)} runs of {len(set(finished))} tasks"
+        assert finished == list(range(tasks)), f"{len(finished)} runs of {len(set(finished))} tasks"
         assert chord(total.s([number]) for number in range(10))(total.s()).get(timeout=IDLE_SECONDS_MAX) == 45
-        print(f"Celery: each of {TASKS} tasks ran once, and a chord ran")
+        print(f"Celery: each of {tasks} tasks ran once, and a chord ran")
     finally:
         worker.terminate()
         worker.wait()

@@ -3,17 +3,16 @@
 No call fails and no session is lost, with the backend of Django and with that of django-redis.
 """
 
-import os
 import sys
-import time
 
 import django
 from django.conf import settings
 from django.core.cache import caches
 
+from job_numbers import job_numbers
+
 # On a busy machine, a call may take longer than the default of 5 seconds.
 URL = f"redis://127.0.0.1:{sys.argv[1]}/3?socket_timeout=60"
-VISITORS = int(os.environ.get("PONTOON_CI_JOBS", 2000))
 
 settings.configure(
     CACHES={
@@ -45,17 +44,20 @@ def session_of(cache, key=None):
 
 
 def check_sessions():
-    """Each visitor comes twice."""
+    """Each visitor comes twice. Returns their number."""
     sessions = []
-    for visitor in range(VISITORS):
+    for visitor in job_numbers(0.003):
         cache = ["django", "django_redis"][visitor % 2]
         session = session_of(cache)
         session["visitor"] = visitor
         session.create()
         sessions.append((cache, session.session_key))
-        time.sleep(0.003)
+        latest = {"visitor": visitor, "session": session.session_key}
+        caches[cache].set_many(latest, 600)
+        assert caches[cache].get_many(latest) == latest
     for visitor, (cache, key) in enumerate(sessions):
         visit(cache, key, visitor)
+    return len(sessions)
 
 
 def visit(cache, key, visitor):
@@ -66,13 +68,13 @@ def visit(cache, key, visitor):
 
 
 def main():
+    visitors = check_sessions()
     for name in ["django", "django_redis"]:
         check_calls(caches[name])
     with caches["django_redis"].lock("lock", timeout=60):
         assert not caches["django_redis"].lock("lock").acquire(blocking=False)
     assert caches["django_redis"].delete_pattern("*") > 0
-    check_sessions()
-    print(f"Django: the sessions of all {VISITORS} visitors stayed")
+    print(f"Django: the sessions of all {visitors} visitors stayed")
 
 
 if __name__ == "__main__":

@@ -1,6 +1,5 @@
 """Works through an RQ queue while servers die: python3 rq_jobs.py PROXY_PORT. Every job runs once."""
 
-import os
 import sys
 import threading
 import time
@@ -8,7 +7,8 @@ import time
 import redis
 from rq import Queue, SimpleWorker, timeouts
 
-JOBS = int(os.environ.get("PONTOON_CI_JOBS", 2000))
+from job_numbers import job_numbers
+
 WORKERS = 2
 IDLE_SECONDS_MAX = 60
 FINISHED = []
@@ -37,10 +37,10 @@ def run_worker():
     ThreadWorker([queue], connection=queue.connection).work(logging_level="ERROR")
 
 
-def wait_for_workers(queue, finished):
+def wait_for_workers(queue, jobs, finished):
     """Waits until all jobs have run, or the workers make no more progress."""
     last, idle_since = 0, time.monotonic()
-    while (len(finished) < JOBS or not queue.is_empty()) and time.monotonic() < idle_since + IDLE_SECONDS_MAX:
+    while (len(finished) < jobs or not queue.is_empty()) and time.monotonic() < idle_since + IDLE_SECONDS_MAX:
         time.sleep(0.5)
         if len(finished) > last:
             last, idle_since = len(finished), time.monotonic()
@@ -52,12 +52,10 @@ def main():
     for _ in range(WORKERS):
         threading.Thread(target=run_worker, daemon=True).start()
     queue = connect()
-    for job in range(JOBS):
-        queue.enqueue(rq_jobs.work, job)
-        time.sleep(0.005)
-    wait_for_workers(queue, rq_jobs.FINISHED)
-    assert sorted(rq_jobs.FINISHED) == list(range(JOBS)), f"{len(rq_jobs.FINISHED)} runs of {len(set(rq_jobs.FINISHED))} jobs"
-    print(f"RQ: each of {JOBS} jobs ran once")
+    jobs = len([queue.enqueue(rq_jobs.work, job) for job in job_numbers(0.005)])
+    wait_for_workers(queue, jobs, rq_jobs.FINISHED)
+    assert sorted(rq_jobs.FINISHED) == list(range(jobs)), f"{len(rq_jobs.FINISHED)} runs of {len(set(rq_jobs.FINISHED))} jobs"
+    print(f"RQ: each of {jobs} jobs ran once")
 
 
 if __name__ == "__main__":
