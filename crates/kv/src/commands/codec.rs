@@ -12,7 +12,7 @@ use crate::{
     exec::{
         acl::UserId,
         command::{Args, Sender},
-        spec::{BATCH, Categories, CommandTree, RUNS_SCRIPT, Spec},
+        spec::{BATCH, Categories, CommandTree, RUNS_SCRIPT, Spec, WHOLE_DATABASE},
         turn::{Claim, Turn, Waiter},
     },
 };
@@ -79,7 +79,7 @@ fn read(from: &mut Decoder, may_hold_commands: bool) -> Result<Command, DecodeEr
     let spec = number.and_then(by_number).ok_or(DecodeError::Invalid("a command's number is unknown"))?;
     let database = from.byte()?;
     let (sender, database) = match database & (FROM_PROXY | FROM_SERVER) {
-        FROM_PROXY if spec.depends_on_proxy() => (Sender::Proxy, database & !FROM_PROXY),
+        FROM_PROXY if spec.has(RUNS_SCRIPT | WHOLE_DATABASE) => (Sender::Proxy, database & !FROM_PROXY),
         FROM_SERVER if spec.is_in(Categories::LIST | Categories::SORTEDSET) => {
             (Sender::Server, database & !FROM_SERVER)
         }

@@ -43,14 +43,25 @@ pub(crate) const SPECS: &[Spec] = &[
     spec(55, "copy", -3, WRITES.and(DENYOOM), FIRST_TWO, Copies("copy_to"), copy).summary("Copies a key"),
     spec(56, "move", 3, WRITES.and(FAST), FIRST, Updates(BY_FUNCTION), move_key)
         .summary("Moves a key to another database"),
-    spec(57, "scan", -2, READS, Keys::Any, Inspects, scan).summary("Lists keys step by step"),
-    spec(58, "keys", 2, READS.of(Categories::DANGEROUS), Keys::Any, Inspects, keys)
+    spec(57, "scan", -2, READS.and(WHOLE_DATABASE), Keys::Any, Inspects, scan)
+        .summary("Lists keys step by step"),
+    spec(58, "keys", 2, READS.and(WHOLE_DATABASE).of(Categories::DANGEROUS), Keys::Any, Inspects, keys)
         .summary("Lists all keys that match a pattern"),
-    spec(59, "dbsize", 1, READS.and(FAST), Keys::Any, Inspects, dbsize).summary("Returns the number of keys"),
-    spec(60, "randomkey", 1, READS, Keys::Any, Inspects, randomkey).summary("Returns a random key"),
+    spec(59, "dbsize", 1, READS.and(WHOLE_DATABASE).and(FAST), Keys::Any, Inspects, dbsize)
+        .summary("Returns the number of keys"),
+    spec(60, "randomkey", 1, READS.and(WHOLE_DATABASE), Keys::Any, Inspects, randomkey)
+        .summary("Returns a random key"),
     container(61, "object", READS, OBJECT).summary("Describes how a value is stored"),
-    spec(62, "flushdb", -1, WRITES.of(Categories::DANGEROUS), Keys::Any, Writes(BY_FUNCTION), flushdb)
-        .summary("Removes all keys of the database"),
+    spec(
+        62,
+        "flushdb",
+        -1,
+        WRITES.and(WHOLE_DATABASE).of(Categories::DANGEROUS),
+        Keys::Any,
+        Writes(BY_FUNCTION),
+        flushdb,
+    )
+    .summary("Removes all keys of the database"),
     spec(63, "flushall", -1, WRITES.of(Categories::DANGEROUS), Keys::Any, Writes(BY_FUNCTION), flushall)
         .summary("Removes all keys of all databases"),
     spec(64, "time", 1, class(&[READONLY, FAST]), NO_KEYS, Inspects, time)

@@ -10,7 +10,10 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 use super::{
     acl::{DEFAULT_USER, User, UserId},
     blocking::BlockingCall,
-    spec::{ANY_SLOT, DENYOOM, Keys, PUBSUB, READONLY, RETURNS_VALUES, RUNS_SCRIPT, Spec, TAKES_DUMP, WRITE},
+    spec::{
+        ANY_SLOT, DENYOOM, Keys, PUBSUB, READONLY, RETURNS_VALUES, RUNS_SCRIPT, Spec, TAKES_DUMP,
+        WHOLE_DATABASE, WRITE,
+    },
     turn::{Claim, Turn},
 };
 use crate::{
@@ -84,7 +87,7 @@ impl Command {
     pub fn through_proxy(mut self) -> Command {
         if let Args::Commands(commands) = &self.args {
             self.args = Args::Commands(commands.iter().cloned().map(Command::through_proxy).collect());
-        } else if self.spec.depends_on_proxy() {
+        } else if self.spec.has(RUNS_SCRIPT | WHOLE_DATABASE) {
             self.sender = Sender::Proxy;
         }
         self

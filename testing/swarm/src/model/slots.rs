@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use pontoon_kv::{
     ClusterMode, Command, Reply, Slot,
-    registry::{BATCH, Keys, PUBSUB},
+    registry::{BATCH, Keys, PUBSUB, WHOLE_DATABASE},
 };
 use pontoon_resp::{
     ErrorCode,
@@ -51,14 +51,14 @@ impl Model {
         if let Some(Moved { slot, .. }) = moved {
             assert!(!self.slots.contains(slot) && named.len() <= 1, "{request:?} gets {reply:?}");
             // A pin or a pattern may give such a command a slot.
-            let is_implied = wide.any(|command| command.spec().covers_database());
+            let is_implied = wide.any(|command| command.spec().has(WHOLE_DATABASE));
             assert!(!is_known || is_implied || possible.contains(&slot), "{request:?} gets {reply:?}");
             return true;
         }
         if is_cross_slot {
             let is_partial = wide.any(|command| {
                 let pin = self.pins.get(command.database().number());
-                !command.spec().covers_database()
+                !command.spec().has(WHOLE_DATABASE)
                     || pin.is_none_or(|pin| possible.iter().any(|slot| *slot != pin))
             });
             assert!(!is_known || is_partial || possible.len() > 1, "{request:?} has one slot");

@@ -14,7 +14,7 @@ use super::{Call, State};
 use crate::{
     ClusterMode, Command, CommandError, Database, Failure,
     data::slots::Placement,
-    exec::spec::{ANY_SLOT, Keys},
+    exec::spec::{ANY_SLOT, Keys, WHOLE_DATABASE},
 };
 
 /// The slots that a request has used so far. Without `cluster-mode`, it's always `None`.
@@ -94,7 +94,7 @@ impl Call<'_, '_> {
         if !is_wide || self.is_imported() || self.command.names_last_slot() {
             return Ok(());
         }
-        let covers_database = inner.spec().covers_database();
+        let covers_database = inner.spec().has(WHOLE_DATABASE);
         let pin = self.placement().pins.get(inner.database().number());
         if covers_database && let Some(slot) = pin.or_else(|| slot_of_pattern(inner)) {
             return self.use_slots(iter::once(slot));
@@ -140,9 +140,11 @@ impl Call<'_, '_> {
 
 /// The slot of all keys that a `KEYS` or a `SCAN` can return, if its pattern has a tag.
 fn slot_of_pattern(command: &Command) -> Option<Slot> {
-    Slot::of_pattern(match (command.name(), command.args()) {
-        ("keys", [pattern]) => pattern,
-        ("scan", [_, options @ ..]) => {
+    Slot::of_pattern(match (command.spec().arity, command.args()) {
+        // `KEYS pattern`
+        (2, [pattern]) => pattern,
+        // `SCAN cursor [option value]...`
+        (-2, [_, options @ ..]) => {
             options.chunks(2).rfind(|option| option[0].eq_ignore_ascii_case(b"match"))?.get(1)?
         }
         _ => return None,

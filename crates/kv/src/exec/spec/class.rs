@@ -67,6 +67,8 @@ flags! {
     SHORT_REPLY = 26;
     /// Every shard executes the command, whatever the slot of its key is.
     ANY_SLOT = 27;
+    /// The command concerns all keys of its database, and nothing else.
+    WHOLE_DATABASE = 28;
     /// The command is fast here, but not in Redis, where it may have to free a large value.
     CHEAP = 30;
 }

@@ -4,7 +4,7 @@ use std::ops::Range;
 
 use bytes::Bytes;
 
-use super::{PUBSUB, RUNS_SCRIPT, Spec};
+use super::{PUBSUB, Spec};
 use crate::redis::numbers::parse_integer;
 
 /// Arguments that are keys. The first argument after the command's name has the position 1.
@@ -67,19 +67,6 @@ impl Keys {
 }
 
 impl Spec {
-    /// Whether the command concerns all keys of its database, and nothing else.
-    #[inline]
-    pub fn covers_database(&self) -> bool {
-        matches!(self.keys, Keys::Any)
-            && matches!(self.name, "dbsize" | "flushdb" | "keys" | "randomkey" | "scan")
-    }
-
-    /// Whether the command may have another reply for a proxy's client.
-    #[inline]
-    pub(crate) fn depends_on_proxy(&self) -> bool {
-        self.has(RUNS_SCRIPT) || self.covers_database()
-    }
-
     /// Returns the keys that a request names. Scripts and the patterns of `SORT` may use other
     /// keys, too. `args` don't include the command's name.
     pub fn named_keys<'a>(&self, args: &'a [Bytes]) -> impl Iterator<Item = &'a Bytes> + use<'a> {
