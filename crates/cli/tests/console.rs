@@ -339,5 +339,8 @@ fn the_overview_has_shards_only_after_a_split() {
     cluster.split(1, 100, &[2]);
     let found = shards(&cluster, 2);
     assert_eq!((&found["own"], &found["slots"]), (&json!(100), &json!("100-16383")));
-    assert_eq!(found["all"][0], json!({ "id": 0, "slots": "0-99", "servers": [cluster.address(1)] }));
+    assert_eq!(
+        found["all"][0],
+        json!({ "id": 0, "slots": "0-99", "pinned": [], "servers": [cluster.address(1)] })
+    );
 }

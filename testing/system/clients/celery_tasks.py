@@ -46,7 +46,10 @@ def main():
     environment = {**os.environ, "CELERY_URL": URL, "PYTHONWARNINGS": "ignore"}
     worker = subprocess.Popen(command, cwd=os.path.dirname(os.path.abspath(__file__)), env=environment)
     try:
-        tasks = len([finish.apply_async([task], retry=False) for task in job_numbers(0.005)])
+        tasks = 0
+        for task in job_numbers(0.005):
+            finish.apply_async([task], retry=False)
+            tasks += 1
         wait_for_worker(tasks)
         finished = sorted(map(int, client.lrange("finished", 0, -1)))
         assert finished == list(range(tasks)), f"{len(finished)} runs of {len(set(finished))} tasks"

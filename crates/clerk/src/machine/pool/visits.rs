@@ -43,3 +43,28 @@ impl<T: Copy + PartialEq> Pool<T> {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use pontoon_resp::Reply;
+
+    use super::*;
+    use crate::ClerkOptions;
+
+    #[test]
+    fn a_waiting_server_gets_one_visit_for_each_list() {
+        let mut pool = Pool::<()>::new(ClerkOptions::new(["old:1"]), 0);
+        let row = vec![Reply::Integer(2), Reply::Bytes("for-split".into()), Reply::Bytes("new:1".into())];
+        pool.on_members(&Reply::Array(vec![Reply::Array(row)]));
+        pool.visit_new_servers(|| WireRequest::Identify);
+        let [Output::Connect { connection, server }] = &pool.outputs()[..] else { panic!("no visit") };
+        assert_eq!(server, "new:1");
+        pool.step(Duration::ZERO, Input::Connected(*connection, String::new()));
+        pool.step(Duration::ZERO, Input::Reply(*connection, Reply::Ok));
+        pool.visit_new_servers(|| WireRequest::Identify);
+        assert!(matches!(pool.outputs()[..], [Output::Send { .. }, Output::Disconnect(_)]));
+        assert!(pool.next_event().is_none());
+    }
+}
