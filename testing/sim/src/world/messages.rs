@@ -1,7 +1,7 @@
 //! Raft's messages between the servers of a group.
 
 use bytes::{Bytes, BytesMut};
-use pontoon_replica::{Input, Message};
+use pontoon_replica::{Input, Message, MessageKind};
 use pontoon_resp::cluster::ShardId;
 use pontoon_wire::peer::{Body, Decoder, encode_message};
 
@@ -12,6 +12,11 @@ const MESSAGE_BYTES_MAX: usize = 64 << 20;
 
 impl World {
     pub(super) fn send(&mut self, from: Server, message: &Message) {
+        // A parent's new member names no shard until it has a state, so it may probe the child.
+        let is_stranger = !self.groups[self.nodes[from].disk.group].servers.contains_key(&message.to);
+        if is_stranger && message.kind == MessageKind::ProbeResponse {
+            return;
+        }
         let to = self.peer_of(from, message.to);
         self.counts.add("messages", 1);
         self.trace_message("sends", from, message);
