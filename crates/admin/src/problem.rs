@@ -114,8 +114,8 @@ pub enum Cause {
     ArchiveGap,
     /// No server of a shard answers.
     SilentShard,
-    /// A user, a library or a setting isn't the same in all shards.
-    ShardsDiffer,
+    /// A shard may lack a change of the users, functions or settings.
+    ShardBehind,
     /// A cause that only a later version knows.
     #[serde(other)]
     Unknown,

@@ -56,6 +56,10 @@ pub struct ServerStatus {
     pub program_version: String,
     /// The level of commands and formats that the cluster has enabled.
     pub feature_level: u32,
+    /// The version of the users, functions and settings. A shard with a lower one lacks a change.
+    pub definitions_version: u64,
+    /// Whether the shard was restored, and refuses clients until it has the current users.
+    pub is_rejoining: bool,
     /// Whether the feature level can rise.
     pub upgrade: Upgrade,
     /// The split of this shard that is in progress.

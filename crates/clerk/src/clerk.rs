@@ -177,6 +177,10 @@ impl Clerk {
     async fn execute(&self, words: Vec<Bytes>) -> Result<Reply, ClerkError> {
         let command = Command::new(words)?;
         command.check_supported()?;
+        if command.is_one_of("function") {
+            let owner = Clerk { shard: Some(ShardId::OWNER), ..self.clone() };
+            return owner.submit(command.into_request()).await;
+        }
         if command.concerns_all_shards() {
             return self.submit_to_only_shard(command.into_request()).await;
         }

@@ -39,6 +39,7 @@ mod service_manager;
 mod sessions;
 mod settings;
 mod shard_clients;
+mod shard_definitions;
 mod shard_operations;
 mod split;
 mod support;

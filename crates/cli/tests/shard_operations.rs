@@ -16,7 +16,7 @@ use crate::support::{
 const LIBRARY: &str = "#!lua name=shop\nredis.register_function('one', function() return 1 end)";
 
 /// Starts shards of one server each. Server 1 has shard 0, and the next ones the shards `at`.
-fn start(at: &[u16]) -> Cluster {
+pub(crate) fn start(at: &[u16]) -> Cluster {
     let mut cluster = Cluster::start_some(1, 4, &[]);
     cluster.await_leader();
     for (id, at) in (2..).zip(at) {
@@ -57,17 +57,17 @@ fn assert_values(ports: &[u16], value: &str) {
     assert!(values.iter().all(|reply| *reply == bulk(value)), "{values:?}");
 }
 
-fn name(path: &Path) -> &str {
+pub(crate) fn name(path: &Path) -> &str {
     path.to_str().unwrap()
 }
 
-fn meet(ports: &[u16]) -> Ended {
+pub(crate) fn meet(ports: &[u16]) -> Ended {
     let servers: Vec<String> = ports.iter().map(|port| format!("127.0.0.1:{port}")).collect();
     run(&["meet", "--servers", &servers.join(","), "--timeout", "1m"])
 }
 
 /// Starts a restored server, and waits until it leads.
-fn serve(data: &Path) -> SingleServer {
+pub(crate) fn serve(data: &Path) -> SingleServer {
     let server = SingleServer::start(data, &[]);
     server.call(&["DBSIZE"]);
     server
@@ -83,7 +83,7 @@ fn assert_restored(data: &Path, shards: &[u16], value: &str) {
 }
 
 /// Returns the word after `before` in a command's output.
-fn word_after(ended: &Ended, before: &str) -> String {
+pub(crate) fn word_after(ended: &Ended, before: &str) -> String {
     let text = ended.text();
     let (_, rest) = text.split_once(before).unwrap_or_else(|| panic!("no {before:?} in {text}"));
     rest.split_whitespace().next().unwrap().trim_end_matches('.').to_string()
@@ -105,18 +105,8 @@ fn commands_cover_all_shards_from_any_address() {
 
     assert_eq!(at(&["config", "value-bytes-max", "2MiB"]).stdout.lines().count(), 1, "all shards agree");
     assert_eq!(cluster.connect(3).ask("CONFIG GET value-bytes-max"), array(&["value-bytes-max", "2097152"]));
-    cluster.connect(3).ask("CONFIG SET value-bytes-max 3145728");
-    cluster.connect(3).ask("ACL SETUSER shop on");
-    cluster.connect(3).call(&["FUNCTION", "LOAD", LIBRARY]);
-    let differences =
-        ["setting \"value-bytes-max\" differs", "user \"shop\" differs", "library \"shop\" differs"];
-    at(&["doctor"]).expect(1, &differences);
-    at(&["config", "value-bytes-max"]).expect(0, &["shard 4096: value-bytes-max = 3"]);
-    at(&["config", "value-bytes-max", "2MiB"]).expect(0, &[]);
-    let each = |words: &[&str]| run(&[&["each", "--servers", &cluster.address(2)], words].concat());
-    each(&["ACL", "DELUSER", "shop"]).expect(0, &["shard 0: 0", "shard 4096: 1"]);
-    each(&["FUNCTION", "LOAD", "REPLACE", LIBRARY]).expect(0, &["shard 8192: shop"]);
-    assert!(!at(&["doctor"]).stdout.contains("differs"));
+    let each = run(&["each", "--servers", &cluster.address(2), "DBSIZE"]);
+    each.expect(0, &["shard 0: 1", "shard 4096: 0"]);
 
     at(&["remove", "1"]).expect(1, &["choose one of 0, 4096, 8192 with --shard"]);
     at(&["transfer", "1", "--shard", "0"]).expect(0, &["server 1 leads already"]);
@@ -176,10 +166,7 @@ fn a_dead_shard_stops_only_its_part_until_it_is_recovered() {
         (&["status"], &["shard 8192 has no majority", "1 of 2 shards work"]),
         (&["doctor"], &["Shard 8192 has no majority"]),
         (&["wait", "--timeout", "1s"], &["shard 8192: "]),
-        (
-            &["config", "value-bytes-max", "2MiB"],
-            &["shard 0: value-bytes-max", "1 of 2 shards:\n  shard 8192: "],
-        ),
+        (&["config", "value-bytes-max", "2MiB"], &["executed, but not confirmed by shard 8192"]),
         (
             &["backup", name(&backups), "--keep", "1"],
             &["is incomplete", "shard 8192: no server makes a backup"],
@@ -213,12 +200,12 @@ fn a_dead_shard_stops_only_its_part_until_it_is_recovered() {
     ])
     .expect(0, &[&format!("stays in the cluster {id}")]);
     let recovered = SingleServer::start(&data, &["--secret-file", name(&cluster.path("secret"))]);
-    recovered.call(&["DBSIZE"]);
+    recovered.call(&["PING"]);
     meet(&[recovered.port, cluster.port(1)]).expect(0, &[]);
     assert_values(&[cluster.port(1), recovered.port], "kept");
     cluster.run_at(1, &["put", "a", "1"]).expect(0, &["OK"]);
     assert_eq!(recovered.call(&["GET", "a"]), bulk("1"));
-    cluster.run_at(1, &["doctor"]).expect(1, &["setting \"value-bytes-max\" differs"]);
+    assert_eq!(recovered.call(&["CONFIG", "GET", "value-bytes-max"]), array(&["value-bytes-max", "2097152"]));
     cluster.run_at(1, &["backup", name(&backups), "--keep", "1"]).expect(0, &[".backup\n"]);
 }
 
@@ -251,8 +238,8 @@ fn old_data_gives_up_the_slots_of_a_split_that_it_has_missed() {
     let restore = ["restore", name(&backup), "--data", name(&restored), "--new-id", &id];
     run(&[&restore[..], &["--slots", "0-8191"]].concat()).expect(0, &[&format!("stays in the cluster {id}")]);
     let parent = SingleServer::start(&restored, &["--secret-file", name(&cluster.path("secret"))]);
-    parent.call(&["DBSIZE"]);
-    assert!(matches!(parent.call(&["SET", "a", "twice"]), Reply::Error(_)), "even before the shards meet");
+    parent.call(&["PING"]);
+    Connection::open(parent.port).unwrap().error_of("SET a twice");
     meet(&[parent.port, cluster.port(2)]).expect(0, &[]);
     assert_values(&[parent.port, cluster.port(2)], "old");
     let upper = cluster.connect(2).ask("DBSIZE");
@@ -272,7 +259,6 @@ fn a_mistake_in_slots_gives_the_others_no_new_shard() {
     run(&["recover", name(&old), "--data", name(&data), "--accept-loss", "--slots", "8192-9000"])
         .expect(0, &[]);
     let wrong = SingleServer::start(&data, &["--secret-file", name(&cluster.path("secret"))]);
-    wrong.call(&["DBSIZE"]);
     let map = || Shards::from_reply(&cluster.connect(1).ask("PONTOON SHARDS")).unwrap().map;
     wait_until("shard 0 knows the recovered server", || {
         wrong.call(&["PONTOON", "MEET", &format!("127.0.0.1:{}", cluster.peer_port(1))]);

@@ -11,6 +11,10 @@ use pontoon_resp::{ErrorCode, Reply};
 
 use crate::protocol::{Cause, Notice};
 
+/// The reason for [`NotExecuted::Rejoining`], and what to do.
+pub const REJOINING: &str =
+    "this shard was restored, and waits for the current users of another shard; run `pontoon meet`";
+
 /// Result of a request, for the counters.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Outcome {
@@ -42,6 +46,14 @@ pub(crate) fn answer(answer: Answer, wording: impl Wording) -> Reply {
         Answer::Done => Reply::Ok,
         Answer::NotExecuted(reason) => wording(&reason),
         Answer::Unknown(reason) => Reply::Error(Cow::Borrowed(unknown(reason))),
+    }
+}
+
+/// The reply for a client of another shard's server. `None`: not executed, but a retry may succeed.
+pub fn forwarded(result: Answer) -> Option<Reply> {
+    match result {
+        Answer::NotExecuted(reason) if !matches!(reason, NotExecuted::Refused(_)) => None,
+        result => Some(answer(result, |reason: &NotExecuted| refusal(reason, true))),
     }
 }
 
@@ -84,6 +96,12 @@ pub fn refusal(reason: &NotExecuted, may_repeat: bool) -> Reply {
             ErrorCode::TryAgain,
             "this server has too many requests, is busy with a slow write, or has just started and executes its \
              log again; try again later, or use another server",
+        ),
+        NotExecuted::Rejoining => (ErrorCode::NoReplicas, REJOINING),
+        NotExecuted::NoOwner => (
+            ErrorCode::NoReplicas,
+            "users, functions and settings change only through shard 0, which doesn't serve now; try again, or \
+             start the servers that `pontoon status` names",
         ),
         NotExecuted::Stopping => (ErrorCode::ReadOnly, "this server is stopping; use another server"),
         NotExecuted::OutOfService(cause) => (ErrorCode::ReadOnly, outage(*cause)),
@@ -157,6 +175,7 @@ fn refused(refusal: Refusal) -> &'static str {
         Refusal::LastMember => "ERR not executed: this is the last member: add another server first",
         Refusal::TooManyMembers => "ERR not executed: the cluster has 32 members: remove one first",
         Refusal::Deferred => "ERR not executed: the read is too large for the log; send it without a number",
+        Refusal::NotOwner => "TRYAGAIN not executed: this server has just changed its shard; try again",
         Refusal::Held => "TRYAGAIN not executed: the shard is being split; try again",
         Refusal::Split(refusal) => split_refused(refusal),
     }
@@ -183,6 +202,9 @@ fn split_refused(refusal: SplitRefusal) -> &'static str {
         SplitRefusal::InProgress => {
             "ERR not executed: the shard is being split at another slot: wait for that, or run `pontoon split` \
              with --cancel"
+        }
+        SplitRefusal::LargeDefinitions => {
+            "ERR not executed: with several shards, all libraries have up to 8 MiB, and all users 4 MiB: delete some"
         }
         SplitRefusal::Importing => {
             "ERR not executed: an import is open: end it with `pontoon import --finish` or --abort"
@@ -229,7 +251,9 @@ pub(crate) fn outcome(answer: &Answer, wording: impl Wording) -> (Outcome, Optio
 mod tests {
     use super::*;
 
-    const REASONS: [NotExecuted; 7] = [
+    const REASONS: [NotExecuted; 9] = [
+        NotExecuted::Rejoining,
+        NotExecuted::NoOwner,
         NotExecuted::NoMajority,
         NotExecuted::TimedOut,
         NotExecuted::Busy,

@@ -79,6 +79,35 @@ impl<S> Action<S> {
             Action::Reply(_) | Action::Replies(_) | Action::Notices(_) | Action::Queued => None,
         }
     }
+
+    /// Submits `request` in place of the action's only one, and lets the driver's own work make the
+    /// action's answer from that of the core.
+    pub fn with_detour<F>(
+        self,
+        request: Request,
+        detour: impl FnOnce(Answer) -> F + Send + 'static,
+    ) -> Action<S>
+    where
+        S: 'static,
+        F: Future<Output = Answer> + Send + 'static,
+    {
+        let Task { mut resume, bytes, .. } = match self {
+            Action::Request(own) => Task::after_answer(own, |_, answer| Progress::Answer(answer)),
+            Action::Task(task) => task,
+            action => return action,
+        };
+        let (mut detour, mut work) = (Some(detour), None);
+        let task = Task::new(move |state, wakeup| {
+            if let Some(answer) = wakeup.answer {
+                work = detour.take().map(|detour| Box::pin(detour(answer)));
+            }
+            match work.as_mut().map(|work| work.as_mut().poll(&mut Context::from_waker(wakeup.waker))) {
+                Some(Poll::Ready(answer)) => resume(state, Wakeup { answer: Some(answer), ..wakeup }),
+                _ => Progress::Wait(None),
+            }
+        });
+        Action::Task(Task { request: Some(request), bytes, ..task })
+    }
 }
 
 impl<S> Task<S> {

@@ -7,6 +7,7 @@ pub(crate) mod collection;
 pub(crate) mod counts;
 mod damaged_key;
 pub(crate) mod databases;
+pub(crate) mod definitions;
 pub(crate) mod expiry;
 pub(crate) mod failure;
 pub(crate) mod import;

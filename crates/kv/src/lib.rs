@@ -88,6 +88,7 @@ pub use machine::{
     BATCH_BYTES_MAX, Machine,
     applying::{ProposalId, applying},
     archive::{ArchiveRecord, Entries},
+    definitions::{Definitions, DefinitionsVersion},
     guard::Guard,
     members::{Addresses, MEMBERS_MAX, Member, Members},
     members_after,

@@ -2,6 +2,7 @@
 
 pub(crate) mod applying;
 pub(crate) mod archive;
+pub(crate) mod definitions;
 mod entry_applier;
 pub(crate) mod guard;
 pub(crate) mod members;
@@ -133,8 +134,7 @@ impl<S: Store> Machine<S> {
         })
     }
 
-    /// Replaces the machine's store with `store`, which contains a snapshot, and returns the old
-    /// store.
+    /// Replaces the machine's store with `store`, which has a snapshot. Returns the old store.
     ///
     /// # Errors
     ///

@@ -1,8 +1,9 @@
 //! The steps of a split, in the parent's log and in the child's.
 
 use pontoon_kv::{
-    Addresses, Applied, Change, ClusterId, ClusterMode, ConfState, FolderId, ForSplit, Index, Levels, Limits,
-    Machine, NodeId, Outcome, Refusal, Reply, SessionKind, SplitRefusal, SplitStep, Term,
+    Addresses, Applied, Change, ClusterId, ClusterMode, Command, ConfState, DefinitionsVersion, FolderId,
+    ForSplit, Index, Levels, Limits, Machine, NodeId, Outcome, Proposal, Refusal, Reply, SessionKind,
+    SplitRefusal, SplitStep, Term, acl::UserChange,
 };
 use pontoon_resp::cluster::{ShardId, Slot};
 
@@ -162,4 +163,86 @@ fn a_restore_keeps_the_map_but_no_server_and_no_split() {
     assert_eq!((members.slots.to_string(), &members.split), ("0-8191".to_string(), &None));
     let shards: Vec<_> = members.shards().map(|shard| (shard.id.0, shard.servers.len())).collect();
     assert_eq!(shards, [(slot(MIDDLE), 0)]);
+}
+
+/// Returns the parent and the child of a split.
+fn two_shards(mut parent: Group) -> (Group, Group) {
+    let cut = cut(&mut parent);
+    let mut child =
+        Group { machine: open(parent.machine.store().clone()), limits: parent.limits, clock: parent.clock };
+    step(&mut parent, SplitStep::Commit(cut));
+    step(&mut child, SplitStep::Found(cut));
+    (parent, child)
+}
+
+fn copy_of(group: &Group) -> Proposal {
+    let definitions = group.machine.members().definitions.clone();
+    propose(Change::Adopt { version: definitions.version, copy: definitions.copy.unwrap() })
+}
+
+fn load(name: &str, padding: usize) -> Command {
+    let text = format!("#!lua name={name}\nredis.register_function('{name}', function() return 1 end)");
+    words(&["FUNCTION", "LOAD", &(text + &" ".repeat(padding))])
+}
+
+#[test]
+fn a_child_takes_only_newer_definitions_and_none_in_a_cut() {
+    let (mut owner, mut child) = two_shards(Group::with(strict()));
+    assert_eq!(child.apply_one(admin(strict().settings())), Outcome::Refused(Refusal::NotOwner));
+    assert!(matches!(child.execute(load("own", 0)), Reply::Error(_)));
+    owner.execute(load("shop", 0));
+    let old = copy_of(&owner);
+    child.apply_one(old.clone());
+    assert_eq!(child.run("FCALL shop 0"), Reply::Integer(1));
+
+    owner.run("FUNCTION DELETE shop");
+    owner.set_limits(Limits { sessions_max: 77, ..strict() });
+    join(&mut child, None);
+    begin(&mut child, 12_288);
+    let cut = cut(&mut child);
+    assert_eq!(child.apply_one(copy_of(&owner)), Outcome::Refused(Refusal::Held));
+    step(&mut child, SplitStep::Retry(cut));
+    let malformed = propose(Change::Adopt {
+        version: DefinitionsVersion(1 << 40),
+        copy: bytes(b"\x01\x01\x03\x06\x02a\x00"),
+    });
+    child.apply(&[copy_of(&owner), old, malformed]);
+    assert_eq!(child.machine.limits().sessions_max, 77);
+    child.restart();
+    assert_eq!(child.machine.members().definitions, owner.machine.members().definitions);
+}
+
+#[test]
+fn only_a_cluster_client_may_repeat_a_change_of_functions() {
+    let (mut owner, _) = two_shards(Group::with(strict()));
+    for (change, reply) in [(load("shop", 0), value("shop")), (command("FUNCTION DELETE shop"), Reply::Ok)] {
+        assert_eq!(owner.execute(change.clone().through_proxy()), reply);
+        assert_eq!(owner.execute(change.clone()), reply);
+        assert!(matches!(owner.execute(change.through_proxy()), Reply::Error(_)));
+    }
+    owner.execute(load("shop", 0));
+    assert!(matches!(owner.execute(load("shop", 1)), Reply::Error(_)), "this is another text");
+}
+
+#[test]
+fn shared_definitions_have_a_limit() {
+    let mut group = Group::with(strict());
+    for number in 0..9 {
+        group.execute(load(&format!("l{number}"), 1_000_000));
+    }
+    assert_eq!(begin(&mut group, MIDDLE), refused(SplitRefusal::LargeDefinitions));
+    group.run("FUNCTION DELETE l8");
+    let (mut owner, _) = two_shards(group);
+    assert!(format!("{:?}", owner.execute(load("l8", 1_000_000))).contains("up to 8 MiB"));
+    owner.run("FUNCTION FLUSH");
+
+    let rules: Vec<_> = (0..200).map(|number| bytes(format!("~{number:0200}"))).collect();
+    let user = |number: u32| {
+        let change = UserChange::Set { name: bytes(number.to_string()), rules: rules.clone() };
+        propose(Change::Users { author: None, change })
+    };
+    let outcomes = owner.apply(&(0..105).map(user).collect::<Vec<_>>());
+    assert_eq!(outcomes[100], Outcome::Done);
+    assert!(format!("{:?}", outcomes[104]).contains("up to 4 MiB"));
+    assert_eq!(open(owner.machine.store().clone()).users(), owner.machine.users());
 }

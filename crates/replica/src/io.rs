@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use pontoon_kv::{
     Applied, Change, ClusterTime, Command, Entry, Guard, Index, Members, NodeId, Outcome, Refusal, Reply,
-    Seq, SessionId, Slot, Term, WaitKey, WriteId, WriteKind,
+    Seq, SessionId, Slot, Term, WaitKey, WriteId, WriteKind, registry::DEFINES,
 };
 
 use crate::{
@@ -51,6 +51,11 @@ pub enum Request {
     CloseSession(SessionId),
     /// Changes the cluster's members or settings.
     Change(Change),
+    /// Waits until all shards have this member's [definitions](pontoon_kv::Definitions), but at
+    /// most for the request timeout. The reply is an array with the shards that haven't confirmed.
+    AwaitShards {
+        patience_ms: u64,
+    },
 }
 
 impl Request {
@@ -74,6 +79,18 @@ impl Request {
             | Request::Take(command)
             | Request::WithId(_, command) => Some(command),
             _ => None,
+        }
+    }
+
+    /// Whether the request changes users, functions or settings.
+    #[inline]
+    pub fn defines(&self) -> bool {
+        match self {
+            Request::Plain(command) | Request::WithId(_, command) => {
+                command.parts().iter().any(|part| part.spec().has(DEFINES))
+            }
+            Request::Change(change) => change.defines(),
+            _ => false,
         }
     }
 
@@ -255,7 +272,7 @@ pub enum Output {
     /// Make the state durable up to the last applied entry, then report [`Input::StateDurable`].
     FlushState,
     /// Send the report to these servers. Each answers with
-    /// [`Replica::report`](crate::Replica::report). Reports may be lost, late or repeated.
+    /// [`Replica::answer_to`](crate::Replica::answer_to). Reports may be lost, late or repeated.
     Report {
         to: Vec<Recipient>,
         report: Box<Report>,
@@ -363,6 +380,10 @@ pub enum NotExecuted {
     Postponed,
     Stopping,
     OutOfService(Outage),
+    /// The shard was restored, and hasn't got the cluster's current users yet.
+    Rejoining,
+    /// No server of shard 0 takes a change of users, functions or settings.
+    NoOwner,
     /// The state machine refused the request.
     Refused(Refusal),
 }

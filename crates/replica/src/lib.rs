@@ -91,6 +91,7 @@
 //! | `disk_space` | whether the cluster has disk space for more data |
 //! | `split` | the leader's steps of a split, and a new server's way into the child |
 //! | [`report`], `gossip`, `directory` | messages between shards; the map that follows from them |
+//! | `definitions` | copies users, functions and settings, and finds the shards that lack them |
 //! | [`message`] | the messages between members |
 //!
 //! [Raft paper]: https://raft.github.io/raft.pdf
@@ -103,6 +104,7 @@ mod clock;
 mod commit_notifier;
 mod config;
 mod convert;
+mod definitions;
 mod directory;
 mod disk_space;
 mod empty_entries;
@@ -129,5 +131,5 @@ pub use io::{
 pub use log::flush_threshold;
 pub use message::{HardState, Message, MessageKind, SnapshotMeta};
 pub use replica::Replica;
-pub use report::{Readiness, Report};
+pub use report::{DefinitionsReport, Readiness, Report, Transfer};
 pub use status::{Role, Status};

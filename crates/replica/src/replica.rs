@@ -27,6 +27,7 @@ use crate::{
     apply_lag::ApplyLag,
     clock::ClusterClock,
     commit_notifier::CommitNotifier,
+    definitions::{Adoption, ShardWaiters},
     disk_space::ClusterSpace,
     empty_entries::EmptyEntries,
     gossip::Gossip,
@@ -87,6 +88,8 @@ pub struct Replica {
     coordinator: Coordinator,
     new_server: NewServer,
     gossip: Gossip,
+    adoption: Adoption,
+    shard_waiters: ShardWaiters,
     monitor: Monitor,
     resignation: Resignation,
     /// On a leader: the tick at which it last asked each paused follower for its position.
@@ -153,6 +156,8 @@ impl Replica {
             coordinator: Coordinator::default(),
             new_server: NewServer::default(),
             gossip: Gossip::default(),
+            adoption: Adoption::default(),
+            shard_waiters: ShardWaiters::default(),
             heard_at: BTreeMap::new(),
             led_at: 0,
             leadership: (0, 0, StateRole::Follower),
@@ -323,7 +328,7 @@ impl Replica {
     }
 
     fn waiting(&self) -> usize {
-        self.server_session.len() + self.calls.len() + self.read_index.reads.len()
+        self.server_session.len() + self.calls.len() + self.read_index.reads.len() + self.shard_waiters.len()
     }
 
     fn call_id(&mut self) -> CallId {

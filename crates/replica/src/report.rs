@@ -3,7 +3,8 @@
 //! A report describes its sender's applied state. That state only moves forward, and each reader
 //! asks only what stays true. So a report may be lost, late or repeated.
 
-use pontoon_kv::{ClusterId, Index, NodeId, Shard};
+use bytes::Bytes;
+use pontoon_kv::{ClusterId, DefinitionsVersion, Index, NodeId, Shard, Slot};
 
 /// A server's view of its own shard and of the others.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
@@ -19,6 +20,7 @@ pub struct Report {
     /// The `Cut` after which the sender's shard waits for the decision of a split.
     pub cut: Option<Index>,
     pub readiness: Readiness,
+    pub definitions: DefinitionsReport,
     /// The sender's records of all other shards.
     pub others: Vec<Shard>,
 }
@@ -33,4 +35,25 @@ pub enum Readiness {
     Connected,
     /// The sender keeps its state at this `Cut` until it hears the decision, even after a crash.
     Stopped(Index),
+}
+
+/// The [definitions](pontoon_kv::Definitions) of the sender's shard.
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+pub struct DefinitionsReport {
+    pub version: DefinitionsVersion,
+    /// The end of the shard's range. A child that splits off later has at least this version.
+    pub last_slot: Slot,
+    pub is_rejoining: bool,
+    pub transfer: Transfer,
+}
+
+/// A report's part in copying definitions.
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+pub enum Transfer {
+    #[default]
+    None,
+    /// The answer should have a copy, if that's newer.
+    Wanted,
+    /// The records of the reported version.
+    Copy(Bytes),
 }

@@ -23,6 +23,11 @@ pub struct Slot(u16);
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub struct ShardId(pub Slot);
 
+impl ShardId {
+    /// Shard 0, whose log orders the changes of all users, functions and settings.
+    pub const OWNER: ShardId = ShardId(SlotRange::ALL.first);
+}
+
 /// The slots from `first` to `last`, both included. The text is `0-8191`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct SlotRange {

@@ -88,6 +88,8 @@ codes! {
     Moved = "MOVED",
     /// Like [`ErrorCode::NoReplicas`], with `cluster-mode strict`.
     ClusterDown = "CLUSTERDOWN",
+    /// A change of users, functions or settings was executed, but some shards may still lack it.
+    Incomplete = "INCOMPLETE",
 
     // Sessions.
     /// Not executed by this attempt: there's no such session.

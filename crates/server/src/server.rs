@@ -169,11 +169,11 @@ impl Server {
             data_folder: folder.watch().map_err(StartError::new)?,
         };
         let threads = builder.start_threads(&settings, config, recovered).map_err(StartError::new)?;
-        runtime.spawn(first_users::set_first_password(settings.clone(), core.clone()));
         runtime.spawn(first_users::report_ignored_flags(settings.cluster.clone(), core.clone()));
         let (stop, mut stopped) = watch::channel(false);
         let service = Service::new(settings, core.clone(), &listener, digests, pin_view, keyspaces);
         service.peers.get_or_init(|| peers.clone());
+        runtime.spawn(first_users::set_first_password(service.clone()));
         if let Some(admin) = &admin {
             admin.open(service.clone());
         }

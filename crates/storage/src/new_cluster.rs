@@ -298,6 +298,7 @@ impl NewCluster {
         slots: Option<SlotRange>,
         last_unix_ms: u64,
     ) -> Result<Founder, Error> {
+        let rejoins = id.is_some() && slots.is_some();
         let slots = slots.unwrap_or(machine.members().slots);
         if !machine.members().can_keep(slots) {
             return Err(Error::OtherSlots { has: machine.members().slots, wanted: slots });
@@ -305,7 +306,8 @@ impl NewCluster {
         let keeps_id = id.is_some() && id == machine.members().cluster.id;
         let id = id.unwrap_or(ClusterId(u64::from_le_bytes(random()?)));
         let now_ms = UNIX_EPOCH.elapsed().unwrap_or_default().as_millis() as u64;
-        let node = machine.begin_cluster(id, slots, now_ms.saturating_sub(last_unix_ms))?;
+        let begin = if rejoins { Machine::rejoin_cluster } else { Machine::begin_cluster };
+        let node = begin(&mut machine, id, slots, now_ms.saturating_sub(last_unix_ms))?;
         let cluster_id = machine.members().cluster.id;
         let applied = machine.applied().clone();
         machine.store().handle().request_flush();

@@ -6,7 +6,7 @@ use pontoon_kv::{
     Addresses, ClusterId, ConfState, Entry, FolderId, GroupId, Index, NodeId, Shard, ShardServer,
 };
 use pontoon_replica::{
-    Message, MessageKind, Readiness, Report, SnapshotMeta,
+    DefinitionsReport, Message, MessageKind, Readiness, Report, SnapshotMeta, Transfer,
     health::{LinkVitals, Vitals},
 };
 use pontoon_resp::{Protocol, Reply, encode, encode_request};
@@ -67,11 +67,15 @@ fn frames() {
         Body::Joined(Ok(NodeId(4))),
         Body::Joined(Err("no".to_string())),
         Body::Progress(Index(5)),
+        Body::Change("change".into()),
+        Body::Command("command".into()),
+        Body::Reply(Bytes::new()),
         Body::Redirect(vec!["a:8001".to_string(), "b:8001".to_string()]),
         Body::Report(Box::new(Report {
             cluster: Some(ClusterId(1)),
             leader: Some(NodeId(2)),
             readiness: Readiness::Stopped(Index(6)),
+            definitions: DefinitionsReport { transfer: Transfer::Copy("copy".into()), ..Default::default() },
             others: vec![Shard { servers: vec![server], ..Shard::default() }],
             ..Report::default()
         })),

@@ -22,6 +22,7 @@ mod clocks;
 mod cluster;
 mod connections;
 mod damage;
+mod definitions;
 mod disk;
 mod disk_faults;
 mod event;

@@ -56,9 +56,14 @@ fn some_seeds_pass_with_splits() {
         assert_eq!(report.violation, None, "seed {seed}, replay: {replay}");
         total.merge(&report.counts);
     }
-    for reached in
-        ["splits of a child", "splits aborted after the cut", "faults aimed at splits", "redirects"]
-    {
+    for reached in [
+        "splits of a child",
+        "splits aborted after the cut",
+        "faults aimed at splits",
+        "redirects",
+        "changes that several shards have confirmed",
+        "changes that have missed a shard",
+    ] {
         assert!(total.get(reached) > 0, "no {reached}:\n{total}");
     }
 }

@@ -27,7 +27,7 @@ pub enum Verdict {
     SessionExpired(String),
     /// The Clerk has given up this write's seq. Neither this attempt nor a later one is executed.
     Stale(String),
-    /// The request was executed, but no attempt can get its reply.
+    /// The request was executed, but its reply is lost, or some shards haven't confirmed it.
     ReplyLost(String),
     /// This attempt may have been executed, or may still be.
     Unknown(String),
@@ -47,7 +47,7 @@ impl Verdict {
                 Err | WrongType | NoGroup | BusyGroup | BusyKey | NotBusy | Damaged | DiskFullScript
                 | NoPassword | Protocol | ReplyTooLarge | UnknownCommand,
             ) => Verdict::Rejected(error),
-            Some(ReplyLost) => Verdict::ReplyLost(error),
+            Some(ReplyLost | Incomplete) => Verdict::ReplyLost(error),
             Some(NoAuth | WrongPass | NeedsTls) => Verdict::AuthFailed(error),
             Some(NoReplicas | ClusterDown | TryAgain | ReadOnly | NotReady | MaxClients) => {
                 Verdict::Retry { reason: error, elsewhere: true }

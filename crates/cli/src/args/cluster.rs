@@ -67,8 +67,6 @@ pub struct ConfigArgs {
     #[arg(value_name = "VALUE")]
     pub value: Option<String>,
     #[command(flatten)]
-    pub only: ShardArg,
-    #[command(flatten)]
     pub call: CallArgs,
 }
 
@@ -103,12 +101,11 @@ pub struct WaitArgs {
 
 #[derive(Debug, Args)]
 #[command(after_help = "\
-Each shard has its own users, functions and scripts. If a connection breaks, a shard may execute the command twice. \
+Changes of users, functions and settings reach all shards without this command. If a connection breaks, a shard may execute the command twice. \
 Options must come before the command.
 
 Examples:
-  pontoon each ACL DELUSER shop
-  pontoon each FUNCTION LOAD REPLACE - <library.lua
+  pontoon each SCRIPT LOAD - <script.lua
   pontoon each DBSIZE
 
 Exit codes: 0 all shards have executed it; 1 otherwise. The error names the others: run it again.")]

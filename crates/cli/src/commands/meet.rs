@@ -17,7 +17,7 @@ use pontoon_cli_support::{
 };
 use pontoon_resp::cluster::{Shards, check_coverage};
 
-use super::cluster::AdminClient;
+use super::{cluster::AdminClient, definitions};
 
 pub fn run(args: CallArgs) -> Result<(), Failure> {
     let timeout = args.timeout.0;
@@ -52,7 +52,11 @@ pub fn run(args: CallArgs) -> Result<(), Failure> {
         output::print_line(format_args!("shard {} has {}, and knows the others", shard.id(), shard.slots));
         Ok(())
     });
-    shards::all_of(&shards, met).map(drop)
+    shards::all_of(&shards, met)?;
+    clusters[0].wait_until(|_| match definitions::examine(&shards).pop() {
+        Some(problem) => Err(Unmet::Because(problem.sentence)),
+        None => Ok(()),
+    })
 }
 
 /// Returns the shards of these servers, and all others whose addresses they know.

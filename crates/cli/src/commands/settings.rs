@@ -1,4 +1,4 @@
-//! Commands that make the same change in all shards: `config`, `upgrade`, `reset-clock` and `each`.
+//! Commands that concern all shards: `config`, `upgrade`, `reset-clock` and `each`.
 
 use std::{
     io,
@@ -41,7 +41,7 @@ pub fn config(args: ConfigArgs) -> Result<(), Failure> {
     };
     let value =
         args.value.map(|value| parse_setting(settings[0], &value)).transpose().map_err(Failure::new)?;
-    in_all_shards(&args.call, args.only.shard, |cluster| {
+    in_all_shards(&args.call, value.map(|_| ShardId::OWNER), |cluster| {
         let mut text = String::new();
         for &setting in &settings {
             if let Some(value) = value {
@@ -159,7 +159,7 @@ fn run_in_shards(
         if only.is_some() || outcomes.iter().any(|(_, text)| text.is_err()) {
             break;
         }
-        // A shard that was split off meanwhile may lack the change: a removed user, for example.
+        // A shard that was split off meanwhile may lack the change.
         let deadline = Instant::now() + call.timeout.0;
         new = shards::find(&servers, &access, deadline).unwrap_or_else(|reason| {
             // The command may have changed its own user's password.

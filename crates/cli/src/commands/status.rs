@@ -19,7 +19,7 @@ use serde_json::json;
 
 use super::{
     cluster::AdminClient,
-    cross_slot, diagnosis, differences,
+    cross_slot, definitions, diagnosis,
     examination::{self, DOCTOR},
 };
 use crate::args::StatusArgs;
@@ -42,12 +42,17 @@ pub fn run(args: StatusArgs) -> Result<(), Failure> {
         None => shards::survey(rows, &access)?,
     };
     let reports = shards::in_parallel(shards, |(shard, rows)| Report::ask(shard, rows));
+    let behind = definitions::problems(reports.iter().map(|report| &report.rows));
     let text: String = match args.json {
         true => reports.iter().map(Report::to_json).collect(),
-        false => shards::in_parallel(&reports, Report::describe).concat() + &summary(&reports),
+        false => shards::in_parallel(&reports, Report::describe).concat() + &summary(&reports, &behind),
     };
     output::write_result(&[text.as_bytes()])?;
-    if reports.iter().all(Report::is_good) { Ok(()) } else { Err(Failure::silent(FAILED)) }
+    if reports.iter().all(Report::is_good) && behind.is_empty() {
+        Ok(())
+    } else {
+        Err(Failure::silent(FAILED))
+    }
 }
 
 impl Report {
@@ -132,14 +137,13 @@ fn without_proxies(mut rows: Vec<Row>) -> Vec<Row> {
 }
 
 /// Returns the last lines about several shards.
-fn summary(reports: &[Report]) -> String {
+fn summary(reports: &[Report], behind: &[Problem]) -> String {
     if reports.len() == 1 {
         return String::new();
     }
     let (failing, working): (Vec<_>, Vec<_>) =
         reports.iter().partition(|report| report.health.verdict == Verdict::Unhealthy);
-    let working: Vec<Shard> = working.into_iter().map(|report| report.shard.clone()).collect();
-    let mut text = diagnosis::describe_problems(&differences::find(&working));
+    let mut text = diagnosis::describe_problems(behind);
     for Report { shard, .. } in failing {
         text +=
             &format!("shard {} has no majority: requests for the slots {} fail\n", shard.id(), shard.slots);

@@ -12,7 +12,7 @@ use crate::{
     exec::{
         acl::UserId,
         command::{Args, Sender},
-        spec::{BATCH, Categories, CommandTree, RUNS_SCRIPT, Spec},
+        spec::{BATCH, Categories, CommandTree, DEFINES, RUNS_SCRIPT, Spec},
         turn::{Claim, Turn, Waiter},
     },
 };
@@ -79,7 +79,9 @@ fn read(from: &mut Decoder, may_hold_commands: bool) -> Result<Command, DecodeEr
     let spec = number.and_then(by_number).ok_or(DecodeError::Invalid("a command's number is unknown"))?;
     let database = from.byte()?;
     let (sender, database) = match database & (FROM_PROXY | FROM_SERVER) {
-        FROM_PROXY if spec.has(RUNS_SCRIPT) => (Sender::Proxy, database & !FROM_PROXY),
+        FROM_PROXY if spec.has(RUNS_SCRIPT) || has_defining_subcommand(spec) => {
+            (Sender::Proxy, database & !FROM_PROXY)
+        }
         FROM_SERVER if spec.is_in(Categories::LIST | Categories::SORTEDSET) => {
             (Sender::Server, database & !FROM_SERVER)
         }
@@ -117,6 +119,10 @@ fn read(from: &mut Decoder, may_hold_commands: bool) -> Result<Command, DecodeEr
     };
     let spec = spec.resolve(args.as_slice()).map_err(|_| DecodeError::Invalid("a subcommand is invalid"))?;
     Ok(Command::from_parts(spec, database, args).sent_by(sender))
+}
+
+fn has_defining_subcommand(spec: &Spec) -> bool {
+    spec.subcommands().iter().any(|subcommand| subcommand.has(DEFINES))
 }
 
 /// Reads the arguments of a command that has no words. `None`: this command has words.

@@ -30,13 +30,15 @@ pub(crate) const SPECS: &[Spec] = &[
     ),
 ];
 
+const CHANGES: Class = MANAGES.and(WRITE).and(DEFINES);
+
 const SUBCOMMANDS: &[Spec] = &[
-    spec(111, "function|delete", 3, MANAGES.and(WRITE), Keys::Any, Inspects, delete)
+    spec(111, "function|delete", 3, CHANGES, Keys::Any, Inspects, |call| change(call, delete))
         .takes("<library>")
         .summary("Removes a library"),
     spec(111, "function|dump", 2, MANAGES, Keys::Any, Inspects, dump)
         .summary("Returns all libraries in the format of Redis"),
-    spec(111, "function|flush", -2, MANAGES.and(WRITE), Keys::Any, Inspects, flush)
+    spec(111, "function|flush", -2, CHANGES, Keys::Any, Inspects, |call| change(call, flush))
         .takes("[ASYNC|SYNC]")
         .summary("Removes all libraries"),
     help(111, "function|help", MANAGES),
@@ -45,18 +47,12 @@ const SUBCOMMANDS: &[Spec] = &[
     spec(111, "function|list", -2, MANAGES, Keys::Any, Inspects, list)
         .takes("[LIBRARYNAME <pattern>] [WITHCODE]")
         .summary("Describes libraries and their functions"),
-    spec(111, "function|load", -3, MANAGES.and(WRITE).and(DENYOOM), Keys::Any, Inspects, load)
+    spec(111, "function|load", -3, CHANGES.and(DENYOOM), Keys::Any, Inspects, |call| change(call, load))
         .takes("[REPLACE] <text>")
         .summary("Adds a library. Its first line is like #!lua name=carts"),
-    spec(
-        111,
-        "function|restore",
-        -3,
-        MANAGES.and(WRITE).and(DENYOOM).and(TAKES_DUMP),
-        Keys::Any,
-        Inspects,
-        restore,
-    )
+    spec(111, "function|restore", -3, CHANGES.and(DENYOOM).and(TAKES_DUMP), Keys::Any, Inspects, |call| {
+        change(call, restore)
+    })
     .takes("<payload> [APPEND|REPLACE|FLUSH]")
     .summary("Adds the libraries of a DUMP"),
     spec(111, "function|stats", 2, MANAGES, Keys::Any, Inspects, stats)
@@ -114,6 +110,23 @@ fn fcall(call: &mut Call) -> Result<Reply, Failure> {
     run(call, &text, Some(&function))
 }
 
+/// Executes a change of the libraries, if this shard owns them.
+pub(super) fn change(
+    call: &mut Call,
+    execute: fn(&mut Call) -> Result<Reply, Failure>,
+) -> Result<Reply, Failure> {
+    const NOT_OWNER: CommandError = CommandError::new(
+        "ERR not executed: shard 0 owns the functions; send this there, or outside of sessions and transactions",
+    );
+    if !call.owns_definitions() {
+        // An importer sends each shard the same functions.
+        return if call.is_imported() { Ok(Reply::Ok) } else { Err(NOT_OWNER.into()) };
+    }
+    let reply = execute(call)?;
+    call.share_functions()?;
+    Ok(reply)
+}
+
 fn load(call: &mut Call) -> Result<Reply, Failure> {
     match &call.args()[1..] {
         [text] => add(call, text, false, "'"),
@@ -124,8 +137,11 @@ fn load(call: &mut Call) -> Result<Reply, Failure> {
 
 fn delete(call: &mut Call) -> Result<Reply, Failure> {
     let library = &call.args()[1];
-    let functions = libraries(call)?.remove(library).ok_or(CommandError::new("ERR Library not found"))?;
-    remove(call, library, &functions);
+    match libraries(call)?.remove(library) {
+        Some(functions) => remove(call, library, &functions),
+        None if call.may_be_repeated() => {}
+        None => return Err(CommandError::new("ERR Library not found").into()),
+    }
     Ok(Reply::Ok)
 }
 
@@ -174,7 +190,10 @@ fn add(call: &mut Call, text: &Bytes, replaces: bool, quote: &str) -> Result<Rep
     let functions = load_library(call, text)?;
     let mut others = libraries(call)?;
     let replaced = others.remove(name.as_bytes());
-    if replaced.is_some() && !replaces {
+    if replaced.is_some()
+        && !replaces
+        && !(call.may_be_repeated() && self::text(call, name.as_bytes())? == text)
+    {
         return Err(CommandError::from(format!("ERR Library {quote}{name}{quote} already exists")).into());
     }
     let others: Vec<Function> = others.into_values().flatten().collect();

@@ -31,7 +31,7 @@ pub(crate) const SPECS: &[Spec] =
     &[container(99, "import", class(&[]), SUBCOMMANDS).summary("Serves `pontoon import`")];
 
 const SUBCOMMANDS: &[Spec] = &[
-    spec(99, "import|abort", 3, CHANGES, Keys::Any, Writes(BY_FUNCTION), abort)
+    spec(99, "import|abort", 3, CHANGES.and(DEFINES), Keys::Any, Writes(BY_FUNCTION), abort)
         .takes("<epoch>")
         .summary("Ends the import, and removes all keys and functions"),
     spec(99, "import|apply", -6, STORES, Keys::Any, Writes(BY_FUNCTION), apply)
@@ -43,7 +43,7 @@ const SUBCOMMANDS: &[Spec] = &[
     spec(99, "import|cutover", 4, CHANGES, Keys::Any, Writes(BY_FUNCTION), cutover)
         .takes("<epoch> <1|0>")
         .summary("Asks the importer to finish, or takes that back"),
-    spec(99, "import|finish", 3, CHANGES, Keys::Any, Writes(BY_FUNCTION), finish)
+    spec(99, "import|finish", 3, CHANGES.and(DEFINES), Keys::Any, Writes(BY_FUNCTION), finish)
         .takes("<epoch>")
         .summary("Ends the import after a CUTOVER: keys expire, and clients may write"),
     help(99, "import|help", class(&[])),
@@ -106,7 +106,7 @@ fn begin(call: &mut Call) -> Result<Reply, Failure> {
 }
 
 fn check_empty(call: &mut Call) -> Result<(), Failure> {
-    if call.has_keys()? || !call.system_names(LIBRARY)?.is_empty() {
+    if call.has_keys()? || call.owns_definitions() && !call.system_names(LIBRARY)?.is_empty() {
         return Err(CommandError::new("NOTEMPTY not executed: the cluster has keys or functions").into());
     }
     Ok(())
@@ -193,7 +193,7 @@ fn finish(call: &mut Call) -> Result<Reply, Failure> {
 fn abort(call: &mut Call) -> Result<Reply, Failure> {
     end(call, Phase::Aborted)?;
     Database::all().try_for_each(|database| call.empty(database))?;
-    functions::remove_all(call)
+    if call.owns_definitions() { functions::change(call, functions::remove_all) } else { Ok(Reply::Ok) }
 }
 
 fn end(call: &mut Call, phase: Phase) -> Result<Reply, Failure> {

@@ -46,6 +46,8 @@ pub(crate) struct Overlay<'a> {
     pub(crate) is_importing: bool,
     /// Whether the running command is an operation of the import.
     pub(crate) suspends_deadlines: bool,
+    /// Whether the entry may have changed users, functions or settings.
+    pub(crate) has_new_definitions: bool,
     /// Databases with the changes so far.
     pub(crate) databases: Databases,
     /// Number of value ids that the entry has used. An undo doesn't give them back.
@@ -126,6 +128,7 @@ impl<'a> Overlay<'a> {
             disks_full: false,
             is_importing: false,
             suspends_deadlines: false,
+            has_new_definitions: false,
             databases,
             values: 0,
             changes: 0,

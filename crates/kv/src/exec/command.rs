@@ -10,7 +10,9 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 use super::{
     acl::{DEFAULT_USER, User, UserId},
     blocking::BlockingCall,
-    spec::{ANY_SLOT, DENYOOM, Keys, READONLY, RETURNS_VALUES, RUNS_SCRIPT, Spec, TAKES_DUMP, WRITE},
+    spec::{
+        ANY_SLOT, DEFINES, DENYOOM, Keys, READONLY, RETURNS_VALUES, RUNS_SCRIPT, Spec, TAKES_DUMP, WRITE,
+    },
     turn::{Claim, Turn},
 };
 use crate::{
@@ -34,7 +36,8 @@ pub struct Command {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Sender {
     Client,
-    /// A client of a proxy has sent this script, whose `INFO` describes a standalone Redis.
+    /// A client of a proxy has sent this script or change of functions, and expects the behavior of
+    /// a standalone Redis.
     Proxy,
     /// A server looks for data for a waiting client. That's neither a hit nor a miss.
     Server,
@@ -83,7 +86,7 @@ impl Command {
     pub fn through_proxy(mut self) -> Command {
         if let Args::Commands(commands) = &self.args {
             self.args = Args::Commands(commands.iter().cloned().map(Command::through_proxy).collect());
-        } else if self.spec.has(RUNS_SCRIPT) {
+        } else if self.spec.has(RUNS_SCRIPT | DEFINES) {
             self.sender = Sender::Proxy;
         }
         self

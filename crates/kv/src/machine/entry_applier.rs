@@ -176,6 +176,9 @@ impl EntryApplier<'_, '_> {
             }
         }
         Applying::at(None);
+        if std::mem::take(&mut self.state.has_new_definitions) {
+            Arc::make_mut(self.members).raise_version(self.state)?;
+        }
         Ok(())
     }
 

@@ -11,6 +11,7 @@ use bytes::Bytes;
 use pontoon_resp::cluster::{ShardId, SlotRange};
 
 use super::{
+    definitions::Definitions,
     shards::{Origin, Shard, ShardRecords, ShardServer},
     split::{self, ForSplit, Split, SplitRefusal},
 };
@@ -69,6 +70,7 @@ pub struct Members {
     pub slots: SlotRange,
     /// The split of this shard that is in progress.
     pub split: Option<Split>,
+    pub definitions: Definitions,
     pub(super) shards: ShardRecords,
     former: FormerMembers,
     list: BTreeMap<NodeId, Member>,
@@ -97,6 +99,7 @@ impl Members {
         members.slots = slots::load(reader)?;
         members.split = Split::load(reader)?;
         members.shards = ShardRecords::load(reader)?;
+        members.definitions = Definitions::load(reader, members.slots)?;
         if let Some(record) = reader.get(&[SYSTEM, FORMER_MEMBERS])? {
             members.former =
                 FormerMembers::decode(record).map_err(|error| damaged("the former members", error))?;

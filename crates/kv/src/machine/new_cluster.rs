@@ -49,9 +49,29 @@ impl<S: Store> Machine<S> {
         slots: SlotRange,
         age_ms: u64,
     ) -> Result<NodeId, StoreError> {
+        self.begin(id, slots, (self.members.cluster.id == Some(id)).then_some(age_ms))
+    }
+
+    /// Like [`Machine::begin_cluster`], for one shard of the running cluster `id`. The state may be
+    /// from before that cluster got its id.
+    ///
+    /// # Errors
+    ///
+    /// The store fails or is damaged. Discard the machine.
+    pub fn rejoin_cluster(
+        &mut self,
+        id: ClusterId,
+        slots: SlotRange,
+        age_ms: u64,
+    ) -> Result<NodeId, StoreError> {
+        self.begin(id, slots, Some(age_ms))
+    }
+
+    /// `away_ms` is set if the shard returns to a running cluster.
+    fn begin(&mut self, id: ClusterId, slots: SlotRange, away_ms: Option<u64>) -> Result<NodeId, StoreError> {
         let mut state = Overlay::new(&self.store, self.applied.index, self.databases, &mut self.arena);
-        let skipped = SKIPPED_INDEXES + SKIPPED_INDEXES_PER_MS * age_ms.min(AGE_MS_MAX);
-        self.applied.index.0 += if self.members.cluster.id == Some(id) { skipped } else { 1 };
+        let skipped = |ms: u64| SKIPPED_INDEXES + SKIPPED_INDEXES_PER_MS * ms.min(AGE_MS_MAX);
+        self.applied.index.0 += away_ms.map_or(1, skipped);
         self.applied.term.0 += 1;
         state.begin(self.applied.index, self.applied.clock);
         let sessions: Vec<_> = self.sessions.iter().collect();
@@ -61,6 +81,13 @@ impl<S: Store> Machine<S> {
         SubscribingServers::clear(&mut state)?;
         let members = Arc::make_mut(&mut self.members);
         let founder = members.begin_cluster(slots, &mut state);
+        if slots != SlotRange::ALL {
+            if members.cluster.id != Some(id) {
+                members.reset_version();
+            }
+            members.definitions.is_rejoining = away_ms.is_some();
+            members.save_definitions(&mut state)?;
+        }
         members.cluster.renew_id(id, &mut state);
         self.applied.conf_state = ConfState::of_voters([founder]);
         self.reaper.run(reaper::share(0, &self.members.limits), &mut state)?;

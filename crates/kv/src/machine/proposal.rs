@@ -9,8 +9,8 @@ use pontoon_resp::cluster::Slot;
 pub use self::payload::{Proposals, ProposalsBuilder, Proposer};
 use crate::{
     Addresses, ArchiveRecord, ClockState, ClusterId, ClusterTime, Command, ConfState, DecodeError,
-    FeatureLevel, FolderId, ForSplit, Guard, Index, Levels, NodeId, Reply, Seq, SessionId, Shard,
-    SplitRefusal, SplitStep, Term,
+    DefinitionsVersion, FeatureLevel, FolderId, ForSplit, Guard, Index, Levels, NodeId, Reply, Seq,
+    SessionId, Shard, SplitRefusal, SplitStep, Term,
     exec::acl::{UserChange, UserId},
 };
 
@@ -167,6 +167,20 @@ pub enum Change {
     Split(SplitStep),
     /// Adds another shard to the map, or updates its servers.
     RecordShard(Box<Shard>),
+    /// Takes the [definitions](crate::Definitions) of another shard, if they are newer.
+    Adopt {
+        version: DefinitionsVersion,
+        copy: Bytes,
+    },
+    /// Records that a restored shard has all acknowledged changes of the definitions.
+    Rejoin,
+}
+
+impl Change {
+    /// Whether only the owner of the [definitions](crate::Definitions) makes this change.
+    pub fn defines(&self) -> bool {
+        matches!(self, Change::Set { .. } | Change::Users { .. })
+    }
 }
 
 /// Identifies the waiting client of a proposal.
@@ -257,6 +271,8 @@ pub enum Refusal {
     /// A split holds this call. The server proposes it again after the split's decision.
     #[error("a split holds the request")]
     Held,
+    #[error("only shard 0 changes users and settings, and not while it's rejoining")]
+    NotOwner,
     #[error(transparent)]
     Split(SplitRefusal),
 }

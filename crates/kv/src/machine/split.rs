@@ -12,14 +12,18 @@
 //! settings. So the child, which begins with the state at `Cut`, misses nothing.
 
 use bytes::Bytes;
-use pontoon_resp::cluster::{ShardId, Slot};
+use pontoon_resp::cluster::{ShardId, Slot, SlotRange};
 
 use super::shards::{Origin, Shard};
 use crate::{
     Applied, CallId, Change, ClusterMode, ConfState, DecodeError, Entry, Index, Member, Members, NodeId,
     Outcome, Proposal, Proposals, Reader, Refusal, SessionKind, StoreError, Term,
     codec::{Decoder, Encoding, put_list, put_varint},
-    data::{overlay::Overlay, subscriptions::SubscribingServers},
+    data::{
+        definitions::{LIBRARIES, USERS},
+        overlay::Overlay,
+        subscriptions::SubscribingServers,
+    },
     store::layout::{SPLIT, SYSTEM, damaged, system_key},
 };
 
@@ -78,6 +82,8 @@ pub enum SplitRefusal {
     HigherFirst,
     #[error("another split is in progress")]
     InProgress,
+    #[error("the users or the libraries are too large for several shards")]
+    LargeDefinitions,
     #[error("an import is open")]
     Importing,
     #[error("a cluster with several shards must keep cluster-mode strict")]
@@ -127,7 +133,7 @@ impl Proposal {
             Proposal::Open { kind, .. } | Proposal::Close { kind, .. } => *kind == SessionKind::Client,
             Proposal::KeepAlive { .. } => false,
             Proposal::Admin { change, .. } => {
-                matches!(change, Change::Set { .. } | Change::Users { .. } | Change::RaiseLevel { .. })
+                change.defines() || matches!(change, Change::RaiseLevel { .. } | Change::Adopt { .. })
             }
         }
     }
@@ -141,7 +147,12 @@ pub(super) fn step(
     state: &mut Overlay<'_>,
 ) -> Result<Outcome, StoreError> {
     if let SplitStep::Begin { at, servers } = step {
+        if USERS.used_bytes(state)?.and(LIBRARIES.used_bytes(state)?).is_none() {
+            return Ok(Outcome::Refused(Refusal::Split(SplitRefusal::LargeDefinitions)));
+        }
         let begun = begin(at, servers.into(), members, applied.index, state);
+        // A single shard doesn't count the changes of its definitions.
+        state.has_new_definitions |= begun.is_ok() && members.slots == SlotRange::ALL;
         return Ok(begun.map_or_else(|refusal| Outcome::Refused(Refusal::Split(refusal)), |()| Outcome::Done));
     }
     let Some(split) = members.split.clone() else { return Ok(Outcome::Done) };
@@ -152,6 +163,7 @@ pub(super) fn step(
         }
         (SplitStep::Commit(cut), Some(origin)) if cut == origin.cut => {
             commit(&split, origin, members, state);
+            members.save_definitions(state)?;
         }
         (SplitStep::Retry(cut), Some(origin)) if cut == origin.cut => {
             set(Some(Split { cut: None, ..split }), members, state);
@@ -159,6 +171,7 @@ pub(super) fn step(
         (SplitStep::Abort(number), _) if number == split.number => set(None, members, state),
         (SplitStep::Found(cut), Some(origin)) if cut == origin.cut => {
             found(&split, origin, members, state);
+            members.save_definitions(state)?;
             applied.conf_state = ConfState::of_voters(split.servers);
             SubscribingServers::clear(state)?;
         }

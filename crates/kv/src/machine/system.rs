@@ -7,15 +7,14 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use pontoon_resp::cluster::SlotRange;
 
-use super::split;
+use super::{definitions, split};
 use crate::{
     Applied, ArchiveRecord, Change, ClockMode, ClockState, ClusterId, DecodeError, FeatureLevel, Limits,
     Members, Outcome, Reader, Refusal, SplitRefusal, StoreError,
     codec::{Decoder, Encoding, put_bytes, put_varint},
-    data::overlay::Overlay,
-    exec::acl::Users,
+    data::{definitions::USERS, overlay::Overlay},
+    exec::acl::{UserChange, UserId, Users},
     store::{
         layout::{CLUSTER, SETTING, SYSTEM, damaged, system_key},
         try_scan,
@@ -144,6 +143,7 @@ pub(crate) fn change(
     state: &mut Overlay<'_>,
 ) -> Result<Outcome, StoreError> {
     Ok(match change {
+        _ if change.defines() && members.adopts_definitions() => Outcome::Refused(Refusal::NotOwner),
         Change::Join { folder, addresses, levels, for_split } => {
             Arc::make_mut(members).join(*folder, addresses, *levels, *for_split, state)
         }
@@ -185,12 +185,32 @@ pub(crate) fn change(
             clock.set(ClockState { mode: ClockMode::Reset, ..*clock }, state);
             Outcome::Done
         }
-        Change::Users { author, change } => Arc::make_mut(users)
-            .change(author.as_deref(), change, state)
-            .map_or(Outcome::Done, Outcome::Reply),
+        Change::Users { author, change } => change_users(author.as_deref(), change, members, users, state)?,
         Change::Split(step) => split::step(*step, Arc::make_mut(members), applied, state)?,
         Change::RecordShard(shard) => Arc::make_mut(members).record_shard(shard, state),
+        Change::Adopt { version, copy } => definitions::adopt(*version, copy, members, users, state)?,
+        Change::Rejoin => Arc::make_mut(members).rejoin(state)?,
     })
+}
+
+/// Changes the users, unless they would become too large for other shards to copy.
+fn change_users(
+    author: Option<&UserId>,
+    change: &UserChange,
+    members: &Members,
+    users: &mut Arc<Users>,
+    state: &mut Overlay<'_>,
+) -> Result<Outcome, StoreError> {
+    let (mut changed, savepoint) = (Users::clone(users), state.open_savepoint());
+    let reply = changed.change(author, change, state);
+    if members.shares_definitions() && USERS.used_bytes(state)?.is_none() {
+        state.undo(savepoint);
+        return Ok(Outcome::Reply(USERS.error.into()));
+    }
+    state.close_savepoint();
+    state.has_new_definitions |= members.shares_definitions() && changed != **users;
+    *users = Arc::new(changed);
+    Ok(reply.map_or(Outcome::Done, Outcome::Reply))
 }
 
 /// Changes all of these settings, or none. Writes only the records whose value changes.
@@ -204,11 +224,12 @@ fn set(settings: &[(Bytes, Bytes)], members: &mut Members, state: &mut Overlay<'
         }
         changed = next;
     }
-    let has_shards = members.slots != SlotRange::ALL || members.split.is_some();
+    let has_shards = members.shares_definitions();
     if has_shards && changed.cluster_mode != members.limits.cluster_mode {
         return Outcome::Refused(Refusal::Split(SplitRefusal::StaysStrict));
     }
     members.limits = changed;
+    state.has_new_definitions |= has_shards && !records.is_empty();
     records.into_iter().for_each(|(key, record)| state.put(key, Some(record)));
     Outcome::Done
 }

@@ -141,7 +141,7 @@ fn check_subscriptions(reader: &dyn Reader, owners: &mut Owners) -> Result<(), S
     Ok(())
 }
 
-fn check_functions(reader: &dyn Reader) -> Result<(), StoreError> {
+pub(super) fn check_functions(reader: &dyn Reader) -> Result<(), StoreError> {
     try_scan(reader, &[SYSTEM, FUNCTION], &[SYSTEM, FUNCTION + 1], |_, record| {
         let FunctionRecord { library, .. } = FunctionRecord::load(record)?;
         match reader.get(&system_key(LIBRARY, &library))? {

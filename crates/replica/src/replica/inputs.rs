@@ -290,6 +290,7 @@ impl Replica {
     fn give_up(&mut self, why: GiveUp) {
         self.server_session.give_up(why, &mut self.answers);
         self.calls.give_up(why, &mut self.answers);
+        self.shard_waiters.answer(why, &self.members, &mut self.answers);
         self.read_index.reads.give_up(why, &mut self.answers);
     }
 }

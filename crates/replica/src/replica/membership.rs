@@ -181,6 +181,7 @@ impl Replica {
         }
         self.coordinator.follow(self.members.split.as_ref(), self.now);
         self.greet_child(&before);
+        self.confirm_definitions(&before);
         // After a start, the last applied entry may be a `Cut`: see `Restored::replay_split`.
         if before.is_empty() && self.members.cut() == Some(self.applied) {
             self.new_server.stage = Stage::Checking(self.applied);
@@ -190,7 +191,7 @@ impl Replica {
     /// Proposes a change for which no client waits, unless the same change is still without an
     /// outcome.
     pub(super) fn propose_change(&mut self, change: Change) {
-        if self.calls.has_change(&change) {
+        if self.calls.has_change(|pending| *pending == change) {
             return;
         }
         if let Change::Announce { node, .. } = change {

@@ -43,6 +43,10 @@ impl Replica {
             self.answers.push((ticket, Answer::NotExecuted(NotExecuted::OutOfService(outage))));
             return;
         }
+        if self.members.definitions.is_rejoining && uses_definitions(&request) {
+            self.answers.push((ticket, Answer::NotExecuted(NotExecuted::Rejoining)));
+            return;
+        }
         if !self.has_room(&request) || self.applies_late() {
             self.answers.push((ticket, Answer::NotExecuted(NotExecuted::Busy)));
             return;
@@ -85,6 +89,7 @@ impl Replica {
             Request::KeepAliveSession(session) => Proposal::KeepAlive { call: self.call_id(), kind, session },
             Request::CloseSession(session) => Proposal::Close { call: self.call_id(), kind, session },
             Request::Change(change) => Proposal::Admin { call: self.call_id(), change },
+            Request::AwaitShards { patience_ms } => return self.await_shards(ticket, patience_ms),
         };
         self.calls.push(ticket, proposal, deadline);
     }
@@ -303,4 +308,11 @@ impl Replica {
             entry.context = clock.clone();
         }
     }
+}
+
+/// Whether a request relies on the users, functions or settings. Servers must be able to join and
+/// to pass their probes without them.
+#[cold]
+fn uses_definitions(request: &Request) -> bool {
+    request.defines() || request.command().is_some_and(|command| *command != Command::barrier())
 }

@@ -1,16 +1,34 @@
 //! Sends and receives [reports](crate::report).
 
 use pontoon_kv::{Change, Member, Members, Shard};
+use pontoon_resp::cluster::ShardId;
 
 use super::Replica;
 use crate::{
-    Directory, Report,
+    DefinitionsReport, Directory, Report, Ticket, Transfer,
+    definitions::Step,
     io::{Output, Recipient},
+    requests::GiveUp,
     split::{Decision, NewServer, Stage},
 };
 
+/// Time between two reminders to the shards that lack a change of the definitions.
+const REMINDER_TICKS: u64 = 8;
+
 impl Replica {
     /// The answer to another server's [`Output::Report`].
+    pub fn answer_to(&self, question: &Report) -> Box<Report> {
+        let mut answer = self.report();
+        if question.definitions.transfer == Transfer::Wanted
+            && question.definitions.version < answer.definitions.version
+            && let Some(copy) = &self.members.definitions.copy
+        {
+            answer.definitions.transfer = Transfer::Copy(copy.clone());
+        }
+        answer
+    }
+
+    /// This member's view of its own shard and of the others.
     pub fn report(&self) -> Box<Report> {
         Box::new(Report {
             cluster: self.members.cluster.id,
@@ -19,6 +37,12 @@ impl Replica {
             leader: self.leader(),
             cut: self.members.cut(),
             readiness: self.readiness(),
+            definitions: DefinitionsReport {
+                version: self.members.definitions.version,
+                last_slot: self.members.slots.last,
+                is_rejoining: self.members.definitions.is_rejoining,
+                transfer: if self.wants_definitions() { Transfer::Wanted } else { Transfer::None },
+            },
             others: self.members.shards().cloned().collect(),
         })
     }
@@ -35,6 +59,8 @@ impl Replica {
         let own = self.members.slots.shard();
         if report.shard.id == own {
             self.coordinator.on_report(report, self.now);
+        } else {
+            self.compare_definitions(report);
         }
         if let Some(split) = NewServer::split_of(self.config.node, &self.members) {
             if report.shard.id == own && split.servers.contains(&report.from) {
@@ -53,6 +79,50 @@ impl Replica {
         }
     }
 
+    /// Whether this member would propose a newer copy now. Copies are large, so only a leader does,
+    /// and one at a time.
+    fn wants_definitions(&self) -> bool {
+        self.leads()
+            && self.members.adopts_definitions()
+            && !self.calls.has_change(|change| matches!(change, Change::Adopt { .. }))
+    }
+
+    fn compare_definitions(&mut self, report: &Report) {
+        self.shard_waiters.on_report(report);
+        self.shard_waiters.answer(GiveUp::TimedOut { now: self.now }, &self.members, &mut self.answers);
+        if !self.wants_definitions() {
+            return;
+        }
+        match self.adoption.on_report(report, &self.members) {
+            Some(Step::Propose(change)) => self.propose_change(change),
+            Some(Step::Ask) => {
+                let sender = report.shard.servers.iter().filter(|server| server.node == report.from);
+                self.send_report(
+                    sender.map(|server| Recipient::Address(server.addresses.peer.clone())).collect(),
+                );
+            }
+            None => {}
+        }
+    }
+
+    pub(super) fn await_shards(&mut self, ticket: Ticket, patience_ms: u64) {
+        let ticks = self.config.request_timeout_ticks.min(patience_ms / self.config.tick_ms.max(1));
+        self.shard_waiters.push(ticket, self.members.definitions.version, self.now + ticks);
+        self.report_to_shards(&self.shard_waiters.missing(&self.members));
+    }
+
+    /// Tells the owner about adopted definitions at once, because a client may wait there.
+    pub(super) fn confirm_definitions(&mut self, before: &Members) {
+        if self.leads() && before.definitions.version != self.members.definitions.version {
+            self.report_to_shards(&[ShardId::OWNER]);
+        }
+    }
+
+    fn report_to_shards(&mut self, shards: &[ShardId]) {
+        let servers = shards.iter().filter_map(|id| self.members.shard(*id)).flat_map(|shard| &shard.servers);
+        self.send_report(servers.map(|server| Recipient::Address(server.addresses.peer.clone())).collect());
+    }
+
     /// Proposes a shard's record, in place of an older proposal that has no outcome yet.
     fn propose_record(&mut self, shard: &Shard) {
         if self.leader().is_some() && !self.stopping {
@@ -65,6 +135,9 @@ impl Replica {
     pub(super) fn gossip_if_due(&mut self) {
         let addresses = self.gossip.due(&self.members, &self.config, self.now);
         self.send_report(addresses.into_iter().map(Recipient::Address).collect());
+        if self.now.is_multiple_of(REMINDER_TICKS) {
+            self.report_to_shards(&self.shard_waiters.missing(&self.members));
+        }
         // A stopped server needs the decision even if all members that it knows are gone.
         if self.leads() && self.now.is_multiple_of(self.config.member_check_ticks.max(1)) {
             self.report_to_members(|member| member.for_split.is_some());

@@ -67,10 +67,10 @@ impl Calls {
         (number, id)
     }
 
-    /// Whether this change is waiting for its outcome.
-    pub(crate) fn has_change(&self, wanted: &Change) -> bool {
+    /// Whether such a change is waiting for its outcome.
+    pub(crate) fn has_change(&self, wanted: impl Fn(&Change) -> bool) -> bool {
         let is_wanted =
-            |call: &Call| matches!(&call.proposal, Proposal::Admin { change, .. } if change == wanted);
+            |call: &Call| matches!(&call.proposal, Proposal::Admin { change, .. } if wanted(change));
         self.calls.values().any(is_wanted)
     }
 
@@ -210,9 +210,9 @@ mod tests {
         let mut calls = empty();
         let change = Change::Remove { node: NodeId(3) };
         calls.push_own(Proposal::Admin { call: id(1), change: change.clone() });
-        assert!(calls.has_change(&change) && !calls.has_change(&Change::Remove { node: NodeId(4) }));
+        assert!(calls.has_change(|it| *it == change) && !calls.has_change(|it| *it != change));
         calls.on_outcome(id(1), &Outcome::Done, 0, &mut Vec::new());
-        assert!(!calls.has_change(&change));
+        assert!(!calls.has_change(|it| *it == change));
     }
 
     #[test]

@@ -1,14 +1,14 @@
 //! Users and settings at the start of a server: sets the first password, reports flags that no
 //! longer count, and decides when clients may connect.
 
-use std::{net::SocketAddr, time::Duration};
+use std::{net::SocketAddr, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use pontoon_kv::{
     Change,
     acl::{DEFAULT_USER, UserChange, Users, hash_password},
 };
-use pontoon_replica::{Answer, Input};
+use pontoon_replica::{Answer, Input, Request};
 use tokio::{
     sync::watch,
     time::{sleep, timeout},
@@ -83,8 +83,11 @@ async fn catch_up(core: &CoreHandle) {
 /// Gives the user `default` the password from the settings, unless the cluster already has a record
 /// of this user. With `--reset-default-user`, the user gets this password in any case, and all
 /// rights.
-pub(crate) async fn set_first_password(settings: Settings, core: CoreHandle) {
-    let Settings { password: Some(password), resets_default_user: resets, .. } = settings else { return };
+pub(crate) async fn set_first_password(service: Arc<Service>) {
+    let Service { settings, core, .. } = &*service;
+    let Settings { password: Some(password), resets_default_user: resets, .. } = settings.clone() else {
+        return;
+    };
     let wanted = Users::default().with_first_password(&password).default_user().rules();
     let change = match resets {
         true => {
@@ -94,7 +97,10 @@ pub(crate) async fn set_first_password(settings: Settings, core: CoreHandle) {
         false => UserChange::Create { name: DEFAULT_USER.into(), rules: wanted.clone() },
     };
     // Until this server has replayed the log, its users may be outdated.
-    catch_up(&core).await;
+    catch_up(core).await;
+    while service.is_rejoining() {
+        sleep(RETRY_PAUSE).await;
+    }
     let mut users = core.users();
     loop {
         let known = users.borrow_and_update().clone();
@@ -107,8 +113,12 @@ pub(crate) async fn set_first_password(settings: Settings, core: CoreHandle) {
             }
             return;
         }
-        let _ =
-            core.try_submit(Input::Propose(Change::Users { author: None, change: change.clone() }).into());
+        let change = Change::Users { author: None, change: change.clone() };
+        if core.members().owns_definitions() {
+            let _ = core.try_submit(Input::Propose(change).into());
+        } else {
+            service.forward(Request::Change(change)).await;
+        }
         let _ = timeout(RETRY_PAUSE, users.changed()).await;
     }
 }

@@ -12,7 +12,7 @@ use pontoon_kv::{
     ClusterId, ClusterMode, Keyspace, Limits, Slot,
     acl::{User, Users},
 };
-use pontoon_replica::Directory;
+use pontoon_replica::{Answer, Directory, NotExecuted, Request};
 
 use super::{
     Listener,
@@ -157,6 +157,20 @@ impl Service {
     /// The other shards and their masters.
     pub(crate) fn directory(&self) -> Directory {
         Directory { members: self.core.members(), masters: self.core.status().masters }
+    }
+
+    /// Whether this shard was restored, and may still have users that the cluster has deleted.
+    pub(crate) fn is_rejoining(&self) -> bool {
+        self.core.members().definitions.is_rejoining
+    }
+
+    /// Lets shard 0 execute a change of users, functions or settings.
+    pub(crate) async fn forward(&self, request: Request) -> Answer {
+        match self.peers.get() {
+            _ if self.is_rejoining() => Answer::NotExecuted(NotExecuted::Rejoining),
+            Some(peers) => peers.forward(&self.core, request, self.settings.request_timeout).await,
+            None => Answer::NotExecuted(NotExecuted::NoOwner),
+        }
     }
 
     /// The users, as of the entries that this server has applied. Until the cluster has stored a

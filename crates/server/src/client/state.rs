@@ -12,14 +12,14 @@ use pontoon_connection::{
 use pontoon_kv::{
     Command, Database, Index,
     acl::{PasswordHash, User, Users, hash_password},
-    registry::{NO_AUTH, Spec, class},
+    registry::{ADMIN, NO_AUTH, PUBSUB, Spec, class},
 };
 use pontoon_resp::Protocol;
 use tokio::{sync::watch, time::Instant};
 
 use super::{
     clients::{Activity, ClientInfo},
-    command::{Reject, is_subscriber, tracking},
+    command::{Reject, admin, is_subscriber, tracking},
     monitors::Monitor,
     moving::Endpoint,
     service::Service,
@@ -201,6 +201,9 @@ impl ConnectionState {
     /// Checks whether the client may execute a command that the server answers itself.
     pub(crate) fn check(&self, spec: &Spec, args: &[Bytes]) -> Result<(), Reject> {
         match &self.user {
+            Some(_) if spec.has(ADMIN | PUBSUB) && *spec != admin::MEET && self.service.is_rejoining() => {
+                Err(Reject::Rejoining)
+            }
             Some(user) => Ok(user.check(spec, args)?),
             None if spec.has(NO_AUTH) => Ok(()),
             None => Err(Reject::NoAuth),
@@ -212,7 +215,10 @@ impl ConnectionState {
     /// from before that time is confirmed.
     pub(crate) fn on_executed(&mut self, submitted: Instant) {
         // If the users have changed, `update_rights` must check the login first.
-        if self.unconfirmed.is_some() && !self.users.has_changed().unwrap_or(false) {
+        if self.unconfirmed.is_some()
+            && !self.service.is_rejoining()
+            && !self.users.has_changed().unwrap_or(false)
+        {
             self.unconfirmed.take_if(|login| login.at < submitted);
         }
     }

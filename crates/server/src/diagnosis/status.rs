@@ -38,6 +38,8 @@ pub(crate) fn of_server(core: &CoreHandle, settings: &Settings) -> ServerStatus 
         clock_ahead_ms: replica.clock_ahead_ms,
         program_version: settings.program.version.to_string(),
         feature_level: records.limits.level.0,
+        definitions_version: records.definitions.version.0,
+        is_rejoining: records.definitions.is_rejoining,
         upgrade: match records.next_level() {
             None => Upgrade::None,
             Some((_, unaware)) if unaware.is_empty() => Upgrade::Ready,

@@ -26,6 +26,7 @@ mod feeds;
 mod join;
 mod listener;
 mod newcomer;
+mod owner;
 mod progress;
 mod receiver;
 mod reports;
@@ -66,6 +67,7 @@ pub(crate) use self::{
     feeds::Following,
     join::join_advertised,
     newcomer::{NewcomerPort, Standing, ask_founder},
+    owner::await_shards,
     sink::GroupSink,
     snapshot_transfer::{Block, read_ahead},
 };

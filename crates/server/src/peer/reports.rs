@@ -22,12 +22,14 @@ use super::{
     Context, MESSAGE_BYTES_MAX,
     channel::{WriteHalf, write},
     connection::{Connection, ConnectionError, FrameReader, within},
+    owner,
     sink::{Stopped, deliver},
 };
 use crate::core::Event;
 
-/// Time limit for sending a report and getting the answer.
-const EXCHANGE_TIMEOUT: Duration = Duration::from_secs(2);
+/// Time limit for each part of a frame. A copy of the definitions may take longer as a whole.
+const SILENCE_MAX: Duration = Duration::from_secs(2);
+const PART_BYTES: usize = 64 << 10;
 /// The asking side closes a connection that it hasn't used for this long.
 const IDLE_MAX: Duration = Duration::from_secs(10);
 
@@ -36,7 +38,7 @@ const IDLE_MAX: Duration = Duration::from_secs(10);
 pub(super) struct Outbox(Mutex<BTreeMap<String, watch::Sender<Box<Report>>>>);
 
 /// Both directions of a connection for reports.
-struct Exchange {
+pub(super) struct Exchange {
     frames: FrameReader,
     socket: WriteHalf,
 }
@@ -89,11 +91,10 @@ async fn ask_once(
         None => Exchange::new(Connection::open_to(address, context.identity(), Purpose::Reports).await?),
     };
     let report = reports.borrow_and_update().clone();
-    let answered = async {
-        exchange.send(report).await?;
-        exchange.receive().await
+    exchange.send(Body::Report(report)).await?;
+    let Body::Report(answer) = exchange.receive(SILENCE_MAX).await? else {
+        return Err(ConnectionError::Protocol("another frame among reports"));
     };
-    let answer = within(EXCHANGE_TIMEOUT, "the exchange of reports", answered).await?;
     deliver(&*context.sink, None, Input::Report(answer)).await?;
     Ok(exchange)
 }
@@ -104,34 +105,45 @@ fn log_refusal(context: &Context, address: &str, error: &HandshakeError) {
     }
 }
 
-/// Answers the reports of another server until its connection ends.
+/// Answers the reports and the forwarded changes of another server until its connection ends.
 pub(super) async fn answer(context: &Context, connection: Connection) -> Result<Infallible, ConnectionError> {
     let mut exchange = Exchange::new(connection);
     loop {
-        let report = within(2 * IDLE_MAX, "waiting for a report", exchange.receive()).await?;
-        let (answer, answered) = oneshot::channel();
-        deliver(&*context.sink, None, Event::Report(report, answer)).await?;
-        let answer = answered.await.map_err(|_| Stopped)?;
-        within(EXCHANGE_TIMEOUT, "sending a report", exchange.send(answer)).await?;
+        let answer = match exchange.receive(2 * IDLE_MAX).await? {
+            Body::Report(report) => {
+                let (answer, answered) = oneshot::channel();
+                deliver(&*context.sink, None, Event::Report(report, answer)).await?;
+                Body::Report(answered.await.map_err(|_| Stopped)?)
+            }
+            forwarded => owner::execute(context, forwarded).await?,
+        };
+        exchange.send(answer).await?;
     }
 }
 
 impl Exchange {
-    fn new(connection: Connection) -> Exchange {
+    pub(super) fn new(connection: Connection) -> Exchange {
         let (frames, socket) = connection.into_frames(Decoder::new(MESSAGE_BYTES_MAX as usize));
         Exchange { frames, socket }
     }
 
-    async fn send(&mut self, report: Box<Report>) -> Result<(), ConnectionError> {
+    pub(super) async fn send(&mut self, body: Body) -> Result<(), ConnectionError> {
         let mut out = BytesMut::new();
-        encode(&Frame { group: GroupId(0), body: Body::Report(report) }, &mut out);
-        Ok(write(&mut self.socket, &mut out).await?)
+        encode(&Frame { group: GroupId(0), body }, &mut out);
+        while !out.is_empty() {
+            let mut part = out.split_to(out.len().min(PART_BYTES));
+            let sent = async { Ok(write(&mut self.socket, &mut part).await?) };
+            within(SILENCE_MAX, "sending to another shard", sent).await?;
+        }
+        Ok(())
     }
 
-    async fn receive(&mut self) -> Result<Box<Report>, ConnectionError> {
-        match self.frames.next().await?.body {
-            Body::Report(report) => Ok(report),
-            _ => Err(ConnectionError::Protocol("another frame among reports")),
+    pub(super) async fn receive(&mut self, silence_max: Duration) -> Result<Body, ConnectionError> {
+        loop {
+            if let Some(frame) = self.frames.next_buffered()? {
+                return Ok(frame.body);
+            }
+            within(silence_max, "waiting for another shard", self.frames.read()).await?;
         }
     }
 }

@@ -148,8 +148,8 @@ impl Core {
             }
             Event::Snapshot(shard, message) => self.on_snapshot(shard, *message),
             Event::Report(report, answer) => {
+                let _ = answer.send(self.replica.answer_to(&report));
                 self.replica.step(Input::Report(report));
-                let _ = answer.send(self.replica.report());
             }
             Event::Send(messages) => self.send(messages),
             Event::Applied { index, outcomes, next_work, slow_steps, bytes } => {

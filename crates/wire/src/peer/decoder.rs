@@ -128,6 +128,9 @@ fn decode_body(kind: u8, mut body: Bytes) -> Result<Body, FrameError> {
             let report = report::decode(body).ok_or(FrameError::Malformed("a report"))?;
             Ok(Body::Report(Box::new(report)))
         }
+        kind::CHANGE => Ok(Body::Change(body)),
+        kind::COMMAND => Ok(Body::Command(body)),
+        kind::REPLY => Ok(Body::Reply(body)),
         kind::JOINED => {
             let node =
                 body.try_get_u64_le().map_err(|_| FrameError::Malformed("a result without a node id"))?;

@@ -60,6 +60,9 @@ pub fn encode(Frame { group, body }: &Frame, out: &mut BytesMut) {
             let bytes = report::encode(report);
             frame(group, kind::REPORT, bytes.len(), out, |out| out.put_slice(&bytes));
         }
+        Body::Change(bytes) => frame(group, kind::CHANGE, bytes.len(), out, |out| out.put_slice(bytes)),
+        Body::Command(bytes) => frame(group, kind::COMMAND, bytes.len(), out, |out| out.put_slice(bytes)),
+        Body::Reply(bytes) => frame(group, kind::REPLY, bytes.len(), out, |out| out.put_slice(bytes)),
         Body::Joined(result) => {
             let (node, reason) = match result {
                 Ok(node) => (node.0, ""),

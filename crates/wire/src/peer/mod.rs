@@ -84,6 +84,12 @@ pub enum Body {
     /// The answer to a server that wants to join another shard: the peer addresses to ask next.
     Redirect(Vec<String>),
     Report(Box<Report>),
+    /// An encoded [`Change`](pontoon_kv::Change) of users or settings, for shard 0.
+    Change(Bytes),
+    /// An encoded [`Command`](pontoon_kv::Command) for shard 0: a change of functions, or a probe.
+    Command(Bytes),
+    /// The encoded [`Reply`](pontoon_kv::Reply) to one of these two. Empty: it wasn't executed.
+    Reply(Bytes),
 }
 
 /// A frame that can't be decoded. Each of these errors ends the connection.
@@ -120,4 +126,7 @@ mod kind {
     pub(super) const REDIRECT: u8 = 9;
     pub(super) const REPORT: u8 = 10;
     pub(super) const SNAPSHOT_RESUME: u8 = 11;
+    pub(super) const CHANGE: u8 = 12;
+    pub(super) const COMMAND: u8 = 13;
+    pub(super) const REPLY: u8 = 14;
 }

@@ -1,8 +1,8 @@
 //! Encodes reports as described in `docs/formats.md`, section "Frames".
 
 use bytes::{Buf, BufMut, Bytes};
-use pontoon_kv::{ClusterId, Encoding, Index, NodeId, Shard};
-use pontoon_replica::{Readiness, Report};
+use pontoon_kv::{ClusterId, DefinitionsVersion, Encoding, Index, NodeId, Shard, Slot};
+use pontoon_replica::{DefinitionsReport, Readiness, Report, Transfer};
 
 pub(super) fn encode(report: &Report) -> Vec<u8> {
     let mut out = Vec::new();
@@ -18,12 +18,30 @@ pub(super) fn encode(report: &Report) -> Vec<u8> {
     }
     out.put_u8(readiness);
     out.extend(stopped_at.into_iter().flat_map(u64::to_le_bytes));
+    encode_definitions(&report.definitions, &mut out);
     for shard in [&report.shard].into_iter().chain(&report.others) {
-        let record = shard.encode();
-        out.put_u32_le(u32::try_from(record.len()).expect("a shard has few servers"));
-        out.put_slice(&record);
+        put_part(&shard.encode(), &mut out);
     }
     out
+}
+
+fn encode_definitions(definitions: &DefinitionsReport, out: &mut Vec<u8>) {
+    out.put_u64_le(definitions.version.0);
+    out.put_u16_le(definitions.last_slot.number());
+    out.put_u8(definitions.is_rejoining.into());
+    match &definitions.transfer {
+        Transfer::None => out.put_u8(0),
+        Transfer::Wanted => out.put_u8(1),
+        Transfer::Copy(copy) => {
+            out.put_u8(2);
+            put_part(copy, out);
+        }
+    }
+}
+
+fn put_part(part: &[u8], out: &mut Vec<u8>) {
+    out.put_u32_le(u32::try_from(part.len()).expect("shard records and definitions have limits"));
+    out.put_slice(part);
 }
 
 /// Returns `None` if the bytes are malformed.
@@ -42,14 +60,33 @@ pub(super) fn decode(mut body: Bytes) -> Option<Report> {
         2 => Readiness::Stopped(Index(body.try_get_u64_le().ok()?)),
         _ => return None,
     };
+    let definitions = decode_definitions(&mut body)?;
     let (shard, mut others) = (decode_shard(&mut body)?, Vec::new());
     while !body.is_empty() {
         others.push(decode_shard(&mut body)?);
     }
-    Some(Report { cluster, from, shard, leader, cut, readiness, others })
+    Some(Report { cluster, from, shard, leader, cut, readiness, definitions, others })
+}
+
+fn decode_definitions(body: &mut Bytes) -> Option<DefinitionsReport> {
+    Some(DefinitionsReport {
+        version: DefinitionsVersion(body.try_get_u64_le().ok()?),
+        last_slot: Slot::new(body.try_get_u16_le().ok()?)?,
+        is_rejoining: body.try_get_u8().ok().filter(|flag| *flag <= 1)? == 1,
+        transfer: match body.try_get_u8().ok()? {
+            0 => Transfer::None,
+            1 => Transfer::Wanted,
+            2 => Transfer::Copy(take_part(body)?),
+            _ => return None,
+        },
+    })
 }
 
 fn decode_shard(body: &mut Bytes) -> Option<Shard> {
+    Shard::decode(take_part(body)?).ok()
+}
+
+fn take_part(body: &mut Bytes) -> Option<Bytes> {
     let bytes = body.try_get_u32_le().ok()? as usize;
-    Shard::decode((bytes <= body.len()).then(|| body.split_to(bytes))?).ok()
+    (bytes <= body.len()).then(|| body.split_to(bytes))
 }

@@ -12,6 +12,7 @@ use super::{
     Event, FaultKind, World,
     archive::ARCHIVER,
     connections::CONNECTED,
+    definitions::ADMINISTRATOR,
     idioms::{KnownScript, Lock, Transaction},
     intruder::INTRUDER,
     label,
@@ -153,6 +154,9 @@ impl World {
         if client == INTRUDER {
             return self.on_intruder_answer(attempt, answer);
         }
+        if client == ADMINISTRATOR {
+            return;
+        }
         if let (ARCHIVER, Some(archive)) = (client, &mut self.archive) {
             archive.is_reporting = false;
             return;
@@ -281,6 +285,9 @@ impl World {
     pub(super) fn reply(&mut self, server: Server, waiting: Waiting, answer: Answer) {
         let Waiting { client, attempt, .. } = waiting;
         trace!(self, "n{} answers c{client}: {answer:?}", label(server));
+        if client == ADMINISTRATOR {
+            return self.on_administrator_answer(server, attempt, &answer);
+        }
         if client == CONNECTED {
             return self.on_connection_answer(attempt, answer);
         }

@@ -87,7 +87,7 @@ impl World {
             label(from)
         );
         if !is_answer {
-            self.send_report(to, from, &process.replica.report(), true);
+            self.send_report(to, from, &process.replica.answer_to(&report), true);
         }
         self.input(to, Input::Report(report));
     }
@@ -138,6 +138,7 @@ impl World {
             let foreign = self.foreign_keys(*server);
             ensure!(foreign.is_empty(), "no foreign key stays", "n{} has {foreign:?}", label(*server));
         }
+        self.check_definitions(members)?;
         let outdated =
             |world: &World| members.iter().copied().find(|server| !world.knows_all_shards(*server));
         wait_until(self, MAPS_AGREE_WITHIN_US, |world| outdated(world).is_none())?;

@@ -164,6 +164,7 @@ impl World {
         for (group, at) in targets.clone() {
             self.advance_split(group, at);
         }
+        self.change_definitions();
         self.schedule(pause, Event::Split(SplitEvent::Step));
     }
 

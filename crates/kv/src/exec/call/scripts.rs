@@ -1,13 +1,15 @@
 //! Tools for commands that run scripts.
 
 use bytes::Bytes;
+use pontoon_resp::cluster::{ShardId, SlotRange};
 
 use super::{Call, Sender, State};
 use crate::{
     ClusterMode, Failure,
+    data::definitions::LIBRARIES,
     exec::acl::User,
     store::{
-        layout::{CHUNK_BYTES, SYSTEM, system_key},
+        layout::{CHUNK_BYTES, SPLIT, SYSTEM, system_key},
         try_scan,
     },
 };
@@ -53,6 +55,26 @@ impl Call<'_, '_> {
     /// Stores a system record, or removes it if `record` is `None`.
     pub(crate) fn put_system_record(&mut self, kind: u8, name: &[u8], record: Option<Bytes>) {
         self.log().put(system_key(kind, name), record);
+    }
+
+    /// Whether this shard's log orders the changes of functions.
+    pub(crate) fn owns_definitions(&self) -> bool {
+        self.own_slots().shard() == ShardId::OWNER
+    }
+
+    /// Ends a change of functions. Fails if they have become too large for other shards to copy.
+    pub(crate) fn share_functions(&mut self) -> Result<(), Failure> {
+        if self.own_slots() != SlotRange::ALL || self.reader().get(&[SYSTEM, SPLIT])?.is_some() {
+            let bytes = LIBRARIES.used_bytes(self.reader())?.ok_or(LIBRARIES.error)?;
+            self.spend(SYSTEM_SCAN_STEPS + (bytes / CHUNK_BYTES) as u64)?;
+            self.log().has_new_definitions = true;
+        }
+        Ok(())
+    }
+
+    /// Whether the client may send this command once for each shard, as cluster clients do.
+    pub(crate) fn may_be_repeated(&self) -> bool {
+        self.own_slots() != SlotRange::ALL && !self.is_proxied()
     }
 
     /// Whether the script must store no data, because the disks are full.

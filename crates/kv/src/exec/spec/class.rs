@@ -53,6 +53,8 @@ flags! {
     CONDITION = 18;
     /// The reply contains stored values, so a connection can have fewer such requests in flight.
     RETURNS_VALUES = 19;
+    /// The command changes the functions of all shards, so its reply waits until they have them.
+    DEFINES = 20;
     /// An argument is the result of `DUMP`, whose elements count as values, and not its length.
     TAKES_DUMP = 21;
     /// The options `BY` and `GET` have patterns, which read keys that the arguments don't name.

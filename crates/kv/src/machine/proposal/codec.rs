@@ -3,8 +3,9 @@
 use bytes::Bytes;
 
 use crate::{
-    Addresses, ArchiveRecord, CallId, Change, ClockState, ClusterId, Command, FeatureLevel, FolderId, Guard,
-    Levels, NodeId, Proposal, Seq, SessionId, SessionKind, Shard, SplitStep, WriteId, WriteKind,
+    Addresses, ArchiveRecord, CallId, Change, ClockState, ClusterId, Command, DefinitionsVersion,
+    FeatureLevel, FolderId, Guard, Levels, NodeId, Proposal, Seq, SessionId, SessionKind, Shard, SplitStep,
+    WriteId, WriteKind,
     codec::{DecodeError, Decoder, Encoding, put_bytes, put_list, put_varint},
     exec::acl::{UserChange, UserId},
 };
@@ -113,12 +114,9 @@ impl Encoding for Change {
                 put_varint(out, node.0);
             }
             Change::Users { author, change } => {
-                match author {
-                    None => out.push(6),
-                    Some(author) => {
-                        out.push(8);
-                        author.write(out);
-                    }
+                out.push(if author.is_some() { 8 } else { 6 });
+                if let Some(author) = author {
+                    author.write(out);
                 }
                 change.write(out);
             }
@@ -152,6 +150,12 @@ impl Encoding for Change {
                 out.push(21);
                 shard.write(out);
             }
+            Change::Adopt { version, copy } => {
+                out.push(24);
+                put_varint(out, version.0);
+                put_bytes(out, copy);
+            }
+            Change::Rejoin => out.push(25),
             Change::RecordArchive(report) => {
                 out.push(32);
                 report.write(out);
@@ -185,6 +189,8 @@ impl Encoding for Change {
             13 => Change::RecordBackup { unix_seconds: from.varint()? },
             20 => Change::Split(SplitStep::read(from)?),
             21 => Change::RecordShard(Shard::read(from)?.into()),
+            24 => Change::Adopt { version: DefinitionsVersion(from.varint()?), copy: from.bytes()? },
+            25 => Change::Rejoin,
             32 => Change::RecordArchive(ArchiveRecord::read(from)?),
             33 => Change::ForgetArchive,
             tag => return Err(DecodeError::Tag { what: Change::NAME, tag }),

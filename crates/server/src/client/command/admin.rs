@@ -32,6 +32,9 @@ const SHOWS: Class = class(&[LOADING, STALE, FAST]);
 /// `pontoon up` and other tools keep sending this command, so `MONITOR` and `SLOWLOG` leave it out.
 pub(crate) const STATUS: Spec = Spec::of_server("pontoon|status", 2, SHOWS);
 
+/// The only admin command that a rejoining shard takes.
+pub(crate) const MEET: Spec = Spec::of_server("pontoon|meet", -3, OPERATES);
+
 pub(super) const COMMANDS: &[ServerCommand] = &[container("pontoon", PONTOON).summary(
     "Operates the cluster: PONTOON ARCHIVED | BACKUP | DOCTOR | FORGET-ARCHIVE | HEALTH | ID | LOG | MEET | MEMBERS | READY | REMOVE | RESET-CLOCK | SHARDS | SLOW | SPLIT | STATUS | TRANSFER | UPGRADE",
 )];
@@ -58,7 +61,7 @@ const PONTOON: &[ServerCommand] = &[
         .takes("[<last entry that the client has>]")
         .audited()
         .summary("Sends committed log entries until the connection ends: use pontoon archive"),
-    command("pontoon|meet", -3, OPERATES, Handler::Reply(meet))
+    ServerCommand::new(MEET, Handler::Reply(meet))
         .takes("<peer-address> [<peer-address> ...]")
         .audited()
         .summary("Tells a restored shard where servers of the other shards are"),

@@ -18,7 +18,7 @@ use pontoon_resp::Reply;
 use super::{
     Action, Reject,
     blocking::block,
-    command_info, monitor, proxy, pubsub,
+    command_info, definitions, monitor, proxy, pubsub,
     slots::redirect,
     table::{Handler, ServerCommand, find_server_command, resolve, resolve_for},
     tracking, transaction,
@@ -48,10 +48,16 @@ pub(crate) fn interpret(
         true => state.user.as_ref().map(|_| read_nothing()).ok_or(Reject::NoAuth),
         false => queue_or_execute(words, envelope.age, state, service).and_then(check),
     };
-    match &mut state.proxy {
-        Some(proxy) => (action.map(|action| proxy.with_id(envelope, action)), state.command),
-        None => (action.and_then(|action| redirect(action, service)), state.command),
+    let mut action = match &mut state.proxy {
+        Some(proxy) => action.map(|action| proxy.with_id(envelope, action)),
+        None => action.and_then(|action| redirect(action, service)),
+    };
+    if let Ok(action) = &mut action
+        && action.request().is_some_and(Request::defines)
+    {
+        definitions::extend(action, state);
     }
+    (action, state.command)
 }
 
 /// `age` is that of a request which a proxy has sent to another server before.

@@ -7,6 +7,7 @@
 //! - `dispatch` turns a request into an action. Start reading there.
 //! - `table` describes the server's commands, and finds them by name.
 //! - `blocking` starts the commands that wait for data.
+//! - `definitions` extends a change of users, functions or settings to all shards.
 //! - `words` parses arguments, and builds replies.
 
 mod acl;
@@ -17,6 +18,7 @@ mod cluster;
 mod command_info;
 mod config;
 mod connection;
+mod definitions;
 mod diagnosis;
 mod dispatch;
 mod info;
@@ -87,6 +89,8 @@ pub(crate) enum Reject {
     Command(#[from] CommandError),
     #[error(transparent)]
     Denied(#[from] Denied),
+    #[error("NOREPLICAS not executed: {}", pontoon_connection::reply::REJOINING)]
+    Rejoining,
     #[error("{0}")]
     Moved(Moved),
     #[error("{0}")]
@@ -106,7 +110,11 @@ impl Reject {
     /// Whether another server, or this one at another time, could have executed the request.
     pub(crate) fn depends_on_server(&self) -> bool {
         match self {
-            Reject::NoAuth | Reject::Denied(_) | Reject::Limit(_) | Reject::TooManyKeys => true,
+            Reject::NoAuth
+            | Reject::Denied(_)
+            | Reject::Limit(_)
+            | Reject::TooManyKeys
+            | Reject::Rejoining => true,
             Reject::Command(error) => [CommandError::DISK_FULL, CommandError::CROSS_SLOT].contains(error),
             _ => false,
         }

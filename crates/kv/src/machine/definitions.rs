@@ -1,0 +1,190 @@
+//! Definitions: the users, functions and settings that all shards share.
+//!
+//! Only shard 0, the **owner**, changes them, and each change gives them a higher version. Another
+//! shard adopts a whole copy in one log entry. So it needs no history, however long it was away,
+//! and its log can be replayed by itself. `docs/design/definitions.md` tells the whole story.
+
+use std::{collections::BTreeMap, sync::Arc};
+
+use bytes::Bytes;
+use pontoon_resp::cluster::{ShardId, SlotRange};
+
+use super::verify::check_functions;
+use crate::{
+    DecodeError, FeatureLevel, Limits, MemStore, Members, Outcome, Reader, Refusal, StoreError,
+    codec::{Decoder, Encoding, put_bytes, put_list, put_varint},
+    data::overlay::Overlay,
+    exec::acl::Users,
+    store::{
+        layout::{
+            DEFINITIONS, FUNCTION, LIBRARY, SETTING, STORE_KEY_BYTES_MAX, SYSTEM, USER, damaged, system_key,
+        },
+        try_scan,
+    },
+};
+
+const KINDS: [u8; 4] = [USER, SETTING, LIBRARY, FUNCTION];
+
+/// Orders the states of a cluster's definitions. 0: the owner hasn't shared these.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default)]
+pub struct DefinitionsVersion(pub u64);
+
+/// The state of a shard's users, functions and settings.
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+pub struct Definitions {
+    pub version: DefinitionsVersion,
+    /// Whether the shard was restored into a running cluster, and may still have deleted users.
+    pub is_rejoining: bool,
+    /// All records, for [`Change::Adopt`](crate::Change::Adopt). `None`: there's only one shard.
+    pub copy: Option<Bytes>,
+}
+
+/// The records of all definitions, each with its store key.
+struct Records(Vec<(Bytes, Bytes)>);
+
+impl Definitions {
+    pub(super) fn load(reader: &dyn Reader, slots: SlotRange) -> Result<Definitions, StoreError> {
+        let record = reader.get(&[SYSTEM, DEFINITIONS])?.map(Definitions::decode).transpose();
+        let record = record.map_err(|error| damaged("the version of the definitions", error))?;
+        let copy = if slots == SlotRange::ALL { None } else { Some(Records::load(reader)?.encode()) };
+        Ok(Definitions { copy, ..record.unwrap_or_default() })
+    }
+}
+
+impl Members {
+    /// Whether this shard's log orders the changes of users, functions and settings.
+    pub fn owns_definitions(&self) -> bool {
+        self.slots.shard() == ShardId::OWNER
+    }
+
+    /// Whether there are other shards, or a split is about to make one.
+    pub(super) fn shares_definitions(&self) -> bool {
+        self.slots != SlotRange::ALL || self.split.is_some()
+    }
+
+    /// Ends an entry that has changed the owner's definitions. A restored shard skips log indexes,
+    /// so its versions exceed all that its lost servers have given.
+    pub(super) fn raise_version(&mut self, state: &mut Overlay<'_>) -> Result<(), StoreError> {
+        self.definitions.version.0 = state.index().0.max(self.definitions.version.0.saturating_add(1));
+        self.save_definitions(state)
+    }
+
+    /// Ends the time in which a restored shard refuses clients.
+    pub(super) fn rejoin(&mut self, state: &mut Overlay<'_>) -> Result<Outcome, StoreError> {
+        if self.definitions.is_rejoining {
+            self.definitions.is_rejoining = false;
+            self.save_definitions(state)?;
+            // A shard that is down may have a later change, which was never acknowledged.
+            state.has_new_definitions |= self.owns_definitions();
+        }
+        Ok(Outcome::Done)
+    }
+
+    /// Lets the owner's definitions prevail in a new cluster. Otherwise a shard from a later moment
+    /// would bring back the very mistake that the restore undoes.
+    pub(super) fn reset_version(&mut self) {
+        self.definitions.version = DefinitionsVersion(self.owns_definitions().into());
+    }
+
+    pub(super) fn save_definitions(&mut self, state: &mut Overlay<'_>) -> Result<(), StoreError> {
+        state.put(system_key(DEFINITIONS, b""), Some(self.definitions.encode()));
+        self.definitions = Definitions::load(state, self.slots)?;
+        Ok(())
+    }
+
+    /// Whether this shard takes the newer definitions of other shards.
+    pub fn adopts_definitions(&self) -> bool {
+        !self.owns_definitions() || self.definitions.is_rejoining
+    }
+}
+
+/// Replaces all definitions by a copy, unless that's outdated.
+pub(super) fn adopt(
+    version: DefinitionsVersion,
+    copy: &Bytes,
+    members: &mut Arc<Members>,
+    users: &mut Arc<Users>,
+    state: &mut Overlay<'_>,
+) -> Result<Outcome, StoreError> {
+    if version <= members.definitions.version || !members.adopts_definitions() {
+        return Ok(Outcome::Done);
+    }
+    let level = members.limits.level;
+    // A setting may need a feature level that this shard gets later.
+    let Some(new) = Records::decode(copy.clone()).ok().filter(|new| new.check(level).is_ok()) else {
+        return Ok(Outcome::Refused(Refusal::Setting));
+    };
+    let mut old = BTreeMap::from_iter(Records::load(state)?.0);
+    for (key, record) in new.0 {
+        if old.remove(&key).as_ref() != Some(&record) {
+            state.put(key, Some(record));
+        }
+    }
+    old.into_keys().for_each(|key| state.put(key, None));
+    *users = Arc::new(Users::load(state)?);
+    let members = Arc::make_mut(members);
+    members.limits = Limits::load(state, level)?;
+    members.definitions.version = version;
+    members.save_definitions(state)?;
+    Ok(Outcome::Done)
+}
+
+impl Records {
+    fn load(reader: &dyn Reader) -> Result<Records, StoreError> {
+        let mut records = Vec::new();
+        for kind in KINDS {
+            try_scan(reader, &[SYSTEM, kind], &[SYSTEM, kind + 1], |key, record| {
+                records.push((key, record));
+                Ok(())
+            })?;
+        }
+        Ok(Records(records))
+    }
+
+    /// Fails if a server couldn't run with these records.
+    fn check(&self, level: FeatureLevel) -> Result<(), StoreError> {
+        let store = MemStore::from_pairs(self.0.clone())?;
+        Users::load(&store)?;
+        Limits::load(&store, level)?;
+        check_functions(&store)
+    }
+}
+
+impl Encoding for Records {
+    const NAME: &'static str = "copy of the definitions";
+    const VERSION: u8 = 1;
+
+    fn write(&self, out: &mut Vec<u8>) {
+        put_list(out, &self.0, |out, (key, record)| {
+            put_bytes(out, key);
+            put_bytes(out, record);
+        });
+    }
+
+    fn read(from: &mut Decoder) -> Result<Records, DecodeError> {
+        let is_definition = |key: &[u8]| {
+            matches!(key, [SYSTEM, kind, ..] if KINDS.contains(kind)) && key.len() <= STORE_KEY_BYTES_MAX
+        };
+        let records = from.list(4, |from| match from.bytes()? {
+            key if is_definition(&key) => Ok((key, from.bytes()?)),
+            _ => Err(DecodeError::Invalid("a record is no definition")),
+        });
+        records.map(Records)
+    }
+}
+
+/// The record has no `copy`, which follows from the other records.
+impl Encoding for Definitions {
+    const NAME: &'static str = "version of the definitions";
+    const VERSION: u8 = 1;
+
+    fn write(&self, out: &mut Vec<u8>) {
+        put_varint(out, self.version.0);
+        out.push(self.is_rejoining.into());
+    }
+
+    fn read(from: &mut Decoder) -> Result<Definitions, DecodeError> {
+        let version = DefinitionsVersion(from.varint()?);
+        Ok(Definitions { version, is_rejoining: from.bool("is rejoining")?, copy: None })
+    }
+}

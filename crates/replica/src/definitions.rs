@@ -1,0 +1,188 @@
+//! Draws conclusions from the [definitions](pontoon_kv::Definitions) that other shards report.
+
+use std::collections::BTreeMap;
+
+use pontoon_kv::{Change, DefinitionsVersion, Members, Reply, Slot};
+use pontoon_resp::cluster::ShardId;
+
+use crate::{Answer, Report, Ticket, Transfer, requests::GiveUp};
+
+/// The requests that wait until all shards have a change.
+#[derive(Debug, Default)]
+pub(crate) struct ShardWaiters(Vec<Waiter>);
+
+#[derive(Debug)]
+struct Waiter {
+    ticket: Ticket,
+    deadline: u64,
+    version: DefinitionsVersion,
+    confirmed: Coverage,
+}
+
+/// A leader's progress in getting the newest definitions.
+#[derive(Debug, Default)]
+pub(crate) struct Adoption {
+    /// The highest version that this member has asked for out of turn.
+    asked_for: DefinitionsVersion,
+    /// The shards that are rejoining like this one, and have nothing newer.
+    rejoining: Coverage,
+}
+
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) enum Step {
+    /// Send a report back, so that its answer has a copy.
+    Ask,
+    Propose(Change),
+}
+
+/// Shards, each with its last slot. A list of names would miss a child that has just split off.
+#[derive(Debug, Default)]
+struct Coverage(BTreeMap<ShardId, Slot>);
+
+impl ShardWaiters {
+    pub(crate) fn len(&self) -> usize {
+        self.0.len()
+    }
+
+    pub(crate) fn push(&mut self, ticket: Ticket, version: DefinitionsVersion, deadline: u64) {
+        self.0.push(Waiter { ticket, deadline, version, confirmed: Coverage::default() });
+    }
+
+    /// The shards that the newest request waits for. The others wait for no further shard.
+    pub(crate) fn missing(&self, members: &Members) -> Vec<ShardId> {
+        self.0.last().map(|waiter| waiter.confirmed.missing(members)).unwrap_or_default()
+    }
+
+    pub(crate) fn on_report(&mut self, report: &Report) {
+        for waiter in self.0.iter_mut().filter(|waiter| waiter.version <= report.definitions.version) {
+            waiter.confirmed.add(report);
+        }
+    }
+
+    /// Answers the requests that miss no shard, or can't wait any longer.
+    pub(crate) fn answer(&mut self, why: GiveUp, members: &Members, answers: &mut Vec<(Ticket, Answer)>) {
+        self.0.retain(|waiter| {
+            let missing = waiter.confirmed.missing(members);
+            let ends = missing.is_empty() || why.ends(waiter.deadline);
+            if ends {
+                let missing = missing.iter().map(|shard| Reply::Integer(shard.0.number().into()));
+                answers.push((waiter.ticket, Answer::Reply(Reply::Array(missing.collect()))));
+            }
+            !ends
+        });
+    }
+}
+
+impl Adoption {
+    /// Returns the next step after another shard's report.
+    pub(crate) fn on_report(&mut self, report: &Report, members: &Members) -> Option<Step> {
+        let version = report.definitions.version;
+        match &report.definitions.transfer {
+            _ if version <= members.definitions.version => {
+                self.may_rejoin(report, members).then_some(Step::Propose(Change::Rejoin))
+            }
+            Transfer::Copy(copy) => Some(Step::Propose(Change::Adopt { version, copy: copy.clone() })),
+            _ if version <= self.asked_for => None,
+            _ => {
+                self.asked_for = version;
+                Some(Step::Ask)
+            }
+        }
+    }
+
+    /// Whether a report without newer definitions proves that a restored shard lacks no
+    /// acknowledged change. Every shard has those, unless it was restored, too.
+    fn may_rejoin(&mut self, report: &Report, members: &Members) -> bool {
+        // A server that lags may lack changes. If it has applied a record of this shard's new
+        // servers, its state is from after the restore.
+        let records = report.others.iter().filter(|shard| shard.id == members.slots.shard());
+        let is_current = records
+            .flat_map(|shard| &shard.servers)
+            .any(|server| members.get(server.node).is_some_and(|member| member.folder == server.folder));
+        if !members.definitions.is_rejoining || !is_current {
+            return false;
+        }
+        self.rejoining.add(report);
+        !report.definitions.is_rejoining || self.rejoining.missing(members).is_empty()
+    }
+}
+
+impl Coverage {
+    fn add(&mut self, report: &Report) {
+        self.0.entry(report.shard.id).or_insert(report.definitions.last_slot);
+    }
+
+    /// The shards whose slots belong neither to these shards, nor to that of `members`.
+    fn missing(&self, members: &Members) -> Vec<ShardId> {
+        let own = members.slots.shard();
+        let (mut missing, mut next) = (Vec::new(), Some(ShardId::default()));
+        while let Some(shard) = next {
+            let last = if shard == own { Some(&members.slots.last) } else { self.0.get(&shard) };
+            next = match last {
+                Some(last) => shard.0.max(*last).next().map(ShardId),
+                None => {
+                    missing.push(shard);
+                    members.shards().map(|other| other.id).chain([own]).filter(|id| *id > shard).min()
+                }
+            };
+        }
+        missing
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use pontoon_kv::{Addresses, Applied, FolderId, Machine, MemStore, NodeId, Shard, ShardServer};
+    use pontoon_resp::cluster::SlotRange;
+
+    use super::*;
+
+    /// Shard 0 with the lower half of the slots, version 5, and server 4.
+    fn owner() -> Members {
+        let machine = Machine::open(MemStore::new(), Applied::founding([NodeId(4)])).unwrap();
+        let mut members = Members::clone(machine.members());
+        members.slots = "0-8191".parse().unwrap();
+        members.definitions.version = DefinitionsVersion(5);
+        members
+    }
+
+    fn report(slots: &str, version: u64) -> Report {
+        let (slots, mut report) = (slots.parse::<SlotRange>().unwrap(), Report::default());
+        report.shard.id = slots.shard();
+        report.definitions.last_slot = slots.last;
+        report.definitions.version = DefinitionsVersion(version);
+        report
+    }
+
+    #[test]
+    fn a_change_waits_for_a_child_that_the_map_lacks() {
+        let mut waiters = ShardWaiters::default();
+        waiters.push(Ticket(1), DefinitionsVersion(5), 100);
+        for (slots, version, missing) in
+            [("8192-16383", 4, Some(8192)), ("8192-9999", 5, Some(10_000)), ("10000-16383", 6, None)]
+        {
+            waiters.on_report(&report(slots, version));
+            assert_eq!(waiters.missing(&owner()).first().map(|shard| shard.0.number()), missing);
+        }
+    }
+
+    #[test]
+    fn only_a_current_witness_lets_a_restored_shard_serve() {
+        let mut members = owner();
+        members.definitions.is_rejoining = true;
+        let rejoins = |adoption: &mut Adoption, slots, version, folder, is_rejoining| {
+            let server =
+                ShardServer { node: NodeId(4), folder: FolderId(folder), addresses: Addresses::default() };
+            let mut report = report(slots, version);
+            report.others = vec![Shard { servers: vec![server], ..Shard::default() }];
+            report.definitions.is_rejoining = is_rejoining;
+            adoption.on_report(&report, &members) == Some(Step::Propose(Change::Rejoin))
+        };
+        assert!(rejoins(&mut Adoption::default(), "8192-9999", 5, 0, false));
+        let adoption = &mut Adoption::default();
+        assert!(!rejoins(adoption, "8192-9999", 5, 7, false), "it knows only the lost server");
+        assert!(!rejoins(adoption, "8192-9999", 6, 0, false), "it has a newer version");
+        assert!(!rejoins(adoption, "8192-9999", 5, 0, true), "it was restored, too");
+        assert!(rejoins(adoption, "10000-16383", 3, 0, true), "all were restored");
+    }
+}

@@ -1,0 +1,137 @@
+//! Takes changes of users, functions and settings to shard 0, which owns them.
+//!
+//! A redirect won't do: cluster clients follow none for a command without keys. Each change has a
+//! connection of its own, and is sent once. A probe goes first, so that a change is certainly not
+//! executed if shard 0 has no majority.
+
+use std::time::Duration;
+
+use pontoon_connection::reply;
+use pontoon_kv::{Change, Command, CommandError, Encoding};
+use pontoon_replica::{Answer, Directory, NotExecuted, Request, Unknown};
+use pontoon_resp::{Reply, cluster::ShardId};
+use pontoon_wire::{handshake::Purpose, peer::Body};
+use tokio::{
+    task::JoinSet,
+    time::{Instant, sleep, timeout_at},
+};
+
+use super::{
+    Context, MESSAGE_BYTES_MAX, Peers,
+    connection::{Connection, ConnectionError},
+    reports::Exchange,
+    sink::Stopped,
+};
+use crate::core::CoreHandle;
+
+/// Time for which a change waits for the other shards: enough for a split's cut or an election, and
+/// less than the default request timeout.
+const PATIENCE: Duration = Duration::from_secs(3);
+/// Time by which each server of shard 0 is probed before the next one.
+const HEAD_START: Duration = Duration::from_millis(200);
+
+impl Peers {
+    /// Lets shard 0 execute a plain command or a change, and returns its answer within `limit`.
+    pub(crate) async fn forward(&self, core: &CoreHandle, request: Request, limit: Duration) -> Answer {
+        let body = match request {
+            Request::Change(change) => Body::Change(change.encode()),
+            request => Body::Command(request.command().expect("only these two define anything").encode()),
+        };
+        if matches!(&body, Body::Change(bytes) | Body::Command(bytes) if bytes.len() as u64 > MESSAGE_BYTES_MAX)
+        {
+            let text = "OVERLIMIT not executed: with several shards, such a request has up to 16 MiB";
+            return Answer::Reply(reply::error(text));
+        }
+        let deadline = Instant::now() + limit;
+        let Ok(Some(mut owner)) = timeout_at(deadline, self.find_owner(core, limit)).await else {
+            return Answer::NotExecuted(NotExecuted::NoOwner);
+        };
+        let answer = match timeout_at(deadline, ask(&mut owner, body, limit)).await {
+            Ok(Ok(Some(reply))) => Answer::Reply(reply),
+            Ok(Ok(None)) => return Answer::NotExecuted(NotExecuted::NoOwner),
+            _ => return Answer::Unknown(Unknown::TimedOut),
+        };
+        // The client's next `AUTH` or `CONFIG GET` needs the change on this very server.
+        let _ = timeout_at(deadline, core.probe()).await;
+        answer
+    }
+
+    /// Connects to the first server of shard 0 that reaches its majority.
+    async fn find_owner(&self, core: &CoreHandle, limit: Duration) -> Option<Exchange> {
+        let directory = Directory { members: core.members(), masters: core.status().masters };
+        let mut probes = JoinSet::new();
+        for (server, rank) in directory.owners(ShardId::OWNER.0).into_iter().zip(0..) {
+            let (address, identity) = (server.addresses.peer.clone(), self.shared.context.identity());
+            probes.spawn(async move {
+                sleep(HEAD_START * rank).await;
+                let mut owner =
+                    Exchange::new(Connection::open_to(&address, identity, Purpose::Reports).await.ok()?);
+                ask(&mut owner, Body::Command(Command::barrier().encode()), limit).await.ok()??;
+                Some(owner)
+            });
+        }
+        loop {
+            if let Ok(Some(owner)) = probes.join_next().await? {
+                return Some(owner);
+            }
+        }
+    }
+}
+
+/// Returns `None` if the request wasn't executed.
+async fn ask(owner: &mut Exchange, request: Body, limit: Duration) -> Result<Option<Reply>, ConnectionError> {
+    owner.send(request).await?;
+    match owner.receive(limit).await? {
+        Body::Reply(bytes) if bytes.is_empty() => Ok(None),
+        Body::Reply(bytes) if let Ok(reply) = Reply::decode(bytes.clone()) => Ok(Some(reply)),
+        _ => Err(ConnectionError::Protocol("no reply to a forwarded change")),
+    }
+}
+
+/// Executes a request of [`Peers::forward`]. Its sender has checked the client's rights.
+pub(super) async fn execute(context: &Context, forwarded: Body) -> Result<Body, ConnectionError> {
+    let core = context.sink.core().ok_or(Stopped)?;
+    let request = match forwarded {
+        Body::Change(bytes) => Change::decode(bytes).ok().map(Request::Change),
+        Body::Command(bytes) => Command::decode(bytes).ok().map(Request::Plain),
+        _ => None,
+    };
+    let answer = match request {
+        _ if !core.members().owns_definitions() => Answer::NotExecuted(NotExecuted::NoOwner),
+        Some(Request::Plain(probe)) if probe == Command::barrier() => core.probe().await,
+        Some(request) if request.stores_data() && core.is_disk_full() => {
+            Answer::Reply(CommandError::DISK_FULL.into())
+        }
+        Some(request) if request.defines() => {
+            let answer = core.connect().ask(request).await;
+            await_shards(core, answer, None).await
+        }
+        _ => return Err(ConnectionError::Protocol("a forwarded request that changes no definition")),
+    };
+    Ok(Body::Reply(reply::forwarded(answer).map(|reply| reply.encode()).unwrap_or_default()))
+}
+
+/// Returns the answer to a change once all shards have it, or else an error that names the others.
+/// `patience` replaces the usual time limit.
+pub(crate) async fn await_shards(core: &CoreHandle, answer: Answer, patience: Option<Duration>) -> Answer {
+    let members = core.members();
+    let has_failed =
+        matches!(answer, Answer::Reply(Reply::Error(_)) | Answer::NotExecuted(_) | Answer::Unknown(_));
+    if has_failed || !members.owns_definitions() || members.shards().next().is_none() {
+        return answer;
+    }
+    let patience_ms = patience.unwrap_or(PATIENCE).as_millis() as u64;
+    let missing: Vec<String> = match core.connect().ask(Request::AwaitShards { patience_ms }).await {
+        Answer::Reply(Reply::Array(shards)) if shards.is_empty() => return answer,
+        Answer::Reply(Reply::Array(shards)) => {
+            let name = |shard| if let Reply::Integer(slot) = shard { Some(slot.to_string()) } else { None };
+            shards.into_iter().filter_map(name).collect()
+        }
+        _ => members.shards().map(|shard| shard.id.to_string()).collect(),
+    };
+    Answer::Reply(reply::error(format_args!(
+        "INCOMPLETE executed, but not confirmed by shard {}: each shard gets the change by itself once it works; \
+         see `pontoon status`",
+        missing.join(", ")
+    )))
+}
