@@ -171,6 +171,10 @@ impl Clerk {
     async fn execute(&self, words: Vec<Bytes>) -> Result<Reply, ClerkError> {
         let command = Command::new(words)?;
         command.check_supported()?;
+        if command.is_one_of("function") {
+            let owner = Clerk { shard: Some(ShardId::OWNER), ..self.clone() };
+            return owner.submit(command.into_request()).await;
+        }
         let is_for_all_shards = self.shard.is_none() && command.concerns_all_shards();
         if !command.runs_script() && !is_for_all_shards {
             return self.submit(command.into_request()).await;

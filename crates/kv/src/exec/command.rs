@@ -11,7 +11,7 @@ use super::{
     acl::{DEFAULT_USER, User, UserId},
     blocking::BlockingCall,
     spec::{
-        ANY_SLOT, DENYOOM, Keys, PUBSUB, READONLY, RETURNS_VALUES, RUNS_SCRIPT, Spec, TAKES_DUMP,
+        ANY_SLOT, DEFINES, DENYOOM, Keys, PUBSUB, READONLY, RETURNS_VALUES, RUNS_SCRIPT, Spec, TAKES_DUMP,
         WHOLE_DATABASE, WRITE,
     },
     turn::{Claim, Turn},
@@ -37,8 +37,8 @@ pub struct Command {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Sender {
     Client,
-    /// A client of a proxy. Its scripts' `INFO` describes a standalone Redis, and its `SCAN` of a
-    /// pinned database must reach that database's shard.
+    /// A client of a proxy, which expects a standalone Redis: in its scripts' `INFO`, its changes of
+    /// functions, and its `SCAN` of a pinned database.
     Proxy,
     /// A server looks for data for a waiting client. That's neither a hit nor a miss.
     Server,
@@ -87,7 +87,7 @@ impl Command {
     pub fn through_proxy(mut self) -> Command {
         if let Args::Commands(commands) = &self.args {
             self.args = Args::Commands(commands.iter().cloned().map(Command::through_proxy).collect());
-        } else if self.spec.has(RUNS_SCRIPT | WHOLE_DATABASE) {
+        } else if self.spec.has(RUNS_SCRIPT | WHOLE_DATABASE | DEFINES) {
             self.sender = Sender::Proxy;
         }
         self

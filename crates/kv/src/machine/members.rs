@@ -11,6 +11,7 @@ use bytes::Bytes;
 use pontoon_resp::cluster::{Pins, ShardId, SlotRange};
 
 use super::{
+    definitions::Definitions,
     shards::{Origin, Shard, ShardRecords, ShardServer},
     split::{self, ForSplit, Split, SplitRefusal},
 };
@@ -74,6 +75,7 @@ pub struct Members {
     pub pins: Pins,
     /// The split of this shard that is in progress.
     pub split: Option<Split>,
+    pub definitions: Definitions,
     pub(super) shards: ShardRecords,
     former: FormerMembers,
     list: BTreeMap<NodeId, Member>,
@@ -102,6 +104,7 @@ impl Members {
         Placement { slots: members.slots, pins: members.pins } = Placement::load(reader)?;
         members.split = Split::load(reader)?;
         members.shards = ShardRecords::load(reader)?;
+        members.definitions = Definitions::load(reader, members.slots)?;
         if let Some(record) = reader.get(&[SYSTEM, FORMER_MEMBERS])? {
             members.former =
                 FormerMembers::decode(record).map_err(|error| damaged("the former members", error))?;
