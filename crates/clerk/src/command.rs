@@ -14,7 +14,9 @@ const READS: &str = "bitcount bitfield_ro bitpos dbsize digest dump eval_ro eval
     object pexpiretime pfcount pttl randomkey revision scan scard sdiff sinter sintercard sismember smembers \
     smismember sort_ro srandmember sscan strlen sunion time ttl type xinfo xlen xpending xrange xread \
     xrevrange zcard zcount zdiff zinter zintercard zlexcount zmscore zrandmember zrange zrangebylex \
-    zrangebyscore zrank zrevrange zrevrangebylex zrevrangebyscore zrevrank zscan zscore zunion";
+    zrangebyscore zrank zrevrange zrevrangebylex zrevrangebyscore zrevrank zscan zscore zunion \
+    json.arrindex json.arrlen json.debug json.get json.mget json.objkeys json.objlen json.resp json.strlen \
+    json.type";
 
 /// Commands whose errors a script can choose freely.
 pub(crate) const SCRIPTS: &str = "eval evalsha fcall eval_ro evalsha_ro fcall_ro";

@@ -217,18 +217,24 @@ fn a_user_without_rights_sees_no_key_by_any_route() {
 fn the_pages_of_each_type_have_each_element_once() {
     let cluster = patient_server(&[]);
     let (mut client, browser) = (cluster.connect(1), Browser::of(&cluster, 1));
-    let script = "for n = 1, 600 do \
+    let script = "redis.call('JSON.MSET', 'array', '$', '[]', 'object', '$', '{}', 'scalar', '$', '1') \
+        for n = 1, 600 do \
+        redis.call('JSON.ARRAPPEND', 'array', '$', n) redis.call('JSON.SET', 'object', n, n) \
         redis.call('RPUSH', 'list', n) redis.call('SADD', 'set', n) redis.call('HSET', 'hash', n, 'v') \
         redis.call('ZADD', 'zset', n, n) redis.call('XADD', 'stream', n .. '-0', 'f', 'v') \
         redis.call('SET', 'p*:' .. n, 'v', 'EX', 9999) end \
         redis.call('SET', 'string', string.rep('€', 3000)) redis.call('SET', '\\255\\\\', '\\0<b>')";
     assert_eq!(client.call(&["EVAL", script, "0"]), Reply::Nil);
-    for (key, column) in [("list", 1), ("set", 0), ("hash", 0), ("zset", 1), ("stream", 0)] {
+    for (key, column) in
+        [("list", 1), ("set", 0), ("hash", 0), ("zset", 1), ("stream", 0), ("array", 1), ("object", 0)]
+    {
         let pages = browser.pages("/api/key", key, "rows");
         let elements: Vec<String> = pages.iter().flatten().map(|row| row[column].to_string()).collect();
         assert!(pages.len() > 1, "{key}");
         assert_eq!((elements.len(), elements.iter().collect::<BTreeSet<_>>().len()), (600, 600), "{key}");
     }
+    assert_eq!(browser.pages("/api/key", "scalar", "rows"), [[json!(["$", "1"])]]);
+    assert!(browser.pages("/api/keys", "array", "keys")[0][0]["size"].as_i64() > Some(2_000));
     let pages = browser.pages("/api/key", "string", "rows");
     assert_eq!(pages.iter().map(|rows| rows[0][1].as_str().unwrap()).collect::<String>(), "€".repeat(3000));
     assert_eq!(browser.pages("/api/key", r"\xff\\", "rows"), [[json!([0, r"\x00<b>"])]]);

@@ -11,6 +11,7 @@ pub(crate) mod geo;
 pub(crate) mod hashes;
 pub(crate) mod hyperloglog;
 pub(crate) mod import;
+pub(crate) mod json;
 pub(crate) mod keys;
 mod lcs;
 pub(crate) mod lists;

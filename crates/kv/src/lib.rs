@@ -105,7 +105,8 @@ pub use machine::{
 pub use pontoon_lua::REDIS_VERSION;
 pub use pontoon_resp::{Reply, cluster::Slot};
 pub use redis::{
-    event_flags::EventFlags, glob, hyperloglog::hyperloglog_registers, numbers, rdb, reply::CommandError,
+    event_flags::EventFlags, glob, hyperloglog::hyperloglog_registers, json, numbers, rdb,
+    reply::CommandError,
 };
 pub use store::{
     Applied, ConfState, Reader, Store, StoreError, WriteBatch,

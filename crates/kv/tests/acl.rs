@@ -47,6 +47,18 @@ fn run(group: &mut Group, name: &str, command: Command) -> Reply {
 }
 
 #[test]
+fn documents_need_their_category_and_their_keys() {
+    let user = user("+@json %R~r %W~w");
+    for line in ["JSON.MGET r r $", "JSON.DEBUG MEMORY r", "JSON.MSET w $ 1 w $ 2"] {
+        assert!(user.permit(command(line)).is_ok(), "{line}");
+    }
+    for line in ["GET r", "JSON.MGET r w $", "JSON.MSET w $ 1 r $ 2", "JSON.ARRPOP w", "JSON.NUMINCRBY w $ 0"]
+    {
+        assert!(user.permit(command(line)).is_err(), "{line}");
+    }
+}
+
+#[test]
 fn the_last_rule_about_a_command_decides() {
     for (rules, permitted, denied) in [
         ("+@read -get", "strlen k", "get k"),

@@ -48,6 +48,7 @@ fn replies() -> Vec<Reply> {
         Reply::NullArray,
         Reply::Verbatim(bytes("text")),
         Reply::BigNumber("18446744073709551616".into()),
+        Reply::ByProtocol([value("1"), Reply::Array(vec![Reply::Integer(1)])].into()),
         Reply::Decimal("38.11555639549629859".into()),
     ]);
     let nested = vec![Reply::Ok, Reply::Array(replies.clone()), Reply::Array(vec![])];

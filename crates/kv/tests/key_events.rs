@@ -213,6 +213,34 @@ fn subscribers_get_the_events_of_redis() {
 }
 
 #[test]
+fn documents_have_the_events_of_a_module() {
+    let mut group = group_with("Kdg");
+    let subscriber = Subscriber::of(&mut group);
+    for (request, events) in [
+        (r#"SET k $ '[1,true,"a",[]]'"#, "k json.set"),
+        ("SET k $ 1 NX", ""),
+        ("MSET k $[0] 2 j $ [1]", "k json.mset, j json.mset"),
+        ("MERGE k $[0] 3", "k json.merge"),
+        ("NUMINCRBY k $.* 0", "k json.numincrby"),
+        ("NUMMULTBY k $[1] 2", ""),
+        ("TOGGLE k $.*", "k json.toggle"),
+        ("ARRPOP k $[3]", ""),
+        ("CLEAR k $[3]", ""),
+        ("ARRTRIM k $[3] 0 0", "k json.arrtrim"),
+        ("DEL k $.none", ""),
+        ("FORGET k $[0]", "k json.del"),
+        ("DEL k", "k json.del"),
+        ("DEL j $[0]", "j json.del"),
+    ] {
+        group.run(&format!("JSON.{request}"));
+        assert_eq!(subscriber.take().join(", "), events, "after {request}");
+    }
+    group.set_limits(limits("Kg"));
+    group.run("JSON.SET k $ 1");
+    assert!(subscriber.take().is_empty());
+}
+
+#[test]
 fn a_key_that_is_set_again_has_expired_once() {
     let mut group = group_with("KA");
     let session = group.open();

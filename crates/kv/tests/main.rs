@@ -15,6 +15,7 @@ mod golden;
 mod guards;
 mod hyperloglog;
 mod import;
+mod json;
 mod key_events;
 mod keyspace;
 mod limits;

@@ -101,7 +101,7 @@ fn a_late_copy_of_a_join_does_not_bring_a_removed_server_back() {
     assert_eq!(cluster.leaving(), [4], "the copy replaces nobody");
     cluster.set_voters(&[1, 2, 3]);
     assert_eq!(cluster.join(7, "a:8001"), Outcome::Refused(Refusal::NotAMember));
-    assert_eq!(cluster.leaving(), []);
+    assert!(cluster.leaving().is_empty());
 }
 
 #[test]

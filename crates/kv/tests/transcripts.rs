@@ -92,6 +92,11 @@ fn print(reply: &Reply, indent: &str, out: &mut String) {
             let flat: Vec<_> = pairs.iter().flat_map(|(key, value)| [key.clone(), value.clone()]).collect();
             return list('#', &flat);
         }
+        Reply::ByProtocol(forms) => {
+            print(&forms[0], indent, out);
+            write!(out, "{indent}RESP3: ").unwrap();
+            return print(&forms[1], &format!("{indent}       "), out);
+        }
         Reply::Ok => out.push_str("OK"),
         Reply::Nil | Reply::NullArray => out.push_str("(nil)"),
         Reply::Integer(number) => write!(out, "(integer) {number}").unwrap(),

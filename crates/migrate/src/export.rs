@@ -22,6 +22,7 @@ use pontoon_cli_support::{
 use pontoon_kv::{
     Database, GroupId, Reader as State,
     export::{self, Loss, Sink, Target},
+    json,
 };
 use pontoon_storage::backup;
 
@@ -38,6 +39,7 @@ struct Writer<'a> {
     bytes: u64,
     keys: u64,
     keys_with_losses: u64,
+    documents: u64,
 }
 
 /// Exports the data of the Raft group `group`.
@@ -57,8 +59,15 @@ pub fn run(args: ExportArgs, group: GroupId) -> Result<(), Failure> {
     let (states, moment) = take_states(&client, &path, group)?;
 
     let progress = Progress::new("exporting", Some(keys), Unit::Items);
-    let mut writer =
-        Writer { file: &rdb.file, error: None, progress, bytes: 0, keys: 0, keys_with_losses: 0 };
+    let mut writer = Writer {
+        file: &rdb.file,
+        error: None,
+        progress,
+        bytes: 0,
+        keys: 0,
+        keys_with_losses: 0,
+        documents: 0,
+    };
     let target = match target {
         ExportTarget::Redis70 => Target::Redis70,
         ExportTarget::Redis88 => Target::Redis88,
@@ -66,7 +75,7 @@ pub fn run(args: ExportArgs, group: GroupId) -> Result<(), Failure> {
     };
     let written =
         export::write(&states.iter().map(|state| &**state).collect::<Vec<_>>(), target, &mut writer);
-    let Writer { error, progress, bytes, keys, keys_with_losses, .. } = writer;
+    let Writer { error, progress, bytes, keys, keys_with_losses, documents, .. } = writer;
     drop(progress);
     error.map_or(Ok(()), Err).map_err(cannot_write)?;
     written.map_err(|error| match error {
@@ -89,6 +98,11 @@ pub fn run(args: ExportArgs, group: GroupId) -> Result<(), Failure> {
     output::print_line(
         "Start the server with `appendonly no`. Otherwise, it ignores the file and starts empty.",
     );
+    if documents > 0 {
+        output::print_line(format_args!(
+            "The server needs the module RedisJSON or valkey-json, or it refuses the file. JSON documents: {documents}"
+        ));
+    }
     Ok(())
 }
 
@@ -142,8 +156,9 @@ impl Sink for Writer<'_> {
         self.error.is_none()
     }
 
-    fn on_key(&mut self, database: Database, key: &[u8], losses: &[Loss]) {
+    fn on_key(&mut self, database: Database, key: &[u8], type_name: &str, losses: &[Loss]) {
         self.keys += 1;
+        self.documents += u64::from(type_name == json::TYPE_NAME);
         self.keys_with_losses += u64::from(!losses.is_empty());
         self.progress.set(self.keys);
         for loss in losses {

@@ -13,6 +13,7 @@
 //!
 //! Each shard has an import of its own, with the operations for its `slots`.
 
+mod application;
 mod check;
 mod cluster;
 mod commands;
@@ -95,12 +96,18 @@ pub fn run(args: ImportArgs) -> Result<(), Failure> {
              split, or stop the writes, and use --scan or an RDB file",
         ));
     }
+    let warnings = application::warn(source, shards.clusters[0].command_names().as_deref());
     if args.check {
         // The spool itself may belong to an import that was interrupted.
         let spool = Spool::open(&args.spool.join("check"))?;
         let result = import_server(shards, &args, source, &spool, filter, None);
         spool.remove()?;
         let _ = fs::remove_dir(&args.spool);
+        if warnings > 0 {
+            print_line(format_args!(
+                "The application may not work with Pontoon. Warnings about it: {warnings}"
+            ));
+        }
         return result;
     }
     let starts =

@@ -9,6 +9,7 @@ use std::collections::VecDeque;
 
 use bytes::Bytes;
 use pontoon_cli_support::terminal::failure::Failure;
+use pontoon_kv::json;
 use pontoon_resp::{ErrorCode, Reply};
 
 use self::streams::{Facts, Group, Pending, StreamId};
@@ -37,6 +38,8 @@ pub(crate) enum Part {
         fields: Vec<(Bytes, i64)>,
         gone: Vec<Bytes>,
     },
+    /// A whole document, as canonical text.
+    Json(Vec<u8>),
     Entries(Vec<(StreamId, Vec<Bytes>)>),
     Facts(Facts),
     Groups(Vec<Group>),
@@ -56,6 +59,7 @@ pub(crate) enum Step {
     },
     /// A bitmap of Kvrocks, which only `GET` reads.
     Bitmap,
+    Json,
     List {
         start: usize,
     },
@@ -95,6 +99,7 @@ impl Step {
         match kind {
             "string" => vec![Step::Text { offset: 0 }],
             "bitmap" => vec![Step::Bitmap],
+            json::TYPE_NAME => vec![Step::Json],
             "list" => vec![Step::List { start: 0 }],
             "set" => scan("SSCAN"),
             "zset" => scan("ZSCAN"),
@@ -112,6 +117,7 @@ impl Step {
         match self {
             Step::Text { offset } => range("GETRANGE", *offset, text_bytes(*offset)),
             Step::Bitmap => on_key("GET", key, &[]),
+            Step::Json => on_key("JSON.GET", key, &[]),
             Step::List { start } => range("LRANGE", *start, count),
             Step::Scan { command, cursor } => on_key(command, key, &[cursor, b"COUNT", limit.as_bytes()]),
             Step::FieldDeadlines(fields) => {
@@ -141,6 +147,8 @@ impl Step {
                 Part::Text(*offset, bytes)
             }
             Step::Bitmap => Part::Text(0, text(reply)?),
+            Step::Json => json::canonical(&text(reply)?)
+                .map_or_else(|error| Part::Failed(error.to_string()), Part::Json),
             Step::List { start } => {
                 let elements = texts(reply)?;
                 next.extend((elements.len() == count).then_some(Step::List { start: start + count }));
@@ -222,7 +230,8 @@ pub(crate) fn read(
     steps: impl IntoIterator<Item = (usize, Step)>,
     mut visit: impl FnMut(usize, Part) -> Result<(), Failure>,
 ) -> Result<(), Failure> {
-    let first = |(key, step)| Task { key, step, count: FIRST_COUNT, is_first: true };
+    // A document comes in one reply of any size.
+    let first = |(key, step)| Task { key, is_first: !matches!(step, Step::Json), step, count: FIRST_COUNT };
     let mut tasks: VecDeque<Task> = steps.into_iter().map(first).collect();
     let has_field_deadlines = reader.has_field_deadlines;
     while !tasks.is_empty() {

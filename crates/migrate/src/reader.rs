@@ -164,7 +164,8 @@ impl Reader {
         Ok(replies)
     }
 
-    fn try_call(&mut self, request: Words) -> Result<Reply, Failure> {
+    /// Returns a reply, which may be an error.
+    pub(crate) fn try_call(&mut self, request: Words) -> Result<Reply, Failure> {
         Ok(self.replies([request])?.remove(0))
     }
 
@@ -283,7 +284,7 @@ pub(crate) fn select(
     }
 }
 
-fn is_unknown(reply: &Reply) -> bool {
+pub(crate) fn is_unknown(reply: &Reply) -> bool {
     matches!(reply, Reply::Error(error) if ErrorCode::UnknownCommand.begins(error))
 }
 

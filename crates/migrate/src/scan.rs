@@ -12,6 +12,10 @@ use pontoon_cli_support::terminal::{
     failure::Failure,
     progress::{Progress, Unit},
 };
+use pontoon_kv::{
+    json,
+    rdb::{self, Input, Malformed},
+};
 use pontoon_resp::{Reply, encode_request};
 
 use crate::{
@@ -203,6 +207,8 @@ impl Scanner<'_> {
             "zset" => ("ZCARD", DUMP_ELEMENTS_MAX),
             "hash" => ("HLEN", DUMP_ELEMENTS_MAX),
             "stream" => ("XLEN", DUMP_ELEMENTS_MAX),
+            // The text of `JSON.GET` is the same in all versions, unlike the dump.
+            json::TYPE_NAME => ("EXISTS", 0),
             // The import names a type that Pontoon lacks.
             _ => ("EXISTS", 1),
         };
@@ -216,7 +222,8 @@ impl Scanner<'_> {
             let (key, head) = &small[index];
             match reply {
                 Reply::Bytes(payload)
-                    if payload.len() <= PAYLOAD_BYTES_MAX || Step::first(&head.kind).is_empty() =>
+                    if payload.len() <= PAYLOAD_BYTES_MAX && is_readable(&payload)
+                        || Step::first(&head.kind).is_empty() =>
                 {
                     let deadline = head.deadline.unwrap_or(0).to_string();
                     visit(on_key("RESTORE", key, &[deadline.as_bytes(), &payload, b"ABSTTL"]))
@@ -237,11 +244,25 @@ impl Scanner<'_> {
     }
 }
 
+/// Whether the parser knows the form of a payload. A later Redis may have new forms of old types.
+fn is_readable(payload: &Bytes) -> bool {
+    rdb::unseal(payload).is_some_and(|(mut input, version)| {
+        let read = input.byte().and_then(|value_type| {
+            rdb::read_value(&mut input, value_type, version, &mut |_, part| match part {
+                rdb::Part::Foreign(_) => Err(Malformed::Type(value_type)),
+                _ => Ok(()),
+            })
+        });
+        read.is_ok() && input.is_empty()
+    })
+}
+
 /// Writes the commands that add a part to any value but a stream.
 fn put_part(commands: &mut dyn Commands, key: &Bytes, kind: &str, part: Part) -> Result<(), Failure> {
     match (part, kind) {
         (Part::Text(0, bytes), _) => commands.put(on_key("SET", key, &[&bytes])),
         (Part::Text(offset, bytes), _) => commands.extend_text(key, offset, &bytes),
+        (Part::Json(text), _) => commands.put(on_key("RESTORE", key, &[b"0", &rdb::json_payload(&text)])),
         (Part::Elements(elements), "list") => put_all(commands, "RPUSH", key, elements.chunks(1)),
         (Part::Elements(members), "set") => put_all(commands, "SADD", key, members.chunks(1)),
         (Part::Elements(mut pairs), "zset") => {

@@ -89,6 +89,7 @@ pub fn encode(reply: &Reply, protocol: Protocol, sink: &mut impl Sink) {
             out.put_slice(b"\r\n");
         }
         Reply::Verbatim(text) => bulk(text, out),
+        Reply::ByProtocol(forms) => encode(&forms[usize::from(resp3)], protocol, sink),
     }
 }
 

@@ -45,6 +45,8 @@ pub enum Reply {
     /// A floating-point number as text, because its digits differ from those of a
     /// [`Reply::Double`]. RESP2: a bulk string. Parsers return a [`Reply::Double`].
     Decimal(Cow<'static, str>),
+    /// The reply in RESP2, and an unrelated one in RESP3. Parsers return the one that was sent.
+    ByProtocol(Box<[Reply; 2]>),
 }
 
 impl Reply {
@@ -85,6 +87,7 @@ impl Reply {
             Reply::Map(pairs) | Reply::Pairs(pairs) | Reply::Streams(pairs) => {
                 pairs.iter().map(|(key, value)| figure(key) + figure(value)).sum()
             }
+            Reply::ByProtocol(forms) => forms.iter().map(figure).sum(),
             _ => 0,
         }
     }

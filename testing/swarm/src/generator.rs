@@ -1,5 +1,7 @@
 //! Draws the requests of a run.
 
+mod json;
+
 use std::{
     collections::{BTreeMap, VecDeque},
     mem,
@@ -122,7 +124,8 @@ impl Generator {
     /// Draws an `IMPORT` with any arguments. `commands.txt` lacks it, because it needs an importer.
     #[cfg(feature = "fuzz")]
     pub(crate) fn import(&mut self) -> Words {
-        let name = *self.rng.pick(&["ABORT", "APPLY", "BEGIN", "CUTOVER", "FINISH", "STATUS", "STREAM"]);
+        let name =
+            *self.rng.pick(&["ABORT", "APPLY", "BEGIN", "CUTOVER", "FINISH", "JSON", "STATUS", "STREAM"]);
         let mut words = vec!["IMPORT".into(), name.into()];
         words.extend((0..self.rng.below(9)).map(|_| self.junk()));
         words
@@ -229,6 +232,7 @@ impl Generator {
             "key" => self.key(family),
             "any-key" => self.key(""),
             "lookup" if !self.shape.key_prefix.is_empty() => format!("{}*", self.shape.key_prefix).into(),
+            "json" | "json-string" | "document" | "child" | "path" => self.json_word(kind).into(),
             "payload" => (*rng.pick(&PAYLOADS)).into(),
             "dump" => self.dump.clone(),
             "old-value" => self.values[rng.below(self.values.len() as u64) as usize].clone(),

@@ -1,10 +1,11 @@
 //! The model: values in plain maps and vectors, and commands as Redis's manual describes them.
 //!
 //! The model knows the usual forms of the commands on strings, hashes, lists, sets, sorted sets,
-//! streams and keys. For any other request it has no opinion, and reads the changed keys from the
-//! state machine. The comparison with `redis-server` checks the replies to those.
+//! streams, documents and keys. For other requests it has no opinion, and reads the changed keys
+//! from the state machine. The comparison with `redis-server` checks the replies to those.
 
 mod hashes;
+mod json;
 mod keys;
 mod lists;
 mod sets;
@@ -219,6 +220,7 @@ impl Call<'_> {
             () if spec.is_in(Categories::SET) => self.set_command(),
             () if spec.is_in(Categories::SORTEDSET) => self.sorted_set_command(),
             () if spec.is_in(Categories::STREAM) => self.stream_command(),
+            () if spec.is_in(Categories::JSON) => self.json_command(),
             () => Err(NoReply::NoOpinion),
         }
     }

@@ -16,6 +16,9 @@ const TYPES: [&str; 9] =
 /// Families with most of the code, and most of the thresholds.
 const COLLECTIONS: [&str; 5] = ["hashes", "lists", "sets", "sorted sets", "streams"];
 
+/// The family of documents has keys of its own, too. A plain `redis-server` lacks it.
+const JSON: &str = "json";
+
 const KEY_PREFIX_BYTES: u64 = USER_KEY_PREFIX_BYTES as u64;
 
 /// Receiver of the requests. It decides which commands a run may have.
@@ -112,6 +115,9 @@ impl Shape {
         let mut types = [&TYPES[..], &COLLECTIONS, &COLLECTIONS].concat();
         rng.shuffle(&mut types);
         types.truncate(*rng.pick(&[1, 1, 1, 2, 3, 19]));
+        if target != Target::Redis && seed % 7 == 3 {
+            types[0] = JSON;
+        }
         types.sort_unstable();
         types.dedup();
         let key_sizes = match rng.below(40) {
@@ -171,7 +177,7 @@ impl Shape {
     /// run crosses the same thresholds thousands of times, which parameters that are drawn one by
     /// one would almost never allow.
     fn narrow(self, rng: &mut Rng) -> Shape {
-        let family = *rng.pick(&COLLECTIONS);
+        let family = if self.types.contains(&JSON) { JSON } else { *rng.pick(&COLLECTIONS) };
         let is_drawn = |syntax: &&Syntax| {
             syntax.family == family && (syntax.has_mark('+') || syntax.has_mark('-') || rng.chance(0.02))
         };
@@ -274,14 +280,15 @@ fn draw_commands(rng: &mut Rng, types: &[&str], target: Target) -> Commands {
     for syntax in Syntax::all() {
         let is_allowed =
             !left_out.0.contains(&syntax.family) && !left_out.1.iter().any(|mark| syntax.has_mark(*mark));
-        let times = match (types.contains(&syntax.family), TYPES.contains(&syntax.family)) {
-            _ if !is_allowed || target == Target::Server && syntax.line.contains("soon-ms") => 0,
-            (true, _) if syntax.has_mark('+') => growth * rng.within((1, 4)),
-            (true, _) if syntax.has_mark('-') && rng.chance(0.8) => rng.within((1, 6)),
-            (true, _) if rng.chance(share) => rng.within((1, 4)),
-            (false, false) if rng.chance(share_of_others) => 1,
-            _ => 0,
-        };
+        let times =
+            match (types.contains(&syntax.family), TYPES.contains(&syntax.family) || syntax.family == JSON) {
+                _ if !is_allowed || target == Target::Server && syntax.line.contains("soon-ms") => 0,
+                (true, _) if syntax.has_mark('+') => growth * rng.within((1, 4)),
+                (true, _) if syntax.has_mark('-') && rng.chance(0.8) => rng.within((1, 6)),
+                (true, _) if rng.chance(share) => rng.within((1, 4)),
+                (false, false) if rng.chance(share_of_others) => 1,
+                _ => 0,
+            };
         commands.extend((0..times).map(|_| syntax));
     }
     Commands(commands)

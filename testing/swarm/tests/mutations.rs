@@ -31,8 +31,24 @@ fn redis_values() {
     execute("PFADD h a b c d e f g h i j k l m n o p");
     let Reply::Bytes(sparse) = execute("GET h") else { panic!("no string") };
     let dense = [b"HYLL".to_vec(), vec![0; 11], vec![0x80], vec![0x55; 12 << 10]].concat();
-    let examples: Vec<_> = payloads.chain([sparse.to_vec(), dense]).collect();
+    let documents =
+        [&b"\x03\x05\x09{\"a\":[1]}"[..], b"\x04\x05\x0d\xa1\x61a\x83\xf5\x20\xd8\x54\x44\x66\x3c\x00\xc0"]
+            .map(|rest| [b"\x07\x81\x45\xe2\x52\x38\xdf\x91\x2c", rest, b"\0"].concat());
+    let examples: Vec<_> = payloads.chain([sparse.to_vec(), dense]).chain(documents).collect();
     Target { name: "redis_value", check: fuzz::redis_value, held_bytes_max: 16 << 20 }.run(&examples);
+}
+
+#[test]
+fn documents_and_paths() {
+    let examples = [
+        [r#"{"a":[1,2.5,{"a":"x\"]"}],"b":true,"a\u00e9":null}"#, "$..a", r#"{"a":null,"c":[1e2]}"#],
+        [r#"[{"n":1,"s":"ab"},{"n":2},[3],4]"#, r#"$[?(@.n>=$[0].n&&(@.s=~"^a+"||@.n!=1))].*"#, "2"],
+        [r#"[[1,2],"s",false,{},-7]"#, "[-4:4:2]", r#""\n""#],
+        [r#"{"a":{"b":[0,1]},"b":1,"b":[2]}"#, "$['a'].b[0,-1,0]", "-0"],
+        ["[1,[2],3,4]", "$", "[2]"],
+    ];
+    let examples = examples.map(|lines| lines.join("\n").into_bytes());
+    Target { name: "json", check: fuzz::json, held_bytes_max: 80 << 20 }.run(&examples);
 }
 
 /// Splits a line into words, as `redis-cli` does.

@@ -51,7 +51,7 @@ const CASES: [(Size, Size, usize); 5] =
     [(MANY, MANY, 1), (MANY, SMALL, 500), (SMALL, SMALL, 500), (LONG, SMALL, 500), (LONG, LONG, 8)];
 
 /// Each family of commands with keys of its own, and the command that adds to such a key.
-const FAMILIES: [(&str, &str); 9] = [
+const FAMILIES: [(&str, &str); 10] = [
     ("strings", "SET key string"),
     ("bits", "SET key string"),
     ("hashes", "HSETEX key EX seconds FIELDS 1 member value"),
@@ -61,6 +61,7 @@ const FAMILIES: [(&str, &str); 9] = [
     ("geo", "GEOADD key longitude latitude member"),
     ("hyperloglogs", "PFADD key unique"),
     ("streams", "XADD key id member value"),
+    ("json", "JSON.ARRAPPEND key $ json"),
 ];
 
 /// Subcommands that always reply with an error.
@@ -118,6 +119,8 @@ fn only_known_writes_grow_with_the_size_of_a_key() {
         sdiffstore set sinterstore sort sunionstore swapdb zdiffstore zinterstore zunionstore";
     /// Writes with a range or a count that a client can lower, or with work for each group.
     const SPLITTABLE: &str = "xackdel xadd xautoclaim xdelex xtrim";
+    /// Writes that search a whole document, if their path says so, without a reply for each match.
+    const SEARCHING: &str = "json.arrtrim json.clear json.del json.forget json.merge json.mset json.set";
     /// Writes whose steps don't depend on a key.
     const SCRIPTS: &str = "eval evalsha fcall script|flush";
     const STEPS_MAX: u64 = 300;
@@ -133,7 +136,10 @@ fn only_known_writes_grow_with_the_size_of_a_key() {
             growing.extend(is_growing.then_some(command.spec().name));
         }
     });
-    assert_eq!(growing, [COPYING, SPLITTABLE, SCRIPTS].iter().flat_map(|names| names.split(' ')).collect());
+    assert_eq!(
+        growing,
+        [COPYING, SPLITTABLE, SEARCHING, SCRIPTS].iter().flat_map(|names| names.split(' ')).collect()
+    );
 }
 
 /// Returns the reply, the steps that the command counts, and the processor time of a step in
@@ -229,6 +235,9 @@ fn filled_machine() -> Machine<MemStore> {
     };
     for size in [MANY, SMALL, LONG] {
         for (family, line) in FAMILIES {
+            if family == "json" {
+                execute(&mut machine, family, size, "JSON.SET key $ []", 0);
+            }
             for number in 0..if line.starts_with("SET") { 1 } else { size.members } {
                 execute(&mut machine, family, size, line, number);
             }
@@ -317,6 +326,11 @@ impl Arguments<'_> {
         };
         match kind {
             "member" | "target" | "victim" => padded(number % self.others.members),
+            "json" | "document" => format!(r#"{{"a":[1.5,true,[]],"b":"{}"}}"#, padded(number)),
+            "json-string" => format!("\"{}\"", padded(number)),
+            "child" => "$[1]".into(),
+            "path" if self.others.name == SMALL.name => r#"$..[?(@==$[1]||@>1||@.b=~"0*0*1")]"#.into(),
+            "path" => "$..*".into(),
             "value-digest" => "0".repeat(16),
             "value" | "old-value" => "1".repeat(member_bytes),
             "string" => "1".repeat(string_bytes),

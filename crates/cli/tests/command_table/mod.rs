@@ -17,7 +17,7 @@ const INTRODUCTION: &str = "\
 # Commands
 
 Every command of Redis 8.8 and Valkey 9.1, and whether it works in Pontoon. Where the two differ, replies and errors are those of Redis.
-The commands of modules, such as `JSON.*` and `FT.*`, don't exist.
+Of Redis's modules, Pontoon has [JSON](json.md). Search (`FT.*`), time series (`TS.*`), and filters and sketches (`BF.*`, `CF.*`, `CMS.*`, `TOPK.*`, `TDIGEST.*`) don't exist.
 
 **Applications that use Redis run with Pontoon:** caches, web sessions, locks, rate limiters, counters, leaderboards, job queues, streams.
 Tested with BullMQ, RQ, Celery, Sidekiq, socket.io, Django's cache and sessions, django-redis, redlock, and the locks of redis-py.

@@ -42,7 +42,7 @@ fn write(cluster: &Cluster, name: &str, bytes: &[u8]) {
     fs::write(cluster.path(name), bytes).unwrap();
 }
 
-fn import(cluster: &Cluster, bytes: &[u8], options: &[&str]) -> Ended {
+pub(crate) fn import(cluster: &Cluster, bytes: &[u8], options: &[&str]) -> Ended {
     write(cluster, "dump.rdb", bytes);
     pontoon(cluster, &[&["import", "dump.rdb"], options].concat())
 }
@@ -243,7 +243,7 @@ fn a_bad_file_is_refused_before_the_first_write() {
         ([with(&field("aof-preamble", "1")), b"rest".to_vec()].concat(), "no command"),
         (sound.repeat(2), "a second RDB file follows"),
         (commands("SET a 1; MULTI; SET b 1"), "the last command is cut off"),
-        (commands("SET a 1; JSON.SET doc . 1"), "JSON.SET \"doc\": Pontoon doesn't have this command"),
+        (commands("SET a 1; BF.ADD seen 1"), "BF.ADD \"seen\": Pontoon doesn't have this command"),
     ] {
         import(&cluster, &bytes, &[]).expect(1, &["nothing was written", reason]);
     }

@@ -43,7 +43,8 @@ fn commands_need_the_rights_that_they_need_in_redis() {
 fn users() -> Vec<String> {
     let rights = ["%R~", "%W~", "~", "~no"];
     let on_keys = rights.map(|first| rights.map(|others| format!("+@all {first}k1 {others}k[2-9]")));
-    let on_categories = Categories::all().names().map(|name| format!("+@{name} ~* &*"));
+    // This Redis has no module for JSON.
+    let on_categories = Categories::JSON.complement().names().map(|name| format!("+@{name} ~* &*"));
     on_keys.into_iter().flatten().chain(on_categories).chain(["+@all ~* &1".into()]).collect()
 }
 

@@ -11,7 +11,7 @@
 use bytes::Bytes;
 use pontoon_resp::ErrorCode;
 
-use super::{dump::StreamAppender, functions, keys::parse_database, subcommands::help};
+use super::{dump::StreamAppender, functions, json, keys::parse_database, subcommands::help};
 use crate::{
     Call, Command, CommandError, Database, Encoding, Failure, Reply,
     data::{
@@ -47,6 +47,9 @@ const SUBCOMMANDS: &[Spec] = &[
         .takes("<epoch>")
         .summary("Ends the import after a CUTOVER: keys expire, and clients may write"),
     help(99, "import|help", class(&[])),
+    spec(99, "import|json", 4, STORES, SECOND, Writes("restore"), document)
+        .takes("<key> <json>")
+        .summary("As an operation of APPLY, adds elements or new members to the root of a document"),
     spec(99, "import|status", 2, READS, Keys::Any, Inspects, status).summary("Describes the last import"),
     spec(99, "import|stream", -4, STORES, SECOND, Writes("restore"), stream)
         .takes("<key> <part> [<part> ...]")
@@ -161,10 +164,20 @@ fn execute(call: &mut Call, at: usize, database: Database, words: &[Bytes]) -> R
     }
 }
 
-fn stream(call: &mut Call) -> Result<Reply, Failure> {
-    if !call.is_imported() {
-        return Err(CommandError::new("ERR not executed: this is an operation of IMPORT APPLY").into());
+fn check_imported(call: &Call) -> Result<(), CommandError> {
+    match call.is_imported() {
+        true => Ok(()),
+        false => Err(CommandError::new("ERR not executed: this is an operation of IMPORT APPLY")),
     }
+}
+
+fn document(call: &mut Call) -> Result<Reply, Failure> {
+    check_imported(call)?;
+    json::append_entries(call, &call.args()[1], &call.args()[2]).map(|()| Reply::Ok)
+}
+
+fn stream(call: &mut Call) -> Result<Reply, Failure> {
+    check_imported(call)?;
     let opened = call.open(&call.args()[1])?;
     let mut appender = StreamAppender::new(opened.collection(Kind::Stream, Stream::open)?);
     for part in &call.args()[2..] {

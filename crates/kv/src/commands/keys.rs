@@ -128,7 +128,7 @@ fn type_of(call: &mut Call) -> Result<Reply, Failure> {
     Ok(Reply::Status(head.map_or("none", |head| type_name(&head.value)).into()))
 }
 
-fn type_name(value: &Value) -> &'static str {
+pub(super) fn type_name(value: &Value) -> &'static str {
     match value {
         Value::String(_) => "string",
         Value::Collection(collection) => collection.kind.name(),

@@ -26,7 +26,7 @@
 //! - **Number**: names the command in the log, so it is never changed or reused. Take the lowest
 //!   free number of the file's range: strings 1, bits 32, keys 48, expiry 80, transactions 96,
 //!   scripts 104, pub/sub 120, hashes 128, lists 160, sets 192, sorted sets 224, streams 272, geo
-//!   304, HyperLogLog 320.
+//!   304, HyperLogLog 320, JSON 336.
 //! - **Arity, [`Class`] and [`Keys`]**: as `COMMAND INFO` of Redis shows them. Arity counts
 //!   the command's name, and a negative arity is a minimum. An arity must never become stricter,
 //!   because replicas would refuse old log entries. `READONLY` commands are executed without a log
@@ -57,12 +57,12 @@
 //! If a command needs special treatment, give it a flag. Don't compare its name.
 
 use super::{
-    bits, blocking, dump, expiry, functions, geo, hashes, hyperloglog, import, keys, lists, pubsub, scripts,
-    sets, sort, sorted_sets, streams, strings, transactions, turns,
+    bits, blocking, dump, expiry, functions, geo, hashes, hyperloglog, import, json, keys, lists, pubsub,
+    scripts, sets, sort, sorted_sets, streams, strings, transactions, turns,
 };
 pub use crate::exec::spec::*;
 
-const TABLES: [&[Spec]; 23] = [
+const TABLES: [&[Spec]; 24] = [
     strings::SPECS,
     bits::SPECS,
     keys::SPECS,
@@ -86,6 +86,7 @@ const TABLES: [&[Spec]; 23] = [
     geo::SPECS,
     hyperloglog::SPECS,
     streams::SPECS,
+    json::SPECS,
 ];
 
 /// All commands of the state machine that clients can send, without their subcommands.

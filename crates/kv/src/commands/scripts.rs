@@ -405,6 +405,10 @@ fn value_of(reply: Reply, protocol: Protocol) -> Value {
                 streams.into_iter().map(|(key, value)| Value::Array(vec![value_of(key), value_of(value)]));
             Value::Array(pairs.collect())
         }
+        Reply::ByProtocol(forms) => {
+            let [resp2, resp3] = *forms;
+            value_of(if protocol == Protocol::Resp3 { resp3 } else { resp2 })
+        }
         Reply::Set(replies) => Value::Set(all(replies)),
         Reply::Verbatim(text) => Value::Verbatim(*b"txt", text),
         Reply::BigNumber(digits) => Value::BigNumber(digits.into_owned().into()),

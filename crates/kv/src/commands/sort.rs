@@ -39,7 +39,9 @@ fn execute(call: &mut Call, may_store: bool) -> Result<Reply, Failure> {
     let mut plan = Plan::parse(call, may_store)?;
     let source = match call.load(&call.args()[0])?.map(|head| head.value) {
         None => Collection::empty(Kind::List),
-        Some(Value::Collection(collection)) if !matches!(collection.kind, Kind::Hash | Kind::Stream) => {
+        Some(Value::Collection(collection))
+            if matches!(collection.kind, Kind::List | Kind::Set | Kind::SortedSet) =>
+        {
             collection
         }
         Some(_) => return Err(CommandError::WRONG_TYPE.into()),
@@ -264,7 +266,7 @@ fn len(source: &Collection) -> Result<u64, Failure> {
         Kind::List => List::open(source)?.len(),
         Kind::SortedSet => SortedSet::open(source)?.len(),
         Kind::Set | Kind::Hash => Table::open(source)?.len(),
-        Kind::Stream => unreachable!("a stream isn't sorted"),
+        Kind::Stream | Kind::Json => unreachable!("this type isn't sorted"),
     })
 }
 
@@ -283,7 +285,7 @@ fn visit(
             let set = SortedSet::open(source)?;
             set.visit(call, skip, direction, &mut |call, member, _| visit(call, member))
         }
-        Kind::Stream => unreachable!("a stream isn't sorted"),
+        Kind::Stream | Kind::Json => unreachable!("this type isn't sorted"),
         Kind::Set | Kind::Hash => {
             let set = Table::open(source)?;
             set.visit(call, &mut |call, entry| {

@@ -1,4 +1,4 @@
-//! Collections: the values of hashes, lists, sets, sorted sets and streams.
+//! Collections: the values of hashes, lists, sets, sorted sets, streams and JSON documents.
 //!
 //! The elements of a collection are the entries of a counted B+ tree. The root page is in the key's
 //! head record, so a small collection is a single record. The other pages are records of their own.
@@ -11,6 +11,7 @@
 //! | list | [`list`] | element, by position |
 //! | sorted set | [`sorted_set`] | member, by score |
 //! | stream | [`stream`] | fields and values, by id |
+//! | JSON | [`document`] | element or member of the root, by position |
 //!
 //! If a sorted set has more than one page, a second tree maps each member to its score. A stream
 //! always has a second tree, with its consumer groups and idempotent ids. A hash has one while any
@@ -18,6 +19,7 @@
 
 mod bitmap;
 mod check;
+mod document;
 mod hash;
 mod list;
 mod member;
@@ -34,6 +36,7 @@ use bytes::{BufMut, Bytes};
 
 pub(crate) use self::{
     bitmap::{Bitmap, VisitPart},
+    document::Document,
     hash::{FieldDeadlines, Hash, HashBuilder},
     list::{List, ListBuilder},
     page::Entry,
@@ -55,6 +58,7 @@ use self::{
 use crate::{
     Failure, Reader, StoreError,
     codec::{DecodeError, Decoder, put_bytes, varint_len},
+    redis::json,
     store::layout::damaged,
 };
 
@@ -80,10 +84,13 @@ pub(crate) enum Kind {
     Set,
     SortedSet,
     Stream,
+    /// The number 8 is that of sparse strings.
+    Json = 9,
 }
 
 impl Kind {
-    pub(crate) const ALL: [Kind; 5] = [Kind::Hash, Kind::List, Kind::Set, Kind::SortedSet, Kind::Stream];
+    pub(crate) const ALL: [Kind; 6] =
+        [Kind::Hash, Kind::List, Kind::Set, Kind::SortedSet, Kind::Stream, Kind::Json];
 
     /// Name in the reply to `TYPE`.
     pub(crate) fn name(self) -> &'static str {
@@ -92,6 +99,7 @@ impl Kind {
             Kind::List => "list",
             Kind::Set => "set",
             Kind::SortedSet => "zset",
+            Kind::Json => json::TYPE_NAME,
             Kind::Stream => "stream",
         }
     }
@@ -106,7 +114,7 @@ pub(crate) struct Collection {
     pub(crate) root: Bytes,
     /// Sorted set: root page of the second tree, if there is one. Stream: history, and root page of
     /// the second tree. Hash: [`FieldDeadlines`] and root page of the second tree, if a field has a
-    /// deadline. Other types: empty.
+    /// deadline. Document: its text or its form. Other types: empty.
     pub(crate) rest: Bytes,
 }
 
@@ -122,9 +130,9 @@ impl Collection {
         self.root == page::EMPTY_LEAF
     }
 
-    /// Whether a key can have this value. Only a stream may be empty.
+    /// Whether a key can have this value. Only streams and documents may lack entries.
     pub(crate) fn may_stay(&self) -> bool {
-        self.kind == Kind::Stream || !self.is_empty()
+        matches!(self.kind, Kind::Stream | Kind::Json) || !self.is_empty()
     }
 
     /// The deadlines of a hash's fields. `None`: no field has one.
@@ -151,6 +159,7 @@ impl Collection {
             Kind::List => "quicklist",
             Kind::SortedSet => "skiplist",
             Kind::Hash | Kind::Set => "hashtable",
+            Kind::Json => "raw",
             Kind::Stream => "stream",
         }
     }
@@ -171,12 +180,12 @@ impl Collection {
         let pages = Pages::read(from)?;
         let root = from.bytes()?;
         let rest = from.slice(from.remaining())?;
-        let has_second_tree = match kind {
-            Kind::SortedSet | Kind::Stream => true,
+        let has_rest = match kind {
+            Kind::SortedSet | Kind::Stream | Kind::Json => true,
             Kind::Hash => FieldDeadlines::read(&rest).is_some(),
             Kind::List | Kind::Set => false,
         };
-        if !rest.is_empty() && !has_second_tree {
+        if !rest.is_empty() && !has_rest {
             return Err(DecodeError::Invalid("bytes follow a collection's only tree"));
         }
         Ok(Collection { kind, pages, root, rest })
@@ -188,10 +197,13 @@ impl Collection {
         let mut check = Check::new(reader, &self.pages);
         let order = match self.kind {
             Kind::Hash | Kind::Set => Order::KeysOrInsertion,
-            Kind::List => Order::Positions,
+            Kind::List | Kind::Json => Order::Positions,
             Kind::SortedSet => Order::KeysAndValues,
             Kind::Stream => Order::Keys,
         };
+        if self.kind == Kind::Json {
+            check.is_sound_value = document::entry_test(&self.rest);
+        }
         let len = check.tree(&self.root, order, &mut |_| ())?;
         if !self.may_stay() {
             return Err(damaged("a collection", "it is empty"));
@@ -200,6 +212,10 @@ impl Collection {
             stream::verify(&mut check, &self.rest)?;
         } else if self.kind == Kind::Hash {
             hash::verify(&mut check, &self.rest, len)?;
+        } else if self.kind == Kind::Json {
+            if !document::is_sound_form(&self.rest, len) {
+                return Err(damaged("a document", "its text is malformed"));
+            }
         } else if !self.rest.is_empty() && check.tree(&self.rest, Order::Keys, &mut |_| ())? != len {
             return Err(damaged("a sorted set", "its trees have different lengths"));
         }
@@ -215,6 +231,7 @@ impl Paged for Collection {
     fn copy(&self, records: &mut impl Records) -> Result<Collection, Failure> {
         let second_root = match self.kind {
             Kind::Stream => Some(stream::Rest::read(&self.rest)?.second_root),
+            Kind::Json => None,
             Kind::Hash => FieldDeadlines::read(&self.rest).map(|(_, root)| self.rest.slice_ref(root)),
             Kind::List | Kind::Set | Kind::SortedSet => {
                 Some(self.rest.clone()).filter(|root| !root.is_empty())

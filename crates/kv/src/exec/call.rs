@@ -452,6 +452,11 @@ impl<'a, 's> Call<'a, 's> {
 struct NoState;
 
 impl Reader for NoState {
+    /// A network thread executes such a call, so a long one must move to another thread.
+    fn on_progress(&self) -> Result<(), StoreError> {
+        Err(StoreError::Abandoned)
+    }
+
     fn get(&self, _: &[u8]) -> Result<Option<Bytes>, StoreError> {
         Err(StoreError::Abandoned)
     }

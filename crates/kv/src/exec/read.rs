@@ -178,8 +178,8 @@ pub fn sole_key(command: &Command) -> Option<Bytes> {
 const RECORD_REPLY_BYTES_MAX: u64 = 64 << 10;
 
 /// Executes a read on the record at its [`sole_key`]. Returns `None` if the record doesn't suffice:
-/// it doesn't contain the whole value, the reply would be long, the key may have just expired or
-/// is in another shard, or the record is damaged. Then use [`read`].
+/// it doesn't contain the whole value, the work or the reply would be long, the key may have just
+/// expired or is in another shard, or the record is damaged. Then use [`read`].
 pub fn read_record(command: &Command, record: Option<Bytes>, context: &ReadContext) -> Option<Reply> {
     read_record_counting(command, record, context, &mut Lookups::default())
 }

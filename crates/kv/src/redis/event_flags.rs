@@ -1,8 +1,8 @@
 //! The flags of `notify-keyspace-events`, which choose the keyspace notifications. The letters and
 //! their order are those of Redis 8.8.
 
-/// The letter of each flag, from the lowest bit on. `d` and `a` stand for the events of modules and
-/// arrays, so they choose nothing here.
+/// The letter of each flag, from the lowest bit on. `d` stands for the events of modules, which
+/// are those of JSON here. `a` stands for arrays, so it chooses nothing.
 const LETTERS: &str = "g$lshzxetdanKE";
 
 /// The flags for which the letter `A` stands.
@@ -58,6 +58,7 @@ impl EventFlags {
                 Some(class @ ('l' | 's' | 'h' | 'z')) => class,
                 Some('g') => 'z',
                 Some('x') => 't',
+                Some('j') => 'd',
                 _ => 'g',
             },
         })

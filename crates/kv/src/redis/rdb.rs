@@ -7,6 +7,7 @@
 
 mod file;
 mod input;
+mod modules;
 mod packed;
 mod streams;
 mod values;
@@ -17,11 +18,13 @@ use xxhash_rust::xxh3::xxh3_64;
 
 pub(crate) use self::{
     file::{CANDIDATE_LIBRARY, LIBRARY},
+    modules::{JSON_AS_TEXT, MODULE_END, MODULE_STRING, MODULE_VALUE},
     streams::{IDEMPOTENCE_S_MAX, IDEMPOTENT_IDS_MAX, NONE},
 };
 pub use self::{
     file::{Record, read_header, read_record},
     input::Input,
+    modules::{ModuleData, json_payload},
     streams::StreamPart,
     values::{Part, read_value},
 };

@@ -345,13 +345,15 @@ pub fn words(words: &[impl AsRef<[u8]>]) -> Command {
     Command::parse(Database::default(), &words).unwrap()
 }
 
-/// Splits a line into words. Words in double quotes may contain spaces and escapes.
+/// Splits a line into words. Words in double quotes may contain spaces and escapes. Words in
+/// single quotes are taken as they are.
 pub fn split(line: &str) -> Vec<Bytes> {
     let (mut words, mut word, mut quoted) = (Vec::new(), None, false);
     let mut rest = line.bytes();
     while let Some(byte) = rest.next() {
         match byte {
             b' ' if !quoted => words.extend(word.take()),
+            b'\'' if word.is_none() => word = Some(rest.by_ref().take_while(|byte| *byte != b'\'').collect()),
             b'"' => {
                 quoted = !quoted;
                 word.get_or_insert_with(Vec::new);

@@ -23,7 +23,7 @@ pub struct ImportArgs {
     /// RDB files, an append-only file or its folder, or redis://HOST:PORT (rediss:// for TLS)
     #[arg(value_name = "SOURCE", required_unless_present = "end", conflicts_with = "end")]
     pub sources: Vec<PathBuf>,
-    /// Write nothing. Count the keys, and name all that wouldn't fit
+    /// Write nothing. Count the keys, and name all that wouldn't fit or work
     #[arg(long, conflicts_with_all = ["end", "restart"])]
     pub check: bool,
     /// Leave out the keys that match this pattern, such as 'cache:*'. May be repeated

@@ -6,7 +6,10 @@ use std::fmt::Display;
 
 use bytes::Bytes;
 use pontoon_cli_support::terminal::failure::Failure;
-use pontoon_kv::hyperloglog_registers;
+use pontoon_kv::{
+    hyperloglog_registers,
+    json::{self, Node},
+};
 use xxhash_rust::xxh3::{xxh3_128, xxh3_128_with_seed};
 
 use crate::{
@@ -95,6 +98,7 @@ impl Summary {
                     }
                 }
             },
+            Part::Json(text) => self.elements.add([Node::new(&text).sorted()]),
             Part::Elements(elements) => self.add_elements(&elements),
             Part::FieldDeadlines { fields, .. } => {
                 self.first_field_deadline =
@@ -176,6 +180,9 @@ impl Summary {
             (Some(reason), _) => format!("the source can't read it: {reason}"),
             (_, Some(reason)) => format!("Pontoon can't read it: {reason}"),
             _ if !self.has_deadline_of(own) => both("the deadline", text(self.deadline), text(own.deadline)),
+            _ if self.kind == json::TYPE_NAME && self.elements != own.elements => {
+                "the documents differ".to_string()
+            }
             _ if self.kind == "string" && self.elements != own.elements => match self.bytes == own.bytes {
                 true => "the values differ".to_string(),
                 false => format!("the values differ: {}", both("the length", self.bytes, own.bytes)),

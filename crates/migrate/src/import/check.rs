@@ -18,7 +18,7 @@ use pontoon_cli_support::terminal::{
 };
 use pontoon_kv::{
     Database, LimitExceeded, Limits,
-    rdb::{self, CRC64, Input, Record, Version},
+    rdb::{self, CRC64, Input, ModuleData, Record, Version},
 };
 
 use self::{fit::Inspection, libraries::Libraries};
@@ -209,9 +209,7 @@ impl Checker<'_> {
                     }
                 }
                 Record::Aux(name, value) => self.field(&mut snapshot, &name, &value),
-                Record::ModuleData(name) => {
-                    self.lose(format_args!("the own data of the module {name} is left out"))
-                }
+                Record::ModuleData(data) => self.module_data(&data),
                 Record::End { checksum } => {
                     let actual = self.checksum(input, 0..self.place.offset + 1)?;
                     if checksum.is_some_and(|checksum| checksum != actual) {
@@ -221,6 +219,18 @@ impl Checker<'_> {
                     return if snapshot.is_preamble { Ok(()) } else { self.trailer(input) };
                 }
             }
+        }
+    }
+
+    fn module_data(&mut self, data: &ModuleData) {
+        match (&*data.name(), &data.first_string) {
+            // RediSearch writes these also if it has no indexes and no dictionaries.
+            ("ft_index0" | "scdtype00", None) => {}
+            ("ft_index0", Some(index)) => self.lose(format_args!(
+                "search indexes are left out, such as {}: Pontoon has no FT.SEARCH",
+                quoted(index.strip_suffix(b"\0").unwrap_or(index))
+            )),
+            (name, _) => self.lose(format_args!("the own data of the module {name} is left out")),
         }
     }
 

@@ -6,6 +6,8 @@ use std::{
     time::{Duration, Instant},
 };
 
+use crate::reader::texts;
+use bytes::Bytes;
 use pontoon_cli_support::{
     args::CallArgs,
     login::with_advice,
@@ -103,6 +105,11 @@ impl ImportClient {
         let reply = self.call(words);
         self.patience = patience;
         reply
+    }
+
+    /// The names of the servers' commands and subcommands. `None`: no server tells them soon.
+    pub(crate) fn command_names(&mut self) -> Option<Vec<Bytes>> {
+        texts(self.briefly_if(true, &["COMMAND", "LIST"]).ok()?)
     }
 
     pub(crate) fn status(&mut self) -> Result<Option<Status>, Failure> {

@@ -24,6 +24,14 @@ pub(crate) type Words = Vec<Bytes>;
 
 const NO_COMMAND: Malformed = Malformed::Bytes("the next bytes are no command");
 
+/// Writes that Pontoon lacks, and whose only key is their first argument. The keys of any other
+/// unknown command can't be told, so `--skip` never leaves it out.
+const FOREIGN_WITH_ONE_KEY: &str = "ardel ardelrange arinsert armset arring arseek arset vadd vrem vsetattr \
+    bf.add bf.insert bf.loadchunk bf.madd bf.reserve cf.add cf.addnx cf.del cf.insert cf.insertnx \
+    cf.loadchunk cf.reserve cms.incrby cms.initbydim cms.initbyprob ft.sugadd ft.sugdel tdigest.add \
+    tdigest.create tdigest.reset topk.add topk.incrby topk.reserve ts.add ts.alter ts.create ts.decrby \
+    ts.del ts.incrby";
+
 /// Finds records in bytes that arrive in any pieces. A record is a command, or a transaction.
 pub(crate) struct CommandReader {
     parser: ReplyParser,
@@ -159,10 +167,11 @@ impl Translator<'_> {
             // The source sends it only if the condition has held.
             b"msetnx" => words[0] = "MSET".into(),
             _ if registry::find(&name).is_none() => {
-                return Err(unfit(
-                    &words,
-                    "Pontoon doesn't have this command: leave its key out with --skip",
-                ));
+                let advice = match has_one_key(&name) {
+                    true => "leave its key out with --skip",
+                    false => "its keys are unknown, so stop sending it, or import an RDB file",
+                };
+                return Err(unfit(&words, &format!("Pontoon doesn't have this command: {advice}")));
             }
             _ => {}
         }
@@ -188,11 +197,11 @@ impl Translator<'_> {
         if name == b"sort" && args.iter().skip(1).any(|word| word.contains(&b'*')) {
             return Err(mixed(words));
         }
-        // The commands of modules begin with their key.
         let keys: Vec<_> =
             match registry::find(name).and_then(|spec| registry::CommandTree::resolve(spec, args).ok()) {
                 Some(spec) => spec.named_keys(args).collect(),
-                None => args.iter().take(1).collect(),
+                None if has_one_key(name) => args.iter().take(1).collect(),
+                None => Vec::new(),
             };
         match keys.iter().filter(|key| self.filter.skips(self.database, key)).count() {
             0 => Ok(false),
@@ -240,6 +249,10 @@ impl Translator<'_> {
             (words[at], words[time]) = (absolute.into(), deadline_ms.to_string().into());
         }
     }
+}
+
+fn has_one_key(name: &[u8]) -> bool {
+    FOREIGN_WITH_ONE_KEY.split(' ').any(|known| known.as_bytes() == name)
 }
 
 /// Returns the payload, if the command is a `RESTORE`.
@@ -295,6 +308,7 @@ fn split(name: &[u8], mut words: Words) -> impl Iterator<Item = Words> + use<> {
     let (head, width) = match name {
         b"del" | b"unlink" => (1, 1),
         b"mset" | b"msetnx" => (1, 2),
+        b"json.mset" => (1, 3),
         b"sadd" | b"srem" | b"hdel" | b"zrem" | b"pfadd" | b"xdel" => (2, 1),
         b"lpush" | b"rpush" | b"lpushx" | b"rpushx" => (2, 1),
         b"hset" | b"hmset" => (2, 2),

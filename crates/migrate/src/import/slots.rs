@@ -37,6 +37,7 @@ fn words_per_key(words: &[Bytes]) -> Option<usize> {
     match &words.first()?.to_ascii_lowercase()[..] {
         b"del" | b"unlink" => Some(1),
         b"mset" => Some(2),
+        b"json.mset" => Some(3),
         _ => None,
     }
 }
@@ -63,6 +64,7 @@ mod tests {
             ("SET a 1", None),
             ("IMPORT STREAM a part", None),
             ("MSET a 1 b 2", Some("MSET b 2")),
+            ("JSON.MSET a $ 1 b $ 2", Some("JSON.MSET b $ 2")),
             ("DEL b a", Some("DEL b")),
             ("UNLINK a", None),
             ("FUNCTION FLUSH", Some("FUNCTION FLUSH")),

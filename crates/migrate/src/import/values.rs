@@ -9,6 +9,7 @@ use std::mem;
 use bytes::Bytes;
 use pontoon_kv::{
     Encoding, Limits,
+    json::{self, Node},
     rdb::{self, Input, Malformed, Part, StreamPart, Version},
 };
 
@@ -24,6 +25,8 @@ const SMALL_BYTES_MAX: u64 = 1000 << 10;
 /// A piece ends at this weight, or at this many bytes.
 pub(crate) const PIECE_WEIGHT: u64 = 4 << 10;
 pub(crate) const PIECE_BYTES: usize = 512 << 10;
+/// Length of JSON that weighs as much as an element.
+const JSON_BYTES_PER_WEIGHT: u64 = 16;
 /// Memory for members that are sorted together.
 const RUN_BYTES: usize = 64 << 20;
 
@@ -68,6 +71,11 @@ impl Measure {
                 count(text)
             }
             Part::Field(field, value, _) => [field, value].into_iter().for_each(count),
+            Part::Json(text) => {
+                self.bytes += text.len() as u64;
+                let longest = Node::new(text).children().map(|child| child.entry.len()).max();
+                self.longest = longest.unwrap_or(text.len()) as u64;
+            }
             Part::Stream(part) => part.strings().for_each(count),
             Part::Foreign(description) => self.foreign = Some(description.clone()),
         }
@@ -97,8 +105,13 @@ fn describe(part: &Part) -> (&'static str, u64) {
         Part::Scored(..) => ("zset", 2),
         Part::Stream(StreamPart::Entry { fields, .. }) => ("stream", 2 + fields.len() as u64 / 4),
         Part::Stream(_) => ("stream", 8),
+        Part::Json(text) => ("JSON", json_weight(text)),
         Part::Foreign(_) => ("other", 1),
     }
+}
+
+fn json_weight(text: &[u8]) -> u64 {
+    1 + text.len() as u64 / JSON_BYTES_PER_WEIGHT
 }
 
 /// Returns the length that counts toward `value-bytes-max`: each field follows a varint.
@@ -195,6 +208,7 @@ impl Pieces<'_, '_> {
             let (_, weight) = describe(&part);
             match part {
                 Part::String(text) => self.string(&text),
+                Part::Json(text) => self.document(&text),
                 Part::Element(element) => self.add(&["RPUSH"], [element], weight),
                 Part::Member(member) => self.sort(&member, None),
                 Part::Field(field, value, None) => self.sort(&field, Some(&value)),
@@ -234,6 +248,25 @@ impl Pieces<'_, '_> {
                     &[(number * PIECE_BYTES).to_string().into(), text.slice_ref(piece)],
                 )?;
             }
+        }
+        Ok(())
+    }
+
+    /// Emits the children of the root, some at a time.
+    fn document(&mut self, text: &Bytes) -> Result<(), Fault> {
+        let mut children = Node::new(text).children().map(|child| child.entry).peekable();
+        if children.peek().is_none() {
+            return self.command("JSON.SET", &["$".into(), text.clone()]);
+        }
+        while children.peek().is_some() {
+            let (mut piece, mut weight) = (Vec::new(), 0);
+            while weight < PIECE_WEIGHT
+                && let Some(child) = children.next()
+            {
+                weight += json_weight(child);
+                piece.push(child);
+            }
+            self.add(&["IMPORT", "JSON"], [json::enclose(text[0], piece).into()], weight)?;
         }
         Ok(())
     }

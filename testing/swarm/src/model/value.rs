@@ -22,6 +22,7 @@ pub(super) enum Value {
     Set(BTreeSet<Bytes>),
     SortedSet(BTreeMap<Bytes, f64>),
     Stream(Stream),
+    Json(serde_json::Value),
 }
 
 impl Value {
@@ -32,7 +33,7 @@ impl Value {
             Value::List(list) => list.is_empty(),
             Value::Set(set) => set.is_empty(),
             Value::SortedSet(set) => set.is_empty(),
-            Value::String(_) | Value::Stream(_) => false,
+            Value::String(_) | Value::Stream(_) | Value::Json(_) => false,
         }
     }
 
@@ -44,6 +45,7 @@ impl Value {
             Value::Set(_) => "set",
             Value::SortedSet(_) => "zset",
             Value::Stream(_) => "stream",
+            Value::Json(_) => "ReJSON-RL",
         }
     }
 }
@@ -93,6 +95,7 @@ impl Key {
                 let scores = pairs(scan("ZSCAN")).map(|(member, score)| (member, parse(&score).unwrap()));
                 Value::SortedSet(scores.collect())
             }
+            "ReJSON-RL" => Value::Json(parse(bytes(&read("JSON.GET key"))).unwrap()),
             _ => Value::Stream(Stream::of_info(&read("XINFO STREAM key FULL COUNT 0"))),
         };
         Some(Key { value, deadline_ms: deadline_ms(&read("PEXPIRETIME key")) })

@@ -9,7 +9,7 @@
 
 use bytes::Bytes;
 use pontoon_kv::{
-    Applied, Change, Command, Database, Machine, MemStore, Proposal, Reader, Reply,
+    Applied, Change, Command, CommandError, Database, Limits, Machine, MemStore, Proposal, Reader, Reply,
     fuzz::{free_all, user_change},
     rdb::{self, Malformed, Record, Version},
     registry::Categories,
@@ -79,6 +79,49 @@ pub fn redis_value(data: &[u8]) {
     }
     // Any error is fine, but the parser must end.
     let _ = read_file(&mut Bytes::copy_from_slice(data));
+}
+
+/// Takes three lines as a document, a path and a value, and executes commands with them.
+///
+/// - Exactly the texts that `serde_json` accepts are documents, and they keep their values.
+/// - A document in its head record behaves like one with an entry for each child of its root.
+pub fn json(data: &[u8]) {
+    const COMMANDS: &str = "GET,GET INDENT = $,RESP,TYPE,STRLEN,ARRLEN,OBJLEN,OBJKEYS,ARRINDEX =,SET =,MERGE =,\
+        DEL,CLEAR,TOGGLE,NUMINCRBY =,STRAPPEND =,ARRAPPEND =,ARRINSERT -1 =,ARRPOP 1,ARRTRIM 1 -2";
+    let mut lines = data[..data.len().min(2_000)].splitn(3, |byte| *byte == b'\n');
+    let [document, path, value] = [(); 3].map(|()| lines.next().unwrap_or_default());
+    let limits = Limits { write_steps_max: 1 << 17, ..Limits::DEFAULT };
+    let run = &mut Run::new(Shape { limits, ..Shape::draw(0, Target::Fuzzer) });
+    execute(run, &[b"JSON.SET", b"small", b"$", document]);
+    let parsed = |text: &[u8]| serde_json::from_slice::<serde_json::Value>(text).ok();
+    let Reply::Bytes(text) = execute(run, &[b"JSON.GET", b"small"]) else {
+        return assert_eq!(parsed(document), None);
+    };
+    assert_eq!(parsed(&text).expect("the text is JSON"), parsed(document).expect("the input is JSON"));
+    // A document keeps its entries when it shrinks.
+    let padding = format!("\"{}\"", "x".repeat(5_000));
+    execute(run, &[b"COPY", b"small", b"large"]);
+    execute(run, &[b"JSON.ARRAPPEND", b"large", b"$", padding.as_bytes()]);
+    execute(run, &[b"JSON.ARRPOP", b"large", b"$"]);
+    if text != "{}"
+        && execute(run, &[b"JSON.SET", b"large", b"$.pad", padding.as_bytes(), b"NX"]) == Reply::Ok
+    {
+        execute(run, &[b"JSON.DEL", b"large", b"$.pad"]);
+    }
+    for line in COMMANDS.split(',') {
+        let line = format!("JSON.{line}");
+        let mut words: Vec<_> =
+            line.split(' ').map(|word| if word == "=" { value } else { word.as_bytes() }).collect();
+        words.splice(1..1, [b"k", path]);
+        let [small, large] = [b"small", b"large"].map(|key| {
+            execute(run, &[b"COPY", key, b"k", b"REPLACE"]);
+            [execute(run, &words), execute(run, &[b"JSON.GET", b"k"])]
+        });
+        if [&small[0], &large[0]].contains(&&CommandError::TOO_MANY_STEPS.into()) {
+            return;
+        }
+        assert_eq!(small, large, "{line}");
+    }
 }
 
 fn read_file(input: &mut Bytes) -> Result<(), Malformed> {

@@ -7,8 +7,8 @@ use crc::{CRC_64_REDIS, Crc, Digest, Table};
 
 use super::output::Output;
 use crate::{
-    Call, Command, Database, Failure, ReadContext, Reader, Reply, StoreError, data::record::Head,
-    exec::call::Budget, redis::slot::ScanPosition,
+    Call, Command, Database, Failure, ReadContext, Reader, Reply, StoreError, commands::keys::type_name,
+    data::record::Head, exec::call::Budget, redis::slot::ScanPosition,
 };
 
 static CRC64: Crc<u64, Table<16>> = Crc::<u64, Table<16>>::new(&CRC_64_REDIS);
@@ -50,8 +50,8 @@ pub trait Sink {
     /// Takes the next bytes of the file. `false` ends the export with [`Error::Sink`].
     fn write(&mut self, bytes: &[u8]) -> bool;
 
-    /// Is called after each key, with the features that the key has lost.
-    fn on_key(&mut self, database: Database, key: &[u8], losses: &[Loss]);
+    /// Is called after each key, with its `TYPE` and the features that it has lost.
+    fn on_key(&mut self, database: Database, key: &[u8], type_name: &str, losses: &[Loss]);
 }
 
 /// Reason why an export is incomplete.
@@ -132,7 +132,7 @@ fn put_database(call: &mut Call, out: &mut Output, database: Database) -> Result
                 failure => failure.into(),
             })?;
             let losses = std::mem::take(&mut out.losses);
-            out.sink().on_key(database, &key, &losses);
+            out.sink().on_key(database, &key, type_name(&head.value), &losses);
         }
         let Some(from) = next else { return Ok(()) };
         (batch, next) = next_batch(call, database, from)?;
@@ -182,7 +182,7 @@ impl Sink for Checksummed<'_> {
         self.sink.write(bytes)
     }
 
-    fn on_key(&mut self, database: Database, key: &[u8], losses: &[Loss]) {
-        self.sink.on_key(database, key, losses);
+    fn on_key(&mut self, database: Database, key: &[u8], type_name: &str, losses: &[Loss]) {
+        self.sink.on_key(database, key, type_name, losses);
     }
 }

@@ -7,9 +7,10 @@ use super::export::{Loss, Sink, Target};
 use crate::{
     Call, CommandError, Failure, StoreError,
     data::{
-        collection::{Collection, Direction, Hash, Kind, List, SortedSet, Stream, Table},
+        collection::{Collection, Direction, Document, Hash, Kind, List, SortedSet, Stream, Table},
         record::{Stored, Value},
     },
+    redis::rdb::{JSON_AS_TEXT, MODULE_END, MODULE_STRING, MODULE_VALUE},
 };
 
 /// Types of values. `docs/formats.md` describes their bytes.
@@ -124,6 +125,7 @@ impl<'a> Output<'a> {
         match collection.kind {
             Kind::Stream => self.put_stream(call, key, &Stream::open(collection)?),
             Kind::Hash => self.put_hash(call, key, collection),
+            Kind::Json => self.put_document(call, key, &Document::open(collection)?),
             Kind::List => {
                 let list = List::open(collection)?;
                 self.begin(call, LIST, key)?;
@@ -172,6 +174,30 @@ impl<'a> Output<'a> {
             self.bytes.extend_from_slice(&piece);
             self.bound(call)?;
         }
+        Ok(())
+    }
+
+    /// Reads the document twice, because its length comes first.
+    fn put_document(
+        &mut self,
+        call: &mut Call,
+        key: Option<&[u8]>,
+        document: &Document,
+    ) -> Result<(), Failure> {
+        let mut len = 0;
+        document.visit_text(call, 0..usize::MAX, &mut |call, piece| {
+            len += piece.len();
+            Ok(check_room(call, len)?)
+        })?;
+        self.begin(call, MODULE_VALUE, key)?;
+        self.put_length(JSON_AS_TEXT);
+        self.bytes.push(MODULE_STRING);
+        self.put_length(len as u64);
+        document.visit_text(call, 0..usize::MAX, &mut |call, piece| {
+            self.bytes.extend_from_slice(piece);
+            self.bound(call)
+        })?;
+        self.bytes.push(MODULE_END);
         Ok(())
     }
 

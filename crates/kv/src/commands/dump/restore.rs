@@ -5,7 +5,9 @@ use bytes::Bytes;
 use super::{BAD_FORMAT, BAD_PAYLOAD, streams::StreamRestorer};
 use crate::{
     Call, Failure,
-    data::collection::{Collection, HashBuilder, Kind, ListBuilder, SortedSetBuilder, TableBuilder},
+    data::collection::{
+        Collection, Document, HashBuilder, Kind, ListBuilder, SortedSetBuilder, TableBuilder,
+    },
     redis::rdb::{self, Input, Malformed, Part, Version},
 };
 
@@ -35,13 +37,14 @@ impl<'c, 'a, 's> Payload<'c, 'a, 's> {
 
     pub(super) fn restore(mut self) -> Result<Restored, Failure> {
         let (value_type, version) = (self.byte()?, self.version);
-        let (mut string, mut sorted_set, clock) = (None, None::<SortedSetBuilder>, self.call.clock());
+        let (mut whole, mut sorted_set, clock) = (None, None::<SortedSetBuilder>, self.call.clock());
         let (mut list, mut set) = (None::<ListBuilder>, None::<TableBuilder>);
         let (mut hash, mut stream) = (None::<HashBuilder>, None::<StreamRestorer>);
         rdb::read_value(&mut self, value_type, version, &mut |payload, part| {
             let call = &mut *payload.call;
             match part {
-                Part::String(text) => string = Some(text),
+                Part::String(text) => whole = Some(Restored::String(text)),
+                Part::Json(text) => whole = Some(Restored::Collection(Document::build(call, text)?.close())),
                 Part::Element(element) => list.get_or_insert_default().push(call, &element)?,
                 Part::Member(member) => {
                     set.get_or_insert_default().push(call, &member, &Bytes::new(), None)?;
@@ -62,9 +65,9 @@ impl<'c, 'a, 's> Payload<'c, 'a, 's> {
             Ok(())
         })?;
         let call = self.call;
-        Ok(Restored::Collection(match (string, list, set, hash, stream) {
+        Ok(Restored::Collection(match (whole, list, set, hash, stream) {
             _ if !self.rest.is_empty() => return Err(BAD_FORMAT.into()),
-            (Some(text), ..) => return Ok(Restored::String(text)),
+            (Some(whole), ..) => return Ok(whole),
             (_, Some(list), ..) => list.finish(call)?.close(),
             (_, _, Some(set), ..) => set.finish(call, Kind::Set)?.ok_or(BAD_FORMAT)?.close(),
             (.., Some(hash), _) => hash.finish(call)?.ok_or(BAD_FORMAT)?.close(call)?,

@@ -90,7 +90,7 @@ impl Source {
         match collection.kind {
             Kind::SortedSet => SortedSet::open(collection).map(Source::SortedSet),
             Kind::Set => Table::open(collection).map(Source::Set),
-            Kind::Hash | Kind::List | Kind::Stream => Err(CommandError::WRONG_TYPE.into()),
+            Kind::Hash | Kind::List | Kind::Stream | Kind::Json => Err(CommandError::WRONG_TYPE.into()),
         }
     }
 

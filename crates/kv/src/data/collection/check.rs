@@ -34,6 +34,8 @@ pub(super) struct Check<'a> {
     seen: BTreeSet<u32>,
     /// XOR of the hashes of the keys that a hash's second tree needs for the entries so far.
     pub(super) deadlines: u64,
+    /// Tests the value of each entry.
+    pub(super) is_sound_value: fn(&[u8]) -> bool,
 }
 
 /// Progress through the entries of one tree.
@@ -48,7 +50,7 @@ struct Walk<'v> {
 
 impl<'a> Check<'a> {
     pub(super) fn new(reader: &'a dyn Reader, pages: &'a Pages) -> Check<'a> {
-        Check { reader, pages, seen: BTreeSet::new(), deadlines: 0 }
+        Check { reader, pages, seen: BTreeSet::new(), deadlines: 0, is_sound_value: |_| true }
     }
 
     /// Checks a tree, visits its keys, and returns the number of its entries.
@@ -109,6 +111,9 @@ impl<'a> Check<'a> {
         let entry = item.entry(|part| page.slice_ref(part))?;
         self.deadlines ^= entry.deadline.map_or(0, |deadline| xxh3_64(&index_key(deadline, item.key)));
         let value = read_value(entry.value, |number| self.record(number))?;
+        if !(self.is_sound_value)(&value) {
+            return Err(damaged("an entry", "its value is malformed"));
+        }
         let may_repeat = |key: &[u8]| match walk.order {
             Order::Positions => key.is_empty(),
             Order::KeysAndValues => key.len() == KEY_BYTES_MAX,

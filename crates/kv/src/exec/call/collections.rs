@@ -42,7 +42,7 @@ impl Call<'_, '_> {
     }
 
     /// Writes the changed collection of a key, and keeps the key's deadline. An empty collection
-    /// removes the key, unless it's a stream.
+    /// removes the key, unless it's a stream or a document.
     pub(crate) fn save(&mut self, opened: OpenKey<'_>, collection: Collection) -> Result<(), Failure> {
         self.save_as(opened, collection, self.event())
     }

@@ -189,9 +189,14 @@ impl Call<'_, '_> {
 
     /// Removes a key, if it exists.
     pub(crate) fn remove(&mut self, opened: OpenKey<'_>) -> Result<(), Failure> {
+        self.remove_as(opened, "del")
+    }
+
+    /// Like [`Call::remove`], but keyspace notifications name this event.
+    pub(crate) fn remove_as(&mut self, opened: OpenKey<'_>, event: &'static str) -> Result<(), Failure> {
         let Some(head) = &opened.head else { return Ok(()) };
         self.log().remove(opened.store_key, opened.key, head)?;
-        self.notify_of(opened.key, "del");
+        self.notify_of(opened.key, event);
         self.check_steps()
     }
 }

@@ -93,9 +93,10 @@ bitflags! {
         const SCRIPTING = 1 << 15;
         const KEYSPACE = 1 << 16;
         const TRANSACTION = 1 << 17;
-        const CONNECTION = 1 << 18;
-        const FAST = 1 << 19;
-        const SLOW = 1 << 20;
+        const JSON = 1 << 18;
+        const CONNECTION = 1 << 19;
+        const FAST = 1 << 20;
+        const SLOW = 1 << 21;
     }
 }
 

@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 
-use super::{Input, Malformed, Version, values::skip_module_data};
+use super::{Input, Malformed, ModuleData, Version};
 
 /// Precedes the text of a library, in a file and in the payload of `FUNCTION DUMP`.
 pub(crate) const LIBRARY: u8 = 245;
@@ -25,8 +25,8 @@ pub enum Record {
     Library(Bytes),
     /// A fact about the file: a name such as `redis-ver`, and a value.
     Aux(Bytes, Bytes),
-    /// A module's data that belongs to no key, by the name of the module's type.
-    ModuleData(String),
+    /// A module's data that belongs to no key.
+    ModuleData(ModuleData),
     /// The [checksum](super::CRC64) covers all bytes before itself. `None`: the file has none.
     End { checksum: Option<u64> },
 }
@@ -55,7 +55,7 @@ pub fn read_record<I: Input>(input: &mut I, version: Version) -> Result<Record, 
             244 => (0..3).try_for_each(|_| input.length().map(drop))?,
             LIBRARY => return input.string().map(Record::Library),
             CANDIDATE_LIBRARY => return Err(Malformed::CandidateLibrary.into()),
-            247 => return skip_module_data(input).map(Record::ModuleData),
+            247 => return ModuleData::read(input).map(Record::ModuleData),
             248 => input.length().map(drop)?,
             249 => input.byte().map(drop)?,
             250 => return Ok(Record::Aux(input.string()?, input.string()?)),

@@ -3,7 +3,7 @@
 use bytes::Bytes;
 
 use super::{
-    Input, Malformed, StreamPart, Version,
+    Input, Malformed, StreamPart, Version, modules,
     packed::{DAMAGED, Packing},
     streams,
 };
@@ -23,6 +23,8 @@ pub enum Part {
     /// A member of a sorted set, and its score, which is a number.
     Scored(Bytes, f64),
     Stream(StreamPart),
+    /// A whole document, as [canonical text](crate::json).
+    Json(Bytes),
     /// A whole value of a type that Pontoon lacks, by a description such as `an array`.
     Foreign(String),
 }
@@ -50,8 +52,7 @@ pub fn read_value<I: Input>(
         4 => each(input, &|input| Ok(Part::Field(input.string()?, input.string()?, None))),
         5 => each(input, &|input| Ok(scored(input.string()?, Some(f64::from_le_bytes(input.array()?)))?)),
         6 => Err(Malformed::CandidateModuleValue.into()),
-        7 => skip_module_data(input)
-            .and_then(|name| visit(input, Part::Foreign(format!("a value of the module type {name}")))),
+        7 => modules::read_value(input).and_then(|part| visit(input, part)),
         9 => read_packed(input, Packing::Zipmap, field, visit),
         10 => read_packed(input, Packing::Ziplist, element, visit),
         11 => read_packed(input, Packing::Intset, member, visit),
@@ -153,27 +154,6 @@ fn valkey_field<I: Input>(input: &mut I) -> Result<Part, I::Error> {
         time_ms => Some(u64::try_from(time_ms).map_err(|_| BAD_DEADLINE)?),
     };
     Ok(Part::Field(field, value, deadline_ms))
-}
-
-/// Skips a module's value or its own data, and returns the name of its type.
-pub(super) fn skip_module_data<I: Input>(input: &mut I) -> Result<String, I::Error> {
-    const LETTERS: &[u8; 64] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789-_";
-    let id = input.length()?;
-    loop {
-        input.on_element()?;
-        match input.length()? {
-            0 => {
-                return Ok((1..=9)
-                    .map(|at| char::from(LETTERS[(id >> (64 - 6 * at)) as usize % 64]))
-                    .collect());
-            }
-            1 | 2 => input.length().map(drop)?,
-            3 => input.array::<4>().map(drop)?,
-            4 => input.array::<8>().map(drop)?,
-            5 => input.string().map(drop)?,
-            _ => return Err(Malformed::Bytes("a module's data is damaged").into()),
-        }
-    }
 }
 
 fn skip_array<I: Input>(input: &mut I) -> Result<(), I::Error> {

@@ -42,6 +42,10 @@ impl Encoding for Reply {
             Reply::Verbatim(text) => put_text(out, 14, text),
             Reply::BigNumber(digits) => put_text(out, 15, digits.as_bytes()),
             Reply::Decimal(text) => put_text(out, 17, text.as_bytes()),
+            Reply::ByProtocol(forms) => {
+                out.push(19);
+                forms.iter().for_each(|form| form.write(out));
+            }
             Reply::Push(_) => unreachable!("no command on data replies with a push"),
         }
     }
@@ -102,6 +106,7 @@ fn read(from: &mut Decoder, tag: u8, depth: u32) -> Result<Reply, DecodeError> {
         16 => Reply::Pairs(from.list(2, |from| Ok((inner(from)?, inner(from)?)))?),
         17 => Reply::Decimal(Cow::Owned(read_text(from)?)),
         18 => Reply::Streams(from.list(2, |from| Ok((inner(from)?, inner(from)?)))?),
+        19 => Reply::ByProtocol([inner(from)?, inner(from)?].into()),
         tag => return Err(DecodeError::Tag { what: "reply", tag }),
     })
 }

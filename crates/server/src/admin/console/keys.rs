@@ -2,7 +2,13 @@
 
 use bytes::Bytes;
 use hyper::StatusCode;
-use pontoon_kv::{Command, Database, acl::User, glob::matches, registry};
+use pontoon_kv::{
+    Command, Database,
+    acl::User,
+    glob::matches,
+    json::{Node, TYPE_NAME as DOCUMENT},
+    registry,
+};
 use pontoon_replica::Answer;
 use pontoon_resp::Reply;
 use serde::Deserialize;
@@ -144,7 +150,8 @@ impl<'a> Browser<'a> {
             "hash" => self.scan("hscan", 2, len).await,
             "set" => self.scan("sscan", 1, len).await,
             "stream" => self.stream(len).await,
-            _ => Err(Refusal(StatusCode::NOT_FOUND, "There's no such key.".into())),
+            DOCUMENT => self.document(len).await,
+            _ => Err(no_key()),
         }
     }
 
@@ -174,6 +181,35 @@ impl<'a> Browser<'a> {
         let next = (rows.len() > len).then(|| (start + len).to_string());
         let numbered = |(row, at): (&[Reply], i64)| Reply::Array([&[Reply::Integer(at)], row].concat());
         Ok(Page { rows: rows.take(len).zip(start as i64..).map(numbered).collect(), next })
+    }
+
+    /// Reads children of a document's root. A row has a path, and its value as JSON.
+    async fn document(&self, len: usize) -> Result<Page, Refusal> {
+        let start = self.offset()?;
+        let mut text = self.json_at(&format!("$[{start}:{}]", start + len + 1)).await?;
+        let mut first = start;
+        // Only an array has slices.
+        if text == "[]" {
+            (text, first) = (self.json_at(".").await?, 0);
+        }
+        let row = |path: String, node: Node| {
+            Reply::Array(vec![Reply::Bytes(path.into()), Reply::Bytes(Bytes::copy_from_slice(node.text()))])
+        };
+        let mut children = Node::new(&text).children().zip(first..).skip(start - first);
+        let rows = children.by_ref().take(len).map(|(child, at)| match child.name() {
+            [] => row(format!("$[{at}]"), child),
+            name => row(format!("$[{}]", String::from_utf8_lossy(name)), child),
+        });
+        let mut rows: Vec<_> = rows.collect();
+        if rows.is_empty() && start == 0 {
+            rows.push(row("$".into(), Node::new(&text)));
+        }
+        Ok(Page { rows, next: children.next().map(|(_, at)| at.to_string()) })
+    }
+
+    async fn json_at(&self, path: &str) -> Result<Bytes, Refusal> {
+        let Reply::Bytes(text) = self.on_key("json.get", &[path]).await? else { return Err(no_key()) };
+        Ok(text)
     }
 
     async fn scan(&self, name: &str, width: usize, len: usize) -> Result<Page, Refusal> {
@@ -244,8 +280,11 @@ impl<'a> Browser<'a> {
         &self,
         reads: impl Iterator<Item = (&'static str, &Bytes)>,
     ) -> Result<Vec<Json>, Refusal> {
-        let commands: Vec<_> =
-            reads.map(|(name, key)| self.command(name, std::slice::from_ref(key)).ok()).collect();
+        let command = |(name, key): (&'static str, &Bytes)| match name.split_once(' ') {
+            Some((name, subcommand)) => self.command(name, &[subcommand.into(), key.clone()]).ok(),
+            None => self.command(name, std::slice::from_ref(key)).ok(),
+        };
+        let commands: Vec<_> = reads.map(command).collect();
         let mut answers = self.core.read(commands.iter().flatten().cloned().collect()).await.into_iter();
         let result = |command: &Option<Command>| match command.as_ref().and_then(|_| answers.next()) {
             Some(answer) => executed(answer).map(to_json),
@@ -270,6 +309,7 @@ fn size_command(kind: &Json) -> &'static str {
         "set" => "scard",
         "zset" => "zcard",
         "stream" => "xlen",
+        DOCUMENT => "memory usage",
         _ => "strlen",
     }
 }
@@ -283,6 +323,10 @@ pub(super) fn busy() -> Refusal {
     let text =
         "This server can't read now: it's busy, or reaches no majority. Try again, or use another server.";
     Refusal(StatusCode::SERVICE_UNAVAILABLE, text.into())
+}
+
+fn no_key() -> Refusal {
+    Refusal(StatusCode::NOT_FOUND, "There's no such key.".into())
 }
 
 fn malformed(reason: impl ToString) -> Refusal {

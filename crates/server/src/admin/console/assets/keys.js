@@ -17,6 +17,7 @@ const TYPES = {
   set: { unit: ["member"], columns: [["Member", "data"]] },
   zset: { unit: ["member"], columns: [["Rank", "number.first"], ["Member", "data.rest"], ["Score", "number"]] },
   stream: { unit: ["entry", "entries"], columns: [["ID, newest first", "data.id"], ["Fields", "data.rest"]] },
+  "ReJSON-RL": { label: "json", columns: [["Path", "data"], ["Value", "data.rest"]] },
 };
 
 /** The search and its keys so far, and the key on display. A late reply changes only its own object. */
@@ -97,7 +98,7 @@ function size({ type, size }) {
 }
 
 const lifetime = ({ ttl_ms }) => (ttl_ms > 0 ? span(ttl_ms / 1000) : "");
-const badge = type => h("span.type", type ?? "hidden");
+const badge = type => h("span.type", TYPES[type]?.label ?? type ?? "hidden");
 
 function list() {
   const { keys, next, isBusy, error } = search;

@@ -1,0 +1,144 @@
+//! JSON documents move in and out, and an import names the features that Pontoon lacks.
+
+use std::{
+    fs,
+    io::{self, Read, Write},
+    net::{TcpListener, TcpStream},
+    thread,
+};
+
+use bytes::BytesMut;
+use pontoon_resp::{Protocol, Reply, ReplyLimits, ReplyParser};
+
+use super::{
+    data::{LATER, run},
+    encode::{commands, deadline, file, key, payload, string},
+    import_files::{expect, import},
+    pontoon,
+    server::Program,
+    start_cluster,
+};
+use crate::support::{Cluster, bulk};
+
+fn document(name: &str, version: u8, contents: &[u8]) -> Vec<u8> {
+    key(7, name, &[b"\x81\x45\xe2\x52\x38\xdf\x91\x2c", &[version, 5][..], &string(contents), &[0]].concat())
+}
+
+fn url(port: u16) -> String {
+    format!("redis://127.0.0.1:{port}")
+}
+
+#[test]
+fn documents_of_any_size_move_in_and_out() {
+    let many = |child: fn(u32) -> String| (0..60_000).map(child).collect::<Vec<_>>().join(",");
+    let texts = [
+        ("array", format!("[{}]", many(|n| format!(r#"{{"n":{n},"f":0.5}}"#)))),
+        ("object", format!("{{{}}}", many(|n| format!(r#""member {n}":null"#)))),
+        ("string", format!("\"{}\"", "x".repeat(1 << 20))),
+        ("small", r#"[{"b":1,"a":[1,2]}]"#.to_string()),
+    ];
+    let check = |cluster: &Cluster| {
+        for (name, text) in &texts {
+            assert!(cluster.connect(1).call(&["JSON.GET", name]) == bulk(text), "{name}");
+        }
+        expect(cluster, &[("JSON.GET cbor", "[1,2]"), ("PEXPIRETIME array", LATER)]);
+    };
+    let mut records = vec![document("cbor", 4, b"\x82\x01\x02"), document("later", 5, b"?"), deadline(LATER)];
+    records.extend(texts.iter().map(|(name, text)| document(name, 3, text.as_bytes())));
+    let ([first, second], bytes) = ([start_cluster(), start_cluster()], file("REDIS0014", &records));
+    import(&first, &bytes, &[]).expect(1, &["key \"later\": it's a form of JSON", "nothing was written"]);
+    import(&first, &bytes, &["--skip", "later"]).expect(0, &["5 JSON"]);
+    check(&first);
+
+    pontoon(&first, &["export", "out.rdb", "--for", "redis-8.8"]).expect(0, &["RedisJSON", "documents: 5"]);
+    import(&second, &fs::read(first.path("out.rdb")).unwrap(), &[]).expect(0, &[]);
+    check(&second);
+    run(&mut second.connect(1), "FLUSHALL");
+    let source = url(first.port(1));
+    pontoon(&second, &["import", &source, "--scan"]).expect(0, &[]);
+    check(&second);
+
+    run(&mut second.connect(1), r#"JSON.SET small $[0] {"a":[1,2],"b":1}"#);
+    pontoon(&second, &["compare", &source]).expect(0, &["differences: 0"]);
+    run(&mut second.connect(1), "JSON.SET small $[0].a [2,1]");
+    pontoon(&second, &["compare", &source]).expect(1, &["\"small\": the documents differ"]);
+}
+
+#[test]
+fn skip_drops_no_key_that_it_does_not_match() {
+    let (cluster, skip) = (start_cluster(), ["--skip", "no:*"]);
+    for (command, reason) in [
+        ("JSON.MSET no:1 $ 1 wanted $ 2", "it joins data"),
+        ("LMOVEM no:1 wanted LEFT LEFT", "its keys are unknown"),
+        ("TS.MADD no:1 1 1 wanted 1 1", "its keys are unknown"),
+    ] {
+        import(&cluster, &commands(command), &skip).expect(1, &["nothing was written", reason]);
+    }
+    let bytes =
+        commands("BF.ADD no:1 x; JSON.SET no:2 $ 1; JSON.SET wanted $ [1]; JSON.NUMINCRBY wanted [0] 1");
+    import(&cluster, &bytes, &skip).expect(0, &[]);
+    expect(&cluster, &[("KEYS *", "wanted"), ("JSON.GET wanted", "[2]")]);
+}
+
+/// Returns a port that leads to a server, and changes its replies.
+fn disguise(port: u16, change: fn(Reply) -> Reply) -> u16 {
+    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+    let own_port = listener.local_addr().unwrap().port();
+    let relay = move |mut client: TcpStream| -> io::Result<()> {
+        let mut server = TcpStream::connect(("127.0.0.1", port))?;
+        let (mut from, mut to) = (client.try_clone()?, server.try_clone()?);
+        thread::spawn(move || io::copy(&mut from, &mut to));
+        let (mut parser, mut input, mut buffer) =
+            (ReplyParser::new(ReplyLimits::default()), BytesMut::new(), [0; 4096]);
+        while let len @ 1.. = server.read(&mut buffer)? {
+            input.extend_from_slice(&buffer[..len]);
+            while let Some(reply) = parser.parse(&mut input).unwrap() {
+                let mut output = BytesMut::new();
+                pontoon_resp::encode(&change(reply), Protocol::Resp2, &mut output);
+                client.write_all(&output)?;
+            }
+        }
+        Ok(())
+    };
+    thread::spawn(move || {
+        for client in listener.incoming().flatten() {
+            thread::spawn(move || relay(client));
+        }
+    });
+    own_port
+}
+
+#[test]
+fn a_check_names_what_the_application_would_lack() {
+    let Some(redis) = Program::Redis88.start(None) else { return };
+    let cluster = start_cluster();
+    run(&mut redis.connect(), "SET a 1; CLIENT ID");
+    // The second check sees the commands of the first.
+    for _ in 0..2 {
+        let checked = pontoon(&cluster, &["import", &redis.url(), "--check"]);
+        assert!(!checked.expect(0, &["everything fits"]).text().contains("warning"), "{}", checked.text());
+    }
+    run(&mut redis.connect(), "ARLEN none; MEMORY MALLOC-STATS; CONFIG SET maxmemory-policy allkeys-lru");
+    let with_index = disguise(redis.port, |reply| match reply {
+        Reply::Error(error) if error.contains("FT._LIST") => Reply::Array(vec![bulk("by_color")]),
+        reply => reply,
+    });
+    let named =
+        ["ARLEN (calls=1)", "MEMORY MALLOC-STATS", "allkeys-lru", "\"by_color\"", "Warnings about it: 4"];
+    pontoon(&cluster, &["import", &url(with_index), "--scan", "--check"]).expect(0, &named);
+}
+
+#[test]
+fn a_scan_reads_a_key_whose_dump_has_an_unknown_form() {
+    let Some(redis) = Program::Redis88.start(None) else { return };
+    let cluster = start_cluster();
+    run(&mut redis.connect(), &format!("HSET hash a 1; PEXPIREAT hash {LATER}"));
+    let later = disguise(redis.port, |reply| match reply {
+        Reply::Bytes(dump) if pontoon_kv::rdb::unseal(&dump).is_some() => {
+            Reply::Bytes(payload(&[29, 0]).into())
+        }
+        reply => reply,
+    });
+    pontoon(&cluster, &["import", &url(later), "--scan"]).expect(0, &[]);
+    expect(&cluster, &[("HGETALL hash", "a 1"), ("PEXPIRETIME hash", LATER)]);
+}

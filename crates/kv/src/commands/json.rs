@@ -1,0 +1,93 @@
+//! Commands on JSON documents. `docs/json.md` is their manual.
+//!
+//! A command loads an [`excerpt`]: the text of the document, or of the entries that its path can
+//! reach. [`search`] finds the matches in that text. A write makes a new text with [`rewrite`], and
+//! the excerpt stores the entries that differ. The [`meter`] counts the work of all of them.
+//!
+//! A path with `$` has a result for each match. For a legacy path, a read answers about the first
+//! match, and a write about the last one of the right type.
+
+mod excerpt;
+mod meter;
+mod pattern;
+mod reads;
+mod rewrite;
+mod search;
+mod updates;
+mod writes;
+
+pub(super) use self::writes::append_entries;
+use self::{reads::*, updates::*, writes::*};
+use super::subcommands::help;
+use crate::{CommandError, exec::spec::*};
+
+const INSPECTS: Class = class(&[READONLY]).of(Categories::JSON);
+const READS: Class = INSPECTS.and(RETURNS_VALUES);
+const CHANGES: Class = class(&[WRITE]).of(Categories::JSON);
+const STORES: Class = CHANGES.and(DENYOOM);
+
+const ALL_BUT_LAST: Keys = Keys::Range { first: 1, last: -2, step: 1 };
+const TRIPLES: Keys = Keys::Range { first: 1, last: -1, step: 3 };
+
+pub(crate) const SPECS: &[Spec] = &[
+    spec(336, "json.get", -2, READS, FIRST, Reads, get).summary("Returns values of a document as JSON"),
+    spec(337, "json.mget", -3, READS, ALL_BUT_LAST, Reads, mget)
+        .summary("Returns the values at one path of several documents"),
+    spec(338, "json.resp", -2, READS, FIRST, Reads, resp).summary("Returns values as nested replies"),
+    spec(339, "json.type", -2, INSPECTS, FIRST, Reads, type_of).summary("Returns the types of values"),
+    spec(340, "json.strlen", -2, INSPECTS, FIRST, Reads, strlen).summary("Counts the bytes of strings"),
+    spec(341, "json.arrlen", -2, INSPECTS, FIRST, Reads, arrlen).summary("Counts the elements of arrays"),
+    spec(342, "json.arrindex", -4, INSPECTS, FIRST, Reads, arrindex).summary("Finds a value in arrays"),
+    spec(343, "json.objlen", -2, INSPECTS, FIRST, Reads, objlen).summary("Counts the members of objects"),
+    spec(344, "json.objkeys", -2, READS, FIRST, Reads, objkeys).summary("Returns the names in objects"),
+    container(345, "json.debug", INSPECTS, DEBUG).summary("Describes a document"),
+    spec(346, "json.set", -4, STORES, FIRST, Writes("json.set"), set)
+        .summary("Sets a document, or values in it"),
+    spec(347, "json.mset", -4, STORES, TRIPLES, Writes("json.mset"), mset)
+        .summary("Sets values in several documents"),
+    spec(348, "json.merge", -4, STORES, FIRST, Writes("json.merge"), merge)
+        .summary("Applies a merge patch to values"),
+    spec(349, "json.del", -2, CHANGES, FIRST, Writes("json.del"), del)
+        .changes(DELETES)
+        .summary("Removes a document, or values in it"),
+    spec(350, "json.forget", -2, CHANGES, FIRST, Writes("json.del"), del)
+        .changes(DELETES)
+        .summary("Works like JSON.DEL"),
+    spec(351, "json.clear", -2, CHANGES, FIRST, Writes("json.clear"), clear)
+        .summary("Empties arrays and objects, and sets numbers to 0"),
+    spec(352, "json.toggle", 3, CHANGES, FIRST, Updates("json.toggle"), toggle).summary("Negates booleans"),
+    spec(353, "json.numincrby", 4, CHANGES, FIRST, Updates("json.numincrby"), numincrby)
+        .summary("Adds to numbers"),
+    spec(354, "json.nummultby", 4, CHANGES, FIRST, Updates("json.nummultby"), nummultby)
+        .summary("Multiplies numbers"),
+    spec(355, "json.numpowby", 4, CHANGES, FIRST, Updates("json.numpowby"), numpowby)
+        .summary("Raises numbers to a power"),
+    spec(356, "json.strappend", -3, STORES, FIRST, Writes("json.strappend"), strappend)
+        .changes(INSERTS)
+        .summary("Appends to strings"),
+    spec(357, "json.arrappend", -4, STORES, FIRST, Writes("json.arrappend"), arrappend)
+        .changes(INSERTS)
+        .summary("Appends values to arrays"),
+    spec(358, "json.arrinsert", -5, STORES, FIRST, Writes("json.arrinsert"), arrinsert)
+        .changes(INSERTS)
+        .summary("Inserts values into arrays"),
+    spec(359, "json.arrpop", -2, CHANGES.and(RETURNS_VALUES), FIRST, Updates("json.arrpop"), arrpop)
+        .changes(DELETES)
+        .summary("Removes and returns an element of arrays"),
+    spec(360, "json.arrtrim", 5, CHANGES, FIRST, Writes("json.arrtrim"), arrtrim)
+        .changes(DELETES)
+        .summary("Keeps only a range of arrays"),
+];
+
+const DEBUG: &[Spec] = &[
+    help(345, "json.debug|help", INSPECTS),
+    spec(345, "json.debug|memory", -3, INSPECTS, SECOND, Reads, memory)
+        .takes("<key> [<path>]")
+        .summary("Returns the lengths of values as JSON, in bytes"),
+];
+
+const NO_KEY: CommandError =
+    CommandError::new("ERR could not perform this operation on a key that doesn't exist");
+const NO_ARRAY: CommandError = CommandError::new("ERR Path does not exist or not an array");
+const EXPECTED_STRING: CommandError =
+    CommandError::new("WRONGTYPE wrong type of path value - expected string");

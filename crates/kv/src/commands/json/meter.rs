@@ -1,0 +1,71 @@
+//! Counts the work and the memory of a JSON command.
+
+use bytes::Bytes;
+
+use crate::{
+    Call, CommandError, Failure,
+    data::overlay::BYTES_PER_STEP,
+    exec::spec::READONLY,
+    redis::json::{PARSE_COST, canonical, path::Path},
+};
+
+/// Work of looking at a value, in addition to its bytes.
+const NODE_BYTES: usize = 32;
+/// Work and memory of parsing a path, for each of its bytes.
+const PATH_COST: usize = 64;
+
+pub(super) struct Meter<'c, 'a, 's> {
+    pub(super) call: &'c mut Call<'a, 's>,
+    /// The work of a path can grow exponentially with its length. So even a read has a limit.
+    work_bytes_left: u64,
+    /// Memory that the command holds, in addition to its reply.
+    pub(super) held_bytes: usize,
+}
+
+impl<'c, 'a, 's> Meter<'c, 'a, 's> {
+    pub(super) fn new(call: &'c mut Call<'a, 's>) -> Self {
+        Meter { work_bytes_left: call.steps_max().0 * BYTES_PER_STEP, held_bytes: 0, call }
+    }
+
+    /// Counts the work of reading a value of this length.
+    pub(super) fn work(&mut self, bytes: usize) -> Result<(), Failure> {
+        let bytes = (bytes + NODE_BYTES) as u64;
+        self.work_bytes_left = self.work_bytes_left.checked_sub(bytes).ok_or(CommandError::TOO_MANY_STEPS)?;
+        self.call.spend_on_memory(bytes)
+    }
+
+    /// Counts memory before it's allocated. A write is bounded by its steps, and a read by the room
+    /// in its reply.
+    pub(super) fn hold(&mut self, bytes: usize) -> Result<(), Failure> {
+        self.held_bytes += bytes;
+        if self.call.spec().has(READONLY) {
+            self.call.check_memory(self.held_bytes)?;
+        }
+        self.call.spend_on_memory(bytes as u64)
+    }
+
+    /// Appends to a vector, and counts its growth.
+    pub(super) fn extend<T: Copy>(&mut self, all: &mut Vec<T>, more: &[T]) -> Result<(), Failure> {
+        let len = all.len() + more.len();
+        if len > all.capacity() {
+            let capacity = (len + 2).max(all.len() / 2 * 3);
+            self.hold((capacity - all.capacity()) * size_of::<T>())?;
+            all.reserve_exact(capacity - all.len());
+        }
+        all.extend_from_slice(more);
+        Ok(())
+    }
+
+    /// Parses a JSON argument.
+    pub(super) fn value(&mut self, text: &[u8]) -> Result<Vec<u8>, Failure> {
+        self.hold(text.len() * PARSE_COST)?;
+        Ok(canonical(text)?)
+    }
+
+    /// Parses a path. The default is the legacy path of the root.
+    pub(super) fn path(&mut self, text: Option<&Bytes>) -> Result<Path, Failure> {
+        let text = text.map_or(&b"."[..], |text| text);
+        self.work(text.len() * PATH_COST)?;
+        Ok(Path::parse(text)?)
+    }
+}

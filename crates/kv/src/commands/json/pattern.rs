@@ -1,0 +1,60 @@
+//! The regular expressions of the operator `=~`.
+
+use regex_lite::{Regex, RegexBuilder};
+
+use super::meter::Meter;
+use crate::{CommandError, Failure};
+
+/// Limits on the memory of a compiled pattern. The library doesn't tell its size, so the lowest
+/// limit that suffices stands for it.
+const SIZES: [usize; 4] = [512, 2 << 10, 8 << 10, 32 << 10];
+/// Bytes of a compiled pattern that cause one byte of work, for each byte of a string.
+const SIZE_PER_WORK: usize = 16;
+/// Work and memory of parsing a pattern, for each of its bytes.
+const PARSE_COST: usize = 128;
+
+const INVALID: CommandError =
+    CommandError::new("ERR the pattern after =~ is invalid, too large, or has a class of Unicode");
+const NEEDS_UNICODE: CommandError = CommandError::new(
+    "ERR the classes and the flag i of =~ know only ASCII, and a string has other characters: list the \
+     characters in brackets, as in [0-9]",
+);
+
+pub(super) struct Pattern {
+    regex: Regex,
+    size: usize,
+    /// Whether Redis, which knows Unicode, may have another result for a string that isn't ASCII.
+    needs_ascii: bool,
+}
+
+impl Pattern {
+    pub(super) fn compile(meter: &mut Meter, text: &[u8]) -> Result<Pattern, Failure> {
+        let text = str::from_utf8(text).map_err(|_| INVALID)?;
+        for size in SIZES {
+            // A search has room for each group in each state.
+            meter.hold(text.len() * PARSE_COST + size * (2 + text.matches('(').count()))?;
+            if let Ok(regex) = RegexBuilder::new(text).size_limit(size).build() {
+                return Ok(Pattern { regex, size, needs_ascii: needs_ascii(text) });
+            }
+        }
+        Err(INVALID.into())
+    }
+
+    /// Whether any part of a string matches.
+    pub(super) fn matches(&self, meter: &mut Meter, text: &[u8]) -> Result<bool, Failure> {
+        meter.work((text.len() + 1) * (self.size / SIZE_PER_WORK))?;
+        if self.needs_ascii && !text.is_ascii() {
+            return Err(NEEDS_UNICODE.into());
+        }
+        Ok(str::from_utf8(text).is_ok_and(|text| self.regex.is_match(text)))
+    }
+}
+
+fn needs_ascii(pattern: &str) -> bool {
+    let escapes = |letters: &[u8]| {
+        pattern.as_bytes().windows(2).any(|pair| pair[0] == b'\\' && letters.contains(&pair[1]))
+    };
+    let has_flag = |group: &str| group.chars().take_while(char::is_ascii_alphabetic).any(|flag| flag == 'i');
+    let ignores_case = pattern.split("(?").skip(1).any(has_flag);
+    escapes(b"bBdDsSwW<>") || ignores_case && (!pattern.is_ascii() || escapes(b"xuU"))
+}

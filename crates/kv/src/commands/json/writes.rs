@@ -1,0 +1,187 @@
+//! The commands that set and remove values of any type.
+
+use bytes::Bytes;
+
+use super::{
+    NO_KEY,
+    excerpt::{ALL_CHILDREN, END, Excerpt, replace},
+    meter::Meter,
+    rewrite::{check_depth, outermost, put_merged, remove, rewrite},
+    search::search,
+};
+use crate::{
+    Call, CommandError, Failure, Reply,
+    data::collection::{Document, Kind},
+    exec::call::OpenKey,
+    redis::{
+        argv::Word,
+        json::{
+            Node, Type, depth, enclose,
+            path::{Path, Step},
+        },
+    },
+};
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Mode {
+    Set,
+    /// `NX`
+    Add,
+    /// `XX`
+    Replace,
+    Merge,
+}
+
+pub(super) fn open<'k>(call: &mut Call, key: &'k [u8]) -> Result<(OpenKey<'k>, Document), Failure> {
+    let opened = call.open(key)?;
+    let document = opened.collection(Kind::Json, Document::open)?;
+    Ok((opened, document))
+}
+
+/// `JSON.SET key path value [NX | XX] [FPHA type]`
+pub(super) fn set(call: &mut Call) -> Result<Reply, Failure> {
+    let (mut mode, mut options) = (Mode::Set, call.options(3));
+    while let Some(option) = options.next() {
+        match &*option {
+            "nx" if mode == Mode::Set => mode = Mode::Add,
+            "xx" if mode == Mode::Set => mode = Mode::Replace,
+            // Redis saves memory with narrower floats. Here, they keep all of their digits.
+            "fpha" if matches!(&*Word::new(options.value()?), "bf16" | "fp16" | "fp32" | "fp64") => {}
+            "fpha" => return Err(CommandError::new("ERR invalid FPHA type").into()),
+            _ => return Err(CommandError::SYNTAX.into()),
+        }
+    }
+    put(call, call.args(), mode)
+}
+
+pub(super) fn mset(call: &mut Call) -> Result<Reply, Failure> {
+    let (triples, []) = call.args().as_chunks::<3>() else { return Err(call.spec().arity_error().into()) };
+    triples.iter().try_for_each(|triple| put(call, triple, Mode::Set).map(drop))?;
+    Ok(Reply::Ok)
+}
+
+pub(super) fn merge(call: &mut Call) -> Result<Reply, Failure> {
+    if call.args().len() > 3 { Err(CommandError::SYNTAX.into()) } else { put(call, call.args(), Mode::Merge) }
+}
+
+/// Executes `key path value`. Replies with nil if the mode or a missing parent prevents the change.
+fn put(call: &mut Call, args: &[Bytes], mode: Mode) -> Result<Reply, Failure> {
+    let meter = &mut Meter::new(call);
+    let (path, value) = (meter.path(args.get(1))?, meter.value(&args[2])?);
+    let (opened, document) = open(meter.call, &args[0])?;
+    match (document.exists(), &path.steps[..], mode) {
+        (false, _, Mode::Replace) | (true, [], Mode::Add) => return Ok(Reply::Nil),
+        (false, [], _) | (true, [], Mode::Set | Mode::Replace) => {
+            return replace(meter, opened, &document, value).map(|()| Reply::Ok);
+        }
+        (false, ..) => return Err(CommandError::new("ERR new objects must be created at the root").into()),
+        (true, ..) => {}
+    }
+    let excerpt = Excerpt::load(meter, &document, &path, ALL_CHILDREN)?;
+    let (matches, levels) = (search(meter, excerpt.root(), &path.steps)?, depth(&value));
+    let text = match (mode, matches.is_empty()) {
+        (Mode::Replace, _) | (Mode::Set, false) => {
+            rewrite(meter, &excerpt.text, &outermost(matches), |_, _, old| {
+                check_depth(old, levels)?;
+                Ok(Some(value.clone()))
+            })?
+        }
+        (Mode::Merge, false) => rewrite(meter, &excerpt.text, &matches, |meter, _, old| {
+            check_depth(old, levels)?;
+            let mut merged = Vec::new();
+            put_merged(meter, &mut merged, old, Node::new(&value)).map(|()| Some(merged))
+        })?,
+        _ if !path.is_singular() => return Err(CommandError::new("ERR wrong static path").into()),
+        (Mode::Add, false) => None,
+        (_, true) => add_member(meter, &excerpt, &path, &value)?,
+    };
+    text.map_or(Ok(Reply::Nil), |text| excerpt.save(meter, opened, document, text).map(|()| Reply::Ok))
+}
+
+/// Returns the text with a value at a singular path that has no match. `None`: it has no parent.
+fn add_member(
+    meter: &mut Meter,
+    excerpt: &Excerpt,
+    path: &Path,
+    value: &[u8],
+) -> Result<Option<Vec<u8>>, Failure> {
+    let [to_parent @ .., Step::Names(names)] = &path.steps[..] else {
+        return Err(CommandError::new("ERR array index out of range").into());
+    };
+    let mut parents = search(meter, excerpt.root(), to_parent)?;
+    parents.retain(|parent| parent.kind() == Type::Object);
+    rewrite(meter, &excerpt.text, &parents, |_, _, parent| {
+        check_depth(parent, 1 + depth(value))?;
+        Ok(Some(enclose(b'{', [parent.inside(), &[&names[0][..], b":", value].concat()])))
+    })
+}
+
+/// `JSON.DEL key [path]`. The key goes with the last element or member of its root.
+pub(super) fn del(call: &mut Call) -> Result<Reply, Failure> {
+    let (args, meter) = (call.args(), &mut Meter::new(call));
+    let path = meter.path(args.get(1))?;
+    let (opened, document) = open(meter.call, &args[0])?;
+    if !document.exists() || path.steps.is_empty() {
+        return call.remove_as(opened, "json.del").map(|()| Reply::Integer(document.exists().into()));
+    }
+    let excerpt = Excerpt::load(meter, &document, &path, ALL_CHILDREN)?;
+    let matches = outermost(search(meter, excerpt.root(), &path.steps)?);
+    if !matches.is_empty() {
+        meter.hold(excerpt.text.len())?;
+        let text = remove(&excerpt.text, &matches);
+        match excerpt.is_whole() && Node::new(&text).inside().is_empty() {
+            true => call.remove_as(opened, "json.del")?,
+            false => excerpt.save(meter, opened, document, text)?,
+        }
+    }
+    Ok(Reply::length(matches.len() as u64))
+}
+
+/// `JSON.CLEAR key [path]`. Counts only the values that change.
+pub(super) fn clear(call: &mut Call) -> Result<Reply, Failure> {
+    let (args, meter) = (call.args(), &mut Meter::new(call));
+    let path = meter.path(args.get(1))?;
+    let (opened, document) = open(meter.call, &args[0])?;
+    if !document.exists() {
+        return Err(NO_KEY.into());
+    }
+    // One child shows that the root isn't empty.
+    let excerpt = Excerpt::load(meter, &document, &path, &|_| 0..1)?;
+    let mut matches = outermost(search(meter, excerpt.root(), &path.steps)?);
+    matches.retain(|node| match node.number() {
+        Some(number) => number.to_f64() != 0.0,
+        None => node.is_container() && !node.inside().is_empty(),
+    });
+    let cleared = |node: Node| match node.kind() {
+        Type::Array => "[]",
+        Type::Object => "{}",
+        _ => "0",
+    };
+    match rewrite(meter, &excerpt.text, &matches, |_, _, old| Ok(Some(cleared(old).into())))? {
+        Some(text) if path.steps.is_empty() => replace(meter, opened, &document, text)?,
+        Some(text) => excerpt.save(meter, opened, document, text)?,
+        None => {}
+    }
+    Ok(Reply::length(matches.len() as u64))
+}
+
+/// Creates a document, or appends the children of `piece` to its root. The caller guarantees that
+/// their names are new, because a search for each would take quadratic time.
+pub(crate) fn append_entries(call: &mut Call, key: &[u8], piece: &[u8]) -> Result<(), Failure> {
+    let meter = &mut Meter::new(call);
+    let (path, piece) = (meter.path(None)?, meter.value(piece)?);
+    let (opened, document) = open(meter.call, key)?;
+    if !document.exists() {
+        return replace(meter, opened, &document, piece);
+    }
+    let excerpt = Excerpt::load(meter, &document, &path, END)?;
+    let (old, new) = (excerpt.root(), Node::new(&piece));
+    if !new.is_container() || old.kind() != new.kind() {
+        return Err(CommandError::WRONG_TYPE.into());
+    }
+    let mut text = enclose(piece[0], [old.inside(), new.inside()]);
+    if excerpt.is_whole() {
+        text = meter.value(&text)?;
+    }
+    excerpt.save(meter, opened, document, text)
+}

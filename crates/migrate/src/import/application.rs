@@ -1,0 +1,73 @@
+//! Finds the features of a running source that its application uses, and that Pontoon lacks.
+
+use bytes::Bytes;
+use pontoon_cli_support::terminal::{failure::Failure, output::print_line};
+use pontoon_kv::registry;
+use pontoon_resp::Reply;
+
+use crate::{
+    reader::{Reader, is_unknown, quoted, texts, words},
+    source::Source,
+};
+
+/// Commands that replicas and this program send, and applications don't.
+const OF_TOOLS: [&str; 4] = ["ft._list", "psync", "replconf", "sync"];
+
+/// Prints a warning for each such feature, and for each question that the source doesn't answer.
+/// Returns their number. Without the cluster's `COMMAND LIST`, subcommands aren't checked.
+pub(super) fn warn(source: &Source, known: Option<&[Bytes]>) -> usize {
+    let answers = match Reader::of_source(source) {
+        Ok(ref mut reader) => vec![missing_commands(reader, known), indexes(reader), eviction(reader)],
+        Err(reason) => vec![Err(reason)],
+    };
+    let or_reason = |answer: Result<_, _>| {
+        answer.unwrap_or_else(|reason| vec![format!("the application isn't fully checked: {reason}")])
+    };
+    let warnings: Vec<_> = answers.into_iter().flat_map(or_reason).collect();
+    for warning in &warnings {
+        print_line(format_args!("warning: {warning}"));
+    }
+    warnings.len()
+}
+
+fn missing_commands(reader: &mut Reader, known: Option<&[Bytes]>) -> Result<Vec<String>, Failure> {
+    let statistics = reader.info("commandstats")?;
+    // This connection has sent commands already.
+    if statistics.is_empty() {
+        return Err(Failure::new("INFO commandstats is empty"));
+    }
+    let exists = |name: &str| {
+        let command = name.split_once('|').map_or(name, |(command, _)| command).as_bytes();
+        match known {
+            Some(known) => known.iter().any(|own| own == name),
+            None => registry::find(command).is_some() || registry::is_of_server(command),
+        }
+    };
+    let warning = |(field, figures): (&String, &String)| {
+        let name = field.strip_prefix("cmdstat_")?.to_lowercase();
+        let calls = figures.split(',').next()?;
+        (!exists(&name) && !OF_TOOLS.contains(&&*name) && calls != "calls=0").then(|| {
+            let name = name.replace('|', " ").to_uppercase();
+            format!("the source's clients use {name} ({calls}), which Pontoon doesn't have")
+        })
+    };
+    Ok(statistics.iter().filter_map(warning).collect())
+}
+
+fn indexes(reader: &mut Reader) -> Result<Vec<String>, Failure> {
+    let names = match reader.try_call(words(&["FT._LIST"]))? {
+        reply if is_unknown(&reply) => Vec::new(),
+        error @ Reply::Error(_) => return Err(reader.unexpected("FT._LIST", &error)),
+        reply => texts(reply).ok_or_else(|| reader.unexpected("FT._LIST", &Reply::Nil))?,
+    };
+    let names = names.iter().map(|name| quoted(name));
+    Ok(names.map(|name| format!("the search index {name} is left out: Pontoon has no FT.SEARCH")).collect())
+}
+
+fn eviction(reader: &mut Reader) -> Result<Vec<String>, Failure> {
+    let policy = reader.info("memory")?.remove("maxmemory_policy");
+    let policy = policy.ok_or_else(|| Failure::new("INFO memory has no maxmemory_policy"))?;
+    Ok(Vec::from_iter((policy != "noeviction").then(|| {
+        format!("the source has maxmemory-policy {policy}, but Pontoon never evicts: give each key of a cache an expiry")
+    })))
+}
