@@ -69,9 +69,9 @@ def pontoon(program, port, *flags, servers=3, proxy=False, environment=None):
 
 
 @contextlib.contextmanager
-def redis(port, durable=True, program="redis-server"):
+def redis(port, durable=True, program="redis-server", flags=()):
     with Programs() as programs:
-        command = [program, "--port", port, "--dir", programs.folder, "--save", ""]
+        command = [program, "--port", port, "--dir", programs.folder, "--save", "", *flags]
         command += ["--appendonly", "yes", "--appendfsync", "always"] if durable else []
         process = programs.spawn("redis", command)
         eventually(lambda: Connection(port).call("PING"))

@@ -61,7 +61,8 @@ def generate(target, workload, operations):
     command += ["-c", workload.clients, "-P", workload.in_flight, "-r", workload.keys, "-n", requests]
     reports = []
     for line in workload.lines:
-        reports += csv.DictReader(run(*command, *line.split()).splitlines())
+        # The first column has the request, whose quotes aren't escaped.
+        reports += csv.DictReader(run(*command, *line.split()).replace(line, "request").splitlines())
     rates = [float(report["rps"]) for report in reports]
     return Result(
         # The rate is 0 if the requests took less than a millisecond.
