@@ -137,6 +137,8 @@ fn commands_without_keys_reach_all_shards() {
     let mut split = splitter.connect();
     assert_eq!(split.ask("MGET a b c d"), array(&["new", "b", "c", "d"]));
     assert_eq!(split.ask("DEL a b none"), Reply::Integer(2));
+    assert_eq!(split.ask("JSON.MSET a $ 1 b $ 2"), Reply::Ok);
+    assert_eq!(split.ask("JSON.MGET a b $"), array(&["[1]", "[2]"]));
     assert_eq!(client.ask("FLUSHALL"), Reply::Ok);
     assert_eq!(split.ask("EXISTS a b c d"), Reply::Integer(0));
 
@@ -214,11 +216,12 @@ fn an_aborted_transaction_has_not_loaded_its_script() {
 async fn the_clerk_refuses_each_command_for_all_shards() {
     let (cluster, _) = three_shards();
     let clerk = Clerk::connect(ClerkOptions::new([cluster.address(1)])).unwrap();
-    let refusal = format!("{:?}", clerk.call(&["DBSIZE"]).await.unwrap_err());
     for spec in registry::specs().flat_map(|spec| [spec].into_iter().chain(spec.subcommands())) {
         if let RequestPolicy::AllShards(..) = spec.request_policy() {
-            let words: Vec<&str> = spec.name.split('|').collect();
-            assert_eq!(format!("{:?}", clerk.call(&words).await.unwrap_err()), refusal, "{}", spec.name);
+            let words = spec.name.split('|').chain(std::iter::repeat("*"));
+            let words: Vec<&str> = words.take(spec.arity.unsigned_abs() as usize).collect();
+            let error = clerk.call(&words).await.unwrap_err().to_string();
+            assert!(error.contains("shard"), "{}: {error}", spec.name);
         }
     }
 }

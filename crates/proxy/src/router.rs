@@ -79,8 +79,8 @@ pub enum Woken {
 
 impl Router {
     /// Creates a router without a route. It logs in as the user of the options, who needs the
-    /// rights `+session` and `+pontoon|members`, and with several shards `+pontoon|shards`. Without
-    /// a `request_timeout`, requests wait for a majority. The `seed` must be random: it keeps the
+    /// rights `+session` and `+pontoon|members`. Without a `request_timeout`,
+    /// requests wait for a majority. The `seed` must be random: it keeps the
     /// ids of this proxy's clients apart from those of others.
     pub fn new(options: ClerkOptions, request_timeout: Option<Duration>, seed: u64) -> Router {
         let timeout = request_timeout.unwrap_or(Duration::MAX);

@@ -343,7 +343,6 @@ fn a_split_empties_each_cache() {
     script.has_split = true;
     assert_eq!(script.pass(200), ["2 is closed", "1 < invalidate", "1 -> x"]);
     assert_eq!(script.reply_from(1, "x", "+OK"), ["1 < invalidate"]);
-    assert_eq!(script.send(1, "CLIENT TRACKING ON REDIRECT 7"), ["1 < -ERR"]);
 }
 
 #[test]
@@ -365,12 +364,12 @@ fn a_shard_without_a_majority_stops_only_its_own_slots() {
 }
 
 #[test]
-fn a_missing_right_to_the_map_is_named() {
+fn a_map_that_cannot_be_read_is_named() {
     let mut script = before_split();
     script.has_split = true;
     script.map_error = Some("NOPERM");
     script.pass(200);
     assert_eq!(script.send(1, "GET foo"), NOTHING);
     assert_eq!(script.pass(4_600), ["1 < -NOREPLICAS"]);
-    assert!(script.send(1, "PROXY WARNINGS")[0].contains("+pontoon|shards"));
+    assert!(script.send(1, "PROXY WARNINGS")[0].contains("can't read the map: NOPERM"));
 }

@@ -57,11 +57,6 @@ impl Members {
         self.slots.shard() == ShardId::OWNER
     }
 
-    /// Whether there are other shards, or a split is about to make one.
-    pub(super) fn shares_definitions(&self) -> bool {
-        self.slots != SlotRange::ALL || self.split.is_some()
-    }
-
     /// Ends an entry that has changed the owner's definitions. A restored shard skips log indexes,
     /// so its versions exceed all that its lost servers have given.
     pub(super) fn raise_version(&mut self, state: &mut Overlay<'_>) -> Result<(), StoreError> {

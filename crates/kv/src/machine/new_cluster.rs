@@ -51,7 +51,7 @@ impl<S: Store> Machine<S> {
         pins: Pins,
         age_ms: u64,
     ) -> Result<NodeId, StoreError> {
-        self.begin(id, slots, (self.members.cluster.id == Some(id)).then_some(age_ms))
+        self.begin(id, slots, pins, (self.members.cluster.id == Some(id)).then_some(age_ms))
     }
 
     /// Like [`Machine::begin_cluster`], for one shard of the running cluster `id`. The state may be
@@ -64,13 +64,20 @@ impl<S: Store> Machine<S> {
         &mut self,
         id: ClusterId,
         slots: SlotRange,
+        pins: Pins,
         age_ms: u64,
     ) -> Result<NodeId, StoreError> {
-        self.begin(id, slots, Some(age_ms))
+        self.begin(id, slots, pins, Some(age_ms))
     }
 
     /// `away_ms` is set if the shard returns to a running cluster.
-    fn begin(&mut self, id: ClusterId, slots: SlotRange, away_ms: Option<u64>) -> Result<NodeId, StoreError> {
+    fn begin(
+        &mut self,
+        id: ClusterId,
+        slots: SlotRange,
+        pins: Pins,
+        away_ms: Option<u64>,
+    ) -> Result<NodeId, StoreError> {
         let mut state = Overlay::new(&self.store, self.applied.index, self.databases, &mut self.arena);
         let skipped = |ms: u64| SKIPPED_INDEXES + SKIPPED_INDEXES_PER_MS * ms.min(AGE_MS_MAX);
         self.applied.index.0 += away_ms.map_or(1, skipped);

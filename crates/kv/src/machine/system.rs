@@ -216,12 +216,12 @@ fn change_users(
 ) -> Result<Outcome, StoreError> {
     let (mut changed, savepoint) = (Users::clone(users), state.open_savepoint());
     let reply = changed.change(author, change, state);
-    if members.shares_definitions() && USERS.used_bytes(state)?.is_none() {
+    if members.has_shards() && USERS.used_bytes(state)?.is_none() {
         state.undo(savepoint);
         return Ok(Outcome::Reply(USERS.error.into()));
     }
     state.close_savepoint();
-    state.has_new_definitions |= members.shares_definitions() && changed != **users;
+    state.has_new_definitions |= members.has_shards() && changed != **users;
     *users = Arc::new(changed);
     Ok(reply.map_or(Outcome::Done, Outcome::Reply))
 }
@@ -237,7 +237,7 @@ fn set(settings: &[(Bytes, Bytes)], members: &mut Members, state: &mut Overlay<'
         }
         changed = next;
     }
-    let has_shards = members.shares_definitions();
+    let has_shards = members.has_shards();
     if has_shards && changed.cluster_mode != members.limits.cluster_mode {
         return Outcome::Refused(Refusal::Split(SplitRefusal::StaysStrict));
     }

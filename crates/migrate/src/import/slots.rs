@@ -96,6 +96,7 @@ mod tests {
             ("SET a 1", None),
             ("IMPORT STREAM a part", None),
             ("MSET a 1 b 2", Some("MSET b 2")),
+            ("JSON.MSET a $ 1 b $ 2", Some("JSON.MSET b $ 2")),
             ("DEL b a", Some("DEL b")),
             ("UNLINK a", None),
             ("FUNCTION FLUSH", Some("FUNCTION FLUSH")),

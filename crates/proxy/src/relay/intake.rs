@@ -16,10 +16,6 @@ use crate::Router;
 
 pub(super) const OK: Bytes = Bytes::from_static(b"+OK\r\n");
 
-const NO_REDIRECT: Bytes = Bytes::from_static(
-    b"-ERR not executed: REDIRECT doesn't work through the proxy with several shards; use RESP3 without it\r\n",
-);
-
 #[derive(Debug)]
 pub(super) struct Intake {
     parser: RequestParser,
@@ -158,7 +154,6 @@ impl Intake {
             {
                 let client = words.get(at + 1).and_then(|id| pontoon_resp::parse_integer(id));
                 self.redirect_member = client.and_then(|id| router.client_ids.member_of(id.cast_unsigned()));
-                reply = (!router.is_unsharded()).then_some(NO_REDIRECT);
             }
             (Kind::Unknown, 2)
                 if is(0, PROXY) && is(1, "warnings") && self.transaction_has_write.is_none() =>
@@ -169,7 +164,8 @@ impl Intake {
             _ => {}
         }
         // As in Redis, confirmations of subscriptions are sent in any case.
-        let wants_reply = self.reply_mode.on_request(mode) || scope.is_subscription();
+        let wants_reply =
+            self.reply_mode.on_request(mode) || matches!(scope, Scope::Every(ResponsePolicy::Subscription));
         let slot = match scope {
             Scope::Every(ResponsePolicy::Cursor) => Some(slot_of_scan(&words)),
             Scope::Every(_) => Some(Slot::default()),

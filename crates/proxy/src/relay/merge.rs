@@ -169,6 +169,8 @@ pub(super) fn split(words: &[Bytes]) -> (Vec<Vec<Bytes>>, Vec<usize>) {
         part.extend_from_slice(own);
         positions.push(at);
     }
+    let common = &words[1 + keys(words).map(<[_]>::len).sum::<usize>()..];
+    parts.values_mut().for_each(|(part, _)| part.extend_from_slice(common));
     let (parts, positions): (_, Vec<_>) = parts.into_values().unzip();
     (parts, positions.concat())
 }
@@ -204,10 +206,10 @@ pub(super) fn is_error(reply: &[u8]) -> bool {
 
 /// The words for each key of a command that the proxy can split. Other commands have none.
 fn keys(words: &[Bytes]) -> impl Iterator<Item = &[Bytes]> {
-    match registry::find(&words[0]).and_then(Spec::arguments_per_key) {
-        Some(width) if words[1..].len().is_multiple_of(width) => words[1..].chunks(width),
-        _ => words[..0].chunks(1),
-    }
+    let spec = registry::find(&words[0]);
+    let width = spec.and_then(Spec::arguments_per_key);
+    let end = spec.zip(width).map(|(spec, width)| 1 + spec.keys_of(&words[1..]).count() * width);
+    end.and_then(|end| words.get(1..end)).unwrap_or_default().chunks(width.unwrap_or(1))
 }
 
 fn may_have_changed(pieces: &[Piece]) -> bool {

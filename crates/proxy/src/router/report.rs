@@ -61,9 +61,7 @@ impl Router {
     pub(crate) fn problem_of(&self, shard: &Shard, now: Duration) -> Option<String> {
         let problem = shard.problem(now).or_else(|| {
             let error = self.map_error.as_ref().filter(|_| self.has_unknown_child(shard))?;
-            Some(format!(
-                "it has split, and the proxy can't read the map: {error}; give its user the right +pontoon|shards"
-            ))
+            Some(format!("it has split, and the proxy can't read the map: {error}"))
         });
         problem.map(|problem| named(shard, problem))
     }

@@ -215,6 +215,9 @@ impl Shard {
     fn send_heartbeats(&mut self, proxy_name: &str, now: Duration) {
         let has_doubt =
             self.routes.is_empty() || self.routes.iter().any(Route::is_in_doubt) || self.choice.is_pending();
+        // `pontoon split` waits until each proxy has reached the new servers.
+        let visitor = || Announcement { name: proxy_name.to_string(), is_route: false };
+        self.pool.visit_new_servers(|| WireRequest::Plain(visitor().into_ping(false).into()));
         let mut due = Vec::new();
         for (connection, endpoint) in self.pool.usable() {
             let is_used = self.routes.iter().any(|route| route.endpoint == *endpoint);

@@ -76,8 +76,8 @@ type Table = &'static [(RequestPolicy, &'static [&'static str])];
 #[rustfmt::skip]
 const ON_DATA: Table = &[
     (Key, &["batch"]),
-    (MultiShard(Concatenate), &["mget"]),
-    (MultiShard(AllSucceeded), &["mset"]),
+    (MultiShard(Concatenate), &["json.mget", "mget"]),
+    (MultiShard(AllSucceeded), &["json.mset", "mset"]),
     (MultiShard(AggSum), &["del", "exists", "touch", "unlink"]),
     (AllShards(Database, Cursor), &["scan"]),
     (AllShards(Database, Concatenate), &["keys"]),
@@ -121,7 +121,7 @@ const OF_SERVER: Table = &[
     (Direct, &[
         "debug|digest", "monitor", "pontoon|archived", "pontoon|backup", "pontoon|forget-archive", "pontoon|log",
         "pontoon|meet", "pontoon|remove", "pontoon|reset-clock", "pontoon|split", "pontoon|transfer",
-        "pontoon|upgrade", "session|open", "shutdown",
+        "pontoon|pin", "pontoon|upgrade", "session|open", "shutdown",
     ]),
     (AnyShard, &[
         "acl|cat", "acl|dryrun", "acl|genpass", "acl|getuser", "acl|list", "acl|load", "acl|save", "acl|users",
@@ -208,6 +208,7 @@ impl Spec {
     }
 
     /// For a command that treats each of its keys separately: the number of arguments for each.
+    /// Arguments after those of the last key, such as the path of `JSON.MGET`, concern all keys.
     pub fn arguments_per_key(&self) -> Option<usize> {
         match (self.policy, self.keys) {
             (Some(MultiShard(_)), Keys::Range { step, .. }) => Some(step as usize),

@@ -4,8 +4,8 @@ use bytes::Bytes;
 
 use crate::{
     Addresses, ArchiveRecord, CallId, Change, ClockState, ClusterId, Command, DefinitionsVersion,
-    FeatureLevel, FolderId, Guard, Levels, NodeId, Proposal, Seq, SessionId, SessionKind, Shard, Slot, SplitStep,
-    WriteId, WriteKind,
+    FeatureLevel, FolderId, Guard, Levels, NodeId, Proposal, Seq, SessionId, SessionKind, Shard, Slot,
+    SplitStep, WriteId, WriteKind,
     codec::{DecodeError, Decoder, Encoding, put_bytes, put_list, put_varint},
     data::slots::read_database,
     exec::acl::{UserChange, UserId},

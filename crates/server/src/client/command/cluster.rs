@@ -97,7 +97,7 @@ fn map_for_client(state: &ConnectionState, service: &Service) -> Result<Vec<Shar
             "ERR database {database} is pinned to one shard, so a cluster client can't use it: connect a plain \
              client to `pontoon proxy`, or select a database that isn't pinned"
         );
-        needs_one_shard(state, &error)?;
+        needs_one_shard(state.command, state.database, &state.service, &error)?;
     }
     Ok(shards)
 }

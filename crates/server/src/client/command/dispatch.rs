@@ -93,7 +93,7 @@ fn execute(
             state.command = command.spec();
             let command = state.permit(command)?;
             if state.proxy.is_some() {
-                proxy::check_routing(command.spec(), false, service)?;
+                proxy::check_routing(command.spec(), false, state.database, service)?;
             }
             if spec.has(BLOCKING) {
                 return block(command, age.unwrap_or_default(), state);
@@ -129,7 +129,7 @@ fn start(
 ) -> Result<Action, Reject> {
     state.command = &command.spec;
     if state.proxy.is_some() {
-        proxy::check_routing(&command.spec, false, service)?;
+        proxy::check_routing(&command.spec, false, state.database, service)?;
     }
     match command.handler {
         Handler::Action(answer) | Handler::Slow(_, answer) => answer(words, state, service),

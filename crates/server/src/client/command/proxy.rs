@@ -9,12 +9,12 @@ use pontoon_connection::{
     transaction::Transaction,
 };
 use pontoon_kv::{
-    ClusterMode, Database,
+    Database,
     registry::{INFO, RequestPolicy, Spec},
 };
 use pontoon_resp::{Protocol, Reply};
 
-use super::{Action, Reject, pubsub, transaction::WATCH};
+use super::{Action, Reject, pubsub, slots::needs_one_shard, transaction::WATCH};
 use crate::client::{service::Service, state::ConnectionState};
 
 pub(super) fn execute(control: Control, state: &mut ConnectionState) -> Result<Action, Reject> {
@@ -57,7 +57,12 @@ pub(super) fn execute(control: Control, state: &mut ConnectionState) -> Result<A
 /// Refuses a command of a proxy's client that would reach one of several shards, and seem to reach
 /// all. `is_queued`: it's a server's own command in a transaction.
 #[inline]
-pub(super) fn check_routing(spec: &Spec, is_queued: bool, service: &Service) -> Result<(), Reject> {
+pub(super) fn check_routing(
+    spec: &'static Spec,
+    is_queued: bool,
+    database: Database,
+    service: &Service,
+) -> Result<(), Reject> {
     let advice = match spec.request_policy() {
         RequestPolicy::Direct => "concerns one shard, so send it to a server instead of the proxy",
         RequestPolicy::AllShards(..) | RequestPolicy::AllNodes(_) if is_queued && *spec != INFO => {
@@ -65,10 +70,7 @@ pub(super) fn check_routing(spec: &Spec, is_queued: bool, service: &Service) -> 
         }
         _ => return Ok(()),
     };
-    match service.limits().cluster_mode {
-        ClusterMode::Strict => Err(Reject::Other(format!("ERR not executed: '{}' {advice}", spec.name))),
-        ClusterMode::Yes | ClusterMode::No => Ok(()),
-    }
+    needs_one_shard(spec, database, service, &format!("ERR not executed: '{}' {advice}", spec.name))
 }
 
 /// Sends the position with the subscriptions. Otherwise the proxy could renew a new subscription

@@ -4,12 +4,12 @@
 //! doesn't name. A server only counts those requests, and refuses the commands that would otherwise
 //! wait first. Before it stops, it also [redirects](crate::client::redirect_clients) requests.
 
-use pontoon_kv::{ClusterMode, Command, CommandError, Limits, registry::Spec};
+use pontoon_kv::{ClusterMode, Command, CommandError, Database, Limits, registry::Spec};
 use pontoon_replica::Request;
 use pontoon_resp::cluster::{Moved, Slot};
 
 use super::{Action, Reject};
-use crate::client::{service::Service, state::ConnectionState};
+use crate::client::service::Service;
 
 /// Counts a request that submits `command`, if that names several slots.
 #[inline]
@@ -27,11 +27,15 @@ fn names_several_slots(command: &Command, service: &Service) -> bool {
 
 /// Counts a request of a server's own that several shards can't serve. With `cluster-mode strict`,
 /// also refuses it.
-pub(super) fn needs_one_shard(state: &ConnectionState, error: &str) -> Result<(), Reject> {
-    let service = &state.service;
+pub(super) fn needs_one_shard(
+    spec: &'static Spec,
+    database: Database,
+    service: &Service,
+    error: &str,
+) -> Result<(), Reject> {
     let mode = service.core.limits().cluster_mode;
     if mode != ClusterMode::No {
-        service.core.metrics().cross_slot.add(state.command.name, state.database);
+        service.core.metrics().cross_slot.add(spec.name, database);
     }
     if mode == ClusterMode::Strict { Err(Reject::Other(error.to_string())) } else { Ok(()) }
 }

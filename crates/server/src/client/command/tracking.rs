@@ -96,7 +96,7 @@ fn set(words: &[Bytes], state: &mut ConnectionState, service: &Service) -> Resul
                 if state.proxy.is_some() {
                     let text = "ERR not executed: with cluster-mode strict, REDIRECT doesn't work through the proxy; \
                                 use RESP3 without it";
-                    needs_one_shard(state, text)?;
+                    needs_one_shard(state.command, state.database, &state.service, text)?;
                 }
                 // Other servers have clients, too.
                 let missing = || error("The client ID you want redirect to does not exist on this server");

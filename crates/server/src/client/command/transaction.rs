@@ -69,7 +69,7 @@ fn push(
         return Err(Reject::NotInTransaction);
     }
     if is_proxied {
-        proxy::check_routing(&command.spec, true, service)?;
+        proxy::check_routing(&command.spec, true, queue.database, service)?;
     }
     let reply_bytes = if command.spec.has(SHORT_REPLY) { 0 } else { SERVER_REPLY_BYTES };
     let read = if command.spec == INFO { server::read_for_info(words) } else { None };
