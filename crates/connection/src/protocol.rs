@@ -227,6 +227,9 @@ impl Position {
     /// shard continues there.
     pub const ORIGIN: Position = Position(0);
 
+    /// Stands for the moment at which the server gets the request.
+    pub const PRESENT: Position = Position(u128::MAX);
+
     pub(crate) fn start_of(index: Index) -> Position {
         Position(u128::from(index.0) << 64)
     }

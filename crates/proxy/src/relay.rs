@@ -18,6 +18,7 @@ mod context;
 mod deadline;
 mod drain;
 mod failover;
+mod fanout;
 mod gather;
 mod intake;
 mod lane;
@@ -106,6 +107,7 @@ impl Relay {
 
     /// Processes the bytes that have arrived, and fills the buffers for the client and the servers.
     pub fn advance(&mut self, now: Duration, router: &mut Router) {
+        let released = self.client.buffers.to_client.len();
         self.lane.receive(&mut self.client, now, router);
         if !router.is_unsharded() {
             self.review_lanes(now, router);
@@ -130,6 +132,9 @@ impl Relay {
             self.others.iter_mut().for_each(|lane| lane.send(&self.client, now, router));
             self.spread_login(now, router);
             self.pause_early_lanes();
+            if self.client.fanout.is_some() {
+                self.hold_for_fanout(released, router);
+            }
         }
     }
 
@@ -158,9 +163,11 @@ impl Relay {
 
     /// Reports that the link with this id has ended, or can't be opened, for this reason.
     pub fn on_link_lost(&mut self, id: u64, reason: &str, now: Duration, router: &mut Router) {
+        let released = self.client.buffers.to_client.len();
         for lane in iter::once(&mut self.lane).chain(&mut self.others) {
             lane.on_link_lost(id, reason, &mut self.client, now, router);
         }
+        self.hold_for_fanout(released, router);
     }
 
     /// Whether the relay has refused a shard's requests so far, and goes on until

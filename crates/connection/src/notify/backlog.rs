@@ -66,8 +66,13 @@ impl Backlog {
         position: Position,
         with_key_events: bool,
     ) -> Option<impl Iterator<Item = &Arc<Message>>> {
-        let position = if position == Position::ORIGIN { self.origin? } else { position };
-        if !(self.start?..=self.end).contains(&position) {
+        let is_present = position == Position::PRESENT;
+        let position = match position {
+            Position::ORIGIN => self.origin?,
+            Position::PRESENT => self.end,
+            position => position,
+        };
+        if !is_present && !(self.start?..=self.end).contains(&position) {
             return None;
         }
         let mut published = self.published.after(position)?.peekable();

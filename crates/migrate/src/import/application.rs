@@ -40,7 +40,10 @@ fn missing_commands(reader: &mut Reader, known: Option<&[Bytes]>) -> Result<Vec<
         let command = name.split_once('|').map_or(name, |(command, _)| command).as_bytes();
         match known {
             Some(known) => known.iter().any(|own| own == name),
-            None => registry::find(command).is_some() || registry::is_of_server(command),
+            None => {
+                registry::find(command).is_some()
+                    || registry::RequestPolicy::of_server(command, None).is_some()
+            }
         }
     };
     let warning = |(field, figures): (&String, &String)| {

@@ -10,6 +10,7 @@ use pontoon_resp::cluster::ShardId;
 
 use super::{
     context::{Context, QUEUED},
+    fanout::Fanout,
     gather::{Gather, Parts},
     intake::Intake,
     merge::{advise_split, is_error},
@@ -52,6 +53,7 @@ pub(super) struct Client {
     pub(super) shards: BTreeSet<ShardId>,
     /// Set while a request visits all shards. No other one is in flight then.
     pub(super) gather: Option<Box<Gather>>,
+    pub(super) fanout: Option<Box<Fanout>>,
     /// The commands that are split by slots, by their positions.
     pub(super) parts: BTreeMap<u64, Parts>,
     /// The scripts of this client's `EVAL`s. They count before a server has checked them, so other
@@ -73,6 +75,7 @@ impl Client {
             unshared: Vec::new(),
             shards: BTreeSet::from([ShardId::default()]),
             gather: None,
+            fanout: None,
             parts: BTreeMap::new(),
             scripts: Scripts::default(),
             departure: None,
@@ -89,6 +92,7 @@ impl Client {
         requests
             + self.buffers.to_client.len()
             + self.reorder.bytes
+            + self.fanout.as_ref().map_or(0, |fanout| fanout.held.len())
             + self.context.bytes()
             + self.scripts.bytes()
     }

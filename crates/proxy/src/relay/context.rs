@@ -7,7 +7,10 @@ use pontoon_connection::{
     copies,
     protocol::{Changes, PROXY, Position, ReportedState},
 };
-use pontoon_kv::mutants::{Mutant, planted};
+use pontoon_kv::{
+    Topic,
+    mutants::{Mutant, planted},
+};
 use pontoon_resp::{
     cluster::{Pins, Slot},
     parse_integer,
@@ -80,6 +83,10 @@ impl Context {
 
     pub(super) fn is_subscriber(&self) -> bool {
         !self.subscriptions.elements.is_empty()
+    }
+
+    pub(super) fn subscribes_to(&self, topic: Topic, name: Bytes) -> bool {
+        self.subscriptions.elements.contains(&vec![(topic as u8).to_string().into(), name])
     }
 
     /// Whether the client gets pushes, and so needs links while it has no requests.

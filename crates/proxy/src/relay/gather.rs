@@ -191,7 +191,9 @@ impl Client {
         self.reply(request, std::slice::from_ref(&reply));
         if !is_error(&reply) {
             self.note_scripts(&request.words, &gather, router);
-        } else if request.scope.is_subscription() && (pieces().count() > 1 || request.kind == Kind::Own) {
+        } else if policy == ResponsePolicy::Subscription
+            && (pieces().count() > 1 || request.kind == Kind::Own)
+        {
             // The shards may disagree about the client's subscriptions.
             self.intake.close();
             return self.backlog.truncate(0);

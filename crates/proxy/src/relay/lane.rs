@@ -241,6 +241,10 @@ impl Lane {
         now: Duration,
         may_have_run: impl Fn(usize, &PendingRequest) -> bool,
     ) {
+        // The link has subscribed, but never said where.
+        if self.position == Some(Position::PRESENT) && self.link.state.is_ready() {
+            self.position = None;
+        }
         if self.link.close(now) {
             client.invalidate_cache();
         }

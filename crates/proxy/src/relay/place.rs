@@ -51,11 +51,6 @@ impl Scope {
     pub(super) fn is_wide(self) -> bool {
         matches!(self, Scope::Every(_) | Scope::Slots(_))
     }
-
-    /// Whether the request begins or ends subscriptions.
-    pub(super) fn is_subscription(self) -> bool {
-        matches!(self, Scope::Every(ResponsePolicy::Subscription))
-    }
 }
 
 impl Place {

@@ -82,7 +82,7 @@ impl Lane {
             client.intake.close();
             client.must_disconnect |= has_shards;
         }
-        if first.scope.is_subscription() && !first.words[0].to_ascii_lowercase().ends_with(b"unsubscribe") {
+        if first.is_subscription() && !first.words[0].to_ascii_lowercase().ends_with(b"unsubscribe") {
             self.position = None;
         }
         first.answer(reply.clone());

@@ -10,6 +10,7 @@ use pontoon_resp::cluster::{Moved, Slot};
 
 use super::{
     client::{Client, UNKNOWN},
+    fanout::wanted_messages,
     lane::Lane,
     link::{Deferred, Received, State},
     place::{Scope, is_word},
@@ -69,7 +70,10 @@ impl Lane {
                 self.deferred().messages.push(messages);
                 self.deferred().position = Some(position);
             }
-            Notice::Messages(position, messages) => {
+            Notice::Messages(position, mut messages) => {
+                if client.fanout.is_some() && !self.link.state.is_ready() {
+                    messages = wanted_messages(&messages, &client.context);
+                }
                 client.pass_messages(self.shard, messages);
                 self.position = Some(position);
             }
@@ -131,7 +135,11 @@ impl Lane {
             return self.finish_deferred(client, now, router);
         }
         let is_reset = is_word(&first.words, 0, "reset");
-        let words = (client.shards.len() > 1).then(|| first.words.clone());
+        let is_subscription = first.is_subscription();
+        let words = (client.shards.len() > 1 && !is_subscription).then(|| first.words.clone());
+        if is_subscription && !router.is_unsharded() {
+            client.begin_fanout(&self.deferred().replies, state.slots);
+        }
         self.finish_deferred(client, now, router);
         self.transaction.on_state(&mut state);
         if client.context.on_state(state) || is_reset {

@@ -5,7 +5,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use pontoon_kv::{
     Command, Database, Seq, Setting,
-    registry::{self, BATCH, BLOCKING, CommandTree, READONLY, RequestPolicy, Spec},
+    registry::{self, BATCH, BLOCKING, CommandTree, READONLY, RequestPolicy, ResponsePolicy, Spec},
 };
 use pontoon_resp::cluster::{ShardId, Slot};
 
@@ -174,11 +174,16 @@ impl PendingRequest {
             && self.transaction.is_none()
     }
 
+    /// Whether the request begins or ends subscriptions.
+    pub(super) fn is_subscription(&self) -> bool {
+        self.policy.response_policy() == Some(ResponsePolicy::Subscription)
+    }
+
     /// Whether a second attempt is as good as the first. That of an operator's command is refused.
     pub(super) fn is_retryable(&self) -> bool {
         let is_any = |at, names: &[&str]| names.iter().any(|name| is_word(&self.words, at, name));
         self.kind != Kind::OfServer
-            || self.scope.is_subscription()
+            || self.is_subscription()
             || is_any(0, &["auth", "discard", "echo", "hello", "ping", "reset", "select", "unwatch", "watch"])
             || is_any(0, &["client"]) && is_any(1, &["caching", "setinfo", "setname"])
     }

@@ -61,7 +61,7 @@ impl Relay {
         }
         let pin = router.pins.get(self.client.context.database);
         if is_drained || self.mode == independent {
-            self.settle_scope(is_drained && self.transaction().is_open(), pin);
+            self.settle_scope(is_drained && self.transaction().is_open(), pin, router);
         }
         if self.mode == independent
             && let Some((place, count)) = self.independent_requests(pin)
@@ -103,15 +103,21 @@ impl Relay {
     }
 
     /// Decides whether the first request really concerns several shards or slots.
-    fn settle_scope(&mut self, is_in_transaction: bool, pin: Option<Slot>) {
+    fn settle_scope(&mut self, is_in_transaction: bool, pin: Option<Slot>, router: &Router) {
         let first = self.client.backlog.first_mut().expect("the backlog has a request");
         let is_of_database = matches!(
             first.policy,
             RequestPolicy::MultiShard(_) | RequestPolicy::AllShards(Reach::Database, _)
         );
+        let is_up = |pin| router.owner(pin).is_some_and(|owner| !router.shard(owner).is_down());
         match first.scope {
             scope if !scope.is_wide() || self.client.gather.is_some() => {}
             _ if is_in_transaction || is_of_database && pin.is_some() => first.narrow(),
+            // The other shards follow in a fan-out.
+            _ if first.is_subscription() && pin.is_some_and(is_up) => {
+                first.narrow();
+                first.slot = pin;
+            }
             Scope::Slots(policy) => self.client.split_first(policy),
             _ => {}
         }
@@ -242,6 +248,7 @@ impl Relay {
             // No server tracks the keys that have moved to a new shard.
             self.client.invalidate_cache();
         }
+        self.fan_out(now, router);
         let Relay { lane, others, client, mode, .. } = self;
         others.iter_mut().for_each(|lane| lane.receive(client, now, router));
         // An independent transaction changes no context, but may bring its first report.

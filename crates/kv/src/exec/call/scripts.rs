@@ -59,12 +59,12 @@ impl Call<'_, '_> {
 
     /// Whether this shard's log orders the changes of functions.
     pub(crate) fn owns_definitions(&self) -> bool {
-        self.own_slots().shard() == ShardId::OWNER
+        self.placement().slots.shard() == ShardId::OWNER
     }
 
     /// Ends a change of functions. Fails if they have become too large for other shards to copy.
     pub(crate) fn share_functions(&mut self) -> Result<(), Failure> {
-        if self.own_slots() != SlotRange::ALL || self.reader().get(&[SYSTEM, SPLIT])?.is_some() {
+        if self.placement().slots != SlotRange::ALL || self.reader().get(&[SYSTEM, SPLIT])?.is_some() {
             let bytes = LIBRARIES.used_bytes(self.reader())?.ok_or(LIBRARIES.error)?;
             self.spend(SYSTEM_SCAN_STEPS + (bytes / CHUNK_BYTES) as u64)?;
             self.log().has_new_definitions = true;
@@ -74,7 +74,7 @@ impl Call<'_, '_> {
 
     /// Whether the client may send this command once for each shard, as cluster clients do.
     pub(crate) fn may_be_repeated(&self) -> bool {
-        self.own_slots() != SlotRange::ALL && !self.is_proxied()
+        self.placement().slots != SlotRange::ALL && !self.is_proxied()
     }
 
     /// Whether the script must store no data, because the disks are full.

@@ -1,0 +1,104 @@
+//! Fan-out: the subscriptions of a pinned database's client.
+//!
+//! Celery doesn't await a confirmation before it causes the message. So the database's own shard
+//! gets each change as soon as a single one would, and the other shards follow side by side. The
+//! client's bytes are held until they have, so a confirmation still holds for all shards.
+
+use std::time::Duration;
+
+use bytes::{Bytes, BytesMut};
+use pontoon_connection::protocol::Position;
+use pontoon_kv::Topic;
+use pontoon_resp::{FrameParser, Reply, ReplyParser, cluster::SlotRange};
+
+use super::{Relay, client::Client, context::Context, lane::Lane};
+use crate::Router;
+
+/// The state from a confirmation of one shard until all others have the change.
+#[derive(Debug, Default)]
+pub(super) struct Fanout {
+    /// The changes that the other lanes haven't got. Each has one name, and so one reply.
+    requests: Vec<Vec<Bytes>>,
+    /// After a client's first subscription: the slots of the shard that has made it.
+    first_in: Option<SlotRange>,
+    pub(super) held: BytesMut,
+}
+
+impl Client {
+    /// Takes one shard's confirmations, before the context has their effect.
+    pub(super) fn begin_fanout(&mut self, confirmations: &[Bytes], slots: SlotRange) {
+        let fanout = self.fanout.get_or_insert_default();
+        let changes = confirmations.iter().filter_map(|frame| kind_and_name(frame));
+        fanout.requests.extend(changes.map(|(kind, name)| vec![kind.to_ascii_uppercase().into(), name]));
+        if !self.context.is_subscriber() {
+            fanout.first_in = Some(slots);
+        }
+    }
+}
+
+impl Relay {
+    /// Passes new changes on to the other lanes, which have no requests.
+    pub(super) fn fan_out(&mut self, now: Duration, router: &Router) {
+        let Some(fanout) = &mut self.client.fanout else { return };
+        let adds = fanout.requests.iter().any(|words| !words[0].ends_with(b"UNSUBSCRIBE"));
+        for lane in &mut self.others {
+            // A shard that has split off since continues from its origin.
+            if adds && fanout.first_in.is_some_and(|slots| !slots.contains(lane.shard.0)) {
+                lane.position = Some(Position::PRESENT);
+            }
+            lane.link.update(fanout.requests.iter().cloned(), now);
+            if router.shard(lane.shard).is_down() && lane.queue.is_empty() {
+                lane.link.close(now);
+                lane.position.take_if(|position| *position == Position::PRESENT);
+            }
+        }
+        fanout.requests.clear();
+        fanout.first_in = None;
+    }
+
+    /// Holds the client's bytes after the first `released` ones, or ends the fan-out.
+    #[cold]
+    pub(super) fn hold_for_fanout(&mut self, released: usize, router: &Router) {
+        let is_behind = |lane: &Lane| {
+            !lane.link.state.is_ready()
+                && !router.shard(lane.shard).is_down()
+                && (lane.link.state.stream().is_some() || lane.needs_link(&self.client))
+        };
+        let must_wait = !self.client.intake.is_closed() && self.lanes().any(is_behind);
+        let Some(mut fanout) = self.client.fanout.take() else { return };
+        let to_client = &mut self.client.buffers.to_client;
+        fanout.held.extend_from_slice(&to_client.split_off(released));
+        match must_wait {
+            true => self.client.fanout = Some(fanout),
+            false => to_client.extend_from_slice(&fanout.held),
+        }
+    }
+}
+
+/// Removes the messages of subscriptions whose end a shard hasn't seen yet.
+pub(super) fn wanted_messages(messages: &[u8], context: &Context) -> Bytes {
+    let (mut rest, mut wanted) = (BytesMut::from(messages), BytesMut::new());
+    while let Ok(Some(frame)) = FrameParser::default().parse(&mut rest) {
+        let Some((kind, name)) = kind_and_name(&frame) else { continue };
+        let topic = match &kind[..] {
+            b"pmessage" => Topic::Pattern,
+            b"smessage" => Topic::ShardChannel,
+            _ => Topic::Channel,
+        };
+        if context.subscribes_to(topic, name) {
+            wanted.extend_from_slice(&frame);
+        }
+    }
+    wanted.freeze()
+}
+
+/// The first two strings of a confirmation or a message.
+fn kind_and_name(frame: &[u8]) -> Option<(Bytes, Bytes)> {
+    let (Reply::Array(parts) | Reply::Push(parts)) =
+        ReplyParser::default().parse(&mut frame.into()).ok()??
+    else {
+        return None;
+    };
+    let [Reply::Bytes(kind), Reply::Bytes(name), ..] = &parts[..] else { return None };
+    Some((kind.clone(), name.clone()))
+}
