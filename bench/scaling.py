@@ -18,7 +18,7 @@ QUOTA_US, PERIOD_US = 1_000, 12_500
 SPLITS = [(8192, 1), (4096, 1), (12288, 4)]
 PORTS_PER_CLUSTER = 20
 KEYS, TURNS, SECONDS = 100_000, 3, 10
-# The load on each shard. Through the proxy, a pipeline waits at each change of shards, so it has many connections instead.
+# The load on each shard.
 LOADS = {
     "cluster client": lambda shards: ["--cluster", "--clients", 8 * shards, "--inflight", 64],
     "proxy": lambda shards: ["--clients", 200 * shards, "--inflight", 1],
