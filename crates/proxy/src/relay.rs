@@ -76,8 +76,8 @@ pub struct Relay {
     arrival: Arrival,
 }
 
-/// The connections that a [`Relay`] needs: one for each shard, and one more during a failover. Close
-/// all others, and ignore their bytes.
+/// The connections that a [`Relay`] needs: one for each shard, and one more during a failover.
+/// Close all others, and ignore their bytes.
 #[derive(Debug)]
 pub struct Links<'a> {
     active: &'a mut Lane,
@@ -269,8 +269,8 @@ impl Relay {
         }
     }
 
-    /// Drops a blocking command whose client has left, unless its link stands. On the next link, the
-    /// command would take data that nobody receives.
+    /// Drops a blocking command whose client has left, unless its link stands. On the next link,
+    /// the command would take data that nobody receives.
     fn drop_abandoned_wait(&mut self, router: &Router) {
         let is_unassigned =
             self.is_drained() && self.client.backlog.first().is_some_and(|first| first.kind.blocks());

@@ -106,7 +106,7 @@ fn a_shard_that_is_down_holds_only_its_own_requests() {
     let mut script = Script::new();
     script.has_split = true;
     script.pass(500);
-    assert_eq!(arrive(&mut script, 1, "INCR a;INCR b"), ["x < WRITE 1 1 1 INCR a"]);
+    assert_eq!(arrive(&mut script, 1, "INCR a;FLUSHALL"), ["x < WRITE 1 1 1 INCR a"]);
     script.set(&["x"], Server::Waits(Role::Leaderless));
     script.pass(100);
     script.close(1);

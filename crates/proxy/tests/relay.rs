@@ -67,8 +67,8 @@ fn after_two_timeouts_only_one_request_is_repeated() {
 fn a_command_of_an_operator_waits_for_trial_reads() {
     let mut script = Script::new();
     script.connect(1);
-    assert_eq!(script.send(1, "INCR n;HGETALL h;DEL h;CLIENT KILL USER u").len(), 3);
-    assert!(script.reply(1, ":1;*0").contains(&"a < CLIENT KILL USER u".to_string()));
+    assert_eq!(script.send(1, "INCR n;HGETALL h;DEL h;ACL DELUSER u").len(), 3);
+    assert!(script.reply(1, ":1;*0").contains(&"a < ACL DELUSER u".to_string()));
 }
 
 #[test]

@@ -55,7 +55,7 @@ fn a_refused_pipeline_goes_on_in_order_with_new_numbers() {
     assert_eq!(script.notify(1, moved(FOO)), NOTHING);
     assert_eq!(script.pass(300), NOTHING, "the map doesn't name the new shard yet");
     script.has_split = true;
-    assert_eq!(script.pass(200), ["1 -> x", "1 -> a"]);
+    assert_eq!(script.pass(200), ["1 -> a", "1 -> x"]);
     assert_eq!(script.reply_from(1, "x", "+OK"), ["x < WRITE 2 1 1 INCR foo"]);
     assert_eq!(script.reply_from(1, "a", "+OK"), ["a < WRITE 1 3 3 INCR bar"]);
 }

@@ -37,8 +37,8 @@ pub struct Command {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Sender {
     Client,
-    /// A client of a proxy, which expects a standalone Redis: in its scripts' `INFO`, its changes of
-    /// functions, and its `SCAN` of a pinned database.
+    /// A client of a proxy, which expects a standalone Redis: in its scripts' `INFO`, its changes
+    /// of functions, and its `SCAN` of a pinned database.
     Proxy,
     /// A server looks for data for a waiting client. That's neither a hit nor a miss.
     Server,

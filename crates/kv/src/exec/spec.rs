@@ -1,5 +1,5 @@
-//! Specs: the description of a command, with its arity, class, keys, effect, routing and subcommands.
-//! [`crate::commands::registry`] has the specs of all commands.
+//! Specs: the description of a command, with its arity, class, keys, effect, routing and
+//! subcommands. [`crate::commands::registry`] has the specs of all commands.
 
 mod class;
 mod effect;

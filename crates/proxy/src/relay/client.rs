@@ -22,7 +22,8 @@ use super::{
 };
 use crate::{RelayId, Router, scripts::Scripts};
 
-/// With this many bytes of replies that wait for the client or for their turn, servers have to wait.
+/// With this many bytes of replies that wait for the client or for their turn, servers have to
+/// wait.
 pub(super) const REPLY_BYTES_MAX: usize = 16 << 20;
 
 pub(super) const UNKNOWN: Bytes = Bytes::from_static(

@@ -35,7 +35,8 @@ pub(super) struct Lane {
     pub(super) session: Session,
     pub(super) transaction: Transaction,
     /// The position up to which a subscriber has this shard's messages. A shard that is younger
-    /// than the subscriptions has all of them since its origin. `None`: it has missed a subscription.
+    /// than the subscriptions has all of them since its origin. `None`: it has missed a
+    /// subscription.
     pub(super) position: Option<Position>,
     pub(super) deadline: Deadline,
     /// Set while the first request is slow, or changes its server.
@@ -251,8 +252,8 @@ impl Lane {
         self.queue.rewind(may_have_run);
     }
 
-    /// Returns all requests to the backlog, so that each can go to another shard. An open transaction
-    /// goes with them, so the link must not have it.
+    /// Returns all requests to the backlog, so that each can go to another shard. An open
+    /// transaction goes with them, so the link must not have it.
     pub(super) fn hand_back(&mut self, client: &mut Client) {
         self.failover = None;
         if let Some(first) = self.queue.first_mut()

@@ -82,7 +82,8 @@ pub(super) fn name_missing_shards(reply: &Bytes, missing: &[Piece]) -> Bytes {
     with_text(reply, &text(reply).replace(KEYSPACE, &section))
 }
 
-/// Returns the first text, with the sums of lines such as `db0:keys=2,expires=1,avg_ttl=9,subexpiry=0`.
+/// Returns the first text, with the sums of lines such as
+/// `db0:keys=2,expires=1,avg_ttl=9,subexpiry=0`.
 fn add_keyspaces(texts: &[String]) -> String {
     let Some((start, _)) = texts[0].split_once(KEYSPACE) else { return texts[0].clone() };
     let mut sums: BTreeMap<u128, [u128; 4]> = BTreeMap::new();

@@ -62,7 +62,8 @@ impl Lane {
     fn refuse_first(&mut self, error: Bytes, client: &mut Client, now: Duration, router: &mut Router) {
         let first = self.queue.first_mut().expect("the caller has counted it");
         let (kind, has_shards) = (first.kind, !router.is_unsharded());
-        // The commands that follow get the errors. Without `MULTI`, they might run in another shard.
+        // The commands that follow get the errors. Without `MULTI`, they might run in another
+        // shard.
         let begins_transaction = kind == Kind::Multi && has_shards && !self.transaction.is_open();
         let reply = match &first.progress {
             Progress::Answered(reply) => reply.clone(),

@@ -241,7 +241,8 @@ impl Relay {
         self.lane.replace_transaction(transaction, &self.client, now, router);
     }
 
-    /// Lets the other lanes receive, and all lanes follow the changes of the context and the shards.
+    /// Lets the other lanes receive, and all lanes follow the changes of the context and the
+    /// shards.
     pub(super) fn review_lanes(&mut self, now: Duration, router: &mut Router) {
         if self.client.context.listens() && self.client.shards.len() < router.shard_count() {
             router.shards().for_each(|shard| _ = self.other_lane(shard.id()));

@@ -121,7 +121,8 @@ impl Relay {
         };
         let mut awaited: Vec<_> = router.shards().filter_map(first_holding).collect();
         let is_clear = awaited.is_empty();
-        // A closed connection's pipeline may go on in any shard, unless it waits for one that's down.
+        // A closed connection's pipeline may go on in any shard, unless it waits for one that's
+        // down.
         let concerns = |shard: ShardId, lane: &Lane| shard == lane.shard || !router.shard(shard).is_down();
         awaited.retain(|(shard, _)| self.lanes().any(|lane| concerns(*shard, lane)));
         for lane in iter::once(&mut self.lane).chain(&mut self.others) {
