@@ -6,12 +6,15 @@ use pontoon_kv::registry;
 use pontoon_resp::Reply;
 
 use crate::{
-    reader::{Reader, is_unknown, quoted, texts, words},
+    reader::{Reader, is_unknown, quoted, text, texts, words},
     source::Source,
 };
 
 /// Commands that replicas and this program send, and applications don't.
 const OF_TOOLS: [&str; 4] = ["ft._list", "psync", "replconf", "sync"];
+
+const OLD_DEL: &str = "the source keeps a document that JSON.DEL empties, but Pontoon removes its key, also \
+    while it follows the source: check the copy with `pontoon compare`";
 
 /// Prints a warning for each such feature, and for each question that the source doesn't answer.
 /// Returns their number. Without the cluster's `COMMAND LIST`, subcommands aren't checked.
@@ -54,7 +57,18 @@ fn missing_commands(reader: &mut Reader, known: Option<&[Bytes]>) -> Result<Vec<
             format!("the source's clients use {name} ({calls}), which Pontoon doesn't have")
         })
     };
-    Ok(statistics.iter().filter_map(warning).collect())
+    let mut warnings: Vec<_> = statistics.iter().filter_map(warning).collect();
+    if ["cmdstat_json.del", "cmdstat_json.forget"].iter().any(|field| statistics.contains_key(*field)) {
+        let modules = text(reader.try_call(words(&["INFO", "modules"]))?).unwrap_or_default();
+        warnings.extend(keeps_empty_roots(&String::from_utf8_lossy(&modules)).then(|| OLD_DEL.to_string()));
+    }
+    Ok(warnings)
+}
+
+/// Whether `INFO modules` names a RedisJSON before 8.0.
+fn keeps_empty_roots(modules: &str) -> bool {
+    let version = modules.split_once("name=ReJSON,ver=").and_then(|(_, rest)| rest.split(',').next());
+    version.is_some_and(|version| version.parse::<u32>().is_ok_and(|version| version < 80_000))
 }
 
 fn indexes(reader: &mut Reader) -> Result<Vec<String>, Failure> {
@@ -73,4 +87,16 @@ fn eviction(reader: &mut Reader) -> Result<Vec<String>, Failure> {
     Ok(Vec::from_iter((policy != "noeviction").then(|| {
         format!("the source has maxmemory-policy {policy}, but Pontoon never evicts: give each key of a cache an expiry")
     })))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_an_old_module_keeps_empty_roots() {
+        assert!(keeps_empty_roots("module:name=ReJSON,ver=20803,api=1"));
+        assert!(!keeps_empty_roots("module:name=vectorset,ver=1,api=1\nmodule:name=ReJSON,ver=80800,api=1"));
+        assert!(!keeps_empty_roots(""));
+    }
 }
