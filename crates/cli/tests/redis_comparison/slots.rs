@@ -16,7 +16,7 @@ SORT {a}l GET w*; SORT {a}l GET w; SORT {a}l GET a; SORT {a}l GET #; SORT {a}l G
 SORT {a}l GET ?{a}*; SORT {a}l GET {}{a}*
 SSUBSCRIBE a b; SPUBLISH a x; PUBSUB SHARDNUMSUB a b; WATCH a b
 MULTI; SET a 1; SET b 1; EXEC; MULTI; MGET a b; EXEC; MULTI; SET a 1; SPUBLISH b x; EXEC; EXISTS a
-WATCH a; MULTI; SET {a}b 1; DBSIZE; EXEC
+WATCH a; MULTI; SET {a}b 1; PING; EXEC
 "#;
 
 #[test]

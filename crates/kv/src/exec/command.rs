@@ -222,7 +222,8 @@ impl Command {
         parts.flat_map(move |part| {
             // Channels belong to no database.
             let pin = if part.spec.has(PUBSUB) { None } else { pins.get(part.database.number()) };
-            let implied = if part.spec.has(RUNS_SCRIPT) || part.sender == Sender::Proxy { pin } else { None };
+            let covers_database = part.sender == Sender::Proxy && part.spec.has(WHOLE_DATABASE);
+            let implied = if part.spec.has(RUNS_SCRIPT) || covers_database { pin } else { None };
             let named = part.spec.keys_and_channels(part.args());
             named.map(move |key| pin.unwrap_or_else(|| Slot::of(key))).chain(implied)
         })
