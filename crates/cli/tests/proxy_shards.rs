@@ -180,7 +180,8 @@ fn an_operator_sees_and_closes_the_clients_of_all_shards() {
     admin.ask("DISCARD");
 
     cluster.kill(1);
-    assert_eq!(proxy.connect().ask("CLIENT KILL USER shop"), Reply::Integer(1));
+    let error = proxy.connect().error_of("CLIENT KILL USER shop");
+    assert!(error.starts_with("INCOMPLETE executed, but not by shard 0: 1 "), "{error}");
     assert_eq!(direct.receive(), None);
 }
 
@@ -197,6 +198,7 @@ fn a_login_outlasts_its_password_in_all_shards() {
         text(&cluster.connect(2).ask("CLIENT LIST")).lines().any(is_restored)
     });
     assert_eq!(admin.ask("ACL SETUSER shop >new <old"), Reply::Ok);
+    assert_eq!(client.ask("CLIENT SETNAME worker"), Reply::Ok);
     assert_eq!(["a", "b", "d"].map(|key| client.call(&["INCR", key])), [2, 1, 1].map(Reply::Integer));
 }
 

@@ -71,8 +71,8 @@ pub struct Relay {
     lane: Lane,
     others: Vec<Lane>,
     mode: Mode,
-    /// Whether the client has used a database whose keys are in several shards.
-    has_spread_keys: bool,
+    /// Whether the client has used a key of one of several shards. So its handshake is over.
+    has_used_keys: bool,
     arrival: Arrival,
 }
 
@@ -100,7 +100,7 @@ impl Relay {
             lane: Lane::new(ShardId::default()),
             others: Vec::new(),
             mode: Mode::Exclusive,
-            has_spread_keys: false,
+            has_used_keys: false,
             arrival: Arrival::Silent,
         }
     }

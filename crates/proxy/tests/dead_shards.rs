@@ -37,6 +37,9 @@ fn without_a_timeout_requests_wait_for_a_majority() {
     script.pass(10_000);
     assert_eq!(script.send(1, "GET foo"), NOTHING);
     assert_eq!(script.pass(10_000), NOTHING);
+    script.send(2, "SCRIPT LOAD text");
+    script.reply(2, "+OK");
+    assert_eq!(script.reply(2, "*2;+sha;:8191"), ["2 < +sha"]);
 }
 
 #[test]

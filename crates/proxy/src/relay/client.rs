@@ -108,13 +108,8 @@ impl Client {
         router: &mut Router,
     ) {
         let may_be_recorded = request.may_be_recorded();
-        if !router.is_unsharded()
-            && is_word(&request.words, 0, "evalsha")
-            && !is_error(&replies[0])
-            && replies[0] != QUEUED
-        {
-            self.scripts.on_executed(&request.words[1], request.shard);
-            router.scripts.on_executed(&request.words[1], request.shard);
+        if !router.is_unsharded() && !is_error(&replies[0]) && replies[0] != QUEUED {
+            self.note_script(&request, router);
         }
         match request.scope {
             Scope::Every(policy) => self.on_visit(request, policy, joined(replies), now, router),
@@ -157,6 +152,17 @@ impl Client {
     pub(super) fn invalidate_cache(&mut self) {
         if self.context.has_cache {
             self.pass_invalidation(INVALIDATE_ALL);
+        }
+    }
+
+    /// Records that a shard has executed a request, which may be a script.
+    fn note_script(&mut self, PendingRequest { words, shard, .. }: &PendingRequest, router: &mut Router) {
+        if is_word(words, 0, "evalsha") {
+            self.scripts.on_executed(&words[1], *shard);
+            router.scripts.on_executed(&words[1], *shard);
+        } else if is_word(words, 0, "eval") {
+            // The request may have come before the proxy knew of any split.
+            self.scripts.insert(&words[1], [*shard].into());
         }
     }
 

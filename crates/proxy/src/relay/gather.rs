@@ -68,6 +68,15 @@ impl Gather {
                     false => merge::name_missing_shards(&reply, &self.skipped),
                 }
             }
+            // A shard that is only cut off from this proxy still has its clients.
+            Some(_) if policy == ResponsePolicy::Killed && reply[0] == b':' => {
+                let (count, shards) =
+                    (reply[1..].trim_ascii_end().escape_ascii(), merge::shard_names(&self.skipped));
+                Bytes::from(format!(
+                    "-INCOMPLETE executed, but not by shard {shards}: {count} connections are closed; repeat the \
+                     command when `pontoon status` shows that all shards work\r\n"
+                ))
+            }
             _ => reply,
         }
     }
@@ -192,7 +201,7 @@ impl Client {
         if !is_error(&reply) {
             self.note_scripts(&request.words, &gather, router);
         } else if policy == ResponsePolicy::Subscription
-            && (pieces().count() > 1 || request.kind == Kind::Own)
+            && (gather.pieces.len() > 1 || request.kind == Kind::Own)
         {
             // The shards may disagree about the client's subscriptions.
             self.intake.close();

@@ -77,9 +77,12 @@ pub(super) fn has_keyspace(reply: &[u8]) -> bool {
 
 /// Names the shards whose keys a reply to `INFO` lacks, in front of the counts.
 pub(super) fn name_missing_shards(reply: &Bytes, missing: &[Piece]) -> Bytes {
-    let shards: Vec<_> = missing.iter().map(|piece| piece.shard.to_string()).collect();
-    let section = format!("# Proxy\r\nkeyspace_missing_shards:{}\r\n\r\n{KEYSPACE}", shards.join(" "));
+    let section = format!("# Proxy\r\nkeyspace_missing_shards:{}\r\n\r\n{KEYSPACE}", shard_names(missing));
     with_text(reply, &text(reply).replace(KEYSPACE, &section))
+}
+
+pub(super) fn shard_names(pieces: &[Piece]) -> String {
+    pieces.iter().map(|piece| piece.shard.to_string()).collect::<Vec<_>>().join(" ")
 }
 
 /// Returns the first text, with the sums of lines such as

@@ -16,6 +16,7 @@ use pontoon_resp::cluster::{ShardId, Slot};
 
 use super::{
     Relay,
+    client::Client,
     context::Transaction,
     lane::Lane,
     link::{Link, State},
@@ -70,12 +71,13 @@ impl Relay {
             if is_drained && self.lane.transaction.is_empty() {
                 self.activate(shard, now, router);
             }
-            self.has_spread_keys |= pin.is_none() && matches!(place, Place::Slot(_));
+            self.has_used_keys |= matches!(place, Place::Slot(_));
             (0..count).for_each(|_| self.assign_first(shard, now, router));
             return true;
         }
         let first = self.first_unassigned();
         let may_follow = !first.scope.is_wide()
+            && first.is_retryable()
             && first.transaction.is_none()
             && self.others.iter().all(|lane| lane.queue.is_empty());
         match self.target(is_drained, pin, router) {
@@ -218,11 +220,12 @@ impl Relay {
         }
         if lane.queue.is_empty() {
             lane.deadline.on_reply(now);
-            if router.shard(shard).is_dead() && lane.refusal.is_none() && !request.kind.blocks() {
+            if router.shard(shard).is_dead() && lane.refusal.is_none() && !lane.waits_for_data(&request) {
                 lane.give_up(client, now, router);
             }
         }
         lane.push(request, client, now, router);
+        lane.skip_visit_if_down(client, now, router);
     }
 
     /// The index of a shard's lane, which may be new. `None`: it's the active one.
@@ -256,8 +259,9 @@ impl Relay {
         let unshared = mem::take(&mut client.unshared);
         for words in if *mode == Mode::Exclusive { &unshared[..] } else { &[] } {
             for lane in others.iter_mut() {
-                // These two are common enough to be worth keeping the links.
-                if is_word(words, 0, "select") || is_word(words, 0, "auth") {
+                // These are common, and a new link would need the password again.
+                let kept = [(0, "select"), (0, "auth"), (1, "setname"), (1, "setinfo")];
+                if kept.iter().any(|(at, name)| is_word(words, *at, name)) {
                     lane.link.update([words.clone()], now);
                 } else {
                     lane.drop_link(client, now, |_, _| true);
@@ -268,13 +272,16 @@ impl Relay {
         client.must_disconnect |= client.context.has_redirect;
         let pin = router.pins.get(client.context.database);
         for lane in iter::once(lane).chain(others) {
+            lane.skip_visit_if_down(client, now, router);
             let shard = router.shard(lane.shard);
             if lane.position.is_none() && client.gather.is_none() && !client.context.is_subscriber() {
                 lane.position = Some(Position::ORIGIN);
             }
             // The shard is back, and the subscriber may have missed its messages.
             client.must_disconnect |= lane.position.is_none() && !shard.is_down();
-            let Some(first) = lane.queue.first().filter(|first| !first.kind.blocks()) else { continue };
+            let Some(first) = lane.queue.first().filter(|first| !lane.waits_for_data(first)) else {
+                continue;
+            };
             if shard.is_dead() {
                 lane.give_up(client, now, router);
             } else if shard.is_down()
@@ -289,7 +296,7 @@ impl Relay {
 
     /// Logs a client in at each shard that it may use. Later, its password may have been replaced.
     pub(super) fn spread_login(&mut self, now: Duration, router: &mut Router) {
-        if !self.has_spread_keys || !self.client.context.has_login() || self.client.gather.is_some() {
+        if !self.has_used_keys || !self.client.context.has_login() || self.client.gather.is_some() {
             return;
         }
         if self.client.shards.len() < router.shard_count() {
@@ -304,6 +311,24 @@ impl Relay {
 }
 
 impl Lane {
+    fn waits_for_data(&self, request: &PendingRequest) -> bool {
+        request.kind.blocks() && !self.transaction.is_open()
+    }
+
+    /// Lets a request such as `INFO` go on without this shard. A subscription waits for longer,
+    /// because the shard's return would then close the connection.
+    fn skip_visit_if_down(&mut self, client: &mut Client, now: Duration, router: &mut Router) {
+        if router.shard(self.shard).is_down()
+            && let Some(first) = self.queue.first()
+            && first.scope.is_wide()
+            && matches!(first.policy, RequestPolicy::AllShards(Reach::Serving, _))
+            && !first.is_subscription()
+            && router.shards().any(|shard| !shard.is_down())
+        {
+            self.refuse_all(client, now, router);
+        }
+    }
+
     fn may_use_any_shard(&self, first: &PendingRequest, pin: Option<Slot>) -> bool {
         let has_exec = || self.queue.iter().any(|request| matches!(request.kind, Kind::Exec { .. }));
         first.seq.is_none()

@@ -40,7 +40,7 @@ pub enum Reach {
     Cluster,
     /// Like `Cluster`, but a pinned database has only one shard.
     Database,
-    /// The shards that serve. Those without a majority have no clients, and run no scripts.
+    /// The shards that serve, because the clients of those need the command during an outage.
     Serving,
 }
 
