@@ -249,9 +249,11 @@ impl Relay {
                     self.client.intake.next(&mut self.client.buffers.from_client, now, router)
             {
                 is_direct &= !request.scope.is_wide();
-                match is_direct {
-                    true => self.lane.push(request, &mut self.client, now, router),
-                    false => self.client.backlog.push(request),
+                if is_direct {
+                    self.lane.queue.push(request);
+                    self.lane.on_request(&mut self.client, now, router);
+                } else {
+                    self.client.backlog.push(request);
                 }
             }
             if is_direct {

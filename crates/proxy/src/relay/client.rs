@@ -102,24 +102,24 @@ impl Client {
     #[inline]
     pub(super) fn finish(
         &mut self,
-        request: PendingRequest,
+        request: &mut PendingRequest,
         replies: &[Bytes],
         now: Duration,
         router: &mut Router,
     ) {
         let may_be_recorded = request.may_be_recorded();
         if !router.is_unsharded() && !is_error(&replies[0]) && replies[0] != QUEUED {
-            self.note_script(&request, router);
+            self.note_script(request, router);
         }
         match request.scope {
-            Scope::Every(policy) => self.on_visit(request, policy, joined(replies), now, router),
-            Scope::Part(index) => self.on_part(&request, index, replies[0].clone()),
+            Scope::Every(policy) => self.on_visit(request.take(), policy, joined(replies), now, router),
+            Scope::Part(index) => self.on_part(request, index, replies[0].clone()),
             _ if is_error(&replies[0])
                 && let Some(advised) = advise_split(&replies[0], &request.words) =>
             {
-                self.reply(&request, &[advised]);
+                self.reply(request, &[advised]);
             }
-            Scope::One | Scope::Slots(_) => self.reply(&request, replies),
+            Scope::One | Scope::Slots(_) => self.reply(request, replies),
         }
         // The session may have recorded this reply before the present link tracked any key.
         if may_be_recorded {

@@ -90,20 +90,13 @@ impl Lane {
         }
     }
 
+    /// Answers a request that has just joined the queue, if it needs no server or is refused.
     #[inline]
-    pub(super) fn push(
-        &mut self,
-        request: PendingRequest,
-        client: &mut Client,
-        now: Duration,
-        router: &mut Router,
-    ) {
-        let is_own = request.kind == Kind::Own;
-        self.queue.push(request);
-        if is_own {
-            self.pass_own_replies(client, now, router);
-        } else if self.refusal.is_some() {
+    pub(super) fn on_request(&mut self, client: &mut Client, now: Duration, router: &mut Router) {
+        if self.refusal.is_some() {
             self.refuse_all(client, now, router);
+        } else if self.queue.first().is_some_and(|first| matches!(first.kind, Kind::Own)) {
+            self.pass_own_replies(client, now, router);
         }
     }
 

@@ -285,7 +285,7 @@ impl Lane {
         now: Duration,
         router: &mut Router,
     ) {
-        let request = self.queue.pop();
+        let mut request = self.queue.pop();
         if self.failover.is_some() {
             self.end_failover(request.kind, now, router);
         }
@@ -296,7 +296,7 @@ impl Lane {
         self.deadline.on_reply(now);
         self.session.acknowledge(request.seq);
         self.transaction.on_reply(&request.words, &replies[0]);
-        client.finish(request, replies, now, router);
+        client.finish(&mut request, replies, now, router);
     }
 
     /// Ends the link, and lets the relay close its client's connection.

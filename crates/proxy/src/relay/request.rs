@@ -5,7 +5,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use pontoon_kv::{
     Command, Database, Seq, Setting,
-    registry::{self, BATCH, BLOCKING, CommandTree, READONLY, RequestPolicy, ResponsePolicy, Spec},
+    registry::{self, BATCH, BLOCKING, CommandTree, READONLY, RequestPolicy, ResponsePolicy},
 };
 use pontoon_resp::cluster::{ShardId, Slot};
 
@@ -93,18 +93,15 @@ impl Kind {
                 policy => policy.map_or(UNKNOWN, |policy| (Kind::OfServer, policy)),
             };
         };
-        let Ok(resolved) = spec.resolve(&words[1..]) else { return UNKNOWN };
+        if spec.has(READONLY | BLOCKING | BATCH) || !spec.subcommands().is_empty() {
+            let Ok(command) = Command::new(spec, Database::FIRST, &words[1..]) else { return UNKNOWN };
+            return (Kind::of_command(&command), command.spec().request_policy());
+        }
         // Most writes can be told without a command, which would copy the list of arguments.
-        let kind = if resolved.has(READONLY | BLOCKING | BATCH) {
-            Kind::of_command(spec, words)
-        } else {
-            Kind::Write
-        };
-        (kind, resolved.request_policy())
+        spec.check_arity(words.len() - 1).map_or(UNKNOWN, |()| (Kind::Write, spec.request_policy()))
     }
 
-    fn of_command(spec: &'static Spec, words: &[Bytes]) -> Kind {
-        let Ok(command) = Command::new(spec, Database::FIRST, &words[1..]) else { return Kind::Unknown };
+    fn of_command(command: &Command) -> Kind {
         let blocks = command.spec().has(BLOCKING) && matches!(command.blocking_call(), Ok(Some(_)));
         match (command.is_read(), blocks) {
             (false, false) => Kind::Write,
@@ -157,6 +154,11 @@ impl PendingRequest {
         self.seq = None;
         self.progress = Progress::New;
         self
+    }
+
+    /// Moves the request out of its place.
+    pub(super) fn take(&mut self) -> PendingRequest {
+        std::mem::replace(self, PendingRequest::new(Vec::new(), Kind::Own, Duration::ZERO))
     }
 
     /// Lets only one shard get the request.

@@ -224,7 +224,8 @@ impl Relay {
                 lane.give_up(client, now, router);
             }
         }
-        lane.push(request, client, now, router);
+        lane.queue.push(request);
+        lane.on_request(client, now, router);
         lane.skip_visit_if_down(client, now, router);
     }
 
