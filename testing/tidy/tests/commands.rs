@@ -1,83 +1,44 @@
-//! A command's spec describes it, so code asks the spec instead of comparing names. Only the places
-//! in [`PLACES`] may spell a command's name at all, and no code may compare the name in a spec.
+//! A command's spec describes it, so code asks the spec instead of comparing names.
+//!
+//! The rule looks for the spelled name, so it doesn't matter how the other side of a comparison got
+//! there. Code may send any command.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use pontoon_tidy::{read, sources};
 
-/// The files and folders in `crates/` that may have a command's name as a string, with the reasons.
-const PLACES: [(&str, &[&str]); 4] = [
-    (
-        "They define commands",
-        &[
-            "kv/src/commands/",
-            "kv/src/exec/spec.rs",
-            "kv/src/exec/spec/routing.rs",
-            "server/src/client/command/",
-            "connection/src/protocol.rs",
-        ],
-    ),
-    (
-        "They decide by names: of another server's commands, or of those that have no spec in `kv`",
-        &["clerk/", "migrate/", "proxy/src/relay/", "server/src/diagnosis/slow_log.rs"],
-    ),
-    (
-        "They send commands, or name them in replies and checks of rights",
-        &[
-            "archive/src/archiver",
-            "archive/src/history/",
-            "cli/",
-            "cli-support/",
-            "connection/src/pubsub.rs",
-            "connection/src/tracking",
-            "server/src/admin/",
-            "server/src/client/access_log.rs",
-            "server/src/client/moving.rs",
-            "server/src/client/rights.rs",
-            "server/src/client/state.rs",
-        ],
-    ),
-    (
-        "The word is something else there, such as an option, an event, a type or a function of Lua",
-        &[
-            "archive/src/args.rs",
-            "kv/src/data/collection.rs",
-            "kv/src/data/expiry.rs",
-            "kv/src/exec/acl",
-            "kv/src/exec/call/",
-            "kv/src/exec/spec/value_counts.rs",
-            "kv/src/redis/event_flags.rs",
-            "lua/",
-            "os/src/linux.rs",
-            "proxy/src/router/report.rs",
-            "resp/src/error_code.rs",
-            "server/src/client/first_users.rs",
-            "server/src/diagnosis/doctor.rs",
-            "server/src/settings.rs",
-        ],
-    ),
+/// For each crate, the lines that compare a word with the name of a command. Others have none.
+const COMPARISONS: [(&str, usize); 10] = [
+    // They see commands without a spec in `kv`: those of a connection, or of another server.
+    ("clerk", 10),
+    ("connection", 6),
+    ("migrate", 50),
+    ("proxy", 24),
+    ("server", 20),
+    // The word is something else there, such as an option, an event or a type.
+    ("archive", 1),
+    ("cli", 2),
+    ("kv", 38),
+    ("lua", 1),
+    ("os", 1),
 ];
 
-/// Expressions for the name of a command.
-const NAMES: [&str; 6] =
-    ["spec.name", "spec().name", "command.name", "part.name", "self.name()", "call.name"];
-/// Ways to look at the spelling of the name in front.
-const COMPARISONS: [&str; 8] = [
-    " == \"",
-    " != \"",
-    ".starts_with(\"",
-    ".ends_with(\"",
-    ".contains(\"",
-    ".eq_ignore_ascii_case(\"",
-    ", \"",
-    ".as_bytes() == b\"",
-];
+/// Texts in front of a string that is compared.
+const BEFORE: [&str; 8] = ["== ", "!= ", "matches!(", "_case(", "_with(", "is(", "is_", "contains("];
 
-fn decides_by_name(line: &str) -> bool {
-    NAMES.iter().filter_map(|name| line.split_once(name)).any(|(before, after)| {
-        let after = after.trim_start_matches("()");
-        let is_matched = before.contains("match ") && !before.contains('{') || before.contains("matches!(");
-        is_matched || COMPARISONS.iter().any(|comparison| after.starts_with(comparison))
+fn compares(line: &str, names: &BTreeSet<String>) -> bool {
+    // A string such as `client|kill` names a subcommand, and `get set` is a list.
+    let is_name = |word: &str| names.contains(&word.split('|').next().unwrap().to_uppercase());
+    let pieces: Vec<_> = line.split('"').collect();
+    let mut strings = (1..pieces.len() - 1).step_by(2).filter(|at| pieces[*at].split(' ').all(is_name));
+    let count = strings.clone().count();
+    strings.any(|at| {
+        let (before, after) = (pieces[..at].concat(), pieces[at + 1..].concat());
+        // Commands that are sent have upper case.
+        let is_in_list = (count > 1 || before.contains("const ")) && pieces[at] == pieces[at].to_lowercase();
+        let is_pattern = after.contains("=>") || after.starts_with(" | ") || before.trim() == "|";
+        let condition = before.rsplit(['{', '>']).next().unwrap();
+        is_in_list || is_pattern || BEFORE.iter().any(|text| condition.contains(text))
     })
 }
 
@@ -105,37 +66,33 @@ fn command_names() -> BTreeSet<String> {
 }
 
 #[test]
-fn only_listed_places_spell_the_names_of_commands() {
-    let names = command_names();
-    assert!(names.len() > 250, "the names are found");
-    let places = || PLACES.iter().flat_map(|(_, places)| places.iter());
-    let (mut unused, mut found) = (places().collect::<BTreeSet<_>>(), Vec::new());
-    for (path, line) in product_lines() {
-        // A string such as `client|kill` names a subcommand.
-        let is_name = |text: &str| names.contains(&text.split('|').next().unwrap().to_uppercase());
-        if line.split('"').skip(1).any(is_name) {
-            match places().find(|place| path.starts_with(**place)) {
-                Some(place) => drop(unused.remove(place)),
-                None => found.push(format!("{path}: {line}")),
-            }
+fn no_further_line_compares_the_name_of_a_command() {
+    let (names, mut found) = (command_names(), BTreeMap::<_, Vec<_>>::new());
+    for (path, line) in product_lines().into_iter().filter(|(_, line)| compares(line, &names)) {
+        let defines = line.trim_start().starts_with("spec(") || line.contains("Spec::of_server(");
+        if !defines && path != "kv/src/exec/spec/routing.rs" {
+            let name = path.split('/').next().unwrap().to_string();
+            found.entry(name).or_default().push(format!("{path}: {}", line.trim()));
         }
     }
-    assert!(found.is_empty(), "add a flag to the spec instead, or list the place: {found:#?}");
-    assert!(unused.is_empty(), "remove these places from the list: {unused:#?}");
-}
-
-#[test]
-fn no_code_compares_the_name_in_a_spec() {
-    let found: Vec<_> = product_lines().into_iter().filter(|(_, line)| decides_by_name(line)).collect();
+    for (name, count) in COMPARISONS {
+        let lines = found.remove(name).unwrap_or_default();
+        assert_eq!(lines.len(), count, "add a flag to the spec instead, or correct the count: {lines:#?}");
+    }
     assert!(found.is_empty(), "add a flag to the spec instead: {found:#?}");
 }
 
 #[test]
 fn the_rule_about_names_finds_the_usual_ways() {
-    for line in
-        ["match spec.name {", "if command.name() == \"set\" {", "call.spec().name.ends_with(\"store\")"]
-    {
-        assert!(decides_by_name(line), "{line}");
+    let names = command_names();
+    for line in [
+        r#""mget" => Merge::Values,"#,
+        r#"if command.name() == "set" {"#,
+        r#"words[0].eq_ignore_ascii_case(b"CLIENT|KILL")"#,
+        r#"["del", "unlink"].contains(&name)"#,
+        r#"part.is_one_of("set append")"#,
+    ] {
+        assert!(compares(line, &names), "{line}");
     }
-    assert!(!decides_by_name("let title = spec.name.to_uppercase();"));
+    assert!(!compares(r#"connection.call(&["CONFIG", "GET", name])"#, &names));
 }
