@@ -1,4 +1,4 @@
-# Runs the steps that `.ci/run` or `.ci/release` lists. At the end, prints their times, and then the output of each failed one.
+# Runs the steps that `.ci/run` lists. At the end, prints their times, and then the output of each failed one.
 
 records=$(mktemp -d)
 failed=$records/failed

@@ -1,4 +1,4 @@
-# For a tag such as v0.1.0: builds the files of a release, and attaches them to a draft. Run `just release` before you tag.
+# For a tag such as v0.1.0: builds the files of a release, and attaches them to a draft. Run `.ci/release` before you tag.
 name: Release
 
 on:
@@ -21,6 +21,15 @@ jobs:
     needs: version
     uses: ./.github/workflows/ci.yaml
 
+  advisories:
+    runs-on: ubuntu-24.04
+    steps:
+      - uses: actions/checkout@v4
+        with: { persist-credentials: false }
+      - uses: mamba-org/setup-micromamba@v2
+        with: { init-shell: none }
+      - run: testing/dependencies --require-advisories
+
   packages:
     needs: version
     strategy:
@@ -33,10 +42,8 @@ jobs:
       - uses: actions/checkout@v4
         with: { persist-credentials: false }
       - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
-      - run: cargo install --locked cargo-deb
-      - run: rustup component add llvm-tools
       - run: apt-get update && apt-get install --yes --no-install-recommends python3-venv
-      - run: .ci/install wheel
+      - run: .ci/install package wheel
       - run: |
           mkdir files
           cp "$(packaging/build)" files/
@@ -74,7 +81,7 @@ jobs:
           if-no-files-found: error
 
   draft:
-    needs: [checks, packages, image]
+    needs: [checks, advisories, packages, image]
     runs-on: ubuntu-24.04
     permissions:
       contents: write

@@ -31,13 +31,14 @@ pub(super) fn run(case: usize, plant: bool, seed: u64, trace: Trace) -> bool {
 /// whether each bug was found, and each test passed without its bug.
 pub(super) fn hunt(names: &[String]) -> bool {
     say(format_args!("{:<24} {:<40} {:>5} {:>8}  found by", "planted bug", "test", "seed", "ms"));
-    let mut all_found = true;
+    let (mut planted, mut all_found) = (0, true);
     let is_wanted = |name: &str| names.is_empty() || names.iter().any(|wanted| name.contains(wanted));
     for (number, &(mutant, test, seeds_max)) in CASES.iter().enumerate() {
         let bug = format!("{mutant:?}");
         if !is_wanted(&bug) {
             continue;
         }
+        planted += 1;
         let start = Instant::now();
         let find = |seed| Some((seed, failure(number, true, seed)?));
         let found = (1..=seeds_max).find_map(find);
@@ -60,7 +61,12 @@ pub(super) fn hunt(names: &[String]) -> bool {
             }
         }
     }
-    all_found
+    match (planted, all_found) {
+        (0, _) => say("no bug has such a name"),
+        (_, true) => say(format_args!("the tests found all {planted} planted bugs")),
+        (_, false) => {}
+    }
+    all_found && planted > 0
 }
 
 /// Runs a test in another process. Returns its report if it fails.

@@ -12,6 +12,22 @@ fn no_file_is_longer_than_500_lines() {
 }
 
 #[test]
+fn a_check_runs_every_system_test() {
+    let checks = [".ci/run", ".ci/release", ".github/workflows/ci.yaml"].map(read).concat();
+    let mut programs = 0;
+    for entry in root().join("testing/system").read_dir().unwrap().map(Result::unwrap) {
+        let name = entry.file_name().into_string().unwrap();
+        // No registry has the module that `redis_json.py` needs.
+        if entry.path().is_file() && read(entry.path()).starts_with("#!") && name != "redis_json.py" {
+            let is_run = ['/', ' '].iter().any(|between| checks.contains(&format!("system{between}{name}")));
+            assert!(is_run, "{name} never runs: add it to .ci/run or .ci/release");
+            programs += 1;
+        }
+    }
+    assert!(programs > 15, "the programs are found");
+}
+
+#[test]
 fn every_file_of_tests_belongs_to_a_program() {
     let sources = sources();
     for (path, _) in sources.iter().filter(|(path, _)| path.parent().unwrap().ends_with("tests")) {
