@@ -68,18 +68,6 @@ fn some_seeds_pass_with_splits() {
     }
 }
 
-#[test]
-fn seeds_pass_in_which_a_split_was_stuck() {
-    for (reason, scenario) in [
-        ("all addresses change after the cut", Scenario::from_seed(1396)),
-        ("snapshots skip the cut", Scenario::from_seed(4181)),
-        ("the shard is saturated", Scenario::from_seed(200_438).with_proxy()),
-        ("skipped writes flood the log", Scenario::from_seed(200_593).with_proxy()),
-    ] {
-        assert_eq!(scenario.with_splits(None).run(Trace::Off).violation, None, "{reason}");
-    }
-}
-
 fn run_applications(seeds: RangeInclusive<u64>, change: fn(Scenario) -> Scenario, flag: &str) -> Counts {
     let mut total = Counts::default();
     for seed in seeds {

@@ -71,6 +71,38 @@ pub(super) fn founder_restarts(world: &mut World, leader: Server) -> Result<(), 
     Ok(())
 }
 
+/// A new server stops at the cut, and is away while all others move. Then it moves, too.
+pub(super) fn moves_after_cut(world: &mut World, leader: Server) -> Result<(), Violation> {
+    world.begin_splits(SplitPlan::QUIET);
+    Writers::new(world, leader).run_until(world, HELD_US_MAX, |world| world.servers_at_cut().is_some())?;
+    let founders = world.servers_at_cut().expect("the shard is cut");
+    let (silent, stopped) = (founders[0], founders[1]);
+    world.crash(silent);
+    world.run_for(500 * MS)?;
+    ensure!(world.servers_at_cut().is_some(), "the script continues", "the cut has ended early");
+    world.crash(stopped);
+    world.run_for(HELD_US_MAX)?;
+    for server in (0..6).filter(|server| *server != stopped).chain([stopped]) {
+        world.move_server(server);
+        world.run_for(3 * SECOND)?;
+    }
+    world.await_shards(2)
+}
+
+/// The new servers are cut off at the cut, while the leader's log outgrows its limit.
+pub(super) fn short_log(world: &mut World, leader: Server) -> Result<(), Violation> {
+    let mut writers = Writers::new(world, leader);
+    world.begin_splits(SplitPlan::QUIET);
+    writers.run_until(world, HELD_US_MAX, |world| world.servers_at_cut().is_some())?;
+    world.partition(&world.servers_at_cut().expect("the shard is cut"));
+    let end = world.now() + SECOND;
+    writers.run_until(world, HELD_US_MAX, |world| world.now() >= end)?;
+    world.connect();
+    writers.run_until(world, HELD_US_MAX, |world| world.servers_at_cut().is_none())?;
+    ensure!(world.shards() == 2, "no snapshot takes a new server past the cut", "the attempt has failed");
+    Ok(())
+}
+
 impl Writers {
     /// Adds plain clients of this server, and Clerks. Their keys are spread over the slots.
     fn new(world: &mut World, server: Server) -> Writers {
