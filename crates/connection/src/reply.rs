@@ -176,6 +176,7 @@ fn refused(refusal: Refusal) -> &'static str {
         Refusal::TooManyMembers => "ERR not executed: the cluster has 32 members: remove one first",
         Refusal::Deferred => "ERR not executed: the read is too large for the log; send it without a number",
         Refusal::NotOwner => "TRYAGAIN not executed: this server has just changed its shard; try again",
+        Refusal::Overtaken => "TRYAGAIN not executed: a later change has overtaken this one; try again",
         Refusal::Held => "TRYAGAIN not executed: the shard is being split; try again",
         Refusal::Split(refusal) => split_refused(refusal),
     }

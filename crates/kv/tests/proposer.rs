@@ -1,6 +1,9 @@
 //! The state machine takes the state of a block's proposer into account.
 
-use pontoon_kv::{Command, CommandError, Entry, Outcome, Proposals, Proposer, Refusal, Reply};
+use pontoon_kv::{
+    CallId, Change, Command, CommandError, Database, Entry, NodeId, Outcome, Proposal, Proposals, Proposer,
+    Refusal, Reply, Slot, SplitStep, acl::UserChange,
+};
 
 use crate::common::*;
 
@@ -98,4 +101,45 @@ fn large_writes_do_not_count_as_slow() {
     group.run(&format!("ZADD z{members}"));
     group.execute(Command::set("k", vec![0; 1 << 20]));
     assert_eq!(group.machine.slow_steps(), 0);
+}
+
+fn apply_call(group: &mut Group, node: u64, nonce: u64, change: &Change) -> Outcome {
+    let proposals = [Proposal::Admin { call: CallId { node: NodeId(node), nonce }, change: change.clone() }];
+    let data = Proposals::encode_with_proposer(Some(ROOMY), &proposals);
+    let entry = Entry { data, ..group.entry(&proposals) };
+    group.machine.apply(&[entry]).unwrap().remove(0).1
+}
+
+#[test]
+fn a_late_copy_of_a_change_brings_no_deleted_user_back() {
+    let users = |change| Change::Users { author: None, change };
+    let create = users(UserChange::Set { name: "shop".into(), rules: Vec::new() });
+    let delete = users(UserChange::Delete { names: vec!["shop".into()] });
+    // The deletion comes from the same process, another server, or the same one after a restart.
+    for (node, nonce) in [(1, 0), (2, u64::MAX), (1, 3 << 62)] {
+        let mut group = Group::new();
+        assert_eq!(apply_call(&mut group, 1, u64::MAX, &create), Outcome::Done);
+        assert_eq!(apply_call(&mut group, node, nonce, &delete), Outcome::Reply(Reply::Integer(1)));
+        group.restart();
+        apply_call(&mut group, 1, u64::MAX, &create);
+        assert!(group.machine.users().get(b"shop").is_none());
+        assert_eq!(apply_call(&mut group, 1, 1, &create), Outcome::Done);
+    }
+}
+
+#[test]
+fn copies_are_refused_for_the_latest_256_processes() {
+    for change in [
+        Change::Set { settings: Vec::new() },
+        Change::Pin { database: Database::FIRST, slot: None },
+        Change::Split(SplitStep::Begin { at: Slot::LAST, servers: 1 }),
+    ] {
+        let mut group = Group::new();
+        let mut is_copy = |process: u64| {
+            apply_call(&mut group, 1, process << 50, &change) == Outcome::Refused(Refusal::Overtaken)
+        };
+        assert!(!(0..=256).any(&mut is_copy));
+        assert!((1..=256).all(&mut is_copy));
+        assert!(!is_copy(0));
+    }
 }

@@ -167,7 +167,7 @@ impl EntryApplier<'_, '_> {
                 _ => false,
             };
             let steps_before = self.state.steps;
-            let outcome = self.proposal(position, proposal, wanted, must_wait)?;
+            let outcome = self.proposal(position, proposal, wanted, must_wait, proposer.is_some())?;
             if let Proposal::Server { command, .. } = proposal {
                 self.slow_steps.count(command, self.state.steps - steps_before, is_late, self.state);
             }
@@ -253,6 +253,7 @@ impl EntryApplier<'_, '_> {
         proposal: &Proposal,
         wanted: bool,
         must_wait: bool,
+        has_proposer: bool,
     ) -> Result<Outcome, StoreError> {
         let now = self.applied.session_time;
         let is_held = self.members.cut().is_some() && proposal.is_held_by_cut();
@@ -281,6 +282,12 @@ impl EntryApplier<'_, '_> {
                     self.chain = Some((session, Seq(seq.0 + 1)));
                 }
                 outcome
+            }
+            // Only a server's queue repeats calls, and its payloads have a proposer.
+            Proposal::Admin { call, ref change }
+                if has_proposer && !system::calls::admit(call, change, self.state)? =>
+            {
+                Ok(Outcome::Refused(Refusal::Overtaken))
             }
             Proposal::Admin { ref change, .. } => {
                 let outcome = system::change(change, self.members, self.users, self.applied, self.state)?;

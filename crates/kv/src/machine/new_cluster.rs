@@ -11,7 +11,9 @@ use crate::{
     Reader, Store, StoreError,
     codec::Encoding,
     data::{overlay::Overlay, reaper, slots::Placement, subscriptions::SubscribingServers},
-    store::layout::{APPLIED_KEY, FORMER_MEMBERS, IMPORT, MEMBER, SETTING, SHARD, SLOTS, SPLIT, SYSTEM},
+    store::layout::{
+        APPLIED_KEY, FORMER_MEMBERS, IMPORT, LATEST_CALLS, MEMBER, SETTING, SHARD, SLOTS, SPLIT, SYSTEM,
+    },
 };
 
 /// A shard that begins again in its old cluster skips this many log indexes, which its lost servers
@@ -130,7 +132,7 @@ pub fn members_after(
     entries: &[Entry],
 ) -> Result<(ConfState, Arc<Members>), StoreError> {
     let mut records = Vec::new();
-    for kind in [FORMER_MEMBERS, MEMBER, SETTING, IMPORT, SLOTS, SPLIT, SHARD] {
+    for kind in [FORMER_MEMBERS, MEMBER, SETTING, IMPORT, SLOTS, SPLIT, SHARD, LATEST_CALLS] {
         state.scan(&[SYSTEM, kind], &[SYSTEM, kind + 1], &mut |key, record| {
             records.push((key, record));
             true
@@ -140,10 +142,14 @@ pub fn members_after(
     for entry in entries {
         let mut entry = entry.clone();
         if !entry.is_membership() && !entry.data.is_empty() {
-            let mut proposals =
-                Proposals::decode(entry.data.clone()).map_err(|error| unreadable(&entry, error))?;
+            let (proposer, mut proposals) = Proposals::decode_with_proposer(entry.data.clone())
+                .map_err(|error| unreadable(&entry, error))?;
             proposals.retain(|proposal| matches!(proposal, Proposal::Admin { .. }));
-            entry.data = if proposals.is_empty() { Bytes::new() } else { Proposals::encode(&proposals) };
+            entry.data = if proposals.is_empty() {
+                Bytes::new()
+            } else {
+                Proposals::encode_with_proposer(proposer, &proposals)
+            };
         }
         machine.apply(&[entry])?;
     }

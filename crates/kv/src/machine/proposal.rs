@@ -278,6 +278,8 @@ pub enum Refusal {
     Held,
     #[error("only shard 0 changes users and settings, and not while it's rejoining")]
     NotOwner,
+    #[error("this change, or a later one of the same server, has been applied")]
+    Overtaken,
     #[error(transparent)]
     Split(SplitRefusal),
 }

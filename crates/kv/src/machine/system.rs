@@ -4,6 +4,8 @@
 //! Settings are the [`Limits`]. A setting without a record has its default. Only a log entry
 //! changes settings, so every replica uses the same limits at the same index, also in a replay.
 
+pub(super) mod calls;
+
 use std::sync::Arc;
 
 use bytes::Bytes;

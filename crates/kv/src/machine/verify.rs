@@ -7,7 +7,7 @@ use std::{
 
 use bytes::Bytes;
 
-use super::{session::Sessions, slow_steps::SlowSteps};
+use super::{session::Sessions, slow_steps::SlowSteps, system::calls::LatestCalls};
 use crate::{
     Applied, Damage, Database, Encoding, Levels, Members, Reader, StoreError, Topic,
     commands::functions::FunctionRecord,
@@ -64,6 +64,7 @@ pub fn find_damage(reader: &dyn Reader) -> Result<Findings, StoreError> {
     Users::load(reader)?;
     let databases = Databases::load(reader)?;
     SlowSteps::load(reader)?;
+    LatestCalls::load(reader)?;
     Import::is_open_in(reader)?;
     check_functions(reader)?;
     let mut expiry_keys = BTreeSet::new();

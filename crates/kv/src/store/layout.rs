@@ -67,6 +67,7 @@ pub(crate) const SPLIT: u8 = 0x14;
 pub(crate) const SHARD: u8 = 0x15;
 pub(crate) const LOST_SLOTS: u8 = 0x18;
 pub(crate) const DEFINITIONS: u8 = 0x1c;
+pub(crate) const LATEST_CALLS: u8 = 0x1d;
 
 /// Length of a head record's store key before the user key.
 const HEAD_PREFIX_BYTES: usize = 1 + 1 + 6;
