@@ -125,7 +125,7 @@ fn the_restore_of_one_shard_brings_no_deleted_user_back() {
         .expect(0, &[]);
         let restored = SingleServer::start(&data, &["--secret-file", name(&cluster.path("secret"))]);
         let mut shop = eventually(|| Connection::open(restored.port).ok()).unwrap();
-        shop.ask("AUTH shop secret");
+        assert_eq!(shop.ask("AUTH shop secret"), Reply::Ok, "`meet` needs a login, too");
         for request in
             ["DBSIZE", "FLUSHALL", "FUNCTION FLUSH", SHOP, "PONTOON BACKUP STALE", "SUBSCRIBE news"]
         {
