@@ -66,10 +66,11 @@ pub fn run(mut args: UpArgs) -> Result<(), Failure> {
                 let (node, info) = observation.expect("the poller lives as long as its receiver");
                 // The process may have ended since the observation.
                 let info = info.filter(|_| supervisor.is_running(node));
-                if info.is_some() {
+                if let Some(status) = &info {
                     supervisor.on_reply(node);
-                    if let Err(error) = folder.mark_started(node) {
-                        break Err(Failure::new(error));
+                    let marked = folder.mark_started(node).map_err(Failure::new);
+                    if let Err(failure) = marked.and_then(|()| splitter.check_pins(status)) {
+                        break Err(failure);
                     }
                 }
                 report.observe(node, info);

@@ -226,6 +226,21 @@ fn a_cluster_grows_by_shards_and_their_servers_restart() {
 }
 
 #[test]
+fn other_pins_are_refused_after_a_split() {
+    let folder = tempfile::tempdir().unwrap();
+    let (dir, port) = (folder.path().join("data"), free_ports(3) + 1);
+    let start = |pins: &str| Up::spawn_with(&dir, port, &["--size", "1", "--shards", "2", "--pin", pins]);
+    for pins in ["1:9000,2:0", "1:9000"] {
+        start(pins).expect("ready: 2 shards");
+    }
+    let mut up = start("1:5");
+    wait_until("`up` has ended", || up.process.try_wait().unwrap().is_some());
+    assert_eq!(up.process.wait().unwrap().code(), Some(1));
+    let errors = fs::read_to_string(dir.with_extension("err")).unwrap();
+    assert!(errors.contains("'1:9000,2:0'") && errors.contains("--pin"), "{errors}");
+}
+
+#[test]
 fn no_cluster_is_founded_next_to_restored_data() {
     let cluster = Cluster::start(1, &[]);
     let (backup, dir) = (cluster.path("backup"), cluster.path("restored"));

@@ -7,8 +7,9 @@ use std::{
     time::{Duration, Instant},
 };
 
+use pontoon_admin::ServerStatus;
 use pontoon_cli_support::terminal::{failure::Failure, output};
-use pontoon_resp::cluster::Pins;
+use pontoon_resp::cluster::{Pins, SlotRange};
 
 use super::{
     folder::{Folder, Split},
@@ -57,6 +58,20 @@ impl Splitter {
 
     pub fn is_done(&self, folder: &Folder) -> bool {
         self.next_step(folder).is_none()
+    }
+
+    /// Fails if a server's status shows that the pins can never be set.
+    pub fn check_pins(&self, status: &ServerStatus) -> Result<(), Failure> {
+        let Some(wanted) = self.pins else { return Ok(()) };
+        let has_all = wanted.iter().all(|(database, slot)| status.pins.get(database) == Some(slot));
+        if has_all || status.slots == SlotRange::ALL {
+            return Ok(());
+        }
+        Err(Failure::new(format_args!(
+            "cannot pin {wanted}, because this cluster has split, and its pins '{}' are final: leave out --pin, \
+             or choose another --dir",
+            status.pins
+        )))
     }
 
     fn next_step(&self, folder: &Folder) -> Option<Step> {
