@@ -192,6 +192,23 @@ fn a_new_server_finds_its_shard_through_any_other() {
 }
 
 #[test]
+fn a_check_refuses_libraries_that_shards_cannot_share() {
+    let mut cluster = Cluster::start_some(1, 2, &STRICT);
+    cluster.start_for_split(1, &[2]);
+    let (mut client, padding) = (cluster.connect(1), " ".repeat(1_000_000));
+    for name in (0..9).map(|number| format!("l{number}")) {
+        let library =
+            format!("#!lua name={name}\nredis.register_function('{name}', function() end){padding}");
+        assert_eq!(client.call(&["FUNCTION", "LOAD", &library]), bulk(&name));
+    }
+    let check = || cluster.run_at(1, &["split", "--at", "8192", "--check"]);
+    check().expect(1, &["up to 8 MiB"]);
+    assert_eq!(client.ask("FUNCTION DELETE l8"), Reply::Ok);
+    check().expect(0, &["ready to split"]);
+    assert_eq!(client.ask("CONFIG SET cluster-mode yes"), Reply::Ok, "no split has begun");
+}
+
+#[test]
 fn a_replaced_server_returns_to_its_shard_with_old_flags() {
     let mut cluster = Cluster::start_some(3, 6, &[]);
     cluster.split(1, 8192, &[4, 5, 6]);

@@ -56,6 +56,8 @@ pub struct Split {
 pub enum SplitStep {
     /// Chooses this many of the members that wait for a split.
     Begin { at: Slot, servers: u8 },
+    /// Has the outcome that `Begin` would have, and changes nothing.
+    Check { at: Slot, servers: u8 },
     /// Fixes the child's first state, and begins to hold writes.
     Cut(Index),
     /// Gives the upper slots to the child. All new servers must have stopped at `Cut`.
@@ -148,14 +150,20 @@ pub(super) fn step(
     applied: &mut Applied,
     state: &mut Overlay<'_>,
 ) -> Result<Outcome, StoreError> {
-    if let SplitStep::Begin { at, servers } = step {
+    if let SplitStep::Begin { at, servers } | SplitStep::Check { at, servers } = step {
         if USERS.used_bytes(state)?.and(LIBRARIES.used_bytes(state)?).is_none() {
             return Ok(Outcome::Refused(Refusal::Split(SplitRefusal::LargeDefinitions)));
         }
-        let begun = begin(at, servers.into(), members, applied.index, state);
-        // A single shard doesn't count the changes of its definitions.
-        state.has_new_definitions |= begun.is_ok() && members.slots == SlotRange::ALL;
-        return Ok(begun.map_or_else(|refusal| Outcome::Refused(Refusal::Split(refusal)), |()| Outcome::Done));
+        let split = match plan(at, servers.into(), members, applied.index, state) {
+            Ok(split) => split,
+            Err(refusal) => return Ok(Outcome::Refused(Refusal::Split(refusal))),
+        };
+        if matches!(step, SplitStep::Begin { .. }) {
+            set(Some(split), members, state);
+            // A single shard doesn't count the changes of its definitions.
+            state.has_new_definitions |= members.slots == SlotRange::ALL;
+        }
+        return Ok(Outcome::Done);
     }
     let Some(split) = members.split.clone() else { return Ok(Outcome::Done) };
     let origin = split.cut.map(|cut| Origin { cut, clock: applied.clock });
@@ -195,16 +203,16 @@ pub(super) fn set(split: Option<Split>, members: &mut Members, state: &mut Overl
     members.split = split;
 }
 
-/// Succeeds without a change if this split has begun already.
-fn begin(
+/// Returns the split at this slot, which may have begun already.
+fn plan(
     at: Slot,
     count: usize,
-    members: &mut Members,
+    members: &Members,
     number: Index,
-    state: &mut Overlay<'_>,
-) -> Result<(), SplitRefusal> {
+    state: &Overlay<'_>,
+) -> Result<Split, SplitRefusal> {
     if let Some(split) = &members.split {
-        return if split.at == at { Ok(()) } else { Err(SplitRefusal::InProgress) };
+        return if split.at == at { Ok(split.clone()) } else { Err(SplitRefusal::InProgress) };
     }
     let (_, upper) = members.slots.split(at).ok_or(SplitRefusal::SlotOutside)?;
     if members.limits.cluster_mode != ClusterMode::Strict {
@@ -224,12 +232,11 @@ fn begin(
         return Err(SplitRefusal::TooFewServers);
     }
     servers.sort_unstable();
-    set(Some(Split { number, at, servers, cut: None }), members, state);
-    Ok(())
+    Ok(Split { number, at, servers, cut: None })
 }
 
 fn commit(split: &Split, origin: Origin, members: &mut Members, state: &mut Overlay<'_>) {
-    let (lower, _) = members.slots.split(split.at).expect("`begin` has checked the slot");
+    let (lower, _) = members.slots.split(split.at).expect("`plan` has checked the slot");
     let servers = members.servers(|node, _| split.servers.contains(&node));
     members.shards.put(Shard { id: ShardId(split.at), origin, index: origin.cut, servers }, state);
     members.keep_slots(lower, state);
@@ -240,7 +247,7 @@ fn commit(split: &Split, origin: Origin, members: &mut Members, state: &mut Over
 }
 
 fn found(split: &Split, origin: Origin, members: &mut Members, state: &mut Overlay<'_>) {
-    let (_, upper) = members.slots.split(split.at).expect("`begin` has checked the slot");
+    let (_, upper) = members.slots.split(split.at).expect("`plan` has checked the slot");
     let parent = members.own_shard(origin.cut);
     members.shards.put(parent, state);
     members.shards.put(Shard { id: upper.shard(), origin, ..Shard::default() }, state);
@@ -282,8 +289,8 @@ impl Encoding for SplitStep {
 
     fn write(&self, out: &mut Vec<u8>) {
         let (tag, number) = match *self {
-            SplitStep::Begin { at, servers } => {
-                out.push(1);
+            SplitStep::Begin { at, servers } | SplitStep::Check { at, servers } => {
+                out.push(if matches!(self, SplitStep::Begin { .. }) { 1 } else { 7 });
                 at.write(out);
                 return out.push(servers);
             }
@@ -305,6 +312,7 @@ impl Encoding for SplitStep {
             4 => SplitStep::Abort(Index(from.varint()?)),
             5 => SplitStep::Found(Index(from.varint()?)),
             6 => SplitStep::Retry(Index(from.varint()?)),
+            7 => SplitStep::Check { at: Slot::read(from)?, servers: from.byte()? },
             tag => return Err(DecodeError::Tag { what: SplitStep::NAME, tag }),
         })
     }

@@ -12,7 +12,7 @@ use pontoon_admin::{Member, MemberRole, ServerStatus, list_ids};
 use pontoon_cli_support::{
     remote::{
         access::Access,
-        import::{fields, text},
+        import::text,
         info::{Row, answers, ask_all},
         polling::{Unmet, wait_until},
         shards::Shard,
@@ -58,52 +58,30 @@ pub(super) fn run(shard: &Shard, at: Slot, args: &SplitArgs, deadline: Instant) 
 }
 
 fn check_shard(shard: &Shard, at: Slot, args: &SplitArgs) -> Result<(), Failure> {
-    let refuse = |reason: &str| Err(Failure::new(format_args!("nothing was done, because {reason}")));
     let mut parent = client(shard);
     let status = parent.current_status()?;
-    if !fields(parent.call(&["CONFIG", "GET", "cluster-mode"])?).values().any(|mode| mode == "strict") {
-        return refuse(
-            "with several shards, a request can use only one slot: check with `pontoon status` that your \
-             application is ready, then run `pontoon config cluster-mode strict`",
-        );
-    }
-    if shard.slots.split(at).is_none() {
-        return refuse(&format!("the slot must be one of the shard's ({}), and not its first", shard.slots));
-    }
-    if !parent.import_note().is_empty() {
-        return refuse("an import is open: end it with `pontoon import --finish` or --abort");
-    }
     if shard.is_unsharded() && !args.accept_reordering {
         let counts = text(parent.call(&["INFO", "keyspace"])?);
         let used = counts.lines().filter_map(|line| line.strip_prefix("db")?.split_once(':')?.0.parse().ok());
         let spread: Vec<u8> = used.filter(|database| status.pins.get(*database).is_none()).collect();
         if !spread.is_empty() {
-            return refuse(&format!(
-                "the first split would spread the keys of database {}. There, a pipeline then keeps its order only \
-                 within a slot: after `SET job:1`, `LPUSH queue`, a worker may not find the job yet. Add \
-                 --accept-reordering, or first run `{}`",
+            return Err(Failure::new(format_args!(
+                "nothing was done, because the first split would spread the keys of database {}. There, a pipeline \
+                 then keeps its order only within a slot: after `SET job:1`, `LPUSH queue`, a worker may not find \
+                 the job yet. Add --accept-reordering, or first run `{}`",
                 list_ids(&spread.iter().copied().map(u64::from).collect::<Vec<_>>()),
                 pins::suggestion(&spread)
-            ));
+            )));
         }
     }
-    if with_role(&status, MemberRole::ForSplit).count() < with_role(&status, MemberRole::Voter).count() {
-        return refuse(
-            "a split needs as many new servers as the shard has voters: start them with \
-             `pontoon serve --join ADDRESS --for-split`",
-        );
-    }
+    parent.call(&["PONTOON", "SPLIT", &at.to_string(), "CHECK"])?;
     Ok(())
-}
-
-fn with_role(status: &ServerStatus, role: MemberRole) -> impl Iterator<Item = &Member> {
-    status.members.iter().filter(move |member| member.role == role)
 }
 
 /// Logs in at each new server, at the address that clients will be sent to. Returns the statuses.
 fn log_in(shard: &Shard) -> Result<Vec<(String, ServerStatus)>, Unmet> {
     let parent = client(shard).current_status().map_err(|failure| Unmet::Because(failure.to_string()))?;
-    let new = || with_role(&parent, MemberRole::ForSplit);
+    let new = || parent.members.iter().filter(|member| member.role == MemberRole::ForSplit);
     let access = Access { shard: None, ..shard.access.clone() };
     let rows = ask_all(new().map(|member| member.client.clone()).collect(), &access);
     let check = |(Member { id, .. }, (address, answer)): (&Member, Row)| match answer {

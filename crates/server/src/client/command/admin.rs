@@ -85,8 +85,8 @@ const PONTOON: &[ServerCommand] = &[
         .summary("Returns this server's shard, the first slot and the addresses of each shard, and the pins"),
     command("pontoon|slow", 2, OPERATES, Handler::Action(slow))
         .summary("Returns the slow requests of all servers and their causes as JSON: use pontoon slow"),
-    command("pontoon|split", 3, OPERATES.and(WRITE), Handler::Action(split))
-        .takes("<slot>|CANCEL")
+    command("pontoon|split", -3, OPERATES.and(WRITE), Handler::Action(split))
+        .takes("<slot> [CHECK]|CANCEL")
         .audited()
         .summary("Begins to give the slots from this one on to a new shard: use pontoon split"),
     ServerCommand::new(STATUS, Handler::Reply(server_status))
@@ -235,16 +235,17 @@ fn pin(words: &[Bytes], state: &mut ConnectionState, _: &Service) -> Result<Acti
     Ok(change(Change::Pin { database: database(&words[2])?, slot }, state))
 }
 
-/// Begins or cancels a split. The reply doesn't wait for the split's end.
+/// Begins, checks or cancels a split. The reply doesn't wait for the split's end.
 fn split(words: &[Bytes], state: &mut ConnectionState, service: &Service) -> Result<Action, Reject> {
-    let step = match words[2].eq_ignore_ascii_case(b"cancel") {
-        true => SplitStep::Abort(
+    let slot = || -> Result<Slot, Reject> { Slot::new(integer::<u64>(&words[2])?).ok_or(Reject::Syntax) };
+    let servers = service.core.status().replica.membership.voters.len() as u8;
+    let step = match &words[2..] {
+        [word] if word.eq_ignore_ascii_case(b"cancel") => SplitStep::Abort(
             service.core.members().split.as_ref().map(|split| split.number).unwrap_or_default(),
         ),
-        false => {
-            let at = Slot::new(integer::<u64>(&words[2])?).ok_or(Reject::Syntax)?;
-            SplitStep::Begin { at, servers: service.core.status().replica.membership.voters.len() as u8 }
-        }
+        [_] => SplitStep::Begin { at: slot()?, servers },
+        [_, word] if word.eq_ignore_ascii_case(b"check") => SplitStep::Check { at: slot()?, servers },
+        _ => return Err(Reject::Syntax),
     };
     Ok(change(Change::Split(step), state))
 }
