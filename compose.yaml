@@ -83,7 +83,7 @@ services:
       # For the archiver's spool, and for `history --key` and `verify` in this container.
       TMPDIR: /spool
       PONTOON_ARCHIVE: ${PONTOON_ARCHIVE:-/backups}
-      PONTOON_ARCHIVE_KEEP: ${PONTOON_ARCHIVE_KEEP:-7d}
+      PONTOON_ARCHIVE_RETENTION: ${PONTOON_ARCHIVE_RETENTION:-7d}
       # These come from your shell, if it has them.
       PONTOON_ARCHIVE_ENCRYPT_TO:
       AWS_ENDPOINT:

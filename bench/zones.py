@@ -140,7 +140,7 @@ def measure_pontoon(network, program):
         exchange(Connection(PORT), ["ACL SETUSER anna on >sesame ~* +@all", "HSET user name anna", "ZADD board 1 anna"])
         for place, leader in LEADERS.items():
             if cluster.leader() != leader:
-                cluster.run("transfer", leader)
+                cluster.run("transfer-leader", leader)
             for title, (samples, *_) in ROWS.items():
                 progress(f"  {place}: {title}")
                 yield title, place, statistics.median(samples())

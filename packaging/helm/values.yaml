@@ -7,7 +7,7 @@ image:
   pullPolicy: IfNotPresent
   pullSecrets: [] # Such as [{ name: registry }].
 
-# Three servers survive the loss of one, and five the loss of two. Run `pontoon remove` before you lower this.
+# Three servers survive the loss of one, and five the loss of two. Run `pontoon remove-server` before you lower this.
 replicas: 3
 
 # The first slots of further shards, each with `replicas` servers: [8192] gives two shards, [4096, 8192, 12288] four.
@@ -82,7 +82,7 @@ backup:
 # Continuous backup: docs/operations/archive.md
 archive:
   url: "" # Such as s3://backups/orders. Without it, no archiver runs.
-  keep: 7d
+  retention: 7d
   # Such as { AWS_REGION: eu-central-1, PONTOON_ARCHIVE_ENCRYPT_TO: age1... }
   env: {}
   # Either a Secret with the keys AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, or a service account with a role.

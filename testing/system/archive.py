@@ -29,7 +29,7 @@ def pontoon(*words, code=0, **variables):
 
 
 def start_archiver(cluster, *flags):
-    return cluster.spawn("archiver", ["pontoon", "archive", URL, "--keep", "7d", *flags])
+    return cluster.spawn("archiver", ["pontoon", "archive", URL, "--retention", "7d", *flags])
 
 
 def await_archive(cluster):
@@ -146,7 +146,7 @@ def survive_faults(cluster, s3, archiver, load):
         assert "The archive lacks the writes" in doctor, doctor
     s3.start()
     await_archive(cluster)
-    wait_for("a second base", lambda: cluster.log("archiver").count("base stored") > 1)
+    wait_for("a second base", lambda: cluster.log("archiver").count("base backup stored") > 1)
     return archiver
 
 
@@ -174,12 +174,12 @@ def lose_everything(cluster, archiver, load):
 def delete_old_objects(cluster):
     """The restored cluster gets its own archive at the same URL."""
     new = ["--cluster-id", cluster.info(1)["raft_cluster_id"]]
-    archiver = cluster.spawn("second", ["pontoon", "archive", URL, "--keep", "2s", "--base-interval", "1s"])
+    archiver = cluster.spawn("second", ["pontoon", "archive", URL, "--retention", "2s", "--base-interval", "1s"])
     wait_for("retention", lambda: cluster.call(1, "INCR", "visits") and cluster.log("second").count("are deleted") > 1)
     archiver.terminate()
     assert archiver.wait() == 0
     assert "choose one of its clusters" in pontoon("verify", URL, code=1)
-    assert cluster.log("second").split("base stored entry=")[1].split()[0] + ")" not in pontoon("history", URL, *new)
+    assert cluster.log("second").split("base backup stored entry=")[1].split()[0] + ")" not in pontoon("history", URL, *new)
 
 
 parser = argument_parser(__doc__, 17000)
@@ -199,7 +199,7 @@ with Cluster(options.pontoon, options.port, *PATIENT, "--snapshot-log-bytes", "6
     refuse_bad_settings()
     back_up_once(cluster)
     archiver = start_archiver(cluster)
-    cluster.await_log("archiver", "base stored")
+    cluster.await_log("archiver", "base backup stored")
     undo_mistake(cluster)
     load = Load(cluster.port)
     archiver = survive_faults(cluster, s3, archiver, load)

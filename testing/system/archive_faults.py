@@ -47,7 +47,7 @@ class Run:
         self.history = {key: [Write(None, 0, 0)] for key in KEYS}
         self.histories, self.snapshots, self.moments = [self.history], [], []
         self.archiver, self.is_forked = None, False
-        self.flags = ["--keep", "7d", "--base-interval", self.random.choice(["4s", "1d"])]
+        self.flags = ["--retention", "7d", "--base-interval", self.random.choice(["4s", "1d"])]
         (library,) = glob.glob("/usr/lib/*/faketime/libfaketimeMT.so.1")
         cluster.environment.update(LD_PRELOAD=library, FAKETIME_TIMESTAMP_FILE=str(cluster.folder / "clock"))
         cluster.environment.update(FAKETIME_CACHE_DURATION="1", DONT_FAKE_MONOTONIC="1")
@@ -273,7 +273,7 @@ def a_restore_outlasts_an_outage_and_reads_each_object_once(run):
 
 
 def verify_outlasts_retention(run):
-    run.flags = ["--keep", "3s", "--base-interval", "2s"]
+    run.flags = ["--retention", "3s", "--base-interval", "2s"]
     run.catch_up()
     run.write()
     run.catch_up()
@@ -293,7 +293,7 @@ def an_archive_that_no_restore_finds_raises_the_alert(run):
     run.bucket.lists_folders = False
     run.start_archiver()
     wait_for("the doctor", lambda: "has a gap" in str(run.cluster.call(1, "PONTOON", "DOCTOR")))
-    assert "base stored" not in run.cluster.log("archiver")
+    assert "base backup stored" not in run.cluster.log("archiver")
 
 
 parser = argument_parser(__doc__, 17600)

@@ -226,7 +226,7 @@ def cause_fault(options, system, way, fault, role):
     senders = {application.client: (relay or application.process).pid for application in applications}
     victim, hit = wait_for("requests", lambda: find_victim(senders))
     if mode == "plain" and (system.leader() == victim) != (role == "leader"):
-        system.run("transfer", victim if role == "leader" else min(set(SERVERS) - {victim}))
+        system.run("transfer-leader", victim if role == "leader" else min(set(SERVERS) - {victim}))
         victim, hit = wait_for("requests", lambda: find_victim(senders))
     leader = system.leader()
     victim = leader if role == "remote-leader" else victim

@@ -86,7 +86,7 @@ class Testbed(ClusterOnMachines):
             route = self.route()
             if self.info(route)["raft_role"] == role:
                 return route
-            self.run("transfer", route if role == "leader" else others(route)[0])
+            self.run("transfer-leader", route if role == "leader" else others(route)[0])
 
         return wait_for(f"the proxy to use a {role}", attempt)
 

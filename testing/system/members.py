@@ -82,7 +82,7 @@ def stages(cluster):
     def shrink():
         for _ in range(2):
             leader = cluster.leader()
-            cluster.run("remove", cluster.info(leader)["raft_node_id"], "--yes")
+            cluster.run("remove-server", cluster.info(leader)["raft_node_id"], "--yes")
             cluster.stop(leader, signal.SIGTERM)
 
     def restart():

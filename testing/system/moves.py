@@ -45,7 +45,7 @@ def silent(options):
             route = int(cluster.proxy_samples("route")[0].split('member="')[1].split('"')[0])
             leader = route if role == "leader" else route % 3 + 1
             while cluster.leader() != leader:
-                cluster.run("transfer", leader)
+                cluster.run("transfer-leader", leader)
             time.sleep(1 + len(pauses[role]) * 0.013)
             with cluster.frozen(route):
                 began = time.monotonic()

@@ -76,7 +76,7 @@ struct Shared {
     /// The addresses follow the map of the shards.
     servers: Mutex<Vec<String>>,
     access: Access,
-    keep: Option<Duration>,
+    retention_period: Option<Duration>,
     base_interval: Duration,
     upload_interval: Duration,
     encrypt_to: Vec<PublicKey>,
@@ -108,7 +108,7 @@ impl Archiver {
             archive,
             servers: Mutex::new(servers),
             access,
-            keep: args.keep.map(|keep| keep.0),
+            retention_period: args.retention.map(|period| period.0),
             base_interval: args.base_interval.0,
             upload_interval: args.upload_interval.0,
             encrypt_to: args.encrypt_to.clone(),

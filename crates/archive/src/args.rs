@@ -22,9 +22,9 @@ pub struct ArchiverArgs {
     /// s3://BUCKET/NAME, or a folder
     #[arg(value_name = "URL", env = "PONTOON_ARCHIVE", value_parser = location())]
     pub location: Location,
-    /// Delete the objects that only older moments need [default: delete nothing]
-    #[arg(long, value_name = "TIME", env = "PONTOON_ARCHIVE_KEEP")]
-    pub keep: Option<HumanDuration>,
+    /// How far back you can restore. Older objects are deleted [default: delete nothing]
+    #[arg(long, value_name = "TIME", env = "PONTOON_ARCHIVE_RETENTION")]
+    pub retention: Option<HumanDuration>,
     /// Maximum time between two bases. A restore replays the log since the last one
     #[arg(long, value_name = "TIME", env = "PONTOON_ARCHIVE_BASE_INTERVAL", default_value = "1d")]
     pub base_interval: HumanDuration,

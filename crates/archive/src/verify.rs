@@ -81,7 +81,7 @@ fn check_listing(
     let gaps: Vec<String> = timelines.gaps().iter().map(|gap| gap.describe(archive.label)).collect();
     if !gaps.is_empty() {
         return Err(Failure::new(format_args!(
-            "{}\nCopy lost objects back, verify one --timeline, or wait until the archiver's --keep has deleted \
+            "{}\nCopy lost objects back, verify one --timeline, or wait until the archiver's --retention has deleted \
              the objects before that",
             gaps.join("\n")
         )));

@@ -6,13 +6,14 @@ mod cluster;
 mod containers;
 mod diagnosis;
 mod folders;
+mod help;
 mod proxy;
 mod split;
 
 use std::{ffi::OsString, path::PathBuf, process::ExitCode};
 
 use clap::{
-    Args, Parser, Subcommand,
+    Args, CommandFactory, FromArgMatches, Parser, Subcommand,
     error::{ContextKind, ErrorKind},
 };
 use pontoon_archive::args::HistoryArgs;
@@ -27,7 +28,7 @@ use pontoon_resp::cluster::Pins;
 pub use self::archive::ArchiveArgs;
 use self::bench::BenchArgs;
 pub use self::cluster::{
-    ConfigArgs, DrainArgs, EachArgs, MeetArgs, RemoveArgs, TransferArgs, UpgradeArgs, WaitArgs,
+    ConfigArgs, DrainArgs, EachArgs, MeetArgs, RemoveServerArgs, TransferLeaderArgs, UpgradeArgs, WaitArgs,
 };
 pub use self::containers::{ReadyArgs, SecretArgs};
 pub use self::diagnosis::{DoctorArgs, SlowArgs};
@@ -51,6 +52,7 @@ Start here:
   redis-cli -p 7000 set greeting hello   write through the proxy
   pontoon get greeting                   read the value from the cluster
   pontoon status                         see which server leads
+  pontoon help status                    read more about a command
 
 Exit codes:
   0    success
@@ -78,18 +80,18 @@ pub enum Command {
     Get(GetArgs),
     /// Delete keys in one atomic step, and print how many existed
     Del(DelArgs),
-    /// Show each server's role and progress, and whether the cluster is healthy
+    /// Show whether the cluster is healthy now, and each server's role and progress
     Status(StatusArgs),
-    /// Name the cluster's problems, each with a command that helps
+    /// Explain the problems of the last 15 minutes, each with a command that helps
     Doctor(DoctorArgs),
     /// Show the latest slow requests, and where each has spent its time
     Slow(SlowArgs),
     /// Remove a server from the cluster
-    Remove(RemoveArgs),
+    RemoveServer(RemoveServerArgs),
     /// Stop a server without an interruption for clients
     Drain(DrainArgs),
     /// Hand leadership over to another server
-    Transfer(TransferArgs),
+    TransferLeader(TransferLeaderArgs),
     /// Give a part of the keys to new servers, which become a shard of their own
     Split(SplitArgs),
     /// Keep all keys of a database in one shard, or print the pinned databases
@@ -104,41 +106,43 @@ pub enum Command {
     Upgrade(UpgradeArgs),
     /// Set the cluster's time back to that of the servers' clocks, if it's ahead
     ResetClock(CallArgs),
-    /// Wait until the cluster is healthy
+    /// Wait until the whole cluster is healthy: for scripts
     Wait(WaitArgs),
-    /// Check that clients can use one server, or a proxy
+    /// Check that one server or proxy can serve clients: for readiness probes
     Ready(ReadyArgs),
     /// Write random secrets to files that don't exist yet
+    #[command(hide = true)]
     Secret(SecretArgs),
     /// Measure throughput and latency under load
     Bench(Box<BenchArgs>),
     /// Write all data of a running cluster to a file
     Backup(BackupArgs),
-    /// Copy each write to S3 or a folder, so that any moment can be restored
+    /// Copy each write to S3 or a directory, for point-in-time recovery
     Archive(Box<ArchiveArgs>),
     /// List the moments of an archive, or find a request in it
     History(HistoryArgs),
     /// Check a backup, an archive, or the data folder of a stopped server
     Verify(VerifyArgs),
-    /// Begin a new cluster with the data of a backup, or of any moment in an archive
+    /// Begin a new cluster from a backup, or from any point in time in an archive
     Restore(RestoreArgs),
     /// Tell restored or recovered shards each other's addresses
     Meet(MeetArgs),
     /// Move the data of Redis or Valkey into an empty cluster
     Import(Box<ImportArgs>),
-    /// Copy some keys of another server, such as a restored one, into the running cluster
+    /// Copy some keys of another server, such as a restored one, into the cluster
     Copy(CopyArgs),
     /// Find the keys in which a Redis server and the cluster differ
     Compare(CompareArgs),
     /// Write all data to a file that Redis or Valkey loads
     Export(ExportArgs),
-    /// Begin a new cluster with a surviving server's data, after a majority is permanently lost
+    /// Begin a new cluster from one server's data, after a majority is permanently lost
     Recover(RecoverArgs),
     /// Show the cluster, the last log entry and the members that a stopped server knows
     Inspect(InspectArgs),
     /// Print a script that completes commands and flags in your shell
     Completions(CompletionsArgs),
     /// Write manual pages to a folder
+    #[command(hide = true)]
     Man(ManArgs),
 }
 
@@ -316,6 +320,8 @@ Columns:
 
 Below the table are the round-trip times between the servers, the proxies, the current problems, and the leader's verdict.
 
+`pontoon doctor` explains problems, including past ones. `pontoon wait` waits for a healthy verdict.
+
 Exit codes: 0 the verdict is healthy; 1 otherwise. With several shards, each must be healthy.")]
 pub struct StatusArgs {
     #[command(flatten)]
@@ -351,7 +357,8 @@ pub struct ManArgs {
 /// Parses the arguments of this process. `Err`: this function has printed an error or a help text,
 /// and the process must exit with this code.
 pub fn parse() -> Result<Cli, ExitCode> {
-    Cli::try_parse().map_err(|error| match error.kind() {
+    let matches = help::with_headings(Cli::command()).try_get_matches();
+    matches.and_then(|matches| Cli::from_arg_matches(&matches)).map_err(|error| match error.kind() {
         ErrorKind::DisplayHelp | ErrorKind::DisplayVersion => {
             // Fails only if stdout is closed.
             let _ = error.print();
@@ -384,8 +391,6 @@ pub fn usage_error(error: &clap::Error) -> String {
 
 #[cfg(test)]
 mod tests {
-    use clap::CommandFactory;
-
     use super::*;
 
     #[test]

@@ -328,7 +328,7 @@ fn a_backup_needs_servers_of_one_cluster_or_its_id() {
     let both = format!("{},{}", other.address(1), own.address(1));
     let file = own.path("a.backup");
     let backup = ["backup", file.to_str().unwrap(), "--servers", &both, "--cluster-id", &id];
-    for error in [fail(&backup[..4]), fail(&["remove", "1", "--servers", &both])] {
+    for error in [fail(&backup[..4]), fail(&["remove-server", "1", "--servers", &both])] {
         assert!(error.contains("different clusters") && error.contains(&id), "{error}");
     }
     succeed(&backup);

@@ -11,7 +11,7 @@ use crate::support::{
 };
 
 fn remove(cluster: &Cluster, member: usize, at: usize) {
-    succeed(cluster, &["remove", &member.to_string(), "--yes"], at);
+    succeed(cluster, &["remove-server", &member.to_string(), "--yes"], at);
 }
 
 /// Runs a command of `pontoon` at this server.
@@ -237,7 +237,7 @@ fn a_removal_names_the_server_for_which_it_waits() {
     let status = || cluster.run(&["status"]).stdout;
     wait_until("it's noticed", || status().contains("no answer from server 3"));
     let reason = "the removal of server 2 waits for server 3: start it, or remove it, too\n";
-    let said = cluster.run(&["remove", "2", "--yes", "--timeout", "5s"]).stdout;
+    let said = cluster.run(&["remove-server", "2", "--yes", "--timeout", "5s"]).stdout;
     assert!(said.contains(reason) && status().contains(reason), "{said}\n{}", cluster.logs());
     cluster.restart(3);
     cluster.await_voters(1, &[1, 3]);
@@ -276,7 +276,7 @@ fn a_transfer_to_a_dead_server_says_why_it_fails() {
     let leader = cluster.await_leader();
     let dead = leader % 3 + 1;
     cluster.kill(dead);
-    let error = || cluster.run_at(leader, &["transfer", &dead.to_string(), "--timeout", "2s"]).stderr;
+    let error = || cluster.run_at(leader, &["transfer-leader", &dead.to_string(), "--timeout", "2s"]).stderr;
     wait_until("the error names the reason", || error().contains("only a server that runs"));
 }
 

@@ -108,7 +108,7 @@ fn no_new_leader_and_no_restart_undoes_a_setting() {
         );
     };
     pontoon(&cluster, &["wait"]);
-    pontoon(&cluster, &["transfer"]);
+    pontoon(&cluster, &["transfer-leader"]);
     assert_unchanged(&cluster);
 
     cluster.kill_all();

@@ -151,7 +151,7 @@ async fn clerks_follow_a_given_server_into_its_new_shard() {
     cluster.start_for_split(1, &[2]);
     let load = append_tokens(&[cluster.address(2)], 4, 8);
     load.await_progress(50).await;
-    cluster.run_at(1, &["split", "0", "--accept-reordering"]).expect(0, &[]);
+    cluster.run_at(1, &["split", "--shard", "0", "--accept-reordering"]).expect(0, &[]);
     load.await_progress(100).await;
     load.stop_and_check(&clerk(vec![cluster.address(2)])).await;
 }

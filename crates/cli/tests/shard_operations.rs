@@ -108,8 +108,8 @@ fn commands_cover_all_shards_from_any_address() {
     let each = run(&["each", "--servers", &cluster.address(2), "DBSIZE"]);
     each.expect(0, &["shard 0: 1", "shard 4096: 0"]);
 
-    at(&["remove", "1"]).expect(1, &["choose one of 0, 4096, 8192 with --shard"]);
-    at(&["transfer", "1", "--shard", "0"]).expect(0, &["server 1 leads already"]);
+    at(&["remove-server", "1"]).expect(1, &["choose one of 0, 4096, 8192 with --shard"]);
+    at(&["transfer-leader", "1", "--shard", "0"]).expect(0, &["server 1 leads already"]);
     let (_, metrics) = http_get(cluster.admin_port(3), "/metrics");
     assert!(metrics.contains("\npontoon_shard_slots{shard=\"4096\"} 4096\n"), "{metrics}");
     assert!(

@@ -56,9 +56,9 @@ fn shards_and_their_children_split_and_survive_a_restart() {
     }
     cluster.start_for_split(1, &[2]);
     cluster
-        .run_at(1, &["split", "0", "--accept-reordering"])
+        .run_at(1, &["split", "--shard", "0", "--accept-reordering"])
         .expect(0, &["shard 0 has 0-8191, shard 8192 has 8192-16383"]);
-    cluster.run_at(2, &["split", "0", "--at", "8192"]).expect(0, &["shard 8192 has 8192-16383"]);
+    cluster.run_at(2, &["split", "--shard", "0", "--at", "8192"]).expect(0, &["shard 8192 has 8192-16383"]);
     assert_owners(&cluster, [1, 1, 2, 2]);
 
     // Each asks the other shard, which sends it on.
@@ -149,13 +149,14 @@ fn a_cut_without_an_answer_holds_writes_only_for_a_while() {
 #[test]
 fn a_refused_or_canceled_split_changes_nothing() {
     let mut cluster = Cluster::start_some(1, 2, &[]);
-    let split = |cluster: &Cluster, args: &[&str]| cluster.run_at(1, &[&["split"], args].concat());
-    split(&cluster, &["0"]).expect(1, &["pontoon config cluster-mode strict"]);
+    let split =
+        |cluster: &Cluster, args: &[&str]| cluster.run_at(1, &[&["split", "--shard", "0"], args].concat());
+    split(&cluster, &[]).expect(1, &["pontoon config cluster-mode strict"]);
     cluster.run_at(1, &["config", "cluster-mode", "strict"]).expect(0, &[]);
-    split(&cluster, &["0"]).expect(1, &["--for-split"]);
-    split(&cluster, &["5"]).expect(1, &["there is no shard 5"]);
+    split(&cluster, &[]).expect(1, &["--for-split"]);
+    cluster.run_at(1, &["split", "--shard", "5"]).expect(1, &["there is no shard 5"]);
     cluster.start_for_split(1, &[2]);
-    split(&cluster, &["0", "--at", "0"]).expect(1, &["the slot must be one of the shard's"]);
+    split(&cluster, &["--at", "0"]).expect(1, &["the slot must be one of the shard's"]);
     assert_eq!(cluster.members(1).unwrap()[1], (2, "for-split".to_string()));
     cluster
         .wait_until("status names that role", || cluster.run_at(1, &["status"]).stdout.contains("for-split"));
@@ -164,17 +165,17 @@ fn a_refused_or_canceled_split_changes_nothing() {
     assert_eq!(ids[0], Reply::Nil, "no client stays with a server that is going to move");
 
     cluster.kill(2);
-    split(&cluster, &["0", "--timeout", "1ms"]).expect(1, &["nothing was done, because server 2"]);
-    split(&cluster, &["0", "--timeout", "1ms", "--skip-logins"])
+    split(&cluster, &["--timeout", "1ms"]).expect(1, &["nothing was done, because server 2"]);
+    split(&cluster, &["--timeout", "1ms", "--skip-logins"])
         .expect(1, &["server 2 copies the data, or doesn't run"]);
-    split(&cluster, &["0", "--at", "100"]).expect(1, &["is being split at another slot"]);
+    split(&cluster, &["--at", "100"]).expect(1, &["is being split at another slot"]);
     cluster.run_at(1, &["config", "cluster-mode", "yes"]).expect(1, &["must keep cluster-mode strict"]);
-    split(&cluster, &["0", "--cancel"]).expect(0, &["the split is canceled"]);
-    split(&cluster, &["0", "--cancel"]).expect(0, &["isn't being split"]);
+    split(&cluster, &["--cancel"]).expect(0, &["the split is canceled"]);
+    split(&cluster, &["--cancel"]).expect(0, &["isn't being split"]);
     assert_eq!(cluster.connect(1).ask("SET a a"), Reply::Ok);
 
     cluster.restart(2);
-    split(&cluster, &["0", "--at", "100", "--accept-reordering"])
+    split(&cluster, &["--at", "100", "--accept-reordering"])
         .expect(0, &["shard 0 has 0-99, shard 100 has 100-16383"]);
     assert_eq!(cluster.connect(2).ask("GET a"), bulk("a"));
 }
@@ -238,7 +239,9 @@ fn a_split_waits_until_proxy_and_archiver_have_logged_in() {
     archiver.signal(Signal::SIGSTOP);
     cluster.start_for_split(1, &[2]);
 
-    let split = |flags: &[&str]| cluster.run_at(1, &[&["split", "0", "--accept-reordering"], flags].concat());
+    let split = |flags: &[&str]| {
+        cluster.run_at(1, &[&["split", "--shard", "0", "--accept-reordering"], flags].concat())
+    };
     let misses =
         |visitor| split(&["--timeout", "1s"]).expect(1, &["nothing was done"]).stderr.contains(visitor);
     cluster.wait_until("the archiver is missed", || misses("the archiver hasn't logged in"));

@@ -109,7 +109,7 @@ pub enum FolderError {
     #[error(
         "the data folder {} belongs to a cluster that began with the servers {}, not with {}: set --cluster \
          to the first members, or leave it out. To add a server, start it with --join; to remove one, use \
-         `pontoon remove`",
+         `pontoon remove-server`",
         path.display(), list(found), list(wanted)
     )]
     OtherMembers { path: PathBuf, found: BTreeSet<NodeId>, wanted: BTreeSet<NodeId> },

@@ -158,7 +158,7 @@ impl Restoring {
     /// # Errors
     ///
     /// The state can't be written.
-    pub fn keep_lifetimes(&mut self, unix_ms: u64) -> Result<(), Error> {
+    pub fn keep_ttls(&mut self, unix_ms: u64) -> Result<(), Error> {
         self.true_unix_ms = Some(last_unix_ms(&self.machine)?);
         let Applied { index, term, clock, .. } = *self.machine.applied();
         let clock = ClusterTime(clock.0.saturating_add(self.idle_ms));

@@ -53,7 +53,7 @@
 {{- $pod := printf "%s-%d" $name $number }}
 {{- range lookup "v1" "Pod" $.Release.Namespace $pod | dig "status" "conditions" list }}
 {{- if and (eq .type "Ready") (eq .status "True") }}
-{{- fail (printf "%s is still a member: keep replicas=%d, or run `pontoon remove` for it and wait until it isn't ready" $pod $before) }}
+{{- fail (printf "%s is still a member: keep replicas=%d, or run `pontoon remove-server` for it and wait until it isn't ready" $pod $before) }}
 {{- end }}
 {{- end }}
 {{- end }}

@@ -23,7 +23,7 @@ spec:
       {{- end }}
       containers:
         - name: archive
-          args: [archive, {{ .Values.archive.url | quote }}, --keep, {{ .Values.archive.keep | quote }}]
+          args: [archive, {{ .Values.archive.url | quote }}, --retention, {{ .Values.archive.retention | quote }}]
           {{- include "pontoon.container" . | nindent 10 }}
             - { name: TMPDIR, value: /spool }
             {{- if .Values.tls.existingSecret }}

@@ -174,7 +174,7 @@ def restart_one_by_one(names):
 
 def replace_first_server():
     step("Kubernetes: the machine of pod 0, the leader, dies with its volume")
-    run(*pontoon(), "transfer", 1, TIMEOUT)
+    run(*pontoon(), "transfer-leader", 1, TIMEOUT)
     lose_volumes("pontoon-0")
     await_condition("Ready", "pod/pontoon-0")
     assert_ready_within(REPLACEMENT_SECONDS_MAX, "pontoon-0")
@@ -194,7 +194,7 @@ def scale_up_and_down():
     assert sorted(ids) == [2, 3, 4, 5, 6], ids
     step("Kubernetes: back to three")
     for number in 4, 3:
-        run(*pontoon(), "remove", ids[number], TIMEOUT)
+        run(*pontoon(), "remove-server", ids[number], TIMEOUT)
     await_condition("Ready=false", "pod/pontoon-3", "pod/pontoon-4")
     upgrade("replicas=3")
     kubectl("delete", "pvc", "data-pontoon-3", "data-pontoon-4")

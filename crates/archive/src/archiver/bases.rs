@@ -31,15 +31,15 @@ use crate::{
 const FAILURE_PAUSE: Duration = Duration::from_secs(1);
 const FAILURE_PAUSE_MAX: Duration = Duration::from_secs(300);
 
-/// Lost and old objects are looked for four times within `--keep` and `--base-interval`, but within
-/// these bounds.
+/// Lost and old objects are looked for four times within `--retention` and `--base-interval`, but
+/// within these bounds.
 const UPKEEP_INTERVAL_MIN: Duration = Duration::from_secs(1);
 const UPKEEP_INTERVAL_MAX: Duration = Duration::from_secs(600);
 
 pub(super) fn run(shared: &Shared) {
     let (mut base_warnings, mut upkeep_warnings) =
         (Warnings::new("making a base"), Warnings::new("looking for lost and old objects"));
-    let shortest = shared.base_interval.min(shared.keep.unwrap_or(Duration::MAX));
+    let shortest = shared.base_interval.min(shared.retention_period.unwrap_or(Duration::MAX));
     let upkeep_interval = (shortest / 4).clamp(UPKEEP_INTERVAL_MIN, UPKEEP_INTERVAL_MAX);
     let (mut failure_pause, mut last_upkeep, mut retained) = (FAILURE_PAUSE, Instant::now(), None);
     while shared.pause(POLL_INTERVAL) {
@@ -148,23 +148,23 @@ fn check(shared: &Shared, promised: Option<(Timeline, Index)>) -> bool {
     true
 }
 
-/// Deletes the objects that only moments before `--keep` need. `done` is the last retention that
-/// was completed or given up.
+/// Deletes the objects that only moments before `--retention` need. `done` is the last retention
+/// that was completed or given up.
 fn delete_old(shared: &Shared, done: &mut Option<Retention>) -> Result<(), Failure> {
-    let Some(keep) = shared.keep else { return Ok(()) };
+    let Some(period) = shared.retention_period else { return Ok(()) };
     let archive = &shared.archive;
     let bases = archive.objects(Kind::Base, None)?;
     let now = shared.progress.lock().now;
     let retention = Retention::new(
         &bases,
-        keep.as_millis() as u64,
+        period.as_millis() as u64,
         shared.base_interval.as_millis() as u64,
         now,
         now_ms(),
     );
     let Some(retention) = retention.filter(|retention| Some(*retention) != *done) else { return Ok(()) };
     if let Some(shard) =
-        dependent_shard(archive, &bases, retention, now.0.saturating_sub(keep.as_millis() as u64))?
+        dependent_shard(archive, &bases, retention, now.0.saturating_sub(period.as_millis() as u64))?
     {
         info!(%shard, "older objects stay, because a shard that was split off needs them");
         return Ok(());

@@ -16,8 +16,8 @@ pod. For another server than AWS, set AWS_ENDPOINT. The archiver's user needs th
 +pontoon|backup, +pontoon|log and +pontoon|archived.
 
 Examples:
-  pontoon archive s3://backups/orders --keep 7d --servers db1:7001,db2:7001,db3:7001
-  pontoon archive /mnt/backups/orders --keep 7d --encrypt-to age1...
+  pontoon archive s3://backups/orders --retention 7d --servers db1:7001,db2:7001,db3:7001
+  pontoon archive /mnt/backups/orders --retention 7d --encrypt-to age1...
 
 On SIGTERM or SIGINT, the archiver stores the entries that it has read, and exits.")]
 pub struct ArchiveArgs {

@@ -9,9 +9,9 @@ A spare server takes its place, if there is one. If the leader is removed, it ha
 waits until the change is complete. Ctrl-C ends only the wait.
 
 Examples:
-  pontoon remove 3
-  pontoon remove 3 --servers 10.0.0.1:7001,10.0.0.2:7001 --yes")]
-pub struct RemoveArgs {
+  pontoon remove-server 3
+  pontoon remove-server 3 --servers 10.0.0.1:7001,10.0.0.2:7001 --yes")]
+pub struct RemoveServerArgs {
     /// The server's id: see `pontoon status`
     #[arg(value_name = "ID")]
     pub id: u64,
@@ -71,7 +71,7 @@ pub struct ConfigArgs {
 }
 
 #[derive(Debug, Args)]
-pub struct TransferArgs {
+pub struct TransferLeaderArgs {
     /// The next leader's id. Without an id, the first of --servers that answers takes over. If that
     /// server leads already, it chooses another one
     #[arg(value_name = "ID")]
@@ -92,6 +92,11 @@ pub struct UpgradeArgs {
 }
 
 #[derive(Debug, Args)]
+#[command(after_help = "\
+Waits until the verdict of `pontoon status` is healthy, and each server has answered and caught up. \
+Use it in scripts, for example between the restarts of two servers.
+
+Exit codes: 0 the cluster is healthy; 1 otherwise, at the latest after --timeout.")]
 pub struct WaitArgs {
     #[command(flatten)]
     pub only: ShardArg,

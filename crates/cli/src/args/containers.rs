@@ -8,7 +8,8 @@ use pontoon_cli_support::login::PasswordArgs;
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Asks the page /readyz of the server's admin port, and needs no password. This is the health check of \
-the container image.
+the container image. A server can be ready while another one is down: `pontoon status` judges the \
+whole cluster.
 
 With --proxy, checks instead that a request passes through that proxy to a server. The proxy's own \
 user has the rights for this request.

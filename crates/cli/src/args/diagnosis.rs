@@ -8,7 +8,8 @@ use pontoon_cli_support::args::CallArgs;
 Asks all servers, and looks at the last 15 minutes for servers that are silent, cut off or behind, \
 slow or broken disks and links, write stalls, too little \
 processor time or memory, crashes, elections, wrong clocks, damaged keys, disks that fill up, \
-expiring certificates and old backups.
+expiring certificates and old backups. So it can find a problem in a cluster that `pontoon status` \
+calls healthy.
 
 Exit codes: 0 no current problem; 1 a current problem, or no reply.")]
 pub struct DoctorArgs {

@@ -121,7 +121,7 @@ pub struct RestoreArgs {
     /// Give each key the time to live that it had at the restored moment. Otherwise, the keys whose
     /// time has passed since then expire at once
     #[arg(long)]
-    pub keep_lifetimes: bool,
+    pub keep_ttls: bool,
     #[command(flatten)]
     pub target: TargetArgs,
     #[command(flatten)]

@@ -18,14 +18,14 @@ server. From then on, Ctrl-C ends only the wait until the new shard serves. If t
 begins a shard already, the command succeeds.
 
 Examples:
-  pontoon split 0 --check
-  pontoon split 0
+  pontoon split --shard 0 --check
+  pontoon split --shard 0
   pontoon split --at 12288
-  pontoon split 0 --cancel")]
+  pontoon split --shard 0 --cancel")]
 pub struct SplitArgs {
     /// The shard's first slot: see `pontoon status`. A cluster that has never split is shard 0.
     /// [default: the shard with the slot of --at]
-    #[arg(value_name = "SHARD", required_unless_present = "at")]
+    #[arg(long, value_name = "SLOT", required_unless_present = "at")]
     pub shard: Option<ShardId>,
     /// The first slot of the new shard. [default: the middle of the shard's slots]
     #[arg(long, value_name = "SLOT")]

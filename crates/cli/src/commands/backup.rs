@@ -39,7 +39,7 @@ pub fn run(args: BackupArgs) -> Result<(), Failure> {
     let path = match location {
         Location::Path(path) => path,
         Location::S3 { .. } if keep.is_some() => {
-            return Err(Failure::new("--keep needs a folder: for S3, use `pontoon archive --keep`"));
+            return Err(Failure::new("--keep needs a folder: for S3, use `pontoon archive --retention`"));
         }
         Location::S3 { .. } => {
             let (mut backup, bytes) = upload(&location, || Backup::begin(&client, only.shard, freshness))?;

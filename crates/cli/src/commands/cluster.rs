@@ -1,4 +1,4 @@
-//! Commands about the servers of a cluster: `remove`, `drain` and `transfer`.
+//! Commands about the servers of a cluster: `remove-server`, `drain` and `transfer-leader`.
 
 use std::{
     io::{self, IsTerminal, Write},
@@ -23,11 +23,11 @@ use pontoon_resp::Reply;
 use serde::de::DeserializeOwned;
 
 use super::wait::{self, another_answers, has_no_address};
-use crate::args::{DrainArgs, RemoveArgs, TransferArgs};
+use crate::args::{DrainArgs, RemoveServerArgs, TransferLeaderArgs};
 
 /// Removes a server, and waits until it's no longer a member.
-pub fn remove(args: RemoveArgs) -> Result<(), Failure> {
-    let RemoveArgs { id, yes, only, call } = args;
+pub fn remove_server(args: RemoveServerArgs) -> Result<(), Failure> {
+    let RemoveServerArgs { id, yes, only, call } = args;
     let mut cluster =
         AdminClient::of_shard(&shards::select(shards_to_change(&call)?, only.shard)?, call.timeout.0);
     let members = cluster.members()?;
@@ -127,7 +127,7 @@ fn stop(server: &Member, prefix: &str, cluster: &AdminClient) -> Result<(), Fail
 }
 
 /// Hands leadership over, and waits for the new leader.
-pub fn transfer(args: TransferArgs) -> Result<(), Failure> {
+pub fn transfer_leader(args: TransferLeaderArgs) -> Result<(), Failure> {
     let shard = shards::select(shards_to_change(&args.call)?, args.only.shard)?;
     let mut cluster = AdminClient::of_shard(&shard, args.call.timeout.0);
     let before = cluster.leader()?;

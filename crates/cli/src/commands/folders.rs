@@ -237,8 +237,8 @@ fn restore_shards(
     }
     let (mut id, count) = (args.new_id, loaded.len());
     for (number, (mut restoring, sentence, data)) in (1..).zip(loaded) {
-        if args.keep_lifetimes {
-            restoring.keep_lifetimes(now_ms()).map_err(Failure::new)?;
+        if args.keep_ttls {
+            restoring.keep_ttls(now_ms()).map_err(Failure::new)?;
         }
         let progress = Progress::new("verifying", None, Unit::Share);
         let accepts = |findings: &Findings| {

@@ -77,7 +77,7 @@ pub fn upgrade(args: CallArgs) -> Result<(), Failure> {
             };
             let reason = format!(
                 "not all servers have the new version: start it on server {servers}, or remove what no longer runs \
-                 (`pontoon remove ID`)"
+                 (`pontoon remove-server ID`)"
             );
             Err(if Instant::now() < announced_by { Unmet::Because(reason) } else { Failure::new(reason).into() })
         })?;

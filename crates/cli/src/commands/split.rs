@@ -100,7 +100,9 @@ fn cancel(shard: &Shard) -> Result<(), Failure> {
     if !parent.status()?.slots.contains(at) {
         return Err(Failure::new(format_args!("too late: shard {at} exists, and shards never merge")));
     }
-    output::print_line("the split is canceled: its servers wait for the next one, or for `pontoon remove`");
+    output::print_line(
+        "the split is canceled: its servers wait for the next one, or for `pontoon remove-server`",
+    );
     Ok(())
 }
 

@@ -138,7 +138,7 @@ impl Step {
         match self {
             Step::Pin(pins) => format!("pin {pins}"),
             Step::Strict => "config cluster-mode strict".to_string(),
-            Step::Split(Split { parent, child }) => format!("split {parent} --at {child}"),
+            Step::Split(Split { parent, child }) => format!("split --shard {parent} --at {child}"),
         }
     }
 }

@@ -123,7 +123,7 @@ fn await_repair(cluster: &Cluster, archive: &Archive, bad: &Path) {
 fn a_running_archiver_reports_and_replaces_a_lost_base() {
     let cluster = Cluster::start(1, &PATIENT);
     let archive = filled(&cluster);
-    let _archiver = archive.start(&cluster, &["--keep", "4s"]);
+    let _archiver = archive.start(&cluster, &["--retention", "4s"]);
     let base = archive.objects("base").remove(0);
     fs::remove_file(&base).unwrap();
     await_repair(&cluster, &archive, &base);
@@ -135,7 +135,7 @@ fn retention_reports_and_replaces_a_damaged_base() {
     let archive = filled(&cluster);
     let base = archive.objects("base").remove(0);
     flip_bit(&base);
-    let _archiver = archive.start(&cluster, &["--keep", "4s"]);
+    let _archiver = archive.start(&cluster, &["--retention", "4s"]);
     await_repair(&cluster, &archive, &base);
 }
 
@@ -187,7 +187,7 @@ fn good_objects_replace_a_damaged_segment_and_base() {
 fn the_lag_grows_while_the_archive_cannot_be_listed() {
     let cluster = Cluster::start(1, &PATIENT);
     let archive = Archive::of(&cluster);
-    let _archiver = archive.start(&cluster, &["--keep", "4s"]);
+    let _archiver = archive.start(&cluster, &["--retention", "4s"]);
     let link = archive.objects("base")[0].with_file_name("loop");
     std::os::unix::fs::symlink("loop", &link).unwrap();
     archive.expect_refusal(&[], &["cannot use"]);
@@ -209,7 +209,7 @@ fn retention_spares_the_state_that_a_new_shard_refers_to() {
     fs::create_dir_all(shard.join("base")).unwrap();
     let plant = |object: Object| fs::write(shard.join(object.to_string()), "").unwrap();
     plant(Object { parent: Some("0".parse().unwrap()), ..parse(&base) });
-    let _archiver = archive.start(&cluster, &["--keep", "1s", "--base-interval", "2s"]);
+    let _archiver = archive.start(&cluster, &["--retention", "1s", "--base-interval", "2s"]);
     let is_deleted = || {
         cluster.connect(1).ask("INCR counter");
         !base.exists()
@@ -239,7 +239,7 @@ fn the_entry_before_a_clock_jump_keeps_its_lifetimes() {
     cluster.connect(1).ask("SET key value EX 3600");
     let archive = filled(&cluster);
     let entry = jump_ahead(&archive).first.index.to_string();
-    let server = archive.serve(&["--before-entry", &entry, "--keep-lifetimes"]);
+    let server = archive.serve(&["--before-entry", &entry, "--keep-ttls"]);
     assert_eq!(server.call(&["EXISTS", "key"]), Reply::Integer(1));
 }
 

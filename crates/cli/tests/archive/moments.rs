@@ -77,7 +77,7 @@ fn a_time_gives_the_writes_and_lifetimes_of_that_time() {
         unix_ms as u64
     };
     assert!(deadline(&[]) <= first_ms + 600_000);
-    assert!(deadline(&["--keep-lifetimes"]) > first_ms + 601_000);
+    assert!(deadline(&["--keep-ttls"]) > first_ms + 601_000);
 }
 
 #[test]
@@ -151,7 +151,7 @@ fn one_of_several_clusters_must_be_chosen() {
 fn retention_leaves_an_archive_that_verifies() {
     let cluster = Cluster::start(1, &PATIENT);
     let archive = Archive::of(&cluster);
-    let archiver = archive.start(&cluster, &["--keep", "4s", "--base-interval", "1s"]);
+    let archiver = archive.start(&cluster, &["--retention", "4s", "--base-interval", "1s"]);
     let first = [archive.objects("base").remove(0), archive.objects("log").remove(0)];
     let mut client = cluster.connect(1);
     let mut count = Reply::Nil;
@@ -204,7 +204,7 @@ fn lifetimes_count_from_the_moment_and_not_its_last_write() {
     wait_until("the cluster is idle", || last_ms("end") > last_ms("log") + 2_500);
 
     let until_ms = last_ms("end");
-    let (_, data) = archive.restore(&["--until", &time(until_ms), "--keep-lifetimes"]);
+    let (_, data) = archive.restore(&["--until", &time(until_ms), "--keep-ttls"]);
     let latest_ms = pontoon_archive::args::now_ms() + deadline_ms - until_ms;
     let reply = SingleServer::start(&data, &PATIENT).call(&["PEXPIRETIME", "key"]);
     assert!(matches!(reply, Reply::Integer(unix_ms @ 1..) if unix_ms as u64 <= latest_ms), "{reply:?}");

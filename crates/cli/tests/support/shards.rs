@@ -23,7 +23,8 @@ impl Cluster {
         assert_eq!(self.connect(contact).call(&["CONFIG", "SET", "cluster-mode", "strict"]), Reply::Ok);
         let shard = self.shard_of(contact).expect("the server runs").to_string();
         let flags = ["--accept-reordering", "--skip-logins", "--timeout", "60s"];
-        let ended = self.run_at(contact, &[&["split", &shard, "--at", &at.to_string()], &flags[..]].concat());
+        let ended = self
+            .run_at(contact, &[&["split", "--shard", &shard, "--at", &at.to_string()], &flags[..]].concat());
         assert_eq!(ended.code, 0, "{}\n{}", ended.stderr, self.logs());
         self.wait_until("all new servers have moved", || {
             ids.iter().all(|id| self.shard_of(*id) == Some(at.into()))

@@ -91,7 +91,7 @@ fn log_in(shard: &Shard) -> Result<Vec<(String, ServerStatus)>, Unmet> {
         }
         Err(error) => Err(Unmet::Because(format!(
             "server {id} copies the data, or doesn't run, or clients can't use {address} ({error}): wait for it, \
-             correct its settings, or run `pontoon remove {id}`"
+             correct its settings, or run `pontoon remove-server {id}`"
         ))),
     };
     new().zip(rows).map(check).collect()

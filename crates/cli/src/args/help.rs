@@ -1,0 +1,75 @@
+//! The list of commands in `pontoon --help`. clap has only one heading for all subcommands.
+
+use clap::Command;
+
+const HEADINGS: &[(&str, &[&str])] = &[
+    ("Run", &["up", "init", "serve", "proxy"]),
+    ("Data", &["get", "put", "append", "del", "each"]),
+    ("Health", &["status", "doctor", "wait", "ready", "slow"]),
+    (
+        "Cluster",
+        &[
+            "config",
+            "drain",
+            "transfer-leader",
+            "remove-server",
+            "upgrade",
+            "split",
+            "pin",
+            "unpin",
+            "reset-clock",
+        ],
+    ),
+    ("Backup", &["backup", "archive", "history", "verify", "restore", "copy", "inspect", "recover", "meet"]),
+    ("Migration", &["import", "compare", "export"]),
+    ("Other", &["bench", "completions"]),
+];
+
+/// Makes the program's help list its commands under headings.
+pub fn with_headings(program: Command) -> Command {
+    let header = *program.get_styles().get_header();
+    let literal = *program.get_styles().get_literal();
+    let width = program.get_subcommands().map(|command| command.get_name().len()).max().unwrap_or(0);
+    let mut template = "{about-with-newline}\n{usage-heading} {usage}\n".to_string();
+    for &(heading, names) in HEADINGS {
+        template += &format!("\n{header}{heading}:{header:#}\n");
+        for &name in names {
+            let about = program.find_subcommand(name).and_then(Command::get_about);
+            let about = about.expect("each listed command exists, and has a summary");
+            template += &format!("  {literal}{name:width$}{literal:#}  {about}\n");
+        }
+    }
+    template += &format!("\n{header}Options:{header:#}\n{{options}}{{after-help}}");
+    program.help_template(template)
+}
+
+#[cfg(test)]
+mod tests {
+    use clap::CommandFactory;
+
+    use super::*;
+    use crate::args::Cli;
+
+    fn help() -> String {
+        with_headings(Cli::command()).render_help().to_string()
+    }
+
+    #[test]
+    fn each_visible_command_stands_under_exactly_one_heading() {
+        let help = help();
+        let (list, _) = help.split_once("\nOptions:\n").unwrap();
+        for command in Cli::command().get_subcommands() {
+            let name = command.get_name();
+            let count = list.matches(&format!("\n  {name} ")).count();
+            assert_eq!(count, usize::from(!command.is_hide_set()), "correct HEADINGS for {name}");
+        }
+    }
+
+    /// clap doesn't wrap the text of a template.
+    #[test]
+    fn each_summary_fits_on_its_line() {
+        for line in help().lines() {
+            assert!(line.len() <= 100, "{line}");
+        }
+    }
+}
