@@ -126,7 +126,8 @@ fn a_backup_under_load_has_the_state_of_its_entry() {
             assert!(error.contains("use another backup"), "{error}");
         }
     }
-    succeed(&["restore", file, "--data", data]);
+    let said = succeed(&["restore", file, "--data", data]);
+    assert!(said.contains("leave the old one as it is") && said.contains("In that case, delete"), "{said}");
     assert!(fail(&["restore", file, "--data", data]).contains("choose an empty or new folder"));
     assert!(succeed(&["verify", data]).starts_with("intact: server 4 of the cluster"));
     let restored = SingleServer::start(Path::new(data), &[]);

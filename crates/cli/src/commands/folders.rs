@@ -43,8 +43,12 @@ use crate::args::{InitArgs, InspectArgs, RecoverArgs, RestoreArgs, VerifyArgs};
 /// Time limit for a connection to a member of the old cluster.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 
-const OLD_CLUSTER_WARNING: &str = "Before any server of the old cluster starts again, delete its data folder. \
-                                   Otherwise the old cluster could answer clients, too";
+/// A restored cluster often runs next to the old one, to undo a mistake.
+const UNDO_ADVICE: &str = "If you only read or copy keys from the new cluster, leave the old one as it is. \
+                           On the same machine, choose other ports with --listen and --peer-listen.";
+
+const OLD_CLUSTER_WARNING: &str = "If the new cluster replaces the old one, an old server could answer clients, \
+                                   too. In that case, delete its data folder before it starts again";
 
 const OLD_SHARD_WARNING: &str = "Before any old server of this shard starts again, delete its data folder. \
                                  Otherwise two shards could answer for the same slots";
@@ -252,10 +256,11 @@ fn restore_shards(
         print_server(&founder, &data);
         if number == count {
             print_id(&founder, id.is_none());
-            output::print_line(format_args!(
-                "{}.",
-                if founder.keeps_id { OLD_SHARD_WARNING } else { OLD_CLUSTER_WARNING }
-            ));
+            if founder.keeps_id {
+                output::print_line(format_args!("{OLD_SHARD_WARNING}."));
+            } else {
+                output::print_line(format_args!("{UNDO_ADVICE}\n{OLD_CLUSTER_WARNING}."));
+            }
         }
         id = founder.cluster_id;
     }
@@ -412,8 +417,8 @@ fn print_id(founder: &Founder, is_first: bool) {
         ));
     }
     output::print_line(format_args!(
-        "The cluster's new id is {id}. Running proxies and Clerks refuse it: restart them, and give \
-         the new id to those that have --cluster-id."
+        "The cluster's new id is {id}. Running proxies and Clerks refuse it. If they are to use this \
+         cluster, restart them, and give the new id to those that have --cluster-id."
     ));
     if founder.slots != SlotRange::ALL {
         let others =
