@@ -1,4 +1,4 @@
-"""The table of JSON documents: appends next to Kvrocks, and processor time next to Redis."""
+"""The table of JSON documents: appends next to Kvrocks, and CPU time next to Redis."""
 
 import contextlib
 import json
@@ -64,7 +64,7 @@ def table(options):
         for workload in workloads:
             turns = rates.take_turns(targets, workload, options.pace or rates.RATIOS)
             micros = {name: statistics.median(turn.processor_us for turn in some) for name, some in turns.items()}
-            figures.append((f"{workload.title}, µs of processor time", micros["Pontoon"], "Redis", micros.get("Redis"), 2))
+            figures.append((f"{workload.title}, µs of CPU time", micros["Pontoon"], "Redis", micros.get("Redis"), 2))
     rows, is_missed = [], False
     for title, figure, name, other, target in figures:
         compared, ratio = (f"{other:.2f}", f"{figure / other:.3f}") if other else ("not measured", "")

@@ -71,7 +71,7 @@ def make_archive(binary, port, folder, count):
         cluster.start(1)
         eventually(lambda: cluster.call(1, "SET", "counter", 0))
         archiver = cluster.spawn("archiver", [binary, "archive", folder, "--servers", cluster.addresses()])
-        cluster.await_log("archiver", "base stored")
+        cluster.await_log("archiver", "base backup stored")
         archiver.kill()
         archiver.wait()
         (base,) = folder.glob("*/0/base/*")

@@ -141,7 +141,7 @@ def archive(options):
             alone = leader.run(sets, requests).seconds
             url, name = f"s3://{BUCKET}/{turn}", f"archiver-{turn}"
             archiver = cluster.spawn(name, [options.pontoon, "archive", url, "--servers", cluster.addresses()])
-            cluster.await_log(name, "base stored")
+            cluster.await_log(name, "base backup stored")
             archived = leader.run(sets, requests).seconds
             leader.connect().call("GETSET", "last", turn)
             history = [options.pontoon, "history", url, "--command", "getset", "--since", "1h"]
@@ -151,7 +151,7 @@ def archive(options):
             archiver.send_signal(signal.SIGTERM)
             archiver.wait()
             leader.connect().call("PONTOON", "FORGET-ARCHIVE")
-            assert cluster.log(name).count("base stored") == 1, "the restore wouldn't replay all writes"
+            assert cluster.log(name).count("base backup stored") == 1, "the restore wouldn't replay all writes"
             with tempfile.TemporaryDirectory() as folder:
                 replays.append(archived / timed(options.pontoon, "restore", url, "--data", folder)[0])
             shares.append(alone / archived)

@@ -37,7 +37,7 @@ groups:
         annotations:
           summary: "there are no metrics of {{ with $labels.instance }}{{ . }}{{ else }}any Pontoon server{{ end }}"
       - alert: PontoonShardDown
-        # A shard whose servers are all down has no figures, so its slots are missing from the sum.
+        # A shard whose servers are all down has no metrics, so its slots are missing from the sum.
         expr: 16384 - sum by (job) (max by (job, shard) (pontoon_shard_slots)) > 0
         for: 30s
         labels: { severity: critical }

@@ -1,7 +1,7 @@
 #!/usr/bin/env python3
-"""Runs three servers and the proxy under load, for `packaging/optimize`: packaging/train.py PROGRAM FOLDER
+"""Runs three servers and the proxy under load, for `packaging/optimize`: packaging/train.py PROGRAM DIR
 
-Each process of an instrumented program leaves its counts in FOLDER. The compiler makes code that has run often
+Each process of an instrumented program leaves its counts in DIR. The compiler makes code that has run often
 quick, and code that hasn't run small. So the loads cover all kinds of commands, in about the shapes that
 applications give them.
 

@@ -193,7 +193,7 @@ def shows_failover():
         inspect("failover")
 
     cluster.stop(own)
-    see("These figures are")
+    see("These metrics are")
     assert page.get_by_role("link", name="server 4").get_attribute("href") == f"http://{cluster.address(4, ADMIN)}/"
     assert page.get_by_role("link", name=f"server {old}").count() == 0
     assert page.locator(".stale .servers tbody tr").count() == 4

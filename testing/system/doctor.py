@@ -2,7 +2,7 @@
 """Plants a fault on one of three servers, and checks that the doctor and the console name its cause and that server.
 
 `healthy` checks that they name nothing under a full load, and `cost` that an open console takes at most 2% of a server's
-processor time under that load. These two need a quiet machine.
+CPU time under that load. These two need a quiet machine.
 
     cargo build --profile dist && testing/system/doctor.py --pontoon target/dist/pontoon
 """
@@ -81,7 +81,7 @@ def healthy(cluster, seconds):
 
 
 def processor_time(cluster, action):
-    """Returns the asked server's processor time during an action, and the action's duration, in seconds."""
+    """Returns the asked server's CPU time during an action, and the action's duration, in seconds."""
     def used():
         fields = pathlib.Path(f"/proc/{cluster.processes[ASKED].pid}/stat").read_text().split()
         return (int(fields[13]) + int(fields[14])) / os.sysconf("SC_CLK_TCK")

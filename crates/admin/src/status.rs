@@ -27,7 +27,7 @@ pub struct ServerStatus {
     pub pins: Pins,
     /// The server's id in its shard.
     pub node_id: u64,
-    /// Identifies the server's data folder. Servers of different clusters may share a `node_id`.
+    /// Identifies the server's data directory. Servers of different clusters may share a `node_id`.
     pub folder_id: String,
     /// The server's role in `term`.
     pub role: Role,

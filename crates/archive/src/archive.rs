@@ -164,7 +164,7 @@ impl Archive {
         match self.list(Target::Newest, |_| true) {
             Ok(listing) => match (listing.oldest, listing.timelines(|_| true).spans().last()) {
                 (Some(oldest), Some((_, newest))) => format!("from {} to {}", oldest.last, newest.last),
-                _ => "no base".to_string(),
+                _ => "no base backup".to_string(),
             },
             Err(failure) => failure.to_string(),
         }
@@ -194,7 +194,7 @@ impl Archive {
         let (location, name) = (&self.location, self.name(object));
         let advice = match object.kind {
             Kind::Log => format!("--before-entry {} doesn't need it", self.qualify(object.first.index)),
-            Kind::Base | Kind::End => "an earlier base and its log can replace it".to_string(),
+            Kind::Base | Kind::End => "an earlier base backup and its log can replace it".to_string(),
         };
         Failure::new(format_args!("cannot use the object {location}/{name}: {reason}; {advice}"))
     }

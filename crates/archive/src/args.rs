@@ -19,19 +19,19 @@ use crate::{encryption::PublicKey, store::Location};
 /// Options of the archiver.
 #[derive(Debug, Args)]
 pub struct ArchiverArgs {
-    /// s3://BUCKET/NAME, or a folder
+    /// s3://BUCKET/NAME, or a directory
     #[arg(value_name = "URL", env = "PONTOON_ARCHIVE", value_parser = location())]
     pub location: Location,
     /// How far back you can restore. Older objects are deleted [default: delete nothing]
     #[arg(long, value_name = "TIME", env = "PONTOON_ARCHIVE_RETENTION")]
     pub retention: Option<HumanDuration>,
-    /// Maximum time between two bases. A restore replays the log since the last one
+    /// Maximum time between two base backups. A restore replays the log since the last one
     #[arg(long, value_name = "TIME", env = "PONTOON_ARCHIVE_BASE_INTERVAL", default_value = "1d")]
     pub base_interval: HumanDuration,
     /// Time between two uploads of the log. About that much is lost with all servers
     #[arg(long, value_name = "TIME", env = "PONTOON_ARCHIVE_UPLOAD_INTERVAL", default_value = "1s")]
     pub upload_interval: HumanDuration,
-    /// Store a base of each shard now, and exit. Another archiver may be running
+    /// Store a base backup of each shard now, and exit. Another archiver may be running
     #[arg(long)]
     pub new_base: bool,
     /// Encrypt the archive to these public keys of age. Each private key can read it alone
@@ -40,7 +40,7 @@ pub struct ArchiverArgs {
     /// Continue an encrypted archive without keys, or a post-quantum one with classic keys
     #[arg(long, env = "PONTOON_ARCHIVE_ACCEPT_WEAKER_ENCRYPTION")]
     pub accept_weaker_encryption: bool,
-    /// Folder for a base, and for the log while the archive can't be reached
+    /// Directory for a base backup, and for the log while the archive can't be reached
     #[arg(long, value_name = "DIR", env = "TMPDIR", default_value = "/var/tmp")]
     pub spool: PathBuf,
     #[command(flatten)]
@@ -90,7 +90,7 @@ Examples:
   pontoon history s3://backups/orders --key 'user:42:*' --since 2026-12-24T03:00:00Z
   pontoon history s3://backups/orders --entry 81234")]
 pub struct HistoryArgs {
-    /// s3://BUCKET/NAME, or a folder
+    /// s3://BUCKET/NAME, or a directory
     #[arg(value_name = "URL", value_parser = location())]
     pub location: Location,
     /// Only these commands

@@ -124,8 +124,12 @@ impl Search<'_> {
         };
         let (archive, first) = (self.archive, first.first.index);
         let is_start = |base: &&Object| base.last.index < first || base.last == window.first;
-        let base =
-            self.catalog.objects(Kind::Base).iter().rfind(is_start).expect("a window begins with a base");
+        let base = self
+            .catalog
+            .objects(Kind::Base)
+            .iter()
+            .rfind(is_start)
+            .expect("a window begins with a base backup");
         let plan = self.catalog.plan_from(base, last).map_err(|refusal| archive.refusal(&refusal))?;
         let folder = temporary_folder()?;
         let mut restoring = load_base(archive, base, folder.path())?;

@@ -1,4 +1,4 @@
-//! Continuous backup to object storage, and restore to any moment.
+//! Continuous backup to object storage, and point-in-time recovery.
 //!
 //! The state machine is deterministic, and each log entry carries its time. So a backup plus the
 //! later entries is the state at any entry. An archive has these objects for each shard:

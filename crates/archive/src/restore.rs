@@ -1,6 +1,6 @@
 //! `pontoon restore` of an archive: loads a base, and replays the log after it.
 //!
-//! Each object is read once. After a failure, the unfinished data folder is emptied again.
+//! Each object is read once. After a failure, the unfinished data directory is emptied again.
 
 use std::{collections::BTreeSet, env, path::Path};
 

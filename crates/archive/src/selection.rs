@@ -128,7 +128,7 @@ impl Selection {
             ),
             (_, Some(missing)) if found != expected => (
                 format!(
-                    "the slots of shard {missing} would be missing: its archive has no base before that moment"
+                    "the slots of shard {missing} would be missing: its archive has no base backup before that moment"
                 ),
                 holes
                     .iter()

@@ -105,7 +105,7 @@ fn replay_window(archive: &Archive, catalog: &Catalog, window: &Window) -> Resul
     let folder = temporary_folder()?;
     let range = window.first.index..=window.last.index;
     let mut bases = catalog.objects(Kind::Base).iter().filter(|base| range.contains(&base.last.index));
-    let mut earlier = bases.next().expect("a window begins with a base");
+    let mut earlier = bases.next().expect("a window begins with a base backup");
     let mut restoring = load_base(archive, earlier, folder.path())?;
     for base in bases {
         let expected = archive.check_base(base)?;
@@ -118,7 +118,10 @@ fn replay_window(archive: &Archive, catalog: &Catalog, window: &Window) -> Resul
                 )));
             }
             Some((restoring, hash)) => {
-                print_line(format_args!("the replay gives the base of {}, state {hash:032x}", base.last));
+                print_line(format_args!(
+                    "the replay gives the base backup of {}, state {hash:032x}",
+                    base.last
+                ));
                 restoring
             }
             None => load_base(archive, base, folder.path())?,

@@ -121,7 +121,7 @@ pub enum Command {
     Archive(Box<ArchiveArgs>),
     /// List the moments of an archive, or find a request in it
     History(HistoryArgs),
-    /// Check a backup, an archive, or the data folder of a stopped server
+    /// Check a backup, an archive, or the data directory of a stopped server
     Verify(VerifyArgs),
     /// Begin a new cluster from a backup, or from any point in time in an archive
     Restore(RestoreArgs),
@@ -141,7 +141,7 @@ pub enum Command {
     Inspect(InspectArgs),
     /// Print a script that completes commands and flags in your shell
     Completions(CompletionsArgs),
-    /// Write manual pages to a folder
+    /// Write manual pages to a directory
     #[command(hide = true)]
     Man(ManArgs),
 }
@@ -171,7 +171,7 @@ pub struct UpArgs {
     /// Split the cluster in an existing --dir although it has keys: see `pontoon split --help`
     #[arg(long)]
     pub accept_reordering: bool,
-    /// Folder for data and logs, created if missing
+    /// Directory for data and logs, created if missing
     #[arg(long, value_name = "DIR", default_value = "pontoon-data")]
     pub dir: PathBuf,
     /// Client port of the first server. The other servers get the next ports
@@ -183,7 +183,7 @@ pub struct UpArgs {
     /// Port of the proxy, for applications [default: --port - 1, or any free port]
     #[arg(long, value_name = "PORT")]
     pub proxy_port: Option<u16>,
-    /// For an application's tests: use free ports, little memory and a temporary folder. Stop at
+    /// For an application's tests: use free ports, little memory and a temporary directory. Stop at
     /// the end of stdin, and delete the data
     #[arg(long, conflicts_with_all = ["dir", "port", "peer_port"])]
     pub temporary: bool,
@@ -239,14 +239,14 @@ pub struct ServeArgs {
 
 #[derive(Debug, Args)]
 #[command(after_help = "\
-Creates the data folder of the first server, which you then start with `pontoon serve`. On a server \
+Creates the data directory of the first server, which you then start with `pontoon serve`. On a server \
 that only its own machine can reach, `pontoon serve` does both.
 
 Examples:
   pontoon init --data /var/lib/pontoon --cluster-name orders
   pontoon serve --config pontoon.toml")]
 pub struct InitArgs {
-    /// Data folder of the first server: a new or empty one
+    /// Data directory of the first server: a new or empty one
     #[arg(long, value_name = "DIR", env = "PONTOON_DATA")]
     pub data: PathBuf,
     /// Name of the cluster
@@ -349,7 +349,7 @@ The Debian package installs these pages.
 Example:
   pontoon man ~/.local/share/man/man1")]
 pub struct ManArgs {
-    /// The folder, created if missing
+    /// The directory, created if missing
     #[arg(value_name = "DIR")]
     pub folder: PathBuf,
 }

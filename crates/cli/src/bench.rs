@@ -12,7 +12,7 @@
 //!   report     the results as text or JSON
 //! ```
 //!
-//! The generator often shares a machine with the servers, so it must use little processor time. It
+//! The generator often shares a machine with the servers, so it must use little CPU time. It
 //! has one thread, one wait for many connections, one `read` and one `write` for many
 //! requests, and no allocation per request.
 //!

@@ -47,8 +47,8 @@ pub fn load(raw: RawSettings, file: Option<&Path>) -> Result<Config, Failure> {
     let raw = raw.or(RawSettings { secret_file: credential("secret"), ..RawSettings::default() });
     let log_level = raw.log_level.clone().unwrap_or_else(|| logging::DEFAULT.to_string());
     let log_format = raw.log_format.unwrap_or_default();
-    // The id of the server and the name of the cluster normally come from the data folder. If the
-    // settings contain them, the server checks at its start that they match the folder.
+    // The id of the server and the name of the cluster normally come from the data directory. If
+    // the settings contain them, the server checks at its start that they match the directory.
     let is_owner_given = raw.id.is_some() || raw.cluster.is_some() || raw.cluster_name.is_some();
     let mut settings = check(raw).map_err(Failure::new)?;
     let mut adopted = settings.clone();

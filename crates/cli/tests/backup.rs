@@ -128,7 +128,7 @@ fn a_backup_under_load_has_the_state_of_its_entry() {
     }
     let said = succeed(&["restore", file, "--data", data]);
     assert!(said.contains("leave the old one as it is") && said.contains("In that case, delete"), "{said}");
-    assert!(fail(&["restore", file, "--data", data]).contains("choose an empty or new folder"));
+    assert!(fail(&["restore", file, "--data", data]).contains("choose an empty or new directory"));
     assert!(succeed(&["verify", data]).starts_with("intact: server 4 of the cluster"));
     let restored = SingleServer::start(Path::new(data), &[]);
     let count: u64 = text(&restored.call(&["GET", "counter"])).parse().unwrap();
@@ -144,7 +144,7 @@ fn a_restored_cluster_is_told_apart_from_the_old_one() {
     let (file, data) = (cluster.path("a.backup"), cluster.path("restored"));
     succeed(&["backup", file.to_str().unwrap(), "--servers", old]);
     let said = succeed(&["restore", file.to_str().unwrap(), "--data", data.to_str().unwrap()]);
-    assert!(said.contains("the old cluster could answer clients"), "{said}");
+    assert!(said.contains("an old server could answer clients"), "{said}");
     let restored = SingleServer::start(&data, &[]);
     assert_eq!(restored.call(&["SET", "new", "1"]), Reply::Ok);
     let both = format!("{old},127.0.0.1:{}", restored.port);
@@ -163,8 +163,8 @@ fn regular_backups_replace_the_oldest_ones() {
     let folder_name = folder.to_str().unwrap();
     let servers = cluster.addresses().join(",");
     let backup = ["backup", folder_name, "--keep", "1", "--servers", &servers];
-    fs::remove_file(succeed(&backup).trim_end()).expect("the folder is created");
-    assert!(fail(&backup[..2]).contains("is a folder: name a file in it, or add --keep N"));
+    fs::remove_file(succeed(&backup).trim_end()).expect("the directory is created");
+    assert!(fail(&backup[..2]).contains("is a directory: name a file in it, or add --keep N"));
     fs::write(folder.join("pontoon-2026-01-01-00-00-00.backup"), "an old one").unwrap();
     let written = succeed(&backup);
     let left: Vec<PathBuf> = fs::read_dir(&folder).unwrap().map(|entry| entry.unwrap().path()).collect();
@@ -250,8 +250,8 @@ fn the_last_server_is_recovered_only_if_the_others_are_gone() {
     let seen = succeed(&["inspect", old]);
     assert!(seen.contains("server      2\n") && seen.contains("member      3  voter"), "{seen}");
     let said = succeed(&recover);
-    assert!(said.contains("delete its data folder") && said.contains("server 3: "), "{said}");
-    assert_eq!(succeed(&["inspect", old]), seen, "the old folder is as it was");
+    assert!(said.contains("delete its data directory") && said.contains("server 3: "), "{said}");
+    assert_eq!(succeed(&["inspect", old]), seen, "the old directory is as it was");
     let restored = SingleServer::start(Path::new(new), &[]);
     assert_eq!(restored.call(&["GET", "key-9"]), bulk(&value(9)));
 }

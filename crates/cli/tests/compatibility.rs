@@ -1,6 +1,6 @@
 //! Each version reads the data of earlier ones.
 //!
-//! `compatibility/<level>.tgz` has a data folder, a backup and an archive of the version that
+//! `compatibility/<level>.tgz` has a data directory, a backup and an archive of the version that
 //! introduced this feature level. `PONTOON_UPDATE=1 cargo test -p pontoon-cli compatibility::`
 //! writes the sample of a new level. That of a released version never changes.
 

@@ -20,7 +20,7 @@ use crate::support::{Cluster, Connection, eventually};
 /// Time for measurements under attack.
 const ATTACK: Duration = Duration::from_secs(4);
 
-/// A request's latency is measured in processor time of its server, so that other programs on the
+/// A request's latency is measured in CPU time of its server, so that other programs on the
 /// machine don't count. This is the limit for the median of `PING`.
 const PING_MAX: Duration = Duration::from_millis(100);
 /// Limit for the median of `SET` on a follower, which needs the disks and the busy leader.
@@ -161,7 +161,7 @@ fn measure(
     times.into_iter().unzip()
 }
 
-/// The processor time of a process.
+/// The CPU time of a process.
 fn processor_clock(pid: Pid) -> ClockId {
     clock_getcpuclockid(pid).unwrap()
 }

@@ -188,7 +188,7 @@ fn an_old_copy_of_a_data_folder_is_refused() {
         cluster.restart(other);
     }
     cluster.restart(3);
-    let advice = "its data folder is an old copy. Delete the folder, and start the server with --join";
+    let advice = "its data directory is an old copy. Delete the directory, and start the server with --join";
     cluster.await_log(3, advice);
     assert_eq!(cluster.figure(3, "raft_leader"), None, "it takes no part in the cluster");
 }
@@ -204,7 +204,7 @@ fn a_cluster_on_a_network_begins_with_init() {
     assert!(refused.contains("`pontoon init --data ") && refused.contains("`--join HOST:8001`"), "{refused}");
 
     run(&["init", "--cluster-name", "orders"]).expect(0, &[]);
-    assert_ne!(run(&["init"]).code, 0, "the folder has a cluster");
+    assert_ne!(run(&["init"]).code, 0, "the directory has a cluster");
     let peers = format!("0.0.0.0:{}", free_port());
     let refused =
         run(&["serve", "--secret-file", &secret, "--listen", "127.0.0.1:0", "--peer-listen", &peers]);

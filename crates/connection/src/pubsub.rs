@@ -94,7 +94,7 @@ fn change<S: 'static>(
 }
 
 fn own<S>(state: &mut S, permit: Permit<S>) -> &mut Subscription {
-    permit(state, Topic::Channel, &[]).expect("no names need no rights")
+    permit(state, Topic::Channel, &[]).expect("no names need no permissions")
 }
 
 /// Continues the subscriptions that a proxy's client had on another server, with the messages after

@@ -48,8 +48,8 @@ number! {
     ClusterTime
 }
 
-/// Id of a data folder: random bits from its creation. They distinguish a member's folder from a
-/// new folder on the same server. 0 stands for "unknown".
+/// Id of a data directory: random bits from its creation. They distinguish a member's directory
+/// from a new directory on the same server. 0 stands for "unknown".
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub struct FolderId(pub u128);
 

@@ -12,7 +12,7 @@ pub use self::{import::ImportArgs, source::SourceArgs};
 
 #[derive(Debug, Args)]
 #[command(after_help = "\
-Copies keys of any size with their deadlines, each into the database that it has in the source. Clients of the cluster \
+Copies keys of any size with their TTLs, each into the database that it has in the source. Clients of the cluster \
 continue meanwhile, and see each key whole or not at all. Nobody should write to the source.
 
 If the source has several shards, copy from a server of each in turn.
@@ -43,7 +43,7 @@ pub struct CopyArgs {
 
 #[derive(Debug, Args)]
 #[command(after_help = "\
-Reads both sides with ordinary commands, and changes nothing. It compares all databases: keys, values, deadlines \
+Reads both sides with ordinary commands, and changes nothing. It compares all databases: keys, values, TTLs \
 (also of hash fields), consumer groups with their pending entries, and functions. Each key that differs gets a line. \
 While an import follows the source, a key that differs is read again after the import has caught up.
 
@@ -98,7 +98,7 @@ pub struct ExportArgs {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub enum ExportTarget {
-    /// Redis 7.0 to 8.6: no deadlines of hash fields, released entries or idempotent ids
+    /// Redis 7.0 to 8.6: no TTLs of hash fields, released entries or idempotent ids
     #[value(name = "redis-7.0")]
     Redis70,
     /// Redis 8.8, which holds everything

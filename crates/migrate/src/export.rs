@@ -163,7 +163,7 @@ impl Sink for Writer<'_> {
         self.progress.set(self.keys);
         for loss in losses {
             let text = match loss {
-                Loss::FieldDeadlines => "fields lose their deadlines, and stay forever",
+                Loss::FieldDeadlines => "fields lose their TTLs, and stay forever",
                 Loss::ReleasedEntries => "entries that XNACK has released go to the consumer \"\"",
                 Loss::IdempotentIds => "the stream forgets its idempotent ids and their settings",
             };

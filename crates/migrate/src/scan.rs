@@ -87,9 +87,7 @@ pub(crate) fn copy(source: &Source, filter: &Filter, out: &mut impl Write) -> Re
     let progress =
         Progress::new("scanning", Some(databases.values().sum()).filter(|keys| *keys > 0), Unit::Items);
     if reader.info("keydb").is_ok_and(|fields| fields.contains_key("mvcc_depth")) {
-        progress.println(
-            "warning: a scan can't find the deadlines of KeyDB's EXPIREMEMBER, so such members stay",
-        );
+        progress.println("warning: a scan can't find the TTLs of KeyDB's EXPIREMEMBER, so such members stay");
     }
     let (mut commands, mut copied) = (CommandFile { out, encoded: BytesMut::new() }, 0);
     for code in reader.libraries()?.into_values() {

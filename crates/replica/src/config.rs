@@ -9,7 +9,7 @@ use crate::HardState;
 pub struct Config {
     pub group: GroupId,
     pub node: NodeId,
-    /// The id of this server's data folder, for its member record.
+    /// The id of this server's data directory, for its member record.
     pub folder: FolderId,
     pub addresses: Addresses,
     /// The feature levels that this server's program knows.

@@ -60,7 +60,7 @@ const LOW_PER_LOG: u64 = 8;
 /// disconnecting clients, and closing files.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// A running server, with its threads, its ports and its locked data folder.
+/// A running server, with its threads, its ports and its locked data directory.
 pub struct Server {
     core: CoreHandle,
     inbox: Inbox,
@@ -83,7 +83,7 @@ struct Clients {
 }
 
 impl Server {
-    /// Opens the data folder, recovers its contents, and starts to serve. On return, clients can
+    /// Opens the data directory, recovers its contents, and starts to serve. On return, clients can
     /// connect, but there may be no leader yet. Never call this within an async runtime.
     ///
     /// A server without data may wait for other servers first. That wait ends with an error once
@@ -91,13 +91,15 @@ impl Server {
     ///
     /// # Errors
     ///
-    /// A port or the data folder can't be used, or joining fails. See [`StartError::is_temporary`].
+    /// A port or the data directory can't be used, or joining fails. See
+    /// [`StartError::is_temporary`].
     pub fn start(mut settings: Settings, is_canceled: impl Fn() -> bool) -> Result<Server, StartError> {
         let (inbox, events) = Inbox::new(INBOX_LEN_MAX);
         let network = Network::start(network_threads(), &inbox).map_err(StartError::new)?;
         let core = CoreHandle::new(network.reactors().to_vec());
         let runtime = network.reactors()[0].runtime();
-        // Open the ports before the data folder. If a port is in use, the folder stays unchanged.
+        // Open the ports before the data directory. If a port is in use, the directory stays
+        // unchanged.
         let listener = runtime.block_on(Listener::bind(&settings)).map_err(StartError::new)?;
         let peer_listener = bind_peer_port(&settings)?;
         let peer_address = peer_listener.local_addr().map_err(StartError::new)?;
@@ -119,7 +121,8 @@ impl Server {
         let fatal = Fatal(fatal);
         let recovered = Recovered::open(&folder, &settings, GROUP, notifier(core.clone(), fatal.clone()))?;
 
-        // Members refuse an old copy of a data folder, which they recognize by the end of its log.
+        // Members refuse an old copy of a data directory, which they recognize by the end of its
+        // log.
         let (log_end, place) = (recovered.log_end(), peer::place_of(recovered.machine.members()));
         let identity = Identity { log_end, place, ..settings.identity(folder.id(), addresses.clone()) };
         let staged = Arc::new(StagedSnapshots::new(GROUP));

@@ -87,8 +87,8 @@ pub struct Settings {
     /// The server's id. A server that joins a cluster gets its id from the members.
     pub node: NodeId,
     pub cluster: ClusterSettings,
-    /// Peer addresses of members of an existing cluster. If this server's data folder is new, the
-    /// server asks one of these members to add it to the cluster.
+    /// Peer addresses of members of an existing cluster. If this server's data directory is new,
+    /// the server asks one of these members to add it to the cluster.
     pub join: Vec<String>,
     /// Whether `join` lists all servers, including this one, by the addresses that they advertise.
     pub join_lists_all: bool,
@@ -98,7 +98,7 @@ pub struct Settings {
     pub shard: Option<ShardId>,
     /// Whether a new server waits for a split, unless its `shard` exists already.
     pub for_split: bool,
-    /// The data folder. It's created if it doesn't exist.
+    /// The data directory. It's created if it doesn't exist.
     pub data: PathBuf,
     /// Address for clients, `host:port`.
     pub listen: String,
@@ -239,14 +239,14 @@ impl Settings {
         (self.queue_bytes / 4).min(64 << 20)
     }
 
-    /// The server that the data folder must belong to.
+    /// The server that the data directory must belong to.
     pub fn owner(&self) -> Owner {
         let ClusterSettings { name, founders, .. } = &self.cluster;
         Owner { node: self.node, founders: founders.keys().copied().collect(), cluster: name.clone() }
     }
 
-    /// Takes the server's id and its cluster from the data folder. Returns false if the folder is
-    /// new.
+    /// Takes the server's id and its cluster from the data directory. Returns false if the
+    /// directory is new.
     ///
     /// # Errors
     ///

@@ -131,7 +131,7 @@ fn a_member_with_another_data_folder_is_refused() {
         &[Change::Announce { node, folder, addresses: Addresses::default(), levels: Levels::KNOWN }],
         &[1, 2],
     );
-    assert!(!refused_by(&announced, "server 2 has another data folder: this one is new, or an old copy"));
+    assert!(!refused_by(&announced, "server 2 has another data directory: this one is new, or an old copy"));
 }
 
 /// A server that has just started learns the folders when it replays its log.
@@ -146,7 +146,7 @@ fn a_wrong_folder_that_has_connected_is_refused_later() {
         &[1, 2],
     ));
     let reason = two.peers.refused().recv_timeout(TIMEOUT).expect("the server is told to stop");
-    assert!(reason.contains("server 2 has another data folder"), "{reason}");
+    assert!(reason.contains("server 2 has another data directory"), "{reason}");
 }
 
 #[test]
@@ -192,7 +192,8 @@ fn a_running_copy_of_a_server_is_refused() {
     let mut connection = prove_as(copy, &settings[0], Purpose::Messages);
     let mut answer = Vec::new();
     connection.read_to_end(&mut answer).unwrap();
-    let reason = format!("server 2 already runs at {}, with the same data folder", settings[1].peer_listen);
+    let reason =
+        format!("server 2 already runs at {}, with the same data directory", settings[1].peer_listen);
     assert!(String::from_utf8_lossy(&answer).contains(&reason), "{}", log());
     one.reaches(&two);
 }

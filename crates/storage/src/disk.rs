@@ -41,7 +41,7 @@ pub(crate) fn touch_folder(path: &Path) -> io::Result<()> {
 
 /// Replaces a file atomically and durably: after a crash it has either the old or the new contents.
 pub(crate) fn replace_file(path: &Path, contents: &[u8]) -> io::Result<()> {
-    let folder = path.parent().expect("a file of the data folder has a parent");
+    let folder = path.parent().expect("a file of the data directory has a parent");
     let temporary = path.with_extension(TEMPORARY);
     let mut file = File::create(&temporary)?;
     file.write_all(contents)?;

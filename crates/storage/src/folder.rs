@@ -1,10 +1,10 @@
-//! The data folder: it belongs to one server, and only one process at a time can use it.
+//! The data directory: it belongs to one server, and only one process at a time can use it.
 //!
-//! `docs/formats.md`, section "Data folder, log and state store", lists the files.
+//! `docs/formats.md`, section "Data directory, log and state store", lists the files.
 //!
 //! The file `identity` contains a copy of the log's secret: 16 random bytes that only this log has.
-//! So a server detects a log that is missing or belongs to another folder. A server without its own
-//! log has lost its votes, so it refuses to start. The first start makes the secret durable in
+//! So a server detects a log that is missing or belongs to another directory. A server without its
+//! own log has lost its votes, so it refuses to start. The first start makes the secret durable in
 //! `log/`, then writes `identity`, and only then opens the log.
 
 mod progress;
@@ -33,7 +33,7 @@ use crate::{
     log::{self, secret::LogSecret},
 };
 
-/// A server's data folder, locked for this process until the value is dropped.
+/// A server's data directory, locked for this process until the value is dropped.
 #[derive(Debug)]
 pub struct DataFolder {
     path: PathBuf,
@@ -41,8 +41,8 @@ pub struct DataFolder {
     lock: File,
 }
 
-/// Tells whether a data folder is still at its path. An open file outlives the removal of its
-/// folder, so a server could go on acknowledging writes that no later start would find.
+/// Tells whether a data directory is still at its path. An open file outlives the removal of its
+/// directory, so a server could go on acknowledging writes that no later start would find.
 #[derive(Debug, Clone)]
 pub struct FolderWatch {
     lock: PathBuf,
@@ -57,78 +57,78 @@ impl FolderWatch {
     ///
     /// The folder was deleted or replaced.
     pub fn check(&self) -> Result<(), String> {
-        let folder = self.lock.parent().expect("a file is in a folder").display();
+        let folder = self.lock.parent().expect("a file is in a directory").display();
         match fs::metadata(&self.lock) {
             Ok(found) if (found.dev(), found.ino()) == self.identity => Ok(()),
             Err(error) if error.kind() != io::ErrorKind::NotFound => Ok(()),
-            _ => {
-                Err(format!("the data folder {folder} was deleted or replaced while the server was running"))
-            }
+            _ => Err(format!(
+                "the data directory {folder} was deleted or replaced while the server was running"
+            )),
         }
     }
 }
 
-/// The data folder can't be used. Nothing in it was changed.
+/// The data directory can't be used. Nothing in it was changed.
 #[derive(Debug, thiserror::Error)]
 pub enum FolderError {
     #[error(
-        "the data folder {} is in use by another process: stop that server, or choose another \
-         folder (--data)",
+        "the data directory {} is in use by another process: stop that server, or choose another \
+         directory (--data)",
         .0.display()
     )]
     Locked(PathBuf),
-    #[error("{} is not a folder: choose another path for the data folder (--data)", .0.display())]
+    #[error("{} is not a directory: choose another path for the data directory (--data)", .0.display())]
     NotAFolder(PathBuf),
     #[error(
-        "the folder {} holds other files and no Pontoon data: choose an empty or new folder (--data)",
+        "the directory {} holds other files and no Pontoon data: choose an empty or new directory (--data)",
         .0.display()
     )]
     Foreign(PathBuf),
-    #[error("{} has no data of a server: name a server's data folder", .0.display())]
+    #[error("{} has no data of a server: name a server's data directory", .0.display())]
     NoData(PathBuf),
-    #[error("the folder {} has data already: choose an empty or new folder (--data)", .0.display())]
+    #[error("the directory {} has data already: choose an empty or new directory (--data)", .0.display())]
     NotEmpty(PathBuf),
     #[error(
-        "the data folder {} is incomplete, because `pontoon restore` or `pontoon recover` was interrupted: \
+        "the data directory {} is incomplete, because `pontoon restore` or `pontoon recover` was interrupted: \
          run that command again",
         .0.display()
     )]
     Unfinished(PathBuf),
     #[error(
-        "the data folder {} belongs to server {found}, not to server {wanted}: start this server with its own folder (--data) \
+        "the data directory {} belongs to server {found}, not to server {wanted}: start this server with its own directory (--data) \
          or id (--id)",
         path.display()
     )]
     OtherNode { path: PathBuf, found: NodeId, wanted: NodeId },
     #[error(
-        "the data folder {} belongs to the cluster {found:?}, not to {wanted:?}: choose this server's own folder (--data) or \
+        "the data directory {} belongs to the cluster {found:?}, not to {wanted:?}: choose this server's own directory (--data) or \
          correct the cluster name",
         path.display()
     )]
     OtherCluster { path: PathBuf, found: String, wanted: String },
     #[error(
-        "the data folder {} belongs to a cluster that began with the servers {}, not with {}: set --cluster \
+        "the data directory {} belongs to a cluster that began with the servers {}, not with {}: set --cluster \
          to the first members, or leave it out. To add a server, start it with --join; to remove one, use \
          `pontoon remove-server`",
         path.display(), list(found), list(wanted)
     )]
     OtherMembers { path: PathBuf, found: BTreeSet<NodeId>, wanted: BTreeSet<NodeId> },
     #[error(
-        "the data folder {} has format version {found}, and this program knows version {FORMAT_VERSION}: run the version of \
+        "the data directory {} has format version {found}, and this program knows version {FORMAT_VERSION}: run the version of \
          Pontoon that wrote it",
         path.display()
     )]
     Newer { path: PathBuf, found: u32 },
     #[error(
-        "the data folder {} has format version {found} of an older, unreleased build, and this program knows \
-         version {FORMAT_VERSION}: begin a new cluster in an empty folder (--data). To keep the data, run the \
+        "the data directory {} has format version {found} of an older, unreleased build, and this program knows \
+         version {FORMAT_VERSION}: begin a new cluster in an empty directory (--data). To keep the data, run the \
          older build, too, and copy the keys with DUMP and RESTORE",
         path.display()
     )]
     Older { path: PathBuf, found: u32 },
     #[error("the log in {} is missing, and with it this server's votes and entries. {AFTER_DAMAGE}", .0.display())]
     MissingLog(PathBuf),
-    #[error("the log in {} is that of another data folder. {AFTER_DAMAGE}", .0.display())]
+    #[error("the log in {} is that of another data directory. {AFTER_DAMAGE}", .0.display())]
     OtherLog(PathBuf),
     /// The log's secret can't be read or written.
     #[error(transparent)]
@@ -136,12 +136,12 @@ pub enum FolderError {
     #[error("the file {} is damaged. {AFTER_DAMAGE}", .0.display())]
     Damaged(PathBuf),
     #[error(
-        "no permission to use {}: give this user read and write access to the data folder, or choose \
+        "no permission to use {}: give this user read and write access to the data directory, or choose \
          another (--data)",
         .0.display()
     )]
     Permission(PathBuf),
-    #[error("cannot use the data folder's {}: {source}", path.display())]
+    #[error("cannot use the data directory's {}: {source}", path.display())]
     Io { path: PathBuf, source: io::Error },
 }
 
@@ -152,7 +152,7 @@ const IDENTITY: &str = "identity";
 pub(crate) const LOG: &str = "log";
 const STATE: &str = "state";
 
-/// The server that a data folder belongs to. The server's first start writes this record, which
+/// The server that a data directory belongs to. The server's first start writes this record, which
 /// never changes.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Owner {
@@ -163,12 +163,13 @@ pub struct Owner {
 }
 
 impl DataFolder {
-    /// Returns the owner of a data folder, or `None` if the folder is new or doesn't exist yet.
+    /// Returns the owner of a data directory, or `None` if the directory is new or doesn't exist
+    /// yet.
     ///
     /// # Errors
     ///
-    /// The path is no data folder, or the folder is unreadable, damaged, incomplete or of another
-    /// format version.
+    /// The path is no data directory, or the directory is unreadable, damaged, incomplete or of
+    /// another format version.
     pub fn owner_of(path: &Path) -> Result<Option<Owner>, FolderError> {
         match path.try_exists().map_err(failed(path))? {
             true => Ok(read_identity(path)?.map(|identity| identity.owner)),
@@ -176,11 +177,11 @@ impl DataFolder {
         }
     }
 
-    /// Creates a new data folder if there's none, and checks that this process can use it.
+    /// Creates a new data directory if there's none, and checks that this process can use it.
     ///
     /// # Errors
     ///
-    /// The folder can't be created or locked, or another process uses it.
+    /// The directory can't be created or locked, or another process uses it.
     pub fn prepare(path: &Path) -> Result<(), FolderError> {
         if !path.try_exists().map_err(failed(path))? {
             create(path)?;
@@ -189,11 +190,11 @@ impl DataFolder {
         lock.map(drop).ok_or_else(|| FolderError::Locked(path.to_owned()))
     }
 
-    /// Opens the data folder of a server, or creates it with the id `new_id`.
+    /// Opens the data directory of a server, or creates it with the id `new_id`.
     ///
     /// # Errors
     ///
-    /// Any [`FolderError`]: for example, the folder is in use, or belongs to another server.
+    /// Any [`FolderError`]: for example, the directory is in use, or belongs to another server.
     pub fn open(path: &Path, owner: &Owner, new_id: FolderId) -> Result<DataFolder, FolderError> {
         let exists = path.try_exists().map_err(failed(path))?;
         if exists {

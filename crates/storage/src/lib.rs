@@ -1,14 +1,14 @@
-//! Bytes on disk: the Raft log, the state of each group, and the data folder that holds them.
+//! Bytes on disk: the Raft log, the state of each group, and the data directory that holds them.
 //!
 //! This crate has files and threads, but no sockets. You can use each part by itself:
 //!
-//! - [`folder`]: the data folder. It belongs to one server of one cluster, and one process at a
+//! - [`folder`]: the data directory. It belongs to one server of one cluster, and one process at a
 //!   time can use it.
 //! - [`log`]: the Raft log of all groups. A write is durable here before it's acknowledged.
 //! - [`state`]: the state of a group, in an LSM tree. The Raft log is the tree's write-ahead log,
 //!   so the log is trimmed only up to the last entry that is durable in the tree.
 //! - [`backup`]: files with a copy of a state. [`new_cluster`] begins a cluster with a backup, or
-//!   with the folder of a [stopped] server.
+//!   with the directory of a [stopped] server.
 //!
 //! After a crash, a group restarts with the state of the last flush, and applies the later entries
 //! of the log again:
@@ -21,7 +21,7 @@
 //!
 //! Everything on disk has a checksum and a format version. If a file is damaged, opening it changes
 //! nothing on disk, and returns an error that names the file. After a failed write or sync, nothing
-//! more is written. `docs/formats.md`, "Data folder, log and state store", describes the bytes.
+//! more is written. `docs/formats.md`, "Data directory, log and state store", describes the bytes.
 
 #![warn(clippy::missing_errors_doc)]
 

@@ -1,9 +1,9 @@
-//! The data folder with which a new cluster begins: empty, or with the data of an old cluster.
+//! The data directory with which a new cluster begins: empty, or with the data of an old cluster.
 //!
 //! The new cluster has one member. If it begins with an old cluster's data, it keeps that cluster's
 //! name, and the member gets an id that no server has had. Members of both clusters refuse each
 //! other, because a cluster's first members are a part of its identity. The backup or the old data
-//! folder isn't changed, so a failed or interrupted attempt can be repeated.
+//! directory isn't changed, so a failed or interrupted attempt can be repeated.
 
 use std::{
     io::Read,
@@ -36,7 +36,7 @@ use crate::{
 /// Approximate size of the key-value pairs that are copied at a time.
 const PAIRS_BYTES: usize = 256 << 10;
 
-/// The new data folder can't be written. It's left as it was before.
+/// The new data directory can't be written. It's left as it was before.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
     #[error(transparent)]
@@ -44,13 +44,13 @@ pub enum Error {
     /// This message follows the text "cannot use the backup FILE: ".
     #[error(transparent)]
     Backup(#[from] backup::Error),
-    #[error("cannot write the data folder (--data): {0}")]
+    #[error("cannot write the data directory (--data): {0}")]
     Stage(#[from] StageError),
     #[error(transparent)]
     State(#[from] state::OpenError),
     #[error(transparent)]
     Log(#[from] log::OpenError),
-    #[error("cannot write the data folder (--data): {0}")]
+    #[error("cannot write the data directory (--data): {0}")]
     Write(#[from] WriteError),
     #[error("the old server has received no data yet: recover another one")]
     NoData,
@@ -100,7 +100,7 @@ pub fn create(cluster: String, data: &Path, group: GroupId) -> Result<Founder, E
     new.begin(machine, cluster, None, None, None, 0)
 }
 
-/// The state of a backup in an unfinished data folder. Dropping it removes the files.
+/// The state of a backup in an unfinished data directory. Dropping it removes the files.
 pub struct Restoring {
     /// Apply later log entries to this machine before the new cluster begins. Afterward, their
     /// sessions would have ended.
@@ -271,7 +271,7 @@ fn random<const BYTES: usize>() -> Result<[u8; BYTES], StoreError> {
 
 type WritePairs<'a> = dyn FnMut(Vec<(Bytes, Bytes)>) -> Result<(), Error> + 'a;
 
-/// A data folder that is being written.
+/// A data directory that is being written.
 struct NewCluster {
     folder: UnfinishedFolder,
     group: GroupId,

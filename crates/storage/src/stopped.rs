@@ -1,8 +1,8 @@
-//! Reads the data folder of a stopped server without changing it.
+//! Reads the data directory of a stopped server without changing it.
 //!
 //! Opening the log or the state changes their files: torn tails are truncated, and leftovers are
-//! removed. So both are opened in a temporary folder with links to the files that never change, and
-//! with copies of the others.
+//! removed. So both are opened in a temporary directory with links to the files that never change,
+//! and with copies of the others.
 
 use std::{
     fs::{self, File, TryLockError},
@@ -23,7 +23,7 @@ use crate::{
     state::{self, view_stopped},
 };
 
-/// The log and the state of a stopped server. The data folder is locked until this value is
+/// The log and the state of a stopped server. The data directory is locked until this value is
 /// dropped.
 pub struct StoppedServer {
     pub owner: Owner,
@@ -57,16 +57,18 @@ pub enum Error {
         "this server's log has no request {0}: correct --skip, or recover the server with the newest log"
     )]
     NoRequest(ProposalId),
-    #[error("cannot use the temporary folder {}: {source}; set TMPDIR to another one", path.display())]
+    #[error("cannot use the temporary directory {}: {source}; set TMPDIR to another one", path.display())]
     Scratch { path: PathBuf, source: io::Error },
 }
 
 impl StoppedServer {
-    /// Reads a data folder, and changes none of its data. Copies the log to a temporary folder.
+    /// Reads a data directory, and changes none of its data. Copies the log to a temporary
+    /// directory.
     ///
     /// # Errors
     ///
-    /// The folder has no data, is in use or damaged, or the temporary folder can't be written.
+    /// The directory has no data, is in use or damaged, or the temporary directory can't be
+    /// written.
     pub fn open(path: &Path, group: GroupId) -> Result<StoppedServer, Error> {
         let owner = match DataFolder::owner_of(path) {
             Ok(Some(owner)) => owner,

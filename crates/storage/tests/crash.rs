@@ -25,7 +25,7 @@ use pontoon_storage::state::Notice;
 const KILLS: u64 = 20;
 /// Size of log files and memtables.
 const FILE_BYTES: u64 = 64 << 10;
-/// Environment variable that passes the data folder to the child.
+/// Environment variable that passes the data directory to the child.
 const FOLDER_VARIABLE: &str = "PONTOON_CRASH_TEST_FOLDER";
 
 #[test]

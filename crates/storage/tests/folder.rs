@@ -1,4 +1,4 @@
-//! The data folder of another server is refused with one sentence, and isn't changed.
+//! The data directory of another server is refused with one sentence, and isn't changed.
 
 use std::{collections::BTreeSet, fs, path::Path};
 
@@ -27,10 +27,10 @@ fn open(path: &Path) -> Result<DataFolder, FolderError> {
     DataFolder::open(path, &owner(), FolderId(7))
 }
 
-/// A closed data folder of server 3.
+/// A closed data directory of server 3.
 fn created() -> Folder {
     let folder = Folder::new();
-    drop(open(folder.path()).expect("an empty folder becomes a data folder"));
+    drop(open(folder.path()).expect("an empty folder becomes a data directory"));
     folder
 }
 

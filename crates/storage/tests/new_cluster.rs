@@ -148,7 +148,7 @@ fn an_interrupted_restore_can_be_repeated_but_not_started() {
     fill(&mut server, 20);
     back_up(&mut server, &file);
     let founder = restore(&file, &done).expect("the backup is restored");
-    // The steps in which the files of a restore appear in the data folder.
+    // The steps in which the files of a restore appear in the data directory.
     for moved in [&[][..], &["state"], &["state", "log"]] {
         let new = folder.join(&format!("new-{}", moved.len()));
         fs::create_dir_all(new.join("unfinished")).unwrap();

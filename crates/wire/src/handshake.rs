@@ -180,7 +180,7 @@ pub enum RefusalCode {
     /// The refusing member doesn't know the secret that the other server has used. That server may
     /// try again with another secret.
     UnknownSecret = 2,
-    /// The cluster knows the refused server with another data folder. A responder sends this
+    /// The cluster knows the refused server with another data directory. A responder sends this
     /// refusal after its Proof, so that a stranger can't make a server stop.
     OtherFolder = 3,
     /// The two servers belong to different shards.

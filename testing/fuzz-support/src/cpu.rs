@@ -1,4 +1,4 @@
-//! Detects inputs that take too long. Only processor time counts, so other programs on a busy
+//! Detects inputs that take too long. Only CPU time counts, so other programs on a busy
 //! machine make no difference.
 
 use std::{
@@ -9,7 +9,7 @@ use std::{
 /// Time limit for one input. Most inputs take less than a millisecond.
 const INPUT_MAX: Duration = Duration::from_secs(10);
 
-/// Minimum interval between readings of the processor time. A reading takes as long as a short
+/// Minimum interval between readings of the CPU time. A reading takes as long as a short
 /// input.
 const SAMPLED_EVERY: Duration = Duration::from_millis(100);
 

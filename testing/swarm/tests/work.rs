@@ -1,4 +1,4 @@
-//! No command takes much more processor time for a step than the others do.
+//! No command takes much more CPU time for a step than the others do.
 //!
 //! Each form of each line of `commands.txt` runs on large values, with many or long arguments. The
 //! limits on requests and replies bound the work for their bytes, so those count like steps. The
@@ -142,7 +142,7 @@ fn only_known_writes_grow_with_the_size_of_a_key() {
     );
 }
 
-/// Returns the reply, the steps that the command counts, and the processor time of a step in
+/// Returns the reply, the steps that the command counts, and the CPU time of a step in
 /// nanoseconds.
 fn measure(machine: &Machine<MemStore>, command: &Command) -> (Reply, u64, u64) {
     let start_ns = thread_time_ns();

@@ -1,4 +1,4 @@
-// Runs a BullMQ job as a user with limited rights: node bullmq_user.js PORT AUTHORITY USER PASSWORD PREFIX.
+// Runs a BullMQ job as a user with limited permissions: node bullmq_user.js PORT AUTHORITY USER PASSWORD PREFIX.
 
 const assert = require("node:assert/strict");
 const { readFileSync } = require("node:fs");

@@ -55,7 +55,7 @@ async function withIoredis([a, b]) {
   assert.deepEqual(keys.sort(), ["text", "tokens"]);
 }
 
-/** A user with few rights works over TLS, and is refused where it has no right. */
+/** A user with few permissions works over TLS, and is refused where it has none. */
 async function withFewRights([root]) {
   await root.acl("SETUSER", "shop", "on", ">sesame", "~cart:*", "+@all", "-@dangerous");
   const login = { username: "shop", password: "sesame", enableReadyCheck: false };

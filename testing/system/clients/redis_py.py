@@ -102,7 +102,7 @@ def locks(a, b):
 
 
 def users(port, protocol):
-    """A user with few rights works over TLS, and is refused where it has no right."""
+    """A user with few permissions works over TLS, and is refused where it has none."""
     root, password = connect(PORTS[0], protocol=protocol), connect(PORTS[0]).acl_genpass()
     assert root.acl_setuser(
         "shop", enabled=True, reset=True, passwords=[f"+{password}"], keys=["cart:*"], categories=["+@all", "-@dangerous"]

@@ -38,7 +38,7 @@ const UPKEEP_INTERVAL_MAX: Duration = Duration::from_secs(600);
 
 pub(super) fn run(shared: &Shared) {
     let (mut base_warnings, mut upkeep_warnings) =
-        (Warnings::new("making a base"), Warnings::new("looking for lost and old objects"));
+        (Warnings::new("making a base backup"), Warnings::new("looking for lost and old objects"));
     let shortest = shared.base_interval.min(shared.retention_period.unwrap_or(Duration::MAX));
     let upkeep_interval = (shortest / 4).clamp(UPKEEP_INTERVAL_MIN, UPKEEP_INTERVAL_MAX);
     let (mut failure_pause, mut last_upkeep, mut retained) = (FAILURE_PAUSE, Instant::now(), None);
@@ -100,7 +100,7 @@ fn make_base(shared: &Shared) -> Result<(), Failure> {
         return Err(Failure::new("it's stored, but a restore wouldn't find it and its log"));
     }
     incoming.confirm();
-    info!(entry = base.last.index.0, bytes = base.bytes, "base stored");
+    info!(entry = base.last.index.0, bytes = base.bytes, "base backup stored");
     shared.progress.lock().on_base(base);
     Ok(())
 }
@@ -114,7 +114,7 @@ fn verify_and_prepare(
     let group = shared.archive.group;
     let damaged_keys = backup::verify(&plain.0, group, &|_| ())?.findings.keys.len();
     if damaged_keys > 0 {
-        warn!(damaged_keys, "the base has damaged keys: see docs/operations/damaged-key.md");
+        warn!(damaged_keys, "the base backup has damaged keys: see docs/operations/damaged-key.md");
     }
     let open = || (&plain.0).rewind().map(|()| BufReader::new(&plain.0));
     let (_, moment) = identify(&mut BackupReader::new(open()?, group)?)?;
@@ -140,7 +140,7 @@ fn check(shared: &Shared, promised: Option<(Timeline, Index)>) -> bool {
     if survey.reach() < promised || survey.condition == Condition::Damaged {
         let found = survey.restorable.filter(|found| found.base.timeline == timeline);
         let after = found.map(|found| found.last.index.0);
-        error!(after, "objects are missing, cut off or unlisted: find out why. Making a new base");
+        error!(after, "objects are missing, cut off or unlisted: find out why. Making a new base backup");
         shared.progress.lock().on_damage(found, now_ms());
         return false;
     }
@@ -172,7 +172,7 @@ fn delete_old(shared: &Shared, done: &mut Option<Retention>) -> Result<(), Failu
     match archive.check_bytes(&retention.base) {
         Ok(()) => {}
         Err(ReadError::Damaged(reason)) => {
-            error!(%reason, "a base is damaged, so older objects stay");
+            error!(%reason, "a base backup is damaged, so older objects stay");
             shared.progress.lock().on_damage(None, now_ms());
             *done = Some(retention);
             return Ok(());

@@ -105,9 +105,9 @@ fn start(shared: &Shared, survey: &Survey, last: Moment, anchor: Index) {
     progress.on_start(survey.timeline, last, survey.restorable);
     progress.on_anchor(anchor);
     if survey.condition == Condition::Damaged {
-        error!("objects are missing or cut off: find out why. Making a new base");
+        error!("objects are missing or cut off: find out why. Making a new base backup");
         progress.on_damage(survey.restorable, now_ms());
     } else if survey.condition == Condition::OtherKeys && progress.promised().is_none() {
-        info!("the keys of --encrypt-to have changed. Making a new base");
+        info!("the keys of --encrypt-to have changed. Making a new base backup");
     }
 }

@@ -47,11 +47,11 @@ impl Refusal {
         let and = |choice: Option<String>| choice.map(|choice| format!(" and {choice}")).unwrap_or_default();
         match self {
             Refusal::NoBase => {
-                "the archive has no base: wait for the archiver's first one, or copy the folder `base`, too"
+                "the archive has no base backup: wait for the archiver's first one, or copy the directory `base`, too"
                     .into()
             }
             Refusal::TooOld(oldest) => {
-                format!("that moment is before the oldest base: the nearest that works is {}", choice(oldest))
+                format!("that moment is before the oldest base backup: the nearest that works is {}", choice(oldest))
             }
             Refusal::Gap { before, after, next } => format!(
                 "the archive has a gap: the log entries {} to {} are missing, because objects are lost, \

@@ -45,7 +45,7 @@ const REQUEST_TIME_MAX: &str = "1day";
 const OUTAGE_MAX: Duration = Duration::from_secs(600);
 const OUTAGE_PAUSE: Duration = Duration::from_secs(1);
 
-const CREDENTIALS: &str = "check AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY and their rights";
+const CREDENTIALS: &str = "check AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY and their permissions";
 
 #[derive(Debug)]
 pub(super) struct Bucket {

@@ -90,7 +90,7 @@ impl PartialFolder {
         let has_old = target.symlink_metadata().is_ok();
         if has_old {
             if target.is_dir() && shard_files(target)?.is_none() {
-                return Err(io::Error::other("it's a folder with other files"));
+                return Err(io::Error::other("it's a directory with other files"));
             }
             fs::rename(target, &old)?;
         }

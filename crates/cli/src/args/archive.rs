@@ -7,12 +7,12 @@ use crate::process::logging::{self, LogFormat};
 
 #[derive(Debug, Args)]
 #[command(after_help = "\
-Copies each write to the archive within about two seconds, and a base with all data once a day. \
-`pontoon restore` then gives the data of any moment. No write waits for the archiver. It continues \
+Copies each write to the archive within about two seconds, and a base backup with all data once a day. \
+`pontoon restore` then gives the data of any point in time. No write waits for the archiver. It continues \
 after any interruption, and two archivers of the same URL do no harm.
 
 S3 needs AWS_REGION, and either AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY or the role of a machine or \
-pod. For another server than AWS, set AWS_ENDPOINT. The archiver's user needs the rights +pontoon|status, \
+pod. For another server than AWS, set AWS_ENDPOINT. The archiver's user needs the permissions +pontoon|status, \
 +pontoon|backup, +pontoon|log and +pontoon|archived.
 
 Examples:

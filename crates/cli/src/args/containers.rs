@@ -12,7 +12,7 @@ the container image. A server can be ready while another one is down: `pontoon s
 whole cluster.
 
 With --proxy, checks instead that a request passes through that proxy to a server. The proxy's own \
-user has the rights for this request.
+user has the permissions for this request.
 
 Exit codes: 0 clients can use the server or the proxy; 1 otherwise.")]
 pub struct ReadyArgs {

@@ -1,4 +1,4 @@
-//! Options of the commands for backups and data folders.
+//! Options of the commands for backups and data directories.
 
 use std::path::PathBuf;
 
@@ -29,18 +29,18 @@ An existing FILE is replaced only when the backup is complete. With `-`, check t
 
 With --keep, the new file is named after the cluster and the time, and its path is printed. The \
 backup is verified before old ones are removed. If it has damaged keys, the new file and all old ones \
-stay, and the exit code is 1. Other files in the folder stay. \
-Clusters with the same name need different folders.
+stay, and the exit code is 1. Other files in the directory stay. \
+Clusters with the same name need different directories.
 
-With several shards, the backup is a folder with a file for each, unless --shard names one.
+With several shards, the backup is a directory with a file for each, unless --shard names one.
 
 Exit codes: 0 the backup is complete; 1 otherwise.")]
 pub struct BackupArgs {
-    /// The new file, or s3://BUCKET/NAME. `-` writes to stdout. With --keep, the folder for the new
-    /// file
-    #[arg(value_name = "FILE|URL|FOLDER", value_parser = location())]
+    /// The new file, or s3://BUCKET/NAME. `-` writes to stdout. With --keep, the directory for the
+    /// new file
+    #[arg(value_name = "FILE|URL|DIR", value_parser = location())]
     pub location: Location,
-    /// Write a new file in FOLDER, which is created if needed, then
+    /// Write a new file in DIR, which is created if needed, then
     /// remove all but the newest N backups of this cluster
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u16).range(1..), conflicts_with = "shard")]
     pub keep: Option<u16>,
@@ -58,7 +58,7 @@ pub struct BackupArgs {
 Reads everything, checks all checksums and records, and changes nothing. Names each damaged key. The hash is that of \
 `DEBUG DIGEST`.
 
-In an archive, it also replays the log from each base to the next, and compares the states. That needs \
+In an archive, it also replays the log from each base backup to the next, and compares the states. That needs \
 space for the data in TMPDIR. A gap is a failure.
 
 Examples:
@@ -68,8 +68,8 @@ Examples:
 
 Exit codes: 0 intact; 1 damaged, or not checked.")]
 pub struct VerifyArgs {
-    /// A backup, an archive, or the data folder of a stopped server. `-` reads a backup from stdin,
-    /// and keeps a copy in TMPDIR meanwhile
+    /// A backup, an archive, or the data directory of a stopped server. `-` reads a backup from
+    /// stdin, and keeps a copy in TMPDIR meanwhile
     #[arg(value_name = "FILE|URL|DIR", value_parser = location())]
     pub location: Location,
     #[command(flatten)]
@@ -81,7 +81,7 @@ pub struct VerifyArgs {
 
 #[derive(Debug, Args)]
 #[command(after_help = "\
-The new cluster has one server. Others join it with empty data folders. Sessions of the old cluster \
+The new cluster has one server. Others join it with empty data directories. Sessions of the old cluster \
 have ended. The backup isn't changed, and an interrupted restore can be repeated. Several shards \
 find each other with `pontoon meet`.
 
@@ -100,10 +100,10 @@ pub struct RestoreArgs {
     /// A backup, or an archive. `-` reads a backup from stdin
     #[arg(value_name = "FILE|URL", value_parser = location())]
     pub location: Location,
-    /// Data folder of the new server: a new or empty one
+    /// Data directory of the new server: a new or empty one
     #[arg(long, value_name = "NEW")]
     pub data: PathBuf,
-    /// Restore only this shard. Otherwise, each of several gets a folder below --data
+    /// Restore only this shard. Otherwise, each of several gets a directory below --data
     #[arg(long, value_name = "SLOT")]
     pub shard: Option<ShardId>,
     /// The id that the restore of the first shard has printed. All shards need the same one
@@ -118,7 +118,7 @@ pub struct RestoreArgs {
     /// Restore a backup that has damaged keys. Commands on these keys fail until DEL removes them
     #[arg(long)]
     pub accept_damage: bool,
-    /// Give each key the time to live that it had at the restored moment. Otherwise, the keys whose
+    /// Give each key the TTL that it had at the restored moment. Otherwise, the keys whose
     /// time has passed since then expire at once
     #[arg(long)]
     pub keep_ttls: bool,
@@ -135,7 +135,7 @@ Otherwise, start the others again, and nothing is lost.
 
 The new cluster has the writes that this server has received. Some that were acknowledged may be \
 missing. If several servers are left, `pontoon inspect` shows which one has the most: the one with \
-the highest last term, and if several have it, the highest last index. OLDFOLDER isn't changed.
+the highest last term, and if several have it, the highest last index. OLD isn't changed.
 
 Examples:
   pontoon inspect /var/lib/pontoon
@@ -144,10 +144,10 @@ Examples:
 Then start the server:
   pontoon serve --data /var/lib/pontoon-new")]
 pub struct RecoverArgs {
-    /// Data folder of a stopped server of the old cluster
-    #[arg(value_name = "OLDFOLDER")]
+    /// Data directory of a stopped server of the old cluster
+    #[arg(value_name = "OLD")]
     pub old: PathBuf,
-    /// Data folder of the new server: a new or empty one
+    /// Data directory of the new server: a new or empty one
     #[arg(long, value_name = "NEW")]
     pub data: PathBuf,
     /// Accept that writes of the old cluster may be lost
@@ -169,7 +169,7 @@ pub struct RecoverArgs {
 Examples:
   pontoon inspect /var/lib/pontoon")]
 pub struct InspectArgs {
-    /// Data folder of a stopped server
-    #[arg(value_name = "FOLDER")]
+    /// Data directory of a stopped server
+    #[arg(value_name = "DIR")]
     pub folder: PathBuf,
 }

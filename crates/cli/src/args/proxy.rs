@@ -16,7 +16,7 @@ server fails, the proxy moves its clients to another one, and sends their writes
 takes effect once.
 
 Clients log in as their own users. --user and the password are the proxy's own: it needs the \
-rights +session and +pontoon|members.
+permissions +session and +pontoon|members.
 
 Examples:
   pontoon proxy --servers db1:7001,db2:7001,db3:7001

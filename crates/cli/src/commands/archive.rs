@@ -27,7 +27,7 @@ pub fn run(args: &ArchiveArgs) -> Result<(), Failure> {
             result = archivers.poll();
         }
         if result.is_ok() && args.archiver.new_base && !archivers.is_done() {
-            result = Err(Failure::new("stopped before each shard had a new base: run this again"));
+            result = Err(Failure::new("stopped before each shard had a new base backup: run this again"));
         }
         archivers.stop();
         result

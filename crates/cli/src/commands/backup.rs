@@ -39,7 +39,7 @@ pub fn run(args: BackupArgs) -> Result<(), Failure> {
     let path = match location {
         Location::Path(path) => path,
         Location::S3 { .. } if keep.is_some() => {
-            return Err(Failure::new("--keep needs a folder: for S3, use `pontoon archive --retention`"));
+            return Err(Failure::new("--keep needs a directory: for S3, use `pontoon archive --retention`"));
         }
         Location::S3 { .. } => {
             let (mut backup, bytes) = upload(&location, || Backup::begin(&client, only.shard, freshness))?;
@@ -55,7 +55,9 @@ pub fn run(args: BackupArgs) -> Result<(), Failure> {
     let mut backup = match Backup::begin(&client, only.shard, freshness)? {
         Backup::File(backup) => *backup,
         Backup::Shards(_) if to_stdout => {
-            return Err(Failure::new("the backup of several shards is a folder: name one, or add --shard"));
+            return Err(Failure::new(
+                "the backup of several shards is a directory: name one, or add --shard",
+            ));
         }
         Backup::Shards(shards) => return write_shards(shards, &path, keep, freshness, started),
     };
@@ -75,7 +77,7 @@ fn upload(
 ) -> Result<(Incoming, u64), Failure> {
     let store = location.open_for_writing()?;
     let Backup::File(mut backup) = begin()? else {
-        return Err(Failure::new("the backup of several shards is a folder: name one, or add --shard"));
+        return Err(Failure::new("the backup of several shards is a directory: name one, or add --shard"));
     };
     let folder = format!("TMPDIR ({})", env::temp_dir().display());
     let mut copy = Scratch::new(&env::temp_dir()).map_err(|error| cannot_write(&folder, &error))?;
@@ -94,10 +96,10 @@ fn check_target(path: &Path, keep: Option<u16>) -> Result<(), Failure> {
     let is_backup = path.is_dir() && shard_files(path).is_ok_and(|files| files.is_some());
     if (path.is_dir() && !is_backup) != keep.is_some() {
         let (what, advice) = match keep {
-            Some(_) => ("isn't a folder", "name one, or leave out --keep"),
-            None => ("is a folder", "name a file in it, or add --keep N"),
+            Some(_) => ("isn't a directory", "name one, or leave out --keep"),
+            None => ("is a directory", "name a file in it, or add --keep N"),
         };
-        let what = if is_backup { "is a backup, and no folder for backups" } else { what };
+        let what = if is_backup { "is a backup, and no directory for backups" } else { what };
         return Err(Failure::new(format_args!("{} {what}: {advice}", path.display())));
     }
     if path.exists() && !path.is_file() && !path.is_dir() {
@@ -184,7 +186,7 @@ fn replace_old(new: &Path, cluster: &str, findings: &Findings, keep: u16) -> Res
     output::print_line(new.display());
     // Old backups may have the last good values of damaged keys.
     check_findings(findings, "remove them with DEL. The backup is complete, and no old one was removed")?;
-    let (folder, name) = new.parent().zip(new.file_name()).expect("the backup is in a folder");
+    let (folder, name) = new.parent().zip(new.file_name()).expect("the backup is in a directory");
     remove_old(folder, cluster, &name.to_string_lossy(), keep.into()).map_err(|error| {
         Failure::new(format_args!(
             "the backup is complete, but old ones can't be removed from {}: {error}",

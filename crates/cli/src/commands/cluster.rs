@@ -53,7 +53,7 @@ pub fn remove_server(args: RemoveServerArgs) -> Result<(), Failure> {
             "server {id} is still a member ({health}): the servers go on with the change"
         )))
     })?;
-    output::print_line(format_args!("server {id} has left: stop it, and delete its data folder"));
+    output::print_line(format_args!("server {id} has left: stop it, and delete its data directory"));
     Ok(())
 }
 

@@ -1,5 +1,5 @@
-//! The commands that work without a running server, on backups and data folders: `init`, `verify`,
-//! `restore`, `recover` and `inspect`.
+//! The commands that work without a running server, on backups and data directories: `init`,
+//! `verify`, `restore`, `recover` and `inspect`.
 
 use std::{
     collections::BTreeMap,
@@ -48,9 +48,9 @@ const UNDO_ADVICE: &str = "If you only read or copy keys from the new cluster, l
                            On the same machine, choose other ports with --listen and --peer-listen.";
 
 const OLD_CLUSTER_WARNING: &str = "If the new cluster replaces the old one, an old server could answer clients, \
-                                   too. In that case, delete its data folder before it starts again";
+                                   too. In that case, delete its data directory before it starts again";
 
-const OLD_SHARD_WARNING: &str = "Before any old server of this shard starts again, delete its data folder. \
+const OLD_SHARD_WARNING: &str = "Before any old server of this shard starts again, delete its data directory. \
                                  Otherwise two shards could answer for the same slots";
 
 /// The kind of thing that a location has.
@@ -60,7 +60,7 @@ enum Source<'a> {
     Object(u64),
     /// A folder with the backup of each shard.
     Shards(BTreeMap<ShardId, PathBuf>),
-    /// A backup, stdin, a data folder, or nothing.
+    /// A backup, stdin, a data directory, or nothing.
     Path(&'a Path),
 }
 
@@ -145,7 +145,7 @@ fn verify_copy(mut input: impl Read, name: &str) -> Result<(), Failure> {
     let failed = |error| {
         let folder = folder.display();
         Failure::new(format_args!(
-            "cannot copy the backup to {folder}: {error}; set TMPDIR to a folder with space"
+            "cannot copy the backup to {folder}: {error}; set TMPDIR to a directory with space"
         ))
     };
     let mut copy = Scratch::new(&folder).map_err(failed)?;

@@ -1,4 +1,4 @@
-//! The backup of several shards, and the data folders that it's restored to.
+//! The backup of several shards, and the data directories that it's restored to.
 
 use std::{
     collections::BTreeMap,
@@ -37,7 +37,8 @@ pub fn check(folder: &Path, files: &[PathBuf]) -> Result<BTreeMap<ShardId, PathB
     Ok(headers.iter().map(|header| header.slots().shard()).zip(files.iter().cloned()).collect())
 }
 
-/// Returns the shards to restore, each with its data folder: `data`, or one below it for several.
+/// Returns the shards to restore, each with its data directory: `data`, or one below it for
+/// several.
 pub fn destinations(
     all: &[ShardId],
     only: Option<ShardId>,

@@ -170,7 +170,7 @@ pub fn conflict(rows: &[Row]) -> Option<String> {
     let ((one, _), (two, _)) = pairs.into_iter().find(|((_, one), (_, two))| are_apart(one, two))?;
     Some(format!(
         "{one} and {two} belong to different clusters: keep the one with your data, and let the other server join it \
-         with a new data folder"
+         with a new data directory"
     ))
 }
 

@@ -26,14 +26,14 @@ use super::{RawSettings, members};
 /// offline.
 const SECRET_BYTES_MIN: usize = 16;
 
-/// Adds the defaults and validates all settings. This function neither changes the data folder nor
-/// opens a port. An error is a sentence that names the flag to change.
+/// Adds the defaults and validates all settings. This function neither changes the data directory
+/// nor opens a port. An error is a sentence that names the flag to change.
 pub fn check(raw: RawSettings) -> Result<Settings, String> {
     let data = raw
         .data
         .clone()
         .filter(|path| !path.as_os_str().is_empty())
-        .ok_or("no data folder is given: set --data DIR")?;
+        .ok_or("no data directory is given: set --data DIR")?;
     let defaults = defaults(&raw, data.clone())?;
     let listen = address("--listen", raw.listen.clone().unwrap_or(defaults.listen), true)?;
     let (node, founders, peer_listen) = founders(&raw, defaults.peer_listen)?;

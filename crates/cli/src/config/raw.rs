@@ -21,10 +21,10 @@ const RESOURCES: &str = "Resources and timeouts";
 #[serde(rename_all = "kebab-case", default)]
 pub struct RawSettings {
     /// This server's id, if it begins a new cluster: a number from 1. Never reuse the id of a
-    /// server that lost its data. [default: that of the data folder, or 1]
+    /// server that lost its data. [default: that of the data directory, or 1]
     #[arg(long, value_name = "N", env = "PONTOON_ID", help_heading = SERVER)]
     pub id: Option<u64>,
-    /// Data folder, created if missing. Required
+    /// Data directory, created if missing. Required
     #[arg(long, value_name = "DIR", env = "PONTOON_DATA", help_heading = SERVER)]
     pub data: Option<PathBuf>,
     /// Address for clients. [default: 127.0.0.1:7001]
@@ -53,8 +53,8 @@ pub struct RawSettings {
     /// password. Required for a new cluster if other machines can reach --listen
     #[arg(long, value_name = "FILE", env = "PONTOON_PASSWORD_FILE", help_heading = SERVER)]
     pub password_file: Option<PathBuf>,
-    /// Give the user `default` all rights and the password in --password-file, whatever ACL SETUSER
-    /// has done to it. Remove this flag once you have logged in
+    /// Give the user `default` all permissions and the password in --password-file, whatever ACL
+    /// SETUSER has done to it. Remove this flag once you have logged in
     #[arg(long, env = "PONTOON_RESET_DEFAULT_USER", help_heading = SERVER)]
     pub reset_default_user: bool,
     /// Accept clients from other machines without a password. Anyone who can connect can read and
@@ -180,7 +180,7 @@ pub struct RawSettings {
     /// the default, a full disk may not recover by itself
     #[arg(long, value_name = "SIZE", env = "PONTOON_DISK_RESERVE_BYTES", hide = true)]
     pub disk_reserve_bytes: Option<ByteSize>,
-    /// For experiments: the log's disk hangs while this file exists in the data folder
+    /// For experiments: the log's disk hangs while this file exists in the data directory
     #[arg(long, value_name = "FILE", env = "PONTOON_FAULT_HANG_FILE", hide = true)]
     pub fault_hang_file: Option<PathBuf>,
     /// For experiments: each fsync of the log takes this much longer, in milliseconds. [default: 0]

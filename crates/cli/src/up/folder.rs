@@ -1,10 +1,10 @@
-//! The folder of a cluster: its size, name and secret, and which servers have data.
+//! The directory of a cluster: its size, name and secret, and which servers have data.
 //!
 //! ```text
 //!   DIR                locked while a `pontoon up` uses it
 //!   DIR/cluster.toml   format = 5, size = 3, founders = 3, cluster-name = "local-..."...
 //!   DIR/secret         the shared secret of the servers; only its owner can read it
-//!   DIR/server-N/        server N's data folder
+//!   DIR/server-N/        server N's data directory
 //!   DIR/server-N.log     server N's log; server-N.log.old is its earlier part
 //! ```
 
@@ -48,7 +48,7 @@ pub enum FolderError {
     /// No server has its data any more. If only some had lost theirs, they would join the others
     /// again.
     #[error(
-        "the data folders of all servers in {} are gone: restore them, or choose another --dir for a new cluster",
+        "the data directories of all servers in {} are gone: restore them, or choose another --dir for a new cluster",
         dir.display()
     )]
     LostData { dir: PathBuf },
@@ -261,7 +261,7 @@ impl Folder {
     }
 }
 
-/// Whether this is the data folder of a server.
+/// Whether this is the data directory of a server.
 fn has_data(folder: &Path) -> bool {
     folder.join("identity").exists()
 }

@@ -32,7 +32,9 @@ pub fn prepare(args: &mut UpArgs) -> Result<TempDir, Failure> {
         }
     }
     let folder = TempDir::with_prefix("pontoon-").map_err(|error| {
-        Failure::new(format_args!("cannot create a temporary folder: {error}; set TMPDIR to another place"))
+        Failure::new(format_args!(
+            "cannot create a temporary directory: {error}; set TMPDIR to another place"
+        ))
     })?;
     args.dir = folder.path().to_owned();
     Ok(folder)

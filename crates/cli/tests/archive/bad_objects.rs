@@ -90,7 +90,7 @@ fn a_bad_object_is_named_and_leaves_no_data() {
 
     let (copy, path) = copy_with(&archive, "base");
     fs::remove_file(path).unwrap();
-    expect_refusal(&copy, &["no base"]);
+    expect_refusal(&copy, &["no base backup"]);
     for path in archive.objects("log").iter().rev().take(2) {
         let copy = archive.copy();
         fs::remove_file(copy.path.join(path.strip_prefix(&archive.path).unwrap())).unwrap();
@@ -150,7 +150,7 @@ fn a_replay_that_may_differ_or_does_differ_is_reported() {
     let archiver = archive.start(&cluster, &["--base-interval", "3s"]);
     cluster.wait_until("there's another base", || archive.objects("base").len() > 1);
     drop(archiver);
-    archive.run("verify", &[]).expect(0, &["the replay gives the base"]);
+    archive.run("verify", &[]).expect(0, &["the replay gives the base backup"]);
     rewrite(&archive.path.join(path.strip_prefix(&copy.path).unwrap()), |_, entry| entry.data.clear());
     archive.run("verify", &[]).expect(1, &["the replay of the log gives", name(&archive.objects("base")[1])]);
 }
@@ -161,7 +161,7 @@ fn a_starting_archiver_replaces_an_emptied_base() {
     let archive = filled(&cluster);
     let base = archive.objects("base").remove(0);
     fs::write(&base, "").unwrap();
-    archive.run("history", &[]).expect(1, &[name(&base), "no base"]);
+    archive.run("history", &[]).expect(1, &[name(&base), "no base backup"]);
     let _archiver = archive.start(&cluster, &[]);
     await_repair(&cluster, &archive, &base);
 }
@@ -171,7 +171,9 @@ fn good_objects_replace_a_damaged_segment_and_base() {
     let cluster = Cluster::start(1, &PATIENT);
     let archive = filled(&cluster);
     let segment = archive.objects("log").pop().unwrap();
-    cluster.run(&["archive", archive.path.to_str().unwrap(), "--new-base"]).expect(0, &["base stored"]);
+    cluster
+        .run(&["archive", archive.path.to_str().unwrap(), "--new-base"])
+        .expect(0, &["base backup stored"]);
     let base = archive.objects("base").remove(1);
     let bytes = fs::read(&segment).unwrap();
     rewrite(&segment, |origin, _| origin.archiver = 0);

@@ -77,7 +77,7 @@ impl Archive {
         run(&[&[command, self.path.to_str().unwrap()], flags].concat())
     }
 
-    /// Runs `restore`, and returns the new data folder.
+    /// Runs `restore`, and returns the new data directory.
     fn restore(&self, flags: &[&str]) -> (Ended, PathBuf) {
         let data = self.new_path();
         (self.run("restore", &[flags, &["--data", data.to_str().unwrap()]].concat()), data)
@@ -104,7 +104,7 @@ impl Archive {
         let (ended, data) = self.restore(flags);
         ended.expect(1, parts);
         let mut left = fs::read_dir(data).into_iter().flatten().flatten();
-        assert!(left.all(|file| file.file_name() == "LOCK"), "the data folder isn't empty");
+        assert!(left.all(|file| file.file_name() == "LOCK"), "the data directory isn't empty");
     }
 
     fn copy(&self) -> Archive {

@@ -53,7 +53,7 @@ fn a_mistake_is_found_and_undone() {
     assert_eq!(values(&[]), Reply::Array(vec![Reply::Nil, Reply::Nil, Reply::Nil, bulk("1")]));
     archive.run("history", &["--command", "flushall", "--timeline", "7"]).expect(1, &["no timeline 7"]);
     archive.run("history", &["--entry", "5:3"]).expect(1, &["no shard 5"]);
-    archive.expect_refusal(&["--until", "1d"], &["before the oldest base", "--before-entry"]);
+    archive.expect_refusal(&["--until", "1d"], &["before the oldest base backup", "--before-entry"]);
     archive.restore(&["--until", "2999-01-01T00:00:00Z"]).0.expect(0, &["later writes may be missing"]);
 }
 
@@ -161,7 +161,7 @@ fn retention_leaves_an_archive_that_verifies() {
     });
     drop(archiver);
     drop(archive.start(&cluster, &[]));
-    archive.run("verify", &[]).expect(0, &["the replay gives the base", "intact"]);
+    archive.run("verify", &[]).expect(0, &["the replay gives the base backup", "intact"]);
     assert_eq!(archive.serve(&[]).call(&["INCRBY", "counter", "0"]), count);
 }
 

@@ -24,7 +24,7 @@ const MIB: usize = 1 << 20;
 /// Time limit of servers and clients. The heaviest requests compute for several seconds.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(100);
 
-/// Lets one test run at a time. Each takes a gigabyte, and all the processor time that it gets.
+/// Lets one test run at a time. Each takes a gigabyte, and all the CPU time that it gets.
 fn take_turn() -> MutexGuard<'static, ()> {
     static TURN: Mutex<()> = Mutex::new(());
     TURN.lock().unwrap_or_else(PoisonError::into_inner)

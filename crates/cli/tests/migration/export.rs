@@ -49,7 +49,7 @@ fn an_export_loses_nothing_unless_that_is_accepted() {
         let compared = pontoon(&cluster, &["compare", &server.url()]);
         match program {
             Program::Redis70 => {
-                compared.expect(1, &["\"fields\": the number of deadlines", "differences: 1\n"])
+                compared.expect(1, &["\"fields\": the number of expiry times", "differences: 1\n"])
             }
             _ => compared.expect(0, &[]),
         };

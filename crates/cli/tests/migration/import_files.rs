@@ -178,7 +178,7 @@ fn all_that_a_file_has_and_the_import_drops_is_named() {
     let bytes =
         [file("REDIS0009", &[fields.concat(), set("online"), set("skipped")]), vec![b'e'; 40]].concat();
     let named = [
-        "key \"online\": the deadlines that KeyDB's EXPIREMEMBER has set are left out",
+        "key \"online\": the TTLs that KeyDB's EXPIREMEMBER has set are left out",
         "cached scripts are left out",
         "field \"other\" is unknown",
         "40 bytes follow the end",
@@ -310,7 +310,7 @@ fn an_append_only_file_is_replayed_with_held_deadlines() {
         &commands("PERSIST lease; INCR list; SETRANGE after 99 x; APPEND after y"),
     );
     write(&cluster, "folder/a.4.incr.aof", &[]);
-    pontoon(&cluster, &["import", "folder/a.2.incr.aof"]).expect(1, &["name its folder"]);
+    pontoon(&cluster, &["import", "folder/a.2.incr.aof"]).expect(1, &["name its directory"]);
     // The import stops in front of a command that exceeds a limit.
     run(&mut cluster.connect(1), "CONFIG SET value-bytes-max 100");
     for _ in 0..2 {

@@ -233,7 +233,7 @@ impl Cluster {
         self.folder.path().join(name)
     }
 
-    /// Returns a server's data folder.
+    /// Returns a server's data directory.
     pub fn data(&self, id: usize) -> PathBuf {
         self.path(&format!("data-{id}"))
     }
@@ -376,7 +376,7 @@ pub struct SingleServer {
 }
 
 impl SingleServer {
-    /// Starts the server of this data folder, with additional flags.
+    /// Starts the server of this data directory, with additional flags.
     pub fn start(data: &Path, extra: &[&str]) -> SingleServer {
         SingleServer::start_at("127.0.0.1", free_port(), data, extra)
     }

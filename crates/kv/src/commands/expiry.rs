@@ -15,8 +15,7 @@ pub(crate) const SPECS: &[Spec] = &[
         .summary("Lets a key expire at a Unix time"),
     spec(83, "pexpireat", -3, WRITES, FIRST, Writes(BY_FUNCTION), |call| change(call, 1, None))
         .summary("Lets a key expire at a Unix time in milliseconds"),
-    spec(84, "persist", 2, WRITES, FIRST, Writes(BY_FUNCTION), persist)
-        .summary("Removes the deadline of a key"),
+    spec(84, "persist", 2, WRITES, FIRST, Writes(BY_FUNCTION), persist).summary("Removes the TTL of a key"),
     spec(85, "ttl", 2, READS, FIRST, Reads, |call| time(call, |_, left| left.saturating_add(500) / 1000))
         .summary("Returns the seconds until a key expires"),
     spec(86, "pttl", 2, READS, FIRST, Reads, |call| time(call, |_, left| left))

@@ -31,7 +31,7 @@ pub(crate) const SPECS: &[Spec] = &[
     spec(2, "set", -3, WRITES.and(CHEAP).and(RETURNS_VALUES), FIRST, Varies(flags_of_set, "set"), set)
         .changes(MODIFIES.union(KeyFlags::ACCESS))
         .returns(count_of_set)
-        .summary("Sets a value, on conditions and with a deadline if you like"),
+        .summary("Sets a value, on conditions and with a TTL if you like"),
     spec(3, "append", 3, WRITES.and(FAST), FIRST, Writes("append"), append)
         .changes(INSERTS)
         .summary("Appends to a value, or creates it, and returns its length"),
@@ -86,7 +86,7 @@ pub(crate) const SPECS: &[Spec] = &[
     spec(25, "digest", 2, READS.and(FAST), FIRST, Reads, digest).summary("Returns the hash of a value"),
     spec(26, "msetex", -4, WRITES, Keys::CountedPairs, Writes("set"), msetex)
         .changes(REPLACES)
-        .summary("Sets several keys atomically, on a condition and with a deadline if you like"),
+        .summary("Sets several keys atomically, on a condition and with a TTL if you like"),
     spec(27, "increx", -2, WRITES.and(FAST), FIRST, Updates(BY_FUNCTION), increx)
         .summary("Adds to a number within bounds, and changes when it expires"),
 ];

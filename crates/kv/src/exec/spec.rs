@@ -196,7 +196,7 @@ pub const WAIT: Spec = Spec::of_server("wait", 3, class(&[]).of(Categories::CONN
 pub const WAITAOF: Spec = Spec::of_server("waitaof", 4, class(&[]).of(Categories::CONNECTION))
     .summary("Returns 1 for this server's disk, and the number that WAIT returns");
 pub const ACL_SETUSER: Spec =
-    Spec::of_server("acl|setuser", -3, MANAGES).summary("Creates a user, or changes its rights");
+    Spec::of_server("acl|setuser", -3, MANAGES).summary("Creates a user, or changes its permissions");
 pub const ACL_DELUSER: Spec =
     Spec::of_server("acl|deluser", -3, MANAGES).summary("Removes users, and closes their connections");
 const SHORT: Class = class(&[FAST, SHORT_REPLY]).of(Categories::CONNECTION);

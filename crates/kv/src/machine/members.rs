@@ -1,9 +1,9 @@
-//! Member records: the servers of the cluster with their data folders and addresses.
+//! Member records: the servers of the cluster with their data directories and addresses.
 //!
 //! Raft's membership ([`ConfState`]) says who votes. These records say where a member is, which
-//! data folder is its own, and whether it's about to leave. The leader moves the membership toward
-//! these records (`replica::reconciler`). A member with a record becomes a learner, and then a
-//! voter. A leaving member loses its vote, and then its record.
+//! data directory is its own, and whether it's about to leave. The leader moves the membership
+//! toward these records (`replica::reconciler`). A member with a record becomes a learner, and then
+//! a voter. A leaving member loses its vote, and then its record.
 
 use std::collections::BTreeMap;
 
@@ -33,7 +33,7 @@ use crate::{
 /// Maximum number of members of a cluster, voters and learners together.
 pub const MEMBERS_MAX: usize = 32;
 
-/// Maximum number of removed members whose data folders the state remembers.
+/// Maximum number of removed members whose data directories the state remembers.
 const REMOVED_MAX: usize = 32;
 
 /// The addresses of a server, each `host:port`.
@@ -48,7 +48,7 @@ pub struct Addresses {
 /// The record of one server in the replicated state.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Member {
-    /// Id of the member's data folder. 0: a founding member that hasn't announced itself yet.
+    /// Id of the member's data directory. 0: a founding member that hasn't announced itself yet.
     pub folder: FolderId,
     pub addresses: Addresses,
     /// Whether the member is being removed.
@@ -85,7 +85,7 @@ pub struct Members {
 struct FormerMembers {
     /// The lowest id that no server of this cluster has ever had.
     next: u64,
-    /// The data folders of the latest removed members, oldest first.
+    /// The data directories of the latest removed members, oldest first.
     removed: Vec<FolderId>,
 }
 
@@ -255,7 +255,7 @@ impl Members {
         node.0 < self.former.next && !self.list.contains_key(&node)
     }
 
-    /// Whether the data folder belonged to a recently removed member.
+    /// Whether the data directory belonged to a recently removed member.
     pub fn has_removed_folder(&self, folder: FolderId) -> bool {
         self.former.removed.contains(&folder)
     }
@@ -266,8 +266,8 @@ impl Members {
     /// After the server was removed, a late copy must not add the server again. That member would
     /// never run, and would replace the member that uses the same address now.
     ///
-    /// If another member has the same peer address, that member's data folder must be gone, because
-    /// the new server answers at this address now. So the old member leaves.
+    /// If another member has the same peer address, that member's data directory must be gone,
+    /// because the new server answers at this address now. So the old member leaves.
     pub(crate) fn join(
         &mut self,
         folder: FolderId,
@@ -320,7 +320,7 @@ impl Members {
     }
 
     /// Updates the addresses and feature levels of a member. A founding member's first announcement
-    /// binds its id to its data folder.
+    /// binds its id to its data directory.
     pub(crate) fn announce(
         &mut self,
         node: NodeId,

@@ -264,7 +264,7 @@ pub enum Refusal {
     /// A setting has no such name, or can't have this value.
     #[error("the setting is unknown, or its value is out of range")]
     Setting,
-    #[error("no member has this id and data folder")]
+    #[error("no member has this id and data directory")]
     NotAMember,
     /// The feature level isn't the next one, or some member doesn't know it.
     #[error("not all members know this feature level as the next one")]

@@ -85,7 +85,7 @@ pub fn find_damage(reader: &dyn Reader) -> Result<Findings, StoreError> {
         if (is_unlisted || is_late) && databases.owns(key) {
             by_key.insert(
                 Bytes::copy_from_slice(key),
-                "the reaper would not find it after its deadline".to_owned(),
+                "the reaper would not find it after its expiry time".to_owned(),
             );
         }
         if let Value::String(Stored::Chunked(chunked)) = head.value {

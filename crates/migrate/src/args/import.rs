@@ -20,7 +20,7 @@ Examples:
   pontoon import redis://old:6379       copy the data, then follow all writes
   pontoon import --finish               in another terminal, once nobody writes to old:6379")]
 pub struct ImportArgs {
-    /// RDB files, an append-only file or its folder, or redis://HOST:PORT (rediss:// for TLS)
+    /// RDB files, an append-only file or its directory, or redis://HOST:PORT (rediss:// for TLS)
     #[arg(value_name = "SOURCE", required_unless_present = "end", conflicts_with = "end")]
     pub sources: Vec<PathBuf>,
     /// Write nothing. Count the keys, and name all that wouldn't fit or work
@@ -35,7 +35,7 @@ pub struct ImportArgs {
     /// Read the server's keys one by one, because it refuses replicas. Nobody may write meanwhile
     #[arg(long, conflicts_with = "end")]
     pub scan: bool,
-    /// Folder for the server's snapshot, and for writes that the cluster doesn't have yet
+    /// Directory for the server's snapshot, and for writes that the cluster doesn't have yet
     #[arg(long, value_name = "DIR", default_value = "pontoon-spool")]
     pub spool: PathBuf,
     /// Abort the open import, and begin again

@@ -179,7 +179,9 @@ impl Summary {
             _ if self.kind != own.kind => both("the type", &self.kind, &own.kind),
             (Some(reason), _) => format!("the source can't read it: {reason}"),
             (_, Some(reason)) => format!("Pontoon can't read it: {reason}"),
-            _ if !self.has_deadline_of(own) => both("the deadline", text(self.deadline), text(own.deadline)),
+            _ if !self.has_deadline_of(own) => {
+                both("the expiry time", text(self.deadline), text(own.deadline))
+            }
             _ if self.kind == json::TYPE_NAME && self.elements != own.elements => {
                 "the documents differ".to_string()
             }
@@ -191,7 +193,9 @@ impl Summary {
                 return self
                     .elements
                     .difference(own.elements, "elements")
-                    .or_else(|| self.field_deadlines.difference(own.field_deadlines, "deadlines of fields"))
+                    .or_else(|| {
+                        self.field_deadlines.difference(own.field_deadlines, "expiry times of fields")
+                    })
                     .or_else(|| known("the last id", self.last_id, own.last_id))
                     .or_else(|| known("the greatest deleted id", self.max_deleted_id, own.max_deleted_id))
                     .or_else(|| known("entries-added", self.entries_added, own.entries_added))

@@ -248,7 +248,7 @@ impl Checker<'_> {
                 self.place.key = snapshot.last_key.take();
                 if self.place.key.is_some() {
                     self.lose(
-                        "the deadlines that KeyDB's EXPIREMEMBER has set are left out, so these members stay",
+                        "the TTLs that KeyDB's EXPIREMEMBER has set are left out, so these members stay",
                     );
                 }
             }

@@ -20,15 +20,16 @@ pub(crate) fn list(paths: &[PathBuf]) -> Result<Vec<Shard>, Failure> {
 
 fn shard(path: &Path) -> Result<Shard, String> {
     let name = path.file_name().unwrap_or_default().to_string_lossy();
-    let missing = |error| format!("{error}. Name a file, a folder, or a server as redis://HOST:PORT");
+    let missing = |error| format!("{error}. Name a file, a directory, or a server as redis://HOST:PORT");
     let manifest = if path.metadata().map_err(missing)?.is_dir() {
         let manifest = find_manifest(path).or_else(|| find_manifest(&path.join("appendonlydir")));
-        manifest
-            .ok_or("the folder doesn't have exactly one manifest of an append-only file: name an RDB file")?
+        manifest.ok_or(
+            "the directory doesn't have exactly one manifest of an append-only file: name an RDB file",
+        )?
     } else if name.ends_with(".manifest") {
         path.to_path_buf()
     } else if [".base.rdb", ".base.aof", ".incr.aof"].iter().any(|ending| name.ends_with(ending)) {
-        return Err("this is only a part of an append-only file: name its folder".into());
+        return Err("this is only a part of an append-only file: name its directory".into());
     } else {
         return Ok(vec![path.to_path_buf()]);
     };

@@ -36,7 +36,7 @@ const ACK_INTERVAL: Duration = Duration::from_millis(100);
 /// Length of the mark at the end of a snapshot whose length the source doesn't know in advance.
 const MARK_BYTES: usize = 40;
 
-const OTHER_WAYS: &str = "Give its user the rights +psync +replconf +ping +info. If it allows no replicas, \
+const OTHER_WAYS: &str = "Give its user the permissions +psync +replconf +ping +info. If it allows no replicas, \
      import an RDB file, or use --scan";
 
 /// The state that the link's thread shares with the importer.

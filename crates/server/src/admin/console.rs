@@ -162,7 +162,7 @@ async fn route(
             let page = if path == "/api/keys" { browser.list().await } else { browser.value().await }?;
             // After a read, this server knows all changes of the users that were made before it.
             if user()? != before {
-                return Err(Refusal::forbidden("Your rights have just changed. Try again."));
+                return Err(Refusal::forbidden("Your permissions have just changed. Try again."));
             }
             page
         }
@@ -174,7 +174,7 @@ async fn route(
 /// Refuses a user who may not run this command of the server.
 fn require(user: &User, words: &[&'static str]) -> Result<(), Refusal> {
     let missing =
-        |_| Refusal::forbidden(format!("To see this, your user needs the right +{}.", words.join("|")));
+        |_| Refusal::forbidden(format!("To see this, your user needs the permission +{}.", words.join("|")));
     let words: Vec<Bytes> = words.iter().map(|word| Bytes::from_static(word.as_bytes())).collect();
     check_rights(user, &words).map_err(missing)
 }

@@ -110,7 +110,7 @@ fn add_cluster(exposition: &mut Exposition, service: &Service, status: &ServerSt
     exposition.gauges("pontoon_members", "Servers of the cluster.", members);
     exposition.histograms(
         "pontoon_core_late_seconds",
-        "Delay of the core loop's clock ticks: high if the processors are busy.",
+        "Delay of the core loop's clock ticks: high if the CPUs are busy.",
         [(Vec::new(), metrics.core_late.get())],
     );
 }
@@ -123,48 +123,48 @@ fn add_health(exposition: &mut Exposition, service: &Service, status: &ServerSta
     let link = |from: u64, to: u64| [label("from", from), label("to", to)].concat();
     exposition.gauges(
         "pontoon_healthy",
-        "Whether the verdict is healthy. Only the leader has this figure.",
+        "Whether the verdict is healthy. Only the leader has this metric.",
         health.map(|health| (Vec::new(), u32::from(health.is_healthy()))),
     );
     exposition.gauges(
         "pontoon_has_quorum",
-        "Whether writes reach a majority. Only the leader has this figure.",
+        "Whether writes reach a majority. Only the leader has this metric.",
         health.map(|health| (Vec::new(), u32::from(health.verdict != Verdict::Unhealthy))),
     );
     exposition.gauges(
         "pontoon_failures_survived",
-        "Servers that can fail now without stopping writes. Only the leader has this figure.",
+        "Servers that can fail now without stopping writes. Only the leader has this metric.",
         health.map(|health| (Vec::new(), health.failures_survived)),
     );
     exposition.gauges(
         "pontoon_member_up",
-        "Whether a server works, so that it has no fault. Only the leader has this figure.",
+        "Whether a server works, so that it has no fault. Only the leader has this metric.",
         members().map(|member| (label("member", member.id), u32::from(member.fault.is_none()))),
     );
     exposition.gauges(
         "pontoon_member_fault",
-        "1 for each server that doesn't work, with the reason. Only the leader has this figure.",
+        "1 for each server that doesn't work, with the reason. Only the leader has this metric.",
         members().filter_map(|member| {
             Some(([label("member", member.id), label("fault", member.fault?)].concat(), 1))
         }),
     );
     exposition.gauges(
         "pontoon_member_slow",
-        "1 for each server that is several times slower than the others. Only the leader has this figure.",
+        "1 for each server that is several times slower than the others. Only the leader has this metric.",
         members().filter_map(|member| {
             Some(([label("member", member.id), label("part", member.slowness?.part)].concat(), 1))
         }),
     );
     exposition.gauges(
         "pontoon_member_lag_entries",
-        "Log entries that a server has yet to store. Only the leader has this figure.",
+        "Log entries that a server has yet to store. Only the leader has this metric.",
         members().map(|member| {
             (label("member", member.id), status.last_index.saturating_sub(member.stored_index))
         }),
     );
     exposition.gauges(
         "pontoon_link_broken",
-        "1 for each link that fails although both servers run. Only the leader has this figure.",
+        "1 for each link that fails although both servers run. Only the leader has this metric.",
         health
             .into_iter()
             .flat_map(|health| &health.broken_links)
@@ -172,7 +172,7 @@ fn add_health(exposition: &mut Exposition, service: &Service, status: &ServerSta
     );
     exposition.gauges(
         "pontoon_link_round_trip_seconds",
-        "Round-trip time of each link that works. Only the leader has this figure.",
+        "Round-trip time of each link that works. Only the leader has this metric.",
         members().flat_map(|member| {
             member.round_trips_us.iter().map(|(to, us)| (link(member.id, *to), *us as f64 / 1e6))
         }),
@@ -183,7 +183,7 @@ fn add_health(exposition: &mut Exposition, service: &Service, status: &ServerSta
 fn add_shard(exposition: &mut Exposition, status: &ServerStatus, slots: Option<SlotRange>) {
     exposition.gauges(
         "pontoon_shard_slots",
-        "Slots of this server's shard. Only a cluster with several shards has this figure.",
+        "Slots of this server's shard. Only a cluster with several shards has this metric.",
         slots.map(|slots| (Vec::new(), u32::from(slots.last.number() - slots.first.number()) + 1)),
     );
     let phase = status.split.as_ref().map(|split| split.phase);
@@ -204,12 +204,12 @@ fn add_disk(exposition: &mut Exposition, service: &Service) {
     let disk = |value: fn(Disk) -> u64| metrics.disk().map(|disk| (Vec::new(), value(disk)));
     exposition.gauges(
         "pontoon_disk_free_bytes",
-        "Free space on the data folder's disk.",
+        "Free space on the data directory's disk.",
         disk(|disk| disk.free_bytes),
     );
     exposition.gauges(
         "pontoon_disk_size_bytes",
-        "Size of the data folder's disk, without reserved space.",
+        "Size of the data directory's disk, without reserved space.",
         disk(|disk| disk.size_bytes),
     );
     exposition.gauges(
@@ -254,7 +254,7 @@ fn add_process(exposition: &mut Exposition, service: &Service) {
     let processor = process::processor_time();
     exposition.counter(
         "process_cpu_seconds_total",
-        "Processor time.",
+        "CPU time.",
         (processor.user + processor.system).as_secs_f64(),
     );
     if let Some(bytes) = pontoon_os::resident_bytes() {

@@ -1,4 +1,4 @@
-//! The admin port: the console, metrics for Prometheus, and health checks, over HTTP.
+//! The admin port: the console, all metrics, for Prometheus, and health checks, over HTTP.
 //!
 //! The admin port has its own thread, which never waits for a disk. So it answers even if the rest
 //! of the server hangs. It changes nothing. Only the console shows data, and needs a login.
@@ -52,7 +52,7 @@ const HEADER_BYTES_MAX: usize = 16 << 10;
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
 const PATHS: &str = "/         the console\n\
-    /metrics  figures for Prometheus\n\
+    /metrics  all metrics, for Prometheus\n\
     /livez    200 if this server works\n\
     /readyz   200 if this server can serve clients\n\
     /clusterz 200 if all servers work, and the cluster survives a failure\n";

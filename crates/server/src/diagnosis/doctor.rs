@@ -273,8 +273,7 @@ impl Patient<'_> {
     fn little_processor_time(&self) -> Option<Problem> {
         let streak = self.streak(LATE_US_MAX, |sample, _| Some(sample.late_us))?;
         let time = span(Duration::from_micros(streak.median));
-        let text =
-            format!("Server {} gets too little processor time: its work starts {time} late", self.server);
+        let text = format!("Server {} gets too little CPU time: its work starts {time} late", self.server);
         Some(self.problem(Cause::LittleProcessorTime, text, "top", Some(streak)))
     }
 

@@ -191,7 +191,7 @@ impl Peers {
     }
 
     /// Returns a channel that gets the reason when a member refuses this server, because the
-    /// cluster knows it with another data folder.
+    /// cluster knows it with another data directory.
     pub fn refused(&self) -> Receiver<String> {
         self.shared.context.refused.1.clone()
     }
@@ -315,7 +315,7 @@ struct Context {
     runtime: Handle,
     /// Turns true when the tasks that send messages must write their queues and end.
     stop: watch::Sender<bool>,
-    /// Holds the reason after a member has refused this server's data folder.
+    /// Holds the reason after a member has refused this server's data directory.
     refused: (Sender<String>, Receiver<String>),
     sink: Arc<dyn PeerSink>,
     snapshots: Arc<dyn SnapshotSink>,

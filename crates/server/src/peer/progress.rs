@@ -1,9 +1,9 @@
 //! Remembers how many log entries each other server had, and refuses a server that comes back with
 //! fewer.
 //!
-//! For example, a restored virtual machine has an old copy of its data folder, without entries that
-//! the server had acknowledged. With its vote, a candidate that lacks acknowledged writes could
-//! win.
+//! For example, a restored virtual machine has an old copy of its data directory, without entries
+//! that the server had acknowledged. With its vote, a candidate that lacks acknowledged writes
+//! could win.
 
 use std::{io, sync::Arc, time::Duration};
 
@@ -22,13 +22,14 @@ pub(super) struct PeerProgress {
 impl PeerProgress {
     pub(super) fn open(file: ProgressFile) -> PeerProgress {
         let known = file.read().unwrap_or_else(|error| {
-            tracing::warn!(%error, "can't read the file `progress`: old copies of other servers' data folders may not be noticed");
+            tracing::warn!(%error, "can't read the file `progress`: old copies of other servers' data directories may not be noticed");
             Progress::new()
         });
         PeerProgress { known: Mutex::new(known), file }
     }
 
-    /// Records that the server with this data folder has applied and stored the log up to `index`.
+    /// Records that the server with this data directory has applied and stored the log up to
+    /// `index`.
     pub(super) fn advance(&self, folder: FolderId, index: Index) {
         let mut known = self.known.lock();
         let highest = known.entry(folder).or_default();
@@ -42,7 +43,7 @@ impl PeerProgress {
             return Ok(());
         }
         Err(format!(
-            "server {} has lost entries that it had: its data folder is an old copy. Delete the folder, and start the \
+            "server {} has lost entries that it had: its data directory is an old copy. Delete the directory, and start the \
              server with --join",
             peer.node
         ))

@@ -21,7 +21,7 @@ const WATCH_PAUSE: Duration = Duration::from_secs(10);
 #[derive(Debug, thiserror::Error)]
 #[error(
     "the server at {0} has the data of another cluster, and both would accept writes: run `pontoon restore`, \
-     `recover` or `init` on only one server, and start the others with empty data folders. If two clusters are \
+     `recover` or `init` on only one server, and start the others with empty data directories. If two clusters are \
      intended, remove that address from --peers or --join"
 )]
 pub(crate) struct Rival(String);

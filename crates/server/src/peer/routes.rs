@@ -112,7 +112,7 @@ impl Routes {
         self.routes.read().values().cloned().collect()
     }
 
-    /// Refuses removed members, wrong data folders, and programs without the cluster's feature
+    /// Refuses removed members, wrong data directories, and programs without the cluster's feature
     /// level.
     pub(super) fn check(&self, peer: &Peer) -> Result<(), Refusal> {
         let (members, node) = (self.members.borrow(), peer.node);
@@ -123,15 +123,15 @@ impl Routes {
         if members.has_removed(node) {
             let text = format!(
                 "server {node} was removed from the cluster: to add this machine again, delete the server's data \
-                 folder and start it with --join"
+                 directory and start it with --join"
             );
             return Err(Refusal { code: RefusalCode::Removed, text });
         }
         if has_other_folder(&members, node, peer.folder) {
             let text = format!(
-                "server {node} has another data folder: this one is new, or an old copy. Start the server with its \
-                 own folder, or move this one away and start it with --join instead of --id and --cluster. Keep the \
-                 folder until you have checked that the cluster has your data"
+                "server {node} has another data directory: this one is new, or an old copy. Start the server with its \
+                 own directory, or move this one away and start it with --join instead of --id and --cluster. Keep the \
+                 directory until you have checked that the cluster has your data"
             );
             return Err(Refusal { code: RefusalCode::OtherFolder, text });
         }
@@ -139,7 +139,7 @@ impl Routes {
     }
 }
 
-/// Whether the member records know this server with a data folder other than `folder`.
+/// Whether the member records know this server with a data directory other than `folder`.
 pub(super) fn has_other_folder(members: &Members, node: NodeId, folder: FolderId) -> bool {
     members.get(node).is_some_and(|member| member.folder.0 != 0 && member.folder != folder)
 }
@@ -170,8 +170,8 @@ impl Context {
     }
 
     /// Refuses a member that connects from a new address while a server still answers at the old
-    /// one. One of the two servers must have a copy of the other's data folder, and together they
-    /// could vote twice.
+    /// one. One of the two servers must have a copy of the other's data directory, and together
+    /// they could vote twice.
     pub(super) async fn check_address(&self, peer: &Peer) -> Result<(), Refusal> {
         let known = self.routes.get(peer.node).map(|route| route.address());
         let Some(known) = known.filter(|known| *known != peer.addresses.peer) else { return Ok(()) };
@@ -184,8 +184,8 @@ impl Context {
                     && self.check(&other).is_ok() =>
             {
                 Err(format!(
-                    "server {} already runs at {known}, with the same data folder: stop one of the two servers. If it \
-                     was the copy, delete its folder",
+                    "server {} already runs at {known}, with the same data directory: stop one of the two servers. If it \
+                     was the copy, delete its directory",
                     peer.node
                 )
                 .into())

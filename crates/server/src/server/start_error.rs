@@ -35,7 +35,7 @@ impl StartError {
         self.cause == Cause::Canceled
     }
 
-    /// Whether a later start with the same settings may succeed: a port or the data folder is in
+    /// Whether a later start with the same settings may succeed: a port or the data directory is in
     /// use, the network isn't up yet, this machine is out of space or open files, or no member
     /// answers.
     pub fn is_temporary(&self) -> bool {

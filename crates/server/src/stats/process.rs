@@ -7,7 +7,7 @@ use nix::sys::{
     time::{TimeVal, TimeValLike},
 };
 
-/// Processor time of all threads.
+/// CPU time of all threads.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct ProcessorTime {
     pub(crate) user: Duration,

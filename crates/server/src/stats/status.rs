@@ -29,7 +29,7 @@ pub struct Status {
 
 impl Status {
     /// Delay of the core loop, or `None` if the loop hasn't run yet. A delay of several seconds
-    /// means that this server has a bug or gets no processor time.
+    /// means that this server has a bug or gets no CPU time.
     pub fn core_delay(&self) -> Option<Duration> {
         self.core_due.map(|due| due.elapsed())
     }

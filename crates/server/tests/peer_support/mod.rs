@@ -70,7 +70,7 @@ pub(crate) fn start_peers(
     peers.expect("the listener works")
 }
 
-/// The claims of this member. Its data folder has its id.
+/// The claims of this member. Its data directory has its id.
 pub(crate) fn identity(of: &Settings) -> Identity {
     let peer = of.cluster.founders.get(&of.node).cloned().unwrap_or_default();
     of.identity(FolderId(of.node.0.into()), Addresses { peer, client: String::new() })

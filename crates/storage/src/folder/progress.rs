@@ -1,7 +1,7 @@
 //! The file `progress`, which records the log positions of the other servers.
 //!
-//! If a server comes back with an old copy of its data folder, the others refuse it. This file lets
-//! them do so even after their own restart.
+//! If a server comes back with an old copy of its data directory, the others refuse it. This file
+//! lets them do so even after their own restart.
 
 use std::{
     collections::BTreeMap,
@@ -17,10 +17,11 @@ use crate::disk;
 const MAGIC: &[u8; 8] = b"PNTNPROG";
 const FORMAT_VERSION: u32 = 1;
 
-/// For each server's data folder: the last log entry that the server has executed and has on disk.
+/// For each server's data directory: the last log entry that the server has executed and has on
+/// disk.
 pub type Progress = BTreeMap<FolderId, Index>;
 
-/// The file in a data folder that stores the [`Progress`] of the other servers.
+/// The file in a data directory that stores the [`Progress`] of the other servers.
 #[derive(Debug, Clone)]
 pub struct ProgressFile(PathBuf);
 

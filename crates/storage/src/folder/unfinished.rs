@@ -1,8 +1,10 @@
-//! A data folder that is created before its server's first start, from a backup or an old folder.
+//! A data directory that is created before its server's first start, from a backup or an old
+//! directory.
 //!
-//! The files are written to the subfolder `unfinished`. When all are durable, they are moved to the
-//! data folder, `identity` last. So a server never starts with only some of them. (A temporary
-//! folder next to the data folder could be on another disk, or belong to another user.)
+//! The files are written to the subdirectory `unfinished`. When all are durable, they are moved to
+//! the data directory, `identity` last. So a server never starts with only some of them. (A
+//! temporary directory next to the data directory could be on another disk, or belong to another
+//! user.)
 
 use std::{
     fs::{self, File},
@@ -18,12 +20,12 @@ use crate::disk;
 
 const UNFINISHED: &str = "unfinished";
 
-/// Whether an interrupted command has left this data folder unfinished.
+/// Whether an interrupted command has left this data directory unfinished.
 pub(super) fn is_in(path: &Path) -> bool {
     path.join(UNFINISHED).is_dir()
 }
 
-/// A data folder that is being written. Dropping it removes its files.
+/// A data directory that is being written. Dropping it removes its files.
 #[derive(Debug)]
 pub(crate) struct UnfinishedFolder {
     path: PathBuf,
@@ -32,7 +34,7 @@ pub(crate) struct UnfinishedFolder {
 }
 
 impl UnfinishedFolder {
-    /// Begins a data folder. The folder at `path` must be missing, empty or unfinished.
+    /// Begins a data directory. The directory at `path` must be missing, empty or unfinished.
     pub(crate) fn create(path: &Path) -> Result<UnfinishedFolder, FolderError> {
         if path.try_exists().map_err(failed(path))? {
             check(path)?;
@@ -61,7 +63,7 @@ impl UnfinishedFolder {
         write_identity(&self.files, owner, id)
     }
 
-    /// Moves all files to the data folder. They must be closed and durable.
+    /// Moves all files to the data directory. They must be closed and durable.
     pub(crate) fn finish(self) -> Result<(), FolderError> {
         for names in [&[STATE, LOG][..], &[IDENTITY]] {
             for name in names {
@@ -84,8 +86,8 @@ impl Drop for UnfinishedFolder {
     }
 }
 
-/// Removes the files of an unfinished data folder. The subfolder that marks it as unfinished is
-/// removed last.
+/// Removes the files of an unfinished data directory. The subdirectory that marks it as unfinished
+/// is removed last.
 fn remove_files(path: &Path) -> Result<(), FolderError> {
     for folder in [STATE, LOG, UNFINISHED].map(|name| path.join(name)) {
         if folder.exists() {

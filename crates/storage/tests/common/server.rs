@@ -1,4 +1,4 @@
-//! A server's log and state in a data folder, with entries that follow from their index.
+//! A server's log and state in a data directory, with entries that follow from their index.
 
 use std::{path::Path, sync::mpsc::Receiver};
 

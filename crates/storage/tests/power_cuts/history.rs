@@ -144,7 +144,7 @@ pub struct Work {
 }
 
 impl Work {
-    /// Works for some turns in a new data folder: appends, replaces, applies, flushes, trims,
+    /// Works for some turns in a new data directory: appends, replaces, applies, flushes, trims,
     /// purges, installs snapshots, and sometimes closes the server and opens it again.
     pub fn run(data: &Path, seed: u64, turns: u64) -> History {
         let mut work = Work::start(data, seed, FILE_BYTES);

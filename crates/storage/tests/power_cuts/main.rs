@@ -1,11 +1,11 @@
-//! Power cuts: after each operation of a real server's disk, this test builds the folders that a
-//! power cut could leave. The real recovery opens them, and must find all acknowledged writes. (The
-//! method is that of Pillai et al., *All file systems are not created equal*, OSDI 2014.)
+//! Power cuts: after each operation of a real server's disk, this test builds the directories that
+//! a power cut could leave. The real recovery opens them, and must find all acknowledged writes.
+//! (The method is that of Pillai et al., *All file systems are not created equal*, OSDI 2014.)
 //!
-//! - `recorder` records each write, sync and renaming of the log, the state and the data folder.
-//! - `disk` builds the folders that a power cut could leave.
+//! - `recorder` records each write, sync and renaming of the log, the state and the data directory.
+//! - `disk` builds the directories that a power cut could leave.
 //! - `history` is the server's work, and the expected contents after each step.
-//! - `cuts` runs the recovery on each folder.
+//! - `cuts` runs the recovery on each directory.
 //! - `ranges` cuts the power while the state removes garbage.
 
 #![cfg(target_os = "linux")]
@@ -33,7 +33,7 @@ const SERVERS_VARIABLE: &str = "PONTOON_POWER_CUTS";
 /// Number of turns that each server works.
 const TURNS: u64 = 20;
 
-/// Records the work of a server in a new data folder.
+/// Records the work of a server in a new data directory.
 fn record_server(work: impl FnOnce(&Path) -> History) -> (Disk, Vec<Step>, History) {
     let folder = Folder::in_memory();
     record(folder.path(), || work(&folder.path().join("data")))

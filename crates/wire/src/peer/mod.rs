@@ -79,7 +79,7 @@ pub enum Body {
     /// can't join.
     Joined(Result<NodeId, String>),
     /// The sender has executed the log up to this entry, and has the entry on its disk. If the
-    /// sender ever comes back with a shorter log, its data folder is an old copy.
+    /// sender ever comes back with a shorter log, its data directory is an old copy.
     Progress(Index),
     /// The answer to a server that wants to join another shard: the peer addresses to ask next.
     Redirect(Vec<String>),

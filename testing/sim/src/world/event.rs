@@ -54,7 +54,7 @@ pub(crate) enum Event {
     Proxy(super::proxy::ProxyEvent),
     /// A server starts, unless it runs.
     Start(Server),
-    /// A new server with this data folder asks to join the cluster.
+    /// A new server with this data directory asks to join the cluster.
     Join(FolderId),
     Resume(Server, u64),
     /// The next fault of the plan strikes.

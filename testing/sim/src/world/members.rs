@@ -115,7 +115,7 @@ impl World {
         let members = &self.nodes[contact].running().members;
         let place = members.iter().find(|(_, member)| member.folder == folder).map(|(node, _)| node);
         if members.has_removed_folder(folder) {
-            // The operator deletes the data folder of the removed server, and starts the server
+            // The operator deletes the data directory of the removed server, and starts the server
             // again.
             self.joiners.remove(&folder);
             return self.begin_join(Joiner { group, addresses, for_split });

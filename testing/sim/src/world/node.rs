@@ -41,7 +41,7 @@ pub(crate) struct Node {
     /// its [disk](Disk::group) has the parent's log.
     pub(crate) group: GroupNumber,
     pub(crate) disk: Disk,
-    /// Id of the data folder. 0 for a joining server that hasn't started yet.
+    /// Id of the data directory. 0 for a joining server that hasn't started yet.
     pub(crate) folder: FolderId,
     pub(crate) addresses: Addresses,
     /// Limits that the server gets on its command line.

@@ -1,8 +1,8 @@
 //! Addresses, and which servers accept one another.
 //!
 //! As in `server::peer::routes`, a server learns the addresses of other servers from its member
-//! records, and when they connect to it. It refuses servers that were removed, or whose data folder
-//! isn't that of the member record.
+//! records, and when they connect to it. It refuses servers that were removed, or whose data
+//! directory isn't that of the member record.
 
 use std::{fmt, mem, sync::Arc};
 

@@ -36,12 +36,12 @@ pub(crate) const SPECS: &[Spec] = &[
     spec(152, "hpexpiretime", -5, TELLS, FIRST, Reads, |call| times(call, |unix, _| unix))
         .summary("Returns the Unix times in milliseconds at which fields expire"),
     spec(153, "hpersist", -5, REMOVES, FIRST, Writes(BY_FUNCTION), hpersist)
-        .summary("Removes the deadlines of fields"),
+        .summary("Removes the TTLs of fields"),
     spec(154, "hgetex", -5, REMOVES.and(RETURNS_VALUES), FIRST, Updates(BY_FUNCTION), hgetex)
         .returns(count_of_fields)
         .summary("Returns the values of fields, and changes when they expire"),
     spec(155, "hsetex", -6, WRITES, FIRST, Writes(BY_FUNCTION), hsetex)
-        .summary("Sets fields, on a condition and with a deadline if you like"),
+        .summary("Sets fields, on a condition and with a TTL if you like"),
 ];
 
 /// The latest deadline that a command may give a field, in Unix milliseconds.

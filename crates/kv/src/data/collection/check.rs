@@ -71,7 +71,7 @@ impl<'a> Check<'a> {
     /// were found in both trees.
     pub(super) fn finish(mut self) -> Result<(), StoreError> {
         if self.deadlines != 0 {
-            return Err(damaged("a collection", "its trees have different deadlines"));
+            return Err(damaged("a collection", "its trees have different expiry times"));
         }
         let ((mut next, free_len), in_use) = (self.pages.free_list(), self.seen.len());
         while next > 0 {

@@ -372,5 +372,5 @@ fn has_expired(records: &impl Records, entry: &Entry) -> Result<bool, Failure> {
 }
 
 fn disagreement() -> StoreError {
-    damaged("a hash", "its trees have different deadlines")
+    damaged("a hash", "its trees have different expiry times")
 }

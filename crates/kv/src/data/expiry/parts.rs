@@ -83,7 +83,7 @@ impl Reaping<'_, '_> {
         };
         let end = collection.field_deadlines().and_then(|deadlines| deadlines.end);
         if !collection.may_stay() || end.is_some_and(|end| end <= self.state.now) {
-            return Err(damaged("a hash", "its head record has the wrong deadlines").into());
+            return Err(damaged("a hash", "its head record has the wrong expiry times").into());
         }
         if let Some((id, pages)) = collection.shrink(&mut self, u64::MAX)? {
             self.state.discard_pages(id, pages);

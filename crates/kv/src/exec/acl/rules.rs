@@ -37,7 +37,7 @@ pub enum RuleError {
          Try 'resetchannels' to start with an empty list of channels"
     )]
     ChannelsAfterAll,
-    #[error("selectors aren't supported: create another user for these rights")]
+    #[error("selectors aren't supported: create another user for these permissions")]
     Selector,
     #[error("a user has up to {RULES_MAX} rules, each of up to {max} bytes", max = RULE_BYTES.end())]
     TooMany,

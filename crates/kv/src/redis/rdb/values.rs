@@ -138,7 +138,7 @@ fn score_of_text<I: Input>(input: &mut I) -> Result<Option<f64>, I::Error> {
     })
 }
 
-const BAD_DEADLINE: Malformed = Malformed::Bytes("the deadline of a field is negative");
+const BAD_DEADLINE: Malformed = Malformed::Bytes("the expiry time of a field is negative");
 
 /// Reads a field after its distance from the earliest deadline plus 1, or after 0.
 fn redis_field<I: Input>(input: &mut I, earliest_ms: u64) -> Result<Part, I::Error> {

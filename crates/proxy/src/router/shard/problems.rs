@@ -38,7 +38,7 @@ impl Shard {
         let reason = self.failures(now).unwrap_or_else(|| "it knows no other member".to_string());
         Some(format!(
             "the proxy couldn't fail over from {server}: {reason}; name reachable members in --servers, and \
-             check that its user has the right +pontoon|members"
+             check that its user has the permission +pontoon|members"
         ))
     }
 

@@ -18,7 +18,7 @@ use super::{
 use crate::client::{first_users, service::Service, state::ConnectionState};
 
 pub(super) const COMMANDS: &[ServerCommand] =
-    &[container("acl", SUBCOMMANDS).summary("Manages users and their rights")];
+    &[container("acl", SUBCOMMANDS).summary("Manages users and their permissions")];
 
 const OWN: Class = class(&[NOSCRIPT, LOADING, STALE]);
 const ALL: Class = OWN.and(ADMIN);
@@ -36,7 +36,7 @@ const SUBCOMMANDS: &[ServerCommand] = &[
         .summary("Returns a random password"),
     command("acl|getuser", 3, ALL, Handler::Reply(get_user))
         .takes("<user>")
-        .summary("Returns the rights of a user"),
+        .summary("Returns the permissions of a user"),
     help("acl|help"),
     command("acl|list", 2, ALL, Handler::Reply(list)).summary("Returns all users with their rules"),
     command("acl|load", 2, ALL, Handler::Reply(refuse_file)).summary("Refuses: the cluster stores the users"),

@@ -153,7 +153,7 @@ impl Connection<'_> {
         let keeps_rights = || may_stay && before.as_deref().map(rights) == state.user.as_deref().map(rights);
         if self.machine.has_blocking_task() && !keeps_rights() {
             // The client will reconnect, and send its command again. Then the new rights apply.
-            self.host.on_disconnect("the rights of the client changed while it waited for data");
+            self.host.on_disconnect("the permissions of the client changed while it waited for data");
             self.machine.close();
         }
         if !may_stay {

@@ -50,12 +50,12 @@ function settings(all) {
     h(setting.value === setting.default ? "span" : "b.changed", setting.value || "none"), setting.default || "none",
   ];
   return section("Settings", all && ["change them with ", h("code", "pontoon config NAME VALUE")],
-    all ? h("div.settings", table([["Setting", "rest"], ["Value", "number"], ["Default", "number.quiet"]], all.map(row))) : empty("You need the right to CONFIG GET."));
+    all ? h("div.settings", table([["Setting", "rest"], ["Value", "number"], ["Default", "number.quiet"]], all.map(row))) : empty("You need permission to run CONFIG GET."));
 }
 
 function users(all) {
   const login = user => (!user.is_on ? "disabled" : user.has_password ? "password" : "no password");
   const row = user => [user.name, login(user), user.rules.join(" ")];
   return section("Users", all && ["change them with ", h("code", "ACL SETUSER")],
-    all ? table([["User", "data.id"], ["Login", "id"], ["Rights", "data.rest"]], all.map(row)) : empty("You need the right to ACL LIST."));
+    all ? table([["User", "data.id"], ["Login", "id"], ["Permissions", "data.rest"]], all.map(row)) : empty("You need permission to run ACL LIST."));
 }

@@ -1,4 +1,4 @@
-// The frame of the console: login, navigation, and the requests that keep the figures fresh.
+// The frame of the console: login, navigation, and the requests that keep the metrics fresh.
 
 import { clusterPage, consoleLink } from "./cluster.js";
 import { forgetKeys, keysPage } from "./keys.js";
@@ -103,7 +103,7 @@ function staleness() {
   const answering = others.filter(({ id }) => !overview.problems.some(({ cause, server }) => cause === "silent" && server === id));
   const links = (answering.length ? answering : others).map(member => consoleLink(member, `server ${member.id}`)).filter(Boolean);
   return h("div.outage", notice("warning", h("b", { role: "alert" }, `Server ${session.server} doesn't answer.`),
-    ` These figures are ${span((Date.now() - overview.receivedAt) / 1000)} old. `,
+    ` These metrics are ${span((Date.now() - overview.receivedAt) / 1000)} old. `,
     links.length > 0 && ["Open the console of ", links.map((link, at) => [at > 0 && " or ", link]), "."]));
 }
 
@@ -123,7 +123,7 @@ function login() {
   }
   return h("form.login", { onsubmit },
     h("h1", "Log in"),
-    h("p", "Any user of the cluster can log in, and sees as much as its rights allow."),
+    h("p", "Any user of the cluster can log in, and sees as much as its permissions allow."),
     h("label", "User", h("input", { name: "user", value: "default", required: true, autocomplete: "username", autocapitalize: "off" })),
     h("label", "Password", h("input", { name: "password", type: "password", autocomplete: "current-password" })),
     h("button.primary", "Log in"),

@@ -14,7 +14,7 @@ export function overviewPage({ overview, cluster }, width) {
   const problems = overview.problems.filter(problem => !problem.is_past);
   return [
     h("div", health(overview.health), problems.length > 0 && problemList(problems), importNotice(cluster),
-      shardNotice({ overview }, "figures"), splitNotice({ overview })),
+      shardNotice({ overview }, "metrics"), splitNotice({ overview })),
     figures(overview),
     servers(overview.members),
     h("section", charts(overview, width), events(overview)),

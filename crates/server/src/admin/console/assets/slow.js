@@ -6,7 +6,7 @@ import { bar, command, count, empty, h, legend, micros, notice, ownAddress, prob
 /** The stages of a request in their order, with their labels. */
 const STAGES = {
   queue: "queue", election: "no leader", fsync: "own fsync", replication: "other servers",
-  apply: "apply", execution: "execution", processor: "processor",
+  apply: "apply", execution: "execution", processor: "CPU",
 };
 
 /** The page shows this many of the slowest requests. `pontoon slow --slowest` has more. */
@@ -23,7 +23,7 @@ export function slowPage({ session, overview, slow, errors }) {
 
 const doctor = ({ problems, points, now_ms }) =>
   section("Doctor", `the last ${span((now_ms - (points[0]?.at_ms ?? now_ms)) / 1000)}`,
-    problems.length ? problemList(problems) : notice("good", "No problems with disks, links, memory, processors or clocks."));
+    problems.length ? problemList(problems) : notice("good", "No problems with disks, links, memory, CPUs or clocks."));
 
 function typicalWrite(points) {
   const entries = points.slice(-60).map(point => point.entry_us).filter(Boolean);
