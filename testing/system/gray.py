@@ -92,10 +92,10 @@ class Testbed(ClusterOnMachines):
 
     def changes(self):
         """Counts the elections, and the proxy's failovers by reason."""
-        moves = [re.search(r'reason="(.*?)".* (\d+)', sample).groups() for sample in self.proxy_samples("moves_total")]
-        assert moves, "the proxy doesn't count its failovers"
+        failovers = [re.search(r'reason="(.*?)".* (\d+)', sample).groups() for sample in self.proxy_samples("failovers_total")]
+        assert failovers, "the proxy doesn't count its failovers"
         term = max(int(self.info(server)["raft_term"]) for server in SERVERS)
-        return collections.Counter(elections=term, **{reason: int(count) for reason, count in moves})
+        return collections.Counter(elections=term, **{reason: int(count) for reason, count in failovers})
 
     def causes(self, server):
         """Returns the causes of the current problems for which `doctor` names a server."""

@@ -2,8 +2,8 @@
 """Shows that the proxy leaves a silent server quickly, and stays with a busy one. All settings are the defaults.
 
 `silent` stops the server in use with SIGSTOP, and prints the median pause of a write. Four given addresses are dead.
-`busy` keeps a healthy cluster under full load, with one of the slowest permitted writes every 15 s. It prints the moves
-and the elections. The script exits with 1 if a pause is too long, or the busy cluster has a move or an election.
+`busy` keeps a healthy cluster under full load, with one of the slowest permitted writes every 15 s. It prints the failovers
+and the elections. The script exits with 1 if a pause is too long, or the busy cluster has a failover or an election.
 
     cargo build --release && testing/system/moves.py --pontoon target/release/pontoon silent busy
 """
@@ -76,12 +76,12 @@ def busy(options):
             # redis-benchmark ends at its first error.
             for at in [at for at, process in enumerate(processes) if process.poll() is not None]:
                 processes[at], errors = start(commands[at]), errors + 1
-        moves, elections = [line for line in cluster.proxy_samples("moves_total") if not line.endswith(" 0")], term() - first_term
+        failovers, elections = [line for line in cluster.proxy_samples("failovers_total") if not line.endswith(" 0")], term() - first_term
         requests = sum(int(cluster.info(server, "stats")["total_commands_processed"]) for server in SERVERS)
-    print_header("requests", "slow writes", "slowest, s", "errors", "elections", "moves")
-    print_row(f"{requests:,}", len(times), f"{max(times):.1f}", errors, elections, ", ".join(moves) or 0)
+    print_header("requests", "slow writes", "slowest, s", "errors", "elections", "failovers")
+    print_row(f"{requests:,}", len(times), f"{max(times):.1f}", errors, elections, ", ".join(failovers) or 0)
     print()
-    return not moves and not elections
+    return not failovers and not elections
 
 
 parser = argument_parser(__doc__, port=17500)

@@ -164,7 +164,7 @@ impl Shared {
         self.running.recv_timeout(time) == Err(RecvTimeoutError::Timeout)
     }
 
-    /// Repeats an attempt until it succeeds. `None`: the archiver is stopping.
+    /// Retries an attempt until it succeeds. `None`: the archiver is stopping.
     fn insist<T, E: std::fmt::Display>(
         &self,
         task: &'static str,
@@ -211,7 +211,7 @@ impl Warnings {
 
     fn on_failure(&mut self, reason: impl std::fmt::Display) {
         if self.last.is_none_or(|last| last.elapsed() >= WARNING_INTERVAL) {
-            warn!(%reason, "{} has failed, and is repeated", self.task);
+            warn!(%reason, "{} has failed, and is retried", self.task);
             self.last = Some(Instant::now());
         }
     }

@@ -20,8 +20,8 @@
 //!
 //! # Outcomes
 //!
-//! A [`Clerk`] sends a call to one server. If the server fails, the Clerk repeats the call on
-//! another one. Servers recognize repeated writes, so they execute each once. Every call ends
+//! A [`Clerk`] sends a call to one server. If the server fails, the Clerk retries the call on
+//! another one. Servers recognize retried writes, so they execute each once. Every call ends
 //! within [`ClerkOptions::deadline`]:
 //!
 //! | outcome | was it executed? | next step |

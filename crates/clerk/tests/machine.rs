@@ -253,7 +253,7 @@ fn an_expired_session_is_replaced_for_calls_not_executed() {
 }
 
 #[test]
-fn an_attempt_of_an_expired_session_is_never_repeated() {
+fn an_attempt_of_an_expired_session_is_never_retried() {
     let mut script = Script::with_session();
     script.write(1, "SET k 1");
     script.write(2, "SET k 2");
@@ -280,7 +280,7 @@ fn an_idle_session_is_kept_alive_at_a_third_of_its_ttl() {
 }
 
 #[test]
-fn a_failed_keepalive_is_repeated_on_another_server() {
+fn a_failed_keepalive_is_retried_on_another_server() {
     let mut script = Script::with_session();
     script.pass(20_000);
     assert_eq!(script.lost("a"), NOTHING);
@@ -288,7 +288,7 @@ fn a_failed_keepalive_is_repeated_on_another_server() {
 }
 
 #[test]
-fn a_refused_keepalive_is_repeated_on_another_server() {
+fn a_refused_keepalive_is_retried_on_another_server() {
     let mut script = Script::with_session();
     script.pass(20_000);
     assert_eq!(script.error("a", "NOREPLICAS"), NOTHING);
@@ -296,7 +296,7 @@ fn a_refused_keepalive_is_repeated_on_another_server() {
 }
 
 #[test]
-fn opening_a_session_is_repeated_until_it_works() {
+fn opening_a_session_is_retried_until_it_works() {
     let mut script = Script::new(options(), 0);
     script.write(1, "SET k 1");
     assert_eq!(script.error("a", "TOOMANYSESSIONS"), NOTHING);
@@ -319,7 +319,7 @@ fn a_server_without_sessions_is_reported_at_once() {
 }
 
 #[test]
-fn reads_are_repeated_freely_and_never_unknown() {
+fn reads_are_retried_freely_and_never_unknown() {
     let mut script = Script::new(options(), 0);
     script.read(1, "GET k");
     assert_eq!(script.lost("a"), NOTHING);

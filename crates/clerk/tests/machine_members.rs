@@ -115,7 +115,7 @@ fn a_reply_without_members_changes_nothing() {
 }
 
 #[test]
-fn a_refused_question_for_the_members_is_repeated() {
+fn a_refused_question_for_the_members_is_retried() {
     let mut script = script_with(Reply::Error("NOPERM".into()));
     script.pass(5_000);
     list(&mut script, 1, members(&[(1, "a:1"), (2, "b:1")]));

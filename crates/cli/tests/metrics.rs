@@ -114,7 +114,9 @@ fn promtool_accepts_the_metrics() {
     let proxy = Proxy::start(&cluster, &["--admin-listen", &format!("127.0.0.1:{proxy_port}")]);
     proxy.connect().call(&["SET", "k", "v"]);
     let text = [cluster.admin_port(1), proxy_port].map(|port| http_get(port, "/metrics").1).concat();
-    assert!(text.contains("pontoon_request_seconds_bucket{") && text.contains("pontoon_proxy_moves_total{"));
+    assert!(
+        text.contains("pontoon_request_seconds_bucket{") && text.contains("pontoon_proxy_failovers_total{")
+    );
     let promtool = Command::new("promtool").args(["check", "metrics"]).stdin(Stdio::piped()).spawn();
     let mut promtool = promtool.unwrap();
     promtool.stdin.take().unwrap().write_all(text.as_bytes()).unwrap();

@@ -339,7 +339,7 @@ fn clients_learn_why_the_proxy_cannot_serve() {
 }
 
 #[test]
-fn a_reader_of_new_entries_skips_none_in_a_move() {
+fn a_reader_of_new_entries_skips_none_in_a_failover() {
     let mut cluster = Cluster::start(3, &["--request-timeout", "60s"]);
     let proxy = Proxy::start(&cluster, &[]);
     let mut reader = proxy.connect();
@@ -373,7 +373,7 @@ fn a_pipeline_gets_the_replies_of_a_direct_connection() {
 }
 
 #[test]
-fn a_move_empties_a_cache_and_ends_a_redirect() {
+fn a_failover_empties_a_cache_and_ends_a_redirect() {
     let mut cluster = Cluster::start(3, &[]);
     await_all(&cluster);
     let proxy = Proxy::start(&cluster, &[]);

@@ -41,7 +41,7 @@ fn one_alias_is_enough_to_fail_over() {
     let first = route(&cluster, &proxy);
     cluster.pause(first);
     assert_eq!(client.ask("INCR n"), Reply::Integer(2));
-    assert!(metric(admin, "moves_total") > 0 && metric(admin, "route") == 1);
+    assert!(metric(admin, "failovers_total") > 0 && metric(admin, "route") == 1);
     cluster.kill(first);
     cluster
         .kill(cluster.ids().into_iter().find(|id| ![first, route(&cluster, &proxy)].contains(id)).unwrap());

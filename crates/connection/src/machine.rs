@@ -257,7 +257,7 @@ impl<S> ConnectionMachine<S> {
     ///
     /// If so, the driver passes the requests that have arrived behind it, before it writes any
     /// reply. Otherwise they could time out one after another. Or a write among them could be
-    /// executed, and executed again when the client repeats its whole pipeline. Then the driver
+    /// executed, and executed again when the client retries its whole pipeline. Then the driver
     /// calls [`end_refusal`](Self::end_refusal).
     pub fn refuses_pipeline(&self) -> bool {
         self.refusal.is_some() && !self.phase.is_ending()

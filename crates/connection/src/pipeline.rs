@@ -87,7 +87,7 @@ struct Slot {
     /// The protocol of this reply. `None` if the client wants no reply.
     protocol: Option<Protocol>,
     /// Whether this is a write without a session that may have been executed. The client must not
-    /// repeat such a write.
+    /// retry such a write.
     may_write: bool,
     state: State,
 }
@@ -97,7 +97,7 @@ enum State {
     Waiting(Waiting),
     Postponed(Waiting),
     /// The request wasn't executed. The client gets this error, unless a later request makes it
-    /// unsafe to repeat the pipeline.
+    /// unsafe to retry the pipeline.
     Refused(NotExecuted, Reply),
     Done(Reply),
     /// Invalidations for another connection, which wait for the earlier replies of this one.
@@ -406,8 +406,8 @@ impl Pipeline {
 
     /// Encodes the replies up to the first unanswered request.
     ///
-    /// Some clients repeat a whole pipeline if its first request is refused. So the error code of a
-    /// refusal allows a repetition only if no write behind the refused request may have been
+    /// Some clients retry a whole pipeline if its first request is refused. So the error code of a
+    /// refusal allows a retry only if no write behind the refused request may have been
     /// executed.
     #[inline]
     pub(crate) fn encode(&mut self, out: &mut impl Sink) {
@@ -431,8 +431,8 @@ impl Pipeline {
                     let find = || self.slots.iter().rposition(|slot| slot.may_write);
                     let find = || find().map(|at| self.first.wrapping_add(at as u32));
                     let is_last = |write: u32| write.wrapping_sub(self.first) as i32 <= 0;
-                    let may_repeat = last_write.get_or_insert_with(find).is_none_or(is_last);
-                    let error = if may_repeat { error } else { &reply::refusal(reason, false) };
+                    let may_retry = last_write.get_or_insert_with(find).is_none_or(is_last);
+                    let error = if may_retry { error } else { &reply::refusal(reason, false) };
                     resp::encode(error, slot.protocol.unwrap_or_default(), out);
                 }
             }

@@ -175,7 +175,7 @@ pub fn read_nothing<S>() -> Action<S> {
 }
 
 /// Looks up the ids for which `$` stands in a call, and ends with [`Notice::Resolved`]. Otherwise
-/// the next server would skip the entries that are added during a move.
+/// the next server would skip the entries that are added during a failover.
 pub fn resolve_ids<S>(mut call: BlockingCall, last_ids: Command) -> Action<S> {
     Action::Task(Task::after_answer(Request::Plain(last_ids), move |_, answer| match answer {
         Answer::Reply(ids @ Reply::Array(_)) => {

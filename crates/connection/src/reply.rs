@@ -33,7 +33,7 @@ impl Outcome {
     }
 }
 
-/// Returns the error that one connection gets for a reason, if its client may repeat the request.
+/// Returns the error that one connection gets for a reason, if its client may retry the request.
 pub(crate) trait Wording: Fn(&NotExecuted) -> Reply {}
 
 impl<F: Fn(&NotExecuted) -> Reply> Wording for F {}
@@ -80,11 +80,11 @@ pub(crate) fn notice(answer: &Answer, wording: impl Wording) -> Option<Notice> {
 
 /// The reply to a request that was not executed.
 ///
-/// Common client libraries recognize the first word, and repeat the request if that can help. Some
-/// libraries repeat the whole pipeline. If that isn't safe, `may_repeat` is false, and the error
+/// Common client libraries recognize the first word, and retry the request if that can help. Some
+/// libraries retry the whole pipeline. If that isn't safe, `may_retry` is false, and the error
 /// begins with a word that no library recognizes. Sidekiq searches the whole text for the
 /// recognized words, so no other error may contain them.
-pub fn refusal(reason: &NotExecuted, may_repeat: bool) -> Reply {
+pub fn refusal(reason: &NotExecuted, may_retry: bool) -> Reply {
     let (word, text) = match reason {
         NotExecuted::NoMajority => (ErrorCode::NoReplicas, outage(Outage::CutOff)),
         NotExecuted::TimedOut => (
@@ -107,10 +107,10 @@ pub fn refusal(reason: &NotExecuted, may_repeat: bool) -> Reply {
         NotExecuted::OutOfService(cause) => (ErrorCode::ReadOnly, outage(*cause)),
         NotExecuted::Refused(refusal) => return Reply::Error(Cow::Borrowed(refused(*refusal))),
     };
-    if may_repeat {
+    if may_retry {
         return error(format_args!("{word} not executed: {text}"));
     }
-    error(format_args!("NOTREADY not executed: {text}; don't repeat the requests after this one"))
+    error(format_args!("NOTREADY not executed: {text}; don't retry the requests after this one"))
 }
 
 /// Says why a server is out of service, and what to do.
@@ -276,9 +276,9 @@ mod tests {
         }
     }
 
-    /// Sidekiq repeats a request if one of these words is anywhere in the error.
+    /// Sidekiq retries a request if one of these words is anywhere in the error.
     #[test]
-    fn only_refusals_contain_words_on_which_clients_repeat() {
+    fn only_refusals_contain_words_on_which_clients_retry() {
         const WORDS: [&str; 3] = ["NOREPLICAS", "READONLY", "UNBLOCKED"];
         let unknown = [Unknown::TimedOut, Unknown::Missed, Unknown::Stopping].map(unknown);
         let refusals = REASONS.map(|reason| refusal(&reason, false));

@@ -1,7 +1,7 @@
 //! A shard's barriers, at which new connections wait for **abandoned writes**: the undecided writes
 //! of connections that have closed.
 //!
-//! A client that times out closes its connection, opens another, greets, and repeats its write.
+//! A client that times out closes its connection, opens another, greets, and retries its write.
 //! Without barriers, each attempt would leave a copy, and a copy could undo a later write.
 
 use std::{
@@ -16,7 +16,7 @@ use crate::RelayId;
 /// The requests that wait at a barrier.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Barrier {
-    /// All requests of open connections, so that a client which greets can't repeat its write. They
+    /// All requests of open connections, so that a client which greets can't retry its write. They
     /// wait for the writes of clients that have timed out, and for a shard that stalls.
     Requests,
     /// The writes of open connections. They wait for all abandoned writes.

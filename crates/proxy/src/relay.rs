@@ -1,4 +1,4 @@
-//! The relay of one client: it passes requests and replies on, and moves to other servers.
+//! The relay of one client: it passes requests and replies on, and fails over to other servers.
 //!
 //! ```text
 //!   intake ──► backlog ──► steering ──► lane of shard 0 ────┬──► reorder ──► client
@@ -294,7 +294,7 @@ impl Relay {
     }
 
     /// Closes the client's connection. The client gets replies only up to the last request that may
-    /// have had an effect, because many clients repeat the unanswered ones.
+    /// have had an effect, because many clients retry the unanswered ones.
     #[cold]
     fn disconnect(&mut self, now: Duration, router: &mut Router) {
         for lane in iter::once(&mut self.lane).chain(&mut self.others) {

@@ -28,7 +28,7 @@ fn a_proxy_starts_in_its_own_zone_and_returns_there() {
     assert_eq!(script.route(), "a");
     script.set(&["c"], Server::Serves(Role::Follower));
     script.pass(60_000);
-    assert_eq!((script.route(), script.moves()), ("c", vec!["far", "unreachable"]));
+    assert_eq!((script.route(), script.failovers()), ("c", vec!["far", "unreachable"]));
 }
 
 #[test]
@@ -38,7 +38,7 @@ fn a_server_whose_heartbeats_are_all_late_is_left() {
         script.profile("a").round_trip_ms = round_trip_ms;
         script.profile("a").read_ms = 100;
         script.pass(11_000);
-        assert_eq!(script.moves(), ["far"]);
+        assert_eq!(script.failovers(), ["far"]);
     }
 }
 
@@ -47,11 +47,11 @@ fn with_equal_distances_the_proxy_follows_the_leader() {
     let mut script = Script::new();
     set_round_trips(&mut script, [40; 3]);
     script.pass(60_000);
-    assert_eq!(script.moves(), NOTHING);
+    assert_eq!(script.failovers(), NOTHING);
     script.set(&["a"], Server::Serves(Role::Follower));
     script.set(&["c"], Server::Serves(Role::Leader));
     script.pass(60_000);
-    assert_eq!((script.route(), script.moves()), ("c", vec!["follower"]));
+    assert_eq!((script.route(), script.failovers()), ("c", vec!["follower"]));
 }
 
 #[test]
@@ -60,7 +60,7 @@ fn a_near_follower_that_is_far_from_the_leader_is_left() {
     choose_c(&mut script);
     script.profile("c").read_ms = 140;
     script.pass(60_000);
-    assert_eq!((script.route(), script.moves()), ("a", vec!["far"]));
+    assert_eq!((script.route(), script.failovers()), ("a", vec!["far"]));
 }
 
 #[test]
@@ -73,7 +73,7 @@ fn ten_minutes_of_load_cause_no_failover() {
         script.profile(route).round_trip_ms = 30;
         script.profile(route).queue_ms = 60;
         script.pass(600_000);
-        assert_eq!((script.route(), script.moves()), (route, vec![]));
+        assert_eq!((script.route(), script.failovers()), (route, vec![]));
     }
 }
 
@@ -84,7 +84,7 @@ fn a_server_that_is_slow_only_in_use_is_avoided() {
     script.pass(5_500);
     script.profile("a").condition = Condition::Sound;
     script.pass(60_000);
-    assert_eq!((script.route(), script.moves()), ("b", vec!["slow"]));
+    assert_eq!((script.route(), script.failovers()), ("b", vec!["slow"]));
 }
 
 #[test]

@@ -9,7 +9,7 @@ fn refused(cause: Cause) -> Notice {
 }
 
 /// Client 1 has sent `INCR n` on a second link, after the first one broke.
-fn with_repeated_write() -> Script {
+fn with_retried_write() -> Script {
     let mut script = Script::new();
     script.connect(1);
     assert_eq!(script.send(1, "INCR n"), ["a < WRITE 1 1 1 INCR n"]);
@@ -21,10 +21,10 @@ fn with_repeated_write() -> Script {
 
 #[test]
 fn a_write_keeps_its_number_on_the_next_link() {
-    let mut script = with_repeated_write();
+    let mut script = with_retried_write();
     assert_eq!(script.reply(1, ":1"), ["1 < :1"]);
     assert_eq!(script.send(1, "INCR n"), ["a < WRITE 1 2 2 INCR n"]);
-    assert_eq!(script.router.counts().repeated_writes, 1);
+    assert_eq!(script.router.counts().retried_writes, 1);
 }
 
 #[test]
@@ -51,14 +51,14 @@ fn writes_behind_a_deferred_read_wait_and_get_new_numbers() {
 }
 
 #[test]
-fn after_two_timeouts_only_one_request_is_repeated() {
+fn after_two_timeouts_only_one_request_is_retried() {
     let mut script = Script::new();
     script.connect(1);
     script.send(1, "INCR n;INCR n;INCR n");
-    for repeated in [3, 1, 1] {
+    for retried in [3, 1, 1] {
         script.notify(1, Notice::Unknown("UNKNOWN".into()));
         assert_eq!(script.pass(50), ["1 -> a"]);
-        assert_eq!(script.reply(1, "+OK").len(), repeated);
+        assert_eq!(script.reply(1, "+OK").len(), retried);
     }
     assert_eq!(script.reply(1, ":1").len(), 1 + 2);
 }
@@ -75,7 +75,7 @@ fn a_command_of_an_operator_waits_for_trial_reads() {
 fn an_error_is_final_whatever_its_text_is() {
     for text in ["NOREPLICAS not executed: quota", "UNKNOWN it may have been executed", "ERR Protocol error"]
     {
-        let mut script = with_repeated_write();
+        let mut script = with_retried_write();
         let code = text.split(' ').next().unwrap();
         assert_eq!(script.reply(1, &format!("-{text}")), [format!("1 < -{code}")]);
         assert_eq!(script.send(1, "GET n"), ["a < GET n"], "the link stays");
@@ -83,7 +83,7 @@ fn an_error_is_final_whatever_its_text_is() {
 }
 
 #[test]
-fn a_refused_write_is_repeated_as_a_new_one() {
+fn a_refused_write_is_retried_as_a_new_one() {
     let mut script = Script::new();
     script.connect(1);
     script.send(1, "INCR n;INCR m");
@@ -94,15 +94,15 @@ fn a_refused_write_is_repeated_as_a_new_one() {
 
 #[test]
 fn a_rejection_leaves_an_earlier_attempt_unknown() {
-    let mut script = with_repeated_write();
+    let mut script = with_retried_write();
     assert_eq!(script.notify(1, refused(Cause::Rejected)), ["1 < -UNKNOWN"]);
     script.send(1, "INCR n");
     assert_eq!(script.notify(1, refused(Cause::Rejected)), ["1 < -CODE"]);
 }
 
 #[test]
-fn a_write_of_an_expired_session_is_never_repeated() {
-    let mut script = with_repeated_write();
+fn a_write_of_an_expired_session_is_never_retried() {
+    let mut script = with_retried_write();
     assert_eq!(script.send(1, "INCR m"), ["a < WRITE 1 2 1 INCR m"]);
     assert_eq!(script.notify(1, refused(Cause::SessionExpired)), ["1 < -UNKNOWN"]);
     assert_eq!(script.pass(10), ["1 -> a"]);
@@ -122,7 +122,7 @@ fn a_transaction_ends_with_the_session_of_its_writes() {
 }
 
 #[test]
-fn a_command_of_an_operator_is_not_repeated() {
+fn a_command_of_an_operator_is_not_retried() {
     let mut script = Script::new();
     script.connect(1);
     assert_eq!(script.send(1, "CONFIG SET x 1"), ["a < CONFIG SET x 1", "a < STATE"]);

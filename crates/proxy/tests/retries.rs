@@ -54,7 +54,7 @@ fn a_server_whose_requests_fail_is_avoided_ever_longer() {
         assert_eq!(script.route(), "b");
         script.pass(6_000);
     }
-    assert_eq!(script.moves(), ["failing", "failing", "follower", "follower"]);
+    assert_eq!(script.failovers(), ["failing", "failing", "follower", "follower"]);
 }
 
 #[test]
@@ -68,7 +68,7 @@ fn requests_that_stall_together_count_once() {
         script.reply(client, ":1");
     }
     script.pass(1_000);
-    assert_eq!(script.moves(), NOTHING);
+    assert_eq!(script.failovers(), NOTHING);
 }
 
 #[test]
@@ -77,7 +77,7 @@ fn a_slow_command_is_retried_once_and_blames_no_server() {
     for client in 1..=4 {
         stall(&mut script, client, 6_000);
     }
-    assert_eq!(script.moves(), NOTHING);
+    assert_eq!(script.failovers(), NOTHING);
 }
 
 #[test]
@@ -122,7 +122,7 @@ fn a_write_and_its_session_avoid_a_busy_server() {
     assert_eq!(script.reply(1, ":1"), ["1 < :1"]);
     script.pass(4_000);
     assert_eq!(script.send(1, "GET k"), ["b < GET k"], "a is still busy");
-    assert_eq!(script.moves(), NOTHING);
+    assert_eq!(script.failovers(), NOTHING);
 }
 
 #[test]
@@ -175,7 +175,7 @@ fn a_blocked_client_leaves_a_server_that_reports_a_fault() {
     assert_eq!(script.pass(10_000), NOTHING);
     script.profile("c").condition = Condition::Sound;
     assert_eq!(script.pass(2_300), ["1 -> c"]);
-    assert_eq!(script.moves(), ["faulty"]);
+    assert_eq!(script.failovers(), ["faulty"]);
 }
 
 #[test]
@@ -185,5 +185,5 @@ fn a_server_that_loses_large_packets_is_left_once() {
     assert_eq!(script.pass(2_000), ["1 -> b"]);
     script.reply(1, "+OK");
     script.pass(120_000);
-    assert_eq!(script.moves(), ["unreachable"]);
+    assert_eq!(script.failovers(), ["unreachable"]);
 }

@@ -33,7 +33,7 @@ fn the_leader_is_preferred_at_the_start_and_in_a_failover() {
 }
 
 #[test]
-fn dead_addresses_do_not_delay_a_move() {
+fn dead_addresses_do_not_delay_a_failover() {
     let mut script = started(&["a:1", "w:1", "x:1", "y:1", "z:1"]);
     script.connect(1);
     script.send(1, "GET k");
@@ -109,7 +109,7 @@ fn a_stall_of_all_servers_moves_nobody() {
         assert_eq!(script.pass(200), NOTHING);
         assert_eq!(script.reply(1, ":1"), ["1 < :1"]);
         script.pass(1_000);
-        assert_eq!(script.moves(), NOTHING);
+        assert_eq!(script.failovers(), NOTHING);
     }
 }
 

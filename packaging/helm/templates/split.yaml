@@ -8,7 +8,7 @@
 {{- $steps = append $steps (dict "name" (printf "split-%s" .) "args" (concat $split (list "--at" .))) }}
 {{- end }}
 {{- $steps = append $steps (dict "name" "wait" "args" (list "wait" "--timeout" "10m")) }}
-# Splits off the shards that don't exist yet. A step fails until its servers have joined, and is then repeated.
+# Splits off the shards that don't exist yet. A step fails until its servers have joined, and is then retried.
 apiVersion: batch/v1
 kind: Job
 metadata:

@@ -35,7 +35,7 @@ fn some_seeds_pass_with_applications() {
 #[test]
 fn some_seeds_pass_with_a_proxy() {
     let total = run_applications(WITH_PROXY, Scenario::with_proxy, "--proxy");
-    assert!(total.get("repetitions of the proxy") > 200 && total.get("moves of the proxy") > 40, "{total}");
+    assert!(total.get("retries of the proxy") > 200 && total.get("failovers of the proxy") > 40, "{total}");
     assert!(
         total.get("requests to another cluster") > 20 && total.get("connections to full servers") > 5,
         "{total}"

@@ -81,7 +81,7 @@ impl ConnectionId {
 /// The command of a call, as words. Clones are cheap.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum ClerkRequest {
-    /// A command that changes nothing. It needs no session, and can be repeated freely.
+    /// A command that changes nothing. It needs no session, and can be retried freely.
     Read(Arc<[Bytes]>),
     /// A command to be executed exactly once.
     Write(Arc<[Bytes]>),

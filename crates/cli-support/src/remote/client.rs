@@ -56,7 +56,7 @@ pub enum Prefer {
 /// The kind of a [`ShardClient::call`], which decides when a server is given up.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Patience {
-    /// [`DEAD_AFTER`], for a question that needs no other server, and that the caller repeats.
+    /// [`DEAD_AFTER`], for a question that needs no other server, and that the caller retries.
     Poll,
     /// A share of the time until the deadline. Each server but the last must first show within
     /// [`DEAD_AFTER`] that it runs: the system accepts connections for a process that hangs, and an
@@ -167,7 +167,7 @@ impl ShardClient {
         self.round(|_| Timeouts { alive: DEAD_AFTER, total: timeout }, work)
     }
 
-    /// Repeats [`ShardClient::try_each`] until it succeeds, and reports a long wait on stderr. If
+    /// Retries [`ShardClient::try_each`] until it succeeds, and reports a long wait on stderr. If
     /// the access has a pin, only servers that know their cluster's id get an attempt.
     ///
     /// # Errors

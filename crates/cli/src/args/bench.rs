@@ -18,7 +18,7 @@ pub enum Op {
 #[derive(Debug, Args)]
 #[command(after_help = "\
 The connections are spread over --servers. Keys are chosen at random, with a fixed seed. Latencies \
-are those of successful requests. Failed requests are counted by kind and not repeated. Requests in \
+are those of successful requests. Failed requests are counted by kind and not retried. Requests in \
 flight after --seconds still count, but not in the throughput.
 
 Examples:

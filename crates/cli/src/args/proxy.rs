@@ -12,7 +12,7 @@ use crate::process::logging::{self, LogFormat};
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Run a proxy next to each application, and let the application connect to it as to Redis. When a \
-server fails, the proxy moves its clients to another one, and sends their writes again. Each write \
+server fails, the proxy fails over to another one, and retries its clients' writes. Each write \
 takes effect once.
 
 Clients log in as their own users. --user and the password are the proxy's own: it needs the \
@@ -43,7 +43,7 @@ pub struct ProxyArgs {
     #[arg(long, value_name = "TIME", default_value = "4500ms")]
     pub request_timeout: HumanDuration,
     /// Let requests wait without a limit while no server can serve them, instead of getting an
-    /// error. For programs that drop or repeat a write after any error
+    /// error. For programs that drop or retry a write after any error
     #[arg(long, conflicts_with = "request_timeout", env = "PONTOON_PROXY_WAIT_FOR_MAJORITY")]
     pub wait_for_majority: bool,
     /// Split MGET, MSET, DEL, UNLINK, EXISTS and TOUCH into one command for each slot, as a cluster

@@ -139,7 +139,7 @@ pub(super) fn wording(host: &impl Host) -> impl Wording {
             };
         }
         match reply::refusal(reason, true) {
-            // Cluster clients repeat a request after this code, and ask for a new map.
+            // Cluster clients retry a request after this code, and ask for a new map.
             Reply::Error(text)
                 if ErrorCode::NoReplicas.begins(&text) && host.is_strict() && !host.is_proxied() =>
             {

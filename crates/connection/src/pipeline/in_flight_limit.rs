@@ -1,7 +1,7 @@
 //! Adapts the number of a connection's requests in flight to the speed of the server.
 //!
 //! A server that is slow, or a burst of slow requests, would make requests time out in the queues
-//! of the core, or get them refused. Most clients repeat neither. So the requests wait in the
+//! of the core, or get them refused. Most clients retry neither. So the requests wait in the
 //! socket instead, where their timeout hasn't begun. The rules are those of TCP's congestion window
 //! (RFC 5681), with a late answer in place of a lost segment.
 //!

@@ -28,7 +28,7 @@ pub enum Notice {
     /// The reply to `PROXY STATE`.
     State(ReportedState),
     /// The answer to a blocking command whose meaning depends on the moment, such as `XREAD` with
-    /// `$`. The proxy must send these words instead, now and after a move.
+    /// `$`. The proxy must send these words instead, now and after a failover.
     Resolved(Vec<Bytes>),
     /// A push about the client's cache, encoded for the client.
     Invalidation(Bytes),

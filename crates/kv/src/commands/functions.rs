@@ -139,7 +139,7 @@ fn delete(call: &mut Call) -> Result<Reply, Failure> {
     let library = &call.args()[1];
     match libraries(call)?.remove(library) {
         Some(functions) => remove(call, library, &functions),
-        None if call.may_be_repeated() => {}
+        None if call.may_be_retried() => {}
         None => return Err(CommandError::new("ERR Library not found").into()),
     }
     Ok(Reply::Ok)
@@ -192,7 +192,7 @@ fn add(call: &mut Call, text: &Bytes, replaces: bool, quote: &str) -> Result<Rep
     let replaced = others.remove(name.as_bytes());
     if replaced.is_some()
         && !replaces
-        && !(call.may_be_repeated() && self::text(call, name.as_bytes())? == text)
+        && !(call.may_be_retried() && self::text(call, name.as_bytes())? == text)
     {
         return Err(CommandError::from(format!("ERR Library {quote}{name}{quote} already exists")).into());
     }

@@ -34,7 +34,7 @@
 //!
 //! **A write with a [`WriteId`]** is in two sessions. The session of the server that proposes it
 //! recognizes that server's copies of the proposal, and keeps the write in order with the server's
-//! other writes. The client's session of the id recognizes the client's repetitions, to any
+//! other writes. The client's session of the id recognizes the client's retries, to any
 //! server. This is the only way into a client's session, for `ONCE` and for a proxy.
 //!
 //! A proxy's writes are [ordered](WriteKind::Ordered). Unless seq is recorded, three rules come

@@ -106,7 +106,7 @@ impl Target {
     }
 }
 
-/// Whether a request must be repeated, or an earlier attempt may have executed it.
+/// Whether a request must be retried, or an earlier attempt may have executed it.
 fn is_undecided(request: &Words, error: &str) -> bool {
     ErrorCode::of(error).is_some_and(|code| {
         code.is_retryable()

@@ -98,7 +98,7 @@ impl Drop for Share<'_> {
 }
 
 /// The part of a relay's `bytes` that may be exempt. A relay holds a request twice: for the present
-/// link, and to repeat it on the next one.
+/// link, and to retry it on the next one.
 fn exempt_bytes(relay: &Relay, bytes: usize) -> usize {
     let request_bytes_max = Limits::LARGEST.command_bytes_max() as usize + 64 * COMMAND_PARTS_MAX;
     let [from_client, to_server, replies] = relay.buffered_bytes();

@@ -28,7 +28,7 @@ pub(super) const REPLY_BYTES_MAX: usize = 16 << 20;
 
 pub(super) const UNKNOWN: Bytes = Bytes::from_static(
     b"-UNKNOWN the proxy got no result from the cluster: the request may have been executed, or may be \
-      soon; look at the data before you repeat it\r\n",
+      soon; look at the data before you retry it\r\n",
 );
 
 /// The bytes between a relay and its client's socket.

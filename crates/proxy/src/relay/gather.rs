@@ -73,7 +73,7 @@ impl Gather {
                 let (count, shards) =
                     (reply[1..].trim_ascii_end().escape_ascii(), merge::shard_names(&self.skipped));
                 Bytes::from(format!(
-                    "-INCOMPLETE executed, but not by shard {shards}: {count} connections are closed; repeat the \
+                    "-INCOMPLETE executed, but not by shard {shards}: {count} connections are closed; retry the \
                      command when `pontoon status` shows that all shards work\r\n"
                 ))
             }

@@ -2,7 +2,7 @@
 //!
 //! - A write gets a number in the session when it's first sent, and keeps that number. The session
 //!   executes the numbers in order, and each once.
-//! - A write isn't sent before the reads in front of it are answered. So a repeated read doesn't
+//! - A write isn't sent before the reads in front of it are answered. So a retried read doesn't
 //!   see a later write. A small read between writes gets a number instead.
 //! - If a link breaks, a server refuses a request, or the router leaves the server, the lane gives
 //!   up the link. The next link gets the context, and then all unanswered requests.
@@ -329,7 +329,7 @@ impl Lane {
                 Progress::Tried(at) if request.kind.blocks() && at < now => Some(now - at),
                 Progress::Tried(_) | Progress::New => None,
             };
-            router.counts.repeated_writes += u64::from(request.may_be_recorded() && request.kind.writes());
+            router.counts.retried_writes += u64::from(request.may_be_recorded() && request.kind.writes());
             let out = &mut self.link.to_server;
             if !router.is_unsharded()
                 && let Some(words) = client.with_script(&request.words, self.shard, router)

@@ -183,7 +183,7 @@ pub(super) fn split(words: &[Bytes]) -> (Vec<Vec<Bytes>>, Vec<usize>) {
 pub(super) fn join(policy: ResponsePolicy, pieces: &[Piece], positions: &[usize], writes: bool) -> Bytes {
     const PARTIAL: Bytes = Bytes::from_static(
         b"-UNKNOWN the proxy has split the command by slots, and only some parts may have been executed: \
-          look at the data, or repeat the command\r\n",
+          look at the data, or retry the command\r\n",
     );
     if let Some(failed) = pieces.iter().find(|piece| is_error(&piece.reply)) {
         return if writes && may_have_changed(pieces) { PARTIAL } else { failed.reply.clone() };
@@ -220,7 +220,7 @@ fn may_have_changed(pieces: &[Piece]) -> bool {
     pieces.iter().any(|piece| !is_error(&piece.reply) || code(&piece.reply) == Some(ErrorCode::Unknown))
 }
 
-/// The proxy's own error isn't quoted, because some clients repeat a request at its words.
+/// The proxy's own error isn't quoted, because some clients retry a request at its words.
 fn partial_change(failed: &Piece) -> Bytes {
     let what = match failed.is_own {
         true => "gave no result".to_string(),
@@ -229,7 +229,7 @@ fn partial_change(failed: &Piece) -> Bytes {
     let shard = failed.shard;
     Bytes::from(format!(
         "-UNKNOWN only some shards may have executed the command, because shard {shard} {what}; once `pontoon \
-         status` shows that all shards work, repeat it\r\n"
+         status` shows that all shards work, retry it\r\n"
     ))
 }
 

@@ -17,7 +17,7 @@ use super::{
 use crate::Router;
 
 const NOT_READY: Bytes = Bytes::from_static(
-    b"-NOTREADY not executed: the proxy got no result from the cluster; don't repeat the requests after \
+    b"-NOTREADY not executed: the proxy got no result from the cluster; don't retry the requests after \
       this one\r\n",
 );
 
@@ -53,7 +53,7 @@ impl Lane {
         }
         self.session.acknowledge_all();
         for at in 0..count {
-            // Some clients repeat a whole pipeline if they find `NOREPLICAS` in an error.
+            // Some clients retry a whole pipeline if they find `NOREPLICAS` in an error.
             let error = if Some(at) < last_unknown { NOT_READY } else { refusal.clone() };
             self.refuse_first(error, client, now, router);
         }

@@ -98,7 +98,7 @@ impl Lane {
             Notice::Refused(cause, error) if first.is_some() => {
                 self.on_refusal(cause, &error, client, now, router)
             }
-            // No session protects this command, so it isn't repeated.
+            // No session protects this command, so it isn't retried.
             Notice::Unknown(error)
                 if first.is_some_and(|first| first.kind.is_of_server() && first.seq.is_none()) =>
             {
@@ -126,7 +126,7 @@ impl Lane {
         router.on_last_slot(self.shard, state.slots.last);
         let first = self.queue.first().expect("a reply has a request");
         if is_word(&first.words, 0, "client") && is_word(&first.words, 1, "id") {
-            // A `REDIRECT` to this link may follow, and a move at that moment would break it.
+            // A `REDIRECT` to this link may follow, and a failover at that moment would break it.
             self.link.state.stay_until(Duration::MAX);
         }
         if let Some(gather) = &mut client.gather {

@@ -229,7 +229,7 @@ impl PendingRequest {
         self.kind == Kind::Pop && self.may_be_recorded()
     }
 
-    /// Whether later writes wait for the reply. Otherwise a repetition of the request could see
+    /// Whether later writes wait for the reply. Otherwise a retry of the request could see
     /// them.
     pub(super) fn delays_writes(&self) -> bool {
         match self.kind {

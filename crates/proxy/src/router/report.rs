@@ -17,12 +17,12 @@ type Labels = Vec<(&'static str, String)>;
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Counts {
     /// Changes of the route, by their reasons.
-    pub moves: BTreeMap<&'static str, u64>,
+    pub failovers: BTreeMap<&'static str, u64>,
     /// Links that couldn't be opened.
     pub link_failures: u64,
     /// Attempts of writes that an earlier attempt may have executed.
-    pub repeated_writes: u64,
-    /// Attempts that a server has refused, and that the proxy repeats.
+    pub retried_writes: u64,
+    /// Attempts that a server has refused, and that the proxy retries.
     pub refused_attempts: u64,
     /// Requests that the proxy has ended as not executed.
     pub refused_requests: u64,
@@ -35,9 +35,9 @@ pub struct Counts {
 impl Default for Counts {
     fn default() -> Counts {
         Counts {
-            moves: Trouble::ALL.map(|trouble| (trouble.name(), 0)).into(),
+            failovers: Trouble::ALL.map(|trouble| (trouble.name(), 0)).into(),
             link_failures: 0,
-            repeated_writes: 0,
+            retried_writes: 0,
             refused_attempts: 0,
             refused_requests: 0,
             unknown_requests: 0,
@@ -95,9 +95,12 @@ impl Router {
             Some((labels, 1))
         };
         family("route", "The server that new links go to", self.shards().filter_map(route).collect());
-        let moves =
-            self.counts.moves.iter().map(|(reason, count)| (vec![("reason", reason.to_string())], *count));
-        family("moves_total", "Changes of the route", moves.collect());
+        let failovers = self
+            .counts
+            .failovers
+            .iter()
+            .map(|(reason, count)| (vec![("reason", reason.to_string())], *count));
+        family("failovers_total", "Changes of the route", failovers.collect());
         let each = |value: &dyn Fn(&Shard) -> usize| {
             self.shards().map(|shard| (shard_label(shard), value(shard) as u64)).collect()
         };
@@ -108,7 +111,7 @@ impl Router {
         );
         family(
             "standby_members",
-            "Other members that the proxy could move to",
+            "Other members that the proxy could fail over to",
             each(&Shard::standby_members),
         );
         family("sessions", "Open sessions", each(&|it| it.sessions.len()));
@@ -118,11 +121,7 @@ impl Router {
             ("clients", "Connected clients", clients as u64),
             ("memory_bytes", "Memory of all requests and replies", memory_bytes as u64),
             ("link_failures_total", "Links that couldn't be opened", counts.link_failures),
-            (
-                "repeated_writes_total",
-                "Writes sent again that may have been executed",
-                counts.repeated_writes,
-            ),
+            ("retried_writes_total", "Writes sent again that may have been executed", counts.retried_writes),
             (
                 "refused_attempts_total",
                 "Refusals by servers that the proxy has hidden",

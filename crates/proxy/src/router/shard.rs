@@ -236,7 +236,7 @@ impl Shard {
         }
     }
 
-    /// Any call may be repeated. At worst, an unused session expires.
+    /// Any call may be retried. At worst, an unused session expires.
     fn send_calls(&mut self, now: Duration) {
         let Some(connection) = self.connection_for_calls(now) else { return };
         let probe = self.probes.entry(connection).or_default();

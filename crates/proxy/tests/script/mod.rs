@@ -123,8 +123,13 @@ impl Script {
     }
 
     /// The reason of each change of the route so far, in alphabetical order.
-    pub fn moves(&self) -> Vec<&str> {
-        self.router.counts().moves.iter().flat_map(|(reason, count)| vec![*reason; *count as usize]).collect()
+    pub fn failovers(&self) -> Vec<&str> {
+        self.router
+            .counts()
+            .failovers
+            .iter()
+            .flat_map(|(reason, count)| vec![*reason; *count as usize])
+            .collect()
     }
 
     /// Lets a client connect, and send a request after which its connection has this state.

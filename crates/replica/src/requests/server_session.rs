@@ -18,8 +18,8 @@ use crate::io::Ticket;
 /// then had all writes, the log would grow with the square of their number. So there's a congestion
 /// window, as in TCP (RFC 5681): a gap halves the writes in flight, and each outcome adds one.
 ///
-/// A client's repetition of a write is a write of its own here. The state machine recognizes it by
-/// its [`WriteId`], as it does if the repetition goes to another server.
+/// A client's retry of a write is a write of its own here. The state machine recognizes it by
+/// its [`WriteId`], as it does if the retry goes to another server.
 ///
 /// - In `writes`, numbered writes come first, in ascending order.
 /// - The present attempt has proposed the first `proposed` writes.

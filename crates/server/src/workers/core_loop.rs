@@ -126,7 +126,7 @@ impl Core {
                         break;
                     }
                 }
-                // Refuse the later requests of this connection, too. Some clients repeat a whole
+                // Refuse the later requests of this connection, too. Some clients retry a whole
                 // pipeline if one request is refused, and would execute the later ones twice.
                 let refused = requests.map(|(ticket, _)| (ticket, Answer::NotExecuted(NotExecuted::Busy)));
                 let refused: Vec<_> = refused.collect();

@@ -227,7 +227,7 @@ fn value(answer: Answer) -> Reply {
             NotExecuted::Refused(Refusal::Stale) => "STALE",
             NotExecuted::Refused(Refusal::OutsideWindow) => "OUTSIDEWINDOW",
             NotExecuted::Refused(Refusal::TooManySessions) => "TOOMANYSESSIONS",
-            reason => panic!("a server repeats the request by itself after {reason:?}"),
+            reason => panic!("a server retries the request by itself after {reason:?}"),
         }),
     }
 }

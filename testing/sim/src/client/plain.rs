@@ -1,4 +1,4 @@
-//! A plain Redis client: it asks one server and never repeats a write that may have been executed.
+//! A plain Redis client: it asks one server and never retries a write that may have been executed.
 //! Like `redis-cli -c`, it follows `MOVED`, and keeps no map.
 
 use std::collections::{BTreeMap, VecDeque};

@@ -64,7 +64,7 @@ pub(super) fn equally_slow(world: &mut World, rng: &mut Rng) -> Result<(), Viola
     world.add_timed_client(LIGHT_LOAD, PAUSE_US_MAX);
     world.run_for(15 * SECOND)?;
 
-    let moves = world.counts().get("moves of the proxy");
+    let failovers = world.counts().get("failovers of the proxy");
     // This load keeps a slow part busy all the time.
     let full_load =
         TimedLoad { pause_us_max: 20 * MS, writes_percent: 70, values_percent: 50, value_bytes: 12_000 };
@@ -72,11 +72,11 @@ pub(super) fn equally_slow(world: &mut World, rng: &mut Rng) -> Result<(), Viola
     (0..clients).for_each(|_| world.add_timed_client(load, PAUSE_US_MAX));
     world.run_for(20 * SECOND)?;
     let elections = world.counts().get("terms with a leader") - elections;
-    let moves = world.counts().get("moves of the proxy") - moves;
+    let failovers = world.counts().get("failovers of the proxy") - failovers;
     ensure!(
-        elections == 0 && moves == 0,
+        elections == 0 && failovers == 0,
         "equal servers keep their roles",
-        "{elections} elections and {moves} failovers under {load:?}"
+        "{elections} elections and {failovers} failovers under {load:?}"
     );
     world.stop_timed_clients()
 }

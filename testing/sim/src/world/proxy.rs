@@ -283,7 +283,7 @@ impl World {
         if let Some(server) = self.proxy().router.server().cloned().filter(|new| before.as_ref() != Some(new))
         {
             trace!(self, "the proxy uses {server:?}");
-            self.counts.add("moves of the proxy", 1);
+            self.counts.add("failovers of the proxy", 1);
         }
         self.schedule_proxy();
     }
@@ -308,11 +308,11 @@ impl World {
         let (now_us, now) = (self.now, Duration::from_micros(self.now));
         let Proxy { router, relays, wires, drains_from, .. } = self.proxy();
         let Some((relay, wakes_at)) = relays.get_mut(&application) else { return };
-        let repeated = router.counts().repeated_writes;
+        let retried = router.counts().retried_writes;
         relay.advance(now, router);
         relay.on_input_idle();
         let drains_at = drains_from.and_then(|began_at| restarts::drain(relay, began_at, now));
-        let repeated = router.counts().repeated_writes - repeated;
+        let retried = router.counts().retried_writes - retried;
         let (mut replies, is_done) = (relay.buffers().to_client.split(), relay.is_done());
         let take = |end: LinkEnd| {
             (Owner::Relay(application, end.id), end.server.address.clone(), end.to_server.split())
@@ -337,7 +337,7 @@ impl World {
                 self.send_on_wire(owner, requests);
             }
         }
-        self.counts.add("repetitions of the proxy", repeated);
+        self.counts.add("retries of the proxy", retried);
         if let Some(at) = wake_at {
             self.queue.push(at, Event::Proxy(ProxyEvent::Advance(application)));
         }

@@ -73,7 +73,7 @@ impl Call<'_, '_> {
     }
 
     /// Whether the client may send this command once for each shard, as cluster clients do.
-    pub(crate) fn may_be_repeated(&self) -> bool {
+    pub(crate) fn may_be_retried(&self) -> bool {
         self.placement().slots != SlotRange::ALL && !self.is_proxied()
     }
 

@@ -1,6 +1,6 @@
 //! The rules for choosing and leaving servers.
 //!
-//! A move empties caches, and closes both ends of a `REDIRECT`. So the router leaves a
+//! A failover empties caches, and closes both ends of a `REDIRECT`. So the router leaves a
 //! server only if it has had a [`Trouble`] for some time, during which another server has done
 //! better. After a stall of the proxy or of the whole cluster, any server may be the first to
 //! answer.
@@ -387,7 +387,7 @@ impl Shard {
             self.routes.remove(at);
         }
         if took_new_links {
-            *counts.moves.entry(trouble.name()).or_default() += 1;
+            *counts.failovers.entry(trouble.name()).or_default() += 1;
             self.use_server(better, now);
         }
     }

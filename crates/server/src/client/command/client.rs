@@ -296,7 +296,7 @@ pub(super) fn rename(name: &Bytes, state: &ConnectionState) -> Result<(), Reject
     Ok(())
 }
 
-/// `CLIENT SETINFO`, with which most libraries greet. One that has timed out would repeat its write
+/// `CLIENT SETINFO`, with which most libraries greet. One that has timed out would retry its write
 /// next. So while there are abandoned requests, the reply waits until the cluster serves or refuses
 /// a read. `HELLO` and `AUTH` don't wait, because operators need them in an outage.
 fn greet(words: &[Bytes], state: &mut ConnectionState, service: &Service) -> Result<Action, Reject> {

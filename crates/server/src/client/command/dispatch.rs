@@ -106,7 +106,7 @@ fn execute(
         }
         None => resolve_for(words, state.proxy.is_some())?,
     };
-    // No session protects these commands. A repeated `SHUTDOWN` would stop one server after
+    // No session protects these commands. A retried `SHUTDOWN` would stop one server after
     // another.
     if command.is_audited && age.is_some() {
         let text =

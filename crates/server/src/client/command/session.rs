@@ -12,7 +12,7 @@ use super::{
 use crate::client::{service::Service, state::ConnectionState};
 
 pub(super) const COMMANDS: &[ServerCommand] = &[
-    container("session", SESSION).summary("Manages sessions, which make it safe to repeat a write"),
+    container("session", SESSION).summary("Manages sessions, which make it safe to retry a write"),
     command("once", -5, class(&[WRITE, MOVABLEKEYS]), Handler::Action(once))
         .summary("Executes a command exactly once in a session: ONCE sid seq ack command args..."),
 ];

@@ -17,8 +17,8 @@ use crate::{
 /// Stands for the application of a client that only these checks use.
 pub(super) const PROBE: usize = u32::MAX as usize;
 
-/// Time limit for a write while the cluster is healthy, and one address isn't. A move takes less
-/// than half a second, but the proxy's connections may stall for two, more than once.
+/// Time limit for a write while the cluster is healthy, and one address isn't. A failover takes
+/// less than half a second, but the proxy's connections may stall for two, more than once.
 const SERVES_WITHIN_US: u64 = 8 * SECOND;
 
 impl World {
