@@ -139,8 +139,8 @@ def check_keys(cluster, megabytes):
     preloaded = set()
     for shard, servers in cluster.shards.items():
         keys = cluster.call(cluster.leader(servers), "KEYS", "*")
-        foreign = [key for key in keys if cluster.owner(slot_of(key)) != shard]
-        assert not foreign, f"shard {shard} has keys of other shards: {foreign[:5]}"
+        unowned = [key for key in keys if cluster.owner(slot_of(key)) != shard]
+        assert not unowned, f"shard {shard} has keys of other shards: {unowned[:5]}"
         preloaded.update(key for key in keys if key.startswith(b"preload-"))
     assert len(preloaded) == megabytes * 10, f"{len(preloaded)} keys of the preload are left"
 

@@ -139,7 +139,7 @@ async fn a_clerk_never_takes_one_shard_for_the_whole_cluster() {
     }
     let script = "return redis.call('GET', 'a')";
     assert_eq!(clerk.call(&["EVAL", script, "0"]).await, Ok(bulk("a")), "MOVED corrects the guess");
-    cluster.wait_until("the foreign keys are gone", || {
+    cluster.wait_until("the unowned keys are gone", || {
         [1, 2].map(|id| cluster.connect(id).ask("DBSIZE")) == [2, 1].map(Reply::Integer)
     });
     assert_eq!(count_keys(&clerk).await, [2, 1].map(Reply::Integer));

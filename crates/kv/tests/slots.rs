@@ -207,7 +207,7 @@ fn a_recorded_reply_comes_before_moved() {
 }
 
 #[test]
-fn scans_stay_within_the_slots_while_foreign_keys_remain() {
+fn scans_stay_within_the_slots_while_unowned_keys_remain() {
     let (mut group, kept) = (Group::with(SLOW), slots(4000, 11_999));
     let own = fill(&mut group, &kept);
     split(&mut group, 12_000, SplitStep::Commit);
@@ -240,7 +240,7 @@ fn a_small_shard_has_exact_counts_from_the_split_on() {
 
 /// `Group::apply` verifies the counts and the pages after each entry.
 #[test]
-fn the_reaper_counts_and_then_removes_foreign_keys() {
+fn the_reaper_counts_and_then_removes_unowned_keys() {
     let mut group = Group::with(SLOW);
     let own = fill(&mut group, &slots(4000, 11_999));
     group.execute(Command::claim("queue".into(), Waiter { node: NodeId(1), client: 1 }, 10_000));
@@ -310,7 +310,7 @@ impl Observer for Events {
 }
 
 #[test]
-fn foreign_keys_expire_and_leave_without_events() {
+fn unowned_keys_expire_and_leave_without_events() {
     let (mut group, events, kept) = (Group::with(SLOW), Events::default(), slots(0, 8191));
     fill(&mut group, &kept);
     group.machine.set_observer(Box::new(events.clone()));

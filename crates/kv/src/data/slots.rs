@@ -1,8 +1,8 @@
 //! The slots that a shard owns, and the removal of the keys in those that it has lost.
 //!
 //! A cluster that has never split owns all slots. After a split, both shards still have the
-//! records of all keys. No command sees a **foreign key**, and none changes it. A pinned database
-//! is foreign as a whole, or not at all. The reaper passes over each lost range twice:
+//! records of all keys. No command sees an **unowned key**, and none changes it. A pinned database
+//! is unowned as a whole, or not at all. The reaper passes over each lost range twice:
 //!
 //! 1. It subtracts the keys from the [`Counts`]. That only reads, so `DBSIZE` is soon exact again.
 //! 2. It removes their records. Subscribers, caches and `WATCH` notice nothing of that.
@@ -197,7 +197,7 @@ impl LostSlots {
         if counted.keys > 0 {
             state.count(database, |counts| counts.subtract(counted))?;
         }
-        removed.into_iter().for_each(|(key, head)| state.remove_foreign(key, &head));
+        removed.into_iter().for_each(|(key, head)| state.remove_unowned(key, &head));
         match (stopped, Database::new(database.number() + 1), self.pass) {
             (Some(position), ..) => self.next = (database, position),
             (None, Some(next), _) => self.next = (next, ScanPosition(0)),

@@ -154,7 +154,7 @@ pub fn read(
     if budget.is_undecided {
         return Ok(Err(Unanswered::Undecided));
     }
-    if let SlotUse::Foreign(slot) = budget.slots {
+    if let SlotUse::Unowned(slot) = budget.slots {
         return Ok(Err(Unanswered::Moved(slot)));
     }
     if let Some((name, database)) = budget.slots.unnamed_in(command, &context.databases.own.pins) {
@@ -194,7 +194,7 @@ pub fn read_record_counting(
     let mut budget = Budget::new(context.limits.read_reply_bytes_max().min(RECORD_REPLY_BYTES_MAX), true);
     let reply = Call::on_record(command, context, &mut budget, record).run().ok()?;
     let is_left = budget.is_undecided
-        || matches!(budget.slots, SlotUse::Foreign(_))
+        || matches!(budget.slots, SlotUse::Unowned(_))
         || reply == Reply::from(CommandError::REPLY_TOO_LARGE);
     if is_left {
         return None;

@@ -221,7 +221,7 @@ impl EntryApplier<'_, '_> {
                 true => try_read(state, command, limits, &mut budget)?.map_or(DEFERRED, Outcome::Reply),
                 false => Outcome::Reply(execute(state, command, limits, &mut budget)?),
             };
-            Ok(if let SlotUse::Foreign(slot) = budget.slots { moved(slot) } else { outcome })
+            Ok(if let SlotUse::Unowned(slot) = budget.slots { moved(slot) } else { outcome })
         };
         let outcome = match write_id {
             Some(write_id) => self.sessions.with_id(write_id, now, self.state, execute)?,
@@ -232,9 +232,9 @@ impl EntryApplier<'_, '_> {
             Outcome::IdRefused(Refusal::SessionUnknown)
                 if write_id.is_some_and(|id| id.kind == WriteKind::Unordered) =>
             {
-                let foreign =
+                let unowned =
                     command.slot_with(&self.members.pins).filter(|slot| !self.members.slots.contains(*slot));
-                return Ok(foreign.map_or(outcome, moved));
+                return Ok(unowned.map_or(outcome, moved));
             }
             _ => {}
         }

@@ -118,7 +118,7 @@ impl World {
         servers.into_iter().for_each(|server| self.input(server, Input::Meet(addresses.clone())));
     }
 
-    /// Turns the refusal of a foreign slot into the error that a client gets.
+    /// Turns the refusal of an unowned slot into the error that a client gets.
     pub(super) fn redirect(&mut self, server: Server, answer: Answer) -> Answer {
         let Answer::NotExecuted(NotExecuted::Refused(Refusal::Moved(slot))) = answer else { return answer };
         self.counts.add("redirects", 1);
@@ -135,8 +135,8 @@ impl World {
     pub fn check_shards(&mut self, members: &[Server]) -> Result<(), Violation> {
         check_cluster_ids(&self.groups.iter().map(|group| group.members.cluster.id).collect::<Vec<_>>())?;
         for server in members {
-            let foreign = self.foreign_keys(*server);
-            ensure!(foreign.is_empty(), "no foreign key stays", "n{} has {foreign:?}", label(*server));
+            let unowned = self.unowned_keys(*server);
+            ensure!(unowned.is_empty(), "no unowned key stays", "n{} has {unowned:?}", label(*server));
         }
         self.check_definitions(members)?;
         let outdated =
@@ -149,7 +149,7 @@ impl World {
         })
     }
 
-    fn foreign_keys(&self, server: Server) -> Vec<Bytes> {
+    fn unowned_keys(&self, server: Server) -> Vec<Bytes> {
         let (slots, mut keys) = (self.group_of(server).slots, Vec::new());
         let visit = &mut |store_key: Bytes, _| {
             let key = store_key.slice(HEAD_PREFIX_BYTES..);

@@ -110,7 +110,7 @@ impl Overlay<'_> {
     }
 
     /// Removes a key of another shard. Unlike [`Overlay::remove`], this leaves no trace.
-    pub(crate) fn remove_foreign(&mut self, store_key: Bytes, old: &Head) {
+    pub(crate) fn remove_unowned(&mut self, store_key: Bytes, old: &Head) {
         self.discard(Some(old));
         self.move_expiry(&store_key, Some(old), None);
         self.put(store_key, None);

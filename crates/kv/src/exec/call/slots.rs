@@ -25,7 +25,7 @@ pub(crate) enum SlotUse {
     /// With `cluster-mode strict`, the request has ended, and is undone.
     Several,
     /// The request has ended, and is undone, because another shard owns this slot.
-    Foreign(Slot),
+    Unowned(Slot),
 }
 
 impl SlotUse {
@@ -111,7 +111,7 @@ impl Call<'_, '_> {
     /// Fails if the request has ended because of a slot.
     pub(super) fn check_slots(&self) -> Result<(), Failure> {
         match self.budget.slots {
-            SlotUse::Foreign(_) => Err(Failure::WrongSlot),
+            SlotUse::Unowned(_) => Err(Failure::WrongSlot),
             SlotUse::Several if self.limits.cluster_mode == ClusterMode::Strict => Err(Failure::WrongSlot),
             SlotUse::None | SlotUse::One(_) | SlotUse::Several => Ok(()),
         }
@@ -132,7 +132,7 @@ impl Call<'_, '_> {
         if let SlotUse::One(slot) = self.budget.slots
             && !self.placement().slots.contains(slot)
         {
-            self.budget.slots = SlotUse::Foreign(slot);
+            self.budget.slots = SlotUse::Unowned(slot);
         }
         self.check_slots()
     }
