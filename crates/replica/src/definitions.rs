@@ -1,11 +1,11 @@
-//! Draws conclusions from the [definitions](pontoon_kv::Definitions) that other shards report.
+//! Draws conclusions from the [definitions](pontoon_kv::Definitions) of other shards.
 
 use std::collections::BTreeMap;
 
 use pontoon_kv::{Change, DefinitionsVersion, Members, Reply, Slot};
 use pontoon_resp::cluster::ShardId;
 
-use crate::{Answer, Report, Ticket, Transfer, requests::GiveUp};
+use crate::{Answer, Gossip, Ticket, Transfer, requests::GiveUp};
 
 /// The requests that wait until all shards have a change.
 #[derive(Debug, Default)]
@@ -30,7 +30,7 @@ pub(crate) struct Adoption {
 
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Step {
-    /// Send a report back, so that its answer has a copy.
+    /// Send gossip back, so that its answer has a copy.
     Ask,
     Propose(Change),
 }
@@ -53,9 +53,9 @@ impl ShardWaiters {
         self.0.last().map(|waiter| waiter.confirmed.missing(members)).unwrap_or_default()
     }
 
-    pub(crate) fn on_report(&mut self, report: &Report) {
-        for waiter in self.0.iter_mut().filter(|waiter| waiter.version <= report.definitions.version) {
-            waiter.confirmed.add(report);
+    pub(crate) fn on_gossip(&mut self, gossip: &Gossip) {
+        for waiter in self.0.iter_mut().filter(|waiter| waiter.version <= gossip.definitions.version) {
+            waiter.confirmed.add(gossip);
         }
     }
 
@@ -74,12 +74,12 @@ impl ShardWaiters {
 }
 
 impl Adoption {
-    /// Returns the next step after another shard's report.
-    pub(crate) fn on_report(&mut self, report: &Report, members: &Members) -> Option<Step> {
-        let version = report.definitions.version;
-        match &report.definitions.transfer {
+    /// Returns the next step after another shard's gossip.
+    pub(crate) fn on_gossip(&mut self, gossip: &Gossip, members: &Members) -> Option<Step> {
+        let version = gossip.definitions.version;
+        match &gossip.definitions.transfer {
             _ if version <= members.definitions.version => {
-                self.may_rejoin(report, members).then_some(Step::Propose(Change::Rejoin))
+                self.may_rejoin(gossip, members).then_some(Step::Propose(Change::Rejoin))
             }
             Transfer::Copy(copy) => Some(Step::Propose(Change::Adopt { version, copy: copy.clone() })),
             _ if version <= self.asked_for => None,
@@ -90,26 +90,26 @@ impl Adoption {
         }
     }
 
-    /// Whether a report without newer definitions proves that a restored shard lacks no
+    /// Whether gossip without newer definitions proves that a restored shard lacks no
     /// acknowledged change. Every shard has those, unless it was restored, too.
-    fn may_rejoin(&mut self, report: &Report, members: &Members) -> bool {
+    fn may_rejoin(&mut self, gossip: &Gossip, members: &Members) -> bool {
         // A server that lags may lack changes. If it has applied a record of this shard's new
         // servers, its state is from after the restore.
-        let records = report.others.iter().filter(|shard| shard.id == members.slots.shard());
+        let records = gossip.others.iter().filter(|shard| shard.id == members.slots.shard());
         let is_current = records
             .flat_map(|shard| &shard.servers)
             .any(|server| members.get(server.node).is_some_and(|member| member.folder == server.folder));
         if !members.definitions.is_rejoining || !is_current {
             return false;
         }
-        self.rejoining.add(report);
-        !report.definitions.is_rejoining || self.rejoining.missing(members).is_empty()
+        self.rejoining.add(gossip);
+        !gossip.definitions.is_rejoining || self.rejoining.missing(members).is_empty()
     }
 }
 
 impl Coverage {
-    fn add(&mut self, report: &Report) {
-        self.0.entry(report.shard.id).or_insert(report.definitions.last_slot);
+    fn add(&mut self, gossip: &Gossip) {
+        self.0.entry(gossip.shard.id).or_insert(gossip.definitions.last_slot);
     }
 
     /// The shards whose slots belong neither to these shards, nor to that of `members`.
@@ -146,12 +146,12 @@ mod tests {
         members
     }
 
-    fn report(slots: &str, version: u64) -> Report {
-        let (slots, mut report) = (slots.parse::<SlotRange>().unwrap(), Report::default());
-        report.shard.id = slots.shard();
-        report.definitions.last_slot = slots.last;
-        report.definitions.version = DefinitionsVersion(version);
-        report
+    fn gossip(slots: &str, version: u64) -> Gossip {
+        let (slots, mut gossip) = (slots.parse::<SlotRange>().unwrap(), Gossip::default());
+        gossip.shard.id = slots.shard();
+        gossip.definitions.last_slot = slots.last;
+        gossip.definitions.version = DefinitionsVersion(version);
+        gossip
     }
 
     #[test]
@@ -161,7 +161,7 @@ mod tests {
         for (slots, version, missing) in
             [("8192-16383", 4, Some(8192)), ("8192-9999", 5, Some(10_000)), ("10000-16383", 6, None)]
         {
-            waiters.on_report(&report(slots, version));
+            waiters.on_gossip(&gossip(slots, version));
             assert_eq!(waiters.missing(&owner()).first().map(|shard| shard.0.number()), missing);
         }
     }
@@ -173,10 +173,10 @@ mod tests {
         let rejoins = |adoption: &mut Adoption, slots, version, folder, is_rejoining| {
             let server =
                 ShardServer { node: NodeId(4), folder: FolderId(folder), addresses: Addresses::default() };
-            let mut report = report(slots, version);
-            report.others = vec![Shard { servers: vec![server], ..Shard::default() }];
-            report.definitions.is_rejoining = is_rejoining;
-            adoption.on_report(&report, &members) == Some(Step::Propose(Change::Rejoin))
+            let mut gossip = gossip(slots, version);
+            gossip.others = vec![Shard { servers: vec![server], ..Shard::default() }];
+            gossip.definitions.is_rejoining = is_rejoining;
+            adoption.on_gossip(&gossip, &members) == Some(Step::Propose(Change::Rejoin))
         };
         assert!(rejoins(&mut Adoption::default(), "8192-9999", 5, 0, false));
         let adoption = &mut Adoption::default();

@@ -1,119 +1,59 @@
-//! Keeps a shard's records of the other shards current.
+//! The message that servers exchange outside of Raft: with other shards, and during a split.
 //!
-//! Each server regularly exchanges [reports](crate::report) with one server of each other shard.
-//! If a report differs from the records, the server proposes a new record.
-//!
-//! - A shard's own server is believed if it knows a leader. Its log index needn't be higher than
-//!   the record's, because a recovered shard may have lost the end of its log.
-//! - A third shard's record counts if the shard is unknown, or if it's silent and that record is
-//!   newer. So shards find each other after all of their servers have moved.
+//! Gossip describes its sender's applied state. That state only moves forward, and each reader
+//! asks only what stays true. So gossip may be lost, late or repeated.
 
-use std::{collections::BTreeMap, sync::Arc};
+use bytes::Bytes;
+use pontoon_kv::{ClusterId, DefinitionsVersion, Index, NodeId, Shard, Slot};
 
-use pontoon_kv::{Members, Shard};
-use pontoon_resp::cluster::ShardId;
-
-use crate::{Config, Masters, Report};
-
-/// A shard is silent after this many questions in a row without a good answer.
-const SILENT_QUESTIONS: u64 = 10;
-
-/// Number of times that the addresses of an [`Input::Meet`](crate::Input::Meet) are asked.
-const MEET_ROUNDS: u32 = 20;
-
-#[derive(Debug, Default)]
-pub(crate) struct Gossip {
-    contacts: BTreeMap<ShardId, Contact>,
-    masters: Masters,
-    /// Addresses from the operator, and the number of times that they're still to be asked.
-    strangers: (Vec<String>, u32),
+/// A server's view of its own shard and of the others.
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+pub struct Gossip {
+    /// `None`: the sender has no state yet, and the gossip means nothing.
+    pub cluster: Option<ClusterId>,
+    /// The sender's id in its shard.
+    pub from: NodeId,
+    /// The sender's shard. Its `index` is the last entry that the sender has applied.
+    pub shard: Shard,
+    /// The leader of the sender's shard. `None`: the sender knows none.
+    pub leader: Option<NodeId>,
+    /// The `Cut` after which the sender's shard waits for the decision of a split.
+    pub cut: Option<Index>,
+    pub readiness: Readiness,
+    pub definitions: DefinitionsGossip,
+    /// The sender's records of all other shards.
+    pub others: Vec<Shard>,
 }
 
-#[derive(Debug, Default)]
-struct Contact {
-    /// The tick from which on the next question is due.
-    due_at: u64,
-    /// Questions since the last answer of a server with a leader.
-    unanswered: u64,
-    /// Number of changes to the shard's next server.
-    turns: u64,
+/// A new server's progress in a split.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub enum Readiness {
+    /// The sender is no new server, or isn't ready for the next step.
+    #[default]
+    None,
+    /// The sender reaches all other new servers.
+    Connected,
+    /// The sender keeps its state at this `Cut` until it hears the decision, even after a crash.
+    Stopped(Index),
 }
 
-impl Gossip {
-    pub(crate) fn masters(&self) -> &Masters {
-        &self.masters
-    }
+/// The [definitions](pontoon_kv::Definitions) of the sender's shard.
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+pub struct DefinitionsGossip {
+    pub version: DefinitionsVersion,
+    /// The end of the shard's range. A child that splits off later has at least this version.
+    pub last_slot: Slot,
+    pub is_rejoining: bool,
+    pub transfer: Transfer,
+}
 
-    pub(crate) fn meet(&mut self, addresses: Vec<String>) {
-        self.strangers = (addresses, MEET_ROUNDS);
-    }
-
-    /// Returns the peer addresses to ask at this tick. That's at most one shard's, so the load has
-    /// a bound however many shards there are.
-    pub(crate) fn due(&mut self, members: &Members, config: &Config, now: u64) -> Vec<String> {
-        let period = (config.member_check_ticks / 2).max(1);
-        let mut addresses = Vec::new();
-        if now.is_multiple_of(period) && self.strangers.1 > 0 {
-            self.strangers.1 -= 1;
-            addresses.clone_from(&self.strangers.0);
-        }
-        let due_at = |shard: &&Shard| self.contacts.get(&shard.id).map_or(0, |contact| contact.due_at);
-        if let Some(shard) = members.shards().min_by_key(due_at).filter(|shard| due_at(shard) <= now) {
-            let contact = self.contacts.entry(shard.id).or_default();
-            contact.due_at = now + period;
-            contact.turns += u64::from(contact.unanswered > 0);
-            contact.unanswered += 1;
-            let at = (config.node.0 + contact.turns).checked_rem(shard.servers.len() as u64);
-            addresses.extend(at.map(|at| shard.servers[at as usize].addresses.peer.clone()));
-        }
-        addresses
-    }
-
-    /// Returns the records that this shard should store after a report.
-    pub(crate) fn on_report<'a>(&mut self, report: &'a Report, members: &Members) -> Vec<&'a Shard> {
-        let is_other = |shard: &Shard| !members.slots.contains(shard.id.0);
-        let differs = |shard: &Shard| members.shard(shard.id).is_none_or(|old| old.servers != shard.servers);
-        let is_newer = |shard: &Shard| members.shard(shard.id).is_none_or(|old| old.index < shard.index);
-        let (own, mut records) = (&report.shard, Vec::new());
-        if is_other(own) {
-            self.on_answer(report);
-            if differs(own) && (report.leader.is_some() || is_newer(own)) {
-                records.push(own);
-            }
-        }
-        let is_silent = |shard: &Shard| match members.shard(shard.id) {
-            Some(old) if !old.servers.is_empty() => {
-                self.contacts.get(&old.id).is_some_and(|contact| contact.unanswered >= SILENT_QUESTIONS)
-            }
-            _ => true,
-        };
-        let counts =
-            |shard: &&Shard| is_other(shard) && is_silent(shard) && differs(shard) && is_newer(shard);
-        // A name without servers may come from a wrong `--slots`, and no shard is ever forgotten.
-        records.extend(report.others.iter().filter(|shard| !shard.servers.is_empty()).filter(counts));
-        records
-    }
-
-    fn on_answer(&mut self, Report { shard, leader, from, .. }: &Report) {
-        // A server that waits for a split isn't listed.
-        if shard.servers.iter().all(|server| server.node != *from) {
-            return;
-        }
-        let contact = self.contacts.entry(shard.id).or_default();
-        let master = match leader {
-            Some(leader) => {
-                contact.unanswered = 0;
-                *leader
-            }
-            // The sender may be cut off, while another server has just named the leader.
-            None if contact.unanswered == 0 => return,
-            // A new shard's first server is about to lead, and stands in until then. node-redis
-            // would fail its requests to another one when it learns of the leader.
-            None if contact.unanswered == 1 && !self.masters.contains_key(&shard.id) => return,
-            None => *from,
-        };
-        if self.masters.get(&shard.id) != Some(&master) {
-            Arc::make_mut(&mut self.masters).insert(shard.id, master);
-        }
-    }
+/// A request for a copy of the definitions, or that copy.
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+pub enum Transfer {
+    #[default]
+    None,
+    /// The answer should have a copy, if that's newer.
+    Wanted,
+    /// The records of the reported version.
+    Copy(Bytes),
 }

@@ -8,7 +8,7 @@ use pontoon_kv::{
 };
 
 use crate::{
-    Report,
+    Gossip,
     message::{HardState, Message, SnapshotMeta},
 };
 
@@ -175,8 +175,8 @@ pub enum Input {
     /// Propose this change of the cluster's members. It needs no answer, because the member records
     /// show the result.
     Propose(Change),
-    /// Another server's report: its question, or its answer to [`Output::Report`].
-    Report(Box<Report>),
+    /// Another server's gossip: its question, or its answer to [`Output::Gossip`].
+    Gossip(Box<Gossip>),
     /// Ask the servers at these peer addresses for their shards, because a restored shard knows no
     /// others' servers.
     Meet(Vec<String>),
@@ -273,15 +273,15 @@ pub enum Output {
     InstallSnapshot(SnapshotMeta),
     /// Make the state durable up to the last applied entry, then report [`Input::StateDurable`].
     FlushState,
-    /// Send the report to these servers. Each answers with
-    /// [`Replica::answer_to`](crate::Replica::answer_to). Reports may be lost, late or repeated.
-    Report {
+    /// Send the gossip to these servers. Each answers with
+    /// [`Replica::answer_to`](crate::Replica::answer_to). Gossip may be lost, late or repeated.
+    Gossip {
         to: Vec<Recipient>,
-        report: Box<Report>,
+        gossip: Box<Gossip>,
     },
 }
 
-/// A server that gets a [`Report`].
+/// A server that gets [`Gossip`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Recipient {
     /// A member of this shard, at the address to which its Raft messages go. Its record may be

@@ -90,7 +90,7 @@
 //! | `commit_notifier` | notifies members of a commit at once if their clients wait for it |
 //! | `disk_space` | whether the cluster has disk space for more data |
 //! | `split` | the leader's steps of a split, and a new server's way into the child |
-//! | [`report`], `gossip`, `directory` | messages between shards; the map that follows from them |
+//! | [`gossip`], `gossiper`, `directory` | messages between shards; the resulting map |
 //! | `definitions` | copies users, functions and settings, and finds the shards that lack them |
 //! | [`message`] | the messages between members |
 //!
@@ -108,7 +108,8 @@ mod definitions;
 mod directory;
 mod disk_space;
 mod empty_entries;
-mod gossip;
+pub mod gossip;
+mod gossiper;
 pub mod health;
 pub mod io;
 mod log;
@@ -116,13 +117,13 @@ pub mod message;
 mod read_index;
 pub mod reconciler;
 mod replica;
-pub mod report;
 mod requests;
 mod split;
 mod status;
 
 pub use config::{Config, Restored};
 pub use directory::{Directory, Masters};
+pub use gossip::{DefinitionsGossip, Gossip, Readiness, Transfer};
 pub use health::{Condition, Fault, Handicap, Health, MemberHealth, Part, Slowness};
 pub use io::{
     Answer, DiskSpace, Input, LogRead, NotExecuted, Outage, Output, Persist, Read, Recipient, Request,
@@ -131,5 +132,4 @@ pub use io::{
 pub use log::flush_threshold;
 pub use message::{HardState, Message, MessageKind, SnapshotMeta};
 pub use replica::Replica;
-pub use report::{DefinitionsReport, Readiness, Report, Transfer};
 pub use status::{Role, Status};

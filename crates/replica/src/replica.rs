@@ -2,13 +2,13 @@
 
 mod flow_control;
 mod founding;
+mod gossip;
 mod inputs;
 mod membership;
 mod monitoring;
 mod mutants;
 mod proposals;
 mod ready;
-mod reports;
 mod service;
 mod splitting;
 mod time;
@@ -30,7 +30,7 @@ use crate::{
     definitions::{Adoption, ShardWaiters},
     disk_space::ClusterSpace,
     empty_entries::EmptyEntries,
-    gossip::Gossip,
+    gossiper::Gossiper,
     health::{Monitor, Resignation},
     io::{Answer, DiskSpace, Input, Output, Ticket},
     log::{DiskProgress, LogWindow, SnapshotViews, Trim, WriteQueue},
@@ -87,7 +87,7 @@ pub struct Replica {
     first_pre_votes: PreVotes,
     coordinator: Coordinator,
     new_server: NewServer,
-    gossip: Gossip,
+    gossiper: Gossiper,
     adoption: Adoption,
     shard_waiters: ShardWaiters,
     monitor: Monitor,
@@ -155,7 +155,7 @@ impl Replica {
             first_pre_votes: PreVotes::new(),
             coordinator: Coordinator::default(),
             new_server: NewServer::default(),
-            gossip: Gossip::default(),
+            gossiper: Gossiper::default(),
             adoption: Adoption::default(),
             shard_waiters: ShardWaiters::default(),
             heard_at: BTreeMap::new(),
@@ -196,8 +196,8 @@ impl Replica {
             Input::ReadsUndecided(reads) => self.on_reads_undecided(reads),
             Input::Members(members) => self.on_members(members),
             Input::Propose(change) => self.propose_change(change),
-            Input::Report(report) => self.on_report(&report),
-            Input::Meet(addresses) => self.gossip.meet(addresses),
+            Input::Gossip(gossip) => self.on_gossip(&gossip),
+            Input::Meet(addresses) => self.gossiper.meet(addresses),
             Input::Transfer(to) => self.on_transfer(to),
             Input::DiskSpace(space) => self.disk_space.own = space,
             Input::LogRead(read) => self.on_log_read(read),

@@ -5,8 +5,8 @@
 //!                                   ◄── Connected  has nearly the whole log, reaches the others
 //!   appends Cut ─────────────────────────────────► applies the log up to Cut, and no further
 //!                                   ◄── Stopped    has that on its disk
-//!   appends Commit ──── any server's report ─────► replaces the rest of its log by Found
-//!   or Retry ────────── a parent's report ───────► goes on with the parent's log
+//!   appends Commit ──── any server's gossip ─────► replaces the rest of its log by Found
+//!   or Retry ────────── a parent's gossip ───────► goes on with the parent's log
 //! ```
 //!
 //! Only the parent's log decides. A stopped server never gives up by a timeout, because the parent

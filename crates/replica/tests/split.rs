@@ -20,8 +20,8 @@ struct Server {
     machine: Machine<MemStore>,
     disk: Disk,
     answers: Vec<Answer>,
-    /// Whether the reports to this server get lost.
-    misses_reports: bool,
+    /// Whether the gossip to this server gets lost.
+    misses_gossip: bool,
     /// When the state machine claims to have data to remove.
     next_work: Option<ClusterTime>,
 }
@@ -63,7 +63,7 @@ impl Server {
         };
         let mut replica = Replica::new(config, restored);
         replica.step(Input::Members(machine.members().clone()));
-        Server { replica, machine, disk, answers: Vec::new(), misses_reports: false, next_work: None }
+        Server { replica, machine, disk, answers: Vec::new(), misses_gossip: false, next_work: None }
     }
 
     fn write(&mut self, persist: Persist) {
@@ -102,13 +102,13 @@ impl Pair {
         pair
     }
 
-    /// Runs until the parent has cut, and loses the new server's report that it has stopped.
+    /// Runs until the parent has cut, and loses the new server's gossip that it has stopped.
     fn cut() -> Pair {
         let mut pair = Pair::splitting();
-        pair.0[PARENT].misses_reports = true;
+        pair.0[PARENT].misses_gossip = true;
         pair.pass(2);
-        let connected = pair.0[NEW].replica.report();
-        pair.0[PARENT].replica.step(Input::Report(connected));
+        let connected = pair.0[NEW].replica.gossip();
+        pair.0[PARENT].replica.step(Input::Gossip(connected));
         pair.pass(1);
         assert!(pair.0[NEW].machine.members().cut().is_some());
         pair
@@ -134,13 +134,13 @@ impl Pair {
             Output::Send(messages) if is_same_shard => {
                 messages.into_iter().for_each(|message| other.replica.step(Input::Message(message)));
             }
-            Output::Report { report, .. } if !other.misses_reports => {
-                other.replica.step(Input::Report(report));
-                if !own.misses_reports {
-                    own.replica.step(Input::Report(other.replica.report()));
+            Output::Gossip { gossip, .. } if !other.misses_gossip => {
+                other.replica.step(Input::Gossip(gossip));
+                if !own.misses_gossip {
+                    own.replica.step(Input::Gossip(other.replica.gossip()));
                 }
             }
-            Output::Send(_) | Output::Report { .. } => {}
+            Output::Send(_) | Output::Gossip { .. } => {}
             Output::Persist(persist) => own.write(persist),
             Output::Apply(entries) => own.apply(&entries),
             Output::Answer(answers) => own.answers.extend(answers.into_iter().map(|(_, answer)| answer)),
@@ -150,8 +150,8 @@ impl Pair {
 
     /// Kills the new server, and starts it again.
     fn crash(&mut self) {
-        let (disk, misses_reports) = (std::mem::take(&mut self.0[NEW].disk), self.0[NEW].misses_reports);
-        self.0[NEW] = Server { misses_reports, ..Server::start(NEW, disk) };
+        let (disk, misses_gossip) = (std::mem::take(&mut self.0[NEW].disk), self.0[NEW].misses_gossip);
+        self.0[NEW] = Server { misses_gossip, ..Server::start(NEW, disk) };
     }
 }
 
@@ -169,12 +169,12 @@ fn a_child_has_a_leader_without_an_election_timeout() {
 #[test]
 fn empty_entries_leave_the_quota_of_a_split_to_writes() {
     let mut pair = Pair::splitting();
-    (pair.0[PARENT].misses_reports, pair.0[PARENT].next_work) = (true, Some(ClusterTime(0)));
-    let mut report = pair.0[NEW].replica.report();
+    (pair.0[PARENT].misses_gossip, pair.0[PARENT].next_work) = (true, Some(ClusterTime(0)));
+    let mut gossip = pair.0[NEW].replica.gossip();
     // The new server seems to apply one entry in each second.
     for second in 0..10 {
-        report.shard.index = Index(second);
-        pair.0[PARENT].replica.step(Input::Report(report.clone()));
+        gossip.shard.index = Index(second);
+        pair.0[PARENT].replica.step(Input::Gossip(gossip.clone()));
         pair.pass(40);
     }
     pair.request(PARENT, "INCR a");
@@ -192,7 +192,7 @@ fn a_held_write_waits_outside_of_the_log() {
     pair.pass(10);
     assert_eq!(pair.0[PARENT].answers, [Answer::Reply(Reply::Integer(1))]);
 
-    pair.0[PARENT].misses_reports = false;
+    pair.0[PARENT].misses_gossip = false;
     pair.pass(250);
     pair.request(NEW, "INCR a");
     pair.pass(1);
@@ -202,8 +202,8 @@ fn a_held_write_waits_outside_of_the_log() {
 #[test]
 fn a_stopped_server_waits_for_the_decision_after_a_crash() {
     let mut pair = Pair::cut();
-    pair.0[NEW].misses_reports = true;
-    pair.0[PARENT].misses_reports = false;
+    pair.0[NEW].misses_gossip = true;
+    pair.0[PARENT].misses_gossip = false;
     pair.pass(1);
     pair.request(PARENT, "INCR a");
     pair.crash();
@@ -213,7 +213,7 @@ fn a_stopped_server_waits_for_the_decision_after_a_crash() {
     assert_eq!(pair.0[NEW].machine.members().cut(), Some(pair.0[NEW].machine.applied().index));
 
     pair.request(NEW, "INCR a");
-    pair.0[NEW].misses_reports = false;
+    pair.0[NEW].misses_gossip = false;
     pair.pass(25);
     assert_eq!(pair.0[NEW].answers, [Answer::Reply(Reply::Integer(1))]);
     pair.crash();

@@ -54,8 +54,8 @@ pub enum Purpose {
     /// Two members tell each other their ids and addresses. The initiator knows only the
     /// responder's address.
     Introduction,
-    /// Reports in both directions, between any two servers of a cluster.
-    Reports,
+    /// Gossip in both directions, between any two servers of a cluster.
+    Gossip,
     /// The messages of `PUBLISH`, from the responder to a server of another shard.
     Feed,
     /// The initiator asks for the responder's cluster, which may be any with the same secret.
@@ -65,7 +65,7 @@ pub enum Purpose {
 impl Purpose {
     /// Whether the two servers may be of different shards. Only their cluster ids must be equal.
     pub fn crosses_shards(self) -> bool {
-        matches!(self, Purpose::Reports | Purpose::Feed)
+        matches!(self, Purpose::Gossip | Purpose::Feed)
     }
 
     /// Whether the initiator knows the responder's node id.

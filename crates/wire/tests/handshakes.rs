@@ -366,10 +366,10 @@ fn a_proxy_can_peek_at_a_handshake() {
 }
 
 #[test]
-fn shards_exchange_nothing_but_reports_and_only_in_a_cluster() {
+fn shards_exchange_nothing_but_gossip_and_only_in_a_cluster() {
     let connect = |place, purpose| {
         // A restored shard has other founders, and may have the same node ids.
-        let (node, cluster) = if purpose == Purpose::Reports { (2, "other") } else { (1, "harbour") };
+        let (node, cluster) = if purpose == Purpose::Gossip { (2, "other") } else { (1, "harbour") };
         let identity = Identity { place, cluster: cluster.to_string(), ..identity(node) };
         let initiator = Handshake::initiator(identity, NodeId(2), purpose, [1; 32]);
         run(initiator, responder(self::identity(2)), |_, _| {}).1.map(|peer| peer.map(|peer| peer.place))
@@ -379,9 +379,9 @@ fn shards_exchange_nothing_but_reports_and_only_in_a_cluster() {
     for purpose in [Purpose::Messages, Purpose::Urgent, Purpose::Snapshot, Purpose::Introduction] {
         assert_eq!(connect(child, purpose), Err(HandshakeError::Shard { ours, theirs }));
     }
-    assert_eq!(connect(child, Purpose::Reports), Ok(Some(child)));
+    assert_eq!(connect(child, Purpose::Gossip), Ok(Some(child)));
     for cluster_id in [None, Some(ClusterId(8))] {
-        let refusal = connect(Place { cluster_id, ..child }, Purpose::Reports);
+        let refusal = connect(Place { cluster_id, ..child }, Purpose::Gossip);
         assert!(matches!(refusal, Err(HandshakeError::Cluster { .. })), "{refusal:?}");
     }
 }

@@ -6,7 +6,7 @@ use pontoon_kv::{
     Addresses, ClusterId, ConfState, Entry, FolderId, GroupId, Index, NodeId, Shard, ShardServer,
 };
 use pontoon_replica::{
-    DefinitionsReport, Message, MessageKind, Readiness, Report, SnapshotMeta, Transfer,
+    DefinitionsGossip, Gossip, Message, MessageKind, Readiness, SnapshotMeta, Transfer,
     health::{LinkVitals, Vitals},
 };
 use pontoon_resp::{Protocol, Reply, encode, encode_request};
@@ -71,13 +71,13 @@ fn frames() {
         Body::Command("command".into()),
         Body::Reply(Bytes::new()),
         Body::Redirect(vec!["a:8001".to_string(), "b:8001".to_string()]),
-        Body::Report(Box::new(Report {
+        Body::Gossip(Box::new(Gossip {
             cluster: Some(ClusterId(1)),
             leader: Some(NodeId(2)),
             readiness: Readiness::Stopped(Index(6)),
-            definitions: DefinitionsReport { transfer: Transfer::Copy("copy".into()), ..Default::default() },
+            definitions: DefinitionsGossip { transfer: Transfer::Copy("copy".into()), ..Default::default() },
             others: vec![Shard { servers: vec![server], ..Shard::default() }],
-            ..Report::default()
+            ..Gossip::default()
         })),
     ];
     for body in bodies {

@@ -161,7 +161,7 @@ pub struct World {
     network: Network,
     tcp: tcp::Tcp,
     /// All servers that are or were members, in the order of their joins. A server is a data
-    /// folder: if a machine loses its disk, the machine comes back as another server.
+    /// directory: if a machine loses its disk, the machine comes back as another server.
     nodes: Vec<Node>,
     /// New servers that want to join and aren't members yet.
     joiners: BTreeMap<FolderId, Joiner>,
@@ -345,7 +345,7 @@ impl World {
             }
             Event::Message { from, shard, to, bytes } => self.on_message(from, shard, to, bytes),
             Event::Stream(id) => self.on_stream(id),
-            Event::Report(sent) => self.on_report(sent),
+            Event::Gossip(sent) => self.on_gossip(sent),
             Event::Split(event) => self.on_split_event(event),
             Event::Transfer(number) => self.on_transfer(number),
             Event::Request { server, client, attempt, request, late } => {

@@ -12,8 +12,8 @@ use crate::{
     split::{Decision, NewServer, Stage},
 };
 
-/// Time between two reports of a new server that still copies the shard.
-const REPORT_TICKS: u64 = 4;
+/// Time between two gossip messages of a new server that still copies the shard.
+const GOSSIP_TICKS: u64 = 4;
 
 impl Replica {
     /// On a leader, appends the next step of a split, in an entry of its own.
@@ -54,7 +54,7 @@ impl Replica {
         }
         let election_ticks = u64::from(self.config.election_ticks);
         let is_due = match self.new_server.stage {
-            Stage::Following => self.now.is_multiple_of(REPORT_TICKS),
+            Stage::Following => self.now.is_multiple_of(GOSSIP_TICKS),
             // The parent decides within seconds, unless it has no majority.
             Stage::Stopped { since, .. } => {
                 self.now - since <= 8 * election_ticks || self.now.is_multiple_of(election_ticks)
@@ -69,7 +69,7 @@ impl Replica {
             _ => false,
         };
         if is_due && NewServer::split_of(self.config.node, &self.members).is_some() {
-            self.report_to_members(|_| true);
+            self.gossip_to_members(|_| true);
         }
     }
 
@@ -103,7 +103,7 @@ impl Replica {
             Stage::Checking(index) if *index <= self.applied => self.check_cut(*index),
             Stage::Stopping { cut, persist } if self.writes.is_durable(*persist) => {
                 self.new_server.stage = Stage::Stopped { cut: *cut, since: self.now };
-                self.report_to_members(|_| true);
+                self.gossip_to_members(|_| true);
             }
             Stage::Founding { found, persist } if self.writes.is_durable(*persist) => {
                 self.outputs.push(Output::Apply(vec![found.clone()]));

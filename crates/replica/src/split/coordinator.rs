@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use pontoon_kv::{Index, NodeId, Split, SplitStep, Term};
 
 use super::throttle::Throttle;
-use crate::{Config, Readiness, Report};
+use crate::{Config, Gossip, Readiness};
 
 /// Time from `Cut` to `Retry`. With the entries before and after, writes wait for up to 2 s.
 const CUT_MS_MAX: u64 = 1_500;
@@ -13,10 +13,10 @@ const CUT_MS_MAX: u64 = 1_500;
 const RETRY_PAUSE_MS: u64 = 5_000;
 
 /// A new server is close if it has applied the entries that were committed this many ticks ago. Its
-/// report counts for as long.
+/// gossip counts for as long.
 const CLOSE_TICKS: u64 = 12;
 
-/// The new servers' reports about the split in progress. Each member collects them, so a new leader
+/// The new servers' gossip about the split in progress. Each member collects it, so a new leader
 /// decides at once.
 #[derive(Debug, Default)]
 pub(crate) struct Coordinator {
@@ -29,7 +29,7 @@ pub(crate) struct Coordinator {
     commits: VecDeque<Index>,
     /// The tick at which each server last reported that it's connected and close.
     close_at: BTreeMap<NodeId, u64>,
-    /// The servers that have stopped at a `Cut`. A report may arrive before this member applies it.
+    /// The servers that have stopped at a `Cut`. Gossip may arrive before this member applies it.
     stopped: BTreeSet<(Index, NodeId)>,
     /// The term in which this member has proposed the step that ends the phase.
     proposed_in: Option<Term>,
@@ -62,17 +62,17 @@ impl Coordinator {
         self.commits.push_back(commit);
     }
 
-    /// Takes note of a report from a server of this shard.
-    pub(crate) fn on_report(&mut self, report: &Report, now: u64) {
-        if self.split.as_ref().is_none_or(|split| !split.servers.contains(&report.from)) {
+    /// Takes note of gossip from a server of this shard.
+    pub(crate) fn on_gossip(&mut self, gossip: &Gossip, now: u64) {
+        if self.split.as_ref().is_none_or(|split| !split.servers.contains(&gossip.from)) {
             return;
         }
-        let is_close = self.commits.front().is_some_and(|commit| report.shard.index >= *commit);
+        let is_close = self.commits.front().is_some_and(|commit| gossip.shard.index >= *commit);
         // A server that lags may not know of the split yet, so any readiness counts.
-        self.throttle.on_progress(report.from, report.shard.index);
-        match report.readiness {
-            Readiness::Connected if is_close => drop(self.close_at.insert(report.from, now)),
-            Readiness::Stopped(cut) => drop(self.stopped.insert((cut, report.from))),
+        self.throttle.on_progress(gossip.from, gossip.shard.index);
+        match gossip.readiness {
+            Readiness::Connected if is_close => drop(self.close_at.insert(gossip.from, now)),
+            Readiness::Stopped(cut) => drop(self.stopped.insert((cut, gossip.from))),
             Readiness::Connected | Readiness::None => {}
         }
     }

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use pontoon_kv::{Entry, Index, Machine, Members, NodeId, Origin, Split, SplitStep, Store, StoreError};
 use pontoon_resp::cluster::ShardId;
 
-use crate::{MessageKind, Report, Restored};
+use crate::{Gossip, MessageKind, Restored};
 
 /// A member's way from the parent into the child. Other members stay at [`Stage::Following`].
 ///
@@ -16,7 +16,7 @@ pub(crate) struct NewServer {
     pub(crate) stage: Stage,
     /// Committed entries after the `Cut`. No more arrive, because the server drops appends.
     withheld: Vec<Entry>,
-    /// The tick of the last report from each other server of this shard.
+    /// The tick of the last gossip from each other server of this shard.
     pub(crate) heard_at: BTreeMap<NodeId, u64>,
 }
 
@@ -90,18 +90,18 @@ impl NewServer {
 }
 
 impl Decision {
-    /// The decision that a report proves about a split of the shard `parent`.
-    pub(crate) fn of(report: &Report, parent: ShardId, split: &Split) -> Option<Decision> {
+    /// The decision that gossip proves about a split of the shard `parent`.
+    pub(crate) fn of(gossip: &Gossip, parent: ShardId, split: &Split) -> Option<Decision> {
         let cut = split.cut?;
-        let mut shards = report.others.iter().chain([&report.shard]);
+        let mut shards = gossip.others.iter().chain([&gossip.shard]);
         match shards.find(|shard| shard.id == ShardId(split.at)) {
             Some(child) if child.origin.cut == cut => Some(Decision::Commit(child.origin)),
             // Another attempt has made this shard.
             Some(_) => Some(Decision::Abort),
             // A committed split leaves the child's record forever.
             None => {
-                let is_past = report.shard.id == parent && report.shard.index > cut;
-                (is_past && report.cut != Some(cut)).then_some(Decision::Abort)
+                let is_past = gossip.shard.id == parent && gossip.shard.index > cut;
+                (is_past && gossip.cut != Some(cut)).then_some(Decision::Abort)
             }
         }
     }

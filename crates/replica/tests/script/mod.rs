@@ -416,7 +416,7 @@ impl Script {
                 lines.push(format!("n{} < snapshot {}", message.to.0, self.relative(meta.index.0)));
             }
             Output::InstallSnapshot(_) => lines.push("install a snapshot".to_string()),
-            Output::Report { .. } => unreachable!("no shard splits"),
+            Output::Gossip { .. } => unreachable!("no shard splits"),
             Output::FlushState => {
                 self.replica.step(Input::StateDurable(self.machine.applied().index));
             }

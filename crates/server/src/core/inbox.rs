@@ -18,7 +18,7 @@ use std::{
 use crossbeam_channel::{Receiver, SendError, Sender, TrySendError, bounded};
 use parking_lot::Mutex;
 use pontoon_kv::{ClusterTime, Index, Outcome, WaitKey};
-use pontoon_replica::{Answer, Input, Message, Report, Request, Ticket};
+use pontoon_replica::{Answer, Gossip, Input, Message, Request, Ticket};
 use pontoon_resp::cluster::ShardId;
 use tokio::sync::oneshot;
 
@@ -34,8 +34,8 @@ pub enum Event {
     Messages(Option<ShardId>, Vec<Message>),
     /// The message of a snapshot that is complete and durable, with its sender's shard.
     Snapshot(Option<ShardId>, Box<Message>),
-    /// Another server's report, and the way back for the answer.
-    Report(Box<Report>, oneshot::Sender<Box<Report>>),
+    /// Another server's gossip, and the way back for the answer.
+    Gossip(Box<Gossip>, oneshot::Sender<Box<Gossip>>),
     /// Messages to other members that don't come from the replica.
     Send(Vec<Message>),
     /// The state machine has applied the entries up to `index`. Their outcomes take `bytes` of

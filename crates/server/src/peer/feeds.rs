@@ -192,7 +192,7 @@ impl Follower {
             match attempt {
                 Ok(Ok(Some(opened))) => return Some(opened),
                 Ok(Ok(None)) => has_gap = true,
-                // The exchange of reports logs the failures that need an operator.
+                // The exchange of gossip logs the failures that need an operator.
                 Ok(Err(_)) | Err(_) => {}
             }
         }

@@ -13,7 +13,7 @@ use tokio::{
 use super::{
     Context,
     connection::{Connection, ConnectionError},
-    feeds, join, receiver, reports,
+    feeds, gossip, join, receiver,
     sink::deliver,
     snapshot_transfer,
 };
@@ -85,7 +85,7 @@ async fn serve(context: Arc<Context>, stream: TcpStream, address: IpAddr, unauth
         // The handshake has already exchanged the addresses.
         Purpose::Introduction | Purpose::Inquiry => return,
         // The other side logs its failures.
-        Purpose::Reports => return drop(reports::answer(&context, connection).await),
+        Purpose::Gossip => return drop(gossip::answer(&context, connection).await),
         Purpose::Feed => return drop(feeds::serve(&context, connection).await),
         Purpose::Urgent | Purpose::Messages | Purpose::Snapshot => {}
     }

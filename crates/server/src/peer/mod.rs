@@ -15,7 +15,7 @@
 //! - Receiving waits: while the [`PeerSink`] is full, nothing more is read, so memory stays
 //!   bounded.
 //! - Members come and go: `routes` has their addresses, and [`join`] adds a new one.
-//! - Servers of different shards exchange only `reports` and `feeds`, on their own connections.
+//! - Servers of different shards exchange only `gossip` and `feeds`, on their own connections.
 //! - Each snapshot has its own connection, so it never delays a heartbeat. Blocking threads read
 //!   and write its files.
 
@@ -23,13 +23,13 @@ mod channel;
 mod connection;
 mod contacts;
 mod feeds;
+mod gossip;
 mod join;
 mod listener;
 mod newcomer;
 mod owner;
 mod progress;
 mod receiver;
-mod reports;
 mod rivals;
 mod routes;
 mod sender;
@@ -50,7 +50,7 @@ use std::{
 use crossbeam_channel::{Receiver, Sender, bounded};
 use parking_lot::Mutex;
 use pontoon_kv::{GroupId, Index, Limits, Members, NodeId, Term};
-use pontoon_replica::{Message, Recipient, Report};
+use pontoon_replica::{Gossip, Message, Recipient};
 use pontoon_storage::ProgressFile;
 use pontoon_wire::{
     handshake::{Admission, Identity, Peer, Place, Purpose, Refusal},
@@ -71,16 +71,16 @@ pub(crate) use self::{
     sink::GroupSink,
     snapshot_transfer::{Block, read_ahead},
 };
+use self::{
+    gossip::Outbox,
+    progress::PeerProgress,
+    routes::{Route, Routes},
+    snapshot_transfer::IncomingSnapshots,
+};
 pub use self::{
     join::{Assignment, JoinError, join},
     sink::PeerSink,
     snapshot_transfer::{SnapshotSink, SnapshotSource, SnapshotStage},
-};
-use self::{
-    progress::PeerProgress,
-    reports::Outbox,
-    routes::{Route, Routes},
-    snapshot_transfer::IncomingSnapshots,
 };
 use crate::net::log_throttle::LogThrottle;
 
@@ -163,7 +163,7 @@ impl Peers {
             sink,
             snapshots,
             routes: Routes::default(),
-            reports: Outbox::default(),
+            gossip: Outbox::default(),
             peer_progress: Arc::new(PeerProgress::open(progress)),
             // A frame's length has 32 bits.
             frame_bytes_max: frame_bytes_max.min(u64::from(u32::MAX)) as usize,
@@ -234,10 +234,10 @@ impl Peers {
         }
     }
 
-    /// Sends a report to these servers. Never waits. Their answers arrive as
-    /// [`Input::Report`](pontoon_replica::Input).
-    pub(crate) fn send_report(&self, to: Vec<Recipient>, report: &Report) {
-        self.shared.context.reports.send(&self.shared.context, to, report);
+    /// Sends gossip to these servers. Never waits. Their answers arrive as
+    /// [`Input::Gossip`](pontoon_replica::Input).
+    pub(crate) fn send_gossip(&self, to: Vec<Recipient>, gossip: &Gossip) {
+        self.shared.context.gossip.send(&self.shared.context, to, gossip);
     }
 
     /// Sets this server's term, which ends the transfers of snapshots from earlier terms.
@@ -320,7 +320,7 @@ struct Context {
     sink: Arc<dyn PeerSink>,
     snapshots: Arc<dyn SnapshotSink>,
     routes: Routes,
-    reports: Outbox,
+    gossip: Outbox,
     peer_progress: Arc<PeerProgress>,
     /// Longer frames are neither sent nor accepted.
     frame_bytes_max: usize,

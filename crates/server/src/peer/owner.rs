@@ -19,7 +19,7 @@ use tokio::{
 use super::{
     Context, MESSAGE_BYTES_MAX, Peers,
     connection::{Connection, ConnectionError},
-    reports::Exchange,
+    gossip::Exchange,
     sink::Stopped,
 };
 use crate::core::CoreHandle;
@@ -65,7 +65,7 @@ impl Peers {
             probes.spawn(async move {
                 sleep(HEAD_START * rank).await;
                 let mut owner =
-                    Exchange::new(Connection::open_to(&address, identity, Purpose::Reports).await.ok()?);
+                    Exchange::new(Connection::open_to(&address, identity, Purpose::Gossip).await.ok()?);
                 ask(&mut owner, Body::Command(Command::barrier().encode()), limit).await.ok()??;
                 Some(owner)
             });

@@ -147,9 +147,9 @@ impl Core {
                 }
             }
             Event::Snapshot(shard, message) => self.on_snapshot(shard, *message),
-            Event::Report(report, answer) => {
-                let _ = answer.send(self.replica.answer_to(&report));
-                self.replica.step(Input::Report(report));
+            Event::Gossip(gossip, answer) => {
+                let _ = answer.send(self.replica.answer_to(&gossip));
+                self.replica.step(Input::Gossip(gossip));
             }
             Event::Send(messages) => self.send(messages),
             Event::Applied { index, outcomes, next_work, slow_steps, bytes } => {
@@ -261,7 +261,7 @@ impl Core {
                 }
                 self.submit(ApplyJob::Install(meta));
             }
-            Output::Report { to, report } => self.peers.send_report(to, &report),
+            Output::Gossip { to, gossip } => self.peers.send_gossip(to, &gossip),
             Output::FlushState => self.submit(ApplyJob::Flush),
         }
     }

@@ -97,7 +97,7 @@ pub(super) fn encode(part: &Part, out: &mut BytesMut) {
                 Purpose::Join => 3,
                 Purpose::Introduction => 4,
                 Purpose::Urgent => 5,
-                Purpose::Reports => 6,
+                Purpose::Gossip => 6,
                 Purpose::Feed => 7,
                 Purpose::Inquiry => 8,
             });
@@ -183,7 +183,7 @@ fn decode_hello(mut contents: Bytes, ours: &Program) -> Result<Hello, HandshakeE
         3 => Purpose::Join,
         4 => Purpose::Introduction,
         5 => Purpose::Urgent,
-        6 => Purpose::Reports,
+        6 => Purpose::Gossip,
         7 => Purpose::Feed,
         8 => Purpose::Inquiry,
         _ => return Err(HandshakeError::Malformed("an unknown purpose")),

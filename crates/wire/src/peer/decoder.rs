@@ -4,7 +4,7 @@ use bytes::{Buf, Bytes, BytesMut};
 use pontoon_kv::{GroupId, Index, NodeId};
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::{Body, FRAME_VERSION, Frame, FrameError, HEADER_BYTES, kind, message, report};
+use super::{Body, FRAME_VERSION, Frame, FrameError, HEADER_BYTES, gossip, kind, message};
 
 /// Maximum length of a frame that is copied out of the input buffer. A longer frame takes over the
 /// buffer's memory. (A read from a socket returns up to about this many bytes.)
@@ -124,9 +124,9 @@ fn decode_body(kind: u8, mut body: Bytes) -> Result<Body, FrameError> {
             Ok(text) => Ok(Body::Redirect(text.split(',').map(str::to_string).collect())),
             Err(_) => Err(FrameError::Malformed("addresses that aren't UTF-8")),
         },
-        kind::REPORT => {
-            let report = report::decode(body).ok_or(FrameError::Malformed("a report"))?;
-            Ok(Body::Report(Box::new(report)))
+        kind::GOSSIP => {
+            let gossip = gossip::decode(body).ok_or(FrameError::Malformed("gossip"))?;
+            Ok(Body::Gossip(Box::new(gossip)))
         }
         kind::CHANGE => Ok(Body::Change(body)),
         kind::COMMAND => Ok(Body::Command(body)),

@@ -5,7 +5,7 @@ use pontoon_kv::GroupId;
 use pontoon_replica::Message;
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::{Body, FRAME_VERSION, Frame, HEADER_BYTES, kind, message, report};
+use super::{Body, FRAME_VERSION, Frame, HEADER_BYTES, gossip, kind, message};
 
 /// Appends a frame with a message to `out`.
 ///
@@ -56,9 +56,9 @@ pub fn encode(Frame { group, body }: &Frame, out: &mut BytesMut) {
             let text = addresses.join(",");
             frame(group, kind::REDIRECT, text.len(), out, |out| out.put_slice(text.as_bytes()));
         }
-        Body::Report(report) => {
-            let bytes = report::encode(report);
-            frame(group, kind::REPORT, bytes.len(), out, |out| out.put_slice(&bytes));
+        Body::Gossip(gossip) => {
+            let bytes = gossip::encode(gossip);
+            frame(group, kind::GOSSIP, bytes.len(), out, |out| out.put_slice(&bytes));
         }
         Body::Change(bytes) => frame(group, kind::CHANGE, bytes.len(), out, |out| out.put_slice(bytes)),
         Body::Command(bytes) => frame(group, kind::COMMAND, bytes.len(), out, |out| out.put_slice(bytes)),

@@ -21,13 +21,13 @@
 
 mod decoder;
 mod encode;
+mod gossip;
 mod message;
-mod report;
 mod vitals;
 
 use bytes::Bytes;
 use pontoon_kv::{GroupId, Index, NodeId};
-use pontoon_replica::{Message, Report};
+use pontoon_replica::{Gossip, Message};
 
 pub use decoder::Decoder;
 #[cfg(feature = "fuzz")]
@@ -83,7 +83,7 @@ pub enum Body {
     Progress(Index),
     /// The answer to a server that wants to join another shard: the peer addresses to ask next.
     Redirect(Vec<String>),
-    Report(Box<Report>),
+    Gossip(Box<Gossip>),
     /// An encoded [`Change`](pontoon_kv::Change) of users or settings, for shard 0.
     Change(Bytes),
     /// An encoded [`Command`](pontoon_kv::Command) for shard 0: a change of functions, or a probe.
@@ -124,7 +124,7 @@ mod kind {
     pub(super) const JOINED: u8 = 7;
     pub(super) const PROGRESS: u8 = 8;
     pub(super) const REDIRECT: u8 = 9;
-    pub(super) const REPORT: u8 = 10;
+    pub(super) const GOSSIP: u8 = 10;
     pub(super) const SNAPSHOT_RESUME: u8 = 11;
     pub(super) const CHANGE: u8 = 12;
     pub(super) const COMMAND: u8 = 13;

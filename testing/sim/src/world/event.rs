@@ -27,7 +27,7 @@ pub(crate) enum Event {
     },
     /// A connection with a gray fault sends its next bytes.
     Stream(super::tcp::StreamId),
-    Report(super::shards::SentReport),
+    Gossip(super::shards::SentGossip),
     Split(super::splits::SplitEvent),
     /// The next block of a snapshot transfer arrives.
     Transfer(u64),

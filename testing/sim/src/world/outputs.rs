@@ -101,7 +101,7 @@ impl World {
             Output::BuildSnapshot { to } => ProcessEvent::PinView(to),
             Output::ReleaseSnapshot { to } => return drop(self.nodes[server].process().pinned.remove(&to)),
             Output::SendSnapshot(message) => return self.send_snapshot(server, message),
-            Output::Report { to, report } => return self.send_reports(server, &to, &report),
+            Output::Gossip { to, gossip } => return self.send_gossip(server, &to, &gossip),
             Output::FlushState => ProcessEvent::Flush { on_its_own: false },
         };
         self.schedule_in_process(server, delay, event);

@@ -1,8 +1,8 @@
-//! Shards as the servers know them: their reports to one another, and their maps for clients.
+//! Shards as the servers know them: their gossip to one another, and their maps for clients.
 
 use bytes::Bytes;
 use pontoon_kv::{Member, Reader, Refusal, layout::USER_KEY_PREFIX_BYTES};
-use pontoon_replica::{Answer, Directory, Input, NotExecuted, Recipient, Report};
+use pontoon_replica::{Answer, Directory, Gossip, Input, NotExecuted, Recipient};
 use pontoon_resp::{
     Reply,
     cluster::{Moved, ShardId, ShardMap, Shards},
@@ -28,12 +28,12 @@ const HEAD: u8 = 2;
 /// Length of a head record's store key before the user's key.
 const HEAD_PREFIX_BYTES: usize = 8;
 
-/// A report on its way.
+/// Gossip on its way.
 #[derive(Debug)]
-pub(crate) struct SentReport {
+pub(crate) struct SentGossip {
     from: Server,
     to: Server,
-    report: Box<Report>,
+    gossip: Box<Gossip>,
     is_answer: bool,
 }
 
@@ -49,8 +49,8 @@ impl World {
         self.shard_of(server).zip(shard).is_none_or(|(own, other)| own == other)
     }
 
-    /// Sends a report to the servers that have the recipients' peer addresses now.
-    pub(super) fn send_reports(&mut self, from: Server, recipients: &[Recipient], report: &Report) {
+    /// Sends gossip to the servers that have the recipients' peer addresses now.
+    pub(super) fn send_gossip(&mut self, from: Server, recipients: &[Recipient], gossip: &Gossip) {
         for recipient in recipients {
             let address = match recipient {
                 Recipient::Member(node) => {
@@ -60,36 +60,36 @@ impl World {
             };
             let listens = |to: &Server| self.is_up(*to) && Some(&self.nodes[*to].addresses.peer) == address;
             if let Some(to) = self.servers().rfind(listens) {
-                self.send_report(from, to, report, false);
+                self.send_gossip_to(from, to, gossip, false);
             }
         }
     }
 
-    fn send_report(&mut self, from: Server, to: Server, report: &Report, is_answer: bool) {
+    fn send_gossip_to(&mut self, from: Server, to: Server, gossip: &Gossip, is_answer: bool) {
         for at in self.network.arrivals(self.now, from, to) {
             self.queue
-                .push(at, Event::Report(SentReport { from, to, report: report.clone().into(), is_answer }));
+                .push(at, Event::Gossip(SentGossip { from, to, gossip: gossip.clone().into(), is_answer }));
         }
     }
 
-    pub(super) fn on_report(&mut self, sent: SentReport) {
+    pub(super) fn on_gossip(&mut self, sent: SentGossip) {
         if let Some(held) = &mut self.nodes[sent.to].paused {
-            return held.push(Event::Report(sent));
+            return held.push(Event::Gossip(sent));
         }
-        let SentReport { from, to, report, is_answer } = sent;
+        let SentGossip { from, to, gossip, is_answer } = sent;
         let Some(process) = &self.nodes[to].process else { return };
-        let Report { shard, cut, readiness, .. } = &*report;
+        let Gossip { shard, cut, readiness, .. } = &*gossip;
         let (id, index) = (shard.id, shard.index);
         trace!(
             self,
-            "n{} gets a report of n{}: shard {id} at {index}, cut {cut:?}, {readiness:?}",
+            "n{} gets gossip from n{}: shard {id} at {index}, cut {cut:?}, {readiness:?}",
             label(to),
             label(from)
         );
         if !is_answer {
-            self.send_report(to, from, &process.replica.answer_to(&report), true);
+            self.send_gossip_to(to, from, &process.replica.answer_to(&gossip), true);
         }
-        self.input(to, Input::Report(report));
+        self.input(to, Input::Gossip(gossip));
     }
 
     /// Runs `pontoon meet`, but only if nothing else can help: two sets of shards have moved all

@@ -1,14 +1,14 @@
-//! Exchanges [reports](pontoon_replica::report) with servers of any shard of this cluster.
+//! Exchanges [gossip](pontoon_replica::gossip) with servers of any shard of this cluster.
 //!
 //! Each address has a task with one connection, on which a question and its answer alternate. The
-//! task keeps only the newest report, so nothing queues up for a server that is slow or gone.
+//! task keeps only the newest gossip, so nothing queues up for a server that is slow or gone.
 
 use std::{collections::BTreeMap, convert::Infallible, sync::Arc, time::Duration};
 
 use bytes::BytesMut;
 use parking_lot::Mutex;
 use pontoon_kv::GroupId;
-use pontoon_replica::{Input, Recipient, Report};
+use pontoon_replica::{Gossip, Input, Recipient};
 use pontoon_wire::{
     handshake::{HandshakeError, Purpose},
     peer::{Body, Decoder, Frame, encode},
@@ -33,19 +33,19 @@ const PART_BYTES: usize = 64 << 10;
 /// The asking side closes a connection that it hasn't used for this long.
 const IDLE_MAX: Duration = Duration::from_secs(10);
 
-/// The newest report for each address that has a task.
+/// The newest gossip for each address that has a task.
 #[derive(Default)]
-pub(super) struct Outbox(Mutex<BTreeMap<String, watch::Sender<Box<Report>>>>);
+pub(super) struct Outbox(Mutex<BTreeMap<String, watch::Sender<Box<Gossip>>>>);
 
-/// Both directions of a connection for reports.
+/// Both directions of a connection for gossip.
 pub(super) struct Exchange {
     frames: FrameReader,
     socket: WriteHalf,
 }
 
 impl Outbox {
-    /// Sends a report soon, unless a newer one replaces it first. Never waits.
-    pub(super) fn send(&self, context: &Arc<Context>, to: Vec<Recipient>, report: &Report) {
+    /// Sends gossip soon, unless newer gossip replaces it first. Never waits.
+    pub(super) fn send(&self, context: &Arc<Context>, to: Vec<Recipient>, gossip: &Gossip) {
         let addresses = to.into_iter().filter_map(|recipient| match recipient {
             Recipient::Member(node) => context.routes.get(node).map(|route| route.address()),
             Recipient::Address(address) => Some(address),
@@ -53,28 +53,28 @@ impl Outbox {
         let mut tasks = self.0.lock();
         tasks.retain(|_, task| !task.is_closed());
         for address in addresses {
-            let report = Box::new(report.clone());
+            let gossip = Box::new(gossip.clone());
             if let Some(task) = tasks.get(&address) {
-                task.send_replace(report);
+                task.send_replace(gossip);
                 continue;
             }
-            let (task, reports) = watch::channel(report);
-            context.run_until_stop(ask(context.clone(), address.clone(), reports));
+            let (task, newest) = watch::channel(gossip);
+            context.run_until_stop(ask(context.clone(), address.clone(), newest));
             tasks.insert(address, task);
         }
     }
 }
 
-async fn ask(context: Arc<Context>, address: String, mut reports: watch::Receiver<Box<Report>>) {
+async fn ask(context: Arc<Context>, address: String, mut newest: watch::Receiver<Box<Gossip>>) {
     let mut connection = None;
     loop {
-        match ask_once(&context, &address, connection.take(), &mut reports).await {
+        match ask_once(&context, &address, connection.take(), &mut newest).await {
             Ok(exchange) => connection = Some(exchange),
-            // The other shard reports its own failed servers, but can't know of a wrong secret.
+            // The other shard logs its own failed servers, but can't know of a wrong secret.
             Err(ConnectionError::Handshake(error)) => log_refusal(&context, &address, &error),
             Err(_) => {}
         }
-        if !matches!(timeout(IDLE_MAX, reports.changed()).await, Ok(Ok(()))) {
+        if !matches!(timeout(IDLE_MAX, newest.changed()).await, Ok(Ok(()))) {
             return;
         }
     }
@@ -84,18 +84,18 @@ async fn ask_once(
     context: &Context,
     address: &str,
     connection: Option<Exchange>,
-    reports: &mut watch::Receiver<Box<Report>>,
+    newest: &mut watch::Receiver<Box<Gossip>>,
 ) -> Result<Exchange, ConnectionError> {
     let mut exchange = match connection {
         Some(exchange) => exchange,
-        None => Exchange::new(Connection::open_to(address, context.identity(), Purpose::Reports).await?),
+        None => Exchange::new(Connection::open_to(address, context.identity(), Purpose::Gossip).await?),
     };
-    let report = reports.borrow_and_update().clone();
-    exchange.send(Body::Report(report)).await?;
-    let Body::Report(answer) = exchange.receive(SILENCE_MAX).await? else {
-        return Err(ConnectionError::Protocol("another frame among reports"));
+    let gossip = newest.borrow_and_update().clone();
+    exchange.send(Body::Gossip(gossip)).await?;
+    let Body::Gossip(answer) = exchange.receive(SILENCE_MAX).await? else {
+        return Err(ConnectionError::Protocol("another frame in place of gossip"));
     };
-    deliver(&*context.sink, None, Input::Report(answer)).await?;
+    deliver(&*context.sink, None, Input::Gossip(answer)).await?;
     Ok(exchange)
 }
 
@@ -105,15 +105,15 @@ fn log_refusal(context: &Context, address: &str, error: &HandshakeError) {
     }
 }
 
-/// Answers the reports and the forwarded changes of another server until its connection ends.
+/// Answers the gossip and the forwarded changes of another server until its connection ends.
 pub(super) async fn answer(context: &Context, connection: Connection) -> Result<Infallible, ConnectionError> {
     let mut exchange = Exchange::new(connection);
     loop {
         let answer = match exchange.receive(2 * IDLE_MAX).await? {
-            Body::Report(report) => {
+            Body::Gossip(gossip) => {
                 let (answer, answered) = oneshot::channel();
-                deliver(&*context.sink, None, Event::Report(report, answer)).await?;
-                Body::Report(answered.await.map_err(|_| Stopped)?)
+                deliver(&*context.sink, None, Event::Gossip(gossip, answer)).await?;
+                Body::Gossip(answered.await.map_err(|_| Stopped)?)
             }
             forwarded => owner::execute(context, forwarded).await?,
         };

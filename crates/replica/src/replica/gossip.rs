@@ -1,11 +1,11 @@
-//! Sends and receives [reports](crate::report).
+//! Sends and receives [gossip](crate::gossip).
 
 use pontoon_kv::{Change, Member, Members, Shard};
 use pontoon_resp::cluster::ShardId;
 
 use super::Replica;
 use crate::{
-    DefinitionsReport, Directory, Report, Ticket, Transfer,
+    DefinitionsGossip, Directory, Gossip, Ticket, Transfer,
     definitions::Step,
     io::{Output, Recipient},
     requests::GiveUp,
@@ -16,9 +16,9 @@ use crate::{
 const REMINDER_TICKS: u64 = 8;
 
 impl Replica {
-    /// The answer to another server's [`Output::Report`].
-    pub fn answer_to(&self, question: &Report) -> Box<Report> {
-        let mut answer = self.report();
+    /// The answer to another server's [`Output::Gossip`].
+    pub fn answer_to(&self, question: &Gossip) -> Box<Gossip> {
+        let mut answer = self.gossip();
         if question.definitions.transfer == Transfer::Wanted
             && question.definitions.version < answer.definitions.version
             && let Some(copy) = &self.members.definitions.copy
@@ -29,15 +29,15 @@ impl Replica {
     }
 
     /// This member's view of its own shard and of the others.
-    pub fn report(&self) -> Box<Report> {
-        Box::new(Report {
+    pub fn gossip(&self) -> Box<Gossip> {
+        Box::new(Gossip {
             cluster: self.members.cluster.id,
             from: self.config.node,
             shard: self.members.own_shard(self.applied),
             leader: self.leader(),
             cut: self.members.cut(),
             readiness: self.readiness(),
-            definitions: DefinitionsReport {
+            definitions: DefinitionsGossip {
                 version: self.members.definitions.version,
                 last_slot: self.members.slots.last,
                 is_rejoining: self.members.definitions.is_rejoining,
@@ -49,32 +49,32 @@ impl Replica {
 
     /// The other shards and their masters.
     pub fn directory(&self) -> Directory {
-        Directory { members: self.members.clone(), masters: self.gossip.masters().clone() }
+        Directory { members: self.members.clone(), masters: self.gossiper.masters().clone() }
     }
 
-    pub(super) fn on_report(&mut self, report: &Report) {
-        if report.cluster.is_none() || report.cluster != self.members.cluster.id {
+    pub(super) fn on_gossip(&mut self, gossip: &Gossip) {
+        if gossip.cluster.is_none() || gossip.cluster != self.members.cluster.id {
             return;
         }
         let own = self.members.slots.shard();
-        if report.shard.id == own {
-            self.coordinator.on_report(report, self.now);
+        if gossip.shard.id == own {
+            self.coordinator.on_gossip(gossip, self.now);
         } else {
-            self.compare_definitions(report);
+            self.compare_definitions(gossip);
         }
         if let Some(split) = NewServer::split_of(self.config.node, &self.members) {
-            if report.shard.id == own && split.servers.contains(&report.from) {
-                self.new_server.heard_at.insert(report.from, self.now);
+            if gossip.shard.id == own && split.servers.contains(&gossip.from) {
+                self.new_server.heard_at.insert(gossip.from, self.now);
             }
             if let Stage::Stopped { .. } = self.new_server.stage
-                && let Some(decision) = Decision::of(report, own, split)
+                && let Some(decision) = Decision::of(gossip, own, split)
             {
                 self.on_decision(decision);
             }
             // The parent's other members keep its records current.
             return;
         }
-        for shard in self.gossip.on_report(report, &self.members) {
+        for shard in self.gossiper.on_gossip(gossip, &self.members) {
             self.propose_record(shard);
         }
     }
@@ -87,17 +87,17 @@ impl Replica {
             && !self.calls.has_change(|change| matches!(change, Change::Adopt { .. }))
     }
 
-    fn compare_definitions(&mut self, report: &Report) {
-        self.shard_waiters.on_report(report);
+    fn compare_definitions(&mut self, gossip: &Gossip) {
+        self.shard_waiters.on_gossip(gossip);
         self.shard_waiters.answer(GiveUp::TimedOut { now: self.now }, &self.members, &mut self.answers);
         if !self.wants_definitions() {
             return;
         }
-        match self.adoption.on_report(report, &self.members) {
+        match self.adoption.on_gossip(gossip, &self.members) {
             Some(Step::Propose(change)) => self.propose_change(change),
             Some(Step::Ask) => {
-                let sender = report.shard.servers.iter().filter(|server| server.node == report.from);
-                self.send_report(
+                let sender = gossip.shard.servers.iter().filter(|server| server.node == gossip.from);
+                self.send_gossip(
                     sender.map(|server| Recipient::Address(server.addresses.peer.clone())).collect(),
                 );
             }
@@ -108,19 +108,19 @@ impl Replica {
     pub(super) fn await_shards(&mut self, ticket: Ticket, patience_ms: u64) {
         let ticks = self.config.request_timeout_ticks.min(patience_ms / self.config.tick_ms.max(1));
         self.shard_waiters.push(ticket, self.members.definitions.version, self.now + ticks);
-        self.report_to_shards(&self.shard_waiters.missing(&self.members));
+        self.gossip_to_shards(&self.shard_waiters.missing(&self.members));
     }
 
     /// Tells the owner about adopted definitions at once, because a client may wait there.
     pub(super) fn confirm_definitions(&mut self, before: &Members) {
         if self.leads() && before.definitions.version != self.members.definitions.version {
-            self.report_to_shards(&[ShardId::OWNER]);
+            self.gossip_to_shards(&[ShardId::OWNER]);
         }
     }
 
-    fn report_to_shards(&mut self, shards: &[ShardId]) {
+    fn gossip_to_shards(&mut self, shards: &[ShardId]) {
         let servers = shards.iter().filter_map(|id| self.members.shard(*id)).flat_map(|shard| &shard.servers);
-        self.send_report(servers.map(|server| Recipient::Address(server.addresses.peer.clone())).collect());
+        self.send_gossip(servers.map(|server| Recipient::Address(server.addresses.peer.clone())).collect());
     }
 
     /// Proposes a shard's record, in place of an older proposal that has no outcome yet.
@@ -133,33 +133,33 @@ impl Replica {
     }
 
     pub(super) fn gossip_if_due(&mut self) {
-        let addresses = self.gossip.due(&self.members, &self.config, self.now);
-        self.send_report(addresses.into_iter().map(Recipient::Address).collect());
+        let addresses = self.gossiper.due(&self.members, &self.config, self.now);
+        self.send_gossip(addresses.into_iter().map(Recipient::Address).collect());
         if self.now.is_multiple_of(REMINDER_TICKS) {
-            self.report_to_shards(&self.shard_waiters.missing(&self.members));
+            self.gossip_to_shards(&self.shard_waiters.missing(&self.members));
         }
         // A stopped server needs the decision even if all members that it knows are gone.
         if self.leads() && self.now.is_multiple_of(self.config.member_check_ticks.max(1)) {
-            self.report_to_members(|member| member.for_split.is_some());
+            self.gossip_to_members(|member| member.for_split.is_some());
         }
     }
 
     /// Tells the servers of a split's child about `Commit` at once, because clients wait for them.
     pub(super) fn greet_child(&mut self, before: &Members) {
         if before.split.is_some() && before.slots.last != self.members.slots.last {
-            self.report_to_members(|member| member.for_split.is_some());
+            self.gossip_to_members(|member| member.for_split.is_some());
         }
     }
 
-    pub(super) fn report_to_members(&mut self, is_chosen: impl Fn(&Member) -> bool) {
+    pub(super) fn gossip_to_members(&mut self, is_chosen: impl Fn(&Member) -> bool) {
         let others =
             self.members.iter().filter(|(node, member)| *node != self.config.node && is_chosen(member));
-        self.send_report(others.map(|(node, _)| Recipient::Member(node)).collect());
+        self.send_gossip(others.map(|(node, _)| Recipient::Member(node)).collect());
     }
 
-    fn send_report(&mut self, to: Vec<Recipient>) {
+    fn send_gossip(&mut self, to: Vec<Recipient>) {
         if !to.is_empty() {
-            self.outputs.push(Output::Report { to, report: self.report() });
+            self.outputs.push(Output::Gossip { to, gossip: self.gossip() });
         }
     }
 }

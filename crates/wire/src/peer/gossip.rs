@@ -1,31 +1,31 @@
-//! Encodes reports as described in `docs/formats.md`, section "Frames".
+//! Encodes gossip as described in `docs/formats.md`, section "Frames".
 
 use bytes::{Buf, BufMut, Bytes};
 use pontoon_kv::{ClusterId, DefinitionsVersion, Encoding, Index, NodeId, Shard, Slot};
-use pontoon_replica::{DefinitionsReport, Readiness, Report, Transfer};
+use pontoon_replica::{DefinitionsGossip, Gossip, Readiness, Transfer};
 
-pub(super) fn encode(report: &Report) -> Vec<u8> {
+pub(super) fn encode(gossip: &Gossip) -> Vec<u8> {
     let mut out = Vec::new();
-    let (readiness, stopped_at) = match report.readiness {
+    let (readiness, stopped_at) = match gossip.readiness {
         Readiness::None => (0, None),
         Readiness::Connected => (1, None),
         Readiness::Stopped(cut) => (2, Some(cut.0)),
     };
-    out.put_u64_le(report.from.0);
-    for number in [report.cluster.map(|id| id.0), report.leader.map(|id| id.0), report.cut.map(|cut| cut.0)] {
+    out.put_u64_le(gossip.from.0);
+    for number in [gossip.cluster.map(|id| id.0), gossip.leader.map(|id| id.0), gossip.cut.map(|cut| cut.0)] {
         out.put_u8(number.is_some().into());
         out.extend(number.into_iter().flat_map(u64::to_le_bytes));
     }
     out.put_u8(readiness);
     out.extend(stopped_at.into_iter().flat_map(u64::to_le_bytes));
-    encode_definitions(&report.definitions, &mut out);
-    for shard in [&report.shard].into_iter().chain(&report.others) {
+    encode_definitions(&gossip.definitions, &mut out);
+    for shard in [&gossip.shard].into_iter().chain(&gossip.others) {
         put_part(&shard.encode(), &mut out);
     }
     out
 }
 
-fn encode_definitions(definitions: &DefinitionsReport, out: &mut Vec<u8>) {
+fn encode_definitions(definitions: &DefinitionsGossip, out: &mut Vec<u8>) {
     out.put_u64_le(definitions.version.0);
     out.put_u16_le(definitions.last_slot.number());
     out.put_u8(definitions.is_rejoining.into());
@@ -45,7 +45,7 @@ fn put_part(part: &[u8], out: &mut Vec<u8>) {
 }
 
 /// Returns `None` if the bytes are malformed.
-pub(super) fn decode(mut body: Bytes) -> Option<Report> {
+pub(super) fn decode(mut body: Bytes) -> Option<Gossip> {
     let from = NodeId(body.try_get_u64_le().ok()?);
     let mut optional = || match body.try_get_u8().ok()? {
         0 => Some(None),
@@ -65,11 +65,11 @@ pub(super) fn decode(mut body: Bytes) -> Option<Report> {
     while !body.is_empty() {
         others.push(decode_shard(&mut body)?);
     }
-    Some(Report { cluster, from, shard, leader, cut, readiness, definitions, others })
+    Some(Gossip { cluster, from, shard, leader, cut, readiness, definitions, others })
 }
 
-fn decode_definitions(body: &mut Bytes) -> Option<DefinitionsReport> {
-    Some(DefinitionsReport {
+fn decode_definitions(body: &mut Bytes) -> Option<DefinitionsGossip> {
+    Some(DefinitionsGossip {
         version: DefinitionsVersion(body.try_get_u64_le().ok()?),
         last_slot: Slot::new(body.try_get_u16_le().ok()?)?,
         is_rejoining: body.try_get_u8().ok().filter(|flag| *flag <= 1)? == 1,

@@ -1,0 +1,119 @@
+//! Keeps a shard's records of the other shards current.
+//!
+//! Each server regularly exchanges [gossip](crate::gossip) with one server of each other shard.
+//! If gossip differs from the records, the server proposes a new record.
+//!
+//! - A shard's own server is believed if it knows a leader. Its log index needn't be higher than
+//!   the record's, because a recovered shard may have lost the end of its log.
+//! - A third shard's record counts if the shard is unknown, or if it's silent and that record is
+//!   newer. So shards find each other after all of their servers have moved.
+
+use std::{collections::BTreeMap, sync::Arc};
+
+use pontoon_kv::{Members, Shard};
+use pontoon_resp::cluster::ShardId;
+
+use crate::{Config, Gossip, Masters};
+
+/// A shard is silent after this many questions in a row without a good answer.
+const SILENT_QUESTIONS: u64 = 10;
+
+/// Number of times that the addresses of an [`Input::Meet`](crate::Input::Meet) are asked.
+const MEET_ROUNDS: u32 = 20;
+
+#[derive(Debug, Default)]
+pub(crate) struct Gossiper {
+    contacts: BTreeMap<ShardId, Contact>,
+    masters: Masters,
+    /// Addresses from the operator, and the number of times that they're still to be asked.
+    strangers: (Vec<String>, u32),
+}
+
+#[derive(Debug, Default)]
+struct Contact {
+    /// The tick from which on the next question is due.
+    due_at: u64,
+    /// Questions since the last answer of a server with a leader.
+    unanswered: u64,
+    /// Number of changes to the shard's next server.
+    turns: u64,
+}
+
+impl Gossiper {
+    pub(crate) fn masters(&self) -> &Masters {
+        &self.masters
+    }
+
+    pub(crate) fn meet(&mut self, addresses: Vec<String>) {
+        self.strangers = (addresses, MEET_ROUNDS);
+    }
+
+    /// Returns the peer addresses to ask at this tick. That's at most one shard's, so the load has
+    /// a bound however many shards there are.
+    pub(crate) fn due(&mut self, members: &Members, config: &Config, now: u64) -> Vec<String> {
+        let period = (config.member_check_ticks / 2).max(1);
+        let mut addresses = Vec::new();
+        if now.is_multiple_of(period) && self.strangers.1 > 0 {
+            self.strangers.1 -= 1;
+            addresses.clone_from(&self.strangers.0);
+        }
+        let due_at = |shard: &&Shard| self.contacts.get(&shard.id).map_or(0, |contact| contact.due_at);
+        if let Some(shard) = members.shards().min_by_key(due_at).filter(|shard| due_at(shard) <= now) {
+            let contact = self.contacts.entry(shard.id).or_default();
+            contact.due_at = now + period;
+            contact.turns += u64::from(contact.unanswered > 0);
+            contact.unanswered += 1;
+            let at = (config.node.0 + contact.turns).checked_rem(shard.servers.len() as u64);
+            addresses.extend(at.map(|at| shard.servers[at as usize].addresses.peer.clone()));
+        }
+        addresses
+    }
+
+    /// Returns the records that this shard should store after this gossip.
+    pub(crate) fn on_gossip<'a>(&mut self, gossip: &'a Gossip, members: &Members) -> Vec<&'a Shard> {
+        let is_other = |shard: &Shard| !members.slots.contains(shard.id.0);
+        let differs = |shard: &Shard| members.shard(shard.id).is_none_or(|old| old.servers != shard.servers);
+        let is_newer = |shard: &Shard| members.shard(shard.id).is_none_or(|old| old.index < shard.index);
+        let (own, mut records) = (&gossip.shard, Vec::new());
+        if is_other(own) {
+            self.on_answer(gossip);
+            if differs(own) && (gossip.leader.is_some() || is_newer(own)) {
+                records.push(own);
+            }
+        }
+        let is_silent = |shard: &Shard| match members.shard(shard.id) {
+            Some(old) if !old.servers.is_empty() => {
+                self.contacts.get(&old.id).is_some_and(|contact| contact.unanswered >= SILENT_QUESTIONS)
+            }
+            _ => true,
+        };
+        let counts =
+            |shard: &&Shard| is_other(shard) && is_silent(shard) && differs(shard) && is_newer(shard);
+        // A name without servers may come from a wrong `--slots`, and no shard is ever forgotten.
+        records.extend(gossip.others.iter().filter(|shard| !shard.servers.is_empty()).filter(counts));
+        records
+    }
+
+    fn on_answer(&mut self, Gossip { shard, leader, from, .. }: &Gossip) {
+        // A server that waits for a split isn't listed.
+        if shard.servers.iter().all(|server| server.node != *from) {
+            return;
+        }
+        let contact = self.contacts.entry(shard.id).or_default();
+        let master = match leader {
+            Some(leader) => {
+                contact.unanswered = 0;
+                *leader
+            }
+            // The sender may be cut off, while another server has just named the leader.
+            None if contact.unanswered == 0 => return,
+            // A new shard's first server is about to lead, and stands in until then. node-redis
+            // would fail its requests to another one when it learns of the leader.
+            None if contact.unanswered == 1 && !self.masters.contains_key(&shard.id) => return,
+            None => *from,
+        };
+        if self.masters.get(&shard.id) != Some(&master) {
+            Arc::make_mut(&mut self.masters).insert(shard.id, master);
+        }
+    }
+}
