@@ -1,14 +1,12 @@
 """The table of JSON documents: appends next to Kvrocks, and CPU time next to Redis."""
 
-import contextlib
 import json
 import statistics
 import time
 
 import rates
-from cluster import TOOLS, Connection, Programs, eventually, install
 from pages import Missed, markdown
-from workloads import Target, Workload, store
+from workloads import Workload, store
 
 compact = lambda value: json.dumps(value, separators=(",", ":"))
 ITEM = {"id": 123456, "name": "product-123456", "price": 19.99, "tags": ["new", "sale"], "stock": True, "note": "x" * 9}
@@ -28,15 +26,6 @@ WORKLOADS = [
 ]
 
 
-@contextlib.contextmanager
-def kvrocks(port):
-    with Programs() as programs:
-        flags = ["--port", port, "--dir", programs.folder, "--rocksdb.write_options.sync", "yes"]
-        process = programs.spawn("kvrocks", [TOOLS / "kvrocks/bin/kvrocks", *flags])
-        eventually(lambda: Connection(port).call("PING"))
-        yield Target(port, [process.pid])
-
-
 def append_ms(target, scale):
     """Returns the median latency of an append to an empty array, and to a large one."""
     connection, item, times = target.connect(), compact(ITEM), {"empty": [], "large": []}
@@ -51,9 +40,8 @@ def append_ms(target, scale):
 
 
 def table(options):
-    install("kvrocks")
     own = {"Pontoon": lambda port: rates.pontoon(options.pontoon, port, servers=1)}
-    with rates.started(options, own | {"Kvrocks": kvrocks}) as targets:
+    with rates.started(options, own | {"Kvrocks": rates.kvrocks}) as targets:
         (empty, large), (_, of_kvrocks) = (append_ms(target, options.scale) for target in targets.values())
     title = "`JSON.ARRAPPEND` to 5 MB, ms"
     figures = [(title, large, "an empty array", empty, 2), (title, large, "Kvrocks", of_kvrocks, 0.05)]

@@ -19,11 +19,12 @@ SYSTEMS = {
     "etcd": "etcd, three servers",
     "Redis": "Redis 8.8, one server",
     "Valkey": "Valkey 9.1, one server",
+    "Kvrocks": "Kvrocks 2.14, one server",
 }
 GUARANTEES = [
-    ("Acknowledged writes survive a lost server", "yes", "yes", "no", "no"),
-    ("Linearizable reads from any server", "yes", "yes", "one server only", "one server only"),
-    ("Writes take effect once in a failover", "[yes](docs/proxy.md)", "no", "no", "no"),
+    ("Acknowledged writes survive a lost server", "yes", "yes", "no", "no", "no"),
+    ("Linearizable reads from any server", "yes", "yes", "one server only", "one server only", "one server only"),
+    ("Writes take effect once in a failover", "[yes](docs/proxy.md)", "no", "no", "no", "no"),
 ]
 # The title in the README, the table and the row that have its figures, and what etcd lacks.
 RATES = [
@@ -35,6 +36,13 @@ RATES = [
     ("`ZADD`s per second, a set larger than Pontoon's caches", "leaderboard", "`ZADD`, 2 million members", "no sorted sets"),
     ("BullMQ jobs per second", "commands", "BullMQ job", "no queues"),
 ]
+# The builds, by the directory in a stamp.
+BUILDS = {
+    "pgo": "the packages' build, with profile-guided optimization. That of `cargo install` [takes more CPU time](bench/README.md#cpu-time-and-bytes-per-operation)",
+    "dist": "`cargo build --profile dist`, which optimizes more than `cargo install`",
+    "release": "the build that `cargo install` makes",
+}
+NO_FIGURE = "not measured"
 
 WAYS = {"proxy": "Pontoon with its proxy", "redis": "Redis 8.8 with Sentinel"}
 FAULTS = {
@@ -45,12 +53,12 @@ FAULTS = {
 }
 
 CHART_START = """\
-<svg xmlns="http://www.w3.org/2000/svg" viewBox="0 0 640 336" font-family="system-ui, sans-serif" font-size="14">
+<svg xmlns="http://www.w3.org/2000/svg" viewBox="0 0 640 396" font-family="system-ui, sans-serif" font-size="14">
 <style>
 text { fill: #1f2328 } rect { fill: #8c959f } .Pontoon { fill: #0b6e66 }
 @media (prefers-color-scheme: dark) { text { fill: #e6edf3 } rect { fill: #6e7681 } .Pontoon { fill: #4fc3b5 } }
 </style>"""
-PANEL_HEIGHT, BAR_DISTANCE, BAR_LEFT, BAR_WIDTH_MAX = 168, 30, 70, 490
+PANEL_HEIGHT, BAR_DISTANCE, BAR_LEFT, BAR_WIDTH_MAX = 198, 30, 70, 490
 
 
 class Missed(Exception):
@@ -59,7 +67,8 @@ class Missed(Exception):
 
 def markdown(rows):
     """Returns a table. Each row has its cells by the titles of the columns."""
-    lines = [rows[0].keys(), ["---"] * len(rows[0]), *(row.values() for row in rows)]
+    titles = dict.fromkeys(title for row in rows for title in row)
+    lines = [titles, ["---"] * len(titles), *([row.get(title, NO_FIGURE) for title in titles] for row in rows)]
     return "\n".join(f"| {' | '.join(line)} |" for line in lines)
 
 
@@ -116,10 +125,12 @@ def summarize(folder):
     rows = list(GUARANTEES)
     for title, name, workload, lack in RATES:
         [row] = (row for row in rows_of(tables[name]) if row["workload"] == workload)
-        rows.append((title, *(row.get(system, lack) for system in SYSTEMS)))
+        rows.append((title, *(row.get(system, lack if system == "etcd" else NO_FIGURE) for system in SYSTEMS)))
     stamps = dict.fromkeys(tables[name].splitlines()[-1] for _, name, _, _ in RATES)
     summary = markdown([dict(zip(["", *SYSTEMS.values()], row)) for row in rows])
-    write(folder / README, "summary", summary + "\n\n" + "<br>\n".join(stamps))
+    profiles = dict.fromkeys(re.search(r"`([^`]*)/", line)[1] for line in stamps)
+    builds = ". Some are from ".join(BUILDS.get(profile, f"the build in `{profile}`") for profile in profiles)
+    write(folder / README, "summary", f"{summary}\n\nPontoon's figures are from {builds}.\n\n" + "<br>\n".join(stamps))
     (folder / CHART).write_text(chart(rows[len(GUARANTEES) :][:2]))
 
 
@@ -129,9 +140,10 @@ def chart(panels):
     for panel, (title, *rates) in enumerate(panels):
         top = panel * PANEL_HEIGHT
         lines.append(f'<text x="0" y="{top + 20}" font-weight="600">{title.replace("`", "")}</text>')
-        for bar, (system, rate) in enumerate(zip(SYSTEMS, rates)):
+        measured = {system: rate for system, rate in zip(SYSTEMS, rates) if rate != NO_FIGURE}
+        for bar, (system, rate) in enumerate(measured.items()):
             y = top + 34 + bar * BAR_DISTANCE
-            width = BAR_WIDTH_MAX * number(rate) / max(map(number, rates))
+            width = BAR_WIDTH_MAX * number(rate) / max(map(number, measured.values()))
             lines.append(f'<text x="0" y="{y + 16}">{system}</text>')
             lines.append(f'<rect class="{system}" x="{BAR_LEFT}" y="{y}" width="{width:.1f}" height="22" rx="2"/>')
             lines.append(f'<text x="{BAR_LEFT + width + 8:.1f}" y="{y + 16}">{rate}</text>')

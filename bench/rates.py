@@ -83,6 +83,21 @@ def valkey(port):
 
 
 @contextlib.contextmanager
+def kvrocks(port):
+    with Programs() as programs:
+        # A worker waits for the fsync of each command, so only the writes of different workers share one.
+        flags = ["--port", port, "--dir", programs.folder, "--rocksdb.write_options.sync", "yes", "--workers", 16]
+        process = programs.spawn("kvrocks", [TOOLS / "kvrocks/bin/kvrocks", *flags])
+        eventually(lambda: Connection(port).call("PING"))
+        yield Target(port, [process.pid])
+
+
+PEERS = {"Redis": redis, "Valkey": valkey, "Kvrocks": kvrocks}
+# BullMQ refuses the version that Kvrocks reports. A rank takes it a scan, so one turn would take minutes.
+NOT_RUN = {("Kvrocks", JOB.title), ("Kvrocks", LARGE_ZRANK.title)}
+
+
+@contextlib.contextmanager
 def started(options, systems):
     """Runs systems, each of which is a function of its port. Yields their targets by name."""
     with contextlib.ExitStack() as stack:
@@ -107,6 +122,7 @@ def usage(target):
 def take_turns(targets, workload, pace):
     """Returns the turns of each target. A turn is charged until the next one, so that flushes count."""
     progress(f"  {workload.title}")
+    targets = {name: target for name, target in targets.items() if (name, workload.title) not in NOT_RUN}
     loads = {name: runs(target, workload, pace.seconds) for name, target in targets.items()}
     usages = {name: [] for name in targets}
     results = {name: [] for name in targets}
@@ -155,7 +171,7 @@ def table(options, targets, workloads, cells=medians, pace=RATES):
 
 
 def next_to_redis(options, workloads, cells, *flags):
-    systems = {"Pontoon": lambda port: pontoon(options.pontoon, port, *flags), "Redis": redis, "Valkey": valkey}
+    systems = {"Pontoon": lambda port: pontoon(options.pontoon, port, *flags), **PEERS}
     with started(options, systems) as targets:
         store(targets.values(), workloads)
         return table(options, targets, workloads, cells)
@@ -170,11 +186,10 @@ def compare(options):
     systems = {
         "Pontoon": lambda port: pontoon(options.pontoon, port),
         "etcd": lambda port: etcd.members(port, workloads[0].keys),
-        "Redis": redis,
-        "Valkey": valkey,
+        **PEERS,
     }
     with started(options, systems) as targets:
-        store([targets["Pontoon"], targets["Redis"], targets["Valkey"]], workloads)
+        store([targets[name] for name in ("Pontoon", *PEERS)], workloads)
         cells = lambda turns: medians(turns) | medians(turns, "p99_ms", ", p99 ms", ".1f")
         return table(options, targets, workloads, cells)
 
