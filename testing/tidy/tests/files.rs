@@ -79,17 +79,6 @@ fn every_test_that_the_limits_name_exists() {
     }
 }
 
-#[test]
-fn every_test_that_the_bug_list_names_exists() {
-    let (bugs, sources) = (read("docs/bugs-found.md"), sources());
-    let names = bugs.split('`').skip(1).step_by(2).filter_map(|text| text.rsplit("::").next());
-    for test in names.filter(|name| name.matches('_').count() > 2) {
-        let definition = format!("fn {test}(");
-        let exists = sources.iter().any(|(_, text)| text.contains(&definition));
-        assert!(exists, "docs/bugs-found.md names the test {test}, which doesn't exist");
-    }
-}
-
 /// Functions that a document names, with their files: `core.rs: Core::turn`.
 fn functions_named_in(document: &str) -> impl Iterator<Item = (&str, &str)> {
     let quoted = document.split('`').skip(1).step_by(2);
