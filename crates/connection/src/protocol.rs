@@ -1,4 +1,4 @@
-//! The protocol between a proxy and a server. `docs/proxy.md` describes it.
+//! The protocol between a proxy and a server. `docs/formats.md` describes it.
 //!
 //! A proxy opens a connection for each of its clients, and passes the requests on. So the server
 //! does for that client what it does for any other. In addition, the proxy can move its client to
