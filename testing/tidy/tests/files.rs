@@ -70,12 +70,22 @@ fn every_function_that_the_architecture_names_exists() {
 }
 
 #[test]
-fn every_test_that_the_limits_name_exists() {
-    let (limits, sources) = (read("docs/limits.md"), sources());
-    for (file, test) in functions_named_in(&limits) {
-        let definition = format!("fn {test}(");
-        let exists = sources.iter().any(|(path, text)| path.ends_with(file) && text.contains(&definition));
-        assert!(exists, "docs/limits.md names the test {test} in {file}, which has none");
+fn every_test_of_a_limit_or_a_guarantee_exists() {
+    let sources = sources();
+    for page in ["docs/limits.md", "docs/guarantees.md"] {
+        for (file, test) in functions_named_in(&read(page)) {
+            let start = format!("fn {test}(");
+            let exists = sources.iter().any(|(path, text)| path.ends_with(file) && text.contains(&start));
+            assert!(exists, "{page} names the test {test} in {file}, which has none");
+        }
+    }
+}
+
+#[test]
+fn every_guarantee_names_its_end_and_a_test() {
+    for section in read("docs/guarantees.md").split("\n## ").skip(1) {
+        assert!(section.contains("**Where it ends.**"), "{section}");
+        assert!(functions_named_in(section).next().is_some(), "{section}");
     }
 }
 
