@@ -1,7 +1,7 @@
 """Tests an application while the leader fails. The fixture `pontoon` comes from the wheel pytest-pontoon.
 
-    pip install redis pytest_pontoon-*.whl
-    pytest examples/test_failover.py
+    pip install redis pytest
+    PYTHONPATH=packaging/python pytest -p pytest_pontoon examples/test_failover.py
 """
 
 from concurrent.futures import ThreadPoolExecutor
