@@ -141,7 +141,23 @@ fn a_late_entry_removes_no_more_expired_keys() {
     let session = group.open_server();
     group.pass(100);
     group.apply(&[plain(session, 1, command("SET a 1"))]);
-    assert_eq!(group.machine.expired_keys(), 32);
+    assert_eq!(group.machine.expired_keys(), 25);
     group.idle(100);
-    assert_eq!(group.machine.expired_keys(), 32 + 256);
+    assert_eq!(group.machine.expired_keys(), 25 + 256);
+}
+
+#[test]
+fn frequent_writes_do_not_speed_up_the_expiry() {
+    for interval_ms in [1, 2, 5] {
+        let mut group = Group::new();
+        group.run(&format!("MSETEX 2000 {} PX 50", words(2000, |number| format!("key{number} value"))));
+        let session = group.open_server();
+        group.idle(100);
+        let before = group.machine.expired_keys();
+        for seq in 1..=100 / interval_ms {
+            group.pass(interval_ms);
+            group.apply(&[plain(session, seq, command("SET a 1"))]);
+        }
+        assert_eq!(group.machine.expired_keys() - before, 400, "a write each {interval_ms} ms");
+    }
 }

@@ -205,9 +205,9 @@ fn an_empty_entry_removes_more_expired_keys() {
     ));
     group.clock += 100;
     group.open();
-    assert_eq!(group.machine.expired_keys(), 10);
+    assert_eq!(group.machine.expired_keys(), 8);
     group.idle(100);
-    assert_eq!(group.machine.expired_keys(), 90);
+    assert_eq!(group.machine.expired_keys(), 88);
 }
 
 #[test]

@@ -27,7 +27,7 @@ use crate::{
 
 /// Cost of removing an expired key, compared with freeing one chunk. The key's head record has to
 /// be read, often from the disk, while writes wait.
-const RECORDS_PER_KEY: u64 = 8;
+const RECORDS_PER_KEY: u64 = 10;
 
 /// Steps that the reaper may spend on the [parts] of collections in place of one key. They are
 /// enough for about two fields of a hash with a million.
@@ -43,11 +43,13 @@ const AHEAD_MS: u64 = 10_000;
 const ENTRY_KEYS_MAX: u64 = 256;
 
 /// Number of keys that an entry may look at, `elapsed_ms` after the previous entry. An empty entry
-/// gets more, because only requests that arrive meanwhile wait for it.
+/// gets more, because only requests that arrive meanwhile wait for it. An entry with writes
+/// gets no minimum of time, or else frequent writes would speed the reaper up until they starve.
 pub(crate) fn share(elapsed_ms: u64, is_empty: bool, limits: &Limits) -> u64 {
     let raised = u64::from(limits.chunks_freed_max.div_ceil(Limits::DEFAULT.chunks_freed_max));
     let records = reaper::share(elapsed_ms, limits).min(raised * ENTRY_KEYS_MAX);
-    if is_empty { records } else { records / RECORDS_PER_KEY }
+    let earned = u64::from(limits.chunks_freed_max).saturating_mul(elapsed_ms) / reaper::SPAN_MS;
+    if is_empty { records } else { records.min(earned) / RECORDS_PER_KEY }
 }
 
 /// Progress of the reaper through the expiry records.

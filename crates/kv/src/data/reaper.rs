@@ -27,7 +27,7 @@ use crate::{
 /// If this many milliseconds of cluster time have passed since the previous log entry, an entry may
 /// free [`Limits::chunks_freed_max`] chunks. A longer time doesn't raise the number, because an
 /// entry must be quick.
-const SPAN_MS: u64 = 100;
+pub(crate) const SPAN_MS: u64 = 100;
 
 /// If less cluster time than this has passed since the previous entry, the reaper counts this much.
 /// So every entry may free at least a few chunks. A short value is then usually gone at once, and
