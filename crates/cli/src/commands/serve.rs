@@ -6,7 +6,7 @@ use std::{
     time::Duration,
 };
 
-use crossbeam_channel::{Receiver, bounded, select};
+use crossbeam_channel::{Receiver, bounded, select, tick};
 use nix::sys::signal::Signal;
 use pontoon_cli_support::terminal::{
     failure::{FAILED, Failure, TEMPORARY},
@@ -19,6 +19,7 @@ use crate::{
     args::ServeArgs,
     config::{self, Config},
     process::{
+        allocator::Allocator,
         logging::{self, Log},
         open_files,
         service_manager::{NotifyState, SignsOfLife, notify},
@@ -29,6 +30,10 @@ use crate::{
 /// Maximum time that the server needs to stop after the drain time. This is also the
 /// `TimeoutStopSec` in `packaging/debian/pontoon.service`.
 const STOP_TIME_MAX: Duration = Duration::from_secs(60);
+
+/// Interval at which the main thread releases memory. It has read the whole log at the start, and
+/// other threads free those entries.
+const COLLECT_INTERVAL: Duration = Duration::from_secs(1);
 
 enum End {
     /// A requested stop, with its reason.
@@ -90,7 +95,7 @@ fn serve(mut settings: Settings, signals: &Receiver<Signal>, stop_on_stdin_eof: 
 fn wait(signals: &Receiver<Signal>, parent: Option<Receiver<()>>, server: &Server) -> End {
     let parent = parent.unwrap_or_else(crossbeam_channel::never);
     let (failed, refused, stop_requested) = (server.failed(), server.refused(), server.stop_requested());
-    let signs_of_life = SignsOfLife::new();
+    let (signs_of_life, collect) = (SignsOfLife::new(), tick(COLLECT_INTERVAL));
     let unknown = |_| "the server stopped unexpectedly: see its log".to_string();
     loop {
         select! {
@@ -103,6 +108,7 @@ fn wait(signals: &Receiver<Signal>, parent: Option<Receiver<()>>, server: &Serve
                 return End::Failed(Failure::with_code(TEMPORARY, message.unwrap_or_else(unknown)));
             }
             recv(refused) -> message => return End::Failed(Failure::new(message.unwrap_or_else(unknown))),
+            recv(collect) -> _ => Allocator::collect(),
             recv(signs_of_life.due) -> _ => signs_of_life.send(server.status().core_delay().unwrap_or_default()),
         }
     }

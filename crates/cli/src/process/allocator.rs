@@ -52,6 +52,12 @@ impl Allocator {
     pub fn set_up() {
         pontoon_os::return_large_blocks(LARGE_BYTES);
     }
+
+    /// Releases the blocks of this thread that other threads have freed. A thread that has stopped
+    /// allocating must call this now and then.
+    pub fn collect() {
+        mi_collect(false);
+    }
 }
 
 /// Returns the allocator of large blocks, for a thread that is about to take this many bytes.

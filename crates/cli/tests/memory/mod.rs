@@ -41,12 +41,17 @@ fn start(limits: &Limits) -> Cluster {
 
 /// A server's peak memory since its start, in MiB, without the pages of the program's file.
 fn peak_mib(cluster: &Cluster, id: usize) -> u64 {
+    memory_mib(cluster, id, "VmHWM:")
+}
+
+/// A field of a server's status in `/proc`, in MiB, without the pages of the program's file.
+fn memory_mib(cluster: &Cluster, id: usize, field: &str) -> u64 {
     let status = fs::read_to_string(format!("/proc/{}/status", cluster.pid(id))).unwrap();
     let kib = |name| {
         let text = status.lines().find_map(|line| line.strip_prefix(name)).expect("the server runs");
         text.trim().trim_end_matches(" kB").parse::<u64>().unwrap()
     };
-    (kib("VmHWM:") - kib("RssFile:")) / 1024
+    (kib(field) - kib("RssFile:")) / 1024
 }
 
 /// Checks the peak of a server from [`start`], and returns it. The bound has three terms of the

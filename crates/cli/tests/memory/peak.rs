@@ -5,8 +5,8 @@ use std::thread;
 use pontoon_kv::Limits;
 use pontoon_resp::Reply;
 
-use super::{MIB, call, check_peak, peak_mib, pipeline, replay, start, take_turn, words};
-use crate::support::Cluster;
+use super::{MIB, call, check_peak, memory_mib, peak_mib, pipeline, replay, start, take_turn, words};
+use crate::support::{Cluster, wait_until};
 
 /// Number and size of the values in a reply of 20 MiB, to a command of about 200 bytes.
 const VALUES: usize = 20;
@@ -54,6 +54,19 @@ fn catching_up_with_large_replies_takes_bounded_memory() {
         let peak = peak_mib(&cluster, id);
         assert!(peak < MEMORY_MIB_MAX, "server {id} needed {peak} MiB to start");
     }
+}
+
+#[test]
+fn the_log_that_a_start_has_read_leaves_the_memory() {
+    const LOG_MIB: u64 = 200;
+    let mut cluster = Cluster::start(1, &["--snapshot-log-bytes=1GiB"]);
+    let (mut client, value) = (cluster.connect(1), "x".repeat(MIB));
+    for _ in 0..LOG_MIB {
+        assert_eq!(client.call(&["SET", "missing", &value, "XX"]), Reply::Nil);
+    }
+    replay(&mut cluster);
+    assert!(peak_mib(&cluster, 1) > LOG_MIB);
+    wait_until("the memory is released", || memory_mib(&cluster, 1, "VmRSS:") < LOG_MIB * 2 / 3);
 }
 
 /// Each of these scripts holds up to 450 MiB. A server held up to four of them at once.
