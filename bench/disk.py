@@ -301,7 +301,7 @@ def table(workloads, options):
     rows = []
     for title, by_system in figures.items():
         combine = sum if title == ERRORS else max if title.endswith("longest ms") else statistics.median
-        row = {name: combine(some) for name, some in by_system.items()}
+        row = {name: round(combine(some), 2) for name, some in by_system.items()}
         ratio = f"{row['Pontoon'] / row['Kvrocks']:.2f}" if row.get("Kvrocks") and "Pontoon" in row else ""
         rows.append({"": title, **{name: text(row[name]) if name in row else "" for name in systems}, "Pontoon / Kvrocks": ratio})
     runs = "One run." if options.runs == 1 else f"Medians of {options.runs} runs, and the longest request of all."
