@@ -51,6 +51,9 @@ pub struct Router {
     /// The latest time at which each slot had a known owner, and the state of those without one.
     complete_at: Duration,
     unowned: Availability,
+    /// The time at which the router found its newest shard. An earlier request may be in the lane
+    /// of a shard that has lost its slot.
+    pub(crate) grown_at: Duration,
     /// The pinned databases, once the map has several shards.
     pub(crate) pins: Pins,
     /// The scripts of each `SCRIPT LOAD` that has missed a shard.
@@ -93,6 +96,7 @@ impl Router {
             asks_at: Duration::ZERO,
             complete_at: Duration::ZERO,
             unowned: Availability::Up,
+            grown_at: Duration::ZERO,
             pins: Pins::default(),
             scripts: Scripts::default(),
             last_link: 0,
@@ -242,17 +246,18 @@ impl Router {
     fn step_shard(&mut self, id: ShardId, now: Duration, input: Input) {
         let shard = self.others.get_mut(&id).unwrap_or(&mut self.lowest);
         match shard.step(now, input, &self.name, &mut self.counts) {
-            Some(Ok(shards)) => self.on_map(&shards),
+            Some(Ok(shards)) => self.on_map(&shards, now),
             Some(Err(error)) => self.map_error = Some(error),
             None => {}
         }
     }
 
-    fn on_map(&mut self, shards: &Shards) {
+    fn on_map(&mut self, shards: &Shards, now: Duration) {
         self.map_error = None;
         for id in shards.map.shards().skip(1) {
             if !self.others.contains_key(&id) {
                 info!(shard = %id, "found a shard");
+                self.grown_at = now;
                 self.pins = shards.map.pins();
                 self.others.insert(id, self.lowest.sibling(id));
                 self.lowest.wakes_all = true;

@@ -114,3 +114,16 @@ fn a_shard_that_is_down_holds_only_its_own_requests() {
     assert_eq!(arrive(&mut script, 2, "DEL b"), ["a < WRITE 2 1 1 DEL b"]);
     assert_eq!(arrive(&mut script, 3, "GET a"), NOTHING);
 }
+
+#[test]
+fn no_abandoned_write_follows_a_later_one_into_a_child() {
+    let mut script = Script::new();
+    script.connect(1);
+    assert_eq!(script.send(1, "INCR a"), ["a < WRITE 1 1 1 INCR a"]);
+    script.has_split = true;
+    script.pass(200);
+    script.close(1);
+    script.set(&ALL, Server::Waits(Role::Leaderless));
+    assert_eq!(script.pass(2_100), ["1 < -UNKNOWN", "1 is closed"]);
+    assert_eq!(arrive(&mut script, 2, "DEL a"), ["x < WRITE 2 1 1 DEL a"]);
+}

@@ -158,15 +158,17 @@ impl Relay {
     }
 
     /// Whether the relay waits for a shard that is down, and may have further writes for others.
-    /// Their new clients don't wait for it.
+    /// Their new clients don't wait for it. After a split, a write may yet move to the child.
     fn may_write_past_down_shard(&self, router: &Router) -> bool {
         let Client { intake, backlog, .. } = &self.client;
         let is_awaited =
             |id| self.is_drained() || self.lanes().any(|lane| lane.shard == id && !lane.queue.is_empty());
         let is_wide_write = |first: &PendingRequest| is_write(first) && first.scope.is_wide();
+        let may_move = |request: &PendingRequest| is_write(request) && request.received_at <= router.grown_at;
         !router.is_unsharded()
             && (!intake.is_closed()
                 || backlog.iter().any(is_write)
+                || self.requests().any(may_move)
                 || self.lane.queue.first().is_some_and(is_wide_write))
             && router.shards().any(|shard| shard.is_down() && is_awaited(shard.id()))
     }
