@@ -5,7 +5,6 @@ import contextlib
 import dataclasses
 import itertools
 import random
-import shutil
 import statistics
 import time
 
@@ -56,7 +55,8 @@ def replace(cluster, server, group, delay):
     time.sleep(delay)
     member, started = cluster.info(server)["raft_node_id"].encode(), time.monotonic()
     cluster.stop(server)
-    shutil.rmtree(cluster.folder / str(server))
+    # Deleting gigabytes would stall the disk, which the other servers share only in this test.
+    (cluster.folder / str(server)).rename(cluster.folder / "lost")
     others = ",".join(cluster.address(other, PEER) for other in cluster.servers())
     cluster.start(server, "--join", others, preexec_fn=group.enter)
     cluster.await_voters(gone=member)
@@ -147,6 +147,7 @@ def table(options):
         "elections": str(elections),
         "p99": f"{report.latency_ms(0.99):,.0f} ms",
         "longest request": f"{report.latency_ms(1):,.0f} ms",
+        "without its wait for a client": f"{1000 * report.longest_round_trip:,.0f} ms",
         "replacement": f"{replacement.result():.0f} s",
         "digests": "equal" if are_equal else "different",
         "space in the last sixth, to the sixth before": f"{last / before:.2f}",

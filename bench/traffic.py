@@ -94,6 +94,7 @@ def half_writes(numbers, *arguments):
 class Report:
     seconds: float = 0
     latencies: list = dataclasses.field(default_factory=list)
+    longest_round_trip: float = 0
     errors: collections.Counter = dataclasses.field(default_factory=collections.Counter)
 
     def latency_ms(self, quantile):
@@ -109,7 +110,7 @@ class Client:
         self.socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
 
     def send(self, request, expected, due):
-        self.expected, self.due, self.reply = expected, due, b""
+        self.expected, self.due, self.sent, self.reply = expected, due, time.monotonic(), b""
         self.socket.sendall(request)
 
     def receive(self):
@@ -156,7 +157,9 @@ def drive(port, requests, clients, seconds=math.inf, rate=None, report=None):
                 assert events or timeout, "a reply is missing or too short"
                 for client in (by_file[file] for file, _ in events):
                     if client.receive():
-                        report.latencies.append(time.monotonic() - client.due)
+                        now = time.monotonic()
+                        report.latencies.append(now - client.due)
+                        report.longest_round_trip = max(report.longest_round_trip, now - client.sent)
                         if client.reply.startswith(b"-"):
                             report.errors[client.reply.split()[0].decode()] += 1
                         idle.append(client)
