@@ -18,7 +18,7 @@ use pontoon_watchdog::Watchdog;
 use crate::support::{Ended, Process, SingleServer, bulk, wait_until};
 
 /// Commands that write values of all types, and reads of them. Tabs don't separate arguments.
-const VALUES: [(&str, &str); 24] = [
+const VALUES: [(&str, &str); 29] = [
     ("SET string text", "GET string"),
     ("SETRANGE long 9000 end", "GETRANGE long 8999 -1"),
     ("SET key value EXAT 9000000000", "EXPIRETIME key"),
@@ -37,6 +37,11 @@ const VALUES: [(&str, &str); 24] = [
     ("HEXPIREAT fields 9000000000 FIELDS 1 250", "HEXPIRETIME fields FIELDS 2 1 250"),
     ("XGROUP CREATE events workers 0", "XLEN events"),
     ("XREADGROUP GROUP workers ann COUNT 300 STREAMS events >", "XPENDING events workers"),
+    ("JSON.SET document $ {\"a\":[1,2.5,null,\"text\"]}", "JSON.GET document"),
+    ("JSON.SET array $ []", "JSON.ARRLEN array"),
+    ("EVAL for\ti=1,3000\tdo\tredis.call('JSON.ARRAPPEND','array','$',i)end 0", "JSON.GET array $[1500]"),
+    ("EVAL redis.call('SET','blob',('large'):rep(60000)) 0", "GETRANGE blob 199998 200002"),
+    ("EVAL redis.call('HSET','fields','long',('large'):rep(2000)) 0", "HSTRLEN fields long"),
     ("COPY string string DB 3", "EVAL redis.call('SELECT',3)return\tredis.call('GET','string') 0"),
     ("CONFIG SET notify-keyspace-events Ex", "CONFIG GET notify-keyspace-events"),
     ("SCRIPT LOAD return(1)", "EVALSHA 930269f31393d0be681588b6ab08dccee7d6bb67 0"),

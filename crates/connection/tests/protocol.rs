@@ -1,4 +1,4 @@
-//! Version 2 of the proxy's protocol, as released proxies speak it. These texts never change.
+//! Version 3 of the proxy's protocol, as released proxies speak it. These texts never change.
 
 use std::time::Duration;
 
@@ -23,7 +23,7 @@ fn assert_notice(notice: Notice, array: &str) {
 }
 
 #[test]
-fn requests_of_version_2_are_understood() {
+fn requests_of_version_3_are_understood() {
     let topics = [(Topic::Channel, "a"), (Topic::Pattern, "b"), (Topic::ShardChannel, "c")];
     let topics = topics.map(|(topic, name)| (topic, Bytes::from(name))).to_vec();
     let ping = |name: &str, is_route, is_padded| Control::Ping {
@@ -53,7 +53,7 @@ fn requests_of_version_2_are_understood() {
 }
 
 #[test]
-fn notices_are_those_of_version_2() {
+fn notices_are_those_of_version_3() {
     for (cause, name) in [
         (Cause::Unavailable, "unavailable"),
         (Cause::Rejected, "rejected"),
