@@ -111,6 +111,11 @@ pub fn for_seeds(seeds: Range<u64>, test: impl Fn(u64)) {
     }
 }
 
+/// Chooses the size of a test: `long` with `PONTOON_LONG=1`, as in a release, or else `short`.
+pub fn short_or_long<T>(short: T, long: T) -> T {
+    if setting("PONTOON_LONG") == Some(1) { long } else { short }
+}
+
 /// Returns `PONTOON_SEED`, or else a seed from the clock, which differs in each run.
 pub fn fresh_seed() -> u64 {
     let now = || SystemTime::UNIX_EPOCH.elapsed().expect("the clock is after 1970").as_nanos() as u64;

@@ -1,7 +1,5 @@
 //! Random runs with gray faults.
 
-use std::ops::RangeInclusive;
-
 use pontoon_sim::{
     cluster::{Cluster, await_leader},
     counts::Counts,
@@ -11,11 +9,11 @@ use pontoon_sim::{
     world::{Defect, GrayFault, Scope, Setup, Symptom, World},
 };
 
-const SEEDS: RangeInclusive<u64> = 1..=100;
+use crate::seeds::scaled;
 
 fn run(trial: Trial) -> Counts {
     let mut total = Counts::default();
-    for seed in SEEDS.filter(|seed| Trial::of(*seed) == trial) {
+    for seed in (1..=scaled(100)).filter(|seed| Trial::of(*seed) == trial) {
         let report = gray::run(seed, Trace::Off);
         let replay = format!("cargo run --release -p pontoon-sim -- --seed {seed} --trace --gray");
         assert_eq!(report.violation, None, "seed {seed}, replay: {replay}");
@@ -27,13 +25,19 @@ fn run(trial: Trial) -> Counts {
 #[test]
 fn a_sick_minority_costs_no_error_and_no_long_pause() {
     let total = run(Trial::SickMinority);
-    assert!(total.get("timed replies") > 5_000 && total.get("connections reset") > 10, "{total}");
+    assert!(
+        total.get("timed replies") > scaled(5_000) && total.get("connections reset") > scaled(10),
+        "{total}"
+    );
 }
 
 #[test]
 fn a_cluster_survives_the_failures_that_it_promises() {
     let total = run(Trial::HonestHealth);
-    assert!(total.get("promises proved") >= 5 && total.get("promises withheld") >= 5, "{total}");
+    assert!(
+        total.get("promises proved") >= scaled(5) && total.get("promises withheld") >= scaled(5),
+        "{total}"
+    );
 }
 
 #[test]

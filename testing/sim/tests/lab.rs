@@ -4,7 +4,7 @@ use pontoon_sim::{
     lab::{ROWS, Row},
     trace::Trace,
 };
-use pontoon_swarm::in_parallel;
+use pontoon_swarm::{in_parallel, short_or_long};
 
 /// Runs these rows on seeds from 1 on.
 fn pass(rows: impl Fn(&Row) -> bool, seeds: u64) {
@@ -22,12 +22,12 @@ fn is_in(row: &Row, package: &str) -> bool {
 
 #[test]
 fn every_row_of_kvraft_passes() {
-    pass(|row| !is_in(row, "Rsm") && !is_in(row, "Memory"), 2);
+    pass(|row| !is_in(row, "Rsm") && !is_in(row, "Memory"), short_or_long(1, 2));
 }
 
 #[test]
 fn every_row_of_rsm_passes() {
-    pass(|row| is_in(row, "Rsm"), 10);
+    pass(|row| is_in(row, "Rsm"), short_or_long(2, 10));
 }
 
 #[test]

@@ -1,20 +1,17 @@
 //! Random runs.
 
-use std::ops::RangeInclusive;
-
 use pontoon_sim::{counts::Counts, scenario::Scenario, trace::Trace};
-use pontoon_swarm::{in_parallel, seeds};
+use pontoon_swarm::{in_parallel, seeds, short_or_long};
 
-const PASSING: RangeInclusive<u64> = 1..=60;
-const WITH_APPLICATIONS: RangeInclusive<u64> = 1..=20;
-const WITH_PROXY: RangeInclusive<u64> = 1..=30;
-const WITH_SPLITS: RangeInclusive<u64> = 1..=24;
-const COMPARED: u64 = 20;
+/// Scales a number of seeds, or of the events that they must reach, to the form of the test.
+pub(crate) fn scaled(count: u64) -> u64 {
+    count / short_or_long(5, 1)
+}
 
 #[test]
 fn some_seeds_pass() {
     let mut total = Counts::default();
-    for seed in PASSING {
+    for seed in 1..=scaled(60) {
         let report = Scenario::from_seed(seed).run(Trace::Off);
         let replay = format!("cargo run --release -p pontoon-sim -- --seed {seed} --trace");
         assert_eq!(report.violation, None, "seed {seed}, replay: {replay}");
@@ -23,21 +20,25 @@ fn some_seeds_pass() {
     for (checked, min) in
         [("restores from archives", 100), ("gaps in archives", 5), ("reports of archivers", 500)]
     {
-        assert!(total.get(checked) >= min, "too few {checked}:\n{total}");
+        assert!(total.get(checked) >= scaled(min), "too few {checked}:\n{total}");
     }
 }
 
 #[test]
 fn some_seeds_pass_with_applications() {
-    run_applications(WITH_APPLICATIONS, Scenario::with_applications, "--applications");
+    run_applications(scaled(20), Scenario::with_applications, "--applications");
 }
 
 #[test]
 fn some_seeds_pass_with_a_proxy() {
-    let total = run_applications(WITH_PROXY, Scenario::with_proxy, "--proxy");
-    assert!(total.get("retries of the proxy") > 200 && total.get("failovers of the proxy") > 40, "{total}");
+    let total = run_applications(scaled(30), Scenario::with_proxy, "--proxy");
     assert!(
-        total.get("requests to another cluster") > 20 && total.get("connections to full servers") > 5,
+        total.get("retries of the proxy") > scaled(200) && total.get("failovers of the proxy") > scaled(40),
+        "{total}"
+    );
+    assert!(
+        total.get("requests to another cluster") > scaled(20)
+            && total.get("connections to full servers") > scaled(5),
         "{total}"
     );
 }
@@ -45,7 +46,7 @@ fn some_seeds_pass_with_a_proxy() {
 #[test]
 fn some_seeds_pass_with_splits() {
     let mut total = Counts::default();
-    for seed in WITH_SPLITS {
+    for seed in 1..=short_or_long(6, 24) {
         let (scenario, flag) = match (Scenario::from_seed(seed), seed % 4) {
             (scenario, 0) => (scenario.with_applications(), "--applications"),
             (scenario, 2) => (scenario.with_proxy(), "--proxy"),
@@ -68,9 +69,9 @@ fn some_seeds_pass_with_splits() {
     }
 }
 
-fn run_applications(seeds: RangeInclusive<u64>, change: fn(Scenario) -> Scenario, flag: &str) -> Counts {
+fn run_applications(seeds: u64, change: fn(Scenario) -> Scenario, flag: &str) -> Counts {
     let mut total = Counts::default();
-    for seed in seeds {
+    for seed in 1..=seeds {
         let report = change(Scenario::from_seed(seed)).run(Trace::Off);
         let replay = format!("cargo run --release -p pontoon-sim -- --seed {seed} --trace {flag}");
         assert_eq!(report.violation, None, "seed {seed}, replay: {replay}");
@@ -82,23 +83,23 @@ fn run_applications(seeds: RangeInclusive<u64>, change: fn(Scenario) -> Scenario
         "messages for subscribers",
         "invalidations of caches",
     ] {
-        assert!(total.get(checked) > 1_000, "too few {checked}:\n{total}");
+        assert!(total.get(checked) > scaled(1_000), "too few {checked}:\n{total}");
     }
-    assert!(total.get("keyspace notifications") > 100, "{total}");
+    assert!(total.get("keyspace notifications") > scaled(100), "{total}");
     total
 }
 
 #[test]
 fn the_same_seed_gives_the_same_run() {
-    in_parallel(seeds(COMPARED), run_twice);
+    in_parallel(seeds(scaled(20)), run_twice);
 }
 
 fn run_twice(seed: u64) {
     let scenario = Scenario::from_seed(seed);
-    let scenario = match seed % 20 {
+    let scenario = match seed % 10 {
         0 => scenario.with_applications(),
-        10 => scenario.with_proxy(),
-        5 if seed < 50 => scenario.with_splits(None),
+        1 => scenario.with_proxy(),
+        2 => scenario.with_splits(None),
         _ => scenario,
     };
     let run = || scenario.run(Trace::Kept(String::new())).trace;
