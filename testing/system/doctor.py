@@ -15,7 +15,7 @@ import sys
 import time
 import urllib.request
 
-from cluster import ADMIN, SERVERS, Cluster, argument_parser, preload, print_header, print_row, redis_benchmark
+from cluster import ADMIN, SERVERS, Cluster, argument_parser, install, preload, print_header, print_row, redis_benchmark
 
 FAULTY, ASKED = 2, 1
 FAULTS = ["slow-disk", "little-memory", "wrong-clock"]
@@ -119,6 +119,7 @@ def main():
     arguments.add_argument("checks", nargs="*", default=[*FAULTS, "healthy", "cost"], help="all, if none is named")
     arguments.add_argument("--seconds", type=int, default=45, help="length of the load; 900 fill the servers' history")
     options = arguments.parse_args()
+    install("redis")
     passed = []
     print_header("check", "result")
     for check in options.checks:

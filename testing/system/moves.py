@@ -15,7 +15,7 @@ import statistics
 import sys
 import time
 
-from cluster import SERVERS, Cluster, Connection, argument_parser, print_header, print_row
+from cluster import SERVERS, Cluster, Connection, argument_parser, install, print_header, print_row
 
 PAUSES_MAX = {"follower": 0.4, "leader": 0.9}
 
@@ -89,4 +89,5 @@ parser.add_argument("parts", nargs="+", choices=["silent", "busy"])
 parser.add_argument("--rounds", type=int, default=9)
 parser.add_argument("--minutes", type=float, default=10)
 options = parser.parse_args()
+install("redis")
 sys.exit(not all([{"silent": silent, "busy": busy}[part](options) for part in options.parts]))
