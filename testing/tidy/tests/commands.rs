@@ -17,7 +17,7 @@ const COMPARISONS: [(&str, usize); 10] = [
     ("server", 20),
     // The word is something else there, such as an option, an event or a type.
     ("archive", 1),
-    ("cli", 2),
+    ("cli", 4),
     ("kv", 38),
     ("lua", 1),
     ("os", 1),
