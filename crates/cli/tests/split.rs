@@ -210,6 +210,21 @@ fn a_check_refuses_libraries_that_shards_cannot_share() {
 }
 
 #[test]
+fn a_split_is_withdrawn_while_a_new_server_takes_no_login() {
+    let mut cluster = Cluster::start_some(1, 2, &STRICT);
+    cluster.start_for_split(1, &[2]);
+    cluster.kill(2);
+    begin(&cluster, 1);
+    await_phase(&cluster, 1, "copying");
+    let mut split =
+        Process::spawn(&mut pontoon(&["split", "--at", "8192", "--servers", &cluster.address(1)]));
+    await_phase(&cluster, 1, "none");
+    cluster.restart(2);
+    await_child(&cluster, &[2]);
+    assert!(eventually(|| split.child.try_wait().unwrap()).expect("the command ends").success());
+}
+
+#[test]
 fn a_replaced_server_returns_to_its_shard_with_old_flags() {
     let mut cluster = Cluster::start_some(3, 6, &[]);
     cluster.split(1, 8192, &[4, 5, 6]);

@@ -26,6 +26,13 @@ use crate::args::SplitArgs;
 /// Time limit of each single request.
 const CALL_TIMEOUT: Duration = Duration::from_secs(10);
 
+#[derive(Debug, PartialEq, Eq)]
+enum Attempt {
+    Finished,
+    /// This command has canceled the split, because the logins at a new server no longer work.
+    Withdrawn,
+}
+
 pub fn run(args: SplitArgs) -> Result<(), Failure> {
     let deadline = Instant::now() + args.timeout.0;
     let access = args.client.pinned_access()?;
@@ -58,24 +65,44 @@ pub fn run(args: SplitArgs) -> Result<(), Failure> {
     if args.check {
         return Ok(());
     }
-    let mut first = client(&shard);
+    while attempt(&mut shard, at, &args, deadline)? == Attempt::Withdrawn {
+        check::run(&shard, at, &args, deadline)?;
+    }
+    let (lower, upper) = shard.slots.split(at).expect("the servers have checked the slot");
+    print_result(lower, upper);
+    Ok(())
+}
+
+/// Begins the split, and waits for its end. The cut may be far off, so the check of the logins goes
+/// on meanwhile.
+fn attempt(shard: &mut Shard, at: Slot, args: &SplitArgs, deadline: Instant) -> Result<Attempt, Failure> {
+    let mut first = client(shard);
     first.call(&["PONTOON", "SPLIT", &at.to_string()])?;
     let begun = first.status().map_or(0, |parent| parent.applied_index);
     // A server that couldn't begin the split may never learn of its end.
     shard.servers = first.addresses().to_vec();
     let progress = Progress::new("splitting", None, Unit::Items);
     let show = |reason: &str| progress.note(reason);
-    let has_child = || check_child(&shard, ShardId(at)).map_err(|reason| Unmet::Because(reason.to_string()));
+    let has_child = || check_child(shard, ShardId(at)).map_err(|reason| Unmet::Because(reason.to_string()));
     let unfinished = |reason| {
         format!("the split isn't finished ({reason}): the servers go on with it; see `pontoon status`")
     };
-    wait_until(deadline, show, || check_parent(&shard, at, begun))
-        .and_then(|()| wait_until(deadline, show, has_child))
-        .map_err(|unmet| unmet.into_failure(unfinished))?;
-    drop(progress);
-    let (lower, upper) = shard.slots.split(at).expect("the servers have checked the slot");
-    print_result(lower, upper);
-    Ok(())
+    let mut has_canceled = false;
+    let has_committed = || match check_parent(shard, at, begun) {
+        Err(Unmet::Because(_)) if !args.skip_logins && check::check_visitors(shard).is_err() => {
+            has_canceled |= client(shard).call(&["PONTOON", "SPLIT", "CANCEL"]).is_ok();
+            // The split may have been committed first.
+            check_parent(shard, at, begun)
+        }
+        result => result,
+    };
+    let result =
+        wait_until(deadline, show, has_committed).and_then(|()| wait_until(deadline, show, has_child));
+    match result {
+        Ok(()) => Ok(Attempt::Finished),
+        Err(Unmet::Permanent(_)) if has_canceled => Ok(Attempt::Withdrawn),
+        Err(unmet) => Err(unmet.into_failure(unfinished)),
+    }
 }
 
 fn client(shard: &Shard) -> AdminClient {

@@ -12,7 +12,8 @@ impl Cluster {
         for id in ids {
             self.spawn(*id, &["--join", &contact_address, "--for-split"]);
         }
-        ids.iter().for_each(|id| self.await_log(*id, "joined the cluster"));
+        // Only after this line does a server keep its id in a restart.
+        ids.iter().for_each(|id| self.await_log(*id, "recovered"));
     }
 
     /// Splits the shard of server `contact` at this slot, and waits until the new shard serves.

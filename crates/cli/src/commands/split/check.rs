@@ -98,7 +98,7 @@ fn log_in(shard: &Shard) -> Result<Vec<(String, ServerStatus)>, Unmet> {
 }
 
 /// Returns the proxies and the archiver of the shard, if each new server has seen them, too.
-fn check_visitors(shard: &Shard) -> Result<BTreeSet<String>, Unmet> {
+pub(super) fn check_visitors(shard: &Shard) -> Result<BTreeSet<String>, Unmet> {
     let old = ask_all(shard.servers.clone(), &shard.access);
     if answers(&old).next().is_none() {
         return Err(Unmet::Because("no server of the shard answers: see `pontoon status`".to_string()));
