@@ -133,6 +133,8 @@ fn copies_are_refused_for_the_latest_256_processes() {
         Change::Set { settings: Vec::new() },
         Change::Pin { database: Database::FIRST, slot: None },
         Change::Split(SplitStep::Begin { at: Slot::LAST, servers: 1 }),
+        Change::ForgetArchive,
+        Change::ResetClock,
     ] {
         let mut group = Group::new();
         let mut is_copy = |process: u64| {

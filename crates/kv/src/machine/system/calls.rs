@@ -25,7 +25,7 @@ pub(crate) struct LatestCalls(Vec<CallId>);
 /// or a later one of its process has been.
 #[cold]
 pub(crate) fn admit(call: CallId, change: &Change, state: &mut Overlay<'_>) -> Result<bool, StoreError> {
-    if !change.defines() && !matches!(change, Change::Pin { .. } | Change::Split(SplitStep::Begin { .. })) {
+    if !can_undo_others(change) {
         return Ok(true);
     }
     let LatestCalls(mut calls) = LatestCalls::load(state)?;
@@ -39,6 +39,33 @@ pub(crate) fn admit(call: CallId, change: &Change, state: &mut Overlay<'_>) -> R
     calls.push(call);
     state.put(system_key(LATEST_CALLS, b""), Some(LatestCalls(calls).encode()));
     Ok(true)
+}
+
+/// Whether a late copy of the change could undo a later one.
+fn can_undo_others(change: &Change) -> bool {
+    match change {
+        Change::Set { .. }
+        | Change::Users { .. }
+        | Change::Pin { .. }
+        | Change::Split(SplitStep::Begin { .. })
+        | Change::ForgetArchive
+        | Change::ResetClock => true,
+        // These name an id, a version or a phase that never comes back.
+        Change::Join { .. }
+        | Change::Remove { .. }
+        | Change::Initialize { .. }
+        | Change::RaiseLevel { .. }
+        | Change::Split(_)
+        | Change::Adopt { .. }
+        | Change::Rejoin => false,
+        // The next report corrects these.
+        Change::Announce { .. }
+        | Change::RecordBackup { .. }
+        | Change::RecordArchive(_)
+        | Change::RecordShard(_) => false,
+        // A leader never repeats it.
+        Change::SetClock(_) => false,
+    }
 }
 
 /// Whether both calls are of one process, and `first` isn't the later one.
