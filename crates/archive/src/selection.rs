@@ -159,6 +159,14 @@ impl Part {
         let target_ms = match (target, plan) {
             (Target::Newest, _) => u64::MAX,
             (Target::Until(unix_ms), _) => unix_ms,
+            // After a typing error, the newest state would have the very entry that is unwanted.
+            (Target::Before(index), Ok(plan)) if plan.fit == Fit::AfterEnd => {
+                return Err(Failure::new(archive.about(format!(
+                    "nothing was restored, because the archive ends at entry {}, and lacks entry {index}: find \
+                     the entry with `pontoon history`, or leave out --before-entry for the newest state",
+                    plan.last
+                ))));
+            }
             (Target::Before(_), Ok(plan)) => time_after(&archive, &listing, &plan)?,
             (Target::Before(_), Err(refusal)) => {
                 listing.damage(&archive).for_each(warn);

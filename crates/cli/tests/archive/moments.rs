@@ -54,6 +54,7 @@ fn a_mistake_is_found_and_undone() {
     archive.run("history", &["--command", "flushall", "--timeline", "7"]).expect(1, &["no timeline 7"]);
     archive.run("history", &["--entry", "5:3"]).expect(1, &["no shard 5"]);
     archive.expect_refusal(&["--until", "1d"], &["before the oldest base backup", "--before-entry"]);
+    archive.expect_refusal(&["--before-entry", "999999"], &["lacks entry 999999", "pontoon history"]);
     archive.restore(&["--until", "2999-01-01T00:00:00Z"]).0.expect(0, &["later writes may be missing"]);
 }
 
