@@ -168,7 +168,7 @@ pub struct UpArgs {
     /// Databases to keep in one shard each, as with `pontoon pin`
     #[arg(long, value_name = "DATABASE:SLOT,...")]
     pub pin: Option<Pins>,
-    /// Split the cluster in an existing --dir although it has keys: see `pontoon split --help`
+    /// Allow the first split of the cluster in an existing --dir: see `pontoon split --help`
     #[arg(long)]
     pub accept_reordering: bool,
     /// Directory for data and logs, created if missing

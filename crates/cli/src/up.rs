@@ -35,6 +35,8 @@ use crate::{args::UpArgs, commands::serve::stdin_end, process::signals};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 const EARLY_END: &str = "stdin ended before the cluster served: with --temporary, keep it open";
+const FIRST_SPLIT: &str = "nothing was done, because after the first split, a pipeline keeps its order only \
+    within a slot, except in the databases of --pin: add --accept-reordering, or leave out --shards";
 
 /// Runs a cluster until the user stops it, or all servers have failed.
 pub fn run(mut args: UpArgs) -> Result<(), Failure> {
@@ -47,12 +49,16 @@ pub fn run(mut args: UpArgs) -> Result<(), Failure> {
     let _folder = args.temporary.then(|| temporary::prepare(&mut args)).transpose()?;
     let parent = if args.temporary { stdin_end()? } else { never() };
     let mut plan = Plan::new(&args).map_err(Failure::new)?;
+    // This comes before any change, because a planned split can't be taken back.
+    if args.shards > 1 && !args.accept_reordering && Folder::has_one_shard(&args.dir) {
+        return Err(Failure::new(FIRST_SPLIT));
+    }
     plan.check_ports().map_err(Failure::new)?;
     plan.add_admin_ports();
     let proxy = proxy::start(&plan, args.proxy_port)?;
     let mut folder = Folder::open(&args.dir, args.size, args.shards).map_err(Failure::new)?;
 
-    let mut splitter = Splitter::new(&args, &folder, Instant::now());
+    let mut splitter = Splitter::new(args.pin, Instant::now());
     let mut supervisor = Supervisor::start(&plan, &mut folder, !args.no_restart).map_err(Failure::new)?;
     let observations = poller::start(&plan)?;
     let mut report = Report::new(&plan, &folder, proxy, json, Instant::now());

@@ -226,6 +226,19 @@ fn a_cluster_grows_by_shards_and_their_servers_restart() {
 }
 
 #[test]
+fn a_refused_first_split_leaves_the_cluster_as_it_was() {
+    let folder = tempfile::tempdir().unwrap();
+    let (dir, port) = (folder.path().join("data"), free_ports(3) + 1);
+    let start = |flags: &[&str]| Up::spawn_with(&dir, port, &[&["--size", "1"], flags].concat());
+    start(&[]).expect("ready: server 1");
+    let mut up = start(&["--shards", "2"]);
+    wait_until("`up` has ended", || up.process.try_wait().unwrap().is_some());
+    assert!(fs::read_to_string(dir.with_extension("err")).unwrap().contains("--accept-reordering"));
+    start(&[]).expect("ready: server 1");
+    start(&["--shards", "2", "--accept-reordering"]).expect("ready: 2 shards");
+}
+
+#[test]
 fn other_pins_are_refused_after_a_split() {
     let folder = tempfile::tempdir().unwrap();
     let (dir, port) = (folder.path().join("data"), free_ports(3) + 1);

@@ -200,6 +200,11 @@ impl Folder {
         Ok(folder)
     }
 
+    /// Whether a folder has a cluster that has run, and for which no split was ever planned.
+    pub fn has_one_shard(dir: &Path) -> bool {
+        read(&cluster_path(dir)).is_ok_and(|cluster| cluster.shards.is_empty() && !cluster.started.is_empty())
+    }
+
     /// Records that a server has data now. If it loses the data, it joins the others again.
     pub fn mark_started(&mut self, node: u64) -> Result<(), FolderError> {
         if self.cluster.started.insert(node) { save(&self.dir, &self.cluster) } else { Ok(()) }
@@ -247,7 +252,7 @@ impl Folder {
         save(&self.dir, &self.cluster)
     }
 
-    pub fn has_data(&self, node: u64) -> bool {
+    fn has_data(&self, node: u64) -> bool {
         has_data(&self.dir.join(format!("server-{node}")))
     }
 

@@ -15,7 +15,6 @@ use super::{
     folder::{Folder, Split},
     plan::Plan,
 };
-use crate::args::UpArgs;
 
 /// Pause after a command that has failed, for example because new servers haven't joined yet.
 const RETRY_PAUSE: Duration = Duration::from_millis(200);
@@ -29,7 +28,6 @@ pub struct Splitter {
     /// The pins that are yet to be set.
     pins: Option<Pins>,
     is_strict: bool,
-    accepts_reordering: bool,
     running: Option<Child>,
     next_attempt: Instant,
     next_complaint: Instant,
@@ -43,13 +41,10 @@ enum Step {
 }
 
 impl Splitter {
-    /// Call this before the servers start: no application relies on the order in a new cluster.
-    pub fn new(args: &UpArgs, folder: &Folder, now: Instant) -> Splitter {
+    pub fn new(pins: Option<Pins>, now: Instant) -> Splitter {
         Splitter {
-            pins: args.pin,
+            pins,
             is_strict: false,
-            accepts_reordering: args.accept_reordering
-                || !(1..=args.size).any(|node| folder.has_data(node.into())),
             running: None,
             next_attempt: now,
             next_complaint: now + QUIET_TIME,
@@ -85,7 +80,7 @@ impl Splitter {
         let failed = |error| Failure::new(format_args!("cannot run `pontoon {}`: {error}", step.command()));
         let Some(child) = &mut self.running else {
             if now >= self.next_attempt {
-                self.running = Some(self.spawn(step, plan).map_err(failed)?);
+                self.running = Some(step.spawn(plan).map_err(failed)?);
             }
             return Ok(false);
         };
@@ -117,13 +112,15 @@ impl Splitter {
         }
         Ok(matches!(step, Step::Split(_)))
     }
+}
 
-    fn spawn(&self, step: Step, plan: &Plan) -> io::Result<Child> {
+impl Step {
+    fn spawn(self, plan: &Plan) -> io::Result<Child> {
         let mut command = Command::new(env::current_exe()?);
-        command.args(step.command().split_whitespace());
-        if let Step::Split(_) = step {
-            // All servers have the same host and settings.
-            command.arg("--skip-logins").args(self.accepts_reordering.then_some("--accept-reordering"));
+        command.args(self.command().split_whitespace());
+        if let Step::Split(_) = self {
+            // All servers have the same host and settings, and `up` has checked its own flag.
+            command.args(["--skip-logins", "--accept-reordering"]);
         }
         let servers: Vec<String> = plan.ids().map(|node| plan.address(node)).collect();
         // The user's variables may describe another cluster.
@@ -131,9 +128,7 @@ impl Splitter {
         command.envs(plan.password.iter().map(|password| ("PONTOON_PASSWORD", password)));
         command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::piped()).spawn()
     }
-}
 
-impl Step {
     fn command(self) -> String {
         match self {
             Step::Pin(pins) => format!("pin {pins}"),
