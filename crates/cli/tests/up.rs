@@ -226,6 +226,18 @@ fn a_cluster_grows_by_shards_and_their_servers_restart() {
 }
 
 #[test]
+fn a_server_that_has_joined_is_shown_with_its_id() {
+    let folder = tempfile::tempdir().unwrap();
+    let (dir, port) = (folder.path().join("data"), first_port());
+    let up = Up::start(&dir, port);
+    wait_until("the cluster is healthy", || client(port, &["status"]).0 == 0);
+    drop(up);
+    fs::remove_dir_all(dir.join("server-2")).unwrap();
+    let line = Up::spawn(&dir, port).expect("  server 2  ");
+    assert!(line.contains("  id 4  "), "{line}");
+}
+
+#[test]
 fn a_refused_first_split_leaves_the_cluster_as_it_was() {
     let folder = tempfile::tempdir().unwrap();
     let (dir, port) = (folder.path().join("data"), free_ports(3) + 1);

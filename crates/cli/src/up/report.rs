@@ -75,8 +75,6 @@ pub fn take_stdout() -> Result<File, Failure> {
 impl Shard {
     fn find_leader(&mut self, now: Instant, infos: &BTreeMap<u64, ServerStatus>) -> Option<Leader> {
         let own = || infos.iter().filter(|(node, _)| self.servers.contains(node));
-        // A server that joined got its id from the cluster. This id can differ from its number in
-        // `pontoon up`.
         let leader = info::leader(own().map(|(_, info)| info))?;
         let (node, _) = own().find(|(_, info)| info.node_id == leader.node_id)?;
         self.leader_seen = now;
@@ -240,15 +238,13 @@ impl<'a> Report<'a> {
 
     /// Prints servers that work again: those that lead or have a leader.
     fn print_returned(&mut self) {
-        let infos = &self.infos;
-        self.returning.retain(|node| {
-            let works =
-                infos.get(node).is_some_and(|info| info.leader.is_some() || info.role == Role::Leader);
-            if works {
-                output::print_line(format_args!("server {node} is back"));
-            }
-            !works
-        });
+        let works = |info: &ServerStatus| info.leader.is_some() || info.role == Role::Leader;
+        let returned: Vec<u64> =
+            self.returning.extract_if(.., |node| self.infos.get(node).is_some_and(works)).collect();
+        for node in returned {
+            let id = self.other_id(node).map(|id| format!(", with id {id}")).unwrap_or_default();
+            output::print_line(format_args!("server {node} is back{id}"));
+        }
     }
 
     /// The cluster for programs. `examples/README.md` shows the fields.
@@ -274,6 +270,9 @@ impl<'a> Report<'a> {
         let (proxy, port, auth) =
             (self.proxy, self.proxy.port(), if self.plan.password.is_some() { " -a PASSWORD" } else { "" });
         let servers: String = self.shards.iter().map(|shard| self.shard_lines(shard, supervisor)).collect();
+        let has_other_ids = self.plan.ids().any(|node| self.other_id(node).is_some());
+        let ids =
+            if has_other_ids { "  Where a server has an id, other commands know it by that.\n" } else { "" };
         let state = match self.shards.len() {
             1 => format!("server {leader} leads (term {term})"),
             count => format!("{count} shards have leaders"),
@@ -286,7 +285,7 @@ impl<'a> Report<'a> {
         let leader_pid = supervisor.pid(leader).map_or("PID".to_string(), |pid| pid.to_string());
         format!(
             "ready: {state}\n\n  \
-               proxy     {proxy}  for applications: it survives the failure of any server\n{console}{servers}\n\
+               proxy     {proxy}  for applications: it survives the failure of any server\n{console}{servers}{ids}\n\
              Try this in another terminal:\n  \
                redis-cli -p {port}{auth} set greeting hello\n  \
                {program} get greeting{options}\n  \
@@ -306,11 +305,18 @@ impl<'a> Report<'a> {
             .collect()
     }
 
+    /// A server's id, if that differs from its number in `pontoon up`. A server that has joined got
+    /// its id from the cluster.
+    fn other_id(&self, node: u64) -> Option<u64> {
+        self.infos.get(&node).map(|status| status.node_id).filter(|id| *id != node)
+    }
+
     fn server_line(&self, node: u64, supervisor: &Supervisor) -> String {
         let pid = supervisor.pid(node).map_or("not running".to_string(), |pid| format!("pid {pid}"));
         let admin = self.plan.admin_address(node).map(|address| format!("  http://{address}"));
+        let id = self.other_id(node).map(|id| format!("  id {id}")).unwrap_or_default();
         format!(
-            "  server {node}  {}  {pid}  log {}{}\n",
+            "  server {node}  {}{id}  {pid}  log {}{}\n",
             self.plan.address(node),
             self.plan.log(node).display(),
             admin.unwrap_or_default()
