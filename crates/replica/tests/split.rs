@@ -5,8 +5,8 @@ use pontoon_kv::{
     Index, Levels, Limits, Machine, MemStore, NodeId, Refusal, Reply, SplitStep, Term,
 };
 use pontoon_replica::{
-    Answer, Config, HardState, Input, Message, MessageKind, NotExecuted, Output, Persist, Replica, Request,
-    Restored, Role, SnapshotMeta, Status, Ticket,
+    Answer, Config, HardState, Input, Message, MessageKind, NotExecuted, Output, Persist, Recipient, Replica,
+    Request, Restored, Role, SnapshotMeta, Status, Ticket,
 };
 use pontoon_resp::cluster::Slot;
 
@@ -218,6 +218,16 @@ fn a_stopped_server_waits_for_the_decision_after_a_crash() {
     assert_eq!(pair.0[NEW].answers, [Answer::Reply(Reply::Integer(1))]);
     pair.crash();
     assert_eq!(pair.0[NEW].slots(), "8192-16383", "before it talks to anybody");
+}
+
+/// It applies no new addresses, so those of its state may all be out of date.
+#[test]
+fn a_stopped_server_reports_by_the_routes_of_raft() {
+    let mut pair = Pair::cut();
+    pair.0[NEW].replica.step(Input::Tick);
+    let outputs = pair.0[NEW].replica.outputs();
+    let is_report = |output: &Output| matches!(output, Output::Gossip { to, .. } if *to == [Recipient::Member(NodeId(1))]);
+    assert!(outputs.iter().any(is_report), "{outputs:?}");
 }
 
 #[test]

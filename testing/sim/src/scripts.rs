@@ -62,8 +62,6 @@ pub enum Script {
     LateSnapshot,
     /// Entries that are appended during a snapshot transfer stay in the log
     LongSnapshot,
-    /// A new server that has stopped at the cut learns the decision after all addresses changed
-    MovesAfterCut,
     /// A single voter loses its first writes as the leader after a learner has received them
     PowerCuts,
     /// A split ends although the log is shorter than the lag of its new servers
@@ -94,7 +92,7 @@ impl Script {
             }
             // Syncs take long enough for a crash between two writes.
             Script::PowerCuts => setup.sync_us = (MS, 20 * MS),
-            Script::FounderRestarts | Script::HeldWrites | Script::MovesAfterCut | Script::ShortLogSplit => {
+            Script::FounderRestarts | Script::HeldWrites | Script::ShortLogSplit => {
                 setup.config.limits.cluster_mode = ClusterMode::Strict;
                 setup.config.log_bytes_max = Some(LOG_BYTES_MAX);
             }
@@ -124,7 +122,6 @@ impl Script {
             Script::LearnerReads => membership::learner_reads(world, leader),
             Script::LateSnapshot => late_snapshot::run(world, leader),
             Script::LongSnapshot => long_snapshot::run(world, leader),
-            Script::MovesAfterCut => splits::moves_after_cut(world, leader),
             Script::PowerCuts => membership::power_cuts(world, leader),
             Script::ShortLogSplit => splits::short_log(world, leader),
             Script::SlowClock => clocks::slow_clock(world, leader),

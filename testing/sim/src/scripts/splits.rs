@@ -1,6 +1,7 @@
 //! Splits under clients that write all the time.
 
-use pontoon_kv::Reply;
+use pontoon_kv::{Change, Reply};
+use pontoon_replica::Request;
 
 use crate::{
     check::{Violation, ensure},
@@ -15,6 +16,9 @@ const PROPERTY: &str = "a split holds writes briefly, and refuses none";
 
 /// The longest time from `Cut` to the decision, in microseconds.
 const HELD_US_MAX: u64 = 2 * SECOND;
+
+/// The time from `Retry` to the next `Cut`, in microseconds.
+const RETRY_PAUSE_US: u64 = 5 * SECOND;
 
 /// The longest election timeout, in microseconds.
 const ELECTION_US_MAX: u64 = 800 * MS;
@@ -71,34 +75,27 @@ pub(super) fn founder_restarts(world: &mut World, leader: Server) -> Result<(), 
     Ok(())
 }
 
-/// A new server stops at the cut, and is away while all others move. Then it moves, too.
-pub(super) fn moves_after_cut(world: &mut World, leader: Server) -> Result<(), Violation> {
-    world.begin_splits(SplitPlan::QUIET);
-    Writers::new(world, leader).run_until(world, HELD_US_MAX, |world| world.servers_at_cut().is_some())?;
-    let founders = world.servers_at_cut().expect("the shard is cut");
-    let (silent, stopped) = (founders[0], founders[1]);
-    world.crash(silent);
-    world.run_for(500 * MS)?;
-    ensure!(world.servers_at_cut().is_some(), "the script continues", "the cut has ended early");
-    world.crash(stopped);
-    world.run_for(HELD_US_MAX)?;
-    for server in (0..6).filter(|server| *server != stopped).chain([stopped]) {
-        world.move_server(server);
-        world.run_for(3 * SECOND)?;
-    }
-    world.await_shards(2)
-}
-
-/// The new servers are cut off at the cut, while the leader's log outgrows its limit.
+/// The new servers miss the cut, and the leader's log outgrows its limit before they are back.
 pub(super) fn short_log(world: &mut World, leader: Server) -> Result<(), Violation> {
-    let mut writers = Writers::new(world, leader);
+    let await_cut = |world: &mut World, is_cut: bool| {
+        Writers(Vec::new()).run_until(world, 0, |world| world.servers_at_cut().is_some() == is_cut)
+    };
     world.begin_splits(SplitPlan::QUIET);
-    writers.run_until(world, HELD_US_MAX, |world| world.servers_at_cut().is_some())?;
-    world.partition(&world.servers_at_cut().expect("the shard is cut"));
+    await_cut(world, true)?;
+    // The first attempt fails, so the time of the second cut is known.
+    let founders = world.servers_at_cut().expect("the shard is cut");
+    world.pause(founders[0], HELD_US_MAX);
+    await_cut(world, false)?;
+    world.run_for(RETRY_PAUSE_US - 100 * MS)?;
+    world.partition(&founders);
+    await_cut(world, true)?;
     let end = world.now() + SECOND;
-    writers.run_until(world, HELD_US_MAX, |world| world.now() >= end)?;
+    while world.now() < end {
+        // Unlike writes, this change isn't held.
+        world.request(leader, Request::Change(Change::RecordBackup { unix_seconds: 1 }))?;
+    }
     world.connect();
-    writers.run_until(world, HELD_US_MAX, |world| world.servers_at_cut().is_none())?;
+    await_cut(world, false)?;
     ensure!(world.shards() == 2, "no snapshot takes a new server past the cut", "the attempt has failed");
     Ok(())
 }

@@ -191,7 +191,7 @@ impl World {
         }
     }
 
-    pub(crate) fn move_server(&mut self, server: Server) {
+    pub(super) fn move_server(&mut self, server: Server) {
         if !self.nodes[server].is_lost {
             trace!(self, "n{} moves to another address", label(server));
             self.kill(server);
