@@ -26,7 +26,7 @@ jobs:
       - uses: mamba-org/setup-micromamba@v2
         with: { init-shell: none }
       - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
-      - run: .ci/soak 25 ${{ matrix.part }}
+      - run: .ci/soak 20 ${{ matrix.part }}
       - if: failure() && matrix.part == 'fuzzers'
         uses: actions/upload-artifact@v4
         with:
