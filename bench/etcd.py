@@ -10,13 +10,12 @@ import itertools
 import json
 import random
 import selectors
-import shutil
 import socket
 import struct
 import time
 import urllib.request
 
-from cluster import PEER, SERVERS, TOOLS, Programs, eventually
+from cluster import PEER, SERVERS, TOOLS, Programs, eventually, install
 from workloads import Result, Target, random_value
 
 PREFACE = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"
@@ -134,7 +133,7 @@ def command(member, endpoints, folder):
     peers = {other: f"http://{host}:{port + PEER}" for other, (host, port) in endpoints.items()}
     founders = ",".join(f"{other}={peer}" for other, peer in peers.items())
     url = "http://{}:{}".format(*endpoints[member])
-    words = [shutil.which("etcd") or TOOLS / "deployment/bin/etcd", "--name", member, "--data-dir", folder / str(member)]
+    words = [TOOLS / "deployment/bin/etcd", "--name", member, "--data-dir", folder / str(member)]
     words += ["--listen-client-urls", url, "--advertise-client-urls", url]
     words += ["--listen-peer-urls", peers[member], "--initial-advertise-peer-urls", peers[member]]
     # etcd keeps every version of every key, and by default stops at 2 GB.
@@ -144,6 +143,7 @@ def command(member, endpoints, folder):
 @contextlib.contextmanager
 def members(port, keys):
     """Runs three members, and stores this many keys. Yields the leader."""
+    install("deployment")
     endpoints = {member: ("127.0.0.1", port + member) for member in SERVERS}
     with Programs() as programs:
         for member in SERVERS:

@@ -193,7 +193,7 @@ def main():
         # Round trips count here, and no fsync.
         keep_data_in_memory()
         return trial(options)
-    install("network")
+    install("network", "deployment")
     trips, has_passed = run_isolated("zones", ["--trial"], 600)
     if not has_passed:
         sys.exit(1)
