@@ -48,7 +48,7 @@ record() {
 finish() {
     local status=$? name began wall user system
     wait
-    printf '\n%-16s %8s %8s %10s\n' step began seconds processor
+    printf '\n%-16s %8s %8s %10s\n' step began seconds CPU
     [ ! -e "$records/times" ] || while read -r name began wall user system; do
         printf '%-16s %8d %8d %10d\n' "$name" "$began" "$wall" $((user + system))
     done <"$records/times"

@@ -88,7 +88,7 @@ class Server:
         return seconds * self.options.scale
 
     def usage(self):
-        """Returns the processor time in µs, and the KB written and read."""
+        """Returns the CPU time in µs, and the KB written and read."""
         pid = self.cluster.processes[1].pid
         micros, written = usage(Target(self.port, [pid]))
         read = int(pathlib.Path(f"/proc/{pid}/io").read_text().partition("read_bytes:")[2].split()[0])

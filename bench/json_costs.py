@@ -51,7 +51,7 @@ def table(options):
         store(targets.values(), workloads)
         for workload in workloads:
             turns = rates.take_turns(targets, workload, options.pace or rates.RATIOS)
-            micros = {name: statistics.median(turn.processor_us for turn in some) for name, some in turns.items()}
+            micros = {name: statistics.median(turn.cpu_us for turn in some) for name, some in turns.items()}
             figures.append((f"{workload.title}, µs of CPU time", micros["Pontoon"], "Redis", micros.get("Redis"), 2))
     rows, is_missed = [], False
     for title, figure, name, other, target in figures:

@@ -44,7 +44,7 @@ RATIOS = Pace(turns=15, seconds=0.25)
 class Turn:
     rate: float
     p99_ms: float
-    processor_us: float  # per operation
+    cpu_us: float  # per operation
     written_bytes: float  # per operation
 
     @property
@@ -108,7 +108,7 @@ def started(options, systems):
 
 
 def usage(target):
-    """Returns the processor time in µs and the bytes written, of all processes and their ended children."""
+    """Returns the CPU time in µs and the bytes written, of all processes and their ended children."""
     micros = written = 0
     for pid in target.pids:
         # This is the clock of `clock_getcpuclockid`. The times in /proc have steps of 10 ms.
@@ -206,8 +206,8 @@ def costs(options):
             store(targets.values(), sharing)
             for workload in sharing:
                 turns = take_turns(targets, workload, pace)
-                rows[workload] |= ratios(turns, options.reference or "Redis", "processor_us")
-                rows[workload] |= medians(turns, "processor_us", ", µs", ",.1f") | bytes_written(turns)
+                rows[workload] |= ratios(turns, options.reference or "Redis", "cpu_us")
+                rows[workload] |= medians(turns, "cpu_us", ", µs", ",.1f") | bytes_written(turns)
     return f"{markdown(list(rows.values()))}\n\n{pace}"
 
 

@@ -1,6 +1,6 @@
 """The table of writes in one shard and in four. Each server gets the same small share of a core.
 
-So twelve servers fit on one machine, and each is limited by its own processor time, as on a machine of its own.
+So twelve servers fit on one machine, and each is limited by its own CPU time, as on a machine of its own.
 """
 
 import contextlib
@@ -56,7 +56,7 @@ def started(options, port, splits):
         yield cluster
 
 
-def processor_ticks():
+def cpu_ticks():
     """Returns the time for which the machine's cores have been idle, and all their time."""
     ticks = [*map(int, pathlib.Path("/proc/stat").read_text().split()[1:9])]
     return ticks[3] + ticks[4], sum(ticks)
@@ -67,9 +67,9 @@ def measure(options, cluster, way):
     address = f"127.0.0.1:{cluster.port}" if way == "proxy" else cluster.address(cluster.leader(SERVERS))
     load = LOADS[way](len(cluster.processes) // len(SERVERS))
     times = ["--seconds", 1] if options.short else ["--warmup", 5, "--seconds", SECONDS]
-    before = processor_ticks()
+    before = cpu_ticks()
     report = json.loads(run(options.pontoon, "bench", "--servers", address, "--op", "zadd", "--keys", KEYS, *load, *times, "--json"))
-    idle, total = (end - start for start, end in zip(before, processor_ticks()))
+    idle, total = (end - start for start, end in zip(before, cpu_ticks()))
     assert not report["errors"], f"the load has got errors: {report['errors']}"
     return report["operations_per_second"], idle / total
 

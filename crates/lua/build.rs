@@ -3,7 +3,7 @@
 //! - Lua counts the steps of loops inside of single instructions. Their length can depend on a
 //!   script, such as in a comparison of two long strings, so a script could run for hours before it
 //!   reaches its limit of instructions.
-//! - Arithmetic gives the same NaN on all processors.
+//! - Arithmetic gives the same NaN on all CPUs.
 
 use std::{
     env, fs,

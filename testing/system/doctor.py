@@ -80,7 +80,7 @@ def healthy(cluster, seconds):
     return rate > 0 and not found
 
 
-def processor_time(cluster, action):
+def cpu_time(cluster, action):
     """Returns the asked server's CPU time during an action, and the action's duration, in seconds."""
     def used():
         fields = pathlib.Path(f"/proc/{cluster.processes[ASKED].pid}/stat").read_text().split()
@@ -106,10 +106,10 @@ def cost(cluster, seconds):
     for server in SERVERS:
         cluster.call(server, "CONFIG", "SET", "slowlog-log-slower-than", 1000)
     load = cluster.start_load("--servers", cluster.addresses())
-    loaded, duration = processor_time(cluster, lambda: time.sleep(seconds))
+    loaded, duration = cpu_time(cluster, lambda: time.sleep(seconds))
     load.kill()
     after = console(cluster, "overview")["points"][-2]["at_ms"]
-    console_share, load_share = processor_time(cluster, watch)[0] / 600, loaded / duration
+    console_share, load_share = cpu_time(cluster, watch)[0] / 600, loaded / duration
     print_row("cost", f"the console takes {console_share:.2%} of a core, and the load {load_share:.0%}: {console_share / load_share:.2%}")
     return console_share <= 0.02 * load_share
 

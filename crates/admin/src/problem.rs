@@ -87,7 +87,7 @@ pub enum Cause {
     /// The server may need more memory than its container or machine has.
     LowMemoryLimit,
     /// The server's work starts late.
-    LittleProcessorTime,
+    LittleCpuTime,
     /// Committed writes wait long to be applied.
     WriteStalls,
     /// The server's clock differs from those of the others.

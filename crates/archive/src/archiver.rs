@@ -223,7 +223,7 @@ impl Warnings {
     }
 }
 
-/// Writes and deletes an object, so that missing rights show at the start.
+/// Writes and deletes an object, so that missing permissions show at the start.
 fn probe(store: &dyn Store, location: &Location, empty: &Scratch) -> Result<(), Failure> {
     let name = format!("probe-{}", random_hex::<8>());
     store.put(&name, &empty.0).map_err(|error| location.unwritable(error))?;

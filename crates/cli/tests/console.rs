@@ -1,5 +1,5 @@
-//! The console's JSON, logins, rights and headers. `testing/system/console.py` tests the page in a
-//! browser.
+//! The console's JSON, logins, permissions and headers. `testing/system/console.py` tests the page
+//! in a browser.
 
 use std::{
     collections::BTreeSet,
@@ -174,7 +174,7 @@ fn a_session_ends_with_a_logout_its_password_or_its_user() {
 }
 
 #[test]
-fn a_user_without_rights_sees_no_key_by_any_route() {
+fn a_user_without_permissions_sees_no_key_by_any_route() {
     let cluster = patient_server(&[]);
     let (mut root, stranger) = (cluster.connect(1), Browser::of(&cluster, 1));
     for line in ["CONFIG SET slowlog-log-slower-than 0", "SET hidden:key hidden-value", "SET own:key 1"] {
@@ -183,7 +183,7 @@ fn a_user_without_rights_sees_no_key_by_any_route() {
     let shows_key = |text: &str| text.contains("hidden");
     let showing: Vec<bool> =
         stranger.all_routes("hidden:key").iter().map(|reply| shows_key(&reply.body)).collect();
-    assert_eq!(showing, [false, false, true, false, true, true], "a user with all rights sees the key");
+    assert_eq!(showing, [false, false, true, false, true, true], "a user with all permissions sees the key");
     for (rules, statuses) in [
         ("-@all", [200, 403, 403, 200, 403, 403]),
         ("~* -@all", [200, 403, 403, 200, 403, 403]),

@@ -140,7 +140,7 @@ fn run_test_in_namespace() {
     };
     let probe = unshare().args(["mount", "-t", "tmpfs", "tmpfs"]).arg(folder.path()).output();
     let may_mount = probe.is_ok_and(|probe| probe.status.success());
-    if !tools::has("the right to mount a tmpfs with `unshare`", may_mount) {
+    if !tools::has("permission to mount a tmpfs with `unshare`", may_mount) {
         return;
     }
     let (program, test) = (env::current_exe().unwrap(), thread::current());

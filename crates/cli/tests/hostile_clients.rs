@@ -27,7 +27,7 @@ const PING_MAX: Duration = Duration::from_millis(100);
 const SET_MAX: Duration = Duration::from_millis(500);
 /// Limit for every request.
 const LONGEST_MAX: Duration = Duration::from_secs(4);
-/// Limit for the median in real time. A server that waits for a disk or a lock uses no processor.
+/// Limit for the median in real time. A server that waits for a disk or a lock uses no CPU.
 const WAIT_MAX: Duration = Duration::from_secs(2);
 
 /// All clients of a server may use 1 GiB of the 4 GiB (docs/limits.md). There's little data, so
@@ -54,7 +54,7 @@ fn hostile_clients_do_not_stop_others() {
     let web_page = b"POST / HTTP/1.1\r\nHost: pontoon\r\n\r\nDEL large\r\n";
     let long_hello = [&b"PONT\x01\x00\x10\x00\x00\x01\x00"[..], &[b'x'; 4096]].concat();
     let measured = [(leader, &["PING"][..]), (other, &["PING"]), (other, &["SET", "k", "v"])]
-        .map(|(server, request)| (cluster.connect(server), processor_clock(cluster.pid(server)), request));
+        .map(|(server, request)| (cluster.connect(server), cpu_clock(cluster.pid(server)), request));
     let stop = &AtomicBool::new(false);
     // No assertion may fail before the attack ends: its threads would never stop.
     let (caught_up, memory, requests) = thread::scope(|scope| {
@@ -162,7 +162,7 @@ fn measure(
 }
 
 /// The CPU time of a process.
-fn processor_clock(pid: Pid) -> ClockId {
+fn cpu_clock(pid: Pid) -> ClockId {
     clock_getcpuclockid(pid).unwrap()
 }
 

@@ -176,7 +176,7 @@ fn peers_with_different_secrets_begin_no_cluster() {
 }
 
 #[test]
-fn the_check_of_a_proxy_needs_only_the_rights_of_the_proxy() {
+fn the_check_of_a_proxy_needs_only_the_permissions_of_the_proxy() {
     let mut cluster = Cluster::start(1, &[]);
     let user = ["ACL", "SETUSER", "proxy", "on", ">sesame", "+session", "+pontoon|members"];
     assert_eq!(cluster.connect(1).call(&user), Reply::Ok);

@@ -174,7 +174,7 @@ fn workers_and_subscribers_miss_nothing() {
 }
 
 #[test]
-fn each_client_has_its_own_rights_on_each_server() {
+fn each_client_has_its_own_permissions_on_each_server() {
     let folder = tempfile::tempdir().unwrap();
     let [certificate, key] = write_certificate(folder.path(), "127.0.0.1");
     let [password, socket] =

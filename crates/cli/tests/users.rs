@@ -41,7 +41,7 @@ fn each_subcommand_of_pontoon_has_its_own_right() {
 }
 
 #[test]
-fn no_way_in_ignores_the_rights_of_a_user() {
+fn no_way_in_ignores_the_permissions_of_a_user() {
     let cluster = Cluster::start(3, &[]);
     let mut root = cluster.connect(1);
     let rules = "ACL SETUSER anna on >sesame ~own:* &own +@read +@write +@scripting +@pubsub +@transaction +@blocking \
@@ -95,7 +95,7 @@ fn a_new_user_can_greet_all_servers_at_once() {
 }
 
 #[test]
-fn a_change_of_rights_reaches_the_clients_of_all_servers() {
+fn a_change_of_permissions_reaches_the_clients_of_all_servers() {
     let cluster = Cluster::start(3, &[]);
     let mut root = cluster.connect(1);
     let mut set = |rules: &str| {
@@ -224,7 +224,7 @@ fn a_restarted_server_can_replace_a_lost_password() {
         let mut root = log_in(cluster.port(3), "default", "sesame");
         (root.try_call(&["ACL", "DELUSER", "anna"])? == Reply::Integer(1)).then_some(())
     };
-    eventually(removes_anna).expect("the user default has all rights again");
+    eventually(removes_anna).expect("the user default has all permissions again");
 }
 
 #[test]

@@ -141,8 +141,8 @@ impl<S> ConnectionMachine<S> {
         self.pipeline.complete(reply, protocol);
     }
 
-    /// Like [`reply`](Self::reply), with an error that depends on this server's limits, rights or
-    /// disks. So it says nothing about a proxy's earlier attempts.
+    /// Like [`reply`](Self::reply), with an error that depends on this server's limits, permissions
+    /// or disks. So it says nothing about a proxy's earlier attempts.
     pub fn reject(&mut self, error: Reply, host: &mut impl Host) {
         match error {
             Reply::Error(text) if host.is_proxied() => {

@@ -168,8 +168,8 @@ pub fn ping<S>(limits: &Limits, slots: SlotRange, is_padded: bool) -> Action<S> 
     Action::Task(Task::after_reply(Command::barrier(), |_, _| vec![Reply::Array(elements)]))
 }
 
-/// The action of an envelope without a request: a read that needs no rights, and whose reply is an
-/// integer.
+/// The action of an envelope without a request: a read that needs no permissions, and whose reply
+/// is an integer.
 pub fn read_nothing<S>() -> Action<S> {
     Action::Request(Request::Plain(Command::barrier()))
 }

@@ -1,5 +1,5 @@
-//! Execution of one command, whichever it is: its spec, its rights, and the [`Call`](call::Call)
-//! through which its function reads and changes the data.
+//! Execution of one command, whichever it is: its spec, its permissions, and the
+//! [`Call`](call::Call) through which its function reads and changes the data.
 
 pub mod acl;
 pub mod blocking;

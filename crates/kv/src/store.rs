@@ -130,7 +130,7 @@ pub trait Reader {
         visit: &mut dyn FnMut(Bytes, Bytes) -> bool,
     ) -> Result<(), StoreError>;
 
-    /// Announces lookups of these keys. A store may load their records into the processor's cache
+    /// Announces lookups of these keys. A store may load their records into the CPU's cache
     /// together, which is quicker than one by one. This never waits for a disk.
     fn preload(&self, _keys: &[&[u8]]) {}
 

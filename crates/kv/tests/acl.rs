@@ -1,4 +1,4 @@
-//! Users and their rights.
+//! Users and their permissions.
 
 use ::bytes::Bytes;
 use pontoon_kv::{
@@ -40,7 +40,7 @@ fn error(outcome: Outcome) -> String {
     }
 }
 
-/// Runs a command with the present rights of a user. A refusal is a reply.
+/// Runs a command with the present permissions of a user. A refusal is a reply.
 fn run(group: &mut Group, name: &str, command: Command) -> Reply {
     let permitted = group.machine.users().get(name.as_bytes()).unwrap().permit(command);
     permitted.map_or_else(|denied| value(denied.to_string()), |command| group.execute(command))
@@ -126,7 +126,7 @@ fn every_key_of_a_request_is_checked() {
 }
 
 #[test]
-fn checking_the_rights_for_a_request_is_bounded() {
+fn checking_the_permissions_for_a_request_is_bounded() {
     let patterns: String = (0..100).map(|number| format!(" ~*:{number}")).collect();
     let mut group = Group::new();
     set_user(&mut group, &format!("anna on nopass +@all{patterns}"));
@@ -295,7 +295,7 @@ fn the_first_password_replaces_no_later_decision() {
 }
 
 #[test]
-fn a_script_has_the_rights_of_its_caller() {
+fn a_script_has_the_permissions_of_its_caller() {
     let mut group = Group::new();
     set_user(&mut group, "anna on nopass ~a +eval +get +set +publish");
     let text = |line: &str| command(&format!("EVAL \"return redis.pcall({line})\" 0"));
@@ -317,7 +317,7 @@ fn a_script_has_the_rights_of_its_caller() {
 }
 
 #[test]
-fn a_script_obeys_the_rights_at_its_log_entry() {
+fn a_script_obeys_the_permissions_at_its_log_entry() {
     let mut group = Group::new();
     set_user(&mut group, "anna on nopass ~* +@all -flushall");
     let session = group.open();

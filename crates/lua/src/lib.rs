@@ -40,7 +40,7 @@
 //! addresses in it are the same on every server, since the order of `pairs` depends on them.
 //! Numbers are computed and printed without the C library. Only Lua's own conversions between
 //! numbers and strings use the C library, and those are exact. Even a NaN has the same bits on
-//! all processors, because a script can print its sign.
+//! all CPUs, because a script can print its sign.
 //!
 //! **Bounds.** Lua, its memory and the library functions add to the [script
 //! cost](Bounds::cost_max). When a script exceeds a bound, no function can catch the error, and

@@ -12,7 +12,7 @@ pub(crate) fn with_same_nan(result: f64, operands: &[f64]) -> f64 {
 
 /// C's `(int64_t)x`. Numbers out of range, and NaN, become the lowest integer.
 pub(crate) fn to_i64(number: f64) -> i64 {
-    // Rust and ARM processors return the nearest integer instead.
+    // Rust and ARM CPUs return the nearest integer instead.
     if (-9_223_372_036_854_775_808.0..9_223_372_036_854_775_808.0).contains(&number) {
         number as i64
     } else {

@@ -11,8 +11,8 @@
 //! - The [`Router`] has a verified connection to each member. It chooses the **route**: the server
 //!   that clients use. It also opens the sessions.
 //! - Each client has a [`Relay`], with a connection of its own to that server: its **link**. So the
-//!   server checks the client's rights, queues its transactions, and waits for its data, as for any
-//!   other client. The relay numbers the writes in a session.
+//!   server checks the client's permissions, queues its transactions, and waits for its data, as
+//!   for any other client. The relay numbers the writes in a session.
 //! - After any failure, a relay does the same: it opens a new link, restores the connection's state
 //!   there, and sends the unanswered requests again. [`pontoon_connection::protocol`] has the
 //!   messages for this.

@@ -82,7 +82,7 @@ pub enum Woken {
 
 impl Router {
     /// Creates a router without a route. It logs in as the user of the options, who needs the
-    /// rights `+session` and `+pontoon|members`. Without a `request_timeout`,
+    /// permissions `+session` and `+pontoon|members`. Without a `request_timeout`,
     /// requests wait for a majority. The `seed` must be random: it keeps the
     /// ids of this proxy's clients apart from those of others.
     pub fn new(options: ClerkOptions, request_timeout: Option<Duration>, seed: u64) -> Router {

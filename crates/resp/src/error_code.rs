@@ -49,7 +49,7 @@ codes! {
     /// `CLIENT UNBLOCK` has ended the wait.
     Unblocked = "UNBLOCKED",
 
-    // Logins and rights.
+    // Logins and permissions.
     /// The client hasn't logged in.
     NoAuth = "NOAUTH",
     /// The user or the password is wrong.

@@ -276,7 +276,7 @@ impl Server {
     }
 }
 
-/// Number of network threads: half of the processor cores, up to 8. The other cores are for the
+/// Number of network threads: half of the CPU cores, up to 8. The other cores are for the
 /// threads of the log and the state.
 fn network_threads() -> NonZero<usize> {
     let cores = thread::available_parallelism().map_or(2, NonZero::get);

@@ -9,7 +9,8 @@ use crate::client_support::{Client, Server, command, frame, pass};
 
 const ELEMENT: &str = "*2\r\n$1\r\nk\r\n$1\r\nx\r\n";
 
-/// Connects a new user with all rights, who waits for an element of `k`. Returns the user's client.
+/// Connects a new user with all permissions, who waits for an element of `k`. Returns the user's
+/// client.
 async fn block_anna(server: &Server, other: &mut Client) -> Client {
     server.publish_user("anna", "on >sesame allkeys allchannels allcommands");
     let mut client = server.connect().await;

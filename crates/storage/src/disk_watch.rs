@@ -11,7 +11,7 @@ use parking_lot::Mutex;
 use pontoon_os::thread_sleeps;
 
 /// A read that sleeps and takes this long has probably waited for the disk. A read from the
-/// operating system's cache takes about a tenth of this time, unless the processors are busy.
+/// operating system's cache takes about a tenth of this time, unless the CPUs are busy.
 const SLOW_READ: Duration = Duration::from_micros(100);
 
 /// Time after a slow read for which further ones are likely.
@@ -81,7 +81,7 @@ mod tests {
 
     const MOMENT: Duration = Duration::from_millis(20);
 
-    /// A server once took busy processors for a slow disk, and prefetched half of the time.
+    /// A server once took busy CPUs for a slow disk, and prefetched half of the time.
     #[cfg(target_os = "linux")]
     #[test]
     fn only_a_read_that_sleeps_is_slow() {

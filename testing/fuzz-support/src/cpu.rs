@@ -34,7 +34,7 @@ impl Cpu {
     }
 }
 
-/// Time that this thread has spent on a processor. Zero if the kernel doesn't report it.
+/// Time that this thread has spent on a CPU. Zero if the kernel doesn't report it.
 fn used() -> Duration {
     let text = fs::read_to_string("/proc/thread-self/schedstat").unwrap_or_default();
     let nanoseconds = text.split_whitespace().next().and_then(|number| number.parse().ok());

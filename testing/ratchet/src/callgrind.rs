@@ -6,7 +6,7 @@ use std::{
     process::{Command, Stdio},
 };
 
-/// Makes glibc choose the same `memcpy` and `memcmp` on each processor: those for SSE2.
+/// Makes glibc choose the same `memcpy` and `memcmp` on each CPU: those for SSE2.
 const GLIBC_TUNABLES: &str = "glibc.cpu.hwcaps=-AVX2,-AVX_Fast_Unaligned_Load,-ERMS,-SSSE3,-SSE4_1,-SSE4_2";
 
 /// Client requests, as in `callgrind.h`.

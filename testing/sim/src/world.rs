@@ -113,7 +113,7 @@ pub struct Setup {
     pub idioms: Idioms,
     /// Limit of the servers' clock drift, in percent.
     pub drift_percent: u64,
-    /// Limit of the time that a thread may wait for a processor, in microseconds.
+    /// Limit of the time that a thread may wait for a CPU, in microseconds.
     pub scheduling_us_max: u64,
     /// Whether log writes that need no sync wait for the next write that needs one.
     pub lazy_writes: bool,

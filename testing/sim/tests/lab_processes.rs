@@ -20,7 +20,7 @@ const ROWS: [&str; 8] = [
     "RsmRestartSubmit",
 ];
 
-// One test, so that the clusters don't compete for the processors.
+// One test, so that the clusters don't compete for the CPUs.
 #[test]
 fn representative_rows_pass() {
     let binary = binary::find().unwrap_or_else(|error| panic!("{error}"));

@@ -41,7 +41,7 @@ pub fn seeds(count: u64) -> Range<u64> {
     first.unwrap_or(0)..first.unwrap_or(0) + count
 }
 
-/// Runs a test for each case, in as many threads as there are processors.
+/// Runs a test for each case, in as many threads as there are CPUs.
 pub fn in_parallel<T>(cases: impl Iterator<Item = T> + Send, test: impl Fn(T) + Sync) {
     let cases = Mutex::new(cases);
     let next = || cases.lock().expect("no panic holds this lock").next();

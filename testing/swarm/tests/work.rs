@@ -153,7 +153,7 @@ fn measure(machine: &Machine<MemStore>, command: &Command) -> (Reply, u64, u64) 
     (reply, steps, time_ns / (steps + other_steps))
 }
 
-/// Time that this thread has spent on a processor. The figure in `/proc` changes only at each tick.
+/// Time that this thread has spent on a CPU. The figure in `/proc` changes only at each tick.
 #[expect(unsafe_code, reason = "the standard library has no such clock")]
 fn thread_time_ns() -> u64 {
     let mut time = libc::timespec { tv_sec: 0, tv_nsec: 0 };

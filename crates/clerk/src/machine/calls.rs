@@ -210,7 +210,7 @@ impl Shard {
             // Every server would reject this request.
             Verdict::Rejected(error) => self.finish(id, Err(ClerkError::Rejected(error))),
             // This attempt exceeds a limit or lacks a right. An earlier attempt may have been
-            // executed before the limit or the rights changed.
+            // executed before the limit or the permissions changed.
             Verdict::Refused(error) => {
                 let error = match call.may_be_executed() {
                     true => ClerkError::Unknown { reason: error },

@@ -119,7 +119,7 @@ fn ask_for_verdict(Shard { servers, access, .. }: &Shard, given: &[Row]) -> (Hea
         examination::add_unreachable(&diagnosis.members, given, &mut diagnosis.problems);
         return (diagnosis.health, diagnosis.problems);
     }
-    // The user may lack the right to ask the doctor.
+    // The user may lack permission to ask the doctor.
     (examination::verdict(servers.clone(), access), Vec::new())
 }
 

@@ -52,8 +52,8 @@ fn keys_of_all_types_and_sizes_reach_their_shards() {
         client.call(&["HSET", "odd}{name", &field.to_string(), &"x".repeat(1 << 20)]);
     }
     // Without `DUMP`, the random keys take the path of large ones.
-    for (rights, pattern) in [("+dump", "*"), ("-dump", "?:*")] {
-        run(&mut client, &format!("ACL SETUSER default {rights}"));
+    for (permissions, pattern) in [("+dump", "*"), ("-dump", "?:*")] {
+        run(&mut client, &format!("ACL SETUSER default {permissions}"));
         pontoon(&target, &["copy", &url(&source), "--match", pattern, "--replace"]).expect(0, &["failed: 0"]);
         pontoon(&target, &["compare", &url(&source)]).expect(0, &["differences: 0"]);
     }

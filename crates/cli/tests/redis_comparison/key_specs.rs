@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use pontoon_resp::Reply;
 
-use super::{redis::RedisServer, rights::requests};
+use super::{permissions::requests, redis::RedisServer};
 use crate::support::{Cluster, Connection};
 
 /// Pontoon's `PFCOUNT` only reads. That of Redis stores its result in the key.

@@ -8,8 +8,8 @@
 mod accepted;
 mod info;
 mod key_specs;
+mod permissions;
 mod redis;
-mod rights;
 mod scripts;
 mod sequence;
 mod slots;

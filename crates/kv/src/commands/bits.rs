@@ -412,7 +412,7 @@ fn parse_field_offset(text: &[u8], bits: u64) -> Result<u64, CommandError> {
     Ok(offset.cast_unsigned())
 }
 
-/// `BITFIELD` needs the right to write only for `SET` and `INCRBY`.
+/// `BITFIELD` needs permission to write only for `SET` and `INCRBY`.
 fn flags_of_bitfield(args: &[Bytes]) -> KeyFlags {
     let writes = args[1..].iter().any(|word| matches!(&*Word::new(word), "set" | "incrby"));
     if writes { MODIFIES | KeyFlags::ACCESS } else { REVEALS }

@@ -17,8 +17,8 @@ use crate::{
     },
 };
 
-/// Flag in the byte of the database. If it's set, the user whose rights apply is encoded after the
-/// arguments.
+/// Flag in the byte of the database. If it's set, the user whose permissions apply is encoded after
+/// the arguments.
 const BY_USER: u8 = 0x80;
 /// Flag in the byte of the database. If it's set, the author's name is encoded after the arguments.
 const BY_AUTHOR: u8 = 0x40;

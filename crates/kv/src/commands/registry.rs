@@ -32,9 +32,9 @@
 //!   because replicas would refuse old log entries. `READONLY` commands are executed without a log
 //!   entry. Commands whose replies contain stored values also have the flag `RETURNS_VALUES`.
 //!   A write whose arguments say how many also has `.returns(function)`.
-//! - **[`Effect`]**: the rights that a user needs to the keys, and the name of the keyspace event.
-//!   A write that only adds, removes or replaces says so with `.changes(INSERTS)` or the like, for
-//!   its [`KeySpec`].
+//! - **[`Effect`]**: the permissions that a user needs to the keys, and the name of the keyspace
+//!   event. A write that only adds, removes or replaces says so with `.changes(INSERTS)` or the
+//!   like, for its [`KeySpec`].
 //! - **[`RequestPolicy`]**: a command without keys needs a row in `exec/spec/routing.rs`.
 //! - **Subcommands**: a `container` lists their specs: see [`CommandTree`].
 //! - **Feature level**: a command that is new since the last release has `.since(level)`.
@@ -53,7 +53,7 @@
 //!   entry's clock and index. No local clock, no randomness, no iteration over a `HashMap`.
 //! - **Test**: add the command to a transcript in `tests/transcripts/`, in the format of
 //!   `redis-cli`, and its syntax to `commands.txt` in the crate `swarm`. With that line, it gets
-//!   random tests, its rights are compared with Redis, and its time per step is bounded.
+//!   random tests, its permissions are compared with Redis, and its time per step is bounded.
 //!
 //! If a command needs special treatment, give it a flag. Don't compare its name.
 

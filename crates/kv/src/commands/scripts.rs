@@ -180,7 +180,7 @@ pub(super) fn run(call: &mut Call, text: &[u8], function: Option<&Function>) -> 
         (result, interpreter.cost())
     });
     let Data { failure, compared, .. } = host;
-    // Comparing a character for the user's rights costs about as much as a step of Lua.
+    // Comparing a character for the user's permissions costs about as much as a step of Lua.
     call.spend((cost + compared) / COST_PER_STEP)?;
     let reply = match result {
         Ok(value) => reply_of(value),
@@ -200,7 +200,7 @@ struct Data<'c, 'a, 's> {
     call: &'c mut Call<'a, 's>,
     /// Whether the script must not write.
     only_reads: bool,
-    /// User whose rights apply to the script.
+    /// User whose permissions apply to the script.
     user: Option<User>,
     /// Number of character comparisons with the user's patterns.
     compared: u64,
@@ -247,7 +247,7 @@ impl Data<'_, '_, '_> {
         Ok(command)
     }
 
-    /// Checks the rights of the script's user.
+    /// Checks the permissions of the script's user.
     fn check(&mut self, spec: &Spec, args: &[Bytes]) -> Result<(), CommandError> {
         let denied =
             self.user.as_ref().and_then(|user| user.check_counting(spec, args, &mut self.compared).err());

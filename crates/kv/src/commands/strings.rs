@@ -403,7 +403,7 @@ fn add(call: &mut Call, delta: i64) -> Result<Reply, Failure> {
     Ok(Reply::Integer(sum))
 }
 
-/// `SET` needs the right to read only for its option `GET`.
+/// `SET` needs permission to read only for its option `GET`.
 fn flags_of_set(args: &[Bytes]) -> KeyFlags {
     let has = |name: &str| args[2..].iter().any(|option| option.eq_ignore_ascii_case(name.as_bytes()));
     match () {

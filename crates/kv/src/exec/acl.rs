@@ -1,4 +1,4 @@
-//! Users and their rights, as in Redis's ACL.
+//! Users and their permissions, as in Redis's ACL.
 //!
 //! The users are part of the replicated state, so every server knows them. A server checks a
 //! request when it arrives ([`User::permit`]). A script chooses its commands only when it runs. So
@@ -26,14 +26,14 @@ use crate::{
     redis::glob::{matches, matches_counting},
 };
 
-/// Name of the user whose rights a client has until it authenticates.
+/// Name of the user whose permissions a client has until it authenticates.
 pub const DEFAULT_USER: &[u8] = b"default";
 
 /// Maximum number of character comparisons with a user's patterns, for a request or a script. They
 /// take about a tenth of a second.
 const COMPARED_MAX: u64 = 1 << 26;
 
-/// A user and its rights. [`User::rules`] lists the ACL rules that recreate the user.
+/// A user and its permissions. [`User::rules`] lists the ACL rules that recreate the user.
 #[derive(Clone, PartialEq, Eq)]
 pub struct User {
     name: Bytes,
@@ -98,7 +98,7 @@ pub fn hash_password(password: &[u8]) -> PasswordHash {
 }
 
 impl User {
-    /// Creates a user without any rights. No client can authenticate as this user yet.
+    /// Creates a user without any permissions. No client can authenticate as this user yet.
     pub fn new(name: Bytes) -> User {
         User {
             name,
@@ -145,8 +145,9 @@ impl User {
         self.is_on && (self.needs_no_password || self.passwords.contains(password))
     }
 
-    /// Checks the user's rights to a command. If the command runs a script, the returned command
-    /// restricts the script to those rights. It also names the user for an [`Audit`](crate::Audit).
+    /// Checks the user's permissions to a command. If the command runs a script, the returned
+    /// command restricts the script to those permissions. It also names the user for an
+    /// [`Audit`](crate::Audit).
     ///
     /// # Errors
     ///
@@ -165,8 +166,8 @@ impl User {
         Ok(command.run_by(self))
     }
 
-    /// Checks the user's rights to a request. `args` are all arguments after the command's name,
-    /// including a subcommand.
+    /// Checks the user's permissions to a request. `args` are all arguments after the command's
+    /// name, including a subcommand.
     ///
     /// # Errors
     ///
@@ -188,7 +189,7 @@ impl User {
         if !self.may_run(spec, args) {
             return Err(Denied::Command { user: self.name.clone(), command: spec.name });
         }
-        let [first, others] = spec.key_flags(args).map(KeyFlags::rights);
+        let [first, others] = spec.key_flags(args).map(KeyFlags::permissions);
         for (number, key) in spec.named_keys(args).enumerate() {
             let needed = if number == 0 { first } else { others };
             let usable = self.keys.iter().filter(|own| own.access.contains(needed));

@@ -52,7 +52,7 @@ pub(crate) enum Args {
     One(Bytes),
     Two([Bytes; 2]),
     Many(Arc<[Bytes]>),
-    /// Arguments of a script that runs with a user's rights. Other scripts may do everything.
+    /// Arguments of a script that runs with a user's permissions. Other scripts may do everything.
     ByUser(UserId, Arc<[Bytes]>),
     /// Arguments of a command that may leave an audit, after the name of its user. The name
     /// restricts nothing.
@@ -111,7 +111,8 @@ impl Command {
         self.args.as_slice()
     }
 
-    /// The user whose rights apply to the command's script. `None`: the script may do everything.
+    /// The user whose permissions apply to the command's script. `None`: the script may do
+    /// everything.
     pub(crate) fn user(&self) -> Option<&UserId> {
         match &self.args {
             Args::ByUser(user, _) => Some(user),
@@ -127,8 +128,8 @@ impl Command {
         }
     }
 
-    /// Restricts the scripts in this command to the rights of a user, and names the user in the
-    /// parts that may leave an audit.
+    /// Restricts the scripts in this command to the permissions of a user, and names the user in
+    /// the parts that may leave an audit.
     pub(crate) fn run_by(mut self, user: &User) -> Command {
         if let Args::Commands(commands) = &self.args {
             if commands.iter().any(|part| part.is_restricted_for(user) || part.names(user)) {

@@ -31,7 +31,7 @@ use crate::{
 /// later entry. An entry is a part of one batch, so it must not have two large writes.
 const ENTRY_WEIGHT_MAX: u64 = 1 << 17;
 
-/// Number of proposals whose head records are loaded into the processor's cache together.
+/// Number of proposals whose head records are loaded into the CPU's cache together.
 const PRELOADED_PROPOSALS: usize = 32;
 
 const DEFERRED: Outcome = Outcome::IdRefused(Refusal::Deferred);

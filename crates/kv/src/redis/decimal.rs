@@ -1,6 +1,6 @@
 //! Decimal numbers of `INCRBYFLOAT`.
 //!
-//! Redis adds 80-bit floating-point numbers, whose results differ between processors. Decimals are
+//! Redis adds 80-bit floating-point numbers, whose results differ between CPUs. Decimals are
 //! exact, and the same on every replica.
 
 use std::{cmp::Ordering, fmt, ops::Neg};

@@ -7,7 +7,7 @@ use bytes::{Bytes, BytesMut};
 const PIECE_BYTES: usize = 64 << 10;
 
 /// Memory for the keys and records of a write batch, which contains the changes of some log
-/// entries. Each batch reuses the memory of the previous batch, which is still in the processor's
+/// entries. Each batch reuses the memory of the previous batch, which is still in the CPU's
 /// cache. A record that outlives its batch keeps a whole allocation in memory.
 #[derive(Debug, Default)]
 pub(crate) struct Arena(BytesMut);

@@ -232,7 +232,7 @@ impl Interpreter {
         self.run.begin(bounds);
     }
 
-    /// Checks that Lua's arithmetic doesn't depend on the processor or the C library. A compiler
+    /// Checks that Lua's arithmetic doesn't depend on the CPU or the C library. A compiler
     /// flag in `build.rs` ensures the first result. [`power`](super::power) ensures the second:
     /// with glibc's `pow`, the last digit of this result would be 4.
     fn check_arithmetic(&mut self) {

@@ -1,6 +1,6 @@
 //! The operator `^` of scripts.
 //!
-//! Lua calls C's `pow`. The last digit of the result depends on the C library and the processor, so
+//! Lua calls C's `pow`. The last digit of the result depends on the C library and the CPU, so
 //! this program exports its own `pow`. The linker prefers this function to that of the C library.
 //! [`Interpreter::new`](crate::Interpreter::new) checks that.
 

@@ -1,4 +1,4 @@
-//! The library `math`. Every processor and C library gives the same digits, thanks to the crate
+//! The library `math`. Every CPU and C library gives the same digits, thanks to the crate
 //! `libm`.
 
 use super::Functions;

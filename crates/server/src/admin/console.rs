@@ -34,7 +34,7 @@ use tokio::{sync::Mutex, time::timeout};
 
 use self::access::Sessions;
 pub(super) use self::access::Visitor;
-use crate::client::{Service, check_rights};
+use crate::client::{Service, check_permissions};
 
 /// Maximum length of a request's body. An escaped key takes up to five times its length.
 const BODY_BYTES_MAX: usize = 512 << 10;
@@ -176,7 +176,7 @@ fn require(user: &User, words: &[&'static str]) -> Result<(), Refusal> {
     let missing =
         |_| Refusal::forbidden(format!("To see this, your user needs the permission +{}.", words.join("|")));
     let words: Vec<Bytes> = words.iter().map(|word| Bytes::from_static(word.as_bytes())).collect();
-    check_rights(user, &words).map_err(missing)
+    check_permissions(user, &words).map_err(missing)
 }
 
 async fn parse<T: DeserializeOwned>(body: Incoming) -> Result<T, Refusal> {

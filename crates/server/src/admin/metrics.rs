@@ -251,12 +251,8 @@ fn add_disk(exposition: &mut Exposition, service: &Service) {
 fn add_process(exposition: &mut Exposition, service: &Service) {
     let version = label("version", &service.settings.program.version);
     exposition.gauges("pontoon_build_info", "Version of this server.", [(version, 1)]);
-    let processor = process::processor_time();
-    exposition.counter(
-        "process_cpu_seconds_total",
-        "CPU time.",
-        (processor.user + processor.system).as_secs_f64(),
-    );
+    let cpu = process::cpu_time();
+    exposition.counter("process_cpu_seconds_total", "CPU time.", (cpu.user + cpu.system).as_secs_f64());
     if let Some(bytes) = pontoon_os::resident_bytes() {
         exposition.gauge("process_resident_memory_bytes", "Memory in use.", bytes);
     }

@@ -94,7 +94,7 @@ async fn catch_up(core: &CoreHandle) {
 
 /// Gives the user `default` the password from the settings, unless the cluster already has a record
 /// of this user. With `--reset-default-user`, the user gets this password in any case, and all
-/// rights.
+/// permissions.
 pub(crate) async fn set_first_password(service: Arc<Service>) {
     let Service { settings, core, .. } = &*service;
     let Settings { password: Some(password), resets_default_user: resets, .. } = settings.clone() else {

@@ -15,7 +15,7 @@
 //! - `clients` lists all connections, for `CLIENT LIST`.
 //! - `moving` sends clients to another server before a planned stop.
 //! - `access_log` records refused logins and requests, for `ACL LOG`.
-//! - `rights` says which keys a user may see.
+//! - `permissions` says which keys a user may see.
 
 mod access_log;
 mod clients;
@@ -25,7 +25,7 @@ pub(crate) mod first_users;
 mod listener;
 mod monitors;
 mod moving;
-pub(crate) mod rights;
+pub(crate) mod permissions;
 mod service;
 mod state;
 mod statistics;
@@ -33,7 +33,7 @@ mod tls;
 
 use pontoon_connection::reply;
 
-pub(crate) use command::{announce_leaders, check_rights, tracking::expire_caches};
+pub(crate) use command::{announce_leaders, check_permissions, tracking::expire_caches};
 pub use listener::{BindError, Listener};
 pub(crate) use moving::{move_clients, redirect_clients};
 pub use service::Service;

@@ -21,7 +21,7 @@ use super::{
     command::{self, Adjustable},
     listener::connections_max,
     monitors::Monitors,
-    rights,
+    permissions,
     statistics::Statistics,
     tls::Tls,
 };
@@ -228,7 +228,7 @@ impl Service {
     /// arguments: the slow log cuts long words, so nobody can tell whose keys they were.
     pub(crate) async fn slow_requests(&self, user: &User) -> SlowReport {
         let mut report = self.survey.slow_requests(self.own_slow_requests()).await;
-        if !rights::may_see_arguments(user) {
+        if !permissions::may_see_arguments(user) {
             report.hide_arguments();
         }
         report

@@ -38,7 +38,7 @@ pub(crate) struct ConnectionState {
     pub(crate) protocol: Protocol,
     /// Database that the client has chosen with `SELECT`.
     pub(crate) database: Database,
-    /// The user that the client has authenticated as, with the user's current rights.
+    /// The user that the client has authenticated as, with the user's current permissions.
     pub(crate) user: Option<Arc<User>>,
     /// The client's login, until this server has certainly applied all changes to the users that
     /// were made before the login.
@@ -192,7 +192,7 @@ impl ConnectionState {
     }
 
     /// Checks whether the client may execute a command on data. A script in the command gets the
-    /// client's rights.
+    /// client's permissions.
     pub(crate) fn permit(&self, command: Command) -> Result<Command, Reject> {
         let command = if self.proxy.is_some() { command.through_proxy() } else { command };
         Ok(self.user.as_ref().ok_or(Reject::NoAuth)?.permit(command)?)
@@ -214,7 +214,7 @@ impl ConnectionState {
     /// By now, this server has applied all changes to the users from before that time. So a login
     /// from before that time is confirmed.
     pub(crate) fn on_executed(&mut self, submitted: Instant) {
-        // If the users have changed, `update_rights` must check the login first.
+        // If the users have changed, `update_permissions` must check the login first.
         if self.unconfirmed.is_some()
             && !self.service.is_rejoining()
             && !self.users.has_changed().unwrap_or(false)
@@ -231,10 +231,10 @@ impl ConnectionState {
         self.unconfirmed = None;
     }
 
-    /// Updates the rights of the client's user. Returns false if the connection must close: the
-    /// user was deleted, the user has lost the right to one of the client's subscriptions, or the
-    /// login turns out to be invalid.
-    pub(crate) fn update_rights(&mut self, service: &Service) -> bool {
+    /// Updates the permissions of the client's user. Returns false if the connection must close:
+    /// the user was deleted, the user has lost permission to one of the client's subscriptions, or
+    /// the login turns out to be invalid.
+    pub(crate) fn update_permissions(&mut self, service: &Service) -> bool {
         self.users.mark_unchanged();
         let Some(user) = &self.user else { return true };
         let users = service.users();
@@ -324,6 +324,6 @@ impl ConnectionState {
 }
 
 /// The user's rules for keys, channels and commands, without passwords.
-pub(super) fn rights(user: &User) -> Vec<Bytes> {
+pub(super) fn permissions(user: &User) -> Vec<Bytes> {
     user.key_rules().chain(user.channel_rules()).chain(user.command_rules()).collect()
 }

@@ -168,7 +168,7 @@ impl Patient<'_> {
             Patient::slow_disk,
             Patient::little_memory,
             Patient::low_memory_limit,
-            Patient::little_processor_time,
+            Patient::little_cpu_time,
             Patient::write_stalls,
             Patient::wrong_clock,
             Patient::damaged_keys,
@@ -270,11 +270,11 @@ impl Patient<'_> {
             .then(|| self.problem(Cause::LowMemoryLimit, text, &self.case.pontoon("config"), None))
     }
 
-    fn little_processor_time(&self) -> Option<Problem> {
+    fn little_cpu_time(&self) -> Option<Problem> {
         let streak = self.streak(LATE_US_MAX, |sample, _| Some(sample.late_us))?;
         let time = span(Duration::from_micros(streak.median));
         let text = format!("Server {} gets too little CPU time: its work starts {time} late", self.server);
-        Some(self.problem(Cause::LittleProcessorTime, text, "top", Some(streak)))
+        Some(self.problem(Cause::LittleCpuTime, text, "top", Some(streak)))
     }
 
     /// Finds a link that is slow although neither end is slower than the other servers.

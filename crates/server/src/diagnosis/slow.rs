@@ -63,7 +63,7 @@ fn cause(entry: &Entry, server: u64, voters: &[NodeId], frames: &[Arc<Frame>]) -
     match entry.stages.longest() {
         Stage::Queue => format!("in the queue of server {server}"),
         Stage::Election => format!("without a leader on server {server}"),
-        Stage::Processor => format!("waiting for a CPU on server {server}"),
+        Stage::Cpu => format!("waiting for a CPU on server {server}"),
         Stage::Fsync => format!("fsync on server {server}"),
         Stage::Apply => format!("applying writes on server {server}"),
         Stage::Execution => format!("execution on server {server}"),

@@ -88,7 +88,7 @@ async fn ask(owner: &mut Exchange, request: Body, limit: Duration) -> Result<Opt
     }
 }
 
-/// Executes a request of [`Peers::forward`]. Its sender has checked the client's rights.
+/// Executes a request of [`Peers::forward`]. Its sender has checked the client's permissions.
 pub(super) async fn execute(context: &Context, forwarded: Body) -> Result<Body, ConnectionError> {
     let core = context.sink.core().ok_or(Stopped)?;
     let request = match forwarded {

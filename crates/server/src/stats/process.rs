@@ -9,15 +9,15 @@ use nix::sys::{
 
 /// CPU time of all threads.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct ProcessorTime {
+pub(crate) struct CpuTime {
     pub(crate) user: Duration,
     pub(crate) system: Duration,
 }
 
-pub(crate) fn processor_time() -> ProcessorTime {
+pub(crate) fn cpu_time() -> CpuTime {
     let usage = getrusage(UsageWho::RUSAGE_SELF).expect("a process may ask about itself");
     let duration = |time: TimeVal| Duration::from_micros(time.num_microseconds().cast_unsigned());
-    ProcessorTime { user: duration(usage.user_time()), system: duration(usage.system_time()) }
+    CpuTime { user: duration(usage.user_time()), system: duration(usage.system_time()) }
 }
 
 pub(crate) fn open_files_max() -> u64 {

@@ -26,7 +26,7 @@ pub(crate) enum Stage {
     /// The server knew no leader.
     Election,
     /// The core loop or the client's network thread was due, but didn't run.
-    Processor,
+    Cpu,
     /// The server's own disk was writing the log.
     Fsync,
     /// The server waited for the leader, or for a majority.
@@ -41,7 +41,7 @@ impl Stage {
     pub(crate) const ALL: [(Stage, &'static str); 7] = [
         (Stage::Queue, "queue"),
         (Stage::Election, "election"),
-        (Stage::Processor, "processor"),
+        (Stage::Cpu, "cpu"),
         (Stage::Fsync, "fsync"),
         (Stage::Replication, "replication"),
         (Stage::Apply, "apply"),
@@ -89,7 +89,7 @@ impl Position {
     /// The stage of a write that is, or will be, in the entry `index`.
     fn stage_of_write(&self, index: u64) -> Stage {
         match () {
-            () if self.applied >= index => Stage::Processor,
+            () if self.applied >= index => Stage::Cpu,
             () if self.commit >= index => Stage::Apply,
             () if !self.has_leader => Stage::Election,
             // A write that isn't in the log yet waits for the previous entries (group commit).
@@ -239,7 +239,7 @@ impl Recent {
                 break;
             }
             let from = mark.at.clamp(start, end);
-            stages.add(if mark.is_late { Stage::Processor } else { stage_of(&mark.position) }, end - from);
+            stages.add(if mark.is_late { Stage::Cpu } else { stage_of(&mark.position) }, end - from);
             end = from;
         }
         stages.add(Stage::Queue, end - start);
@@ -276,7 +276,7 @@ mod tests {
         let rows = [[0, 4, 4, 4, 4], [1, 5, 4, 4, 4], [41, 5, 5, 4, 4], [48, 5, 5, 5, 4], [51, 5, 5, 5, 5]];
         let timeline = timeline(start, &rows);
         let stages = timeline.of_write(ms(53), start + ms(53));
-        let expected = [("queue", 1), ("processor", 2), ("fsync", 40), ("replication", 7), ("apply", 3)];
+        let expected = [("queue", 1), ("cpu", 2), ("fsync", 40), ("replication", 7), ("apply", 3)];
         assert_eq!((in_ms(stages), stages.longest()), (expected.to_vec(), Stage::Fsync));
         assert_eq!(in_ms(timeline.of_latest_entry().unwrap()), expected[2..]);
     }
@@ -300,7 +300,7 @@ mod tests {
         let start = Instant::now();
         let timeline = timeline(start, &[[0, 5, 4, 4, 4]]);
         timeline.on_tick(start + ms(20), start + ms(300));
-        assert_eq!(in_ms(timeline.of_write(ms(300), start + ms(300))), [("processor", 280), ("fsync", 20)]);
+        assert_eq!(in_ms(timeline.of_write(ms(300), start + ms(300))), [("cpu", 280), ("fsync", 20)]);
     }
 
     #[test]

@@ -15,7 +15,7 @@ use pontoon_replica::{Answer, NotExecuted, Read, Ticket};
 
 use crate::core::handle::connection_of;
 
-/// Number of records that are looked up together, so that the processor can fetch them from memory
+/// Number of records that are looked up together, so that the CPU can fetch them from memory
 /// in parallel.
 const LOOKUPS_PER_BATCH: usize = 64;
 

@@ -365,7 +365,7 @@ impl World {
                 self.applications.all[id].connection = Some(self.connect_to(server, Peer::Application(id)))
             }
             None => {}
-            // As after `CLIENT KILL`, or a change of the client's rights.
+            // As after `CLIENT KILL`, or a change of the client's permissions.
             Some(connection) if is_killed || moves => {
                 self.change_connection(connection, |open| match connection % 2 {
                     0 => open.machine.eject(),

@@ -298,7 +298,9 @@ impl State {
             (b"WATCH", _) => transaction.watch(Database::FIRST, &words[1..], |own| &mut own.transaction),
             (b"EXEC", _) => {
                 let answer = |_: &mut State, _: &[Bytes], _| unreachable!("only commands on data are queued");
-                transaction.exec(Users::default().default_user(), answer).expect("the user has all rights")
+                transaction
+                    .exec(Users::default().default_user(), answer)
+                    .expect("the user has all permissions")
             }
             (b"SUBSCRIBE", _) => {
                 pubsub::subscribe(Topic::Channel, &words[1..], |own, _, _| Ok(&mut own.subscription))

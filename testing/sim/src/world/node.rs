@@ -390,7 +390,7 @@ impl World {
     fn schedule_iteration(&mut self, server: Server) {
         let node = &mut self.nodes[server];
         if !mem::replace(&mut node.process().iteration_is_due, true) {
-            // Sometimes the core's thread waits for a processor.
+            // Sometimes the core's thread waits for a CPU.
             let longest = if node.rng.chance(0.01) { 20 * MS } else { 60 };
             let delay = node.rng.below(longest);
             self.schedule_in_process(server, delay, ProcessEvent::Iteration);

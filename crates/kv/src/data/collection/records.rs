@@ -11,7 +11,7 @@ use crate::{ClusterTime, CommandError, Failure, Reader, StoreError, store::layou
 
 /// Room that a copy of a page has for growing, in bytes.
 const GROWTH_BYTES: usize = 256;
-/// Number of bytes that the processor loads at once.
+/// Number of bytes that the CPU loads at once.
 const CACHE_LINE_BYTES: usize = 64;
 
 /// Bytes of a record: those in the batch, which later changes overwrite, or those of the store.
@@ -114,7 +114,7 @@ impl From<Record<'_>> for Bytes {
     }
 }
 
-/// Reads a page, and loads all of it into the processor's cache at once. A search would wait for
+/// Reads a page, and loads all of it into the CPU's cache at once. A search would wait for
 /// one cache line after the other, because each item tells where the next one begins.
 pub(crate) fn fetch_page(reader: &dyn Reader, key: &[u8]) -> Result<Option<Bytes>, StoreError> {
     let page = reader.get(key)?;

@@ -100,8 +100,8 @@ impl Users {
     /// Applies all of a change, or replies with an error and changes nothing. `None`: the change
     /// was made, and has no reply of its own.
     ///
-    /// Checks the author's rights again. The server that has checked them may not know yet that the
-    /// author has lost them.
+    /// Checks the author's permissions again. The server that has checked them may not know yet
+    /// that the author has lost them.
     pub(crate) fn change(
         &mut self,
         author: Option<&UserId>,
@@ -203,8 +203,8 @@ impl Users {
 }
 
 impl User {
-    /// Loads a user. If it was removed, returns a user without rights, even if there's a new user
-    /// with this name.
+    /// Loads a user. If it was removed, returns a user without permissions, even if there's a new
+    /// user with this name.
     pub(crate) fn load(reader: &dyn Reader, id: &UserId) -> Result<User, StoreError> {
         let UserId { name, created } = id;
         let record = reader.get(&record_key(name))?;

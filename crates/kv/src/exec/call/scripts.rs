@@ -25,7 +25,7 @@ impl Call<'_, '_> {
         Ok(record)
     }
 
-    /// The user whose rights apply to the script. `None`: the script may do everything.
+    /// The user whose permissions apply to the script. `None`: the script may do everything.
     pub(crate) fn script_user(&mut self) -> Result<Option<User>, Failure> {
         let Some(user) = self.command.user() else { return Ok(None) };
         let user = User::load(self.reader(), user)?;

@@ -45,7 +45,7 @@ flags! {
     PUBSUB = 12;
 
     // Redis lacks the flags from here on, so `COMMAND` doesn't show them.
-    /// The command runs a script, with the rights of the user that the log entry names.
+    /// The command runs a script, with the permissions of the user that the log entry names.
     RUNS_SCRIPT = 16;
     /// The command executes other commands as one step.
     BATCH = 17;
@@ -76,7 +76,7 @@ flags! {
 }
 
 bitflags! {
-    /// Sets of commands for which a user can have rights, as in `+@hash`.
+    /// Sets of commands for which a user can have permissions, as in `+@hash`.
     #[derive(Debug, Clone, Copy, PartialEq, Eq)]
     pub struct Categories: u32 {
         const WRITE = 1 << 0;

@@ -1,4 +1,4 @@
-//! The effect of a command on its keys or channels: the rights that it needs, and its event.
+//! The effect of a command on its keys or channels: the permissions that it needs, and its event.
 
 use bitflags::bitflags;
 use bytes::Bytes;
@@ -13,7 +13,7 @@ type Event = &'static str;
 /// tools of [`Call`](crate::Call) do: `del`, `expire`, `persist`, `rename_to`...
 pub const BY_FUNCTION: Event = "";
 
-/// What a command does with its keys or channels. The rights are those of Redis's key specs.
+/// What a command does with its keys or channels. The permissions are those of Redis's key specs.
 #[derive(Debug, Clone, Copy)]
 pub enum Effect {
     /// Reveals no more than whether a key or member exists, a type or a length. Any right will do.
@@ -43,7 +43,7 @@ pub enum Effect {
 }
 
 bitflags! {
-    /// Rights to the value of a key, as in `%R~` and `%W~`.
+    /// Permissions to the value of a key, as in `%R~` and `%W~`.
     #[derive(Debug, Clone, Copy, PartialEq, Eq)]
     pub struct Access: u8 {
         const READ = 1;

@@ -8,7 +8,7 @@ use super::{Access, Effect::*, KEY_PATTERNS, Keys, MOVABLEKEYS, PUBSUB, RUNS_SCR
 
 bitflags! {
     /// What a command does with a key. One of the first four flags says how the value as a whole is
-    /// used. The next four decide the rights that a user needs.
+    /// used. The next four decide the permissions that a user needs.
     #[derive(Debug, Clone, Copy, PartialEq, Eq)]
     pub struct KeyFlags: u16 {
         /// The value stays as it is.
@@ -91,11 +91,12 @@ impl KeyFlags {
         self.iter_names().map(|(name, _)| if name.len() == 2 { name.into() } else { name.to_lowercase() })
     }
 
-    pub(crate) fn rights(self) -> Access {
-        let mut rights = Access::empty();
-        rights.set(Access::READ, self.contains(KeyFlags::ACCESS));
-        rights.set(Access::WRITE, self.intersects(KeyFlags::UPDATE | KeyFlags::INSERT | KeyFlags::DELETE));
-        rights
+    pub(crate) fn permissions(self) -> Access {
+        let mut permissions = Access::empty();
+        permissions.set(Access::READ, self.contains(KeyFlags::ACCESS));
+        permissions
+            .set(Access::WRITE, self.intersects(KeyFlags::UPDATE | KeyFlags::INSERT | KeyFlags::DELETE));
+        permissions
     }
 }
 

@@ -80,7 +80,7 @@ fn element_type(tag: u64) -> Option<ElementType> {
         77 => (2, |bits| Number::Integer((bits as i16).into())),
         78 => (4, |bits| Number::Integer((bits as i32).into())),
         79 => (8, |bits| Number::Integer((bits as i64).into())),
-        // The functions with `const` don't depend on the processor.
+        // The functions with `const` don't depend on the CPU.
         84 => (2, |bits| shortest(f16::from_bits(bits as u16), f16::to_f64_const, f16::from_f64_const)),
         65536 => (2, |bits| shortest(bf16::from_bits(bits as u16), bf16::to_f64_const, bf16::from_f64_const)),
         85 => (4, |bits| {

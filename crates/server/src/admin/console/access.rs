@@ -180,7 +180,7 @@ impl Sessions {
         self.find(visitor.token(headers), Instant::now()).is_some()
     }
 
-    /// The request's user, with the user's current rights.
+    /// The request's user, with the user's current permissions.
     pub(super) fn user(
         &self,
         headers: &HeaderMap,

@@ -1,4 +1,4 @@
-//! The key browser: pages of keys and of values, read with the rights of the console's user.
+//! The key browser: pages of keys and of values, read with the permissions of the console's user.
 
 use bytes::Bytes;
 use hyper::StatusCode;
@@ -16,7 +16,7 @@ use serde_json::{Value as Json, json};
 
 use super::Refusal;
 use crate::{
-    client::rights,
+    client::permissions,
     core::CoreHandle,
     net::text::{escape, unescape},
 };
@@ -73,7 +73,7 @@ impl<'a> Browser<'a> {
     pub(super) async fn list(&self) -> Result<Json, Refusal> {
         let literal = self.key.iter().flat_map(|byte| [b'\\', *byte]);
         let pattern: Bytes = literal.chain([b'*']).collect();
-        let readable = rights::readable_patterns(self.user);
+        let readable = permissions::readable_patterns(self.user);
         let mut cursor = self.cursor.clone().unwrap_or_else(|| "0".into());
         let (mut keys, mut scanned) = (Vec::new(), 0);
         for _ in 0..SCANS_MAX {
@@ -110,7 +110,7 @@ impl<'a> Browser<'a> {
 
     /// Returns a page of the key's value, as `rows` of texts.
     pub(super) async fn value(&self) -> Result<Json, Refusal> {
-        if !rights::readable_patterns(self.user).iter().any(|pattern| matches(pattern, &self.key)) {
+        if !permissions::readable_patterns(self.user).iter().any(|pattern| matches(pattern, &self.key)) {
             return Err(Refusal::forbidden("You may not read this key."));
         }
         let kind = to_json(self.on_key("type", &[]).await?);

@@ -1,4 +1,4 @@
-//! `ACL`: commands that manage users and their rights. `pontoon_kv::acl` defines both.
+//! `ACL`: commands that manage users and their permissions. `pontoon_kv::acl` defines both.
 
 use bytes::Bytes;
 use pontoon_connection::copies;

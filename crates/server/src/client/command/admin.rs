@@ -1,6 +1,6 @@
 //! `PONTOON`: the commands about the whole cluster, such as its members and backups.
 //!
-//! Each subcommand has its own rights: `+pontoon|members` doesn't allow `PONTOON REMOVE`.
+//! Each subcommand has its own permissions: `+pontoon|members` doesn't allow `PONTOON REMOVE`.
 
 use bytes::Bytes;
 use pontoon_admin::{ServerStatus, to_reply};

@@ -19,7 +19,7 @@ pub(super) fn extend(action: &mut Action, state: &ConnectionState) {
     let request = action.request().expect("the caller has seen it").clone();
     let (service, own) = (state.service.clone(), mem::replace(action, Action::Queued));
     *action = if can_forward(&request) && !service.core.members().owns_definitions() {
-        // A server without a majority may not know that the client has lost its rights.
+        // A server without a majority may not know that the client has lost its permissions.
         own.with_detour(Request::Plain(Command::barrier()), async move |probed| match probed {
             Answer::Reply(_) => service.forward(request).await,
             refusal => refusal,

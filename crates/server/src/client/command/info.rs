@@ -18,7 +18,7 @@ use pontoon_kv::{ClusterMode, REDIS_VERSION};
 use crate::{
     client::{service::Service, state::ConnectionState},
     diagnosis::status,
-    stats::process::{self, ProcessorTime},
+    stats::process::{self, CpuTime},
 };
 
 type Fields = Vec<(Cow<'static, str>, String)>;
@@ -241,7 +241,7 @@ fn cluster(state: &ConnectionState) -> Fields {
 }
 
 fn cpu(_: &Service) -> Fields {
-    let ProcessorTime { user, system } = process::processor_time();
+    let CpuTime { user, system } = process::cpu_time();
     let seconds = |time: Duration| format!("{:.6}", time.as_secs_f64());
     vec![
         field("used_cpu_sys", seconds(system)),

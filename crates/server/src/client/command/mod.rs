@@ -46,7 +46,7 @@ pub(crate) use self::{
     pubsub::{is_subscriber, report_subscriptions},
     sentinel::announce_leaders,
     slots::count_slots,
-    table::check_rights,
+    table::check_permissions,
 };
 use super::state::ConnectionState;
 

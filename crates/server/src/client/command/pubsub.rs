@@ -130,7 +130,7 @@ fn ssubscribe(words: &[Bytes], state: &mut ConnectionState, _: &Service) -> Resu
     Ok(pubsub::subscribe(Topic::ShardChannel, &words[1..], permit))
 }
 
-/// Checks the user's rights again, which may have changed while this server caught up.
+/// Checks the user's permissions again, which may have changed while this server caught up.
 pub(super) fn permit<'a>(
     state: &'a mut ConnectionState,
     topic: Topic,

@@ -115,7 +115,7 @@ pub(super) static SERVER_COMMANDS: [&[ServerCommand]; 15] = [
 ];
 
 /// Checks whether a user may execute a command that the server answers itself.
-pub(crate) fn check_rights(user: &User, words: &[Bytes]) -> Result<(), Reject> {
+pub(crate) fn check_permissions(user: &User, words: &[Bytes]) -> Result<(), Reject> {
     Ok(user.check(&resolve(words)?.spec, &words[1..])?)
 }
 

@@ -25,7 +25,7 @@ use tokio::{
 
 use super::{Connection, evicted};
 use crate::{
-    client::state::rights,
+    client::state::permissions,
     core::{Notice, memory::Evicted},
 };
 
@@ -145,14 +145,16 @@ impl Connection<'_> {
         }
     }
 
-    /// Applies changed rights to this open connection.
+    /// Applies changed permissions to this open connection.
     fn on_users_changed(&mut self) {
         let state = &mut self.host.state;
         let before = state.user.clone();
-        let may_stay = state.update_rights(self.host.service);
-        let keeps_rights = || may_stay && before.as_deref().map(rights) == state.user.as_deref().map(rights);
-        if self.machine.has_blocking_task() && !keeps_rights() {
-            // The client will reconnect, and send its command again. Then the new rights apply.
+        let may_stay = state.update_permissions(self.host.service);
+        let keeps_permissions =
+            || may_stay && before.as_deref().map(permissions) == state.user.as_deref().map(permissions);
+        if self.machine.has_blocking_task() && !keeps_permissions() {
+            // The client will reconnect, and send its command again. Then the new permissions
+            // apply.
             self.host.on_disconnect("the permissions of the client changed while it waited for data");
             self.machine.close();
         }

@@ -53,7 +53,7 @@ fn each_fault_is_named_with_its_server_and_no_other() {
         }),
         (Cause::SlowDisk, |sample| sample.fsync_us = Some(40_000)),
         (Cause::LittleMemory, |sample| (sample.disk_reads, sample.state_bytes) = (900, 1 << 30)),
-        (Cause::LittleProcessorTime, |sample| sample.late_us = 90_000),
+        (Cause::LittleCpuTime, |sample| sample.late_us = 90_000),
         (Cause::WriteStalls, |sample| sample.apply_wait_us = 900_000),
         (Cause::WrongClock, |sample| sample.clock_offset_ms = -5_000),
         (Cause::DamagedKeys, |sample| sample.damaged_keys = 2),
@@ -218,10 +218,7 @@ fn a_link_is_slow_unless_a_busy_server_explains_it() {
                 health(&voters(3), |health| health.members[2].round_trips_us = vec![(NodeId(2), 200_000)]);
         }))
     };
-    assert_eq!(
-        [0, 90_000].map(with),
-        [[(Cause::SlowLink, Some(3))], [(Cause::LittleProcessorTime, Some(2))]]
-    );
+    assert_eq!([0, 90_000].map(with), [[(Cause::SlowLink, Some(3))], [(Cause::LittleCpuTime, Some(2))]]);
 }
 
 #[test]

@@ -1,4 +1,4 @@
-//! Preloading brings several records into the processor's cache at once. Reading them one after
+//! Preloading brings several records into the CPU's cache at once. Reading them one after
 //! another would wait for memory each time.
 
 use std::hint::black_box;
@@ -8,14 +8,14 @@ use super::{Records, shard::Access};
 /// Number of records that are preloaded together. More would evict each other from the cache.
 pub(in crate::state) const PRELOAD_MAX: usize = 64;
 
-/// Number of bytes that the processor loads at once.
+/// Number of bytes that the CPU loads at once.
 const CACHE_LINE_BYTES: usize = 64;
 
-/// Maximum number of bytes to preload from a record. The processor detects a longer sequential
+/// Maximum number of bytes to preload from a record. The CPU detects a longer sequential
 /// read, and loads the rest by itself.
 const PRELOAD_BYTES_MAX: usize = 512;
 
-/// Loads a key or a record into the processor's cache.
+/// Loads a key or a record into the CPU's cache.
 fn preload(bytes: &[u8]) {
     let bytes = &bytes[..bytes.len().min(PRELOAD_BYTES_MAX)];
     let (lines, rest) = bytes.as_chunks::<CACHE_LINE_BYTES>();
@@ -24,7 +24,7 @@ fn preload(bytes: &[u8]) {
 }
 
 impl Records {
-    /// Loads the entries and records of these keys into the processor's cache, before the caller
+    /// Loads the entries and records of these keys into the CPU's cache, before the caller
     /// looks them up. `keys` should have at most [`PRELOAD_MAX`].
     pub(in crate::state) fn preload<'a>(&self, keys: impl Iterator<Item = &'a [u8]>) {
         let access = |key| Access { hash: self.hash(key), len_written: None };
@@ -38,7 +38,7 @@ impl Records {
             return; // A single access gains nothing.
         }
         let shards: Vec<_> = accesses.iter().map(|access| self.shard(access.hash).try_read()).collect();
-        // Collects all addresses before the first key or record is read, so that the processor can
+        // Collects all addresses before the first key or record is read, so that the CPU can
         // load them in parallel.
         let mut entries = Vec::with_capacity(accesses.len());
         for (access, shard) in accesses.iter().zip(&shards) {

@@ -6,7 +6,7 @@
 use bytes::Bytes;
 use pontoon_kv::acl::User;
 
-use super::check_rights;
+use super::check_permissions;
 
 /// The patterns of the keys that the user may read.
 pub(crate) fn readable_patterns(user: &User) -> Vec<Bytes> {
@@ -21,7 +21,7 @@ pub(crate) fn readable_patterns(user: &User) -> Vec<Bytes> {
 /// right to all keys isn't enough: it may come without any command that reads them.
 pub(crate) fn may_see_arguments(user: &User) -> bool {
     let slow_log = ["slowlog", "get"].map(Bytes::from);
-    readable_patterns(user).iter().any(|pattern| pattern == "*") && check_rights(user, &slow_log).is_ok()
+    readable_patterns(user).iter().any(|pattern| pattern == "*") && check_permissions(user, &slow_log).is_ok()
 }
 
 #[cfg(test)]

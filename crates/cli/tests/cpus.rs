@@ -1,4 +1,4 @@
-//! Members compute the same bytes, even on different processors.
+//! Members compute the same bytes, even on different CPUs.
 //!
 //! `testing/arm` sets `PONTOON_OTHER_PROGRAM` to the command that runs an ARM program under qemu.
 //! Without that variable, all members run the same program.

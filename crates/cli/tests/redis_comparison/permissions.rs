@@ -1,4 +1,5 @@
-//! Each form of each command needs the same rights as in Redis: to its keys, channels and category.
+//! Each form of each command needs the same permissions as in Redis: to its keys, channels and
+//! category.
 
 use std::collections::BTreeSet;
 
@@ -10,7 +11,7 @@ use super::redis::{Protocol, RedisServer, Session};
 use crate::support::Cluster;
 
 #[test]
-fn commands_need_the_rights_that_they_need_in_redis() {
+fn commands_need_the_permissions_that_they_need_in_redis() {
     let Some(redis) = RedisServer::start() else { return };
     let pontoon = Cluster::start(1, &[]);
     let mut sessions = [redis.port(), pontoon.port(1)].map(|port| Session::open(port, Protocol::Resp2));
@@ -41,8 +42,9 @@ fn commands_need_the_rights_that_they_need_in_redis() {
 /// Rules of a user for each right to the first key with each right to the others, and of a user for
 /// each category.
 fn users() -> Vec<String> {
-    let rights = ["%R~", "%W~", "~", "~no"];
-    let on_keys = rights.map(|first| rights.map(|others| format!("+@all {first}k1 {others}k[2-9]")));
+    let permissions = ["%R~", "%W~", "~", "~no"];
+    let on_keys =
+        permissions.map(|first| permissions.map(|others| format!("+@all {first}k1 {others}k[2-9]")));
     // This Redis has no module for JSON.
     let on_categories = Categories::JSON.complement().names().map(|name| format!("+@{name} ~* &*"));
     on_keys.into_iter().flatten().chain(on_categories).chain(["+@all ~* &1".into()]).collect()
