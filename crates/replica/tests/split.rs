@@ -220,7 +220,7 @@ fn a_stopped_server_waits_for_the_decision_after_a_crash() {
     assert_eq!(pair.0[NEW].slots(), "8192-16383", "before it talks to anybody");
 }
 
-/// It applies no new addresses, so those of its state may all be out of date.
+/// A stopped server applies no new addresses, so those of its state may all be out of date.
 #[test]
 fn a_stopped_server_reports_by_the_routes_of_raft() {
     let mut pair = Pair::cut();
