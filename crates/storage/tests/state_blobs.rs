@@ -75,6 +75,22 @@ fn dead_blobs_leave_the_disk_among_many_that_compress_well() {
     await_none(|| (files() > 3).then(|| format!("{} files are left", files())));
 }
 
+/// An estimate that looked at each block's last record found no garbage in some of these.
+#[test]
+fn dead_blobs_leave_the_disk_in_any_pattern() {
+    for lens in [&[3900, 1100][..], &[1100, 3900], &[1900, 1900, 1100], &[1900, 1100, 1900]] {
+        let (folder, mut model, mut rng) = (Folder::in_memory(), Model::new(), Rng::new(1));
+        let mut store = open(folder.path());
+        let records = || (0..600).map(key).zip(lens.iter().copied().cycle());
+        let batch = records().map(|(key, len)| (key, Some(rng.bytes(len).into())));
+        write_durably(&mut store, &mut model, batch.collect());
+        let before = store.disk_bytes();
+        let removed = records().filter(|(_, len)| *len > 1100).map(|(key, _)| (key, None));
+        write_durably(&mut store, &mut model, removed.collect());
+        await_none(|| (store.disk_bytes() > before / 2).then(|| format!("{lens:?} keeps its space")));
+    }
+}
+
 #[test]
 fn small_tables_of_blobs_are_merged() {
     let (folder, mut model, mut rng) = (Folder::in_memory(), Model::new(), Rng::new(1));
