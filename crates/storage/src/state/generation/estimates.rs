@@ -18,6 +18,8 @@ use crate::state::keys::POSITION_KEY;
 const SAMPLE_SIZE: usize = 32;
 /// Step between the places of the samples within their blocks. An odd one visits each place once.
 const PLACE_STEP: u64 = 13;
+/// Number of tables from which a range is wide.
+const WIDE_TABLES: usize = 8;
 
 /// The estimates for a version of the tree. They keep no file alive.
 #[derive(Clone, Default)]
@@ -44,19 +46,22 @@ impl Estimates {
     /// Returns the key ranges of tables with at least this share of garbage, the highest share
     /// first. The share includes all other tables inside of the range. No range has
     /// [`POSITION_KEY`].
+    ///
+    /// Wide ranges, such as those of tombstones, come after the ranges inside of them. Flushes wait
+    /// while a range is read, and by then its dead tables are gone.
     pub(super) fn ranges_with_garbage(&self, percent_min: u64) -> Vec<KeyRange> {
         let candidates = self.tables.iter().filter(|table| {
             table.garbage_bytes * 100 >= table.bytes * percent_min && !table.keys.contains_key(POSITION_KEY)
         });
-        let with_percent = |range: &KeyRange| {
-            let inside = self.tables.iter().filter(|table| range.contains_range(&table.keys));
-            let (garbage, bytes) = inside
+        let with_rank = |range: &KeyRange| {
+            let inside = || self.tables.iter().filter(|table| range.contains_range(&table.keys));
+            let (garbage, bytes) = inside()
                 .fold((0, 0), |(garbage, bytes), table| (garbage + table.garbage_bytes, bytes + table.bytes));
-            (garbage * 100 / bytes.max(1), range.clone())
+            let percent = garbage * 100 / bytes.max(1);
+            (percent >= percent_min).then(|| ((inside().count() / WIDE_TABLES, 100 - percent), range.clone()))
         };
-        let mut ranges: Vec<(u64, KeyRange)> = candidates.map(|table| with_percent(&table.keys)).collect();
-        ranges.retain(|(percent, _)| *percent >= percent_min);
-        ranges.sort_by_key(|(percent, _)| 100 - percent);
+        let mut ranges: Vec<_> = candidates.filter_map(|table| with_rank(&table.keys)).collect();
+        ranges.sort_by_key(|(rank, _)| *rank);
         ranges.into_iter().map(|(_, range)| range).collect()
     }
 }
@@ -134,4 +139,21 @@ fn spread_blocks(table: &Table, file: &File) -> lsm_tree::Result<Vec<KeyedBlockH
     let spread = (0..count).map(|number| &top[(2 * number + 1) * top.len() / (2 * count)]);
     let partitions: lsm_tree::Result<Vec<_>> = spread.map(|entry| read(entry.clone().into_inner())).collect();
     Ok(partitions?.concat())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_wide_range_comes_after_those_inside_of_it() {
+        let dead = |first: u8, last: u8| Estimate {
+            keys: KeyRange::new((vec![1, first].into(), vec![1, last].into())),
+            bytes: 100,
+            garbage_bytes: 100,
+        };
+        let tables = [dead(0, 50)].into_iter().chain((0..50).map(|key| dead(key, key))).collect();
+        let ranges = Estimates { version: 1, tables }.ranges_with_garbage(40);
+        assert_eq!((ranges.len(), ranges.last()), (51, Some(&dead(0, 50).keys)));
+    }
 }
