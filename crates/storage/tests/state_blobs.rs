@@ -1,11 +1,14 @@
 //! Blobs are written once, and their space comes back.
 
+use std::{iter, time::Duration};
+
 use bytes::Bytes;
 use pontoon_kv::{Reader, Store, WriteBatch};
+use pontoon_storage::{AFTER_DAMAGE, state::Notice};
 
 use crate::common::{
-    Folder, Model, Rng, await_none, contents, files,
-    state::{open, open_with_tiny_tables, write_durably},
+    Folder, Model, Rng, await_none, contents, files, flip,
+    state::{open, open_with_notices, open_with_tiny_tables, small, write_durably},
 };
 
 const BLOB_BYTES: u64 = 4096;
@@ -89,6 +92,23 @@ fn dead_blobs_leave_the_disk_in_any_pattern() {
         write_durably(&mut store, &mut model, removed.collect());
         await_none(|| (store.disk_bytes() > before / 2).then(|| format!("{lens:?} keeps its space")));
     }
+}
+
+#[test]
+fn damage_that_no_read_has_met_says_what_to_do() {
+    let folder = Folder::in_memory();
+    write_durably(&mut open(folder.path()), &mut Model::new(), blobs(&mut Rng::new(1), 0..5));
+    for path in files(&folder.join("gen-1/blob-tree/tables")).keys() {
+        flip(path, 2 * BLOB_BYTES as usize);
+    }
+    let (store, notices) = open_with_notices(folder.path(), small());
+    store.handle().request_space();
+    let mut notices = iter::from_fn(|| notices.recv_timeout(Duration::from_secs(60)).ok());
+    assert!(
+        notices.any(
+            |notice| matches!(notice, Notice::Failed(error) if error.to_string().contains(AFTER_DAMAGE))
+        )
+    );
 }
 
 #[test]
