@@ -79,6 +79,21 @@ fn the_old_shard_settles_each_uncertain_write() {
 }
 
 #[test]
+fn a_refusal_acknowledges_no_later_uncertain_write() {
+    let mut script = before_split();
+    script.send(1, "INCR foo;INCR bar");
+    script.lose_link(1);
+    script.pass(5);
+    script.reply(1, "+OK");
+    assert_eq!(script.notify(1, moved(FOO)), NOTHING);
+    // No map names the new shard.
+    let lines = (0..100).map(|_| script.pass(100)).find(|lines| !lines.is_empty());
+    assert_eq!(lines.unwrap(), ["1 < -NOREPLICAS", "1 -> a"]);
+    let lines = script.reply(1, "+OK");
+    assert!(lines[0].ends_with("WRITE 1 2 2 INCR bar"), "{lines:?}");
+}
+
+#[test]
 fn a_pop_waits_on_in_the_new_shard() {
     let mut script = before_split();
     script.send(1, "BLPOP foo 9");

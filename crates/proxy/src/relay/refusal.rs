@@ -51,12 +51,14 @@ impl Lane {
         {
             self.session.keep();
         }
-        self.session.acknowledge_all();
         for at in 0..count {
             // Some clients retry a whole pipeline if they find `NOREPLICAS` in an error.
             let error = if Some(at) < last_unknown { NOT_READY } else { refusal.clone() };
             self.refuse_first(error, client, now, router);
         }
+        // After a split, writes may wait in the backlog. The session must keep their replies.
+        let unanswered = self.numbered(client).filter_map(|request| request.seq).min();
+        self.session.acknowledge_below(unanswered);
     }
 
     fn refuse_first(&mut self, error: Bytes, client: &mut Client, now: Duration, router: &mut Router) {

@@ -232,7 +232,7 @@ impl Lane {
 
     fn forget_numbers(&mut self, client: &mut Client) {
         self.numbered(client).for_each(|request| request.seq = None);
-        self.session.acknowledge_all();
+        self.session.acknowledge_below(None);
     }
 
     fn restart_first(&mut self) {

@@ -59,6 +59,7 @@ impl Session {
         }
         let PooledSession { session, ack, next } = self.pooled()?;
         let seq = known.unwrap_or(*next);
+        assert!(seq >= *ack, "the session may have forgotten the reply to an unanswered write");
         if seq.0 >= ack.0 + window {
             return None;
         }
@@ -73,10 +74,10 @@ impl Session {
         }
     }
 
-    /// Records that all requests have ended.
-    pub(super) fn acknowledge_all(&mut self) {
+    /// Records that the requests before this number have ended. `None`: all have.
+    pub(super) fn acknowledge_below(&mut self, unanswered: Option<Seq>) {
         if let Some(pooled) = self.pooled() {
-            pooled.ack = pooled.next;
+            pooled.ack = unanswered.unwrap_or(pooled.next);
         }
     }
 
