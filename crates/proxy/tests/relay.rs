@@ -110,6 +110,18 @@ fn a_write_of_an_expired_session_is_never_retried() {
 }
 
 #[test]
+fn no_read_sees_a_later_write_of_an_expired_session() {
+    let mut script = Script::new();
+    script.connect(1);
+    script.send(1, "INCR n;GET n;INCR n;GET n");
+    script.lose_link(1);
+    script.pass(5);
+    script.reply(1, "+OK");
+    let lines = script.notify(1, refused(Cause::SessionExpired));
+    assert_eq!(lines, ["1 < -UNKNOWN", "1 < -NOTREADY", "1 < -UNKNOWN"]);
+}
+
+#[test]
 fn a_transaction_ends_with_the_session_of_its_writes() {
     let mut script = Script::new();
     script.connect(1);

@@ -241,7 +241,8 @@ impl Lane {
     }
 
     /// Ends the writes that the expired session may have executed, because another session would
-    /// execute them again. Outside of transactions, the other requests go on.
+    /// execute them again. A retry of a read before them might see them, so that ends, too. Outside
+    /// of transactions, the other requests go on.
     fn on_session_expired(&mut self, client: &mut Client, now: Duration, router: &mut Router) {
         // The session refuses the later writes of this link, too.
         self.drop_link(client, now, |_, request| request.seq.is_none());
@@ -250,13 +251,17 @@ impl Lane {
         // A transaction must not go on without one of its commands.
         let may_be_in_transaction = self.transaction.is_open()
             || self.queue.iter().chain(client.backlog.iter()).any(|request| request.kind.is_of_server());
-        if may_be_in_transaction && self.numbered(client).any(|request| is_lost(request)) {
+        let last_lost = self.numbered(client).filter(|it| is_lost(it)).map(|it| it.position).max();
+        if may_be_in_transaction && last_lost.is_some() {
             return self.give_up(client, now, router);
         }
         for request in self.numbered(client) {
             if is_lost(request) {
                 router.counts.unknown_requests += 1;
                 request.answer(UNKNOWN);
+            } else if Some(request.position) < last_lost {
+                router.counts.refused_requests += 1;
+                request.answer(OVERTAKEN);
             }
             request.seq = None;
         }
