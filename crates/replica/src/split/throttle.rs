@@ -8,6 +8,10 @@ use crate::Config;
 
 const SECOND_MS: u64 = 1_000;
 
+/// Longest wait of a batch. A short request timeout doesn't shorten it: more frequent batches could
+/// keep the new servers behind forever.
+const WAIT_MS_MAX: u64 = 500;
+
 /// A new server counts as stuck after this time without progress. A slow one needs seconds for each
 /// batch of entries.
 const STUCK_MS: u64 = 10_000;
@@ -62,8 +66,7 @@ impl Throttle {
         }
         if let Some(quota) = self.quota {
             // A batch may pass the limit. The next one waits for that, but not for long.
-            let wait_ms_max = SECOND_MS.min(config.request_timeout_ticks * config.tick_ms) / 2;
-            let lowest = used.saturating_sub(quota * wait_ms_max);
+            let lowest = used.saturating_sub(quota * WAIT_MS_MAX);
             self.limit = self.limit.clamp(lowest, used) + quota * config.tick_ms;
         }
     }
@@ -102,7 +105,8 @@ mod tests {
     impl Shard {
         /// Returns the entries of each tick. The new server begins 50,000 entries behind.
         fn run(&self) -> Vec<u64> {
-            let (config, server) = (Config::new(GroupId(1), NodeId(1), 7), NodeId(2));
+            let config = Config { request_timeout_ticks: 20, ..Config::new(GroupId(1), NodeId(1), 7) };
+            let server = NodeId(2);
             let (mut throttle, mut end, mut applied) = (Throttle::default(), 50_000, 0);
             let tick = |now: u64| {
                 let before = end;
