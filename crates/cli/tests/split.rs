@@ -193,6 +193,31 @@ fn a_new_server_finds_its_shard_through_any_other() {
 }
 
 #[test]
+fn a_replacement_in_a_new_shard_is_reached_although_its_name_is_out_of_date() {
+    let mut cluster = Cluster::start_some(1, 3, &[]);
+    cluster.split(1, 8192, &[2]);
+    let contacts = [1, 2].map(|id| format!("127.0.0.1:{}", cluster.peer_port(id))).join(",");
+    // The system reads this name as 127.0.0.2, where the server doesn't listen.
+    let name = format!("127.2:{}", cluster.peer_port(3));
+    let flags = ["--join", &contacts, "--shard", "8192", "--for-split"];
+    let with_name = [&flags[..], &["--advertise", &name]].concat();
+    let has_state = |cluster: &Cluster| cluster.shard_of(3) == Some(8192);
+
+    // A name that the members don't know yet must work, so the server joins without one.
+    cluster.spawn(3, &flags);
+    cluster.wait_until("the server has a state", || has_state(&cluster));
+    cluster.kill(3);
+    cluster.spawn(3, &with_name);
+    let members = || format!("{:?}", cluster.connect(2).ask("PONTOON MEMBERS"));
+    cluster.wait_until("the shard knows the name", || members().contains(&name));
+
+    cluster.kill(3);
+    cluster.delete_data(3);
+    cluster.spawn(3, &with_name);
+    cluster.wait_until("the replacement has a state", || has_state(&cluster));
+}
+
+#[test]
 fn a_check_refuses_libraries_that_shards_cannot_share() {
     let mut cluster = Cluster::start_some(1, 2, &STRICT);
     cluster.start_for_split(1, &[2]);

@@ -133,7 +133,7 @@ impl Server {
         if recovered.begins_cluster() {
             runtime.block_on(peers.check_rivals(&settings.contacts())).map_err(StartError::new)?;
         }
-        peers.set_contacts(settings.contacts(), settings.shard.is_some());
+        peers.set_contacts(settings.contacts(), settings.shard);
 
         let state = recovered.machine.store().handle();
         let digests = OnDemand::new({

@@ -1,10 +1,12 @@
 //! Finds the other members at addresses that the operator has named.
 //!
 //! Usually, the member records have all addresses. But the records are useless after all servers
-//! have moved, or if a server returns after all members that it knew were replaced.
+//! have moved, or if a server returns after all members that it knew were replaced. And a
+//! new member has no records until the leader reaches it, which an outdated DNS name may prevent.
 
 use std::{sync::Arc, time::Duration};
 
+use pontoon_resp::cluster::ShardId;
 use pontoon_wire::handshake::{HandshakeError, Peer, Purpose, Refusal, RefusalCode};
 
 use super::{
@@ -16,16 +18,13 @@ use super::{
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
 
 /// Exchanges addresses with the servers at `contacts` whenever this server has no leader.
-pub(super) async fn run(context: Arc<Context>, contacts: Vec<String>, needs_shard: bool) {
+pub(super) async fn run(context: Arc<Context>, contacts: Vec<String>, wanted: Option<ShardId>) {
     let own = context.identity.addresses.peer.clone();
     loop {
         tokio::time::sleep(RETRY_PAUSE).await;
-        if needs_shard && context.identity().place.shard.is_none() {
-            continue;
-        }
         // The list may contain this server.
         for contact in contacts.iter().filter(|contact| **contact != own && !context.sink.knows_leader()) {
-            match introduce(&context, contact).await {
+            match introduce(&context, contact, wanted).await {
                 Ok(peer) => context.set_route(peer.node, &peer.addresses.peer),
                 // The server has joined through the parent of its shard.
                 Err(ConnectionError::Handshake(HandshakeError::Refused(Refusal {
@@ -49,9 +48,14 @@ pub(super) async fn run(context: Arc<Context>, contacts: Vec<String>, needs_shar
     }
 }
 
-async fn introduce(context: &Context, contact: &str) -> Result<Peer, ConnectionError> {
-    let Connection { peer, .. } =
-        Connection::open_to(contact, context.identity(), Purpose::Introduction).await?;
+async fn introduce(
+    context: &Context,
+    contact: &str,
+    wanted: Option<ShardId>,
+) -> Result<Peer, ConnectionError> {
+    let mut identity = context.identity();
+    identity.place.shard = identity.place.shard.or(wanted);
+    let Connection { peer, .. } = Connection::open_to(contact, identity, Purpose::Introduction).await?;
     context.check(&peer).map_err(HandshakeError::NotAdmitted)?;
     Ok(peer)
 }

@@ -51,6 +51,7 @@ use crossbeam_channel::{Receiver, Sender, bounded};
 use parking_lot::Mutex;
 use pontoon_kv::{GroupId, Index, Limits, Members, NodeId, Term};
 use pontoon_replica::{Gossip, Message, Recipient};
+use pontoon_resp::cluster::ShardId;
 use pontoon_storage::ProgressFile;
 use pontoon_wire::{
     handshake::{Admission, Identity, Peer, Place, Purpose, Refusal},
@@ -177,12 +178,12 @@ impl Peers {
         Ok(Peers { shared: Arc::new(Shared { context, listener, snapshots: Mutex::default() }) })
     }
 
-    /// Looks for members at these addresses whenever this server has no leader. With
-    /// `needs_shard`, that waits until the server knows its shard, because they may be of another.
-    pub(crate) fn set_contacts(&self, contacts: Vec<String>, needs_shard: bool) {
+    /// Looks for members at these addresses whenever this server has no leader. Until it knows its
+    /// shard, it only takes those of the `wanted` one, if there is any.
+    pub(crate) fn set_contacts(&self, contacts: Vec<String>, wanted: Option<ShardId>) {
         let context = &self.shared.context;
         context.run_until_stop(rivals::watch(context.clone(), contacts.clone()));
-        context.run_until_stop(contacts::run(context.clone(), contacts, needs_shard));
+        context.run_until_stop(contacts::run(context.clone(), contacts, wanted));
     }
 
     /// Fails if a server at one of these addresses has the data of another cluster.
