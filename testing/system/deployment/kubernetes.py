@@ -63,6 +63,12 @@ def await_line(pod, text):
     wait_for(f"{pod} to say {text!r}", lambda: text in attempt("kubectl", "logs", pod).stdout)
 
 
+def await_name(pod):
+    """Waits until DNS gives out the pod's present address."""
+    lookup = ["kubectl", "exec", "pontoon-0", "--", "getent", "ahostsv4", address(pod).partition(":")[0]]
+    wait_for(f"the name of {pod}", lambda: get("pod", pod)["status"]["podIP"] in attempt(*lookup).stdout.split())
+
+
 def await_servers(names):
     """Waits until these pods are all servers, and healthy. Returns their ids."""
     kubectl("rollout", "status", "statefulset", "--selector", SERVERS, TIMEOUT)
@@ -314,6 +320,8 @@ def restore_archive(cluster_id):
     upgrade()
     firsts = "pontoon-0", "pontoon-s8192-0"
     await_condition("Ready", "pod", *firsts)
+    for pod in firsts:
+        await_name(pod)
     run(*pontoon(), "meet", "--servers", ",".join(map(address, firsts)), TIMEOUT)
     await_servers(TWO_SHARDS)
 
