@@ -186,6 +186,15 @@ fn an_operator_sees_and_closes_the_clients_of_all_shards() {
 }
 
 #[test]
+fn tools_take_no_proxy_for_a_server_of_one_shard() {
+    let (source, (_cluster, proxy)) = (Cluster::start(1, &[]), three_shards());
+    assert_eq!(source.connect(1).ask("MSET a a b b c c d d"), Reply::Ok);
+    let tool = |args: &[&str]| run(&[&args[..1], &["--servers", &proxy.address], &args[1..]].concat());
+    tool(&["copy", &format!("redis://{}", source.address(1)), "--match", "*"]).expect(0, &["copied: 4,"]);
+    tool(&["each", "DBSIZE"]).expect(0, &["shard 0: 2\nshard 8192: 1\nshard 12288: 1\n"]);
+}
+
+#[test]
 fn a_login_outlasts_its_password_in_all_shards() {
     let (cluster, proxy) = three_shards();
     let (mut admin, mut client) = (proxy.connect(), proxy.connect());

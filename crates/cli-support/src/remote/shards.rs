@@ -11,13 +11,14 @@ use std::{
     time::{Duration, Instant},
 };
 
+use pontoon_admin::ServerStatus;
 use pontoon_resp::cluster::{Pins, ShardId, ShardMap, Shards, Slot, SlotRange};
 
 use super::{
     access::Access,
     client::{Patience, ShardClient},
     connection::{DEAD_AFTER, Identity},
-    info::{Row, ask_all},
+    info::{Probe, Row, STATUS, ask_all},
     pin::Pin,
 };
 use crate::terminal::failure::Failure;
@@ -77,7 +78,7 @@ impl Shard {
 
 /// Returns all shards in the order of their slots, also those that don't answer.
 ///
-/// A cluster of one shard keeps the given addresses.
+/// A cluster of one shard keeps the given addresses. With several, a proxy only names their servers.
 ///
 /// # Errors
 ///
@@ -96,11 +97,12 @@ pub fn find(servers: &[String], access: &Access, deadline: Instant) -> Result<Ve
     let mut addresses = BTreeMap::new();
     learn(&mut addresses, &first);
     // Only the given address may be reachable from here, through a tunnel for example.
-    if let Some(answering) = given.answering() {
-        let own = addresses.entry(first.own).or_default();
-        if !own.iter().any(|address| address == answering) {
-            own.insert(0, answering.to_string());
-        }
+    let own = addresses.entry(first.own).or_default();
+    if let Some(answering) = given.answering().map(str::to_string)
+        && !own.contains(&answering)
+        && is_direct(&answering, &access)
+    {
+        own.insert(0, answering);
     }
     loop {
         let shards = list(&addresses, first.map.pins(), &access);
@@ -140,6 +142,13 @@ pub fn survey(given: Vec<Row>, access: &Access) -> Result<Vec<(Shard, Vec<Row>)>
 fn ask(servers: &mut ShardClient, deadline: Instant) -> Result<Shards, Failure> {
     let reply = servers.call(&["PONTOON", "SHARDS"], Patience::Poll, deadline)?;
     Shards::from_reply(&reply).ok_or_else(|| Failure::new("the server's list of shards is malformed"))
+}
+
+/// Whether an address is known to lead to a server without a proxy. A proxy can't stand for one
+/// shard: it answers some commands for all shards, and refuses others.
+fn is_direct(address: &str, access: &Access) -> bool {
+    let mut probe = Probe::new(address.to_string(), access.clone());
+    probe.ask(STATUS, DEAD_AFTER).is_ok_and(|status: ServerStatus| !status.is_proxied)
 }
 
 /// Merges an answer into the known addresses. A shard knows its own servers best.
