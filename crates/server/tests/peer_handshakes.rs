@@ -9,10 +9,11 @@ use std::{
 
 use bytes::{Bytes, BytesMut};
 use pontoon_kv::{
-    Addresses, Applied, CallId, Change, ConfState, Entry, FolderId, Index, Levels, Machine, MemStore,
-    Members, NodeId, Proposal, Proposals, Term,
+    Addresses, Applied, CallId, Change, ConfState, Entry, FolderId, ForSplit, Index, Levels, Machine,
+    MemStore, Members, NodeId, Proposal, Proposals, SplitStep, Term,
 };
 use pontoon_replica::{Input, MessageKind};
+use pontoon_resp::cluster::Slot;
 use pontoon_server::{
     Settings,
     peer::{self, Assignment, join},
@@ -90,7 +91,11 @@ fn a_member_of_another_cluster_is_refused() {
 
 /// Changes the records of a cluster that began with the members 1 and 2.
 fn records(changes: &[Change], voters: &[u64]) -> Arc<Members> {
-    let founding = Applied::founding([NodeId(1), NodeId(2)]);
+    records_from(Applied::founding([NodeId(1), NodeId(2)]), changes, voters)
+}
+
+/// Applies the changes as entry 2, and the voters as entry 3.
+fn records_from(founding: Applied, changes: &[Change], voters: &[u64]) -> Arc<Members> {
     let mut machine = Machine::open(MemStore::new(), founding).expect("an empty store");
     let call = CallId { node: NodeId(1), nonce: 1 };
     let proposals = changes.iter().map(|change| Proposal::Admin { call, change: change.clone() });
@@ -122,6 +127,24 @@ fn refused_by(records: &Arc<Members>, named: &str) -> bool {
 fn a_removed_server_learns_how_to_join_again() {
     let removed = records(&[Change::Remove { node: NodeId(2) }], &[1]);
     assert!(refused_by(&removed, "server 2 was removed from the cluster: to add this machine again, delete"));
+}
+
+#[test]
+fn a_server_of_a_split_is_not_told_to_delete_its_data() {
+    let changes = [
+        Change::Set { settings: vec![("cluster-mode".into(), "strict".into())] },
+        Change::Join {
+            folder: FolderId(2),
+            addresses: Addresses::default(),
+            levels: Levels::KNOWN,
+            for_split: Some(ForSplit { at: None }),
+        },
+        Change::Split(SplitStep::Begin { at: Slot::new(8192).unwrap(), servers: 1 }),
+        Change::Split(SplitStep::Cut(Index(2))),
+        Change::Split(SplitStep::Commit(Index(2))),
+    ];
+    let parent = records_from(Applied::founding([NodeId(1)]), &changes, &[1]);
+    assert!(refused_by(&parent, "a split has moved server 2 to shard 8192: let it run"));
 }
 
 #[test]

@@ -121,11 +121,7 @@ impl Routes {
             return Ok(());
         }
         if members.has_removed(node) {
-            let text = format!(
-                "server {node} was removed from the cluster: to add this machine again, delete the server's data \
-                 directory and start it with --join"
-            );
-            return Err(Refusal { code: RefusalCode::Removed, text });
+            return Err(Refusal { code: RefusalCode::Removed, text: removal(&members, peer) });
         }
         if has_other_folder(&members, node, peer.folder) {
             let text = format!(
@@ -136,6 +132,18 @@ impl Routes {
             return Err(Refusal { code: RefusalCode::OtherFolder, text });
         }
         Ok(())
+    }
+}
+
+/// Tells a former member why it's none. The new servers of a split may hear of it here first, and
+/// their directories are all that the new shard has.
+fn removal(members: &Members, Peer { node, folder, .. }: &Peer) -> String {
+    match members.shards().find(|shard| shard.servers.iter().any(|server| server.folder == *folder)) {
+        Some(shard) => format!("a split has moved server {node} to shard {}: let it run", shard.id),
+        None => format!(
+            "server {node} was removed from the cluster: to add this machine again, delete the server's data \
+             directory and start it with --join"
+        ),
     }
 }
 
