@@ -127,6 +127,9 @@ pub enum HandshakeError {
          addresses and the cluster name"
     )]
     Cluster { ours: String, theirs: String },
+    /// Servers of different shards can't compare their clusters yet. The next attempt may succeed.
+    #[error("one of the two servers is new, and doesn't know its cluster yet")]
+    NoClusterId,
     #[error("the other server belongs to shard {theirs}, this one to shard {ours}")]
     Shard { ours: ShardId, theirs: ShardId },
     #[error(
@@ -185,6 +188,8 @@ pub enum RefusalCode {
     OtherFolder = 3,
     /// The two servers belong to different shards.
     OtherShard = 4,
+    /// One of two servers of different shards doesn't know its cluster yet.
+    NoClusterId = 5,
 }
 
 impl Refusal {
@@ -210,8 +215,18 @@ impl HandshakeError {
                 Refusal { code: RefusalCode::UnknownSecret, text: self.to_string() }
             }
             HandshakeError::Shard { .. } => Refusal { code: RefusalCode::OtherShard, text: self.to_string() },
+            HandshakeError::NoClusterId => Refusal { code: RefusalCode::NoClusterId, text: self.to_string() },
             error => error.to_string().into(),
         }
+    }
+
+    /// Whether either side has refused only because a new server doesn't know its cluster yet.
+    pub fn is_premature(&self) -> bool {
+        matches!(
+            self,
+            HandshakeError::NoClusterId
+                | HandshakeError::Refused(Refusal { code: RefusalCode::NoClusterId, .. })
+        )
     }
 
     /// Whether the other side refused this side's secret as unknown.

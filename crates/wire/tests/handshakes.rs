@@ -380,8 +380,17 @@ fn shards_exchange_nothing_but_gossip_and_only_in_a_cluster() {
         assert_eq!(connect(child, purpose), Err(HandshakeError::Shard { ours, theirs }));
     }
     assert_eq!(connect(child, Purpose::Gossip), Ok(Some(child)));
-    for cluster_id in [None, Some(ClusterId(8))] {
-        let refusal = connect(Place { cluster_id, ..child }, Purpose::Gossip);
-        assert!(matches!(refusal, Err(HandshakeError::Cluster { .. })), "{refusal:?}");
+    let refusal = connect(Place { cluster_id: Some(ClusterId(8)), ..child }, Purpose::Gossip);
+    assert!(matches!(refusal, Err(HandshakeError::Cluster { .. })), "{refusal:?}");
+}
+
+#[test]
+fn a_server_without_a_cluster_id_is_early_and_no_stranger() {
+    let new = |node| Identity { place: Place::default(), ..identity(node) };
+    for (asking, answering) in [(new(1), identity(2)), (identity(1), new(2)), (new(1), new(2))] {
+        let initiator = Handshake::initiator(asking, NodeId(2), Purpose::Gossip, [1; 32]);
+        let (left, right) = run(initiator, responder(answering), |_, _| {});
+        assert!(left.unwrap_err().is_premature());
+        assert_eq!(right, Err(HandshakeError::NoClusterId));
     }
 }

@@ -71,7 +71,9 @@ async fn ask(context: Arc<Context>, address: String, mut newest: watch::Receiver
         match ask_once(&context, &address, connection.take(), &mut newest).await {
             Ok(exchange) => connection = Some(exchange),
             // The other shard logs its own failed servers, but can't know of a wrong secret.
-            Err(ConnectionError::Handshake(error)) => log_refusal(&context, &address, &error),
+            Err(ConnectionError::Handshake(error)) if !error.is_premature() => {
+                log_refusal(&context, &address, &error)
+            }
             Err(_) => {}
         }
         if !matches!(timeout(IDLE_MAX, newest.changed()).await, Ok(Ok(()))) {

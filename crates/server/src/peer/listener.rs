@@ -74,6 +74,7 @@ async fn serve(context: Arc<Context>, stream: TcpStream, address: IpAddr, unauth
         // nothing.
         Err(ConnectionError::Closed) => return,
         Err(ConnectionError::Io(error)) if error.kind() == ErrorKind::UnexpectedEof => return,
+        Err(ConnectionError::Handshake(error)) if error.is_premature() => return,
         Err(error) => return refuse(&error.to_string()),
     };
     let Peer { node, purpose, folder, addresses, program, .. } = connection.peer.clone();

@@ -219,8 +219,13 @@ fn decode_proof(contents: Bytes) -> Result<Part, HandshakeError> {
 
 fn decode_refusal(contents: &[u8]) -> Result<Refusal, HandshakeError> {
     let (code, text) = contents.split_first().ok_or(HandshakeError::Malformed("a short refusal"))?;
-    let known =
-        [RefusalCode::Removed, RefusalCode::UnknownSecret, RefusalCode::OtherFolder, RefusalCode::OtherShard];
+    let known = [
+        RefusalCode::Removed,
+        RefusalCode::UnknownSecret,
+        RefusalCode::OtherFolder,
+        RefusalCode::OtherShard,
+        RefusalCode::NoClusterId,
+    ];
     let code = known.into_iter().find(|known| *known as u8 == *code).unwrap_or(RefusalCode::Other);
     Ok(Refusal { code, text: printable(&String::from_utf8_lossy(text)) })
 }

@@ -25,11 +25,13 @@ impl Place {
     /// Checks that the two servers may have a connection with this purpose.
     pub(super) fn check(self, theirs: Place, purpose: Purpose) -> Result<(), HandshakeError> {
         if purpose.crosses_shards() {
-            let is_same = self.cluster_id.is_some() && self.cluster_id == theirs.cluster_id;
-            let text = |id: Option<ClusterId>| id.map(|id| id.to_string()).unwrap_or_default();
-            let error =
-                || HandshakeError::Cluster { ours: text(self.cluster_id), theirs: text(theirs.cluster_id) };
-            return is_same.then_some(()).ok_or_else(error);
+            return match self.cluster_id.zip(theirs.cluster_id) {
+                None => Err(HandshakeError::NoClusterId),
+                Some((ours, theirs)) if ours == theirs => Ok(()),
+                Some((ours, theirs)) => {
+                    Err(HandshakeError::Cluster { ours: ours.to_string(), theirs: theirs.to_string() })
+                }
+            };
         }
         match (self.shard, theirs.shard) {
             (Some(ours), Some(theirs)) if ours != theirs && purpose != Purpose::Join => {
