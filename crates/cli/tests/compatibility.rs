@@ -1,21 +1,22 @@
 //! Each version reads the data of earlier ones.
 //!
 //! `compatibility/<level>.tgz` has a data directory, a backup and an archive of the version that
-//! introduced this feature level. `PONTOON_UPDATE=1 cargo test -p pontoon-cli compatibility::`
-//! writes the sample of a new level. That of a released version never changes.
+//! introduced this feature level. `<level>-shards.tgz` has the same from a cluster that has split,
+//! and its archive is encrypted. `PONTOON_UPDATE=1 cargo test -p pontoon-cli compatibility::`
+//! writes the samples of a new level. Those of a released version never change.
 
-use std::{
-    fs,
-    path::{Path, PathBuf},
-    process::Command,
-};
+use std::{fs, path::Path, process::Command};
 
+use age::{pq::Identity, secrecy::ExposeSecret};
 use bytes::BytesMut;
 use pontoon_kv::Levels;
 use pontoon_resp::{Protocol, Reply, encode};
 use pontoon_watchdog::Watchdog;
+use tempfile::TempDir;
 
-use crate::support::{Ended, Process, SingleServer, bulk, wait_until};
+use crate::support::{Connection, Ended, Process, SingleServer, array, bulk, pontoon, text, wait_until};
+
+const PONTOON: &str = env!("CARGO_BIN_EXE_pontoon");
 
 /// Commands that write values of all types, and reads of them. Tabs don't separate arguments.
 const VALUES: [(&str, &str); 29] = [
@@ -64,69 +65,131 @@ fn words(line: &str) -> Vec<&str> {
     line.split(' ').collect()
 }
 
+fn history(flags: &[&str], folder: &Path) -> String {
+    Ended::of(pontoon(&["history", "archive"]).args(flags).current_dir(folder)).stdout
+}
+
 fn run(program: &str, args: &[&str], folder: &Path) {
     Ended::of(Command::new(program).args(args).current_dir(folder)).expect(0, &[]);
 }
 
-fn sample(level: u32) -> PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR")).join(format!("tests/compatibility/{level}.tgz"))
+/// Unpacks the sample of each known level. `write` fills a folder with that of a new level.
+fn samples(suffix: &str, write: fn(&Path)) -> Vec<TempDir> {
+    let file = |level| format!("{}/tests/compatibility/{level}{suffix}.tgz", env!("CARGO_MANIFEST_DIR"));
+    let newest = file(Levels::KNOWN.highest.0);
+    if std::env::var_os("PONTOON_UPDATE").is_some() && !Path::new(&newest).exists() {
+        let folder = tempfile::tempdir().unwrap();
+        write(folder.path());
+        run("tar", &["-czf", &newest, "--exclude=spare", "."], folder.path());
+    }
+    let unpack = |level| {
+        let folder = tempfile::tempdir().unwrap();
+        run("tar", &["-xzf", &file(level)], folder.path());
+        folder
+    };
+    (Levels::KNOWN.lowest.0..=Levels::KNOWN.highest.0).map(unpack).collect()
 }
 
-/// Writes the sample of the present version.
-fn write_sample() {
-    let (pontoon, folder) = (env!("CARGO_BIN_EXE_pontoon"), tempfile::tempdir().unwrap());
-    let server = SingleServer::start(&folder.path().join("first"), &[]);
+fn write_one_shard(folder: &Path) {
+    let first = tempfile::tempdir().unwrap();
+    let server = SingleServer::start(first.path(), &[]);
     let address = format!("127.0.0.1:{}", server.port);
-    let history = |flags: &[&str]| {
-        Ended::of(Command::new(pontoon).args(["history", "archive"]).args(flags).current_dir(&folder)).stdout
-    };
     // The archive has all values in its log, so a later version must execute these commands alike.
-    let archiver = Process::spawn(
-        Command::new(pontoon).args(["archive", "archive", "--servers", &address]).current_dir(&folder),
-    );
-    wait_until("the archive has a base", || !history(&[]).is_empty());
+    let archiver =
+        Process::spawn(pontoon(&["archive", "archive", "--servers", &address]).current_dir(folder));
+    wait_until("the archive has a base", || !history(&[], folder).is_empty());
     for (write, _) in VALUES {
         let reply = server.call(&words(write));
         assert!(!matches!(reply, Reply::Error(_)), "{write}: {reply:?}");
     }
     server.call(&["SET", "last", "archived"]);
-    wait_until("the archive has all writes", || !history(&["--key", "last", "--since", "1h"]).is_empty());
+    wait_until("the archive has all writes", || {
+        !history(&["--key", "last", "--since", "1h"], folder).is_empty()
+    });
     drop(archiver);
     server.call(&["PONTOON", "FORGET-ARCHIVE"]);
-    run(pontoon, &["backup", "backup", "--servers", &address], folder.path());
+    run(PONTOON, &["backup", "backup", "--servers", &address], folder);
     server.stop();
     // Its data is in the state store. Later entries are in the log.
-    run(pontoon, &["restore", "backup", "--data", "data"], folder.path());
-    let server = SingleServer::start(&folder.path().join("data"), &[]);
+    run(PONTOON, &["restore", "backup", "--data", "data"], folder);
+    let server = SingleServer::start(&folder.join("data"), &[]);
     server.call(&["SET", "last", "entry"]);
-    fs::write(folder.path().join("replies"), replies(&server)).unwrap();
+    fs::write(folder.join("replies"), replies(&server)).unwrap();
     server.stop();
-    let sample = sample(Levels::KNOWN.highest.0);
-    run(
-        "tar",
-        &["-czf", sample.to_str().unwrap(), "--exclude=spare", "data", "backup", "archive", "replies"],
-        folder.path(),
+}
+
+/// The backup has the records of shards in its state. The logs and the archive have the split.
+fn write_two_shards(folder: &Path) {
+    let tool = |line: &str| run(PONTOON, &words(line), folder);
+    let spawn = |line: &str| Process::spawn(pontoon(&words(line)).current_dir(folder));
+    // The shards keep calling each other at these ports, which no other test has.
+    let servers = "--servers 127.0.0.1:7771";
+    let _parent = spawn("serve --data data/shard-0 --listen 127.0.0.1:7771 --peer-listen 127.0.0.1:8771");
+    tool(&format!("wait {servers}"));
+    let _child = spawn(
+        "serve --data data/shard-8192 --listen 127.0.0.1:7772 --peer-listen 127.0.0.1:8772 \
+         --join 127.0.0.1:8771 --for-split",
     );
+    let key = Identity::generate();
+    fs::write(folder.join("key"), key.to_string().expose_secret()).unwrap();
+    let _archiver = spawn(&format!("archive archive --encrypt-to {} {servers}", key.to_public()));
+    wait_until("the archive has a base", || !history(&[], folder).is_empty());
+    for line in ["pin 3:9000", "config cluster-mode strict", "put a before", "put b before"] {
+        tool(&format!("{line} {servers}"));
+    }
+    let mut client = Connection::open(7771).unwrap();
+    assert_eq!([client.ask("SELECT 3"), client.ask("SET b pinned")], [Reply::Ok, Reply::Ok]);
+    wait_until("the new server has joined", || text(&client.ask("PONTOON STATUS")).contains(":7772"));
+    tool(&format!("split --shard 0 --accept-reordering {servers}"));
+    assert_eq!(client.ask("ACL SETUSER shop on nopass"), Reply::Ok);
+    for key in ["a", "b"] {
+        tool(&format!("append {key} ,after {servers}"));
+    }
+    let appends = ["--command", "append", "--since", "1h", "--identity-file", "key"];
+    wait_until("the archive has all writes", || history(&appends, folder).lines().count() == 2);
+    tool(&format!("backup backup {servers}"));
 }
 
 #[test]
 fn data_of_all_known_feature_levels_is_readable() {
     let _watchdog = Watchdog::start();
-    if std::env::var_os("PONTOON_UPDATE").is_some() && !sample(Levels::KNOWN.highest.0).exists() {
-        write_sample();
-    }
-    for level in Levels::KNOWN.lowest.0..=Levels::KNOWN.highest.0 {
-        let folder = tempfile::tempdir().unwrap();
-        run("tar", &["-xzf", sample(level).to_str().unwrap()], folder.path());
-        let pontoon = env!("CARGO_BIN_EXE_pontoon");
+    for folder in samples("", write_one_shard) {
         for name in ["data", "backup", "archive"] {
-            run(pontoon, &["verify", name, "--max-age", "36500d"], folder.path());
+            run(PONTOON, &["verify", name, "--max-age", "36500d"], folder.path());
         }
-        run(pontoon, &["restore", "archive", "--data", "replayed"], folder.path());
+        run(PONTOON, &["restore", "archive", "--data", "replayed"], folder.path());
         for (data, last) in [("data", "entry"), ("replayed", "archived")] {
             let server = SingleServer::start(&folder.path().join(data), &[]);
             assert_eq!(server.call(&["GET", "last"]), bulk(last));
             assert_eq!(replies(&server), fs::read_to_string(folder.path().join("replies")).unwrap());
+        }
+    }
+}
+
+#[test]
+fn shards_of_all_known_feature_levels_are_readable() {
+    let _watchdog = Watchdog::start();
+    for folder in samples("-shards", write_two_shards) {
+        for line in [
+            "verify data/shard-0",
+            "verify data/shard-8192",
+            "verify backup",
+            "verify archive --identity-file key --max-age 36500d",
+            "restore backup --data restored",
+            "restore archive --identity-file key --data replayed",
+        ] {
+            run(PONTOON, &words(line), folder.path());
+        }
+        for data in ["data", "restored", "replayed"] {
+            let start = |shard| SingleServer::start(&folder.path().join(data).join(shard), &[]);
+            let (parent, child) = (start("shard-0"), start("shard-8192"));
+            for (server, key) in [(&parent, "b"), (&child, "a")] {
+                assert_eq!(server.call(&["GET", key]), bulk("before,after"), "{data}");
+                assert_eq!(server.call(&["DBSIZE"]), Reply::Integer(1), "{data}");
+            }
+            assert_eq!(parent.call(&["ACL", "USERS"]), array(&["default", "shop"]), "{data}");
+            let mut pinned = Connection::open(child.port).unwrap();
+            assert_eq!([pinned.ask("SELECT 3"), pinned.ask("GET b")], [Reply::Ok, bulk("pinned")], "{data}");
         }
     }
 }
