@@ -14,8 +14,8 @@ run `pontoon config cluster-mode strict`, and start as many new servers as the s
 `pontoon serve --join ADDRESS --for-split`. Shards never merge again.
 
 The split begins once this command, all running proxies and the archiver have logged in at each new \
-server. From then on, Ctrl-C ends only the wait until the new shard serves. If the slot of --at \
-begins a shard already, the command succeeds.
+server. Keep the command running: after Ctrl-C, the split goes on, but nothing checks those logins \
+any more. If the slot of --at begins a shard already, the command succeeds.
 
 Examples:
   pontoon split --shard 0 --check
