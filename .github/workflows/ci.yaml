@@ -51,8 +51,9 @@ jobs:
         with: { persist-credentials: false }
       - run: testing/system/image
 
-  # For development on a laptop. The other tests need Linux.
+  # For development on a laptop. The other tests need Linux, and so does all that a release ships.
   macos:
+    if: github.ref_type != 'tag'
     runs-on: macos-15
     timeout-minutes: 45
     steps:
