@@ -27,6 +27,8 @@ Give redlock the address of only one server: they all have the same locks.
 
 Three differences apply to all commands: a request can end as [*unknown*](clients.md#replies), keys expire by the clock of the whole cluster (`TIME`),
 and a floating-point number may have other last digits than in Redis, which read back as the same number.
+
+**With several shards, a server has only the keys of its own.** `KEYS`, `SCAN`, `DBSIZE`, `FLUSHALL` and the like reach all shards [through the proxy](proxy.md#several-shards).
 ";
 
 #[test]
