@@ -121,6 +121,35 @@ fn a_leader_that_applies_nothing_hands_over() {
 }
 
 #[test]
+fn a_leader_may_end_a_slow_write_later_than_the_others() {
+    let mut leader = healthy_leader(3);
+    leader.applies_nothing = true;
+    leader.network.applied = Some(leader.replica.status().commit);
+    leader.client(1, "INCR n");
+    leader.pass(2 * SECOND);
+    leader.network.applied = None;
+    leader.state_delay_us = 3_000_000;
+    assert!(!resigns_within(&mut leader, 4 * SECOND));
+    assert_eq!(leader.replica.condition(), Condition::Sound, "its clients may stay");
+    assert_eq!(verdict(&leader), (0, vec![(1, Fault::StateStalled)]));
+    assert!(resigns_within(&mut leader, 4 * SECOND), "it has taken four times as long");
+}
+
+#[test]
+fn a_slow_write_excuses_no_later_stall() {
+    let mut leader = healthy_leader(3);
+    leader.network.applied = Some(leader.replica.status().commit);
+    leader.client(1, "INCR n");
+    leader.pass(2 * SECOND);
+    leader.network.applied = None;
+    leader.pass(SECOND / 2);
+    leader.applies_nothing = true;
+    leader.client(1, "INCR n");
+    leader.pass(3 * SECOND);
+    assert_eq!(leader.replica.condition(), Condition::Faulty);
+}
+
+#[test]
 fn a_slow_leader_hands_over_but_has_no_fault() {
     let mut leader = healthy_leader(3);
     leader.network.to_n1 = always_ms(100);

@@ -8,6 +8,7 @@ use super::{
     DiskVitals, Now, Survey, Vitals,
     latency::{LatencyWindow, PERIOD_ELECTIONS, PERIODS},
     link::{Link, STALL_ELECTIONS},
+    survey::SLOW_FACTOR,
 };
 use crate::{Config, Message, MessageKind};
 
@@ -37,6 +38,14 @@ pub(crate) struct Positions {
     pub(crate) has_resigned: bool,
 }
 
+/// The time for which even the quickest other member hadn't applied a committed entry.
+#[derive(Debug, Clone, Copy, Default)]
+struct Lag {
+    ticks: u64,
+    /// The commit index at that moment, which includes the entry.
+    commit: Index,
+}
+
 /// The measurements of one member, and the latest vitals of the others.
 #[derive(Debug, Default)]
 pub(crate) struct Monitor {
@@ -61,6 +70,8 @@ pub(crate) struct Monitor {
     loaded_at: Option<u64>,
     /// The commit index at each round of probes within [`LAG_ELECTIONS`], with its tick.
     commits: VecDeque<(u64, Index)>,
+    /// The longest wait of the other members for entries that this one hasn't applied.
+    others_lag: Lag,
     /// On a leader: each follower's last stored entry, and the tick of its last progress.
     replication: BTreeMap<NodeId, (Index, u64)>,
 }
@@ -135,11 +146,21 @@ impl Monitor {
         self.log_write.is_none() && !self.now.is_within(LOG_IDLE_ELECTIONS, self.log_since.tick)
     }
 
-    /// Records the commit index, at each round of probes.
-    pub(crate) fn observe_commit(&mut self, commit: Index) {
+    /// Records the commit index and this member's applied index, at each round of probes.
+    pub(crate) fn observe_commit(&mut self, commit: Index, applied: Index) {
         // The child of a split begins before its parent's last commit.
         self.commits.retain(|(at, index)| self.now.is_within(LAG_ELECTIONS, *at) && *index <= commit);
         self.commits.push_back((self.now.tick, commit));
+        if applied >= self.others_lag.commit {
+            self.others_lag = Lag::default();
+        }
+        let others = self.links.values().filter_map(|link| link.peer_vitals(self.now));
+        if let Some(furthest) = others.map(|vitals| vitals.applied).max()
+            && let Some((at, _)) = self.commits.iter().find(|(_, index)| *index > furthest)
+            && self.now.tick - at >= self.others_lag.ticks
+        {
+            self.others_lag = Lag { ticks: self.now.tick - at, commit };
+        }
     }
 
     /// Records how much of a leader's log, which ends at `last`, each follower has stored. The
@@ -210,18 +231,29 @@ impl Monitor {
     pub(crate) fn survey<'a>(&'a self, membership: &'a ConfState, positions: Positions) -> Survey<'a> {
         let others = self.links.iter().filter_map(|(peer, link)| Some((*peer, link.peer_vitals(self.now)?)));
         let stuck = self.replication.iter().filter(|(_, (_, at))| !self.now.is_within(STALL_ELECTIONS, *at));
+        // All members execute a slow write, and equal machines can end it seconds apart.
+        let is_slow_everywhere = self.state_stalled_ticks(positions) < SLOW_FACTOR * self.others_lag.ticks;
+        let own_vitals = self.vitals(positions);
         Survey {
             own: self.own,
             membership,
-            own_vitals: self.vitals(positions),
+            has_own_stall: own_vitals.log.is_stalled || (own_vitals.state.is_stalled && !is_slow_everywhere),
+            own_vitals,
             others: others.collect(),
             stuck: stuck.map(|(node, _)| *node).collect(),
             old_commit: self.commits.front().map_or(Index(0), |(_, commit)| *commit),
         }
     }
 
+    /// The time for which the state has finished no work. A long write of the state machine is also
+    /// a long operation of its disk, so the two can't be told apart.
+    fn state_stalled_ticks(&self, positions: Positions) -> u64 {
+        let disk_ticks = self.state_delay_us / 1_000 * self.now.election_ticks / self.election_ms.max(1);
+        positions.apply_stalled_ticks.max(disk_ticks)
+    }
+
     fn vitals(&self, positions: Positions) -> Vitals {
-        let Positions { last, stored, applied, apply_stalled_ticks, has_resigned } = positions;
+        let Positions { last, stored, applied, has_resigned, .. } = positions;
         let now = self.now;
         // Otherwise, a log whose writes all just exceed the limit would mostly look sound.
         let log_elections = if self.had_log_stalled { 1 } else { LOG_STALL_ELECTIONS };
@@ -230,8 +262,7 @@ impl Monitor {
             latency: self.log_latency.latency(),
         };
         let state = DiskVitals {
-            is_stalled: apply_stalled_ticks >= LAG_ELECTIONS * now.election_ticks
-                || self.state_delay_us / 1_000 >= LAG_ELECTIONS * self.election_ms,
+            is_stalled: self.state_stalled_ticks(positions) >= LAG_ELECTIONS * now.election_ticks,
             latency: self.state_latency.latency(),
         };
         // The periods of other members end at other times.

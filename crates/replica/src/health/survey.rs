@@ -7,7 +7,7 @@ use pontoon_kv::{ConfState, Index, NodeId};
 use super::{Condition, Fault, Handicap, LinkVitals, MemberHealth, Part, Slowness, Vitals};
 
 /// A member is slow if it takes this many times as long as another, and [`SLOW_US_MIN`] longer.
-const SLOW_FACTOR: u64 = 4;
+pub(super) const SLOW_FACTOR: u64 = 4;
 /// Smaller differences are usual between availability zones, and on busy machines.
 const SLOW_US_MIN: u64 = 10_000;
 /// Under load, a member is slow only if even its shortest round trip exceeds this.
@@ -18,6 +18,8 @@ pub(crate) struct Survey<'a> {
     pub(super) own: NodeId,
     pub(super) membership: &'a ConfState,
     pub(super) own_vitals: Vitals,
+    /// Whether this member has stalled, and no write that is slow for the others explains that.
+    pub(super) has_own_stall: bool,
     /// The vitals that have arrived lately.
     pub(super) others: BTreeMap<NodeId, &'a Vitals>,
     /// On a leader: the followers that lack entries and get none, whatever the probes say.
@@ -104,7 +106,7 @@ impl Survey<'_> {
             }
             _ => !self.has_quorum(),
         };
-        if (is_cut_off || self.own_vitals.is_stalled()) && self.successors().next().is_some() {
+        if (is_cut_off || self.has_own_stall) && self.successors().next().is_some() {
             Condition::Faulty
         } else if self.slowness(self.own).is_some() {
             Condition::Slow
@@ -119,7 +121,7 @@ impl Survey<'_> {
         if !self.has_quorum() {
             return Some((Handicap::NoQuorum, longest_log()?.0));
         }
-        if self.own_vitals.is_stalled() {
+        if self.has_own_stall {
             return Some((Handicap::StalledDisk, longest_log()?.0));
         }
         // If leading itself makes a member slow, each one tries it only once.

@@ -71,7 +71,7 @@ impl Replica {
         let followers = raft.prs().iter().filter(|(id, _)| leads && **id != raft.id);
         let stored = followers.map(|(id, progress)| (NodeId(*id), Index(progress.matched)));
         self.monitor.observe_followers(Index(raft.raft_log.last_index()), stored);
-        self.monitor.observe_commit(Index(raft.raft_log.committed));
+        self.monitor.observe_commit(Index(raft.raft_log.committed), self.applied);
         // A new member knows only its leader, until it has caught up.
         let peers = self.membership.nodes().chain(self.leader()).filter(|node| *node != self.config.node);
         self.monitor.probe(&peers.collect(), self.positions(), &mut self.messages);

@@ -21,6 +21,8 @@ pub struct Network {
     pub loses_padding: bool,
     /// Whether the others say that they have much work.
     pub is_loaded: bool,
+    /// The entry after which the others' state machines are busy. `None`: they keep up.
+    pub applied: Option<Index>,
     /// The round trips that the others measure to n1. Those that n1 measures take no time.
     pub to_n1: Latency,
     /// The round trips between the others.
@@ -49,7 +51,7 @@ impl Network {
         let vitals = Some(Box::new(Vitals {
             last: n1.commit,
             stored: n1.commit,
-            applied: n1.commit,
+            applied: self.applied.unwrap_or(n1.commit),
             log: disk(log_hangs),
             state: disk(false),
             is_loaded: self.is_loaded,

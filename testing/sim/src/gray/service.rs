@@ -71,6 +71,8 @@ pub(super) fn equally_slow(world: &mut World, rng: &mut Rng) -> Result<(), Viola
     let (clients, load) = if rng.chance(0.5) { (8, full_load) } else { (2, draw_load(rng)) };
     (0..clients).for_each(|_| world.add_timed_client(load, PAUSE_US_MAX));
     world.run_for(20 * SECOND)?;
+    world.stop_timed_clients()?;
+    slow_write(world, rng)?;
     let elections = world.counts().get("terms with a leader") - elections;
     let failovers = world.counts().get("failovers of the proxy") - failovers;
     ensure!(
@@ -78,6 +80,20 @@ pub(super) fn equally_slow(world: &mut World, rng: &mut Rng) -> Result<(), Viola
         "equal servers keep their roles",
         "{elections} elections and {failovers} failovers under {load:?}"
     );
+    Ok(())
+}
+
+/// Sends one write that is slow on all servers. On some, it takes three times as long.
+fn slow_write(world: &mut World, rng: &mut Rng) -> Result<(), Violation> {
+    let bytes = 20_000;
+    for server in world.servers() {
+        let symptom = Symptom::SlowWrite { bytes, by_us: *rng.pick(&[1_200 * MS, 3_600 * MS]) };
+        world.begin_gray_fault(GrayFault { server, symptom });
+    }
+    // A client's first request writes its value.
+    let load = TimedLoad { writes_percent: 0, value_bytes: bytes, ..LIGHT_LOAD };
+    world.add_timed_client(load, Settings::REQUEST_TIMEOUT.as_micros() as u64);
+    world.run_for(6 * SECOND)?;
     world.stop_timed_clients()
 }
 

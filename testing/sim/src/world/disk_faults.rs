@@ -81,12 +81,13 @@ impl World {
     }
 
     /// The time of the latest probe of the state's disk, or the age of a hanging one. A server
-    /// probes once a second.
+    /// probes once a second. As in a real server, a slow write counts as a hanging operation.
     pub(super) fn state_probe_us(&mut self, server: Server) -> u64 {
         let node = &mut self.nodes[server];
         let hang = node.hang.as_ref().filter(|hang| hang.hangs.reads || hang.hangs.flushes);
         let age_us = hang.map_or(0, |hang| self.now.saturating_sub(hang.since.next_multiple_of(SECOND)));
-        age_us.max(node.rng.within(node.sync_us) + self.gray_faults.state_delay_us(server))
+        let write_us = node.process().slow_write_since.map_or(0, |since| self.now - since);
+        age_us.max(write_us).max(node.rng.within(node.sync_us) + self.gray_faults.state_delay_us(server))
     }
 
     /// Ends a hang. The operations that hung finish.

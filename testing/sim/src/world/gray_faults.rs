@@ -28,6 +28,11 @@ pub enum Symptom {
     SlowState {
         by_us: u64,
     },
+    /// The next entry of at least `bytes` takes longer to execute, as a long script does.
+    SlowWrite {
+        bytes: usize,
+        by_us: u64,
+    },
     HangingDisk(Hangs),
 }
 
@@ -194,6 +199,18 @@ impl GrayFaults {
 
     pub(super) fn state_delay_us(&self, server: Server) -> u64 {
         self.symptoms(server).map(|own| if let Symptom::SlowState { by_us } = own { by_us } else { 0 }).sum()
+    }
+
+    /// Ends a server's [`Symptom::SlowWrite`] if an entry of this size has it. Returns its delay.
+    pub(super) fn take_slow_write_us(&mut self, server: Server, entry_bytes: usize) -> Option<u64> {
+        let (at, by_us) = self.0.iter().enumerate().find_map(|(at, fault)| match fault.symptom {
+            Symptom::SlowWrite { bytes, by_us } if fault.server == server && entry_bytes >= bytes => {
+                Some((at, by_us))
+            }
+            _ => None,
+        })?;
+        self.0.remove(at);
+        Some(by_us)
     }
 
     /// The time until a server gets a CPU again, if it has none now.

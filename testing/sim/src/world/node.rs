@@ -89,6 +89,8 @@ pub(crate) struct Process {
     /// The apply thread's queue.
     pub(crate) jobs: VecDeque<Job>,
     pub(crate) is_applying: bool,
+    /// The start of the slow write that the apply thread executes.
+    pub(crate) slow_write_since: Option<u64>,
     pub(crate) pinned: BTreeMap<NodeId, (SnapshotMeta, <Damaged<MemStore> as Store>::View)>,
     /// Snapshots that arrived and aren't installed yet.
     pub(crate) staged: Vec<(SnapshotMeta, MemStore)>,
@@ -247,6 +249,7 @@ impl World {
             is_writing: false,
             jobs: VecDeque::new(),
             is_applying: false,
+            slow_write_since: None,
             pinned: BTreeMap::new(),
             staged: Vec::new(),
             tickets: BTreeMap::new(),

@@ -179,6 +179,16 @@ impl World {
     }
 
     pub(super) fn finish_job(&mut self, server: Server) {
+        let entries = self.nodes[server].process().jobs.iter().flat_map(|job| match job {
+            Job::Apply(entries) => &entries[..],
+            Job::Install(_) => &[],
+        });
+        let entry_bytes = entries.map(|entry| entry.data.len()).max().unwrap_or(0);
+        let slow_write_us = self.gray_faults.take_slow_write_us(server, entry_bytes);
+        self.nodes[server].process().slow_write_since = slow_write_us.map(|_| self.now);
+        if let Some(delay) = slow_write_us {
+            return self.schedule_in_process(server, delay, ProcessEvent::Applied);
+        }
         let process = self.nodes[server].process();
         process.is_applying = false;
         match process.jobs.pop_front().expect("a job was begun") {
