@@ -78,7 +78,7 @@ impl Shard {
 
 /// Returns all shards in the order of their slots, also those that don't answer.
 ///
-/// A cluster of one shard keeps the given addresses. With several, a proxy only names their servers.
+/// A cluster of one shard keeps the given addresses. With several, a proxy only names servers.
 ///
 /// # Errors
 ///
