@@ -9,8 +9,8 @@ use std::{
 
 use bytes::{Bytes, BytesMut};
 use pontoon_kv::{
-    Addresses, Applied, CallId, Change, ConfState, Entry, FolderId, ForSplit, Index, Levels, Machine,
-    MemStore, Members, NodeId, Proposal, Proposals, SplitStep, Term,
+    Addresses, Applied, CallId, Change, ClusterMode, ConfState, Entry, FolderId, ForSplit, Index, Levels,
+    Machine, MemStore, Members, NodeId, Proposal, Proposals, SplitStep, Term,
 };
 use pontoon_replica::{Input, MessageKind};
 use pontoon_resp::cluster::Slot;
@@ -91,11 +91,7 @@ fn a_member_of_another_cluster_is_refused() {
 
 /// Changes the records of a cluster that began with the members 1 and 2.
 fn records(changes: &[Change], voters: &[u64]) -> Arc<Members> {
-    records_from(Applied::founding([NodeId(1), NodeId(2)]), changes, voters)
-}
-
-/// Applies the changes as entry 2, and the voters as entry 3.
-fn records_from(founding: Applied, changes: &[Change], voters: &[u64]) -> Arc<Members> {
+    let founding = Applied::founding([NodeId(1), NodeId(2)]);
     let mut machine = Machine::open(MemStore::new(), founding).expect("an empty store");
     let call = CallId { node: NodeId(1), nonce: 1 };
     let proposals = changes.iter().map(|change| Proposal::Admin { call, change: change.clone() });
@@ -131,20 +127,25 @@ fn a_removed_server_learns_how_to_join_again() {
 
 #[test]
 fn a_server_of_a_split_is_not_told_to_delete_its_data() {
-    let changes = [
-        Change::Set { settings: vec![("cluster-mode".into(), "strict".into())] },
-        Change::Join {
-            folder: FolderId(2),
-            addresses: Addresses::default(),
-            levels: Levels::KNOWN,
-            for_split: Some(ForSplit { at: None }),
-        },
-        Change::Split(SplitStep::Begin { at: Slot::new(8192).unwrap(), servers: 1 }),
-        Change::Split(SplitStep::Cut(Index(2))),
-        Change::Split(SplitStep::Commit(Index(2))),
-    ];
-    let parent = records_from(Applied::founding([NodeId(1)]), &changes, &[1]);
-    assert!(refused_by(&parent, "a split has moved server 2 to shard 8192: let it run"));
+    let mut parent = Machine::open(MemStore::new(), Applied::founding([NodeId(1)])).expect("an empty store");
+    let mut apply = |data| {
+        let entry =
+            Entry { index: Index(parent.applied().index.0 + 1), term: Term(1), data, ..Entry::default() };
+        parent.apply(&[entry]).expect("memory works");
+        parent.members().clone()
+    };
+    let call = CallId { node: NodeId(1), nonce: 1 };
+    let mut change = |change| apply(Proposals::encode(&[Proposal::Admin { call, change }]));
+    let strict = (ClusterMode::Strict as u8).to_string();
+    change(Change::Set { settings: vec![("cluster-mode".into(), strict.into())] });
+    let addresses = Addresses { peer: "two:8001".to_string(), client: "two:7001".to_string() };
+    let for_split = Some(ForSplit { at: None });
+    change(Change::Join { folder: FolderId(2), addresses, levels: Levels::KNOWN, for_split });
+    let begun = change(Change::Split(SplitStep::Begin { at: Slot::new(8192).unwrap(), servers: 1 }));
+    let cut = change(Change::Split(SplitStep::Cut(begun.split.as_ref().expect("it has begun").number)));
+    change(Change::Split(SplitStep::Commit(cut.cut().expect("it has a cut"))));
+    let records = apply(ConfState::of_voters([NodeId(1)]).to_payload());
+    assert!(refused_by(&records, "a split has moved server 2 to shard 8192: let it run"));
 }
 
 #[test]
