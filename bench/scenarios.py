@@ -51,7 +51,8 @@ def expiry(options):
             }
 
         rows = [row("before")]
-        lifetime = 3 + int(3 * sessions / other_rate(options, target))
+        # Millions of new keys with a TTL are written several times slower than a burst of overwrites.
+        lifetime = 3 + int(6 * sessions / other_rate(options, target))
         first_deadline = time.time() + lifetime
         writes = Workload("sessions", f"SET session:# {SHORT_VALUE} EX {lifetime}", keys=2_000 * MILLION)
         seconds = target.run(writes, sessions).seconds
