@@ -153,7 +153,7 @@ fn a_refused_or_canceled_split_changes_nothing() {
         |cluster: &Cluster, args: &[&str]| cluster.run_at(1, &[&["split", "--shard", "0"], args].concat());
     split(&cluster, &[]).expect(1, &["pontoon config cluster-mode strict"]);
     cluster.run_at(1, &["config", "cluster-mode", "strict"]).expect(0, &[]);
-    split(&cluster, &[]).expect(1, &["--for-split"]);
+    split(&cluster, &[]).expect(1, &["has 0 of 1", "--for-split"]);
     cluster.run_at(1, &["split", "--shard", "5"]).expect(1, &["there is no shard 5"]);
     cluster.start_for_split(1, &[2]);
     split(&cluster, &["--at", "0"]).expect(1, &["the slot must be one of the shard's"]);

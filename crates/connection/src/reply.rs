@@ -105,7 +105,7 @@ pub fn refusal(reason: &NotExecuted, may_retry: bool) -> Reply {
         ),
         NotExecuted::Stopping => (ErrorCode::ReadOnly, "this server is stopping; use another server"),
         NotExecuted::OutOfService(cause) => (ErrorCode::ReadOnly, outage(*cause)),
-        NotExecuted::Refused(refusal) => return Reply::Error(Cow::Borrowed(refused(*refusal))),
+        NotExecuted::Refused(refusal) => return refused(*refusal),
     };
     if may_retry {
         return error(format_args!("{word} not executed: {text}"));
@@ -142,10 +142,10 @@ pub fn too_large(bytes: u64, limits: &Limits) -> Reply {
     ))
 }
 
-/// Texts for refusals by the state machine. Where an earlier attempt may have been executed, the
+/// Replies for refusals by the state machine. Where an earlier attempt may have been executed, the
 /// text is only about this attempt.
-fn refused(refusal: Refusal) -> &'static str {
-    match refusal {
+fn refused(refusal: Refusal) -> Reply {
+    let text = match refusal {
         Refusal::SessionUnknown => {
             "SESSIONEXPIRED not executed by this attempt: the session was closed, has expired or never existed; \
              open another one with SESSION OPEN (an earlier attempt of this request may have been executed)"
@@ -178,12 +178,13 @@ fn refused(refusal: Refusal) -> &'static str {
         Refusal::NotOwner => "TRYAGAIN not executed: this server has just changed its shard; try again",
         Refusal::Overtaken => "TRYAGAIN not executed: a later change has overtaken this one; try again",
         Refusal::Held => "TRYAGAIN not executed: the shard is being split; try again",
-        Refusal::Split(refusal) => split_refused(refusal),
-    }
+        Refusal::Split(refusal) => return split_refused(refusal),
+    };
+    Reply::Error(Cow::Borrowed(text))
 }
 
-fn split_refused(refusal: SplitRefusal) -> &'static str {
-    match refusal {
+fn split_refused(refusal: SplitRefusal) -> Reply {
+    error(match refusal {
         SplitRefusal::NotStrict => {
             "ERR not executed: with several shards, each command can use only one slot. Check with `pontoon status` \
              that your application is ready, then run `pontoon config cluster-mode strict`"
@@ -192,9 +193,11 @@ fn split_refused(refusal: SplitRefusal) -> &'static str {
             "ERR not executed: the slot must be one of the shard's, and not its first: `pontoon status` lists the \
              slots of each shard"
         }
-        SplitRefusal::TooFewServers => {
-            "ERR not executed: a split needs as many new servers as the shard has voters: start them with \
-             `pontoon serve --join ADDRESS --for-split`"
+        SplitRefusal::TooFewServers { needed, waiting } => {
+            return error(format_args!(
+                "ERR not executed: a split needs as many new servers as the shard has voters, and has {waiting} \
+                 of {needed}: start the missing ones with `pontoon serve --join ADDRESS --for-split`"
+            ));
         }
         SplitRefusal::HigherFirst => {
             "ERR not executed: servers wait for a split of this shard at a higher slot (--shard): split there \
@@ -217,7 +220,7 @@ fn split_refused(refusal: SplitRefusal) -> &'static str {
         SplitRefusal::StaysStrict => {
             "ERR not executed: a cluster that has several shards, or is being split, must keep cluster-mode strict"
         }
-    }
+    })
 }
 
 fn unknown(reason: Unknown) -> &'static str {

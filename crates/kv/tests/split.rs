@@ -63,10 +63,11 @@ fn a_split_that_cannot_begin_changes_nothing() {
     let mut group = Group::new();
     assert_eq!(begin(&mut group, MIDDLE), refused(SplitRefusal::NotStrict));
     group.set_limits(strict());
-    assert_eq!(begin(&mut group, MIDDLE), refused(SplitRefusal::TooFewServers));
+    let too_few = refused(SplitRefusal::TooFewServers { needed: 1, waiting: 0 });
+    assert_eq!(begin(&mut group, MIDDLE), too_few);
     join(&mut group, Some(12_288));
     assert_eq!(begin(&mut group, 0), refused(SplitRefusal::SlotOutside));
-    assert_eq!(begin(&mut group, 13_000), refused(SplitRefusal::TooFewServers));
+    assert_eq!(begin(&mut group, 13_000), too_few);
     join(&mut group, None);
     assert_eq!(begin(&mut group, MIDDLE), refused(SplitRefusal::HigherFirst));
     group.run("IMPORT BEGIN 0 id source");

@@ -77,8 +77,9 @@ pub enum SplitRefusal {
     NotStrict,
     #[error("the slot would leave a part of the shard without slots")]
     SlotOutside,
-    #[error("too few servers wait for this split")]
-    TooFewServers,
+    /// `waiting` leaves out the servers that are meant for another slot.
+    #[error("this split needs {needed} new servers, and has {waiting}")]
+    TooFewServers { needed: u8, waiting: u8 },
     /// The members would stay in the parent, which no longer owns their slot.
     #[error("members wait for a split at a higher slot")]
     HigherFirst,
@@ -154,7 +155,7 @@ pub(super) fn step(
         if USERS.used_bytes(state)?.and(LIBRARIES.used_bytes(state)?).is_none() {
             return Ok(Outcome::Refused(Refusal::Split(SplitRefusal::LargeDefinitions)));
         }
-        let split = match plan(at, servers.into(), members, applied.index, state) {
+        let split = match plan(at, servers, members, applied.index, state) {
             Ok(split) => split,
             Err(refusal) => return Ok(Outcome::Refused(Refusal::Split(refusal))),
         };
@@ -206,7 +207,7 @@ pub(super) fn set(split: Option<Split>, members: &mut Members, state: &mut Overl
 /// Returns the split at this slot, which may have begun already.
 fn plan(
     at: Slot,
-    count: usize,
+    count: u8,
     members: &Members,
     number: Index,
     state: &Overlay<'_>,
@@ -227,9 +228,10 @@ fn plan(
         return Err(SplitRefusal::HigherFirst);
     }
     let meant_for = |slot| waiting.iter().filter(move |(_, wanted)| *wanted == slot).map(|(node, _)| *node);
-    let mut servers: Vec<NodeId> = meant_for(Some(at)).chain(meant_for(None)).take(count).collect();
-    if servers.len() < count.max(1) {
-        return Err(SplitRefusal::TooFewServers);
+    let mut servers: Vec<NodeId> = meant_for(Some(at)).chain(meant_for(None)).take(count.into()).collect();
+    let (needed, waiting) = (count.max(1), servers.len() as u8);
+    if waiting < needed {
+        return Err(SplitRefusal::TooFewServers { needed, waiting });
     }
     servers.sort_unstable();
     Ok(Split { number, at, servers, cut: None })
