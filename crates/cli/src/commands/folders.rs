@@ -400,8 +400,8 @@ fn print_server(Founder { owner, slots, .. }: &Founder, data: &Path) {
         slots => format!("Shard {} has the slots {slots} and", slots.shard()),
     };
     output::print_line(format_args!(
-        "{subject} one server, with the id {}. Start its service (systemctl start pontoon), or \
-         run: pontoon serve --data {}",
+        "{subject} one server, with the id {}. If it's installed as a service, start that. \
+         Otherwise, run: pontoon serve --data {}",
         owner.node,
         data.display()
     ));
