@@ -372,8 +372,19 @@ pub fn parse() -> Result<Cli, ExitCode> {
                 "`pontoon put KEY VALUE` sets a key, and `pontoon config NAME VALUE` changes a setting";
             Failure::new(format_args!("there is no command `set`: {advice}")).report()
         }
+        ErrorKind::UnknownArgument if confuses_keep_and_retention(&error) => Failure::new(
+            "this command has no such flag: use `pontoon backup --keep N`, or `pontoon archive --retention TIME`",
+        )
+        .report(),
         _ => Failure::new(usage_error(&error)).report(),
     })
+}
+
+/// Whether the unknown flag is one of these two, and its command has no similar one.
+fn confuses_keep_and_retention(error: &clap::Error) -> bool {
+    let flag = error.get(ContextKind::InvalidArg).map(ToString::to_string);
+    matches!(flag.as_deref(), Some("--keep" | "--retention"))
+        && error.get(ContextKind::SuggestedArg).is_none()
 }
 
 /// Shortens clap's error to one line.

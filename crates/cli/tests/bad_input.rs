@@ -228,6 +228,19 @@ fn set_points_to_put_and_to_config() {
 }
 
 #[test]
+fn keep_and_retention_point_to_each_other() {
+    for (args, flag) in [
+        (["archive", "unused", "--keep", "7d"], "--retention TIME"),
+        (["backup", "unused", "--retention", "7d"], "--keep N"),
+        (["restore", "unused", "--keep", "7d"], "--keep-ttls"),
+    ] {
+        let output = pontoon(&args).output().unwrap();
+        assert_eq!(output.status.code(), Some(1));
+        assert_contains(&String::from_utf8(output.stderr).unwrap(), &[flag]);
+    }
+}
+
+#[test]
 fn help_and_version_exit_with_success() {
     for args in [&["--help"][..], &["--version"], &["serve", "--help"], &["up", "--help"], &["help", "get"]] {
         let output = pontoon(args).output().unwrap();
