@@ -24,7 +24,8 @@ use crate::common::{
 
 /// Size of log files and memtables.
 const FILE_BYTES: u64 = 16 << 10;
-/// Number of bytes that are flipped in each file, chosen at random if the file is larger.
+/// Each byte of a file up to this size is flipped. A larger file gets this many random flips, or
+/// fewer in the short form.
 const FLIPS_MAX: u64 = 64;
 
 /// Everything that a server has stored.
@@ -138,7 +139,7 @@ fn offsets(length: u64, random: &mut Rng) -> Vec<u64> {
     if length <= FLIPS_MAX {
         (0..length).collect()
     } else {
-        (0..FLIPS_MAX).map(|_| random.below(length)).collect()
+        (0..pontoon_random::scaled(FLIPS_MAX)).map(|_| random.below(length)).collect()
     }
 }
 

@@ -116,6 +116,12 @@ pub fn short_or_long<T>(short: T, long: T) -> T {
     if setting("PONTOON_LONG") == Some(1) { long } else { short }
 }
 
+/// Scales a number of seeds, or of the events that they must reach: the short form has a fifth,
+/// rounded up.
+pub fn scaled(long: u64) -> u64 {
+    long.div_ceil(short_or_long(5, 1))
+}
+
 /// Returns `PONTOON_SEED`, or else a seed from the clock, which differs in each run.
 pub fn fresh_seed() -> u64 {
     let now = || SystemTime::UNIX_EPOCH.elapsed().expect("the clock is after 1970").as_nanos() as u64;

@@ -8,8 +8,7 @@ use pontoon_sim::{
     trace::Trace,
     world::{Defect, GrayFault, Scope, Setup, Symptom, World},
 };
-
-use crate::seeds::scaled;
+use pontoon_swarm::scaled;
 
 fn run(trial: Trial) -> Counts {
     let mut total = Counts::default();

@@ -1,17 +1,12 @@
 //! Random runs.
 
 use pontoon_sim::{counts::Counts, scenario::Scenario, trace::Trace};
-use pontoon_swarm::{in_parallel, seeds, short_or_long};
-
-/// Scales a number of seeds, or of the events that they must reach, to the form of the test.
-pub(crate) fn scaled(count: u64) -> u64 {
-    count / short_or_long(5, 1)
-}
+use pontoon_swarm::{in_parallel, scaled, seeds, short_or_long};
 
 #[test]
 fn some_seeds_pass() {
     let mut total = Counts::default();
-    for seed in 1..=60 {
+    for seed in 1..=short_or_long(30, 60) {
         let report = Scenario::from_seed(seed).run(Trace::Off);
         let replay = format!("cargo run --release -p pontoon-sim -- --seed {seed} --trace");
         assert_eq!(report.violation, None, "seed {seed}, replay: {replay}");
@@ -20,21 +15,25 @@ fn some_seeds_pass() {
     for (checked, min) in
         [("restores from archives", 100), ("gaps in archives", 5), ("reports of archivers", 500)]
     {
-        assert!(total.get(checked) >= min, "too few {checked}:\n{total}");
+        assert!(total.get(checked) >= scaled(min), "too few {checked}:\n{total}");
     }
 }
 
 #[test]
 fn some_seeds_pass_with_applications() {
-    run_applications(20, Scenario::with_applications, "--applications");
+    run_applications(short_or_long(5, 20), Scenario::with_applications, "--applications");
 }
 
 #[test]
 fn some_seeds_pass_with_a_proxy() {
-    let total = run_applications(30, Scenario::with_proxy, "--proxy");
-    assert!(total.get("retries of the proxy") > 200 && total.get("failovers of the proxy") > 40, "{total}");
+    let total = run_applications(short_or_long(8, 30), Scenario::with_proxy, "--proxy");
     assert!(
-        total.get("requests to another cluster") > 20 && total.get("connections to full servers") > 5,
+        total.get("retries of the proxy") > scaled(200) && total.get("failovers of the proxy") > scaled(40),
+        "{total}"
+    );
+    assert!(
+        total.get("requests to another cluster") > scaled(20)
+            && total.get("connections to full servers") > scaled(5),
         "{total}"
     );
 }
@@ -42,7 +41,7 @@ fn some_seeds_pass_with_a_proxy() {
 #[test]
 fn some_seeds_pass_with_splits() {
     let mut total = Counts::default();
-    for seed in 1..=24 {
+    for seed in 1..=short_or_long(14, 24) {
         let (scenario, flag) = match (Scenario::from_seed(seed), seed % 4) {
             (scenario, 0) => (scenario.with_applications(), "--applications"),
             (scenario, 2) => (scenario.with_proxy(), "--proxy"),
@@ -79,15 +78,15 @@ fn run_applications(seeds: u64, change: fn(Scenario) -> Scenario, flag: &str) ->
         "messages for subscribers",
         "invalidations of caches",
     ] {
-        assert!(total.get(checked) > 1_000, "too few {checked}:\n{total}");
+        assert!(total.get(checked) > scaled(1_000), "too few {checked}:\n{total}");
     }
-    assert!(total.get("keyspace notifications") > 100, "{total}");
+    assert!(total.get("keyspace notifications") > scaled(100), "{total}");
     total
 }
 
 #[test]
 fn the_same_seed_gives_the_same_run() {
-    in_parallel(seeds(scaled(20)), run_twice);
+    in_parallel(seeds(20), run_twice);
 }
 
 fn run_twice(seed: u64) {

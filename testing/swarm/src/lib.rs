@@ -27,7 +27,7 @@ mod waste;
 
 pub use generator::{Generator, Words};
 pub use grammar::Syntax;
-pub use pontoon_random::{Rng, short_or_long};
+pub use pontoon_random::{Rng, scaled, short_or_long};
 pub use repetition::Repetition;
 #[cfg(feature = "fuzz")]
 pub use run::fuzz;

@@ -28,8 +28,9 @@ const SPLITS_MAX: u64 = 3;
 /// Number of requests that a failed run prints.
 const SHOWN_REQUESTS: usize = 12;
 
-/// Seeds for a test: `0..count`, or only the seed in the variable `PONTOON_SEED`. The variable
-/// `PONTOON_SEEDS` replaces `count`. With both variables, the seeds begin at `PONTOON_SEED`.
+/// Seeds for a test: [`scaled(count)`](crate::scaled) seeds from 0 on, or only the seed in the
+/// variable `PONTOON_SEED`. The variable `PONTOON_SEEDS` sets their number. With both variables,
+/// the seeds begin at `PONTOON_SEED`.
 ///
 /// # Panics
 ///
@@ -37,7 +38,7 @@ const SHOWN_REQUESTS: usize = 12;
 pub fn seeds(count: u64) -> Range<u64> {
     let number = |name| env::var(name).ok().map(|text| text.parse::<u64>().expect("a number"));
     let first = number("PONTOON_SEED");
-    let count = number("PONTOON_SEEDS").unwrap_or(if first.is_some() { 1 } else { count });
+    let count = number("PONTOON_SEEDS").unwrap_or(if first.is_some() { 1 } else { crate::scaled(count) });
     first.unwrap_or(0)..first.unwrap_or(0) + count
 }
 

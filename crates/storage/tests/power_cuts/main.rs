@@ -30,8 +30,11 @@ use recorder::record;
 
 /// Environment variable with the number of servers to record.
 const SERVERS_VARIABLE: &str = "PONTOON_POWER_CUTS";
+
 /// Number of turns that each server works.
-const TURNS: u64 = 20;
+fn turns() -> u64 {
+    pontoon_random::short_or_long(8, 20)
+}
 
 /// Records the work of a server in a new data directory.
 fn record_server(work: impl FnOnce(&Path) -> History) -> (Disk, Vec<Step>, History) {
@@ -46,7 +49,7 @@ fn a_power_cut_loses_no_acknowledged_write() {
     let started = Instant::now();
     let mut cuts = Cuts::default();
     for seed in 1..=servers {
-        let (before, steps, history) = record_server(|data| Work::run(data, seed, TURNS));
+        let (before, steps, history) = record_server(|data| Work::run(data, seed, turns()));
         cuts.enumerate(&format!("server {seed}"), before, &steps, &history, Expected::nothing(), true);
     }
     eprintln!("{servers} servers, {cuts}, {} s", started.elapsed().as_secs());
@@ -99,7 +102,7 @@ fn a_restart_writes_the_end_of_the_log_again() {
 
 #[test]
 fn a_missing_sync_would_be_detected() {
-    let (before, steps, history) = record_server(|data| Work::run(data, 1, TURNS));
+    let (before, steps, history) = record_server(|data| Work::run(data, 1, turns()));
     let folders: Vec<NodeId> = steps
         .iter()
         .filter_map(|step| match step {
