@@ -29,11 +29,16 @@ async fn cluster_with_a_follower_down() -> (Cluster, Clerk, usize) {
         down
     });
     // The comparison of states flushed everything. These keys are only in the follower's log.
-    for n in 300..310 {
+    for n in 300..309 {
         clerk.put(key(n), value(n)).await.unwrap();
     }
     block_in_place(|| {
-        assert_eq!(cluster.connect(down).call(&["GET", &key(309)]), bulk(&value(309)));
+        // A follower may apply an entry before its own sync. Without the other follower, the leader
+        // needs this one's acknowledgment.
+        let other = down % 3 + 1;
+        cluster.pause(other);
+        assert_eq!(cluster.connect(down).call(&["SET", &key(309), &value(309)]), Reply::Ok);
+        cluster.resume(other);
     });
     cluster.kill(down);
     (cluster, clerk, down)
@@ -123,7 +128,7 @@ async fn damage_to_the_end_of_the_log_stops_the_server() {
     let (mut cluster, clerk, down) = cluster_with_a_follower_down().await;
     let log = files(&cluster.data(down).join("log"), ".raftlog").pop().unwrap();
     let bytes = fs::read(&log).unwrap();
-    flip(&log, bytes.iter().rposition(|byte| *byte != 0).unwrap());
+    flip(&log, bytes.windows(8).rposition(|part| part == b"309-309-").unwrap());
     cluster.restart(down);
     // Recovery takes the damage for an unfinished write and removes it. Then the leader mentions an
     // entry that the server has acknowledged and no longer has.
