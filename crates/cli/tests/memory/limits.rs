@@ -6,7 +6,7 @@ use std::{thread, time::Duration};
 use bytes::Bytes;
 use pontoon_kv::{Limits, limits::COMMAND_PARTS_MAX};
 use pontoon_resp::Reply;
-use pontoon_swarm::Words;
+use pontoon_swarm::{Words, short_or_long};
 
 use super::{MIB, call, check_peak, pipeline, start, take_turn, words};
 use crate::support::{Connection, proxy::Proxy};
@@ -48,12 +48,13 @@ fn len(reply: &Reply) -> usize {
     elements.len()
 }
 
-/// Runs a check on a server with the minimum of memory, directly and through such a proxy.
+/// Runs a check on a server with the minimum of memory, through such a proxy. The long form also
+/// runs it directly.
 fn check_both_ways(check: impl Fn(&mut Connection)) {
     let _turn = take_turn();
     let cluster = start(&Limits::DEFAULT);
     let proxy = Proxy::start(&cluster, &["--memory-bytes", "256MiB"]);
-    for mut client in [cluster.connect(1), proxy.connect()] {
+    for mut client in [cluster.connect(1), proxy.connect()].into_iter().skip(short_or_long(1, 0)) {
         assert_eq!(client.call(&["FLUSHALL"]), Reply::Ok);
         check(&mut client);
         cluster.watchdog.reset();
