@@ -83,17 +83,26 @@ pub(super) fn equally_slow(world: &mut World, rng: &mut Rng) -> Result<(), Viola
     Ok(())
 }
 
-/// Sends one write that is slow on all servers. On some, it takes three times as long.
+/// Sends one write that is slow on all servers. On some, it takes up to three times as long.
 fn slow_write(world: &mut World, rng: &mut Rng) -> Result<(), Violation> {
     let bytes = 20_000;
+    let any_us = rng.within((300 * MS, 3 * SECOND));
+    let quickest_us = *rng.pick(&[1_200 * MS, any_us]);
+    let slowest_us = 3 * quickest_us;
     for server in world.servers() {
-        let symptom = Symptom::SlowWrite { bytes, by_us: *rng.pick(&[1_200 * MS, 3_600 * MS]) };
+        let between_us = rng.within((quickest_us, slowest_us));
+        let symptom = Symptom::SlowWrite { bytes, by_us: *rng.pick(&[quickest_us, between_us, slowest_us]) };
         world.begin_gray_fault(GrayFault { server, symptom });
     }
-    // A client's first request writes its value.
-    let load = TimedLoad { writes_percent: 0, value_bytes: bytes, ..LIGHT_LOAD };
-    world.add_timed_client(load, Settings::REQUEST_TIMEOUT.as_micros() as u64);
-    world.run_for(6 * SECOND)?;
+    let timeout_us = Settings::REQUEST_TIMEOUT.as_micros() as u64;
+    if slowest_us + 500 * MS < timeout_us {
+        // A client's first request writes its value.
+        world.add_timed_client(TimedLoad { writes_percent: 0, value_bytes: bytes, ..LIGHT_LOAD }, timeout_us);
+    } else {
+        // This request may time out, which a timed client doesn't accept.
+        world.ask(rng.index(world.servers().len()), &format!("SET slow {}", "x".repeat(bytes)));
+    }
+    world.run_for(slowest_us + 3 * SECOND)?;
     world.stop_timed_clients()
 }
 
