@@ -1,5 +1,6 @@
 //! The ratchet: counts the instructions of each workload with callgrind, and compares them with the
-//! table in `counts.txt`. Run it with `testing/ratchet/run`.
+//! table in `counts.txt`. Run it with `testing/ratchet/run`. A debug build is the short form: it
+//! has fewer workloads, and the table `short-counts.txt`.
 //!
 //! On a shared machine, times are too noisy to show a loss of 5%. Counts of instructions aren't.
 //! But they don't show the waits for memory, the kernel's work, or that of Raft and the disks.
@@ -22,7 +23,13 @@ use self::workloads::WORKLOADS;
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
-const TABLE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/counts.txt");
+const IS_SHORT: bool = cfg!(debug_assertions);
+const SHORT_WORKLOADS: [&str; 4] = ["get", "set", "job", "proxy-set"];
+
+const TABLE: &str = match IS_SHORT {
+    true => concat!(env!("CARGO_MANIFEST_DIR"), "/short-counts.txt"),
+    false => concat!(env!("CARGO_MANIFEST_DIR"), "/counts.txt"),
+};
 const TABLE_HEADER: &str = "# Instructions per operation. `testing/ratchet/run --record` writes this file.\n";
 
 /// A count may be this much above its row in the table.
@@ -40,7 +47,7 @@ fn main() -> ExitCode {
             println!("{}", (workload.run)());
         }
         _ => {
-            eprintln!("usage: testing/ratchet/run [--record]");
+            eprintln!("usage: testing/ratchet/run [--short | --record]");
             return ExitCode::FAILURE;
         }
     }
@@ -49,8 +56,9 @@ fn main() -> ExitCode {
 
 /// Returns each workload's name and its instructions per operation.
 fn count_all() -> Vec<(&'static str, u64)> {
-    let runs =
-        WORKLOADS.map(|workload| (workload.name, thread::spawn(move || callgrind::count(workload.name))));
+    let names = if IS_SHORT { &SHORT_WORKLOADS[..] } else { &WORKLOADS.map(|workload| workload.name) };
+    let runs: Vec<_> =
+        names.iter().map(|&name| (name, thread::spawn(move || callgrind::count(name)))).collect();
     runs.into_iter().map(|(name, run)| (name, run.join().expect("the workload runs"))).collect()
 }
 
