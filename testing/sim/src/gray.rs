@@ -27,7 +27,8 @@ pub enum Trial {
     SickMinority,
     /// Any servers and links are sick. The cluster survives as many failures as its leader says.
     HonestHealth,
-    /// All servers are equally slow or overloaded. There's no election and no failover.
+    /// All servers are equally slow or overloaded. There's no election, and no failover except the
+    /// proxy's move from a follower to the leader.
     EquallySlow,
     /// The leader is much slower than the others. It hands over, and the proxy leaves it.
     SlowLeader,

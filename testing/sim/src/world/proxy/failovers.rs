@@ -28,6 +28,11 @@ impl World {
         Some(self.groups[0].servers[&NodeId(member)])
     }
 
+    /// The number of the proxy's failovers with this `reason` in its metrics.
+    pub fn failovers_of_proxy(&mut self, reason: &str) -> u64 {
+        self.proxy().router.counts().failovers[reason]
+    }
+
     /// Lets a new client write through the proxy until that succeeds. Returns the microseconds that
     /// this has taken.
     ///
