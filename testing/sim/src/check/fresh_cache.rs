@@ -3,7 +3,8 @@
 //! At the end of a run, each cache must have the values of the cluster. A lost connection empties a
 //! cache, and would hide most mistakes from that check. So a client also *probes* its cache, with a
 //! command that isn't tracked. If that finds another value, the invalidation must arrive before the
-//! reply to any request that is sent later.
+//! reply to any request that is sent later. A proxy has a link to each shard, and those have no
+//! common order. So with several, that holds for the later requests with the same key.
 
 use std::collections::BTreeMap;
 
@@ -38,6 +39,15 @@ pub(crate) enum CacheRequest {
     Other,
 }
 
+impl CacheRequest {
+    fn key(self) -> Option<&'static str> {
+        match self {
+            CacheRequest::Read(key) | CacheRequest::Probe(key) | CacheRequest::Write(key) => Some(key),
+            CacheRequest::Other => None,
+        }
+    }
+}
+
 impl FreshCache {
     /// Takes the keys of an invalidation. Anything but an array stands for all keys.
     pub(crate) fn on_invalidation(&mut self, keys: &Reply) {
@@ -46,14 +56,17 @@ impl FreshCache {
     }
 
     /// Takes a reply. `unanswered` counts the later requests that the client has already sent.
+    /// `shards` counts those that the connection reaches.
     pub(crate) fn on_reply(
         &mut self,
         request: CacheRequest,
         reply: &Reply,
         unanswered: usize,
+        shards: usize,
     ) -> Result<(), Violation> {
         self.replies += 1;
-        for (key, entry) in &self.entries {
+        let is_ordered = |key: &Bytes| shards == 1 || request.key().is_some_and(|own| key == own);
+        for (key, entry) in self.entries.iter().filter(|(key, _)| is_ordered(key)) {
             ensure!(entry.due.is_none_or(|due| self.replies <= due), PROPERTY, "{key:?} stays {entry:?}");
         }
         match (request, value(reply)) {
@@ -87,5 +100,25 @@ fn value(reply: &Reply) -> Option<Option<Bytes>> {
         Reply::Bytes(value) => Some(Some(value.clone())),
         Reply::Array(replies) => value(replies.first()?),
         _ => None,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{CacheRequest::*, *};
+
+    /// Whether this reply may precede the invalidation of a key that is known to be stale.
+    fn may_overtake(request: CacheRequest, shards: usize) -> bool {
+        let mut cache = FreshCache::default();
+        cache.on_reply(Read("a"), &Reply::Nil, 0, shards).unwrap();
+        cache.on_reply(Probe("a"), &Reply::Bytes("new".into()), 0, shards).unwrap();
+        cache.on_reply(request, &Reply::Nil, 0, shards).is_ok()
+    }
+
+    #[test]
+    fn only_the_reply_of_another_shard_may_overtake_an_invalidation() {
+        assert!(may_overtake(Read("b"), 2));
+        assert!(!may_overtake(Read("b"), 1) && !may_overtake(Other, 1));
+        assert!(!may_overtake(Read("a"), 2) && !may_overtake(Probe("a"), 2));
     }
 }

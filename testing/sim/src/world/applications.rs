@@ -219,8 +219,8 @@ impl Applications {
         "keyspace notifications"
     }
 
-    /// Checks a reply or a message. Returns the name of the counter for it.
-    fn on_reply(&mut self, id: usize, reply: Reply) -> Result<&'static str, Violation> {
+    /// Checks a reply or a message of a connection to `shards`. Returns the name of its counter.
+    fn on_reply(&mut self, id: usize, reply: Reply, shards: usize) -> Result<&'static str, Violation> {
         let Application { expected, order, subscription, watched, cache, redirect, .. } = &mut self.all[id];
         if let (Some(cache), Reply::Push(push)) = (&mut *cache, &reply) {
             cache.on_invalidation(&push[1]);
@@ -235,7 +235,7 @@ impl Applications {
             if let Some(Expected::Tick(_)) = expected.front() { std::mem::take(watched).1 } else { None };
         match (expected.pop_front(), parts, error) {
             (Some(Expected::Cache(request)), ..) if let Some(cache) = cache => {
-                cache.on_reply(request, &reply, expected.len())?;
+                cache.on_reply(request, &reply, expected.len(), shards)?;
             }
             (Some(Expected::Own(request)), ..) => self.all[id].counters.on_reply(request, &reply)?,
             (Some(Expected::Watched), ..) => *watched = (error.is_none(), None),
@@ -401,7 +401,8 @@ impl World {
                     format!("a{id} gets {reply:?}"),
                 )));
             }
-            let counted = self.applications.on_reply(id, reply).map(|name| self.counts.add(name, 1));
+            let shards = if self.proxy.is_some() { self.shards() } else { 1 };
+            let counted = self.applications.on_reply(id, reply, shards).map(|name| self.counts.add(name, 1));
             self.record(counted);
         }
     }
