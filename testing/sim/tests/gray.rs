@@ -52,6 +52,21 @@ fn a_server_too_distant_for_an_election_is_no_spare() {
 }
 
 #[test]
+fn a_server_that_keeps_pausing_is_no_spare() {
+    for (period_us, survived) in [(100 * MS, 1), (250 * MS, 1), (500 * MS, 0), (700 * MS, 0)] {
+        let mut world = World::new(Setup::new(1, 3), Trace::Off);
+        let server = (await_leader(&mut world).unwrap() + 1) % 3;
+        world.run_for(SECOND).unwrap();
+        world.begin_gray_fault(GrayFault { server, symptom: Symptom::SlowCpu { running_us: MS, period_us } });
+        world.run_for(4 * SECOND).unwrap();
+        for _ in 0..40 {
+            world.run_for(50 * MS).unwrap();
+            assert_eq!(world.health().unwrap().failures_survived, survived, "a period of {period_us} µs");
+        }
+    }
+}
+
+#[test]
 fn a_log_that_stalls_in_each_write_shows_its_fault() {
     let mut world = World::new(Setup::new(1, 3), Trace::Off);
     let server = (await_leader(&mut world).unwrap() + 1) % 3;

@@ -11,7 +11,8 @@ use super::{LinkVitals, Now, Vitals, latency::LatencyWindow};
 /// A link has stalled if nothing arrives for this many election timeouts.
 pub(super) const STALL_ELECTIONS: u64 = 2;
 
-/// A link is late if all its round trips are too long for this many election timeouts.
+/// A link is late if its responses keep coming late for this many election timeouts. A response is
+/// late if its round trip, or the silence before it, has taken one.
 const LATE_ELECTIONS: u64 = 3;
 
 /// The padding of a large probe. It exceeds a jumbo frame, so it finds any wrong MTU.
@@ -25,8 +26,8 @@ const LARGE_ELECTIONS: u64 = 2 * PADDING_ELECTIONS + STALL_ELECTIONS;
 /// The link with one other member. All `_at` fields are ticks.
 #[derive(Debug, Default)]
 pub(super) struct Link {
-    /// The peer's latest vitals, with the tick of their arrival.
-    vitals: Option<(u64, Box<Vitals>)>,
+    /// The peer's latest vitals, with the time of their arrival.
+    vitals: Option<(Now, Box<Vitals>)>,
     /// The last arrival of bytes on the connection of appends.
     bytes_at: Option<u64>,
     /// The last arrival of a large message. A stall clears it: small messages pass a wrong MTU on
@@ -38,8 +39,9 @@ pub(super) struct Link {
     padded: Option<Now>,
     /// The uptime at which the newest answered probe was sent.
     answered_us: u64,
-    /// The tick since which each response has taken longer than an election timeout.
-    late_since: Option<u64>,
+    /// The uptimes of the first and the last late response of a series, which ends with an election
+    /// timeout without one. Ticks would hide the pauses of a member that lacks CPU time.
+    late_us: Option<(u64, u64)>,
     /// The last time at which this member sent its vitals to the peer.
     pub(super) reported_at: u64,
     round_trips: LatencyWindow,
@@ -68,12 +70,19 @@ impl Link {
         if self.vitals.is_some() && self.peer_vitals(now).is_none() {
             self.answered_us = now.uptime_us;
         }
-        self.vitals = Some((now.tick, vitals));
+        let before = self.vitals.replace((now, vitals));
+        let mut waited_us = before.map_or(0, |(at, _)| now.uptime_us.saturating_sub(at.uptime_us));
         if self.answered_us < sent_us && sent_us <= now.uptime_us {
             self.answered_us = sent_us;
             let round_trip_us = now.uptime_us - sent_us;
             self.round_trips.record(round_trip_us);
-            self.late_since = (round_trip_us >= election_us).then_some(self.late_since.unwrap_or(now.tick));
+            waited_us = waited_us.max(round_trip_us);
+        }
+        if waited_us >= election_us {
+            let first = self.late_us.map_or(now.uptime_us, |(first, _)| first);
+            self.late_us = Some((first, now.uptime_us));
+        } else if self.late_us.is_some_and(|(_, last)| now.uptime_us >= last + election_us) {
+            self.late_us = None;
         }
     }
 
@@ -102,10 +111,10 @@ impl Link {
     /// The peer's vitals, unless they are outdated.
     pub(super) fn peer_vitals(&self, now: Now) -> Option<&Vitals> {
         let (at, vitals) = self.vitals.as_ref()?;
-        now.is_within(STALL_ELECTIONS, *at).then_some(vitals)
+        now.is_within(STALL_ELECTIONS, at.tick).then_some(vitals)
     }
 
-    pub(super) fn vitals(&self, own: NodeId, peer: NodeId, now: Now) -> LinkVitals {
+    pub(super) fn vitals(&self, own: NodeId, peer: NodeId, election_us: u64, now: Now) -> LinkVitals {
         let has_vitals = self.peer_vitals(now).is_some();
         let has_bytes = now.is_within(STALL_ELECTIONS, self.bytes_at);
         LinkVitals {
@@ -114,7 +123,7 @@ impl Link {
             works_inbound: has_vitals && has_bytes && now.is_within(LARGE_ELECTIONS, self.large_at),
             works_outbound: self.works_outbound(own, now),
             is_receiving: now.is_within(1, self.part_at),
-            is_late: self.late_since.is_some_and(|since| !now.is_within(LATE_ELECTIONS, since)),
+            is_late: self.late_us.is_some_and(|(first, last)| last >= first + LATE_ELECTIONS * election_us),
             round_trip_us: self.round_trips.recent_us().map_or(0, |us| us.max(1)),
             latency: self.round_trips.latency(),
         }

@@ -267,7 +267,9 @@ impl Monitor {
         };
         // The periods of other members end at other times.
         let is_loaded = now.is_within((PERIODS as u64 + 1) * PERIOD_ELECTIONS, self.loaded_at);
-        let links = self.links.iter().map(|(peer, link)| link.vitals(self.own, *peer, now)).collect();
+        let election_us = 1_000 * self.election_ms;
+        let links =
+            self.links.iter().map(|(peer, link)| link.vitals(self.own, *peer, election_us, now)).collect();
         Vitals { last, stored, applied, log, state, is_loaded, has_resigned, links }
     }
 }

@@ -40,7 +40,7 @@ pub struct LinkVitals {
     pub works_outbound: bool,
     /// Whether a large message of the peer is arriving.
     pub is_receiving: bool,
-    /// Whether each recent probe has taken longer than an election timeout.
+    /// Whether the peer's responses keep taking an election timeout, or pause that long.
     pub is_late: bool,
     /// The mean round-trip time of the last seconds. 0: no probe was answered in that time.
     pub round_trip_us: u64,

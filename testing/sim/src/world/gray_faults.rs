@@ -110,7 +110,7 @@ impl Symptom {
         match rng.below(16) {
             0 => Symptom::SlowCpu {
                 running_us: *rng.pick(&[MS, 10 * MS]),
-                period_us: *rng.pick(&[20 * MS, 100 * MS, 250 * MS]),
+                period_us: *rng.pick(&[20 * MS, 100 * MS, 250 * MS, 350 * MS, 500 * MS, 700 * MS]),
             },
             1 => Symptom::SlowLog { by_us },
             2 => Symptom::SlowState { by_us },
