@@ -40,8 +40,9 @@ use crate::{
 };
 
 /// From its second attempt on, a candidate that nobody has rejected waits this many times as long.
-/// Each vote needs an fsync, and on a slow disk that outlasts every ordinary election timeout.
-const SLOW_VOTE_FACTOR: u64 = 4;
+/// A vote needs an fsync, and may wait for an earlier one. In a log that hasn't stalled, each takes
+/// up to three election timeouts.
+const SLOW_VOTE_FACTOR: u64 = 6;
 
 /// A member of a Raft group. See the [crate] for how to drive it.
 pub struct Replica {

@@ -1,14 +1,16 @@
 //! Random runs with gray faults.
 
+use pontoon_kv::Reply;
 use pontoon_sim::{
     cluster::{Cluster, await_leader},
     counts::Counts,
     gray::{self, Trial},
+    history::Outcome,
     time::{MS, SECOND},
     trace::Trace,
     world::{Defect, GrayFault, Scope, Setup, Symptom, World},
 };
-use pontoon_swarm::scaled;
+use pontoon_swarm::{Rng, scaled};
 
 fn run(trial: Trial) -> Counts {
     let mut total = Counts::default();
@@ -78,6 +80,39 @@ fn a_log_that_stalls_in_each_write_shows_its_fault() {
         faults += u64::from(world.health().unwrap().members[server].fault.is_some());
     }
     assert!(faults > 50, "{faults}");
+}
+
+#[test]
+fn a_bare_majority_with_slow_logs_elects_a_leader() {
+    for (servers, slow) in [(3, 1), (3, 2), (5, 1), (5, 2), (5, 3)] {
+        for by_us in [500 * MS, 700 * MS, 900 * MS, 1_100 * MS] {
+            for seed in 1..=scaled(20) {
+                let serves = serves_with_slow_logs(Setup::new(seed, servers), slow, by_us);
+                assert!(serves, "seed {seed}: {slow} of {servers} logs take {by_us} µs");
+            }
+        }
+    }
+}
+
+/// Kills the largest minority, with the leader. Returns whether the others execute a write within
+/// 13 s, although `slow` of them need `by_us` longer for each sync.
+fn serves_with_slow_logs(setup: Setup, slow: usize, by_us: u64) -> bool {
+    let mut rng = Rng::new(setup.seed);
+    let mut world = World::new(setup, Trace::Off);
+    let mut servers: Vec<_> = world.servers().collect();
+    servers.rotate_left(await_leader(&mut world).unwrap());
+    let (killed, survivors) = servers.split_at(servers.len() / 2);
+    for &server in &survivors[..slow] {
+        world.begin_gray_fault(GrayFault { server, symptom: Symptom::SlowLog { by_us } });
+    }
+    world.run_for(rng.within((SECOND, 3 * SECOND))).unwrap();
+    killed.iter().for_each(|server| world.crash(*server));
+    let mut ops = Vec::new();
+    (0..13).any(|_| {
+        ops.extend(survivors.iter().map(|server| world.ask(*server, "SET key value")));
+        world.run_for(SECOND).unwrap();
+        ops.iter().any(|op| world.outcome(*op) == Some(Outcome::Reply(Reply::Ok)))
+    })
 }
 
 #[test]

@@ -131,7 +131,23 @@ impl WriteQueue {
             released.ready = withheld.ready;
             released.messages.extend(withheld.messages);
         }
+        favor_one_candidate(&mut released.messages);
         released
+    }
+}
+
+/// Drops the granted pre-votes of all candidates but one, which has this member's vote if any does.
+///
+/// Grants that waited for the same write would start several campaigns at the same moment, which
+/// defeats the random election timeouts (Raft paper, section 5.2). The vote would split, and its
+/// write would collect the next grants. The other candidates ask again.
+fn favor_one_candidate(messages: &mut Vec<Message>) {
+    use MessageKind::{RequestPreVoteResponse, RequestVoteResponse};
+    let grants = |message: &Message, kind| message.kind == kind && !message.reject;
+    let last_grant = |kind| messages.iter().rfind(|message| grants(message, kind)).map(|grant| grant.to);
+    if let Some(last) = last_grant(RequestPreVoteResponse) {
+        let favorite = last_grant(RequestVoteResponse).unwrap_or(last);
+        messages.retain(|message| message.to == favorite || !grants(message, RequestPreVoteResponse));
     }
 }
 
@@ -146,6 +162,7 @@ fn supersedes(later: &Message, earlier: &Message) -> bool {
 
 #[cfg(test)]
 mod tests {
+    use pontoon_kv::NodeId;
     use raft::eraftpb::{self, MessageType};
 
     use super::*;
@@ -172,7 +189,7 @@ mod tests {
     }
 
     #[test]
-    fn readies_are_released_in_order_once_all_writes_before_them_ar() {
+    fn readies_are_released_in_order_after_all_earlier_writes() {
         let mut writes = WriteQueue::default();
         for ready in 1..=3 {
             writes.push(synced());
@@ -199,6 +216,23 @@ mod tests {
         assert_eq!(writes.withheld.len(), 1);
         let released = writes.on_persisted(1);
         assert_eq!((released.ready, released.messages), (20, vec![answer(4, false), answer(7, true)]));
+    }
+
+    #[test]
+    fn a_write_releases_the_pre_votes_of_one_candidate() {
+        let vote = |to| Message::new(MessageKind::RequestVoteResponse, NodeId(1), NodeId(to));
+        let pre_vote = |to| Message { kind: MessageKind::RequestPreVoteResponse, ..vote(to) };
+        let reject = |grant| Message { reject: true, ..grant };
+        let release = |messages: &[Message]| {
+            let mut writes = WriteQueue::default();
+            writes.push(synced());
+            assert!(writes.hold(1, messages.to_vec(), true).is_none());
+            writes.on_persisted(1).messages
+        };
+        assert_eq!(release(&[pre_vote(2), pre_vote(3)]), [pre_vote(3)]);
+        assert_eq!(release(&[vote(2), pre_vote(2), pre_vote(3)]), [vote(2), pre_vote(2)]);
+        let one_grant = [reject(vote(2)), pre_vote(3), reject(pre_vote(4))];
+        assert_eq!(release(&one_grant), one_grant);
     }
 
     #[test]

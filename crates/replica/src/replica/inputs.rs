@@ -20,7 +20,7 @@ const REMOVED_FOR_ELECTIONS: u64 = 10;
 impl Replica {
     pub(super) fn on_tick(&mut self) {
         self.now += 1;
-        if !self.is_installing_snapshot() && !self.would_lead_too_early() {
+        if !self.is_installing_snapshot() && !self.would_lead_too_early() && !self.is_election_on_hold() {
             self.raft.tick();
         }
         self.read_index.on_tick(&mut self.raft, self.now);
@@ -181,6 +181,12 @@ impl Replica {
     pub(super) fn would_lead_too_early(&self) -> bool {
         let raft = &self.raft.raft;
         !self.leads() && raft.prs().is_singleton() && raft.raft_log.last_index() > raft.raft_log.persisted
+    }
+
+    /// Whether this member has no leader, and its messages wait for a write. Its election timer
+    /// stands still meanwhile, or a slow log would use up the time before any request has left.
+    fn is_election_on_hold(&self) -> bool {
+        self.leader().is_none() && self.writes.disk().oldest_pending().is_some()
     }
 
     pub(super) fn on_persisted(&mut self, number: u64) {

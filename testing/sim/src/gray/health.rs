@@ -11,7 +11,7 @@ use crate::{
     history::Outcome,
     time::{MS, SECOND},
     workload::Workload,
-    world::World,
+    world::{GrayFault, Symptom, World},
 };
 
 /// A promise counts once the leader has made it for this long without a new fault.
@@ -19,6 +19,10 @@ const PROMISED_FOR_US: u64 = 5 * SECOND;
 
 /// Time limit for each request after the promised failures. The survivors may be slow.
 const SERVES_WITHIN_US: u64 = 10 * SECOND;
+
+/// The delay of logs that are slow together. An election and a write take about ten syncs then,
+/// which must fit into [`SERVES_WITHIN_US`].
+const SHARED_LOG_DELAY_US: (u64, u64) = (200 * MS, 750 * MS);
 
 /// Time limit for health to become good after the faults.
 const RECOVERS_WITHIN_US: u64 = 15 * SECOND;
@@ -40,9 +44,16 @@ pub(super) fn honest_health(world: &mut World, rng: &mut Rng) -> Result<(), Viol
         }));
     }
     let servers = world.servers().len();
-    for _ in 0..rng.within((1, servers as u64 - 1)) {
-        world.run_for(rng.below(2 * SECOND))?;
-        inject_any_fault(world, rng.index(servers), rng);
+    if rng.chance(0.15) {
+        // Disks of one storage service slow down together, which independent faults rarely do.
+        let symptom = Symptom::SlowLog { by_us: rng.within(SHARED_LOG_DELAY_US) };
+        (rng.index(servers)..servers)
+            .for_each(|server| world.begin_gray_fault(GrayFault { server, symptom }));
+    } else {
+        for _ in 0..rng.within((1, servers as u64 - 1)) {
+            world.run_for(rng.below(2 * SECOND))?;
+            inject_any_fault(world, rng.index(servers), rng);
+        }
     }
     world.run_for(*rng.pick(&[0, 2, 10]) * SECOND)?;
     check_promise(world, rng)
