@@ -183,8 +183,8 @@ impl Replica {
         !self.leads() && raft.prs().is_singleton() && raft.raft_log.last_index() > raft.raft_log.persisted
     }
 
-    /// Whether this member has no leader, and its messages wait for a write. Its election timer
-    /// stands still meanwhile, or a slow log would use up the time before any request has left.
+    /// Whether this member has no leader, and its log is writing. Its election timer stands still
+    /// meanwhile, or a slow log would use up a campaign's time before any request has left.
     fn is_election_on_hold(&self) -> bool {
         self.leader().is_none() && self.writes.disk().oldest_pending().is_some()
     }
