@@ -64,7 +64,7 @@ pub enum Cause {
     StateStalled,
     /// The server lacks entries that were committed seconds ago.
     Behind,
-    /// Some links haven't passed a probe yet, so the shard can't count on them.
+    /// The shard can't count on some links: they haven't passed a probe yet, or keep being late.
     UnprovenLinks,
     /// A change of the members isn't complete.
     Changing,

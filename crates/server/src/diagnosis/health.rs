@@ -115,7 +115,7 @@ fn reason(health: &Health) -> String {
     let mut text = match health.verdict {
         _ if !findings.is_empty() => findings.join(", "),
         Verdict::Healthy | Verdict::Changing => "all servers work".to_string(),
-        Verdict::Degraded | Verdict::Unhealthy => "not all links have passed a probe".to_string(),
+        Verdict::Degraded | Verdict::Unhealthy => "not all links pass their probes in time".to_string(),
     };
     text += &match (health.verdict, health.failures_survived) {
         (Verdict::Unhealthy, _) => ", and writes reach no majority".to_string(),

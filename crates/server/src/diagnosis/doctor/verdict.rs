@@ -24,7 +24,8 @@ pub(super) fn explain(case: &Case) -> Vec<Problem> {
         problems.push(Problem::new(Cause::Changing, sentence, case.pontoon(WAIT)));
     }
     if !health.is_healthy() && !problems.iter().any(Problem::explains_verdict) {
-        let sentence = "Not all links between the servers have passed a probe: stop no server meanwhile.";
+        let sentence = "Not all links between the servers pass their probes in time: stop no server meanwhile. \
+                        If that lasts, look for a server with a CPU quota or a slow network.";
         problems.push(Problem::new(Cause::UnprovenLinks, sentence, case.pontoon(WAIT)));
     }
     problems
