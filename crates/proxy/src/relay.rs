@@ -180,7 +180,10 @@ impl Relay {
 
     /// Reports that all bytes which the client has sent so far have been passed to the relay.
     pub fn on_input_idle(&mut self) {
-        iter::once(&mut self.lane).chain(&mut self.others).for_each(|lane| lane.refusal = None);
+        // A refusal must reach the backlog, whose writes may have numbers of an expired session.
+        if self.is_refusing() {
+            iter::once(&mut self.lane).chain(&mut self.others).for_each(|lane| lane.refusal = None);
+        }
     }
 
     /// Whether the client's connection must close, once the client has its bytes.

@@ -94,6 +94,27 @@ fn a_refusal_acknowledges_no_later_uncertain_write() {
 }
 
 #[test]
+fn no_uncertain_write_in_the_backlog_gets_a_new_session() {
+    let mut script = before_split();
+    script.send(1, "INCR foo;INCR bar;MULTI;INCR foo;EXEC");
+    script.has_split = true;
+    script.pass(200);
+    script.lose_link(1);
+    script.pass(5);
+    script.reply(1, "+OK");
+    assert_eq!(script.notify(1, moved(FOO)), ["1 -> x"]);
+    script.reply(1, "+OK");
+    script.pass(5);
+    assert_eq!(script.reply(1, ":1"), ["1 < :1", "1 -> a"]);
+    assert_eq!(script.reply(1, "+OK"), ["a < AGAIN 210 WRITE 1 2 2 INCR bar"]);
+    let expired = Notice::Refused(Cause::SessionExpired, "SESSIONEXPIRED".into());
+    assert_eq!(script.notify(1, expired), ["1 < -UNKNOWN", "x < AGAIN 210 MULTI", "x < STATE"]);
+    script.reply(1, "+OK");
+    let lines = script.notify(1, in_transaction("x"));
+    assert_eq!(lines, ["1 < +OK", "1 < -UNKNOWN", "1 < -UNKNOWN", "x < DISCARD"]);
+}
+
+#[test]
 fn a_pop_waits_on_in_the_new_shard() {
     let mut script = before_split();
     script.send(1, "BLPOP foo 9");

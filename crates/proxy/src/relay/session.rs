@@ -43,6 +43,7 @@ impl Session {
         shard: ShardId,
         router: &mut Router,
     ) -> Option<(SessionId, Seq, Seq)> {
+        assert!(known.is_none() || self.pooled().is_some(), "a write's number has outlived its session");
         let Shard { sessions, window, .. } = router.shard_mut(shard);
         let window = *window;
         match *self {

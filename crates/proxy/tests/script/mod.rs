@@ -353,9 +353,7 @@ impl Script {
         let Some((relay, known_links)) = self.relays.get_mut(&client) else { return Vec::new() };
         self.advances += 1;
         relay.advance(self.now, &mut self.router);
-        if relay.is_refusing() {
-            relay.on_input_idle();
-        }
+        relay.on_input_idle();
         self.timers.remove(&client);
         self.timers.extend(relay.wake_at(self.now, &self.router).map(|at| (client, at)));
         let (mut lines, mut replies) = (Vec::new(), relay.buffers().to_client.split());
