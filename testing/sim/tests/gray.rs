@@ -8,7 +8,7 @@ use pontoon_sim::{
     history::Outcome,
     time::{MS, SECOND},
     trace::Trace,
-    world::{Defect, GrayFault, Scope, Setup, Symptom, World},
+    world::{Defect, Direction, GrayFault, Scope, Setup, Symptom, World},
 };
 use pontoon_swarm::{Rng, scaled};
 
@@ -65,6 +65,20 @@ fn a_server_that_keeps_pausing_is_no_spare() {
             world.run_for(50 * MS).unwrap();
             assert_eq!(world.health().unwrap().failures_survived, survived, "a period of {period_us} µs");
         }
+    }
+}
+
+#[test]
+fn an_idle_leader_with_a_wrong_mtu_is_replaced_in_time() {
+    for delay_us in (0..20).map(|step| step * 100 * MS) {
+        let mut world = World::new(Setup::new(1, 3), Trace::Off);
+        let server = await_leader(&mut world).unwrap();
+        world.run_for(SECOND + delay_us).unwrap();
+        let scope = Scope { direction: Direction::Incoming, ..Scope::PEERS };
+        let symptom = Symptom::Network(scope, Defect::LosesAbove { bytes: 1_200 });
+        world.begin_gray_fault(GrayFault { server, symptom });
+        world.run_for(2_800 * MS).unwrap();
+        assert!(world.leader().is_some_and(|leader| leader != server), "a fault after {delay_us} µs");
     }
 }
 

@@ -18,10 +18,11 @@ const LATE_ELECTIONS: u64 = 3;
 /// The padding of a large probe. It exceeds a jumbo frame, so it finds any wrong MTU.
 static PADDING: [u8; 10_000] = [0; _];
 /// Election timeouts between two large probes. Most probes are small, because traffic between
-/// availability zones costs money.
-const PADDING_ELECTIONS: u64 = 5;
-/// A link fails without a large message for this many election timeouts. One probe may get lost.
-const LARGE_ELECTIONS: u64 = 2 * PADDING_ELECTIONS + STALL_ELECTIONS;
+/// availability zones costs money. A leader with a wrong MTU resigns about three election timeouts
+/// after the next large probe, and clients should wait at most 3 s in all.
+const PADDING_ELECTIONS: u64 = 3;
+/// A link fails without a large message for this many election timeouts. Two probes may get lost.
+const LARGE_ELECTIONS: u64 = 4 * PADDING_ELECTIONS;
 
 /// The link with one other member. All `_at` fields are ticks.
 #[derive(Debug, Default)]
