@@ -123,6 +123,7 @@ def client_command(tool, script, *arguments):
         ".js": [f"NODE_PATH={TOOLS / tool}/node_modules", "node"],
         # Debian's version of redis-rb warns of what Sidekiq calls.
         ".rb": ["RUBYOPT=-W0", "ruby"],
+        ".php": ["php", "-d", "memory_limit=-1"],
     }
     return ["env", *interpreters[Path(script).suffix], SYSTEM / "clients" / script, *arguments]
 
