@@ -3,6 +3,7 @@
 mod common;
 mod damage;
 mod folder;
+mod growth;
 mod log;
 mod log_damage;
 mod log_forgery;

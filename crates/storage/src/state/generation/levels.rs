@@ -4,12 +4,16 @@
 //! lsm-tree 3.1.10 has fixed targets, so that level may be as large as the last one. And it limits
 //! only the lower level's part of a merge. New values have ascending ids, so they all fall into the
 //! range of one table below. One merge would copy most of the data, and the writer would stall.
+//!
+//! lsm-tree also considers only the level that is furthest above its target, and does nothing at
+//! all if it finds no merge for that level within 50 times the target table size. [`strategy`]
+//! makes sure that this never blocks the first level (`docs/decisions/compaction.md`).
 
 use std::sync::Arc;
 
 use lsm_tree::{
     AbstractTree, AnyTree,
-    compaction::{CompactionStrategy, Leveled, MoveDown},
+    compaction::{Choice, CompactionStrategy, Leveled, MoveDown},
 };
 
 /// Number of flushed memtables that are compacted into the next level together. The tree's default
@@ -24,30 +28,77 @@ pub(super) const LEVEL0_TABLES_MAX: u8 = 16;
 /// Maximum size of a level, as a multiple of the level above it.
 const RATIO: f32 = 10.0;
 
-/// Returns the strategy for the tree's next compaction.
+/// Returns the strategy for the tree's next compaction. It's guaranteed to choose some work if the
+/// first level has [`LEVEL0_TABLES_MAX`] tables, whatever the sizes and key ranges of all tables.
+/// No other compaction may be running.
 pub(super) fn strategy(tree: &AnyTree, table_bytes: u64) -> Arc<dyn CompactionStrategy> {
-    let sizes: Vec<u64> = tree.current_version().iter_levels().map(|level| level.size()).collect();
+    let version = tree.current_version();
+    let sizes: Vec<u64> = version.iter_levels().map(|level| level.size()).collect();
     let is_used: Vec<bool> = sizes.iter().map(|bytes| *bytes > 0).collect();
     // A debug build of `Leveled` asserts that no empty level is below a used one.
     if let Some(level) = (1..is_used.len() - 1).rfind(|level| is_used[*level] && !is_used[level + 1]) {
         return Arc::new(MoveDown(level as u8, level as u8 + 1));
     }
-    let levels = is_used[1..].iter().filter(|is_used| **is_used).count();
     let next_bytes = sizes[1..].iter().find(|bytes| **bytes > 0).unwrap_or(&0);
     let level0_tables = if sizes[0] < 2 * next_bytes { LEVEL0_TABLES_MAX } else { LEVEL0_TABLES_MIN };
+    let is_due = version.l0().table_count() >= usize::from(level0_tables);
+    // Doubling the table size admits larger merges, and raises the targets of the levels. At the
+    // size of the whole tree, no lower level exceeds its target, so the first level is chosen.
+    let mut table_bytes = table_bytes.max(1);
+    loop {
+        let leveled = leveled(&sizes, level0_tables, table_bytes);
+        if !is_due || leveled.choose(&version, tree.tree_config(), &Default::default()) != Choice::DoNothing {
+            return Arc::new(leveled);
+        }
+        assert!(table_bytes < sizes.iter().sum(), "no compaction was chosen for levels of {sizes:?} bytes");
+        table_bytes *= 2;
+    }
+}
+
+/// Configures leveled compaction for a tree whose levels have these sizes, in bytes.
+fn leveled(sizes: &[u64], level0_tables: u8, table_bytes: u64) -> Leveled {
+    let levels = sizes[1..].iter().filter(|bytes| **bytes > 0).count();
     let level1_bytes = u64::from(level0_tables) * table_bytes;
-    let level2_bytes = tree.disk_space() as f32 / RATIO.powi(levels.max(2) as i32 - 2);
+    let level2_bytes = sizes.iter().sum::<u64>() as f32 / RATIO.powi(levels.max(2) as i32 - 2);
     // Once this ratio is at its maximum, the last level outgrows its target, and the tree adds one.
     let first_ratio = (level2_bytes / level1_bytes as f32).clamp(1.0, RATIO);
     let leveled = Leveled::default().with_l0_threshold(level0_tables).with_table_target_size(table_bytes);
-    Arc::new(leveled.with_level_ratio_policy(vec![first_ratio, RATIO]))
+    leveled.with_level_ratio_policy(vec![first_ratio, RATIO])
 }
 
 #[cfg(test)]
 mod tests {
-    use lsm_tree::{Config, SeqNo, SequenceNumberCounter, compaction::Choice};
+    use lsm_tree::{Config, SeqNo, SequenceNumberCounter};
 
     use super::*;
+
+    /// Includes trees that are already stalled, and tables that no lower table's range contains.
+    #[test]
+    fn the_first_level_is_compacted_in_a_tree_of_any_shape() {
+        pontoon_random::for_seeds(0..pontoon_random::scaled(100), |seed| {
+            let mut rng = pontoon_random::Rng::new(seed);
+            let folder = tempfile::tempdir_in("/dev/shm").or_else(|_| tempfile::tempdir()).unwrap();
+            let seqno = SequenceNumberCounter::default();
+            let tree = Config::new(folder.path(), seqno.clone(), Default::default()).open().unwrap();
+            let lower_levels = (rng.within((1, 6)) as u8..=6).rev();
+            for level in lower_levels.chain([0; LEVEL0_TABLES_MAX as usize]) {
+                let first = rng.below(1000);
+                for _ in 0..1 << rng.below(if level == 0 { 4 } else { 11 }) {
+                    tree.insert((first + rng.below(5000)).to_be_bytes(), rng.bytes(200), seqno.next());
+                }
+                tree.flush_active_memtable(SeqNo::MAX).unwrap();
+                if level > 0 {
+                    tree.compact(Arc::new(MoveDown(0, level)), SeqNo::MAX).unwrap();
+                }
+            }
+            let table_bytes = 1 << rng.below(13);
+            while tree.l0_run_count() > 0 {
+                let before = tree.current_version().id();
+                tree.compact(strategy(&tree, table_bytes), SeqNo::MAX).unwrap();
+                assert_ne!(tree.current_version().id(), before, "no compaction was chosen");
+            }
+        });
+    }
 
     #[test]
     fn no_merge_copies_much_of_a_large_tree() {
