@@ -4,12 +4,15 @@
 use std::{
     fs,
     path::{Path, PathBuf},
-    sync::mpsc::{Receiver, SyncSender, sync_channel},
+    sync::{
+        Arc,
+        mpsc::{Receiver, SyncSender, sync_channel},
+    },
     thread::{self, JoinHandle},
 };
 
 use bytes::Bytes;
-use lsm_tree::{AnyTree, SeqNo, SequenceNumberCounter};
+use lsm_tree::{AbstractTree, AnyTree, SeqNo, SequenceNumberCounter, compaction::MoveDown};
 use pontoon_kv::{GroupId, Index};
 
 use super::{Resources, blobs::Blobs, folder, generation, keys, trees};
@@ -199,6 +202,9 @@ impl Writer {
         ingestion.write(keys::POSITION_KEY, keys::encode_position(self.group, self.index))?;
         generation::set_ingestion_seqno(seqno, self.index);
         ingestion.finish()?;
+        // The tables start in the first level. If a flush arrived there before the compaction
+        // thread had moved them, the first compaction would copy the whole snapshot.
+        tree.compact(Arc::new(MoveDown(0, tree.tree_config().level_count - 1)), SeqNo::MAX)?;
         Ok(())
     }
 }
