@@ -8,7 +8,7 @@ use pontoon_storage::{AFTER_DAMAGE, state::Notice};
 
 use crate::common::{
     Folder, Model, Rng, await_none, contents, files, flip,
-    state::{open, open_with_notices, open_with_tiny_tables, small, write_durably},
+    state::{await_space, open, open_with_notices, open_with_tiny_tables, small, write_durably},
 };
 
 const BLOB_BYTES: u64 = 4096;
@@ -92,6 +92,39 @@ fn dead_blobs_leave_the_disk_in_any_pattern() {
         write_durably(&mut store, &mut model, removed.collect());
         await_none(|| (store.disk_bytes() > before / 2).then(|| format!("{lens:?} keeps its space")));
     }
+}
+
+/// Evenly spaced samples saw only the survivors if these had the same period.
+#[test]
+fn dead_blobs_leave_the_disk_whatever_their_period() {
+    for (period, kept) in (4..=8).flat_map(|period| (0..period).map(move |kept| (period, kept))) {
+        let (folder, mut model) = (Folder::in_memory(), Model::new());
+        let mut store = open(folder.path());
+        write_durably(&mut store, &mut model, blobs(&mut Rng::new(1), 0..32 * period));
+        let before = store.disk_bytes();
+        let removed = (0..32 * period).filter(|number| number % period != kept);
+        write_durably(&mut store, &mut model, removed.map(|number| (key(number), None)).collect());
+        await_space(&store, before / 3);
+        assert!(contents(&store) == model);
+    }
+}
+
+/// The dead blobs are a fifth of each block before compression, but nearly all of it on disk.
+#[test]
+fn dead_blobs_are_weighed_by_their_compressed_size() {
+    let (folder, mut model, mut rng) = (Folder::in_memory(), Model::new(), Rng::new(1));
+    let mut store = open(folder.path());
+    let mut value = |number| if number % 2 == 0 { rng.bytes(1030) } else { vec![0; BLOB_BYTES as usize] };
+    write_durably(
+        &mut store,
+        &mut model,
+        (0..400).map(|number| (key(number), Some(value(number).into()))).collect(),
+    );
+    let before = store.disk_bytes();
+    write_durably(&mut store, &mut model, (0..400).step_by(2).map(|number| (key(number), None)).collect());
+    await_none(|| {
+        (store.disk_bytes() > before / 3).then(|| format!("{} bytes are left", store.disk_bytes()))
+    });
 }
 
 #[test]

@@ -20,6 +20,7 @@ mod levels;
 mod maintenance;
 mod ranges;
 mod reads;
+mod sampling;
 mod stall;
 
 use std::{

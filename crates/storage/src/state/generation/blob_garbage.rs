@@ -11,9 +11,10 @@ use std::sync::{Arc, atomic::Ordering};
 use lsm_tree::{AbstractTree, SeqNo, Slice, Table, compaction::MoveDown};
 
 use super::{
-    Generation, estimates,
+    Generation,
     garbage::{GARBAGE_PERCENT, URGENT_GARBAGE_PERCENT},
     maintenance::uncompressed_bytes,
+    sampling,
 };
 use crate::state::blobs::{GROUP_BYTES, TableWriter, points_to};
 
@@ -23,6 +24,9 @@ const SMALL_TABLES: usize = 8;
 /// Number of tables at which those of the first level move to another one. The time that the tree
 /// takes to add a table grows with the square of the tables in its level, and reads wait meanwhile.
 const LEVEL0_TABLES_MAX: usize = 128;
+/// The byte after the group in a fence's key. It's lower than the first byte of any blob's record
+/// key.
+const FENCE: u8 = 0;
 
 /// Neighboring tables that one copy replaces.
 #[derive(Default)]
@@ -55,7 +59,9 @@ impl Generation {
         let percent = if is_disk_full { URGENT_GARBAGE_PERCENT } else { GARBAGE_PERCENT };
         let (mut found, mut open) = (Vec::new(), Neighbors::default());
         for table in self.tidy_blob_tables()?.into_iter().take_while(|_| !self.signals.is_stopping()) {
-            let garbage = estimates::garbage_bytes(&table, |key, _| self.is_live(key))?;
+            // A fence isn't garbage, because a copy would have one, too.
+            let is_needed = |key: &[u8], _| Ok(key[GROUP_BYTES] == FENCE || self.is_live(key)?);
+            let garbage = sampling::garbage_bytes(&table, is_needed)?;
             let has_garbage = garbage * 100 >= table.metadata.file_size * percent;
             let bytes = uncompressed_bytes(&table);
             let is_wanted = has_garbage || bytes <= self.table_bytes / SMALL_TABLES as u64;
@@ -115,7 +121,7 @@ impl Generation {
     /// Begins a table with a fence before the key `first`, which may itself be an older fence.
     fn begin_copy(&self, first: &[u8]) -> lsm_tree::Result<TableWriter> {
         let mut copy = TableWriter::new(&self.blobs)?;
-        let fence = [&first[..GROUP_BYTES], &[0], &(!copy.id).to_be_bytes()].concat();
+        let fence = [&first[..GROUP_BYTES], &[FENCE], &(!copy.id).to_be_bytes()].concat();
         assert!(*fence < *first, "a copy without a fence would be dropped with its range");
         copy.push(fence.into(), Slice::empty())?;
         Ok(copy)

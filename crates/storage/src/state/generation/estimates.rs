@@ -1,23 +1,12 @@
-//! Estimates the garbage in each table from a sample of its records.
-//!
-//! A block's chance to be in the sample is its share of the file, because some blocks compress a
-//! hundred times better than others. A record's chance is its share of the block. The index names
-//! each block's last record, but that is always the same kind if two kinds alternate.
+//! The estimated garbage in each table of the main tree, and the key ranges that are worth a copy.
 
-use std::{fs::File, sync::Arc};
+use std::sync::Arc;
 
-use lsm_tree::{
-    AbstractTree, AnyTree, InternalValue, KeyRange, SeqNo, Table,
-    table::{Block, BlockHandle, DataBlock, IndexBlock, KeyedBlockHandle, block::decoder::ParsedItem},
-};
+use lsm_tree::{AbstractTree, AnyTree, KeyRange, SeqNo, Table};
 
-use super::Generation;
+use super::{Generation, sampling::garbage_bytes};
 use crate::state::keys::POSITION_KEY;
 
-/// Size of a table's sample. An estimate is then off by about a tenth of the table.
-const SAMPLE_SIZE: usize = 32;
-/// Step between the places of the samples within their blocks. An odd one visits each place once.
-const PLACE_STEP: u64 = 13;
 /// Number of tables from which a range is wide.
 const WIDE_TABLES: usize = 8;
 
@@ -85,60 +74,6 @@ fn estimate(tree: &AnyTree, table: &Table) -> lsm_tree::Result<Estimate> {
         Ok(tree.get_internal_entry(key, SeqNo::MAX)?.is_some_and(|newest| newest.key.seqno == seqno))
     })?;
     Ok(Estimate { keys: table.metadata.key_range.clone(), bytes: table.metadata.file_size, garbage_bytes })
-}
-
-/// Estimates the garbage of a table. `is_live` gets the key and the sequence number of a record.
-pub(super) fn garbage_bytes(
-    table: &Table,
-    is_live: impl Fn(&[u8], SeqNo) -> lsm_tree::Result<bool>,
-) -> lsm_tree::Result<u64> {
-    let file = File::open(&*table.path)?;
-    let blocks = spread_blocks(table, &file)?;
-    let total: u64 = blocks.iter().map(|block| u64::from(block.size())).sum();
-    // The sample is evenly spaced bytes. This returns the number of those before an offset.
-    let sampled_before = |offset: u64| (offset * SAMPLE_SIZE as u64 + total / 2) / total;
-    let (mut start, mut dead) = (0, 0);
-    for block in blocks {
-        let end = start + u64::from(block.size());
-        for sample in sampled_before(start)..sampled_before(end) {
-            let handle = block.clone().into_inner();
-            let data =
-                DataBlock::new(Block::from_file(&file, handle, table.metadata.data_block_compression)?);
-            let key = record_at(&data, sample * PLACE_STEP % SAMPLE_SIZE as u64).key;
-            dead += u64::from(!is_live(&key.user_key, key.seqno + table.global_seqno())?);
-        }
-        start = end;
-    }
-    Ok(table.metadata.file_size * dead / SAMPLE_SIZE as u64)
-}
-
-/// Returns the record at one of [`SAMPLE_SIZE`] evenly spaced places in a block.
-fn record_at(block: &DataBlock, place: u64) -> InternalValue {
-    let records = || block.iter().map(|entry| entry.materialize(block.as_slice()));
-    let bytes = |record: &InternalValue| (record.key.user_key.len() + record.value.len()) as u64;
-    let total: u64 = records().map(|record| bytes(&record)).sum();
-    let (offset, mut end) = (total * (2 * place + 1) / (2 * SAMPLE_SIZE as u64), 0);
-    let has_offset = |record: &InternalValue| {
-        end += bytes(record);
-        end > offset
-    };
-    records().find(has_offset).expect("no block and no key is empty")
-}
-
-/// Returns the blocks that evenly spread parts of a table's index name: enough for a sample.
-fn spread_blocks(table: &Table, file: &File) -> lsm_tree::Result<Vec<KeyedBlockHandle>> {
-    let read = |handle: BlockHandle| -> lsm_tree::Result<Vec<KeyedBlockHandle>> {
-        let index = IndexBlock::new(Block::from_file(file, handle, table.metadata.index_block_compression)?);
-        Ok(index.iter().map(|entry| entry.materialize(index.as_slice())).collect())
-    };
-    let top = read(table.regions.tli)?;
-    if table.regions.index.is_none() {
-        return Ok(top);
-    }
-    let count = top.len().min(SAMPLE_SIZE);
-    let spread = (0..count).map(|number| &top[(2 * number + 1) * top.len() / (2 * count)]);
-    let partitions: lsm_tree::Result<Vec<_>> = spread.map(|entry| read(entry.clone().into_inner())).collect();
-    Ok(partitions?.concat())
 }
 
 #[cfg(test)]
