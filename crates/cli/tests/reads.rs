@@ -1,4 +1,4 @@
-//! Reads while writes go on.
+//! Reads beside writes, and beside other reads.
 
 use std::{
     sync::atomic::{AtomicBool, Ordering},
@@ -7,7 +7,7 @@ use std::{
 
 use pontoon_resp::Reply;
 
-use crate::support::{Cluster, Connection, text};
+use crate::support::{Cluster, Connection, proxy::Proxy, text};
 
 /// More keys than a short read may look at.
 const KEYS: usize = 3_000;
@@ -71,4 +71,43 @@ fn mget(client: &mut Connection, step: usize) -> Vec<u64> {
 
 fn round_of(value: &Reply) -> u64 {
     text(value).parse().unwrap()
+}
+
+/// A read that outlasts any request timeout, as an inline command.
+const ENDLESS_READ: &str = "EVAL_RO \"while true do redis.call('KEYS', 'none*') end\" 0\r\n";
+
+fn cluster_with_keys(request_timeout: &str) -> Cluster {
+    let cluster = Cluster::start(1, &["--request-timeout", request_timeout]);
+    let fill = ["EVAL", "for key = 1, ARGV[1] do redis.call('SET', key, 0) end", "0", &KEYS.to_string()];
+    cluster.await_leader();
+    cluster.wait_until("the keys are stored", || cluster.connect(1).call(&fill) == Reply::Nil);
+    cluster
+}
+
+/// The pipeline ends in a read that never finishes, so each reply proves that it didn't wait.
+#[test]
+fn a_pipeline_of_long_reads_holds_up_no_other_client() {
+    let cluster = cluster_with_keys("10m");
+    let proxy = Proxy::start(&cluster, &[]);
+    let (mut busy, others) = (cluster.connect(1), [cluster.connect(1), proxy.connect()]);
+    let slow = "EVAL_RO \"for i = 1, 50 do redis.call('KEYS', 'none*') end\" 0\r\n";
+    busy.send((slow.repeat(500) + ENDLESS_READ).as_bytes()).unwrap();
+    assert_eq!(busy.receive(), Some(Reply::Nil));
+    for mut other in others {
+        assert_eq!(other.ask("KEYS none*"), Reply::Array(Vec::new()));
+    }
+}
+
+#[test]
+fn a_read_that_times_out_blames_no_replica() {
+    let cluster = cluster_with_keys("2s");
+    let proxy = Proxy::start(&cluster, &[]);
+    for mut client in [cluster.connect(1), proxy.connect()] {
+        // On a busy machine, the disk or the proxy's connection can be the true cause.
+        cluster.wait_until("the error names the slow read", || {
+            client.send(ENDLESS_READ.as_bytes()).unwrap();
+            matches!(client.receive(), Some(Reply::Error(text)) if text.starts_with("ERR not executed: this read"))
+        });
+        cluster.wait_until("the thread is free", || client.ask("KEYS none*") == Reply::Array(Vec::new()));
+    }
 }

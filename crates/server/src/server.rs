@@ -40,8 +40,8 @@ use crate::{
     settings::{GROUP, LOG_BYTES_DEFAULT, MemoryCheck},
     workers::{
         Applier, Core, DiskDelay, DiskProbe, DiskThreads, DiskTimeout, Disks, Fatal, LogFaults, LogReader,
-        LogWriter, OnDemand, PinnedViews, Prefetcher, QueuedBytes, ReadScheduler, ReadWorker, SpaceWatch,
-        StagedSnapshots, digest, pin_for_backups,
+        LogWriter, LongReadWorker, OnDemand, PinnedViews, Prefetcher, QueuedBytes, ReadScheduler, ReadWorker,
+        SpaceWatch, StagedSnapshots, digest, pin_for_backups,
         threads::{Spawner, Threads},
     },
 };
@@ -361,7 +361,7 @@ impl CoreBuilder {
             events,
             handle,
             disk_threads,
-            read_scheduler: ReadScheduler::default(),
+            read_scheduler: ReadScheduler::new(settings.request_timeout),
             outcome_bytes: 0,
             read_replies: Vec::new(),
             received: Vec::new(),
@@ -411,9 +411,9 @@ impl CoreBuilder {
             work_since_flush: Duration::ZERO,
         };
         let apply = spawner.spawn_worker("pontoon-apply", applier)?;
-        let reader = |long_reads| ReadWorker::new(settings, state.clone(), long_reads, core());
-        let long_reads = spawner.spawn_worker("pontoon-long", reader(None))?;
-        let reads = spawner.spawn_worker("pontoon-read", reader(Some(long_reads)))?;
+        let reader = || ReadWorker::new(settings, state.clone(), core());
+        let long_reads = spawner.spawn_worker("pontoon-long", LongReadWorker(reader()))?;
+        let reads = spawner.spawn_worker("pontoon-read", reader())?;
 
         let (log_reader, jobs) = unbounded();
         let reader =
@@ -456,6 +456,7 @@ impl CoreBuilder {
             log,
             log_reader,
             apply,
+            long_reads,
             reads,
             state,
             state_delay,

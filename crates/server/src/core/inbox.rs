@@ -17,7 +17,7 @@ use std::{
 
 use crossbeam_channel::{Receiver, SendError, Sender, TrySendError, bounded};
 use parking_lot::Mutex;
-use pontoon_kv::{ClusterTime, Index, Outcome, WaitKey};
+use pontoon_kv::{ClusterTime, Command, Index, Outcome, WaitKey};
 use pontoon_replica::{Answer, Gossip, Input, Message, Request, Ticket};
 use pontoon_resp::cluster::ShardId;
 use tokio::sync::oneshot;
@@ -50,6 +50,11 @@ pub enum Event {
     },
     /// A read thread has executed these reads.
     ReadsDone(Vec<(Ticket, Answer)>, Option<InTransit>),
+    /// The read thread hands back reads that take too long for it, with their time of submission.
+    ReadsLeft(Vec<(Ticket, Command)>, Instant),
+    /// The long-read thread has ended a connection's turn without finishing the reads in `left`.
+    /// `reply_bytes` is the size of the connection's replies in this turn and its earlier ones.
+    TurnEnded { left: Vec<(Ticket, Command)>, reply_bytes: u64 },
     /// Asks for committed entries from the log on disk, from `low` on.
     ReadCommitted { low: Index, bytes_max: u64, answer: oneshot::Sender<CommittedEntries> },
     /// Any other input for the replica. (Boxed, because every slot of the queue is as large as the

@@ -21,7 +21,7 @@ use super::{
     ApplyJob, DiskDelay, LogReadJob, PinnedViews, QueuedBytes, ReadJob,
     apply_thread::entry_bytes,
     counted_source::CountedSource,
-    reads::{ReadBatch, ReadScheduler},
+    reads::{ReadBatch, ReadScheduler, Turn},
 };
 use crate::{
     core::{CommittedEntries, CoreHandle, CoreLoop, Event, InTransit, handle::unix_ms},
@@ -66,6 +66,7 @@ pub(crate) struct DiskThreads {
     pub(crate) log: UnboundedSender<(GroupId, Persist)>,
     pub(crate) log_reader: Sender<LogReadJob>,
     pub(crate) apply: UnboundedSender<ApplyJob>,
+    pub(crate) long_reads: UnboundedSender<(Turn, ReadBatch)>,
     pub(crate) reads: UnboundedSender<ReadJob>,
     pub(crate) state: StateHandle,
     pub(crate) state_delay: Arc<DiskDelay>,
@@ -164,6 +165,8 @@ impl Core {
                 self.submit_reads(next);
                 self.replica.step(Input::ReadsDone(answers));
             }
+            Event::ReadsLeft(reads, since) => self.on_reads_left(reads, since),
+            Event::TurnEnded { left, reply_bytes } => self.on_turn_ended(left, reply_bytes),
             Event::ReadCommitted { low, bytes_max, answer } => {
                 let status = self.replica.status();
                 let high = Index(status.committed_on_disk().0 + 1);
@@ -295,9 +298,30 @@ impl Core {
         self.submit_reads(scheduled.submit);
     }
 
-    fn answer(&mut self, answers: Vec<(Ticket, Answer)>) {
-        self.read_scheduler.on_answers(&answers);
+    fn answer(&mut self, mut answers: Vec<(Ticket, Answer)>) {
+        let disk_delay = || Duration::from_micros(self.disk_threads.state_delay.micros());
+        if let Some(since) = self.read_scheduler.on_answers(&mut answers, disk_delay) {
+            self.handle.metrics().timeline.on_read(since, Instant::now());
+        }
         self.handle.answer(answers);
+    }
+
+    fn on_reads_left(&mut self, reads: ReadBatch, since: Instant) {
+        let next = self.read_scheduler.on_left(reads, since);
+        self.submit_reads(next);
+        self.begin_turn();
+    }
+
+    fn on_turn_ended(&mut self, left: ReadBatch, reply_bytes: u64) {
+        let next = self.read_scheduler.end_turn(left, reply_bytes, Instant::now());
+        self.submit_reads(next);
+        self.begin_turn();
+    }
+
+    fn begin_turn(&mut self) {
+        if let Some(job) = self.read_scheduler.begin_turn(Instant::now()) {
+            let _ = self.disk_threads.long_reads.send(job);
+        }
     }
 
     fn submit_reads(&self, reads: ReadBatch) {

@@ -50,7 +50,7 @@ pub(crate) use self::{
     queued_bytes::QueuedBytes,
     reads::{
         ReadScheduler,
-        threads::{ReadJob, ReadWorker},
+        threads::{LongReadWorker, ReadJob, ReadWorker},
     },
     snapshots::{PinnedViews, StagedSnapshots},
     worker::{Worker, perform_all},

@@ -3,16 +3,20 @@
 
 mod execution;
 pub(crate) mod threads;
+mod turns;
 
 use std::{
     collections::{BTreeMap, HashSet},
     ops::RangeInclusive,
+    time::{Duration, Instant},
 };
 
 use bytes::Bytes;
-use pontoon_kv::{Command, Lookups, ReadContext};
+use pontoon_kv::{Command, Lookups, ReadContext, Reply};
 use pontoon_replica::{Answer, NotExecuted, Read, Ticket};
 
+pub(crate) use self::turns::Turn;
+use self::turns::Turns;
 use crate::core::handle::connection_of;
 
 /// Number of records that are looked up together, so that the CPU can fetch them from memory
@@ -28,26 +32,37 @@ const READ_OVERHEAD_BYTES: usize = 128;
 /// wait until clients have read the replies.
 const ANSWERED_BYTES_MAX: u64 = 16 << 20;
 
+/// The reply to a long read at its deadline. The code isn't one that clients retry, because the
+/// server is healthy, and the read would be just as slow on any other.
+const SLOW_READ: &str = "ERR not executed: this read, or a slow read ahead of it, took longer than \
+    --request-timeout; read less at once, or raise the timeout. `pontoon slow` lists slow requests";
+
 /// Reads for another thread, in order.
 pub(crate) type ReadBatch = Vec<(Ticket, Command)>;
 
 /// Keeps track of *submitted* reads, which other threads execute, and of *waiting* reads, which are
-/// behind submitted reads of the same connection.
+/// behind submitted reads of the same connection, or need a [turn](turns) on the long-read thread.
 ///
 /// - Reads of one connection are executed in order. So a client never gets an older value of a key
 ///   after a newer one.
-/// - Reads of different connections don't wait for one another.
-/// - A connection has waiting reads only while it has submitted ones.
-#[derive(Default)]
+/// - Short reads of different connections don't wait for one another.
+/// - A connection has waiting reads only while it has submitted ones, or is in `turns`.
 pub(crate) struct ReadScheduler {
-    /// The memory of each submitted read, in bytes. A read stays here until its thread has
-    /// finished, even if its client has already got a timeout error.
-    submitted: BTreeMap<Ticket, usize>,
+    /// A read stays here until its thread has finished it or handed it back, even if its client has
+    /// already got a timeout error.
+    submitted: BTreeMap<Ticket, Submitted>,
     submitted_bytes: usize,
-    /// Reads behind a submitted read of the same connection. Sorted by ticket, so each connection's
-    /// reads are in order. (After 2^32 requests, a connection's numbers start again, and the order
-    /// may be wrong.)
+    /// Sorted by ticket, so each connection's reads are in order. (After 2^32 requests, a
+    /// connection's numbers start again, and the order may be wrong.)
     waiting: BTreeMap<Ticket, Command>,
+    turns: Turns,
+    /// A disk with this delay gets the blame for timeouts, so that clients try another server.
+    disk_delay_max: Duration,
+}
+
+struct Submitted {
+    bytes: usize,
+    has_timed_out: bool,
 }
 
 #[derive(Debug, Default)]
@@ -61,6 +76,16 @@ pub(crate) struct Scheduled {
 }
 
 impl ReadScheduler {
+    pub(crate) fn new(request_timeout: Duration) -> ReadScheduler {
+        ReadScheduler {
+            submitted: BTreeMap::new(),
+            submitted_bytes: 0,
+            waiting: BTreeMap::new(),
+            turns: Turns::new(request_timeout),
+            disk_delay_max: request_timeout / 4,
+        }
+    }
+
     /// Answers each read whose record is `cached`, unless its connection has an earlier read
     /// without an answer. Submits the other reads to another thread, or lets them wait.
     pub(crate) fn schedule(
@@ -79,7 +104,7 @@ impl ReadScheduler {
             assert_eq!(records.len(), batch.len(), "there is a result for each read");
             for (record, Read { ticket, command, deadline }) in records.into_iter().zip(&mut reads) {
                 let connection = connection_of(ticket);
-                if self.has_submitted(connection) {
+                if self.must_wait(connection) {
                     self.waiting.insert(ticket, command);
                     scheduled.deadlines.push((ticket, deadline));
                     continue;
@@ -106,11 +131,38 @@ impl ReadScheduler {
         scheduled
     }
 
-    /// Forgets waiting reads that have timed out. The core has already answered these reads.
-    pub(crate) fn on_answers(&mut self, answers: &[(Ticket, Answer)]) {
-        if !self.waiting.is_empty() {
-            answers.iter().for_each(|(ticket, _)| drop(self.waiting.remove(ticket)));
+    /// Cancels the reads that the replica has answered at their deadline. The replica can't tell
+    /// why a read is late, so this replaces its answer if long reads are the cause. In that case,
+    /// returns the time since which the read has needed the long-read thread.
+    pub(crate) fn on_answers(
+        &mut self,
+        answers: &mut [(Ticket, Answer)],
+        disk_delay: impl Fn() -> Duration,
+    ) -> Option<Instant> {
+        if self.waiting.is_empty() && self.submitted.is_empty() {
+            return None;
         }
+        let mut slow_since = None;
+        for (ticket, answer) in answers {
+            let connection = connection_of(*ticket);
+            if let Some(submitted) = self.submitted.get_mut(ticket) {
+                submitted.has_timed_out = true;
+                self.turns.on_timeout(connection);
+            } else if self.waiting.remove(ticket).is_none() {
+                continue;
+            }
+            if !self.turns.contains(connection) {
+                continue;
+            }
+            if *answer == Answer::NotExecuted(NotExecuted::TimedOut) && disk_delay() < self.disk_delay_max {
+                *answer = Answer::Reply(Reply::Error(SLOW_READ.into()));
+                slow_since = self.turns.joined_at(connection);
+            }
+            if self.waiting.range(tickets_of(connection)).next().is_none() {
+                self.turns.leave(connection);
+            }
+        }
+        slow_since
     }
 
     /// Removes reads that another thread has finished. Returns the reads that waited for them and
@@ -118,27 +170,76 @@ impl ReadScheduler {
     pub(crate) fn on_done(&mut self, tickets: impl Iterator<Item = Ticket>) -> ReadBatch {
         let mut submit = Vec::new();
         for ticket in tickets {
-            let bytes = self.submitted.remove(&ticket).expect("a submitted read is finished once");
-            self.submitted_bytes -= bytes;
-            let connection = connection_of(ticket);
-            if !self.waiting.is_empty() && !self.has_submitted(connection) {
-                submit.extend(self.waiting.extract_if(tickets_of(connection), |_, _| true));
+            self.remove_submitted(ticket);
+            submit.extend(self.release(connection_of(ticket)));
+        }
+        submit
+    }
+
+    /// Takes back reads that a thread hasn't finished, and lets them wait for a turn. Returns the
+    /// reads to submit now, because all reads ahead of them have timed out.
+    pub(crate) fn on_left(&mut self, reads: ReadBatch, since: Instant) -> ReadBatch {
+        let mut submit = Vec::new();
+        for (ticket, command) in reads {
+            if self.remove_submitted(ticket).has_timed_out {
+                submit.extend(self.release(connection_of(ticket)));
+            } else {
+                self.waiting.insert(ticket, command);
+                self.turns.join(connection_of(ticket), since);
             }
         }
-        self.add_submitted(&submit);
         submit
+    }
+
+    /// Begins the next turn on the long-read thread, with all waiting reads of one connection.
+    pub(crate) fn begin_turn(&mut self, now: Instant) -> Option<(Turn, ReadBatch)> {
+        let turn = self.turns.begin(now)?;
+        let reads = self.submit_waiting(turn.connection);
+        Some((turn, reads))
+    }
+
+    /// Ends a turn. If none of its reads remains, the connection's later reads count as short
+    /// again, and are returned for submission.
+    pub(crate) fn end_turn(&mut self, left: ReadBatch, reply_bytes: u64, now: Instant) -> ReadBatch {
+        let connection = self.turns.end(reply_bytes, now);
+        if left.iter().all(|(ticket, _)| self.submitted[ticket].has_timed_out) {
+            self.turns.leave(connection);
+        }
+        if left.is_empty() { self.release(connection) } else { self.on_left(left, now) }
+    }
+
+    /// Submits a connection's waiting reads if nothing is ahead of them any more.
+    fn release(&mut self, connection: u32) -> ReadBatch {
+        if self.waiting.is_empty() || self.must_wait(connection) {
+            return Vec::new();
+        }
+        self.submit_waiting(connection)
+    }
+
+    fn submit_waiting(&mut self, connection: u32) -> ReadBatch {
+        let reads = self.waiting.extract_if(tickets_of(connection), |_, _| true).collect();
+        self.add_submitted(&reads);
+        reads
     }
 
     fn add_submitted(&mut self, reads: &ReadBatch) {
         for (ticket, command) in reads {
             let bytes = READ_OVERHEAD_BYTES + command.bytes() as usize;
             self.submitted_bytes += bytes;
-            self.submitted.insert(*ticket, bytes);
+            self.submitted.insert(*ticket, Submitted { bytes, has_timed_out: false });
         }
     }
 
-    fn has_submitted(&self, connection: u32) -> bool {
-        !self.submitted.is_empty() && self.submitted.range(tickets_of(connection)).next().is_some()
+    fn remove_submitted(&mut self, ticket: Ticket) -> Submitted {
+        let submitted = self.submitted.remove(&ticket).expect("a submitted read comes back once");
+        self.submitted_bytes -= submitted.bytes;
+        submitted
+    }
+
+    /// Whether a connection has earlier reads that a new one must not overtake.
+    fn must_wait(&self, connection: u32) -> bool {
+        self.turns.contains(connection)
+            || !self.submitted.is_empty() && self.submitted.range(tickets_of(connection)).next().is_some()
     }
 }
 
@@ -149,7 +250,11 @@ fn tickets_of(connection: u32) -> RangeInclusive<Ticket> {
 
 #[cfg(test)]
 mod tests {
+    use std::sync::atomic::Ordering;
+
     use super::*;
+
+    const TIMEOUT: Duration = Duration::from_secs(4);
 
     fn ticket(connection: u64, number: u64) -> Ticket {
         Ticket(connection << 32 | number)
@@ -174,7 +279,7 @@ mod tests {
     }
 
     fn answer(connection: u64, number: u64) -> (Ticket, Answer) {
-        (ticket(connection, number), Answer::Done)
+        (ticket(connection, number), Answer::NotExecuted(NotExecuted::TimedOut))
     }
 
     fn tickets<T>(of: &[(Ticket, T)]) -> Vec<Ticket> {
@@ -184,7 +289,7 @@ mod tests {
     /// In an older version, a `GET k` could return an older value than the `MGET k` before it.
     #[test]
     fn no_read_overtakes_another_of_its_connection() {
-        let mut scheduler = ReadScheduler::default();
+        let mut scheduler = ReadScheduler::new(TIMEOUT);
         let reads = vec![get(1, 1), mget(1, 2), get(1, 3), get(2, 1)];
         let scheduled = scheduler.schedule(reads, all_cached, ReadContext::default());
         assert_eq!(tickets(&scheduled.answers), [ticket(1, 1), ticket(2, 1)]);
@@ -194,7 +299,7 @@ mod tests {
 
     #[test]
     fn reads_wait_for_submitted_reads_of_their_connection_only() {
-        let mut scheduler = ReadScheduler::default();
+        let mut scheduler = ReadScheduler::new(TIMEOUT);
         let first = scheduler.schedule(vec![mget(1, 1), mget(1, 2)], all_cached, ReadContext::default());
         assert_eq!(first.submit.len(), 2);
         let later =
@@ -204,7 +309,7 @@ mod tests {
         assert_eq!(later.deadlines.len(), 2);
 
         assert!(scheduler.on_done([ticket(1, 2)].into_iter()).is_empty(), "the first is still submitted");
-        scheduler.on_answers(&[answer(1, 4)]);
+        scheduler.on_answers(&mut [answer(1, 4)], Duration::default);
         assert_eq!(
             tickets(&scheduler.on_done([ticket(1, 1)].into_iter())),
             [ticket(1, 3)],
@@ -214,17 +319,62 @@ mod tests {
         assert_eq!(scheduler.schedule(vec![get(1, 5)], all_cached, ReadContext::default()).answers.len(), 1);
     }
 
+    fn with_long_reads(reads: Vec<Read>, now: Instant) -> ReadScheduler {
+        let mut scheduler = ReadScheduler::new(TIMEOUT);
+        let submitted = scheduler.schedule(reads, all_cached, ReadContext::default()).submit;
+        assert!(scheduler.on_left(submitted, now).is_empty());
+        scheduler
+    }
+
+    #[test]
+    fn connections_take_turns_and_keep_their_order() {
+        let now = Instant::now();
+        let mut scheduler = with_long_reads(vec![mget(1, 1), mget(1, 2), mget(2, 1)], now);
+        assert!(scheduler.schedule(vec![get(2, 2)], all_cached, ReadContext::default()).answers.is_empty());
+        for expected in [(ticket(1, 1), 0), (ticket(2, 1), 0), (ticket(1, 2), 10), (ticket(2, 2), 10)] {
+            let (turn, mut reads) = scheduler.begin_turn(now).expect("a read is waiting");
+            assert_eq!((reads.remove(0).0, turn.account.reply_bytes), expected);
+            assert!(scheduler.on_done([expected.0].into_iter()).is_empty());
+            assert!(scheduler.end_turn(reads, turn.account.reply_bytes + 10, now).is_empty());
+        }
+        assert!(scheduler.begin_turn(now).is_none());
+    }
+
+    #[test]
+    fn a_long_read_gets_no_more_time_after_its_deadline() {
+        let now = Instant::now();
+        let mut scheduler = with_long_reads(vec![mget(1, 1), mget(2, 1)], now);
+        let (turn, reads) = scheduler.begin_turn(now).expect("a read is waiting");
+        scheduler.on_answers(&mut [answer(1, 1), answer(2, 1)], Duration::default);
+        assert!(turn.interrupt.load(Ordering::Relaxed));
+        let later = scheduler.schedule(vec![get(1, 2), get(2, 2)], all_cached, ReadContext::default());
+        assert_eq!(tickets(&later.answers), [ticket(2, 2)]);
+        assert_eq!(tickets(&scheduler.end_turn(reads, 0, now)), [ticket(1, 2)]);
+        assert!(scheduler.begin_turn(now).is_none());
+    }
+
+    #[test]
+    fn a_timeout_names_the_slow_read_unless_the_disk_is_slow() {
+        let slow_read = (ticket(1, 1), Answer::Reply(Reply::Error(SLOW_READ.into())));
+        for (disk_delay, expected) in [(Duration::ZERO, slow_read), (TIMEOUT, answer(1, 1))] {
+            let mut scheduler = with_long_reads(vec![mget(1, 1)], Instant::now());
+            let mut answers = [answer(1, 2), answer(1, 1)];
+            scheduler.on_answers(&mut answers, || disk_delay);
+            assert_eq!(answers, [answer(1, 2), expected]);
+        }
+    }
+
     /// Before there was a limit, a hanging disk could fill the memory with reads: the reads timed
     /// out, and clients sent new ones.
     #[test]
     fn reads_that_no_thread_finishes_take_bounded_memory() {
-        let mut scheduler = ReadScheduler::default();
+        let mut scheduler = ReadScheduler::new(TIMEOUT);
         let key = Bytes::from(vec![b'k'; 1 << 20]);
         let read = |number| Read { command: Command::get(key.clone()), ..get(number, 1) };
         for number in 0..64 {
             let scheduled = scheduler.schedule(vec![read(number)], none_cached, ReadContext::default());
             assert_eq!(scheduled.submit.len(), 1, "read {number}");
-            scheduler.on_answers(&[answer(number, 1)]);
+            scheduler.on_answers(&mut [answer(number, 1)], Duration::default);
         }
         let refused = scheduler.schedule(vec![read(64)], none_cached, ReadContext::default());
         assert_eq!(refused.answers, [(ticket(64, 1), Answer::NotExecuted(NotExecuted::Busy))]);

@@ -3,6 +3,7 @@
 use std::{
     cell::{Cell, OnceCell, RefCell},
     collections::HashMap,
+    sync::atomic::{AtomicBool, Ordering},
     time::{Duration, Instant},
 };
 
@@ -26,7 +27,7 @@ pub(crate) struct ReplyBounds {
     /// reply are postponed until the client has received some replies. (A connection limits its
     /// reads in flight by the expected size of their values. This limit is for values that are
     /// larger than expected, and for many connections.)
-    job_bytes_max: u64,
+    pub(super) job_bytes_max: u64,
 }
 
 impl ReplyBounds {
@@ -82,19 +83,22 @@ const RECORDS_PER_PROGRESS: usize = 1024;
 
 /// Limits for the reads in one job.
 #[derive(Clone, Copy)]
-pub(crate) struct ReadBounds {
+pub(crate) struct ReadBounds<'a> {
     /// Maximum number of records that one connection's reads may look at. The first read that needs
     /// more is left for another thread, and so are the later reads of its connection.
     pub(crate) records_max: usize,
     /// After this time, reads of several keys are left for another thread. Otherwise a few hundred
     /// `LCS` commands could stop all reads for seconds. A read of one key is left if it takes this
-    /// long by itself, as many records on a slow disk do.
+    /// long by itself, as many records on a slow disk do, or if the earlier reads of its
+    /// connection have taken this long together.
     pub(crate) time_max: Duration,
     /// Deadline of the reads. A read that has more work to do after this time fails.
     pub(crate) until: Option<Instant>,
+    /// Once this is set, the running read is abandoned and left.
+    pub(crate) interrupt: Option<&'a AtomicBool>,
 }
 
-impl ReadBounds {
+impl ReadBounds<'_> {
     fn is_over(&self, now: Instant) -> bool {
         self.until.is_some_and(|until| now > until)
     }
@@ -114,6 +118,7 @@ pub(crate) fn execute(
     let (mut left, mut rest, mut undecided, mut damage) = (Vec::new(), Vec::new(), Vec::new(), Vec::new());
     let (mut cross_slot, mut lookups) = (Vec::new(), Lookups::default());
     let mut connections: HashMap<u32, Usage> = HashMap::new();
+    let mut elapsed = Duration::ZERO;
     for (ticket, command) in reads {
         let usage = connections.entry(connection_of(ticket)).or_default();
         if !usage.is_left && reply_bytes > replies.job_bytes_max {
@@ -123,7 +128,7 @@ pub(crate) fn execute(
             }
             continue;
         }
-        usage.is_left |= command.only_key().is_none() && started.elapsed() > bounds.time_max;
+        usage.is_left |= if command.only_key().is_some() { usage.time } else { elapsed } > bounds.time_max;
         if usage.is_left {
             left.push((ticket, command));
             continue;
@@ -132,6 +137,8 @@ pub(crate) fn execute(
         context.seed = ticket.0;
         let result = pontoon_kv::read(&bounded, &command, &context);
         view.on_progress()?;
+        let before = std::mem::replace(&mut elapsed, started.elapsed());
+        usage.time += elapsed - before;
         usage.records = bounded.records.get();
         bounded.damage.take().into_iter().for_each(|found| found.add_to(&mut damage));
         cross_slot.extend(bounded.cross_slot.get());
@@ -161,6 +168,7 @@ pub(crate) fn execute(
 #[derive(Default)]
 struct Usage {
     records: usize,
+    time: Duration,
     has_reply: bool,
     /// Whether the connection's remaining reads are left for another thread.
     is_left: bool,
@@ -169,7 +177,7 @@ struct Usage {
 /// A reader for one read, which fails when the read exceeds its bounds.
 struct Bounded<'a, R> {
     reader: &'a R,
-    bounds: &'a ReadBounds,
+    bounds: &'a ReadBounds<'a>,
     /// Number of records that the connection's reads have looked at.
     records: Cell<usize>,
     /// Time at which the bounds were first checked.
@@ -200,7 +208,12 @@ impl<'a, R: Reader> Bounded<'a, R> {
         let is_slow = self.started.get().is_some_and(|started| now - *started >= self.bounds.time_max);
         self.started.get_or_init(|| now);
         let is_long = self.records.get() > self.bounds.records_max || is_slow;
-        if is_long || self.bounds.is_over(now) { Err(StoreError::Abandoned) } else { Ok(()) }
+        let is_interrupted = self.bounds.interrupt.is_some_and(|flag| flag.load(Ordering::Relaxed));
+        if is_long || is_interrupted || self.bounds.is_over(now) {
+            Err(StoreError::Abandoned)
+        } else {
+            Ok(())
+        }
     }
 }
 
@@ -251,8 +264,8 @@ mod tests {
     use super::*;
     use crate::core::number_of;
 
-    fn records(records_max: usize) -> ReadBounds {
-        ReadBounds { records_max, time_max: Duration::MAX, until: None }
+    fn records(records_max: usize) -> ReadBounds<'static> {
+        ReadBounds { records_max, time_max: Duration::MAX, until: None, interrupt: None }
     }
 
     fn execute(state: &MemStore, reads: ReadBatch, bounds: &ReadBounds) -> Executed {
@@ -342,6 +355,13 @@ mod tests {
         let Executed { answers, left, .. } = execute(&MemStore::new(), reads, &bounds);
         assert_eq!(answers.iter().map(|(ticket, _)| ticket.0).collect::<Vec<_>>(), [1 << 32, 2 << 32]);
         assert_eq!(left.len(), 2);
+    }
+
+    #[test]
+    fn the_reads_of_a_connection_share_its_time() {
+        let reads = [1 << 32, 1 << 32 | 1, 2 << 32].map(|id| (Ticket(id), Command::get("k")));
+        let bounds = ReadBounds { time_max: Duration::ZERO, ..records(10) };
+        assert_eq!(execute(&MemStore::new(), reads.to_vec(), &bounds).left, reads[1..2]);
     }
 
     #[test]

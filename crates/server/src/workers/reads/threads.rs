@@ -7,24 +7,28 @@ use std::{
 };
 
 use pontoon_kv::{Prefetch, StoreError};
+use pontoon_replica::{Answer, NotExecuted};
 use pontoon_storage::state::StateHandle;
-use tokio::sync::mpsc::UnboundedSender;
 
 use super::{
     ReadBatch,
     execution::{ReadBounds, ReplyBounds, execute},
+    turns::Turn,
 };
 use crate::{
-    core::{CoreHandle, memory::Pacer},
+    core::{CoreHandle, Event, memory::Pacer},
     settings::Settings,
     workers::{Prefetcher, Worker},
 };
 
 /// Limits for short reads: a few milliseconds of work for each connection. A read that exceeds them
 /// starts again on the thread for long reads.
-const SHORT_READS: ReadBounds =
-    ReadBounds { records_max: 2048, time_max: Duration::from_millis(20), until: None };
-const LONG_READS: ReadBounds = ReadBounds { records_max: usize::MAX, time_max: Duration::MAX, until: None };
+const SHORT_READS: ReadBounds = ReadBounds { records_max: 2048, time_max: TURN_TIME, ..UNBOUNDED };
+const UNBOUNDED: ReadBounds =
+    ReadBounds { records_max: usize::MAX, time_max: Duration::MAX, until: None, interrupt: None };
+
+/// Time after which a thread starts no further read of the same connection.
+const TURN_TIME: Duration = Duration::from_millis(20);
 
 /// A batch of reads that a thread must execute.
 pub(crate) struct ReadJob {
@@ -33,29 +37,25 @@ pub(crate) struct ReadJob {
     pub(crate) since: Instant,
 }
 
-/// Executes short reads, or long ones.
+/// Executes short reads, and hands the others back to the core.
 pub(crate) struct ReadWorker {
     state: StateHandle,
     /// After this time, the client of a read has got a timeout error, so nobody needs the result.
     request_timeout: Duration,
     replies: ReplyBounds,
-    /// The queue of the worker for long reads. `None` in that worker itself.
-    long_reads: Option<UnboundedSender<ReadJob>>,
     prefetcher: Prefetcher,
     pacer: Pacer,
     core: CoreHandle,
 }
 
+/// Executes long reads, one [`Turn`] at a time.
+pub(crate) struct LongReadWorker(pub(crate) ReadWorker);
+
 impl ReadWorker {
-    pub(crate) fn new(
-        settings: &Settings,
-        state: StateHandle,
-        long_reads: Option<UnboundedSender<ReadJob>>,
-        core: CoreHandle,
-    ) -> ReadWorker {
+    pub(crate) fn new(settings: &Settings, state: StateHandle, core: CoreHandle) -> ReadWorker {
         let (request_timeout, replies) = (settings.request_timeout, ReplyBounds::of(settings));
         let (prefetcher, pacer) = Default::default();
-        ReadWorker { state, request_timeout, replies, long_reads, prefetcher, pacer, core }
+        ReadWorker { state, request_timeout, replies, prefetcher, pacer, core }
     }
 }
 
@@ -68,9 +68,8 @@ impl Worker for ReadWorker {
         let (disk, context) = (self.state.disk(), self.core.read_context());
         let view = Arc::new(self.state.view());
         let context = disk.run(|| context.on_view(&*view))?;
-        let bounds = if self.long_reads.is_some() { SHORT_READS } else { LONG_READS };
         let mut execute_job = |ReadJob { mut reads, since }| -> Result<(), StoreError> {
-            let bounds = ReadBounds { until: Some(since + self.request_timeout), ..bounds };
+            let bounds = ReadBounds { until: Some(since + self.request_timeout), ..SHORT_READS };
             while !reads.is_empty() {
                 self.pacer.wait(self.core.memory(), &context.limits);
                 let executed = disk.run(|| execute(&*view, context, reads, &bounds, self.replies))?;
@@ -78,8 +77,7 @@ impl Worker for ReadWorker {
                 self.pacer.add(executed.reply_bytes as usize);
                 let (left, rest) = executed.report(&self.core);
                 if !left.is_empty() {
-                    let long_reads = self.long_reads.as_ref().expect("no read is too long");
-                    let _ = long_reads.send(ReadJob { reads: left, since });
+                    self.core.blocking_submit(Event::ReadsLeft(left, since));
                 }
                 reads = rest;
             }
@@ -94,5 +92,49 @@ impl Worker for ReadWorker {
             fresh.iter().flat_map(|job| &job.reads).flat_map(|(_, read)| Prefetch::of_read(read));
         self.prefetcher.run(|| view.clone(), disk, until, &context, prefetches);
         fresh.into_iter().try_for_each(execute_job)
+    }
+}
+
+impl Worker for LongReadWorker {
+    type Job = (Turn, ReadBatch);
+    type Error = StoreError;
+    const JOBS_MAX: usize = 1;
+
+    fn perform(&mut self, jobs: Vec<Self::Job>) -> Result<(), StoreError> {
+        jobs.into_iter().try_for_each(|(turn, reads)| self.take_turn(&turn, reads))
+    }
+}
+
+impl LongReadWorker {
+    /// Executes at least one read, and answers each before it starts the next, which may be slow.
+    fn take_turn(&mut self, turn: &Turn, reads: ReadBatch) -> Result<(), StoreError> {
+        let ReadWorker { state, replies, pacer, core, .. } = &mut self.0;
+        let (started, context) = (Instant::now(), core.read_context());
+        let view = state.view();
+        let context = state.disk().run(|| context.on_view(&view))?;
+        let bounds = ReadBounds { interrupt: Some(&turn.interrupt), ..UNBOUNDED };
+        let (mut reads, mut left, mut reply_bytes) =
+            (reads.into_iter(), Vec::new(), turn.account.reply_bytes);
+        while let Some(read) = reads.next() {
+            pacer.wait(core.memory(), &context.limits);
+            let mut executed = state.disk().run(|| execute(&view, context, vec![read], &bounds, *replies))?;
+            // The wait for a turn counts as execution, unless the read has arrived since.
+            for since in [turn.account.joined_at, started] {
+                core.metrics().timeline.on_read(since, Instant::now());
+            }
+            pacer.add(executed.reply_bytes as usize);
+            reply_bytes += executed.reply_bytes;
+            if reply_bytes > replies.job_bytes_max {
+                let postpone = |(ticket, _)| (ticket, Answer::NotExecuted(NotExecuted::Postponed));
+                executed.answers.extend(reads.by_ref().map(postpone));
+            }
+            (left, _) = executed.report(core);
+            if !left.is_empty() || started.elapsed() > TURN_TIME {
+                break;
+            }
+        }
+        left.extend(reads);
+        core.blocking_submit(Event::TurnEnded { left, reply_bytes });
+        Ok(())
     }
 }
