@@ -14,8 +14,9 @@ use std::{
 use bytes::{Buf, Bytes};
 use futures_util::{StreamExt, TryStreamExt, stream};
 use object_store::{
-    ClientConfigKey, ClientOptions, Error, MultipartUpload, ObjectStore, ObjectStoreExt, RetryConfig,
+    ClientConfigKey, ClientOptions, Error, MultipartId, ObjectStore, ObjectStoreExt, RetryConfig,
     aws::{AmazonS3, AmazonS3Builder, AmazonS3ConfigKey, Checksum},
+    multipart::MultipartStore,
     path::Path,
 };
 use parking_lot::Mutex;
@@ -33,13 +34,21 @@ const PARTS_MAX: u64 = 10_000;
 /// The library retries a request this often, within about two seconds if it fails at once. So wrong
 /// settings show quickly. The archiver then retries its writes forever.
 const RETRIES_MAX: usize = 4;
-/// The library begins no retry after this time. It must outlast one [`SILENCE_MAX`].
+/// The library begins no retry after this time, except of an upload. It must outlast one
+/// [`SILENCE_MAX`].
 const RETRY_TIME: Duration = Duration::from_secs(60);
 
-/// A request fails after this time without a byte of its response. Its total time hardly has a
-/// limit, so a slow link works.
-const SILENCE_MAX: &str = "30s";
-const REQUEST_TIME_MAX: &str = "1day";
+/// A request other than an upload fails after this time without a byte of its response. Its total
+/// time hardly has a limit, so a slow link works.
+const SILENCE_MAX: Duration = Duration::from_secs(30);
+const REQUEST_TIME_MAX: Duration = Duration::from_secs(24 * 3600);
+
+/// An upload gets [`SILENCE_MAX`], plus the time that its bytes take at this rate. It can't use the
+/// read timeout, because reqwest 0.13 starts that timer before it sends the body.
+///
+/// Only a server that accepts the data and never answers uses up this time. A dead link fails after
+/// 30 s, because reqwest turns on TCP keepalive and `TCP_USER_TIMEOUT`.
+const UPLOAD_BYTES_PER_SECOND_MIN: u64 = 16 << 10;
 
 /// Once the bucket has answered, a read is retried for this long, with this pause.
 const OUTAGE_MAX: Duration = Duration::from_secs(600);
@@ -53,6 +62,9 @@ pub(super) struct Bucket {
     /// With object lock, a `PUT` must also name its checksum's algorithm. The library can add that
     /// header only to all requests of a client, and S3 refuses it in those without a checksum.
     put_client: AmazonS3,
+    /// Uploads the parts of large objects. Like `put_client`, it has no read timeout.
+    part_client: AmazonS3,
+    silence_max: Duration,
     prefix: Path,
     runtime: Runtime,
     contact: Mutex<Contact>,
@@ -79,13 +91,19 @@ struct Download<'a> {
 
 impl Bucket {
     pub(super) fn new(bucket: &str, prefix: &str) -> io::Result<Bucket> {
+        Bucket::open(&AmazonS3Builder::from_env().with_bucket_name(bucket), prefix, SILENCE_MAX)
+    }
+
+    fn open(builder: &AmazonS3Builder, prefix: &str, silence_max: Duration) -> io::Result<Bucket> {
         // This fails only if an earlier call has installed it.
         let _ = Arc::unwrap_or_clone(pontoon_wire::tls::provider()).install_default();
         let algorithm =
             (HeaderName::from_static("x-amz-sdk-checksum-algorithm"), HeaderValue::from_static("SHA256"));
         Ok(Bucket {
-            client: client(bucket, HeaderMap::new())?,
-            put_client: client(bucket, HeaderMap::from_iter([algorithm]))?,
+            client: client(builder, HeaderMap::new(), Some(silence_max))?,
+            put_client: client(builder, HeaderMap::from_iter([algorithm]), None)?,
+            part_client: client(builder, HeaderMap::new(), None)?,
+            silence_max,
             prefix: Path::parse(prefix).map_err(io::Error::other)?,
             contact: Mutex::new(Contact::Unproven),
             runtime: Builder::new_multi_thread()
@@ -136,12 +154,29 @@ impl Bucket {
         }
     }
 
-    fn put_parts(&self, upload: &mut dyn MultipartUpload, contents: &File, bytes: u64) -> io::Result<()> {
+    /// Waits for an upload of this size.
+    fn upload<T>(&self, bytes: u64, request: impl Future<Output = Result<T, Error>>) -> io::Result<T> {
+        let time_max = self.silence_max + Duration::from_secs(bytes / UPLOAD_BYTES_PER_SECOND_MIN);
+        let Ok(result) = self.runtime.block_on(async { tokio::time::timeout(time_max, request).await })
+        else {
+            let time = humantime::format_duration(time_max);
+            let text = format!(
+                "an upload of {bytes} bytes wasn't confirmed within {time}: check the link to the bucket"
+            );
+            return Err(io::Error::new(ErrorKind::TimedOut, text));
+        };
+        result.map_err(advised)
+    }
+
+    fn put_parts(&self, path: &Path, id: &MultipartId, contents: &File, bytes: u64) -> io::Result<()> {
         let part_bytes = PART_BYTES.max(bytes.div_ceil(PARTS_MAX));
+        let mut parts = Vec::new();
         for start in (0..bytes).step_by(part_bytes as usize) {
-            self.wait(upload.put_part(read_part(contents, start, part_bytes.min(bytes - start))?.into()))?;
+            let length = part_bytes.min(bytes - start);
+            let part = read_part(contents, start, length)?.into();
+            parts.push(self.upload(length, self.part_client.put_part(path, id, parts.len(), part))?);
         }
-        self.wait(upload.complete()).map(drop)
+        self.wait(self.client.complete_multipart(path, id, parts)).map(drop)
     }
 }
 
@@ -149,13 +184,15 @@ impl Store for Bucket {
     fn put(&self, name: &str, contents: &File) -> io::Result<()> {
         let (path, bytes) = (self.path(name), contents.metadata()?.len());
         if bytes <= PART_BYTES {
-            return self.wait(self.put_client.put(&path, read_part(contents, 0, bytes)?.into())).map(drop);
+            return self
+                .upload(bytes, self.put_client.put(&path, read_part(contents, 0, bytes)?.into()))
+                .map(drop);
         }
-        let mut upload = self.wait(self.client.put_multipart(&path))?;
-        let result = self.put_parts(&mut *upload, contents, bytes);
+        let id = self.wait(self.client.create_multipart(&path))?;
+        let result = self.put_parts(&path, &id, contents, bytes);
         if result.is_err() {
             // If this fails too, the parts stay until a rule of the bucket removes them.
-            let _ = self.wait(upload.abort());
+            let _ = self.wait(self.client.abort_multipart(&path, &id));
         }
         result
     }
@@ -224,8 +261,13 @@ impl Read for Download<'_> {
     }
 }
 
-/// Creates a client that adds these headers to each request.
-fn client(bucket: &str, headers: HeaderMap) -> io::Result<AmazonS3> {
+/// Creates a client that adds these headers to each request. Without a read timeout, the caller
+/// must limit the time of a request.
+fn client(
+    builder: &AmazonS3Builder,
+    headers: HeaderMap,
+    read_timeout: Option<Duration>,
+) -> io::Result<AmazonS3> {
     // These options replace those that the builder takes from the environment, such as a proxy.
     let mut options = ClientOptions::new().with_default_headers(headers);
     for (name, value) in env::vars_os().filter(|(name, _)| name.as_encoded_bytes().starts_with(b"AWS_")) {
@@ -233,15 +275,18 @@ fn client(bucket: &str, headers: HeaderMap) -> io::Result<AmazonS3> {
             options = options.with_config(key, value.to_string_lossy());
         }
     }
-    let retry = RetryConfig { max_retries: RETRIES_MAX, retry_timeout: RETRY_TIME, ..RetryConfig::default() };
-    let builder = AmazonS3Builder::from_env()
-        .with_client_options(options)
-        .with_bucket_name(bucket)
+    let (options, retry_timeout) = match read_timeout {
+        Some(timeout) => (options.with_read_timeout(timeout), RETRY_TIME),
+        // A part that breaks after minutes is retried, too. Otherwise the whole object would be.
+        None => (options.with_read_timeout_disabled(), REQUEST_TIME_MAX),
+    };
+    let retry = RetryConfig { max_retries: RETRIES_MAX, retry_timeout, ..RetryConfig::default() };
+    let builder = builder
+        .clone()
+        .with_client_options(options.with_timeout(REQUEST_TIME_MAX))
         .with_retry(retry)
         // A bucket with object lock refuses an upload without a checksum.
         .with_checksum_algorithm(Checksum::SHA256)
-        .with_config(AmazonS3ConfigKey::Client(ClientConfigKey::ReadTimeout), SILENCE_MAX)
-        .with_config(AmazonS3ConfigKey::Client(ClientConfigKey::Timeout), REQUEST_TIME_MAX)
         // Only an AWS_ENDPOINT that begins with `http:` has no TLS.
         .with_config(AmazonS3ConfigKey::Client(ClientConfigKey::AllowHttp), "true");
     let endpoints = [AmazonS3ConfigKey::Endpoint, AmazonS3ConfigKey::S3Endpoint];
@@ -294,4 +339,54 @@ fn advised(error: Error) -> io::Error {
         ),
     };
     io::Error::new(kind, format!("{advice} ({})", text.replace('\n', " ")))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::{
+        io::{BufRead, BufReader},
+        net::{TcpListener, TcpStream},
+    };
+
+    use super::*;
+
+    const SILENCE: Duration = Duration::from_secs(2);
+
+    fn put(server: &TcpListener, bytes: u64) -> io::Result<()> {
+        let endpoint = format!("http://{}", server.local_addr()?);
+        let builder =
+            AmazonS3Builder::new().with_endpoint(endpoint).with_bucket_name("b").with_skip_signature(true);
+        let file = tempfile::tempfile()?;
+        file.set_len(bytes)?;
+        Bucket::open(&builder, "", SILENCE)?.put("object", &file)
+    }
+
+    /// Answers any request of an upload. The body of a `PUT` takes longer than `SILENCE` to arrive.
+    fn answer_slowly(stream: TcpStream) -> io::Result<()> {
+        let mut stream = BufReader::new(stream);
+        let head: Vec<_> =
+            stream.by_ref().lines().map_while(Result::ok).take_while(|line| !line.is_empty()).collect();
+        let length = head.iter().find_map(|line| line.strip_prefix("content-length: ")?.parse().ok());
+        if head[0].starts_with("PUT") {
+            thread::sleep(SILENCE * 5 / 4);
+        }
+        io::copy(&mut stream.by_ref().take(length.unwrap_or(0)), &mut io::sink())?;
+        let body = "<Result><UploadId>1</UploadId><ETag>1</ETag></Result>";
+        write!(stream.get_mut(), "HTTP/1.1 200 OK\r\netag: 1\r\nconnection: close\r\n\r\n{body}")
+    }
+
+    #[test]
+    fn an_upload_may_take_longer_than_the_read_timeout() {
+        let server = TcpListener::bind("127.0.0.1:0").unwrap();
+        let listener = server.try_clone().unwrap();
+        thread::spawn(move || listener.incoming().flatten().for_each(|stream| drop(answer_slowly(stream))));
+        put(&server, 1 << 20).unwrap();
+        put(&server, PART_BYTES + (1 << 20)).unwrap();
+    }
+
+    #[test]
+    fn an_upload_to_a_silent_server_fails() {
+        let server = TcpListener::bind("127.0.0.1:0").unwrap();
+        assert_eq!(put(&server, 100).unwrap_err().kind(), ErrorKind::TimedOut);
+    }
 }
