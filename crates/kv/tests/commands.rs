@@ -385,3 +385,24 @@ fn random_elements_count_as_work() {
     let reply = group.run(&format!("BATCH 201 3 SET k v{choices}"));
     assert!(reply == too_many, "the batch was executed");
 }
+
+#[test]
+fn watch_sees_a_write_without_effect_only_if_redis_does() {
+    let mut group = Group::new();
+    group.run("SET s 0");
+    group.run("RPUSH l a");
+    for (key, line, is_seen) in [
+        ("s", "SETBIT s 0 0", false),
+        ("s", "BITFIELD s SET u8 0 48", false),
+        ("s", "BITFIELD s OVERFLOW FAIL INCRBY u8 0 250", false),
+        ("s", "BITFIELD s SET u8 0 1 SET u8 0 48", true),
+        ("s", "SETBIT s 8 0", true),
+        ("s", "BITFIELD s SET u8 16 0", true),
+        ("l", "LTRIM l 0 -1", true),
+    ] {
+        let revision = format!("REVISION {key}");
+        let before = group.read(&revision);
+        group.run(line);
+        assert_eq!(group.read(&revision) != before, is_seen, "{line}");
+    }
+}

@@ -56,6 +56,10 @@ fn setbit(call: &mut Call) -> Result<Reply, Failure> {
     };
     let mask = 0x80 >> (offset % 8);
     let new = if bit == 1 { old | mask } else { old & !mask };
+    // As in Redis, a write that changes nothing aborts no transaction and sends no event.
+    if new == old && offset / 8 < opened.string()?.map_or(0, Stored::len) {
+        return Ok(Reply::Integer(bit));
+    }
     let byte = Bytes::copy_from_slice(&[new]);
     match call.needs_sparse(opened.string()?, offset / 8 + 1) {
         true => call.patch_sparse(opened, &[(offset / 8, byte)])?,
@@ -197,7 +201,10 @@ fn bitfield(call: &mut Call) -> Result<Reply, Failure> {
     let is_sparse = call.needs_sparse(value.as_ref(), end);
     let mut spans = Spans::read(call, value.as_ref(), &operations, end, !is_sparse)?;
     let replies = operations.iter().map(|operation| spans.execute(operation)).collect();
-    let parts = spans.0.into_iter().filter(|(_, text)| !text.is_empty());
+    if !spans.has_changed && end <= value.as_ref().map_or(0, Stored::len) {
+        return Ok(Reply::Array(replies));
+    }
+    let parts = spans.parts.into_iter().filter(|(_, text)| !text.is_empty());
     let parts: Vec<(u64, Bytes)> = parts.map(|(base, text)| (base, text.into())).collect();
     match is_sparse {
         true => call.patch_sparse(opened, &parts)?,
@@ -221,8 +228,12 @@ fn read_fields(call: &mut Call, operations: &[Operation]) -> Result<Reply, Failu
     Ok(Reply::Array(operations.iter().map(|operation| spans.execute(operation)).collect()))
 }
 
-/// The parts of a string that operations use, in order, each with the position of its first byte.
-struct Spans(Vec<(u64, Vec<u8>)>);
+/// The parts of a string that operations use.
+struct Spans {
+    /// In order, each with the position of its first byte.
+    parts: Vec<(u64, Vec<u8>)>,
+    has_changed: bool,
+}
 
 impl Spans {
     /// Reads the parts, or a single one that covers them all. Zeros extend the string to `min_len`
@@ -253,13 +264,15 @@ impl Spans {
             text.resize(text.len().max(extended as usize), 0);
             spans.push((start, text));
         }
-        Ok(Spans(spans))
+        Ok(Spans { parts: spans, has_changed: false })
     }
 
     fn execute(&mut self, operation: &Operation) -> Reply {
-        let after = self.0.partition_point(|(base, _)| *base <= operation.offset / 8);
-        let (base, text) = &mut self.0[after - 1];
-        operation.execute(text, *base)
+        let after = self.parts.partition_point(|(base, _)| *base <= operation.offset / 8);
+        let (base, text) = &mut self.parts[after - 1];
+        let (reply, has_changed) = operation.execute(text, *base);
+        self.has_changed |= has_changed;
+        reply
     }
 }
 
@@ -333,16 +346,17 @@ impl Operation {
     }
 
     /// Executes the operation on a part of the string that begins at the byte `base`.
-    fn execute(&self, text: &mut [u8], base: u64) -> Reply {
+    /// Also returns whether the integer has changed.
+    fn execute(&self, text: &mut [u8], base: u64) -> (Reply, bool) {
         let old = self.get(text, base);
         let (target, reply_old) = match self.action {
-            Action::Get => return Reply::Integer(old as i64),
+            Action::Get => return (Reply::Integer(old as i64), false),
             Action::Set(value) => (self.reinterpret(value), true),
             Action::Add(delta) => (old + i128::from(delta), false),
         };
-        let Some(new) = self.fit(target) else { return Reply::Nil };
+        let Some(new) = self.fit(target) else { return (Reply::Nil, false) };
         self.set(text, base, new);
-        Reply::Integer(if reply_old { old } else { new } as i64)
+        (Reply::Integer(if reply_old { old } else { new } as i64), new != old)
     }
 
     /// A negative argument for an unsigned integer stands for the number with the same bits.

@@ -94,18 +94,21 @@ pub(crate) fn seal(payload: &mut Vec<u8>) {
 fn restore(call: &mut Call) -> Result<Reply, Failure> {
     let args = call.args();
     let (mut replaces, mut is_absolute) = (false, false);
+    let (mut has_idle_time, mut has_frequency) = (false, false);
     let mut options = call.options(3);
     while let Some(option) = options.next() {
         match &*option {
             "replace" => replaces = true,
             "absttl" => is_absolute = true,
             // `IDLETIME` and `FREQ` are checked but not stored, because Pontoon evicts no keys.
-            "idletime" if options.len() > 0 => {
+            "idletime" if options.len() > 0 && !has_frequency => {
+                has_idle_time = true;
                 if options.integer()? < 0 {
                     return Err(CommandError::new("ERR Invalid IDLETIME value, must be >= 0").into());
                 }
             }
-            "freq" if options.len() > 0 => {
+            "freq" if options.len() > 0 && !has_idle_time => {
+                has_frequency = true;
                 if !(0..=255).contains(&options.integer()?) {
                     return Err(CommandError::new("ERR Invalid FREQ value, must be >= 0 and <= 255").into());
                 }

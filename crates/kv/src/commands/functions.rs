@@ -128,10 +128,12 @@ pub(super) fn change(
 }
 
 fn load(call: &mut Call) -> Result<Reply, Failure> {
-    match &call.args()[1..] {
-        [text] => add(call, text, false, "'"),
-        [option, text] if option.eq_ignore_ascii_case(b"replace") => add(call, text, true, "'"),
-        args => Err(CommandError::from(format!("ERR Unknown option given: {}", text_of(&args[0]))).into()),
+    let (text, options) = call.args()[1..].split_last().ok_or(CommandError::SYNTAX)?;
+    match options.iter().find(|option| !option.eq_ignore_ascii_case(b"replace")) {
+        None => add(call, text, !options.is_empty(), "'"),
+        Some(option) => {
+            Err(CommandError::from(format!("ERR Unknown option given: {}", text_of(option))).into())
+        }
     }
 }
 

@@ -248,12 +248,10 @@ fn ltrim(call: &mut Call) -> Result<Reply, Failure> {
     let (opened, mut list) = open(call, &args[0])?;
     let len = list.len();
     let (start, end) = parse_range(&args[1], &args[2], len)?;
-    if end - start == len {
-        if opened.exists() {
-            call.notify(&args[0]);
-        }
+    if !opened.exists() {
         return Ok(Reply::Ok);
     }
+    // As in Redis, the list counts as changed for `WATCH` even if it keeps all of its elements.
     if end - start > len / 2 {
         for _ in end..len {
             take(call, &mut list, End::Right)?;

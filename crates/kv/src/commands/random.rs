@@ -8,13 +8,28 @@ use crate::{Call, CommandError, Failure, redis::argv::integer};
 
 const ELEMENTS_PER_STEP: u64 = 16;
 
+const OUT_OF_RANGE: CommandError = CommandError::new("ERR value is out of range");
+
 /// Parses `key [count [option]]`. Returns the count, and whether the option is present.
 pub(super) fn parse_choice(args: &[Bytes], option: &str) -> Result<(Option<i64>, bool), CommandError> {
-    let count = args.get(1).map(|count| integer(count)).transpose()?;
+    let count = args.get(1).map(|count| parse_count(count)).transpose()?;
     match args.get(2..).unwrap_or_default() {
         [] => Ok((count, false)),
-        [word] if word.eq_ignore_ascii_case(option.as_bytes()) => Ok((count, true)),
+        [word] if word.eq_ignore_ascii_case(option.as_bytes()) => match count {
+            Some(count) if count.abs() > i64::MAX / 2 => Err(OUT_OF_RANGE),
+            _ => Ok((count, true)),
+        },
         _ => Err(CommandError::SYNTAX),
+    }
+}
+
+/// Parses a count whose absolute value fits into an `i64`.
+pub(super) fn parse_count(text: &[u8]) -> Result<i64, CommandError> {
+    match integer(text)? {
+        i64::MIN => {
+            Err(format!("ERR value is out of range, value must between -{0} and {0}", i64::MAX).into())
+        }
+        count => Ok(count),
     }
 }
 
@@ -31,7 +46,7 @@ pub(super) fn choose(
         return Ok(());
     }
     if count < -i64::MAX / 2 {
-        return Err(CommandError::new("ERR value is out of range").into());
+        return Err(OUT_OF_RANGE.into());
     }
     // Reserves room in the reply before the elements are allocated.
     call.reserve(0, usize::try_from(if count < 0 { count.unsigned_abs() } else { 0 }).unwrap_or(usize::MAX))?;

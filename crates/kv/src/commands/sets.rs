@@ -6,17 +6,14 @@ use bytes::Bytes;
 
 use super::{
     lists::{counted_keys, parse_pop_count},
-    random::choose,
+    random::{choose, parse_count},
     scan::Scan,
 };
 use crate::{
     Call, CommandError, Failure, Reply,
     data::collection::{Kind, Table},
     exec::{call::OpenKey, spec::*},
-    redis::{
-        argv::integer,
-        numbers::{parse_integer, parse_unsigned},
-    },
+    redis::numbers::{parse_integer, parse_unsigned},
     store::PREFETCHED_AT_ONCE,
 };
 
@@ -181,7 +178,7 @@ fn srandmember(call: &mut Call) -> Result<Reply, Failure> {
     let args = call.args();
     let count = match &args[1..] {
         [] => None,
-        [count] => Some(integer(count)?),
+        [count] => Some(parse_count(count)?),
         _ => return Err(CommandError::SYNTAX.into()),
     };
     let set = load(call, &args[0])?;

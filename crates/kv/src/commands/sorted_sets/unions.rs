@@ -170,7 +170,8 @@ impl Plan {
 
     /// Returns the resulting members and scores, in the order of the scores.
     fn run(mut self, call: &mut Call, how: Combine) -> Result<Vec<(Bytes, f64)>, Failure> {
-        if how == Combine::Intersection {
+        // Redis adds the smallest sets first, and a sum of floats depends on its order.
+        if how != Combine::Difference {
             self.sources.sort_by_key(|(source, _)| source.len());
         }
         let mut members = Combined::default();

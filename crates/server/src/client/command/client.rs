@@ -271,14 +271,15 @@ fn maintenance_notifications(
 }
 
 fn reply(words: &[Bytes], state: &mut ConnectionState, _: &Service) -> Result<Reply, Reject> {
-    state.check_direct("send it outside of the transaction")?;
-    state.replies = match &*text(&words[2]) {
+    let replies = match &*text(&words[2]) {
         "on" => Replies::On,
         "off" => Replies::Off,
         "skip" if state.replies == Replies::Off => Replies::Off,
         "skip" => Replies::SkipNext,
         _ => return Err(Reject::Syntax),
     };
+    state.check_direct("send it outside of the transaction")?;
+    state.replies = replies;
     Ok(Reply::Ok)
 }
 
