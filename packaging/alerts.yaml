@@ -108,6 +108,13 @@ groups:
         labels: { severity: critical }
         annotations:
           summary: "commands on {{ $value }} damaged keys of {{ $labels.job }}{{ with $labels.shard }} shard {{ . }}{{ end }} fail"
+      - alert: PontoonOverLimit
+        # Job queues retry a refused request forever, and often log nothing.
+        expr: sum by (job, shard, setting) (increase(pontoon_limit_refusals_total[15m])) >= 3
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.setting }} keeps refusing requests of {{ $labels.job }}{{ with $labels.shard }} shard {{ . }}{{ end }}"
+          description: "Raise it with `pontoon config {{ $labels.setting }} VALUE`. `pontoon doctor` suggests a value."
       - alert: PontoonBackupOld
         # Without any backup, the time is 0.
         expr: time() - max by (job, shard) (pontoon_backup_success_timestamp_seconds) > 26 * 3600

@@ -1,4 +1,4 @@
-# Tests of the alerts about health: promtool test rules testing/system/alerts.yaml
+# Tests of the alerts about health and limits: promtool test rules testing/system/alerts.yaml
 rule_files: [../../packaging/alerts.yaml]
 evaluation_interval: 10s
 tests:
@@ -80,3 +80,18 @@ tests:
         eval_time: 20m
         exp_samples:
           - { labels: '{alertname="PontoonMetricsMissing"}', value: 1 }
+  - name: one limit refuses a request every minute, and another only once
+    interval: 1m
+    input_series:
+      - { series: 'pontoon_limit_refusals_total{job="pontoon",setting="write-steps-max"}', values: 0+1x20 20x20 }
+      - { series: 'pontoon_limit_refusals_total{job="pontoon",setting="key-bytes-max"}', values: 0x10 1x30 }
+    alert_rule_test:
+      - alertname: PontoonOverLimit
+        eval_time: 20m
+        exp_alerts:
+          - exp_labels: { job: pontoon, setting: write-steps-max, severity: warning }
+            exp_annotations:
+              summary: write-steps-max keeps refusing requests of pontoon
+              description: Raise it with `pontoon config write-steps-max VALUE`. `pontoon doctor` suggests a value.
+      - alertname: PontoonOverLimit
+        eval_time: 40m

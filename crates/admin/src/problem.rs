@@ -94,6 +94,8 @@ pub enum Cause {
     WrongClock,
     /// Commands have found damaged values.
     DamagedKeys,
+    /// A cluster limit keeps refusing requests, which may block a job queue.
+    OverLimit,
     /// The server's disk will soon be full.
     FillingDisk,
     /// The server's certificate for clients expires soon.

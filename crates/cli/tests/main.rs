@@ -36,6 +36,7 @@ mod proxy_shards;
 mod proxy_state;
 mod reads;
 mod redis_comparison;
+mod refusals;
 mod service_manager;
 mod sessions;
 mod settings;

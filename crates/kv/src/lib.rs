@@ -106,7 +106,7 @@ pub use machine::{
 pub use pontoon_lua::REDIS_VERSION;
 pub use pontoon_resp::{Reply, cluster::Slot};
 pub use redis::{
-    event_flags::EventFlags, glob, hyperloglog::hyperloglog_registers, json, numbers, rdb,
+    event_flags::EventFlags, glob, hyperloglog::hyperloglog_registers, json, limit::Limit, numbers, rdb,
     reply::CommandError,
 };
 pub use store::{

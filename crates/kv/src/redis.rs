@@ -8,6 +8,7 @@ pub(crate) mod geohash;
 pub mod glob;
 pub(crate) mod hyperloglog;
 pub mod json;
+pub(crate) mod limit;
 pub mod numbers;
 pub mod rdb;
 pub(crate) mod reply;

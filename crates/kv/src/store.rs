@@ -15,7 +15,7 @@ pub(crate) mod state_hash;
 use bytes::Bytes;
 
 use crate::{
-    ClusterTime, Damage, Database, FeatureLevel, Index, Lookups, NodeId, Term, UnknownLevel,
+    ClusterTime, Damage, Database, FeatureLevel, Index, Limit, Lookups, NodeId, Term, UnknownLevel,
     mutants::{Mutant, planted},
 };
 
@@ -160,6 +160,9 @@ pub trait Reader {
     /// Reports a read that `cluster-mode strict` would refuse, although the keys that it names
     /// share a slot. The arguments are the command's name and database.
     fn on_cross_slot(&self, _: &'static str, _: Database) {}
+
+    /// Reports that a limit has refused a read, or a command in its script or transaction.
+    fn on_refusal(&self, _: Limit) {}
 
     /// Reports the hits and misses of a read that has a reply.
     fn on_lookups(&self, _: Lookups) {}

@@ -19,8 +19,8 @@ use super::{
     touches::Touches,
 };
 use crate::{
-    ClockState, ClusterTime, Damage, Database, Encoding, EventFlags, Index, Message, Reader, StoreError,
-    WriteBatch,
+    ClockState, ClusterTime, Damage, Database, Encoding, EventFlags, Index, Limit, Message, Reader,
+    StoreError, WriteBatch,
     store::{
         arena::Arena,
         layout::{
@@ -89,6 +89,8 @@ pub(crate) struct Overlay<'a> {
     pub(crate) audits: Audits,
     /// Names for [`Machine::cross_slot_writes`](crate::Machine::cross_slot_writes).
     pub(crate) cross_slot_writes: Vec<(&'static str, Database)>,
+    /// Limits for [`Machine::refusals`](crate::Machine::refusals).
+    pub(crate) refusals: Vec<Limit>,
     /// Damaged values that the batch's commands have found.
     pub(crate) damage: RefCell<Vec<Damage>>,
 }
@@ -153,6 +155,7 @@ impl<'a> Overlay<'a> {
             touches: Touches::default(),
             audits: Audits::default(),
             cross_slot_writes: Vec::new(),
+            refusals: Vec::new(),
             damage: RefCell::default(),
         }
     }

@@ -151,10 +151,11 @@ impl<'a, 's> Call<'a, 's> {
         if let State::Log(state) = &mut self.state {
             state.steps += steps + (budget.left - self.budget.left) / CHUNK_BYTES as u64;
         }
-        let Budget { is_undecided, slots, lookups, .. } = *self.budget;
+        let Budget { is_undecided, slots, lookups, refused_by, .. } = *self.budget;
         *self.budget = budget;
         self.budget.is_undecided = is_undecided;
         self.budget.slots = slots;
+        self.budget.refused_by = error.limit().or(refused_by);
         self.budget.lookups = lookups;
         self.budget.scanned = None;
         Ok(error.into())

@@ -5,8 +5,8 @@ use pontoon_resp::cluster::{Slot, SlotRange};
 
 use super::call::{Budget, Call, SlotUse};
 use crate::{
-    Applied, ClockState, ClusterMode, ClusterTime, Command, CommandError, Database, Index, Limits, Lookups,
-    Reader, Reply, StoreError,
+    Applied, ClockState, ClusterMode, ClusterTime, Command, CommandError, Database, Index, Limit, Limits,
+    Lookups, Reader, Reply, StoreError,
     data::{databases::Databases, record::Revision},
     store::layout::head_key,
 };
@@ -159,6 +159,10 @@ pub fn read(
     }
     if let Some((name, database)) = budget.slots.unnamed_in(command, &context.databases.own.pins) {
         reader.on_cross_slot(name, database);
+    }
+    // A read's reply is limited by its server's memory, which no cluster setting raises.
+    if let Some(limit) = budget.refused_by.filter(|limit| *limit != Limit::ReplyBytes) {
+        reader.on_refusal(limit);
     }
     reader.on_lookups(budget.lookups);
     Ok(Ok(reply))

@@ -240,6 +240,9 @@ impl EntryApplier<'_, '_> {
         }
         if wanted && matches!(outcome, Outcome::Reply(_)) {
             *self.lookups += budget.lookups;
+            if let Some(limit) = budget.refused_by {
+                self.state.refusals.push(limit);
+            }
         }
         if wanted && let Some(blamed) = budget.slots.unnamed_in(command, &self.members.pins) {
             self.state.cross_slot_writes.push(blamed);

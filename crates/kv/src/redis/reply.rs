@@ -6,13 +6,18 @@ use std::borrow::Cow;
 
 use pontoon_resp::Reply;
 
+use super::limit::Limit;
+
 /// Error reply with the wording of Redis: a code, such as `ERR`, and a text.
 ///
 /// The text is a part of the replicated state, since sessions record replies. Servers with
 /// different texts would compute different states.
-#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("{0}")]
-pub struct CommandError(Cow<'static, str>);
+#[derive(Debug, Clone, Eq, thiserror::Error)]
+#[error("{text}")]
+pub struct CommandError {
+    text: Cow<'static, str>,
+    limit: Option<Limit>,
+}
 
 impl CommandError {
     /// An option is unknown, misplaced, or without its value.
@@ -27,15 +32,18 @@ impl CommandError {
         CommandError::new("CROSSSLOT Keys in request don't hash to the same slot");
     /// The key is longer than `key-bytes-max`.
     pub const KEY_TOO_LARGE: CommandError =
-        CommandError::new("ERR key exceeds maximum allowed size (key-bytes-max)");
+        CommandError::over(Limit::KeyBytes, "ERR key exceeds maximum allowed size (key-bytes-max)");
     /// The value would exceed `value-bytes-max`.
     pub const VALUE_TOO_LARGE: CommandError =
-        CommandError::new("ERR string exceeds maximum allowed size (value-bytes-max)");
+        CommandError::over(Limit::ValueBytes, "ERR string exceeds maximum allowed size (value-bytes-max)");
     /// The reply would be too large: the command asks for several large values.
-    pub const REPLY_TOO_LARGE: CommandError =
-        CommandError::new("ERR reply exceeds maximum allowed size; ask for fewer keys at once");
+    pub const REPLY_TOO_LARGE: CommandError = CommandError::over(
+        Limit::ReplyBytes,
+        "ERR reply exceeds maximum allowed size; ask for fewer keys at once",
+    );
     /// The command would read or write too many records in one log entry.
-    pub const TOO_MANY_STEPS: CommandError = CommandError::new(
+    pub const TOO_MANY_STEPS: CommandError = CommandError::over(
+        Limit::WriteSteps,
         "ERR command changes or reads too much at once; split it, or raise write-steps-max \
          (instead of RESTORE, use `pontoon import`)",
     );
@@ -61,12 +69,22 @@ impl CommandError {
 
     /// Creates an error from a text that starts with its code, such as `ERR`, without a `-`.
     pub const fn new(text: &'static str) -> CommandError {
-        CommandError(Cow::Borrowed(text))
+        CommandError { text: Cow::Borrowed(text), limit: None }
+    }
+
+    /// Like [`CommandError::new`], for a request that exceeds a limit.
+    pub(crate) const fn over(limit: Limit, text: &'static str) -> CommandError {
+        CommandError { text: Cow::Borrowed(text), limit: Some(limit) }
+    }
+
+    /// The limit that has refused the request, if raising it would help.
+    pub fn limit(&self) -> Option<Limit> {
+        self.limit
     }
 
     /// Code and text.
     pub fn text(&self) -> &str {
-        &self.0
+        &self.text
     }
 
     /// Whether the command has exceeded a limit on sizes or work, which Redis doesn't have.
@@ -82,20 +100,27 @@ impl CommandError {
     }
 }
 
+/// A reply carries only the text, and an error that is rebuilt from one equals the original.
+impl PartialEq for CommandError {
+    fn eq(&self, other: &CommandError) -> bool {
+        self.text == other.text
+    }
+}
+
 impl From<String> for CommandError {
     fn from(text: String) -> CommandError {
-        CommandError(Cow::Owned(text))
+        CommandError { text: Cow::Owned(text), limit: None }
     }
 }
 
 impl From<Cow<'static, str>> for CommandError {
     fn from(text: Cow<'static, str>) -> CommandError {
-        CommandError(text)
+        CommandError { text, limit: None }
     }
 }
 
 impl From<CommandError> for Reply {
     fn from(error: CommandError) -> Reply {
-        Reply::Error(error.0)
+        Reply::Error(error.text)
     }
 }

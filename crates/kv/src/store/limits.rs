@@ -7,7 +7,7 @@ use std::ops::RangeInclusive;
 
 use bytes::Bytes;
 
-use crate::{FeatureLevel, redis::event_flags::EventFlags};
+use crate::{FeatureLevel, Limit, redis::event_flags::EventFlags};
 
 /// Defines [`Limits`] and [`Setting::ALL`] from rows of this form:
 ///
@@ -156,6 +156,11 @@ impl Setting {
     /// The setting with this name, in lower case.
     pub fn find(name: &[u8]) -> Option<Setting> {
         Setting::ALL.into_iter().find(|setting| setting.name.as_bytes() == name)
+    }
+
+    /// The setting that raises a limit.
+    pub fn of_limit(limit: Limit) -> Setting {
+        Setting::find(limit.name().as_bytes()).expect("each limit is in the table")
     }
 
     /// The name in flags, files, commands and the state.
@@ -307,4 +312,15 @@ pub enum LimitExceeded {
         max = COMMAND_PARTS_MAX
     )]
     Parts { count: usize },
+}
+
+impl LimitExceeded {
+    /// The limit that has refused the request, if raising it would help.
+    pub fn limit(self) -> Option<Limit> {
+        match self {
+            LimitExceeded::Key { .. } => Some(Limit::KeyBytes),
+            LimitExceeded::Value { .. } | LimitExceeded::Command { .. } => Some(Limit::ValueBytes),
+            LimitExceeded::Level { .. } | LimitExceeded::Parts { .. } => None,
+        }
+    }
 }

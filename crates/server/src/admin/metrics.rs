@@ -38,6 +38,12 @@ fn add_requests(exposition: &mut Exposition, service: &Service) {
     );
     let errors = totals.errors.iter().map(|(code, count)| (label("kind", code), *count));
     exposition.counters("pontoon_errors_total", "Errors that clients got, by their first word.", errors);
+    let refusals = service.core.metrics().limit_refusals.counts();
+    exposition.counters(
+        "pontoon_limit_refusals_total",
+        "Requests that a cluster limit has refused, by the setting that raises it.",
+        refusals.map(|(limit, count)| (label("setting", limit.name()), count)),
+    );
     if service.is_cluster_mode() {
         exposition.counter(
             "pontoon_cross_slot_requests_total",

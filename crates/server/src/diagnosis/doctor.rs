@@ -8,6 +8,7 @@
 
 mod archive;
 mod leadership;
+mod limits;
 mod verdict;
 
 use std::{
@@ -64,6 +65,7 @@ impl Case<'_> {
         found.extend(self.archive.into_iter().flat_map(ArchiveState::problems));
         if let Some(latest) = self.frames.last() {
             found.extend(of_cluster(self, latest));
+            found.extend(limits::refusals(self));
             for &server in latest.members.keys() {
                 found.extend(Patient { case: self, server, latest }.examine());
             }

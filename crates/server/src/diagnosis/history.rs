@@ -60,6 +60,9 @@ pub(crate) struct Sample {
     pub(crate) disk_free_bytes: u64,
     pub(crate) disk_size_bytes: u64,
     pub(crate) damaged_keys: u64,
+    /// The limits that have refused requests, by the name of their setting.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub(crate) limits: BTreeMap<String, LimitSample>,
     /// Time until the certificate for clients expires.
     pub(crate) certificate_left_s: Option<u64>,
     /// The first slot of the new shard, if a split holds writes.
@@ -74,6 +77,16 @@ pub(crate) struct Sample {
     /// Set by the receiver: `clock_ms` minus its own clock, accurate to half of the round trip.
     pub(crate) clock_offset_ms: i64,
     pub(crate) leadership: Option<Leadership>,
+}
+
+/// A cluster limit as one server sees it.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct LimitSample {
+    /// The current value of the setting.
+    pub(crate) value: u64,
+    /// Refused requests since the server started. A total survives the loss of a sample.
+    pub(crate) refusals: u64,
 }
 
 /// The figures that only a leader knows.

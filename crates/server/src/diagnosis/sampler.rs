@@ -1,18 +1,20 @@
 //! Turns this server's counters into a [`Sample`].
 
 use std::{
+    collections::BTreeMap,
     net::IpAddr,
     sync::Arc,
     time::{Duration, Instant, SystemTime},
 };
 
 use pontoon_admin::{Fault, MemberHealth, Proxy};
+use pontoon_kv::Setting;
 use pontoon_resp::Address;
 use pontoon_storage::DiskWatch;
 
 use super::{
     health,
-    history::{History, Leadership, SAMPLE_INTERVAL, Sample},
+    history::{History, Leadership, LimitSample, SAMPLE_INTERVAL, Sample},
     platform::Platform,
 };
 use crate::{
@@ -111,6 +113,7 @@ impl Sampler {
             disk_free_bytes: disk.map_or(0, |disk| disk.free_bytes),
             disk_size_bytes: disk.map_or(0, |disk| disk.size_bytes),
             damaged_keys: core.damaged_keys().count() as u64,
+            limits: limits(core),
             certificate_left_s: port
                 .certificate_expiry
                 .map(|time| time.duration_since(SystemTime::now()).unwrap_or_default().as_secs()),
@@ -145,6 +148,17 @@ impl Sampler {
         now.applied = now.applied.saturating_sub(before.applied);
         now
     }
+}
+
+fn limits(core: &CoreHandle) -> BTreeMap<String, LimitSample> {
+    let mut limits = BTreeMap::new();
+    for (limit, refusals) in core.metrics().limit_refusals.counts() {
+        if refusals > 0 {
+            let value = core.limits().get(Setting::of_limit(limit));
+            limits.insert(limit.name().to_owned(), LimitSample { value, refusals });
+        }
+    }
+    limits
 }
 
 fn leadership(

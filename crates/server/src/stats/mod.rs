@@ -9,6 +9,7 @@ pub(crate) mod damaged_keys;
 mod exposition;
 mod histogram;
 pub(crate) mod process;
+mod refusals;
 pub(crate) mod status;
 pub(crate) mod timeline;
 pub(crate) mod transfers;
@@ -34,6 +35,7 @@ pub(crate) struct Metrics {
     pub(crate) refused: Counter,
     pub(crate) leader_changes: Counter,
     pub(crate) cross_slot: cross_slot::CrossSlot,
+    pub(crate) limit_refusals: refusals::Refusals,
     pub(crate) visitors: visitors::Visitors,
     /// Hits and misses. Several threads execute commands, and each adds those of a whole batch.
     pub(crate) lookups: Mutex<pontoon_kv::Lookups>,

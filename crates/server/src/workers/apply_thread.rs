@@ -105,6 +105,9 @@ impl Applier {
             for (name, database) in self.machine.cross_slot_writes() {
                 self.core.metrics().cross_slot.add(name, *database);
             }
+            for limit in self.machine.refusals() {
+                self.core.metrics().limit_refusals.add(*limit);
+            }
             *self.core.metrics().lookups.lock() += self.machine.take_lookups();
             self.core.damaged_keys().add(self.machine.take_damage());
             self.state.disk().run(|| self.core.damaged_keys().refresh(self.machine.store()))?;

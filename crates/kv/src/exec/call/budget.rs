@@ -12,7 +12,8 @@
 
 use super::{Call, SlotUse, State};
 use crate::{
-    CommandError, Database, Failure, Lookups, Reply, data::overlay::BYTES_PER_STEP, redis::slot::ScanPosition,
+    CommandError, Database, Failure, Limit, Lookups, Reply, data::overlay::BYTES_PER_STEP,
+    redis::slot::ScanPosition,
 };
 
 /// Number of elements that a command can look at in one step.
@@ -52,6 +53,8 @@ pub(crate) struct Budget {
     pub(crate) is_undecided: bool,
     pub(crate) slots: SlotUse,
     pub(crate) lookups: Lookups,
+    /// The last limit that has refused the request, or a command in its script or transaction.
+    pub(crate) refused_by: Option<Limit>,
 }
 
 impl Budget {
@@ -70,6 +73,7 @@ impl Budget {
             is_undecided: false,
             slots: SlotUse::None,
             lookups: Lookups::default(),
+            refused_by: None,
         }
     }
 

@@ -37,7 +37,7 @@ mod words;
 
 use bytes::Bytes;
 use pontoon_connection::reply::Outcome;
-use pontoon_kv::{CommandError, LimitExceeded, acl::Denied};
+use pontoon_kv::{CommandError, Limit, LimitExceeded, acl::Denied};
 use pontoon_resp::cluster::Moved;
 
 pub(crate) use self::{
@@ -104,6 +104,15 @@ impl Reject {
         match self {
             Reject::Syntax | Reject::NotAnInteger | Reject::Other(_) => Outcome::Failed,
             _ => Outcome::Rejected,
+        }
+    }
+
+    /// The cluster limit that has refused the request.
+    pub(crate) fn limit(&self) -> Option<Limit> {
+        match self {
+            Reject::Limit(exceeded) => exceeded.limit(),
+            Reject::Command(error) => error.limit(),
+            _ => None,
         }
     }
 

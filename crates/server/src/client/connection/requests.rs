@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use pontoon_connection::{Host, RequestTimer, copies, is_http};
-use pontoon_kv::{ClusterMode, CommandError, Limits};
+use pontoon_kv::{ClusterMode, CommandError, Limit, Limits};
 use pontoon_replica::{Answer, NotExecuted, Request};
 use pontoon_resp::Parsed;
 use tokio::time::Instant;
@@ -91,6 +91,7 @@ impl Connection<'_> {
             }
             Parsed::TooLarge { bytes } => {
                 host.state.transaction.refuse_command();
+                host.service.core.metrics().limit_refusals.add(Limit::ValueBytes);
                 return machine.reject(reply::too_large(bytes, &self.input.limits), host);
             }
         };
@@ -113,6 +114,9 @@ impl Connection<'_> {
         match action {
             Ok(action) => self.machine.on_request(action, timer, &mut self.host),
             Err(reject) => {
+                if let Some(limit) = reject.limit() {
+                    service.core.metrics().limit_refusals.add(limit);
+                }
                 self.host.on_end(&timer, Some(Duration::ZERO), reject.outcome());
                 match reject.depends_on_server() {
                     true => self.machine.reject(reply::error(reject), &mut self.host),

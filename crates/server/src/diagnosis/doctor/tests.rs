@@ -6,7 +6,7 @@ use super::*;
 use crate::diagnosis::{
     health::tests::{health, voters},
     history::{
-        Leadership,
+        Leadership, LimitSample,
         tests::{frames, sample},
     },
 };
@@ -322,4 +322,21 @@ fn nobody_is_told_to_start_a_replaced_server() {
     members[2].successor = Some(4);
     let health = health(&members, |health| health.members[2].fault = Some(replica::Fault::Silent));
     assert_eq!(named(case(&health, &members, &[]).examine()), [(Cause::Replaced, Some(3))]);
+}
+
+#[test]
+fn repeated_refusals_are_a_problem_until_the_limit_is_raised() {
+    let frames = frames(200, |number, frame| {
+        let value = if number < 190 { 16 << 20 } else { 32 << 20 };
+        for server in [2, 3] {
+            let limit = LimitSample { value, refusals: 100 + u64::from(number.min(2)) };
+            sample(frame, server).limits.insert("value-bytes-max".to_owned(), limit);
+        }
+    });
+    assert_eq!(causes(&frames[..2]), [], "refusals before the history don't count");
+    let current = examine(&frames[..60], None).remove(0);
+    assert!(!current.is_past && current.sentence.contains("(16MiB) has refused 4 requests"), "{current:?}");
+    assert!(current.command.starts_with("pontoon config value-bytes-max 32MiB"), "{current:?}");
+    assert!(examine(&frames[..180], None)[0].is_past);
+    assert_eq!(causes(&frames), []);
 }

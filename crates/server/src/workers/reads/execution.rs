@@ -8,7 +8,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use pontoon_kv::{Damage, Database, Lookups, ReadContext, Reader, StoreError, Unanswered};
+use pontoon_kv::{Damage, Database, Limit, Lookups, ReadContext, Reader, StoreError, Unanswered};
 use pontoon_replica::{Answer, Input, NotExecuted, Ticket};
 
 use super::ReadBatch;
@@ -55,6 +55,7 @@ pub(crate) struct Executed {
     /// Reports of [`Reader::on_cross_slot`].
     cross_slot: Vec<(&'static str, Database)>,
     lookups: Lookups,
+    refusals: Vec<Limit>,
 }
 
 impl Executed {
@@ -64,6 +65,9 @@ impl Executed {
         self.cross_slot
             .into_iter()
             .for_each(|(name, database)| core.metrics().cross_slot.add(name, database));
+        for limit in self.refusals {
+            core.metrics().limit_refusals.add(limit);
+        }
         *core.metrics().lookups.lock() += self.lookups;
         if !self.answers.is_empty() {
             core.blocking_submit(Event::ReadsDone(
@@ -116,7 +120,7 @@ pub(crate) fn execute(
     let mut context = context.with_reply_memory(replies.one_bytes_max);
     let mut answers = Vec::with_capacity(reads.len());
     let (mut left, mut rest, mut undecided, mut damage) = (Vec::new(), Vec::new(), Vec::new(), Vec::new());
-    let (mut cross_slot, mut lookups) = (Vec::new(), Lookups::default());
+    let (mut cross_slot, mut lookups, mut refusals) = (Vec::new(), Lookups::default(), Vec::new());
     let mut connections: HashMap<u32, Usage> = HashMap::new();
     let mut elapsed = Duration::ZERO;
     for (ticket, command) in reads {
@@ -143,6 +147,7 @@ pub(crate) fn execute(
         bounded.damage.take().into_iter().for_each(|found| found.add_to(&mut damage));
         cross_slot.extend(bounded.cross_slot.get());
         lookups += bounded.lookups.get();
+        refusals.extend(bounded.refusal.get());
         match result {
             Ok(Ok(reply)) => {
                 usage.has_reply = true;
@@ -161,7 +166,7 @@ pub(crate) fn execute(
             Err(error) => return Err(error),
         }
     }
-    Ok(Executed { answers, reply_bytes, left, rest, undecided, damage, cross_slot, lookups })
+    Ok(Executed { answers, reply_bytes, left, rest, undecided, damage, cross_slot, lookups, refusals })
 }
 
 /// The amount of work that one connection's reads have used in a job.
@@ -185,12 +190,13 @@ struct Bounded<'a, R> {
     damage: RefCell<Vec<Damage>>,
     cross_slot: Cell<Option<(&'static str, Database)>>,
     lookups: Cell<Lookups>,
+    refusal: Cell<Option<Limit>>,
 }
 
 impl<'a, R: Reader> Bounded<'a, R> {
     fn new(reader: &'a R, records: usize, bounds: &'a ReadBounds) -> Bounded<'a, R> {
-        let (started, damage, cross_slot, lookups) = Default::default();
-        Bounded { reader, bounds, records: Cell::new(records), started, damage, cross_slot, lookups }
+        let (started, damage, cross_slot, lookups, refusal) = Default::default();
+        Bounded { reader, bounds, records: Cell::new(records), started, damage, cross_slot, lookups, refusal }
     }
 
     /// Counts a record, and checks the bounds.
@@ -250,6 +256,10 @@ impl<R: Reader> Reader for Bounded<'_, R> {
 
     fn on_cross_slot(&self, name: &'static str, database: Database) {
         self.cross_slot.set(Some((name, database)));
+    }
+
+    fn on_refusal(&self, limit: Limit) {
+        self.refusal.set(Some(limit));
     }
 
     fn on_lookups(&self, lookups: Lookups) {
