@@ -32,6 +32,10 @@ function fill(RedisQueue $queue, Redis $client, int $jobs): void
 function work(RedisQueue $queue, Redis $client, int $jobs): void
 {
     $began = microtime(true);
+    while ($client->exists('queues:default:delayed:held')) {
+        $queue->migrateExpiredJobs('queues:default:delayed', 'queues:default');
+        usleep(100_000);
+    }
     $job = $queue->pop();
     echo microtime(true) - $began, "\n";
     // Laravel ignores error replies.

@@ -48,8 +48,12 @@ class Huey:
             client.zadd(storage.schedule_key, {self.huey.serialize_task(task): storage.convert_ts(due) for task in tasks})
 
     def work(self):
+        tasks = []
         with timed():
-            tasks = self.huey.read_schedule()
+            while client.exists(f"{self.huey.storage.schedule_key}:held"):
+                tasks += self.huey.read_schedule()
+                time.sleep(0.1)
+            tasks += self.huey.read_schedule()
         for task in tasks:
             task.execute()
         assert sorted(self.ran) == list(range(JOBS)), f"{len(self.ran)} tasks ran"
