@@ -28,16 +28,20 @@ pub(super) const LEVEL0_TABLES_MAX: u8 = 16;
 /// Maximum size of a level, as a multiple of the level above it.
 const RATIO: f32 = 10.0;
 
-/// Returns the strategy for the tree's next compaction. It's guaranteed to choose some work if the
-/// first level has [`LEVEL0_TABLES_MAX`] tables, whatever the sizes and key ranges of all tables.
-/// No other compaction may be running.
-pub(super) fn strategy(tree: &AnyTree, table_bytes: u64) -> Arc<dyn CompactionStrategy> {
+/// Returns the strategy for the tree's next compaction, and its choice, which is costly to compute.
+/// It's guaranteed to choose some work if the first level has [`LEVEL0_TABLES_MAX`] tables,
+/// whatever the sizes and key ranges of all tables. No other compaction may be running.
+pub(super) fn strategy(tree: &AnyTree, table_bytes: u64) -> (Arc<dyn CompactionStrategy>, Choice) {
     let version = tree.current_version();
+    let with_choice = |strategy: Arc<dyn CompactionStrategy>| {
+        let choice = strategy.choose(&version, tree.tree_config(), &Default::default());
+        (strategy, choice)
+    };
     let sizes: Vec<u64> = version.iter_levels().map(|level| level.size()).collect();
     let is_used: Vec<bool> = sizes.iter().map(|bytes| *bytes > 0).collect();
     // A debug build of `Leveled` asserts that no empty level is below a used one.
     if let Some(level) = (1..is_used.len() - 1).rfind(|level| is_used[*level] && !is_used[level + 1]) {
-        return Arc::new(MoveDown(level as u8, level as u8 + 1));
+        return with_choice(Arc::new(MoveDown(level as u8, level as u8 + 1)));
     }
     let next_bytes = sizes[1..].iter().find(|bytes| **bytes > 0).unwrap_or(&0);
     let level0_tables = if sizes[0] < 2 * next_bytes { LEVEL0_TABLES_MAX } else { LEVEL0_TABLES_MIN };
@@ -46,9 +50,9 @@ pub(super) fn strategy(tree: &AnyTree, table_bytes: u64) -> Arc<dyn CompactionSt
     // size of the whole tree, no lower level exceeds its target, so the first level is chosen.
     let mut table_bytes = table_bytes.max(1);
     loop {
-        let leveled = leveled(&sizes, level0_tables, table_bytes);
-        if !is_due || leveled.choose(&version, tree.tree_config(), &Default::default()) != Choice::DoNothing {
-            return Arc::new(leveled);
+        let (strategy, choice) = with_choice(Arc::new(leveled(&sizes, level0_tables, table_bytes)));
+        if !is_due || choice != Choice::DoNothing {
+            return (strategy, choice);
         }
         assert!(table_bytes < sizes.iter().sum(), "no compaction was chosen for levels of {sizes:?} bytes");
         table_bytes *= 2;
@@ -94,7 +98,7 @@ mod tests {
             let table_bytes = 1 << rng.below(13);
             while tree.l0_run_count() > 0 {
                 let before = tree.current_version().id();
-                tree.compact(strategy(&tree, table_bytes), SeqNo::MAX).unwrap();
+                tree.compact(strategy(&tree, table_bytes).0, SeqNo::MAX).unwrap();
                 assert_ne!(tree.current_version().id(), before, "no compaction was chosen");
             }
         });
@@ -112,8 +116,8 @@ mod tests {
             }
             tree.flush_active_memtable(SeqNo::MAX).unwrap();
             loop {
-                let (strategy, version) = (strategy(&tree, TABLE_BYTES), tree.current_version());
-                match strategy.choose(&version, tree.tree_config(), &Default::default()) {
+                let (strategy, choice) = strategy(&tree, TABLE_BYTES);
+                match choice {
                     Choice::DoNothing => break,
                     Choice::Merge(input) => {
                         assert!(input.table_ids.len() <= 40, "{} of {flush} tables", input.table_ids.len())

@@ -111,9 +111,9 @@ impl Generation {
     /// avoided.
     pub(in crate::state) fn compact(&self) -> lsm_tree::Result<bool> {
         let compacting = self.compacting.lock();
-        let strategy = levels::strategy(&self.tree, self.table_target_bytes());
+        let (strategy, choice) = levels::strategy(&self.tree, self.table_target_bytes());
         let version = self.tree.current_version();
-        let is_due = match strategy.choose(&version, self.tree.tree_config(), &Default::default()) {
+        let is_due = match choice {
             Choice::DoNothing => false,
             Choice::Merge(input) => {
                 let merged = version.iter_tables().filter(|table| input.table_ids.contains(&table.id()));
