@@ -159,8 +159,9 @@ impl Server {
 
         let disks = &recovered.disks;
         let run_mark = RunMark::set(&folder);
+        let stalls = recovered.machine.store().handle().stalls().clone();
         let sampler =
-            Sampler::new(disks.log.watch.clone(), disks.state.watch.clone(), run_mark.follows_crash);
+            Sampler::new(disks.log.watch.clone(), disks.state.watch.clone(), stalls, run_mark.follows_crash);
         let config = settings.replica_config(recovered.seed, folder.id(), addresses);
         let builder = CoreBuilder {
             inbox: inbox.clone(),

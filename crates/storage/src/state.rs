@@ -26,6 +26,7 @@ mod memtable;
 mod records;
 mod signals;
 mod stage;
+mod stall_watch;
 mod stopped;
 mod trees;
 mod workers;
@@ -53,6 +54,7 @@ pub use self::{
     error::OpenError,
     handle::{CachedReader, StateHandle},
     stage::{Stage, StageError, Staged},
+    stall_watch::{Stall, StallWatch},
 };
 use crate::{DiskWatch, disk, read_in_parallel};
 
@@ -131,6 +133,7 @@ struct Resources {
     cache: Arc<Cache>,
     open_files_max: usize,
     disk: Arc<DiskWatch>,
+    stalls: Arc<StallWatch>,
 }
 
 impl Resources {
@@ -142,6 +145,7 @@ impl Resources {
             cache: Arc::new(Cache::with_capacity_bytes(options.cache_bytes / 4)),
             open_files_max: options.open_files_max,
             disk: Arc::default(),
+            stalls: Arc::default(),
         }
     }
 }

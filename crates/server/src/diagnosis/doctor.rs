@@ -82,6 +82,14 @@ impl Case<'_> {
         self.frames.iter().rev().find_map(|frame| frame.get(server))
     }
 
+    /// Explains a server's stall, if its state store was holding up writes at that time.
+    fn store_stall(&self, server: u64, at: Instant) -> Option<String> {
+        let work = self.frames.iter().rfind(|frame| frame.at <= at)?.get(server)?.stalled_by.as_ref()?;
+        Some(format!(
+            "is holding up writes until {work} finishes: if this lasts, reduce the write rate, or check its disk and CPU"
+        ))
+    }
+
     /// The number of the latest frames that lack a member's sample.
     fn missing_samples(&self, server: u64) -> usize {
         self.frames.iter().rev().take_while(|frame| matches!(frame.members.get(&server), Some(None))).count()
@@ -306,6 +314,11 @@ impl Patient<'_> {
 
     fn write_stalls(&self) -> Option<Problem> {
         let streak = self.streak(APPLY_WAIT_US_MAX, |sample, _| Some(sample.apply_wait_us))?;
+        if let Some(text) = self.case.store_stall(self.server, self.latest.at - streak.age) {
+            let wait = span(Duration::from_micros(streak.median));
+            let text = format!("Committed entries wait {wait} on server {}, which {text}", self.server);
+            return Some(self.problem(Cause::WriteStalls, text, "iostat -x 1", Some(streak)));
+        }
         let text = format!(
             "Writes stall on server {}: they wait {} for slow commands, or for the disk with the data",
             self.server,

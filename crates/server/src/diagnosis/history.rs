@@ -48,6 +48,9 @@ pub(crate) struct Sample {
     pub(crate) late_us: u64,
     /// Age of the oldest committed entry that isn't applied.
     pub(crate) apply_wait_us: u64,
+    /// The state store's background work that writes are waiting for, as a phrase for people.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) stalled_by: Option<String>,
     /// Reads of records that have waited for the disk, per second.
     pub(crate) disk_reads: u64,
     /// Size of the data on the disk, and the memory of the state store.

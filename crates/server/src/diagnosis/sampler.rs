@@ -10,7 +10,7 @@ use std::{
 use pontoon_admin::{Fault, MemberHealth, Proxy};
 use pontoon_kv::Setting;
 use pontoon_resp::Address;
-use pontoon_storage::DiskWatch;
+use pontoon_storage::{DiskWatch, state::StallWatch};
 
 use super::{
     health,
@@ -27,6 +27,7 @@ use crate::{
 pub(crate) struct Sampler {
     log_disk: Arc<DiskWatch>,
     state_disk: Arc<DiskWatch>,
+    stalls: Arc<StallWatch>,
     follows_crash: bool,
     platform: Platform,
     before: Counters,
@@ -52,10 +53,16 @@ struct Counters {
 }
 
 impl Sampler {
-    pub(crate) fn new(log_disk: Arc<DiskWatch>, state_disk: Arc<DiskWatch>, follows_crash: bool) -> Sampler {
+    pub(crate) fn new(
+        log_disk: Arc<DiskWatch>,
+        state_disk: Arc<DiskWatch>,
+        stalls: Arc<StallWatch>,
+        follows_crash: bool,
+    ) -> Sampler {
         Sampler {
             log_disk,
             state_disk,
+            stalls,
             follows_crash,
             platform: Platform::detect(),
             before: Counters::default(),
@@ -105,6 +112,7 @@ impl Sampler {
             fsync_us_max: new.fsyncs.percentile_us(100.0).max(hanging_us.unwrap_or(0)),
             late_us: new.ticks.sum_us / new.ticks.count().max(1),
             apply_wait_us: unapplied_since.map_or(0, |since| micros(since.elapsed())),
+            stalled_by: self.stalls.current().map(|stall| stall.to_string()),
             disk_reads: per_second(new.disk_reads),
             state_bytes: status.state_bytes,
             store_bytes: settings.store_bytes,

@@ -39,7 +39,7 @@ use pontoon_kv::{GroupId, Index, StoreError, WriteBatch};
 
 pub(super) use self::reads::ReadPoint;
 use super::{
-    Notice, Notify, OpenError, Resources,
+    Notice, Notify, OpenError, Resources, StallWatch,
     blobs::Blobs,
     current,
     keys::{self, POSITION_KEY, is_key},
@@ -80,6 +80,7 @@ pub(super) struct Generation {
     table_bytes: u64,
     notify: Notify,
     pub(super) disk: Arc<DiskWatch>,
+    stalls: Arc<StallWatch>,
     applied: AtomicU64,
     durable: AtomicU64,
     memtables: Mutex<Memtables>,
@@ -102,6 +103,10 @@ pub(super) struct Generation {
     compacting: Mutex<()>,
     /// Held while tables are added to the first level. Locked before `memtables`.
     flushing: Mutex<()>,
+    /// Held while garbage collection has `compacting`, so that a stalled writer can name the cause.
+    garbage_blocks_compactions: Mutex<()>,
+    /// Held while garbage collection has `flushing`, for the same purpose.
+    garbage_blocks_flushes: Mutex<()>,
     failure: Mutex<Option<StoreError>>,
     pub(super) signals: Signals,
     /// Wakes a stalled writer. Used with the lock of `memtables`.
@@ -156,6 +161,7 @@ impl Generation {
             table_bytes: resources.table_bytes,
             notify,
             disk: resources.disk.clone(),
+            stalls: resources.stalls.clone(),
             applied: applied.0.into(),
             durable: applied.0.into(),
             memtables: Mutex::new(Memtables::new(applied)),
@@ -165,6 +171,8 @@ impl Generation {
             slowdown: Mutex::default(),
             compacting: Mutex::default(),
             flushing: Mutex::default(),
+            garbage_blocks_compactions: Mutex::default(),
+            garbage_blocks_flushes: Mutex::default(),
             failure: Mutex::default(),
             signals: Signals::new(Pending { compact: true, ..Pending::default() }),
             unstalled: Condvar::new(),

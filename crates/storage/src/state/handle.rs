@@ -6,7 +6,7 @@ use bytes::Bytes;
 use parking_lot::RwLockReadGuard;
 use pontoon_kv::Index;
 
-use super::{Shared, Stage, StageError, View, generation::Generation};
+use super::{Shared, Stage, StageError, StallWatch, View, generation::Generation};
 use crate::DiskWatch;
 
 /// A handle on a group's state, for any thread. Cloning is cheap. The folder stays locked as long
@@ -45,6 +45,11 @@ impl StateHandle {
     /// and reads with [`DiskWatch::run`], too.
     pub fn disk(&self) -> &Arc<DiskWatch> {
         &self.shared.resources.disk
+    }
+
+    /// Returns the watch that says why the writer is waiting. It stays valid after a snapshot.
+    pub fn stalls(&self) -> &Arc<StallWatch> {
+        &self.shared.resources.stalls
     }
 
     /// Returns a reader of records in memory, which never waits for the disk.

@@ -66,6 +66,23 @@ fn each_fault_is_named_with_its_server_and_no_other() {
 }
 
 #[test]
+fn a_stall_is_blamed_on_the_work_that_writes_wait_for() {
+    let stalled = frames(100, |number, frame| {
+        if number < 10 {
+            sample(frame, 2).apply_wait_us = 900_000;
+            sample(frame, 2).stalled_by = Some("compaction".to_owned());
+        }
+    });
+    let current =
+        judged(&stalled[..10], |health| health.members[1].fault = Some(replica::Fault::StateStalled));
+    let past = examine(&stalled, None);
+    assert_eq!((current.len(), past.len()), (2, 1));
+    for problem in current.iter().chain(&past) {
+        assert!(problem.sentence.contains("until compaction finishes"), "{}", problem.sentence);
+    }
+}
+
+#[test]
 fn a_split_hangs_if_it_holds_writes_for_seconds() {
     let cut_from =
         |first| frames(10, |number, frame| sample(frame, 1).cut_at = (number >= first).then_some(8192));

@@ -39,7 +39,7 @@ pub(super) fn past(case: &Case) -> Vec<Problem> {
     let mut problems = Vec::new();
     for period in periods.rev().filter(|period| period.len() >= STREAK) {
         let (at, health) = period[period.len() - 1];
-        let found = of_servers(&Case { health, ..*case }).into_iter();
+        let found = of_servers(&Case { health, now: at, ..*case }).into_iter();
         // A stop may have been planned, and a crash has its own rule.
         let found = found.filter(|problem| !matches!(problem.cause, Cause::Silent | Cause::Replaced));
         problems.extend(found.map(|problem| last_seen(problem, case.now - at)));
@@ -90,7 +90,11 @@ fn fault(case: &Case, server: u64, fault: Fault) -> Problem {
         }
         Fault::StateStalled => {
             let text = "can't use its data: that disk hangs, or a very slow command runs";
-            problem(Cause::StateStalled, text, "iostat -x 1")
+            problem(
+                Cause::StateStalled,
+                case.store_stall(server, case.now).as_deref().unwrap_or(text),
+                "iostat -x 1",
+            )
         }
         Fault::Behind => {
             let text = "is behind: wait until it has caught up, or else check its disk and its link";

@@ -172,6 +172,7 @@ impl Generation {
             return Ok(false);
         }
         let _compacting = self.compacting.lock();
+        let _blocking = self.garbage_blocks_compactions.lock();
         if !self.live_records_fit(estimates)? {
             tracing::info!("deleted data stays on the disk: removing all of it needs more free space");
             return Ok(false);

@@ -40,6 +40,7 @@ impl Generation {
 
         // A flush in between would end up below the copy, with newer records.
         let no_flush = self.flushing.lock();
+        let blocking = (self.garbage_blocks_compactions.lock(), self.garbage_blocks_flushes.lock());
         let tables = self.tree.current_version().iter_tables().cloned().collect();
         let overlap = Overlap::new(range, tables);
         let table_bytes: u64 = overlap.inside.iter().map(|table| table.metadata.file_size).sum();
@@ -58,6 +59,7 @@ impl Generation {
             self.copy(&overlap)?;
         }
         self.tree.drop_range(range.min().clone()..=range.max().clone())?;
+        drop(blocking);
         MutexGuard::unlock_fair(no_flush);
         MutexGuard::unlock_fair(compacting);
 
