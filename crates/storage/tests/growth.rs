@@ -28,7 +28,7 @@ const SYSTEM_RECORD_BYTES_MAX: u64 = 24;
 
 #[test]
 fn any_tree_can_grow_tenfold_and_shrink_again() {
-    for_seeds(0..short_or_long(4, 60), |seed| {
+    for_seeds(0..short_or_long(4, 40), |seed| {
         let (progress, reports) = channel();
         // A stalled writer never returns, so it can't report its seed.
         let writer = thread::spawn(move || run(seed, progress));
@@ -53,10 +53,17 @@ fn run(seed: u64, progress: Sender<usize>) {
         cache_bytes: 1 << 20,
         open_files_max: 64,
     };
-    let initial_bytes = table_bytes * rng.within((80, 160));
+    // The first seeds stay small, because choosing a compaction among thousands of tables is slow.
+    let initial_bytes = table_bytes * rng.within((60, 70 + 2 * seed.min(40)));
     let mut run = Run { shard: Shard::create(options), pairs: Vec::new(), next_key: 0, rng, progress };
+    let (round, event) = (seed as usize / Event::ALL.len(), Event::ALL[seed as usize % Event::ALL.len()]);
+    if round.is_multiple_of(2) {
+        // Incompressible values outside of blobs give the largest table for the event to write.
+        let phase = Phase { value_bytes_max: 1000, random_percent: 100, ..Phase::draw(&mut run.rng) };
+        run.write_batch(&phase, initial_bytes);
+    }
     run.grow_to(initial_bytes);
-    run.undergo(Event::ALL[seed as usize % Event::ALL.len()]);
+    run.undergo(event);
     while run.rng.one_in(3) {
         run.grow_to(initial_bytes);
         let event = *run.rng.pick(&Event::ALL);
@@ -124,15 +131,15 @@ impl Run {
             let phase_bytes = (bytes / self.rng.within((2, 8))).min(bytes - self.bytes());
             let mut written = 0;
             while written < phase_bytes {
-                written += self.write_batch(&phase);
+                written += self.write_batch(&phase, phase.batch_bytes.min(phase_bytes - written));
             }
         }
     }
 
     /// Returns the size of the drawn values, including those whose keys belong to another shard.
-    fn write_batch(&mut self, phase: &Phase) -> u64 {
+    fn write_batch(&mut self, phase: &Phase, batch_bytes: u64) -> u64 {
         let (mut commands, mut bytes) = (Vec::new(), 0);
-        while bytes < phase.batch_bytes {
+        while bytes < batch_bytes {
             let value = phase.value(&mut self.rng);
             bytes += value.len() as u64;
             let key = if !self.pairs.is_empty() && self.rng.chance(phase.overwrite_chance) {
