@@ -70,10 +70,12 @@ pub enum Fault {
     CutOff,
     /// The member's disk is nearly full.
     DiskFull,
-    /// The disk with the data hangs, or a command doesn't end.
+    /// The disk with the data hangs, or can't keep up with the writes.
     StateStalled,
     /// The log's disk finishes no write.
     LogStalled,
+    /// The member has been executing one write for seconds, and is making progress.
+    LongWrite,
     /// The member hasn't stored or applied entries that were committed seconds ago.
     Behind,
 }

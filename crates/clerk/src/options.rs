@@ -39,7 +39,8 @@ pub struct ClerkOptions {
     /// ```
     pub tls: Option<Arc<ClientConfig>>,
     /// Time limit of each call. A refused write ends earlier, as not executed, if no time is left
-    /// for another attempt.
+    /// for another attempt. If the cluster runs long writes, such as scripts that move a large
+    /// backlog, allow for the longest one plus 5 s, or its call ends as unknown.
     pub deadline: Duration,
     /// Maximum number of concurrent calls in each shard. Additional calls wait. Must not exceed the
     /// cluster's `session-window`.
@@ -57,7 +58,7 @@ pub struct ClerkOptions {
     pub hedge_after: Duration,
     /// Time after which the connection to a silent server is closed (see `hedge_after`). Servers
     /// reply within their `--request-timeout`, or within twice that time if a large write has to
-    /// wait for memory.
+    /// wait for memory. A long write may take longer, and then a retry fetches its result.
     pub silence_max: Duration,
     /// The longest pause before the first retry. This limit doubles with each later retry, up to
     /// `backoff_max`.

@@ -21,6 +21,7 @@ mod hanging_disk;
 mod hostile_clients;
 mod impatient_clients;
 mod log_output;
+mod long_writes;
 mod members;
 mod memory;
 mod metrics;

@@ -17,7 +17,7 @@ use std::{ops::Range, str::FromStr, time::Duration};
 
 use bytes::{Bytes, BytesMut};
 use pontoon_kv::{Database, Index, Seq, SessionId, Topic};
-pub use pontoon_replica::Condition;
+pub use pontoon_replica::{ApplyState, Condition};
 use pontoon_resp::{cluster::ShardId, encode_request_start, encode_word};
 
 pub use self::notice::{Cause, Changes, Notice, ReportedState, Role, Status, UnknownNotice};

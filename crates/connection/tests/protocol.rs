@@ -4,7 +4,8 @@ use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
 use pontoon_connection::protocol::{
-    Announcement, Cause, Changes, Condition, Control, Envelope, Notice, Position, ReportedState, Role, Status,
+    Announcement, ApplyState, Cause, Changes, Condition, Control, Envelope, Notice, Position, ReportedState,
+    Role, Status,
 };
 use pontoon_kv::{Database, Seq, SessionId, Topic};
 
@@ -74,8 +75,17 @@ fn notices_are_those_of_version_3() {
         for (condition, health) in
             [(Condition::Sound, "sound"), (Condition::Slow, "slow"), (Condition::Faulty, "faulty")]
         {
-            let status = Status { role, condition, is_busy: true, connections: 2, connections_max: 3 };
-            assert_notice(Notice::Status(status), &format!("*6 +status +{name} +{health} #t :2 :3"));
+            for (apply_state, state) in [
+                (ApplyState::Current, "current"),
+                (ApplyState::Behind, "behind"),
+                (ApplyState::LongWrite, "long-write"),
+            ] {
+                let status = Status { role, condition, apply_state, connections: 2, connections_max: 3 };
+                assert_notice(
+                    Notice::Status(status),
+                    &format!("*6 +status +{name} +{health} +{state} :2 :3"),
+                );
+            }
         }
     }
     assert_notice(Notice::Unknown("ERR".into()), "*2 +unknown $3 ERR");

@@ -86,7 +86,7 @@ pub use exec::{
 pub use ids::{ClusterId, ClusterTime, Database, FolderId, GroupId, Index, NodeId, Seq, SessionId, Term};
 pub use machine::{
     BATCH_BYTES_MAX, Machine,
-    applying::{ProposalId, applying},
+    applying::{ApplyCursor, ProposalId, applying},
     archive::{ArchiveRecord, Entries},
     definitions::{Definitions, DefinitionsVersion},
     guard::Guard,

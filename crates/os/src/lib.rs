@@ -10,8 +10,8 @@
 mod system;
 
 pub use system::{
-    allocated_bytes, disk_written_bytes, evict_from_page_cache, limit_unacknowledged, open_files,
-    peak_resident_bytes, resident_bytes, return_large_blocks, thread_sleeps,
+    ThreadClock, allocated_bytes, disk_written_bytes, evict_from_page_cache, limit_unacknowledged,
+    open_files, peak_resident_bytes, resident_bytes, return_large_blocks, thread_sleeps,
 };
 
 /// The machine's memory, in bytes.

@@ -7,9 +7,32 @@ use nix::{
     sys::{
         prctl,
         resource::{UsageWho, getrusage},
+        time::TimeSpec,
     },
 };
 use socket2::SockRef;
+
+/// The CPU clock of one thread, which any thread of the process can read.
+#[derive(Debug, Clone, Copy)]
+pub struct ThreadClock(libc::clockid_t);
+
+impl ThreadClock {
+    /// Returns the calling thread's clock, without a system call.
+    pub fn current() -> Option<ThreadClock> {
+        let mut id = 0;
+        #[expect(unsafe_code, reason = "the calling thread is alive, and the C library only writes the id")]
+        let code = unsafe { libc::pthread_getcpuclockid(libc::pthread_self(), &raw mut id) };
+        (code == 0).then_some(ThreadClock(id))
+    }
+
+    /// Returns the CPU time that the thread has used, or `None` if the thread has exited.
+    pub fn read(self) -> Option<Duration> {
+        let mut time = libc::timespec { tv_sec: 0, tv_nsec: 0 };
+        #[expect(unsafe_code, reason = "the C library only writes the time")]
+        let code = unsafe { libc::clock_gettime(self.0, &raw mut time) };
+        (code == 0).then(|| TimeSpec::from(time).into())
+    }
+}
 
 /// The memory that this process has in use, in bytes.
 pub fn resident_bytes() -> Option<u64> {

@@ -4,6 +4,19 @@
 
 use std::{fs, io, os::fd::AsFd, time::Duration};
 
+#[derive(Debug, Clone, Copy)]
+pub struct ThreadClock;
+
+impl ThreadClock {
+    pub fn current() -> Option<ThreadClock> {
+        None
+    }
+
+    pub fn read(self) -> Option<Duration> {
+        None
+    }
+}
+
 pub fn resident_bytes() -> Option<u64> {
     None
 }

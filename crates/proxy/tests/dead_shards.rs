@@ -82,3 +82,13 @@ fn counts_of_keys_never_hide_a_missing_shard() {
         assert!(script.notify(1, Notice::State(state("a")))[0].contains(expected));
     }
 }
+
+#[test]
+fn a_write_outlasts_a_long_write_in_its_shard() {
+    let mut script = after_split();
+    script.send(1, "INCR foo");
+    script.pass(100);
+    script.set(&["x"], Server::LongWrite);
+    assert_eq!(script.pass(20_000), NOTHING);
+    assert_eq!(script.reply_from(1, "x", ":1"), ["1 < :1"]);
+}

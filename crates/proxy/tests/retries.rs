@@ -135,6 +135,41 @@ fn a_slow_write_on_all_servers_causes_no_retry() {
 }
 
 #[test]
+fn only_a_sent_write_waits_for_the_end_of_a_long_write() {
+    let mut script = with_request("INCR n");
+    script.connect(2);
+    script.set(&["a", "b", "c"], Server::LongWrite);
+    script.send(2, "GET k");
+    let lines = script.pass(4_600);
+    assert!(matches!(&lines[..], [line] if line.starts_with("2 < -NOREPLICAS")), "{lines:?}");
+    assert_eq!(script.pass(30_000), NOTHING);
+    assert_eq!(script.reply(1, ":1"), ["1 < :1"]);
+    assert_eq!(script.failovers(), NOTHING);
+}
+
+#[test]
+fn a_write_ends_as_unknown_if_a_long_write_gets_stuck() {
+    let mut script = with_request("INCR n");
+    script.set(&["a", "b", "c"], Server::LongWrite);
+    assert_eq!(script.pass(10_000), NOTHING);
+    script.set(&["a", "b", "c"], Server::Busy);
+    let lines = script.pass(3_500);
+    assert!(lines.iter().any(|line| line.starts_with("1 < -UNKNOWN")), "{lines:?}");
+}
+
+#[test]
+fn a_pipeline_during_a_long_write_ends_as_not_executed() {
+    let mut script = with_request("INCR n");
+    script.reply(1, ":1");
+    script.set(&["a", "b", "c"], Server::LongWrite);
+    script.pass(1_000);
+    assert_eq!(script.send(1, "INCR n;INCR m"), ["a < WRITE 1 2 2 INCR n"]);
+    script.notify(1, Notice::Refused(Cause::Unavailable, "TRYAGAIN".into()));
+    let lines = script.pass(4_600);
+    assert_eq!(lines.iter().filter(|line| line.starts_with("1 < -NOREPLICAS")).count(), 2, "{lines:?}");
+}
+
+#[test]
 fn a_long_queue_that_moves_causes_no_retry() {
     let mut script = Script::new();
     for client in 0..20 {

@@ -11,12 +11,24 @@ const COMMITS_MAX: usize = 1024;
 /// The state machine counts as stalled if it has entries, and finishes none for this many ticks.
 const STALL_TICKS: u64 = 4;
 
+/// The time after which a batch of entries counts as a [long write](crate::Input::LongWrite), in
+/// milliseconds.
+pub const LONG_WRITE_MS_MIN: u64 = 500;
+
+/// An overdue request waits for at most this many long writes. Without a limit, a burst of a
+/// thousand long writes would all be executed, hours after their clients have left.
+const AWAITED_LONG_WRITES_MAX: usize = 10;
+
 #[derive(Debug, Default)]
 pub(crate) struct ApplyLag {
     /// Commit indexes that aren't applied yet, each with the tick at which it was recorded.
     commits: VecDeque<(u64, Index)>,
     /// The tick at which the state machine last finished a batch of entries.
     progress_at: u64,
+    /// The tick at which a long write last made progress.
+    long_write_at: Option<u64>,
+    /// The ticks at which the latest long writes ended, oldest first.
+    long_write_ends: [u64; AWAITED_LONG_WRITES_MAX],
 }
 
 impl ApplyLag {
@@ -28,7 +40,15 @@ impl ApplyLag {
         }
     }
 
+    pub(crate) fn on_long_write(&mut self, now: u64) {
+        self.long_write_at = Some(now);
+    }
+
     pub(crate) fn on_progress(&mut self, now: u64, applied: Index) {
+        if self.is_in_long_write() {
+            self.long_write_ends[0] = now;
+            self.long_write_ends.rotate_left(1);
+        }
         self.progress_at = now;
         // The answers to these entries may release further requests before the next tick.
         self.forget(applied);
@@ -49,6 +69,27 @@ impl ApplyLag {
     /// Number of ticks for which the state machine has had entries, and has finished none.
     pub(crate) fn stalled_ticks(&self, now: u64) -> u64 {
         self.ticks(now).min(now - self.progress_at)
+    }
+
+    /// Number of ticks for which the state machine has had entries and has made no progress, not
+    /// even within a long write.
+    pub(crate) fn blocked_ticks(&self, now: u64) -> u64 {
+        self.stalled_ticks(now).min(now - self.long_write_at.unwrap_or(0))
+    }
+
+    /// Whether the current batch has been reported as a long write.
+    pub(crate) fn is_in_long_write(&self) -> bool {
+        self.long_write_at > Some(self.progress_at)
+    }
+
+    /// Whether a long write has made progress within the last `ticks`.
+    pub(crate) fn had_long_write_within(&self, ticks: u64, now: u64) -> bool {
+        self.long_write_at.is_some_and(|at| now - at < ticks)
+    }
+
+    /// The latest deadline whose requests have waited for too many long writes.
+    pub(crate) fn last_exhausted_deadline(&self) -> u64 {
+        self.long_write_ends[0]
     }
 
     /// Whether committed entries wait for the state machine longer than usual.

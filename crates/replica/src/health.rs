@@ -23,7 +23,7 @@ mod vitals;
 use pontoon_kv::{Index, NodeId};
 
 pub(crate) use self::{
-    monitor::{Monitor, Positions},
+    monitor::{LAG_ELECTIONS, Monitor, Positions},
     resignation::{Action, Resignation},
     survey::Survey,
 };
@@ -73,10 +73,12 @@ pub enum Fault {
     CutOff,
     /// A disk of the member is nearly full.
     DiskFull,
-    /// The state's disk hangs, or the state machine finishes no entries.
+    /// The state's disk hangs, or the state machine makes no progress.
     StateStalled,
     /// The log's disk finishes no write.
     LogStalled,
+    /// The member has been executing one write for seconds, and is making progress.
+    LongWrite,
     /// The member hasn't stored or applied entries that were committed seconds ago.
     Behind,
 }

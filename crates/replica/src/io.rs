@@ -138,12 +138,16 @@ pub enum Input {
         /// The duration of the latest probe, or the age of an operation that hangs.
         delay_us: u64,
     },
+    /// The state machine has been working on one batch of entries for at least
+    /// [`LONG_WRITE_MS_MIN`](crate::LONG_WRITE_MS_MIN), and is still making progress. Report this
+    /// before each tick for as long as it's true, but never while the batch is blocked on a disk.
+    LongWrite,
     /// Whether this server has clients that wait for other clients' writes, such as subscribers. If
     /// so, the leader tells this member of each commit at once, not with the next heartbeat.
     Listening(bool),
     /// A client's request. Within the request timeout, the replica answers it with
     /// [`Output::Answer`], or hands it to the driver as [`Output::Read`]. Only a proposed
-    /// [`Request::Take`] may wait longer.
+    /// [`Request::Take`] may wait longer, or any proposed request during an [`Input::LongWrite`].
     Request(Ticket, Request),
     /// The client of this [`Request::Take`] is gone, so the request timeout applies again.
     ClientLeft(Ticket),

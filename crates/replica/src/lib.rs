@@ -121,6 +121,7 @@ mod requests;
 mod split;
 mod status;
 
+pub use apply_lag::LONG_WRITE_MS_MIN;
 pub use config::{Config, Restored};
 pub use directory::{Directory, Masters};
 pub use gossip::{DefinitionsGossip, Gossip, Readiness, Transfer};
@@ -132,4 +133,4 @@ pub use io::{
 pub use log::flush_threshold;
 pub use message::{HardState, Message, MessageKind, SnapshotMeta};
 pub use replica::Replica;
-pub use status::{Role, Status};
+pub use status::{ApplyState, Role, Status};

@@ -23,7 +23,7 @@ use raft::{RawNode, StateRole};
 
 use self::{founding::PreVotes, membership::MembershipChanges};
 use crate::{
-    Config, Message, MessageKind, Restored, Role, Status,
+    ApplyState, Config, Message, MessageKind, Restored, Role, Status,
     apply_lag::ApplyLag,
     clock::ClusterClock,
     commit_notifier::CommitNotifier,
@@ -31,7 +31,7 @@ use crate::{
     disk_space::ClusterSpace,
     empty_entries::EmptyEntries,
     gossiper::Gossiper,
-    health::{Monitor, Resignation},
+    health::{LAG_ELECTIONS, Monitor, Resignation},
     io::{Answer, DiskSpace, Input, Output, Ticket},
     log::{DiskProgress, LogWindow, SnapshotViews, Trim, WriteQueue},
     read_index::ReadIndex,
@@ -182,6 +182,7 @@ impl Replica {
             Input::Message(message) | Input::SnapshotReceived(message) => self.on_message(message),
             Input::Receiving { from, bytes } => self.monitor.on_receiving(from, bytes),
             Input::StateDisk { delay_us } => self.monitor.on_state_disk(delay_us),
+            Input::LongWrite => self.apply_lag.on_long_write(self.now),
             Input::Listening(listens) => self.listens = listens,
             // A request only joins a queue, so raft-rs keeps its election timeout.
             Input::Request(ticket, request) => return self.on_request(ticket, request),
@@ -280,11 +281,21 @@ impl Replica {
             membership: self.membership.clone(),
             disk_full: self.is_cluster_full(),
             clock_ahead_ms: if self.leads() { self.clock.ahead_ms(self.clock_state()) } else { 0 },
-            is_busy: self.apply_lag.is_behind(self.now) && self.applied < self.writes.disk().written(),
+            apply_state: self.apply_state(),
             waiting: self.waiting() as u64,
             is_stopping: self.stopping,
             is_removed: self.is_removed(),
             resignation: self.resignation.recent(),
+        }
+    }
+
+    fn apply_state(&self) -> ApplyState {
+        let stall_ticks = LAG_ELECTIONS * u64::from(self.config.election_ticks);
+        match () {
+            () if !self.apply_lag.is_behind(self.now) => ApplyState::Current,
+            () if self.apply_lag.had_long_write_within(stall_ticks, self.now) => ApplyState::LongWrite,
+            () if self.applied < self.writes.disk().written() => ApplyState::Behind,
+            () => ApplyState::Current,
         }
     }
 

@@ -30,6 +30,19 @@ impl Role {
     }
 }
 
+/// How well a member's state machine is keeping up with the committed entries.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub enum ApplyState {
+    /// No stored entry has waited long for the state machine.
+    #[default]
+    Current,
+    /// Stored entries have waited longer than usual, for example under overload.
+    Behind,
+    /// Entries are waiting for a [long write](crate::Input::LongWrite), so proposed requests don't
+    /// time out.
+    LongWrite,
+}
+
 /// The role, log positions and queue sizes of a member.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Status {
@@ -55,9 +68,7 @@ pub struct Status {
     /// On a leader: by how much the cluster's Unix time is ahead of the clocks of a majority of the
     /// voters. 0 on other members.
     pub clock_ahead_ms: u64,
-    /// Whether the log's disk has committed entries that have waited long for the state machine, as
-    /// during a slow write.
-    pub is_busy: bool,
+    pub apply_state: ApplyState,
     /// The number of requests without an answer.
     pub waiting: u64,
     /// Whether the member refuses new requests, because its server is about to stop.

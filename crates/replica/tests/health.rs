@@ -135,6 +135,36 @@ fn a_leader_may_end_a_slow_write_later_than_the_others() {
     assert!(resigns_within(&mut leader, 4 * SECOND), "it has taken four times as long");
 }
 
+/// Returns a leader that is still executing a write which took the others 20 seconds.
+fn leader_in_long_write() -> Script {
+    let mut leader = healthy_leader(3);
+    leader.applies_nothing = true;
+    leader.is_in_long_write = true;
+    leader.network.applied = Some(leader.replica.status().commit);
+    leader.client(1, "INCR n");
+    assert!(!resigns_within(&mut leader, 20 * SECOND));
+    leader.network.applied = None;
+    leader
+}
+
+#[test]
+fn a_long_write_unseats_only_a_much_slower_leader() {
+    let mut leader = leader_in_long_write();
+    assert!(!resigns_within(&mut leader, 55 * SECOND));
+    assert_eq!(leader.replica.condition(), Condition::Sound);
+    assert_eq!(verdict(&leader), (0, vec![(1, Fault::LongWrite)]));
+    assert!(resigns_within(&mut leader, 10 * SECOND), "it has taken four times as long");
+}
+
+#[test]
+fn a_long_write_does_not_excuse_a_disk_that_hangs() {
+    let mut leader = leader_in_long_write();
+    leader.is_in_long_write = false;
+    leader.pass(3 * SECOND);
+    assert_eq!(verdict(&leader), (0, vec![(1, Fault::StateStalled)]));
+    assert!(resigns_within(&mut leader, 2 * SECOND));
+}
+
 #[test]
 fn a_slow_write_excuses_no_later_stall() {
     let mut leader = healthy_leader(3);

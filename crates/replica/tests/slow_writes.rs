@@ -39,6 +39,50 @@ fn a_write_that_waits_too_long_is_not_executed() {
 }
 
 #[test]
+fn proposed_writes_wait_for_the_end_of_a_long_write() {
+    for mut member in [Script::leader(1), Script::follower()] {
+        member.applies_nothing = true;
+        member.client(1, "INCR n");
+        member.client(2, "INCR n");
+        if member.replica.status().leader != Some(config().node) {
+            member.commit_forwarded();
+        }
+        member.is_in_long_write = true;
+        member.pass(5);
+        member.client(3, "INCR n");
+        let lines = member.pass(config().request_timeout_ticks);
+        assert_eq!(answers(&lines, 3), ["not executed (Busy)"]);
+        assert_eq!(member.pass(5 * config().request_timeout_ticks), NOTHING);
+        assert_eq!(member.catch_up(), ["1: 1", "2: 2"]);
+    }
+}
+
+#[test]
+fn a_long_write_that_gets_stuck_times_out() {
+    let mut leader = Script::leader(1);
+    leader.applies_nothing = true;
+    leader.client(1, "INCR n");
+    leader.is_in_long_write = true;
+    assert_eq!(leader.pass(2 * config().request_timeout_ticks), NOTHING);
+    leader.is_in_long_write = false;
+    assert_eq!(answers(&leader.pass(config().request_timeout_ticks), 1), ["unknown (TimedOut)"]);
+}
+
+#[test]
+fn an_overdue_write_waits_for_at_most_ten_long_writes() {
+    let mut follower = Script::follower();
+    follower.client(1, "INCR lost");
+    follower.is_in_long_write = true;
+    for nonce in 0..10 {
+        follower.pass(config().request_timeout_ticks);
+        assert_eq!(follower.replica.status().waiting, 1);
+        let call = CallId { node: NodeId(2), nonce };
+        follower.commit_proposal(Proposal::Open { call, kind: SessionKind::Client, random: 0 });
+    }
+    assert_eq!(follower.replica.status().waiting, 0);
+}
+
+#[test]
 fn a_stalled_leader_appends_the_writes_of_other_members() {
     let mut leader = Script::leader(3);
     leader.applies_nothing = true;

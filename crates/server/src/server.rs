@@ -39,9 +39,9 @@ use crate::{
     peer::{self, GroupSink, Peers},
     settings::{GROUP, LOG_BYTES_DEFAULT, MemoryCheck},
     workers::{
-        Applier, Core, DiskDelay, DiskProbe, DiskThreads, DiskTimeout, Disks, Fatal, LogFaults, LogReader,
-        LogWriter, LongReadWorker, OnDemand, PinnedViews, Prefetcher, QueuedBytes, ReadScheduler, ReadWorker,
-        SpaceWatch, StagedSnapshots, digest, pin_for_backups,
+        Applier, ApplyWatch, Core, DiskDelay, DiskProbe, DiskThreads, DiskTimeout, Disks, Fatal, LogFaults,
+        LogReader, LogWriter, LongReadWorker, OnDemand, PinnedViews, Prefetcher, QueuedBytes, ReadScheduler,
+        ReadWorker, SpaceWatch, StagedSnapshots, digest, pin_for_backups,
         threads::{Spawner, Threads},
     },
 };
@@ -69,6 +69,7 @@ pub struct Server {
     admin: Option<AdminPort>,
     network: Network,
     threads: Threads,
+    apply_watch: Arc<ApplyWatch>,
     failed: Receiver<String>,
     run_mark: RunMark,
     /// Keeps the folder locked until the last file is closed.
@@ -163,7 +164,9 @@ impl Server {
         let sampler =
             Sampler::new(disks.log.watch.clone(), disks.state.watch.clone(), stalls, run_mark.follows_crash);
         let config = settings.replica_config(recovered.seed, folder.id(), addresses);
+        let apply_watch = Arc::new(ApplyWatch::new(disks.state.watch.clone()));
         let builder = CoreBuilder {
+            apply_watch: apply_watch.clone(),
             inbox: inbox.clone(),
             events,
             handle: core.clone(),
@@ -195,7 +198,19 @@ impl Server {
             }
         });
         let clients = Clients { service: shared, stop, served };
-        Ok(Server { core, inbox, peers, clients, admin, network, threads, failed, run_mark, _folder: folder })
+        Ok(Server {
+            core,
+            inbox,
+            peers,
+            clients,
+            admin,
+            network,
+            threads,
+            apply_watch,
+            failed,
+            run_mark,
+            _folder: folder,
+        })
     }
 
     /// Returns a channel that gets the reason when this server can't continue, for example after a
@@ -251,7 +266,10 @@ impl Server {
         if server.threads.have_ended_within(SHUTDOWN_TIMEOUT) {
             server.network.stop();
         } else {
-            tracing::warn!("a disk is slow or hangs: the server ends without closing its files");
+            match server.apply_watch.describe() {
+                Some(entry) => tracing::warn!("stopped in {entry}"),
+                None => tracing::warn!("a disk is slow or hangs: the server ends without closing its files"),
+            }
             std::mem::forget(server);
         }
     }
@@ -330,6 +348,7 @@ fn notifier(core: CoreHandle, fatal: Fatal) -> Notify {
 
 /// The parts of a server from which its core is built.
 struct CoreBuilder {
+    apply_watch: Arc<ApplyWatch>,
     inbox: Inbox,
     events: Receiver<Event>,
     handle: CoreHandle,
@@ -351,7 +370,7 @@ impl CoreBuilder {
         replica.step(Input::Members(machine.members().clone()));
         let shard = peer::place_of(machine.members()).shard;
         let disk_threads = self.start_disk_threads(&spawner, settings, log, machine, &disks)?;
-        let CoreBuilder { inbox, events, handle, peers, fatal, .. } = self;
+        let CoreBuilder { inbox, events, handle, peers, fatal, apply_watch, .. } = self;
         let core = Core {
             group: GROUP,
             shard,
@@ -370,7 +389,7 @@ impl CoreBuilder {
             peers,
         };
         inbox.open(Box::new(core));
-        let mut disk_timeout = DiskTimeout::new(disks, settings.disk_timeout, fatal);
+        let mut disk_timeout = DiskTimeout::new(disks, settings.disk_timeout, apply_watch, fatal);
         spawner.spawn("pontoon-core", move || inbox.run_core_thread(|| disk_timeout.check()))?;
         Ok(threads)
     }
@@ -410,6 +429,8 @@ impl CoreBuilder {
             pacer: Pacer::default(),
             memory_check,
             work_since_flush: Duration::ZERO,
+            watch: self.apply_watch.clone(),
+            follows_long_write: false,
         };
         let apply = spawner.spawn_worker("pontoon-apply", applier)?;
         let reader = || ReadWorker::new(settings, state.clone(), core());
@@ -460,6 +481,7 @@ impl CoreBuilder {
             long_reads,
             reads,
             state,
+            apply_watch: self.apply_watch.clone(),
             state_delay,
             queued_entries,
             queued_outcomes,

@@ -7,8 +7,8 @@ use std::{
     time::{Duration, Instant},
 };
 
-use parking_lot::Mutex;
-use pontoon_os::thread_sleeps;
+use parking_lot::{Mutex, MutexGuard};
+use pontoon_os::{ThreadClock, thread_sleeps};
 
 /// A read that sleeps and takes this long has probably waited for the disk. A read from the
 /// operating system's cache takes about a tenth of this time, unless the CPUs are busy.
@@ -17,21 +17,76 @@ const SLOW_READ: Duration = Duration::from_micros(100);
 /// Time after a slow read for which further ones are likely.
 const COLD_TIME: Duration = Duration::from_millis(200);
 
+/// Interval at which the CPU clock of an operation that reports no progress is sampled.
+const SAMPLE_INTERVAL: Duration = Duration::from_millis(100);
+
+/// A thread is computing if it runs for at least this fraction of the time. The threshold isn't
+/// zero, because the kernel periodically wakes some threads that are blocked on a disk.
+const CPU_SHARE_DIVISOR: u32 = 200;
+
 /// Detects that a disk hangs, because an operation on it makes no progress for a long time. The
 /// operating system reports no error for that.
+///
+/// A thread that is blocked on a disk uses no CPU time, so an advancing CPU clock counts as
+/// progress. That covers code that can't report any, such as a sort or a destructor. The methods
+/// that query the watch also sample the clocks, so call one of them several times a second.
 #[derive(Debug, Default)]
 pub struct DiskWatch {
-    /// Time of the last progress of each thread's operation.
-    operations: Mutex<HashMap<ThreadId, Instant>>,
+    operations: Mutex<HashMap<ThreadId, Operation>>,
     slow_reads: AtomicU64,
     last_slow_read: Mutex<Option<Instant>>,
 }
 
+#[derive(Debug)]
+struct Operation {
+    /// The thread's CPU clock, or `None` if the operation is pure I/O.
+    clock: Option<ThreadClock>,
+    /// Whether other operations may be waiting for a lock that this one holds.
+    blocks_others: bool,
+    progress_at: Instant,
+    /// The time and value of the latest clock reading since the operation last reported progress.
+    sample: Option<(Instant, Duration)>,
+    /// CPU time since the operation last reported progress.
+    unreported_cpu: Duration,
+}
+
+impl Operation {
+    /// Samples the CPU clock if that's due. Returns whether the sample shows progress.
+    fn sample(&mut self, now: Instant) -> bool {
+        if now < self.sample.map_or(self.progress_at, |(at, _)| at) + SAMPLE_INTERVAL {
+            return false;
+        }
+        let Some(cpu) = self.clock.and_then(ThreadClock::read) else { return false };
+        let Some((sampled_at, cpu_before)) = self.sample.replace((now, cpu)) else { return false };
+        let used = cpu.saturating_sub(cpu_before);
+        self.unreported_cpu += used;
+        used >= (now - sampled_at) / CPU_SHARE_DIVISOR
+    }
+}
+
 impl DiskWatch {
-    /// Runs an operation that may wait for the disk. Operations must not be nested.
+    /// Runs an operation that may both compute and wait for the disk. Operations must not be
+    /// nested.
     pub fn run<T>(&self, operation: impl FnOnce() -> T) -> T {
+        self.run_with(ThreadClock::current(), operation)
+    }
+
+    /// Runs an operation that only does I/O. Its CPU time doesn't count as progress, so a hang is
+    /// detected even if the kernel spins.
+    pub fn run_io<T>(&self, operation: impl FnOnce() -> T) -> T {
+        self.run_with(None, operation)
+    }
+
+    fn run_with<T>(&self, clock: Option<ThreadClock>, operation: impl FnOnce() -> T) -> T {
         let thread = thread::current().id();
-        self.operations.lock().insert(thread, Instant::now());
+        let watched = Operation {
+            clock,
+            blocks_others: false,
+            progress_at: Instant::now(),
+            sample: None,
+            unreported_cpu: Duration::ZERO,
+        };
+        self.operations.lock().insert(thread, watched);
         let outcome = operation();
         self.operations.lock().remove(&thread);
         outcome
@@ -39,8 +94,18 @@ impl DiskWatch {
 
     /// Records progress of the calling thread's operation, if there is one.
     pub fn progress(&self) {
-        if let Some(last) = self.operations.lock().get_mut(&thread::current().id()) {
-            *last = Instant::now();
+        if let Some(operation) = self.operations.lock().get_mut(&thread::current().id()) {
+            operation.progress_at = Instant::now();
+            operation.sample = None;
+            operation.unreported_cpu = Duration::ZERO;
+        }
+    }
+
+    /// Declares that the rest of the calling thread's operation holds a lock that others need. For
+    /// as long as it computes, they are waiting for that lock rather than for the disk.
+    pub(crate) fn block_others(&self) {
+        if let Some(operation) = self.operations.lock().get_mut(&thread::current().id()) {
+            operation.blocks_others = true;
         }
     }
 
@@ -71,7 +136,35 @@ impl DiskWatch {
 
     /// Returns the longest time for which a running operation has made no progress.
     pub fn stalled_for(&self) -> Duration {
-        self.operations.lock().values().min().map_or(Duration::ZERO, Instant::elapsed)
+        self.sampled().values().map(|operation| operation.progress_at.elapsed()).max().unwrap_or_default()
+    }
+
+    /// Returns the time since a thread's operation made progress, or `None` if it's running none.
+    pub fn thread_stalled_for(&self, thread: ThreadId) -> Option<Duration> {
+        Some(self.sampled().get(&thread)?.progress_at.elapsed())
+    }
+
+    /// Returns the most CPU time that a running operation has used since it last reported
+    /// [progress](Self::progress). Only an endless loop makes this grow without bound.
+    pub fn unreported_cpu(&self) -> Duration {
+        self.sampled().values().map(|operation| operation.unreported_cpu).max().unwrap_or_default()
+    }
+
+    fn sampled(&self) -> MutexGuard<'_, HashMap<ThreadId, Operation>> {
+        let mut operations = self.operations.lock();
+        let (now, mut are_others_blocked) = (Instant::now(), false);
+        for operation in operations.values_mut() {
+            if operation.sample(now) {
+                operation.progress_at = now;
+                are_others_blocked |= operation.blocks_others;
+            }
+        }
+        if are_others_blocked {
+            for operation in operations.values_mut().filter(|operation| operation.clock.is_some()) {
+                operation.progress_at = now;
+            }
+        }
+        operations
     }
 }
 
@@ -96,6 +189,43 @@ mod tests {
         assert!(computing < 50, "{computing} of 100");
         disk.read(|| thread::sleep(MOMENT));
         assert_eq!(disk.slow_reads(), computing + 1);
+    }
+
+    /// Spins for three sample intervals of CPU time. Returns whether all operations made progress.
+    #[cfg(target_os = "linux")]
+    fn progresses_while_spinning(disk: &DiskWatch) -> bool {
+        let cpu = || ThreadClock::current().and_then(ThreadClock::read).expect("Linux has the clock");
+        let (started, cpu_end) = (Instant::now(), cpu() + 3 * SAMPLE_INTERVAL);
+        while cpu() < cpu_end {
+            disk.stalled_for();
+        }
+        disk.sampled().values().all(|operation| operation.progress_at > started)
+    }
+
+    #[cfg(target_os = "linux")]
+    #[test]
+    fn cpu_time_counts_as_progress_except_for_pure_io() {
+        let disk = DiskWatch::default();
+        assert!(disk.run(|| progresses_while_spinning(&disk)));
+        assert!(!disk.run_io(|| progresses_while_spinning(&disk)));
+    }
+
+    #[cfg(target_os = "linux")]
+    #[test]
+    fn computing_excuses_other_threads_only_under_their_lock() {
+        let (disk, barrier) = (DiskWatch::default(), std::sync::Barrier::new(2));
+        let excused = thread::scope(|scope| {
+            scope.spawn(|| disk.run(|| [barrier.wait(), barrier.wait()]));
+            barrier.wait();
+            let excused = disk.run(|| {
+                let without_lock = progresses_while_spinning(&disk);
+                disk.block_others();
+                [without_lock, progresses_while_spinning(&disk)]
+            });
+            barrier.wait();
+            excused
+        });
+        assert_eq!(excused, [false, true]);
     }
 
     #[test]

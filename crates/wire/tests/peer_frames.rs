@@ -107,6 +107,7 @@ fn vitals(random: &mut Rng) -> Vitals {
         applied: Index(random.magnitude()),
         log: disk(random),
         state: disk(random),
+        is_in_long_write: random.one_in(2),
         is_loaded: random.one_in(2),
         has_resigned: random.one_in(2),
         links: (0..random.index(4)).map(|_| link(random)).collect(),

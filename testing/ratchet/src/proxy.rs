@@ -7,7 +7,7 @@ use pontoon_clerk::{
     ClerkOptions,
     machine::{ConnectionId, Input, Output, WireRequest},
 };
-use pontoon_connection::protocol::{Condition, Notice, Role, Status};
+use pontoon_connection::protocol::{ApplyState, Condition, Notice, Role, Status};
 use pontoon_proxy::{Relay, RelayId, Router, Settings};
 use pontoon_resp::{Parsed, ReplyLimits, ReplyParser, RequestLimits, RequestParser};
 
@@ -115,7 +115,7 @@ impl Proxy {
         let status = Status {
             role: Role::Leader,
             condition: Condition::Sound,
-            is_busy: false,
+            apply_state: ApplyState::Current,
             connections: 1,
             connections_max: 1000,
         };

@@ -5,6 +5,7 @@
 
 mod catch_up;
 mod health;
+mod long_write;
 mod service;
 
 use pontoon_proxy::Settings;
@@ -34,13 +35,17 @@ pub enum Trial {
     SlowLeader,
     /// A follower catches up on a thin link. It gets little more than the bytes that it lacks.
     CatchUp,
+    /// One write takes up to minutes on every server. It causes no election, its client gets the
+    /// reply, and no other client gets `-UNKNOWN`.
+    LongWrite,
 }
 
 impl Trial {
-    /// The trial of a seed. Any ten seeds in a row have all trials.
+    /// The trial of a seed. Any twenty seeds in a row have all trials.
     pub fn of(seed: u64) -> Trial {
         match seed % 10 {
             0..4 => Trial::SickMinority,
+            6 if seed % 20 == 16 => Trial::LongWrite,
             4..7 => Trial::HonestHealth,
             7 => Trial::EquallySlow,
             8 => Trial::SlowLeader,
@@ -56,6 +61,7 @@ impl Trial {
             Trial::HonestHealth => health::honest_health(world, rng)?,
             Trial::EquallySlow => service::equally_slow(world, rng)?,
             Trial::SlowLeader => service::slow_leader(world, rng)?,
+            Trial::LongWrite => long_write::run(world, rng)?,
             Trial::CatchUp => catch_up::thin_link(world, rng)?,
         }
         world.heal();

@@ -135,6 +135,11 @@ fn equally_slow_servers_keep_their_roles() {
 }
 
 #[test]
+fn a_long_write_gets_its_reply_and_causes_no_election() {
+    run(Trial::LongWrite);
+}
+
+#[test]
 fn a_slow_leader_hands_over() {
     run(Trial::SlowLeader);
 }

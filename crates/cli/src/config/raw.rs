@@ -134,7 +134,7 @@ pub struct RawSettings {
     pub connections_max: Option<u64>,
     /// Time limit of a request. After this time, the client gets an error that says whether the
     /// request may have been executed. A large write may first wait for memory, for at most the
-    /// same time. [default: 4s]
+    /// same time. Writes in the log keep waiting while a long write is executing. [default: 4s]
     #[arg(long, value_name = "TIME", env = "PONTOON_REQUEST_TIMEOUT", help_heading = RESOURCES)]
     pub request_timeout: Option<HumanDuration>,
     /// Size at which the older half of the Raft log is deleted. While a follower is catching up,

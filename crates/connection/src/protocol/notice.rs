@@ -8,7 +8,7 @@ use std::fmt;
 use bytes::{Bytes, BytesMut};
 use pontoon_resp::{Protocol, Reply, ReplyLimits, ReplyParser, Sink, cluster::SlotRange};
 
-use super::{Condition, Position, VERSION, number};
+use super::{ApplyState, Condition, Position, VERSION, number};
 
 /// The first bytes of each notice.
 const START: &[u8] = b">2\r\n+proxy\r\n";
@@ -68,8 +68,8 @@ pub struct Status {
     pub role: Role,
     /// The server's health, compared with the other members.
     pub condition: Condition,
-    /// Whether the server is behind with executing its log, as during a slow write.
-    pub is_busy: bool,
+    /// Whether the server is keeping up with executing its log.
+    pub apply_state: ApplyState,
     /// Number of open client connections.
     pub connections: u64,
     /// The number at which the server refuses new ones.
@@ -113,6 +113,9 @@ const ROLES: [(Role, &str); 4] = [
 const CONDITIONS: [(Condition, &str); 3] =
     [(Condition::Sound, "sound"), (Condition::Slow, "slow"), (Condition::Faulty, "faulty")];
 
+const APPLY_STATES: [(ApplyState, &str); 3] =
+    [(ApplyState::Current, "current"), (ApplyState::Behind, "behind"), (ApplyState::LongWrite, "long-write")];
+
 /// The state of a connection, in the form in which a proxy passes it to the next server.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct ReportedState {
@@ -154,7 +157,7 @@ impl From<Notice> for Reply {
         let (kind, fields) = match notice {
             Notice::Refused(cause, error) => ("refused", vec![name(&CAUSES, cause), Reply::Bytes(error)]),
             Notice::Unknown(error) => ("unknown", vec![Reply::Bytes(error)]),
-            Notice::Status(Status { role, condition, is_busy, connections, connections_max }) => {
+            Notice::Status(Status { role, condition, apply_state, connections, connections_max }) => {
                 let [open, max] =
                     [connections, connections_max].map(|count| Reply::Integer(count.cast_signed()));
                 (
@@ -162,7 +165,7 @@ impl From<Notice> for Reply {
                     vec![
                         name(&ROLES, role),
                         name(&CONDITIONS, condition),
-                        Reply::Boolean(is_busy),
+                        name(&APPLY_STATES, apply_state),
                         open,
                         max,
                     ],
@@ -225,11 +228,11 @@ impl Notice {
         Some(match (&**kind, fields) {
             ("refused", [cause, Bytes(error)]) => Notice::Refused(named(&CAUSES, cause)?, error.clone()),
             ("unknown", [Bytes(error)]) => Notice::Unknown(error.clone()),
-            ("status", [role, condition, Boolean(is_busy), Integer(open), Integer(max)]) => {
+            ("status", [role, condition, apply_state, Integer(open), Integer(max)]) => {
                 Notice::Status(Status {
                     role: named(&ROLES, role)?,
                     condition: named(&CONDITIONS, condition)?,
-                    is_busy: *is_busy,
+                    apply_state: named(&APPLY_STATES, apply_state)?,
                     connections: open.cast_unsigned(),
                     connections_max: max.cast_unsigned(),
                 })

@@ -5,9 +5,12 @@
 //! cluster instead would need all servers to agree, while none of them can apply an entry.
 
 use std::{
-    cell::{Cell, RefCell},
     fmt,
     str::FromStr,
+    sync::{
+        Arc, Mutex, MutexGuard, PoisonError,
+        atomic::{AtomicUsize, Ordering::Relaxed},
+    },
 };
 
 use crate::{Command, Entry, Index, Proposal, Proposals, SessionId, SessionKind, store::damage::Quoted};
@@ -15,10 +18,19 @@ use crate::{Command, Entry, Index, Proposal, Proposals, SessionId, SessionKind, 
 /// Maximum number of commands of a transaction, and of keys of a command, in a description.
 const NAMED_MAX: usize = 8;
 
-// A panic aborts the process, so only its hook can report it. No result depends on these values.
 thread_local! {
-    static ENTRY: RefCell<Option<Entry>> = const { RefCell::new(None) };
-    static POSITION: Cell<Option<usize>> = const { Cell::new(None) };
+    static CURSOR: Arc<ApplyCursor> = Arc::default();
+}
+
+/// The entry and the request that one thread is applying.
+///
+/// A thread that panics or is stuck can't return an error, so the panic hook or a watchdog reads
+/// its cursor instead. No result of the state machine depends on the cursor.
+#[derive(Debug, Default)]
+pub struct ApplyCursor {
+    entry: Mutex<Option<Entry>>,
+    /// The position of the running proposal. It's out of range during the entry's other work.
+    position: AtomicUsize,
 }
 
 /// The place of a proposal in the log. Its text is `INDEX:POSITION`.
@@ -51,37 +63,57 @@ pub(crate) struct Applying(());
 
 impl Applying {
     pub(crate) fn begin(entry: &Entry, position: Option<usize>) -> Applying {
-        ENTRY.set(Some(entry.clone()));
         Applying::at(position);
+        CURSOR.with(|cursor| *cursor.entry() = Some(entry.clone()));
         Applying(())
     }
 
     /// Sets the position of the running proposal. `None`: the entry's other work, such as expiry.
     pub(crate) fn at(position: Option<usize>) {
-        POSITION.set(position);
+        CURSOR.with(|cursor| cursor.position.store(position.unwrap_or(usize::MAX), Relaxed));
     }
 }
 
 impl Drop for Applying {
     fn drop(&mut self) {
-        ENTRY.set(None);
+        CURSOR.with(|cursor| *cursor.entry() = None);
     }
 }
 
 /// Describes the entry, the command and the keys that this thread is applying, and says how to get
 /// past them. A panic hook adds this to its report. `None`: the thread applies no entry.
 pub fn applying() -> Option<String> {
-    let entry = ENTRY.try_with(|entry| entry.borrow().clone()).ok()??;
-    let (index, proposals) = (entry.index, Proposals::decode(entry.data).unwrap_or_default());
-    let Some((position, proposal)) = POSITION.get().and_then(|at| Some((at, proposals.get(at)?))) else {
-        return Some(format!("stopped in log entry {index}, outside of any request"));
-    };
-    Some(format!(
-        "stopped in log entry {index}, at {}. If all servers stop there, follow \
-         docs/operations/request-stops-servers.md, with --skip {}",
-        describe(proposal),
-        ProposalId { index, position }
-    ))
+    Some(format!("stopped in {}", CURSOR.try_with(|cursor| cursor.describe()).ok()??))
+}
+
+impl ApplyCursor {
+    /// Returns the calling thread's cursor.
+    pub fn current() -> Arc<ApplyCursor> {
+        CURSOR.with(Arc::clone)
+    }
+
+    /// Names the entry, the command and its keys, and says how to skip the request. The text starts
+    /// with `log entry`. Returns `None` between entries.
+    pub fn describe(&self) -> Option<String> {
+        let (entry, position) = {
+            let entry = self.entry();
+            (entry.clone()?, self.position.load(Relaxed))
+        };
+        let (index, proposals) = (entry.index, Proposals::decode(entry.data).unwrap_or_default());
+        let Some(proposal) = proposals.get(position) else {
+            return Some(format!("log entry {index}, outside of any request"));
+        };
+        Some(format!(
+            "log entry {index}, at {}. If all servers stop there, follow \
+             docs/operations/request-stops-servers.md, with --skip {}",
+            describe(proposal),
+            ProposalId { index, position }
+        ))
+    }
+
+    fn entry(&self) -> MutexGuard<'_, Option<Entry>> {
+        self.entry.lock().unwrap_or_else(PoisonError::into_inner)
+    }
 }
 
 impl Entry {

@@ -86,6 +86,7 @@ impl EntryApplier<'_, '_> {
         let _applying = Applying::begin(entry, None);
         self.apply(entry, outcomes).map_err(|error| match (error, applying()) {
             (StoreError::Damaged(reason), Some(place)) => StoreError::Damaged(format!("{reason}; {place}")),
+            (StoreError::Failed(reason), Some(place)) => StoreError::Failed(format!("{reason}; {place}")),
             (error, _) => error,
         })
     }

@@ -289,8 +289,16 @@ impl Lane {
         let Some(limit) = self.time_limit(router) else { return false };
         self.deadline.is_overdue(limit, now) && {
             let is_served = self.is_served(client, now, router);
-            self.deadline.has_passed(limit, is_served, now)
+            self.deadline.has_passed(limit, is_served, now) && !self.awaits_long_write(now, router)
         }
+    }
+
+    /// Whether the lane has a write that may be in the log while the shard executes a long write.
+    /// Giving up would turn a result that is on its way into `-UNKNOWN`.
+    pub(super) fn awaits_long_write(&self, now: Duration, router: &Router) -> bool {
+        router.shard(self.shard).has_long_write(now)
+            && (self.queue.in_flight().any(|request| request.kind.writes() || request.kind.is_of_server())
+                || self.queue.iter().any(|request| request.kind.writes() && request.is_uncertain()))
     }
 
     /// Whether the first request is with a server that serves. At a barrier, that counts only for
@@ -307,7 +315,10 @@ impl Lane {
         // If a trial read is deferred, the lane needs another link.
         let may_try =
             || self.tries_from <= now && !client.context.is_bound_to_server() && !client.context.has_cache;
+        // A refusal leaves the outcome of the requests behind it uncertain, so don't pipeline them.
+        let may_pipeline = !router.shard(self.shard).is_blocked_by_long_write(now);
         while self.link.state.takes_request(self.queue.sent())
+            && (may_pipeline || self.queue.sent() == 0)
             && let Some((request, dispatch)) = self.queue.next(self.session.has_writes_in_flight(), may_try)
             && self.barrier.is_none_or(|barrier| barrier != Barrier::Requests && dispatch == Dispatch::Plain)
         {

@@ -283,7 +283,7 @@ impl Relay {
             let Some(first) = lane.queue.first().filter(|first| !lane.waits_for_data(first)) else {
                 continue;
             };
-            if shard.is_dead() {
+            if shard.is_dead() && !lane.awaits_long_write(now, router) {
                 lane.give_up(client, now, router);
             } else if shard.is_down()
                 && lane.may_use_any_shard(first, pin)

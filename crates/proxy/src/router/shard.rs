@@ -22,7 +22,7 @@ use pontoon_clerk::{
     ClerkOptions, Reply,
     machine::{ConnectionId, Event, Input, Pool, Verdict, WireRequest},
 };
-use pontoon_connection::protocol::{Announcement, Notice, UnknownNotice};
+use pontoon_connection::protocol::{Announcement, ApplyState, Notice, UnknownNotice};
 use pontoon_kv::SessionId;
 use pontoon_resp::cluster::{ShardId, Shards, Slot, SlotRange};
 
@@ -60,6 +60,10 @@ const CACHE_LEASE: (Duration, Duration) = (Duration::from_secs(1), Duration::fro
 /// client has closed while it has no room for the rest of that client's pipeline.
 const STALLED_AFTER: Duration = Duration::from_millis(500);
 
+/// Time for which a report of a long write counts. It covers a failover in the middle of the write,
+/// and a retry that fetches the result afterward.
+const LONG_WRITE_TTL: Duration = Duration::from_secs(3);
+
 #[derive(Debug)]
 pub(crate) struct Shard {
     pub(super) pool: Pool<Purpose>,
@@ -87,6 +91,8 @@ pub(crate) struct Shard {
     sweep_period: Duration,
     /// The time of the latest served heartbeat, or else of the first step.
     served_at: Option<Duration>,
+    /// The time until which a long write explains missing replies.
+    long_write_until: Duration,
     availability: Availability,
     request_timeout: Option<Duration>,
     pub(super) wakes_all: bool,
@@ -130,6 +136,7 @@ impl Shard {
             swept_at: Duration::ZERO,
             sweep_period: SWEEP_PERIOD_MAX,
             served_at: None,
+            long_write_until: Duration::ZERO,
             availability: Availability::Up,
             request_timeout,
             wakes_all: false,
@@ -170,7 +177,7 @@ impl Shard {
         }
         self.send_calls(now);
         let served_at = *self.served_at.get_or_insert(now);
-        self.barriers.set_stalled(served_at + STALLED_AFTER <= now, now);
+        self.barriers.set_stalled(self.is_stalled(now), now);
         self.wakes_all |=
             self.availability.update(served_at, self.request_timeout, now) && self.name().is_some();
         map
@@ -184,6 +191,20 @@ impl Shard {
     /// Whether requests for this shard fail at once, so that they don't hold up those for others.
     pub(crate) fn is_dead(&self) -> bool {
         self.availability == Availability::Dead && self.name().is_some()
+    }
+
+    /// Whether the shard is executing a long write, or has just finished one.
+    pub(crate) fn has_long_write(&self, now: Duration) -> bool {
+        now < self.long_write_until
+    }
+
+    /// Whether a long write is keeping all servers from accepting requests.
+    pub(crate) fn is_blocked_by_long_write(&self, now: Duration) -> bool {
+        self.has_long_write(now) && self.is_stalled(now)
+    }
+
+    fn is_stalled(&self, now: Duration) -> bool {
+        self.served_at.is_some_and(|at| at + STALLED_AFTER <= now)
     }
 
     pub(crate) fn id(&self) -> ShardId {
@@ -271,7 +292,14 @@ impl Shard {
             Event::Push(connection, elements) => {
                 let probe = self.probes.entry(connection).or_default();
                 match elements.get(1).and_then(Notice::of_array) {
-                    Some(Notice::Status(status)) => probe.on_status(status, now),
+                    Some(Notice::Status(status)) => {
+                        probe.on_status(status, now);
+                        // A standby that is replaying its log delays nobody while the others serve.
+                        let is_used = self.routes.iter().any(|route| route.endpoint == probe.endpoint);
+                        if status.apply_state == ApplyState::LongWrite && (is_used || self.is_stalled(now)) {
+                            self.long_write_until = now + LONG_WRITE_TTL;
+                        }
+                    }
                     // The connection ends next.
                     Some(_) => {}
                     None => probe.error = Some(UnknownNotice.to_string()),

@@ -17,7 +17,9 @@ use pontoon_clerk::{
     ClerkOptions, Reply,
     machine::{ConnectionId, Input, Output, WireRequest},
 };
-use pontoon_connection::protocol::{Announcement, Condition, Control, Notice, ReportedState, Role, Status};
+use pontoon_connection::protocol::{
+    Announcement, ApplyState, Condition, Control, Notice, ReportedState, Role, Status,
+};
 use pontoon_proxy::{LinkEnd, Relay, RelayId, Router, Settings, Woken};
 use pontoon_resp::{
     FrameParser, Parsed, RequestLimits, RequestParser,
@@ -34,8 +36,10 @@ pub enum Server {
     Serves(Role),
     /// The server sends its status, and answers nothing that needs the cluster.
     Waits(Role),
-    /// Like `Waits`, because the server executes a slow write.
+    /// Like `Waits`, because the server is behind with its log.
     Busy,
+    /// Like `Waits`, because the server is executing a long write.
+    LongWrite,
     Full,
     Silent,
     OfOtherCluster,
@@ -294,7 +298,7 @@ impl Script {
         let (role, connections) = match server {
             Server::Silent => return Vec::new(),
             Server::Serves(role) | Server::Waits(role) => (role, 1),
-            Server::Busy => (Role::Leader, 1),
+            Server::Busy | Server::LongWrite => (Role::Leader, 1),
             Server::Full | Server::OfOtherCluster => (Role::Follower, 100),
         };
         let slots = slots_of(name, self.has_split);
@@ -303,10 +307,14 @@ impl Script {
         let Profile { condition, read_ms, .. } = *self.profiles.entry(name.clone()).or_default();
         while let Some((arrival, request)) = requests.front().filter(|(arrival, _)| *arrival <= self.now) {
             if !matches!(request, WireRequest::Identify | WireRequest::Members | WireRequest::Shards) {
-                let is_busy = server == Server::Busy;
-                let status = Status { role, condition, is_busy, connections, connections_max: 100 };
+                let apply_state = match server {
+                    Server::Busy => ApplyState::Behind,
+                    Server::LongWrite => ApplyState::LongWrite,
+                    _ => ApplyState::Current,
+                };
+                let status = Status { role, condition, apply_state, connections, connections_max: 100 };
                 replies.push(Notice::Status(status).into());
-                if matches!(server, Server::Waits(_) | Server::Busy)
+                if matches!(server, Server::Waits(_) | Server::Busy | Server::LongWrite)
                     || self.now < *arrival + Duration::from_millis(read_ms)
                 {
                     break;

@@ -20,7 +20,7 @@ pub(super) const LOG_IDLE_ELECTIONS: u64 = 2;
 const LOG_STALL_ELECTIONS: u64 = 3;
 /// The state has stalled, or a member is behind, after this many election timeouts. By default,
 /// that's when a server begins to refuse requests.
-const LAG_ELECTIONS: u64 = 6;
+pub(crate) const LAG_ELECTIONS: u64 = 6;
 
 /// A member counts as loaded from this much work on: 500 requests or 100 KB of entries a second.
 const LOADED_BYTES_PER_MS: u64 = 100;
@@ -35,6 +35,8 @@ pub(crate) struct Positions {
     pub(crate) applied: Index,
     /// The time for which the state machine has had entries, and has finished none.
     pub(crate) apply_stalled_ticks: u64,
+    /// The time for which the state machine has had entries, and has made no progress at all.
+    pub(crate) apply_blocked_ticks: u64,
     pub(crate) has_resigned: bool,
 }
 
@@ -72,6 +74,9 @@ pub(crate) struct Monitor {
     commits: VecDeque<(u64, Index)>,
     /// The longest wait of the other members for entries that this one hasn't applied.
     others_lag: Lag,
+    /// The oldest commit index that no other member has applied, with its tick. A long write
+    /// outlasts its place in `commits`.
+    others_pending: Option<(u64, Index)>,
     /// On a leader: each follower's last stored entry, and the tick of its last progress.
     replication: BTreeMap<NodeId, (Index, u64)>,
 }
@@ -155,11 +160,15 @@ impl Monitor {
             self.others_lag = Lag::default();
         }
         let others = self.links.values().filter_map(|link| link.peer_vitals(self.now));
-        if let Some(furthest) = others.map(|vitals| vitals.applied).max()
-            && let Some((at, _)) = self.commits.iter().find(|(_, index)| *index > furthest)
-            && self.now.tick - at >= self.others_lag.ticks
-        {
-            self.others_lag = Lag { ticks: self.now.tick - at, commit };
+        let Some(furthest) = others.map(|vitals| vitals.applied).max() else { return };
+        let mut commits = self.others_pending.iter().chain(&self.commits);
+        self.others_pending = commits.find(|(_, index)| furthest < *index && *index <= commit).copied();
+        if let Some((at, _)) = self.others_pending {
+            let ticks = self.now.tick - at;
+            // The others may finish a second long write while this member is still in the first.
+            if ticks >= self.others_lag.ticks.min(self.now.election_ticks) {
+                self.others_lag = Lag { ticks: ticks.max(self.others_lag.ticks), commit };
+            }
         }
     }
 
@@ -231,13 +240,11 @@ impl Monitor {
     pub(crate) fn survey<'a>(&'a self, membership: &'a ConfState, positions: Positions) -> Survey<'a> {
         let others = self.links.iter().filter_map(|(peer, link)| Some((*peer, link.peer_vitals(self.now)?)));
         let stuck = self.replication.iter().filter(|(_, (_, at))| !self.now.is_within(STALL_ELECTIONS, *at));
-        // All members execute a slow write, and equal machines can end it seconds apart.
-        let is_slow_everywhere = self.state_stalled_ticks(positions) < SLOW_FACTOR * self.others_lag.ticks;
         let own_vitals = self.vitals(positions);
         Survey {
             own: self.own,
             membership,
-            has_own_stall: own_vitals.log.is_stalled || (own_vitals.state.is_stalled && !is_slow_everywhere),
+            has_own_stall: own_vitals.log.is_stalled || self.is_state_outpaced(&own_vitals, positions),
             own_vitals,
             others: others.collect(),
             stuck: stuck.map(|(node, _)| *node).collect(),
@@ -245,11 +252,20 @@ impl Monitor {
         }
     }
 
-    /// The time for which the state has finished no work. A long write of the state machine is also
-    /// a long operation of its disk, so the two can't be told apart.
-    fn state_stalled_ticks(&self, positions: Positions) -> u64 {
-        let disk_ticks = self.state_delay_us / 1_000 * self.now.election_ticks / self.election_ms.max(1);
-        positions.apply_stalled_ticks.max(disk_ticks)
+    /// Whether this member's state has finished no work for much longer than the others took. All
+    /// members execute a long write and flush its records, and equal machines can end far apart.
+    fn is_state_outpaced(&self, own: &Vitals, positions: Positions) -> bool {
+        let others_ticks = match () {
+            // However long the others take, they excuse a lack of progress only for seconds.
+            () if own.state.is_stalled => self.others_lag.ticks.min(LAG_ELECTIONS * self.now.election_ticks),
+            () if own.is_in_long_write => self.others_lag.ticks,
+            () => return false,
+        };
+        positions.apply_stalled_ticks.max(self.state_delay_ticks()) >= SLOW_FACTOR * others_ticks
+    }
+
+    fn state_delay_ticks(&self) -> u64 {
+        self.state_delay_us / 1_000 * self.now.election_ticks / self.election_ms.max(1)
     }
 
     fn vitals(&self, positions: Positions) -> Vitals {
@@ -261,15 +277,17 @@ impl Monitor {
             is_stalled: self.log_write.is_some() && !now.is_within(log_elections, self.log_since.tick),
             latency: self.log_latency.latency(),
         };
+        let lag_ticks = LAG_ELECTIONS * now.election_ticks;
         let state = DiskVitals {
-            is_stalled: self.state_stalled_ticks(positions) >= LAG_ELECTIONS * now.election_ticks,
+            is_stalled: positions.apply_blocked_ticks.max(self.state_delay_ticks()) >= lag_ticks,
             latency: self.state_latency.latency(),
         };
+        let is_in_long_write = !state.is_stalled && positions.apply_stalled_ticks >= lag_ticks;
         // The periods of other members end at other times.
         let is_loaded = now.is_within((PERIODS as u64 + 1) * PERIOD_ELECTIONS, self.loaded_at);
         let election_us = 1_000 * self.election_ms;
         let links =
             self.links.iter().map(|(peer, link)| link.vitals(self.own, *peer, election_us, now)).collect();
-        Vitals { last, stored, applied, log, state, is_loaded, has_resigned, links }
+        Vitals { last, stored, applied, log, state, is_in_long_write, is_loaded, has_resigned, links }
     }
 }

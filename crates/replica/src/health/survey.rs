@@ -39,6 +39,7 @@ impl Survey<'_> {
             () if !has_space => Some(Fault::DiskFull),
             () if vitals.state.is_stalled => Some(Fault::StateStalled),
             () if vitals.log.is_stalled => Some(Fault::LogStalled),
+            () if vitals.is_in_long_write => Some(Fault::LongWrite),
             () if stored.min(vitals.applied) < self.old_commit => Some(Fault::Behind),
             () => None,
         }

@@ -11,8 +11,10 @@ pub struct Vitals {
     pub stored: Index,
     pub applied: Index,
     pub log: DiskVitals,
-    /// The state's disk. It also counts as stalled while the state machine is.
+    /// The state's disk. It also counts as stalled while the state machine makes no progress.
     pub state: DiskVitals,
+    /// Whether the state machine has spent seconds on one batch, and is making progress.
+    pub is_in_long_write: bool,
     /// Whether the member has lately had enough work to explain queues on its links.
     pub is_loaded: bool,
     /// Whether the member has lately given up leadership because it was stalled or slow.
@@ -63,7 +65,7 @@ impl Vitals {
     }
 
     pub(super) fn is_stalled(&self) -> bool {
-        self.log.is_stalled || self.state.is_stalled
+        self.log.is_stalled || self.state.is_stalled || self.is_in_long_write
     }
 }
 

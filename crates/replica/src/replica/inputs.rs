@@ -32,8 +32,9 @@ impl Replica {
         self.check_members();
         self.tick_split();
         self.gossip_if_due();
-        // A leader has its proposals in its own log. Only forwarded proposals can get lost.
-        if !self.leads() {
+        // A leader has its proposals in its own log. Only forwarded proposals can get lost. During
+        // a long write, a missing outcome is no sign of that.
+        if !self.leads() && !self.apply_lag.is_in_long_write() {
             self.server_session.retry(self.now);
             self.calls.retry(self.now);
         }
@@ -43,9 +44,17 @@ impl Replica {
     }
 
     /// Answers the requests whose deadline has come.
-    fn time_out(&mut self) {
+    pub(super) fn time_out(&mut self) {
         let first = self.answers.len();
-        self.give_up(GiveUp::TimedOut { now: self.last_due_deadline() });
+        let now = self.last_due_deadline();
+        // The requests behind a long write get a whole request timeout after it, because the state
+        // machine may skip them, and then they have to be proposed again.
+        self.give_up(
+            match self.apply_lag.had_long_write_within(self.config.request_timeout_ticks, self.now) {
+                true => GiveUp::LongWrite { now, proposed: self.apply_lag.last_exhausted_deadline() },
+                false => GiveUp::TimedOut { now },
+            },
+        );
         if self.leader().is_none() {
             return;
         }

@@ -126,6 +126,7 @@ impl Replica {
             stored: self.writes.disk().written(),
             applied: self.applied,
             apply_stalled_ticks: self.apply_lag.stalled_ticks(self.now),
+            apply_blocked_ticks: self.apply_lag.blocked_ticks(self.now),
             has_resigned: self.resignation.recent().is_some(),
         }
     }

@@ -226,7 +226,12 @@ impl Replica {
             self.on_outcome(key, outcome);
         }
         self.applied = self.applied.max(index);
+        let was_long_write = self.apply_lag.is_in_long_write();
         self.apply_lag.on_progress(self.now, self.applied);
+        if was_long_write {
+            // A skipped write that can't wait any longer must end before it's proposed again.
+            self.time_out();
+        }
         if !self.new_server.has_left() {
             self.apply_memberships();
             self.advance_applied();

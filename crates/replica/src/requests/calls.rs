@@ -165,10 +165,10 @@ impl Calls {
 
     /// Answers the clients that can't wait any longer.
     pub(crate) fn give_up(&mut self, why: GiveUp, answers: &mut Answers) {
-        while let Some(first) = self.waiters.first_entry()
-            && why.ends(first.get().0.deadline())
-        {
-            let (waiter, id) = first.remove();
+        let overdue = self.waiters.iter().take_while(|(_, (waiter, _))| why.ends(waiter.deadline()));
+        let ended = overdue.filter(|(_, (waiter, _))| waiter.must_end(why)).map(|(number, _)| *number);
+        for number in ended.collect::<Vec<_>>() {
+            let (waiter, id) = self.waiters.remove(&number).expect("it was just found");
             answers.push(waiter.give_up(why));
             self.remove(id);
         }

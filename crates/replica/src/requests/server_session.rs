@@ -299,7 +299,7 @@ impl ServerSession {
     pub(crate) fn give_up(&mut self, why: GiveUp, answers: &mut Answers) {
         let mut proposed = std::mem::take(&mut self.proposed);
         self.writes.retain(|Write { waiter, .. }| {
-            let (ends, was_proposed) = (why.ends(waiter.deadline()), proposed > 0);
+            let (ends, was_proposed) = (waiter.must_end(why), proposed > 0);
             proposed = proposed.saturating_sub(1);
             if ends {
                 self.bytes -= waiter.bytes();

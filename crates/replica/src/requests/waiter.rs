@@ -33,16 +33,22 @@ pub(crate) enum GiveUp {
     TimedOut {
         now: u64,
     },
+    /// The deadlines up to tick `now` have passed, but a long write is delaying the outcomes. So
+    /// proposed requests end only if their deadline is no later than the tick `proposed`.
+    LongWrite {
+        now: u64,
+        proposed: u64,
+    },
     /// The server stops.
     Stopping,
     Removed,
 }
 
 impl GiveUp {
-    /// Whether a request with this deadline must be answered now.
+    /// Whether a request with this deadline must be answered now, unless it was proposed.
     pub(crate) fn ends(self, deadline: u64) -> bool {
         match self {
-            GiveUp::TimedOut { now } => deadline <= now,
+            GiveUp::TimedOut { now } | GiveUp::LongWrite { now, .. } => deadline <= now,
             GiveUp::Stopping | GiveUp::Removed => true,
         }
     }
@@ -50,7 +56,7 @@ impl GiveUp {
     /// The answer to a request that can't have been executed.
     pub(crate) fn not_executed(self) -> Answer {
         Answer::NotExecuted(match self {
-            GiveUp::TimedOut { .. } => NotExecuted::NoMajority,
+            GiveUp::TimedOut { .. } | GiveUp::LongWrite { .. } => NotExecuted::NoMajority,
             GiveUp::Stopping => NotExecuted::Stopping,
             GiveUp::Removed => NotExecuted::OutOfService(Outage::Removed),
         })
@@ -58,7 +64,7 @@ impl GiveUp {
 
     fn unknown(self) -> Answer {
         Answer::Unknown(match self {
-            GiveUp::TimedOut { .. } => Unknown::TimedOut,
+            GiveUp::TimedOut { .. } | GiveUp::LongWrite { .. } => Unknown::TimedOut,
             GiveUp::Stopping | GiveUp::Removed => Unknown::Stopping,
         })
     }
@@ -71,6 +77,14 @@ impl Waiter {
 
     pub(crate) fn deadline(&self) -> u64 {
         if self.needs_outcome && self.proposed_at.is_some() { u64::MAX } else { self.deadline }
+    }
+
+    /// Whether the request must be answered now, without its outcome.
+    pub(crate) fn must_end(&self, why: GiveUp) -> bool {
+        match why {
+            GiveUp::LongWrite { proposed, .. } if self.proposed_at.is_some() => self.deadline() <= proposed,
+            _ => why.ends(self.deadline()),
+        }
     }
 
     pub(crate) fn ticket(&self) -> Ticket {

@@ -51,6 +51,8 @@ pub struct Script {
     pub tick_ms: u64,
     /// The speed of the disk with n1's state.
     pub state_delay_us: u64,
+    /// Whether the state machine reports a long write at each tick.
+    pub is_in_long_write: bool,
     unapplied: Vec<Entry>,
     /// The number and size of each unfinished write.
     writes: Vec<(u64, usize)>,
@@ -132,6 +134,7 @@ impl Script {
             network: Network::default(),
             tick_ms: self::config().tick_ms,
             state_delay_us: 0,
+            is_in_long_write: false,
             unapplied: Vec::new(),
             writes: Vec::new(),
             log: entries,
@@ -185,6 +188,9 @@ impl Script {
             self.clock_ms += self.tick_ms;
             self.replica.step(Input::Clock { unix_ms: self.clock_ms, uptime_us: 1_000 * self.clock_ms });
             self.replica.step(Input::StateDisk { delay_us: self.state_delay_us });
+            if self.is_in_long_write {
+                self.replica.step(Input::LongWrite);
+            }
         }
         self.replica.step(input);
         let mut lines = Vec::new();

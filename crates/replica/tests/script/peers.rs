@@ -54,6 +54,7 @@ impl Network {
             applied: self.applied.unwrap_or(n1.commit),
             log: disk(log_hangs),
             state: disk(false),
+            is_in_long_write: false,
             is_loaded: self.is_loaded,
             has_resigned: false,
             links: n1.membership.nodes().filter(|peer| peer.0 != own).map(link).collect(),

@@ -208,7 +208,7 @@ impl Service {
         Status {
             role,
             condition: status.condition,
-            is_busy: status.replica.is_busy,
+            apply_state: status.replica.apply_state,
             connections: self.clients.len() as u64,
             connections_max,
         }

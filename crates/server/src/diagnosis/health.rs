@@ -65,6 +65,7 @@ fn convert_member(member: &replica::MemberHealth) -> MemberHealth {
             replica::Fault::DiskFull => Fault::DiskFull,
             replica::Fault::StateStalled => Fault::StateStalled,
             replica::Fault::LogStalled => Fault::LogStalled,
+            replica::Fault::LongWrite => Fault::LongWrite,
             replica::Fault::Behind => Fault::Behind,
         }),
         slowness: member.slowness.map(|slowness| Slowness {
@@ -140,6 +141,7 @@ fn describe_fault(fault: Fault, server: u64) -> String {
         Fault::DiskFull => format!("the disk of server {server} is nearly full"),
         Fault::StateStalled => format!("the data of server {server} has stalled"),
         Fault::LogStalled => format!("the log of server {server} has stalled"),
+        Fault::LongWrite => format!("server {server} is executing a long write"),
         Fault::Behind => format!("server {server} is behind"),
     }
 }

@@ -7,14 +7,16 @@ use std::{
 };
 
 use pontoon_kv::{
-    Audit, BATCH_BYTES_MAX, Entry, GroupId, Limits, Machine, Members, NodeId, Outcome, SessionId, StoreError,
-    WaitKey,
+    Audit, BATCH_BYTES_MAX, Entry, GroupId, Limits, Machine, Members, NodeId, Outcome, SessionId, Store,
+    StoreError, WaitKey,
     snapshot::{Header, SnapshotWriter},
 };
 use pontoon_replica::{Input, SnapshotMeta};
 use pontoon_storage::{StateStore, state::StateHandle};
 
-use super::{PinnedViews, Prefetcher, QueuedBytes, StagedSnapshots, Worker};
+use super::{
+    ApplyWatch, PinnedViews, Prefetcher, QueuedBytes, StagedSnapshots, Worker, apply_watch::LONG_WRITE_MIN,
+};
 use crate::{
     core::{CoreHandle, Event, memory::Pacer},
     settings::MemoryCheck,
@@ -58,6 +60,9 @@ pub(crate) struct Applier {
     pub(crate) pacer: Pacer,
     pub(crate) memory_check: MemoryCheck,
     pub(crate) work_since_flush: Duration,
+    pub(crate) watch: Arc<ApplyWatch>,
+    /// Whether the previous batch was a long write.
+    pub(crate) follows_long_write: bool,
 }
 
 impl Worker for Applier {
@@ -98,9 +103,7 @@ impl Applier {
             self.queued_outcomes.wait();
             self.pacer.wait(self.core.memory(), self.machine.limits());
             let members = self.machine.members().clone();
-            let started = Instant::now();
-            let outcomes = self.state.disk().run(|| self.machine.apply_for(own_session, left))?;
-            self.limit_replay(started.elapsed());
+            let outcomes = self.apply_batch(left, own_session)?;
             self.machine.audits().iter().for_each(log_audit);
             for (name, database) in self.machine.cross_slot_writes() {
                 self.core.metrics().cross_slot.add(name, *database);
@@ -133,6 +136,27 @@ impl Applier {
             self.core.blocking_submit(Event::Applied { index, outcomes, next_work, slow_steps, bytes });
         }
         Ok(())
+    }
+
+    /// Applies as many of the entries as fit into one batch.
+    fn apply_batch(
+        &mut self,
+        entries: &[Entry],
+        own_session: Option<SessionId>,
+    ) -> Result<Vec<(WaitKey, Outcome)>, StoreError> {
+        let (first, store) = (entries[0].index, self.machine.store());
+        // A write stall is the disk's fault, unless a long write has just filled the memtables.
+        // Then the flush is part of that write, and the requests behind it keep waiting.
+        match self.follows_long_write {
+            true => self.watch.run(first, || store.wait_for_room())?,
+            false => self.state.disk().run(|| store.wait_for_room())?,
+        }
+        let started = Instant::now();
+        let outcomes = self.watch.run(first, || self.machine.apply_for(own_session, entries))?;
+        let work = started.elapsed();
+        self.follows_long_write = work >= LONG_WRITE_MIN;
+        self.limit_replay(work);
+        Ok(outcomes)
     }
 
     fn prefetch(&mut self, entries: &[Entry]) {

@@ -18,7 +18,7 @@ use pontoon_storage::state::StateHandle;
 use tokio::sync::mpsc::UnboundedSender;
 
 use super::{
-    ApplyJob, DiskDelay, LogReadJob, PinnedViews, QueuedBytes, ReadJob,
+    ApplyJob, ApplyWatch, DiskDelay, LogReadJob, PinnedViews, QueuedBytes, ReadJob,
     apply_thread::entry_bytes,
     counted_source::CountedSource,
     reads::{ReadBatch, ReadScheduler, Turn},
@@ -69,6 +69,7 @@ pub(crate) struct DiskThreads {
     pub(crate) long_reads: UnboundedSender<(Turn, ReadBatch)>,
     pub(crate) reads: UnboundedSender<ReadJob>,
     pub(crate) state: StateHandle,
+    pub(crate) apply_watch: Arc<ApplyWatch>,
     pub(crate) state_delay: Arc<DiskDelay>,
     /// Counts the bytes of committed entries that aren't applied yet.
     pub(crate) queued_entries: Arc<QueuedBytes>,
@@ -223,6 +224,10 @@ impl Core {
         if self.next_tick <= now {
             self.handle.metrics().core_late.record(now - self.next_tick);
             self.handle.metrics().timeline.on_tick(self.next_tick, now);
+            self.disk_threads.apply_watch.log_if_slow();
+            if self.disk_threads.apply_watch.is_in_long_write() {
+                self.replica.step(Input::LongWrite);
+            }
         }
         let mut ticks = 0;
         while self.next_tick <= now {

@@ -72,7 +72,7 @@ impl DiskDelay {
     /// Runs a probe, and records its duration.
     pub(crate) fn measure(&self, probe: &mut DiskProbe) -> Result<(), ProbeError> {
         let began = Instant::now();
-        self.watch.run(|| probe.run())?;
+        self.watch.run_io(|| probe.run())?;
         self.probe_us.store(began.elapsed().as_micros() as u64, Ordering::Relaxed);
         Ok(())
     }

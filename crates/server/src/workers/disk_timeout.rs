@@ -1,4 +1,5 @@
-//! Stops the server when a disk hangs. The operating system reports no error for a hanging disk.
+//! Stops the server when a disk hangs or a thread is stuck in a loop. The operating system reports
+//! no error for either.
 
 use std::{
     path::PathBuf,
@@ -8,7 +9,12 @@ use std::{
 
 use pontoon_storage::DiskWatch;
 
-use super::Fatal;
+use super::{ApplyWatch, Fatal};
+
+/// CPU time without reported progress that counts as an endless loop, unless the disk timeout is
+/// longer. Commands report progress as they spend their budget, so this only has to outlast a
+/// single phase, such as sorting the largest batch.
+const LOOP_CPU_MIN: Duration = Duration::from_secs(300);
 
 /// The disk of the log and the disk of the state, which may be the same one.
 pub(crate) struct Disks {
@@ -26,6 +32,8 @@ pub(crate) struct Disk {
 pub(crate) struct DiskTimeout {
     disks: Disks,
     timeout: Duration,
+    loop_cpu: Duration,
+    apply_watch: Arc<ApplyWatch>,
     /// `None` after a hang was reported.
     fatal: Option<Fatal>,
     running_since: Instant,
@@ -33,9 +41,22 @@ pub(crate) struct DiskTimeout {
 }
 
 impl DiskTimeout {
-    pub(crate) fn new(disks: Disks, timeout: Duration, fatal: Fatal) -> DiskTimeout {
+    pub(crate) fn new(
+        disks: Disks,
+        timeout: Duration,
+        apply_watch: Arc<ApplyWatch>,
+        fatal: Fatal,
+    ) -> DiskTimeout {
         let now = Instant::now();
-        DiskTimeout { disks, timeout, fatal: Some(fatal), running_since: now, last_check: now }
+        DiskTimeout {
+            disks,
+            timeout,
+            loop_cpu: timeout.max(LOOP_CPU_MIN),
+            apply_watch,
+            fatal: Some(fatal),
+            running_since: now,
+            last_check: now,
+        }
     }
 
     /// Checks both disks. Call this several times per timeout.
@@ -48,14 +69,26 @@ impl DiskTimeout {
         let running_for = self.running_since.elapsed();
         let hangs = |disk: &&Disk| running_for.min(disk.watch.stalled_for()) >= self.timeout;
         let hanging = [&self.disks.log, &self.disks.state].into_iter().find(hangs);
-        if let Some(disk) = hanging
-            && let Some(fatal) = self.fatal.take()
-        {
-            fatal.report(format_args!(
+        if let Some(disk) = hanging {
+            self.stop(&format!(
                 "the disk with {} hangs: it has made no progress for {} s. Start this server again when the disk works",
                 disk.folder.display(),
                 self.timeout.as_secs()
             ));
+        } else if self.disks.state.watch.unreported_cpu() >= self.loop_cpu {
+            self.stop(&format!(
+                "a thread appears to be in an endless loop: it has used {} s of CPU time without making progress. \
+                 Report this bug, or raise --disk-timeout above that time to wait longer",
+                self.loop_cpu.as_secs()
+            ));
+        }
+    }
+
+    fn stop(&mut self, reason: &str) {
+        let Some(fatal) = self.fatal.take() else { return };
+        match self.apply_watch.describe() {
+            Some(entry) => fatal.report(format_args!("{reason}; stopped in {entry}")),
+            None => fatal.report(reason),
         }
     }
 }
@@ -70,14 +103,34 @@ mod tests {
 
     const TIMEOUT: Duration = Duration::from_millis(100);
 
+    fn start(timeout: Duration) -> (DiskTimeout, crossbeam_channel::Receiver<String>) {
+        let disk = |folder: &str| Disk { folder: folder.into(), watch: Arc::default() };
+        let disks = Disks { log: disk("data/log"), state: disk("data/state/1") };
+        let apply_watch = Arc::new(ApplyWatch::new(disks.state.watch.clone()));
+        let (fatal, failed) = crossbeam_channel::unbounded();
+        (DiskTimeout::new(disks, timeout, apply_watch, Fatal(fatal)), failed)
+    }
+
+    #[cfg(target_os = "linux")]
+    #[test]
+    fn an_endless_loop_stops_the_server_and_names_its_entry() {
+        let _watchdog = Watchdog::start();
+        let (mut disk_timeout, failed) = start(Duration::from_secs(60));
+        disk_timeout.loop_cpu = TIMEOUT;
+        disk_timeout.apply_watch.clone().run(pontoon_kv::Index(7), || {
+            while failed.is_empty() {
+                disk_timeout.check();
+            }
+        });
+        let report = failed.recv().expect("there's a report");
+        assert!(report.contains("endless loop") && report.contains("log entry 7"), "{report}");
+    }
+
     #[test]
     fn a_hanging_disk_stops_the_server_once() {
         let _watchdog = Watchdog::start();
-        let disk = |folder: &str| Disk { folder: folder.into(), watch: Arc::default() };
-        let disks = Disks { log: disk("data/log"), state: disk("data/state/1") };
-        let watch = disks.state.watch.clone();
-        let (fatal, failed) = crossbeam_channel::unbounded();
-        let mut disk_timeout = DiskTimeout::new(disks, TIMEOUT, Fatal(fatal));
+        let (mut disk_timeout, failed) = start(TIMEOUT);
+        let watch = disk_timeout.disks.state.watch.clone();
         let (end, until_end) = mpsc::channel::<()>();
         thread::scope(|scope| {
             let hanging = &watch;

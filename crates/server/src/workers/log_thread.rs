@@ -48,7 +48,7 @@ impl Worker for LogWriter {
     fn perform(&mut self, persists: Vec<(GroupId, Persist)>) -> Result<(), Self::Error> {
         self.queued_entries.wait();
         let began = Instant::now();
-        self.disk.run(|| -> Result<(), Self::Error> {
+        self.disk.run_io(|| -> Result<(), Self::Error> {
             self.faults.inject();
             match &persists[..] {
                 // In the log itself, probes would pile up: an idle log is never trimmed.

@@ -12,7 +12,8 @@
 //! - `core_loop` is one iteration of the core loop.
 //! - `log_thread`, `apply_thread` and `reads` wait for disks. `worker` is the loop that they share.
 //!   `prefetcher` lets them wait for many records at once.
-//! - `disk_probe`, `disk_space` and `disk_timeout` watch the disks.
+//! - `disk_probe`, `disk_space` and `disk_timeout` watch the disks. `apply_watch` tells a long
+//!   write from a disk that hangs.
 //!
 //! The core loop never waits for a disk or a socket. An iteration takes all events that have
 //! arrived (up to a limit) before it asks the replica for outputs. And a leader appends nothing
@@ -20,6 +21,7 @@
 //! one fsync and one message. Without load, a request is processed immediately.
 
 mod apply_thread;
+mod apply_watch;
 mod backups;
 mod core_loop;
 mod counted_source;
@@ -39,6 +41,7 @@ use crossbeam_channel::Sender;
 
 pub(crate) use self::{
     apply_thread::{Applier, ApplyJob},
+    apply_watch::ApplyWatch,
     backups::pin_for_backups,
     core_loop::{Core, DiskThreads},
     disk_probe::{DiskDelay, DiskProbe},
@@ -64,7 +67,7 @@ pub(crate) struct Fatal(pub(crate) Sender<String>);
 impl Fatal {
     /// Stops the server. Only the first report counts.
     pub(crate) fn report(&self, reason: impl std::fmt::Display) {
-        tracing::error!(%reason, "stopping: the disk or the data on it has failed");
+        tracing::error!(%reason, "stopping: this server can't continue safely");
         let _ = self.0.try_send(reason.to_string());
     }
 }

@@ -212,6 +212,7 @@ impl Generation {
             assert!(is_key(key), "a key has 1 to 65535 bytes and does not begin with {POSITION_KEY:?}");
         });
         let mut memtables = self.memtables.lock();
+        self.disk.block_others();
         let bytes_before = memtables.bytes();
         let sealed = memtables.write(&self.records, index, batch, self.memtable_bytes)
             || (self.is_much_removed(memtables.removed()) || self.slows_scans(memtables.tombstones()))

@@ -18,7 +18,16 @@ pub(super) fn bytes(vitals: &Vitals) -> usize {
 }
 
 pub(super) fn encode(vitals: &Vitals, out: &mut BytesMut) {
-    put_flags([vitals.log.is_stalled, vitals.state.is_stalled, vitals.is_loaded, vitals.has_resigned], out);
+    put_flags(
+        [
+            vitals.log.is_stalled,
+            vitals.state.is_stalled,
+            vitals.is_loaded,
+            vitals.has_resigned,
+            vitals.is_in_long_write,
+        ],
+        out,
+    );
     for index in [vitals.last, vitals.stored, vitals.applied] {
         out.put_u64_le(index.0);
     }
@@ -37,7 +46,7 @@ pub(super) fn encode(vitals: &Vitals, out: &mut BytesMut) {
 }
 
 pub(super) fn decode(reader: &mut Reader) -> Result<Vitals, FrameError> {
-    let [is_log_stalled, is_state_stalled, is_loaded, has_resigned] = flags(reader)?;
+    let [is_log_stalled, is_state_stalled, is_loaded, has_resigned, is_in_long_write] = flags(reader)?;
     let (last, stored, applied) = (Index(reader.u64()?), Index(reader.u64()?), Index(reader.u64()?));
     let log = DiskVitals { is_stalled: is_log_stalled, latency: latency(reader)? };
     let state = DiskVitals { is_stalled: is_state_stalled, latency: latency(reader)? };
@@ -57,7 +66,7 @@ pub(super) fn decode(reader: &mut Reader) -> Result<Vitals, FrameError> {
             latency,
         });
     }
-    Ok(Vitals { last, stored, applied, log, state, is_loaded, has_resigned, links })
+    Ok(Vitals { last, stored, applied, log, state, is_in_long_write, is_loaded, has_resigned, links })
 }
 
 fn put_latency(latency: Option<Latency>, out: &mut BytesMut) {

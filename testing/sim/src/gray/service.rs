@@ -17,7 +17,7 @@ const PAUSE_US_MAX: u64 = 3 * SECOND;
 /// Time limit for leadership and the proxy to leave a slow server.
 const SETTLES_WITHIN_US: u64 = 30 * SECOND;
 
-const LIGHT_LOAD: TimedLoad =
+pub(super) const LIGHT_LOAD: TimedLoad =
     TimedLoad { pause_us_max: 100 * MS, writes_percent: 100, values_percent: 0, value_bytes: 10 };
 
 pub(super) fn sick_minority(world: &mut World, rng: &mut Rng) -> Result<(), Violation> {
@@ -98,14 +98,9 @@ fn slow_write(world: &mut World, rng: &mut Rng) -> Result<(), Violation> {
         let symptom = Symptom::SlowWrite { bytes, by_us: *rng.pick(&[quickest_us, between_us, slowest_us]) };
         world.begin_gray_fault(GrayFault { server, symptom });
     }
-    let timeout_us = Settings::REQUEST_TIMEOUT.as_micros() as u64;
-    if slowest_us + 500 * MS < timeout_us {
-        // A client's first request writes its value.
-        world.add_timed_client(TimedLoad { writes_percent: 0, value_bytes: bytes, ..LIGHT_LOAD }, timeout_us);
-    } else {
-        // This request may time out, which a timed client doesn't accept.
-        world.ask(rng.index(world.servers().len()), &format!("SET slow {}", "x".repeat(bytes)));
-    }
+    let limit_us = (slowest_us + 500 * MS).max(Settings::REQUEST_TIMEOUT.as_micros() as u64);
+    // A client's first request writes its value.
+    world.add_timed_client(TimedLoad { writes_percent: 0, value_bytes: bytes, ..LIGHT_LOAD }, limit_us);
     world.run_for(slowest_us + 3 * SECOND)?;
     world.stop_timed_clients()
 }

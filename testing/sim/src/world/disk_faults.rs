@@ -4,6 +4,7 @@
 //! refuses to start, or stops when it reads the damage.
 
 use pontoon_kv::Reader;
+use pontoon_replica::LONG_WRITE_MS_MIN;
 
 use super::{Event, ProcessEvent, World, disk::Damage, label, node::Node, outputs::Job};
 use crate::{
@@ -67,6 +68,12 @@ impl Node {
         None
     }
 
+    /// Whether the apply thread is making progress in a long write.
+    pub(super) fn is_in_long_write(&self, now: u64) -> bool {
+        self.running().slow_write_since.is_some_and(|since| now - since >= LONG_WRITE_MS_MIN * MS)
+            && self.hang.as_ref().is_none_or(|hang| !hang.hangs.applies)
+    }
+
     pub(super) fn reads_hang(&self) -> bool {
         self.hang.as_ref().is_some_and(|hang| hang.hangs.reads)
     }
@@ -81,13 +88,12 @@ impl World {
     }
 
     /// The time of the latest probe of the state's disk, or the age of a hanging one. A server
-    /// probes once a second. As in a real server, a slow write counts as a hanging operation.
+    /// probes once a second.
     pub(super) fn state_probe_us(&mut self, server: Server) -> u64 {
         let node = &mut self.nodes[server];
         let hang = node.hang.as_ref().filter(|hang| hang.hangs.reads || hang.hangs.flushes);
         let age_us = hang.map_or(0, |hang| self.now.saturating_sub(hang.since.next_multiple_of(SECOND)));
-        let write_us = node.process().slow_write_since.map_or(0, |since| self.now - since);
-        age_us.max(write_us).max(node.rng.within(node.sync_us) + self.gray_faults.state_delay_us(server))
+        age_us.max(node.rng.within(node.sync_us) + self.gray_faults.state_delay_us(server))
     }
 
     /// Ends a hang. The operations that hung finish.

@@ -345,6 +345,9 @@ impl World {
                 let (tick_us, clock_runs) = (node.tick_us, node.clock_stops_until <= self.now);
                 self.schedule_in_process(server, tick_us, ProcessEvent::Tick);
                 if clock_runs {
+                    if self.nodes[server].is_in_long_write(self.now) {
+                        self.input(server, Input::LongWrite);
+                    }
                     self.input(server, Input::Tick);
                     let delay_us = self.state_probe_us(server);
                     self.input(server, Input::StateDisk { delay_us });

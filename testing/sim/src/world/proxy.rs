@@ -157,7 +157,7 @@ impl World {
         Some(Status {
             role,
             condition: process.replica.condition(),
-            is_busy: status.is_busy,
+            apply_state: status.apply_state,
             connections: if is_full { 100 } else { 1 },
             connections_max: 100,
         })

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use pontoon_clerk::{Reply, machine::Endpoint};
-use pontoon_connection::protocol::{Condition, Role, Status};
+use pontoon_connection::protocol::{ApplyState, Condition, Role, Status};
 use pontoon_kv::mutants::{Mutant, planted};
 use pontoon_resp::ErrorCode;
 
@@ -123,7 +123,7 @@ impl Probe {
                 Status {
                     role: Role::Leaving,
                     condition: Condition::Sound,
-                    is_busy: false,
+                    apply_state: ApplyState::Current,
                     connections: 0,
                     connections_max: 0,
                 },

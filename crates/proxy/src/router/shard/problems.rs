@@ -10,6 +10,9 @@ impl Shard {
         if let Some(dispute) = self.pool.dispute() {
             return Some(dispute.to_string());
         }
+        if self.is_blocked_by_long_write(now) {
+            return Some("the servers are executing a long write".to_string());
+        }
         let Some(route) = self.route().filter(|route| route.is_serving(now)) else {
             return Some(self.failures(now).unwrap_or_else(|| "no server has answered in time".to_string()));
         };

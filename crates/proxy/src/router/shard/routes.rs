@@ -14,7 +14,7 @@ use std::{
 };
 
 use pontoon_clerk::machine::{ConnectionId, Endpoint};
-use pontoon_connection::protocol::{Condition, Role, Status};
+use pontoon_connection::protocol::{ApplyState, Condition, Role, Status};
 use tracing::info;
 
 use super::{Counts, Shard, choice, probe::Probe, retries::Strikes};
@@ -311,7 +311,7 @@ impl Shard {
             _ if probe.condition() == Condition::Faulty && has_alternative() => Some(Trouble::Faulty),
             _ if takes_new_links && self.is_full(&route.endpoint, status, now) => Some(Trouble::Full),
             _ if !probe.is_late(now) => None,
-            _ if status.is_busy => Some(Trouble::Busy),
+            _ if status.apply_state != ApplyState::Current => Some(Trouble::Busy),
             _ => Some(Trouble::Late),
         }
     }

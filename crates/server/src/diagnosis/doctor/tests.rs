@@ -158,6 +158,7 @@ fn each_fault_of_the_verdict_is_named_without_any_sample() {
         (replica::Fault::DiskFull, Cause::DiskFull),
         (replica::Fault::StateStalled, Cause::StateStalled),
         (replica::Fault::LogStalled, Cause::LogStalled),
+        (replica::Fault::LongWrite, Cause::Behind),
         (replica::Fault::Behind, Cause::Behind),
     ];
     let without_sample = frames(10, |_, frame| drop(frame.members.insert(2, None)));

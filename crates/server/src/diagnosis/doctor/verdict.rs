@@ -89,12 +89,17 @@ fn fault(case: &Case, server: u64, fault: Fault) -> Problem {
             problem(Cause::LogStalled, "can't write its log: that disk hangs", "iostat -x 1")
         }
         Fault::StateStalled => {
-            let text = "can't use its data: that disk hangs, or a very slow command runs";
+            let text = "can't use its data: that disk hangs, or can't keep up with the writes";
             problem(
                 Cause::StateStalled,
                 case.store_stall(server, case.now).as_deref().unwrap_or(text),
                 "iostat -x 1",
             )
+        }
+        Fault::LongWrite => {
+            let text =
+                "is executing a long write, which its log names: wait, because a restart would run it again";
+            problem(Cause::Behind, text, &case.pontoon(WAIT))
         }
         Fault::Behind => {
             let text = "is behind: wait until it has caught up, or else check its disk and its link";

@@ -97,6 +97,8 @@ async fn the_apply_thread_waits_until_the_core_takes_outcomes() {
         prefetcher: Default::default(),
         pacer: Default::default(),
         memory_check: MemoryCheck::new(&Settings::new(NodeId(1), folder.path().into())),
+        watch: Arc::new(crate::workers::ApplyWatch::new(Arc::default())),
+        follows_long_write: false,
         work_since_flush: Duration::ZERO,
     };
     let thread = thread::spawn(move || {

@@ -3,7 +3,7 @@
 
 use bytes::{Bytes, BytesMut};
 use pontoon_connection::{
-    protocol::{Condition, Control, Notice, Role, Status},
+    protocol::{ApplyState, Condition, Control, Notice, Role, Status},
     proxy::check_cluster,
 };
 use pontoon_kv::{ClusterId, Member, NodeId};
@@ -172,7 +172,7 @@ impl World {
                     Notice::Status(Status {
                         role: Role::Leader,
                         condition: Condition::Sound,
-                        is_busy: false,
+                        apply_state: ApplyState::Current,
                         connections: 1,
                         connections_max: 100,
                     })

@@ -6,7 +6,7 @@
 use std::mem;
 
 use bytes::BytesMut;
-use pontoon_resp::{Reply, ReplyParser};
+use pontoon_resp::{ErrorCode, Reply, ReplyParser};
 use pontoon_swarm::Rng;
 
 use super::{Event, ProxyEvent, World};
@@ -38,6 +38,10 @@ pub(super) struct TimedClient {
     /// `None` once the client has stopped.
     load: Option<TimedLoad>,
     latency_us_max: u64,
+    /// The time within which the client accepts a refusal. `None`: it accepts none.
+    refusal_us_max: Option<u64>,
+    /// The counter and the value before the unanswered request, which a refusal restores.
+    before: (i64, Reply),
     rng: Rng,
     counter: i64,
     value: Reply,
@@ -49,6 +53,7 @@ pub(super) struct TimedClient {
 impl TimedClient {
     /// Draws a request, and returns it with its right reply.
     fn draw(&mut self, id: usize, load: TimedLoad) -> (String, Reply) {
+        self.before = (self.counter, self.value.clone());
         let writes = self.rng.below(100) < load.writes_percent;
         let uses_value = self.rng.below(100) < load.values_percent;
         if self.value == Reply::Nil || writes && uses_value {
@@ -68,6 +73,12 @@ impl TimedClient {
     fn on_reply(&mut self, id: usize, reply: &Reply, now: u64) -> Result<(), Violation> {
         let (sent_at, expected) = self.pending.take().expect("each reply has a request");
         let took_us = now - sent_at;
+        if matches!(reply, Reply::Error(error) if ErrorCode::of(error) == Some(ErrorCode::NoReplicas))
+            && self.refusal_us_max.is_some_and(|limit| took_us <= limit)
+        {
+            (self.counter, self.value) = self.before.clone();
+            return Ok(());
+        }
         ensure!(
             *reply == expected && took_us <= self.latency_us_max,
             PROPERTY,
@@ -83,9 +94,21 @@ impl TimedClient {
 impl World {
     /// Adds a client to the proxy. A wrong reply, or one after `latency_us_max`, is a violation.
     pub fn add_timed_client(&mut self, load: TimedLoad, latency_us_max: u64) {
+        self.add_timed_client_with(load, latency_us_max, None);
+    }
+
+    /// Adds a timed client that also accepts a not-executed error within `refusal_us_max`.
+    pub fn add_timed_client_with(
+        &mut self,
+        load: TimedLoad,
+        latency_us_max: u64,
+        refusal_us_max: Option<u64>,
+    ) {
         let client = TimedClient {
             load: Some(load),
             latency_us_max,
+            refusal_us_max,
+            before: (0, Reply::Nil),
             rng: self.rng.fork(),
             counter: 0,
             value: Reply::Nil,
