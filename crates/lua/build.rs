@@ -1,9 +1,12 @@
-//! Compiles Lua 5.1.5, whose source is in the crate `lua-src`, with two changes:
+//! Compiles Lua 5.1.5, whose source is in the crate `lua-src`, with three changes:
 //!
 //! - Lua counts the steps of loops inside of single instructions. Their length can depend on a
 //!   script, such as in a comparison of two long strings, so a script could run for hours before it
 //!   reaches its limit of instructions.
 //! - Arithmetic gives the same NaN on all CPUs.
+//! - Every byte of a string goes into its hash, as in Redis since 7.0. Stock Lua samples 32 bytes.
+//!
+//! `docs/design/lua.md` compares this with the changes that Redis has made to Lua.
 
 use std::{
     env, fs,
@@ -61,8 +64,14 @@ const INSERTIONS: &[(&str, &str, usize, &str)] = &[
     ("ldo.c", "luaG_typeerror(L, func, \"call\");", 1, "luai_work((L->top - func)>>2);"),
     ("ldo.c", "/* restore savedpc */", 1, "luai_work((L->top - firstResult)>>2);"),
     ("lobject.c", "/* stop at first newline */", 1, "luai_work(len>>3);"),
-    ("lstring.c", "size_t l1;", 1, "luai_work(l>>6);"),
-    ("lstring.c", "TString *ts = rawgco2ts(o);", 1, "luai_work(1);"),
+    // A faster hash function would make `pairs` visit keys in a different order than in Redis.
+    ("lstring.c", "size_t l1;", 1, "step = 1; luai_work(l>>3);"),
+    (
+        "lstring.c",
+        "TString *ts = rawgco2ts(o);",
+        1,
+        "luai_work(1); if (ts->tsv.hash != h) continue; luai_work(l>>6);",
+    ),
     ("ltable.c", "else n = gnext(n);", 4, "luai_work(1);"),
     ("ltable.c", "/* find original element */", 1, "int first = i;"),
     ("ltable.c", "setnvalue(key, cast_num(i+1));", 1, "luai_work((i - first)>>2);"),

@@ -62,7 +62,6 @@ const COST: &[&str] = &[
     "local digits = ('1'):rep(1000000) while true do local number = digits + 1 end",
     "local t = {} for i = 1, 9000 do t[i + 0.5] = 1 end for k in pairs(t) do t[k] = nil end while true do next(t) end",
     "local t = {} for i = 1, 1e5 do t[struct.unpack('<d', struct.pack('<I4I4', 2^30 - i, 2^30 + i))] = 1 end",
-    "local t, rest = {}, ('x'):rep(61) for i = 1, 1e5 do t[i] = string.char(i % 251, i / 251 % 251, i / 251^2) .. rest end",
     "local function grow(...) return grow(1, ...) end grow()",
 ];
 
@@ -140,6 +139,25 @@ fn every_bound_ends_a_script_that_exceeds_it() {
         }
     }
     assert!(wrong.is_empty(), "{}", wrong.join("\n"));
+}
+
+/// Job payloads and cache keys often differ only in an id.
+#[test]
+fn similar_strings_cost_no_more_than_unrelated_ones() {
+    const STRINGS: usize = 100;
+    const BYTES: usize = 128;
+    let mut interpreter = Interpreter::new();
+    let mut cost = |make: &dyn Fn(u8) -> Vec<u8>| {
+        let arguments: Vec<_> = (0..STRINGS as u8).map(make).collect();
+        let script = Script { text: b"return #ARGV", keys: &[], arguments: &arguments, seed: 0 };
+        interpreter.run(&script, BOUNDS, &mut Data::default()).unwrap();
+        interpreter.cost()
+    };
+    let unrelated = cost(&|id| vec![id; BYTES]);
+    for position in 0..BYTES {
+        let similar = cost(&|id| (0..BYTES).map(|at| if at == position { id } else { b'x' }).collect());
+        assert!(similar <= unrelated + 5 * STRINGS as u64, "byte {position}: {similar}, not {unrelated}");
+    }
 }
 
 #[test]
