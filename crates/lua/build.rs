@@ -120,6 +120,8 @@ fn main() {
     // multiplication and an addition into one instruction, which rounds once instead of twice:
     // `5 % 0.1` was -2.8e-16 instead of 0.
     build.flag("-ffp-contract=off");
+    // Lua's check of an array index relies on signed overflow wrapping around (CVE-2025-46817).
+    build.flag("-fwrapv");
     if cfg!(debug_assertions) {
         build.define("LUA_USE_APICHECK", None);
     }
