@@ -63,6 +63,10 @@ const INSERTIONS: &[(&str, &str, usize, &str)] = &[
     ("ldebug.c", "int pc = currentpc(L, ci);\n    Instruction i;", 1, "luai_work(pc + p->sizelocvars);"),
     ("ldo.c", "luaG_typeerror(L, func, \"call\");", 1, "luai_work((L->top - func)>>2);"),
     ("ldo.c", "/* restore savedpc */", 1, "luai_work((L->top - firstResult)>>2);"),
+    // The collector and a growing string table miss the CPU's cache at nearly every object.
+    ("lgc.c", "static l_mem propagatemark (global_State *g) {", 1, "luai_work(6);"),
+    ("lgc.c", "while ((curr = *p) != NULL && count-- > 0) {", 1, "luai_work(6);"),
+    ("lstring.c", "/* save next */", 1, "luai_work(10);"),
     ("lobject.c", "/* stop at first newline */", 1, "luai_work(len>>3);"),
     // A faster hash function would make `pairs` visit keys in a different order than in Redis.
     ("lstring.c", "size_t l1;", 1, "step = 1; luai_work(l>>3);"),
@@ -86,6 +90,7 @@ const INSERTIONS: &[(&str, &str, usize, &str)] = &[
     ("ltable.c", "while (gnext(othern) != mp)", 1, "luai_work(1),"),
     ("ltable.c", "while (!ttisnil(luaH_getnum(t, i))) i++;", 1, "luai_work(i);"),
     ("lvm.c", "if (ttisnumber(obj)) return obj;", 1, "if (ttisstring(obj)) luai_work(tsvalue(obj)->len>>2);"),
+    ("lvm.c", "lua_number2str(s, n);", 1, "luai_work(50);"),
     ("lvm.c", "/* do a primitive get */", 1, "luai_work(loop);"),
     ("lvm.c", "/* do a primitive set */", 1, "luai_work(loop);"),
     ("lvm.c", "size_t lr = rs->tsv.len;", 1, "luai_work((ll < lr ? ll : lr)>>5);"),

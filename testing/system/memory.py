@@ -39,14 +39,15 @@ def long_keys(tag):
 FULL_HEAP = "local heap = {} for i = 1, 40 do heap[i] = ('h'):rep(2^20) .. i end"
 LARGE_REPLY = ["SRANDMEMBER", "set", -79]
 
-# Each returns the requests of one write, with nearly the most steps that it may take.
+# Each returns the requests of one write, with nearly the most memory that it may hold.
 WRITES = {
     "bits": loop(27, "'SETBIT', ARGV[1] .. i, 134217727, 1"),
     "long-keys": long_keys,
     "zeros": lambda tag: [["MULTI"], *(["SETRANGE", f"{tag}{key}", 16777215, "x"] for key in range(28)), ["EXEC"]],
     "copies": loop(25, "'COPY', 'value', ARGV[1] .. i"),
-    "heads": loop(78000, "'SET', ARGV[1] .. i, value", "local value = ('v'):rep(4090)"),
-    "deadlines": loop(240000, "'SET', ARGV[1] .. i .. key, value, 'EX', 1000", "local key, value = ('k'):rep(220), ('v'):rep(200)"),
+    "heads": loop(110000, "'SET', ARGV[1] .. i, value", "local value = ('v'):rep(4090)"),
+    "deadlines": loop(280000, "'SET', ARGV[1] .. i .. key, value, 'EX', 1000", "local key, value = ('k'):rep(220), ('v'):rep(200)"),
+    "heap": script("local heap, text = {}, ('h'):rep(2^14 - 50) for i = 1, 30000 do heap[i] = text .. i redis.call('DEL', 'a', 'b', 'c') end"),
     "with-reply": lambda tag: [["MULTI"], LARGE_REPLY, *loop(26, "'SETBIT', ARGV[1] .. i, 134217727, 1", FULL_HEAP)(tag), ["EXEC"]],
 }
 

@@ -19,7 +19,7 @@ from cluster import SERVERS, Cluster, Connection, argument_parser, install, prin
 
 PAUSES_MAX = {"follower": 0.4, "leader": 0.9}
 
-# Each takes nearly the most steps, or the most work of Lua, that a write may.
+# Each takes most of a write's steps, memory or time in Lua.
 SLOW_SCRIPTS = [
     "local value = ('v'):rep(200) for i = 1, 240000 do redis.call('SET', 'slow' .. i, value, 'EX', 10) end",
     "for i = 1, 27 do redis.call('SETBIT', 'bits' .. i, 134217727, 1) end for i = 1, 27 do redis.call('EXPIRE', 'bits' .. i, 1) end",

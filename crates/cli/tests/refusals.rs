@@ -33,6 +33,7 @@ fn each_refused_request_counts_once_for_its_limit() {
     let cluster = Cluster::start(3, &FLAGS);
     let mut client = cluster.connect(cluster.await_leader());
     assert_eq!(client.ask("SETRANGE k 1000 v"), Reply::Integer(1001));
+    assert_eq!(client.ask("SADD s m"), Reply::Integer(1));
     let huge = format!("SET|k|{}", "v".repeat(3 << 20));
     for (expected, requests) in [
         (Some(Limit::KeyBytes), "SET|too-long|v"),
@@ -42,6 +43,8 @@ fn each_refused_request_counts_once_for_its_limit() {
         (Some(Limit::ValueBytes), "EVAL|for i = 1, 3 do redis.pcall('SETRANGE', 'k', 2000, 'v') end|0"),
         (Some(Limit::ReplyBytes), "EVAL|return redis.call('MGET', 'k', 'k', 'k')|0"),
         (Some(Limit::WriteSteps), "EVAL|while true do redis.call('INCR', 'n') end|0"),
+        (Some(Limit::WriteSteps), "EVAL_RO|while true do end|0"),
+        (Some(Limit::WriteMemory), "EVAL|redis.call('SRANDMEMBER', 's', -100000000)|0"),
         (None, "EVAL|return {err = 'ERR key exceeds maximum allowed size (key-bytes-max)'}|0"),
     ] {
         let before = Limit::ALL.map(|limit| (limit, refusals(&cluster, limit)));

@@ -19,3 +19,4 @@ pub(crate) mod removals;
 pub(crate) mod slots;
 pub(crate) mod subscriptions;
 pub(crate) mod touches;
+pub(crate) mod usage;

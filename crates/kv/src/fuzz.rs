@@ -82,7 +82,7 @@ pub fn store_record(data: &[u8]) {
 ///
 /// # Panics
 ///
-/// If the command runs out of steps, and leaves a change.
+/// If the command runs out of steps or memory, and leaves a change.
 pub fn dry_run(machine: &Machine<MemStore>, command: &Command, steps_max: u64) -> (Reply, u64) {
     let (context, mut arena) = (machine.read_context(), Arena::default());
     let mut state = Overlay::new(machine.store(), context.index, context.databases, &mut arena);
@@ -90,8 +90,8 @@ pub fn dry_run(machine: &Machine<MemStore>, command: &Command, steps_max: u64) -
     let mut budget = Budget::new(context.limits.write_reply_bytes_max(), true);
     budget.trial_steps = Some(steps_max);
     let reply = Call::in_log(command, &context.limits, &mut budget, &mut state).run();
-    let (reply, steps) = (reply.expect("a store in memory does not fail"), state.steps);
-    if reply == Reply::from(CommandError::TOO_MANY_STEPS) {
+    let (reply, steps) = (reply.expect("a store in memory does not fail"), state.usage.steps);
+    if [CommandError::TOO_MANY_STEPS, CommandError::TOO_MUCH_MEMORY].map(Reply::from).contains(&reply) {
         assert!(state.orphans.is_empty() && state.finish().0.is_empty(), "{command:?} has left changes");
     }
     (reply, steps)

@@ -44,9 +44,8 @@ pub const BATCH_BYTES_MAX: usize = 4 << 20;
 /// free thousands of chunks.
 const BATCH_RECORDS_MAX: usize = 64 << 10;
 
-/// A batch of log entries ends at this [weight](EntryApplier::weight): some tenths of a second, or
-/// 32 MiB. If a batch took a minute, the server would think that its disk hangs.
-const BATCH_WEIGHT_MAX: u64 = 1 << 16;
+/// A batch of log entries ends at this [weight](EntryApplier::weight): about 0.1 s, or 48 MiB.
+const BATCH_WEIGHT_MAX: u64 = 48 << 20;
 
 /// State machine of a Raft group on one replica. Its state depends only on the log entries that it
 /// has applied.
@@ -74,6 +73,7 @@ pub struct Machine<S> {
     /// Feature levels that this program knows.
     known: Levels,
     expired_keys: u64,
+    steps: u64,
     lookups: Lookups,
     /// Damaged values that commands have found since the last call of `take_damage`.
     damage: Vec<Damage>,
@@ -127,6 +127,7 @@ impl<S: Store> Machine<S> {
             observer: None,
             known,
             expired_keys: 0,
+            steps: 0,
             lookups: Lookups::default(),
             damage: Vec::new(),
             audits: Vec::new(),
@@ -145,6 +146,7 @@ impl<S: Store> Machine<S> {
         let before = mem::replace(self, Machine::open_knowing(self.known, store, Applied::default())?);
         self.observer = before.observer;
         self.expired_keys = before.expired_keys;
+        self.steps = before.steps;
         if let Some(observer) = &self.observer {
             observer.on_snapshot();
         }
@@ -194,6 +196,11 @@ impl<S: Store> Machine<S> {
         let context =
             ReadContext::new(self.limits(), self.applied.index, self.applied.clock, &self.databases);
         context.with_clock(self.members.clock)
+    }
+
+    /// Number of steps that this machine has spent on log entries, for operators.
+    pub fn steps(&self) -> u64 {
+        self.steps
     }
 
     /// Number of expired keys that this machine has removed, for operators.
@@ -359,7 +366,7 @@ impl<S: Store> Machine<S> {
             is_served,
             known: self.known,
             value_bytes: 0,
-            reply_steps: 0,
+            reply_bytes: 0,
             weight_end: 0,
             chain: None,
         };
@@ -388,6 +395,7 @@ impl<S: Store> Machine<S> {
         self.is_importing = state.is_importing;
         self.applied.time_us = state.time_us;
         state.put(APPLIED_KEY.into(), Some(self.applied.encode()));
+        self.steps += state.usage.steps;
         self.audits = mem::take(&mut state.audits.list);
         self.cross_slot_writes = mem::take(&mut state.cross_slot_writes);
         self.refusals = mem::take(&mut state.refusals);

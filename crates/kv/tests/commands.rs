@@ -158,12 +158,11 @@ fn a_command_that_fails_midway_changes_nothing() {
 fn a_command_that_needs_too_many_steps_changes_nothing() {
     let mut group = Group::with(FEW_STEPS);
     group.execute(set("k", "v"));
-    // Each INCR reads and writes a record.
-    let count = |commands| Command::batch(vec![increment("n", 1); commands]);
-    let Reply::Array(replies) = group.execute(count(1 << 17)) else { panic!("it is within the bound") };
-    assert_eq!(replies.last(), Some(&Reply::Integer(1 << 17)));
-    assert_eq!(group.execute(count((1 << 17) + 1)), Reply::from(CommandError::TOO_MANY_STEPS));
-    assert_eq!(group.get("n"), value((1 << 17).to_string()));
+    // Each lookup takes two steps, and the write takes less than two more.
+    let count = |keys| Command::batch([increment("n", 1), del(&vec!["missing"; keys])]);
+    assert_eq!(elements(group.execute(count((1 << 17) - 2))), [1, 0].map(Reply::Integer));
+    assert_eq!(group.execute(count((1 << 17) - 1)), Reply::from(CommandError::TOO_MANY_STEPS));
+    assert_eq!(group.get("n"), value("1"));
 }
 
 /// One command with 60 sources of 16 MB held up all writes for seconds.
@@ -172,9 +171,8 @@ fn bitop_with_too_many_large_sources_says_so() {
     let mut group = Group::with(FEW_STEPS);
     group.execute(set("k", vec![1; 4 << 20]));
     let bitop = |sources| command(&format!("BITOP XOR result{}", " k".repeat(sources)));
-    assert_eq!(group.execute(bitop(101)), Reply::Integer(4 << 20));
-    let Reply::Error(error) = group.execute(bitop(301)) else { panic!("it is executed") };
-    assert_eq!(error, "ERR BITOP reads too much at once; use fewer or smaller sources");
+    assert_eq!(group.execute(bitop(71)), Reply::Integer(4 << 20));
+    assert_eq!(group.execute(bitop(301)), Reply::from(CommandError::TOO_MANY_STEPS));
     assert_eq!(group.read("GETRANGE result 0 1"), value([1, 1]));
 }
 

@@ -101,11 +101,11 @@ fn counted(count: usize, record: impl Fn(usize) -> Vec<u8>) -> Vec<u8> {
     length(count).into_iter().chain((0..count).flat_map(record)).collect()
 }
 
-/// The limits have the ratio of the defaults: 34 bytes of a request for each step.
+/// The limits have the ratio of the defaults: 34 bytes of a request for every four steps.
 #[test]
 fn a_request_full_of_tiny_elements_is_restored() {
-    const STEPS: usize = 1 << 17;
-    const BYTES: usize = 34 * STEPS;
+    const STEPS: usize = 1 << 19;
+    const BYTES: usize = 34 * STEPS / 4;
     let name = |number: usize| [&[3], &number.to_be_bytes()[5..]].concat();
     let id = |number: usize| (number as u128 + 1).to_be_bytes();
     let named = |rest: &'static [u8]| move |number| [&name(number)[..], rest].concat();
@@ -138,13 +138,17 @@ fn a_request_full_of_tiny_elements_is_restored() {
             assert_eq!(group.execute(restore("unsorted", &payload)), Reply::Ok, "{key}");
             payload = group.dump("unsorted");
         }
-        group.set_limits(Limits { write_steps_max: STEPS as u32, ..Limits::default() });
+        group.set_limits(Limits {
+            write_steps_max: STEPS as u32,
+            write_memory_max: 64 << 20,
+            ..Limits::default()
+        });
         assert_eq!(group.execute(restore(key, &payload)), Reply::Ok, "{key}");
     }
 }
 
 #[test]
-fn only_the_steps_limit_a_compressed_payload() {
+fn only_the_budgets_limit_a_compressed_payload() {
     // A listpack of empty strings: the header and one element. Each reference adds 132 more.
     let list = |references: usize| {
         let repeats = [0xe0, 255, 1].repeat(references);

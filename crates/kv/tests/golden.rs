@@ -166,7 +166,8 @@ fn what_missing_settings_stand_for() {
         ("session-ttl", "300000"),
         ("reply-bytes-max", "67108864"),
         ("chunks-freed-max", "4096"),
-        ("write-steps-max", "1048576"),
+        ("write-steps-max", "4194304"),
+        ("write-memory-max", "536870912"),
         ("cluster-mode", "0"),
         ("notify-keyspace-events", "0"),
     ];
@@ -206,9 +207,9 @@ fn the_pages_of_collections() {
     assert_eq!(
         hashes,
         [
-            "bd7d5d473d03f43a8b9f7cda1a5b885a",
-            "9651f49c17173308842dd81e152b97a3",
-            "5a60a25b03823d0c4312678902d94524"
+            "43d6d622d159f327b74af95f4dd0c91f",
+            "6b385af81899e4e57a64362a848040a0",
+            "4d3c6c8939e9f82e2b1750d3b5f646fe"
         ]
     );
 }

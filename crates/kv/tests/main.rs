@@ -2,6 +2,7 @@
 
 mod acl;
 mod bitmaps;
+mod budgets;
 mod clock;
 mod collections;
 mod commands;

@@ -214,16 +214,16 @@ fn a_claim_gets_past_any_number_of_deleted_entries() {
 #[test]
 fn deliveries_and_trims_stay_within_the_steps_of_a_write() {
     let mut group = with_few_steps();
-    fill(&mut group, 9_000);
+    fill(&mut group, 18_000);
     while !delivered(group.serve("XREADGROUP GROUP g c STREAMS s >")).is_empty() {}
     assert_eq!(delivered(group.serve("XREADGROUP GROUP g d CLAIM 0 STREAMS s >")).len(), 1_310);
     assert!(matches!(group.serve("XAUTOCLAIM s g e 0 0 COUNT 9000"), Reply::Array(_)));
     group.serve("XACK s g 5 8000 8001 8999");
-    assert_eq!(number(group.serve("XTRIM s ACKED MAXLEN 8997")), 3);
+    assert_eq!(number(group.serve("XTRIM s ACKED MAXLEN 17997")), 3);
     assert_eq!(first_elements(group.serve("XRANGE s 7999 8002")), ["7999-0", "8002-0"]);
     assert_eq!(group.serve("XTRIM s DELREF MAXLEN 0"), Reply::from(CommandError::TOO_MANY_STEPS));
-    assert_eq!(group.serve("XADD s DELREF MAXLEN 0 9001 f v"), value("9001-0"));
-    assert!((1..8_997).contains(&number(group.serve("XLEN s"))));
+    assert_eq!(group.serve("XADD s DELREF MAXLEN 0 18001 f v"), value("18001-0"));
+    assert!((1..17_997).contains(&number(group.serve("XLEN s"))));
 }
 
 #[test]

@@ -11,8 +11,8 @@ fn too_many_steps() -> Reply {
 
 /// Executes a command in a transaction that has only a few thousand steps left.
 fn execute_late(group: &mut Group, line: &str) -> Reply {
-    // Each `INCR` takes two of the 262,144 steps.
-    let mut commands = vec![increment("n", 1); 129_000];
+    // Each key takes two of the 262,144 steps.
+    let mut commands = vec![del(&vec!["missing"; 129_000])];
     commands.push(command(line));
     match group.execute(Command::batch(commands)) {
         Reply::Array(mut replies) => replies.pop().unwrap(),
@@ -46,7 +46,7 @@ fn the_cleanups_of_applications_fit_the_default() {
 #[test]
 fn a_write_with_many_steps_does_not_run_out_of_revisions() {
     let mut group =
-        Group::with(Limits { write_steps_max: Limits::LARGEST.write_steps_max, ..Limits::DEFAULT });
+        Group::with(Limits { write_steps_max: 1 << 26, write_memory_max: 1 << 30, ..Limits::DEFAULT });
     let script = command("EVAL \"for n = 1, 2100000 do redis.call('INCR', 'k') end\" 0");
     assert_eq!(group.execute(script), Reply::from(CommandError::TOO_MANY_CHANGES));
     assert_eq!(group.execute(increment("k", 1)), Reply::Integer(1));
@@ -114,10 +114,11 @@ fn repeat(group: &mut Group, line: &str, times: usize) -> Reply {
 
 #[test]
 fn commands_that_do_much_with_few_records_cannot_repeat_long() {
-    let mut group = Group::with(FEW_STEPS);
+    let mut group = Group::new();
     group.run(&format!("SADD set{}", numbers(100)));
     group.run(&format!("XADD stream *{}", " \"\"".repeat(100_000)));
     group.run(&format!("SCRIPT LOAD --{}", "x".repeat(1_000_000)));
+    group.set_limits(FEW_STEPS);
     let digest = pontoon_lua::sha1_hex(format!("--{}", "x".repeat(1_000_000)).as_bytes());
     for (line, times) in [
         (format!("SCRIPT EXISTS {digest}"), 2_000),
@@ -199,13 +200,12 @@ fn the_reaper_limits_its_work_in_a_large_entry() {
 
 #[test]
 fn the_memory_of_many_open_sets_counts() {
-    let mut group =
-        Group::with(Limits { value_bytes_max: 1_000, reply_bytes_max: 100_000, ..Limits::default() });
+    let mut group = Group::with(Limits { write_memory_max: 16 << 20, ..Limits::default() });
     group.run(&format!("SADD set{}", numbers(100)));
     let line = |sets| command(&format!("SINTERSTORE result{}", " set".repeat(sets)));
     let repeated = Command::batch(vec![line(10); 10]);
     assert_eq!(group.execute(repeated), Reply::Array(vec![Reply::Integer(100); 10]));
-    assert_eq!(group.execute(line(200)), Reply::from(CommandError::REPLY_TOO_LARGE));
+    assert_eq!(group.execute(line(30_000)), Reply::from(CommandError::TOO_MUCH_MEMORY));
 }
 
 #[test]

@@ -46,7 +46,8 @@
 //! cost](Bounds::cost_max). When a script exceeds a bound, no function can catch the error, and
 //! [`Failure::Exceeded`] tells the caller to undo the script's writes. A single instruction, such
 //! as `<` for long strings that begin alike, can contain a long loop. Each step of such a loop adds
-//! to the cost, too (`luai_work` in `build.rs`).
+//! to the cost, too (`luai_work` in `build.rs`). The host [sees the usage](Host::on_usage) as it
+//! grows, so a script and its commands can share one budget.
 //!
 //! **Differences from Redis 8.8.** `os.clock` comes from the cost. There is no `cjson.new` or
 //! `cjson.decode_array_with_array_mt`, and settings of `cjson` last until the end of the script.
@@ -66,7 +67,7 @@ mod libraries;
 mod number;
 mod value;
 
-pub use bounds::{Bound, Bounds};
+pub use bounds::{Bound, Bounds, Usage};
 pub use engine::{Failure, Interpreter, Script};
 pub use flags::{Flags, library_name};
 pub use libraries::{

@@ -2,6 +2,8 @@
 
 use bytes::Bytes;
 
+use crate::Usage;
+
 /// A command's reply to a script, or a script's reply to its caller.
 #[derive(Debug, Clone, PartialEq)]
 pub enum Value {
@@ -71,6 +73,17 @@ pub trait Host {
     ///
     /// [`Stopped`] ends the script at once. The host knows the reason, such as a failed disk.
     fn call(&mut self, command: &[&[u8]], protocol: Protocol) -> Result<Value, Stopped>;
+
+    /// Receives the script's usage before each command, before each large allocation, and after
+    /// about every 0.1 ms of computation. The calls come at the same points on all replicas. This
+    /// method must not panic, because Lua's allocator calls it.
+    ///
+    /// # Errors
+    ///
+    /// [`Stopped`] ends the script at once.
+    fn on_usage(&mut self, _: Usage) -> Result<(), Stopped> {
+        Ok(())
+    }
 
     /// Whether the script's user may execute a command, or `None` if there is no such command.
     fn permits(&mut self, command: &[&[u8]]) -> Option<bool>;

@@ -5,7 +5,7 @@ use pontoon_replica::{Input, Request};
 
 use crate::script::{NOTHING, Script, command, config, once, write};
 
-/// Returns an `INCR` that counts as three eighths of the slowest write, but little time.
+/// Returns an `INCR` that counts enough steps to fill a log entry, but takes little time.
 fn slow_increment() -> Request {
     let commands = ["INCR n", "SCRIPT FLUSH", "SCRIPT FLUSH", "SCRIPT FLUSH"].map(command);
     Request::Plain(Command::batch(commands))

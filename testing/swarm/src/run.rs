@@ -56,9 +56,7 @@ pub fn in_parallel<T>(cases: impl Iterator<Item = T> + Send, test: impl Fn(T) + 
 /// Whether the reply, or a part of it, is the error of a limit.
 pub fn exceeds_limit(reply: &Reply) -> bool {
     match reply {
-        Reply::Error(error) => {
-            ["exceeds maximum allowed size", "BITOP reads too much"].iter().any(|text| error.contains(text))
-        }
+        Reply::Error(error) => error.contains("exceeds maximum allowed size"),
         Reply::Array(replies) => replies.iter().any(exceeds_limit),
         _ => false,
     }

@@ -208,7 +208,11 @@ impl Shape {
 
     /// Turns a shape into a few keys and members of any size that a server permits.
     fn heavy(self, rng: &mut Rng) -> Shape {
-        let limits = Limits { write_steps_max: *rng.pick(&[1 << 17, 1 << 20, 1 << 20]), ..Limits::DEFAULT };
+        let limits = Limits {
+            write_steps_max: *rng.pick(&[1 << 17, 1 << 20, Limits::DEFAULT.write_steps_max]),
+            write_memory_max: *rng.pick(&[16 << 20, 64 << 20, Limits::DEFAULT.write_memory_max]),
+            ..Limits::DEFAULT
+        };
         let mut sizes = |max: u32| {
             let mut range = |_| match rng.below(8) {
                 0..2 => (0, 20),

@@ -118,7 +118,8 @@ fn only_known_writes_grow_with_the_size_of_a_key() {
     const COPYING: &str = "bitop copy delex function|restore georadius georadiusbymember geosearchstore \
         sdiffstore set sinterstore sort sunionstore swapdb zdiffstore zinterstore zunionstore";
     /// Writes with a range or a count that a client can lower, or with work for each group.
-    const SPLITTABLE: &str = "xackdel xadd xautoclaim xdelex xtrim";
+    const SPLITTABLE: &str =
+        "xackdel xadd xautoclaim xdelex xtrim zrangestore zremrangebylex zremrangebyrank zremrangebyscore";
     /// Writes that search a whole document, if their path says so, without a reply for each match.
     const SEARCHING: &str = "json.arrtrim json.clear json.del json.forget json.merge json.mset json.set";
     /// Writes whose steps don't depend on a key.

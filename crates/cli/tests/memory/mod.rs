@@ -33,8 +33,10 @@ fn take_turn() -> MutexGuard<'static, ()> {
 /// Starts one server with the minimum of memory, and with time for slow requests.
 fn start(limits: &Limits) -> Cluster {
     let steps = format!("--write-steps-max={}", limits.write_steps_max);
+    let memory = format!("--write-memory-max={}", limits.write_memory_max);
     let timeout = format!("--request-timeout={}s", REQUEST_TIMEOUT.as_secs());
-    let cluster = Cluster::start(1, &["--memory-bytes=256MiB", "--store-bytes=128MiB", &timeout, &steps]);
+    let cluster =
+        Cluster::start(1, &["--memory-bytes=256MiB", "--store-bytes=128MiB", &timeout, &steps, &memory]);
     assert_eq!(cluster.connect(1).call(&["DEL", "k"]), Reply::Integer(0));
     cluster
 }
@@ -57,7 +59,7 @@ fn memory_mib(cluster: &Cluster, id: usize, field: &str) -> u64 {
 /// Checks the peak of a server from [`start`], and returns it. The bound has three terms of the
 /// formula in `docs/operations/memory.md`. The others are for full queues and a long log.
 fn check_peak(cluster: &Cluster, limits: &Limits) -> u64 {
-    let bytes = 768 * u64::from(limits.write_steps_max) + 16 * u64::from(limits.value_bytes_max);
+    let bytes = limits.write_memory_max * 3 / 2 + 16 * u64::from(limits.value_bytes_max);
     let (peak, peak_max) = (peak_mib(cluster, 1), 256 + (bytes >> 20));
     assert!(peak <= peak_max, "the server has needed {peak} MiB, not up to {peak_max}");
     peak

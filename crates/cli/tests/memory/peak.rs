@@ -97,7 +97,7 @@ fn a_server_never_holds_two_large_writes() {
 #[test]
 fn large_replies_wait_for_clients_that_read() {
     let _turn = take_turn();
-    let limits = Limits { write_steps_max: 1 << 17, ..Limits::DEFAULT };
+    let limits = Limits { write_memory_max: 64 << 20, ..Limits::DEFAULT };
     let cluster = start(&limits);
     let value = Reply::Bytes(vec![b'v'; 16 * MIB].into());
     assert_eq!(call(&mut cluster.connect(1), words(&format!("SET k {}", "v".repeat(16 * MIB)))), Reply::Ok);

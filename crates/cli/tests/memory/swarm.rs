@@ -30,7 +30,7 @@ fn requests_at_the_limits_get_replies_within_the_memory() {
         let (limits, mut generator) = (shape.limits, Generator::new(shape));
         let mut cluster = start(&limits);
         let proxy = generator.rng.chance(0.3).then(|| Proxy::start(&cluster, &["--memory-bytes", "256MiB"]));
-        println!("PONTOON_SEED={seed}: {} steps, proxy: {}", limits.write_steps_max, proxy.is_some());
+        println!("PONTOON_SEED={seed}: {limits:?}, proxy: {}", proxy.is_some());
         let connect = || proxy.as_ref().map_or_else(|| cluster.connect(1), Proxy::connect);
         let mut client = Client { connection: connect(), requests: 0 };
         for _ in 0..FIRST_COMMANDS {

@@ -102,8 +102,11 @@ fn bitcount(call: &mut Call) -> Result<Reply, Failure> {
     }
     let bits = unit.bits(start, end, value.len());
     let mut ones = 0;
-    call.visit_stored(&value, bits.start / 8..bits.end.div_ceil(8), &mut |_, base, text| {
-        ones += text.iter().map(|byte| u64::from(byte.count_ones())).sum::<u64>();
+    call.visit_stored(&value, bits.start / 8..bits.end.div_ceil(8), &mut |call, base, text| {
+        call.spend_on_elements(text.len() as u64 / 128)?;
+        let (words, rest) = text.as_chunks();
+        ones += words.iter().map(|word| u64::from(u64::from_le_bytes(*word).count_ones())).sum::<u64>();
+        ones += rest.iter().map(|byte| u64::from(byte.count_ones())).sum::<u64>();
         // The first and the last byte may contain ones outside of the range, which don't count.
         let outside = (base * 8..bits.start).chain(bits.end..(base + text.len() as u64) * 8);
         ones -=
@@ -137,7 +140,7 @@ fn bitpos(call: &mut Call) -> Result<Reply, Failure> {
     // All bits before `bit` differ from the wanted one.
     let (skipped, mut bit, mut is_found) = (if wanted { 0 } else { 0xff }, bits.start, false);
     call.visit_stored(&value, bits.start / 8..bits.end.div_ceil(8), &mut |call, base, text| {
-        call.spend_on_elements(text.len() as u64 / 16)?;
+        call.spend_on_elements(text.len() as u64 / 8)?;
         if bit < base * 8 && !wanted {
             return Ok(false);
         }

@@ -337,7 +337,10 @@ impl<'a> Search<'a> {
     fn execute(mut self, call: &mut Call, options: &'a [Bytes]) -> Result<Reply, Failure> {
         self.parse(call, Options::new(options))?;
         let mut found = match (self.center, self.shape) {
-            (Some(center), Some(shape)) if self.set.len() > 0 => self.find(call, center, shape)?,
+            (Some(center), Some(shape)) if self.set.len() > 0 => match self.target {
+                Some(_) => call.in_working_memory(|call| self.find(call, center, shape))?,
+                None => self.find(call, center, shape)?,
+            },
             _ => Vec::new(),
         };
         // Without `ANY` and `DESC`, `COUNT` selects the nearest members, so they must be sorted.
@@ -358,7 +361,7 @@ impl<'a> Search<'a> {
 
     fn find(&self, call: &mut Call, center: Position, shape: Shape) -> Result<Vec<Found>, Failure> {
         /// Computing a distance takes longer than other work on an element.
-        const DISTANCES_PER_STEP: u64 = 16;
+        const DISTANCES_PER_STEP: u64 = 2;
         let (mut found, mut seen) = (Vec::new(), 0_u64);
         let is_full = |found: &Vec<Found>| self.takes_any && found.len() as u64 >= self.count;
         for scores in shape.scores(center) {

@@ -34,7 +34,9 @@ fn pfadd(call: &mut Call) -> Result<Reply, Failure> {
         let (register, value) = place(element);
         raised += u64::from(sketch.raise(register, value));
     }
-    call.spend(raised + elements.len() as u64 / 64)?;
+    // Parsing the sketch copies it.
+    call.spend_on_elements(old.as_ref().map_or(0, |old| old.len() as u64 / 32) + elements.len() as u64)?;
+    call.spend(raised)?;
     let Some(old) = old else {
         sketch.outdate();
         call.write(opened, &sketch.encode().into())?;

@@ -181,7 +181,7 @@ fn stream(call: &mut Call) -> Result<Reply, Failure> {
     let opened = call.open(&call.args()[1])?;
     let mut appender = StreamAppender::new(opened.collection(Kind::Stream, Stream::open)?);
     for part in &call.args()[2..] {
-        call.spend_on_copy(part.len())?;
+        call.hold(part.len())?;
         appender.add(call, StreamPart::decode(part.clone()).map_err(|_| CommandError::SYNTAX)?)?;
     }
     call.save(opened, appender.stream.close())?;

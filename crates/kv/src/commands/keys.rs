@@ -236,16 +236,16 @@ fn swapdb(call: &mut Call) -> Result<Reply, Failure> {
         return Ok(Reply::Ok);
     }
     call.audit(&[first, second]);
-    let (mut keys, mut bytes, bytes_max) = (BTreeSet::new(), 0, call.reply_bytes_left());
+    let (mut keys, mut bytes, bytes_max) = (BTreeSet::new(), 0, call.buffer_bytes_max());
     for database in [first, second] {
         call.scan(database, ScanPosition(0), &mut |_, key, _| {
             bytes += key.len();
             keys.insert(key);
             keys.len() <= KEYS_MAX && bytes as u64 <= bytes_max
         })?;
-        call.spend_on_copy(bytes)?;
         call.check_memory(bytes)?;
     }
+    call.hold(bytes)?;
     if keys.len() > KEYS_MAX {
         return Err(CommandError::new("ERR not executed: the databases have more than 50,000 keys").into());
     }

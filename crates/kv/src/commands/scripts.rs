@@ -3,6 +3,7 @@
 //! The log contains the command, and every replica runs the script with the same result. The state
 //! contains the texts of scripts, so `EVALSHA` works on any server.
 
+mod budget;
 mod cache;
 pub(super) mod server_commands;
 
@@ -14,14 +15,16 @@ use std::{
 use bytes::Bytes;
 use pontoon_lua::{
     Bound, Bounds, Failure as ScriptFailure, Flags, Function, Host, Interpreter, Protocol, Script, Stopped,
-    Value, sha1_hex,
+    Usage, Value, sha1_hex,
 };
 
-use self::server_commands::ServerCommand;
+use self::{
+    budget::{Account, bounds, exceeded, loading_bounds},
+    server_commands::ServerCommand,
+};
 use super::{registry::find, subcommands::help};
 use crate::{
     Call, Command, CommandError, Database, Failure, Reply,
-    data::overlay::BYTES_PER_STEP,
     exec::{acl::User, spec::*},
     mutants::{Mutant, planted},
     redis::{
@@ -68,10 +71,8 @@ const WRONG_ARITY: CommandError =
     CommandError::new("ERR Wrong number of args calling Redis command from script");
 const NO_SCRIPT: CommandError = CommandError::new("NOSCRIPT No matching script. Please use EVAL.");
 
-/// Maximum cost of a script, as the interpreter counts it, for each step that a write may take. By
-/// default, a script can compute for about half a second.
-const COST_MAX_PER_STEP: u64 = 48;
-const COST_PER_STEP: u64 = 200;
+/// Total length up to which the words of a command share an allocation.
+const SHARED_WORDS_BYTES_MAX: usize = 256;
 /// Maximum length of a script or library in the state. Its record must fit into a snapshot's block.
 pub(super) const TEXT_BYTES_MAX: usize = 1 << 20;
 
@@ -121,14 +122,6 @@ fn split_arguments(args: &[Bytes]) -> Result<(&[Bytes], &[Bytes]), CommandError>
         .ok_or(CommandError::new("ERR Number of keys can't be greater than number of args"))
 }
 
-fn bounds(call: &Call) -> Bounds {
-    let (steps_max, trial_steps) = call.steps_max();
-    // A script that runs out of this cost has also exceeded the steps of its trial.
-    let trial_cost = trial_steps.map_or(u64::MAX, |steps| (steps + 2) * COST_PER_STEP);
-    let cost_max = trial_cost.min(steps_max * COST_MAX_PER_STEP);
-    Bounds { cost_max, block_bytes_max: call.value_bytes_max() + (64 << 10), ..Bounds::default() }
-}
-
 /// Loads a library, and returns the functions that it registers.
 pub(super) fn load_library(call: &mut Call, text: &[u8]) -> Result<Rc<[Function]>, Failure> {
     const TIMEOUT: &str = "ERR not executed: FUNCTION LOAD timeout: do the work inside of the functions";
@@ -143,18 +136,17 @@ fn prepare<T>(
     call: &mut Call,
     compile: impl FnOnce(&mut Interpreter, Bounds) -> Result<T, ScriptFailure>,
 ) -> Result<T, Failure> {
-    let bounds = bounds(call);
+    let bounds = loading_bounds(call);
     let (result, cost) = with_interpreter(|interpreter| (compile(interpreter, bounds), interpreter.cost()));
-    call.spend(cost / COST_PER_STEP)?;
+    Account::open(call).charge(call, cost)?;
     result.map_err(|failure| match failure {
         ScriptFailure::Error(text) => error_of(&text).into(),
-        ScriptFailure::Exceeded(bound) => exceeded(bound).into(),
+        ScriptFailure::Exceeded(Bound::Cost) => CommandError::SCRIPT_TOO_LONG.into(),
+        ScriptFailure::Exceeded(bound) => {
+            CommandError::from(format!("ERR not executed: {bound} while it loads")).into()
+        }
         ScriptFailure::Stopped => unreachable!("only a command stops a script"),
     })
-}
-
-fn exceeded(bound: Bound) -> CommandError {
-    CommandError::from(format!("ERR not executed: {bound}"))
 }
 
 /// Runs a script, or a function of a library. `text` is the text of the script or library.
@@ -170,8 +162,8 @@ pub(super) fn run(call: &mut Call, text: &[u8], function: Option<&Function>) -> 
     let flags = function.map_or_else(|| Flags::of(text).unwrap_or_default(), |function| function.flags);
     let only_reads = call.spec().has(READONLY) || flags.no_writes();
     let (database, user) = (call.database(), call.script_user()?);
-    let reply_bytes_left = call.reply_bytes_left();
-    let mut host = Data { call, only_reads, user, compared: 0, database, failure: None };
+    let mut host =
+        Data { account: Account::open(call), call, only_reads, user, compared: 0, database, failure: None };
     let (result, cost) = with_interpreter(|interpreter| {
         let result = match function {
             None => interpreter.run(&script, bounds, &mut host),
@@ -179,9 +171,8 @@ pub(super) fn run(call: &mut Call, text: &[u8], function: Option<&Function>) -> 
         };
         (result, interpreter.cost())
     });
-    let Data { failure, compared, .. } = host;
-    // Comparing a character for the user's permissions costs about as much as a step of Lua.
-    call.spend((cost + compared) / COST_PER_STEP)?;
+    let Data { failure, compared, mut account, .. } = host;
+    let charged = account.charge(call, cost + compared);
     let reply = match result {
         Ok(value) => reply_of(value),
         // As in Redis, an error doesn't undo the script's earlier writes.
@@ -189,20 +180,20 @@ pub(super) fn run(call: &mut Call, text: &[u8], function: Option<&Function>) -> 
         Err(ScriptFailure::Exceeded(bound)) => return Err(exceeded(bound).into()),
         Err(ScriptFailure::Stopped) => return Err(failure.expect("only a failure stops a script")),
     };
-    // The script's commands have reserved room for their replies. Its own reply takes their place.
-    let reserved = reply_bytes_left - call.reply_bytes_left();
-    call.reserve(reply.bytes().saturating_sub(reserved) as usize, 0)?;
+    charged?;
+    call.reserve(reply.bytes() as usize, 0)?;
     Ok(reply)
 }
 
 /// Gives a script access to the data.
 struct Data<'c, 'a, 's> {
     call: &'c mut Call<'a, 's>,
+    account: Account,
     /// Whether the script must not write.
     only_reads: bool,
     /// User whose permissions apply to the script.
     user: Option<User>,
-    /// Number of character comparisons with the user's patterns.
+    /// Number of character comparisons with the user's patterns. Each adds 1 to the script cost.
     compared: u64,
     /// Database of the script's next command. `SELECT` changes it.
     database: Database,
@@ -272,7 +263,7 @@ impl Host for Data<'_, '_, '_> {
         let error = |error: CommandError| Value::Error(error.text().to_owned().into());
         if let Some(command) = server_commands::find(words[0]) {
             let answered = self.answer(command, &copies(&words[1..])).or_else(|failure| match failure {
-                // A script can catch any error, except for the end of its steps.
+                // A script can catch any error, except for the end of its budget.
                 Failure::Command(refusal) => self.call.spend(0).map(|()| error(refusal)),
                 failure => Err(failure),
             });
@@ -286,13 +277,18 @@ impl Host for Data<'_, '_, '_> {
         if self.call.are_disks_full() && command.stores_data() {
             return Err(self.stop(CommandError::DISK_FULL_IN_SCRIPT.into()));
         }
-        match self.call.execute(&command) {
+        match self.call.in_working_memory(|call| call.execute(&command)) {
             Ok(Reply::Streams(streams)) if protocol == Protocol::Resp3 => {
                 Ok(value_of(Reply::Map(streams), protocol))
             }
             Ok(reply) => Ok(value_of(reply, protocol)),
             Err(failure) => Err(self.stop(failure)),
         }
+    }
+
+    fn on_usage(&mut self, usage: Usage) -> Result<(), Stopped> {
+        let usage = Usage { cost: usage.cost + self.compared, ..usage };
+        self.account.update(self.call, usage).map_err(|failure| self.stop(failure))
     }
 
     fn format_number(&self, number: f64) -> String {
@@ -309,9 +305,9 @@ impl Host for Data<'_, '_, '_> {
 }
 
 /// Copies the words of a script's command. Short ones share an allocation. A long one doesn't,
-/// because a write that keeps one word pays no steps for the others.
+/// because a write that keeps one word isn't charged for the others.
 fn copies(words: &[&[u8]]) -> Vec<Bytes> {
-    if words.iter().map(|word| word.len() as u64).sum::<u64>() > BYTES_PER_STEP {
+    if words.iter().map(|word| word.len()).sum::<usize>() > SHARED_WORDS_BYTES_MAX {
         return words.iter().map(|word| Bytes::copy_from_slice(word)).collect();
     }
     let mut rest = Bytes::from(words.concat());

@@ -9,7 +9,7 @@ use pontoon_resp::cluster::Slot;
 use crate::{
     Call, CommandError, Failure, Reply,
     data::{
-        collection::{Collection, Direction, Hash, Kind, List, SortedSet, Table},
+        collection::{Collection, Direction, Hash, Kind, List, ListBuilder, SortedSet, Table},
         record::{Stored, Value},
     },
     exec::spec::*,
@@ -50,11 +50,14 @@ fn execute(call: &mut Call, may_store: bool) -> Result<Reply, Failure> {
         // A set has no order to keep, so its members are sorted by their bytes.
         plan = Plan { keeps_order: false, by: None, is_alphabetical: true, ..plan };
     }
-    let elements = if plan.keeps_order { plan.select(call, &source)? } else { plan.sort(call, &source)? };
-    match plan.target {
-        Some(target) => store(call, target, &plan.gets, elements),
-        None => reply(call, &plan.gets, elements),
-    }
+    let elements = |call: &mut Call| {
+        if plan.keeps_order { plan.select(call, &source) } else { plan.sort(call, &source) }
+    };
+    let Some(target) = plan.target else {
+        return elements(call).and_then(|elements| reply(call, &plan.gets, elements));
+    };
+    let elements = call.in_working_memory(elements)?;
+    store(call, target, &plan.gets, elements)
 }
 
 /// Options of `SORT`.
@@ -149,7 +152,7 @@ impl<'a> Plan<'a> {
             weighted.push((weight, element));
         }
         let comparisons = weighted.len().max(2).ilog2() as usize;
-        call.spend(((weighted.len() / 64 + bytes / CHUNK_BYTES) * comparisons) as u64)?;
+        call.spend(((weighted.len() / 32 + bytes / CHUNK_BYTES) * comparisons) as u64)?;
         // With `ALPHA`, elements with equal weights keep their order, because the sort is stable.
         weighted.sort_by(|one, other| match self.direction {
             Direction::Forward => compare(one, other),
@@ -321,16 +324,19 @@ fn reply(call: &mut Call, gets: &[Pattern], elements: Vec<Bytes>) -> Result<Repl
 /// Stores the elements, or the strings that `GET` finds, as a list. A missing string is stored as
 /// an empty one.
 fn store(call: &mut Call, target: &Bytes, gets: &[Pattern], elements: Vec<Bytes>) -> Result<Reply, Failure> {
-    let mut stored = Vec::new();
-    for element in &elements {
+    let mut list = ListBuilder::default();
+    for element in elements {
+        if gets.is_empty() {
+            list.push(call, &element)?;
+        }
         for get in gets {
-            let found = get.look_up(call, element)?;
+            let found = get.look_up(call, &element)?;
             let text = found.map(|found| call.read(&found, 0..found.len())).transpose()?;
-            call.reserve(text.as_ref().map_or(0, Bytes::len), 1)?;
-            stored.push(text.unwrap_or_default());
+            call.spend_on_elements(1)?;
+            list.push(call, &text.unwrap_or_default())?;
         }
     }
-    let list = List::build(call, if gets.is_empty() { elements } else { stored })?;
+    let list = list.finish(call)?;
     call.store(target, list.len(), list.close())
 }
 

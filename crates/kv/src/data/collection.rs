@@ -42,8 +42,8 @@ pub(crate) use self::{
     page::Entry,
     paged::Paged,
     pages::Pages,
-    records::{Record, Records, copy_to_splice, fetch_page, splice},
-    sorted_set::{SortedSet, SortedSetBuilder},
+    records::{GROWTH_BYTES, Record, Records, copy_to_splice, fetch_page, splice},
+    sorted_set::SortedSet,
     stream::{
         Consumer, Group, History, Idempotence, IdempotentId, Pending, Stream, StreamBuilder, StreamId,
         next_count,

@@ -115,13 +115,13 @@ impl Expiry {
             due.truncate(left - recent.len());
         }
         let (mut removed, mut part_steps) = (0, left as u64 * PART_STEPS_PER_KEY);
-        let (steps_end, mut unseen) = (state.steps + reaper::ENTRY_STEPS_MAX, due.iter());
+        let (steps_end, mut unseen) = (state.usage.steps + reaper::ENTRY_STEPS_MAX, due.iter());
         for (number, key) in recent.iter().chain(&mut unseen).enumerate() {
             if number % PREFETCHED_AT_ONCE == 0 && state.is_cold() {
                 prefetch(state, recent.iter().chain(&due).skip(number).take(PREFETCHED_AT_ONCE));
             }
             removed += u64::from(wake(state, key, &mut part_steps)?);
-            if state.steps > steps_end {
+            if state.usage.steps > steps_end {
                 break;
             }
         }

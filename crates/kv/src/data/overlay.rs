@@ -17,6 +17,7 @@ use super::{
     reaper::Orphan,
     record::{Chunked, Head, Revision, Stored, Value},
     touches::Touches,
+    usage::Usage,
 };
 use crate::{
     ClockState, ClusterTime, Damage, Database, Encoding, EventFlags, Index, Limit, Message, Reader,
@@ -67,14 +68,13 @@ pub(crate) struct Overlay<'a> {
     pub(crate) deadlines_set: u64,
     /// Wake times of the expiry records that the entry has written, including undone ones.
     pub(crate) wakes_ms: Vec<u64>,
-    /// Work of the batch so far: about one step for each record that is read or written. All
-    /// replicas count the same steps.
-    pub(crate) steps: u64,
+    pub(crate) usage: Usage,
     /// Store key that the next command will probably ask for, from [`Overlay::preload_heads`].
     pub(crate) expected_key: Option<Bytes>,
     arena: &'a mut Arena,
     batch: Batch,
-    savepoints: u32,
+    /// The batch's mark of each open savepoint, the innermost last.
+    savepoints: Vec<usize>,
     /// Databases that were emptied, and their state before.
     undo_databases: Vec<(Database, Emptied)>,
     /// Messages for subscribers, which get them once the batch is complete.
@@ -95,14 +95,9 @@ pub(crate) struct Overlay<'a> {
     pub(crate) damage: RefCell<Vec<Damage>>,
 }
 
-/// Number of bytes that a write can keep in memory for one step. Each version of a record counts,
-/// because a batch keeps them all.
-pub(crate) const BYTES_PER_STEP: u64 = 512;
-
 /// Point to which changes can be undone.
 #[derive(Debug)]
 pub(crate) struct Savepoint {
-    undo: usize,
     orphans: usize,
     chunks_created: u64,
     databases: usize,
@@ -141,11 +136,11 @@ impl<'a> Overlay<'a> {
             orphans: Vec::new(),
             deadlines_set: 0,
             wakes_ms: Vec::new(),
-            steps: 0,
+            usage: Usage::default(),
             expected_key: None,
             arena,
             batch: Batch::default(),
-            savepoints: 0,
+            savepoints: Vec::new(),
             undo_databases: Vec::new(),
             messages: Vec::new(),
             messages_before_entry: 0,
@@ -179,6 +174,13 @@ impl<'a> Overlay<'a> {
         self.chunks_created = 0;
         self.messages_before_entry = self.messages.len();
         self.key_bytes_before_entry = self.notified_key_bytes;
+        self.begin_request();
+    }
+
+    /// Makes the prices from here on independent of the earlier requests in the batch.
+    pub(crate) fn begin_request(&mut self) {
+        self.usage.begin_request();
+        self.batch.begin_request();
     }
 
     pub(crate) fn index(&self) -> Index {
@@ -223,17 +225,16 @@ impl<'a> Overlay<'a> {
     }
 
     pub(crate) fn finish(self) -> (WriteBatch, Vec<Message>) {
-        assert_eq!(self.savepoints, 0, "a savepoint is still open");
+        assert!(self.savepoints.is_empty(), "a savepoint is still open");
         (self.batch.finish(), self.messages)
     }
 
     /// Begins a command and opens its savepoint. Savepoints nest: each is closed or undone before
     /// the one around it.
     pub(crate) fn open_savepoint(&mut self) -> Savepoint {
-        self.savepoints += 1;
+        self.savepoints.push(self.batch.mark());
         self.is_unchanged = true;
         Savepoint {
-            undo: self.batch.mark(),
             orphans: self.orphans.len(),
             chunks_created: self.chunks_created,
             databases: self.undo_databases.len(),
@@ -246,8 +247,8 @@ impl<'a> Overlay<'a> {
 
     /// Keeps the changes since the innermost savepoint.
     pub(crate) fn close_savepoint(&mut self) {
-        self.savepoints -= 1;
-        if self.savepoints == 0 {
+        self.savepoints.pop();
+        if self.savepoints.is_empty() {
             self.batch.keep();
             self.undo_databases.clear();
         }
@@ -256,7 +257,7 @@ impl<'a> Overlay<'a> {
     /// Undoes all changes since this savepoint, and closes it. Only the innermost savepoint can be
     /// undone.
     pub(crate) fn undo(&mut self, savepoint: Savepoint) {
-        self.batch.undo(savepoint.undo);
+        self.batch.undo(*self.savepoints.last().expect("a savepoint is open"));
         for (database, before) in self.undo_databases.drain(savepoint.databases..).rev() {
             self.databases[database] = before;
         }
@@ -271,20 +272,19 @@ impl<'a> Overlay<'a> {
 
     /// Writes a record, or deletes it if `record` is `None`.
     pub(crate) fn put(&mut self, key: Bytes, record: Option<Bytes>) {
-        self.steps += 1 + (key.len() + record.as_ref().map_or(0, Bytes::len)) as u64 / BYTES_PER_STEP;
-        self.batch.put(key, record.map_or(Change::Deleted, Change::Replaced));
+        let bytes = key.len() + record.as_ref().map_or(0, Bytes::len);
+        let is_own = self.batch.put(key, record.map_or(Change::Deleted, Change::Replaced));
+        self.usage.add_record(bytes, is_own);
     }
 
-    /// Replaces a part of a record in place, and returns the record's new length. The steps don't
-    /// include a copy from the store, because each replica has other batches.
+    /// Replaces a part of a record in place, and returns the record's new length.
     pub(crate) fn splice(
         &mut self,
         key: &[u8],
         range: Range<usize>,
         bytes: &[u8],
     ) -> Result<usize, StoreError> {
-        self.steps += 1 + bytes.len() as u64 / BYTES_PER_STEP;
-        self.batch.splice(self.store, key, range, bytes)
+        self.batch.splice(self.store, &mut self.usage, key, range, bytes)
     }
 
     pub(crate) fn empty(&mut self, database: Database) {
@@ -321,7 +321,7 @@ impl<'a> Overlay<'a> {
     }
 
     /// Number of quarters that the entry has used of its value ids or of its revisions, whichever
-    /// is more. With a high `write-steps-max`, these run out before the steps do.
+    /// is more. With high limits, these can run out before the steps or the memory do.
     pub(crate) fn used_id_quarters(&self) -> u32 {
         (self.values >> (VALUE_COUNTER_BITS - 2)).max(self.changes >> (Revision::COMMAND_BITS - 2))
     }
@@ -355,7 +355,7 @@ impl<'a> Overlay<'a> {
 
     /// Removes a chunk. Only the reaper calls this, between commands.
     pub(crate) fn remove_chunk(&mut self, id: ValueId, number: u32) {
-        assert_eq!(self.savepoints, 0, "chunks are removed for good");
+        assert!(self.savepoints.is_empty(), "chunks are removed for good");
         // The store has no chunks of values that the batch has created.
         let change = if id.index() > self.base { Change::None } else { Change::Deleted };
         self.batch.put(Bytes::copy_from_slice(&chunk_key(id, number)), change);

@@ -25,8 +25,8 @@ use super::{
     spec::{INTERNAL, READONLY, RUNS_SCRIPT, Spec},
 };
 use crate::{
-    ClockState, ClusterTime, Command, CommandError, Database, Failure, FeatureLevel, Limits, ReadContext,
-    Reader, Reply, StoreError, Touch,
+    ClockState, ClusterTime, Command, CommandError, Database, Failure, FeatureLevel, Limit, Limits,
+    ReadContext, Reader, Reply, StoreError, Touch,
     data::{
         overlay::Overlay,
         record::{Head, Stored},
@@ -90,7 +90,10 @@ impl<'a, 's> Call<'a, 's> {
         state: &'a mut Overlay<'s>,
     ) -> Call<'a, 's> {
         let steps_max = u64::from(limits.write_steps_max);
-        budget.steps_end = state.steps + budget.trial_steps.map_or(steps_max, |steps| steps.min(steps_max));
+        budget.steps_end =
+            state.usage.steps + budget.trial_steps.map_or(steps_max, |steps| steps.min(steps_max));
+        budget.memory_end = state.usage.kept_bytes + limits.write_memory_max;
+        state.begin_request();
         Call::new(command, limits, budget, State::Log(state))
     }
 
@@ -115,7 +118,7 @@ impl<'a, 's> Call<'a, 's> {
 
     /// Executes the command. If its function fails, all of its changes are undone.
     pub(crate) fn run(mut self) -> Result<Reply, StoreError> {
-        let budget = *self.budget;
+        let Budget { left, value_bytes, message_bytes, working_bytes, .. } = *self.budget;
         let savepoint = match &mut self.state {
             State::Log(state) => Some(state.open_savepoint()),
             State::View(..) | State::Record(..) => None,
@@ -129,6 +132,7 @@ impl<'a, 's> Call<'a, 's> {
                 Err(_) => state.undo(savepoint),
             }
         }
+        self.budget.working_bytes = working_bytes;
         let (error, steps) = match result {
             Ok(reply) => {
                 let Some(reason) = self.reply_damage.take() else { return Ok(reply) };
@@ -149,15 +153,17 @@ impl<'a, 's> Call<'a, 's> {
         };
         // The room in the reply is free again, but the work of filling it was done.
         if let State::Log(state) = &mut self.state {
-            state.steps += steps + (budget.left - self.budget.left) / CHUNK_BYTES as u64;
+            state.usage.steps += steps + (left - self.budget.left) / CHUNK_BYTES as u64;
         }
-        let Budget { is_undecided, slots, lookups, refused_by, .. } = *self.budget;
-        *self.budget = budget;
-        self.budget.is_undecided = is_undecided;
-        self.budget.slots = slots;
-        self.budget.refused_by = error.limit().or(refused_by);
-        self.budget.lookups = lookups;
+        self.budget.left = left;
+        self.budget.value_bytes = value_bytes;
+        self.budget.message_bytes = message_bytes;
+        self.budget.refused_by = error.limit().or(self.budget.refused_by);
         self.budget.scanned = None;
+        if error.limit() == Some(Limit::WriteMemory) {
+            // The whole write fails. Otherwise, a script could pop a job and then fail to store it.
+            self.budget.memory_end = 0;
+        }
         Ok(error.into())
     }
 
@@ -183,7 +189,7 @@ impl<'a, 's> Call<'a, 's> {
         call.author = call.author.or(self.author);
         let reply = call.run()?;
         self.check_slots()?;
-        self.check_steps()?;
+        self.check_budget()?;
         Ok(reply)
     }
 
@@ -398,7 +404,7 @@ impl<'a, 's> Call<'a, 's> {
 
     pub(crate) fn steps_left(&self) -> u64 {
         match &self.state {
-            State::Log(state) => self.budget.steps_end.saturating_sub(state.steps),
+            State::Log(state) => self.budget.steps_end.saturating_sub(state.usage.steps),
             State::View(..) | State::Record(..) => u64::MAX,
         }
     }

@@ -16,7 +16,7 @@ use crate::{
     data::{
         databases::Databases,
         expiry::{self, Expiry},
-        overlay::{BYTES_PER_STEP, Overlay},
+        overlay::Overlay,
         reaper::{self, Reaper},
         slots,
     },
@@ -29,7 +29,7 @@ use crate::{
 
 /// [Weight](EntryApplier::weight) after which an entry is full. The remaining requests move to a
 /// later entry. An entry is a part of one batch, so it must not have two large writes.
-const ENTRY_WEIGHT_MAX: u64 = 1 << 17;
+const ENTRY_WEIGHT_MAX: u64 = 96 << 20;
 
 /// Number of proposals whose head records are loaded into the CPU's cache together.
 const PRELOADED_PROPOSALS: usize = 32;
@@ -69,8 +69,8 @@ pub(crate) struct EntryApplier<'a, 's> {
     pub(super) known: Levels,
     /// Total size of the values in the replies to this log entry, in bytes.
     pub(super) value_bytes: u64,
-    /// Memory of the batch's replies and messages in steps, on a replica that needs them all.
-    pub(super) reply_steps: u64,
+    /// Memory of the batch's replies and messages, on a replica that needs them all.
+    pub(super) reply_bytes: u64,
     /// Weight of the batch at which the entry is full.
     pub(super) weight_end: u64,
     /// The request that may be [chained](Guard::Chained) to the latest executed one of this entry.
@@ -167,10 +167,10 @@ impl EntryApplier<'_, '_> {
                 }
                 _ => false,
             };
-            let steps_before = self.state.steps;
+            let steps_before = self.state.usage.steps;
             let outcome = self.proposal(position, proposal, wanted, must_wait, proposer.is_some())?;
             if let Proposal::Server { command, .. } = proposal {
-                self.slow_steps.count(command, self.state.steps - steps_before, is_late, self.state);
+                self.slow_steps.count(command, self.state.usage.steps - steps_before, is_late, self.state);
             }
             if wanted {
                 outcomes.push((proposal.wait_key(), outcome));
@@ -183,10 +183,9 @@ impl EntryApplier<'_, '_> {
         Ok(())
     }
 
-    /// The steps of the batch so far, and more for the memory of its replies. So the weight bounds
-    /// both the time and the memory of a batch. All replicas count the same weight for an entry.
+    /// The [weight](crate::data::usage::Usage::weight) of the batch so far, including its replies.
     pub(super) fn weight(&self) -> u64 {
-        self.state.steps + self.reply_steps
+        self.state.usage.weight() + self.reply_bytes
     }
 
     /// Counts the reply to a request. A reply that a session records takes memory even if the
@@ -194,7 +193,7 @@ impl EntryApplier<'_, '_> {
     fn count_reply(&mut self, budget: &Budget, recorded: Option<&Reply>) {
         let used = self.members.limits.write_reply_bytes_max() - budget.left;
         self.value_bytes += recorded.map_or(0, Reply::value_bytes).max(budget.value_bytes);
-        self.reply_steps += recorded.map_or(0, Reply::bytes).max(used) / BYTES_PER_STEP;
+        self.reply_bytes += recorded.map_or(0, Reply::bytes).max(used);
     }
 
     /// Whether the entry's remaining requests must move to a later entry.

@@ -56,15 +56,17 @@ pub(super) fn try_read(
     limits: &Limits,
     budget: &mut Budget,
 ) -> Result<Option<Reply>, StoreError> {
-    let steps_end = state.steps + TRIAL_STEPS_MAX;
+    let steps_end = state.usage.steps + TRIAL_STEPS_MAX;
     let withheld = budget.left.saturating_sub(TRIAL_REPLY_BYTES_MAX);
     budget.left -= withheld;
     budget.trial_steps = Some(TRIAL_STEPS_MAX);
     let reply = execute(state, read, limits, budget)?;
     budget.left += withheld;
-    let exceeded = [CommandError::REPLY_TOO_LARGE, CommandError::TOO_MANY_STEPS].map(Reply::from);
-    let fits = state.steps <= steps_end && !exceeded.contains(&reply);
+    let exceeded =
+        [CommandError::REPLY_TOO_LARGE, CommandError::TOO_MANY_STEPS, CommandError::TOO_MUCH_MEMORY]
+            .map(Reply::from);
+    let fits = state.usage.steps <= steps_end && !exceeded.contains(&reply);
     // A command counts its work before it does the work.
-    state.steps = state.steps.min(steps_end);
+    state.usage.steps = state.usage.steps.min(steps_end);
     Ok(fits.then_some(reply))
 }

@@ -29,8 +29,7 @@ const ORDINARY_STEPS: u64 = 256;
 /// Steps that a late write may take, in addition to one step for each byte of its arguments.
 const TRIAL_STEPS: u64 = 4 * ORDINARY_STEPS;
 
-/// Maximum number of slow steps that a request may wait for in the log: half of what one command
-/// may take.
+/// Maximum number of slow steps that a request may wait for in the log: about 0.3 s.
 const WAITED_STEPS_MAX: u64 = 1 << 18;
 
 /// A write that is on time adds this fraction of its slow steps to the allowance.
@@ -89,14 +88,14 @@ pub(crate) fn is_slow(
     state: &mut Overlay<'_>,
 ) -> Result<bool, StoreError> {
     let steps_max = TRIAL_STEPS + command.bytes() + slow_steps.allowance.min(WRITE_ALLOWANCE_MAX);
-    let (steps_end, savepoint) = (state.steps + steps_max, state.open_savepoint());
+    let (steps_end, savepoint) = (state.usage.steps + steps_max, state.open_savepoint());
     let mut budget = Budget::new(limits.write_reply_bytes_max(), false);
     budget.trial_steps = Some(steps_max);
     let result = execute(state, command, limits, &mut budget);
     state.undo(savepoint);
-    let is_slow = state.steps > steps_end;
+    let is_slow = state.usage.steps > steps_end;
     // A command counts its work before it does the work.
-    state.steps = state.steps.min(steps_end);
+    state.usage.steps = state.usage.steps.min(steps_end);
     result.map(|_| is_slow)
 }
 

@@ -8,11 +8,13 @@ pub enum Limit {
     ValueBytes,
     ReplyBytes,
     WriteSteps,
+    WriteMemory,
 }
 
 impl Limit {
     /// All limits, in the order of their discriminants.
-    pub const ALL: [Limit; 4] = [Limit::KeyBytes, Limit::ValueBytes, Limit::ReplyBytes, Limit::WriteSteps];
+    pub const ALL: [Limit; 5] =
+        [Limit::KeyBytes, Limit::ValueBytes, Limit::ReplyBytes, Limit::WriteSteps, Limit::WriteMemory];
 
     /// The name of the limit's setting.
     pub fn name(self) -> &'static str {
@@ -21,6 +23,7 @@ impl Limit {
             Limit::ValueBytes => "value-bytes-max",
             Limit::ReplyBytes => "reply-bytes-max",
             Limit::WriteSteps => "write-steps-max",
+            Limit::WriteMemory => "write-memory-max",
         }
     }
 }

@@ -39,13 +39,25 @@ impl CommandError {
     /// The reply would be too large: the command asks for several large values.
     pub const REPLY_TOO_LARGE: CommandError = CommandError::over(
         Limit::ReplyBytes,
-        "ERR reply exceeds maximum allowed size; ask for fewer keys at once",
+        "ERR reply exceeds maximum allowed size, so the command was not executed; ask for less at once, or \
+         raise reply-bytes-max (for a read: --memory-bytes)",
     );
-    /// The command would read or write too many records in one log entry.
+    /// The request would take more time than `write-steps-max` allows.
     pub const TOO_MANY_STEPS: CommandError = CommandError::over(
         Limit::WriteSteps,
-        "ERR command changes or reads too much at once; split it, or raise write-steps-max \
-         (instead of RESTORE, use `pontoon import`)",
+        "ERR not executed: the request takes too many steps; split it, or raise write-steps-max \
+         (to move a large key from Redis, use `pontoon import`)",
+    );
+    /// The script has computed for longer than its share of `write-steps-max`.
+    pub const SCRIPT_TOO_LONG: CommandError = CommandError::over(
+        Limit::WriteSteps,
+        "ERR not executed: the script takes too long; check it for an endless loop, or raise write-steps-max",
+    );
+    /// The request would hold more memory than `write-memory-max` allows.
+    pub const TOO_MUCH_MEMORY: CommandError = CommandError::over(
+        Limit::WriteMemory,
+        "ERR not executed: the request needs too much memory; split it, or raise write-memory-max \
+         (to move a large key from Redis, use `pontoon import`)",
     );
     /// The command would use up the revisions or value ids of its log entry.
     pub const TOO_MANY_CHANGES: CommandError =
@@ -94,6 +106,8 @@ impl CommandError {
             CommandError::VALUE_TOO_LARGE,
             CommandError::REPLY_TOO_LARGE,
             CommandError::TOO_MANY_STEPS,
+            CommandError::SCRIPT_TOO_LONG,
+            CommandError::TOO_MUCH_MEMORY,
             CommandError::TOO_MANY_CHANGES,
         ]
         .contains(self)

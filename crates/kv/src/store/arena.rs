@@ -13,6 +13,11 @@ const PIECE_BYTES: usize = 64 << 10;
 pub(crate) struct Arena(BytesMut);
 
 impl Arena {
+    /// Creates an arena for one record of up to this size, which is freed together with the record.
+    pub(crate) fn for_record(bytes_max: usize) -> Arena {
+        Arena(BytesMut::with_capacity(bytes_max))
+    }
+
     /// Begins a batch. Reuses the memory of the previous batch, unless one of its records is still
     /// in use.
     pub(crate) fn begin(&mut self) {

@@ -83,15 +83,18 @@ settings! {
     session_window: u32 = "session-window", Count, 1_024, 1, 4_096, 1;
     /// Time until an idle session expires. An outage, however long, uses up at most half of it.
     session_ttl_ms: u64 = "session-ttl", Milliseconds, 5 * 60_000, 1_000, 30 * 86_400_000, 1;
-    /// Maximum total size of the values in the replies to one log entry. Above this size, the
-    /// entry's remaining requests move to a later entry.
-    reply_bytes_max: u32 = "reply-bytes-max", Bytes, 64 << 20, 0, 64 << 20, 1;
+    /// Maximum size of the reply to a write, in addition to `value-bytes-max`. Once the replies to
+    /// a log entry exceed this size, its remaining requests move to a later entry.
+    reply_bytes_max: u32 = "reply-bytes-max", Bytes, 64 << 20, 0, 512 << 20, 1;
     /// Maximum number of 4 KiB chunks of removed values that are freed in 100 ms, in addition to
     /// one for each new chunk.
     chunks_freed_max: u32 = "chunks-freed-max", Count, 4_096, 1, 64 << 10, 1;
-    /// Maximum work of a write, a script or a transaction. A step reads or changes about one
-    /// record. Other writes wait meanwhile: for up to about four seconds with the default.
-    write_steps_max: u32 = "write-steps-max", Count, 1 << 20, 1 << 17, 1 << 26, 1;
+    /// Time budget of a write, a script or a transaction, in steps of about a microsecond. Other
+    /// requests wait while it runs: with the default, for up to eight seconds.
+    write_steps_max: u32 = "write-steps-max", Count, 1 << 22, 1 << 17, 1 << 28, 1;
+    /// Memory budget of a write, a script or a transaction: its changes, its intermediate results
+    /// and its Lua heap. Every server needs 1.5 times this amount on top of its other memory.
+    write_memory_max: u64 = "write-memory-max", Bytes, 512 << 20, 16 << 20, 4 << 30, 1;
     /// Whether the servers answer like a Redis Cluster, for clients in cluster mode. With `yes`,
     /// other clients work as before, unless they switch to cluster mode by themselves. With
     /// `strict`, each command, transaction and script may use only one slot. A split needs that.
@@ -303,8 +306,9 @@ pub enum LimitExceeded {
     #[error("a value of {bytes} bytes is longer than value-bytes-max ({max})")]
     Value { bytes: usize, max: u32 },
     #[error(
-        "arguments of {bytes} bytes are more than one request may carry: 2 MiB + twice value-bytes-max ({max}); \
-         split it, or move a large key with `pontoon import`"
+        "the request counts as {bytes} bytes (its arguments, plus 128 per command in a transaction), but the limit \
+         is 2 MiB + twice value-bytes-max ({max}); split it, raise value-bytes-max, or move a large key with \
+         `pontoon import`"
     )]
     Command { bytes: u64, max: u64 },
     #[error(

@@ -85,8 +85,11 @@ impl Frame<'_> {
         Ok(status == LUA_OK)
     }
 
+    /// Runs a full collection without charging for it.
     pub(crate) fn collect_garbage(&mut self) {
+        let cost = self.run.cost_so_far();
         unsafe { lua_gc(self.state, LUA_GCCOLLECT, 0) };
+        self.run.set_counters((cost, self.run.held()));
     }
 }
 
@@ -95,5 +98,5 @@ impl Frame<'_> {
 fn compile_cost(text: &[u8]) -> usize {
     let words = text.split(|byte| !byte.is_ascii_alphanumeric() && *byte != b'_');
     let jumps = words.filter(|word| matches!(*word, b"and" | b"or" | b"else" | b"elseif" | b"break"));
-    100 + 8 * text.len() + jumps.count().pow(2) / 4
+    100 + 3 * text.len() + jumps.count().pow(2) / 4
 }

@@ -27,9 +27,6 @@ pub(crate) struct Frame<'a> {
     pub(super) arguments: i32,
 }
 
-/// Cost of turning a number into a string.
-const NUMBER_TEXT_COST: usize = 50;
-
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Kind {
     Missing,
@@ -152,11 +149,8 @@ impl<'a> Frame<'a> {
 
     /// Bytes of a string or number. `None` for other types. A number on the stack becomes a string.
     pub(crate) fn value_bytes(&mut self, position: i32) -> Option<&[u8]> {
-        match self.kind(position) {
-            Kind::String => {}
-            // An error can be ignored here: the next charge fails, too.
-            Kind::Number => drop(self.run.charge(NUMBER_TEXT_COST)),
-            _ => return None,
+        if !matches!(self.kind(position), Kind::String | Kind::Number) {
+            return None;
         }
         let mut length = 0;
         unsafe {

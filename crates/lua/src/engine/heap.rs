@@ -14,7 +14,10 @@ use std::{
 };
 
 /// Size of the address range for small blocks. Only pages that were used take memory.
-const RANGE_BYTES: usize = 256 << 20;
+const RANGE_BYTES: usize = 4 << 30;
+/// The range becomes writable in pieces of this size, because a kernel that doesn't overcommit
+/// reserves memory for every writable page.
+const WRITABLE_PIECE_BYTES: usize = 16 << 20;
 /// Alignment of the address range for small blocks. So the low 32 bits of an address are its offset
 /// in the range.
 const ALIGNMENT: usize = 1 << 32;
@@ -44,8 +47,10 @@ pub(crate) struct Heap {
     /// Offset of the first free block of each class, or 0. A free block starts with the offset of
     /// the next free block.
     free: [Cell<usize>; CLASSES],
-    /// Number of blocks outside of `range`.
-    large: Cell<usize>,
+    /// Length of the writable part of `range`.
+    writable_bytes: Cell<usize>,
+    /// Total size of the blocks outside of `range`.
+    large_bytes: Cell<usize>,
 }
 
 // SAFETY: the memory belongs to this value alone, whichever thread uses it.
@@ -62,7 +67,7 @@ impl Heap {
         let range = unsafe {
             let flags = libc::MAP_PRIVATE | libc::MAP_ANON | libc::MAP_NORESERVE;
             let start = libc::mmap(ptr::null_mut(), ALIGNMENT + RANGE_BYTES, libc::PROT_NONE, flags, -1, 0);
-            assert_ne!(start, libc::MAP_FAILED, "scripts need 5 GiB of address space: raise `ulimit -v`");
+            assert_ne!(start, libc::MAP_FAILED, "scripts need 8 GiB of address space: raise `ulimit -v`");
             let before = start.addr().next_multiple_of(ALIGNMENT) - start.addr();
             let range = start.byte_add(before);
             if before > 0 {
@@ -71,12 +76,16 @@ impl Heap {
             if before < ALIGNMENT {
                 libc::munmap(range.byte_add(RANGE_BYTES), ALIGNMENT - before);
             }
-            let refused = libc::mprotect(range, RANGE_BYTES, libc::PROT_READ | libc::PROT_WRITE);
-            assert_eq!(refused, 0, "no memory for scripts: {}", std::io::Error::last_os_error());
             range.cast()
         };
         let free = [const { Cell::new(0) }; CLASSES];
-        Heap { range, end: Cell::new(BLOCK_ALIGNMENT), free, large: Cell::new(0) }
+        Heap {
+            range,
+            end: Cell::new(BLOCK_ALIGNMENT),
+            free,
+            writable_bytes: Cell::new(0),
+            large_bytes: Cell::new(0),
+        }
     }
 
     /// Changes the size of a block, as Lua's allocation function does. Allocates a block if `block`
@@ -102,6 +111,12 @@ impl Heap {
         moved
     }
 
+    /// Memory that the heap occupies, in bytes. Free small blocks count, because only a block of
+    /// the same size class can reuse them.
+    pub(crate) fn bytes(&self) -> usize {
+        self.end.get() + self.large_bytes.get()
+    }
+
     /// Whether the next small block might not fit into the range.
     pub(crate) fn is_full(&self) -> bool {
         self.end.get() + SMALL_BYTES_MAX > RANGE_BYTES
@@ -109,7 +124,7 @@ impl Heap {
 
     /// Whether there are blocks that an image doesn't contain.
     pub(crate) fn has_large_blocks(&self) -> bool {
-        self.large.get() > 0
+        self.large_bytes.get() > 0
     }
 
     /// Copies all blocks. Returns `None` if they are too large.
@@ -150,6 +165,9 @@ impl Heap {
         if first == 0 {
             let end = self.end.get();
             self.end.set(end + size);
+            if end + size > self.writable_bytes.get() {
+                self.extend_writable();
+            }
             // SAFETY: the range isn't full, so the block lies within it.
             return unsafe { self.range.add(end) };
         }
@@ -161,8 +179,17 @@ impl Heap {
         }
     }
 
+    #[cold]
+    fn extend_writable(&self) {
+        let bytes = self.writable_bytes.get() + WRITABLE_PIECE_BYTES;
+        // SAFETY: the range belongs to this heap, and consists of whole pieces.
+        let refused = unsafe { libc::mprotect(self.range.cast(), bytes, libc::PROT_READ | libc::PROT_WRITE) };
+        assert_eq!(refused, 0, "no memory for scripts: {}", std::io::Error::last_os_error());
+        self.writable_bytes.set(bytes);
+    }
+
     fn place_outside(&self, bytes: usize) -> *mut u8 {
-        self.large.set(self.large.get() + 1);
+        self.large_bytes.set(self.large_bytes.get() + bytes);
         // SAFETY: the size isn't 0. If the machine has no memory left, the process ends. An error
         // instead could make this replica's state differ from that of the others.
         unsafe {
@@ -186,7 +213,7 @@ impl Heap {
                 let next = self.free[class(bytes).0].replace(block.addr() - self.range.addr());
                 block.cast::<usize>().write(next);
             } else {
-                self.large.set(self.large.get() - 1);
+                self.large_bytes.set(self.large_bytes.get() - bytes);
                 std::alloc::dealloc(block, Layout::from_size_align_unchecked(bytes, BLOCK_ALIGNMENT));
             }
         }

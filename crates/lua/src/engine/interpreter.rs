@@ -66,7 +66,7 @@ pub enum Failure {
     Error(Bytes),
     /// The script has exceeded a bound. Undo all of its writes.
     Exceeded(Bound),
-    /// [`Host::call`] has ended the script. Undo all of its writes.
+    /// The [`Host`] has ended the script. Undo all of its writes.
     Stopped,
 }
 
@@ -81,7 +81,7 @@ impl Interpreter {
     ///
     /// # Panics
     ///
-    /// If the operating system refuses 5 GiB of address space, or if the arithmetic of this build
+    /// If the operating system refuses 8 GiB of address space, or if the arithmetic of this build
     /// differs from that of the other replicas.
     pub fn new() -> Interpreter {
         let run = Box::new(Run::new());
@@ -122,7 +122,7 @@ impl Interpreter {
         host: &mut dyn Host,
     ) -> Result<Value, Failure> {
         let state = self.load(script.text, bounds)?;
-        execute(state, script.seed, host, |state| state.run(script))
+        execute(state, script.seed, bounds, host, |state| state.run(script))
     }
 
     /// Runs a function of the library whose text is `script.text`. The function sees the library's
@@ -145,7 +145,7 @@ impl Interpreter {
         let (state, functions) = self.load_library(script.text, bounds)?;
         let number = functions.iter().position(|function| function.name == name);
         let number = number.ok_or(Failure::Error("ERR Function not found".into()))?;
-        execute(state, script.seed, host, |state| state.run_function(number, name, script))
+        execute(state, script.seed, bounds, host, |state| state.run_function(number, name, script))
     }
 
     /// Loads a library, and returns the functions that it registers.
@@ -224,6 +224,7 @@ impl Interpreter {
     }
 
     fn begin(&mut self, bounds: Bounds) {
+        let bounds = bounds.for_loading();
         let on_memory = Bounds { cost_max: 0, ..bounds };
         if self.compiled_bounds != on_memory || self.compiled_bytes > COMPILED_BYTES_MAX {
             self.clear_cache();
@@ -248,6 +249,7 @@ impl Interpreter {
 fn execute<'a>(
     mut state: CallState<'a>,
     seed: u64,
+    bounds: Bounds,
     host: &mut dyn Host,
     run_script: impl FnOnce(&mut CallState<'a>) -> Result<Value, Failure>,
 ) -> Result<Value, Failure> {
@@ -257,6 +259,7 @@ fn execute<'a>(
     let host = unsafe { std::mem::transmute::<*mut dyn Host, *mut (dyn Host + 'static)>(host) };
     let run = state.frame.run;
     run.host.set(NonNull::new(host));
+    run.set_bounds(bounds);
     run.random.set(first_random_state(seed));
     let result = run_script(&mut state);
     drop(state);

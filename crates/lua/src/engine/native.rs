@@ -103,7 +103,7 @@ pub(super) unsafe extern "C" fn allocate(
     unsafe {
         let run = &*run.cast::<Run>();
         // Lua requires that a block can always shrink.
-        if new > old && run.admit(old, new).is_err() && !run.in_native.get() {
+        if new > old && run.admit(new).is_err() && !run.in_native.get() {
             return std::ptr::null_mut();
         }
         run.resized(old, new);

@@ -63,8 +63,8 @@ impl<'a> Output<'a> {
             return Err(Stopping);
         }
         let admitted = needed.max(2 * self.admitted).max(64).min(self.run.block_bytes_max());
-        self.run.admit(self.admitted, admitted)?;
-        self.run.resized(self.admitted, admitted);
+        self.run.admit(admitted)?;
+        self.run.buffer_resized(self.admitted, admitted);
         self.admitted = admitted;
         self.bytes.reserve_exact(admitted - self.bytes.len());
         Ok(())
@@ -73,6 +73,6 @@ impl<'a> Output<'a> {
 
 impl Drop for Output<'_> {
     fn drop(&mut self) {
-        self.run.resized(self.admitted, 0);
+        self.run.buffer_resized(self.admitted, 0);
     }
 }

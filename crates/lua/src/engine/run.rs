@@ -5,7 +5,14 @@
 use std::{any::Any, cell::Cell, ptr::NonNull};
 
 use super::{c::lua_worked, heap::Heap};
-use crate::{Bound, Bounds, Function, Host, Protocol, Stopped, libraries::json};
+use crate::{Bound, Bounds, Function, Host, Protocol, Stopped, Usage, libraries::json};
+
+/// Cost between two calls of [`Host::on_usage`]. It pays for at most 256 KiB of new memory.
+const COST_PER_REPORT: u64 = 16_384;
+/// Cost of a block, in addition to its bytes.
+const ALLOCATION_COST: usize = 4;
+const INTEGER_TEXT_COST: usize = 10;
+const FLOAT_TEXT_COST: usize = 80;
 
 /// State of a script call outside of Lua's memory.
 ///
@@ -14,11 +21,15 @@ pub(crate) struct Run {
     pub(super) heap: Heap,
     bounds: Cell<Bounds>,
     cost: Cell<u64>,
+    /// The cost above which [`Run::report`] is due. It never exceeds the bound on cost.
+    next_report: Cell<u64>,
     /// Address of Lua's counter of steps inside of long instructions. These steps are part of the
     /// cost.
     worked: *mut usize,
-    /// Bytes of Lua's blocks and of the strings that library functions are building.
+    /// Bytes that Lua has requested for its current blocks.
     held: Cell<usize>,
+    /// Memory outside of the heap: the reply, and strings that library functions are building.
+    buffer_bytes: Cell<usize>,
     stop: Cell<Option<Stop>>,
     /// Whether a library function is running: see [`native`](super::native).
     pub(super) in_native: Cell<bool>,
@@ -60,8 +71,10 @@ impl Run {
             heap: Heap::new(),
             bounds: Cell::default(),
             cost: Cell::new(0),
+            next_report: Cell::new(0),
             worked: lua_worked(),
             held: Cell::new(0),
+            buffer_bytes: Cell::new(0),
             stop: Cell::new(None),
             in_native: Cell::new(false),
             error_place: Cell::new(None),
@@ -77,14 +90,21 @@ impl Run {
 
     /// Begins a script call: resets the counters and settings of the previous call.
     pub(super) fn begin(&self, bounds: Bounds) {
-        self.bounds.set(bounds);
         self.set_counters((0, 0));
+        self.set_bounds(bounds);
+        self.buffer_bytes.set(0);
         self.stop.set(None);
         self.error_place.set(None);
         self.error_is_placed.set(false);
         self.protocol.set(Protocol::Resp2);
         self.json.set(json::Settings::default());
         self.functions.set(None);
+    }
+
+    /// Changes the bounds, and restarts the interval between reports.
+    pub(super) fn set_bounds(&self, bounds: Bounds) {
+        self.bounds.set(bounds);
+        self.next_report.set(bounds.cost_max.min(self.cost_so_far().saturating_add(COST_PER_REPORT)));
     }
 
     /// Script cost and bytes in use, which are saved with an image of the heap.
@@ -117,10 +137,25 @@ impl Run {
 
     pub(crate) fn charge(&self, cost: usize) -> Result<(), Stopping> {
         self.add_cost(cost);
-        if self.cost.get() > self.bounds.get().cost_max {
+        if self.cost.get() > self.next_report.get() { self.report(0) } else { self.check() }
+    }
+
+    /// Checks the bound on cost, and tells the host what the script uses once it has allocated
+    /// `new_bytes` more.
+    #[inline(never)]
+    pub(crate) fn report(&self, new_bytes: usize) -> Result<(), Stopping> {
+        let bounds = self.bounds.get();
+        self.set_bounds(bounds);
+        let usage = Usage { cost: self.cost.get(), heap_bytes: self.bytes() + new_bytes };
+        if usage.cost > bounds.cost_max {
             self.stop(Stop::Bound(Bound::Cost));
         }
-        self.check()
+        self.check()?;
+        if self.host.get().is_some() { self.with_host(|host| host.on_usage(usage)) } else { Ok(()) }
+    }
+
+    fn bytes(&self) -> usize {
+        self.heap.bytes() + self.buffer_bytes.get()
     }
 
     pub(crate) fn charge_bytes(&self, bytes: usize) -> Result<(), Stopping> {
@@ -142,19 +177,25 @@ impl Run {
         self.stop.set(self.stop.get().or(Some(reason)));
     }
 
-    /// Charges for a block that grows from `old` to `new` bytes, and checks that there is room for
-    /// it.
-    pub(crate) fn admit(&self, old: usize, new: usize) -> Result<(), Stopping> {
+    /// Charges for a block of `new` bytes, and checks that there is room for it. A block that grows
+    /// is copied, so it needs room for both sizes.
+    pub(crate) fn admit(&self, new: usize) -> Result<(), Stopping> {
         let bounds = self.bounds.get();
         if new > bounds.block_bytes_max {
             self.stop(Stop::Bound(Bound::Block));
-        } else if self.held.get() - old + new > bounds.heap_bytes_max || self.heap.is_full() {
+        } else if self.bytes() + new > bounds.heap_bytes_max || self.heap.is_full() {
             self.stop(Stop::Bound(Bound::Heap));
         }
-        self.charge(1 + new / 16)
+        self.add_cost(ALLOCATION_COST + new / 16);
+        if self.cost.get() > self.next_report.get() { self.report(new) } else { self.check() }
     }
 
-    /// Notes that a block has changed its size.
+    /// Notes that a buffer outside of the heap has changed its size.
+    pub(crate) fn buffer_resized(&self, old: usize, new: usize) {
+        self.buffer_bytes.set(self.buffer_bytes.get() - old + new);
+    }
+
+    /// Notes that one of Lua's blocks has changed its size.
     pub(crate) fn resized(&self, old: usize, new: usize) {
         self.held.set(self.held.get() - old + new);
     }
@@ -173,6 +214,13 @@ impl Run {
             self.stop(Stop::Host);
             Stopping
         })
+    }
+
+    /// Formats a number as the host does, and charges for that.
+    pub(crate) fn format_number(&self, number: f64) -> Result<String, Stopping> {
+        let text = self.with_host(|host| Ok(host.format_number(number)))?;
+        self.charge(if (number as i64) as f64 == number { INTEGER_TEXT_COST } else { FLOAT_TEXT_COST })?;
+        Ok(text)
     }
 
     pub(crate) fn held(&self) -> usize {

@@ -26,6 +26,10 @@ const GLOBALS: i32 = 3;
 /// The Lua registry index of a library's first registered function. The others follow.
 pub(super) const CALLBACKS: i32 = 4;
 
+/// Cost of starting a script. It covers the garbage collection after compiling, because a replica
+/// may not have the script in its cache.
+const START_COST: u64 = 1600;
+
 /// A copy of Lua's memory, with its counters. Each call starts from such a copy, because restoring
 /// the copy takes a twentieth of the time of opening Lua.
 pub(super) struct Image {
@@ -69,6 +73,7 @@ impl<'a> CallState<'a> {
         frame.set_registry(GLOBALS);
         // Without garbage at the start, most scripts end before Lua's first garbage collection.
         frame.collect_garbage();
+        run.set_counters((START_COST, run.held()));
         CallState { frame }
     }
 

@@ -330,7 +330,7 @@ fn collect_garbage(frame: &mut Frame<'_>) -> Returned {
     match frame.bytes_or(1, b"collect")? {
         b"count" => frame.push_number(frame.run.held() as f64 / 1024.0),
         option @ (b"collect" | b"step") => {
-            frame.run.charge(frame.run.held() / 8)?;
+            frame.run.charge(frame.run.held() / 4)?;
             frame.collect_garbage();
             if option == b"step" { frame.push_boolean(true) } else { frame.push_number(0.0) }
         }

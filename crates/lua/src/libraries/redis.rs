@@ -72,6 +72,8 @@ fn execute(frame: &mut Frame<'_>) -> Result<bool, Error> {
         }
     };
     let protocol = frame.run.protocol.get();
+    // The host copies the arguments, which may be the same long string many times.
+    frame.run.report(command.iter().map(|word| word.len()).sum())?;
     let reply = frame.run.with_host(|host| host.call(&command, protocol))?;
     if let Value::Error(text) = &reply {
         push_error(frame, &[b"-", &text[..]].concat());
@@ -93,13 +95,13 @@ fn command<'a>(frame: &mut Frame<'a>) -> Result<Result<Vec<&'a [u8]>, &'static s
         if frame.kind(position) == Kind::Number {
             // Lua itself would print only 14 digits. Adding 0 turns -0 into 0, as in Redis.
             let number = frame.value_number(position) + 0.0;
-            let text = frame.run.with_host(|host| Ok(host.format_number(number)))?;
+            let text = frame.run.format_number(number)?;
             frame.set_number_text(position, text.as_bytes());
         }
         match frame.bytes(position) {
             Ok(bytes) => {
-                // The host copies the argument, and hashes keys.
-                frame.run.charge(bytes.len() / 8)?;
+                // The host copies the argument, and finds the slot of a key.
+                frame.run.charge(bytes.len() / 16)?;
                 command.push(bytes);
             }
             Err(_) => return Ok(Err("Lua redis lib command arguments must be strings or integers")),

@@ -10,11 +10,13 @@ use crate::{
 
 /// Cost of a table in a reply, in addition to its elements.
 const TABLE_COST: usize = 40;
+/// Cost of converting one value of a command's reply.
+const VALUE_COST: usize = 8;
 
 /// Pushes the reply of a command. With RESP2, types that only RESP3 has are converted.
 pub(super) fn push_value(frame: &mut Frame<'_>, value: &Value, protocol: Protocol) -> Result<(), Error> {
     let is_resp3 = protocol == Protocol::Resp3;
-    frame.run.charge(1)?;
+    frame.run.charge(VALUE_COST)?;
     if !frame.reserve(4) {
         return Err("reached lua stack limit".into());
     }
@@ -32,7 +34,7 @@ pub(super) fn push_value(frame: &mut Frame<'_>, value: &Value, protocol: Protoco
             push_tagged(frame, "double", |frame| frame.push_number(*number));
         }
         Value::Double(number) => {
-            let text = frame.run.with_host(|host| Ok(host.format_number(*number)))?;
+            let text = frame.run.format_number(*number)?;
             frame.push_bytes(text.as_bytes());
         }
         Value::BigNumber(digits) if is_resp3 => {
@@ -206,7 +208,7 @@ pub(crate) fn as_line(text: &[u8]) -> Bytes {
 
 /// Counts bytes of the reply as memory of the script.
 fn count(frame: &Frame<'_>, bytes: usize) -> Result<(), Error> {
-    frame.run.admit(0, bytes)?;
-    frame.run.resized(0, bytes);
+    frame.run.admit(bytes)?;
+    frame.run.buffer_resized(0, bytes);
     Ok(())
 }

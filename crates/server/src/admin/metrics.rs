@@ -83,6 +83,11 @@ fn add_clients(exposition: &mut Exposition, service: &Service) {
         "Expired keys that this server has removed.",
         status.expired_keys,
     );
+    exposition.counter(
+        "pontoon_write_steps_total",
+        "Work spent on applying log entries, in the unit of write-steps-max.",
+        status.write_steps,
+    );
 }
 
 fn add_cluster(exposition: &mut Exposition, service: &Service, status: &ServerStatus) {

@@ -270,7 +270,7 @@ impl Patient<'_> {
         let (usable, needed) = (sample.usable_memory_bytes, sample.needed_memory_bytes);
         let text = format!(
             "Server {} may use {} MiB of memory, but large requests can make it need more: raise the limit of its \
-             container or machine to {} MiB, or lower --memory-bytes or write-steps-max",
+             container or machine to {} MiB, or lower --memory-bytes or write-memory-max",
             self.server,
             usable >> 20,
             needed.div_ceil(1 << 20)

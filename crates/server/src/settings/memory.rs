@@ -34,7 +34,7 @@ impl MemoryCheck {
             tracing::warn!(
                 "this server may use {} MiB of memory, but large requests can make it need more, and the kernel \
                  would kill it: raise the limit of its container or machine to {} MiB, or lower --memory-bytes \
-                 or write-steps-max (docs/operations/memory.md)",
+                 or write-memory-max (docs/operations/memory.md)",
                 usable >> 20,
                 self.settings.needed_memory_bytes(limits, usable).div_ceil(1 << 20)
             );
@@ -77,8 +77,9 @@ impl Settings {
 /// The part of a server's peak that doesn't depend on `--memory-bytes`: the largest write, copies
 /// of the largest requests and replies, the log at a start, and the program with its scripts.
 fn extra_memory_bytes(limits: &Limits, log_bytes: u64) -> u64 {
-    let (steps, value_bytes) = (u64::from(limits.write_steps_max), u64::from(limits.value_bytes_max));
-    768 * steps + 16 * value_bytes + 2 * log_bytes + (256 << 20)
+    let value_bytes = u64::from(limits.value_bytes_max);
+    let reply_bytes = u64::from(limits.reply_bytes_max.max(Limits::DEFAULT.reply_bytes_max));
+    limits.write_memory_max * 3 / 2 + 16 * value_bytes + 4 * reply_bytes + 2 * log_bytes
 }
 
 /// The default of `--memory-bytes` for a server that may use this many bytes.
@@ -119,8 +120,8 @@ mod tests {
         let fixed = Settings::new(NodeId(1), PathBuf::new()).with_memory(Settings::MEMORY_BYTES_MIN);
         let within =
             |usable| Settings::new(NodeId(1), PathBuf::new()).divide_memory(memory_bytes_within(usable));
-        let with_steps = |write_steps_max| Limits { write_steps_max, ..Limits::DEFAULT };
-        for limits in [1 << 17, 1 << 20, (1 << 20) + 1, 2 << 20, 8 << 20].map(with_steps) {
+        let with_memory = |write_memory_max| Limits { write_memory_max, ..Limits::DEFAULT };
+        for limits in [64 << 20, 512 << 20, (512 << 20) + 512, 1 << 30, 4 << 30].map(with_memory) {
             for usable in (512..20_000).step_by(512).map(|mib| mib << 20) {
                 let needed = within(usable).needed_memory_bytes(&limits, usable);
                 assert_eq!(needed > usable, within(usable).peak_memory_bytes(&limits) > usable);
@@ -128,7 +129,7 @@ mod tests {
                 assert!(within(limit).peak_memory_bytes(&limits) <= limit, "{usable}: {needed}");
             }
         }
-        let needed = |settings: Settings| settings.needed_memory_bytes(&with_steps(2 << 20), 2 << 30) >> 20;
+        let needed = |settings: Settings| settings.needed_memory_bytes(&with_memory(1 << 30), 2 << 30) >> 20;
         assert_eq!([needed(within(2 << 30)), needed(fixed)], [4608, 2816]);
     }
 

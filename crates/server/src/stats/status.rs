@@ -19,6 +19,8 @@ pub struct Status {
     pub core_due: Option<Instant>,
     /// Expired keys that were removed since the server started.
     pub expired_keys: u64,
+    /// Steps spent on log entries since the server started, in the unit of `write-steps-max`.
+    pub write_steps: u64,
     /// Memory of the interpreter for the scripts in the log, in bytes.
     pub interpreter_bytes: usize,
     /// Whether clients can connect.

@@ -127,6 +127,7 @@ impl Applier {
             self.core.update_status(|status| {
                 (status.sessions, status.state_bytes) = (sessions, state_bytes);
                 status.expired_keys = expired_keys;
+                status.write_steps = self.machine.steps();
                 status.interpreter_bytes = pontoon_kv::interpreter_bytes();
             });
             let bytes = outcome_bytes(&outcomes);

@@ -11,9 +11,6 @@ use crate::{
     store::layout::CHUNK_BYTES,
 };
 
-const TOO_LARGE: CommandError =
-    CommandError::new("ERR BITOP reads too much at once; use fewer or smaller sources");
-
 /// The condition on which a bit of the result is 1.
 #[derive(Clone, Copy, PartialEq)]
 enum Operator {
@@ -52,12 +49,8 @@ pub(super) fn bitop(call: &mut Call) -> Result<Reply, Failure> {
         call.write_sparse(opened, bitmap)?;
         return Ok(Reply::length(len));
     }
-    // Combining a chunk takes as long as reading it, so each of the two costs a step.
-    let steps = all / CHUNK_BYTES as u64;
-    if 2 * steps + len / CHUNK_BYTES as u64 > call.steps_left() {
-        return Err(TOO_LARGE.into());
-    }
-    call.spend(steps)?;
+    // Combining a chunk takes twice as long as reading it, which is counted separately.
+    call.spend(2 * all / CHUNK_BYTES as u64)?;
     let result = operator.apply(values.iter().map(|value| call.read(value, 0..value.len())), len as usize)?;
     call.write(opened, &result.into())?;
     Ok(Reply::length(len))
@@ -88,14 +81,14 @@ impl Operator {
         // For the number of each block: the sources that have it, and their bytes.
         let (mut blocks, mut bytes) = (BTreeMap::<u64, Vec<(usize, Bytes)>>::new(), 0);
         if self == Operator::Not {
-            call.check_memory(len as usize).map_err(|_| TOO_LARGE)?;
+            call.check_memory(len as usize)?;
             call.spend(len / BLOCK)?;
             blocks.extend((0..len.div_ceil(BLOCK)).map(|number| (number, Vec::new())));
         }
         for (source, value) in sources.iter().enumerate() {
             call.visit_stored(value, 0..value.len(), &mut |call, start, text| {
                 bytes += text.len();
-                call.check_memory(bytes).map_err(|_| TOO_LARGE)?;
+                call.check_memory(bytes)?;
                 call.spend((text.len() as u64).div_ceil(BLOCK))?;
                 for (number, block) in (start / BLOCK..).zip(text.chunks(Bitmap::BLOCK_BYTES)) {
                     blocks.entry(number).or_default().push((source, text.slice_ref(block)));

@@ -36,14 +36,10 @@ pub(super) fn payload(call: &mut Call, value: &Value) -> Result<Vec<u8>, Failure
 
 /// Appends a string to a payload, unless the payload would be too large for the reply.
 pub(super) fn append_text(call: &Call, payload: &mut Vec<u8>, text: &[u8]) -> Result<(), CommandError> {
-    check_room(call, payload.len() + text.len())?;
+    call.check_reply_room(payload.len() + text.len())?;
     append_length(payload, text.len() as u64);
     payload.extend_from_slice(text);
     Ok(())
-}
-
-fn check_room(call: &Call, payload_len: usize) -> Result<(), CommandError> {
-    if payload_len as u64 > call.reply_bytes_left() { Err(CommandError::REPLY_TOO_LARGE) } else { Ok(()) }
 }
 
 fn append_length(payload: &mut Vec<u8>, len: u64) {
@@ -92,7 +88,7 @@ impl<'a> Output<'a> {
 
     /// Bounds the memory: a payload must fit into the reply, and an export is written in pieces.
     fn bound(&mut self, call: &Call) -> Result<(), Failure> {
-        check_room(call, self.bytes.len())?;
+        call.check_reply_room(self.bytes.len())?;
         if self.bytes.len() < PIECE_BYTES { Ok(()) } else { self.flush() }
     }
 
@@ -187,7 +183,7 @@ impl<'a> Output<'a> {
         let mut len = 0;
         document.visit_text(call, 0..usize::MAX, &mut |call, piece| {
             len += piece.len();
-            Ok(check_room(call, len)?)
+            Ok(call.check_reply_room(len)?)
         })?;
         self.begin(call, MODULE_VALUE, key)?;
         self.put_length(JSON_AS_TEXT);

@@ -5,22 +5,15 @@ use bytes::Bytes;
 use super::{BAD_FORMAT, BAD_PAYLOAD, streams::StreamRestorer};
 use crate::{
     Call, Failure,
-    data::collection::{
-        Collection, Document, HashBuilder, Kind, ListBuilder, SortedSetBuilder, TableBuilder,
-    },
+    data::collection::{Collection, Document, HashBuilder, Kind, ListBuilder, SortedSet, TableBuilder},
     redis::rdb::{self, Input, Malformed, Part, Version},
 };
-
-/// Memory of a sorted set's member until all are read.
-const SCORED_BYTES: u64 = 48;
 
 /// The unread rest of a payload. Reading it counts as work of the command.
 pub(super) struct Payload<'c, 'a, 's> {
     pub(super) call: &'c mut Call<'a, 's>,
     pub(super) rest: Bytes,
     version: Version,
-    /// Number of strings and packed elements that were read.
-    elements: u64,
 }
 
 pub(super) enum Restored {
@@ -32,12 +25,12 @@ pub(super) enum Restored {
 impl<'c, 'a, 's> Payload<'c, 'a, 's> {
     pub(super) fn open(call: &'c mut Call<'a, 's>, payload: &Bytes) -> Result<Self, Failure> {
         let (rest, version) = rdb::unseal(payload).ok_or(BAD_PAYLOAD)?;
-        Ok(Payload { call, rest, version, elements: 0 })
+        Ok(Payload { call, rest, version })
     }
 
     pub(super) fn restore(mut self) -> Result<Restored, Failure> {
         let (value_type, version) = (self.byte()?, self.version);
-        let (mut whole, mut sorted_set, clock) = (None, None::<SortedSetBuilder>, self.call.clock());
+        let (mut whole, mut sorted_set, clock) = (None, None::<Vec<_>>, self.call.clock());
         let (mut list, mut set) = (None::<ListBuilder>, None::<TableBuilder>);
         let (mut hash, mut stream) = (None::<HashBuilder>, None::<StreamRestorer>);
         rdb::read_value(&mut self, value_type, version, &mut |payload, part| {
@@ -56,8 +49,8 @@ impl<'c, 'a, 's> Payload<'c, 'a, 's> {
                     ms.map(|ms| clock.cluster_time(ms)),
                 )?,
                 Part::Scored(member, score) => {
-                    call.spend_on_memory(SCORED_BYTES)?;
-                    sorted_set.get_or_insert_default().push(member, score);
+                    call.hold(SortedSet::MEMBER_BYTES)?;
+                    sorted_set.get_or_insert_default().push((member, score));
                 }
                 Part::Stream(part) => stream.get_or_insert_default().add(call, part)?,
                 Part::Foreign(_) => return Err(BAD_FORMAT.into()),
@@ -72,7 +65,7 @@ impl<'c, 'a, 's> Payload<'c, 'a, 's> {
             (_, _, Some(set), ..) => set.finish(call, Kind::Set)?.ok_or(BAD_FORMAT)?.close(),
             (.., Some(hash), _) => hash.finish(call)?.ok_or(BAD_FORMAT)?.close(call)?,
             (.., Some(stream)) => stream.finish(call)?.close(),
-            _ => sorted_set.ok_or(BAD_FORMAT)?.finish(call)?.ok_or(BAD_FORMAT)?.close(),
+            _ => SortedSet::build(call, sorted_set.ok_or(BAD_FORMAT)?)?.ok_or(BAD_FORMAT)?.close(),
         }))
     }
 }
@@ -88,20 +81,18 @@ impl Input for Payload<'_, '_, '_> {
         Ok(self.rest.array()?)
     }
 
-    /// A packed string holds many elements, so only the steps limit its length.
+    /// A packed string holds many elements, so only the budget limits its length.
     fn on_decompress(&mut self, len: u64) -> Result<(), Failure> {
         self.call.spend(1)?;
-        self.call.spend_on_copy(len as usize)
+        self.call.hold(len as usize)
     }
 
-    /// Reading an element is half the work of one in a page. Storing it counts by its bytes.
     fn on_element(&mut self) -> Result<(), Failure> {
-        self.elements += 1;
-        self.call.spend_on_elements(self.elements % 2)
+        self.call.spend_on_elements(1)
     }
 
     fn on_allocate(&mut self, bytes: u64) -> Result<(), Failure> {
-        self.call.spend_on_memory(bytes)
+        self.call.hold(bytes as usize)
     }
 }
 

@@ -13,7 +13,7 @@ use crate::{
 };
 
 /// Memory of a consumer or an idempotent id in the lists of a [`StreamRestorer`].
-const HELD_BYTES: u64 = 64;
+const HELD_BYTES: usize = 64;
 
 /// Creates a whole stream, from parts in the order of the parser.
 #[derive(Default)]
@@ -56,7 +56,7 @@ impl StreamRestorer {
                 self.sorted_len = 0;
             }
             StreamPart::Consumer { name, seen_ms, active_ms, .. } => {
-                call.spend_on_memory(HELD_BYTES)?;
+                call.hold(HELD_BYTES)?;
                 let (group, seen_ms) = (self.group.ok_or(BAD_FORMAT)?, past_time(call, seen_ms));
                 let active_ms = active_time(call, active_ms);
                 let number = self.builder.add_consumer(call, &group, name.clone(), seen_ms, active_ms)?;
@@ -77,7 +77,7 @@ impl StreamRestorer {
                     self.end_producer(call)?;
                     self.producer = producer;
                 }
-                call.spend_on_memory(HELD_BYTES)?;
+                call.hold(HELD_BYTES)?;
                 self.ids.push((name, StreamId(id), past_time(call, StreamId(id).ms())));
             }
         }

@@ -4,11 +4,13 @@ use bytes::Bytes;
 
 use crate::{
     Call, CommandError, Failure,
-    data::overlay::BYTES_PER_STEP,
+    data::usage::ELEMENTS_PER_STEP,
     exec::spec::READONLY,
     redis::json::{PARSE_COST, canonical, path::Path},
 };
 
+/// Number of bytes that a search can pass over for the price of an element.
+const BYTES_PER_ELEMENT: usize = 16;
 /// Work of looking at a value, in addition to its bytes.
 const NODE_BYTES: usize = 32;
 /// Work and memory of parsing a path, for each of its bytes.
@@ -17,31 +19,31 @@ const PATH_COST: usize = 64;
 pub(super) struct Meter<'c, 'a, 's> {
     pub(super) call: &'c mut Call<'a, 's>,
     /// The work of a path can grow exponentially with its length. So even a read has a limit.
-    work_bytes_left: u64,
+    elements_left: u64,
     /// Memory that the command holds, in addition to its reply.
     pub(super) held_bytes: usize,
 }
 
 impl<'c, 'a, 's> Meter<'c, 'a, 's> {
     pub(super) fn new(call: &'c mut Call<'a, 's>) -> Self {
-        Meter { work_bytes_left: call.steps_max().0 * BYTES_PER_STEP, held_bytes: 0, call }
+        Meter { elements_left: call.steps_max().0 * ELEMENTS_PER_STEP, held_bytes: 0, call }
     }
 
     /// Counts the work of reading a value of this length.
     pub(super) fn work(&mut self, bytes: usize) -> Result<(), Failure> {
-        let bytes = (bytes + NODE_BYTES) as u64;
-        self.work_bytes_left = self.work_bytes_left.checked_sub(bytes).ok_or(CommandError::TOO_MANY_STEPS)?;
-        self.call.spend_on_memory(bytes)
+        let elements = (bytes + NODE_BYTES).div_ceil(BYTES_PER_ELEMENT) as u64;
+        self.elements_left = self.elements_left.checked_sub(elements).ok_or(CommandError::TOO_MANY_STEPS)?;
+        self.call.spend_on_elements(elements)
     }
 
-    /// Counts memory before it's allocated. A write is bounded by its steps, and a read by the room
-    /// in its reply.
+    /// Counts memory before it's allocated. A write is bounded by `write-memory-max`, and a read by
+    /// the room in its reply.
     pub(super) fn hold(&mut self, bytes: usize) -> Result<(), Failure> {
         self.held_bytes += bytes;
         if self.call.spec().has(READONLY) {
             self.call.check_memory(self.held_bytes)?;
         }
-        self.call.spend_on_memory(bytes as u64)
+        self.call.hold(bytes)
     }
 
     /// Appends to a vector, and counts its growth.

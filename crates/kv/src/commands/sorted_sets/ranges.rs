@@ -236,7 +236,7 @@ fn zrangestore(call: &mut Call) -> Result<Reply, Failure> {
     let options = Options::parse(By::Rank, Direction::Forward, &args[4..], true, false)?;
     let mut members = Vec::new();
     select(call, &args[1], [&args[2], &args[3]], &options, &mut |call, member, score| {
-        call.spend_on_copy(member.len())?;
+        call.hold(SortedSet::MEMBER_BYTES + member.len())?;
         members.push((member, score));
         Ok(())
     })?;

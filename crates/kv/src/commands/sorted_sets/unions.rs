@@ -196,7 +196,7 @@ impl Plan {
                         }
                     }
                 }
-                call.spend_on_elements(RESULT_ELEMENTS)?;
+                call.spend_on_elements(RESULT_ELEMENTS + Combined::SORT_ELEMENTS)?;
                 members.add(call, member, score, self.aggregate)?;
                 Ok(true)
             })?;
@@ -226,6 +226,8 @@ struct Combined {
 
 impl Combined {
     const ENTRY_BYTES: usize = 48;
+    /// Work of the sorts that a member goes through, as a number of elements.
+    const SORT_ELEMENTS: u64 = 12;
 
     fn add(&mut self, call: &mut Call, member: Bytes, score: f64, how: Aggregate) -> Result<(), Failure> {
         self.added_bytes += Combined::ENTRY_BYTES + member.len();
@@ -284,7 +286,8 @@ fn combined(call: &mut Call, how: Combine) -> Result<Reply, Failure> {
 
 fn store(call: &mut Call, how: Combine) -> Result<Reply, Failure> {
     let args = call.args();
-    let members = Plan::parse(call, &args[1..], how, false)?.run(call, how)?;
+    let plan = Plan::parse(call, &args[1..], how, false)?;
+    let members = call.in_working_memory(|call| plan.run(call, how))?;
     let stored =
         SortedSet::build(call, members)?.ok_or_else(|| damaged("a sorted set", "a member occurs twice"))?;
     call.store(&args[0], stored.len(), stored.close())

@@ -63,7 +63,7 @@ impl Bitmap {
         if text.len() as u64 > Bitmap::BYTES_MAX {
             return Err(CommandError::VALUE_TOO_LARGE.into());
         }
-        records.spend_on_copy(text.len())?;
+        records.hold(text.len())?;
         Bitmap::build(records, text.len() as u64, (0..).zip(text.chunks(Bitmap::BLOCK_BYTES)))
     }
 

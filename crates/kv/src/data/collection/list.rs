@@ -32,17 +32,6 @@ impl List {
         List { pages: Pages::default(), tree: Tree::empty(true) }
     }
 
-    /// Creates a list from all of its elements at once.
-    pub(crate) fn build(records: &mut impl Records, elements: Vec<Bytes>) -> Result<List, Failure> {
-        for element in &elements {
-            records.check_length(element.len() as u64)?;
-        }
-        let entries: Vec<_> = elements.into_iter().map(|value| (Bytes::new(), value)).collect();
-        let mut pages = Pages::default();
-        let tree = Tree::build(records, &mut pages, &entries)?;
-        Ok(List { pages, tree })
-    }
-
     pub(crate) fn close(self) -> Collection {
         Collection { kind: Kind::List, pages: self.pages, root: self.tree.close(), rest: Bytes::new() }
     }
@@ -86,6 +75,7 @@ impl List {
         visit: &mut dyn FnMut(bool) -> bool,
     ) -> Result<(), Failure> {
         self.tree.visit(records, &self.pages, 0, direction, &mut |records, entry| {
+            records.spend_on_elements(1)?;
             let may_equal = entry.value.len() == wanted.len();
             Ok(visit(may_equal && self.pages.read_value(records, entry.value.clone())? == wanted))
         })

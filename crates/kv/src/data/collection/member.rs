@@ -52,13 +52,6 @@ pub(super) fn key_to_prefetch(member: &[u8]) -> Vec<u8> {
     if is_whole(member) { [&member_hash(member).to_be_bytes(), member].concat() } else { Vec::new() }
 }
 
-/// Whether no two entries have the same key.
-pub(super) fn are_unique(entries: &[(Bytes, Bytes)]) -> bool {
-    let mut keys: Vec<&[u8]> = entries.iter().map(|(key, _)| &key[..]).collect();
-    keys.sort_unstable();
-    keys.windows(2).all(|pair| pair[0] != pair[1])
-}
-
 /// Returns the value of a member's entry: the tail of a long member, and then `other`, such as the
 /// value of a hash's field.
 pub(super) fn member_value(member: &[u8], other: &Bytes) -> Bytes {

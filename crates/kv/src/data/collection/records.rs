@@ -10,7 +10,7 @@ use bytes::Bytes;
 use crate::{ClusterTime, CommandError, Failure, Reader, StoreError, store::layout::ValueId};
 
 /// Room that a copy of a page has for growing, in bytes.
-const GROWTH_BYTES: usize = 256;
+pub(crate) const GROWTH_BYTES: usize = 256;
 /// Number of bytes that the CPU loads at once.
 const CACHE_LINE_BYTES: usize = 64;
 
@@ -22,7 +22,7 @@ pub(crate) enum Record<'a> {
 
 /// The records of the state, and the steps that a command may spend on them.
 ///
-/// A method fails if the command has no steps left, or if the store fails. The implementor then
+/// A method fails if the command exceeds its budget, or if the store fails. The implementor then
 /// undoes all of the command's writes, so a collection needn't stay consistent after an error.
 pub(crate) trait Records {
     /// Reads a page. A missing page is damage.
@@ -52,17 +52,14 @@ pub(crate) trait Records {
     /// that it keeps up.
     fn count_new_page(&mut self);
 
-    /// Counts work other than reading and writing records.
-    fn spend(&mut self, steps: u64) -> Result<(), Failure>;
-
     /// Counts the work of looking at elements that are in memory.
     fn spend_on_elements(&mut self, elements: u64) -> Result<(), Failure>;
 
     /// Counts the work of hashing a member.
     fn spend_on_hash(&mut self, hashed: &[u8]) -> Result<(), Failure>;
 
-    /// Counts the work of keeping a copy of long data.
-    fn spend_on_copy(&mut self, bytes: usize) -> Result<(), Failure>;
+    /// Counts working memory that the command holds until it ends, and the work of filling it.
+    fn hold(&mut self, bytes: usize) -> Result<(), Failure>;
 
     /// Whether entries may be slices of a page of this size. A slice needs no copy, but keeps the
     /// whole page in memory, however little of it the command needs.
@@ -73,7 +70,7 @@ pub(crate) trait Records {
     /// Refuses an element of this many bytes, if it's longer than a value may be.
     fn check_length(&self, len: u64) -> Result<(), CommandError>;
 
-    /// Fails if the command needs more memory for its work than its reply may take.
+    /// Fails if the command has no room for a temporary buffer of this size.
     fn check_memory(&self, bytes: usize) -> Result<(), CommandError>;
 
     /// Current time of the cluster clock.

@@ -15,7 +15,7 @@ use bytes::Bytes;
 
 use super::{
     Collection, Kind, Records,
-    member::{LONG_BYTES, are_unique, hashed_key, key_to_prefetch, member_of, member_value},
+    member::{LONG_BYTES, hashed_key, key_to_prefetch, member_of, member_value},
     page::{At, Entry, KEY_BYTES_MAX, Value},
     pages::{PAGES_SCANNED_AT_ONCE, Pages},
     tree::{Builder, Direction, Located, SORT_ELEMENTS, Sorter, Tree, without_hash},
@@ -46,21 +46,26 @@ pub(crate) struct Found {
     indexed: Option<Located>,
 }
 
-/// Creates a sorted set from its members. It needs much less memory for each member than
-/// [`SortedSet::build`].
-#[derive(Debug, Default)]
-pub(crate) struct SortedSetBuilder {
-    members: Vec<(Bytes, f64)>,
-}
+impl SortedSet {
+    /// Memory of a member and its score in a list, in addition to the member's length.
+    pub(crate) const MEMBER_BYTES: usize = 64;
 
-impl SortedSetBuilder {
-    pub(crate) fn push(&mut self, member: Bytes, score: f64) {
-        self.members.push((member, score));
+    pub(crate) fn open(collection: &Collection) -> Result<SortedSet, Failure> {
+        let Collection { pages, root, rest, .. } = collection;
+        let by_member = if rest.is_empty() { None } else { Some(Tree::open(rest, true)?) };
+        Ok(SortedSet { pages: *pages, by_score: Tree::open(root, true)?, by_member })
     }
 
-    /// Returns `None` if a member occurs twice.
-    pub(crate) fn finish(self, records: &mut impl Records) -> Result<Option<SortedSet>, Failure> {
-        let mut members = self.members;
+    pub(crate) fn new() -> SortedSet {
+        SortedSet { pages: Pages::default(), by_score: Tree::empty(true), by_member: None }
+    }
+
+    /// Creates a sorted set from all of its members at once. Returns `None` if a member occurs
+    /// twice.
+    pub(crate) fn build(
+        records: &mut impl Records,
+        mut members: Vec<(Bytes, f64)>,
+    ) -> Result<Option<SortedSet>, Failure> {
         let order = |one: &(Bytes, f64), other: &(Bytes, f64)| {
             sortable(one.1).cmp(&sortable(other.1)).then_with(|| one.0.cmp(&other.0))
         };
@@ -79,47 +84,8 @@ impl SortedSetBuilder {
             let is_unique = members.is_sorted_by(|one, next| one.0 != next.0);
             return Ok(is_unique.then_some(SortedSet { pages, by_score, by_member: None }));
         }
-        let mut index = Sorter::default();
-        for (member, score) in members {
-            let (key, value) = index_entry(records, &member, score)?;
-            index.push(records, &mut pages, &key, &value, None)?;
-        }
-        let by_member = index.finish(records, &mut pages, true)?;
+        let by_member = build_index(records, &mut pages, members)?;
         Ok(by_member.map(|by_member| SortedSet { pages, by_score, by_member: Some(by_member) }))
-    }
-}
-
-impl SortedSet {
-    pub(crate) fn open(collection: &Collection) -> Result<SortedSet, Failure> {
-        let Collection { pages, root, rest, .. } = collection;
-        let by_member = if rest.is_empty() { None } else { Some(Tree::open(rest, true)?) };
-        Ok(SortedSet { pages: *pages, by_score: Tree::open(root, true)?, by_member })
-    }
-
-    pub(crate) fn new() -> SortedSet {
-        SortedSet { pages: Pages::default(), by_score: Tree::empty(true), by_member: None }
-    }
-
-    /// Creates a sorted set from all of its members at once. Returns `None` if a member occurs
-    /// twice.
-    pub(crate) fn build(
-        records: &mut impl Records,
-        members: Vec<(Bytes, f64)>,
-    ) -> Result<Option<SortedSet>, Failure> {
-        let (mut pages, mut entries, mut index) = (Pages::default(), Vec::new(), Vec::new());
-        for (member, score) in members {
-            records.check_length(member.len() as u64)?;
-            entries.push((score_key(score, &member).into(), member.slice_ref(split(&member).1)));
-            index.push(index_entry(records, &member, score)?);
-        }
-        index.sort_unstable();
-        if !are_unique(&index) {
-            return Ok(None);
-        }
-        entries.sort_unstable();
-        let by_score = Tree::build(records, &mut pages, &entries)?;
-        let by_member = (!by_score.is_single()).then(|| Tree::build(records, &mut pages, &index));
-        Ok(Some(SortedSet { by_member: by_member.transpose()?, by_score, pages }))
     }
 
     pub(crate) fn close(self) -> Collection {
@@ -260,7 +226,7 @@ impl SortedSet {
         let mut members = Vec::new();
         let count = range.end - range.start;
         self.visit(records, range.start, Direction::Forward, &mut |records, member, score| {
-            records.spend_on_copy(member.len())?;
+            records.hold(SortedSet::MEMBER_BYTES + member.len())?;
             if (members.len() as u64) < count {
                 members.push((member, score));
             }
@@ -277,12 +243,9 @@ impl SortedSet {
             return by_member.cut(records, &mut self.pages, 0..by_member.len());
         }
         if self.by_member.is_none() {
-            let mut index = Vec::new();
-            for (member, score) in self.members(records, 0..self.len())? {
-                index.push(index_entry(records, &member, score)?);
-            }
-            index.sort_unstable();
-            self.by_member = Some(Tree::build(records, &mut self.pages, &index)?);
+            let members = self.members(records, 0..self.len())?;
+            let by_member = build_index(records, &mut self.pages, members)?;
+            self.by_member = Some(by_member.ok_or_else(|| damaged("a sorted set", "a member occurs twice"))?);
         }
         Ok(())
     }
@@ -394,6 +357,20 @@ impl SortedSet {
         let rest = self.pages.read_value(records, entry.value.clone())?;
         Ok((if rest.is_empty() { start } else { [start, rest].concat().into() }, score))
     }
+}
+
+/// Creates the tree `by_member`. Returns `None` if a member occurs twice.
+fn build_index(
+    records: &mut impl Records,
+    pages: &mut Pages,
+    members: Vec<(Bytes, f64)>,
+) -> Result<Option<Tree>, Failure> {
+    let mut index = Sorter::default();
+    for (member, score) in members {
+        let (key, value) = index_entry(records, &member, score)?;
+        index.push(records, pages, &key, &value, None)?;
+    }
+    index.finish(records, pages, true)
 }
 
 /// Returns the key and the value of a member in the tree `by_member`.

@@ -18,9 +18,6 @@ use crate::{
     store::layout::{ValueId, chunk_key, damaged, database_of},
 };
 
-/// Number of elements that the reaper can look at in one step.
-const ELEMENTS_PER_STEP: u64 = 32;
-
 /// Removes at least one part of a collection that stays. Subtracts the work from `steps_left`, and
 /// removes no more parts once that is 0.
 pub(super) fn reap(
@@ -31,9 +28,9 @@ pub(super) fn reap(
     steps_left: &mut u64,
 ) -> Result<(), StoreError> {
     let Value::Collection(collection) = &head.value else { unreachable!("only a collection has parts") };
-    let (database, start, savepoint) = (database_of(&store_key), state.steps, state.open_savepoint());
-    let result = Reaping { state: &mut *state, elements: 0 }.run(collection, start + *steps_left);
-    *steps_left = steps_left.saturating_sub(state.steps - start);
+    let (database, start, savepoint) = (database_of(&store_key), state.usage.steps, state.open_savepoint());
+    let result = Reaping { state: &mut *state }.run(collection, start + *steps_left);
+    *steps_left = steps_left.saturating_sub(state.usage.steps - start);
     match result {
         Ok(collection) => {
             state.close_savepoint();
@@ -65,13 +62,11 @@ pub(super) fn reap(
 /// The reaper's access to the pages of a collection. It counts steps, but never runs out of them.
 struct Reaping<'a, 's> {
     state: &'a mut Overlay<'s>,
-    /// Elements that the reaper has looked at, and that don't make a whole step yet.
-    elements: u64,
 }
 
 impl Reaping<'_, '_> {
     fn run(mut self, collection: &Collection, steps_end: u64) -> Result<Collection, Failure> {
-        let goes_on = |reaping: &Self| reaping.state.steps < steps_end;
+        let goes_on = |reaping: &Self| reaping.state.usage.steps < steps_end;
         let mut collection = if collection.kind == Kind::Stream {
             let mut stream = Stream::open(collection)?;
             stream.reap(&mut self, &goes_on)?;
@@ -94,7 +89,6 @@ impl Reaping<'_, '_> {
 
 impl Records for Reaping<'_, '_> {
     fn page(&mut self, id: ValueId, number: u32) -> Result<Record<'_>, Failure> {
-        self.state.steps += 1;
         let page = self.state.page(&chunk_key(id, number))?;
         Ok(page.ok_or_else(|| damaged("a collection", format_args!("page {number} is missing")))?)
     }
@@ -126,15 +120,9 @@ impl Records for Reaping<'_, '_> {
         self.state.chunks_created += 1;
     }
 
-    fn spend(&mut self, steps: u64) -> Result<(), Failure> {
-        self.state.steps += steps;
-        Ok(())
-    }
-
     fn spend_on_elements(&mut self, elements: u64) -> Result<(), Failure> {
-        let elements = self.elements + elements;
-        self.elements = elements % ELEMENTS_PER_STEP;
-        self.spend(elements / ELEMENTS_PER_STEP)
+        self.state.usage.add_elements(elements);
+        Ok(())
     }
 
     // A removal hashes only what it has read, keeps no copy, and adds no element and no deadline.
@@ -142,7 +130,7 @@ impl Records for Reaping<'_, '_> {
         Ok(())
     }
 
-    fn spend_on_copy(&mut self, _: usize) -> Result<(), Failure> {
+    fn hold(&mut self, _: usize) -> Result<(), Failure> {
         Ok(())
     }
 

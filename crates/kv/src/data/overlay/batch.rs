@@ -13,11 +13,14 @@ use xxhash_rust::xxh3::xxh3_64;
 
 use crate::{
     Reader, StoreError, WriteBatch,
-    data::collection::{Record, copy_to_splice, fetch_page, splice},
+    data::{
+        collection::{GROWTH_BYTES, Record, copy_to_splice, fetch_page, splice},
+        usage::Usage,
+    },
     store::{arena::Arena, layout::damaged},
 };
 
-/// Maximum memory of the pages that a batch keeps after it has read them. No step pays for that.
+/// Maximum memory of the pages that a batch keeps after it has read them. No write pays for that.
 const READ_BYTES_MAX: usize = 4 << 20;
 /// Approximate memory of a slot, its key and its place in the tables.
 const SLOT_BYTES: usize = 256;
@@ -29,7 +32,7 @@ const SLOT_BYTES: usize = 256;
 #[derive(Default)]
 pub(super) struct Batch {
     /// Keys in the order of their first use. A key keeps its slot if the change is undone.
-    slots: Vec<(Bytes, Change)>,
+    slots: Vec<Slot>,
     /// Hash of each key, and its slot.
     by_hash: HashTable<(u64, usize)>,
     /// The first slots by key. Only a scan adds the others, because most batches have no scan.
@@ -40,6 +43,27 @@ pub(super) struct Batch {
     removed: Vec<u8>,
     /// Memory of the pages that were kept as [`Change::Read`].
     read_bytes: usize,
+    /// Number of the running request within the batch.
+    request: u32,
+}
+
+struct Slot {
+    key: Bytes,
+    change: Change,
+    /// The last request that has changed the record, and how. Prices can't go by `change`, which
+    /// also reflects earlier requests, because each replica forms its own batches.
+    owner: Option<(u32, Edit)>,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Edit {
+    Put,
+    Splice,
+    /// The positions in `Batch::undo` of the last [rewrite](Batch::rewrite), and of the one before.
+    Rewrite {
+        last: u32,
+        previous: Option<u32>,
+    },
 }
 
 pub(super) enum Change {
@@ -71,6 +95,10 @@ impl Change {
 }
 
 impl Batch {
+    pub(super) fn begin_request(&mut self) {
+        self.request += 1;
+    }
+
     /// Prepares for this many more keys.
     pub(super) fn reserve(&mut self, keys: usize) {
         self.slots.reserve(keys);
@@ -83,11 +111,17 @@ impl Batch {
     }
 
     pub(super) fn get(&self, key: &[u8]) -> &Change {
-        self.find(xxh3_64(key), key).map_or(&Change::None, |slot| &self.slots[slot].1)
+        self.find(xxh3_64(key), key).map_or(&Change::None, |slot| &self.slots[slot].change)
+    }
+
+    /// Like [`Batch::get`]. Also returns whether the running request has made the change.
+    pub(super) fn get_own(&self, key: &[u8]) -> (&Change, bool) {
+        let slot = self.find(xxh3_64(key), key);
+        slot.map_or((&Change::None, false), |slot| (&self.slots[slot].change, self.edit(slot).is_some()))
     }
 
     pub(super) fn at(&self, slot: usize) -> &Change {
-        &self.slots[slot].1
+        &self.slots[slot].change
     }
 
     /// Looks up a page, and keeps it. So the store is asked only once for a page that many
@@ -96,11 +130,14 @@ impl Batch {
         &mut self,
         store: &dyn Reader,
         arena: &mut Arena,
+        usage: &mut Usage,
         key: &[u8],
     ) -> Result<Option<Record<'_>>, StoreError> {
         let hash = xxh3_64(key);
-        let slot = match self.find(hash, key) {
-            Some(slot) if !matches!(self.slots[slot].1, Change::None) => slot,
+        let slot = self.find(hash, key);
+        usage.add_page_read(slot.is_some_and(|slot| self.edit(slot).is_some()));
+        let slot = match slot {
+            Some(slot) if !matches!(self.slots[slot].change, Change::None) => slot,
             slot => {
                 let Some(page) = fetch_page(store, key)? else { return Ok(None) };
                 if self.read_bytes >= READ_BYTES_MAX {
@@ -108,11 +145,11 @@ impl Batch {
                 }
                 self.read_bytes += SLOT_BYTES + page.len();
                 let slot = slot.unwrap_or_else(|| self.add(hash, arena.copy(key)));
-                self.slots[slot].1 = Change::Read(page);
+                self.slots[slot].change = Change::Read(page);
                 slot
             }
         };
-        Ok(match &self.slots[slot].1 {
+        Ok(match &self.slots[slot].change {
             Change::Read(page) => Some(Record::Borrowed(page)),
             change => change.record().flatten().map(Record::Borrowed),
         })
@@ -121,29 +158,55 @@ impl Batch {
     /// Returns all keys in order, with their slots.
     pub(super) fn sorted(&self) -> Ref<'_, BTreeMap<Bytes, usize>> {
         let known = self.by_key.borrow().len();
-        for (slot, (key, _)) in (known..).zip(&self.slots[known..]) {
+        for (slot, Slot { key, .. }) in (known..).zip(&self.slots[known..]) {
             self.by_key.borrow_mut().insert(key.clone(), slot);
         }
         self.by_key.borrow()
     }
 
-    pub(super) fn put(&mut self, key: Bytes, change: Change) {
+    /// Replaces a record. Returns whether the running request had already changed it.
+    pub(super) fn put(&mut self, key: Bytes, change: Change) -> bool {
         let hash = xxh3_64(&key);
         let slot = self.find(hash, &key).unwrap_or_else(|| self.add(hash, key));
+        let is_own = self.edit(slot).is_some();
+        self.slots[slot].owner = Some((self.request, Edit::Put));
         self.replace(slot, change);
+        is_own
+    }
+
+    /// Replaces a record that the running request has already changed, and frees an earlier version
+    /// if no undo to one of the open `marks` would restore it. Returns the freed bytes.
+    pub(super) fn rewrite(&mut self, key: &[u8], record: Bytes, marks: &[usize]) -> usize {
+        let slot = self.find(xxh3_64(key), key).expect("the request has changed the record");
+        let (mut freed_bytes, mut previous) = (0, None);
+        if let Some(Edit::Rewrite { last, previous: before }) = self.edit(slot) {
+            previous = Some(last);
+            // An undo that passes `last` then goes on to `before`, which restores an older version.
+            if let Some(before) = before
+                && !marks.iter().any(|mark| (before + 1..=last).contains(&(*mark as u32)))
+                && let Inverse::Replace(Change::Replaced(version)) = &mut self.undo[last as usize].1
+            {
+                freed_bytes = mem::take(version).len();
+            }
+        }
+        self.slots[slot].owner =
+            Some((self.request, Edit::Rewrite { last: self.undo.len() as u32, previous }));
+        self.replace(slot, Change::Replaced(record));
+        freed_bytes
     }
 
     /// Replaces a part of a record, and returns the record's new length.
     pub(super) fn splice(
         &mut self,
         store: &dyn Reader,
+        usage: &mut Usage,
         key: &[u8],
         range: Range<usize>,
         bytes: &[u8],
     ) -> Result<usize, StoreError> {
         let hash = xxh3_64(key);
         let slot = self.find(hash, key).unwrap_or_else(|| self.add(hash, Bytes::copy_from_slice(key)));
-        let copy = match &self.slots[slot].1 {
+        let copy = match &self.slots[slot].change {
             Change::None => store.get(key)?.as_deref().map(copy_to_splice),
             Change::Read(record) | Change::Replaced(record) => Some(copy_to_splice(record)),
             Change::Deleted | Change::Spliced(_) => None,
@@ -151,8 +214,13 @@ impl Batch {
         if let Some(copy) = copy {
             self.replace(slot, Change::Spliced(copy));
         }
-        match &mut self.slots[slot].1 {
+        let Slot { change, owner, .. } = &mut self.slots[slot];
+        match change {
             Change::Spliced(record) if range.end <= record.len() => {
+                if owner.replace((self.request, Edit::Splice)) != Some((self.request, Edit::Splice)) {
+                    usage.add_record(record.len() + GROWTH_BYTES, false);
+                }
+                usage.add_splice(range.len() + bytes.len());
                 let inverse = Inverse::Splice(range.start..range.start + bytes.len(), self.removed.len());
                 self.undo.push((slot, inverse));
                 self.removed.extend_from_slice(&record[range.clone()]);
@@ -171,7 +239,8 @@ impl Batch {
     /// Undoes all changes since a mark.
     pub(super) fn undo(&mut self, mark: usize) {
         for (slot, inverse) in self.undo.drain(mark..).rev() {
-            match (inverse, &mut self.slots[slot].1) {
+            self.slots[slot].owner = None;
+            match (inverse, &mut self.slots[slot].change) {
                 (Inverse::Replace(before), change) => *change = before,
                 (Inverse::Splice(range, offset), Change::Spliced(record)) => {
                     splice(record, range, &self.removed[offset..]);
@@ -182,14 +251,15 @@ impl Batch {
         }
     }
 
-    /// Makes all changes so far final. Earlier marks become invalid.
+    /// Makes all changes so far final. Earlier marks become invalid, and the request ends.
     pub(super) fn keep(&mut self) {
         self.undo.clear();
         self.removed.clear();
+        self.begin_request();
     }
 
     pub(super) fn finish(self) -> WriteBatch {
-        let changes = self.slots.into_iter().filter_map(|(key, change)| match change {
+        let changes = self.slots.into_iter().filter_map(|Slot { key, change, .. }| match change {
             Change::None | Change::Read(_) => None,
             Change::Deleted => Some((key, None)),
             Change::Replaced(record) => Some((key, Some(record))),
@@ -198,19 +268,24 @@ impl Batch {
         changes.collect()
     }
 
+    /// The running request's last edit of a slot.
+    fn edit(&self, slot: usize) -> Option<Edit> {
+        self.slots[slot].owner.and_then(|(request, edit)| (request == self.request).then_some(edit))
+    }
+
     fn find(&self, hash: u64, key: &[u8]) -> Option<usize> {
-        let found = self.by_hash.find(hash, |&(other, slot)| other == hash && self.slots[slot].0 == key);
+        let found = self.by_hash.find(hash, |&(other, slot)| other == hash && self.slots[slot].key == key);
         found.map(|(_, slot)| *slot)
     }
 
     fn add(&mut self, hash: u64, key: Bytes) -> usize {
         self.by_hash.insert_unique(hash, (hash, self.slots.len()), |(hash, _)| *hash);
-        self.slots.push((key, Change::None));
+        self.slots.push(Slot { key, change: Change::None, owner: None });
         self.slots.len() - 1
     }
 
     fn replace(&mut self, slot: usize, change: Change) {
-        let before = mem::replace(&mut self.slots[slot].1, change);
+        let before = mem::replace(&mut self.slots[slot].change, change);
         self.undo.push((slot, Inverse::Replace(before)));
     }
 }
@@ -227,11 +302,15 @@ mod tests {
         let page = Bytes::from(vec![7; PAGE_BYTES]);
         let store = MemStore::from_pairs(keys.clone().map(|key| (key, page.clone()))).unwrap();
         let (mut batch, mut arena) = (Batch::default(), Arena::default());
+        let usage = &mut Usage::default();
         for key in keys {
-            assert_eq!(batch.page(&store, &mut arena, &key).unwrap().as_deref(), Some(&page[..]));
+            assert_eq!(batch.page(&store, &mut arena, usage, &key).unwrap().as_deref(), Some(&page[..]));
         }
         assert!(batch.len() <= READ_BYTES_MAX / PAGE_BYTES, "{} pages", batch.len());
-        assert!(batch.page(&MemStore::new(), &mut arena, b"page 0").unwrap().is_some(), "the first is kept");
+        assert!(
+            batch.page(&MemStore::new(), &mut arena, usage, b"page 0").unwrap().is_some(),
+            "the first is kept"
+        );
         assert_eq!(batch.finish(), []);
     }
 }

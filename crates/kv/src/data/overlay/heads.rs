@@ -13,8 +13,16 @@ use crate::{
         record::{Head, Revision, Value},
         removals::Removal,
     },
-    store::layout::{database_of, expiry_key},
+    store::{
+        arena::Arena,
+        layout::{database_of, expiry_key},
+    },
 };
+
+/// Size of a collection's roots from which freeing old versions is worth an allocation for each.
+const REWRITTEN_BYTES_MIN: usize = 128;
+/// Size of a head record without its key and value: a byte, and up to four varints.
+const HEADER_BYTES_MAX: usize = 41;
 
 impl Overlay<'_> {
     /// Sets a user key to a string, and discards its old value.
@@ -57,6 +65,18 @@ impl Overlay<'_> {
     /// Rewrites the head record of a key that keeps its deadline and its wake time. If it keeps its
     /// revision, too, `WATCH` notices no change.
     pub(crate) fn put_head(&mut self, store_key: Bytes, user_key: &[u8], head: &Head) {
+        // A script that pushes 100,000 jobs one by one would otherwise keep as many root pages.
+        if self.savepoints.len() > 1
+            && let Value::Collection(collection) = &head.value
+            && collection.root.len() + collection.rest.len() >= REWRITTEN_BYTES_MIN
+            && let (_, true) = self.batch.get_own(&store_key)
+        {
+            let bytes_max = HEADER_BYTES_MAX + user_key.len() + collection.encoded_bytes();
+            let record = head.encode(user_key, &mut Arena::for_record(bytes_max));
+            self.usage.add_record(store_key.len() + record.len(), true);
+            self.usage.kept_bytes -= self.batch.rewrite(&store_key, record, &self.savepoints) as u64;
+            return;
+        }
         let record = head.encode(user_key, self.arena);
         self.put(store_key, Some(record));
     }
@@ -100,6 +120,7 @@ impl Overlay<'_> {
             _ if old.has_expired_fields(self.expired_until()) => self.current_revision(),
             revision => revision,
         };
+        self.usage.add_counter();
         if Removal::load(self, &store_key)?.0 < revision {
             let key = self.arena.copy(&Removal::key(&store_key));
             self.batch.put(key, Change::Replaced(Removal(revision).encode()));
@@ -141,7 +162,7 @@ impl Overlay<'_> {
         if old.is_some_and(has_expired) { Touch::Expiry } else { Touch::Write }
     }
 
-    /// Changes the counts of a database. That costs no step: the batch has the record only once.
+    /// Changes the counts of a database.
     pub(crate) fn count(
         &mut self,
         database: Database,
@@ -149,6 +170,7 @@ impl Overlay<'_> {
     ) -> Result<(), StoreError> {
         let mut counts = Counts::load(self, database)?;
         change(&mut counts);
+        self.usage.add_counter();
         let key = self.arena.copy(&Counts::key(database));
         self.batch
             .put(key, if counts.keys == 0 { Change::Deleted } else { Change::Replaced(counts.encode()) });
@@ -163,8 +185,7 @@ impl Overlay<'_> {
         wake: Option<ClusterTime>,
     ) -> Option<ClusterTime> {
         if let Some(old_wake) = old.and_then(|old| old.wake) {
-            // The command that wrote the record has paid the step.
-            self.batch.put(expiry_key(old_wake.0, store_key), Change::Deleted);
+            self.put(expiry_key(old_wake.0, store_key), None);
         }
         if let Some(wake) = wake {
             assert!(wake > self.expired_until(), "a key was written after its deadline");

@@ -16,14 +16,16 @@ use crate::{
 };
 
 impl Overlay<'_> {
-    /// Looks up a page without copying it.
+    /// Looks up a page without copying it, and counts that work.
     pub(crate) fn page(&mut self, key: &[u8]) -> Result<Option<Record<'_>>, StoreError> {
-        self.batch.page(self.store, self.arena, key)
+        self.batch.page(self.store, self.arena, &mut self.usage, key)
     }
 
     /// Looks up a head record. Unlike [`Reader::get`], this doesn't copy the roots of a tree.
-    pub(crate) fn head(&self, store_key: &[u8], user_key: &[u8]) -> Result<Option<Head>, StoreError> {
-        let record = match self.batch.get(store_key) {
+    pub(crate) fn head(&mut self, store_key: &[u8], user_key: &[u8]) -> Result<Option<Head>, StoreError> {
+        let (change, is_own) = self.batch.get_own(store_key);
+        self.usage.add_head_read(store_key.len(), is_own);
+        let record = match change {
             Change::None => return Head::load_at(self.store, store_key, user_key),
             Change::Replaced(record) => record.clone(),
             _ => return Head::load_at(self, store_key, user_key),

@@ -77,6 +77,6 @@ impl Call<'_, '_> {
         let value = Value::String(Stored::Sparse(bitmap));
         self.log().put_value(opened.store_key, opened.key, opened.head.as_ref(), value, deadline)?;
         self.notify(opened.key);
-        self.check_steps()
+        self.check_budget()
     }
 }

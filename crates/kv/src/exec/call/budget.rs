@@ -1,23 +1,25 @@
-//! Limits on a command's work and reply.
+//! Limits on a command's time, memory and reply. `docs/design/budgets.md` gives the overview.
 //!
-//! Work is counted in steps, so that all replicas end a command at the same point. The functions
+//! Time is counted in steps, so that all replicas end a command at the same point. The functions
 //! that load records, search trees and hash keys count their own work.
 //!
 //! A command must count any other loop whose length isn't bounded by its own arguments. It must
 //! count before anything can fail: a script may repeat a failing command thousands of times.
 //! `testing/swarm/tests/work.rs` measures the time of a step for every command.
 //!
-//! Steps bound memory, too: a write pays one for each [`BYTES_PER_STEP`] that it keeps, unless they
-//! are a part of its reply. `docs/operations/memory.md` rests on that.
+//! Changed records count toward a write's memory by themselves. A command must [hold](Call::hold)
+//! any other memory that grows with the data, unless it's part of the reply.
+//! `docs/operations/memory.md` rests on that.
+
+use std::mem;
 
 use super::{Call, SlotUse, State};
 use crate::{
-    CommandError, Database, Failure, Limit, Lookups, Reply, data::overlay::BYTES_PER_STEP,
+    CommandError, Database, Failure, Limit, Lookups, Reply,
+    data::usage::{BYTES_PER_ELEMENT, ELEMENTS_PER_STEP},
     redis::slot::ScanPosition,
 };
 
-/// Number of elements that a command can look at in one step.
-const ELEMENTS_PER_STEP: u64 = 32;
 /// Number of bytes of a key or member that a command can hash in one step.
 const HASHED_BYTES_PER_STEP: usize = 4096;
 /// Total size of the records of which a reply may contain slices. It gets copies of later ones.
@@ -25,18 +27,26 @@ const SHARED_BYTES_MAX: usize = 4 << 20;
 /// Number of steps between two calls of [`Reader::on_progress`](crate::Reader::on_progress).
 const STEPS_PER_REPORT: u64 = 256;
 
-/// Remaining limits on a command's reply and work.
+/// Remaining limits on a command's reply, time and memory.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Budget {
     /// Bytes that the rest of the reply may take.
     pub(crate) left: u64,
     /// Bytes of the values in the reply so far.
     pub(crate) value_bytes: u64,
+    /// The limit that `left` comes from.
+    room: Room,
+    /// Room in the reply that published messages have taken, in bytes.
+    pub(super) message_bytes: u64,
     /// Whether a client of this server waits for the reply. If not, a command that changes no
     /// data counts long values toward the limits, but doesn't read them.
     pub(super) wanted: bool,
-    /// Limit on the command's work: it fails once `Overlay::steps` exceeds this value.
+    /// Limit on the command's work: it fails once `Usage::steps` exceeds this value.
     pub(super) steps_end: u64,
+    /// Limit on the sum of `Usage::kept_bytes` and `working_bytes`.
+    pub(super) memory_end: u64,
+    /// Memory that the running commands free when they end, including a script's heap.
+    pub(super) working_bytes: u64,
     /// Number of steps, if the command is only tried with fewer than usual.
     pub(crate) trial_steps: Option<u64>,
     /// Steps since the command last reported its progress.
@@ -57,13 +67,25 @@ pub(crate) struct Budget {
     pub(crate) refused_by: Option<Limit>,
 }
 
+/// The memory into which a command's results go.
+#[derive(Debug, Clone, Copy)]
+enum Room {
+    Reply,
+    /// See [`Call::in_working_memory`].
+    WorkingMemory,
+}
+
 impl Budget {
     pub(crate) fn new(bytes_max: u64, wanted: bool) -> Budget {
         Budget {
             left: bytes_max,
             value_bytes: 0,
+            room: Room::Reply,
+            message_bytes: 0,
             wanted,
             steps_end: 0,
+            memory_end: 0,
+            working_bytes: 0,
             trial_steps: None,
             unreported_steps: 0,
             uncounted_elements: 0,
@@ -86,9 +108,16 @@ impl Budget {
     /// Reserves room for this many replies, with values of this total length.
     pub(super) fn take(&mut self, value_bytes: u64, replies: usize) -> Result<(), CommandError> {
         let bytes = value_bytes.saturating_add((replies as u64).saturating_mul(Reply::PART_BYTES));
-        self.left = self.left.checked_sub(bytes).ok_or(CommandError::REPLY_TOO_LARGE)?;
+        self.left = self.left.checked_sub(bytes).ok_or_else(|| self.out_of_room())?;
         self.value_bytes += value_bytes;
         Ok(())
+    }
+
+    fn out_of_room(&self) -> CommandError {
+        match self.room {
+            Room::Reply => CommandError::REPLY_TOO_LARGE,
+            Room::WorkingMemory => CommandError::TOO_MUCH_MEMORY,
+        }
     }
 }
 
@@ -96,6 +125,16 @@ impl Call<'_, '_> {
     /// Counts work other than reading and writing records. Fails if the command has no steps left,
     /// or if a read has no time left.
     pub(crate) fn spend(&mut self, steps: u64) -> Result<(), Failure> {
+        self.report_progress(steps)?;
+        if let State::Log(state) = &mut self.state {
+            state.usage.steps += steps;
+        }
+        self.check_budget()
+    }
+
+    /// Tells the reader now and then that the command is still working.
+    #[inline]
+    pub(super) fn report_progress(&mut self, steps: u64) -> Result<(), Failure> {
         // Only earlier steps cause a report, so that a read isn't given up right after its script
         // has finished.
         if self.budget.unreported_steps >= STEPS_PER_REPORT {
@@ -103,10 +142,7 @@ impl Call<'_, '_> {
             self.reader().on_progress()?;
         }
         self.budget.unreported_steps += steps;
-        if let State::Log(state) = &mut self.state {
-            state.steps += steps;
-        }
-        self.check_steps()
+        Ok(())
     }
 
     /// Counts the work of looking at elements that are in memory.
@@ -125,14 +161,50 @@ impl Call<'_, '_> {
         }
     }
 
-    /// Counts the work of keeping a copy of long data. So the limit on steps bounds this memory.
-    pub(crate) fn spend_on_copy(&mut self, bytes: usize) -> Result<(), Failure> {
-        self.spend(bytes as u64 / BYTES_PER_STEP)
+    /// Counts working memory that the command holds until it ends, and the work of filling it.
+    pub(crate) fn hold(&mut self, bytes: usize) -> Result<(), Failure> {
+        self.budget.working_bytes += bytes as u64;
+        self.spend_on_elements((bytes as u64).div_ceil(BYTES_PER_ELEMENT))
     }
 
-    /// Like [`Call::spend_on_copy`], for many small pieces of memory that add up.
-    pub(crate) fn spend_on_memory(&mut self, bytes: u64) -> Result<(), Failure> {
-        self.spend_on_elements(bytes.div_ceil(BYTES_PER_STEP / ELEMENTS_PER_STEP))
+    /// Sets the working memory of a script to the size of its heap. The next check enforces it.
+    pub(crate) fn set_heap_bytes(&mut self, bytes: usize) {
+        self.budget.working_bytes = bytes as u64;
+    }
+
+    /// Runs `work`, whose results the client doesn't get: a script reads them, or they are stored.
+    /// The room that `work` reserves counts as working memory, and the reply keeps its own.
+    #[inline]
+    pub(crate) fn in_working_memory<T>(
+        &mut self,
+        work: impl FnOnce(&mut Self) -> Result<T, Failure>,
+    ) -> Result<T, Failure> {
+        let Budget { left, value_bytes, room, message_bytes, .. } = *self.budget;
+        let bytes_max = self.buffer_bytes_max();
+        self.budget.left = bytes_max;
+        if self.is_in_log() {
+            self.budget.room = Room::WorkingMemory;
+        }
+        let result = work(self);
+        let used_bytes = bytes_max - mem::replace(&mut self.budget.left, left);
+        self.budget.value_bytes = value_bytes;
+        self.budget.room = room;
+        if result.is_ok() {
+            // Messages outlive the command that has published them.
+            self.budget.take(self.budget.message_bytes - message_bytes, 0)?;
+            self.hold(used_bytes as usize)?;
+        }
+        result
+    }
+
+    /// Whether all replicas execute the command, within the limits of a write.
+    pub(crate) fn is_in_log(&self) -> bool {
+        matches!(self.state, State::Log(_))
+    }
+
+    /// The value of `write-memory-max`, in bytes.
+    pub(crate) fn memory_bytes_max(&self) -> usize {
+        self.limits.write_memory_max as usize
     }
 
     /// Returns the maximum number of steps of a write, and the lower number of a trial.
@@ -140,15 +212,40 @@ impl Call<'_, '_> {
         (self.limits.write_steps_max.into(), self.budget.trial_steps)
     }
 
-    /// Fails if the command needs more memory for its work than its reply may take.
-    pub(crate) fn check_memory(&self, bytes: usize) -> Result<(), CommandError> {
-        if bytes as u64 > self.budget.left { Err(CommandError::REPLY_TOO_LARGE) } else { Ok(()) }
+    /// Maximum size of a temporary buffer. A write may use half of its remaining memory, which
+    /// leaves room for a copy. A read may use as much as its reply.
+    pub(crate) fn buffer_bytes_max(&self) -> u64 {
+        match &self.state {
+            State::Log(state) => {
+                self.budget.memory_end.saturating_sub(state.usage.kept_bytes + self.budget.working_bytes) / 2
+            }
+            State::View(..) | State::Record(..) => self.budget.left,
+        }
     }
 
-    pub(super) fn check_steps(&self) -> Result<(), Failure> {
+    /// Fails if the command has no room for a temporary buffer of this size.
+    pub(crate) fn check_memory(&self, bytes: usize) -> Result<(), CommandError> {
+        match bytes as u64 <= self.buffer_bytes_max() {
+            true => Ok(()),
+            false if self.is_in_log() => Err(CommandError::TOO_MUCH_MEMORY),
+            false => Err(CommandError::REPLY_TOO_LARGE),
+        }
+    }
+
+    /// Fails if the reply has no room for this many bytes. Reserves nothing.
+    pub(crate) fn check_reply_room(&self, bytes: usize) -> Result<(), CommandError> {
+        if bytes as u64 > self.budget.left { Err(self.budget.out_of_room()) } else { Ok(()) }
+    }
+
+    pub(super) fn check_budget(&self) -> Result<(), Failure> {
         match &self.state {
-            State::Log(state) if state.steps > self.budget.steps_end => {
+            State::Log(state) if state.usage.steps > self.budget.steps_end => {
                 Err(CommandError::TOO_MANY_STEPS.into())
+            }
+            State::Log(state)
+                if state.usage.kept_bytes + self.budget.working_bytes >= self.budget.memory_end =>
+            {
+                Err(CommandError::TOO_MUCH_MEMORY.into())
             }
             // The last quarter is a margin: a command checks only after each of its writes.
             State::Log(state) if state.used_id_quarters() >= 3 => Err(CommandError::TOO_MANY_CHANGES.into()),

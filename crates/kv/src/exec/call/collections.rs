@@ -76,7 +76,7 @@ impl Call<'_, '_> {
             }
             _ => state.put_head(opened.store_key, opened.key, &head),
         }
-        self.check_steps()
+        self.check_budget()
     }
 
     /// Replaces the value and the deadline of a key. An empty collection removes the key.
@@ -136,7 +136,7 @@ impl Call<'_, '_> {
             self.notify_of(opened.key, event);
             self.notify_of(opened.key, "del");
         }
-        self.check_steps()
+        self.check_budget()
     }
 
     /// Fails if the command has changed pages without their head record, which lists the free pages
@@ -192,7 +192,7 @@ impl Call<'_, '_> {
         state.put_value(to.store_key, to.key, old, copy, head.deadline)?;
         state.notify(database, to.key, "new");
         state.notify(database, to.key, event);
-        self.check_steps()
+        self.check_budget()
     }
 
     /// Replaces a value by a copy of it, which is ready for its head record.
@@ -204,7 +204,8 @@ impl Call<'_, '_> {
 
 impl Records for Call<'_, '_> {
     fn page(&mut self, id: ValueId, number: u32) -> Result<Record<'_>, Failure> {
-        self.spend(1)?;
+        self.report_progress(1)?;
+        self.check_budget()?;
         let page = match &mut self.state {
             State::Log(state) => state.page(&chunk_key(id, number))?,
             State::View(view, _) => fetch_page(*view, &chunk_key(id, number))?.map(Record::Shared),
@@ -220,7 +221,7 @@ impl Records for Call<'_, '_> {
     fn put_page(&mut self, id: ValueId, number: u32, page: Bytes) -> Result<(), Failure> {
         self.mark_unsaved(id);
         self.log().put_chunk(id, number, page);
-        self.check_steps()
+        self.check_budget()
     }
 
     fn splice_page(
@@ -232,7 +233,7 @@ impl Records for Call<'_, '_> {
     ) -> Result<usize, Failure> {
         self.mark_unsaved(id);
         let len = self.log().splice(&chunk_key(id, number), range, bytes)?;
-        self.check_steps().map(|()| len)
+        self.check_budget().map(|()| len)
     }
 
     fn count_new_page(&mut self) {
@@ -243,10 +244,6 @@ impl Records for Call<'_, '_> {
         self.log().new_value_id()
     }
 
-    fn spend(&mut self, steps: u64) -> Result<(), Failure> {
-        Call::spend(self, steps)
-    }
-
     fn spend_on_elements(&mut self, elements: u64) -> Result<(), Failure> {
         Call::spend_on_elements(self, elements)
     }
@@ -255,8 +252,8 @@ impl Records for Call<'_, '_> {
         Call::spend_on_hash(self, hashed)
     }
 
-    fn spend_on_copy(&mut self, bytes: usize) -> Result<(), Failure> {
-        Call::spend_on_copy(self, bytes)
+    fn hold(&mut self, bytes: usize) -> Result<(), Failure> {
+        Call::hold(self, bytes)
     }
 
     fn may_share(&mut self, page_bytes: usize) -> bool {

@@ -11,7 +11,9 @@ use crate::{
     store::layout::{position_of, user_key},
 };
 
-/// Steps that a scan of a database costs, in addition to one for each record. This covers removed
+/// Steps of each record that a scan visits.
+const RECORD_STEPS: u64 = 2;
+/// Steps that a scan of a database costs, in addition to those of its records. This covers removed
 /// records, of which the store may have to skip many. Their real number can't be counted, because
 /// it differs between replicas.
 const SCAN_STEPS: u64 = 1 << 12;
@@ -19,7 +21,7 @@ const SCAN_STEPS: u64 = 1 << 12;
 const CONTINUED_SCAN_STEPS: u64 = 8;
 /// A scan that finds a key which may have just expired is repeated in the log, unless it has more
 /// steps than this. A longer one would hold up the writes.
-const LOGGED_SCAN_STEPS_MAX: u64 = SCAN_STEPS + 10_000;
+const LOGGED_SCAN_STEPS_MAX: u64 = SCAN_STEPS + 10_000 * RECORD_STEPS;
 
 impl Call<'_, '_> {
     /// Number of keys in the command's database, including expired ones that still have records.
@@ -65,7 +67,7 @@ impl Call<'_, '_> {
             database,
             from.clamp(own.start, own.end)..own.end,
             &mut |store_key, record| {
-                steps += 1;
+                steps += RECORD_STEPS;
                 if steps > steps_left {
                     return false;
                 }

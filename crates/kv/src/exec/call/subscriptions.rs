@@ -23,7 +23,7 @@ impl Call<'_, '_> {
     ) -> Result<(), Failure> {
         removed.iter().try_for_each(|node| servers.remove(*node, self.log()))?;
         servers.save(self.log());
-        self.check_steps()
+        self.check_budget()
     }
 
     /// Opens a server's table of counts, which may be empty.

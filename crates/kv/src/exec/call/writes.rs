@@ -4,7 +4,7 @@ use bytes::Bytes;
 
 use super::Call;
 use crate::{
-    Audience, ClusterTime, CommandError, Database, Failure, Message,
+    Audience, ClusterTime, CommandError, Database, Failure, Message, Reply,
     data::record::{Head, Stored, Value},
     store::layout::{CHUNK_BYTES, database_of},
 };
@@ -51,7 +51,9 @@ impl Call<'_, '_> {
         }
         // A message counts as a part of the reply, because it also takes memory on all servers
         // until the batch is complete.
-        self.budget.take((channel.len() + text.len()) as u64, 1)?;
+        let bytes = (channel.len() + text.len()) as u64;
+        self.budget.take(bytes, 1)?;
+        self.budget.message_bytes += bytes + Reply::PART_BYTES;
         self.spend(1 + text.len() as u64 / CHUNK_BYTES as u64)?;
         let log = self.log();
         log.messages.push(Message { index: log.index(), audience, channel, text });
@@ -70,7 +72,7 @@ impl Call<'_, '_> {
         self.notify_new(&mut opened);
         self.log().set(opened.store_key, opened.key, opened.head.as_ref(), value, deadline)?;
         self.notify(opened.key);
-        self.check_steps()
+        self.check_budget()
     }
 
     /// Sets a key to a string with a deadline. If the deadline has passed, removes the key instead.
@@ -99,7 +101,7 @@ impl Call<'_, '_> {
         self.notify_new(&mut opened);
         self.log().set(opened.store_key, opened.key, opened.head.as_ref(), value, deadline)?;
         events.iter().for_each(|event| self.notify_of(opened.key, event));
-        self.check_steps()
+        self.check_budget()
     }
 
     /// Sets a key to a string. The old value may have any type, or be damaged.
@@ -125,7 +127,7 @@ impl Call<'_, '_> {
         let head = opened.head.expect("only a key that exists has a deadline");
         self.log().put_value(opened.store_key, opened.key, Some(&head), head.value.clone(), deadline)?;
         self.notify_of(opened.key, if deadline.is_some() { "expire" } else { "persist" });
-        self.check_steps()
+        self.check_budget()
     }
 
     /// Moves the value and the deadline of an existing key to another key.
@@ -144,7 +146,7 @@ impl Call<'_, '_> {
         state.notify(databases[1], to.key, "new");
         state.notify(databases[0], from.key, events[0]);
         state.notify(databases[1], to.key, events[1]);
-        self.check_steps()
+        self.check_budget()
     }
 
     /// Exchanges the values and the deadlines of two keys, either of which may be missing.
@@ -159,12 +161,12 @@ impl Call<'_, '_> {
                 (None, None) => {}
             }
         }
-        self.check_steps()
+        self.check_budget()
     }
 
     pub(crate) fn empty(&mut self, database: Database) -> Result<(), Failure> {
         self.log().empty(database);
-        self.check_steps()
+        self.check_budget()
     }
 
     /// Writes bytes into a string at an offset, and returns the string's new length. A missing key
@@ -183,7 +185,7 @@ impl Call<'_, '_> {
         self.notify_new(&mut opened);
         self.log().patch(opened.store_key, opened.key, opened.head.as_ref(), offset, bytes)?;
         self.notify(opened.key);
-        self.check_steps()?;
+        self.check_budget()?;
         Ok(len)
     }
 
@@ -197,6 +199,6 @@ impl Call<'_, '_> {
         let Some(head) = &opened.head else { return Ok(()) };
         self.log().remove(opened.store_key, opened.key, head)?;
         self.notify_of(opened.key, event);
-        self.check_steps()
+        self.check_budget()
     }
 }

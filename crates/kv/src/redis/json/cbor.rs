@@ -80,9 +80,8 @@ fn element_type(tag: u64) -> Option<ElementType> {
         77 => (2, |bits| Number::Integer((bits as i16).into())),
         78 => (4, |bits| Number::Integer((bits as i32).into())),
         79 => (8, |bits| Number::Integer((bits as i64).into())),
-        // The functions with `const` don't depend on the CPU.
-        84 => (2, |bits| shortest(f16::from_bits(bits as u16), f16::to_f64_const, f16::from_f64_const)),
-        65536 => (2, |bits| shortest(bf16::from_bits(bits as u16), bf16::to_f64_const, bf16::from_f64_const)),
+        84 => (2, |bits| Number::Float(F16.with(|all| all[bits as usize]))),
+        65536 => (2, |bits| Number::Float(BF16.with(|all| all[bits as usize]))),
         85 => (4, |bits| {
             Number::Float(ryu::Buffer::new().format(f32::from_bits(bits as u32)).parse().unwrap_or(f64::NAN))
         }),
@@ -91,9 +90,23 @@ fn element_type(tag: u64) -> Option<ElementType> {
     })
 }
 
-/// Rounds a float of 16 bits to the fewest decimal digits that read back as that float.
-fn shortest<F: Copy + PartialEq>(float: F, widen: fn(F) -> f64, narrow: fn(f64) -> F) -> Number {
-    let exact = widen(float);
-    let mut rounded = (0..5).filter_map(|decimals| format!("{exact:.decimals$e}").parse().ok());
-    Number::Float(rounded.find(|number| narrow(*number) == float).unwrap_or(exact))
+// Rounding a float takes far longer than its two bytes pay for, so each value is rounded only once.
+// The conversions with `const` don't depend on the CPU.
+thread_local! {
+    static F16: Vec<f64> = round_all(f16::from_bits, f16::to_f64_const, f16::from_f64_const);
+    static BF16: Vec<f64> = round_all(bf16::from_bits, bf16::to_f64_const, bf16::from_f64_const);
+}
+
+/// Rounds every 16-bit float to the fewest decimal digits that read back as that float.
+fn round_all<F: Copy + PartialEq>(
+    from_bits: fn(u16) -> F,
+    widen: fn(F) -> f64,
+    narrow: fn(f64) -> F,
+) -> Vec<f64> {
+    let shortest = |float| {
+        let exact = widen(float);
+        let mut rounded = (0..5).filter_map(|decimals| format!("{exact:.decimals$e}").parse().ok());
+        rounded.find(|number| narrow(*number) == float).unwrap_or(exact)
+    };
+    (0..=u16::MAX).map(from_bits).map(shortest).collect()
 }

@@ -36,7 +36,9 @@ pub(super) fn refusals(case: &Case) -> Option<Problem> {
         _ if raised <= value => ("it's at its maximum, so split the requests", "slow"),
         Limit::KeyBytes => ("raise it", &*raise),
         Limit::WriteSteps => ("check your client timeouts, then raise it", &*raise),
-        Limit::ValueBytes | Limit::ReplyBytes => ("check the servers' memory, then raise it", &*raise),
+        Limit::ValueBytes | Limit::ReplyBytes | Limit::WriteMemory => {
+            ("check the servers' memory, then raise it", &*raise)
+        }
     };
     let sentence = format!(
         "The limit {name} ({}) has refused {count} requests, which can block a job queue: {advice}. \

@@ -1,7 +1,7 @@
 //! Builds a tree from entries that come one by one, and writes each page only once.
 //!
-//! A request can hold millions of tiny elements. So entries wait as the bytes of their items, which
-//! count as steps, and not as values with allocations of their own. [`Tree::build`] is for
+//! A request can hold millions of tiny elements. So entries wait as the bytes of their items, and
+//! not as values with allocations of their own. [`Tree::build`] is for
 //! entries that are in memory already. It numbers the pages differently.
 
 use std::mem;
@@ -16,8 +16,10 @@ use crate::{
     },
 };
 
-/// Work and memory of sorting an entry, as a number of elements.
-pub(in crate::data::collection) const SORT_ELEMENTS: u64 = 2;
+/// Work of sorting an entry, as a number of elements.
+pub(in crate::data::collection) const SORT_ELEMENTS: u64 = 4;
+/// Work of adding an entry to a [`Sorter`], as a number of elements.
+const PUSH_ELEMENTS: u64 = 5;
 /// A [`Sorter`] counts its memory in pieces of this size.
 const COUNTED_BYTES: usize = 4096;
 
@@ -122,11 +124,12 @@ impl Sorter {
         value: &[u8],
         deadline: Option<ClusterTime>,
     ) -> Result<(), Failure> {
+        records.spend_on_elements(PUSH_ELEMENTS)?;
         pages.put_expiring(records, &mut self.leaf, key, value, deadline)?;
         self.len += 1;
         if self.leaf.len() >= self.counted_bytes + COUNTED_BYTES {
             self.counted_bytes += COUNTED_BYTES;
-            records.spend_on_copy(COUNTED_BYTES)?;
+            records.hold(COUNTED_BYTES)?;
         }
         Ok(())
     }
@@ -175,6 +178,7 @@ impl Sorter {
             return items().try_for_each(|item| visit(records, &self.leaf[item.range])).map(|()| true);
         }
         records.spend_on_elements(self.len * SORT_ELEMENTS)?;
+        records.hold(self.len as usize * size_of::<[u64; 2]>())?;
         // The first bytes of the keys decide most comparisons, without a miss of the cache.
         let mut order = Vec::with_capacity(self.len as usize);
         order.extend(items().map(|item| (first_bytes(item.key), item.range.start)));

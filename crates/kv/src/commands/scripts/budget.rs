@@ -1,0 +1,75 @@
+//! Charges a script's computation and heap to the budget that its commands use, too.
+
+use pontoon_lua::{Bound, Bounds, Usage};
+
+use crate::{Call, CommandError, Failure};
+
+/// Script cost, as the interpreter counts it, that takes as long as a step.
+const COST_PER_STEP: u64 = 80;
+/// A script may spend this fraction of `write-steps-max` in Lua itself, so that an endless loop
+/// doesn't block the cluster for as long as real work may.
+const LUA_STEPS_DIVISOR: u64 = 6;
+/// Further steps in Lua that a script earns with each step of its commands.
+const LUA_STEPS_PER_COMMAND_STEP: u64 = 4;
+/// One string or table may take this fraction of `write-memory-max`, because library functions
+/// copy it before they check. The heap of a read gets the same share: reads run beside the writes.
+const MEMORY_DIVISOR: usize = 8;
+
+/// The part of a script's cost that has been charged so far.
+pub(super) struct Account {
+    steps_left_at_start: u64,
+    lua_steps: u64,
+}
+
+impl Account {
+    pub(super) fn open(call: &Call) -> Account {
+        Account { steps_left_at_start: call.steps_left(), lua_steps: 0 }
+    }
+
+    /// Charges what a running script has used since the last call. Fails if the script must end.
+    pub(super) fn update(&mut self, call: &mut Call, usage: Usage) -> Result<(), Failure> {
+        call.set_heap_bytes(usage.heap_bytes);
+        self.charge(call, usage.cost)?;
+        let command_steps = (self.steps_left_at_start - call.steps_left()).saturating_sub(self.lua_steps);
+        if self.lua_steps > lua_steps_max(call) + LUA_STEPS_PER_COMMAND_STEP * command_steps {
+            return Err(CommandError::SCRIPT_TOO_LONG.into());
+        }
+        Ok(())
+    }
+
+    /// Charges the rest of a script's total cost.
+    pub(super) fn charge(&mut self, call: &mut Call, cost: u64) -> Result<(), Failure> {
+        let steps = cost / COST_PER_STEP - self.lua_steps;
+        self.lua_steps += steps;
+        call.spend(steps)
+    }
+}
+
+/// Returns the bounds of a running script. Its [`Account`] usually ends it sooner.
+pub(super) fn bounds(call: &Call) -> Bounds {
+    let (steps_max, trial_steps) = call.steps_max();
+    let share_bytes = (call.memory_bytes_max() / MEMORY_DIVISOR).max(Bounds::default().heap_bytes_max);
+    Bounds {
+        // A script that runs out of this cost has also exceeded its steps.
+        cost_max: (trial_steps.unwrap_or(steps_max).min(steps_max) + 2) * COST_PER_STEP,
+        heap_bytes_max: if call.is_in_log() { call.memory_bytes_max() } else { share_bytes },
+        block_bytes_max: share_bytes.max(call.value_bytes_max() + (64 << 10)),
+    }
+}
+
+/// Returns the bounds for compiling a script or loading a library, which calls no commands.
+pub(super) fn loading_bounds(call: &Call) -> Bounds {
+    let bounds = bounds(call);
+    Bounds { cost_max: bounds.cost_max.min(lua_steps_max(call) * COST_PER_STEP), ..bounds }
+}
+
+pub(super) fn exceeded(bound: Bound) -> CommandError {
+    match bound {
+        Bound::Cost => CommandError::SCRIPT_TOO_LONG,
+        Bound::Heap | Bound::Block => CommandError::TOO_MUCH_MEMORY,
+    }
+}
+
+fn lua_steps_max(call: &Call) -> u64 {
+    call.steps_max().0 / LUA_STEPS_DIVISOR
+}

@@ -1,0 +1,84 @@
+//! The time and memory that a batch of log entries has used, and the prices of its records.
+//!
+//! Both figures decide whether a write is refused, so every replica must charge a request the same
+//! amounts. Prices are therefore constants: they don't depend on a clock, an allocator or a cache,
+//! nor on which other requests share the batch. `bench/run steps` compares them with measured CPU
+//! time, and `testing/system/memory.py` with measured memory.
+
+/// A step stands for about a microsecond. Smaller amounts of work are priced in elements: the work
+/// of looking at one element of a collection that is in memory.
+pub(crate) const ELEMENTS_PER_STEP: u64 = 32;
+/// Number of bytes that can be copied into new memory for the price of an element.
+pub(crate) const BYTES_PER_ELEMENT: u64 = 16;
+/// Number of bytes that weigh as much as a step: see [`Usage::weight`].
+const STEP_WEIGHT: u64 = 512;
+
+/// Price of the first change of a record, in elements. It includes the insert into the memtable.
+const CHANGE_ELEMENTS: u64 = 48;
+/// Price of reading or changing a record that is the request's *own*, because the request has
+/// already changed it.
+const OWN_ELEMENTS: u64 = 8;
+/// Memory of a changed record besides its key and value: its slot in the batch, its undo entry,
+/// and its place in the memtable.
+const RECORD_BYTES: u64 = 256;
+/// Memory of an undo entry, in a list that grows by doubling.
+const UNDO_BYTES: u64 = 96;
+
+/// Running totals of a batch. An undo refunds nothing, because it frees only some of the memory.
+#[derive(Debug, Default)]
+pub(crate) struct Usage {
+    pub(crate) steps: u64,
+    /// Work of the running request that doesn't make a whole step yet.
+    elements: u64,
+    /// Memory that stays in use until the batch is written.
+    pub(crate) kept_bytes: u64,
+}
+
+impl Usage {
+    /// Returns a single figure in bytes that bounds both time and memory, for deciding where an
+    /// entry or a batch ends. Nothing is rounded, so an entry weighs the same in any batch.
+    pub(crate) fn weight(&self) -> u64 {
+        self.steps * STEP_WEIGHT + self.kept_bytes
+    }
+
+    /// Drops the previous request's fraction of a step, which other replicas may not have.
+    pub(super) fn begin_request(&mut self) {
+        self.elements = 0;
+    }
+
+    pub(crate) fn add_elements(&mut self, elements: u64) {
+        let elements = self.elements + elements;
+        self.steps += elements / ELEMENTS_PER_STEP;
+        self.elements = elements % ELEMENTS_PER_STEP;
+    }
+
+    /// Counts a written or deleted record whose key and value have this total length.
+    pub(super) fn add_record(&mut self, bytes: usize, is_own: bool) {
+        let elements = if is_own { OWN_ELEMENTS } else { CHANGE_ELEMENTS };
+        self.add_elements(elements + bytes as u64 / BYTES_PER_ELEMENT);
+        self.kept_bytes += RECORD_BYTES + bytes as u64;
+    }
+
+    /// Counts a new version of a short record that many keys share, such as the count of keys.
+    pub(super) fn add_counter(&mut self) {
+        self.add_elements(OWN_ELEMENTS);
+        self.kept_bytes += RECORD_BYTES / 2;
+    }
+
+    /// Counts the lookup of a head record, beyond the step that every key costs. It's slower than
+    /// that of a page, because keys are scattered, and many of them don't exist.
+    pub(super) fn add_head_read(&mut self, key_bytes: usize, is_own: bool) {
+        self.steps += u64::from(!is_own);
+        self.kept_bytes += key_bytes as u64;
+    }
+
+    pub(super) fn add_page_read(&mut self, is_own: bool) {
+        self.add_elements(if is_own { OWN_ELEMENTS } else { ELEMENTS_PER_STEP });
+    }
+
+    /// Counts a splice that removes and inserts this many bytes in total.
+    pub(super) fn add_splice(&mut self, bytes: usize) {
+        self.add_elements(OWN_ELEMENTS);
+        self.kept_bytes += UNDO_BYTES + bytes as u64;
+    }
+}
