@@ -9,7 +9,7 @@ use pontoon_resp::cluster::{ShardId, Slot};
 use super::Moment;
 
 const MAGIC: &[u8; 8] = b"PNTNALOG";
-const VERSION: u32 = 2;
+const VERSION: u32 = 3;
 
 /// The owner of an archive: one Raft group of a cluster. `Display` gives its folder.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -44,7 +44,9 @@ pub struct Segment {
 pub enum SegmentError {
     #[error("it isn't a segment of a log")]
     NotASegment,
-    #[error("its format version is {0}, and this program knows version {VERSION}")]
+    #[error(
+        "its format version is {0}, and this program knows version {VERSION}: use the build that wrote it"
+    )]
     Version(u32),
     #[error("its entries are damaged: {0}")]
     Entries(#[from] DecodeError),
