@@ -170,6 +170,27 @@ fn a_pipeline_during_a_long_write_ends_as_not_executed() {
 }
 
 #[test]
+fn a_server_may_be_silent_briefly_after_a_long_write() {
+    let mut script = Script::new();
+    script.set(&["a", "b", "c"], Server::LongWrite);
+    script.pass(2_000);
+    script.set(&["a"], Server::Silent);
+    script.pass(1_500);
+    assert_eq!(script.failovers(), NOTHING);
+    script.pass(1_000);
+    assert_eq!(script.failovers(), ["unreachable"]);
+}
+
+#[test]
+fn a_retry_that_becomes_a_long_write_is_not_repeated() {
+    let mut script = with_request("INCR n");
+    assert_eq!(script.pass(1_800), ["1 -> b"]);
+    script.reply_from(1, "b", "+OK");
+    script.set(&["b"], Server::LongWrite);
+    assert_eq!(script.pass(6_000), NOTHING);
+}
+
+#[test]
 fn a_long_queue_that_moves_causes_no_retry() {
     let mut script = Script::new();
     for client in 0..20 {

@@ -91,7 +91,8 @@ impl Lane {
         // A command that is slow on two servers must be allowed to end on one.
         let is_slow_everywhere =
             failover.retry.zip(self.link.state.stream()).is_some_and(|(retry, stream)| {
-                retry.link == stream.id && router.shard(self.shard).is_steady(stream.route, now)
+                let shard = router.shard(self.shard);
+                retry.link == stream.id && (shard.is_steady(stream.route, now) || shard.has_long_write(now))
             });
         if !awaits_server {
             failover.restarted_at = now;

@@ -17,7 +17,7 @@ use pontoon_clerk::machine::{ConnectionId, Endpoint};
 use pontoon_connection::protocol::{ApplyState, Condition, Role, Status};
 use tracing::info;
 
-use super::{Counts, Shard, choice, probe::Probe, retries::Strikes};
+use super::{Counts, SILENCE_MAX, Shard, choice, probe::Probe, retries::Strikes};
 
 /// Time for which a served heartbeat or a failed link says something about its server.
 const RECENT: Duration = Duration::from_secs(1);
@@ -287,6 +287,8 @@ impl Shard {
             self.best_server(now, |endpoint, probe| endpoint != own && self.outdoes(probe, own, doubt, now));
         doubt.outdone_since = better.as_ref().map(|_| doubt.outdone_since.unwrap_or(now));
         let excused = match self.probe_at(own).and_then(|probe| probe.round_trips.summary) {
+            // The server may be encoding a huge reply, which would silence the next one, too.
+            Some(_) if trouble == Trouble::Unreachable && self.has_long_write(now) => SILENCE_MAX,
             Some(trips) if trouble == Trouble::Unreachable => trips.jitter * SILENT_JITTERS_MAX,
             _ => Duration::ZERO,
         };

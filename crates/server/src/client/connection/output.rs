@@ -20,6 +20,12 @@ use crate::net::buffer;
 /// as a buffer of its own.
 const OWN_PIECE_BYTES_MIN: usize = 2 << 10;
 
+/// Above this much pending output, strings of [`LARGE_OUTPUT_PIECE_BYTES_MIN`] aren't copied
+/// either. Copying a backlog of jobs into fresh memory could block the network thread, and with it
+/// Raft's heartbeats, for longer than an election timeout.
+const LARGE_OUTPUT_BYTES: usize = 1 << 20;
+const LARGE_OUTPUT_PIECE_BYTES_MIN: usize = 512;
+
 /// Maximum number of pieces in one write.
 const PIECES_PER_WRITE_MAX: usize = 64;
 
@@ -47,7 +53,9 @@ impl Sink for Output {
     }
 
     fn string(&mut self, string: &Bytes) {
-        if string.len() < OWN_PIECE_BYTES_MIN {
+        if string.len() < LARGE_OUTPUT_PIECE_BYTES_MIN
+            || string.len() < OWN_PIECE_BYTES_MIN && self.len() < LARGE_OUTPUT_BYTES
+        {
             return self.text.extend_from_slice(string);
         }
         for piece in [self.text.split().freeze(), string.clone()] {
@@ -159,6 +167,14 @@ mod tests {
         }
         drop(socket);
         assert!(reading.await.expect("no panic") == expected);
+    }
+
+    #[test]
+    fn a_large_reply_of_medium_strings_is_not_copied() {
+        let (mut output, job) = (Output::default(), Bytes::from(vec![0; 1_000]));
+        (0..10_000).for_each(|_| output.string(&job));
+        let shared = output.pieces.iter().filter(|piece| piece.as_ptr() == job.as_ptr()).count();
+        assert!(shared > 8_000 && output.len() == 10_000_000, "{shared}");
     }
 
     #[test]
