@@ -75,7 +75,7 @@ WRITES = [
     ("script: read similar strings of 1 KB", 70_000, JOBS, script("return #call('ZRANGE', 'due', 0, -1)")),
     ("script: move due jobs of 1 KB", 70_000, JOBS, script(MOVE_JOBS)),
     ("Lua: arithmetic", 10_000_000, None, each("x = x + i % 7", "local x = 0")),
-    ("Lua: tables and strings", 500_000, None, each("all[i] = {id = 'job:' .. i}", "local all = {}")),
+    ("Lua: tables and strings", 200_000, None, each("all[i] = {id = 'job:' .. i}", "local all = {}")),
     ("Lua: `cjson`", 50_000, None, each(f"cjson.encode(cjson.decode('{json.dumps(ITEM)}'))")),
     ("Lua: patterns", 200_000, None, each("('bull:mail:12345:logs'):match('^(.*):(%d+)')")),
     ("`MSET`", 250_000, None, lambda _, n: ["MSET", *(word for i in range(n) for word in (f"key:{i}", "value"))]),
