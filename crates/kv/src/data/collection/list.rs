@@ -10,6 +10,9 @@ use super::{
 };
 use crate::Failure;
 
+/// Work of comparing an element, in addition to that of visiting it.
+const COMPARE_ELEMENTS: u64 = 3;
+
 #[derive(Debug)]
 pub(crate) struct List {
     pages: Pages,
@@ -75,7 +78,7 @@ impl List {
         visit: &mut dyn FnMut(bool) -> bool,
     ) -> Result<(), Failure> {
         self.tree.visit(records, &self.pages, 0, direction, &mut |records, entry| {
-            records.spend_on_elements(1)?;
+            records.spend_on_elements(COMPARE_ELEMENTS)?;
             let may_equal = entry.value.len() == wanted.len();
             Ok(visit(may_equal && self.pages.read_value(records, entry.value.clone())? == wanted))
         })
