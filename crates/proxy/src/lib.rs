@@ -34,6 +34,7 @@ mod relay;
 mod router;
 mod scripts;
 mod sessions;
+mod timing;
 
 pub use driver::{Listener, Proxy, Settings, bind_port};
 pub use relay::{Buffers, Drain, LinkEnd, Links, Relay};

@@ -13,6 +13,7 @@
 //! - A client that caches keys misses invalidations between two links. So it's told to empty its
 //!   cache when the old link ends, and again when the new one is ready.
 
+mod abandoned_writes;
 mod client;
 mod context;
 mod deadline;
@@ -22,6 +23,8 @@ mod fanout;
 mod gather;
 mod intake;
 mod lane;
+mod lanes;
+mod lifecycle;
 mod link;
 mod merge;
 mod place;
@@ -32,22 +35,22 @@ mod replies;
 mod request;
 mod session;
 mod steering;
-mod succession;
 
-use std::{iter, time::Duration};
+use std::time::Duration;
 
 use pontoon_kv::registry::RequestPolicy;
-use pontoon_resp::cluster::ShardId;
 
-pub use self::{client::Buffers, drain::Drain, link::LinkEnd};
+pub(crate) use self::drain::DRAIN_TIME_MAX;
 use self::{
+    abandoned_writes::{Arrival, Departure},
     client::{Client, REPLY_BYTES_MAX},
     lane::Lane,
+    lanes::Lanes,
+    queue::InFlight,
     request::PendingRequest,
     steering::Mode,
-    succession::Arrival,
 };
-pub(crate) use self::{deadline::GRACE, drain::DRAIN_TIME_MAX};
+pub use self::{client::Buffers, drain::Drain, link::LinkEnd};
 use crate::{Router, sessions::RelayId};
 
 /// Maximum number of unanswered requests, and their memory. Above that, the client has to wait.
@@ -67,28 +70,32 @@ const READ_AHEAD_BYTES: usize = 64 << 10;
 #[derive(Debug)]
 pub struct Relay {
     client: Client,
-    /// The active lane.
-    lane: Lane,
-    others: Vec<Lane>,
+    lanes: Lanes,
     mode: Mode,
     /// Whether the client has used a key of one of several shards. So its handshake is over.
     has_used_keys: bool,
     arrival: Arrival,
+    departure: Option<Box<Departure>>,
+}
+
+/// The surroundings of a relay during one step.
+struct Env<'a> {
+    now: Duration,
+    router: &'a mut Router,
 }
 
 /// The connections that a [`Relay`] needs: one for each shard, and one more during a failover.
 /// Close all others, and ignore their bytes.
 #[derive(Debug)]
 pub struct Links<'a> {
-    active: &'a mut Lane,
-    others: &'a mut [Lane],
+    lanes: &'a mut Lanes,
     has_client_left: bool,
 }
 
 impl Links<'_> {
     /// Lends the connections. Their order changes only when the relay advances.
     pub fn each(&mut self) -> impl Iterator<Item = LinkEnd<'_>> {
-        self.active.ends(self.has_client_left).chain(self.others.iter_mut().flat_map(|lane| lane.ends(false)))
+        self.lanes.iter_mut().enumerate().flat_map(|(at, lane)| lane.ends(at == 0 && self.has_client_left))
     }
 }
 
@@ -97,53 +104,54 @@ impl Relay {
     pub fn new(id: RelayId) -> Relay {
         Relay {
             client: Client::new(id),
-            lane: Lane::new(ShardId::default()),
-            others: Vec::new(),
+            lanes: Lanes::new(),
             mode: Mode::Exclusive,
             has_used_keys: false,
             arrival: Arrival::Silent,
+            departure: None,
         }
     }
 
     /// Processes the bytes that have arrived, and fills the buffers for the client and the servers.
     pub fn advance(&mut self, now: Duration, router: &mut Router) {
+        let env = &mut Env { now, router };
         let released = self.client.buffers.to_client.len();
-        self.lane.receive(&mut self.client, now, router);
-        if !router.is_unsharded() {
-            self.review_lanes(now, router);
+        self.lanes.active_mut().receive(&mut self.client, env);
+        if !env.router.is_unsharded() {
+            self.review_lanes(env);
         }
-        if self.client.must_disconnect
-            || self.client.context.has_redirect && self.lane.link.state.stream().is_none()
+        if self.client.lifecycle.is_aborting()
+            || self.client.context.has_redirect && self.lanes.active().link.state.stream().is_none()
         {
-            self.disconnect(now, router);
+            self.disconnect(env);
         }
-        self.receive_requests(now, router);
-        if self.client.intake.has_ended {
-            self.drop_abandoned_wait(router);
+        self.receive_requests(env);
+        if self.client.lifecycle.ends_waits() {
+            self.drop_abandoned_wait(env.router);
         }
         if !matches!(self.arrival, Arrival::Clear) {
-            self.review_arrival(now, router);
+            self.review_arrival(env);
         }
-        if self.client.departure.is_some() {
-            self.review_departure(now, router);
+        if self.departure.is_some() {
+            self.review_departure(env);
         }
-        self.lane.send(&self.client, now, router);
-        if !router.is_unsharded() {
-            self.others.iter_mut().for_each(|lane| lane.send(&self.client, now, router));
-            self.spread_login(now, router);
+        self.lanes.active_mut().send(&self.client, env);
+        if !env.router.is_unsharded() {
+            self.lanes.others_mut().iter_mut().for_each(|lane| lane.send(&self.client, env));
+            self.spread_login(env);
             self.pause_early_lanes();
             if self.client.fanout.is_some() {
-                self.hold_for_fanout(released, router);
+                self.hold_for_fanout(released, env.router);
             }
         }
     }
 
     /// The time of the next call of [`advance`](Relay::advance), unless an event comes first.
     pub fn wake_at(&self, now: Duration, router: &Router) -> Option<Duration> {
-        if self.others.is_empty() {
-            return self.lane.wake_at(now, router);
+        if self.lanes.others().is_empty() {
+            return self.lanes.active().wake_at(now, router);
         }
-        self.lanes().filter_map(|lane| lane.wake_at(now, router)).min()
+        self.lanes.iter().filter_map(|lane| lane.wake_at(now, router)).min()
     }
 
     /// Lends the bytes on their way from and to the client.
@@ -154,26 +162,25 @@ impl Relay {
 
     /// Lends the client's buffers, and the connections to servers that the relay needs.
     pub fn ends(&mut self) -> (&mut Buffers, Links<'_>) {
-        let has_client_left = self.lane.is_abandoned(&self.client) && self.lane.queue.awaited().is_some();
-        (
-            &mut self.client.buffers,
-            Links { active: &mut self.lane, others: &mut self.others, has_client_left },
-        )
+        let has_client_left =
+            self.lanes.active().is_abandoned(&self.client) && self.lanes.active().queue.awaited().is_some();
+        (&mut self.client.buffers, Links { lanes: &mut self.lanes, has_client_left })
     }
 
     /// Reports that the link with this id has ended, or can't be opened, for this reason.
     pub fn on_link_lost(&mut self, id: u64, reason: &str, now: Duration, router: &mut Router) {
+        let env = &mut Env { now, router };
         let released = self.client.buffers.to_client.len();
-        for lane in iter::once(&mut self.lane).chain(&mut self.others) {
-            lane.on_link_lost(id, reason, &mut self.client, now, router);
+        for lane in self.lanes.iter_mut() {
+            lane.on_link_lost(id, reason, &mut self.client, env);
         }
-        self.hold_for_fanout(released, router);
+        self.hold_for_fanout(released, env.router);
     }
 
     /// Whether the relay has refused a shard's requests so far, and goes on until
     /// [`on_input_idle`](Relay::on_input_idle).
     pub fn is_refusing(&self) -> bool {
-        self.lanes().any(|lane| lane.refusal.is_some())
+        self.lanes.iter().any(|lane| lane.refusal.is_some())
             && self.client.buffers.from_client.is_empty()
             && self.client.backlog.is_empty()
     }
@@ -182,21 +189,21 @@ impl Relay {
     pub fn on_input_idle(&mut self) {
         // A refusal must reach the backlog, whose writes may have numbers of an expired session.
         if self.is_refusing() {
-            iter::once(&mut self.lane).chain(&mut self.others).for_each(|lane| lane.refusal = None);
+            self.lanes.iter_mut().for_each(|lane| lane.refusal = None);
         }
     }
 
     /// Whether the client's connection must close, once the client has its bytes.
     pub fn is_done(&self) -> bool {
-        self.client.intake.is_closed() && self.requests().next().is_none()
+        self.client.lifecycle.is_closing() && self.requests().next().is_none()
     }
 
     /// Whether to read from the client.
     pub fn takes_requests(&self) -> bool {
-        let Client { intake, buffers, .. } = &self.client;
+        let Client { lifecycle, buffers, .. } = &self.client;
         // Many clients send a whole pipeline before they read the first reply.
-        let has_room = || !intake.is_closed() && (self.has_room() || !self.takes_replies());
-        (buffers.from_client.len() < READ_AHEAD_BYTES || has_room()) && !intake.has_ended
+        let has_room = || !lifecycle.is_closing() && (self.has_room() || !self.takes_replies());
+        (buffers.from_client.len() < READ_AHEAD_BYTES || has_room()) && !lifecycle.ends_waits()
     }
 
     /// Whether to read from the links.
@@ -206,55 +213,54 @@ impl Relay {
 
     /// The memory of the relay's buffers and requests, in bytes.
     pub fn bytes(&self) -> usize {
-        self.client.bytes() + self.lanes().map(Lane::bytes).sum::<usize>()
+        self.client.bytes() + self.lanes.iter().map(Lane::bytes).sum::<usize>()
     }
 
     /// The bytes of unparsed requests, of requests on their way to servers, and of replies.
     pub(crate) fn buffered_bytes(&self) -> [usize; 3] {
         let Client { buffers, reorder, .. } = &self.client;
-        let to_servers = self.lanes().map(|lane| lane.link.to_server.len()).sum();
-        let from_servers: usize = self.lanes().map(|lane| lane.link.from_server.len()).sum();
+        let to_servers = self.lanes.iter().map(|lane| lane.link.to_server.len()).sum();
+        let from_servers: usize = self.lanes.iter().map(|lane| lane.link.from_server.len()).sum();
         // Only the messages that wait for a subscription have no limit of their own.
         let early = if self.client.gather.is_some() { 0 } else { reorder.bytes };
         [buffers.from_client.len(), to_servers, from_servers + early + buffers.to_client.len()]
     }
 
-    fn lanes(&self) -> impl Iterator<Item = &Lane> {
-        iter::once(&self.lane).chain(&self.others)
-    }
-
     /// The requests without a reply: first those of the active lane, and last the backlog.
     fn requests(&self) -> impl Iterator<Item = &PendingRequest> {
-        self.lanes().flat_map(|lane| lane.queue.iter()).chain(self.client.backlog.iter())
+        self.lanes.iter().flat_map(|lane| lane.queue.iter()).chain(self.client.backlog.iter())
     }
 
     fn is_drained(&self) -> bool {
-        self.lanes().all(|lane| lane.queue.is_empty())
+        self.lanes.iter().all(|lane| lane.queue.is_empty())
     }
 
     #[inline]
     fn has_room(&self) -> bool {
         let Client { intake, backlog, reorder, .. } = &self.client;
-        let mut bytes = backlog.bytes() + self.lane.queue.bytes();
-        for lane in &self.others {
+        let mut bytes = backlog.bytes() + self.lanes.active().queue.bytes();
+        for lane in self.lanes.others() {
             bytes += lane.queue.bytes();
         }
         intake.count - reorder.next < REQUESTS_MAX && bytes < REQUEST_BYTES_MAX
     }
 
-    fn receive_requests(&mut self, now: Duration, router: &mut Router) {
+    fn receive_requests(&mut self, env: &mut Env) {
         loop {
             let mut is_direct =
-                router.is_unsharded() && self.client.backlog.is_empty() && self.client.gather.is_none();
+                env.router.is_unsharded() && self.client.backlog.is_empty() && self.client.gather.is_none();
             while self.has_room()
                 && self.takes_replies()
-                && let Some(request) =
-                    self.client.intake.next(&mut self.client.buffers.from_client, now, router)
+                && let Some(request) = self.client.intake.next(
+                    &mut self.client.buffers.from_client,
+                    &mut self.client.lifecycle,
+                    env,
+                )
             {
                 is_direct &= !request.scope.is_wide();
                 if is_direct {
-                    self.lane.queue.push(request);
-                    self.lane.on_request(&mut self.client, now, router);
+                    self.lanes.active_mut().queue.push(request);
+                    self.lanes.active_mut().on_request(&mut self.client, env);
                 } else {
                     self.client.backlog.push(request);
                 }
@@ -264,9 +270,9 @@ impl Relay {
             }
             // Requests that need no server make room for others.
             let was_full = !self.has_room();
-            self.steer(now, router);
-            if self.client.must_disconnect {
-                return self.disconnect(now, router);
+            self.steer(env);
+            if self.client.lifecycle.is_aborting() {
+                return self.disconnect(env);
             }
             if !was_full || !self.has_room() {
                 return;
@@ -279,10 +285,12 @@ impl Relay {
     fn drop_abandoned_wait(&mut self, router: &Router) {
         let is_unassigned =
             self.is_drained() && self.client.backlog.first().is_some_and(|first| first.kind.blocks());
-        if is_unassigned || self.lane.is_abandoned(&self.client) && self.lane.has_lost_link(router) {
-            self.client.intake.close();
+        if is_unassigned
+            || self.lanes.active().is_abandoned(&self.client) && self.lanes.active().has_lost_link(router)
+        {
+            self.client.lifecycle.close();
             self.client.backlog.truncate(0);
-            self.lane.queue.truncate(0);
+            self.lanes.active_mut().queue.truncate(0);
         }
     }
 
@@ -290,8 +298,8 @@ impl Relay {
     fn pause_early_lanes(&mut self) {
         let Client { reorder, .. } = &self.client;
         let is_next = |lane: &Lane| lane.queue.first().is_some_and(|first| first.position == reorder.next);
-        let is_full = reorder.bytes >= REPLY_BYTES_MAX && self.lanes().any(is_next);
-        for lane in iter::once(&mut self.lane).chain(&mut self.others) {
+        let is_full = reorder.bytes >= REPLY_BYTES_MAX && self.lanes.iter().any(is_next);
+        for lane in self.lanes.iter_mut() {
             lane.is_paused = is_full && lane.queue.sent() > 0 && !is_next(lane);
         }
     }
@@ -299,30 +307,30 @@ impl Relay {
     /// Closes the client's connection. The client gets replies only up to the last request that may
     /// have had an effect, because many clients retry the unanswered ones.
     #[cold]
-    fn disconnect(&mut self, now: Duration, router: &mut Router) {
-        for lane in iter::once(&mut self.lane).chain(&mut self.others) {
-            lane.drop_link(&mut self.client, now, |_, _| true);
+    fn disconnect(&mut self, env: &mut Env) {
+        for lane in self.lanes.iter_mut() {
+            lane.drop_link(&mut self.client, env.now, InFlight::MayHaveRun);
         }
         let uncertain =
             self.requests().filter(|it| it.is_uncertain() && it.kind.writes() && !it.kind.blocks());
         let end = uncertain.map(|request| request.position + 1).fold(self.client.reorder.end, u64::max);
-        iter::once(&mut self.lane).chain(&mut self.others).for_each(|lane| lane.queue.truncate(end));
+        self.lanes.iter_mut().for_each(|lane| lane.queue.truncate(end));
         self.client.backlog.truncate(end);
-        self.give_up(now, router);
+        self.give_up(env);
     }
 
     /// Takes no more requests, and ends those that it has with errors.
-    fn give_up(&mut self, now: Duration, router: &mut Router) {
-        self.client.intake.close();
-        for lane in iter::once(&mut self.lane).chain(&mut self.others) {
-            lane.refuse_all(&mut self.client, now, router);
+    fn give_up(&mut self, env: &mut Env) {
+        self.client.lifecycle.close();
+        for lane in self.lanes.iter_mut() {
+            lane.refuse_all(&mut self.client, env);
         }
         while let Some(first) = self.client.backlog.first_mut() {
             // No further shard is visited.
             first.policy = RequestPolicy::Key;
-            self.lane.queue.push(self.client.backlog.pop());
-            self.lane.refuse_all(&mut self.client, now, router);
+            self.lanes.active_mut().queue.push(self.client.backlog.pop());
+            self.lanes.active_mut().refuse_all(&mut self.client, env);
         }
-        self.client.must_disconnect = false;
+        self.client.lifecycle.on_aborted();
     }
 }

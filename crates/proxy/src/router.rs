@@ -20,17 +20,12 @@ use tracing::info;
 
 pub use self::report::Counts;
 pub(crate) use self::shard::{ReplyCount, Route, RouteId, Shard};
-use self::{
-    client_ids::ClientIds,
-    shard::{Availability, HEARTBEAT_INTERVAL},
+use self::{client_ids::ClientIds, shard::Availability};
+use crate::{
+    scripts::Scripts,
+    sessions::RelayId,
+    timing::{GRACE, HEARTBEAT_INTERVAL, STALL_TIMEOUT, TICK},
 };
-use crate::{relay::GRACE, scripts::Scripts, sessions::RelayId};
-
-/// Interval at which the router looks at its clock.
-const TICK: Duration = Duration::from_millis(25);
-
-/// Bounds of the time without progress after which a request is retried on another server.
-const STALL_TIMEOUT: (Duration, Duration) = (Duration::from_millis(500), Duration::from_millis(1800));
 
 /// The state machine that all relays of a proxy share.
 ///

@@ -1,24 +1,22 @@
 //! The client's side of a relay, which all its lanes share.
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    time::Duration,
-};
+use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::{Bytes, BytesMut};
 use pontoon_resp::cluster::ShardId;
 
 use super::{
+    Env,
     context::{Context, QUEUED},
     fanout::Fanout,
     gather::{Gather, Parts},
     intake::Intake,
+    lifecycle::Lifecycle,
     merge::{advise_split, is_error},
     place::{Scope, is_word},
     queue::Queue,
     reorder::{INVALIDATE_ALL, Reorder, joined},
     request::PendingRequest,
-    succession::Departure,
 };
 use crate::{RelayId, Router, scripts::Scripts};
 
@@ -60,9 +58,7 @@ pub(super) struct Client {
     /// The scripts of this client's `EVAL`s. They count before a server has checked them, so other
     /// clients must not see them.
     pub(super) scripts: Scripts,
-    pub(super) departure: Option<Box<Departure>>,
-    /// Whether a lane has found that the connection must close.
-    pub(super) must_disconnect: bool,
+    pub(super) lifecycle: Lifecycle,
 }
 
 impl Client {
@@ -79,8 +75,7 @@ impl Client {
             fanout: None,
             parts: BTreeMap::new(),
             scripts: Scripts::default(),
-            departure: None,
-            must_disconnect: false,
+            lifecycle: Lifecycle::OPEN,
         }
     }
 
@@ -100,19 +95,13 @@ impl Client {
 
     /// Takes one shard's replies to a request.
     #[inline]
-    pub(super) fn finish(
-        &mut self,
-        request: &mut PendingRequest,
-        replies: &[Bytes],
-        now: Duration,
-        router: &mut Router,
-    ) {
+    pub(super) fn finish(&mut self, request: &mut PendingRequest, replies: &[Bytes], env: &mut Env) {
         let may_be_recorded = request.may_be_recorded();
-        if !router.is_unsharded() && !is_error(&replies[0]) && replies[0] != QUEUED {
-            self.note_script(request, router);
+        if !env.router.is_unsharded() && !is_error(&replies[0]) && replies[0] != QUEUED {
+            self.note_script(request, env.router);
         }
         match request.scope {
-            Scope::Every(policy) => self.on_visit(request.take(), policy, joined(replies), now, router),
+            Scope::Every(policy) => self.on_visit(request.take(), policy, joined(replies), env),
             Scope::Part(index) => self.on_part(request, index, replies[0].clone()),
             _ if is_error(&replies[0])
                 && let Some(advised) = advise_split(&replies[0], &request.words) =>

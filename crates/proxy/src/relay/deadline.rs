@@ -2,9 +2,7 @@
 
 use std::time::Duration;
 
-/// Time between the first sign that a request must end, and its end. If the proxy itself has
-/// stalled, the replies and a heartbeat arrive meanwhile.
-pub(crate) const GRACE: Duration = Duration::from_millis(250);
+use crate::timing::GRACE;
 
 /// A request ends after this many timeouts in which its link has moved no byte, even if the server
 /// answers heartbeats.

@@ -31,13 +31,13 @@ pub enum Drain {
 impl Relay {
     /// Decides about a relay that has just advanced, in a drain that began at this time.
     pub fn drain(&self, began_at: Duration, now: Duration) -> Drain {
-        if self.client.intake.has_ended {
+        if self.client.lifecycle.ends_waits() {
             return Drain::Until(None);
         }
         let over_at = began_at + DRAIN_TIME_MAX;
         let is_between_requests = self.requests().next().is_none_or(|first| first.kind.blocks())
             && self.client.buffers.from_client.len() + self.client.intake.bytes() == 0
-            && !self.lane.transaction.is_open();
+            && !self.lanes.active().transaction.is_open();
         let quiet_from = self.client.intake.received_at.max(began_at);
         let share = SHRINK_TIME.saturating_sub(quiet_from - began_at).div_duration_f64(SHRINK_TIME);
         let paused_at = quiet_from + PAUSE_MAX.mul_f64(share);
@@ -51,7 +51,6 @@ impl Relay {
 
     /// Takes no more requests. Advance the relay until it [is done](Relay::is_done).
     pub fn stop(&mut self) {
-        self.client.intake.has_ended = true;
-        self.client.intake.close();
+        self.client.lifecycle.drain();
     }
 }

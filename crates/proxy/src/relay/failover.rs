@@ -9,28 +9,25 @@ use std::time::Duration;
 use pontoon_connection::protocol::Notice;
 
 use super::{
+    Env,
     client::Client,
     lane::Lane,
     link::{Link, Received},
+    queue::InFlight,
     request::{self, Kind, PendingRequest},
     session::Session,
 };
-use crate::{Router, router::RouteId};
-
-/// Time limit for getting a successor ready.
-const SUCCESSOR_TIMEOUT: Duration = Duration::from_secs(1);
+use crate::{
+    Router,
+    router::RouteId,
+    timing::{STAY_AFTER_FAILURE, STAY_AFTER_RETRY, SUCCESSOR_TIMEOUT},
+};
 
 /// Interval at which a stalled request asks for another server.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// A request gets a further millisecond for this many bytes. Its upload shows no progress.
 const BYTES_PER_MS: u64 = 4 << 10;
-
-/// Time for which a link stays after a retry, so that the rest of a pipeline doesn't stall, too.
-const STAY_AFTER_RETRY: Duration = Duration::from_secs(3);
-
-/// Time for which a link stays after its successor has failed.
-const STAY_AFTER_FAILURE: Duration = Duration::from_secs(60);
 
 /// The state of a failover. It ends with the first request, whose reply may change the context.
 #[derive(Debug, Default)]
@@ -79,44 +76,47 @@ impl Failover {
 impl Lane {
     /// Looks at a first request that is slow. Refusals and new links aren't progress.
     #[cold]
-    pub(super) fn retry_if_stalled(&mut self, client: &Client, now: Duration, router: &mut Router) {
-        let (Some(first), Some(stalled_at)) = (self.queue.first(), self.stalled_at(router)) else { return };
+    pub(super) fn retry_if_stalled(&mut self, client: &Client, env: &mut Env) {
+        let (Some(first), Some(stalled_at)) = (self.queue.first(), self.stalled_at(env.router)) else {
+            return;
+        };
         let awaits_server = !matches!(self.session, Session::Wanted(_)) && !self.is_at_barrier();
-        let is_slow = self.deadline.began_at(first.received_at) + router.stall_timeout / 2 <= now;
+        let is_slow = self.deadline.began_at(first.received_at) + env.router.stall_timeout / 2 <= env.now;
         let failover = self.failover.get_or_insert_default();
         failover.is_slow = awaits_server && is_slow;
-        if now < stalled_at {
+        if env.now < stalled_at {
             return;
         }
         // A command that is slow on two servers must be allowed to end on one.
         let is_slow_everywhere =
             failover.retry.zip(self.link.state.stream()).is_some_and(|(retry, stream)| {
-                let shard = router.shard(self.shard);
-                retry.link == stream.id && (shard.is_steady(stream.route, now) || shard.has_long_write(now))
+                let shard = env.router.shard(self.shard);
+                retry.link == stream.id
+                    && (shard.is_steady(stream.route, env.now) || shard.has_long_write(env.now))
             });
         if !awaits_server {
-            failover.restarted_at = now;
+            failover.restarted_at = env.now;
         } else if !is_slow_everywhere {
-            self.retry(client, now, router);
+            self.retry(client, env);
         }
     }
 
     /// Retries elsewhere if the second link in a row has broken. One says little about its server.
-    pub(super) fn retry_if_links_break(&mut self, client: &Client, now: Duration, router: &mut Router) {
+    pub(super) fn retry_if_links_break(&mut self, client: &Client, env: &mut Env) {
         if self.link.state.failures() == 2 {
-            self.retry(client, now, router);
+            self.retry(client, env);
         }
     }
 
     /// Returns whether the requests must wait for a successor.
     #[cold]
-    pub(super) fn awaits_successor(&mut self, client: &Client, now: Duration, router: &mut Router) -> bool {
-        if let Some(route) = self.better_route(client, now, router) {
+    pub(super) fn awaits_successor(&mut self, client: &Client, env: &mut Env) -> bool {
+        if let Some(route) = self.better_route(client, env) {
             // A client that always has requests in flight would otherwise never follow.
             if self.queue.sent() > 0 {
                 return true;
             }
-            self.open_successor(route, Reason::Choice, client, now, router);
+            self.open_successor(route, Reason::Choice, client, env);
         }
         self.successor().is_some()
     }
@@ -130,16 +130,16 @@ impl Lane {
 
     /// Tells the router how the first request, which was of this kind, has ended.
     #[cold]
-    pub(super) fn end_failover(&mut self, kind: Kind, now: Duration, router: &mut Router) {
+    pub(super) fn end_failover(&mut self, kind: Kind, env: &mut Env) {
         let (Some(failover), Some(stream)) = (self.failover.take(), self.link.state.stream()) else { return };
-        let shard = router.shard_mut(self.shard);
+        let shard = env.router.shard_mut(self.shard);
         match failover.retry {
             _ if kind == Kind::Own || kind.blocks() => {}
             Some(Retry { link, sent_at, suspect }) if link == stream.id => {
-                shard.on_retry_answered(suspect, &stream.server, now - sent_at, now);
-                self.link.state.stay_until(now + STAY_AFTER_RETRY);
+                shard.on_retry_answered(suspect, &stream.server, env.now - sent_at, env.now);
+                self.link.state.stay_until(env.now + STAY_AFTER_RETRY);
             }
-            _ if failover.is_slow => shard.on_slow_reply(now),
+            _ if failover.is_slow => shard.on_slow_reply(env.now),
             _ => {}
         }
     }
@@ -158,13 +158,13 @@ impl Lane {
         Some(since + router.stall_timeout + upload)
     }
 
-    fn retry(&mut self, client: &Client, now: Duration, router: &mut Router) {
+    fn retry(&mut self, client: &Client, env: &mut Env) {
         if self.successor().is_none()
             && self.may_leave_link(client)
             && let Some(failed) = self.link.state.route()
-            && let Some(route) = router.shard_mut(self.shard).route_for_retry(failed, now)
+            && let Some(route) = env.router.shard_mut(self.shard).route_for_retry(failed, env.now)
         {
-            self.open_successor(route, Reason::Retry, client, now, router);
+            self.open_successor(route, Reason::Retry, client, env);
         }
     }
 
@@ -177,9 +177,10 @@ impl Lane {
     }
 
     /// The route for the next request, if that's another one, and the client wouldn't notice.
-    fn better_route(&self, client: &Client, now: Duration, router: &Router) -> Option<RouteId> {
-        let stream = self.link.state.stream().filter(|stream| stream.stays_until <= now)?;
-        let route = router.shard(self.shard).destination(stream.route, client.intake.redirect_member, now)?;
+    fn better_route(&self, client: &Client, env: &Env) -> Option<RouteId> {
+        let stream = self.link.state.stream().filter(|stream| stream.stays_until <= env.now)?;
+        let route =
+            env.router.shard(self.shard).destination(stream.route, client.intake.redirect_member, env.now)?;
         let is_between_requests = self.link.state.is_ready()
             && self.queue.has_unsent()
             && self.failover.is_none()
@@ -188,65 +189,59 @@ impl Lane {
         (is_between_requests && !has_state && self.may_leave_link(client)).then_some(route.id)
     }
 
-    fn open_successor(
-        &mut self,
-        route: RouteId,
-        reason: Reason,
-        client: &Client,
-        now: Duration,
-        router: &mut Router,
-    ) {
+    fn open_successor(&mut self, route: RouteId, reason: Reason, client: &Client, env: &mut Env) {
         let mut link = Link::new(self.shard);
-        if link.open(route, &client.context, now, router) {
-            self.restoring_requests(client, router).iter().for_each(|words| link.restore(words));
+        if link.open(route, &client.context, env) {
+            self.restoring_requests(client, env.router).iter().for_each(|words| link.restore(words));
         }
         let Some(stream) = link.state.stream_mut() else { return };
         stream.failures = self.link.state.failures();
         let failover = self.failover.get_or_insert_default();
-        failover.successor = Some(Successor { link, reason, timeout_at: now + SUCCESSOR_TIMEOUT });
+        failover.successor = Some(Successor { link, reason, timeout_at: env.now + SUCCESSOR_TIMEOUT });
         if reason == Reason::Retry {
-            failover.restarted_at = now;
+            failover.restarted_at = env.now;
         }
     }
 
     /// Lets the successor take over, drops it, or keeps it.
     #[cold]
-    pub(super) fn advance_successor(&mut self, client: &mut Client, now: Duration, router: &mut Router) {
+    pub(super) fn advance_successor(&mut self, client: &mut Client, env: &mut Env) {
         let Some(mut successor) = self.failover.as_mut().and_then(|failover| failover.successor.take())
         else {
             return;
         };
-        if !self.may_leave_link(client) || successor.link.must_close(&client.context, now, router) {
+        if !self.may_leave_link(client) || successor.link.must_close(&client.context, env) {
             return;
         }
-        let is_opening = successor.link.state.stream().is_some() && now < successor.timeout_at;
+        let is_opening = successor.link.state.stream().is_some() && env.now < successor.timeout_at;
         loop {
-            match successor.link.receive(now, router) {
+            match successor.link.receive(env) {
                 // The takeover empties the whole cache.
                 Some(Received::Accepted | Received::Notice(Notice::Invalidation(_))) => {}
-                Some(Received::Restored) => return self.take_over(successor, client, now, router),
+                Some(Received::Restored) => return self.take_over(successor, client, env),
                 Some(Received::Unrestorable) => return self.link.state.stay_until(Duration::MAX),
                 None if is_opening => break,
-                _ => return self.link.state.stay_until(now + STAY_AFTER_FAILURE),
+                _ => return self.link.state.stay_until(env.now + STAY_AFTER_FAILURE),
             }
         }
         self.failover.get_or_insert_default().successor = Some(successor);
     }
 
-    fn take_over(&mut self, successor: Successor, client: &mut Client, now: Duration, router: &mut Router) {
-        let failed = self.link.state.route().filter(|id| router.shard(self.shard).is_steady(*id, now));
+    fn take_over(&mut self, successor: Successor, client: &mut Client, env: &mut Env) {
+        let failed =
+            self.link.state.route().filter(|id| env.router.shard(self.shard).is_steady(*id, env.now));
         let began_at = self.queue.first().map(|first| self.deadline.began_at(first.received_at));
         if successor.reason == Reason::Retry
             && let Some(stream) = successor.link.state.stream()
         {
-            let retry = Retry { link: stream.id, sent_at: now, suspect: failed.zip(began_at) };
+            let retry = Retry { link: stream.id, sent_at: env.now, suspect: failed.zip(began_at) };
             self.failover.get_or_insert_default().retry = Some(retry);
         }
         self.link = successor.link;
-        self.note_member(client, router);
-        self.queue.rewind(|_, _| true);
+        self.note_member(client, env.router);
+        self.queue.rewind(InFlight::MayHaveRun);
         client.invalidate_cache();
         // Notices may have arrived right behind the context.
-        self.receive_replies(client, now, router);
+        self.receive_replies(client, env);
     }
 }

@@ -4,14 +4,16 @@
 //! gets each change as soon as a single one would, and the other shards follow side by side. The
 //! client's bytes are held until they have, so a confirmation still holds for all shards.
 
-use std::time::Duration;
-
 use bytes::{Bytes, BytesMut};
-use pontoon_connection::protocol::Position;
 use pontoon_kv::Topic;
 use pontoon_resp::{FrameParser, Reply, ReplyParser, cluster::SlotRange};
 
-use super::{Relay, client::Client, context::Context, lane::Lane};
+use super::{
+    Env, Relay,
+    client::Client,
+    context::Context,
+    lane::{Cursor, Lane},
+};
 use crate::Router;
 
 /// The state from a confirmation of one shard until all others have the change.
@@ -38,18 +40,20 @@ impl Client {
 
 impl Relay {
     /// Passes new changes on to the other lanes, which have no requests.
-    pub(super) fn fan_out(&mut self, now: Duration, router: &Router) {
+    pub(super) fn fan_out(&mut self, env: &Env) {
         let Some(fanout) = &mut self.client.fanout else { return };
         let adds = fanout.requests.iter().any(|words| !words[0].ends_with(b"UNSUBSCRIBE"));
-        for lane in &mut self.others {
+        for lane in self.lanes.others_mut() {
             // A shard that has split off since continues from its origin.
             if adds && fanout.first_in.is_some_and(|slots| !slots.contains(lane.shard.0)) {
-                lane.position = Some(Position::PRESENT);
+                lane.cursor = Cursor::Unconfirmed;
             }
-            lane.link.update(fanout.requests.iter().cloned(), now);
-            if router.shard(lane.shard).is_down() && lane.queue.is_empty() {
-                lane.link.close(now);
-                lane.position.take_if(|position| *position == Position::PRESENT);
+            lane.link.update(fanout.requests.iter().cloned(), env.now);
+            if env.router.shard(lane.shard).is_down() && lane.queue.is_empty() {
+                lane.link.close(env.now);
+                if lane.cursor == Cursor::Unconfirmed {
+                    lane.cursor = Cursor::Missed;
+                }
             }
         }
         fanout.requests.clear();
@@ -64,7 +68,7 @@ impl Relay {
                 && !router.shard(lane.shard).is_down()
                 && (lane.link.state.stream().is_some() || lane.needs_link(&self.client))
         };
-        let must_wait = !self.client.intake.is_closed() && self.lanes().any(is_behind);
+        let must_wait = !self.client.lifecycle.is_closing() && self.lanes.iter().any(is_behind);
         let Some(mut fanout) = self.client.fanout.take() else { return };
         let to_client = &mut self.client.buffers.to_client;
         fanout.held.extend_from_slice(&to_client.split_off(released));

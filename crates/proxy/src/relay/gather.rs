@@ -12,6 +12,7 @@ use pontoon_kv::registry::{Reach, RequestPolicy, ResponsePolicy};
 use pontoon_resp::cluster::{ShardId, Slot};
 
 use super::{
+    Env,
     client::Client,
     merge::{self, Piece, is_error},
     place::{Scope, is_word},
@@ -114,16 +115,15 @@ impl Client {
         mut request: PendingRequest,
         policy: ResponsePolicy,
         reply: Bytes,
-        now: Duration,
-        router: &mut Router,
+        env: &mut Env,
     ) {
         let (slot, is_own) = (request.slot.unwrap_or_default(), request.kind == Kind::Own);
         let (mut reply, last) = if request.has_range() { merge::open_range(&reply) } else { (reply, None) };
         if let Some(last) = last {
-            router.on_last_slot(request.shard, last);
+            env.router.on_last_slot(request.shard, last);
         }
         let mut gather = self.gather.take().unwrap_or_default();
-        let owner = router.owner(slot).map(|id| router.shard(id));
+        let owner = env.router.owner(slot).map(|id| env.router.shard(id));
         let is_skipped = is_own
             && matches!(request.policy, RequestPolicy::AllShards(Reach::Serving, _))
             && owner.is_some_and(|owner| owner.id() == request.shard && owner.is_down());
@@ -134,7 +134,7 @@ impl Client {
                 lanes.chain(state.slots.last.next()).min()
             }
             // A server's own command has no range. It reaches all shards known after its reply.
-            _ => last.unwrap_or(router.shard(request.shard).slots.last).next(),
+            _ => last.unwrap_or(env.router.shard(request.shard).slots.last).next(),
         };
         match policy {
             _ if is_skipped => {}
@@ -151,7 +151,7 @@ impl Client {
         }
         let piece = self.piece(&request, owner.map_or(ShardId(slot), |owner| owner.id()), reply);
         if is_skipped { &mut gather.skipped } else { &mut gather.pieces }.push(piece);
-        let Some(next) = next else { return self.end_gather(*gather, &request, policy, now, router) };
+        let Some(next) = next else { return self.end_gather(*gather, &request, policy, env) };
         if policy == ResponsePolicy::Subscription {
             gather.unconfirmed_end = next;
         }
@@ -166,12 +166,11 @@ impl Client {
         mut request: PendingRequest,
         policy: ResponsePolicy,
         pin: Slot,
-        now: Duration,
-        router: &mut Router,
+        env: &mut Env,
     ) {
         match self.gather.take().filter(|gather| gather.has_begun()) {
             // Only the database's shard can have answered.
-            Some(gather) => self.end_gather(*gather, &request, policy, now, router),
+            Some(gather) => self.end_gather(*gather, &request, policy, env),
             None => {
                 request.narrow();
                 self.backlog.push_first(request.for_slot(pin));
@@ -190,21 +189,20 @@ impl Client {
         gather: Gather,
         request: &PendingRequest,
         policy: ResponsePolicy,
-        now: Duration,
-        router: &mut Router,
+        env: &mut Env,
     ) {
-        let reply = gather.reply(policy, &request.words, now);
+        let reply = gather.reply(policy, &request.words, env.now);
         let pieces = || gather.pieces.iter().chain(&gather.skipped);
         self.reorder.bytes -=
             pieces().map(|piece| &piece.reply).chain(&gather.held).map(Bytes::len).sum::<usize>();
         self.reply(request, std::slice::from_ref(&reply));
         if !is_error(&reply) {
-            self.note_scripts(&request.words, &gather, router);
+            self.note_scripts(&request.words, &gather, env.router);
         } else if policy == ResponsePolicy::Subscription
             && (gather.pieces.len() > 1 || request.kind == Kind::Own)
         {
             // The shards may disagree about the client's subscriptions.
-            self.intake.close();
+            self.lifecycle.close();
             return self.backlog.truncate(0);
         }
         for push in gather.held {

@@ -8,6 +8,8 @@ use pontoon_kv::{limits::COMMAND_PARTS_MAX, registry::ResponsePolicy};
 use pontoon_resp::{Parsed, Protocol, Reply, RequestLimits, RequestParser, cluster::Slot, encode};
 
 use super::{
+    Env,
+    lifecycle::Lifecycle,
     merge::slot_of_scan,
     place::{Scope, is_word},
     request::{Kind, PendingRequest},
@@ -21,10 +23,6 @@ pub(super) struct Intake {
     parser: RequestParser,
     /// Number of requests so far.
     pub(super) count: u64,
-    /// Whether the relay ends after the replies to the requests that it has.
-    is_closed: bool,
-    /// Whether the client sends no more bytes.
-    pub(super) has_ended: bool,
     /// The time of the latest request.
     pub(super) received_at: Duration,
     /// Set from `MULTI` to `EXEC`: whether a write has come in between. The server may have refused
@@ -67,21 +65,11 @@ impl Intake {
         Intake {
             parser: RequestParser::new(limits),
             count: 0,
-            is_closed: false,
-            has_ended: false,
             received_at: Duration::ZERO,
             transaction_has_write: None,
             reply_mode: ReplyMode::On,
             redirect_member: None,
         }
-    }
-
-    pub(super) fn is_closed(&self) -> bool {
-        self.is_closed
-    }
-
-    pub(super) fn close(&mut self) {
-        self.is_closed = true;
     }
 
     /// The memory of a request that has arrived in part.
@@ -93,36 +81,36 @@ impl Intake {
     pub(super) fn next(
         &mut self,
         input: &mut BytesMut,
-        now: Duration,
-        router: &Router,
+        lifecycle: &mut Lifecycle,
+        env: &Env,
     ) -> Option<PendingRequest> {
-        if self.is_closed() {
+        if lifecycle.is_closing() {
             return None;
         }
         let mut request = match self.parser.parse(input) {
-            Ok(Some(Parsed::Request(words))) if !is_http(&words) => self.classify(words, now, router),
-            Ok(None) if !self.has_ended => return None,
+            Ok(Some(Parsed::Request(words))) if !is_http(&words) => self.classify(words, lifecycle, env),
+            Ok(None) if !lifecycle.has_left() => return None,
             Ok(_) => {
-                self.close();
+                lifecycle.close();
                 return None;
             }
             Err(error) => {
-                self.close();
-                let mut request = PendingRequest::new(Vec::new(), Kind::Own, now);
+                lifecycle.close();
+                let mut request = PendingRequest::new(Vec::new(), Kind::Own, env.now);
                 request.answer(format!("-ERR {error}\r\n").into());
                 request
             }
         };
-        self.received_at = now;
+        self.received_at = env.now;
         request.position = self.count;
         self.count += 1;
         Some(request)
     }
 
-    fn classify(&mut self, words: Vec<Bytes>, now: Duration, router: &Router) -> PendingRequest {
+    fn classify(&mut self, words: Vec<Bytes>, lifecycle: &mut Lifecycle, env: &Env) -> PendingRequest {
         let is = |at: usize, name: &str| is_word(&words, at, name);
         let (mut kind, policy) = Kind::of(&words);
-        let scope = Scope::of(policy, &words, router.splits_commands);
+        let scope = Scope::of(policy, &words, env.router.splits_commands);
         let (mut mode, mut reply) = (None, None);
         match (kind, words.len()) {
             (Kind::OfServer, _) if is(0, "multi") => {
@@ -138,7 +126,7 @@ impl Intake {
                 mode = Some(ReplyMode::On);
             }
             (Kind::OfServer, _) if is(0, "quit") => {
-                self.close();
+                lifecycle.close();
                 reply = Some(OK);
             }
             (Kind::OfServer, 3)
@@ -153,12 +141,13 @@ impl Intake {
                     && let Some(at) = redirect_at(&words) =>
             {
                 let client = words.get(at + 1).and_then(|id| pontoon_resp::parse_integer(id));
-                self.redirect_member = client.and_then(|id| router.client_ids.member_of(id.cast_unsigned()));
+                self.redirect_member =
+                    client.and_then(|id| env.router.client_ids.member_of(id.cast_unsigned()));
             }
             (Kind::Unknown, 2)
                 if is(0, PROXY) && is(1, "warnings") && self.transaction_has_write.is_none() =>
             {
-                reply = Some(warnings(router, now));
+                reply = Some(warnings(env.router, env.now));
             }
             _ if let Some(has_write) = &mut self.transaction_has_write => *has_write |= kind.writes(),
             _ => {}
@@ -172,7 +161,7 @@ impl Intake {
             _ => None,
         };
         let mut request =
-            PendingRequest { wants_reply, policy, scope, slot, ..PendingRequest::new(words, kind, now) };
+            PendingRequest { wants_reply, policy, scope, slot, ..PendingRequest::new(words, kind, env.now) };
         if let Some(reply) = reply {
             request.answer(reply);
         }

@@ -16,12 +16,13 @@ use pontoon_connection::protocol::{Envelope, PROXY, Position};
 use pontoon_resp::{cluster::ShardId, encode_request};
 
 use super::{
+    Env,
     client::Client,
     context::Transaction,
     deadline::Deadline,
     failover::Failover,
     link::{Link, LinkEnd, State},
-    queue::{Dispatch, Queue},
+    queue::{Dispatch, InFlight, Queue},
     request::{Kind, PendingRequest, Progress},
     session::Session,
 };
@@ -34,10 +35,7 @@ pub(super) struct Lane {
     pub(super) link: Link,
     pub(super) session: Session,
     pub(super) transaction: Transaction,
-    /// The position up to which a subscriber has this shard's messages. A shard that is younger
-    /// than the subscriptions has all of them since its origin. `None`: it has missed a
-    /// subscription.
-    pub(super) position: Option<Position>,
+    pub(super) cursor: Cursor,
     pub(super) deadline: Deadline,
     /// Set while the first request is slow, or changes its server.
     pub(super) failover: Option<Box<Failover>>,
@@ -52,6 +50,19 @@ pub(super) struct Lane {
     pub(super) is_paused: bool,
 }
 
+/// A subscriber's place in the messages of one shard.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Cursor {
+    /// The shard is younger than the subscriptions, so all its messages are wanted.
+    FromStart,
+    /// The subscriptions begin when a server gets them, and it hasn't said where that was.
+    Unconfirmed,
+    /// The subscriber has the messages up to this position.
+    At(Position),
+    /// The shard has missed a subscription.
+    Missed,
+}
+
 impl Lane {
     pub(super) fn new(shard: ShardId) -> Lane {
         Lane {
@@ -60,7 +71,7 @@ impl Lane {
             link: Link::new(shard),
             session: Session::None,
             transaction: Transaction::default(),
-            position: Some(Position::ORIGIN),
+            cursor: Cursor::FromStart,
             deadline: Deadline::default(),
             failover: None,
             tries_from: Duration::ZERO,
@@ -72,47 +83,47 @@ impl Lane {
 
     /// Processes the server's bytes, and the time limits.
     #[inline]
-    pub(super) fn receive(&mut self, client: &mut Client, now: Duration, router: &mut Router) {
-        self.receive_replies(client, now, router);
-        if self.link.must_close(&client.context, now, router) {
-            self.drop_link(client, now, |_, _| true);
+    pub(super) fn receive(&mut self, client: &mut Client, env: &mut Env) {
+        self.receive_replies(client, env);
+        if self.link.must_close(&client.context, env) {
+            self.drop_link(client, env.now, InFlight::MayHaveRun);
         }
         let buffers = [self.link.from_server.len(), self.link.to_server.len()];
-        self.deadline.observe(self.is_paused || !client.takes_replies(), buffers, now);
-        if self.slow_at(router).is_some_and(|at| at <= now) {
-            match self.is_late(client, now, router) {
-                true => self.give_up(client, now, router),
-                false => self.retry_if_stalled(client, now, router),
+        self.deadline.observe(self.is_paused || !client.takes_replies(), buffers, env.now);
+        if self.slow_at(env.router).is_some_and(|at| at <= env.now) {
+            match self.is_late(client, env) {
+                true => self.give_up(client, env),
+                false => self.retry_if_stalled(client, env),
             }
         }
         if self.failover.is_some() {
-            self.advance_successor(client, now, router);
+            self.advance_successor(client, env);
         }
     }
 
     /// Answers a request that has just joined the queue, if it needs no server or is refused.
     #[inline]
-    pub(super) fn on_request(&mut self, client: &mut Client, now: Duration, router: &mut Router) {
+    pub(super) fn on_request(&mut self, client: &mut Client, env: &mut Env) {
         if self.refusal.is_some() {
-            self.refuse_all(client, now, router);
+            self.refuse_all(client, env);
         } else if self.queue.first().is_some_and(|first| matches!(first.kind, Kind::Own)) {
-            self.pass_own_replies(client, now, router);
+            self.pass_own_replies(client, env);
         }
     }
 
     /// Opens the link if it's needed, and sends the requests that needn't wait.
     #[inline]
-    pub(super) fn send(&mut self, client: &Client, now: Duration, router: &mut Router) {
-        let may_fail_over = self.failover.is_some() || router.shard(self.shard).has_several_routes();
-        if may_fail_over && self.awaits_successor(client, now, router) {
+    pub(super) fn send(&mut self, client: &Client, env: &mut Env) {
+        let may_fail_over = self.failover.is_some() || env.router.shard(self.shard).has_several_routes();
+        if may_fail_over && self.awaits_successor(client, env) {
             return;
         }
         if self.link.state.stream().is_none() && self.needs_link(client) {
-            self.open(client, now, router);
+            self.open(client, env);
         }
-        let awaits_session = self.send_requests(client, now, router);
+        let awaits_session = self.send_requests(client, env);
         if !awaits_session && !self.session.is_undecided() && !matches!(self.session, Session::None) {
-            self.session.end(router.shard_mut(self.shard));
+            self.session.end(env.router.shard_mut(self.shard));
         }
     }
 
@@ -138,26 +149,19 @@ impl Lane {
         self.link.end(is_last, self.is_paused).into_iter().chain(successor)
     }
 
-    pub(super) fn on_link_lost(
-        &mut self,
-        id: u64,
-        reason: &str,
-        client: &mut Client,
-        now: Duration,
-        router: &mut Router,
-    ) {
+    pub(super) fn on_link_lost(&mut self, id: u64, reason: &str, client: &mut Client, env: &mut Env) {
         if self.link.has_id(id) {
-            self.link.on_lost(reason, now, router);
+            self.link.on_lost(reason, env);
             let had_request = self.queue.sent() > 0;
-            self.drop_link(client, now, |_, _| true);
+            self.drop_link(client, env.now, InFlight::MayHaveRun);
             if had_request {
-                self.retry_if_links_break(client, now, router);
+                self.retry_if_links_break(client, env);
             }
         } else if let Some(link) = self.failover.as_mut().and_then(|failover| failover.successor_mut())
             && link.has_id(id)
         {
-            link.on_lost(reason, now, router);
-            link.close(now);
+            link.on_lost(reason, env);
+            link.close(env.now);
         }
     }
 
@@ -168,7 +172,7 @@ impl Lane {
 
     /// Whether the client has left while its command waits for data.
     pub(super) fn is_abandoned(&self, client: &Client) -> bool {
-        client.intake.has_ended && self.queue.first().is_some_and(|first| first.kind.blocks())
+        client.lifecycle.ends_waits() && self.queue.first().is_some_and(|first| first.kind.blocks())
     }
 
     pub(super) fn has_lost_link(&self, router: &Router) -> bool {
@@ -180,23 +184,27 @@ impl Lane {
         // The context lacks the subscriptions that an unconfirmed lane must renew.
         let is_unconfirmed = client.gather.as_ref().is_some_and(|gather| gather.is_unconfirmed(self.shard));
         !is_unconfirmed
-            && self.position.is_some()
-            && (!self.queue.is_empty() || client.context.listens() && !client.intake.is_closed())
+            && self.cursor != Cursor::Missed
+            && (!self.queue.is_empty() || client.context.listens() && !client.lifecycle.is_closing())
     }
 
     /// Opens a link if there's none, and if a route suits the client.
-    pub(super) fn open(&mut self, client: &Client, now: Duration, router: &mut Router) {
-        if let Some(route) = router.shard(self.shard).route()
-            && self.link.open(route.id, &client.context, now, router)
+    pub(super) fn open(&mut self, client: &Client, env: &mut Env) {
+        if let Some(route) = env.router.shard(self.shard).route()
+            && self.link.open(route.id, &client.context, env)
         {
-            self.restoring_requests(client, router).iter().for_each(|words| self.link.restore(words));
-            self.note_member(client, router);
+            self.restoring_requests(client, env.router).iter().for_each(|words| self.link.restore(words));
+            self.note_member(client, env.router);
         }
     }
 
     /// The requests that give a new link the client's state.
     pub(super) fn restoring_requests(&self, client: &Client, router: &Router) -> Vec<Vec<Bytes>> {
-        let shared = client.context.requests(self.position.unwrap_or_default());
+        let shared = client.context.requests(match self.cursor {
+            Cursor::FromStart | Cursor::Missed => Position::ORIGIN,
+            Cursor::Unconfirmed => Position::PRESENT,
+            Cursor::At(position) => position,
+        });
         shared.chain(self.transaction_requests(client, router)).collect()
     }
 
@@ -205,13 +213,12 @@ impl Lane {
         &mut self,
         new: Transaction,
         client: &Client,
-        now: Duration,
-        router: &Router,
+        env: &Env,
     ) -> Transaction {
         let old = mem::replace(&mut self.transaction, new);
         let discard = (!old.is_empty()).then(|| vec![PROXY.into(), "DISCARD".into()]);
-        let requests = self.transaction_requests(client, router);
-        self.link.update(discard.into_iter().chain(requests), now);
+        let requests = self.transaction_requests(client, env.router);
+        self.link.update(discard.into_iter().chain(requests), env.now);
         old
     }
 
@@ -227,22 +234,16 @@ impl Lane {
         }
     }
 
-    /// Gives up the link. `may_have_run` says of each sent request, with its index, whether this
-    /// link may have executed it.
-    pub(super) fn drop_link(
-        &mut self,
-        client: &mut Client,
-        now: Duration,
-        may_have_run: impl Fn(usize, &PendingRequest) -> bool,
-    ) {
+    /// Gives up the link. The next one gets all unanswered requests again.
+    pub(super) fn drop_link(&mut self, client: &mut Client, now: Duration, in_flight: InFlight) {
         // The link has subscribed, but never said where.
-        if self.position == Some(Position::PRESENT) && self.link.state.is_ready() {
-            self.position = None;
+        if self.cursor == Cursor::Unconfirmed && self.link.state.is_ready() {
+            self.cursor = Cursor::Missed;
         }
         if self.link.close(now) {
             client.invalidate_cache();
         }
-        self.queue.rewind(may_have_run);
+        self.queue.rewind(in_flight);
     }
 
     /// Returns all requests to the backlog, so that each can go to another shard. An open
@@ -285,38 +286,39 @@ impl Lane {
         Some(self.deadline.began_at(self.queue.first()?.received_at) + router.slow_after)
     }
 
-    fn is_late(&mut self, client: &Client, now: Duration, router: &Router) -> bool {
-        let Some(limit) = self.time_limit(router) else { return false };
-        self.deadline.is_overdue(limit, now) && {
-            let is_served = self.is_served(client, now, router);
-            self.deadline.has_passed(limit, is_served, now) && !self.awaits_long_write(now, router)
+    fn is_late(&mut self, client: &Client, env: &Env) -> bool {
+        let Some(limit) = self.time_limit(env.router) else { return false };
+        self.deadline.is_overdue(limit, env.now) && {
+            let is_served = self.is_served(client, env);
+            self.deadline.has_passed(limit, is_served, env.now) && !self.awaits_long_write(env)
         }
     }
 
     /// Whether the lane has a write that may be in the log while the shard executes a long write.
     /// Giving up would turn a result that is on its way into `-UNKNOWN`.
-    pub(super) fn awaits_long_write(&self, now: Duration, router: &Router) -> bool {
-        router.shard(self.shard).has_long_write(now)
+    pub(super) fn awaits_long_write(&self, env: &Env) -> bool {
+        env.router.shard(self.shard).has_long_write(env.now)
             && (self.queue.in_flight().any(|request| request.kind.writes() || request.kind.is_of_server())
                 || self.queue.iter().any(|request| request.kind.writes() && request.is_uncertain()))
     }
 
     /// Whether the first request is with a server that serves. At a barrier, that counts only for
     /// a client that has closed, and so wouldn't learn of a refusal.
-    fn is_served(&self, client: &Client, now: Duration, router: &Router) -> bool {
+    fn is_served(&self, client: &Client, env: &Env) -> bool {
         let State::Ready { stream, .. } = &self.link.state else { return false };
         !matches!(self.session, Session::Wanted(_))
-            && (!self.is_at_barrier() || client.departure.is_some())
-            && router.shard(self.shard).find_route(stream.route).is_some_and(|it| it.is_serving(now))
+            && (!self.is_at_barrier() || client.lifecycle.has_left())
+            && env.router.shard(self.shard).find_route(stream.route).is_some_and(|it| it.is_serving(env.now))
     }
 
     /// Returns whether the next request needs the session.
-    fn send_requests(&mut self, client: &Client, now: Duration, router: &mut Router) -> bool {
+    fn send_requests(&mut self, client: &Client, env: &mut Env) -> bool {
         // If a trial read is deferred, the lane needs another link.
-        let may_try =
-            || self.tries_from <= now && !client.context.is_bound_to_server() && !client.context.has_cache;
+        let may_try = || {
+            self.tries_from <= env.now && !client.context.is_bound_to_server() && !client.context.has_cache
+        };
         // A refusal leaves the outcome of the requests behind it uncertain, so don't pipeline them.
-        let may_pipeline = !router.shard(self.shard).is_blocked_by_long_write(now);
+        let may_pipeline = !env.router.shard(self.shard).is_blocked_by_long_write(env.now);
         while self.link.state.takes_request(self.queue.sent())
             && (may_pipeline || self.queue.sent() == 0)
             && let Some((request, dispatch)) = self.queue.next(self.session.has_writes_in_flight(), may_try)
@@ -326,7 +328,7 @@ impl Lane {
             if dispatch == Dispatch::Numbered {
                 let need = if request.kind == Kind::Pop { Need::Pop } else { Need::Write };
                 envelope.write =
-                    self.session.number(request.seq, (client.context.relay, need), self.shard, router);
+                    self.session.number(request.seq, (client.context.relay, need), self.shard, env.router);
                 if envelope.write.is_none() {
                     return true;
                 }
@@ -335,15 +337,15 @@ impl Lane {
             let request = self.queue.send(envelope.write.map(|(_, seq, _)| seq), began_at);
             envelope.age = match request.progress {
                 Progress::Answered(_) => continue,
-                Progress::Uncertain(at) => Some(now - at),
+                Progress::Uncertain(at) => Some(env.now - at),
                 // The command's own timeout counts from then.
-                Progress::Tried(at) if request.kind.blocks() && at < now => Some(now - at),
+                Progress::Tried(at) if request.kind.blocks() && at < env.now => Some(env.now - at),
                 Progress::Tried(_) | Progress::New => None,
             };
-            router.counts.retried_writes += u64::from(request.may_be_recorded() && request.kind.writes());
+            env.router.counts.retried_writes += u64::from(request.may_be_recorded() && request.kind.writes());
             let out = &mut self.link.to_server;
-            if !router.is_unsharded()
-                && let Some(words) = client.with_script(&request.words, self.shard, router)
+            if !env.router.is_unsharded()
+                && let Some(words) = client.with_script(&request.words, self.shard, env.router)
             {
                 envelope.encode(&words, out);
             } else {

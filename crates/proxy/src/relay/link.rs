@@ -10,8 +10,8 @@ use pontoon_connection::protocol::{Cause, Notice, PROXY, VERSION};
 use pontoon_resp::{cluster::ShardId, encode_request};
 
 pub(super) use self::state::{Deferred, State};
-use super::context::Context;
-use crate::{Router, router::RouteId};
+use super::{Env, context::Context};
+use crate::router::RouteId;
 
 #[derive(Debug)]
 pub(super) struct Link {
@@ -74,27 +74,22 @@ impl Link {
 
     /// Opens the link if it's down, and if the route suits the client. Returns whether it did. Then
     /// the caller must [restore](Self::restore) the client's state.
-    pub(super) fn open(
-        &mut self,
-        route_id: RouteId,
-        context: &Context,
-        now: Duration,
-        router: &mut Router,
-    ) -> bool {
-        let route = router.shard(self.shard).find_route(route_id);
-        if !route.is_some_and(|route| self.state.may_open(route.id, now) && context.may_use(route)) {
+    pub(super) fn open(&mut self, route_id: RouteId, context: &Context, env: &mut Env) -> bool {
+        let route = env.router.shard(self.shard).find_route(route_id);
+        if !route.is_some_and(|route| self.state.may_open(route.id, env.now) && context.may_use(route)) {
             return false;
         }
-        let id = router.new_link_id();
-        let (route, cluster) = router
+        let id = env.router.new_link_id();
+        let (route, cluster) = env
+            .router
             .shard(self.shard)
             .find_route(route_id)
-            .zip(router.cluster_id())
+            .zip(env.router.cluster_id())
             .expect("a route is verified");
-        let client = router.client_ids.of(context.relay).to_string();
+        let client = env.router.client_ids.of(context.relay).to_string();
         let begin = [PROXY, "BEGIN", &VERSION.to_string(), cluster, &self.shard.to_string(), &client];
         encode_request(&begin, &mut self.to_server);
-        self.state.open(id, route, now);
+        self.state.open(id, route, env.now);
         true
     }
 
@@ -118,18 +113,18 @@ impl Link {
 
     /// Takes the next frame that has arrived.
     #[inline]
-    pub(super) fn receive(&mut self, now: Duration, router: &mut Router) -> Option<Received> {
+    pub(super) fn receive(&mut self, env: &mut Env) -> Option<Received> {
         Some(match self.state.stream_mut()?.frames.parse(&mut self.from_server).transpose()? {
             Ok(frame) if frame[0] != b'>' && self.state.is_ready() => Received::Reply(frame),
-            Ok(frame) => self.interpret(frame, now, router),
+            Ok(frame) => self.interpret(frame, env),
             Err(error) => {
-                self.on_lost(&error.to_string(), now, router);
+                self.on_lost(&error.to_string(), env);
                 Received::Broken
             }
         })
     }
 
-    fn interpret(&mut self, frame: Bytes, now: Duration, router: &mut Router) -> Received {
+    fn interpret(&mut self, frame: Bytes, env: &mut Env) -> Received {
         let is_opening = matches!(self.state, State::Opening { .. });
         match (Notice::decode(&frame), frame.strip_prefix(b"-")) {
             (Some(Ok(Notice::Refused(Cause::Rejected, _))), _) if !self.state.is_ready() => {
@@ -137,19 +132,19 @@ impl Link {
             }
             (Some(Ok(notice)), _) => Received::Notice(notice),
             (Some(Err(unknown)), _) => {
-                self.report(Err(unknown.to_string()), now, router);
+                self.report(Err(unknown.to_string()), env);
                 Received::Broken
             }
             (None, _) if self.state.is_ready() => Received::Reply(frame),
             // The server is full, belongs to another cluster, or has another version.
             (None, Some(error)) if is_opening => {
-                self.on_lost(String::from_utf8_lossy(error).trim_end(), now, router);
+                self.on_lost(String::from_utf8_lossy(error).trim_end(), env);
                 Received::Broken
             }
             (None, Some(_)) => Received::Unrestorable,
             (None, None) => {
                 if is_opening {
-                    self.report(Ok(()), now, router);
+                    self.report(Ok(()), env);
                 }
                 if self.state.on_restored() { Received::Restored } else { Received::Accepted }
             }
@@ -158,22 +153,22 @@ impl Link {
 
     /// Whether the link takes too long to open, or the client must leave its server.
     #[inline]
-    pub(super) fn must_close(&self, context: &Context, now: Duration, router: &mut Router) -> bool {
+    pub(super) fn must_close(&self, context: &Context, env: &mut Env) -> bool {
         let Some(stream) = self.state.stream() else { return false };
-        if router.shard(self.shard).find_route(stream.route).is_none_or(|route| !context.may_use(route)) {
+        if env.router.shard(self.shard).find_route(stream.route).is_none_or(|route| !context.may_use(route)) {
             return true;
         }
-        let is_late = self.state.wake_at().is_some_and(|at| at <= now);
+        let is_late = self.state.wake_at().is_some_and(|at| at <= env.now);
         if is_late {
-            self.on_lost("it did not answer a new connection in time", now, router);
+            self.on_lost("it did not answer a new connection in time", env);
         }
         is_late
     }
 
     /// Tells the router if the link has failed before it was open.
-    pub(super) fn on_lost(&self, reason: &str, now: Duration, router: &mut Router) {
+    pub(super) fn on_lost(&self, reason: &str, env: &mut Env) {
         if let State::Opening { .. } = self.state {
-            self.report(Err(reason.to_string()), now, router);
+            self.report(Err(reason.to_string()), env);
         }
     }
 
@@ -186,10 +181,10 @@ impl Link {
         was_restored
     }
 
-    fn report(&self, outcome: Result<(), String>, now: Duration, router: &mut Router) {
-        router.counts.link_failures += u64::from(outcome.is_err());
+    fn report(&self, outcome: Result<(), String>, env: &mut Env) {
+        env.router.counts.link_failures += u64::from(outcome.is_err());
         if let Some(stream) = self.state.stream() {
-            router.shard_mut(self.shard).on_link_outcome(stream.route, outcome, now);
+            env.router.shard_mut(self.shard).on_link_outcome(stream.route, outcome, env.now);
         }
     }
 }

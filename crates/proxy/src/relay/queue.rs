@@ -34,6 +34,16 @@ pub(super) enum Dispatch {
     Numbered,
 }
 
+/// What is known about the requests that a link has sent, when the lane stops awaiting them.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum InFlight {
+    MayHaveRun,
+    /// The server has refused the first request. The others may have run.
+    FirstRefused,
+    /// The server has refused the first request, and the session refuses all numbered ones.
+    FirstAndNumberedRefused,
+}
+
 impl Queue {
     pub(super) fn is_empty(&self) -> bool {
         self.requests.is_empty()
@@ -160,11 +170,15 @@ impl Queue {
         request
     }
 
-    /// Counts no request as sent, because the link has ended. `may_have_run` says of each sent
-    /// request, with its position, whether that link may have executed it.
-    pub(super) fn rewind(&mut self, may_have_run: impl Fn(usize, &PendingRequest) -> bool) {
+    /// Counts no request as sent, because the link has ended.
+    pub(super) fn rewind(&mut self, in_flight: InFlight) {
         for (at, request) in self.requests.iter_mut().enumerate().take(self.sent) {
-            if may_have_run(at, request) {
+            let may_have_run = match in_flight {
+                InFlight::MayHaveRun => true,
+                InFlight::FirstRefused => at > 0,
+                InFlight::FirstAndNumberedRefused => at > 0 && request.seq.is_none(),
+            };
+            if may_have_run {
                 request.doubt();
             }
         }

@@ -2,19 +2,18 @@
 //!
 //! With several shards, the connection stays open if it can: its other requests go on.
 
-use std::time::Duration;
-
 use bytes::Bytes;
 use pontoon_kv::registry::RequestPolicy;
 
 use super::{
+    Env,
     client::{Client, UNKNOWN},
     context::Transaction,
     intake::OK,
-    lane::Lane,
+    lane::{Cursor, Lane},
+    queue::InFlight,
     request::{Kind, PendingRequest, Progress},
 };
-use crate::Router;
 
 const NOT_READY: Bytes = Bytes::from_static(
     b"-NOTREADY not executed: the proxy got no result from the cluster; don't retry the requests after \
@@ -24,27 +23,27 @@ const NOT_READY: Bytes = Bytes::from_static(
 impl Lane {
     /// Ends the requests that only this shard can answer, and refuses further ones for now.
     #[cold]
-    pub(super) fn give_up(&mut self, client: &mut Client, now: Duration, router: &mut Router) {
-        self.refusal = Some(self.error(now, router));
-        if router.is_unsharded() {
-            return self.refuse_all(client, now, router);
+    pub(super) fn give_up(&mut self, client: &mut Client, env: &mut Env) {
+        self.refusal = Some(self.error(env));
+        if env.router.is_unsharded() {
+            return self.refuse_all(client, env);
         }
-        self.drop_link(client, now, |_, _| true);
+        self.drop_link(client, env.now, InFlight::MayHaveRun);
         let last_numbered = self.queue.unsent().iter().rposition(|request| request.seq.is_some());
-        self.refuse(last_numbered.map_or(0, |last| last + 1), client, now, router);
+        self.refuse(last_numbered.map_or(0, |last| last + 1), client, env);
         self.hand_back(client);
     }
 
     /// Ends all requests with an error that says whether they may have been executed.
     #[cold]
-    pub(super) fn refuse_all(&mut self, client: &mut Client, now: Duration, router: &mut Router) {
-        self.drop_link(client, now, |_, _| true);
+    pub(super) fn refuse_all(&mut self, client: &mut Client, env: &mut Env) {
+        self.drop_link(client, env.now, InFlight::MayHaveRun);
         let count = self.queue.unsent().len();
-        self.refuse(count, client, now, router);
+        self.refuse(count, client, env);
     }
 
-    fn refuse(&mut self, count: usize, client: &mut Client, now: Duration, router: &mut Router) {
-        let refusal = self.refusal.clone().unwrap_or_else(|| self.error(now, router));
+    fn refuse(&mut self, count: usize, client: &mut Client, env: &mut Env) {
+        let refusal = self.refusal.clone().unwrap_or_else(|| self.error(env));
         let last_unknown = self.queue.unsent()[..count].iter().rposition(PendingRequest::may_be_executed);
         if self.session.has_writes_in_flight()
             && self.numbered(client).any(|request| request.may_be_executed())
@@ -54,16 +53,16 @@ impl Lane {
         for at in 0..count {
             // Some clients retry a whole pipeline if they find `NOREPLICAS` in an error.
             let error = if Some(at) < last_unknown { NOT_READY } else { refusal.clone() };
-            self.refuse_first(error, client, now, router);
+            self.refuse_first(error, client, env);
         }
         // After a split, writes may wait in the backlog. The session must keep their replies.
         let unanswered = self.numbered(client).filter_map(|request| request.seq).min();
         self.session.acknowledge_below(unanswered);
     }
 
-    fn refuse_first(&mut self, error: Bytes, client: &mut Client, now: Duration, router: &mut Router) {
+    fn refuse_first(&mut self, error: Bytes, client: &mut Client, env: &mut Env) {
         let first = self.queue.first_mut().expect("the caller has counted it");
-        let (kind, has_shards) = (first.kind, !router.is_unsharded());
+        let (kind, has_shards) = (first.kind, !env.router.is_unsharded());
         // The commands that follow get the errors. Without `MULTI`, they might run in another
         // shard.
         let begins_transaction = kind == Kind::Multi && has_shards && !self.transaction.is_open();
@@ -71,25 +70,27 @@ impl Lane {
             Progress::Answered(reply) => reply.clone(),
             _ if begins_transaction => OK,
             _ if first.may_be_executed() => {
-                router.counts.unknown_requests += 1;
+                env.router.counts.unknown_requests += 1;
                 UNKNOWN
             }
             _ => {
-                router.counts.refused_requests += 1;
+                env.router.counts.refused_requests += 1;
                 error
             }
         };
         // After a failed `SELECT`, later commands would do something else than intended.
         let may_change_context = kind == Kind::OfServer && first.policy == RequestPolicy::AnyShard;
         if may_change_context || kind.is_of_server() && !has_shards {
-            client.intake.close();
-            client.must_disconnect |= has_shards;
+            client.lifecycle.close();
+            if has_shards {
+                client.lifecycle.abort();
+            }
         }
         if first.is_subscription() && !first.words[0].to_ascii_lowercase().ends_with(b"unsubscribe") {
-            self.position = None;
+            self.cursor = Cursor::Missed;
         }
         first.answer(reply.clone());
-        self.finish(&[reply], client, now, router);
+        self.finish(&[reply], client, env);
         match kind {
             Kind::Multi if begins_transaction => self.transaction.begin(),
             Kind::Exec { .. } => self.transaction = Transaction::default(),
@@ -97,8 +98,11 @@ impl Lane {
         }
     }
 
-    fn error(&self, now: Duration, router: &Router) -> Bytes {
-        let reason = router.problem_of(router.shard(self.shard), now).or_else(|| router.problem(now));
+    fn error(&self, env: &Env) -> Bytes {
+        let reason = env
+            .router
+            .problem_of(env.router.shard(self.shard), env.now)
+            .or_else(|| env.router.problem(env.now));
         let reason = reason.unwrap_or_else(|| "no server has answered in time".to_string());
         Bytes::from(format!(
             "-NOREPLICAS not executed: try again, or run `pontoon status`; the proxy says: {}\r\n",

@@ -9,14 +9,15 @@ use pontoon_kv::CommandError;
 use pontoon_resp::cluster::{Moved, Slot};
 
 use super::{
+    Env,
     client::{Client, UNKNOWN},
     fanout::wanted_messages,
-    lane::Lane,
+    lane::{Cursor, Lane},
     link::{Deferred, Received, State},
     place::{Scope, is_word},
+    queue::InFlight,
     request::{PendingRequest, Progress},
 };
-use crate::Router;
 
 const OVERTAKEN: Bytes =
     Bytes::from_static(b"-NOTREADY not executed: a later write of the connection came first\r\n");
@@ -25,43 +26,43 @@ const OVERTAKEN: Bytes =
 const TRIAL_PAUSE: Duration = Duration::from_secs(10);
 
 impl Lane {
-    pub(super) fn receive_replies(&mut self, client: &mut Client, now: Duration, router: &mut Router) {
-        while let Some(received) = self.link.receive(now, router) {
+    pub(super) fn receive_replies(&mut self, client: &mut Client, env: &mut Env) {
+        while let Some(received) = self.link.receive(env) {
             match received {
-                Received::Reply(frame) => self.on_reply(frame, client, now, router),
-                Received::Notice(notice) => self.on_notice(notice, client, now, router),
+                Received::Reply(frame) => self.on_reply(frame, client, env),
+                Received::Notice(notice) => self.on_notice(notice, client, env),
                 Received::Accepted => {}
                 // With `BCAST`, other connections may have filled the cache meanwhile.
                 Received::Restored => client.invalidate_cache(),
-                Received::Broken => self.drop_link(client, now, |_, _| true),
-                Received::Unrestorable if self.needs_link(client) => self.disconnect(client, now),
+                Received::Broken => self.drop_link(client, env.now, InFlight::MayHaveRun),
+                Received::Unrestorable if self.needs_link(client) => self.disconnect(client, env.now),
                 // The client may never use this shard.
-                Received::Unrestorable => self.drop_link(client, now, |_, _| true),
+                Received::Unrestorable => self.drop_link(client, env.now, InFlight::MayHaveRun),
             }
-            self.pass_own_replies(client, now, router);
+            self.pass_own_replies(client, env);
         }
     }
 
     /// Passes on the replies that need no server.
-    pub(super) fn pass_own_replies(&mut self, client: &mut Client, now: Duration, router: &mut Router) {
+    pub(super) fn pass_own_replies(&mut self, client: &mut Client, env: &mut Env) {
         while let Some(Progress::Answered(reply)) = self.queue.first().map(|first| &first.progress) {
             let reply = reply.clone();
-            self.finish(&[reply], client, now, router);
+            self.finish(&[reply], client, env);
         }
     }
 
-    fn on_reply(&mut self, frame: Bytes, client: &mut Client, now: Duration, router: &mut Router) {
+    fn on_reply(&mut self, frame: Bytes, client: &mut Client, env: &mut Env) {
         match self.queue.awaited() {
             Some(first) if first.kind.is_of_server() => self.deferred().replies.push(frame),
             _ if frame[0] == b'>' => client.buffers.to_client.extend_from_slice(&frame),
             // No blocking command replies with an integer. So the cancelled one has taken no data.
             Some(first) if first.is_cancelled() && frame[0] == b':' => self.restart_first(),
-            Some(_) => self.finish(&[frame], client, now, router),
-            None => self.drop_link(client, now, |_, _| true),
+            Some(_) => self.finish(&[frame], client, env),
+            None => self.drop_link(client, env.now, InFlight::MayHaveRun),
         }
     }
 
-    fn on_notice(&mut self, notice: Notice, client: &mut Client, now: Duration, router: &mut Router) {
+    fn on_notice(&mut self, notice: Notice, client: &mut Client, env: &mut Env) {
         let is_deferring =
             matches!(&self.link.state, State::Ready { deferred, .. } if !deferred.replies.is_empty());
         let first = self.queue.awaited();
@@ -75,34 +76,32 @@ impl Lane {
                     messages = wanted_messages(&messages, &client.context);
                 }
                 client.pass_messages(self.shard, messages);
-                self.position = Some(position);
+                self.cursor = Cursor::At(position);
             }
             Notice::Invalidation(push) if is_deferring => self.deferred().invalidations.push(push),
             Notice::Invalidation(push) => client.pass_invalidation(push),
             Notice::Redirect => client.context.has_redirect = true,
-            Notice::State(state) if is_deferring => self.on_state(state, client, now, router),
+            Notice::State(state) if is_deferring => self.on_state(state, client, env),
             Notice::Resolved(words) if first.is_some_and(|first| first.kind.blocks()) => {
                 self.restart_first();
                 self.queue.reword_next(words);
             }
             Notice::Killed => {
                 if is_deferring {
-                    self.finish_deferred(client, now, router);
+                    self.finish_deferred(client, env);
                 }
-                self.disconnect(client, now);
+                self.disconnect(client, env.now);
             }
             // The server has answered the request, and refuses only `PROXY STATE`.
             Notice::Refused(..) | Notice::Unknown(_) if is_deferring => {
-                self.drop_link(client, now, |_, _| true)
+                self.drop_link(client, env.now, InFlight::MayHaveRun)
             }
-            Notice::Refused(cause, error) if first.is_some() => {
-                self.on_refusal(cause, &error, client, now, router)
-            }
+            Notice::Refused(cause, error) if first.is_some() => self.on_refusal(cause, &error, client, env),
             // No session protects this command, so it isn't retried.
             Notice::Unknown(error)
                 if first.is_some_and(|first| first.kind.is_of_server() && first.seq.is_none()) =>
             {
-                self.on_reply(error_frame(&error), client, now, router);
+                self.on_reply(error_frame(&error), client, env);
             }
             // Another attempt will tell. The other notices don't fit the link's state.
             Notice::Unknown(_)
@@ -110,20 +109,14 @@ impl Lane {
             | Notice::State(_)
             | Notice::Resolved(_)
             | Notice::Status(_) => {
-                self.drop_link(client, now, |_, _| true);
+                self.drop_link(client, env.now, InFlight::MayHaveRun);
             }
         }
     }
 
     /// Ends the first request, together with the state that follows it.
-    fn on_state(
-        &mut self,
-        mut state: ReportedState,
-        client: &mut Client,
-        now: Duration,
-        router: &mut Router,
-    ) {
-        router.on_last_slot(self.shard, state.slots.last);
+    fn on_state(&mut self, mut state: ReportedState, client: &mut Client, env: &mut Env) {
+        env.router.on_last_slot(self.shard, state.slots.last);
         let first = self.queue.first().expect("a reply has a request");
         if is_word(&first.words, 0, "client") && is_word(&first.words, 1, "id") {
             // A `REDIRECT` to this link may follow, and a failover at that moment would break it.
@@ -132,15 +125,15 @@ impl Lane {
         if let Some(gather) = &mut client.gather {
             self.transaction.on_state(&mut state);
             gather.state = Some(state);
-            return self.finish_deferred(client, now, router);
+            return self.finish_deferred(client, env);
         }
         let is_reset = is_word(&first.words, 0, "reset");
         let is_subscription = first.is_subscription();
         let words = (client.shards.len() > 1 && !is_subscription).then(|| first.words.clone());
-        if is_subscription && !router.is_unsharded() {
+        if is_subscription && !env.router.is_unsharded() {
             client.begin_fanout(&self.deferred().replies, state.slots);
         }
-        self.finish_deferred(client, now, router);
+        self.finish_deferred(client, env);
         self.transaction.on_state(&mut state);
         if client.context.on_state(state) || is_reset {
             client.unshared.extend(words);
@@ -148,55 +141,43 @@ impl Lane {
     }
 
     /// Handles the notice that the present attempt of the first request wasn't executed.
-    fn on_refusal(
-        &mut self,
-        cause: Cause,
-        error: &[u8],
-        client: &mut Client,
-        now: Duration,
-        router: &mut Router,
-    ) {
+    fn on_refusal(&mut self, cause: Cause, error: &[u8], client: &mut Client, env: &mut Env) {
         let first = self.queue.awaited().expect("a refusal has a request");
         match (cause, first.seq) {
             (Cause::Unavailable, _) | (Cause::OutsideWindow, Some(_)) => {
-                router.counts.refused_attempts += 1;
-                self.drop_link(client, now, |at, _| at > 0);
+                env.router.counts.refused_attempts += 1;
+                self.drop_link(client, env.now, InFlight::FirstRefused);
             }
             (Cause::Moved, _) => match Moved::parse(&String::from_utf8_lossy(error)) {
-                Some(Moved { slot, .. }) => self.on_moved(slot, client, now, router),
-                None => self.drop_link(client, now, |_, _| true),
+                Some(Moved { slot, .. }) => self.on_moved(slot, client, env),
+                None => self.drop_link(client, env.now, InFlight::MayHaveRun),
             },
-            (Cause::Deferred, Some(_)) => self.on_deferred(client, now),
-            (Cause::SessionExpired, Some(_)) => self.on_session_expired(client, now, router),
-            (Cause::Overtaken, Some(_)) => self.on_reply(OVERTAKEN, client, now, router),
+            (Cause::Deferred, Some(_)) => self.on_deferred(client, env.now),
+            (Cause::SessionExpired, Some(_)) => self.on_session_expired(client, env),
+            (Cause::Overtaken, Some(_)) => self.on_reply(OVERTAKEN, client, env),
             // An earlier attempt may have been executed, and no attempt can tell.
             (Cause::Rejected, Some(_)) if first.may_be_executed() => {
-                router.counts.unknown_requests += 1;
+                env.router.counts.unknown_requests += 1;
                 self.session.keep();
-                self.on_reply(UNKNOWN, client, now, router);
+                self.on_reply(UNKNOWN, client, env);
             }
             // Without a number, a refusal by a session is about one of the client's own.
-            (Cause::Rejected, Some(_)) | (_, None) => self.on_reply(error_frame(error), client, now, router),
+            (Cause::Rejected, Some(_)) | (_, None) => self.on_reply(error_frame(error), client, env),
         }
     }
 
     /// Sends the first request to the shard of this slot. A session answers before it looks at the
     /// slot. So no attempt was executed here, and none will be.
-    fn on_moved(&mut self, slot: Slot, client: &mut Client, now: Duration, router: &mut Router) {
+    fn on_moved(&mut self, slot: Slot, client: &mut Client, env: &mut Env) {
         if let Some(last) = slot.previous() {
-            router.on_last_slot(self.shard, last);
+            env.router.on_last_slot(self.shard, last);
         }
         let first = self.queue.awaited().expect("a refusal has a request");
         if !first.scope.is_wide() && first.slot.is_some_and(|earlier| earlier != slot) {
             // Each of two shards has named a slot of the other.
-            return self.on_reply(
-                error_frame(CommandError::CROSS_SLOT.to_string().as_bytes()),
-                client,
-                now,
-                router,
-            );
+            return self.on_reply(error_frame(CommandError::CROSS_SLOT.to_string().as_bytes()), client, env);
         }
-        router.counts.refused_attempts += 1;
+        env.router.counts.refused_attempts += 1;
         // Later writes wait in the session for the first one. But if an earlier link may have
         // executed one, they all keep their numbers, and each must get its own answer here.
         let must_settle = (self.queue.iter().skip(1).chain(client.backlog.iter()))
@@ -205,14 +186,16 @@ impl Lane {
             if let Some(stream) = self.link.state.stream_mut() {
                 stream.failures = 0;
             }
-            self.drop_link(client, now, |at, later| at > 0 && (must_settle || later.seq.is_none()));
+            let in_flight =
+                if must_settle { InFlight::FirstRefused } else { InFlight::FirstAndNumberedRefused };
+            self.drop_link(client, env.now, in_flight);
         }
         self.restart_first();
         if !must_settle {
             self.forget_numbers(client);
         }
         if let Scope::Every(policy) = self.queue.unsent()[0].scope {
-            return client.on_visit_moved(self.queue.pop(), policy, slot, now, router);
+            return client.on_visit_moved(self.queue.pop(), policy, slot, env);
         }
         self.queue.unsent()[0].slot = Some(slot);
         self.hand_back(client);
@@ -226,7 +209,7 @@ impl Lane {
             stream.failures = 0;
         }
         // The server may have executed later requests that change the state of the link.
-        self.drop_link(client, now, |_, request| request.seq.is_none());
+        self.drop_link(client, now, InFlight::FirstAndNumberedRefused);
         self.forget_numbers(client);
     }
 
@@ -243,24 +226,24 @@ impl Lane {
     /// Ends the writes that the expired session may have executed, because another session would
     /// execute them again. A retry of a read before them might see them, so that ends, too. Outside
     /// of transactions, the other requests go on.
-    fn on_session_expired(&mut self, client: &mut Client, now: Duration, router: &mut Router) {
+    fn on_session_expired(&mut self, client: &mut Client, env: &mut Env) {
         // The session refuses the later writes of this link, too.
-        self.drop_link(client, now, |_, request| request.seq.is_none());
-        self.session.on_expired(router.shard_mut(self.shard));
+        self.drop_link(client, env.now, InFlight::FirstAndNumberedRefused);
+        self.session.on_expired(env.router.shard_mut(self.shard));
         let is_lost = |request: &PendingRequest| request.may_be_recorded() && request.kind.writes();
         // A transaction must not go on without one of its commands.
         let may_be_in_transaction = self.transaction.is_open()
             || self.queue.iter().chain(client.backlog.iter()).any(|request| request.kind.is_of_server());
         let last_lost = self.numbered(client).filter(|it| is_lost(it)).map(|it| it.position).max();
         if may_be_in_transaction && last_lost.is_some() {
-            return self.give_up(client, now, router);
+            return self.give_up(client, env);
         }
         for request in self.numbered(client) {
             if is_lost(request) {
-                router.counts.unknown_requests += 1;
+                env.router.counts.unknown_requests += 1;
                 request.answer(UNKNOWN);
             } else if Some(request.position) < last_lost {
-                router.counts.refused_requests += 1;
+                env.router.counts.refused_requests += 1;
                 request.answer(OVERTAKEN);
             }
             request.seq = None;
@@ -274,40 +257,34 @@ impl Lane {
         deferred
     }
 
-    fn finish_deferred(&mut self, client: &mut Client, now: Duration, router: &mut Router) {
+    fn finish_deferred(&mut self, client: &mut Client, env: &mut Env) {
         let Deferred { replies, messages, invalidations, position } = mem::take(self.deferred());
-        self.position = position.or(self.position);
-        self.finish(&replies, client, now, router);
+        self.cursor = position.map_or(self.cursor, Cursor::At);
+        self.finish(&replies, client, env);
         messages.into_iter().for_each(|messages| client.pass_messages(self.shard, messages));
         invalidations.into_iter().for_each(|push| client.pass_invalidation(push));
     }
 
     /// Ends the first request. A command that a server answers itself may have several replies.
-    pub(super) fn finish(
-        &mut self,
-        replies: &[Bytes],
-        client: &mut Client,
-        now: Duration,
-        router: &mut Router,
-    ) {
+    pub(super) fn finish(&mut self, replies: &[Bytes], client: &mut Client, env: &mut Env) {
         let mut request = self.queue.pop();
         if self.failover.is_some() {
-            self.end_failover(request.kind, now, router);
+            self.end_failover(request.kind, env);
         }
         if let Some(stream) = self.link.state.stream_mut() {
             stream.failures = 0;
             stream.replies.increment();
         }
-        self.deadline.on_reply(now);
+        self.deadline.on_reply(env.now);
         self.session.acknowledge(request.seq);
         self.transaction.on_reply(&request.words, &replies[0]);
-        client.finish(&mut request, replies, now, router);
+        client.finish(&mut request, replies, env);
     }
 
     /// Ends the link, and lets the relay close its client's connection.
     fn disconnect(&mut self, client: &mut Client, now: Duration) {
-        self.drop_link(client, now, |_, _| true);
-        client.must_disconnect = true;
+        self.drop_link(client, now, InFlight::MayHaveRun);
+        client.lifecycle.abort();
     }
 }
 

@@ -8,19 +8,19 @@
 //! - After a split, the lanes drain before the new shard gets a request. So none overtakes an
 //!   earlier one that the old shard refuses.
 
-use std::{iter, mem, time::Duration};
+use std::mem;
 
-use pontoon_connection::protocol::Position;
 use pontoon_kv::registry::{Reach, RequestPolicy, ResponsePolicy};
 use pontoon_resp::cluster::{ShardId, Slot};
 
 use super::{
-    Relay,
+    Env, Relay,
     client::Client,
     context::Transaction,
-    lane::Lane,
+    lane::{Cursor, Lane},
     link::{Link, State},
     place::{Place, Scope, is_word, slot_of},
+    queue::InFlight,
     request::{Kind, PendingRequest},
 };
 use crate::Router;
@@ -45,49 +45,49 @@ enum Target {
 
 impl Relay {
     /// Moves requests from the backlog to the lanes, until one must wait.
-    pub(super) fn steer(&mut self, now: Duration, router: &mut Router) {
-        while !self.client.backlog.is_empty() && !self.client.must_disconnect && self.steer_first(now, router)
+    pub(super) fn steer(&mut self, env: &mut Env) {
+        while !self.client.backlog.is_empty() && !self.client.lifecycle.is_aborting() && self.steer_first(env)
         {
         }
     }
 
-    fn steer_first(&mut self, now: Duration, router: &mut Router) -> bool {
+    fn steer_first(&mut self, env: &mut Env) -> bool {
         let (is_drained, independent) =
-            (self.is_drained(), Mode::Independent { shards: router.shard_count() });
+            (self.is_drained(), Mode::Independent { shards: env.router.shard_count() });
         if is_drained {
-            let is_bound = router.is_unsharded() || self.transaction().binds_next_request();
+            let is_bound = env.router.is_unsharded() || self.transaction().binds_next_request();
             self.mode = if is_bound { Mode::Exclusive } else { independent };
         } else if self.client.gather.is_some() || self.mode != Mode::Exclusive && self.mode != independent {
             return false;
         }
-        let pin = router.pins.get(self.client.context.database);
+        let pin = env.router.pins.get(self.client.context.database);
         if is_drained || self.mode == independent {
-            self.settle_scope(is_drained && self.transaction().is_open(), pin, router);
+            self.settle_scope(is_drained && self.transaction().is_open(), pin, env.router);
         }
         if self.mode == independent
             && let Some((place, count)) = self.independent_requests(pin)
-            && let Target::Shard(shard) = self.target_of(place, router)
+            && let Target::Shard(shard) = self.target_of(place, env.router)
         {
-            if is_drained && self.lane.transaction.is_empty() {
-                self.activate(shard, now, router);
+            if is_drained && self.lanes.active().transaction.is_empty() {
+                self.activate(shard, env);
             }
             self.has_used_keys |= matches!(place, Place::Slot(_));
-            (0..count).for_each(|_| self.assign_first(shard, now, router));
+            (0..count).for_each(|_| self.assign_first(shard, env));
             return true;
         }
         let first = self.first_unassigned();
         let may_follow = !first.scope.is_wide()
             && first.is_retryable()
             && first.transaction.is_none()
-            && self.others.iter().all(|lane| lane.queue.is_empty());
-        match self.target(is_drained, pin, router) {
-            Target::Shard(shard) if is_drained || may_follow && shard == self.lane.shard => {
-                self.activate(shard, now, router);
-                self.assign_first(shard, now, router);
+            && self.lanes.others().iter().all(|lane| lane.queue.is_empty());
+        match self.target(is_drained, pin, env.router) {
+            Target::Shard(shard) if is_drained || may_follow && shard == self.lanes.active().shard => {
+                self.activate(shard, env);
+                self.assign_first(shard, env);
             }
             Target::Refuse if is_drained => {
-                self.assign_first(self.lane.shard, now, router);
-                self.lane.refuse_all(&mut self.client, now, router);
+                self.assign_first(self.lanes.active().shard, env);
+                self.lanes.active_mut().refuse_all(&mut self.client, env);
             }
             _ => return false,
         }
@@ -101,7 +101,7 @@ impl Relay {
 
     /// The state that the backlog's first request continues, once the lanes have drained.
     fn transaction(&self) -> &Transaction {
-        self.first_unassigned().transaction.as_deref().unwrap_or(&self.lane.transaction)
+        self.first_unassigned().transaction.as_deref().unwrap_or(&self.lanes.active().transaction)
     }
 
     /// Decides whether the first request really concerns several shards or slots.
@@ -130,7 +130,7 @@ impl Relay {
         let first = self.first_unassigned();
         let (place, count) = match first.kind {
             _ if first.transaction.is_some() || first.policy == RequestPolicy::Owner => return None,
-            Kind::Multi if first.words.len() == 1 && !self.lane.transaction.has_watches() => {
+            Kind::Multi if first.words.len() == 1 && !self.lanes.active().transaction.has_watches() => {
                 let queued = || self.client.backlog.iter().skip(1).take_while(|later| later.is_ordinary());
                 let count = queued().count() + 2;
                 let last = self.client.backlog.iter().nth(count - 1)?;
@@ -150,7 +150,7 @@ impl Relay {
     fn target(&self, is_drained: bool, pin: Option<Slot>, router: &Router) -> Target {
         let (first, transaction) = (self.first_unassigned(), self.transaction());
         if first.kind == Kind::Own || router.is_unsharded() {
-            return Target::Shard(self.lane.shard);
+            return Target::Shard(self.lanes.active().shard);
         }
         // Only the session that has numbered a write knows whether it was executed.
         if first.seq.is_some() {
@@ -194,19 +194,19 @@ impl Relay {
                 None if router.refuses_unowned_slots() => Target::Refuse,
                 None => Target::Wait,
             },
-            Place::Any if !router.shard(self.lane.shard).is_down() => Target::Shard(self.lane.shard),
-            _ => {
-                Target::Shard(router.shards().find(|it| !it.is_down()).map_or(self.lane.shard, |it| it.id()))
+            Place::Any if !router.shard(self.lanes.active().shard).is_down() => {
+                Target::Shard(self.lanes.active().shard)
             }
+            _ => Target::Shard(
+                router.shards().find(|it| !it.is_down()).map_or(self.lanes.active().shard, |it| it.id()),
+            ),
         }
     }
 
     /// Moves the backlog's first request to the lane of a shard.
-    fn assign_first(&mut self, shard: ShardId, now: Duration, router: &mut Router) {
-        let lane = match self.other_lane(shard) {
-            Some(at) => &mut self.others[at],
-            None => &mut self.lane,
-        };
+    fn assign_first(&mut self, shard: ShardId, env: &mut Env) {
+        self.client.shards.insert(shard);
+        let lane = self.lanes.entry(shard);
         let client = &mut self.client;
         let mut request = client.backlog.pop();
         request.shard = shard;
@@ -216,96 +216,103 @@ impl Relay {
             client.scripts.insert(&request.words[1], [shard].into());
         }
         if let Some(transaction) = request.transaction.take() {
-            lane.replace_transaction(*transaction, client, now, router);
+            lane.replace_transaction(*transaction, client, env);
         }
         if lane.queue.is_empty() {
-            lane.deadline.on_reply(now);
-            if router.shard(shard).is_dead() && lane.refusal.is_none() && !lane.waits_for_data(&request) {
-                lane.give_up(client, now, router);
+            lane.deadline.on_reply(env.now);
+            if env.router.shard(shard).is_dead() && lane.refusal.is_none() && !lane.waits_for_data(&request) {
+                lane.give_up(client, env);
             }
         }
         lane.queue.push(request);
-        lane.on_request(client, now, router);
-        lane.skip_visit_if_down(client, now, router);
+        lane.on_request(client, env);
+        lane.skip_visit_if_down(client, env);
     }
 
-    /// The index of a shard's lane, which may be new. `None`: it's the active one.
-    fn other_lane(&mut self, shard: ShardId) -> Option<usize> {
-        if self.client.shards.insert(shard) {
-            self.others.push(Lane::new(shard));
+    fn add_missing_lanes(&mut self, router: &Router) {
+        for shard in router.shards() {
+            self.client.shards.insert(shard.id());
+            self.lanes.entry(shard.id());
         }
-        self.others.iter().position(|lane| lane.shard == shard)
     }
 
     /// Makes a shard's lane the active one. If that's a change, the lanes must have drained.
-    fn activate(&mut self, shard: ShardId, now: Duration, router: &Router) {
-        let Some(at) = self.other_lane(shard) else { return };
-        let transaction = self.lane.replace_transaction(Transaction::default(), &self.client, now, router);
-        mem::swap(&mut self.lane, &mut self.others[at]);
-        self.lane.replace_transaction(transaction, &self.client, now, router);
+    fn activate(&mut self, shard: ShardId, env: &Env) {
+        if shard == self.lanes.active().shard {
+            return;
+        }
+        self.client.shards.insert(shard);
+        let transaction =
+            self.lanes.active_mut().replace_transaction(Transaction::default(), &self.client, env);
+        self.lanes.activate(shard);
+        self.lanes.active_mut().replace_transaction(transaction, &self.client, env);
     }
 
     /// Lets the other lanes receive, and all lanes follow the changes of the context and the
     /// shards.
-    pub(super) fn review_lanes(&mut self, now: Duration, router: &mut Router) {
-        if self.client.context.listens() && self.client.shards.len() < router.shard_count() {
-            router.shards().for_each(|shard| _ = self.other_lane(shard.id()));
+    pub(super) fn review_lanes(&mut self, env: &mut Env) {
+        if self.client.context.listens() && self.client.shards.len() < env.router.shard_count() {
+            self.add_missing_lanes(env.router);
             // No server tracks the keys that have moved to a new shard.
             self.client.invalidate_cache();
         }
-        self.fan_out(now, router);
-        let Relay { lane, others, client, mode, .. } = self;
-        others.iter_mut().for_each(|lane| lane.receive(client, now, router));
+        self.fan_out(env);
+        let Relay { lanes, client, mode, .. } = self;
+        lanes.others_mut().iter_mut().for_each(|lane| lane.receive(client, env));
         // An independent transaction changes no context, but may bring its first report.
         let unshared = mem::take(&mut client.unshared);
         for words in if *mode == Mode::Exclusive { &unshared[..] } else { &[] } {
-            for lane in others.iter_mut() {
+            for lane in lanes.others_mut() {
                 // These are common, and a new link would need the password again.
                 let kept = [(0, "select"), (0, "auth"), (1, "setname"), (1, "setinfo")];
                 if kept.iter().any(|(at, name)| is_word(words, *at, name)) {
-                    lane.link.update([words.clone()], now);
+                    lane.link.update([words.clone()], env.now);
                 } else {
-                    lane.drop_link(client, now, |_, _| true);
+                    lane.drop_link(client, env.now, InFlight::MayHaveRun);
                     lane.link = Link::new(lane.shard);
                 }
             }
         }
-        client.must_disconnect |= client.context.has_redirect;
-        let pin = router.pins.get(client.context.database);
-        for lane in iter::once(lane).chain(others) {
-            lane.skip_visit_if_down(client, now, router);
-            let shard = router.shard(lane.shard);
-            if lane.position.is_none() && client.gather.is_none() && !client.context.is_subscriber() {
-                lane.position = Some(Position::ORIGIN);
+        if client.context.has_redirect {
+            client.lifecycle.abort();
+        }
+        let pin = env.router.pins.get(client.context.database);
+        for lane in lanes.iter_mut() {
+            lane.skip_visit_if_down(client, env);
+            let shard = env.router.shard(lane.shard);
+            if lane.cursor == Cursor::Missed && client.gather.is_none() && !client.context.is_subscriber() {
+                lane.cursor = Cursor::FromStart;
             }
             // The shard is back, and the subscriber may have missed its messages.
-            client.must_disconnect |= lane.position.is_none() && !shard.is_down();
+            if lane.cursor == Cursor::Missed && !shard.is_down() {
+                client.lifecycle.abort();
+            }
             let Some(first) = lane.queue.first().filter(|first| !lane.waits_for_data(first)) else {
                 continue;
             };
-            if shard.is_dead() && !lane.awaits_long_write(now, router) {
-                lane.give_up(client, now, router);
+            if shard.is_dead() && !lane.awaits_long_write(env) {
+                lane.give_up(client, env);
             } else if shard.is_down()
                 && lane.may_use_any_shard(first, pin)
-                && router.shards().any(|it| !it.is_down())
+                && env.router.shards().any(|it| !it.is_down())
             {
-                lane.drop_link(client, now, |_, _| true);
+                lane.drop_link(client, env.now, InFlight::MayHaveRun);
                 lane.hand_back(client);
             }
         }
     }
 
     /// Logs a client in at each shard that it may use. Later, its password may have been replaced.
-    pub(super) fn spread_login(&mut self, now: Duration, router: &mut Router) {
+    pub(super) fn spread_login(&mut self, env: &mut Env) {
         if !self.has_used_keys || !self.client.context.has_login() || self.client.gather.is_some() {
             return;
         }
-        if self.client.shards.len() < router.shard_count() {
-            router.shards().for_each(|shard| _ = self.other_lane(shard.id()));
+        if self.client.shards.len() < env.router.shard_count() {
+            self.add_missing_lanes(env.router);
         }
-        for lane in &mut self.others {
-            if matches!(lane.link.state, State::Down(None)) && !router.shard(lane.shard).is_down() {
-                lane.open(&self.client, now, router);
+        for lane in self.lanes.others_mut() {
+            if matches!(lane.link.state, State::Down(None)) && !env.router.shard(lane.shard).is_down() {
+                lane.open(&self.client, env);
             }
         }
     }
@@ -318,15 +325,15 @@ impl Lane {
 
     /// Lets a request such as `INFO` go on without this shard. A subscription waits for longer,
     /// because the shard's return would then close the connection.
-    fn skip_visit_if_down(&mut self, client: &mut Client, now: Duration, router: &mut Router) {
-        if router.shard(self.shard).is_down()
+    fn skip_visit_if_down(&mut self, client: &mut Client, env: &mut Env) {
+        if env.router.shard(self.shard).is_down()
             && let Some(first) = self.queue.first()
             && first.scope.is_wide()
             && matches!(first.policy, RequestPolicy::AllShards(Reach::Serving, _))
             && !first.is_subscription()
-            && router.shards().any(|shard| !shard.is_down())
+            && env.router.shards().any(|shard| !shard.is_down())
         {
-            self.refuse_all(client, now, router);
+            self.refuse_all(client, env);
         }
     }
 

@@ -33,19 +33,10 @@ use super::Counts;
 use crate::{
     barriers::Barriers,
     sessions::{Call, Sessions},
+    timing::{
+        DOUBT_AFTER, HEARTBEAT_INTERVAL, LONG_WRITE_TTL, SHARD_STALLED_AFTER, SILENCE_MAX, STANDBY_INTERVAL,
+    },
 };
-
-/// Interval of heartbeats to a server in use, and to all servers while one in use is in doubt.
-pub(super) const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(100);
-
-/// Interval of all other heartbeats.
-const STANDBY_INTERVAL: Duration = Duration::from_secs(1);
-
-/// A server is in doubt if it has been silent for this long, or a heartbeat takes this long.
-const DOUBT_AFTER: Duration = Duration::from_millis(150);
-
-/// The connection to a server that has been silent for this long is replaced.
-const SILENCE_MAX: Duration = Duration::from_secs(2);
 
 /// Maximum number of unanswered calls about sessions on one connection.
 const CALLS_MAX: usize = 512;
@@ -55,14 +46,6 @@ const SWEEP_PERIOD_MAX: Duration = Duration::from_secs(20);
 
 /// Bounds of the time for which clients may keep their caches without a served heartbeat.
 const CACHE_LEASE: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(4));
-
-/// New connections wait after this long without a served heartbeat. The proxy doesn't see that a
-/// client has closed while it has no room for the rest of that client's pipeline.
-const STALLED_AFTER: Duration = Duration::from_millis(500);
-
-/// Time for which a report of a long write counts. It covers a failover in the middle of the write,
-/// and a retry that fetches the result afterward.
-const LONG_WRITE_TTL: Duration = Duration::from_secs(3);
 
 #[derive(Debug)]
 pub(crate) struct Shard {
@@ -204,7 +187,7 @@ impl Shard {
     }
 
     fn is_stalled(&self, now: Duration) -> bool {
-        self.served_at.is_some_and(|at| at + STALLED_AFTER <= now)
+        self.served_at.is_some_and(|at| at + SHARD_STALLED_AFTER <= now)
     }
 
     pub(crate) fn id(&self) -> ShardId {

@@ -7,10 +7,10 @@ use pontoon_clerk::machine::Endpoint;
 use pontoon_connection::protocol::Position;
 use pontoon_resp::FrameParser;
 
-use crate::router::{ReplyCount, Route, RouteId};
-
-/// Time limit for opening a link. TCP alone would wait longer and longer for its next attempt.
-const OPEN_TIMEOUT: Duration = Duration::from_secs(3);
+use crate::{
+    router::{ReplyCount, Route, RouteId},
+    timing::OPEN_TIMEOUT,
+};
 
 /// Pauses before the next link on the same route. The pause doubles with each failure.
 const PAUSE_MIN: Duration = Duration::from_millis(5);

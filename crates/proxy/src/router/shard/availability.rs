@@ -2,10 +2,7 @@
 
 use std::{mem, time::Duration};
 
-use crate::relay::GRACE;
-
-/// Slots are down after this long without service. An election takes less.
-const DOWN_AFTER: Duration = Duration::from_secs(2);
+use crate::timing::{DOWN_AFTER, GRACE};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Availability {

@@ -7,7 +7,8 @@ use std::time::Duration;
 
 use pontoon_connection::protocol::{Condition, Role};
 
-use super::{Counts, DOUBT_AFTER, Route, RouteId, Shard, Trouble, latency::WINDOW, probe::Probe};
+use super::{Counts, Route, RouteId, Shard, Trouble, latency::WINDOW, probe::Probe};
+use crate::timing::DOUBT_AFTER;
 
 /// Time for which another server must be better. By then, all samples are younger than the doubt.
 pub(super) const PATIENCE: Duration = WINDOW.saturating_add(Duration::from_secs(1));

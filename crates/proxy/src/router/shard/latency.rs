@@ -5,7 +5,7 @@
 
 use std::{collections::VecDeque, time::Duration};
 
-use super::DOUBT_AFTER;
+use crate::timing::DOUBT_AFTER;
 
 /// Time for which a sample counts.
 pub(super) const WINDOW: Duration = Duration::from_secs(4);

@@ -7,19 +7,12 @@ use pontoon_connection::protocol::{ApplyState, Condition, Role, Status};
 use pontoon_kv::mutants::{Mutant, planted};
 use pontoon_resp::ErrorCode;
 
-use super::{DOUBT_AFTER, latency::Latency};
-use crate::router::TICK;
+use super::latency::Latency;
+use crate::timing::{DOUBT_AFTER, HEARTBEAT_STALLED_AFTER, STEADY_AFTER, TICK};
 
 /// One in this many heartbeats is large. No request would show that the large packets for a
 /// subscriber or a blocked client get lost.
 const PADDED_ONE_IN: u64 = 16;
-
-/// A heartbeat that takes this long has stalled.
-const STALLED_AFTER: Duration = Duration::from_millis(750);
-
-/// Time from the end of a stall until the server is steady. After an election or a slow write, one
-/// server is always the first to answer.
-const STEADY_AFTER: Duration = Duration::from_millis(500);
 
 #[derive(Debug, Default)]
 pub(super) struct Probe {
@@ -140,7 +133,8 @@ impl Probe {
 
     /// Whether the latest heartbeat has failed, or takes longer than any distance explains.
     pub(super) fn is_stalled(&self, now: Duration) -> bool {
-        self.error.is_some() || matches!(self.heartbeat, Heartbeat::InFlight(at) if at + STALLED_AFTER <= now)
+        self.error.is_some()
+            || matches!(self.heartbeat, Heartbeat::InFlight(at) if at + HEARTBEAT_STALLED_AFTER <= now)
     }
 
     /// Whether the server has served its recent heartbeats, and knows of no fault.

@@ -9,7 +9,8 @@ use std::time::Duration;
 use pontoon_clerk::machine::{ConnectionId, Endpoint};
 use pontoon_connection::protocol::Condition;
 
-use super::{DOUBT_AFTER, RouteId, Shard};
+use super::{RouteId, Shard};
+use crate::timing::DOUBT_AFTER;
 
 /// Time for which a strike counts.
 const STRIKE_TTL: Duration = Duration::from_secs(60);

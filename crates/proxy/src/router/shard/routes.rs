@@ -17,10 +17,8 @@ use pontoon_clerk::machine::{ConnectionId, Endpoint};
 use pontoon_connection::protocol::{ApplyState, Condition, Role, Status};
 use tracing::info;
 
-use super::{Counts, SILENCE_MAX, Shard, choice, probe::Probe, retries::Strikes};
-
-/// Time for which a served heartbeat or a failed link says something about its server.
-const RECENT: Duration = Duration::from_secs(1);
+use super::{Counts, Shard, choice, probe::Probe, retries::Strikes};
+use crate::timing::{RECENT, SILENCE_MAX};
 
 /// A server under load may be silent for this many times its recent jitter: up to 0.9 s.
 const SILENT_JITTERS_MAX: u32 = 6;

@@ -1,11 +1,11 @@
 //! A relay's place among the connections before and after it: the [barriers](crate::barriers) at
 //! which it waits, and those that it raises once its client has closed.
 
-use std::{iter, time::Duration};
+use std::time::Duration;
 
 use pontoon_resp::cluster::ShardId;
 
-use super::{Relay, client::Client, lane::Lane, request::PendingRequest};
+use super::{Env, Relay, client::Client, lane::Lane, request::PendingRequest};
 use crate::{
     Router,
     barriers::{Barrier, Stamp},
@@ -84,9 +84,9 @@ impl Relay {
     /// Reports that the client sends no more bytes. Its requests so far are still executed, and
     /// later connections wait for its writes.
     pub fn on_input_ended(&mut self, now: Duration) {
-        self.client.intake.has_ended = true;
+        self.client.lifecycle.on_input_ended();
         let has_timed_out = self.requests().any(|request| request.received_at + CLIENT_TIMEOUT_MIN <= now);
-        self.client.departure.get_or_insert(Box::new(Departure {
+        self.departure.get_or_insert(Box::new(Departure {
             closed: Stamp(now, Some(self.client.context.relay)),
             has_timed_out,
             passed: None,
@@ -97,94 +97,97 @@ impl Relay {
 
     /// Returns the relay's sessions to the router, which fences those with undecided writes.
     pub fn end(&mut self, now: Duration, router: &mut Router) {
-        router.client_ids.on_end(self.client.context.relay);
-        self.arrival.stop_waiting(router);
-        self.end_writes(now, router);
+        let env = &mut Env { now, router };
+        env.router.client_ids.on_end(self.client.context.relay);
+        self.arrival.stop_waiting(env.router);
+        self.end_writes(env);
     }
 
     #[cold]
-    pub(super) fn review_arrival(&mut self, now: Duration, router: &mut Router) {
+    pub(super) fn review_arrival(&mut self, env: &mut Env) {
         let opened = match self.arrival {
             Arrival::Silent if self.requests().next().is_some() => {
-                Stamp(now, Some(self.client.context.relay))
+                Stamp(env.now, Some(self.client.context.relay))
             }
             Arrival::Behind { opened, .. } => opened,
             Arrival::Silent | Arrival::Clear => return,
         };
-        self.arrival.stop_waiting(router);
-        let barriers: &[Barrier] = match self.client.departure {
+        self.arrival.stop_waiting(env.router);
+        let barriers: &[Barrier] = match self.departure {
             Some(_) => &[Barrier::AbandonedWrites],
             None => &[Barrier::Requests, Barrier::Writes],
         };
         let first_holding = |shard: &Shard| {
             Some((shard.id(), *barriers.iter().find(|barrier| shard.barriers.holds(**barrier, opened))?))
         };
-        let mut awaited: Vec<_> = router.shards().filter_map(first_holding).collect();
+        let mut awaited: Vec<_> = env.router.shards().filter_map(first_holding).collect();
         let is_clear = awaited.is_empty();
         // A closed connection's pipeline may go on in any shard, unless it waits for one that's
         // down.
-        let concerns = |shard: ShardId, lane: &Lane| shard == lane.shard || !router.shard(shard).is_down();
-        awaited.retain(|(shard, _)| self.lanes().any(|lane| concerns(*shard, lane)));
-        for lane in iter::once(&mut self.lane).chain(&mut self.others) {
+        let concerns =
+            |shard: ShardId, lane: &Lane| shard == lane.shard || !env.router.shard(shard).is_down();
+        awaited.retain(|(shard, _)| self.lanes.iter().any(|lane| concerns(*shard, lane)));
+        for lane in self.lanes.iter_mut() {
             lane.barrier =
                 awaited.iter().filter(|(shard, _)| concerns(*shard, lane)).map(|(_, barrier)| *barrier).min();
         }
         for (shard, barrier) in &awaited {
-            router.shard_mut(*shard).barriers.wait(*barrier, opened);
+            env.router.shard_mut(*shard).barriers.wait(*barrier, opened);
         }
         self.arrival = if is_clear { Arrival::Clear } else { Arrival::Behind { opened, awaited } };
     }
 
     #[cold]
-    pub(super) fn review_departure(&mut self, now: Duration, router: &mut Router) {
-        let progress_at = self.lanes().map(|lane| lane.deadline.progress_at).max().unwrap_or_default();
+    pub(super) fn review_departure(&mut self, env: &mut Env) {
+        let progress_at = self.lanes.iter().map(|lane| lane.deadline.progress_at).max().unwrap_or_default();
         let is_overtaken =
-            self.client.departure.as_mut().is_some_and(|own| own.is_overtaken(progress_at, router));
-        if is_overtaken && self.requests().any(is_write) || self.may_write_past_down_shard(router) {
-            self.give_up(now, router);
+            self.departure.as_mut().is_some_and(|own| own.is_overtaken(progress_at, env.router));
+        if is_overtaken && self.requests().any(is_write) || self.may_write_past_down_shard(env.router) {
+            self.give_up(env);
         }
-        if is_overtaken || self.client.intake.is_closed() && !self.requests().any(is_write) {
-            return self.end_writes(now, router);
+        if is_overtaken || self.client.lifecycle.is_closing() && !self.requests().any(is_write) {
+            return self.end_writes(env);
         }
-        let busy = || self.lanes().filter(|lane| !lane.queue.is_empty() || lane.session.is_undecided());
-        let lanes: Vec<&Lane> = busy().chain(self.is_drained().then_some(&self.lane)).collect();
+        let busy = || self.lanes.iter().filter(|lane| !lane.queue.is_empty() || lane.session.is_undecided());
+        let lanes: Vec<&Lane> = busy().chain(self.is_drained().then_some(self.lanes.active())).collect();
         let has_passed = lanes.iter().any(|lane| lane.barrier.is_none());
         let shards = lanes.iter().map(|lane| lane.shard).collect();
-        let departure = self.client.departure.as_mut().expect("the client has closed");
+        let departure = self.departure.as_mut().expect("the client has closed");
         if has_passed {
-            departure.passed.get_or_insert(Stamp(now, Some(self.client.context.relay)));
+            departure.passed.get_or_insert(Stamp(env.now, Some(self.client.context.relay)));
         }
-        departure.move_barriers(shards, router);
+        departure.move_barriers(shards, env.router);
     }
 
     /// Whether the relay waits for a shard that is down, and may have further writes for others.
     /// Their new clients don't wait for it. After a split, a write may yet move to the child.
     fn may_write_past_down_shard(&self, router: &Router) -> bool {
-        let Client { intake, backlog, .. } = &self.client;
-        let is_awaited =
-            |id| self.is_drained() || self.lanes().any(|lane| lane.shard == id && !lane.queue.is_empty());
+        let Client { lifecycle, backlog, .. } = &self.client;
+        let is_awaited = |id| {
+            self.is_drained() || self.lanes.iter().any(|lane| lane.shard == id && !lane.queue.is_empty())
+        };
         let is_wide_write = |first: &PendingRequest| is_write(first) && first.scope.is_wide();
         let may_move = |request: &PendingRequest| is_write(request) && request.received_at <= router.grown_at;
         !router.is_unsharded()
-            && (!intake.is_closed()
+            && (!lifecycle.is_closing()
                 || backlog.iter().any(is_write)
                 || self.requests().any(may_move)
-                || self.lane.queue.first().is_some_and(is_wide_write))
+                || self.lanes.active().queue.first().is_some_and(is_wide_write))
             && router.shards().any(|shard| shard.is_down() && is_awaited(shard.id()))
     }
 
-    fn end_writes(&mut self, now: Duration, router: &mut Router) {
-        let mut closed = Stamp(now, Some(self.client.context.relay));
-        if let Some(departure) = &mut self.client.departure {
-            departure.move_barriers(Vec::new(), router);
+    fn end_writes(&mut self, env: &mut Env) {
+        let mut closed = Stamp(env.now, Some(self.client.context.relay));
+        if let Some(departure) = &mut self.departure {
+            departure.move_barriers(Vec::new(), env.router);
             closed = departure.closed;
         }
-        for lane in iter::once(&mut self.lane).chain(&mut self.others) {
+        for lane in self.lanes.iter_mut() {
             if lane.session.is_undecided() {
-                lane.session.fence(closed, router.shard_mut(lane.shard));
-                router.ask_for_step();
+                lane.session.fence(closed, env.router.shard_mut(lane.shard));
+                env.router.ask_for_step();
             } else {
-                lane.session.end(router.shard_mut(lane.shard));
+                lane.session.end(env.router.shard_mut(lane.shard));
             }
         }
     }

@@ -1,0 +1,99 @@
+//! The lifecycle of a client connection.
+//!
+//! ```text
+//!   Open ──► HalfClosed
+//!     └────┬─────┘
+//!          ├──► Aborting
+//!          ▼       │
+//!       Closing ◄──┘
+//! ```
+
+/// The state of a client connection. It changes only through this type's methods.
+#[derive(Debug)]
+pub(super) struct Lifecycle(State);
+
+#[derive(Debug, Clone, Copy)]
+enum State {
+    Open,
+    /// The client has closed its sending side. The requests that it has sent are still executed.
+    HalfClosed,
+    /// A lane has found that the connection can't go on. The relay must fail all its requests.
+    Aborting(Ending),
+    /// The relay takes no more requests, and ends after the replies to those that it has.
+    Closing(Ending),
+}
+
+/// The reason why a connection ends, which decides what happens to a blocking command. A later
+/// reason in this list overrides an earlier one.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Ending {
+    /// The client has sent `QUIT`, or a request that the connection can't survive.
+    LastRequest,
+    /// The proxy is stopping, but the client is still waiting for its replies.
+    Drain,
+    /// The client has closed its side, and may never read another reply.
+    ClientLeft,
+}
+
+impl Lifecycle {
+    pub(super) const OPEN: Lifecycle = Lifecycle(State::Open);
+
+    pub(super) fn ending(&self) -> Option<Ending> {
+        match self.0 {
+            State::Open => None,
+            State::HalfClosed => Some(Ending::ClientLeft),
+            State::Aborting(ending) | State::Closing(ending) => Some(ending),
+        }
+    }
+
+    pub(super) fn has_left(&self) -> bool {
+        matches!(self.ending(), Some(Ending::ClientLeft))
+    }
+
+    /// Whether blocking commands must stop waiting for data.
+    pub(super) fn ends_waits(&self) -> bool {
+        matches!(self.ending(), Some(Ending::Drain | Ending::ClientLeft))
+    }
+
+    /// Whether the relay takes no more requests.
+    pub(super) fn is_closing(&self) -> bool {
+        matches!(self.0, State::Aborting(_) | State::Closing(_))
+    }
+
+    pub(super) fn is_aborting(&self) -> bool {
+        matches!(self.0, State::Aborting(_))
+    }
+
+    pub(super) fn on_input_ended(&mut self) {
+        match self.0 {
+            State::Open | State::HalfClosed => self.0 = State::HalfClosed,
+            State::Aborting(_) | State::Closing(_) => self.close_for(Ending::ClientLeft),
+        }
+    }
+
+    pub(super) fn close(&mut self) {
+        self.close_for(Ending::LastRequest);
+    }
+
+    pub(super) fn drain(&mut self) {
+        self.close_for(Ending::Drain);
+    }
+
+    pub(super) fn abort(&mut self) {
+        self.0 = State::Aborting(self.at_least(Ending::LastRequest));
+    }
+
+    /// Records that the relay has failed all its requests.
+    pub(super) fn on_aborted(&mut self) {
+        self.0 = State::Closing(self.at_least(Ending::LastRequest));
+    }
+
+    fn close_for(&mut self, ending: Ending) {
+        let ending = self.at_least(ending);
+        self.0 = if self.is_aborting() { State::Aborting(ending) } else { State::Closing(ending) };
+    }
+
+    fn at_least(&self, ending: Ending) -> Ending {
+        self.ending().map_or(ending, |earlier| earlier.max(ending))
+    }
+}

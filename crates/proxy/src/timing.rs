@@ -1,0 +1,90 @@
+//! The time limits of failure detection and failover, which depend on each other.
+
+use std::time::Duration;
+
+use crate::Settings;
+
+/// Interval at which the router looks at its clock.
+pub(crate) const TICK: Duration = Duration::from_millis(25);
+
+/// Interval of heartbeats to a server in use, and to all servers while one in use is in doubt.
+pub(crate) const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(100);
+
+/// Interval of all other heartbeats.
+pub(crate) const STANDBY_INTERVAL: Duration = Duration::from_secs(1);
+
+/// A server is in doubt if it has been silent for this long, or a heartbeat takes this long.
+pub(crate) const DOUBT_AFTER: Duration = Duration::from_millis(150);
+
+/// New connections wait after this long without a served heartbeat. The proxy doesn't see that a
+/// client has closed while it has no room for the rest of that client's pipeline.
+pub(crate) const SHARD_STALLED_AFTER: Duration = Duration::from_millis(500);
+
+/// A heartbeat that takes this long has stalled.
+pub(crate) const HEARTBEAT_STALLED_AFTER: Duration = Duration::from_millis(750);
+
+/// Time from the end of a stall until the server is steady. After an election or a slow write, one
+/// server is always the first to answer.
+pub(crate) const STEADY_AFTER: Duration = Duration::from_millis(500);
+
+/// Time for which a served heartbeat or a failed link says something about its server.
+pub(crate) const RECENT: Duration = Duration::from_secs(1);
+
+/// The connection to a server that has been silent for this long is replaced.
+pub(crate) const SILENCE_MAX: Duration = Duration::from_secs(2);
+
+/// Time for which a report of a long write counts. It covers a failover in the middle of the write,
+/// and a retry that fetches the result afterward.
+pub(crate) const LONG_WRITE_TTL: Duration = Duration::from_secs(3);
+
+/// Slots are down after this long without service. An election takes less.
+pub(crate) const DOWN_AFTER: Duration = Duration::from_secs(2);
+
+/// Bounds of the time without progress after which a request is retried on another server.
+pub(crate) const STALL_TIMEOUT: (Duration, Duration) =
+    (Duration::from_millis(500), Duration::from_millis(1800));
+
+/// Time limit for getting a successor ready.
+pub(crate) const SUCCESSOR_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// Time for which a link stays after a retry, so that the rest of a pipeline doesn't stall, too.
+pub(crate) const STAY_AFTER_RETRY: Duration = Duration::from_secs(3);
+
+/// Time for which a link stays after its successor has failed.
+pub(crate) const STAY_AFTER_FAILURE: Duration = Duration::from_secs(60);
+
+/// Time limit for opening a link. TCP alone would wait longer and longer for its next attempt.
+pub(crate) const OPEN_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// Time between the first sign that a request must end, and its end. If the proxy itself has
+/// stalled, the replies and a heartbeat arrive meanwhile.
+pub(crate) const GRACE: Duration = Duration::from_millis(250);
+
+// Each verdict about a server needs more evidence than the one before.
+const _: () = assert!(ascend(&[
+    TICK,
+    HEARTBEAT_INTERVAL,
+    DOUBT_AFTER,
+    SHARD_STALLED_AFTER,
+    HEARTBEAT_STALLED_AFTER,
+    RECENT,
+    SILENCE_MAX
+]));
+
+// By the time a request stalls, the heartbeats show whether its server is to blame. The retry then
+// has its link before the request times out.
+const _: () = assert!(ascend(&[
+    HEARTBEAT_STALLED_AFTER,
+    STALL_TIMEOUT.1,
+    Settings::REQUEST_TIMEOUT.saturating_sub(GRACE).saturating_sub(SUCCESSOR_TIMEOUT)
+]));
+
+// A stalled proxy gets a fresh heartbeat before it fails a request.
+const _: () = assert!(ascend(&[HEARTBEAT_INTERVAL.saturating_add(TICK), GRACE]));
+
+const fn ascend(times: &[Duration]) -> bool {
+    match times {
+        [first, rest @ ..] if !rest.is_empty() => first.as_millis() < rest[0].as_millis() && ascend(rest),
+        _ => true,
+    }
+}
