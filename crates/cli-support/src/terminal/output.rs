@@ -13,7 +13,16 @@ pub fn print_line(line: impl Display) {
 }
 
 pub fn error_line(message: impl Display) -> String {
-    format!("pontoon: {message}\n")
+    format!("pontoon: {}\n", hide_logins(&message.to_string()))
+}
+
+/// Replaces the login of any URL in a text with `***`. Errors quote their input, which may be a
+/// malformed URL, so this hides everything from `://` to the last `@` before the next URL.
+fn hide_logins(text: &str) -> String {
+    let mut parts = text.split("://");
+    let start = parts.next().map(str::to_string);
+    let hide = |rest: &str| rest.rsplit_once('@').map_or(rest.to_string(), |(_, host)| format!("***@{host}"));
+    start.into_iter().chain(parts.map(hide)).collect::<Vec<_>>().join("://")
 }
 
 /// Writes the result of a command to stdout. The command fails if that's impossible.
