@@ -4,6 +4,9 @@
 //! for data, and is *idle* otherwise. When a log entry writes the key, the first idle client of
 //! each queue looks. If that client leaves the queue, the next one looks, so no write goes
 //! unnoticed. A client that finds elements leaves the clients ahead of it as many as they take.
+//!
+//! That client also wakes the others for whom there are enough elements, and *clears* them to take
+//! theirs. A cleared client doesn't walk the queue again, so waking many takes linear time.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -20,6 +23,10 @@ use pontoon_kv::{WriteBatch, blocking::Source};
 
 /// Maximum number of clients ahead of a client that are counted. This limits the cost of a look.
 const AHEAD_MAX: usize = 1024;
+
+/// Maximum number of clients that are searched for an idle one. If all of them are looking, they
+/// pass the turn on when they leave.
+const SEARCHED_MAX: usize = 16;
 
 /// All blocked clients of a server.
 #[derive(Debug, Default)]
@@ -61,6 +68,8 @@ struct Client {
     takes: usize,
     /// Name of the queue in which a write has last given this client a turn.
     woken_in: Option<Bytes>,
+    /// Name of the queue in which another client has counted enough elements for this one.
+    cleared_in: Option<Bytes>,
 }
 
 /// Clients in order of arrival.
@@ -120,7 +129,16 @@ impl BlockedClients {
         let keeps_turn = sources.iter().any(|source| source.is_group);
         let takes = sources.iter().map(|source| source.takes).max().unwrap_or(1);
         let (has_turn, has_looked) = (false, false);
-        let client = Client { takes, queues, waker, has_turn, has_looked, keeps_turn, woken_in: None };
+        let client = Client {
+            takes,
+            queues,
+            waker,
+            has_turn,
+            has_looked,
+            keeps_turn,
+            woken_in: None,
+            cleared_in: None,
+        };
         state.clients.insert(number, client);
         state.looking.insert(number);
         self.count.fetch_add(1, Ordering::SeqCst);
@@ -159,7 +177,7 @@ impl State {
     fn give_turn(&mut self, queue: &QueueKey) -> Option<Number> {
         let Queue { clients } = self.queues.get(queue)?;
         let keeps_turn = clients.first().is_some_and(|first| self.clients[first].keeps_turn);
-        let first_idle = clients.difference(&self.looking).next().copied();
+        let first_idle = clients.iter().take(SEARCHED_MAX).find(|it| !self.looking.contains(it)).copied();
         let first = if keeps_turn || first_idle.is_none() { clients.first().copied() } else { None };
         for number in first.into_iter().chain(first_idle) {
             self.look(number);
@@ -199,6 +217,9 @@ impl BlockedClient {
         let client = state.client(self.number);
         client.has_looked = true;
         let has_turn = std::mem::take(&mut client.has_turn);
+        if !has_turn {
+            client.cleared_in = None;
+        }
         state.set_idle(self.number, !has_turn);
         has_turn
     }
@@ -227,6 +248,10 @@ impl BlockedClient {
     /// element of the source. Returns whether this client may take its elements now.
     pub(crate) fn share(&self, source: &Source, elements: usize) -> bool {
         let mut state = self.blocked.state.lock();
+        let name = queue_name(source, self.number);
+        if state.client(self.number).cleared_in.take_if(|cleared| *cleared == name).is_some() {
+            return true;
+        }
         let ahead: Vec<Number> = state.ahead(self.number, source).take(elements).collect();
         // Attempts may be executed in any order, so there must be enough for all of them.
         let wanted =
@@ -236,13 +261,18 @@ impl BlockedClient {
             ahead.into_iter().for_each(|number| state.look(number));
             return false;
         }
-        let name = queue_name(source, self.number);
-        for key in &source.store_keys {
-            let Queue { clients } = &state.queues[&(key.clone(), name.clone())];
-            let served = clients.iter().take(elements.min(AHEAD_MAX));
-            let more: Vec<Number> =
-                served.filter(|number| !state.looking.contains(number)).copied().collect();
-            more.into_iter().for_each(|number| state.look(number));
+        let Queue { clients } = &state.queues[&(source.store_keys[0].clone(), name.clone())];
+        let mut left = elements;
+        for number in clients.iter().take(elements.min(AHEAD_MAX)).copied().collect::<Vec<_>>() {
+            let client = state.client(number);
+            let Some(rest) = left.checked_sub(client.takes) else { break };
+            left = rest;
+            if number != self.number {
+                client.cleared_in = Some(name.clone());
+            }
+            if !state.looking.contains(&number) {
+                state.look(number);
+            }
         }
         true
     }
