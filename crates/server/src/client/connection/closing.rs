@@ -1,14 +1,21 @@
 //! Ends a connection when its machine says so, and notices when the client has ended it.
 
-use std::{io, mem};
+use std::{future::pending, io, mem};
 
+use bytes::Bytes;
 use tokio::{
     io::{AsyncRead, AsyncWrite, AsyncWriteExt},
     sync::watch,
 };
 
 use super::{Connection, backup, log, signals::stopped};
-use crate::{client::state::Exit, net::future::if_ready};
+use crate::{
+    client::{
+        service::Service,
+        state::{ConnectionState, Exit},
+    },
+    net::future::if_ready,
+};
 
 impl Connection<'_> {
     /// Checks whether a blocked client has closed its side by now. Without this check, an answer
@@ -60,9 +67,14 @@ impl Connection<'_> {
             }
             writer.shutdown().await
         };
+        let client = self.host.state.client.clone();
         tokio::select! {
+            biased;
+            () = revoked(&mut self.host.state, service), if matches!(exit, Some(Exit::Backup(_) | Exit::Log(_))) => {
+                Err(io::Error::other("the client's user may no longer read this backup or log stream"))
+            }
             closed = shut_down => closed,
-            () = self.host.state.client.killed() => Ok(()),
+            () = client.killed() => Ok(()),
         }
     }
 
@@ -70,6 +82,21 @@ impl Connection<'_> {
     pub(super) fn close(&self, stream: impl Sized) {
         if self.host.state.exit == Some(Exit::Shutdown) {
             mem::forget(stream);
+        }
+    }
+}
+
+/// Waits until the client's user is deleted or disabled, or may no longer run its last command.
+async fn revoked(state: &mut ConnectionState, service: &Service) {
+    let subcommand = Vec::from_iter(state.command.name.split('|').skip(1).map(Bytes::from));
+    while state.update_permissions(service)
+        && state
+            .user
+            .as_ref()
+            .is_some_and(|user| user.is_on() && user.check(state.command, &subcommand).is_ok())
+    {
+        if state.users.changed().await.is_err() {
+            return pending().await;
         }
     }
 }
