@@ -16,7 +16,7 @@ mod notice;
 use std::{ops::Range, str::FromStr, time::Duration};
 
 use bytes::{Bytes, BytesMut};
-use pontoon_kv::{Database, Index, Seq, SessionId, Topic};
+use pontoon_kv::{Database, Grant, Index, Seq, SessionId, Topic};
 pub use pontoon_replica::{ApplyState, Condition};
 use pontoon_resp::{cluster::ShardId, encode_request_start, encode_word};
 
@@ -27,7 +27,10 @@ pub const PROXY: &str = "PROXY";
 
 /// The version of this protocol. Proxies and servers are upgraded apart, so a proxy names its
 /// version on each connection.
-pub const VERSION: u32 = 3;
+pub const VERSION: u32 = 4;
+
+/// The reply to `PROXY BEGIN` on a connection that executes nothing until it has logged in.
+pub const ANONYMOUS: &str = "ANONYMOUS";
 
 /// Interval of [`Notice::Status`], while a server owes replies to a proxy's router.
 pub const STATUS_INTERVAL: Duration = Duration::from_millis(40);
@@ -50,12 +53,18 @@ pub const PROXY_CLIENT_IDS: Range<u64> = 1 << 52..1 << 53;
 /// A server cuts a proxy's name to this length.
 const NAME_BYTES_MAX: usize = 200;
 
-/// A request that a proxy makes itself. None needs a right of its own.
+/// A request that a proxy makes itself. Only `PROXY OPEN` needs a permission.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Control {
-    /// `PROXY BEGIN version cluster shard client`: the connection is a link of a proxy that has
-    /// pinned the cluster with this id. The link is meant for this shard, and has this `CLIENT ID`.
-    Begin(Bytes, ShardId, u64),
+    /// `PROXY BEGIN version cluster shard client secret`: the connection is a link of a proxy that
+    /// has pinned the cluster with this id. The link is meant for this shard, has this `CLIENT ID`,
+    /// and may use the proxy's sessions. The reply is `+OK`, or the status [`ANONYMOUS`].
+    Begin(Bytes, ShardId, u64, Grant),
+    /// `PROXY OPEN secret`: like `SESSION OPEN`, for a session that the proxy lends to its links.
+    Open(Grant),
+    /// `PROXY REQUEUE secret session seq`: a [requeue](pontoon_kv::WriteKind::Requeue), which
+    /// acknowledges all earlier numbers.
+    Requeue(Grant, SessionId, Seq),
     /// `PROXY PING version name is-route padding`: a read, which shows that the server can serve.
     /// The reply has `session-ttl` in milliseconds, `session-window`, and the shard's last slot.
     /// From now on, the connection gets [`Notice::Status`].
@@ -65,7 +74,7 @@ pub enum Control {
         /// Whether the request has padding. If so, [`PADDING`] is the reply's fourth element.
         is_padded: bool,
     },
-    /// One of these two requests names a version that this server doesn't know.
+    /// `PROXY BEGIN` or `PROXY PING` names a version that this server doesn't know.
     OtherVersion(u32),
     /// `PROXY STATE`: asks for [`Notice::State`].
     State,
@@ -119,9 +128,13 @@ impl Control {
             (b"BEGIN" | b"PING", [version, ..]) if number(version) != Some(VERSION) => {
                 Control::OtherVersion(number(version)?)
             }
-            (b"BEGIN", [_, cluster, shard, client]) => {
+            (b"BEGIN", [_, cluster, shard, client, secret]) => {
                 let client = number(client).filter(|id| PROXY_CLIENT_IDS.contains(id))?;
-                Control::Begin(cluster.clone(), number(shard)?, client)
+                Control::Begin(cluster.clone(), number(shard)?, client, Grant::of(secret))
+            }
+            (b"OPEN", [secret]) => Control::Open(Grant::of(secret)),
+            (b"REQUEUE", [secret, session, seq]) => {
+                Control::Requeue(Grant::of(secret), SessionId(number(session)?), Seq(number(seq)?))
             }
             (b"PING", [_, name, is_route, padding]) => {
                 let visible = |byte: &u8| if byte.is_ascii_graphic() { char::from(*byte) } else { '?' };

@@ -4,7 +4,10 @@
 use std::task::Waker;
 
 use bytes::{Bytes, BytesMut};
-use pontoon_kv::{ClusterId, Command, Limits, Seq, SessionId, WriteId, WriteKind, blocking::BlockingCall};
+use pontoon_kv::{
+    ClusterId, Command, Credentials, Grant, Limits, Principal, Seq, SessionId, WriteId, WriteKind,
+    blocking::BlockingCall,
+};
 use pontoon_replica::{Answer, Request};
 use pontoon_resp::{
     Protocol, Reply,
@@ -21,8 +24,9 @@ use crate::{
 };
 
 /// A server's state of a connection that a proxy has opened for a client.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub struct Proxied {
+    grant: Grant,
     /// [`ReportedState::login`] for the next notice.
     pub login: Option<Vec<Bytes>>,
     /// The id of the latest write.
@@ -32,9 +36,19 @@ pub struct Proxied {
 }
 
 impl Proxied {
+    /// Creates the state of a link that has presented this grant.
+    pub fn new(grant: Grant) -> Proxied {
+        Proxied { grant, login: None, latest: None, position: Position::default() }
+    }
+
     /// Gives the write of an action the envelope's id. Other requests don't use the id:
     /// those that the server answers itself, and reads that never go into the log.
-    pub fn with_id<S: 'static>(&mut self, envelope: Envelope, action: Action<S>) -> Action<S> {
+    pub fn with_id<S: 'static>(
+        &mut self,
+        envelope: Envelope,
+        user: Principal,
+        action: Action<S>,
+    ) -> Action<S> {
         let action = match action {
             Action::Request(Request::Plain(command)) if envelope.has_range => {
                 Action::Request(Request::Plain(command.with_last_slot()))
@@ -43,7 +57,8 @@ impl Proxied {
         };
         let Some((session, seq, ack)) = envelope.write else { return action };
         let after = self.latest.filter(|latest| latest.0 == session).map_or(Seq(0), |latest| latest.1);
-        let write_id = WriteId { session, seq, ack, kind: WriteKind::Ordered { after } };
+        let sender = Credentials { user, grant: Some(self.grant) };
+        let write_id = WriteId { session, seq, ack, kind: WriteKind::Ordered { after }, sender };
         let mut first = |request| match request {
             Request::Plain(command) if !command.is_read() || command.is_quick() || command.is_triable() => {
                 self.latest = Some((session, seq));
@@ -166,6 +181,12 @@ pub fn ping<S>(limits: &Limits, slots: SlotRange, is_padded: bool) -> Action<S> 
     let padding = is_padded.then(|| Reply::Bytes(PADDING.into()));
     let elements = numbers.into_iter().map(Reply::Integer).chain(padding).collect();
     Action::Task(Task::after_reply(Command::barrier(), |_, _| vec![Reply::Array(elements)]))
+}
+
+/// The action of [`Control::Requeue`](crate::protocol::Control::Requeue).
+pub fn requeue<S>(sender: Credentials, session: SessionId, seq: Seq) -> Action<S> {
+    let write_id = WriteId { session, seq, ack: seq, kind: WriteKind::Requeue, sender };
+    Action::Request(Request::WithId(write_id, Command::barrier()))
 }
 
 /// The action of an envelope without a request: a read that needs no permissions, and whose reply

@@ -147,9 +147,10 @@ pub fn too_large(bytes: u64, limits: &Limits) -> Reply {
 fn refused(refusal: Refusal) -> Reply {
     let text = match refusal {
         Refusal::SessionUnknown => {
-            "SESSIONEXPIRED not executed by this attempt: the session was closed, has expired or never existed; \
+            "SESSIONEXPIRED not executed by this attempt: the session was closed, has expired or isn't this user's; \
              open another one with SESSION OPEN (an earlier attempt of this request may have been executed)"
         }
+        Refusal::OtherUser => "NOPERM not executed by this attempt: another user made the earlier one",
         Refusal::Stale => {
             "STALE not executed by this attempt: the client has acknowledged the reply to this number; \
              use the next number for a new request"
@@ -163,8 +164,8 @@ fn refused(refusal: Refusal) -> Reply {
         }
         Refusal::SessionExists => "NOREPLICAS not executed: the new session's id is taken; try again",
         Refusal::TooManySessions => {
-            "TOOMANYSESSIONS not executed: sessions-max sessions are open; close some with SESSION CLOSE, \
-             or wait until idle ones expire"
+            "TOOMANYSESSIONS not executed: this user has reached its share of sessions-max; close some sessions \
+             with SESSION CLOSE, raise that setting, or wait until idle ones expire"
         }
         Refusal::Moved(_) => "ERR not executed: another shard has the key; `pontoon status` lists the shards",
         Refusal::Setting => "ERR not executed: the setting is unknown, or its value is out of range",

@@ -33,11 +33,11 @@ fn requests_of_version_3_are_understood() {
     };
     for (request, control) in [
         (
-            "PROXY BEGIN 3 id 8192 4503599627370496",
-            Control::Begin("id".into(), "8192".parse().unwrap(), 1 << 52),
+            "PROXY BEGIN 4 id 8192 4503599627370496 secret",
+            Control::Begin("id".into(), "8192".parse().unwrap(), 1 << 52, pontoon_kv::Grant::of(b"secret")),
         ),
-        ("PROXY PING 3 web1/:6379 1 ", ping("web1/:6379", true, false)),
-        ("PROXY PING 3 a\nb 0 ...", ping("a?b", false, true)),
+        ("PROXY PING 4 web1/:6379 1 ", ping("web1/:6379", true, false)),
+        ("PROXY PING 4 a\nb 0 ...", ping("a?b", false, true)),
         ("PROXY STATE", Control::State),
         ("PROXY ABORT", Control::Abort),
         ("PROXY DISCARD", Control::Discard),

@@ -75,7 +75,13 @@ fn of_server(seq: u64, write_id: Option<WriteId>, command: Command) -> Proposal 
 /// A client's `SET`, which acknowledges the requests of all earlier entries.
 fn of_client(server_seq: u64, seq: u64) -> Proposal {
     let ack = Seq(seq - (seq - 1) % REQUESTS);
-    let write_id = WriteId { session: CLIENT, seq: Seq(seq), ack, kind: WriteKind::Unordered };
+    let write_id = WriteId {
+        session: CLIENT,
+        seq: Seq(seq),
+        ack,
+        kind: WriteKind::Unordered,
+        sender: Default::default(),
+    };
     of_server(server_seq, Some(write_id), set(seq))
 }
 
@@ -84,7 +90,9 @@ fn measure(bencher: Bencher, request: impl Fn(u64) -> Proposal, is_expected: imp
     let mut machine = Machine::open(MemStore::new(), Applied::default()).unwrap();
     let call = CallId { node: NodeId(1), nonce: 1 };
     let open = |kind| Proposal::Open { call, kind, random: 0 };
-    machine.apply(&[entry(1, &[open(SessionKind::Server), open(SessionKind::Client)])]).unwrap();
+    machine
+        .apply(&[entry(1, &[open(SessionKind::Server), open(SessionKind::Client(Default::default()))])])
+        .unwrap();
     let mut entries = (0..).map(|at| {
         let requests: Vec<_> = (1..=REQUESTS).map(|seq| request(at * REQUESTS + seq)).collect();
         entry(at + 2, &requests)

@@ -19,6 +19,7 @@ mod parse;
 pub(crate) mod pubsub;
 mod random;
 pub mod registry;
+pub(crate) mod requeue;
 mod scan;
 pub(crate) mod scripts;
 pub(crate) mod sets;

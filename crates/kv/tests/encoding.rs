@@ -60,10 +60,10 @@ fn proposals() -> Vec<Proposal> {
     let call = CallId { node: NodeId(300), nonce: u64::MAX };
     let session = SessionId(9 << 16 | 3);
     let mut proposals = vec![
-        Proposal::Open { call, kind: SessionKind::Client, random: i64::MAX as u64 },
+        Proposal::Open { call, kind: SessionKind::Client(Default::default()), random: i64::MAX as u64 },
         Proposal::Open { call, kind: SessionKind::Server, random: 0 },
         Proposal::KeepAlive { call, kind: SessionKind::Server, session },
-        Proposal::Close { call, kind: SessionKind::Client, session },
+        Proposal::Close { call, kind: SessionKind::Client(Default::default()), session },
         admin(Vec::new()),
         admin(Limits::default().settings()),
         propose(Change::Join {

@@ -20,7 +20,7 @@ fn fields(lines: &[&str]) -> String {
 /// A group with two entries: one opens both kinds of sessions, and the other uses them.
 fn group() -> Group {
     let mut group = Group::new();
-    group.apply(&[opening(SessionKind::Client), opening(SessionKind::Server)]);
+    group.apply(&[opening(SessionKind::Client(Default::default())), opening(SessionKind::Server)]);
     let (client, server) = (SessionId(1 << 16), SessionId(1 << 16 | 1));
     let writes = [
         (write_id(client, 1, 1), set("k", "v")),

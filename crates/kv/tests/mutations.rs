@@ -47,7 +47,7 @@ fn blocks() {
         change: UserChange::Set { name: bytes("anna"), rules },
     };
     let proposals = [
-        opening(SessionKind::Client),
+        opening(SessionKind::Client(Default::default())),
         keep_alive(session),
         close(session),
         admin(vec![(bytes("session-window"), bytes("8"))]),

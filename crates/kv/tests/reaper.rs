@@ -33,7 +33,7 @@ fn a_removal_costs_the_same_whatever_the_values_size() {
             let once = |seq, ack, command| with_id(server, seq, write_id(client, seq, ack), command);
             let log = [
                 admin(limits().settings()),
-                opening(SessionKind::Client),
+                opening(SessionKind::Client(Default::default())),
                 opening(SessionKind::Server),
                 once(1, 1, set("k", large(chunks))),
                 once(2, 2, read()),

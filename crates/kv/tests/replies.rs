@@ -103,13 +103,13 @@ fn in_shared_entries(group: &mut Group, mut left: Vec<Proposal>) -> (Vec<Outcome
 #[test]
 fn a_commands_result_is_the_same_alone_and_in_a_shared_entry() {
     let keys: Vec<String> = (0..8).map(|key| format!("k{key}")).collect();
-    for kind in [SessionKind::Client, SessionKind::Server] {
+    for kind in [SessionKind::Client(Default::default()), SessionKind::Server] {
         let filled = || {
             let mut group = group();
             keys.iter().for_each(|key| drop(group.execute(set(key, [key.as_bytes()[1]; 6_000]))));
             let (session, client) = (group.open_server(), group.open());
             let proposal = |(seq, key): (u64, &String)| match kind {
-                SessionKind::Client => with_id(session, seq, write_id(client, seq, 1), swap(key)),
+                SessionKind::Client(_) => with_id(session, seq, write_id(client, seq, 1), swap(key)),
                 SessionKind::Server => server_request(session, seq, 1, 1, swap(key)),
             };
             (group, (1..).zip(&keys).map(proposal).collect::<Vec<_>>())

@@ -8,7 +8,7 @@ use crate::common::*;
 
 /// Opens a client's session with these random bits.
 fn draw(random: u64) -> Proposal {
-    Proposal::Open { call: CALL, kind: SessionKind::Client, random }
+    Proposal::Open { call: CALL, kind: SessionKind::Client(Default::default()), random }
 }
 
 #[test]
@@ -292,7 +292,7 @@ fn a_request_in_a_session_of_the_other_kind_is_refused() {
 fn at_the_cap_an_open_is_refused_and_no_session_is_evicted() {
     let mut group = Group::with(Limits { sessions_max: 2, ..Limits::default() });
     let (a, b) = (group.open(), group.open());
-    let open = opening(SessionKind::Client);
+    let open = opening(SessionKind::Client(Default::default()));
     assert_eq!(group.apply_one(open.clone()), refused(Refusal::TooManySessions));
     assert_eq!(group.once(a, 1, 1, append("k", "a")), integer(1));
     assert_eq!(group.apply_one(close(b)), Outcome::Done);
@@ -307,7 +307,7 @@ fn the_cap_neither_counts_nor_refuses_the_sessions_of_servers() {
     let server = group.open_server();
     assert_eq!(group.server_request(server, 1, 1, 1, append("k", "x")), integer(1));
     assert_eq!(group.machine.sessions(), 3);
-    let open = opening(SessionKind::Client);
+    let open = opening(SessionKind::Client(Default::default()));
     assert_eq!(group.apply_one(open), refused(Refusal::TooManySessions));
 }
 
@@ -409,7 +409,7 @@ fn after_a_restart_a_copy_is_still_a_copy() {
 fn a_sessions_record_is_written_once_per_batch_however_often_it_is_used() {
     let mut machine = open(Spy::default());
     let group = Group::new();
-    let open = group.entry(&[opening(SessionKind::Client), opening(SessionKind::Server)]);
+    let open = group.entry(&[opening(SessionKind::Client(Default::default())), opening(SessionKind::Server)]);
     let (client, server) = (SessionId(1 << 16), SessionId(1 << 16 | 1));
     let uses: Vec<_> =
         (1..=200).map(|seq| with_id(server, seq, write_id(client, seq, seq), set("k", "v"))).collect();

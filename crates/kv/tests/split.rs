@@ -90,7 +90,7 @@ fn a_held_write_uses_up_no_number() {
     let cut = cut(&mut group);
     let gap = Outcome::Refused(Refusal::Gap { attempt: 0 });
     assert_eq!(group.server_request(server, 1, 1, 0, command("FLUSHALL")), gap);
-    for call in [opening(SessionKind::Client), admin(strict().settings())] {
+    for call in [opening(SessionKind::Client(Default::default())), admin(strict().settings())] {
         assert_eq!(group.apply_one(call), Outcome::Refused(Refusal::Held));
     }
     step(&mut group, SplitStep::Retry(cut));

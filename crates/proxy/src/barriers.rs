@@ -6,6 +6,7 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
+    ops::Bound::{Excluded, Unbounded},
     time::Duration,
 };
 
@@ -40,6 +41,8 @@ pub(crate) struct Barriers {
     /// write that no relay follows. Each keeps all barriers up.
     fences: BTreeMap<SessionId, Stamp>,
     stall: Option<Stamp>,
+    /// The closed relays that must lower their barriers as soon as a later relay waits.
+    yielding: BTreeSet<Stamp>,
     /// The relays whose wait has ended since the router last took this list.
     pub(crate) woken: Vec<RelayId>,
 }
@@ -55,6 +58,7 @@ impl Barriers {
 
     pub(crate) fn lower(&mut self, barrier: Barrier, stamp: Stamp) {
         self.raised.remove(&(barrier, stamp));
+        self.yielding.remove(&stamp);
         while let Some(&(awaited, opened)) = self.waiting.range((barrier, Stamp::default())..).next()
             && awaited == barrier
             && !self.holds(barrier, opened)
@@ -70,11 +74,26 @@ impl Barriers {
     }
 
     pub(crate) fn has_waiter_after(&self, closed: Stamp) -> bool {
-        self.waiting.iter().any(|(_, opened)| closed < *opened)
+        let first_after = |barrier| self.waiting.range((Excluded((barrier, closed)), Unbounded)).next();
+        Barrier::ALL.into_iter().filter_map(first_after).any(|(_, opened)| closed < *opened)
+    }
+
+    pub(crate) fn wake_at_next_waiter(&mut self, closed: Stamp) {
+        self.yielding.insert(closed);
+    }
+
+    /// Number of closed connections whose writes are undecided.
+    pub(crate) fn len(&self) -> usize {
+        self.raised.iter().filter(|(barrier, _)| *barrier == Barrier::Writes).count()
+    }
+
+    pub(crate) fn waiting(&self) -> usize {
+        self.waiting.len()
     }
 
     pub(crate) fn wait(&mut self, barrier: Barrier, opened: Stamp) {
         self.waiting.insert((barrier, opened));
+        self.woken.extend(self.yielding.extract_if(..opened, |_| true).filter_map(|closed| closed.1));
     }
 
     pub(crate) fn stop_waiting(&mut self, barrier: Barrier, opened: Stamp) {

@@ -11,6 +11,7 @@ use std::{
     io, net,
     pin::pin,
     rc::Rc,
+    sync::Arc,
     time::Duration,
 };
 
@@ -19,17 +20,18 @@ use pontoon_clerk::{
     machine::{Input, Output},
     transport::Transport,
 };
+use pontoon_net::unauthenticated::{ACCEPTS_PER_YIELD, UnauthenticatedList};
 use tokio::{
     io::AsyncWriteExt,
     sync::{Notify, oneshot},
-    task::{JoinSet, LocalSet, spawn_local},
+    task::{JoinSet, LocalSet, spawn_local, yield_now},
     time::{Instant, sleep, sleep_until, timeout},
 };
 use tracing::{info, warn};
 
 pub use self::listener::{Listener, bind_port};
 use self::memory::Memory;
-use crate::{RelayId, Router, Woken, relay::DRAIN_TIME_MAX};
+use crate::{RelayId, Router, Woken, relay::DRAIN_TIME_MAX, timing::TICK};
 
 /// Time limit for closing the sessions. It's short, because they expire anyway.
 const CLOSE_TIMEOUT: Duration = Duration::from_millis(500);
@@ -90,6 +92,7 @@ pub struct Proxy {
     start: Instant,
     router: RefCell<Router>,
     memory: Memory,
+    unauthenticated: Arc<UnauthenticatedList>,
     /// The time at which the proxy was asked to stop.
     drains_from: Cell<Option<Duration>>,
     /// Wakes the task of each client.
@@ -114,8 +117,9 @@ impl Proxy {
     ) -> io::Result<()> {
         settings.clerk.check().map_err(io::Error::other)?;
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-        let seed = getrandom::u64().map_err(|error| io::Error::other(error.to_string()))?;
-        let mut router = Router::new(settings.clerk.clone(), settings.request_timeout, seed);
+        let random = || getrandom::u64().map_err(|error| io::Error::other(error.to_string()));
+        let secret = u128::from(random()?) << 64 | u128::from(random()?);
+        let mut router = Router::new(settings.clerk.clone(), settings.request_timeout, random()?, secret);
         router.set_name(listener.name());
         if settings.splits_commands {
             router.split_commands();
@@ -123,6 +127,7 @@ impl Proxy {
         let proxy = Rc::new(Proxy {
             router: RefCell::new(router),
             memory: Memory::new(settings.memory_bytes),
+            unauthenticated: Arc::default(),
             settings,
             start: Instant::now(),
             drains_from: Cell::new(None),
@@ -153,8 +158,14 @@ impl Proxy {
                 () = &mut stop => break,
             };
             router = router.or_else(|| unstarted.take().map(spawn_local));
+            if id.0 % ACCEPTS_PER_YIELD as u64 == 0 {
+                yield_now().await;
+            }
+            while clients.try_join_next().is_some() {}
             match accepted {
-                Ok((reader, writer)) if clients.len() < self.settings.connections_max => {
+                Ok((reader, writer))
+                    if self.unauthenticated.make_room(clients.len(), self.settings.connections_max) =>
+                {
                     clients.spawn_local(client::serve(self.clone(), id, reader, writer));
                 }
                 Ok((_, mut writer)) => {
@@ -173,17 +184,28 @@ impl Proxy {
         }
         self.drains_from.set(Some(self.start.elapsed()));
         self.wake(Woken::All);
-        let all_done = async { while clients.join_next().await.is_some() {} };
+        let all_done = async {
+            while clients.join_next().await.is_some() {}
+            self.requeued().await;
+        };
         let limit = self.settings.request_timeout.unwrap_or(Settings::REQUEST_TIMEOUT) + CLOSE_TIMEOUT;
-        if timeout(DRAIN_TIME_MAX + limit, all_done).await.is_err() {
+        if timeout(DRAIN_TIME_MAX + limit, all_done).await.is_err() && !clients.is_empty() {
             warn!(clients = clients.len(), "stopping although clients lack replies");
         }
         clients.shutdown().await;
+        drop(timeout(CLOSE_TIMEOUT, self.requeued()).await);
         drop(close);
         if let Some(router) = router {
             drop(timeout(CLOSE_TIMEOUT, router).await);
         }
         Ok(())
+    }
+
+    /// Waits until the router has settled all abandoned pops.
+    async fn requeued(&self) {
+        while self.router.borrow().requeues() > 0 {
+            sleep(TICK).await;
+        }
     }
 
     /// Drives the router until `close` ends, and the sessions are closed.

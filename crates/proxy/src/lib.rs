@@ -30,6 +30,7 @@
 
 mod barriers;
 mod driver;
+mod logins;
 mod relay;
 mod router;
 mod scripts;

@@ -26,8 +26,10 @@ mod lane;
 mod lanes;
 mod lifecycle;
 mod link;
+mod login;
 mod merge;
 mod place;
+mod pops;
 mod queue;
 mod refusal;
 mod reorder;
@@ -38,6 +40,7 @@ mod steering;
 
 use std::time::Duration;
 
+use pontoon_connection::protocol::PROXY;
 use pontoon_kv::registry::RequestPolicy;
 
 pub(crate) use self::drain::DRAIN_TIME_MAX;
@@ -46,6 +49,8 @@ use self::{
     client::{Client, REPLY_BYTES_MAX},
     lane::Lane,
     lanes::Lanes,
+    login::NO_AUTH,
+    place::is_word,
     queue::InFlight,
     request::PendingRequest,
     steering::Mode,
@@ -59,14 +64,14 @@ const REQUEST_BYTES_MAX: usize = 16 << 20;
 
 /// While the relay takes no requests, it reads this many bytes ahead. So it notices if the client
 /// of a blocking command leaves.
-const READ_AHEAD_BYTES: usize = 64 << 10;
+const READ_AHEAD_BYTES: usize = login::UNAUTHENTICATED_BYTES_MAX;
 
 /// The state machine of one client of the proxy. See the [crate](crate).
 ///
 /// The driver moves bytes between the buffers and the sockets. It calls
-/// [`advance`](Relay::advance) after each event, at [`wake_at`](Relay::wake_at), and when the
-/// router has [woken](Router::take_woken) the relay. Then it makes its connections to servers match
-/// the relay's [`Links`].
+/// [`advance`](Relay::advance) after each event, including a write to the client, at
+/// [`wake_at`](Relay::wake_at), and when the router has [woken](Router::take_woken) the relay. Then
+/// it makes its connections to servers match the relay's [`Links`].
 #[derive(Debug)]
 pub struct Relay {
     client: Client,
@@ -87,15 +92,12 @@ struct Env<'a> {
 /// The connections that a [`Relay`] needs: one for each shard, and one more during a failover.
 /// Close all others, and ignore their bytes.
 #[derive(Debug)]
-pub struct Links<'a> {
-    lanes: &'a mut Lanes,
-    has_client_left: bool,
-}
+pub struct Links<'a>(&'a mut Lanes);
 
 impl Links<'_> {
     /// Lends the connections. Their order changes only when the relay advances.
     pub fn each(&mut self) -> impl Iterator<Item = LinkEnd<'_>> {
-        self.lanes.iter_mut().enumerate().flat_map(|(at, lane)| lane.ends(at == 0 && self.has_client_left))
+        self.0.iter_mut().flat_map(Lane::ends)
     }
 }
 
@@ -125,9 +127,15 @@ impl Relay {
         {
             self.disconnect(env);
         }
+        if !self.is_authenticated() {
+            self.review_login(env);
+        }
         self.receive_requests(env);
+        if !self.is_authenticated() {
+            self.limit_input(env);
+        }
         if self.client.lifecycle.ends_waits() {
-            self.drop_abandoned_wait(env.router);
+            self.end_wait(env);
         }
         if !matches!(self.arrival, Arrival::Clear) {
             self.review_arrival(env);
@@ -148,10 +156,12 @@ impl Relay {
 
     /// The time of the next call of [`advance`](Relay::advance), unless an event comes first.
     pub fn wake_at(&self, now: Duration, router: &Router) -> Option<Duration> {
-        if self.lanes.others().is_empty() {
-            return self.lanes.active().wake_at(now, router);
+        let active = self.lanes.active();
+        if self.lanes.others().is_empty() && self.departure.is_none() {
+            return active.wake_at(now, router);
         }
-        self.lanes.iter().filter_map(|lane| lane.wake_at(now, router)).min()
+        let departure = self.departure.as_ref().and_then(|departure| departure.wake_at(now));
+        self.lanes.iter().filter_map(|lane| lane.wake_at(now, router)).chain(departure).min()
     }
 
     /// Lends the bytes on their way from and to the client.
@@ -162,9 +172,7 @@ impl Relay {
 
     /// Lends the client's buffers, and the connections to servers that the relay needs.
     pub fn ends(&mut self) -> (&mut Buffers, Links<'_>) {
-        let has_client_left =
-            self.lanes.active().is_abandoned(&self.client) && self.lanes.active().queue.awaited().is_some();
-        (&mut self.client.buffers, Links { lanes: &mut self.lanes, has_client_left })
+        (&mut self.client.buffers, Links(&mut self.lanes))
     }
 
     /// Reports that the link with this id has ended, or can't be opened, for this reason.
@@ -202,13 +210,15 @@ impl Relay {
     pub fn takes_requests(&self) -> bool {
         let Client { lifecycle, buffers, .. } = &self.client;
         // Many clients send a whole pipeline before they read the first reply.
-        let has_room = || !lifecycle.is_closing() && (self.has_room() || !self.takes_replies());
-        (buffers.from_client.len() < READ_AHEAD_BYTES || has_room()) && !lifecycle.ends_waits()
+        let has_room = || {
+            self.is_authenticated() && !lifecycle.is_closing() && (self.has_room() || !self.takes_replies())
+        };
+        (buffers.from_client.len() < READ_AHEAD_BYTES || has_room()) && !lifecycle.has_left()
     }
 
     /// Whether to read from the links.
     pub fn takes_replies(&self) -> bool {
-        self.client.takes_replies()
+        self.client.takes_replies() && !self.lanes.active().withholds_pop(&self.client)
     }
 
     /// The memory of the relay's buffers and requests, in bytes.
@@ -242,7 +252,7 @@ impl Relay {
         for lane in self.lanes.others() {
             bytes += lane.queue.bytes();
         }
-        intake.count - reorder.next < REQUESTS_MAX && bytes < REQUEST_BYTES_MAX
+        intake.count - reorder.next < REQUESTS_MAX && self.client.fits(bytes, REQUEST_BYTES_MAX)
     }
 
     fn receive_requests(&mut self, env: &mut Env) {
@@ -250,13 +260,16 @@ impl Relay {
             let mut is_direct =
                 env.router.is_unsharded() && self.client.backlog.is_empty() && self.client.gather.is_none();
             while self.has_room()
-                && self.takes_replies()
-                && let Some(request) = self.client.intake.next(
+                && self.client.takes_replies()
+                && let Some(mut request) = self.client.intake.next(
                     &mut self.client.buffers.from_client,
                     &mut self.client.lifecycle,
                     env,
                 )
             {
+                if !self.is_authenticated() && is_word(&request.words, 0, PROXY) {
+                    request.answer(NO_AUTH);
+                }
                 is_direct &= !request.scope.is_wide();
                 if is_direct {
                     self.lanes.active_mut().queue.push(request);
@@ -280,20 +293,6 @@ impl Relay {
         }
     }
 
-    /// Drops a blocking command whose client has left, unless its link stands. On the next link,
-    /// the command would take data that nobody receives.
-    fn drop_abandoned_wait(&mut self, router: &Router) {
-        let is_unassigned =
-            self.is_drained() && self.client.backlog.first().is_some_and(|first| first.kind.blocks());
-        if is_unassigned
-            || self.lanes.active().is_abandoned(&self.client) && self.lanes.active().has_lost_link(router)
-        {
-            self.client.lifecycle.close();
-            self.client.backlog.truncate(0);
-            self.lanes.active_mut().queue.truncate(0);
-        }
-    }
-
     /// Stops reading replies that would only wait for those of another lane, if many do so.
     fn pause_early_lanes(&mut self) {
         let Client { reorder, .. } = &self.client;
@@ -308,6 +307,7 @@ impl Relay {
     /// have had an effect, because many clients retry the unanswered ones.
     #[cold]
     fn disconnect(&mut self, env: &mut Env) {
+        self.lanes.active_mut().abandon_pop(&mut self.client, env);
         for lane in self.lanes.iter_mut() {
             lane.drop_link(&mut self.client, env.now, InFlight::MayHaveRun);
         }

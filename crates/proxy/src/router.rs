@@ -15,13 +15,15 @@ use pontoon_clerk::{
     ClerkOptions,
     machine::{Endpoint, Input, Output},
 };
+use pontoon_kv::{Seq, SessionId};
 use pontoon_resp::cluster::{Pins, ShardId, Shards, Slot};
-use tracing::info;
+use tracing::{info, warn};
 
 pub use self::report::Counts;
 pub(crate) use self::shard::{ReplyCount, Route, RouteId, Shard};
 use self::{client_ids::ClientIds, shard::Availability};
 use crate::{
+    logins::Logins,
     scripts::Scripts,
     sessions::RelayId,
     timing::{GRACE, HEARTBEAT_INTERVAL, STALL_TIMEOUT, TICK},
@@ -36,6 +38,11 @@ use crate::{
 pub struct Router {
     /// The name under which the servers list the proxy.
     name: String,
+    /// Proves to a server that a connection belongs to this proxy, and so may use its sessions.
+    pub(crate) secret: String,
+    /// Whether the proxy needs a password. If it doesn't, neither do its clients.
+    pub(crate) has_password: bool,
+    pub(crate) logins: Logins,
     /// Shard 0, which most clusters have alone, and which needs no lookup.
     lowest: Shard,
     others: BTreeMap<ShardId, Shard>,
@@ -53,6 +60,8 @@ pub struct Router {
     pub(crate) pins: Pins,
     /// The scripts of each `SCRIPT LOAD` that has missed a shard.
     pub(crate) scripts: Scripts,
+    /// Requeues whose keys have moved to a new shard, which has inherited their sessions.
+    moved_requeues: Vec<(Slot, SessionId, Seq)>,
     last_link: u64,
     pub(crate) client_ids: ClientIds,
     /// The time after which a request ends with an error while no server serves. `None`: it waits.
@@ -79,12 +88,16 @@ impl Router {
     /// Creates a router without a route. It logs in as the user of the options, who needs the
     /// permissions `+session` and `+pontoon|members`. Without a `request_timeout`,
     /// requests wait for a majority. The `seed` must be random: it keeps the
-    /// ids of this proxy's clients apart from those of others.
-    pub fn new(options: ClerkOptions, request_timeout: Option<Duration>, seed: u64) -> Router {
+    /// ids of this proxy's clients apart from those of others. The `secret` protects the proxy's
+    /// sessions, so it must be unpredictable, and independent of the seed.
+    pub fn new(options: ClerkOptions, request_timeout: Option<Duration>, seed: u64, secret: u128) -> Router {
         let timeout = request_timeout.unwrap_or(Duration::MAX);
         let stall_timeout = (timeout / 2).clamp(STALL_TIMEOUT.0, STALL_TIMEOUT.1);
         Router {
             name: "proxy".to_string(),
+            secret: format!("{secret:x}"),
+            has_password: options.password.is_some(),
+            logins: Logins::default(),
             lowest: Shard::new(options, request_timeout, seed),
             others: BTreeMap::new(),
             map_error: None,
@@ -94,6 +107,7 @@ impl Router {
             grown_at: Duration::ZERO,
             pins: Pins::default(),
             scripts: Scripts::default(),
+            moved_requeues: Vec::new(),
             last_link: 0,
             client_ids: ClientIds::new(seed),
             request_timeout,
@@ -120,11 +134,20 @@ impl Router {
     /// the sessions. `now` is the time since any fixed moment, the same as for the relays.
     pub fn step(&mut self, now: Duration, input: Input) {
         let is_close = matches!(input, Input::Close);
+        if is_close && self.requeues() > 0 {
+            self.counts.failed_requeues += self.requeues() as u64;
+            warn!(
+                pops = self.requeues(),
+                "stopping before blocking pops are settled: their elements may be lost"
+            );
+            self.moved_requeues.clear();
+        }
         let own = input.connection().map(|connection| connection.shard());
         let is_due = self.tick_at <= now;
         if is_due {
             self.tick_at = now + TICK;
             self.ask_for_unknown_shards(now);
+            self.forward_requeues();
             if !self.shards().any(|shard| self.has_unknown_child(shard)) {
                 self.complete_at = now;
             }
@@ -173,6 +196,12 @@ impl Router {
     /// The server of shard 0 for new links. `None`: no server has served yet.
     pub fn server(&self) -> Option<&Endpoint> {
         self.lowest.server()
+    }
+
+    /// Number of abandoned pops whose elements may still have to be put back. Wait for them before
+    /// [`Input::Close`].
+    pub fn requeues(&self) -> usize {
+        self.moved_requeues.len() + self.shards().map(|shard| shard.sessions.requeues()).sum::<usize>()
     }
 
     /// Whether the proxy knows of no split.
@@ -240,10 +269,21 @@ impl Router {
 
     fn step_shard(&mut self, id: ShardId, now: Duration, input: Input) {
         let shard = self.others.get_mut(&id).unwrap_or(&mut self.lowest);
-        match shard.step(now, input, &self.name, &mut self.counts) {
+        let map = shard.step(now, input, (&self.name, &self.secret), &mut self.counts);
+        self.moved_requeues.append(&mut shard.moved_requeues);
+        match map {
             Some(Ok(shards)) => self.on_map(&shards, now),
             Some(Err(error)) => self.map_error = Some(error),
             None => {}
+        }
+    }
+
+    fn forward_requeues(&mut self) {
+        for (slot, session, seq) in mem::take(&mut self.moved_requeues) {
+            match self.owner(slot) {
+                Some(owner) => self.shard_mut(owner).sessions.requeue(session, seq),
+                None => self.moved_requeues.push((slot, session, seq)),
+            }
         }
     }
 

@@ -1,9 +1,15 @@
 //! The sessions of a proxy. A relay uses one only while it has writes in flight, so the number of
 //! sessions follows that of concurrent writers, not that of connections.
+//!
+//! Blocked clients keep their sessions, so each user's pops get only a [share](is_within_share) of
+//! the pool. The rest stays idle, for other users when the cluster has no more sessions to give.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, btree_map::Entry};
 
-use pontoon_kv::{Seq, SessionId};
+use pontoon_kv::{
+    Seq, SessionId,
+    session::{is_within_share, spare_for},
+};
 
 /// Maximum number of sessions that are being opened for [`Need::Write`]. Meanwhile, most uses
 /// end, so a crowd of clients shares a few sessions.
@@ -23,12 +29,12 @@ pub(crate) struct PooledSession {
 }
 
 /// The purpose for which a relay needs a session.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Need {
     /// The session comes back soon.
     Write,
-    /// The session stays with a blocking command for any time.
-    Pop,
+    /// The session stays with a blocking command for any time. The number identifies its user.
+    Pop(u64),
 }
 
 /// A relay's place among those that wait for a session. Writes come before pops.
@@ -39,21 +45,27 @@ pub(crate) struct Ticket(Need, u64);
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Call {
     Open,
+    /// Requeues the elements of the pop before this number, and then closes the session.
+    Requeue(SessionId, Seq),
     KeepAlive(SessionId),
     Close(SessionId),
 }
 
-/// Invariant: no session is idle while a relay waits.
+/// Invariant: no session is idle while a relay waits that is within its share.
 #[derive(Debug, Default)]
 pub(crate) struct Sessions {
-    /// All sessions: in use, granted or idle.
-    open: BTreeSet<SessionId>,
+    /// All sessions: in use, granted or idle. An idle one has [`Need::Write`].
+    open: BTreeMap<SessionId, Need>,
+    /// Number of the open sessions with each [`Need::Pop`].
+    pops: BTreeMap<Need, u64>,
+    /// The sessions whose [`Call::Requeue`] has no result yet.
+    requeues: BTreeSet<SessionId>,
     /// The latest released session comes last, and is used first.
     idle: Vec<PooledSession>,
     /// Number of sessions at the start of `idle` that weren't used since the last sweep.
     unused: usize,
     /// The waiting relays for each [`Need`], by the numbers of their tickets.
-    waiting: [BTreeMap<u64, RelayId>; 2],
+    waiting: BTreeMap<Need, BTreeMap<u64, RelayId>>,
     /// Sessions that waiting relays haven't fetched yet, by the numbers of their tickets.
     granted: BTreeMap<u64, PooledSession>,
     next_ticket: u64,
@@ -70,18 +82,17 @@ impl Sessions {
 
     /// Number of relays that wait for a session.
     pub(crate) fn waiting(&self) -> usize {
-        self.waiting.iter().map(BTreeMap::len).sum()
+        self.waiting.values().map(BTreeMap::len).sum()
     }
 
     /// Takes an idle session. Otherwise the relay waits, and is woken when it may
     /// [`fetch`](Self::fetch) one.
     pub(crate) fn acquire(&mut self, relay: RelayId, need: Need) -> Result<PooledSession, Ticket> {
-        if let Some(pooled) = self.idle.pop() {
-            self.unused = self.unused.min(self.idle.len());
+        if let Some(pooled) = self.lend(need) {
             return Ok(pooled);
         }
         self.next_ticket += 1;
-        self.waiting[need as usize].insert(self.next_ticket, relay);
+        self.waiting.entry(need).or_default().insert(self.next_ticket, relay);
         Err(Ticket(need, self.next_ticket))
     }
 
@@ -93,69 +104,147 @@ impl Sessions {
     pub(crate) fn withdraw(&mut self, ticket: Ticket) {
         match self.fetch(ticket) {
             Ok(pooled) => self.release(pooled),
-            Err(Ticket(need, number)) => drop(self.waiting[need as usize].remove(&number)),
+            Err(Ticket(need, number)) => self.stop_waiting(need, number),
         }
     }
 
     /// Returns a session whose writes have all ended.
     pub(crate) fn release(&mut self, pooled: PooledSession) {
-        if !self.open.contains(&pooled.session) {
-            return;
-        }
-        match self.waiting.iter_mut().find_map(BTreeMap::pop_first) {
-            Some((number, relay)) => {
-                self.granted.insert(number, pooled);
-                self.woken.push(relay);
-            }
-            None => self.idle.push(pooled),
+        if let Some(need) = self.open.get_mut(&pooled.session) {
+            let need = std::mem::replace(need, Need::Write);
+            self.idle.push(pooled);
+            self.end_use(need);
         }
     }
 
     pub(crate) fn on_opened(&mut self, session: SessionId) {
-        self.open.insert(session);
+        self.open.insert(session, Need::Write);
         self.release(PooledSession { session, ack: Seq(1), next: Seq(1) });
     }
 
     /// Forgets a session that has expired, and the idle ones, which have probably expired with it.
     pub(crate) fn forget(&mut self, session: SessionId) {
-        for id in self.idle.drain(..).map(|pooled| pooled.session).chain([session]) {
+        for id in self.idle.drain(..).map(|pooled| pooled.session) {
             self.open.remove(&id);
         }
+        self.remove(session);
         self.unused = 0;
     }
 
     /// Takes the next call. `opening` counts the sessions that are being opened.
     pub(crate) fn next_call(&mut self, opening: usize, opening_max: usize) -> Option<Call> {
-        let [writes, pops] = &self.waiting;
-        if opening < opening_max.min(writes.len().min(SHARED_OPENING_MAX) + pops.len()) {
+        let writes = self.waiting.get(&Need::Write).map_or(0, BTreeMap::len);
+        let pops = match self.waiting() - writes {
+            0 => 0,
+            pops => pops + self.spares().saturating_sub(self.idle.len()),
+        };
+        if opening < opening_max.min(writes.min(SHARED_OPENING_MAX) + pops) {
             return Some(Call::Open);
         }
         self.calls.pop_first()
     }
 
     pub(crate) fn on_call_failed(&mut self, call: Call) {
-        if matches!(call, Call::KeepAlive(session) if self.open.contains(&session)) {
+        let is_retried = match call {
+            Call::KeepAlive(session) => self.open.contains_key(&session),
+            Call::Requeue(session, _) => self.requeues.contains(&session),
+            Call::Open | Call::Close(_) => false,
+        };
+        if is_retried {
             self.calls.insert(call);
         }
     }
 
+    pub(crate) fn requeue(&mut self, session: SessionId, seq: Seq) {
+        self.requeues.insert(session);
+        self.calls.insert(Call::Requeue(session, seq));
+    }
+
+    pub(crate) fn on_requeued(&mut self, session: SessionId) {
+        self.requeues.remove(&session);
+        self.close(session);
+    }
+
+    pub(crate) fn requeues(&self) -> usize {
+        self.requeues.len()
+    }
+
+    pub(crate) fn is_lent_for(&self, session: SessionId, need: Need) -> bool {
+        self.open.get(&session) == Some(&need)
+    }
+
     pub(crate) fn close(&mut self, session: SessionId) {
-        self.open.remove(&session);
+        self.remove(session);
         self.calls.insert(Call::Close(session));
     }
 
     /// Closes the sessions that nobody has used since the last sweep, and keeps the others alive.
     pub(crate) fn sweep(&mut self) {
-        for PooledSession { session, .. } in self.idle.drain(..self.unused).collect::<Vec<_>>() {
+        for PooledSession { session, .. } in
+            self.idle.drain(..self.unused.saturating_sub(self.spares())).collect::<Vec<_>>()
+        {
             self.close(session);
         }
         self.unused = self.idle.len();
-        self.calls.extend(self.open.iter().copied().map(Call::KeepAlive));
+        self.calls.extend(self.open.keys().copied().map(Call::KeepAlive));
     }
 
     pub(crate) fn close_all(&mut self) {
         let due = self.calls.iter().copied().filter(|call| matches!(call, Call::Close(_)));
-        let calls = due.chain(self.open.iter().copied().map(Call::Close)).collect();
+        let calls = due.chain(self.open.keys().copied().map(Call::Close)).collect();
         *self = Sessions { calls, ..Sessions::default() };
+    }
+
+    fn lend(&mut self, need: Need) -> Option<PooledSession> {
+        if let Need::Pop(_) = need {
+            if !is_within_share(self.pops.get(&need).copied().unwrap_or(0), self.idle.len() as u64) {
+                return None;
+            }
+            self.open.insert(self.idle.last()?.session, need);
+            *self.pops.entry(need).or_default() += 1;
+        }
+        let pooled = self.idle.pop()?;
+        self.unused = self.unused.min(self.idle.len());
+        Some(pooled)
+    }
+
+    /// Number of sessions that stay idle, because they're outside the largest user's share.
+    fn spares(&self) -> usize {
+        self.pops.values().max().map_or(0, |held| spare_for(*held) as usize)
+    }
+
+    fn stop_waiting(&mut self, need: Need, ticket: u64) {
+        if let Entry::Occupied(mut relays) = self.waiting.entry(need) {
+            relays.get_mut().remove(&ticket);
+            if relays.get().is_empty() {
+                relays.remove();
+            }
+        }
+    }
+
+    fn remove(&mut self, session: SessionId) {
+        if let Some(need) = self.open.remove(&session) {
+            self.end_use(need);
+        }
+    }
+
+    /// Counts a session as returned, and grants idle ones to the relays that are waiting.
+    fn end_use(&mut self, need: Need) {
+        if let Some(held) = self.pops.get_mut(&need) {
+            *held -= 1;
+            self.pops.retain(|_, held| *held > 0);
+        }
+        if self.waiting.is_empty() {
+            return;
+        }
+        for need in self.waiting.keys().copied().collect::<Vec<_>>() {
+            while let Some((&ticket, &relay)) = self.waiting.get(&need).and_then(BTreeMap::first_key_value)
+                && let Some(pooled) = self.lend(need)
+            {
+                self.stop_waiting(need, ticket);
+                self.granted.insert(ticket, pooled);
+                self.woken.push(relay);
+            }
+        }
     }
 }

@@ -3,8 +3,8 @@
 use std::sync::Arc;
 
 use pontoon_kv::{
-    Applied, Change, ClusterTime, Command, Entry, Guard, Index, Members, NodeId, Outcome, Refusal, Reply,
-    Seq, SessionId, Slot, Term, WaitKey, WriteId, WriteKind, registry::DEFINES,
+    Applied, Change, ClusterTime, Command, Credentials, Entry, Guard, Index, Members, NodeId, Outcome,
+    Principal, Refusal, Reply, Seq, SessionId, Slot, Term, WaitKey, WriteId, WriteKind, registry::DEFINES,
 };
 
 use crate::{
@@ -41,27 +41,31 @@ pub enum Request {
     /// server. The answer is about this request alone, not about others with the same id.
     ///
     /// The read of a `ONCE` is executed outside of the session, because reading twice is harmless.
-    /// A proxy's read is a [trial](Guard::Trial), unless it's quick.
+    /// A proxy's read is a [trial](Guard::Trial), because its reply is stored.
     WithId(WriteId, Command),
     OpenSession {
         /// 63 random bits from the driver, so that the session's id can't be guessed.
         random: u64,
+        owner: Credentials,
     },
-    KeepAliveSession(SessionId),
-    CloseSession(SessionId),
+    /// Keeps a session alive, if this user owns it.
+    KeepAliveSession(SessionId, Principal),
+    /// Closes a session, if this user owns it.
+    CloseSession(SessionId, Principal),
     /// Changes the cluster's members or settings.
     Change(Change),
     /// Waits until all shards have this member's [definitions](pontoon_kv::Definitions), but at
     /// most for the request timeout. The reply is an array with the shards that haven't confirmed.
-    AwaitShards {
-        patience_ms: u64,
-    },
+    AwaitShards { patience_ms: u64 },
 }
 
 impl Request {
-    /// The request of `ONCE session seq ack command`.
-    pub fn once(session: SessionId, seq: Seq, ack: Seq, command: Command) -> Request {
-        Request::WithId(WriteId { session, seq, ack, kind: WriteKind::Unordered }, command)
+    /// The request of `ONCE session seq ack command`, sent by this user.
+    pub fn once(user: Principal, session: SessionId, seq: Seq, ack: Seq, command: Command) -> Request {
+        Request::WithId(
+            WriteId { session, seq, ack, kind: WriteKind::Unordered, sender: user.into() },
+            command,
+        )
     }
 
     /// Whether this is a `ONCE` command.

@@ -16,7 +16,7 @@ fn unanswered_requests_of_all_clients_are_bounded_in_number() {
     leader.client(1, "GET k");
     leader.client(2, "INCR n");
     leader.request(3, append(1, 1));
-    leader.request(4, Request::OpenSession { random: 0 });
+    leader.request(4, Request::OpenSession { random: 0, owner: Default::default() });
     assert_eq!(leader.client(5, "GET k"), ["5: not executed (Busy)"]);
     assert_eq!(leader.request(6, append(2, 1)), ["6: not executed (Busy)"]);
 }
@@ -72,7 +72,7 @@ fn dropped_proposals_are_repeated_without_a_timeout() {
     follower.client(1, "INCR n");
     let accepted = follower.lose_forwarded().remove(0);
     follower.client(2, "INCR n");
-    follower.request(3, Request::OpenSession { random: 0 });
+    follower.request(3, Request::OpenSession { random: 0, owner: Default::default() });
     follower.lose_forwarded();
     let dropped = Message { index, ..message(MessageKind::ProposalsDropped, 2, 0) };
     assert_eq!(follower.step(Input::Message(dropped)), NOTHING, "the first write may have been accepted");

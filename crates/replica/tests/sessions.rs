@@ -24,7 +24,7 @@ fn a_once_in_a_servers_session_leaves_its_writes_alone() {
 fn a_write_whose_id_is_refused_is_not_executed() {
     let mut leader = Script::leader(1);
     let own = leader.replica.session();
-    leader.request(1, Request::OpenSession { random: 0 });
+    leader.request(1, Request::OpenSession { random: 0, owner: Default::default() });
     let session = SessionId(leader.replica.status().last.0 << 16);
     for (session, seq, after, answer) in [
         (session, 2, 0, "1"),
@@ -33,8 +33,13 @@ fn a_write_whose_id_is_refused_is_not_executed() {
         (SessionId(7), 3, 0, "not executed (Refused(SessionUnknown))"),
         (session, 3, 2, "2"),
     ] {
-        let write_id =
-            WriteId { session, seq: Seq(seq), ack: Seq(1), kind: WriteKind::Ordered { after: Seq(after) } };
+        let write_id = WriteId {
+            session,
+            seq: Seq(seq),
+            ack: Seq(1),
+            kind: WriteKind::Ordered { after: Seq(after) },
+            sender: Default::default(),
+        };
         let outputs = leader.request(2, Request::WithId(write_id, command("INCR n")));
         assert_eq!(outputs.last(), Some(&format!("2: {answer}")));
     }
@@ -44,7 +49,7 @@ fn a_write_whose_id_is_refused_is_not_executed() {
 #[test]
 fn a_once_that_waits_twice_is_executed_once() {
     let mut follower = Script::follower();
-    follower.request(1, Request::OpenSession { random: 0 });
+    follower.request(1, Request::OpenSession { random: 0, owner: Default::default() });
     follower.commit_forwarded();
     let session = SessionId(follower.replica.status().last.0 << 16);
     for ticket in [2, 3] {
@@ -75,7 +80,10 @@ fn a_once_of_a_read_stays_out_of_the_log() {
 fn a_client_neither_closes_nor_keeps_alive_a_servers_session() {
     let mut leader = Script::leader(1);
     let session = leader.replica.session().expect("the session is open");
-    for request in [Request::CloseSession(session), Request::KeepAliveSession(session)] {
+    for request in [
+        Request::CloseSession(session, Default::default()),
+        Request::KeepAliveSession(session, Default::default()),
+    ] {
         let outputs = leader.request(1, request);
         assert_eq!(outputs.last(), Some(&"1: not executed (Refused(SessionUnknown))".to_string()));
     }
@@ -86,7 +94,10 @@ fn a_client_neither_closes_nor_keeps_alive_a_servers_session() {
 fn a_session_that_opens_too_late_for_its_client_is_closed() {
     let mut leader = Script::leader(1);
     leader.disk_hangs = true;
-    assert_eq!(leader.request(1, Request::OpenSession { random: 77 }), ["write 0+1"]);
+    assert_eq!(
+        leader.request(1, Request::OpenSession { random: 77, owner: Default::default() }),
+        ["write 0+1"]
+    );
     let timeout = config().request_timeout_ticks;
     assert_eq!(leader.pass(timeout), [format!("+{timeout} 1: unknown (TimedOut)")]);
     leader.disk_hangs = false;
@@ -98,7 +109,10 @@ fn a_session_that_opens_too_late_for_its_client_is_closed() {
 #[test]
 fn a_client_that_opens_a_session_gets_one() {
     let mut follower = Script::follower();
-    assert_eq!(follower.request(1, Request::OpenSession { random: 77 }), ["n2 < propose 1"]);
+    assert_eq!(
+        follower.request(1, Request::OpenSession { random: 77, owner: Default::default() }),
+        ["n2 < propose 1"]
+    );
     assert_eq!(follower.heartbeat(2, 5), ["n2 < heartbeat response"]);
     assert_eq!(follower.pass(32), ["+32 n2 < propose 1"], "the first copy is late");
     let outputs = follower.commit_forwarded();

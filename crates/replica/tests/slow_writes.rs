@@ -77,7 +77,11 @@ fn an_overdue_write_waits_for_at_most_ten_long_writes() {
         follower.pass(config().request_timeout_ticks);
         assert_eq!(follower.replica.status().waiting, 1);
         let call = CallId { node: NodeId(2), nonce };
-        follower.commit_proposal(Proposal::Open { call, kind: SessionKind::Client, random: 0 });
+        follower.commit_proposal(Proposal::Open {
+            call,
+            kind: SessionKind::Client(Default::default()),
+            random: 0,
+        });
     }
     assert_eq!(follower.replica.status().waiting, 0);
 }
@@ -139,7 +143,7 @@ fn a_followers_write_is_skipped_only_once() {
     for has_session in [false, true] {
         let mut follower = Script::follower();
         let latest = |follower: &Script| SessionId(follower.replica.status().last.0 << 16);
-        follower.request(8, Request::OpenSession { random: 0 });
+        follower.request(8, Request::OpenSession { random: 0, owner: Default::default() });
         follower.commit_forwarded();
         let own = latest(&follower);
         let call = CallId { node: NodeId(2), nonce: 1 };

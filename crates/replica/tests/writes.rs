@@ -131,7 +131,10 @@ fn a_stopping_leader_refuses_requests_and_hands_over() {
     let mut leader = Script::leader(3);
     assert_eq!(leader.step(Input::Stop), ["n3 < lead"]);
     assert_eq!(leader.client(1, "INCR n"), ["1: not executed (Stopping)"]);
-    assert_eq!(leader.request(2, Request::OpenSession { random: 7 }), ["2: not executed (Stopping)"]);
+    assert_eq!(
+        leader.request(2, Request::OpenSession { random: 7, owner: Default::default() }),
+        ["2: not executed (Stopping)"]
+    );
 }
 
 #[test]

@@ -278,8 +278,8 @@ async fn requests_as_the_core_sees_them() {
         plain("SET k v GET XX"),
         plain("MSET k v l w"),
         plain("BATCH 2 3 SET k v 2 GET k"),
-        ("SESSION KEEPALIVE 65536", Request::KeepAliveSession(SessionId(65536))),
-        ("SESSION CLOSE 65536", Request::CloseSession(SessionId(65536))),
+        ("SESSION KEEPALIVE 65536", Request::KeepAliveSession(SessionId(65536), Default::default())),
+        ("SESSION CLOSE 65536", Request::CloseSession(SessionId(65536), Default::default())),
     ] {
         client.send(format!("{line}\r\n")).await;
         let batch = server.next().await;

@@ -142,8 +142,8 @@ async fn requests_of_sessions_hold_nothing_and_are_not_held() {
     assert_eq!(
         batch[1..3].iter().map(|(_, request)| request.clone()).collect::<Vec<_>>(),
         [
-            Request::once(session, Seq(1), ack, Command::get("k")),
-            Request::once(session, Seq(2), ack, Command::set("k", "2")),
+            Request::once(Default::default(), session, Seq(1), ack, Command::get("k")),
+            Request::once(Default::default(), session, Seq(2), ack, Command::set("k", "2")),
         ]
     );
     assert!(matches!(batch[3].1, Request::OpenSession { .. }));

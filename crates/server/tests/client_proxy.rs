@@ -19,12 +19,12 @@ async fn notice(link: &mut Client, lines: usize) -> Notice {
 #[tokio::test]
 async fn a_link_needs_this_version_and_this_cluster() {
     let server = Server::start().await;
-    let mut early = server.send("PROXY BEGIN 3 00000000000000ab 0 4503599627370496\r\n").await;
+    let mut early = server.send("PROXY BEGIN 4 00000000000000ab 0 4503599627370496 secret\r\n").await;
     early.expect_line("-TRYAGAIN this server is starting").await;
     let mut link = server.connect_proxy().await;
     for (request, error) in [
         (
-            "PROXY BEGIN 3 00000000000000cd 0 4503599627370496",
+            "PROXY BEGIN 4 00000000000000cd 0 4503599627370496 secret",
             "-ERR this server belongs to cluster 00000000000000ab",
         ),
         ("PROXY BEGIN 99 any other words", "upgrade the servers"),
@@ -63,7 +63,7 @@ async fn only_an_error_about_the_attempt_is_a_notice() {
 #[tokio::test]
 async fn a_router_hears_from_a_server_that_owes_a_reply() {
     let server = Server::start().await;
-    let mut router = server.send("PROXY PING 3 web1 1 .\r\n").await;
+    let mut router = server.send("PROXY PING 4 web1 1 .\r\n").await;
     server.next().await;
     for _ in 0..3 {
         assert!(matches!(notice(&mut router, 9).await, Notice::Status(status) if status.connections == 1));
@@ -75,7 +75,7 @@ async fn a_server_lists_each_proxy_once() {
     let server = Server::start().await;
     let mut routers = Vec::new();
     for words in ["web2 0", "web1 1", "web1 0"] {
-        routers.push(server.send(format!("PROXY PING 3 {words} .\r\n")).await);
+        routers.push(server.send(format!("PROXY PING 4 {words} .\r\n")).await);
         server.next().await;
     }
     let proxies = [("web1", true), ("web2", false)];
@@ -96,6 +96,6 @@ async fn a_link_cannot_take_the_invalidations_of_another_client() {
     client.send(redirect).await;
     client.expect_line("-ERR The client ID").await;
     // This id is one of a direct client.
-    twin.send("PROXY BEGIN 3 00000000000000ab 0 1099511627777\r\n").await;
+    twin.send("PROXY BEGIN 4 00000000000000ab 0 1099511627777 secret\r\n").await;
     twin.expect_line("-ERR").await;
 }

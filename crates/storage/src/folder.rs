@@ -145,7 +145,7 @@ pub enum FolderError {
     Io { path: PathBuf, source: io::Error },
 }
 
-pub(crate) const FORMAT_VERSION: u32 = 11;
+pub(crate) const FORMAT_VERSION: u32 = 12;
 
 const MAGIC: &[u8; 8] = b"PNTNIDNT";
 const IDENTITY: &str = "identity";

@@ -53,7 +53,7 @@ impl Proxy {
     pub(crate) fn new(value: &str) -> Proxy {
         let mut proxy = Proxy {
             relays: (0..CLIENTS).map(|client| Relay::new(RelayId(client))).collect(),
-            router: Router::new(ClerkOptions::new(["server:1"]), Some(Settings::REQUEST_TIMEOUT), 0),
+            router: Router::new(ClerkOptions::new(["server:1"]), Some(Settings::REQUEST_TIMEOUT), 0, 0),
             sessions: 0,
             value: format!("${}\r\n{value}\r\n", value.len()),
         };
@@ -100,7 +100,7 @@ impl Proxy {
         let text = match request {
             WireRequest::Identify => "*4\r\n$7\r\ncluster\r\n:1\r\n:0\r\n:16383\r\n",
             WireRequest::Members => "*1\r\n*3\r\n:1\r\n$-1\r\n$8\r\nserver:1\r\n",
-            WireRequest::OpenSession => {
+            WireRequest::Plain(words) if words[1] == "OPEN" => {
                 self.sessions += 1;
                 &format!("$18\r\n1{:017}\r\n", self.sessions)
             }

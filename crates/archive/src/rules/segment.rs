@@ -9,7 +9,7 @@ use pontoon_resp::cluster::{ShardId, Slot};
 use super::Moment;
 
 const MAGIC: &[u8; 8] = b"PNTNALOG";
-const VERSION: u32 = 3;
+const VERSION: u32 = 4;
 
 /// The owner of an archive: one Raft group of a cluster. `Display` gives its folder.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

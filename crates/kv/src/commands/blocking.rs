@@ -23,15 +23,26 @@ const LISTS: Class = class(&[WRITE, RETURNS_VALUES]).of(Categories::LIST);
 const SETS: Class = class(&[WRITE, RETURNS_VALUES]).of(Categories::SORTEDSET);
 const ALL_BUT_LAST: Keys = Keys::Range { first: 1, last: -2, step: 1 };
 
-pub(crate) const SPECS: &[Spec] = &[
+pub(super) const BLPOP: Spec =
     spec(177, "blpop", -3, LISTS, ALL_BUT_LAST, Updates(BY_FUNCTION), |call| pop(call, End::Left))
         .blocks(block_for_any)
         .changes(DELETES)
-        .summary("Like LPOP, but waits until one of the lists has an element"),
+        .summary("Like LPOP, but waits until one of the lists has an element");
+pub(super) const BRPOP: Spec =
     spec(178, "brpop", -3, LISTS, ALL_BUT_LAST, Updates(BY_FUNCTION), |call| pop(call, End::Right))
         .blocks(block_for_any)
         .changes(DELETES)
-        .summary("Like RPOP, but waits until one of the lists has an element"),
+        .summary("Like RPOP, but waits until one of the lists has an element");
+pub(super) const BLMPOP: Spec =
+    spec(181, "blmpop", -5, LISTS, Keys::Counted(2), Updates(BY_FUNCTION), blmpop)
+        .blocks(block_for_counted)
+        .changes(DELETES)
+        .returns(count_option)
+        .summary("Like LMPOP, but waits until one of the lists has elements");
+
+pub(crate) const SPECS: &[Spec] = &[
+    BLPOP,
+    BRPOP,
     spec(179, "blmove", 6, LISTS.and(DENYOOM), FIRST_TWO, Moves(BY_FUNCTION), lists::lmove)
         .blocks(block_to_move)
         .changes(INSERTS)
@@ -40,11 +51,7 @@ pub(crate) const SPECS: &[Spec] = &[
         .blocks(block_to_move)
         .changes(INSERTS)
         .summary("Like RPOPLPUSH, but waits until the first list has an element"),
-    spec(181, "blmpop", -5, LISTS, Keys::Counted(2), Updates(BY_FUNCTION), blmpop)
-        .blocks(block_for_counted)
-        .changes(DELETES)
-        .returns(count_option)
-        .summary("Like LMPOP, but waits until one of the lists has elements"),
+    BLMPOP,
     spec(256, "bzpopmin", -3, SETS.and(FAST), ALL_BUT_LAST, Updates(BY_FUNCTION), |call| {
         pop_member(call, Direction::Forward)
     })

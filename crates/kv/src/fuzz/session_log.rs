@@ -5,8 +5,8 @@ use std::iter;
 use bytes::Bytes;
 
 use crate::{
-    CallId, Change, ClusterTime, Command, Entry, Guard, Index, Limits, NodeId, Proposal, Proposals, Seq,
-    SessionId, SessionKind, Term, WriteId, WriteKind,
+    CallId, Change, ClusterTime, Command, Credentials, Entry, Grant, Guard, Index, Limits, NodeId, Principal,
+    Proposal, Proposals, Seq, SessionId, SessionKind, Term, WriteId, WriteKind,
 };
 
 /// Limits so small that short logs reach them. The first entry of a log sets them.
@@ -113,7 +113,11 @@ impl<'a> SessionLog<'a> {
                 .collect());
         }
         if self.sessions.is_empty() || self.choices.one_in(20) {
-            let kind = if self.choices.one_in(2) { SessionKind::Client } else { SessionKind::Server };
+            let kind = if self.choices.one_in(2) {
+                SessionKind::Client(self.credentials())
+            } else {
+                SessionKind::Server
+            };
             return self.open(id, kind);
         }
         let at = self.choices.below(self.sessions.len() as u64) as usize;
@@ -123,6 +127,13 @@ impl<'a> SessionLog<'a> {
             1 => return Proposal::KeepAlive { call: CALL, kind, session },
             3 => return Proposal::Close { call: CALL, kind: other(kind), session },
             4 => return Proposal::KeepAlive { call: CALL, kind: other(kind), session },
+            5 => {
+                return Proposal::Close {
+                    call: CALL,
+                    kind: SessionKind::Client(self.credentials()),
+                    session,
+                };
+            }
             2 => drop(self.sessions.remove(at)),
             _ => (),
         }
@@ -140,8 +151,9 @@ impl<'a> SessionLog<'a> {
         let attempt = self.choices.below(9) as u32;
         let command = self.command();
         match (kind, other_kind) {
-            (SessionKind::Client, false) | (SessionKind::Server, true) => {
-                self.once(id, WriteId { session, seq, ack, kind: WriteKind::Unordered }, command)
+            (SessionKind::Client(_), false) | (SessionKind::Server, true) => {
+                let sender = self.sender(kind);
+                self.once(id, WriteId { session, seq, ack, kind: WriteKind::Unordered, sender }, command)
             }
             _ => Proposal::Server {
                 session,
@@ -152,6 +164,20 @@ impl<'a> SessionLog<'a> {
                 write_id: self.write_id(),
                 command,
             },
+        }
+    }
+
+    fn credentials(&mut self) -> Credentials {
+        let grant = self.choices.one_in(2).then(|| Grant::of(&[self.choices.below(2) as u8]));
+        Credentials { user: Principal(self.choices.below(3)), grant }
+    }
+
+    /// Draws the sender of a write: mostly the session's owner, sometimes a borrower or an intruder.
+    fn sender(&mut self, kind: SessionKind) -> Credentials {
+        match (kind, self.choices.below(10)) {
+            (SessionKind::Client(owner), 0..8) => owner,
+            (SessionKind::Client(owner), 8) => Credentials { grant: owner.grant, ..self.credentials() },
+            _ => self.credentials(),
         }
     }
 
@@ -189,13 +215,14 @@ impl<'a> SessionLog<'a> {
         let at = self.choices.below(self.sessions.len() as u64) as usize;
         let (session, kind, last) = self.sessions[at];
         let seq = (last + 2).saturating_sub(self.choices.below(4));
-        if kind == SessionKind::Client {
+        let sender = self.sender(kind);
+        if kind != SessionKind::Server {
             self.sessions[at].2 = last.max(seq);
         }
         let [ack, after] = [12, 4].map(|behind| Seq(seq.saturating_sub(self.choices.below(behind))));
         let kind =
             if self.choices.one_in(4) { WriteKind::Attempt { after } } else { WriteKind::Ordered { after } };
-        Some(WriteId { session, seq: Seq(seq), ack, kind })
+        Some(WriteId { session, seq: Seq(seq), ack, kind, sender })
     }
 
     fn seq(&mut self, last: u64) -> u64 {
@@ -239,8 +266,8 @@ impl<'a> SessionLog<'a> {
 
 fn other(kind: SessionKind) -> SessionKind {
     match kind {
-        SessionKind::Client => SessionKind::Server,
-        SessionKind::Server => SessionKind::Client,
+        SessionKind::Client(_) => SessionKind::Server,
+        SessionKind::Server => SessionKind::Client(Default::default()),
     }
 }
 

@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 
 use crate::{
-    Change, Command, CommandError, Entry, Limits, Outcome, Proposal, Refusal, Reply, SessionId, SessionKind,
-    WriteId, WriteKind, blocking::Miss,
+    Change, Command, CommandError, Credentials, Entry, Limits, Outcome, Principal, Proposal, Refusal, Reply,
+    SessionId, SessionKind, WriteId, WriteKind, blocking::Miss,
 };
 
 /// The expected behavior of the machine.
@@ -26,7 +26,7 @@ struct Session {
     window: u64,
     active: u64,
     floor: u64,
-    replies: BTreeMap<u64, Reply>,
+    replies: BTreeMap<u64, (Principal, Reply)>,
 }
 
 impl SessionModel {
@@ -60,8 +60,9 @@ impl SessionModel {
             }
             Proposal::Open { kind, random, .. } => {
                 let id = random ^ id;
-                let clients = self.sessions.values().filter(|session| session.kind == SessionKind::Client);
-                if *kind == SessionKind::Client && clients.count() >= self.limits.sessions_max as usize {
+                let owners = || self.sessions.values().filter_map(|session| owner(session.kind));
+                let free = (self.limits.sessions_max as usize).saturating_sub(owners().count());
+                if owner(*kind).is_some_and(|user| owners().filter(|own| *own == user).count() >= 15 * free) {
                     return Outcome::Refused(Refusal::TooManySessions);
                 }
                 if self.sessions.contains_key(&SessionId(id)) {
@@ -90,7 +91,11 @@ impl SessionModel {
             }
             Proposal::Admin { change, .. } => unreachable!("the log changes no members: {change:?}"),
         };
-        let found = self.sessions.get_mut(named.0).filter(|session| session.kind == named.1);
+        let closes_any = matches!(proposal, Proposal::Close { kind: SessionKind::Server, .. });
+        let found = self
+            .sessions
+            .get_mut(named.0)
+            .filter(|session| closes_any || owner(session.kind) == owner(named.1));
         let Some(session) = found else { return Outcome::Refused(Refusal::SessionUnknown) };
         session.active = clock;
         match proposal {
@@ -118,12 +123,24 @@ impl SessionModel {
     }
 
     fn with_id(&mut self, write_id: WriteId, command: &Command) -> Outcome {
-        let WriteId { session: id, seq, ack, kind } = write_id;
-        let session = self.sessions.get(&id).filter(|session| session.kind == SessionKind::Client);
+        let WriteId { session: id, seq, ack, kind, sender } = write_id;
+        let admits = |session: &&Session| match session.kind {
+            SessionKind::Client(Credentials { user, grant: None }) => user == sender.user,
+            SessionKind::Client(Credentials { grant, .. }) => grant == sender.grant,
+            SessionKind::Server => false,
+        };
+        let session = self.sessions.get(&id).filter(admits);
         let Some(&Session { ref replies, floor, window, .. }) = session else {
             return Outcome::IdRefused(Refusal::SessionUnknown);
         };
-        let recorded = replies.get(&seq.0).cloned();
+        let has_foreign = |from| replies.range(from..).any(|(_, (user, _))| *user != sender.user);
+        if has_foreign(seq.0) {
+            return Outcome::IdRefused(Refusal::OtherUser);
+        }
+        if has_foreign(ack.0) {
+            return Outcome::IdRefused(Refusal::OutsideWindow);
+        }
+        let recorded = replies.get(&seq.0).map(|(_, reply)| reply.clone());
         if let WriteKind::Ordered { after } | WriteKind::Attempt { after } = kind
             && recorded.is_none()
         {
@@ -143,7 +160,7 @@ impl SessionModel {
         let reply = recorded.unwrap_or_else(|| self.execute(command));
         let session = self.sessions.get_mut(&id).expect("it was there");
         if !(matches!(kind, WriteKind::Attempt { .. }) && Miss::of(&reply).is_some()) {
-            session.replies.insert(seq.0, reply.clone());
+            session.replies.insert(seq.0, (sender.user, reply.clone()));
         }
         session.active = self.clock;
         session.floor = floor.max(ack.0);
@@ -184,4 +201,8 @@ impl SessionModel {
         let fits = reply.value_bytes() + 64 * parts <= self.limits.write_reply_bytes_max();
         if fits { reply } else { CommandError::REPLY_TOO_LARGE.into() }
     }
+}
+
+fn owner(kind: SessionKind) -> Option<Principal> {
+    if let SessionKind::Client(owner) = kind { Some(owner.user) } else { None }
 }

@@ -134,8 +134,11 @@ impl Entry {
             | Proposal::KeepAlive { call, .. }
             | Proposal::Close { call, .. }
             | Proposal::Admin { call, .. } => {
-                *proposal =
-                    Proposal::KeepAlive { call: *call, kind: SessionKind::Client, session: SessionId(0) };
+                *proposal = Proposal::KeepAlive {
+                    call: *call,
+                    kind: SessionKind::Client(Default::default()),
+                    session: SessionId(0),
+                };
             }
         }
         self.data = Proposals::encode_with_proposer(proposer, &proposals);

@@ -4,15 +4,16 @@ use std::sync::Arc;
 
 use super::{
     applying::{Applying, applying},
-    guard::try_read,
+    guard::{on_full_disks, try_read},
     proposal::Proposals,
     session::{Sessions, Use},
     slow_steps::{SlowSteps, is_slow},
     system,
 };
 use crate::{
-    Applied, ClusterTime, Command, ConfState, Database, DecodeError, Entry, Guard, Levels, Limits, Lookups,
-    Members, Outcome, Proposal, Refusal, Reply, Seq, SessionId, StoreError, WaitKey, WriteId, WriteKind,
+    Applied, Change, ClusterTime, Command, ConfState, Database, DecodeError, Entry, Guard, Levels, Limits,
+    Lookups, Members, Outcome, Proposal, Refusal, Reply, Seq, SessionId, StoreError, WaitKey, WriteId,
+    WriteKind,
     data::{
         databases::Databases,
         expiry::{self, Expiry},
@@ -216,15 +217,19 @@ impl EntryApplier<'_, '_> {
         let moved = |slot| Outcome::IdRefused(Refusal::Moved(slot));
         // All replicas record the reply to a write with an id.
         let mut budget = Budget::new(limits.write_reply_bytes_max(), wanted || write_id.is_some());
-        let mut execute = |state: &mut _| {
-            let outcome = match guard != Guard::None && command.is_read() {
-                true => try_read(state, command, limits, &mut budget)?.map_or(DEFERRED, Outcome::Reply),
-                false => Outcome::Reply(execute(state, command, limits, &mut budget)?),
+        let mut execute = |state: &mut Overlay<'_>| {
+            let outcome = if state.disks_full && write_id.is_some() {
+                on_full_disks(state, command, limits, &mut budget)?.map_or(DEFERRED, Outcome::Reply)
+            } else if guard != Guard::None && command.is_read() {
+                try_read(state, command, limits, &mut budget)?.map_or(DEFERRED, Outcome::Reply)
+            } else {
+                Outcome::Reply(execute(state, command, limits, &mut budget)?)
             };
             Ok(if let SlotUse::Unowned(slot) = budget.slots { moved(slot) } else { outcome })
         };
         let outcome = match write_id {
-            Some(write_id) => self.sessions.with_id(write_id, now, self.state, execute)?,
+            Some(write_id) if write_id.kind == WriteKind::Requeue => return self.requeue(write_id, command),
+            Some(write_id) => self.sessions.with_id(write_id, command, now, self.state, execute)?,
             None => execute(self.state)?,
         };
         match &outcome {
@@ -248,6 +253,33 @@ impl EntryApplier<'_, '_> {
             self.state.cross_slot_writes.push(blamed);
         }
         Ok(outcome)
+    }
+
+    /// Executes a [`WriteKind::Requeue`]. It only restores data that was stored a moment ago, so
+    /// the cluster's limits don't apply.
+    #[cold]
+    fn requeue(&mut self, write_id: WriteId, command: &Command) -> Result<Outcome, StoreError> {
+        let popped = self.sessions.pop_before(write_id, self.state)?;
+        let Limits { key_bytes_max, value_bytes_max, write_steps_max, write_memory_max, .. } =
+            Limits::LARGEST;
+        let limits = Limits {
+            key_bytes_max,
+            value_bytes_max,
+            write_steps_max,
+            write_memory_max,
+            ..self.members.limits
+        };
+        self.sessions.with_id(write_id, command, self.applied.session_time, self.state, |state| {
+            let Some((push, count)) = popped.and_then(|(pop, reply)| pop.inverse(reply)) else {
+                return Ok(Outcome::Reply(Reply::Integer(0)));
+            };
+            let mut budget = Budget::new(limits.write_reply_bytes_max(), true);
+            Ok(match (execute(state, &push, &limits, &mut budget)?, budget.slots) {
+                (_, SlotUse::Unowned(slot)) => Outcome::IdRefused(Refusal::Moved(slot)),
+                (error @ Reply::Error(_), _) => Outcome::Reply(Reply::Array(vec![error])),
+                _ => Outcome::Reply(Reply::length(count as u64)),
+            })
+        })
     }
 
     fn proposal(
@@ -294,6 +326,9 @@ impl EntryApplier<'_, '_> {
             }
             Proposal::Admin { ref change, .. } => {
                 let outcome = system::change(change, self.members, self.users, self.applied, self.state)?;
+                if matches!(change, Change::Users { .. } | Change::Adopt { .. }) {
+                    self.sessions.close_orphans(self.users, self.state);
+                }
                 self.state.event_flags = self.members.limits.event_flags();
                 self.applied.level = self.members.limits.level;
                 self.known.check(self.applied.level).map(|()| outcome).map_err(StoreError::from)

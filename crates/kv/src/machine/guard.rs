@@ -11,7 +11,7 @@ use crate::{
     data::overlay::Overlay,
     exec::{
         call::Budget,
-        spec::{BATCH, BLOCKING, FAST, RUNS_SCRIPT},
+        spec::{BATCH, BLOCKING, FAST, KeyFlags, RETURNS_VALUES, RUNS_SCRIPT},
     },
 };
 
@@ -21,6 +21,9 @@ const QUICK_ARGUMENTS_MAX: usize = 8;
 const TRIAL_STEPS_MAX: u64 = 1024;
 /// A connection may have 1,024 requests in flight, and 32 MiB of replies.
 const TRIAL_REPLY_BYTES_MAX: u64 = 32 << 10;
+
+/// Maximum memory of a reply that a session stores while the disks are full.
+const FULL_DISK_REPLY_BYTES_MAX: u64 = 8 << 10;
 
 /// The condition under which a request in a server's session is executed. If it doesn't hold, the
 /// request is [deferred](crate::Refusal::Deferred).
@@ -35,7 +38,7 @@ pub enum Guard {
 }
 
 impl Command {
-    /// Whether this read is cheap, whatever the data is.
+    /// Whether this read takes few steps, whatever the data is. Its reply may still be large.
     pub fn is_quick(&self) -> bool {
         self.spec().has(FAST) && self.args().len() <= QUICK_ARGUMENTS_MAX && self.only_key().is_some()
     }
@@ -62,11 +65,48 @@ pub(super) fn try_read(
     budget.trial_steps = Some(TRIAL_STEPS_MAX);
     let reply = execute(state, read, limits, budget)?;
     budget.left += withheld;
-    let exceeded =
+    let exceeded = || {
         [CommandError::REPLY_TOO_LARGE, CommandError::TOO_MANY_STEPS, CommandError::TOO_MUCH_MEMORY]
-            .map(Reply::from);
-    let fits = state.usage.steps <= steps_end && !exceeded.contains(&reply);
+            .map(Reply::from)
+    };
+    let fits =
+        state.usage.steps <= steps_end && !(matches!(reply, Reply::Error(_)) && exceeded().contains(&reply));
     // A command counts its work before it does the work.
     state.usage.steps = state.usage.steps.min(steps_end);
     Ok(fits.then_some(reply))
+}
+
+/// Executes a request whose reply a session will store, while the disks are full. If that reply is
+/// large, a write is undone and refused, and a read returns `None`.
+///
+/// Consumers are exempt, because working off a backlog is what frees the disks.
+#[cold]
+pub(super) fn on_full_disks(
+    state: &mut Overlay<'_>,
+    command: &Command,
+    limits: &Limits,
+    budget: &mut Budget,
+) -> Result<Option<Reply>, StoreError> {
+    const REFUSAL: CommandError = CommandError::new(
+        "DISKFULL not executed: the disks are too full to store this write's large reply; read the data with a \
+         separate command, delete data, or add space",
+    );
+    let is_small = |reply: &Reply| reply.bytes() <= FULL_DISK_REPLY_BYTES_MAX;
+    if command.is_read() {
+        return Ok(try_read(state, command, limits, budget)?.filter(is_small));
+    }
+    let copies_data = |part: &Command| {
+        let spec = part.spec();
+        let consumes = spec.key_flags(part.args())[0].contains(KeyFlags::DELETE)
+            || spec.has(BLOCKING) && !part.is_read();
+        spec.has(RUNS_SCRIPT) || spec.has(RETURNS_VALUES) && !consumes
+    };
+    let savepoint = state.open_savepoint();
+    let reply = execute(state, command, limits, budget)?;
+    if is_small(&reply) || !command.parts().iter().any(copies_data) {
+        state.close_savepoint();
+        return Ok(Some(reply));
+    }
+    state.undo(savepoint);
+    Ok(Some(REFUSAL.into()))
 }

@@ -185,13 +185,14 @@ mod tests {
         apply(&mut machine, Proposal::Admin { call: CALL, change });
         let change = Change::Initialize { id: ClusterId(1), settings: Vec::new() };
         apply(&mut machine, Proposal::Admin { call: CALL, change });
-        let open = Proposal::Open { call: CALL, kind: SessionKind::Client, random: 5 };
+        let open = Proposal::Open { call: CALL, kind: SessionKind::Client(Default::default()), random: 5 };
         let Outcome::Opened(session) = apply(&mut machine, open.clone()) else { panic!("no session") };
         let open_server = Proposal::Open { call: CALL, kind: SessionKind::Server, random: 5 };
         let Outcome::Opened(server) = apply(&mut machine, open_server) else { panic!("no session") };
         let once = |seq, command| {
             let (seq, ack) = (Seq(seq), Seq(1));
-            let write_id = Some(WriteId { session, seq, ack, kind: WriteKind::Unordered });
+            let write_id =
+                Some(WriteId { session, seq, ack, kind: WriteKind::Unordered, sender: Default::default() });
             Proposal::Server {
                 session: server,
                 seq,

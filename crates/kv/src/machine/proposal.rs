@@ -8,9 +8,9 @@ use pontoon_resp::cluster::Slot;
 
 pub use self::payload::{Proposals, ProposalsBuilder, Proposer};
 use crate::{
-    Addresses, ArchiveRecord, ClockState, ClusterId, ClusterTime, Command, ConfState, Database, DecodeError,
-    DefinitionsVersion, FeatureLevel, FolderId, ForSplit, Guard, Index, Levels, NodeId, Reply, Seq,
-    SessionId, Shard, SplitRefusal, SplitStep, Term,
+    Addresses, ArchiveRecord, ClockState, ClusterId, ClusterTime, Command, ConfState, Credentials, Database,
+    DecodeError, DefinitionsVersion, FeatureLevel, FolderId, ForSplit, Guard, Index, Levels, NodeId, Reply,
+    Seq, SessionId, Shard, SplitRefusal, SplitStep, Term,
     exec::acl::{UserChange, UserId},
 };
 
@@ -53,8 +53,8 @@ pub struct CallId {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum SessionKind {
     /// A client's session. It executes the requests of a window in any order, and keeps each reply
-    /// until the client has acknowledged it.
-    Client,
+    /// until the client has acknowledged it. The credentials are its owner's.
+    Client(Credentials),
     /// A server's own session, for all commands that it proposes. It executes requests strictly in
     /// order, and keeps no replies, because the clients wait on that server.
     Server,
@@ -69,6 +69,7 @@ pub struct WriteId {
     /// The lowest number to which the client has no reply yet.
     pub ack: Seq,
     pub kind: WriteKind,
+    pub sender: Credentials,
 }
 
 /// The order of a write among the others of its session, and whether its reply is always recorded.
@@ -84,6 +85,10 @@ pub enum WriteKind {
     /// A proxy's attempt of a blocking command, which is ordered like its writes. An attempt that
     /// finds no data isn't recorded, so the next attempt can use the same id.
     Attempt { after: Seq },
+    /// Settles the blocking pop with the previous number, whose client has left. If that pop has
+    /// taken elements, they're put back. Otherwise, it will never take any. The reply is their
+    /// number, or an array with the error that has lost them. The proposal's command is ignored.
+    Requeue,
 }
 
 /// One request in a log entry. Applying it gives an [`Outcome`].
@@ -93,7 +98,8 @@ pub enum Proposal {
     Open { call: CallId, kind: SessionKind, random: u64 },
     /// Marks a session of this kind as active now.
     KeepAlive { call: CallId, kind: SessionKind, session: SessionId },
-    /// Ends a session of this kind.
+    /// Ends a session of this kind. With [`SessionKind::Server`], the proposal comes from a server
+    /// itself, which may also end a client's session that it has opened too late.
     Close { call: CallId, kind: SessionKind, session: SessionId },
     /// Executes a command exactly once and in order in a server's session. `ack` is the lowest seq
     /// that the server still waits for. Requests below `ack` that weren't executed never will be.
@@ -230,9 +236,12 @@ pub enum Outcome {
 /// The reason why a proposal wasn't executed. It's the same on every replica.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum Refusal {
-    /// The session was never opened, was closed, or has expired.
+    /// The session was never opened, was closed, has expired, or belongs to someone else.
     #[error("the session is unknown or expired")]
     SessionUnknown,
+    /// A proxy's session has recorded this request, or a later one, for another user.
+    #[error("the session's replies belong to another user")]
+    OtherUser,
     /// The client has acknowledged the reply to this request. In a server's session: the request
     /// was executed or skipped.
     #[error("the request is older than the session's acknowledged floor")]

@@ -3,8 +3,13 @@
 //! Only an [`Open`](crate::Proposal::Open) proposal creates a session. A request that names an
 //! unknown session is refused. A session expires after it has been idle for
 //! [`session_ttl_ms`](crate::Limits::session_ttl_ms) of cluster time. Keep-alives and accepted
-//! requests count as use. At [`sessions_max`](crate::Limits::sessions_max), clients can't open
-//! another session, and no open session is evicted.
+//! requests count as use. A user can open only a [share](is_within_share) of
+//! [`sessions_max`](crate::Limits::sessions_max), and no open session is evicted.
+//!
+//! **A client's session belongs to the user who opened it,** and ends when that user is deleted.
+//! For anyone else, it doesn't exist. A proxy opens its sessions with a [`Grant`], and lends them
+//! to its clients: a write then needs that grant, and may come from any user. The stored replies
+//! belong to that **borrower**, so another user's write must acknowledge all of them.
 //!
 //! A session's id has 63 random bits, XORed with the log index and the position of the proposal
 //! that opened the session. The random bits make the id unique among clusters, and hard to guess.
@@ -21,7 +26,7 @@
 //!
 //! Unless the request was refused, the floor then rises to ack, and the replies below it are
 //! removed. A refused request changes nothing, and doesn't keep the session alive, because the
-//! sender may not own the session. If the recorded replies of this session or of all sessions take
+//! sender may not own the session. If the recorded replies of this session or of its user take
 //! too much memory, new requests with seq > max(floor, ack) are refused as `OutsideWindow`.
 //!
 //! **A server's session** takes requests strictly in order, and keeps no replies. It keeps `next`,
@@ -54,22 +59,28 @@
 //! changes nothing in the client's session. For a `ONCE`, `Moved` comes before `SessionUnknown`,
 //! because a library may send it to a shard that has never had the session.
 //!
-//! A proposal for one kind of session that names a session of the other kind is refused, as if
+//! A request for one kind of session that names a session of the other kind is refused, as if
 //! there were no such session.
 
+mod credentials;
 mod record;
+mod shares;
 mod table;
 
 use std::collections::VecDeque;
 
 use bytes::Bytes;
+pub use credentials::{Credentials, Grant, Principal};
+pub use shares::{is_within_share, spare_for};
 pub(crate) use table::{Sessions, Use};
 
 use crate::{
     ClusterTime, CommandError, Index, Proposals, Reader, Refusal, Reply, Seq, SessionId, SessionKind,
     StoreError, WriteId, WriteKind,
     codec::Encoding,
+    commands::requeue::Pop,
     data::{overlay::Overlay, record::Chunked},
+    mutants::{Mutant, planted},
     store::layout::damaged,
 };
 
@@ -106,17 +117,18 @@ impl SessionId {
 }
 
 impl Session {
+    /// Whether the session has this kind and this owner. Owners need no grant to manage a session.
     fn is(&self, kind: SessionKind) -> bool {
-        matches!(
-            (&self.kind, kind),
-            (Kind::Client(_), SessionKind::Client) | (Kind::Server(_), SessionKind::Server)
-        )
+        match (&self.kind, kind) {
+            (Kind::Client(client), SessionKind::Client(sender)) => client.owner == sender.user,
+            (own, kind) => matches!((own, kind), (Kind::Server(_), SessionKind::Server)),
+        }
     }
 }
 
 const SESSION_BYTES: usize = size_of::<Session>();
 const RECORD_BYTES: usize = size_of::<Record>();
-const _: () = assert!(SESSION_BYTES <= 72 && RECORD_BYTES <= 24, "100 000 idle sessions are to fit 20 MB");
+const _: () = assert!(SESSION_BYTES <= 80 && RECORD_BYTES <= 24, "100 000 idle sessions are to fit 20 MB");
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 enum Kind {
@@ -132,6 +144,18 @@ pub(crate) struct Client {
     reply_cost: u32,
     floor: Seq,
     records: VecDeque<Record>,
+    owner: Principal,
+    /// Set for a proxy's session.
+    loan: Option<Box<Loan>>,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+struct Loan {
+    grant: Grant,
+    /// The user whose replies are recorded.
+    borrower: Principal,
+    /// Set if the last record is the reply to a pop that can be [requeued](WriteKind::Requeue).
+    pop: Option<Pop>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -167,8 +191,37 @@ enum Verdict<'a> {
 }
 
 impl Client {
-    fn new(window: u32) -> Client {
-        Client { window, reply_cost: 0, floor: Seq(1), records: VecDeque::new() }
+    fn new(Credentials { user, grant }: Credentials, window: u32) -> Client {
+        let loan = grant.map(|grant| Box::new(Loan { grant, borrower: user, pop: None }));
+        Client { window, reply_cost: 0, floor: Seq(1), records: VecDeque::new(), owner: user, loan }
+    }
+
+    fn kind(&self) -> SessionKind {
+        SessionKind::Client(Credentials {
+            user: self.owner,
+            grant: self.loan.as_ref().map(|loan| loan.grant),
+        })
+    }
+
+    /// The user to whom the recorded replies belong.
+    fn user(&self) -> Principal {
+        self.loan.as_ref().map_or(self.owner, |loan| loan.borrower)
+    }
+
+    /// Refuses a write whose sender may not use the session, or could see another user's reply.
+    fn authorize(&self, WriteId { sender, seq, ack, .. }: WriteId) -> Result<(), Refusal> {
+        let is_allowed = match &self.loan {
+            Some(loan) => sender.grant == Some(loan.grant),
+            None => sender.user == self.owner,
+        };
+        match self.records.back() {
+            _ if planted(Mutant::SessionsHaveNoOwner) => Ok(()),
+            _ if !is_allowed => Err(Refusal::SessionUnknown),
+            _ if sender.user == self.user() => Ok(()),
+            Some(last) if seq <= last.seq => Err(Refusal::OtherUser),
+            Some(last) if ack <= last.seq => Err(Refusal::OutsideWindow),
+            _ => Ok(()),
+        }
     }
 
     fn judge(&self, seq: Seq, ack: Seq) -> Verdict<'_> {

@@ -135,7 +135,7 @@ impl Proposal {
     pub(super) fn is_held_by_cut(&self) -> bool {
         match self {
             Proposal::Server { .. } => true,
-            Proposal::Open { kind, .. } | Proposal::Close { kind, .. } => *kind == SessionKind::Client,
+            Proposal::Open { kind, .. } | Proposal::Close { kind, .. } => *kind != SessionKind::Server,
             Proposal::KeepAlive { .. } => false,
             Proposal::Admin { change, .. } => {
                 change.defines() || matches!(change, Change::RaiseLevel { .. } | Change::Adopt { .. })

@@ -30,7 +30,7 @@ fn a_restart_loads_the_fields_that_were_in_memory() {
         let value = vec![b'v'; 1 << below(16)];
         let words = ["SET".into(), "k".into(), value.into(), "GET".into()];
         let command = Command::parse(Database::default(), &words).unwrap();
-        let kind = [SessionKind::Client, SessionKind::Server][below(2) as usize];
+        let kind = [SessionKind::Client(Default::default()), SessionKind::Server][below(2) as usize];
         let (node, at, levels) = (NodeId(1 + below(8)), Addresses::default(), Levels::default());
         let change = match below(4) {
             0 => Change::Join {
@@ -58,7 +58,13 @@ fn a_restart_loads_the_fields_that_were_in_memory() {
             },
             6 => Proposal::Admin { call, change },
             _ => {
-                let write_id = Some(WriteId { session, seq, ack, kind: WriteKind::Unordered });
+                let write_id = Some(WriteId {
+                    session,
+                    seq,
+                    ack,
+                    kind: WriteKind::Unordered,
+                    sender: Default::default(),
+                });
                 let (session, seq) = (opened.last().copied().unwrap_or(session), Seq(index));
                 Proposal::Server { session, seq, ack: seq, attempt: 1, guard: Guard::None, write_id, command }
             }

@@ -104,7 +104,7 @@ impl Group {
     }
 
     pub fn open(&mut self) -> SessionId {
-        self.open_kind(SessionKind::Client)
+        self.open_kind(SessionKind::Client(Default::default()))
     }
 
     pub fn open_server(&mut self) -> SessionId {
@@ -222,7 +222,7 @@ pub fn pairs(reader: &dyn Reader, space: u8) -> Vec<(Bytes, Bytes)> {
 
 /// The id of a `ONCE`.
 pub fn write_id(session: SessionId, seq: u64, ack: u64) -> WriteId {
-    WriteId { session, seq: Seq(seq), ack: Seq(ack), kind: WriteKind::Unordered }
+    WriteId { session, seq: Seq(seq), ack: Seq(ack), kind: WriteKind::Unordered, sender: Default::default() }
 }
 
 /// A write with an id, as request `seq` of a server's session.
@@ -271,11 +271,11 @@ pub fn opening(kind: SessionKind) -> Proposal {
 }
 
 pub fn keep_alive(session: SessionId) -> Proposal {
-    Proposal::KeepAlive { call: CALL, kind: SessionKind::Client, session }
+    Proposal::KeepAlive { call: CALL, kind: SessionKind::Client(Default::default()), session }
 }
 
 pub fn close(session: SessionId) -> Proposal {
-    Proposal::Close { call: CALL, kind: SessionKind::Client, session }
+    Proposal::Close { call: CALL, kind: SessionKind::Client(Default::default()), session }
 }
 
 pub fn refused(refusal: Refusal) -> Outcome {

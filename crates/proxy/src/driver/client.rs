@@ -1,6 +1,7 @@
 //! The task of one client: it moves bytes between a [`Relay`] and its sockets.
 
 use std::{
+    cell::RefCell,
     future::{pending, poll_fn, ready},
     io,
     pin::{Pin, pin},
@@ -14,12 +15,13 @@ use pontoon_clerk::{
     machine::Endpoint,
     transport::{self, Reader, Writer},
 };
+use pontoon_net::unauthenticated::Unauthenticated;
 use socket2::{SockRef, TcpKeepalive};
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
     net::TcpStream,
     sync::Notify,
-    task::yield_now,
+    task::{unconstrained, yield_now},
     time::{sleep_until, timeout},
 };
 use tracing::{debug, warn};
@@ -60,24 +62,63 @@ struct Sender {
     writer: Writer,
     /// Whether TLS may have bytes that the socket hasn't taken.
     needs_flush: bool,
-    is_shut_down: bool,
 }
 
-/// Serves a client until it leaves, or its relay ends.
-pub(super) async fn serve(proxy: Rc<Proxy>, id: RelayId, mut reader: Reader, mut writer: Writer) {
-    let (mut relay, waker) = (Relay::new(id), Rc::new(Notify::new()));
+/// A relay that the proxy knows. It ends in an orderly way even if its task is cancelled.
+struct Registered<'a> {
+    proxy: &'a Proxy,
+    id: RelayId,
+    relay: Relay,
+}
+
+impl Drop for Registered<'_> {
+    fn drop(&mut self) {
+        self.proxy.wakers.borrow_mut().remove(&self.id);
+        self.proxy.with_router(|router| self.relay.end(self.proxy.start.elapsed(), router));
+    }
+}
+
+/// Returns the task that serves a client until it leaves, or its relay ends.
+pub(super) fn serve(
+    proxy: Rc<Proxy>,
+    id: RelayId,
+    reader: Reader,
+    writer: Writer,
+) -> impl Future<Output = ()> {
+    let entry = proxy.router.borrow().has_password.then(|| proxy.unauthenticated.enter());
+    async move {
+        let evicted = entry.as_ref().map(Unauthenticated::evicted);
+        let entry = RefCell::new(entry);
+        let replaced = async {
+            evicted?.await;
+            // The client may have logged in meanwhile.
+            entry.take()
+        };
+        tokio::select! {
+            biased;
+            () = run(&proxy, id, &entry, reader, writer) => {}
+            Some(_) = replaced => proxy.router.borrow_mut().counts.refused_clients += 1,
+        }
+    }
+}
+
+async fn run(
+    proxy: &Proxy,
+    id: RelayId,
+    entry: &RefCell<Option<Unauthenticated>>,
+    mut reader: Reader,
+    mut writer: Writer,
+) {
+    let (mut own, waker) = (Registered { proxy, id, relay: Relay::new(id) }, Rc::new(Notify::new()));
     proxy.wakers.borrow_mut().insert(id, waker.clone());
-    let has_memory = relay_bytes(&proxy, &mut relay, &waker, &mut reader, &mut writer).await;
-    proxy.wakers.borrow_mut().remove(&id);
-    proxy.with_router(|router| relay.end(proxy.start.elapsed(), router));
-    if !has_memory {
+    if !relay_bytes(proxy, &mut own.relay, entry, &waker, &mut reader, &mut writer).await {
         proxy.router.borrow_mut().counts.refused_clients += 1;
         return warn!(
-            bytes = relay.bytes(),
+            bytes = own.relay.bytes(),
             "closing the largest client: raise --memory-bytes, or read replies sooner"
         );
     }
-    drop(relay);
+    drop(own);
     if writer.shutdown().await.is_ok() {
         drop(timeout(LINGER, tokio::io::copy(&mut reader, &mut tokio::io::sink())).await);
     }
@@ -87,6 +128,7 @@ pub(super) async fn serve(proxy: Rc<Proxy>, id: RelayId, mut reader: Reader, mut
 async fn relay_bytes(
     proxy: &Proxy,
     relay: &mut Relay,
+    entry: &RefCell<Option<Unauthenticated>>,
     waker: &Notify,
     reader: &mut Reader,
     writer: &mut Writer,
@@ -96,6 +138,9 @@ async fn relay_bytes(
     let (mut timer, mut has_timer) = (pin!(sleep_until(proxy.start)), false);
     loop {
         let now = proxy.start.elapsed();
+        if relay.awaits_pop() {
+            read_arrived(relay, reader, is_gone, now).await;
+        }
         let mut wake_at = proxy.with_router(|router| {
             relay.advance(now, router);
             relay.wake_at(now, router)
@@ -104,8 +149,12 @@ async fn relay_bytes(
             let Drain::Until(at) = drain(relay, reader, began_at, now).await else { continue };
             wake_at = wake_at.into_iter().chain(at).min();
         }
-        if is_gone {
+        if relay.is_authenticated() {
+            entry.take();
+        }
+        if is_gone && !relay.buffers().to_client.is_empty() {
             relay.buffers().to_client.clear();
+            continue;
         }
         sockets.follow(relay, proxy);
         if !share.set(relay) || relay.is_done() && relay.buffers().to_client.is_empty() {
@@ -138,6 +187,22 @@ async fn relay_bytes(
             () = &mut woken => woken.set(waker.notified()),
             () = &mut evicted => return false,
         }
+    }
+}
+
+/// Reads the input that has arrived, to learn whether the client has left.
+async fn read_arrived(relay: &mut Relay, reader: &mut Reader, is_gone: bool, now: Duration) {
+    while relay.takes_requests() && relay.buffers().from_client.len() < IDLE_BYTES_MAX {
+        tokio::select! {
+            biased;
+            received = unconstrained(read(reader, &mut relay.buffers().from_client)) => if received.is_err() {
+                return relay.on_input_ended(now);
+            },
+            () = ready(()) => break,
+        }
+    }
+    if is_gone {
+        relay.on_input_ended(now);
     }
 }
 
@@ -208,13 +273,13 @@ impl<'a> Link<'a> {
         match self {
             Link::Opening(opening) => {
                 let (reader, writer) = opening.await?;
-                *self = Link::Open(reader, Sender { writer, needs_flush: false, is_shut_down: false });
+                *self = Link::Open(reader, Sender { writer, needs_flush: false });
                 Ok(())
             }
             Link::Open(reader, sender) => tokio::select! {
                 biased;
                 // After an error, the server's last replies may still wait. The read ends the link.
-                Ok(()) = sender.send(end.to_server, end.is_last) => Ok(()),
+                Ok(()) = sender.send(end.to_server) => Ok(()),
                 received = read(reader, end.from_server), if reads && !end.is_paused => received,
                 else => pending().await,
             },
@@ -223,14 +288,9 @@ impl<'a> Link<'a> {
 }
 
 impl Sender {
-    async fn send(&mut self, output: &mut BytesMut, is_last: bool) -> io::Result<()> {
+    async fn send(&mut self, output: &mut BytesMut) -> io::Result<()> {
         if output.is_empty() && !self.needs_flush {
-            if !is_last || self.is_shut_down {
-                return pending().await;
-            }
-            self.writer.shutdown().await?;
-            self.is_shut_down = true;
-            return Ok(());
+            return pending().await;
         }
         self.needs_flush = true;
         while !output.is_empty() {

@@ -151,7 +151,7 @@ fn bind_path(path: &Path, replaces: bool) -> io::Result<unix::net::UnixListener>
 
 fn split_tcp(stream: TcpStream) -> (Reader, Writer) {
     // An error means that the client is gone, which the first read shows.
-    drop(stream.set_nodelay(true));
+    drop(pontoon_net::set_client_options(&stream));
     let (reader, writer) = stream.into_split();
     (Box::new(reader), Box::new(writer))
 }

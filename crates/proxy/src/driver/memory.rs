@@ -16,6 +16,9 @@ use tokio::sync::Notify;
 
 use crate::Relay;
 
+/// Memory that is enough for any library's greeting.
+const LOGIN_BYTES_MAX: usize = 4 << 10;
+
 pub(super) struct Memory {
     bytes_max: usize,
     /// The sum over `clients`.
@@ -30,6 +33,8 @@ struct Client {
     bytes: Cell<usize>,
     /// The part of `bytes` that may be exempt.
     exempt_bytes: Cell<usize>,
+    /// Whether the client takes more than a login needs, and hasn't logged in. It's evicted first.
+    is_suspect: Cell<bool>,
     is_evicted: Cell<bool>,
     evicted: Notify,
 }
@@ -76,10 +81,14 @@ impl Share<'_> {
             total.set(total.get() - self.client.bytes.replace(bytes) + bytes);
         }
         self.client.exempt_bytes.set(exempt_bytes(relay, bytes));
+        self.client.is_suspect.set(bytes > LOGIN_BYTES_MAX && !relay.is_authenticated());
         let exempt = || clients.borrow().values().map(|client| client.exempt_bytes.get()).max().unwrap_or(0);
         while total.get() > *bytes_max && total.get() - exempt() > *bytes_max {
-            let largest =
-                clients.borrow().iter().max_by_key(|(_, client)| client.bytes.get()).map(|(at, _)| *at);
+            let largest = clients
+                .borrow()
+                .iter()
+                .max_by_key(|(_, client)| (client.is_suspect.get(), client.bytes.get()))
+                .map(|(at, _)| *at);
             self.memory.remove(largest.expect("the memory belongs to clients"));
         }
         !self.client.is_evicted.get()

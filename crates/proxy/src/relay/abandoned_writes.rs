@@ -3,6 +3,7 @@
 
 use std::time::Duration;
 
+use pontoon_kv::mutants::{Mutant, planted};
 use pontoon_resp::cluster::ShardId;
 
 use super::{Env, Relay, client::Client, lane::Lane, request::PendingRequest};
@@ -15,9 +16,12 @@ use crate::{
 /// A client that closes this long after its request has timed out. An earlier one never waited.
 const CLIENT_TIMEOUT_MIN: Duration = Duration::from_millis(10);
 
-/// Time for which a shard may work on an abandoned pipeline while later connections wait. At most
-/// half of it counts between two replies, so that an outage doesn't use it up.
-const ABANDONED_TIME_MAX: Duration = Duration::from_secs(2);
+/// Time for which an abandoned pipeline may keep later connections waiting.
+const ABANDONED_TIME_MAX: Duration = Duration::from_millis(500);
+
+/// At most this much of that time counts while the cluster owes the reply to a write, so that a
+/// failover doesn't use it up.
+const STEP_TIME_MAX: Duration = Duration::from_millis(125);
 
 /// A relay's relation to the abandoned writes of earlier connections.
 #[derive(Debug)]
@@ -39,10 +43,24 @@ pub(super) struct Departure {
     has_timed_out: bool,
     /// The time since which the relay is both closed and free to write.
     passed: Option<Stamp>,
-    /// The rest of [`ABANDONED_TIME_MAX`], as of a time. `None`: later connections have gone ahead.
-    time_left: Option<(Duration, Duration)>,
+    allowance: Allowance,
+    /// See [`Intake::writes_end`](super::intake::Intake::writes_end). `None`: not known yet.
+    writes_end: Option<u64>,
     /// The shards in which the relay's barriers are up.
     shards: Vec<ShardId>,
+}
+
+/// The rest of [`ABANDONED_TIME_MAX`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Allowance {
+    Left {
+        time: Duration,
+        counted_at: Duration,
+    },
+    /// The pipeline goes on until a later connection has to wait for it.
+    UsedUp,
+    /// Later connections have gone ahead, so no further write may be sent.
+    Overtaken,
 }
 
 impl Arrival {
@@ -55,28 +73,37 @@ impl Arrival {
 }
 
 impl Departure {
-    /// Counts the time up to the latest reply. Returns whether no further write may be sent.
-    fn is_overtaken(&mut self, progress_at: Duration, router: &Router) -> bool {
-        let Some((left, counted_at)) = self.time_left else { return true };
-        let left = left.saturating_sub(progress_at.saturating_sub(counted_at).min(ABANDONED_TIME_MAX / 2));
-        let is_over =
-            left.is_zero() && router.shards().any(|shard| shard.barriers.has_waiter_after(self.closed));
-        self.time_left = (!is_over).then_some((left, counted_at.max(progress_at)));
-        is_over
+    /// The time at which the allowance must be counted, even if the client and the server are idle.
+    pub(super) fn wake_at(&self, now: Duration) -> Option<Duration> {
+        let is_counting = matches!(self.allowance, Allowance::Left { .. }) && !self.shards.is_empty();
+        is_counting.then_some(now + STEP_TIME_MAX / 2)
     }
 
-    fn move_barriers(&mut self, to: Vec<ShardId>, router: &mut Router) {
-        let stamps = [self.has_timed_out.then_some(self.closed), Some(self.closed), self.passed];
+    /// Raises the barriers in these shards, and lowers them in all others.
+    fn move_barriers(&mut self, to: Vec<ShardId>, holds_greetings: bool, router: &mut Router) {
+        let stamps = [Some(self.closed), Some(self.closed), self.passed];
         for (barrier, stamp) in Barrier::ALL.into_iter().zip(stamps) {
             let Some(stamp) = stamp else { continue };
+            let to = if barrier != Barrier::Requests || holds_greetings { &to[..] } else { &[] };
             for from in self.shards.iter().filter(|from| !to.contains(from)) {
                 router.shard_mut(*from).barriers.lower(barrier, stamp);
             }
-            for to in &to {
+            for to in to {
                 router.shard_mut(*to).barriers.raise(barrier, stamp);
             }
         }
         self.shards = to;
+    }
+}
+
+impl Allowance {
+    fn count_until(&mut self, until: Duration) {
+        if let Allowance::Left { time, counted_at } = *self {
+            *self = match time.saturating_sub(until.saturating_sub(counted_at).min(STEP_TIME_MAX)) {
+                Duration::ZERO => Allowance::UsedUp,
+                time => Allowance::Left { time, counted_at: counted_at.max(until) },
+            };
+        }
     }
 }
 
@@ -90,7 +117,8 @@ impl Relay {
             closed: Stamp(now, Some(self.client.context.relay)),
             has_timed_out,
             passed: None,
-            time_left: Some((ABANDONED_TIME_MAX, now)),
+            allowance: Allowance::Left { time: ABANDONED_TIME_MAX, counted_at: now },
+            writes_end: None,
             shards: Vec::new(),
         }));
     }
@@ -98,6 +126,7 @@ impl Relay {
     /// Returns the relay's sessions to the router, which fences those with undecided writes.
     pub fn end(&mut self, now: Duration, router: &mut Router) {
         let env = &mut Env { now, router };
+        self.lanes.active_mut().abandon_pop(&mut self.client, env);
         env.router.client_ids.on_end(self.client.context.relay);
         self.arrival.stop_waiting(env.router);
         self.end_writes(env);
@@ -113,15 +142,17 @@ impl Relay {
             Arrival::Silent | Arrival::Clear => return,
         };
         self.arrival.stop_waiting(env.router);
-        let barriers: &[Barrier] = match self.departure {
-            Some(_) => &[Barrier::AbandonedWrites],
-            None => &[Barrier::Requests, Barrier::Writes],
+        let barriers: &[Barrier] = match (self.departure.is_some(), self.is_authenticated()) {
+            (false, true) => &[Barrier::Requests, Barrier::Writes],
+            (false, false) => &[Barrier::Requests],
+            (true, true) => &[Barrier::AbandonedWrites],
+            (true, false) => &[],
         };
         let first_holding = |shard: &Shard| {
             Some((shard.id(), *barriers.iter().find(|barrier| shard.barriers.holds(**barrier, opened))?))
         };
         let mut awaited: Vec<_> = env.router.shards().filter_map(first_holding).collect();
-        let is_clear = awaited.is_empty();
+        let is_clear = awaited.is_empty() && self.is_authenticated();
         // A closed connection's pipeline may go on in any shard, unless it waits for one that's
         // down.
         let concerns =
@@ -139,24 +170,75 @@ impl Relay {
 
     #[cold]
     pub(super) fn review_departure(&mut self, env: &mut Env) {
-        let progress_at = self.lanes.iter().map(|lane| lane.deadline.progress_at).max().unwrap_or_default();
-        let is_overtaken =
-            self.departure.as_mut().is_some_and(|own| own.is_overtaken(progress_at, env.router));
-        if is_overtaken && self.requests().any(is_write) || self.may_write_past_down_shard(env.router) {
-            self.give_up(env);
+        if !self.may_write(env) {
+            return self.end_writes(env);
         }
-        if is_overtaken || self.client.lifecycle.is_closing() && !self.requests().any(is_write) {
+        let login = if self.is_authenticated() { None } else { self.pending_login() };
+        let is_trusted = self.is_authenticated() || login.is_some_and(|it| env.router.logins.contains(it));
+        let progress_at = self.progress_at(env);
+        let departure = self.departure.as_mut().expect("the client has closed");
+        departure.allowance.count_until(progress_at);
+        let must_yield = !is_trusted || departure.allowance == Allowance::UsedUp;
+        if must_yield && env.router.shards().any(|shard| shard.barriers.has_waiter_after(departure.closed)) {
+            departure.allowance = Allowance::Overtaken;
+            env.router.counts.cut_pipelines += u64::from(is_trusted);
+            // The password may have changed, and the server's verdict won't arrive now.
+            if let Some(login) = login {
+                env.router.logins.remove(login);
+            }
+        }
+        if departure.allowance == Allowance::Overtaken {
+            if self.requests().any(is_write) {
+                self.give_up(env);
+            }
+            return self.end_writes(env);
+        }
+        if self.may_write_past_down_shard(env.router) {
+            self.give_up(env);
             return self.end_writes(env);
         }
         let busy = || self.lanes.iter().filter(|lane| !lane.queue.is_empty() || lane.session.is_undecided());
         let lanes: Vec<&Lane> = busy().chain(self.is_drained().then_some(self.lanes.active())).collect();
-        let has_passed = lanes.iter().any(|lane| lane.barrier.is_none());
+        let has_passed = self.is_authenticated() && lanes.iter().any(|lane| lane.barrier.is_none());
         let shards = lanes.iter().map(|lane| lane.shard).collect();
         let departure = self.departure.as_mut().expect("the client has closed");
         if has_passed {
             departure.passed.get_or_insert(Stamp(env.now, Some(self.client.context.relay)));
         }
-        departure.move_barriers(shards, env.router);
+        departure.move_barriers(shards, departure.has_timed_out && is_trusted, env.router);
+        if must_yield {
+            for shard in &departure.shards {
+                env.router.shard_mut(*shard).barriers.wake_at_next_waiter(departure.closed);
+            }
+        }
+    }
+
+    /// Whether a client that has closed has a write among its pending requests or in its input.
+    fn may_write(&mut self, env: &Env) -> bool {
+        let Client { intake, buffers, lifecycle, .. } = &self.client;
+        let writes_end = &mut self.departure.as_mut().expect("the client has closed").writes_end;
+        let has_unparsed_write = !lifecycle.is_closing()
+            && (intake.count
+                < *writes_end.get_or_insert_with(|| intake.writes_end(&buffers.from_client, env))
+                || planted(Mutant::StalledReaderKeepsBarrier));
+        has_unparsed_write || self.requests().any(is_write)
+    }
+
+    /// The time up to which the allowance counts: that of the latest reply, or the present if the
+    /// client itself is delaying its writes, with unread replies or a slow request before them.
+    fn progress_at(&self, env: &Env) -> Duration {
+        let of_lane = |lane: &Lane| {
+            let route = lane.link.state.route().and_then(|id| env.router.shard(lane.shard).find_route(id));
+            let is_own_delay =
+                lane.queue.awaited().is_some_and(|first| !is_write(first) || first.kind.blocks())
+                    && route.is_some_and(|route| !route.is_in_doubt());
+            if is_own_delay { env.now } else { lane.deadline.progress_at }
+        };
+        match self.takes_replies() {
+            true => self.lanes.iter().map(of_lane).max().unwrap_or_default(),
+            false if planted(Mutant::StalledReaderKeepsBarrier) => Duration::ZERO,
+            false => env.now,
+        }
     }
 
     /// Whether the relay waits for a shard that is down, and may have further writes for others.
@@ -179,7 +261,7 @@ impl Relay {
     fn end_writes(&mut self, env: &mut Env) {
         let mut closed = Stamp(env.now, Some(self.client.context.relay));
         if let Some(departure) = &mut self.departure {
-            departure.move_barriers(Vec::new(), env.router);
+            departure.move_barriers(Vec::new(), false, env.router);
             closed = departure.closed;
         }
         for lane in self.lanes.iter_mut() {

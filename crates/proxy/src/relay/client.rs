@@ -12,6 +12,7 @@ use super::{
     gather::{Gather, Parts},
     intake::Intake,
     lifecycle::Lifecycle,
+    login::{Login, UNAUTHENTICATED_BYTES_MAX},
     merge::{advise_split, is_error},
     place::{Scope, is_word},
     queue::Queue,
@@ -59,6 +60,7 @@ pub(super) struct Client {
     /// clients must not see them.
     pub(super) scripts: Scripts,
     pub(super) lifecycle: Lifecycle,
+    pub(super) login: Login,
 }
 
 impl Client {
@@ -76,11 +78,18 @@ impl Client {
             parts: BTreeMap::new(),
             scripts: Scripts::default(),
             lifecycle: Lifecycle::OPEN,
+            login: Login::Missing,
         }
     }
 
     pub(super) fn takes_replies(&self) -> bool {
-        self.buffers.to_client.len() < REPLY_BYTES_MAX
+        self.fits(self.buffers.to_client.len(), REPLY_BYTES_MAX)
+    }
+
+    /// Whether this many bytes are within a limit that is lower before the login.
+    #[inline]
+    pub(super) fn fits(&self, bytes: usize, bytes_max: usize) -> bool {
+        bytes < UNAUTHENTICATED_BYTES_MAX || bytes < bytes_max && self.login == Login::Done
     }
 
     pub(super) fn bytes(&self) -> usize {

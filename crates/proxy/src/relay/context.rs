@@ -1,6 +1,9 @@
 //! The state that a client expects of its connection, after the replies that it has got.
 
-use std::collections::BTreeSet;
+use std::{
+    collections::BTreeSet,
+    hash::{BuildHasher, BuildHasherDefault, DefaultHasher},
+};
 
 use bytes::Bytes;
 use pontoon_connection::{
@@ -9,6 +12,7 @@ use pontoon_connection::{
 };
 use pontoon_kv::{
     Topic,
+    acl::DEFAULT_USER,
     mutants::{Mutant, planted},
 };
 use pontoon_resp::{
@@ -79,6 +83,12 @@ impl Context {
 
     pub(super) fn has_login(&self) -> bool {
         !self.login.is_empty()
+    }
+
+    /// A hash of the name of the client's user.
+    pub(super) fn user(&self) -> u64 {
+        BuildHasherDefault::<DefaultHasher>::new()
+            .hash_one(self.login.get(1).map_or(DEFAULT_USER, |name| name))
     }
 
     pub(super) fn is_subscriber(&self) -> bool {

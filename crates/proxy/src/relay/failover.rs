@@ -171,7 +171,6 @@ impl Lane {
     /// Whether another link can take over without an error for the client.
     fn may_leave_link(&self, client: &Client) -> bool {
         self.needs_link(client)
-            && !self.is_abandoned(client)
             && !client.context.is_bound_to_server()
             && self.queue.in_flight().all(PendingRequest::is_retryable)
     }

@@ -18,6 +18,9 @@ use crate::Router;
 
 pub(super) const OK: Bytes = Bytes::from_static(b"+OK\r\n");
 
+/// Longer input is assumed to have writes, because parsing it would delay the other clients.
+const SCANNED_BYTES_MAX: usize = 256 << 10;
+
 #[derive(Debug)]
 pub(super) struct Intake {
     parser: RequestParser,
@@ -105,6 +108,26 @@ impl Intake {
         request.position = self.count;
         self.count += 1;
         Some(request)
+    }
+
+    /// Creates a request of the relay itself, in front of the client's next one.
+    pub(super) fn insert(&mut self, words: Vec<Bytes>, now: Duration) -> PendingRequest {
+        let (kind, policy) = Kind::of(&words);
+        self.count += 1;
+        PendingRequest { position: self.count - 1, policy, ..PendingRequest::new(words, kind, now) }
+    }
+
+    /// The [`count`](Self::count) from which on the rest of a client's input has no write.
+    pub(super) fn writes_end(&self, rest: &[u8], env: &Env) -> u64 {
+        if rest.len() > SCANNED_BYTES_MAX {
+            return u64::MAX;
+        }
+        let (mut ahead, mut rest, mut lifecycle) = (Intake::new(), BytesMut::from(rest), Lifecycle::OPEN);
+        let requests = std::iter::from_fn(|| ahead.next(&mut rest, &mut lifecycle, env));
+        requests
+            .filter(|request| request.kind.writes())
+            .last()
+            .map_or(0, |last| self.count + last.position + 1)
     }
 
     fn classify(&mut self, words: Vec<Bytes>, lifecycle: &mut Lifecycle, env: &Env) -> PendingRequest {

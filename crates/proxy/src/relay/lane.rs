@@ -22,6 +22,7 @@ use super::{
     deadline::Deadline,
     failover::Failover,
     link::{Link, LinkEnd, State},
+    login::Login,
     queue::{Dispatch, InFlight, Queue},
     request::{Kind, PendingRequest, Progress},
     session::Session,
@@ -41,6 +42,8 @@ pub(super) struct Lane {
     pub(super) failover: Option<Box<Failover>>,
     /// No trial read gets a number before this time, because one was deferred.
     pub(super) tries_from: Duration,
+    /// No quick read before this position gets a number, because one in its pipeline was deferred.
+    pub(super) quick_reads_from: u64,
     /// The strictest barrier at which the lane waits for earlier connections.
     pub(super) barrier: Option<Barrier>,
     /// New requests get this error, from a failure until the client's input has run dry. Otherwise
@@ -75,6 +78,7 @@ impl Lane {
             deadline: Deadline::default(),
             failover: None,
             tries_from: Duration::ZERO,
+            quick_reads_from: 0,
             barrier: None,
             refusal: None,
             is_paused: false,
@@ -143,10 +147,9 @@ impl Lane {
     }
 
     /// Lends the link and its successor.
-    pub(super) fn ends(&mut self, is_last: bool) -> impl Iterator<Item = LinkEnd<'_>> {
-        let successor =
-            self.failover.as_mut().and_then(|failover| failover.successor_mut()?.end(false, false));
-        self.link.end(is_last, self.is_paused).into_iter().chain(successor)
+    pub(super) fn ends(&mut self) -> impl Iterator<Item = LinkEnd<'_>> {
+        let successor = self.failover.as_mut().and_then(|failover| failover.successor_mut()?.end(false));
+        self.link.end(self.is_paused).into_iter().chain(successor)
     }
 
     pub(super) fn on_link_lost(&mut self, id: u64, reason: &str, client: &mut Client, env: &mut Env) {
@@ -168,16 +171,6 @@ impl Lane {
     pub(super) fn bytes(&self) -> usize {
         let successor = self.failover.as_deref().map_or(0, Failover::bytes);
         self.link.bytes() + successor + self.queue.bytes() + self.transaction.bytes()
-    }
-
-    /// Whether the client has left while its command waits for data.
-    pub(super) fn is_abandoned(&self, client: &Client) -> bool {
-        client.lifecycle.ends_waits() && self.queue.first().is_some_and(|first| first.kind.blocks())
-    }
-
-    pub(super) fn has_lost_link(&self, router: &Router) -> bool {
-        let has_route = router.shard(self.shard).route().is_some();
-        matches!(self.link.state, State::Down(pause) if pause.is_some() || !has_route)
     }
 
     pub(super) fn needs_link(&self, client: &Client) -> bool {
@@ -313,9 +306,14 @@ impl Lane {
 
     /// Returns whether the next request needs the session.
     fn send_requests(&mut self, client: &Client, env: &mut Env) -> bool {
-        // If a trial read is deferred, the lane needs another link.
-        let may_try = || {
-            self.tries_from <= env.now && !client.context.is_bound_to_server() && !client.context.has_cache
+        // If a read is deferred, the lane may need another link.
+        let may_try = |read: &PendingRequest| match read.kind {
+            Kind::QuickRead => self.quick_reads_from <= read.position && !client.context.has_redirect,
+            _ => {
+                self.tries_from <= env.now
+                    && !client.context.is_bound_to_server()
+                    && !client.context.has_cache
+            }
         };
         // A refusal leaves the outcome of the requests behind it uncertain, so don't pipeline them.
         let may_pipeline = !env.router.shard(self.shard).is_blocked_by_long_write(env.now);
@@ -325,8 +323,11 @@ impl Lane {
             && self.barrier.is_none_or(|barrier| barrier != Barrier::Requests && dispatch == Dispatch::Plain)
         {
             let mut envelope = Envelope { has_range: request.has_range(), ..Envelope::default() };
-            if dispatch == Dispatch::Numbered {
-                let need = if request.kind == Kind::Pop { Need::Pop } else { Need::Write };
+            // The server refuses an unauthenticated client's write, so that needs no session.
+            let is_doomed =
+                || client.login != Login::Done && request.seq.is_none() && self.link.is_anonymous();
+            if dispatch == Dispatch::Numbered && !is_doomed() {
+                let need = if request.kind.blocks() { Need::Pop(client.context.user()) } else { Need::Write };
                 envelope.write =
                     self.session.number(request.seq, (client.context.relay, need), self.shard, env.router);
                 if envelope.write.is_none() {

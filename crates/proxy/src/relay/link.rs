@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
 use pontoon_clerk::machine::Endpoint;
-use pontoon_connection::protocol::{Cause, Notice, PROXY, VERSION};
+use pontoon_connection::protocol::{ANONYMOUS, Cause, Notice, PROXY, VERSION};
 use pontoon_resp::{cluster::ShardId, encode_request};
 
 pub(super) use self::state::{Deferred, State};
@@ -32,9 +32,6 @@ pub struct LinkEnd<'a> {
     pub from_server: &'a mut BytesMut,
     /// Bytes to send, even if the connection isn't open yet.
     pub to_server: &'a mut BytesMut,
-    /// Whether to close the sending side after these bytes, because the client has left while its
-    /// command waits for data. Then the server ends the wait, unless it's taking data.
-    pub is_last: bool,
     /// Whether to leave the socket unread, because many replies wait for those of another shard.
     pub is_paused: bool,
 }
@@ -43,7 +40,7 @@ pub struct LinkEnd<'a> {
 pub(super) enum Received {
     Reply(Bytes),
     Notice(Notice),
-    /// A request of the relay itself has succeeded.
+    /// A request of the relay itself has succeeded, or nobody awaits this answer.
     Accepted,
     /// A new link has got the client's context.
     Restored,
@@ -58,10 +55,15 @@ impl Link {
         Link { shard, state: State::Down(None), from_server: BytesMut::new(), to_server: BytesMut::new() }
     }
 
-    pub(super) fn end(&mut self, is_last: bool, is_paused: bool) -> Option<LinkEnd<'_>> {
+    pub(super) fn end(&mut self, is_paused: bool) -> Option<LinkEnd<'_>> {
         let Link { state, from_server, to_server, .. } = self;
         let stream = state.stream()?;
-        Some(LinkEnd { id: stream.id, server: &stream.server, from_server, to_server, is_last, is_paused })
+        Some(LinkEnd { id: stream.id, server: &stream.server, from_server, to_server, is_paused })
+    }
+
+    /// Whether the server has said that the link needs a login.
+    pub(super) fn is_anonymous(&self) -> bool {
+        self.state.stream().is_some_and(|stream| stream.is_anonymous)
     }
 
     pub(super) fn has_id(&self, id: u64) -> bool {
@@ -87,7 +89,15 @@ impl Link {
             .zip(env.router.cluster_id())
             .expect("a route is verified");
         let client = env.router.client_ids.of(context.relay).to_string();
-        let begin = [PROXY, "BEGIN", &VERSION.to_string(), cluster, &self.shard.to_string(), &client];
+        let begin = [
+            PROXY,
+            "BEGIN",
+            &VERSION.to_string(),
+            cluster,
+            &self.shard.to_string(),
+            &client,
+            &env.router.secret,
+        ];
         encode_request(&begin, &mut self.to_server);
         self.state.open(id, route, env.now);
         true
@@ -114,7 +124,12 @@ impl Link {
     /// Takes the next frame that has arrived.
     #[inline]
     pub(super) fn receive(&mut self, env: &mut Env) -> Option<Received> {
-        Some(match self.state.stream_mut()?.frames.parse(&mut self.from_server).transpose()? {
+        let stream = self.state.stream_mut()?;
+        Some(match stream.frames.parse(&mut self.from_server).transpose()? {
+            Ok(frame) if stream.ignored > 0 && is_answer(&frame) => {
+                stream.ignored -= 1;
+                Received::Accepted
+            }
             Ok(frame) if frame[0] != b'>' && self.state.is_ready() => Received::Reply(frame),
             Ok(frame) => self.interpret(frame, env),
             Err(error) => {
@@ -143,7 +158,8 @@ impl Link {
             }
             (None, Some(_)) => Received::Unrestorable,
             (None, None) => {
-                if is_opening {
+                if is_opening && let Some(stream) = self.state.stream_mut() {
+                    stream.is_anonymous = frame[1..].starts_with(ANONYMOUS.as_bytes());
                     self.report(Ok(()), env);
                 }
                 if self.state.on_restored() { Received::Restored } else { Received::Accepted }
@@ -187,4 +203,9 @@ impl Link {
             env.router.shard_mut(self.shard).on_link_outcome(stream.route, outcome, env.now);
         }
     }
+}
+
+/// Whether a frame is the reply to a command on data, or a notice in its place.
+fn is_answer(frame: &[u8]) -> bool {
+    frame[0] != b'>' || matches!(Notice::decode(frame), Some(Ok(Notice::Refused(..) | Notice::Unknown(_))))
 }

@@ -123,11 +123,11 @@ impl Queue {
     }
 
     /// Returns the next request, unless it must wait for replies. `has_writes_in_flight` says
-    /// whether the session has unanswered numbers, and `may_try` whether a trial read may get one.
+    /// whether the session has unanswered numbers, and `may_try` whether a read may get one.
     pub(super) fn next(
         &self,
         has_writes_in_flight: bool,
-        may_try: impl FnOnce() -> bool,
+        may_try: impl FnOnce(&PendingRequest) -> bool,
     ) -> Option<(&PendingRequest, Dispatch)> {
         let request = self.requests.get(self.sent)?;
         // Behind another request, a blocking command would share that request's deadline.
@@ -135,7 +135,7 @@ impl Queue {
             return None;
         }
         // The requests behind a deferred read are sent again.
-        let is_trial = |earlier: &PendingRequest| earlier.kind == Kind::TrialRead && earlier.seq.is_some();
+        let is_trial = |earlier: &PendingRequest| !earlier.kind.writes() && earlier.seq.is_some();
         if request.kind == Kind::OfServer
             && has_writes_in_flight
             && !request.is_retryable()
@@ -144,13 +144,14 @@ impl Queue {
             return None;
         }
         let may_be_logged = match request.kind {
-            Kind::TrialRead => matches!(request.scope, Scope::One) && may_try(),
+            Kind::TrialRead => matches!(request.scope, Scope::One),
             kind => kind == Kind::QuickRead,
         };
         let is_new_write = |later: &PendingRequest| later.kind.writes() && later.seq.is_none();
         let is_between_writes = may_be_logged
             && self.reads == 0
             && has_writes_in_flight
+            && may_try(request)
             && self.requests.range(self.sent..).take(LOOKAHEAD).any(is_new_write);
         if !(request.kind.writes() || request.seq.is_some() || is_between_writes) {
             return Some((request, Dispatch::Plain));

@@ -14,9 +14,10 @@ use super::{
     fanout::wanted_messages,
     lane::{Cursor, Lane},
     link::{Deferred, Received, State},
+    login::Login,
     place::{Scope, is_word},
     queue::InFlight,
-    request::{PendingRequest, Progress},
+    request::{Kind, PendingRequest, Progress},
 };
 
 const OVERTAKEN: Bytes =
@@ -27,7 +28,9 @@ const TRIAL_PAUSE: Duration = Duration::from_secs(10);
 
 impl Lane {
     pub(super) fn receive_replies(&mut self, client: &mut Client, env: &mut Env) {
-        while let Some(received) = self.link.receive(env) {
+        while !self.withholds_pop(client)
+            && let Some(received) = self.link.receive(env)
+        {
             match received {
                 Received::Reply(frame) => self.on_reply(frame, client, env),
                 Received::Notice(notice) => self.on_notice(notice, client, env),
@@ -53,6 +56,7 @@ impl Lane {
 
     fn on_reply(&mut self, frame: Bytes, client: &mut Client, env: &mut Env) {
         match self.queue.awaited() {
+            Some(_) if frame[0] == b'-' && self.retries_transaction() => self.give_up(client, env),
             Some(first) if first.kind.is_of_server() => self.deferred().replies.push(frame),
             _ if frame[0] == b'>' => client.buffers.to_client.extend_from_slice(&frame),
             // No blocking command replies with an integer. So the cancelled one has taken no data.
@@ -60,6 +64,17 @@ impl Lane {
             Some(_) => self.finish(&[frame], client, env),
             None => self.drop_link(client, env.now, InFlight::MayHaveRun),
         }
+    }
+
+    /// Whether the first request is part of a transaction that an earlier link may have executed.
+    /// If it fails now, the server would abort the `EXEC` without asking the session.
+    fn retries_transaction(&self) -> bool {
+        let is_exec = |request: &&PendingRequest| matches!(request.kind, Kind::Exec { .. });
+        self.queue.first().is_some_and(|first| {
+            first.is_uncertain()
+                && !is_exec(&first)
+                && (self.transaction.is_open() || first.kind == Kind::Multi)
+        }) && self.queue.iter().find(is_exec).is_some_and(PendingRequest::may_be_recorded)
     }
 
     fn on_notice(&mut self, notice: Notice, client: &mut Client, env: &mut Env) {
@@ -118,6 +133,11 @@ impl Lane {
     fn on_state(&mut self, mut state: ReportedState, client: &mut Client, env: &mut Env) {
         env.router.on_last_slot(self.shard, state.slots.last);
         let first = self.queue.first().expect("a reply has a request");
+        match first.login() {
+            Some(login) if state.login.is_some() => env.router.logins.insert(login),
+            Some(login) => env.router.logins.remove(login),
+            None => {}
+        }
         if is_word(&first.words, 0, "client") && is_word(&first.words, 1, "id") {
             // A `REDIRECT` to this link may follow, and a failover at that moment would break it.
             self.link.state.stay_until(Duration::MAX);
@@ -137,6 +157,10 @@ impl Lane {
         self.transaction.on_state(&mut state);
         if client.context.on_state(state) || is_reset {
             client.unshared.extend(words);
+        }
+        if is_reset && client.login != Login::Done {
+            // The user `default` may need no password by now, which only a new link tells.
+            self.drop_link(client, env.now, InFlight::MayHaveRun);
         }
     }
 
@@ -205,11 +229,18 @@ impl Lane {
     /// present numbers are never executed, because the session gets no acknowledgement among them.
     fn on_deferred(&mut self, client: &mut Client, now: Duration) {
         self.tries_from = now + TRIAL_PAUSE;
-        if let Some(stream) = self.link.state.stream_mut() {
-            stream.failures = 0;
+        if self.queue.first().is_some_and(|first| first.kind == Kind::QuickRead) {
+            self.quick_reads_from = client.intake.count;
         }
-        // The server may have executed later requests that change the state of the link.
-        self.drop_link(client, now, InFlight::FirstAndNumberedRefused);
+        let stream = self.link.state.stream_mut().expect("a refusal has a link");
+        stream.failures = 0;
+        if self.queue.in_flight().any(|later| later.kind.is_of_server() || later.kind == Kind::Unknown) {
+            // The server may have executed later requests that change the state of the link.
+            self.drop_link(client, now, InFlight::FirstAndNumberedRefused);
+        } else {
+            stream.ignored = self.queue.in_flight().skip(1).filter(|later| later.kind != Kind::Own).count();
+            self.queue.rewind(InFlight::FirstAndNumberedRefused);
+        }
         self.forget_numbers(client);
     }
 

@@ -56,13 +56,16 @@ pub(super) enum Progress {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Kind {
     Read,
-    /// A read that may get a number, so that later writes needn't wait for it.
+    /// A read that may get a number, so that later writes needn't wait for it. The shard defers it
+    /// if its reply is large.
     QuickRead,
-    /// Like `QuickRead`, but the shard may find it too large for its log, and defer it.
+    /// Like `QuickRead`, but its work depends on the data, so a deferral is more likely.
     TrialRead,
     Write,
-    /// A write that may wait for data, such as `BLPOP`.
-    Pop,
+    /// A write that may wait for data, such as `BLPOP` or `BLMOVE`.
+    Pop {
+        is_requeueable: bool,
+    },
     /// A read that may wait for data, such as `XREAD BLOCK`.
     BlockingRead,
     /// A command that the server answers itself.
@@ -105,7 +108,7 @@ impl Kind {
         let blocks = command.spec().has(BLOCKING) && matches!(command.blocking_call(), Ok(Some(_)));
         match (command.is_read(), blocks) {
             (false, false) => Kind::Write,
-            (false, true) => Kind::Pop,
+            (false, true) => Kind::Pop { is_requeueable: command.is_requeueable() },
             (true, true) => Kind::BlockingRead,
             (true, false) if command.is_quick() => Kind::QuickRead,
             (true, false) if command.is_triable() => Kind::TrialRead,
@@ -115,12 +118,12 @@ impl Kind {
 
     /// Whether the request needs a number, because it may change data.
     pub(super) fn writes(self) -> bool {
-        matches!(self, Kind::Write | Kind::Pop | Kind::Exec { .. } | Kind::Unknown)
+        matches!(self, Kind::Write | Kind::Pop { .. } | Kind::Exec { .. } | Kind::Unknown)
     }
 
     /// Whether the request may wait for data.
     pub(super) fn blocks(self) -> bool {
-        matches!(self, Kind::Pop | Kind::BlockingRead)
+        matches!(self, Kind::Pop { .. } | Kind::BlockingRead)
     }
 
     /// Whether the request may change the connection's state, and may have any number of replies.
@@ -226,7 +229,7 @@ impl PendingRequest {
     /// Whether the relay sends a cancellation instead of this request. A blocking command can't
     /// wait on with the same id: its old server could take data unnoticed, even after the timeout.
     pub(super) fn is_cancelled(&self) -> bool {
-        self.kind == Kind::Pop && self.may_be_recorded()
+        matches!(self.kind, Kind::Pop { .. }) && self.may_be_recorded()
     }
 
     /// Whether later writes wait for the reply. Otherwise a retry of the request could see
@@ -236,7 +239,7 @@ impl PendingRequest {
             Kind::Read | Kind::BlockingRead | Kind::OfServer | Kind::Unknown => true,
             Kind::QuickRead | Kind::TrialRead => self.seq.is_none(),
             Kind::Exec { has_write } => !has_write,
-            Kind::Write | Kind::Pop | Kind::Multi | Kind::Own => false,
+            Kind::Write | Kind::Pop { .. } | Kind::Multi | Kind::Own => false,
         }
     }
 }

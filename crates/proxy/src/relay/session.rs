@@ -2,7 +2,10 @@
 
 use std::mem;
 
-use pontoon_kv::{Seq, SessionId};
+use pontoon_kv::{
+    Seq, SessionId,
+    mutants::{Mutant, planted},
+};
 use pontoon_resp::cluster::ShardId;
 
 use crate::{
@@ -22,6 +25,8 @@ pub(super) enum Session {
     InUse(PooledSession),
     /// A write has ended as unknown. Only this session keeps it from overtaking a later one.
     Kept(PooledSession),
+    /// The last write is a pop whose client won't get the reply. The router will requeue it.
+    Abandoned(PooledSession),
 }
 
 impl Session {
@@ -31,7 +36,7 @@ impl Session {
 
     /// Whether a server may still execute a write of this session.
     pub(super) fn is_undecided(&self) -> bool {
-        self.has_writes_in_flight() || matches!(self, Session::Kept(_))
+        self.has_writes_in_flight() || matches!(self, Session::Kept(_) | Session::Abandoned(_))
     }
 
     /// Returns the session, the number and the acknowledgement for a write that may have a number
@@ -44,6 +49,13 @@ impl Session {
         router: &mut Router,
     ) -> Option<(SessionId, Seq, Seq)> {
         assert!(known.is_none() || self.pooled().is_some(), "a write's number has outlived its session");
+        if let (Need::Pop(_), Session::InUse(pooled)) = (need, &*self)
+            && pooled.ack == pooled.next
+            && !router.shard(shard).sessions.is_lent_for(pooled.session, need)
+        {
+            // A pop behind a write must not escape its user's share.
+            self.end(router.shard_mut(shard));
+        }
         let Shard { sessions, window, .. } = router.shard_mut(shard);
         let window = *window;
         match *self {
@@ -56,7 +68,7 @@ impl Session {
             Session::Wanted(ticket) => {
                 *self = sessions.fetch(ticket).map_or_else(Session::Wanted, Session::InUse)
             }
-            Session::InUse(_) | Session::Kept(_) => {}
+            Session::InUse(_) | Session::Kept(_) | Session::Abandoned(_) => {}
         }
         let PooledSession { session, ack, next } = self.pooled()?;
         let seq = known.unwrap_or(*next);
@@ -89,6 +101,12 @@ impl Session {
         };
     }
 
+    pub(super) fn abandon_pop(&mut self) {
+        if let Session::InUse(pooled) | Session::Kept(pooled) = mem::take(self) {
+            *self = Session::Abandoned(pooled);
+        }
+    }
+
     pub(super) fn on_expired(&mut self, shard: &mut Shard) {
         if let Some(pooled) = self.pooled() {
             shard.sessions.forget(pooled.session);
@@ -98,9 +116,16 @@ impl Session {
 
     /// Closes the session in the shard. Connections that came after `closed` wait for that.
     pub(super) fn fence(&mut self, closed: Stamp, shard: &mut Shard) {
-        if let Some(pooled) = mem::take(self).pooled() {
-            shard.sessions.close(pooled.session);
-            shard.barriers.begin_fence(pooled.session, closed);
+        match mem::take(self) {
+            Session::Abandoned(pooled) if !planted(Mutant::PopNotRequeued) => {
+                shard.sessions.requeue(pooled.session, pooled.next);
+                shard.barriers.begin_fence(pooled.session, closed);
+            }
+            Session::InUse(pooled) | Session::Kept(pooled) | Session::Abandoned(pooled) => {
+                shard.sessions.close(pooled.session);
+                shard.barriers.begin_fence(pooled.session, closed);
+            }
+            Session::None | Session::Wanted(_) => unreachable!("only an undecided write is fenced"),
         }
     }
 
@@ -109,7 +134,8 @@ impl Session {
         match mem::take(self) {
             Session::None => {}
             Session::Wanted(ticket) => shard.sessions.withdraw(ticket),
-            Session::InUse(pooled) | Session::Kept(pooled) => shard.sessions.release(pooled),
+            Session::InUse(pooled) => shard.sessions.release(pooled),
+            Session::Kept(_) | Session::Abandoned(_) => unreachable!("an undecided write is fenced"),
         }
     }
 

@@ -319,7 +319,7 @@ impl Relay {
 }
 
 impl Lane {
-    fn waits_for_data(&self, request: &PendingRequest) -> bool {
+    pub(super) fn waits_for_data(&self, request: &PendingRequest) -> bool {
         request.kind.blocks() && !self.transaction.is_open()
     }
 

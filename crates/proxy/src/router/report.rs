@@ -30,6 +30,12 @@ pub struct Counts {
     pub unknown_requests: u64,
     /// Clients that were refused, or disconnected for lack of memory.
     pub refused_clients: u64,
+    /// Abandoned pipelines whose remaining writes were refused, because later connections waited.
+    pub cut_pipelines: u64,
+    /// Popped elements that were put back, because their clients had left.
+    pub requeued_elements: u64,
+    /// Abandoned pops whose elements may be lost.
+    pub failed_requeues: u64,
 }
 
 impl Default for Counts {
@@ -42,6 +48,9 @@ impl Default for Counts {
             refused_requests: 0,
             unknown_requests: 0,
             refused_clients: 0,
+            cut_pipelines: 0,
+            requeued_elements: 0,
+            failed_requeues: 0,
         }
     }
 }
@@ -116,6 +125,8 @@ impl Router {
         );
         family("sessions", "Open sessions", each(&|it| it.sessions.len()));
         family("session_waiters", "Clients that wait for a session", each(&|it| it.sessions.waiting()));
+        family("barriers", "Closed connections with undecided writes", each(&|it| it.barriers.len()));
+        family("barrier_waiters", "New connections behind a barrier", each(&|it| it.barriers.waiting()));
         let counts = &self.counts;
         for (name, help, value) in [
             ("clients", "Connected clients", clients as u64),
@@ -134,6 +145,17 @@ impl Router {
             ),
             ("unknown_requests_total", "Requests that the proxy ended as unknown", counts.unknown_requests),
             ("refused_clients_total", "Clients refused or closed at a limit", counts.refused_clients),
+            (
+                "cut_pipelines_total",
+                "Abandoned pipelines cut short for new connections",
+                counts.cut_pipelines,
+            ),
+            (
+                "requeued_elements_total",
+                "Popped elements put back after their clients left",
+                counts.requeued_elements,
+            ),
+            ("failed_requeues_total", "Abandoned pops whose elements may be lost", counts.failed_requeues),
         ] {
             family(name, help, vec![(Vec::new(), value)]);
         }

@@ -22,9 +22,10 @@ use pontoon_clerk::{
     ClerkOptions, Reply,
     machine::{ConnectionId, Event, Input, Pool, Verdict, WireRequest},
 };
-use pontoon_connection::protocol::{Announcement, ApplyState, Notice, UnknownNotice};
-use pontoon_kv::SessionId;
+use pontoon_connection::protocol::{Announcement, ApplyState, Notice, PROXY, UnknownNotice};
+use pontoon_kv::{Seq, SessionId};
 use pontoon_resp::cluster::{ShardId, Shards, Slot, SlotRange};
+use tracing::warn;
 
 pub(crate) use self::routes::{ReplyCount, Route, RouteId};
 pub(super) use self::{availability::Availability, routes::Trouble};
@@ -64,6 +65,8 @@ pub(crate) struct Shard {
     cache_lease: Duration,
     pub(crate) sessions: Sessions,
     pub(crate) barriers: Barriers,
+    /// The requeues that the router must take to the shards of these slots.
+    pub(super) moved_requeues: Vec<(Slot, SessionId, Seq)>,
     /// The shard's `session-window`: the maximum number of a relay's unanswered writes.
     pub(crate) window: u64,
     /// The error with which a server that works has refused the latest session.
@@ -113,6 +116,7 @@ impl Shard {
             cache_lease: request_timeout.unwrap_or(Duration::MAX).clamp(CACHE_LEASE.0, CACHE_LEASE.1),
             sessions: Sessions::default(),
             barriers: Barriers::default(),
+            moved_requeues: Vec::new(),
             window: 1,
             session_refusal: None,
             calls_at: Duration::ZERO,
@@ -132,7 +136,7 @@ impl Shard {
         &mut self,
         now: Duration,
         input: Input,
-        proxy_name: &str,
+        (proxy_name, secret): (&str, &str),
         counts: &mut Counts,
     ) -> Option<Result<Shards, String>> {
         if matches!(input, Input::Close) {
@@ -144,7 +148,7 @@ impl Shard {
         while let Some(event) = self.pool.next_event() {
             match event {
                 Event::Shards(shards) => map = Some(shards),
-                event => self.on_event(event, now),
+                event => self.on_event(event, now, counts),
             }
         }
         self.probes.retain(|connection, _| self.pool.is_ready(*connection));
@@ -158,7 +162,7 @@ impl Shard {
             self.swept_at = now;
             self.sessions.sweep();
         }
-        self.send_calls(now);
+        self.send_calls(secret, now);
         let served_at = *self.served_at.get_or_insert(now);
         self.barriers.set_stalled(self.is_stalled(now), now);
         self.wakes_all |=
@@ -241,7 +245,7 @@ impl Shard {
     }
 
     /// Any call may be retried. At worst, an unused session expires.
-    fn send_calls(&mut self, now: Duration) {
+    fn send_calls(&mut self, secret: &str, now: Duration) {
         let Some(connection) = self.connection_for_calls(now) else { return };
         let probe = self.probes.entry(connection).or_default();
         // Waiting clients must leave room for the renewal of the open sessions.
@@ -253,7 +257,10 @@ impl Shard {
             probe.calls += 1;
             probe.opening += usize::from(call == Call::Open);
             let request = match call {
-                Call::Open => WireRequest::OpenSession,
+                Call::Open => control(&["OPEN", secret]),
+                Call::Requeue(session, seq) => {
+                    control(&["REQUEUE", secret, &session.to_string(), &seq.to_string()])
+                }
                 Call::KeepAlive(session) => WireRequest::KeepAlive { sid: session.0 },
                 Call::Close(session) => WireRequest::CloseSession { sid: session.0 },
             };
@@ -261,7 +268,7 @@ impl Shard {
         }
     }
 
-    fn on_event(&mut self, event: Event<Purpose>, now: Duration) {
+    fn on_event(&mut self, event: Event<Purpose>, now: Duration, counts: &mut Counts) {
         match event {
             Event::Reply { connection, request: Purpose::Heartbeat, value, .. } => {
                 self.on_heartbeat(connection, value, now);
@@ -270,7 +277,7 @@ impl Shard {
                 let probe = self.probes.entry(connection).or_default();
                 probe.calls -= 1;
                 probe.opening -= usize::from(call == Call::Open);
-                self.on_call_reply(call, value, now);
+                self.on_call_reply(call, value, now, counts);
             }
             Event::Push(connection, elements) => {
                 let probe = self.probes.entry(connection).or_default();
@@ -324,7 +331,7 @@ impl Shard {
         }
     }
 
-    fn on_call_reply(&mut self, call: Call, reply: Reply, now: Duration) {
+    fn on_call_reply(&mut self, call: Call, reply: Reply, now: Duration, counts: &mut Counts) {
         match (call, Verdict::of(reply)) {
             (Call::Open, Verdict::Result(Reply::Bytes(id)))
                 if let Some(id) = pontoon_resp::parse_integer(&id) =>
@@ -334,6 +341,40 @@ impl Shard {
             }
             (Call::KeepAlive(session), Verdict::SessionExpired(_)) => self.sessions.forget(session),
             (Call::KeepAlive(_), Verdict::Result(_)) => {}
+            (
+                Call::Requeue(session, seq),
+                verdict @ (Verdict::Result(_)
+                | Verdict::Moved(_)
+                | Verdict::SessionExpired(_)
+                | Verdict::Stale(_)),
+            ) => {
+                match verdict {
+                    Verdict::Result(Reply::Integer(elements)) => {
+                        counts.requeued_elements += elements.cast_unsigned()
+                    }
+                    Verdict::Moved(moved) => {
+                        self.shrink(moved.slot.previous().unwrap_or(Slot::LAST));
+                        self.moved_requeues.push((moved.slot, session, seq));
+                    }
+                    failure => {
+                        counts.failed_requeues += 1;
+                        let error = match &failure {
+                            Verdict::Result(Reply::Array(errors))
+                                if let [Reply::Error(error)] = &errors[..] =>
+                            {
+                                error
+                            }
+                            _ => "its session has ended",
+                        };
+                        warn!(
+                            error,
+                            "cannot requeue the pop of a client that has left: its elements may be lost"
+                        );
+                    }
+                }
+                self.barriers.on_session_closed(session);
+                self.sessions.on_requeued(session);
+            }
             (Call::Close(session), Verdict::Result(_) | Verdict::SessionExpired(_)) => {
                 self.barriers.on_session_closed(session);
             }
@@ -353,4 +394,8 @@ impl Shard {
             }
         }
     }
+}
+
+fn control(words: &[&str]) -> WireRequest {
+    WireRequest::Plain([&PROXY].into_iter().chain(words).map(|word| word.to_string().into()).collect())
 }

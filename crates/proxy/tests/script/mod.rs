@@ -72,6 +72,10 @@ pub struct Script {
     pub sessions: u64,
     /// Number of times that they have kept one alive.
     pub renewals: u64,
+    /// The requeues that they have answered.
+    pub requeues: Vec<String>,
+    /// Their replies to the next ones, in place of `:1`.
+    pub requeue_replies: VecDeque<Reply>,
     /// The error with which the servers refuse to close a session.
     pub close_error: Option<&'static str>,
     /// The error with which the servers refuse sessions.
@@ -100,7 +104,7 @@ impl Script {
     pub fn with(given: &[&str], request_timeout: Option<Duration>) -> Script {
         let roles = [("a", Role::Leader), ("b", Role::Follower), ("c", Role::Follower), ("x", Role::Leader)];
         Script {
-            router: Router::new(ClerkOptions::new(given.iter().copied()), request_timeout, 0),
+            router: Router::new(ClerkOptions::new(given.iter().copied()), request_timeout, 0, 0xabc),
             now: Duration::ZERO,
             servers: roles.map(|(name, role)| (name.to_string(), Server::Serves(role))).into(),
             profiles: BTreeMap::new(),
@@ -108,6 +112,8 @@ impl Script {
             connections: BTreeMap::new(),
             sessions: 0,
             renewals: 0,
+            requeues: Vec::new(),
+            requeue_replies: VecDeque::new(),
             close_error: None,
             session_error: None,
             has_split: false,
@@ -289,7 +295,8 @@ impl Script {
                 arrival = Duration::MAX;
             }
         }
-        requests.push_back((arrival, request));
+        let opens = matches!(&request, WireRequest::Plain(words) if words[1] == "OPEN");
+        requests.push_back((arrival, if opens { WireRequest::OpenSession } else { request }));
     }
 
     fn answer(&mut self, connection: ConnectionId) -> Vec<Input> {
@@ -345,6 +352,12 @@ impl Script {
                     self.sessions += 1;
                     bulk(&self.sessions.to_string())
                 }
+                WireRequest::Plain(words)
+                    if let Some(Control::Requeue(_, session, seq)) = Control::parse(&words) =>
+                {
+                    self.requeues.push(format!("{name} < REQUEUE {session} {seq}"));
+                    self.requeue_replies.pop_front().unwrap_or(Reply::Integer(1))
+                }
                 WireRequest::Plain(_) => {
                     Reply::Array([300_000, 256, slots.last.number().into()].map(Reply::Integer).into())
                 }
@@ -381,7 +394,7 @@ impl Script {
             {
                 let text = String::from_utf8(words.join(&b' ')).expect("requests are text");
                 let id = (1 << 52) + client;
-                let begin = format!("PROXY BEGIN 3 ours {} {id}", slots_of(server, true).shard());
+                let begin = format!("PROXY BEGIN 4 ours {} {id} abc", slots_of(server, true).shard());
                 match known_links.insert(link.id) {
                     false => lines.push(format!("{server} < {}", text.replace("PROXY ", ""))),
                     true if text == begin => lines.push(format!("{client} -> {server}")),

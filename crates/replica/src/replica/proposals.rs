@@ -53,7 +53,6 @@ impl Replica {
         }
         let bytes = request.command().map_or(0, Command::bytes);
         let deadline = self.now + self.config.request_timeout_ticks;
-        let kind = SessionKind::Client;
         let proposal = match request {
             Request::Plain(command)
             | Request::WithId(WriteId { kind: WriteKind::Unordered, .. }, command)
@@ -73,7 +72,7 @@ impl Replica {
                 return self.server_session.push(ticket, None, guard, command, bytes, deadline);
             }
             Request::WithId(write_id, command) => {
-                let guard = if command.is_read() && !command.is_quick() { Guard::Trial } else { Guard::None };
+                let guard = if command.is_read() { Guard::Trial } else { Guard::None };
                 return self.server_session.push(ticket, Some(write_id), guard, command, bytes, deadline);
             }
             // A removed member gets no more entries, so it wouldn't learn the outcome.
@@ -85,9 +84,15 @@ impl Replica {
                 self.server_session.push(ticket, None, Guard::None, command, bytes, deadline);
                 return self.server_session.set_needs_outcome(ticket, true);
             }
-            Request::OpenSession { random } => Proposal::Open { call: self.call_id(), kind, random },
-            Request::KeepAliveSession(session) => Proposal::KeepAlive { call: self.call_id(), kind, session },
-            Request::CloseSession(session) => Proposal::Close { call: self.call_id(), kind, session },
+            Request::OpenSession { random, owner } => {
+                Proposal::Open { call: self.call_id(), kind: SessionKind::Client(owner), random }
+            }
+            Request::KeepAliveSession(session, user) => {
+                Proposal::KeepAlive { call: self.call_id(), kind: SessionKind::Client(user.into()), session }
+            }
+            Request::CloseSession(session, user) => {
+                Proposal::Close { call: self.call_id(), kind: SessionKind::Client(user.into()), session }
+            }
             Request::Change(change) => Proposal::Admin { call: self.call_id(), change },
             Request::AwaitShards { patience_ms } => return self.await_shards(ticket, patience_ms),
         };
@@ -266,12 +271,8 @@ impl Replica {
                 {
                     // This session isn't needed: the client has timed out, or uses the session that
                     // an earlier copy of the call has opened.
-                    let kind = match self.server_session.was_opened_by(call) {
-                        true => SessionKind::Server,
-                        false => SessionKind::Client,
-                    };
                     let call = self.call_id();
-                    self.calls.push_own(Proposal::Close { call, kind, session });
+                    self.calls.push_own(Proposal::Close { call, kind: SessionKind::Server, session });
                 }
             }
         }

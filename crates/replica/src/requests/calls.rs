@@ -188,7 +188,11 @@ mod tests {
     }
 
     fn keep_alive(nonce: u64) -> Proposal {
-        Proposal::KeepAlive { call: id(nonce), kind: SessionKind::Client, session: SessionId(9) }
+        Proposal::KeepAlive {
+            call: id(nonce),
+            kind: SessionKind::Client(Default::default()),
+            session: SessionId(9),
+        }
     }
 
     fn empty() -> Calls {

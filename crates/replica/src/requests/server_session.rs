@@ -28,9 +28,6 @@ pub(crate) struct ServerSession {
     /// The pending call that opens the session or keeps it alive.
     call: Option<CallId>,
     called_at: u64,
-    /// The call that opened the session. A late copy of this call opens a second session, which the
-    /// replica closes.
-    opened_by: Option<CallId>,
     writes: VecDeque<Write>,
     proposed: usize,
     /// The congestion window: the limit for `proposed`.
@@ -62,7 +59,6 @@ impl ServerSession {
             id: None,
             call: None,
             called_at: 0,
-            opened_by: None,
             writes: VecDeque::new(),
             proposed: 0,
             proposed_max: usize::MAX,
@@ -110,16 +106,11 @@ impl ServerSession {
         self.call == Some(call)
     }
 
-    pub(crate) fn was_opened_by(&self, call: CallId) -> bool {
-        self.opened_by == Some(call)
-    }
-
     pub(crate) fn on_call_outcome(&mut self, outcome: &Outcome, now: u64, answers: &mut Answers) {
-        let call = self.call.take();
+        self.call = None;
         match outcome {
             Outcome::Opened(session) => {
                 self.id = Some(*session);
-                self.opened_by = call;
                 self.next_seq = 1;
                 self.attempt = 0;
                 self.proposed = 0;

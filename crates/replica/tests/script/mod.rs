@@ -81,7 +81,7 @@ pub fn append_of(bytes: usize) -> Command {
 }
 
 pub fn once(session: SessionId, seq: u64, command: Command) -> Request {
-    Request::once(session, Seq(seq), Seq(1), command)
+    Request::once(Default::default(), session, Seq(seq), Seq(1), command)
 }
 
 /// A write in the session of another server.

@@ -26,6 +26,7 @@ use hyper::{
     service::service_fn,
 };
 use hyper_util::rt::{TokioIo, TokioTimer};
+use pontoon_net::unauthenticated::UnauthenticatedList;
 use tokio::{
     io::{AsyncRead, AsyncWrite},
     net::TcpStream,
@@ -36,11 +37,7 @@ use tokio::{
 };
 
 use self::console::{Console, Visitor};
-use crate::{
-    client::Service,
-    core::CoreHandle,
-    net::{tls::is_offered, unauthenticated::UnauthenticatedList},
-};
+use crate::{client::Service, core::CoreHandle, net::tls::is_offered};
 
 /// Maximum number of open connections. Beyond that, each new connection replaces the oldest one.
 const CONNECTIONS_MAX: usize = 32;
@@ -135,7 +132,7 @@ async fn accept(listener: TcpListener, pages: Arc<Pages>) {
     loop {
         match listener.accept().await {
             Ok((stream, address)) => {
-                if unauthenticated.len() >= CONNECTIONS_MAX {
+                if unauthenticated.count() >= CONNECTIONS_MAX {
                     unauthenticated.evict_oldest();
                 }
                 let (pages, entry) = (pages.clone(), unauthenticated.enter());

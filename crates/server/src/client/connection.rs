@@ -24,6 +24,7 @@ mod time_slice;
 use std::{io, pin::pin, sync::Arc, time::Duration};
 
 use pontoon_connection::{ConnectionMachine, End};
+use pontoon_net::unauthenticated::Unauthenticated;
 use tokio::{
     io::{AsyncRead, AsyncReadExt, AsyncWrite},
     net::TcpStream,
@@ -41,10 +42,7 @@ use self::{
 use super::{clients::Registration, service::Service, state::ConnectionState, tls::Stream};
 use crate::{
     core::{ClientHandle, InTransit, memory::Share},
-    net::{
-        future::{if_ready, wait},
-        unauthenticated::Unauthenticated,
-    },
+    net::future::{if_ready, wait},
 };
 
 /// Serves a client until it leaves or breaks the protocol. After `stop` turns true, requests in

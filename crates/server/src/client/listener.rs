@@ -10,7 +10,7 @@ use std::{
     time::Duration,
 };
 
-use socket2::{SockRef, TcpKeepalive};
+use pontoon_net::unauthenticated::ACCEPTS_PER_YIELD;
 use tokio::{
     net::TcpStream,
     sync::watch,
@@ -26,21 +26,11 @@ use super::{
 };
 use crate::{
     Settings,
-    net::{future::wait, tls::is_local, unauthenticated::ACCEPTS_PER_YIELD},
+    net::{future::wait, tls::is_local},
 };
-
-/// The system probes an idle connection after this time, and closes it after three probes without a
-/// reply. So the server notices after 90 s that a client has vanished without closing its
-/// connection.
-const KEEPALIVE_TIME: Duration = Duration::from_secs(60);
-const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(10);
-const KEEPALIVE_PROBES: u32 = 3;
 
 /// Pause after a failed accept: the process is probably out of file descriptors.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
-
-/// Maximum number of evicted connections that haven't ended yet.
-const EVICTED_MAX: usize = 64;
 
 /// The server can't listen for clients.
 #[derive(Debug, thiserror::Error)]
@@ -167,7 +157,7 @@ impl Connections {
         }
         self.service.core.metrics().accepted.add(1);
         // A connection works without these options, too.
-        let _ = set_options(&stream);
+        let _ = pontoon_net::set_client_options(&stream);
         let (service, stop) = (self.service.clone(), self.stop.clone());
         let core = service.core.connect();
         let reactor = core.reactor.clone();
@@ -195,12 +185,7 @@ impl Connections {
             log_panic(ended);
         }
         let connections_max = connections_max(self.service.settings.connections_max, is_local);
-        match self.tasks.len().checked_sub(connections_max) {
-            None => true,
-            // The evicted connection ends a moment later. Until then, there's one connection more
-            // than allowed.
-            Some(excess) => excess < EVICTED_MAX && self.service.unauthenticated.evict_oldest(),
-        }
+        self.service.unauthenticated.make_room(self.tasks.len(), connections_max)
     }
 
     fn log_failed_accept(&self, error: &std::io::Error) {
@@ -221,15 +206,6 @@ pub(super) fn connections_max(connections_max: usize, is_local: bool) -> usize {
     if is_local { connections_max } else { connections_max - connections_max / 100 }
 }
 
-fn set_options(stream: &TcpStream) -> std::io::Result<()> {
-    stream.set_nodelay(true)?;
-    let keepalive = TcpKeepalive::new()
-        .with_time(KEEPALIVE_TIME)
-        .with_interval(KEEPALIVE_INTERVAL)
-        .with_retries(KEEPALIVE_PROBES);
-    SockRef::from(stream).set_tcp_keepalive(&keepalive)
-}
-
 fn log_panic(ended: Result<(), JoinError>) {
     // A network thread cancels its tasks when it stops.
     if let Err(error) = ended
@@ -242,18 +218,6 @@ fn log_panic(ended: Result<(), JoinError>) {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[tokio::test]
-    async fn the_system_closes_the_connection_of_a_lost_client() {
-        let listener = std::net::TcpListener::bind("127.0.0.1:0").expect("a free port");
-        let address = listener.local_addr().expect("the listener is bound");
-        let stream = TcpStream::connect(address).await.expect("the listener accepts");
-        set_options(&stream).expect("the system has these options");
-        let socket = SockRef::from(&stream);
-        assert!(socket.keepalive().expect("a socket has this option"));
-        let probes = socket.tcp_keepalive_interval().unwrap() * socket.tcp_keepalive_retries().unwrap();
-        assert_eq!(socket.tcp_keepalive_time().unwrap() + probes, Duration::from_secs(90));
-    }
 
     #[test]
     fn some_connections_are_reserved_for_this_machine() {

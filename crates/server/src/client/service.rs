@@ -12,6 +12,7 @@ use pontoon_kv::{
     ClusterId, ClusterMode, Keyspace, Limits, Slot,
     acl::{User, Users},
 };
+use pontoon_net::unauthenticated::UnauthenticatedList;
 use pontoon_replica::{Answer, Directory, NotExecuted, Request};
 
 use super::{
@@ -33,7 +34,7 @@ use crate::{
         member_queries::MemberQueries,
     },
     diagnosis::{sampler::ClientPort, slow, slow_log::SlowLog, survey::Survey},
-    net::{log_throttle::LogThrottle, unauthenticated::UnauthenticatedList},
+    net::log_throttle::LogThrottle,
     peer::Peers,
     workers::{OnDemand, PinView},
 };

@@ -10,7 +10,7 @@ use pontoon_connection::{
     transaction::Transaction,
 };
 use pontoon_kv::{
-    Command, Database, Index,
+    Command, Database, Index, Principal,
     acl::{PasswordHash, User, Users, hash_password},
     registry::{ADMIN, NO_AUTH, PUBSUB, Spec, class},
 };
@@ -176,6 +176,11 @@ impl ConnectionState {
 
     pub(crate) fn is_authenticated(&self) -> bool {
         self.user.is_some()
+    }
+
+    /// The owner of the client's sessions.
+    pub(crate) fn principal(&self) -> Result<Principal, Reject> {
+        Ok(self.user.as_ref().ok_or(Reject::NoAuth)?.principal())
     }
 
     /// Returns false if the name or the password is wrong.

@@ -202,6 +202,6 @@ mod tests {
         assert_eq!(needed(Request::Plain(append(LARGE_WRITE_BYTES))), Some(LARGE_WRITE_BYTES));
         let read = Command::mget([text(LARGE_WRITE_BYTES)]);
         assert_eq!(needed(Request::Plain(read)), None);
-        assert_eq!(needed(Request::OpenSession { random: 0 }), None);
+        assert_eq!(needed(Request::OpenSession { random: 0, owner: Default::default() }), None);
     }
 }

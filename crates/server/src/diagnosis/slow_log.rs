@@ -241,6 +241,7 @@ pub(crate) fn secrets(words: &[Bytes]) -> Vec<usize> {
     match () {
         () if is(0, "auth") => places.collect(),
         () if is(0, "acl") && is(1, "setuser") => places.skip(1).collect(),
+        () if is(0, "session") || is(0, "once") => vec![1 + usize::from(is(0, "session"))],
         () if is(0, "hello") => {
             places.filter(|at| is(*at, "auth")).flat_map(|auth| [auth + 1, auth + 2]).collect()
         }
@@ -276,6 +277,8 @@ mod tests {
     #[test]
     fn passwords_never_appear_in_the_slow_log() {
         for (request, entry) in [
+            ("SESSION KEEPALIVE 77", "SESSION KEEPALIVE (redacted)"),
+            ("once 77 2 1 INCR n", "once (redacted) 2 1 INCR n"),
             ("AUTH secret", "AUTH (redacted)"),
             ("auth me secret", "auth (redacted) (redacted)"),
             ("HELLO 3 AUTH me secret SETNAME x", "HELLO 3 AUTH (redacted) (redacted) SETNAME x"),

@@ -5,4 +5,3 @@ pub(crate) mod future;
 pub(crate) mod log_throttle;
 pub(crate) mod text;
 pub(crate) mod tls;
-pub(crate) mod unauthenticated;

@@ -3,6 +3,7 @@
 use std::{io::ErrorKind, net::IpAddr, sync::Arc, time::Duration};
 
 use pontoon_kv::Change;
+use pontoon_net::unauthenticated::{ACCEPTS_PER_YIELD, Unauthenticated, UnauthenticatedList};
 use pontoon_replica::Input;
 use pontoon_wire::handshake::{Peer, Purpose};
 use tokio::{
@@ -17,7 +18,6 @@ use super::{
     sink::deliver,
     snapshot_transfer,
 };
-use crate::net::unauthenticated::{ACCEPTS_PER_YIELD, Unauthenticated, UnauthenticatedList};
 
 /// Maximum number of unauthenticated connections. (Each member has up to three authenticated ones:
 /// a new connection replaces the previous one with the same purpose.)
@@ -37,7 +37,7 @@ pub(super) async fn run(context: Arc<Context>, listener: TcpListener) {
         };
         match connection {
             Ok((stream, address)) => {
-                if unauthenticated.len() >= UNAUTHENTICATED_MAX {
+                if unauthenticated.count() >= UNAUTHENTICATED_MAX {
                     unauthenticated.evict_oldest();
                 }
                 connections.spawn(serve(context.clone(), stream, address.ip(), unauthenticated.enter()));

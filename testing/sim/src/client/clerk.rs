@@ -197,11 +197,11 @@ fn request(sent: &WireRequest) -> Request {
         WireRequest::Plain(words) => Request::Plain(parse(words)),
         WireRequest::Once { sid, seq, ack, command } => {
             let (session, seq, ack) = (SessionId(*sid), Seq(*seq), Seq(*ack));
-            Request::once(session, seq, ack, parse(command))
+            Request::once(Default::default(), session, seq, ack, parse(command))
         }
-        WireRequest::OpenSession => Request::OpenSession { random: 0 },
-        WireRequest::KeepAlive { sid } => Request::KeepAliveSession(SessionId(*sid)),
-        WireRequest::CloseSession { sid } => Request::CloseSession(SessionId(*sid)),
+        WireRequest::OpenSession => Request::OpenSession { random: 0, owner: Default::default() },
+        WireRequest::KeepAlive { sid } => Request::KeepAliveSession(SessionId(*sid), Default::default()),
+        WireRequest::CloseSession { sid } => Request::CloseSession(SessionId(*sid), Default::default()),
         WireRequest::Members | WireRequest::Shards | WireRequest::Identify => {
             unreachable!("no server gets {sent:?}")
         }

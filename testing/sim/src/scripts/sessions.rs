@@ -34,7 +34,7 @@ pub(super) fn expiry_is_the_same_everywhere(world: &mut World, leader: Server) -
 }
 
 fn open(world: &mut World, server: Server) -> Result<SessionId, Violation> {
-    match world.request(server, Request::OpenSession { random: 0 })? {
+    match world.request(server, Request::OpenSession { random: 0, owner: Default::default() })? {
         Answer::Opened(session) => Ok(session),
         other => Err(Violation::new("a session opens", format!("{other:?}"))),
     }
@@ -48,7 +48,8 @@ fn append(
     expected: Answer,
 ) -> Result<(), Violation> {
     let command = parse(&words("APPEND k x;"));
-    let answer = world.request(server, Request::once(session, Seq(seq), Seq(seq), command))?;
+    let answer =
+        world.request(server, Request::once(Default::default(), session, Seq(seq), Seq(seq), command))?;
     ensure!(answer == expected, "an answer is as expected", "{answer:?}, not {expected:?}");
     Ok(())
 }

@@ -271,7 +271,7 @@ impl World {
             return self.end_connection(waiting, answer);
         };
         trace!(self, "n{} gets a request of c{client}: {request:?}", label(server));
-        if let Request::OpenSession { random } = &mut request {
+        if let Request::OpenSession { random, .. } = &mut request {
             *random = node.rng.next();
         }
         let ticket = Ticket(process.next_ticket);

@@ -20,13 +20,13 @@ use pontoon_connection::{
     blocking::wait_for_data,
     notify::{BlockedClients, Subscription, Topic},
     protocol::{Control, Envelope, Status},
-    proxy::{Proxied, check_cluster, check_shard, ping, read_nothing},
+    proxy::{Proxied, check_cluster, check_shard, ping, read_nothing, requeue},
     pubsub,
     tracking::{Options, Recipient, Tracking},
     transaction::Transaction,
 };
 use pontoon_kv::{
-    Database, Limits, SessionId,
+    Credentials, Database, Limits, SessionId,
     acl::Users,
     registry::{FOR_SUBSCRIBERS, PING, PUBSUB, Spec, class},
 };
@@ -218,7 +218,7 @@ impl State {
         let waited_ms = envelope.age.unwrap_or_default().as_millis() as u64;
         let action = if words.is_empty() { read_nothing() } else { self.command(&words, waited_ms, limits) };
         match &mut self.proxy {
-            Some(proxy) => proxy.with_id(envelope, action),
+            Some(proxy) => proxy.with_id(envelope, Default::default(), action),
             None => action,
         }
     }
@@ -226,13 +226,20 @@ impl State {
     fn control(&mut self, control: Control, limits: &Limits) -> Action<State> {
         let slots = self.directory.members.slots;
         match control {
-            Control::Begin(cluster, shard, _) => {
+            Control::Begin(cluster, shard, _, grant) => {
                 match check_cluster(&cluster, self.directory.members.cluster.id)
                     .and(check_shard(shard, slots))
                 {
-                    Ok(()) => self.proxy = Some(Proxied::default()),
+                    Ok(()) => self.proxy = Some(Proxied::new(grant)),
                     Err(error) => return Action::Reply(Reply::Error(error.into())),
                 }
+            }
+            Control::Open(grant) => {
+                let owner = Credentials { grant: Some(grant), ..Credentials::DEFAULT };
+                return Action::Request(Request::OpenSession { random: 0, owner });
+            }
+            Control::Requeue(grant, session, seq) => {
+                return requeue(Credentials { grant: Some(grant), ..Credentials::DEFAULT }, session, seq);
             }
             Control::OtherVersion(_) => unreachable!("there's one version"),
             Control::Discard => self.transaction = Transaction::default(),
@@ -278,9 +285,9 @@ impl State {
         let transaction = &mut self.transaction;
         match (&words[0][..], &mut transaction.queue) {
             (b"SESSION", _) => Action::Request(match &words[1][..] {
-                b"OPEN" => Request::OpenSession { random: 0 },
-                b"KEEPALIVE" => Request::KeepAliveSession(session()),
-                _ => Request::CloseSession(session()),
+                b"OPEN" => Request::OpenSession { random: 0, owner: Default::default() },
+                b"KEEPALIVE" => Request::KeepAliveSession(session(), Default::default()),
+                _ => Request::CloseSession(session(), Default::default()),
             }),
             (b"PONTOON", _) => Action::Reply(describe(&words[1], &self.directory, self.node)),
             (b"HELLO", _) => {

@@ -39,11 +39,11 @@ impl World {
 
 fn requests(rng: &mut Rng, sessions: &[(SessionId, SessionKind, Seq)]) -> (Vec<Request>, Attempt) {
     match rng.below(8) {
-        0 => (vec![Request::OpenSession { random: 0 }], 0),
+        0 => (vec![Request::OpenSession { random: 0, owner: Default::default() }], 0),
         1..4 if !sessions.is_empty() => {
             let (session, kind, next) = *rng.pick(sessions);
             match kind {
-                SessionKind::Client => in_client_session(rng, session, next),
+                SessionKind::Client(_) => in_client_session(rng, session, next),
                 SessionKind::Server => (in_server_session(rng, session, next), FORBIDDEN),
             }
         }
@@ -60,8 +60,8 @@ fn requests(rng: &mut Rng, sessions: &[(SessionId, SessionKind, Seq)]) -> (Vec<R
 /// acknowledged.
 fn in_client_session(rng: &mut Rng, session: SessionId, next: Seq) -> (Vec<Request>, Attempt) {
     match rng.below(4) {
-        0 if rng.chance(0.1) => (vec![Request::CloseSession(session)], 0),
-        0 | 1 => (vec![Request::KeepAliveSession(session)], 0),
+        0 if rng.chance(0.1) => (vec![Request::CloseSession(session, Default::default())], 0),
+        0 | 1 => (vec![Request::KeepAliveSession(session, Default::default())], 0),
         _ => (vec![append(session, rng.below(next.0), rng.below(1_000))], FORBIDDEN),
     }
 }
@@ -70,15 +70,15 @@ fn in_client_session(rng: &mut Rng, session: SessionId, next: Seq) -> (Vec<Reque
 /// These requests have the sequence numbers of the server's pending writes.
 fn in_server_session(rng: &mut Rng, session: SessionId, next: Seq) -> Vec<Request> {
     match rng.below(6) {
-        0 => vec![Request::CloseSession(session)],
-        1 => vec![Request::KeepAliveSession(session)],
+        0 => vec![Request::CloseSession(session, Default::default())],
+        1 => vec![Request::KeepAliveSession(session, Default::default())],
         _ => (next.0..next.0 + 8).map(|seq| append(session, seq, 1)).collect(),
     }
 }
 
 /// An append to a key of the other clients. If it takes effect, their histories show it.
 fn append(session: SessionId, seq: u64, ack: u64) -> Request {
-    Request::once(session, Seq(seq), Seq(ack), parse(&words("APPEND k0 intruder;")))
+    Request::once(Default::default(), session, Seq(seq), Seq(ack), parse(&words("APPEND k0 intruder;")))
 }
 
 /// A script whose result depends on all that could differ between two servers: random numbers, the

@@ -124,7 +124,7 @@ impl World {
     pub fn add_proxy(&mut self, given: Vec<String>, request_timeout: Option<Duration>) {
         trace!(self, "the proxy gets the servers {given:?}, and the timeout {request_timeout:?}");
         self.proxy = Some(Proxy {
-            router: Router::new(ClerkOptions::new(given), request_timeout, self.rng.next()),
+            router: Router::new(ClerkOptions::new(given), request_timeout, self.rng.next(), self.now.into()),
             ticks_at: 0,
             relays: BTreeMap::new(),
             wires: BTreeMap::new(),
@@ -320,8 +320,12 @@ impl World {
         let links: Vec<_> = if is_done { Vec::new() } else { relay.ends().1.each().map(take).collect() };
         let is_own = |owner: &Owner| matches!(owner, Owner::Relay(own, _) if *own == application);
         let old: Vec<Owner> = wires.values().map(|wire| wire.owner).filter(is_own).collect();
-        let wake_at =
-            earlier(relay.wake_at(now, router).into_iter().chain(drains_at).min(), wakes_at, now_us);
+        let written_at = (relay.awaits_pop() && !replies.is_empty()).then_some(now);
+        let wake_at = earlier(
+            relay.wake_at(now, router).into_iter().chain(drains_at).chain(written_at).min(),
+            wakes_at,
+            now_us,
+        );
         if is_done {
             relay.end(now, router);
             relays.remove(&application);

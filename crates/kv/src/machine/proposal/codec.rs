@@ -3,13 +3,16 @@
 use bytes::Bytes;
 
 use crate::{
-    Addresses, ArchiveRecord, CallId, Change, ClockState, ClusterId, Command, DefinitionsVersion,
-    FeatureLevel, FolderId, Guard, Levels, NodeId, Proposal, Seq, SessionId, SessionKind, Shard, Slot,
-    SplitStep, WriteId, WriteKind,
+    Addresses, ArchiveRecord, CallId, Change, ClockState, ClusterId, Command, Credentials,
+    DefinitionsVersion, FeatureLevel, FolderId, Guard, Levels, NodeId, Proposal, Seq, SessionId, SessionKind,
+    Shard, Slot, SplitStep, WriteId, WriteKind,
     codec::{DecodeError, Decoder, Encoding, put_bytes, put_list, put_varint},
     data::slots::read_database,
     exec::acl::{UserChange, UserId},
 };
+
+/// Set in a proposal's tag if credentials follow the write id.
+const HAS_SENDER: u8 = 0x40;
 
 impl Encoding for Proposal {
     const NAME: &'static str = "proposal";
@@ -38,7 +41,10 @@ impl Encoding for Proposal {
                     Some(WriteKind::Ordered { .. }) => 7,
                     Some(WriteKind::Attempt { .. }) => 8,
                     Some(WriteKind::Unordered) => 9,
+                    Some(WriteKind::Requeue) => 10,
                 };
+                let has_sender = write_id.is_some_and(|write_id| write_id.sender != Credentials::DEFAULT);
+                let kind = if has_sender { kind | HAS_SENDER } else { kind };
                 out.push(match guard {
                     Guard::None => kind,
                     Guard::Trial => 0x10 | kind,
@@ -75,15 +81,17 @@ impl Encoding for Proposal {
                 kind: SessionKind::read(from)?,
                 session: SessionId(from.varint()?),
             },
-            tag @ ..0x30 if let kind @ (5 | 7..=9) = tag & 0x0f => Proposal::Server {
-                session: SessionId(from.varint()?),
-                seq: Seq(from.varint()?),
-                ack: Seq(from.varint()?),
-                attempt: from.varint_u32()?,
-                guard: [Guard::None, Guard::Trial, Guard::Chained][usize::from(tag >> 4)],
-                write_id: if kind == 5 { None } else { Some(read_write_id(from, kind)?) },
-                command: Command::read(from)?,
-            },
+            tag @ (..0x30 | 0x40..0x70) if let kind @ (5 | 7..=10 | 0x47..=0x4a) = tag & 0x4f => {
+                Proposal::Server {
+                    session: SessionId(from.varint()?),
+                    seq: Seq(from.varint()?),
+                    ack: Seq(from.varint()?),
+                    attempt: from.varint_u32()?,
+                    guard: [Guard::None, Guard::Trial, Guard::Chained][usize::from(tag >> 4 & 3)],
+                    write_id: if kind == 5 { None } else { Some(read_write_id(from, kind)?) },
+                    command: Command::read(from)?,
+                }
+            }
             6 => Proposal::Admin { call: read_call(from)?, change: Change::read(from)? },
             tag => return Err(DecodeError::Tag { what: Proposal::NAME, tag }),
         })
@@ -252,16 +260,21 @@ impl Encoding for SessionKind {
     const VERSION: u8 = 1;
 
     fn write(&self, out: &mut Vec<u8>) {
-        out.push(match self {
-            SessionKind::Client => 0,
-            SessionKind::Server => 1,
-        });
+        match *self {
+            SessionKind::Client(Credentials::DEFAULT) => out.push(0),
+            SessionKind::Server => out.push(1),
+            SessionKind::Client(owner) => {
+                out.push(2);
+                owner.write(out);
+            }
+        }
     }
 
     fn read(from: &mut Decoder) -> Result<SessionKind, DecodeError> {
         match from.byte()? {
-            0 => Ok(SessionKind::Client),
+            0 => Ok(SessionKind::Client(Default::default())),
             1 => Ok(SessionKind::Server),
+            2 => Credentials::read(from).map(SessionKind::Client),
             tag => Err(DecodeError::Tag { what: SessionKind::NAME, tag }),
         }
     }
@@ -288,6 +301,9 @@ fn put_write_id(out: &mut Vec<u8>, write_id: &WriteId) {
     if let WriteKind::Ordered { after } | WriteKind::Attempt { after } = write_id.kind {
         put_varint(out, after.0);
     }
+    if write_id.sender != Credentials::DEFAULT {
+        write_id.sender.write(out);
+    }
 }
 
 /// Reads the write id of a proposal with this tag.
@@ -296,10 +312,12 @@ fn read_write_id(from: &mut Decoder, tag: u8) -> Result<WriteId, DecodeError> {
         session: SessionId(from.varint()?),
         seq: Seq(from.varint()?),
         ack: Seq(from.varint()?),
-        kind: match tag {
+        kind: match tag & !HAS_SENDER {
             7 => WriteKind::Ordered { after: Seq(from.varint()?) },
             8 => WriteKind::Attempt { after: Seq(from.varint()?) },
-            _ => WriteKind::Unordered,
+            9 => WriteKind::Unordered,
+            _ => WriteKind::Requeue,
         },
+        sender: if tag & HAS_SENDER == 0 { Credentials::DEFAULT } else { Credentials::read(from)? },
     })
 }

@@ -4,10 +4,11 @@ use std::collections::VecDeque;
 
 use bytes::BufMut;
 
-use super::{Client, Kind, Record, Recorded, Server, Session};
+use super::{Client, Credentials, Kind, Principal, Record, Recorded, Server, Session};
 use crate::{
     ClusterTime, Reply, Seq, SessionKind,
     codec::{DecodeError, Decoder, Encoding, put_varint},
+    commands::requeue::Pop,
     data::record::Chunked,
     redis::reply::codec::read_tagged_reply,
     store::layout::ValueId,
@@ -27,10 +28,14 @@ impl Encoding for Session {
     fn write(&self, out: &mut Vec<u8>) {
         match &self.kind {
             Kind::Client(client) => {
-                SessionKind::Client.write(out);
+                client.kind().write(out);
                 put_varint(out, self.active.0);
                 put_varint(out, u64::from(client.window));
                 put_varint(out, client.floor.0);
+                if let Some(loan) = &client.loan {
+                    put_varint(out, loan.borrower.0);
+                    Pop::write(loan.pop, out);
+                }
                 let mut before = client.floor;
                 for Record { seq, reply } in &client.records {
                     put_varint(out, seq.0 - before.0);
@@ -50,16 +55,20 @@ impl Encoding for Session {
         let kind = SessionKind::read(from)?;
         let active = ClusterTime(from.varint()?);
         let kind = match kind {
-            SessionKind::Client => Kind::Client(read_client(from)?),
+            SessionKind::Client(owner) => Kind::Client(read_client(owner, from)?),
             SessionKind::Server => Kind::Server(Server { next: Seq(from.varint()?) }),
         };
         Ok(Session { active, dirty: false, kind })
     }
 }
 
-fn read_client(from: &mut Decoder) -> Result<Client, DecodeError> {
-    let window = from.varint_u32()?;
+fn read_client(owner: Credentials, from: &mut Decoder) -> Result<Client, DecodeError> {
+    let mut client = Client::new(owner, from.varint_u32()?);
     let floor = Seq(from.varint()?);
+    if let Some(loan) = &mut client.loan {
+        loan.borrower = Principal(from.varint()?);
+        loan.pop = Pop::read(from)?;
+    }
     let mut records = VecDeque::new();
     let mut before = floor;
     while from.remaining() > 0 {
@@ -74,7 +83,7 @@ fn read_client(from: &mut Decoder) -> Result<Client, DecodeError> {
         }
         records.push_back(Record { seq, reply: Recorded::read(from)? });
     }
-    let mut client = Client { window, reply_cost: 0, floor, records };
+    let mut client = Client { floor, records, ..client };
     client.reply_cost = client.sum_from(floor, Recorded::cost);
     Ok(client)
 }
@@ -129,7 +138,9 @@ mod tests {
             [Recorded::Ok, Recorded::Nil, Recorded::Integer(-5), small, chunked, Recorded::Deferred];
         let records =
             (7..).step_by(3).map(Seq).zip(replies).map(|(seq, reply)| Record { seq, reply }).collect();
-        let client = Kind::Client(Client { window: 256, reply_cost: 18, floor: Seq(7), records });
+        let proxy = Credentials { user: Principal(3), grant: Some(crate::Grant::of(b"secret")) };
+        let client =
+            Kind::Client(Client { reply_cost: 18, floor: Seq(7), records, ..Client::new(proxy, 256) });
         for kind in [client, Kind::Server(Server { next: Seq(300) })] {
             let session = Session { active: ClusterTime(1000), dirty: false, kind };
             let record = session.encode();

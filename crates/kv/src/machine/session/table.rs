@@ -2,13 +2,17 @@
 
 use std::collections::{BTreeMap, BTreeSet, btree_map::Entry};
 
-use super::{Client, Kind, Recorded, Server, Session, Verdict};
+use super::{
+    Client, Kind, Recorded, Server, Session, Verdict,
+    shares::{Held, Shares},
+};
 use crate::{
-    ClusterTime, Limits, Outcome, Reader, Refusal, Seq, SessionId, SessionKind, StoreError, WriteId,
-    WriteKind,
+    ClusterTime, Command, Limits, Outcome, Reader, Refusal, Reply, Seq, SessionId, SessionKind, StoreError,
+    WriteId, WriteKind,
     codec::Encoding,
+    commands::requeue::Pop,
     data::{overlay::Overlay, record::Chunked},
-    exec::blocking::Miss,
+    exec::{acl::Users, blocking::Miss},
     store::{
         layout::{SESSION, damaged, session_key},
         try_scan,
@@ -27,24 +31,10 @@ const UNKNOWN: Outcome = Outcome::Refused(Refusal::SessionUnknown);
 pub(crate) struct Sessions {
     by_id: BTreeMap<SessionId, Session>,
     by_active: BTreeSet<(ClusterTime, SessionId)>,
-    /// Number of the sessions that belong to clients.
-    clients: usize,
     /// Sessions to write with the batch. Some may have been removed since.
     dirty: Vec<SessionId>,
-    /// Number and cost of the recorded replies of all sessions.
-    replies: Replies,
+    shares: Shares,
 }
-
-/// Number and cost of recorded replies.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-struct Replies {
-    count: usize,
-    cost: u64,
-}
-
-/// Limits for the recorded replies of all sessions together. They bound the memory, about 200 bytes
-/// for each reply, and the work of a single log entry if all sessions expire at once.
-const REPLIES_MAX: Replies = Replies { count: 1 << 20, cost: 1 << 20 };
 
 /// A request in a server's session, at the session time `now`.
 #[derive(Debug, Clone, Copy)]
@@ -64,8 +54,10 @@ impl Sessions {
             let id = SessionId(u64::from_be_bytes(id));
             let session = Session::decode(record).map_err(|error| damaged("a session record", error))?;
             sessions.by_active.insert((session.active, id));
-            sessions.count(Replies::default(), session.replies());
-            sessions.clients += usize::from(session.is(SessionKind::Client));
+            if let Kind::Client(client) = &session.kind {
+                sessions.shares.replace(client.owner, Held::NOTHING, Held::SESSION);
+                sessions.shares.replace(client.user(), Held::NOTHING, client.replies());
+            }
             sessions.by_id.insert(id, session);
             Ok(())
         })?;
@@ -79,7 +71,7 @@ impl Sessions {
     /// Each session's id and kind, and the lowest seq that it may still execute.
     pub(crate) fn iter(&self) -> impl Iterator<Item = (SessionId, SessionKind, Seq)> {
         self.by_id.iter().map(|(id, session)| match &session.kind {
-            Kind::Client(client) => (*id, SessionKind::Client, client.floor),
+            Kind::Client(client) => (*id, client.kind(), client.floor),
             Kind::Server(server) => (*id, SessionKind::Server, server.next),
         })
     }
@@ -104,15 +96,19 @@ impl Sessions {
     ) -> Outcome {
         // A server without a session can't serve plain Redis clients, so it has no limit. Then the
         // sessions that its crashes leave must not take the room of clients.
-        if kind == SessionKind::Client && self.clients >= limits.sessions_max as usize {
+        if let SessionKind::Client(owner) = kind
+            && !self.shares.may_open(owner.user, limits.sessions_max)
+        {
             return Outcome::Refused(Refusal::TooManySessions);
         }
         let Entry::Vacant(place) = self.by_id.entry(id) else {
             return Outcome::Refused(Refusal::SessionExists);
         };
-        self.clients += usize::from(kind == SessionKind::Client);
         let kind = match kind {
-            SessionKind::Client => Kind::Client(Client::new(limits.session_window)),
+            SessionKind::Client(owner) => {
+                self.shares.replace(owner.user, Held::NOTHING, Held::SESSION);
+                Kind::Client(Client::new(owner, limits.session_window))
+            }
             SessionKind::Server => Kind::Server(Server::new()),
         };
         place.insert(Session { active: now, dirty: true, kind });
@@ -136,7 +132,8 @@ impl Sessions {
     }
 
     pub(crate) fn close(&mut self, id: SessionId, kind: SessionKind, state: &mut Overlay<'_>) -> Outcome {
-        let Some(session) = self.by_id.get(&id).filter(|session| session.is(kind)) else { return UNKNOWN };
+        let may_close = |session: &&Session| kind == SessionKind::Server || session.is(kind);
+        let Some(session) = self.by_id.get(&id).filter(may_close) else { return UNKNOWN };
         self.by_active.remove(&(session.active, id));
         self.remove(id, state);
         Outcome::Done
@@ -152,11 +149,41 @@ impl Sessions {
         }
     }
 
+    /// Closes the sessions whose owners have been deleted.
+    pub(crate) fn close_orphans(&mut self, users: &Users, state: &mut Overlay<'_>) {
+        let known: BTreeSet<_> = users.iter().map(|user| user.principal()).collect();
+        if self.shares.owners().all(|owner| known.contains(&owner)) {
+            return;
+        }
+        let is_orphan = |kind| matches!(kind, SessionKind::Client(owner) if !known.contains(&owner.user));
+        for (id, kind, _) in self.iter().filter(|(_, kind, _)| is_orphan(*kind)).collect::<Vec<_>>() {
+            self.close(id, kind, state);
+        }
+    }
+
+    /// Finds the pop that a [requeue](WriteKind::Requeue) undoes, and its recorded reply.
+    pub(crate) fn pop_before(
+        &self,
+        requeue: WriteId,
+        reader: &dyn Reader,
+    ) -> Result<Option<(Pop, Reply)>, StoreError> {
+        if let Some(Session { kind: Kind::Client(client), .. }) = self.by_id.get(&requeue.session)
+            && client.authorize(requeue).is_ok()
+            && let Some(pop) = client.loan.as_ref().and_then(|loan| loan.pop)
+            && let Some(last) = client.records.back()
+            && last.seq.0.checked_add(1) == Some(requeue.seq.0)
+        {
+            return Ok(Some((pop, last.reply.reply(reader)?)));
+        }
+        Ok(None)
+    }
+
     /// Processes a write in a client's session. Calls `execute` if the write is new, and it's its
     /// turn.
     pub(crate) fn with_id<'s>(
         &mut self,
         write_id: WriteId,
+        command: &Command,
         now: ClusterTime,
         state: &mut Overlay<'s>,
         execute: impl FnOnce(&mut Overlay<'s>) -> Result<Outcome, StoreError>,
@@ -165,18 +192,18 @@ impl Sessions {
         let Some(session) = self.by_id.get_mut(&write_id.session) else {
             return refuse(Refusal::SessionUnknown);
         };
-        let before = session.replies();
         let Kind::Client(client) = &mut session.kind else { return refuse(Refusal::SessionUnknown) };
-        if let Err(refusal) = client.check_order(write_id) {
+        if let Err(refusal) = client.authorize(write_id).and_then(|()| client.check_order(write_id)) {
             return refuse(refusal);
         }
-        let mut changed = false;
+        let (user, before, mut changed) = (client.user(), client.replies(), false);
         let outcome = match client.judge(write_id.seq, write_id.ack) {
             Verdict::Refused(refusal) => return refuse(refusal),
             Verdict::Recorded(recorded) => Outcome::Reply(recorded.reply(state)?),
-            // Above the limit for all sessions, each session may still record one reply.
+            // Beyond its user's share, each session may still record one reply.
             Verdict::Execute
-                if self.replies.exceed(REPLIES_MAX) && write_id.seq > client.floor.max(write_id.ack) =>
+                if write_id.seq > client.floor.max(write_id.ack)
+                    && !self.shares.may_store(write_id.sender.user, state.disks_full) =>
             {
                 return refuse(Refusal::OutsideWindow);
             }
@@ -191,17 +218,26 @@ impl Sessions {
                     Outcome::IdRefused(Refusal::Deferred) => client.record(write_id.seq, Recorded::Deferred),
                     _ => return Ok(outcome),
                 }
+                if let Some(loan) = &mut client.loan {
+                    let is_last = || client.records.back().is_some_and(|last| last.seq == write_id.seq);
+                    loan.pop = if is_attempt && is_last() { Pop::of(command) } else { None };
+                    loan.borrower = write_id.sender.user;
+                }
                 changed = true;
                 outcome
             }
         };
         changed |= client.acknowledge(write_id.ack, state);
+        if user == client.user() {
+            self.shares.replace(user, before, client.replies());
+        } else {
+            self.shares.replace(user, before, Held::NOTHING);
+            self.shares.replace(client.user(), Held::NOTHING, client.replies());
+        }
         if changed {
             mark(write_id.session, &mut session.dirty, &mut self.dirty);
         }
         touch(write_id.session, session, now, &mut self.by_active, &mut self.dirty);
-        let after = session.replies();
-        self.count(before, after);
         Ok(outcome)
     }
 
@@ -236,9 +272,9 @@ impl Sessions {
     /// Removes a session that is no longer in `by_active`, together with its replies.
     fn remove(&mut self, id: SessionId, state: &mut Overlay<'_>) {
         let session = self.by_id.remove(&id).expect("a session in the order of expiry is open");
-        self.count(session.replies(), Replies::default());
         if let Kind::Client(client) = session.kind {
-            self.clients -= 1;
+            self.shares.replace(client.owner, Held::SESSION, Held::NOTHING);
+            self.shares.replace(client.user(), client.replies(), Held::NOTHING);
             for record in client.records {
                 if let Recorded::Chunked(chunked) = record.reply {
                     state.discard_chunks(&chunked);
@@ -247,29 +283,11 @@ impl Sessions {
         }
         state.put(session_key(id), None);
     }
-
-    /// Updates the totals of all sessions after the replies of one session have changed from
-    /// `before` to `now`.
-    fn count(&mut self, before: Replies, now: Replies) {
-        self.replies.count = self.replies.count + now.count - before.count;
-        self.replies.cost = self.replies.cost + now.cost - before.cost;
-    }
 }
 
-impl Session {
-    fn replies(&self) -> Replies {
-        match &self.kind {
-            Kind::Client(client) => {
-                Replies { count: client.records.len(), cost: u64::from(client.reply_cost) }
-            }
-            Kind::Server(_) => Replies::default(),
-        }
-    }
-}
-
-impl Replies {
-    fn exceed(self, max: Replies) -> bool {
-        self.count >= max.count || self.cost >= max.cost
+impl Client {
+    fn replies(&self) -> Held {
+        Held { sessions: 0, replies: self.records.len() as u64, reply_cost: self.reply_cost.into() }
     }
 }
 
@@ -299,23 +317,31 @@ fn mark(id: SessionId, dirty: &mut bool, list: &mut Vec<SessionId>) {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::Reply;
     use crate::{Index, MemStore, data::databases::Databases, store::arena::Arena};
+    use crate::{Principal, session::shares::REPLIES_MAX};
 
     const NOW: ClusterTime = ClusterTime(1);
     const ID: SessionId = SessionId(1);
 
     fn with_one_session() -> Sessions {
         let mut sessions = Sessions::default();
-        sessions.open(ID, SessionKind::Client, NOW, &Limits::default());
+        sessions.open(ID, SessionKind::Client(Default::default()), NOW, &Limits::default());
         sessions
     }
 
     fn once(sessions: &mut Sessions, seq: u64, ack: u64) -> Outcome {
         let (store, mut arena) = (MemStore::new(), Arena::default());
         let mut state = Overlay::new(&store, Index(0), Databases::default(), &mut arena);
-        let write_id = WriteId { session: ID, seq: Seq(seq), ack: Seq(ack), kind: WriteKind::Unordered };
-        sessions.with_id(write_id, NOW, &mut state, |_| Ok(Outcome::Reply(Reply::Ok))).expect("memory works")
+        let write_id = WriteId {
+            session: ID,
+            seq: Seq(seq),
+            ack: Seq(ack),
+            kind: WriteKind::Unordered,
+            sender: Default::default(),
+        };
+        sessions
+            .with_id(write_id, &Command::barrier(), NOW, &mut state, |_| Ok(Outcome::Reply(Reply::Ok)))
+            .expect("memory works")
     }
 
     fn recorded(sessions: &Sessions, id: SessionId) -> (usize, usize) {
@@ -335,14 +361,16 @@ mod tests {
             once(&mut sessions, seq, 1);
         }
         once(&mut sessions, 201, 201);
-        sessions.keep_alive(ID, SessionKind::Client, NOW);
+        sessions.keep_alive(ID, SessionKind::Client(Default::default()), NOW);
         assert_eq!(recorded(&sessions, ID), (1, 1));
     }
 
     #[test]
     fn above_the_limit_each_session_keeps_one_reply() {
         let mut sessions = with_one_session();
-        sessions.replies = REPLIES_MAX;
+        let all = Held { replies: 2 * REPLIES_MAX, ..Held::NOTHING };
+        sessions.shares.replace(Principal::default(), Held::NOTHING, all);
+        assert!(sessions.shares.may_store(Principal(1), false), "other users still have room");
         assert_eq!(once(&mut sessions, 2, 1), Outcome::IdRefused(Refusal::OutsideWindow));
         assert_eq!(once(&mut sessions, 1, 1), Outcome::Reply(Reply::Ok));
         assert_eq!(once(&mut sessions, 2, 2), Outcome::Reply(Reply::Ok));

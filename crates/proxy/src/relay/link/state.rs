@@ -49,6 +49,10 @@ pub(in crate::relay) struct Stream {
     pub(in crate::relay) failures: u32,
     /// Whether the link has been ready. It may get further requests about the context.
     pub(in crate::relay) is_restored: bool,
+    /// Whether the link needed a login when it was opened.
+    pub(in crate::relay) is_anonymous: bool,
+    /// Number of answers to skip, because their requests have been sent again.
+    pub(in crate::relay) ignored: usize,
     /// The link follows no other route by choice before this time.
     pub(in crate::relay) stays_until: Duration,
     /// See [`Route::links`].
@@ -140,6 +144,8 @@ impl State {
             frames: FrameParser::default(),
             failures: self.failures(),
             is_restored: false,
+            is_anonymous: false,
+            ignored: 0,
             stays_until: now,
             replies: route.links.clone(),
         };

@@ -174,7 +174,7 @@ impl Route {
         self.served_at.is_some_and(|at| now < at + RECENT)
     }
 
-    pub(super) fn is_in_doubt(&self) -> bool {
+    pub(crate) fn is_in_doubt(&self) -> bool {
         self.doubt.is_some()
     }
 

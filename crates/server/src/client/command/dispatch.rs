@@ -49,7 +49,10 @@ pub(crate) fn interpret(
         false => queue_or_execute(words, envelope.age, state, service).and_then(check),
     };
     let mut action = match &mut state.proxy {
-        Some(proxy) => action.map(|action| proxy.with_id(envelope, action)),
+        Some(proxy) => match &state.user {
+            Some(user) => action.map(|action| proxy.with_id(envelope, user.principal(), action)),
+            None => action,
+        },
         None => action.and_then(|action| redirect(action, service)),
     };
     if let Ok(action) = &mut action

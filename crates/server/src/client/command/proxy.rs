@@ -3,29 +3,31 @@
 use bytes::Bytes;
 use pontoon_connection::{
     Progress, Task,
-    protocol::{Control, Notice},
-    proxy::{Proxied, check_cluster, check_shard, other_version, ping},
+    protocol::{ANONYMOUS, Control, Notice},
+    proxy::{Proxied, check_cluster, check_shard, other_version, ping, requeue},
     pubsub::renew,
     transaction::Transaction,
 };
 use pontoon_kv::{
-    Database,
+    Credentials, Database,
     registry::{INFO, RequestPolicy, Spec},
 };
 use pontoon_resp::{Protocol, Reply};
 
-use super::{Action, Reject, pubsub, slots::needs_one_shard, transaction::WATCH};
+use super::{
+    Action, Reject, pubsub, session, slots::needs_one_shard, table::check_permissions, transaction::WATCH,
+};
 use crate::client::{service::Service, state::ConnectionState};
 
 pub(super) fn execute(control: Control, state: &mut ConnectionState) -> Result<Action, Reject> {
     Ok(match control {
         Control::OtherVersion(version) => return Err(Reject::Other(other_version(version))),
-        Control::Begin(cluster, shard, client) => {
+        Control::Begin(cluster, shard, client, grant) => {
             check_cluster(&cluster, state.service.cluster_id()).map_err(Reject::Other)?;
             check_shard(shard, state.service.core.members().slots).map_err(Reject::Other)?;
-            state.proxy.get_or_insert_default();
+            state.proxy.get_or_insert_with(|| Box::new(Proxied::new(grant)));
             state.client.set_id(client);
-            Action::Reply(Reply::Ok)
+            Action::Reply(if state.is_authenticated() { Reply::Ok } else { Reply::Status(ANONYMOUS.into()) })
         }
         Control::State if state.proxy.is_none() => return Err(Reject::Syntax),
         Control::State if pubsub::is_subscriber(state) => Action::Task(Task::new(describe_subscriber)),
@@ -36,6 +38,14 @@ pub(super) fn execute(control: Control, state: &mut ConnectionState) -> Result<A
             state.client.labels().proxy = Some(proxy);
             state.is_router = true;
             ping(&state.service.limits(), state.service.core.members().slots, is_padded)
+        }
+        Control::Open(grant) => {
+            let user = state.user.as_ref().ok_or(Reject::NoAuth)?;
+            check_permissions(user, &["SESSION".into(), "OPEN".into()])?;
+            session::open_for(Credentials { user: user.principal(), grant: Some(grant) })
+        }
+        Control::Requeue(grant, session, seq) => {
+            requeue(Credentials { user: state.principal()?, grant: Some(grant) }, session, seq)
         }
         Control::Discard => {
             state.transaction = Transaction::default();

@@ -1,7 +1,7 @@
 //! Exactly-once sessions: `SESSION` and `ONCE`.
 
 use bytes::Bytes;
-use pontoon_kv::{Command, Seq, SessionId, registry::*};
+use pontoon_kv::{Command, Credentials, Seq, SessionId, registry::*};
 use pontoon_replica::Request;
 
 use super::{
@@ -28,24 +28,28 @@ const SESSION: &[ServerCommand] = &[
     command("session|open", 2, FLAGS, Handler::Action(open)).summary("Opens a session and returns its id"),
 ];
 
-fn open(_: &[Bytes], _: &mut ConnectionState, _: &Service) -> Result<Action, Reject> {
+fn open(_: &[Bytes], state: &mut ConnectionState, _: &Service) -> Result<Action, Reject> {
+    Ok(open_for(state.principal()?.into()))
+}
+
+pub(super) fn open_for(owner: Credentials) -> Action {
     let random = getrandom::u64().expect("an operating system without randomness runs no server");
-    Ok(Action::Request(Request::OpenSession { random }))
+    Action::Request(Request::OpenSession { random, owner })
 }
 
-fn keep_alive(words: &[Bytes], _: &mut ConnectionState, _: &Service) -> Result<Action, Reject> {
-    Ok(Action::Request(Request::KeepAliveSession(SessionId(integer(&words[2])?))))
+fn keep_alive(words: &[Bytes], state: &mut ConnectionState, _: &Service) -> Result<Action, Reject> {
+    Ok(Action::Request(Request::KeepAliveSession(SessionId(integer(&words[2])?), state.principal()?)))
 }
 
-fn close(words: &[Bytes], _: &mut ConnectionState, _: &Service) -> Result<Action, Reject> {
-    Ok(Action::Request(Request::CloseSession(SessionId(integer(&words[2])?))))
+fn close(words: &[Bytes], state: &mut ConnectionState, _: &Service) -> Result<Action, Reject> {
+    Ok(Action::Request(Request::CloseSession(SessionId(integer(&words[2])?), state.principal()?)))
 }
 
 fn once(words: &[Bytes], state: &mut ConnectionState, _: &Service) -> Result<Action, Reject> {
     let session = SessionId(integer(&words[1])?);
     let (seq, ack) = (Seq(integer(&words[2])?), Seq(integer(&words[3])?));
     let command = state.permit(Command::parse(state.database, &words[4..])?)?;
-    Ok(Action::Request(Request::once(session, seq, ack, command)))
+    Ok(Action::Request(Request::once(state.principal()?, session, seq, ack, command)))
 }
 
 /// Returns the words of the command that a request executes: those inside a `ONCE`, or else all.

@@ -88,15 +88,9 @@ impl Input {
     }
 }
 
-/// The parser's limits. A client that hasn't authenticated gets hardly any memory, as in Redis.
 fn request_limits(limits: &Limits, authenticated: bool) -> RequestLimits {
     if !authenticated {
-        return RequestLimits {
-            arguments_max: 10,
-            bulk_bytes_max: 16 << 10,
-            request_bytes_max: 64 << 10,
-            inline_bytes_max: 16 << 10,
-        };
+        return pontoon_net::unauthenticated::REQUEST_LIMITS;
     }
     let framing = FRAMING_BYTES_MAX * COMMAND_PARTS_MAX as u64;
     RequestLimits {

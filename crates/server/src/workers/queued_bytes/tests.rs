@@ -104,7 +104,11 @@ async fn the_apply_thread_waits_until_the_core_takes_outcomes() {
     let thread = thread::spawn(move || {
         for index in [2, 3] {
             let call = CallId { node: NodeId(1), nonce: index };
-            let data = Proposals::encode(&[Proposal::Open { call, kind: SessionKind::Client, random: 0 }]);
+            let data = Proposals::encode(&[Proposal::Open {
+                call,
+                kind: SessionKind::Client(Default::default()),
+                random: 0,
+            }]);
             let entries = vec![Entry { index: Index(index), term: Term(1), data, ..Entry::default() }];
             applier.perform(vec![ApplyJob::Apply { entries, session: None }]).expect("the state takes it");
         }

@@ -36,7 +36,8 @@ impl World {
             self.leave_wire(owner);
         }
         let options = ClerkOptions::new(self.servers().map(|server| self.address_of(server)));
-        self.proxy().router = Router::new(options, Some(Settings::REQUEST_TIMEOUT), self.rng.next());
+        self.proxy().router =
+            Router::new(options, Some(Settings::REQUEST_TIMEOUT), self.rng.next(), self.now.into());
         self.proxy().drains_from = None;
         self.schedule(0, Event::Proxy(ProxyEvent::Tick));
         Ok(())

@@ -7,16 +7,28 @@
 use std::{collections::BTreeMap, sync::Arc};
 
 use parking_lot::Mutex;
+use pontoon_resp::RequestLimits;
 use tokio::sync::Notify;
 
 /// Number of connections that a listener accepts before it lets other tasks run. This number is low
 /// enough that handshakes can finish before a flood of new connections evicts them. With a much
 /// lower number, the flood would pile up in the kernel's queue.
-pub(crate) const ACCEPTS_PER_YIELD: usize = 32;
+pub const ACCEPTS_PER_YIELD: usize = 32;
+
+/// Maximum number of evicted connections that haven't ended yet.
+const EVICTED_MAX: usize = 64;
+
+/// The request limits of a client that hasn't logged in. It gets hardly any memory, as in Redis.
+pub const REQUEST_LIMITS: RequestLimits = RequestLimits {
+    arguments_max: 10,
+    bulk_bytes_max: 16 << 10,
+    request_bytes_max: 64 << 10,
+    inline_bytes_max: 16 << 10,
+};
 
 /// The unauthenticated connections of one port, oldest first.
 #[derive(Default)]
-pub(crate) struct UnauthenticatedList {
+pub struct UnauthenticatedList {
     entries: Mutex<Entries>,
 }
 
@@ -28,14 +40,15 @@ struct Entries {
 
 /// An unauthenticated connection's entry in its port's list. Drop the entry when the connection
 /// has authenticated.
-pub(crate) struct Unauthenticated {
+pub struct Unauthenticated {
     list: Arc<UnauthenticatedList>,
     number: u64,
     eviction: Arc<Notify>,
 }
 
 impl UnauthenticatedList {
-    pub(crate) fn enter(self: &Arc<UnauthenticatedList>) -> Unauthenticated {
+    /// Adds a new connection to the list.
+    pub fn enter(self: &Arc<UnauthenticatedList>) -> Unauthenticated {
         let eviction = Arc::new(Notify::new());
         let mut entries = self.entries.lock();
         entries.last += 1;
@@ -44,12 +57,19 @@ impl UnauthenticatedList {
         Unauthenticated { list: self.clone(), number, eviction }
     }
 
-    pub(crate) fn len(&self) -> usize {
+    /// Returns whether a port with `open` connections has room for another. At its limit, evicts
+    /// the oldest unauthenticated connection, which ends a moment later.
+    pub fn make_room(&self, open: usize, connections_max: usize) -> bool {
+        open.checked_sub(connections_max).is_none_or(|excess| excess < EVICTED_MAX && self.evict_oldest())
+    }
+
+    /// Number of connections in the list.
+    pub fn count(&self) -> usize {
         self.entries.lock().evictions.len()
     }
 
     /// Closes the oldest connection. Returns false if there is none.
-    pub(crate) fn evict_oldest(&self) -> bool {
+    pub fn evict_oldest(&self) -> bool {
         let oldest = self.entries.lock().evictions.pop_first();
         oldest.map(|(_, eviction)| eviction.notify_one()).is_some()
     }
@@ -57,7 +77,7 @@ impl UnauthenticatedList {
 
 impl Unauthenticated {
     /// Waits until this connection must be closed.
-    pub(crate) fn evicted(&self) -> impl Future<Output = ()> + use<> {
+    pub fn evicted(&self) -> impl Future<Output = ()> + use<> {
         let eviction = self.eviction.clone();
         async move { eviction.notified().await }
     }

@@ -1,0 +1,41 @@
+//! The logins that servers have accepted on the proxy's links.
+//!
+//! They authorize nothing. They only tell the proxy whether to keep the order of writes for a
+//! client that has sent `AUTH` and a write, and has closed before the reply.
+
+use std::collections::BTreeSet;
+
+use pontoon_kv::acl::{PasswordHash, hash_password};
+
+/// A user without a password has any number of logins.
+const LOGINS_MAX: usize = 4096;
+
+/// A digest of a user's name and password.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct LoginDigest(PasswordHash);
+
+#[derive(Debug, Default)]
+pub(crate) struct Logins(BTreeSet<LoginDigest>);
+
+impl LoginDigest {
+    pub(crate) fn new(name: &[u8], password: &[u8]) -> LoginDigest {
+        LoginDigest(hash_password(&[name, b" ", password].concat()))
+    }
+}
+
+impl Logins {
+    pub(crate) fn contains(&self, login: LoginDigest) -> bool {
+        self.0.contains(&login)
+    }
+
+    pub(crate) fn insert(&mut self, login: LoginDigest) {
+        if self.0.len() == LOGINS_MAX {
+            self.0.clear();
+        }
+        self.0.insert(login);
+    }
+
+    pub(crate) fn remove(&mut self, login: LoginDigest) {
+        self.0.remove(&login);
+    }
+}

@@ -1,0 +1,81 @@
+//! A client that hasn't logged in. It gets little memory, no session, and no lasting barrier.
+
+use bytes::Bytes;
+use pontoon_kv::acl::DEFAULT_USER;
+use pontoon_net::unauthenticated::REQUEST_LIMITS;
+
+use super::{Env, Relay, place::is_word, request::PendingRequest};
+use crate::logins::LoginDigest;
+
+/// Limit for each of an unauthenticated client's input, pending requests and unread replies.
+pub(super) const UNAUTHENTICATED_BYTES_MAX: usize = REQUEST_LIMITS.request_bytes_max;
+
+pub(super) const NO_AUTH: Bytes = Bytes::from_static(b"-NOAUTH Authentication required.\r\n");
+
+/// Number of a connection's pending requests among which a login is expected.
+const GREETING_REQUESTS_MAX: usize = 4;
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Login {
+    /// No server has accepted the client yet.
+    Missing,
+    /// The client's next request is too large, unless the user `default` needs no password. The
+    /// relay has opened a link to find out.
+    Probed,
+    /// The client has logged in, or doesn't need to.
+    Done,
+}
+
+impl Relay {
+    /// Whether the client has logged in, or doesn't need to.
+    pub fn is_authenticated(&self) -> bool {
+        matches!(self.client.login, Login::Done)
+    }
+
+    #[cold]
+    pub(super) fn review_login(&mut self, env: &Env) {
+        let needs_none = !env.router.has_password
+            || self.lanes.iter().any(|lane| lane.link.state.is_ready() && !lane.link.is_anonymous());
+        if needs_none || self.client.context.has_login() {
+            self.client.login = Login::Done;
+        }
+    }
+
+    /// Handles an incomplete request that fills the input of an unauthenticated client.
+    #[cold]
+    pub(super) fn limit_input(&mut self, env: &mut Env) {
+        while self.client.buffers.from_client.len() >= UNAUTHENTICATED_BYTES_MAX
+            && self.takes_replies()
+            && !self.client.lifecycle.is_closing()
+            && self.requests().next().is_none()
+        {
+            let mut request = self.client.intake.insert(vec!["PING".into()], env.now);
+            request.wants_reply = self.client.login == Login::Probed;
+            if request.wants_reply {
+                request.answer(NO_AUTH);
+                self.client.lifecycle.close();
+            }
+            self.client.login = Login::Probed;
+            self.client.backlog.push(request);
+            self.steer(env);
+        }
+    }
+
+    /// The login with which an unauthenticated client is trying to get in.
+    pub(super) fn pending_login(&self) -> Option<LoginDigest> {
+        self.requests().take(GREETING_REQUESTS_MAX).find_map(PendingRequest::login)
+    }
+}
+
+impl PendingRequest {
+    /// The login in an `AUTH` or a `HELLO`.
+    pub(super) fn login(&self) -> Option<LoginDigest> {
+        let at = if is_word(&self.words, 0, "hello") { 2 } else { 0 };
+        match self.words.get(at + 1..)? {
+            _ if !is_word(&self.words, at, "auth") => None,
+            [] => None,
+            [password] => Some(LoginDigest::new(DEFAULT_USER, password)),
+            [name, password, ..] => Some(LoginDigest::new(name, password)),
+        }
+    }
+}

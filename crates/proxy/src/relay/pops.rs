@@ -1,0 +1,83 @@
+//! The end of a blocking command whose connection is ending. It may have taken data by then.
+//!
+//! - If the client is still there, as in a drain, the lane **settles** the command: it cancels it
+//!   on a new link, and passes on the recorded reply if there is one.
+//! - If the client has left, the router **requeues** what a plain pop has taken. The client then
+//!   gets no byte of the reply, even if it has only closed its sending side. Moves and stream reads
+//!   lose nothing, so they're settled.
+
+use pontoon_kv::mutants::{Mutant, planted};
+
+use super::{
+    Env, Relay,
+    client::Client,
+    lane::Lane,
+    queue::InFlight,
+    request::{Kind, PendingRequest},
+};
+
+impl Relay {
+    /// Whether the next reply may have popped elements. The driver must then check for the end of
+    /// the client's input before it passes on a server's bytes.
+    pub fn awaits_pop(&self) -> bool {
+        self.lanes.active().has_requeueable_pop()
+    }
+
+    /// Drops a blocking command and the requests behind it, once that loses no data.
+    #[cold]
+    pub(super) fn end_wait(&mut self, env: &Env) {
+        let is_unassigned =
+            self.is_drained() && self.client.backlog.first().is_some_and(|first| first.kind.blocks());
+        if is_unassigned || self.lanes.active_mut().interrupt(&mut self.client, env) {
+            self.client.lifecycle.close();
+            self.client.backlog.truncate(0);
+            self.lanes.active_mut().queue.truncate(0);
+        }
+    }
+}
+
+impl Lane {
+    /// Whether to leave the link's frames unread, because the client couldn't take a pop's reply
+    /// now. Once that reply is in the client's buffer, the elements can't be requeued.
+    #[inline]
+    pub(super) fn withholds_pop(&self, client: &Client) -> bool {
+        self.has_requeueable_pop()
+            && self.queue.sent() > 0
+            && (!client.buffers.to_client.is_empty() || client.lifecycle.has_left())
+    }
+
+    /// Gives up the first request if it's a pop that the router can requeue.
+    pub(super) fn abandon_pop(&mut self, client: &mut Client, env: &Env) {
+        if self.has_requeueable_pop() {
+            self.drop_link(client, env.now, InFlight::MayHaveRun);
+            self.session.abandon_pop();
+            self.queue.truncate(0);
+            client.backlog.truncate(0);
+        }
+    }
+
+    #[inline]
+    fn has_requeueable_pop(&self) -> bool {
+        matches!(
+            self.queue.first(),
+            Some(PendingRequest { kind: Kind::Pop { is_requeueable: true }, seq: Some(_), .. })
+        ) && !self.transaction.is_open()
+    }
+
+    /// Stops the first request from waiting for data. Returns whether it can be dropped now.
+    fn interrupt(&mut self, client: &mut Client, env: &Env) -> bool {
+        if !self.queue.first().is_some_and(|first| self.waits_for_data(first)) {
+            return false;
+        }
+        if client.lifecycle.has_left() {
+            self.abandon_pop(client, env);
+        }
+        // Nobody may be listening, so a settlement isn't worth more than one attempt.
+        let gives_up =
+            client.lifecycle.has_left() && self.link.state.failures() > 1 || planted(Mutant::DrainDropsPop);
+        if self.queue.awaited().is_some_and(|first| gives_up || !first.is_cancelled()) {
+            self.drop_link(client, env.now, InFlight::MayHaveRun);
+        }
+        gives_up || !self.queue.first().is_some_and(PendingRequest::is_cancelled)
+    }
+}
