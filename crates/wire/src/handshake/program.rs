@@ -21,7 +21,7 @@ pub struct Program {
 /// Describes the running program.
 impl Default for Program {
     fn default() -> Program {
-        Program { version: env!("CARGO_PKG_VERSION").to_string(), protocols: 11..=11, levels: Levels::KNOWN }
+        Program { version: env!("CARGO_PKG_VERSION").to_string(), protocols: 12..=12, levels: Levels::KNOWN }
     }
 }
 
