@@ -284,8 +284,8 @@ class Cluster(Programs):
     def start_proxy(self, *flags, servers=None):
         """Starts a proxy, and waits until it serves. Its metrics have the port `port` + `ADMIN`."""
         command = [self.binary, "proxy", "--servers", servers or self.addresses(), "--listen", f"127.0.0.1:{self.port}"]
-        process = self.spawn("proxy", [*command, "--admin-listen", f"127.0.0.1:{self.port + ADMIN}", *flags])
-        wait_for("the proxy", lambda: Connection(self.port).call("SET", "ready", "yes"))
+        process = self.spawn("proxy", [*command, "--admin-listen", f"127.0.0.1:{self.port + ADMIN}", *flags], env=self.environment)
+        wait_for("the proxy", lambda: Connection(self.port, password=self.password).call("SET", "ready", "yes"))
         return process
 
     def proxy_samples(self, name):

@@ -318,3 +318,9 @@ fn used_port() -> (TcpListener, u16) {
     let port = free_port();
     (TcpListener::bind(("127.0.0.1", port)).expect("the port is free"), port)
 }
+
+#[test]
+fn an_error_hides_the_login_of_a_url() {
+    let message = refusal(pontoon(&["proxy"]).env("PONTOON_SERVERS", "redis://shop:se@same@127.0.0.1:6379"));
+    assert!(message.contains("://***@127.0.0.1") && !message.contains("same@"), "{message}");
+}

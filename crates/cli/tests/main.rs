@@ -20,6 +20,7 @@ mod full_disk;
 mod hanging_disk;
 mod hostile_clients;
 mod impatient_clients;
+mod isolation;
 mod log_output;
 mod long_writes;
 mod members;

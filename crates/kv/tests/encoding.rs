@@ -3,13 +3,13 @@
 use ::bytes::Bytes;
 use pontoon_kv::{
     Addresses, Applied, CallId, Change, ClusterTime, Command, CommandError, ConfState, Database, DecodeError,
-    Encoding, FeatureLevel, FolderId, ForSplit, Index, Levels, Limits, Member, NodeId, Origin, Proposal,
-    Proposals, ProposalsBuilder, Reply, Seq, SessionId, SessionKind, Shard, ShardServer, Split, SplitStep,
-    Term, WriteId, WriteKind,
+    Encoding, FeatureLevel, FolderId, ForSplit, Index, Levels, Limits, Member, NodeId, Origin, Principal,
+    Proposal, Proposals, ProposalsBuilder, Reply, Seq, SessionId, SessionKind, Shard, ShardServer, Split,
+    SplitStep, Term, WriteId, WriteKind,
 };
 use pontoon_resp::cluster::{ShardId, Slot};
 
-use crate::common::*;
+use crate::{common::*, owners::linked};
 
 const LEVELS: Levels = Levels { lowest: FeatureLevel(2), highest: FeatureLevel(300) };
 
@@ -90,6 +90,18 @@ fn proposals() -> Vec<Proposal> {
     ];
     let steps = [SplitStep::Cut, SplitStep::Commit, SplitStep::Retry, SplitStep::Abort, SplitStep::Found];
     proposals.extend(steps.map(|step| propose(Change::Split(step(Index(u64::MAX))))));
+    for sender in [Principal(0).into(), Principal(u64::MAX).into(), linked(0, "secret"), linked(7, "secret")]
+    {
+        proposals.push(opening(SessionKind::Client(sender)));
+        for kind in [WriteKind::Unordered, WriteKind::Attempt { after: Seq(1) }, WriteKind::Requeue] {
+            proposals.push(with_id(
+                session,
+                2,
+                WriteId { kind, sender, ..write_id(session, 2, 1) },
+                get("key"),
+            ));
+        }
+    }
     for command in commands() {
         let after = Seq(300);
         for kind in [WriteKind::Unordered, WriteKind::Ordered { after }, WriteKind::Attempt { after }] {

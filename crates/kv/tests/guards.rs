@@ -26,7 +26,7 @@ fn a_costly_read_defers_the_rest_of_its_chain() {
     let mut group = Group::new();
     group.execute(set("long", vec![1; 32 << 10]));
     group.execute(set("huge", vec![1; 8 << 20]));
-    for costly in ["MGET long", "BITCOUNT huge"] {
+    for costly in ["GET huge", "MGET long", "BITCOUNT huge"] {
         group.run("DEL n");
         let outcomes = chain(&mut group, &["EXISTS n long", "INCR n", costly, "INCR n", "GET n"]);
         assert_eq!(outcomes, [integer(1), integer(1), DEFERRED, DEFERRED, DEFERRED]);

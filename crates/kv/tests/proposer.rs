@@ -2,7 +2,7 @@
 
 use pontoon_kv::{
     CallId, Change, Command, CommandError, Database, Entry, NodeId, Outcome, Proposal, Proposals, Proposer,
-    Refusal, Reply, Slot, SplitStep, acl::UserChange,
+    Refusal, Reply, SessionId, Slot, SplitStep, acl::UserChange,
 };
 
 use crate::common::*;
@@ -16,6 +16,47 @@ fn execute(group: &mut Group, proposer: Proposer, command: Command) -> Outcome {
     assert_eq!(Proposals::decode_with_proposer(data.clone()), Ok((Some(proposer), proposals.to_vec())));
     let entry = Entry { data, ..group.entry(&proposals) };
     group.machine.apply(&[entry]).unwrap().remove(0).1
+}
+
+/// Applies unacknowledged copies of a command, numbered from 1, while the disks are full.
+fn record_on_full_disks(group: &mut Group, session: SessionId, line: &str, copies: u64) -> Vec<Outcome> {
+    let server = group.open_server();
+    let copy = |seq| with_id(server, seq, write_id(session, seq, 1), command(line));
+    let proposals: Vec<_> = (1..=copies).map(copy).collect();
+    let entry = Entry { data: Proposals::encode_with_proposer(Some(FULL), &proposals), ..group.entry(&[]) };
+    group.machine.apply(&[entry]).unwrap().into_iter().map(|(_, outcome)| outcome).collect()
+}
+
+#[test]
+fn with_full_disks_only_consumers_store_large_replies() {
+    let (mut group, large) = (Group::new(), "x".repeat(10_000));
+    group.execute(set("k", &large));
+    group.execute(words(&["RPUSH", "jobs", &large]));
+    let mut record = |line| {
+        let session = group.open();
+        record_on_full_disks(&mut group, session, line, 1).remove(0)
+    };
+    assert_eq!(record("GET k"), id_refused(Refusal::Deferred));
+    for line in ["GETEX k EX 99", "EVAL \"return redis.call('GET', 'k')\" 0", "BATCH 2 2 GET k 2 DEL jobs"] {
+        assert!(
+            matches!(record(line), Outcome::Reply(Reply::Error(text)) if text.starts_with("DISKFULL ")),
+            "{line}"
+        );
+    }
+    assert_eq!(record("TTL k"), integer(-1));
+    for line in ["RPOP jobs", "GETDEL k"] {
+        assert!(record(line) == Outcome::Reply(value(&large)), "{line}");
+    }
+}
+
+#[test]
+fn with_full_disks_all_stored_replies_have_a_lower_limit() {
+    let (mut group, session) = Group::with_session();
+    group.execute(set("k", [b'x'; 200]));
+    let outcomes = record_on_full_disks(&mut group, session, "GET k", 1_000);
+    assert_eq!(outcomes[800], Outcome::Reply(value([b'x'; 200])));
+    assert_eq!(outcomes[999], id_refused(Refusal::OutsideWindow));
+    assert_eq!(group.once(session, 1_000, 1, get("k")), outcomes[0], "the disks have space again");
 }
 
 #[test]

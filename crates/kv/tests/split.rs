@@ -7,7 +7,10 @@ use pontoon_kv::{
 };
 use pontoon_resp::cluster::{ShardId, Slot};
 
-use crate::common::*;
+use crate::{
+    common::*,
+    requeues::{pop, requeue},
+};
 
 /// The key `a` is in the upper half of the slots, and `b` in the lower one.
 const MIDDLE: u16 = 8192;
@@ -174,6 +177,19 @@ fn two_shards(mut parent: Group) -> (Group, Group) {
     step(&mut parent, SplitStep::Commit(cut));
     step(&mut child, SplitStep::Found(cut));
     (parent, child)
+}
+
+#[test]
+fn a_child_requeues_a_pop_from_before_the_split() {
+    let mut group = Group::with(strict());
+    group.run("RPUSH a job");
+    let session = pop(&mut group, &command("BRPOP a 0"));
+    let (mut parent, mut child) = two_shards(group);
+    for _ in 0..2 {
+        assert_eq!(requeue(&mut parent, session), id_refused(Refusal::Moved(Slot::of(b"a"))));
+        assert_eq!(requeue(&mut child, session), integer(1));
+    }
+    assert_eq!(child.read("LRANGE a 0 -1"), Reply::Array(vec![value("job")]));
 }
 
 fn copy_of(group: &Group) -> Proposal {

@@ -86,9 +86,37 @@ fn a_long_abandoned_pipeline_ends_only_if_others_wait() {
         script.pass(500);
         assert_eq!(script.reply(1, ":1"), ["1 < :1"]);
     }
-    assert_eq!(arrive(&mut script, 2, "DEL n"), NOTHING);
-    let lines = [script.reply(1, ":1"), script.pass(5)].concat();
-    assert_eq!(lines, ["1 < :1", "1 < -UNKNOWN", "1 is closed", "a < WRITE 2 1 1 DEL n"]);
+    assert_eq!(script.send(2, "DEL n"), ["2 -> a", "1 < -UNKNOWN", "1 < -UNKNOWN", "1 is closed"]);
+    assert_eq!([script.reply(2, "+OK"), script.pass(5)].concat(), ["a < WRITE 2 1 1 DEL n"]);
+}
+
+/// Client 1 stops reading its replies, sends a request, and closes its sending side.
+fn with_stalled_reader(request: &str) -> Script {
+    let mut script = Script::new();
+    script.connect(1);
+    script.stop_reading(1, 16 << 20);
+    assert_eq!([script.send(1, request), script.close(1)].concat(), NOTHING);
+    script
+}
+
+#[test]
+fn a_stalled_reader_without_writes_delays_nobody() {
+    let mut script = with_stalled_reader("GET k");
+    assert_eq!(arrive(&mut script, 2, "DEL n"), ["a < WRITE 1 1 1 DEL n"]);
+}
+
+#[test]
+fn a_stalled_reader_with_writes_delays_others_briefly() {
+    let mut script = with_stalled_reader("INCR n");
+    assert_eq!([arrive(&mut script, 2, "DEL n"), script.pass(450)].concat(), NOTHING);
+    let metrics = script.router.metrics(script.now, 0, 0);
+    assert!(metrics.contains("_barriers 1\n") && metrics.contains("_barrier_waiters 1\n"), "{metrics}");
+    assert_eq!(script.pass(150), ["a < WRITE 1 1 1 DEL n"]);
+    assert_eq!(script.router.counts().cut_pipelines, 1);
+
+    script.parts(1).0.buffers().to_client.clear();
+    assert_eq!(script.close(1), NOTHING, "the overtaken write is never sent");
+    assert!(script.parts(1).0.buffers().to_client.starts_with(b"-NOREPLICAS"));
 }
 
 #[test]

@@ -4,7 +4,10 @@ use std::time::Duration;
 
 use pontoon_proxy::Drain;
 
-use crate::script::Script;
+use crate::{
+    pops::{JOB, with_pop},
+    script::{NOTHING, Script, Server},
+};
 
 fn drain(script: &mut Script, began_at: Duration) -> Drain {
     let now = script.now;
@@ -35,4 +38,25 @@ fn a_client_that_never_pauses_is_closed_in_the_end() {
     assert!(matches!(drain(&mut script, began_at), Drain::Until(_)));
     script.pass(100);
     assert_eq!(drain(&mut script, began_at), Drain::Over);
+}
+
+#[test]
+fn a_drain_settles_a_pop_whose_server_has_failed() {
+    for (reply, expected) in [(JOB, &["1 < *2 +foo +job", "1 is closed"][..]), (":0", &["1 is closed"])] {
+        let mut script = with_pop("BRPOP foo 0");
+        script.set(&["a"], Server::Silent);
+        assert_eq!(script.stop(1), NOTHING);
+        assert_eq!(script.pass(1_000), ["1 -> a", "1 -> b"]);
+        assert_eq!(script.reply(1, "+OK"), ["b < AGAIN 1000 WRITE 1 1 1"]);
+        assert_eq!(script.reply(1, reply), expected);
+        assert_eq!(script.requeues, NOTHING);
+    }
+}
+
+#[test]
+fn a_client_that_leaves_during_a_drain_has_its_pop_requeued() {
+    let mut script = with_pop("BRPOP foo 0");
+    script.stop(1);
+    assert_eq!(script.close(1), ["1 is closed"]);
+    assert_eq!(script.requeues, ["a < REQUEUE 1 2"]);
 }

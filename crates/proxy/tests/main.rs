@@ -6,6 +6,8 @@ mod dead_shards;
 mod deadlines;
 mod drain;
 mod lanes;
+mod login;
+mod pops;
 mod relay;
 mod retries;
 mod router;

@@ -43,11 +43,39 @@ fn writes_behind_a_deferred_read_wait_and_get_new_numbers() {
     let sent = ["a < WRITE 1 1 1 INCR n", "a < WRITE 1 2 1 HGETALL h", "a < WRITE 1 3 1 DEL h"];
     assert_eq!(script.send(1, "INCR n;HGETALL h;DEL h"), sent);
     script.reply(1, ":1");
-    let lines = [script.notify(1, refused(Cause::Deferred)), script.pass(5)];
-    assert_eq!(lines.concat(), ["1 -> a"]);
-    assert_eq!(script.reply(1, "+OK"), ["a < HGETALL h"]);
+    assert_eq!(script.notify(1, refused(Cause::Deferred)), ["a < HGETALL h"]);
+    assert_eq!(script.notify(1, refused(Cause::OutsideWindow)), NOTHING, "the first attempt of DEL");
     assert_eq!(script.reply(1, "*0"), ["1 < *0", "a < WRITE 1 4 4 DEL h"]);
     assert_eq!(script.send(1, "HGETALL h;DEL h"), ["a < HGETALL h"], "trials pause");
+}
+
+#[test]
+fn a_large_get_slows_down_only_its_own_pipeline() {
+    let mut script = Script::new();
+    script.connect(1);
+    assert_eq!(script.send(1, "INCR n;GET large;INCR n;GET large;INCR n").len(), 5);
+    script.reply(1, ":1");
+    assert_eq!(script.notify(1, refused(Cause::Deferred)), ["a < GET large"]);
+    for _ in 0..3 {
+        assert_eq!(script.notify(1, refused(Cause::OutsideWindow)), NOTHING);
+    }
+    assert_eq!(script.reply(1, "+v"), ["1 < +v", "a < WRITE 1 6 6 INCR n", "a < GET large"]);
+    assert_eq!(script.reply(1, ":2;+v"), ["1 < :2", "1 < +v", "a < WRITE 1 7 7 INCR n"]);
+    script.reply(1, ":3");
+    assert_eq!(script.send(1, "INCR n;GET small;INCR n").len(), 3);
+}
+
+#[test]
+fn a_retried_transaction_is_never_reported_as_aborted() {
+    let mut script = Script::new();
+    script.connect(1);
+    script.send(1, "MULTI;DEL a b;EXEC");
+    script.lose_link(1);
+    script.pass(5);
+    script.reply(1, "+OK");
+    script.reply(1, "+OK");
+    script.notify(1, Notice::State(ReportedState { transaction: Some(true), ..ReportedState::default() }));
+    assert_eq!(script.notify(1, refused(Cause::Rejected)), ["1 < -UNKNOWN", "1 < -UNKNOWN", "1 is closed"]);
 }
 
 #[test]
@@ -233,5 +261,5 @@ fn each_new_session_wakes_one_worker() {
     script.set(&["a"], Server::Serves(Role::Leader));
     script.advances = 0;
     assert_eq!(script.pass(5).len() as u64, WORKERS, "all sessions are opened at once");
-    assert_eq!((script.advances, script.sessions), (WORKERS, WORKERS));
+    assert_eq!((script.advances, script.sessions), (WORKERS, WORKERS + WORKERS / 15), "with the spares");
 }

@@ -153,3 +153,18 @@ fn a_gap_in_another_servers_session_reaches_no_client() {
         NOTHING
     );
 }
+
+#[test]
+fn a_proxys_read_never_stores_a_large_reply() {
+    let mut leader = Script::leader(1);
+    leader.request(1, Request::OpenSession { random: 0, owner: Default::default() });
+    let (session, kind) =
+        (SessionId(leader.replica.status().last.0 << 16), WriteKind::Ordered { after: Seq(0) });
+    for (seq, bytes, is_deferred) in [(Seq(1), 30_000, false), (Seq(2), 40_000, true)] {
+        leader.client(2, &format!("SETRANGE page {bytes} x"));
+        let write_id = WriteId { session, seq, ack: seq, kind, sender: Default::default() };
+        let answer = leader.request(3, Request::WithId(write_id, command("GET page"))).pop().unwrap();
+        let expected = if is_deferred { "3: not executed (Refused(Deferred))" } else { "3: Bytes" };
+        assert!(answer.starts_with(expected), "{answer:.80}");
+    }
+}

@@ -13,8 +13,8 @@ const COMPARISONS: [(&str, usize); 10] = [
     ("clerk", 10),
     ("connection", 6),
     ("migrate", 50),
-    ("proxy", 24),
-    ("server", 20),
+    ("proxy", 26),
+    ("server", 21),
     // The word is something else there, such as an option, an event or a type.
     ("archive", 1),
     ("cli", 4),

@@ -308,3 +308,34 @@ impl Drop for BlockedClient {
 fn queue_name(source: &Source, client: Number) -> Bytes {
     source.queue.clone().unwrap_or_else(|| client.to_be_bytes().to_vec().into())
 }
+
+#[cfg(test)]
+mod tests {
+    use pontoon_kv::{Command, Database};
+
+    use super::*;
+
+    #[test]
+    fn few_of_many_woken_clients_walk_their_queue() {
+        const CLIENTS: usize = 4_000;
+        let pop = Command::parse(Database::FIRST, &["BRPOP", "jobs", "0"].map(Bytes::from)).unwrap();
+        let sources = pop.blocking_call().unwrap().unwrap().sources;
+        let blocked = Arc::new(BlockedClients::default());
+        let mut clients: Vec<_> =
+            (0..CLIENTS).map(|_| blocked.enter(&sources, Waker::noop().clone())).collect();
+        assert!(!clients.iter().any(BlockedClient::take_turn));
+        blocked.on_changes(&vec![(sources[0].store_keys[0].clone(), None)]);
+        let mut walks = 0;
+        while let elements @ 1.. = clients.len() {
+            let woken: Vec<_> = clients.extract_if(.., |client| client.take_turn()).collect();
+            assert!(!woken.is_empty(), "{elements} clients are never woken");
+            for client in &woken {
+                let is_cleared = blocked.state.lock().client(client.number).cleared_in.is_some();
+                walks += usize::from(!is_cleared);
+                // A walk would leave a single element for the clients ahead.
+                assert!(client.share(&sources[0], if is_cleared { 1 } else { elements }));
+            }
+        }
+        assert!(walks <= 2 * CLIENTS.div_ceil(AHEAD_MAX), "{walks} walks");
+    }
+}

@@ -172,7 +172,7 @@ impl<'a> SessionLog<'a> {
         Credentials { user: Principal(self.choices.below(3)), grant }
     }
 
-    /// Draws the sender of a write: mostly the session's owner, sometimes a borrower or an intruder.
+    /// Draws a write's sender: mostly the session's owner, sometimes a borrower or an intruder.
     fn sender(&mut self, kind: SessionKind) -> Credentials {
         match (kind, self.choices.below(10)) {
             (SessionKind::Client(owner), 0..8) => owner,

@@ -12,7 +12,7 @@ use std::{
     time::Duration,
 };
 
-use bytes::Bytes;
+use bytes::{Bytes, BytesMut};
 use pontoon_clerk::{
     ClerkOptions, Reply,
     machine::{ConnectionId, Input, Output, WireRequest},
@@ -86,6 +86,8 @@ pub struct Script {
     pub map_error: Option<&'static str>,
     /// The relay of each client, and the ids of its links so far.
     relays: BTreeMap<u64, (Relay, BTreeSet<u64>)>,
+    /// The clients that read no replies.
+    stalled: BTreeSet<u64>,
     /// The time at which each relay must advance.
     timers: BTreeMap<u64, Duration>,
     /// Number of times that relays have advanced.
@@ -96,6 +98,15 @@ impl Script {
     /// A proxy with default settings that uses server a.
     pub fn new() -> Script {
         let mut script = Script::with(&["a:1", "b:1", "c:1"], Some(Settings::REQUEST_TIMEOUT));
+        script.pass(100);
+        script
+    }
+
+    /// Like `new`, for a cluster that requires a login.
+    pub fn with_password() -> Script {
+        let options = ClerkOptions { password: Some("proxy".into()), ..ClerkOptions::new(["a:1"]) };
+        let router = Router::new(options, Some(Settings::REQUEST_TIMEOUT), 0, 0xabc);
+        let mut script = Script { router, ..Script::with(&["a:1"], None) };
         script.pass(100);
         script
     }
@@ -119,6 +130,7 @@ impl Script {
             has_split: false,
             map_error: None,
             relays: BTreeMap::new(),
+            stalled: BTreeSet::new(),
             timers: BTreeMap::new(),
             advances: 0,
         }
@@ -207,6 +219,18 @@ impl Script {
     pub fn close(&mut self, client: u64) -> Vec<String> {
         let now = self.now;
         self.relay(client).on_input_ended(now);
+        self.settle(client)
+    }
+
+    /// Lets a client stop reading, with this many bytes of replies left in the proxy.
+    pub fn stop_reading(&mut self, client: u64, unread_bytes: usize) {
+        self.stalled.insert(client);
+        self.relay(client).buffers().to_client.resize(unread_bytes, 0);
+    }
+
+    /// Stops a client's relay, as at the end of a drain.
+    pub fn stop(&mut self, client: u64) -> Vec<String> {
+        self.relay(client).stop();
         self.settle(client)
     }
 
@@ -377,7 +401,8 @@ impl Script {
         relay.on_input_idle();
         self.timers.remove(&client);
         self.timers.extend(relay.wake_at(self.now, &self.router).map(|at| (client, at)));
-        let (mut lines, mut replies) = (Vec::new(), relay.buffers().to_client.split());
+        let (mut lines, reads) = (Vec::new(), !self.stalled.contains(&client));
+        let mut replies = if reads { relay.buffers().to_client.split() } else { BytesMut::new() };
         while let Some(frame) = FrameParser::default().parse(&mut replies).expect("replies are RESP") {
             let text = String::from_utf8_lossy(&frame).replace("\r\n", " ");
             let shown = match frame[0] {
@@ -402,7 +427,7 @@ impl Script {
                 }
             }
         }
-        if relay.is_done() {
+        if relay.is_done() && reads {
             relay.end(self.now, &mut self.router);
             self.relays.remove(&client);
             lines.push(format!("{client} is closed"));

@@ -1,0 +1,102 @@
+//! One client can't harm another: the protections that need real sockets and users.
+
+use std::{fs, iter};
+
+use pontoon_resp::Reply;
+
+use crate::support::{Cluster, Connection, array, bulk, noise, proxy::Proxy, text, wait_until};
+
+fn log_in(mut connection: Connection, login: &str) -> Connection {
+    assert_eq!(connection.ask(&format!("AUTH {login}")), Reply::Ok);
+    connection
+}
+
+#[test]
+fn no_user_sees_or_uses_the_session_of_another() {
+    let cluster = Cluster::start(1, &[]);
+    let mut root = cluster.connect(1);
+    assert_eq!(root.ask("ACL SETUSER shop on >sesame ~* +@all"), Reply::Ok);
+    assert_eq!(root.ask("CONFIG SET slowlog-log-slower-than 0"), Reply::Ok);
+    let session = text(&root.ask("SESSION OPEN"));
+    let mut shop = log_in(cluster.connect(1), "shop sesame");
+    for request in ["ONCE # 1 1 SET k v", "SESSION KEEPALIVE #", "SESSION CLOSE #"] {
+        let request = request.replace('#', &session);
+        assert!(shop.error_of(&request).starts_with("SESSIONEXPIRED"));
+        assert_eq!(root.ask(&request), Reply::Ok);
+    }
+    let slow_log = format!("{:?}", shop.ask("SLOWLOG GET -1"));
+    assert!(slow_log.contains("KEEPALIVE") && !slow_log.contains(&session), "{slow_log}");
+}
+
+#[test]
+fn revoking_a_user_ends_its_log_stream() {
+    let cluster = Cluster::start(1, &[]);
+    let mut root = cluster.connect(1);
+    for revocation in ["DELUSER archiver", "SETUSER archiver off", "SETUSER archiver -pontoon|log"] {
+        assert_eq!(root.ask("ACL SETUSER archiver on >sesame +pontoon|log"), Reply::Ok);
+        let mut stream = log_in(cluster.connect(1), "archiver sesame");
+        assert!(matches!(stream.ask("PONTOON LOG"), Reply::Array(_)));
+        let mut gets_write_after = |change: &str, value: &str| {
+            root.ask(&format!("ACL {change}"));
+            assert_eq!(root.call(&["SET", "k", value]), Reply::Ok);
+            iter::from_fn(|| stream.receive()).any(|entries| format!("{entries:?}").contains(value))
+        };
+        assert!(gets_write_after("SETUSER archiver +get", "public"));
+        assert!(!gets_write_after(revocation, "private"), "{revocation}");
+    }
+}
+
+#[test]
+fn a_login_at_the_proxy_evicts_an_idle_stranger() {
+    let cluster = Cluster::start(1, &[]);
+    assert_eq!(cluster.connect(1).ask("ACL SETUSER default >sesame"), Reply::Ok);
+    let password = cluster.path("password");
+    fs::write(&password, "sesame").unwrap();
+    let proxy =
+        Proxy::start(&cluster, &["--connections-max", "2", "--password-file", password.to_str().unwrap()]);
+    let mut first = log_in(proxy.connect(), "sesame");
+    let mut stranger = proxy.connect();
+    assert_eq!(log_in(proxy.connect(), "sesame").ask("INCR n"), Reply::Integer(1));
+    assert!(stranger.is_closed());
+    assert_eq!(first.ask("INCR n"), Reply::Integer(2));
+}
+
+#[test]
+fn the_proxy_probes_idle_clients_with_tcp_keepalive() {
+    let cluster = Cluster::stopped(1, 1, &[]);
+    let proxy = Proxy::start(&cluster, &[]);
+    let (_client, port) = (proxy.connect(), format!(":{:04X}", proxy.port()));
+    let has_keepalive_timer = |socket: &str| {
+        let columns: Vec<&str> = socket.split_whitespace().collect();
+        columns[1].ends_with(&port) && columns[5].starts_with("02:")
+    };
+    wait_until("the timer is set", || {
+        fs::read_to_string("/proc/net/tcp").unwrap().lines().any(has_keepalive_timer)
+    });
+}
+
+#[test]
+fn a_job_that_never_reached_its_worker_is_requeued() {
+    let cluster = Cluster::start(1, &[]);
+    let (proxy, mut root) = (Proxy::start(&cluster, &[]), cluster.connect(1));
+    root.ask("SETRANGE page 15000000 x");
+    assert_eq!(root.ask("RPUSH jobs a b"), Reply::Integer(2));
+    // The first reply doesn't fit into the socket.
+    let mut worker = proxy.connect();
+    worker.send(b"GET page\r\nBRPOP jobs 0\r\n").unwrap();
+    wait_until("a job is taken", || root.ask("LLEN jobs") == Reply::Integer(1));
+    drop(worker);
+    wait_until("the job is back", || root.ask("LRANGE jobs 0 -1") == array(&["a", "b"]));
+}
+
+#[test]
+fn a_large_read_keeps_its_place_between_writes() {
+    let cluster = Cluster::start(1, &[]);
+    let (proxy, page) = (Proxy::start(&cluster, &[]), noise(200_000));
+    let mut client = proxy.connect();
+    assert_eq!(client.call(&["SET", "page", &page]), Reply::Ok);
+    client.send(b"INCR n\r\nGET page\r\nDEL page\r\n").unwrap();
+    for reply in [Reply::Integer(1), bulk(&page), Reply::Integer(1)] {
+        assert!(client.receive() == Some(reply));
+    }
+}

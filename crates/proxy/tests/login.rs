@@ -1,0 +1,80 @@
+//! Clients that haven't logged in get little memory, no session, and no way to delay others.
+
+use pontoon_connection::protocol::{Notice, ReportedState};
+
+use crate::script::{NOTHING, Script};
+
+pub(crate) fn logged_in() -> ReportedState {
+    let login = Some(vec!["AUTH".into(), "shop".into(), "sesame".into()]);
+    ReportedState { login, ..ReportedState::default() }
+}
+
+/// Lets a new client send requests. Returns the lines up to the server's acceptance of its link.
+fn arrive(script: &mut Script, client: u64, requests: &str) -> Vec<String> {
+    assert_eq!(script.send(client, requests), [format!("{client} -> a")]);
+    script.reply(client, "+ANONYMOUS")
+}
+
+fn accept_login(script: &mut Script, client: u64) -> Vec<String> {
+    [script.reply(client, "+OK"), script.notify(client, Notice::State(logged_in())), script.pass(10)].concat()
+}
+
+/// The start of a request that is too large for a stranger.
+fn large_request() -> String {
+    format!("*2;$4;ECHO;$999999;{}", "x".repeat(64 << 10))
+}
+
+#[test]
+fn a_stranger_gets_no_session_and_no_warnings() {
+    let mut script = Script::with_password();
+    assert_eq!(arrive(&mut script, 1, "INCR n"), ["a < INCR n"]);
+    assert_eq!(script.sessions, 0);
+    assert_eq!(script.send(2, "PROXY WARNINGS;PROXY WRITE 1 1 1"), ["2 < -NOAUTH"; 2]);
+}
+
+#[test]
+fn a_large_request_before_the_login_closes_the_client() {
+    let mut script = Script::with_password();
+    assert_eq!(arrive(&mut script, 1, &large_request()), ["a < PING", "a < STATE"]);
+    assert!(!script.parts(1).0.takes_requests());
+    script.reply(1, "-NOAUTH text");
+    assert_eq!(script.notify(1, Notice::State(ReportedState::default())), ["1 < -NOAUTH", "1 is closed"]);
+}
+
+#[test]
+fn a_login_or_an_open_default_user_lifts_the_limits() {
+    let mut script = Script::with_password();
+    arrive(&mut script, 1, &format!("AUTH shop sesame;{}", large_request()));
+    assert_eq!(accept_login(&mut script, 1), ["1 < +OK"]);
+    assert!(script.parts(1).0.takes_requests());
+
+    script.send(2, &large_request());
+    script.reply(2, "+OK");
+    script.reply(2, "+PONG");
+    assert_eq!(script.notify(2, Notice::State(ReportedState::default())), NOTHING);
+    assert!(script.parts(2).0.takes_requests());
+}
+
+#[test]
+fn a_wrong_password_delays_nobody() {
+    let mut script = Script::with_password();
+    arrive(&mut script, 1, "AUTH shop wrong;INCR n");
+    script.pass(50);
+    script.close(1);
+    assert_eq!(arrive(&mut script, 2, "AUTH shop sesame;DEL n"), ["a < AUTH shop sesame", "a < STATE"]);
+    let lines = accept_login(&mut script, 2);
+    assert!(lines.ends_with(&["1 is closed".into(), "a < WRITE 1 1 1 DEL n".into()]), "{lines:?}");
+}
+
+#[test]
+fn a_write_behind_a_known_password_keeps_its_place() {
+    let mut script = Script::with_password();
+    arrive(&mut script, 1, "AUTH shop sesame");
+    accept_login(&mut script, 1);
+    arrive(&mut script, 2, "AUTH shop sesame;INCR n");
+    script.close(2);
+    arrive(&mut script, 3, "AUTH shop sesame;DEL n");
+    assert_eq!(accept_login(&mut script, 3), ["3 < +OK"]);
+    assert_eq!(accept_login(&mut script, 2), ["2 < +OK", "a < WRITE 1 1 1 INCR n"]);
+    assert_eq!(script.reply(2, ":1"), ["2 < :1", "2 is closed", "a < WRITE 1 2 2 DEL n"]);
+}
