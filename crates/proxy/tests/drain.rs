@@ -60,3 +60,13 @@ fn a_client_that_leaves_during_a_drain_has_its_pop_requeued() {
     assert_eq!(script.close(1), ["1 is closed"]);
     assert_eq!(script.requeues, ["a < REQUEUE 1 2"]);
 }
+
+#[test]
+fn a_stranger_cannot_prolong_a_drain() {
+    let mut script = Script::with_password();
+    let began_at = script.now;
+    script.send(1, "*2;$3;GET");
+    assert_eq!(drain(&mut script, began_at), Drain::Until(Some(began_at + Duration::from_secs(1))));
+    script.pass(1_000);
+    assert_eq!(drain(&mut script, began_at), Drain::Evict);
+}

@@ -146,8 +146,11 @@ async fn relay_bytes(
             relay.wake_at(now, router)
         });
         if let Some(began_at) = proxy.drains_from.get() {
-            let Drain::Until(at) = drain(relay, reader, began_at, now).await else { continue };
-            wake_at = wake_at.into_iter().chain(at).min();
+            match drain(relay, reader, began_at, now).await {
+                Drain::Until(at) => wake_at = wake_at.into_iter().chain(at).min(),
+                Drain::Paused | Drain::Over => continue,
+                Drain::Evict => return true,
+            }
         }
         if relay.is_authenticated() {
             entry.take();
@@ -210,7 +213,7 @@ async fn read_arrived(relay: &mut Relay, reader: &mut Reader, is_gone: bool, now
 async fn drain(relay: &mut Relay, reader: &mut Reader, began_at: Duration, now: Duration) -> Drain {
     let step = relay.drain(began_at, now);
     match step {
-        Drain::Until(_) => {}
+        Drain::Until(_) | Drain::Evict => {}
         Drain::Over => relay.stop(),
         // The pause may be the proxy's own. During a yield, the runtime looks at its sockets.
         Drain::Paused => tokio::select! {

@@ -26,11 +26,24 @@ pub enum Drain {
     Paused,
     /// The drain's time is over. [Stop](Relay::stop) the relay.
     Over,
+    /// The client still hasn't logged in, so none of its writes has run. Close it without waiting
+    /// for it to read its replies, because new connections may be waiting for the next proxy.
+    Evict,
 }
 
 impl Relay {
     /// Decides about a relay that has just advanced, in a drain that began at this time.
     pub fn drain(&self, began_at: Duration, now: Duration) -> Drain {
+        let evicted_at = began_at + SHRINK_TIME;
+        match self.await_pause(began_at, now) {
+            step if self.is_authenticated() => step,
+            _ if evicted_at <= now => Drain::Evict,
+            Drain::Until(at) => Drain::Until(Some(at.map_or(evicted_at, |at| at.min(evicted_at)))),
+            step => step,
+        }
+    }
+
+    fn await_pause(&self, began_at: Duration, now: Duration) -> Drain {
         if self.client.lifecycle.ends_waits() {
             return Drain::Until(None);
         }
