@@ -137,8 +137,15 @@ impl Scenario {
         Scenario { clerks: 1, plain_clients: 0, swarm: false, applications: true, ..self }
     }
 
-    /// Replaces most clients with applications behind a proxy.
-    pub fn with_proxy(self) -> Scenario {
+    /// Replaces most clients with applications behind a proxy. One seed in six gives a calm run,
+    /// with default settings and no faults, in which only misbehaving clients could cause errors.
+    pub fn with_proxy(mut self) -> Scenario {
+        if self.setup.seed % 6 == 3 {
+            let usual = Setup::new(self.setup.seed, self.setup.servers);
+            self.setup = Setup { scheduling_us_max: MS, steady_proxy_links: true, ..usual };
+            self.faults.kinds.clear();
+            self.faults_for_us = 5 * SECOND;
+        }
         Scenario { proxy: true, ..self.with_applications() }
     }
 
@@ -184,7 +191,8 @@ impl Scenario {
             world.add_swarm_client(&self.workload);
         }
         if self.proxy {
-            world.add_random_proxy();
+            let has_faults = !self.setup.steady_proxy_links || !self.faults.kinds.is_empty();
+            world.add_random_proxy(!has_faults && self.splits.is_none());
         }
         if self.applications {
             world.add_applications();

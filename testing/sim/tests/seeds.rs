@@ -36,6 +36,16 @@ fn some_seeds_pass_with_a_proxy() {
             && total.get("connections to full servers") > scaled(5),
         "{total}"
     );
+    for reached in [
+        "faults aimed at drains",
+        "requeued jobs",
+        "jobs for impatient workers",
+        "stalled readers",
+        "clients without a login",
+        "large reads between writes",
+    ] {
+        assert!(total.get(reached) > 0, "no {reached}:\n{total}");
+    }
 }
 
 #[test]

@@ -49,7 +49,7 @@ const EXPIRING: &str = "{left}expiring-";
 pub(super) struct Applications {
     all: Vec<Application>,
     pub(super) are_stopped: bool,
-    jobs: JobDelivery,
+    pub(super) jobs: JobDelivery,
     messages: MessageOrder,
     expiries: MessageOrder,
     /// Number of names that jobs and ticks have got.
@@ -357,6 +357,7 @@ impl World {
         }
         let connection = *connection;
         match connection {
+            None if self.awaits_next_proxy(id) => {}
             None if self.proxy.is_some() => {
                 self.use_proxy(id);
                 self.send_requests(id, |world, words| world.send_to_proxy(id, &words));
@@ -394,13 +395,7 @@ impl World {
     pub(super) fn on_replies(&mut self, id: usize, bytes: &mut BytesMut) {
         while let Some(reply) = self.applications.all[id].parser.parse(bytes).expect("replies are RESP") {
             trace!(self, "a{id} gets {reply:?}");
-            if self.proxy.is_some() && matches!(&reply, Reply::Error(error) if Moved::parse(error).is_some())
-            {
-                self.record(Err(Violation::new(
-                    "the proxy hides the shards",
-                    format!("a{id} gets {reply:?}"),
-                )));
-            }
+            self.record(self.check_proxy_reply(id, &reply));
             let shards = if self.proxy.is_some() { self.shards() } else { 1 };
             let counted = self.applications.on_reply(id, reply, shards).map(|name| self.counts.add(name, 1));
             self.record(counted);
@@ -463,7 +458,7 @@ impl World {
         self.check_caches(members)?;
         let reads = [0, 1].map(|list| format!("LRANGE {{awaited}}{list} 0 -1"));
         let jobs = self.read_all("awaited", &reads)?.concat();
-        let has_proxy = self.proxy.take().is_some();
+        let has_proxy = self.proxy.is_some();
         for (id, Application { expected, .. }) in
             self.applications.all.iter().enumerate().filter(|_| has_proxy)
         {
@@ -485,6 +480,7 @@ impl World {
                 "connection {id}: {jobs:?}"
             );
         }
+        self.remove_proxy()?;
         self.servers().for_each(|server| self.break_connections(server));
         self.applications.jobs.check(&jobs)?;
         self.applications.expiries.check()?;

@@ -1,6 +1,7 @@
 //! The servers' side of Redis connections: a driver of the real [`ConnectionMachine`], with a table
 //! of the few commands that [applications](super::applications) send.
 
+mod logins;
 mod outages;
 
 use std::{
@@ -26,13 +27,14 @@ use pontoon_connection::{
     transaction::Transaction,
 };
 use pontoon_kv::{
-    Credentials, Database, Limits, SessionId,
+    Credentials, Database, Limits, Principal, SessionId,
     acl::Users,
     registry::{FOR_SUBSCRIBERS, PING, PUBSUB, Spec, class},
 };
 use pontoon_replica::{Answer, Directory, Request, Unknown};
 use pontoon_resp::{Protocol, Reply, Sink, cluster::Slot, parse_integer};
 
+pub(super) use self::logins::PASSWORD;
 use super::{ProcessEvent, World, label, proxy::describe};
 use crate::{
     client::Attempt,
@@ -100,6 +102,9 @@ pub(super) struct State {
     tracking: Tracking,
     blocked: Arc<BlockedClients>,
     proxy: Option<Proxied>,
+    /// `None` on a link that still has to log in.
+    user: Option<Principal>,
+    links_need_login: bool,
     directory: Directory,
     /// Set if this is the connection of a proxy's router.
     status: Option<Status>,
@@ -215,10 +220,14 @@ impl State {
             return self.control(control, limits);
         }
         let envelope = Envelope::open(&mut words);
+        if words.first().is_some_and(|name| name == "AUTH") {
+            return self.log_in(words);
+        }
+        let Some(user) = self.user else { return logins::demand_login() };
         let waited_ms = envelope.age.unwrap_or_default().as_millis() as u64;
         let action = if words.is_empty() { read_nothing() } else { self.command(&words, waited_ms, limits) };
         match &mut self.proxy {
-            Some(proxy) => proxy.with_id(envelope, Default::default(), action),
+            Some(proxy) => proxy.with_id(envelope, user, action),
             None => action,
         }
     }
@@ -230,7 +239,7 @@ impl State {
                 match check_cluster(&cluster, self.directory.members.cluster.id)
                     .and(check_shard(shard, slots))
                 {
-                    Ok(()) => self.proxy = Some(Proxied::new(grant)),
+                    Ok(()) => return Action::Reply(self.begin_link(grant)),
                     Err(error) => return Action::Reply(Reply::Error(error.into())),
                 }
             }
@@ -286,10 +295,12 @@ impl State {
         match (&words[0][..], &mut transaction.queue) {
             (b"SESSION", _) => Action::Request(match &words[1][..] {
                 b"OPEN" => Request::OpenSession { random: 0, owner: Default::default() },
-                b"KEEPALIVE" => Request::KeepAliveSession(session(), Default::default()),
-                _ => Request::CloseSession(session(), Default::default()),
+                b"KEEPALIVE" => Request::KeepAliveSession(session(), self.user.unwrap_or_default()),
+                _ => Request::CloseSession(session(), self.user.unwrap_or_default()),
             }),
             (b"PONTOON", _) => Action::Reply(describe(&words[1], &self.directory, self.node)),
+            (b"PING", _) => Action::Reply(Reply::Status("PONG".into())),
+            (b"PROXY", _) => Action::Reply(Reply::Error("ERR unknown command".into())),
             (b"HELLO", _) => {
                 self.protocol = Protocol::Resp3;
                 Action::Reply(Reply::Ok)
@@ -359,6 +370,8 @@ impl World {
             node: self.node_id(server),
             blocked: notifier.blocked.clone(),
             proxy: None,
+            user: Some(Principal::default()),
+            links_need_login: self.needs_login(),
             directory: Directory::default(),
             status: None,
         };

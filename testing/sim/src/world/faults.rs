@@ -201,6 +201,19 @@ impl World {
         }
     }
 
+    /// Strikes the server of the first shard that a proxy is using just before its restart.
+    pub(super) fn strike_route(&mut self, server: Server) {
+        if !self.living(0).contains(&server) {
+            return;
+        }
+        let Faults { plan: Some(plan), rng, .. } = &mut self.faults else { return };
+        let (kind, lasting) = (*rng.pick(&plan.kinds), rng.within(plan.lasting_us));
+        self.counts.add(kind.name(), 1);
+        self.counts.add("faults aimed at drains", 1);
+        trace!(self, "fault before a drain: {} of n{} for {} ms", kind.name(), label(server), lasting / MS);
+        self.strike(kind, server, lasting);
+    }
+
     fn pick_server(&mut self) -> Server {
         let group = if self.shards() > 1 { self.faults.rng.below(self.shards() as u64) as usize } else { 0 };
         let living = self.living(group);

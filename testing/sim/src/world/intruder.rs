@@ -1,7 +1,9 @@
 //! An intruder: a client that sends arbitrary commands, and requests in sessions of other clients.
 
 use bytes::Bytes;
-use pontoon_kv::{Database, Seq, SessionId, SessionKind};
+use pontoon_kv::{
+    Command, Credentials, Database, Grant, Principal, Seq, SessionId, SessionKind, WriteId, WriteKind,
+};
 use pontoon_replica::{Answer, Request};
 use pontoon_swarm::Rng;
 
@@ -9,24 +11,45 @@ use super::World;
 use crate::{
     check::Violation,
     client::Attempt,
-    cluster::{ClientId, Cluster},
+    cluster::{ClientId, Cluster, Server},
     command::{parse, parse_in, words},
 };
 
 pub(super) const INTRUDER: ClientId = ClientId::MAX;
+
+/// A user who owns no session.
+pub(super) const STRANGER: Principal = Principal(666);
 
 /// Attempt number of requests that must not be executed.
 const FORBIDDEN: Attempt = 1;
 
 impl World {
     pub(super) fn intrude(&mut self) {
-        let server = self.rng.below(self.servers().len() as u64) as usize;
-        let process = self.nodes[server].process.iter();
-        let sessions: Vec<_> = process.flat_map(|process| process.machine.open_sessions()).collect();
+        let (server, sessions) = self.spy_on_sessions();
         let (requests, attempt) = requests(&mut self.rng, &sessions);
         for request in requests {
             self.on_request(server, INTRUDER, attempt, request, true);
         }
+    }
+
+    /// Attacks a client's session without its credentials. Returns its id, and an unused number.
+    pub(super) fn intrude_as_stranger(&mut self) -> Option<(SessionId, Seq)> {
+        let (server, mut sessions) = self.spy_on_sessions();
+        self.rng.shuffle(&mut sessions);
+        let (session, owner, next) = sessions.into_iter().find_map(|(session, kind, next)| match kind {
+            SessionKind::Client(owner) => Some((session, owner, next)),
+            SessionKind::Server => None,
+        })?;
+        let request = as_stranger(&mut self.rng, session, owner, next);
+        self.on_request(server, INTRUDER, FORBIDDEN, request, true);
+        Some((session, Seq(next.0 + 8)))
+    }
+
+    /// Draws a server, and returns it with the sessions in its state.
+    fn spy_on_sessions(&mut self) -> (Server, Vec<(SessionId, SessionKind, Seq)>) {
+        let server = self.rng.below(self.servers().len() as u64) as usize;
+        let process = self.nodes[server].process.iter();
+        (server, process.flat_map(|process| process.machine.open_sessions()).collect())
     }
 
     pub(super) fn on_intruder_answer(&mut self, attempt: Attempt, answer: Option<Answer>) {
@@ -43,7 +66,10 @@ fn requests(rng: &mut Rng, sessions: &[(SessionId, SessionKind, Seq)]) -> (Vec<R
         1..4 if !sessions.is_empty() => {
             let (session, kind, next) = *rng.pick(sessions);
             match kind {
-                SessionKind::Client(_) => in_client_session(rng, session, next),
+                SessionKind::Client(owner) if rng.chance(0.4) => {
+                    (vec![as_stranger(rng, session, owner, next)], FORBIDDEN)
+                }
+                SessionKind::Client(owner) => as_owner(rng, session, owner, next),
                 SessionKind::Server => (in_server_session(rng, session, next), FORBIDDEN),
             }
         }
@@ -55,14 +81,30 @@ fn requests(rng: &mut Rng, sessions: &[(SessionId, SessionKind, Seq)]) -> (Vec<R
     }
 }
 
-/// Draws the intruder's requests in the session of another client. Anybody who knows the session's
-/// id may use the session. But the servers refuse requests whose replies the client has
-/// acknowledged.
-fn in_client_session(rng: &mut Rng, session: SessionId, next: Seq) -> (Vec<Request>, Attempt) {
+/// Draws requests with the credentials of a session's owner, who may even close it. But the servers
+/// refuse requests whose replies the client has acknowledged.
+fn as_owner(rng: &mut Rng, session: SessionId, owner: Credentials, next: Seq) -> (Vec<Request>, Attempt) {
     match rng.below(4) {
-        0 if rng.chance(0.1) => (vec![Request::CloseSession(session, Default::default())], 0),
-        0 | 1 => (vec![Request::KeepAliveSession(session, Default::default())], 0),
-        _ => (vec![append(session, rng.below(next.0), rng.below(1_000))], FORBIDDEN),
+        0 if rng.chance(0.2) => (vec![Request::CloseSession(session, owner.user)], 0),
+        0 | 1 => (vec![Request::KeepAliveSession(session, owner.user)], 0),
+        _ => (vec![append(owner, session, rng.below(next.0), rng.below(1_000))], FORBIDDEN),
+    }
+}
+
+/// Draws a request that would succeed with the right credentials: it reads a stored reply, uses up
+/// a number, requeues a pop, or manages the session.
+fn as_stranger(rng: &mut Rng, session: SessionId, owner: Credentials, next: Seq) -> Request {
+    // Without the grant, not even a proxy's own user may write in its sessions.
+    let user = if owner.grant.is_some() && rng.chance(0.5) { owner.user } else { STRANGER };
+    let sender = Credentials { user, grant: rng.chance(0.5).then(|| Grant::of(b"a guess")) };
+    let seq = Seq(next.0 + rng.below(4));
+    let empty = |kind| Request::WithId(WriteId { session, seq, ack: seq, kind, sender }, Command::barrier());
+    match rng.below(6) {
+        0 => Request::CloseSession(session, STRANGER),
+        1 => Request::KeepAliveSession(session, STRANGER),
+        2 => empty(WriteKind::Requeue),
+        3 => empty(WriteKind::Ordered { after: Seq(0) }),
+        _ => append(sender, session, seq.0, seq.0),
     }
 }
 
@@ -72,13 +114,14 @@ fn in_server_session(rng: &mut Rng, session: SessionId, next: Seq) -> Vec<Reques
     match rng.below(6) {
         0 => vec![Request::CloseSession(session, Default::default())],
         1 => vec![Request::KeepAliveSession(session, Default::default())],
-        _ => (next.0..next.0 + 8).map(|seq| append(session, seq, 1)).collect(),
+        _ => (next.0..next.0 + 8).map(|seq| append(Credentials::DEFAULT, session, seq, 1)).collect(),
     }
 }
 
 /// An append to a key of the other clients. If it takes effect, their histories show it.
-fn append(session: SessionId, seq: u64, ack: u64) -> Request {
-    Request::once(Default::default(), session, Seq(seq), Seq(ack), parse(&words("APPEND k0 intruder;")))
+fn append(sender: Credentials, session: SessionId, seq: u64, ack: u64) -> Request {
+    let write_id = WriteId { session, seq: Seq(seq), ack: Seq(ack), kind: WriteKind::Unordered, sender };
+    Request::WithId(write_id, parse(&words("APPEND k0 intruder;")))
 }
 
 /// A script whose result depends on all that could differ between two servers: random numbers, the

@@ -7,9 +7,12 @@
 
 mod addresses;
 mod failovers;
+mod random_runs;
 mod restarts;
 mod retrying_clients;
+mod sockets;
 mod timed_clients;
+mod visitors;
 mod zones;
 
 use std::{
@@ -29,7 +32,13 @@ use pontoon_resp::{Parsed, ReplyParser, RequestLimits, RequestParser, encode_req
 pub(super) use self::addresses::describe;
 pub use self::{addresses::AddressFault, retrying_clients::Library, timed_clients::TimedLoad};
 use self::{
-    addresses::Listener, failovers::PROBE, retrying_clients::RetryingClient, timed_clients::TimedClient,
+    addresses::Listener,
+    failovers::PROBE,
+    restarts::{Phase, RestartEvent},
+    retrying_clients::RetryingClient,
+    sockets::Socket,
+    timed_clients::TimedClient,
+    visitors::Visitors,
 };
 use super::{
     Channel, Event, Host, Links, World,
@@ -45,11 +54,17 @@ use crate::{
 
 #[derive(Debug)]
 pub(super) struct Proxy {
+    settings: Settings,
+    /// Whether the user `default` has a password.
+    needs_login: bool,
+    /// See [`random_runs`].
+    is_calm: bool,
     router: Router,
     /// The time of the router's next tick that is scheduled.
     ticks_at: u64,
     /// The relay of each connected application, and the time of its next scheduled step.
     relays: BTreeMap<usize, (Relay, u64)>,
+    sockets: BTreeMap<usize, Socket>,
     /// The proxy's open connections to servers.
     wires: BTreeMap<ConnectionId, Wire>,
     /// The fault of each address, and the time at which it ends.
@@ -60,8 +75,8 @@ pub(super) struct Proxy {
     retrying_clients: Vec<RetryingClient>,
     /// Number of connections that the retrying clients have opened.
     retrying_connections: usize,
-    /// The time at which the proxy was asked to stop.
-    drains_from: Option<Duration>,
+    visitors: Visitors,
+    phase: Phase,
     /// The unread replies of each [manual client](World::add_manual_client).
     manual_clients: BTreeMap<usize, BytesMut>,
     /// The additional delay of each direction between the proxy and an address.
@@ -92,6 +107,10 @@ pub(crate) enum ProxyEvent {
     TimedRequest(usize),
     /// A retrying client takes its next step.
     Retrying(usize),
+    /// A visitor connects.
+    Arrival(visitors::Kind),
+    Visitor(usize, visitors::Step),
+    Restart(RestartEvent),
     /// An address gets a random fault.
     Fault,
     /// Whole requests arrive at a server. `None`: the server learns that the proxy has left.
@@ -101,39 +120,30 @@ pub(crate) enum ProxyEvent {
 }
 
 impl World {
-    /// Starts a proxy with random settings, which all applications use. Its addresses have faults
-    /// until the applications stop.
-    pub fn add_random_proxy(&mut self) {
-        let (given, request_timeout) = (self.draw_given_servers(), self.rng.chance(0.75));
-        self.add_proxy(given, request_timeout.then_some(Settings::REQUEST_TIMEOUT));
-        if self.rng.chance(0.7) {
-            self.schedule(SECOND, Event::Proxy(ProxyEvent::Fault));
-        }
-        for _ in 0..self.rng.below(4) {
-            let library = Library {
-                timeout_us: *self.rng.pick(&[100 * MS, 500 * MS, 2 * SECOND, 10 * SECOND]),
-                pipeline: self.rng.within((1, 3)),
-                pause_us_max: 300 * MS,
-                greets: self.rng.chance(0.7),
-            };
-            self.add_retrying_client(library);
-        }
-    }
-
     /// Starts a proxy with these names of servers: see [`World::address_of`].
     pub fn add_proxy(&mut self, given: Vec<String>, request_timeout: Option<Duration>) {
-        trace!(self, "the proxy gets the servers {given:?}, and the timeout {request_timeout:?}");
+        self.add_proxy_with(Settings { request_timeout, ..Settings::new(ClerkOptions::new(given)) });
+    }
+
+    fn add_proxy_with(&mut self, settings: Settings) {
+        let Settings { clerk, request_timeout, .. } = settings.clone();
+        trace!(self, "the proxy gets the servers {:?}, and the timeout {request_timeout:?}", clerk.servers);
         self.proxy = Some(Proxy {
-            router: Router::new(ClerkOptions::new(given), request_timeout, self.rng.next(), self.now.into()),
+            settings,
+            needs_login: false,
+            is_calm: false,
+            router: Router::new(clerk, request_timeout, self.rng.next(), self.now.into()),
             ticks_at: 0,
             relays: BTreeMap::new(),
+            sockets: BTreeMap::new(),
             wires: BTreeMap::new(),
             faults: BTreeMap::new(),
             probed: BytesMut::new(),
             timed_clients: BTreeMap::new(),
             retrying_clients: Vec::new(),
             retrying_connections: 0,
-            drains_from: None,
+            visitors: Visitors::default(),
+            phase: Phase::Serving,
             manual_clients: BTreeMap::new(),
             distances_us: BTreeMap::new(),
         });
@@ -169,8 +179,15 @@ impl World {
 
     /// Connects an application to the proxy, unless it's connected. Sometimes breaks its link.
     pub(super) fn use_proxy(&mut self, application: usize) {
-        let new = || (Relay::new(RelayId(application as u64)), 0);
-        let (relay, _) = self.proxy().relays.entry(application).or_insert_with(new);
+        let Proxy { relays, sockets, needs_login, .. } = self.proxy();
+        let (relay, _) = relays.entry(application).or_insert_with(|| {
+            let mut relay = Relay::new(RelayId(application as u64));
+            if *needs_login {
+                // Three users take turns with the proxy's sessions.
+                sockets.entry(application).or_default().log_in(&mut relay, application as u64 % 3);
+            }
+            (relay, 0)
+        });
         let link = relay.ends().1.each().next().map(|link| link.id);
         if let Some(wire) = link.and_then(|link| self.wire_of(Owner::Relay(application, link)))
             && !self.setup.steady_proxy_links
@@ -220,6 +237,9 @@ impl World {
             ProxyEvent::Tick => self.step_router(Input::Tick),
             ProxyEvent::TimedRequest(id) => self.send_timed_request(id),
             ProxyEvent::Retrying(id) => self.step_retrying_client(id),
+            ProxyEvent::Arrival(kind) => self.on_arrival(kind),
+            ProxyEvent::Visitor(id, step) => self.step_visitor(id, step),
+            ProxyEvent::Restart(event) => self.on_restart_event(event),
             ProxyEvent::Fault => self.inject_address_fault(),
             ProxyEvent::Advance(application) => self.advance_relay(application),
             ProxyEvent::Replies(id, bytes) => self.on_server_bytes(id, bytes),
@@ -276,7 +296,8 @@ impl World {
                         request.encode(&mut bytes);
                         self.send_on_wire(Owner::Router(connection), bytes);
                     }
-                    Output::Finish { .. } | Output::Closed => {}
+                    Output::Closed => self.proxy().phase = Phase::Closed,
+                    Output::Finish { .. } => {}
                 }
             }
         }
@@ -306,29 +327,31 @@ impl World {
 
     fn advance_relay(&mut self, application: usize) {
         let (now_us, now) = (self.now, Duration::from_micros(self.now));
-        let Proxy { router, relays, wires, drains_from, .. } = self.proxy();
+        let Proxy { router, relays, sockets, wires, phase, .. } = self.proxy();
         let Some((relay, wakes_at)) = relays.get_mut(&application) else { return };
         let retried = router.counts().retried_writes;
-        relay.advance(now, router);
-        relay.on_input_idle();
-        let drains_at = drains_from.and_then(|began_at| restarts::drain(relay, began_at, now));
+        let socket = sockets.entry(application).or_default();
+        socket.advance(relay, now, router);
+        let drains_at = phase.drain(relay, now);
         let retried = router.counts().retried_writes - retried;
-        let (mut replies, is_done) = (relay.buffers().to_client.split(), relay.is_done());
+        let ready_at = socket.is_ready(relay).then_some(now);
+        let is_done = relay.is_done() && !socket.is_stalled || phase.cuts_off(relay, now);
+        let replies = if socket.is_stalled && !is_done { BytesMut::new() } else { socket.take(relay) };
         let take = |end: LinkEnd| {
             (Owner::Relay(application, end.id), end.server.address.clone(), end.to_server.split())
         };
         let links: Vec<_> = if is_done { Vec::new() } else { relay.ends().1.each().map(take).collect() };
         let is_own = |owner: &Owner| matches!(owner, Owner::Relay(own, _) if *own == application);
         let old: Vec<Owner> = wires.values().map(|wire| wire.owner).filter(is_own).collect();
-        let written_at = (relay.awaits_pop() && !replies.is_empty()).then_some(now);
         let wake_at = earlier(
-            relay.wake_at(now, router).into_iter().chain(drains_at).chain(written_at).min(),
+            relay.wake_at(now, router).into_iter().chain(drains_at).chain(ready_at).min(),
             wakes_at,
             now_us,
         );
         if is_done {
             relay.end(now, router);
             relays.remove(&application);
+            sockets.remove(&application);
         }
         for owner in old.iter().filter(|old| links.iter().all(|(owner, ..)| owner != *old)) {
             self.leave_wire(*owner);
@@ -346,6 +369,14 @@ impl World {
             self.queue.push(at, Event::Proxy(ProxyEvent::Advance(application)));
         }
         self.schedule_proxy();
+        self.pass_replies(application, replies, is_done);
+    }
+
+    fn pass_replies(&mut self, application: usize, mut replies: BytesMut, is_done: bool) {
+        if self.proxy().visitors.contains(application) {
+            let result = self.on_visitor_replies(application, replies, is_done);
+            return self.record(result);
+        }
         if let Some(unread) = self.proxy().manual_clients.get_mut(&application) {
             return unread.unsplit(replies);
         }
@@ -360,6 +391,7 @@ impl World {
         }
         self.on_replies(application, &mut replies);
         if is_done {
+            self.record(self.check_proxy_close(application));
             self.on_closed(application);
         }
     }

@@ -1,11 +1,12 @@
-//! Restarts of the proxy after SIGTERM, behind a port that stays open.
+//! Restarts of the proxy after SIGTERM, behind a port that stays open. The phases and their time
+//! limits are those of `Proxy::serve`.
 
 use std::time::Duration;
 
-use pontoon_clerk::{ClerkOptions, machine::Input};
+use pontoon_clerk::machine::Input;
 use pontoon_proxy::{Drain, Relay, Router, Settings};
 
-use super::{Event, Owner, ProxyEvent, World};
+use super::{AddressFault, Event, Owner, ProxyEvent, World};
 use crate::{
     check::{Violation, ensure},
     cluster::Cluster,
@@ -13,44 +14,177 @@ use crate::{
     trace::trace,
 };
 
-impl World {
-    /// Drains the proxy, and replaces it with one that has the default settings. Only retrying
-    /// clients wait for that.
-    ///
-    /// # Errors
-    ///
-    /// The drain doesn't end, or the cluster violates a property meanwhile.
-    pub fn restart_proxy(&mut self) -> Result<(), Violation> {
-        trace!(self, "the proxy drains");
-        let start = self.now;
-        self.proxy().drains_from = Some(Duration::from_micros(start));
-        for application in self.proxy().relays.keys().copied().collect::<Vec<_>>() {
-            self.advance_relay(application);
+const DRAIN_TIMEOUT_US: u64 = 8 * SECOND;
+const CLOSE_TIMEOUT_US: u64 = 500 * MS;
+
+/// No fault lasts long enough to expire a session with this lifetime.
+const LONG_SESSION_TTL_MS: u64 = 300_000;
+
+/// The state of the proxy's process. A number is the time at which the phase began.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Phase {
+    Serving,
+    /// The proxy is waiting for its clients, and then for its requeues.
+    Draining(u64),
+    /// The remaining clients have been cut off, and their pops get a last chance.
+    Requeuing(u64),
+    /// The router is closing its sessions.
+    Closing(u64),
+    Closed,
+}
+
+#[derive(Debug, Clone, Copy)]
+pub(crate) enum RestartEvent {
+    /// A random restart is due. A fault may strike the proxy's server first.
+    Due,
+    Signal,
+    /// The proxy checks whether its phase is over.
+    Poll,
+}
+
+impl Phase {
+    /// Takes the next step of a relay's drain, if there is one. Returns the time of the following.
+    pub(super) fn drain(self, relay: &mut Relay, now: Duration) -> Option<Duration> {
+        let Phase::Draining(since) = self else { return None };
+        match relay.drain(Duration::from_micros(since), now) {
+            Drain::Until(at) => at,
+            Drain::Evict => None,
+            Drain::Paused | Drain::Over => {
+                relay.stop();
+                Some(now)
+            }
         }
-        while !self.proxy().relays.is_empty() {
-            ensure!(self.now < start + 8 * SECOND, "a drain ends", "it began at {start} µs");
-            self.run_for(MS)?;
+    }
+
+    /// Whether the proxy closes a client, although it may lack replies.
+    pub(super) fn cuts_off(self, relay: &Relay, now: Duration) -> bool {
+        match self {
+            Phase::Draining(since) => relay.drain(Duration::from_micros(since), now) == Drain::Evict,
+            phase => phase != Phase::Serving,
         }
-        self.step_router(Input::Close);
-        for owner in self.proxy().wires.values().map(|wire| wire.owner).collect::<Vec<Owner>>() {
-            self.leave_wire(owner);
-        }
-        let options = ClerkOptions::new(self.servers().map(|server| self.address_of(server)));
-        self.proxy().router =
-            Router::new(options, Some(Settings::REQUEST_TIMEOUT), self.rng.next(), self.now.into());
-        self.proxy().drains_from = None;
-        self.schedule(0, Event::Proxy(ProxyEvent::Tick));
-        Ok(())
     }
 }
 
-/// Takes the next step of a relay's drain. Returns the time of the following one.
-pub(super) fn drain(relay: &mut Relay, began_at: Duration, now: Duration) -> Option<Duration> {
-    match relay.drain(began_at, now) {
-        Drain::Until(at) => at,
-        Drain::Paused | Drain::Over => {
-            relay.stop();
-            Some(now)
+impl World {
+    /// Drains the proxy, and replaces it with one that has the same settings.
+    ///
+    /// # Errors
+    ///
+    /// The drain reaches its time limit, or the cluster violates a property meanwhile.
+    pub fn restart_proxy(&mut self) -> Result<(), Violation> {
+        let start = self.now;
+        self.on_restart_event(RestartEvent::Signal);
+        while self.proxy().phase != Phase::Serving {
+            self.run_for(MS)?;
+            ensure!(self.now < start + DRAIN_TIMEOUT_US, "a drain ends", "it began at {start} µs");
         }
+        Ok(())
+    }
+
+    /// Whether an application's new connection is waiting in the port's backlog.
+    pub(in crate::world) fn awaits_next_proxy(&self, application: usize) -> bool {
+        let Some(proxy) = &self.proxy else { return false };
+        proxy.phase != Phase::Serving && !proxy.relays.contains_key(&application)
+    }
+
+    pub(super) fn schedule_restart(&mut self, within_us: (u64, u64), event: RestartEvent) {
+        let delay = self.rng.within(within_us);
+        self.schedule(delay, Event::Proxy(ProxyEvent::Restart(event)));
+    }
+
+    pub(super) fn on_restart_event(&mut self, event: RestartEvent) {
+        match event {
+            RestartEvent::Due if self.applications.are_stopped => {}
+            RestartEvent::Due => {
+                if self.rng.chance(0.6)
+                    && let Some(server) = self.route_of_proxy()
+                {
+                    self.strike_route(server);
+                }
+                self.schedule_restart((0, 200 * MS), RestartEvent::Signal);
+                self.schedule_restart((SECOND, 6 * SECOND), RestartEvent::Due);
+            }
+            RestartEvent::Signal if self.proxy().phase != Phase::Serving => {}
+            RestartEvent::Signal => {
+                self.enter_phase(Phase::Draining(self.now));
+                self.poll_restart();
+            }
+            RestartEvent::Poll => self.poll_restart(),
+        }
+    }
+
+    /// Whether the proxy's sessions can expire in this run, or be closed by the intruder.
+    pub(super) fn may_lose_sessions(&self) -> bool {
+        self.setup.config.limits.session_ttl_ms < LONG_SESSION_TTL_MS || self.setup.intruder
+    }
+
+    /// Checks that no requeue has failed without a reason.
+    pub(super) fn check_requeues(&mut self) -> Result<(), Violation> {
+        let failed = self.proxy().router.counts().failed_requeues;
+        ensure!(failed == 0 || self.may_lose_sessions(), "a requeue succeeds", "{failed} have failed");
+        Ok(())
+    }
+
+    /// Takes the counts of a router that has ended. Each failure that it reports excuses one job.
+    pub(super) fn count_requeues(&mut self) {
+        let counts = self.proxy().router.counts().clone();
+        self.counts.add("requeued jobs", counts.requeued_elements);
+        self.counts.add("failed requeues", counts.failed_requeues);
+        for _ in 0..counts.failed_requeues {
+            self.applications.on_lost_pop();
+        }
+    }
+
+    fn poll_restart(&mut self) {
+        let (now, proxy) = (self.now, self.proxy());
+        let is_idle = proxy.relays.is_empty() && proxy.router.requeues() == 0;
+        match proxy.phase {
+            Phase::Draining(since) if is_idle || since + DRAIN_TIMEOUT_US <= now => {
+                self.counts.add("drains that timed out", u64::from(!is_idle));
+                let result = self.check_requeues();
+                self.record(result);
+                self.enter_phase(Phase::Requeuing(now));
+            }
+            Phase::Requeuing(since) if is_idle || since + CLOSE_TIMEOUT_US <= now => {
+                self.enter_phase(Phase::Closing(now));
+                self.step_router(Input::Close);
+            }
+            Phase::Closing(since) if since + CLOSE_TIMEOUT_US <= now => return self.replace_proxy(),
+            Phase::Closed => return self.replace_proxy(),
+            _ => {}
+        }
+        self.schedule_restart((MS, 10 * MS), RestartEvent::Poll);
+    }
+
+    fn enter_phase(&mut self, phase: Phase) {
+        trace!(self, "the proxy is {phase:?}");
+        self.proxy().phase = phase;
+        for application in self.proxy().relays.keys().copied().collect::<Vec<_>>() {
+            self.advance_relay(application);
+        }
+    }
+
+    fn has_unfenced_writes(&mut self) -> bool {
+        let now = Duration::from_micros(self.now);
+        let metrics = self.proxy().router.metrics(now, 0, 0);
+        metrics.lines().any(|line| line.starts_with("pontoon_proxy_barriers") && !line.ends_with(" 0"))
+    }
+
+    fn replace_proxy(&mut self) {
+        self.counts.add("restarts of the proxy", 1);
+        self.count_requeues();
+        if self.has_unfenced_writes() {
+            self.counts.add("restarts with unfenced writes", 1);
+            self.excuse_late_attempts();
+        }
+        for owner in self.proxy().wires.values().map(|wire| wire.owner).collect::<Vec<Owner>>() {
+            self.leave_wire(owner);
+        }
+        // A new proxy can't tell the two clusters apart.
+        self.proxy().faults.retain(|_, (fault, _)| *fault != AddressFault::TakenOver);
+        let Settings { clerk, request_timeout, .. } = self.proxy().settings.clone();
+        self.proxy().router = Router::new(clerk, request_timeout, self.rng.next(), self.now.into());
+        self.enter_phase(Phase::Serving);
+        self.schedule(0, Event::Proxy(ProxyEvent::Tick));
     }
 }

@@ -39,6 +39,8 @@ pub(super) struct RetryingClient {
     phase: Phase,
     /// The time of the next step. Events at other times are outdated.
     steps_at: u64,
+    /// The pipelines during which a proxy has exited before it could fence their writes.
+    unfenced: Vec<i64>,
 }
 
 #[derive(Debug, Clone, Copy)]
@@ -58,6 +60,7 @@ impl World {
             done: 0,
             phase: Phase::Pausing,
             steps_at: 0,
+            unfenced: Vec::new(),
         });
         let id = clients.len() - 1;
         self.enter(id, Phase::Pausing, 1);
@@ -75,7 +78,9 @@ impl World {
             let key = format!("attempts{id}");
             let list = self.read_all(&key, &[format!("LRANGE {key} 0 -1")])?.concat();
             let numbers: Vec<i64> = list.iter().filter_map(|number| parse_integer(number)).collect();
-            ensure!(numbers.is_sorted(), "no abandoned write lands late", "{key} is {numbers:?}");
+            let unfenced = &self.proxy().retrying_clients[id].unfenced;
+            let fenced = numbers.iter().filter(|number| !unfenced.contains(number));
+            ensure!(fenced.is_sorted(), "no abandoned write lands late", "{key} is {numbers:?}");
             for number in 0..done {
                 let writes = numbers.iter().filter(|own| own.cast_unsigned() == number).count() as u64;
                 ensure!(writes >= library.pipeline, "no acknowledged write is lost", "{key} lacks {number}");
@@ -85,14 +90,22 @@ impl World {
         Ok(executions_max)
     }
 
+    /// Allows the attempts of each client's current pipeline to land late.
+    pub(super) fn excuse_late_attempts(&mut self) {
+        for client in &mut self.proxy().retrying_clients {
+            client.unfenced.push(client.done.cast_signed());
+        }
+    }
+
     pub(super) fn step_retrying_client(&mut self, id: usize) {
-        let RetryingClient { library, connection, done, phase, steps_at } = self.proxy().retrying_clients[id];
+        let RetryingClient { library, connection, done, phase, steps_at, .. } =
+            self.proxy().retrying_clients[id];
         let beginning = Phase::Writing { sent: 0, answered: 0 };
         match (phase, connection) {
             _ if steps_at != self.now => {}
             (Phase::Pausing, _) if self.applications.are_stopped => {}
             // The connection waits in the backlog of the port.
-            (Phase::Pausing, None) if self.proxy().drains_from.is_some() => self.enter(id, phase, MS),
+            (Phase::Pausing, None) if self.awaits_next_proxy(FIRST) => self.enter(id, phase, MS),
             (Phase::Pausing, None) => {
                 self.proxy().retrying_connections += 1;
                 let connection = FIRST + self.proxy().retrying_connections;
