@@ -46,8 +46,9 @@ fn one_alias_is_enough_to_fail_over() {
     cluster
         .kill(cluster.ids().into_iter().find(|id| ![first, route(&cluster, &proxy)].contains(id)).unwrap());
     wait_until("it notices", || metric(admin, "standby_members") == 0);
-    let warned = || ready(&proxy).filter(|text| text.contains("warning: the proxy couldn't fail over"));
-    eventually(warned).expect("it warns");
+    // `pontoon ready` prints these warnings, but it fails 0.5 s after the majority is lost.
+    let mut warnings = || format!("{:?}", client.ask("PROXY WARNINGS"));
+    wait_until("it warns", || warnings().contains("the proxy couldn't fail over"));
 }
 
 #[test]
