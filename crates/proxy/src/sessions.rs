@@ -11,10 +11,6 @@ use pontoon_kv::{
     session::{is_within_share, spare_for},
 };
 
-/// Maximum number of sessions that are being opened for [`Need::Write`]. Meanwhile, most uses
-/// end, so a crowd of clients shares a few sessions.
-const SHARED_OPENING_MAX: usize = 16;
-
 /// Identifies a relay among those of its router.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct RelayId(pub u64);
@@ -138,7 +134,7 @@ impl Sessions {
             0 => 0,
             pops => pops + self.spares().saturating_sub(self.idle.len()),
         };
-        if opening < opening_max.min(writes.min(SHARED_OPENING_MAX) + pops) {
+        if opening < opening_max.min(writes + pops) {
             return Some(Call::Open);
         }
         self.calls.pop_first()

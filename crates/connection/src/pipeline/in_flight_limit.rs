@@ -86,7 +86,8 @@ impl InFlightLimit {
     pub(crate) fn on_command(&mut self, command: Option<&Command>, admit: impl FnOnce() -> bool) {
         self.burst = match self.burst {
             Burst::None => return,
-            _ if !command.is_some_and(is_cheap) => Burst::None,
+            // A request without a command opens, renews or closes a session.
+            _ if !command.is_none_or(is_cheap) => Burst::None,
             Burst::Possible if self.was_full => {
                 if admit() {
                     Burst::Admitted

@@ -40,7 +40,7 @@ use crate::{
 };
 
 /// Maximum number of unanswered calls about sessions on one connection.
-const CALLS_MAX: usize = 512;
+const CALLS_MAX: usize = 2048;
 
 /// Maximum interval at which unused sessions are closed, and the others are kept alive.
 const SWEEP_PERIOD_MAX: Duration = Duration::from_secs(20);
