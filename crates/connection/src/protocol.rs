@@ -1,6 +1,6 @@
 //! The protocol between a proxy and a server. `docs/formats.md` describes it.
 //!
-//! A proxy opens a connection for each of its clients, and passes the requests on. So the server
+//! A proxy opens a **link** for each of its clients, and passes the requests on. So the server
 //! does for that client what it does for any other. In addition, the proxy can move its client to
 //! another server at any moment:
 //!
@@ -56,6 +56,9 @@ const NAME_BYTES_MAX: usize = 200;
 /// A request that a proxy makes itself. Only `PROXY OPEN` needs a permission.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Control {
+    /// `PROXY STREAMS version`: after the reply `+OK`, the connection is a **transport**, which
+    /// carries links as multiplexed streams.
+    Streams,
     /// `PROXY BEGIN version cluster shard client secret`: the connection is a link of a proxy that
     /// has pinned the cluster with this id. The link is meant for this shard, has this `CLIENT ID`,
     /// and may use the proxy's sessions. The reply is `+OK`, or the status [`ANONYMOUS`].
@@ -74,7 +77,7 @@ pub enum Control {
         /// Whether the request has padding. If so, [`PADDING`] is the reply's fourth element.
         is_padded: bool,
     },
-    /// `PROXY BEGIN` or `PROXY PING` names a version that this server doesn't know.
+    /// A request names a version that this server doesn't know.
     OtherVersion(u32),
     /// `PROXY STATE`: asks for [`Notice::State`].
     State,
@@ -125,7 +128,7 @@ impl Control {
             return None;
         }
         Some(match (&name[..], arguments) {
-            (b"BEGIN" | b"PING", [version, ..]) if number(version) != Some(VERSION) => {
+            (b"STREAMS" | b"BEGIN" | b"PING", [version, ..]) if number(version) != Some(VERSION) => {
                 Control::OtherVersion(number(version)?)
             }
             (b"BEGIN", [_, cluster, shard, client, secret]) => {
@@ -144,6 +147,7 @@ impl Control {
                     is_padded: !padding.is_empty(),
                 }
             }
+            (b"STREAMS", [_]) => Control::Streams,
             (b"STATE", []) => Control::State,
             (b"ABORT", []) => Control::Abort,
             (b"DISCARD", []) => Control::Discard,

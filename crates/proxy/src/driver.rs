@@ -4,6 +4,7 @@ mod admin;
 mod client;
 mod listener;
 mod memory;
+mod transports;
 
 use std::{
     cell::{Cell, RefCell},
@@ -30,7 +31,7 @@ use tokio::{
 use tracing::{info, warn};
 
 pub use self::listener::{Listener, bind_port};
-use self::memory::Memory;
+use self::{memory::Memory, transports::Transports};
 use crate::{RelayId, Router, Woken, relay::DRAIN_TIME_MAX, timing::TICK};
 
 /// Time limit for closing the sessions. It's short, because they expire anyway.
@@ -92,6 +93,7 @@ pub struct Proxy {
     start: Instant,
     router: RefCell<Router>,
     memory: Memory,
+    transports: Transports,
     unauthenticated: Arc<UnauthenticatedList>,
     /// The time at which the proxy was asked to stop.
     drains_from: Cell<Option<Duration>>,
@@ -127,6 +129,7 @@ impl Proxy {
         let proxy = Rc::new(Proxy {
             router: RefCell::new(router),
             memory: Memory::new(settings.memory_bytes),
+            transports: Transports::default(),
             unauthenticated: Arc::default(),
             settings,
             start: Instant::now(),

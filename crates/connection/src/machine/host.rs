@@ -103,6 +103,12 @@ pub trait Host {
         0
     }
 
+    /// The next time at which a periodic timer fires. If that's the same for all connections, their
+    /// output can share a packet.
+    fn next_multiple(&self, interval: Duration, now: Instant) -> Instant {
+        now + interval
+    }
+
     /// The time within which the core answers a request.
     fn request_timeout(&self) -> Duration {
         REQUEST_TIMEOUT_DEFAULT

@@ -62,7 +62,7 @@ impl Timers {
         self.position_at = match self.position_at {
             _ if !recipient.is_proxied || !recipient.is_subscriber => None,
             Some(at) if now < at => Some(at),
-            _ => Some(now + POSITION_INTERVAL),
+            _ => Some(host.next_multiple(POSITION_INTERVAL, now)),
         };
     }
 

@@ -1,25 +1,20 @@
-//! The task of one client: it moves bytes between a [`Relay`] and its sockets.
+//! The task of one client: it moves bytes between a [`Relay`] and its socket and streams.
 
 use std::{
     cell::RefCell,
-    future::{pending, poll_fn, ready},
+    future::{poll_fn, ready},
     io,
-    pin::{Pin, pin},
+    pin::pin,
     rc::Rc,
     task::Poll,
     time::Duration,
 };
 
 use bytes::BytesMut;
-use pontoon_clerk::{
-    machine::Endpoint,
-    transport::{self, Reader, Writer},
-};
-use pontoon_net::unauthenticated::Unauthenticated;
-use socket2::{SockRef, TcpKeepalive};
+use pontoon_clerk::transport::{Reader, Writer};
+use pontoon_net::{Stream, unauthenticated::Unauthenticated};
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
-    net::TcpStream,
     sync::Notify,
     task::{unconstrained, yield_now},
     time::{sleep_until, timeout},
@@ -27,7 +22,7 @@ use tokio::{
 use tracing::{debug, warn};
 
 use super::Proxy;
-use crate::{Buffers, Drain, LinkEnd, Links, Relay, RelayId};
+use crate::{Buffers, Drain, Links, Relay, RelayId};
 
 /// Size of a read into an empty buffer. Reads grow with the buffer.
 const READ_BYTES: usize = 4 << 10;
@@ -39,30 +34,9 @@ const IDLE_BYTES_MAX: usize = 64 << 10;
 /// connection, and the client could lose its last replies.
 const LINGER: Duration = Duration::from_millis(250);
 
-/// A link is given up if the server's machine acknowledges nothing for this long. A firewall may
-/// have forgotten this one connection, which no heartbeat would show.
-const LINK_TIMEOUT: Duration = Duration::from_secs(3);
-
-/// Time after which TCP probes an idle link.
-const LINK_IDLE: Duration = Duration::from_secs(10);
-
-/// The sockets of the relay's links, by their ids.
+/// The streams of the relay's links.
 #[derive(Default)]
-struct Sockets<'a>(Vec<(u64, Link<'a>)>);
-
-enum Link<'a> {
-    Opening(Pin<Box<dyn Future<Output = Opened> + 'a>>),
-    Open(Reader, Sender),
-}
-
-type Opened = io::Result<(Reader, Writer)>;
-
-/// The sending side of a link.
-struct Sender {
-    writer: Writer,
-    /// Whether TLS may have bytes that the socket hasn't taken.
-    needs_flush: bool,
-}
+struct LinkStreams(Vec<Stream>);
 
 /// A relay that the proxy knows. It ends in an orderly way even if its task is cancelled.
 struct Registered<'a> {
@@ -133,7 +107,7 @@ async fn relay_bytes(
     reader: &mut Reader,
     writer: &mut Writer,
 ) -> bool {
-    let (share, mut sockets, mut is_gone) = (proxy.memory.share(), Sockets::default(), false);
+    let (share, mut streams, mut is_gone) = (proxy.memory.share(), LinkStreams::default(), false);
     let (mut evicted, mut woken) = (pin!(share.evicted()), pin!(waker.notified()));
     let (mut timer, mut has_timer) = (pin!(sleep_until(proxy.start)), false);
     loop {
@@ -159,7 +133,7 @@ async fn relay_bytes(
             relay.buffers().to_client.clear();
             continue;
         }
-        sockets.follow(relay, proxy);
+        streams.follow(relay, proxy, now);
         if !share.set(relay) || relay.is_done() && relay.buffers().to_client.is_empty() {
             return relay.is_done();
         }
@@ -176,7 +150,7 @@ async fn relay_bytes(
         tokio::select! {
             biased;
             written = write(writer, to_client), if has_replies => is_gone = written.is_err(),
-            passed = sockets.transfer(links, takes_replies) => {
+            passed = streams.transfer(links, takes_replies) => {
                 if let Err((id, error)) = passed {
                     debug!(%error, "link lost");
                     proxy.with_router(|router| relay.on_link_lost(id, &error.to_string(), proxy.start.elapsed(), router));
@@ -225,15 +199,15 @@ async fn drain(relay: &mut Relay, reader: &mut Reader, began_at: Duration, now: 
     step
 }
 
-impl<'a> Sockets<'a> {
-    /// Opens and closes connections, so that they match the relay's links, in the same order.
-    fn follow(&mut self, relay: &mut Relay, proxy: &'a Proxy) {
+impl LinkStreams {
+    /// Opens and closes streams, so that they match the relay's links, in the same order.
+    fn follow(&mut self, relay: &mut Relay, proxy: &Proxy, now: Duration) {
         let mut count = 0;
         for end in relay.ends().1.each() {
-            let found = self.0[count..].iter().position(|(id, _)| *id == end.id);
+            let found = self.0[count..].iter().position(|stream| stream.id() == end.id);
             let at = found.map_or(self.0.len(), |found| count + found);
             if found.is_none() {
-                self.0.push((end.id, Link::open(end.server.clone(), proxy)));
+                self.0.push(proxy.transports.open(end.id, end.server, &proxy.settings.clerk, now));
             }
             self.0.swap(count, at);
             count += 1;
@@ -241,67 +215,35 @@ impl<'a> Sockets<'a> {
         self.0.truncate(count);
     }
 
-    /// Waits until a link is open, or bytes have passed. Each link has its turn, so that a busy one
-    /// starves no other. An error has the id of its link.
-    async fn transfer(&mut self, mut links: Links<'_>, reads: bool) -> Result<(), (u64, io::Error)> {
+    /// Moves the bytes of all links until the relay must advance. An error has the id of its link.
+    async fn transfer(&self, mut links: Links<'_>, reads: bool) -> Result<(), (u64, io::Error)> {
         poll_fn(|context| {
             let mut result = Poll::Pending;
-            for ((id, link), end) in self.0.iter_mut().zip(links.each()) {
-                match pin!(link.transfer(end, reads)).poll(context) {
-                    Poll::Ready(Ok(())) => result = Poll::Ready(Ok(())),
-                    Poll::Ready(Err(error)) => return Poll::Ready(Err((*id, error))),
-                    Poll::Pending => {}
+            for (mut stream, end) in self.0.iter().zip(links.each()) {
+                let unsent = end.to_server.len();
+                if unsent > 0 {
+                    // After an error, the last replies may be waiting. The read ends the link.
+                    drop(pin!(stream.write_all_buf(end.to_server)).poll(context));
+                    shrink(end.to_server);
+                }
+                // Only a large upload matters for the relay's deadlines and its share of memory.
+                if unsent - end.to_server.len() >= READ_BYTES {
+                    result = Poll::Ready(Ok(()));
+                }
+                shrink(end.from_server);
+                if reads
+                    && !end.is_paused
+                    && stream
+                        .poll_read_all(context, end.from_server)
+                        .map_err(|error| (end.id, error))?
+                        .is_ready()
+                {
+                    result = Poll::Ready(Ok(()));
                 }
             }
             result
         })
         .await
-    }
-}
-
-impl<'a> Link<'a> {
-    fn open(server: Endpoint, proxy: &'a Proxy) -> Link<'a> {
-        Link::Opening(Box::pin(async move {
-            let socket = TcpStream::connect(&server.address).await?;
-            SockRef::from(&socket).set_tcp_keepalive(
-                &TcpKeepalive::new().with_time(LINK_IDLE).with_interval(LINK_TIMEOUT / 3),
-            )?;
-            pontoon_os::limit_unacknowledged(&socket, LINK_TIMEOUT)?;
-            transport::open(&proxy.settings.clerk, &server.name, socket).await
-        }))
-    }
-
-    /// Waits until the link is open, or bytes have passed. Cancelling the wait loses no bytes.
-    async fn transfer(&mut self, end: LinkEnd<'_>, reads: bool) -> io::Result<()> {
-        match self {
-            Link::Opening(opening) => {
-                let (reader, writer) = opening.await?;
-                *self = Link::Open(reader, Sender { writer, needs_flush: false });
-                Ok(())
-            }
-            Link::Open(reader, sender) => tokio::select! {
-                biased;
-                // After an error, the server's last replies may still wait. The read ends the link.
-                Ok(()) = sender.send(end.to_server) => Ok(()),
-                received = read(reader, end.from_server), if reads && !end.is_paused => received,
-                else => pending().await,
-            },
-        }
-    }
-}
-
-impl Sender {
-    async fn send(&mut self, output: &mut BytesMut) -> io::Result<()> {
-        if output.is_empty() && !self.needs_flush {
-            return pending().await;
-        }
-        self.needs_flush = true;
-        while !output.is_empty() {
-            write(&mut self.writer, output).await?;
-        }
-        self.writer.flush().await?;
-        self.needs_flush = false;
-        Ok(())
     }
 }
 

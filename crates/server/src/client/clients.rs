@@ -41,7 +41,7 @@ pub(crate) struct ClientInfo {
     pub(crate) address: SocketAddr,
     /// Address that the client has connected to.
     pub(crate) local_address: SocketAddr,
-    file_descriptor: i32,
+    pub(crate) file_descriptor: i32,
     pub(crate) connected: Instant,
     /// Invalidations that clients have redirected to this one.
     pub(crate) redirected: Arc<Mailbox>,

@@ -19,9 +19,10 @@ mod output;
 mod refusal;
 mod requests;
 mod signals;
+mod streams;
 mod time_slice;
 
-use std::{io, pin::pin, sync::Arc, time::Duration};
+use std::{io, net::SocketAddr, pin::pin, sync::Arc, time::Duration};
 
 use pontoon_connection::{ConnectionMachine, End};
 use pontoon_net::unauthenticated::Unauthenticated;
@@ -37,9 +38,16 @@ use self::{
     input::Input,
     output::Output,
     signals::{Signals, Woken},
+    streams::{Origin, Socket},
     time_slice::TimeSlice,
 };
-use super::{clients::Registration, service::Service, state::ConnectionState, tls::Stream};
+use super::{
+    clients::Registration,
+    listener::Admitted,
+    service::Service,
+    state::{ConnectionState, Exit},
+    tls::Stream,
+};
 use crate::{
     core::{ClientHandle, InTransit, memory::Share},
     net::future::{if_ready, wait},
@@ -49,34 +57,48 @@ use crate::{
 /// flight are still answered.
 pub(crate) async fn serve(
     stream: TcpStream,
-    client: Registration,
-    unauthenticated: Option<Unauthenticated>,
+    admitted: Admitted,
     service: &Arc<Service>,
-    core: ClientHandle,
     stop: watch::Receiver<bool>,
 ) {
+    let Admitted { place: _place, client, unauthenticated, core } = admitted;
     let address = client.address;
     let served = async {
         let accepted = accept(stream, &client, unauthenticated.as_ref(), service, stop.clone()).await?;
         let mut connection = Connection::new(service, core, &client, unauthenticated);
-        match accepted {
-            None => Ok(()),
-            Some(Stream::Plain(mut stream)) => {
-                let (reader, writer) = stream.split();
-                let served = connection.run(reader, writer, stop).await;
-                connection.close(stream);
-                served
+        let (served, socket): (_, Socket) = match accepted {
+            None => return Ok(()),
+            Some(Stream::Plain(stream)) => {
+                let (mut reader, mut writer) = stream.into_split();
+                (
+                    connection.run(&mut reader, &mut writer, stop.clone()).await,
+                    (Box::new(reader), Box::new(writer)),
+                )
             }
             Some(Stream::Tls(stream)) => {
                 connection.host.output = Output::for_buffered_writer();
                 let (mut reader, mut writer) = tokio::io::split(stream);
-                let served = connection.run(&mut reader, &mut writer, stop).await;
-                connection.close((reader, writer));
-                served
+                (
+                    connection.run(&mut reader, &mut writer, stop.clone()).await,
+                    (Box::new(reader), Box::new(writer)),
+                )
             }
+        };
+        match connection.host.state.exit {
+            Some(Exit::Streams) if served.is_ok() => {
+                drop(client);
+                return Box::pin(Origin::of(connection, stop).serve(socket)).await;
+            }
+            Some(Exit::Shutdown) => std::mem::forget(socket),
+            _ => {}
         }
+        served
     };
-    match served.await {
+    log_end(served.await, address, service);
+}
+
+fn log_end(served: io::Result<()>, address: SocketAddr, service: &Service) {
+    match served {
         Ok(()) => {}
         // Errors of this kind come from this server, not from the socket.
         Err(error) if error.kind() == io::ErrorKind::Other => service.log_closed(address, &error.to_string()),
@@ -123,6 +145,8 @@ struct Connection<'a> {
     woken: Arc<Woken>,
     /// See [`Service::abandoned`].
     abandoned: Option<Arc<()>>,
+    /// Set if the connection is a stream of a proxy's transport.
+    stream: Option<(&'a pontoon_net::Stream, &'a Origin)>,
 }
 
 /// While a command waits for data, the connection reads ahead up to this many bytes. So it notices
@@ -163,6 +187,7 @@ impl<'a> Connection<'a> {
             oldest: None,
             woken,
             abandoned: None,
+            stream: None,
         }
     }
 
@@ -185,6 +210,9 @@ impl<'a> Connection<'a> {
             }
             if self.input.has_ended && self.host.state.proxy.is_none() {
                 self.abandoned = self.machine.is_waiting().then(|| self.host.service.abandoned.clone());
+            }
+            if let Some((stream, _)) = self.stream {
+                stream.set_shared(self.host.state.subscription.is_some());
             }
             if let Some(end) = self.machine.end(&self.host) {
                 break end;

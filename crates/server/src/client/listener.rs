@@ -10,7 +10,7 @@ use std::{
     time::Duration,
 };
 
-use pontoon_net::unauthenticated::ACCEPTS_PER_YIELD;
+use pontoon_net::unauthenticated::{ACCEPTS_PER_YIELD, Unauthenticated};
 use tokio::{
     net::TcpStream,
     sync::watch,
@@ -20,12 +20,14 @@ use tokio::{
 
 use self::port::Port;
 use super::{
+    clients::Registration,
     connection,
     service::Service,
     tls::{Tls, TlsError},
 };
 use crate::{
     Settings,
+    core::{ClientHandle, reactor::Reactor},
     net::{future::wait, tls::is_local},
 };
 
@@ -145,47 +147,30 @@ impl Connections {
     /// Starts the task of a connection, or refuses the connection.
     fn serve(&mut self, stream: TcpStream, address: SocketAddr) {
         let local_address = stream.local_addr().unwrap_or(address);
-        if !self.make_room(is_local(address, local_address)) {
-            self.service.core.metrics().refused.add(1);
+        let Some(admitted) = admit(&self.service, (address, local_address), stream.as_raw_fd(), None) else {
             // A client that uses TLS can't read this, and a handshake would cost too much.
             if self.service.tls.is_none() {
                 // The buffer of a new socket has room for this. If the write fails anyway, the
                 // client just sees a closed connection.
-                let _ = stream.try_write(b"-ERR max number of clients reached\r\n");
+                let _ = stream.try_write(FULL);
             }
             return;
-        }
-        self.service.core.metrics().accepted.add(1);
+        };
         // A connection works without these options, too.
         let _ = pontoon_net::set_client_options(&stream);
         let (service, stop) = (self.service.clone(), self.stop.clone());
-        let core = service.core.connect();
-        let reactor = core.reactor.clone();
-        // With TLS, a client may have to prove its identity by a certificate.
-        let must_authenticate = service.tls.is_some() || !service.users().default_user().is_open();
-        let unauthenticated = must_authenticate.then(|| service.unauthenticated.enter());
-        let id = service.settings.node.0 << NODE_SHIFT | u64::from(core.id());
-        let registration = service.clients.add(id, address, local_address, stream.as_raw_fd());
+        let reactor = admitted.core.reactor.clone();
         let serve = async move {
             // Moves the socket from the runtime that accepted it to the runtime of this thread.
             match stream.into_std().and_then(TcpStream::from_std) {
-                Ok(stream) => {
-                    connection::serve(stream, registration, unauthenticated, &service, core, stop).await
-                }
+                Ok(stream) => connection::serve(stream, admitted, &service, stop).await,
                 Err(error) => tracing::warn!(%address, %error, "cannot serve a client connection"),
             }
         };
-        self.tasks.spawn_on(serve, reactor.runtime());
-    }
-
-    /// Returns whether there's room for a new connection. If necessary, evicts the oldest
-    /// connection that hasn't authenticated.
-    fn make_room(&mut self, is_local: bool) -> bool {
         while let Some(ended) = self.tasks.try_join_next() {
             log_panic(ended);
         }
-        let connections_max = connections_max(self.service.settings.connections_max, is_local);
-        self.service.unauthenticated.make_room(self.tasks.len(), connections_max)
+        self.tasks.spawn_on(serve, reactor.runtime());
     }
 
     fn log_failed_accept(&self, error: &std::io::Error) {
@@ -194,6 +179,43 @@ impl Connections {
         }
     }
 }
+
+/// A connection or a stream that has a place on the port.
+pub(crate) struct Admitted {
+    pub(super) place: Arc<()>,
+    pub(super) client: Registration,
+    pub(super) unauthenticated: Option<Unauthenticated>,
+    pub(super) core: ClientHandle,
+}
+
+/// Registers a new client, unless the port is full of authenticated ones. A stream names the thread
+/// of its transport.
+pub(super) fn admit(
+    service: &Service,
+    (address, local_address): (SocketAddr, SocketAddr),
+    file_descriptor: i32,
+    thread: Option<&Arc<Reactor>>,
+) -> Option<Admitted> {
+    let connections_max = connections_max(service.settings.connections_max, is_local(address, local_address));
+    if !service.unauthenticated.make_room(Arc::strong_count(&service.places) - 1, connections_max) {
+        service.core.metrics().refused.add(1);
+        return None;
+    }
+    service.core.metrics().accepted.add(1);
+    let core = service.core.connect_on(thread);
+    // With TLS, a client may have to prove its identity by a certificate.
+    let must_authenticate = service.tls.is_some() || !service.users().default_user().is_open();
+    let id = service.settings.node.0 << NODE_SHIFT | u64::from(core.id());
+    Some(Admitted {
+        place: service.places.clone(),
+        client: service.clients.add(id, address, local_address, file_descriptor),
+        unauthenticated: must_authenticate.then(|| service.unauthenticated.enter()),
+        core,
+    })
+}
+
+/// The reply to a client that isn't admitted.
+pub(super) const FULL: &[u8] = b"-ERR max number of clients reached\r\n";
 
 /// Position of the lowest bit of the server's id in a client id. The server's id makes client ids
 /// unique in the cluster. JavaScript represents integers exactly up to 53 bits, which leaves 13
@@ -206,7 +228,7 @@ pub(super) fn connections_max(connections_max: usize, is_local: bool) -> usize {
     if is_local { connections_max } else { connections_max - connections_max / 100 }
 }
 
-fn log_panic(ended: Result<(), JoinError>) {
+pub(super) fn log_panic(ended: Result<(), JoinError>) {
     // A network thread cancels its tasks when it stops.
     if let Err(error) = ended
         && error.is_panic()

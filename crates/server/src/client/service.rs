@@ -66,6 +66,8 @@ pub struct Service {
     pub(crate) admission: Admission,
     /// Counts, by its clones, the direct clients that have closed with requests in flight.
     pub(crate) abandoned: Arc<()>,
+    /// Each open connection or stream has a clone.
+    pub(crate) places: Arc<()>,
     pub(crate) access_log: AccessLog,
     /// Connections that haven't authenticated yet, by a certificate or a password.
     pub(crate) unauthenticated: Arc<UnauthenticatedList>,
@@ -104,6 +106,7 @@ impl Service {
             monitors: Arc::default(),
             clients: Arc::default(),
             abandoned: Arc::default(),
+            places: Arc::default(),
             access_log: AccessLog::default(),
             adjustable: Adjustable::default(),
             settings,

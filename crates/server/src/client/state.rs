@@ -114,6 +114,8 @@ pub(crate) enum Exit {
     Backup(Freshness),
     /// `PONTOON LOG`: log entries follow the last reply.
     Log(LogStart),
+    /// `PROXY STREAMS`: multiplexed streams follow the last reply.
+    Streams,
     /// `SHUTDOWN`: the socket stays open until the process ends, so the client can tell when the
     /// server has stopped.
     Shutdown,

@@ -123,12 +123,19 @@ impl CoreHandle {
 
     /// Registers a client connection. Consecutive ids spread connections evenly over the threads.
     pub(crate) fn connect(&self) -> ClientHandle {
+        self.connect_on(None)
+    }
+
+    /// Like [`connect`](Self::connect), optionally for a connection that must use a certain thread.
+    pub(crate) fn connect_on(&self, wanted: Option<&Arc<Reactor>>) -> ClientHandle {
         loop {
             let id = self.shared.last_connection.fetch_add(1, Ordering::Relaxed).wrapping_add(1);
             let reactor = self.reactor(id);
             // After 2^32 connections, ids start again, and an old connection may still have this
             // id.
-            if let Some(answers) = reactor.connect(id) {
+            if wanted.is_none_or(|wanted| Arc::ptr_eq(wanted, reactor))
+                && let Some(answers) = reactor.connect(id)
+            {
                 let (reactor, core) = (reactor.clone(), self.clone());
                 return ClientHandle { id, batch: Vec::new(), last_batch_len: 0, answers, reactor, core };
             }
@@ -459,40 +466,4 @@ pub(crate) fn number_of(ticket: Ticket) -> u32 {
 }
 
 #[cfg(test)]
-mod tests {
-    use std::time::Duration;
-
-    use tokio::runtime::Handle;
-
-    use super::*;
-    use crate::core::{Inbox, admission::Admission};
-
-    #[tokio::test]
-    async fn a_write_that_is_never_submitted_frees_its_permit() {
-        let (inbox, _events) = Inbox::new(0);
-        let core = CoreHandle::new(vec![Reactor::start(Handle::current(), inbox)]);
-        let (mut handle, admission) = (core.connect(), Admission::new(1, Duration::MAX));
-        let add = |handle: &mut ClientHandle| {
-            let permit = admission.try_admit(1).expect("the permit is free");
-            handle.add(7, Request::Plain(Command::set("k", "v")), Some(permit));
-        };
-        add(&mut handle);
-        assert_eq!(handle.submit(), Err(vec![(7, Answer::NotExecuted(NotExecuted::Busy))]));
-        add(&mut handle);
-        drop(handle);
-        add(&mut core.connect());
-    }
-
-    #[tokio::test]
-    async fn a_connection_keeps_its_id_when_ids_start_again() {
-        let (inbox, _events) = Inbox::new(1);
-        let core = CoreHandle::new(vec![Reactor::start(Handle::current(), inbox)]);
-        let first = core.connect();
-        core.shared.last_connection.store(0, Ordering::Relaxed);
-        let second = core.connect();
-        assert_eq!((first.id(), second.id()), (1, 2));
-        drop(first);
-        core.shared.last_connection.store(0, Ordering::Relaxed);
-        assert_eq!(core.connect().id(), 1);
-    }
-}
+mod tests;

@@ -250,6 +250,7 @@ impl State {
             Control::Requeue(grant, session, seq) => {
                 return requeue(Credentials { grant: Some(grant), ..Credentials::DEFAULT }, session, seq);
             }
+            Control::Streams => unreachable!("a simulated transport needs no handshake"),
             Control::OtherVersion(_) => unreachable!("there's one version"),
             Control::Discard => self.transaction = Transaction::default(),
             Control::Abort => self.transaction.refuse_command(),

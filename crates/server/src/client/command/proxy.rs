@@ -17,7 +17,10 @@ use pontoon_resp::{Protocol, Reply};
 use super::{
     Action, Reject, pubsub, session, slots::needs_one_shard, table::check_permissions, transaction::WATCH,
 };
-use crate::client::{service::Service, state::ConnectionState};
+use crate::client::{
+    service::Service,
+    state::{ConnectionState, Exit},
+};
 
 pub(super) fn execute(control: Control, state: &mut ConnectionState) -> Result<Action, Reject> {
     Ok(match control {
@@ -28,6 +31,11 @@ pub(super) fn execute(control: Control, state: &mut ConnectionState) -> Result<A
             state.proxy.get_or_insert_with(|| Box::new(Proxied::new(grant)));
             state.client.set_id(client);
             Action::Reply(if state.is_authenticated() { Reply::Ok } else { Reply::Status(ANONYMOUS.into()) })
+        }
+        Control::Streams => {
+            state.check_direct("connect to a server")?;
+            state.exit = Some(Exit::Streams);
+            Action::Reply(Reply::Ok)
         }
         Control::State if state.proxy.is_none() => return Err(Reject::Syntax),
         Control::State if pubsub::is_subscriber(state) => Action::Task(Task::new(describe_subscriber)),

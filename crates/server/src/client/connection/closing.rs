@@ -1,6 +1,6 @@
 //! Ends a connection when its machine says so, and notices when the client has ended it.
 
-use std::{future::pending, io, mem};
+use std::{future::pending, io};
 
 use bytes::Bytes;
 use tokio::{
@@ -51,7 +51,7 @@ impl Connection<'_> {
         let (exit, service, reactor) = (self.host.state.exit, self.host.service, &self.host.core.reactor);
         let shut_down = async {
             match exit {
-                Some(Exit::Shutdown) => return Ok(()),
+                Some(Exit::Shutdown | Exit::Streams) => return Ok(()),
                 Some(Exit::Backup(freshness)) => tokio::select! {
                     biased;
                     () = stopped(stop) => {}
@@ -75,13 +75,6 @@ impl Connection<'_> {
             }
             closed = shut_down => closed,
             () = client.killed() => Ok(()),
-        }
-    }
-
-    /// Closes the client's socket, except after [`Exit::Shutdown`].
-    pub(super) fn close(&self, stream: impl Sized) {
-        if self.host.state.exit == Some(Exit::Shutdown) {
-            mem::forget(stream);
         }
     }
 }

@@ -151,6 +151,11 @@ impl Host for ServerHost<'_> {
         u64::from(self.core.id()) % (self.service.clients.len() as u64).clamp(1, places_max)
     }
 
+    fn next_multiple(&self, interval: Duration, now: Instant) -> Instant {
+        let elapsed = now.duration_since(self.service.started).as_nanos() % interval.as_nanos();
+        now + interval - Duration::from_nanos(elapsed as u64)
+    }
+
     fn request_timeout(&self) -> Duration {
         self.service.settings.request_timeout
     }

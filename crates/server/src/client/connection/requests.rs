@@ -141,6 +141,9 @@ impl Connection<'_> {
         }
         if self.host.state.is_authenticated() != self.input.is_authenticated {
             self.unauthenticated = None;
+            if let Some((_, origin)) = self.stream {
+                origin.on_login();
+            }
             self.input.set_limits(self.input.limits, self.host.state.is_authenticated());
         }
     }

@@ -1,0 +1,403 @@
+//! Many byte streams on one connection between a proxy and a server, without I/O.
+//!
+//! - Each stream has credit-based **flow control**, as in HTTP/2 (RFC 9113, section 5.2). The
+//!   receiver can always buffer what arrives, so a slow reader never blocks the connection.
+//! - While the connection is congested, streams take turns, one frame each. Short writes skip the
+//!   line, so a large reply doesn't delay its neighbors.
+//! - Both sides remember the latest **shared** frames, and an equal one is sent as a reference. So
+//!   a published message crosses the connection once, however many streams subscribe to it.
+//!
+//! The `yamux` and `h2` crates lack the last feature, and the simulator couldn't drive them.
+//! `docs/formats.md` describes the frames.
+
+mod frame;
+
+use std::{
+    collections::{HashMap, VecDeque},
+    io::{self, IoSlice},
+    mem,
+    task::{Poll, Waker},
+};
+
+use bytes::{Buf, BytesMut};
+
+use self::frame::{Header, Kind};
+
+/// Identifies a stream on its connection. The proxy chooses it, and never reuses it.
+pub type StreamId = u64;
+
+/// Number of shared frames that both sides remember.
+const HISTORY_FRAMES: usize = 64;
+
+/// A drained stream frees a buffer that is larger than this.
+const IDLE_BYTES_MAX: usize = 4 << 10;
+
+/// An end of a connection. Only a proxy opens streams, and only a server shares frames.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[allow(missing_docs, reason = "the names say it all")]
+pub enum Side {
+    Proxy,
+    Server,
+}
+
+/// The maximum data of a frame, in bytes, from which all other sizes follow. Both sides must have
+/// the same value, which only tests lower.
+#[derive(Debug, Clone, Copy)]
+pub struct FrameBytes(pub usize);
+
+/// One end of a multiplexed connection.
+///
+/// The driver passes the connection's bytes to [`receive`](Self::receive), and calls
+/// [`take_output`](Self::take_output) whenever it has sent the previous output.
+///
+/// Invariants:
+///
+/// - A stream's `inbox` and `consumed` together never exceed its window.
+/// - `unread_bytes` is the sum of all inboxes.
+/// - `line` has each stream whose turn is [`Turn::Waiting`].
+#[derive(Debug)]
+pub struct Multiplexer {
+    side: Side,
+    frame_bytes: FrameBytes,
+    streams: HashMap<StreamId, State>,
+    unread_bytes: usize,
+    output: Output,
+    /// The streams that are waiting for their turn, each with the size of its frame.
+    line: VecDeque<(StreamId, usize)>,
+    /// The latest shared frames, newest first.
+    history: VecDeque<Vec<u8>>,
+    /// The reason why the connection has ended.
+    failure: Option<String>,
+}
+
+#[derive(Debug, Default)]
+struct Output {
+    bytes: BytesMut,
+    driver: Option<Waker>,
+}
+
+#[derive(Debug, Default)]
+struct State {
+    inbox: BytesMut,
+    /// Bytes that were read, and not yet returned to the sender as credit.
+    consumed: usize,
+    /// Bytes that this side may still send.
+    credit: usize,
+    turn: Turn,
+    /// Whether either side has sent [`Kind::Close`].
+    is_closed: bool,
+    /// One task both reads and writes a stream.
+    waker: Option<Waker>,
+}
+
+#[derive(Debug, Default, PartialEq, Eq)]
+enum Turn {
+    #[default]
+    None,
+    Waiting,
+    Granted,
+}
+
+impl FrameBytes {
+    /// The size that real connections use.
+    pub const DEFAULT: FrameBytes = FrameBytes(32 << 10);
+
+    /// The bytes of one stream that this side buffers: 256 KiB of requests, or 1 MiB of replies.
+    fn window(self, receiver: Side) -> usize {
+        self.0 * if receiver == Side::Server { 8 } else { 32 }
+    }
+
+    /// The pending output at which streams begin to take turns.
+    fn congested(self) -> usize {
+        self.0 * 8
+    }
+
+    /// The pending output at which even short writes wait.
+    fn full(self) -> usize {
+        self.0 * 32
+    }
+
+    fn short(self) -> usize {
+        self.0 / 32
+    }
+}
+
+impl Multiplexer {
+    /// Creates an end without streams.
+    pub fn new(side: Side, frame_bytes: FrameBytes) -> Multiplexer {
+        Multiplexer {
+            side,
+            frame_bytes,
+            streams: HashMap::new(),
+            unread_bytes: 0,
+            output: Output::default(),
+            line: VecDeque::new(),
+            history: VecDeque::new(),
+            failure: None,
+        }
+    }
+
+    /// Opens a stream, which can be written at once.
+    pub fn open(&mut self, id: StreamId) {
+        self.streams.insert(id, State { credit: self.frame_bytes.window(Side::Server), ..State::default() });
+        self.output.push(Header(Kind::Open, id, 0));
+    }
+
+    /// Forgets a stream. The other side can still read what was written.
+    pub fn close(&mut self, id: StreamId) {
+        self.reset(id);
+        self.streams.remove(&id);
+        self.output.wake_driver();
+    }
+
+    /// Writes a frame with the first bytes of `data`, and returns their number. Set `is_shared` if
+    /// other streams may be about to write the same bytes.
+    ///
+    /// # Errors
+    ///
+    /// The stream or the connection has ended.
+    pub fn poll_write(
+        &mut self,
+        id: StreamId,
+        data: &[IoSlice<'_>],
+        is_shared: bool,
+        waker: &Waker,
+    ) -> Poll<io::Result<usize>> {
+        let stream = self.streams.get_mut(&id).expect("the stream is open");
+        if stream.is_closed || self.failure.is_some() {
+            return Poll::Ready(Err(io::ErrorKind::BrokenPipe.into()));
+        }
+        // A frame is never cut to fit the credit, so that equal writes make equal frames.
+        let length = data.iter().map(|slice| slice.len()).sum::<usize>().min(self.frame_bytes.0);
+        let has_turn = stream.turn == Turn::Granted
+            || self.output.bytes.len() < self.frame_bytes.congested() && self.line.is_empty()
+            || self.output.bytes.len() < self.frame_bytes.full() && length <= self.frame_bytes.short();
+        if length > stream.credit || !has_turn {
+            if length <= stream.credit && stream.turn == Turn::None {
+                stream.turn = Turn::Waiting;
+                self.line.push_back((id, length));
+                self.output.wake_driver();
+            }
+            stream.wait(waker);
+            return Poll::Pending;
+        }
+        if stream.turn == Turn::Granted {
+            stream.turn = Turn::None;
+        }
+        stream.credit -= length;
+        let start = self.output.bytes.len();
+        self.output.push(Header(if is_shared { Kind::Shared } else { Kind::Data }, id, length));
+        let end = self.output.bytes.len() + length;
+        for slice in data {
+            let wanted = slice.len().min(end - self.output.bytes.len());
+            self.output.bytes.extend_from_slice(&slice[..wanted]);
+        }
+        if is_shared {
+            let written = &self.output.bytes[end - length..];
+            match self.history.iter().position(|earlier| earlier == written) {
+                Some(age) => {
+                    self.output.bytes.truncate(start);
+                    self.output.push(Header(Kind::Repeat, id, age));
+                }
+                None => remember(&mut self.history, written),
+            }
+        }
+        Poll::Ready(Ok(length))
+    }
+
+    /// Lets `take` remove bytes from the front of a stream's input, and returns their number. At
+    /// the end of the stream, that's 0.
+    ///
+    /// # Errors
+    ///
+    /// The connection has ended before the stream.
+    pub fn poll_read(
+        &mut self,
+        id: StreamId,
+        waker: &Waker,
+        take: impl FnOnce(&mut BytesMut),
+    ) -> Poll<io::Result<usize>> {
+        let stream = self.streams.get_mut(&id).expect("the stream is open");
+        let before = stream.inbox.len();
+        match &self.failure {
+            _ if before > 0 => take(&mut stream.inbox),
+            _ if stream.is_closed => return Poll::Ready(Ok(0)),
+            Some(reason) => {
+                return Poll::Ready(Err(io::Error::new(io::ErrorKind::ConnectionReset, &**reason)));
+            }
+            None => {
+                stream.wait(waker);
+                return Poll::Pending;
+            }
+        }
+        let taken = before - stream.inbox.len();
+        self.unread_bytes -= taken;
+        stream.consumed += taken;
+        if stream.consumed >= self.frame_bytes.window(self.side) / 4 {
+            self.output.push(Header(Kind::Credit, id, mem::take(&mut stream.consumed)));
+        }
+        if stream.inbox.is_empty() && stream.inbox.try_reclaim(IDLE_BYTES_MAX) {
+            stream.inbox = BytesMut::new();
+        }
+        Poll::Ready(Ok(taken))
+    }
+
+    /// Removes the complete frames from `input`. Returns the streams that they have opened.
+    ///
+    /// # Errors
+    ///
+    /// The other side has broken the protocol, which no stream's data can cause.
+    pub fn receive(&mut self, input: &mut BytesMut) -> io::Result<Vec<StreamId>> {
+        let mut opened = Vec::new();
+        loop {
+            let mut rest = &input[..];
+            let Some(header @ Header(kind, id, number)) = Header::decode(&mut rest)? else { break };
+            let length = if matches!(kind, Kind::Data | Kind::Shared) { number } else { 0 };
+            if length > self.frame_bytes.0 {
+                return Err(violation("a frame that is too long"));
+            }
+            let Some(data) = rest.split_off(..length) else { break };
+            self.on_frame(header, data)?;
+            if kind == Kind::Open {
+                opened.push(id);
+            }
+            input.advance(input.len() - rest.len());
+        }
+        Ok(opened)
+    }
+
+    /// Exchanges the empty buffer `sending` for the pending output, and gives the next streams
+    /// their turns. `waker` is called when there's more to do.
+    pub fn take_output(&mut self, sending: &mut BytesMut, waker: &Waker) {
+        assert!(sending.is_empty(), "the previous output hasn't been sent");
+        self.output.driver.get_or_insert_with(|| waker.clone());
+        mem::swap(sending, &mut self.output.bytes);
+        let mut granted = 0;
+        while granted < self.frame_bytes.congested()
+            && let Some((id, length)) = self.line.pop_front()
+        {
+            if let Some(stream) = self.streams.get_mut(&id) {
+                stream.turn = Turn::Granted;
+                stream.wake();
+                granted += length;
+            }
+        }
+        // Those streams may not use their turns.
+        if !self.line.is_empty() {
+            self.output.wake_driver();
+        }
+    }
+
+    /// Whether to read from the connection. A server doesn't while its output is piling up, which
+    /// would let the other side fill its memory with refusals and credits.
+    pub fn takes_input(&self) -> bool {
+        self.side == Side::Proxy || self.output.bytes.len() < 2 * self.frame_bytes.full()
+    }
+
+    /// Whether there are no streams, and no pending output.
+    pub fn is_idle(&self) -> bool {
+        self.streams.is_empty() && self.output.bytes.is_empty()
+    }
+
+    /// The bytes of unread input, pending output and history.
+    pub fn bytes(&self) -> usize {
+        self.unread_bytes + self.output.bytes.len() + self.history.iter().map(Vec::len).sum::<usize>()
+    }
+
+    /// Frees memory by ending the stream with the most unread input, and by forgetting the history.
+    /// Only a server may call this.
+    pub fn shed(&mut self) {
+        self.history.clear();
+        if let Some((1.., id)) = self.streams.iter().map(|(id, stream)| (stream.inbox.len(), *id)).max() {
+            self.reset(id);
+        }
+    }
+
+    /// Records the end of the connection. Streams can still read what has arrived.
+    pub fn fail(&mut self, reason: &str) {
+        self.failure.get_or_insert_with(|| reason.to_string());
+        self.streams.values_mut().for_each(State::wake);
+    }
+
+    fn reset(&mut self, id: StreamId) {
+        let Some(stream) = self.streams.get_mut(&id) else { return };
+        self.unread_bytes -= mem::take(&mut stream.inbox).len();
+        if !mem::replace(&mut stream.is_closed, true) {
+            self.output.push(Header(Kind::Close, id, 0));
+        }
+        stream.wake();
+    }
+
+    fn on_frame(&mut self, Header(kind, id, number): Header, data: &[u8]) -> io::Result<()> {
+        let data = match (kind, self.side) {
+            (Kind::Open, Side::Server) if !self.streams.contains_key(&id) => {
+                self.streams
+                    .insert(id, State { credit: self.frame_bytes.window(Side::Proxy), ..State::default() });
+                return Ok(());
+            }
+            (Kind::Shared, Side::Proxy) => {
+                remember(&mut self.history, data);
+                data
+            }
+            (Kind::Repeat, Side::Proxy) if number < self.history.len() => &self.history[number],
+            (Kind::Data | Kind::Credit | Kind::Close, _) => data,
+            (Kind::Open | Kind::Shared | Kind::Repeat, _) => return Err(violation("an unexpected frame")),
+        };
+        // The frame may have crossed this side's `Close`.
+        let Some(stream) = self.streams.get_mut(&id).filter(|stream| !stream.is_closed) else {
+            return Ok(());
+        };
+        match kind {
+            Kind::Credit => stream.credit = stream.credit.saturating_add(number),
+            Kind::Close => stream.is_closed = true,
+            _ if stream.inbox.len() + stream.consumed + data.len() > self.frame_bytes.window(self.side) => {
+                return Err(violation("data without credit"));
+            }
+            _ => {
+                stream.inbox.extend_from_slice(data);
+                self.unread_bytes += data.len();
+            }
+        }
+        stream.wake();
+        Ok(())
+    }
+}
+
+impl Output {
+    fn push(&mut self, header: Header) {
+        header.encode(&mut self.bytes);
+        self.wake_driver();
+    }
+
+    fn wake_driver(&mut self) {
+        if let Some(driver) = self.driver.take() {
+            driver.wake();
+        }
+    }
+}
+
+impl State {
+    fn wait(&mut self, waker: &Waker) {
+        if !self.waker.as_ref().is_some_and(|own| own.will_wake(waker)) {
+            self.waker = Some(waker.clone());
+        }
+    }
+
+    fn wake(&mut self) {
+        if let Some(waker) = self.waker.take() {
+            waker.wake();
+        }
+    }
+}
+
+fn remember(history: &mut VecDeque<Vec<u8>>, data: &[u8]) {
+    history.truncate(HISTORY_FRAMES - 1);
+    history.push_front(data.to_vec());
+}
+
+fn violation(what: &str) -> io::Error {
+    io::Error::other(format!("the other end of a multiplexed connection has sent {what}"))
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,254 @@
+//! A [`Multiplexer`] on a socket.
+
+use std::{
+    future::poll_fn,
+    io::{self, IoSlice},
+    mem,
+    pin::{Pin, pin},
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering::Relaxed},
+    },
+    task::{Context, Poll, ready},
+};
+
+use bytes::{Buf, BytesMut};
+use parking_lot::{Mutex, MutexGuard};
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, ReadBuf};
+
+use crate::multiplexer::{FrameBytes, Multiplexer, Side, StreamId};
+
+/// A read has room for twice the size of the previous one, within these bounds.
+const READ_BYTES: (usize, usize) = (4 << 10, 256 << 10);
+
+const IDLE_BYTES_MAX: usize = 32 << 10;
+
+/// A handle on the streams of one connection, which needn't be established yet.
+#[derive(Debug, Clone)]
+pub struct Streams(Arc<Mutex<Multiplexer>>);
+
+/// One stream, for a single task. A reference reads and writes it, and dropping it closes it.
+#[derive(Debug)]
+pub struct Stream {
+    streams: Streams,
+    id: StreamId,
+    is_shared: AtomicBool,
+}
+
+/// The connection that carries some [`Streams`]. Dropping it ends them.
+pub struct Transport {
+    streams: Streams,
+    reader: Box<dyn AsyncRead + Send + Unpin>,
+    writer: Box<dyn AsyncWrite + Send + Unpin>,
+    input: BytesMut,
+    read_bytes: usize,
+    sending: BytesMut,
+    /// Whether TLS may have bytes that the socket hasn't taken.
+    needs_flush: bool,
+}
+
+impl Streams {
+    /// Creates one end of a connection without streams.
+    pub fn new(side: Side) -> Streams {
+        Streams(Arc::new(Mutex::new(Multiplexer::new(side, FrameBytes::DEFAULT))))
+    }
+
+    /// Opens a stream with an id that this connection has never had.
+    pub fn open(&self, id: StreamId) -> Stream {
+        self.lock().open(id);
+        self.handle(id)
+    }
+
+    /// Lends the multiplexer. Using or dropping a [`Stream`] meanwhile would deadlock.
+    pub fn lock(&self) -> MutexGuard<'_, Multiplexer> {
+        self.0.lock()
+    }
+
+    fn handle(&self, id: StreamId) -> Stream {
+        Stream { streams: self.clone(), id, is_shared: AtomicBool::new(false) }
+    }
+}
+
+impl Stream {
+    /// The id that the proxy has chosen.
+    pub fn id(&self) -> StreamId {
+        self.id
+    }
+
+    /// Sets whether the server's other streams are likely to write the same bytes as this one.
+    pub fn set_shared(&self, is_shared: bool) {
+        self.is_shared.store(is_shared, Relaxed);
+    }
+
+    /// Appends all input that has arrived to `buffer`, without a copy if that is empty.
+    ///
+    /// # Errors
+    ///
+    /// The stream or its connection has ended.
+    pub fn poll_read_all(&self, context: &Context<'_>, buffer: &mut BytesMut) -> Poll<io::Result<()>> {
+        let take = |inbox: &mut BytesMut| {
+            match buffer.is_empty() {
+                true => mem::swap(buffer, inbox),
+                false => buffer.extend_from_slice(inbox),
+            }
+            inbox.clear();
+        };
+        match ready!(self.streams.lock().poll_read(self.id, context.waker(), take))? {
+            0 => Poll::Ready(Err(io::ErrorKind::UnexpectedEof.into())),
+            _ => Poll::Ready(Ok(())),
+        }
+    }
+}
+
+impl AsyncRead for &Stream {
+    fn poll_read(
+        self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        buffer: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
+        let take = |inbox: &mut BytesMut| {
+            let length = inbox.len().min(buffer.remaining());
+            buffer.put_slice(&inbox[..length]);
+            inbox.advance(length);
+        };
+        self.streams.lock().poll_read(self.id, context.waker(), take).map_ok(drop)
+    }
+}
+
+impl AsyncWrite for &Stream {
+    fn poll_write(self: Pin<&mut Self>, context: &mut Context<'_>, data: &[u8]) -> Poll<io::Result<usize>> {
+        self.poll_write_vectored(context, &[IoSlice::new(data)])
+    }
+
+    fn poll_write_vectored(
+        self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        data: &[IoSlice<'_>],
+    ) -> Poll<io::Result<usize>> {
+        self.streams.lock().poll_write(self.id, data, self.is_shared.load(Relaxed), context.waker())
+    }
+
+    fn poll_flush(self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Poll::Ready(Ok(()))
+    }
+
+    /// A stream can't be half-closed. The other side sees its end when it's dropped.
+    fn poll_shutdown(self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Poll::Ready(Ok(()))
+    }
+}
+
+impl Drop for Stream {
+    fn drop(&mut self) {
+        self.streams.lock().close(self.id);
+    }
+}
+
+impl Transport {
+    /// Takes over a connection whose next bytes, in both directions, are frames.
+    pub fn new(
+        streams: Streams,
+        reader: Box<dyn AsyncRead + Send + Unpin>,
+        writer: Box<dyn AsyncWrite + Send + Unpin>,
+    ) -> Transport {
+        let (input, sending) = (BytesMut::new(), BytesMut::new());
+        Transport { streams, reader, writer, input, read_bytes: READ_BYTES.0, sending, needs_flush: false }
+    }
+
+    /// Sends and receives frames until the connection fails, or `on_step` returns true. That
+    /// function is called after each pass, with the streams that the other side has opened, or
+    /// with `None` if no bytes have arrived. Cancelling this future loses nothing.
+    ///
+    /// The streams' tasks must run on the same thread. Each pass then comes after those that are
+    /// ready, so their frames share one write.
+    ///
+    /// # Errors
+    ///
+    /// The socket has failed or was closed, or the other side has broken the protocol.
+    pub async fn run(
+        &mut self,
+        mut on_step: impl FnMut(&Transport, Option<Vec<Stream>>) -> bool,
+    ) -> io::Result<()> {
+        poll_fn(|context| {
+            let sent = self.poll_send(context);
+            let opened = match self.poll_receive(context)? {
+                Poll::Ready(opened) => Some(opened),
+                // A failed write counts only now, because the last replies may have been waiting.
+                Poll::Pending => {
+                    let _ = sent?;
+                    None
+                }
+            };
+            let has_received = opened.is_some();
+            if on_step(self, opened) {
+                return Poll::Ready(Ok(()));
+            }
+            if has_received {
+                context.waker().wake_by_ref();
+            }
+            Poll::Pending
+        })
+        .await
+    }
+
+    /// Whether there are no streams, and everything is sent.
+    pub fn is_idle(&self) -> bool {
+        !self.needs_flush && self.streams.lock().is_idle()
+    }
+
+    /// The memory of the frames in transit and of the streams' unread input, in bytes.
+    pub fn bytes(&self) -> usize {
+        self.input.len() + self.sending.len() + self.streams.lock().bytes()
+    }
+
+    fn poll_send(&mut self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        ready!(self.poll_flush(context))?;
+        self.streams.lock().take_output(&mut self.sending, context.waker());
+        self.needs_flush = !self.sending.is_empty();
+        self.poll_flush(context)
+    }
+
+    fn poll_flush(&mut self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        if self.needs_flush {
+            ready!(pin!(self.writer.write_all_buf(&mut self.sending)).poll(context))?;
+            ready!(Pin::new(&mut self.writer).poll_flush(context))?;
+            self.needs_flush = false;
+            release(&mut self.sending);
+        }
+        Poll::Ready(Ok(()))
+    }
+
+    fn poll_receive(&mut self, context: &mut Context<'_>) -> Poll<io::Result<Vec<Stream>>> {
+        if !self.streams.lock().takes_input() {
+            return Poll::Pending;
+        }
+        self.input.reserve(self.read_bytes);
+        let Poll::Ready(bytes) = pin!(self.reader.read_buf(&mut self.input)).poll(context)? else {
+            release(&mut self.input);
+            return Poll::Pending;
+        };
+        if bytes == 0 {
+            return Poll::Ready(Err(io::ErrorKind::UnexpectedEof.into()));
+        }
+        // TLS returns one record at a time. An error here recurs at the next read.
+        while self.input.len() < self.input.capacity()
+            && let Poll::Ready(Ok(1..)) = pin!(self.reader.read_buf(&mut self.input)).poll(context)
+        {}
+        self.read_bytes = (2 * self.input.len()).clamp(READ_BYTES.0, READ_BYTES.1);
+        let opened = self.streams.lock().receive(&mut self.input)?;
+        Poll::Ready(Ok(opened.into_iter().map(|id| self.streams.handle(id)).collect()))
+    }
+}
+
+impl Drop for Transport {
+    fn drop(&mut self) {
+        self.streams.lock().fail("the connection has ended");
+    }
+}
+
+/// Frees a large buffer once it's empty, so that an idle connection takes little memory.
+fn release(buffer: &mut BytesMut) {
+    if buffer.is_empty() && buffer.try_reclaim(IDLE_BYTES_MAX) {
+        *buffer = BytesMut::new();
+    }
+}

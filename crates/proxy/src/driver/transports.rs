@@ -1,0 +1,123 @@
+//! The proxy's transports: one connection per server, which carries all links as streams. The
+//! router has connections of its own, so heartbeats never wait behind data.
+
+use std::{
+    cell::{Cell, RefCell},
+    io,
+    rc::{Rc, Weak},
+    time::Duration,
+};
+
+use bytes::BytesMut;
+use pontoon_clerk::{ClerkOptions, machine::Endpoint, transport};
+use pontoon_connection::protocol::{PROXY, VERSION};
+use pontoon_net::{Stream, Streams, Transport, multiplexer::Side};
+use pontoon_resp::encode_request;
+use socket2::{SockRef, TcpKeepalive};
+use tokio::{
+    io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader},
+    net::TcpStream,
+    sync::Notify,
+    task::spawn_local,
+    time::timeout,
+};
+
+use crate::timing::{OPEN_TIMEOUT, SUCCESSOR_TIMEOUT};
+
+/// A transport is given up if the server's machine acknowledges nothing for this long. A firewall
+/// may have forgotten this one connection, which no heartbeat would show.
+const UNACKNOWLEDGED_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// Time after which TCP probes an idle transport.
+const KEEPALIVE_TIME: Duration = Duration::from_secs(10);
+
+/// Maximum length of a server's reply to `PROXY STREAMS`.
+const REPLY_BYTES_MAX: u64 = 1024;
+
+/// The transports that take new links. Each lives as long as its task.
+#[derive(Default)]
+pub(super) struct Transports(RefCell<Vec<Weak<Carrier>>>);
+
+struct Carrier {
+    server: Endpoint,
+    streams: Streams,
+    /// The time of the first link that was opened since the server's last bytes.
+    awaited_since: Cell<Option<Duration>>,
+    /// Tells the task to end with its last stream.
+    retired: Notify,
+}
+
+impl Transports {
+    /// Opens a link to a server, and a transport if there's none. A transport that has ignored an
+    /// earlier link is replaced, because the fault may be limited to that connection.
+    pub(super) fn open(&self, link: u64, server: &Endpoint, options: &ClerkOptions, now: Duration) -> Stream {
+        let mut all = self.0.borrow_mut();
+        all.retain(|carrier| carrier.upgrade().is_some_and(|carrier| !carrier.retire_if_silent(now)));
+        let found = all.iter().filter_map(Weak::upgrade).find(|carrier| carrier.server == *server);
+        let carrier = found.unwrap_or_else(|| {
+            let carrier = Rc::new(Carrier {
+                server: server.clone(),
+                streams: Streams::new(Side::Proxy),
+                awaited_since: Cell::new(None),
+                retired: Notify::new(),
+            });
+            all.push(Rc::downgrade(&carrier));
+            spawn_local(carrier.clone().run(options.clone()));
+            carrier
+        });
+        carrier.awaited_since.update(|since| since.or(Some(now)));
+        carrier.streams.open(link)
+    }
+}
+
+impl Carrier {
+    fn retire_if_silent(&self, now: Duration) -> bool {
+        let is_silent = self.awaited_since.get().is_some_and(|since| since + SUCCESSOR_TIMEOUT <= now);
+        if is_silent {
+            self.retired.notify_one();
+        }
+        is_silent
+    }
+
+    async fn run(self: Rc<Carrier>, options: ClerkOptions) {
+        let mut transport = match timeout(OPEN_TIMEOUT, self.connect(&options)).await {
+            Ok(Ok(transport)) => transport,
+            Ok(Err(error)) => return self.streams.lock().fail(&error.to_string()),
+            Err(_) => return self.streams.lock().fail("it did not answer a new connection in time"),
+        };
+        let on_step = |_: &Transport, received: Option<_>| {
+            if received.is_some() {
+                self.awaited_since.set(None);
+            }
+            false
+        };
+        let ended = tokio::select! {
+            biased;
+            ended = transport.run(on_step) => ended,
+            () = self.retired.notified() => transport.run(|transport, _| transport.is_idle()).await,
+        };
+        if let Err(error) = ended {
+            self.streams.lock().fail(&error.to_string());
+        }
+    }
+
+    async fn connect(&self, options: &ClerkOptions) -> io::Result<Transport> {
+        let socket = TcpStream::connect(&self.server.address).await?;
+        let keepalive =
+            TcpKeepalive::new().with_time(KEEPALIVE_TIME).with_interval(UNACKNOWLEDGED_TIMEOUT / 3);
+        SockRef::from(&socket).set_tcp_keepalive(&keepalive)?;
+        pontoon_os::limit_unacknowledged(&socket, UNACKNOWLEDGED_TIMEOUT)?;
+        let (mut reader, mut writer) = transport::open(options, &self.server.name, socket).await?;
+        let (mut request, mut reply) = (BytesMut::new(), String::new());
+        encode_request(&[PROXY, "STREAMS", &VERSION.to_string()], &mut request);
+        writer.write_all(&request).await?;
+        writer.flush().await?;
+        // The server sends no frame before the first stream is opened, so none is lost here.
+        BufReader::new((&mut reader).take(REPLY_BYTES_MAX)).read_line(&mut reply).await?;
+        match reply.trim_end() {
+            "+OK" => Ok(Transport::new(self.streams.clone(), reader, writer)),
+            "" => Err(io::ErrorKind::UnexpectedEof.into()),
+            error => Err(io::Error::other(error.trim_start_matches('-'))),
+        }
+    }
+}
