@@ -116,6 +116,7 @@ pub use store::{
     feature_level::{self, FeatureLevel, Levels, UnknownLevel},
     layout,
     limits::{self, ClusterMode, LimitExceeded, Limits, Setting, Unit},
+    long_string::{CachedStrings, LongString},
     lookups::Lookups,
     memory::MemStore,
     snapshot::{self, SnapshotError, SnapshotReader, SnapshotWriter},

@@ -7,6 +7,7 @@ pub(crate) mod damage;
 pub mod feature_level;
 pub mod layout;
 pub mod limits;
+pub(crate) mod long_string;
 pub(crate) mod lookups;
 pub(crate) mod memory;
 pub mod snapshot;
@@ -15,7 +16,8 @@ pub(crate) mod state_hash;
 use bytes::Bytes;
 
 use crate::{
-    ClusterTime, Damage, Database, FeatureLevel, Index, Limit, Lookups, NodeId, Term, UnknownLevel,
+    ClusterTime, Damage, Database, FeatureLevel, Index, Limit, LongString, Lookups, NodeId, Term,
+    UnknownLevel,
     mutants::{Mutant, planted},
 };
 
@@ -129,6 +131,17 @@ pub trait Reader {
         to: &[u8],
         visit: &mut dyn FnMut(Bytes, Bytes) -> bool,
     ) -> Result<(), StoreError>;
+
+    /// Returns a whole string from the store's cache, loading it if necessary. The string's head
+    /// record must come from this reader. `None`: the store doesn't cache it, or its chunks don't
+    /// fit together, so the caller has to scan them.
+    ///
+    /// # Errors
+    ///
+    /// Like [`Reader::get`].
+    fn long_string(&self, _: LongString) -> Result<Option<Bytes>, StoreError> {
+        Ok(None)
+    }
 
     /// Announces lookups of these keys. A store may load their records into the CPU's cache
     /// together, which is quicker than one by one. This never waits for a disk.

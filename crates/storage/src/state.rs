@@ -41,7 +41,7 @@ use std::{
 use bytes::Bytes;
 use lsm_tree::Cache;
 use parking_lot::RwLock;
-use pontoon_kv::{GroupId, Index, Reader, Store, StoreError, WriteBatch};
+use pontoon_kv::{GroupId, Index, LongString, Reader, Store, StoreError, WriteBatch};
 
 pub(crate) use self::stopped::view_stopped;
 use self::{
@@ -308,6 +308,10 @@ impl Reader for StateStore {
         self.gaps.scan_around(from, to, scan, visit)
     }
 
+    fn long_string(&self, string: LongString) -> Result<Option<Bytes>, StoreError> {
+        self.generation.long_string(string, None)
+    }
+
     fn preload(&self, keys: &[&[u8]]) {
         self.generation.records.preload(keys.iter().copied());
     }
@@ -358,6 +362,10 @@ impl Reader for View {
         visit: &mut dyn FnMut(Bytes, Bytes) -> bool,
     ) -> Result<(), StoreError> {
         self.generation.scan(from, to, Some(&self.read_point), visit)
+    }
+
+    fn long_string(&self, string: LongString) -> Result<Option<Bytes>, StoreError> {
+        self.generation.long_string(string, Some(&self.read_point))
     }
 
     fn on_progress(&self) -> Result<(), StoreError> {

@@ -7,6 +7,7 @@ mod growth;
 mod log;
 mod log_damage;
 mod log_forgery;
+mod long_strings;
 mod lost_slots;
 mod new_cluster;
 mod state;

@@ -298,6 +298,8 @@ impl<'a> Overlay<'a> {
 
     /// Writes bytes into the value of a user key whose current record is `old`. Zeros fill a gap
     /// after the value's end. Writes only the head record and the chunks that change.
+    ///
+    /// The key must get a new revision, because [cached strings](crate::LongString) depend on it.
     pub(crate) fn patch(
         &mut self,
         store_key: Bytes,
@@ -340,7 +342,7 @@ impl<'a> Overlay<'a> {
             self.put_chunk(id, number, bytes.slice(start..bytes.len().min(start + CHUNK_BYTES)));
             self.chunks_created += 1;
         }
-        Chunked { id, len: bytes.len() as u64 }
+        Chunked::new(id, bytes.len() as u64)
     }
 
     /// Leaves all chunks of a value to the reaper.
@@ -379,7 +381,7 @@ impl<'a> Overlay<'a> {
     fn patch_chunks(&mut self, old: Chunked, offset: u64, bytes: &Bytes) -> Result<Chunked, StoreError> {
         const CHUNK: u64 = CHUNK_BYTES as u64;
         let end = offset + bytes.len() as u64;
-        let new = Chunked { id: old.id, len: old.len.max(end) };
+        let new = Chunked::new(old.id, old.len.max(end));
         for number in offset.min(old.len) / CHUNK..end.div_ceil(CHUNK) {
             let start = number * CHUNK;
             let len = (new.len - start).min(CHUNK) as usize;

@@ -12,7 +12,7 @@ use bytes::{BufMut, Bytes};
 
 use super::collection::{Bitmap, Collection, FieldDeadlines, Kind, Pages};
 use crate::{
-    ClusterTime, CommandError, Database, Index, Reader, StoreError,
+    ClusterTime, CommandError, Database, Index, LongString, Reader, StoreError,
     codec::{DecodeError, Decoder, put_bytes, put_varint, varint_len},
     store::{
         arena::Arena,
@@ -105,6 +105,8 @@ pub(crate) struct Chunked {
     pub(crate) id: ValueId,
     /// Length in bytes.
     pub(crate) len: u64,
+    /// Revision of the head record, once [`Head::into_string`] has taken the value out of it.
+    revision: Option<Revision>,
 }
 
 impl Head {
@@ -186,6 +188,9 @@ impl Head {
     /// The value, or an error if it isn't a string.
     pub(crate) fn into_string(self) -> Result<Stored, CommandError> {
         match self.value {
+            Value::String(Stored::Chunked(chunked)) => {
+                Ok(Stored::Chunked(Chunked { revision: Some(self.revision), ..chunked }))
+            }
             Value::String(value) => Ok(value),
             Value::Collection(_) => Err(CommandError::WRONG_TYPE),
         }
@@ -308,7 +313,7 @@ impl Stored {
         if len <= CHUNK_BYTES as u64 || len > u64::from(u32::MAX) {
             return Err(WRONG_LENGTH);
         }
-        Ok(Stored::Chunked(Chunked { id: ValueId(u64::from_be_bytes(from.array()?)), len }))
+        Ok(Stored::Chunked(Chunked::new(ValueId(u64::from_be_bytes(from.array()?)), len)))
     }
 
     pub(crate) fn len(&self) -> u64 {
@@ -321,6 +326,16 @@ impl Stored {
 }
 
 impl Chunked {
+    pub(crate) fn new(id: ValueId, len: u64) -> Chunked {
+        Chunked { id, len, revision: None }
+    }
+
+    /// The version under which a store may cache this value, if any.
+    pub(crate) fn long_string(&self) -> Option<LongString> {
+        let string = LongString { id: self.id, revision: self.revision?.0, bytes: self.len as usize };
+        (string.bytes <= LongString::BYTES_MAX).then_some(string)
+    }
+
     pub(crate) fn count(&self) -> u32 {
         // No length is above 2^40 bytes (strings: 2^32, recorded replies: LEN_MAX in
         // session::record), so the count fits.
@@ -401,7 +416,7 @@ mod tests {
     fn what_decodes_as_a_head_record_is_what_was_encoded() {
         let long = vec![b'k'; USER_KEY_PREFIX_BYTES + 3];
         let inline = Stored::Inline(Bytes::from_static(b"value"));
-        let chunked = Stored::Chunked(Chunked { id: ValueId(7 << 20), len: 5000 });
+        let chunked = Stored::Chunked(Chunked::new(ValueId(7 << 20), 5000));
         for (user_key, value) in [(&b"k"[..], &inline), (b"k", &chunked), (&long, &inline), (&long, &chunked)]
         {
             let deadline = (user_key.len() > 1).then_some(ClusterTime(1 << 41));

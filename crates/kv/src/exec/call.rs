@@ -12,6 +12,7 @@ mod key_events;
 mod scans;
 mod scripts;
 mod slots;
+mod strings;
 mod subscriptions;
 mod writes;
 
@@ -25,8 +26,8 @@ use super::{
     spec::{INTERNAL, READONLY, RUNS_SCRIPT, Spec},
 };
 use crate::{
-    ClockState, ClusterTime, Command, CommandError, Database, Failure, FeatureLevel, Limit, Limits,
-    ReadContext, Reader, Reply, StoreError, Touch,
+    CachedStrings, ClockState, ClusterTime, Command, CommandError, Database, Failure, FeatureLevel, Limit,
+    Limits, ReadContext, Reader, Reply, StoreError, Touch,
     data::{
         overlay::Overlay,
         record::{Head, Stored},
@@ -42,8 +43,8 @@ use crate::{
 ///
 /// - the store with the changes of the latest log entries, for commands in the log;
 /// - a view of the state, for reads outside of the log;
-/// - only the head record of the command's key, for quick reads. If the function needs any other
-///   record, the read is repeated on a view.
+/// - only the head record of the command's key and the cached long strings, for quick reads. If the
+///   function needs any other record, the read is repeated on a view.
 pub struct Call<'a, 's> {
     command: &'a Command,
     /// The [author](Command::author) of the command, or of the script that has called it.
@@ -61,8 +62,13 @@ pub struct Call<'a, 's> {
 enum State<'a, 's> {
     Log(&'a mut Overlay<'s>),
     View(&'a dyn Reader, &'a ReadContext),
+    Record(SoleRecord<'a>, &'a ReadContext),
+}
+
+struct SoleRecord<'a> {
     /// The key's head record, until the first `load` takes it.
-    Record(Option<Option<Bytes>>, &'a ReadContext),
+    head: Option<Option<Bytes>>,
+    strings: CachedStrings<'a>,
 }
 
 impl<'a, 's> Call<'a, 's> {
@@ -112,8 +118,10 @@ impl<'a, 's> Call<'a, 's> {
         context: &'a ReadContext,
         budget: &'a mut Budget,
         record: Option<Bytes>,
+        strings: CachedStrings<'a>,
     ) -> Call<'a, 's> {
-        Call::new(command, &context.limits, budget, State::Record(Some(record), context))
+        let record = SoleRecord { head: Some(record), strings };
+        Call::new(command, &context.limits, budget, State::Record(record, context))
     }
 
     /// Executes the command. If its function fails, all of its changes are undone.
@@ -183,7 +191,9 @@ impl<'a, 's> Call<'a, 's> {
                 view.on_progress()?;
                 State::View(*view, context)
             }
-            State::Record(record, context) => State::Record(record.take(), context),
+            State::Record(record, context) => {
+                State::Record(SoleRecord { head: record.head.take(), strings: record.strings }, context)
+            }
         };
         let mut call = Call::new(command, self.limits, self.budget, state);
         call.author = call.author.or(self.author);
@@ -271,7 +281,7 @@ impl<'a, 's> Call<'a, 's> {
             }
             State::View(view, _) => Head::load(*view, database, key)?,
             State::Record(record, _) => {
-                record.take().ok_or(StoreError::Abandoned)?.map(|record| Head::of_key(record, key))
+                record.head.take().ok_or(StoreError::Abandoned)?.map(|record| Head::of_key(record, key))
             }
         };
         self.spend(1)?;
@@ -357,49 +367,6 @@ impl<'a, 's> Call<'a, 's> {
     pub(crate) fn text(&mut self, text: Bytes) -> Result<Reply, Failure> {
         self.budget.take(text.len() as u64, 1)?;
         Ok(Reply::Bytes(text))
-    }
-
-    /// Replies with a string, or nil.
-    pub(crate) fn value(&mut self, value: Option<Stored>) -> Result<Reply, Failure> {
-        let Some(value) = value else { return Ok(Reply::Nil) };
-        self.budget.take(value.len(), 1)?;
-        self.whole(value)
-    }
-
-    /// Replies with several strings. Checks their total length before reading any of them.
-    pub(crate) fn values(&mut self, values: Vec<Option<Stored>>) -> Result<Reply, Failure> {
-        self.budget.take(values.iter().flatten().map(Stored::len).sum(), values.len())?;
-        let mut replies = Vec::with_capacity(values.len());
-        for value in values {
-            replies.push(value.map_or(Ok(Reply::Nil), |value| self.whole(value))?);
-        }
-        Ok(Reply::Array(replies))
-    }
-
-    fn whole(&mut self, value: Stored) -> Result<Reply, Failure> {
-        match value {
-            Stored::Inline(bytes) => Ok(Reply::Bytes(bytes)),
-            // All replicas must count the steps for its pages.
-            Stored::Sparse(_) => self.read(&value, 0..value.len()).map(Reply::Bytes),
-            // All replicas read the value of a write such as `GETDEL`, because all must undo the
-            // write if the value is damaged.
-            Stored::Chunked(_) if !self.spec().has(READONLY) => {
-                self.read(&value, 0..value.len()).map(Reply::Bytes)
-            }
-            Stored::Chunked(_) if self.budget.wanted => match self.read(&value, 0..value.len()) {
-                Err(Failure::Store(StoreError::Damaged(reason))) => {
-                    self.reply_damage.get_or_insert(reason);
-                    Ok(Reply::Nil)
-                }
-                result => result.map(Reply::Bytes),
-            },
-            Stored::Chunked(_) => {
-                // No client of this server needs the value, but all replicas must count the same
-                // steps.
-                self.spend(value.len() / CHUNK_BYTES as u64)?;
-                Ok(Reply::Nil)
-            }
-        }
     }
 
     pub(crate) fn steps_left(&self) -> u64 {

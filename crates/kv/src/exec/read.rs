@@ -5,8 +5,8 @@ use pontoon_resp::cluster::{Slot, SlotRange};
 
 use super::call::{Budget, Call, SlotUse};
 use crate::{
-    Applied, ClockState, ClusterMode, ClusterTime, Command, CommandError, Database, Index, Limit, Limits,
-    Lookups, Reader, Reply, StoreError,
+    Applied, CachedStrings, ClockState, ClusterMode, ClusterTime, Command, CommandError, Database, Index,
+    Limit, Limits, Lookups, Reader, Reply, StoreError,
     data::{databases::Databases, record::Revision},
     store::layout::head_key,
 };
@@ -178,25 +178,27 @@ pub fn sole_key(command: &Command) -> Option<Bytes> {
 }
 
 /// Maximum size of the reply to a read of a single record. `SRANDMEMBER` can repeat its elements
-/// millions of times.
-const RECORD_REPLY_BYTES_MAX: u64 = 64 << 10;
+/// millions of times, and a server has to pace replies above 128 KiB on another thread.
+const RECORD_REPLY_BYTES_MAX: u64 = 120 << 10;
 
 /// Executes a read on the record at its [`sole_key`]. Returns `None` if the record doesn't suffice:
 /// it doesn't contain the whole value, the work or the reply would be long, the key may have just
 /// expired or is in another shard, or the record is damaged. Then use [`read`].
 pub fn read_record(command: &Command, record: Option<Bytes>, context: &ReadContext) -> Option<Reply> {
-    read_record_counting(command, record, context, &mut Lookups::default())
+    read_record_counting(command, record, &|_| None, context, &mut Lookups::default())
 }
 
-/// Like [`read_record`]. With a reply, it adds the hit or the miss to `lookups`.
+/// Like [`read_record`], but also replies with long strings that the record's store has cached.
+/// With a reply, it adds the hit or the miss to `lookups`.
 pub fn read_record_counting(
     command: &Command,
     record: Option<Bytes>,
+    strings: CachedStrings<'_>,
     context: &ReadContext,
     lookups: &mut Lookups,
 ) -> Option<Reply> {
     let mut budget = Budget::new(context.limits.read_reply_bytes_max().min(RECORD_REPLY_BYTES_MAX), true);
-    let reply = Call::on_record(command, context, &mut budget, record).run().ok()?;
+    let reply = Call::on_record(command, context, &mut budget, record, strings).run().ok()?;
     let is_left = budget.is_undecided
         || matches!(budget.slots, SlotUse::Unowned(_))
         || reply == Reply::from(CommandError::REPLY_TOO_LARGE);

@@ -291,7 +291,9 @@ impl Core {
     fn read(&mut self, reads: Vec<Read>) {
         let context = self.handle.read_context();
         let cached = self.disk_threads.state.cached();
-        let scheduled = self.read_scheduler.schedule(reads, |keys| cached.get(keys, context.index), context);
+        let strings = |string| cached.long_string(string);
+        let scheduled =
+            self.read_scheduler.schedule(reads, |keys| cached.get(keys, context.index), &strings, context);
         drop(cached);
         if !scheduled.answers.is_empty() {
             *self.handle.metrics().lookups.lock() += scheduled.lookups;

@@ -12,7 +12,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use pontoon_kv::{Command, Lookups, ReadContext, Reply};
+use pontoon_kv::{CachedStrings, Command, Lookups, ReadContext, Reply};
 use pontoon_replica::{Answer, NotExecuted, Read, Ticket};
 
 pub(crate) use self::turns::Turn;
@@ -92,6 +92,7 @@ impl ReadScheduler {
         &mut self,
         reads: Vec<Read>,
         cached: impl Fn(&[Bytes]) -> Vec<Option<Option<Bytes>>>,
+        strings: CachedStrings<'_>,
         mut context: ReadContext,
     ) -> Scheduled {
         let mut scheduled = Scheduled { answers: Vec::with_capacity(reads.len()), ..Scheduled::default() };
@@ -114,7 +115,13 @@ impl ReadScheduler {
                 let record = if is_next && answered_bytes < ANSWERED_BYTES_MAX { record } else { None };
                 context.seed = ticket.0;
                 if let Some(reply) = record.and_then(|record| {
-                    pontoon_kv::read_record_counting(&command, record, &context, &mut scheduled.lookups)
+                    pontoon_kv::read_record_counting(
+                        &command,
+                        record,
+                        strings,
+                        &context,
+                        &mut scheduled.lookups,
+                    )
                 }) {
                     answered_bytes += reply.bytes();
                     scheduled.answers.push((ticket, Answer::Reply(reply)));
@@ -255,6 +262,7 @@ mod tests {
     use super::*;
 
     const TIMEOUT: Duration = Duration::from_secs(4);
+    const NO_STRINGS: CachedStrings<'static> = &|_| None;
 
     fn ticket(connection: u64, number: u64) -> Ticket {
         Ticket(connection << 32 | number)
@@ -291,7 +299,7 @@ mod tests {
     fn no_read_overtakes_another_of_its_connection() {
         let mut scheduler = ReadScheduler::new(TIMEOUT);
         let reads = vec![get(1, 1), mget(1, 2), get(1, 3), get(2, 1)];
-        let scheduled = scheduler.schedule(reads, all_cached, ReadContext::default());
+        let scheduled = scheduler.schedule(reads, all_cached, NO_STRINGS, ReadContext::default());
         assert_eq!(tickets(&scheduled.answers), [ticket(1, 1), ticket(2, 1)]);
         assert_eq!(tickets(&scheduled.submit), [ticket(1, 2), ticket(1, 3)]);
         assert_eq!(tickets(&scheduled.deadlines), [ticket(1, 2), ticket(1, 3)]);
@@ -300,10 +308,15 @@ mod tests {
     #[test]
     fn reads_wait_for_submitted_reads_of_their_connection_only() {
         let mut scheduler = ReadScheduler::new(TIMEOUT);
-        let first = scheduler.schedule(vec![mget(1, 1), mget(1, 2)], all_cached, ReadContext::default());
+        let first =
+            scheduler.schedule(vec![mget(1, 1), mget(1, 2)], all_cached, NO_STRINGS, ReadContext::default());
         assert_eq!(first.submit.len(), 2);
-        let later =
-            scheduler.schedule(vec![get(1, 3), get(2, 1), mget(1, 4)], all_cached, ReadContext::default());
+        let later = scheduler.schedule(
+            vec![get(1, 3), get(2, 1), mget(1, 4)],
+            all_cached,
+            NO_STRINGS,
+            ReadContext::default(),
+        );
         assert_eq!(tickets(&later.answers), [ticket(2, 1)]);
         assert!(later.submit.is_empty());
         assert_eq!(later.deadlines.len(), 2);
@@ -316,12 +329,15 @@ mod tests {
             "the other timed out"
         );
         assert!(scheduler.on_done([ticket(1, 3)].into_iter()).is_empty());
-        assert_eq!(scheduler.schedule(vec![get(1, 5)], all_cached, ReadContext::default()).answers.len(), 1);
+        assert_eq!(
+            scheduler.schedule(vec![get(1, 5)], all_cached, NO_STRINGS, ReadContext::default()).answers.len(),
+            1
+        );
     }
 
     fn with_long_reads(reads: Vec<Read>, now: Instant) -> ReadScheduler {
         let mut scheduler = ReadScheduler::new(TIMEOUT);
-        let submitted = scheduler.schedule(reads, all_cached, ReadContext::default()).submit;
+        let submitted = scheduler.schedule(reads, all_cached, NO_STRINGS, ReadContext::default()).submit;
         assert!(scheduler.on_left(submitted, now).is_empty());
         scheduler
     }
@@ -330,7 +346,12 @@ mod tests {
     fn connections_take_turns_and_keep_their_order() {
         let now = Instant::now();
         let mut scheduler = with_long_reads(vec![mget(1, 1), mget(1, 2), mget(2, 1)], now);
-        assert!(scheduler.schedule(vec![get(2, 2)], all_cached, ReadContext::default()).answers.is_empty());
+        assert!(
+            scheduler
+                .schedule(vec![get(2, 2)], all_cached, NO_STRINGS, ReadContext::default())
+                .answers
+                .is_empty()
+        );
         for expected in [(ticket(1, 1), 0), (ticket(2, 1), 0), (ticket(1, 2), 10), (ticket(2, 2), 10)] {
             let (turn, mut reads) = scheduler.begin_turn(now).expect("a read is waiting");
             assert_eq!((reads.remove(0).0, turn.account.reply_bytes), expected);
@@ -347,7 +368,8 @@ mod tests {
         let (turn, reads) = scheduler.begin_turn(now).expect("a read is waiting");
         scheduler.on_answers(&mut [answer(1, 1), answer(2, 1)], Duration::default);
         assert!(turn.interrupt.load(Ordering::Relaxed));
-        let later = scheduler.schedule(vec![get(1, 2), get(2, 2)], all_cached, ReadContext::default());
+        let later =
+            scheduler.schedule(vec![get(1, 2), get(2, 2)], all_cached, NO_STRINGS, ReadContext::default());
         assert_eq!(tickets(&later.answers), [ticket(2, 2)]);
         assert_eq!(tickets(&scheduler.end_turn(reads, 0, now)), [ticket(1, 2)]);
         assert!(scheduler.begin_turn(now).is_none());
@@ -372,15 +394,19 @@ mod tests {
         let key = Bytes::from(vec![b'k'; 1 << 20]);
         let read = |number| Read { command: Command::get(key.clone()), ..get(number, 1) };
         for number in 0..64 {
-            let scheduled = scheduler.schedule(vec![read(number)], none_cached, ReadContext::default());
+            let scheduled =
+                scheduler.schedule(vec![read(number)], none_cached, NO_STRINGS, ReadContext::default());
             assert_eq!(scheduled.submit.len(), 1, "read {number}");
             scheduler.on_answers(&mut [answer(number, 1)], Duration::default);
         }
-        let refused = scheduler.schedule(vec![read(64)], none_cached, ReadContext::default());
+        let refused = scheduler.schedule(vec![read(64)], none_cached, NO_STRINGS, ReadContext::default());
         assert_eq!(refused.answers, [(ticket(64, 1), Answer::NotExecuted(NotExecuted::Busy))]);
         assert!(refused.submit.is_empty() && refused.deadlines.is_empty());
 
         scheduler.on_done([ticket(0, 1)].into_iter());
-        assert_eq!(scheduler.schedule(vec![read(65)], none_cached, ReadContext::default()).submit.len(), 1);
+        assert_eq!(
+            scheduler.schedule(vec![read(65)], none_cached, NO_STRINGS, ReadContext::default()).submit.len(),
+            1
+        );
     }
 }

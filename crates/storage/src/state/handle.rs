@@ -4,7 +4,7 @@ use std::sync::{Arc, atomic::Ordering};
 
 use bytes::Bytes;
 use parking_lot::RwLockReadGuard;
-use pontoon_kv::Index;
+use pontoon_kv::{Index, LongString};
 
 use super::{Shared, Stage, StageError, StallWatch, View, generation::Generation};
 use crate::DiskWatch;
@@ -94,5 +94,10 @@ impl CachedReader<'_> {
         let records = &self.generation.records;
         records.preload(keys.iter().map(|key| &key[..]));
         keys.iter().map(|key| records.get(key, last).map(|record| record.map(Bytes::from_owner))).collect()
+    }
+
+    /// Looks up a whole string, whose head record must come from this reader.
+    pub fn long_string(&self, string: LongString) -> Option<Bytes> {
+        self.generation.records.long_string(string).map(Bytes::from_owner)
     }
 }

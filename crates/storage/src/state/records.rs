@@ -7,6 +7,7 @@
 //! flushes and scans need, is in the memtables (module `memtable`).
 
 mod hold;
+mod long_strings;
 mod preload;
 mod shard;
 
@@ -196,15 +197,19 @@ impl Records {
     /// that may take its time.
     pub(super) fn evict_excess(&self) {
         for shard in &self.shards {
-            // Two rounds through the buckets are enough: the first one resets all reference bits.
-            let steps = 1 + 2 * shard.write().buckets() / EVICTION_SCAN_MAX;
-            for _ in 0..steps {
-                let holds = self.holds.read();
-                if !shard.write().evict(EVICTION_SCAN_MAX, self.eviction_bounds(&holds)) {
-                    break;
-                }
-            }
+            self.evict_excess_of(shard);
             shard.write().shrink(self.seed);
+        }
+    }
+
+    fn evict_excess_of(&self, shard: &RwLock<Shard>) {
+        // Two rounds through the buckets are enough: the first one resets all reference bits.
+        let steps = 1 + 2 * shard.write().buckets() / EVICTION_SCAN_MAX;
+        for _ in 0..steps {
+            let holds = self.holds.read();
+            if !shard.write().evict(EVICTION_SCAN_MAX, self.eviction_bounds(&holds)) {
+                break;
+            }
         }
     }
 

@@ -115,7 +115,7 @@ impl Recorded {
             if len > LEN_MAX {
                 return Err(DecodeError::Invalid("a recorded reply is longer than any can be"));
             }
-            return Ok(Recorded::Chunked(Box::new(Chunked { id, len })));
+            return Ok(Recorded::Chunked(Box::new(Chunked::new(id, len))));
         }
         Ok(match read_tagged_reply(from, tag)? {
             Reply::Ok => Recorded::Ok,
@@ -132,7 +132,7 @@ mod tests {
 
     #[test]
     fn what_decodes_as_a_session_record_is_what_was_encoded() {
-        let chunked = Recorded::Chunked(Box::new(Chunked { id: ValueId(7 << 20), len: 5000 }));
+        let chunked = Recorded::Chunked(Box::new(Chunked::new(ValueId(7 << 20), 5000)));
         let small = Recorded::small(&Reply::Array(vec![Reply::Nil, Reply::Bytes("v".into())]).encode());
         let replies =
             [Recorded::Ok, Recorded::Nil, Recorded::Integer(-5), small, chunked, Recorded::Deferred];

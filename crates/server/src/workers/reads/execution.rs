@@ -8,7 +8,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use pontoon_kv::{Damage, Database, Limit, Lookups, ReadContext, Reader, StoreError, Unanswered};
+use pontoon_kv::{Damage, Database, Limit, LongString, Lookups, ReadContext, Reader, StoreError, Unanswered};
 use pontoon_replica::{Answer, Input, NotExecuted, Ticket};
 
 use super::ReadBatch;
@@ -243,6 +243,15 @@ impl<R: Reader> Reader for Bounded<'_, R> {
             counted.is_ok() && visit(key, value)
         })?;
         counted
+    }
+
+    fn long_string(&self, string: LongString) -> Result<Option<Bytes>, StoreError> {
+        self.check()?;
+        let bytes = self.reader.long_string(string)?;
+        if bytes.is_some() {
+            self.records.set(self.records.get() + string.chunks());
+        }
+        Ok(bytes)
     }
 
     fn on_progress(&self) -> Result<(), StoreError> {

@@ -1,10 +1,10 @@
 //! Reads of a generation: memtables and cached records first, then the tree.
 
-use std::{ops::Bound, sync::Arc};
+use std::{iter, ops::Bound, sync::Arc};
 
 use bytes::Bytes;
 use lsm_tree::{AbstractTree, Guard, SeqNo, Slice};
-use pontoon_kv::StoreError;
+use pontoon_kv::{LongString, StoreError, layout::CHUNK_BYTES};
 
 use super::{Generation, read_seqno};
 use crate::{
@@ -72,6 +72,45 @@ impl Generation {
         let record = record.map_err(|error| self.read_error(&error))?;
         self.records.insert_clean(key, record.clone(), flushed);
         Ok(record.map(Bytes::from_owner))
+    }
+
+    /// Implements [`Reader::long_string`](pontoon_kv::Reader::long_string).
+    pub(in crate::state) fn long_string(
+        &self,
+        string: LongString,
+        view: Option<&ReadPoint>,
+    ) -> Result<Option<Bytes>, StoreError> {
+        if let Some(cached) = self.records.long_string(string) {
+            return Ok(Some(Bytes::from_owner(cached)));
+        }
+        if !self.records.can_cache(string) {
+            return Ok(None);
+        }
+        let Some(joined) = self.disk.read(|| self.join_chunks(string, view))? else { return Ok(None) };
+        self.records.insert_long_string(string, joined.clone());
+        Ok(Some(Bytes::from_owner(joined)))
+    }
+
+    /// Copies a string's chunks into one allocation. `None`: one is missing or has a wrong length.
+    fn join_chunks(
+        &self,
+        string: LongString,
+        view: Option<&ReadPoint>,
+    ) -> Result<Option<Record>, StoreError> {
+        let mut joined: Record = iter::repeat_n(0, string.bytes()).collect();
+        let mut parts = Arc::get_mut(&mut joined).expect("it isn't shared yet").chunks_mut(CHUNK_BYTES);
+        let mut copied = 0;
+        let mut copy = |key: Bytes, chunk: Bytes| match parts.next() {
+            Some(part) if key == string.chunk_key(copied).as_ref() && chunk.len() == part.len() => {
+                part.copy_from_slice(&chunk);
+                copied += 1;
+                true
+            }
+            _ => false,
+        };
+        let (from, to) = (string.chunk_key(0), string.chunk_key(string.chunks()));
+        self.scan(from.as_ref(), to.as_ref(), view, &mut copy)?;
+        Ok((copied == string.chunks()).then_some(joined))
     }
 
     /// Visits pairs in key order. `view` is as for [`Generation::get`].

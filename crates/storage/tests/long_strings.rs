@@ -1,0 +1,224 @@
+//! Long strings are cached whole, and no reader gets another version than that of its state.
+
+use bytes::Bytes;
+use pontoon_kv::{
+    Applied, Command, Database, Index, Lookups, Machine, MemStore, ReadContext, Reader, Reply, Store,
+    layout::CHUNK_BYTES, read, read_record_counting, sole_key,
+};
+use pontoon_storage::{StateOptions, StateStore};
+
+use crate::common::{
+    Folder, Rng, await_none, contents,
+    machine::Session,
+    state::{open_with, small},
+};
+
+const KEYS: [&str; 3] = ["a", "b", "c"];
+const CACHE_BYTES: u64 = 8 << 20;
+
+struct Replica {
+    machine: Machine<StateStore>,
+    session: Session,
+    _folder: Folder,
+}
+
+impl Replica {
+    fn new() -> Replica {
+        Replica::with(StateOptions { memtable_bytes: 8 << 20, cache_bytes: CACHE_BYTES, ..small() })
+    }
+
+    fn with(options: StateOptions) -> Replica {
+        let folder = Folder::in_memory();
+        let mut machine = Machine::open(open_with(folder.path(), options), Applied::default()).unwrap();
+        Replica { session: Session::open(&mut machine), machine, _folder: folder }
+    }
+
+    fn set(&mut self, key: &str, value: &[u8]) {
+        self.session.execute(&mut self.machine, vec![command(&format!("SET {key} $"), value)]);
+    }
+
+    fn flush(&self) {
+        let store = self.machine.store();
+        store.handle().request_flush();
+        await_none(|| (store.durable() < store.applied()).then(|| "the flush hasn't ended".into()));
+    }
+
+    fn install(&mut self, index: Index, state: &impl Reader) {
+        let mut stage = self.machine.store().handle().stage(index).unwrap();
+        stage.push(contents(state).into_iter().collect()).unwrap();
+        let store = self.machine.store_mut().install(stage.finish().unwrap()).unwrap();
+        self.machine.replace(store).unwrap();
+    }
+
+    /// Reads a key as a read thread does.
+    fn get(&self, key: &str) -> Reply {
+        get(&self.machine.view(), key, &self.machine.read_context())
+    }
+
+    /// Reads a key as the core loop does, given its head record.
+    fn get_cached(&self, key: &str) -> Option<Reply> {
+        let (store, get) = (self.machine.store(), Command::get(key.to_owned()));
+        let head = store.get(&sole_key(&get).unwrap()).unwrap();
+        let strings = |string| store.handle().cached().long_string(string);
+        read_record_counting(&get, head, &strings, &self.machine.read_context(), &mut Lookups::default())
+    }
+}
+
+/// Parses a line in which `$` stands for the value.
+fn command(line: &str, value: &[u8]) -> Command {
+    let word = |word: &str| Bytes::copy_from_slice(if word == "$" { value } else { word.as_bytes() });
+    Command::parse(Database::default(), &line.split(' ').map(word).collect::<Vec<_>>()).unwrap()
+}
+
+fn get(state: &dyn Reader, key: &str, context: &ReadContext) -> Reply {
+    read(state, &Command::get(key.to_owned()), context).unwrap().unwrap()
+}
+
+fn bytes_of(reply: Reply) -> Bytes {
+    let Reply::Bytes(bytes) = reply else { panic!("{reply:?}") };
+    bytes
+}
+
+#[test]
+fn a_hot_string_needs_no_view_and_no_copy() {
+    let mut replica = Replica::new();
+    for bytes in [CHUNK_BYTES + 1, 2 * CHUNK_BYTES, 100 << 10] {
+        let value = Rng::new(1).bytes(bytes);
+        replica.set("a", &value);
+        assert!(replica.get_cached("a").is_none());
+        let first = bytes_of(replica.get("a"));
+        assert!(first == value);
+        replica.flush();
+        for later in [replica.get("a"), replica.get_cached("a").expect("it's cached")] {
+            assert_eq!(bytes_of(later).as_ptr_range(), first.as_ptr_range());
+        }
+    }
+}
+
+#[test]
+fn a_large_reply_is_left_to_a_thread_that_can_wait() {
+    let mut replica = Replica::new();
+    replica.set("a", &vec![1; 128 << 10]);
+    let [first, second] = [(); 2].map(|()| bytes_of(replica.get("a")));
+    assert_eq!(first.as_ptr(), second.as_ptr());
+    assert!(replica.get_cached("a").is_none());
+}
+
+#[test]
+fn cached_strings_take_bounded_memory() {
+    const BYTES: usize = 100_000;
+    let mut replica = Replica::new();
+    let keys: Vec<_> = (0..200).map(|number| number.to_string()).collect();
+    for key in &keys {
+        replica.set(key, &vec![1; BYTES]);
+    }
+    replica.install(replica.machine.applied().index, &replica.machine.view());
+    // Evicting a few of these short entries for each string wouldn't make enough room.
+    for number in 0..40_000 {
+        replica.machine.store().get(format!("\x01{number}").as_bytes()).unwrap();
+    }
+    for key in &keys {
+        replica.get(key);
+    }
+    let cached = keys.iter().filter_map(|key| replica.get_cached(key)).count();
+    assert!((1..=CACHE_BYTES as usize / BYTES).contains(&cached), "{cached} strings");
+}
+
+#[test]
+fn a_snapshot_may_reuse_the_id_of_a_cached_string() {
+    let [mut replica, other] = [1, 2].map(|byte| {
+        let mut replica = Replica::new();
+        replica.set("a", &[byte; 5000]);
+        replica
+    });
+    let (view, context, old) = (replica.machine.view(), replica.machine.read_context(), replica.get("a"));
+    replica.install(context.index, &other.machine.view());
+    for _ in 0..2 {
+        assert!(get(&view, "a", &context) == old);
+        assert!(replica.get("a") == other.get("a"));
+    }
+}
+
+#[test]
+fn a_string_with_a_damaged_chunk_is_never_served() {
+    for (number, damaged) in (0..3).flat_map(|number| [(number, None), (number, Some("short".into()))]) {
+        let mut replica = Replica::new();
+        replica.set("a", &[1; 3 * CHUNK_BYTES]);
+        let store = replica.machine.store_mut();
+        let mut chunks = contents(&*store).into_iter().filter(|(_, record)| record.len() == CHUNK_BYTES);
+        let (key, _) = chunks.nth(number).unwrap();
+        store.write(Index(store.applied().0 + 1), vec![(key, damaged)]).unwrap();
+        assert!(matches!(replica.get("a"), Reply::Error(_)));
+        assert!(replica.get_cached("a").is_none());
+    }
+}
+
+#[test]
+fn no_write_leaves_a_stale_string_in_the_cache() {
+    pontoon_random::for_seeds(pontoon_swarm::seeds(40), check_random_writes);
+}
+
+/// Compares all ways to read with a copy of the records in a store that has no cache.
+fn check_random_writes(seed: u64) {
+    let mut rng = Rng::new(seed);
+    let mut replica = Replica::with(StateOptions {
+        memtable_bytes: *rng.pick(&[64 << 10, 8 << 20]),
+        cache_bytes: *rng.pick(&[1 << 20, CACHE_BYTES]),
+        table_bytes: *rng.pick(&[16 << 10, 32 << 20]),
+        ..small()
+    });
+    let (mut views, mut hits) = (Vec::new(), 0);
+    for step in 0..200 {
+        let commands = (0..rng.within((1, 3))).map(|_| random_command(&mut rng)).collect();
+        replica.session.execute(&mut replica.machine, commands);
+        let (view, context) = (replica.machine.view(), replica.machine.read_context());
+        let uncached = MemStore::from_pairs(contents(&view)).unwrap();
+        match rng.below(40) {
+            0 => replica.install(context.index, &view),
+            1..4 => replica.machine.store().handle().request_space(),
+            4..12 => replica.flush(),
+            _ => {}
+        }
+        // Only some keys are read, so that an old view is sometimes the first to load a version.
+        for _ in 0..3 {
+            let key = *rng.pick(&KEYS);
+            let expected = get(&uncached, key, &context);
+            if let Some(cached) = replica.get_cached(key) {
+                assert!(cached == expected, "{key} in the cache, at step {step}");
+                hits += u32::from(matches!(cached, Reply::Bytes(bytes) if bytes.len() > CHUNK_BYTES));
+            }
+            assert!(replica.get(key) == expected, "{key} at step {step}");
+        }
+        views.push((view, context, uncached));
+        while !views.is_empty() && rng.chance(0.55) {
+            let (view, context, uncached) = views.swap_remove(rng.index(views.len()));
+            for key in KEYS {
+                assert!(
+                    get(&view, key, &context) == get(&uncached, key, &context),
+                    "old {key} at step {step}"
+                );
+            }
+        }
+    }
+    assert!(hits > 0, "the cache was never used");
+}
+
+fn random_command(rng: &mut Rng) -> Command {
+    let (key, other, offset) = (*rng.pick(&KEYS), *rng.pick(&KEYS), rng.below(20_000));
+    let line = match rng.below(20) {
+        0..3 => format!("SET {key} $"),
+        3..5 => format!("APPEND {key} $"),
+        5..10 => format!("SETRANGE {key} {offset} $"),
+        10 => format!("SETBIT {key} {offset} 1"),
+        11 => format!("BITFIELD {key} INCRBY u8 {offset} 1"),
+        12 => format!("BITOP NOT {key} {other}"),
+        13 => format!("RENAME {key} {other}"),
+        14 => format!("COPY {key} {other} REPLACE"),
+        15 => format!("PEXPIRE {key} 100"),
+        16 => format!("DEL {key}"),
+        17 if rng.one_in(4) => "FLUSHDB".to_owned(),
+        _ => format!("BATCH 3 4 SETRANGE {key} 0 x 2 GET {key} 4 SETRANGE {key} 0 $"),
+    };
+    let bytes = *rng.pick(&[1, 100, CHUNK_BYTES, CHUNK_BYTES + 1, 6000, 30_000]);
+    command(&line, &rng.bytes(bytes))
+}
