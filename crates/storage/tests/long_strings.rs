@@ -8,7 +8,7 @@ use pontoon_kv::{
 use pontoon_storage::{StateOptions, StateStore};
 
 use crate::common::{
-    Folder, Rng, await_none, contents,
+    Folder, Rng, await_none, contents, flip,
     machine::Session,
     state::{open_with, small},
 };
@@ -19,7 +19,7 @@ const CACHE_BYTES: u64 = 8 << 20;
 struct Replica {
     machine: Machine<StateStore>,
     session: Session,
-    _folder: Folder,
+    folder: Folder,
 }
 
 impl Replica {
@@ -30,7 +30,7 @@ impl Replica {
     fn with(options: StateOptions) -> Replica {
         let folder = Folder::in_memory();
         let mut machine = Machine::open(open_with(folder.path(), options), Applied::default()).unwrap();
-        Replica { session: Session::open(&mut machine), machine, _folder: folder }
+        Replica { session: Session::open(&mut machine), machine, folder }
     }
 
     fn set(&mut self, key: &str, value: &[u8]) {
@@ -151,6 +151,39 @@ fn a_string_with_a_damaged_chunk_is_never_served() {
         assert!(matches!(replica.get("a"), Reply::Error(_)));
         assert!(replica.get_cached("a").is_none());
     }
+}
+
+#[cfg(target_os = "linux")]
+#[test]
+fn a_cold_string_takes_a_few_read_calls() {
+    let read_calls = || {
+        let counters = std::fs::read_to_string("/proc/thread-self/io").expect("Linux counts reads");
+        counters.lines().find_map(|line| line.strip_prefix("syscr: ")?.parse::<u64>().ok()).unwrap()
+    };
+    let (mut replica, mut rng) = (Replica::with(StateOptions::default()), Rng::new(1));
+    let values = KEYS.map(|key| (key, rng.bytes(1_000_000)));
+    for (key, value) in &values {
+        replica.set(key, value);
+    }
+    replica.install(replica.machine.applied().index, &replica.machine.view());
+    for (key, value) in values {
+        let before = read_calls();
+        assert!(bytes_of(replica.get(key)) == value);
+        // Most of the calls are for indexes, pointers, and the counter itself.
+        let calls = read_calls() - before;
+        assert!(calls < 30, "{calls} calls for 245 chunks");
+    }
+}
+
+#[test]
+fn a_flipped_bit_in_a_cold_string_is_detected() {
+    let (mut replica, value) = (Replica::new(), Rng::new(1).bytes(100_000));
+    replica.set("a", &value);
+    replica.install(replica.machine.applied().index, &replica.machine.view());
+    let table = replica.folder.join("gen-2/blob-tree/tables").read_dir().unwrap().next().unwrap().unwrap();
+    flip(&table.path(), 50_000);
+    let result = read(&replica.machine.view(), &Command::get("a"), &replica.machine.read_context());
+    assert!(result.is_err());
 }
 
 #[test]

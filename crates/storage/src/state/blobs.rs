@@ -11,6 +11,8 @@
 //! - A blob keeps its key when it's copied, so removing garbage never changes the main tree.
 //! - Both trees take their sequence numbers from one counter. So a view finds all of its blobs.
 
+mod read_ahead;
+
 use std::{io, path::PathBuf};
 
 use lsm_tree::{
@@ -19,6 +21,7 @@ use lsm_tree::{
 };
 use pontoon_kv::layout::is_blob;
 
+pub(super) use self::read_ahead::ReadAhead;
 use super::trees::COMPRESSION;
 
 /// First bytes of the main tree's values: a record follows, or a group.

@@ -10,6 +10,7 @@ use super::{Generation, read_seqno};
 use crate::{
     AFTER_DAMAGE,
     state::{
+        blobs::{ReadAhead, Stored},
         gaps::Visit,
         keys::{self, POSITION_KEY, is_key},
         memtable::{Keys, Range},
@@ -23,6 +24,9 @@ const GATHERED_MIN: usize = 64;
 
 /// Maximum number of records that a scan takes from each memtable at a time.
 const GATHERED_MAX: usize = 4096;
+
+/// Returns the record for a key and its value in the main tree, at a sequence number.
+type Resolve<'a> = &'a mut dyn FnMut(&[u8], &Slice, SeqNo) -> lsm_tree::Result<Stored>;
 
 /// All that a view needs to see the state after a batch, next to the tree as it was then.
 pub(in crate::state) struct ReadPoint {
@@ -109,7 +113,9 @@ impl Generation {
             _ => false,
         };
         let (from, to) = (string.chunk_key(0), string.chunk_key(string.chunks()));
-        self.scan(from.as_ref(), to.as_ref(), view, &mut copy)?;
+        let mut blobs = ReadAhead::new(&self.blobs, to.as_ref());
+        let resolve: Resolve<'_> = &mut |key, value, seqno| blobs.resolve(key, value, seqno);
+        self.scan_with(from.as_ref(), to.as_ref(), view, resolve, &mut copy)?;
         Ok((copied == string.chunks()).then_some(joined))
     }
 
@@ -119,6 +125,17 @@ impl Generation {
         from: &[u8],
         to: &[u8],
         view: Option<&ReadPoint>,
+        visit: Visit<'_>,
+    ) -> Result<(), StoreError> {
+        self.scan_with(from, to, view, &mut |key, value, seqno| self.blobs.resolve(key, value, seqno), visit)
+    }
+
+    fn scan_with(
+        &self,
+        from: &[u8],
+        to: &[u8],
+        view: Option<&ReadPoint>,
+        resolve: Resolve<'_>,
         visit: Visit<'_>,
     ) -> Result<(), StoreError> {
         let Some((mut from, to)) = range(from, to) else { return Ok(()) };
@@ -136,7 +153,7 @@ impl Generation {
             let (keys, end) = Keys::gather(&memtables, (from, to), gathered_max);
             let newest: Vec<Pair> = keys.into_iter().filter_map(in_memory).collect();
             let part = (from, end.as_deref().map_or(to, Bound::Excluded));
-            let go_on = self.scan_merged(newest.iter(), part, seqno_for(view), visit)?;
+            let go_on = self.scan_merged(newest.iter(), part, seqno_for(view), resolve, visit)?;
             let Some(end) = end.filter(|_| go_on) else { return Ok(()) };
             start = end;
             from = Bound::Included(&start);
@@ -151,6 +168,7 @@ impl Generation {
         newest: impl Iterator<Item = &'a Pair>,
         range: Range<'_>,
         seqno: SeqNo,
+        resolve: Resolve<'_>,
         visit: Visit<'_>,
     ) -> Result<bool, StoreError> {
         let visit_newer = |(key, record): &Pair, visit: Visit<'_>| match record {
@@ -171,7 +189,7 @@ impl Generation {
             if is_old {
                 continue;
             }
-            let record = self.blobs.resolve(&key, &value, seqno).map_err(|error| self.read_error(&error))?;
+            let record = resolve(&key, &value, seqno).map_err(|error| self.read_error(&error))?;
             if !visit(into_bytes(key), into_bytes(record)) {
                 return Ok(false);
             }
