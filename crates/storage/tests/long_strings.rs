@@ -2,8 +2,8 @@
 
 use bytes::Bytes;
 use pontoon_kv::{
-    Applied, Command, Database, Index, Lookups, Machine, MemStore, ReadContext, Reader, Reply, Store,
-    layout::CHUNK_BYTES, read, read_record_counting, sole_key,
+    Applied, Command, Database, Index, Lookups, Machine, MemStore, Prefetch, ReadContext, Reader, Reply,
+    Store, layout::CHUNK_BYTES, read, read_record_counting, sole_key,
 };
 use pontoon_storage::{StateOptions, StateStore};
 
@@ -122,6 +122,18 @@ fn cached_strings_take_bounded_memory() {
     }
     let cached = keys.iter().filter_map(|key| replica.get_cached(key)).count();
     assert!((1..=CACHE_BYTES as usize / BYTES).contains(&cached), "{cached} strings");
+}
+
+#[test]
+fn prefetches_load_strings_up_to_a_total_size() {
+    let (mut replica, bytes_left) = (Replica::new(), 250_000.into());
+    for key in KEYS {
+        replica.set(key, &vec![1; 100_000]);
+        for prefetch in Prefetch::of_read(&Command::get(key)) {
+            prefetch.run_with_strings(&replica.machine.view(), &replica.machine.read_context(), &bytes_left);
+        }
+    }
+    assert_eq!(KEYS.map(|key| replica.get_cached(key).is_some()), [true, true, false]);
 }
 
 #[test]

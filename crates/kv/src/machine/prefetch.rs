@@ -4,13 +4,16 @@
 //! A prefetch changes nothing and ignores errors. So no result depends on it, and each replica
 //! decides by itself whether to prefetch.
 
-use std::cell::Cell;
+use std::{
+    cell::Cell,
+    sync::atomic::{AtomicUsize, Ordering},
+};
 
 use bytes::Bytes;
 
 use super::applying::Applying;
 use crate::{
-    Command, Entry, Index, Limits, Proposal, Proposals, ReadContext, Reader, StoreError,
+    Command, Entry, Index, Limits, LongString, Proposal, Proposals, ReadContext, Reader, Reply, StoreError,
     data::overlay::Overlay,
     exec::call::{Budget, Call},
     store::{arena::Arena, layout::head_key},
@@ -23,6 +26,8 @@ const KEYS_MAX: usize = 256;
 const DRY_RUN_RECORDS_MAX: usize = 48;
 /// Maximum size of the arguments, of a written value, and of the reply of a dry run.
 const DRY_RUN_BYTES_MAX: u32 = 16 << 10;
+/// Maximum size of the reply of a dry run that may load a long string.
+const STRING_REPLY_BYTES_MAX: u64 = LongString::BYTES_MAX as u64 + Reply::PART_BYTES;
 
 /// A unit of prefetching, for one thread.
 #[derive(Debug)]
@@ -75,9 +80,20 @@ impl Prefetch {
         self.run_up_to(DRY_RUN_RECORDS_MAX, store, context);
     }
 
+    /// Like [`Prefetch::run`], but a read outside of the log also loads its long string, if it can
+    /// subtract the length from `bytes_left`. Commands in the log don't use cached strings.
+    pub fn run_with_strings(&self, store: &dyn Reader, context: &ReadContext, bytes_left: &AtomicUsize) {
+        let (Kind::DryRun(command), None) = (&self.kind, &self.origin) else {
+            return self.run(store, context);
+        };
+        let store = FewRecords { store, left: Cell::new(DRY_RUN_RECORDS_MAX), string_bytes_left: bytes_left };
+        drop(Call::on_view(command, context, &mut Budget::new(STRING_REPLY_BYTES_MAX, true), &store).run());
+    }
+
     /// Reads at most `records_max` of the records.
     pub fn run_up_to(&self, records_max: usize, store: &dyn Reader, context: &ReadContext) {
-        let store = FewRecords { store, left: Cell::new(records_max) };
+        let store =
+            FewRecords { store, left: Cell::new(records_max), string_bytes_left: &AtomicUsize::new(0) };
         let mut budget = Budget::new(DRY_RUN_BYTES_MAX.into(), true);
         // A command that panics does so in its dry run first.
         let _applying = self.origin.as_ref().map(|(entry, position)| Applying::begin(entry, Some(*position)));
@@ -101,12 +117,21 @@ impl Prefetch {
 struct FewRecords<'a> {
     store: &'a dyn Reader,
     left: Cell<usize>,
+    string_bytes_left: &'a AtomicUsize,
 }
 
 impl Reader for FewRecords<'_> {
     fn get(&self, key: &[u8]) -> Result<Option<Bytes>, StoreError> {
         self.left.set(self.left.get().checked_sub(1).ok_or(StoreError::Abandoned)?);
         self.store.get(key)
+    }
+
+    fn long_string(&self, string: LongString) -> Result<Option<Bytes>, StoreError> {
+        let take = |left: usize| left.checked_sub(string.bytes());
+        match self.string_bytes_left.fetch_update(Ordering::Relaxed, Ordering::Relaxed, take) {
+            Ok(_) => self.store.long_string(string),
+            Err(_) => Err(StoreError::Abandoned),
+        }
     }
 
     fn scan(&self, _: &[u8], _: &[u8], _: &mut dyn FnMut(Bytes, Bytes) -> bool) -> Result<(), StoreError> {

@@ -1,6 +1,10 @@
 //! Prefetches records on many threads, while the data doesn't fit into memory.
 
-use std::{mem, sync::Arc, time::Instant};
+use std::{
+    mem,
+    sync::{Arc, atomic::AtomicUsize},
+    time::Instant,
+};
 
 use pontoon_kv::{Prefetch, ReadContext, Reader};
 use pontoon_storage::{DiskWatch, read_in_parallel};
@@ -8,6 +12,10 @@ use pontoon_storage::{DiskWatch, read_in_parallel};
 /// Number of prefetches that cost about as much as one slow read. If slow reads are rarer than
 /// that, prefetching would take more time than it saves.
 const PREFETCHES_PER_SLOW_READ: usize = 16;
+
+/// Total size of the long strings that are prefetched for a batch: a third of the smallest record
+/// cache. More might evict each other before their reads run.
+const STRING_BYTES_MAX: usize = 16 << 20;
 
 /// Prefetches for the batches of commands that one thread executes.
 #[derive(Default)]
@@ -42,9 +50,10 @@ impl Prefetcher {
             return;
         }
         let (view, disk, context) = (view(), disk.clone(), *context);
+        let string_bytes_left = AtomicUsize::new(STRING_BYTES_MAX);
         read_in_parallel(prefetches, move |prefetch| {
             if until.is_none_or(|until| Instant::now() < until) {
-                disk.run(|| prefetch.run(&*view, &context));
+                disk.run(|| prefetch.run_with_strings(&*view, &context, &string_bytes_left));
             }
         });
     }
