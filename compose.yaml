@@ -34,8 +34,8 @@ x-server-settings: &server-settings
   PONTOON_SECRET_FILE: /secrets/secret
   # The console's port is published only for this machine, but a browser there looks like a remote one.
   PONTOON_ADMIN_LOGIN_WITHOUT_TLS: "true"
-  # The limit must be twice this, plus 1.5 GiB: docs/operations/memory.md
-  PONTOON_MEMORY_BYTES: ${PONTOON_MEMORY_BYTES:-256MiB}
+  # The default follows the limit. If you set this, the limit must be twice as much, plus 1.5 GiB: docs/operations/memory.md
+  PONTOON_MEMORY_BYTES:
 
 services:
   # Builds the image for all services. Creates the servers' secret and the clients' password once.

@@ -2,8 +2,9 @@
 """Sends the heaviest known requests to three servers, each in a control group with the Helm chart's limit.
 
 The servers have their default settings, except for a long request timeout: otherwise they would refuse most of the
-requests. After each workload, all servers are killed, and execute their logs again. Prints the peaks of anonymous
-memory, and exits with 1 if the kernel has killed a server or a write has failed. It needs root, and 20 GB on the disk.
+requests. Their caches are filled before each workload. After it, all servers are killed, and execute their logs again.
+Prints the peaks of anonymous memory, and exits with 1 if the kernel has killed a server or a write has failed.
+It needs root, and 20 GB on the disk.
 
     testing/system/memory.py --count 3 bits together     # only these workloads, with three requests each
 """
@@ -19,6 +20,8 @@ from pathlib import Path
 from cluster import PEER, ROOT, SERVERS, Cluster, Connection, argument_parser, encode, eventually, print_header, print_row, progress
 
 MIB = 1 << 20
+# More than the state store's memory under the chart's limit.
+FILLER_BYTES = 400 * MIB
 
 
 def script(text):
@@ -101,6 +104,20 @@ def send_writes(port, write, count):
     return executed
 
 
+def fill_caches(cluster):
+    """Fills each server's caches with records, blocks and whole long strings."""
+    # These writes are small, because the records of a large one aren't cached.
+    write = loop(1000, "'SET', 'filler' .. ARGV[1] .. i, value", "local value = ('v'):rep(4000)")
+    count = FILLER_BYTES // (1000 * 4000)
+    assert send_writes(cluster.port + cluster.leader(), write, count) == count
+    strings = [f"string{number}" for number in range(32)]
+    for key in strings:
+        cluster.call(1, "SETRANGE", key, MIB - 1, "x")
+    for server in SERVERS:
+        cluster.call(server, "KEYS", "*none")
+        cluster.call(server, "MGET", *strings)
+
+
 def disturb(port, stop):
     """Starts clients that fill the server's other memory until `stop` is set. It may disconnect them."""
 
@@ -146,6 +163,7 @@ def run(options, name, groups):
 
         start()
         settle()
+        fill_caches(cluster)
         port, stop = options.port + cluster.leader(), threading.Event()
         Connection(port).call("SETRANGE", "value", 16 * MIB - 1, "x")
         Connection(port).call("SADD", "set", "m" * MIB)

@@ -141,6 +141,8 @@ pub struct Settings {
     pub election_ticks: u32,
     /// Memory for the state store's caches and unflushed records, in bytes.
     pub store_bytes: u64,
+    /// Whether the state store also gets the [spare memory](Settings::store_bytes_within).
+    pub uses_spare_memory: bool,
     /// Memory for the program and its queues, in bytes. The large queues take shares of it.
     pub queue_bytes: u64,
     /// Whether the memory has its default size, which grows with the limit of the container.
@@ -203,6 +205,7 @@ impl Settings {
             heartbeat_ticks: 2,
             election_ticks: 16,
             store_bytes: 0,
+            uses_spare_memory: true,
             queue_bytes: 0,
             has_default_memory: true,
             disk_timeout: Duration::from_secs(60),
@@ -218,7 +221,7 @@ impl Settings {
 
     /// Gives the server a fixed amount of memory, in bytes.
     pub fn with_memory(self, bytes: u64) -> Settings {
-        Settings { has_default_memory: false, ..self.divide_memory(bytes) }
+        Settings { has_default_memory: false, uses_spare_memory: false, ..self.divide_memory(bytes) }
     }
 
     /// Divides the server's memory. Clients get a quarter, up to 1 GiB. As much is left for the

@@ -117,6 +117,7 @@ pub fn check(raw: RawSettings) -> Result<Settings, String> {
         heartbeat_ticks,
         election_ticks,
         store_bytes: size("--store-bytes", raw.store_bytes, defaults.store_bytes, 256 << 10..=u64::MAX)?,
+        uses_spare_memory: defaults.uses_spare_memory && raw.store_bytes.is_none(),
         queue_bytes: defaults.queue_bytes,
         has_default_memory: defaults.has_default_memory,
         disk_timeout: span("--disk-timeout", raw.disk_timeout, defaults.disk_timeout, 3_000..=3_600_000)?,

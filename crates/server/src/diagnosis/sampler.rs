@@ -115,7 +115,7 @@ impl Sampler {
             stalled_by: self.stalls.current().map(|stall| stall.to_string()),
             disk_reads: per_second(new.disk_reads),
             state_bytes: status.state_bytes,
-            store_bytes: settings.store_bytes,
+            store_bytes: settings.store_bytes_within(usable_bytes),
             needed_memory_bytes: settings.needed_memory_bytes(&core.limits(), usable_bytes),
             usable_memory_bytes: usable_bytes,
             disk_free_bytes: disk.map_or(0, |disk| disk.free_bytes),

@@ -33,7 +33,8 @@ impl Recovered {
         notify: Notify,
     ) -> Result<Recovered, StartError> {
         let started = Instant::now();
-        let mut options = StateOptions::for_memory(settings.store_bytes);
+        let mut options =
+            StateOptions::for_memory(settings.store_bytes_within(pontoon_os::usable_memory_bytes()));
         // The members shouldn't all flush at the same time.
         options.memtable_bytes = flush_threshold(options.memtable_bytes, settings.node);
         let log = Log::open(&folder.log(), LogOptions::for_trim_bytes(settings.snapshot_log_bytes))

@@ -57,6 +57,19 @@ impl Settings {
         2 * memory_bytes + extra_memory_bytes(limits, self.snapshot_log_bytes.unwrap_or(LOG_BYTES_DEFAULT))
     }
 
+    /// The memory of the state store, in bytes: its share, and by default the *spare memory*.
+    ///
+    /// The formula has a term for the log that a start reads, and one for the replies to writes.
+    /// A server replays that log before it executes a write for a client, so the smaller of the two
+    /// terms is spare.
+    pub fn store_bytes_within(&self, usable_bytes: u64) -> u64 {
+        if !self.uses_spare_memory || usable_bytes < self.peak_memory_bytes(&Limits::DEFAULT) {
+            return self.store_bytes;
+        }
+        let log_bytes = self.snapshot_log_bytes.unwrap_or(LOG_BYTES_DEFAULT);
+        self.store_bytes + (2 * log_bytes).min(4 * u64::from(Limits::DEFAULT.reply_bytes_max))
+    }
+
     /// The limit that the server's container needs, in bytes. That's the peak, unless the peak
     /// exceeds `usable_bytes` and would grow with the limit, because the default memory does.
     pub(crate) fn needed_memory_bytes(&self, limits: &Limits, usable_bytes: u64) -> u64 {
@@ -116,6 +129,16 @@ mod tests {
     }
 
     #[test]
+    fn the_store_gets_the_spare_memory_only_if_the_peak_fits() {
+        let default = Settings::new(NodeId(1), PathBuf::new()).divide_memory(memory_bytes_within(2 << 30));
+        assert_eq!(default.store_bytes_within(2 << 30), 384 << 20);
+        assert_eq!(default.store_bytes_within(1 << 30), 128 << 20);
+        let short_log = Settings { snapshot_log_bytes: Some(8 << 20), ..default.clone() };
+        assert_eq!(short_log.store_bytes_within(2 << 30), 144 << 20);
+        assert_eq!(default.with_memory(256 << 20).store_bytes_within(2 << 30), 128 << 20);
+    }
+
+    #[test]
     fn a_server_fits_into_the_limit_that_it_has_asked_for() {
         let fixed = Settings::new(NodeId(1), PathBuf::new()).with_memory(Settings::MEMORY_BYTES_MIN);
         let within =
@@ -139,6 +162,6 @@ mod tests {
         assert!(peak(memory_bytes_within(limit)) <= limit);
         let compose = include_str!("../../../../compose.yaml");
         let limit = size_after(compose, "PONTOON_MEMORY_LIMIT:-");
-        assert!(peak(size_after(compose, "PONTOON_MEMORY_BYTES:-")) <= limit);
+        assert!(peak(memory_bytes_within(limit)) <= limit);
     }
 }
