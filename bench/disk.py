@@ -11,6 +11,7 @@ import math
 import os
 import pathlib
 import random
+import re
 import signal
 import statistics
 import time
@@ -288,7 +289,7 @@ def table(workloads, options):
     install("kvrocks")
     systems = options.builds | {"Kvrocks": None}
     figures = collections.defaultdict(lambda: collections.defaultdict(list))
-    for workload in (workload for workload in workloads if options.only in workload.__name__):
+    for workload in (workload for workload in workloads if re.search(options.only, workload.__name__)):
         # These take long to store, so they repeat their requests on the same data.
         runs = 1 if workload in (large_hash, sorted_set) else options.runs
         for _, (name, program) in itertools.product(range(runs), systems.items()):

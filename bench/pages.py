@@ -1,7 +1,7 @@
 """Reads and writes the tables of the documents, and draws the chart.
 
 A table stands between `<!-- NAME -->` and `<!-- /NAME -->`, and its last line is its stamp. The
-README and the chart show only figures of bench/README.md, so they can't disagree with it.
+chart shows only figures of bench/README.md, so it can't disagree with it.
 """
 
 import datetime
@@ -14,28 +14,9 @@ from cluster import ROOT, run
 PAGE, README, CHART = "bench/README.md", "README.md", "bench/throughput.svg"
 SOAK_CHART = "bench/soak.svg"
 
-SYSTEMS = {
-    "Pontoon": "Pontoon, three servers",
-    "etcd": "etcd, three servers",
-    "Redis": "Redis 8.8, one server",
-    "Valkey": "Valkey 9.1, one server",
-    "Kvrocks": "Kvrocks 2.14, one server",
-}
-GUARANTEES = [
-    ("Acknowledged writes survive a lost server", "yes", "yes", "no", "no", "no"),
-    ("Linearizable reads from any server", "yes", "yes", "one server only", "one server only", "one server only"),
-    ("Writes take effect once in a failover", "[yes](docs/proxy.md)", "no", "no", "no", "no"),
-]
-# The title in the README, the table and the row that have its figures, and what etcd lacks.
-RATES = [
-    ("`SET`s per second, 1,024 in flight", "compare", "`SET`, 16 x 64", ""),
-    ("`GET`s per second, 1,024 in flight", "compare", "`GET`, 16 x 64", ""),
-    ("`SET`s per second, one client", "compare", "`SET`, 1 x 1", ""),
-    ("`HSET`s per second, 800 in flight", "commands", "`HSET`, 100,000 fields", "no hashes"),
-    ("`ZADD`s per second, 800 in flight", "commands", "`ZADD`, 100,000 members", "no sorted sets"),
-    ("`ZADD`s per second, a set larger than Pontoon's caches", "leaderboard", "`ZADD`, 2 million members", "no sorted sets"),
-    ("BullMQ jobs per second", "commands", "BullMQ job", "no queues"),
-]
+# The chart's bars, and its panels by their rows in the table `compare`.
+SYSTEMS = ["Pontoon", "etcd", "Redis", "Valkey", "Kvrocks"]
+PANELS = {"`SET`, 16 x 64": "`SET`s per second, 1,024 in flight", "`GET`, 16 x 64": "`GET`s per second, 1,024 in flight"}
 # The builds, by the directory in a stamp.
 BUILDS = {
     "pgo": "the packages' build, with profile-guided optimization. That of `cargo install` [takes more CPU time](bench/README.md#cpu-time-and-bytes-per-operation)",
@@ -83,6 +64,16 @@ def number(cell):
     return int(cell.replace(",", ""))
 
 
+def two_digits(figure):
+    rounded = float(f"{figure:.2g}")
+    return f"{rounded:,.0f}" if rounded >= 10 else f"{rounded:#.2g}"
+
+
+def build(program):
+    profile = pathlib.Path(program).parent.name
+    return BUILDS.get(profile, f"the build in `{profile}`")
+
+
 def stamp(program):
     """Returns the day, the commit, the program with the folder that names its profile, and the machine."""
     git = lambda *words: run("git", "-C", ROOT, *words).strip()
@@ -119,19 +110,11 @@ def by_fault(table):
     return markdown(list(rows.values()))
 
 
-def summarize(folder):
-    """Writes the table of the README, and the chart."""
-    tables = {name: split(folder / PAGE, name)[1] for name in ["compare", "commands", "leaderboard"]}
-    rows = list(GUARANTEES)
-    for title, name, workload, lack in RATES:
-        [row] = (row for row in rows_of(tables[name]) if row["workload"] == workload)
-        rows.append((title, *(row.get(system, lack if system == "etcd" else NO_FIGURE) for system in SYSTEMS)))
-    stamps = dict.fromkeys(tables[name].splitlines()[-1] for _, name, _, _ in RATES)
-    summary = markdown([dict(zip(["", *SYSTEMS.values()], row)) for row in rows])
-    profiles = dict.fromkeys(re.search(r"`([^`]*)/", line)[1] for line in stamps)
-    builds = ". Some are from ".join(BUILDS.get(profile, f"the build in `{profile}`") for profile in profiles)
-    write(folder / README, "summary", f"{summary}\n\nPontoon's figures are from {builds}.\n\n" + "<br>\n".join(stamps))
-    (folder / CHART).write_text(chart(rows[len(GUARANTEES) :][:2]))
+def draw(folder):
+    """Writes the chart."""
+    rows = {row["workload"]: row for row in rows_of(split(folder / PAGE, "compare")[1])}
+    panels = [(title, *(rows[workload].get(system, NO_FIGURE) for system in SYSTEMS)) for workload, title in PANELS.items()]
+    (folder / CHART).write_text(chart(panels))
 
 
 def chart(panels):

@@ -10,6 +10,7 @@ import dataclasses
 import functools
 import os
 import pathlib
+import re
 import statistics
 import tempfile
 import time
@@ -160,7 +161,7 @@ def bytes_written(turns):
 
 
 def chosen(options, workloads):
-    return [workload.scaled(options.scale) for workload in workloads if options.only in workload.title]
+    return [workload.scaled(options.scale) for workload in workloads if re.search(options.only, workload.title.replace("`", ""))]
 
 
 def table(options, targets, workloads, cells=medians, pace=RATES):
@@ -258,16 +259,6 @@ def cold(options):
             store([leader], workloads)
             pathlib.Path(folder, "slow").touch()
             return table(options, {"Pontoon": leader}, workloads)
-
-
-def proxy(options):
-    workloads = shaped(options, (50, 1), (50, 16))
-    with Cluster(options.pontoon, options.port) as cluster:
-        cluster.found()
-        cluster.start_proxy()
-        targets = {"direct": Target(options.port + cluster.leader()), "proxy": Target(options.port)}
-        store([targets["direct"]], workloads)
-        return table(options, targets, workloads, lambda turns: medians(turns) | ratios(turns, "direct"))
 
 
 @dataclasses.dataclass

@@ -123,7 +123,7 @@ def measure(options, count, fill, write):
 def table(options):
     rows, prices = [], []
     for title, count, fill, write in WRITES:
-        if options.only not in title:
+        if not re.search(options.only, title.replace("`", "")):
             continue
         progress(f"  {title}")
         count = max(1, int(count * options.scale))

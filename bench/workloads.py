@@ -72,6 +72,18 @@ def generate(target, workload, operations):
     )
 
 
+def sustain(port, lines, clients, keys, seconds, warmup=0, flags=()):
+    """Has each client send the lines as one pipeline, for whole seconds. Returns pipelines per second, and p99 in ms.
+
+    This needs Valkey's version of redis-benchmark. With 0 seconds, it sends only a few pipelines.
+    """
+    command = [TOOLS / "valkey/bin/valkey-benchmark", "--csv", "-p", port, "-c", clients, "-r", keys, *flags]
+    command += ["--duration", seconds, "--warmup", warmup] if seconds else ["-n", 2 * clients * len(lines)]
+    *_, rate, _, _, _, _, p99_ms, _ = run(*command, "--", *" ; ".join(lines).split()).split('","')
+    # The rate is infinite if the requests took less than a millisecond.
+    return min(float(rate), 1000 * MILLION) / len(lines), float(p99_ms)
+
+
 def converse(target, workload, operations):
     """Sends all lines as one operation, which redis-benchmark can't. Each has a higher `{id}`."""
     connections = [target.connect() for _ in range(workload.clients)]
