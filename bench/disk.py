@@ -7,6 +7,7 @@ import collections
 import contextlib
 import functools
 import itertools
+import json
 import math
 import os
 import pathlib
@@ -17,18 +18,19 @@ import statistics
 import time
 
 import traffic
-from cluster import TOOLS, Cluster, Connection, encode, eventually, install, progress
+from cluster import TOOLS, Cluster, Connection, encode, eventually, install, progress, run
 from memory import MIB, Group
 from pages import markdown
 from rates import usage
 from traffic import ITEMS_PER_REQUEST, OK, bulk, drive, get, half_writes, large_value, put, scattered, string, transactions, uniform, value, zipf
-from workloads import MILLION, Target
+from workloads import MILLION, Target, sustain
 
 LIMIT_BYTES = 512 * MIB
 # The limit while a large collection is stored. Only the requests after a restart are measured.
 ROOMY_BYTES = 4096 * MIB
 CLIENTS, BULK_CLIENTS = 64, 8
 SAMPLED_KEYS = 1000
+READ_SECONDS = 5
 SPACE_SECONDS_MAX = 300
 KVROCKS = {
     "workers": 16,
@@ -127,6 +129,26 @@ class Server:
         yield from ((f"{title}, {figure}", known[figure]) for figure in figures)
         yield ERRORS, report.errors.total()
 
+    def measure_reads(self, title, generate, count):
+        """Yields the figures of random reads. They need a native generator, because `drive` would limit their rate."""
+        seconds = 1 if self.options.short else self.options.seconds or READ_SECONDS
+        before = self.usage()
+        rate = generate(self, count, seconds)
+        micros, _, read = ((end - start) / max(1, rate * seconds) for start, end in zip(before, self.usage()))
+        yield from zip((f"{title}, {figure}" for figure in READS), (rate, micros, read))
+
+
+def gets(server, count, seconds):
+    """Uses `pontoon bench`, which takes less time than `valkey-benchmark` to receive a large value."""
+    flags = ["--op", "get", "--clients", CLIENTS, "--inflight", 1, "--keys", count, "--seconds", seconds, "--json"]
+    report = json.loads(run(server.options.pontoon, "bench", "--servers", f"127.0.0.1:{server.port}", *flags))
+    assert not report["errors"] and not report["missing"], report
+    return report["operations_per_second"]
+
+
+def hgets(server, count, seconds):
+    return sustain(server.port, ["HGET hash field:__rand_int__"], CLIENTS, count, seconds)[0]
+
 
 ERRORS = "errors in all runs"
 WRITES = ["per second", "µs", "KB written"]
@@ -147,7 +169,8 @@ def strings(server):
     count = server.scaled(2 * MILLION)
     with server.running():
         yield from server.measure("bulk load", LOAD, sets(scattered(count)), ITEMS_PER_REQUEST)
-        yield from server.measure("`GET`", READS, map(get, uniform(count)), seconds=5)
+        yield from server.measure_reads("`GET`", gets, count)
+        server.check(get, count)
 
 
 def queue(server):
@@ -168,7 +191,8 @@ def large(server):
         rows = dict(server.measure("load", LOAD, (put(number, large_value) for number in scattered(count))))
         yield from rows.items()
         if not rows[ERRORS]:
-            yield from server.measure("`GET`", READS, (get(number, large_value) for number in uniform(count)), seconds=3)
+            yield from server.measure_reads("`GET`", gets, count)
+            server.check(lambda number: get(number, large_value), count)
 
 
 def sessions(server):
@@ -202,7 +226,7 @@ def large_hash(server):
     with server.running():
         drive(server.port, map(read, uniform(count)), CLIENTS, server.seconds(4))
         for _ in range(server.options.runs):
-            yield from server.measure("`HGET`", READS, map(read, uniform(count)), seconds=5)
+            yield from server.measure_reads("`HGET`", hgets, count)
         changed = lambda number: (field(number)[0], value(random.randrange(count), 500))
         for _ in range(server.options.runs):
             yield from server.measure("`HSET`", READS, bulk([b"HSET", b"hash"], changed, uniform(count), 1), seconds=3)
