@@ -18,6 +18,7 @@ import urllib.request
 
 import etcd
 from cluster import ADMIN, ROOT, SERVERS, SYSTEM, TOOLS, Cluster, Connection, Programs, eventually, progress, run
+from memory import Group
 from pages import markdown
 from workloads import COLD, COMMANDS, COSTS, GET, JOB, LARGE_ZADD, LARGE_ZRANK, LONE, MIXED, SET, UNTRAINED, ZADD
 from workloads import Target, runs, store
@@ -246,6 +247,28 @@ def leaderboard(options):
     workloads = chosen(options, [LARGE_ZADD, LARGE_ZRANK])
     cells = lambda turns: medians(turns) | bytes_written(turns)
     return next_to_redis(options, workloads, cells, "--memory-bytes", "256MiB")
+
+
+@contextlib.contextmanager
+def contained(program, port):
+    """Runs one server with default settings, in a control group with the Helm chart's 2 GiB."""
+    group = Group(port, 2 << 30)
+    try:
+        with Cluster(program, port) as cluster:
+            cluster.start(1, preexec_fn=group.enter)
+            eventually(lambda: cluster.call(1, "GET", "ready"))
+            yield Target(port + 1, [cluster.processes[1].pid])
+    finally:
+        group.path.rmdir()
+
+
+def container(options):
+    assert options.reference, "this table needs --baseline"
+    workloads = chosen(options, [LARGE_ZADD])
+    cells = lambda turns: ratios(turns, options.reference) | medians(turns, unit=", per second") | medians(turns, "cpu_us", ", µs")
+    with started(options, {name: functools.partial(contained, program) for name, program in options.builds.items()}) as targets:
+        store(targets.values(), workloads)
+        return table(options, targets, workloads, cells, Pace(turns=3, seconds=options.seconds or 5, warmups=3))
 
 
 def cold(options):
