@@ -217,9 +217,13 @@ impl EntryApplier<'_, '_> {
         let moved = |slot| Outcome::IdRefused(Refusal::Moved(slot));
         // All replicas record the reply to a write with an id.
         let mut budget = Budget::new(limits.write_reply_bytes_max(), wanted || write_id.is_some());
+        let has_room = match write_id {
+            Some(write_id) if self.state.disks_full => Some(self.sessions.has_room_on_full_disks(write_id)),
+            _ => None,
+        };
         let mut execute = |state: &mut Overlay<'_>| {
-            let outcome = if state.disks_full && write_id.is_some() {
-                on_full_disks(state, command, limits, &mut budget)?.map_or(DEFERRED, Outcome::Reply)
+            let outcome = if let Some(has_room) = has_room {
+                on_full_disks(state, command, has_room, limits, &mut budget)?.map_or(DEFERRED, Outcome::Reply)
             } else if guard != Guard::None && command.is_read() {
                 try_read(state, command, limits, &mut budget)?.map_or(DEFERRED, Outcome::Reply)
             } else {

@@ -11,7 +11,7 @@ use crate::{
     data::overlay::Overlay,
     exec::{
         call::Budget,
-        spec::{BATCH, BLOCKING, FAST, KeyFlags, RETURNS_VALUES, RUNS_SCRIPT},
+        spec::{BATCH, BLOCKING, Categories, FAST, KeyFlags, RETURNS_VALUES, RUNS_SCRIPT},
     },
 };
 
@@ -24,6 +24,8 @@ const TRIAL_REPLY_BYTES_MAX: u64 = 32 << 10;
 
 /// Maximum memory of a reply that a session stores while the disks are full.
 const FULL_DISK_REPLY_BYTES_MAX: u64 = 8 << 10;
+/// That maximum for a user who has used up its share, and may have thousands of sessions.
+const FULL_SHARE_REPLY_BYTES_MAX: u64 = 1 << 10;
 
 /// The condition under which a request in a server's session is executed. If it doesn't hold, the
 /// request is [deferred](crate::Refusal::Deferred).
@@ -79,11 +81,13 @@ pub(super) fn try_read(
 /// Executes a request whose reply a session will store, while the disks are full. If that reply is
 /// large, a write is undone and refused, and a read returns `None`.
 ///
-/// Consumers are exempt, because working off a backlog is what frees the disks.
+/// Consumers are exempt, because working off a backlog is what frees the disks. Reading a stream
+/// removes nothing, so that is exempt only while the user's share of stored replies `has_room`.
 #[cold]
 pub(super) fn on_full_disks(
     state: &mut Overlay<'_>,
     command: &Command,
+    has_room: bool,
     limits: &Limits,
     budget: &mut Budget,
 ) -> Result<Option<Reply>, StoreError> {
@@ -91,7 +95,8 @@ pub(super) fn on_full_disks(
         "DISKFULL not executed: the disks are too full to store this write's large reply; read the data with a \
          separate command, delete data, or add space",
     );
-    let is_small = |reply: &Reply| reply.bytes() <= FULL_DISK_REPLY_BYTES_MAX;
+    let bytes_max = if has_room { FULL_DISK_REPLY_BYTES_MAX } else { FULL_SHARE_REPLY_BYTES_MAX };
+    let is_small = |reply: &Reply| reply.bytes() <= bytes_max;
     if command.is_read() {
         return Ok(try_read(state, command, limits, budget)?.filter(is_small));
     }
@@ -99,7 +104,9 @@ pub(super) fn on_full_disks(
         let spec = part.spec();
         let consumes = spec.key_flags(part.args())[0].contains(KeyFlags::DELETE)
             || spec.has(BLOCKING) && !part.is_read();
-        spec.has(RUNS_SCRIPT) || spec.has(RETURNS_VALUES) && !consumes
+        spec.has(RUNS_SCRIPT)
+            || spec.has(RETURNS_VALUES) && !consumes
+            || spec.is_in(Categories::STREAM) && !has_room
     };
     let savepoint = state.open_savepoint();
     let reply = execute(state, command, limits, budget)?;

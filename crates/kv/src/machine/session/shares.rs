@@ -14,6 +14,8 @@ const REPLY_COST_MAX: u64 = 1 << 20;
 
 /// Limit for the cost of all stored replies while the disks are full: 64 MiB.
 const FULL_DISK_REPLY_COST_MAX: u64 = 16 << 10;
+/// Beyond that limit, each user may still store this much: 256 KiB.
+const FULL_DISK_OWN_COST: u64 = 64;
 
 /// Whether a user who holds `held` units of a resource may take another, while `free` are left.
 ///
@@ -52,10 +54,12 @@ impl Shares {
 
     /// Whether a user's sessions may store more than the one reply that each needs to progress.
     pub(super) fn may_store(&self, user: Principal, are_disks_full: bool) -> bool {
-        let cost_max = if are_disks_full { FULL_DISK_REPLY_COST_MAX } else { REPLY_COST_MAX };
         let fits = |own: Held| {
             is_within_share(own.replies, REPLIES_MAX.saturating_sub(self.total.replies))
-                && is_within_share(own.reply_cost, cost_max.saturating_sub(self.total.reply_cost))
+                && is_within_share(own.reply_cost, REPLY_COST_MAX.saturating_sub(self.total.reply_cost))
+                && !(are_disks_full
+                    && self.total.reply_cost >= FULL_DISK_REPLY_COST_MAX
+                    && own.reply_cost >= FULL_DISK_OWN_COST)
         };
         fits(self.total) || fits(self.of(user))
     }

@@ -161,6 +161,11 @@ impl Sessions {
         }
     }
 
+    /// Whether a write's user is within its share of the replies that full disks may store.
+    pub(crate) fn has_room_on_full_disks(&self, write_id: WriteId) -> bool {
+        self.shares.may_store(write_id.sender.user, true)
+    }
+
     /// Finds the pop that a [requeue](WriteKind::Requeue) undoes, and its recorded reply.
     pub(crate) fn pop_before(
         &self,
