@@ -41,7 +41,7 @@ pub(crate) struct Barriers {
     /// write that no relay follows. Each keeps all barriers up.
     fences: BTreeMap<SessionId, Stamp>,
     stall: Option<Stamp>,
-    /// The closed relays that must lower their barriers as soon as a later relay waits.
+    /// The closed relays that must lower their barriers as soon as a later write waits.
     yielding: BTreeSet<Stamp>,
     /// The relays whose wait has ended since the router last took this list.
     pub(crate) woken: Vec<RelayId>,
@@ -73,12 +73,15 @@ impl Barriers {
         self.raised.range((barrier, Stamp::default())..(barrier, opened)).next().is_some()
     }
 
-    pub(crate) fn has_waiter_after(&self, closed: Stamp) -> bool {
+    pub(crate) fn has_writer_after(&self, closed: Stamp) -> bool {
         let first_after = |barrier| self.waiting.range((Excluded((barrier, closed)), Unbounded)).next();
-        Barrier::ALL.into_iter().filter_map(first_after).any(|(_, opened)| closed < *opened)
+        [Barrier::Writes, Barrier::AbandonedWrites]
+            .into_iter()
+            .filter_map(first_after)
+            .any(|(_, opened)| closed < *opened)
     }
 
-    pub(crate) fn wake_at_next_waiter(&mut self, closed: Stamp) {
+    pub(crate) fn wake_at_next_writer(&mut self, closed: Stamp) {
         self.yielding.insert(closed);
     }
 
@@ -93,7 +96,9 @@ impl Barriers {
 
     pub(crate) fn wait(&mut self, barrier: Barrier, opened: Stamp) {
         self.waiting.insert((barrier, opened));
-        self.woken.extend(self.yielding.extract_if(..opened, |_| true).filter_map(|closed| closed.1));
+        if barrier != Barrier::Requests {
+            self.woken.extend(self.yielding.extract_if(..opened, |_| true).filter_map(|closed| closed.1));
+        }
     }
 
     pub(crate) fn stop_waiting(&mut self, barrier: Barrier, opened: Stamp) {

@@ -15,7 +15,11 @@ const LOGINS_MAX: usize = 4096;
 pub(crate) struct LoginDigest(PasswordHash);
 
 #[derive(Debug, Default)]
-pub(crate) struct Logins(BTreeSet<LoginDigest>);
+pub(crate) struct Logins {
+    accepted: BTreeSet<LoginDigest>,
+    /// Whether the latest link has needed a login.
+    pub(crate) are_required: bool,
+}
 
 impl LoginDigest {
     pub(crate) fn new(name: &[u8], password: &[u8]) -> LoginDigest {
@@ -25,17 +29,17 @@ impl LoginDigest {
 
 impl Logins {
     pub(crate) fn contains(&self, login: LoginDigest) -> bool {
-        self.0.contains(&login)
+        self.accepted.contains(&login)
     }
 
     pub(crate) fn insert(&mut self, login: LoginDigest) {
-        if self.0.len() == LOGINS_MAX {
-            self.0.clear();
+        if self.accepted.len() == LOGINS_MAX {
+            self.accepted.clear();
         }
-        self.0.insert(login);
+        self.accepted.insert(login);
     }
 
     pub(crate) fn remove(&mut self, login: LoginDigest) {
-        self.0.remove(&login);
+        self.accepted.remove(&login);
     }
 }

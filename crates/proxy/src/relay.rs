@@ -60,7 +60,7 @@ use crate::{Router, sessions::RelayId};
 
 /// Maximum number of unanswered requests, and their memory. Above that, the client has to wait.
 const REQUESTS_MAX: u64 = 1024;
-const REQUEST_BYTES_MAX: usize = 16 << 20;
+pub(crate) const REQUEST_BYTES_MAX: usize = 16 << 20;
 
 /// While the relay takes no requests, it reads this many bytes ahead. So it notices if the client
 /// of a blocking command leaves.
@@ -213,7 +213,9 @@ impl Relay {
         let has_room = || {
             self.is_authenticated() && !lifecycle.is_closing() && (self.has_room() || !self.takes_replies())
         };
-        (buffers.from_client.len() < READ_AHEAD_BYTES || has_room()) && !lifecycle.has_left()
+        // If the end of the input stayed hidden behind a pipeline, the pop would lose its element.
+        let read_ahead = if self.awaits_pop() { REQUEST_BYTES_MAX } else { READ_AHEAD_BYTES };
+        (buffers.from_client.len() < read_ahead || has_room()) && !lifecycle.has_left()
     }
 
     /// Whether to read from the links.

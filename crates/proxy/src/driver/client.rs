@@ -22,7 +22,7 @@ use tokio::{
 use tracing::{debug, warn};
 
 use super::Proxy;
-use crate::{Buffers, Drain, Links, Relay, RelayId};
+use crate::{Buffers, Drain, Links, Relay, RelayId, relay::REQUEST_BYTES_MAX};
 
 /// Size of a read into an empty buffer. Reads grow with the buffer.
 const READ_BYTES: usize = 4 << 10;
@@ -169,7 +169,7 @@ async fn relay_bytes(
 
 /// Reads the input that has arrived, to learn whether the client has left.
 async fn read_arrived(relay: &mut Relay, reader: &mut Reader, is_gone: bool, now: Duration) {
-    while relay.takes_requests() && relay.buffers().from_client.len() < IDLE_BYTES_MAX {
+    while relay.takes_requests() && relay.buffers().from_client.len() < REQUEST_BYTES_MAX {
         tokio::select! {
             biased;
             received = unconstrained(read(reader, &mut relay.buffers().from_client)) => if received.is_err() {

@@ -57,7 +57,7 @@ enum Allowance {
         time: Duration,
         counted_at: Duration,
     },
-    /// The pipeline goes on until a later connection has to wait for it.
+    /// The pipeline goes on until a later connection's write has to wait for it.
     UsedUp,
     /// Later connections have gone ahead, so no further write may be sent.
     Overtaken,
@@ -162,6 +162,8 @@ impl Relay {
             lane.barrier =
                 awaited.iter().filter(|(shard, _)| concerns(*shard, lane)).map(|(_, barrier)| *barrier).min();
         }
+        // A client that only reads isn't delayed, and so must not cut a pipeline short.
+        awaited.retain(|(_, barrier)| *barrier == Barrier::Requests || self.requests().any(is_write));
         for (shard, barrier) in &awaited {
             env.router.shard_mut(*shard).barriers.wait(*barrier, opened);
         }
@@ -174,14 +176,14 @@ impl Relay {
             return self.end_writes(env);
         }
         let login = if self.is_authenticated() { None } else { self.pending_login() };
-        let is_trusted = self.is_authenticated() || login.is_some_and(|it| env.router.logins.contains(it));
+        let is_trusted = self.is_trusted(env.router);
         let progress_at = self.progress_at(env);
         let departure = self.departure.as_mut().expect("the client has closed");
         departure.allowance.count_until(progress_at);
         let must_yield = !is_trusted || departure.allowance == Allowance::UsedUp;
-        if must_yield && env.router.shards().any(|shard| shard.barriers.has_waiter_after(departure.closed)) {
+        if must_yield && env.router.shards().any(|shard| shard.barriers.has_writer_after(departure.closed)) {
             departure.allowance = Allowance::Overtaken;
-            env.router.counts.cut_pipelines += u64::from(is_trusted);
+            env.router.counts.cut_pipelines += 1;
             // The password may have changed, and the server's verdict won't arrive now.
             if let Some(login) = login {
                 env.router.logins.remove(login);
@@ -205,10 +207,10 @@ impl Relay {
         if has_passed {
             departure.passed.get_or_insert(Stamp(env.now, Some(self.client.context.relay)));
         }
-        departure.move_barriers(shards, departure.has_timed_out && is_trusted, env.router);
+        departure.move_barriers(shards, departure.has_timed_out && !must_yield, env.router);
         if must_yield {
             for shard in &departure.shards {
-                env.router.shard_mut(*shard).barriers.wake_at_next_waiter(departure.closed);
+                env.router.shard_mut(*shard).barriers.wake_at_next_writer(departure.closed);
             }
         }
     }
@@ -229,9 +231,11 @@ impl Relay {
     fn progress_at(&self, env: &Env) -> Duration {
         let of_lane = |lane: &Lane| {
             let route = lane.link.state.route().and_then(|id| env.router.shard(lane.shard).find_route(id));
-            let is_own_delay =
-                lane.queue.awaited().is_some_and(|first| !is_write(first) || first.kind.blocks())
-                    && route.is_some_and(|route| !route.is_in_doubt());
+            let is_own_delay = lane
+                .queue
+                .awaited()
+                .is_some_and(|first| !is_write(first) || first.kind.blocks() || first.delays_writes())
+                && route.is_some_and(|route| !route.is_in_doubt());
             if is_own_delay { env.now } else { lane.deadline.progress_at }
         };
         match self.takes_replies() {

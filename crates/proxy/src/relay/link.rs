@@ -160,6 +160,7 @@ impl Link {
             (None, None) => {
                 if is_opening && let Some(stream) = self.state.stream_mut() {
                     stream.is_anonymous = frame[1..].starts_with(ANONYMOUS.as_bytes());
+                    env.router.logins.are_required = stream.is_anonymous;
                     self.report(Ok(()), env);
                 }
                 if self.state.on_restored() { Received::Restored } else { Received::Accepted }

@@ -5,7 +5,7 @@ use pontoon_kv::acl::DEFAULT_USER;
 use pontoon_net::unauthenticated::REQUEST_LIMITS;
 
 use super::{Env, Relay, place::is_word, request::PendingRequest};
-use crate::logins::LoginDigest;
+use crate::{Router, logins::LoginDigest};
 
 /// Limit for each of an unauthenticated client's input, pending requests and unread replies.
 pub(super) const UNAUTHENTICATED_BYTES_MAX: usize = REQUEST_LIMITS.request_bytes_max;
@@ -30,6 +30,13 @@ impl Relay {
     /// Whether the client has logged in, or doesn't need to.
     pub fn is_authenticated(&self) -> bool {
         matches!(self.client.login, Login::Done)
+    }
+
+    /// Whether the client is authenticated, or will be once a server has answered it.
+    pub(super) fn is_trusted(&self, router: &Router) -> bool {
+        self.is_authenticated()
+            || !router.logins.are_required
+            || self.pending_login().is_some_and(|login| router.logins.contains(login))
     }
 
     #[cold]

@@ -14,7 +14,6 @@ use super::{
     fanout::wanted_messages,
     lane::{Cursor, Lane},
     link::{Deferred, Received, State},
-    login::Login,
     place::{Scope, is_word},
     queue::InFlight,
     request::{Kind, PendingRequest, Progress},
@@ -157,10 +156,6 @@ impl Lane {
         self.transaction.on_state(&mut state);
         if client.context.on_state(state) || is_reset {
             client.unshared.extend(words);
-        }
-        if is_reset && client.login != Login::Done {
-            // The user `default` may need no password by now, which only a new link tells.
-            self.drop_link(client, env.now, InFlight::MayHaveRun);
         }
     }
 

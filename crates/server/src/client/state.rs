@@ -171,9 +171,14 @@ impl ConnectionState {
     /// `RESET`: returns the client to the state after connecting.
     pub(crate) fn reset(&mut self) {
         self.client.labels().name.clear();
+        // A proxy relies on an anonymous link executing nothing before a login.
+        let stays_anonymous = self.proxy.is_some() && !self.is_authenticated();
         let mut proxy = self.proxy.take();
         proxy.iter_mut().for_each(|proxy| proxy.login = Some(Vec::new()));
         *self = ConnectionState { proxy, ..ConnectionState::new(self.client.clone(), self.service.clone()) };
+        if stays_anonymous {
+            self.user = None;
+        }
     }
 
     pub(crate) fn is_authenticated(&self) -> bool {
