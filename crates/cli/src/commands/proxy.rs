@@ -101,10 +101,9 @@ fn unusable(address: &str, flag: &str, error: &io::Error) -> Failure {
     }
 }
 
-/// Raises the limit of open files, and returns how many clients it allows. Each takes two, and one
-/// more for each further shard. The cluster may split at any time, so the limit rises further.
+/// Raises the limit of open files, and returns how many clients it allows. Each takes one. The
+/// limit rises further if it may, because each new shard needs connections to its servers.
 pub fn connections_max(wanted: usize) -> usize {
-    const FILES_FOR_SHARDS: usize = 1_000_000;
-    open_files::raise_limit(FILES_FOR_SHARDS);
-    open_files::raise_limit(wanted.min(1 << 30) * 2) / 2
+    const FILES_FOR_SHARDS: usize = 10_000;
+    open_files::raise_limit(wanted.min(1 << 30) + FILES_FOR_SHARDS).min(wanted)
 }
