@@ -186,3 +186,17 @@ fn copies_are_refused_for_the_latest_256_processes() {
         assert!(!is_copy(0));
     }
 }
+
+#[test]
+fn with_full_disks_rereading_a_stream_stores_little() {
+    let mut group = Group::new();
+    group.execute(words(&["XADD", "s", "1", "job", &"x".repeat(1 << 20)]));
+    group.execute(command("XGROUP CREATE s g 0"));
+    group.execute(command("XREADGROUP GROUP g c STREAMS s >"));
+    let is_stored = |_: &u32| {
+        let session = group.open();
+        let outcomes = record_on_full_disks(&mut group, session, "XREADGROUP GROUP g c STREAMS s 0", 1);
+        !matches!(outcomes[0], Outcome::Reply(Reply::Error(_)))
+    };
+    assert!((50..=64).contains(&(0..70).filter(is_stored).count()));
+}

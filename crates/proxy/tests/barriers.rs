@@ -155,3 +155,21 @@ fn no_abandoned_write_follows_a_later_one_into_a_child() {
     assert_eq!(script.pass(2_100), ["1 < -UNKNOWN", "1 is closed"]);
     assert_eq!(arrive(&mut script, 2, "DEL a"), ["x < WRITE 2 1 1 DEL a"]);
 }
+
+#[test]
+fn a_reader_does_not_cut_an_abandoned_pipeline() {
+    let mut script = with_stalled_reader("INCR n");
+    script.pass(600);
+    script.connect(2);
+    assert_eq!(script.router.counts().cut_pipelines, 0);
+}
+
+#[test]
+fn a_slow_read_only_transaction_uses_up_the_allowance() {
+    let mut script = Script::new();
+    script.connect(1);
+    script.send(1, "EXEC");
+    script.close(1);
+    assert_eq!(arrive(&mut script, 2, "DEL n"), NOTHING);
+    assert_eq!(script.pass(600).last().unwrap(), "a < WRITE 2 1 1 DEL n");
+}

@@ -78,3 +78,22 @@ fn a_write_behind_a_known_password_keeps_its_place() {
     assert_eq!(accept_login(&mut script, 2), ["2 < +OK", "a < WRITE 1 1 1 INCR n"]);
     assert_eq!(script.reply(2, ":1"), ["2 < :1", "2 is closed", "a < WRITE 1 2 2 DEL n"]);
 }
+
+#[test]
+fn a_client_that_needs_no_password_keeps_its_place() {
+    let mut script = Script::with_password();
+    script.send(1, "INCR n");
+    script.close(1);
+    script.send(2, "DEL n");
+    assert_eq!([script.reply(2, "+OK"), script.pass(10)].concat(), NOTHING);
+    assert_eq!([script.reply(1, "+OK"), script.pass(10)].concat(), ["a < WRITE 1 1 1 INCR n"]);
+}
+
+#[test]
+fn a_reset_before_the_login_keeps_the_link() {
+    let mut script = Script::with_password();
+    arrive(&mut script, 1, "RESET");
+    script.reply(1, "+RESET");
+    script.notify(1, Notice::State(ReportedState::default()));
+    assert_eq!(script.send(1, "GET k"), ["a < GET k"]);
+}

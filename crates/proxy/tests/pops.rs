@@ -116,3 +116,11 @@ fn one_users_pops_leave_sessions_for_others() {
     script.connect(42);
     assert!(script.send(42, "INCR n").concat().ends_with("INCR n"));
 }
+
+#[test]
+fn a_pipeline_behind_a_pop_does_not_hide_the_end() {
+    let mut script = Script::new();
+    script.connect(1);
+    script.send(1, &format!("BRPOP jobs 0{}", ";INCR n".repeat(20_000)));
+    assert!(script.parts(1).0.takes_requests());
+}
