@@ -100,3 +100,19 @@ fn a_large_read_keeps_its_place_between_writes() {
         assert!(client.receive() == Some(reply));
     }
 }
+
+#[test]
+fn links_share_a_socket_but_not_their_fate() {
+    let cluster = Cluster::start(1, &[]);
+    let proxy = Proxy::start(&cluster, &[]);
+    let [mut first, mut second] = [proxy.connect(), proxy.connect()];
+    let field = |client: &mut Connection, name: &str| {
+        let info = text(&client.ask("CLIENT INFO"));
+        info.split(' ').find_map(|field| field.strip_prefix(name)).unwrap().to_string()
+    };
+    assert_eq!(field(&mut first, "fd="), field(&mut second, "fd="));
+    let [killed, spared] = [&mut first, &mut second].map(|client| field(client, "addr="));
+    assert_eq!(cluster.connect(1).ask(&format!("CLIENT KILL ADDR {killed}")), Reply::Integer(1));
+    assert!(first.is_closed());
+    assert_eq!(field(&mut second, "addr="), spared, "the neighbor still has its link");
+}

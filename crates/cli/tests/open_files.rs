@@ -73,5 +73,5 @@ fn a_proxy_warns_if_fewer_clients_can_connect() {
         .output()
         .unwrap();
     let log = String::from_utf8_lossy(&output.stderr);
-    assert!(log.contains("fewer clients can connect") && log.contains("connections_max=100"), "{log}");
+    assert!(log.contains("fewer clients can connect") && log.contains("connections_max=200"), "{log}");
 }
