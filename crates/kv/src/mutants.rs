@@ -60,15 +60,6 @@ pub enum Mutant {
     /// Any message from a member counts as proof of its health.
     HealthFromHeartbeats,
 
-    /// Anyone who knows a session's id can write in that session.
-    SessionsHaveNoOwner,
-    /// A client that has half-closed and reads no replies keeps its barriers up.
-    StalledReaderKeepsBarrier,
-    /// A proxy that is stopping drops a pop whose outcome it doesn't know.
-    DrainDropsPop,
-    /// A proxy fences the pop of a client that has left, without requeuing its element.
-    PopNotRequeued,
-
     // Bugs of the parts that the simulator replaces: the server's threads and disks.
     /// A client is registered as waiting only after its request has reached the core, so the reply
     /// can come too early.

@@ -165,7 +165,7 @@ fn a_reader_does_not_cut_an_abandoned_pipeline() {
 }
 
 #[test]
-fn a_slow_read_only_transaction_uses_up_the_allowance() {
+fn a_slow_read_only_transaction_uses_up_the_budget() {
     let mut script = Script::new();
     script.connect(1);
     script.send(1, "EXEC");

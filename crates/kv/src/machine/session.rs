@@ -80,7 +80,6 @@ use crate::{
     codec::Encoding,
     commands::requeue::Pop,
     data::{overlay::Overlay, record::Chunked},
-    mutants::{Mutant, planted},
     store::layout::damaged,
 };
 
@@ -215,7 +214,6 @@ impl Client {
             None => sender.user == self.owner,
         };
         match self.records.back() {
-            _ if planted(Mutant::SessionsHaveNoOwner) => Ok(()),
             _ if !is_allowed => Err(Refusal::SessionUnknown),
             _ if sender.user == self.user() => Ok(()),
             Some(last) if seq <= last.seq => Err(Refusal::OtherUser),

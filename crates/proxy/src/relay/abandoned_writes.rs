@@ -3,7 +3,6 @@
 
 use std::time::Duration;
 
-use pontoon_kv::mutants::{Mutant, planted};
 use pontoon_resp::cluster::ShardId;
 
 use super::{Env, Relay, client::Client, lane::Lane, request::PendingRequest};
@@ -43,7 +42,7 @@ pub(super) struct Departure {
     has_timed_out: bool,
     /// The time since which the relay is both closed and free to write.
     passed: Option<Stamp>,
-    allowance: Allowance,
+    budget: Budget,
     /// See [`Intake::writes_end`](super::intake::Intake::writes_end). `None`: not known yet.
     writes_end: Option<u64>,
     /// The shards in which the relay's barriers are up.
@@ -52,7 +51,7 @@ pub(super) struct Departure {
 
 /// The rest of [`ABANDONED_TIME_MAX`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Allowance {
+enum Budget {
     Left {
         time: Duration,
         counted_at: Duration,
@@ -73,9 +72,9 @@ impl Arrival {
 }
 
 impl Departure {
-    /// The time at which the allowance must be counted, even if the client and the server are idle.
+    /// The time at which the budget must be counted, even if the client and the server are idle.
     pub(super) fn wake_at(&self, now: Duration) -> Option<Duration> {
-        let is_counting = matches!(self.allowance, Allowance::Left { .. }) && !self.shards.is_empty();
+        let is_counting = matches!(self.budget, Budget::Left { .. }) && !self.shards.is_empty();
         is_counting.then_some(now + STEP_TIME_MAX / 2)
     }
 
@@ -96,12 +95,12 @@ impl Departure {
     }
 }
 
-impl Allowance {
+impl Budget {
     fn count_until(&mut self, until: Duration) {
-        if let Allowance::Left { time, counted_at } = *self {
+        if let Budget::Left { time, counted_at } = *self {
             *self = match time.saturating_sub(until.saturating_sub(counted_at).min(STEP_TIME_MAX)) {
-                Duration::ZERO => Allowance::UsedUp,
-                time => Allowance::Left { time, counted_at: counted_at.max(until) },
+                Duration::ZERO => Budget::UsedUp,
+                time => Budget::Left { time, counted_at: counted_at.max(until) },
             };
         }
     }
@@ -117,7 +116,7 @@ impl Relay {
             closed: Stamp(now, Some(self.client.context.relay)),
             has_timed_out,
             passed: None,
-            allowance: Allowance::Left { time: ABANDONED_TIME_MAX, counted_at: now },
+            budget: Budget::Left { time: ABANDONED_TIME_MAX, counted_at: now },
             writes_end: None,
             shards: Vec::new(),
         }));
@@ -179,17 +178,17 @@ impl Relay {
         let is_trusted = self.is_trusted(env.router);
         let progress_at = self.progress_at(env);
         let departure = self.departure.as_mut().expect("the client has closed");
-        departure.allowance.count_until(progress_at);
-        let must_yield = !is_trusted || departure.allowance == Allowance::UsedUp;
+        departure.budget.count_until(progress_at);
+        let must_yield = !is_trusted || departure.budget == Budget::UsedUp;
         if must_yield && env.router.shards().any(|shard| shard.barriers.has_writer_after(departure.closed)) {
-            departure.allowance = Allowance::Overtaken;
+            departure.budget = Budget::Overtaken;
             env.router.counts.cut_pipelines += 1;
             // The password may have changed, and the server's verdict won't arrive now.
             if let Some(login) = login {
                 env.router.logins.remove(login);
             }
         }
-        if departure.allowance == Allowance::Overtaken {
+        if departure.budget == Budget::Overtaken {
             if self.requests().any(is_write) {
                 self.give_up(env);
             }
@@ -220,13 +219,11 @@ impl Relay {
         let Client { intake, buffers, lifecycle, .. } = &self.client;
         let writes_end = &mut self.departure.as_mut().expect("the client has closed").writes_end;
         let has_unparsed_write = !lifecycle.is_closing()
-            && (intake.count
-                < *writes_end.get_or_insert_with(|| intake.writes_end(&buffers.from_client, env))
-                || planted(Mutant::StalledReaderKeepsBarrier));
+            && intake.count < *writes_end.get_or_insert_with(|| intake.writes_end(&buffers.from_client, env));
         has_unparsed_write || self.requests().any(is_write)
     }
 
-    /// The time up to which the allowance counts: that of the latest reply, or the present if the
+    /// The time up to which the budget counts: that of the latest reply, or the present if the
     /// client itself is delaying its writes, with unread replies or a slow request before them.
     fn progress_at(&self, env: &Env) -> Duration {
         let of_lane = |lane: &Lane| {
@@ -240,7 +237,6 @@ impl Relay {
         };
         match self.takes_replies() {
             true => self.lanes.iter().map(of_lane).max().unwrap_or_default(),
-            false if planted(Mutant::StalledReaderKeepsBarrier) => Duration::ZERO,
             false => env.now,
         }
     }

@@ -6,8 +6,6 @@
 //!   gets no byte of the reply, even if it has only closed its sending side. Moves and stream reads
 //!   lose nothing, so they're settled.
 
-use pontoon_kv::mutants::{Mutant, planted};
-
 use super::{
     Env, Relay,
     client::Client,
@@ -73,8 +71,7 @@ impl Lane {
             self.abandon_pop(client, env);
         }
         // Nobody may be listening, so a settlement isn't worth more than one attempt.
-        let gives_up =
-            client.lifecycle.has_left() && self.link.state.failures() > 1 || planted(Mutant::DrainDropsPop);
+        let gives_up = client.lifecycle.has_left() && self.link.state.failures() > 1;
         if self.queue.awaited().is_some_and(|first| gives_up || !first.is_cancelled()) {
             self.drop_link(client, env.now, InFlight::MayHaveRun);
         }

@@ -2,10 +2,7 @@
 
 use std::mem;
 
-use pontoon_kv::{
-    Seq, SessionId,
-    mutants::{Mutant, planted},
-};
+use pontoon_kv::{Seq, SessionId};
 use pontoon_resp::cluster::ShardId;
 
 use crate::{
@@ -117,11 +114,11 @@ impl Session {
     /// Closes the session in the shard. Connections that came after `closed` wait for that.
     pub(super) fn fence(&mut self, closed: Stamp, shard: &mut Shard) {
         match mem::take(self) {
-            Session::Abandoned(pooled) if !planted(Mutant::PopNotRequeued) => {
+            Session::Abandoned(pooled) => {
                 shard.sessions.requeue(pooled.session, pooled.next);
                 shard.barriers.begin_fence(pooled.session, closed);
             }
-            Session::InUse(pooled) | Session::Kept(pooled) | Session::Abandoned(pooled) => {
+            Session::InUse(pooled) | Session::Kept(pooled) => {
                 shard.sessions.close(pooled.session);
                 shard.barriers.begin_fence(pooled.session, closed);
             }
