@@ -1,6 +1,7 @@
 //! The servers' side of Redis connections: a driver of the real [`ConnectionMachine`], with a table
 //! of the few commands that [applications](super::applications) send.
 
+mod host;
 mod logins;
 mod outages;
 
@@ -17,13 +18,13 @@ use std::{
 
 use bytes::{Bytes, BytesMut};
 use pontoon_connection::{
-    Action, ConnectionMachine, Host, Progress, RequestTimer, Task,
+    Action, ConnectionMachine, Progress, RequestTimer, Task,
     blocking::wait_for_data,
     notify::{BlockedClients, Subscription, Topic},
     protocol::{Control, Envelope, Status},
     proxy::{Proxied, check_cluster, check_shard, ping, read_nothing, requeue},
     pubsub,
-    tracking::{Options, Recipient, Tracking},
+    tracking::{Options, Tracking},
     transaction::Transaction,
 };
 use pontoon_kv::{
@@ -32,7 +33,7 @@ use pontoon_kv::{
     registry::{FOR_SUBSCRIBERS, PING, PUBSUB, Spec, class},
 };
 use pontoon_replica::{Answer, Directory, Request, Unknown};
-use pontoon_resp::{Protocol, Reply, Sink, cluster::Slot, parse_integer};
+use pontoon_resp::{Protocol, Reply, parse_integer};
 
 pub(super) use self::logins::PASSWORD;
 use super::{ProcessEvent, World, label, proxy::describe};
@@ -59,6 +60,7 @@ pub(super) type ConnectionId = u32;
 #[derive(Debug)]
 pub(super) struct Connections {
     pub(super) open: BTreeMap<ConnectionId, Connection>,
+    pub(super) transports: super::proxy::Transports,
     last_id: ConnectionId,
     /// The instant that stands for the virtual time 0.
     epoch: Instant,
@@ -121,7 +123,12 @@ impl Wake for Woken {
 
 impl Default for Connections {
     fn default() -> Connections {
-        Connections { open: BTreeMap::new(), last_id: 0, epoch: Instant::now() }
+        Connections {
+            open: BTreeMap::new(),
+            transports: Default::default(),
+            last_id: 0,
+            epoch: Instant::now(),
+        }
     }
 }
 
@@ -139,78 +146,6 @@ impl Connections {
 impl fmt::Debug for Connection {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Connection").field("server", &self.server).finish_non_exhaustive()
-    }
-}
-
-impl Host for SimHost {
-    type State = State;
-
-    fn state(&mut self) -> &mut State {
-        &mut self.state
-    }
-
-    fn submit(&mut self, number: u32, request: Request) {
-        self.batch.push((number, request));
-    }
-
-    fn has_batch(&self) -> bool {
-        !self.batch.is_empty()
-    }
-
-    fn output(&mut self) -> &mut impl Sink {
-        &mut self.output
-    }
-
-    fn output_bytes(&self) -> usize {
-        self.output.len()
-    }
-
-    fn protocol(&self) -> Protocol {
-        self.state.protocol
-    }
-
-    fn tracking(&mut self) -> (&mut Tracking, Recipient) {
-        let State { tracking, protocol, proxy, subscription, .. } = &mut self.state;
-        let (is_subscriber, is_proxied) = (!subscription.is_empty(), proxy.is_some());
-        (tracking, Recipient { protocol: *protocol, is_subscriber, is_proxied })
-    }
-
-    fn is_proxied(&self) -> bool {
-        self.state.proxy.is_some()
-    }
-
-    fn owner(&self, slot: Slot) -> String {
-        self.state.directory.address_of(slot).unwrap_or_default().to_string()
-    }
-
-    fn status(&self) -> Option<Status> {
-        self.state.status
-    }
-
-    fn has_messages(&self) -> bool {
-        self.state.subscription.has_messages()
-    }
-
-    fn encode_messages(&mut self, waker: &Waker) -> Result<(), &'static str> {
-        let (subscription, output) = (&mut self.state.subscription, &mut self.output);
-        match &mut self.state.proxy {
-            _ if subscription.is_settling() => {}
-            None => pubsub::encode_messages(subscription, waker, Protocol::Resp2, output, BytesMut::len)?,
-            Some(proxy) => {
-                if let Some(notice) = proxy.messages(subscription, waker, Protocol::Resp2, 0)? {
-                    notice.encode(output);
-                }
-            }
-        }
-        Ok(())
-    }
-
-    fn place(&self, places_max: u64) -> u64 {
-        u64::from(self.id) % places_max.min(PLACES)
-    }
-
-    fn request_timeout(&self) -> Duration {
-        self.request_timeout
     }
 }
 

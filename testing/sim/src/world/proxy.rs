@@ -12,7 +12,9 @@ mod restarts;
 mod retrying_clients;
 mod sockets;
 mod timed_clients;
+mod transports;
 mod visitors;
+mod wires;
 mod zones;
 
 use std::{
@@ -26,10 +28,12 @@ use pontoon_clerk::{
     machine::{self as clerk, Input, Output},
 };
 use pontoon_connection::protocol::{Role, Status};
+use pontoon_net::multiplexer::Side;
 use pontoon_proxy::{LinkEnd, Relay, RelayId, Router, Settings, Woken};
 use pontoon_resp::{Parsed, ReplyParser, RequestLimits, RequestParser, encode_request};
 
 pub(super) use self::addresses::describe;
+pub(super) use self::transports::Transports;
 pub use self::{addresses::AddressFault, retrying_clients::Library, timed_clients::TimedLoad};
 use self::{
     addresses::Listener,
@@ -40,15 +44,10 @@ use self::{
     timed_clients::TimedClient,
     visitors::Visitors,
 };
-use super::{
-    Channel, Event, Host, Links, World,
-    connections::{ConnectionId, Peer},
-    gray_faults::Path,
-    tcp::StreamId,
-};
+use super::{Event, World, connections::ConnectionId};
 use crate::{
     cluster::Server,
-    time::{MS, SECOND},
+    time::MS,
     trace::trace,
 };
 
@@ -97,6 +96,7 @@ enum Owner {
     Router(clerk::ConnectionId),
     /// An application's relay, and the id of its link.
     Relay(usize, u64),
+    Transport(ConnectionId),
 }
 
 #[derive(Debug, Clone)]
@@ -223,6 +223,9 @@ impl World {
 
     pub(super) fn on_proxy_event(&mut self, event: ProxyEvent) {
         match event {
+            ProxyEvent::Requests(id, bytes) if self.connections.transports.contains(id) => {
+                self.on_frames(id, Side::Server, bytes)
+            }
             ProxyEvent::Requests(id, None) => self.change_connection(id, |open| open.machine.close()),
             ProxyEvent::Requests(id, Some(bytes)) => {
                 let (mut parser, mut bytes) =
@@ -242,6 +245,9 @@ impl World {
             ProxyEvent::Restart(event) => self.on_restart_event(event),
             ProxyEvent::Fault => self.inject_address_fault(),
             ProxyEvent::Advance(application) => self.advance_relay(application),
+            ProxyEvent::Replies(id, bytes) if self.connections.transports.contains(id) => {
+                self.on_frames(id, Side::Proxy, bytes)
+            }
             ProxyEvent::Replies(id, bytes) => self.on_server_bytes(id, bytes),
         }
     }
@@ -253,6 +259,7 @@ impl World {
         }
         let now = Duration::from_micros(self.now);
         match (owner, bytes) {
+            (Owner::Transport(_), _) => unreachable!("its bytes are frames"),
             (Owner::Router(own), None) => self.step_router(Input::Lost(own, "it's lost".to_string())),
             (Owner::Router(own), Some(bytes)) => {
                 let mut bytes = BytesMut::from(bytes);
@@ -394,89 +401,6 @@ impl World {
             self.record(self.check_proxy_close(application));
             self.on_closed(application);
         }
-    }
-
-    fn wire_of(&mut self, owner: Owner) -> Option<ConnectionId> {
-        self.proxy().wires.iter().find(|(_, wire)| wire.owner == owner).map(|(id, _)| *id)
-    }
-
-    /// Returns whether somebody accepts the connection.
-    fn open_wire(&mut self, address: &str, owner: Owner) -> bool {
-        let listener = self.listener(address);
-        let id = match listener {
-            Listener::Member(server) => self.connect_to(server, Peer::Proxy),
-            _ => self.connections.new_id(),
-        };
-        trace!(self, "connection {id} is that of {owner:?}, to {listener:?} at {address}");
-        self.proxy()
-            .wires
-            .insert(id, Wire { owner, address: address.to_string(), listener, arrivals: [0; 2] });
-        if listener == Listener::Full {
-            self.counts.add("connections to full servers", 1);
-            self.reply_to_proxy(id, Some("-ERR max number of clients reached\r\n".into()));
-        }
-        if matches!(listener, Listener::Full | Listener::Refusing) {
-            let at = self.arrival(id, 1);
-            self.queue.push(at, Event::Proxy(ProxyEvent::Replies(id, None)));
-        }
-        !matches!(listener, Listener::Dropping | Listener::Refusing)
-    }
-
-    fn send_on_wire(&mut self, owner: Owner, bytes: BytesMut) {
-        let Some(id) = self.wire_of(owner) else { return };
-        match self.proxy().wires[&id].listener {
-            Listener::Member(_) => {
-                let at = self.arrival(id, 0);
-                self.transmit_on_wire(id, at, ProxyEvent::Requests(id, Some(bytes.freeze())));
-            }
-            Listener::OtherCluster => self.serve_other_cluster(id, bytes),
-            Listener::Dropping | Listener::Refusing | Listener::Full => {}
-        }
-    }
-
-    fn leave_wire(&mut self, owner: Owner) {
-        if let Some(id) = self.wire_of(owner) {
-            let at = self.arrival(id, 0) + *self.rng.pick(&[0, 100 * MS, 3 * SECOND]);
-            self.transmit_on_wire(id, at, ProxyEvent::Requests(id, None));
-            self.proxy().wires.remove(&id);
-        }
-    }
-
-    /// Sends requests or replies. Without a gray fault, they arrive `at` this time.
-    fn transmit_on_wire(&mut self, id: ConnectionId, at: u64, event: ProxyEvent) {
-        let listener = self.proxy.as_ref().and_then(|proxy| proxy.wires.get(&id)).map(|wire| wire.listener);
-        let (from, to, bytes) = match (listener, &event) {
-            (Some(Listener::Member(server)), ProxyEvent::Requests(_, bytes)) => {
-                (Host::Proxy, Host::Server(server), bytes)
-            }
-            (Some(Listener::Member(server)), ProxyEvent::Replies(_, bytes)) => {
-                (Host::Server(server), Host::Proxy, bytes)
-            }
-            _ => return self.queue.push(at, Event::Proxy(event)),
-        };
-        let stream = StreamId { path: Path { from, to, channel: Channel::Proxy }, connection: Some(id) };
-        self.transmit(stream, bytes.as_ref().map_or(0, Bytes::len), at, Event::Proxy(event));
-    }
-
-    /// Draws the arrival of the next bytes in one direction of a connection.
-    fn arrival(&mut self, id: ConnectionId, direction: usize) -> u64 {
-        let longest = if self.setup.steady_proxy_links {
-            Links::GOOD.delay_us.1
-        } else if self.rng.chance(0.002) {
-            2 * SECOND
-        } else {
-            *self.rng.pick(&[MS, MS, 10 * MS])
-        };
-        let mut at = self.now + self.rng.below(longest);
-        let Some(Proxy { wires, faults, distances_us, .. }) = &mut self.proxy else { return at };
-        let Some(wire) = wires.get_mut(&id) else { return at };
-        at += distances_us.get(&wire.address).unwrap_or(&0);
-        // TCP sends lost packets again.
-        if let Some((AddressFault::Drops, until)) = faults.get(&wire.address) {
-            at = at.max(*until);
-        }
-        wire.arrivals[direction] = at.max(wire.arrivals[direction] + 1);
-        wire.arrivals[direction]
     }
 }
 

@@ -21,6 +21,7 @@ impl World {
     /// Starts a proxy with random settings, which all applications use. Unless the run is calm, it
     /// may be restarted, and its addresses may have faults, until the applications stop.
     pub fn add_random_proxy(&mut self, is_calm: bool) {
+        self.draw_frame_bytes(is_calm);
         let mut options = ClerkOptions::new(self.draw_given_servers());
         options.password = self.rng.chance(0.6).then(|| PASSWORD.to_string());
         // A proxy may have a user of its own although `default` needs no password.
