@@ -2,6 +2,7 @@
 
 use std::{fs, iter};
 
+use nix::sys::resource::{Resource, getrlimit, setrlimit};
 use pontoon_resp::Reply;
 
 use crate::support::{Cluster, Connection, array, bulk, noise, proxy::Proxy, text, wait_until};
@@ -115,4 +116,19 @@ fn links_share_a_socket_but_not_their_fate() {
     assert_eq!(cluster.connect(1).ask(&format!("CLIENT KILL ADDR {killed}")), Reply::Integer(1));
     assert!(first.is_closed());
     assert_eq!(field(&mut second, "addr="), spared, "the neighbor still has its link");
+}
+
+#[test]
+fn replies_that_wait_for_a_transport_evict_nobody() {
+    let (_, files) = getrlimit(Resource::RLIMIT_NOFILE).unwrap();
+    setrlimit(Resource::RLIMIT_NOFILE, files, files).unwrap();
+    let cluster = Cluster::start(1, &["--memory-bytes", "256MiB"]);
+    let (proxy, page) = (Proxy::start(&cluster, &[]), noise(100_000));
+    let mut clients: Vec<_> = (0..1_000).map(|_| proxy.connect()).collect();
+    assert_eq!(clients[0].call(&["SET", "page", &page]), Reply::Ok);
+    for _ in 0..2 {
+        clients.iter_mut().for_each(|client| client.send(b"GET page\r\n").unwrap());
+        assert!(clients.iter_mut().all(|client| client.receive() == Some(bulk(&page))));
+    }
+    assert!(text(&clients[0].ask("INFO stats")).contains("evicted_clients:0\r\n"));
 }

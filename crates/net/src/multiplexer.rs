@@ -242,14 +242,17 @@ impl Multiplexer {
         Poll::Ready(Ok(taken))
     }
 
-    /// Removes the complete frames from `input`. Returns the streams that they have opened.
+    /// Removes complete frames from `input`, and returns the streams that they have opened.
+    ///
+    /// A few bytes of references can stand for gigabytes, so this stops after about 1 MiB of data.
+    /// If it has removed anything, let the streams read, and call it again.
     ///
     /// # Errors
     ///
     /// The other side has broken the protocol, which no stream's data can cause.
     pub fn receive(&mut self, input: &mut BytesMut) -> io::Result<Vec<StreamId>> {
-        let mut opened = Vec::new();
-        loop {
+        let (mut opened, unread_end) = (Vec::new(), self.unread_bytes + self.frame_bytes.full());
+        while self.unread_bytes < unread_end {
             let mut rest = &input[..];
             let Some(header @ Header(kind, id, number)) = Header::decode(&mut rest)? else { break };
             let length = if matches!(kind, Kind::Data | Kind::Shared) { number } else { 0 };
@@ -299,15 +302,36 @@ impl Multiplexer {
         self.streams.is_empty() && self.output.bytes.is_empty()
     }
 
-    /// The bytes of unread input, pending output and history.
-    pub fn bytes(&self) -> usize {
-        self.unread_bytes + self.output.bytes.len() + self.history.iter().map(Vec::len).sum::<usize>()
+    /// Whether flow control lets a stream send a whole frame.
+    pub fn has_credit(&self, id: StreamId) -> bool {
+        self.streams[&id].credit >= self.frame_bytes.0
     }
 
-    /// Frees memory by ending the stream with the most unread input, and by forgetting the history.
-    /// Only a server may call this.
-    pub fn shed(&mut self) {
+    /// The bytes that have arrived, and that the streams haven't read.
+    pub fn unread_bytes(&self) -> usize {
+        self.unread_bytes
+    }
+
+    /// The memory of the unread input and of everything else, in bytes.
+    pub fn bytes(&self) -> usize {
+        let tables = self.streams.capacity() * size_of::<State>()
+            + self.line.capacity() * size_of::<(StreamId, usize)>();
+        self.unread_bytes
+            + tables
+            + self.output.bytes.capacity()
+            + self.history.iter().map(Vec::len).sum::<usize>()
+    }
+
+    /// Frees the memory that a burst has left. Only a server may call this.
+    pub fn trim(&mut self) {
         self.history.clear();
+        self.streams.shrink_to(2 * self.streams.len());
+        self.line.shrink_to_fit();
+        self.output.bytes = BytesMut::from(&self.output.bytes[..]);
+    }
+
+    /// Frees memory by ending the stream with the most unread input.
+    pub fn shed(&mut self) {
         if let Some((1.., id)) = self.streams.iter().map(|(id, stream)| (stream.inbox.len(), *id)).max() {
             self.reset(id);
         }

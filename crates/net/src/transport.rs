@@ -21,8 +21,6 @@ use crate::multiplexer::{FrameBytes, Multiplexer, Side, StreamId};
 /// A read has room for twice the size of the previous one, within these bounds.
 const READ_BYTES: (usize, usize) = (4 << 10, 256 << 10);
 
-const IDLE_BYTES_MAX: usize = 32 << 10;
-
 /// A handle on the streams of one connection, which needn't be established yet.
 #[derive(Debug, Clone)]
 pub struct Streams(Arc<Mutex<Multiplexer>>);
@@ -43,6 +41,9 @@ pub struct Transport {
     input: BytesMut,
     read_bytes: usize,
     sending: BytesMut,
+    /// The largest capacity of `input` and `sending` since the last trim.
+    buffer_bytes: usize,
+    sent_bytes: u64,
     /// Whether TLS may have bytes that the socket hasn't taken.
     needs_flush: bool,
 }
@@ -78,6 +79,11 @@ impl Stream {
     /// Sets whether the server's other streams are likely to write the same bytes as this one.
     pub fn set_shared(&self, is_shared: bool) {
         self.is_shared.store(is_shared, Relaxed);
+    }
+
+    /// Whether flow control lets the stream send, because the other side is reading it.
+    pub fn has_credit(&self) -> bool {
+        self.streams.lock().has_credit(self.id)
     }
 
     /// Appends all input that has arrived to `buffer`, without a copy if that is empty.
@@ -152,7 +158,17 @@ impl Transport {
         writer: Box<dyn AsyncWrite + Send + Unpin>,
     ) -> Transport {
         let (input, sending) = (BytesMut::new(), BytesMut::new());
-        Transport { streams, reader, writer, input, read_bytes: READ_BYTES.0, sending, needs_flush: false }
+        Transport {
+            streams,
+            reader,
+            writer,
+            input,
+            read_bytes: READ_BYTES.0,
+            sending,
+            buffer_bytes: 0,
+            sent_bytes: 0,
+            needs_flush: false,
+        }
     }
 
     /// Sends and receives frames until the connection fails, or `on_step` returns true. That
@@ -196,15 +212,36 @@ impl Transport {
         !self.needs_flush && self.streams.lock().is_idle()
     }
 
-    /// The memory of the frames in transit and of the streams' unread input, in bytes.
+    /// The memory of the buffers and the streams, in bytes.
     pub fn bytes(&self) -> usize {
-        self.input.len() + self.sending.len() + self.streams.lock().bytes()
+        self.buffer_bytes + self.streams.lock().bytes()
+    }
+
+    /// The bytes of all frames so far that are sent, or are being sent. The number stands still
+    /// while the socket is refusing them.
+    pub fn sent_bytes(&self) -> u64 {
+        self.sent_bytes
+    }
+
+    /// Whether the socket has refused some of the output.
+    pub fn is_congested(&self) -> bool {
+        self.needs_flush
+    }
+
+    /// Frees the memory that a burst has left. Only a server may call this.
+    pub fn trim(&mut self) {
+        self.streams.lock().trim();
+        self.input = BytesMut::from(&self.input[..]);
+        self.sending = BytesMut::from(&self.sending[..]);
+        self.read_bytes = READ_BYTES.0;
+        self.buffer_bytes = 0;
     }
 
     fn poll_send(&mut self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
         ready!(self.poll_flush(context))?;
         self.streams.lock().take_output(&mut self.sending, context.waker());
         self.needs_flush = !self.sending.is_empty();
+        self.sent_bytes += self.sending.len() as u64;
         self.poll_flush(context)
     }
 
@@ -213,7 +250,6 @@ impl Transport {
             ready!(pin!(self.writer.write_all_buf(&mut self.sending)).poll(context))?;
             ready!(Pin::new(&mut self.writer).poll_flush(context))?;
             self.needs_flush = false;
-            release(&mut self.sending);
         }
         Poll::Ready(Ok(()))
     }
@@ -222,12 +258,19 @@ impl Transport {
         if !self.streams.lock().takes_input() {
             return Poll::Pending;
         }
+        let left = self.input.len();
+        let mut opened = self.streams.lock().receive(&mut self.input)?;
+        if self.input.len() == left {
+            ready!(self.poll_read(context))?;
+            opened = self.streams.lock().receive(&mut self.input)?;
+        }
+        Poll::Ready(Ok(opened.into_iter().map(|id| self.streams.handle(id)).collect()))
+    }
+
+    fn poll_read(&mut self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
         self.input.reserve(self.read_bytes);
-        let Poll::Ready(bytes) = pin!(self.reader.read_buf(&mut self.input)).poll(context)? else {
-            release(&mut self.input);
-            return Poll::Pending;
-        };
-        if bytes == 0 {
+        self.buffer_bytes = self.buffer_bytes.max(self.input.capacity() + self.sending.capacity());
+        if ready!(pin!(self.reader.read_buf(&mut self.input)).poll(context))? == 0 {
             return Poll::Ready(Err(io::ErrorKind::UnexpectedEof.into()));
         }
         // TLS returns one record at a time. An error here recurs at the next read.
@@ -235,20 +278,12 @@ impl Transport {
             && let Poll::Ready(Ok(1..)) = pin!(self.reader.read_buf(&mut self.input)).poll(context)
         {}
         self.read_bytes = (2 * self.input.len()).clamp(READ_BYTES.0, READ_BYTES.1);
-        let opened = self.streams.lock().receive(&mut self.input)?;
-        Poll::Ready(Ok(opened.into_iter().map(|id| self.streams.handle(id)).collect()))
+        Poll::Ready(Ok(()))
     }
 }
 
 impl Drop for Transport {
     fn drop(&mut self) {
         self.streams.lock().fail("the connection has ended");
-    }
-}
-
-/// Frees a large buffer once it's empty, so that an idle connection takes little memory.
-fn release(buffer: &mut BytesMut) {
-    if buffer.is_empty() && buffer.try_reclaim(IDLE_BYTES_MAX) {
-        *buffer = BytesMut::new();
     }
 }

@@ -44,7 +44,9 @@ fn pass(from: &mut Multiplexer, to: &mut Multiplexer) -> usize {
     let mut bytes = BytesMut::new();
     from.take_output(&mut bytes, Waker::noop());
     let length = bytes.len();
-    to.receive(&mut bytes).unwrap();
+    while !bytes.is_empty() {
+        to.receive(&mut bytes).unwrap();
+    }
     length
 }
 
@@ -125,6 +127,25 @@ fn a_shared_frame_crosses_the_connection_once() {
 }
 
 #[test]
+fn references_are_expanded_a_little_at_a_time() {
+    let ((mut server, mut proxy), mut bytes) = (connected(100), BytesMut::new());
+    assert!((0..100).all(|id| write(&mut server, id, &[7; 64], true)));
+    server.take_output(&mut bytes, Waker::noop());
+    proxy.receive(&mut bytes).unwrap();
+    assert_eq!(proxy.unread_bytes(), FRAME.full());
+}
+
+#[test]
+fn the_memory_of_closed_streams_counts_until_a_trim() {
+    let (mut server, mut proxy) = connected(1_000);
+    (0..1_000).for_each(|id| server.close(id));
+    pass(&mut server, &mut proxy);
+    assert!(server.bytes() > 10_000);
+    server.trim();
+    assert_eq!(server.bytes(), 0);
+}
+
+#[test]
 fn shedding_ends_only_the_stream_with_the_most_input() {
     let (mut server, mut proxy) = connected(2);
     assert!(write(&mut proxy, 0, b"GET", false) && write(&mut proxy, 1, &[1; 64], false));
@@ -132,7 +153,7 @@ fn shedding_ends_only_the_stream_with_the_most_input() {
     assert!(write(&mut server, 1, b"last", false));
     server.shed();
     pass(&mut server, &mut proxy);
-    assert_eq!((server.bytes(), read(&mut server, 0)), (3, Some("GET".into())));
+    assert_eq!((server.unread_bytes(), read(&mut server, 0)), (3, Some("GET".into())));
     assert_eq!([1, 1, 0].map(|id| read(&mut proxy, id)), [Some("last".into()), Some("".into()), None]);
 }
 

@@ -38,7 +38,7 @@ use self::{
     input::Input,
     output::Output,
     signals::{Signals, Woken},
-    streams::{Origin, Socket},
+    streams::{Multiplexed, Origin, Socket},
     time_slice::TimeSlice,
 };
 use super::{
@@ -146,7 +146,7 @@ struct Connection<'a> {
     /// See [`Service::abandoned`].
     abandoned: Option<Arc<()>>,
     /// Set if the connection is a stream of a proxy's transport.
-    stream: Option<(&'a pontoon_net::Stream, &'a Origin)>,
+    multiplexed: Option<Multiplexed<'a>>,
 }
 
 /// While a command waits for data, the connection reads ahead up to this many bytes. So it notices
@@ -187,7 +187,7 @@ impl<'a> Connection<'a> {
             oldest: None,
             woken,
             abandoned: None,
-            stream: None,
+            multiplexed: None,
         }
     }
 
@@ -211,7 +211,7 @@ impl<'a> Connection<'a> {
             if self.input.has_ended && self.host.state.proxy.is_none() {
                 self.abandoned = self.machine.is_waiting().then(|| self.host.service.abandoned.clone());
             }
-            if let Some((stream, _)) = self.stream {
+            if let Some(Multiplexed { stream, .. }) = self.multiplexed {
                 stream.set_shared(self.host.state.subscription.is_some());
             }
             if let Some(end) = self.machine.end(&self.host) {
@@ -293,7 +293,10 @@ impl<'a> Connection<'a> {
     }
 
     fn on_written(&mut self, bytes: usize) -> io::Result<()> {
-        self.host.core.reactor.counters.sent_bytes.add(bytes as u64);
+        // A transport counts its own bytes, which are fewer if its streams share frames.
+        if self.multiplexed.is_none() {
+            self.host.core.reactor.counters.sent_bytes.add(bytes as u64);
+        }
         self.host.output.on_written(bytes)
     }
 }

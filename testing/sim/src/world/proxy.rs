@@ -45,11 +45,7 @@ use self::{
     visitors::Visitors,
 };
 use super::{Event, World, connections::ConnectionId};
-use crate::{
-    cluster::Server,
-    time::MS,
-    trace::trace,
-};
+use crate::{cluster::Server, time::MS, trace::trace};
 
 #[derive(Debug)]
 pub(super) struct Proxy {

@@ -141,8 +141,8 @@ impl Connection<'_> {
         }
         if self.host.state.is_authenticated() != self.input.is_authenticated {
             self.unauthenticated = None;
-            if let Some((_, origin)) = self.stream {
-                origin.on_login();
+            if let Some(multiplexed) = &mut self.multiplexed {
+                multiplexed.on_login();
             }
             self.input.set_limits(self.input.limits, self.host.state.is_authenticated());
         }
@@ -206,8 +206,10 @@ impl Connection<'_> {
         let replies = self.machine.reply_bytes() + self.host.output.len();
         let large_replies = self.large_reply_bytes.min(replies);
         self.large_reply_bytes = large_replies;
-        let usage =
-            Usage { buffers: bytes - large_replies, small_replies: replies - large_replies, large_replies };
+        let small_output = self.host.output.len().saturating_sub(large_replies);
+        let elsewhere =
+            large_replies + self.multiplexed.as_ref().map_or(0, |own| own.exempt_bytes(small_output));
+        let usage = Usage { buffers: bytes - elsewhere, small_replies: replies - elsewhere, large_replies };
         self.memory.set(usage, self.host.output.stalled_since(), &self.input.limits);
         self.in_transit.clear();
         bytes

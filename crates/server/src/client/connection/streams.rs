@@ -5,9 +5,11 @@
 
 use std::{
     io::{self, IoSlice},
+    mem,
     net::{IpAddr, SocketAddr, SocketAddrV6},
     sync::Arc,
     task::Waker,
+    time::Duration,
 };
 
 use parking_lot::Mutex;
@@ -16,6 +18,7 @@ use tokio::{
     io::{AsyncRead, AsyncWrite},
     sync::watch,
     task::JoinSet,
+    time::{Instant, sleep_until},
 };
 
 use super::{Connection, evicted, log_end, signals::stopped};
@@ -25,9 +28,18 @@ use crate::{
         listener::{Admitted, FULL, admit, log_panic},
         service::Service,
     },
-    core::{memory::Usage, reactor::Reactor},
+    core::{
+        memory::{LARGE_REPLY_BYTES, Usage},
+        reactor::Reactor,
+    },
     net::future::wait,
 };
+
+/// Interval at which a transport frees its buffers, and checks whether it's still in use.
+const REVIEW_INTERVAL: Duration = Duration::from_secs(1);
+
+/// The most input that one read of a transport brings.
+const FRESH_BYTES_MAX: usize = 512 << 10;
 
 pub(super) type Socket = (Box<dyn AsyncRead + Send + Unpin>, Box<dyn AsyncWrite + Send + Unpin>);
 
@@ -38,9 +50,34 @@ pub(super) struct Origin {
     client: Arc<ClientInfo>,
     /// The thread of the transport and of all its streams.
     reactor: Arc<Reactor>,
-    /// Set until one of the streams has authenticated.
+    /// Each stream that has logged in has a clone.
+    logins: Arc<()>,
+    /// Set while there is no such stream, so that a new connection can take the transport's place.
     unauthenticated: Mutex<Option<Unauthenticated>>,
     stop: watch::Receiver<bool>,
+}
+
+/// A connection's stream.
+pub(super) struct Multiplexed<'a> {
+    pub(super) stream: &'a Stream,
+    origin: &'a Origin,
+    /// See [`Origin::logins`].
+    login: Option<Arc<()>>,
+}
+
+impl Multiplexed<'_> {
+    pub(super) fn on_login(&mut self) {
+        self.login = Some(self.origin.logins.clone());
+        self.origin.unauthenticated.lock().take();
+    }
+
+    /// The part of the unsent output that doesn't count as the client's memory. A socket's buffer
+    /// would have taken a small reply, but on a busy transport it has to wait for its turn.
+    pub(super) fn exempt_bytes(&self, output_bytes: usize) -> usize {
+        const NEGLIGIBLE_BYTES: usize = 4 << 10;
+        let is_in_line = output_bytes > NEGLIGIBLE_BYTES && self.login.is_some() && self.stream.has_credit();
+        if is_in_line { output_bytes.min(LARGE_REPLY_BYTES) } else { 0 }
+    }
 }
 
 impl Origin {
@@ -49,27 +86,35 @@ impl Origin {
             service: connection.host.state.service.clone(),
             client: connection.host.state.client.clone(),
             reactor: connection.host.core.reactor.clone(),
+            logins: Arc::default(),
             unauthenticated: Mutex::new(connection.unauthenticated.take()),
             stop,
         })
-    }
-
-    pub(super) fn on_login(&self) {
-        self.unauthenticated.lock().take();
     }
 
     /// Serves streams until the proxy leaves, or the last one has ended after the server's stop.
     pub(super) async fn serve(self: Arc<Origin>, (reader, writer): Socket) -> io::Result<()> {
         let (streams, mut tasks) = (Streams::new(Side::Server), JoinSet::new());
         let mut transport = Transport::new(streams.clone(), reader, writer);
+        let (mut review_at, mut is_stalled) = (Instant::now() + REVIEW_INTERVAL, false);
+        let (mut counted_bytes, mut reviewed_bytes) = (0, 0);
         loop {
             let mut memory = self.service.core.memory().open();
             let uses_too_much = memory.evicted();
             let replaced = self.unauthenticated.lock().as_ref().map(Unauthenticated::evicted);
+            // A working proxy's transport has few buffers of its own, and many clients need it.
+            let is_expendable = move |origin: &Origin| is_stalled || origin.unauthenticated.lock().is_some();
             let on_step = |transport: &Transport, opened: Option<Vec<Stream>>| {
                 while let Some(ended) = tasks.try_join_next() {
                     log_panic(ended);
                 }
+                // Bytes that have just arrived don't count before the streams have had their turn.
+                let buffers = match opened {
+                    _ if is_expendable(&self) => transport.bytes(),
+                    Some(_) => streams.lock().unread_bytes().saturating_sub(FRESH_BYTES_MAX),
+                    None => streams.lock().unread_bytes(),
+                };
+                memory.set(Usage { buffers, ..Usage::default() }, None, &self.service.limits());
                 for stream in opened.into_iter().flatten() {
                     match self.admit(&stream) {
                         Some(admitted) => _ = tasks.spawn(self.clone().serve_stream(stream, admitted)),
@@ -83,11 +128,11 @@ impl Origin {
                         }
                     }
                 }
-                memory.set(
-                    Usage { buffers: transport.bytes(), ..Usage::default() },
-                    None,
-                    &self.service.limits(),
-                );
+                let sent_bytes = transport.sent_bytes();
+                self.reactor
+                    .counters
+                    .sent_bytes
+                    .add(sent_bytes - mem::replace(&mut counted_bytes, sent_bytes));
                 false
             };
             tokio::select! {
@@ -97,12 +142,16 @@ impl Origin {
                 () = wait(replaced) => if self.unauthenticated.lock().is_some() {
                     return Err(evicted());
                 },
-                reason = uses_too_much => {
-                    // The transport itself ends only if no stream is to blame.
-                    let before = transport.bytes();
-                    streams.lock().shed();
-                    if transport.bytes() == before {
-                        return Err(io::Error::other(reason));
+                reason = uses_too_much => match is_expendable(&self) {
+                    true => return Err(io::Error::other(reason)),
+                    false => streams.lock().shed(),
+                },
+                () = sleep_until(review_at) => {
+                    review_at = Instant::now() + REVIEW_INTERVAL;
+                    is_stalled = mem::replace(&mut reviewed_bytes, counted_bytes) == counted_bytes && transport.is_congested();
+                    transport.trim();
+                    if Arc::strong_count(&self.logins) == 1 {
+                        self.unauthenticated.lock().get_or_insert_with(|| self.service.unauthenticated.enter());
                     }
                 }
             }
@@ -122,9 +171,9 @@ impl Origin {
     async fn serve_stream(self: Arc<Origin>, stream: Stream, admitted: Admitted) {
         let Admitted { place: _place, client, unauthenticated, core } = admitted;
         let mut connection = Connection::new(&self.service, core, &client, unauthenticated);
-        connection.stream = Some((&stream, &self));
+        let own = connection.multiplexed.insert(Multiplexed { stream: &stream, origin: &self, login: None });
         if connection.unauthenticated.is_none() {
-            self.on_login();
+            own.on_login();
         }
         log_end(connection.run(&stream, &stream, self.stop.clone()).await, client.address, &self.service);
     }

@@ -181,7 +181,11 @@ impl World {
         }
         let end = &mut transport.ends[side as usize];
         end.input.extend_from_slice(&bytes);
-        for link in end.multiplexer.receive(&mut end.input).expect("both sides follow the protocol") {
+        let (mut opened, mut before) = (Vec::new(), usize::MAX);
+        while end.input.len() < std::mem::replace(&mut before, end.input.len()) {
+            opened.extend(end.multiplexer.receive(&mut end.input).expect("both sides follow the protocol"));
+        }
+        for link in opened {
             let is_closing = !self.connections.open.contains_key(&(link as ConnectionId));
             end.streams.insert(link as ConnectionId, Stream { is_closing, ..Stream::default() });
         }
