@@ -73,6 +73,8 @@ pub struct Multiplexer {
 #[derive(Debug, Default)]
 struct Output {
     bytes: BytesMut,
+    /// Whether a shared frame was written since the driver last asked.
+    is_fanning_out: bool,
     driver: Option<Waker>,
 }
 
@@ -193,6 +195,7 @@ impl Multiplexer {
             self.output.bytes.extend_from_slice(&slice[..wanted]);
         }
         if is_shared {
+            self.output.is_fanning_out = true;
             let written = &self.output.bytes[end - length..];
             match self.history.iter().position(|earlier| earlier == written) {
                 Some(age) => {
@@ -291,6 +294,11 @@ impl Multiplexer {
         }
     }
 
+    /// Whether a stream has written a shared frame since the last call, so that others may follow.
+    pub fn take_fanning_out(&mut self) -> bool {
+        mem::take(&mut self.output.is_fanning_out)
+    }
+
     /// Whether to read from the connection. A server doesn't while its output is piling up, which
     /// would let the other side fill its memory with refusals and credits.
     pub fn takes_input(&self) -> bool {
@@ -378,6 +386,10 @@ impl Multiplexer {
                 return Err(violation("data without credit"));
             }
             _ => {
+                if self.side == Side::Proxy && stream.inbox.is_empty() && data.len() == self.frame_bytes.0 {
+                    // More of this reply will follow, and growing the buffer would copy it.
+                    stream.inbox.reserve(4 * data.len());
+                }
                 stream.inbox.extend_from_slice(data);
                 self.unread_bytes += data.len();
             }

@@ -21,6 +21,9 @@ use crate::multiplexer::{FrameBytes, Multiplexer, Side, StreamId};
 /// A read has room for twice the size of the previous one, within these bounds.
 const READ_BYTES: (usize, usize) = (4 << 10, 256 << 10);
 
+/// Maximum number of times that output waits for the other tasks of its thread.
+const YIELDS_MAX: u32 = 4;
+
 /// A handle on the streams of one connection, which needn't be established yet.
 #[derive(Debug, Clone)]
 pub struct Streams(Arc<Mutex<Multiplexer>>);
@@ -44,6 +47,8 @@ pub struct Transport {
     /// The largest capacity of `input` and `sending` since the last trim.
     buffer_bytes: usize,
     sent_bytes: u64,
+    /// Number of times that the pending output has waited for more subscribers.
+    yields: u32,
     /// Whether TLS may have bytes that the socket hasn't taken.
     needs_flush: bool,
 }
@@ -167,6 +172,7 @@ impl Transport {
             sending,
             buffer_bytes: 0,
             sent_bytes: 0,
+            yields: 0,
             needs_flush: false,
         }
     }
@@ -239,6 +245,12 @@ impl Transport {
 
     fn poll_send(&mut self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
         ready!(self.poll_flush(context))?;
+        // The apply thread wakes subscribers, and the runtime would run this task after each one.
+        if self.streams.lock().take_fanning_out() && self.yields < YIELDS_MAX {
+            self.yields += 1;
+            return pin!(tokio::task::yield_now()).poll(context).map(Ok);
+        }
+        self.yields = 0;
         self.streams.lock().take_output(&mut self.sending, context.waker());
         self.needs_flush = !self.sending.is_empty();
         self.sent_bytes += self.sending.len() as u64;

@@ -10,7 +10,7 @@ use std::{
     time::Duration,
 };
 
-use bytes::BytesMut;
+use bytes::{Buf, BytesMut};
 use pontoon_clerk::transport::{Reader, Writer};
 use pontoon_net::{Stream, unauthenticated::Unauthenticated};
 use tokio::{
@@ -261,8 +261,10 @@ async fn read(reader: &mut Reader, buffer: &mut BytesMut) -> io::Result<()> {
 
 /// Sends some of the buffer's bytes, and removes them.
 async fn write(writer: &mut Writer, buffer: &mut BytesMut) -> io::Result<()> {
-    if writer.write_buf(buffer).await? == 0 {
-        return Err(io::ErrorKind::WriteZero.into());
+    // `write_buf` would use `writev`, which costs more than `send`.
+    match writer.write(buffer).await? {
+        0 => return Err(io::ErrorKind::WriteZero.into()),
+        written => buffer.advance(written),
     }
     shrink(buffer);
     Ok(())
