@@ -62,7 +62,7 @@ impl Proxied {
         let mut first = |request| match request {
             Request::Plain(command) if !command.is_read() || command.is_quick() || command.is_triable() => {
                 self.latest = Some((session, seq));
-                Request::WithId(write_id, command)
+                Request::WithId(write_id.into(), command)
             }
             request => request,
         };
@@ -71,7 +71,7 @@ impl Proxied {
             Action::Task(Task { request, mut resume, bytes, is_blocking }) => {
                 let task = Task::new(move |state, wakeup| match resume(state, wakeup) {
                     Progress::Submit(Request::Take(command)) => Progress::Submit(Request::WithId(
-                        WriteId { kind: WriteKind::Attempt { after }, ..write_id },
+                        WriteId { kind: WriteKind::Attempt { after }, ..write_id }.into(),
                         command,
                     )),
                     progress => progress,
@@ -186,7 +186,7 @@ pub fn ping<S>(limits: &Limits, slots: SlotRange, is_padded: bool) -> Action<S> 
 /// The action of [`Control::Requeue`](crate::protocol::Control::Requeue).
 pub fn requeue<S>(sender: Credentials, session: SessionId, seq: Seq) -> Action<S> {
     let write_id = WriteId { session, seq, ack: seq, kind: WriteKind::Requeue, sender };
-    Action::Request(Request::WithId(write_id, Command::barrier()))
+    Action::Request(Request::WithId(write_id.into(), Command::barrier()))
 }
 
 /// The action of an envelope without a request: a read that needs no permissions, and whose reply

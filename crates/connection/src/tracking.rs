@@ -18,7 +18,7 @@ use std::{collections::BTreeMap, mem, sync::Arc, task::Waker};
 
 use bytes::{Bytes, BytesMut};
 use pontoon_kv::{
-    Command, WriteId, WriteKind,
+    Command, WriteKind,
     registry::{CONDITION, READONLY, RUNS_SCRIPT},
 };
 use pontoon_replica::{Answer, Request};
@@ -166,10 +166,8 @@ impl Tracking {
     pub(crate) fn route(&self, request: Request) -> Request {
         let is_logged = |command: &Command| self.caches_reads() && command.is_read() && runs_script(command);
         match request {
-            Request::Plain(command)
-            | Request::WithId(WriteId { kind: WriteKind::Unordered, .. }, command)
-                if is_logged(&command) =>
-            {
+            Request::Plain(command) if is_logged(&command) => Request::LoggedRead(command),
+            Request::WithId(id, command) if id.kind == WriteKind::Unordered && is_logged(&command) => {
                 Request::LoggedRead(command)
             }
             request => request,

@@ -42,7 +42,7 @@ pub enum Request {
     ///
     /// The read of a `ONCE` is executed outside of the session, because reading twice is harmless.
     /// A proxy's read is a [trial](Guard::Trial), because its reply is stored.
-    WithId(WriteId, Command),
+    WithId(Box<WriteId>, Command),
     OpenSession {
         /// 63 random bits from the driver, so that the session's id can't be guessed.
         random: u64,
@@ -59,18 +59,20 @@ pub enum Request {
     AwaitShards { patience_ms: u64 },
 }
 
+const _: () = assert!(size_of::<Request>() <= 128, "each move of a larger request calls memcpy");
+
 impl Request {
     /// The request of `ONCE session seq ack command`, sent by this user.
     pub fn once(user: Principal, session: SessionId, seq: Seq, ack: Seq, command: Command) -> Request {
         Request::WithId(
-            WriteId { session, seq, ack, kind: WriteKind::Unordered, sender: user.into() },
+            WriteId { session, seq, ack, kind: WriteKind::Unordered, sender: user.into() }.into(),
             command,
         )
     }
 
     /// Whether this is a `ONCE` command.
     pub fn is_once(&self) -> bool {
-        matches!(self, Request::WithId(WriteId { kind: WriteKind::Unordered, .. }, _))
+        matches!(self, Request::WithId(write_id, _) if write_id.kind == WriteKind::Unordered)
     }
 
     #[inline]

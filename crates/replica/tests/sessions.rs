@@ -40,7 +40,7 @@ fn a_write_whose_id_is_refused_is_not_executed() {
             kind: WriteKind::Ordered { after: Seq(after) },
             sender: Default::default(),
         };
-        let outputs = leader.request(2, Request::WithId(write_id, command("INCR n")));
+        let outputs = leader.request(2, Request::WithId(write_id.into(), command("INCR n")));
         assert_eq!(outputs.last(), Some(&format!("2: {answer}")));
     }
     assert_eq!(leader.replica.session(), own);
@@ -163,7 +163,7 @@ fn a_proxys_read_never_stores_a_large_reply() {
     for (seq, bytes, is_deferred) in [(Seq(1), 30_000, false), (Seq(2), 40_000, true)] {
         leader.client(2, &format!("SETRANGE page {bytes} x"));
         let write_id = WriteId { session, seq, ack: seq, kind, sender: Default::default() };
-        let answer = leader.request(3, Request::WithId(write_id, command("GET page"))).pop().unwrap();
+        let answer = leader.request(3, Request::WithId(write_id.into(), command("GET page"))).pop().unwrap();
         let expected = if is_deferred { "3: not executed (Refused(Deferred))" } else { "3: Bytes" };
         assert!(answer.starts_with(expected), "{answer:.80}");
     }

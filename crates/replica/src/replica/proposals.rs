@@ -3,7 +3,7 @@
 
 use pontoon_kv::{
     CallId, Change, ClusterId, Command, Guard, Index, Outcome, Proposal, Proposer, Refusal, SessionKind,
-    WaitKey, WriteId, WriteKind,
+    WaitKey, WriteKind,
 };
 use raft::eraftpb;
 
@@ -54,9 +54,11 @@ impl Replica {
         let bytes = request.command().map_or(0, Command::bytes);
         let deadline = self.now + self.config.request_timeout_ticks;
         let proposal = match request {
-            Request::Plain(command)
-            | Request::WithId(WriteId { kind: WriteKind::Unordered, .. }, command)
-                if command.is_read() =>
+            Request::Plain(command) if command.is_read() => {
+                return self.read_index.reads.push(ticket, command, deadline);
+            }
+            Request::WithId(write_id, command)
+                if write_id.kind == WriteKind::Unordered && command.is_read() =>
             {
                 return self.read_index.reads.push(ticket, command, deadline);
             }
@@ -73,7 +75,7 @@ impl Replica {
             }
             Request::WithId(write_id, command) => {
                 let guard = if command.is_read() { Guard::Trial } else { Guard::None };
-                return self.server_session.push(ticket, Some(write_id), guard, command, bytes, deadline);
+                return self.server_session.push(ticket, Some(*write_id), guard, command, bytes, deadline);
             }
             // A removed member gets no more entries, so it wouldn't learn the outcome.
             Request::Take(_) if self.may_miss_entries() => {

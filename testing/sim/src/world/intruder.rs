@@ -98,7 +98,8 @@ fn as_stranger(rng: &mut Rng, session: SessionId, owner: Credentials, next: Seq)
     let user = if owner.grant.is_some() && rng.chance(0.5) { owner.user } else { STRANGER };
     let sender = Credentials { user, grant: rng.chance(0.5).then(|| Grant::of(b"a guess")) };
     let seq = Seq(next.0 + rng.below(4));
-    let empty = |kind| Request::WithId(WriteId { session, seq, ack: seq, kind, sender }, Command::barrier());
+    let empty =
+        |kind| Request::WithId(WriteId { session, seq, ack: seq, kind, sender }.into(), Command::barrier());
     match rng.below(6) {
         0 => Request::CloseSession(session, STRANGER),
         1 => Request::KeepAliveSession(session, STRANGER),
@@ -121,7 +122,7 @@ fn in_server_session(rng: &mut Rng, session: SessionId, next: Seq) -> Vec<Reques
 /// An append to a key of the other clients. If it takes effect, their histories show it.
 fn append(sender: Credentials, session: SessionId, seq: u64, ack: u64) -> Request {
     let write_id = WriteId { session, seq: Seq(seq), ack: Seq(ack), kind: WriteKind::Unordered, sender };
-    Request::WithId(write_id, parse(&words("APPEND k0 intruder;")))
+    Request::WithId(write_id.into(), parse(&words("APPEND k0 intruder;")))
 }
 
 /// A script whose result depends on all that could differ between two servers: random numbers, the
