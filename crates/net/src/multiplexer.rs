@@ -54,7 +54,7 @@ pub struct FrameBytes(pub usize);
 ///
 /// - A stream's `inbox` and `consumed` together never exceed its window.
 /// - `unread_bytes` is the sum of all inboxes.
-/// - `line` has each stream whose turn is [`Turn::Waiting`].
+/// - `line` has each stream whose turn is `Turn::Waiting`.
 #[derive(Debug)]
 pub struct Multiplexer {
     side: Side,
