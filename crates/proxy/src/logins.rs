@@ -1,7 +1,7 @@
 //! The logins that servers have accepted on the proxy's links.
 //!
-//! They authorize nothing. They only tell the proxy whether to keep the order of writes for a
-//! client that has sent `AUTH` and a write, and has closed before the reply.
+//! A remembered login authorizes nothing. It only tells the proxy to keep the order of writes for
+//! a client that has sent `AUTH` and a write, and has closed before the reply.
 
 use std::collections::BTreeSet;
 
