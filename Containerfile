@@ -21,7 +21,7 @@ COPY --from=build /pontoon /usr/local/bin/pontoon
 # `pontoon import rediss://...` and `pontoon archive s3://...` check certificates with these authorities.
 COPY --from=build /etc/ssl/certs/ca-certificates.crt /etc/ssl/certs/
 COPY packaging/debian/copyright /usr/share/doc/pontoon/copyright
-# A new volume gets the owner of the folder at which it's mounted.
+# A new volume gets the owner of the directory at which it's mounted.
 RUN install --directory --owner=10001 --group=10001 --mode=700 /data /secrets /backups /spool
 
 USER 10001:10001

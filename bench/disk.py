@@ -45,9 +45,9 @@ KVROCKS = {
 }
 
 
-def folder_mib(folder):
+def directory_mib(directory):
     total = 0
-    for parent, _, names in os.walk(folder):
+    for parent, _, names in os.walk(directory):
         for name in names:
             with contextlib.suppress(FileNotFoundError):
                 total += os.path.getsize(f"{parent}/{name}")
@@ -58,19 +58,19 @@ class Server:
     """Pontoon, or Kvrocks if the cluster has no program."""
 
     def __init__(self, options, cluster):
-        self.options, self.cluster, self.port, self.folder = options, cluster, cluster.port + 1, cluster.folder / "1"
+        self.options, self.cluster, self.port, self.directory = options, cluster, cluster.port + 1, cluster.directory / "1"
 
     @contextlib.contextmanager
     def running(self, limit=LIMIT_BYTES):
         """Runs the server, with none of its files in the page cache."""
-        for path in filter(pathlib.Path.is_file, self.folder.rglob("*")):
+        for path in filter(pathlib.Path.is_file, self.directory.rglob("*")):
             with open(path) as file:
                 os.posix_fadvise(file.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
         group = Group("disk", limit)
         if self.cluster.binary:
             self.cluster.start(1, "--memory-bytes", limit // 2, preexec_fn=group.enter)
         else:
-            settings = KVROCKS | {"port": self.port, "dir": self.folder, "rocksdb.block_cache_size": limit // 8 // MIB}
+            settings = KVROCKS | {"port": self.port, "dir": self.directory, "rocksdb.block_cache_size": limit // 8 // MIB}
             flags = [word for name, setting in settings.items() for word in (f"--{name}", setting)]
             self.cluster.processes[1] = self.cluster.spawn(1, [TOOLS / "kvrocks/bin/kvrocks", *flags], preexec_fn=group.enter)
         try:
@@ -124,7 +124,7 @@ class Server:
         count = (len(report.latencies) - report.errors.total()) * items
         used = [(end - start) / count for start, end in zip(before, self.usage())]
         known = dict(zip(["µs", "KB written", "KB read"], used))
-        known |= {"per second": count / report.seconds, "MiB on disk": folder_mib(self.folder)}
+        known |= {"per second": count / report.seconds, "MiB on disk": directory_mib(self.directory)}
         known |= {"p99 ms": report.latency_ms(0.99), "longest ms": report.latency_ms(1)}
         yield from ((f"{title}, {figure}", known[figure]) for figure in figures)
         yield ERRORS, report.errors.total()
@@ -200,18 +200,18 @@ def sessions(server):
     with server.running():
         lasting = lambda number: [b"SET", b"key:%012d" % number, value(number), b"EX", 86_400]
         seconds = server.store(transactions(lasting, scattered(others), OK))
-        empty_mib, start = folder_mib(server.folder / "state"), time.time() + 2 + 2 * seconds * count / others
+        empty_mib, start = directory_mib(server.directory / "state"), time.time() + 2 + 2 * seconds * count / others
         deadline_ms = lambda: int(1000 * (start + random.random() * server.seconds(window)))
         session = lambda number: [b"SET", b"session:%012d" % number, value(number), b"PXAT", deadline_ms()]
         assert not drive(server.port, transactions(session, scattered(count), OK), BULK_CLIENTS).errors
         assert server.options.short or time.time() < start + server.seconds(window) / 4, "many sessions expired during their load"
         time.sleep(max(0, start - time.time()))
-        full_mib = folder_mib(server.folder / "state")
+        full_mib = directory_mib(server.directory / "state")
         yield from server.measure("2,000 requests per second", LATENCY, half_writes(uniform(others)), seconds=window, rate=2000)
         server.check(lambda number: (get(number, prefix=b"session")[0], b"$-1\r\n"), count)
         if server.cluster.binary and not server.options.short:
             waited = lambda: time.time() - start - server.seconds(window)
-            is_back = lambda: folder_mib(server.folder / "state") <= empty_mib + (full_mib - empty_mib) / 4
+            is_back = lambda: directory_mib(server.directory / "state") <= empty_mib + (full_mib - empty_mib) / 4
             while not is_back() and waited() < SPACE_SECONDS_MAX:
                 time.sleep(1)
             yield "seconds until three quarters of their space are back", waited() if is_back() else math.inf

@@ -128,16 +128,16 @@ def leader(ports):
     raise ConnectionError("etcd has no leader")
 
 
-def command(member, endpoints, folder):
+def command(member, endpoints, directory):
     """Returns the command line of a member. `endpoints` has each member's host, and its port for clients."""
     peers = {other: f"http://{host}:{port + PEER}" for other, (host, port) in endpoints.items()}
-    founders = ",".join(f"{other}={peer}" for other, peer in peers.items())
+    initial_members = ",".join(f"{other}={peer}" for other, peer in peers.items())
     url = "http://{}:{}".format(*endpoints[member])
-    words = [TOOLS / "deployment/bin/etcd", "--name", member, "--data-dir", folder / str(member)]
+    words = [TOOLS / "deployment/bin/etcd", "--name", member, "--data-dir", directory / str(member)]
     words += ["--listen-client-urls", url, "--advertise-client-urls", url]
     words += ["--listen-peer-urls", peers[member], "--initial-advertise-peer-urls", peers[member]]
     # etcd keeps every version of every key, and by default stops at 2 GB.
-    return words + ["--initial-cluster", founders, "--quota-backend-bytes", 8 << 30]
+    return words + ["--initial-cluster", initial_members, "--quota-backend-bytes", 8 << 30]
 
 
 @contextlib.contextmanager
@@ -147,7 +147,7 @@ def members(port, keys):
     endpoints = {member: ("127.0.0.1", port + member) for member in SERVERS}
     with Programs() as programs:
         for member in SERVERS:
-            programs.spawn(f"etcd-{member}", command(member, endpoints, programs.folder))
+            programs.spawn(f"etcd-{member}", command(member, endpoints, programs.directory))
         target = Etcd(eventually(lambda: leader([port + member for member in SERVERS])))
         target.call("Put", iter(range(keys)), connections=16, in_flight=64)
         yield target

@@ -75,7 +75,7 @@ def build(program):
 
 
 def stamp(program):
-    """Returns the day, the commit, the program with the folder that names its profile, and the machine."""
+    """Returns the day, the commit, the program with the directory that names its profile, and the machine."""
     git = lambda *words: run("git", "-C", ROOT, *words).strip()
     changes = git("status", "--porcelain", "--", ".", *(f":!{path}" for path in (PAGE, README, CHART, SOAK_CHART)))
     commit = f"`{git('rev-parse', '--short', 'HEAD')}`{' with changes' if changes else ''}"
@@ -110,11 +110,11 @@ def by_fault(table):
     return markdown(list(rows.values()))
 
 
-def draw(folder):
+def draw(directory):
     """Writes the chart."""
-    rows = {row["workload"]: row for row in rows_of(split(folder / PAGE, "compare")[1])}
+    rows = {row["workload"]: row for row in rows_of(split(directory / PAGE, "compare")[1])}
     panels = [(title, *(rows[workload].get(system, NO_FIGURE) for system in SYSTEMS)) for workload, title in PANELS.items()]
-    (folder / CHART).write_text(chart(panels))
+    (directory / CHART).write_text(chart(panels))
 
 
 def chart(panels):

@@ -73,7 +73,7 @@ def pontoon(program, port, *flags, servers=3, proxy=False, environment=None):
 @contextlib.contextmanager
 def redis(port, durable=True, program="redis-server", flags=()):
     with Programs() as programs:
-        command = [program, "--port", port, "--dir", programs.folder, "--save", "", *flags]
+        command = [program, "--port", port, "--dir", programs.directory, "--save", "", *flags]
         command += ["--appendonly", "yes", "--appendfsync", "always"] if durable else []
         process = programs.spawn("redis", command)
         eventually(lambda: Connection(port).call("PING"))
@@ -88,7 +88,7 @@ def valkey(port):
 def kvrocks(port):
     with Programs() as programs:
         # A worker waits for the fsync of each command, so only the writes of different workers share one.
-        flags = ["--port", port, "--dir", programs.folder, "--rocksdb.write_options.sync", "yes", "--workers", 16]
+        flags = ["--port", port, "--dir", programs.directory, "--rocksdb.write_options.sync", "yes", "--workers", 16]
         process = programs.spawn("kvrocks", [TOOLS / "kvrocks/bin/kvrocks", *flags])
         eventually(lambda: Connection(port).call("PING"))
         yield Target(port, [process.pid])
@@ -273,14 +273,14 @@ def container(options):
 
 def cold(options):
     workloads = chosen(options, COLD)
-    # The folder of temporary files may forbid programs.
-    with tempfile.TemporaryDirectory(dir=ROOT / "target") as folder:
-        library = f"{folder}/slow_reads.so"
+    # The directory of temporary files may forbid programs.
+    with tempfile.TemporaryDirectory(dir=ROOT / "target") as directory:
+        library = f"{directory}/slow_reads.so"
         run("cc", "-shared", "-fPIC", "-o", library, SYSTEM / "preload/slow_reads.c")
-        environment = {"LD_PRELOAD": library, "SLOW_READS_FILE": f"{folder}/slow"}
+        environment = {"LD_PRELOAD": library, "SLOW_READS_FILE": f"{directory}/slow"}
         with pontoon(options.pontoon, options.port, "--store-bytes", "16MiB", environment=environment) as leader:
             store([leader], workloads)
-            pathlib.Path(folder, "slow").touch()
+            pathlib.Path(directory, "slow").touch()
             return table(options, {"Pontoon": leader}, workloads)
 
 
@@ -302,8 +302,8 @@ class Scraped(Target):
 
 def tls(options):
     workloads = shaped(options, (64, 1), (16, 64))
-    with tempfile.TemporaryDirectory() as folder:
-        certificate, key = f"{folder}/server.pem", f"{folder}/server.key"
+    with tempfile.TemporaryDirectory() as directory:
+        certificate, key = f"{directory}/server.pem", f"{directory}/server.key"
         request = "openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -subj /CN=pontoon"
         run(*request.split(), "-out", certificate, "-keyout", key)
         with pontoon(options.pontoon, options.port, "--tls-cert-file", certificate, "--tls-key-file", key) as leader:

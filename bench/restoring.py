@@ -63,18 +63,18 @@ def entries(connection):
             yield index, term, clock, reply[start : stream.seek(size, io.SEEK_CUR)]
 
 
-def make_archive(binary, port, folder, count):
+def make_archive(binary, port, directory, count):
     """Writes a base, and a segment for each of the next entries. Returns the index of the last one."""
     xxh3 = ctypes.CDLL("libxxhash.so.0").XXH3_64bits
     xxh3.argtypes, xxh3.restype = [ctypes.c_char_p, ctypes.c_size_t], ctypes.c_uint64
     with Cluster(binary, port) as cluster:
         cluster.start(1)
         eventually(lambda: cluster.call(1, "SET", "counter", 0))
-        archiver = cluster.spawn("archiver", [binary, "archive", folder, "--servers", cluster.addresses()])
+        archiver = cluster.spawn("archiver", [binary, "archive", directory, "--servers", cluster.addresses()])
         cluster.await_log("archiver", "base backup stored")
         archiver.kill()
         archiver.wait()
-        (base,) = folder.glob("*/0/base/*")
+        (base,) = directory.glob("*/0/base/*")
         shard, fields, connection = base.parent.parent, base.name.split("_"), Connection(port + 1)
         is_old = len(fields) == 4
         for kind in "log", "end":
@@ -105,10 +105,10 @@ def table(options):
         s3 = S3(programs, "minio", options.port + PORTS_PER_SYSTEM)
         relay = Relay(s3.port)
         for number, (name, binary) in enumerate(options.builds.items()):
-            folder = programs.folder / f"archive-{number}"
-            last = make_archive(binary, options.port, folder, count)
-            s3.upload(folder)
-            command = [binary, "restore", f"s3://{BUCKET}/{folder.name}", "--data", folder / "restored"]
+            directory = programs.directory / f"archive-{number}"
+            last = make_archive(binary, options.port, directory, count)
+            s3.upload(directory)
+            command = [binary, "restore", f"s3://{BUCKET}/{directory.name}", "--data", directory / "restored"]
             relay.requests, begun = 0, time.monotonic()
             assert f"(log entry {last})" in run(*command, env={**os.environ, "AWS_ENDPOINT": relay.endpoint})
             rows.append({"build": name, "requests": f"{relay.requests:,}", "restore": f"{time.monotonic() - begun:.1f} s"})

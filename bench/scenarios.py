@@ -41,7 +41,7 @@ def expiry(options):
         def row(moment):
             memory = max(int(cluster.info(server, "memory")["used_memory_rss"]) for server in SERVERS)
             # A file may be deleted while `du` runs, which is an error.
-            disk = subprocess.run(["du", "-sm", cluster.folder], capture_output=True).stdout.split()[0]
+            disk = subprocess.run(["du", "-sm", cluster.directory], capture_output=True).stdout.split()[0]
             return {
                 "": moment,
                 "`DBSIZE`": f"{int(cluster.call(1, 'DBSIZE')):,}",
@@ -109,7 +109,7 @@ def backup(options):
     megabytes = int(1_000 * options.scale)
     writers = Workload("writers", "INCR counter", clients=6, in_flight=1)
     with Cluster(options.pontoon, options.port + PORTS_PER_SYSTEM) as restored:
-        file = restored.folder / "backup"
+        file = restored.directory / "backup"
         with pontoon(options.pontoon, options.port) as leader, concurrent.futures.ThreadPoolExecutor() as threads:
             store_megabytes(leader.port, megabytes)
             saving = threads.submit(timed, options.pontoon, "backup", file, "--servers", f"127.0.0.1:{leader.port}")
@@ -121,7 +121,7 @@ def backup(options):
             "backup": f"{saving.result()[0]:.1f} s",
             "longest write meanwhile": f"{longest_ms:,.0f} ms",
             "verify": f"{timed(options.pontoon, 'verify', file)[0]:.1f} s",
-            "restore": f"{timed(options.pontoon, 'restore', file, '--data', restored.folder / '1')[0]:.1f} s",
+            "restore": f"{timed(options.pontoon, 'restore', file, '--data', restored.directory / '1')[0]:.1f} s",
         }
         restored.start(1)
         keys = eventually(lambda: restored.call(1, "KEYS", "preload-*"))
@@ -153,10 +153,10 @@ def archive(options):
             archiver.wait()
             leader.connect().call("PONTOON", "FORGET-ARCHIVE")
             assert cluster.log(name).count("base backup stored") == 1, "the restore wouldn't replay all writes"
-            with tempfile.TemporaryDirectory() as folder:
-                replays.append(archived / timed(options.pontoon, "restore", url, "--data", folder)[0])
+            with tempfile.TemporaryDirectory() as directory:
+                replays.append(archived / timed(options.pontoon, "restore", url, "--data", directory)[0])
             shares.append(alone / archived)
-            shutil.rmtree(s3.folder / "data" / BUCKET / str(turn))
+            shutil.rmtree(s3.directory / "data" / BUCKET / str(turn))
     share, replay = statistics.median(shares), statistics.median(replays)
     row = {
         "throughput that clients keep": f"{share:.0%}",
@@ -196,7 +196,7 @@ def migration(options):
     # A long pipeline must wait instead of failing.
     servers = lambda: pontoon(options.pontoon, options.port, "--request-timeout", "5m")
     measured = {}
-    with tempfile.TemporaryDirectory() as folder, open(f"{folder}/commands", "w+b") as commands:
+    with tempfile.TemporaryDirectory() as directory, open(f"{directory}/commands", "w+b") as commands:
 
         def pipe(target):
             commands.seek(0)
@@ -205,7 +205,7 @@ def migration(options):
         commands.writelines(map(encode, all_types(scale)))
         with redis(options.port + PORTS_PER_SYSTEM, durable=False) as source, servers() as leader:
             pipe(source)
-            dump = f"{folder}/dump.rdb"
+            dump = f"{directory}/dump.rdb"
             source.connect().call("SAVE")
             os.rename(source.connect().call("CONFIG", "GET", "dir")[1] + b"/dump.rdb", dump)
             tools = {

@@ -9,7 +9,7 @@ import statistics
 import time
 
 from cluster import PEER, SERVERS, Cluster, Connection, encode, progress, wait_for
-from disk import BULK_CLIENTS, CLIENTS, folder_mib, pushes, sets
+from disk import BULK_CLIENTS, CLIENTS, directory_mib, pushes, sets
 from memory import MIB, Group
 from pages import SOAK_CHART, Missed, markdown
 from traffic import LARGE_BYTES_MEAN, OK, Report, drive, get, large_value, put, scattered, string, value
@@ -56,7 +56,7 @@ def replace(cluster, server, group, delay):
     member, started = cluster.info(server)["raft_node_id"].encode(), time.monotonic()
     cluster.stop(server)
     # Deleting gigabytes would stall the disk, which the other servers share only in this test.
-    (cluster.folder / str(server)).rename(cluster.folder / "lost")
+    (cluster.directory / str(server)).rename(cluster.directory / "lost")
     others = ",".join(cluster.address(other, PEER) for other in cluster.servers())
     cluster.start(server, "--join", others, preexec_fn=group.enter)
     cluster.await_voters(gone=member)
@@ -70,7 +70,7 @@ def watch(cluster, load, report, interval):
         concurrent.futures.wait([load], interval)
         latencies = report.latencies[seen:]
         seen += len(latencies)
-        disk_mib = [round(folder_mib(cluster.folder / str(server))) for server in SERVERS]
+        disk_mib = [round(directory_mib(cluster.directory / str(server))) for server in SERVERS]
         samples.append(Sample(time.monotonic() - started, disk_mib, 1000 * max(latencies, default=0)))
         if len(samples) % 6 == 0:
             longest_ms = max(sample.longest_ms for sample in samples[-6:])
@@ -121,7 +121,7 @@ def table(options):
         threads = stack.enter_context(concurrent.futures.ThreadPoolExecutor())
         cluster = stack.enter_context(Cluster(options.pontoon, options.port))
         for server in SERVERS:
-            cluster.start_founder(server, preexec_fn=groups[server].enter)
+            cluster.start_initial_member(server, preexec_fn=groups[server].enter)
         cluster.run("wait")
         data = itertools.chain(sets(scattered(strings)), pushes(jobs), (put(number, large_value, b"large") for number in range(large)))
         stored = drive(options.port + cluster.leader(), data, BULK_CLIENTS)
@@ -152,7 +152,7 @@ def table(options):
         "digests": "equal" if are_equal else "different",
         "space in the last sixth, to the sixth before": f"{last / before:.2f}",
     }
-    (options.folder / SOAK_CHART).write_text(chart(samples))
+    (options.directory / SOAK_CHART).write_text(chart(samples))
     text = f"{markdown([row])}\n\n![Disk space and the longest request over time](soak.svg)"
     is_steady = not report.errors and not elections and report.latency_ms(1) <= 1000 and last <= GROWTH_MAX * before
     if not are_equal or not (is_steady or options.short):

@@ -161,7 +161,7 @@ def measure_etcd(network):
     status = lambda member: eventually(lambda: call(member, "maintenance/status", {}))
     with Programs() as programs:
         for member in SERVERS:
-            command = etcd.command(member, {one: (HOSTS[one], ETCD_PORT) for one in SERVERS}, programs.folder)
+            command = etcd.command(member, {one: (HOSTS[one], ETCD_PORT) for one in SERVERS}, programs.directory)
             programs.spawn(f"etcd-{member}", network.on(member, command))
         ids = {member: status(member)["header"]["member_id"] for member in SERVERS}
         for place, leader in LEADERS.items():

@@ -103,11 +103,11 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "the disk of {{ $labels.instance }} is 80% full, or will be full within 3 days"
-      - alert: PontoonKeyDamaged
-        expr: max by (job, shard) (pontoon_damaged_keys) > 0
+      - alert: PontoonKeyCorrupt
+        expr: max by (job, shard) (pontoon_corrupt_keys) > 0
         labels: { severity: critical }
         annotations:
-          summary: "commands on {{ $value }} damaged keys of {{ $labels.job }}{{ with $labels.shard }} shard {{ . }}{{ end }} fail"
+          summary: "commands on {{ $value }} corrupt keys of {{ $labels.job }}{{ with $labels.shard }} shard {{ . }}{{ end }} fail"
       - alert: PontoonOverLimit
         # Job queues retry a refused request forever, and often log nothing.
         expr: sum by (job, shard, setting) (increase(pontoon_limit_refusals_total[15m])) >= 3
@@ -133,7 +133,7 @@ groups:
         expr: time() - max by (job, shard) (pontoon_archive_gap_timestamp_seconds) < 24 * 3600
         labels: { severity: warning }
         annotations:
-          summary: "the archive of {{ $labels.job }}{{ with $labels.shard }} shard {{ . }}{{ end }} has a gap or a damaged object: some moments may be lost"
+          summary: "the archive of {{ $labels.job }}{{ with $labels.shard }} shard {{ . }}{{ end }} has a gap or a corrupt object: some moments may be lost"
       - alert: PontoonCertificateExpires
         expr: pontoon_certificate_expiry_timestamp_seconds - time() < 14 * 24 * 3600
         labels: { severity: warning }

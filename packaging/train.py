@@ -124,10 +124,10 @@ class Client:
 
 
 def main():
-    program, folder = sys.argv[1], Path(sys.argv[2]).resolve()
-    os.environ["LLVM_PROFILE_FILE"] = str(folder / "%p.profraw")
+    program, directory = sys.argv[1], Path(sys.argv[2]).resolve()
+    os.environ["LLVM_PROFILE_FILE"] = str(directory / "%p.profraw")
     random.seed(1)
-    with cluster(program, folder) as (proxy, leader, follower):
+    with cluster(program, directory) as (proxy, leader, follower):
         store(Client(leader))
         for port in (proxy, leader, follower):
             run_workloads(port)
@@ -135,16 +135,16 @@ def main():
         run = lambda *words: subprocess.run([program, *words], check=True, stdout=subprocess.DEVNULL, timeout=600)
         for operation in ("put", "get"):
             run("bench", "--servers", f"127.0.0.1:{leader}", "--op", operation, "--load", "--seconds", "3")
-        run("backup", "--servers", f"127.0.0.1:{leader}", folder / "backup")
-        run("verify", folder / "backup")
+        run("backup", "--servers", f"127.0.0.1:{leader}", directory / "backup")
+        run("verify", directory / "backup")
 
 
 @contextlib.contextmanager
-def cluster(program, folder):
+def cluster(program, directory):
     """Runs `pontoon up`, and yields the ports of its proxy, the leader and a follower."""
     proxy = free_ports(1 + 3 * SERVERS)
     ports = range(proxy + 1, proxy + 1 + SERVERS)
-    command = [program, "up", "--dir", folder / "data", "--port", ports.start, "--peer-port", ports.stop]
+    command = [program, "up", "--dir", directory / "data", "--port", ports.start, "--peer-port", ports.stop]
     # Without a restart, a crash can't go unnoticed. With little memory, the state is soon flushed.
     command += ["--no-restart", "--", "--memory-bytes", "256MiB", "--request-timeout", "30s"]
     up = subprocess.Popen(list(map(str, command)), stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True)
@@ -161,7 +161,7 @@ def cluster(program, folder):
         up.send_signal(signal.SIGTERM)
         output, _ = up.communicate()
     # Only a process that returns from `main` writes its counts.
-    counts = [folder / f"{pid}.profraw" for pid in [up.pid, *pids]]
+    counts = [directory / f"{pid}.profraw" for pid in [up.pid, *pids]]
     if not all(file.exists() and file.stat().st_size > 0 for file in counts):
         sys.exit(f"error: a process has left no counts: is {program} instrumented?\n{output}")
 

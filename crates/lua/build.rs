@@ -106,19 +106,22 @@ const INSERTIONS: &[(&str, &str, usize, &str)] = &[
 
 fn main() {
     println!("cargo:rerun-if-changed=build.rs");
-    let folder = PathBuf::from(env::var_os("OUT_DIR").expect("cargo sets it")).join("lua");
-    fs::create_dir_all(&folder).expect("a folder for the source");
-    let original = source_of_lua(&folder);
-    for entry in fs::read_dir(&original).expect("the folder with Lua's source") {
-        let path = entry.expect("a readable folder").path();
+    let directory = PathBuf::from(env::var_os("OUT_DIR").expect("cargo sets it")).join("lua");
+    fs::create_dir_all(&directory).expect("a directory for the source");
+    let original = source_of_lua(&directory);
+    for entry in fs::read_dir(&original).expect("the directory with Lua's source") {
+        let path = entry.expect("a readable directory").path();
         let name = path.file_name().and_then(|name| name.to_str()).expect("a plain name");
         if name.ends_with(".c") || name.ends_with(".h") {
             let text = String::from_utf8_lossy(&fs::read(&path).expect("a readable file")).into_owned();
-            fs::write(folder.join(name), with_changes(name, text)).expect("the build folder has room");
+            fs::write(directory.join(name), with_changes(name, text)).expect("the build directory has room");
         }
     }
     let mut build = cc::Build::new();
-    build.files(SOURCES.map(|name| folder.join(name).with_extension("c"))).include(&folder).warnings(false);
+    build
+        .files(SOURCES.map(|name| directory.join(name).with_extension("c")))
+        .include(&directory)
+        .warnings(false);
     // Errors jump without a system call.
     build.define("LUA_USE_ULONGJMP", None);
     // Scripts must compute the same numbers on every server. C compilers for ARM fuse a
@@ -133,16 +136,16 @@ fn main() {
     build.compile("lua");
 }
 
-/// The folder of Lua 5.1.5 in the crate `lua-src`, which cargo has unpacked.
+/// The directory of Lua 5.1.5 in the crate `lua-src`, which cargo has unpacked.
 ///
 /// A build script isn't told where its dependencies are. So this asks cargo about a package that
 /// only depends on `lua-src`: the workspace has others that may not have been downloaded.
-fn source_of_lua(folder: &Path) -> PathBuf {
-    let manifest = folder.join("Cargo.toml");
+fn source_of_lua(directory: &Path) -> PathBuf {
+    let manifest = directory.join("Cargo.toml");
     let text = "[package]\nname = \"lua-source\"\nedition = \"2024\"\n\
                 [lib]\npath = \"lib.rs\"\n[workspace]\n[dependencies]\nlua-src = \"=551.1.1\"\n";
-    fs::write(&manifest, text).expect("the build folder has room");
-    fs::write(folder.join("lib.rs"), "").expect("the build folder has room");
+    fs::write(&manifest, text).expect("the build directory has room");
+    fs::write(directory.join("lib.rs"), "").expect("the build directory has room");
     let output = Command::new(env::var_os("CARGO").expect("cargo sets it"))
         .args(["metadata", "--format-version=1", "--offline", "--manifest-path"])
         .arg(manifest)

@@ -105,8 +105,8 @@ class Cluster:
 
 def _program():
     """Returns the path of `pontoon`: that in $PONTOON_PROGRAM, the one from this package, or one in $PATH."""
-    folders = [sysconfig.get_path("scripts"), os.path.dirname(sys.executable), *os.get_exec_path()]
-    program = os.environ.get("PONTOON_PROGRAM") or shutil.which("pontoon", path=os.pathsep.join(folders))
+    directories = [sysconfig.get_path("scripts"), os.path.dirname(sys.executable), *os.get_exec_path()]
+    program = os.environ.get("PONTOON_PROGRAM") or shutil.which("pontoon", path=os.pathsep.join(directories))
     if not program:
         raise RuntimeError("the program `pontoon` isn't in $PATH: name it in $PONTOON_PROGRAM")
     return program

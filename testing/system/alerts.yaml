@@ -44,7 +44,7 @@ tests:
           - { labels: '{alertname="PontoonNoQuorum"}', value: 1 }
           - { labels: '{alertname="PontoonCommitStalled"}', value: 1 }
           - { labels: '{alertname="PontoonNotHealthy"}', value: 1 }
-  - name: a sick follower
+  - name: a degraded follower
     interval: 10s
     input_series:
       - { series: 'pontoon_has_leader{job="pontoon"}', values: 1x120 }

@@ -136,7 +136,7 @@ def survive_faults(cluster, s3, archiver, load):
     leader = cluster.leader()
     cluster.stop(leader)
     load.continue_for(2)
-    cluster.start_founder(leader)
+    cluster.start_initial_member(leader)
     await_archive(cluster)
     progress(f"{OUTAGE_SECONDS} s without S3")
     s3.stop()
@@ -159,11 +159,11 @@ def lose_everything(cluster, archiver, load):
     lost_at = time.monotonic()
     for server in cluster.servers():
         cluster.stop(server)
-        shutil.rmtree(cluster.folder / str(server))
+        shutil.rmtree(cluster.directory / str(server))
     verified = pontoon("verify", URL)
     assert "the replay gives the base" in verified and "has a gap" not in cluster.log("archiver"), verified
     progress(verified.splitlines()[-1])
-    pontoon("restore", URL, "--data", cluster.folder / "1")
+    pontoon("restore", URL, "--data", cluster.directory / "1")
     cluster.start(1)
     missing = load.times[int(eventually(lambda: cluster.call(1, "GET", "number"))) + 1 :]
     seconds = lost_at - missing[0] if missing else 0
@@ -193,9 +193,9 @@ with Cluster(options.pontoon, options.port, *PATIENT, "--snapshot-log-bytes", "6
     s3 = S3(cluster, options.s3, options.port + 500)
     cluster.found()
     cluster.start_proxy("--wait-for-majority")
-    os.chdir(cluster.folder)
-    (cluster.folder / "pontoon").symlink_to(options.pontoon)
-    os.environ.update(PATH=f"{cluster.folder}:{os.environ['PATH']}", PONTOON_SERVERS=cluster.addresses())
+    os.chdir(cluster.directory)
+    (cluster.directory / "pontoon").symlink_to(options.pontoon)
+    os.environ.update(PATH=f"{cluster.directory}:{os.environ['PATH']}", PONTOON_SERVERS=cluster.addresses())
     refuse_bad_settings()
     back_up_once(cluster)
     archiver = start_archiver(cluster)

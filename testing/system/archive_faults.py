@@ -1,8 +1,8 @@
 #!/usr/bin/env python3
-"""Archives a cluster whose disks go back, that forks and splits, and whose clocks jump, to a bucket that gets damaged.
+"""Archives a cluster whose disks go back, that forks and splits, and whose clocks jump, to a bucket that gets corrupted.
 
 1. A restore refuses, or equals the cluster at the entry that it names. If that's earlier than asked, it warns.
-2. While the bucket has no damage, each moment restores, except from a fork until the next base.
+2. While the bucket has no corruption, each moment restores, except from a fork until the next base.
 
 A seed chooses the steps, but not their timing. Before the seeds, `--stores` tries one fault of the bucket at a time.
 """
@@ -49,7 +49,7 @@ class Run:
         self.archiver, self.is_forked = None, False
         self.flags = ["--retention", "7d", "--base-interval", self.random.choice(["4s", "1d"])]
         (library,) = glob.glob("/usr/lib/*/faketime/libfaketimeMT.so.1")
-        cluster.environment.update(LD_PRELOAD=library, FAKETIME_TIMESTAMP_FILE=str(cluster.folder / "clock"))
+        cluster.environment.update(LD_PRELOAD=library, FAKETIME_TIMESTAMP_FILE=str(cluster.directory / "clock"))
         cluster.environment.update(FAKETIME_CACHE_DURATION="1", DONT_FAKE_MONOTONIC="1")
         self.set_clock(0)
         self.start([1])
@@ -74,8 +74,8 @@ class Run:
 
     def set_clock(self, ahead):
         self.ahead = ahead
-        (self.cluster.folder / "next").write_text(f"{ahead:+}")
-        os.rename(self.cluster.folder / "next", self.cluster.folder / "clock")
+        (self.cluster.directory / "next").write_text(f"{ahead:+}")
+        os.rename(self.cluster.directory / "next", self.cluster.directory / "clock")
 
     def times_ms(self):
         """Each shard's time, from a log entry."""
@@ -127,15 +127,15 @@ class Run:
         self.is_forked = False
 
     def take_snapshot(self):
-        servers, folder = self.stop(), self.cluster.folder / f"snapshot-{len(self.snapshots)}"
+        servers, directory = self.stop(), self.cluster.directory / f"snapshot-{len(self.snapshots)}"
         for server in servers:
-            shutil.copytree(self.cluster.folder / str(server), folder / str(server))
-        self.snapshots.append((folder, servers, {key: [*writes] for key, writes in self.history.items()}))
+            shutil.copytree(self.cluster.directory / str(server), directory / str(server))
+        self.snapshots.append((directory, servers, {key: [*writes] for key, writes in self.history.items()}))
         self.start(servers)
 
     def roll_back(self):
         """All disks go back to any snapshot, which may be of a history that was given up."""
-        folder, servers, history = self.random.choice(self.snapshots)
+        directory, servers, history = self.random.choice(self.snapshots)
         self.take_snapshot()
         self.catch_up()
         if self.random.random() < 0.5:
@@ -143,8 +143,8 @@ class Run:
         last_index = lambda: int(self.cluster.info(1)["raft_last_index"])
         archived = last_index()
         for server in self.stop():
-            shutil.rmtree(self.cluster.folder / str(server))
-        shutil.copytree(folder, self.cluster.folder, dirs_exist_ok=True)
+            shutil.rmtree(self.cluster.directory / str(server))
+        shutil.copytree(directory, self.cluster.directory, dirs_exist_ok=True)
         self.history, self.is_forked = {key: [*writes] for key, writes in history.items()}, True
         self.histories.append(self.history)
         self.start(servers)
@@ -173,7 +173,7 @@ class Run:
         is_right = lambda: max(self.times_ms()) / 1000 < time.time() + DAY
         wait_for("the reset", lambda: self.pontoon("reset-clock", "--servers", self.cluster.address(1)) and is_right())
 
-    def damage(self):
+    def corruption(self):
         bucket = self.bucket
         names = bucket.names(self.random.choice(["/log/", "/log/", "/base/", ""])) or bucket.names()
         name, kind = self.random.choice(names), self.random.choice(["lost", "cut", "stale", "ghost", "unlisted", "short"])
@@ -192,24 +192,24 @@ class Run:
         else:
             bucket.unlisted |= {other for other in bucket.names() if other.split("/")[-1] >= name.split("/")[-1]}
 
-    def check(self, moment=None, is_damaged=False):
+    def check(self, moment=None, is_corrupt=False):
         """Restores a moment, or the newest one, and checks both rules. Returns whether it wasn't refused."""
-        data, flags = self.cluster.folder / "restored", []
+        data, flags = self.cluster.directory / "restored", []
         shutil.rmtree(data, ignore_errors=True)
         if moment:
             until = datetime.datetime(1970, 1, 1) + datetime.timedelta(milliseconds=moment.unix_ms)
             flags = ["--until", until.isoformat() + "Z", *moment.flags]
         is_restored, text = self.pontoon("restore", URL, "--data", data, *flags)
-        is_promised, context = not is_damaged and (not moment or moment.is_promised), f"{flags}:\n{text}"
+        is_promised, context = not is_corrupt and (not moment or moment.is_promised), f"{flags}:\n{text}"
         assert is_restored or not is_promised, f"rule 2: a moment is refused: {context}"
         if not is_restored:
             return False
-        folders, wanted = sorted(data.glob("shard-*")) or [data], moment.values if moment else self.values()
+        directories, wanted = sorted(data.glob("shard-*")) or [data], moment.values if moment else self.values()
         entries = re.findall(r"restored the cluster .* \(log entry (\d+)\)", text)
         # In place of a moment that isn't archived, `--shard` may get a state after the split.
-        is_split = len(folders) > 1 or not is_promised and "--shard" in flags and "has the slots" in text
-        for number, (folder, entry) in enumerate(zip(folders, map(int, entries), strict=True)):
-            for key, value in self.read(folder, [KEYS[number]] if is_split else KEYS).items():
+        is_split = len(directories) > 1 or not is_promised and "--shard" in flags and "has the slots" in text
+        for number, (directory, entry) in enumerate(zip(directories, map(int, entries), strict=True)):
+            for key, value in self.read(directory, [KEYS[number]] if is_split else KEYS).items():
                 assert self.has_occurred(key, value, entry), f"rule 1: {key} wasn't {value} at that entry: {context}"
                 assert value == wanted[key] or not is_promised, f"rule 2: {key} is {value}, not {wanted[key]}: {context}"
                 is_warned = re.search("later writes may be missing|has jumped over", text)
@@ -221,8 +221,8 @@ class Run:
         pairs = (pair for history in self.histories for pair in itertools.pairwise([*history[key], never]))
         return any(write.value == value and write.after < entry < later.until for write, later in pairs)
 
-    def read(self, folder, keys):
-        place = folder.rename(self.cluster.folder / str(RESTORED))
+    def read(self, directory, keys):
+        place = directory.rename(self.cluster.directory / str(RESTORED))
         self.start([RESTORED])
         values = {key: self.cluster.call(RESTORED, "GET", key) for key in keys}
         self.cluster.stop(RESTORED)
@@ -249,8 +249,8 @@ def random_faults(run):
     for _ in range(6):
         run.bucket.objects, run.bucket.unlisted, run.bucket.ghosts = dict(objects), set(), set()
         for _ in range(run.random.randint(1, 3)):
-            run.damage()
-        restores += [run.check(moment, is_damaged=True) for moment in [None, *run.random.sample(run.moments, 2)]]
+            run.corruption()
+        restores += [run.check(moment, is_corrupt=True) for moment in [None, *run.random.sample(run.moments, 2)]]
     progress(f"  {sum(restores)} restores, {restores.count(False)} refusals")
 
 
@@ -290,7 +290,7 @@ def verify_outlasts_retention(run):
 
 
 def an_archive_that_no_restore_finds_raises_the_alert(run):
-    run.bucket.lists_folders = False
+    run.bucket.lists_directories = False
     run.start_archiver()
     wait_for("the doctor", lambda: "has a gap" in str(run.cluster.call(1, "PONTOON", "DOCTOR")))
     assert "base backup stored" not in run.cluster.log("archiver")

@@ -25,9 +25,9 @@ def within(title, figure, limit):
     return figure <= limit
 
 
-def folder_bytes(folder):
+def directory_bytes(directory):
     # A file may be deleted while `du` runs, which is an error.
-    return int(subprocess.run(["du", "-s", "-B1", folder], capture_output=True).stdout.split()[0])
+    return int(subprocess.run(["du", "-s", "-B1", directory], capture_output=True).stdout.split()[0])
 
 
 def bench(options, port, *flags):
@@ -73,7 +73,7 @@ def space(options):
         with Cluster(options.pontoon, options.port) as cluster:
             cluster.start(1)
             eventually(lambda: Connection(options.port + 1).call("SET", "ready", 1))
-            call, size = Connection(options.port + 1).call, lambda: folder_bytes(f"{cluster.folder}/1/state")
+            call, size = Connection(options.port + 1).call, lambda: directory_bytes(f"{cluster.directory}/1/state")
             for number in range(count):
                 add(call, number)
             if title == "deleting":

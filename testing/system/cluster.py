@@ -106,13 +106,13 @@ def install(*tools):
 @functools.cache
 def preload(library):
     """Compiles a library of preload/, and returns the environment in which a program loads it."""
-    # The folder for temporary files may forbid programs.
+    # The directory for temporary files may forbid programs.
     built = ROOT / f"target/{library}.so"
     built.parent.mkdir(exist_ok=True)
     # Other tests may be loading the library now.
-    with tempfile.TemporaryDirectory(dir=built.parent) as folder:
-        run("cc", "-shared", "-fPIC", "-o", f"{folder}/new", SYSTEM / f"preload/{library}.c")
-        os.replace(f"{folder}/new", built)
+    with tempfile.TemporaryDirectory(dir=built.parent) as directory:
+        run("cc", "-shared", "-fPIC", "-o", f"{directory}/new", SYSTEM / f"preload/{library}.c")
+        os.replace(f"{directory}/new", built)
     return {"LD_PRELOAD": built}
 
 
@@ -171,14 +171,14 @@ def info(port, *sections, **options):
 
 
 class Programs:
-    """Programs in the background, and a temporary folder with their logs. Both end with the `with` block.
+    """Programs in the background, and a temporary directory with their logs. Both end with the `with` block.
 
     After an exception, the end of each log is printed.
     """
 
     def __enter__(self):
         signal.signal(signal.SIGTERM, lambda *_: sys.exit(1))
-        self.folder, self.children = Path(tempfile.mkdtemp()), []
+        self.directory, self.children = Path(tempfile.mkdtemp()), []
         return self
 
     def __exit__(self, error, *_):
@@ -187,21 +187,21 @@ class Programs:
         for child in self.children:
             child.kill()
             child.wait()
-        shutil.rmtree(self.folder)
+        shutil.rmtree(self.directory)
 
     def spawn(self, name, command, **options):
-        with open(self.folder / f"{name}.log", "a") as log:
+        with open(self.directory / f"{name}.log", "a") as log:
             self.children.append(subprocess.Popen([*map(str, command)], **{"stdout": log, "stderr": log, **options}))
         return self.children[-1]
 
     def log(self, name):
-        return (self.folder / f"{name}.log").read_text(errors="replace")
+        return (self.directory / f"{name}.log").read_text(errors="replace")
 
     def await_log(self, name, text):
         wait_for(f"{name} to say {text!r}", lambda: text in self.log(name))
 
     def print_logs(self):
-        for path in sorted(self.folder.glob("*.log")):
+        for path in sorted(self.directory.glob("*.log")):
             for line in self.log(path.stem).splitlines()[-20:]:
                 progress(f"  {path.stem}: {line[:400]}")
 
@@ -242,19 +242,19 @@ class Cluster(Programs):
 
     def start(self, server, *flags, env=None, **options):
         """Starts a server. `env` has additional variables, and the options are those of `Popen`."""
-        command = [self.binary, "serve", "--data", self.folder / str(server), "--listen", self.address(server)]
+        command = [self.binary, "serve", "--data", self.directory / str(server), "--listen", self.address(server)]
         command += ["--peer-listen", self.address(server, PEER), "--admin-listen", self.address(server, ADMIN)]
         environment = {**self.environment, **(env or {})}
         self.processes[server] = self.spawn(server, [*command, *self.flags, *flags], env=environment, **options)
 
-    def start_founder(self, server, *flags, **options):
-        founders = ",".join(f"{founder}={self.address(founder, PEER)}" for founder in SERVERS)
-        self.start(server, "--id", server, "--cluster", founders, *flags, **options)
+    def start_initial_member(self, server, *flags, **options):
+        initial_members = ",".join(f"{initial_member}={self.address(initial_member, PEER)}" for initial_member in SERVERS)
+        self.start(server, "--id", server, "--cluster", initial_members, *flags, **options)
 
     def found(self):
         """Starts three servers, and waits until they are healthy."""
         for server in SERVERS:
-            self.start_founder(server)
+            self.start_initial_member(server)
         self.run("wait")
 
     def join(self, server):
@@ -276,7 +276,7 @@ class Cluster(Programs):
 
     def up(self, *flags):
         """Starts three servers and a proxy with `pontoon up`, which restarts a killed server."""
-        command = [self.binary, "up", "--dir", self.folder / "data", "--port", self.port + 1, "--proxy-port", self.port]
+        command = [self.binary, "up", "--dir", self.directory / "data", "--port", self.port + 1, "--proxy-port", self.port]
         self.supervisor = self.spawn("up", [*command, "--", *self.flags, *flags], env=self.environment)
         wait_for("three servers", lambda: self.supervisor.poll() is not None or "redis-cli" in self.log("up"))
         assert self.supervisor.poll() is None, "pontoon up has ended"
@@ -350,10 +350,10 @@ ISOLATED = ["unshare", "--net", "--mount", "--pid", "--fork", "--kill-child", "-
 
 def run_isolated(title, arguments, seconds):
     """Runs this script again in new namespaces, with further arguments. Returns the JSON that it prints, and whether it passed."""
-    # A script that runs out of time can't remove its own folder.
-    with tempfile.TemporaryDirectory() as folder:
+    # A script that runs out of time can't remove its own directory.
+    with tempfile.TemporaryDirectory() as directory:
         command = [*ISOLATED, sys.executable, *sys.argv, *arguments]
-        result = subprocess.run(command, capture_output=True, text=True, timeout=seconds, env={**os.environ, "TMPDIR": folder})
+        result = subprocess.run(command, capture_output=True, text=True, timeout=seconds, env={**os.environ, "TMPDIR": directory})
     progress(f"{result.stderr}{title}: {'FAILED' if result.returncode else 'done'}")
     return json.loads(result.stdout or "{}"), result.returncode == 0
 

@@ -73,9 +73,9 @@ def inspect(name):
 
 def logs_in():
     flags = ["--cluster-name", "orders", "--request-timeout", "1m", "--election-ticks", 40]
-    cluster.start_founder(1, *flags)
-    cluster.start_founder(2, *flags)
-    cluster.start_founder(3, *flags, "--fault-fsync-delay-ms", 60)
+    cluster.start_initial_member(1, *flags)
+    cluster.start_initial_member(2, *flags)
+    cluster.start_initial_member(3, *flags, "--fault-fsync-delay-ms", 60)
     open_console(1)
     log_in(password="wrong")
     see("Wrong name or password")
@@ -214,7 +214,7 @@ def check():
 
 def take_picture():
     for server in SERVERS:
-        cluster.start_founder(server, "--cluster-name", "orders")
+        cluster.start_initial_member(server, "--cluster-name", "orders")
     old = cluster.leader()
     others = [server for server in SERVERS if server != old]
     page.set_viewport_size({"width": 1120, "height": 640})
@@ -230,7 +230,7 @@ def take_picture():
 
 
 parser = argument_parser(__doc__, 17000)
-parser.add_argument("--pages", metavar="FOLDER", help="also saves each page: light and dark, wide and narrow")
+parser.add_argument("--pages", metavar="DIRECTORY", help="also saves each page: light and dark, wide and narrow")
 parser.add_argument("--picture", metavar="FILE", help="only takes the picture for docs/console.png; use an optimized build")
 options = parser.parse_args()
 install("browser")

@@ -24,10 +24,10 @@ KEYS = 20_000
 
 def start(cluster, *flags, library=None):
     """Starts three servers. Only the faulty one gets the flags and the library."""
-    environment = {**preload(library), "SLOW_READS_FILE": cluster.folder / "slow"} if library else {}
-    cluster.start_founder(FAULTY, *flags, env=environment)
+    environment = {**preload(library), "SLOW_READS_FILE": cluster.directory / "slow"} if library else {}
+    cluster.start_initial_member(FAULTY, *flags, env=environment)
     for server in set(SERVERS) - {FAULTY}:
-        cluster.start_founder(server)
+        cluster.start_initial_member(server)
     cluster.run("wait")
 
 
@@ -46,7 +46,7 @@ def plant(cluster, cause):
     if cause == "little-memory":
         start(cluster, "--store-bytes", "1MiB", library="slow_reads")
         redis_benchmark(cluster.port + ASKED, ["SET", "key:__rand_int__", "__rand_int__" * 21], KEYS, KEYS, in_flight=4)
-        (cluster.folder / "slow").touch()
+        (cluster.directory / "slow").touch()
         cluster.spawn("load", ["redis-benchmark", "-p", cluster.port + FAULTY, "-c", 4, "-P", 16, "-r", KEYS, "-l", "-t", "get", "--csv"])
         return
     if cause == "slow-disk":

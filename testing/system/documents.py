@@ -21,7 +21,7 @@ with Cluster(options.pontoon, options.port, *PATIENT) as cluster, ThreadPoolExec
             run_client("redis-py-suite", "redis_py_json.py", port, protocol)
     if not options.short:
         # The libraries work for as long as this file exists.
-        marker = cluster.folder / "working"
+        marker = cluster.directory / "working"
         client = background.submit(run_client, "python-documents", "json_libraries.py", cluster.port, marker)
         try:
             wait_for("the libraries", lambda: marker.exists() or client.done())

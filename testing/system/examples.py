@@ -23,8 +23,8 @@ def main():
     arguments = argument_parser(__doc__).parse_args()
     install("wheel", "node-clients")
     with Programs() as programs:
-        wheel = run(ROOT / "packaging/wheel", arguments.pontoon, programs.folder).strip()
-        environment, temporary = programs.folder / "environment", programs.folder / "temporary"
+        wheel = run(ROOT / "packaging/wheel", arguments.pontoon, programs.directory).strip()
+        environment, temporary = programs.directory / "environment", programs.directory / "temporary"
         temporary.mkdir()
         variables = {**os.environ, "TMPDIR": str(temporary), "PYTHONDONTWRITEBYTECODE": "1"}
 
@@ -34,12 +34,12 @@ def main():
         run(environment / "bin/pytest", "-p", "no:cacheprovider", ROOT / "examples/test_failover.py", env=variables)
         print(f"a new environment, the wheel and the example for pytest: {time.monotonic() - began:.1f} s")
 
-        (worker := programs.folder / "test_worker.py").write_text(WITH_WORKER)
+        (worker := programs.directory / "test_worker.py").write_text(WITH_WORKER)
         run("timeout", 120, environment / "bin/pytest", worker, env=variables | {"PONTOON_PASSWORD": "of another cluster"})
 
         variables |= {"PATH": f"{environment}/bin:{os.environ['PATH']}", "NODE_PATH": f"{TOOLS}/node-clients/node_modules"}
         run("node", "--test", ROOT / "examples/failover.test.js", env=variables)
-        assert not list(temporary.glob("pontoon*")), "a cluster has left its folder behind"
+        assert not list(temporary.glob("pontoon*")), "a cluster has left its directory behind"
 
 
 main()

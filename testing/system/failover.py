@@ -61,7 +61,7 @@ class Pontoon(ClusterOnMachines):
     def restart_each(self):
         for server in SERVERS:
             self.stop(server, signal.SIGTERM)
-            self.start_founder(server)
+            self.start_initial_member(server)
             wait_for("the restarted server", lambda: self.call(server, "DBSIZE") is not None)
 
     def start_balancer(self):
@@ -69,7 +69,7 @@ class Pontoon(ClusterOnMachines):
         lines += ["option redispatch", "timeout connect 1s", "timeout client 1h", "timeout server 1h"]
         lines += [f"default-server check port {PORT + ADMIN} inter 500ms fall 2 on-marked-down shutdown-sessions"]
         lines += [f"server {host} {host}:{PORT}" for host in HOSTS.values()]
-        process = self.spawn("haproxy", ["haproxy", "-f", write_lines(self.folder / "haproxy.cfg", lines)])
+        process = self.spawn("haproxy", ["haproxy", "-f", write_lines(self.directory / "haproxy.cfg", lines)])
         wait_for("HAProxy", lambda: Connection(PORT).call("SET", "ready", "yes"))
         return process
 
@@ -81,7 +81,7 @@ class Redis(Programs):
         self.machines, self.program = machines, program
 
     def start(self, machine, name, lines, *flags):
-        settings = write_lines(self.folder / f"{name}.conf", ["protected-mode no", f"dir {self.folder}/{machine}", *lines])
+        settings = write_lines(self.directory / f"{name}.conf", ["protected-mode no", f"dir {self.directory}/{machine}", *lines])
         self.spawn(name, self.machines.on(machine, [self.program, settings, *flags]))
 
     def found(self):
@@ -90,7 +90,7 @@ class Redis(Programs):
         sentinel = [f"sentinel monitor mymaster {HOSTS[1]} {PORT} 2", "sentinel down-after-milliseconds mymaster 1000"]
         sentinel += ["sentinel failover-timeout mymaster 5000"]
         for machine in SERVERS:
-            (self.folder / str(machine)).mkdir()
+            (self.directory / str(machine)).mkdir()
             self.start(machine, machine, [*server, f"replicaof {HOSTS[1]} {PORT}" if machine != 1 else ""])
         wait_for("the replicas", lambda: all(info(PORT, host=HOSTS[replica])["master_link_status"] == "up" for replica in (2, 3)))
         for machine in SERVERS:

@@ -93,12 +93,12 @@ def forward_late(source, target, seconds):
 
 def disk_variables(cluster, server):
     """Returns the environment with which a server must start for `delay_disk`."""
-    return {**preload("slow_disk"), "SLOW_DISK": cluster.folder.resolve() / str(server)}
+    return {**preload("slow_disk"), "SLOW_DISK": cluster.directory.resolve() / str(server)}
 
 
 def delay_disk(cluster, server, operations, seconds):
     """Delays each of a server's `log-syncs`, `state-syncs` or `state-reads`."""
-    (cluster.folder / f"{server}.{operations}").write_text(str(round(seconds * 1e6)))
+    (cluster.directory / f"{server}.{operations}").write_text(str(round(seconds * 1e6)))
 
 
 def starve(process, share):

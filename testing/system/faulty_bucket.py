@@ -23,7 +23,7 @@ class FaultyBucket(http.server.ThreadingHTTPServer):
         self.objects, self.deleted, self.unlisted = {}, set(), set()
         # Names that are listed, but can't be read.
         self.ghosts = set()
-        self.lists_folders = True
+        self.lists_directories = True
         # Gets the name of each object that is read. If it returns true, the connection is closed.
         self.on_read = lambda name: False
         os.environ.update(AWS_ENDPOINT=f"http://127.0.0.1:{self.server_port}", AWS_REGION="here", no_proxy="127.0.0.1")
@@ -42,8 +42,8 @@ class FaultyBucket(http.server.ThreadingHTTPServer):
 
     def age(self):
         """Adds the deleted names that retention leaves before the log."""
-        for folder in {name.rpartition("/")[0] for name in self.names() if "/base/" not in name}:
-            self.deleted |= {f"{folder}/000000_{number}" for number in range(DELETED_MAX)}
+        for directory in {name.rpartition("/")[0] for name in self.names() if "/base/" not in name}:
+            self.deleted |= {f"{directory}/000000_{number}" for number in range(DELETED_MAX)}
 
     def listing(self, prefix, after):
         objects, skipped = dict(self.objects), 0
@@ -108,6 +108,6 @@ class Handler(http.server.BaseHTTPRequestHandler):
         if "delimiter" not in query:
             for name, size in bucket.listing(prefix, query.get("start-after", "")):
                 yield f"<Contents><Key>{name}</Key><Size>{size}</Size><LastModified>2020-01-01T00:00:00Z</LastModified></Contents>"
-        elif bucket.lists_folders:
-            for folder in {name.removeprefix(prefix).split("/")[0] for name in bucket.names(prefix)}:
-                yield f"<CommonPrefixes><Prefix>{prefix}{folder}/</Prefix></CommonPrefixes>"
+        elif bucket.lists_directories:
+            for directory in {name.removeprefix(prefix).split("/")[0] for name in bucket.names(prefix)}:
+                yield f"<CommonPrefixes><Prefix>{prefix}{directory}/</Prefix></CommonPrefixes>"

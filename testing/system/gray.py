@@ -1,10 +1,10 @@
 #!/usr/bin/env python3
-"""Makes one server of three sick, and checks that clients of the proxy hardly notice. Needs root.
+"""Makes one server of three degraded, and checks that clients of the proxy hardly notice. Needs root.
 
-The sick server is the one that the proxy uses. Clients must see no error, no lost or doubled write, and no pause above 3 s.
+The degraded server is the one that the proxy uses. Clients must see no error, no lost or doubled write, and no pause above 3 s.
 Within 30 s, `doctor` must name the server, and the median latency must be at most twice that with the server stopped.
 
-Three scenarios have no sick server. In `catch-up`, a follower lacks 4 MB, and may receive 6 MB over a link of 20 Mbit/s.
+Three scenarios have no degraded server. In `catch-up`, a follower lacks 4 MB, and may receive 6 MB over a link of 20 Mbit/s.
 `zones` has 20 ms between all servers, and `full-load` saturates them. Neither may cause an election or a failover.
 
     cargo build --release && testing/system/gray.py --pontoon target/release/pontoon
@@ -45,7 +45,7 @@ now = time.monotonic
 
 
 class Testbed(ClusterOnMachines):
-    """Three servers, whose links and disks can be made sick."""
+    """Three servers, whose links and disks can be made degraded."""
 
     def __init__(self, options, *flags):
         self.timeout_flags = PATIENT if options.short else []
@@ -68,7 +68,7 @@ class Testbed(ClusterOnMachines):
     def store_cold_keys(self):
         """Leaves three stopped servers, whose keys are in the state's files, and no longer in the log."""
         for server in SERVERS:
-            self.start_founder(server, "--snapshot-log-bytes", "1MiB")
+            self.start_initial_member(server, "--snapshot-log-bytes", "1MiB")
         self.run("wait")
         self.store(COLD_KEYS * 3 // 2, COLD_BYTES)
         self.run("wait")
@@ -190,37 +190,37 @@ def megabytes():
     return Load(lambda number: ["SET", f"large-{number}", os.urandom(100_000)], clients=1, rest_seconds=0.045)
 
 
-def lose_large_packets(cluster, sick):
-    for other in others(sick):
-        cluster.machines.lose(sick, other, "meta length > 1400")
+def lose_large_packets(cluster, degraded):
+    for other in others(degraded):
+        cluster.machines.lose(degraded, other, "meta length > 1400")
 
 
-def close_peer_port(cluster, sick):
-    for other in others(sick):
-        cluster.machines.lose(other, sick, f"tcp dport {PORT + PEER}")
+def close_peer_port(cluster, degraded):
+    for other in others(degraded):
+        cluster.machines.lose(other, degraded, f"tcp dport {PORT + PEER}")
 
 
-def delay_packets(cluster, sick):
-    for other in others(sick, HOSTS):
-        cluster.machines.delay(sick, other, 0.05)
+def delay_packets(cluster, degraded):
+    for other in others(degraded, HOSTS):
+        cluster.machines.delay(degraded, other, 0.05)
 
 
-def lose_a_tenth(cluster, sick):
-    for other in others(sick, HOSTS):
-        for direction in (sick, other), (other, sick):
+def lose_a_tenth(cluster, degraded):
+    for other in others(degraded, HOSTS):
+        for direction in (degraded, other), (other, degraded):
             cluster.machines.lose(*direction, "numgen random mod 10 0")
 
 
-def take_cpu(cluster, sick):
-    starve(cluster.processes[sick], 0.01)
+def take_cpu(cluster, degraded):
+    starve(cluster.processes[degraded], 0.01)
 
 
 def slow(operations, seconds):
-    return lambda cluster, sick: delay_disk(cluster, sick, operations, seconds)
+    return lambda cluster, degraded: delay_disk(cluster, degraded, operations, seconds)
 
 
 @dataclasses.dataclass
-class Sickness:
+class Degradation:
     role: str
     description: str
     inflict: Callable
@@ -232,18 +232,18 @@ class Sickness:
 
 # With the default sizes, memory would hide the state's disk for minutes. With these, it's full within the scenario.
 FLUSHING = {"load": megabytes, "flags": ("--memory-bytes", "256MiB", "--snapshot-log-bytes", "8MiB"), "seconds": 55}
-SICKNESSES = {
-    "large-packets": Sickness("leader", "its packets over 1,400 bytes don't reach the followers", lose_large_packets, pages),
-    "closed-port": Sickness("follower", "a firewall closes its peer port", close_peer_port),
-    "distant-leader": Sickness("leader", "its packets take 50 ms", delay_packets),
-    "distant-follower": Sickness("follower", "its packets take 50 ms", delay_packets),
-    "packet-loss": Sickness("leader", "it loses 10% of its packets", lose_a_tenth),
-    "little-cpu": Sickness("leader", "it runs 1% of the time", take_cpu),
-    "hanging-log": Sickness("leader", "syncs of its log hang", slow("log-syncs", FOREVER)),
-    "hanging-reads": Sickness("leader", "reads of its state hang; `GET` of cold keys", slow("state-reads", FOREVER), cold_reads),
-    "slow-reads": Sickness("leader", "reads of its state take 100 ms; `APPEND` to cold keys", slow("state-reads", 0.1), cold_writes),
-    "hanging-state": Sickness("leader", "syncs of its state hang; 2 MB/s of writes", slow("state-syncs", FOREVER), **FLUSHING),
-    "slow-state": Sickness("leader", "syncs of its state take 0.5 s; 2 MB/s of writes", slow("state-syncs", 0.5), **FLUSHING),
+DEGRADATIONS = {
+    "large-packets": Degradation("leader", "its packets over 1,400 bytes don't reach the followers", lose_large_packets, pages),
+    "closed-port": Degradation("follower", "a firewall closes its peer port", close_peer_port),
+    "distant-leader": Degradation("leader", "its packets take 50 ms", delay_packets),
+    "distant-follower": Degradation("follower", "its packets take 50 ms", delay_packets),
+    "packet-loss": Degradation("leader", "it loses 10% of its packets", lose_a_tenth),
+    "little-cpu": Degradation("leader", "it runs 1% of the time", take_cpu),
+    "hanging-log": Degradation("leader", "syncs of its log hang", slow("log-syncs", FOREVER)),
+    "hanging-reads": Degradation("leader", "reads of its state hang; `GET` of cold keys", slow("state-reads", FOREVER), cold_reads),
+    "slow-reads": Degradation("leader", "reads of its state take 100 ms; `APPEND` to cold keys", slow("state-reads", 0.1), cold_writes),
+    "hanging-state": Degradation("leader", "syncs of its state hang; 2 MB/s of writes", slow("state-syncs", FOREVER), **FLUSHING),
+    "slow-state": Degradation("leader", "syncs of its state take 0.5 s; 2 MB/s of writes", slow("state-syncs", 0.5), **FLUSHING),
 }
 
 
@@ -269,46 +269,46 @@ class Row:
         self.add("failovers", ", ".join(f"{count} ({reason})" for reason, count in changes.items()) or 0, not changes)
 
 
-def sick_server(cluster, options, row):
-    sickness = SICKNESSES[options.trial]
-    if sickness.load in (cold_reads, cold_writes):
+def degraded_server(cluster, options, row):
+    degradation = DEGRADATIONS[options.trial]
+    if degradation.load in (cold_reads, cold_writes):
         cluster.store_cold_keys()
     cluster.begin()
     ledger = Ledger()
-    loads = [ledger, sickness.load()] if sickness.load else [ledger]
+    loads = [ledger, degradation.load()] if degradation.load else [ledger]
     ledger.await_replies()
     # Problems that were there before the fault don't count as its diagnosis.
     earlier = {server: cluster.causes(server) for server in SERVERS}
-    sick = cluster.give_route_role(sickness.role)
-    diagnose = lambda: ", ".join(f"`{cause}`" for cause in sorted(cluster.causes(sick) - earlier[sick]))
-    row.add("sick server", f"{sickness.role}: {sickness.description}")
+    degraded = cluster.give_route_role(degradation.role)
+    diagnose = lambda: ", ".join(f"`{cause}`" for cause in sorted(cluster.causes(degraded) - earlier[degraded]))
+    row.add("degraded server", f"{degradation.role}: {degradation.description}")
     if options.short:
-        sickness.inflict(cluster, sick)
+        degradation.inflict(cluster, degraded)
         row.add("`doctor` names it", wait_for("the doctor to name the server", diagnose))
-        wait_for("the proxy to leave", lambda: cluster.route() != sick)
+        wait_for("the proxy to leave", lambda: cluster.route() != degraded)
         for load in loads:
             load.await_replies()
             load.stop()
     else:
-        measure_recovery(cluster, row, sickness, sick, loads, diagnose)
+        measure_recovery(cluster, row, degradation, degraded, loads, diagnose)
     row.add_errors([error for load in loads for error in load.errors()])
     lost, doubled = ledger.lost_and_doubled()
     row.add("lost / doubled", f"{lost} / {doubled}", lost == doubled == 0)
 
 
-def measure_recovery(cluster, row, sickness, sick, loads, diagnose):
-    """Runs the loads with the server sick, and then with that server stopped."""
+def measure_recovery(cluster, row, degradation, degraded, loads, diagnose):
+    """Runs the loads with the server degraded, and then with that server stopped."""
     began = now()
     deadline, causes = began + RECOVERY_SECONDS_MAX, None
-    sickness.inflict(cluster, sick)
+    degradation.inflict(cluster, degraded)
     while not causes and now() < deadline:
         time.sleep(1)
         causes = diagnose()
     row.add("`doctor` names it", f"after {now() - began:.0f} s: {causes}" if causes else "no", causes and now() <= deadline)
-    time.sleep(max(0, began + sickness.seconds - now()))
-    progress(f"server {sick} is sick, {cluster.info(others(sick)[0])['raft_leader']} leads, and the proxy uses {cluster.route()}")
+    time.sleep(max(0, began + degradation.seconds - now()))
+    progress(f"server {degraded} is degraded, {cluster.info(others(degraded)[0])['raft_leader']} leads, and the proxy uses {cluster.route()}")
     stopped = now()
-    cluster.stop(sick)
+    cluster.stop(degraded)
     time.sleep(PAUSE_SECONDS_MAX + WINDOW_SECONDS)
     ended = now()
     for load in loads:
@@ -317,8 +317,8 @@ def measure_recovery(cluster, row, sickness, sick, loads, diagnose):
     pause = max(pause for load in loads for pause in load.pauses(began, stopped))
     row.add("longest pause, s", f"{pause:.1f}", pause <= PAUSE_SECONDS_MAX)
     medians = [(load.median_ms(deadline), load.median_ms(ended)) for load in loads]
-    while_sick, while_stopped = max(medians, key=lambda pair: pair[0] / pair[1])
-    row.add("median by 30 s, ms", f"{while_sick:.1f}", while_sick <= SLOWDOWN_MAX * while_stopped)
+    while_degraded, while_stopped = max(medians, key=lambda pair: pair[0] / pair[1])
+    row.add("median by 30 s, ms", f"{while_degraded:.1f}", while_degraded <= SLOWDOWN_MAX * while_stopped)
     row.add("with it stopped, ms", f"{while_stopped:.1f}")
 
 
@@ -332,7 +332,7 @@ def catch_up(cluster, options, row):
     # Each round of reads is a heartbeat, whose response invites the leader to send its entries again.
     reads = Load(lambda number: ["GET", "ready"], clients=4, rest_seconds=0.01)
     before, began = cluster.machines.received_bytes(follower), now()
-    cluster.start_founder(follower)
+    cluster.start_initial_member(follower)
     wait_for("the follower", lambda: int(cluster.info(follower)["raft_applied_index"]) >= goal)
     seconds = now() - began
     reads.stop()
@@ -360,7 +360,7 @@ def zones(cluster, options, row):
     is_home, ended = cluster.route() == home, now()
     reads.stop()
     writes.stop()
-    row.add("sound cluster", f"20 ms between zones, and a light load for {minutes:g} min")
+    row.add("healthy cluster", f"20 ms between zones, and a light load for {minutes:g} min")
     row.add("proxy in its own zone", f"after {settling:.0f} s" if is_home else "no", is_home)
     row.add("median read / write, ms", f"{reads.median_ms(ended):.0f} / {writes.median_ms(ended):.0f}")
     row.add_errors(reads.errors() + writes.errors())
@@ -374,14 +374,14 @@ def full_load(cluster, options, row):
     benchmark = ["redis-benchmark", "-p", PORT, "-c", 17, "-P", 16, "-r", 100_000, "-n", 2_000_000_000, "--csv"]
     loads = [cluster.spawn("load", [*benchmark, *words]) for words in commands]
     time.sleep(60 * minutes)
-    row.add("sound cluster", f"full load for {minutes:g} min")
+    row.add("healthy cluster", f"full load for {minutes:g} min")
     row.add("requests", f"{sum(int(cluster.info(server, 'stats')['total_commands_processed']) for server in SERVERS):,}")
     # redis-benchmark ends at its first error.
     row.add_errors([cluster.log("load") for load in loads if load.poll() is not None])
     row.add_changes(cluster.changes() - before)
 
 
-SCENARIOS = {**dict.fromkeys(SICKNESSES, sick_server), "zones": zones, "catch-up": catch_up, "full-load": full_load}
+SCENARIOS = {**dict.fromkeys(DEGRADATIONS, degraded_server), "zones": zones, "catch-up": catch_up, "full-load": full_load}
 # These run alone, because their loads would slow the disks and CPUs of other scenarios.
 HEAVY = ["hanging-state", "slow-state", "full-load"]
 # These have outcomes that don't depend on the machine's speed.
@@ -390,7 +390,7 @@ SHORT = ["large-packets", "closed-port", "hanging-reads", "catch-up"]
 
 def trial(options):
     """Runs one scenario, and prints its cells as JSON. Fails if a target is missed."""
-    row, flags = Row(), SICKNESSES[options.trial].flags if options.trial in SICKNESSES else ()
+    row, flags = Row(), DEGRADATIONS[options.trial].flags if options.trial in DEGRADATIONS else ()
     with Testbed(options, *flags) as cluster:
         SCENARIOS[options.trial](cluster, options, row)
         print(json.dumps(row.cells))

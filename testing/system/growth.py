@@ -53,7 +53,7 @@ def main():
         cluster.leader(among=[2])
         wait_for("the removal", lambda: len(cluster.call(2, "PONTOON", "MEMBERS")) == 1)
         cluster.stop(1)
-        shutil.rmtree(cluster.folder / "1")
+        shutil.rmtree(cluster.directory / "1")
 
         for factor in range(1, 4):
             grow(cluster, 2, factor * keys, (factor + 1) * keys, arguments.random_bytes)

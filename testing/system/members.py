@@ -75,7 +75,7 @@ def stages(cluster):
     def replace(server):
         member = cluster.info(server)["raft_node_id"].encode()
         cluster.stop(server)
-        shutil.rmtree(cluster.folder / str(server))
+        shutil.rmtree(cluster.directory / str(server))
         cluster.join(server)
         cluster.await_voters(gone=member)
 

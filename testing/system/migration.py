@@ -32,17 +32,17 @@ def commands_of_the_manual(port):
 
 def point_name_at(cluster, host):
     """The file `address` stands for the DNS."""
-    (cluster.folder / "address.new").write_text(host)
-    (cluster.folder / "address.new").rename(cluster.folder / "address")
+    (cluster.directory / "address.new").write_text(host)
+    (cluster.directory / "address.new").rename(cluster.directory / "address")
 
 
 def move_application(cluster):
     redis = ["redis-server", "--bind", OLD, "--port", cluster.port, "--protected-mode", "no", "--save", ""]
-    cluster.spawn("redis", redis, cwd=cluster.folder)
+    cluster.spawn("redis", redis, cwd=cluster.directory)
     cluster.await_log("redis", "Ready to accept")
     point_name_at(cluster, OLD)
     command = client_command("node-applications", "bullmq_move.js", cluster.port)
-    application = cluster.spawn("application", command, cwd=cluster.folder)
+    application = cluster.spawn("application", command, cwd=cluster.directory)
     cluster.await_log("application", "running")
 
     first, *others = commands_of_the_manual(cluster.port)
@@ -57,16 +57,16 @@ def move_application(cluster):
         accepted = [0, 3] if line.startswith("pontoon compare ") else [0]
         assert subprocess.run(["bash", "-c", line]).returncode in accepted, line
     assert importer.wait(600) == 0, "the import has failed"
-    (cluster.folder / "moved").touch()
+    (cluster.directory / "moved").touch()
     assert application.wait(600) == 0, "the application has failed"
     progress(cluster.log("application"))
 
 
 def import_from_kvrocks(cluster):
     # Kvrocks refuses a port that is in use at another address.
-    port, folder = cluster.port + 4, cluster.folder / "kvrocks"
-    flags = ["--bind", "127.0.0.1", "--port", port, "--dir", folder, "--workers", 1, "--log-dir", "stdout"]
-    folder.mkdir()
+    port, directory = cluster.port + 4, cluster.directory / "kvrocks"
+    flags = ["--bind", "127.0.0.1", "--port", port, "--dir", directory, "--workers", 1, "--log-dir", "stdout"]
+    directory.mkdir()
     cluster.spawn("kvrocks", [TOOLS / "kvrocks/bin/kvrocks", *flags])
     cluster.await_log("kvrocks", "eady to accept")
     source = Connection(port)
@@ -87,7 +87,7 @@ options = argument_parser(__doc__, 17000).parse_args()
 install("redis", "kvrocks", "node-applications")
 with Cluster(options.pontoon, options.port, *PATIENT) as cluster:
     cluster.up()
-    (cluster.folder / "pontoon").symlink_to(options.pontoon)
-    os.environ.update(PATH=f"{cluster.folder}:{os.environ['PATH']}", PONTOON_SERVERS=cluster.addresses())
+    (cluster.directory / "pontoon").symlink_to(options.pontoon)
+    os.environ.update(PATH=f"{cluster.directory}:{os.environ['PATH']}", PONTOON_SERVERS=cluster.addresses())
     move_application(cluster)
     import_from_kvrocks(cluster)

@@ -14,24 +14,24 @@ USERS = (ROOT / "docs/operations/users.md").read_text()
 TUTORIAL = (ROOT / "docs/tutorial.md").read_text()
 
 
-def make_certificates(folder):
+def make_certificates(directory):
     for command in re.findall(r"^openssl .*", TLS, re.MULTILINE):
-        run("bash", "-ec", command, cwd=folder, stderr=subprocess.STDOUT)
-    (folder / "client").mkdir()
-    for file in folder.glob("authority.*"):
-        shutil.copy(file, folder / "client")
+        run("bash", "-ec", command, cwd=directory, stderr=subprocess.STDOUT)
+    (directory / "client").mkdir()
+    for file in directory.glob("authority.*"):
+        shutil.copy(file, directory / "client")
     for command in re.findall(r"^openssl .*server\..*", TLS, re.MULTILINE):
         for_client = re.sub('subjectAltName=[^"]*', "extendedKeyUsage=clientAuth", command)
-        run("bash", "-ec", for_client, cwd=folder / "client", stderr=subprocess.STDOUT)
+        run("bash", "-ec", for_client, cwd=directory / "client", stderr=subprocess.STDOUT)
     for certificate in "server.pem", "client/server.pem":
-        run("openssl", "verify", "-x509_strict", "-CAfile", "authority.pem", certificate, cwd=folder)
+        run("openssl", "verify", "-x509_strict", "-CAfile", "authority.pem", certificate, cwd=directory)
 
 
 def follow_tutorial(cluster):
     """Types each command, and expects the page's output. Only ports, timeouts, the leader's pid and the entry differ."""
     own = {str(port): str(port - 7000 + cluster.port) for port in (7000, 7101, 8101)}
     servers = ",".join(map(cluster.address, SERVERS))
-    terminal = {"cwd": cluster.folder, "env": cluster.environment | {"PONTOON_SERVERS": servers}}
+    terminal = {"cwd": cluster.directory, "env": cluster.environment | {"PONTOON_SERVERS": servers}}
     programs = {"pontoon": [cluster.binary], "redis-cli": ["redis-cli", "--no-raw"], "kill": ["bash", "-c", 'kill "$@"', "-"]}
     steps = re.findall(r"^\$ (.*)\n((?:[^$`].*\n)*)", TUTORIAL, re.MULTILINE)
     assert len(steps) > 10, "the commands are found"
@@ -65,9 +65,9 @@ def follow_tutorial(cluster):
 options = argument_parser(__doc__, 17000).parse_args()
 install("redis", "python-strict", "node-clients")
 with Cluster(options.pontoon, options.port, *PATIENT) as cluster:
-    make_certificates(cluster.folder)
-    cluster.up("--tls-cert-file", cluster.folder / "server.pem", "--tls-key-file", cluster.folder / "server.key")
-    port, authority = cluster.ports()[0], cluster.folder / "authority.pem"
+    make_certificates(cluster.directory)
+    cluster.up("--tls-cert-file", cluster.directory / "server.pem", "--tls-key-file", cluster.directory / "server.key")
+    port, authority = cluster.ports()[0], cluster.directory / "authority.pem"
 
     client = f"redis.Redis('127.0.0.1', {port}, ssl=True, ssl_ca_certs='{authority}')"
     run(TOOLS / "python-strict/bin/python", "-c", f"import redis; assert {client}.set('greeting', 'hello')")

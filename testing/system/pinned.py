@@ -73,7 +73,7 @@ def main():
         cluster.found()
         cluster.start_proxy(*PATIENT)
         cluster.run("pin", ",".join(f"{database}:{pin}" for database, (_, _, pin, _) in APPLICATIONS.items()))
-        until, processes = cluster.folder / "until", {}
+        until, processes = cluster.directory / "until", {}
         end.callback(until.touch)
         environment = {**os.environ, "PONTOON_CI_UNTIL": str(until), "PONTOON_CI_PAUSE": str(pause)}
         for database, (tool, script, *_) in APPLICATIONS.items():

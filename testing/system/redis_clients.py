@@ -8,7 +8,7 @@ from cluster import PATIENT, Cluster, argument_parser, install, run, run_client
 options = argument_parser(__doc__, 17000).parse_args()
 install("redis", "python-clients", "node-clients")
 with Cluster(options.pontoon, options.port, *PATIENT) as cluster:
-    certificate, key = cluster.folder / "certificate.pem", cluster.folder / "key.pem"
+    certificate, key = cluster.directory / "certificate.pem", cluster.directory / "key.pem"
     request = "openssl req -x509 -newkey rsa:2048 -nodes -days 2 -subj /CN=localhost -addext subjectAltName=DNS:localhost"
     run(*request.split(), "-keyout", key, "-out", certificate, stderr=subprocess.STDOUT)
     cluster.up("--tls-cert-file", certificate, "--tls-key-file", key)

@@ -137,7 +137,7 @@ def compare_replies(ports, count):
 
 
 def start_redis(cluster, port, file):
-    flags = ["--port", port, "--bind", "127.0.0.1", "--dir", cluster.folder, "--dbfilename", file, "--save", ""]
+    flags = ["--port", port, "--bind", "127.0.0.1", "--dir", cluster.directory, "--dbfilename", file, "--save", ""]
     cluster.spawn(file, ["redis-server", *flags, "--repl-diskless-sync-delay", 0, "--loadmodule", options.module])
     eventually(lambda: Connection(port).call("DBSIZE"))
     return Connection(port)
@@ -149,7 +149,7 @@ def move_documents(cluster, redis, url):
     for key, document in documents.items():
         redis.call("JSON.SET", key, "$", json.dumps(document))
     pontoon = Connection(cluster.port + 1)
-    tool = lambda *words: run(cluster.binary, *words, "--servers", cluster.addresses(), cwd=cluster.folder)
+    tool = lambda *words: run(cluster.binary, *words, "--servers", cluster.addresses(), cwd=cluster.directory)
 
     def check(way, server):
         assert all(server.call("JSON.GET", key) == redis.call("JSON.GET", key) for key in documents), way
@@ -160,7 +160,7 @@ def move_documents(cluster, redis, url):
         tool("import", *source)
         check(f"import of {way}", pontoon)
         pontoon.call("FLUSHALL")
-    cluster.spawn("import", [cluster.binary, "import", url, "--servers", cluster.addresses()], cwd=cluster.folder)
+    cluster.spawn("import", [cluster.binary, "import", url, "--servers", cluster.addresses()], cwd=cluster.directory)
     wait_for("the snapshot", lambda: int(pontoon.call("DBSIZE")) == len(documents))
     redis.call("JSON.ARRAPPEND", "array", "$", "1e2")
     redis.call("JSON.MSET", "object", "$.new", "null", "small:1", "$", "{}")

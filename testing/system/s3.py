@@ -14,8 +14,8 @@ CURL = ["curl", "--silent", "--fail-with-body", "--aws-sigv4", f"aws:amz:{REGION
 CURL += ["--header", "x-amz-content-sha256: UNSIGNED-PAYLOAD"]
 
 GARAGE_SETTINGS = """
-metadata_dir = "{folder}/meta"
-data_dir = "{folder}/data"
+metadata_dir = "{directory}/meta"
+data_dir = "{directory}/data"
 replication_factor = 1
 rpc_bind_addr = "127.0.0.1:{rpc_port}"
 rpc_secret = "{secret}"
@@ -33,14 +33,14 @@ class S3:
 
     def __init__(self, programs, kind, port):
         install(kind)
-        self.programs, self.kind, self.port, self.folder = programs, kind, port, programs.folder / "s3"
+        self.programs, self.kind, self.port, self.directory = programs, kind, port, programs.directory / "s3"
         self.endpoint = f"http://127.0.0.1:{port}"
-        self.folder.mkdir()
+        self.directory.mkdir()
         os.environ.update(AWS_ENDPOINT=self.endpoint, AWS_REGION=REGION, AWS_ACCESS_KEY_ID=KEY, AWS_SECRET_ACCESS_KEY=SECRET)
         os.environ.update(MINIO_ROOT_USER=KEY, MINIO_ROOT_PASSWORD=SECRET, MINIO_BROWSER="off", MINIO_UPDATE="off")
-        os.environ.update(GARAGE_CONFIG_FILE=f"{self.folder}/garage.toml", no_proxy="127.0.0.1")
-        settings = GARAGE_SETTINGS.format(folder=self.folder, port=port, rpc_port=port + 1, secret=SECRET, region=REGION)
-        (self.folder / "garage.toml").write_text(settings)
+        os.environ.update(GARAGE_CONFIG_FILE=f"{self.directory}/garage.toml", no_proxy="127.0.0.1")
+        settings = GARAGE_SETTINGS.format(directory=self.directory, port=port, rpc_port=port + 1, secret=SECRET, region=REGION)
+        (self.directory / "garage.toml").write_text(settings)
         self.start()
         if kind == "garage":
             self.set_up_garage()
@@ -52,11 +52,11 @@ class S3:
         parts = {"s3": 0, "master": 1, "volume": 2, "filer": 3}
         weed_ports = [f"-{part}.port={self.port + distance}" for part, distance in parts.items()]
         commands = {
-            "minio": [programs / "minio", "server", self.folder / "data", "--address", f"127.0.0.1:{self.port}"],
-            "seaweedfs": [programs / "weed", "server", "-s3", "-ip=127.0.0.1", f"-dir={self.folder}", "-master.volumeSizeLimitMB=64", *weed_ports],
+            "minio": [programs / "minio", "server", self.directory / "data", "--address", f"127.0.0.1:{self.port}"],
+            "seaweedfs": [programs / "weed", "server", "-s3", "-ip=127.0.0.1", f"-dir={self.directory}", "-master.volumeSizeLimitMB=64", *weed_ports],
             "garage": [programs / "garage", "server"],
         }
-        self.process = self.programs.spawn(self.kind, commands[self.kind], cwd=self.folder)
+        self.process = self.programs.spawn(self.kind, commands[self.kind], cwd=self.directory)
         wait_for(self.kind, lambda: socket.create_connection(("127.0.0.1", self.port)))
 
     def stop(self):
@@ -75,8 +75,8 @@ class S3:
         command = [*CURL, "--request", method, "--data", "", f"{self.endpoint}/{path}"]
         wait_for(f"{method} {path}", lambda: [run(*command)], errors=AssertionError)
 
-    def upload(self, folder):
-        """Copies a folder into the bucket, under its own name."""
-        files = (path for path in folder.rglob("*") if path.is_file())
-        lines = (f'upload-file = "{path}"\nurl = "{self.endpoint}/{BUCKET}/{path.relative_to(folder.parent)}"\n' for path in files)
+    def upload(self, directory):
+        """Copies a directory into the bucket, under its own name."""
+        files = (path for path in directory.rglob("*") if path.is_file())
+        lines = (f'upload-file = "{path}"\nurl = "{self.endpoint}/{BUCKET}/{path.relative_to(directory.parent)}"\n' for path in files)
         run(*CURL, "--no-progress-meter", "--parallel", "--parallel-max", 8, "--fail-early", "--config", "-", input="".join(lines))

@@ -53,23 +53,23 @@ class Results:
 
 
 class Suite:
-    def __init__(self, options, folder):
-        self.options, self.folder = options, folder
+    def __init__(self, options, directory):
+        self.options, self.directory = options, directory
         parts = ["--wildcards", "*/tests", "*/src/version.h", "*/src/commands"]
-        run("tar", "-xzf", TOOLS / "redis-suite/valkey.tar.gz", "--strip-components", 1, *parts, cwd=folder)
+        run("tar", "-xzf", TOOLS / "redis-suite/valkey.tar.gz", "--strip-components", 1, *parts, cwd=directory)
         switches = [options.short, options.short or options.redis or options.compare]
-        run(SYSTEM / "valkey/adapt", *("true" if switch else "false" for switch in switches), cwd=folder)
-        self.version = re.search(r'#define VALKEY_VERSION "(.*)"', (folder / "src/version.h").read_text())[1]
+        run(SYSTEM / "valkey/adapt", *("true" if switch else "false" for switch in switches), cwd=directory)
+        self.version = re.search(r'#define VALKEY_VERSION "(.*)"', (directory / "src/version.h").read_text())[1]
         listed = lambda name: (SYSTEM / "valkey" / name).read_text().splitlines()
         self.skips_of_redis = listed("skips-redis") + (listed("skips-short") if options.short else [])
         # The proxy refuses MONITOR, which shows only one server.
         self.skips = listed("skips") + self.skips_of_redis + (["/MONITOR"] if options.proxy else [])
 
     def run(self, unit, port, skips, tags=TAGS):
-        (self.folder / "skips").write_text("\n".join(skips) + "\n")
+        (self.directory / "skips").write_text("\n".join(skips) + "\n")
         command = f"tclsh tests/test_helper.tcl --host 127.0.0.1 --port {port} --single unit/{unit} --skipfile skips"
         command += f" --tags '{tags}' --durable --no-latency --ignore-digest --ignore-encoding --timeout 300 2>&1"
-        output = subprocess.run(command, shell=True, cwd=self.folder, stdout=subprocess.PIPE).stdout.decode(errors="replace")
+        output = subprocess.run(command, shell=True, cwd=self.directory, stdout=subprocess.PIPE).stdout.decode(errors="replace")
         if self.options.verbose:
             progress(output)
         return Results(output)
@@ -78,7 +78,7 @@ class Suite:
         """Starts a new Redis, because a failed test can leave any setting behind."""
         port = self.options.port + 10
         with Programs() as programs:
-            flags = ["--bind", "127.0.0.1", "--dir", programs.folder, "--save", "", "--enable-debug-command", "local"]
+            flags = ["--bind", "127.0.0.1", "--dir", programs.directory, "--save", "", "--enable-debug-command", "local"]
             programs.spawn("redis", ["redis-server", "--port", port, *flags])
             programs.await_log("redis", "Ready to accept")
             return self.run(unit, port, self.skips_of_redis, tags)
@@ -133,7 +133,7 @@ def main():
     # The suite sends one request after another. In memory, none of them waits for a disk.
     keep_data_in_memory()
     with Cluster(options.pontoon, options.port, *PATIENT, "--key-bytes-max", "128KiB") as cluster:
-        suite = Suite(options, cluster.folder)
+        suite = Suite(options, cluster.directory)
         if not options.redis:
             cluster.up()
         own, of_redis = run_units(options, suite)

@@ -92,8 +92,8 @@ pub enum Cause {
     WriteStalls,
     /// The server's clock differs from those of the others.
     WrongClock,
-    /// Commands have found damaged values.
-    DamagedKeys,
+    /// Commands have found corrupt values.
+    CorruptKeys,
     /// A cluster limit keeps refusing requests, which may block a job queue.
     OverLimit,
     /// The server's disk will soon be full.
@@ -112,7 +112,7 @@ pub enum Cause {
     OldBackup,
     /// The archive lacks recent writes.
     LateArchive,
-    /// The archive has a gap or a damaged object.
+    /// The archive has a gap or a corrupt object.
     ArchiveGap,
     /// No server of a shard answers.
     SilentShard,

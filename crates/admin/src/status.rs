@@ -16,8 +16,9 @@ pub struct ServerStatus {
     pub cluster_name: String,
     /// 16 hex digits. `None`: the server hasn't applied the cluster's first entries.
     pub cluster_id: Option<String>,
-    /// Ids of the cluster's first members. A restored cluster has its old name, but a new founder.
-    pub founders: Vec<u64>,
+    /// Ids of the cluster's first members. A restored cluster has its old name, but a new initial
+    /// member.
+    pub initial_members: Vec<u64>,
     /// The slots of the server's shard, such as `"0-8191"`. Node ids and log positions mean nothing
     /// in other shards.
     #[serde(with = "as_text")]
@@ -28,7 +29,7 @@ pub struct ServerStatus {
     /// The server's id in its shard.
     pub node_id: u64,
     /// Identifies the server's data directory. Servers of different clusters may share a `node_id`.
-    pub folder_id: String,
+    pub directory_id: String,
     /// The server's role in `term`.
     pub role: Role,
     /// The newest Raft term that the server knows.
@@ -51,16 +52,16 @@ pub struct ServerStatus {
     pub sessions: u64,
     /// Number of requests without a reply.
     pub waiting: u64,
-    /// Number of keys in which commands have found a damaged value.
-    pub damaged_keys: u64,
+    /// Number of keys in which commands have found a corrupt value.
+    pub corrupt_keys: u64,
     /// On the leader: by how much the cluster's time is ahead of the clocks of most servers.
     pub clock_ahead_ms: u64,
     /// The server's version of Pontoon, such as `0.1.0`.
-    pub program_version: String,
+    pub binary_version: String,
     /// The level of commands and formats that the cluster has enabled.
     pub feature_level: u32,
     /// The version of the users, functions and settings. A shard with a lower one lacks a change.
-    pub definitions_version: u64,
+    pub metadata_version: u64,
     /// Whether the shard was restored, and refuses clients until it has the current users.
     pub is_rejoining: bool,
     /// Whether the feature level can rise.
@@ -75,7 +76,7 @@ pub struct ServerStatus {
     pub proxies: Vec<Proxy>,
     /// The proxies and the archiver that have logged in and used this server in the last 12 s, such
     /// as `the proxy web-1/127.0.0.1:6379`. Each has the same name at all servers.
-    pub visitors: Vec<String>,
+    pub companions: Vec<String>,
     /// Whether the request came through a proxy. The asked address then isn't this server's.
     pub is_proxied: bool,
 }

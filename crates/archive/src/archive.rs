@@ -51,8 +51,8 @@ pub struct Archive {
 
 /// The reason why an object wasn't read.
 pub(crate) enum ReadError {
-    /// The object is lost or damaged. Another one may replace it.
-    Damaged(Failure),
+    /// The object is lost or corrupt. Another one may replace it.
+    Corrupt(Failure),
     /// No private key fits the object's recipients.
     NoKey(Failure),
     /// The store or this machine has failed.
@@ -61,7 +61,7 @@ pub(crate) enum ReadError {
 
 impl From<ReadError> for Failure {
     fn from(error: ReadError) -> Failure {
-        let (ReadError::Damaged(failure) | ReadError::NoKey(failure) | ReadError::Other(failure)) = error;
+        let (ReadError::Corrupt(failure) | ReadError::NoKey(failure) | ReadError::Other(failure)) = error;
         failure
     }
 }
@@ -81,7 +81,7 @@ struct Checked<'a> {
 /// The clusters that have an archive at a location.
 pub fn clusters(store: &dyn Store) -> io::Result<Vec<ClusterId>> {
     let mut clusters: Vec<ClusterId> =
-        store.folders("")?.iter().filter_map(|name| name.parse().ok()).collect();
+        store.directories("")?.iter().filter_map(|name| name.parse().ok()).collect();
     clusters.sort();
     Ok(clusters)
 }
@@ -107,7 +107,7 @@ impl Archive {
         let of =
             |cluster| Archive::new(location, store.clone(), Shard { cluster, id: ShardId::default() }, group);
         if clusters.len() > 1 && args.cluster_id.is_none() {
-            // Some stores still list the folder of a deleted cluster.
+            // Some stores still list the directory of a deleted cluster.
             clusters.retain(|cluster| {
                 !of(*cluster).list(Target::Newest, |_| true).is_ok_and(|found| found.is_empty())
             });
@@ -155,9 +155,9 @@ impl Archive {
     }
 
     pub(crate) fn shards(&self) -> Result<BTreeSet<ShardId>, Failure> {
-        let folders = self.store.folders(&self.shard.cluster.to_string());
-        let folders = folders.map_err(|error| self.location.unusable(error))?;
-        Ok(folders.iter().filter_map(|name| name.parse().ok()).chain([ShardId::default()]).collect())
+        let directories = self.store.directories(&self.shard.cluster.to_string());
+        let directories = directories.map_err(|error| self.location.unusable(error))?;
+        Ok(directories.iter().filter_map(|name| name.parse().ok()).chain([ShardId::default()]).collect())
     }
 
     fn summary(&self) -> String {
@@ -208,9 +208,9 @@ impl Archive {
         ));
         match error.kind() {
             ErrorKind::InvalidData | ErrorKind::UnexpectedEof => {
-                ReadError::Damaged(self.refuse(object, error))
+                ReadError::Corrupt(self.refuse(object, error))
             }
-            ErrorKind::NotFound => ReadError::Damaged(self.refuse(object, "it's listed, but doesn't exist")),
+            ErrorKind::NotFound => ReadError::Corrupt(self.refuse(object, "it's listed, but doesn't exist")),
             NO_KEY => ReadError::NoKey(failure),
             _ => ReadError::Other(failure),
         }
@@ -254,13 +254,13 @@ impl Archive {
         }
         let cluster = cluster.map_or("without an id".to_string(), |cluster| cluster.to_string());
         let reason = format!("it's the state of the cluster {cluster} at {moment}");
-        Err(ReadError::Damaged(self.refuse(base, reason)))
+        Err(ReadError::Corrupt(self.refuse(base, reason)))
     }
 
     pub(crate) fn refuse_base(&self, object: &Object, error: backup::Error) -> ReadError {
         match error {
             backup::Error::Io(error) => self.unreadable(object, error),
-            error => ReadError::Damaged(self.refuse(object, error)),
+            error => ReadError::Corrupt(self.refuse(object, error)),
         }
     }
 
@@ -286,7 +286,7 @@ impl Archive {
                 let frame = reader.recv().expect("a reader sends each of its segments");
                 visit(
                     object,
-                    frame.and_then(|frame| self.decode(object, &frame).map_err(ReadError::Damaged)),
+                    frame.and_then(|frame| self.decode(object, &frame).map_err(ReadError::Corrupt)),
                     &progress,
                 )?;
                 progress.advance(object.bytes);

@@ -10,13 +10,13 @@
 //! ```
 
 mod bases;
+mod check;
 mod progress;
 mod reader;
 mod shards;
 mod split;
 mod spool;
 mod stream;
-mod survey;
 
 use std::{
     io::{self, Read},

@@ -90,7 +90,7 @@ impl PrivateKeys {
                 "--identity-file doesn't decrypt it: add the private key of the archiver's --encrypt-to",
             )),
             Err(DecryptError::Io(error)) => Err(error),
-            Err(error) => Err(io::Error::new(ErrorKind::InvalidData, format!("it's damaged ({error})"))),
+            Err(error) => Err(io::Error::new(ErrorKind::InvalidData, format!("it's corrupt ({error})"))),
         }
     }
 }

@@ -14,7 +14,7 @@ use self::{effects::Effects, write::Write};
 use crate::{
     archive::{Archive, find, warn},
     args::HistoryArgs,
-    restore::{OnDamage, load_base, not_applied, replay, temporary_folder},
+    restore::{OnCorruption, load_base, not_applied, replay, temporary_directory},
     rules::{Catalog, Kind, Moment, Object, Refusal, Target, Timeline, Timelines, Window, apply, time},
 };
 
@@ -41,7 +41,7 @@ pub fn run(args: &HistoryArgs, group: GroupId) -> Result<(), Failure> {
     let (mut is_found, mut end_ms) = (false, u64::MAX);
     for archive in archives.iter().filter(|archive| wanted.is_none_or(|shard| shard == archive.shard.id)) {
         let listing = archive.list(args.start(), |_| true)?;
-        listing.damage(archive).for_each(warn);
+        listing.corruption(archive).for_each(warn);
         let timelines = listing.timelines(|_| true);
         if is_search {
             for (timeline, catalog) in timelines.iter() {
@@ -131,11 +131,11 @@ impl Search<'_> {
             .rfind(is_start)
             .expect("a window begins with a base backup");
         let plan = self.catalog.plan_from(base, last).map_err(|refusal| archive.refusal(&refusal))?;
-        let folder = temporary_folder()?;
-        let mut restoring = load_base(archive, base, folder.path())?;
+        let directory = temporary_directory()?;
+        let mut restoring = load_base(archive, base, directory.path())?;
         let machine = &mut restoring.machine;
         let effects = Effects::watch(pattern, machine);
-        replay(archive, &plan, OnDamage::Warn, |entries, progress| {
+        replay(archive, &plan, OnCorruption::Warn, |entries, progress| {
             let (earlier, searched) = entries.split_at(entries.partition_point(|entry| entry.index < first));
             apply(machine, earlier).map_err(not_applied)?;
             searched.iter().try_for_each(|entry| {

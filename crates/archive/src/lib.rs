@@ -17,7 +17,8 @@
 //! decisions, also without a private key, and a plain copy of an archive is an archive.
 //!
 //! - [`rules`] has all decisions and formats, without I/O. The simulator runs them, too.
-//! - [`store`] is a bucket or a folder. Segments get [`compression`]. [`encryption`] is optional.
+//! - [`store`] is a bucket or a directory. Segments get [`compression`]. [`encryption`] is
+//!   optional.
 //! - [`archive`] reads and checks the objects of one shard.
 //! - [`archiver`] is a client of the cluster that writes them.
 //! - `restore`, [`history`] and [`verify`] are the commands that read them. A [`selection`] is the

@@ -20,12 +20,12 @@ use crate::{
 
 /// The treatment of a segment that can't be read, although others have its entries.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) enum OnDamage {
+pub(crate) enum OnCorruption {
     Warn,
     Fail,
 }
 
-/// Writes the state at a target into the unfinished folder `data`. Returns it with its plan. An
+/// Writes the state at a target into the unfinished directory `data`. Returns it with its plan. An
 /// earlier base of the same timeline replaces one that can't be read.
 pub(crate) fn load(
     archive: &Archive,
@@ -36,29 +36,29 @@ pub(crate) fn load(
     for name in &listing.strangers {
         warn(format_args!("ignoring {name}: no archiver writes an object with this name"));
     }
-    listing.damage(archive).for_each(warn);
+    listing.corruption(archive).for_each(warn);
     let plan = listing.timelines(|_| true).plan(target).map_err(|refusal| archive.refusal(&refusal))?;
     execute(archive, plan, data)
 }
 
 fn execute(archive: &Archive, mut plan: Plan, data: &Path) -> Result<(Restoring, Plan), Failure> {
-    let (mut damaged, mut locked) = (Vec::new(), Vec::new());
+    let (mut corrupt, mut locked) = (Vec::new(), Vec::new());
     let mut restoring = loop {
         let error = match load_base(archive, &plan.base, data) {
             Ok(restoring) => break restoring,
             Err(error) => error,
         };
         match error {
-            ReadError::Damaged(_) => damaged.push(plan.base),
+            ReadError::Corrupt(_) => corrupt.push(plan.base),
             ReadError::NoKey(_) => locked.push(plan.base.recipients),
             ReadError::Other(failure) => return Err(failure),
         }
-        let is_usable = |object: &Object| !damaged.contains(object) && !locked.contains(&object.recipients);
+        let is_usable = |object: &Object| !corrupt.contains(object) && !locked.contains(&object.recipients);
         let Some(other) = plan_again(archive, &plan, is_usable)? else { return Err(error.into()) };
         warn(Failure::from(error));
         plan = other;
     };
-    replay(archive, &plan, OnDamage::Warn, |entries, _| {
+    replay(archive, &plan, OnCorruption::Warn, |entries, _| {
         apply(&mut restoring.machine, entries).map_err(not_applied)
     })?;
     Ok((restoring, plan))
@@ -97,7 +97,7 @@ pub(crate) fn load_base(archive: &Archive, base: &Object, data: &Path) -> Result
     let members = restoring.machine.members();
     archive.check_identity(base, (members.cluster.id, Moment::of(&restoring.machine)))?;
     if members.slots.shard() != archive.shard.id {
-        return Err(ReadError::Damaged(
+        return Err(ReadError::Corrupt(
             archive.refuse(base, format_args!("it has the slots {}", members.slots)),
         ));
     }
@@ -133,7 +133,7 @@ fn split_off(archive: &Archive, base: &Object, parent: ShardId, data: &Path) -> 
 pub(crate) fn replay(
     archive: &Archive,
     plan: &Plan,
-    on_damage: OnDamage,
+    on_corruption: OnCorruption,
     mut visit: impl FnMut(&[Entry], &Progress) -> Result<(), Failure>,
 ) -> Result<(), Failure> {
     const OWN: &str = env!("CARGO_PKG_VERSION");
@@ -147,7 +147,7 @@ pub(crate) fn replay(
         let (origin, segment) = match read {
             Ok(read) => read,
             Err(ReadError::Other(failure)) => return Err(failure),
-            Err(ReadError::Damaged(failure)) if on_damage == OnDamage::Fail => return Err(failure),
+            Err(ReadError::Corrupt(failure)) if on_corruption == OnCorruption::Fail => return Err(failure),
             Err(error) => {
                 skipped.push((object.last.index, error));
                 return Ok(());
@@ -165,7 +165,7 @@ pub(crate) fn replay(
         return Err(culprit(&mut skipped, chain.last().index));
     }
     for (_, error) in skipped {
-        if let ReadError::Damaged(failure) = error {
+        if let ReadError::Corrupt(failure) = error {
             warn(format_args!("another archiver's copy was used: {failure}"));
         }
     }
@@ -182,8 +182,8 @@ pub(crate) fn not_applied(error: StoreError) -> Failure {
     Failure::new(format_args!("cannot replay the log: {error}"))
 }
 
-/// A folder in TMPDIR for a state that is only looked at.
-pub(crate) fn temporary_folder() -> Result<TempDir, Failure> {
+/// A directory in TMPDIR for a state that is only looked at.
+pub(crate) fn temporary_directory() -> Result<TempDir, Failure> {
     tempfile::Builder::new().prefix("pontoon-replay").tempdir().map_err(|error| {
         Failure::new(format_args!("cannot write to {}: {error}; set TMPDIR", env::temp_dir().display()))
     })

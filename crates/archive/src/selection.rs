@@ -72,7 +72,7 @@ impl Selection {
         self.0.iter().filter(|part| part.is_present).map(|part| part.archive.shard.id).collect()
     }
 
-    /// Writes a shard's state into the unfinished folder `data`. Returns it with a sentence that
+    /// Writes a shard's state into the unfinished directory `data`. Returns it with a sentence that
     /// names the moment.
     pub fn load(&self, shard: ShardId, scope: Scope, data: &Path) -> Result<(Restoring, String), Failure> {
         let part = self.part(shard).ok_or_else(|| no_shard(&self.0[0].archive, shard))?;
@@ -169,7 +169,7 @@ impl Part {
             }
             (Target::Before(_), Ok(plan)) => time_after(&archive, &listing, &plan)?,
             (Target::Before(_), Err(refusal)) => {
-                listing.damage(&archive).for_each(warn);
+                listing.corruption(&archive).for_each(warn);
                 return Err(Failure::new(archive.about(archive.refusal(&refusal))));
             }
         };

@@ -1,9 +1,9 @@
-//! The place of an archive or a backup: a bucket of S3, or a folder.
+//! The place of an archive or a backup: a bucket of S3, or a directory.
 //!
 //! Servers that speak S3 differ. So this module needs no conditional writes, no order of listings,
 //! and no times or checksums of the server.
 
-mod folder;
+mod directory;
 mod s3;
 
 use std::{
@@ -36,12 +36,12 @@ pub trait Store: fmt::Debug + Send + Sync {
     /// Reads an object, which has this size.
     fn get(&self, name: &str, bytes: u64) -> io::Result<Box<dyn Read + '_>>;
 
-    /// Visits the name and size of each object in a folder, in any order. May leave out those with
-    /// names up to `after`.
-    fn list(&self, folder: &str, after: Option<&str>, visit: &mut dyn FnMut(&str, u64)) -> io::Result<()>;
+    /// Visits the name and size of each object in a directory, in any order. May leave out those
+    /// with names up to `after`.
+    fn list(&self, directory: &str, after: Option<&str>, visit: &mut dyn FnMut(&str, u64)) -> io::Result<()>;
 
-    /// The names of the folders in a folder.
-    fn folders(&self, folder: &str) -> io::Result<Vec<String>>;
+    /// The names of the directories in a directory.
+    fn directories(&self, directory: &str) -> io::Result<Vec<String>>;
 
     /// Deletes objects. A missing one is no error.
     fn delete(&self, names: Vec<String>) -> io::Result<()>;
@@ -66,7 +66,7 @@ impl Location {
     /// Prepares the access, but sends no request yet.
     pub fn open(&self) -> Result<Arc<dyn Store>, Failure> {
         match self {
-            Location::Path(path) => Ok(Arc::new(folder::Folder(path.clone()))),
+            Location::Path(path) => Ok(Arc::new(directory::Directory(path.clone()))),
             Location::S3 { bucket, prefix } => match s3::Bucket::new(bucket, prefix) {
                 Ok(bucket) => Ok(Arc::new(bucket)),
                 Err(error) => Err(self.unusable(error)),
@@ -108,7 +108,7 @@ impl fmt::Display for Location {
 pub struct Scratch(pub File);
 
 impl Scratch {
-    pub fn new(folder: &Path) -> io::Result<Scratch> {
-        tempfile::tempfile_in(folder).map(Scratch)
+    pub fn new(directory: &Path) -> io::Result<Scratch> {
+        tempfile::tempfile_in(directory).map(Scratch)
     }
 }

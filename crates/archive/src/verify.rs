@@ -11,7 +11,7 @@ use pontoon_storage::new_cluster::Restoring;
 use crate::{
     archive::{Archive, Listing},
     args::now_ms,
-    restore::{OnDamage, load_base, not_applied, replay, temporary_folder},
+    restore::{OnCorruption, load_base, not_applied, replay, temporary_directory},
     rules::{Catalog, Kind, Object, Refusal, Target, Window, apply, time},
     selection::describe_end,
 };
@@ -27,7 +27,7 @@ struct State {
 }
 
 /// Checks all objects and replays the whole log of each shard, in TMPDIR. For each, returns the
-/// damage in its newest state, and a sentence that describes its archive.
+/// corruption in its newest state, and a sentence that describes its archive.
 ///
 /// # Errors
 ///
@@ -71,7 +71,7 @@ fn check_listing(
     if let Some(name) = listing.strangers.first() {
         return Err(Failure::new(format_args!("no archiver writes an object such as {name}: move it away")));
     }
-    listing.damage(archive).try_for_each(Err)?;
+    listing.corruption(archive).try_for_each(Err)?;
     let (timelines, mut newest) = (listing.timelines(|_| true), None);
     for (_, catalog) in timelines.iter().filter(|(_, catalog)| catalog.fork().is_none()) {
         for window in catalog.windows() {
@@ -102,11 +102,11 @@ fn check_listing(
 }
 
 fn replay_window(archive: &Archive, catalog: &Catalog, window: &Window) -> Result<State, Failure> {
-    let folder = temporary_folder()?;
+    let directory = temporary_directory()?;
     let range = window.first.index..=window.last.index;
     let mut bases = catalog.objects(Kind::Base).iter().filter(|base| range.contains(&base.last.index));
     let mut earlier = bases.next().expect("a window begins with a base backup");
-    let mut restoring = load_base(archive, earlier, folder.path())?;
+    let mut restoring = load_base(archive, earlier, directory.path())?;
     for base in bases {
         let expected = archive.check_base(base)?;
         restoring = match advance(archive, catalog, restoring, earlier, base.last.index)? {
@@ -124,14 +124,14 @@ fn replay_window(archive: &Archive, catalog: &Catalog, window: &Window) -> Resul
                 ));
                 restoring
             }
-            None => load_base(archive, base, folder.path())?,
+            None => load_base(archive, base, directory.path())?,
         };
         earlier = base;
     }
     let end = advance(archive, catalog, restoring, earlier, window.last.index)?;
     let (restoring, hash) = end.expect("the log reaches the end of a window");
     Ok(State {
-        findings: restoring.find_damage().map_err(Failure::new)?,
+        findings: restoring.find_corruption().map_err(Failure::new)?,
         hash,
         slots: restoring.machine.members().slots,
     })
@@ -146,7 +146,7 @@ fn advance(
     last: Index,
 ) -> Result<Option<(Restoring, u128)>, Failure> {
     let Ok(plan) = catalog.plan_from(base, last) else { return Ok(None) };
-    replay(archive, &plan, OnDamage::Fail, |entries, _| {
+    replay(archive, &plan, OnCorruption::Fail, |entries, _| {
         apply(&mut restoring.machine, entries).map_err(not_applied)
     })?;
     let hash = state_hash(restoring.machine.store()).map_err(Failure::new)?;

@@ -1,6 +1,6 @@
 //! Receives a backup from a cluster, for `pontoon backup`, `archive` and `export`.
 
-mod folder;
+mod directory;
 
 use std::{
     collections::VecDeque,
@@ -17,7 +17,7 @@ use pontoon_resp::{
     cluster::{ShardId, SlotRange},
 };
 
-pub use self::folder::{PartialFolder, ShardFile, shard_files};
+pub use self::directory::{PartialDirectory, ShardFile, shard_files};
 use crate::{
     args::ClientArgs,
     login::random_hex,
@@ -83,8 +83,8 @@ fn partial_path(target: &Path) -> PathBuf {
 }
 
 fn sync_parent(path: &Path) -> io::Result<()> {
-    let folder = path.parent().filter(|folder| !folder.as_os_str().is_empty());
-    File::open(folder.unwrap_or(Path::new(".")))?.sync_all()
+    let directory = path.parent().filter(|directory| !directory.as_os_str().is_empty());
+    File::open(directory.unwrap_or(Path::new(".")))?.sync_all()
 }
 
 impl Drop for PartialFile {
@@ -115,7 +115,7 @@ pub enum Freshness {
 pub enum Backup {
     /// The cluster has one shard, or only one is wanted.
     File(Box<Incoming>),
-    /// Each of these shards gives a file, in a [`PartialFolder`].
+    /// Each of these shards gives a file, in a [`PartialDirectory`].
     Shards(Vec<(Shard, Vec<Row>)>),
 }
 
@@ -127,21 +127,21 @@ impl Backup {
         freshness: Freshness,
     ) -> Result<Backup, Failure> {
         let access = client.pinned_access()?;
-        let mut surveyed = shards::survey(ask_all(client.servers.clone(), &access), &access)?;
+        let mut discovered = shards::discover(ask_all(client.servers.clone(), &access), &access)?;
         if only.is_some() {
-            let wanted = shards::select(surveyed.iter().map(|(shard, _)| shard.clone()).collect(), only)?;
-            surveyed.retain(|(shard, _)| shard.id() == wanted.id());
+            let wanted = shards::select(discovered.iter().map(|(shard, _)| shard.clone()).collect(), only)?;
+            discovered.retain(|(shard, _)| shard.id() == wanted.id());
         }
-        if surveyed.len() > 1 {
-            return Ok(Backup::Shards(surveyed));
+        if discovered.len() > 1 {
+            return Ok(Backup::Shards(discovered));
         }
-        let (shard, rows) = surveyed.remove(0);
+        let (shard, rows) = discovered.remove(0);
         let incoming = Incoming::begin(rows, &shard.access, freshness)?;
         if only.is_some() || incoming.slots == SlotRange::ALL {
             return Ok(Backup::File(Box::new(incoming)));
         }
         // The first split has just finished.
-        shards::survey(ask_all(vec![incoming.server], &access), &access).map(Backup::Shards)
+        shards::discover(ask_all(vec![incoming.server], &access), &access).map(Backup::Shards)
     }
 }
 

@@ -5,7 +5,7 @@ pub mod bench;
 mod cluster;
 mod containers;
 mod diagnosis;
-mod folders;
+mod directories;
 mod help;
 mod proxy;
 mod split;
@@ -32,7 +32,7 @@ pub use self::cluster::{
 };
 pub use self::containers::{ReadyArgs, SecretArgs};
 pub use self::diagnosis::{DoctorArgs, SlowArgs};
-pub use self::folders::{BackupArgs, InspectArgs, RecoverArgs, RestoreArgs, VerifyArgs};
+pub use self::directories::{BackupArgs, InspectArgs, RecoverArgs, RestoreArgs, VerifyArgs};
 pub use self::proxy::ProxyArgs;
 pub use self::split::{PinArgs, SplitArgs, UnpinArgs};
 use crate::config::{self, RawSettings};
@@ -351,7 +351,7 @@ Example:
 pub struct ManArgs {
     /// The directory, created if missing
     #[arg(value_name = "DIR")]
-    pub folder: PathBuf,
+    pub directory: PathBuf,
 }
 
 /// Parses the arguments of this process. `Err`: this function has printed an error or a help text,

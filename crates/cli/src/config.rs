@@ -52,8 +52,8 @@ pub fn load(raw: RawSettings, file: Option<&Path>) -> Result<Config, Failure> {
     let is_owner_given = raw.id.is_some() || raw.cluster.is_some() || raw.cluster_name.is_some();
     let mut settings = check(raw).map_err(Failure::new)?;
     let mut adopted = settings.clone();
-    let is_new = !adopted.adopt_folder().map_err(Failure::new)?;
-    let is_alone = settings.join.is_empty() && settings.cluster.founders.len() == 1;
+    let is_new = !adopted.adopt_directory().map_err(Failure::new)?;
+    let is_alone = settings.join.is_empty() && settings.cluster.initial_members.len() == 1;
     if is_new && is_alone && !members::is_loopback(&settings.peer_listen) {
         // Otherwise, a server that has lost its disk would silently begin a new, empty cluster.
         return Err(Failure::new(format_args!(
@@ -71,8 +71,8 @@ pub fn load(raw: RawSettings, file: Option<&Path>) -> Result<Config, Failure> {
 /// Returns the path of a systemd credential, if the service's unit provides it with
 /// `LoadCredential=`.
 fn credential(name: &str) -> Option<PathBuf> {
-    let folder = env::var_os("CREDENTIALS_DIRECTORY")?;
-    Some(Path::new(&folder).join(name)).filter(|file| file.exists())
+    let directory = env::var_os("CREDENTIALS_DIRECTORY")?;
+    Some(Path::new(&directory).join(name)).filter(|file| file.exists())
 }
 
 #[cfg(test)]
@@ -100,7 +100,7 @@ mod tests {
     }
 
     #[test]
-    fn only_the_data_folder_is_required() {
+    fn only_the_data_directory_is_required() {
         let config = load(flags("--data d"), None).unwrap();
         assert_eq!(config.settings, Settings::new(NodeId(1), "d".into()));
         assert_eq!(config.log_level, "info");
@@ -144,7 +144,7 @@ mod tests {
         assert_eq!(from_flags.settings, from_file.settings);
         assert_eq!(from_flags.log_level, from_file.log_level);
         assert_eq!(from_flags.log_format, from_file.log_format);
-        assert_eq!(from_file.settings.cluster.founders[&NodeId(1)], "127.0.0.1:3");
+        assert_eq!(from_file.settings.cluster.initial_members[&NodeId(1)], "127.0.0.1:3");
     }
 
     #[test]
@@ -234,6 +234,6 @@ mod tests {
     fn a_cluster_of_one_can_have_any_id() {
         let settings = load(flags("--data d --id 7 --peer-listen 127.0.0.1:9"), None).unwrap().settings;
         assert_eq!(settings.node, NodeId(7));
-        assert_eq!(settings.cluster.founders, [(NodeId(7), String::new())].into());
+        assert_eq!(settings.cluster.initial_members, [(NodeId(7), String::new())].into());
     }
 }

@@ -19,8 +19,8 @@ use std::process::ExitCode;
 
 use args::Command;
 use commands::{
-    archive, backup, client, cluster, containers, diagnosis, folders, meet, pins, proxy, reference, serve,
-    settings, split, status, wait,
+    archive, backup, client, cluster, containers, diagnosis, directories, meet, pins, proxy, reference,
+    serve, settings, split, status, wait,
 };
 use nix::sys::stat::{Mode, umask};
 use process::allocator;
@@ -40,7 +40,7 @@ fn main() -> ExitCode {
     }
     let done = match cli.command {
         Command::Up(args) => up::run(args),
-        Command::Init(args) => folders::init(args),
+        Command::Init(args) => directories::init(args),
         Command::Serve(args) => serve::run(*args),
         Command::Proxy(args) => proxy::run(args),
         Command::Put(args) => client::put(args),
@@ -68,14 +68,14 @@ fn main() -> ExitCode {
         Command::Backup(args) => backup::run(args),
         Command::Archive(args) => archive::run(&args),
         Command::History(args) => pontoon_archive::history::run(&args, pontoon_server::GROUP),
-        Command::Verify(args) => folders::verify(args),
-        Command::Restore(args) => folders::restore(args),
+        Command::Verify(args) => directories::verify(args),
+        Command::Restore(args) => directories::restore(args),
         Command::Import(args) => pontoon_migrate::import::run(*args),
         Command::Copy(args) => pontoon_migrate::copy::run(&args),
         Command::Compare(args) => pontoon_migrate::compare::run(args),
         Command::Export(args) => pontoon_migrate::export::run(args, pontoon_server::GROUP),
-        Command::Recover(args) => folders::recover(args),
-        Command::Inspect(args) => folders::inspect(args),
+        Command::Recover(args) => directories::recover(args),
+        Command::Inspect(args) => directories::inspect(args),
         Command::Completions(args) => reference::completions(args),
         Command::Man(args) => reference::man(args),
     };

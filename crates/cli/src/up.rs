@@ -2,8 +2,8 @@
 //!
 //! ```text
 //!   plan         addresses, files and command lines of the servers
-//!   temporary    the folder, ports and sizes of a cluster for tests
-//!   folder       the cluster's size, name and secret, kept between two runs
+//!   temporary    the directory, ports and sizes of a cluster for tests
+//!   directory       the cluster's size, name and secret, kept between two runs
 //!   supervisor   the servers' processes: starts, restarts and stops them
 //!   splitter     splits the cluster until it has all its shards
 //!   poller       asks each server for its state, on a separate thread for each
@@ -11,7 +11,7 @@
 //!   report       prints changes for the user
 //! ```
 
-mod folder;
+mod directory;
 mod plan;
 mod poller;
 mod proxy;
@@ -23,7 +23,7 @@ mod temporary;
 use std::time::{Duration, Instant};
 
 use crossbeam_channel::{never, select};
-use folder::Folder;
+use directory::Directory;
 use nix::sys::signal::Signal;
 use plan::Plan;
 use pontoon_cli_support::terminal::{failure::Failure, output};
@@ -41,27 +41,28 @@ const FIRST_SPLIT: &str = "nothing was done, because after the first split, a pi
 /// Runs a cluster until the user stops it, or all servers have failed.
 pub fn run(mut args: UpArgs) -> Result<(), Failure> {
     if args.temporary {
-        // A closed terminal ends the parent, and so stdin. Then the folder must still be deleted.
+        // A closed terminal ends the parent, and so stdin. Then the directory must still be
+        // deleted.
         signals::block(Signal::SIGHUP.into())?;
     }
     let signals = signals::listen()?;
     let json = args.json.then(report::take_stdout).transpose()?;
-    let _folder = args.temporary.then(|| temporary::prepare(&mut args)).transpose()?;
+    let _directory = args.temporary.then(|| temporary::prepare(&mut args)).transpose()?;
     let parent = if args.temporary { stdin_end()? } else { never() };
     let mut plan = Plan::new(&args).map_err(Failure::new)?;
     // This comes before any change, because a planned split can't be taken back.
-    if args.shards > 1 && !args.accept_reordering && Folder::has_one_shard(&args.dir) {
+    if args.shards > 1 && !args.accept_reordering && Directory::has_one_shard(&args.dir) {
         return Err(Failure::new(FIRST_SPLIT));
     }
     plan.check_ports().map_err(Failure::new)?;
     plan.add_admin_ports();
     let proxy = proxy::start(&plan, args.proxy_port)?;
-    let mut folder = Folder::open(&args.dir, args.size, args.shards).map_err(Failure::new)?;
+    let mut directory = Directory::open(&args.dir, args.size, args.shards).map_err(Failure::new)?;
 
     let mut splitter = Splitter::new(args.pin, Instant::now());
-    let mut supervisor = Supervisor::start(&plan, &mut folder, !args.no_restart).map_err(Failure::new)?;
+    let mut supervisor = Supervisor::start(&plan, &mut directory, !args.no_restart).map_err(Failure::new)?;
     let observations = poller::start(&plan)?;
-    let mut report = Report::new(&plan, &folder, proxy, json, Instant::now());
+    let mut report = Report::new(&plan, &directory, proxy, json, Instant::now());
     let servers = servers(args.size * args.shards);
     output::print_line(format_args!("starting {servers} in {}", args.dir.display()));
     let end = loop {
@@ -74,7 +75,7 @@ pub fn run(mut args: UpArgs) -> Result<(), Failure> {
                 let info = info.filter(|_| supervisor.is_running(node));
                 if let Some(status) = &info {
                     supervisor.on_reply(node);
-                    let marked = folder.mark_started(node).map_err(Failure::new);
+                    let marked = directory.mark_started(node).map_err(Failure::new);
                     if let Err(failure) = marked.and_then(|()| splitter.check_pins(status)) {
                         break Err(failure);
                     }
@@ -83,13 +84,13 @@ pub fn run(mut args: UpArgs) -> Result<(), Failure> {
             }
             default(POLL_INTERVAL) => {}
         }
-        for event in supervisor.poll(Instant::now(), report.was_ready(), &plan, &mut folder) {
+        for event in supervisor.poll(Instant::now(), report.was_ready(), &plan, &mut directory) {
             report.print_event(&event);
         }
-        if let Err(failure) = split(&mut splitter, &mut supervisor, &plan, &mut folder) {
+        if let Err(failure) = split(&mut splitter, &mut supervisor, &plan, &mut directory) {
             break Err(failure);
         }
-        if splitter.is_done(&folder) {
+        if splitter.is_done(&directory) {
             report.print_changes(Instant::now(), &supervisor);
         }
         if let Some(message) = report.failure(&supervisor) {
@@ -118,10 +119,10 @@ fn split(
     splitter: &mut Splitter,
     supervisor: &mut Supervisor,
     plan: &Plan,
-    folder: &mut Folder,
+    directory: &mut Directory,
 ) -> Result<(), Failure> {
-    let has_split = splitter.poll(Instant::now(), plan, folder)?;
-    if has_split { supervisor.start_due(folder).map_err(Failure::new) } else { Ok(()) }
+    let has_split = splitter.poll(Instant::now(), plan, directory)?;
+    if has_split { supervisor.start_due(directory).map_err(Failure::new) } else { Ok(()) }
 }
 
 fn servers(count: u16) -> String {

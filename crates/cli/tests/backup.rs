@@ -116,13 +116,13 @@ fn a_backup_under_load_has_the_state_of_its_entry() {
     assert_eq!(mode & 0o777, 0o600);
 
     let bytes = fs::read(file).unwrap();
-    let damaged = cluster.path("damaged");
+    let corrupt = cluster.path("corrupt");
     for bytes in
         [&bytes[..bytes.len() / 2], &[&bytes[..70_000], &[!bytes[70_000]], &bytes[70_001..]].concat()]
     {
-        fs::write(&damaged, bytes).unwrap();
-        let damaged = damaged.to_str().unwrap();
-        for error in [fail(&["verify", damaged]), fail(&["restore", damaged, "--data", data])] {
+        fs::write(&corrupt, bytes).unwrap();
+        let corrupt = corrupt.to_str().unwrap();
+        for error in [fail(&["verify", corrupt]), fail(&["restore", corrupt, "--data", data])] {
             assert!(error.contains("use another backup"), "{error}");
         }
     }
@@ -159,15 +159,15 @@ fn a_restored_cluster_is_told_apart_from_the_old_one() {
 fn regular_backups_replace_the_oldest_ones() {
     let mut cluster = Cluster::start(3, &["--tick-ms", "10"]);
     fill(&cluster, 1);
-    let folder = cluster.path("backups");
-    let folder_name = folder.to_str().unwrap();
+    let directory = cluster.path("backups");
+    let directory_name = directory.to_str().unwrap();
     let servers = cluster.addresses().join(",");
-    let backup = ["backup", folder_name, "--keep", "1", "--servers", &servers];
+    let backup = ["backup", directory_name, "--keep", "1", "--servers", &servers];
     fs::remove_file(succeed(&backup).trim_end()).expect("the directory is created");
     assert!(fail(&backup[..2]).contains("is a directory: name a file in it, or add --keep N"));
-    fs::write(folder.join("pontoon-2026-01-01-00-00-00.backup"), "an old one").unwrap();
+    fs::write(directory.join("pontoon-2026-01-01-00-00-00.backup"), "an old one").unwrap();
     let written = succeed(&backup);
-    let left: Vec<PathBuf> = fs::read_dir(&folder).unwrap().map(|entry| entry.unwrap().path()).collect();
+    let left: Vec<PathBuf> = fs::read_dir(&directory).unwrap().map(|entry| entry.unwrap().path()).collect();
     assert_eq!(left, [Path::new(written.trim_end())]);
     assert!(succeed(&["verify", written.trim_end()]).starts_with("intact"));
 
@@ -298,9 +298,9 @@ fn each_restore_and_recovery_renews_the_cluster_id() {
         let Reply::Array(ids) = server.call(&["PONTOON", "ID"]) else { panic!("no ids") };
         text(&ids[0])
     };
-    let folder = tempfile::tempdir().unwrap();
+    let directory = tempfile::tempdir().unwrap();
     let [old, file, first, second, third] = ["old", "backup", "first", "second", "third"]
-        .map(|name| folder.path().join(name).to_str().unwrap().to_string());
+        .map(|name| directory.path().join(name).to_str().unwrap().to_string());
     succeed(&["init", "--data", &old]);
     let server = SingleServer::start(Path::new(&old), &[]);
     let mut ids = vec![id_of(&server)];

@@ -188,7 +188,7 @@ fn a_cluster_without_its_ports_creates_no_files() {
 }
 
 #[test]
-fn a_folder_without_permission_is_named() {
+fn a_directory_without_permission_is_named() {
     let port = free_port().to_string();
     let message = refusal(&mut pontoon(&["up", "--dir", "/proc/pontoon", "--size", "1", "--port", &port]));
     assert_contains(&message, &["/proc/pontoon", "--dir"]);

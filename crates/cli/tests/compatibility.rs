@@ -65,63 +65,63 @@ fn words(line: &str) -> Vec<&str> {
     line.split(' ').collect()
 }
 
-fn history(flags: &[&str], folder: &Path) -> String {
-    Ended::of(pontoon(&["history", "archive"]).args(flags).current_dir(folder)).stdout
+fn history(flags: &[&str], directory: &Path) -> String {
+    Ended::of(pontoon(&["history", "archive"]).args(flags).current_dir(directory)).stdout
 }
 
-fn run(program: &str, args: &[&str], folder: &Path) {
-    Ended::of(Command::new(program).args(args).current_dir(folder)).expect(0, &[]);
+fn run(program: &str, args: &[&str], directory: &Path) {
+    Ended::of(Command::new(program).args(args).current_dir(directory)).expect(0, &[]);
 }
 
-/// Unpacks the sample of each known level. `write` fills a folder with that of a new level.
+/// Unpacks the sample of each known level. `write` fills a directory with that of a new level.
 fn samples(suffix: &str, write: fn(&Path)) -> Vec<TempDir> {
     let file = |level| format!("{}/tests/compatibility/{level}{suffix}.tgz", env!("CARGO_MANIFEST_DIR"));
     let newest = file(Levels::KNOWN.highest.0);
     if std::env::var_os("PONTOON_UPDATE").is_some() && !Path::new(&newest).exists() {
-        let folder = tempfile::tempdir().unwrap();
-        write(folder.path());
-        run("tar", &["-czf", &newest, "--exclude=spare", "."], folder.path());
+        let directory = tempfile::tempdir().unwrap();
+        write(directory.path());
+        run("tar", &["-czf", &newest, "--exclude=spare", "."], directory.path());
     }
     let unpack = |level| {
-        let folder = tempfile::tempdir().unwrap();
-        run("tar", &["-xzf", &file(level)], folder.path());
-        folder
+        let directory = tempfile::tempdir().unwrap();
+        run("tar", &["-xzf", &file(level)], directory.path());
+        directory
     };
     (Levels::KNOWN.lowest.0..=Levels::KNOWN.highest.0).map(unpack).collect()
 }
 
-fn write_one_shard(folder: &Path) {
+fn write_one_shard(directory: &Path) {
     let first = tempfile::tempdir().unwrap();
     let server = SingleServer::start(first.path(), &[]);
     let address = format!("127.0.0.1:{}", server.port);
     // The archive has all values in its log, so a later version must execute these commands alike.
     let archiver =
-        Process::spawn(pontoon(&["archive", "archive", "--servers", &address]).current_dir(folder));
-    wait_until("the archive has a base", || !history(&[], folder).is_empty());
+        Process::spawn(pontoon(&["archive", "archive", "--servers", &address]).current_dir(directory));
+    wait_until("the archive has a base", || !history(&[], directory).is_empty());
     for (write, _) in VALUES {
         let reply = server.call(&words(write));
         assert!(!matches!(reply, Reply::Error(_)), "{write}: {reply:?}");
     }
     server.call(&["SET", "last", "archived"]);
     wait_until("the archive has all writes", || {
-        !history(&["--key", "last", "--since", "1h"], folder).is_empty()
+        !history(&["--key", "last", "--since", "1h"], directory).is_empty()
     });
     drop(archiver);
     server.call(&["PONTOON", "FORGET-ARCHIVE"]);
-    run(PONTOON, &["backup", "backup", "--servers", &address], folder);
+    run(PONTOON, &["backup", "backup", "--servers", &address], directory);
     server.stop();
     // Its data is in the state store. Later entries are in the log.
-    run(PONTOON, &["restore", "backup", "--data", "data"], folder);
-    let server = SingleServer::start(&folder.join("data"), &[]);
+    run(PONTOON, &["restore", "backup", "--data", "data"], directory);
+    let server = SingleServer::start(&directory.join("data"), &[]);
     server.call(&["SET", "last", "entry"]);
-    fs::write(folder.join("replies"), replies(&server)).unwrap();
+    fs::write(directory.join("replies"), replies(&server)).unwrap();
     server.stop();
 }
 
 /// The backup has the records of shards in its state. The logs and the archive have the split.
-fn write_two_shards(folder: &Path) {
-    let tool = |line: &str| run(PONTOON, &words(line), folder);
-    let spawn = |line: &str| Process::spawn(pontoon(&words(line)).current_dir(folder));
+fn write_two_shards(directory: &Path) {
+    let tool = |line: &str| run(PONTOON, &words(line), directory);
+    let spawn = |line: &str| Process::spawn(pontoon(&words(line)).current_dir(directory));
     // The shards keep calling each other at these ports, which no other test has.
     let servers = "--servers 127.0.0.1:7771";
     let _parent = spawn("serve --data data/shard-0 --listen 127.0.0.1:7771 --peer-listen 127.0.0.1:8771");
@@ -131,9 +131,9 @@ fn write_two_shards(folder: &Path) {
          --join 127.0.0.1:8771 --for-split",
     );
     let key = Identity::generate();
-    fs::write(folder.join("key"), key.to_string().expose_secret()).unwrap();
+    fs::write(directory.join("key"), key.to_string().expose_secret()).unwrap();
     let _archiver = spawn(&format!("archive archive --encrypt-to {} {servers}", key.to_public()));
-    wait_until("the archive has a base", || !history(&[], folder).is_empty());
+    wait_until("the archive has a base", || !history(&[], directory).is_empty());
     for line in ["pin 3:9000", "config cluster-mode strict", "put a before", "put b before"] {
         tool(&format!("{line} {servers}"));
     }
@@ -146,22 +146,22 @@ fn write_two_shards(folder: &Path) {
         tool(&format!("append {key} ,after {servers}"));
     }
     let appends = ["--command", "append", "--since", "1h", "--identity-file", "key"];
-    wait_until("the archive has all writes", || history(&appends, folder).lines().count() == 2);
+    wait_until("the archive has all writes", || history(&appends, directory).lines().count() == 2);
     tool(&format!("backup backup {servers}"));
 }
 
 #[test]
 fn data_of_all_known_feature_levels_is_readable() {
     let _watchdog = Watchdog::start();
-    for folder in samples("", write_one_shard) {
+    for directory in samples("", write_one_shard) {
         for name in ["data", "backup", "archive"] {
-            run(PONTOON, &["verify", name, "--max-age", "36500d"], folder.path());
+            run(PONTOON, &["verify", name, "--max-age", "36500d"], directory.path());
         }
-        run(PONTOON, &["restore", "archive", "--data", "replayed"], folder.path());
+        run(PONTOON, &["restore", "archive", "--data", "replayed"], directory.path());
         for (data, last) in [("data", "entry"), ("replayed", "archived")] {
-            let server = SingleServer::start(&folder.path().join(data), &[]);
+            let server = SingleServer::start(&directory.path().join(data), &[]);
             assert_eq!(server.call(&["GET", "last"]), bulk(last));
-            assert_eq!(replies(&server), fs::read_to_string(folder.path().join("replies")).unwrap());
+            assert_eq!(replies(&server), fs::read_to_string(directory.path().join("replies")).unwrap());
         }
     }
 }
@@ -169,7 +169,7 @@ fn data_of_all_known_feature_levels_is_readable() {
 #[test]
 fn shards_of_all_known_feature_levels_are_readable() {
     let _watchdog = Watchdog::start();
-    for folder in samples("-shards", write_two_shards) {
+    for directory in samples("-shards", write_two_shards) {
         for line in [
             "verify data/shard-0",
             "verify data/shard-8192",
@@ -178,10 +178,10 @@ fn shards_of_all_known_feature_levels_are_readable() {
             "restore backup --data restored",
             "restore archive --identity-file key --data replayed",
         ] {
-            run(PONTOON, &words(line), folder.path());
+            run(PONTOON, &words(line), directory.path());
         }
         for data in ["data", "restored", "replayed"] {
-            let start = |shard| SingleServer::start(&folder.path().join(data).join(shard), &[]);
+            let start = |shard| SingleServer::start(&directory.path().join(data).join(shard), &[]);
             let (parent, child) = (start("shard-0"), start("shard-8192"));
             for (server, key) in [(&parent, "b"), (&child, "a")] {
                 assert_eq!(server.call(&["GET", key]), bulk("before,after"), "{data}");

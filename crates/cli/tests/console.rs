@@ -321,8 +321,8 @@ fn the_overview_shows_all_members_also_without_a_leader() {
 
 #[test]
 fn with_a_certificate_the_console_speaks_tls() {
-    let folder = tempfile::tempdir().unwrap();
-    let [certificate, key] = write_certificate(folder.path(), "localhost");
+    let directory = tempfile::tempdir().unwrap();
+    let [certificate, key] = write_certificate(directory.path(), "localhost");
     let cluster = patient_server(&["--tls-cert-file", &certificate, "--tls-key-file", &key]);
     let browser = Browser::of(&cluster, 1);
     let config =

@@ -132,13 +132,13 @@ fn cluster_on_small_disks(count: usize) -> Option<Cluster> {
 const IN_NAMESPACE: &str = "PONTOON_TEST_IN_NAMESPACE";
 
 fn run_test_in_namespace() {
-    let folder = tempfile::tempdir().unwrap();
+    let directory = tempfile::tempdir().unwrap();
     let unshare = || {
         let mut unshare = Command::new("unshare");
-        unshare.args(["--map-root-user", "--mount"]).env(IN_NAMESPACE, "1").env("TMPDIR", folder.path());
+        unshare.args(["--map-root-user", "--mount"]).env(IN_NAMESPACE, "1").env("TMPDIR", directory.path());
         unshare
     };
-    let probe = unshare().args(["mount", "-t", "tmpfs", "tmpfs"]).arg(folder.path()).output();
+    let probe = unshare().args(["mount", "-t", "tmpfs", "tmpfs"]).arg(directory.path()).output();
     let may_mount = probe.is_ok_and(|probe| probe.status.success());
     if !tools::has("permission to mount a tmpfs with `unshare`", may_mount) {
         return;

@@ -17,8 +17,8 @@ use crate::support::{Connection, Ended, Process, eventually, free_port, pontoon}
 
 /// Starts a server with this stderr, writes data and stops the server.
 fn assert_works(stderr: impl Into<Stdio>) {
-    let (folder, port) = (tempfile::tempdir().unwrap(), free_port());
-    let (data, _watchdog) = (folder.path().join("data"), Watchdog::start());
+    let (directory, port) = (tempfile::tempdir().unwrap(), free_port());
+    let (data, _watchdog) = (directory.path().join("data"), Watchdog::start());
     let mut server = Process::spawn(
         pontoon(&["serve", "--stop-on-stdin-eof", "--log-level", "trace", "--data", data.to_str().unwrap()])
             .args(["--listen", &format!("127.0.0.1:{port}")])
@@ -63,8 +63,9 @@ fn a_server_works_while_the_reader_of_its_log_stalls() {
 
 #[test]
 fn a_log_in_json_has_an_object_in_each_line() {
-    let (folder, taken) = (tempfile::tempdir().unwrap(), std::net::TcpListener::bind("127.0.0.1:0").unwrap());
-    let (data, admin) = (folder.path().to_str().unwrap(), taken.local_addr().unwrap().to_string());
+    let (directory, taken) =
+        (tempfile::tempdir().unwrap(), std::net::TcpListener::bind("127.0.0.1:0").unwrap());
+    let (data, admin) = (directory.path().to_str().unwrap(), taken.local_addr().unwrap().to_string());
     let serve = ["serve", "--log-format", "json", "--data", data, "--listen", "127.0.0.1:0"];
     let ended = Ended::of(pontoon(&serve).args(["--admin-listen", &admin]));
     let text = &ended.expect(75, &[]).stderr;

@@ -123,7 +123,7 @@ fn servers_find_each_other_after_all_have_moved() {
 }
 
 #[test]
-fn a_founder_that_lost_its_disk_is_told_to_join() {
+fn an_initial_member_that_lost_its_disk_is_told_to_join() {
     let mut cluster = Cluster::start(3, &[]);
     await_announcements(&cluster);
     cluster.kill(3);
@@ -135,11 +135,11 @@ fn a_founder_that_lost_its_disk_is_told_to_join() {
 }
 
 #[test]
-fn two_founders_that_lost_their_disks_begin_no_second_cluster() {
+fn two_initial_members_that_lost_their_disks_begin_no_second_cluster() {
     let mut cluster = Cluster::start(3, &[]);
     await_announcements(&cluster);
     assert_eq!(cluster.connect(1).call(&["SET", "key", "value"]), Reply::Ok);
-    // Server 1 is away, so nobody refuses the empty folders.
+    // Server 1 is away, so nobody refuses the empty directories.
     cluster.kill_all();
     for id in [2, 3] {
         cluster.delete_data(id);
@@ -169,7 +169,7 @@ fn rolling_restarts_replace_the_secret() {
 
 /// As after the return of a virtual machine to an earlier state.
 #[test]
-fn an_old_copy_of_a_data_folder_is_refused() {
+fn an_old_copy_of_a_data_directory_is_refused() {
     let mut cluster = Cluster::start(3, &[]);
     let mut connection = cluster.connect(1);
     connection.call(&["SET", "key", "old"]);
@@ -195,10 +195,10 @@ fn an_old_copy_of_a_data_folder_is_refused() {
 
 #[test]
 fn a_cluster_on_a_network_begins_with_init() {
-    let (folder, _watchdog) = (tempfile::tempdir().unwrap(), Watchdog::start());
-    let data = folder.path().join("data");
+    let (directory, _watchdog) = (tempfile::tempdir().unwrap(), Watchdog::start());
+    let data = directory.path().join("data");
     let run = |args: &[&str]| Ended::of(pontoon(args).arg("--data").arg(&data));
-    let secret = folder.path().join("secret").display().to_string();
+    let secret = directory.path().join("secret").display().to_string();
     std::fs::write(&secret, "0123456789abcdef").unwrap();
     let refused = run(&["serve", "--secret-file", &secret, "--peer-listen", "0.0.0.0:8001"]).stderr;
     assert!(refused.contains("`pontoon init --data ") && refused.contains("`--join HOST:8001`"), "{refused}");
@@ -280,8 +280,8 @@ fn a_transfer_to_a_dead_server_says_why_it_fails() {
     wait_until("the error names the reason", || error().contains("only a server that runs"));
 }
 
-/// Waits until the member records have the folders and addresses of all founders. That takes about
-/// a second.
+/// Waits until the member records have the directories and addresses of all initial members. That
+/// takes about a second.
 fn await_announcements(cluster: &Cluster) {
     let mut connection = cluster.connect(1);
     let announced = || {

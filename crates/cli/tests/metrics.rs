@@ -66,8 +66,8 @@ fn metrics_agree_with_what_clients_have_counted() {
 /// The expiry is that of the certificate that expires first.
 #[test]
 fn a_metric_has_the_expiry_of_the_certificate() {
-    let folder = tempfile::tempdir().unwrap();
-    let [certificate, key] = ["certificate.pem", "key.pem"].map(|name| folder.path().join(name));
+    let directory = tempfile::tempdir().unwrap();
+    let [certificate, key] = ["certificate.pem", "key.pem"].map(|name| directory.path().join(name));
     let pair = KeyPair::generate().unwrap();
     let until = |year| {
         let mut parameters = CertificateParams::new(["localhost".to_string()]).unwrap();

@@ -11,23 +11,23 @@ use crate::support::{Connection, Process, bulk, eventually, free_port};
 struct Limited {
     _process: Process,
     port: u16,
-    _folder: tempfile::TempDir,
+    _directory: tempfile::TempDir,
     _watchdog: Watchdog,
 }
 
 impl Limited {
     fn start(limits: &str, connections_max: &str) -> Limited {
-        let (folder, port) = (tempfile::tempdir().unwrap(), free_port());
+        let (directory, port) = (tempfile::tempdir().unwrap(), free_port());
         let process = Process::spawn(
             Command::new("sh")
                 .args(["-c", &format!("{limits}; exec \"$@\""), "sh", env!("CARGO_BIN_EXE_pontoon"), "serve"])
-                .args(["--stop-on-stdin-eof", "--data", folder.path().join("data").to_str().unwrap()])
+                .args(["--stop-on-stdin-eof", "--data", directory.path().join("data").to_str().unwrap()])
                 .args(["--listen", &format!("127.0.0.1:{port}"), "--connections-max", connections_max])
                 .args(["--snapshot-log-bytes", "64KiB"])
                 .stdin(Stdio::piped())
                 .stderr(Stdio::null()),
         );
-        Limited { _process: process, port, _folder: folder, _watchdog: Watchdog::start() }
+        Limited { _process: process, port, _directory: directory, _watchdog: Watchdog::start() }
     }
 
     fn connect(&self) -> Connection {

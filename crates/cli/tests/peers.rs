@@ -34,7 +34,7 @@ fn three_of(total: usize) -> Cluster {
 fn lose(cluster: &mut Cluster, id: usize) {
     cluster.kill(id);
     cluster.delete_data(id);
-    fs::remove_file(cluster.folder.path().join(format!("server-{id}.log"))).unwrap();
+    fs::remove_file(cluster.directory.path().join(format!("server-{id}.log"))).unwrap();
 }
 
 fn has_identity(cluster: &Cluster, id: usize) -> bool {
@@ -68,7 +68,7 @@ fn a_peer_without_its_data_waits_for_a_majority_and_joins() {
     start(&mut cluster, 2, 3);
     cluster.await_log(1, "this member knows no leader");
     assert!(!has_identity(&cluster, 1));
-    // The next process has another folder id. The earlier attempts must have left no proposal.
+    // The next process has another directory id. The earlier attempts must have left no proposal.
     cluster.kill(1);
     [1, 3].into_iter().for_each(|id| start(&mut cluster, id, 3));
     cluster.await_voters(2, &[2, 3, 4]);
@@ -124,7 +124,7 @@ fn a_restore_on_each_server_gives_only_one_leader() {
 }
 
 #[test]
-fn further_peers_join_and_outlive_all_founders() {
+fn further_peers_join_and_outlive_all_initial_members() {
     let mut cluster = three_of(5);
     (4..=5).for_each(|id| start(&mut cluster, id, 5));
     cluster.await_voters(1, &[1, 2, 3, 4, 5]);
@@ -192,8 +192,8 @@ fn the_check_of_a_proxy_needs_only_the_permissions_of_the_proxy() {
 
 #[test]
 fn a_secret_is_random_private_and_created_once() {
-    let folder = tempfile::tempdir().unwrap();
-    let files = ["secret", "password"].map(|name| folder.path().join(name).display().to_string());
+    let directory = tempfile::tempdir().unwrap();
+    let files = ["secret", "password"].map(|name| directory.path().join(name).display().to_string());
     let create = || {
         run(&["secret", &files[0], &files[1]]).expect(0, &[]);
         files.each_ref().map(|file| fs::read_to_string(file).unwrap())
@@ -202,5 +202,5 @@ fn a_secret_is_random_private_and_created_once() {
     assert!(first[0].len() == 65 && first[0] != first[1], "{first:?}");
     assert_eq!(create(), first);
     assert_eq!(fs::metadata(&files[0]).unwrap().permissions().mode() & 0o777, 0o600);
-    assert_eq!(folder.path().read_dir().unwrap().count(), 2);
+    assert_eq!(directory.path().read_dir().unwrap().count(), 2);
 }

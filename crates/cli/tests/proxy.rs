@@ -175,10 +175,10 @@ fn workers_and_subscribers_miss_nothing() {
 
 #[test]
 fn each_client_has_its_own_permissions_on_each_server() {
-    let folder = tempfile::tempdir().unwrap();
-    let [certificate, key] = write_certificate(folder.path(), "127.0.0.1");
+    let directory = tempfile::tempdir().unwrap();
+    let [certificate, key] = write_certificate(directory.path(), "127.0.0.1");
     let [password, socket] =
-        ["password", "socket"].map(|name| folder.path().join(name).display().to_string());
+        ["password", "socket"].map(|name| directory.path().join(name).display().to_string());
     fs::write(&password, "sesame").unwrap();
     let mut cluster = Cluster::start(
         3,

@@ -10,8 +10,8 @@ use crate::support::{Connection, Process, free_port, pontoon};
 #[test]
 fn the_service_manager_knows_whether_the_server_works() {
     let _watchdog = Watchdog::start();
-    let folder = tempfile::tempdir().unwrap();
-    let socket = UnixDatagram::bind(folder.path().join("notify")).unwrap();
+    let directory = tempfile::tempdir().unwrap();
+    let socket = UnixDatagram::bind(directory.path().join("notify")).unwrap();
     socket.set_read_timeout(Some(Duration::from_secs(60))).unwrap();
     let receive = || {
         let mut message = [0; 64];
@@ -20,10 +20,10 @@ fn the_service_manager_knows_whether_the_server_works() {
     };
     let port = free_port();
     let mut server = Process::spawn(
-        pontoon(&["serve", "--stop-on-stdin-eof", "--data", folder.path().join("data").to_str().unwrap()])
+        pontoon(&["serve", "--stop-on-stdin-eof", "--data", directory.path().join("data").to_str().unwrap()])
             .args(["--listen", &format!("127.0.0.1:{port}")])
             .args(["--peer-listen", &format!("127.0.0.1:{}", free_port()), "--drain-time", "1s"])
-            .env("NOTIFY_SOCKET", folder.path().join("notify"))
+            .env("NOTIFY_SOCKET", directory.path().join("notify"))
             .env("WATCHDOG_USEC", "3000000")
             .stdin(Stdio::piped())
             .stderr(Stdio::null()),

@@ -283,7 +283,7 @@ fn a_split_waits_until_proxy_and_archiver_have_logged_in() {
         cluster.run_at(1, &[&["split", "--shard", "0", "--accept-reordering"], flags].concat())
     };
     let misses =
-        |visitor| split(&["--timeout", "1s"]).expect(1, &["nothing was done"]).stderr.contains(visitor);
+        |companion| split(&["--timeout", "1s"]).expect(1, &["nothing was done"]).stderr.contains(companion);
     cluster.wait_until("the archiver is missed", || misses("the archiver hasn't logged in"));
     archiver.signal(Signal::SIGCONT);
     cluster.wait_until("the proxy is missed", || misses("because the proxy "));

@@ -6,9 +6,9 @@ use crate::support::{Cluster, Ended, pontoon, wait_until, write_certificate};
 
 #[test]
 fn client_commands_use_tls() {
-    let (folder, other_folder) = (TempDir::new().unwrap(), TempDir::new().unwrap());
-    let [certificate, key] = write_certificate(folder.path(), "127.0.0.1");
-    let [other, _] = write_certificate(other_folder.path(), "127.0.0.1");
+    let (directory, other_directory) = (TempDir::new().unwrap(), TempDir::new().unwrap());
+    let [certificate, key] = write_certificate(directory.path(), "127.0.0.1");
+    let [other, _] = write_certificate(other_directory.path(), "127.0.0.1");
     let cluster = Cluster::start(1, &["--tls-cert-file", &certificate, "--tls-key-file", &key]);
     cluster.await_leader();
 
@@ -16,7 +16,7 @@ fn client_commands_use_tls() {
         |words: &[&str], authority: &str| cluster.run(&[words, &["--tls-ca-cert-file", authority]].concat());
     assert_eq!(run(&["put", "k", "v"], &certificate).expect(0, &[]).text(), "OK\n");
     assert_eq!(run(&["get", "k"], &certificate).expect(0, &[]).text(), "v\n");
-    let backup = folder.path().join("backup");
+    let backup = directory.path().join("backup");
     let bench = ["bench", "--seconds", "1", "--value-bytes", "64KiB", "--inflight", "64"];
     for command in [&["status"][..], &["wait"], &["config"], &["backup", backup.to_str().unwrap()], &bench] {
         run(command, &certificate).expect(0, &[]);
@@ -26,8 +26,8 @@ fn client_commands_use_tls() {
 
 #[test]
 fn the_environment_can_name_a_clients_certificate() {
-    let folder = TempDir::new().unwrap();
-    let [certificate, key] = write_certificate(folder.path(), "127.0.0.1");
+    let directory = TempDir::new().unwrap();
+    let [certificate, key] = write_certificate(directory.path(), "127.0.0.1");
     let flags = ["--tls-cert-file", &certificate, "--tls-key-file", &key, "--tls-ca-cert-file", &certificate];
     let mut cluster = Cluster::stopped(1, 1, &flags);
     cluster.restart(1);

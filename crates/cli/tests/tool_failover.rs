@@ -15,30 +15,30 @@ const FULL: &str = "-ERR max number of clients reached\r\n";
 const UNKNOWN: &str = "-UNKNOWN no majority has answered\r\n";
 
 /// A second address of a server. Requests that contain `word` get `reply`, and don't reach it.
-struct Sick {
+struct Degraded {
     word: &'static str,
     reply: &'static str,
 }
 
-impl Sick {
-    /// Runs a command with the sick address before the sound one, and checks its exit code.
+impl Degraded {
+    /// Runs a command with the degraded address before the healthy one, and checks its exit code.
     fn expect(&self, cluster: &Cluster, command: &[&str], code: i32) {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
-        let (sick, sound) = (listener.local_addr().unwrap(), cluster.address(1));
+        let (degraded, healthy) = (listener.local_addr().unwrap(), cluster.address(1));
         let (has_ended, was_hit) = (AtomicBool::new(false), AtomicBool::new(false));
         let ended = thread::scope(|scope| {
             scope.spawn(|| {
                 for client in listener.incoming().take_while(|_| !has_ended.load(Ordering::SeqCst)) {
-                    scope.spawn(|| self.relay(&client.unwrap(), &sound, &was_hit));
+                    scope.spawn(|| self.relay(&client.unwrap(), &healthy, &was_hit));
                 }
             });
             let ended =
-                run(&[&[command[0], "--servers", &format!("{sick},{sound}")], &command[1..]].concat());
+                run(&[&[command[0], "--servers", &format!("{degraded},{healthy}")], &command[1..]].concat());
             has_ended.store(true, Ordering::SeqCst);
-            TcpStream::connect(sick).unwrap();
+            TcpStream::connect(degraded).unwrap();
             ended
         });
-        // On a busy machine, the sick address may miss the survey, and so come last.
+        // On a busy machine, the degraded address may miss the discovery, and so come last.
         let code = if was_hit.into_inner() { code } else { 0 };
         assert_eq!(ended.code, code, "{command:?} with {:?}: {ended:?}", self.reply);
     }
@@ -78,7 +78,7 @@ fn a_full_server_stops_no_tool() {
         &["backup", &file],
         &["export", &file, "--for", "redis-8.8"],
     ] {
-        Sick { word: "", reply: FULL }.expect(&cluster, command, 0);
+        Degraded { word: "", reply: FULL }.expect(&cluster, command, 0);
     }
 }
 
@@ -86,13 +86,13 @@ fn a_full_server_stops_no_tool() {
 fn a_change_without_an_outcome_goes_to_the_next_server() {
     let cluster = cluster_with_a_key();
     for reply in [UNKNOWN, ""] {
-        Sick { word: "CONFIG", reply }.expect(&cluster, &["config", "key-bytes-max", "2000"], 0);
+        Degraded { word: "CONFIG", reply }.expect(&cluster, &["config", "key-bytes-max", "2000"], 0);
     }
 }
 
 #[test]
 fn a_users_command_is_not_retried_after_unknown() {
-    Sick { word: "INCR", reply: UNKNOWN }.expect(&cluster_with_a_key(), &["each", "INCR", "n"], 1);
+    Degraded { word: "INCR", reply: UNKNOWN }.expect(&cluster_with_a_key(), &["each", "INCR", "n"], 1);
 }
 
 #[test]
@@ -100,7 +100,7 @@ fn a_backup_that_fails_early_comes_from_the_next_server() {
     let cluster = cluster_with_a_key();
     let file = cluster.path("copy").display().to_string();
     let reply = "+BACKUP 7\r\n$4\r\nPNTN\r\n-ERR the disk has failed\r\n";
-    Sick { word: "BACKUP", reply }.expect(&cluster, &["backup", &file], 0);
+    Degraded { word: "BACKUP", reply }.expect(&cluster, &["backup", &file], 0);
     run(&["verify", &file]).expect(0, &[]);
 }
 
@@ -108,11 +108,11 @@ fn a_backup_that_fails_early_comes_from_the_next_server() {
 fn readers_and_importers_go_on_at_the_next_server() {
     let (source, target) = (cluster_with_a_key(), Cluster::start(1, &[]));
     let file = source.path("dump.rdb").display().to_string();
-    Sick { word: "keyspace", reply: "-TRYAGAIN busy\r\n" }.expect(
+    Degraded { word: "keyspace", reply: "-TRYAGAIN busy\r\n" }.expect(
         &source,
         &["export", &file, "--for", "redis-8.8"],
         0,
     );
-    Sick { word: "APPLY", reply: UNKNOWN }.expect(&target, &["import", &file], 0);
+    Degraded { word: "APPLY", reply: UNKNOWN }.expect(&target, &["import", &file], 0);
     assert_eq!(target.connect(1).ask("GET k"), Reply::Bytes("v".into()));
 }

@@ -180,7 +180,7 @@ fn a_server_returns_once_its_port_is_free() {
 }
 
 #[test]
-fn a_server_that_lost_its_data_folder_joins_again() {
+fn a_server_that_lost_its_data_directory_joins_again() {
     let dir = tempfile::tempdir().unwrap();
     let (dir, port) = (dir.path().join("cluster"), first_port());
     drop(Up::start(&dir, port));
@@ -203,8 +203,8 @@ fn a_server_that_does_not_stop_is_killed() {
 
 #[test]
 fn a_cluster_grows_by_shards_and_their_servers_restart() {
-    let folder = tempfile::tempdir().unwrap();
-    let (dir, port) = (folder.path().join("data"), free_ports(7) + 1);
+    let directory = tempfile::tempdir().unwrap();
+    let (dir, port) = (directory.path().join("data"), free_ports(7) + 1);
     let servers = format!("127.0.0.1:{port}");
     let client = |args: &[&str]| run(&[args, &["--servers", &servers, "--timeout", "1m"]].concat());
     let mut up = Up::spawn_with(&dir, port, &["--size", "2", "--shards", "2", "--pin", "1:9000"]);
@@ -227,8 +227,8 @@ fn a_cluster_grows_by_shards_and_their_servers_restart() {
 
 #[test]
 fn a_server_that_has_joined_is_shown_with_its_id() {
-    let folder = tempfile::tempdir().unwrap();
-    let (dir, port) = (folder.path().join("data"), first_port());
+    let directory = tempfile::tempdir().unwrap();
+    let (dir, port) = (directory.path().join("data"), first_port());
     let up = Up::start(&dir, port);
     wait_until("the cluster is healthy", || client(port, &["status"]).0 == 0);
     drop(up);
@@ -239,8 +239,8 @@ fn a_server_that_has_joined_is_shown_with_its_id() {
 
 #[test]
 fn a_refused_first_split_leaves_the_cluster_as_it_was() {
-    let folder = tempfile::tempdir().unwrap();
-    let (dir, port) = (folder.path().join("data"), free_ports(3) + 1);
+    let directory = tempfile::tempdir().unwrap();
+    let (dir, port) = (directory.path().join("data"), free_ports(3) + 1);
     let start = |flags: &[&str]| Up::spawn_with(&dir, port, &[&["--size", "1"], flags].concat());
     start(&[]).expect("ready: server 1");
     let mut up = start(&["--shards", "2"]);
@@ -252,8 +252,8 @@ fn a_refused_first_split_leaves_the_cluster_as_it_was() {
 
 #[test]
 fn other_pins_are_refused_after_a_split() {
-    let folder = tempfile::tempdir().unwrap();
-    let (dir, port) = (folder.path().join("data"), free_ports(3) + 1);
+    let directory = tempfile::tempdir().unwrap();
+    let (dir, port) = (directory.path().join("data"), free_ports(3) + 1);
     let start = |pins: &str| Up::spawn_with(&dir, port, &["--size", "1", "--shards", "2", "--pin", pins]);
     for pins in ["1:9000,2:0", "1:9000"] {
         start(pins).expect("ready: 2 shards");

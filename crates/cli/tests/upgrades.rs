@@ -18,8 +18,8 @@ fn install(cluster: &mut Cluster, version: &[&str], servers: &[usize]) {
     }
 }
 
-/// Runs a command of `pontoon` for the three founders.
-fn at_founders(cluster: &Cluster, command: &str) -> Ended {
+/// Runs a command of `pontoon` for the three initial members.
+fn at_initial_members(cluster: &Cluster, command: &str) -> Ended {
     run(&[command, "--servers", &cluster.addresses()[..3].join(",")])
 }
 
@@ -33,9 +33,9 @@ async fn no_write_is_lost_during_an_upgrade_and_on_the_way_back() {
         load.await_progress(50).await;
     }
     block_in_place(|| {
-        let is_due = || at_founders(&cluster, "status").text().contains("`pontoon upgrade`");
+        let is_due = || at_initial_members(&cluster, "status").text().contains("`pontoon upgrade`");
         wait_until("the status reminds of the upgrade", is_due);
-        at_founders(&cluster, "upgrade").expect(0, &["feature level 2"]);
+        at_initial_members(&cluster, "upgrade").expect(0, &["feature level 2"]);
     });
     load.await_progress(50).await;
     load.stop_and_check(&tokens::clerk(cluster.addresses()[..3].to_vec())).await;
@@ -57,9 +57,10 @@ async fn no_write_is_lost_during_an_upgrade_and_on_the_way_back() {
 fn a_server_with_the_old_version_prevents_the_upgrade() {
     let mut cluster = Cluster::start(3, OLD);
     install(&mut cluster, NEW, &[1, 2]);
-    let names_it = || at_founders(&cluster, "status").text().contains("start the new version on server 3");
+    let names_it =
+        || at_initial_members(&cluster, "status").text().contains("start the new version on server 3");
     wait_until("the status names the old server", names_it);
-    let refused = at_founders(&cluster, "upgrade");
+    let refused = at_initial_members(&cluster, "upgrade");
     assert!(refused.code != 0 && refused.text().contains("start it on server 3"), "{refused:?}");
     assert_eq!(cluster.figure(1, "raft_feature_level"), Some(1));
 }

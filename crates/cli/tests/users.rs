@@ -156,13 +156,13 @@ fn a_user_that_sets_its_own_password_stays_logged_in() {
 
 #[test]
 fn a_server_that_other_machines_can_reach_keeps_its_password() {
-    let folder = tempfile::tempdir().unwrap();
-    let file = folder.path().join("password");
+    let directory = tempfile::tempdir().unwrap();
+    let file = directory.path().join("password");
     fs::write(&file, "sesame").unwrap();
     let flags = ["--password-file", file.to_str().unwrap()];
     // Not a loopback address by its form.
     let server =
-        SingleServer::start_at("[::ffff:127.0.0.1]", free_port(), &folder.path().join("data"), &flags);
+        SingleServer::start_at("[::ffff:127.0.0.1]", free_port(), &directory.path().join("data"), &flags);
     let mut root = log_in(server.port, "default", "sesame");
     let open = || match root.call(&["ACL", "SETUSER", "default", "nopass"]) {
         Reply::Error(text) if text.starts_with("TRYAGAIN") => None,
@@ -229,8 +229,8 @@ fn a_restarted_server_can_replace_a_lost_password() {
 
 #[test]
 fn a_reset_counts_changes_that_are_only_in_the_log() {
-    let folder = tempfile::tempdir().unwrap();
-    let (file, data) = (folder.path().join("password"), folder.path().join("data"));
+    let directory = tempfile::tempdir().unwrap();
+    let (file, data) = (directory.path().join("password"), directory.path().join("data"));
     fs::write(&file, "sesame").unwrap();
     let flags = ["--password-file", file.to_str().unwrap()];
     let server = SingleServer::start(&data, &flags);

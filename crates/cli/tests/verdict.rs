@@ -96,13 +96,13 @@ fn a_member_with_a_closed_peer_port_is_cut_off() {
 fn a_hanging_disk_is_noticed_without_any_write() {
     let cluster = start_healthy(3, &["--fault-hang-file", "hang", "--disk-timeout", "5m"]);
     let leader = cluster.await_leader();
-    let (sick, other) = (leader % 3 + 1, (leader + 1) % 3 + 1);
-    fs::write(cluster.data(sick).join("hang"), "").unwrap();
-    await_verdict(&cluster, other, Verdict::Degraded, &format!("the log of server {sick} has stalled"));
-    await_problem(&cluster, Cause::LogStalled, sick);
+    let (degraded, other) = (leader % 3 + 1, (leader + 1) % 3 + 1);
+    fs::write(cluster.data(degraded).join("hang"), "").unwrap();
+    await_verdict(&cluster, other, Verdict::Degraded, &format!("the log of server {degraded} has stalled"));
+    await_problem(&cluster, Cause::LogStalled, degraded);
     cluster.run(&["drain", &other.to_string(), "--timeout", "2s"]).expect(1, &[]);
     // An orchestrator must not restart a server for this, or send the clients of the others away.
-    assert_eq!(http_get(cluster.admin_port(sick), "/livez").0, 200);
+    assert_eq!(http_get(cluster.admin_port(degraded), "/livez").0, 200);
     cluster.wait_until("it's ready", || http_get(cluster.admin_port(other), "/readyz").0 == 200);
 }
 

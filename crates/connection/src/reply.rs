@@ -208,7 +208,7 @@ fn split_refused(refusal: SplitRefusal) -> Reply {
             "ERR not executed: the shard is being split at another slot: wait for that, or run `pontoon split` \
              with --cancel"
         }
-        SplitRefusal::LargeDefinitions => {
+        SplitRefusal::LargeMetadata => {
             "ERR not executed: with several shards, all libraries have up to 8 MiB, and all users 4 MiB: delete some"
         }
         SplitRefusal::Importing => {

@@ -73,7 +73,7 @@ fn notices_are_those_of_version_3() {
         (Role::Leaving, "leaving"),
     ] {
         for (condition, health) in
-            [(Condition::Sound, "sound"), (Condition::Slow, "slow"), (Condition::Faulty, "faulty")]
+            [(Condition::Healthy, "healthy"), (Condition::Slow, "slow"), (Condition::Faulty, "faulty")]
         {
             for (apply_state, state) in [
                 (ApplyState::Current, "current"),

@@ -1,16 +1,16 @@
-//! The users' data in the store: head records, collections and deadlines, and the reaper that frees
+//! The users' data in the store: head records, collections and expiries, and the reaper that frees
 //! their space. All changes go through an [`Overlay`](overlay::Overlay), which can undo them.
 
 pub(crate) mod audits;
 pub(crate) mod clock;
 pub(crate) mod collection;
+mod corrupt_key;
 pub(crate) mod counts;
-mod damaged_key;
 pub(crate) mod databases;
-pub(crate) mod definitions;
 pub(crate) mod expiry;
 pub(crate) mod failure;
 pub(crate) mod import;
+pub(crate) mod metadata;
 pub(crate) mod observer;
 pub(crate) mod overlay;
 pub mod reaper;

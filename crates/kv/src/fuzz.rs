@@ -65,7 +65,7 @@ pub fn store_record(data: &[u8]) {
     check::<Shard>(&record);
     check::<UserRecord>(&record);
     let (head, tail) = Head::decode(record);
-    if !head.is_damaged {
+    if !head.is_corrupt {
         let user_key = if tail.is_empty() { Vec::new() } else { vec![b'k'; USER_KEY_PREFIX_BYTES] };
         let user_key = [&user_key, &tail[..]].concat();
         assert_eq!(key_tail(&user_key), tail);

@@ -51,9 +51,9 @@ number! {
 /// Id of a data directory: random bits from its creation. They distinguish a member's directory
 /// from a new directory on the same server. 0 stands for "unknown".
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
-pub struct FolderId(pub u128);
+pub struct DirectoryId(pub u128);
 
-impl fmt::Display for FolderId {
+impl fmt::Display for DirectoryId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{:032x}", self.0)
     }

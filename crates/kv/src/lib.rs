@@ -33,7 +33,7 @@
 //! ```
 //!
 //! A failure that is the same on all replicas is a reply ([`CommandError`]) or a [`Refusal`]. That
-//! includes [`Damage`] inside a value. A failure of one server, such as a wrong checksum, is a
+//! includes [`Corruption`] inside a value. A failure of one server, such as a wrong checksum, is a
 //! [`StoreError`] and stops its replica.
 //! Equal states have the same [`state_hash()`], and [`verify()`] checks the records.
 //!
@@ -83,15 +83,15 @@ pub use exec::{
     key_counts::{Keyspace, keyspaces},
     read::{ReadContext, Unanswered, read, read_record, read_record_counting, sole_key},
 };
-pub use ids::{ClusterId, ClusterTime, Database, FolderId, GroupId, Index, NodeId, Seq, SessionId, Term};
+pub use ids::{ClusterId, ClusterTime, Database, DirectoryId, GroupId, Index, NodeId, Seq, SessionId, Term};
 pub use machine::{
     BATCH_BYTES_MAX, Machine,
     applying::{ApplyCursor, ProposalId, applying},
     archive::{ArchiveRecord, Entries},
-    definitions::{Definitions, DefinitionsVersion},
     guard::Guard,
     members::{Addresses, MEMBERS_MAX, Member, Members},
     members_after,
+    metadata::{Metadata, MetadataVersion},
     prefetch::Prefetch,
     proposal::{
         self, CallId, Change, Entry, Outcome, Proposal, Proposals, ProposalsBuilder, Proposer, Refusal,
@@ -102,7 +102,7 @@ pub use machine::{
     shards::{Origin, Shard, ShardServer},
     split::{ForSplit, Split, SplitRefusal, SplitStep},
     system::ClusterRecord,
-    verify::{Findings, find_damage, verify},
+    verify::{Findings, find_corruption, verify},
 };
 pub use pontoon_lua::REDIS_VERSION;
 pub use pontoon_resp::{Reply, cluster::Slot};
@@ -112,7 +112,7 @@ pub use redis::{
 };
 pub use store::{
     Applied, ConfState, Reader, Store, StoreError, WriteBatch,
-    damage::Damage,
+    corruption::Corruption,
     feature_level::{self, FeatureLevel, Levels, UnknownLevel},
     layout,
     limits::{self, ClusterMode, LimitExceeded, Limits, Setting, Unit},

@@ -2,10 +2,10 @@
 
 pub(crate) mod applying;
 pub(crate) mod archive;
-pub(crate) mod definitions;
 mod entry_applier;
 pub(crate) mod guard;
 pub(crate) mod members;
+pub(crate) mod metadata;
 mod new_cluster;
 pub(crate) mod prefetch;
 pub mod proposal;
@@ -24,10 +24,10 @@ pub(crate) use self::entry_applier::{EntryApplier, execute};
 pub use self::new_cluster::{members_after, shard_of};
 use self::{session::Sessions, slow_steps::SlowSteps};
 use crate::{
-    Applied, Audit, ClusterTime, Command, Damage, Database, Entry, Levels, Limit, Limits, Lookups, Members,
-    Observer, Outcome, Prefetch, Reply, Seq, SessionId, SessionKind, Store, StoreError, WaitKey,
+    Applied, Audit, ClusterTime, Command, Corruption, Database, Entry, Levels, Limit, Limits, Lookups,
+    Members, Observer, Outcome, Prefetch, Reply, Seq, SessionId, SessionKind, Store, StoreError, WaitKey,
     codec::Encoding,
-    data::{databases::Databases, expiry::Expiry, import::Import, overlay::Overlay, reaper::Reaper},
+    data::{databases::Databases, expiry::ExpiryIndex, import::Import, overlay::Overlay, reaper::Reaper},
     exec::{
         acl::Users,
         read::{ReadContext, Unanswered, read},
@@ -65,7 +65,7 @@ pub struct Machine<S> {
     databases: Databases,
     /// Whether an import is open.
     is_importing: bool,
-    expiry: Expiry,
+    expiry: ExpiryIndex,
     reaper: Reaper,
     slow_steps: SlowSteps,
     arena: Arena,
@@ -75,8 +75,8 @@ pub struct Machine<S> {
     expired_keys: u64,
     steps: u64,
     lookups: Lookups,
-    /// Damaged values that commands have found since the last call of `take_damage`.
-    damage: Vec<Damage>,
+    /// Corrupt values that commands have found since the last call of `take_corruption`.
+    corruption: Vec<Corruption>,
     audits: Vec<Audit>,
     cross_slot_writes: Vec<(&'static str, Database)>,
     refusals: Vec<Limit>,
@@ -91,7 +91,7 @@ impl<S: Store> Machine<S> {
     ///
     /// # Errors
     ///
-    /// The store fails, its system records are damaged, or its feature level is unknown.
+    /// The store fails, its system records are corrupt, or its feature level is unknown.
     pub fn open(store: S, initial: Applied) -> Result<Machine<S>, StoreError> {
         Machine::open_knowing(Levels::KNOWN, store, initial)
     }
@@ -109,7 +109,7 @@ impl<S: Store> Machine<S> {
         let sessions = Sessions::load(&store)?;
         let databases = Databases::load(&store)?;
         let is_importing = Import::is_open_in(&store)?;
-        let expiry = Expiry::load(&store)?;
+        let expiry = ExpiryIndex::load(&store)?;
         let reaper = Reaper::load(&store)?;
         let slow_steps = SlowSteps::load(&store)?;
         Ok(Machine {
@@ -129,7 +129,7 @@ impl<S: Store> Machine<S> {
             expired_keys: 0,
             steps: 0,
             lookups: Lookups::default(),
-            damage: Vec::new(),
+            corruption: Vec::new(),
             audits: Vec::new(),
             cross_slot_writes: Vec::new(),
             refusals: Vec::new(),
@@ -213,10 +213,10 @@ impl<S: Store> Machine<S> {
         mem::take(&mut self.lookups)
     }
 
-    /// Returns the damaged values that commands in the log have found since the last call, for
+    /// Returns the corrupt values that commands in the log have found since the last call, for
     /// operators. Replicas can differ in this, because some read values that others skip.
-    pub fn take_damage(&mut self) -> Vec<Damage> {
-        mem::take(&mut self.damage)
+    pub fn take_corruption(&mut self) -> Vec<Corruption> {
+        mem::take(&mut self.corruption)
     }
 
     /// Commands such as `FLUSHALL` in the latest batch of entries, for operators.
@@ -399,7 +399,7 @@ impl<S: Store> Machine<S> {
         self.audits = mem::take(&mut state.audits.list);
         self.cross_slot_writes = mem::take(&mut state.cross_slot_writes);
         self.refusals = mem::take(&mut state.refusals);
-        state.damage.take().into_iter().for_each(|damage| damage.add_to(&mut self.damage));
+        state.corruption.take().into_iter().for_each(|corruption| corruption.add_to(&mut self.corruption));
         if let Some(observer) = self.observer.as_ref().filter(|_| state.touches.are_wanted) {
             observer.on_touches(state.touches.take());
         }

@@ -114,8 +114,8 @@ pub enum Mutant {
     RepliesCrossed,
     /// Entries are acknowledged although the sync failed.
     FailedSyncIgnored,
-    /// A damaged log is truncated like a torn one.
-    DamageCutOff,
+    /// A corrupt log is truncated like a torn one.
+    CorruptionCutOff,
     /// A server that has data accepts a command line with other members than before.
     OtherMembersAccepted,
     /// A server that has lost its disk keeps its id.

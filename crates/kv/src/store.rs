@@ -3,7 +3,7 @@
 
 mod applied_codec;
 pub(crate) mod arena;
-pub(crate) mod damage;
+pub(crate) mod corruption;
 pub mod feature_level;
 pub mod layout;
 pub mod limits;
@@ -16,7 +16,7 @@ pub(crate) mod state_hash;
 use bytes::Bytes;
 
 use crate::{
-    ClusterTime, Damage, Database, FeatureLevel, Index, Limit, LongString, Lookups, NodeId, Term,
+    ClusterTime, Corruption, Database, FeatureLevel, Index, Limit, LongString, Lookups, NodeId, Term,
     UnknownLevel,
     mutants::{Mutant, planted},
 };
@@ -91,9 +91,9 @@ pub enum StoreError {
     Failed(String),
     /// The store returned the records that were written, but they are malformed or contradict each
     /// other. That's a bug, which all replicas meet alike. Inside a key's value, it becomes a
-    /// [`Damage`], and only the command fails. Anywhere else, the replica must stop.
+    /// [`Corruption`], and only the command fails. Anywhere else, the replica must stop.
     #[error("{0}")]
-    Damaged(String),
+    Corrupt(String),
     /// A reader outside of the log has ended a read, because the read exceeds its bounds. Nothing
     /// is wrong with the state.
     #[error("the read was abandoned")]
@@ -116,7 +116,7 @@ pub trait Reader {
     ///
     /// # Errors
     ///
-    /// The disk fails or returns damaged bytes, or the reader abandons the read.
+    /// The disk fails or returns corrupt bytes, or the reader abandons the read.
     fn get(&self, key: &[u8]) -> Result<Option<Bytes>, StoreError>;
 
     /// Visits all pairs with `from <= key < to` in key order, until `visit` returns false. An empty
@@ -167,8 +167,8 @@ pub trait Reader {
         Ok(())
     }
 
-    /// Reports that a command fails because a value is damaged.
-    fn on_damage(&self, _: Damage) {}
+    /// Reports that a command fails because a value is corrupt.
+    fn on_corruption(&self, _: Corruption) {}
 
     /// Reports a read that `cluster-mode strict` would refuse, although the keys that it names
     /// share a slot. The arguments are the command's name and database.

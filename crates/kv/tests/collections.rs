@@ -190,7 +190,7 @@ fn a_read_skips_long_values_that_it_does_not_need() {
     }
 }
 
-/// A damaged state, whose heads and pages are from different times.
+/// A corrupt state, whose heads and pages are from different times.
 struct Torn {
     heads: MemStore,
     pages: MemStore,

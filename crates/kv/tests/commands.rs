@@ -125,7 +125,7 @@ fn a_read_of_one_key_needs_only_its_record() {
     assert_eq!(
         read_record(&get("a"), Some("no record".into()), &ReadContext::default()),
         None,
-        "the state names the damage"
+        "the state names the corruption"
     );
     for several in [command("MGET a b"), Command::batch([get("a")]), set("a", "2")] {
         assert_eq!(sole_key(&several), None, "{several:?} needs the state");

@@ -3,7 +3,7 @@
 use ::bytes::Bytes;
 use pontoon_kv::{
     Addresses, Applied, CallId, Change, ClusterTime, Command, CommandError, ConfState, Database, DecodeError,
-    Encoding, FeatureLevel, FolderId, ForSplit, Index, Levels, Limits, Member, NodeId, Origin, Principal,
+    DirectoryId, Encoding, FeatureLevel, ForSplit, Index, Levels, Limits, Member, NodeId, Origin, Principal,
     Proposal, Proposals, ProposalsBuilder, Reply, Seq, SessionId, SessionKind, Shard, ShardServer, Split,
     SplitStep, Term, WriteId, WriteKind,
 };
@@ -67,14 +67,14 @@ fn proposals() -> Vec<Proposal> {
         admin(Vec::new()),
         admin(Limits::default().settings()),
         propose(Change::Join {
-            folder: FolderId(u128::MAX),
+            directory: DirectoryId(u128::MAX),
             addresses: addresses(),
             levels: LEVELS,
             for_split: Some(ForSplit::default()),
         }),
         propose(Change::Announce {
             node: NodeId(300),
-            folder: FolderId(0),
+            directory: DirectoryId(0),
             addresses: addresses(),
             levels: LEVELS,
         }),
@@ -85,7 +85,7 @@ fn proposals() -> Vec<Proposal> {
             id: ShardId(Slot::LAST),
             origin: Origin { cut: Index(300), clock: ClusterTime(u64::MAX) },
             index: Index(400),
-            servers: vec![ShardServer { node: NodeId(4), folder: FolderId(5), addresses: addresses() }],
+            servers: vec![ShardServer { node: NodeId(4), directory: DirectoryId(5), addresses: addresses() }],
         }))),
     ];
     let steps = [SplitStep::Cut, SplitStep::Commit, SplitStep::Retry, SplitStep::Abort, SplitStep::Found];
@@ -164,8 +164,8 @@ fn everything_round_trips_and_nothing_shorter_longer_or_newer_is_accepted() {
     round_trips(states().into_iter().map(|applied| applied.conf_state).collect());
     let split = |cut| Split { number: Index(7), at: Slot::LAST, servers: vec![NodeId(300)], cut };
     round_trips(vec![split(None), split(Some(Index(9)))]);
-    let (folder, for_split) = (FolderId(1 << 100), Some(ForSplit { at: Some(Slot::LAST) }));
-    let member = Member { folder, addresses: addresses(), leaving: true, levels: LEVELS, for_split };
+    let (directory, for_split) = (DirectoryId(1 << 100), Some(ForSplit { at: Some(Slot::LAST) }));
+    let member = Member { directory, addresses: addresses(), leaving: true, levels: LEVELS, for_split };
     round_trips(vec![Member::default(), member]);
 }
 
@@ -266,12 +266,12 @@ fn what_decodes_is_what_was_encoded_whatever_the_bytes() {
                 *version = 1 + *version % 2;
             }
             decode_all(&noise.into());
-            let mut damaged = seeds[random.below(seeds.len() as u64) as usize].clone();
+            let mut corrupt = seeds[random.below(seeds.len() as u64) as usize].clone();
             for _ in 0..=random.below(3) {
-                let at = random.below(damaged.len() as u64) as usize;
-                damaged[at] = random.next() as u8;
+                let at = random.below(corrupt.len() as u64) as usize;
+                corrupt[at] = random.next() as u8;
             }
-            decode_all(&damaged.into());
+            decode_all(&corrupt.into());
         }
     });
 }

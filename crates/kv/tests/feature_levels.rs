@@ -1,8 +1,8 @@
 //! The cluster's feature level says which commands and formats its members may use.
 
 use pontoon_kv::{
-    Addresses, Applied, Change, CommandError, FeatureLevel, FolderId, Levels, LimitExceeded, Limits, Machine,
-    MemStore, NodeId, Outcome, Refusal, Reply, StoreError,
+    Addresses, Applied, Change, CommandError, DirectoryId, FeatureLevel, Levels, LimitExceeded, Limits,
+    Machine, MemStore, NodeId, Outcome, Refusal, Reply, StoreError,
 };
 
 use crate::common::{command, entry_at, members, propose, set, words};
@@ -23,8 +23,8 @@ fn apply(machine: &mut Machine<MemStore>, change: Change) -> Result<Outcome, Sto
 }
 
 fn announce(machine: &mut Machine<MemStore>, node: u64, levels: Levels) {
-    let (node, folder) = (NodeId(node), FolderId(node.into()));
-    let change = Change::Announce { node, folder, addresses: Addresses::default(), levels };
+    let (node, directory) = (NodeId(node), DirectoryId(node.into()));
+    let change = Change::Announce { node, directory, addresses: Addresses::default(), levels };
     assert_eq!(apply(machine, change).unwrap(), Outcome::Done);
 }
 

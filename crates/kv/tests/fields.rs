@@ -152,7 +152,7 @@ fn the_reaper_does_not_bring_back_a_flushed_hash() {
 }
 
 #[test]
-fn a_damaged_hash_does_not_stop_the_reaper() {
+fn a_corrupt_hash_does_not_stop_the_reaper() {
     let mut group = expiring(600);
     for (page, _) in group.pairs(CHUNK) {
         group.machine.store_mut().tamper(page, None);
@@ -161,12 +161,12 @@ fn a_damaged_hash_does_not_stop_the_reaper() {
     for _ in 0..2 {
         group.machine.apply(&[group.entry(&[])]).unwrap();
     }
-    assert_eq!(group.machine.take_damage()[0].key, Some(bytes("h")));
+    assert_eq!(group.machine.take_corruption()[0].key, Some(bytes("h")));
     assert_eq!(group.machine.next_work(), None);
 }
 
 #[test]
-fn deadlines_survive_dump_and_restore() {
+fn expiries_survive_dump_and_restore() {
     let mut group = expiring(600);
     group.run("HPEXPIRE h 70000 FIELDS 1 7");
     let payload = group.dump("h");

@@ -76,7 +76,7 @@ fn a_key_that_came_and_went_has_another_revision() {
 }
 
 #[test]
-fn hashes_count_as_expiring_while_a_field_has_a_deadline() {
+fn hashes_count_as_expiring_while_a_field_has_an_expiry() {
     let mut group = Group::new();
     for (line, hashes) in [
         ("HSET h a 1 b 2", 0),
@@ -94,7 +94,7 @@ fn hashes_count_as_expiring_while_a_field_has_a_deadline() {
 }
 
 #[test]
-fn no_listing_has_a_key_after_its_deadline() {
+fn no_listing_has_a_key_after_its_expiry() {
     let mut group = Group::new();
     group.run("SET k v PX 100");
     let context = group.machine.read_context();

@@ -7,7 +7,7 @@ mod clock;
 mod collections;
 mod commands;
 mod common;
-mod damage;
+mod corruption;
 mod dump;
 mod encoding;
 mod feature_levels;

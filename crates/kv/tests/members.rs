@@ -1,7 +1,7 @@
 //! Changes of the member records.
 
 use pontoon_kv::{
-    Addresses, Change, ConfState, Entry, FolderId, Index, Levels, Machine, MemStore, NodeId, Outcome,
+    Addresses, Change, ConfState, DirectoryId, Entry, Index, Levels, Machine, MemStore, NodeId, Outcome,
     Proposals, Refusal, Term,
 };
 
@@ -26,18 +26,23 @@ impl Cluster {
         self.0.apply(&[entry]).expect("memory works").into_iter().map(|(_, outcome)| outcome).collect()
     }
 
-    fn join(&mut self, folder: u128, address: &str) -> Outcome {
-        let (folder, addresses) = (FolderId(folder), at(address));
-        self.change(Change::Join { folder, addresses, levels: Levels::default(), for_split: None })
+    fn join(&mut self, directory: u128, address: &str) -> Outcome {
+        let (directory, addresses) = (DirectoryId(directory), at(address));
+        self.change(Change::Join { directory, addresses, levels: Levels::default(), for_split: None })
     }
 
     fn remove(&mut self, node: u64) -> Outcome {
         self.change(Change::Remove { node: NodeId(node) })
     }
 
-    fn announce(&mut self, node: u64, folder: u128) -> Outcome {
-        let (node, folder) = (NodeId(node), FolderId(folder));
-        self.change(Change::Announce { node, folder, addresses: at("new:8001"), levels: Levels::default() })
+    fn announce(&mut self, node: u64, directory: u128) -> Outcome {
+        let (node, directory) = (NodeId(node), DirectoryId(directory));
+        self.change(Change::Announce {
+            node,
+            directory,
+            addresses: at("new:8001"),
+            levels: Levels::default(),
+        })
     }
 
     fn set_voters(&mut self, voters: &[u64]) {
@@ -63,7 +68,7 @@ fn a_repeated_join_gets_the_same_id() {
 }
 
 #[test]
-fn a_new_folder_at_a_members_address_replaces_the_member() {
+fn a_new_directory_at_a_members_address_replaces_the_member() {
     let mut cluster = Cluster::new();
     cluster.join(7, "a:8001");
     cluster.join(8, "b:8001");
@@ -114,7 +119,7 @@ fn the_last_member_that_stays_cannot_be_removed() {
 }
 
 #[test]
-fn a_member_keeps_the_folder_that_it_announced_first() {
+fn a_member_keeps_the_directory_that_it_announced_first() {
     let mut cluster = Cluster::new();
     assert_eq!(cluster.announce(2, 7), Outcome::Done);
     assert_eq!(cluster.announce(2, 7), Outcome::Done);
@@ -126,8 +131,8 @@ fn a_member_keeps_the_folder_that_it_announced_first() {
 #[test]
 fn a_cluster_has_at_most_32_members() {
     let mut cluster = Cluster::new();
-    for folder in 4..=32 {
-        assert_eq!(cluster.join(folder, &format!("{folder}:8001")), integer(folder as i64));
+    for directory in 4..=32 {
+        assert_eq!(cluster.join(directory, &format!("{directory}:8001")), integer(directory as i64));
     }
     assert_eq!(cluster.join(33, "33:8001"), Outcome::Refused(Refusal::TooManyMembers));
     assert_eq!(cluster.join(32, "32:8001"), integer(32));

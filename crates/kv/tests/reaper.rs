@@ -224,7 +224,7 @@ fn a_timer_does_not_wait_for_earlier_keys() {
 }
 
 #[test]
-fn an_expiry_record_goes_with_its_deadline() {
+fn an_expiry_record_goes_with_its_expiry() {
     for change in
         ["DEL k", "PERSIST k", "SET k v", "LPOP k", "RENAME other k", "FLUSHALL", "SORT none STORE k"]
     {
@@ -238,30 +238,30 @@ fn an_expiry_record_goes_with_its_deadline() {
     }
 }
 
-/// The machine asks for an entry at each deadline, however far away it was, and also after a
-/// restart or a change of the deadline.
+/// The machine asks for an entry at each expiry, however far away it was, and also after a
+/// restart or a change of the expiry.
 #[test]
-fn a_key_is_removed_exactly_at_its_deadline() {
+fn a_key_is_removed_exactly_at_its_expiry() {
     for_seeds(0..20, |seed| {
-        let (mut group, mut deadlines) = (Group::new(), std::collections::BTreeMap::new());
+        let (mut group, mut expiries) = (Group::new(), std::collections::BTreeMap::new());
         let mut random = Rng::new(seed);
         for _ in 0..60 {
             let (key, bits) = (random.below(8), random.below(18));
-            let deadline = group.clock + 1 + random.below(1 << bits);
-            group.run(&format!("SET {key} v PXAT {deadline}"));
-            deadlines.insert(key, deadline);
+            let expiry = group.clock + 1 + random.below(1 << bits);
+            group.run(&format!("SET {key} v PXAT {expiry}"));
+            expiries.insert(key, expiry);
             if random.below(8) == 0 {
                 group.restart();
             }
             let end = group.clock + random.below(30_000);
             while let Some(next) = group.machine.next_work().filter(|next| next.0 <= end) {
-                assert!(deadlines.values().all(|deadline| next.0 <= *deadline));
+                assert!(expiries.values().all(|expiry| next.0 <= *expiry));
                 group.clock = next.0;
                 group.apply(&[]);
-                deadlines.retain(|_, deadline| *deadline > next.0);
-                assert_eq!(group.pairs(HEAD).len(), deadlines.len());
+                expiries.retain(|_, expiry| *expiry > next.0);
+                assert_eq!(group.pairs(HEAD).len(), expiries.len());
             }
-            assert!(deadlines.values().all(|deadline| end < *deadline));
+            assert!(expiries.values().all(|expiry| end < *expiry));
             group.clock = end;
         }
     });

@@ -5,7 +5,7 @@
 use std::sync::{Arc, Mutex};
 
 use pontoon_kv::{
-    Addresses, Change, ClusterMode, Command, CommandError, EventFlags, FolderId, ForSplit, Index, Levels,
+    Addresses, Change, ClusterMode, Command, CommandError, DirectoryId, EventFlags, ForSplit, Index, Levels,
     Limits, Message, NodeId, Observer, Outcome, Refusal, Reply, Seq, SessionId, Slot, SplitStep, Unanswered,
     WriteBatch, WriteId, WriteKind, blocking::Waiter, keyspaces, read, read_record,
 };
@@ -22,7 +22,7 @@ const SET_BOTH: &str = r#"EVAL "redis.call('SET', ARGV[1], 1) redis.pcall('SET',
 pub(crate) fn split(group: &mut Group, at: u16, end: fn(Index) -> SplitStep) {
     let number = Index(group.machine.applied().index.0 + 1);
     let join = Change::Join {
-        folder: FolderId(number.0.into()),
+        directory: DirectoryId(number.0.into()),
         addresses: Addresses { peer: number.to_string(), client: String::new() },
         levels: Levels::default(),
         for_split: Some(ForSplit::default()),

@@ -124,14 +124,14 @@ fn every_flipped_bit_is_refused() {
     let blocks = blocks(small().machine.store());
     for (at, block) in blocks.iter().enumerate() {
         for bit in 0..block.len() * 8 {
-            let mut damaged = block.to_vec();
-            damaged[bit / 8] ^= 1 << (bit % 8);
+            let mut corrupt = block.to_vec();
+            corrupt[bit / 8] ^= 1 << (bit % 8);
             let mut reader = SnapshotReader::new(GROUP);
-            for sound in &blocks[..at] {
-                reader.push(sound.clone()).unwrap();
+            for valid in &blocks[..at] {
+                reader.push(valid.clone()).unwrap();
             }
-            let error = reader.push(damaged.into()).unwrap_err();
-            assert!(matches!(error, SnapshotError::Damaged { block, .. } if block as usize == at), "{error}");
+            let error = reader.push(corrupt.into()).unwrap_err();
+            assert!(matches!(error, SnapshotError::Corrupt { block, .. } if block as usize == at), "{error}");
         }
     }
 }
@@ -166,7 +166,7 @@ fn a_snapshot_cut_short_is_refused() {
         for len in 0..block.len() {
             let mut cut = blocks.clone();
             cut[at] = block.slice(..len);
-            assert!(matches!(install(cut), Err(SnapshotError::Damaged { .. })));
+            assert!(matches!(install(cut), Err(SnapshotError::Corrupt { .. })));
         }
     }
 }
@@ -204,7 +204,7 @@ fn noise_is_refused() {
 
 /// A valid checksum doesn't prove that the contents are right: their writer may have a bug.
 #[test]
-fn nonsense_under_a_sound_checksum_is_refused() {
+fn nonsense_under_a_valid_checksum_is_refused() {
     let group = small();
     let blocks = blocks(group.machine.store());
     for_seeds(0..2000, |seed| {

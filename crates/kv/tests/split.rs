@@ -1,8 +1,8 @@
 //! The steps of a split, in the parent's log and in the child's.
 
 use pontoon_kv::{
-    Addresses, Applied, Change, ClusterId, ClusterMode, Command, ConfState, DefinitionsVersion, FolderId,
-    ForSplit, Index, Levels, Limits, Machine, NodeId, Outcome, Proposal, Refusal, Reply, SessionKind,
+    Addresses, Applied, Change, ClusterId, ClusterMode, Command, ConfState, DirectoryId, ForSplit, Index,
+    Levels, Limits, Machine, MetadataVersion, NodeId, Outcome, Proposal, Refusal, Reply, SessionKind,
     SplitRefusal, SplitStep, Term, acl::UserChange,
 };
 use pontoon_resp::cluster::{ShardId, Slot};
@@ -29,10 +29,10 @@ fn join(group: &mut Group, at: Option<u16>) -> NodeId {
 }
 
 fn ask_to_join(group: &mut Group, at: Option<u16>) -> Outcome {
-    let folder = group.machine.applied().index.0 + 100;
+    let directory = group.machine.applied().index.0 + 100;
     let change = Change::Join {
-        folder: FolderId(folder.into()),
-        addresses: Addresses { peer: format!("{folder}:8001"), client: format!("{folder}:7001") },
+        directory: DirectoryId(directory.into()),
+        addresses: Addresses { peer: format!("{directory}:8001"), client: format!("{directory}:7001") },
         levels: Levels::default(),
         for_split: Some(ForSplit { at: at.map(slot) }),
     };
@@ -193,8 +193,8 @@ fn a_child_requeues_a_pop_from_before_the_split() {
 }
 
 fn copy_of(group: &Group) -> Proposal {
-    let definitions = group.machine.members().definitions.clone();
-    propose(Change::Adopt { version: definitions.version, copy: definitions.copy.unwrap() })
+    let metadata = group.machine.members().metadata.clone();
+    propose(Change::Adopt { version: metadata.version, copy: metadata.copy.unwrap() })
 }
 
 fn load(name: &str, padding: usize) -> Command {
@@ -203,7 +203,7 @@ fn load(name: &str, padding: usize) -> Command {
 }
 
 #[test]
-fn a_child_takes_only_newer_definitions_and_none_in_a_cut() {
+fn a_child_takes_only_newer_metadata_and_none_in_a_cut() {
     let (mut owner, mut child) = two_shards(Group::with(strict()));
     assert_eq!(child.apply_one(admin(strict().settings())), Outcome::Refused(Refusal::NotOwner));
     assert!(matches!(child.execute(load("own", 0)), Reply::Error(_)));
@@ -220,13 +220,13 @@ fn a_child_takes_only_newer_definitions_and_none_in_a_cut() {
     assert_eq!(child.apply_one(copy_of(&owner)), Outcome::Refused(Refusal::Held));
     step(&mut child, SplitStep::Retry(cut));
     let malformed = propose(Change::Adopt {
-        version: DefinitionsVersion(1 << 40),
+        version: MetadataVersion(1 << 40),
         copy: bytes(b"\x01\x01\x03\x06\x02a\x00"),
     });
     child.apply(&[copy_of(&owner), old, malformed]);
     assert_eq!(child.machine.limits().sessions_max, 77);
     child.restart();
-    assert_eq!(child.machine.members().definitions, owner.machine.members().definitions);
+    assert_eq!(child.machine.members().metadata, owner.machine.members().metadata);
 }
 
 #[test]
@@ -242,12 +242,12 @@ fn only_a_cluster_client_may_repeat_a_change_of_functions() {
 }
 
 #[test]
-fn shared_definitions_have_a_limit() {
+fn shared_metadata_has_a_limit() {
     let mut group = Group::with(strict());
     for number in 0..9 {
         group.execute(load(&format!("l{number}"), 1_000_000));
     }
-    assert_eq!(begin(&mut group, MIDDLE), refused(SplitRefusal::LargeDefinitions));
+    assert_eq!(begin(&mut group, MIDDLE), refused(SplitRefusal::LargeMetadata));
     group.run("FUNCTION DELETE l8");
     let (mut owner, _) = two_shards(group);
     assert!(format!("{:?}", owner.execute(load("l8", 1_000_000))).contains("up to 8 MiB"));

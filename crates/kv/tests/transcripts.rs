@@ -14,10 +14,10 @@ use crate::common::*;
 
 #[test]
 fn commands_reply_as_in_the_transcripts() {
-    let folder = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/transcripts");
+    let directory = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/transcripts");
     let update = std::env::var_os("PONTOON_UPDATE").is_some();
     let mut files = 0;
-    for file in fs::read_dir(folder).unwrap() {
+    for file in fs::read_dir(directory).unwrap() {
         let path = file.unwrap().path();
         let expected = fs::read_to_string(&path).unwrap();
         let actual = replay(&expected);

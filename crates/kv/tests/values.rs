@@ -1,4 +1,4 @@
-//! Values in chunks: their cost, and damage to them, which is never served.
+//! Values in chunks: their cost, and corruption to them, which is never served.
 
 use pontoon_kv::{Index, Reader, Reply, layout::CHUNK_BYTES, read_record, sole_key};
 
@@ -126,34 +126,34 @@ fn every_record_knows_the_command_that_last_changed_it() {
 fn a_value_with_a_missing_or_misshapen_chunk_is_refused() {
     let mut group = Group::new();
     group.execute(set("k", pattern(10_000)));
-    let sound = group.machine.store().clone();
+    let valid = group.machine.store().clone();
     for (key, chunk) in group.pairs(CHUNK) {
-        for damage in [None, Some(chunk.slice(1..)), Some([&chunk[..], b"x"].concat().into())] {
-            let mut store = sound.clone();
-            store.tamper(key.clone(), damage);
+        for corruption in [None, Some(chunk.slice(1..)), Some([&chunk[..], b"x"].concat().into())] {
+            let mut store = valid.clone();
+            store.tamper(key.clone(), corruption);
             assert!(pontoon_kv::verify(&store).is_err());
             let machine = open(store);
             let reply = machine.read(&get("k")).unwrap();
-            assert!(matches!(&reply, Reply::Error(error) if error.starts_with("DAMAGED")), "{reply:?}");
+            assert!(matches!(&reply, Reply::Error(error) if error.starts_with("CORRUPT")), "{reply:?}");
             assert_eq!(machine.read(&command("STRLEN k")).unwrap(), Reply::Integer(10_000));
         }
     }
 }
 
 #[test]
-fn a_damaged_head_record_is_refused() {
+fn a_corrupt_head_record_is_refused() {
     let mut group = Group::new();
     group.execute(set("k", pattern(100)));
     let (key, record) = group.pairs(HEAD).pop().unwrap();
-    for damage in [
+    for corruption in [
         record.slice(..0),
         record.slice(..record.len() - 1),
         [&record[..], b"x"].concat().into(),
         bytes([9, 1, 0]),
     ] {
-        group.machine.store_mut().tamper(key.clone(), Some(damage));
+        group.machine.store_mut().tamper(key.clone(), Some(corruption));
         let reply = group.get("k");
-        assert!(matches!(&reply, Reply::Error(error) if error.starts_with("DAMAGED")), "{reply:?}");
+        assert!(matches!(&reply, Reply::Error(error) if error.starts_with("CORRUPT")), "{reply:?}");
     }
 }
 

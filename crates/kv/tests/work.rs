@@ -182,8 +182,8 @@ fn the_short_parts_of_a_long_reply_keep_no_records() {
     }
 }
 
-/// The reaper rewrites a head record if its deadline was extended. It did so for as many keys as
-/// the entry had set deadlines, however long their records were.
+/// The reaper rewrites a head record if its expiry was extended. It did so for as many keys as
+/// the entry had set expiries, however long their records were.
 #[test]
 fn the_reaper_limits_its_work_in_a_large_entry() {
     let mut group = Group::new();

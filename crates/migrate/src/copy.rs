@@ -146,7 +146,7 @@ impl Copier<'_> {
         }
         let outcome = match failures.remove(&0) {
             Some(reason) => Outcome::Failed(format!("the source has refused: {reason}")),
-            None => staging.commit(head.deadline, self.args.replace)?,
+            None => staging.commit(head.expiry, self.args.replace)?,
         };
         if !matches!(outcome, Outcome::Copied) {
             staging.discard()?;

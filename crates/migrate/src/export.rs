@@ -10,7 +10,7 @@ use std::{
 
 use pontoon_cli_support::{
     args::ClientArgs,
-    backup::{Backup, Freshness, PartialFile, PartialFolder, cannot_write, unusable},
+    backup::{Backup, Freshness, PartialDirectory, PartialFile, cannot_write, unusable},
     remote::shards,
     terminal::{
         failure::Failure,
@@ -79,7 +79,7 @@ pub fn run(args: ExportArgs, group: GroupId) -> Result<(), Failure> {
     drop(progress);
     error.map_or(Ok(()), Err).map_err(cannot_write)?;
     written.map_err(|error| match error {
-        export::Error::DamagedKey { .. } => {
+        export::Error::CorruptKey { .. } => {
             Failure::new(format_args!("{error}: remove it with DEL, and export again"))
         }
         error => Failure::new(error),
@@ -139,11 +139,11 @@ fn take_states(
             Ok((vec![open(&copy.path, bytes)?], moment))
         }
         Backup::Shards(shards) => {
-            let mut folder = PartialFolder::create(path).map_err(failed)?;
-            folder.receive(shards, Freshness::Current)?;
+            let mut directory = PartialDirectory::create(path).map_err(failed)?;
+            directory.receive(shards, Freshness::Current)?;
             let states =
-                folder.files.iter().map(|file| open(&file.path, file.bytes)).collect::<Result<_, _>>()?;
-            Ok((states, format!("{} shards", folder.files.len())))
+                directory.files.iter().map(|file| open(&file.path, file.bytes)).collect::<Result<_, _>>()?;
+            Ok((states, format!("{} shards", directory.files.len())))
         }
     }
 }
@@ -163,7 +163,7 @@ impl Sink for Writer<'_> {
         self.progress.set(self.keys);
         for loss in losses {
             let text = match loss {
-                Loss::FieldDeadlines => "fields lose their TTLs, and stay forever",
+                Loss::FieldExpiries => "fields lose their TTLs, and stay forever",
                 Loss::ReleasedEntries => "entries that XNACK has released go to the consumer \"\"",
                 Loss::IdempotentIds => "the stream forgets its idempotent ids and their settings",
             };

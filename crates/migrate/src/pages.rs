@@ -33,8 +33,8 @@ pub(crate) enum Part {
     /// Elements of a list, members of a set, or pairs: members and scores, or fields and values. A
     /// scan may repeat some.
     Elements(Vec<Bytes>),
-    /// Fields with their deadlines in Unix ms, and those that are gone since their page was read.
-    FieldDeadlines {
+    /// Fields with their expiries in Unix ms, and those that are gone since their page was read.
+    FieldExpiries {
         fields: Vec<(Bytes, i64)>,
         gone: Vec<Bytes>,
     },
@@ -67,7 +67,7 @@ pub(crate) enum Step {
         command: &'static str,
         cursor: Bytes,
     },
-    FieldDeadlines(Vec<Bytes>),
+    FieldExpiries(Vec<Bytes>),
     Entries {
         start: StreamId,
     },
@@ -120,7 +120,7 @@ impl Step {
             Step::Json => on_key("JSON.GET", key, &[]),
             Step::List { start } => range("LRANGE", *start, count),
             Step::Scan { command, cursor } => on_key(command, key, &[cursor, b"COUNT", limit.as_bytes()]),
-            Step::FieldDeadlines(fields) => {
+            Step::FieldExpiries(fields) => {
                 let head = on_key("HPEXPIRETIME", key, &[b"FIELDS", fields.len().to_string().as_bytes()]);
                 [head, fields.clone()].concat()
             }
@@ -159,12 +159,12 @@ impl Step {
                 if *command == "HSCAN" && !elements.is_empty() {
                     // Copies, because a slice would keep the values in memory.
                     let fields = elements.iter().step_by(2).map(|field| Bytes::copy_from_slice(field));
-                    next.push(Step::FieldDeadlines(fields.collect()));
+                    next.push(Step::FieldExpiries(fields.collect()));
                 }
                 next.extend(cursor.map(|cursor| Step::Scan { command, cursor }));
                 Part::Elements(elements)
             }
-            Step::FieldDeadlines(fields) => {
+            Step::FieldExpiries(fields) => {
                 let (mut expiring, mut gone) = (Vec::new(), Vec::new());
                 for (field, time) in fields.iter().zip(array(reply)?) {
                     match time {
@@ -173,7 +173,7 @@ impl Step {
                         _ => {}
                     }
                 }
-                Part::FieldDeadlines { fields: expiring, gone }
+                Part::FieldExpiries { fields: expiring, gone }
             }
             Step::Entries { .. } => {
                 let entries = streams::entries(reply)?;
@@ -233,7 +233,7 @@ pub(crate) fn read(
     // A document comes in one reply of any size.
     let first = |(key, step)| Task { key, is_first: !matches!(step, Step::Json), step, count: FIRST_COUNT };
     let mut tasks: VecDeque<Task> = steps.into_iter().map(first).collect();
-    let has_field_deadlines = reader.has_field_deadlines;
+    let has_field_expiries = reader.has_field_expiries;
     while !tasks.is_empty() {
         let mut later_pages = 0;
         let fits = |task: &&Task| {
@@ -258,7 +258,7 @@ pub(crate) fn read(
             };
             for step in next {
                 let is_first = match step {
-                    Step::FieldDeadlines(_) if !has_field_deadlines => continue,
+                    Step::FieldExpiries(_) if !has_field_expiries => continue,
                     Step::Text { .. } | Step::List { .. } | Step::Scan { .. } | Step::Entries { .. } => false,
                     _ => is_first,
                 };

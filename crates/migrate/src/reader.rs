@@ -43,10 +43,10 @@ pub(crate) struct Reader {
     pub(crate) name: String,
     side: Side,
     database: u64,
-    /// Whether the server knows `PEXPIRETIME` (Redis 7.0). Otherwise, deadlines are estimates.
-    pub(crate) has_exact_deadlines: bool,
+    /// Whether the server knows `PEXPIRETIME` (Redis 7.0). Otherwise, expiries are estimates.
+    pub(crate) has_exact_expiries: bool,
     /// Whether the server knows `HPEXPIRETIME` (Redis 7.4, Valkey 9).
-    pub(crate) has_field_deadlines: bool,
+    pub(crate) has_field_expiries: bool,
 }
 
 enum Side {
@@ -54,13 +54,13 @@ enum Side {
     Pontoon(ShardClient),
 }
 
-/// The type and the deadline of a key.
+/// The type and the expiry of a key.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Head {
     /// The reply to `TYPE`.
     pub(crate) kind: String,
     /// Unix time in ms.
-    pub(crate) deadline: Option<i64>,
+    pub(crate) expiry: Option<i64>,
 }
 
 impl Reader {
@@ -68,17 +68,17 @@ impl Reader {
         let connection =
             source.connect().map_err(|error| Failure::new(format_args!("cannot use {source}: {error}")))?;
         let mut reader = Reader::new(source.to_string(), Side::Source(connection));
-        reader.has_exact_deadlines = !is_unknown(&reader.try_call(words(&["PEXPIRETIME", "key"]))?);
+        reader.has_exact_expiries = !is_unknown(&reader.try_call(words(&["PEXPIRETIME", "key"]))?);
         let probe = words(&["HPEXPIRETIME", "key", "FIELDS", "1", "field"]);
-        reader.has_field_deadlines = !is_unknown(&reader.try_call(probe)?);
+        reader.has_field_expiries = !is_unknown(&reader.try_call(probe)?);
         Ok(reader)
     }
 
     /// Connects to each shard of a cluster.
     pub(crate) fn of_shards(client: &ClientArgs) -> Result<Vec<(Shard, Connected)>, Failure> {
         let access = client.pinned_access()?;
-        let surveyed = shards::survey(ask_all(client.servers.clone(), &access), &access)?;
-        Ok(shards::in_parallel(surveyed, |(shard, rows)| {
+        let discovered = shards::discover(ask_all(client.servers.clone(), &access), &access)?;
+        Ok(shards::in_parallel(discovered, |(shard, rows)| {
             let reader = Reader::of_shard(&shard, rows);
             (shard, reader)
         }))
@@ -98,7 +98,7 @@ impl Reader {
     }
 
     fn new(name: String, side: Side) -> Reader {
-        Reader { name, side, database: 0, has_exact_deadlines: true, has_field_deadlines: true }
+        Reader { name, side, database: 0, has_exact_expiries: true, has_field_expiries: true }
     }
 
     /// Sends all requests, and hands each reply to `take` with the request's index.
@@ -241,14 +241,14 @@ impl Reader {
 
     /// Returns the head of each key. `None`: the key is missing.
     pub(crate) fn heads(&mut self, keys: &[Bytes]) -> Result<Vec<Option<Head>>, Failure> {
-        let command = if self.has_exact_deadlines { "PEXPIRETIME" } else { "PTTL" };
+        let command = if self.has_exact_expiries { "PEXPIRETIME" } else { "PTTL" };
         let requests = keys.iter().flat_map(|key| [on_key("TYPE", key, &[]), on_key(command, key, &[])]);
         let replies = self.replies(requests)?;
-        let base_ms = if self.has_exact_deadlines { 0 } else { now_ms() };
+        let base_ms = if self.has_exact_expiries { 0 } else { now_ms() };
         let head = |pair: &[Reply]| match pair {
             [Reply::Status(kind), Reply::Integer(ms)] => {
-                let deadline = (*ms >= 0).then(|| ms.saturating_add(base_ms));
-                Ok((kind != "none" && *ms != -2).then(|| Head { kind: kind.to_string(), deadline }))
+                let expiry = (*ms >= 0).then(|| ms.saturating_add(base_ms));
+                Ok((kind != "none" && *ms != -2).then(|| Head { kind: kind.to_string(), expiry }))
             }
             [Reply::Status(_), reply] => Err(self.unexpected(command, reply)),
             _ => Err(self.unexpected("TYPE", &pair[0])),

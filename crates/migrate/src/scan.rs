@@ -133,9 +133,9 @@ fn copy_keys(
     let keys: Vec<Bytes> = others.iter().map(|(key, _)| key.clone()).collect();
     keys.iter().try_for_each(|key| commands.put(on_key("DEL", key, &[])))?;
     let failures = scanner.read_pages(&others, &keys, commands)?;
-    // The deadline comes last. Otherwise, the key could expire and come back as a part.
-    for (key, deadline) in others.iter().filter_map(|(key, head)| Some((key, head.deadline?))) {
-        commands.put(on_key("PEXPIREAT", key, &[deadline.to_string().as_bytes()]))?;
+    // The expiry comes last. Otherwise, the key could expire and come back as a part.
+    for (key, expiry) in others.iter().filter_map(|(key, head)| Some((key, head.expiry?))) {
+        commands.put(on_key("PEXPIREAT", key, &[expiry.to_string().as_bytes()]))?;
     }
     for (index, reason) in failures {
         if !scanner.is_gone(&keys[index])? {
@@ -155,7 +155,7 @@ impl Scanner<'_> {
         Ok(Scanner { reader, progress, trusts_dump })
     }
 
-    /// Writes the commands that create the values of keys under these names, without deadlines.
+    /// Writes the commands that create the values of keys under these names, without expiries.
     /// Returns the index of each key that the source has refused to read, with the reason.
     pub(crate) fn read_pages(
         &mut self,
@@ -223,8 +223,8 @@ impl Scanner<'_> {
                     if payload.len() <= PAYLOAD_BYTES_MAX && is_readable(&payload)
                         || Step::first(&head.kind).is_empty() =>
                 {
-                    let deadline = head.deadline.unwrap_or(0).to_string();
-                    visit(on_key("RESTORE", key, &[deadline.as_bytes(), &payload, b"ABSTTL"]))
+                    let expiry = head.expiry.unwrap_or(0).to_string();
+                    visit(on_key("RESTORE", key, &[expiry.as_bytes(), &payload, b"ABSTTL"]))
                 }
                 Reply::Nil => Ok(()),
                 _ => {
@@ -268,7 +268,7 @@ fn put_part(commands: &mut dyn Commands, key: &Bytes, kind: &str, part: Part) ->
             put_all(commands, "ZADD", key, pairs.chunks(2))
         }
         (Part::Elements(pairs), _) => put_all(commands, "HSET", key, pairs.chunks(2)),
-        (Part::FieldDeadlines { fields, gone }, _) => {
+        (Part::FieldExpiries { fields, gone }, _) => {
             put_all(commands, "HDEL", key, gone.chunks(1))?;
             fields.iter().try_for_each(|(field, ms)| {
                 commands.put(on_key("HPEXPIREAT", key, &[ms.to_string().as_bytes(), b"FIELDS", b"1", field]))

@@ -100,12 +100,12 @@ pub(crate) fn memory_limit_bytes() -> Option<u64> {
 /// interface. In a container, the group may be mounted at the root, although its path is longer.
 fn group_limit_bytes(mount: &Path, groups: &str) -> Option<u64> {
     let limit_of = |line: &str| {
-        let (folder, file, group) = match line.split_once(':')?.1.split_once(":/")? {
+        let (directory, file, group) = match line.split_once(':')?.1.split_once(":/")? {
             ("", group) => ("", "memory.max", group),
             ("memory", group) => ("memory", "memory.limit_in_bytes", group),
             _ => return None,
         };
-        let read = |group| fs::read_to_string(mount.join(folder).join(group).join(file)).ok();
+        let read = |group| fs::read_to_string(mount.join(directory).join(group).join(file)).ok();
         Path::new(group).ancestors().filter_map(|group| read(group)?.trim().parse::<u64>().ok()).min()
     };
     groups.lines().filter_map(limit_of).min()
@@ -123,14 +123,14 @@ mod tests {
 
     #[test]
     fn the_lowest_limit_of_a_group_and_its_ancestors_counts() {
-        let mount = tempfile::tempdir().expect("a folder");
+        let mount = tempfile::tempdir().expect("a directory");
         for (file, limit) in [
             ("system.slice/pontoon.service/memory.max", "max\n"),
             ("system.slice/memory.max", "2000\n"),
             ("memory/memory.limit_in_bytes", "1000\n"),
         ] {
             let path = mount.path().join(file);
-            fs::create_dir_all(path.parent().expect("it's in a folder")).expect("a folder");
+            fs::create_dir_all(path.parent().expect("it's in a directory")).expect("a directory");
             fs::write(path, limit).expect("a file");
         }
         let limit = |groups| group_limit_bytes(mount.path(), groups);

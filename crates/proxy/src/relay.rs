@@ -1,13 +1,13 @@
 //! The relay of one client: it passes requests and replies on, and fails over to other servers.
 //!
 //! ```text
-//!   intake ──► backlog ──► steering ──► lane of shard 0 ────┬──► reorder ──► client
+//!   intake ──► inbox ──► steering ──► lane of shard 0 ────┬──► reorder ──► client
 //!                 ▲                 └─► lane of shard 8192 ─┤
 //!                 └───────── moved, or for the next shard ──┘
 //! ```
 //!
 //! - The relay has a [`Lane`] for each shard that it uses. [`steering`] chooses among them, and
-//!   [`gather`] collects the replies of several. With one shard, most requests skip the backlog.
+//!   [`gather`] collects the replies of several. With one shard, most requests skip the inbox.
 //! - A reply that changes the connection's state reaches the client only together with the
 //!   server's report of that state. So the [`context`] always fits the replies.
 //! - A client that caches keys misses invalidations between two links. So it's told to empty its
@@ -45,7 +45,7 @@ use pontoon_kv::registry::RequestPolicy;
 
 pub(crate) use self::drain::DRAIN_TIME_MAX;
 use self::{
-    abandoned_writes::{Arrival, Departure},
+    abandoned_writes::{Arrival, Hangup},
     client::{Client, REPLY_BYTES_MAX},
     lane::Lane,
     lanes::Lanes,
@@ -80,7 +80,7 @@ pub struct Relay {
     /// Whether the client has used a key of one of several shards. So its handshake is over.
     has_used_keys: bool,
     arrival: Arrival,
-    departure: Option<Box<Departure>>,
+    hangup: Option<Box<Hangup>>,
 }
 
 /// The surroundings of a relay during one step.
@@ -110,7 +110,7 @@ impl Relay {
             mode: Mode::Exclusive,
             has_used_keys: false,
             arrival: Arrival::Silent,
-            departure: None,
+            hangup: None,
         }
     }
 
@@ -140,8 +140,8 @@ impl Relay {
         if !matches!(self.arrival, Arrival::Clear) {
             self.review_arrival(env);
         }
-        if self.departure.is_some() {
-            self.review_departure(env);
+        if self.hangup.is_some() {
+            self.review_hangup(env);
         }
         self.lanes.active_mut().send(&self.client, env);
         if !env.router.is_unsharded() {
@@ -157,11 +157,11 @@ impl Relay {
     /// The time of the next call of [`advance`](Relay::advance), unless an event comes first.
     pub fn wake_at(&self, now: Duration, router: &Router) -> Option<Duration> {
         let active = self.lanes.active();
-        if self.lanes.others().is_empty() && self.departure.is_none() {
+        if self.lanes.others().is_empty() && self.hangup.is_none() {
             return active.wake_at(now, router);
         }
-        let departure = self.departure.as_ref().and_then(|departure| departure.wake_at(now));
-        self.lanes.iter().filter_map(|lane| lane.wake_at(now, router)).chain(departure).min()
+        let hangup = self.hangup.as_ref().and_then(|hangup| hangup.wake_at(now));
+        self.lanes.iter().filter_map(|lane| lane.wake_at(now, router)).chain(hangup).min()
     }
 
     /// Lends the bytes on their way from and to the client.
@@ -190,12 +190,12 @@ impl Relay {
     pub fn is_refusing(&self) -> bool {
         self.lanes.iter().any(|lane| lane.refusal.is_some())
             && self.client.buffers.from_client.is_empty()
-            && self.client.backlog.is_empty()
+            && self.client.inbox.is_empty()
     }
 
     /// Reports that all bytes which the client has sent so far have been passed to the relay.
     pub fn on_input_idle(&mut self) {
-        // A refusal must reach the backlog, whose writes may have numbers of an expired session.
+        // A refusal must reach the inbox, whose writes may have numbers of an expired session.
         if self.is_refusing() {
             self.lanes.iter_mut().for_each(|lane| lane.refusal = None);
         }
@@ -238,9 +238,9 @@ impl Relay {
         [buffers.from_client.len(), to_servers, from_servers + early + buffers.to_client.len()]
     }
 
-    /// The requests without a reply: first those of the active lane, and last the backlog.
+    /// The requests without a reply: first those of the active lane, and last the inbox.
     fn requests(&self) -> impl Iterator<Item = &PendingRequest> {
-        self.lanes.iter().flat_map(|lane| lane.queue.iter()).chain(self.client.backlog.iter())
+        self.lanes.iter().flat_map(|lane| lane.queue.iter()).chain(self.client.inbox.iter())
     }
 
     fn is_drained(&self) -> bool {
@@ -249,8 +249,8 @@ impl Relay {
 
     #[inline]
     fn has_room(&self) -> bool {
-        let Client { intake, backlog, reorder, .. } = &self.client;
-        let mut bytes = backlog.bytes() + self.lanes.active().queue.bytes();
+        let Client { intake, inbox, reorder, .. } = &self.client;
+        let mut bytes = inbox.bytes() + self.lanes.active().queue.bytes();
         for lane in self.lanes.others() {
             bytes += lane.queue.bytes();
         }
@@ -260,7 +260,7 @@ impl Relay {
     fn receive_requests(&mut self, env: &mut Env) {
         loop {
             let mut is_direct =
-                env.router.is_unsharded() && self.client.backlog.is_empty() && self.client.gather.is_none();
+                env.router.is_unsharded() && self.client.inbox.is_empty() && self.client.gather.is_none();
             while self.has_room()
                 && self.client.takes_replies()
                 && let Some(mut request) = self.client.intake.next(
@@ -277,7 +277,7 @@ impl Relay {
                     self.lanes.active_mut().queue.push(request);
                     self.lanes.active_mut().on_request(&mut self.client, env);
                 } else {
-                    self.client.backlog.push(request);
+                    self.client.inbox.push(request);
                 }
             }
             if is_direct {
@@ -317,7 +317,7 @@ impl Relay {
             self.requests().filter(|it| it.is_uncertain() && it.kind.writes() && !it.kind.blocks());
         let end = uncertain.map(|request| request.position + 1).fold(self.client.reorder.end, u64::max);
         self.lanes.iter_mut().for_each(|lane| lane.queue.truncate(end));
-        self.client.backlog.truncate(end);
+        self.client.inbox.truncate(end);
         self.give_up(env);
     }
 
@@ -327,10 +327,10 @@ impl Relay {
         for lane in self.lanes.iter_mut() {
             lane.refuse_all(&mut self.client, env);
         }
-        while let Some(first) = self.client.backlog.first_mut() {
+        while let Some(first) = self.client.inbox.first_mut() {
             // No further shard is visited.
             first.policy = RequestPolicy::Key;
-            self.lanes.active_mut().queue.push(self.client.backlog.pop());
+            self.lanes.active_mut().queue.push(self.client.inbox.pop());
             self.lanes.active_mut().refuse_all(&mut self.client, env);
         }
         self.client.lifecycle.on_aborted();

@@ -82,7 +82,7 @@ fn a_server_that_is_slow_only_in_use_is_avoided() {
     let mut script = Script::new();
     script.profile("a").condition = Condition::Slow;
     script.pass(5_500);
-    script.profile("a").condition = Condition::Sound;
+    script.profile("a").condition = Condition::Healthy;
     script.pass(60_000);
     assert_eq!((script.route(), script.failovers()), ("b", vec!["slow"]));
 }

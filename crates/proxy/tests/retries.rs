@@ -46,11 +46,11 @@ fn a_reply_cancels_a_retry_that_has_not_begun() {
 #[test]
 fn a_server_whose_requests_fail_is_avoided_ever_longer() {
     let mut script = Script::new();
-    for (client, quarantine_ms) in [(1, 300_000), (3, 600_000)] {
+    for (client, ejection_ms) in [(1, 300_000), (3, 600_000)] {
         stall(&mut script, client, 0);
         stall(&mut script, client + 1, 0);
         assert_eq!(script.route(), "b");
-        script.pass(quarantine_ms);
+        script.pass(ejection_ms);
         assert_eq!(script.route(), "b");
         script.pass(6_000);
     }
@@ -229,7 +229,7 @@ fn a_blocked_client_leaves_a_server_that_reports_a_fault() {
         script.profile(server).condition = Condition::Faulty;
     }
     assert_eq!(script.pass(10_000), NOTHING);
-    script.profile("c").condition = Condition::Sound;
+    script.profile("c").condition = Condition::Healthy;
     assert_eq!(script.pass(2_300), ["1 -> c"]);
     assert_eq!(script.failovers(), ["faulty"]);
 }

@@ -233,7 +233,7 @@ fn the_replies_of_all_shards_become_one() {
         ("KEYS *", "*1;+bar", "*2;+foo;+a", "*3 +bar +foo +a"),
         ("RANDOMKEY", "$-1", "+foo", "+foo"),
         ("SCRIPT EXISTS s t", "*2;:1;:1", "*2;:0;:1", "*2 :0 :1"),
-        ("DBSIZE", ":2", "-DAMAGED", "-DAMAGED"),
+        ("DBSIZE", ":2", "-CORRUPT", "-CORRUPT"),
         ("FLUSHALL", "-ERR no", "-ERR no", "-ERR"),
         ("FLUSHALL", "-ERR no", "+OK", "-UNKNOWN"),
         ("PUBSUB CHANNELS", "*2;+a;+b", "*2;+b;+c", "*3 +a +b +c"),

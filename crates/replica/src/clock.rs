@@ -1,7 +1,7 @@
 //! Cluster clock: the time that the leader writes into each log entry.
 //!
 //! The clock never goes back. While only a minority of the servers' clocks is wrong, it also never
-//! gains on real time after a key has got its deadline. So one wrong clock can't shorten a lock.
+//! gains on real time after a key has got its expiry. So one wrong clock can't shorten a lock.
 //!
 //! Members report their clocks when they vote and when they answer heartbeats. As in NTP (RFC 5905,
 //! section 8), a report is only as exact as its round trip is short. The true time is within the

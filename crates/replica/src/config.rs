@@ -1,6 +1,6 @@
 //! The settings of a member, and the contents of its disk when it starts.
 
-use pontoon_kv::{Addresses, Applied, Entry, FolderId, GroupId, Index, Levels, Limits, NodeId, Term};
+use pontoon_kv::{Addresses, Applied, DirectoryId, Entry, GroupId, Index, Levels, Limits, NodeId, Term};
 
 use crate::HardState;
 
@@ -10,7 +10,7 @@ pub struct Config {
     pub group: GroupId,
     pub node: NodeId,
     /// The id of this server's data directory, for its member record.
-    pub folder: FolderId,
+    pub directory: DirectoryId,
     pub addresses: Addresses,
     /// The feature levels that this server's program knows.
     pub levels: Levels,
@@ -60,7 +60,7 @@ impl Config {
         Config {
             group,
             node,
-            folder: FolderId::default(),
+            directory: DirectoryId::default(),
             addresses: Addresses::default(),
             levels: Levels::KNOWN,
             seed,

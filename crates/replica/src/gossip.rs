@@ -4,7 +4,7 @@
 //! asks only what stays true. So gossip may be lost, late or repeated.
 
 use bytes::Bytes;
-use pontoon_kv::{ClusterId, DefinitionsVersion, Index, NodeId, Shard, Slot};
+use pontoon_kv::{ClusterId, Index, MetadataVersion, NodeId, Shard, Slot};
 
 /// A server's view of its own shard and of the others.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
@@ -20,7 +20,7 @@ pub struct Gossip {
     /// The `Cut` after which the sender's shard waits for the decision of a split.
     pub cut: Option<Index>,
     pub readiness: Readiness,
-    pub definitions: DefinitionsGossip,
+    pub metadata: MetadataGossip,
     /// The sender's records of all other shards.
     pub others: Vec<Shard>,
 }
@@ -37,17 +37,17 @@ pub enum Readiness {
     Stopped(Index),
 }
 
-/// The [definitions](pontoon_kv::Definitions) of the sender's shard.
+/// The [cluster metadata](pontoon_kv::Cluster metadata) of the sender's shard.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub struct DefinitionsGossip {
-    pub version: DefinitionsVersion,
+pub struct MetadataGossip {
+    pub version: MetadataVersion,
     /// The end of the shard's range. A child that splits off later has at least this version.
     pub last_slot: Slot,
     pub is_rejoining: bool,
     pub transfer: Transfer,
 }
 
-/// A request for a copy of the definitions, or that copy.
+/// A request for a copy of the cluster metadata, or that copy.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub enum Transfer {
     #[default]

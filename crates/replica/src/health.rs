@@ -5,7 +5,7 @@
 //! al., "Gray Failure", HotOS 2017).
 //!
 //! ```text
-//!  links, log, state ─► Monitor ─► Vitals ─► all members ─► Survey ─┬─► Health, for operators
+//!  links, log, state ─► Monitor ─► Vitals ─► all members ─► GroupView ─┬─► Health, for operators
 //!                                                                   ├─► Condition, for proxies
 //!                                                                   └─► Resignation of a leader
 //! ```
@@ -13,22 +13,22 @@
 //! Times in this module are multiples of the election timeout, which is 400 ms by default.
 //! `docs/design/health.md` gives the reasons.
 
+mod group_view;
 mod latency;
 mod link;
 mod monitor;
 mod resignation;
-mod survey;
 mod vitals;
 
 use pontoon_kv::{Index, NodeId};
 
 pub(crate) use self::{
+    group_view::GroupView,
     monitor::{LAG_ELECTIONS, Monitor, Positions},
     resignation::{Action, Resignation},
-    survey::Survey,
 };
 pub use self::{
-    resignation::Handicap,
+    resignation::StepDownReason,
     vitals::{DiskVitals, Latency, LinkVitals, Vitals},
 };
 
@@ -105,11 +105,11 @@ pub enum Part {
 }
 
 /// A member's verdict on itself, in comparison with the others. If all are equally bad, all are
-/// `Sound`, because clients gain nothing by leaving.
+/// `Healthy`, because clients gain nothing by leaving.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum Condition {
     #[default]
-    Sound,
+    Healthy,
     /// The member has a [`Slowness`].
     Slow,
     /// A disk of the member has stalled, or its link with the leader fails, and the other voters

@@ -54,8 +54,9 @@ pub enum Request {
     CloseSession(SessionId, Principal),
     /// Changes the cluster's members or settings.
     Change(Change),
-    /// Waits until all shards have this member's [definitions](pontoon_kv::Definitions), but at
-    /// most for the request timeout. The reply is an array with the shards that haven't confirmed.
+    /// Waits until all shards have this member's [cluster metadata](pontoon_kv::Cluster metadata),
+    /// but at most for the request timeout. The reply is an array with the shards that haven't
+    /// confirmed.
     AwaitShards { patience_ms: u64 },
 }
 

@@ -90,8 +90,8 @@
 //! | `commit_notifier` | notifies members of a commit at once if their clients wait for it |
 //! | `disk_space` | whether the cluster has disk space for more data |
 //! | `split` | the leader's steps of a split, and a new server's way into the child |
-//! | [`gossip`], `gossiper`, `directory` | messages between shards; the resulting map |
-//! | `definitions` | copies users, functions and settings, and finds the shards that lack them |
+//! | [`gossip`], `gossiper`, `topology` | messages between shards; the resulting map |
+//! | `metadata` | copies users, functions and settings, and finds the shards that lack them |
 //! | [`message`] | the messages between members |
 //!
 //! [Raft paper]: https://raft.github.io/raft.pdf
@@ -104,8 +104,6 @@ mod clock;
 mod commit_notifier;
 mod config;
 mod convert;
-mod definitions;
-mod directory;
 mod disk_space;
 mod empty_entries;
 pub mod gossip;
@@ -114,18 +112,19 @@ pub mod health;
 pub mod io;
 mod log;
 pub mod message;
+mod metadata;
 mod read_index;
 pub mod reconciler;
 mod replica;
 mod requests;
 mod split;
 mod status;
+mod topology;
 
 pub use apply_lag::LONG_WRITE_MS_MIN;
 pub use config::{Config, Restored};
-pub use directory::{Directory, Masters};
-pub use gossip::{DefinitionsGossip, Gossip, Readiness, Transfer};
-pub use health::{Condition, Fault, Handicap, Health, MemberHealth, Part, Slowness};
+pub use gossip::{Gossip, MetadataGossip, Readiness, Transfer};
+pub use health::{Condition, Fault, Health, MemberHealth, Part, Slowness, StepDownReason};
 pub use io::{
     Answer, DiskSpace, Input, LogRead, NotExecuted, Outage, Output, Persist, Read, Recipient, Request,
     Ticket, Unknown,
@@ -134,3 +133,4 @@ pub use log::flush_threshold;
 pub use message::{HardState, Message, MessageKind, SnapshotMeta};
 pub use replica::Replica;
 pub use status::{ApplyState, Role, Status};
+pub use topology::{Masters, Topology};

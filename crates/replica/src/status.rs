@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use pontoon_kv::{ConfState, Index, NodeId, Term};
 
-use crate::Handicap;
+use crate::StepDownReason;
 
 /// A member's role in its current term (Raft paper, section 5.1).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -77,7 +77,7 @@ pub struct Status {
     pub is_removed: bool,
     /// The tick and the reason of the member's last attempt to make way for a better leader.
     /// `None`: it has made none in the last minutes.
-    pub resignation: Option<(u64, Handicap)>,
+    pub resignation: Option<(u64, StepDownReason)>,
 }
 
 impl Status {

@@ -97,7 +97,7 @@ fn a_leader_stays_if_the_others_cannot_replicate_either() {
     leader.network.cuts = vec![(1, 2), (1, 3), (2, 3)];
     assert!(!resigns_within(&mut leader, 10 * SECOND));
     assert!(!leader.replica.health().expect("n1 leads").has_quorum);
-    assert_eq!(leader.replica.condition(), Condition::Sound, "its clients have no better place");
+    assert_eq!(leader.replica.condition(), Condition::Healthy, "its clients have no better place");
 }
 
 #[test]
@@ -130,7 +130,7 @@ fn a_leader_may_end_a_slow_write_later_than_the_others() {
     leader.network.applied = None;
     leader.state_delay_us = 3_000_000;
     assert!(!resigns_within(&mut leader, 4 * SECOND));
-    assert_eq!(leader.replica.condition(), Condition::Sound, "its clients may stay");
+    assert_eq!(leader.replica.condition(), Condition::Healthy, "its clients may stay");
     assert_eq!(verdict(&leader), (0, vec![(1, Fault::StateStalled)]));
     assert!(resigns_within(&mut leader, 4 * SECOND), "it has taken four times as long");
 }
@@ -151,7 +151,7 @@ fn leader_in_long_write() -> Script {
 fn a_long_write_unseats_only_a_much_slower_leader() {
     let mut leader = leader_in_long_write();
     assert!(!resigns_within(&mut leader, 55 * SECOND));
-    assert_eq!(leader.replica.condition(), Condition::Sound);
+    assert_eq!(leader.replica.condition(), Condition::Healthy);
     assert_eq!(verdict(&leader), (0, vec![(1, Fault::LongWrite)]));
     assert!(resigns_within(&mut leader, 10 * SECOND), "it has taken four times as long");
 }

@@ -1,7 +1,7 @@
 //! Changes of the members and their addresses, as transcripts. See [`script`] for the lines.
 
 use pontoon_kv::{
-    Addresses, Applied, CallId, Change, ClusterTime, ConfState, Entry, FolderId, Index, Levels, Machine,
+    Addresses, Applied, CallId, Change, ClusterTime, ConfState, DirectoryId, Entry, Index, Levels, Machine,
     MemStore, NodeId, Proposal, Proposals, Term,
 };
 use pontoon_replica::{Input, Message, MessageKind, Request, Role, SnapshotMeta};
@@ -101,7 +101,7 @@ fn an_announcement_ends_when_the_records_agree_with_it() {
 /// The change that says that n3 has moved to this host.
 fn announcement(host: &str) -> Change {
     let addresses = Addresses { peer: format!("{host}:8001"), client: format!("{host}:7001") };
-    Change::Announce { node: NodeId(3), folder: FolderId(3), addresses, levels: Levels::KNOWN }
+    Change::Announce { node: NodeId(3), directory: DirectoryId(3), addresses, levels: Levels::KNOWN }
 }
 
 /// The announcements for n3 that n1 forwards again while the leader loses all proposals.

@@ -6,8 +6,8 @@
 use std::collections::BTreeSet;
 
 use pontoon_kv::{
-    Addresses, Applied, CallId, Change, ConfState, Entry, FolderId, Index, Levels, Machine, MemStore, NodeId,
-    Proposal, Proposals, Term,
+    Addresses, Applied, CallId, Change, ConfState, DirectoryId, Entry, Index, Levels, Machine, MemStore,
+    NodeId, Proposal, Proposals, Term,
 };
 use pontoon_replica::reconciler::{Activity, Step, next_step};
 
@@ -41,10 +41,15 @@ impl Cluster {
 
     fn join(&mut self, servers: u128) {
         for _ in 0..servers {
-            let folder = self.machine.applied().index.0;
-            let addresses = Addresses { peer: folder.to_string(), ..Addresses::default() };
+            let directory = self.machine.applied().index.0;
+            let addresses = Addresses { peer: directory.to_string(), ..Addresses::default() };
             let levels = Levels::default();
-            self.change(Change::Join { folder: FolderId(folder.into()), addresses, levels, for_split: None });
+            self.change(Change::Join {
+                directory: DirectoryId(directory.into()),
+                addresses,
+                levels,
+                for_split: None,
+            });
         }
     }
 

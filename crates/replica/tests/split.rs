@@ -1,7 +1,7 @@
 //! A split of a shard with one voter, n1, and one new server, n2.
 
 use pontoon_kv::{
-    Addresses, Applied, Change, ClusterMode, ClusterTime, ConfState, Entry, FolderId, ForSplit, GroupId,
+    Addresses, Applied, Change, ClusterMode, ClusterTime, ConfState, DirectoryId, Entry, ForSplit, GroupId,
     Index, Levels, Limits, Machine, MemStore, NodeId, Refusal, Reply, SplitStep, Term,
 };
 use pontoon_replica::{
@@ -56,7 +56,7 @@ impl Server {
         let node = NodeId(at as u64 + 1);
         restored.replay_split(node, &mut machine).unwrap();
         let config = Config {
-            folder: FolderId(node.0.into()),
+            directory: DirectoryId(node.0.into()),
             addresses: addresses(at),
             limits: Limits { cluster_mode: ClusterMode::Strict, ..Limits::default() },
             ..Config::new(GroupId(1), node, 7 + disk.log.len() as u64)
@@ -93,7 +93,7 @@ impl Pair {
         let mut pair = Pair([PARENT, NEW].map(|at| Server::start(at, Disk::default())));
         pair.pass(40);
         let (addresses, for_split) = (addresses(NEW), Some(ForSplit::default()));
-        let join = Change::Join { folder: FolderId(2), addresses, levels: Levels::KNOWN, for_split };
+        let join = Change::Join { directory: DirectoryId(2), addresses, levels: Levels::KNOWN, for_split };
         pair.0[PARENT].replica.step(Input::Propose(join));
         pair.pass(200);
         assert_eq!(pair.0[NEW].replica.status().role, Role::Learner);
@@ -162,8 +162,8 @@ fn a_child_has_a_leader_without_an_election_timeout() {
     assert_eq!([PARENT, NEW].map(|at| pair.0[at].slots()), ["0-8191", "8192-16383"]);
     assert_eq!(pair.0[NEW].replica.status().role, Role::Leader);
     assert_eq!(pair.0[PARENT].machine.members().len(), 1);
-    assert_eq!(pair.0[PARENT].replica.directory().address_of(Slot::LAST), Some("n2:7001"));
-    assert_eq!(pair.0[NEW].replica.directory().address_of(Slot::default()), Some("n1:7001"));
+    assert_eq!(pair.0[PARENT].replica.topology().address_of(Slot::LAST), Some("n2:7001"));
+    assert_eq!(pair.0[NEW].replica.topology().address_of(Slot::default()), Some("n1:7001"));
 }
 
 #[test]

@@ -76,8 +76,8 @@ codes! {
     DiskFull = "DISKFULL",
     /// A script was undone because of full disks. A session records this reply.
     DiskFullScript = "DISKFULLSCRIPT",
-    /// Not executed: the value of a key is damaged.
-    Damaged = "DAMAGED",
+    /// Not executed: the value of a key is corrupt.
+    Corrupt = "CORRUPT",
     /// The server no longer has the log entry that an archiver needs.
     Trimmed = "TRIMMED",
 
@@ -100,7 +100,7 @@ codes! {
     OutsideWindow = "OUTSIDEWINDOW",
     /// No session was opened.
     TooManySessions = "TOOMANYSESSIONS",
-    /// The request was executed, but its recorded reply is damaged.
+    /// The request was executed, but its recorded reply is corrupt.
     ReplyLost = "REPLYLOST",
 
     // Imports.

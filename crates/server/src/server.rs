@@ -1,4 +1,4 @@
-//! A server's life: open the folder, recover, run, stop.
+//! A server's life: open the directory, recover, run, stop.
 
 mod joining;
 mod recovery;
@@ -14,10 +14,10 @@ use std::{
 };
 
 use crossbeam_channel::{Receiver, bounded, unbounded};
-use pontoon_kv::{Addresses, FolderId, Machine, keyspaces};
+use pontoon_kv::{Addresses, DirectoryId, Machine, keyspaces};
 use pontoon_replica::{Config, Input, Replica, Role};
 use pontoon_storage::{
-    DataFolder, FolderWatch, Log, ProgressFile, RunMark, StateStore,
+    DataDirectory, DirectoryWatch, Log, ProgressFile, RunMark, StateStore,
     state::{Notice, Notify},
 };
 use pontoon_wire::handshake::{Identity, TEXT_BYTES_MAX};
@@ -72,8 +72,8 @@ pub struct Server {
     apply_watch: Arc<ApplyWatch>,
     failed: Receiver<String>,
     run_mark: RunMark,
-    /// Keeps the folder locked until the last file is closed.
-    _folder: DataFolder,
+    /// Keeps the directory locked until the last file is closed.
+    _directory: DataDirectory,
 }
 
 /// The task that serves clients.
@@ -108,28 +108,30 @@ impl Server {
         let admin = admin.transpose().map_err(StartError::new)?;
         let addresses = settings.addresses(listener.address(), peer_address);
         check_advertised(&addresses)?;
-        let new_folder = random_folder_id()?;
-        if !settings.join.is_empty() && !settings.adopt_folder().map_err(StartError::new)? {
-            // Check the folder first: the members would keep the new server in their records even
-            // if it couldn't start.
-            DataFolder::prepare(&settings.data).map_err(StartError::new)?;
-            let newcomer = Newcomer { settings: &settings, folder: new_folder, addresses: &addresses };
+        let new_directory = random_directory_id()?;
+        if !settings.join.is_empty() && !settings.adopt_directory().map_err(StartError::new)? {
+            // Check the directory first: the members would keep the new server in their records
+            // even if it couldn't start.
+            DataDirectory::prepare(&settings.data).map_err(StartError::new)?;
+            let newcomer = Newcomer { settings: &settings, directory: new_directory, addresses: &addresses };
             settings = runtime.block_on(newcomer.enter(&peer_listener, is_canceled))?;
         }
-        let folder =
-            DataFolder::open(&settings.data, &settings.owner(), new_folder).map_err(StartError::new)?;
+        let directory =
+            DataDirectory::open(&settings.data, &settings.owner(), new_directory).map_err(StartError::new)?;
         let (fatal, failed) = bounded(1);
         let fatal = Fatal(fatal);
-        let recovered = Recovered::open(&folder, &settings, GROUP, notifier(core.clone(), fatal.clone()))?;
+        let recovered = Recovered::open(&directory, &settings, GROUP, notifier(core.clone(), fatal.clone()))?;
 
         // Members refuse an old copy of a data directory, which they recognize by the end of its
         // log.
         let (log_end, place) = (recovered.log_end(), peer::place_of(recovered.machine.members()));
-        let identity = Identity { log_end, place, ..settings.identity(folder.id(), addresses.clone()) };
+        let identity = Identity { log_end, place, ..settings.identity(directory.id(), addresses.clone()) };
         let staged = Arc::new(StagedSnapshots::new(GROUP));
         let sink = Arc::new(GroupSink::new(GROUP, core.clone()));
-        let (founders, progress) = (&settings.cluster.founders, ProgressFile::of(&settings.data));
-        let peers = Peers::start(peer_listener, identity, founders, progress, runtime, sink, staged.clone());
+        let (initial_members, progress) =
+            (&settings.cluster.initial_members, ProgressFile::of(&settings.data));
+        let peers =
+            Peers::start(peer_listener, identity, initial_members, progress, runtime, sink, staged.clone());
         let peers = Arc::new(peers.map_err(StartError::new)?);
         if recovered.begins_cluster() {
             runtime.block_on(peers.check_rivals(&settings.contacts())).map_err(StartError::new)?;
@@ -155,15 +157,15 @@ impl Server {
         let pin_view = pin_for_backups(move || state.view(), GROUP, fatal.clone());
 
         core.publish_users(recovered.machine.users());
-        let is_new_member = !settings.cluster.founders.contains_key(&settings.node)
+        let is_new_member = !settings.cluster.initial_members.contains_key(&settings.node)
             && recovered.machine.applied().index.0 == 0;
 
         let disks = &recovered.disks;
-        let run_mark = RunMark::set(&folder);
+        let run_mark = RunMark::set(&directory);
         let stalls = recovered.machine.store().handle().stalls().clone();
         let sampler =
             Sampler::new(disks.log.watch.clone(), disks.state.watch.clone(), stalls, run_mark.follows_crash);
-        let config = settings.replica_config(recovered.seed, folder.id(), addresses);
+        let config = settings.replica_config(recovered.seed, directory.id(), addresses);
         let apply_watch = Arc::new(ApplyWatch::new(disks.state.watch.clone()));
         let builder = CoreBuilder {
             apply_watch: apply_watch.clone(),
@@ -173,7 +175,7 @@ impl Server {
             staged,
             peers: peers.clone(),
             fatal,
-            data_folder: folder.watch().map_err(StartError::new)?,
+            data_directory: directory.watch().map_err(StartError::new)?,
         };
         let threads = builder.start_threads(&settings, config, recovered).map_err(StartError::new)?;
         runtime.spawn(first_users::report_ignored_flags(settings.cluster.clone(), core.clone()));
@@ -186,9 +188,9 @@ impl Server {
         }
         runtime.spawn(announce_leaders(service.clone()));
         runtime.spawn(expire_caches(service.clone()));
-        runtime.spawn(service.survey.archive.clone().run());
+        runtime.spawn(service.diagnostics.archive.clone().run());
         let sampled = service.clone();
-        runtime.spawn(service.survey.clone().collect_samples(sampler, move || sampled.client_port()));
+        runtime.spawn(service.diagnostics.clone().collect_samples(sampler, move || sampled.client_port()));
         let shared = service.clone();
         let served = runtime.spawn(async move {
             let listen = listener.address();
@@ -209,7 +211,7 @@ impl Server {
             apply_watch,
             failed,
             run_mark,
-            _folder: folder,
+            _directory: directory,
         })
     }
 
@@ -306,7 +308,7 @@ fn network_threads() -> NonZero<usize> {
 /// takes any free port, because no other server has to know the port yet.
 fn bind_peer_port(settings: &Settings) -> Result<TcpListener, StartError> {
     let address = &settings.peer_listen;
-    let is_free_to_choose = settings.cluster.founders.values().all(String::is_empty)
+    let is_free_to_choose = settings.cluster.initial_members.values().all(String::is_empty)
         && settings.join.is_empty()
         && *address == Settings::PEER_LISTEN_DEFAULT;
     match peer::bind(address) {
@@ -332,10 +334,10 @@ fn check_advertised(Addresses { peer, client }: &Addresses) -> Result<(), StartE
     Err(StartError { text, cause: Cause::Permanent })
 }
 
-fn random_folder_id() -> Result<FolderId, StartError> {
+fn random_directory_id() -> Result<DirectoryId, StartError> {
     let mut bytes = [0; 16];
     getrandom::fill(&mut bytes).map_err(StartError::new)?;
-    Ok(FolderId(u128::from_le_bytes(bytes)))
+    Ok(DirectoryId(u128::from_le_bytes(bytes)))
 }
 
 /// Passes notices from the state store to the core, and failures to [`Server::failed`].
@@ -355,7 +357,7 @@ struct CoreBuilder {
     staged: Arc<StagedSnapshots>,
     peers: Arc<Peers>,
     fatal: Fatal,
-    data_folder: FolderWatch,
+    data_directory: DirectoryWatch,
 }
 
 impl CoreBuilder {
@@ -446,7 +448,7 @@ impl CoreBuilder {
             reader: log_reader.clone(),
             queued_entries: queued_entries.clone(),
             disk: disks.log.watch.clone(),
-            probe: DiskProbe::new(disks.log.folder.clone()),
+            probe: DiskProbe::new(disks.log.directory.clone()),
             faults: LogFaults {
                 fsync_delay: settings.fault_fsync_delay,
                 hang_file: settings.fault_hang_file.clone(),
@@ -461,13 +463,13 @@ impl CoreBuilder {
         let low_bytes = settings.disk_reserve_bytes.unwrap_or(LOW_PER_LOG * log_bytes_max);
         let state_delay = Arc::new(DiskDelay::new(disks.state.watch.clone()));
         let space = SpaceWatch {
-            folders: [disks.log.folder.clone(), disks.state.folder.clone()],
-            data_folder: self.data_folder.clone(),
+            directories: [disks.log.directory.clone(), disks.state.directory.clone()],
+            data_directory: self.data_directory.clone(),
             fatal: self.fatal.clone(),
             low_bytes,
             exhausted_bytes: low_bytes / 2,
             state: state.clone(),
-            state_probe: DiskProbe::new(disks.state.folder.clone()),
+            state_probe: DiskProbe::new(disks.state.directory.clone()),
             state_delay: state_delay.clone(),
             staged: self.staged.clone(),
             core: core(),

@@ -10,11 +10,11 @@ use std::{
     time::Duration,
 };
 
-use pontoon_kv::{Addresses, FolderId, GroupId, Index, Limits, NodeId, Setting};
+use pontoon_kv::{Addresses, DirectoryId, GroupId, Index, Limits, NodeId, Setting};
 use pontoon_replica::Config;
 use pontoon_resp::{Address, cluster::ShardId};
-use pontoon_storage::{DataFolder, FolderError, Owner};
-use pontoon_wire::handshake::{Identity, Place, Program};
+use pontoon_storage::{DataDirectory, DirectoryError, Owner};
+use pontoon_wire::handshake::{Build, Identity, Place};
 
 pub(crate) use self::memory::MemoryCheck;
 use crate::peer::Assignment;
@@ -33,7 +33,7 @@ pub struct ClusterSettings {
     /// The first members of the cluster, each with the address (`host:port`) at which the others
     /// reach it. The address is empty if it's unknown. Members that joined later are only in the
     /// replicated state.
-    pub founders: BTreeMap<NodeId, String>,
+    pub initial_members: BTreeMap<NodeId, String>,
     /// The first settings of a new cluster. The settings in force are in the replicated state.
     pub limits: Limits,
     /// Settings in `limits` that the operator has given. The server warns if the cluster's differ.
@@ -56,26 +56,27 @@ pub struct TlsFiles {
 }
 
 impl ClusterSettings {
-    /// Maximum length of `name`. The handshake sends it and the founders' ids as one text
+    /// Maximum length of `name`. The handshake sends it and the initial members' ids as one text
     /// (`orders/1,2,3`), so it must leave room for them.
     pub const NAME_BYTES_MAX: usize = 64;
 
-    /// An id that consists of the cluster's name and its founders' ids. If the name were the whole
-    /// id, two clusters with the same name and secret could mix after an operator's mistake.
+    /// An id that consists of the cluster's name and its initial members' ids. If the name were the
+    /// whole id, two clusters with the same name and secret could mix after an operator's mistake.
     pub fn unique_id(&self) -> String {
-        format!("{}/{}", self.name, self.founder_ids())
+        format!("{}/{}", self.name, self.initial_member_ids())
     }
 
-    /// The founders' ids, separated by commas.
-    pub(crate) fn founder_ids(&self) -> String {
-        self.founders.keys().map(NodeId::to_string).collect::<Vec<_>>().join(",")
+    /// The initial members' ids, separated by commas.
+    pub(crate) fn initial_member_ids(&self) -> String {
+        self.initial_members.keys().map(NodeId::to_string).collect::<Vec<_>>().join(",")
     }
 
-    /// Takes the name and the founders from a [`unique_id`](ClusterSettings::unique_id).
+    /// Takes the name and the initial members from a [`unique_id`](ClusterSettings::unique_id).
     fn adopt(&mut self, unique_id: &str) -> Option<()> {
-        let (id, founders) = unique_id.rsplit_once('/')?;
-        let founders = founders.split(',').map(|node| Some((NodeId(node.parse().ok()?), String::new())));
-        self.founders = founders.collect::<Option<_>>()?;
+        let (id, initial_members) = unique_id.rsplit_once('/')?;
+        let initial_members =
+            initial_members.split(',').map(|node| Some((NodeId(node.parse().ok()?), String::new())));
+        self.initial_members = initial_members.collect::<Option<_>>()?;
         self.name = id.to_string();
         Some(())
     }
@@ -156,7 +157,7 @@ pub struct Settings {
     /// Free space below which a disk is nearly full, in bytes. `None`: eight times the log's limit.
     pub disk_reserve_bytes: Option<u64>,
     /// This program, as it introduces itself to other members.
-    pub program: Program,
+    pub build: Build,
     /// Simulated fault: the log's disk hangs while this file exists.
     pub fault_hang_file: Option<PathBuf>,
     /// Simulated fault: each write of the log takes this much longer.
@@ -175,7 +176,7 @@ impl Settings {
             node,
             cluster: ClusterSettings {
                 name: "pontoon".to_string(),
-                founders: BTreeMap::from([(node, String::new())]),
+                initial_members: BTreeMap::from([(node, String::new())]),
                 limits: Limits::default(),
                 given_limits: Vec::new(),
                 secret: String::new(),
@@ -212,7 +213,7 @@ impl Settings {
             drain_time: Duration::ZERO,
             moves_clients: true,
             disk_reserve_bytes: None,
-            program: Program::default(),
+            build: Build::default(),
             fault_hang_file: None,
             fault_fsync_delay: Duration::ZERO,
         }
@@ -244,8 +245,12 @@ impl Settings {
 
     /// The server that the data directory must belong to.
     pub fn owner(&self) -> Owner {
-        let ClusterSettings { name, founders, .. } = &self.cluster;
-        Owner { node: self.node, founders: founders.keys().copied().collect(), cluster: name.clone() }
+        let ClusterSettings { name, initial_members, .. } = &self.cluster;
+        Owner {
+            node: self.node,
+            initial_members: initial_members.keys().copied().collect(),
+            cluster: name.clone(),
+        }
     }
 
     /// Takes the server's id and its cluster from the data directory. Returns false if the
@@ -253,30 +258,36 @@ impl Settings {
     ///
     /// # Errors
     ///
-    /// Like [`DataFolder::owner_of`].
-    pub fn adopt_folder(&mut self) -> Result<bool, FolderError> {
-        let Some(Owner { node, founders, cluster }) = DataFolder::owner_of(&self.data)? else {
+    /// Like [`DataDirectory::owner_of`].
+    pub fn adopt_directory(&mut self) -> Result<bool, DirectoryError> {
+        let Some(Owner { node, initial_members, cluster }) = DataDirectory::owner_of(&self.data)? else {
             return Ok(false);
         };
-        let address = |node: &NodeId| self.cluster.founders.get(node).cloned().unwrap_or_default();
-        self.cluster.founders = founders.iter().map(|node| (*node, address(node))).collect();
+        let address = |node: &NodeId| self.cluster.initial_members.get(node).cloned().unwrap_or_default();
+        self.cluster.initial_members = initial_members.iter().map(|node| (*node, address(node))).collect();
         self.cluster.name = cluster;
         self.node = node;
         Ok(true)
     }
 
     /// The settings with which the server at the peer address `own` would begin a cluster with the
-    /// others in `join`. A founder's id is its place in that list. `None`: the server only joins.
-    pub(crate) fn as_founder(&self, own: &str) -> Option<Settings> {
-        let founders: BTreeMap<_, _> = (1..).map(NodeId).zip(self.join.iter().cloned()).collect();
-        let (&node, _) = founders.iter().find(|(_, address)| self.join_lists_all && *address == own)?;
-        Some(Settings { node, cluster: ClusterSettings { founders, ..self.cluster.clone() }, ..self.clone() })
+    /// others in `join`. An initial member's id is its place in that list. `None`: the server only
+    /// joins.
+    pub(crate) fn as_initial_member(&self, own: &str) -> Option<Settings> {
+        let initial_members: BTreeMap<_, _> = (1..).map(NodeId).zip(self.join.iter().cloned()).collect();
+        let (&node, _) =
+            initial_members.iter().find(|(_, address)| self.join_lists_all && *address == own)?;
+        Some(Settings {
+            node,
+            cluster: ClusterSettings { initial_members, ..self.cluster.clone() },
+            ..self.clone()
+        })
     }
 
     /// The addresses of other members that the operator has named.
     pub(crate) fn contacts(&self) -> Vec<String> {
-        let founders = self.cluster.founders.iter().filter(|(node, _)| **node != self.node);
-        let addresses = self.join.iter().chain(founders.map(|(_, address)| address));
+        let initial_members = self.cluster.initial_members.iter().filter(|(node, _)| **node != self.node);
+        let addresses = self.join.iter().chain(initial_members.map(|(_, address)| address));
         let addresses: BTreeSet<_> = addresses.filter(|address| !address.is_empty()).cloned().collect();
         addresses.into_iter().collect()
     }
@@ -289,12 +300,12 @@ impl Settings {
     }
 
     /// The replica's part of the settings.
-    pub(crate) fn replica_config(&self, seed: u64, folder: FolderId, addresses: Addresses) -> Config {
+    pub(crate) fn replica_config(&self, seed: u64, directory: DirectoryId, addresses: Addresses) -> Config {
         let tick_ms = self.tick.as_millis().max(1) as u64;
         Config {
-            folder,
+            directory,
             addresses,
-            levels: self.program.levels,
+            levels: self.build.levels,
             tick_ms,
             heartbeat_ticks: self.heartbeat_ticks,
             election_ticks: self.election_ticks,
@@ -309,11 +320,11 @@ impl Settings {
     }
 
     /// The identity that this server claims in handshakes, without the end of its log.
-    pub fn identity(&self, folder: FolderId, addresses: Addresses) -> Identity {
+    pub fn identity(&self, directory: DirectoryId, addresses: Addresses) -> Identity {
         Identity {
             cluster: self.cluster.unique_id(),
             node: self.node,
-            folder,
+            directory,
             addresses,
             secret: self.cluster.secret.clone().into_bytes(),
             other_secrets: self
@@ -322,7 +333,7 @@ impl Settings {
                 .iter()
                 .map(|secret| secret.clone().into_bytes())
                 .collect(),
-            program: self.program.clone(),
+            build: self.build.clone(),
             log_end: Index(0),
             place: Place::default(),
         }
@@ -331,8 +342,9 @@ impl Settings {
     /// The addresses at which clients and other members reach this server. `client` and `peer` are
     /// the addresses at which the server listens.
     pub(crate) fn addresses(&self, client: SocketAddr, peer: SocketAddr) -> Addresses {
-        let founder = self.cluster.founders.get(&self.node).filter(|address| !address.is_empty());
-        let peer = self.advertise.as_ref().or(founder).cloned().unwrap_or_else(|| peer.to_string());
+        let initial_member =
+            self.cluster.initial_members.get(&self.node).filter(|address| !address.is_empty());
+        let peer = self.advertise.as_ref().or(initial_member).cloned().unwrap_or_else(|| peer.to_string());
         let client = match client.ip().is_unspecified() {
             true => Address { port: client.port(), ..Address::parse(&peer).unwrap_or_default() }.to_string(),
             false => client.to_string(),

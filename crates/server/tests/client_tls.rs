@@ -19,8 +19,8 @@ use crate::client_support::{Server, frame, pass, settings};
 
 #[tokio::test]
 async fn clients_may_use_tls_on_the_same_port() {
-    let (authority, folder) = (Authority::new(), TempDir::new().expect("a folder"));
-    let server = start(authority.files(&folder)).await;
+    let (authority, directory) = (Authority::new(), TempDir::new().expect("a directory"));
+    let server = start(authority.files(&directory)).await;
     server.run_machine();
     // The reply is much longer than a TLS record and the socket's buffer.
     let value = "x".repeat(8 << 20);
@@ -32,15 +32,15 @@ async fn clients_may_use_tls_on_the_same_port() {
 
 #[tokio::test]
 async fn a_changed_certificate_needs_no_restart() {
-    let (authority, folder) = (Authority::new(), TempDir::new().expect("a folder"));
-    let server = start(authority.files(&folder)).await;
+    let (authority, directory) = (Authority::new(), TempDir::new().expect("a directory"));
+    let server = start(authority.files(&directory)).await;
     let mut old = authority.connect(&server, None).await.expect("the certificate is valid");
     let first = certificate_of(&old);
-    fs::write(folder.path().join("key.pem"), "an unfinished copy").expect("a writable file");
+    fs::write(directory.path().join("key.pem"), "an unfinished copy").expect("a writable file");
     pass(Duration::from_secs(10)).await;
     authority.connect(&server, None).await.expect("the previous certificate stays in use");
 
-    authority.files(&folder);
+    authority.files(&directory);
     loop {
         pass(Duration::from_secs(10)).await;
         let new = authority.connect(&server, None).await.expect("one of both certificates is in use");
@@ -53,10 +53,10 @@ async fn a_changed_certificate_needs_no_restart() {
 
 #[tokio::test]
 async fn clients_may_need_a_certificate() {
-    let (authority, folder) = (Authority::new(), TempDir::new().expect("a folder"));
-    let file = folder.path().join("authority.pem");
+    let (authority, directory) = (Authority::new(), TempDir::new().expect("a directory"));
+    let file = directory.path().join("authority.pem");
     fs::write(&file, &authority.pem).expect("a writable file");
-    let server = start(TlsFiles { client_authorities: Some(file), ..authority.files(&folder) }).await;
+    let server = start(TlsFiles { client_authorities: Some(file), ..authority.files(&directory) }).await;
     let mut known = authority.connect(&server, Some(&authority)).await.expect("the certificate is valid");
     expect(&mut known, &["PING"], "+PONG\r\n").await;
     for certificate in [None, Some(&Authority::new())] {
@@ -73,8 +73,8 @@ async fn clients_may_need_a_certificate() {
 
 #[tokio::test]
 async fn unfinished_handshakes_keep_no_client_out() {
-    let (authority, folder) = (Authority::new(), TempDir::new().expect("a folder"));
-    let settings = Settings { tls: Some(authority.files(&folder)), connections_max: 2, ..settings() };
+    let (authority, directory) = (Authority::new(), TempDir::new().expect("a directory"));
+    let settings = Settings { tls: Some(authority.files(&directory)), connections_max: 2, ..settings() };
     let server = Server::with(settings, 16).await;
     let [mut oldest, mut half] = [server.connect().await, server.connect().await];
     half.send([22]).await;
@@ -90,8 +90,8 @@ async fn unfinished_handshakes_keep_no_client_out() {
 /// An error in plain text would look like a broken handshake.
 #[tokio::test]
 async fn a_full_server_with_tls_closes_without_a_word() {
-    let (authority, folder) = (Authority::new(), TempDir::new().expect("a folder"));
-    let settings = Settings { tls: Some(authority.files(&folder)), connections_max: 1, ..settings() };
+    let (authority, directory) = (Authority::new(), TempDir::new().expect("a directory"));
+    let settings = Settings { tls: Some(authority.files(&directory)), connections_max: 1, ..settings() };
     let server = Server::with(settings, 16).await;
     let mut known = authority.connect(&server, None).await.expect("there is room");
     expect(&mut known, &["PING"], "+PONG\r\n").await;
@@ -100,8 +100,8 @@ async fn a_full_server_with_tls_closes_without_a_word() {
 
 #[tokio::test]
 async fn an_unusable_certificate_is_named_at_the_start() {
-    let (authority, folder) = (Authority::new(), TempDir::new().expect("a folder"));
-    let files = authority.files(&folder);
+    let (authority, directory) = (Authority::new(), TempDir::new().expect("a directory"));
+    let files = authority.files(&directory);
     fs::write(&files.certificate, "text").expect("a writable file");
     let mut settings = settings();
     settings.tls = Some(files.clone());
@@ -154,9 +154,9 @@ impl Authority {
         (certificate.pem(), key.serialize_pem())
     }
 
-    /// Writes a new certificate to this folder.
-    fn files(&self, folder: &TempDir) -> TlsFiles {
-        let [certificate, key] = ["certificate.pem", "key.pem"].map(|name| folder.path().join(name));
+    /// Writes a new certificate to this directory.
+    fn files(&self, directory: &TempDir) -> TlsFiles {
+        let [certificate, key] = ["certificate.pem", "key.pem"].map(|name| directory.path().join(name));
         let issued = self.issue();
         fs::write(&certificate, issued.0).expect("a writable file");
         fs::write(&key, issued.1).expect("a writable file");

@@ -9,7 +9,7 @@ use std::{
 
 use bytes::{Bytes, BytesMut};
 use pontoon_kv::{
-    Addresses, Applied, CallId, Change, ClusterMode, ConfState, Entry, FolderId, ForSplit, Index, Levels,
+    Addresses, Applied, CallId, Change, ClusterMode, ConfState, DirectoryId, Entry, ForSplit, Index, Levels,
     Machine, MemStore, Members, NodeId, Proposal, Proposals, SplitStep, Term,
 };
 use pontoon_replica::{Input, MessageKind};
@@ -69,9 +69,9 @@ fn a_refusal_after_the_last_proof_is_logged() {
 }
 
 #[test]
-fn a_member_of_a_cluster_with_other_founders_is_refused() {
+fn a_member_of_a_cluster_with_other_initial_members_is_refused() {
     refused(
-        |settings| drop(settings.cluster.founders.insert(NodeId(3), "127.0.0.1:1".to_string())),
+        |settings| drop(settings.cluster.initial_members.insert(NodeId(3), "127.0.0.1:1".to_string())),
         "pontoon/1,2,3",
     );
 }
@@ -80,7 +80,7 @@ fn a_member_of_a_cluster_with_other_founders_is_refused() {
 fn members_with_other_limits_and_addresses_talk() {
     let mut settings = members(2);
     settings[1].cluster.limits.value_bytes_max = 12345;
-    settings[1].cluster.founders.insert(NodeId(1), "localhost:1".to_string());
+    settings[1].cluster.initial_members.insert(NodeId(1), "localhost:1".to_string());
     connect_two(&settings);
 }
 
@@ -140,7 +140,7 @@ fn a_server_of_a_split_is_not_told_to_delete_its_data() {
     change(Change::Set { settings: vec![("cluster-mode".into(), strict.into())] });
     let addresses = Addresses { peer: "two:8001".to_string(), client: "two:7001".to_string() };
     let for_split = Some(ForSplit { at: None });
-    change(Change::Join { folder: FolderId(2), addresses, levels: Levels::KNOWN, for_split });
+    change(Change::Join { directory: DirectoryId(2), addresses, levels: Levels::KNOWN, for_split });
     let begun = change(Change::Split(SplitStep::Begin { at: Slot::new(8192).unwrap(), servers: 1 }));
     let cut = change(Change::Split(SplitStep::Cut(begun.split.as_ref().expect("it has begun").number)));
     change(Change::Split(SplitStep::Commit(cut.cut().expect("it has a cut"))));
@@ -149,24 +149,24 @@ fn a_server_of_a_split_is_not_told_to_delete_its_data() {
 }
 
 #[test]
-fn a_member_with_another_data_folder_is_refused() {
-    let (node, folder) = (NodeId(2), FolderId(77));
+fn a_member_with_another_data_directory_is_refused() {
+    let (node, directory) = (NodeId(2), DirectoryId(77));
     let announced = records(
-        &[Change::Announce { node, folder, addresses: Addresses::default(), levels: Levels::KNOWN }],
+        &[Change::Announce { node, directory, addresses: Addresses::default(), levels: Levels::KNOWN }],
         &[1, 2],
     );
     assert!(!refused_by(&announced, "server 2 has another data directory: this one is new, or an old copy"));
 }
 
-/// A server that has just started learns the folders when it replays its log.
+/// A server that has just started learns the directories when it replays its log.
 #[test]
-fn a_wrong_folder_that_has_connected_is_refused_later() {
+fn a_wrong_directory_that_has_connected_is_refused_later() {
     let settings = members(2);
     let (one, two) = (Member::start(&settings[0]), Member::start(&settings[1]));
     two.reaches(&one);
-    let (node, folder, addresses) = (two.node, FolderId(77), Addresses::default());
+    let (node, directory, addresses) = (two.node, DirectoryId(77), Addresses::default());
     one.peers.set_members(&records(
-        &[Change::Announce { node, folder, addresses, levels: Levels::KNOWN }],
+        &[Change::Announce { node, directory, addresses, levels: Levels::KNOWN }],
         &[1, 2],
     ));
     let reason = two.peers.refused().recv_timeout(TIMEOUT).expect("the server is told to stop");
@@ -179,7 +179,7 @@ fn a_stranger_cannot_make_a_server_stop_with_a_refusal() {
     let stranger = TcpListener::bind(&settings[0].peer_listen).expect("the port is free");
     let two = Member::start(&settings[1]);
     let mut refusal = BytesMut::new();
-    Refusal { code: RefusalCode::OtherFolder, text: "stop".to_string() }.encode(&mut refusal);
+    Refusal { code: RefusalCode::OtherDirectory, text: "stop".to_string() }.encode(&mut refusal);
     // The member has two senders. The third connection shows that one has handled its refusal.
     for stream in stranger.incoming().take(3) {
         let mut stream = stream.expect("the member connects");
@@ -194,14 +194,14 @@ fn members_report_the_new_address_of_another_one() {
     let settings = members(2);
     let (one, two) = (Member::start(&settings[0]), NodeId(2));
     let levels = Levels::KNOWN;
-    let (folder, addresses) = (FolderId(2), Addresses::default());
-    one.peers.set_members(&records(&[Change::Announce { node: two, folder, addresses, levels }], &[1, 2]));
+    let (directory, addresses) = (DirectoryId(2), Addresses::default());
+    one.peers.set_members(&records(&[Change::Announce { node: two, directory, addresses, levels }], &[1, 2]));
     let mut moved = identity(&settings[1]);
-    moved.folder = folder;
+    moved.directory = directory;
     moved.addresses.peer = "127.0.0.1:1".to_string();
     let addresses = moved.addresses.clone();
     let _connection = prove_as(moved, &settings[0], Purpose::Messages);
-    let wanted = Change::Announce { node: two, folder, addresses, levels };
+    let wanted = Change::Announce { node: two, directory, addresses, levels };
     one.events_until("the proposal", |events| {
         inputs(events).any(|input| matches!(input, Input::Propose(change) if *change == wanted))
     });
@@ -229,16 +229,16 @@ fn a_new_server_joins_by_asking_a_member() {
     let listener = TcpListener::bind("127.0.0.1:0").expect("a free port");
     let peer = listener.local_addr().expect("it is bound").to_string();
     let addresses = Addresses { peer, client: "127.0.0.1:7002".to_string() };
-    let folder = FolderId(77);
+    let directory = DirectoryId(77);
     let secret = settings[0].cluster.secret.clone().into_bytes();
-    let new = Identity { folder, addresses: addresses.clone(), secret, ..Identity::default() };
+    let new = Identity { directory, addresses: addresses.clone(), secret, ..Identity::default() };
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build().expect("a runtime");
     let asked = runtime.spawn({
         let (contact, new) = (settings[0].peer_listen.clone(), new.clone());
         async move { join(&contact, new).await }
     });
     let wanted =
-        Change::Join { folder, addresses: addresses.clone(), levels: Levels::KNOWN, for_split: None };
+        Change::Join { directory, addresses: addresses.clone(), levels: Levels::KNOWN, for_split: None };
     one.events_until("the proposal", |events| {
         inputs(events).any(|input| matches!(input, Input::Propose(change) if *change == wanted))
     });
@@ -263,7 +263,7 @@ fn no_server_joins_without_a_secret_if_clients_need_a_password() {
     let one = Member::start(&settings[0]);
     one.sink.clients_need_password.store(true, Ordering::SeqCst);
     let runtime = tokio::runtime::Runtime::new().expect("a runtime");
-    let new = Identity { folder: FolderId(77), ..Identity::default() };
+    let new = Identity { directory: DirectoryId(77), ..Identity::default() };
     let error = runtime.block_on(join(&settings[0].peer_listen, new)).expect_err("it's a stranger");
     assert!(error.to_string().contains("servers have no shared secret"), "{error}");
 }
@@ -340,13 +340,13 @@ fn a_member_that_breaks_the_protocol_is_disconnected() {
     let mut block = BytesMut::new();
     let body = Body::SnapshotBlock { sequence: 0, bytes: Bytes::from_static(b"block") };
     encode(&Frame { group: GROUP, body }, &mut block);
-    let mut damaged = framed(message(MessageKind::Heartbeat, me, to, 1));
-    *damaged.last_mut().unwrap() ^= 1;
+    let mut corrupt = framed(message(MessageKind::Heartbeat, me, to, 1));
+    *corrupt.last_mut().unwrap() ^= 1;
     let cases = [
         (Purpose::Messages, framed(message(MessageKind::Heartbeat, NodeId(1), to, 1))),
         (Purpose::Messages, framed(message(MessageKind::Heartbeat, me, NodeId(1), 1))),
         (Purpose::Messages, framed(snapshot_message(me, to, 3, 10))),
-        (Purpose::Messages, damaged),
+        (Purpose::Messages, corrupt),
         (Purpose::Messages, block.clone()),
         (Purpose::Messages, BytesMut::from(&[0xff; 64][..])),
         (Purpose::Snapshot, framed(message(MessageKind::Heartbeat, me, to, 1))),

@@ -203,7 +203,7 @@ fn a_member_is_reached_although_its_name_is_out_of_date() {
     // The system reads this name as 127.0.0.2, where the member doesn't listen.
     let name = format!("127.2:{port}");
     for member in &mut settings {
-        member.cluster.founders.insert(NodeId(2), name.clone());
+        member.cluster.initial_members.insert(NodeId(2), name.clone());
     }
     connect_two(&settings);
 }

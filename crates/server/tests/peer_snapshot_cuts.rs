@@ -51,7 +51,7 @@ impl Network {
         let listener = runtime.block_on(TcpListener::bind("127.0.0.1:0")).unwrap();
         let mut settings = members(2);
         for member in &mut settings {
-            member.cluster.founders.insert(NodeId(2), listener.local_addr().unwrap().to_string());
+            member.cluster.initial_members.insert(NodeId(2), listener.local_addr().unwrap().to_string());
         }
         let bytes_max = Arc::new(AtomicU64::new(SOME_BLOCKS_BYTES));
         let (target, limit) = (settings[1].peer_listen.clone(), bytes_max.clone());

@@ -112,7 +112,7 @@ fn a_failing_stage_or_source_ends_the_transfer() {
     let mut left = 3;
     let failing = Blocks(move || {
         left -= 1;
-        if left == 0 { Err("a damaged table".to_string()) } else { Ok(Some(Bytes::from_static(b"block"))) }
+        if left == 0 { Err("a corrupt table".to_string()) } else { Ok(Some(Bytes::from_static(b"block"))) }
     });
     one.peers.send_snapshot(GROUP, snapshot_message(one.node, two.node, 3, 100), Box::new(failing));
     assert_eq!(end_of_transfer(&one), [false]);
@@ -120,7 +120,7 @@ fn a_failing_stage_or_source_ends_the_transfer() {
     one.peers.send_snapshot(GROUP, snapshot_message(one.node, two.node, 3, 100), Box::new(panicking));
     assert_eq!(end_of_transfer(&one), [false]);
     await_that("the reasons are logged", || {
-        ["the disk is full", "a damaged table", "reading it panicked"]
+        ["the disk is full", "a corrupt table", "reading it panicked"]
             .iter()
             .all(|reason| log().contains(reason))
     });

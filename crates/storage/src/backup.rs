@@ -30,7 +30,7 @@ const UNCOMPRESSED_VERSION: u32 = 5;
 const SEAL_BYTES: (usize, usize) = (16, 8);
 const HEADER_BYTES_MAX: usize = 4 << 10;
 /// Maximum length of a block in a backup. The writer ends a block once it has 256 KiB, and a record
-/// has at most about 1 MiB. So a longer block is damaged.
+/// has at most about 1 MiB. So a longer block is corrupt.
 const BLOCK_BYTES_MAX: usize = 8 << 20;
 
 /// Header of a backup file, which tells where the backup comes from.
@@ -83,18 +83,18 @@ pub enum Error {
          restore it with that build, and copy the keys with DUMP and RESTORE"
     )]
     Older(u32),
-    #[error("its header is damaged: use another backup")]
-    DamagedHeader,
-    #[error("it is damaged: use another backup ({0})")]
-    Damaged(#[from] SnapshotError),
+    #[error("its header is corrupt: use another backup")]
+    CorruptHeader,
+    #[error("it is corrupt: use another backup ({0})")]
+    Corrupt(#[from] SnapshotError),
     #[error(
         "it is cut off, perhaps because copying it was interrupted: copy it again, or use another backup"
     )]
     Truncated,
     #[error("other bytes follow its end: use another backup")]
     Trailing,
-    /// The checksums are right, but records that the whole cluster needs are damaged.
-    #[error("its contents are damaged: use another backup ({0})")]
+    /// The checksums are right, but records that the whole cluster needs are corrupt.
+    #[error("its contents are corrupt: use another backup ({0})")]
     State(#[from] StoreError),
     #[error("reading it failed: check its path and its permissions ({0})")]
     Io(io::Error),
@@ -139,18 +139,18 @@ impl Header {
             .ok_or(Error::NotABackup)?;
         let length = u32::from_le_bytes(record[12..].try_into().expect("four bytes")) as usize;
         if length > HEADER_BYTES_MAX {
-            return Err(Error::DamagedHeader);
+            return Err(Error::CorruptHeader);
         }
         record.resize(SEAL_BYTES.0 + length + SEAL_BYTES.1, 0);
         input.read_exact(&mut record[SEAL_BYTES.0..])?;
         let body = disk::unseal(magic, UNCOMPRESSED_VERSION, &record)
             .or_else(|_| disk::unseal(magic, VERSION, &record));
         let body = body.map_err(|error| match error {
-            SealError::Damaged => Error::DamagedHeader,
+            SealError::Corrupt => Error::CorruptHeader,
             SealError::OtherVersion(version) if version < VERSION => Error::Older(version),
             SealError::OtherVersion(version) => Error::Newer(version),
         })?;
-        Header::from_body(body, magic).ok_or(Error::DamagedHeader)
+        Header::from_body(body, magic).ok_or(Error::CorruptHeader)
     }
 
     fn from_body(mut body: &[u8], magic: &[u8; 8]) -> Option<Header> {
@@ -179,7 +179,7 @@ impl<R: Read> BackupReader<R> {
     ///
     /// # Errors
     ///
-    /// The input can't be read, is no backup of this version and group, or a header is damaged.
+    /// The input can't be read, is no backup of this version and group, or a header is corrupt.
     pub fn new(mut input: R, group: GroupId) -> Result<BackupReader<R>, Error> {
         let header = Header::read(&mut input)?;
         let offset = header.to_bytes().len() as u64;
@@ -205,7 +205,7 @@ impl<R: Read> BackupReader<R> {
     ///
     /// # Errors
     ///
-    /// The input can't be read, is damaged or cut off, or goes on after the backup's end.
+    /// The input can't be read, is corrupt or cut off, or goes on after the backup's end.
     pub fn next_pairs(&mut self) -> Result<Option<Vec<(Bytes, Bytes)>>, Error> {
         let block = self.read_block()?;
         match self.snapshot.push(block)? {
@@ -254,11 +254,11 @@ pub struct Verified {
 ///
 /// # Errors
 ///
-/// Any [`Error`](enum@Error). Damaged keys are no error: see [`Verified::findings`].
+/// Any [`Error`](enum@Error). Corrupt keys are no error: see [`Verified::findings`].
 pub fn verify(file: &File, group: GroupId, progress: &dyn Fn(u64)) -> Result<Verified, Error> {
     let (backup, places) = index(file, group, progress)?;
     let loaded = |bytes: u64| progress(backup.offset + bytes.min(backup.offset));
-    let findings = pontoon_kv::find_damage(&BackupState::new(file.try_clone()?, places, &loaded))?;
+    let findings = pontoon_kv::find_corruption(&BackupState::new(file.try_clone()?, places, &loaded))?;
     let state_hash = backup.snapshot.state_hash();
     Ok(Verified {
         header: backup.header,

@@ -1,4 +1,4 @@
-//! Durable changes of folders and of small files.
+//! Durable changes of directories and of small files.
 
 use std::{
     fs::{self, File, TryLockError},
@@ -10,13 +10,13 @@ use std::{
 use nix::sys::statvfs::statvfs;
 use xxhash_rust::xxh3::xxh3_64;
 
-/// Name of the file by which a process locks a folder.
+/// Name of the file by which a process locks a directory.
 pub(crate) const LOCK: &str = "LOCK";
 
-/// Locks a folder until the returned file is dropped. Returns `None` if another process has locked
-/// it.
-pub(crate) fn lock(folder: &Path) -> io::Result<Option<File>> {
-    let file = File::options().create(true).truncate(false).write(true).open(folder.join(LOCK))?;
+/// Locks a directory until the returned file is dropped. Returns `None` if another process has
+/// locked it.
+pub(crate) fn lock(directory: &Path) -> io::Result<Option<File>> {
+    let file = File::options().create(true).truncate(false).write(true).open(directory.join(LOCK))?;
     match file.try_lock() {
         Ok(()) => Ok(Some(file)),
         Err(TryLockError::WouldBlock) => Ok(None),
@@ -24,36 +24,36 @@ pub(crate) fn lock(folder: &Path) -> io::Result<Option<File>> {
     }
 }
 
-/// Makes the creation, renaming and removal of files in a folder durable.
-pub(crate) fn sync_folder(path: &Path) -> io::Result<()> {
+/// Makes the creation, renaming and removal of files in a directory durable.
+pub(crate) fn sync_directory(path: &Path) -> io::Result<()> {
     File::open(path)?.sync_all()
 }
 
-/// Tests whether a folder's disk responds: sets the folder's modification time, and waits until
-/// that's durable. If another user owns the folder, nothing is written.
-pub(crate) fn touch_folder(path: &Path) -> io::Result<()> {
-    let folder = File::open(path)?;
-    match folder.set_modified(SystemTime::now()) {
+/// Tests whether a directory's disk responds: sets the directory's modification time, and waits
+/// until that's durable. If another user owns the directory, nothing is written.
+pub(crate) fn touch_directory(path: &Path) -> io::Result<()> {
+    let directory = File::open(path)?;
+    match directory.set_modified(SystemTime::now()) {
         Err(error) if error.kind() != io::ErrorKind::PermissionDenied => Err(error),
-        _ => folder.sync_all(),
+        _ => directory.sync_all(),
     }
 }
 
 /// Replaces a file atomically and durably: after a crash it has either the old or the new contents.
 pub(crate) fn replace_file(path: &Path, contents: &[u8]) -> io::Result<()> {
-    let folder = path.parent().expect("a file of the data directory has a parent");
+    let directory = path.parent().expect("a file of the data directory has a parent");
     let temporary = path.with_extension(TEMPORARY);
     let mut file = File::create(&temporary)?;
     file.write_all(contents)?;
     file.sync_all()?;
     drop(file);
     fs::rename(&temporary, path)?;
-    sync_folder(folder)
+    sync_directory(directory)
 }
 
-/// Space that this process may still use on the disk of a folder, in bytes.
-pub(crate) fn free_bytes(folder: &Path) -> io::Result<u64> {
-    let disk = statvfs(folder)?;
+/// Space that this process may still use on the disk of a directory, in bytes.
+pub(crate) fn free_bytes(directory: &Path) -> io::Result<u64> {
+    let disk = statvfs(directory)?;
     Ok(disk.blocks_available() * disk.fragment_size())
 }
 
@@ -72,7 +72,7 @@ pub(crate) const TEMPORARY: &str = "tmp";
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum SealError {
     /// The record is too short, has another magic number, or doesn't match its checksum.
-    Damaged,
+    Corrupt,
     /// The record is intact, but has another format version.
     OtherVersion(u32),
 }
@@ -94,11 +94,11 @@ pub(crate) fn seal(magic: &[u8; 8], version: u32, body: &[u8]) -> Vec<u8> {
 /// Checks a sealed record, and returns its body.
 pub(crate) fn unseal<'a>(magic: &[u8; 8], version: u32, record: &'a [u8]) -> Result<&'a [u8], SealError> {
     if record.len() < FRAME_BYTES || !record.starts_with(magic) {
-        return Err(SealError::Damaged);
+        return Err(SealError::Corrupt);
     }
     let (sealed, checksum) = record.split_at(record.len() - 8);
     if xxh3_64(sealed).to_le_bytes() != checksum {
-        return Err(SealError::Damaged);
+        return Err(SealError::Corrupt);
     }
     let (head, body) = sealed.split_at(16);
     let found = u32::from_le_bytes(head[8..12].try_into().expect("four bytes"));
@@ -107,7 +107,7 @@ pub(crate) fn unseal<'a>(magic: &[u8; 8], version: u32, record: &'a [u8]) -> Res
         return Err(SealError::OtherVersion(found));
     }
     if length as usize != body.len() {
-        return Err(SealError::Damaged);
+        return Err(SealError::Corrupt);
     }
     Ok(body)
 }
@@ -122,21 +122,21 @@ mod tests {
     const MAGIC: &[u8; 8] = b"PNTNTEST";
 
     #[test]
-    fn any_damage_to_a_sealed_record_is_detected() {
+    fn any_corruption_to_a_sealed_record_is_detected() {
         let record = seal(MAGIC, 1, b"body");
         assert_eq!(unseal(MAGIC, 1, &record), Ok(&b"body"[..]));
         for bit in 0..record.len() * 8 {
-            let mut damaged = record.clone();
-            damaged[bit / 8] ^= 1 << (bit % 8);
-            assert_eq!(unseal(MAGIC, 1, &damaged), Err(SealError::Damaged), "bit {bit}");
+            let mut corrupt = record.clone();
+            corrupt[bit / 8] ^= 1 << (bit % 8);
+            assert_eq!(unseal(MAGIC, 1, &corrupt), Err(SealError::Corrupt), "bit {bit}");
         }
         for length in 0..record.len() {
-            assert_eq!(unseal(MAGIC, 1, &record[..length]), Err(SealError::Damaged), "length {length}");
+            assert_eq!(unseal(MAGIC, 1, &record[..length]), Err(SealError::Corrupt), "length {length}");
         }
     }
 
     #[test]
-    fn a_newer_record_is_not_reported_as_damaged() {
+    fn a_newer_record_is_not_reported_as_corrupt() {
         assert_eq!(unseal(MAGIC, 1, &seal(MAGIC, 2, b"body")), Err(SealError::OtherVersion(2)));
     }
 }

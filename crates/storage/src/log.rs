@@ -100,31 +100,31 @@ const BATCH_BYTES_MAX: usize = 64 << 20;
 const BATCH_BYTES_KEPT_MAX: usize = 1 << 20;
 
 impl Log {
-    /// Opens the log in `folder`, or creates it if the folder is missing or empty. Truncates a torn
-    /// tail, which a crash during a write leaves.
+    /// Opens the log in `directory`, or creates it if the directory is missing or empty. Truncates
+    /// a torn tail, which a crash during a write leaves.
     ///
     /// # Errors
     ///
-    /// A file is unreadable, damaged, missing or of a newer format version.
-    pub fn open(folder: &Path, options: LogOptions) -> Result<Log, OpenError> {
+    /// A file is unreadable, corrupt, missing or of a newer format version.
+    pub fn open(directory: &Path, options: LogOptions) -> Result<Log, OpenError> {
         static IDS: AtomicU64 = AtomicU64::new(1);
-        let secret = match LogSecret::read(folder)? {
+        let secret = match LogSecret::read(directory)? {
             Some(secret) => secret,
-            None if fs::read_dir(folder).is_ok_and(|mut files| files.next().is_some()) => {
-                return Err(OpenError::Missing { path: folder.join(LogSecret::FILE) });
+            None if fs::read_dir(directory).is_ok_and(|mut files| files.next().is_some()) => {
+                return Err(OpenError::Missing { path: directory.join(LogSecret::FILE) });
             }
-            None => LogSecret::create(folder)?,
+            None => LogSecret::create(directory)?,
         };
-        let mark = scan::check_and_truncate(folder, secret)?;
-        let durable = scan::rewrite_tail(folder, Queue::Append, mark.durable)?;
-        let rewritten = scan::rewrite_tail(folder, Queue::Rewrite, mark.rewritten)?;
-        let failed = |reason: String| OpenError::Engine { path: folder.to_owned(), reason };
+        let mark = scan::check_and_truncate(directory, secret)?;
+        let durable = scan::rewrite_tail(directory, Queue::Append, mark.durable)?;
+        let rewritten = scan::rewrite_tail(directory, Queue::Rewrite, mark.rewritten)?;
+        let failed = |reason: String| OpenError::Engine { path: directory.to_owned(), reason };
         let written = Arc::new(WrittenEnds::new(durable, rewritten));
         let purge_lock = Arc::new(PurgeLock::default());
-        let files = PreallocatedFiles::new(folder, options.file_bytes, purge_lock.clone());
+        let files = PreallocatedFiles::new(directory, options.file_bytes, purge_lock.clone());
         let opened = catch_unwind(AssertUnwindSafe(|| {
             Engine::open_with(
-                options.engine_config(folder),
+                options.engine_config(directory),
                 Arc::new(files),
                 vec![written.clone() as Arc<dyn EventListener>],
             )
@@ -132,14 +132,14 @@ impl Log {
         let engine = match opened {
             Ok(result) => result.map_err(|error| match error {
                 raft_engine::Error::Io(source) if crate::has_run_out(&source) => {
-                    OpenError::io(folder)(source)
+                    OpenError::io(directory)(source)
                 }
                 error => failed(error.to_string()),
             })?,
             Err(panic) => return Err(failed(panic_message(panic.as_ref()).to_owned())),
         };
         // The engine doesn't make the name of its first file durable.
-        crate::disk::sync_folder(folder).map_err(OpenError::io(folder))?;
+        crate::disk::sync_directory(directory).map_err(OpenError::io(directory))?;
         let log = Log {
             inner: Arc::new(Inner {
                 engine,
@@ -208,7 +208,7 @@ impl Log {
     ///
     /// # Errors
     ///
-    /// The entries can't be read, or are damaged.
+    /// The entries can't be read, or are corrupt.
     pub fn read(
         &self,
         group: GroupId,
@@ -225,7 +225,7 @@ impl Log {
         if low < Index(first) || low >= high {
             return Ok(Vec::new());
         }
-        let damaged =
+        let corrupt =
             |reason: &str| ReadError { group, reason: format!("reading entries {low} to {high}: {reason}") };
         let bytes_max = usize::try_from(bytes_max).unwrap_or(usize::MAX);
         let mut stored = Vec::new();
@@ -239,13 +239,13 @@ impl Log {
             Ok(Err(raft_engine::Error::EntryCompacted | raft_engine::Error::EntryNotFound)) => {
                 return Ok(Vec::new());
             }
-            Ok(Err(error)) => return Err(damaged(&error.to_string())),
-            Err(panic) => return Err(damaged(panic_message(panic.as_ref()))),
+            Ok(Err(error)) => return Err(corrupt(&error.to_string())),
+            Err(panic) => return Err(corrupt(panic_message(panic.as_ref()))),
         }
         let check = |(stored, expected)| {
             let entry =
                 record::entry_from_stored(group, stored).filter(|entry| entry.index == Index(expected));
-            entry.ok_or_else(|| damaged(&format!("another entry is in the place of entry {expected}")))
+            entry.ok_or_else(|| corrupt(&format!("another entry is in the place of entry {expected}")))
         };
         stored.into_iter().zip(low.0..).map(check).collect()
     }

@@ -18,16 +18,16 @@ use std::{
 use bytes::Bytes;
 use parking_lot::Mutex;
 use pontoon_kv::{
-    Applied, CallId, Change, ClockMode, ClockState, ClusterId, ClusterTime, Entry, Findings, FolderId,
+    Applied, CallId, Change, ClockMode, ClockState, ClusterId, ClusterTime, DirectoryId, Entry, Findings,
     GroupId, Index, Levels, Machine, NodeId, Proposal, Proposals, StoreError,
 };
 use pontoon_replica::{HardState, Persist};
 use pontoon_resp::cluster::{Pins, SlotRange};
 
 use crate::{
-    FolderError, Log, LogOptions, Owner, StateOptions, StateStore, WriteError,
+    DirectoryError, Log, LogOptions, Owner, StateOptions, StateStore, WriteError,
     backup::{self, BackupReader},
-    folder::UnfinishedFolder,
+    directory::UnfinishedDirectory,
     log,
     state::{self, Notice, StageError},
     stopped::StoppedServer,
@@ -40,7 +40,7 @@ const PAIRS_BYTES: usize = 256 << 10;
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
     #[error(transparent)]
-    Folder(#[from] FolderError),
+    Directory(#[from] DirectoryError),
     /// This message follows the text "cannot use the backup FILE: ".
     #[error(transparent)]
     Backup(#[from] backup::Error),
@@ -55,10 +55,10 @@ pub enum Error {
     #[error("the old server has received no data yet: recover another one")]
     NoData,
     #[error(
-        "nothing was restored, because keys are damaged: use another backup, or add --accept-damage to get all \
+        "nothing was restored, because keys are corrupt: use another backup, or add --accept-corruption to get all \
          other keys back"
     )]
-    DamagedKeys,
+    CorruptKeys,
     #[error(
         "nothing was done, because this data has the slots {has}, and isn't from a shard that has {wanted} now: \
          correct --slots, or use newer data"
@@ -77,7 +77,7 @@ pub enum Error {
 
 /// The first server of the new cluster.
 #[derive(Debug)]
-pub struct Founder {
+pub struct InitialMember {
     pub owner: Owner,
     /// `None`: the cluster has no data, and gets its id from its first leader.
     pub cluster_id: Option<ClusterId>,
@@ -92,8 +92,8 @@ pub struct Founder {
 ///
 /// # Errors
 ///
-/// The folder `data` isn't empty, is in use, or can't be written.
-pub fn create(cluster: String, data: &Path, group: GroupId) -> Result<Founder, Error> {
+/// The directory `data` isn't empty, is in use, or can't be written.
+pub fn create(cluster: String, data: &Path, group: GroupId) -> Result<InitialMember, Error> {
     let new = NewCluster::create(data, group)?;
     let initial = Applied { level: Levels::KNOWN.highest, ..Applied::default() };
     let machine = Machine::open(new.open_state()?, initial)?;
@@ -124,7 +124,7 @@ impl Restoring {
     ///
     /// # Errors
     ///
-    /// Like [`create`]. The backup may also be damaged.
+    /// Like [`create`]. The backup may also be corrupt.
     pub fn load<R: Read>(
         mut backup: BackupReader<R>,
         data: &Path,
@@ -174,19 +174,20 @@ impl Restoring {
     ///
     /// # Errors
     ///
-    /// The state can't be read, or records that the whole cluster needs are damaged.
-    pub fn find_damage(&self) -> Result<Findings, Error> {
-        pontoon_kv::find_damage(self.machine.store()).map_err(blame_backup)
+    /// The state can't be read, or records that the whole cluster needs are corrupt.
+    pub fn find_corruption(&self) -> Result<Findings, Error> {
+        pontoon_kv::find_corruption(self.machine.store()).map_err(blame_backup)
     }
 
     /// Verifies the state, and begins a cluster with it if `accepts` returns true for the findings.
     ///
     /// # Errors
     ///
-    /// Like [`Restoring::find_damage`]. `accepts` may also refuse, or the folder be unwritable.
-    pub fn begin(self, accepts: impl FnOnce(&Findings) -> bool) -> Result<Founder, Error> {
-        if !accepts(&self.find_damage()?) {
-            return Err(Error::DamagedKeys);
+    /// Like [`Restoring::find_corruption`]. `accepts` may also refuse, or the directory be
+    /// unwritable.
+    pub fn begin(self, accepts: impl FnOnce(&Findings) -> bool) -> Result<InitialMember, Error> {
+        if !accepts(&self.find_corruption()?) {
+            return Err(Error::CorruptKeys);
         }
         let last_ms = self.true_unix_ms.map_or_else(|| last_unix_ms(&self.machine), Ok)?;
         self.new.begin(self.machine, self.cluster, self.id, self.slots, self.pins, last_ms)
@@ -199,7 +200,7 @@ fn last_unix_ms(machine: &Machine<StateStore>) -> Result<u64, StoreError> {
 
 fn blame_backup(error: StoreError) -> Error {
     match error {
-        StoreError::Damaged(_) => Error::Backup(error.into()),
+        StoreError::Corrupt(_) => Error::Backup(error.into()),
         error => error.into(),
     }
 }
@@ -220,7 +221,7 @@ pub fn recover(
     pins: Option<Pins>,
     data: &Path,
     group: GroupId,
-) -> Result<Founder, Error> {
+) -> Result<InitialMember, Error> {
     if survivor.last().1 == Index(0) {
         return Err(Error::NoData);
     }
@@ -273,7 +274,7 @@ type WritePairs<'a> = dyn FnMut(Vec<(Bytes, Bytes)>) -> Result<(), Error> + 'a;
 
 /// A data directory that is being written.
 struct NewCluster {
-    folder: UnfinishedFolder,
+    directory: UnfinishedDirectory,
     group: GroupId,
     notices: Receiver<Notice>,
     notify: state::Notify,
@@ -287,11 +288,16 @@ impl NewCluster {
             // After a failure nobody waits for notices.
             let _ = sender.lock().send(notice);
         };
-        Ok(NewCluster { folder: UnfinishedFolder::create(data)?, group, notices, notify: Arc::new(notify) })
+        Ok(NewCluster {
+            directory: UnfinishedDirectory::create(data)?,
+            group,
+            notices,
+            notify: Arc::new(notify),
+        })
     }
 
     fn open_state(&self) -> Result<StateStore, Error> {
-        let path = self.folder.state(self.group);
+        let path = self.directory.state(self.group);
         Ok(StateStore::open(&path, self.group, StateOptions::default(), self.notify.clone())?)
     }
 
@@ -308,7 +314,7 @@ impl NewCluster {
         Ok(empty.install(stage.finish()?)?)
     }
 
-    /// Turns the machine's state into that of a new cluster, and completes the folder.
+    /// Turns the machine's state into that of a new cluster, and completes the directory.
     fn begin(
         self,
         mut machine: Machine<StateStore>,
@@ -317,7 +323,7 @@ impl NewCluster {
         slots: Option<SlotRange>,
         pins: Option<Pins>,
         last_unix_ms: u64,
-    ) -> Result<Founder, Error> {
+    ) -> Result<InitialMember, Error> {
         let rejoins = id.is_some() && slots.is_some();
         let slots = slots.unwrap_or(machine.members().slots);
         if !machine.members().can_keep(slots) {
@@ -345,12 +351,12 @@ impl NewCluster {
             }
         }
         drop(machine);
-        let owner = Owner { node, founders: [node].into(), cluster };
-        self.folder.set_owner(&owner, FolderId(u128::from_le_bytes(random()?)))?;
-        let log = Log::open(&self.folder.log(), LogOptions::for_trim_bytes(Some(0)))?;
+        let owner = Owner { node, initial_members: [node].into(), cluster };
+        self.directory.set_owner(&owner, DirectoryId(u128::from_le_bytes(random()?)))?;
+        let log = Log::open(&self.directory.log(), LogOptions::for_trim_bytes(Some(0)))?;
         log.write(&[(self.group, Persist::continue_state(&applied, HardState::default()))])?;
         drop(log);
-        self.folder.finish()?;
-        Ok(Founder { owner, cluster_id, keeps_id, slots, applied })
+        self.directory.finish()?;
+        Ok(InitialMember { owner, cluster_id, keeps_id, slots, applied })
     }
 }

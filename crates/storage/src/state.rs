@@ -7,7 +7,7 @@
 //!
 //! The parts of long values are in a second tree, where no compaction copies them (module `blobs`).
 //!
-//! The tree is in the folder of a *generation*. A snapshot is received into a new generation
+//! The tree is in the directory of a *generation*. A snapshot is received into a new generation
 //! ([`StateHandle::stage`]), which then replaces the current one atomically
 //! ([`StateStore::install`]). After an I/O error the store refuses all batches. Unflushed batches
 //! are still in the log.
@@ -16,8 +16,8 @@
 
 mod blobs;
 mod current;
+mod directory;
 mod error;
-mod folder;
 mod gaps;
 mod generation;
 mod handle;
@@ -113,13 +113,13 @@ pub struct StateStore {
 
 /// Everything that a store shares with its handles, and with the store that replaces it.
 struct Shared {
-    folder: PathBuf,
+    directory: PathBuf,
     group: GroupId,
     resources: Resources,
     notify: Notify,
     current: RwLock<Arc<Generation>>,
     next_generation: AtomicU64,
-    /// Keeps the folder locked.
+    /// Keeps the directory locked.
     _lock: File,
 }
 
@@ -151,34 +151,34 @@ impl Resources {
 }
 
 impl StateStore {
-    /// Opens the state in a folder, or creates an empty one. Removes snapshots that weren't
+    /// Opens the state in a directory, or creates an empty one. Removes snapshots that weren't
     /// installed.
     ///
     /// # Errors
     ///
-    /// The folder is in use, unreadable or damaged, or has another format version.
+    /// The directory is in use, unreadable or corrupt, or has another format version.
     pub fn open(
         path: &Path,
         group: GroupId,
         options: StateOptions,
         notify: Notify,
     ) -> Result<StateStore, OpenError> {
-        folder::create(path)?;
+        directory::create(path)?;
         let lock = disk::lock(path).map_err(OpenError::io(&path.join(disk::LOCK)))?;
         let lock = lock.ok_or_else(|| OpenError::Locked(path.to_owned()))?;
         let resources = Resources::new(options);
         let current = match Current::read(path, group)? {
             Some(current) => current,
-            None => folder::create_first_generation(path, group, &resources)?,
+            None => directory::create_first_generation(path, group, &resources)?,
         };
-        let generation_path = folder::generation_path(path, current.generation);
+        let generation_path = directory::generation_path(path, current.generation);
         let generation = Generation::open(generation_path.clone(), group, &resources, notify.clone())?;
         current.check(&generation_path, generation.applied())?;
-        folder::remove_other_generations(path, current.generation)?;
+        directory::remove_other_generations(path, current.generation)?;
         let generation = Arc::new(generation);
         let workers = vec![Workers::start(&generation).map_err(OpenError::io(path))?];
         let shared = Arc::new(Shared {
-            folder: path.to_owned(),
+            directory: path.to_owned(),
             group,
             resources,
             notify,
@@ -234,7 +234,7 @@ impl StateStore {
             return Err(failure);
         }
         // If a later step fails, the file `CURRENT` may name either generation. So the new
-        // generation's folder must stay for the next start.
+        // generation's directory must stay for the next start.
         staged.installed = true;
         let next = self.switch_to(&staged).inspect_err(|error| self.generation.fail(&error.to_string()))?;
         self.generation.make_obsolete();
@@ -243,16 +243,16 @@ impl StateStore {
     }
 
     fn switch_to(&mut self, staged: &Staged) -> Result<StateStore, StoreError> {
-        let Shared { folder, group, resources, notify, .. } = &*self.shared;
+        let Shared { directory, group, resources, notify, .. } = &*self.shared;
         let failed = |error: &dyn Display| {
             StoreError::Failed(format!("installing the snapshot of entry {}: {error}", staged.index))
         };
-        let path = folder::generation_path(folder, staged.generation);
+        let path = directory::generation_path(directory, staged.generation);
         let next =
             Generation::open(path, *group, resources, notify.clone()).map_err(|error| failed(&error))?;
         assert_eq!(next.applied(), staged.index, "the snapshot of group {group} is of another entry");
         let current = Current { generation: staged.generation, base: staged.index };
-        current.write(folder, *group).map_err(|error| failed(&error))?;
+        current.write(directory, *group).map_err(|error| failed(&error))?;
         let next = Arc::new(next);
         let mut workers = vec![Workers::start(&next).map_err(|error| failed(&error))?];
         for replaced in &self.workers {

@@ -18,7 +18,7 @@ use pontoon_kv::{
 use tempfile::TempDir;
 
 use crate::{
-    DataFolder, FolderError, Log, LogOptions, Owner, RestoredLog, disk, folder,
+    DataDirectory, DirectoryError, Log, LogOptions, Owner, RestoredLog, directory, disk,
     log::{self, ReadError},
     state::{self, view_stopped},
 };
@@ -38,18 +38,18 @@ pub struct StoppedServer {
     _scratch: TempDir,
 }
 
-/// The folder of the stopped server can't be read.
+/// The directory of the stopped server can't be read.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
     #[error(transparent)]
-    Folder(#[from] FolderError),
+    Directory(#[from] DirectoryError),
     #[error(transparent)]
     Log(#[from] log::OpenError),
     #[error(transparent)]
     Entries(#[from] ReadError),
     #[error(transparent)]
     State(#[from] state::OpenError),
-    #[error("the data is damaged: {0}")]
+    #[error("the data is corrupt: {0}")]
     Store(#[from] StoreError),
     #[error("this server has executed the request {0}, so it can't be skipped: leave out that --skip")]
     Executed(ProposalId),
@@ -67,33 +67,33 @@ impl StoppedServer {
     ///
     /// # Errors
     ///
-    /// The directory has no data, is in use or damaged, or the temporary directory can't be
+    /// The directory has no data, is in use or corrupt, or the temporary directory can't be
     /// written.
     pub fn open(path: &Path, group: GroupId) -> Result<StoppedServer, Error> {
-        let owner = match DataFolder::owner_of(path) {
+        let owner = match DataDirectory::owner_of(path) {
             Ok(Some(owner)) => owner,
-            Ok(None) | Err(FolderError::Foreign(_) | FolderError::NotAFolder(_)) => {
-                return Err(FolderError::NoData(path.to_owned()).into());
+            Ok(None) | Err(DirectoryError::Foreign(_) | DirectoryError::NotADirectory(_)) => {
+                return Err(DirectoryError::NoData(path.to_owned()).into());
             }
             Err(error) => return Err(error.into()),
         };
         let lock = lock(path)?;
-        folder::check(path, &owner)?;
+        directory::check(path, &owner)?;
         let scratch_failed = |source| Error::Scratch { path: std::env::temp_dir(), source };
         let scratch = tempfile::Builder::new().prefix("pontoon-").tempdir().map_err(scratch_failed)?;
         let log_copy = scratch.path().join("log");
-        copy_log(&path.join(folder::LOG), &log_copy).map_err(scratch_failed)?;
+        copy_log(&path.join(directory::LOG), &log_copy).map_err(scratch_failed)?;
         // Uses small files, because the log preallocates one that is never used here.
         let log = Log::open(&log_copy, LogOptions::for_trim_bytes(Some(0)))?.restore(group)?;
-        let view = view_stopped(&folder::state_path(path, group), group, &scratch.path().join("state"))?;
+        let view = view_stopped(&directory::state_path(path, group), group, &scratch.path().join("state"))?;
         let state: Box<dyn Reader> = match view {
             Some(view) => Box::new(view),
             None => Box::new(MemStore::new()),
         };
         let found = Applied::load(&*state)?;
         let has_state = found.is_some();
-        let initial = match owner.founders.contains(&owner.node) {
-            true => Applied::founding(owner.founders.iter().copied()),
+        let initial = match owner.initial_members.contains(&owner.node) {
+            true => Applied::founding(owner.initial_members.iter().copied()),
             false => Applied::default(),
         };
         let applied = found.unwrap_or(initial);
@@ -120,14 +120,15 @@ impl StoppedServer {
         Ok(pontoon_kv::members_after(&*self.state, &self.applied, later)?)
     }
 
-    /// Reads and checks the whole state. Returns its hash, as in `DEBUG DIGEST`, and its damage.
+    /// Reads and checks the whole state. Returns its hash, as in `DEBUG DIGEST`, and its
+    /// corruption.
     ///
     /// # Errors
     ///
-    /// The state can't be read, or records that the whole cluster needs are damaged.
+    /// The state can't be read, or records that the whole cluster needs are corrupt.
     pub fn verify(&self) -> Result<(u128, Findings), Error> {
         let hash = pontoon_kv::state_hash(&*self.state)?;
-        Ok((hash, pontoon_kv::find_damage(&*self.state)?))
+        Ok((hash, pontoon_kv::find_corruption(&*self.state)?))
     }
 
     /// Takes a request out of the copy of the log in memory, and returns a description of it.
@@ -144,9 +145,9 @@ impl StoppedServer {
     }
 }
 
-/// Locks the folder without writing to it. Returns `None` if it has no lock file.
-fn lock(path: &Path) -> Result<Option<File>, FolderError> {
-    let failed = |source| FolderError::Io { path: path.join(disk::LOCK), source };
+/// Locks the directory without writing to it. Returns `None` if it has no lock file.
+fn lock(path: &Path) -> Result<Option<File>, DirectoryError> {
+    let failed = |source| DirectoryError::Io { path: path.join(disk::LOCK), source };
     let file = match File::open(path.join(disk::LOCK)) {
         Ok(file) => file,
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
@@ -154,7 +155,7 @@ fn lock(path: &Path) -> Result<Option<File>, FolderError> {
     };
     match file.try_lock() {
         Ok(()) => Ok(Some(file)),
-        Err(TryLockError::WouldBlock) => Err(FolderError::Locked(path.to_owned())),
+        Err(TryLockError::WouldBlock) => Err(DirectoryError::Locked(path.to_owned())),
         Err(TryLockError::Error(error)) => Err(failed(error)),
     }
 }
@@ -181,6 +182,6 @@ fn copy_log(from: &Path, to: &Path) -> io::Result<()> {
     copy_into(&from.join(log::secret::LogSecret::FILE), to)
 }
 
-fn copy_into(file: &Path, folder: &Path) -> io::Result<()> {
-    fs::copy(file, folder.join(file.file_name().unwrap_or_default())).map(drop)
+fn copy_into(file: &Path, directory: &Path) -> io::Result<()> {
+    fs::copy(file, directory.join(file.file_name().unwrap_or_default())).map(drop)
 }

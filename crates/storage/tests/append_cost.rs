@@ -8,7 +8,7 @@ mod common;
 
 use std::fs;
 
-use common::{Folder, Rng, await_none, member::Member};
+use common::{Directory, Rng, await_none, member::Member};
 use pontoon_kv::{Command, Outcome, Reply};
 use pontoon_storage::{LogOptions, StateOptions};
 
@@ -26,10 +26,10 @@ fn bytes_written() -> u64 {
 /// Number of bytes that 100 appends of 64 bytes to a value of this size write, in the log and the
 /// state.
 fn append_bytes(value_bytes: usize) -> u64 {
-    let folder = Folder::new();
-    let mut member = Member::start(folder.path(), LOG_OPTIONS, StateOptions::default());
+    let directory = Directory::new();
+    let mut member = Member::start(directory.path(), LOG_OPTIONS, StateOptions::default());
     // The log preallocates its next file, which always costs the same.
-    let spare_bytes = || fs::metadata(folder.join("log/spare")).map_or(0, |spare| spare.len());
+    let spare_bytes = || fs::metadata(directory.join("log/spare")).map_or(0, |spare| spare.len());
     await_none(|| (spare_bytes() != LOG_OPTIONS.file_bytes).then(|| "no file is preallocated".into()));
     assert_eq!(
         member.execute(Command::set("key", Rng::new(1).bytes(value_bytes))),

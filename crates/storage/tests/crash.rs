@@ -15,7 +15,7 @@ use std::{
 };
 
 use common::{
-    Folder, Model, Rng, contents,
+    Directory, Model, Rng, contents,
     server::{NODE, Server, advance, batch_of, entry_at, install, is_junk, junk_at, reset, term_at, trim},
 };
 use pontoon_kv::{Entry, Index, Store};
@@ -26,14 +26,14 @@ const KILLS: u64 = 20;
 /// Size of log files and memtables.
 const FILE_BYTES: u64 = 64 << 10;
 /// Environment variable that passes the data directory to the child.
-const FOLDER_VARIABLE: &str = "PONTOON_CRASH_TEST_FOLDER";
+const DIRECTORY_VARIABLE: &str = "PONTOON_CRASH_TEST_DIRECTORY";
 
 #[test]
 fn after_kill_9_the_state_equals_the_model() {
     let seed = pontoon_random::fresh_seed();
     let mut random = Rng::new(seed);
-    let folder = Folder::new();
-    let data = folder.join("data");
+    let directory = Directory::new();
+    let data = directory.join("data");
     let (mut durable, mut model) = (Index(0), Model::new());
     let (mut replayed, mut trimmed) = (0, 0);
     for kill in 1..=KILLS {
@@ -77,7 +77,7 @@ fn run_and_kill(data: &Path, writes: u64, pause: Duration) -> Index {
     let program = std::env::current_exe().expect("this test is a program");
     let child = Command::new(program)
         .args(["--ignored", "--exact", "writes_until_it_is_killed", "--nocapture"])
-        .env(FOLDER_VARIABLE, data)
+        .env(DIRECTORY_VARIABLE, data)
         .stdout(Stdio::piped())
         .spawn()
         .expect("the child starts");
@@ -109,8 +109,8 @@ impl Drop for Reaped {
 #[test]
 #[ignore = "the child process of after_kill_9_the_state_equals_the_model"]
 fn writes_until_it_is_killed() {
-    let folder = std::env::var_os(FOLDER_VARIABLE).expect("the parent names the folder");
-    let mut server = Server::open(Path::new(&folder), FILE_BYTES).expect("the server starts");
+    let directory = std::env::var_os(DIRECTORY_VARIABLE).expect("the parent names the directory");
+    let mut server = Server::open(Path::new(&directory), FILE_BYTES).expect("the server starts");
     server.fit();
     let mut index = server.replay().0;
     let mut model = contents(&server.store);

@@ -12,22 +12,22 @@ use pontoon_random::{Rng, for_seeds};
 use pontoon_replica::Persist;
 use pontoon_storage::log::{Log, LogOptions};
 
-use crate::common::{Folder, GROUP, copy, log::*};
+use crate::common::{Directory, GROUP, copy, log::*};
 
 #[test]
 fn a_new_log_is_empty() {
-    let folder = Folder::new();
-    let log = open(&folder.join("log"));
+    let directory = Directory::new();
+    let log = open(&directory.join("log"));
     assert!(restore(&log).is_blank());
     assert!(log.groups().is_empty());
 }
 
 #[test]
 fn hard_state_and_entries_come_back_after_a_restart() {
-    let folder = Folder::new();
+    let directory = Directory::new();
     let state = hard_state(3, 2, 4);
-    write(&open(folder.path()), Persist { hard_state: Some(state), ..append(entries(1..=5, 3, 100)) });
-    let restored = restore(&open(folder.path()));
+    write(&open(directory.path()), Persist { hard_state: Some(state), ..append(entries(1..=5, 3, 100)) });
+    let restored = restore(&open(directory.path()));
     assert_eq!(restored.hard_state, state);
     assert_eq!(restored.trimmed, (Index(0), Term(0)));
     assert_eq!(restored.entries, entries(1..=5, 3, 100));
@@ -37,34 +37,34 @@ fn hard_state_and_entries_come_back_after_a_restart() {
 
 #[test]
 fn the_files_of_a_new_log_do_not_grow() {
-    let folder = Folder::new();
-    let log = open(folder.path());
+    let directory = Directory::new();
+    let log = open(directory.path());
     let file_bytes = small().file_bytes;
     for index in 1..=100 {
         write(&log, append(entries(index..=index, 1, 1_000)));
-        let length = fs::metadata(newest_file(folder.path())).expect("it is there").len();
+        let length = fs::metadata(newest_file(directory.path())).expect("it is there").len();
         // The last write may exceed the size.
         assert!((file_bytes..file_bytes + 1_200).contains(&length), "{length} bytes after entry {index}");
     }
-    assert!(append_files(folder.path()).len() > 5, "several files were created");
+    assert!(append_files(directory.path()).len() > 5, "several files were created");
 }
 
 #[test]
 fn entries_replace_all_from_the_first_ones_index_on() {
-    let folder = Folder::new();
+    let directory = Directory::new();
     let expected = [entries(1..=3, 1, 10), entries(4..=5, 2, 10)].concat();
-    let log = open(folder.path());
+    let log = open(directory.path());
     write(&log, append(entries(1..=9, 1, 10)));
     write(&log, append(entries(4..=5, 2, 10)));
     assert_eq!(restore(&log).entries, expected);
     drop(log);
-    assert_eq!(restore(&open(folder.path())).entries, expected);
+    assert_eq!(restore(&open(directory.path())).entries, expected);
 }
 
 #[test]
 fn several_persists_in_a_write_take_effect_in_order() {
-    let folder = Folder::new();
-    let log = open(folder.path());
+    let directory = Directory::new();
+    let log = open(directory.path());
     let steps = [
         append(entries(1..=9, 1, 10)),
         append(entries(4..=7, 2, 10)),
@@ -73,20 +73,20 @@ fn several_persists_in_a_write_take_effect_in_order() {
     ];
     log.write(&steps.map(|step| (GROUP, step))).expect("the log accepts the write");
     drop(log);
-    let restored = restore(&open(folder.path()));
+    let restored = restore(&open(directory.path()));
     assert_eq!(restored.trimmed, (Index(5), Term(2)));
     assert_eq!(restored.entries, [entries(6..=6, 2, 10), entries(7..=8, 3, 10)].concat());
 }
 
 #[test]
 fn a_trimmed_log_remembers_the_position_before_its_first_entry() {
-    let folder = Folder::new();
-    let log = open(folder.path());
+    let directory = Directory::new();
+    let log = open(directory.path());
     write(&log, append(entries(1..=9, 4, 10)));
     write(&log, trim(9, 4));
     assert_eq!(log.read(GROUP, Index(3), Index(7), 1000), Ok(Vec::new()));
     drop(log);
-    let log = open(folder.path());
+    let log = open(directory.path());
     let restored = restore(&log);
     assert_eq!((restored.trimmed, restored.last()), ((Index(9), Term(4)), (Index(9), Term(4))));
     write(&log, append(entries(10..=11, 4, 10)));
@@ -95,8 +95,8 @@ fn a_trimmed_log_remembers_the_position_before_its_first_entry() {
 
 #[test]
 fn only_the_end_of_a_long_log_is_restored() {
-    let folder = Folder::new();
-    let log = open(folder.path());
+    let directory = Directory::new();
+    let log = open(directory.path());
     write(&log, append(entries(1..=9, 4, 10)));
     for (applied, trimmed) in [(9, 7), (5, 5)] {
         let restored = log.restore_end(GROUP, Index(applied), 20).expect("a restored log");
@@ -108,44 +108,44 @@ fn only_the_end_of_a_long_log_is_restored() {
 #[test]
 fn a_reset_log_starts_after_the_snapshot() {
     for position in [50, 5] {
-        let folder = Folder::new();
+        let directory = Directory::new();
         let state = hard_state(7, 1, 3);
-        let log = open(folder.path());
+        let log = open(directory.path());
         write(&log, Persist { hard_state: Some(state), ..append(entries(1..=20, 1, 10)) });
         let reset_to = Some((Index(position), Term(6)));
         write(&log, Persist { sync: true, reset_to, ..Persist::default() });
         let restored = restore(&log);
         assert_eq!((restored.hard_state, restored.last()), (state, (Index(position), Term(6))));
         drop(log);
-        let log = open(folder.path());
+        let log = open(directory.path());
         let restored = restore(&log);
         assert_eq!((restored.hard_state, restored.last()), (state, (Index(position), Term(6))));
         write(&log, append(entries(position + 1..=position + 2, 7, 10)));
         drop(log);
-        let restored = restore(&open(folder.path()));
+        let restored = restore(&open(directory.path()));
         assert_eq!(restored.entries, entries(position + 1..=position + 2, 7, 10));
     }
 }
 
 #[test]
 fn a_reset_may_contain_the_first_entries() {
-    let folder = Folder::new();
-    let log = open(folder.path());
+    let directory = Directory::new();
+    let log = open(directory.path());
     write(&log, append(entries(1..=20, 1, 10)));
     write(&log, Persist { reset_to: Some((Index(10), Term(2))), ..append(entries(11..=12, 3, 10)) });
     drop(log);
-    assert_eq!(restore(&open(folder.path())).entries, entries(11..=12, 3, 10));
+    assert_eq!(restore(&open(directory.path())).entries, entries(11..=12, 3, 10));
 }
 
 #[test]
 fn groups_are_separate() {
-    let folder = Folder::new();
-    let log = open(folder.path());
+    let directory = Directory::new();
+    let log = open(directory.path());
     log.write(&[(GROUP, append(entries(1..=3, 1, 10))), (OTHER, append(entries(1..=5, 2, 10)))])
         .expect("a write");
     log.write(&[(OTHER, trim(4, 2))]).expect("a write");
     drop(log);
-    let log = open(folder.path());
+    let log = open(directory.path());
     assert_eq!(log.groups(), [GROUP, OTHER]);
     assert_eq!(restore(&log).entries, entries(1..=3, 1, 10));
     assert_eq!(log.restore(OTHER).expect("a restored log").entries, entries(5..=5, 2, 10));
@@ -153,8 +153,8 @@ fn groups_are_separate() {
 
 #[test]
 fn reading_is_bounded_in_bytes_but_yields_at_least_one_entry() {
-    let folder = Folder::new();
-    let log = open(folder.path());
+    let directory = Directory::new();
+    let log = open(directory.path());
     write(&log, append(entries(1..=10, 1, 1000)));
     assert_eq!(log.read(GROUP, Index(2), Index(9), 3500), Ok(entries(2..=4, 1, 1000)));
     assert_eq!(log.read(GROUP, Index(2), Index(9), 1), Ok(entries(2..=2, 1, 1000)));
@@ -166,8 +166,8 @@ fn reading_is_bounded_in_bytes_but_yields_at_least_one_entry() {
 #[test]
 #[should_panic = "leaves a gap"]
 fn a_gap_is_refused() {
-    let folder = Folder::new();
-    let log = open(folder.path());
+    let directory = Directory::new();
+    let log = open(directory.path());
     write(&log, append(entries(1..=3, 1, 10)));
     write(&log, append(entries(5..=6, 1, 10)));
 }
@@ -181,9 +181,9 @@ fn a_long_log_survives_trims_purges_resets_and_restarts() {
 }
 
 fn run_random_steps(seed: u64) {
-    let folder = Folder::in_memory();
+    let directory = Directory::in_memory();
     let mut random = Rng::new(seed);
-    let mut log = open(folder.path());
+    let mut log = open(directory.path());
     let (mut model, mut trimmed, mut term) = (Vec::<Entry>::new(), (Index(0), Term(0)), 1);
     for step in 0..600 {
         let last = model.last().map_or(trimmed, |entry| (entry.index, entry.term));
@@ -219,10 +219,10 @@ fn run_random_steps(seed: u64) {
             }
             17..=18 => {
                 drop(log);
-                log = open(folder.path());
+                log = open(directory.path());
             }
             _ => {
-                let crashed = copy(folder.path());
+                let crashed = copy(directory.path());
                 let restored = restore(&open(crashed.path()));
                 assert_eq!((restored.trimmed, &restored.entries), (trimmed, &model), "step {step}, crashed");
             }
@@ -234,8 +234,8 @@ fn run_random_steps(seed: u64) {
 
 #[test]
 fn the_disk_use_of_a_trimmed_log_is_bounded() {
-    let folder = Folder::new();
-    let log = open(folder.path());
+    let directory = Directory::new();
+    let log = open(directory.path());
     for index in 1..=1000 {
         write(&log, append(entries(index..=index, 1, 4000)));
         if index % 10 == 0 {
@@ -243,7 +243,7 @@ fn the_disk_use_of_a_trimmed_log_is_bounded() {
             log.purge().expect("the log purges");
         }
     }
-    let bytes: u64 = fs::read_dir(folder.path())
+    let bytes: u64 = fs::read_dir(directory.path())
         .expect("readable")
         .map(|file| file.expect("an entry").metadata().expect("its size").len())
         .sum();
@@ -252,9 +252,9 @@ fn the_disk_use_of_a_trimmed_log_is_bounded() {
 
 #[test]
 fn a_purge_keeps_the_hard_state_of_an_idle_group() {
-    let folder = Folder::new();
+    let directory = Directory::new();
     let state = hard_state(9, 3, 0);
-    let log = open(folder.path());
+    let log = open(directory.path());
     log.write(&[(OTHER, Persist { sync: true, hard_state: Some(state), ..Persist::default() })])
         .expect("a write");
     for index in 1..=300 {
@@ -262,16 +262,16 @@ fn a_purge_keeps_the_hard_state_of_an_idle_group() {
         write(&log, trim(index, 1));
         log.purge().expect("the log purges");
     }
-    let first_file = append_files(folder.path()).remove(0);
+    let first_file = append_files(directory.path()).remove(0);
     assert!(!first_file.ends_with("0000000000000001.raftlog"), "nothing was purged: {first_file:?}");
     drop(log);
-    assert_eq!(open(folder.path()).restore(OTHER).expect("a restored log").hard_state, state);
+    assert_eq!(open(directory.path()).restore(OTHER).expect("a restored log").hard_state, state);
 }
 
 #[test]
 fn entries_can_be_read_while_files_are_purged() {
-    let folder = Folder::new();
-    let log = open(folder.path());
+    let directory = Directory::new();
+    let log = open(directory.path());
     write(&log, append(entries(1..=20, 1, 1000)));
     let stop = AtomicBool::new(false);
     thread::scope(|scope| {
@@ -307,9 +307,9 @@ fn entries_can_be_read_while_files_are_purged() {
 
 #[test]
 fn entries_can_be_replaced_while_files_are_purged() {
-    let folder = Folder::in_memory();
+    let directory = Directory::in_memory();
     let options = LogOptions { file_bytes: 256 << 10, purge_bytes: 1 << 20 };
-    let log = Log::open(folder.path(), options).expect("the log opens");
+    let log = Log::open(directory.path(), options).expect("the log opens");
     // Large enough that a purge copies each entry in its own batch.
     let large = entry(1, 1, 150_000);
     let entries = |indexes: RangeInclusive<u64>, term| -> Vec<Entry> {
@@ -333,6 +333,6 @@ fn entries_can_be_replaced_while_files_are_purged() {
         let restored = restore(&log);
         assert!(restored.entries.ends_with(&entries(3..=14, term)), "the log has other entries");
     }
-    let first_file = append_files(folder.path()).remove(0);
+    let first_file = append_files(directory.path()).remove(0);
     assert!(!first_file.ends_with("0000000000000001.raftlog"), "nothing was purged: {first_file:?}");
 }

@@ -10,7 +10,7 @@ use pontoon_replica::Persist;
 use pontoon_storage::Log;
 
 use crate::common::{
-    Folder, GROUP, copy, flip,
+    Directory, GROUP, copy, flip,
     forged::{forged_batch, forged_value},
     log::*,
 };
@@ -27,10 +27,10 @@ fn write_forged(log: &Log, index: u64) {
 
 #[test]
 fn a_value_after_the_logs_end_never_becomes_part_of_it() {
-    let folder = Folder::new();
-    let log = open(folder.path());
+    let directory = Directory::new();
+    let log = open(directory.path());
     write_forged(&log, 1);
-    let crashed = copy(folder.path());
+    let crashed = copy(directory.path());
     let file = newest_file(crashed.path());
     let (end, forged) = (end_of_data(&file), forged_batch(1));
     let mut bytes = fs::read(&file).expect("readable");
@@ -41,29 +41,29 @@ fn a_value_after_the_logs_end_never_becomes_part_of_it() {
 }
 
 #[test]
-fn a_value_in_a_torn_write_is_not_mistaken_for_damage() {
-    let folder = Folder::new();
-    let log = open(folder.path());
+fn a_value_in_a_torn_write_is_not_mistaken_for_corruption() {
+    let directory = Directory::new();
+    let log = open(directory.path());
     write_forged(&log, 1);
-    let (acknowledged, end) = (log.restore(GROUP), end_of_data(&newest_file(folder.path())));
+    let (acknowledged, end) = (log.restore(GROUP), end_of_data(&newest_file(directory.path())));
     write_forged(&log, 2);
-    let crashed = copy(folder.path());
+    let crashed = copy(directory.path());
     flip(&newest_file(crashed.path()), end + 100);
     assert_eq!(open(crashed.path()).restore(GROUP), acknowledged);
 }
 
 #[test]
 fn values_in_recycled_files_have_no_effect_after_a_crash() {
-    let folder = Folder::new();
-    let log = open(folder.path());
+    let directory = Directory::new();
+    let log = open(directory.path());
     for index in 1..=40 {
         write_forged(&log, index);
         if index > 5 {
             write(&log, trim(index - 5, 5));
             log.purge().expect("the log purges");
         }
-        let crashed = copy(folder.path());
+        let crashed = copy(directory.path());
         assert_eq!(open(crashed.path()).restore(GROUP), log.restore(GROUP), "after entry {index}");
     }
-    assert!(!folder.join("0000000000000001.raftlog").exists(), "the first file was recycled");
+    assert!(!directory.join("0000000000000001.raftlog").exists(), "the first file was recycled");
 }

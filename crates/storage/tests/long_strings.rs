@@ -8,7 +8,7 @@ use pontoon_kv::{
 use pontoon_storage::{StateOptions, StateStore};
 
 use crate::common::{
-    Folder, Rng, await_none, contents, flip,
+    Directory, Rng, await_none, contents, flip,
     machine::Session,
     state::{open_with, small},
 };
@@ -19,7 +19,7 @@ const CACHE_BYTES: u64 = 8 << 20;
 struct Replica {
     machine: Machine<StateStore>,
     session: Session,
-    folder: Folder,
+    directory: Directory,
 }
 
 impl Replica {
@@ -28,9 +28,9 @@ impl Replica {
     }
 
     fn with(options: StateOptions) -> Replica {
-        let folder = Folder::in_memory();
-        let mut machine = Machine::open(open_with(folder.path(), options), Applied::default()).unwrap();
-        Replica { session: Session::open(&mut machine), machine, folder }
+        let directory = Directory::in_memory();
+        let mut machine = Machine::open(open_with(directory.path(), options), Applied::default()).unwrap();
+        Replica { session: Session::open(&mut machine), machine, directory }
     }
 
     fn set(&mut self, key: &str, value: &[u8]) {
@@ -152,14 +152,14 @@ fn a_snapshot_may_reuse_the_id_of_a_cached_string() {
 }
 
 #[test]
-fn a_string_with_a_damaged_chunk_is_never_served() {
-    for (number, damaged) in (0..3).flat_map(|number| [(number, None), (number, Some("short".into()))]) {
+fn a_string_with_a_corrupt_chunk_is_never_served() {
+    for (number, corrupt) in (0..3).flat_map(|number| [(number, None), (number, Some("short".into()))]) {
         let mut replica = Replica::new();
         replica.set("a", &[1; 3 * CHUNK_BYTES]);
         let store = replica.machine.store_mut();
         let mut chunks = contents(&*store).into_iter().filter(|(_, record)| record.len() == CHUNK_BYTES);
         let (key, _) = chunks.nth(number).unwrap();
-        store.write(Index(store.applied().0 + 1), vec![(key, damaged)]).unwrap();
+        store.write(Index(store.applied().0 + 1), vec![(key, corrupt)]).unwrap();
         assert!(matches!(replica.get("a"), Reply::Error(_)));
         assert!(replica.get_cached("a").is_none());
     }
@@ -192,7 +192,7 @@ fn a_flipped_bit_in_a_cold_string_is_detected() {
     let (mut replica, value) = (Replica::new(), Rng::new(1).bytes(100_000));
     replica.set("a", &value);
     replica.install(replica.machine.applied().index, &replica.machine.view());
-    let table = replica.folder.join("gen-2/blob-tree/tables").read_dir().unwrap().next().unwrap().unwrap();
+    let table = replica.directory.join("gen-2/blob-tree/tables").read_dir().unwrap().next().unwrap().unwrap();
     flip(&table.path(), 50_000);
     let result = read(&replica.machine.view(), &Command::get("a"), &replica.machine.read_context());
     assert!(result.is_err());

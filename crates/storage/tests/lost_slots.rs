@@ -3,7 +3,7 @@
 use pontoon_kv::{Applied, Command, Machine, verify};
 
 use crate::common::{
-    Folder, Rng, await_none,
+    Directory, Rng, await_none,
     machine::{Session, apply, split_in_half},
     state::open_with_tiny_tables,
 };
@@ -13,8 +13,8 @@ use crate::common::{
 fn a_split_frees_the_space_of_the_other_half() {
     const STORED_BYTES: usize = 2_000_000;
     for value_bytes in [1_000, 10_000] {
-        let (folder, mut rng) = (Folder::in_memory(), Rng::new(1));
-        let mut machine = Machine::open(open_with_tiny_tables(folder.path()), Applied::default()).unwrap();
+        let (directory, mut rng) = (Directory::in_memory(), Rng::new(1));
+        let mut machine = Machine::open(open_with_tiny_tables(directory.path()), Applied::default()).unwrap();
         let mut session = Session::open(&mut machine);
         for number in 1..=STORED_BYTES / value_bytes {
             session.execute(&mut machine, vec![Command::set(format!("key{number}"), rng.bytes(value_bytes))]);

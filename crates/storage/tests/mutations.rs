@@ -4,7 +4,7 @@ mod common;
 
 use std::fs;
 
-use common::{Folder, forged::forged_batch, log::*};
+use common::{Directory, forged::forged_batch, log::*};
 use pontoon_fuzz_support::Target;
 use pontoon_kv::Entry;
 use pontoon_replica::Persist;
@@ -12,16 +12,16 @@ use pontoon_storage::log::fuzz;
 
 /// A log file after a crash, without most of the zeros at its end. `value` is the data of an entry.
 fn log_file(value: Vec<u8>) -> Vec<u8> {
-    let folder = Folder::new();
-    fuzz::set_secret(folder.path());
-    let log = open(folder.path());
+    let directory = Directory::new();
+    fuzz::set_secret(directory.path());
+    let log = open(directory.path());
     write(&log, Persist { hard_state: Some(hard_state(1, 2, 0)), ..append(entries(1..=3, 1, 20)) });
     let with_value = Entry { data: value.into(), ..entry(3, 2, 0) };
     write(&log, Persist { hard_state: Some(hard_state(2, 1, 2)), ..append(vec![with_value]) });
     write(&log, append(entries(4..=5, 2, 10)));
     write(&log, trim(2, 1));
     log.write(&[(OTHER, append(entries(1..=1, 1, 5)))]).expect("the log accepts the write");
-    let file = newest_file(folder.path());
+    let file = newest_file(directory.path());
     let mut bytes = fs::read(&file).expect("the file is readable");
     bytes.truncate(end_of_data(&file) + 16);
     bytes

@@ -7,7 +7,8 @@ use pontoon_kv::{Index, Reader, Store, WriteBatch};
 use pontoon_storage::{StateOptions, StateStore};
 
 use crate::common::{
-    Folder, Model, Rng, apply, await_durable, await_none, contents, copy, files, random_batch, random_value,
+    Directory, Model, Rng, apply, await_durable, await_none, contents, copy, files, random_batch,
+    random_value,
     state::{await_space, flush, open, open_with, open_with_notices, put, small, write},
 };
 
@@ -17,8 +18,8 @@ fn pairs(model: &Model) -> Vec<(Bytes, Bytes)> {
 
 #[test]
 fn a_new_state_is_empty() {
-    let folder = Folder::new();
-    let store = open(&folder.join("state").join("1"));
+    let directory = Directory::new();
+    let store = open(&directory.join("state").join("1"));
     assert_eq!((store.applied(), store.durable()), (Index(0), Index(0)));
     assert_eq!(contents(&store), Model::new());
     assert_eq!(store.get(b"\x01missing").expect("readable"), None);
@@ -27,8 +28,8 @@ fn a_new_state_is_empty() {
 /// Removed records are small, so nothing else would start a flush or a compaction.
 #[test]
 fn the_space_of_removed_records_comes_back() {
-    let folder = Folder::new();
-    let mut store = open(folder.path());
+    let directory = Directory::new();
+    let mut store = open(directory.path());
     let key = |number: u64| Bytes::from(format!("\x01key{number}"));
     let mut random = Rng::new(1);
     for number in 0..500 {
@@ -41,30 +42,30 @@ fn the_space_of_removed_records_comes_back() {
     });
     let removed = (0..500).map(|number| (key(number), None)).collect();
     store.write(Index(501), removed).expect("the store accepts it");
-    let bytes = || files(folder.path()).values().map(Vec::len).sum::<usize>();
+    let bytes = || files(directory.path()).values().map(Vec::len).sum::<usize>();
     await_none(|| (bytes() > 100_000).then(|| format!("{} bytes are left", bytes())));
 }
 
 /// A trimmed stream replaces its pages with short records, and removes none.
 #[test]
 fn a_full_disk_gets_the_space_of_overwritten_records_back() {
-    let folder = Folder::new();
-    let store = with_few_long_records_shrunk(folder.path(), Some("free"));
+    let directory = Directory::new();
+    let store = with_few_long_records_shrunk(directory.path(), Some("free"));
     await_space(&store, 500_000);
 }
 
 #[test]
 fn the_space_of_few_long_records_comes_back_by_itself() {
-    let folder = Folder::new();
-    let store = with_few_long_records_shrunk(folder.path(), None);
+    let directory = Directory::new();
+    let store = with_few_long_records_shrunk(directory.path(), None);
     store.handle().request_flush();
     await_none(|| (store.disk_bytes() > 500_000).then(|| format!("{} bytes are left", store.disk_bytes())));
 }
 
 /// Flushes 5,000 short records and 2 MB of long ones, then replaces the long ones with `stub`.
-fn with_few_long_records_shrunk(folder: &Path, stub: Option<&'static str>) -> StateStore {
+fn with_few_long_records_shrunk(directory: &Path, stub: Option<&'static str>) -> StateStore {
     let options = StateOptions { memtable_bytes: 256 << 10, ..small() };
-    let (mut store, heard) = open_with_notices(folder, options);
+    let (mut store, heard) = open_with_notices(directory, options);
     let key = |number: u64| Bytes::from(format!("\x01key{number}"));
     let mut random = Rng::new(1);
     let record = |number| (key(number), Some(random.bytes(if number < 500 { 4000 } else { 20 }).into()));
@@ -79,9 +80,9 @@ fn with_few_long_records_shrunk(folder: &Path, stub: Option<&'static str>) -> St
 /// Scans step over keys without a record, until a flush.
 #[test]
 fn many_removed_keys_are_flushed() {
-    let folder = Folder::new();
+    let directory = Directory::new();
     let options = StateOptions { memtable_bytes: 48 << 20, ..small() };
-    let mut store = open_with(folder.path(), options);
+    let mut store = open_with(directory.path(), options);
     let batch = |record: Option<&'static str>| -> WriteBatch {
         (0..60_000).map(|number| (format!("\x01key{number}").into(), record.map(Bytes::from))).collect()
     };
@@ -93,8 +94,8 @@ fn many_removed_keys_are_flushed() {
 /// The store remembers the ranges that a scan took long to cross.
 #[test]
 fn a_scan_finds_a_new_record_among_many_removed_ones() {
-    let folder = Folder::new();
-    let mut store = open_with(folder.path(), StateOptions::default());
+    let directory = Directory::new();
+    let mut store = open_with(directory.path(), StateOptions::default());
     let removed = (0..5_000).map(|number| (format!("\x01key{number}").into(), None));
     store.write(Index(1), removed.collect()).expect("the store accepts it");
     assert_eq!(contents(&store), Model::new());
@@ -106,8 +107,8 @@ fn a_scan_finds_a_new_record_among_many_removed_ones() {
 fn a_reopened_state_is_that_of_an_earlier_batch() {
     let seed = pontoon_random::fresh_seed();
     let mut random = Rng::new(seed);
-    let folder = Folder::new();
-    let mut store = open(folder.path());
+    let directory = Directory::new();
+    let mut store = open(directory.path());
     let mut history = vec![(Index(0), Model::new())];
     let (mut restarts, mut lost, mut evicted) = (0, 0, 0);
     for step in 0..1500 {
@@ -129,7 +130,7 @@ fn a_reopened_state_is_that_of_an_earlier_batch() {
         }
         if random.below(40) == 0 {
             drop(store);
-            store = open(folder.path());
+            store = open(directory.path());
             let applied = store.applied();
             let position = history.iter().position(|(index, _)| *index == applied);
             let position =
@@ -152,8 +153,8 @@ fn a_reopened_state_is_that_of_an_earlier_batch() {
 
 #[test]
 fn a_scan_visits_the_keys_of_its_range_in_order() {
-    let folder = Folder::new();
-    let mut store = open(folder.path());
+    let directory = Directory::new();
+    let mut store = open(directory.path());
     for (index, key) in ["d", "b", "a", "c"].iter().enumerate() {
         store.write(Index(index as u64 + 1), put(key, "value")).expect("the store accepts it");
     }
@@ -174,8 +175,8 @@ fn a_scan_visits_the_keys_of_its_range_in_order() {
 
 #[test]
 fn recently_written_and_read_records_are_cached() {
-    let folder = Folder::new();
-    let mut store = open(folder.path());
+    let directory = Directory::new();
+    let mut store = open(directory.path());
     let handle = store.handle();
     let cached = |key: &'static [u8]| handle.cached().get(&[key.into()], Index(4)).remove(0);
     store.write(Index(1), put("key", "old")).expect("the store accepts it");
@@ -195,14 +196,14 @@ fn recently_written_and_read_records_are_cached() {
 
 #[test]
 fn a_long_record_is_cached_after_a_read() {
-    let folder = Folder::new();
+    let directory = Directory::new();
     let options = StateOptions { cache_bytes: 8 << 20, ..small() };
-    let (mut store, heard) = open_with_notices(folder.path(), options);
+    let (mut store, heard) = open_with_notices(directory.path(), options);
     let long = "v".repeat(40_000);
     store.write(Index(1), put("long", &long)).expect("the store accepts it");
     flush(&store, &heard);
     drop(store);
-    let store = open_with(folder.path(), options);
+    let store = open_with(directory.path(), options);
     let cached =
         |key: &'static [u8]| store.handle().cached().get(&[key.into()], Index(1)).remove(0).flatten();
     assert_eq!(cached(b"\x01long"), None);
@@ -213,8 +214,8 @@ fn a_long_record_is_cached_after_a_read() {
 /// Keys and records may be parts of messages, or of buffers that are reused.
 #[test]
 fn a_written_batch_is_not_kept_in_memory() {
-    let folder = Folder::new();
-    let mut store = open(folder.path());
+    let directory = Directory::new();
+    let mut store = open(directory.path());
     let message: Arc<[u8]> = (*b"\x01key value").into();
     let bytes = Bytes::from_owner(message.clone());
     let batch = WriteBatch::from([(bytes.slice(..4), Some(bytes.slice(5..)))]);
@@ -226,8 +227,8 @@ fn a_written_batch_is_not_kept_in_memory() {
 
 #[test]
 fn every_requested_flush_is_announced() {
-    let folder = Folder::new();
-    let (mut store, heard) = open_with_notices(folder.path(), small());
+    let directory = Directory::new();
+    let (mut store, heard) = open_with_notices(directory.path(), small());
     let handle = store.handle();
     for index in [3, 4, 9] {
         store.write(Index(index), put("key", "value")).expect("the store accepts it");
@@ -239,13 +240,13 @@ fn every_requested_flush_is_announced() {
     handle.request_flush();
     await_durable(&heard, Index(9));
     drop((store, handle));
-    assert_eq!(open(folder.path()).applied(), Index(9));
+    assert_eq!(open(directory.path()).applied(), Index(9));
 }
 
 #[test]
 fn ordinary_flushes_are_announced() {
-    let folder = Folder::new();
-    let (mut store, heard) = open_with_notices(folder.path(), small());
+    let directory = Directory::new();
+    let (mut store, heard) = open_with_notices(directory.path(), small());
     let mut random = Rng::new(1);
     for index in 1..=100 {
         store.write(Index(index), random_batch(&mut random, 3000)).expect("the store accepts it");
@@ -256,8 +257,8 @@ fn ordinary_flushes_are_announced() {
 
 #[test]
 fn the_longest_keys_and_large_values_are_stored() {
-    let folder = Folder::new();
-    let (mut store, heard) = open_with_notices(folder.path(), small());
+    let directory = Directory::new();
+    let (mut store, heard) = open_with_notices(directory.path(), small());
     let mut random = Rng::new(3);
     let mut model = Model::new();
     for last in b"abcde" {
@@ -269,15 +270,15 @@ fn the_longest_keys_and_large_values_are_stored() {
     assert_eq!(contents(&store), model);
     flush(&store, &heard);
     drop(store);
-    let store = open(folder.path());
+    let store = open(directory.path());
     assert_eq!(contents(&store), model);
     assert_eq!(store.get(&[b'k'; 70_000]).expect("a key that can't exist has no record"), None);
 }
 
 #[test]
 fn the_bounds_of_a_scan_may_be_longer_than_any_key() {
-    let folder = Folder::new();
-    let mut store = open(folder.path());
+    let directory = Directory::new();
+    let mut store = open(directory.path());
     let longest = |last: u8| [&[b'k'; u16::MAX as usize - 1][..], &[last]].concat();
     let pairs = [b'a', b'b', b'c'].map(|last| (Bytes::from(longest(last)), Some(Bytes::from(vec![last]))));
     store.write(Index(1), WriteBatch::from(pairs)).expect("the store accepts it");
@@ -302,17 +303,17 @@ fn the_bounds_of_a_scan_may_be_longer_than_any_key() {
 #[test]
 #[should_panic = "comes after batch"]
 fn a_batch_with_an_old_index_is_refused() {
-    let folder = Folder::new();
-    let mut store = open(folder.path());
+    let directory = Directory::new();
+    let mut store = open(directory.path());
     store.write(Index(5), put("key", "value")).expect("the store accepts it");
     let _ = store.write(Index(5), put("key", "value"));
 }
 
 #[test]
 fn a_writer_that_outruns_the_disk_stalls() {
-    let folder = Folder::new();
+    let directory = Directory::new();
     let options = StateOptions { memtable_bytes: 1 << 10, ..small() };
-    let mut store = open_with(folder.path(), options);
+    let mut store = open_with(directory.path(), options);
     let mut random = Rng::new(5);
     let mut model = Model::new();
     for index in 1..=400 {
@@ -325,8 +326,8 @@ fn a_writer_that_outruns_the_disk_stalls() {
 
 #[test]
 fn overwritten_values_and_old_versions_leave_the_disk() {
-    let folder = Folder::new();
-    let (mut store, heard) = open_with_notices(folder.path(), small());
+    let directory = Directory::new();
+    let (mut store, heard) = open_with_notices(directory.path(), small());
     let mut random = Rng::new(9);
     let (mut model, mut view) = (Model::new(), store.view());
     for index in 1..=3000 {
@@ -348,7 +349,7 @@ fn overwritten_values_and_old_versions_leave_the_disk() {
         flush(&store, &heard);
     }
     await_none(|| {
-        let names = files(&folder.join("gen-1"));
+        let names = files(&directory.join("gen-1"));
         let versions = names.keys().filter(|path| is_version(path)).count();
         let bytes: usize = names.values().map(Vec::len).sum();
         let too_many = versions > 1 || bytes >= 240_000;
@@ -359,15 +360,15 @@ fn overwritten_values_and_old_versions_leave_the_disk() {
 
 /// Whether a file is a manifest of the main tree.
 fn is_version(path: &Path) -> bool {
-    path.parent().is_some_and(|folder| folder.ends_with("gen-1"))
+    path.parent().is_some_and(|directory| directory.ends_with("gen-1"))
         && path.file_name().is_some_and(|name| name.to_string_lossy().starts_with('v'))
 }
 
 #[test]
 fn an_installed_snapshot_replaces_the_state() {
-    let folder = Folder::new();
+    let directory = Directory::new();
     let mut random = Rng::new(11);
-    let mut store = open(folder.path());
+    let mut store = open(directory.path());
     let (mut old, mut new) = (Model::new(), Model::new());
     for _ in 0..300 {
         write(&mut store, &mut old, random_batch(&mut random, 2000));
@@ -386,7 +387,7 @@ fn an_installed_snapshot_replaces_the_state() {
     assert_eq!((contents(&view), contents(&store)), (old.clone(), old));
     store.write(Index(1001), put("key", "value")).expect_err("the replaced store accepts nothing");
     drop((store, view));
-    let replaced = folder.join("gen-1");
+    let replaced = directory.join("gen-1");
     await_none(|| replaced.exists().then(|| "the replaced state is still there, without a view".to_owned()));
     // A removed file takes up space until it's closed.
     let open_files = || fs::read_dir("/proc/self/fd").into_iter().flatten().flatten();
@@ -403,48 +404,48 @@ fn an_installed_snapshot_replaces_the_state() {
     assert_eq!(contents(&store), new);
     handle.request_flush();
     drop((store, handle));
-    assert!(open(folder.path()).applied() >= Index(1000));
+    assert!(open(directory.path()).applied() >= Index(1000));
 }
 
 #[test]
 fn an_installed_snapshot_survives_a_restart() {
-    let folder = Folder::new();
+    let directory = Directory::new();
     let new = Model::from([(Bytes::from_static(b"\x01key"), Bytes::from_static(b"value"))]);
-    let mut store = open(folder.path());
+    let mut store = open(directory.path());
     let mut stage = store.handle().stage(Index(77)).expect("a stage");
     stage.push(pairs(&new)).expect("the stage accepts it");
     let staged = stage.finish().expect("durable");
     assert_eq!(store.install(staged).expect("installed").applied(), Index(77));
     drop(store);
-    let store = open(folder.path());
+    let store = open(directory.path());
     assert_eq!((store.applied(), contents(&store)), (Index(77), new));
 }
 
 #[test]
 fn an_empty_snapshot_can_be_installed() {
-    let folder = Folder::new();
-    let mut store = open(folder.path());
+    let directory = Directory::new();
+    let mut store = open(directory.path());
     store.write(Index(1), put("key", "value")).expect("the store accepts it");
     let staged = store.handle().stage(Index(5)).expect("a stage").finish().expect("durable");
     assert_eq!(store.install(staged).expect("installed").applied(), Index(5));
     drop(store);
-    let store = open(folder.path());
+    let store = open(directory.path());
     assert_eq!((store.applied(), contents(&store)), (Index(5), Model::new()));
 }
 
 #[test]
 fn a_snapshot_that_is_not_installed_is_removed() {
-    let folder = Folder::new();
-    let store = open(folder.path());
+    let directory = Directory::new();
+    let store = open(directory.path());
     let mut stage = store.handle().stage(Index(10)).expect("a stage");
     stage.push(vec![("\x01key".into(), "value".into())]).expect("the stage accepts it");
     drop(stage);
-    assert!(!folder.join("gen-2").exists(), "an aborted transfer");
+    assert!(!directory.join("gen-2").exists(), "an aborted transfer");
     let staged = store.handle().stage(Index(10)).expect("a stage").finish().expect("durable");
-    assert!(folder.join("gen-3").exists());
-    let crashed = copy(folder.path());
+    assert!(directory.join("gen-3").exists());
+    let crashed = copy(directory.path());
     drop(staged);
-    assert!(!folder.join("gen-3").exists(), "a dropped snapshot");
+    assert!(!directory.join("gen-3").exists(), "a dropped snapshot");
     let store = open(crashed.path());
     assert_eq!(store.applied(), Index(0));
     assert!(!crashed.join("gen-3").exists(), "a crash before the install");
@@ -452,8 +453,8 @@ fn a_snapshot_that_is_not_installed_is_removed() {
 
 #[test]
 fn a_snapshot_with_unordered_keys_is_refused() {
-    let folder = Folder::new();
-    let store = open(folder.path());
+    let directory = Directory::new();
+    let store = open(directory.path());
     for keys in [[&b"\x01b"[..], b"\x01a"], [b"\x01a", b"\x01a"], [b"", b"\x01a"], [b"\x01a", b"\xff"]] {
         let mut stage = store.handle().stage(Index(10)).expect("a stage");
         let block = keys.map(|key| (Bytes::copy_from_slice(key), Bytes::new())).to_vec();

@@ -4,10 +4,10 @@ use std::{iter, time::Duration};
 
 use bytes::Bytes;
 use pontoon_kv::{Reader, Store, WriteBatch};
-use pontoon_storage::{AFTER_DAMAGE, state::Notice};
+use pontoon_storage::{AFTER_CORRUPTION, state::Notice};
 
 use crate::common::{
-    Folder, Model, Rng, await_none, contents, files, flip,
+    Directory, Model, Rng, await_none, contents, files, flip,
     state::{await_space, open, open_with_notices, open_with_tiny_tables, small, write_durably},
 };
 
@@ -23,25 +23,25 @@ fn blobs(rng: &mut Rng, numbers: impl Iterator<Item = u64>) -> WriteBatch {
 
 #[test]
 fn no_compaction_copies_a_blob() {
-    let (folder, mut model, mut rng) = (Folder::in_memory(), Model::new(), Rng::new(1));
-    let mut store = open_with_tiny_tables(folder.path());
+    let (directory, mut model, mut rng) = (Directory::in_memory(), Model::new(), Rng::new(1));
+    let mut store = open_with_tiny_tables(directory.path());
     write_durably(&mut store, &mut model, blobs(&mut rng, 0..5));
-    let first = files(&folder.join("gen-1/blob-tree/tables"));
+    let first = files(&directory.join("gen-1/blob-tree/tables"));
     // The writer would stall if the first level weren't compacted.
     for flush in 1..60 {
         write_durably(&mut store, &mut model, blobs(&mut rng, 5 * flush..5 * flush + 5));
     }
-    let last = files(&folder.join("gen-1/blob-tree/tables"));
+    let last = files(&directory.join("gen-1/blob-tree/tables"));
     assert!(!first.is_empty() && first.iter().all(|(path, bytes)| last.get(path) == Some(bytes)));
     drop(store);
-    assert!(contents(&open(folder.path())) == model);
+    assert!(contents(&open(directory.path())) == model);
 }
 
 #[test]
 fn dead_blobs_leave_the_disk_once_no_view_needs_them() {
     for stub in [None, Some(Bytes::from("free"))] {
-        let (folder, mut model, mut rng) = (Folder::in_memory(), Model::new(), Rng::new(1));
-        let mut store = open(folder.path());
+        let (directory, mut model, mut rng) = (Directory::in_memory(), Model::new(), Rng::new(1));
+        let mut store = open(directory.path());
         write_durably(&mut store, &mut model, blobs(&mut rng, 0..640));
         // The later rounds copy a copy.
         for live in [160, 40, 0] {
@@ -54,7 +54,8 @@ fn dead_blobs_leave_the_disk_once_no_view_needs_them() {
             assert!(contents(&view) == frozen);
             drop(view);
             await_none(|| {
-                let bytes: usize = files(&folder.join("gen-1/blob-tree/tables")).values().map(Vec::len).sum();
+                let bytes: usize =
+                    files(&directory.join("gen-1/blob-tree/tables")).values().map(Vec::len).sum();
                 (bytes as u64 > live * BLOB_BYTES * 11 / 10)
                     .then(|| format!("{live} blobs take {bytes} bytes"))
             });
@@ -66,15 +67,15 @@ fn dead_blobs_leave_the_disk_once_no_view_needs_them() {
 /// An estimate that counted blocks took a fifth of this table for garbage, instead of nearly all.
 #[test]
 fn dead_blobs_leave_the_disk_among_many_that_compress_well() {
-    let (folder, mut model) = (Folder::in_memory(), Model::new());
-    let mut store = open(folder.path());
+    let (directory, mut model) = (Directory::in_memory(), Model::new());
+    let mut store = open(directory.path());
     let mut batch = blobs(&mut Rng::new(1), 0..100);
     batch.extend((100..500).map(|number| (key(number), Some(vec![0; BLOB_BYTES as usize].into()))));
     write_durably(&mut store, &mut model, batch);
     write_durably(&mut store, &mut model, (0..100).map(|number| (key(number), None)).collect());
     await_none(|| (store.disk_bytes() > 100_000).then(|| format!("{} bytes are left", store.disk_bytes())));
     // A table, a manifest, and the file `current`.
-    let files = || files(&folder.join("gen-1/blob-tree")).len();
+    let files = || files(&directory.join("gen-1/blob-tree")).len();
     await_none(|| (files() > 3).then(|| format!("{} files are left", files())));
 }
 
@@ -82,8 +83,8 @@ fn dead_blobs_leave_the_disk_among_many_that_compress_well() {
 #[test]
 fn dead_blobs_leave_the_disk_in_any_pattern() {
     for lens in [&[3900, 1100][..], &[1100, 3900], &[1900, 1900, 1100], &[1900, 1100, 1900]] {
-        let (folder, mut model, mut rng) = (Folder::in_memory(), Model::new(), Rng::new(1));
-        let mut store = open(folder.path());
+        let (directory, mut model, mut rng) = (Directory::in_memory(), Model::new(), Rng::new(1));
+        let mut store = open(directory.path());
         let records = || (0..600).map(key).zip(lens.iter().copied().cycle());
         let batch = records().map(|(key, len)| (key, Some(rng.bytes(len).into())));
         write_durably(&mut store, &mut model, batch.collect());
@@ -98,8 +99,8 @@ fn dead_blobs_leave_the_disk_in_any_pattern() {
 #[test]
 fn dead_blobs_leave_the_disk_whatever_their_period() {
     for (period, kept) in (4..=8).flat_map(|period| (0..period).map(move |kept| (period, kept))) {
-        let (folder, mut model) = (Folder::in_memory(), Model::new());
-        let mut store = open(folder.path());
+        let (directory, mut model) = (Directory::in_memory(), Model::new());
+        let mut store = open(directory.path());
         write_durably(&mut store, &mut model, blobs(&mut Rng::new(1), 0..32 * period));
         let before = store.disk_bytes();
         let removed = (0..32 * period).filter(|number| number % period != kept);
@@ -112,8 +113,8 @@ fn dead_blobs_leave_the_disk_whatever_their_period() {
 /// The dead blobs are a fifth of each block before compression, but nearly all of it on disk.
 #[test]
 fn dead_blobs_are_weighed_by_their_compressed_size() {
-    let (folder, mut model, mut rng) = (Folder::in_memory(), Model::new(), Rng::new(1));
-    let mut store = open(folder.path());
+    let (directory, mut model, mut rng) = (Directory::in_memory(), Model::new(), Rng::new(1));
+    let mut store = open(directory.path());
     let mut value = |number| if number % 2 == 0 { rng.bytes(1030) } else { vec![0; BLOB_BYTES as usize] };
     write_durably(
         &mut store,
@@ -128,43 +129,41 @@ fn dead_blobs_are_weighed_by_their_compressed_size() {
 }
 
 #[test]
-fn damage_that_no_read_has_met_says_what_to_do() {
-    let folder = Folder::in_memory();
-    write_durably(&mut open(folder.path()), &mut Model::new(), blobs(&mut Rng::new(1), 0..5));
-    for path in files(&folder.join("gen-1/blob-tree/tables")).keys() {
+fn corruption_that_no_read_has_met_says_what_to_do() {
+    let directory = Directory::in_memory();
+    write_durably(&mut open(directory.path()), &mut Model::new(), blobs(&mut Rng::new(1), 0..5));
+    for path in files(&directory.join("gen-1/blob-tree/tables")).keys() {
         flip(path, 2 * BLOB_BYTES as usize);
     }
-    let (store, notices) = open_with_notices(folder.path(), small());
+    let (store, notices) = open_with_notices(directory.path(), small());
     store.handle().request_space();
     let mut notices = iter::from_fn(|| notices.recv_timeout(Duration::from_secs(60)).ok());
-    assert!(
-        notices.any(
-            |notice| matches!(notice, Notice::Failed(error) if error.to_string().contains(AFTER_DAMAGE))
-        )
-    );
+    assert!(notices.any(
+        |notice| matches!(notice, Notice::Failed(error) if error.to_string().contains(AFTER_CORRUPTION))
+    ));
 }
 
 #[test]
 fn small_tables_of_blobs_are_merged() {
-    let (folder, mut model, mut rng) = (Folder::in_memory(), Model::new(), Rng::new(1));
-    let mut store = open(folder.path());
+    let (directory, mut model, mut rng) = (Directory::in_memory(), Model::new(), Rng::new(1));
+    let mut store = open(directory.path());
     for number in 0..40 {
         write_durably(&mut store, &mut model, blobs(&mut rng, number..number + 1));
     }
-    let tables = || files(&folder.join("gen-1/blob-tree/tables")).len();
+    let tables = || files(&directory.join("gen-1/blob-tree/tables")).len();
     await_none(|| (tables() >= 8).then(|| format!("{} tables are left", tables())));
     assert!(contents(&store) == model);
 }
 
 #[test]
 fn records_and_blobs_are_compressed_and_can_be_prefetched() {
-    let (folder, mut model, mut rng) = (Folder::in_memory(), Model::new(), Rng::new(1));
-    let mut store = open(folder.path());
+    let (directory, mut model, mut rng) = (Directory::in_memory(), Model::new(), Rng::new(1));
+    let mut store = open(directory.path());
     let record =
         |number| (key(number), Some(rng.bytes(if number < 400 { 500 } else { 2000 }).repeat(2).into()));
     write_durably(&mut store, &mut model, (0..500).map(record).collect());
     drop(store);
-    let store = open(folder.path());
+    let store = open(directory.path());
     assert!((400_000..480_000).contains(&store.disk_bytes()), "{} bytes", store.disk_bytes());
     let keys = [7, 450].map(key);
     store.prefetch(keys.to_vec());

@@ -7,7 +7,7 @@ use pontoon_kv::{Reader, Store, WriteBatch};
 use pontoon_storage::StateOptions;
 
 use crate::common::{
-    Folder, Model, Rng, contents,
+    Directory, Model, Rng, contents,
     state::{
         await_space, create_with_tiny_tables, open_with, open_with_tiny_tables, small, write, write_durably,
     },
@@ -32,22 +32,22 @@ fn all_records(rng: &mut Rng) -> WriteBatch {
 #[test]
 fn a_large_state_gets_the_space_of_its_garbage_back() {
     for stub in [None, Some(Bytes::from("free"))] {
-        let (folder, mut model) = (Folder::in_memory(), Model::new());
+        let (directory, mut model) = (Directory::in_memory(), Model::new());
         let mut rng = Rng::new(1);
-        let mut store = create_with_tiny_tables(folder.path(), &mut model, all_records(&mut rng));
+        let mut store = create_with_tiny_tables(directory.path(), &mut model, all_records(&mut rng));
         let removed = (0..KEYS).filter(|_| rng.chance(0.7)).map(|number| (key(number), stub.clone()));
         write_durably(&mut store, &mut model, removed.collect());
         await_space(&store, KEYS * VALUE_BYTES * 2 / 3);
         drop(store);
-        assert_eq!(contents(&open_with_tiny_tables(folder.path())), model);
+        assert_eq!(contents(&open_with_tiny_tables(directory.path())), model);
     }
 }
 
 #[test]
 fn a_full_disk_gets_the_space_of_the_newest_file_back() {
-    let (folder, mut model) = (Folder::in_memory(), Model::new());
+    let (directory, mut model) = (Directory::in_memory(), Model::new());
     let options = StateOptions { table_bytes: 64 << 10, ..small() };
-    let mut store = open_with(folder.path(), options);
+    let mut store = open_with(directory.path(), options);
     write_durably(&mut store, &mut model, all_records(&mut Rng::new(1)));
     let before = store.disk_bytes();
     write_durably(&mut store, &mut model, (0..KEYS / 6).map(|number| (key(number), None)).collect());
@@ -60,8 +60,8 @@ fn a_full_disk_gets_the_space_of_the_newest_file_back() {
 fn compactions_of_ranges_change_no_read() {
     let seed = pontoon_random::fresh_seed();
     let mut rng = Rng::new(seed);
-    let (folder, mut model, mut view) = (Folder::in_memory(), Model::new(), None);
-    let mut store = create_with_tiny_tables(folder.path(), &mut model, all_records(&mut rng));
+    let (directory, mut model, mut view) = (Directory::in_memory(), Model::new(), None);
+    let mut store = create_with_tiny_tables(directory.path(), &mut model, all_records(&mut rng));
     for step in 0..120 {
         let (first, stride, removed_percent) =
             (rng.below(KEYS), 1 + rng.below(3), *rng.pick(&[0, 0, 50, 100]));
@@ -80,7 +80,7 @@ fn compactions_of_ranges_change_no_read() {
                 write_durably(&mut store, &mut model, batch);
                 view = None;
                 drop(store);
-                store = open_with_tiny_tables(folder.path());
+                store = open_with_tiny_tables(directory.path());
             }
             1 => {
                 write_durably(&mut store, &mut model, batch);

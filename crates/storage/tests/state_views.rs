@@ -10,14 +10,14 @@ use pontoon_kv::{Index, Reader, Store, WriteBatch};
 use pontoon_storage::StateOptions;
 
 use crate::common::{
-    Folder, Model, Rng, await_durable, await_none, contents, random_batch,
+    Directory, Model, Rng, await_durable, await_none, contents, random_batch,
     state::{flush, open, open_with, open_with_notices, put, small, write},
 };
 
 #[test]
 fn a_command_that_computes_is_no_hanging_disk() {
-    let folder = Folder::new();
-    let store = open(folder.path());
+    let directory = Directory::new();
+    let store = open(directory.path());
     let disk = store.handle().disk().clone();
     disk.run(|| {
         let stalled = Duration::from_millis(50);
@@ -34,8 +34,8 @@ fn a_command_that_computes_is_no_hanging_disk() {
 fn flushes_and_compactions_do_not_change_a_view() {
     let seed = pontoon_random::fresh_seed();
     let mut random = Rng::new(seed);
-    let folder = Folder::new();
-    let mut store = open(folder.path());
+    let directory = Directory::new();
+    let mut store = open(directory.path());
     let (mut model, mut views) = (Model::new(), Vec::new());
     for step in 1..=1500 {
         write(&mut store, &mut model, random_batch(&mut random, 2000));
@@ -56,8 +56,8 @@ fn flushes_and_compactions_do_not_change_a_view() {
 
 #[test]
 fn another_thread_can_read_a_view_during_writes() {
-    let folder = Folder::new();
-    let mut store = open(folder.path());
+    let directory = Directory::new();
+    let mut store = open(directory.path());
     let mut random = Rng::new(7);
     let mut model = Model::new();
     for _ in 0..200 {
@@ -76,8 +76,8 @@ fn another_thread_can_read_a_view_during_writes() {
 #[test]
 fn a_view_of_another_thread_is_of_a_single_batch() {
     const KEYS: usize = 40;
-    let folder = Folder::new();
-    let mut store = open(folder.path());
+    let directory = Directory::new();
+    let mut store = open(directory.path());
     let batch = |step: u64| {
         let value = Bytes::from(format!("{step:0200}"));
         (0..KEYS).map(|key| (Bytes::from(format!("\x01{key}")), Some(value.clone()))).collect()
@@ -101,16 +101,16 @@ fn a_view_of_another_thread_is_of_a_single_batch() {
         step += 1;
         store.write(Index(step), batch(step)).expect("the store accepts it");
     }
-    reader.join().expect("every view is sound");
+    reader.join().expect("every view is valid");
 }
 
 #[test]
 fn flushes_and_evictions_never_show_half_of_a_batch() {
     const KEYS: u64 = 40;
-    let folder = Folder::in_memory();
+    let directory = Directory::in_memory();
     // Nearly all records are only in the tree.
     let options = StateOptions { memtable_bytes: 8 << 10, cache_bytes: 4 << 10, ..small() };
-    let mut store = open_with(folder.path(), options);
+    let mut store = open_with(directory.path(), options);
     let key = |number: u64| Bytes::from(format!("\x01{number}"));
     let batch = |step: u64| {
         let value = Bytes::from(format!("{step:0200}"));
@@ -142,14 +142,14 @@ fn flushes_and_evictions_never_show_half_of_a_batch() {
         step += 1;
         store.write(Index(step), batch(step)).expect("the store accepts it");
     }
-    reader.join().expect("every read is sound");
+    reader.join().expect("every read is valid");
 }
 
 /// Next to a few long reads a second, a server once wrote hundreds of times as much to its disk.
 #[test]
 fn a_view_causes_no_flush() {
-    let folder = Folder::new();
-    let mut store = open(folder.path());
+    let directory = Directory::new();
+    let mut store = open(directory.path());
     let views: Vec<_> = (1..=20)
         .map(|index| {
             store.write(Index(index), put("key", &index.to_string())).expect("the store accepts it");
@@ -166,9 +166,9 @@ fn a_view_causes_no_flush() {
 #[test]
 fn open_table_files_are_bounded() {
     const OPEN_MAX: usize = 32;
-    let folder = Folder::in_memory();
+    let directory = Directory::in_memory();
     let options = StateOptions { cache_bytes: 0, open_files_max: OPEN_MAX, ..small() };
-    let (mut store, heard) = open_with_notices(folder.path(), options);
+    let (mut store, heard) = open_with_notices(directory.path(), options);
     // Each view keeps the tables of its time, which later compactions replace.
     let views: Vec<_> = (1..=100)
         .map(|index| {
@@ -183,7 +183,7 @@ fn open_table_files_are_bounded() {
             assert_eq!(value, format!("{index}"));
         }
     }
-    let tables = folder.join("gen-1").join("tables");
+    let tables = directory.join("gen-1").join("tables");
     let count = std::fs::read_dir(&tables).expect("the tables of the views").count();
     assert!(count >= 100, "{count} tables are too few to prove anything");
     // A compaction may have further files open until it ends.
@@ -200,9 +200,9 @@ fn open_table_files_are_bounded() {
 #[test]
 fn an_uncached_read_takes_a_few_blocks_from_a_large_table() {
     const RECORDS: u64 = 100_000;
-    let folder = Folder::in_memory();
+    let directory = Directory::in_memory();
     let options = StateOptions { cache_bytes: 0, ..small() };
-    let (mut store, heard) = open_with_notices(folder.path(), options);
+    let (mut store, heard) = open_with_notices(directory.path(), options);
     let pair =
         |number| (Bytes::from(format!("\x01{number:06}")), Some(Bytes::from(format!("{number:0100}"))));
     for flush in 1..=10 {
@@ -210,7 +210,7 @@ fn an_uncached_read_takes_a_few_blocks_from_a_large_table() {
         store.write(Index(flush), batch).expect("the store accepts it");
         await_durable(&heard, Index(flush));
     }
-    let tables = || std::fs::read_dir(folder.join("gen-1/tables")).expect("a folder").count();
+    let tables = || std::fs::read_dir(directory.join("gen-1/tables")).expect("a directory").count();
     await_none(|| (tables() > 3).then(|| format!("{} tables aren't compacted", tables())));
     let bytes_read = || {
         let counters = std::fs::read_to_string("/proc/thread-self/io").expect("Linux counts reads");
@@ -227,8 +227,8 @@ fn an_uncached_read_takes_a_few_blocks_from_a_large_table() {
 /// Otherwise, each backup and each long read could keep a batch of 500 MiB.
 #[test]
 fn a_view_keeps_no_large_batch_in_memory() {
-    let folder = Folder::new();
-    let (mut store, mut model) = (open(folder.path()), Model::new());
+    let directory = Directory::new();
+    let (mut store, mut model) = (open(directory.path()), Model::new());
     let key = |number: u32| Bytes::from(format!("\x01{number}"));
     let large =
         |byte| (0..1000).map(|number| (key(number), Some(vec![byte; 4000].into()))).collect::<WriteBatch>();

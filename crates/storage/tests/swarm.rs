@@ -5,7 +5,7 @@ use pontoon_kv::{Applied, Machine, Reader, state_hash, verify};
 use pontoon_storage::{StateOptions, StateStore};
 use pontoon_swarm::{Run, Shape, Target, seeds};
 
-use crate::common::{Folder, contents, state::open_with};
+use crate::common::{Directory, contents, state::open_with};
 
 #[test]
 fn the_real_store_has_the_same_state_as_a_map() {
@@ -13,7 +13,7 @@ fn the_real_store_has_the_same_state_as_a_map() {
 }
 
 fn run(seed: u64) {
-    let (folder, mut run) = (Folder::in_memory(), Run::new(Shape::draw(seed, Target::Machine)));
+    let (directory, mut run) = (Directory::in_memory(), Run::new(Shape::draw(seed, Target::Machine)));
     let mut rng = run.generator.rng.fork();
     let options = StateOptions {
         memtable_bytes: *rng.pick(&[16 << 10, 256 << 10, 8 << 20]),
@@ -22,8 +22,8 @@ fn run(seed: u64) {
         open_files_max: 16,
     };
     let open = || {
-        let store = open_with(folder.path(), options);
-        Machine::open(store, Applied::default()).expect("the state is sound")
+        let store = open_with(directory.path(), options);
+        Machine::open(store, Applied::default()).expect("the state is valid")
     };
     let (mut replica, mut view) = (open(), None);
     // About ten events of each kind in a run.
@@ -70,5 +70,5 @@ fn install_snapshot(run: &Run, replica: &mut Machine<StateStore>) {
     let mut stage = replica.store().handle().stage(run.store().index()).expect("a stage");
     stage.push(contents(run.store()).into_iter().collect()).expect("the stage accepts the pairs");
     let store = replica.store_mut().install(stage.finish().expect("durable")).expect("it is installed");
-    replica.replace(store).expect("the snapshot is sound");
+    replica.replace(store).expect("the snapshot is valid");
 }

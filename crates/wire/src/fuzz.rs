@@ -14,7 +14,7 @@ use pontoon_resp::{
 };
 
 use crate::{
-    handshake::{Handshake, HandshakeError, Identity, Peer, Program, Purpose},
+    handshake::{Build, Handshake, HandshakeError, Identity, Peer, Purpose},
     peer::{self, HEADER_BYTES},
 };
 
@@ -128,7 +128,7 @@ pub fn handshake(data: &[u8]) {
         node: NodeId(1),
         secret: b"secret".to_vec(),
         // A fixed version, so that the saved examples stay valid after a release.
-        program: Program { version: "fuzz".to_string(), ..Program::default() },
+        build: Build { version: "fuzz".to_string(), ..Build::default() },
         ..Identity::default()
     };
     let sides: [fn(Identity) -> Handshake; 2] = [

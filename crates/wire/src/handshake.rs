@@ -14,25 +14,25 @@
 //! The caller does the I/O, provides a new random nonce for each handshake, and closes the
 //! connection if the handshake takes too long.
 
+mod build;
 mod codec;
 #[cfg(feature = "peek")]
 mod peek;
 mod place;
-mod program;
 mod refusal;
 
 use bytes::{Bytes, BytesMut};
 use hmac::{Hmac, KeyInit, Mac};
-use pontoon_kv::{Addresses, FolderId, Index, NodeId};
+use pontoon_kv::{Addresses, DirectoryId, Index, NodeId};
 use pontoon_resp::cluster::ShardId;
 use sha2::Sha256;
 
+pub use build::Build;
 pub use codec::TEXT_BYTES_MAX;
 use codec::{Hello, Part, Role};
 #[cfg(feature = "peek")]
 pub use peek::{PeekedPart, peek};
 pub use place::Place;
-pub use program::Program;
 pub use refusal::{Refusal, RefusalCode};
 
 /// Random bytes that are used only once, so that no recorded Proof is valid again.
@@ -84,14 +84,14 @@ pub struct Identity {
     pub cluster: String,
     /// The member's id. 0 for a server that joins.
     pub node: NodeId,
-    pub folder: FolderId,
+    pub directory: DirectoryId,
     pub addresses: Addresses,
     /// The cluster's shared secret, which this member uses when it opens a connection. An empty
     /// secret proves nothing: leave it empty only if all members are on loopback addresses.
     pub secret: Vec<u8>,
     /// Other secrets that this member accepts, while an operator is replacing the cluster's secret.
     pub other_secrets: Vec<Vec<u8>>,
-    pub program: Program,
+    pub build: Build,
     /// The last entry of the log on this server's disk.
     pub log_end: Index,
     pub place: Place,
@@ -100,9 +100,9 @@ pub struct Identity {
 /// The authenticated member at the other end of a connection.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Peer {
-    pub program: Program,
+    pub build: Build,
     pub node: NodeId,
-    pub folder: FolderId,
+    pub directory: DirectoryId,
     pub addresses: Addresses,
     pub cluster: String,
     pub log_end: Index,
@@ -113,7 +113,7 @@ pub struct Peer {
 /// A failed handshake. Each message says how to fix it.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum HandshakeError {
-    /// The other side isn't a Pontoon member, or the stream is damaged.
+    /// The other side isn't a Pontoon member, or the stream is corrupt.
     #[error(
         "the other side does not speak Pontoon's peer protocol ({0}): check that the address is \
          a member's peer address"
@@ -123,7 +123,7 @@ pub enum HandshakeError {
         "the other member runs {theirs}, this one {ours}, and they have no version of the peer protocol in \
          common: upgrade the older one"
     )]
-    Version { ours: Program, theirs: Program },
+    Version { ours: Build, theirs: Build },
     #[error(
         "the other member belongs to cluster {theirs:?}, this one to {ours:?}: check the members' \
          addresses and the cluster name"
@@ -199,7 +199,7 @@ impl HandshakeError {
 /// Returns the refusal at the start of `bytes`, if there is one. Check for it before you decode the
 /// first frame, because the other side may refuse you after your handshake has succeeded.
 pub fn refusal(bytes: &[u8]) -> Option<HandshakeError> {
-    match codec::decode(&mut BytesMut::from(bytes), &Program::default()) {
+    match codec::decode(&mut BytesMut::from(bytes), &Build::default()) {
         Ok(Some(Part::Refusal(why))) => Some(HandshakeError::Refused(why)),
         _ => None,
     }
@@ -240,7 +240,7 @@ impl Handshake {
     /// Creates the side that opened the connection, to reach `peer`.
     pub fn initiator(identity: Identity, peer: NodeId, purpose: Purpose, nonce: Nonce) -> Handshake {
         let hello = Hello {
-            program: identity.program.clone(),
+            build: identity.build.clone(),
             log_end: identity.log_end,
             place: identity.place,
             role: Role::Initiator,
@@ -248,7 +248,7 @@ impl Handshake {
             from: identity.node,
             to: peer,
             nonce,
-            folder: identity.folder,
+            directory: identity.directory,
             addresses: identity.addresses.clone(),
             cluster: identity.cluster.clone(),
             unknown: Bytes::new(),
@@ -325,7 +325,7 @@ impl Handshake {
         if matches!(self.state, State::Ended) {
             return Err(HandshakeError::Malformed("the handshake has ended"));
         }
-        let Some(part) = codec::decode(input, &self.identity.program)? else {
+        let Some(part) = codec::decode(input, &self.identity.build)? else {
             return Ok(Progress::NeedsBytes);
         };
         match (std::mem::replace(&mut self.state, State::Ended), part) {
@@ -364,7 +364,8 @@ impl Handshake {
                 let secret = secret.ok_or(HandshakeError::WrongSecret(theirs.from))?;
                 let peer = theirs.peer();
                 let admitted = self.admits.as_ref().map_or(Ok(()), |admits| admits(&peer));
-                let proves = matches!(admitted, Ok(()) | Err(Refusal { code: RefusalCode::OtherFolder, .. }));
+                let proves =
+                    matches!(admitted, Ok(()) | Err(Refusal { code: RefusalCode::OtherDirectory, .. }));
                 if role == Role::Responder && proves {
                     self.prove(secret, &hellos, Role::Responder, out);
                 }
@@ -382,7 +383,7 @@ impl Handshake {
         if theirs.purpose == Purpose::Inquiry {
             return Ok(());
         }
-        // A restored shard has other founders, and node ids are unique only within a shard.
+        // A restored shard has other initial members, and node ids are unique only within a shard.
         if theirs.purpose.crosses_shards() {
             return self.identity.place.check(theirs.place, theirs.purpose);
         }
@@ -404,7 +405,7 @@ impl Handshake {
 
     fn answer(&self, theirs: &Hello, nonce: Nonce) -> Hello {
         Hello {
-            program: self.identity.program.clone(),
+            build: self.identity.build.clone(),
             log_end: self.identity.log_end,
             place: self.identity.place,
             role: Role::Responder,
@@ -412,7 +413,7 @@ impl Handshake {
             from: self.identity.node,
             to: theirs.from,
             nonce,
-            folder: self.identity.folder,
+            directory: self.identity.directory,
             addresses: self.identity.addresses.clone(),
             cluster: self.identity.cluster.clone(),
             unknown: Bytes::new(),

@@ -4,10 +4,10 @@ use std::ops::RangeInclusive;
 
 use bytes::BytesMut;
 use hmac::{Hmac, KeyInit, Mac};
-use pontoon_kv::{Addresses, ClusterId, FolderId, Index, NodeId};
+use pontoon_kv::{Addresses, ClusterId, DirectoryId, Index, NodeId};
 use pontoon_resp::cluster::ShardId;
 use pontoon_wire::handshake::{
-    Admission, Handshake, HandshakeError, Identity, Peer, Place, Program, Purpose, Refusal, RefusalCode,
+    Admission, Build, Handshake, HandshakeError, Identity, Peer, Place, Purpose, Refusal, RefusalCode,
     TEXT_BYTES_MAX, peek,
 };
 use sha2::Sha256;
@@ -16,11 +16,11 @@ fn identity(node: u64) -> Identity {
     Identity {
         cluster: "harbour".to_string(),
         node: NodeId(node),
-        folder: FolderId(node.into()),
+        directory: DirectoryId(node.into()),
         addresses: Addresses { peer: format!("host-{node}:8001"), client: format!("host-{node}:7001") },
         secret: b"a secret".to_vec(),
         other_secrets: Vec::new(),
-        program: Program::default(),
+        build: Build::default(),
         log_end: Index(10 * node),
         place: Place { cluster_id: Some(ClusterId(7)), shard: Some(ShardId::default()), for_split: false },
     }
@@ -28,8 +28,8 @@ fn identity(node: u64) -> Identity {
 
 /// What the other side learns about this member.
 fn peer(node: u64, purpose: Purpose) -> Peer {
-    let Identity { cluster, node, folder, addresses, program, log_end, place, .. } = identity(node);
-    Peer { node, folder, addresses, cluster, log_end, place, purpose, program }
+    let Identity { cluster, node, directory, addresses, build, log_end, place, .. } = identity(node);
+    Peer { node, directory, addresses, cluster, log_end, place, purpose, build }
 }
 
 fn initiator(identity: Identity) -> Handshake {
@@ -271,13 +271,13 @@ fn a_wrong_cluster_and_a_wrong_address_have_their_own_errors() {
     assert_eq!(right, Err(HandshakeError::SameMember(NodeId(1))));
 }
 
-fn program(version: &str, protocols: RangeInclusive<u16>) -> Program {
-    Program { version: version.to_string(), protocols, ..Program::default() }
+fn build(version: &str, protocols: RangeInclusive<u16>) -> Build {
+    Build { version: version.to_string(), protocols, ..Build::default() }
 }
 
 #[test]
 fn two_programs_use_the_lower_of_their_highest_protocols() {
-    let [old, new, newest] = [program("1", 2..=3), program("2", 3..=4), program("3", 4..=5)];
+    let [old, new, newest] = [build("1", 2..=3), build("2", 3..=4), build("3", 4..=5)];
     assert_eq!((old.common_protocol(&new), new.common_protocol(&old)), (Some(3), Some(3)));
     assert_eq!(new.common_protocol(&newest), Some(4));
     assert_eq!((old.common_protocol(&newest), newest.common_protocol(&old)), (None, None));
@@ -285,9 +285,9 @@ fn two_programs_use_the_lower_of_their_highest_protocols() {
 
 #[test]
 fn programs_without_a_common_protocol_name_each_other() {
-    let newer = Identity { program: program("9.1", 90..=100), ..identity(1) };
+    let newer = Identity { build: build("9.1", 90..=100), ..identity(1) };
     let (left, right) = run_unchanged(newer.clone(), identity(2));
-    let (ours, theirs) = (Program::default(), newer.program);
+    let (ours, theirs) = (Build::default(), newer.build);
     assert_eq!(right, Err(HandshakeError::Version { ours, theirs }));
     let Err(HandshakeError::Refused(Refusal { text: why, .. })) = left else { panic!("{left:?}") };
     assert!(why.contains("runs Pontoon 9.1 (versions 90 to 100), this one Pontoon "), "{why}");
@@ -298,12 +298,12 @@ fn programs_without_a_common_protocol_name_each_other() {
 fn a_newer_version_is_named_before_its_fields_are_parsed() {
     let mut hello = BytesMut::from(&b"PONT\x01\x0f\0\0\0\x5a\0\x64\0\x01\08\x01\0\0\0\x01\0\0\0"[..]);
     let end = responder(identity(2)).step(&mut hello, &mut BytesMut::new());
-    let (ours, theirs) = (Program::default(), program("8", 90..=100));
+    let (ours, theirs) = (Build::default(), build("8", 90..=100));
     assert_eq!(end, Err(HandshakeError::Version { ours, theirs }));
 }
 
 #[test]
-fn a_newer_program_may_add_fields_to_its_hello() {
+fn a_newer_build_may_add_fields_to_its_hello() {
     let mut hello = BytesMut::new();
     assert_eq!(initiator(identity(1)).step(&mut BytesMut::new(), &mut hello), Ok(None));
     hello[5] += 3;
@@ -368,7 +368,7 @@ fn a_proxy_can_peek_at_a_handshake() {
 #[test]
 fn shards_exchange_nothing_but_gossip_and_only_in_a_cluster() {
     let connect = |place, purpose| {
-        // A restored shard has other founders, and may have the same node ids.
+        // A restored shard has other initial members, and may have the same node ids.
         let (node, cluster) = if purpose == Purpose::Gossip { (2, "other") } else { (1, "harbour") };
         let identity = Identity { place, cluster: cluster.to_string(), ..identity(node) };
         let initiator = Handshake::initiator(identity, NodeId(2), purpose, [1; 32]);

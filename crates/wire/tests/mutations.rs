@@ -3,16 +3,16 @@
 use bytes::{Bytes, BytesMut};
 use pontoon_fuzz_support::Target;
 use pontoon_kv::{
-    Addresses, ClusterId, ConfState, Entry, FolderId, GroupId, Index, NodeId, Shard, ShardServer,
+    Addresses, ClusterId, ConfState, DirectoryId, Entry, GroupId, Index, NodeId, Shard, ShardServer,
 };
 use pontoon_replica::{
-    DefinitionsGossip, Gossip, Message, MessageKind, Readiness, SnapshotMeta, Transfer,
+    Gossip, Message, MessageKind, MetadataGossip, Readiness, SnapshotMeta, Transfer,
     health::{LinkVitals, Vitals},
 };
 use pontoon_resp::{Protocol, Reply, encode, encode_request};
 use pontoon_wire::{
     fuzz,
-    handshake::{Handshake, Identity, Program, Purpose},
+    handshake::{Build, Handshake, Identity, Purpose},
     peer::{self, Body, Frame},
 };
 
@@ -55,7 +55,7 @@ fn frames() {
         ..Message::new(MessageKind::Append, NodeId(1), NodeId(2))
     };
     let mut valid = BytesMut::new();
-    let server = ShardServer { node: NodeId(4), folder: FolderId(5), addresses: Addresses::default() };
+    let server = ShardServer { node: NodeId(4), directory: DirectoryId(5), addresses: Addresses::default() };
     let bodies = [
         Body::SnapshotResume(message.clone()),
         Body::SnapshotBegin(message.clone()),
@@ -75,7 +75,7 @@ fn frames() {
             cluster: Some(ClusterId(1)),
             leader: Some(NodeId(2)),
             readiness: Readiness::Stopped(Index(6)),
-            definitions: DefinitionsGossip { transfer: Transfer::Copy("copy".into()), ..Default::default() },
+            metadata: MetadataGossip { transfer: Transfer::Copy("copy".into()), ..Default::default() },
             others: vec![Shard { servers: vec![server], ..Shard::default() }],
             ..Gossip::default()
         })),
@@ -93,7 +93,7 @@ fn handshakes() {
         cluster: "fuzz".to_string(),
         node: NodeId(node),
         secret: b"secret".to_vec(),
-        program: Program { version: "fuzz".to_string(), ..Program::default() },
+        build: Build { version: "fuzz".to_string(), ..Build::default() },
         ..Identity::default()
     };
     let talk = |mut initiator: Handshake, mut responder: Handshake| {

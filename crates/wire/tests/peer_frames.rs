@@ -1,4 +1,4 @@
-//! Frames between members: intact, damaged or hostile.
+//! Frames between members: intact, corrupt or hostile.
 
 use std::{fs, path::Path};
 
@@ -10,7 +10,7 @@ use pontoon_replica::{
     health::{DiskVitals, Latency, LinkVitals, Vitals},
 };
 use pontoon_wire::{
-    handshake::{Handshake, Identity, Program, Purpose, peek},
+    handshake::{Build, Handshake, Identity, Purpose, peek},
     peer::{
         Body, Decoder, FRAME_VERSION, Frame, FrameError, HEADER_BYTES, encode, encode_message, message_bytes,
     },
@@ -158,15 +158,15 @@ fn reseal(header: &mut [u8]) {
     header[24..32].copy_from_slice(&checksum.to_le_bytes());
 }
 
-/// `compatibility/protocol-<version>` has a Hello and frames, as the first program with this
+/// `compatibility/protocol-<version>` has a Hello and frames, as the first build with this
 /// version of the peer protocol sends them. That of a released version never changes. This writes
 /// the file of a new version: `PONTOON_UPDATE=1 cargo test -p pontoon-wire peer_frames::`.
 #[test]
 fn what_earlier_programs_send_is_understood() {
     const FRAMES: usize = 40;
-    let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/compatibility");
-    let protocols = Program::default().protocols;
-    let newest = folder.join(format!("protocol-{}", protocols.end()));
+    let directory = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/compatibility");
+    let protocols = Build::default().protocols;
+    let newest = directory.join(format!("protocol-{}", protocols.end()));
     if std::env::var_os("PONTOON_UPDATE").is_some() && !newest.exists() {
         let (mut random, mut sent) = (Rng::new(1), BytesMut::new());
         let identity = Identity { node: NodeId(1), ..Identity::default() };
@@ -176,7 +176,7 @@ fn what_earlier_programs_send_is_understood() {
         fs::write(newest, sent).unwrap();
     }
     for protocol in protocols {
-        let sent = fs::read(folder.join(format!("protocol-{protocol}"))).unwrap();
+        let sent = fs::read(directory.join(format!("protocol-{protocol}"))).unwrap();
         let hello = peek(&sent).unwrap().expect("a complete hello");
         assert_eq!(hello.claimed.map(|peer| peer.node), Some(NodeId(1)));
         let (mut frames, mut decoder) = (BytesMut::from(&sent[hello.bytes..]), Decoder::new(1 << 20));
@@ -220,22 +220,22 @@ fn any_flipped_bit_is_detected() {
         let random = &mut Rng::new(seed);
         let bytes = bytes_of(&frame(random));
         for bit in 0..bytes.len() * 8 {
-            let mut damaged = bytes.clone();
-            damaged[bit / 8] ^= 1 << (bit % 8);
+            let mut corrupt = bytes.clone();
+            corrupt[bit / 8] ^= 1 << (bit % 8);
             let expected =
-                if bit / 8 < HEADER_BYTES { FrameError::HeaderDamaged } else { FrameError::BodyDamaged };
-            assert_eq!(decode(&damaged), Err(expected), "bit {bit}");
+                if bit / 8 < HEADER_BYTES { FrameError::HeaderCorrupt } else { FrameError::BodyCorrupt };
+            assert_eq!(decode(&corrupt), Err(expected), "bit {bit}");
         }
     });
 }
 
 #[test]
-fn a_damaged_length_is_detected_from_the_header_alone() {
+fn a_corrupt_length_is_detected_from_the_header_alone() {
     let mut header =
         bytes_of(&Frame { group: GroupId(1), body: Body::SnapshotAck { next: 5 } }).split_to(HEADER_BYTES);
     assert_eq!(decode(&header), Ok(None));
     header[2] = 1;
-    assert_eq!(decode(&header), Err(FrameError::HeaderDamaged));
+    assert_eq!(decode(&header), Err(FrameError::HeaderCorrupt));
 }
 
 #[test]

@@ -12,7 +12,7 @@ use crate::{corpus, cpu::Cpu, memory, mutation::mutate};
 /// A fuzz target, and the memory that it may use.
 #[derive(Debug, Clone, Copy)]
 pub struct Target {
-    /// Name of the target in `fuzz/`, and of its folder in `fuzz/corpus`.
+    /// Name of the target in `fuzz/`, and of its directory in `fuzz/corpus`.
     pub name: &'static str,
     /// Entry point. Panics if the parser breaks a promise.
     pub check: fn(&[u8]),

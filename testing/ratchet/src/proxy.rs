@@ -114,7 +114,7 @@ impl Proxy {
         }
         let status = Status {
             role: Role::Leader,
-            condition: Condition::Sound,
+            condition: Condition::Healthy,
             apply_state: ApplyState::Current,
             connections: 1,
             connections_max: 1000,

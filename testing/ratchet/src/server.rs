@@ -39,7 +39,7 @@ pub(crate) struct Server {
     session: SessionId,
     last_seq: Seq,
     now: Instant,
-    _folder: TempDir,
+    _directory: TempDir,
 }
 
 struct Connection {
@@ -73,9 +73,9 @@ impl System for Server {
 
 impl Server {
     pub(crate) fn new() -> Server {
-        let folder = tempfile::tempdir().expect("a temporary folder");
+        let directory = tempfile::tempdir().expect("a temporary directory");
         let options = StateOptions::for_memory(STATE_BYTES);
-        let store = StateStore::open(&folder.path().join("state"), GroupId(1), options, Arc::new(|_| {}));
+        let store = StateStore::open(&directory.path().join("state"), GroupId(1), options, Arc::new(|_| {}));
         let mut machine = Machine::open(store.expect("a new store"), Applied::default()).expect("a machine");
         machine.set_observer(Box::new(Notifier::default()));
         let call = CallId { node: NodeId(1), nonce: 1 };
@@ -85,7 +85,7 @@ impl Server {
         };
         let now = Instant::now();
         let connections = (0..CLIENTS).map(|_| Connection::new(now)).collect();
-        Server { connections, machine, session, last_seq: Seq(0), now, _folder: folder }
+        Server { connections, machine, session, last_seq: Seq(0), now, _directory: directory }
     }
 
     /// Answers the requests that the connections submit now. Returns false if there are none.

@@ -89,13 +89,13 @@ pub(crate) struct Checks {
 }
 
 impl Checks {
-    pub(crate) fn new(founders: Vec<NodeId>) -> Checks {
+    pub(crate) fn new(initial_members: Vec<NodeId>) -> Checks {
         Checks {
             election_safety: ElectionSafety::default(),
             log_matching: LogMatching::default(),
             leader_completeness: LeaderCompleteness::default(),
             state_machine_safety: StateMachineSafety::default(),
-            durable_majority: DurableMajority::new(founders, Index(0)),
+            durable_majority: DurableMajority::new(initial_members, Index(0)),
             cluster_clock: ClusterClock::default(),
             clock_rate: ClockRate::default(),
             seen: BTreeMap::new(),
@@ -103,14 +103,15 @@ impl Checks {
     }
 
     /// Creates the checks of a child, whose log equals this group's up to the entry `cut`.
-    pub(crate) fn for_child(&self, cut: Index, founders: Vec<NodeId>) -> Checks {
+    pub(crate) fn for_child(&self, cut: Index, initial_members: Vec<NodeId>) -> Checks {
         Checks {
             election_safety: ElectionSafety::default(),
             log_matching: self.log_matching.until(cut),
             leader_completeness: self.leader_completeness.until(cut),
             state_machine_safety: self.state_machine_safety.until(cut),
-            // Each founder writes the entry after the cut by itself, and needs no majority for it.
-            durable_majority: DurableMajority::new(founders, Index(cut.0 + 1)),
+            // Each initial member writes the entry after the cut by itself, and needs no majority
+            // for it.
+            durable_majority: DurableMajority::new(initial_members, Index(cut.0 + 1)),
             cluster_clock: self.cluster_clock.until(cut),
             clock_rate: self.clock_rate.until(cut),
             seen: BTreeMap::new(),

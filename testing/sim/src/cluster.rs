@@ -72,7 +72,7 @@ pub trait Cluster {
     /// Starts a server, unless it runs.
     fn start(&mut self, server: Server);
 
-    /// Ends all faults: every link works, and every server with a sound disk runs.
+    /// Ends all faults: every link works, and every server with a healthy disk runs.
     fn heal(&mut self);
 
     /// Waits until no server is about to join or to leave. Returns the members.

@@ -24,9 +24,10 @@ use crate::{
 /// must report full health.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Trial {
-    /// A minority of the servers is sick. The proxy's clients get no error and no long pause.
-    SickMinority,
-    /// Any servers and links are sick. The cluster survives as many failures as its leader says.
+    /// A minority of the servers is degraded. The proxy's clients get no error and no long pause.
+    DegradedMinority,
+    /// Any servers and links are degraded. The cluster survives as many failures as its leader
+    /// says.
     HonestHealth,
     /// All servers are equally slow or overloaded. There's no election, and no failover except the
     /// proxy's move from a follower to the leader.
@@ -44,7 +45,7 @@ impl Trial {
     /// The trial of a seed. Any twenty seeds in a row have all trials.
     pub fn of(seed: u64) -> Trial {
         match seed % 10 {
-            0..4 => Trial::SickMinority,
+            0..4 => Trial::DegradedMinority,
             6 if seed % 20 == 16 => Trial::LongWrite,
             4..7 => Trial::HonestHealth,
             7 => Trial::EquallySlow,
@@ -57,7 +58,7 @@ impl Trial {
         health::await_full_health(world)?;
         world.run_for(rng.below(2 * SECOND))?;
         match self {
-            Trial::SickMinority => service::sick_minority(world, rng)?,
+            Trial::DegradedMinority => service::degraded_minority(world, rng)?,
             Trial::HonestHealth => health::honest_health(world, rng)?,
             Trial::EquallySlow => service::equally_slow(world, rng)?,
             Trial::SlowLeader => service::slow_leader(world, rng)?,

@@ -39,7 +39,7 @@ pub const CASES: &[(Mutant, Test, u64)] = &[
     (AppendBeforeDisk, Test::Seeds, 1),
     (FailedSyncIgnored, Test::Seeds, 20),
     (CountsOlderTerms, Test::Script(Script::Figure8), 1),
-    (DamageCutOff, Test::Seeds, 200),
+    (CorruptionCutOff, Test::Seeds, 200),
     (HeartbeatCommitsAll, Test::Seeds, 200),
     (UnknownIsNotExecuted, Test::Seeds, 20),
     (PipelineOrderedByKey, Test::Applications, 20),

@@ -1,4 +1,4 @@
-//! A cluster of real processes: the `pontoon` binary, files in a temporary folder, sockets,
+//! A cluster of real processes: the `pontoon` binary, files in a temporary directory, sockets,
 //! SIGKILL.
 //!
 //! ```text
@@ -68,33 +68,33 @@ pub struct Processes {
 }
 
 #[derive(Debug, thiserror::Error)]
-#[error("{violation}\n  the servers' logs and data: {}", folder.display())]
+#[error("{violation}\n  the servers' logs and data: {}", directory.display())]
 pub struct Failed {
     pub violation: Violation,
-    pub folder: PathBuf,
+    pub directory: PathBuf,
 }
 
 /// Runs a row of the lab suite. The seed decides the faults, but real processes and clocks add
 /// their own randomness. Returns the counters of the run.
 pub fn run(row: Row, binary: &Path, seed: u64, quick: bool) -> Result<Counts, Failed> {
-    let folder = TempDir::with_prefix("pontoon-lab-").expect("a temporary folder can be created");
+    let directory = TempDir::with_prefix("pontoon-lab-").expect("a temporary directory can be created");
     let run = || {
-        let mut cluster = Processes::start(row, binary, folder.path(), seed)
+        let mut cluster = Processes::start(row, binary, directory.path(), seed)
             .map_err(|error| Violation::new("the cluster starts", error.to_string()))?;
         await_leader(&mut cluster)?;
         row.run(&mut cluster, seed, quick)?;
         Ok(cluster.counts())
     };
-    run().map_err(|violation| Failed { violation, folder: folder.keep() })
+    run().map_err(|violation| Failed { violation, directory: directory.keep() })
 }
 
 impl Processes {
-    fn start(row: Row, binary: &Path, folder: &Path, seed: u64) -> io::Result<Processes> {
+    fn start(row: Row, binary: &Path, directory: &Path, seed: u64) -> io::Result<Processes> {
         let runtime = Runtime::new()?;
         let links = Arc::new(Links::new(row.servers, row.is_unreliable(seed), Rng::new(seed)));
         let (mut servers, mut peer_proxies) = (Vec::new(), Vec::new());
         for server in 0..row.servers {
-            let process = Process::new(binary, folder, server + 1)?;
+            let process = Process::new(binary, directory, server + 1)?;
             let proxy = peer_proxy::start(server, process.peer_port, links.clone());
             peer_proxies.push(runtime.block_on(proxy)?);
             servers.push(process);

@@ -209,11 +209,11 @@ impl Scenario {
             world.await_shards(self.shards_min)?;
             world.run_for(SECOND)?;
         }
-        let sound = settle(world)?;
-        world.check_shards(&sound)?;
+        let healthy = settle(world)?;
+        world.check_shards(&healthy)?;
         world.check_jobs()?;
-        world.check_applications(&sound)?;
-        let shards = world.by_group(&sound);
+        world.check_applications(&healthy)?;
+        let shards = world.by_group(&healthy);
         shards.iter().try_for_each(|servers| world.repair_clock(servers[0]))?;
         world.check_archive()?;
 

@@ -45,7 +45,7 @@ pub enum Script {
     /// A majority doesn't commit an entry of an earlier term (Raft paper, figure 8)
     Figure8,
     /// A new server that replays its split at a start keeps the log for another crash
-    FounderRestarts,
+    InitialMemberRestarts,
     /// A leader with a hanging disk hands over, and clients of all servers continue
     HangingDisk,
     /// A read that hangs in a server's disk ends at its deadline
@@ -92,7 +92,7 @@ impl Script {
             }
             // Syncs take long enough for a crash between two writes.
             Script::PowerCuts => setup.sync_us = (MS, 20 * MS),
-            Script::FounderRestarts | Script::HeldWrites | Script::ShortLogSplit => {
+            Script::InitialMemberRestarts | Script::HeldWrites | Script::ShortLogSplit => {
                 setup.config.limits.cluster_mode = ClusterMode::Strict;
                 setup.config.log_bytes_max = Some(LOG_BYTES_MAX);
             }
@@ -113,7 +113,7 @@ impl Script {
             Script::ExpiredStaysExpired => sessions::expired_stays_expired(world, leader),
             Script::ExpiryIsTheSameEverywhere => sessions::expiry_is_the_same_everywhere(world, leader),
             Script::Figure8 => figure_8::run(world, leader),
-            Script::FounderRestarts => splits::founder_restarts(world, leader),
+            Script::InitialMemberRestarts => splits::initial_member_restarts(world, leader),
             Script::HangingDisk => hanging_disk::run(world, leader),
             Script::HangingReads => hanging_reads::run(world, leader),
             Script::HeldWrites => splits::held_writes(world, leader),

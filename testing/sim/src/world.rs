@@ -21,8 +21,7 @@ mod clients;
 mod clocks;
 mod cluster;
 mod connections;
-mod damage;
-mod definitions;
+mod corruption;
 mod disk;
 mod disk_faults;
 mod event;
@@ -33,6 +32,7 @@ mod idioms;
 mod intruder;
 mod members;
 mod messages;
+mod metadata;
 mod mutants;
 mod network;
 mod node;
@@ -50,7 +50,7 @@ mod transfers;
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
-use pontoon_kv::{FolderId, GroupId, MemStore, NodeId, Reader};
+use pontoon_kv::{DirectoryId, GroupId, MemStore, NodeId, Reader};
 use pontoon_replica::{Answer, Config, Health, Status};
 use pontoon_swarm::Rng;
 
@@ -142,7 +142,7 @@ impl Setup {
         }
     }
 
-    fn founders(&self) -> Vec<NodeId> {
+    fn initial_members(&self) -> Vec<NodeId> {
         (1..=self.servers as u64).map(NodeId).collect()
     }
 }
@@ -164,7 +164,7 @@ pub struct World {
     /// directory: if a machine loses its disk, the machine comes back as another server.
     nodes: Vec<Node>,
     /// New servers that want to join and aren't members yet.
-    joiners: BTreeMap<FolderId, Joiner>,
+    joiners: BTreeMap<DirectoryId, Joiner>,
     groups: Vec<Group>,
     operator: Option<splits::Operator>,
     /// The members of the first group, whose addresses the clients are given.
@@ -205,7 +205,11 @@ impl World {
     pub fn new(setup: Setup, trace: Trace) -> World {
         let mut rng = Rng::new(setup.seed);
         let network = Network::new(rng.fork(), &setup);
-        let nodes = setup.founders().into_iter().map(|id| Node::founder(&setup, id, rng.fork())).collect();
+        let nodes = setup
+            .initial_members()
+            .into_iter()
+            .map(|id| Node::initial_member(&setup, id, rng.fork()))
+            .collect();
         let mut world = World {
             now: 0,
             queue: Queue::default(),
@@ -213,7 +217,7 @@ impl World {
             tcp: tcp::Tcp::default(),
             nodes,
             joiners: BTreeMap::new(),
-            groups: vec![Group::new(setup.founders())],
+            groups: vec![Group::new(setup.initial_members())],
             known_to_clients: (0..setup.servers).collect(),
             listeners: Listeners::default(),
             operator: None,
@@ -357,7 +361,7 @@ impl World {
             Event::Application(id) => self.step_application(id),
             Event::Proxy(event) => self.on_proxy_event(event),
             Event::Start(server) => self.boot(server),
-            Event::Join(folder) => self.on_join(folder),
+            Event::Join(directory) => self.on_join(directory),
             Event::Resume(server, incarnation) => {
                 if self.nodes[server].incarnation == incarnation {
                     self.resume(server);

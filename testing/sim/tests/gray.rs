@@ -24,8 +24,8 @@ fn run(trial: Trial) -> Counts {
 }
 
 #[test]
-fn a_sick_minority_costs_no_error_and_no_long_pause() {
-    let total = run(Trial::SickMinority);
+fn a_degraded_minority_costs_no_error_and_no_long_pause() {
+    let total = run(Trial::DegradedMinority);
     assert!(
         total.get("timed replies") > scaled(5_000) && total.get("connections reset") > scaled(10),
         "{total}"

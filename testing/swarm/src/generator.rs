@@ -337,7 +337,7 @@ fn special(kind: &str) -> &'static [&'static str] {
         "type-name" => &["string", "hash", "list", "set", "zset", "stream"],
         "database" => &["0", "0", "0", "1", "2"],
         "pattern" => &["*", "a*", "?", "[ab]", "[^a]", "{a}?", "\\a", "x", "*1*", "[0-4]*.", "[\\a1]*", "[1"],
-        // Deadlines that are long over or far away: neither server's clock matters.
+        // Expiries that are long over or far away: neither server's clock matters.
         "seconds" => &["1000", "2000", "100000"],
         "milliseconds" => &["1000000", "2000000", "100000000"],
         // Redis counts a key that has already expired, if `SET` has created it like this.

@@ -237,11 +237,11 @@ impl Call<'_> {
 
     /// Returns a key's value. A missing key gets the value `empty`.
     fn value(&mut self, key: &Bytes, empty: Value) -> &mut Value {
-        &mut self.keys().entry(key.clone()).or_insert(Key { value: empty, deadline_ms: None }).value
+        &mut self.keys().entry(key.clone()).or_insert(Key { value: empty, expiry_ms: None }).value
     }
 
     fn replace(&mut self, key: &Bytes, value: Value) {
-        self.keys().insert(key.clone(), Key { value, deadline_ms: None });
+        self.keys().insert(key.clone(), Key { value, expiry_ms: None });
     }
 
     /// Finds an option among the arguments from `first` on. Returns the arguments after it.
@@ -250,13 +250,13 @@ impl Call<'_> {
         Some(&self.args[first + at + 1..])
     }
 
-    /// The deadline that an option of these arguments names, such as `PX 5`.
-    fn deadline_in(&self, options: &[Bytes]) -> Result<Option<u64>, NoReply> {
+    /// The expiry that an option of these arguments names, such as `PX 5`.
+    fn expiry_in(&self, options: &[Bytes]) -> Result<Option<u64>, NoReply> {
         let unit = |pair: &[Bytes]| ["ex", "px", "exat", "pxat"].into_iter().find(|unit| is(&pair[0], unit));
-        options.windows(2).find_map(|pair| Some(self.deadline(unit(pair)?, &pair[1]))).transpose()
+        options.windows(2).find_map(|pair| Some(self.expiry(unit(pair)?, &pair[1]))).transpose()
     }
 
-    fn deadline(&self, unit: &str, number: &[u8]) -> Result<u64, NoReply> {
+    fn expiry(&self, unit: &str, number: &[u8]) -> Result<u64, NoReply> {
         let ms = parse::<u64>(number)? * if unit.starts_with("ex") { 1000 } else { 1 };
         Ok(if unit.ends_with("at") { ms } else { self.now_ms + ms })
     }

@@ -7,7 +7,7 @@ use std::{collections::VecDeque, env, iter, ops::Range, slice, sync::Mutex, thre
 
 use bytes::Bytes;
 use pontoon_kv::{
-    Addresses, Applied, CallId, Change, ClusterTime, Command, CommandError, Database, Entry, FolderId,
+    Addresses, Applied, CallId, Change, ClusterTime, Command, CommandError, Database, DirectoryId, Entry,
     ForSplit, Guard, Index, Levels, Limits, Machine, MemStore, NodeId, Outcome, Proposal, Proposals, Reader,
     Refusal, Reply, Seq, SessionId, SessionKind, Slot, SplitStep, Store, Term, Unanswered, read, read_record,
     sole_key, state_hash, verify,
@@ -150,7 +150,7 @@ impl Run {
         self.splits += 1;
         let number = Index(self.log.len() as u64 + 1);
         let join = Change::Join {
-            folder: FolderId(number.0.into()),
+            directory: DirectoryId(number.0.into()),
             addresses: Addresses { peer: number.to_string(), client: String::new() },
             levels: Levels::default(),
             for_split: Some(ForSplit::default()),
@@ -322,7 +322,7 @@ fn has_error(reply: &Reply) -> bool {
 fn reports_bug(reply: &Reply) -> bool {
     match reply {
         Reply::Error(error) => {
-            ["DAMAGED", CommandError::UNSAVED_PAGES.text()].iter().any(|text| error.contains(text))
+            ["CORRUPT", CommandError::UNSAVED_PAGES.text()].iter().any(|text| error.contains(text))
         }
         Reply::Array(replies) => replies.iter().any(reports_bug),
         _ => false,

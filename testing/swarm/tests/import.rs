@@ -7,18 +7,18 @@ use pontoon_kv::{
 };
 use pontoon_swarm::{Generator, Shape, Syntax, Target, Words, seeds};
 
-/// A time after all deadlines of the generator.
+/// A time after all expiries of the generator.
 const LATE: ClusterTime = ClusterTime(1 << 45);
 /// Parts of a syntax whose effect depends on the time. A source sends no such command.
 const TIMED: [&str; 6] = ["seconds", "soon-ms", "SPOP", "BLOCK", "EVAL", "FCALL"];
 
 #[test]
 fn the_clock_has_no_effect_on_imported_commands() {
-    let mut deadlines = 0;
+    let mut expiries = 0;
     for seed in seeds(150) {
         let mut shape = Shape::draw(seed, Target::Redis);
-        let has_deadline = |syntax: &&Syntax| ["time", "later"].iter().any(|word| syntax.line.contains(word));
-        shape.commands.0.extend(Syntax::all().iter().filter(has_deadline));
+        let has_expiry = |syntax: &&Syntax| ["time", "later"].iter().any(|word| syntax.line.contains(word));
+        shape.commands.0.extend(Syntax::all().iter().filter(has_expiry));
         shape.commands.0.retain(|syntax| {
             !["streams", "connection"].contains(&syntax.family)
                 && !TIMED.iter().any(|word| syntax.line.contains(word))
@@ -28,9 +28,9 @@ fn the_clock_has_no_effect_on_imported_commands() {
             (0..60).map(|_| generator.command()).filter(|words| words.concat().len() < 50_000).collect();
         let [early, late] = [ClusterTime(0), LATE].map(|clock| import(&requests, clock));
         assert!(early == late, "seed {seed}");
-        deadlines += early.1.iter().filter(|(key, _)| key[0] == EXPIRY).count();
+        expiries += early.1.iter().filter(|(key, _)| key[0] == EXPIRY).count();
     }
-    assert!(deadlines > 0, "no key has a deadline");
+    assert!(expiries > 0, "no key has an expiry");
 }
 
 /// First bytes of the store keys of head records, and of expiry records. Chunks are in between.

@@ -21,7 +21,7 @@ def compose(*words, **options):
 
 
 def perform(task):
-    """Runs the commands in a row of the page's table. Their files go into the test's folder."""
+    """Runs the commands in a row of the page's table. Their files go into the test's directory."""
     (row,) = re.findall(rf"^\| {re.escape(task)}[^|]*\|(.*)", PAGE, re.MULTILINE)
     for command in re.findall("`(.*?)`", row):
         run("sh", "-ec", command.replace(">", f">{WORK}/"))

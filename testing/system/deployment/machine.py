@@ -21,13 +21,13 @@ MOUNTS = f"""
 # Servers refuse writes if a disk has little room.
 mount -t tmpfs -o size=32g,mode=755 run /run
 mkdir -p {WORK}/tmp
-for folder in etc opt var; do
-    mkdir -p {WORK}/$folder/upper {WORK}/$folder/work
-    mount -t overlay -o lowerdir=/$folder,upperdir={WORK}/$folder/upper,workdir={WORK}/$folder/work overlay /$folder
+for directory in etc opt var; do
+    mkdir -p {WORK}/$directory/upper {WORK}/$directory/work
+    mount -t overlay -o lowerdir=/$directory,upperdir={WORK}/$directory/upper,workdir={WORK}/$directory/work overlay /$directory
 done
 mount -t sysfs -o ro sysfs /sys
 mount -t cgroup2 cgroup2 /sys/fs/cgroup
-for folder in /proc/sys/fs /proc/sys/kernel /proc/sys/vm; do mount --bind -o ro $folder $folder; done
+for directory in /proc/sys/fs /proc/sys/kernel /proc/sys/vm; do mount --bind -o ro $directory $directory; done
 mount -o remount,bind,ro /
 mount --make-rshared /
 # A cgroup can't have both processes and children with limits.

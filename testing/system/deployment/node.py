@@ -115,11 +115,11 @@ def create_volumes():
     objects = [{"apiVersion": "storage.k8s.io/v1", "kind": "StorageClass", "metadata": metadata, **storage_class}]
     on_this_node = {"matchExpressions": [{"key": "kubernetes.io/hostname", "operator": "In", "values": ["node"]}]}
     for number in range(VOLUMES):
-        folder = WORK / f"volume-{number}"
-        (folder / "lost+found").mkdir(0o700, parents=True)
+        directory = WORK / f"volume-{number}"
+        (directory / "lost+found").mkdir(0o700, parents=True)
         spec = {"capacity": {"storage": "1Ti"}, "accessModes": ["ReadWriteOnce"], "storageClassName": "local"}
-        spec |= {"local": {"path": str(folder)}, "nodeAffinity": {"required": {"nodeSelectorTerms": [on_this_node]}}}
-        objects.append({"apiVersion": "v1", "kind": "PersistentVolume", "metadata": {"name": folder.name}, "spec": spec})
+        spec |= {"local": {"path": str(directory)}, "nodeAffinity": {"required": {"nodeSelectorTerms": [on_this_node]}}}
+        objects.append({"apiVersion": "v1", "kind": "PersistentVolume", "metadata": {"name": directory.name}, "spec": spec})
     create(*objects)
 
 
@@ -135,8 +135,8 @@ def unplug(pod):
 
 
 def save_logs():
-    for folder in Path("/var/log/pods").glob("*/*"):
-        pod = folder.parent.name.split("_")[1]
-        write(f"pod-{pod}-{folder.name}.log", "".join(log.read_text() for log in sorted(folder.glob("*.log"))))
+    for directory in Path("/var/log/pods").glob("*/*"):
+        pod = directory.parent.name.split("_")[1]
+        write(f"pod-{pod}-{directory.name}.log", "".join(log.read_text() for log in sorted(directory.glob("*.log"))))
     write("pods.log", kubectl("get", "pods", "--output", "wide"))
     write("warnings.log", kubectl("events", "--types", "Warning"))

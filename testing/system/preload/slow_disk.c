@@ -10,20 +10,20 @@
 #include <sys/syscall.h>
 #include <unistd.h>
 
-static int is_in(int file, const char *folder) {
+static int is_in(int file, const char *directory) {
     char link[64], prefix[PATH_MAX], path[PATH_MAX] = "";
     snprintf(link, sizeof link, "/proc/self/fd/%d", file);
-    snprintf(prefix, sizeof prefix, "%s/%s", getenv("SLOW_DISK"), folder);
+    snprintf(prefix, sizeof prefix, "%s/%s", getenv("SLOW_DISK"), directory);
     return readlink(link, path, sizeof path - 1) > 0 && strncmp(path, prefix, strlen(prefix)) == 0;
 }
 
-static void delay(int file, const char *folder, const char *operations) {
+static void delay(int file, const char *directory, const char *operations) {
     char path[PATH_MAX];
-    snprintf(path, sizeof path, "%s.%s-%s", getenv("SLOW_DISK"), folder, operations);
+    snprintf(path, sizeof path, "%s.%s-%s", getenv("SLOW_DISK"), directory, operations);
     FILE *setting = fopen(path, "re");
     if (!setting) return;
     unsigned delay_us;
-    if (fscanf(setting, "%u", &delay_us) == 1 && is_in(file, folder)) usleep(delay_us);
+    if (fscanf(setting, "%u", &delay_us) == 1 && is_in(file, directory)) usleep(delay_us);
     fclose(setting);
 }
 

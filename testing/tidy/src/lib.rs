@@ -24,17 +24,17 @@ pub fn read(path: impl AsRef<Path>) -> String {
 /// All Rust files of the project, with their paths from the root.
 pub fn sources() -> Vec<(PathBuf, String)> {
     let mut found = Vec::new();
-    for folder in ["crates", "testing", "fuzz"] {
-        collect(&root().join(folder), &mut found);
+    for directory in ["crates", "testing", "fuzz"] {
+        collect(&root().join(directory), &mut found);
     }
     found.sort();
     assert!(found.len() > 30, "the sources are found");
     found
 }
 
-fn collect(folder: &Path, found: &mut Vec<(PathBuf, String)>) {
-    let Ok(entries) = fs::read_dir(folder) else { return };
-    for entry in entries.map(|entry| entry.expect("a readable folder").path()) {
+fn collect(directory: &Path, found: &mut Vec<(PathBuf, String)>) {
+    let Ok(entries) = fs::read_dir(directory) else { return };
+    for entry in entries.map(|entry| entry.expect("a readable directory").path()) {
         if entry.is_dir() && !entry.ends_with("target") {
             collect(&entry, found);
         } else if entry.extension().is_some_and(|extension| extension == "rs") {

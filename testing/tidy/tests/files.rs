@@ -31,9 +31,9 @@ fn a_check_runs_every_system_test() {
 fn every_file_of_tests_belongs_to_a_program() {
     let sources = sources();
     for (path, _) in sources.iter().filter(|(path, _)| path.parent().unwrap().ends_with("tests")) {
-        let (folder, name) = (path.parent().unwrap(), path.file_stem().unwrap().to_str().unwrap());
-        let manifest = read(folder.with_file_name("Cargo.toml"));
-        let mut siblings = sources.iter().filter(|(other, _)| other.parent() == Some(folder));
+        let (directory, name) = (path.parent().unwrap(), path.file_stem().unwrap().to_str().unwrap());
+        let manifest = read(directory.with_file_name("Cargo.toml"));
+        let mut siblings = sources.iter().filter(|(other, _)| other.parent() == Some(directory));
         let is_run = name == "main"
             || manifest.contains(&format!("[[test]]\nname = \"{name}\" #"))
             || siblings.any(|(_, text)| text.contains(&format!("\nmod {name};")));
@@ -114,7 +114,7 @@ fn links_lead_to_files_and_headings_that_exist() {
 }
 
 #[test]
-fn documents_in_all_folders_are_found() {
+fn documents_in_all_directories_are_found() {
     let documents = documents(&root());
     for path in ["README.md", "bench/README.md", "examples/README.md", "docs/operations/start.md"] {
         assert!(documents.contains(&root().join(path)), "{path}");
@@ -127,10 +127,10 @@ fn only_headings_have_anchors() {
     assert_eq!(anchors(document), ["a-set-step-by-step", "whats-new"]);
 }
 
-/// The Markdown files in a folder and below it, without hidden folders and those of builds.
-fn documents(folder: &Path) -> Vec<PathBuf> {
+/// The Markdown files in a directory and below it, without hidden directories and those of builds.
+fn documents(directory: &Path) -> Vec<PathBuf> {
     let mut found = Vec::new();
-    for entry in folder.read_dir().unwrap().map(Result::unwrap) {
+    for entry in directory.read_dir().unwrap().map(Result::unwrap) {
         let name = entry.file_name().into_string().unwrap();
         let is_skipped = name.starts_with('.') || ["target", "node_modules"].contains(&&*name);
         if entry.file_type().unwrap().is_dir() && !is_skipped {

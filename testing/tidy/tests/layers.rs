@@ -22,8 +22,8 @@ fn layers() -> BTreeMap<String, u32> {
 fn crates_depend_only_on_lower_layers() {
     let layers = layers();
     assert!(layers.len() >= 8, "the layer table is found: {layers:?}");
-    for folder in std::fs::read_dir(root().join("crates")).unwrap() {
-        let name = folder.unwrap().file_name().into_string().unwrap();
+    for directory in std::fs::read_dir(root().join("crates")).unwrap() {
+        let name = directory.unwrap().file_name().into_string().unwrap();
         let manifest: toml::Table = read(format!("crates/{name}/Cargo.toml")).parse().unwrap();
         let layer =
             *layers.get(&name).unwrap_or_else(|| panic!("crate {name} has no layer in ARCHITECTURE.md"));
@@ -41,8 +41,8 @@ fn crates_depend_only_on_lower_layers() {
 
 #[test]
 fn only_replica_and_storage_know_raft_rs_and_its_protobuf() {
-    for folder in std::fs::read_dir(root().join("crates")).unwrap() {
-        let name = folder.unwrap().file_name().into_string().unwrap();
+    for directory in std::fs::read_dir(root().join("crates")).unwrap() {
+        let name = directory.unwrap().file_name().into_string().unwrap();
         let manifest: toml::Table = read(format!("crates/{name}/Cargo.toml")).parse().unwrap();
         let dependencies =
             manifest.get("dependencies").and_then(|table| table.as_table()).cloned().unwrap_or_default();

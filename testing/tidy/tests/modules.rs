@@ -21,9 +21,9 @@ fn a_module_uses_only_earlier_modules() {
     for root in ROOTS {
         let order = Order::of(&read(root));
         assert!((5..=MODULES_MAX).contains(&order.modules.len()), "{root} has {:?}", order.modules);
-        let folder = Path::new(root).parent().unwrap();
+        let directory = Path::new(root).parent().unwrap();
         for (path, text) in sources.iter().filter(|(path, _)| path != Path::new(root)) {
-            let Ok(inside) = path.strip_prefix(folder) else { continue };
+            let Ok(inside) = path.strip_prefix(directory) else { continue };
             breaches.extend(
                 order.breaches(inside, text).iter().map(|breach| format!("{}: {breach}", path.display())),
             );

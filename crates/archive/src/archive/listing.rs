@@ -34,7 +34,7 @@ impl Listing {
     }
 
     /// Names each object that has a wrong size.
-    pub(crate) fn damage(&self, archive: &Archive) -> impl Iterator<Item = Failure> {
+    pub(crate) fn corruption(&self, archive: &Archive) -> impl Iterator<Item = Failure> {
         let reason = "it's cut off or changed: its size isn't the one in its name";
         self.resized.iter().map(move |object| archive.refuse(object, reason))
     }
@@ -107,7 +107,7 @@ impl Archive {
         Ok(bases)
     }
 
-    /// Lists one folder, and adds its oddities to `listing`.
+    /// Lists one directory, and adds its oddities to `listing`.
     fn scan(
         &self,
         kind: Kind,
@@ -129,7 +129,7 @@ impl Archive {
                 None => listing.strangers.push(format!("{}/{path}", self.location)),
             }
         };
-        let listed = self.store.list(&format!("{prefix}{}", kind.folder()), after.as_deref(), &mut visit);
+        let listed = self.store.list(&format!("{prefix}{}", kind.directory()), after.as_deref(), &mut visit);
         listed.map_err(|error| self.location.unusable(error))?;
         if is_old {
             return Err(self.location.unusable(

@@ -17,7 +17,7 @@ use tracing::{error, info, warn};
 
 use super::{
     POLL_INTERVAL, Shared, Warnings,
-    survey::{Condition, Survey},
+    check::{ArchiveCheck, Condition},
 };
 use crate::{
     archive::{Archive, ReadError, identify},
@@ -112,9 +112,9 @@ fn verify_and_prepare(
     plain: Scratch,
 ) -> Result<(Object, Scratch), backup::Error> {
     let group = shared.archive.group;
-    let damaged_keys = backup::verify(&plain.0, group, &|_| ())?.findings.keys.len();
-    if damaged_keys > 0 {
-        warn!(damaged_keys, "the base backup has damaged keys: see docs/operations/damaged-key.md");
+    let corrupt_keys = backup::verify(&plain.0, group, &|_| ())?.findings.keys.len();
+    if corrupt_keys > 0 {
+        warn!(corrupt_keys, "the base backup has corrupted keys: see docs/operations/corrupt-key.md");
     }
     let open = || (&plain.0).rewind().map(|()| BufReader::new(&plain.0));
     let (_, moment) = identify(&mut BackupReader::new(open()?, group)?)?;
@@ -131,17 +131,17 @@ fn keep_up(shared: &Shared, retained: &mut Option<Retention>) -> Result<(), Fail
 /// store can't be listed.
 fn check(shared: &Shared, promised: Option<(Timeline, Index)>) -> bool {
     let Some((timeline, _)) = promised else { return false };
-    let take = || Survey::take(shared).inspect_err(|_| shared.progress.lock().on_listing_failed());
-    let Some(survey) = shared.insist("listing the archive", take) else { return false };
-    if survey.timeline > timeline || survey.timeline == timeline && survey.condition == Condition::Forked {
+    let take = || ArchiveCheck::take(shared).inspect_err(|_| shared.progress.lock().on_listing_failed());
+    let Some(check) = shared.insist("listing the archive", take) else { return false };
+    if check.timeline > timeline || check.timeline == timeline && check.condition == Condition::Forked {
         shared.progress.lock().abandoned = Some(timeline);
         return false;
     }
-    if survey.reach() < promised || survey.condition == Condition::Damaged {
-        let found = survey.restorable.filter(|found| found.base.timeline == timeline);
+    if check.reach() < promised || check.condition == Condition::Corrupt {
+        let found = check.restorable.filter(|found| found.base.timeline == timeline);
         let after = found.map(|found| found.last.index.0);
         error!(after, "objects are missing, cut off or unlisted: find out why. Making a new base backup");
-        shared.progress.lock().on_damage(found, now_ms());
+        shared.progress.lock().on_corruption(found, now_ms());
         return false;
     }
     shared.progress.lock().on_checked();
@@ -171,9 +171,9 @@ fn delete_old(shared: &Shared, done: &mut Option<Retention>) -> Result<(), Failu
     }
     match archive.check_bytes(&retention.base) {
         Ok(()) => {}
-        Err(ReadError::Damaged(reason)) => {
-            error!(%reason, "a base backup is damaged, so older objects stay");
-            shared.progress.lock().on_damage(None, now_ms());
+        Err(ReadError::Corrupt(reason)) => {
+            error!(%reason, "a base backup is corrupt, so older objects stay");
+            shared.progress.lock().on_corruption(None, now_ms());
             *done = Some(retention);
             return Ok(());
         }

@@ -4,7 +4,7 @@ use std::ops::RangeInclusive;
 
 use pontoon_kv::{ArchiveRecord, ClusterTime, Index};
 
-use super::survey::Restorable;
+use super::check::Restorable;
 use crate::rules::{Moment, Object, Timeline};
 
 /// A log that is replayed within this time needs no new base.
@@ -79,13 +79,13 @@ impl Progress {
 
     /// Takes note that the servers' log doesn't continue the archive.
     pub(super) fn on_break(&mut self, unix_ms: u64) {
-        self.on_damage(None, unix_ms);
+        self.on_corruption(None, unix_ms);
         self.stored = None;
         self.record.stored = Index(0);
     }
 
     /// Takes note that only `found` can be restored. A new base doesn't depend on lost objects.
-    pub(super) fn on_damage(&mut self, found: Option<Restorable>, unix_ms: u64) {
+    pub(super) fn on_corruption(&mut self, found: Option<Restorable>, unix_ms: u64) {
         self.record.gap_unix_ms = unix_ms;
         self.base = None;
         self.set_restorable(found.map(|found| found.last));

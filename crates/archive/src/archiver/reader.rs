@@ -19,9 +19,9 @@ use tracing::{error, info};
 
 use super::{
     Shared, Warnings,
+    check::{ArchiveCheck, Condition},
     spool::{Job, Spool},
     stream::{Event, Split, Stream, is_dead, is_permanent, is_trimmed},
-    survey::{Condition, Survey},
 };
 use crate::{
     compression::compress,
@@ -77,7 +77,7 @@ enum Stage {
     /// A timeline begins at the shard's split.
     Splitting(Split),
     /// The archive ends with this entry, which no server has confirmed yet.
-    Resuming(Box<Survey>, Moment),
+    Resuming(Box<ArchiveCheck>, Moment),
     /// After the cutter's last entry.
     Following,
 }
@@ -156,22 +156,23 @@ impl Reader<'_> {
     /// archiver may have begun that, and the servers keep their logs only for the fastest.
     fn locate(&mut self, mut reason: Option<Break>) {
         self.cut();
-        let Some(survey) = self.shared.insist("listing the archive", || Survey::take(self.shared)) else {
+        let Some(check) = self.shared.insist("listing the archive", || ArchiveCheck::take(self.shared))
+        else {
             return;
         };
         let own = self.last().map(|last| last.index);
         let is_further = |last: &Moment| match reason {
-            Some(Break::Trimmed) => (survey.timeline, Some(last.index)) > (self.timeline, own),
-            Some(Break::Forked) | None => survey.timeline > self.timeline,
+            Some(Break::Trimmed) => (check.timeline, Some(last.index)) > (self.timeline, own),
+            Some(Break::Forked) | None => check.timeline > self.timeline,
         };
-        if survey.condition == Condition::Forked {
+        if check.condition == Condition::Forked {
             reason = Some(Break::Forked);
-        } else if let Some(last) = survey.last.filter(is_further) {
-            self.timeline = survey.timeline;
-            self.stage = Stage::Resuming(Box::new(survey), last);
+        } else if let Some(last) = check.last.filter(is_further) {
+            self.timeline = check.timeline;
+            self.stage = Stage::Resuming(Box::new(check), last);
             return;
         }
-        self.timeline = Timeline(self.timeline.max(survey.timeline).0.saturating_add(1));
+        self.timeline = Timeline(self.timeline.max(check.timeline).0.saturating_add(1));
         self.stage = Stage::Undecided;
         if self.timeline > Timeline::FIRST {
             let reason = reason.map_or("its objects are lost".to_string(), |reason| reason.to_string());
@@ -206,16 +207,16 @@ impl Reader<'_> {
         };
         let mut stream = Stream::open(connection, from, self.silence)?;
         let Some(last) = self.join(&mut stream)? else { return Ok(()) };
-        let survey = match mem::replace(&mut self.stage, Stage::Following) {
+        let check = match mem::replace(&mut self.stage, Stage::Following) {
             Stage::Following => None,
-            Stage::Resuming(survey, _) => Some(survey),
-            _ => Some(Box::new(Survey { timeline: self.timeline, ..Survey::default() })),
+            Stage::Resuming(check, _) => Some(check),
+            _ => Some(Box::new(ArchiveCheck { timeline: self.timeline, ..ArchiveCheck::default() })),
         };
-        if let Some(survey) = survey {
+        if let Some(check) = check {
             self.cutter = Cutter::new(last, SEGMENT_BYTES);
             self.cost = ReplayCost::default();
             self.shared.progress.lock().witness.on_read(self.timeline, last);
-            self.spool.add(Job::Start { survey, last, anchor: stream.anchor });
+            self.spool.add(Job::Start { check, last, anchor: stream.anchor });
         }
         let mut event = stream.next()?;
         self.origin.program.clone_from(&stream.program);

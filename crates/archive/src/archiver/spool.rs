@@ -10,7 +10,7 @@ use tracing::{debug, error, info};
 
 use super::{
     Shared,
-    survey::{Condition, Survey},
+    check::{ArchiveCheck, Condition},
 };
 use crate::{
     args::now_ms,
@@ -25,7 +25,7 @@ const JOBS_MAX: usize = 512;
 pub(super) enum Job {
     /// A server's log has this last entry of a timeline.
     Start {
-        survey: Box<Survey>,
+        check: Box<ArchiveCheck>,
         last: Moment,
         anchor: Index,
     },
@@ -72,9 +72,9 @@ pub(super) fn upload(shared: &Shared, jobs: &Receiver<Job>) -> Option<()> {
     let mut ends = Vec::new();
     for job in jobs {
         match job {
-            Job::Start { survey, last, anchor } => {
-                start(shared, &survey, last, anchor);
-                ends = survey.ends;
+            Job::Start { check, last, anchor } => {
+                start(shared, &check, last, anchor);
+                ends = check.ends;
             }
             Job::Break => shared.progress.lock().on_break(now_ms()),
             Job::Reference(base) => shared.store(&base, &empty)?,
@@ -99,15 +99,15 @@ pub(super) fn upload(shared: &Shared, jobs: &Receiver<Job>) -> Option<()> {
     Some(())
 }
 
-fn start(shared: &Shared, survey: &Survey, last: Moment, anchor: Index) {
-    info!(timeline = survey.timeline.0, after = last.index.0, "storing the log");
+fn start(shared: &Shared, check: &ArchiveCheck, last: Moment, anchor: Index) {
+    info!(timeline = check.timeline.0, after = last.index.0, "storing the log");
     let mut progress = shared.progress.lock();
-    progress.on_start(survey.timeline, last, survey.restorable);
+    progress.on_start(check.timeline, last, check.restorable);
     progress.on_anchor(anchor);
-    if survey.condition == Condition::Damaged {
+    if check.condition == Condition::Corrupt {
         error!("objects are missing or cut off: find out why. Making a new base backup");
-        progress.on_damage(survey.restorable, now_ms());
-    } else if survey.condition == Condition::OtherKeys && progress.promised().is_none() {
+        progress.on_corruption(check.restorable, now_ms());
+    } else if check.condition == Condition::OtherKeys && progress.promised().is_none() {
         info!("the keys of --encrypt-to have changed. Making a new base backup");
     }
 }

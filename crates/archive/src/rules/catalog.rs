@@ -36,7 +36,7 @@ pub struct Window {
 pub struct Plan {
     pub base: Object,
     /// Ordered by first entry, and without holes. The segments of a second archiver are included:
-    /// they replace damaged ones, and show a fork.
+    /// they replace corrupt ones, and show a fork.
     pub segments: Vec<Object>,
     /// All entries up to this one are applied.
     pub certain: Index,

@@ -114,7 +114,7 @@ pub fn time(unix_ms: u64) -> String {
 impl Kind {
     pub const ALL: [Kind; 3] = [Kind::Base, Kind::Log, Kind::End];
 
-    pub fn folder(self) -> &'static str {
+    pub fn directory(self) -> &'static str {
         match self {
             Kind::Base => "base",
             Kind::Log => "log",
@@ -124,7 +124,7 @@ impl Kind {
 
     /// A name that sorts before those of all objects at this [position](Object::position) or later.
     pub fn name_before(self, (timeline, last): (Timeline, Index)) -> String {
-        format!("{}/{timeline:06}_{:020}", self.folder(), last.0)
+        format!("{}/{timeline:06}_{:020}", self.directory(), last.0)
     }
 }
 
@@ -147,8 +147,8 @@ impl Object {
 
     /// Parses a name that `Display` has written.
     pub fn parse(name: &str) -> Option<Object> {
-        let (folder, file) = name.split_once('/')?;
-        let kind = Kind::ALL.into_iter().find(|kind| kind.folder() == folder)?;
+        let (directory, file) = name.split_once('/')?;
+        let kind = Kind::ALL.into_iter().find(|kind| kind.directory() == directory)?;
         let (stem, protection, fingerprint) = match file.split('.').collect::<Vec<_>>()[..] {
             [stem] => (stem, Protection::Plain, "0"),
             [stem, fingerprint, "age"] => (stem, Protection::Classic, fingerprint),

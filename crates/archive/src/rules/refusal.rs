@@ -55,7 +55,7 @@ impl Refusal {
             }
             Refusal::Gap { before, after, next } => format!(
                 "the archive has a gap: the log entries {} to {} are missing, because objects are lost, \
-                 damaged or unlisted. The nearest moments that work: {}{}",
+                 corrupt or unlisted. The nearest moments that work: {}{}",
                 before.index.0 + 1,
                 next.first.index.0 - u64::from(next.kind == Kind::Log),
                 choice(before),

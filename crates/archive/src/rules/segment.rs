@@ -11,7 +11,7 @@ use super::Moment;
 const MAGIC: &[u8; 8] = b"PNTNALOG";
 const VERSION: u32 = 4;
 
-/// The owner of an archive: one Raft group of a cluster. `Display` gives its folder.
+/// The owner of an archive: one Raft group of a cluster. `Display` gives its directory.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Shard {
     pub cluster: ClusterId,
@@ -48,7 +48,7 @@ pub enum SegmentError {
         "its format version is {0}, and this program knows version {VERSION}: use the build that wrote it"
     )]
     Version(u32),
-    #[error("its entries are damaged: {0}")]
+    #[error("its entries are corrupt: {0}")]
     Entries(#[from] DecodeError),
 }
 

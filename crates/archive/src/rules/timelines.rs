@@ -23,8 +23,8 @@ impl Timelines {
     /// Lists an archive that may be growing. `list` returns all objects, except perhaps for some
     /// that are stored or deleted during the call.
     ///
-    /// A folder is listed in no order, so a listing may have a new segment without the one before
-    /// it. The next listing has that one, but may have new holes after it.
+    /// A directory is listed in no order, so a listing may have a new segment without the one
+    /// before it. The next listing has that one, but may have new holes after it.
     pub fn list<E>(mut list: impl FnMut() -> Result<Vec<Object>, E>) -> Result<Vec<Object>, E> {
         let objects = list()?;
         if Timelines::new(objects.iter().copied()).iter().all(|(_, catalog)| catalog.gaps().is_empty()) {

@@ -118,7 +118,7 @@ impl Bucket {
         self.prefix.parts().chain(name.split('/').filter(|part| !part.is_empty()).map(Into::into)).collect()
     }
 
-    /// The name of the object or folder at a path.
+    /// The name of the object or directory at a path.
     fn name<'a>(&self, path: &'a Path) -> &'a str {
         let path: &str = path.as_ref();
         path.strip_prefix(self.prefix.as_ref()).unwrap_or(path).trim_start_matches('/')
@@ -213,24 +213,25 @@ impl Store for Bucket {
         Ok(Box::new(Download { bucket: self, path: self.path(name), next: 0, bytes, part: Bytes::new() }))
     }
 
-    fn list(&self, folder: &str, after: Option<&str>, visit: &mut dyn FnMut(&str, u64)) -> io::Result<()> {
-        let folder = self.path(folder);
+    fn list(&self, directory: &str, after: Option<&str>, visit: &mut dyn FnMut(&str, u64)) -> io::Result<()> {
+        let directory = self.path(directory);
         let objects: Vec<(Path, u64)> = self.read(async || {
             let objects = match after {
-                Some(after) => self.client.list_with_offset(Some(&folder), &self.path(after)),
-                None => self.client.list(Some(&folder)),
+                Some(after) => self.client.list_with_offset(Some(&directory), &self.path(after)),
+                None => self.client.list(Some(&directory)),
             };
             objects.map_ok(|object| (object.location, object.size)).try_collect().await
         })?;
-        // Some programs make an empty object for each folder.
-        for (path, bytes) in objects.into_iter().filter(|(path, _)| *path != folder) {
+        // Some programs make an empty object for each directory.
+        for (path, bytes) in objects.into_iter().filter(|(path, _)| *path != directory) {
             visit(self.name(&path), bytes);
         }
         Ok(())
     }
 
-    fn folders(&self, folder: &str) -> io::Result<Vec<String>> {
-        let listed = self.read(async || self.client.list_with_delimiter(Some(&self.path(folder))).await)?;
+    fn directories(&self, directory: &str) -> io::Result<Vec<String>> {
+        let listed =
+            self.read(async || self.client.list_with_delimiter(Some(&self.path(directory))).await)?;
         Ok(listed.common_prefixes.iter().filter_map(|path| Some(path.filename()?.to_owned())).collect())
     }
 

@@ -44,7 +44,7 @@ impl Verdict {
         match ErrorCode::of(&error) {
             // Errors of commands. The session has recorded them, or no server takes the request.
             Some(
-                Err | WrongType | NoGroup | BusyGroup | BusyKey | NotBusy | Damaged | DiskFullScript
+                Err | WrongType | NoGroup | BusyGroup | BusyKey | NotBusy | Corrupt | DiskFullScript
                 | NoPassword | Protocol | ReplyTooLarge | UnknownCommand,
             ) => Verdict::Rejected(error),
             Some(ReplyLost | Incomplete) => Verdict::ReplyLost(error),

@@ -19,7 +19,7 @@ use crate::terminal::failure::Failure;
 
 /// Time limit for the servers' ids at the start. A slower server is checked when it's used.
 /// A command may wait another second for the servers' status, and has 2 s for a dead address.
-const SURVEY_TIMEOUT: Duration = Duration::from_millis(800);
+const DISCOVERY_TIMEOUT: Duration = Duration::from_millis(800);
 
 /// The id of the cluster that a command uses. Unless it's given, the first server with an id
 /// decides.
@@ -44,7 +44,7 @@ impl Pin {
             return Ok(Pin::new(None));
         }
         let anonymous = &Access { tls: access.tls.clone(), ..Access::default() };
-        let deadline = Instant::now() + SURVEY_TIMEOUT;
+        let deadline = Instant::now() + DISCOVERY_TIMEOUT;
         let ask = |server: &str| Connection::open(server, anonymous, deadline)?.identity(deadline);
         let ids: Vec<(&String, ClusterId)> = thread::scope(|scope| {
             let asked: Vec<_> = servers.iter().map(|server| scope.spawn(move || ask(server))).collect();

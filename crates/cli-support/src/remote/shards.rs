@@ -24,7 +24,7 @@ use super::{
 use crate::terminal::failure::Failure;
 
 /// Time limit for the map, from servers that have just answered.
-const SURVEY_TIMEOUT: Duration = Duration::from_secs(5);
+const DISCOVERY_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// One shard, and the way to its servers. A cluster that has never split is one shard.
 #[derive(Debug, Clone)]
@@ -125,14 +125,14 @@ pub fn find(servers: &[String], access: &Access, deadline: Instant) -> Result<Ve
 /// # Errors
 ///
 /// Like [`find`], but only if a server belongs to one of several shards.
-pub fn survey(given: Vec<Row>, access: &Access) -> Result<Vec<(Shard, Vec<Row>)>, Failure> {
+pub fn discover(given: Vec<Row>, access: &Access) -> Result<Vec<(Shard, Vec<Row>)>, Failure> {
     let is_part = |(_, info): &&Row| info.as_ref().is_ok_and(|info| info.slots != SlotRange::ALL);
     let parts: Vec<String> = given.iter().filter(is_part).map(|(server, _)| server.clone()).collect();
     if parts.is_empty() {
         let servers = given.iter().map(|(server, _)| server.clone()).collect();
         return Ok(vec![(Shard::unsharded(servers, access.clone()), given)]);
     }
-    let shards = find(&parts, access, Instant::now() + SURVEY_TIMEOUT)?;
+    let shards = find(&parts, access, Instant::now() + DISCOVERY_TIMEOUT)?;
     Ok(in_parallel(shards, |shard| {
         let rows = ask_all(shard.servers.clone(), &shard.access);
         (shard, rows)

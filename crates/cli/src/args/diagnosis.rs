@@ -7,7 +7,7 @@ use pontoon_cli_support::args::CallArgs;
 #[command(after_help = "\
 Asks all servers, and looks at the last 15 minutes for servers that are silent, cut off or behind, \
 slow or broken disks and links, write stalls, too little \
-CPU time or memory, crashes, elections, wrong clocks, damaged keys, disks that fill up, \
+CPU time or memory, crashes, elections, wrong clocks, corrupt keys, disks that fill up, \
 expiring certificates and old backups. So it can find a problem in a cluster that `pontoon status` \
 calls healthy.
 

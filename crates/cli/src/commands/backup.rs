@@ -1,5 +1,5 @@
 //! `pontoon backup`: receives a backup from a server, and writes it to a file or a bucket. With
-//! several shards, it writes a folder.
+//! several shards, it writes a directory.
 
 use std::{
     env,
@@ -12,7 +12,9 @@ use std::{
 
 use pontoon_archive::store::{Location, Scratch};
 use pontoon_cli_support::{
-    backup::{Backup, Freshness, Incoming, PARTIAL, PartialFile, PartialFolder, cannot_write, shard_files},
+    backup::{
+        Backup, Freshness, Incoming, PARTIAL, PartialDirectory, PartialFile, cannot_write, shard_files,
+    },
     remote::{info::Row, shards::Shard},
     terminal::{
         failure::Failure,
@@ -23,13 +25,13 @@ use pontoon_cli_support::{
 use pontoon_kv::Findings;
 use pontoon_resp::cluster::SlotRange;
 
-use super::folders::{check_findings, verify_backup, verify_named};
+use super::directories::{check_findings, verify_backup, verify_named};
 use crate::args::BackupArgs;
 
-/// Extension of the files in a folder of backups: `orders-2026-12-24-03-06-09.backup`.
+/// Extension of the files in a directory of backups: `orders-2026-12-24-03-06-09.backup`.
 const EXTENSION: &str = ".backup";
 
-/// Extension of the folder with the files of some shards, if others have given no backup.
+/// Extension of the directory with the files of some shards, if others have given no backup.
 const INCOMPLETE: &str = "incomplete";
 
 pub fn run(args: BackupArgs) -> Result<(), Failure> {
@@ -79,9 +81,9 @@ fn upload(
     let Backup::File(mut backup) = begin()? else {
         return Err(Failure::new("the backup of several shards is a directory: name one, or add --shard"));
     };
-    let folder = format!("TMPDIR ({})", env::temp_dir().display());
-    let mut copy = Scratch::new(&env::temp_dir()).map_err(|error| cannot_write(&folder, &error))?;
-    let bytes = backup.copy_to(&mut copy.0, &folder)?;
+    let directory = format!("TMPDIR ({})", env::temp_dir().display());
+    let mut copy = Scratch::new(&env::temp_dir()).map_err(|error| cannot_write(&directory, &error))?;
+    let bytes = backup.copy_to(&mut copy.0, &directory)?;
     verify_named(&copy.0, &location.to_string())?;
     store.put("", &copy.0).map_err(|error| location.unwritable(error))?;
     Ok((*backup, bytes))
@@ -124,7 +126,8 @@ fn report(backup: &mut Incoming, bytes: u64, freshness: Freshness, started: Inst
     }
 }
 
-/// Writes a folder with a file for each shard. With `keep`, it's a new one in the folder `path`.
+/// Writes a directory with a file for each shard. With `keep`, it's a new one in the directory
+/// `path`.
 fn write_shards(
     shards: Vec<(Shard, Vec<Row>)>,
     path: &Path,
@@ -134,25 +137,25 @@ fn write_shards(
 ) -> Result<(), Failure> {
     let info = shards.iter().flat_map(|(_, rows)| rows).find_map(|(_, info)| info.as_ref().ok());
     let cluster = file_name(info.map_or("pontoon", |info| &info.cluster_name));
-    // The incomplete folder has a fixed name, so that a shard that stays down fills no disk.
+    // The incomplete directory has a fixed name, so that a shard that stays down fills no disk.
     let (target, incomplete) = match keep {
         Some(_) => (path.join(new_name(&cluster)), path.join(format!("{cluster}.{INCOMPLETE}"))),
         None => (path.to_owned(), path.with_added_extension(INCOMPLETE)),
     };
     let failed = |error| cannot_write(&target.display().to_string(), &error);
-    let mut folder = PartialFolder::create(&target).map_err(failed)?;
-    let received = folder.receive(shards, freshness);
-    if folder.files.is_empty() {
+    let mut directory = PartialDirectory::create(&target).map_err(failed)?;
+    let received = directory.receive(shards, freshness);
+    if directory.files.is_empty() {
         return received;
     }
     let mut findings = Findings::default();
-    for file in folder.files.iter().filter(|_| keep.is_some()) {
+    for file in directory.files.iter().filter(|_| keep.is_some()) {
         let found = verify_backup(&file.path)?.findings;
         findings.keys.extend(found.keys);
         findings.leftover = findings.leftover.or(found.leftover);
     }
-    folder.complete(if received.is_ok() { &target } else { &incomplete }).map_err(failed)?;
-    for file in &mut folder.files {
+    directory.complete(if received.is_ok() { &target } else { &incomplete }).map_err(failed)?;
+    for file in &mut directory.files {
         report(&mut file.source, file.bytes, freshness, started);
     }
     received.map_err(|failure| {
@@ -164,10 +167,11 @@ fn write_shards(
     keep.map_or(Ok(()), |keep| replace_old(&target, &cluster, &findings, keep))
 }
 
-/// Writes the backup to a new file in a folder, verifies it, and removes the oldest backups there.
-fn write_into(folder: &Path, backup: &mut Incoming, keep: u16) -> Result<u64, Failure> {
+/// Writes the backup to a new file in a directory, verifies it, and removes the oldest backups
+/// there.
+fn write_into(directory: &Path, backup: &mut Incoming, keep: u16) -> Result<u64, Failure> {
     let cluster = file_name(&backup.cluster);
-    let path = folder.join(new_name(&cluster));
+    let path = directory.join(new_name(&cluster));
     let mut findings = Findings::default();
     let bytes = write_file(&path, backup, |partial| {
         findings = verify_backup(partial)?.findings;
@@ -181,16 +185,16 @@ fn new_name(cluster: &str) -> String {
     format!("{cluster}-{}{EXTENSION}", time.trim_end_matches('Z').replace(['T', ':'], "-"))
 }
 
-/// Names a new backup, and removes the oldest ones next to it unless it has damaged keys.
+/// Names a new backup, and removes the oldest ones next to it unless it has corrupted keys.
 fn replace_old(new: &Path, cluster: &str, findings: &Findings, keep: u16) -> Result<(), Failure> {
     output::print_line(new.display());
-    // Old backups may have the last good values of damaged keys.
+    // Old backups may have the last good values of corrupt keys.
     check_findings(findings, "remove them with DEL. The backup is complete, and no old one was removed")?;
-    let (folder, name) = new.parent().zip(new.file_name()).expect("the backup is in a directory");
-    remove_old(folder, cluster, &name.to_string_lossy(), keep.into()).map_err(|error| {
+    let (directory, name) = new.parent().zip(new.file_name()).expect("the backup is in a directory");
+    remove_old(directory, cluster, &name.to_string_lossy(), keep.into()).map_err(|error| {
         Failure::new(format_args!(
             "the backup is complete, but old ones can't be removed from {}: {error}",
-            folder.display()
+            directory.display()
         ))
     })
 }
@@ -206,9 +210,9 @@ fn file_name(cluster: &str) -> String {
 
 /// Removes all but the newest `keep` backups of the cluster, and unfinished files that aren't newer
 /// than the removed backups. Always keeps `latest`.
-fn remove_old(folder: &Path, cluster: &str, latest: &str, keep: usize) -> io::Result<()> {
+fn remove_old(directory: &Path, cluster: &str, latest: &str, keep: usize) -> io::Result<()> {
     let mut names = Vec::new();
-    for entry in fs::read_dir(folder)? {
+    for entry in fs::read_dir(directory)? {
         names.extend(entry?.file_name().into_string().ok());
     }
     names.retain(|name| name != latest && is_backup_of(cluster, complete_name(name)));
@@ -217,7 +221,7 @@ fn remove_old(folder: &Path, cluster: &str, latest: &str, keep: usize) -> io::Re
     // `latest` isn't in this list, because its name may not be the newest: the clock may have been
     // wrong during an earlier backup.
     let Some(newest_removed) = complete.rev().nth(keep - 1) else { return Ok(()) };
-    let mut removed = names.iter().filter(|name| *name <= newest_removed).map(|name| folder.join(name));
+    let mut removed = names.iter().filter(|name| *name <= newest_removed).map(|name| directory.join(name));
     let remove = |path: PathBuf| if path.is_dir() { fs::remove_dir_all(path) } else { fs::remove_file(path) };
     removed.try_for_each(remove)
 }
@@ -263,9 +267,9 @@ mod tests {
 
     #[test]
     fn only_old_backups_of_the_same_cluster_are_removed() {
-        let folder = tempfile::tempdir().unwrap();
+        let directory = tempfile::tempdir().unwrap();
         let names = || {
-            let names = fs::read_dir(folder.path()).unwrap().map(|entry| entry.unwrap().file_name());
+            let names = fs::read_dir(directory.path()).unwrap().map(|entry| entry.unwrap().file_name());
             let mut names: Vec<String> = names.map(|name| name.into_string().unwrap()).collect();
             names.sort();
             names
@@ -281,15 +285,15 @@ mod tests {
         let interrupted = [1, 4].map(|day| backup("orders", day) + ".0a1b2c3d" + PARTIAL);
         let backups = [1, 2, 3, 4, 5].map(|day| backup("orders", day));
         for name in others.iter().chain(&interrupted).chain(&backups) {
-            fs::write(folder.path().join(name), "").unwrap();
+            fs::write(directory.path().join(name), "").unwrap();
         }
-        remove_old(folder.path(), "orders", &backups[4], 3).unwrap();
+        remove_old(directory.path(), "orders", &backups[4], 3).unwrap();
         let mut left = [&others[..], &interrupted[1..], &backups[2..]].concat();
         left.sort();
         assert_eq!(names(), left);
 
         // The clock was wrong before, and the latest backup seems to be the oldest.
-        remove_old(folder.path(), "orders", &backups[2], 1).unwrap();
+        remove_old(directory.path(), "orders", &backups[2], 1).unwrap();
         assert!(names().contains(&backups[2]) && !names().contains(&backups[4]));
     }
 }

@@ -16,7 +16,7 @@ use pontoon_cli_support::{
 };
 use serde_json::{Value as Json, json};
 
-use super::{cluster::AdminClient, definitions, examination};
+use super::{cluster::AdminClient, examination, metadata};
 use crate::args::{DoctorArgs, SlowArgs};
 
 pub fn doctor(args: DoctorArgs) -> Result<(), Failure> {
@@ -42,7 +42,7 @@ pub fn doctor(args: DoctorArgs) -> Result<(), Failure> {
             )),
         }
     }
-    problems.extend(definitions::examine(&answering));
+    problems.extend(metadata::examine(&answering));
     // As in a server's advice, the command must not go to whatever runs on the default ports.
     if let Some(server) = answering.first().and_then(|shard| shard.servers.first()) {
         problems

@@ -17,7 +17,7 @@ use pontoon_cli_support::{
 };
 use pontoon_resp::cluster::{Shards, check_coverage};
 
-use super::{cluster::AdminClient, definitions};
+use super::{cluster::AdminClient, metadata};
 
 pub fn run(args: CallArgs) -> Result<(), Failure> {
     let timeout = args.timeout.0;
@@ -62,7 +62,7 @@ pub fn run(args: CallArgs) -> Result<(), Failure> {
         Ok(())
     });
     shards::all_of(&shards, met)?;
-    clusters[0].wait_until(|_| match definitions::examine(&shards).pop() {
+    clusters[0].wait_until(|_| match metadata::examine(&shards).pop() {
         Some(problem) => Err(Unmet::Because(problem.sentence)),
         None => Ok(()),
     })

@@ -16,8 +16,9 @@ pub fn completions(args: CompletionsArgs) -> Result<(), Failure> {
 
 pub fn man(args: ManArgs) -> Result<(), Failure> {
     let write = || -> io::Result<()> {
-        fs::create_dir_all(&args.folder)?;
-        clap_mangen::generate_to(Cli::command(), &args.folder)
+        fs::create_dir_all(&args.directory)?;
+        clap_mangen::generate_to(Cli::command(), &args.directory)
     };
-    write().map_err(|error| Failure::new(format_args!("cannot write to {}: {error}", args.folder.display())))
+    write()
+        .map_err(|error| Failure::new(format_args!("cannot write to {}: {error}", args.directory.display())))
 }

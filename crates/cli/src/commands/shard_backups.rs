@@ -12,12 +12,12 @@ use pontoon_resp::cluster::{ShardId, check_coverage};
 use pontoon_server::GROUP;
 use pontoon_storage::backup::{self, BackupReader, Header};
 
-/// Reads the headers of the files in a folder, and returns the file of each shard.
+/// Reads the headers of the files in a directory, and returns the file of each shard.
 ///
 /// # Errors
 ///
 /// A header can't be read, or the files aren't those of one cluster with each slot once.
-pub fn check(folder: &Path, files: &[PathBuf]) -> Result<BTreeMap<ShardId, PathBuf>, Failure> {
+pub fn check(directory: &Path, files: &[PathBuf]) -> Result<BTreeMap<ShardId, PathBuf>, Failure> {
     let read = |path: &PathBuf| -> Result<Header, backup::Error> {
         Ok(BackupReader::new(BufReader::new(File::open(path)?), GROUP)?.header().clone())
     };
@@ -27,12 +27,12 @@ pub fn check(folder: &Path, files: &[PathBuf]) -> Result<BTreeMap<ShardId, PathB
     if let Some(other) = headers.iter().position(|header| cluster(header) != cluster(&headers[0])) {
         let (one, other) = (files[0].display(), files[other].display());
         return Err(unusable(
-            folder,
+            directory,
             &format_args!("{one} and {other} are from different clusters: move one away"),
         ));
     }
     check_coverage(headers.iter().map(Header::slots)).map_err(|coverage| {
-        unusable(folder, &format_args!("{coverage}: use another backup, or name the file of one shard"))
+        unusable(directory, &format_args!("{coverage}: use another backup, or name the file of one shard"))
     })?;
     Ok(headers.iter().map(|header| header.slots().shard()).zip(files.iter().cloned()).collect())
 }

@@ -89,7 +89,7 @@ fn attempt(shard: &mut Shard, at: Slot, args: &SplitArgs, deadline: Instant) -> 
     };
     let mut has_canceled = false;
     let has_committed = || match check_parent(shard, at, begun) {
-        Err(Unmet::Because(_)) if !args.skip_logins && check::check_visitors(shard).is_err() => {
+        Err(Unmet::Because(_)) if !args.skip_logins && check::check_companions(shard).is_err() => {
             has_canceled |= client(shard).call(&["PONTOON", "SPLIT", "CANCEL"]).is_ok();
             // The split may have been committed first.
             check_parent(shard, at, begun)

@@ -19,9 +19,9 @@ use serde_json::json;
 
 use super::{
     cluster::AdminClient,
-    definitions, diagnosis,
+    diagnosis,
     examination::{self, DOCTOR},
-    pins,
+    metadata, pins,
 };
 use crate::args::StatusArgs;
 
@@ -40,10 +40,10 @@ pub fn run(args: StatusArgs) -> Result<(), Failure> {
     let rows = ask_all(args.client.servers, &access);
     let shards = match conflict(&rows) {
         Some(_) => vec![(Shard::unsharded(Vec::new(), access), rows)],
-        None => shards::survey(rows, &access)?,
+        None => shards::discover(rows, &access)?,
     };
     let reports = shards::in_parallel(shards, |(shard, rows)| Report::ask(shard, rows));
-    let behind = definitions::problems(reports.iter().map(|report| &report.rows));
+    let behind = metadata::problems(reports.iter().map(|report| &report.rows));
     let text: String = match args.json {
         true => reports.iter().map(Report::to_json).collect(),
         false => shards::in_parallel(&reports, Report::describe).concat() + &summary(&reports, &behind),
@@ -164,8 +164,8 @@ pub fn conflict(rows: &[Row]) -> Option<String> {
         let in_one_shard = one.slots.shard() == two.slots.shard();
         one.cluster_name != two.cluster_name
             || matches!((&one.cluster_id, &two.cluster_id), (Some(one), Some(two)) if one != two)
-            || in_one_shard && one.founders != two.founders
-            || in_one_shard && one.node_id == two.node_id && one.folder_id != two.folder_id
+            || in_one_shard && one.initial_members != two.initial_members
+            || in_one_shard && one.node_id == two.node_id && one.directory_id != two.directory_id
     };
     let ((one, _), (two, _)) = pairs.into_iter().find(|((_, one), (_, two))| are_apart(one, two))?;
     Some(format!(

@@ -17,7 +17,7 @@ use pontoon_resp::{
     cluster::{ShardId, Slot},
 };
 use pontoon_server::{ClusterSettings, Settings, TlsFiles};
-use pontoon_wire::handshake::Program;
+use pontoon_wire::handshake::Build;
 
 use super::{RawSettings, members};
 
@@ -36,7 +36,7 @@ pub fn check(raw: RawSettings) -> Result<Settings, String> {
         .ok_or("no data directory is given: set --data DIR")?;
     let defaults = defaults(&raw, data.clone())?;
     let listen = address("--listen", raw.listen.clone().unwrap_or(defaults.listen), true)?;
-    let (node, founders, peer_listen) = founders(&raw, defaults.peer_listen)?;
+    let (node, initial_members, peer_listen) = initial_members(&raw, defaults.peer_listen)?;
     if listen == peer_listen {
         return Err(format!("--listen and --peer-listen are both {listen}: use two different ports"));
     }
@@ -66,7 +66,7 @@ pub fn check(raw: RawSettings) -> Result<Settings, String> {
     let (join, advertise) = contacts(&raw, &peer_listen)?;
     let shard = shard(&raw)?;
     let (heartbeat_ticks, election_ticks) = ticks(&raw, defaults.heartbeat_ticks, defaults.election_ticks)?;
-    let secrets = cluster_secrets(&raw, &founders, &peer_listen, password.is_some())?;
+    let secrets = cluster_secrets(&raw, &initial_members, &peer_listen, password.is_some())?;
     let mut secrets = secrets.lines().map(str::to_string);
     Ok(Settings {
         node,
@@ -74,7 +74,7 @@ pub fn check(raw: RawSettings) -> Result<Settings, String> {
             name: cluster_name(&raw.cluster_name.clone().unwrap_or(defaults.cluster.name))?,
             secret: secrets.next().unwrap_or_default(),
             other_secrets: secrets.collect(),
-            founders,
+            initial_members,
             limits: raw.limits.limits(),
             given_limits: raw.limits.settings(),
         },
@@ -84,7 +84,7 @@ pub fn check(raw: RawSettings) -> Result<Settings, String> {
         shard,
         for_split: raw.for_split,
         advertise,
-        program: if raw.as_next_release { Program::next_release() } else { Program::default() },
+        program: if raw.as_next_release { Build::next_release() } else { Build::default() },
         fault_hang_file: raw.fault_hang_file.map(|file| data.join(file)),
         data,
         tls,
@@ -157,7 +157,7 @@ pub fn cluster_name(name: &str) -> Result<String, String> {
 }
 
 /// Returns this server's id, the initial members of its cluster, and this server's peer address.
-fn founders(
+fn initial_members(
     raw: &RawSettings,
     default: String,
 ) -> Result<(NodeId, BTreeMap<NodeId, String>, String), String> {
@@ -170,7 +170,7 @@ fn founders(
     }
     let members = match raw.cluster.clone() {
         Some(members) => members.into_map(),
-        // This server is the only founder, so no other founder needs its address.
+        // This server is the only initial member, so no other initial member needs its address.
         None => BTreeMap::from([(raw.id.unwrap_or(1), String::new())]),
     };
     let names = members.keys().map(u64::to_string).collect::<Vec<_>>().join(", ");

@@ -14,7 +14,7 @@ use pontoon_cli_support::args::SERVERS_DEFAULT;
 use pontoon_resp::cluster::ShardId;
 use pontoon_server::Settings;
 
-use super::folder::Entrance;
+use super::directory::Entrance;
 use crate::args::{self, Cli, UpArgs};
 
 /// The layout of a cluster. Server `n` has the ports `port + n - 1` and `peer_port + n - 1`, and
@@ -154,8 +154,8 @@ impl Plan {
             settings.push(("--memory-bytes", bytes.to_string().into()));
         }
         match entrance {
-            Entrance::Founder { founders } => {
-                let members = (1..=u64::from(founders)).map(|node| format!("{node}={}", peer(node)));
+            Entrance::InitialMember { initial_members } => {
+                let members = (1..=u64::from(initial_members)).map(|node| format!("{node}={}", peer(node)));
                 settings.extend([
                     ("--id", node.to_string().into()),
                     ("--cluster", members.collect::<Vec<_>>().join(",").into()),
@@ -219,10 +219,10 @@ mod tests {
         assert_eq!(plan.majority(), 2);
         assert!(plan.client_options().ends_with("--servers 127.0.0.1:7101,127.0.0.1:7102,127.0.0.1:7103"));
         let args = |entrance| plan.serve_args(2, "c", Path::new("s"), entrance);
-        let founder = args(Entrance::Founder { founders: 3 });
+        let initial_member = args(Entrance::InitialMember { initial_members: 3 });
         assert!(
-            founder.contains(&"1=127.0.0.1:8101,2=127.0.0.1:8102,3=127.0.0.1:8103".into()),
-            "{founder:?}"
+            initial_member.contains(&"1=127.0.0.1:8101,2=127.0.0.1:8102,3=127.0.0.1:8103".into()),
+            "{initial_member:?}"
         );
         assert!(args(Entrance::Joins).contains(&"127.0.0.1:8101,127.0.0.1:8103".into()));
     }

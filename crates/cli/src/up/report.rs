@@ -18,7 +18,7 @@ use pontoon_cli_support::{
 use serde_json::json;
 
 use super::{
-    folder::Folder,
+    directory::Directory,
     plan::Plan,
     supervisor::{Event, Supervisor},
 };
@@ -106,15 +106,15 @@ impl Shard {
 impl<'a> Report<'a> {
     pub fn new(
         plan: &'a Plan,
-        folder: &Folder,
+        directory: &Directory,
         proxy: SocketAddr,
         json: Option<File>,
         now: Instant,
     ) -> Report<'a> {
-        let names: BTreeSet<_> = plan.ids().map(|node| folder.shard_of(node)).collect();
+        let names: BTreeSet<_> = plan.ids().map(|node| directory.shard_of(node)).collect();
         let shard = |name| Shard {
             prefix: if plan.shards() > 1 { format!("shard {name}: ") } else { String::new() },
-            servers: plan.ids().filter(|node| folder.shard_of(*node) == name).collect(),
+            servers: plan.ids().filter(|node| directory.shard_of(*node) == name).collect(),
             leader: None,
             leader_seen: now,
             leaderless_printed: false,

@@ -12,7 +12,7 @@ use pontoon_cli_support::terminal::{failure::Failure, output};
 use pontoon_resp::cluster::{Pins, SlotRange};
 
 use super::{
-    folder::{Folder, Split},
+    directory::{Directory, Split},
     plan::Plan,
 };
 
@@ -51,8 +51,8 @@ impl Splitter {
         }
     }
 
-    pub fn is_done(&self, folder: &Folder) -> bool {
-        self.next_step(folder).is_none()
+    pub fn is_done(&self, directory: &Directory) -> bool {
+        self.next_step(directory).is_none()
     }
 
     /// Fails if a server's status shows that the pins can never be set.
@@ -69,14 +69,14 @@ impl Splitter {
         )))
     }
 
-    fn next_step(&self, folder: &Folder) -> Option<Step> {
+    fn next_step(&self, directory: &Directory) -> Option<Step> {
         let of_split = |split| if self.is_strict { Step::Split(split) } else { Step::Strict };
-        self.pins.map(Step::Pin).or_else(|| folder.next_split().map(of_split))
+        self.pins.map(Step::Pin).or_else(|| directory.next_split().map(of_split))
     }
 
     /// Begins or ends a step. Returns whether a shard has been split off.
-    pub fn poll(&mut self, now: Instant, plan: &Plan, folder: &mut Folder) -> Result<bool, Failure> {
-        let Some(step) = self.next_step(folder) else { return Ok(false) };
+    pub fn poll(&mut self, now: Instant, plan: &Plan, directory: &mut Directory) -> Result<bool, Failure> {
+        let Some(step) = self.next_step(directory) else { return Ok(false) };
         let failed = |error| Failure::new(format_args!("cannot run `pontoon {}`: {error}", step.command()));
         let Some(child) = &mut self.running else {
             if now >= self.next_attempt {
@@ -106,7 +106,7 @@ impl Splitter {
             Step::Pin(_) => self.pins = None,
             Step::Strict => self.is_strict = true,
             Step::Split(Split { child, .. }) => {
-                folder.mark_split(child).map_err(Failure::new)?;
+                directory.mark_split(child).map_err(Failure::new)?;
                 output::print_line(format_args!("shard {child} is split off"));
             }
         }

@@ -20,7 +20,7 @@ use nix::{
 };
 use pontoon_cli_support::terminal::failure::FAILED;
 
-use super::{folder::Folder, plan::Plan};
+use super::{directory::Directory, plan::Plan};
 
 /// The pause before the first restart. The pause doubles after each start in which the server
 /// didn't reply.
@@ -114,18 +114,18 @@ enum State {
 }
 
 /// The command line of a server. It depends on whether the server still has its data.
-fn serve_args(node: u64, plan: &Plan, folder: &mut Folder) -> io::Result<Vec<OsString>> {
-    let entrance = folder.entrance(node).map_err(io::Error::other)?;
-    Ok(plan.serve_args(node, folder.cluster_name(), &folder.secret_file(), entrance))
+fn serve_args(node: u64, plan: &Plan, directory: &mut Directory) -> io::Result<Vec<OsString>> {
+    let entrance = directory.entrance(node).map_err(io::Error::other)?;
+    Ok(plan.serve_args(node, directory.cluster_name(), &directory.secret_file(), entrance))
 }
 
 impl Supervisor {
-    pub fn start(plan: &Plan, folder: &mut Folder, restart: bool) -> Result<Supervisor, SpawnError> {
+    pub fn start(plan: &Plan, directory: &mut Directory, restart: bool) -> Result<Supervisor, SpawnError> {
         let executable = env::current_exe().map_err(|error| SpawnError { node: 1, error })?;
         let mut supervisor = Supervisor { members: BTreeMap::new(), executable, restart };
         for node in plan.ids() {
             let member = Member {
-                args: serve_args(node, plan, folder).map_err(|error| SpawnError { node, error })?,
+                args: serve_args(node, plan, directory).map_err(|error| SpawnError { node, error })?,
                 password: plan.password.clone(),
                 log: plan.log(node),
                 state: State::Early,
@@ -134,14 +134,14 @@ impl Supervisor {
             };
             supervisor.members.insert(node, member);
         }
-        supervisor.start_due(folder)?;
+        supervisor.start_due(directory)?;
         Ok(supervisor)
     }
 
     /// Starts the servers that have never run, and that aren't early.
-    pub fn start_due(&mut self, folder: &Folder) -> Result<(), SpawnError> {
+    pub fn start_due(&mut self, directory: &Directory) -> Result<(), SpawnError> {
         for (&node, member) in &mut self.members {
-            if matches!(member.state, State::Early) && !folder.is_early(node) {
+            if matches!(member.state, State::Early) && !directory.is_early(node) {
                 member.spawn(&self.executable).map_err(|error| SpawnError { node, error })?;
             }
         }
@@ -150,7 +150,13 @@ impl Supervisor {
 
     /// Restarts dead servers, and returns the events since the last call. If the cluster
     /// `was_ready`, its servers are restarted even after many failures.
-    pub fn poll(&mut self, now: Instant, was_ready: bool, plan: &Plan, folder: &mut Folder) -> Vec<Event> {
+    pub fn poll(
+        &mut self,
+        now: Instant,
+        was_ready: bool,
+        plan: &Plan,
+        directory: &mut Directory,
+    ) -> Vec<Event> {
         let mut events = Vec::new();
         for (&node, member) in &mut self.members {
             match &mut member.state {
@@ -162,7 +168,7 @@ impl Supervisor {
                     }
                 }
                 State::Pausing { until } if *until <= now => {
-                    let spawned = serve_args(node, plan, folder).and_then(|args| {
+                    let spawned = serve_args(node, plan, directory).and_then(|args| {
                         member.args = args;
                         member.spawn(&self.executable)
                     });
@@ -258,7 +264,7 @@ impl Member {
         if !self.replied {
             self.failed_starts += 1;
         }
-        // A damaged file or an invalid setting would stop the server again.
+        // A corrupt file or an invalid setting would stop the server again.
         let refused = !self.replied && status.code() == Some(FAILED.into());
         let give_up = refused || !was_ready && self.failed_starts >= FAILED_STARTS_MAX;
         let restarts_after = (restart && !give_up).then(|| restart_pause(self.failed_starts));
@@ -346,8 +352,8 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("log");
         assert_eq!(last_line(&path), None);
-        fs::write(&path, "first\npontoon: the folder is damaged\n\n").unwrap();
-        assert_eq!(last_line(&path).as_deref(), Some("the folder is damaged"));
+        fs::write(&path, "first\npontoon: the directory is corrupt\n\n").unwrap();
+        assert_eq!(last_line(&path).as_deref(), Some("the directory is corrupt"));
     }
 
     #[test]

@@ -20,7 +20,7 @@ const ATTEMPTS_MAX: u32 = 100;
 const SERVE_OPTIONS: [(&str, &str); 3] =
     [("--memory-bytes", "256MiB"), ("--snapshot-log-bytes", "8MiB"), ("--disk-reserve-bytes", "32MiB")];
 
-/// Sets the folder, the ports and the sizes. Dropping the result deletes the folder.
+/// Sets the directory, the ports and the sizes. Dropping the result deletes the directory.
 pub fn prepare(args: &mut UpArgs) -> Result<TempDir, Failure> {
     let servers = args.size * args.shards;
     args.port = free_ports(2 * servers)?;
@@ -31,13 +31,13 @@ pub fn prepare(args: &mut UpArgs) -> Result<TempDir, Failure> {
             args.serve_options.extend([flag.into(), value.into()]);
         }
     }
-    let folder = TempDir::with_prefix("pontoon-").map_err(|error| {
+    let directory = TempDir::with_prefix("pontoon-").map_err(|error| {
         Failure::new(format_args!(
             "cannot create a temporary directory: {error}; set TMPDIR to another place"
         ))
     })?;
-    args.dir = folder.path().to_owned();
-    Ok(folder)
+    args.dir = directory.path().to_owned();
+    Ok(directory)
 }
 
 /// Returns the first of `count` consecutive free ports. They're drawn at random, so clusters that

@@ -52,7 +52,7 @@ fn rewrite(path: &Path, change: impl Fn(&mut Origin, &mut Entry)) {
     forge(path, &compress(&cutter.cut().unwrap().encode(&origin)));
 }
 
-/// Damages an object in a way that no listing shows.
+/// Corrupts an object in a way that no listing shows.
 fn flip_bit(path: &Path) {
     let mut bytes = fs::read(path).unwrap();
     *bytes.iter_mut().nth_back(30).unwrap() ^= 1;
@@ -114,7 +114,7 @@ fn a_bad_object_is_named_and_leaves_no_data() {
 
 /// Waits until the doctor knows of a bad base, and a new one restores the data.
 fn await_repair(cluster: &Cluster, archive: &Archive, bad: &Path) {
-    cluster.wait_until("the doctor names it", || cluster.run(&["doctor"]).stdout.contains("damaged object"));
+    cluster.wait_until("the doctor names it", || cluster.run(&["doctor"]).stdout.contains("corrupt object"));
     cluster.wait_until("there's a new base", || archive.objects("base").iter().any(|base| base != bad));
     assert_eq!(archive.serve(&[]).call(&["GET", "counter"]), bulk("3"));
 }
@@ -130,7 +130,7 @@ fn a_running_archiver_reports_and_replaces_a_lost_base() {
 }
 
 #[test]
-fn retention_reports_and_replaces_a_damaged_base() {
+fn retention_reports_and_replaces_a_corrupt_base() {
     let cluster = Cluster::start(1, &PATIENT);
     let archive = filled(&cluster);
     let base = archive.objects("base").remove(0);
@@ -167,7 +167,7 @@ fn a_starting_archiver_replaces_an_emptied_base() {
 }
 
 #[test]
-fn good_objects_replace_a_damaged_segment_and_base() {
+fn good_objects_replace_a_corrupt_segment_and_base() {
     let cluster = Cluster::start(1, &PATIENT);
     let archive = filled(&cluster);
     let segment = archive.objects("log").pop().unwrap();

@@ -1,4 +1,4 @@
-//! Archivers that are killed, that lose their server or their folder, or that come too late.
+//! Archivers that are killed, that lose their server or their directory, or that come too late.
 
 use std::fs;
 
@@ -121,14 +121,14 @@ fn an_archiver_ends_if_only_another_cluster_answers() {
 fn the_spool_bridges_an_outage_that_the_log_does_not() {
     let cluster = Cluster::start(1, &SHORT_LOG);
     let archive = Archive::of(&cluster);
-    // A link is replaced atomically, so the archiver can't create the folder again.
-    let (folder, link) = (cluster.path("folder"), cluster.path("link"));
+    // A link is replaced atomically, so the archiver can't create the directory again.
+    let (directory, link) = (cluster.path("directory"), cluster.path("link"));
     let point_at = |target: &std::path::Path| {
         std::os::unix::fs::symlink(target, &link).unwrap();
         fs::rename(&link, &archive.path).unwrap();
     };
-    fs::create_dir(&folder).unwrap();
-    point_at(&folder);
+    fs::create_dir(&directory).unwrap();
+    point_at(&directory);
     let _archiver = archive.start(&cluster, &[]);
     point_at("/dev/null".as_ref());
     let before = cluster.figure(1, "raft_applied_index").unwrap();
@@ -139,7 +139,7 @@ fn the_spool_bridges_an_outage_that_the_log_does_not() {
         cluster.figure(1, "raft_trimmed_index") > Some(before + 5)
     });
     assert!(archive.log().contains("writing to the archive has failed"));
-    point_at(&folder);
+    point_at(&directory);
     archive.await_writes(&cluster);
     archive.run("verify", &[]).expect(0, &["intact"]);
 }
@@ -149,10 +149,10 @@ fn an_archiver_that_cannot_work_fails_with_advice() {
     let cluster = Cluster::start(1, &PATIENT);
     cluster.run(&["archive", "/dev/null/archive"]).expect(1, &["cannot write to /dev/null/archive"]);
     run(&["archive", "gs://bucket"]).expect(1, &["s3://BUCKET/NAME"]);
-    let folder = cluster.path("archive").display().to_string();
-    cluster.run(&["archive", &folder, "--spool", "/missing"]).expect(1, &["choose another --spool"]);
+    let directory = cluster.path("archive").display().to_string();
+    cluster.run(&["archive", &directory, "--spool", "/missing"]).expect(1, &["choose another --spool"]);
     assert_eq!(cluster.connect(1).ask("ACL SETUSER default -pontoon|log"), Reply::Ok);
-    cluster.run(&["archive", &folder]).expect(1, &["NOPERM", "pontoon|log"]);
+    cluster.run(&["archive", &directory]).expect(1, &["NOPERM", "pontoon|log"]);
 }
 
 #[test]

@@ -1,4 +1,4 @@
-//! Continuous backup to a folder. `testing/system/archive.py` tests S3.
+//! Continuous backup to a directory. `testing/system/archive.py` tests S3.
 
 mod bad_objects;
 mod faults;
@@ -21,7 +21,7 @@ const PATIENT: [&str; 2] = ["--request-timeout", "1m"];
 
 const ENDS: &str = "the archive ends at";
 
-/// The archive of a cluster, in a folder.
+/// The archive of a cluster, in a directory.
 struct Archive {
     path: PathBuf,
 }
@@ -66,9 +66,11 @@ impl Archive {
     /// The files of a kind, oldest first.
     fn objects(&self, kind: &str) -> Vec<PathBuf> {
         let clusters = fs::read_dir(&self.path).into_iter().flatten();
-        let folders = clusters.map(|cluster| cluster.unwrap().path().join("0").join(kind));
-        let mut objects: Vec<_> =
-            folders.filter(|folder| folder.is_dir()).flat_map(|folder| files(&folder, "")).collect();
+        let directories = clusters.map(|cluster| cluster.unwrap().path().join("0").join(kind));
+        let mut objects: Vec<_> = directories
+            .filter(|directory| directory.is_dir())
+            .flat_map(|directory| files(&directory, ""))
+            .collect();
         objects.retain(|path| path.extension().is_none_or(|extension| extension != "partial"));
         objects
     }

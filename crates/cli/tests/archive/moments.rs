@@ -71,14 +71,14 @@ fn a_time_gives_the_writes_and_lifetimes_of_that_time() {
     archive.await_writes(&cluster);
 
     let until = time(first_ms);
-    let deadline = |flags: &[&str]| {
+    let expiry = |flags: &[&str]| {
         let server = archive.serve(&[&["--until", &until], flags].concat());
         assert_eq!(server.call(&["GET", "key"]), bulk("first"));
-        let Reply::Integer(unix_ms) = server.call(&["PEXPIRETIME", "key"]) else { panic!("no deadline") };
+        let Reply::Integer(unix_ms) = server.call(&["PEXPIRETIME", "key"]) else { panic!("no expiry") };
         unix_ms as u64
     };
-    assert!(deadline(&[]) <= first_ms + 600_000);
-    assert!(deadline(&["--keep-ttls"]) > first_ms + 601_000);
+    assert!(expiry(&[]) <= first_ms + 600_000);
+    assert!(expiry(&["--keep-ttls"]) > first_ms + 601_000);
 }
 
 #[test]
@@ -198,15 +198,15 @@ fn lifetimes_count_from_the_moment_and_not_its_last_write() {
     let cluster = Cluster::start(1, &PATIENT);
     let archive = Archive::of(&cluster);
     let _archiver = archive.start(&cluster, &[]);
-    let deadline_ms = now_ms(&cluster, 1) + 600_000;
-    cluster.connect(1).ask(&format!("SET key value PXAT {deadline_ms}"));
+    let expiry_ms = now_ms(&cluster, 1) + 600_000;
+    cluster.connect(1).ask(&format!("SET key value PXAT {expiry_ms}"));
     archive.await_writes(&cluster);
     let last_ms = |kind| archive.objects(kind).last().map_or(0, |object| parse(object).last.unix_ms);
     wait_until("the cluster is idle", || last_ms("end") > last_ms("log") + 2_500);
 
     let until_ms = last_ms("end");
     let (_, data) = archive.restore(&["--until", &time(until_ms), "--keep-ttls"]);
-    let latest_ms = pontoon_archive::args::now_ms() + deadline_ms - until_ms;
+    let latest_ms = pontoon_archive::args::now_ms() + expiry_ms - until_ms;
     let reply = SingleServer::start(&data, &PATIENT).call(&["PEXPIRETIME", "key"]);
     assert!(matches!(reply, Reply::Integer(unix_ms @ 1..) if unix_ms as u64 <= latest_ms), "{reply:?}");
 }

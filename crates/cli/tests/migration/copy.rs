@@ -107,7 +107,7 @@ fn clients_never_get_a_part_of_a_key() {
 #[test]
 fn a_field_that_expires_during_a_copy_does_not_stay() {
     let (source, target) = (start_cluster(), start_cluster());
-    // One field expires each millisecond, so some do between their page and their deadlines.
+    // One field expires each millisecond, so some do between their page and their expiries.
     let fill = "redis.call('HSET', 'h', 'lasting', 1) \
                 for i = 1, 5000 do redis.call('HSETEX', 'h', 'PX', i, 'FIELDS', 1, i, i) end";
     assert_eq!(source.connect(1).call(&["EVAL", fill, "0"]), Reply::Nil);

@@ -21,7 +21,7 @@ pub(crate) fn field(name: &str, value: &str) -> Vec<u8> {
     [vec![250], string(name), string(value)].concat()
 }
 
-pub(crate) fn deadline(unix_ms: &str) -> Vec<u8> {
+pub(crate) fn expiry(unix_ms: &str) -> Vec<u8> {
     [&[252][..], &unix_ms.parse::<u64>().unwrap().to_le_bytes()].concat()
 }
 

@@ -36,13 +36,13 @@ fn an_export_loses_nothing_unless_that_is_accepted() {
         stream("nameless") + "XREADGROUP GROUP g  STREAMS nameless >; XNACK nameless g FAIL IDS 1 2-1",
     ];
     run(&mut cluster.connect(1), &commands.concat());
-    let (folder, file) = (cluster.folder.path(), cluster.path("dump.rdb"));
+    let (directory, file) = (cluster.directory.path(), cluster.path("dump.rdb"));
     for (program, count) in [(Program::Redis70, "something: 4;"), (Program::Valkey9, "something: 3;")] {
         fs::write(&file, "old").unwrap();
         let export = ["export", "dump.rdb", "--for", program.name(), "--accept-loss"];
         let named = ["\"once\": the stream forgets", "\"released\": entries", "\"nameless\": entries"];
         pontoon(&cluster, &export[..4]).expect(1, &named).expect(1, &[count, "--accept-loss"]);
-        assert_eq!((fs::read(&file).unwrap(), files(folder, ".partial")), (b"old".to_vec(), Vec::new()));
+        assert_eq!((fs::read(&file).unwrap(), files(directory, ".partial")), (b"old".to_vec(), Vec::new()));
 
         pontoon(&cluster, &export).expect(0, &named);
         let Some(server) = program.start(Some(&file)) else { continue };

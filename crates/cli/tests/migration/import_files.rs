@@ -13,7 +13,7 @@ use pontoon_resp::Reply;
 
 use super::{
     data::{LATER, LIBRARY, run},
-    encode::{command, commands, counted, deadline, field, file, key, listpack, payload, string},
+    encode::{command, commands, counted, expiry, field, file, key, listpack, payload, string},
     pontoon, start_cluster,
 };
 use crate::support::{Cluster, Ended, eventually};
@@ -51,7 +51,7 @@ pub(crate) fn import(cluster: &Cluster, bytes: &[u8], options: &[&str]) -> Ended
 #[test]
 fn files_of_redis_6_2_and_7_4_and_8_6_are_imported() {
     let (cluster, long) = (start_cluster(), "x".repeat(100));
-    for (version, deadlines) in
+    for (version, expiries) in
         [("6.2.6", ["-1"; 2]), ("7.4.7", [LATER, "33177117420001"]), ("8.6.2", [LATER, "33177117420001"])]
     {
         let path =
@@ -70,8 +70,8 @@ fn files_of_redis_6_2_and_7_4_and_8_6_are_imported() {
                 ("SMEMBERS set", "a"),
                 ("HGETALL hash", "f v"),
                 ("HGETALL wide", &format!("f {long}")),
-                ("HPEXPIRETIME hash FIELDS 1 f", deadlines[0]),
-                ("HPEXPIRETIME wide FIELDS 1 f", deadlines[1]),
+                ("HPEXPIRETIME hash FIELDS 1 f", expiries[0]),
+                ("HPEXPIRETIME wide FIELDS 1 f", expiries[1]),
                 ("ZRANGE sorted 0 -1 WITHSCORES", "a 1.5"),
                 ("ZRANGE long 0 -1 WITHSCORES", &format!("{long} -inf")),
                 ("XPENDING stream g", "1 1-1 1-1 c 1"),
@@ -139,7 +139,7 @@ fn old_and_rare_records_are_imported() {
 }
 
 #[test]
-fn a_deadline_belongs_to_the_next_key_whatever_comes_first() {
+fn an_expiry_belongs_to_the_next_key_whatever_comes_first() {
     let cluster = start_cluster();
     let others = [
         field("mvcc-tstamp", "1"),
@@ -154,9 +154,9 @@ fn a_deadline_belongs_to_the_next_key_whatever_comes_first() {
     let mut records = Vec::new();
     for (number, other) in others.iter().enumerate() {
         let key = |name| key(0, &format!("{name}{number}"), &string("v"));
-        records.extend([deadline(LATER), other.clone(), key("session"), key("plain")]);
-        records.extend([deadline("1"), other.clone(), key("expired")]);
-        records.extend([deadline("1"), other.clone(), key("skipped"), key("kept")]);
+        records.extend([expiry(LATER), other.clone(), key("session"), key("plain")]);
+        records.extend([expiry("1"), other.clone(), key("expired")]);
+        records.extend([expiry("1"), other.clone(), key("skipped"), key("kept")]);
     }
     import(&cluster, &file("REDIS0009", &records), &["--skip", "skipped*"]).expect(0, &[]);
     for number in 0..others.len() {
@@ -192,7 +192,7 @@ fn all_that_a_file_has_and_the_import_drops_is_named() {
 
 /// A small hash is one `RESTORE`, and a large one goes in pieces.
 #[test]
-fn a_hash_of_any_size_keeps_deadlines_of_any_distance() {
+fn a_hash_of_any_size_keeps_expiries_of_any_distance() {
     let (cluster, mut records, mut reads) = (start_cluster(), Vec::new(), Vec::new());
     for len in [1, 3 << 20] {
         for ms in [(1 << 46) - 1, 1 << 46, 1 << 48, i64::MAX] {
@@ -216,17 +216,17 @@ fn a_hash_of_any_size_keeps_deadlines_of_any_distance() {
 fn a_bad_file_is_refused_before_the_first_write() {
     let cluster = start_cluster();
     let first = key(0, "first", &string("value"));
-    let sound = file("REDIS0012", &[first.clone(), key(1, "list", &counted(2, |_| string("element")))]);
+    let valid = file("REDIS0012", &[first.clone(), key(1, "list", &counted(2, |_| string("element")))]);
     let with = |record: &[u8]| file("REDIS0012", &[first.clone(), record.to_vec()]);
-    let mut flipped = sound.clone();
+    let mut flipped = valid.clone();
     flipped[18] ^= 1;
     for (bytes, reason) in [
         (b"hello, world".to_vec(), "neither an RDB file"),
         (vec![0x1f, 0x8b, 8, 0], "gunzip"),
         (vec![0x28, 0xb5, 0x2f, 0xfd], "unzstd"),
         (Vec::new(), "cut off"),
-        (sound[..sound.len() - 12].to_vec(), "offset 22, database 0, key \"list\": the data is cut off"),
-        (sound[..sound.len() - 1].to_vec(), "cut off"),
+        (valid[..valid.len() - 12].to_vec(), "offset 22, database 0, key \"list\": the data is cut off"),
+        (valid[..valid.len() - 1].to_vec(), "cut off"),
         (flipped, "checksum"),
         (with(&[&[245][..], &string("no library")].concat()), "a library doesn't load"),
         (commands("EVAL return 0"), "a script can't be repeated"),
@@ -236,22 +236,22 @@ fn a_bad_file_is_refused_before_the_first_write() {
         (with(&key(0, "long", &[0x81, 1, 0, 0, 0, 0, 0, 0, 0])), "key \"long\": the data is cut off"),
         (
             with(&key(0, "packed", &[0xc3, 1, 0x81, 1, 0, 0, 0, 0, 0, 0, 0, 0])),
-            "compressed string is damaged",
+            "compressed string is corrupt",
         ),
         (with(&[246]), "release candidates of Redis 7.0: load the file with Redis 7.0"),
         (with(&key(6, "module", &[])), "key \"module\": a module's value has the format of the release"),
         ([with(&field("aof-preamble", "1")), b"rest".to_vec()].concat(), "no command"),
-        (sound.repeat(2), "a second RDB file follows"),
+        (valid.repeat(2), "a second RDB file follows"),
         (commands("SET a 1; MULTI; SET b 1"), "the last command is cut off"),
         (commands("SET a 1; BF.ADD seen 1"), "BF.ADD \"seen\": Pontoon doesn't have this command"),
     ] {
         import(&cluster, &bytes, &[]).expect(1, &["nothing was written", reason]);
     }
-    write(&cluster, "replica.rdb", &sound);
-    import(&cluster, &sound, &["replica.rdb"]).expect(1, &["key \"list\": an earlier file has this key"]);
+    write(&cluster, "replica.rdb", &valid);
+    import(&cluster, &valid, &["replica.rdb"]).expect(1, &["key \"list\": an earlier file has this key"]);
     assert!(words(cluster.connect(1).call(&["IMPORT", "STATUS"])).starts_with("state aborted"));
     expect(&cluster, &[("DBSIZE", "0"), ("SET own key", "OK")]);
-    import(&cluster, &sound, &[]).expect(1, &["the cluster has keys", "FLUSHALL"]);
+    import(&cluster, &valid, &[]).expect(1, &["the cluster has keys", "FLUSHALL"]);
     for option in ["--finish", "--abort"] {
         pontoon(&cluster, &["import", option]).expect(1, &["no import is open"]);
     }
@@ -293,35 +293,35 @@ fn a_check_names_all_that_would_not_fit() {
 }
 
 #[test]
-fn an_append_only_file_is_replayed_with_held_deadlines() {
+fn an_append_only_file_is_replayed_with_held_expiries() {
     let cluster = start_cluster();
-    fs::create_dir(cluster.path("folder")).unwrap();
+    fs::create_dir(cluster.path("directory")).unwrap();
     let manifest = "file a.2.incr.aof seq 2 type i startoffset 7\nfile a.1.base.rdb seq 1 type b\n\
         file a.1.incr.aof seq 1 type h\nfile a.3.incr.aof seq 3 type i\nfile a.4.incr.aof seq 4 type i\n";
-    write(&cluster, "folder/a.manifest", manifest.as_bytes());
-    write(&cluster, "folder/a.1.base.rdb", &file("REDIS0012", &[key(0, "lease", &string("1"))]));
+    write(&cluster, "directory/a.manifest", manifest.as_bytes());
+    write(&cluster, "directory/a.1.base.rdb", &file("REDIS0012", &[key(0, "lease", &string("1"))]));
     let first = commands(
         "SELECT 0; PEXPIREAT lease 1; MULTI; INCR lease; SELECT 3; RPUSH list a; EXEC; RPUSH list b",
     );
-    write(&cluster, "folder/a.2.incr.aof", &[b"#TS:1700000000\r\n", &first[..]].concat());
+    write(&cluster, "directory/a.2.incr.aof", &[b"#TS:1700000000\r\n", &first[..]].concat());
     write(
         &cluster,
-        "folder/a.3.incr.aof",
+        "directory/a.3.incr.aof",
         &commands("PERSIST lease; INCR list; SETRANGE after 99 x; APPEND after y"),
     );
-    write(&cluster, "folder/a.4.incr.aof", &[]);
-    pontoon(&cluster, &["import", "folder/a.2.incr.aof"]).expect(1, &["name its directory"]);
+    write(&cluster, "directory/a.4.incr.aof", &[]);
+    pontoon(&cluster, &["import", "directory/a.2.incr.aof"]).expect(1, &["name its directory"]);
     // The import stops in front of a command that exceeds a limit.
     run(&mut cluster.connect(1), "CONFIG SET value-bytes-max 100");
     for _ in 0..2 {
-        pontoon(&cluster, &["import", "folder"])
+        pontoon(&cluster, &["import", "directory"])
             .expect(1, &["database 0: APPEND \"after\": ERR string exceeds", "Raise that limit"]);
         expect(&cluster, &[("MGET lease list", "2 1"), ("SELECT 3", "OK"), ("LRANGE list 0 -1", "a b")]);
     }
-    pontoon(&cluster, &["status"]).expect(0, &["an import of folder is open"]);
+    pontoon(&cluster, &["status"]).expect(0, &["an import of directory is open"]);
     pontoon(&cluster, &["import", "--finish"]).expect(1, &["in the middle of its data"]);
-    pontoon(&cluster, &["import", "folder", "--skip", "after"]).expect(1, &["--restart"]);
-    pontoon(&cluster, &["import", "folder", "--skip", "after", "--restart"]).expect(0, &["imported"]);
+    pontoon(&cluster, &["import", "directory", "--skip", "after"]).expect(1, &["--restart"]);
+    pontoon(&cluster, &["import", "directory", "--skip", "after", "--restart"]).expect(0, &["imported"]);
     expect(
         &cluster,
         &[
@@ -378,13 +378,13 @@ fn a_check_accepts_exactly_what_the_import_does() {
     for (value_type, value, problem) in [
         (2, members(100, |at| at), None),
         (2, members(101, |at| at), Some("a value of 101 bytes")),
-        (2, members(1, |at| at / 2), Some("the value is damaged")),
+        (2, members(1, |at| at / 2), Some("the value is corrupt")),
         (19, stream(["1", "2"], &"v".repeat(47), &[2, 0]), None),
         (19, stream(["1", "2"], &"v".repeat(48), &[2, 0]), Some("a value of 102 bytes")),
         (19, stream(["1", "2"], "v", &[1, 0]), None),
-        (19, stream(["2", "1"], "v", &[2, 0]), Some("the value is damaged")),
-        (19, stream(["1", "2"], "v", &[&[2, 2], group, &[0], group, &[0]].concat()), Some("damaged")),
-        (19, stream(["1", "2"], "v", &[&[2, 1], group, &[2], consumer, consumer].concat()), Some("damaged")),
+        (19, stream(["2", "1"], "v", &[2, 0]), Some("the value is corrupt")),
+        (19, stream(["1", "2"], "v", &[&[2, 2], group, &[0], group, &[0]].concat()), Some("corrupt")),
+        (19, stream(["1", "2"], "v", &[&[2, 1], group, &[2], consumer, consumer].concat()), Some("corrupt")),
     ] {
         sources.push((file("REDIS0010", &[key(value_type, "k", &value)]), problem));
         sources.push((
@@ -418,7 +418,7 @@ fn an_import_continues_after_kills_inside_large_keys() {
     let mut cluster = Cluster::start(3, &["--request-timeout", "30s"]);
     let text: Vec<u8> = (0..3_000_000).map(|at| (at % 251) as u8).collect();
     let records = [
-        deadline(LATER),
+        expiry(LATER),
         field("mvcc-tstamp", "1"),
         key(1, "list", &counted(ELEMENTS, |number| string(number.to_string()))),
         key(4, "hash", &counted(ELEMENTS, |number| [string(format!("f{number}")), string("v")].concat())),
@@ -432,7 +432,8 @@ fn an_import_continues_after_kills_inside_large_keys() {
         let address = listener.local_addr().unwrap().to_string();
         let mut importer =
             crate::support::pontoon(&["import", "dump.rdb", "--timeout", "60s", "--servers", &address]);
-        let mut importer = importer.current_dir(cluster.folder.path()).stderr(Stdio::null()).spawn().unwrap();
+        let mut importer =
+            importer.current_dir(cluster.directory.path()).stderr(Stdio::null()).spawn().unwrap();
         let (client, server) =
             (listener.accept().unwrap().0, TcpStream::connect(("127.0.0.1", cluster.port(leader))).unwrap());
         thread::scope(|scope| {

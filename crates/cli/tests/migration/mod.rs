@@ -20,7 +20,7 @@ use crate::support::{Cluster, Ended};
 fn command(cluster: &Cluster, args: &[&str]) -> Command {
     cluster.watchdog.reset();
     let mut command = crate::support::pontoon(args);
-    command.args(["--servers", &cluster.addresses().join(",")]).current_dir(cluster.folder.path());
+    command.args(["--servers", &cluster.addresses().join(",")]).current_dir(cluster.directory.path());
     command
 }
 

@@ -12,7 +12,7 @@ use pontoon_resp::{Protocol, Reply, ReplyLimits, ReplyParser};
 
 use super::{
     data::{LATER, run},
-    encode::{commands, deadline, file, key, payload, string},
+    encode::{commands, expiry, file, key, payload, string},
     import_files::{expect, import},
     pontoon,
     server::Program,
@@ -43,7 +43,7 @@ fn documents_of_any_size_move_in_and_out() {
         }
         expect(cluster, &[("JSON.GET cbor", "[1,2]"), ("PEXPIRETIME array", LATER)]);
     };
-    let mut records = vec![document("cbor", 4, b"\x82\x01\x02"), document("later", 5, b"?"), deadline(LATER)];
+    let mut records = vec![document("cbor", 4, b"\x82\x01\x02"), document("later", 5, b"?"), expiry(LATER)];
     records.extend(texts.iter().map(|(name, text)| document(name, 3, text.as_bytes())));
     let ([first, second], bytes) = ([start_cluster(), start_cluster()], file("REDIS0014", &records));
     import(&first, &bytes, &[]).expect(1, &["key \"later\": it's a form of JSON", "nothing was written"]);

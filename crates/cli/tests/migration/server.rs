@@ -38,24 +38,24 @@ impl Program {
             Program::Redis88 => tools::redis_server(),
             Program::Valkey9 => tools::valkey_server(),
         }?;
-        let (folder, port) = (tempfile::tempdir().unwrap(), free_port());
+        let (directory, port) = (tempfile::tempdir().unwrap(), free_port());
         if let Some(file) = file {
-            fs::copy(file, folder.path().join("dump.rdb")).unwrap();
+            fs::copy(file, directory.path().join("dump.rdb")).unwrap();
         }
         let process = Process::spawn(
             Command::new(path)
                 .args(["--port", &port.to_string(), "--bind", "127.0.0.1", "--save", "", "--logfile", "log"])
                 .args(["--sanitize-dump-payload", "yes", "--repl-diskless-sync-delay", "0"])
-                .current_dir(folder.path())
+                .current_dir(directory.path())
                 .stdout(Stdio::null()),
         );
-        let mut server = Server { process, port, folder };
+        let mut server = Server { process, port, directory };
         let has_loaded = eventually(|| match server.process.child.try_wait().unwrap() {
             Some(_) => Some(false),
             None => (Connection::open(port).ok()?.try_call(&["PING"])? == Reply::Status("PONG".into()))
                 .then_some(true),
         });
-        let log = fs::read_to_string(server.folder.path().join("log")).unwrap_or_default();
+        let log = fs::read_to_string(server.directory.path().join("log")).unwrap_or_default();
         assert_eq!(has_loaded, Some(true), "{self:?} doesn't start:\n{log}");
         Some(server)
     }
@@ -65,7 +65,7 @@ impl Program {
 pub(crate) struct Server {
     process: Process,
     pub(crate) port: u16,
-    folder: TempDir,
+    directory: TempDir,
 }
 
 impl Server {
@@ -80,6 +80,6 @@ impl Server {
     /// Writes an RDB file, and returns its path.
     pub(crate) fn save(&self) -> PathBuf {
         assert_eq!(self.connect().call(&["SAVE"]), Reply::Ok);
-        self.folder.path().join("dump.rdb")
+        self.directory.path().join("dump.rdb")
     }
 }

@@ -15,11 +15,11 @@ use tempfile::TempDir;
 
 use crate::support::{Process, eventually, free_port};
 
-/// A `redis-server` with an empty folder. Dropping it ends the process.
+/// A `redis-server` with an empty directory. Dropping it ends the process.
 pub(crate) struct RedisServer {
     _process: Process,
     port: u16,
-    _folder: TempDir,
+    _directory: TempDir,
 }
 
 impl RedisServer {
@@ -31,15 +31,15 @@ impl RedisServer {
     /// Like [`RedisServer::start`], with additional flags.
     pub(crate) fn start_with(flags: &[&str]) -> Option<RedisServer> {
         let program = tools::redis_server()?;
-        let (folder, port) = (tempfile::tempdir().unwrap(), free_port());
+        let (directory, port) = (tempfile::tempdir().unwrap(), free_port());
         let process = Process::spawn(
             Command::new(program)
                 .args(["--port", &port.to_string(), "--save", "", "--bind", "127.0.0.1"])
                 .args(flags)
-                .current_dir(folder.path())
+                .current_dir(directory.path())
                 .stdout(Stdio::null()),
         );
-        let server = RedisServer { _process: process, port, _folder: folder };
+        let server = RedisServer { _process: process, port, _directory: directory };
         let connect = || TcpStream::connect(("127.0.0.1", port)).ok();
         eventually(connect).expect("redis-server accepts connections");
         Some(server)

@@ -12,7 +12,7 @@ const UNORDERED: [&str; 9] =
 const ORDERED_IF_SMALL: [&str; 5] = ["HGETALL", "HKEYS", "HVALS", "HSCAN", "ZSCAN"];
 /// Commands that reply a remaining time: it may differ by the time that the sequence takes.
 const REMAINING: [&str; 4] = ["TTL", "PTTL", "HTTL", "HPTTL"];
-/// Commands that can give a field a deadline. Redis then sorts a small hash by the deadlines.
+/// Commands that can give a field an expiry. Redis then sorts a small hash by the expiries.
 const EXPIRING_FIELDS: [&str; 6] = ["HEXPIRE", "HPEXPIRE", "HEXPIREAT", "HPEXPIREAT", "HSETEX", "HGETEX"];
 /// Commands that reply when entries of a stream were delivered: these numbers aren't compared.
 const DELIVERIES: [&str; 2] = ["XPENDING", "XINFO"];

@@ -1,4 +1,4 @@
-//! Clusters of server processes, with temporary folders and free ports.
+//! Clusters of server processes, with temporary directories and free ports.
 
 use std::{
     collections::BTreeMap,
@@ -23,9 +23,9 @@ use super::{Connection, Ended, Process, eventually, free_port, pontoon, run};
 
 /// A cluster of server processes. Dropping it kills them.
 pub struct Cluster {
-    /// The processes end before their folder is deleted.
+    /// The processes end before their directory is deleted.
     servers: Vec<Server>,
-    pub folder: TempDir,
+    pub directory: TempDir,
     /// The words in front of `serve`.
     program: Vec<String>,
     extra: Vec<String>,
@@ -38,7 +38,7 @@ struct Server {
     peer_port: u16,
     admin_port: u16,
     process: Option<Process>,
-    /// Whether it has joined the cluster, and isn't a founder.
+    /// Whether it has joined the cluster, and isn't an initial member.
     joined: bool,
 }
 
@@ -58,7 +58,7 @@ impl Cluster {
         cluster
     }
 
-    /// Prepares `total` servers, of which the first `count` are founders, and starts none.
+    /// Prepares `total` servers, of which the first `count` are initial members, and starts none.
     pub fn stopped(count: usize, total: usize, extra: &[&str]) -> Cluster {
         let server = |id| Server {
             id,
@@ -70,10 +70,10 @@ impl Cluster {
         };
         let servers = (1..=total).map(server).collect();
         let extra = extra.iter().map(|flag| flag.to_string()).collect();
-        let (folder, watchdog) = (tempfile::tempdir().unwrap(), Watchdog::start());
-        fs::write(folder.path().join("secret"), "0123456789abcdef").unwrap();
+        let (directory, watchdog) = (tempfile::tempdir().unwrap(), Watchdog::start());
+        fs::write(directory.path().join("secret"), "0123456789abcdef").unwrap();
         let program = vec![env!("CARGO_BIN_EXE_pontoon").to_string()];
-        Cluster { folder, servers, program, extra, watchdog }
+        Cluster { directory, servers, program, extra, watchdog }
     }
 
     /// Changes the command that runs `pontoon` for servers that are started later.
@@ -91,8 +91,8 @@ impl Cluster {
         if self.servers[id - 1].joined {
             return self.join(id);
         }
-        let founders = self.servers.iter().filter(|server| !server.joined);
-        self.restart_among(id, founders.map(|server| (server.id, server.peer_port)).collect());
+        let initial_members = self.servers.iter().filter(|server| !server.joined);
+        self.restart_among(id, initial_members.map(|server| (server.id, server.peer_port)).collect());
     }
 
     /// Starts a server that asks the others for a place in the cluster, if it has none yet.
@@ -124,7 +124,7 @@ impl Cluster {
 
     /// Starts a stopped server with these flags about its membership.
     pub fn spawn(&mut self, id: usize, membership: &[&str]) {
-        let log = self.folder.path().join(format!("server-{id}.log"));
+        let log = self.directory.path().join(format!("server-{id}.log"));
         let log = File::options().create(true).append(true).open(log).unwrap();
         let data = self.data(id);
         let server = &mut self.servers[id - 1];
@@ -135,7 +135,7 @@ impl Cluster {
                 .args(&self.program[1..])
                 .args(["serve", "--stop-on-stdin-eof"])
                 .args(["--data", data.to_str().unwrap()])
-                .args(["--secret-file", self.folder.path().join("secret").to_str().unwrap()])
+                .args(["--secret-file", self.directory.path().join("secret").to_str().unwrap()])
                 .args(["--listen", &format!("127.0.0.1:{}", server.port)])
                 .args(["--peer-listen", &format!("127.0.0.1:{}", server.peer_port)])
                 .args(["--admin-listen", &format!("127.0.0.1:{}", server.admin_port)])
@@ -228,9 +228,9 @@ impl Cluster {
         self.servers.iter().map(|server| server.id).collect()
     }
 
-    /// Returns the path of a file in the cluster's folder.
+    /// Returns the path of a file in the cluster's directory.
     pub fn path(&self, name: &str) -> PathBuf {
-        self.folder.path().join(name)
+        self.directory.path().join(name)
     }
 
     /// Returns a server's data directory.
@@ -361,7 +361,7 @@ impl Cluster {
     }
 
     pub fn log(&self, id: usize) -> String {
-        fs::read_to_string(self.folder.path().join(format!("server-{id}.log"))).unwrap_or_default()
+        fs::read_to_string(self.directory.path().join(format!("server-{id}.log"))).unwrap_or_default()
     }
 
     pub fn logs(&self) -> String {

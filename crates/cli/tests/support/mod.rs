@@ -60,9 +60,9 @@ impl Drop for SetOnDrop<'_> {
 }
 
 /// Writes a self-signed certificate for `host`, and its key. Returns the paths of both files.
-pub fn write_certificate(folder: &Path, host: &str) -> [String; 2] {
+pub fn write_certificate(directory: &Path, host: &str) -> [String; 2] {
     let CertifiedKey { cert, signing_key } = generate_simple_self_signed([host.to_string()]).unwrap();
-    let [certificate, key] = ["certificate.pem", "key.pem"].map(|name| folder.join(name));
+    let [certificate, key] = ["certificate.pem", "key.pem"].map(|name| directory.join(name));
     fs::write(&certificate, cert.pem()).unwrap();
     fs::write(&key, signing_key.serialize_pem()).unwrap();
     [certificate, key].map(|file| file.display().to_string())
@@ -90,16 +90,16 @@ pub fn free_ports(count: u16) -> u16 {
     panic!("no free port");
 }
 
-/// Returns the files in a folder with this ending, the newest last.
-pub fn files(folder: &Path, ending: &str) -> Vec<PathBuf> {
-    let entries = fs::read_dir(folder).unwrap().map(|entry| entry.unwrap().path());
+/// Returns the files in a directory with this ending, the newest last.
+pub fn files(directory: &Path, ending: &str) -> Vec<PathBuf> {
+    let entries = fs::read_dir(directory).unwrap().map(|entry| entry.unwrap().path());
     let mut files: Vec<PathBuf> =
         entries.filter(|path| path.is_file() && path.to_str().unwrap().ends_with(ending)).collect();
     files.sort();
     files
 }
 
-/// Returns the folder with a stopped or running server's current state.
+/// Returns the directory with a stopped or running server's current state.
 pub fn generation(data: &Path) -> PathBuf {
     let entries = fs::read_dir(data.join("state/1")).unwrap().map(|entry| entry.unwrap().path());
     entries.filter(|path| path.is_dir()).max().unwrap()
@@ -107,7 +107,7 @@ pub fn generation(data: &Path) -> PathBuf {
 
 /// Returns the files to which a server's memtables were flushed.
 pub fn tables(data: &Path) -> Vec<PathBuf> {
-    ["tables", "blob-tree/tables"].map(|folder| files(&generation(data).join(folder), "")).concat()
+    ["tables", "blob-tree/tables"].map(|directory| files(&generation(data).join(directory), "")).concat()
 }
 
 /// Returns a text that LZ4 can't make shorter.

@@ -111,7 +111,7 @@ const ROLES: [(Role, &str); 4] = [
 ];
 
 const CONDITIONS: [(Condition, &str); 3] =
-    [(Condition::Sound, "sound"), (Condition::Slow, "slow"), (Condition::Faulty, "faulty")];
+    [(Condition::Healthy, "healthy"), (Condition::Slow, "slow"), (Condition::Faulty, "faulty")];
 
 const APPLY_STATES: [(ApplyState, &str); 3] =
     [(ApplyState::Current, "current"), (ApplyState::Behind, "behind"), (ApplyState::LongWrite, "long-write")];
@@ -256,7 +256,7 @@ impl Notice {
                 requests: requests.iter().map(words).collect::<Option<_>>()?,
                 watched: changes(watched)?,
                 subscriptions: changes(subscriptions)?,
-                transaction: if let Boolean(is_sound) = transaction { Some(*is_sound) } else { None },
+                transaction: if let Boolean(is_healthy) = transaction { Some(*is_healthy) } else { None },
                 has_cache: *has_cache,
                 slots: number(slots)?,
             }),

@@ -3,7 +3,7 @@
 //!
 //! Unlike Redis, `DUMP` packs only the entries of streams, and not the elements of other small
 //! collections. Redis 7.0 and later versions can read the result. A hash whose fields have
-//! deadlines needs Redis 7.4, and a stream needs the version that has its features.
+//! expiries needs Redis 7.4, and a stream needs the version that has its features.
 
 pub mod export;
 mod output;
@@ -42,10 +42,10 @@ pub(crate) const SPECS: &[Spec] = &[
 
 /// Version of the format in Redis 7.0.
 const VERSION: Version = Version(10);
-/// Version of the format in Redis 7.4, the first with deadlines of fields.
-const VERSION_WITH_DEADLINES: Version = Version(12);
-/// Type of a hash whose fields have deadlines.
-const HASH_WITH_DEADLINES: u8 = 24;
+/// Version of the format in Redis 7.4, the first with expiries of fields.
+const VERSION_WITH_EXPIRIES: Version = Version(12);
+/// Type of a hash whose fields have expiries.
+const HASH_WITH_EXPIRIES: u8 = 24;
 
 pub(super) const BUSY_KEY: CommandError = CommandError::new("BUSYKEY Target key name already exists.");
 const BAD_PAYLOAD: CommandError = CommandError::new("ERR DUMP payload version or checksum are wrong");
@@ -86,8 +86,8 @@ pub(super) fn restore_libraries(
 
 /// Appends the footer of a payload: the version of the format, and the checksum.
 pub(crate) fn seal(payload: &mut Vec<u8>) {
-    let has_deadlines = payload.first() == Some(&HASH_WITH_DEADLINES);
-    rdb::seal(payload, if has_deadlines { VERSION_WITH_DEADLINES } else { VERSION });
+    let has_expiries = payload.first() == Some(&HASH_WITH_EXPIRIES);
+    rdb::seal(payload, if has_expiries { VERSION_WITH_EXPIRIES } else { VERSION });
 }
 
 /// `RESTORE key ttl payload [REPLACE] [ABSTTL] [IDLETIME seconds] [FREQ frequency]`
@@ -124,7 +124,7 @@ fn restore(call: &mut Call) -> Result<Reply, Failure> {
     }
     let ttl = integer(&args[1])?;
     let ttl = u64::try_from(ttl).map_err(|_| CommandError::new("ERR Invalid TTL value, must be >= 0"))?;
-    let deadline = (ttl > 0).then(|| match is_absolute {
+    let expiry = (ttl > 0).then(|| match is_absolute {
         true => call.clock().cluster_time(ttl),
         false => ClusterTime(call.now().0.saturating_add(ttl)),
     });
@@ -135,7 +135,7 @@ fn restore(call: &mut Call) -> Result<Reply, Failure> {
             call.write_sparse(opened, bitmap)?;
             true
         }
-        Restored::String(value) => return call.write_until(opened, &value, deadline).map(|()| Reply::Ok),
+        Restored::String(value) => return call.write_until(opened, &value, expiry).map(|()| Reply::Ok),
         Restored::Collection(collection) => {
             // All fields of a hash may have expired.
             let stays = collection.may_stay();
@@ -143,9 +143,9 @@ fn restore(call: &mut Call) -> Result<Reply, Failure> {
             stays
         }
     };
-    if deadline.is_some() && stays {
+    if expiry.is_some() && stays {
         let opened = call.open(&args[0])?;
-        call.set_deadline(opened, deadline)?;
+        call.set_expiry(opened, expiry)?;
     }
     Ok(Reply::Ok)
 }

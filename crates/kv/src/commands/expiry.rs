@@ -1,4 +1,4 @@
-//! Commands that read or change the deadlines of keys.
+//! Commands that read or change the expiries of keys.
 
 use super::strings::invalid_expire_time;
 use crate::{Call, ClusterTime, CommandError, Failure, Reply, exec::spec::*, redis::argv::integer};
@@ -22,7 +22,7 @@ pub(crate) const SPECS: &[Spec] = &[
         .summary("Returns the milliseconds until a key expires"),
     spec(87, "expiretime", 2, READS, FIRST, Reads, expiretime)
         .summary("Returns the Unix time at which a key expires"),
-    spec(88, "pexpiretime", 2, READS, FIRST, Reads, |call| time(call, |deadline, _| deadline))
+    spec(88, "pexpiretime", 2, READS, FIRST, Reads, |call| time(call, |expiry, _| expiry))
         .summary("Returns the Unix time in milliseconds at which a key expires"),
 ];
 
@@ -36,7 +36,7 @@ fn pexpire(call: &mut Call) -> Result<Reply, Failure> {
     change(call, 1, Some(now))
 }
 
-/// Conditions for a change of the deadline: the options `NX`, `XX`, `GT` and `LT` of `EXPIRE`.
+/// Conditions for a change of the expiry: the options `NX`, `XX`, `GT` and `LT` of `EXPIRE`.
 #[derive(Default)]
 struct Conditions {
     if_missing: bool,
@@ -83,44 +83,44 @@ impl Conditions {
     }
 }
 
-/// Sets a deadline that counts from `base`. Without a base, the argument is a Unix time.
+/// Sets an expiry that counts from `base`. Without a base, the argument is a Unix time.
 fn change(call: &mut Call, scale: i64, base: Option<ClusterTime>) -> Result<Reply, Failure> {
     let args = call.args();
     let conditions = Conditions::parse(call)?;
     let number = integer(&args[1])?;
-    let deadline = number.checked_mul(scale).and_then(|time| match base {
+    let expiry = number.checked_mul(scale).and_then(|time| match base {
         Some(base) => time.checked_add(base.0.cast_signed()),
         None => Some(time.saturating_add(call.clock().offset_ms)),
     });
-    let deadline = deadline.ok_or_else(|| invalid_expire_time(call))?;
+    let expiry = expiry.ok_or_else(|| invalid_expire_time(call))?;
     let opened = call.open(&args[0])?;
-    let old = opened.deadline().map(|old| old.0.cast_signed());
-    if !opened.exists() || !conditions.hold(old, deadline) {
+    let old = opened.expiry().map(|old| old.0.cast_signed());
+    if !opened.exists() || !conditions.hold(old, expiry) {
         return Ok(Reply::Integer(0));
     }
-    // A negative deadline becomes 0, which has also passed.
-    call.set_deadline(opened, Some(ClusterTime(deadline.max(0).cast_unsigned())))?;
+    // A negative expiry becomes 0, which has also passed.
+    call.set_expiry(opened, Some(ClusterTime(expiry.max(0).cast_unsigned())))?;
     Ok(Reply::Integer(1))
 }
 
 fn persist(call: &mut Call) -> Result<Reply, Failure> {
     let opened = call.open(&call.args()[0])?;
-    let has_deadline = opened.deadline().is_some();
-    if has_deadline {
-        call.set_deadline(opened, None)?;
+    let has_expiry = opened.expiry().is_some();
+    if has_expiry {
+        call.set_expiry(opened, None)?;
     }
-    Ok(Reply::Integer(has_deadline.into()))
+    Ok(Reply::Integer(has_expiry.into()))
 }
 
 fn expiretime(call: &mut Call) -> Result<Reply, Failure> {
-    time(call, |deadline, _| deadline.saturating_add(500) / 1000)
+    time(call, |expiry, _| expiry.saturating_add(500) / 1000)
 }
 
-/// Replies with a time that `compute` derives from the key's deadline in Unix time and its time to
+/// Replies with a time that `compute` derives from the key's expiry in Unix time and its time to
 /// live. Replies -2 if the key is missing, and -1 if it never expires.
 fn time(call: &mut Call, compute: fn(i64, i64) -> i64) -> Result<Reply, Failure> {
     let Some(head) = call.load(&call.args()[0])? else { return Ok(Reply::Integer(-2)) };
-    let Some(deadline) = head.deadline else { return Ok(Reply::Integer(-1)) };
-    let left_ms = deadline.0.saturating_sub(call.now().0);
-    Ok(Reply::Integer(compute(call.clock().unix_ms(deadline).cast_signed(), left_ms.cast_signed())))
+    let Some(expiry) = head.expiry else { return Ok(Reply::Integer(-1)) };
+    let left_ms = expiry.0.saturating_sub(call.now().0);
+    Ok(Reply::Integer(compute(call.clock().unix_ms(expiry).cast_signed(), left_ms.cast_signed())))
 }

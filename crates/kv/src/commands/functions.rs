@@ -18,7 +18,7 @@ use crate::{
     codec::{Decoder, Encoding, put_bytes},
     exec::spec::*,
     redis::argv::{Word, integer},
-    store::layout::{FUNCTION, LIBRARY, damaged},
+    store::layout::{FUNCTION, LIBRARY, corrupt},
 };
 
 pub(crate) const SPECS: &[Spec] = &[
@@ -70,7 +70,7 @@ pub(crate) struct FunctionRecord {
 
 impl FunctionRecord {
     pub(crate) fn load(record: Bytes) -> Result<FunctionRecord, StoreError> {
-        FunctionRecord::decode(record).map_err(|error| damaged("a function record", error))
+        FunctionRecord::decode(record).map_err(|error| corrupt("a function record", error))
     }
 }
 
@@ -118,7 +118,7 @@ pub(super) fn change(
     const NOT_OWNER: CommandError = CommandError::new(
         "ERR not executed: shard 0 owns the functions; send this there, or outside of sessions and transactions",
     );
-    if !call.owns_definitions() {
+    if !call.owns_metadata() {
         // An importer sends each shard the same functions.
         return if call.is_imported() { Ok(Reply::Ok) } else { Err(NOT_OWNER.into()) };
     }
@@ -180,7 +180,7 @@ fn libraries(call: &mut Call) -> Result<BTreeMap<Bytes, Vec<Function>>, Failure>
 
 fn text(call: &mut Call, library: &[u8]) -> Result<Bytes, Failure> {
     let text = call.system_record(LIBRARY, library)?;
-    Ok(text.ok_or_else(|| damaged("a function", "its library is missing"))?)
+    Ok(text.ok_or_else(|| corrupt("a function", "its library is missing"))?)
 }
 
 /// Adds a library, and replies with its name. As in Redis, only the error of `LOAD` has a `quote`.

@@ -12,7 +12,7 @@ use crate::{
         geohash::{Position, Shape},
         numbers::parse_double,
     },
-    store::layout::damaged,
+    store::layout::corrupt,
 };
 
 const READS: Class = class(&[READONLY]).of(Categories::GEO);
@@ -410,7 +410,7 @@ impl<'a> Search<'a> {
             false => (found.member, found.score),
         });
         let stored = SortedSet::build(call, members.collect())?
-            .ok_or_else(|| damaged("a sorted set", "a member occurs twice"))?;
+            .ok_or_else(|| corrupt("a sorted set", "a member occurs twice"))?;
         call.store(target, stored.len(), stored.close())
     }
 }

@@ -215,26 +215,26 @@ fn counted_fields<'a>(call: &Call<'a, '_>) -> Result<&'a [Bytes], CommandError> 
     }))
 }
 
-fn value_and_deadline(
+fn value_and_expiry(
     call: &mut Call,
     hash: &Hash,
     field: &[u8],
 ) -> Result<(Option<Bytes>, Option<ClusterTime>), Failure> {
     let Some(entry) = hash.find(call, field)? else { return Ok((None, None)) };
-    Ok((Some(hash.value(call, &entry)?), entry.deadline))
+    Ok((Some(hash.value(call, &entry)?), entry.expiry))
 }
 
 fn hincrby(call: &mut Call) -> Result<Reply, Failure> {
     let args = call.args();
     let delta = integer(&args[2])?;
     let (opened, mut hash) = open(call)?;
-    let (value, deadline) = value_and_deadline(call, &hash, &args[1])?;
+    let (value, expiry) = value_and_expiry(call, &hash, &args[1])?;
     let number = value.map_or(Some(0), |value| parse_integer(&value));
     let sum = number
         .ok_or(CommandError::new("ERR hash value is not an integer"))?
         .checked_add(delta)
         .ok_or(CommandError::new("ERR increment or decrement would overflow"))?;
-    hash.put(call, &args[1], &sum.to_string().into(), deadline)?;
+    hash.put(call, &args[1], &sum.to_string().into(), expiry)?;
     save(call, opened, hash)?;
     Ok(Reply::Integer(sum))
 }
@@ -246,12 +246,12 @@ fn hincrbyfloat(call: &mut Call) -> Result<Reply, Failure> {
         return Err(CommandError::new("ERR value is NaN or Infinity").into());
     }
     let (opened, mut hash) = open(call)?;
-    let (value, deadline) = value_and_deadline(call, &hash, &args[1])?;
+    let (value, expiry) = value_and_expiry(call, &hash, &args[1])?;
     let number = value.map_or(Some(Decimal::default()), |value| Decimal::parse(&value));
     let sum = number.ok_or(CommandError::new("ERR hash value is not a float"))?.add(delta);
     let sum = sum.ok_or(CommandError::new("ERR increment would produce NaN or Infinity"))?;
     let text = Bytes::from(sum.to_string());
-    hash.put(call, &args[1], &text, deadline)?;
+    hash.put(call, &args[1], &text, expiry)?;
     save(call, opened, hash)?;
     call.text(text)
 }

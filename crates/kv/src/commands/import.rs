@@ -2,7 +2,7 @@
 //!
 //! The source decides when a key expires, and an importer is always behind. If the cluster used its
 //! own clock, a lease that the source has extended would be gone before the extension arrives. So
-//! while an import is open, no deadline has passed for its operations, the reaper removes no
+//! while an import is open, no expiry has passed for its operations, the reaper removes no
 //! expired key, and all other writes are refused. Reads hide the keys that are due.
 //!
 //! Each change of the [`Import`] names its epoch. Beginning, continuing and ending an import raise
@@ -109,7 +109,7 @@ fn begin(call: &mut Call) -> Result<Reply, Failure> {
 }
 
 fn check_empty(call: &mut Call) -> Result<(), Failure> {
-    if call.has_keys()? || call.owns_definitions() && !call.system_names(LIBRARY)?.is_empty() {
+    if call.has_keys()? || call.owns_metadata() && !call.system_names(LIBRARY)?.is_empty() {
         return Err(CommandError::new("NOTEMPTY not executed: the cluster has keys or functions").into());
     }
     Ok(())
@@ -126,7 +126,7 @@ fn apply(call: &mut Call) -> Result<Reply, Failure> {
         let gap = CommandError::new("ERR not executed: earlier operations of the import are missing");
         return if to <= old.operations { Ok(Reply::Ok) } else { Err(gap.into()) };
     }
-    call.suspending_deadlines(|call| {
+    call.suspending_expiry(|call| {
         for (at, (database, words)) in operations.into_iter().enumerate() {
             if !words.is_empty() {
                 execute(call, at, database, words)?;
@@ -206,7 +206,7 @@ fn finish(call: &mut Call) -> Result<Reply, Failure> {
 fn abort(call: &mut Call) -> Result<Reply, Failure> {
     end(call, Phase::Aborted)?;
     Database::all().try_for_each(|database| call.empty(database))?;
-    if call.owns_definitions() { functions::change(call, functions::remove_all) } else { Ok(Reply::Ok) }
+    if call.owns_metadata() { functions::change(call, functions::remove_all) } else { Ok(Reply::Ok) }
 }
 
 fn end(call: &mut Call, phase: Phase) -> Result<Reply, Failure> {

@@ -269,7 +269,7 @@ fn ltrim(call: &mut Call) -> Result<Reply, Failure> {
     }
     // Most elements are removed. Copying the others to a new list, and leaving the old one to the
     // reaper, is less work.
-    let (mut kept, deadline) = (List::new(), opened.deadline());
+    let (mut kept, expiry) = (List::new(), opened.expiry());
     let mut left = end - start;
     list.visit(call, start, Direction::Forward, &mut |call, value| {
         if left > 0 {
@@ -279,7 +279,7 @@ fn ltrim(call: &mut Call) -> Result<Reply, Failure> {
         }
         Ok(left > 0)
     })?;
-    call.replace_until(opened, kept.close(), deadline)?;
+    call.replace_until(opened, kept.close(), expiry)?;
     Ok(Reply::Ok)
 }
 

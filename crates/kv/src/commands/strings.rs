@@ -105,8 +105,8 @@ fn get(call: &mut Call) -> Result<Reply, Failure> {
 struct SetOptions<'a> {
     condition: Option<Condition<'a>>,
     returns_old: bool,
-    deadline: Option<ClusterTime>,
-    keeps_deadline: bool,
+    expiry: Option<ClusterTime>,
+    keeps_expiry: bool,
 }
 
 impl<'a> SetOptions<'a> {
@@ -116,10 +116,10 @@ impl<'a> SetOptions<'a> {
         let (mut parsed, mut options) = (SetOptions::default(), call.options(first));
         let (mut time, mut condition): (Option<(Word, &Bytes)>, Option<Word>) = (None, None);
         while let Some(option) = options.next() {
-            let may_be_time = !parsed.keeps_deadline && may_follow(time.as_ref(), &option);
+            let may_be_time = !parsed.keeps_expiry && may_follow(time.as_ref(), &option);
             match &*option {
                 "get" if is_single => parsed.returns_old = true,
-                "keepttl" if time.is_none() => parsed.keeps_deadline = true,
+                "keepttl" if time.is_none() => parsed.keeps_expiry = true,
                 "ex" | "px" | "exat" | "pxat" if may_be_time => time = Some((option, options.value()?)),
                 name if condition.replace(option).is_none_or(|earlier| *earlier == *name) => {
                     parsed.condition = Some(match name {
@@ -134,7 +134,7 @@ impl<'a> SetOptions<'a> {
                 _ => return Err(CommandError::SYNTAX),
             }
         }
-        parsed.deadline = time.map(|(unit, text)| parse_deadline(call, &unit, text)).transpose()?;
+        parsed.expiry = time.map(|(unit, text)| parse_expiry(call, &unit, text)).transpose()?;
         Ok(parsed)
     }
 
@@ -149,18 +149,18 @@ fn set(call: &mut Call) -> Result<Reply, Failure> {
     let args = call.args();
     let (key, value) = (&args[0], &args[1]);
     let options = SetOptions::parse(call, 2, true)?;
-    let SetOptions { condition, returns_old, deadline, keeps_deadline } = options;
-    if !(condition.is_some() || returns_old || keeps_deadline) {
-        call.overwrite(key, value, deadline)?;
+    let SetOptions { condition, returns_old, expiry, keeps_expiry } = options;
+    if !(condition.is_some() || returns_old || keeps_expiry) {
+        call.overwrite(key, value, expiry)?;
         return Ok(Reply::Ok);
     }
     let opened = call.open(key)?;
     let old = if returns_old { old_value(call, &opened)? } else { Reply::Nil };
     let sets = options.allow(call, &opened)?;
-    if sets && keeps_deadline {
+    if sets && keeps_expiry {
         call.update(opened, value)?;
     } else if sets {
-        call.write_until(opened, value, deadline)?;
+        call.write_until(opened, value, expiry)?;
     }
     Ok(if sets && !returns_old { Reply::Ok } else { old })
 }
@@ -180,11 +180,11 @@ fn msetex(call: &mut Call) -> Result<Reply, Failure> {
             }
         }
     }
-    let events: &[_] = if options.deadline.is_some() { &["expire", "set"] } else { &["set"] };
+    let events: &[_] = if options.expiry.is_some() { &["expire", "set"] } else { &["set"] };
     for [key, value] in pairs {
         let opened = call.open_to_remove(call.database(), key)?;
-        let deadline = if options.keeps_deadline { opened.deadline() } else { options.deadline };
-        call.write_as(opened, value, deadline, events)?;
+        let expiry = if options.keeps_expiry { opened.expiry() } else { options.expiry };
+        call.write_as(opened, value, expiry, events)?;
     }
     Ok(Reply::Integer(1))
 }
@@ -195,16 +195,16 @@ fn may_follow(earlier: Option<&(Word, &Bytes)>, option: &str) -> bool {
 }
 
 /// Parses the number after `EX`, `PX`, `EXAT` or `PXAT`, which must be positive.
-fn parse_deadline(call: &Call, unit: &str, text: &[u8]) -> Result<ClusterTime, CommandError> {
+fn parse_expiry(call: &Call, unit: &str, text: &[u8]) -> Result<ClusterTime, CommandError> {
     let number = integer(text)?;
     let scale = if unit.starts_with("ex") { 1000 } else { 1 };
     let base = if unit.ends_with("at") { 0 } else { call.now().0.cast_signed() };
-    let deadline = number.checked_mul(scale).and_then(|time| time.checked_add(base));
-    match deadline {
+    let expiry = number.checked_mul(scale).and_then(|time| time.checked_add(base));
+    match expiry {
         Some(unix_ms) if number > 0 && unit.ends_with("at") => {
             Ok(call.clock().cluster_time(unix_ms.cast_unsigned()))
         }
-        Some(deadline) if number > 0 => Ok(ClusterTime(deadline.cast_unsigned())),
+        Some(expiry) if number > 0 => Ok(ClusterTime(expiry.cast_unsigned())),
         _ => Err(invalid_expire_time(call)),
     }
 }
@@ -215,20 +215,20 @@ pub(super) fn invalid_expire_time(call: &Call) -> CommandError {
 
 fn set_for(call: &mut Call, unit: &str) -> Result<Reply, Failure> {
     let args = call.args();
-    let deadline = parse_deadline(call, unit, &args[1])?;
-    call.overwrite(&args[0], &args[2], Some(deadline))?;
+    let expiry = parse_expiry(call, unit, &args[1])?;
+    call.overwrite(&args[0], &args[2], Some(expiry))?;
     Ok(Reply::Ok)
 }
 
 /// `GETEX key [EX seconds | PX ms | EXAT seconds | PXAT ms | PERSIST]`
 fn getex(call: &mut Call) -> Result<Reply, Failure> {
-    let (mut deadline, mut persists) = (None, false);
+    let (mut expiry, mut persists) = (None, false);
     let mut options = call.options(1);
     while let Some(option) = options.next() {
         match &*option {
-            "persist" if deadline.is_none() => persists = true,
-            "ex" | "px" | "exat" | "pxat" if may_follow(deadline.as_ref(), &option) && !persists => {
-                deadline = Some((option, options.value()?));
+            "persist" if expiry.is_none() => persists = true,
+            "ex" | "px" | "exat" | "pxat" if may_follow(expiry.as_ref(), &option) && !persists => {
+                expiry = Some((option, options.value()?));
             }
             _ => return Err(CommandError::SYNTAX.into()),
         }
@@ -239,9 +239,9 @@ fn getex(call: &mut Call) -> Result<Reply, Failure> {
         // As in Redis, an invalid time is no error if the key is missing.
         return Ok(value);
     }
-    let deadline = deadline.map(|(unit, text)| parse_deadline(call, &unit, text)).transpose()?;
-    if (persists || deadline.is_some()) && opened.deadline() != deadline {
-        call.set_deadline(opened, deadline)?;
+    let expiry = expiry.map(|(unit, text)| parse_expiry(call, &unit, text)).transpose()?;
+    if (persists || expiry.is_some()) && opened.expiry() != expiry {
+        call.set_expiry(opened, expiry)?;
     }
     Ok(value)
 }

@@ -22,7 +22,7 @@ use crate::{
         spec::*,
         turn::{Claim, Miss, Turn, Waiter},
     },
-    store::layout::{CLAIMS, damaged},
+    store::layout::{CLAIMS, corrupt},
 };
 
 const OWN: Class = class(&[WRITE, INTERNAL]);
@@ -131,7 +131,7 @@ impl Claims {
     fn load(call: &mut Call, queue: &[u8]) -> Result<Claims, Failure> {
         let record = call.system_record(CLAIMS, Claims::name(queue))?;
         let claims =
-            record.map(Claims::decode).transpose().map_err(|error| damaged("a list of claims", error))?;
+            record.map(Claims::decode).transpose().map_err(|error| corrupt("a list of claims", error))?;
         let mut claims = claims.unwrap_or_default();
         claims.0.retain(|claim| claim.grace_end > call.now());
         Ok(claims)

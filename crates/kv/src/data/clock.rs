@@ -9,7 +9,7 @@ use super::overlay::Overlay;
 use crate::{
     ClusterTime, DecodeError, Reader, StoreError,
     codec::{Decoder, Encoding, put_signed},
-    store::layout::{CLOCK, SYSTEM, damaged, system_key},
+    store::layout::{CLOCK, SYSTEM, corrupt, system_key},
 };
 
 /// The latest time that commands can name or return, in milliseconds.
@@ -30,7 +30,7 @@ pub enum ClockMode {
     #[default]
     Synced,
     /// The servers' clocks disagree, so the cluster clock may be behind. It counts only time that a
-    /// leader has measured, because catching up would shorten the deadlines that were set
+    /// leader has measured, because catching up would shorten the expiries that were set
     /// meanwhile.
     Holdover,
     /// An operator has allowed the leader to set the Unix time back.
@@ -52,10 +52,10 @@ impl ClockState {
     ///
     /// # Errors
     ///
-    /// The store fails, or the record is damaged.
+    /// The store fails, or the record is corrupt.
     pub fn load(reader: &dyn Reader) -> Result<ClockState, StoreError> {
         let Some(record) = reader.get(&[SYSTEM, CLOCK])? else { return Ok(ClockState::default()) };
-        ClockState::decode(record).map_err(|error| damaged("the clock record", error))
+        ClockState::decode(record).map_err(|error| corrupt("the clock record", error))
     }
 
     pub(crate) fn set(&mut self, new: ClockState, state: &mut Overlay<'_>) {

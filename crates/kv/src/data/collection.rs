@@ -15,7 +15,7 @@
 //!
 //! If a sorted set has more than one page, a second tree maps each member to its score. A stream
 //! always has a second tree, with its consumer groups and idempotent ids. A hash has one while any
-//! of its fields has a deadline. A sparse string is a tree, too, but no collection: [`bitmap`].
+//! of its fields has an expiry. A sparse string is a tree, too, but no collection: [`bitmap`].
 
 mod bitmap;
 mod check;
@@ -37,7 +37,7 @@ use bytes::{BufMut, Bytes};
 pub(crate) use self::{
     bitmap::{Bitmap, VisitPart},
     document::Document,
-    hash::{FieldDeadlines, Hash, HashBuilder},
+    hash::{FieldExpiries, Hash, HashBuilder},
     list::{List, ListBuilder},
     page::Entry,
     paged::Paged,
@@ -59,7 +59,7 @@ use crate::{
     Failure, Reader, StoreError,
     codec::{DecodeError, Decoder, put_bytes, varint_len},
     redis::json,
-    store::layout::damaged,
+    store::layout::corrupt,
 };
 
 /// Lengths of members and values, in bytes, at which the way of storing them changes. Random tests
@@ -113,8 +113,8 @@ pub(crate) struct Collection {
     /// Root page of the tree.
     pub(crate) root: Bytes,
     /// Sorted set: root page of the second tree, if there is one. Stream: history, and root page of
-    /// the second tree. Hash: [`FieldDeadlines`] and root page of the second tree, if a field has a
-    /// deadline. Document: its text or its form. Other types: empty.
+    /// the second tree. Hash: [`FieldExpiries`] and root page of the second tree, if a field has a
+    /// expiry. Document: its text or its form. Other types: empty.
     pub(crate) rest: Bytes,
 }
 
@@ -135,9 +135,9 @@ impl Collection {
         matches!(self.kind, Kind::Stream | Kind::Json) || !self.is_empty()
     }
 
-    /// The deadlines of a hash's fields. `None`: no field has one.
-    pub(crate) fn field_deadlines(&self) -> Option<FieldDeadlines> {
-        FieldDeadlines::read(&self.rest).filter(|_| self.kind == Kind::Hash).map(|(deadlines, _)| deadlines)
+    /// The expiries of a hash's fields. `None`: no field has one.
+    pub(crate) fn field_expiries(&self) -> Option<FieldExpiries> {
+        FieldExpiries::read(&self.rest).filter(|_| self.kind == Kind::Hash).map(|(expiries, _)| expiries)
     }
 
     /// Whether this is a stream with keys of removed groups, consumers or idempotent ids.
@@ -182,7 +182,7 @@ impl Collection {
         let rest = from.slice(from.remaining())?;
         let has_rest = match kind {
             Kind::SortedSet | Kind::Stream | Kind::Json => true,
-            Kind::Hash => FieldDeadlines::read(&rest).is_some(),
+            Kind::Hash => FieldExpiries::read(&rest).is_some(),
             Kind::List | Kind::Set => false,
         };
         if !rest.is_empty() && !has_rest {
@@ -202,22 +202,22 @@ impl Collection {
             Kind::Stream => Order::Keys,
         };
         if self.kind == Kind::Json {
-            check.is_sound_value = document::entry_test(&self.rest);
+            check.is_valid_value = document::entry_test(&self.rest);
         }
         let len = check.tree(&self.root, order, &mut |_| ())?;
         if !self.may_stay() {
-            return Err(damaged("a collection", "it is empty"));
+            return Err(corrupt("a collection", "it is empty"));
         }
         if self.kind == Kind::Stream {
             stream::verify(&mut check, &self.rest)?;
         } else if self.kind == Kind::Hash {
             hash::verify(&mut check, &self.rest, len)?;
         } else if self.kind == Kind::Json {
-            if !document::is_sound_form(&self.rest, len) {
-                return Err(damaged("a document", "its text is malformed"));
+            if !document::is_valid_form(&self.rest, len) {
+                return Err(corrupt("a document", "its text is malformed"));
             }
         } else if !self.rest.is_empty() && check.tree(&self.rest, Order::Keys, &mut |_| ())? != len {
-            return Err(damaged("a sorted set", "its trees have different lengths"));
+            return Err(corrupt("a sorted set", "its trees have different lengths"));
         }
         check.finish()
     }
@@ -232,7 +232,7 @@ impl Paged for Collection {
         let second_root = match self.kind {
             Kind::Stream => Some(stream::Rest::read(&self.rest)?.second_root),
             Kind::Json => None,
-            Kind::Hash => FieldDeadlines::read(&self.rest).map(|(_, root)| self.rest.slice_ref(root)),
+            Kind::Hash => FieldExpiries::read(&self.rest).map(|(_, root)| self.rest.slice_ref(root)),
             Kind::List | Kind::Set | Kind::SortedSet => {
                 Some(self.rest.clone()).filter(|root| !root.is_empty())
             }

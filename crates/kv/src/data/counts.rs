@@ -6,18 +6,18 @@ use crate::{
     ClusterTime, Database, DecodeError, Reader, StoreError,
     codec::{Decoder, Encoding, put_varint},
     data::record::Value,
-    store::layout::{COUNTS, SYSTEM, damaged},
+    store::layout::{COUNTS, SYSTEM, corrupt},
 };
 
 /// Counts of the head records that were written since their database was last emptied.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub(crate) struct Counts {
     pub(crate) keys: u64,
-    /// Keys with a deadline.
+    /// Keys with an expiry.
     pub(crate) expires: u64,
-    /// Sum of all deadlines, for their average.
-    pub(crate) deadlines_ms: u128,
-    /// Hashes in which a field has a deadline.
+    /// Sum of all expiries, for their average.
+    pub(crate) expiries_ms: u128,
+    /// Hashes in which a field has an expiry.
     pub(crate) expiring_hashes: u64,
 }
 
@@ -28,27 +28,27 @@ impl Counts {
 
     pub(crate) fn load(reader: &dyn Reader, database: Database) -> Result<Counts, StoreError> {
         let Some(record) = reader.get(&Counts::key(database))? else { return Ok(Counts::default()) };
-        Counts::decode(record).map_err(|error| damaged("the count of keys", error))
+        Counts::decode(record).map_err(|error| corrupt("the count of keys", error))
     }
 
     /// Counts a key: once more if `sign` is 1, and once less if it's -1. Counts saturate, because a
-    /// damaged head record can have lost its deadlines.
-    pub(crate) fn add(&mut self, sign: i64, deadline: Option<ClusterTime>, value: &Value) {
-        if value.field_deadlines().is_some() {
+    /// corrupt head record can have lost its expiries.
+    pub(crate) fn add(&mut self, sign: i64, expiry: Option<ClusterTime>, value: &Value) {
+        if value.field_expiries().is_some() {
             self.expiring_hashes = self.expiring_hashes.saturating_add_signed(sign);
         }
         self.keys = self.keys.saturating_add_signed(sign);
-        if let Some(deadline) = deadline {
+        if let Some(expiry) = expiry {
             self.expires = self.expires.saturating_add_signed(sign);
-            self.deadlines_ms =
-                self.deadlines_ms.saturating_add_signed(i128::from(sign) * i128::from(deadline.0));
+            self.expiries_ms =
+                self.expiries_ms.saturating_add_signed(i128::from(sign) * i128::from(expiry.0));
         }
     }
 
     pub(crate) fn subtract(&mut self, other: Counts) {
         self.keys = self.keys.saturating_sub(other.keys);
         self.expires = self.expires.saturating_sub(other.expires);
-        self.deadlines_ms = self.deadlines_ms.saturating_sub(other.deadlines_ms);
+        self.expiries_ms = self.expiries_ms.saturating_sub(other.expiries_ms);
         self.expiring_hashes = self.expiring_hashes.saturating_sub(other.expiring_hashes);
     }
 }
@@ -61,13 +61,13 @@ impl Encoding for Counts {
         out.reserve(32);
         put_varint(out, self.keys);
         put_varint(out, self.expires);
-        out.put_u128_le(self.deadlines_ms);
+        out.put_u128_le(self.expiries_ms);
         put_varint(out, self.expiring_hashes);
     }
 
     fn read(from: &mut Decoder) -> Result<Counts, DecodeError> {
         let (keys, expires) = (from.varint()?, from.varint()?);
-        let deadlines_ms = u128::from_le_bytes(from.array()?);
-        Ok(Counts { keys, expires, deadlines_ms, expiring_hashes: from.varint()? })
+        let expiries_ms = u128::from_le_bytes(from.array()?);
+        Ok(Counts { keys, expires, expiries_ms, expiring_hashes: from.varint()? })
     }
 }

@@ -19,7 +19,7 @@ use crate::{
     codec::{Decoder, Encoding, put_varint},
     redis::slot::ScanPosition,
     store::{
-        layout::{CHUNK_BYTES, DATABASE, SYSTEM, damaged, position_key, position_of, user_key},
+        layout::{CHUNK_BYTES, DATABASE, SYSTEM, corrupt, position_key, position_of, user_key},
         try_scan,
     },
 };
@@ -78,9 +78,9 @@ impl Databases {
         let mut databases = Databases { own, has_lost_slots, ..Databases::default() };
         try_scan(reader, &[SYSTEM, DATABASE], &[SYSTEM, DATABASE + 1], |key, record| {
             let number = key.get(2).and_then(|number| Database::new(*number));
-            let database = number.ok_or_else(|| damaged("a database record", "its number is unknown"))?;
+            let database = number.ok_or_else(|| corrupt("a database record", "its number is unknown"))?;
             databases[database] =
-                Emptied::decode(record).map_err(|error| damaged("a database record", error))?;
+                Emptied::decode(record).map_err(|error| corrupt("a database record", error))?;
             Ok(())
         })?;
         Ok(databases)

@@ -1,13 +1,13 @@
 //! Removal of expired keys, and of the expired fields of hashes.
 //!
-//! Every command checks the deadline in a key's head record, so an expired key is gone at once. The
+//! Every command checks the expiry in a key's head record, so an expired key is gone at once. The
 //! reaper frees its memory, and sends its `expired` event. It finds the key by its *expiry record*.
 //!
-//! A key with a deadline has exactly one expiry record, for a *wake time* that the head record
-//! names. That's the deadline, or an earlier deadline of the key. So extending the life of a key
-//! writes no expiry record. If the reaper comes too early, it moves the record to the deadline.
+//! A key with an expiry has exactly one expiry record, for a *wake time* that the head record
+//! names. That's the expiry, or an earlier expiry of the key. So extending the life of a key
+//! writes no expiry record. If the reaper comes too early, it moves the record to the expiry.
 //!
-//! The first deadline of a hash's fields, and the leftovers of a stream, wake the reaper in the
+//! The first expiry of a hash's fields, and the leftovers of a stream, wake the reaper in the
 //! same way: see [`parts`].
 
 mod parts;
@@ -21,7 +21,7 @@ use crate::{
     Database, Limits, Reader, StoreError,
     store::{
         PREFETCHED_AT_ONCE,
-        layout::{damaged, database_of, expiry_key, parse_expiry_key, user_key},
+        layout::{corrupt, database_of, expiry_key, parse_expiry_key, user_key},
     },
 };
 
@@ -57,7 +57,7 @@ pub(crate) fn share(elapsed_ms: u64, is_empty: bool, limits: &Limits) -> u64 {
 /// The fields only say where no record can be. They differ between replicas, but all replicas find
 /// the same records.
 #[derive(Debug)]
-pub(crate) struct Expiry {
+pub(crate) struct ExpiryIndex {
     /// Lower bound of the store keys of all expiry records.
     next: Bytes,
     /// Includes all wake times before `later_ms`.
@@ -67,11 +67,11 @@ pub(crate) struct Expiry {
     last_ms: u64,
 }
 
-impl Expiry {
-    pub(crate) fn load(reader: &dyn Reader) -> Result<Expiry, StoreError> {
+impl ExpiryIndex {
+    pub(crate) fn load(reader: &dyn Reader) -> Result<ExpiryIndex, StoreError> {
         let first = first_wake(reader, 0, u64::MAX)?;
         let (later_ms, last_ms) = first.map_or((u64::MAX, 0), |first| (first, u64::MAX));
-        Ok(Expiry { next: start_of(0), soon_ms: BTreeSet::new(), later_ms, last_ms })
+        Ok(ExpiryIndex { next: start_of(0), soon_ms: BTreeSet::new(), later_ms, last_ms })
     }
 
     /// Earliest time at which an expiry record may wake the reaper. `u64::MAX`: there is no expiry
@@ -81,7 +81,7 @@ impl Expiry {
     }
 
     /// Removes expired keys, and returns their number. Looks at up to `keys_max` keys, and at one
-    /// more for each deadline that the entry has set, so that the reaper keeps up. Stops after
+    /// more for each expiry that the entry has set, so that the reaper keeps up. Stops after
     /// [`reaper::ENTRY_STEPS_MAX`].
     ///
     /// If more are due, up to half of these are keys that have expired in the `elapsed_ms` since
@@ -92,8 +92,7 @@ impl Expiry {
         keys_max: u64,
         elapsed_ms: u64,
     ) -> Result<u64, StoreError> {
-        let left =
-            (keys_max + mem::take(&mut state.deadlines_set)).clamp(1, reaper::ENTRY_STEPS_MAX) as usize;
+        let left = (keys_max + mem::take(&mut state.expiries_set)).clamp(1, reaper::ENTRY_STEPS_MAX) as usize;
         self.take_wakes(state);
         let after_ms = state.now.0 + 1;
         if self.next_ms() >= after_ms || state.is_importing {
@@ -174,9 +173,9 @@ fn prefetch<'k>(state: &Overlay<'_>, expiry_keys: impl Iterator<Item = &'k Bytes
 /// The removal of parts uses up `part_steps`.
 fn wake(state: &mut Overlay<'_>, expiry_key: &Bytes, part_steps: &mut u64) -> Result<bool, StoreError> {
     let (_, head_key) =
-        parse_expiry_key(expiry_key).ok_or_else(|| damaged("an expiry record", "its key is too short"))?;
+        parse_expiry_key(expiry_key).ok_or_else(|| corrupt("an expiry record", "its key is too short"))?;
     state.put(expiry_key.clone(), None);
-    // The key lives on in another shard, which may have given it a later deadline.
+    // The key lives on in another shard, which may have given it a later expiry.
     if !state.databases.owns(&head_key) {
         return Ok(false);
     }
@@ -194,7 +193,7 @@ fn wake(state: &mut Overlay<'_>, expiry_key: &Bytes, part_steps: &mut u64) -> Re
     if has_parts {
         parts::reap(state, head_key, &key, head, part_steps)?;
     } else {
-        let due = state.due(head.deadline, &head.value);
+        let due = state.due(head.expiry, &head.value);
         state.reschedule(head_key, &key, head, due);
     }
     Ok(false)
@@ -204,7 +203,7 @@ impl Overlay<'_> {
     /// Sends the events of a key whose [end](Head::end) has passed. Returns whether the key itself
     /// has expired, and not its last field.
     pub(crate) fn notify_expired(&mut self, database: Database, key: &[u8], head: &Head) -> bool {
-        let has_expired = head.end() == head.deadline;
+        let has_expired = head.end() == head.expiry;
         let events: &[&'static str] = if has_expired { &["expired"] } else { &["hexpired", "del"] };
         events.iter().for_each(|event| self.notify(database, key, event));
         has_expired

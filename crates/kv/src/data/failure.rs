@@ -9,8 +9,8 @@ pub enum Failure {
     /// reply.
     #[error(transparent)]
     Command(#[from] CommandError),
-    /// The state can't be read. Damage inside a value becomes the command's reply, and its changes
-    /// are undone. Any other error ends the read, or stops the replica.
+    /// The state can't be read. Corruption inside a value becomes the command's reply, and its
+    /// changes are undone. Any other error ends the read, or stops the replica.
     #[error(transparent)]
     Store(#[from] StoreError),
     /// A read has found a key or field that has expired by this server's clock, but not yet by the

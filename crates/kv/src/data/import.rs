@@ -5,7 +5,7 @@ use bytes::Bytes;
 use crate::{
     DecodeError, Reader, StoreError,
     codec::{Decoder, Encoding, put_bytes, put_varint},
-    store::layout::{IMPORT, SYSTEM, damaged},
+    store::layout::{IMPORT, SYSTEM, corrupt},
 };
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -54,7 +54,7 @@ impl Import {
     }
 
     pub(crate) fn of_record(record: Bytes) -> Result<Import, StoreError> {
-        Import::decode(record).map_err(|error| damaged("the import record", error))
+        Import::decode(record).map_err(|error| corrupt("the import record", error))
     }
 }
 

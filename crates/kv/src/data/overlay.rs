@@ -20,7 +20,7 @@ use super::{
     usage::Usage,
 };
 use crate::{
-    ClockState, ClusterTime, Damage, Database, Encoding, EventFlags, Index, Limit, Message, Reader,
+    ClockState, ClusterTime, Corruption, Database, Encoding, EventFlags, Index, Limit, Message, Reader,
     StoreError, WriteBatch,
     store::{
         arena::Arena,
@@ -46,9 +46,9 @@ pub(crate) struct Overlay<'a> {
     /// Whether an import is open.
     pub(crate) is_importing: bool,
     /// Whether the running command is an operation of the import.
-    pub(crate) suspends_deadlines: bool,
+    pub(crate) suspends_expiry: bool,
     /// Whether the entry may have changed users, functions or settings.
-    pub(crate) has_new_definitions: bool,
+    pub(crate) has_new_metadata: bool,
     /// Databases with the changes so far.
     pub(crate) databases: Databases,
     /// Number of value ids that the entry has used. An undo doesn't give them back.
@@ -64,8 +64,8 @@ pub(crate) struct Overlay<'a> {
     pub(crate) chunks_created: u64,
     /// Values that the entry has removed, and whose chunks the reaper has to free.
     pub(crate) orphans: Vec<Orphan>,
-    /// Number of deadlines that the entry has set or changed.
-    pub(crate) deadlines_set: u64,
+    /// Number of expiries that the entry has set or changed.
+    pub(crate) expiries_set: u64,
     /// Wake times of the expiry records that the entry has written, including undone ones.
     pub(crate) wakes_ms: Vec<u64>,
     pub(crate) usage: Usage,
@@ -91,8 +91,8 @@ pub(crate) struct Overlay<'a> {
     pub(crate) cross_slot_writes: Vec<(&'static str, Database)>,
     /// Limits for [`Machine::refusals`](crate::Machine::refusals).
     pub(crate) refusals: Vec<Limit>,
-    /// Damaged values that the batch's commands have found.
-    pub(crate) damage: RefCell<Vec<Damage>>,
+    /// Corrupt values that the batch's commands have found.
+    pub(crate) corruption: RefCell<Vec<Corruption>>,
 }
 
 /// Point to which changes can be undone.
@@ -124,8 +124,8 @@ impl<'a> Overlay<'a> {
             clock: ClockState::default(),
             disks_full: false,
             is_importing: false,
-            suspends_deadlines: false,
-            has_new_definitions: false,
+            suspends_expiry: false,
+            has_new_metadata: false,
             databases,
             values: 0,
             changes: 0,
@@ -134,7 +134,7 @@ impl<'a> Overlay<'a> {
             time_us: 0,
             chunks_created: 0,
             orphans: Vec::new(),
-            deadlines_set: 0,
+            expiries_set: 0,
             wakes_ms: Vec::new(),
             usage: Usage::default(),
             expected_key: None,
@@ -151,7 +151,7 @@ impl<'a> Overlay<'a> {
             audits: Audits::default(),
             cross_slot_writes: Vec::new(),
             refusals: Vec::new(),
-            damage: RefCell::default(),
+            corruption: RefCell::default(),
         }
     }
 
@@ -187,9 +187,9 @@ impl<'a> Overlay<'a> {
         self.index
     }
 
-    /// The latest deadline that has passed. For the operations of an import, none has.
+    /// The latest expiry that has passed. For the operations of an import, none has.
     pub(crate) fn expired_until(&self) -> ClusterTime {
-        if self.suspends_deadlines { ClusterTime(0) } else { self.now }
+        if self.suspends_expiry { ClusterTime(0) } else { self.now }
     }
 
     /// Revision of the keys that the running command changes.
@@ -319,7 +319,7 @@ impl<'a> Overlay<'a> {
             }
             Some(_) => panic!("only a string that isn't sparse is patched"),
         };
-        self.put_value(store_key, user_key, old, Value::String(value), old.and_then(|old| old.deadline))
+        self.put_value(store_key, user_key, old, Value::String(value), old.and_then(|old| old.expiry))
     }
 
     /// Number of quarters that the entry has used of its value ids or of its revisions, whichever

@@ -19,7 +19,7 @@ use crate::{
     codec::{DecodeError, Decoder, Encoding, put_varint},
     store::{
         PREFETCHED_AT_ONCE,
-        layout::{ORPHAN, ValueId, damaged, orphan_key},
+        layout::{ORPHAN, ValueId, corrupt, orphan_key},
         try_scan,
     },
 };
@@ -106,7 +106,7 @@ impl Reaper {
         let mut reaper = Reaper::default();
         try_scan(reader, &[ORPHAN], &[ORPHAN + 1], |key, _| {
             let number = <[u8; 8]>::try_from(&key[1..]).map(u64::from_be_bytes);
-            let number = number.map_err(|_| damaged("an orphan record's key", "it is not 9 bytes long"))?;
+            let number = number.map_err(|_| corrupt("an orphan record's key", "it is not 9 bytes long"))?;
             if reaper.end == 0 {
                 reaper.first = number;
             }
@@ -140,8 +140,8 @@ impl Reaper {
                 state.prefetch((self.first..prefetched_end).map(orphan_key).collect());
             }
             let key = orphan_key(self.first);
-            let record = state.get(&key)?.ok_or_else(|| damaged("an orphan record", "it is missing"))?;
-            let mut orphan = Orphan::decode(record).map_err(|error| damaged("an orphan record", error))?;
+            let record = state.get(&key)?.ok_or_else(|| corrupt("an orphan record", "it is missing"))?;
+            let mut orphan = Orphan::decode(record).map_err(|error| corrupt("an orphan record", error))?;
             left -= orphan.free(left, state);
             let is_left = orphan.chunks() > 0;
             state.put(key, is_left.then(|| orphan.encode()));

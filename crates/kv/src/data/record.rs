@@ -4,19 +4,19 @@
 //! Reading or writing a part of a value needs only the head record and the chunks that the part
 //! overlaps. An append changes only the last chunk.
 //!
-//! A chunk that is missing or has the wrong size is damage: a [`StoreError`], never a value.
+//! A chunk that is missing or has the wrong size is corruption: a [`StoreError`], never a value.
 
 use std::ops::Range;
 
 use bytes::{BufMut, Bytes};
 
-use super::collection::{Bitmap, Collection, FieldDeadlines, Kind, Pages};
+use super::collection::{Bitmap, Collection, FieldExpiries, Kind, Pages};
 use crate::{
     ClusterTime, CommandError, Database, Index, LongString, Reader, StoreError,
     codec::{DecodeError, Decoder, put_bytes, put_varint, varint_len},
     store::{
         arena::Arena,
-        layout::{CHUNK_BYTES, ValueId, chunk_key, damaged, has_tail, head_key, key_tail},
+        layout::{CHUNK_BYTES, ValueId, chunk_key, corrupt, has_tail, head_key, key_tail},
         try_scan,
     },
 };
@@ -24,8 +24,8 @@ use crate::{
 const FORM_INLINE: u8 = 1;
 const FORM_CHUNKED: u8 = 2;
 const FORM_SPARSE: u8 = 8;
-const FORM_DEADLINE: u8 = 0x20;
-/// Flag of a key that has an expiry record only for the deadlines of its fields.
+const FORM_EXPIRY: u8 = 0x20;
+/// Flag of a key that has an expiry record only for the expiries of its fields.
 const FORM_WAKE: u8 = 0x40;
 const FORM_LONG_KEY: u8 = 0x80;
 
@@ -37,7 +37,7 @@ impl Revision {
     /// Number of bits for a command's number within its log entry. The entry is full before its
     /// commands have written 2^21 records.
     pub(crate) const COMMAND_BITS: u32 = 21;
-    /// Stands for the revision of a head record that is too damaged to tell. It's later than any
+    /// Stands for the revision of a head record that is too corrupt to tell. It's later than any
     /// `FLUSHDB`, so that the key doesn't vanish unnoticed.
     pub(crate) const UNKNOWN: Revision = Revision(u64::MAX);
 
@@ -58,14 +58,14 @@ pub(crate) struct Head {
     /// The command that last changed the key.
     pub(crate) revision: Revision,
     /// Cluster time at which the key expires.
-    pub(crate) deadline: Option<ClusterTime>,
-    /// Time of the key's expiry record, if it or a field has a deadline, or if it has leftovers.
-    /// It's never after the key's deadline.
+    pub(crate) expiry: Option<ClusterTime>,
+    /// Time of the key's expiry record, if it or a field has an expiry, or if it has leftovers.
+    /// It's never after the key's expiry.
     pub(crate) wake: Option<ClusterTime>,
     pub(crate) value: Value,
     /// Whether the record is malformed. If so, `value` is an empty string that no command may see.
     /// The key can still be listed, expire, and be removed. Its chunks then stay in the store.
-    pub(crate) is_damaged: bool,
+    pub(crate) is_corrupt: bool,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -75,10 +75,10 @@ pub(crate) enum Value {
 }
 
 impl Value {
-    pub(crate) fn field_deadlines(&self) -> Option<FieldDeadlines> {
+    pub(crate) fn field_expiries(&self) -> Option<FieldExpiries> {
         match self {
             Value::String(_) => None,
-            Value::Collection(collection) => collection.field_deadlines(),
+            Value::Collection(collection) => collection.field_expiries(),
         }
     }
 
@@ -86,7 +86,7 @@ impl Value {
     pub(crate) fn reaped_from(&self) -> Option<ClusterTime> {
         match self {
             Value::Collection(collection) if collection.has_leftovers() => Some(ClusterTime(0)),
-            _ => self.field_deadlines().map(|deadlines| deadlines.first),
+            _ => self.field_expiries().map(|expiries| expiries.first),
         }
     }
 }
@@ -110,8 +110,8 @@ pub(crate) struct Chunked {
 }
 
 impl Head {
-    /// Reason of the damage if [`Head::is_damaged`] is set.
-    pub(crate) const DAMAGED: &str = "its head record is malformed";
+    /// Reason of the corruption if [`Head::is_corrupt`] is set.
+    pub(crate) const CORRUPT: &str = "its head record is malformed";
 
     pub(crate) fn load(
         reader: &dyn Reader,
@@ -130,35 +130,35 @@ impl Head {
         Ok(reader.get(store_key)?.map(|record| Head::of_key(record, user_key)))
     }
 
-    /// Decodes the head record of a user key. A record of another key counts as damaged.
+    /// Decodes the head record of a user key. A record of another key counts as corrupt.
     pub(crate) fn of_key(record: Bytes, user_key: &[u8]) -> Head {
         let (head, tail) = Head::decode(record);
-        if tail == key_tail(user_key) { head } else { Head::damaged(head.revision, head.deadline, head.wake) }
+        if tail == key_tail(user_key) { head } else { Head::corrupt(head.revision, head.expiry, head.wake) }
     }
 
     /// Decodes a head record that was found without its user key. Also returns the key's tail.
     pub(crate) fn of_scan(store_key: &[u8], record: Bytes) -> (Head, Bytes) {
         let (head, tail) = Head::decode(record);
         match tail.is_empty() == has_tail(store_key) {
-            true => (Head::damaged(head.revision, head.deadline, head.wake), Bytes::new()),
+            true => (Head::corrupt(head.revision, head.expiry, head.wake), Bytes::new()),
             false => (head, tail),
         }
     }
 
-    fn damaged(revision: Revision, deadline: Option<ClusterTime>, wake: Option<ClusterTime>) -> Head {
+    fn corrupt(revision: Revision, expiry: Option<ClusterTime>, wake: Option<ClusterTime>) -> Head {
         let value = Value::String(Stored::Inline(Bytes::new()));
-        Head { revision, deadline, wake, value, is_damaged: true }
+        Head { revision, expiry, wake, value, is_corrupt: true }
     }
 
-    /// Cluster time at which the key is gone: its own deadline, or that of its last field.
+    /// Cluster time at which the key is gone: its own expiry, or that of its last field.
     pub(crate) fn end(&self) -> Option<ClusterTime> {
-        let of_fields = self.value.field_deadlines().and_then(|deadlines| deadlines.end);
-        self.deadline.into_iter().chain(of_fields).min()
+        let of_fields = self.value.field_expiries().and_then(|expiries| expiries.end);
+        self.expiry.into_iter().chain(of_fields).min()
     }
 
     /// Whether the value has expired fields that the reaper hasn't removed yet.
     pub(crate) fn has_expired_fields(&self, now: ClusterTime) -> bool {
-        self.value.field_deadlines().is_some_and(|deadlines| deadlines.first <= now)
+        self.value.field_expiries().is_some_and(|expiries| expiries.first <= now)
     }
 
     /// Id and numbers of the value's chunks or pages. `None`: the record has the whole value.
@@ -175,7 +175,7 @@ impl Head {
     /// Reads the whole value, and checks that its records fit together.
     pub(crate) fn verify(&self, reader: &dyn Reader) -> Result<(), StoreError> {
         match &self.value {
-            _ if self.is_damaged => Err(StoreError::Damaged(Head::DAMAGED.to_owned())),
+            _ if self.is_corrupt => Err(StoreError::Corrupt(Head::CORRUPT.to_owned())),
             Value::String(Stored::Inline(_)) => Ok(()),
             Value::String(Stored::Chunked(chunked)) => {
                 (0..chunked.count()).try_for_each(|number| chunked.chunk(reader, number).map(drop))
@@ -199,8 +199,8 @@ impl Head {
     pub(crate) fn encode(&self, user_key: &[u8], arena: &mut Arena) -> Bytes {
         let tail = key_tail(user_key);
         let long = if tail.is_empty() { 0 } else { FORM_LONG_KEY };
-        let (expiry, times) = match (self.deadline, self.wake) {
-            (Some(deadline), Some(wake)) => (FORM_DEADLINE, [Some(deadline.0), Some(deadline.0 - wake.0)]),
+        let (time_flag, times) = match (self.expiry, self.wake) {
+            (Some(expiry), Some(wake)) => (FORM_EXPIRY, [Some(expiry.0), Some(expiry.0 - wake.0)]),
             (None, Some(wake)) => (FORM_WAKE, [Some(wake.0), None]),
             (_, None) => (0, [None, None]),
         };
@@ -220,12 +220,12 @@ impl Head {
         };
         let collection =
             if let Value::Collection(collection) = &self.value { Some(collection) } else { None };
-        let deadline_bytes: usize = times.into_iter().flatten().map(varint_len).sum();
+        let expiry_bytes: usize = times.into_iter().flatten().map(varint_len).sum();
         let value_bytes =
             len.map_or(0, varint_len) + collection.map_or(value.len(), Collection::encoded_bytes);
-        let record_bytes = 1 + varint_len(self.revision.0) + deadline_bytes + tail_bytes + value_bytes;
+        let record_bytes = 1 + varint_len(self.revision.0) + expiry_bytes + tail_bytes + value_bytes;
         arena.make(record_bytes, |out| {
-            out.put_u8(form | expiry | long);
+            out.put_u8(form | time_flag | long);
             put_varint(out, self.revision.0);
             times.into_iter().flatten().for_each(|time| put_varint(out, time));
             if !tail.is_empty() {
@@ -246,7 +246,7 @@ impl Head {
     pub(crate) fn decode(record: Bytes) -> (Head, Bytes) {
         let mut from = Decoder::new(record);
         let Ok((form, head, tail)) = Head::read_prefix(&mut from) else {
-            return (Head::damaged(Revision::UNKNOWN, None, None), Bytes::new());
+            return (Head::corrupt(Revision::UNKNOWN, None, None), Bytes::new());
         };
         if tail.len() > CHUNK_BYTES {
             // As a slice, a short value in a reply would keep the long tail in memory.
@@ -254,7 +254,7 @@ impl Head {
             from = Decoder::new(Bytes::copy_from_slice(&value));
         }
         match Head::read_value(form, from) {
-            Ok(value) => (Head { value, is_damaged: false, ..head }, tail),
+            Ok(value) => (Head { value, is_corrupt: false, ..head }, tail),
             Err(_) => (head, tail),
         }
     }
@@ -264,11 +264,11 @@ impl Head {
     fn read_prefix(from: &mut Decoder) -> Result<(u8, Head, Bytes), DecodeError> {
         let form = from.byte()?;
         let revision = Revision(from.varint()?);
-        let mut head = Head::damaged(revision, None, None);
-        if form & FORM_DEADLINE != 0 {
-            let deadline = from.varint()?;
-            let wake = deadline.checked_sub(from.varint()?).ok_or(DecodeError::Number)?;
-            (head.deadline, head.wake) = (Some(ClusterTime(deadline)), Some(ClusterTime(wake)));
+        let mut head = Head::corrupt(revision, None, None);
+        if form & FORM_EXPIRY != 0 {
+            let expiry = from.varint()?;
+            let wake = expiry.checked_sub(from.varint()?).ok_or(DecodeError::Number)?;
+            (head.expiry, head.wake) = (Some(ClusterTime(expiry)), Some(ClusterTime(wake)));
         } else if form & FORM_WAKE != 0 {
             head.wake = Some(ClusterTime(from.varint()?));
         }
@@ -282,8 +282,8 @@ impl Head {
     #[inline(always)]
     fn read_value(form: u8, mut from: Decoder) -> Result<Value, DecodeError> {
         // A form with both flags is unknown.
-        let expiry = if form & FORM_DEADLINE != 0 { FORM_DEADLINE } else { FORM_WAKE };
-        let value = match form & !(FORM_LONG_KEY | expiry) {
+        let time_flag = if form & FORM_EXPIRY != 0 { FORM_EXPIRY } else { FORM_WAKE };
+        let value = match form & !(FORM_LONG_KEY | time_flag) {
             FORM_INLINE => Value::String(Stored::read_inline(&mut from)?),
             FORM_CHUNKED => Value::String(Stored::read_chunked(&mut from)?),
             FORM_SPARSE => Value::String(Stored::Sparse(Bitmap::read(&mut from)?)),
@@ -376,7 +376,7 @@ impl Chunked {
             self.check(next, &chunk)?;
             if next == first {
                 // Memory is reserved only after the first chunk was found, because the length may
-                // be damaged.
+                // be corrupt.
                 out.reserve_exact((last - first + 1) as usize * CHUNK_BYTES);
             }
             out.extend_from_slice(&chunk);
@@ -397,11 +397,11 @@ impl Chunked {
             return Ok(());
         }
         let how = format!("chunk {number} has {} bytes instead of {expected}", chunk.len());
-        Err(damaged(format_args!("value {:#x}", self.id.0), how))
+        Err(corrupt(format_args!("value {:#x}", self.id.0), how))
     }
 
     fn missing(&self, number: u32) -> StoreError {
-        damaged(format_args!("value {:#x}", self.id.0), format_args!("chunk {number} is missing"))
+        corrupt(format_args!("value {:#x}", self.id.0), format_args!("chunk {number} is missing"))
     }
 }
 
@@ -419,24 +419,24 @@ mod tests {
         let chunked = Stored::Chunked(Chunked::new(ValueId(7 << 20), 5000));
         for (user_key, value) in [(&b"k"[..], &inline), (b"k", &chunked), (&long, &inline), (&long, &chunked)]
         {
-            let deadline = (user_key.len() > 1).then_some(ClusterTime(1 << 41));
+            let expiry = (user_key.len() > 1).then_some(ClusterTime(1 << 41));
             let head = Head {
                 revision: Revision(300),
-                deadline,
-                wake: deadline.map(|deadline| ClusterTime(deadline.0 - 200)),
+                expiry,
+                wake: expiry.map(|expiry| ClusterTime(expiry.0 - 200)),
                 value: Value::String(value.clone()),
-                is_damaged: false,
+                is_corrupt: false,
             };
             let record = head.encode(user_key, &mut Arena::default());
             assert_eq!(Head::decode(record.clone()), (head, Bytes::copy_from_slice(key_tail(user_key))));
             for at in 0..record.len() {
-                assert!(Head::decode(record.slice(..at)).0.is_damaged, "cut to {at} bytes");
+                assert!(Head::decode(record.slice(..at)).0.is_corrupt, "cut to {at} bytes");
                 for byte in 0..=u8::MAX {
-                    let mut damaged = record.to_vec();
-                    damaged[at] = byte;
-                    let (head, tail) = Head::decode(damaged.clone().into());
-                    if !head.is_damaged && tail == key_tail(user_key) {
-                        assert_eq!(head.encode(user_key, &mut Arena::default()), damaged);
+                    let mut corrupt = record.to_vec();
+                    corrupt[at] = byte;
+                    let (head, tail) = Head::decode(corrupt.clone().into());
+                    if !head.is_corrupt && tail == key_tail(user_key) {
+                        assert_eq!(head.encode(user_key, &mut Arena::default()), corrupt);
                     }
                 }
             }
@@ -445,8 +445,8 @@ mod tests {
 
     #[test]
     fn a_short_keys_record_has_one_form_only() {
-        assert!(!Head::decode(Bytes::from_static(&[FORM_INLINE, 2, 0])).0.is_damaged);
-        assert!(Head::decode(Bytes::from_static(&[FORM_INLINE | FORM_LONG_KEY, 2, 0, 0])).0.is_damaged);
+        assert!(!Head::decode(Bytes::from_static(&[FORM_INLINE, 2, 0])).0.is_corrupt);
+        assert!(Head::decode(Bytes::from_static(&[FORM_INLINE | FORM_LONG_KEY, 2, 0, 0])).0.is_corrupt);
     }
 
     #[test]
@@ -454,10 +454,10 @@ mod tests {
         let [mine, other] =
             ["mine", "other"].map(|tail| [&vec![b'k'; USER_KEY_PREFIX_BYTES], tail.as_bytes()].concat());
         let value = Value::String(Stored::Inline("value".into()));
-        let head = Head { revision: Revision(1), deadline: None, wake: None, value, is_damaged: false };
+        let head = Head { revision: Revision(1), expiry: None, wake: None, value, is_corrupt: false };
         let record = head.encode(&other, &mut Arena::default());
         let store = MemStore::from_pairs([(head_key(DATABASE, &mine), record)]).unwrap();
-        assert!(Head::load(&store, DATABASE, &mine).unwrap().unwrap().is_damaged);
+        assert!(Head::load(&store, DATABASE, &mine).unwrap().unwrap().is_corrupt);
         assert_eq!(Head::load(&store, DATABASE, &other).unwrap(), None);
     }
 }

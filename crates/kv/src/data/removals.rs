@@ -9,7 +9,7 @@ use super::record::Revision;
 use crate::{
     DecodeError, Reader, StoreError,
     codec::{Decoder, Encoding, put_varint},
-    store::layout::{REMOVAL, SYSTEM, damaged, database_of, position_of},
+    store::layout::{REMOVAL, SYSTEM, corrupt, database_of, position_of},
 };
 
 /// The highest revision of the removed keys of a group.
@@ -26,7 +26,7 @@ impl Removal {
 
     pub(crate) fn load(reader: &dyn Reader, head_key: &[u8]) -> Result<Removal, StoreError> {
         let Some(record) = reader.get(&Removal::key(head_key))? else { return Ok(Removal::default()) };
-        Removal::decode(record).map_err(|error| damaged("a removal record", error))
+        Removal::decode(record).map_err(|error| corrupt("a removal record", error))
     }
 }
 

@@ -22,7 +22,7 @@ use crate::{
     redis::slot::ScanPosition,
     store::{
         layout::{
-            CHUNK_BYTES, CLAIMS, LOST_SLOTS, SLOTS, SYSTEM, damaged, database_of, position_of, system_key,
+            CHUNK_BYTES, CLAIMS, LOST_SLOTS, SLOTS, SYSTEM, corrupt, database_of, position_of, system_key,
         },
         try_scan,
     },
@@ -59,7 +59,7 @@ impl Placement {
     /// Reads the shard's own placement.
     pub(crate) fn load(reader: &dyn Reader) -> Result<Placement, StoreError> {
         let Some(record) = reader.get(&[SYSTEM, SLOTS])? else { return Ok(Placement::default()) };
-        Placement::decode(record).map_err(|error| damaged("the range of slots", error))
+        Placement::decode(record).map_err(|error| corrupt("the range of slots", error))
     }
 
     pub(crate) fn save(self, state: &mut Overlay<'_>) {
@@ -144,7 +144,7 @@ impl LostSlots {
     pub(crate) fn load_all(reader: &dyn Reader) -> Result<Vec<LostSlots>, StoreError> {
         let mut all = Vec::new();
         try_scan(reader, &[SYSTEM, LOST_SLOTS], &[SYSTEM, LOST_SLOTS + 1], |_, record| {
-            all.push(LostSlots::decode(record).map_err(|error| damaged("a range of lost slots", error))?);
+            all.push(LostSlots::decode(record).map_err(|error| corrupt("a range of lost slots", error))?);
             Ok(())
         })?;
         Ok(all)
@@ -189,7 +189,7 @@ impl LostSlots {
             let (head, _) = Head::of_scan(&key, record);
             match self.pass {
                 Pass::Counting if head.revision < state.databases[database].at => {}
-                Pass::Counting => counted.add(1, head.deadline, &head.value),
+                Pass::Counting => counted.add(1, head.expiry, &head.value),
                 Pass::Removing => removed.push((key, head)),
             }
             true

@@ -15,7 +15,7 @@ use super::{
 use crate::{
     ClusterTime, DecodeError, NodeId, Reader, StoreError,
     codec::{Decoder, Encoding, put_list, put_varint},
-    store::layout::{SUBSCRIBING_SERVERS, SUBSCRIPTIONS, SYSTEM, damaged, system_key},
+    store::layout::{SUBSCRIBING_SERVERS, SUBSCRIPTIONS, SYSTEM, corrupt, system_key},
 };
 
 /// Time after a server's last report until its subscribers no longer count, in milliseconds. A
@@ -63,7 +63,7 @@ pub(crate) struct SubscribingServers(pub(crate) Vec<SubscribingServer>);
 impl SubscribingServers {
     pub(crate) fn load(reader: &dyn Reader) -> Result<SubscribingServers, StoreError> {
         let Some(record) = reader.get(&[SYSTEM, SUBSCRIBING_SERVERS])? else { return Ok(Self::default()) };
-        Self::decode(record).map_err(|error| damaged("the list of servers with subscribers", error))
+        Self::decode(record).map_err(|error| corrupt("the list of servers with subscribers", error))
     }
 
     pub(crate) fn save(&self, state: &mut Overlay<'_>) {
@@ -102,7 +102,7 @@ pub(crate) fn load_counts(
 ) -> Result<Option<Collection>, StoreError> {
     let read = |record| Collection::read(Kind::Hash, &mut Decoder::new(record));
     let table = reader.get(&counts_key(node, topic))?.map(read).transpose();
-    table.map_err(|error| damaged("a table of subscriptions", error))
+    table.map_err(|error| corrupt("a table of subscriptions", error))
 }
 
 pub(crate) fn counts_key(node: NodeId, topic: Topic) -> Bytes {

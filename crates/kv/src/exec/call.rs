@@ -5,8 +5,8 @@ mod audit;
 mod bitmaps;
 mod budget;
 mod collections;
-mod damage;
-mod deadlines;
+mod corruption;
+mod expiries;
 mod import;
 mod key_events;
 mod scans;
@@ -54,9 +54,9 @@ pub struct Call<'a, 's> {
     state: State<'a, 's>,
     /// Collections whose pages the command has changed since it last wrote their head records.
     unsaved: Vec<ValueId>,
-    /// Damage in a value that only this replica has read, for its client's reply. The command
+    /// Corruption in a value that only this replica has read, for its client's reply. The command
     /// continues as on the other replicas, and the error replaces its reply at the end.
-    reply_damage: Option<String>,
+    reply_corruption: Option<String>,
 }
 
 enum State<'a, 's> {
@@ -85,7 +85,7 @@ impl<'a, 's> Call<'a, 's> {
             budget,
             state,
             unsaved: Vec::new(),
-            reply_damage: None,
+            reply_corruption: None,
         }
     }
 
@@ -143,14 +143,14 @@ impl<'a, 's> Call<'a, 's> {
         self.budget.working_bytes = working_bytes;
         let (error, steps) = match result {
             Ok(reply) => {
-                let Some(reason) = self.reply_damage.take() else { return Ok(reply) };
+                let Some(reason) = self.reply_corruption.take() else { return Ok(reply) };
                 // Other replicas haven't failed, so this failure costs no steps and frees no room.
                 return Ok(self.blame(reason)?.0.into());
             }
             Err(Failure::Command(error)) => (error, 0),
             // For a slot of another shard, the caller replaces this reply.
             Err(Failure::WrongSlot) => (CommandError::CROSS_SLOT, 0),
-            Err(Failure::Store(StoreError::Damaged(reason))) if self.uses_only_values() => {
+            Err(Failure::Store(StoreError::Corrupt(reason))) if self.uses_only_values() => {
                 self.blame(reason)?
             }
             Err(Failure::Store(error)) => return Err(error),
@@ -313,7 +313,7 @@ impl<'a, 's> Call<'a, 's> {
         Ok(opened)
     }
 
-    /// Looks up a key that the command removes. Its head record may be damaged.
+    /// Looks up a key that the command removes. Its head record may be corrupt.
     pub(crate) fn open_to_remove<'k>(
         &mut self,
         database: Database,

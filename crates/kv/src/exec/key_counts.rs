@@ -41,8 +41,8 @@ pub fn keyspaces(reader: &dyn Reader, context: &ReadContext) -> Result<Vec<Keysp
 pub(crate) fn keyspaces_at(reader: &dyn Reader, now: ClusterTime) -> Result<Vec<Keyspace>, StoreError> {
     let mut keyspaces = Vec::new();
     for database in Database::all() {
-        let Counts { keys, expires, deadlines_ms, expiring_hashes } = Counts::load(reader, database)?;
-        let average_ttl_ms = ((deadlines_ms / u128::from(expires.max(1))) as u64).saturating_sub(now.0);
+        let Counts { keys, expires, expiries_ms, expiring_hashes } = Counts::load(reader, database)?;
+        let average_ttl_ms = ((expiries_ms / u128::from(expires.max(1))) as u64).saturating_sub(now.0);
         keyspaces.extend((keys > 0).then_some(Keyspace {
             database,
             keys,

@@ -19,7 +19,7 @@ pub struct ReadContext {
     /// Otherwise, it could see a part of a `FLUSHDB`.
     pub index: Index,
     pub limits: Limits,
-    /// Clock of the last applied entry. A key with this deadline or an earlier one has expired on
+    /// Clock of the last applied entry. A key with this expiry or an earlier one has expired on
     /// all replicas.
     pub applied: ClusterTime,
     /// The cluster clock now, as this server estimates it.
@@ -136,7 +136,7 @@ impl ReadContext {
 /// Executes a read ([`Command::is_read`]) on a state. A reply that would exceed
 /// [`Limits::read_reply_bytes_max`] or [`ReadContext::with_reply_memory`] is an error instead.
 ///
-/// A damaged value is an error reply, and is reported to [`Reader::on_damage`].
+/// A corrupt value is an error reply, and is reported to [`Reader::on_corruption`].
 ///
 /// Panics if the command is a write.
 ///
@@ -183,7 +183,7 @@ const RECORD_REPLY_BYTES_MAX: u64 = 120 << 10;
 
 /// Executes a read on the record at its [`sole_key`]. Returns `None` if the record doesn't suffice:
 /// it doesn't contain the whole value, the work or the reply would be long, the key may have just
-/// expired or is in another shard, or the record is damaged. Then use [`read`].
+/// expired or is in another shard, or the record is corrupt. Then use [`read`].
 pub fn read_record(command: &Command, record: Option<Bytes>, context: &ReadContext) -> Option<Reply> {
     read_record_counting(command, record, &|_| None, context, &mut Lookups::default())
 }

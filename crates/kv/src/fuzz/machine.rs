@@ -36,13 +36,13 @@ pub fn machine(data: &[u8]) {
             Then::Restore => {
                 let restored = restored(machine.store());
                 assert_eq!(restored, *machine.store(), "a snapshot holds all");
-                machine.replace(restored).expect("a sound snapshot can be gone on from");
+                machine.replace(restored).expect("a valid snapshot can be gone on from");
             }
         }
     }
     for key in KEYS {
         let get = Command::get(key);
-        assert_eq!(machine.read(&get).expect("a sound state can be read"), model.get(key.as_bytes()));
+        assert_eq!(machine.read(&get).expect("a valid state can be read"), model.get(key.as_bytes()));
     }
     verify(machine.store()).expect("every record has its place");
     free_all(&mut machine);
@@ -69,7 +69,7 @@ pub fn free_all(machine: &mut Machine<MemStore>) {
 }
 
 fn open(store: MemStore) -> Machine<MemStore> {
-    Machine::open(store, Applied::default()).expect("a sound state can be opened")
+    Machine::open(store, Applied::default()).expect("a valid state can be opened")
 }
 
 /// Store of a member that has received a snapshot of `store`.
@@ -78,7 +78,7 @@ pub(super) fn restored(store: &MemStore) -> MemStore {
     let mut writer = SnapshotWriter::new(store.view(), GROUP).expect("the state is not empty");
     let (mut reader, mut pairs) = (SnapshotReader::new(GROUP), Vec::new());
     while let Some(block) = writer.next_block().expect("a store in memory does not fail") {
-        if let Part::Pairs(some) = reader.push(block).expect("a snapshot just made is sound") {
+        if let Part::Pairs(some) = reader.push(block).expect("a snapshot just made is valid") {
             pairs.extend(some);
         }
     }

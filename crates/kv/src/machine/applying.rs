@@ -13,7 +13,7 @@ use std::{
     },
 };
 
-use crate::{Command, Entry, Index, Proposal, Proposals, SessionId, SessionKind, store::damage::Quoted};
+use crate::{Command, Entry, Index, Proposal, Proposals, SessionId, SessionKind, store::corruption::Quoted};
 
 /// Maximum number of commands of a transaction, and of keys of a command, in a description.
 const NAMED_MAX: usize = 8;

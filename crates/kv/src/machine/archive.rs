@@ -20,7 +20,7 @@ pub struct ArchiveRecord {
     /// Unix time of `restorable` in milliseconds, or since when there's none.
     pub restorable_unix_ms: u64,
     /// Unix time at which an archiver last began a new timeline, or found an object lost or
-    /// damaged. 0: never.
+    /// corrupt. 0: never.
     pub gap_unix_ms: u64,
 }
 

@@ -16,7 +16,7 @@ use crate::{
     WriteKind,
     data::{
         databases::Databases,
-        expiry::{self, Expiry},
+        expiry::{self, ExpiryIndex},
         overlay::Overlay,
         reaper::{self, Reaper},
         slots,
@@ -59,7 +59,7 @@ pub(crate) struct EntryApplier<'a, 's> {
     pub(crate) members: &'a mut Arc<Members>,
     pub(super) users: &'a mut Arc<Users>,
     pub(crate) sessions: &'a mut Sessions,
-    pub(super) expiry: &'a mut Expiry,
+    pub(super) expiry: &'a mut ExpiryIndex,
     pub(super) expired_keys: &'a mut u64,
     pub(super) lookups: &'a mut Lookups,
     pub(super) reaper: &'a mut Reaper,
@@ -86,7 +86,7 @@ impl EntryApplier<'_, '_> {
     ) -> Result<(), StoreError> {
         let _applying = Applying::begin(entry, None);
         self.apply(entry, outcomes).map_err(|error| match (error, applying()) {
-            (StoreError::Damaged(reason), Some(place)) => StoreError::Damaged(format!("{reason}; {place}")),
+            (StoreError::Corrupt(reason), Some(place)) => StoreError::Corrupt(format!("{reason}; {place}")),
             (StoreError::Failed(reason), Some(place)) => StoreError::Failed(format!("{reason}; {place}")),
             (error, _) => error,
         })
@@ -178,7 +178,7 @@ impl EntryApplier<'_, '_> {
             }
         }
         Applying::at(None);
-        if std::mem::take(&mut self.state.has_new_definitions) {
+        if std::mem::take(&mut self.state.has_new_metadata) {
             Arc::make_mut(self.members).raise_version(self.state)?;
         }
         Ok(())

@@ -11,13 +11,13 @@ use bytes::Bytes;
 use pontoon_resp::cluster::{Pins, ShardId, SlotRange};
 
 use super::{
-    definitions::Definitions,
+    metadata::Metadata,
     shards::{Origin, Shard, ShardRecords, ShardServer},
     split::{self, ForSplit, Split, SplitRefusal},
 };
 use crate::{
-    Applied, ClockState, ClusterMode, ClusterRecord, ConfState, DecodeError, FeatureLevel, FolderId, Index,
-    Levels, Limits, NodeId, Outcome, Reader, Refusal, Reply, StoreError,
+    Applied, ClockState, ClusterMode, ClusterRecord, ConfState, DecodeError, DirectoryId, FeatureLevel,
+    Index, Levels, Limits, NodeId, Outcome, Reader, Refusal, Reply, StoreError,
     codec::{Decoder, Encoding, put_bytes, put_list, put_varint},
     commands::run_id,
     data::{
@@ -25,7 +25,7 @@ use crate::{
         slots::{self, Placement},
     },
     store::{
-        layout::{FORMER_MEMBERS, MEMBER, SYSTEM, damaged},
+        layout::{FORMER_MEMBERS, MEMBER, SYSTEM, corrupt},
         try_scan,
     },
 };
@@ -49,7 +49,7 @@ pub struct Addresses {
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Member {
     /// Id of the member's data directory. 0: a founding member that hasn't announced itself yet.
-    pub folder: FolderId,
+    pub directory: DirectoryId,
     pub addresses: Addresses,
     /// Whether the member is being removed.
     pub leaving: bool,
@@ -75,7 +75,7 @@ pub struct Members {
     pub pins: Pins,
     /// The split of this shard that is in progress.
     pub split: Option<Split>,
-    pub definitions: Definitions,
+    pub metadata: Metadata,
     pub(super) shards: ShardRecords,
     former: FormerMembers,
     list: BTreeMap<NodeId, Member>,
@@ -86,7 +86,7 @@ struct FormerMembers {
     /// The lowest id that no server of this cluster has ever had.
     next: u64,
     /// The data directories of the latest removed members, oldest first.
-    removed: Vec<FolderId>,
+    removed: Vec<DirectoryId>,
 }
 
 impl Member {
@@ -104,15 +104,15 @@ impl Members {
         Placement { slots: members.slots, pins: members.pins } = Placement::load(reader)?;
         members.split = Split::load(reader)?;
         members.shards = ShardRecords::load(reader)?;
-        members.definitions = Definitions::load(reader, members.slots)?;
+        members.metadata = Metadata::load(reader, members.slots)?;
         if let Some(record) = reader.get(&[SYSTEM, FORMER_MEMBERS])? {
             members.former =
-                FormerMembers::decode(record).map_err(|error| damaged("the former members", error))?;
+                FormerMembers::decode(record).map_err(|error| corrupt("the former members", error))?;
         }
         try_scan(reader, &[SYSTEM, MEMBER], &[SYSTEM, MEMBER + 1], |key, record| {
             let id = key.get(2..).and_then(|id| id.try_into().ok()).map(u64::from_be_bytes);
-            let id = id.ok_or_else(|| damaged("a member record", "its key has another length"))?;
-            let member = Member::decode(record).map_err(|error| damaged("a member record", error))?;
+            let id = id.ok_or_else(|| corrupt("a member record", "its key has another length"))?;
+            let member = Member::decode(record).map_err(|error| corrupt("a member record", error))?;
             members.list.insert(NodeId(id), member);
             Ok(())
         })?;
@@ -140,7 +140,7 @@ impl Members {
 
     /// The `run_id` of `INFO`: 40 hexadecimal digits that change whenever a member's record does.
     pub fn run_id(&self) -> String {
-        // A founder has no record until it has announced itself.
+        // An initial member has no record until it has announced itself.
         let members = self.list.values().filter(|member| **member != Member::default());
         run_id(&members.map(Member::encode).collect::<Vec<_>>())
     }
@@ -231,12 +231,12 @@ impl Members {
         Shard { id: self.slots.shard(), origin: self.origin(), index, servers }
     }
 
-    /// The chosen members, except for founders that haven't announced themselves yet.
+    /// The chosen members, except for initial members that haven't announced themselves yet.
     pub(super) fn servers(&self, is_chosen: impl Fn(NodeId, &Member) -> bool) -> Vec<ShardServer> {
-        let announced = self.iter().filter(|(_, member)| member.folder != FolderId(0));
+        let announced = self.iter().filter(|(_, member)| member.directory != DirectoryId(0));
         let server = |(node, member): (NodeId, &Member)| ShardServer {
             node,
-            folder: member.folder,
+            directory: member.directory,
             addresses: member.addresses.clone(),
         };
         announced.filter(|(node, member)| is_chosen(*node, member)).map(server).collect()
@@ -256,8 +256,8 @@ impl Members {
     }
 
     /// Whether the data directory belonged to a recently removed member.
-    pub fn has_removed_folder(&self, folder: FolderId) -> bool {
-        self.former.removed.contains(&folder)
+    pub fn has_removed_directory(&self, directory: DirectoryId) -> bool {
+        self.former.removed.contains(&directory)
     }
 
     /// Adds a server and replies with its id.
@@ -270,16 +270,16 @@ impl Members {
     /// because the new server answers at this address now. So the old member leaves.
     pub(crate) fn join(
         &mut self,
-        folder: FolderId,
+        directory: DirectoryId,
         addresses: &Addresses,
         levels: Levels,
         for_split: Option<ForSplit>,
         state: &mut Overlay<'_>,
     ) -> Outcome {
-        if self.has_removed_folder(folder) {
+        if self.has_removed_directory(directory) {
             return Outcome::Refused(Refusal::NotAMember);
         }
-        if let Some((node, _)) = self.iter().find(|(_, member)| member.folder == folder) {
+        if let Some((node, _)) = self.iter().find(|(_, member)| member.directory == directory) {
             return Outcome::Reply(Reply::Integer(node.0 as i64));
         }
         if let Some(at) = for_split.and_then(|wanted| wanted.at) {
@@ -302,7 +302,7 @@ impl Members {
         }
         let node = NodeId(self.former.next);
         self.change(node, state, |member| {
-            member.folder = folder;
+            member.directory = directory;
             member.addresses = addresses.clone();
             member.levels = levels;
             member.for_split = for_split;
@@ -324,17 +324,17 @@ impl Members {
     pub(crate) fn announce(
         &mut self,
         node: NodeId,
-        folder: FolderId,
+        directory: DirectoryId,
         addresses: &Addresses,
         levels: Levels,
         state: &mut Overlay<'_>,
     ) -> Outcome {
         match self.list.get(&node) {
-            Some(member) if member.folder == folder || member.folder == FolderId(0) => {}
+            Some(member) if member.directory == directory || member.directory == DirectoryId(0) => {}
             _ => return Outcome::Refused(Refusal::NotAMember),
         }
         self.change(node, state, |member| {
-            member.folder = folder;
+            member.directory = directory;
             member.addresses = addresses.clone();
             member.levels = levels;
         });
@@ -372,16 +372,16 @@ impl Members {
     pub(super) fn forget(&mut self, node: NodeId, state: &mut Overlay<'_>) {
         let member = self.list.remove(&node).expect("the caller has found the member");
         state.put(member_key(node), None);
-        if member.folder != FolderId(0) {
+        if member.directory != DirectoryId(0) {
             let removed = &mut self.former.removed;
             removed.drain(..(removed.len() + 1).saturating_sub(REMOVED_MAX));
-            removed.push(member.folder);
+            removed.push(member.directory);
         }
         state.put(vec![SYSTEM, FORMER_MEMBERS].into(), Some(self.former.encode()));
     }
 
-    /// Replaces all members with the single founder of a new cluster, and returns the founder's id.
-    /// Keeps these slots, and the names of the other shards.
+    /// Replaces all members with the single initial member of a new cluster, and returns the
+    /// initial member's id. Keeps these slots, and the names of the other shards.
     pub(crate) fn begin_cluster(&mut self, slots: SlotRange, state: &mut Overlay<'_>) -> NodeId {
         assert!(self.can_keep(slots), "{slots} aren't a shard of {}", self.slots);
         if let Some(child) = slots.last.next().filter(|_| slots != self.slots) {
@@ -391,11 +391,11 @@ impl Members {
         split::set(None, self, state);
         self.shards.forget_servers(state);
         self.list.keys().for_each(|node| state.put(member_key(*node), None));
-        let founder = NodeId(self.former.next);
-        self.list = BTreeMap::from([(founder, Member::default())]);
+        let initial_member = NodeId(self.former.next);
+        self.list = BTreeMap::from([(initial_member, Member::default())]);
         self.former.next += 1;
         state.put(vec![SYSTEM, FORMER_MEMBERS].into(), Some(self.former.encode()));
-        founder
+        initial_member
     }
 
     pub(super) fn change(&mut self, node: NodeId, state: &mut Overlay<'_>, change: impl FnOnce(&mut Member)) {
@@ -418,11 +418,11 @@ impl Encoding for FormerMembers {
 
     fn write(&self, out: &mut Vec<u8>) {
         put_varint(out, self.next);
-        put_list(out, &self.removed, |out, folder| folder.write(out));
+        put_list(out, &self.removed, |out, directory| directory.write(out));
     }
 
     fn read(from: &mut Decoder) -> Result<FormerMembers, DecodeError> {
-        Ok(FormerMembers { next: from.varint()?, removed: from.list(16, FolderId::read)? })
+        Ok(FormerMembers { next: from.varint()?, removed: from.list(16, DirectoryId::read)? })
     }
 }
 
@@ -431,7 +431,7 @@ impl Encoding for Member {
     const VERSION: u8 = 2;
 
     fn write(&self, out: &mut Vec<u8>) {
-        self.folder.write(out);
+        self.directory.write(out);
         self.addresses.write(out);
         out.push(u8::from(self.leaving));
         self.levels.write(out);
@@ -440,7 +440,7 @@ impl Encoding for Member {
 
     fn read(from: &mut Decoder) -> Result<Member, DecodeError> {
         Ok(Member {
-            folder: FolderId::read(from)?,
+            directory: DirectoryId::read(from)?,
             addresses: Addresses::read(from)?,
             leaving: from.bool("leaving")?,
             levels: Levels::read(from)?,
@@ -467,15 +467,15 @@ impl Encoding for Addresses {
     }
 }
 
-impl Encoding for FolderId {
-    const NAME: &'static str = "folder id";
+impl Encoding for DirectoryId {
+    const NAME: &'static str = "directory id";
     const VERSION: u8 = 1;
 
     fn write(&self, out: &mut Vec<u8>) {
         out.extend(self.0.to_le_bytes());
     }
 
-    fn read(from: &mut Decoder) -> Result<FolderId, DecodeError> {
-        Ok(FolderId(u128::from_le_bytes(from.array()?)))
+    fn read(from: &mut Decoder) -> Result<DirectoryId, DecodeError> {
+        Ok(DirectoryId(u128::from_le_bytes(from.array()?)))
     }
 }

@@ -45,7 +45,7 @@ impl<S: Store> Machine<S> {
     ///
     /// # Errors
     ///
-    /// The store fails or is damaged. Discard the machine.
+    /// The store fails or is corrupt. Discard the machine.
     pub fn begin_cluster(
         &mut self,
         id: ClusterId,
@@ -61,7 +61,7 @@ impl<S: Store> Machine<S> {
     ///
     /// # Errors
     ///
-    /// The store fails or is damaged. Discard the machine.
+    /// The store fails or is corrupt. Discard the machine.
     pub fn rejoin_cluster(
         &mut self,
         id: ClusterId,
@@ -92,22 +92,22 @@ impl<S: Store> Machine<S> {
         SubscribingServers::clear(&mut state)?;
         let members = Arc::make_mut(&mut self.members);
         members.set_pins(pins, &mut state);
-        let founder = members.begin_cluster(slots, &mut state);
+        let initial_member = members.begin_cluster(slots, &mut state);
         if slots != SlotRange::ALL {
             if members.cluster.id != Some(id) {
                 members.reset_version();
             }
-            members.definitions.is_rejoining = away_ms.is_some();
-            members.save_definitions(&mut state)?;
+            members.metadata.is_rejoining = away_ms.is_some();
+            members.save_metadata(&mut state)?;
         }
         members.cluster.renew_id(id, &mut state);
-        self.applied.conf_state = ConfState::of_voters([founder]);
+        self.applied.conf_state = ConfState::of_voters([initial_member]);
         self.reaper.run(reaper::share(0, &self.members.limits), &mut state)?;
         state.put(APPLIED_KEY.into(), Some(self.applied.encode()));
         self.databases = state.databases;
         let (batch, _) = state.finish();
         self.store.write(self.applied.index, batch)?;
-        Ok(founder)
+        Ok(initial_member)
     }
 }
 
@@ -160,7 +160,7 @@ pub fn members_after(
 mod tests {
     use super::*;
     use crate::{
-        Addresses, CallId, Change, Command, FolderId, Index, Levels, Outcome, Seq, SessionKind, Term,
+        Addresses, CallId, Change, Command, DirectoryId, Index, Levels, Outcome, Seq, SessionKind, Term,
         WriteId, WriteKind, verify,
     };
 
@@ -174,10 +174,10 @@ mod tests {
 
     #[test]
     fn a_new_cluster_has_the_old_data_and_nothing_else() {
-        let founders = [1, 2, 3].map(NodeId);
-        let mut machine = Machine::open(MemStore::new(), Applied::founding(founders)).unwrap();
+        let initial_members = [1, 2, 3].map(NodeId);
+        let mut machine = Machine::open(MemStore::new(), Applied::founding(initial_members)).unwrap();
         let change = Change::Join {
-            folder: FolderId(9),
+            directory: DirectoryId(9),
             addresses: Addresses::default(),
             levels: Levels::default(),
             for_split: None,
@@ -222,7 +222,7 @@ mod tests {
         assert_eq!(machine.applied, reopened.applied);
         assert_eq!(machine.members, reopened.members);
         assert_eq!(machine.members.iter().map(|(node, _)| node).collect::<Vec<_>>(), [NodeId(5)]);
-        assert!(founders.into_iter().all(|node| machine.members.has_removed(node)));
+        assert!(initial_members.into_iter().all(|node| machine.members.has_removed(node)));
         assert_eq!((machine.sessions(), reopened.sessions()), (0, 0));
         assert_eq!(machine.reaper, reopened.reaper);
         let length = machine.read(&Command::get("k")).unwrap().value_bytes();

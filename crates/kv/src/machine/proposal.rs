@@ -9,7 +9,7 @@ use pontoon_resp::cluster::Slot;
 pub use self::payload::{Proposals, ProposalsBuilder, Proposer};
 use crate::{
     Addresses, ArchiveRecord, ClockState, ClusterId, ClusterTime, Command, ConfState, Credentials, Database,
-    DecodeError, DefinitionsVersion, FeatureLevel, FolderId, ForSplit, Guard, Index, Levels, NodeId, Reply,
+    DecodeError, DirectoryId, FeatureLevel, ForSplit, Guard, Index, Levels, MetadataVersion, NodeId, Reply,
     Seq, SessionId, Shard, SplitRefusal, SplitStep, Term,
     exec::acl::{UserChange, UserId},
 };
@@ -124,7 +124,7 @@ pub enum Proposal {
 pub enum Change {
     /// Adds a server to the cluster. The outcome is the server's id.
     Join {
-        folder: FolderId,
+        directory: DirectoryId,
         addresses: Addresses,
         levels: Levels,
         for_split: Option<ForSplit>,
@@ -132,7 +132,7 @@ pub enum Change {
     /// Updates the addresses of a member, and the feature levels that its program knows.
     Announce {
         node: NodeId,
-        folder: FolderId,
+        directory: DirectoryId,
         addresses: Addresses,
         levels: Levels,
     },
@@ -178,17 +178,17 @@ pub enum Change {
     Split(SplitStep),
     /// Adds another shard to the map, or updates its servers.
     RecordShard(Box<Shard>),
-    /// Takes the [definitions](crate::Definitions) of another shard, if they are newer.
+    /// Takes the [cluster metadata](crate::Cluster metadata) of another shard, if they are newer.
     Adopt {
-        version: DefinitionsVersion,
+        version: MetadataVersion,
         copy: Bytes,
     },
-    /// Records that a restored shard has all acknowledged changes of the definitions.
+    /// Records that a restored shard has all acknowledged changes of the cluster metadata.
     Rejoin,
 }
 
 impl Change {
-    /// Whether only the owner of the [definitions](crate::Definitions) makes this change.
+    /// Whether only the owner of the [cluster metadata](crate::Cluster metadata) makes this change.
     pub fn defines(&self) -> bool {
         matches!(self, Change::Set { .. } | Change::Users { .. })
     }

@@ -80,7 +80,7 @@ use crate::{
     codec::Encoding,
     commands::requeue::Pop,
     data::{overlay::Overlay, record::Chunked},
-    store::layout::damaged,
+    store::layout::corrupt,
 };
 
 /// Maximum size of a reply in the session's record. Longer replies are stored in chunks, so they're
@@ -361,13 +361,13 @@ impl Recorded {
         if let Recorded::Chunked(chunked) = self { chunked.count() + LARGE_REPLY_COST } else { 0 }
     }
 
-    /// Returns the reply for a copy of the request. All replicas find the same damage in it, so
+    /// Returns the reply for a copy of the request. All replicas find the same corruption in it, so
     /// they must not stop.
     fn reply(&self, reader: &dyn Reader) -> Result<Reply, StoreError> {
         const LOST: CommandError =
-            CommandError::new("REPLYLOST the request was executed, but its recorded reply is damaged");
+            CommandError::new("REPLYLOST the request was executed, but its recorded reply is corrupt");
         match self.load(reader) {
-            Err(StoreError::Damaged(_)) => Ok(LOST.into()),
+            Err(StoreError::Corrupt(_)) => Ok(LOST.into()),
             result => result,
         }
     }
@@ -388,5 +388,5 @@ impl Recorded {
 }
 
 fn decode(form: &Bytes) -> Result<Reply, StoreError> {
-    Reply::decode(form.clone()).map_err(|error| damaged("a recorded reply", error))
+    Reply::decode(form.clone()).map_err(|error| corrupt("a recorded reply", error))
 }

@@ -8,11 +8,11 @@ use bytes::Bytes;
 use pontoon_resp::cluster::{ShardId, Slot};
 
 use crate::{
-    Addresses, ClusterTime, DecodeError, FolderId, Index, NodeId, Reader, StoreError,
+    Addresses, ClusterTime, DecodeError, DirectoryId, Index, NodeId, Reader, StoreError,
     codec::{Decoder, Encoding, put_list, put_varint},
     data::overlay::Overlay,
     store::{
-        layout::{SHARD, SYSTEM, damaged, system_key},
+        layout::{SHARD, SYSTEM, corrupt, system_key},
         try_scan,
     },
 };
@@ -41,7 +41,7 @@ pub struct Origin {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ShardServer {
     pub node: NodeId,
-    pub folder: FolderId,
+    pub directory: DirectoryId,
     pub addresses: Addresses,
 }
 
@@ -53,7 +53,7 @@ impl ShardRecords {
     pub(super) fn load(reader: &dyn Reader) -> Result<ShardRecords, StoreError> {
         let mut records = BTreeMap::new();
         try_scan(reader, &[SYSTEM, SHARD], &[SYSTEM, SHARD + 1], |_, record| {
-            let shard = Shard::decode(record).map_err(|error| damaged("a shard record", error))?;
+            let shard = Shard::decode(record).map_err(|error| corrupt("a shard record", error))?;
             records.insert(shard.id, shard);
             Ok(())
         })?;
@@ -96,7 +96,7 @@ impl Encoding for Shard {
         put_varint(out, self.index.0);
         put_list(out, &self.servers, |out, server| {
             put_varint(out, server.node.0);
-            server.folder.write(out);
+            server.directory.write(out);
             server.addresses.write(out);
         });
     }
@@ -109,7 +109,11 @@ impl Encoding for Shard {
             index: Index(from.varint()?),
             servers: from.list(SERVER_BYTES_MIN, |from| {
                 let node = NodeId(from.varint()?);
-                Ok(ShardServer { node, folder: FolderId::read(from)?, addresses: Addresses::read(from)? })
+                Ok(ShardServer {
+                    node,
+                    directory: DirectoryId::read(from)?,
+                    addresses: Addresses::read(from)?,
+                })
             })?,
         })
     }

@@ -19,7 +19,7 @@ use crate::{
     codec::{Decoder, Encoding, put_varint},
     data::overlay::Overlay,
     exec::call::Budget,
-    store::layout::{SLOW_STEPS, SYSTEM, damaged, system_key},
+    store::layout::{SLOW_STEPS, SYSTEM, corrupt, system_key},
 };
 
 /// Steps of a write that never count as slow, in addition to one step for each byte of its
@@ -49,7 +49,7 @@ pub(crate) struct SlowSteps {
 impl SlowSteps {
     pub(crate) fn load(reader: &dyn Reader) -> Result<SlowSteps, StoreError> {
         let Some(record) = reader.get(&[SYSTEM, SLOW_STEPS])? else { return Ok(SlowSteps::default()) };
-        SlowSteps::decode(record).map_err(|error| damaged("the count of slow steps", error))
+        SlowSteps::decode(record).map_err(|error| corrupt("the count of slow steps", error))
     }
 
     /// Counts a command that has taken this many steps.

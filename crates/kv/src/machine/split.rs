@@ -20,11 +20,11 @@ use crate::{
     Outcome, Proposal, Proposals, Reader, Refusal, SessionKind, StoreError, Term,
     codec::{Decoder, Encoding, put_list, put_varint},
     data::{
-        definitions::{LIBRARIES, USERS},
+        metadata::{LIBRARIES, USERS},
         overlay::Overlay,
         subscriptions::SubscribingServers,
     },
-    store::layout::{SPLIT, SYSTEM, damaged, system_key},
+    store::layout::{SPLIT, SYSTEM, corrupt, system_key},
 };
 
 /// No entry with only a [`SplitStep`] is longer than this.
@@ -86,7 +86,7 @@ pub enum SplitRefusal {
     #[error("another split is in progress")]
     InProgress,
     #[error("the users or the libraries are too large for several shards")]
-    LargeDefinitions,
+    LargeMetadata,
     #[error("an import is open")]
     Importing,
     #[error("a cluster with several shards must keep cluster-mode strict")]
@@ -98,7 +98,7 @@ pub enum SplitRefusal {
 impl Split {
     pub(super) fn load(reader: &dyn Reader) -> Result<Option<Split>, StoreError> {
         let split = reader.get(&[SYSTEM, SPLIT])?.map(Split::decode).transpose();
-        split.map_err(|error| damaged("the split record", error))
+        split.map_err(|error| corrupt("the split record", error))
     }
 }
 
@@ -153,7 +153,7 @@ pub(super) fn step(
 ) -> Result<Outcome, StoreError> {
     if let SplitStep::Begin { at, servers } | SplitStep::Check { at, servers } = step {
         if USERS.used_bytes(state)?.and(LIBRARIES.used_bytes(state)?).is_none() {
-            return Ok(Outcome::Refused(Refusal::Split(SplitRefusal::LargeDefinitions)));
+            return Ok(Outcome::Refused(Refusal::Split(SplitRefusal::LargeMetadata)));
         }
         let split = match plan(at, servers, members, applied.index, state) {
             Ok(split) => split,
@@ -161,8 +161,8 @@ pub(super) fn step(
         };
         if matches!(step, SplitStep::Begin { .. }) {
             set(Some(split), members, state);
-            // A single shard doesn't count the changes of its definitions.
-            state.has_new_definitions |= members.slots == SlotRange::ALL;
+            // A single shard doesn't count the changes of its cluster metadata.
+            state.has_new_metadata |= members.slots == SlotRange::ALL;
         }
         return Ok(Outcome::Done);
     }
@@ -174,7 +174,7 @@ pub(super) fn step(
         }
         (SplitStep::Commit(cut), Some(origin)) if cut == origin.cut => {
             commit(&split, origin, members, state);
-            members.save_definitions(state)?;
+            members.save_metadata(state)?;
         }
         (SplitStep::Retry(cut), Some(origin)) if cut == origin.cut => {
             set(Some(Split { cut: None, ..split }), members, state);
@@ -182,7 +182,7 @@ pub(super) fn step(
         (SplitStep::Abort(number), _) if number == split.number => set(None, members, state),
         (SplitStep::Found(cut), Some(origin)) if cut == origin.cut => {
             found(&split, origin, members, state);
-            members.save_definitions(state)?;
+            members.save_metadata(state)?;
             applied.conf_state = ConfState::of_voters(split.servers);
             SubscribingServers::clear(state)?;
         }

@@ -11,15 +11,15 @@ use std::sync::Arc;
 use bytes::Bytes;
 use pontoon_resp::cluster::Slot;
 
-use super::{definitions, split};
+use super::{metadata, split};
 use crate::{
     Applied, ArchiveRecord, Change, ClockMode, ClockState, ClusterId, Database, DecodeError, FeatureLevel,
     Limits, Members, Outcome, Reader, Refusal, SplitRefusal, StoreError,
     codec::{Decoder, Encoding, put_bytes, put_varint},
-    data::{definitions::USERS, overlay::Overlay},
+    data::{metadata::USERS, overlay::Overlay},
     exec::acl::{UserChange, UserId, Users},
     store::{
-        layout::{CLUSTER, SETTING, SYSTEM, damaged, system_key},
+        layout::{CLUSTER, SETTING, SYSTEM, corrupt, system_key},
         try_scan,
     },
 };
@@ -47,13 +47,13 @@ impl Limits {
         let mut limits = Limits { level, ..Limits::default() };
         try_scan(reader, &[SYSTEM, SETTING], &[SYSTEM, SETTING + 1], |key, record| {
             let Some(name) = key.strip_prefix(&[SYSTEM, SETTING]) else {
-                return Err(damaged("a system record", "its kind is unknown"));
+                return Err(corrupt("a system record", "its kind is unknown"));
             };
             let SettingRecord { text } =
-                SettingRecord::decode(record).map_err(|error| damaged("a setting", error))?;
+                SettingRecord::decode(record).map_err(|error| corrupt("a setting", error))?;
             limits = limits
                 .with(name, &text)
-                .ok_or_else(|| damaged("a setting", "its name or value is not allowed"))?;
+                .ok_or_else(|| corrupt("a setting", "its name or value is not allowed"))?;
             Ok(())
         })?;
         Ok(limits)
@@ -112,10 +112,10 @@ impl ClusterRecord {
     ///
     /// # Errors
     ///
-    /// The store fails, or the record is damaged.
+    /// The store fails, or the record is corrupt.
     pub fn load(reader: &dyn Reader) -> Result<ClusterRecord, StoreError> {
         let Some(record) = reader.get(&[SYSTEM, CLUSTER])? else { return Ok(ClusterRecord::default()) };
-        ClusterRecord::decode(record).map_err(|error| damaged("the cluster record", error))
+        ClusterRecord::decode(record).map_err(|error| corrupt("the cluster record", error))
     }
 
     /// Replaces the id. A cluster that has none gets it from its first leader, with its settings.
@@ -146,12 +146,12 @@ pub(crate) fn change(
     state: &mut Overlay<'_>,
 ) -> Result<Outcome, StoreError> {
     Ok(match change {
-        _ if change.defines() && members.adopts_definitions() => Outcome::Refused(Refusal::NotOwner),
-        Change::Join { folder, addresses, levels, for_split } => {
-            Arc::make_mut(members).join(*folder, addresses, *levels, *for_split, state)
+        _ if change.defines() && members.adopts_metadata() => Outcome::Refused(Refusal::NotOwner),
+        Change::Join { directory, addresses, levels, for_split } => {
+            Arc::make_mut(members).join(*directory, addresses, *levels, *for_split, state)
         }
-        Change::Announce { node, folder, addresses, levels } => {
-            Arc::make_mut(members).announce(*node, *folder, addresses, *levels, state)
+        Change::Announce { node, directory, addresses, levels } => {
+            Arc::make_mut(members).announce(*node, *directory, addresses, *levels, state)
         }
         Change::Remove { node } => Arc::make_mut(members).remove(*node, state),
         Change::Set { settings } => set(settings, Arc::make_mut(members), state),
@@ -192,7 +192,7 @@ pub(crate) fn change(
         Change::Split(step) => split::step(*step, Arc::make_mut(members), applied, state)?,
         Change::Pin { database, slot } => pin(*database, *slot, Arc::make_mut(members), state),
         Change::RecordShard(shard) => Arc::make_mut(members).record_shard(shard, state),
-        Change::Adopt { version, copy } => definitions::adopt(*version, copy, members, users, state)?,
+        Change::Adopt { version, copy } => metadata::adopt(*version, copy, members, users, state)?,
         Change::Rejoin => Arc::make_mut(members).rejoin(state)?,
     })
 }
@@ -223,7 +223,7 @@ fn change_users(
         return Ok(Outcome::Reply(USERS.error.into()));
     }
     state.close_savepoint();
-    state.has_new_definitions |= members.has_shards() && changed != **users;
+    state.has_new_metadata |= members.has_shards() && changed != **users;
     *users = Arc::new(changed);
     Ok(reply.map_or(Outcome::Done, Outcome::Reply))
 }
@@ -244,7 +244,7 @@ fn set(settings: &[(Bytes, Bytes)], members: &mut Members, state: &mut Overlay<'
         return Outcome::Refused(Refusal::Split(SplitRefusal::StaysStrict));
     }
     members.limits = changed;
-    state.has_new_definitions |= has_shards && !records.is_empty();
+    state.has_new_metadata |= has_shards && !records.is_empty();
     records.into_iter().for_each(|(key, record)| state.put(key, Some(record)));
     Outcome::Done
 }

@@ -2,7 +2,7 @@
 
 use super::*;
 use crate::{
-    Addresses, CallId, Change, ConfState, FolderId, Guard, Index, MemStore, NodeId, Proposal, Proposals,
+    Addresses, CallId, Change, ConfState, DirectoryId, Guard, Index, MemStore, NodeId, Proposal, Proposals,
     Term, WriteId, WriteKind, exec::acl::UserChange,
 };
 
@@ -34,7 +34,7 @@ fn a_restart_loads_the_fields_that_were_in_memory() {
         let (node, at, levels) = (NodeId(1 + below(8)), Addresses::default(), Levels::default());
         let change = match below(4) {
             0 => Change::Join {
-                folder: FolderId(below(20).into()),
+                directory: DirectoryId(below(20).into()),
                 addresses: at.clone(),
                 levels,
                 for_split: None,

@@ -9,7 +9,7 @@ use bytes::Bytes;
 
 use super::{session::Sessions, slow_steps::SlowSteps, system::calls::LatestCalls};
 use crate::{
-    Applied, Damage, Database, Encoding, Levels, Members, Reader, StoreError, Topic,
+    Applied, Corruption, Database, Encoding, Levels, Members, Reader, StoreError, Topic,
     commands::functions::FunctionRecord,
     data::{
         counts::Counts,
@@ -23,31 +23,31 @@ use crate::{
     exec::acl::Users,
     store::{
         layout::{
-            CHUNK, EXPIRY, FUNCTION, HEAD, LIBRARY, ORPHAN, SYSTEM, ValueId, damaged, database_of,
+            CHUNK, EXPIRY, FUNCTION, HEAD, LIBRARY, ORPHAN, SYSTEM, ValueId, corrupt, database_of,
             expiry_key, is_head_key, parse_chunk_key, system_key, user_key,
         },
         try_scan,
     },
 };
 
-/// Damage that a cluster can run with.
+/// Corruption that a cluster can run with.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Findings {
-    /// The keys whose values are damaged.
-    pub keys: Vec<Damage>,
-    /// The first inconsistency that affects no key, such as the pages that a damaged value has left
+    /// The keys whose values are corrupt.
+    pub keys: Vec<Corruption>,
+    /// The first inconsistency that affects no key, such as the pages that a corrupt value has left
     /// behind when it was removed.
     pub leftover: Option<String>,
 }
 
-/// Checks a state like [`find_damage`], but fails on any finding.
+/// Checks a state like [`find_corruption`], but fails on any finding.
 ///
 /// # Errors
 ///
-/// The store fails, or has any damage. The error names the first finding.
+/// The store fails, or has any corruption. The error names the first finding.
 pub fn verify(reader: &dyn Reader) -> Result<(), StoreError> {
-    let Findings { keys, leftover } = find_damage(reader)?;
-    keys.first().map(Damage::to_string).or(leftover).map(StoreError::Damaged).map_or(Ok(()), Err)
+    let Findings { keys, leftover } = find_corruption(reader)?;
+    keys.first().map(Corruption::to_string).or(leftover).map(StoreError::Corrupt).map_or(Ok(()), Err)
 }
 
 /// Checks that all records can be decoded, that each chunk belongs to exactly one value, recorded
@@ -56,8 +56,8 @@ pub fn verify(reader: &dyn Reader) -> Result<(), StoreError> {
 ///
 /// # Errors
 ///
-/// [`StoreError::Damaged`] if a record that the whole cluster needs is damaged, such as a user's.
-pub fn find_damage(reader: &dyn Reader) -> Result<Findings, StoreError> {
+/// [`StoreError::Corrupt`] if a record that the whole cluster needs is corrupt, such as a user's.
+pub fn find_corruption(reader: &dyn Reader) -> Result<Findings, StoreError> {
     let applied = Applied::load(reader)?.unwrap_or_default();
     Levels::KNOWN.check(applied.level)?;
     Members::load(reader, &applied)?;
@@ -97,13 +97,13 @@ pub fn find_damage(reader: &dyn Reader) -> Result<Findings, StoreError> {
             owners.add(id, numbers, None);
         }
         match head.verify(reader) {
-            Err(StoreError::Damaged(reason)) => drop(by_key.insert(Bytes::copy_from_slice(key), reason)),
+            Err(StoreError::Corrupt(reason)) => drop(by_key.insert(Bytes::copy_from_slice(key), reason)),
             result => result?,
         }
         Ok(())
     })?;
     try_scan(reader, &[ORPHAN], &[ORPHAN + 1], |_, record| {
-        let orphan = Orphan::decode(record).map_err(|error| damaged("an orphan record", error))?;
+        let orphan = Orphan::decode(record).map_err(|error| corrupt("an orphan record", error))?;
         owners.add(orphan.id, orphan.next..orphan.end, None);
         Ok(())
     })?;
@@ -118,11 +118,11 @@ pub fn find_damage(reader: &dyn Reader) -> Result<Findings, StoreError> {
         let (database, id) = (database_of(key), head.chunks().map(|(id, _)| id));
         let Some(reason) = by_key.get(key).or_else(|| by_value.get(&id?)) else { return Ok(()) };
         id.and_then(|id| unnamed.remove(&id));
-        let damage = Damage::of_key(database, &user_key(key, tail), Some(head), reason.clone());
+        let corruption = Corruption::of_key(database, &user_key(key, tail), Some(head), reason.clone());
         let is_over = head.end().is_some_and(|end| end <= applied.clock);
         match is_over || head.revision < databases[database].at || !databases.owns(key) {
-            true => findings.leftover = Some(format!("before it was removed, {damage}")),
-            false => findings.keys.push(damage),
+            true => findings.leftover = Some(format!("before it was removed, {corruption}")),
+            false => findings.keys.push(corruption),
         }
         Ok(())
     })?;
@@ -147,7 +147,7 @@ pub(super) fn check_functions(reader: &dyn Reader) -> Result<(), StoreError> {
         let FunctionRecord { library, .. } = FunctionRecord::load(record)?;
         match reader.get(&system_key(LIBRARY, &library))? {
             Some(_) => Ok(()),
-            None => Err(damaged("a function", "its library is missing")),
+            None => Err(corrupt("a function", "its library is missing")),
         }
     })
 }
@@ -159,7 +159,7 @@ fn scan_heads(
 ) -> Result<(), StoreError> {
     try_scan(reader, &[HEAD], &[CHUNK], |key, record| {
         if !is_head_key(&key) {
-            return Err(damaged("a head record", "its key is malformed"));
+            return Err(corrupt("a head record", "its key is malformed"));
         }
         let (head, tail) = Head::of_scan(&key, record);
         visit(&key, &head, &tail)
@@ -189,7 +189,7 @@ impl Census {
         let (database, is_own) = (database_of(key), self.databases.owns(key));
         let is_counted = is_own || self.lost.iter().any(|lost| lost.will_count(key, self.databases.own.pins));
         if is_counted && head.revision >= self.databases[database].at {
-            self.counts[usize::from(database.number())].add(1, head.deadline, &head.value);
+            self.counts[usize::from(database.number())].add(1, head.expiry, &head.value);
         }
         self.has_stray_key |=
             !is_own && !self.lost.iter().any(|lost| lost.will_remove(key, self.databases.own.pins));
@@ -210,8 +210,8 @@ impl Census {
 #[derive(Default)]
 struct Owners {
     by_id: BTreeMap<ValueId, Owned>,
-    /// The first reason why each damaged value is damaged.
-    damaged: BTreeMap<ValueId, String>,
+    /// The first reason why each corrupt value is corrupt.
+    corrupt: BTreeMap<ValueId, String>,
 }
 
 struct Owned {
@@ -224,37 +224,37 @@ struct Owned {
 impl Owners {
     fn add(&mut self, id: ValueId, left: Range<u32>, value: Option<Chunked>) {
         if self.by_id.insert(id, Owned { left, value }).is_some() {
-            self.damaged.insert(id, damaged_value(id, "it has two owners").to_string());
+            self.corrupt.insert(id, corrupt_value(id, "it has two owners").to_string());
         }
     }
 
-    /// Compares all chunks with their owners. Returns the damaged values, each with a reason.
+    /// Compares all chunks with their owners. Returns the corrupt values, each with a reason.
     fn check(mut self, reader: &dyn Reader) -> Result<BTreeMap<ValueId, String>, StoreError> {
         try_scan(reader, &[CHUNK], &[CHUNK + 1], |key, chunk| {
             let (id, number) =
-                parse_chunk_key(&key).ok_or_else(|| damaged("a chunk", "its key is malformed"))?;
+                parse_chunk_key(&key).ok_or_else(|| corrupt("a chunk", "its key is malformed"))?;
             let result = match self.by_id.get_mut(&id).map(|owned| (owned.left.next(), owned.value)) {
                 Some((Some(next), value)) if next == number => {
                     value.map_or(Ok(()), |value| value.check(number, &chunk))
                 }
                 Some((Some(next), _)) if next < number => {
-                    Err(damaged_value(id, &format!("chunk {next} is missing")))
+                    Err(corrupt_value(id, &format!("chunk {next} is missing")))
                 }
-                _ => Err(damaged_value(id, &format!("chunk {number} belongs to no value"))),
+                _ => Err(corrupt_value(id, &format!("chunk {number} belongs to no value"))),
             };
             if let Err(error) = result {
-                self.damaged.entry(id).or_insert_with(|| error.to_string());
+                self.corrupt.entry(id).or_insert_with(|| error.to_string());
             }
             Ok(())
         })?;
         for (id, Owned { left, .. }) in self.by_id.into_iter().filter(|(_, owned)| !owned.left.is_empty()) {
-            let missing = damaged_value(id, &format!("chunk {} is missing", left.start));
-            self.damaged.entry(id).or_insert_with(|| missing.to_string());
+            let missing = corrupt_value(id, &format!("chunk {} is missing", left.start));
+            self.corrupt.entry(id).or_insert_with(|| missing.to_string());
         }
-        Ok(self.damaged)
+        Ok(self.corrupt)
     }
 }
 
-fn damaged_value(id: ValueId, how: &str) -> StoreError {
-    damaged(format_args!("value {:#x}", id.0), how)
+fn corrupt_value(id: ValueId, how: &str) -> StoreError {
+    corrupt(format_args!("value {:#x}", id.0), how)
 }

@@ -79,8 +79,8 @@ pub fn seal(payload: &mut Vec<u8>, version: Version) {
 pub fn unseal(payload: &Bytes) -> Option<(Bytes, Version)> {
     let end = payload.len().checked_sub(FOOTER_BYTES)?;
     let version = Version(u16::from_le_bytes([payload[end], payload[end + 1]]));
-    let is_sound = payload[end + 2..] == CRC64.checksum(&payload[..end + 2]).to_le_bytes();
-    is_sound.then(|| (payload.slice(..end), version))
+    let is_valid = payload[end + 2..] == CRC64.checksum(&payload[..end + 2]).to_le_bytes();
+    is_valid.then(|| (payload.slice(..end), version))
 }
 
 /// The hash that orders the members of a large set, and the fields of a large hash. Adding them in

@@ -64,7 +64,7 @@ impl CommandError {
         CommandError::new("ERR not executed: the request has too many writes for one log entry; split it");
     /// The command's function changed pages of a collection, and didn't save the collection.
     pub const UNSAVED_PAGES: CommandError = CommandError::new(
-        "ERR the command changed nothing, because it would have damaged its key; report this bug in Pontoon",
+        "ERR the command changed nothing, because it would have corrupted its key; report this bug in Pontoon",
     );
     /// The command is about the connection or the server, so no log entry can contain it.
     pub(crate) const NOT_ON_DATA: CommandError = CommandError::new("ERR not executed: not a command on data");

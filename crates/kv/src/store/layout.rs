@@ -53,7 +53,7 @@ pub(crate) const COUNTS: u8 = 0x05;
 pub(crate) const SCRIPT: u8 = 0x06;
 pub(crate) const LIBRARY: u8 = 0x07;
 pub(crate) const FUNCTION: u8 = 0x08;
-pub(crate) const SCRIPT_DIRECTORY: u8 = 0x09;
+pub(crate) const SCRIPT_CATALOG: u8 = 0x09;
 pub(crate) const REMOVAL: u8 = 0x0a;
 pub(crate) const CLOCK: u8 = 0x0b;
 pub(crate) const SLOW_STEPS: u8 = 0x0c;
@@ -66,7 +66,7 @@ pub(crate) const SLOTS: u8 = 0x13;
 pub(crate) const SPLIT: u8 = 0x14;
 pub(crate) const SHARD: u8 = 0x15;
 pub(crate) const LOST_SLOTS: u8 = 0x18;
-pub(crate) const DEFINITIONS: u8 = 0x1c;
+pub(crate) const METADATA: u8 = 0x1c;
 pub(crate) const LATEST_CALLS: u8 = 0x1d;
 
 /// Length of a head record's store key before the user key.
@@ -100,7 +100,7 @@ impl Applied {
     /// The store fails, or the record is malformed.
     pub fn load(reader: &dyn Reader) -> Result<Option<Applied>, StoreError> {
         let Some(record) = reader.get(APPLIED_KEY)? else { return Ok(None) };
-        Applied::decode(record).map(Some).map_err(|error| damaged("the applied record", error))
+        Applied::decode(record).map(Some).map_err(|error| corrupt("the applied record", error))
     }
 }
 
@@ -229,8 +229,8 @@ pub(crate) fn orphan_key(number: u64) -> Bytes {
     key.into()
 }
 
-pub(crate) fn damaged(what: impl std::fmt::Display, how: impl std::fmt::Display) -> StoreError {
-    StoreError::Damaged(format!("{what} is damaged: {how}"))
+pub(crate) fn corrupt(what: impl std::fmt::Display, how: impl std::fmt::Display) -> StoreError {
+    StoreError::Corrupt(format!("{what} is corrupt: {how}"))
 }
 
 fn split(user_key: &[u8]) -> (&[u8], &[u8]) {

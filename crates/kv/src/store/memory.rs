@@ -46,7 +46,7 @@ impl MemStore {
         self.pairs.is_empty()
     }
 
-    /// Writes a pair, or removes it if `value` is `None`, to simulate damage.
+    /// Writes a pair, or removes it if `value` is `None`, to simulate corruption.
     pub fn tamper(&mut self, key: Bytes, value: Option<Bytes>) {
         let pairs = Arc::make_mut(&mut self.pairs);
         match value {

@@ -84,8 +84,8 @@ pub enum Part {
 /// Reason for refusing a snapshot.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum SnapshotError {
-    #[error("block {block} of the snapshot is damaged: {how}")]
-    Damaged { block: u32, how: &'static str },
+    #[error("block {block} of the snapshot is corrupt: {how}")]
+    Corrupt { block: u32, how: &'static str },
     #[error("block {block} of the snapshot cannot be read: {error}")]
     Unreadable { block: u32, error: DecodeError },
     #[error("the snapshot is out of order at block {block}: {how}")]
@@ -202,7 +202,7 @@ impl SnapshotReader {
     ///
     /// # Errors
     ///
-    /// The block is damaged, out of order, or of another group or state. Discard the snapshot.
+    /// The block is corrupt, out of order, or of another group or state. Discard the snapshot.
     pub fn push(&mut self, block: Bytes) -> Result<Part, SnapshotError> {
         let (kind, payload) = self.open(block)?;
         let part = match (kind, self.stage) {
@@ -212,7 +212,7 @@ impl SnapshotReader {
             (HEADER | PAIRS | COMPRESSED_PAIRS | END, _) => {
                 return Err(self.disorder("a block of this kind has no place here"));
             }
-            _ => return Err(self.damaged("its kind is unknown")),
+            _ => return Err(self.corrupt("its kind is unknown")),
         };
         self.number += 1;
         Ok(part)
@@ -238,14 +238,14 @@ impl SnapshotReader {
     /// Checks a block's frame.
     fn open(&self, block: Bytes) -> Result<(u8, Bytes), SnapshotError> {
         let Some(len) = block.len().checked_sub(FRAME_BYTES + CHECKSUM_BYTES) else {
-            return Err(self.damaged("it is too short"));
+            return Err(self.corrupt("it is too short"));
         };
         let checked = &block[..FRAME_BYTES + len];
         if block[checked.len()..] != xxh3_64(checked).to_le_bytes() {
-            return Err(self.damaged("its checksum does not match"));
+            return Err(self.corrupt("its checksum does not match"));
         }
         if checked[5..FRAME_BYTES] != (len as u32).to_le_bytes() {
-            return Err(self.damaged("its length does not match"));
+            return Err(self.corrupt("its length does not match"));
         }
         if checked[1..5] != self.number.to_le_bytes() {
             return Err(self.disorder("another block is due"));
@@ -308,8 +308,8 @@ impl SnapshotReader {
         }
     }
 
-    fn damaged(&self, how: &'static str) -> SnapshotError {
-        SnapshotError::Damaged { block: self.number, how }
+    fn corrupt(&self, how: &'static str) -> SnapshotError {
+        SnapshotError::Corrupt { block: self.number, how }
     }
 
     fn disorder(&self, how: &'static str) -> SnapshotError {

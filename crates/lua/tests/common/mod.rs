@@ -21,8 +21,8 @@ pub(crate) struct Case {
 /// Files with cases. Cases are separated by empty lines, and the reply stands behind `=> `. The
 /// cases of one file share their data.
 pub(crate) fn files() -> Vec<(PathBuf, Vec<Case>)> {
-    let folder = PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("tests/scripts");
-    let mut paths: Vec<_> = fs::read_dir(folder).unwrap().map(|entry| entry.unwrap().path()).collect();
+    let directory = PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("tests/scripts");
+    let mut paths: Vec<_> = fs::read_dir(directory).unwrap().map(|entry| entry.unwrap().path()).collect();
     paths.sort();
     assert!(paths.len() >= 10, "the files are found");
     let read = |path: PathBuf| {

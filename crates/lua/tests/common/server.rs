@@ -16,20 +16,20 @@ use tempfile::TempDir;
 pub(crate) struct Server {
     process: Child,
     connection: BufReader<UnixStream>,
-    _folder: TempDir,
+    _directory: TempDir,
 }
 
 impl Server {
     /// Starts a server. None: the test is skipped, see [`tools::redis_server`].
     pub(crate) fn start() -> Option<Server> {
         let program = tools::redis_server()?;
-        let folder = tempfile::tempdir().unwrap();
-        let socket = folder.path().join("socket");
+        let directory = tempfile::tempdir().unwrap();
+        let socket = directory.path().join("socket");
         let mut process = Command::new(program)
             .args(["--port", "0", "--save", "", "--enable-debug-command", "yes", "--unixsocket"])
             .arg(&socket)
             .arg("--dir")
-            .arg(folder.path())
+            .arg(directory.path())
             .stdout(Stdio::null())
             .spawn()
             .unwrap();
@@ -44,7 +44,7 @@ impl Server {
                 Err(_) => std::thread::sleep(Duration::from_millis(10)),
             }
         };
-        let mut server = Server { process, connection, _folder: folder };
+        let mut server = Server { process, connection, _directory: directory };
         server.request(&[b"HELLO", b"3"]);
         server.request(&[b"DEBUG", b"SET-DISABLE-DENY-SCRIPTS", b"1"]);
         Some(server)

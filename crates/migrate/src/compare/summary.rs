@@ -17,7 +17,7 @@ use crate::{
     reader::{Head, Reader, now_ms},
 };
 
-/// By how much clocks and estimated deadlines may be wrong, in ms.
+/// By how much clocks and estimated expiries may be wrong, in ms.
 const CLOCK_TOLERANCE_MS: u64 = 2000;
 /// Strings are hashed in blocks of this size, so that the size of their pages doesn't matter.
 const TEXT_BLOCK_BYTES: usize = 64 << 10;
@@ -43,15 +43,15 @@ impl Digest {
 pub(crate) struct Summary {
     /// The type. Empty if the key is missing.
     kind: String,
-    deadline: Option<i64>,
-    is_deadline_exact: bool,
-    first_field_deadline: Option<i64>,
+    expiry: Option<i64>,
+    is_expiry_exact: bool,
+    first_field_expiry: Option<i64>,
     /// The reason why the value can't be read.
     failure: Option<String>,
     /// Length of a string. 0 for a HyperLogLog, which has several encodings.
     bytes: u64,
     elements: Digest,
-    field_deadlines: Digest,
+    field_expiries: Digest,
     last_id: Option<StreamId>,
     max_deleted_id: Option<StreamId>,
     entries_added: Option<i64>,
@@ -68,13 +68,13 @@ pub(crate) struct Summary {
 pub(crate) fn read(reader: &mut Reader, keys: &[Bytes]) -> Result<Vec<Summary>, Failure> {
     let (mut summaries, mut steps) = (Vec::new(), Vec::new());
     for (index, head) in reader.heads(keys)?.into_iter().enumerate() {
-        let Head { kind, deadline } = head.unwrap_or(Head { kind: String::new(), deadline: None });
+        let Head { kind, expiry } = head.unwrap_or(Head { kind: String::new(), expiry: None });
         steps.extend(Step::first(&kind).into_iter().map(|step| (index, step)));
         let kind = if kind == "bitmap" { "string".to_string() } else { kind };
         summaries.push(Summary {
             kind,
-            deadline,
-            is_deadline_exact: reader.has_exact_deadlines,
+            expiry,
+            is_expiry_exact: reader.has_exact_expiries,
             ..Summary::default()
         });
     }
@@ -100,12 +100,12 @@ impl Summary {
             },
             Part::Json(text) => self.elements.add([Node::new(&text).sorted()]),
             Part::Elements(elements) => self.add_elements(&elements),
-            Part::FieldDeadlines { fields, .. } => {
-                self.first_field_deadline =
-                    fields.iter().map(|(_, ms)| *ms).chain(self.first_field_deadline).min();
+            Part::FieldExpiries { fields, .. } => {
+                self.first_field_expiry =
+                    fields.iter().map(|(_, ms)| *ms).chain(self.first_field_expiry).min();
                 fields
                     .iter()
-                    .for_each(|(field, ms)| self.field_deadlines.add([&field[..], &ms.to_le_bytes()]));
+                    .for_each(|(field, ms)| self.field_expiries.add([&field[..], &ms.to_le_bytes()]));
             }
             Part::Entries(entries) => {
                 entries
@@ -155,20 +155,20 @@ impl Summary {
     /// Whether the key or a field expires about now, so that it may be gone by the other server's
     /// clock.
     pub(crate) fn is_due(&self) -> bool {
-        let mut deadlines = self.deadline.into_iter().chain(self.first_field_deadline);
-        deadlines.any(|ms| ms.abs_diff(now_ms()) <= CLOCK_TOLERANCE_MS)
+        let mut expiries = self.expiry.into_iter().chain(self.first_field_expiry);
+        expiries.any(|ms| ms.abs_diff(now_ms()) <= CLOCK_TOLERANCE_MS)
     }
 
-    fn has_deadline_of(&self, other: &Summary) -> bool {
-        match self.deadline.zip(other.deadline) {
-            Some((one, other)) if !self.is_deadline_exact => one.abs_diff(other) <= CLOCK_TOLERANCE_MS,
-            _ => self.deadline == other.deadline,
+    fn has_expiry_of(&self, other: &Summary) -> bool {
+        match self.expiry.zip(other.expiry) {
+            Some((one, other)) if !self.is_expiry_exact => one.abs_diff(other) <= CLOCK_TOLERANCE_MS,
+            _ => self.expiry == other.expiry,
         }
     }
 
     /// Describes the first difference between this summary of the source and Pontoon's.
     pub(crate) fn difference(&self, own: &Summary) -> Option<String> {
-        let text = |deadline: Option<i64>| deadline.map_or("none".to_string(), |ms| ms.to_string());
+        let text = |expiry: Option<i64>| expiry.map_or("none".to_string(), |ms| ms.to_string());
         Some(match (&self.failure, &own.failure) {
             _ if self.kind != own.kind && own.kind.is_empty() => {
                 format!("the {} is missing in Pontoon", self.kind)
@@ -179,9 +179,7 @@ impl Summary {
             _ if self.kind != own.kind => both("the type", &self.kind, &own.kind),
             (Some(reason), _) => format!("the source can't read it: {reason}"),
             (_, Some(reason)) => format!("Pontoon can't read it: {reason}"),
-            _ if !self.has_deadline_of(own) => {
-                both("the expiry time", text(self.deadline), text(own.deadline))
-            }
+            _ if !self.has_expiry_of(own) => both("the expiry time", text(self.expiry), text(own.expiry)),
             _ if self.kind == json::TYPE_NAME && self.elements != own.elements => {
                 "the documents differ".to_string()
             }
@@ -193,9 +191,7 @@ impl Summary {
                 return self
                     .elements
                     .difference(own.elements, "elements")
-                    .or_else(|| {
-                        self.field_deadlines.difference(own.field_deadlines, "expiry times of fields")
-                    })
+                    .or_else(|| self.field_expiries.difference(own.field_expiries, "expiry times of fields"))
                     .or_else(|| known("the last id", self.last_id, own.last_id))
                     .or_else(|| known("the greatest deleted id", self.max_deleted_id, own.max_deleted_id))
                     .or_else(|| known("entries-added", self.entries_added, own.entries_added))

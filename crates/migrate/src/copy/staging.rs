@@ -61,11 +61,11 @@ impl<'a> Staging<'a> {
         self.name.clone()
     }
 
-    /// Gives the value its name, and its deadline in Unix milliseconds.
-    pub(super) fn commit(&mut self, deadline: Option<i64>, replaces: bool) -> Result<Outcome, Failure> {
+    /// Gives the value its name, and its expiry in Unix milliseconds.
+    pub(super) fn commit(&mut self, expiry: Option<i64>, replaces: bool) -> Result<Outcome, Failure> {
         let rest = mem::take(&mut self.pending);
         self.write(rest)?;
-        let lifetime = match deadline {
+        let lifetime = match expiry {
             Some(unix_ms) => on_key("PEXPIREAT", &self.name, &[unix_ms.to_string().as_bytes()]),
             None => on_key("PERSIST", &self.name, &[]),
         };

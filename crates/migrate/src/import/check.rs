@@ -1,4 +1,4 @@
-//! Reads all files before the first write: finds damage, and names all that wouldn't fit.
+//! Reads all files before the first write: finds corruption, and names all that wouldn't fit.
 
 mod fit;
 mod libraries;
@@ -201,7 +201,7 @@ impl Checker<'_> {
                     snapshot.last_key = (!self.filter.skips(self.place.database, &key)).then(|| key.clone());
                     self.key(input, key, value_type, version)?
                 }
-                Record::Deadline(_) => {}
+                Record::Expiry(_) => {}
                 Record::Database(number) => self.place.database = number,
                 Record::Library(text) => {
                     self.checked.libraries += 1;
@@ -243,7 +243,7 @@ impl Checker<'_> {
                 self.checked.stream_database = number.unwrap_or(0);
             }
             b"aof-preamble" => snapshot.is_preamble = value == b"1",
-            // These follow the key, once for each member that has a deadline.
+            // These follow the key, once for each member that has an expiry.
             b"keydb-subexpire-key" | b"keydb-subexpire-when" => {
                 self.place.key = snapshot.last_key.take();
                 if self.place.key.is_some() {

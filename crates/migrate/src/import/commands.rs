@@ -217,16 +217,16 @@ impl Translator<'_> {
         let (mut input, value_type, version) = values::open_payload(payload)?;
         let is_absolute = options.iter().any(|option| option.eq_ignore_ascii_case(b"absttl"));
         let base_ms = if is_absolute { 0 } else { self.arrival_ms };
-        let deadline_ms = Some(unsigned(ttl)?).filter(|ttl| *ttl > 0).map(|ttl| ttl.saturating_add(base_ms));
+        let expiry_ms = Some(unsigned(ttl)?).filter(|ttl| *ttl > 0).map(|ttl| ttl.saturating_add(base_ms));
         let (database, name) = (self.database, name.clone());
-        let key = Key { database, name, value_type, version, deadline_ms, replaces: true };
+        let key = Key { database, name, value_type, version, expiry_ms, replaces: true };
         values::operations(&mut input, &key, emit).map_err(|fault| match fault {
             Fault::Unfit(reason) => unfit(words, &reason),
             fault => fault,
         })
     }
 
-    /// Replaces a time to live by a deadline. It counts from the arrival of the command, because
+    /// Replaces a time to live by an expiry. It counts from the arrival of the command, because
     /// the cluster may get it much later.
     fn make_absolute(&self, name: &[u8], words: &mut Words) {
         if let (b"setex" | b"psetex", [_, key, ttl, value]) = (name, &words[..]) {
@@ -245,8 +245,8 @@ impl Translator<'_> {
             _ => return,
         };
         if let Some(ttl) = words.get(time).and_then(|ttl| parse_integer(ttl)) {
-            let deadline_ms = ttl.saturating_mul(scale).saturating_add_unsigned(self.arrival_ms);
-            (words[at], words[time]) = (absolute.into(), deadline_ms.to_string().into());
+            let expiry_ms = ttl.saturating_mul(scale).saturating_add_unsigned(self.arrival_ms);
+            (words[at], words[time]) = (absolute.into(), expiry_ms.to_string().into());
         }
     }
 }

@@ -58,12 +58,15 @@ pub(crate) fn finish(cluster: &mut ImportClient, forced: Option<&PathBuf>) -> Re
 }
 
 /// Refuses to finish while the spool has writes that the cluster lacks.
-fn check_spool(folder: &Path, at: Position) -> Result<(), Failure> {
-    if !folder.is_dir() {
-        print_line(format_args!("there is no spool {}, which might have had later writes", folder.display()));
+fn check_spool(directory: &Path, at: Position) -> Result<(), Failure> {
+    if !directory.is_dir() {
+        print_line(format_args!(
+            "there is no spool {}, which might have had later writes",
+            directory.display()
+        ));
         return Ok(());
     }
-    let spool = Spool::open(folder)?;
+    let spool = Spool::open(directory)?;
     let Some(end) = spool.recover(Cursor { id: at.replication_id, offset: at.offset })? else {
         return Ok(());
     };
@@ -74,7 +77,7 @@ fn check_spool(folder: &Path, at: Position) -> Result<(), Failure> {
             return Err(Failure::new(format_args!(
                 "{0} has writes that the cluster lacks: run the import's command until it's 0 B behind, stop it, \
                  and try again. To give them up, delete {0}",
-                folder.display()
+                directory.display()
             )));
         }
     }

@@ -10,7 +10,7 @@ use pontoon_cli_support::terminal::failure::Failure;
 /// The files of one server, in the order in which Redis loads them.
 pub(crate) type Shard = Vec<PathBuf>;
 
-/// Returns a shard for each path: a file, or the parts of an append-only file in a folder.
+/// Returns a shard for each path: a file, or the parts of an append-only file in a directory.
 pub(crate) fn list(paths: &[PathBuf]) -> Result<Vec<Shard>, Failure> {
     paths
         .iter()
@@ -34,12 +34,12 @@ fn shard(path: &Path) -> Result<Shard, String> {
         return Ok(vec![path.to_path_buf()]);
     };
     let text = fs::read_to_string(&manifest).map_err(|error| error.to_string())?;
-    let names = parse_manifest(&text).ok_or("the manifest is damaged: let Redis save an RDB file instead")?;
+    let names = parse_manifest(&text).ok_or("the manifest is corrupt: let Redis save an RDB file instead")?;
     Ok(names.into_iter().map(|name| manifest.with_file_name(name)).collect())
 }
 
-fn find_manifest(folder: &Path) -> Option<PathBuf> {
-    let paths = fs::read_dir(folder).ok()?.flatten().map(|entry| entry.path());
+fn find_manifest(directory: &Path) -> Option<PathBuf> {
+    let paths = fs::read_dir(directory).ok()?.flatten().map(|entry| entry.path());
     let mut manifests =
         paths.filter(|path| path.extension().is_some_and(|extension| extension == "manifest"));
     manifests.next().filter(|_| manifests.next().is_none())

@@ -18,7 +18,7 @@ pub(crate) enum Fault {
     CutOff,
     #[error("{0}: {advice}", advice = advice(.0))]
     Malformed(#[from] Malformed),
-    /// The data is sound, but Pontoon can't hold it. The text has advice.
+    /// The data is valid, but Pontoon can't hold it. The text has advice.
     #[error("{0}")]
     Unfit(String),
     /// The importer must stop, for a reason other than the data.
@@ -47,8 +47,8 @@ impl Fault {
 
 fn advice(malformed: &Malformed) -> &'static str {
     match malformed {
-        Malformed::Bytes(_) => "the data is damaged, so let Redis save it again",
-        Malformed::Type(_) => "the data is damaged or from another product, so import the server with --scan",
+        Malformed::Bytes(_) => "the data is corrupt, so let Redis save it again",
+        Malformed::Type(_) => "the data is corrupt or from another product, so import the server with --scan",
         Malformed::CandidateLibrary => "load the file with Redis 7.0, and save it again",
         Malformed::CandidateModuleValue => {
             "Pontoon has no modules, so delete the key in the source, or use --scan with --skip"

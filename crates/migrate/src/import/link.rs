@@ -160,7 +160,7 @@ impl Link {
 
     fn open(source: &Source, from: Option<Cursor>) -> io::Result<(Link, Sync)> {
         let mut connection = source.connect().map_err(io::Error::other)?;
-        // Without a version, Valkey 9 refuses to send the deadlines of fields. Redis answers that
+        // Without a version, Valkey 9 refuses to send the expiries of fields. Redis answers that
         // with an error.
         let mut call =
             |words: &[&str]| connection.call(words, Instant::now() + CALL_TIMEOUT).map_err(io::Error::other);

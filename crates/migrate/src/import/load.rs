@@ -91,32 +91,32 @@ struct Loader<'a, 'c> {
 
 impl Loader<'_, '_> {
     fn snapshot(&mut self, input: &mut FileInput, end: u64, version: Version) -> Result<(), Fault> {
-        let (mut database, mut deadline_ms) = (self.writer.position().database, None);
+        let (mut database, mut expiry_ms) = (self.writer.position().database, None);
         while input.offset < end {
             self.begin_record()?;
             match rdb::read_record(input, version)? {
-                Record::Deadline(ms) => deadline_ms = Some(ms),
+                Record::Expiry(ms) => expiry_ms = Some(ms),
                 Record::Key { key, value_type }
                     if self.filter.skips(database, &key)
                         || !self.writer.cluster.shard.owns(database, &key) =>
                 {
-                    deadline_ms = None;
+                    expiry_ms = None;
                     rdb::read_value(input, value_type, version, &mut |_, _| Ok(()))?;
                 }
                 Record::Key { key: name, value_type } => {
-                    let deadline_ms = deadline_ms.take();
+                    let expiry_ms = expiry_ms.take();
                     self.place.key = Some(name.clone());
                     self.key(
                         input,
-                        &Key { database, name, value_type, version, deadline_ms, replaces: false },
+                        &Key { database, name, value_type, version, expiry_ms, replaces: false },
                     )?;
                 }
                 Record::Database(number) => database = number,
                 Record::Library(text) => self.writer.push(Operation::new(0, values::load_library(text)))?,
                 Record::Aux(..) | Record::ModuleData(_) | Record::End { .. } => {}
             }
-            // An importer that continues must read a deadline together with its key.
-            if deadline_ms.is_none() {
+            // An importer that continues must read an expiry together with its key.
+            if expiry_ms.is_none() {
                 self.end_record(input.offset, database);
             }
         }

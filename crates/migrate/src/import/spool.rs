@@ -6,7 +6,7 @@
 //! The stream is in segments, each named after its first offset. A segment consists of chunks: a
 //! CRC-64 of the rest, the length of the data, the time of arrival (each a little-endian u64), the
 //! replication id, and the data. Nothing is synced: after a power cut, the stream ends before the
-//! first damaged chunk, and the source sends the rest again.
+//! first corrupt chunk, and the source sends the rest again.
 
 use std::{
     fs::{self, File},
@@ -25,10 +25,10 @@ const SEGMENT_PREFIX: &str = "stream-";
 const HEADER_BYTES: usize = 3 * 8 + size_of::<ReplicationId>();
 pub(crate) const CHUNK_BYTES_MAX: usize = 256 << 10;
 
-/// A locked folder. Only the files with the names here are ever deleted.
+/// A locked directory. Only the files with the names here are ever deleted.
 #[derive(Debug)]
 pub(crate) struct Spool {
-    folder: PathBuf,
+    directory: PathBuf,
     _lock: File,
 }
 
@@ -52,22 +52,22 @@ impl Spool {
     pub(crate) const SNAPSHOT: &str = "snapshot.rdb";
     pub(crate) const SCAN: &str = "scan.aof";
 
-    /// Creates the folder if it's missing.
-    pub(crate) fn open(folder: &Path) -> Result<Spool, Failure> {
-        let lock = fs::create_dir_all(folder)
-            .and_then(|()| File::open(folder))
-            .map_err(|error| failure(folder, error))?;
+    /// Creates the directory if it's missing.
+    pub(crate) fn open(directory: &Path) -> Result<Spool, Failure> {
+        let lock = fs::create_dir_all(directory)
+            .and_then(|()| File::open(directory))
+            .map_err(|error| failure(directory, error))?;
         match lock.try_lock() {
-            Ok(()) => Ok(Spool { folder: folder.into(), _lock: lock }),
+            Ok(()) => Ok(Spool { directory: directory.into(), _lock: lock }),
             Err(_) => Err(Failure::new(format_args!(
                 "another importer is using {}: stop it first",
-                folder.display()
+                directory.display()
             ))),
         }
     }
 
     pub(crate) fn path(&self, name: &str) -> PathBuf {
-        self.folder.join(name)
+        self.directory.join(name)
     }
 
     pub(crate) fn create(&self, name: &str) -> Result<File, Failure> {
@@ -75,7 +75,7 @@ impl Spool {
     }
 
     pub(crate) fn failure(&self, error: io::Error) -> Failure {
-        failure(&self.folder, error)
+        failure(&self.directory, error)
     }
 
     /// Deletes a file, if it exists.
@@ -93,9 +93,9 @@ impl Spool {
             .try_for_each(|name| self.delete(&name))
     }
 
-    /// Deletes the files, and the folder unless it has others.
+    /// Deletes the files, and the directory unless it has others.
     pub(crate) fn remove(&self) -> Result<(), Failure> {
-        self.clear().map(|()| drop(fs::remove_dir(&self.folder)))
+        self.clear().map(|()| drop(fs::remove_dir(&self.directory)))
     }
 
     pub(crate) fn has_stream(&self) -> bool {
@@ -111,7 +111,7 @@ impl Spool {
             .try_for_each(|pair| self.delete(&segment_name(pair[0])))
     }
 
-    /// Returns the end of the stream, after removing a damaged rest. `None`: the stream doesn't
+    /// Returns the end of the stream, after removing a corrupt rest. `None`: the stream doesn't
     /// reach this cursor.
     pub(crate) fn recover(&self, wanted: Cursor) -> Result<Option<Cursor>, Failure> {
         let (mut end, mut is_found) = (None::<Cursor>, false);
@@ -143,7 +143,7 @@ impl Spool {
 
     /// The first offsets of the segments, in order.
     fn segments(&self) -> Result<Vec<u64>, Failure> {
-        let entries = fs::read_dir(&self.folder).map_err(|error| self.failure(error))?;
+        let entries = fs::read_dir(&self.directory).map_err(|error| self.failure(error))?;
         let start =
             |entry: fs::DirEntry| entry.file_name().to_str()?.strip_prefix(SEGMENT_PREFIX)?.parse().ok();
         let mut starts: Vec<u64> = entries.flatten().filter_map(start).collect();
@@ -237,15 +237,15 @@ fn read_chunk(input: &mut impl Read) -> io::Result<Chunk> {
     let [checksum, len, arrival_ms] = [0, 1, 2].map(|at| u64::from_le_bytes(bytes.as_chunks().0[at]));
     input.take(len.min(CHUNK_BYTES_MAX as u64)).read_to_end(&mut bytes)?;
     if CRC64.checksum(&bytes[8..]) != checksum {
-        return Err(io::Error::other("a file is damaged"));
+        return Err(io::Error::other("a file is corrupt"));
     }
     let data = bytes.split_off(HEADER_BYTES);
     Ok(Chunk { id: *bytes.last_chunk().expect("the header ends with the id"), arrival_ms, data })
 }
 
-fn failure(folder: &Path, error: io::Error) -> Failure {
+fn failure(directory: &Path, error: io::Error) -> Failure {
     Failure::new(format_args!(
         "cannot use the spool {}: {error}. Make room or choose another --spool, then run the same command again",
-        folder.display()
+        directory.display()
     ))
 }

@@ -38,7 +38,7 @@ pub(crate) struct Key {
     pub(crate) value_type: u8,
     pub(crate) version: Version,
     /// Unix milliseconds.
-    pub(crate) deadline_ms: Option<u64>,
+    pub(crate) expiry_ms: Option<u64>,
     /// Whether the key may exist already. If not, that's an error.
     pub(crate) replaces: bool,
 }
@@ -163,9 +163,9 @@ pub(crate) fn operations(input: &mut FileInput, key: &Key, emit: Emit) -> Result
             payload.push(key.value_type);
             payload.extend_from_slice(&input.take(len)?);
             rdb::seal(&mut payload, key.version);
-            let deadline = key.deadline_ms.map_or("0".into(), time);
-            let mut words = vec!["RESTORE".into(), key.name.clone(), deadline, payload.into()];
-            words.extend(key.deadline_ms.map(|_| "ABSTTL".into()));
+            let expiry = key.expiry_ms.map_or("0".into(), time);
+            let mut words = vec!["RESTORE".into(), key.name.clone(), expiry, payload.into()];
+            words.extend(key.expiry_ms.map(|_| "ABSTTL".into()));
             words.extend(key.replaces.then(|| "REPLACE".into()));
             let weight = measure.weight + measure.bytes / 256;
             Ok(emit(Operation { database: key.database, words, weight })?)
@@ -173,7 +173,7 @@ pub(crate) fn operations(input: &mut FileInput, key: &Key, emit: Emit) -> Result
     }
 }
 
-/// Formats a deadline. For commands, 0 is invalid or means none.
+/// Formats an expiry. For commands, 0 is invalid or means none.
 fn time(unix_ms: u64) -> Bytes {
     unix_ms.clamp(1, i64::MAX as u64).to_string().into()
 }
@@ -232,7 +232,7 @@ impl Pieces<'_, '_> {
         })?;
         self.end_run()?;
         self.end_piece()?;
-        key.deadline_ms.map_or(Ok(()), |ms| self.command("PEXPIREAT", &[time(ms)]))
+        key.expiry_ms.map_or(Ok(()), |ms| self.command("PEXPIREAT", &[time(ms)]))
     }
 
     fn string(&mut self, text: &Bytes) -> Result<(), Fault> {

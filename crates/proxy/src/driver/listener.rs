@@ -35,7 +35,7 @@ pub(super) enum Acceptor {
 
 impl Listener {
     /// Listens at `host:port`, or on a Unix socket if the address contains a slash. Everybody who
-    /// can reach the socket's folder may connect. A socket on which nobody listens is replaced.
+    /// can reach the socket's directory may connect. A socket on which nobody listens is replaced.
     /// With `reuses_port`, a port is shared with other such listeners of the same user, and a Unix
     /// socket is replaced even while it's in use.
     ///

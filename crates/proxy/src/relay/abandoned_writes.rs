@@ -37,7 +37,7 @@ pub(super) enum Arrival {
 
 /// The state of a relay whose client has closed.
 #[derive(Debug)]
-pub(super) struct Departure {
+pub(super) struct Hangup {
     closed: Stamp,
     has_timed_out: bool,
     /// The time since which the relay is both closed and free to write.
@@ -71,7 +71,7 @@ impl Arrival {
     }
 }
 
-impl Departure {
+impl Hangup {
     /// The time at which the budget must be counted, even if the client and the server are idle.
     pub(super) fn wake_at(&self, now: Duration) -> Option<Duration> {
         let is_counting = matches!(self.budget, Budget::Left { .. }) && !self.shards.is_empty();
@@ -112,7 +112,7 @@ impl Relay {
     pub fn on_input_ended(&mut self, now: Duration) {
         self.client.lifecycle.on_input_ended();
         let has_timed_out = self.requests().any(|request| request.received_at + CLIENT_TIMEOUT_MIN <= now);
-        self.departure.get_or_insert(Box::new(Departure {
+        self.hangup.get_or_insert(Box::new(Hangup {
             closed: Stamp(now, Some(self.client.context.relay)),
             has_timed_out,
             passed: None,
@@ -141,7 +141,7 @@ impl Relay {
             Arrival::Silent | Arrival::Clear => return,
         };
         self.arrival.stop_waiting(env.router);
-        let barriers: &[Barrier] = match (self.departure.is_some(), self.is_authenticated()) {
+        let barriers: &[Barrier] = match (self.hangup.is_some(), self.is_authenticated()) {
             (false, true) => &[Barrier::Requests, Barrier::Writes],
             (false, false) => &[Barrier::Requests],
             (true, true) => &[Barrier::AbandonedWrites],
@@ -170,25 +170,25 @@ impl Relay {
     }
 
     #[cold]
-    pub(super) fn review_departure(&mut self, env: &mut Env) {
+    pub(super) fn review_hangup(&mut self, env: &mut Env) {
         if !self.may_write(env) {
             return self.end_writes(env);
         }
         let login = if self.is_authenticated() { None } else { self.pending_login() };
         let is_trusted = self.is_trusted(env.router);
         let progress_at = self.progress_at(env);
-        let departure = self.departure.as_mut().expect("the client has closed");
-        departure.budget.count_until(progress_at);
-        let must_yield = !is_trusted || departure.budget == Budget::UsedUp;
-        if must_yield && env.router.shards().any(|shard| shard.barriers.has_writer_after(departure.closed)) {
-            departure.budget = Budget::Overtaken;
+        let hangup = self.hangup.as_mut().expect("the client has closed");
+        hangup.budget.count_until(progress_at);
+        let must_yield = !is_trusted || hangup.budget == Budget::UsedUp;
+        if must_yield && env.router.shards().any(|shard| shard.barriers.has_writer_after(hangup.closed)) {
+            hangup.budget = Budget::Overtaken;
             env.router.counts.cut_pipelines += 1;
             // The password may have changed, and the server's verdict won't arrive now.
             if let Some(login) = login {
                 env.router.logins.remove(login);
             }
         }
-        if departure.budget == Budget::Overtaken {
+        if hangup.budget == Budget::Overtaken {
             if self.requests().any(is_write) {
                 self.give_up(env);
             }
@@ -202,14 +202,14 @@ impl Relay {
         let lanes: Vec<&Lane> = busy().chain(self.is_drained().then_some(self.lanes.active())).collect();
         let has_passed = self.is_authenticated() && lanes.iter().any(|lane| lane.barrier.is_none());
         let shards = lanes.iter().map(|lane| lane.shard).collect();
-        let departure = self.departure.as_mut().expect("the client has closed");
+        let hangup = self.hangup.as_mut().expect("the client has closed");
         if has_passed {
-            departure.passed.get_or_insert(Stamp(env.now, Some(self.client.context.relay)));
+            hangup.passed.get_or_insert(Stamp(env.now, Some(self.client.context.relay)));
         }
-        departure.move_barriers(shards, departure.has_timed_out && !must_yield, env.router);
+        hangup.move_barriers(shards, hangup.has_timed_out && !must_yield, env.router);
         if must_yield {
-            for shard in &departure.shards {
-                env.router.shard_mut(*shard).barriers.wake_at_next_writer(departure.closed);
+            for shard in &hangup.shards {
+                env.router.shard_mut(*shard).barriers.wake_at_next_writer(hangup.closed);
             }
         }
     }
@@ -217,7 +217,7 @@ impl Relay {
     /// Whether a client that has closed has a write among its pending requests or in its input.
     fn may_write(&mut self, env: &Env) -> bool {
         let Client { intake, buffers, lifecycle, .. } = &self.client;
-        let writes_end = &mut self.departure.as_mut().expect("the client has closed").writes_end;
+        let writes_end = &mut self.hangup.as_mut().expect("the client has closed").writes_end;
         let has_unparsed_write = !lifecycle.is_closing()
             && intake.count < *writes_end.get_or_insert_with(|| intake.writes_end(&buffers.from_client, env));
         has_unparsed_write || self.requests().any(is_write)
@@ -244,7 +244,7 @@ impl Relay {
     /// Whether the relay waits for a shard that is down, and may have further writes for others.
     /// Their new clients don't wait for it. After a split, a write may yet move to the child.
     fn may_write_past_down_shard(&self, router: &Router) -> bool {
-        let Client { lifecycle, backlog, .. } = &self.client;
+        let Client { lifecycle, inbox, .. } = &self.client;
         let is_awaited = |id| {
             self.is_drained() || self.lanes.iter().any(|lane| lane.shard == id && !lane.queue.is_empty())
         };
@@ -252,7 +252,7 @@ impl Relay {
         let may_move = |request: &PendingRequest| is_write(request) && request.received_at <= router.grown_at;
         !router.is_unsharded()
             && (!lifecycle.is_closing()
-                || backlog.iter().any(is_write)
+                || inbox.iter().any(is_write)
                 || self.requests().any(may_move)
                 || self.lanes.active().queue.first().is_some_and(is_wide_write))
             && router.shards().any(|shard| shard.is_down() && is_awaited(shard.id()))
@@ -260,9 +260,9 @@ impl Relay {
 
     fn end_writes(&mut self, env: &mut Env) {
         let mut closed = Stamp(env.now, Some(self.client.context.relay));
-        if let Some(departure) = &mut self.departure {
-            departure.move_barriers(Vec::new(), false, env.router);
-            closed = departure.closed;
+        if let Some(hangup) = &mut self.hangup {
+            hangup.move_barriers(Vec::new(), false, env.router);
+            closed = hangup.closed;
         }
         for lane in self.lanes.iter_mut() {
             if lane.session.is_undecided() {

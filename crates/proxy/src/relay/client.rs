@@ -44,7 +44,7 @@ pub(super) struct Client {
     pub(super) buffers: Buffers,
     pub(super) intake: Intake,
     /// The requests that no lane has.
-    pub(super) backlog: Queue,
+    pub(super) inbox: Queue,
     pub(super) reorder: Reorder,
     pub(super) context: Context,
     /// The requests that have changed the context on one link, and not yet on the others.
@@ -68,7 +68,7 @@ impl Client {
         Client {
             buffers: Buffers::default(),
             intake: Intake::new(),
-            backlog: Queue::default(),
+            inbox: Queue::default(),
             reorder: Reorder::default(),
             context: Context::new(id),
             unshared: Vec::new(),
@@ -93,7 +93,7 @@ impl Client {
     }
 
     pub(super) fn bytes(&self) -> usize {
-        let requests = self.buffers.from_client.len() + self.intake.bytes() + self.backlog.bytes();
+        let requests = self.buffers.from_client.len() + self.intake.bytes() + self.inbox.bytes();
         requests
             + self.buffers.to_client.len()
             + self.reorder.bytes

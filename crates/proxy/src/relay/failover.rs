@@ -1,6 +1,6 @@
 //! A lane's own change of servers: to retry a request that stalls, or to follow a better route.
 //!
-//! The old link may be sound, so the change must not harm the client. The relay first opens a
+//! The old link may be healthy, so the change must not harm the client. The relay first opens a
 //! **successor**, and restores the context there. Only then does it give up the old link. If the
 //! successor fails, as with a password that has changed since the login, the client stays.
 

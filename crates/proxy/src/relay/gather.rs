@@ -84,15 +84,15 @@ impl Gather {
 }
 
 impl Client {
-    /// Replaces the backlog's first request by one for each of its slots.
+    /// Replaces the inbox's first request by one for each of its slots.
     pub(super) fn split_first(&mut self, policy: ResponsePolicy) {
-        let PendingRequest { position, words, kind, received_at, wants_reply, .. } = self.backlog.pop();
+        let PendingRequest { position, words, kind, received_at, wants_reply, .. } = self.inbox.pop();
         let (parts, positions) = merge::split(&words);
         let (count, writes) = (parts.len(), kind.writes());
         self.parts.insert(position, Parts { policy, count, positions, writes, pieces: BTreeMap::new() });
         for (index, words) in parts.into_iter().enumerate().rev() {
             let (scope, part) = (Scope::Part(index as u16), PendingRequest::new(words, kind, received_at));
-            self.backlog.push_first(PendingRequest { position, scope, wants_reply, ..part });
+            self.inbox.push_first(PendingRequest { position, scope, wants_reply, ..part });
         }
     }
 
@@ -157,7 +157,7 @@ impl Client {
         }
         self.gather = Some(gather);
         (request.kind, _) = Kind::of(&request.words);
-        self.backlog.push_first(request.for_slot(next));
+        self.inbox.push_first(request.for_slot(next));
     }
 
     /// Handles a shard's news that the request's database is pinned, to a slot of another shard.
@@ -173,7 +173,7 @@ impl Client {
             Some(gather) => self.end_gather(*gather, &request, policy, env),
             None => {
                 request.narrow();
-                self.backlog.push_first(request.for_slot(pin));
+                self.inbox.push_first(request.for_slot(pin));
             }
         }
     }
@@ -203,7 +203,7 @@ impl Client {
         {
             // The shards may disagree about the client's subscriptions.
             self.lifecycle.close();
-            return self.backlog.truncate(0);
+            return self.inbox.truncate(0);
         }
         for push in gather.held {
             self.buffers.to_client.extend_from_slice(&push);

@@ -239,7 +239,7 @@ impl Lane {
         self.queue.rewind(in_flight);
     }
 
-    /// Returns all requests to the backlog, so that each can go to another shard. An open
+    /// Returns all requests to the inbox, so that each can go to another shard. An open
     /// transaction goes with them, so the link must not have it.
     pub(super) fn hand_back(&mut self, client: &mut Client) {
         self.failover = None;
@@ -248,7 +248,7 @@ impl Lane {
         {
             first.transaction = Some(Box::new(mem::take(&mut self.transaction)));
         }
-        self.queue.move_to(&mut client.backlog);
+        self.queue.move_to(&mut client.inbox);
     }
 
     /// Lends the requests that have numbers in the lane's session, while its link has none of them.
@@ -256,7 +256,7 @@ impl Lane {
         &'a mut self,
         client: &'a mut Client,
     ) -> impl Iterator<Item = &'a mut PendingRequest> {
-        let (shard, requests) = (self.shard, self.queue.unsent().iter_mut().chain(client.backlog.unsent()));
+        let (shard, requests) = (self.shard, self.queue.unsent().iter_mut().chain(client.inbox.unsent()));
         requests.filter(move |request| request.shard == shard && request.seq.is_some())
     }
 

@@ -63,7 +63,7 @@ impl Relay {
                 self.client.lifecycle.close();
             }
             self.client.login = Login::Probed;
-            self.client.backlog.push(request);
+            self.client.inbox.push(request);
             self.steer(env);
         }
     }

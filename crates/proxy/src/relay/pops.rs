@@ -25,10 +25,10 @@ impl Relay {
     #[cold]
     pub(super) fn end_wait(&mut self, env: &Env) {
         let is_unassigned =
-            self.is_drained() && self.client.backlog.first().is_some_and(|first| first.kind.blocks());
+            self.is_drained() && self.client.inbox.first().is_some_and(|first| first.kind.blocks());
         if is_unassigned || self.lanes.active_mut().interrupt(&mut self.client, env) {
             self.client.lifecycle.close();
-            self.client.backlog.truncate(0);
+            self.client.inbox.truncate(0);
             self.lanes.active_mut().queue.truncate(0);
         }
     }
@@ -50,7 +50,7 @@ impl Lane {
             self.drop_link(client, env.now, InFlight::MayHaveRun);
             self.session.abandon_pop();
             self.queue.truncate(0);
-            client.backlog.truncate(0);
+            client.inbox.truncate(0);
         }
     }
 

@@ -55,7 +55,7 @@ impl Lane {
             let error = if Some(at) < last_unknown { NOT_READY } else { refusal.clone() };
             self.refuse_first(error, client, env);
         }
-        // After a split, writes may wait in the backlog. The session must keep their replies.
+        // After a split, writes may wait in the inbox. The session must keep their replies.
         let unanswered = self.numbered(client).filter_map(|request| request.seq).min();
         self.session.acknowledge_below(unanswered);
     }

@@ -199,7 +199,7 @@ impl Lane {
         env.router.counts.refused_attempts += 1;
         // Later writes wait in the session for the first one. But if an earlier link may have
         // executed one, they all keep their numbers, and each must get its own answer here.
-        let must_settle = (self.queue.iter().skip(1).chain(client.backlog.iter()))
+        let must_settle = (self.queue.iter().skip(1).chain(client.inbox.iter()))
             .any(|later| later.shard == self.shard && later.may_be_recorded());
         if self.queue.sent() > 1 || first.kind.is_of_server() || self.transaction.is_open() {
             if let Some(stream) = self.link.state.stream_mut() {
@@ -259,7 +259,7 @@ impl Lane {
         let is_lost = |request: &PendingRequest| request.may_be_recorded() && request.kind.writes();
         // A transaction must not go on without one of its commands.
         let may_be_in_transaction = self.transaction.is_open()
-            || self.queue.iter().chain(client.backlog.iter()).any(|request| request.kind.is_of_server());
+            || self.queue.iter().chain(client.inbox.iter()).any(|request| request.kind.is_of_server());
         let last_lost = self.numbered(client).filter(|it| is_lost(it)).map(|it| it.position).max();
         if may_be_in_transaction && last_lost.is_some() {
             return self.give_up(client, env);

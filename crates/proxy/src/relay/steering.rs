@@ -1,4 +1,4 @@
-//! Steering: the way of requests from the backlog to the lanes of their shards.
+//! Steering: the way of requests from the inbox to the lanes of their shards.
 //!
 //! - Ordinary commands and whole transactions are **independent**: each goes to its lane at once.
 //!   A slot has one lane, so its requests keep their order.
@@ -44,10 +44,9 @@ enum Target {
 }
 
 impl Relay {
-    /// Moves requests from the backlog to the lanes, until one must wait.
+    /// Moves requests from the inbox to the lanes, until one must wait.
     pub(super) fn steer(&mut self, env: &mut Env) {
-        while !self.client.backlog.is_empty() && !self.client.lifecycle.is_aborting() && self.steer_first(env)
-        {
+        while !self.client.inbox.is_empty() && !self.client.lifecycle.is_aborting() && self.steer_first(env) {
         }
     }
 
@@ -96,17 +95,17 @@ impl Relay {
     }
 
     fn first_unassigned(&self) -> &PendingRequest {
-        self.client.backlog.first().expect("the backlog has a request")
+        self.client.inbox.first().expect("the inbox has a request")
     }
 
-    /// The state that the backlog's first request continues, once the lanes have drained.
+    /// The state that the inbox's first request continues, once the lanes have drained.
     fn transaction(&self) -> &Transaction {
         self.first_unassigned().transaction.as_deref().unwrap_or(&self.lanes.active().transaction)
     }
 
     /// Decides whether the first request really concerns several shards or slots.
     fn settle_scope(&mut self, is_in_transaction: bool, pin: Option<Slot>, router: &Router) {
-        let first = self.client.backlog.first_mut().expect("the backlog has a request");
+        let first = self.client.inbox.first_mut().expect("the inbox has a request");
         let is_of_database = matches!(
             first.policy,
             RequestPolicy::MultiShard(_) | RequestPolicy::AllShards(Reach::Database, _)
@@ -131,9 +130,9 @@ impl Relay {
         let (place, count) = match first.kind {
             _ if first.transaction.is_some() || first.policy == RequestPolicy::Owner => return None,
             Kind::Multi if first.words.len() == 1 && !self.lanes.active().transaction.has_watches() => {
-                let queued = || self.client.backlog.iter().skip(1).take_while(|later| later.is_ordinary());
+                let queued = || self.client.inbox.iter().skip(1).take_while(|later| later.is_ordinary());
                 let count = queued().count() + 2;
-                let last = self.client.backlog.iter().nth(count - 1)?;
+                let last = self.client.inbox.iter().nth(count - 1)?;
                 if !matches!(last.kind, Kind::Exec { .. }) || last.seq.is_some() {
                     return None;
                 }
@@ -175,7 +174,7 @@ impl Relay {
             }
             _ if is_in_transaction => Place::Any,
             Place::Ahead => {
-                let ahead = self.client.backlog.iter().take(LOOKAHEAD).find_map(|it| slot_of(&it.words, pin));
+                let ahead = self.client.inbox.iter().take(LOOKAHEAD).find_map(|it| slot_of(&it.words, pin));
                 let is_up = |place: &Place| matches!(self.target_of(*place, router), Target::Shard(id) if !router.shard(id).is_down());
                 ahead.map(Place::Slot).or_else(so_far).filter(is_up).unwrap_or(Place::Any)
             }
@@ -203,12 +202,12 @@ impl Relay {
         }
     }
 
-    /// Moves the backlog's first request to the lane of a shard.
+    /// Moves the inbox's first request to the lane of a shard.
     fn assign_first(&mut self, shard: ShardId, env: &mut Env) {
         self.client.shards.insert(shard);
         let lane = self.lanes.entry(shard);
         let client = &mut self.client;
-        let mut request = client.backlog.pop();
+        let mut request = client.inbox.pop();
         request.shard = shard;
         if let Scope::Every(_) = request.scope {
             client.gather.get_or_insert_default();

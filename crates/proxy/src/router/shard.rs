@@ -9,10 +9,10 @@
 
 mod availability;
 mod choice;
+mod ejection;
 mod latency;
 mod probe;
 mod problems;
-mod quarantine;
 mod retries;
 mod routes;
 
@@ -29,7 +29,7 @@ use tracing::warn;
 
 pub(crate) use self::routes::{ReplyCount, Route, RouteId};
 pub(super) use self::{availability::Availability, routes::Trouble};
-use self::{choice::Choice, probe::Probe, quarantine::Quarantine};
+use self::{choice::Choice, ejection::Ejections, probe::Probe};
 use super::Counts;
 use crate::{
     barriers::Barriers,
@@ -59,7 +59,7 @@ pub(crate) struct Shard {
     routes: Vec<Route>,
     last_route: u64,
     choice: Choice,
-    quarantine: Quarantine,
+    ejections: Ejections,
     /// No request counts as stalled before this time, because slow ones get their replies.
     overloaded_until: Duration,
     cache_lease: Duration,
@@ -111,7 +111,7 @@ impl Shard {
             routes: Vec::new(),
             last_route: 0,
             choice: Choice::default(),
-            quarantine: Quarantine::default(),
+            ejections: Ejections::default(),
             overloaded_until: Duration::ZERO,
             cache_lease: request_timeout.unwrap_or(Duration::MAX).clamp(CACHE_LEASE.0, CACHE_LEASE.1),
             sessions: Sessions::default(),

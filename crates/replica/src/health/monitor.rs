@@ -5,10 +5,10 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use pontoon_kv::{ConfState, Index, NodeId};
 
 use super::{
-    DiskVitals, Now, Survey, Vitals,
+    DiskVitals, GroupView, Now, Vitals,
+    group_view::SLOW_FACTOR,
     latency::{LatencyWindow, PERIOD_ELECTIONS, PERIODS},
     link::{Link, STALL_ELECTIONS},
-    survey::SLOW_FACTOR,
 };
 use crate::{Config, Message, MessageKind};
 
@@ -237,11 +237,11 @@ impl Monitor {
     }
 
     /// Returns all that this member knows about the group now.
-    pub(crate) fn survey<'a>(&'a self, membership: &'a ConfState, positions: Positions) -> Survey<'a> {
+    pub(crate) fn group_view<'a>(&'a self, membership: &'a ConfState, positions: Positions) -> GroupView<'a> {
         let others = self.links.iter().filter_map(|(peer, link)| Some((*peer, link.peer_vitals(self.now)?)));
         let stuck = self.replication.iter().filter(|(_, (_, at))| !self.now.is_within(STALL_ELECTIONS, *at));
         let own_vitals = self.vitals(positions);
-        Survey {
+        GroupView {
             own: self.own,
             membership,
             has_own_stall: own_vitals.log.is_stalled || self.is_state_outpaced(&own_vitals, positions),
@@ -271,7 +271,7 @@ impl Monitor {
     fn vitals(&self, positions: Positions) -> Vitals {
         let Positions { last, stored, applied, has_resigned, .. } = positions;
         let now = self.now;
-        // Otherwise, a log whose writes all just exceed the limit would mostly look sound.
+        // Otherwise, a log whose writes all just exceed the limit would mostly look healthy.
         let log_elections = if self.had_log_stalled { 1 } else { LOG_STALL_ELECTIONS };
         let log = DiskVitals {
             is_stalled: self.log_write.is_some() && !now.is_within(log_elections, self.log_since.tick),

@@ -16,7 +16,7 @@ const RESIGNED_ELECTIONS: u64 = 300;
 
 /// The reason why another voter would be a better leader.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Handicap {
+pub enum StepDownReason {
     /// The member's entries reach no majority.
     NoQuorum,
     /// The member's log or state has stalled.
@@ -34,28 +34,28 @@ pub(crate) enum Action {
     StepDown,
 }
 
-/// This member's handicap, and its last resignation.
+/// This member's step-down reason, and its last resignation.
 #[derive(Debug)]
 pub(crate) struct Resignation {
     now: Now,
     election_ms: u64,
-    handicap: Option<Handicap>,
-    /// The tick since which this member has led with `handicap`.
+    step_down_reason: Option<StepDownReason>,
+    /// The tick since which this member has led with `step_down_reason`.
     since: u64,
-    /// The uptime since which this member has led with any handicap. A sick member may alternate
-    /// between two of them, and misses ticks if it lacks CPU time.
+    /// The uptime since which this member has led with any step-down reason. A degraded member may
+    /// alternate between two of them, and misses ticks if it lacks CPU time.
     any_since_ms: Option<u64>,
-    last: Option<(u64, Handicap)>,
+    last: Option<(u64, StepDownReason)>,
 }
 
-impl Handicap {
-    /// Election timeouts for which the handicap must last. A fault of all members shows on one of
-    /// them first, so this exceeds the time by which their measurements can differ.
+impl StepDownReason {
+    /// Election timeouts for which the step-down reason must last. A fault of all members shows on
+    /// one of them first, so this exceeds the time by which their measurements can differ.
     fn patience(self) -> u64 {
         match self {
-            Handicap::NoQuorum => 1,
-            Handicap::StalledDisk => LOG_IDLE_ELECTIONS + 2,
-            Handicap::Slow => PERIOD_ELECTIONS + 2,
+            StepDownReason::NoQuorum => 1,
+            StepDownReason::StalledDisk => LOG_IDLE_ELECTIONS + 2,
+            StepDownReason::Slow => PERIOD_ELECTIONS + 2,
         }
     }
 }
@@ -66,53 +66,56 @@ impl Resignation {
         Resignation {
             now: Now { election_ticks, ..Now::default() },
             election_ms: election_ticks * config.tick_ms,
-            handicap: None,
+            step_down_reason: None,
             since: 0,
             any_since_ms: None,
             last: None,
         }
     }
 
-    /// Records the current handicap, and returns the action that is due.
+    /// Records the current step-down reason, and returns the action that is due.
     pub(crate) fn review(
         &mut self,
         tick: u64,
         uptime_ms: u64,
         leads: bool,
-        handicap: Option<Handicap>,
+        step_down_reason: Option<StepDownReason>,
     ) -> Option<Action> {
         self.now.tick = tick;
-        if std::mem::replace(&mut self.handicap, handicap) != handicap || !leads {
+        if std::mem::replace(&mut self.step_down_reason, step_down_reason) != step_down_reason || !leads {
             self.since = tick;
         }
-        let Some(handicap) = handicap.filter(|_| leads) else {
+        let Some(step_down_reason) = step_down_reason.filter(|_| leads) else {
             self.any_since_ms = None;
             return None;
         };
         let any_elections =
             (uptime_ms - *self.any_since_ms.get_or_insert(uptime_ms)) / self.election_ms.max(1);
-        if self.now.is_within(handicap.patience(), self.since) && any_elections < Handicap::Slow.patience() {
+        if self.now.is_within(step_down_reason.patience(), self.since)
+            && any_elections < StepDownReason::Slow.patience()
+        {
             return None;
         }
         let action = match self.last.filter(|(at, _)| *at >= self.since) {
-            _ if handicap == Handicap::NoQuorum => Action::StepDown,
+            _ if step_down_reason == StepDownReason::NoQuorum => Action::StepDown,
             None => Action::Transfer,
             Some((at, _)) if self.now.is_within(TRANSFER_ELECTIONS, at) => return None,
             Some(_) => Action::StepDown,
         };
-        self.last = Some((tick, handicap));
+        self.last = Some((tick, step_down_reason));
         Some(action)
     }
 
     /// Whether this member, which last had a leader at this tick, leaves the election to others.
     pub(crate) fn abstains(&self, led_at: u64) -> bool {
-        let is_bad = matches!(self.handicap, Some(Handicap::NoQuorum | Handicap::StalledDisk))
-            || self.now.is_within(DISTRUST_ELECTIONS, self.last.map(|(at, _)| at));
+        let is_bad =
+            matches!(self.step_down_reason, Some(StepDownReason::NoQuorum | StepDownReason::StalledDisk))
+                || self.now.is_within(DISTRUST_ELECTIONS, self.last.map(|(at, _)| at));
         is_bad && self.now.is_within(ABSTAIN_ELECTIONS, led_at.min(self.now.tick))
     }
 
     /// The tick and the reason of the last resignation, unless that's long ago.
-    pub(crate) fn recent(&self) -> Option<(u64, Handicap)> {
+    pub(crate) fn recent(&self) -> Option<(u64, StepDownReason)> {
         self.last.filter(|(at, _)| self.now.is_within(RESIGNED_ELECTIONS, *at))
     }
 }

@@ -23,7 +23,7 @@ impl Replica {
         if !would_overtake && self.asked_at.insert(follower, self.now) != Some(self.now) {
             // A follower whose log hangs can't respond to any append. It needs further entries
             // anyway, to answer its own clients.
-            if self.survey().vitals(follower).is_some_and(|vitals| vitals.log.is_stalled) {
+            if self.group_view().vitals(follower).is_some_and(|vitals| vitals.log.is_stalled) {
                 return self.step_raft(response);
             }
             self.messages.push(append);

@@ -1,9 +1,10 @@
-//! The first election of a cluster needs the pre-votes of all founders, not only of a majority.
+//! The first election of a cluster needs the pre-votes of all initial members, not only of a
+//! majority.
 //!
-//! A founder that has lost its disk looks like one that has never run. If a majority were enough,
-//! two such servers of three would elect a leader, and begin a second, empty cluster. A member
-//! grants its pre-vote to a candidate with an empty log only if its own log is empty, too. So the
-//! pre-votes of all founders confirm that none of them has data.
+//! An initial member that has lost its disk looks like one that has never run. If a majority were
+//! enough, two such servers of three would elect a leader, and begin a second, empty cluster. A
+//! member grants its pre-vote to a candidate with an empty log only if its own log is empty, too.
+//! So the pre-votes of all initial members confirm that none of them has data.
 //!
 //! This deviates from the Raft paper, in which no server loses its disk.
 
@@ -24,8 +25,8 @@ impl Replica {
         self.raft.store().trimmed().0 == 1 && self.raft.raft.raft_log.last_index() == 1
     }
 
-    /// Keeps a granted pre-vote until all other founders have granted theirs, too. Then passes them
-    /// all to raft-rs.
+    /// Keeps a granted pre-vote until all other initial members have granted theirs, too. Then
+    /// passes them all to raft-rs.
     pub(super) fn on_first_pre_vote(&mut self, grant: Message) {
         // An old pre-vote proves nothing: the cluster may have begun since then.
         let since = self.now.saturating_sub(self.config.election_ticks.into());

@@ -5,25 +5,25 @@ use pontoon_resp::cluster::ShardId;
 
 use super::Replica;
 use crate::{
-    DefinitionsGossip, Directory, Gossip, Ticket, Transfer,
-    definitions::Step,
+    Gossip, MetadataGossip, Ticket, Topology, Transfer,
     io::{Output, Recipient},
+    metadata::Step,
     requests::GiveUp,
     split::{Decision, NewServer, Stage},
 };
 
-/// Time between two reminders to the shards that lack a change of the definitions.
+/// Time between two reminders to the shards that lack a change of the cluster metadata.
 const REMINDER_TICKS: u64 = 8;
 
 impl Replica {
     /// The answer to another server's [`Output::Gossip`].
     pub fn answer_to(&self, question: &Gossip) -> Box<Gossip> {
         let mut answer = self.gossip();
-        if question.definitions.transfer == Transfer::Wanted
-            && question.definitions.version < answer.definitions.version
-            && let Some(copy) = &self.members.definitions.copy
+        if question.metadata.transfer == Transfer::Wanted
+            && question.metadata.version < answer.metadata.version
+            && let Some(copy) = &self.members.metadata.copy
         {
-            answer.definitions.transfer = Transfer::Copy(copy.clone());
+            answer.metadata.transfer = Transfer::Copy(copy.clone());
         }
         answer
     }
@@ -37,19 +37,19 @@ impl Replica {
             leader: self.leader(),
             cut: self.members.cut(),
             readiness: self.readiness(),
-            definitions: DefinitionsGossip {
-                version: self.members.definitions.version,
+            metadata: MetadataGossip {
+                version: self.members.metadata.version,
                 last_slot: self.members.slots.last,
-                is_rejoining: self.members.definitions.is_rejoining,
-                transfer: if self.wants_definitions() { Transfer::Wanted } else { Transfer::None },
+                is_rejoining: self.members.metadata.is_rejoining,
+                transfer: if self.wants_metadata() { Transfer::Wanted } else { Transfer::None },
             },
             others: self.members.shards().cloned().collect(),
         })
     }
 
     /// The other shards and their masters.
-    pub fn directory(&self) -> Directory {
-        Directory { members: self.members.clone(), masters: self.gossiper.masters().clone() }
+    pub fn topology(&self) -> Topology {
+        Topology { members: self.members.clone(), masters: self.gossiper.masters().clone() }
     }
 
     pub(super) fn on_gossip(&mut self, gossip: &Gossip) {
@@ -60,7 +60,7 @@ impl Replica {
         if gossip.shard.id == own {
             self.coordinator.on_gossip(gossip, self.now);
         } else {
-            self.compare_definitions(gossip);
+            self.compare_metadata(gossip);
         }
         if let Some(split) = NewServer::split_of(self.config.node, &self.members) {
             if gossip.shard.id == own && split.servers.contains(&gossip.from) {
@@ -81,16 +81,16 @@ impl Replica {
 
     /// Whether this member would propose a newer copy now. Copies are large, so only a leader does,
     /// and one at a time.
-    fn wants_definitions(&self) -> bool {
+    fn wants_metadata(&self) -> bool {
         self.leads()
-            && self.members.adopts_definitions()
+            && self.members.adopts_metadata()
             && !self.calls.has_change(|change| matches!(change, Change::Adopt { .. }))
     }
 
-    fn compare_definitions(&mut self, gossip: &Gossip) {
+    fn compare_metadata(&mut self, gossip: &Gossip) {
         self.shard_waiters.on_gossip(gossip);
         self.shard_waiters.answer(GiveUp::TimedOut { now: self.now }, &self.members, &mut self.answers);
-        if !self.wants_definitions() {
+        if !self.wants_metadata() {
             return;
         }
         match self.adoption.on_gossip(gossip, &self.members) {
@@ -107,13 +107,13 @@ impl Replica {
 
     pub(super) fn await_shards(&mut self, ticket: Ticket, patience_ms: u64) {
         let ticks = self.config.request_timeout_ticks.min(patience_ms / self.config.tick_ms.max(1));
-        self.shard_waiters.push(ticket, self.members.definitions.version, self.now + ticks);
+        self.shard_waiters.push(ticket, self.members.metadata.version, self.now + ticks);
         self.gossip_to_shards(&self.shard_waiters.missing(&self.members));
     }
 
-    /// Tells the owner about adopted definitions at once, because a client may wait there.
-    pub(super) fn confirm_definitions(&mut self, before: &Members) {
-        if self.leads() && before.definitions.version != self.members.definitions.version {
+    /// Tells the owner about adopted cluster metadata at once, because a client may wait there.
+    pub(super) fn confirm_metadata(&mut self, before: &Members) {
+        if self.leads() && before.metadata.version != self.members.metadata.version {
             self.gossip_to_shards(&[ShardId::OWNER]);
         }
     }

@@ -152,7 +152,7 @@ impl Replica {
                 let answer = self.read_index.on_read_index_request(message, &self.raft);
                 return self.send_read_indexes(answer);
             }
-            // Another founder confirms that it has no data either.
+            // Another initial member confirms that it has no data either.
             MessageKind::RequestPreVoteResponse if !message.reject && self.is_founding() => {
                 return self.on_first_pre_vote(message);
             }
@@ -277,10 +277,10 @@ impl Replica {
             id.0 != raft.id && is_responsive && voters.contains(&id)
         };
         let voters = raft.prs().iter().filter(|(id, _)| can_lead(NodeId(**id)));
-        let survey = self.survey();
+        let group_view = self.group_view();
         let rank = |id: u64, matched| {
             let (stores_entries, node) = (self.membership_changes.stores_entries(NodeId(id)), NodeId(id));
-            (stores_entries, self.disk_space.has_space(node), survey.rank(node), matched, id)
+            (stores_entries, self.disk_space.has_space(node), group_view.rank(node), matched, id)
         };
         if let Some((to, _)) = voters.max_by_key(|(id, progress)| rank(**id, progress.matched)) {
             let to = *to;

@@ -160,8 +160,8 @@ impl Replica {
     /// Proposes to update this server's member record if its addresses or feature levels are
     /// outdated.
     fn announce(&mut self) {
-        let (node, folder, levels) = (self.config.node, self.config.folder, self.config.levels);
-        let change = Change::Announce { node, folder, addresses: self.config.addresses.clone(), levels };
+        let (node, directory, levels) = (self.config.node, self.config.directory, self.config.levels);
+        let change = Change::Announce { node, directory, addresses: self.config.addresses.clone(), levels };
         let is_outdated = self.members.get(node).is_some() && !is_recorded(&change, &self.members);
         if is_outdated && self.leader().is_some() && !self.stopping {
             self.propose_change(change);
@@ -181,7 +181,7 @@ impl Replica {
         }
         self.coordinator.follow(self.members.split.as_ref(), self.now);
         self.greet_child(&before);
-        self.confirm_definitions(&before);
+        self.confirm_metadata(&before);
         // After a start, the last applied entry may be a `Cut`: see `Restored::replay_split`.
         if before.is_empty() && self.members.cut() == Some(self.applied) {
             self.new_server.stage = Stage::Checking(self.applied);
@@ -353,8 +353,8 @@ fn change_to(now: &ConfState, next: &ConfState) -> ConfChangeV2 {
 
 /// Whether the change is an announcement that agrees with its member's record.
 fn is_recorded(change: &Change, members: &Members) -> bool {
-    let Change::Announce { node, folder, addresses, levels } = change else { return false };
+    let Change::Announce { node, directory, addresses, levels } = change else { return false };
     members.get(*node).is_some_and(|record| {
-        (&record.folder, &record.addresses, &record.levels) == (folder, addresses, levels)
+        (&record.directory, &record.addresses, &record.levels) == (directory, addresses, levels)
     })
 }

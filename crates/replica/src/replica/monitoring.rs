@@ -11,7 +11,7 @@ use raft::ProgressState;
 use super::Replica;
 use crate::{
     DiskSpace, Message, MessageKind, Output, Persist,
-    health::{Action, Condition, Fault, Handicap, Health, MemberHealth, Positions, Survey},
+    health::{Action, Condition, Fault, GroupView, Health, MemberHealth, Positions, StepDownReason},
 };
 
 impl Replica {
@@ -20,11 +20,11 @@ impl Replica {
         if !self.leads() {
             return None;
         }
-        let survey = self.survey();
+        let group_view = self.group_view();
         let nodes: BTreeSet<NodeId> = self.membership.nodes().collect();
-        let members: Vec<_> = nodes.into_iter().map(|node| self.member_health(node, &survey)).collect();
-        let has_quorum = survey.has_quorum();
-        let mut failures_survived = if has_quorum { survey.failures_survived(&members) } else { 0 };
+        let members: Vec<_> = nodes.into_iter().map(|node| self.member_health(node, &group_view)).collect();
+        let has_quorum = group_view.has_quorum();
+        let mut failures_survived = if has_quorum { group_view.failures_survived(&members) } else { 0 };
         if planted(Mutant::HealthFromHeartbeats) {
             let silent = members.iter().filter(|member| member.fault == Some(Fault::Silent)).count();
             failures_survived = ((self.membership.voters.len() - 1) / 2).saturating_sub(silent);
@@ -34,17 +34,17 @@ impl Replica {
             commit: Index(self.raft.raft.raft_log.committed),
             failures_survived,
             has_quorum,
-            broken_links: survey.broken_links(&members),
+            broken_links: group_view.broken_links(&members),
             members,
         })
     }
 
     /// This member's verdict on itself, in any role.
     pub fn condition(&self) -> Condition {
-        self.survey().condition(self.leader())
+        self.group_view().condition(self.leader())
     }
 
-    fn member_health(&self, node: NodeId, survey: &Survey) -> MemberHealth {
+    fn member_health(&self, node: NodeId, group_view: &GroupView) -> MemberHealth {
         let (stored, has_space) = if node == self.config.node {
             (self.writes.disk().written(), !self.disk_space.is_own_low())
         } else {
@@ -53,11 +53,11 @@ impl Replica {
         };
         MemberHealth {
             node,
-            fault: survey.fault(node, stored, has_space),
-            slowness: survey.slowness(node),
+            fault: group_view.fault(node, stored, has_space),
+            slowness: group_view.slowness(node),
             stored,
-            applied: survey.vitals(node).map(|vitals| vitals.applied),
-            round_trips_us: survey.round_trips_us(node),
+            applied: group_view.vitals(node).map(|vitals| vitals.applied),
+            round_trips_us: group_view.round_trips_us(node),
             is_awaited: self.membership_changes.awaits(node),
         }
     }
@@ -95,14 +95,17 @@ impl Replica {
     fn review_leadership(&mut self) {
         let sends_snapshot =
             || self.raft.raft.prs().iter().any(|(_, to)| to.state == ProgressState::Snapshot);
-        let verdict = match self.survey().handicap(|node| self.disk_space.has_space(node)) {
+        let verdict = match self.group_view().step_down_reason(|node| self.disk_space.has_space(node)) {
             // A snapshot would fill the link of the next leader, too, and would start over.
-            Some((Handicap::Slow, _)) if sends_snapshot() => None,
-            Some((Handicap::NoQuorum, _)) if planted(Mutant::StalledLeaderStays) => None,
+            Some((StepDownReason::Slow, _)) if sends_snapshot() => None,
+            Some((StepDownReason::NoQuorum, _)) if planted(Mutant::StalledLeaderStays) => None,
             verdict => verdict,
         };
-        let (handicap, successor) = verdict.unzip();
-        match self.resignation.review(self.now, self.clock.uptime_ms(), self.leads(), handicap).zip(successor)
+        let (step_down_reason, successor) = verdict.unzip();
+        match self
+            .resignation
+            .review(self.now, self.clock.uptime_ms(), self.leads(), step_down_reason)
+            .zip(successor)
         {
             None => {}
             Some((Action::Transfer, successor)) => self.raft.transfer_leader(successor.0),
@@ -116,8 +119,8 @@ impl Replica {
         }
     }
 
-    pub(super) fn survey(&self) -> Survey<'_> {
-        self.monitor.survey(&self.membership, self.positions())
+    pub(super) fn group_view(&self) -> GroupView<'_> {
+        self.monitor.group_view(&self.membership, self.positions())
     }
 
     fn positions(&self) -> Positions {

@@ -43,7 +43,7 @@ impl Replica {
             self.answers.push((ticket, Answer::NotExecuted(NotExecuted::OutOfService(outage))));
             return;
         }
-        if self.members.definitions.is_rejoining && uses_definitions(&request) {
+        if self.members.metadata.is_rejoining && uses_metadata(&request) {
             self.answers.push((ticket, Answer::NotExecuted(NotExecuted::Rejoining)));
             return;
         }
@@ -321,6 +321,6 @@ impl Replica {
 /// Whether a request relies on the users, functions or settings. Servers must be able to join and
 /// to pass their probes without them.
 #[cold]
-fn uses_definitions(request: &Request) -> bool {
+fn uses_metadata(request: &Request) -> bool {
     request.defines() || request.command().is_some_and(|command| *command != Command::barrier())
 }

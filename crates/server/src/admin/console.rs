@@ -32,8 +32,8 @@ use serde::de::DeserializeOwned;
 use serde_json::{Value as Json, json};
 use tokio::{sync::Mutex, time::timeout};
 
+pub(super) use self::access::Browser;
 use self::access::Sessions;
-pub(super) use self::access::Visitor;
 use crate::client::{Service, check_permissions};
 
 /// Maximum length of a request's body. An escaped key takes up to five times its length.
@@ -97,12 +97,12 @@ pub(super) fn has_path(path: &str) -> bool {
 /// Answers a request. `service` is `None` while the server is starting.
 pub(super) async fn respond(
     request: Request<Incoming>,
-    visitor: Visitor,
+    browser: Browser,
     service: Option<&Service>,
     console: &Console,
 ) -> Response<Full<Bytes>> {
     let mut response =
-        route(request, visitor, service, console).await.unwrap_or_else(|Refusal(status, error)| {
+        route(request, browser, service, console).await.unwrap_or_else(|Refusal(status, error)| {
             let mut response = json_response(&json!({ "error": error }));
             *response.status_mut() = status;
             response
@@ -115,7 +115,7 @@ pub(super) async fn respond(
 
 async fn route(
     request: Request<Incoming>,
-    visitor: Visitor,
+    browser: Browser,
     service: Option<&Service>,
     Console { sessions, turn }: &Console,
 ) -> Result<Response<Full<Bytes>>, Refusal> {
@@ -131,18 +131,18 @@ async fn route(
     if !service.core.status().accepts_clients {
         return Err(starting());
     }
-    visitor.check_connection(service)?;
+    browser.check_connection(service)?;
     // A page of another origin can't send this type without a permission, which it never gets.
     let is_json = head.headers.get(CONTENT_TYPE).is_some_and(|media_type| media_type == "application/json");
     let is_post = head.method == Method::POST && is_json;
-    let user = || sessions.user(&head.headers, visitor, service);
+    let user = || sessions.user(&head.headers, browser, service);
     let reply = match path {
         "/api/login" if is_post => {
-            return Ok(with_cookie(sessions.log_in(parse(body).await?, visitor, service).await?));
+            return Ok(with_cookie(sessions.log_in(parse(body).await?, browser, service).await?));
         }
-        "/api/logout" if is_post => return Ok(with_cookie(sessions.log_out(&head.headers, visitor))),
+        "/api/logout" if is_post => return Ok(with_cookie(sessions.log_out(&head.headers, browser))),
         "/api/session" if is_get => {
-            cluster::session(service, &*user()?, sessions.has(&head.headers, visitor))
+            cluster::session(service, &*user()?, sessions.has(&head.headers, browser))
         }
         "/api/overview" if is_get => {
             require(&*user()?, &["pontoon", "doctor"])?;

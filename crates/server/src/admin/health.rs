@@ -49,7 +49,7 @@ pub(super) async fn readyz(service: &Service) -> Page {
 
 /// Reports the leader's verdict.
 pub(super) async fn clusterz(service: &Service) -> Page {
-    let health = service.survey.health().await;
+    let health = service.diagnostics.health().await;
     if health.is_healthy() { ok(health.to_string()) } else { unavailable(health.to_string()) }
 }
 

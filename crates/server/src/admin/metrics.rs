@@ -229,9 +229,9 @@ fn add_disk(exposition: &mut Exposition, service: &Service) {
         disk(|disk| disk.is_full.into()),
     );
     exposition.gauge(
-        "pontoon_damaged_keys",
-        "Keys in which commands have found a damaged value. The log names them.",
-        service.core.damaged_keys().count(),
+        "pontoon_corrupt_keys",
+        "Keys in which commands have found a corrupt value. The log names them.",
+        service.core.corrupt_keys().count(),
     );
     exposition.gauge("pontoon_log_bytes", "Size of the log.", status.replica.log_bytes);
     exposition.gauge("pontoon_state_bytes", "Size of the data on the disk.", status.state_bytes);
@@ -250,17 +250,17 @@ fn add_disk(exposition: &mut Exposition, service: &Service) {
     exposition.gauges(
         "pontoon_archive_lag_seconds",
         "Age of the oldest log entry that the archive can't restore. Missing without an archiver.",
-        service.survey.archive.state().map(|archive| (Vec::new(), archive.lag.as_secs_f64())),
+        service.diagnostics.archive.state().map(|archive| (Vec::new(), archive.lag.as_secs_f64())),
     );
     exposition.gauges(
         "pontoon_archive_gap_timestamp_seconds",
-        "Unix time at which the archiver has last found a gap or a damaged object. 0: it never has.",
+        "Unix time at which the archiver has last found a gap or a corrupt object. 0: it never has.",
         service.core.members().cluster.archive.map(|record| (Vec::new(), record.gap_unix_ms / 1000)),
     );
 }
 
 fn add_process(exposition: &mut Exposition, service: &Service) {
-    let version = label("version", &service.settings.program.version);
+    let version = label("version", &service.settings.build.version);
     exposition.gauges("pontoon_build_info", "Version of this server.", [(version, 1)]);
     let cpu = process::cpu_time();
     exposition.counter("process_cpu_seconds_total", "CPU time.", (cpu.user + cpu.system).as_secs_f64());

@@ -36,7 +36,7 @@ use tokio::{
     time::{sleep, timeout},
 };
 
-use self::console::{Console, Visitor};
+use self::console::{Browser, Console};
 use crate::{client::Service, core::CoreHandle, net::tls::is_offered};
 
 /// Maximum number of open connections. Beyond that, each new connection replaces the oldest one.
@@ -157,18 +157,18 @@ async fn accept(listener: TcpListener, pages: Arc<Pages>) {
 
 /// Serves a connection, with TLS if the other side wants that and the server has a certificate.
 async fn serve_connection(stream: TcpStream, address: SocketAddr, pages: Arc<Pages>) -> io::Result<()> {
-    let visitor = Visitor { address, own: stream.local_addr()?, has_tls: false };
+    let browser = Browser { address, own: stream.local_addr()?, has_tls: false };
     match pages.service.get().and_then(|service| service.tls.clone()) {
         Some(tls) if is_offered(&stream).await? => {
-            answer(tls.acceptor().accept(stream).await?, Visitor { has_tls: true, ..visitor }, pages).await
+            answer(tls.acceptor().accept(stream).await?, Browser { has_tls: true, ..browser }, pages).await
         }
-        _ => answer(stream, visitor, pages).await,
+        _ => answer(stream, browser, pages).await,
     }
 }
 
 async fn answer(
     stream: impl AsyncRead + AsyncWrite + Unpin,
-    visitor: Visitor,
+    browser: Browser,
     pages: Arc<Pages>,
 ) -> io::Result<()> {
     let respond = |request: Request<Incoming>| {
@@ -176,7 +176,7 @@ async fn answer(
         async move {
             if console::has_path(request.uri().path()) {
                 let service = pages.service.get().map(Arc::as_ref);
-                return Ok(console::respond(request, visitor, service, &pages.console).await);
+                return Ok(console::respond(request, browser, service, &pages.console).await);
             }
             let (status, text) = pages.page(request.method(), request.uri().path()).await;
             let mut response = Response::new(Full::new(Bytes::from(text)));

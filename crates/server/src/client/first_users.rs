@@ -126,7 +126,7 @@ pub(crate) async fn set_first_password(service: Arc<Service>) {
             return;
         }
         let change = Change::Users { author: None, change: change.clone() };
-        if core.members().owns_definitions() {
+        if core.members().owns_metadata() {
             let _ = core.try_submit(Input::Propose(change).into());
         } else {
             service.forward(Request::Change(change)).await;

@@ -13,7 +13,7 @@ use pontoon_kv::{
     acl::{User, Users},
 };
 use pontoon_net::unauthenticated::UnauthenticatedList;
-use pontoon_replica::{Answer, Directory, NotExecuted, Request};
+use pontoon_replica::{Answer, NotExecuted, Request, Topology};
 
 use super::{
     Listener,
@@ -33,7 +33,7 @@ use crate::{
         admission::{ADMITTED_BYTES_MAX, Admission},
         member_queries::MemberQueries,
     },
-    diagnosis::{sampler::ClientPort, slow, slow_log::SlowLog, survey::Survey},
+    diagnosis::{diagnostics::Diagnostics, sampler::ClientPort, slow, slow_log::SlowLog},
     net::log_throttle::LogThrottle,
     peer::Peers,
     workers::{OnDemand, PinView},
@@ -58,7 +58,7 @@ pub struct Service {
     pub(crate) statistics: Statistics,
     pub(crate) slow_log: SlowLog,
     pub(crate) monitors: Arc<Monitors>,
-    pub(crate) survey: Arc<Survey>,
+    pub(crate) diagnostics: Arc<Diagnostics>,
     pub(crate) clients: Arc<Clients>,
     pub(crate) members: Arc<MemberQueries>,
     /// Settings that clients may change (`CONFIG SET`).
@@ -94,7 +94,7 @@ impl Service {
         core.memory().set_share(settings.client_memory_bytes_max);
         let service = Arc::new(Service {
             admission: Admission::new(ADMITTED_BYTES_MAX, settings.request_timeout),
-            survey: Arc::new(Survey::new(core.clone(), settings.clone(), members.clone())),
+            diagnostics: Arc::new(Diagnostics::new(core.clone(), settings.clone(), members.clone())),
             members,
             core,
             peers: OnceLock::new(),
@@ -147,7 +147,7 @@ impl Service {
 
     /// The address in the `MOVED` for a slot of another shard. Empty if this server knows none.
     pub(crate) fn owner(&self, slot: Slot) -> String {
-        self.directory().address_of(slot).unwrap_or_default().to_string()
+        self.topology().address_of(slot).unwrap_or_default().to_string()
     }
 
     /// The id by which clients recognize the cluster. A client checks a server once for each
@@ -159,13 +159,13 @@ impl Service {
     }
 
     /// The other shards and their masters.
-    pub(crate) fn directory(&self) -> Directory {
-        Directory { members: self.core.members(), masters: self.core.status().masters }
+    pub(crate) fn topology(&self) -> Topology {
+        Topology { members: self.core.members(), masters: self.core.status().masters }
     }
 
     /// Whether this shard was restored, and may still have users that the cluster has deleted.
     pub(crate) fn is_rejoining(&self) -> bool {
-        self.core.members().definitions.is_rejoining
+        self.core.members().metadata.is_rejoining
     }
 
     /// Lets shard 0 execute a change of users, functions or settings.
@@ -231,7 +231,7 @@ impl Service {
     /// Asks all members for their slow requests. Only a user who may read all keys gets the
     /// arguments: the slow log cuts long words, so nobody can tell whose keys they were.
     pub(crate) async fn slow_requests(&self, user: &User) -> SlowReport {
-        let mut report = self.survey.slow_requests(self.own_slow_requests()).await;
+        let mut report = self.diagnostics.slow_requests(self.own_slow_requests()).await;
         if !permissions::may_see_arguments(user) {
             report.hide_arguments();
         }
@@ -240,13 +240,19 @@ impl Service {
 
     fn own_slow_requests(&self) -> SlowReport {
         let totals = self.statistics.now(&self.core).requests;
-        slow::own(self.settings.node.0, &self.core, &self.survey.history.frames(), &self.slow_log, totals)
+        slow::own(
+            self.settings.node.0,
+            &self.core,
+            &self.diagnostics.history.frames(),
+            &self.slow_log,
+            totals,
+        )
     }
 
     /// Answers the questions of other members, as long as the server runs.
     pub(super) async fn answer_members(&self) {
         let answer = |words: &[_]| {
-            let figures = self.survey.answer(words, || self.own_slow_requests());
+            let figures = self.diagnostics.answer(words, || self.own_slow_requests());
             figures.or_else(|| command::answer_member(words, self))
         };
         self.members.serve(answer).await;

@@ -209,8 +209,8 @@ mod tests {
 
     #[tokio::test]
     async fn clients_on_other_machines_need_tls() {
-        let folder = tempfile::tempdir().expect("a folder");
-        let [certificate, key] = ["certificate.pem", "key.pem"].map(|name| folder.path().join(name));
+        let directory = tempfile::tempdir().expect("a directory");
+        let [certificate, key] = ["certificate.pem", "key.pem"].map(|name| directory.path().join(name));
         let CertifiedKey { cert, signing_key } =
             generate_simple_self_signed(["localhost".to_string()]).expect("a valid name");
         fs::write(&certificate, cert.pem()).expect("a writable file");

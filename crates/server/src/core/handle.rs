@@ -34,7 +34,7 @@ use super::{
 };
 use crate::{
     Status,
-    stats::{DamagedKeys, Metrics, command_counters::CommandTotals},
+    stats::{CorruptKeys, Metrics, command_counters::CommandTotals},
 };
 
 /// The state of this server that makes its clients leave.
@@ -70,7 +70,7 @@ struct Shared {
     memory: Arc<Memory>,
     status: Mutex<Status>,
     metrics: Metrics,
-    damaged_keys: DamagedKeys,
+    corrupt_keys: CorruptKeys,
     /// The context of the last applied entry, and the time at which the cluster clock reached that
     /// entry's time.
     read_context: RwLock<(ReadContext, Instant)>,
@@ -106,7 +106,7 @@ impl CoreHandle {
                 memory: Arc::default(),
                 status: Mutex::default(),
                 metrics: Metrics::default(),
-                damaged_keys: DamagedKeys::default(),
+                corrupt_keys: CorruptKeys::default(),
                 read_context: RwLock::new((ReadContext::default(), Instant::now())),
                 members: RwLock::default(),
                 users: watch::Sender::default(),
@@ -204,8 +204,8 @@ impl CoreHandle {
         &self.shared.memory
     }
 
-    pub(crate) fn damaged_keys(&self) -> &DamagedKeys {
-        &self.shared.damaged_keys
+    pub(crate) fn corrupt_keys(&self) -> &CorruptKeys {
+        &self.shared.corrupt_keys
     }
 
     fn reactor(&self, connection: u32) -> &Arc<Reactor> {

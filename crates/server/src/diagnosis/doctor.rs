@@ -181,7 +181,7 @@ impl Patient<'_> {
             Patient::little_cpu_time,
             Patient::write_stalls,
             Patient::wrong_clock,
-            Patient::damaged_keys,
+            Patient::corrupt_keys,
             Patient::filling_disk,
             Patient::expiring_certificate,
         ];
@@ -352,16 +352,16 @@ impl Patient<'_> {
         Some(self.problem(Cause::WrongClock, text, "timedatectl set-ntp true", None))
     }
 
-    fn damaged_keys(&self) -> Option<Problem> {
-        let keys = match self.latest.get(self.server)?.damaged_keys {
+    fn corrupt_keys(&self) -> Option<Problem> {
+        let keys = match self.latest.get(self.server)?.corrupt_keys {
             0 => return None,
-            1 => "1 damaged key".to_string(),
-            count => format!("{count} damaged keys"),
+            1 => "1 corrupt key".to_string(),
+            count => format!("{count} corrupt keys"),
         };
         let text =
             format!("Server {} has found {keys}: its log has the names, and DEL removes them", self.server);
         let Sample { platform, address, .. } = self.latest.get(self.server)?;
-        Some(self.problem(Cause::DamagedKeys, text, &platform.search_command(address, "damaged"), None))
+        Some(self.problem(Cause::CorruptKeys, text, &platform.search_command(address, "corrupt"), None))
     }
 
     fn filling_disk(&self) -> Option<Problem> {

@@ -3,7 +3,7 @@
 //! The replica alone judges servers and links. The doctor's other findings don't count: an old
 //! backup or an expiring certificate must not block a restart.
 
-mod electorate;
+mod voter_set;
 
 use std::time::Duration;
 
@@ -12,7 +12,7 @@ use pontoon_admin::{
 };
 use pontoon_replica::{self as replica, reconciler::promotions};
 
-pub(super) use self::electorate::Electorate;
+pub(super) use self::voter_set::VoterSet;
 use super::status;
 use crate::core::CoreHandle;
 
@@ -86,7 +86,7 @@ fn convert_member(member: &replica::MemberHealth) -> MemberHealth {
 fn change(judged: &replica::Health, members: &[Member]) -> Option<Change> {
     let with_role = |role| members.iter().filter(move |member| member.role == role).map(|member| member.id);
     if let Some(server) = with_role(MemberRole::Leaving).next() {
-        // The leader may wait for the next answer of a sound voter for a moment. That's no news.
+        // The leader may wait for the next answer of a healthy voter for a moment. That's no news.
         let delays = |member: &&replica::MemberHealth| {
             let is_learner = with_role(MemberRole::Learner).any(|id| id == member.node.0);
             member.is_awaited && (member.fault.is_some() || is_learner)

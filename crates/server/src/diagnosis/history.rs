@@ -62,7 +62,7 @@ pub(crate) struct Sample {
     /// Both are 0 if the disk hasn't been measured.
     pub(crate) disk_free_bytes: u64,
     pub(crate) disk_size_bytes: u64,
-    pub(crate) damaged_keys: u64,
+    pub(crate) corrupt_keys: u64,
     /// The limits that have refused requests, by the name of their setting.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub(crate) limits: BTreeMap<String, LimitSample>,

@@ -3,7 +3,7 @@
 //! ```text
 //!  counters ─► sampler ─► history ─► doctor ─► problems
 //!                            │
-//!  timeline ─► slow_log ─────┴─────► slow ───► slow requests, with their causes
+//!  trace ─► slow_log ─────┴─────► slow ───► slow requests, with their causes
 //! ```
 //!
 //! - `sampler` describes this server once a second. `history` keeps the samples of all members.
@@ -11,11 +11,12 @@
 //! - `slow_log` keeps slow requests, and `slow` names the cause of each.
 //! - `health` turns the replica's health into the verdict that all tools and pages show.
 //! - `status` describes this server and the members. `archive` measures the lag of the archive.
-//! - `survey` asks the other members. No other module here uses the network.
+//! - `diagnostics` asks the other members. No other module here uses the network.
 //!
-//! The [`timeline`](crate::stats::timeline) is one of the core's figures: the core writes it.
+//! The [`trace`](crate::stats::trace) is one of the core's figures: the core writes it.
 
 mod archive;
+pub(crate) mod diagnostics;
 pub(crate) mod doctor;
 pub(crate) mod health;
 pub(crate) mod history;
@@ -24,4 +25,3 @@ pub(crate) mod sampler;
 pub(crate) mod slow;
 pub(crate) mod slow_log;
 pub(crate) mod status;
-pub(crate) mod survey;

@@ -20,7 +20,7 @@ use super::{
 use crate::{
     core::{CoreHandle, handle::unix_ms},
     settings::Settings,
-    stats::{Times, timeline::Stage},
+    stats::{Times, trace::Stage},
 };
 
 /// Remembers the counters at the time of the previous sample.
@@ -84,13 +84,13 @@ impl Sampler {
         let hanging_us =
             Some(self.log_disk.stalled_for()).filter(|time| *time > SAMPLE_INTERVAL / 2).map(micros);
         let applied = status.replica.applied.0;
-        let unapplied_since = core.metrics().timeline.since(|position| position.commit > applied);
+        let unapplied_since = core.metrics().trace.since(|position| position.commit > applied);
         let address =
             core.members().get(settings.node).map(|own| own.addresses.client.clone()).unwrap_or_default();
         let usable_bytes = pontoon_os::usable_memory_bytes();
         Sample {
             server: settings.node.0,
-            version: settings.program.version.to_string(),
+            version: settings.build.version.to_string(),
             admin_address: settings.admin_listen.as_ref().and_then(|listen| reachable(listen, &address)),
             address,
             uptime_s: port.uptime.as_secs(),
@@ -120,7 +120,7 @@ impl Sampler {
             usable_memory_bytes: usable_bytes,
             disk_free_bytes: disk.map_or(0, |disk| disk.free_bytes),
             disk_size_bytes: disk.map_or(0, |disk| disk.size_bytes),
-            damaged_keys: core.damaged_keys().count() as u64,
+            corrupt_keys: core.corrupt_keys().count() as u64,
             limits: limits(core),
             certificate_left_s: port
                 .certificate_expiry
@@ -177,20 +177,20 @@ fn leadership(
     has_applied: bool,
 ) -> Option<Leadership> {
     let health = health::of_leader(core)?;
-    let (timeline, frames) = (&core.metrics().timeline, history.frames());
+    let (trace, frames) = (&core.metrics().trace, history.frames());
     let lag = |member: &MemberHealth| {
         let matched = member.stored_index;
-        // Under load, the timeline covers less than a second.
+        // Under load, the trace covers less than a second.
         let in_history = frames
             .iter()
             .rev()
             .take_while(|frame| frame.get(settings.node.0).is_some_and(|own| own.last > matched));
         let since = in_history.last().map(|frame| frame.at).into_iter();
-        let since: Option<Instant> = since.chain(timeline.since(|position| position.last > matched)).min();
+        let since: Option<Instant> = since.chain(trace.since(|position| position.last > matched)).min();
         let lag = since.map_or(Duration::ZERO, |since| since.elapsed().saturating_sub(settings.tick));
         (member.id, lag.as_millis() as u64)
     };
-    let entry = timeline.of_latest_entry().filter(|_| has_applied);
+    let entry = trace.of_latest_entry().filter(|_| has_applied);
     let stages = [Stage::Fsync, Stage::Replication, Stage::Apply];
     Some(Leadership {
         term: replica.term.0,

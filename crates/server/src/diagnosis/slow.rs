@@ -15,7 +15,7 @@ use super::{
 use crate::{
     core::CoreHandle,
     net::text::escape,
-    stats::{command_counters::CommandTotals, timeline::Stage},
+    stats::{command_counters::CommandTotals, trace::Stage},
 };
 
 /// Maximum number of arguments of a request in a report.

@@ -12,7 +12,7 @@ use parking_lot::Mutex;
 use pontoon_kv::registry::{BATCH, READONLY, Spec, WRITE};
 
 use super::history::HISTORY_TIME;
-use crate::stats::timeline::{Stage, Stages, Timeline};
+use crate::stats::trace::{Stage, Stages, Trace};
 
 /// Maximum number of words in an entry, as in Redis.
 const WORDS_MAX: usize = 32;
@@ -102,7 +102,7 @@ impl SlowLog {
         &self,
         (command, words): (&Spec, &[Bytes]),
         time: Duration,
-        timeline: &Timeline,
+        trace: &Trace,
         address: SocketAddr,
         name: Bytes,
     ) {
@@ -110,8 +110,8 @@ impl SlowLog {
         // Only commands on data have a number.
         let is_write = !command.has(READONLY) && (command.number != 0 || command.has(WRITE | BATCH));
         let stages = match () {
-            () if is_write => timeline.of_write(time, ended),
-            () if command.has(READONLY) => timeline.of_read(time, ended),
+            () if is_write => trace.of_write(time, ended),
+            () if command.has(READONLY) => trace.of_read(time, ended),
             () => Stages::only(Stage::Execution, time),
         };
         let at = UNIX_EPOCH.elapsed().map_or(0, |time| time.as_secs());
@@ -268,7 +268,7 @@ mod tests {
         log.add(
             (set, words),
             Duration::from_millis(20),
-            &Timeline::default(),
+            &Trace::default(),
             ([127, 0, 0, 1], 1).into(),
             Bytes::new(),
         );
@@ -305,7 +305,7 @@ mod tests {
     fn the_slowest_requests_outlast_newer_ones() {
         let (log, get) = (SlowLog::default(), pontoon_kv::registry::find(b"get").expect("a command"));
         let (pause, address) = (Duration::from_secs(1), ([127, 0, 0, 1], 1).into());
-        log.add((get, &words("GET k")), pause, &Timeline::default(), address, Bytes::new());
+        log.add((get, &words("GET k")), pause, &Trace::default(), address, Bytes::new());
         (0..200).for_each(|_| add(&log, &words("SET k v")));
         let slowest = log.slowest(Instant::now());
         assert_eq!((slowest.len(), slowest[0].time), (SLOWEST_MAX, pause));

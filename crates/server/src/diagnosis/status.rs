@@ -14,11 +14,11 @@ pub(crate) fn of_server(core: &CoreHandle, settings: &Settings) -> ServerStatus 
     ServerStatus {
         cluster_name: settings.cluster.name.clone(),
         cluster_id: records.cluster.id.map(|id| id.to_string()),
-        founders: ids(settings.cluster.founders.keys()),
+        initial_members: ids(settings.cluster.initial_members.keys()),
         slots: records.slots,
         pins: records.pins,
         node_id: settings.node.0,
-        folder_id: records.get(settings.node).map_or(0, |own| own.folder.0).to_string(),
+        directory_id: records.get(settings.node).map_or(0, |own| own.directory.0).to_string(),
         role: match replica.role {
             pontoon_replica::Role::Leader => Role::Leader,
             pontoon_replica::Role::Follower => Role::Follower,
@@ -35,12 +35,12 @@ pub(crate) fn of_server(core: &CoreHandle, settings: &Settings) -> ServerStatus 
         state_bytes: status.state_bytes,
         sessions: status.sessions,
         waiting: replica.waiting,
-        damaged_keys: core.damaged_keys().count() as u64,
+        corrupt_keys: core.corrupt_keys().count() as u64,
         clock_ahead_ms: replica.clock_ahead_ms,
-        program_version: settings.program.version.to_string(),
+        binary_version: settings.build.version.to_string(),
         feature_level: records.limits.level.0,
-        definitions_version: records.definitions.version.0,
-        is_rejoining: records.definitions.is_rejoining,
+        metadata_version: records.metadata.version.0,
+        is_rejoining: records.metadata.is_rejoining,
         upgrade: match records.next_level() {
             None => Upgrade::None,
             Some((_, unaware)) if unaware.is_empty() => Upgrade::Ready,
@@ -50,7 +50,7 @@ pub(crate) fn of_server(core: &CoreHandle, settings: &Settings) -> ServerStatus 
         cross_slot: cross_slot(core),
         members: members(core),
         proxies: Vec::new(),
-        visitors: core.metrics().visitors.names(),
+        companions: core.metrics().companions.names(),
         is_proxied: false,
     }
 }

@@ -19,7 +19,7 @@ use pontoon_connection::{
     notify::{Cursors, Feed},
     protocol::{POSITION_INTERVAL, Position},
 };
-use pontoon_replica::{Answer, Directory};
+use pontoon_replica::{Answer, Topology};
 use pontoon_resp::{
     Reply, ReplyLimits, ReplyParser,
     cluster::{ShardId, SlotRange},
@@ -176,8 +176,8 @@ impl Follower {
     /// subscribers are disconnected, and the next feed begins at the present.
     async fn open(&self, shard: ShardId) -> Option<(Link, Batch)> {
         let after = self.progress.borrow().cursors.position(shard);
-        let directory = Directory { members: self.core.members(), masters: self.core.status().masters };
-        let (_, servers) = directory.others().find(|(id, _)| *id == shard)?;
+        let topology = Topology { members: self.core.members(), masters: self.core.status().masters };
+        let (_, servers) = topology.others().find(|(id, _)| *id == shard)?;
         let mut attempts = JoinSet::new();
         for (server, rank) in servers.into_iter().zip(0..) {
             let (address, identity) = (server.addresses.peer.clone(), self.context.identity());

@@ -15,8 +15,8 @@
 use std::{io, net::IpAddr, sync::Arc, time::Duration};
 
 use bytes::BytesMut;
-use pontoon_kv::{Change, FolderId, ForSplit, GroupId, Members, NodeId};
-use pontoon_replica::{Directory, Input};
+use pontoon_kv::{Change, DirectoryId, ForSplit, GroupId, Members, NodeId};
+use pontoon_replica::{Input, Topology};
 use pontoon_resp::cluster::ShardId;
 use pontoon_wire::{
     handshake::{Identity, Peer, Place, Purpose},
@@ -118,11 +118,11 @@ pub(super) async fn serve(
 ) -> Result<(), ConnectionError> {
     let mut peer = connection.peer.clone();
     let (_frames, mut write) = connection.into_frames(Decoder::new(FRAME_BYTES_MAX));
-    let directory = Directory { members: context.routes.members.borrow().clone(), ..Directory::default() };
-    peer.place.shard = peer.place.shard.or_else(|| shard_at(&peer.addresses.peer, &directory.members));
-    let owners = peer.place.shard.map(|wanted| directory.owners(wanted.0)).unwrap_or_default();
+    let topology = Topology { members: context.routes.members.borrow().clone(), ..Topology::default() };
+    peer.place.shard = peer.place.shard.or_else(|| shard_at(&peer.addresses.peer, &topology.members));
+    let owners = peer.place.shard.map(|wanted| topology.owners(wanted.0)).unwrap_or_default();
     let body = match owners.is_empty() {
-        true => Body::Joined(admit(context, peer, &directory.members, source).await),
+        true => Body::Joined(admit(context, peer, &topology.members, source).await),
         false => Body::Redirect(owners.iter().map(|server| server.addresses.peer.clone()).collect()),
     };
     let mut out = BytesMut::new();
@@ -150,13 +150,13 @@ async fn admit(
     members: &Members,
     source: IpAddr,
 ) -> Result<NodeId, String> {
-    let Peer { folder, addresses, program, place, .. } = peer;
+    let Peer { directory, addresses, build, place, .. } = peer;
     let result = async {
         check_secret(context)?;
         let for_split = check_place(place, members)?;
         check_address(context, &addresses.peer, source).await?;
         check_leader(context)?;
-        add_member(context, folder, Change::Join { folder, addresses, levels: program.levels, for_split })
+        add_member(context, directory, Change::Join { directory, addresses, levels: build.levels, for_split })
             .await
     }
     .await;
@@ -197,7 +197,8 @@ fn check_secret(context: &Context) -> Result<(), String> {
 }
 
 /// Refuses new servers while there's no leader. The proposal would wait for one, and the server may
-/// start again meanwhile, with another folder id. The old proposal could then replace that server.
+/// start again meanwhile, with another directory id. The old proposal could then replace that
+/// server.
 fn check_leader(context: &Context) -> Result<(), String> {
     match context.sink.knows_leader() {
         true => Ok(()),
@@ -230,7 +231,11 @@ async fn check_address(context: &Context, address: &str, source: IpAddr) -> Resu
 }
 
 /// Proposes a member record, and waits until this server has applied it.
-async fn add_member(context: &Arc<Context>, folder: FolderId, change: Change) -> Result<NodeId, String> {
+async fn add_member(
+    context: &Arc<Context>,
+    directory: DirectoryId,
+    change: Change,
+) -> Result<NodeId, String> {
     let mut members = context.routes.members.subscribe();
     let stopped = |_| "this member is stopping: ask another one".to_string();
     deliver(&*context.sink, None, Input::Propose(change)).await.map_err(stopped)?;
@@ -239,7 +244,7 @@ async fn add_member(context: &Arc<Context>, folder: FolderId, change: Change) ->
             let known = members
                 .borrow_and_update()
                 .iter()
-                .find(|(_, member)| member.folder == folder)
+                .find(|(_, member)| member.directory == directory)
                 .map(|(node, _)| node);
             if let Some(node) = known {
                 return node;

@@ -77,7 +77,7 @@ async fn serve(context: Arc<Context>, stream: TcpStream, address: IpAddr, unauth
         Err(ConnectionError::Handshake(error)) if error.is_premature() => return,
         Err(error) => return refuse(&error.to_string()),
     };
-    let Peer { node, purpose, folder, addresses, program, .. } = connection.peer.clone();
+    let Peer { node, purpose, directory, addresses, build, .. } = connection.peer.clone();
     match purpose {
         Purpose::Join => {
             let served = join::serve(&context, connection, address).await;
@@ -100,7 +100,7 @@ async fn serve(context: Arc<Context>, stream: TcpStream, address: IpAddr, unauth
     if record.is_some_and(|record| record.addresses != addresses) {
         // Propose the new address on behalf of the member. After a long outage, the member may not
         // know the leader, and the leader may only know the member's old address.
-        let change = Change::Announce { node, folder, addresses, levels: program.levels };
+        let change = Change::Announce { node, directory, addresses, levels: build.levels };
         let _ = deliver(&*context.sink, None, Input::Propose(change)).await;
     }
     let Some(route) = context.routes.get(node) else { return refuse("the member has no address") };

@@ -1,8 +1,8 @@
 //! A server without data, which isn't a member of any cluster yet.
 //!
 //! Servers that all start with the same list of peers must find out whether their cluster exists.
-//! Each one introduces itself to the others as the founder that it would become. The handshake is
-//! the whole answer: it's authenticated, and has the end of the other server's log.
+//! Each one introduces itself to the others as the initial member that it would become. The
+//! handshake is the whole answer: it's authenticated, and has the end of the other server's log.
 
 use std::{convert::Infallible, io, net::TcpListener as StdListener};
 
@@ -19,22 +19,23 @@ use super::{
     listener::{ACCEPT_PAUSE, UNAUTHENTICATED_MAX},
 };
 
-/// The end of a founder's log before the first election.
+/// The end of an initial member's log before the first election.
 const FOUNDING_LOG_END: Index = Index(1);
 
-/// A newcomer's knowledge about one of the other founders.
+/// A newcomer's knowledge about one of the other initial members.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Standing {
-    /// The server has proved that it has no log entries, and that it has the same list of founders.
+    /// The server has proved that it has no log entries, and that it has the same list of initial
+    /// members.
     Empty,
-    /// The server has data, or refuses the newcomer as a founder. It may be a member.
+    /// The server has data, or refuses the newcomer as an initial member. It may be a member.
     Established,
     /// The server doesn't answer, for this reason. It may have data.
     Unknown(String),
 }
 
-/// Asks the server at `address`, which would be the founder `node`, whether it has data.
-pub(crate) async fn ask_founder(node: NodeId, address: &str, identity: Identity) -> Standing {
+/// Asks the server at `address`, which would be the initial member `node`, whether it has data.
+pub(crate) async fn ask_initial_member(node: NodeId, address: &str, identity: Identity) -> Standing {
     match Connection::open_to_advertised(address, identity, Purpose::Introduction).await {
         Ok(Connection { peer, .. }) if peer.node == node && peer.log_end <= FOUNDING_LOG_END => {
             Standing::Empty

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use pontoon_connection::reply;
 use pontoon_kv::{Change, Command, CommandError, Encoding};
-use pontoon_replica::{Answer, Directory, NotExecuted, Request, Unknown};
+use pontoon_replica::{Answer, NotExecuted, Request, Topology, Unknown};
 use pontoon_resp::{Reply, cluster::ShardId};
 use pontoon_wire::{handshake::Purpose, peer::Body};
 use tokio::{
@@ -58,9 +58,9 @@ impl Peers {
 
     /// Connects to the first server of shard 0 that reaches its majority.
     async fn find_owner(&self, core: &CoreHandle, limit: Duration) -> Option<Exchange> {
-        let directory = Directory { members: core.members(), masters: core.status().masters };
+        let topology = Topology { members: core.members(), masters: core.status().masters };
         let mut probes = JoinSet::new();
-        for (server, rank) in directory.owners(ShardId::OWNER.0).into_iter().zip(0..) {
+        for (server, rank) in topology.owners(ShardId::OWNER.0).into_iter().zip(0..) {
             let (address, identity) = (server.addresses.peer.clone(), self.shared.context.identity());
             probes.spawn(async move {
                 sleep(HEAD_START * rank).await;
@@ -97,7 +97,7 @@ pub(super) async fn execute(context: &Context, forwarded: Body) -> Result<Body, 
         _ => None,
     };
     let answer = match request {
-        _ if !core.members().owns_definitions() => Answer::NotExecuted(NotExecuted::NoOwner),
+        _ if !core.members().owns_metadata() => Answer::NotExecuted(NotExecuted::NoOwner),
         Some(Request::Plain(probe)) if probe == Command::barrier() => core.probe().await,
         Some(request) if request.stores_data() && core.is_disk_full() => {
             Answer::Reply(CommandError::DISK_FULL.into())
@@ -117,7 +117,7 @@ pub(crate) async fn await_shards(core: &CoreHandle, answer: Answer, patience: Op
     let members = core.members();
     let has_failed =
         matches!(answer, Answer::Reply(Reply::Error(_)) | Answer::NotExecuted(_) | Answer::Unknown(_));
-    if has_failed || !members.owns_definitions() || members.shards().next().is_none() {
+    if has_failed || !members.owns_metadata() || members.shards().next().is_none() {
         return answer;
     }
     let patience_ms = patience.unwrap_or(PATIENCE).as_millis() as u64;

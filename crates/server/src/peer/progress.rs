@@ -8,7 +8,7 @@
 use std::{io, sync::Arc, time::Duration};
 
 use parking_lot::Mutex;
-use pontoon_kv::{FolderId, Index, Members};
+use pontoon_kv::{DirectoryId, Index, Members};
 use pontoon_storage::{Progress, ProgressFile};
 use pontoon_wire::handshake::Peer;
 
@@ -30,15 +30,15 @@ impl PeerProgress {
 
     /// Records that the server with this data directory has applied and stored the log up to
     /// `index`.
-    pub(super) fn advance(&self, folder: FolderId, index: Index) {
+    pub(super) fn advance(&self, directory: DirectoryId, index: Index) {
         let mut known = self.known.lock();
-        let highest = known.entry(folder).or_default();
+        let highest = known.entry(directory).or_default();
         *highest = index.max(*highest);
     }
 
     /// Refuses a server whose log lacks entries that it had before.
     pub(super) fn check(&self, peer: &Peer) -> Result<(), String> {
-        let had = self.known.lock().get(&peer.folder).copied();
+        let had = self.known.lock().get(&peer.directory).copied();
         if had.is_none_or(|had| peer.log_end >= had) {
             return Ok(());
         }
@@ -52,7 +52,7 @@ impl PeerProgress {
     /// Forgets the servers that were removed from the cluster.
     pub(super) fn set_members(&self, members: &Members) {
         let mut known = self.known.lock();
-        known.retain(|folder, _| !members.has_removed_folder(*folder));
+        known.retain(|directory, _| !members.has_removed_directory(*directory));
     }
 
     /// Saves the progress of the other servers every 10 s if it has changed.

@@ -7,7 +7,7 @@ use std::{
 };
 
 use parking_lot::Mutex;
-use pontoon_kv::{FolderId, GroupId, NodeId};
+use pontoon_kv::{DirectoryId, GroupId, NodeId};
 use pontoon_replica::{Input, Message, MessageKind};
 use pontoon_resp::cluster::ShardId;
 use pontoon_wire::{
@@ -19,7 +19,7 @@ use tokio::sync::oneshot;
 use super::{
     Context, Route,
     connection::{Connection, ConnectionError, FrameReader},
-    routes::has_other_folder,
+    routes::has_other_directory,
     sink::deliver,
 };
 use crate::core::Event;
@@ -45,15 +45,15 @@ pub(super) async fn receive(context: &Context, route: &Route, connection: Connec
     let link = route.link(purpose);
     let (latest, replaced) = oneshot::channel();
     *link.receiver.0.lock() = Some(latest);
-    let (folder, shard) = (connection.peer.folder, connection.peer.place.shard);
-    // A server that has just started knows the members' folders only after it has replayed its log.
-    // Once the connection is closed, the other side opens a new one, and is refused.
+    let (directory, shard) = (connection.peer.directory, connection.peer.place.shard);
+    // A server that has just started knows the members' directories only after it has replayed its
+    // log. Once the connection is closed, the other side opens a new one, and is refused.
     let mut members = context.routes.members.subscribe();
-    let is_refused = members.wait_for(|members| has_other_folder(members, route.node, folder));
+    let is_refused = members.wait_for(|members| has_other_directory(members, route.node, directory));
     // Dropping the write half would tell the other side that the connection has ended.
     let (mut frames, _write_half) = connection.into_frames(context.message_decoder());
     tokio::select! {
-        Err(error) = receive_messages(context, route, purpose, folder, shard, &mut frames) => error,
+        Err(error) = receive_messages(context, route, purpose, directory, shard, &mut frames) => error,
         _ = replaced => ConnectionError::Closed,
         _ = is_refused => ConnectionError::Closed,
     }
@@ -63,7 +63,7 @@ async fn receive_messages(
     context: &Context,
     route: &Route,
     purpose: Purpose,
-    folder: FolderId,
+    directory: DirectoryId,
     shard: Option<ShardId>,
     frames: &mut FrameReader,
 ) -> Result<Infallible, ConnectionError> {
@@ -72,7 +72,7 @@ async fn receive_messages(
         let mut batch: Option<(GroupId, Vec<Message>)> = None;
         while let Some(frame) = frames.next_buffered()? {
             if let Body::Progress(index) = frame.body {
-                context.peer_progress.advance(folder, index);
+                context.peer_progress.advance(directory, index);
                 continue;
             }
             let (group, message) = check(frame, route.node, context.identity.node)?;

@@ -53,7 +53,7 @@ pub(super) async fn watch(context: Arc<Context>, contacts: Vec<String>) {
 }
 
 fn is_rival(own: &Identity, peer: &Peer) -> bool {
-    let is_self = peer.folder == own.folder && peer.addresses == own.addresses;
+    let is_self = peer.directory == own.directory && peer.addresses == own.addresses;
     let has_other_id =
         own.place.cluster_id.zip(peer.place.cluster_id).is_some_and(|(ours, theirs)| ours != theirs);
     // Two restores of a shard may have the same id.

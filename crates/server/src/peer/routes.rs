@@ -6,7 +6,7 @@
 use std::{collections::BTreeMap, net::IpAddr, sync::Arc};
 
 use parking_lot::{Mutex, RwLock};
-use pontoon_kv::{FolderId, GroupId, Members, NodeId};
+use pontoon_kv::{DirectoryId, GroupId, Members, NodeId};
 use pontoon_replica::Message;
 use pontoon_wire::handshake::{Peer, Purpose, Refusal, RefusalCode};
 use tokio::{
@@ -116,20 +116,20 @@ impl Routes {
     /// level.
     pub(super) fn check(&self, peer: &Peer) -> Result<(), Refusal> {
         let (members, node) = (self.members.borrow(), peer.node);
-        peer.program.levels.check(members.limits.level).map_err(|error| error.to_string())?;
+        peer.build.levels.check(members.limits.level).map_err(|error| error.to_string())?;
         if peer.purpose == Purpose::Join {
             return Ok(());
         }
         if members.has_removed(node) {
             return Err(Refusal { code: RefusalCode::Removed, text: removal(&members, peer) });
         }
-        if has_other_folder(&members, node, peer.folder) {
+        if has_other_directory(&members, node, peer.directory) {
             let text = format!(
                 "server {node} has another data directory: this one is new, or an old copy. Start the server with its \
                  own directory, or move this one away and start it with --join instead of --id and --cluster. Keep the \
                  directory until you have checked that the cluster has your data"
             );
-            return Err(Refusal { code: RefusalCode::OtherFolder, text });
+            return Err(Refusal { code: RefusalCode::OtherDirectory, text });
         }
         Ok(())
     }
@@ -137,8 +137,8 @@ impl Routes {
 
 /// Tells a former member why it's none. The new servers of a split may hear of it here first, and
 /// their directories are all that the new shard has.
-fn removal(members: &Members, Peer { node, folder, .. }: &Peer) -> String {
-    match members.shards().find(|shard| shard.servers.iter().any(|server| server.folder == *folder)) {
+fn removal(members: &Members, Peer { node, directory, .. }: &Peer) -> String {
+    match members.shards().find(|shard| shard.servers.iter().any(|server| server.directory == *directory)) {
         Some(shard) => format!("a split has moved server {node} to shard {}: let it run", shard.id),
         None => format!(
             "server {node} was removed from the cluster: to add this machine again, delete the server's data \
@@ -147,9 +147,9 @@ fn removal(members: &Members, Peer { node, folder, .. }: &Peer) -> String {
     }
 }
 
-/// Whether the member records know this server with a data directory other than `folder`.
-pub(super) fn has_other_folder(members: &Members, node: NodeId, folder: FolderId) -> bool {
-    members.get(node).is_some_and(|member| member.folder.0 != 0 && member.folder != folder)
+/// Whether the member records know this server with a data directory other than `directory`.
+pub(super) fn has_other_directory(members: &Members, node: NodeId, directory: DirectoryId) -> bool {
+    members.get(node).is_some_and(|member| member.directory.0 != 0 && member.directory != directory)
 }
 
 impl Context {
@@ -187,7 +187,7 @@ impl Context {
             // One server may have several addresses. If the server at the old address reports the
             // new address, it's the same server.
             Ok(Connection { peer: other, .. })
-                if other.folder == peer.folder
+                if other.directory == peer.directory
                     && other.addresses.peer != peer.addresses.peer
                     && self.check(&other).is_ok() =>
             {

@@ -273,7 +273,7 @@ impl Sender {
     /// Sends messages until the connection fails or this server stops.
     async fn serve(&mut self, connection: Connection) -> Result<(), ConnectionError> {
         if self.context.log_throttle.allows(&format!("{} connected", self.route.node)) {
-            let version = &connection.peer.program.version;
+            let version = &connection.peer.build.version;
             tracing::info!(peer = self.route.node.0, version, "connected to a member");
         }
         self.link().queue.open();
@@ -285,7 +285,7 @@ impl Sender {
         self.link().queue.close();
         // Unlike a refusal during the handshake, this one comes from an authenticated member.
         if let Err(ConnectionError::Handshake(HandshakeError::Refused(refusal))) = &ended
-            && refusal.code == RefusalCode::OtherFolder
+            && refusal.code == RefusalCode::OtherDirectory
         {
             let _ =
                 self.context.refused.0.try_send(format!("refused by server {}: {refusal}", self.route.node));

@@ -64,7 +64,7 @@ pub trait SnapshotStage: Send {
     ///
     /// # Errors
     ///
-    /// The block is damaged, out of order or of another snapshot, or the disk fails.
+    /// The block is corrupt, out of order or of another snapshot, or the disk fails.
     fn block(&mut self, block: Bytes) -> Result<(), String>;
 
     /// Checks that the snapshot is complete and makes it durable. Then keeps the snapshot only if

@@ -2,12 +2,12 @@
 //! with them.
 //!
 //! A server that has lost its disk looks like one that has never run. So with `--peers`, a server
-//! becomes a founder only after *each* of the others has proved that it has no data either. A
-//! server that doesn't answer may have the data, so the others wait for it without a time limit.
+//! becomes an initial member only after *each* of the others has proved that it has no data either.
+//! A server that doesn't answer may have the data, so the others wait for it without a time limit.
 //! If any server has data, the only way in is to join, which needs a majority of the members.
 //!
-//! The first election then needs the pre-votes of all founders, too (`replica::founding`). So an
-//! outdated answer can't begin a second cluster.
+//! The first election then needs the pre-votes of all initial members, too (`replica::founding`).
+//! So an outdated answer can't begin a second cluster.
 //!
 //! If all servers lose their disks, only the operator knows that this isn't their first start, and
 //! says so with `--no-new-cluster`.
@@ -18,7 +18,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use pontoon_kv::{Addresses, FolderId, NodeId};
+use pontoon_kv::{Addresses, DirectoryId, NodeId};
 use pontoon_wire::handshake::{Identity, Place};
 use tokio::{task::JoinSet, time::sleep};
 
@@ -44,7 +44,7 @@ const ALL_EMPTY: &str = "none of the peers has data: bring back their disks, res
 pub(super) struct Newcomer<'a> {
     pub(super) settings: &'a Settings,
     /// All attempts use this id, so the members add the server only once.
-    pub(super) folder: FolderId,
+    pub(super) directory: DirectoryId,
     pub(super) addresses: &'a Addresses,
 }
 
@@ -64,8 +64,8 @@ impl Newcomer<'_> {
     ) -> Result<Settings, StartError> {
         let port = NewcomerPort::new(listener).map_err(StartError::new)?;
         let entered = async {
-            match self.settings.as_founder(&self.addresses.peer) {
-                Some(founder) => Ok(self.join_or_found(founder, &port).await),
+            match self.settings.as_initial_member(&self.addresses.peer) {
+                Some(initial_member) => Ok(self.join_or_found(initial_member, &port).await),
                 None => port.keep_silent_during(self.join_patiently()).await,
             }
         };
@@ -80,12 +80,14 @@ impl Newcomer<'_> {
         }
     }
 
-    async fn join_or_found(&self, founder: Settings, port: &NewcomerPort) -> Settings {
-        let identity = founder.identity(self.folder, self.addresses.clone());
+    async fn join_or_found(&self, initial_member: Settings, port: &NewcomerPort) -> Settings {
+        let identity = initial_member.identity(self.directory, self.addresses.clone());
         let throttle = LogThrottle::default();
         loop {
             let (mut members, mut reasons) = (Vec::new(), Vec::new());
-            for (address, standing) in port.answer_during(&identity, survey(&founder, &identity)).await {
+            for (address, standing) in
+                port.answer_during(&identity, ask_standings(&initial_member, &identity)).await
+            {
                 match standing {
                     Standing::Empty => {}
                     Standing::Established => members.push(address),
@@ -93,12 +95,12 @@ impl Newcomer<'_> {
                 }
             }
             if members.is_empty() && reasons.is_empty() {
-                if founder.may_found {
+                if initial_member.may_found {
                     tracing::info!(
-                        node = founder.node.0,
+                        node = initial_member.node.0,
                         "none of the peers has data: beginning a new cluster"
                     );
-                    return founder;
+                    return initial_member;
                 }
                 reasons.push(ALL_EMPTY.to_string());
             }
@@ -139,8 +141,12 @@ impl Newcomer<'_> {
         let (node, cluster) = (NodeId(0), String::new());
         let place =
             Place { cluster_id: None, shard: self.settings.shard, for_split: self.settings.for_split };
-        let new =
-            Identity { node, cluster, place, ..self.settings.identity(self.folder, self.addresses.clone()) };
+        let new = Identity {
+            node,
+            cluster,
+            place,
+            ..self.settings.identity(self.directory, self.addresses.clone())
+        };
         let mut failure = NotJoined { reasons: Vec::new(), is_refused: false };
         let (mut left, mut known) = (VecDeque::from(contacts.to_vec()), contacts.to_vec());
         while let Some(contact) = left.pop_front() {
@@ -176,13 +182,18 @@ impl Newcomer<'_> {
     }
 }
 
-/// Asks all other founders at once whether they have data. Returns their answers by address.
-async fn survey(founder: &Settings, identity: &Identity) -> Vec<(String, Standing)> {
-    let others = founder.cluster.founders.clone().into_iter().filter(|(node, _)| *node != founder.node);
+/// Asks all other initial members at once whether they have data. Returns their answers by address.
+async fn ask_standings(initial_member: &Settings, identity: &Identity) -> Vec<(String, Standing)> {
+    let others = initial_member
+        .cluster
+        .initial_members
+        .clone()
+        .into_iter()
+        .filter(|(node, _)| *node != initial_member.node);
     let ask = |(node, address): (NodeId, String)| {
         let identity = identity.clone();
         async move {
-            let standing = peer::ask_founder(node, &address, identity).await;
+            let standing = peer::ask_initial_member(node, &address, identity).await;
             (address, standing)
         }
     };

@@ -5,7 +5,7 @@ use std::{sync::Arc, time::Instant};
 
 use pontoon_kv::{Applied, GroupId, Index, Machine};
 use pontoon_replica::{Persist, Restored, flush_threshold};
-use pontoon_storage::{DataFolder, Log, LogOptions, RestoredLog, StateOptions, StateStore, state::Notify};
+use pontoon_storage::{DataDirectory, Log, LogOptions, RestoredLog, StateOptions, StateStore, state::Notify};
 
 use super::StartError;
 use crate::{
@@ -27,7 +27,7 @@ impl Recovered {
     /// Opens the log and the state. Entries that the state doesn't have are replayed from the log
     /// as soon as the leader confirms that they are committed.
     pub(crate) fn open(
-        folder: &DataFolder,
+        directory: &DataDirectory,
         settings: &Settings,
         group: GroupId,
         notify: Notify,
@@ -37,17 +37,17 @@ impl Recovered {
             StateOptions::for_memory(settings.store_bytes_within(pontoon_os::usable_memory_bytes()));
         // The members shouldn't all flush at the same time.
         options.memtable_bytes = flush_threshold(options.memtable_bytes, settings.node);
-        let log = Log::open(&folder.log(), LogOptions::for_trim_bytes(settings.snapshot_log_bytes))
+        let log = Log::open(&directory.log(), LogOptions::for_trim_bytes(settings.snapshot_log_bytes))
             .map_err(StartError::new)?;
         let state =
-            StateStore::open(&folder.state(group), group, options, notify).map_err(StartError::new)?;
-        let founders = &settings.cluster.founders;
-        let initial = match founders.contains_key(&settings.node) {
-            true => Applied::founding(founders.keys().copied()),
+            StateStore::open(&directory.state(group), group, options, notify).map_err(StartError::new)?;
+        let initial_members = &settings.cluster.initial_members;
+        let initial = match initial_members.contains_key(&settings.node) {
+            true => Applied::founding(initial_members.keys().copied()),
             false => Applied::default(), // A server that joins waits for a snapshot.
         };
         let mut machine =
-            Machine::open_knowing(settings.program.levels, state, initial).map_err(StartError::new)?;
+            Machine::open_knowing(settings.build.levels, state, initial).map_err(StartError::new)?;
         // With twice its limit, the replica trims the log on the disk, too.
         let bytes_max = settings.snapshot_log_bytes.map_or(u64::MAX, |limit| limit.saturating_mul(2));
         let restored = restore_log(&log, group, &machine, bytes_max)?;
@@ -71,13 +71,14 @@ impl Recovered {
         let mut restored = Restored { hard_state, durable: applied.index, applied, trimmed, entries };
         restored.replay_split(settings.node, &mut machine).map_err(StartError::new)?;
         let disks = Disks {
-            log: Disk { folder: folder.log(), watch: Arc::default() },
-            state: Disk { folder: folder.state(group), watch: machine.store().handle().disk().clone() },
+            log: Disk { directory: directory.log(), watch: Arc::default() },
+            state: Disk { directory: directory.state(group), watch: machine.store().handle().disk().clone() },
         };
         Ok(Recovered { log, restored, machine, disks, seed: u64::from_le_bytes(seed) })
     }
 
-    /// Whether `restore`, `recover` or `init` has written the folder, and no server has run on it.
+    /// Whether `restore`, `recover` or `init` has written the directory, and no server has run on
+    /// it.
     pub(crate) fn begins_cluster(&self) -> bool {
         let members: Vec<_> = self.machine.members().iter().collect();
         self.restored.entries.is_empty()
@@ -121,7 +122,7 @@ fn restore_log(
 mod tests {
     use std::sync::mpsc;
 
-    use pontoon_kv::{Entry, FolderId, NodeId, Term};
+    use pontoon_kv::{DirectoryId, Entry, NodeId, Term};
     use pontoon_replica::HardState;
     use pontoon_storage::state::Notice;
 
@@ -137,13 +138,14 @@ mod tests {
     /// the log's disk hangs.
     #[test]
     fn a_log_behind_the_state_is_reset_to_start_after_it() {
-        let data = tempfile::tempdir().expect("a folder");
+        let data = tempfile::tempdir().expect("a directory");
         let settings = Settings::new(NodeId(1), data.path().join("data"));
-        let folder = DataFolder::open(&settings.data, &settings.owner(), FolderId(7)).expect("a folder");
+        let directory =
+            DataDirectory::open(&settings.data, &settings.owner(), DirectoryId(7)).expect("a directory");
         let (notices, notified) = mpsc::channel();
         let notify: Notify = Arc::new(move |notice| drop(notices.send(notice)));
         let open =
-            || Recovered::open(&folder, &settings, GROUP, notify.clone()).expect("the server recovers");
+            || Recovered::open(&directory, &settings, GROUP, notify.clone()).expect("the server recovers");
 
         let mut server = open();
         let hard_state = Some(HardState { term: Term(1), vote: NodeId(2), commit: Index(2) });

@@ -2,7 +2,7 @@
 
 use std::{error::Error, io, iter};
 
-use pontoon_storage::FolderError;
+use pontoon_storage::DirectoryError;
 
 /// Failure to start a server. The text says what to do.
 #[derive(Debug, thiserror::Error)]
@@ -23,7 +23,7 @@ impl StartError {
     pub(crate) fn new(error: impl Error + 'static) -> StartError {
         let is_temporary = iter::successors(Some(&error as &(dyn Error + 'static)), |&error| error.source())
             .any(|cause| {
-                let is_in_use = matches!(cause.downcast_ref(), Some(FolderError::Locked(_)));
+                let is_in_use = matches!(cause.downcast_ref(), Some(DirectoryError::Locked(_)));
                 is_in_use || cause.downcast_ref::<io::Error>().is_some_and(is_temporary)
             });
         let cause = if is_temporary { Cause::Temporary } else { Cause::Permanent };

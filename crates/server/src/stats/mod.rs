@@ -4,23 +4,23 @@
 //! are much cheaper than a lock or an atomic addition.
 
 pub(crate) mod command_counters;
+mod companions;
+pub(crate) mod corrupt_keys;
 mod cross_slot;
-pub(crate) mod damaged_keys;
 mod exposition;
 mod histogram;
 pub(crate) mod process;
 mod refusals;
 pub(crate) mod status;
-pub(crate) mod timeline;
+pub(crate) mod trace;
 pub(crate) mod transfers;
-mod visitors;
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use parking_lot::Mutex;
 
 pub(crate) use self::{
-    damaged_keys::DamagedKeys,
+    corrupt_keys::CorruptKeys,
     exposition::{Exposition, label},
     histogram::{Histogram, Times},
 };
@@ -36,14 +36,14 @@ pub(crate) struct Metrics {
     pub(crate) leader_changes: Counter,
     pub(crate) cross_slot: cross_slot::CrossSlot,
     pub(crate) limit_refusals: refusals::Refusals,
-    pub(crate) visitors: visitors::Visitors,
+    pub(crate) companions: companions::Companions,
     /// Hits and misses. Several threads execute commands, and each adds those of a whole batch.
     pub(crate) lookups: Mutex<pontoon_kv::Lookups>,
     /// Durations of writes to the log's disk.
     pub(crate) log_sync: Histogram,
     /// Delays of the core loop's ticks.
     pub(crate) core_late: Histogram,
-    pub(crate) timeline: timeline::Timeline,
+    pub(crate) trace: trace::Trace,
     pub(crate) transfers: transfers::Transfers,
     disk: Mutex<Option<Disk>>,
 }

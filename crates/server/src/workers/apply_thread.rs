@@ -112,8 +112,8 @@ impl Applier {
                 self.core.metrics().limit_refusals.add(*limit);
             }
             *self.core.metrics().lookups.lock() += self.machine.take_lookups();
-            self.core.damaged_keys().add(self.machine.take_damage());
-            self.state.disk().run(|| self.core.damaged_keys().refresh(self.machine.store()))?;
+            self.core.corrupt_keys().add(self.machine.take_corruption());
+            self.state.disk().run(|| self.core.corrupt_keys().refresh(self.machine.store()))?;
             self.core.publish_read_context(self.machine.read_context());
             self.core.publish_users(self.machine.users());
             self.report_members(&members);

@@ -10,8 +10,8 @@ use crossbeam_channel::{Receiver, Sender};
 use pontoon_connection::reply;
 use pontoon_kv::{Entry, GroupId, Index, Members};
 use pontoon_replica::{
-    Answer, Handicap, Input, Message, MessageKind, NotExecuted, Outage, Output, Persist, Read, Replica, Role,
-    SnapshotMeta, Ticket,
+    Answer, Input, Message, MessageKind, NotExecuted, Outage, Output, Persist, Read, Replica, Role,
+    SnapshotMeta, StepDownReason, Ticket,
 };
 use pontoon_resp::cluster::ShardId;
 use pontoon_storage::state::StateHandle;
@@ -26,7 +26,7 @@ use super::{
 use crate::{
     core::{CommittedEntries, CoreHandle, CoreLoop, Event, InTransit, handle::unix_ms},
     peer::{Peers, place_of},
-    stats::timeline::Position,
+    stats::trace::Position,
 };
 
 /// Maximum number of clock ticks per iteration of the core loop. After a pause of this process or
@@ -157,7 +157,7 @@ impl Core {
             Event::Applied { index, outcomes, next_work, slow_steps, bytes } => {
                 self.outcome_bytes += bytes;
                 // A connection may get its answer before this iteration ends.
-                self.handle.metrics().timeline.update(|position| position.applied = index.0);
+                self.handle.metrics().trace.update(|position| position.applied = index.0);
                 self.replica.step(Input::Applied { index, outcomes, next_work, slow_steps });
             }
             Event::ReadsDone(answers, in_transit) => {
@@ -223,7 +223,7 @@ impl Core {
         let now = Instant::now();
         if self.next_tick <= now {
             self.handle.metrics().core_late.record(now - self.next_tick);
-            self.handle.metrics().timeline.on_tick(self.next_tick, now);
+            self.handle.metrics().trace.on_tick(self.next_tick, now);
             self.disk_threads.apply_watch.log_if_slow();
             if self.disk_threads.apply_watch.is_in_long_write() {
                 self.replica.step(Input::LongWrite);
@@ -241,7 +241,7 @@ impl Core {
             self.replica.step(Input::StateDisk { delay_us: self.disk_threads.state_delay.micros() });
             self.handle.publish_health(self.replica.health());
             let condition = self.replica.condition();
-            let (connected, masters) = (self.peers.connected(), self.replica.directory().masters);
+            let (connected, masters) = (self.peers.connected(), self.replica.topology().masters);
             self.handle.update_status(|status| {
                 status.connected = connected;
                 status.masters = masters;
@@ -308,7 +308,7 @@ impl Core {
     fn answer(&mut self, mut answers: Vec<(Ticket, Answer)>) {
         let disk_delay = || Duration::from_micros(self.disk_threads.state_delay.micros());
         if let Some(since) = self.read_scheduler.on_answers(&mut answers, disk_delay) {
-            self.handle.metrics().timeline.on_read(since, Instant::now());
+            self.handle.metrics().trace.on_read(since, Instant::now());
         }
         self.handle.answer(answers);
     }
@@ -373,7 +373,7 @@ impl Core {
     fn publish_status(&self) {
         let now = self.replica.status();
         self.handle.publish_disk_full(now.disk_full);
-        self.handle.metrics().timeline.update(|position| {
+        self.handle.metrics().trace.update(|position| {
             *position = Position {
                 last: now.last.0,
                 persisted: now.persisted.0,
@@ -389,12 +389,12 @@ impl Core {
             std::mem::replace(&mut status.replica, now.clone())
         });
         if now.resignation != before.resignation
-            && let Some((_, handicap)) = now.resignation
+            && let Some((_, step_down_reason)) = now.resignation
         {
-            let reason = match handicap {
-                Handicap::NoQuorum => "its entries reach no majority",
-                Handicap::StalledDisk => "its log or its state has stalled",
-                Handicap::Slow => "it's several times slower than the others",
+            let reason = match step_down_reason {
+                StepDownReason::NoQuorum => "its entries reach no majority",
+                StepDownReason::StalledDisk => "its log or its state has stalled",
+                StepDownReason::Slow => "it's several times slower than the others",
             };
             tracing::warn!(reason, "this server gives up leadership");
         }

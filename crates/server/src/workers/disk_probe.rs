@@ -19,15 +19,15 @@ const HANGS_AFTER: Duration = Duration::from_secs(1);
 
 /// Writes, syncs and reads one block of a file. The file has no name, so no crash leaves it behind.
 pub(crate) struct DiskProbe {
-    folder: PathBuf,
+    directory: PathBuf,
     file: Option<File>,
 }
 
 /// A disk has refused a probe, as it would refuse real work.
 #[derive(Debug, thiserror::Error)]
-#[error("can't write and read a block in {}: {source}", folder.display())]
+#[error("can't write and read a block in {}: {source}", directory.display())]
 pub(crate) struct ProbeError {
-    folder: PathBuf,
+    directory: PathBuf,
     source: io::Error,
 }
 
@@ -39,22 +39,22 @@ pub(crate) struct DiskDelay {
 
 impl DiskProbe {
     /// Opens the file now if it can, because the process may run out of file descriptors later.
-    pub(crate) fn new(folder: PathBuf) -> DiskProbe {
-        DiskProbe { file: tempfile::tempfile_in(&folder).ok(), folder }
+    pub(crate) fn new(directory: PathBuf) -> DiskProbe {
+        DiskProbe { file: tempfile::tempfile_in(&directory).ok(), directory }
     }
 
     /// Runs one probe. A full disk passes, because its server must go on to free space.
     pub(crate) fn run(&mut self) -> Result<(), ProbeError> {
         match self.write_and_read() {
             Err(error) if matches!(error.kind(), ErrorKind::StorageFull | ErrorKind::QuotaExceeded) => Ok(()),
-            done => done.map_err(|source| ProbeError { folder: self.folder.clone(), source }),
+            done => done.map_err(|source| ProbeError { directory: self.directory.clone(), source }),
         }
     }
 
     fn write_and_read(&mut self) -> io::Result<()> {
         let file = match &self.file {
             Some(file) => file,
-            None => self.file.insert(tempfile::tempfile_in(&self.folder)?),
+            None => self.file.insert(tempfile::tempfile_in(&self.directory)?),
         };
         let mut block = [1; 4096];
         file.write_all_at(&block, 0)?;
@@ -90,11 +90,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_probe_leaves_no_file_and_fails_without_its_folder() {
-        let folder = tempfile::tempdir().expect("a folder");
-        let mut probe = DiskProbe::new(folder.path().into());
+    fn a_probe_leaves_no_file_and_fails_without_its_directory() {
+        let directory = tempfile::tempdir().expect("a directory");
+        let mut probe = DiskProbe::new(directory.path().into());
         probe.run().expect("the disk works");
-        assert_eq!(folder.path().read_dir().expect("it exists").count(), 0);
-        DiskProbe::new(folder.path().join("missing")).run().expect_err("there's no such folder");
+        assert_eq!(directory.path().read_dir().expect("it exists").count(), 0);
+        DiskProbe::new(directory.path().join("missing")).run().expect_err("there's no such directory");
     }
 }

@@ -11,7 +11,7 @@ use std::{
 use crossbeam_channel::{Receiver, RecvTimeoutError};
 use nix::sys::statvfs::statvfs;
 use pontoon_replica::{DiskSpace, Input};
-use pontoon_storage::{FolderWatch, state::StateHandle};
+use pontoon_storage::{DirectoryWatch, state::StateHandle};
 
 use super::{DiskDelay, DiskProbe, Fatal, StagedSnapshots};
 use crate::{core::CoreHandle, stats::Disk};
@@ -21,8 +21,8 @@ const INTERVAL: Duration = Duration::from_secs(1);
 const RECLAIM_INTERVAL: Duration = Duration::from_secs(10);
 
 pub(crate) struct SpaceWatch {
-    pub(crate) folders: [PathBuf; 2],
-    pub(crate) data_folder: FolderWatch,
+    pub(crate) directories: [PathBuf; 2],
+    pub(crate) data_directory: DirectoryWatch,
     pub(crate) fatal: Fatal,
     /// When less than this is free, a disk counts as nearly full, until 25% more than this is free
     /// again.
@@ -45,13 +45,13 @@ impl SpaceWatch {
     pub(crate) fn run(mut self) {
         let (mut space, mut next_reclaim) = (DiskSpace::Enough, Instant::now());
         while matches!(self.core_runs.recv_timeout(INTERVAL), Err(RecvTimeoutError::Timeout)) {
-            if let Err(reason) = self.data_folder.check() {
+            if let Err(reason) = self.data_directory.check() {
                 return self.fatal.report(reason);
             }
             if let Err(error) = self.state_delay.measure(&mut self.state_probe) {
                 return self.fatal.report(error);
             }
-            let disks = self.folders.iter().filter_map(|folder| measure(folder));
+            let disks = self.directories.iter().filter_map(|directory| measure(directory));
             let Some((free_bytes, size_bytes)) = disks.min() else { continue };
             let before = space;
             space = self.judge(free_bytes, before);
@@ -91,10 +91,10 @@ impl SpaceWatch {
     }
 }
 
-/// Returns the free space and the size of the folder's disk in bytes, or `None` if the system can't
-/// tell.
-fn measure(folder: &Path) -> Option<(u64, u64)> {
-    let disk = statvfs(folder).ok()?;
+/// Returns the free space and the size of the directory's disk in bytes, or `None` if the system
+/// can't tell.
+fn measure(directory: &Path) -> Option<(u64, u64)> {
+    let disk = statvfs(directory).ok()?;
     let size = usable_blocks(disk.blocks(), disk.blocks_free(), disk.blocks_available());
     Some((disk.blocks_available() * disk.fragment_size(), size * disk.fragment_size()))
 }

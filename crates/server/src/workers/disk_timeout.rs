@@ -22,9 +22,9 @@ pub(crate) struct Disks {
     pub(crate) state: Disk,
 }
 
-/// A disk, and a folder on it.
+/// A disk, and a directory on it.
 pub(crate) struct Disk {
-    pub(crate) folder: PathBuf,
+    pub(crate) directory: PathBuf,
     pub(crate) watch: Arc<DiskWatch>,
 }
 
@@ -72,7 +72,7 @@ impl DiskTimeout {
         if let Some(disk) = hanging {
             self.stop(&format!(
                 "the disk with {} hangs: it has made no progress for {} s. Start this server again when the disk works",
-                disk.folder.display(),
+                disk.directory.display(),
                 self.timeout.as_secs()
             ));
         } else if self.disks.state.watch.unreported_cpu() >= self.loop_cpu {
@@ -104,7 +104,7 @@ mod tests {
     const TIMEOUT: Duration = Duration::from_millis(100);
 
     fn start(timeout: Duration) -> (DiskTimeout, crossbeam_channel::Receiver<String>) {
-        let disk = |folder: &str| Disk { folder: folder.into(), watch: Arc::default() };
+        let disk = |directory: &str| Disk { directory: directory.into(), watch: Arc::default() };
         let disks = Disks { log: disk("data/log"), state: disk("data/state/1") };
         let apply_watch = Arc::new(ApplyWatch::new(disks.state.watch.clone()));
         let (fatal, failed) = crossbeam_channel::unbounded();

@@ -60,7 +60,7 @@ pub(crate) use self::{
 };
 pub use self::{backups::PinView, on_demand::OnDemand};
 
-/// Reports failures that stop this server: a failed or hanging disk, or damaged data.
+/// Reports failures that stop this server: a failed or hanging disk, or corrupt data.
 #[derive(Clone)]
 pub(crate) struct Fatal(pub(crate) Sender<String>);
 

@@ -69,7 +69,7 @@ pub(super) struct PinnedView<R> {
 impl<R: Reader> SnapshotSource for PinnedView<R> {
     fn next_block(&mut self) -> Result<Option<Bytes>, String> {
         self.snapshot.next_block().map_err(|error| {
-            // The state is damaged, so this server must stop. Otherwise it would repeat this
+            // The state is corrupt, so this server must stop. Otherwise it would repeat this
             // transfer forever, and the follower would never catch up.
             self.fatal.report(&error);
             error.to_string()
@@ -178,10 +178,10 @@ mod tests {
 
     use super::*;
 
-    /// A state with damage in every block except that of the applied record.
-    struct Damaged;
+    /// A state with corruption in every block except that of the applied record.
+    struct Corrupt;
 
-    impl Reader for Damaged {
+    impl Reader for Corrupt {
         fn get(&self, key: &[u8]) -> Result<Option<Bytes>, StoreError> {
             assert_eq!(key, APPLIED_KEY);
             Ok(Some(Applied { index: Index(1), ..Applied::default() }.encode()))
@@ -198,9 +198,9 @@ mod tests {
     }
 
     #[test]
-    fn damage_that_a_snapshot_finds_stops_the_server() {
+    fn corruption_that_a_snapshot_finds_stops_the_server() {
         let (fatal, failed) = crossbeam_channel::bounded(1);
-        let snapshot = SnapshotWriter::new(Damaged, GroupId(1)).expect("its header can be made");
+        let snapshot = SnapshotWriter::new(Corrupt, GroupId(1)).expect("its header can be made");
         let mut view = PinnedView { snapshot, fatal: Fatal(fatal) };
         while matches!(view.next_block(), Ok(Some(_))) {}
         let reason = failed.try_recv().expect("the server is told to stop");

@@ -13,7 +13,7 @@ use std::{
 
 use bytes::Bytes;
 use crossbeam_channel::TrySendError;
-use pontoon_kv::{Addresses, ClusterTime, Entry, FolderId, GroupId, Index, NodeId, Term};
+use pontoon_kv::{Addresses, ClusterTime, DirectoryId, Entry, GroupId, Index, NodeId, Term};
 use pontoon_replica::{Input, Message, MessageKind, SnapshotMeta};
 use pontoon_server::{
     Settings,
@@ -35,8 +35,8 @@ pub(crate) fn members(count: u64) -> Vec<Settings> {
     let addresses: BTreeMap<NodeId, String> =
         (1..=count).map(|node| (NodeId(node), reserve_address().to_string())).collect();
     let member = |(node, address): (&NodeId, &String)| {
-        let mut settings = Settings::new(*node, PathBuf::from("/no folder"));
-        settings.cluster.founders = addresses.clone();
+        let mut settings = Settings::new(*node, PathBuf::from("/no directory"));
+        settings.cluster.initial_members = addresses.clone();
         settings.cluster.secret = "a secret".to_string();
         settings.peer_listen = address.clone();
         settings
@@ -64,16 +64,23 @@ pub(crate) fn start_peers(
     snapshots: Arc<dyn SnapshotSink>,
 ) -> Peers {
     let listener = peer::bind(&settings.peer_listen).expect("the port is free");
-    let (founders, progress) = (&settings.cluster.founders, ProgressFile::of(&settings.data));
-    let peers =
-        Peers::start(listener, identity(settings), founders, progress, runtime.handle(), sink, snapshots);
+    let (initial_members, progress) = (&settings.cluster.initial_members, ProgressFile::of(&settings.data));
+    let peers = Peers::start(
+        listener,
+        identity(settings),
+        initial_members,
+        progress,
+        runtime.handle(),
+        sink,
+        snapshots,
+    );
     peers.expect("the listener works")
 }
 
 /// The claims of this member. Its data directory has its id.
 pub(crate) fn identity(of: &Settings) -> Identity {
-    let peer = of.cluster.founders.get(&of.node).cloned().unwrap_or_default();
-    of.identity(FolderId(of.node.0.into()), Addresses { peer, client: String::new() })
+    let peer = of.cluster.initial_members.get(&of.node).cloned().unwrap_or_default();
+    of.identity(DirectoryId(of.node.0.into()), Addresses { peer, client: String::new() })
 }
 
 /// A sink that keeps events until the test takes them. A test can make it refuse appends.

@@ -7,7 +7,7 @@ use std::{
 
 use pontoon_kv::GroupId;
 
-use crate::AFTER_DAMAGE;
+use crate::AFTER_CORRUPTION;
 
 /// The log can't be opened. Nothing on disk was changed, unless truncating a torn tail failed.
 #[derive(Debug, thiserror::Error)]
@@ -15,18 +15,18 @@ pub enum OpenError {
     #[error("cannot use the log's {}: {source}", path.display())]
     Io { path: PathBuf, source: io::Error },
     #[error(
-        "the log file {} is damaged at byte {offset}: {reason}. Entries that this server acknowledged \
-         may be lost. {AFTER_DAMAGE}",
+        "the log file {} is corrupt at byte {offset}: {reason}. Entries that this server acknowledged \
+         may be lost. {AFTER_CORRUPTION}",
         path.display()
     )]
-    Damaged {
+    Corrupt {
         path: PathBuf,
-        /// Offset of the first damaged byte or batch.
+        /// Offset of the first corrupt byte or batch.
         offset: u64,
         reason: &'static str,
     },
     #[error(
-        "the log file {} is missing. {AFTER_DAMAGE}",
+        "the log file {} is missing. {AFTER_CORRUPTION}",
         path.display()
     )]
     Missing { path: PathBuf },
@@ -37,7 +37,7 @@ pub enum OpenError {
     )]
     Newer { path: PathBuf, version: u64 },
     /// raft-engine refuses files that passed the log's own check.
-    #[error("the log in {} cannot be opened: {reason}. {AFTER_DAMAGE}", path.display())]
+    #[error("the log in {} cannot be opened: {reason}. {AFTER_CORRUPTION}", path.display())]
     Engine { path: PathBuf, reason: String },
 }
 
@@ -50,7 +50,7 @@ impl OpenError {
 
 /// The entries or records of a group can't be read, or contradict each other.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("the log of group {group} is damaged: {reason}. {AFTER_DAMAGE}")]
+#[error("the log of group {group} is corrupt: {reason}. {AFTER_CORRUPTION}")]
 pub struct ReadError {
     pub group: GroupId,
     pub reason: String,

@@ -29,7 +29,7 @@ const ZEROS: [u8; 4096] = [0; 4096];
 
 /// The file system of the log's raft-engine.
 pub(super) struct PreallocatedFiles {
-    folder: PathBuf,
+    directory: PathBuf,
     file_bytes: u64,
     /// Thread that writes the spare file. The file is ready once the thread has ended.
     preallocation: Mutex<Option<JoinHandle<io::Result<()>>>>,
@@ -37,15 +37,16 @@ pub(super) struct PreallocatedFiles {
 }
 
 impl PreallocatedFiles {
-    pub(super) fn new(folder: &Path, file_bytes: u64, purge_lock: Arc<PurgeLock>) -> PreallocatedFiles {
+    pub(super) fn new(directory: &Path, file_bytes: u64, purge_lock: Arc<PurgeLock>) -> PreallocatedFiles {
         let preallocation = Mutex::default();
-        let files = PreallocatedFiles { folder: folder.to_owned(), file_bytes, preallocation, purge_lock };
+        let files =
+            PreallocatedFiles { directory: directory.to_owned(), file_bytes, preallocation, purge_lock };
         files.preallocate();
         files
     }
 
     fn preallocate(&self) {
-        let (path, bytes) = (self.folder.join(SPARE), self.file_bytes);
+        let (path, bytes) = (self.directory.join(SPARE), self.file_bytes);
         let preallocation = thread::Builder::new().name("log-spare".into()).spawn(move || {
             // After a failure, an incomplete file would only take space that the log may need.
             write_zeros(&path, bytes).inspect_err(|_| drop(fs::remove_file(&path)))
@@ -58,7 +59,7 @@ impl PreallocatedFiles {
         let preallocation = self.preallocation.lock().take();
         let written = preallocation.ok_or(io::ErrorKind::NotFound)?.join();
         written.unwrap_or_else(|_| Err(io::ErrorKind::Other.into()))?;
-        fs::rename(self.folder.join(SPARE), path)
+        fs::rename(self.directory.join(SPARE), path)
     }
 }
 
@@ -95,7 +96,7 @@ impl FileSystem for PreallocatedFiles {
             // Without an append file, the next startup would treat the rewrite file as the rest of
             // a lost log. So the name of the first append file must be durable before a rewrite
             // file exists.
-            disk::sync_folder(&self.folder)?;
+            disk::sync_directory(&self.directory)?;
             return DefaultFileSystem.create(path);
         }
         let taken = self.take_spare(path);

@@ -22,9 +22,9 @@ use super::{
 const GROUP: GroupId = GroupId(1);
 const SECRET: LogSecret = LogSecret(*b"the fuzzers' log");
 
-/// Gives an empty folder the log secret that [`log_file`] expects.
-pub fn set_secret(folder: &Path) {
-    SECRET.write(folder).expect("the folder is writable");
+/// Gives an empty directory the log secret that [`log_file`] expects.
+pub fn set_secret(directory: &Path) {
+    SECRET.write(directory).expect("the directory is writable");
 }
 
 /// Decodes the log's records. A decoded record must encode to the original bytes.
@@ -57,22 +57,22 @@ pub fn log_record(data: &[u8]) {
 /// - The log can be opened and read, or is refused with a reason.
 /// - In a log with another secret, no batch of the file is valid.
 pub fn log_file(data: &[u8]) {
-    let folder = Folder::new();
+    let directory = Directory::new();
     let sealed = sealed(data);
     // No input contains its own hash, so no fuzzer can guess this secret.
     let other = LogSecret(xxhash_rust::xxh3::xxh3_128(&sealed).to_le_bytes());
-    if let Some(left) = check_file(&folder, other, &sealed) {
+    if let Some(left) = check_file(&directory, other, &sealed) {
         assert_eq!(left, header(), "batches without the log's secret are invalid");
     }
-    check_file(&folder, SECRET, &sealed);
-    if check_file(&folder, SECRET, data).is_none() {
+    check_file(&directory, SECRET, &sealed);
+    if check_file(&directory, SECRET, data).is_none() {
         return;
     }
-    set_secret(&folder.0);
-    // The engine gets only the original bytes, because it may assume that damaged batches have
+    set_secret(&directory.0);
+    // The engine gets only the original bytes, because it may assume that corrupt batches have
     // invalid checksums.
     let options = LogOptions { file_bytes: 64 << 10, purge_bytes: 1 << 20 };
-    let Ok(log) = Log::open(&folder.0, options) else { return };
+    let Ok(log) = Log::open(&directory.0, options) else { return };
     for group in log.groups() {
         let Ok(restored) = log.restore(group) else { continue };
         let first = restored.trimmed.0.0 + 1;
@@ -83,10 +83,10 @@ pub fn log_file(data: &[u8]) {
 }
 
 /// Checks the file. Returns its contents afterwards, or `None` if the check refuses it.
-fn check_file(folder: &Folder, secret: LogSecret, data: &[u8]) -> Option<Vec<u8>> {
-    let path = folder.0.join(format!("{FILE_NUMBER:016}.raftlog"));
+fn check_file(directory: &Directory, secret: LogSecret, data: &[u8]) -> Option<Vec<u8>> {
+    let path = directory.0.join(format!("{FILE_NUMBER:016}.raftlog"));
     fs::write(&path, data).expect("a temporary file can be written");
-    let check = || check_and_truncate(&folder.0, secret);
+    let check = || check_and_truncate(&directory.0, secret);
     let file = || fs::read(&path).ok();
     if check().is_err() {
         assert_eq!(file().as_deref(), Some(data), "a refusal changes nothing");
@@ -121,23 +121,23 @@ fn sealed(data: &[u8]) -> Vec<u8> {
     file
 }
 
-/// A temporary folder of this thread.
-struct Folder(PathBuf);
+/// A temporary directory of this thread.
+struct Directory(PathBuf);
 
-impl Folder {
-    fn new() -> Folder {
+impl Directory {
+    fn new() -> Directory {
         let name = format!("pontoon-fuzz-{}-{:?}", process::id(), thread::current().id());
         // In memory if possible: otherwise syncs take most of the time.
         let memory = Some(PathBuf::from("/dev/shm")).filter(|memory| memory.is_dir());
-        let folder = Folder(memory.unwrap_or_else(env::temp_dir).join(name));
-        // A killed run may have left a folder with this name.
-        fs::remove_dir_all(&folder.0).ok();
-        fs::create_dir(&folder.0).expect("a temporary folder can be made");
-        folder
+        let directory = Directory(memory.unwrap_or_else(env::temp_dir).join(name));
+        // A killed run may have left a directory with this name.
+        fs::remove_dir_all(&directory.0).ok();
+        fs::create_dir(&directory.0).expect("a temporary directory can be made");
+        directory
     }
 }
 
-impl Drop for Folder {
+impl Drop for Directory {
     fn drop(&mut self) {
         fs::remove_dir_all(&self.0).ok();
     }

@@ -29,9 +29,9 @@ impl LogOptions {
         LogOptions { file_bytes, purge_bytes: trim_bytes.max(4 * file_bytes) }
     }
 
-    pub(super) fn engine_config(&self, folder: &Path) -> Config {
+    pub(super) fn engine_config(&self, directory: &Path) -> Config {
         Config {
-            dir: folder.to_string_lossy().into_owned(),
+            dir: directory.to_string_lossy().into_owned(),
             recovery_mode: RecoveryMode::AbsoluteConsistency,
             // A parallel recovery has its own rules for merging partial states. A trimmed log is so
             // short that one thread is enough.

@@ -161,9 +161,9 @@ mod tests {
 
     #[test]
     fn an_interrupted_purge_loses_nothing_and_can_be_repeated() {
-        let folder = tempfile::tempdir().expect("a folder");
+        let directory = tempfile::tempdir().expect("a directory");
         let options = LogOptions { file_bytes: 16 << 10, purge_bytes: 64 << 10 };
-        let log = Log::open(folder.path(), options).expect("the log opens");
+        let log = Log::open(directory.path(), options).expect("the log opens");
         let write = |persist| log.write(&[(GROUP, persist)]).expect("the log accepts the write");
         for index in 1..=30 {
             write(entries(index..=index, 1));
@@ -178,7 +178,7 @@ mod tests {
         let stored = log.restore(GROUP).expect("the log is intact");
         assert_eq!(stored.entries, [entries(11..=11, 1).entries, entries(12..=13, 2).entries].concat());
         drop(log);
-        let log = Log::open(folder.path(), options).expect("the log opens again");
+        let log = Log::open(directory.path(), options).expect("the log opens again");
         assert_eq!(log.restore(GROUP), Ok(stored));
     }
 }

@@ -88,8 +88,8 @@ pub(super) fn position_from_bytes(group: GroupId, bytes: &[u8]) -> Option<(Index
 /// The first record of every batch in the append files. It says how much of the log was durable,
 /// and which files were needed, when the batch was written.
 ///
-/// At startup, marks distinguish a torn tail from damage, purged files from missing ones, and the
-/// log's own batches from client data that looks like a batch.
+/// At startup, marks distinguish a torn tail from corruption, purged files from missing ones, and
+/// the log's own batches from client data that looks like a batch.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub(super) struct Mark {
     /// End of the durable part of the append files.

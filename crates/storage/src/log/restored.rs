@@ -106,13 +106,13 @@ impl Log {
     ) -> Result<RestoredLog, ReadError> {
         let Group { hard_state, mut trimmed, last } =
             self.writer().groups.get(&group).copied().unwrap_or_default();
-        let damaged = |reason: String| ReadError { group, reason };
+        let corrupt = |reason: String| ReadError { group, reason };
         let (mut entries, mut bytes, mut term) = (VecDeque::new(), 0, trimmed.1);
         let mut next = after(trimmed.0);
         while next <= last {
             let more = self.read(group, next, after(last), READ_BYTES)?;
             if more.is_empty() {
-                return Err(damaged(format!(
+                return Err(corrupt(format!(
                     "entry {next} is missing, although the log goes from {} to {last}",
                     trimmed.0
                 )));
@@ -120,7 +120,7 @@ impl Log {
             next = Index(next.0 + more.len() as u64);
             for entry in more {
                 if entry.term < term {
-                    return Err(damaged(format!(
+                    return Err(corrupt(format!(
                         "entry {} has term {}, after term {term}",
                         entry.index, entry.term
                     )));
@@ -135,7 +135,7 @@ impl Log {
         }
         if hard_state.commit > last {
             let commit = hard_state.commit;
-            return Err(damaged(format!(
+            return Err(corrupt(format!(
                 "it ends at entry {last}, although entry {commit} was committed: its end is lost"
             )));
         }
@@ -173,19 +173,19 @@ impl Log {
 
     fn recover_group(&self, group: GroupId) -> Result<Group, String> {
         let engine = &self.inner.engine;
-        let damaged = |record: &str| format!("the {record} of group {group} is damaged");
+        let corrupt = |record: &str| format!("the {record} of group {group} is corrupt");
         let hard_state = match engine.get(group.0, HARD_STATE_KEY) {
             Some(bytes) => {
-                record::hard_state_from_bytes(group, &bytes).ok_or_else(|| damaged("hard state"))?
+                record::hard_state_from_bytes(group, &bytes).ok_or_else(|| corrupt("hard state"))?
             }
             None => HardState::default(),
         };
         let trimmed = match engine.get(group.0, POSITION_KEY) {
-            Some(bytes) => record::position_from_bytes(group, &bytes).ok_or_else(|| damaged("position"))?,
+            Some(bytes) => record::position_from_bytes(group, &bytes).ok_or_else(|| corrupt("position"))?,
             None => (Index(0), Term(0)),
         };
         let end = match engine.get(group.0, END_KEY) {
-            Some(bytes) => record::position_from_bytes(group, &bytes).ok_or_else(|| damaged("end"))?.0,
+            Some(bytes) => record::position_from_bytes(group, &bytes).ok_or_else(|| corrupt("end"))?.0,
             None => trimmed.0,
         };
         let last = engine.last_index(group.0).map_or(trimmed.0, |last| Index(last).min(end).max(trimmed.0));

@@ -1,13 +1,13 @@
 //! Checks the log's files before raft-engine opens them.
 //!
-//! raft-engine can truncate a torn tail itself, but it treats everything after the first damaged
+//! raft-engine can truncate a torn tail itself, but it treats everything after the first corrupt
 //! byte of its newest file as a torn tail. A flipped bit in the middle of that file would silently
 //! drop acknowledged entries. So the engine is opened in its strictest mode, and this module
 //! truncates torn tails:
 //!
-//! - Older files were synced when they were closed, so any invalid batch in them is damage.
+//! - Older files were synced when they were closed, so any invalid batch in them is corruption.
 //! - The valid part of a [`Queue`]'s newest file ends at the first invalid batch. If a [`Mark`]
-//!   says that later bytes were durable, the file is **damaged**, and the log isn't opened.
+//!   says that later bytes were durable, the file is **corrupt**, and the log isn't opened.
 //!   Otherwise, the rest is a **torn tail**, preallocated space, or the old contents of a recycled
 //!   file.
 //!
@@ -15,9 +15,9 @@
 //! mark contains the log's secret. A batch without a mark ends the valid part of an append file, so
 //! a client's value never becomes part of the log.
 //!
-//! Damage to the very last durable batch isn't detected if nothing was written after that batch,
-//! because it looks like a torn tail. A clean shutdown writes another mark at the end, so only
-//! damage to that mark can go undetected.
+//! Corruption to the very last durable batch isn't detected if nothing was written after that
+//! batch, because it looks like a torn tail. A clean shutdown writes another mark at the end, so
+//! only corruption to that mark can go undetected.
 
 use std::{
     fs::{self, File},
@@ -34,14 +34,14 @@ use super::{
 };
 use crate::{disk, log::OpenError};
 
-/// Checks all files of the log in `folder`, then truncates torn tails and removes purged files. If
-/// a check fails, nothing on disk is changed. Returns the newest mark.
-pub(super) fn check_and_truncate(folder: &Path, secret: LogSecret) -> Result<Mark, OpenError> {
-    let (append, rewrite) = (files_of(folder, Queue::Append)?, files_of(folder, Queue::Rewrite)?);
+/// Checks all files of the log in `directory`, then truncates torn tails and removes purged files.
+/// If a check fails, nothing on disk is changed. Returns the newest mark.
+pub(super) fn check_and_truncate(directory: &Path, secret: LogSecret) -> Result<Mark, OpenError> {
+    let (append, rewrite) = (files_of(directory, Queue::Append)?, files_of(directory, Queue::Rewrite)?);
     // The name of an append file is durable before the first rewrite file exists, so the append
     // files have been lost.
     if append.is_empty() && !rewrite.is_empty() {
-        return Err(OpenError::Missing { path: folder.join("*.raftlog") });
+        return Err(OpenError::Missing { path: directory.join("*.raftlog") });
     }
     let mark = newest_mark(&append, secret)?;
     let (mut torn, mut leftovers) = (Vec::new(), Vec::new());
@@ -50,7 +50,7 @@ pub(super) fn check_and_truncate(folder: &Path, secret: LogSecret) -> Result<Mar
         (Queue::Rewrite, rewrite, mark.first_rewrite, mark.rewritten),
     ] {
         let (purged, needed) = split_purged(files, first);
-        check_complete(folder, queue, first, durable.file, &needed)?;
+        check_complete(directory, queue, first, durable.file, &needed)?;
         let own = (queue == Queue::Append).then_some(secret);
         for (position, (number, path)) in needed.iter().enumerate() {
             let may_be_torn = position + 1 == needed.len();
@@ -68,7 +68,7 @@ pub(super) fn check_and_truncate(folder: &Path, secret: LogSecret) -> Result<Mar
         fs::remove_file(path).map_err(OpenError::io(path))?;
     }
     if !leftovers.is_empty() {
-        disk::sync_folder(folder).map_err(OpenError::io(folder))?;
+        disk::sync_directory(directory).map_err(OpenError::io(directory))?;
     }
     Ok(mark)
 }
@@ -77,11 +77,11 @@ pub(super) fn check_and_truncate(folder: &Path, secret: LogSecret) -> Result<Mar
 /// `durable` again, because the last sync may have failed. After a failed sync, Linux keeps the
 /// data in memory, but never writes it to the disk.
 pub(super) fn rewrite_tail(
-    folder: &Path,
+    directory: &Path,
     queue: Queue,
     durable: FilePosition,
 ) -> Result<FilePosition, OpenError> {
-    let Some((number, path)) = files_of(folder, queue)?.pop() else { return Ok(FilePosition::default()) };
+    let Some((number, path)) = files_of(directory, queue)?.pop() else { return Ok(FilePosition::default()) };
     let start = if durable.file == number { durable.offset } else { 0 };
     let rewrite = || {
         let file = File::options().read(true).write(true).open(&path)?;
@@ -98,7 +98,7 @@ pub(super) fn rewrite_tail(
 type Files = Vec<(u64, PathBuf)>;
 
 /// Returns the mark of the newest valid batch, but with the highest `durable` and `rewritten` of
-/// all marks, even of intact batches that follow a torn or damaged one.
+/// all marks, even of intact batches that follow a torn or corrupt one.
 fn newest_mark(append: &Files, secret: LogSecret) -> Result<Mark, OpenError> {
     let mut newest = Mark::default();
     for (number, path) in append.iter().rev() {
@@ -153,7 +153,7 @@ fn split_purged(mut files: Files, first: u64) -> (Files, Files) {
 
 /// Checks that no file is missing between `first`, if it's known, and the newest durable file.
 fn check_complete(
-    folder: &Path,
+    directory: &Path,
     queue: Queue,
     first: u64,
     durable: u64,
@@ -166,7 +166,7 @@ fn check_complete(
     let first = if first > 0 { first } else { files.first().map_or(newest, |(number, _)| *number) };
     let numbers = files.iter().map(|(number, _)| Some(*number)).chain(iter::repeat(None));
     match (first..=newest).zip(numbers).find(|(expected, number)| *number != Some(*expected)) {
-        Some((missing, _)) => Err(OpenError::Missing { path: folder.join(queue.file_name(missing)) }),
+        Some((missing, _)) => Err(OpenError::Missing { path: directory.join(queue.file_name(missing)) }),
         None => Ok(()),
     }
 }
@@ -189,10 +189,10 @@ impl Queue {
     }
 }
 
-fn files_of(folder: &Path, queue: Queue) -> Result<Files, OpenError> {
+fn files_of(directory: &Path, queue: Queue) -> Result<Files, OpenError> {
     let mut files = Vec::new();
-    for file in fs::read_dir(folder).map_err(OpenError::io(folder))? {
-        let file = file.map_err(OpenError::io(folder))?;
+    for file in fs::read_dir(directory).map_err(OpenError::io(directory))? {
+        let file = file.map_err(OpenError::io(directory))?;
         let name = file.file_name();
         let number = name.to_str().and_then(|name| name.get(..16)).and_then(|digits| digits.parse().ok());
         if let Some(number) = number.filter(|number| name.to_str() == Some(&queue.file_name(*number))) {
@@ -216,7 +216,7 @@ fn check_file(
     let bytes = fs::read(path).map_err(OpenError::io(path))?;
     let (end, invalid) = match check_header(&bytes) {
         Err(HeaderError::Newer(version)) => return Err(OpenError::Newer { path: path.to_owned(), version }),
-        Err(HeaderError::Damaged) => (0, Some("its header is damaged")),
+        Err(HeaderError::Corrupt) => (0, Some("its header is corrupt")),
         Ok(()) => {
             let valid = valid_part(&bytes, number, secret);
             (valid.end, valid.invalid)
@@ -226,9 +226,9 @@ fn check_file(
     match (durable, invalid) {
         (Some(durable), _) if FilePosition { file: number, offset } < durable => {
             let reason = invalid.unwrap_or("the rest of it is missing");
-            Err(OpenError::Damaged { path: path.to_owned(), offset, reason })
+            Err(OpenError::Corrupt { path: path.to_owned(), offset, reason })
         }
-        (None, Some(reason)) => Err(OpenError::Damaged { path: path.to_owned(), offset, reason }),
+        (None, Some(reason)) => Err(OpenError::Corrupt { path: path.to_owned(), offset, reason }),
         (_, invalid) => Ok(invalid.map(|_| offset)),
     }
 }
@@ -256,17 +256,17 @@ pub(super) fn header() -> Vec<u8> {
 }
 
 enum HeaderError {
-    Damaged,
+    Corrupt,
     Newer(u64),
 }
 
 fn check_header(bytes: &[u8]) -> Result<(), HeaderError> {
     if bytes.len() < HEADER_BYTES || !bytes.starts_with(MAGIC) {
-        return Err(HeaderError::Damaged);
+        return Err(HeaderError::Corrupt);
     }
     match (u64_be(&bytes[MAGIC.len()..]), u64_be(&bytes[MAGIC.len() + 8..])) {
         (VERSION, 0) => Ok(()),
-        (VERSION, _) | (0..VERSION, _) => Err(HeaderError::Damaged),
+        (VERSION, _) | (0..VERSION, _) => Err(HeaderError::Corrupt),
         (version, _) => Err(HeaderError::Newer(version)),
     }
 }
@@ -327,7 +327,7 @@ pub(super) fn parts_at(bytes: &[u8]) -> Option<Batch<'_>> {
 /// batch's checksum includes the file's number, so the old contents of a recycled file aren't
 /// valid.
 fn batch_at(bytes: &[u8], number: u64) -> Result<usize, &'static str> {
-    let batch = parts_at(bytes).ok_or("a batch's header is damaged")?;
+    let batch = parts_at(bytes).ok_or("a batch's header is corrupt")?;
     let signature = number as u32;
     if !checksum_holds(batch.items, signature) {
         return Err("a batch's items do not match their checksum");
@@ -394,12 +394,12 @@ mod tests {
 
     #[test]
     fn a_needed_file_without_a_header_gets_one() {
-        let folder = tempfile::tempdir().expect("a folder");
+        let directory = tempfile::tempdir().expect("a directory");
         for queue in [Queue::Append, Queue::Rewrite] {
             for torn in [&b""[..], &MAGIC[..20], &[0; 5000]] {
-                let path = folder.path().join(queue.file_name(1));
+                let path = directory.path().join(queue.file_name(1));
                 fs::write(&path, torn).expect("writable");
-                check_and_truncate(folder.path(), LogSecret([7; LogSecret::BYTES]))
+                check_and_truncate(directory.path(), LogSecret([7; LogSecret::BYTES]))
                     .expect("nothing durable is missing");
                 let bytes = fs::read(&path).expect("it is there");
                 assert_eq!(bytes, header(), "{queue:?}, {torn:?}");

@@ -8,8 +8,8 @@ use std::{fmt, fs, io, path::Path};
 
 use super::OpenError;
 use crate::{
+    directory::FORMAT_VERSION,
     disk::{self, SealError},
-    folder::FORMAT_VERSION,
 };
 
 /// 16 random bytes that are created with the log and never change. Every
@@ -21,44 +21,44 @@ const MAGIC: &[u8; 8] = b"PNTNLOGS";
 
 impl LogSecret {
     pub(crate) const BYTES: usize = 16;
-    /// Name of the secret's file in the log's folder.
+    /// Name of the secret's file in the log's directory.
     pub(crate) const FILE: &str = "log-secret";
 
-    /// Creates a new secret, and the log's folder if it's missing. Both are durable on return.
-    pub(crate) fn create(folder: &Path) -> Result<LogSecret, OpenError> {
+    /// Creates a new secret, and the log's directory if it's missing. Both are durable on return.
+    pub(crate) fn create(directory: &Path) -> Result<LogSecret, OpenError> {
         let mut bytes = [0; LogSecret::BYTES];
         getrandom::fill(&mut bytes)
-            .map_err(|error| OpenError::io(folder)(io::Error::other(error.to_string())))?;
-        fs::create_dir_all(folder).map_err(OpenError::io(folder))?;
+            .map_err(|error| OpenError::io(directory)(io::Error::other(error.to_string())))?;
+        fs::create_dir_all(directory).map_err(OpenError::io(directory))?;
         let secret = LogSecret(bytes);
-        secret.write(folder)?;
-        folder.parent().map_or(Ok(()), disk::sync_folder).map_err(OpenError::io(folder))?;
+        secret.write(directory)?;
+        directory.parent().map_or(Ok(()), disk::sync_directory).map_err(OpenError::io(directory))?;
         Ok(secret)
     }
 
-    pub(crate) fn write(self, folder: &Path) -> Result<(), OpenError> {
-        let path = folder.join(LogSecret::FILE);
+    pub(crate) fn write(self, directory: &Path) -> Result<(), OpenError> {
+        let path = directory.join(LogSecret::FILE);
         disk::replace_file(&path, &disk::seal(MAGIC, FORMAT_VERSION, &self.0)).map_err(OpenError::io(&path))
     }
 
-    /// Reads the secret of the log in `folder`. Returns `None` if the file or the folder is
+    /// Reads the secret of the log in `directory`. Returns `None` if the file or the directory is
     /// missing.
-    pub(crate) fn read(folder: &Path) -> Result<Option<LogSecret>, OpenError> {
-        let path = folder.join(LogSecret::FILE);
+    pub(crate) fn read(directory: &Path) -> Result<Option<LogSecret>, OpenError> {
+        let path = directory.join(LogSecret::FILE);
         let record = match fs::read(&path) {
             Ok(record) => record,
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
             Err(error) => return Err(OpenError::io(&path)(error)),
         };
-        let damaged =
-            || OpenError::Damaged { path: path.clone(), offset: 0, reason: "it does not match its checksum" };
+        let corrupt =
+            || OpenError::Corrupt { path: path.clone(), offset: 0, reason: "it does not match its checksum" };
         let body = disk::unseal(MAGIC, FORMAT_VERSION, &record).map_err(|error| match error {
-            SealError::Damaged => damaged(),
+            SealError::Corrupt => corrupt(),
             SealError::OtherVersion(version) => {
                 OpenError::Newer { path: path.clone(), version: version.into() }
             }
         })?;
-        body.try_into().map(|bytes| Some(LogSecret(bytes))).map_err(|_| damaged())
+        body.try_into().map(|bytes| Some(LogSecret(bytes))).map_err(|_| corrupt())
     }
 }
 

@@ -5,7 +5,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use crate::AFTER_DAMAGE;
+use crate::AFTER_CORRUPTION;
 
 /// The state can't be opened. Nothing on disk was changed.
 #[derive(Debug, thiserror::Error)]
@@ -14,8 +14,8 @@ pub enum OpenError {
     Locked(PathBuf),
     #[error("cannot use the state's {}: {source}", path.display())]
     Io { path: PathBuf, source: io::Error },
-    #[error("the state's {} is damaged: {reason}. {AFTER_DAMAGE}", path.display())]
-    Damaged { path: PathBuf, reason: String },
+    #[error("the state's {} is corrupt: {reason}. {AFTER_CORRUPTION}", path.display())]
+    Corrupt { path: PathBuf, reason: String },
     #[error(
         "the state's {} has format version {version}, which is newer than this program: run the newer \
          one",
@@ -30,12 +30,12 @@ impl OpenError {
         move |source| OpenError::Io { path, source }
     }
 
-    /// Converts an error of the tree to damage, unless the machine has run out of a resource.
+    /// Converts an error of the tree to corrupt, unless the machine has run out of a resource.
     pub(super) fn tree(path: &Path) -> impl FnOnce(io::Error) -> OpenError {
         let path = path.to_owned();
         move |source| match crate::has_run_out(&source) {
             true => OpenError::Io { path, source },
-            false => OpenError::Damaged { path, reason: source.to_string() },
+            false => OpenError::Corrupt { path, reason: source.to_string() },
         }
     }
 }

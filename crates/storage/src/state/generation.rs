@@ -1,5 +1,5 @@
-//! A generation: an LSM tree in its own folder, with the memtables and the record cache in front of
-//! it.
+//! A generation: an LSM tree in its own directory, with the memtables and the record cache in front
+//! of it.
 //!
 //! - Batches go to a memtable. A flush writes a whole memtable, and so whole batches, as a run of
 //!   tables to the tree's first level.
@@ -46,7 +46,7 @@ use super::{
     memtable::Memtables,
     records::Records,
     signals::{Pending, Signals},
-    trees::{self, BLOB_FOLDER},
+    trees::{self, BLOB_DIRECTORY},
 };
 use crate::DiskWatch;
 
@@ -111,7 +111,7 @@ pub(super) struct Generation {
     pub(super) signals: Signals,
     /// Wakes a stalled writer. Used with the lock of `memtables`.
     unstalled: Condvar,
-    /// Whether the folder is removed when the generation is dropped.
+    /// Whether the directory is removed when the generation is dropped.
     obsolete: AtomicBool,
 }
 
@@ -123,24 +123,24 @@ impl Generation {
         notify: Notify,
     ) -> Result<Generation, OpenError> {
         current::check_manifest(&path)?;
-        current::check_manifest(&path.join(BLOB_FOLDER))?;
-        let damaged = |reason: String| OpenError::Damaged { path: path.clone(), reason };
+        current::check_manifest(&path.join(BLOB_DIRECTORY))?;
+        let corrupt = |reason: String| OpenError::Corrupt { path: path.clone(), reason };
         let seqno = SequenceNumberCounter::default();
         let (tree, blobs) = trees::open(&path, &seqno, resources).map_err(OpenError::tree(&path))?;
         let highest = tree.get_highest_persisted_seqno();
         let position = match highest {
             None => None,
             Some(highest) => {
-                tree.get(POSITION_KEY, highest + 1).map_err(|error| damaged(error.to_string()))?
+                tree.get(POSITION_KEY, highest + 1).map_err(|error| corrupt(error.to_string()))?
             }
         };
         let applied = match (position, highest) {
-            (Some(position), _) => keys::decode_position(group, &position).map_err(damaged)?,
+            (Some(position), _) => keys::decode_position(group, &position).map_err(corrupt)?,
             (None, None) => Index(0),
-            (None, Some(_)) => return Err(damaged("its position record is missing".to_owned())),
+            (None, Some(_)) => return Err(corrupt("its position record is missing".to_owned())),
         };
         if highest.is_some_and(|highest| highest >= read_seqno(applied)) {
-            return Err(damaged(format!("its position record names entry {applied}, but it has later ones")));
+            return Err(corrupt(format!("its position record names entry {applied}, but it has later ones")));
         }
         seqno.set(seqno_of(applied) + 1);
         let generation = Generation {
@@ -248,7 +248,7 @@ impl Generation {
         self.failure.lock().clone()
     }
 
-    /// Refuses further batches, because a snapshot has replaced this generation. The folder is
+    /// Refuses further batches, because a snapshot has replaced this generation. The directory is
     /// removed when the last view is dropped.
     pub(super) fn make_obsolete(&self) {
         *self.failure.lock() = Some(StoreError::Failed("a snapshot has replaced this state".to_owned()));
@@ -262,8 +262,8 @@ impl Drop for Generation {
         if self.obsolete.load(Ordering::Acquire)
             && let Err(error) = fs::remove_dir_all(&self.path)
         {
-            // The next start tries again to remove the folder.
-            tracing::warn!(folder = %self.path.display(), %error, "a replaced state could not be removed");
+            // The next start tries again to remove the directory.
+            tracing::warn!(directory = %self.path.display(), %error, "a replaced state could not be removed");
         }
     }
 }

@@ -9,8 +9,8 @@ use pontoon_kv::{Index, LongString};
 use super::{Shared, Stage, StageError, StallWatch, View, generation::Generation};
 use crate::DiskWatch;
 
-/// A handle on a group's state, for any thread. Cloning is cheap. The folder stays locked as long
-/// as there is a handle.
+/// A handle on a group's state, for any thread. Cloning is cheap. The directory stays locked as
+/// long as there is a handle.
 #[derive(Clone)]
 pub struct StateHandle {
     pub(super) shared: Arc<Shared>,
@@ -69,8 +69,8 @@ impl StateHandle {
     ///
     /// The thread that writes the snapshot can't start.
     pub fn stage(&self, index: Index) -> Result<Stage, StageError> {
-        let Shared { folder, group, resources, next_generation, .. } = &*self.shared;
-        Stage::start(folder, next_generation.fetch_add(1, Ordering::Relaxed), *group, index, resources)
+        let Shared { directory, group, resources, next_generation, .. } = &*self.shared;
+        Stage::start(directory, next_generation.fetch_add(1, Ordering::Relaxed), *group, index, resources)
     }
 
     fn generation(&self) -> Arc<Generation> {

@@ -15,7 +15,7 @@ use bytes::Bytes;
 use lsm_tree::{AbstractTree, AnyTree, SeqNo, SequenceNumberCounter, compaction::MoveDown};
 use pontoon_kv::{GroupId, Index};
 
-use super::{Resources, blobs::Blobs, folder, generation, keys, trees};
+use super::{Resources, blobs::Blobs, directory, generation, keys, trees};
 use crate::disk;
 
 /// The snapshot can't be stored. Its files are removed, and the state hasn't changed.
@@ -54,16 +54,16 @@ const BLOCKS_WAITING_MAX: usize = 4;
 
 impl Stage {
     pub(super) fn start(
-        folder: &Path,
+        directory: &Path,
         generation: u64,
         group: GroupId,
         index: Index,
         resources: &Resources,
     ) -> Result<Stage, StageError> {
-        let path = folder::generation_path(folder, generation);
+        let path = directory::generation_path(directory, generation);
         let (sender, receiver) = sync_channel(BLOCKS_WAITING_MAX);
         let writer = Writer {
-            folder: folder.to_owned(),
+            directory: directory.to_owned(),
             path: path.clone(),
             group,
             index,
@@ -143,14 +143,14 @@ fn remove(path: &Path) {
         && let Err(error) = fs::remove_dir_all(path)
         && error.kind() != std::io::ErrorKind::NotFound
     {
-        tracing::warn!(folder = %path.display(), %error, "an aborted snapshot could not be removed");
+        tracing::warn!(directory = %path.display(), %error, "an aborted snapshot could not be removed");
     }
 }
 
 /// Writes the snapshot to a new tree, on a thread of its own. (An ingestion borrows the tree, so
 /// [`Stage`] couldn't have fields for both.)
 struct Writer {
-    folder: PathBuf,
+    directory: PathBuf,
     path: PathBuf,
     group: GroupId,
     index: Index,
@@ -168,9 +168,9 @@ impl Writer {
             Failure::Aborted => StageError("it was aborted".to_owned()),
         })?;
         drop((tree, blobs));
-        // The tree has synced its files and folders. This makes the name of the generation's folder
-        // durable.
-        disk::sync_folder(&self.folder).map_err(|error| StageError(error.to_string()))
+        // The tree has synced its files and directories. This makes the name of the generation's
+        // directory durable.
+        disk::sync_directory(&self.directory).map_err(|error| StageError(error.to_string()))
     }
 
     fn ingest(

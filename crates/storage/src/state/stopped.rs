@@ -1,22 +1,26 @@
-//! The state of a stopped server, read without changing its folder.
+//! The state of a stopped server, read without changing its directory.
 
 use std::{fs, io, os::unix::fs::symlink, path::Path, sync::Arc};
 
 use pontoon_kv::GroupId;
 
 use super::{
-    OpenError, Resources, StateOptions, View, current::Current, folder, generation::Generation,
-    trees::BLOB_FOLDER,
+    OpenError, Resources, StateOptions, View, current::Current, directory, generation::Generation,
+    trees::BLOB_DIRECTORY,
 };
 
-/// Opens a view of the state in `folder`. Returns `None` if the server has never had a state.
+/// Opens a view of the state in `directory`. Returns `None` if the server has never had a state.
 ///
 /// Opening a tree removes files that it doesn't need. So the tree is opened in `scratch`, a new
-/// folder with copies of its manifest and with links to its tables. Keep that folder as long as the
-/// view.
-pub(crate) fn view_stopped(folder: &Path, group: GroupId, scratch: &Path) -> Result<Option<View>, OpenError> {
-    let Some(current) = Current::read(folder, group)? else { return Ok(None) };
-    let path = folder::generation_path(folder, current.generation);
+/// directory with copies of its manifest and with links to its tables. Keep that directory as long
+/// as the view.
+pub(crate) fn view_stopped(
+    directory: &Path,
+    group: GroupId,
+    scratch: &Path,
+) -> Result<Option<View>, OpenError> {
+    let Some(current) = Current::read(directory, group)? else { return Ok(None) };
+    let path = directory::generation_path(directory, current.generation);
     link(&path, scratch).map_err(OpenError::io(&path))?;
     let resources = Resources::new(StateOptions::default());
     let generation = Generation::open(scratch.to_owned(), group, &resources, Arc::new(|_notice| {}))?;
@@ -34,7 +38,7 @@ fn link(from: &Path, to: &Path) -> io::Result<()> {
             fs::copy(entry.path(), target)?;
             continue;
         }
-        if entry.file_name() == BLOB_FOLDER {
+        if entry.file_name() == BLOB_DIRECTORY {
             link(&entry.path(), &target)?;
             continue;
         }

@@ -16,8 +16,8 @@ use lsm_tree::{
 
 use super::{Resources, blobs::Blobs};
 
-/// Folder of the blobs' tree, inside that of the main tree. (lsm-tree claims the name `blobs`.)
-pub(super) const BLOB_FOLDER: &str = "blob-tree";
+/// Directory of the blobs' tree, inside that of the main tree. (lsm-tree claims the name `blobs`.)
+pub(super) const BLOB_DIRECTORY: &str = "blob-tree";
 /// Size of the blocks in a table before compression, with records or with a part of the index.
 pub(super) const BLOCK_BYTES: u64 = 4096;
 pub(super) const COMPRESSION: CompressionType = CompressionType::Lz4;
@@ -26,7 +26,7 @@ pub(super) const COMPRESSION: CompressionType = CompressionType::Lz4;
 /// the first level, so these must err less often.
 const FILTER_BITS_PER_KEY: [f32; 2] = [14.0, 10.0];
 
-/// Opens the trees in a folder, or creates them. Treats a panic within a tree as damage.
+/// Opens the trees in a directory, or creates them. Treats a panic within a tree as corruption.
 pub(super) fn open(
     path: &Path,
     seqno: &SequenceNumberCounter,
@@ -40,8 +40,8 @@ pub(super) fn open(
             .use_cache(resources.cache.clone())
             .use_descriptor_table(Some(files.clone()))
     };
-    // The creation of the main tree then makes the name of this folder durable.
-    let blobs = open_one(config(&path.join(BLOB_FOLDER)))?;
+    // The creation of the main tree then makes the name of this directory durable.
+    let blobs = open_one(config(&path.join(BLOB_DIRECTORY)))?;
     let filter = |bits| FilterPolicyEntry::Bloom(BloomConstructionPolicy::BitsPerKey(bits));
     // The filter and the index of a table have hundreds of KiB, and the cache holds only a few of
     // them. With partitions, a read loads 4 KiB of each. The filters of the first level stay in

@@ -10,7 +10,7 @@ use std::{
 use pontoon_kv::Index;
 
 use super::generation::Generation;
-use crate::{AFTER_DAMAGE, panic_message};
+use crate::{AFTER_CORRUPTION, panic_message};
 
 /// Interval for dropping old versions of the tree, while there are any.
 const OLD_VERSIONS_INTERVAL: Duration = Duration::from_secs(1);
@@ -42,7 +42,7 @@ impl Workers {
             let run = move || match catch_unwind(AssertUnwindSafe(|| work(&generation))) {
                 Ok(Ok(())) => {}
                 Ok(Err(lsm_tree::Error::Io(error))) => generation.fail(&error.to_string()),
-                Ok(Err(error)) => generation.fail(&format!("a file is damaged: {error}. {AFTER_DAMAGE}")),
+                Ok(Err(error)) => generation.fail(&format!("a file is corrupt: {error}. {AFTER_CORRUPTION}")),
                 Err(panic) => generation.fail(panic_message(panic.as_ref())),
             };
             workers.threads.push(thread::Builder::new().name(name.to_owned()).spawn(run)?);

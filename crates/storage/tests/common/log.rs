@@ -39,8 +39,8 @@ pub fn small() -> LogOptions {
     LogOptions { file_bytes: 16 << 10, purge_bytes: 64 << 10 }
 }
 
-pub fn open(folder: &Path) -> Log {
-    Log::open(folder, small()).expect("the log opens")
+pub fn open(directory: &Path) -> Log {
+    Log::open(directory, small()).expect("the log opens")
 }
 
 pub fn write(log: &Log, persist: Persist) {
@@ -57,13 +57,14 @@ pub fn indexes(restored: &RestoredLog) -> Vec<u64> {
 }
 
 /// The newest append file.
-pub fn newest_file(folder: &Path) -> PathBuf {
-    append_files(folder).pop().expect("the log has a file")
+pub fn newest_file(directory: &Path) -> PathBuf {
+    append_files(directory).pop().expect("the log has a file")
 }
 
-pub fn append_files(folder: &Path) -> Vec<PathBuf> {
-    let files =
-        fs::read_dir(folder).expect("the folder is readable").map(|file| file.expect("an entry").path());
+pub fn append_files(directory: &Path) -> Vec<PathBuf> {
+    let files = fs::read_dir(directory)
+        .expect("the directory is readable")
+        .map(|file| file.expect("an entry").path());
     let mut files: Vec<PathBuf> =
         files.filter(|path| path.extension().is_some_and(|kind| kind == "raftlog")).collect();
     files.sort();

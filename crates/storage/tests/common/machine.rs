@@ -2,8 +2,8 @@
 
 use bytes::Bytes;
 use pontoon_kv::{
-    Addresses, Applied, CallId, Change, ClusterMode, ClusterTime, Command, Entry, FolderId, ForSplit, Guard,
-    Index, Levels, Limits, Machine, NodeId, Outcome, Proposal, Proposals, Seq, SessionId, SessionKind,
+    Addresses, Applied, CallId, Change, ClusterMode, ClusterTime, Command, DirectoryId, Entry, ForSplit,
+    Guard, Index, Levels, Limits, Machine, NodeId, Outcome, Proposal, Proposals, Seq, SessionId, SessionKind,
     SplitStep, Term,
 };
 use pontoon_storage::StateStore;
@@ -56,10 +56,11 @@ pub fn split_in_half(machine: &mut Machine<StateStore>) {
     let (number, call) = (Index(machine.applied().index.0 + 1), next_call(machine));
     let at = machine.members().slots.middle().expect("the shard has several slots");
     let settings = Limits { cluster_mode: ClusterMode::Strict, ..Limits::DEFAULT }.settings();
-    let (folder, addresses, levels) = (FolderId(number.0.into()), Addresses::default(), Levels::default());
+    let (directory, addresses, levels) =
+        (DirectoryId(number.0.into()), Addresses::default(), Levels::default());
     let changes = [
         Change::Set { settings },
-        Change::Join { folder, addresses, levels, for_split: Some(ForSplit::default()) },
+        Change::Join { directory, addresses, levels, for_split: Some(ForSplit::default()) },
         Change::Split(SplitStep::Begin { at, servers: 1 }),
         Change::Split(SplitStep::Cut(number)),
         Change::Split(SplitStep::Commit(number)),

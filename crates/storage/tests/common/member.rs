@@ -4,11 +4,11 @@ use std::{path::Path, sync::mpsc::Receiver};
 
 use bytes::Bytes;
 use pontoon_kv::{
-    Applied, CallId, ClusterTime, Command, Entry, FolderId, Guard, Index, Machine, NodeId, Outcome, Proposal,
-    Proposals, Seq, SessionId, SessionKind, Term,
+    Applied, CallId, ClusterTime, Command, DirectoryId, Entry, Guard, Index, Machine, NodeId, Outcome,
+    Proposal, Proposals, Seq, SessionId, SessionKind, Term,
 };
 use pontoon_replica::{HardState, Persist};
-use pontoon_storage::{DataFolder, Log, LogOptions, Owner, StateOptions, StateStore, state::Notice};
+use pontoon_storage::{DataDirectory, Log, LogOptions, Owner, StateOptions, StateStore, state::Notice};
 
 use super::{
     GROUP, log,
@@ -24,22 +24,25 @@ pub struct Member {
     notices: Receiver<Notice>,
     session: SessionId,
     seq: u64,
-    _folder: DataFolder,
+    _directory: DataDirectory,
 }
 
 impl Member {
-    /// Creates the member's folder, and opens its session.
+    /// Creates the member's directory, and opens its session.
     pub fn start(path: &Path, log_options: LogOptions, state_options: StateOptions) -> Member {
-        let owner =
-            Owner { node: NodeId(2), founders: [1, 2, 3].map(NodeId).into(), cluster: "shop".to_string() };
-        let folder = DataFolder::open(path, &owner, FolderId(7)).expect("a new folder");
-        let log = Log::open(&folder.log(), log_options).expect("a log");
-        let (state, notices) = open_with_notices(&folder.state(GROUP), state_options);
-        let founding = Applied::founding(owner.founders);
+        let owner = Owner {
+            node: NodeId(2),
+            initial_members: [1, 2, 3].map(NodeId).into(),
+            cluster: "shop".to_string(),
+        };
+        let directory = DataDirectory::open(path, &owner, DirectoryId(7)).expect("a new directory");
+        let log = Log::open(&directory.log(), log_options).expect("a log");
+        let (state, notices) = open_with_notices(&directory.state(GROUP), state_options);
+        let founding = Applied::founding(owner.initial_members);
         log::write(&log, Persist::continue_state(&founding, HardState::default()));
         let machine = Machine::open(state, founding).expect("an empty machine");
         let mut member =
-            Member { machine, last: 1, log, notices, session: SessionId(0), seq: 0, _folder: folder };
+            Member { machine, last: 1, log, notices, session: SessionId(0), seq: 0, _directory: directory };
         let call = CallId { node: NodeId(1), nonce: 1 };
         let open = Proposal::Open { call, kind: SessionKind::Server, random: 3 };
         let opened = member.commit(Proposals::encode(&[open]));

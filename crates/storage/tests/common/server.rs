@@ -3,10 +3,10 @@
 use std::{path::Path, sync::mpsc::Receiver};
 
 use bytes::Bytes;
-use pontoon_kv::{Applied, ClusterTime, Entry, FolderId, Index, NodeId, Store, Term, WriteBatch};
+use pontoon_kv::{Applied, ClusterTime, DirectoryId, Entry, Index, NodeId, Store, Term, WriteBatch};
 use pontoon_replica::{HardState, Persist};
 use pontoon_storage::{
-    DataFolder, Log, LogOptions, Owner, RestoredLog, StateOptions, StateStore, state::Notice,
+    DataDirectory, Log, LogOptions, Owner, RestoredLog, StateOptions, StateStore, state::Notice,
 };
 
 use super::{GROUP, Model, Rng, apply, forged::forged_value, notices, random_value};
@@ -15,7 +15,7 @@ pub const NODE: NodeId = NodeId(1);
 
 /// The only member of its cluster.
 pub fn owner() -> Owner {
-    Owner { node: NODE, founders: [NODE].into(), cluster: "crash-test".to_string() }
+    Owner { node: NODE, initial_members: [NODE].into(), cluster: "crash-test".to_string() }
 }
 
 pub struct Server {
@@ -23,16 +23,17 @@ pub struct Server {
     pub store: StateStore,
     pub notices: Receiver<Notice>,
     pub restored: RestoredLog,
-    _folder: DataFolder,
+    _directory: DataDirectory,
 }
 
 impl Server {
-    /// Opens or creates the folder. `file_bytes` is the size of log files and memtables. The log is
-    /// purged above four files or 512 KiB.
+    /// Opens or creates the directory. `file_bytes` is the size of log files and memtables. The log
+    /// is purged above four files or 512 KiB.
     pub fn open(path: &Path, file_bytes: u64) -> Result<Server, String> {
-        let folder = DataFolder::open(path, &owner(), FolderId(7)).map_err(|error| error.to_string())?;
+        let directory =
+            DataDirectory::open(path, &owner(), DirectoryId(7)).map_err(|error| error.to_string())?;
         let options = LogOptions { file_bytes, purge_bytes: (4 * file_bytes).min(512 << 10) };
-        let log = Log::open(&folder.log(), options).map_err(|error| error.to_string())?;
+        let log = Log::open(&directory.log(), options).map_err(|error| error.to_string())?;
         let (notify, notices) = notices();
         let options = StateOptions {
             memtable_bytes: file_bytes,
@@ -40,11 +41,11 @@ impl Server {
             open_files_max: 32,
             ..StateOptions::default()
         };
-        let store = StateStore::open(&folder.state(GROUP), GROUP, options, notify);
+        let store = StateStore::open(&directory.state(GROUP), GROUP, options, notify);
         let store = store.map_err(|error| error.to_string())?;
         let restored = log.restore(GROUP).map_err(|error| error.to_string())?;
         restored.check_continues(GROUP, store.applied()).map_err(|error| error.to_string())?;
-        Ok(Server { log, store, notices, restored, _folder: folder })
+        Ok(Server { log, store, notices, restored, _directory: directory })
     }
 
     /// Applies the log's entries after the state. Returns the last index.

@@ -17,35 +17,35 @@ pub fn small() -> StateOptions {
     }
 }
 
-pub fn open(folder: &Path) -> StateStore {
-    open_with(folder, small())
+pub fn open(directory: &Path) -> StateStore {
+    open_with(directory, small())
 }
 
-pub fn open_with(folder: &Path, options: StateOptions) -> StateStore {
-    StateStore::open(folder, GROUP, options, ignore_notices()).expect("the state opens")
+pub fn open_with(directory: &Path, options: StateOptions) -> StateStore {
+    StateStore::open(directory, GROUP, options, ignore_notices()).expect("the state opens")
 }
 
-pub fn open_with_notices(folder: &Path, options: StateOptions) -> (StateStore, Receiver<Notice>) {
+pub fn open_with_notices(directory: &Path, options: StateOptions) -> (StateStore, Receiver<Notice>) {
     let (notify, notices) = notices();
-    (StateStore::open(folder, GROUP, options, notify).expect("the state opens"), notices)
+    (StateStore::open(directory, GROUP, options, notify).expect("the state opens"), notices)
 }
 
 /// Opens a state that is too large for a rewrite once it has 128 KiB, so it compacts ranges.
-pub fn open_with_tiny_tables(folder: &Path) -> StateStore {
-    open_with(folder, StateOptions { table_bytes: 4 << 10, ..small() })
+pub fn open_with_tiny_tables(directory: &Path) -> StateStore {
+    open_with(directory, StateOptions { table_bytes: 4 << 10, ..small() })
 }
 
 /// Creates such a state with these records, in the last level of its tree.
-pub fn create_with_tiny_tables(folder: &Path, model: &mut Model, records: WriteBatch) -> StateStore {
-    let mut store = open_with_tiny_tables(folder);
+pub fn create_with_tiny_tables(directory: &Path, model: &mut Model, records: WriteBatch) -> StateStore {
+    let mut store = open_with_tiny_tables(directory);
     // The first flush may move to the last level as it is. The others start a compaction, which
     // makes dozens of tables.
     for batch in [put("", ""), records].into_iter().chain(iter::repeat_n(put("", ""), 7)) {
         write_durably(&mut store, model, batch);
     }
-    await_none(|| (files(folder).len() < 40).then(|| "there was no compaction".into()));
+    await_none(|| (files(directory).len() < 40).then(|| "there was no compaction".into()));
     drop(store);
-    open_with_tiny_tables(folder)
+    open_with_tiny_tables(directory)
 }
 
 /// Writes the next batch to a state and to its model.

@@ -2,15 +2,15 @@
 
 use std::path::Path;
 
-use pontoon_kv::{Applied, Command, FolderId, Machine, SnapshotWriter};
+use pontoon_kv::{Applied, Command, DirectoryId, Machine, SnapshotWriter};
 use pontoon_storage::{
-    DataFolder, StateOptions, StateStore, StoppedServer,
+    DataDirectory, StateOptions, StateStore, StoppedServer,
     backup::{BackupReader, Header},
-    new_cluster::{self, Founder, Restoring},
+    new_cluster::{self, InitialMember, Restoring},
 };
 
 use crate::common::{
-    Folder, GROUP, await_none, contents,
+    Directory, GROUP, await_none, contents,
     machine::{Session, apply, split_in_half},
     state::open_with,
 };
@@ -31,7 +31,7 @@ pub(super) struct Shard {
     pub(super) machine: Machine<StateStore>,
     session: Session,
     options: StateOptions,
-    folder: Folder,
+    directory: Directory,
 }
 
 impl Shard {
@@ -41,7 +41,7 @@ impl Shard {
 
     pub(super) fn execute(&mut self, commands: Vec<Command>) {
         self.session.execute(&mut self.machine, commands);
-        self.folder.watchdog.reset();
+        self.directory.watchdog.reset();
     }
 
     /// Lets the reaper finish, and makes the state durable.
@@ -91,21 +91,22 @@ impl Shard {
     }
 
     fn recover(&mut self) {
-        let Shard { machine, folder, .. } = std::mem::replace(self, Shard::create(self.options));
+        let Shard { machine, directory, .. } = std::mem::replace(self, Shard::create(self.options));
         drop(machine);
-        let survivor = StoppedServer::open(&folder.join("data"), GROUP).unwrap();
+        let survivor = StoppedServer::open(&directory.join("data"), GROUP).unwrap();
         *self =
             Shard::bootstrap(self.options, |data| new_cluster::recover(&survivor, None, None, data, GROUP));
     }
 
     fn bootstrap(
         options: StateOptions,
-        write_folder: impl FnOnce(&Path) -> Result<Founder, new_cluster::Error>,
+        write_directory: impl FnOnce(&Path) -> Result<InitialMember, new_cluster::Error>,
     ) -> Shard {
-        let folder = Folder::in_memory();
-        let founder = write_folder(&folder.join("data")).unwrap();
-        let data = DataFolder::open(&folder.join("data"), &founder.owner, FolderId(0)).unwrap();
+        let directory = Directory::in_memory();
+        let initial_member = write_directory(&directory.join("data")).unwrap();
+        let data =
+            DataDirectory::open(&directory.join("data"), &initial_member.owner, DirectoryId(0)).unwrap();
         let mut machine = Machine::open(open_with(&data.state(GROUP), options), Applied::default()).unwrap();
-        Shard { session: Session::open(&mut machine), machine, options, folder }
+        Shard { session: Session::open(&mut machine), machine, options, directory }
     }
 }

@@ -34,7 +34,7 @@ pub struct Cuts {
     steps: usize,
     images: usize,
     recorded: usize,
-    /// Error messages, with the folders that caused them.
+    /// Error messages, with the directories that caused them.
     pub failures: Vec<(String, Image)>,
     seen: HashSet<u64>,
 }
@@ -86,13 +86,14 @@ impl Cuts {
     fn recover(&mut self, context: &str, image: &Image, history: &History, expected: &Expected, again: bool) {
         let _watchdog = Watchdog::start();
         self.images += 1;
-        let folder = fast_folder();
-        restore(image, folder.path());
-        let data = folder.path().join("data");
+        let directory = fast_directory();
+        restore(image, directory.path());
+        let data = directory.path().join("data");
         let continued = self.images.is_multiple_of(CONTINUED);
         let outcome = if again && self.images.is_multiple_of(RECORDED) {
             self.recorded += 1;
-            let (before, steps, outcome) = record(folder.path(), || recover(&data, history, expected, false));
+            let (before, steps, outcome) =
+                record(directory.path(), || recover(&data, history, expected, false));
             self.enumerate(
                 &format!("{context}, recovered"),
                 before,
@@ -110,12 +111,12 @@ impl Cuts {
         }
     }
 
-    /// Shows the failures, and keeps the folders that caused them.
+    /// Shows the failures, and keeps the directories that caused them.
     pub fn assert_no_failure(&self) {
         let show = |(reason, image): &(String, Image)| {
-            let folder = fast_folder().keep();
-            restore(image, &folder);
-            format!("{reason}; see {}\n", folder.display())
+            let directory = fast_directory().keep();
+            restore(image, &directory);
+            format!("{reason}; see {}\n", directory.display())
         };
         assert!(self.failures.is_empty(), "{}", self.failures.iter().map(show).collect::<String>());
     }
@@ -159,7 +160,7 @@ fn try_recover(data: &Path, history: &History, expected: &Expected, go_on: bool)
     Ok(())
 }
 
-/// A temporary folder, in memory if possible. The test doesn't depend on this machine's disk.
-fn fast_folder() -> TempDir {
-    tempfile::tempdir_in("/dev/shm").or_else(|_| tempfile::tempdir()).expect("a folder")
+/// A temporary directory, in memory if possible. The test doesn't depend on this machine's disk.
+fn fast_directory() -> TempDir {
+    tempfile::tempdir_in("/dev/shm").or_else(|_| tempfile::tempdir()).expect("a directory")
 }

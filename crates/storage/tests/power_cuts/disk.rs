@@ -1,18 +1,18 @@
-//! A model of a disk with a volatile cache, and of the folders that a power cut can leave.
+//! A model of a disk with a volatile cache, and of the directories that a power cut can leave.
 //!
 //! An `fsync` or `fdatasync` of a file makes its bytes and its size durable, but not its name. An
-//! `fsync` of a folder makes its names durable, but not the contents of its files. After a power
+//! `fsync` of a directory makes its names durable, but not the contents of its files. After a power
 //! cut, all other changes may be there or not:
 //!
 //! - Each sector of 512 bytes has its contents after any of the writes since the last sync. The
 //!   same goes for the size of the file. If the size is newer than the bytes, they are zeros. (A
 //!   sector is written as a whole, so a later write to it includes earlier ones.)
-//! - Each change of a folder's names is there or not, in any combination, but changes of the same
-//!   name keep their order. A rename is atomic. The contents of a renamed file may still be
+//! - Each change of a directory's names is there or not, in any combination, but changes of the
+//!   same name keep their order. A rename is atomic. The contents of a renamed file may still be
 //!   missing.
 //!
-//! The model assumes no order between files, between folders, or between names and contents: POSIX
-//! guarantees none.
+//! The model assumes no order between files, between directories, or between names and contents:
+//! POSIX guarantees none.
 
 use std::{
     collections::BTreeMap,
@@ -23,18 +23,18 @@ use std::{
 
 use crate::{common::Rng, history::Said};
 
-/// Number of a file or folder, in the order of creation.
+/// Number of a file or directory, in the order of creation.
 pub type NodeId = usize;
 
-/// The folder that contains all others.
+/// The directory that contains all others.
 pub const ROOT: NodeId = 0;
 
 /// A change of the disk, or an event of the server between two changes.
 #[derive(Debug, Clone)]
 pub enum Step {
-    Create { folder: NodeId, name: OsString, node: NodeId, is_folder: bool },
-    Remove { folder: NodeId, name: OsString },
-    Rename { folder: NodeId, from: OsString, to: OsString },
+    Create { directory: NodeId, name: OsString, node: NodeId, is_directory: bool },
+    Remove { directory: NodeId, name: OsString },
+    Rename { directory: NodeId, from: OsString, to: OsString },
     Write { file: NodeId, offset: u64, bytes: Vec<u8> },
     Resize { file: NodeId, length: u64 },
     Sync { node: NodeId },
@@ -61,7 +61,7 @@ pub struct Disk {
 #[derive(Clone)]
 enum Node {
     File { durable: Vec<u8>, changes: Vec<Change> },
-    Folder { durable: Names, changes: Vec<Renaming> },
+    Directory { durable: Names, changes: Vec<Renaming> },
 }
 
 /// An unsynced change of a file.
@@ -76,7 +76,7 @@ type Names = BTreeMap<OsString, NodeId>;
 /// Changes of names that are atomic: one, or two for a rename.
 type Renaming = Vec<(OsString, Option<NodeId>)>;
 
-/// Folders and files after a power cut.
+/// Directories and files after a power cut.
 pub type Image = BTreeMap<PathBuf, Option<Vec<u8>>>;
 
 /// The unsynced changes that survive a power cut.
@@ -100,7 +100,7 @@ const PAGE_BYTES: usize = 4096;
 impl Disk {
     /// The disk after these steps.
     pub fn after(steps: &[Step]) -> Disk {
-        let root = Node::Folder { durable: Names::new(), changes: Vec::new() };
+        let root = Node::Directory { durable: Names::new(), changes: Vec::new() };
         let mut disk = Disk { nodes: vec![root] };
         steps.iter().for_each(|step| disk.step(step));
         disk
@@ -109,18 +109,18 @@ impl Disk {
     /// Applies a step.
     pub fn step(&mut self, step: &Step) {
         match step {
-            Step::Create { folder, name, node, is_folder } => {
+            Step::Create { directory, name, node, is_directory } => {
                 assert_eq!(*node, self.nodes.len(), "nodes are numbered");
-                self.nodes.push(match is_folder {
-                    true => Node::Folder { durable: Names::new(), changes: Vec::new() },
+                self.nodes.push(match is_directory {
+                    true => Node::Directory { durable: Names::new(), changes: Vec::new() },
                     false => Node::File { durable: Vec::new(), changes: Vec::new() },
                 });
-                self.name(*folder, vec![(name.clone(), Some(*node))]);
+                self.name(*directory, vec![(name.clone(), Some(*node))]);
             }
-            Step::Remove { folder, name } => self.name(*folder, vec![(name.clone(), None)]),
-            Step::Rename { folder, from, to } => {
-                let node = self.names(*folder, &mut Luck::Everything)[from];
-                self.name(*folder, vec![(from.clone(), None), (to.clone(), Some(node))]);
+            Step::Remove { directory, name } => self.name(*directory, vec![(name.clone(), None)]),
+            Step::Rename { directory, from, to } => {
+                let node = self.names(*directory, &mut Luck::Everything)[from];
+                self.name(*directory, vec![(from.clone(), None), (to.clone(), Some(node))]);
             }
             Step::Write { file, offset, bytes } => {
                 self.change(*file, Change::Write { offset: *offset as usize, bytes: bytes.clone() });
@@ -133,13 +133,15 @@ impl Disk {
         }
     }
 
-    fn name(&mut self, folder: NodeId, renaming: Renaming) {
-        let Node::Folder { changes, .. } = &mut self.nodes[folder] else { panic!("a file has no names") };
+    fn name(&mut self, directory: NodeId, renaming: Renaming) {
+        let Node::Directory { changes, .. } = &mut self.nodes[directory] else {
+            panic!("a file has no names")
+        };
         changes.push(renaming);
     }
 
     fn change(&mut self, file: NodeId, change: Change) {
-        let Node::File { changes, .. } = &mut self.nodes[file] else { panic!("a folder has no bytes") };
+        let Node::File { changes, .. } = &mut self.nodes[file] else { panic!("a directory has no bytes") };
         changes.push(change);
     }
 
@@ -149,38 +151,40 @@ impl Disk {
                 *durable = left(durable, changes, &mut Luck::Everything);
                 changes.clear();
             }
-            Node::Folder { .. } => {
+            Node::Directory { .. } => {
                 let names = self.names(node, &mut Luck::Everything);
-                self.nodes[node] = Node::Folder { durable: names, changes: Vec::new() };
+                self.nodes[node] = Node::Directory { durable: names, changes: Vec::new() };
             }
         }
     }
 
-    /// The folders and files after a power cut.
+    /// The directories and files after a power cut.
     pub fn image(&self, luck: &mut Luck) -> Image {
         let mut image = Image::new();
-        self.add_folder(ROOT, Path::new(""), luck, &mut image);
+        self.add_directory(ROOT, Path::new(""), luck, &mut image);
         image
     }
 
-    fn add_folder(&self, folder: NodeId, path: &Path, luck: &mut Luck, image: &mut Image) {
-        for (name, node) in self.names(folder, luck) {
+    fn add_directory(&self, directory: NodeId, path: &Path, luck: &mut Luck, image: &mut Image) {
+        for (name, node) in self.names(directory, luck) {
             let path = path.join(name);
             match &self.nodes[node] {
                 Node::File { durable, changes } => {
                     image.insert(path, Some(left(durable, changes, luck)));
                 }
-                Node::Folder { .. } => {
+                Node::Directory { .. } => {
                     image.insert(path.clone(), None);
-                    self.add_folder(node, &path, luck, image);
+                    self.add_directory(node, &path, luck, image);
                 }
             }
         }
     }
 
-    /// The names in a folder after a power cut.
-    fn names(&self, folder: NodeId, luck: &mut Luck) -> Names {
-        let Node::Folder { durable, changes } = &self.nodes[folder] else { panic!("a file has no names") };
+    /// The names in a directory after a power cut.
+    fn names(&self, directory: NodeId, luck: &mut Luck) -> Names {
+        let Node::Directory { durable, changes } = &self.nodes[directory] else {
+            panic!("a file has no names")
+        };
         let mut names = durable.clone();
         let kept_in_eight = match luck {
             Luck::Nothing | Luck::Contents => 0,
@@ -314,27 +318,27 @@ fn longest(durable: &[u8], changes: &[Change]) -> usize {
     changes.iter().map(end).fold(durable.len(), usize::max)
 }
 
-/// Writes the image to a folder.
-pub fn restore(image: &Image, folder: &Path) {
+/// Writes the image to a directory.
+pub fn restore(image: &Image, directory: &Path) {
     for (path, contents) in image {
-        let path = folder.join(path);
+        let path = directory.join(path);
         match contents {
-            None => fs::create_dir(path).expect("a folder is made"),
+            None => fs::create_dir(path).expect("a directory is made"),
             Some(bytes) => fs::write(path, bytes).expect("a file is written"),
         }
     }
 }
 
-/// Reads a folder as an image.
-pub fn image_of(folder: &Path) -> Image {
+/// Reads a directory as an image.
+pub fn image_of(directory: &Path) -> Image {
     let mut image = Image::new();
-    let mut folders = vec![folder.to_owned()];
-    while let Some(path) = folders.pop() {
-        for entry in fs::read_dir(&path).expect("the folder is readable") {
+    let mut directories = vec![directory.to_owned()];
+    while let Some(path) = directories.pop() {
+        for entry in fs::read_dir(&path).expect("the directory is readable") {
             let path = entry.expect("an entry").path();
             let contents = path.is_file().then(|| fs::read(&path).expect("the file is readable"));
-            image.insert(path.strip_prefix(folder).expect("below the folder").to_owned(), contents);
-            folders.extend(path.is_dir().then_some(path));
+            image.insert(path.strip_prefix(directory).expect("below the directory").to_owned(), contents);
+            directories.extend(path.is_dir().then_some(path));
         }
     }
     image

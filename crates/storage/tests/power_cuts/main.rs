@@ -9,7 +9,7 @@
 //! - `ranges` cuts the power while the state removes garbage.
 
 #![cfg(target_os = "linux")]
-#![allow(clippy::print_stderr, reason = "shows the number of steps and folders")]
+#![allow(clippy::print_stderr, reason = "shows the number of steps and directories")]
 #![allow(unreachable_pub, reason = "modules of a test")]
 
 #[path = "../common/mod.rs"]
@@ -22,7 +22,7 @@ mod recorder;
 
 use std::{path::Path, time::Instant};
 
-use common::{Folder, log};
+use common::{Directory, log};
 use cuts::Cuts;
 use disk::{Disk, NodeId, Step};
 use history::{Expected, History, Moment, Said, Work};
@@ -38,8 +38,8 @@ fn turns() -> u64 {
 
 /// Records the work of a server in a new data directory.
 fn record_server(work: impl FnOnce(&Path) -> History) -> (Disk, Vec<Step>, History) {
-    let folder = Folder::in_memory();
-    record(folder.path(), || work(&folder.path().join("data")))
+    let directory = Directory::in_memory();
+    record(directory.path(), || work(&directory.path().join("data")))
 }
 
 #[test]
@@ -86,12 +86,12 @@ fn cut_during(moments: &[Moment]) {
 /// After a failed sync, Linux keeps the data in memory, but never writes it to the disk.
 #[test]
 fn a_restart_writes_the_end_of_the_log_again() {
-    let folder = Folder::in_memory();
-    let log = log::open(folder.path());
+    let directory = Directory::in_memory();
+    let log = log::open(directory.path());
     let entry = log::entry(1, 1, 100);
     log::write(&log, log::append(vec![entry.clone()]));
     // Taken from the running server, because a clean stop would sync.
-    let killed = common::copy(folder.path());
+    let killed = common::copy(directory.path());
     let (_, steps, _) = record(killed.path(), || log::open(killed.path()));
     let writes_entry = |step: &Step| match step {
         Step::Write { bytes, .. } => bytes.windows(100).any(|part| part == &entry.data[..]),
@@ -103,16 +103,15 @@ fn a_restart_writes_the_end_of_the_log_again() {
 #[test]
 fn a_missing_sync_would_be_detected() {
     let (before, steps, history) = record_server(|data| Work::run(data, 1, turns()));
-    let folders: Vec<NodeId> = steps
+    let directories: Vec<NodeId> = steps
         .iter()
         .filter_map(|step| match step {
-            Step::Create { node, is_folder: true, .. } => Some(*node),
+            Step::Create { node, is_directory: true, .. } => Some(*node),
             _ => None,
         })
         .collect();
-    for drops_folder_syncs in [true, false] {
-        let is_removed =
-            |step: &Step| matches!(step, Step::Sync { node } if folders.contains(node) == drops_folder_syncs);
+    for drops_directory_syncs in [true, false] {
+        let is_removed = |step: &Step| matches!(step, Step::Sync { node } if directories.contains(node) == drops_directory_syncs);
         let steps: Vec<Step> = steps.iter().filter(|step| !is_removed(step)).cloned().collect();
         let mut cuts = Cuts::default();
         cuts.enumerate("without some syncs", before.clone(), &steps, &history, Expected::nothing(), false);

@@ -7,7 +7,7 @@ use pontoon_kv::{Reader, Store};
 
 use crate::{
     common::{
-        Folder, Model, Rng, contents,
+        Directory, Model, Rng, contents,
         state::{await_space, create_with_tiny_tables, open_with_tiny_tables, write_durably},
     },
     disk::{Luck, Step, restore},
@@ -55,9 +55,9 @@ fn a_power_cut_during_a_copy_of_blobs_loses_nothing() {
 /// Cuts the power after each step from the moment that `run` notes. `run` returns the size to which
 /// the state must shrink after the cut.
 fn cut_everywhere(key: impl Fn(u8) -> Bytes + Copy, run: impl FnOnce(&Path, &mut Model) -> u64) {
-    let (folder, mut model) = (Folder::in_memory(), Model::new());
+    let (directory, mut model) = (Directory::in_memory(), Model::new());
     let (mut disk, steps, bytes_max) =
-        record(folder.path(), || run(&folder.path().join("state"), &mut model));
+        record(directory.path(), || run(&directory.path().join("state"), &mut model));
     let moment = steps.iter().position(|step| matches!(step, Step::Say(Said::Moment))).expect("it's noted");
     steps[..moment].iter().for_each(|step| disk.step(step));
     let mut seen = HashSet::new();
@@ -68,7 +68,7 @@ fn cut_everywhere(key: impl Fn(u8) -> Bytes + Copy, run: impl FnOnce(&Path, &mut
             if !seen.insert(image.clone()) {
                 continue;
             }
-            let cut = Folder::in_memory();
+            let cut = Directory::in_memory();
             restore(&image, cut.path());
             let store = open_with_tiny_tables(&cut.path().join("state"));
             assert!(contents(&store) == model, "a scan after {step}, {luck:?}");

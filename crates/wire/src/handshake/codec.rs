@@ -1,14 +1,14 @@
 //! Encodes and decodes the parts of a handshake: `docs/formats.md`, section "Handshake".
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
-use pontoon_kv::{Addresses, FeatureLevel, FolderId, Index, Levels, NodeId};
+use pontoon_kv::{Addresses, DirectoryId, FeatureLevel, Index, Levels, NodeId};
 
-use super::{HandshakeError, Nonce, Peer, Place, Program, Purpose, Refusal, RefusalCode};
+use super::{Build, HandshakeError, Nonce, Peer, Place, Purpose, Refusal, RefusalCode};
 
 /// Maximum length of the contents of a Hello, Proof or Refusal. A stranger can't make a member
 /// buffer more.
 const PART_BYTES_MAX: usize = 1024;
-/// Maximum length of the cluster's id, of an address, and of a program's version.
+/// Maximum length of the cluster's id, of an address, and of a build's version.
 pub const TEXT_BYTES_MAX: usize = 128;
 
 const MAGIC: &[u8; 4] = b"PONT";
@@ -39,27 +39,27 @@ impl Role {
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Hello {
-    pub(super) program: Program,
+    pub(super) build: Build,
     pub(super) role: Role,
     pub(super) purpose: Purpose,
     pub(super) from: NodeId,
     pub(super) to: NodeId,
     pub(super) nonce: Nonce,
-    pub(super) folder: FolderId,
+    pub(super) directory: DirectoryId,
     pub(super) addresses: Addresses,
     pub(super) cluster: String,
     pub(super) log_end: Index,
     pub(super) place: Place,
-    /// Fields that only a newer program knows. The MAC covers them, too.
+    /// Fields that only a newer build knows. The MAC covers them, too.
     pub(super) unknown: Bytes,
 }
 
 impl Hello {
     pub(super) fn peer(&self) -> Peer {
         Peer {
-            program: self.program.clone(),
+            build: self.build.clone(),
             node: self.from,
-            folder: self.folder,
+            directory: self.directory,
             addresses: self.addresses.clone(),
             cluster: self.cluster.clone(),
             log_end: self.log_end,
@@ -82,11 +82,11 @@ pub(super) fn encode(part: &Part, out: &mut BytesMut) {
         Part::Hello(hello) => {
             out.put_u8(HELLO);
             out.put_u32_le(0);
-            out.put_u16_le(*hello.program.protocols.start());
-            out.put_u16_le(*hello.program.protocols.end());
-            put_text(&hello.program.version, out);
-            out.put_u32_le(hello.program.levels.lowest.0);
-            out.put_u32_le(hello.program.levels.highest.0);
+            out.put_u16_le(*hello.build.protocols.start());
+            out.put_u16_le(*hello.build.protocols.end());
+            put_text(&hello.build.version, out);
+            out.put_u32_le(hello.build.levels.lowest.0);
+            out.put_u32_le(hello.build.levels.highest.0);
             out.put_u8(match hello.role {
                 Role::Initiator => 1,
                 Role::Responder => 2,
@@ -104,7 +104,7 @@ pub(super) fn encode(part: &Part, out: &mut BytesMut) {
             out.put_u64_le(hello.from.0);
             out.put_u64_le(hello.to.0);
             out.put_slice(&hello.nonce);
-            out.put_u128_le(hello.folder.0);
+            out.put_u128_le(hello.directory.0);
             put_text(&hello.addresses.peer, out);
             put_text(&hello.addresses.client, out);
             put_text(&hello.cluster, out);
@@ -130,7 +130,7 @@ pub(super) fn encode(part: &Part, out: &mut BytesMut) {
 
 /// Removes the first part of a handshake from `input`. Returns `None` if that part is incomplete. A
 /// Hello is refused if its sender and `ours` have no version of the peer protocol in common.
-pub(super) fn decode(input: &mut BytesMut, ours: &Program) -> Result<Option<Part>, HandshakeError> {
+pub(super) fn decode(input: &mut BytesMut, ours: &Build) -> Result<Option<Part>, HandshakeError> {
     // Compares even an incomplete header: another protocol is detected by its first byte.
     let compared = input.len().min(MAGIC.len());
     if input[..compared] != MAGIC[..compared] {
@@ -156,17 +156,17 @@ pub(super) fn decode(input: &mut BytesMut, ours: &Program) -> Result<Option<Part
     Ok(Some(part))
 }
 
-fn decode_hello(mut contents: Bytes, ours: &Program) -> Result<Hello, HandshakeError> {
+fn decode_hello(mut contents: Bytes, ours: &Build) -> Result<Hello, HandshakeError> {
     const SHORT: HandshakeError = HandshakeError::Malformed("a short hello");
     let mut protocol = || contents.try_get_u16_le().map_err(|_| SHORT);
     let protocols = protocol()?..=protocol()?;
     let version = text(&mut contents)?;
     let mut level = || contents.try_get_u32_le().map(FeatureLevel).map_err(|_| SHORT);
     let levels = Levels { lowest: level()?, highest: level()? };
-    let program = Program { version, protocols, levels };
+    let build = Build { version, protocols, levels };
     // Checks the version before it reads the other fields, which may differ in another version.
-    if program.common_protocol(ours).is_none() {
-        let theirs = Program { version: printable(&program.version), ..program };
+    if build.common_protocol(ours).is_none() {
+        let theirs = Build { version: printable(&build.version), ..build };
         return Err(HandshakeError::Version { ours: ours.clone(), theirs });
     }
     if contents.len() < HELLO_FIXED_BYTES {
@@ -191,19 +191,19 @@ fn decode_hello(mut contents: Bytes, ours: &Program) -> Result<Hello, HandshakeE
     let (from, to) = (NodeId(contents.get_u64_le()), NodeId(contents.get_u64_le()));
     let mut nonce = Nonce::default();
     contents.copy_to_slice(&mut nonce);
-    let folder = FolderId(contents.get_u128_le());
+    let directory = DirectoryId(contents.get_u128_le());
     let addresses = Addresses { peer: text(&mut contents)?, client: text(&mut contents)? };
     let cluster = text(&mut contents)?;
     let log_end = Index(contents.try_get_u64_le().map_err(|_| SHORT)?);
     let place = Place::decode(&mut contents).ok_or(HandshakeError::Malformed("an unknown shard"))?;
     Ok(Hello {
-        program,
+        build,
         role,
         purpose,
         from,
         to,
         nonce,
-        folder,
+        directory,
         addresses,
         cluster,
         log_end,
@@ -222,7 +222,7 @@ fn decode_refusal(contents: &[u8]) -> Result<Refusal, HandshakeError> {
     let known = [
         RefusalCode::Removed,
         RefusalCode::UnknownSecret,
-        RefusalCode::OtherFolder,
+        RefusalCode::OtherDirectory,
         RefusalCode::OtherShard,
         RefusalCode::NoClusterId,
     ];

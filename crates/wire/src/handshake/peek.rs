@@ -3,7 +3,7 @@
 use bytes::BytesMut;
 
 use super::{
-    HandshakeError, Peer, Program,
+    Build, HandshakeError, Peer,
     codec::{self, Part},
 };
 
@@ -24,7 +24,7 @@ pub struct PeekedPart {
 /// The bytes are no handshake, or one of another protocol version.
 pub fn peek(sent: &[u8]) -> Result<Option<PeekedPart>, HandshakeError> {
     let mut rest = BytesMut::from(sent);
-    let Some(part) = codec::decode(&mut rest, &Program::default())? else { return Ok(None) };
+    let Some(part) = codec::decode(&mut rest, &Build::default())? else { return Ok(None) };
     let claimed = match part {
         Part::Hello(hello) => Some(hello.peer()),
         Part::Proof { .. } | Part::Refusal(_) => None,

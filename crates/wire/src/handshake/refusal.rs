@@ -24,7 +24,7 @@ pub enum RefusalCode {
     UnknownSecret = 2,
     /// The cluster knows the refused server with another data directory. A responder sends this
     /// refusal after its Proof, so that a stranger can't make a server stop.
-    OtherFolder = 3,
+    OtherDirectory = 3,
     /// The two servers belong to different shards.
     OtherShard = 4,
     /// One of two servers of different shards doesn't know its cluster yet.

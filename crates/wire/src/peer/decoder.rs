@@ -44,7 +44,7 @@ impl Decoder {
         }
         let body = take_body(buf, frame_bytes);
         if xxh3_64(&body) != header.body_checksum {
-            return Err(FrameError::BodyDamaged);
+            return Err(FrameError::BodyCorrupt);
         }
         Ok(Some(Frame { group: header.group, body: decode_body(header.kind, body)? }))
     }
@@ -89,7 +89,7 @@ impl Header {
         let group = GroupId(rest.get_u64_le());
         let body_checksum = rest.get_u64_le();
         if rest.get_u64_le() != xxh3_64(&header[..24]) {
-            return Err(FrameError::HeaderDamaged);
+            return Err(FrameError::HeaderCorrupt);
         }
         if version != FRAME_VERSION {
             return Err(FrameError::UnknownVersion(version));

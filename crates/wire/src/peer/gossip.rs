@@ -1,8 +1,8 @@
 //! Encodes gossip as described in `docs/formats.md`, section "Frames".
 
 use bytes::{Buf, BufMut, Bytes};
-use pontoon_kv::{ClusterId, DefinitionsVersion, Encoding, Index, NodeId, Shard, Slot};
-use pontoon_replica::{DefinitionsGossip, Gossip, Readiness, Transfer};
+use pontoon_kv::{ClusterId, Encoding, Index, MetadataVersion, NodeId, Shard, Slot};
+use pontoon_replica::{Gossip, MetadataGossip, Readiness, Transfer};
 
 pub(super) fn encode(gossip: &Gossip) -> Vec<u8> {
     let mut out = Vec::new();
@@ -18,18 +18,18 @@ pub(super) fn encode(gossip: &Gossip) -> Vec<u8> {
     }
     out.put_u8(readiness);
     out.extend(stopped_at.into_iter().flat_map(u64::to_le_bytes));
-    encode_definitions(&gossip.definitions, &mut out);
+    encode_metadata(&gossip.metadata, &mut out);
     for shard in [&gossip.shard].into_iter().chain(&gossip.others) {
         put_part(&shard.encode(), &mut out);
     }
     out
 }
 
-fn encode_definitions(definitions: &DefinitionsGossip, out: &mut Vec<u8>) {
-    out.put_u64_le(definitions.version.0);
-    out.put_u16_le(definitions.last_slot.number());
-    out.put_u8(definitions.is_rejoining.into());
-    match &definitions.transfer {
+fn encode_metadata(metadata: &MetadataGossip, out: &mut Vec<u8>) {
+    out.put_u64_le(metadata.version.0);
+    out.put_u16_le(metadata.last_slot.number());
+    out.put_u8(metadata.is_rejoining.into());
+    match &metadata.transfer {
         Transfer::None => out.put_u8(0),
         Transfer::Wanted => out.put_u8(1),
         Transfer::Copy(copy) => {
@@ -40,7 +40,7 @@ fn encode_definitions(definitions: &DefinitionsGossip, out: &mut Vec<u8>) {
 }
 
 fn put_part(part: &[u8], out: &mut Vec<u8>) {
-    out.put_u32_le(u32::try_from(part.len()).expect("shard records and definitions have limits"));
+    out.put_u32_le(u32::try_from(part.len()).expect("shard records and metadata have limits"));
     out.put_slice(part);
 }
 
@@ -60,17 +60,17 @@ pub(super) fn decode(mut body: Bytes) -> Option<Gossip> {
         2 => Readiness::Stopped(Index(body.try_get_u64_le().ok()?)),
         _ => return None,
     };
-    let definitions = decode_definitions(&mut body)?;
+    let metadata = decode_metadata(&mut body)?;
     let (shard, mut others) = (decode_shard(&mut body)?, Vec::new());
     while !body.is_empty() {
         others.push(decode_shard(&mut body)?);
     }
-    Some(Gossip { cluster, from, shard, leader, cut, readiness, definitions, others })
+    Some(Gossip { cluster, from, shard, leader, cut, readiness, metadata, others })
 }
 
-fn decode_definitions(body: &mut Bytes) -> Option<DefinitionsGossip> {
-    Some(DefinitionsGossip {
-        version: DefinitionsVersion(body.try_get_u64_le().ok()?),
+fn decode_metadata(body: &mut Bytes) -> Option<MetadataGossip> {
+    Some(MetadataGossip {
+        version: MetadataVersion(body.try_get_u64_le().ok()?),
         last_slot: Slot::new(body.try_get_u16_le().ok()?)?,
         is_rejoining: body.try_get_u8().ok().filter(|flag| *flag <= 1)? == 1,
         transfer: match body.try_get_u8().ok()? {

@@ -1,7 +1,7 @@
 //! Frames that members send to each other after the [handshake](crate::handshake).
 //!
 //! `docs/formats.md`, section "Frames", describes the bytes. The header has its own checksum, so a
-//! damaged length is detected at once, not after waiting for bytes that never arrive.
+//! corrupt length is detected at once, not after waiting for bytes that never arrive.
 //!
 //! All groups share one connection for their messages. Each snapshot has a connection of its own,
 //! so that it never delays a heartbeat:
@@ -95,10 +95,10 @@ pub enum Body {
 /// A frame that can't be decoded. Each of these errors ends the connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum FrameError {
-    #[error("damaged frame header: bytes were changed or lost in transit; reconnecting")]
-    HeaderDamaged,
-    #[error("damaged frame body: bytes were changed in transit; reconnecting")]
-    BodyDamaged,
+    #[error("corrupt frame header: bytes were changed or lost in transit; reconnecting")]
+    HeaderCorrupt,
+    #[error("corrupt frame body: bytes were changed in transit; reconnecting")]
+    BodyCorrupt,
     #[error("unknown frame version {0}: run the same version of pontoon on all members")]
     UnknownVersion(u8),
     #[error("unknown frame kind {0}: run the same version of pontoon on all members")]

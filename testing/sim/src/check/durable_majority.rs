@@ -18,8 +18,8 @@ pub(super) struct DurableMajority {
 
 impl DurableMajority {
     /// Creates a check of the entries after `checked`.
-    pub(super) fn new(founders: Vec<NodeId>, checked: Index) -> DurableMajority {
-        let founding = ConfState::of_voters(founders);
+    pub(super) fn new(initial_members: Vec<NodeId>, checked: Index) -> DurableMajority {
+        let founding = ConfState::of_voters(initial_members);
         DurableMajority { checked, memberships: [(Index(0), founding)].into() }
     }
 

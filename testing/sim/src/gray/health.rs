@@ -1,5 +1,5 @@
 //! Checks that the leader's health is true: it promises no more than the cluster survives, and
-//! finds no fault in a sound cluster.
+//! finds no fault in a healthy cluster.
 
 use pontoon_kv::Reply;
 use pontoon_swarm::Rng;
@@ -116,7 +116,7 @@ pub(super) fn await_full_health(world: &mut World) -> Result<(), Violation> {
     };
     let end = world.now() + RECOVERS_WITHIN_US;
     while !is_healthy(world) {
-        ensure!(world.now() < end, "a sound cluster is healthy", "{:?}", world.health());
+        ensure!(world.now() < end, "a healthy cluster is healthy", "{:?}", world.health());
         world.run_for(50 * MS)?;
     }
     Ok(())

@@ -11,7 +11,7 @@ use crate::{
     world::{Defect, Direction, GrayFault, Scope, Symptom, TimedLoad, World},
 };
 
-/// The longest pause that one sick server may cost a client.
+/// The longest pause that one degraded server may cost a client.
 const PAUSE_US_MAX: u64 = 3 * SECOND;
 
 /// Time limit for leadership and the proxy to leave a slow server.
@@ -20,16 +20,16 @@ const SETTLES_WITHIN_US: u64 = 30 * SECOND;
 pub(super) const LIGHT_LOAD: TimedLoad =
     TimedLoad { pause_us_max: 100 * MS, writes_percent: 100, values_percent: 0, value_bytes: 10 };
 
-pub(super) fn sick_minority(world: &mut World, rng: &mut Rng) -> Result<(), Violation> {
+pub(super) fn degraded_minority(world: &mut World, rng: &mut Rng) -> Result<(), Violation> {
     let servers = world.servers().len();
-    let sick = rng.within((1, servers as u64 / 2));
-    let limit_us = if sick == 1 { PAUSE_US_MAX } else { Settings::REQUEST_TIMEOUT.as_micros() as u64 };
+    let degraded = rng.within((1, servers as u64 / 2));
+    let limit_us = if degraded == 1 { PAUSE_US_MAX } else { Settings::REQUEST_TIMEOUT.as_micros() as u64 };
     add_proxy(world);
     for _ in 0..rng.below(4) {
         world.add_timed_client(draw_load(rng), limit_us);
     }
     world.run_for(rng.within((SECOND, 3 * SECOND)))?;
-    for _ in 0..sick {
+    for _ in 0..degraded {
         let any = rng.index(servers);
         let server = rng.pick(&[world.leader(), world.route_of_proxy(), None]).unwrap_or(any);
         for _ in 0..*rng.pick(&[1, 1, 1, 2]) {
@@ -38,7 +38,7 @@ pub(super) fn sick_minority(world: &mut World, rng: &mut Rng) -> Result<(), Viol
         world.run_for(rng.below(5 * SECOND))?;
         world.add_timed_client(draw_load(rng), limit_us);
     }
-    // In the long runs, a sick server may campaign again, and the proxy may try it again.
+    // In the long runs, a degraded server may campaign again, and the proxy may try it again.
     world.run_for(*rng.pick(&[6, 6, 12, 45]) * SECOND)?;
     world.stop_timed_clients()?;
     check_promise(world, rng)
@@ -122,13 +122,13 @@ pub(super) fn slow_leader(world: &mut World, rng: &mut Rng) -> Result<(), Violat
     world.run_for(SETTLES_WITHIN_US)?;
     ensure!(world.leader() != Some(server), "a slow leader hands over", "{:?}", world.health());
 
-    let sick_us = measure_latency_us(world)?;
+    let degraded_us = measure_latency_us(world)?;
     world.crash(server);
     let stopped_us = measure_latency_us(world)?;
     ensure!(
-        sick_us <= 2 * stopped_us,
+        degraded_us <= 2 * stopped_us,
         "a slow server costs little more than a stopped one",
-        "the median is {sick_us} µs instead of {stopped_us} µs"
+        "the median is {degraded_us} µs instead of {stopped_us} µs"
     );
     world.stop_timed_clients()
 }

@@ -2,20 +2,20 @@
 
 use std::{env, path::PathBuf, process::Command};
 
-/// Finds `pontoon` in the target folder of this program. If cargo runs this program, builds
+/// Finds `pontoon` in the target directory of this program. If cargo runs this program, builds
 /// `pontoon` first.
 pub fn find() -> Result<PathBuf, String> {
     let program = env::current_exe().map_err(|error| format!("this program has no path: {error}"))?;
     // target/debug/pontoon-sim, or target/debug/deps/some_test-0123.
-    let folder = program
+    let directory = program
         .ancestors()
         .skip(1)
-        .find(|folder| !folder.ends_with("deps"))
-        .ok_or("this program is in no target folder: name the binary with --pontoon PATH")?;
+        .find(|directory| !directory.ends_with("deps"))
+        .ok_or("this program is in no target directory: name the binary with --pontoon PATH")?;
     if let Some(cargo) = env::var_os("CARGO") {
         // `cargo test --workspace` has built the binary with the features of all tests. With other
         // features, cargo would compile every crate a second time.
-        let build: &[&str] = match folder.ends_with("release") {
+        let build: &[&str] = match directory.ends_with("release") {
             true => &["build", "--release", "--package", "pontoon-cli"],
             false => &["test", "--no-run", "--workspace", "--test", "cli"],
         };
@@ -33,14 +33,14 @@ pub fn find() -> Result<PathBuf, String> {
             .arg("--quiet")
             .args(["--manifest-path", concat!(env!("CARGO_MANIFEST_DIR"), "/../../crates/cli/Cargo.toml")])
             .arg("--target-dir")
-            .arg(folder.parent().expect("a profile's folder is in the target folder"))
+            .arg(directory.parent().expect("a profile's directory is in the target directory"))
             .status()
             .map_err(|error| format!("cannot start cargo: {error}"))?;
         if !built.success() {
             return Err("cannot build pontoon: see cargo's message above".to_string());
         }
     }
-    let binary = folder.join("pontoon");
+    let binary = directory.join("pontoon");
     let advice = "run `cargo build --package pontoon-cli`, or name it with --pontoon PATH";
     if binary.exists() { Ok(binary) } else { Err(format!("there is no {}: {advice}", binary.display())) }
 }

@@ -1,4 +1,4 @@
-//! A server's process, its folder and its ports.
+//! A server's process, its directory and its ports.
 
 use std::{
     fs::{self, File},
@@ -23,18 +23,18 @@ pub(super) struct Process {
 }
 
 impl Process {
-    /// Prepares a server, with its data and its log in `folder`. Ids start at 1.
-    pub(super) fn new(binary: &Path, folder: &Path, id: usize) -> io::Result<Process> {
+    /// Prepares a server, with its data and its log in `directory`. Ids start at 1.
+    pub(super) fn new(binary: &Path, directory: &Path, id: usize) -> io::Result<Process> {
         let (port, peer_port) = (free_port()?, free_port()?);
         let flags = vec![
             "serve".to_string(),
             "--stop-on-stdin-eof".to_string(),
             format!("--id={id}"),
-            format!("--data={}", folder.join(format!("data-{id}")).display()),
+            format!("--data={}", directory.join(format!("data-{id}")).display()),
             format!("--listen=127.0.0.1:{port}"),
             format!("--peer-listen=127.0.0.1:{peer_port}"),
         ];
-        let log = folder.join(format!("server-{id}.log"));
+        let log = directory.join(format!("server-{id}.log"));
         Ok(Process { port, peer_port, binary: binary.to_path_buf(), flags, log, child: None })
     }
 

@@ -15,22 +15,23 @@ use crate::{
 /// Time limit for a membership change, in microseconds.
 const CHANGE_US: u64 = 30 * SECOND;
 
-/// A cluster of three grows to five voters. Two founders learn of both changes and restart. By the
-/// founding membership, they would be a majority.
+/// A cluster of three grows to five voters. Two initial members learn of both changes and restart.
+/// By the founding membership, they would be a majority.
 pub(super) fn candidate_behind(world: &mut World, leader: Server) -> Result<(), Violation> {
     world.join();
     world.join();
-    let founders: Vec<Server> = (0..3).filter(|server| *server != leader).collect();
+    let initial_members: Vec<Server> = (0..3).filter(|server| *server != leader).collect();
     let knows = |world: &World, server: &Server| {
         let newest = world.memberships(*server).pop().unwrap_or_default();
         newest.voters.len() == 5 && !newest.is_joint()
     };
-    let grown = wait_until(world, CHANGE_US, |world| founders.iter().all(|server| knows(world, server)))?;
+    let grown =
+        wait_until(world, CHANGE_US, |world| initial_members.iter().all(|server| knows(world, server)))?;
     ensure!(grown, "a cluster grows", "it hasn't five voters");
-    founders.iter().for_each(|server| world.crash(*server));
-    world.partition(&founders);
-    founders.iter().for_each(|server| world.start(*server));
-    for server in [founders[0], founders[1], leader] {
+    initial_members.iter().for_each(|server| world.crash(*server));
+    world.partition(&initial_members);
+    initial_members.iter().for_each(|server| world.start(*server));
+    for server in [initial_members[0], initial_members[1], leader] {
         let client = world.add_plain_client(None, &[server]);
         world.call(client, &Bytes::from_static(b"k"), Action::Append(format!("{client};").into()));
     }

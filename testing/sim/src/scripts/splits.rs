@@ -51,11 +51,11 @@ pub(super) fn held_writes(world: &mut World, leader: Server) -> Result<(), Viola
 }
 
 /// The new servers flush nothing from their first snapshot on. They restart in the child, twice.
-pub(super) fn founder_restarts(world: &mut World, leader: Server) -> Result<(), Violation> {
+pub(super) fn initial_member_restarts(world: &mut World, leader: Server) -> Result<(), Violation> {
     let mut writers = Writers::new(world, leader);
     world.begin_splits(SplitPlan::QUIET);
-    let founders = 3..6;
-    for server in founders.clone() {
+    let initial_members = 3..6;
+    for server in initial_members.clone() {
         let has_state = |world: &World| {
             world.servers().contains(&server) && world.status(server).is_some_and(|own| own.applied.0 > 0)
         };
@@ -65,7 +65,7 @@ pub(super) fn founder_restarts(world: &mut World, leader: Server) -> Result<(), 
     writers.run_until(world, HELD_US_MAX, |world| world.shards() == 2)?;
     world.run_for(SECOND)?;
     for _ in 0..2 {
-        for server in founders.clone() {
+        for server in initial_members.clone() {
             world.crash(server);
             world.release_disk(server);
             world.start(server);
@@ -83,11 +83,11 @@ pub(super) fn short_log(world: &mut World, leader: Server) -> Result<(), Violati
     world.begin_splits(SplitPlan::QUIET);
     await_cut(world, true)?;
     // The first attempt fails, so the time of the second cut is known.
-    let founders = world.servers_at_cut().expect("the shard is cut");
-    world.pause(founders[0], HELD_US_MAX);
+    let initial_members = world.servers_at_cut().expect("the shard is cut");
+    world.pause(initial_members[0], HELD_US_MAX);
     await_cut(world, false)?;
     world.run_for(RETRY_PAUSE_US - 100 * MS)?;
-    world.partition(&founders);
+    world.partition(&initial_members);
     await_cut(world, true)?;
     let end = world.now() + SECOND;
     while world.now() < end {

@@ -21,7 +21,7 @@ use pontoon_replica::{Request, Status};
 use pontoon_resp::cluster::ShardId;
 use pontoon_swarm::Rng;
 
-use super::{DiskLog, World, damage::Damaged};
+use super::{DiskLog, World, corruption::Corrupt};
 use crate::{
     check::{Violation, ensure},
     cluster::{ClientId, Server},
@@ -34,7 +34,7 @@ const SEGMENT_BYTES: usize = 4_000;
 const KEEP_MS: u64 = 6_000;
 const SAMPLES_MAX: usize = 8;
 
-type State = Machine<Damaged<MemStore>>;
+type State = Machine<Corrupt<MemStore>>;
 
 #[derive(Debug)]
 pub(super) struct Archive {

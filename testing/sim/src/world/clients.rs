@@ -12,10 +12,10 @@ use super::{
     Event, FaultKind, World,
     archive::ARCHIVER,
     connections::CONNECTED,
-    definitions::ADMINISTRATOR,
     idioms::{KnownScript, Lock, Transaction},
     intruder::INTRUDER,
     label,
+    metadata::ADMINISTRATOR,
     network::Delivery,
     proxy::describe,
     queues::Worker,
@@ -234,8 +234,8 @@ impl World {
         if !self.is_running(server) {
             return self.end_connection(Waiting { client, attempt, late: false }, None);
         }
-        let directory = self.nodes[server].running().directory();
-        let reply = describe(subcommand.as_bytes(), &directory, self.node_id(server));
+        let topology = self.nodes[server].running().topology();
+        let reply = describe(subcommand.as_bytes(), &topology, self.node_id(server));
         self.reply(server, Waiting { client, attempt, late: false }, Answer::Reply(reply));
     }
 

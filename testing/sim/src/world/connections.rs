@@ -32,7 +32,7 @@ use pontoon_kv::{
     acl::Users,
     registry::{FOR_SUBSCRIBERS, PING, PUBSUB, Spec, class},
 };
-use pontoon_replica::{Answer, Directory, Request, Unknown};
+use pontoon_replica::{Answer, Request, Topology, Unknown};
 use pontoon_resp::{Protocol, Reply, parse_integer};
 
 pub(super) use self::logins::PASSWORD;
@@ -107,7 +107,7 @@ pub(super) struct State {
     /// `None` on a link that still has to log in.
     user: Option<Principal>,
     links_need_login: bool,
-    directory: Directory,
+    topology: Topology,
     /// Set if this is the connection of a proxy's router.
     status: Option<Status>,
 }
@@ -168,11 +168,10 @@ impl State {
     }
 
     fn control(&mut self, control: Control, limits: &Limits) -> Action<State> {
-        let slots = self.directory.members.slots;
+        let slots = self.topology.members.slots;
         match control {
             Control::Begin(cluster, shard, _, grant) => {
-                match check_cluster(&cluster, self.directory.members.cluster.id)
-                    .and(check_shard(shard, slots))
+                match check_cluster(&cluster, self.topology.members.cluster.id).and(check_shard(shard, slots))
                 {
                     Ok(()) => return Action::Reply(self.begin_link(grant)),
                     Err(error) => return Action::Reply(Reply::Error(error.into())),
@@ -206,7 +205,7 @@ impl State {
             }
             Control::State => {
                 return Action::Task(Task::new(|state: &mut State, wakeup| {
-                    let State { directory, proxy, subscription, transaction, tracking, .. } = state;
+                    let State { topology, proxy, subscription, transaction, tracking, .. } = state;
                     let proxy = proxy.as_mut().expect("the proxy has begun");
                     let messages = proxy.messages(subscription, wakeup.waker, Protocol::Resp2, 0);
                     let state = proxy.state(
@@ -215,7 +214,7 @@ impl State {
                         tracking,
                         transaction,
                         Some(subscription),
-                        directory.members.slots,
+                        topology.members.slots,
                     );
                     let notices = messages.map(|messages| messages.into_iter().chain([state]).collect());
                     notices.map_or_else(Progress::Disconnect, Progress::Notices)
@@ -234,7 +233,7 @@ impl State {
                 b"KEEPALIVE" => Request::KeepAliveSession(session(), self.user.unwrap_or_default()),
                 _ => Request::CloseSession(session(), self.user.unwrap_or_default()),
             }),
-            (b"PONTOON", _) => Action::Reply(describe(&words[1], &self.directory, self.node)),
+            (b"PONTOON", _) => Action::Reply(describe(&words[1], &self.topology, self.node)),
             (b"PING", _) => Action::Reply(Reply::Status("PONG".into())),
             (b"PROXY", _) => Action::Reply(Reply::Error("ERR unknown command".into())),
             (b"HELLO", _) => {
@@ -308,7 +307,7 @@ impl World {
             proxy: None,
             user: Some(Principal::default()),
             links_need_login: self.needs_login(),
-            directory: Directory::default(),
+            topology: Topology::default(),
             status: None,
         };
         let (id, woken) = (self.connections.new_id(), Arc::<Woken>::default());
@@ -381,7 +380,7 @@ impl World {
         let Some(mut connection) = self.connections.open.remove(&id) else { return };
         let now = self.connections.instant(self.now);
         let server = connection.server;
-        connection.host.state.directory = self.nodes[server].running().directory();
+        connection.host.state.topology = self.nodes[server].running().topology();
         if connection.peer == Peer::Proxy {
             connection.host.state.status = self.status_for_router(id, server);
         }

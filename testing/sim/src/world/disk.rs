@@ -4,8 +4,8 @@
 //! truncates the log at the first lost batch.
 //!
 //! A flipped bit is detected when it's read. The log is read at startup, and when a follower needs
-//! old entries. [`Damaged`] describes when the state is read. The last synced batch is never
-//! damaged, because no store could distinguish that from a torn write.
+//! old entries. [`Corrupt`] describes when the state is read. The last synced batch is never
+//! corrupt, because no store could distinguish that from a torn write.
 
 use std::collections::VecDeque;
 
@@ -17,7 +17,7 @@ use pontoon_kv::{
 use pontoon_replica::{HardState, Persist, Restored};
 use pontoon_swarm::Rng;
 
-use super::{damage::Damaged, groups::GroupNumber};
+use super::{corruption::Corrupt, groups::GroupNumber};
 
 /// The log on a disk.
 ///
@@ -101,10 +101,10 @@ pub(crate) struct Synced {
 }
 
 #[derive(Debug, Clone)]
-pub(crate) enum Damage {
-    /// This log entry is damaged.
+pub(crate) enum Corruption {
+    /// This log entry is corrupt.
     Entry(Index),
-    /// The value of this key is damaged.
+    /// The value of this key is corrupt.
     Value(Bytes),
 }
 
@@ -112,9 +112,9 @@ pub(crate) enum Damage {
 pub(crate) struct Disk {
     /// The group whose log this is. That changes when a child's first entry becomes durable.
     pub(crate) group: GroupNumber,
-    /// The founders that the server was first started with. Empty if it joined the cluster later,
-    /// and `None` before its first start.
-    founders: Option<Vec<NodeId>>,
+    /// The initial members that the server was first started with. Empty if it joined the cluster
+    /// later, and `None` before its first start.
+    initial_members: Option<Vec<NodeId>>,
     /// The synced part of the log.
     pub(crate) log: DiskLog,
     /// Batches that were written but not synced.
@@ -122,7 +122,7 @@ pub(crate) struct Disk {
     /// Index of the first entry in the last synced batch.
     last_batch: Index,
     pub(crate) state: MemStore,
-    pub(crate) damage: Option<Damage>,
+    pub(crate) corruption: Option<Corruption>,
 }
 
 impl Disk {
@@ -159,12 +159,12 @@ impl Disk {
         self.sync()
     }
 
-    /// Flips a bit of the log or of the state, if there is something to damage.
-    pub(crate) fn flip_bit(&mut self, rng: &mut Rng) -> Option<Damage> {
+    /// Flips a bit of the log or of the state, if there is something to corrupt.
+    pub(crate) fn flip_bit(&mut self, rng: &mut Rng) -> Option<Corruption> {
         let trimmed = self.log.trimmed.0.0;
         let entries = self.log.last().0.min(self.last_batch.0.saturating_sub(1)).saturating_sub(trimmed);
-        self.damage = if entries > 0 && rng.chance(0.5) {
-            Some(Damage::Entry(Index(trimmed + 1 + rng.below(entries))))
+        self.corruption = if entries > 0 && rng.chance(0.5) {
+            Some(Corruption::Entry(Index(trimmed + 1 + rng.below(entries))))
         } else {
             let mut keys = Vec::new();
             let collect = &mut |key, _| {
@@ -172,26 +172,26 @@ impl Disk {
                 true
             };
             self.state.scan(&[], &[], collect).expect("a store in memory is readable");
-            (!keys.is_empty()).then(|| Damage::Value(rng.pick(&keys).clone()))
+            (!keys.is_empty()).then(|| Corruption::Value(rng.pick(&keys).clone()))
         };
-        self.damage.clone()
+        self.corruption.clone()
     }
 
-    /// Makes a state durable. An undamaged state also repairs a damaged value on the disk.
-    pub(crate) fn store(&mut self, state: Damaged<MemStore>) {
-        if state.key.is_none() && matches!(self.damage, Some(Damage::Value(_))) {
-            self.damage = None;
+    /// Makes a state durable. An intact state also repairs a corrupt value on the disk.
+    pub(crate) fn store(&mut self, state: Corrupt<MemStore>) {
+        if state.key.is_none() && matches!(self.corruption, Some(Corruption::Value(_))) {
+            self.corruption = None;
         }
         self.state = state.pairs;
     }
 
     pub(crate) fn read_log(&mut self, low: Index, high: Index, bytes_max: u64) -> Result<Vec<Entry>, String> {
         let entries = self.log.read(low, high, bytes_max);
-        match self.damage {
-            // The damaged file was deleted when the log was trimmed.
-            Some(Damage::Entry(index)) if self.log.entry(index).is_none() => self.damage = None,
-            Some(Damage::Entry(index)) if entries.iter().any(|entry| entry.index == index) => {
-                return Err(format!("the log is damaged at entry {index}"));
+        match self.corruption {
+            // The corrupt file was deleted when the log was trimmed.
+            Some(Corruption::Entry(index)) if self.log.entry(index).is_none() => self.corruption = None,
+            Some(Corruption::Entry(index)) if entries.iter().any(|entry| entry.index == index) => {
+                return Err(format!("the log is corrupt at entry {index}"));
             }
             _ => {}
         }
@@ -200,9 +200,9 @@ impl Disk {
 
     /// The state before any entry is applied.
     fn first_state(&self) -> Applied {
-        match self.founders.as_deref() {
+        match self.initial_members.as_deref() {
             None | Some([]) => Applied::default(),
-            Some(founders) => Applied::founding(founders.iter().copied()),
+            Some(initial_members) => Applied::founding(initial_members.iter().copied()),
         }
     }
 
@@ -218,34 +218,34 @@ impl Disk {
     }
 
     /// Recovers a server. If the log lacks the state's last entry, the log restarts after that
-    /// entry. `founders` are the cluster's first members, or none if the server joins later.
+    /// entry. `initial_members` are the cluster's first members, or none if the server joins later.
     ///
     /// # Errors
     ///
-    /// The server refuses to start: the disk is damaged, or it belongs to a cluster that began with
+    /// The server refuses to start: the disk is corrupt, or it belongs to a cluster that began with
     /// other members.
     pub(crate) fn recover(
         &mut self,
         node: NodeId,
-        founders: Vec<NodeId>,
-    ) -> Result<(Restored, Machine<Damaged<MemStore>>), String> {
-        let known = self.founders.get_or_insert_with(|| founders.clone());
-        if *known != founders && !planted(Mutant::OtherMembersAccepted) {
-            return Err(format!("the founders were {known:?}"));
+        initial_members: Vec<NodeId>,
+    ) -> Result<(Restored, Machine<Corrupt<MemStore>>), String> {
+        let known = self.initial_members.get_or_insert_with(|| initial_members.clone());
+        if *known != initial_members && !planted(Mutant::OtherMembersAccepted) {
+            return Err(format!("the initial members were {known:?}"));
         }
-        let first_state = Disk { founders: Some(founders), ..Disk::default() }.first_state();
-        if let Some(Damage::Entry(index)) = self.damage
-            && planted(Mutant::DamageCutOff)
+        let first_state = Disk { initial_members: Some(initial_members), ..Disk::default() }.first_state();
+        if let Some(Corruption::Entry(index)) = self.corruption
+            && planted(Mutant::CorruptionCutOff)
         {
             self.log.entries.truncate(index.0.saturating_sub(self.log.trimmed.0.0 + 1) as usize);
-            self.damage = None;
+            self.corruption = None;
         }
         self.read_log(Index(self.log.trimmed.0.0 + 1), Index(u64::MAX), u64::MAX)?;
-        let key = match &self.damage {
-            Some(Damage::Value(key)) => Some(key.clone()),
+        let key = match &self.corruption {
+            Some(Corruption::Value(key)) => Some(key.clone()),
             _ => None,
         };
-        let state = Damaged { pairs: self.state.clone(), key };
+        let state = Corrupt { pairs: self.state.clone(), key };
         let mut machine = Machine::open(state, first_state).map_err(|error| format!("the state: {error}"))?;
         let applied = machine.applied().clone();
         if self.log.term_at(applied.index) != Some(applied.term) {

@@ -1,12 +1,12 @@
 //! Disks that fail, hang or flip bits.
 //!
-//! A server whose disk fails stops at once, and starts again later. A server whose disk is damaged
-//! refuses to start, or stops when it reads the damage.
+//! A server whose disk fails stops at once, and starts again later. A server whose disk is corrupt
+//! refuses to start, or stops when it reads the corruption.
 
 use pontoon_kv::Reader;
 use pontoon_replica::LONG_WRITE_MS_MIN;
 
-use super::{Event, ProcessEvent, World, disk::Damage, label, node::Node, outputs::Job};
+use super::{Event, ProcessEvent, World, disk::Corruption, label, node::Node, outputs::Job};
 use crate::{
     cluster::{Cluster, Server},
     time::{MS, SECOND},
@@ -114,27 +114,27 @@ impl World {
         self.schedule(down, Event::Start(server));
     }
 
-    /// Flips a bit on a disk. A majority of the disks always stays sound.
+    /// Flips a bit on a disk. A majority of the disks always stays healthy.
     pub(super) fn flip_bit(&mut self, server: Server) {
-        if self.nodes[server].disk.damage.is_some() || !self.can_lose(server) {
+        if self.nodes[server].disk.corruption.is_some() || !self.can_lose(server) {
             return;
         }
         let node = &mut self.nodes[server];
-        let Some(damage) = node.disk.flip_bit(&mut node.rng) else { return };
-        trace!(self, "n{}'s disk is damaged: {damage:?}", label(server));
-        if let (Damage::Value(key), Some(process)) = (damage, &mut node.process) {
+        let Some(corruption) = node.disk.flip_bit(&mut node.rng) else { return };
+        trace!(self, "n{}'s disk is corrupt: {corruption:?}", label(server));
+        if let (Corruption::Value(key), Some(process)) = (corruption, &mut node.process) {
             let state = process.machine.store_mut();
-            // If memory has a newer value than the disk, that value hides the damage.
+            // If memory has a newer value than the disk, that value hides the corruption.
             if state.pairs.get(&key).ok() == node.disk.state.get(&key).ok() {
                 state.key = Some(key);
             }
         }
     }
 
-    /// Repairs damaged disks as an operator does: from a copy, or with an empty disk.
+    /// Repairs corrupt disks as an operator does: from a copy, or with an empty disk.
     pub(super) fn repair_disks(&mut self) {
         for server in self.servers() {
-            if self.nodes[server].disk.damage.is_none() || self.nodes[server].is_lost {
+            if self.nodes[server].disk.corruption.is_none() || self.nodes[server].is_lost {
                 continue;
             }
             self.kill(server);
@@ -142,7 +142,7 @@ impl World {
                 self.lose_disk(server);
             } else {
                 trace!(self, "n{}'s disk is repaired", label(server));
-                self.nodes[server].disk.damage = None;
+                self.nodes[server].disk.corruption = None;
             }
         }
     }

@@ -3,11 +3,11 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use pontoon_kv::{Command, FolderId, Index, MemStore, NodeId};
+use pontoon_kv::{Command, DirectoryId, Index, MemStore, NodeId};
 use pontoon_replica::{Answer, Input, Request, Ticket};
 use pontoon_resp::cluster::ShardId;
 
-use super::damage::Damaged;
+use super::corruption::Corrupt;
 use crate::{
     client::Attempt,
     cluster::{ClientId, Server},
@@ -55,7 +55,7 @@ pub(crate) enum Event {
     /// A server starts, unless it runs.
     Start(Server),
     /// A new server with this data directory asks to join the cluster.
-    Join(FolderId),
+    Join(DirectoryId),
     Resume(Server, u64),
     /// The next fault of the plan strikes.
     Fault,
@@ -91,7 +91,7 @@ pub(crate) enum ProcessEvent {
         on_its_own: bool,
     },
     /// The disk has written this state.
-    Flushed(Damaged<MemStore>),
+    Flushed(Corrupt<MemStore>),
     Input(Box<Input>),
     /// Registers a request too late. Only a planted bug causes this event.
     Register(Ticket, super::clients::Waiting),

@@ -61,7 +61,7 @@ pub enum Channel {
     Proxy,
 }
 
-/// The direction of the affected bytes, as the sick server sees it.
+/// The direction of the affected bytes, as the degraded server sees it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Direction {
     Incoming,

@@ -21,7 +21,7 @@ pub(crate) type GroupNumber = usize;
 #[derive(Debug)]
 pub(super) struct Group {
     pub(super) slots: SlotRange,
-    pub(super) founders: Vec<NodeId>,
+    pub(super) initial_members: Vec<NodeId>,
     /// The last entry that the group's log shares with its parent's. 0 in the first group.
     pub(super) cut: Index,
     /// The server of each id that the group has ever given out.
@@ -35,16 +35,16 @@ pub(super) struct Group {
 }
 
 impl Group {
-    pub(super) fn new(founders: Vec<NodeId>) -> Group {
+    pub(super) fn new(initial_members: Vec<NodeId>) -> Group {
         Group {
             slots: SlotRange::ALL,
-            founders: founders.clone(),
+            initial_members: initial_members.clone(),
             cut: Index(0),
-            servers: founders.iter().copied().zip(0..).collect(),
+            servers: initial_members.iter().copied().zip(0..).collect(),
             members: Arc::default(),
             members_index: Index(0),
             lost_disk_at: None,
-            checks: Checks::new(founders),
+            checks: Checks::new(initial_members),
         }
     }
 
@@ -147,16 +147,16 @@ impl World {
             return Ok(());
         };
         let (id, origin) = (record.id, record.origin);
-        let founders: Vec<NodeId> = record.servers.iter().map(|server| server.node).collect();
+        let initial_members: Vec<NodeId> = record.servers.iter().map(|server| server.node).collect();
         let child = Group {
             slots: SlotRange { first: id.0, last },
             cut: origin.cut,
-            servers: founders.iter().map(|node| (*node, parent.servers[node])).collect(),
+            servers: initial_members.iter().map(|node| (*node, parent.servers[node])).collect(),
             members: Arc::default(),
             members_index: origin.cut,
             lost_disk_at: parent.lost_disk_at,
-            checks: parent.checks.for_child(origin.cut, founders.clone()),
-            founders,
+            checks: parent.checks.for_child(origin.cut, initial_members.clone()),
+            initial_members,
         };
         let servers: Vec<Server> = child.servers.values().copied().collect();
         trace!(self, "group {number} has split off group {}, with {}", self.groups.len(), child.slots);

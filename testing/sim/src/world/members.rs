@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use pontoon_kv::{
-    Addresses, Change, ConfState, FolderId, ForSplit, Levels, NodeId, Split,
+    Addresses, Change, ConfState, DirectoryId, ForSplit, Levels, NodeId, Split,
     mutants::{Mutant, planted},
 };
 use pontoon_replica::{
@@ -56,7 +56,7 @@ impl World {
         let lives = |server: &Server| {
             let node = &self.nodes[*server];
             let is_member = node.group == group && !self.groups[group].members.has_removed(node.id);
-            is_member && node.folder != FolderId(0) && !node.is_lost
+            is_member && node.directory != DirectoryId(0) && !node.is_lost
         };
         self.servers().filter(lives).collect()
     }
@@ -89,49 +89,51 @@ impl World {
     }
 
     pub(super) fn begin_join(&mut self, joiner: Joiner) {
-        let folder = FolderId(self.rng.next().into());
+        let directory = DirectoryId(self.rng.next().into());
         trace!(self, "a new server at {} wants to join", joiner.addresses.peer);
-        self.joiners.insert(folder, joiner);
-        self.schedule(0, Event::Join(folder));
+        self.joiners.insert(directory, joiner);
+        self.schedule(0, Event::Join(directory));
     }
 
     /// Has a new server ask a member to add it to the cluster. Starts the server if it has been
     /// added.
-    pub(super) fn on_join(&mut self, folder: FolderId) {
-        let Some(Joiner { group, addresses, for_split }) = self.joiners.get(&folder).cloned() else { return };
+    pub(super) fn on_join(&mut self, directory: DirectoryId) {
+        let Some(Joiner { group, addresses, for_split }) = self.joiners.get(&directory).cloned() else {
+            return;
+        };
         // As with `--shard`, a server that comes too late for its split joins the new shard.
         if let Some(at) = for_split.and_then(|wanted| wanted.at)
             && let Some(child) = self.groups.iter().position(|child| child.slots.first == at)
-            && self.groups[group].members.iter().all(|(_, member)| member.folder != folder)
+            && self.groups[group].members.iter().all(|(_, member)| member.directory != directory)
         {
-            self.joiners.insert(folder, Joiner { group: child, addresses, for_split: None });
-            return self.schedule(0, Event::Join(folder));
+            self.joiners.insert(directory, Joiner { group: child, addresses, for_split: None });
+            return self.schedule(0, Event::Join(directory));
         }
         let contacts = self.running(group);
         if contacts.is_empty() {
-            return self.schedule(JOIN_EVERY_US, Event::Join(folder));
+            return self.schedule(JOIN_EVERY_US, Event::Join(directory));
         }
         let contact = *self.rng.pick(&contacts);
         let members = &self.nodes[contact].running().members;
-        let place = members.iter().find(|(_, member)| member.folder == folder).map(|(node, _)| node);
-        if members.has_removed_folder(folder) {
+        let place = members.iter().find(|(_, member)| member.directory == directory).map(|(node, _)| node);
+        if members.has_removed_directory(directory) {
             // The operator deletes the data directory of the removed server, and starts the server
             // again.
-            self.joiners.remove(&folder);
+            self.joiners.remove(&directory);
             return self.begin_join(Joiner { group, addresses, for_split });
         }
         let Some(place) = place else {
             self.input(
                 contact,
-                Input::Propose(Change::Join { folder, addresses, levels: Levels::KNOWN, for_split }),
+                Input::Propose(Change::Join { directory, addresses, levels: Levels::KNOWN, for_split }),
             );
-            return self.schedule(JOIN_EVERY_US, Event::Join(folder));
+            return self.schedule(JOIN_EVERY_US, Event::Join(directory));
         };
         let server = self.groups[group].servers[&place];
         trace!(self, "the new server at {} is n{}, with the id {place}", addresses.peer, label(server));
-        self.joiners.remove(&folder);
+        self.joiners.remove(&directory);
         let node = &mut self.nodes[server];
-        (node.folder, node.addresses) = (folder, addresses);
+        (node.directory, node.addresses) = (directory, addresses);
         if for_split.is_some() {
             self.set_clock_of_new_server(server);
         }
@@ -182,7 +184,7 @@ impl World {
     pub(super) fn return_disk(&mut self) {
         let may_return = |server: &Server| {
             let node = &self.nodes[*server];
-            node.is_lost && node.disk.damage.is_none() && self.has_room(node.group)
+            node.is_lost && node.disk.corruption.is_none() && self.has_room(node.group)
         };
         if let Some(server) = self.servers().find(may_return) {
             trace!(self, "n{}'s disk returns", label(server));
@@ -208,7 +210,7 @@ impl World {
     /// the newest in the server's log.
     pub fn memberships(&self, server: Server) -> Vec<ConfState> {
         let (node, group) = (&self.nodes[server], self.group_of(server));
-        let founding = ConfState::of_voters(group.founders.iter().copied());
+        let founding = ConfState::of_voters(group.initial_members.iter().copied());
         if node.disk.group != node.group {
             return vec![founding];
         }
@@ -234,7 +236,7 @@ impl World {
         let group = self.group_of(server);
         let is_gone = |voter: &NodeId| {
             let node = &self.nodes[group.servers[voter]];
-            group.servers[voter] == server || node.is_lost || node.disk.damage.is_some()
+            group.servers[voter] == server || node.is_lost || node.disk.corruption.is_some()
         };
         let leaves = |voter: &NodeId| {
             self.nodes[group.servers[voter]].is_removed
@@ -339,7 +341,7 @@ impl World {
             if member.leaving || server.process.is_none() || server.disk.group != group {
                 return Some(format!("n{node} is leaving or down: {member:?}"));
             }
-            if (member.folder, &member.addresses) != (server.folder, &server.addresses) {
+            if (member.directory, &member.addresses) != (server.directory, &server.addresses) {
                 return Some(format!("the record of n{node} is out of date: {member:?}"));
             }
         }

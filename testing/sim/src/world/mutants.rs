@@ -8,13 +8,13 @@ use pontoon_kv::{
 };
 use pontoon_replica::{Answer, Input, Message, MessageKind, NotExecuted, Output, Request, Role, Ticket};
 
-use super::{ProcessEvent, World, clients::Waiting, damage::Damaged, intruder::INTRUDER};
+use super::{ProcessEvent, World, clients::Waiting, corruption::Corrupt, intruder::INTRUDER};
 use crate::{cluster::Server, command::parse, time::MS};
 
 /// First byte of a session record's key (`docs/formats.md`).
 const SESSION: u8 = 1;
 
-type View = <Damaged<MemStore> as Store>::View;
+type View = <Corrupt<MemStore> as Store>::View;
 
 impl World {
     /// Handles a request wrongly if a planted bug says so. Returns whether the request was handled.
@@ -130,7 +130,7 @@ impl World {
         answers
     }
 
-    pub(super) fn alter_flush(&mut self, server: Server, state: Damaged<MemStore>) -> Damaged<MemStore> {
+    pub(super) fn alter_flush(&mut self, server: Server, state: Corrupt<MemStore>) -> Corrupt<MemStore> {
         let node = &mut self.nodes[server];
         let durable = &mut node.disk.state;
         let planted = planted(Mutant::SessionsDurableFirst) && durable.index().0 > 0;
@@ -141,7 +141,7 @@ impl World {
         for (key, record) in sessions(&state.pairs) {
             durable.tamper(key, Some(record));
         }
-        Damaged { pairs: durable.clone(), ..state }
+        Corrupt { pairs: durable.clone(), ..state }
     }
 
     pub(super) fn alter_view(&mut self, server: Server, view: View) -> View {
@@ -150,14 +150,14 @@ impl World {
             for (key, _) in sessions(&state) {
                 state.tamper(key, None);
             }
-            return Damaged { pairs: state.view(), key: None };
+            return Corrupt { pairs: state.view(), key: None };
         }
         let node = &self.nodes[server];
         if planted(Mutant::SnapshotLabelledLater) && node.disk.state.index().0 > 0 {
             let mut state = node.disk.state.clone();
             let label = view.get(layout::APPLIED_KEY).expect("a view in memory is readable");
             state.tamper(Bytes::from_static(layout::APPLIED_KEY), label);
-            return Damaged { pairs: state.view(), key: None };
+            return Corrupt { pairs: state.view(), key: None };
         }
         view
     }
@@ -171,7 +171,7 @@ impl World {
         }
         let process = self.nodes[server].process();
         let pairs = process.take_staged(meta).expect("the snapshot has just arrived");
-        process.machine.replace(Damaged { pairs, key: None }).expect("a snapshot was checked on arrival");
+        process.machine.replace(Corrupt { pairs, key: None }).expect("a snapshot was checked on arrival");
         true
     }
 }

@@ -9,16 +9,16 @@ use std::{
 
 use bytes::Bytes;
 use pontoon_connection::notify::{Notifier, Reporter};
-use pontoon_kv::{Addresses, FolderId, Limits, Machine, MemStore, Members, NodeId, Store};
+use pontoon_kv::{Addresses, DirectoryId, Limits, Machine, MemStore, Members, NodeId, Store};
 use pontoon_replica::{
-    Config, Directory, DiskSpace, Input, Message, Output, Persist, Replica, SnapshotMeta, Status, Ticket,
+    Config, DiskSpace, Input, Message, Output, Persist, Replica, SnapshotMeta, Status, Ticket, Topology,
 };
 use pontoon_swarm::Rng;
 
 use super::{
     Disk, DiskLog, Event, ProcessEvent, Setup, World,
     clients::Waiting,
-    damage::Damaged,
+    corruption::Corrupt,
     disk_faults::{DiskFault, Hang},
     groups::{Group, GroupNumber},
     label,
@@ -42,7 +42,7 @@ pub(crate) struct Node {
     pub(crate) group: GroupNumber,
     pub(crate) disk: Disk,
     /// Id of the data directory. 0 for a joining server that hasn't started yet.
-    pub(crate) folder: FolderId,
+    pub(crate) directory: DirectoryId,
     pub(crate) addresses: Addresses,
     /// Limits that the server gets on its command line.
     pub(crate) limits: Limits,
@@ -75,7 +75,7 @@ pub(crate) struct Node {
 
 pub(crate) struct Process {
     pub(crate) replica: Replica,
-    pub(crate) machine: Machine<Damaged<MemStore>>,
+    pub(crate) machine: Machine<Corrupt<MemStore>>,
     /// The clients that wait for data or messages.
     pub(super) notifier: Notifier,
     /// The messages of the entries that were applied last.
@@ -91,7 +91,7 @@ pub(crate) struct Process {
     pub(crate) is_applying: bool,
     /// The start of the slow write that the apply thread executes.
     pub(crate) slow_write_since: Option<u64>,
-    pub(crate) pinned: BTreeMap<NodeId, (SnapshotMeta, <Damaged<MemStore> as Store>::View)>,
+    pub(crate) pinned: BTreeMap<NodeId, (SnapshotMeta, <Corrupt<MemStore> as Store>::View)>,
     /// Snapshots that arrived and aren't installed yet.
     pub(crate) staged: Vec<(SnapshotMeta, MemStore)>,
     pub(crate) tickets: BTreeMap<Ticket, Waiting>,
@@ -111,9 +111,9 @@ impl fmt::Debug for Process {
 }
 
 impl Node {
-    pub(super) fn founder(setup: &Setup, id: NodeId, rng: Rng) -> Node {
+    pub(super) fn initial_member(setup: &Setup, id: NodeId, rng: Rng) -> Node {
         let mut node = Node::new(setup, 0, id, rng);
-        node.folder = FolderId(node.rng.next().into());
+        node.directory = DirectoryId(node.rng.next().into());
         node.addresses = address(id.0 as usize - 1);
         node
     }
@@ -125,7 +125,7 @@ impl Node {
             id,
             group,
             disk: Disk::new(group),
-            folder: FolderId(0),
+            directory: DirectoryId(0),
             addresses: Addresses::default(),
             limits: setup.config.limits,
             process: None,
@@ -175,8 +175,8 @@ impl Node {
 
 impl Process {
     /// The other shards, by the newest member records.
-    pub(super) fn directory(&self) -> Directory {
-        Directory { members: self.members.clone(), ..self.replica.directory() }
+    pub(super) fn topology(&self) -> Topology {
+        Topology { members: self.members.clone(), ..self.replica.topology() }
     }
 
     /// Drops the snapshots that the core got in this iteration but won't install.
@@ -202,17 +202,18 @@ impl World {
     pub(super) fn boot(&mut self, server: Server) {
         let node = &self.nodes[server];
         let disk_works = node.disk_fault.is_none() && node.hang.is_none() && !node.is_lost;
-        if node.process.is_none() && disk_works && node.folder != FolderId(0) {
-            let founders = if server < self.setup.servers { self.setup.founders() } else { Vec::new() };
-            self.start_with(server, founders);
+        if node.process.is_none() && disk_works && node.directory != DirectoryId(0) {
+            let initial_members =
+                if server < self.setup.servers { self.setup.initial_members() } else { Vec::new() };
+            self.start_with(server, initial_members);
         }
     }
 
     /// Starts a server with these founding members on its command line.
-    pub(super) fn start_with(&mut self, server: Server, founders: Vec<NodeId>) {
+    pub(super) fn start_with(&mut self, server: Server, initial_members: Vec<NodeId>) {
         let (node, seed) = (&mut self.nodes[server], self.rng.next());
         let id = label(server);
-        let (restored, mut machine) = match node.disk.recover(node.id, founders) {
+        let (restored, mut machine) = match node.disk.recover(node.id, initial_members) {
             Ok(recovered) => recovered,
             Err(reason) => {
                 self.counts.add("refused starts", 1);
@@ -224,7 +225,7 @@ impl World {
         trace!(self, "n{id} starts: term {term} state {state} log {trimmed}..{last}");
         let config = Config {
             node: node.id,
-            folder: node.folder,
+            directory: node.directory,
             addresses: node.addresses.clone(),
             seed,
             limits: node.limits,
@@ -256,7 +257,7 @@ impl World {
             next_ticket: 1,
             moves: BTreeMap::new(),
             members: Arc::default(),
-            routes: self.setup.founders().into_iter().zip((0..).map(address)).collect(),
+            routes: self.setup.initial_members().into_iter().zip((0..).map(address)).collect(),
         });
         let (first_tick, space) = (node.rng.below(node.tick_us), node.disk_space);
         let flush = node.rng.within((200 * MS, 3_000 * MS));

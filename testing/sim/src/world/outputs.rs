@@ -9,7 +9,7 @@ use pontoon_replica::{Answer, Input, LogRead, Output, Persist, Read, SnapshotMet
 use pontoon_resp::cluster::ShardId;
 use pontoon_swarm::Rng;
 
-use super::{Event, ProcessEvent, World, damage::Damaged, disk_faults::DiskFault, label};
+use super::{Event, ProcessEvent, World, corruption::Corrupt, disk_faults::DiskFault, label};
 use crate::{
     check::{Violation, check_log_continues},
     cluster::Server,
@@ -157,7 +157,7 @@ impl World {
     pub(super) fn read_log(&mut self, server: Server, low: Index, high: Index, bytes_max: u64) {
         let entries = match self.nodes[server].disk.read_log(low, high, bytes_max) {
             Ok(entries) => entries,
-            Err(damage) => return self.fail_stop(server, &damage),
+            Err(corruption) => return self.fail_stop(server, &corruption),
         };
         let delay = self.scheduling_delay(server);
         let input = Input::LogRead(LogRead { low, entries });
@@ -238,13 +238,14 @@ impl World {
     }
 
     /// Executes reads at once, as if their records were in memory, or leaves them to the reader
-    /// thread. Reads without a key, such as the heartbeats of proxies, never wait for a sick disk.
+    /// thread. Reads without a key, such as the heartbeats of proxies, never wait for a degraded
+    /// disk.
     fn read(&mut self, server: Server, delay: u64, reads: Vec<Read>) {
         let node = &mut self.nodes[server];
         let disk_us = self.gray_faults.state_delay_us(server);
-        let is_sick = node.reads_hang() || disk_us > 0;
+        let is_degraded = node.reads_hang() || disk_us > 0;
         let waits = |command: &Command| {
-            if is_sick { command.keys().next().is_some() } else { delay.is_multiple_of(2) }
+            if is_degraded { command.keys().next().is_some() } else { delay.is_multiple_of(2) }
         };
         let deadlines = reads.iter().map(|read| (read.ticket, read.deadline)).collect();
         let reads = reads.into_iter().map(|read| (read.ticket, read.command));
@@ -298,13 +299,13 @@ impl World {
         self.schedule_in_process(server, delay, ProcessEvent::Flushed(state));
     }
 
-    pub(super) fn on_flushed(&mut self, server: Server, state: Damaged<MemStore>) {
+    pub(super) fn on_flushed(&mut self, server: Server, state: Corrupt<MemStore>) {
         if self.nodes[server].disk_fault.is_some() {
             return self.fail_stop(server, "a flush of the state failed");
         }
-        // A flush doesn't repair damage that came after its start.
+        // A flush doesn't repair corruption that came after its start.
         let key = state.key.clone().or(self.nodes[server].running().machine.store().key.clone());
-        let state = self.alter_flush(server, Damaged { key, ..state });
+        let state = self.alter_flush(server, Corrupt { key, ..state });
         let index = state.pairs.index();
         let disk = &mut self.nodes[server].disk;
         // A snapshot may have been installed in the meantime.
@@ -324,7 +325,7 @@ impl World {
         let pairs = process.take_staged(&meta).expect("a snapshot arrives before its installation");
         let (index, applied) = (meta.index, process.machine.applied().index);
         assert!(index > applied, "the snapshot at {index} is older than the state at {applied}");
-        let state = Damaged { pairs, key: None };
+        let state = Corrupt { pairs, key: None };
         process.machine.replace(state.clone()).expect("a snapshot was checked on arrival");
         assert_eq!(process.machine.applied().index, index, "a snapshot has the announced index");
         let members = process.machine.members().clone();

@@ -7,7 +7,7 @@
 use std::{fmt, mem, sync::Arc};
 
 use pontoon_kv::{
-    Addresses, Change, FolderId, Levels, Members,
+    Addresses, Change, DirectoryId, Levels, Members,
     mutants::{Mutant, planted},
 };
 use pontoon_replica::Input;
@@ -73,9 +73,10 @@ impl World {
             return true;
         }
         let members = &self.nodes[server].running().members;
-        let has_folder = |folder: FolderId| folder == FolderId(0) || folder == self.nodes[peer].folder;
+        let has_directory =
+            |directory: DirectoryId| directory == DirectoryId(0) || directory == self.nodes[peer].directory;
         !members.has_removed(self.node_id(peer))
-            && members.get(self.node_id(peer)).is_none_or(|member| has_folder(member.folder))
+            && members.get(self.node_id(peer)).is_none_or(|member| has_directory(member.directory))
     }
 
     /// Whether a server can open a connection to another server now.
@@ -94,7 +95,7 @@ impl World {
         if self.status(server).is_some_and(|status| status.leader.is_none()) {
             self.ask_contacts(server);
         }
-        let (node, folder) = (self.node_id(server), self.nodes[server].folder);
+        let (node, directory) = (self.node_id(server), self.nodes[server].directory);
         let address = self.nodes[server].addresses.clone();
         for other in self.routed_peers(server) {
             let is_up = self.network.is_up(server, other) && self.network.is_up(other, server);
@@ -111,7 +112,7 @@ impl World {
                 process.routes.insert(node, address.clone());
                 if process.members.get(node).is_some_and(|member| member.addresses != address) {
                     let addresses = address.clone();
-                    let change = Change::Announce { node, folder, addresses, levels: Levels::KNOWN };
+                    let change = Change::Announce { node, directory, addresses, levels: Levels::KNOWN };
                     self.input(other, Input::Propose(change));
                 }
             }

@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use pontoon_kv::{Member, Reader, Refusal, layout::USER_KEY_PREFIX_BYTES};
-use pontoon_replica::{Answer, Directory, Gossip, Input, NotExecuted, Recipient};
+use pontoon_replica::{Answer, Gossip, Input, NotExecuted, Recipient, Topology};
 use pontoon_resp::{
     Reply,
     cluster::{Moved, ShardId, ShardMap, Shards},
@@ -123,7 +123,7 @@ impl World {
         let Answer::NotExecuted(NotExecuted::Refused(Refusal::Moved(slot))) = answer else { return answer };
         self.counts.add("redirects", 1);
         let address =
-            self.nodes[server].running().directory().address_of(slot).unwrap_or_default().to_string();
+            self.nodes[server].running().topology().address_of(slot).unwrap_or_default().to_string();
         Answer::Reply(Reply::Error(Moved { slot, address }.to_string().into()))
     }
 
@@ -138,13 +138,13 @@ impl World {
             let unowned = self.unowned_keys(*server);
             ensure!(unowned.is_empty(), "no unowned key stays", "n{} has {unowned:?}", label(*server));
         }
-        self.check_definitions(members)?;
+        self.check_metadata(members)?;
         let outdated =
             |world: &World| members.iter().copied().find(|server| !world.knows_all_shards(*server));
         wait_until(self, MAPS_AGREE_WITHIN_US, |world| outdated(world).is_none())?;
         outdated(self).map_or(Ok(()), |server| {
             let details =
-                format!("n{} has {:?}", label(server), shards_in(&self.nodes[server].running().directory()));
+                format!("n{} has {:?}", label(server), shards_in(&self.nodes[server].running().topology()));
             Err(Violation::new("all servers learn the map", details))
         })
     }
@@ -175,14 +175,14 @@ impl World {
 }
 
 /// The reply to `PONTOON SHARDS`.
-pub(super) fn shards_in(directory: &Directory) -> Shards {
-    let (own, mut map) = (directory.members.slots.shard(), ShardMap::default());
-    let members = directory.members.iter().filter(|(_, member)| serves_clients(member));
+pub(super) fn shards_in(topology: &Topology) -> Shards {
+    let (own, mut map) = (topology.members.slots.shard(), ShardMap::default());
+    let members = topology.members.iter().filter(|(_, member)| serves_clients(member));
     map.insert(own, members.map(|(_, member)| member.addresses.client.clone()).collect());
-    for (shard, servers) in directory.others() {
+    for (shard, servers) in topology.others() {
         map.insert(shard, servers.iter().map(|server| server.addresses.client.clone()).collect());
     }
-    map.set_pins(directory.members.pins);
+    map.set_pins(topology.members.pins);
     Shards { own, map }
 }
 

@@ -198,7 +198,7 @@ impl World {
         for (group, at) in targets.clone() {
             self.advance_split(group, at);
         }
-        self.change_definitions();
+        self.change_metadata();
         self.schedule(pause, Event::Split(SplitEvent::Step));
     }
 

@@ -7,14 +7,14 @@ use pontoon_kv::Reply;
 
 use super::{Call, Expected, NoReply, Value, add, bytes, count, flag, is, items, parse, text, texts};
 
-/// The value and the deadline in ms of each field.
+/// The value and the expiry in ms of each field.
 type Hash = BTreeMap<Bytes, (Bytes, Option<u64>)>;
 
 impl Call<'_> {
     pub(super) fn hash_command(&mut self) -> Expected {
         let (name, args, reply) = (self.name, self.args, self.reply);
         if name.contains("expire") || name.ends_with("ttl") || name.ends_with("ex") || name == "hpersist" {
-            return self.deadline_command();
+            return self.expiry_command();
         }
         let hash = self.hash()?;
         let len = hash.len();
@@ -62,17 +62,17 @@ impl Call<'_> {
     }
 
     /// Commands of the form `key options... FIELDS count field...`.
-    fn deadline_command(&mut self) -> Expected {
+    fn expiry_command(&mut self) -> Expected {
         let (name, args, now_ms) = (self.name, self.args, self.now_ms);
         let at = 1 + args[1..].iter().position(|arg| is(arg, "FIELDS")).ok_or(NoReply::NoOpinion)?;
         let (options, fields) = (&args[1..at], &args[at + 2..]);
         let has = |name: &str| options.iter().any(|option| is(option, name));
-        let deadline = match name {
-            "hexpire" => Some(self.deadline("ex", &args[1])?),
-            "hpexpire" => Some(self.deadline("px", &args[1])?),
-            "hexpireat" => Some(self.deadline("exat", &args[1])?),
-            "hpexpireat" => Some(self.deadline("pxat", &args[1])?),
-            _ => self.deadline_in(options)?,
+        let expiry = match name {
+            "hexpire" => Some(self.expiry("ex", &args[1])?),
+            "hpexpire" => Some(self.expiry("px", &args[1])?),
+            "hexpireat" => Some(self.expiry("exat", &args[1])?),
+            "hpexpireat" => Some(self.expiry("pxat", &args[1])?),
+            _ => self.expiry_in(options)?,
         };
         let hash = self.hash()?;
         if name == "hsetex" {
@@ -86,7 +86,7 @@ impl Call<'_> {
             }
             for [field, value] in pairs {
                 let kept = hash.get(field).and_then(|(_, old)| old.filter(|_| has("KEEPTTL")));
-                hash.insert(field.clone(), (value.clone(), deadline.or(kept)));
+                hash.insert(field.clone(), (value.clone(), expiry.or(kept)));
             }
             return Ok(flag(true));
         }
@@ -96,9 +96,9 @@ impl Call<'_> {
             else {
                 return if name == "hgetex" { Reply::Nil } else { Reply::Integer(-2) };
             };
-            Reply::Integer(match (name, *old, deadline) {
+            Reply::Integer(match (name, *old, expiry) {
                 ("hgetex", ..) => {
-                    *old = deadline.or(old.filter(|_| !has("PERSIST")));
+                    *old = expiry.or(old.filter(|_| !has("PERSIST")));
                     return text(Some(value));
                 }
                 (_, None, Some(_)) if has("XX") || has("GT") => 0,

@@ -1,4 +1,4 @@
-//! Commands on keys of any type, on their deadlines, and on databases.
+//! Commands on keys of any type, on their expiries, and on databases.
 
 use pontoon_kv::Reply;
 
@@ -33,13 +33,13 @@ impl Call<'_> {
                 Reply::Ok
             }
             ("pexpire", [key, ms]) => {
-                let deadline_ms = now_ms + parse::<u64>(ms)?;
-                flag(keys.get_mut(key).map(|key| key.deadline_ms = Some(deadline_ms)).is_some())
+                let expiry_ms = now_ms + parse::<u64>(ms)?;
+                flag(keys.get_mut(key).map(|key| key.expiry_ms = Some(expiry_ms)).is_some())
             }
-            ("persist", [key]) => flag(keys.get_mut(key).and_then(|key| key.deadline_ms.take()).is_some()),
+            ("persist", [key]) => flag(keys.get_mut(key).and_then(|key| key.expiry_ms.take()).is_some()),
             ("pttl", [key]) => {
-                let left = |deadline_ms: Option<u64>| deadline_ms.map_or(-1, |ms| (ms - now_ms) as i64);
-                Reply::Integer(keys.get(key).map_or(-2, |key| left(key.deadline_ms)))
+                let left = |expiry_ms: Option<u64>| expiry_ms.map_or(-1, |ms| (ms - now_ms) as i64);
+                Reply::Integer(keys.get(key).map_or(-2, |key| left(key.expiry_ms)))
             }
             ("dbsize", []) => {
                 let len = keys.len();

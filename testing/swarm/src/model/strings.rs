@@ -103,8 +103,8 @@ impl Call<'_> {
         let number = |name, usual| self.option(1, name).map_or(Ok(usual), |rest| parse::<i64>(&rest[0]));
         let (delta, min, max) =
             (number("BYINT", 1)?, number("LBOUND", i64::MIN)?, number("UBOUND", i64::MAX)?);
-        let (deadline_ms, keeps) = (self.deadline_in(&self.args[1..])?, self.has(1, "ENX"));
-        if min > max || keeps && deadline_ms.is_none() {
+        let (expiry_ms, keeps) = (self.expiry_in(&self.args[1..])?, self.has(1, "ENX"));
+        if min > max || keeps && expiry_ms.is_none() {
             return Err(NoReply::Error);
         }
         let old = add(self.string(key)?.as_deref(), 0)?;
@@ -113,11 +113,9 @@ impl Call<'_> {
             return Ok(Reply::Array(vec![Reply::Integer(old), Reply::Integer(0)]));
         }
         let change = new.checked_sub(old).ok_or(NoReply::Error)?;
-        let (persists, old_ms) =
-            (self.has(1, "PERSIST"), self.keys().get(key).and_then(|key| key.deadline_ms));
-        let deadline_ms =
-            if keeps { old_ms.or(deadline_ms) } else { deadline_ms.or(old_ms.filter(|_| !persists)) };
-        self.keys().insert(key.clone(), Key { value: Value::String(new.to_string().into()), deadline_ms });
+        let (persists, old_ms) = (self.has(1, "PERSIST"), self.keys().get(key).and_then(|key| key.expiry_ms));
+        let expiry_ms = if keeps { old_ms.or(expiry_ms) } else { expiry_ms.or(old_ms.filter(|_| !persists)) };
+        self.keys().insert(key.clone(), Key { value: Value::String(new.to_string().into()), expiry_ms });
         Ok(Reply::Array(vec![Reply::Integer(new), Reply::Integer(change)]))
     }
 
@@ -135,12 +133,12 @@ impl Call<'_> {
         Ok((self.string(key)?.as_ref() == Some(value)) == is(option, "IFEQ"))
     }
 
-    /// Sets a key, with the deadline that the options name.
+    /// Sets a key, with the expiry that the options name.
     fn store(&mut self, key: &Bytes, value: &Bytes, options: &[Bytes]) -> Result<(), NoReply> {
         let keeps = options.iter().any(|option| is(option, "KEEPTTL"));
-        let kept_ms = self.keys().get(key).and_then(|key| key.deadline_ms.filter(|_| keeps));
-        let deadline_ms = self.deadline_in(options)?.or(kept_ms);
-        self.keys().insert(key.clone(), Key { value: Value::String(value.clone()), deadline_ms });
+        let kept_ms = self.keys().get(key).and_then(|key| key.expiry_ms.filter(|_| keeps));
+        let expiry_ms = self.expiry_in(options)?.or(kept_ms);
+        self.keys().insert(key.clone(), Key { value: Value::String(value.clone()), expiry_ms });
         Ok(())
     }
 
@@ -152,7 +150,7 @@ impl Call<'_> {
         }
     }
 
-    /// Sets a key, and keeps its deadline. Returns the value's length.
+    /// Sets a key, and keeps its expiry. Returns the value's length.
     fn update(&mut self, key: &Bytes, value: Vec<u8>) -> usize {
         let len = value.len();
         *self.value(key, Value::String(Bytes::new())) = Value::String(value.into());

@@ -10,13 +10,13 @@ use super::{State, bytes, items, parse, streams::Stream};
 #[derive(Debug, Clone, PartialEq)]
 pub(super) struct Key {
     pub(super) value: Value,
-    pub(super) deadline_ms: Option<u64>,
+    pub(super) expiry_ms: Option<u64>,
 }
 
 #[derive(Debug, Clone, PartialEq)]
 pub(super) enum Value {
     String(Bytes),
-    /// The value and the deadline in ms of each field.
+    /// The value and the expiry in ms of each field.
     Hash(BTreeMap<Bytes, (Bytes, Option<u64>)>),
     List(Vec<Bytes>),
     Set(BTreeSet<Bytes>),
@@ -85,9 +85,7 @@ impl Key {
                 words.extend(pairs.iter().map(|(field, _)| field.clone()));
                 let times = state(&Command::parse(database, &words).unwrap());
                 let fields = pairs.into_iter().zip(items(&times));
-                Value::Hash(
-                    fields.map(|((field, value), time)| (field, (value, deadline_ms(time)))).collect(),
-                )
+                Value::Hash(fields.map(|((field, value), time)| (field, (value, expiry_ms(time)))).collect())
             }
             "list" => Value::List(items(&read("LRANGE key 0 -1")).iter().map(bytes).cloned().collect()),
             "set" => Value::Set(scan("SSCAN").into_iter().collect()),
@@ -98,20 +96,20 @@ impl Key {
             "ReJSON-RL" => Value::Json(parse(bytes(&read("JSON.GET key"))).unwrap()),
             _ => Value::Stream(Stream::of_info(&read("XINFO STREAM key FULL COUNT 0"))),
         };
-        Some(Key { value, deadline_ms: deadline_ms(&read("PEXPIRETIME key")) })
+        Some(Key { value, expiry_ms: expiry_ms(&read("PEXPIRETIME key")) })
     }
 
     /// Removes expired fields. Returns whether the key still exists.
     pub(super) fn survives(&mut self, now_ms: u64) -> bool {
-        let stays = |deadline_ms: Option<u64>| deadline_ms.is_none_or(|deadline| deadline > now_ms);
+        let stays = |expiry_ms: Option<u64>| expiry_ms.is_none_or(|expiry| expiry > now_ms);
         if let Value::Hash(hash) = &mut self.value {
-            hash.retain(|_, (_, deadline_ms)| stays(*deadline_ms));
+            hash.retain(|_, (_, expiry_ms)| stays(*expiry_ms));
         }
-        stays(self.deadline_ms) && !self.value.is_empty()
+        stays(self.expiry_ms) && !self.value.is_empty()
     }
 }
 
-fn deadline_ms(reply: &Reply) -> Option<u64> {
-    let Reply::Integer(time @ -1..) = reply else { panic!("{reply:?} is no deadline") };
+fn expiry_ms(reply: &Reply) -> Option<u64> {
+    let Reply::Integer(time @ -1..) = reply else { panic!("{reply:?} is no expiry") };
     u64::try_from(*time).ok()
 }

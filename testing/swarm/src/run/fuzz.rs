@@ -58,7 +58,7 @@ pub fn command(data: &[u8]) {
 /// Restores a payload with these bytes and a valid checksum. Then uses the bytes as a HyperLogLog,
 /// and reads them as a snapshot file.
 ///
-/// - A restored value is sound, and survives another `DUMP` and `RESTORE`.
+/// - A restored value is valid, and survives another `DUMP` and `RESTORE`.
 /// - A HyperLogLog and its copy have the same estimate.
 pub fn redis_value(data: &[u8]) {
     let run = &mut Run::new(Shape::draw(0, Target::Fuzzer));
@@ -174,7 +174,7 @@ fn check(run: &mut Run, command: &Command, write: impl FnOnce(&mut Run, &Command
 }
 
 fn reopen(store: &MemStore) -> Machine<MemStore> {
-    Machine::open(store.clone(), Applied::default()).expect("a sound state can be opened")
+    Machine::open(store.clone(), Applied::default()).expect("a valid state can be opened")
 }
 
 /// Whether the reply to the command doesn't depend on random numbers.

@@ -35,7 +35,7 @@ pub(super) struct MemberList {
 struct Row {
     id: i64,
     is_for_split: bool,
-    /// The address for clients. A founder has none until it has announced one.
+    /// The address for clients. An initial member has none until it has announced one.
     name: Option<String>,
 }
 

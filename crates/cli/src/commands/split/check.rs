@@ -1,7 +1,7 @@
 //! The checks before a split, which can't be undone.
 //!
 //! Only a proxy or an archiver can tell whether it reaches a server, and trusts its certificate. So
-//! they visit the servers that wait for a split, and each server lists its visitors.
+//! they visit the servers that wait for a split, and each server lists its companions.
 
 use std::{
     collections::BTreeSet,
@@ -41,8 +41,8 @@ pub(super) fn run(shard: &Shard, at: Slot, args: &SplitArgs, deadline: Instant) 
     let show = |reason: &str| progress.note(reason);
     let soon = || deadline.min(Instant::now() + VISITS_TIMEOUT);
     // A new server takes no clients while it copies the data, which may take hours.
-    let visitors = wait_until(if args.check { soon() } else { deadline }, show, || log_in(shard))
-        .and_then(|_| wait_until(soon(), show, || check_visitors(shard)))
+    let companions = wait_until(if args.check { soon() } else { deadline }, show, || log_in(shard))
+        .and_then(|_| wait_until(soon(), show, || check_companions(shard)))
         .map_err(|unmet| unmet.into_failure(|reason| format!("nothing was done, because {reason}")))?;
     drop(progress);
     // The shard may have changed during the wait.
@@ -51,7 +51,7 @@ pub(super) fn run(shard: &Shard, at: Slot, args: &SplitArgs, deadline: Instant) 
         output::print_line(format_args!(
             "ready to split shard {} at slot {at}; logged in at each new server: this command{}",
             shard.id(),
-            visitors.iter().map(|visitor| format!(", {visitor}")).collect::<String>()
+            companions.iter().map(|companion| format!(", {companion}")).collect::<String>()
         ));
     }
     Ok(())
@@ -98,19 +98,20 @@ fn log_in(shard: &Shard) -> Result<Vec<(String, ServerStatus)>, Unmet> {
 }
 
 /// Returns the proxies and the archiver of the shard, if each new server has seen them, too.
-pub(super) fn check_visitors(shard: &Shard) -> Result<BTreeSet<String>, Unmet> {
+pub(super) fn check_companions(shard: &Shard) -> Result<BTreeSet<String>, Unmet> {
     let old = ask_all(shard.servers.clone(), &shard.access);
     if answers(&old).next().is_none() {
         return Err(Unmet::Because("no server of the shard answers: see `pontoon status`".to_string()));
     }
-    let visitors: BTreeSet<String> = answers(&old).flat_map(|(_, status)| status.visitors.clone()).collect();
+    let companions: BTreeSet<String> =
+        answers(&old).flat_map(|(_, status)| status.companions.clone()).collect();
     for (address, new) in log_in(shard)? {
-        if let Some(missing) = visitors.iter().find(|visitor| !new.visitors.contains(visitor)) {
+        if let Some(missing) = companions.iter().find(|companion| !new.companions.contains(companion)) {
             return Err(Unmet::Because(format!(
                 "{missing} hasn't logged in at the new server {address}: let it reach that address and trust that \
                  server's certificate, and give a proxy's user +pontoon|members. --skip-logins splits anyway"
             )));
         }
     }
-    Ok(visitors)
+    Ok(companions)
 }

@@ -95,7 +95,7 @@ fn cells((server, status): &Row, leader: Option<&ServerStatus>) -> Vec<String> {
             status.log_bytes.to_string(),
             status.sessions.to_string(),
             status.waiting.to_string(),
-            status.program_version.clone(),
+            status.binary_version.clone(),
         ],
     }
 }

@@ -7,9 +7,9 @@ fn status(node_id: u64, role: Role, term: u64) -> ServerStatus {
     ServerStatus {
         cluster_name: "orders".to_string(),
         cluster_id: Some("0123456789abcdef".to_string()),
-        founders: vec![1, 2, 3],
+        initial_members: vec![1, 2, 3],
         node_id,
-        folder_id: format!("f{node_id}"),
+        directory_id: format!("f{node_id}"),
         role,
         term,
         commit_index: 9,
@@ -18,7 +18,7 @@ fn status(node_id: u64, role: Role, term: u64) -> ServerStatus {
         trimmed_index: 3,
         log_bytes: 4096,
         sessions: 2,
-        program_version: "0.1.0".to_string(),
+        binary_version: "0.1.0".to_string(),
         feature_level: 1,
         members: (1..=3)
             .map(|id| Member { id, client: format!("127.0.0.1:700{id}"), ..Member::default() })
@@ -60,8 +60,8 @@ fn an_upgrade_that_is_due_is_named() {
 fn servers_of_different_clusters_are_noticed() {
     let row = |server: &str, info| (server.to_string(), Ok(info));
     let one = status(1, Role::Leader, 2);
-    let own = ServerStatus { folder_id: "other".to_string(), ..one.clone() };
-    let restored = ServerStatus { founders: vec![4], ..status(4, Role::Leader, 3) };
+    let own = ServerStatus { directory_id: "other".to_string(), ..one.clone() };
+    let restored = ServerStatus { initial_members: vec![4], ..status(4, Role::Leader, 3) };
     let foreign = ServerStatus { cluster_name: "jobs".to_string(), ..status(2, Role::Follower, 2) };
     let twin = ServerStatus { cluster_id: Some("f".repeat(16)), ..status(2, Role::Follower, 2) };
     for other in [own, restored, foreign, twin] {
@@ -72,7 +72,7 @@ fn servers_of_different_clusters_are_noticed() {
     assert_eq!(conflict(&alias), None);
     let upper = ServerStatus {
         slots: "8192-16383".parse().unwrap(),
-        founders: vec![4],
+        initial_members: vec![4],
         ..status(4, Role::Leader, 3)
     };
     assert_eq!(conflict(&[row("a:1", status(1, Role::Leader, 2)), row("b:1", upper)]), None);

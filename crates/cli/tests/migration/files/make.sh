@@ -2,12 +2,12 @@
 # Writes the RDB file of a version that the tests don't install: make.sh REDIS-SERVER FILE
 # Older versions refuse some of these commands.
 set -euo pipefail
-folder=$(mktemp -d)
-"$1" --port 0 --unixsocket "$folder/socket" --dir "$folder" --save '' --maxmemory-policy allkeys-lfu >/dev/null &
-trap 'kill $!; wait; rm -r "$folder"' EXIT
-for _ in {1..100}; do [ -S "$folder/socket" ] || sleep 0.1; done
+directory=$(mktemp -d)
+"$1" --port 0 --unixsocket "$directory/socket" --dir "$directory" --save '' --maxmemory-policy allkeys-lfu >/dev/null &
+trap 'kill $!; wait; rm -r "$directory"' EXIT
+for _ in {1..100}; do [ -S "$directory/socket" ] || sleep 0.1; done
 long=$(printf 'x%.0s' {1..100})
-redis-cli -s "$folder/socket" >/dev/null <<END
+redis-cli -s "$directory/socket" >/dev/null <<END
 SET string $long PXAT 33177117420000
 SET 7 -70000
 RPUSH list a 1 -300
@@ -27,4 +27,4 @@ SELECT 15
 SET last key
 SAVE
 END
-cp "$folder/dump.rdb" "$2"
+cp "$directory/dump.rdb" "$2"

@@ -14,7 +14,7 @@ use crate::{
 static CRC64: Crc<u64, Table<16>> = Crc::<u64, Table<16>>::new(&CRC_64_REDIS);
 
 /// Opcodes of the file.
-const DEADLINE: u8 = 0xfc;
+const EXPIRY: u8 = 0xfc;
 const SELECT: u8 = 0xfe;
 const END: u8 = 0xff;
 
@@ -25,7 +25,7 @@ const FOOTER_BYTES: usize = 10;
 const BATCH_KEYS_MAX: usize = 20_000;
 const BATCH_KEY_BYTES_MAX: usize = 16 << 20;
 
-/// The server that will load the file. No format with deadlines of fields suits both Redis and
+/// The server that will load the file. No format with expiries of fields suits both Redis and
 /// Valkey.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Target {
@@ -37,8 +37,8 @@ pub enum Target {
 /// A feature of a value that the target can't hold. The file has the value without it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Loss {
-    /// Fields of a hash lose their deadlines, and stay forever.
-    FieldDeadlines,
+    /// Fields of a hash lose their expiries, and stay forever.
+    FieldExpiries,
     /// Entries that `XNACK` has released belong to the consumer with the empty name.
     ReleasedEntries,
     /// A stream loses its idempotent ids and their settings.
@@ -60,8 +60,8 @@ pub enum Error {
     /// [`Sink::write`] has returned `false`.
     #[error("the file can't be written")]
     Sink,
-    #[error("the key \"{}\" in database {database} is damaged ({reason})", key.escape_ascii())]
-    DamagedKey { database: Database, key: Bytes, reason: String },
+    #[error("the key \"{}\" in database {database} is corrupt ({reason})", key.escape_ascii())]
+    CorruptKey { database: Database, key: Bytes, reason: String },
     #[error("the shards have different functions: `pontoon doctor` names them")]
     FunctionsDiffer,
     #[error("the state can't be read: {0}")]
@@ -104,7 +104,7 @@ pub fn write(states: &[&dyn Reader], target: Target, sink: &mut dyn Sink) -> Res
             }
             (Reply::Bytes(payload), Some(first)) if payload == first => {}
             (Reply::Bytes(_), Some(_)) => return Err(Error::FunctionsDiffer),
-            (reply, _) => return Err(StoreError::Damaged(format!("the functions are {reply:?}")).into()),
+            (reply, _) => return Err(StoreError::Corrupt(format!("the functions are {reply:?}")).into()),
         }
         let mut call = Call::on_view(&command, &context, &mut budget, state);
         for database in Database::all() {
@@ -126,8 +126,8 @@ fn put_database(call: &mut Call, out: &mut Output, database: Database) -> Result
     loop {
         for (key, head) in batch {
             put_key(call, out, &key, &head).map_err(|failure| match failure {
-                Failure::Store(StoreError::Damaged(reason)) => {
-                    Error::DamagedKey { database, key: key.clone(), reason }
+                Failure::Store(StoreError::Corrupt(reason)) => {
+                    Error::CorruptKey { database, key: key.clone(), reason }
                 }
                 failure => failure.into(),
             })?;
@@ -160,12 +160,12 @@ fn next_batch(call: &mut Call, database: Database, from: ScanPosition) -> Result
 }
 
 fn put_key(call: &mut Call, out: &mut Output, key: &[u8], head: &Head) -> Result<(), Failure> {
-    if head.is_damaged {
-        return Err(StoreError::Damaged(Head::DAMAGED.to_owned()).into());
+    if head.is_corrupt {
+        return Err(StoreError::Corrupt(Head::CORRUPT.to_owned()).into());
     }
-    if let Some(deadline) = head.deadline {
-        out.bytes.push(DEADLINE);
-        out.bytes.extend(call.clock().unix_ms(deadline).to_le_bytes());
+    if let Some(expiry) = head.expiry {
+        out.bytes.push(EXPIRY);
+        out.bytes.extend(call.clock().unix_ms(expiry).to_le_bytes());
     }
     out.put_value(call, Some(key), &head.value)
 }

@@ -20,12 +20,12 @@ const SET: u8 = 2;
 const HASH: u8 = 4;
 const SORTED_SET: u8 = 5;
 const HASH_OF_VALKEY: u8 = 22;
-const HASH_WITH_DEADLINES: u8 = 24;
+const HASH_WITH_EXPIRIES: u8 = 24;
 
 /// An export hands its bytes to the sink once it has this many.
 const PIECE_BYTES: usize = 1 << 20;
-/// The latest deadline of a field that Redis loads, in Unix ms.
-const FIELD_DEADLINE_MS_MAX: u64 = (1 << 48) - 1;
+/// The latest expiry of a field that Redis loads, in Unix ms.
+const FIELD_EXPIRY_MS_MAX: u64 = (1 << 48) - 1;
 
 /// Returns the type and the bytes of a value, in the oldest format that loses nothing.
 pub(super) fn payload(call: &mut Call, value: &Value) -> Result<Vec<u8>, Failure> {
@@ -204,34 +204,34 @@ impl<'a> Output<'a> {
         collection: &Collection,
     ) -> Result<(), Failure> {
         let (hash, clock) = (Hash::open(collection)?, call.clock());
-        let earliest = collection.field_deadlines().map(|deadlines| clock.unix_ms(deadlines.first));
-        let (type_of_value, deadline_ms_max) = match self.target() {
+        let earliest = collection.field_expiries().map(|expiries| clock.unix_ms(expiries.first));
+        let (type_of_value, expiry_ms_max) = match self.target() {
             _ if earliest.is_none() => (HASH, 0),
-            None => (HASH_WITH_DEADLINES, u64::MAX),
+            None => (HASH_WITH_EXPIRIES, u64::MAX),
             Some(Target::Redis70) => (HASH, 0),
-            Some(Target::Redis88) => (HASH_WITH_DEADLINES, FIELD_DEADLINE_MS_MAX),
+            Some(Target::Redis88) => (HASH_WITH_EXPIRIES, FIELD_EXPIRY_MS_MAX),
             Some(Target::Valkey9) => (HASH_OF_VALKEY, u64::MAX),
         };
-        let earliest = earliest.unwrap_or_default().min(deadline_ms_max);
+        let earliest = earliest.unwrap_or_default().min(expiry_ms_max);
         self.begin(call, type_of_value, key)?;
-        if type_of_value == HASH_WITH_DEADLINES {
+        if type_of_value == HASH_WITH_EXPIRIES {
             self.bytes.extend(earliest.to_le_bytes());
         }
         self.put_length(hash.len(call)?);
         hash.visit(call, &mut |call, entry| {
-            let deadline = entry.deadline.map(|deadline| clock.unix_ms(deadline));
-            if deadline.is_some_and(|ms| ms > deadline_ms_max) {
-                self.lose(Loss::FieldDeadlines);
+            let expiry = entry.expiry.map(|expiry| clock.unix_ms(expiry));
+            if expiry.is_some_and(|ms| ms > expiry_ms_max) {
+                self.lose(Loss::FieldExpiries);
             }
-            let deadline = deadline.filter(|ms| *ms <= deadline_ms_max);
-            if type_of_value == HASH_WITH_DEADLINES {
-                self.put_length(deadline.map_or(0, |ms| ms.saturating_sub(earliest) + 1));
+            let expiry = expiry.filter(|ms| *ms <= expiry_ms_max);
+            if type_of_value == HASH_WITH_EXPIRIES {
+                self.put_length(expiry.map_or(0, |ms| ms.saturating_sub(earliest) + 1));
             }
             let (field, value) = hash.pair(call, entry)?;
             self.put_text(call, &field)?;
             self.put_text(call, &value)?;
             if type_of_value == HASH_OF_VALKEY {
-                self.bytes.extend(deadline.map_or(-1, u64::cast_signed).to_le_bytes());
+                self.bytes.extend(expiry.map_or(-1, u64::cast_signed).to_le_bytes());
             }
             Ok(true)
         })

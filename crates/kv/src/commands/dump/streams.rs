@@ -41,7 +41,7 @@ pub(crate) struct StreamAppender {
 
 impl StreamRestorer {
     pub(super) fn add(&mut self, call: &mut Call, part: StreamPart) -> Result<(), Failure> {
-        ensure(part.is_sound_after(&mut self.last_id))?;
+        ensure(part.is_valid_after(&mut self.last_id))?;
         match part {
             StreamPart::Entry { id, fields } => self.builder.add_entry(call, StreamId(id), &fields)?,
             StreamPart::History { len, last_id, max_deleted_id, entries_added } => {
@@ -116,7 +116,7 @@ impl StreamAppender {
 
     pub(crate) fn add(&mut self, call: &mut Call, part: StreamPart) -> Result<(), Failure> {
         let mut last_id = self.stream.history.last_id.0;
-        ensure(part.is_sound_after(&mut last_id))?;
+        ensure(part.is_valid_after(&mut last_id))?;
         match part {
             StreamPart::Entry { id, fields } => self.stream.add(call, StreamId(id), &fields),
             StreamPart::History { last_id, max_deleted_id, entries_added, .. } => {
@@ -176,8 +176,8 @@ impl StreamAppender {
     }
 }
 
-fn ensure(is_sound: bool) -> Result<(), Failure> {
-    if is_sound { Ok(()) } else { Err(BAD_FORMAT.into()) }
+fn ensure(is_valid: bool) -> Result<(), Failure> {
+    if is_valid { Ok(()) } else { Err(BAD_FORMAT.into()) }
 }
 
 /// Converts the number of entries that a group has read. Before Redis 7.0, payloads have none.

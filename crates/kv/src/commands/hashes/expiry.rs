@@ -1,4 +1,4 @@
-//! Commands that read or change the deadlines of a hash's fields.
+//! Commands that read or change the expiries of a hash's fields.
 //!
 //! Their arguments and errors are those of Redis 8.8. `HSETEX` also takes Valkey's `NX` and `XX`.
 
@@ -44,12 +44,12 @@ pub(crate) const SPECS: &[Spec] = &[
         .summary("Sets fields, on a condition and with a TTL if you like"),
 ];
 
-/// The latest deadline that a command may give a field, in Unix milliseconds.
+/// The latest expiry that a command may give a field, in Unix milliseconds.
 const UNIX_MS_MAX: u64 = (1 << 46) - 1;
 
 // Replies for a single field.
 const NO_FIELD: Reply = Reply::Integer(-2);
-const NO_DEADLINE: Reply = Reply::Integer(-1);
+const NO_EXPIRY: Reply = Reply::Integer(-1);
 const REFUSED: Reply = Reply::Integer(0);
 const CHANGED: Reply = Reply::Integer(1);
 const REMOVED: Reply = Reply::Integer(2);
@@ -61,23 +61,23 @@ const NO_FIELDS: CommandError = CommandError::new("ERR missing FIELDS argument")
 /// that takes the same kind of time.
 fn expire(call: &mut Call, unit: &str) -> Result<Reply, Failure> {
     let (opened, mut hash) = open(call)?;
-    let deadline = parse_deadline(call, unit, &call.args()[1])?;
+    let expiry = parse_expiry(call, unit, &call.args()[1])?;
     let (condition, fields) = parse_expire(call.options(2))?;
     let (mut replies, mut event) = (Vec::with_capacity(fields.len()), None);
     for field in fields {
         let holds = |old: Option<ClusterTime>| match condition.as_deref() {
             Some("nx") => old.is_none(),
             Some("xx") => old.is_some(),
-            Some("gt") => old.is_some_and(|old| deadline > old),
-            Some(_) => old.is_none_or(|old| deadline < old),
+            Some("gt") => old.is_some_and(|old| expiry > old),
+            Some(_) => old.is_none_or(|old| expiry < old),
             None => true,
         };
         replies.push(match hash.find(call, field)? {
             None => NO_FIELD,
-            Some(entry) if !holds(entry.deadline) => REFUSED,
+            Some(entry) if !holds(entry.expiry) => REFUSED,
             Some(entry) => {
-                event = Some(change(call, &mut hash, field, entry, Some(deadline))?);
-                if deadline <= call.expired_until() { REMOVED } else { CHANGED }
+                event = Some(change(call, &mut hash, field, entry, Some(expiry))?);
+                if expiry <= call.expired_until() { REMOVED } else { CHANGED }
             }
         });
     }
@@ -114,18 +114,17 @@ fn parse_expire(mut options: Options<'_>) -> Result<(Option<Word>, &[Bytes]), Co
     }
 }
 
-/// Replies with a time for each field. `compute` derives it from the field's deadline in Unix time
+/// Replies with a time for each field. `compute` derives it from the field's expiry in Unix time
 /// and its time to live, both in milliseconds.
 fn times(call: &mut Call, compute: fn(u64, u64) -> u64) -> Result<Reply, Failure> {
     let (hash, mut replies) = (load(call)?, Vec::new());
     for field in counted_fields(call)? {
-        replies.push(match hash.find(call, field)?.map(|entry| entry.deadline) {
+        replies.push(match hash.find(call, field)?.map(|entry| entry.expiry) {
             None => NO_FIELD,
-            Some(None) => NO_DEADLINE,
-            Some(Some(deadline)) => Reply::length(compute(
-                call.clock().unix_ms(deadline),
-                deadline.0.saturating_sub(call.now().0),
-            )),
+            Some(None) => NO_EXPIRY,
+            Some(Some(expiry)) => {
+                Reply::length(compute(call.clock().unix_ms(expiry), expiry.0.saturating_sub(call.now().0)))
+            }
         });
     }
     Ok(Reply::Array(replies))
@@ -138,7 +137,7 @@ fn hpersist(call: &mut Call) -> Result<Reply, Failure> {
     for field in counted_fields(call)? {
         replies.push(match hash.find(call, field)? {
             None => NO_FIELD,
-            Some(entry) if entry.deadline.is_none() => NO_DEADLINE,
+            Some(entry) if entry.expiry.is_none() => NO_EXPIRY,
             Some(entry) => {
                 event = Some(change(call, &mut hash, field, entry, None)?);
                 CHANGED
@@ -152,7 +151,7 @@ fn hpersist(call: &mut Call) -> Result<Reply, Failure> {
 /// `HGETEX key [EX seconds | PX ms | EXAT seconds | PXAT ms | PERSIST] FIELDS count field...`
 fn hgetex(call: &mut Call) -> Result<Reply, Failure> {
     let (opened, mut hash) = open(call)?;
-    let Request { deadline, fields, .. } = Request::parse(call, false)?;
+    let Request { expiry, fields, .. } = Request::parse(call, false)?;
     let (mut values, mut event) = (Vec::with_capacity(fields.len()), None);
     for field in fields {
         let Some(entry) = hash.find(call, field)? else {
@@ -161,9 +160,9 @@ fn hgetex(call: &mut Call) -> Result<Reply, Failure> {
         };
         let value = hash.value(call, &entry)?;
         values.push(call.text(value)?);
-        match deadline {
-            Some(Deadline::At(time)) => event = Some(change(call, &mut hash, field, entry, Some(time))?),
-            Some(Deadline::Removed) if entry.deadline.is_some() => {
+        match expiry {
+            Some(Expiry::At(time)) => event = Some(change(call, &mut hash, field, entry, Some(time))?),
+            Some(Expiry::Removed) if entry.expiry.is_some() => {
                 event = Some(change(call, &mut hash, field, entry, None)?);
             }
             _ => {}
@@ -176,7 +175,7 @@ fn hgetex(call: &mut Call) -> Result<Reply, Failure> {
 /// `HSETEX key [NX | XX] [FNX | FXX] [EX seconds | PX ms | EXAT seconds | PXAT ms | KEEPTTL]
 /// FIELDS count {field value}...`
 fn hsetex(call: &mut Call) -> Result<Reply, Failure> {
-    let Request { deadline, key_exists, fields_exist, fields } = Request::parse(call, true)?;
+    let Request { expiry, key_exists, fields_exist, fields } = Request::parse(call, true)?;
     let ((opened, mut hash), pairs) = (open(call)?, fields.as_chunks().0);
     if key_exists.is_some_and(|exists| exists != opened.exists()) {
         return Ok(Reply::Integer(0));
@@ -188,20 +187,20 @@ fn hsetex(call: &mut Call) -> Result<Reply, Failure> {
             return Ok(Reply::Integer(0));
         }
     }
-    let has_passed = matches!(deadline, Some(Deadline::At(time)) if time <= call.expired_until());
+    let has_passed = matches!(expiry, Some(Expiry::At(time)) if time <= call.expired_until());
     for [field, value] in pairs {
-        let deadline = match deadline {
+        let expiry = match expiry {
             _ if has_passed => {
                 hash.remove(call, field)?;
                 continue;
             }
-            Some(Deadline::At(time)) => Some(time),
-            Some(Deadline::Kept) => hash.find(call, field)?.and_then(|entry| entry.deadline),
-            Some(Deadline::Removed) | None => None,
+            Some(Expiry::At(time)) => Some(time),
+            Some(Expiry::Kept) => hash.find(call, field)?.and_then(|entry| entry.expiry),
+            Some(Expiry::Removed) | None => None,
         };
-        hash.put(call, field, value, deadline)?;
+        hash.put(call, field, value, expiry)?;
     }
-    match deadline {
+    match expiry {
         // Redis creates the key and removes it again.
         _ if has_passed && !opened.exists() => {
             ["new", "hset", "hdel", "del"]
@@ -209,33 +208,33 @@ fn hsetex(call: &mut Call) -> Result<Reply, Failure> {
                 .for_each(|event| call.notify_of(&call.args()[0], event));
         }
         _ if has_passed => save_as(call, opened, hash, &["hset", "hdel"])?,
-        Some(Deadline::At(_)) => save_as(call, opened, hash, &["hset", "hexpire"])?,
+        Some(Expiry::At(_)) => save_as(call, opened, hash, &["hset", "hexpire"])?,
         _ => save_as(call, opened, hash, &["hset"])?,
     }
     Ok(Reply::Integer(1))
 }
 
-/// Changes the deadline of a field, or removes the field if the deadline has passed. Returns the
+/// Changes the expiry of a field, or removes the field if the expiry has passed. Returns the
 /// event.
 fn change(
     call: &mut Call,
     hash: &mut Hash,
     field: &[u8],
     entry: Entry,
-    deadline: Option<ClusterTime>,
+    expiry: Option<ClusterTime>,
 ) -> Result<&'static str, Failure> {
-    if deadline.is_some_and(|deadline| deadline <= call.expired_until()) {
+    if expiry.is_some_and(|expiry| expiry <= call.expired_until()) {
         hash.remove(call, field)?;
         return Ok("hdel");
     }
-    hash.set_deadline(call, entry, deadline)?;
-    Ok(if deadline.is_some() { "hexpire" } else { "hpersist" })
+    hash.set_expiry(call, entry, expiry)?;
+    Ok(if expiry.is_some() { "hexpire" } else { "hpersist" })
 }
 
 /// Arguments of `HGETEX` or `HSETEX` after the key.
 #[derive(Default)]
 struct Request<'a> {
-    deadline: Option<Deadline>,
+    expiry: Option<Expiry>,
     /// The condition `XX` or `NX`.
     key_exists: Option<bool>,
     /// The condition `FXX` or `FNX`, which must hold for all fields.
@@ -245,7 +244,7 @@ struct Request<'a> {
 }
 
 #[derive(Clone, Copy)]
-enum Deadline {
+enum Expiry {
     At(ClusterTime),
     /// `KEEPTTL`
     Kept,
@@ -257,22 +256,21 @@ impl<'a> Request<'a> {
     /// Parses the options and the fields, in any order. `sets` is true for `HSETEX`.
     fn parse(call: &Call<'a, '_>, sets: bool) -> Result<Request<'a>, CommandError> {
         let (mut request, mut options) = (Request::default(), call.options(1));
-        let (own, own_deadline) =
-            if sets { ("keepttl", Deadline::Kept) } else { ("persist", Deadline::Removed) };
+        let (own, own_expiry) = if sets { ("keepttl", Expiry::Kept) } else { ("persist", Expiry::Removed) };
         while let Ok(text) = options.value() {
             let option = Word::new(text);
             let is_time = matches!(&*option, "ex" | "px" | "exat" | "pxat");
             match &*option {
-                name if (is_time || name == own) && request.deadline.is_some() => {
+                name if (is_time || name == own) && request.expiry.is_some() => {
                     let own = own.to_uppercase();
                     let text =
                         format!("ERR Only one of EX, PX, EXAT, PXAT or {own} arguments can be specified");
                     return Err(text.into());
                 }
-                name if name == own => request.deadline = Some(own_deadline),
+                name if name == own => request.expiry = Some(own_expiry),
                 unit if is_time => {
                     let time = options.value().map_err(|_| CommandError::new("ERR missing expire time"))?;
-                    request.deadline = Some(Deadline::At(parse_deadline(call, unit, time)?));
+                    request.expiry = Some(Expiry::At(parse_expiry(call, unit, time)?));
                 }
                 "fnx" | "fxx" if sets && request.fields_exist.is_some() => {
                     return Err(CommandError::new("ERR Only one of FXX or FNX arguments can be specified"));
@@ -308,19 +306,19 @@ fn take_fields<'a>(
 }
 
 /// Parses the number after `EX`, `PX`, `EXAT` or `PXAT`. Unlike for keys, it may be 0.
-fn parse_deadline(call: &Call, unit: &str, text: &[u8]) -> Result<ClusterTime, CommandError> {
+fn parse_expiry(call: &Call, unit: &str, text: &[u8]) -> Result<ClusterTime, CommandError> {
     let number = u64::try_from(integer(text)?)
         .map_err(|_| CommandError::new("ERR invalid expire time, must be >= 0"))?;
     let ms = number.saturating_mul(if unit.starts_with("ex") { 1000 } else { 1 });
-    let (deadline, unix_ms) = match unit.ends_with("at") {
+    let (expiry, unix_ms) = match unit.ends_with("at") {
         true => (call.clock().cluster_time(ms), ms),
         false => {
-            let deadline = ClusterTime(call.now().0.saturating_add(ms));
-            (deadline, call.clock().unix_ms(deadline))
+            let expiry = ClusterTime(call.now().0.saturating_add(ms));
+            (expiry, call.clock().unix_ms(expiry))
         }
     };
     // Valkey has no such bound, and an import keeps what its source has accepted.
-    if unix_ms > UNIX_MS_MAX && !call.is_imported() { Err(invalid_expire_time(call)) } else { Ok(deadline) }
+    if unix_ms > UNIX_MS_MAX && !call.is_imported() { Err(invalid_expire_time(call)) } else { Ok(expiry) }
 }
 
 fn unknown_argument(text: &[u8]) -> CommandError {

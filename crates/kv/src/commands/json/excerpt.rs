@@ -91,19 +91,15 @@ impl Excerpt {
     }
 }
 
-/// Replaces a whole document, and keeps the key's deadline.
+/// Replaces a whole document, and keeps the key's expiry.
 pub(super) fn replace(
     meter: &mut Meter,
     opened: OpenKey,
     old: &Document,
     text: Vec<u8>,
 ) -> Result<(), Failure> {
-    let (new, deadline) = (Document::build(meter.call, text.into())?.close(), opened.deadline());
-    if old.has_pages() {
-        meter.call.replace_until(opened, new, deadline)
-    } else {
-        meter.call.save(opened, new)
-    }
+    let (new, expiry) = (Document::build(meter.call, text.into())?.close(), opened.expiry());
+    if old.has_pages() { meter.call.replace_until(opened, new, expiry) } else { meter.call.save(opened, new) }
 }
 
 fn entries<'t>(meter: &mut Meter, text: &'t [u8]) -> Result<Vec<&'t [u8]>, Failure> {

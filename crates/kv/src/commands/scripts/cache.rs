@@ -1,7 +1,7 @@
 //! The script cache: the texts that `EVALSHA` can run.
 //!
 //! A *loaded* script comes from `SCRIPT LOAD`, and an *evaluated* one from `EVAL`. Each kind has a
-//! directory, in which newer scripts evict the oldest one. So an application that builds a new text
+//! catalog, in which newer scripts evict the oldest one. So an application that builds a new text
 //! for each call can't keep others from running their scripts.
 //!
 //! A script is evicted even if it's in use, because tracking its use would cost each call a write.
@@ -13,7 +13,7 @@ use pontoon_lua::sha1_hex;
 use super::TEXT_BYTES_MAX;
 use crate::{
     Call, CommandError, Failure, Reply,
-    store::layout::{SCRIPT, SCRIPT_DIRECTORY, damaged},
+    store::layout::{SCRIPT, SCRIPT_CATALOG, corrupt},
 };
 
 const LOADED: Kind = Kind { name: b"load", scripts_max: 1_000 };
@@ -27,14 +27,14 @@ type Digest = [u8; 40];
 
 #[derive(Clone, Copy)]
 struct Kind {
-    /// Name of the directory's record.
+    /// Name of the catalog's record.
     name: &'static [u8],
     scripts_max: usize,
 }
 
 /// The scripts of one kind. The list has its own record, because a scan of the scripts would read
 /// all texts.
-struct Directory {
+struct Catalog {
     kind: Kind,
     /// The oldest script comes first.
     digests: Vec<Digest>,
@@ -52,7 +52,7 @@ pub(super) fn add_evaluated(call: &mut Call, text: &Bytes) -> Result<(), Failure
     if call.system_record(SCRIPT, &digest)?.is_some() {
         return Ok(());
     }
-    Directory::read(call, EVALUATED)?.push(call, digest);
+    Catalog::read(call, EVALUATED)?.push(call, digest);
     call.put_system_record(SCRIPT, &digest, Some(text.clone()));
     Ok(())
 }
@@ -62,13 +62,13 @@ pub(super) fn add_loaded(call: &mut Call, text: &Bytes) -> Result<(), Failure> {
     if text.len() > TEXT_BYTES_MAX {
         return Err(TOO_LONG.into());
     }
-    let (digest, mut loaded) = (digest_of(text), Directory::read(call, LOADED)?);
+    let (digest, mut loaded) = (digest_of(text), Catalog::read(call, LOADED)?);
     match loaded.position(&digest) {
         // An old script becomes the newest one, so that it outlasts the `EVALSHA` that follows.
         Some(at) if loaded.digests.len() - at > LOADED.scripts_max / 2 => _ = loaded.digests.remove(at),
         Some(_) => return Ok(()),
         None => {
-            let mut evaluated = Directory::read(call, EVALUATED)?;
+            let mut evaluated = Catalog::read(call, EVALUATED)?;
             if let Some(at) = evaluated.position(&digest) {
                 evaluated.digests.remove(at);
                 evaluated.write(call);
@@ -89,7 +89,7 @@ pub(super) fn flush(call: &mut Call) -> Result<Reply, Failure> {
         call.put_system_record(SCRIPT, &digest, None);
     }
     for kind in [LOADED, EVALUATED] {
-        call.put_system_record(SCRIPT_DIRECTORY, kind.name, None);
+        call.put_system_record(SCRIPT_CATALOG, kind.name, None);
     }
     Ok(Reply::Ok)
 }
@@ -98,12 +98,12 @@ fn digest_of(text: &[u8]) -> Digest {
     sha1_hex(text).as_bytes().try_into().expect("a SHA-1 has 40 digits")
 }
 
-impl Directory {
-    fn read(call: &mut Call, kind: Kind) -> Result<Directory, Failure> {
-        let record = call.system_record(SCRIPT_DIRECTORY, kind.name)?.unwrap_or_default();
+impl Catalog {
+    fn read(call: &mut Call, kind: Kind) -> Result<Catalog, Failure> {
+        let record = call.system_record(SCRIPT_CATALOG, kind.name)?.unwrap_or_default();
         match record.as_chunks() {
-            (digests, []) => Ok(Directory { kind, digests: digests.to_vec() }),
-            _ => Err(damaged("a directory of scripts", "its length is wrong").into()),
+            (digests, []) => Ok(Catalog { kind, digests: digests.to_vec() }),
+            _ => Err(corrupt("a catalog of scripts", "its length is wrong").into()),
         }
     }
 
@@ -111,7 +111,7 @@ impl Directory {
         self.digests.iter().position(|known| known == digest)
     }
 
-    /// Adds the newest script, and evicts the oldest one if the directory is full.
+    /// Adds the newest script, and evicts the oldest one if the catalog is full.
     fn push(mut self, call: &mut Call, digest: Digest) {
         if self.digests.len() >= self.kind.scripts_max {
             call.put_system_record(SCRIPT, &self.digests.remove(0), None);
@@ -122,6 +122,6 @@ impl Directory {
 
     fn write(&self, call: &mut Call) {
         let record = (!self.digests.is_empty()).then(|| Bytes::copy_from_slice(self.digests.as_flattened()));
-        call.put_system_record(SCRIPT_DIRECTORY, self.kind.name, record);
+        call.put_system_record(SCRIPT_CATALOG, self.kind.name, record);
     }
 }

@@ -11,7 +11,7 @@ use crate::{
     data::collection::SortedSet,
     exec::spec::*,
     redis::{argv::integer, numbers::parse_nearest_double},
-    store::layout::damaged,
+    store::layout::corrupt,
 };
 
 pub(crate) const SPECS: &[Spec] = &[
@@ -241,7 +241,7 @@ fn zrangestore(call: &mut Call) -> Result<Reply, Failure> {
         Ok(())
     })?;
     let stored =
-        SortedSet::build(call, members)?.ok_or_else(|| damaged("a sorted set", "a member occurs twice"))?;
+        SortedSet::build(call, members)?.ok_or_else(|| corrupt("a sorted set", "a member occurs twice"))?;
     call.store(&args[0], stored.len(), stored.close())
 }
 

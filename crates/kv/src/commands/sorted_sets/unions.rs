@@ -17,7 +17,7 @@ use crate::{
         argv::{self, integer},
         numbers::parse_double,
     },
-    store::layout::damaged,
+    store::layout::corrupt,
 };
 
 pub(crate) const SPECS: &[Spec] = &[
@@ -289,7 +289,7 @@ fn store(call: &mut Call, how: Combine) -> Result<Reply, Failure> {
     let plan = Plan::parse(call, &args[1..], how, false)?;
     let members = call.in_working_memory(|call| plan.run(call, how))?;
     let stored =
-        SortedSet::build(call, members)?.ok_or_else(|| damaged("a sorted set", "a member occurs twice"))?;
+        SortedSet::build(call, members)?.ok_or_else(|| corrupt("a sorted set", "a member occurs twice"))?;
     call.store(&args[0], stored.len(), stored.close())
 }
 

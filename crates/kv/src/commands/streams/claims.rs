@@ -15,7 +15,7 @@ use crate::{
         argv,
         numbers::{parse_integer, parse_unsigned},
     },
-    store::layout::damaged,
+    store::layout::corrupt,
 };
 
 /// Maximum `COUNT` of an `XAUTOCLAIM`, as in Redis.
@@ -57,7 +57,7 @@ impl Claim<'_> {
         if self.only_ids {
             return id_reply(call, id);
         }
-        let fields = stream.get(call, id)?.ok_or_else(|| damaged("a stream", "an entry is missing"))?;
+        let fields = stream.get(call, id)?.ok_or_else(|| corrupt("a stream", "an entry is missing"))?;
         entry_reply(call, id, fields)
     }
 

@@ -12,7 +12,7 @@ use crate::{
     Call, CommandError, Failure, Reply,
     data::collection::{Direction, Group, Pending, Stream, StreamId, next_count},
     redis::{argv::Options, numbers::parse_integer},
-    store::layout::damaged,
+    store::layout::corrupt,
 };
 
 /// Number of deleted entries from which a `CLAIM` sets them aside, so that later ones needn't skip
@@ -261,7 +261,7 @@ impl Delivery {
             delivery.idle = IdleEntries::find(call, stream, group, min_idle_ms, request.count_max)?;
         }
         for (at, (id, pending)) in delivery.idle.found.clone().into_iter().enumerate() {
-            let fields = stream.get(call, id)?.ok_or_else(|| damaged("a stream", "an entry is missing"))?;
+            let fields = stream.get(call, id)?.ok_or_else(|| corrupt("a stream", "an entry is missing"))?;
             let is_needed = must_return && at == 0;
             if !is_needed && !has_room(call, &fields) {
                 delivery.idle.found.truncate(at);

@@ -1,8 +1,8 @@
-//! `INCREX`: a counter with bounds and a deadline, such as a rate limiter.
+//! `INCREX`: a counter with bounds and an expiry, such as a rate limiter.
 
 use bytes::Bytes;
 
-use super::{DIGITS_PER_STEP, decimal_of, integer_of, parse_deadline};
+use super::{DIGITS_PER_STEP, decimal_of, integer_of, parse_expiry};
 use crate::{
     Call, CommandError, Failure, Reply,
     exec::call::OpenKey,
@@ -21,8 +21,8 @@ struct Increment<'a> {
     /// `EX`, `PX`, `EXAT` or `PXAT`, and its number.
     time: Option<(Word, &'a Bytes)>,
     persists: bool,
-    /// `ENX`: whether only a key without a deadline gets one.
-    keeps_deadline: bool,
+    /// `ENX`: whether only a key without an expiry gets one.
+    keeps_expiry: bool,
 }
 
 /// The increment, and the lowest and the highest result.
@@ -38,10 +38,10 @@ enum Numbers {
 pub(super) fn increx(call: &mut Call) -> Result<Reply, Failure> {
     let increment = Increment::parse(call)?;
     let numbers = increment.numbers()?;
-    if increment.keeps_deadline && increment.time.is_none() {
+    if increment.keeps_expiry && increment.time.is_none() {
         return Err(CommandError::new("ERR ENX flag requires an expiration").into());
     }
-    let deadline = increment.time.map(|(unit, text)| parse_deadline(call, &unit, text)).transpose()?;
+    let expiry = increment.time.map(|(unit, text)| parse_expiry(call, &unit, text)).transpose()?;
     let opened = call.open(&call.args()[0])?;
     let (event, (new, reply)) = match numbers {
         Numbers::Integers(delta, bounds) => ("incrby", increment.add_integer(&opened, delta, bounds)?),
@@ -50,9 +50,9 @@ pub(super) fn increx(call: &mut Call) -> Result<Reply, Failure> {
     let reply = Reply::Array(reply.into());
     call.spend(reply.value_bytes() / DIGITS_PER_STEP)?;
     let Some(new) = new.map(Bytes::from) else { return Ok(reply) };
-    let old = opened.deadline();
-    if deadline.is_some() && !(increment.keeps_deadline && old.is_some()) {
-        call.write_as(opened, &new, deadline, &[event, "expire"])?;
+    let old = opened.expiry();
+    if expiry.is_some() && !(increment.keeps_expiry && old.is_some()) {
+        call.write_as(opened, &new, expiry, &[event, "expire"])?;
     } else if increment.persists && old.is_some() {
         call.write_as(opened, &new, None, &[event, "persist"])?;
     } else {
@@ -80,8 +80,8 @@ impl<'a> Increment<'a> {
                 "ubound" if parsed.upper.is_none() => parsed.upper = Some(options.value()?),
                 "saturate" if !parsed.saturates => parsed.saturates = true,
                 "ex" | "px" | "exat" | "pxat" if !has_time => parsed.time = Some((option, options.value()?)),
-                "persist" if !has_time && !parsed.keeps_deadline => parsed.persists = true,
-                "enx" if !parsed.persists && !parsed.keeps_deadline => parsed.keeps_deadline = true,
+                "persist" if !has_time && !parsed.keeps_expiry => parsed.persists = true,
+                "enx" if !parsed.persists && !parsed.keeps_expiry => parsed.keeps_expiry = true,
                 _ => return Err(CommandError::SYNTAX),
             }
         }

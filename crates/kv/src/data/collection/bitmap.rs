@@ -18,7 +18,7 @@ use super::{
 use crate::{
     CommandError, Failure, Reader, StoreError,
     codec::{DecodeError, Decoder, put_varint},
-    store::layout::damaged,
+    store::layout::corrupt,
 };
 
 /// Callback for each part of a string, with the position of its first byte. Returns false to stop.
@@ -189,5 +189,5 @@ fn is_zero(block: &[u8]) -> bool {
 }
 
 fn malformed() -> StoreError {
-    damaged("a sparse string", "a block has the wrong number or size")
+    corrupt("a sparse string", "a block has the wrong number or size")
 }

@@ -12,7 +12,7 @@ use super::{
 };
 use crate::{
     Reader, StoreError,
-    store::layout::{chunk_key, damaged},
+    store::layout::{chunk_key, corrupt},
 };
 
 /// Order of a tree's entries.
@@ -33,9 +33,9 @@ pub(super) struct Check<'a> {
     pages: &'a Pages,
     seen: BTreeSet<u32>,
     /// XOR of the hashes of the keys that a hash's second tree needs for the entries so far.
-    pub(super) deadlines: u64,
+    pub(super) expiries: u64,
     /// Tests the value of each entry.
-    pub(super) is_sound_value: fn(&[u8]) -> bool,
+    pub(super) is_valid_value: fn(&[u8]) -> bool,
 }
 
 /// Progress through the entries of one tree.
@@ -50,7 +50,7 @@ struct Walk<'v> {
 
 impl<'a> Check<'a> {
     pub(super) fn new(reader: &'a dyn Reader, pages: &'a Pages) -> Check<'a> {
-        Check { reader, pages, seen: BTreeSet::new(), deadlines: 0, is_sound_value: |_| true }
+        Check { reader, pages, seen: BTreeSet::new(), expiries: 0, is_valid_value: |_| true }
     }
 
     /// Checks a tree, visits its keys, and returns the number of its entries.
@@ -67,11 +67,11 @@ impl<'a> Check<'a> {
         Ok(node.len)
     }
 
-    /// Checks that each page is either in use or in the list of free pages, and that all deadlines
+    /// Checks that each page is either in use or in the list of free pages, and that all expiries
     /// were found in both trees.
     pub(super) fn finish(mut self) -> Result<(), StoreError> {
-        if self.deadlines != 0 {
-            return Err(damaged("a collection", "its trees have different expiry times"));
+        if self.expiries != 0 {
+            return Err(corrupt("a collection", "its trees have different expiry times"));
         }
         let ((mut next, free_len), in_use) = (self.pages.free_list(), self.seen.len());
         while next > 0 {
@@ -79,7 +79,7 @@ impl<'a> Check<'a> {
         }
         let (free, all) = (self.seen.len() - in_use, self.seen.len());
         if free != free_len as usize || all != self.pages.len() as usize {
-            return Err(damaged("a collection", "a page is neither used nor free"));
+            return Err(corrupt("a collection", "a page is neither used nor free"));
         }
         Ok(())
     }
@@ -90,7 +90,7 @@ impl<'a> Check<'a> {
         let may_be_large = node.number == Node::ROOT && walk.order == Order::KeysOrInsertion;
         let is_too_large = page::overflows(page.len()) && !(may_be_large && page::is_compact_leaf(page));
         if is_too_large || items.is_empty() && node.height > 0 {
-            return Err(damaged("a page", "its size is wrong"));
+            return Err(corrupt("a page", "its size is wrong"));
         }
         for (item, start) in items {
             if node.height == 0 {
@@ -109,10 +109,10 @@ impl<'a> Check<'a> {
 
     fn entry(&mut self, page: &Bytes, item: &Item, walk: &mut Walk) -> Result<(), StoreError> {
         let entry = item.entry(|part| page.slice_ref(part))?;
-        self.deadlines ^= entry.deadline.map_or(0, |deadline| xxh3_64(&index_key(deadline, item.key)));
+        self.expiries ^= entry.expiry.map_or(0, |expiry| xxh3_64(&index_key(expiry, item.key)));
         let value = read_value(entry.value, |number| self.record(number))?;
-        if !(self.is_sound_value)(&value) {
-            return Err(damaged("an entry", "its value is malformed"));
+        if !(self.is_valid_value)(&value) {
+            return Err(corrupt("an entry", "its value is malformed"));
         }
         let may_repeat = |key: &[u8]| match walk.order {
             Order::Positions => key.is_empty(),
@@ -129,7 +129,7 @@ impl<'a> Check<'a> {
             walk.last.as_ref().is_some_and(follows) && bound <= next.0
         };
         if !is_in_order || !walk.bounds.drain(..).all(is_bound) {
-            return Err(damaged("a page", "its entries are not in order"));
+            return Err(corrupt("a page", "its entries are not in order"));
         }
         (walk.visit)(item.key);
         walk.last = Some(next);
@@ -138,9 +138,9 @@ impl<'a> Check<'a> {
 
     fn record(&mut self, number: u32) -> Result<Bytes, StoreError> {
         if !self.seen.insert(number) {
-            return Err(damaged("a collection", format_args!("page {number} is used twice")));
+            return Err(corrupt("a collection", format_args!("page {number} is used twice")));
         }
         let record = self.reader.get(&chunk_key(self.pages.id()?, number))?;
-        record.ok_or_else(|| damaged("a collection", format_args!("page {number} is missing")))
+        record.ok_or_else(|| corrupt("a collection", format_args!("page {number} is missing")))
     }
 }

@@ -148,7 +148,7 @@ impl Document {
 }
 
 /// Whether a form fits a tree with this many entries.
-pub(super) fn is_sound_form(form: &[u8], entries: u64) -> bool {
+pub(super) fn is_valid_form(form: &[u8], entries: u64) -> bool {
     match form {
         ARRAY | OBJECT => true,
         SCALAR => entries == 1,

@@ -1,9 +1,9 @@
-//! Hashes: a [`Table`] of fields, which may have deadlines.
+//! Hashes: a [`Table`] of fields, which may have expiries.
 //!
-//! A field's entry contains its deadline. A second tree has a key for each such field, in the order
-//! of the deadlines. Its counts give the number of expired fields without visiting them.
+//! A field's entry contains its expiry. A second tree has a key for each such field, in the order
+//! of the expiries. Its counts give the number of expired fields without visiting them.
 //!
-//! A field is gone at its deadline: no method shows it. Its entries stay until the reaper removes
+//! A field is gone at its expiry: no method shows it. Its entries stay until the reaper removes
 //! them, or until the field is set again.
 
 use std::{collections::BTreeMap, mem};
@@ -15,29 +15,29 @@ use super::{
     Collection, Kind, Records, Table, TableBuilder,
     check::{Check, Order},
     member::{hashed_key, member_value},
-    page::{self, At, Contents, DEADLINE_BYTES, Entry},
+    page::{self, At, Contents, EXPIRY_BYTES, Entry},
     tree::{Direction, Sorter, Tree, Visit},
 };
-use crate::{ClusterTime, Failure, StoreError, store::layout::damaged};
+use crate::{ClusterTime, Failure, StoreError, store::layout::corrupt};
 
 /// Number of expired fields that [`Hash::reap`] finds with one search.
 const REAPED_AT_ONCE: usize = 32;
 
-/// The deadlines of a hash's fields, as far as its head record tells them.
+/// The expiries of a hash's fields, as far as its head record tells them.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct FieldDeadlines {
+pub(crate) struct FieldExpiries {
     pub(crate) first: ClusterTime,
-    /// The last deadline, if all fields have one. The key is gone at this time.
+    /// The last expiry, if all fields have one. The key is gone at this time.
     pub(crate) end: Option<ClusterTime>,
 }
 
-impl FieldDeadlines {
-    /// Splits the end of a hash's head record into the deadlines and the root of the second tree.
-    pub(super) fn read(rest: &[u8]) -> Option<(FieldDeadlines, &[u8])> {
+impl FieldExpiries {
+    /// Splits the end of a hash's head record into the expiries and the root of the second tree.
+    pub(super) fn read(rest: &[u8]) -> Option<(FieldExpiries, &[u8])> {
         let (first, rest) = rest.split_first_chunk()?;
         let (end, root) = rest.split_first_chunk()?;
         let [first, end] = [first, end].map(|time| ClusterTime(u64::from_le_bytes(*time)));
-        Some((FieldDeadlines { first, end: (end.0 < u64::MAX).then_some(end) }, root))
+        Some((FieldExpiries { first, end: (end.0 < u64::MAX).then_some(end) }, root))
     }
 
     fn write(self, root: &[u8]) -> Bytes {
@@ -49,8 +49,8 @@ impl FieldDeadlines {
 #[derive(Debug)]
 pub(crate) struct Hash {
     fields: Table,
-    by_deadline: Tree,
-    /// The first deadline when the hash was opened.
+    by_expiry: Tree,
+    /// The first expiry when the hash was opened.
     first: Option<ClusterTime>,
     /// Whether a new value has replaced an expired field, which the reaper now can't report.
     pub(crate) has_replaced_expired: bool,
@@ -60,57 +60,52 @@ pub(crate) struct Hash {
 #[derive(Debug, Default)]
 pub(crate) struct HashBuilder {
     fields: TableBuilder,
-    by_deadline: Sorter,
+    by_expiry: Sorter,
 }
 
 impl HashBuilder {
-    /// Adds a field, unless its deadline has passed.
+    /// Adds a field, unless its expiry has passed.
     pub(crate) fn push(
         &mut self,
         records: &mut impl Records,
         field: &[u8],
         value: &Bytes,
-        deadline: Option<ClusterTime>,
+        expiry: Option<ClusterTime>,
     ) -> Result<(), Failure> {
-        if deadline.is_some_and(|deadline| deadline <= records.expired_until()) {
+        if expiry.is_some_and(|expiry| expiry <= records.expired_until()) {
             return Ok(());
         }
-        let key = self.fields.push(records, field, value, deadline)?;
-        let Some(deadline) = deadline else { return Ok(()) };
-        records.count_deadline();
-        self.by_deadline.push(records, &mut self.fields.pages, &index_key(deadline, &key), &[], None)
+        let key = self.fields.push(records, field, value, expiry)?;
+        let Some(expiry) = expiry else { return Ok(()) };
+        records.count_expiry();
+        self.by_expiry.push(records, &mut self.fields.pages, &index_key(expiry, &key), &[], None)
     }
 
     /// Returns `None` if a field occurs twice.
     pub(crate) fn finish(self, records: &mut impl Records) -> Result<Option<Hash>, Failure> {
         let Some(mut fields) = self.fields.finish(records, Kind::Hash)? else { return Ok(None) };
-        let by_deadline = self.by_deadline.finish(records, &mut fields.pages, true)?;
-        Ok(by_deadline.map(|by_deadline| Hash {
-            fields,
-            by_deadline,
-            first: None,
-            has_replaced_expired: false,
-        }))
+        let by_expiry = self.by_expiry.finish(records, &mut fields.pages, true)?;
+        Ok(by_expiry.map(|by_expiry| Hash { fields, by_expiry, first: None, has_replaced_expired: false }))
     }
 }
 
 impl Hash {
     pub(crate) fn open(collection: &Collection) -> Result<Hash, Failure> {
-        let (first, by_deadline) = match FieldDeadlines::read(&collection.rest) {
+        let (first, by_expiry) = match FieldExpiries::read(&collection.rest) {
             None => (None, Tree::empty(true)),
-            Some((deadlines, root)) => {
-                (Some(deadlines.first), Tree::open(&collection.rest.slice_ref(root), true)?)
+            Some((expiries, root)) => {
+                (Some(expiries.first), Tree::open(&collection.rest.slice_ref(root), true)?)
             }
         };
-        Ok(Hash { fields: Table::open(collection)?, by_deadline, first, has_replaced_expired: false })
+        Ok(Hash { fields: Table::open(collection)?, by_expiry, first, has_replaced_expired: false })
     }
 
     pub(crate) fn close(self, records: &mut impl Records) -> Result<Collection, Failure> {
-        let Some(last) = self.by_deadline.len().checked_sub(1) else { return Ok(self.fields.close()) };
-        let first = self.nth_deadline(records, 0)?;
-        let all_expire = self.by_deadline.len() == self.fields.len();
-        let end = all_expire.then(|| self.nth_deadline(records, last)).transpose()?;
-        let rest = FieldDeadlines { first, end }.write(&self.by_deadline.close());
+        let Some(last) = self.by_expiry.len().checked_sub(1) else { return Ok(self.fields.close()) };
+        let first = self.nth_expiry(records, 0)?;
+        let all_expire = self.by_expiry.len() == self.fields.len();
+        let end = all_expire.then(|| self.nth_expiry(records, last)).transpose()?;
+        let rest = FieldExpiries { first, end }.write(&self.by_expiry.close());
         Ok(Collection { rest, ..self.fields.close() })
     }
 
@@ -120,11 +115,11 @@ impl Hash {
         if self.first.is_none_or(|first| first > now) {
             return Ok(self.fields.len());
         }
-        let expired = self.by_deadline.rank(records, &self.fields.pages, &(now.0 + 1).to_be_bytes())?;
+        let expired = self.by_expiry.rank(records, &self.fields.pages, &(now.0 + 1).to_be_bytes())?;
         if let Some(last) = expired.checked_sub(1) {
-            // If this deadline is decided, all earlier ones are.
-            let deadline = self.nth_deadline(records, last)?;
-            records.has_passed(deadline)?;
+            // If this expiry is decided, all earlier ones are.
+            let expiry = self.nth_expiry(records, last)?;
+            records.has_passed(expiry)?;
         }
         Ok(self.fields.len().checked_sub(expired).ok_or_else(disagreement)?)
     }
@@ -211,34 +206,34 @@ impl Hash {
         })
     }
 
-    /// Sets the value and the deadline of a field. The deadline must not have passed. Returns
+    /// Sets the value and the expiry of a field. The expiry must not have passed. Returns
     /// whether the field is new.
     pub(crate) fn put(
         &mut self,
         records: &mut impl Records,
         field: &[u8],
         value: &Bytes,
-        deadline: Option<ClusterTime>,
+        expiry: Option<ClusterTime>,
     ) -> Result<bool, Failure> {
         records.check_length(field.len().max(value.len()) as u64)?;
         let key = hashed_key(records, field)?;
         let value = self.fields.pages.store_value(records, member_value(field, value))?;
-        let Some(old) = self.swap(records, &Entry { key, value, deadline })? else { return Ok(true) };
-        let was_expired = old.deadline.map_or(Ok(false), |deadline| records.has_passed(deadline))?;
+        let Some(old) = self.swap(records, &Entry { key, value, expiry })? else { return Ok(true) };
+        let was_expired = old.expiry.map_or(Ok(false), |expiry| records.has_passed(expiry))?;
         self.has_replaced_expired |= was_expired;
         self.fields.pages.take_value(records, old.value)?;
         Ok(was_expired)
     }
 
-    /// Changes the deadline of a field that [`Hash::find`] has just returned. The new deadline must
+    /// Changes the expiry of a field that [`Hash::find`] has just returned. The new expiry must
     /// not have passed. A long value isn't written again.
-    pub(crate) fn set_deadline(
+    pub(crate) fn set_expiry(
         &mut self,
         records: &mut impl Records,
         entry: Entry,
-        deadline: Option<ClusterTime>,
+        expiry: Option<ClusterTime>,
     ) -> Result<(), Failure> {
-        self.swap(records, &Entry { deadline, ..entry }).map(drop)
+        self.swap(records, &Entry { expiry, ..entry }).map(drop)
     }
 
     /// Removes a field. Returns whether it existed. If not, nothing has changed.
@@ -262,15 +257,15 @@ impl Hash {
     ) -> Result<(), Failure> {
         loop {
             let mut due = Vec::new();
-            self.by_deadline.visit(
+            self.by_expiry.visit(
                 records,
                 &self.fields.pages,
                 0,
                 Direction::Forward,
                 &mut |records, entry| {
-                    let deadline = deadline_of(&entry.key)?;
-                    let has_passed = records.has_passed(deadline)?;
-                    due.extend(has_passed.then(|| (deadline, entry.key.slice(DEADLINE_BYTES..))));
+                    let expiry = expiry_of(&entry.key)?;
+                    let has_passed = records.has_passed(expiry)?;
+                    due.extend(has_passed.then(|| (expiry, entry.key.slice(EXPIRY_BYTES..))));
                     Ok(has_passed && due.len() < REAPED_AT_ONCE)
                 },
             )?;
@@ -281,8 +276,8 @@ impl Hash {
                 self.fields.tree.prefetch(state, &self.fields.pages, &keys);
             }
             let mut removed = 0;
-            for (deadline, key) in &due {
-                if self.take(records, key)? != Some(Some(*deadline)) {
+            for (expiry, key) in &due {
+                if self.take(records, key)? != Some(Some(*expiry)) {
                     return Err(disagreement().into());
                 }
                 removed += 1;
@@ -290,7 +285,7 @@ impl Hash {
                     break;
                 }
             }
-            self.by_deadline.cut(records, &mut self.fields.pages, 0..removed)?;
+            self.by_expiry.cut(records, &mut self.fields.pages, 0..removed)?;
             if due.len() < REAPED_AT_ONCE || !goes_on(records) {
                 return Ok(());
             }
@@ -300,13 +295,13 @@ impl Hash {
     /// Puts an entry into both trees. Returns the old entry, whose value keeps its pages.
     fn swap(&mut self, records: &mut impl Records, new: &Entry) -> Result<Option<Contents>, Failure> {
         let mut item = page::item_buffer(&new.key, new.value.len());
-        page::put_stored(&mut item, &new.key, &new.value, new.deadline);
+        page::put_stored(&mut item, &new.key, &new.value, new.expiry);
         let old = self.fields.tree.swap(records, &mut self.fields.pages, At::Key(&new.key), &item)?;
-        self.move_in_index(records, &new.key, old.as_ref().and_then(|old| old.deadline), new.deadline)?;
+        self.move_in_index(records, &new.key, old.as_ref().and_then(|old| old.expiry), new.expiry)?;
         Ok(old)
     }
 
-    /// Removes an entry from the first tree. Returns its deadline, or `None` if it was missing.
+    /// Removes an entry from the first tree. Returns its expiry, or `None` if it was missing.
     fn take(
         &mut self,
         records: &mut impl Records,
@@ -315,7 +310,7 @@ impl Hash {
         let Table { pages, tree, .. } = &mut self.fields;
         let Some(old) = tree.swap(records, pages, At::Key(key), &[])? else { return Ok(None) };
         pages.take_value(records, old.value)?;
-        Ok(Some(old.deadline))
+        Ok(Some(old.expiry))
     }
 
     fn move_in_index(
@@ -330,47 +325,47 @@ impl Hash {
         }
         let pages = &mut self.fields.pages;
         if let Some(key) = old.map(|old| index_key(old, key)) {
-            self.by_deadline.remove(records, pages, At::Key(&key))?.ok_or_else(disagreement)?;
+            self.by_expiry.remove(records, pages, At::Key(&key))?.ok_or_else(disagreement)?;
         }
         if let Some(key) = new.map(|new| index_key(new, key)) {
-            self.by_deadline.put(records, pages, At::Key(&key), &key, &[])?;
-            records.count_deadline();
+            self.by_expiry.put(records, pages, At::Key(&key), &key, &[])?;
+            records.count_expiry();
         }
         Ok(())
     }
 
-    fn nth_deadline(&self, records: &mut impl Records, number: u64) -> Result<ClusterTime, Failure> {
-        Ok(deadline_of(&self.by_deadline.nth(records, &self.fields.pages, number)?.key)?)
+    fn nth_expiry(&self, records: &mut impl Records, number: u64) -> Result<ClusterTime, Failure> {
+        Ok(expiry_of(&self.by_expiry.nth(records, &self.fields.pages, number)?.key)?)
     }
 }
 
 /// Checks the second tree of a hash with `len` entries, after the first one was checked.
 pub(super) fn verify(check: &mut Check, rest: &Bytes, len: u64) -> Result<(), StoreError> {
-    let Some((deadlines, root)) = FieldDeadlines::read(rest) else { return Ok(()) };
-    let (mut unmatched, mut first, mut last) = (mem::take(&mut check.deadlines), None, None);
+    let Some((expiries, root)) = FieldExpiries::read(rest) else { return Ok(()) };
+    let (mut unmatched, mut first, mut last) = (mem::take(&mut check.expiries), None, None);
     let count = check.tree(&rest.slice_ref(root), Order::Keys, &mut |key| {
         unmatched ^= xxh3_64(key);
-        last = deadline_of(key).ok();
+        last = expiry_of(key).ok();
         first = first.or(last);
     })?;
-    let found = first.map(|first| FieldDeadlines { first, end: last.filter(|_| count == len) });
-    if unmatched == 0 && found == Some(deadlines) { Ok(()) } else { Err(disagreement()) }
+    let found = first.map(|first| FieldExpiries { first, end: last.filter(|_| count == len) });
+    if unmatched == 0 && found == Some(expiries) { Ok(()) } else { Err(disagreement()) }
 }
 
-/// Key in the second tree. Fields with one deadline are in the order of the first tree, so the
+/// Key in the second tree. Fields with one expiry are in the order of the first tree, so the
 /// reaper changes few pages for them.
-pub(super) fn index_key(deadline: ClusterTime, key: &[u8]) -> Vec<u8> {
-    [&deadline.0.to_be_bytes(), key].concat()
+pub(super) fn index_key(expiry: ClusterTime, key: &[u8]) -> Vec<u8> {
+    [&expiry.0.to_be_bytes(), key].concat()
 }
 
-fn deadline_of(index_key: &[u8]) -> Result<ClusterTime, StoreError> {
+fn expiry_of(index_key: &[u8]) -> Result<ClusterTime, StoreError> {
     Ok(ClusterTime(u64::from_be_bytes(*index_key.first_chunk().ok_or_else(disagreement)?)))
 }
 
 fn has_expired(records: &impl Records, entry: &Entry) -> Result<bool, Failure> {
-    entry.deadline.map_or(Ok(false), |deadline| records.has_passed(deadline))
+    entry.expiry.map_or(Ok(false), |expiry| records.has_passed(expiry))
 }
 
 fn disagreement() -> StoreError {
-    damaged("a hash", "its trees have different expiry times")
+    corrupt("a hash", "its trees have different expiry times")
 }

@@ -1,7 +1,7 @@
 //! Pages of a B+ tree. `docs/formats.md` describes their bytes under "Keys of the state store".
 //!
 //! A page is its height and its items, and is never decoded. A search reads the items one by one,
-//! and stops at its match. Items check their own bounds, so a damaged page can't cause a panic.
+//! and stops at its match. Items check their own bounds, so a corrupt page can't cause a panic.
 
 mod search;
 
@@ -14,7 +14,7 @@ use self::search::{compare, count};
 use super::member::LONG_BYTES;
 use crate::{
     ClusterTime, Failure, StoreError,
-    store::layout::{TREE_PAGE_BYTES_MAX, damaged},
+    store::layout::{TREE_PAGE_BYTES_MAX, corrupt},
 };
 
 /// Maximum size of a page's items: a larger page is split. A page below a quarter of this size is
@@ -37,10 +37,10 @@ const _: () = assert!(2 * (HEADER_BYTES + KEY_BYTES_MAX + SHORT_BYTES_MAX) <= PA
 /// Size of the hash at the start of a key. Only some trees have such keys, for example the trees of
 /// hashes and sets.
 pub(super) const HASH_BYTES: usize = 4;
-/// Size of a deadline, which ends the item of a field that has one.
-pub(super) const DEADLINE_BYTES: usize = 8;
+/// Size of an expiry, which ends the item of a field that has one.
+pub(super) const EXPIRY_BYTES: usize = 8;
 const _: () =
-    assert!(2 * (HEADER_BYTES + HASH_BYTES + LONG_BYTES + SHORT_BYTES_MAX + DEADLINE_BYTES) <= PAGE_BYTES);
+    assert!(2 * (HEADER_BYTES + HASH_BYTES + LONG_BYTES + SHORT_BYTES_MAX + EXPIRY_BYTES) <= PAGE_BYTES);
 
 /// Maximum length of the members and values of a *compact* hash or set. Redis keeps such a
 /// collection in a single array, and applications rely on its order and on a scan in one call.
@@ -56,8 +56,8 @@ const HEIGHT_MAX: u8 = 127;
 const FORM_LENGTH: u16 = 0x0fff;
 /// Flag of an entry whose value is in pages of its own.
 const FORM_LONG: u16 = 0x8000;
-/// Flag of an entry with a deadline.
-const FORM_DEADLINE: u16 = 0x4000;
+/// Flag of an entry with an expiry.
+const FORM_EXPIRY: u16 = 0x4000;
 
 /// Entry of a tree, such as an element of a collection. In a list, keys are empty.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -65,14 +65,14 @@ pub(crate) struct Entry {
     pub(super) key: Bytes,
     pub(super) value: Value,
     /// Cluster time at which the field of a hash expires.
-    pub(crate) deadline: Option<ClusterTime>,
+    pub(crate) expiry: Option<ClusterTime>,
 }
 
 /// An [`Entry`] without its key, for a caller that knows the key.
 #[derive(Debug)]
 pub(super) struct Contents {
     pub(super) value: Value,
-    pub(super) deadline: Option<ClusterTime>,
+    pub(super) expiry: Option<ClusterTime>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -125,7 +125,7 @@ pub(super) struct Part {
     pub(super) len: u64,
 }
 
-/// Damage of a page. Unlike a [`StoreError`], it costs the loops over items nothing.
+/// Corruption of a page. Unlike a [`StoreError`], it costs the loops over items nothing.
 #[derive(Debug, Clone, Copy)]
 pub(super) enum Fault {
     Malformed,
@@ -148,8 +148,8 @@ impl Node {
         self.start + self.len
     }
 
-    /// Checks the first byte of this node's page. Heights fall along each path, so no damage can
-    /// lead a search in a circle.
+    /// Checks the first byte of this node's page. Heights fall along each path, so no corruption
+    /// can lead a search in a circle.
     pub(super) fn check_height(self, page: &[u8]) -> Result<(), Fault> {
         if page.first() == Some(&self.height) { Ok(()) } else { Err(Fault::Misdescribed) }
     }
@@ -202,21 +202,21 @@ fn is_compact(key: &[u8], value: &[u8]) -> bool {
 impl Item<'_> {
     /// Converts an item of a leaf. `own` copies or shares a part of the page.
     pub(super) fn entry(&self, own: impl Fn(&[u8]) -> Bytes) -> Result<Entry, Fault> {
-        let Contents { value, deadline } = self.contents(&own)?;
-        Ok(Entry { key: own(self.key), value, deadline })
+        let Contents { value, expiry } = self.contents(&own)?;
+        Ok(Entry { key: own(self.key), value, expiry })
     }
 
     /// Like [`Item::entry`], without the key.
     pub(super) fn contents(&self, own: impl Fn(&[u8]) -> Bytes) -> Result<Contents, Fault> {
-        let (value, deadline) = self.value_and_deadline()?;
-        let value = match (self.flags & !FORM_DEADLINE, value.as_chunks()) {
+        let (value, expiry) = self.value_and_expiry()?;
+        let value = match (self.flags & !FORM_EXPIRY, value.as_chunks()) {
             (0, _) => Value::Short(own(value)),
             (FORM_LONG, (&[len, page], [])) => {
                 Value::Long { len: u32::from_le_bytes(len), page: u32::from_le_bytes(page) }
             }
             _ => return Err(Fault::Malformed),
         };
-        Ok(Contents { value, deadline })
+        Ok(Contents { value, expiry })
     }
 
     /// Length of an entry's value in bytes.
@@ -230,12 +230,12 @@ impl Item<'_> {
     }
 
     #[inline]
-    fn value_and_deadline(&self) -> Result<(&[u8], Option<ClusterTime>), Fault> {
-        if self.flags & FORM_DEADLINE == 0 {
+    fn value_and_expiry(&self) -> Result<(&[u8], Option<ClusterTime>), Fault> {
+        if self.flags & FORM_EXPIRY == 0 {
             return Ok((self.value, None));
         }
-        let (value, deadline) = self.value.split_last_chunk().ok_or(Fault::Malformed)?;
-        Ok((value, Some(ClusterTime(u64::from_le_bytes(*deadline)))))
+        let (value, expiry) = self.value.split_last_chunk().ok_or(Fault::Malformed)?;
+        Ok((value, Some(ClusterTime(u64::from_le_bytes(*expiry)))))
     }
 
     /// Number of a child's page, and of the entries below it.
@@ -279,20 +279,20 @@ pub(super) fn item_at(page: &[u8], start: usize) -> Result<Item<'_>, Fault> {
 
 /// Returns an empty buffer with room for the item of an entry.
 pub(super) fn item_buffer(key: &[u8], value_len: usize) -> Vec<u8> {
-    Vec::with_capacity(HEADER_BYTES + key.len() + value_len.min(SHORT_BYTES_MAX) + DEADLINE_BYTES)
+    Vec::with_capacity(HEADER_BYTES + key.len() + value_len.min(SHORT_BYTES_MAX) + EXPIRY_BYTES)
 }
 
 /// Appends the item of an entry whose value is in the leaf.
-pub(super) fn put_short(out: &mut Vec<u8>, key: &[u8], value: &[u8], deadline: Option<ClusterTime>) {
-    put_item(out, key, 0, value, deadline);
+pub(super) fn put_short(out: &mut Vec<u8>, key: &[u8], value: &[u8], expiry: Option<ClusterTime>) {
+    put_item(out, key, 0, value, expiry);
 }
 
 /// Appends the item of an entry whose value is already stored.
-pub(super) fn put_stored(out: &mut Vec<u8>, key: &[u8], value: &Value, deadline: Option<ClusterTime>) {
+pub(super) fn put_stored(out: &mut Vec<u8>, key: &[u8], value: &Value, expiry: Option<ClusterTime>) {
     match *value {
-        Value::Short(ref value) => put_item(out, key, 0, value, deadline),
+        Value::Short(ref value) => put_item(out, key, 0, value, expiry),
         Value::Long { len, page } => {
-            put_item(out, key, FORM_LONG, [len, page].map(u32::to_le_bytes).as_flattened(), deadline);
+            put_item(out, key, FORM_LONG, [len, page].map(u32::to_le_bytes).as_flattened(), expiry);
         }
     }
 }
@@ -302,18 +302,18 @@ pub(super) fn put_child(out: &mut Vec<u8>, key: &[u8], page: u32, len: u64) {
     put_item(out, key, 0, &(u128::from(len) << 32 | u128::from(page)).to_le_bytes()[..4 + LEN_BYTES], None);
 }
 
-fn put_item(out: &mut Vec<u8>, key: &[u8], flags: u16, value: &[u8], deadline: Option<ClusterTime>) {
-    let (flags, len) = match deadline {
+fn put_item(out: &mut Vec<u8>, key: &[u8], flags: u16, value: &[u8], expiry: Option<ClusterTime>) {
+    let (flags, len) = match expiry {
         None => (flags, value.len()),
-        Some(_) => (flags | FORM_DEADLINE, value.len() + DEADLINE_BYTES),
+        Some(_) => (flags | FORM_EXPIRY, value.len() + EXPIRY_BYTES),
     };
     out.reserve(HEADER_BYTES + key.len() + len);
     let [low, high] = (flags | len as u16).to_le_bytes();
     out.extend([u8::try_from(key.len()).expect("long members are shortened in keys"), low, high]);
     out.extend_from_slice(key);
     out.extend_from_slice(value);
-    if let Some(deadline) = deadline {
-        out.put_u64_le(deadline.0);
+    if let Some(expiry) = expiry {
+        out.put_u64_le(expiry.0);
     }
 }
 
@@ -326,7 +326,7 @@ pub(super) fn overflows(page_bytes: usize) -> bool {
 pub(super) fn is_compact_leaf(page: &[u8]) -> bool {
     let fits = |item: Item| {
         let is_short = item.flags & FORM_LONG == 0;
-        is_short && item.value_and_deadline().is_ok_and(|(value, _)| is_compact(item.key, value))
+        is_short && item.value_and_expiry().is_ok_and(|(value, _)| is_compact(item.key, value))
     };
     let mut items = items(page);
     page[0] == 0
@@ -395,8 +395,8 @@ impl From<Fault> for StoreError {
     #[cold]
     fn from(fault: Fault) -> StoreError {
         match fault {
-            Fault::Malformed => damaged("a page", "its items are malformed"),
-            Fault::Misdescribed => damaged("an inner page", "it describes a child wrongly"),
+            Fault::Malformed => corrupt("a page", "its items are malformed"),
+            Fault::Misdescribed => corrupt("an inner page", "it describes a child wrongly"),
         }
     }
 }

@@ -85,7 +85,7 @@ impl Copier {
             let entry = item.entry(|_| Bytes::new())?;
             if let Value::Long { .. } = entry.value {
                 let value = self.from.read_value(records, entry.value.clone())?;
-                page::put_stored(&mut copy, item.key, &self.to.store_value(records, value)?, entry.deadline);
+                page::put_stored(&mut copy, item.key, &self.to.store_value(records, value)?, entry.expiry);
             } else {
                 copy.extend_from_slice(&page[item.range]);
             }

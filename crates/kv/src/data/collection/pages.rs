@@ -11,7 +11,7 @@ use super::{
 use crate::{
     ClusterTime, Failure, StoreError,
     codec::{DecodeError, Decoder, put_varint, varint_len},
-    store::layout::{LONG_PAGE, ValueId, damaged},
+    store::layout::{LONG_PAGE, ValueId, corrupt},
 };
 
 /// Number of a long value's bytes in each of its pages, except for the last one.
@@ -83,7 +83,7 @@ impl Pages {
     }
 
     pub(super) fn id(&self) -> Result<ValueId, StoreError> {
-        self.id.ok_or_else(|| damaged("a collection", "it refers to a page, but has none"))
+        self.id.ok_or_else(|| corrupt("a collection", "it refers to a page, but has none"))
     }
 
     /// The page that was freed last (0: none), and the number of free pages.
@@ -134,19 +134,19 @@ impl Pages {
         self.put_expiring(records, out, key, value, None)
     }
 
-    /// Like [`Pages::put_entry`], for an entry that may have a deadline.
+    /// Like [`Pages::put_entry`], for an entry that may have an expiry.
     pub(super) fn put_expiring(
         &mut self,
         records: &mut impl Records,
         out: &mut Vec<u8>,
         key: &[u8],
         value: &[u8],
-        deadline: Option<ClusterTime>,
+        expiry: Option<ClusterTime>,
     ) -> Result<(), Failure> {
         if value.len() <= SHORT_BYTES_MAX {
-            page::put_short(out, key, value, deadline);
+            page::put_short(out, key, value, expiry);
         } else {
-            page::put_stored(out, key, &self.store_long(records, value)?, deadline);
+            page::put_stored(out, key, &self.store_long(records, value)?, expiry);
         }
         Ok(())
     }
@@ -214,7 +214,7 @@ impl Pages {
         self.free = next_free(&self.read_page(records, number)?)?;
         self.free_len -= 1;
         if self.free > self.used || (self.free == 0) != (self.free_len == 0) {
-            return Err(damaged("a collection", "its list of free pages has a wrong length").into());
+            return Err(corrupt("a collection", "its list of free pages has a wrong length").into());
         }
         Ok(number)
     }
@@ -245,7 +245,7 @@ fn read_start<E: From<StoreError>>(
                 next = u32::from_le_bytes([a, b, c, d]);
                 bytes.extend_from_slice(part);
             }
-            _ => return Err(damaged("a long value", "a page has the wrong kind or size").into()),
+            _ => return Err(corrupt("a long value", "a page has the wrong kind or size").into()),
         }
     }
     Ok(bytes.into())
@@ -255,6 +255,6 @@ fn read_start<E: From<StoreError>>(
 pub(super) fn next_free(page: &[u8]) -> Result<u32, StoreError> {
     match *page {
         [FREE, a, b, c, d] => Ok(u32::from_le_bytes([a, b, c, d])),
-        _ => Err(damaged("a collection", "a free page is in use")),
+        _ => Err(corrupt("a collection", "a free page is in use")),
     }
 }

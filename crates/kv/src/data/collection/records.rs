@@ -25,7 +25,7 @@ pub(crate) enum Record<'a> {
 /// A method fails if the command exceeds its budget, or if the store fails. The implementor then
 /// undoes all of the command's writes, so a collection needn't stay consistent after an error.
 pub(crate) trait Records {
-    /// Reads a page. A missing page is damage.
+    /// Reads a page. A missing page is corruption.
     fn page(&mut self, id: ValueId, number: u32) -> Result<Record<'_>, Failure>;
 
     /// Returns the state, if it [is cold](Reader::is_cold). Only prefetches may read it, because
@@ -76,16 +76,16 @@ pub(crate) trait Records {
     /// Current time of the cluster clock.
     fn now(&self) -> ClusterTime;
 
-    /// The latest deadline that may have passed. That's [`Records::now`], except in an import.
+    /// The latest expiry that may have passed. That's [`Records::now`], except in an import.
     fn expired_until(&self) -> ClusterTime;
 
-    /// Whether a deadline has passed. Fails with [`Failure::Undecided`] if only a log entry can
+    /// Whether an expiry has passed. Fails with [`Failure::Undecided`] if only a log entry can
     /// tell.
-    fn has_passed(&self, deadline: ClusterTime) -> Result<bool, Failure>;
+    fn has_passed(&self, expiry: ClusterTime) -> Result<bool, Failure>;
 
-    /// Counts the new deadline of a field. The reaper does more work in this log entry for each, so
+    /// Counts the new expiry of a field. The reaper does more work in this log entry for each, so
     /// that it keeps up.
-    fn count_deadline(&mut self);
+    fn count_expiry(&mut self);
 
     /// Sends a keyspace notification, unless the command is undone.
     fn notify_of(&mut self, key: &[u8], event: &'static str);

@@ -20,7 +20,7 @@ use super::{
     pages::{PAGES_SCANNED_AT_ONCE, Pages},
     tree::{Builder, Direction, Located, SORT_ELEMENTS, Sorter, Tree, without_hash},
 };
-use crate::{Failure, store::layout::damaged};
+use crate::{Failure, store::layout::corrupt};
 
 const SCORE_BYTES: usize = 8;
 const _: () = assert!(SCORE_BYTES + LONG_BYTES == KEY_BYTES_MAX);
@@ -196,7 +196,7 @@ impl SortedSet {
         };
         match self.by_score.remove(records, &mut self.pages, at)? {
             Some(rest) if rest == split(member).1 => Ok(()),
-            _ => Err(damaged("a sorted set", "its trees disagree").into()),
+            _ => Err(corrupt("a sorted set", "its trees disagree").into()),
         }
     }
 
@@ -245,7 +245,7 @@ impl SortedSet {
         if self.by_member.is_none() {
             let members = self.members(records, 0..self.len())?;
             let by_member = build_index(records, &mut self.pages, members)?;
-            self.by_member = Some(by_member.ok_or_else(|| damaged("a sorted set", "a member occurs twice"))?);
+            self.by_member = Some(by_member.ok_or_else(|| corrupt("a sorted set", "a member occurs twice"))?);
         }
         Ok(())
     }
@@ -347,7 +347,7 @@ impl SortedSet {
         by_member.scan(records, &self.pages, cursor, count, &mut |records, entry| {
             let value = self.pages.read_value(records, entry.value.clone())?;
             let pair = member_of(without_hash(&entry.key)?, value);
-            let (member, score) = pair.ok_or_else(|| damaged("a member", "its end is missing"))?;
+            let (member, score) = pair.ok_or_else(|| corrupt("a member", "its end is missing"))?;
             visit(records, member, parse_score(&score)?)
         })
     }
@@ -407,10 +407,10 @@ fn sortable(score: f64) -> [u8; SCORE_BYTES] {
 }
 
 fn parse_score(key: &[u8]) -> Result<f64, crate::StoreError> {
-    let sortable = key.first_chunk().ok_or_else(|| damaged("a sorted set", "a score is missing"))?;
+    let sortable = key.first_chunk().ok_or_else(|| corrupt("a sorted set", "a score is missing"))?;
     let sortable = u64::from_be_bytes(*sortable);
     let score = f64::from_bits(if sortable >> 63 == 1 { sortable ^ 1 << 63 } else { !sortable });
-    if score.is_nan() { Err(damaged("a sorted set", "a score is no number")) } else { Ok(score) }
+    if score.is_nan() { Err(corrupt("a sorted set", "a score is no number")) } else { Ok(score) }
 }
 
 #[cfg(test)]

@@ -27,7 +27,7 @@ use super::{
 use crate::{
     Failure, StoreError,
     codec::{DecodeError, Decoder, put_bytes, put_varint, varint_len},
-    store::layout::damaged,
+    store::layout::corrupt,
 };
 
 /// Id of an entry: a time in ms (the upper 64 bits), and a sequence number.
@@ -67,7 +67,7 @@ impl StreamId {
 
     /// Reads the id at the end of a key.
     fn of_key(key: &[u8]) -> Result<StreamId, Failure> {
-        let id = key.last_chunk().ok_or_else(|| damaged("a stream", "an id is too short"))?;
+        let id = key.last_chunk().ok_or_else(|| corrupt("a stream", "an id is too short"))?;
         Ok(StreamId(u128::from_be_bytes(*id)))
     }
 }
@@ -114,7 +114,7 @@ pub(super) struct Rest {
 impl Rest {
     pub(super) fn read(rest: &Bytes) -> Result<Rest, StoreError> {
         let mut from = Decoder::new(rest.clone());
-        let history = History::read(&mut from).map_err(|error| damaged("a stream", error))?;
+        let history = History::read(&mut from).map_err(|error| corrupt("a stream", error))?;
         let start = rest.len() - from.remaining();
         let has_leftovers = rest.get(start) == Some(&HAS_LEFTOVERS);
         Ok(Rest { history, has_leftovers, second_root: rest.slice(start + usize::from(has_leftovers)..) })
@@ -206,7 +206,7 @@ impl Stream {
         let mut from = Decoder::new(self.pages.read_value(records, entry.value.clone())?);
         let mut fields = Vec::new();
         while from.remaining() > 0 {
-            fields.push(from.bytes().map_err(|error| damaged("an entry of a stream", error))?);
+            fields.push(from.bytes().map_err(|error| corrupt("an entry of a stream", error))?);
         }
         records.spend_on_elements(fields.len() as u64)?;
         Ok(fields)

@@ -11,13 +11,13 @@ use super::{
     pages::Pages,
     tree::{Direction, Sorter, Tree, Visit, without_hash},
 };
-use crate::{ClusterTime, Failure, StoreError, store::layout::damaged};
+use crate::{ClusterTime, Failure, StoreError, store::layout::corrupt};
 
 /// A single `HSCAN` or `SSCAN` returns all entries of a hash or set that has up to this many
 /// entries, all of them compact. Redis does the same, and some applications rely on it.
 const SCANNED_AT_ONCE: u64 = 512;
 
-/// Members with their values. In a set, the values are empty. A table ignores deadlines, so
+/// Members with their values. In a set, the values are empty. A table ignores expiries, so
 /// commands use a [`Hash`](super::Hash) for a hash.
 #[derive(Debug)]
 pub(crate) struct Table {
@@ -168,11 +168,11 @@ impl TableBuilder {
         records: &mut impl Records,
         member: &[u8],
         value: &Bytes,
-        deadline: Option<ClusterTime>,
+        expiry: Option<ClusterTime>,
     ) -> Result<Bytes, Failure> {
         records.check_length(member.len().max(value.len()) as u64)?;
         let key = hashed_key(records, member)?;
-        self.entries.push(records, &mut self.pages, &key, &member_value(member, value), deadline)?;
+        self.entries.push(records, &mut self.pages, &key, &member_value(member, value), expiry)?;
         Ok(key)
     }
 
@@ -184,5 +184,5 @@ impl TableBuilder {
 }
 
 fn missing_tail() -> StoreError {
-    damaged("a member", "its end is missing")
+    corrupt("a member", "its end is missing")
 }

@@ -18,7 +18,7 @@ use super::{
     page::{At, EMPTY_LEAF, Entry, HASH_BYTES, Item, Node, Value, items},
     pages::Pages,
 };
-use crate::{Failure, store::layout::damaged};
+use crate::{Failure, store::layout::corrupt};
 
 /// Work of searching the root page, as a number of elements. Other pages count as records.
 const SEARCH_ELEMENTS: u64 = 4;
@@ -47,7 +47,7 @@ enum Walk<'k> {
 
 /// Entries in order. The caller must pass the [`Pages`] of the collection to all methods.
 ///
-/// Even if pages are damaged, no method returns a position above the length, and none misses an
+/// Even if pages are corrupt, no method returns a position above the length, and none misses an
 /// entry at a lower position without an error.
 #[derive(Debug)]
 pub(super) struct Tree {
@@ -150,7 +150,7 @@ impl Tree {
         number: u64,
     ) -> Result<Entry, Failure> {
         let entry = self.get(records, pages, At::Entry(number))?;
-        Ok(entry.ok_or_else(|| damaged("a collection", format_args!("element {number} is missing")))?)
+        Ok(entry.ok_or_else(|| corrupt("a collection", format_args!("element {number} is missing")))?)
     }
 
     /// Number of entries before a key. The tree must be sorted.
@@ -402,7 +402,7 @@ impl Deref for Root {
 /// Returns the part of a key after its hash.
 pub(super) fn without_hash(key: &Bytes) -> Result<Bytes, Failure> {
     if key.len() < HASH_BYTES {
-        return Err(damaged("a member", "its hash is missing").into());
+        return Err(corrupt("a member", "its hash is missing").into());
     }
     Ok(key.slice(HASH_BYTES..))
 }

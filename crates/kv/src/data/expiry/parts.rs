@@ -9,13 +9,13 @@ use std::ops::Range;
 use bytes::Bytes;
 
 use crate::{
-    ClusterTime, CommandError, Damage, Failure, Reader, StoreError, Touch,
+    ClusterTime, CommandError, Corruption, Failure, Reader, StoreError, Touch,
     data::{
         collection::{Collection, Hash, Kind, Paged, Record, Records, Stream},
         overlay::Overlay,
         record::{Head, Value},
     },
-    store::layout::{ValueId, chunk_key, damaged, database_of},
+    store::layout::{ValueId, chunk_key, corrupt, database_of},
 };
 
 /// Removes at least one part of a collection that stays. Subtracts the work from `steps_left`, and
@@ -37,19 +37,19 @@ pub(super) fn reap(
             // No command can tell whether a stream has leftovers, so their removal is no change.
             let is_changed = collection.kind == Kind::Hash;
             let value = Value::Collection(collection);
-            state.recount(database, Some(&head), head.deadline, &value)?;
+            state.recount(database, Some(&head), head.expiry, &value)?;
             let revision = if is_changed { state.current_revision() } else { head.revision };
-            let due = state.due(head.deadline, &value);
+            let due = state.due(head.expiry, &value);
             state.reschedule(store_key, key, Head { revision, value, ..head }, due);
             if is_changed {
                 state.touches.add_key(Touch::Expiry, key);
                 state.notify(database, key, "hexpired");
             }
         }
-        // A damaged value must not stop the replicas. It stays as it is until the key ends.
-        Err(Failure::Store(StoreError::Damaged(reason))) => {
+        // A corrupt value must not stop the replicas. It stays as it is until the key ends.
+        Err(Failure::Store(StoreError::Corrupt(reason))) => {
             state.undo(savepoint);
-            state.on_damage(Damage::of_key(database, key, Some(&head), reason));
+            state.on_corruption(Corruption::of_key(database, key, Some(&head), reason));
             let end = head.end();
             state.reschedule(store_key, key, head, end);
         }
@@ -76,9 +76,9 @@ impl Reaping<'_, '_> {
             hash.reap(&mut self, goes_on)?;
             hash.close(&mut self)?
         };
-        let end = collection.field_deadlines().and_then(|deadlines| deadlines.end);
+        let end = collection.field_expiries().and_then(|expiries| expiries.end);
         if !collection.may_stay() || end.is_some_and(|end| end <= self.state.now) {
-            return Err(damaged("a hash", "its head record has the wrong expiry times").into());
+            return Err(corrupt("a hash", "its head record has the wrong expiry times").into());
         }
         if let Some((id, pages)) = collection.shrink(&mut self, u64::MAX)? {
             self.state.discard_pages(id, pages);
@@ -90,7 +90,7 @@ impl Reaping<'_, '_> {
 impl Records for Reaping<'_, '_> {
     fn page(&mut self, id: ValueId, number: u32) -> Result<Record<'_>, Failure> {
         let page = self.state.page(&chunk_key(id, number))?;
-        Ok(page.ok_or_else(|| damaged("a collection", format_args!("page {number} is missing")))?)
+        Ok(page.ok_or_else(|| corrupt("a collection", format_args!("page {number} is missing")))?)
     }
 
     fn cold_state(&self) -> Option<&dyn Reader> {
@@ -125,7 +125,7 @@ impl Records for Reaping<'_, '_> {
         Ok(())
     }
 
-    // A removal hashes only what it has read, keeps no copy, and adds no element and no deadline.
+    // A removal hashes only what it has read, keeps no copy, and adds no element and no expiry.
     fn spend_on_hash(&mut self, _: &[u8]) -> Result<(), Failure> {
         Ok(())
     }
@@ -142,7 +142,7 @@ impl Records for Reaping<'_, '_> {
         Ok(())
     }
 
-    fn count_deadline(&mut self) {}
+    fn count_expiry(&mut self) {}
 
     fn now(&self) -> ClusterTime {
         self.state.now
@@ -152,8 +152,8 @@ impl Records for Reaping<'_, '_> {
         self.state.now
     }
 
-    fn has_passed(&self, deadline: ClusterTime) -> Result<bool, Failure> {
-        Ok(deadline <= self.state.now)
+    fn has_passed(&self, expiry: ClusterTime) -> Result<bool, Failure> {
+        Ok(expiry <= self.state.now)
     }
 
     fn notify_of(&mut self, _: &[u8], event: &'static str) {

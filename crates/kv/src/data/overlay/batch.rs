@@ -17,7 +17,7 @@ use crate::{
         collection::{GROWTH_BYTES, Record, copy_to_splice, fetch_page, splice},
         usage::Usage,
     },
-    store::{arena::Arena, layout::damaged},
+    store::{arena::Arena, layout::corrupt},
 };
 
 /// Maximum memory of the pages that a batch keeps after it has read them. No write pays for that.
@@ -227,7 +227,7 @@ impl Batch {
                 splice(record, range, bytes);
                 Ok(record.len())
             }
-            _ => Err(damaged("a collection", "a page is used twice")),
+            _ => Err(corrupt("a collection", "a page is used twice")),
         }
     }
 

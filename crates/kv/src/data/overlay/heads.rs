@@ -1,7 +1,7 @@
 //! Changes of head records, and of the records that describe them.
 //!
 //! Each function gets the key's current head record as `old`. So an expiry record comes and goes
-//! with its key's deadline, the counts of keys are exact, and each removal leaves a trace.
+//! with its key's expiry, the counts of keys are exact, and each removal leaves a trace.
 
 use bytes::Bytes;
 
@@ -32,11 +32,11 @@ impl Overlay<'_> {
         user_key: &[u8],
         old: Option<&Head>,
         value: &Bytes,
-        deadline: Option<ClusterTime>,
+        expiry: Option<ClusterTime>,
     ) -> Result<(), StoreError> {
         self.discard(old);
         let value = Value::String(self.store_value(value));
-        self.put_value(store_key, user_key, old, value, deadline)
+        self.put_value(store_key, user_key, old, value, expiry)
     }
 
     /// Sets a user key to a value that is already stored. Keeps the chunks of the old value.
@@ -46,23 +46,23 @@ impl Overlay<'_> {
         user_key: &[u8],
         old: Option<&Head>,
         value: Value,
-        deadline: Option<ClusterTime>,
+        expiry: Option<ClusterTime>,
     ) -> Result<(), StoreError> {
-        self.deadlines_set += u64::from(deadline.is_some() && old.is_none_or(|old| old.deadline != deadline));
-        self.recount(database_of(&store_key), old, deadline, &value)?;
-        // A later deadline keeps the expiry record, because many keys get one with each request.
-        let due = self.due(deadline, &value);
-        let wake = match old.and_then(|old| old.wake.filter(|_| !old.is_damaged)) {
+        self.expiries_set += u64::from(expiry.is_some() && old.is_none_or(|old| old.expiry != expiry));
+        self.recount(database_of(&store_key), old, expiry, &value)?;
+        // A later expiry keeps the expiry record, because many keys get one with each request.
+        let due = self.due(expiry, &value);
+        let wake = match old.and_then(|old| old.wake.filter(|_| !old.is_corrupt)) {
             Some(wake) if Some(wake) <= due => Some(wake),
             _ => self.move_expiry(&store_key, old, due),
         };
-        let head = Head { revision: self.revision(), deadline, wake, value, is_damaged: false };
+        let head = Head { revision: self.revision(), expiry, wake, value, is_corrupt: false };
         self.touches.add_key(self.touch_of(old), user_key);
         self.put_head(store_key, user_key, &head);
         Ok(())
     }
 
-    /// Rewrites the head record of a key that keeps its deadline and its wake time. If it keeps its
+    /// Rewrites the head record of a key that keeps its expiry and its wake time. If it keeps its
     /// revision, too, `WATCH` notices no change.
     pub(crate) fn put_head(&mut self, store_key: Bytes, user_key: &[u8], head: &Head) {
         // A script that pushes 100,000 jobs one by one would otherwise keep as many root pages.
@@ -81,11 +81,11 @@ impl Overlay<'_> {
         self.put(store_key, Some(record));
     }
 
-    /// Time at which the reaper must look at a key with this deadline and value. Leftovers, and
+    /// Time at which the reaper must look at a key with this expiry and value. Leftovers, and
     /// fields that have already expired, get their turn in the next millisecond.
-    pub(crate) fn due(&self, deadline: Option<ClusterTime>, value: &Value) -> Option<ClusterTime> {
+    pub(crate) fn due(&self, expiry: Option<ClusterTime>, value: &Value) -> Option<ClusterTime> {
         let of_parts = value.reaped_from().map(|first| first.max(ClusterTime(self.expired_until().0 + 1)));
-        deadline.into_iter().chain(of_parts).min()
+        expiry.into_iter().chain(of_parts).min()
     }
 
     /// Moves the expiry record of a key to another time, and writes its head record.
@@ -97,7 +97,7 @@ impl Overlay<'_> {
         wake: Option<ClusterTime>,
     ) {
         let wake = self.move_expiry(&store_key, Some(&old), wake);
-        if !old.is_damaged {
+        if !old.is_corrupt {
             self.put_head(store_key, user_key, &Head { wake, ..old });
         }
     }
@@ -112,7 +112,7 @@ impl Overlay<'_> {
     pub(crate) fn unlink(&mut self, store_key: Bytes, user_key: &[u8], old: &Head) -> Result<(), StoreError> {
         let database = database_of(&store_key);
         if old.revision >= self.databases[database].at {
-            self.count(database, |counts| counts.add(-1, old.deadline, &old.value))?;
+            self.count(database, |counts| counts.add(-1, old.expiry, &old.value))?;
             self.touches.add_key(self.touch_of(Some(old)), user_key);
         }
         let revision = match old.revision {
@@ -137,21 +137,21 @@ impl Overlay<'_> {
         self.put(store_key, None);
     }
 
-    /// Counts a key with a new deadline and value in place of `old`.
+    /// Counts a key with a new expiry and value in place of `old`.
     pub(crate) fn recount(
         &mut self,
         database: Database,
         old: Option<&Head>,
-        deadline: Option<ClusterTime>,
+        expiry: Option<ClusterTime>,
         value: &Value,
     ) -> Result<(), StoreError> {
-        let has_fields = |value: &Value| value.field_deadlines().is_some();
-        if old.is_some_and(|old| old.deadline == deadline && has_fields(&old.value) == has_fields(value)) {
+        let has_fields = |value: &Value| value.field_expiries().is_some();
+        if old.is_some_and(|old| old.expiry == expiry && has_fields(&old.value) == has_fields(value)) {
             return Ok(());
         }
         self.count(database, |counts| {
-            old.inspect(|old| counts.add(-1, old.deadline, &old.value));
-            counts.add(1, deadline, value);
+            old.inspect(|old| counts.add(-1, old.expiry, &old.value));
+            counts.add(1, expiry, value);
         })
     }
 
@@ -188,7 +188,7 @@ impl Overlay<'_> {
             self.put(expiry_key(old_wake.0, store_key), None);
         }
         if let Some(wake) = wake {
-            assert!(wake > self.expired_until(), "a key was written after its deadline");
+            assert!(wake > self.expired_until(), "a key was written after its expiry");
             self.wakes_ms.push(wake.0);
             self.put(expiry_key(wake.0, store_key), Some(Bytes::new()));
         }

@@ -7,7 +7,7 @@ use bytes::Bytes;
 
 use super::{Overlay, batch::Change};
 use crate::{
-    Damage, Database, Reader, StoreError,
+    Corruption, Database, Reader, StoreError,
     data::{
         collection::Record,
         record::{Head, Stored, Value},
@@ -140,8 +140,8 @@ impl Reader for Overlay<'_> {
         self.store.on_progress()
     }
 
-    fn on_damage(&self, damage: Damage) {
-        damage.add_to(&mut self.damage.borrow_mut());
+    fn on_corruption(&self, corruption: Corruption) {
+        corruption.add_to(&mut self.corruption.borrow_mut());
     }
 }
 

@@ -11,7 +11,7 @@ use crate::{
     data::overlay::Overlay,
     exec::spec::{ACL_DELUSER, ACL_SETUSER, Spec},
     store::{
-        layout::{SYSTEM, USER, damaged},
+        layout::{SYSTEM, USER, corrupt},
         try_scan,
     },
 };
@@ -249,8 +249,8 @@ impl UserRecord {
     }
 
     fn load(name: &Bytes, record: Bytes) -> Result<User, StoreError> {
-        let record = UserRecord::decode(record).map_err(|error| damaged("a user record", error))?;
-        record.user(name).map_err(|error| damaged("a user record", error))
+        let record = UserRecord::decode(record).map_err(|error| corrupt("a user record", error))?;
+        record.user(name).map_err(|error| corrupt("a user record", error))
     }
 
     fn user(&self, name: &Bytes) -> Result<User, RuleError> {

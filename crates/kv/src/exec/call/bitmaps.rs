@@ -55,11 +55,11 @@ impl Call<'_, '_> {
             }
             bitmap.put(self, *offset, bytes)?;
         }
-        let (len, deadline) = (bitmap.len, opened.deadline());
-        self.save_sparse(opened, bitmap, deadline).map(|()| len)
+        let (len, expiry) = (bitmap.len, opened.expiry());
+        self.save_sparse(opened, bitmap, expiry).map(|()| len)
     }
 
-    /// Sets a key to a new sparse string without a deadline.
+    /// Sets a key to a new sparse string without an expiry.
     pub(crate) fn write_sparse(&mut self, opened: OpenKey<'_>, bitmap: Bitmap) -> Result<(), Failure> {
         self.log().discard(opened.head.as_ref());
         self.save_sparse(opened, bitmap, None)
@@ -69,13 +69,13 @@ impl Call<'_, '_> {
         &mut self,
         mut opened: OpenKey<'_>,
         mut bitmap: Bitmap,
-        deadline: Option<ClusterTime>,
+        expiry: Option<ClusterTime>,
     ) -> Result<(), Failure> {
         self.check_limits(opened.key, 0)?;
         self.prepare_save(&mut bitmap)?;
         self.notify_new(&mut opened);
         let value = Value::String(Stored::Sparse(bitmap));
-        self.log().put_value(opened.store_key, opened.key, opened.head.as_ref(), value, deadline)?;
+        self.log().put_value(opened.store_key, opened.key, opened.head.as_ref(), value, expiry)?;
         self.notify(opened.key);
         self.check_budget()
     }

@@ -12,7 +12,7 @@ use crate::{
         expiry::PART_STEPS_PER_KEY,
         record::{Head, Stored, Value},
     },
-    store::layout::{ValueId, chunk_key, damaged, database_of},
+    store::layout::{ValueId, chunk_key, corrupt, database_of},
 };
 
 impl OpenKey<'_> {
@@ -41,7 +41,7 @@ impl Call<'_, '_> {
         }
     }
 
-    /// Writes the changed collection of a key, and keeps the key's deadline. An empty collection
+    /// Writes the changed collection of a key, and keeps the key's expiry. An empty collection
     /// removes the key, unless it's a stream or a document.
     pub(crate) fn save(&mut self, opened: OpenKey<'_>, collection: Collection) -> Result<(), Failure> {
         self.save_as(opened, collection, self.event())
@@ -55,8 +55,8 @@ impl Call<'_, '_> {
         collection: Collection,
         event: &'static str,
     ) -> Result<(), Failure> {
-        let deadline = opened.deadline();
-        self.write_collection(opened, collection, deadline, event)
+        let expiry = opened.expiry();
+        self.write_collection(opened, collection, expiry, event)
     }
 
     /// Writes a collection whose elements haven't changed, such as a stream with a new consumer
@@ -70,7 +70,7 @@ impl Call<'_, '_> {
         self.prepare_save(&mut collection)?;
         let head = Head { value: Value::Collection(collection), ..*old };
         let state = self.log();
-        match state.due(head.deadline, &head.value) {
+        match state.due(head.expiry, &head.value) {
             Some(due) if head.wake.is_none_or(|wake| wake > due) => {
                 state.reschedule(opened.store_key, opened.key, head, Some(due));
             }
@@ -79,25 +79,25 @@ impl Call<'_, '_> {
         self.check_budget()
     }
 
-    /// Replaces the value and the deadline of a key. An empty collection removes the key.
+    /// Replaces the value and the expiry of a key. An empty collection removes the key.
     pub(crate) fn replace_until(
         &mut self,
         mut opened: OpenKey<'_>,
         collection: Collection,
-        deadline: Option<ClusterTime>,
+        expiry: Option<ClusterTime>,
     ) -> Result<(), Failure> {
         let (key, is_removed) = (opened.key, opened.exists() && !collection.may_stay());
         if let Some(old) = opened.head.take() {
             self.log().remove(opened.store_key.clone(), key, &old)?;
         }
-        self.write_collection(opened, collection, deadline, self.event())?;
+        self.write_collection(opened, collection, expiry, self.event())?;
         if is_removed {
             self.notify_of(key, "del");
         }
         Ok(())
     }
 
-    /// Sets a key to a new collection without a deadline. Replies with `len`, the number of
+    /// Sets a key to a new collection without an expiry. Replies with `len`, the number of
     /// elements.
     pub(crate) fn store(&mut self, key: &[u8], len: u64, collection: Collection) -> Result<Reply, Failure> {
         let opened = self.open(key)?;
@@ -109,7 +109,7 @@ impl Call<'_, '_> {
         &mut self,
         mut opened: OpenKey<'_>,
         mut collection: Collection,
-        deadline: Option<ClusterTime>,
+        expiry: Option<ClusterTime>,
         event: &'static str,
     ) -> Result<(), Failure> {
         self.check_limits(opened.key, 0)?;
@@ -118,7 +118,7 @@ impl Call<'_, '_> {
             self.notify_new(&mut opened);
         }
         let state = self.log();
-        let end = collection.field_deadlines().and_then(|deadlines| deadlines.end);
+        let end = collection.field_expiries().and_then(|expiries| expiries.end);
         if end.is_some_and(|end| end <= state.expired_until()) {
             // The command has removed the last field that hadn't expired.
             if let Some((id, pages)) = collection.pages.owned() {
@@ -129,7 +129,7 @@ impl Call<'_, '_> {
         }
         if collection.may_stay() {
             let value = Value::Collection(collection);
-            state.put_value(opened.store_key, opened.key, opened.head.as_ref(), value, deadline)?;
+            state.put_value(opened.store_key, opened.key, opened.head.as_ref(), value, expiry)?;
             self.notify_of(opened.key, event);
         } else if let Some(old) = &opened.head {
             state.unlink(opened.store_key, opened.key, old)?;
@@ -173,7 +173,7 @@ impl Call<'_, '_> {
         self.unsaved.retain(|unsaved| *unsaved != id);
     }
 
-    /// Copies the value and the deadline of one key to another.
+    /// Copies the value and the expiry of one key to another.
     pub(crate) fn copy(&mut self, from: &OpenKey<'_>, to: OpenKey<'_>) -> Result<(), Failure> {
         let head = from.head.as_ref().expect("only a key that exists is copied");
         let (database, event) = (database_of(&to.store_key), self.event());
@@ -189,7 +189,7 @@ impl Call<'_, '_> {
         }
         let (state, old) = (self.log(), to.head.as_ref());
         state.discard(old);
-        state.put_value(to.store_key, to.key, old, copy, head.deadline)?;
+        state.put_value(to.store_key, to.key, old, copy, head.expiry)?;
         state.notify(database, to.key, "new");
         state.notify(database, to.key, event);
         self.check_budget()
@@ -211,7 +211,7 @@ impl Records for Call<'_, '_> {
             State::View(view, _) => fetch_page(*view, &chunk_key(id, number))?.map(Record::Shared),
             State::Record(..) => return Err(StoreError::Abandoned.into()),
         };
-        Ok(page.ok_or_else(|| damaged("a collection", format_args!("page {number} is missing")))?)
+        Ok(page.ok_or_else(|| corrupt("a collection", format_args!("page {number} is missing")))?)
     }
 
     fn cold_state(&self) -> Option<&dyn Reader> {
@@ -276,12 +276,12 @@ impl Records for Call<'_, '_> {
         Call::expired_until(self)
     }
 
-    fn has_passed(&self, deadline: ClusterTime) -> Result<bool, Failure> {
-        Call::has_passed(self, deadline)
+    fn has_passed(&self, expiry: ClusterTime) -> Result<bool, Failure> {
+        Call::has_passed(self, expiry)
     }
 
-    fn count_deadline(&mut self) {
-        self.log().deadlines_set += 1;
+    fn count_expiry(&mut self) {
+        self.log().expiries_set += 1;
     }
 
     fn notify_of(&mut self, key: &[u8], event: &'static str) {

@@ -20,23 +20,23 @@ impl Call<'_, '_> {
         let is_refused =
             |part: &Command| part.spec().has(WRITE) && !part.spec().has(ADMIN | INTERNAL | RUNS_SCRIPT);
         let is_closed =
-            matches!(&self.state, State::Log(state) if state.is_importing && !state.suspends_deadlines);
+            matches!(&self.state, State::Log(state) if state.is_importing && !state.suspends_expiry);
         if is_closed && self.command.parts().iter().any(is_refused) { Err(IMPORTING.into()) } else { Ok(()) }
     }
 
     /// Whether the command is an operation of an import.
     pub(crate) fn is_imported(&self) -> bool {
-        matches!(&self.state, State::Log(state) if state.suspends_deadlines)
+        matches!(&self.state, State::Log(state) if state.suspends_expiry)
     }
 
-    /// Executes the operations of an import. For them, no deadline has passed.
-    pub(crate) fn suspending_deadlines(
+    /// Executes the operations of an import. For them, no expiry has passed.
+    pub(crate) fn suspending_expiry(
         &mut self,
         execute: impl FnOnce(&mut Self) -> Result<(), Failure>,
     ) -> Result<(), Failure> {
-        self.log().suspends_deadlines = true;
+        self.log().suspends_expiry = true;
         let result = execute(self);
-        self.log().suspends_deadlines = false;
+        self.log().suspends_expiry = false;
         result
     }
 

@@ -6,7 +6,7 @@ use pontoon_resp::cluster::{ShardId, SlotRange};
 use super::{Call, Sender, State};
 use crate::{
     ClusterMode, Failure,
-    data::definitions::LIBRARIES,
+    data::metadata::LIBRARIES,
     exec::acl::User,
     store::{
         layout::{CHUNK_BYTES, SPLIT, SYSTEM, system_key},
@@ -58,7 +58,7 @@ impl Call<'_, '_> {
     }
 
     /// Whether this shard's log orders the changes of functions.
-    pub(crate) fn owns_definitions(&self) -> bool {
+    pub(crate) fn owns_metadata(&self) -> bool {
         self.placement().slots.shard() == ShardId::OWNER
     }
 
@@ -67,7 +67,7 @@ impl Call<'_, '_> {
         if self.placement().slots != SlotRange::ALL || self.reader().get(&[SYSTEM, SPLIT])?.is_some() {
             let bytes = LIBRARIES.used_bytes(self.reader())?.ok_or(LIBRARIES.error)?;
             self.spend(SYSTEM_SCAN_STEPS + (bytes / CHUNK_BYTES) as u64)?;
-            self.log().has_new_definitions = true;
+            self.log().has_new_metadata = true;
         }
         Ok(())
     }

@@ -40,13 +40,13 @@ impl Call<'_, '_> {
             // All replicas must count the steps for its pages.
             Stored::Sparse(_) => self.read(&value, 0..value.len()).map(Reply::Bytes),
             // All replicas read the value of a write such as `GETDEL`, because all must undo the
-            // write if the value is damaged.
+            // write if the value is corrupt.
             Stored::Chunked(_) if !self.spec().has(READONLY) => {
                 self.read(&value, 0..value.len()).map(Reply::Bytes)
             }
             Stored::Chunked(_) if self.budget.wanted => match self.read(&value, 0..value.len()) {
-                Err(Failure::Store(StoreError::Damaged(reason))) => {
-                    self.reply_damage.get_or_insert(reason);
+                Err(Failure::Store(StoreError::Corrupt(reason))) => {
+                    self.reply_corruption.get_or_insert(reason);
                     Ok(Reply::Nil)
                 }
                 result => result.map(Reply::Bytes),

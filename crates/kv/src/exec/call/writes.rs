@@ -23,8 +23,8 @@ impl OpenKey<'_> {
         self.head.is_some()
     }
 
-    pub(crate) fn deadline(&self) -> Option<ClusterTime> {
-        self.head.as_ref()?.deadline
+    pub(crate) fn expiry(&self) -> Option<ClusterTime> {
+        self.head.as_ref()?.expiry
     }
 
     /// The current value, or an error if it isn't a string.
@@ -60,30 +60,30 @@ impl Call<'_, '_> {
         Ok(())
     }
 
-    /// Sets a key to a string without a deadline.
+    /// Sets a key to a string without an expiry.
     pub(crate) fn write(&mut self, opened: OpenKey<'_>, value: &Bytes) -> Result<(), Failure> {
         self.write_until(opened, value, None)
     }
 
-    /// Sets a key to a string, and keeps its deadline.
+    /// Sets a key to a string, and keeps its expiry.
     pub(crate) fn update(&mut self, mut opened: OpenKey<'_>, value: &Bytes) -> Result<(), Failure> {
         self.check_limits(opened.key, value.len() as u64)?;
-        let deadline = opened.deadline();
+        let expiry = opened.expiry();
         self.notify_new(&mut opened);
-        self.log().set(opened.store_key, opened.key, opened.head.as_ref(), value, deadline)?;
+        self.log().set(opened.store_key, opened.key, opened.head.as_ref(), value, expiry)?;
         self.notify(opened.key);
         self.check_budget()
     }
 
-    /// Sets a key to a string with a deadline. If the deadline has passed, removes the key instead.
+    /// Sets a key to a string with an expiry. If the expiry has passed, removes the key instead.
     pub(crate) fn write_until(
         &mut self,
         opened: OpenKey<'_>,
         value: &Bytes,
-        deadline: Option<ClusterTime>,
+        expiry: Option<ClusterTime>,
     ) -> Result<(), Failure> {
         let events = [self.event(), "expire"];
-        self.write_as(opened, value, deadline, if deadline.is_some() { &events } else { &events[..1] })
+        self.write_as(opened, value, expiry, if expiry.is_some() { &events } else { &events[..1] })
     }
 
     /// Like [`Call::write_until`], but keyspace notifications name exactly these events.
@@ -91,46 +91,46 @@ impl Call<'_, '_> {
         &mut self,
         mut opened: OpenKey<'_>,
         value: &Bytes,
-        deadline: Option<ClusterTime>,
+        expiry: Option<ClusterTime>,
         events: &[&'static str],
     ) -> Result<(), Failure> {
         self.check_limits(opened.key, value.len() as u64)?;
-        if deadline.is_some_and(|deadline| deadline <= self.expired_until()) {
+        if expiry.is_some_and(|expiry| expiry <= self.expired_until()) {
             return self.remove(opened);
         }
         self.notify_new(&mut opened);
-        self.log().set(opened.store_key, opened.key, opened.head.as_ref(), value, deadline)?;
+        self.log().set(opened.store_key, opened.key, opened.head.as_ref(), value, expiry)?;
         events.iter().for_each(|event| self.notify_of(opened.key, event));
         self.check_budget()
     }
 
-    /// Sets a key to a string. The old value may have any type, or be damaged.
+    /// Sets a key to a string. The old value may have any type, or be corrupt.
     pub(crate) fn overwrite(
         &mut self,
         key: &[u8],
         value: &Bytes,
-        deadline: Option<ClusterTime>,
+        expiry: Option<ClusterTime>,
     ) -> Result<(), Failure> {
         let opened = self.open_to_remove(self.database(), key)?;
-        self.write_until(opened, value, deadline)
+        self.write_until(opened, value, expiry)
     }
 
-    /// Changes the deadline of a key that exists. If the new deadline has passed, removes the key.
-    pub(crate) fn set_deadline(
+    /// Changes the expiry of a key that exists. If the new expiry has passed, removes the key.
+    pub(crate) fn set_expiry(
         &mut self,
         opened: OpenKey<'_>,
-        deadline: Option<ClusterTime>,
+        expiry: Option<ClusterTime>,
     ) -> Result<(), Failure> {
-        if deadline.is_some_and(|deadline| deadline <= self.expired_until()) {
+        if expiry.is_some_and(|expiry| expiry <= self.expired_until()) {
             return self.remove(opened);
         }
-        let head = opened.head.expect("only a key that exists has a deadline");
-        self.log().put_value(opened.store_key, opened.key, Some(&head), head.value.clone(), deadline)?;
-        self.notify_of(opened.key, if deadline.is_some() { "expire" } else { "persist" });
+        let head = opened.head.expect("only a key that exists has an expiry");
+        self.log().put_value(opened.store_key, opened.key, Some(&head), head.value.clone(), expiry)?;
+        self.notify_of(opened.key, if expiry.is_some() { "expire" } else { "persist" });
         self.check_budget()
     }
 
-    /// Moves the value and the deadline of an existing key to another key.
+    /// Moves the value and the expiry of an existing key to another key.
     pub(crate) fn rename(&mut self, from: OpenKey<'_>, to: OpenKey<'_>) -> Result<(), Failure> {
         let head = from.head.expect("only a key that exists is renamed");
         self.check_limits(to.key, 0)?;
@@ -142,20 +142,20 @@ impl Call<'_, '_> {
         let state = self.log();
         state.unlink(from.store_key, from.key, &head)?;
         state.discard(to.head.as_ref());
-        state.put_value(to.store_key, to.key, to.head.as_ref(), head.value, head.deadline)?;
+        state.put_value(to.store_key, to.key, to.head.as_ref(), head.value, head.expiry)?;
         state.notify(databases[1], to.key, "new");
         state.notify(databases[0], from.key, events[0]);
         state.notify(databases[1], to.key, events[1]);
         self.check_budget()
     }
 
-    /// Exchanges the values and the deadlines of two keys, either of which may be missing.
+    /// Exchanges the values and the expiries of two keys, either of which may be missing.
     pub(crate) fn exchange(&mut self, first: OpenKey<'_>, second: OpenKey<'_>) -> Result<(), Failure> {
         let state = self.log();
         for (to, from) in [(&first, &second), (&second, &first)] {
             match (&to.head, from.head.clone()) {
                 (old, Some(new)) => {
-                    state.put_value(to.store_key.clone(), to.key, old.as_ref(), new.value, new.deadline)?;
+                    state.put_value(to.store_key.clone(), to.key, old.as_ref(), new.value, new.expiry)?;
                 }
                 (Some(old), None) => state.unlink(to.store_key.clone(), to.key, old)?,
                 (None, None) => {}

@@ -3,9 +3,9 @@
 use bytes::Bytes;
 
 use crate::{
-    Addresses, ArchiveRecord, CallId, Change, ClockState, ClusterId, Command, Credentials,
-    DefinitionsVersion, FeatureLevel, FolderId, Guard, Levels, NodeId, Proposal, Seq, SessionId, SessionKind,
-    Shard, Slot, SplitStep, WriteId, WriteKind,
+    Addresses, ArchiveRecord, CallId, Change, ClockState, ClusterId, Command, Credentials, DirectoryId,
+    FeatureLevel, Guard, Levels, MetadataVersion, NodeId, Proposal, Seq, SessionId, SessionKind, Shard, Slot,
+    SplitStep, WriteId, WriteKind,
     codec::{DecodeError, Decoder, Encoding, put_bytes, put_list, put_varint},
     data::slots::read_database,
     exec::acl::{UserChange, UserId},
@@ -104,17 +104,17 @@ impl Encoding for Change {
 
     fn write(&self, out: &mut Vec<u8>) {
         match self {
-            Change::Join { folder, addresses, levels, for_split } => {
+            Change::Join { directory, addresses, levels, for_split } => {
                 out.push(1);
-                folder.write(out);
+                directory.write(out);
                 addresses.write(out);
                 levels.write(out);
                 for_split.write(out);
             }
-            Change::Announce { node, folder, addresses, levels } => {
+            Change::Announce { node, directory, addresses, levels } => {
                 out.push(2);
                 put_varint(out, node.0);
-                folder.write(out);
+                directory.write(out);
                 addresses.write(out);
                 levels.write(out);
             }
@@ -182,14 +182,14 @@ impl Encoding for Change {
     fn read(from: &mut Decoder) -> Result<Change, DecodeError> {
         Ok(match from.byte()? {
             1 => Change::Join {
-                folder: FolderId::read(from)?,
+                directory: DirectoryId::read(from)?,
                 addresses: Addresses::read(from)?,
                 levels: Levels::read(from)?,
                 for_split: Encoding::read(from)?,
             },
             2 => Change::Announce {
                 node: NodeId(from.varint()?),
-                folder: FolderId::read(from)?,
+                directory: DirectoryId::read(from)?,
                 addresses: Addresses::read(from)?,
                 levels: Levels::read(from)?,
             },
@@ -204,7 +204,7 @@ impl Encoding for Change {
             13 => Change::RecordBackup { unix_seconds: from.varint()? },
             20 => Change::Split(SplitStep::read(from)?),
             21 => Change::RecordShard(Shard::read(from)?.into()),
-            24 => Change::Adopt { version: DefinitionsVersion(from.varint()?), copy: from.bytes()? },
+            24 => Change::Adopt { version: MetadataVersion(from.varint()?), copy: from.bytes()? },
             25 => Change::Rejoin,
             32 => Change::RecordArchive(ArchiveRecord::read(from)?),
             33 => Change::ForgetArchive,

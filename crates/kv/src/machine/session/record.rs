@@ -17,7 +17,7 @@ use crate::{
 const CHUNKED: u8 = 0;
 const DEFERRED: u8 = 0xff;
 
-/// Maximum length of a recorded reply, to detect damaged records. Higher than any
+/// Maximum length of a recorded reply, to detect corrupt records. Higher than any
 /// [`Limits::write_reply_bytes_max`](crate::Limits::write_reply_bytes_max).
 const LEN_MAX: u64 = 1 << 40;
 
@@ -147,9 +147,9 @@ mod tests {
             assert_eq!(Session::decode(record.clone()), Ok(session));
             for at in 0..record.len() {
                 for byte in 0..=u8::MAX {
-                    let mut damaged = record.to_vec();
-                    damaged[at] = byte;
-                    for cut in [damaged.clone(), damaged[..=at].to_vec()] {
+                    let mut corrupt = record.to_vec();
+                    corrupt[at] = byte;
+                    for cut in [corrupt.clone(), corrupt[..=at].to_vec()] {
                         if let Ok(session) = Session::decode(cut.clone().into()) {
                             assert_eq!(session.encode(), cut);
                         }

@@ -14,7 +14,7 @@ use crate::{
     data::{overlay::Overlay, record::Chunked},
     exec::{acl::Users, blocking::Miss},
     store::{
-        layout::{SESSION, damaged, session_key},
+        layout::{SESSION, corrupt, session_key},
         try_scan,
     },
 };
@@ -50,9 +50,9 @@ impl Sessions {
         let mut sessions = Sessions::default();
         try_scan(reader, &[SESSION], &[SESSION + 1], |key, record| {
             let id = <[u8; 8]>::try_from(&key[1..])
-                .map_err(|_| damaged("a session's key", "it is not 9 bytes long"))?;
+                .map_err(|_| corrupt("a session's key", "it is not 9 bytes long"))?;
             let id = SessionId(u64::from_be_bytes(id));
-            let session = Session::decode(record).map_err(|error| damaged("a session record", error))?;
+            let session = Session::decode(record).map_err(|error| corrupt("a session record", error))?;
             sessions.by_active.insert((session.active, id));
             if let Kind::Client(client) = &session.kind {
                 sessions.shares.replace(client.owner, Held::NOTHING, Held::SESSION);

@@ -7,7 +7,7 @@ use crate::{
     CallId, Change, DecodeError, NodeId, Reader, SplitStep, StoreError,
     codec::{Decoder, Encoding, put_list, put_varint},
     data::overlay::Overlay,
-    store::layout::{LATEST_CALLS, SYSTEM, damaged, system_key},
+    store::layout::{LATEST_CALLS, SYSTEM, corrupt, system_key},
 };
 
 /// A process is forgotten after this many others have made changes, which takes hundreds of
@@ -76,7 +76,7 @@ fn is_at_or_before(first: CallId, second: CallId) -> bool {
 impl LatestCalls {
     pub(crate) fn load(reader: &dyn Reader) -> Result<LatestCalls, StoreError> {
         let Some(record) = reader.get(&[SYSTEM, LATEST_CALLS])? else { return Ok(LatestCalls::default()) };
-        LatestCalls::decode(record).map_err(|error| damaged("the record of the latest calls", error))
+        LatestCalls::decode(record).map_err(|error| corrupt("the record of the latest calls", error))
     }
 }
 

@@ -18,7 +18,7 @@ pub enum Record {
     /// The value follows: read it with [`read_value`](super::read_value).
     Key { key: Bytes, value_type: u8 },
     /// The next key expires at this Unix time in ms. Other records may come first, as in KeyDB.
-    Deadline(u64),
+    Expiry(u64),
     /// The following keys belong to this database.
     Database(u64),
     /// The text of a library of functions.
@@ -60,8 +60,8 @@ pub fn read_record<I: Input>(input: &mut I, version: Version) -> Result<Record, 
             249 => input.byte().map(drop)?,
             250 => return Ok(Record::Aux(input.string()?, input.string()?)),
             251 => (0..2).try_for_each(|_| input.length().map(drop))?,
-            252 => return Ok(Record::Deadline(i64::from_le_bytes(input.array()?).max(0).cast_unsigned())),
-            253 => return Ok(Record::Deadline(u64::from(u32::from_le_bytes(input.array()?)) * 1000)),
+            252 => return Ok(Record::Expiry(i64::from_le_bytes(input.array()?).max(0).cast_unsigned())),
+            253 => return Ok(Record::Expiry(u64::from(u32::from_le_bytes(input.array()?)) * 1000)),
             254 => return input.length().map(Record::Database),
             255 if version.0 < WITH_CHECKSUM => return Ok(Record::End { checksum: None }),
             255 => {

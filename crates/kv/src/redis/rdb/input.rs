@@ -85,7 +85,7 @@ impl Input for Bytes {
     }
 }
 
-const BAD_COMPRESSION: Malformed = Malformed::Bytes("a compressed string is damaged");
+const BAD_COMPRESSION: Malformed = Malformed::Bytes("a compressed string is corrupt");
 const ENDS_EARLY: Malformed = Malformed::Bytes("a value ends early");
 
 fn length_after<I: Input + ?Sized>(input: &mut I, first: u8) -> Result<u64, I::Error> {

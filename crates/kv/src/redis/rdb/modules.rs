@@ -38,7 +38,7 @@ impl ModuleData {
                 3 => input.array::<4>().map(drop)?,
                 4 => input.array::<8>().map(drop)?,
                 5 => data.first_string = data.first_string.or(Some(input.string()?)),
-                _ => return Err(Malformed::Bytes("a module's data is damaged").into()),
+                _ => return Err(Malformed::Bytes("a module's data is corrupt").into()),
             }
             data.items += 1;
         }

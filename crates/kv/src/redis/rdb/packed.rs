@@ -4,7 +4,7 @@ use bytes::Bytes;
 
 use super::{Input, Malformed};
 
-pub(super) const DAMAGED: Malformed = Malformed::Bytes("a packed collection is damaged");
+pub(super) const CORRUPT: Malformed = Malformed::Bytes("a packed collection is corrupt");
 
 /// Byte after the last element of a listpack, a ziplist or a zipmap.
 const END: u8 = 0xff;
@@ -70,7 +70,7 @@ impl Packing {
             Packing::Intset => {
                 let [width, len] = [rest.array()?, rest.array()?].map(u32::from_le_bytes).map(u64::from);
                 let fits = matches!(width, 2 | 4 | 8) && rest.len() as u64 == width * len;
-                if fits { Ok(width) } else { Err(DAMAGED) }
+                if fits { Ok(width) } else { Err(CORRUPT) }
             }
         }
     }
@@ -103,7 +103,7 @@ fn next_of_listpack(input: &mut Bytes) -> Result<Bytes, Malformed> {
         }
         0xf1..=0xf3 => integer(input, u64::from(first - 0xf1) + 2)?,
         0xf4 => integer(input, 8)?,
-        _ => return Err(DAMAGED),
+        _ => return Err(CORRUPT),
     };
     // The element's length follows, with 7 bits in each byte. For some lengths, Redis 8.8 writes a
     // leading zero, and Valkey 9.1 doesn't.
@@ -114,7 +114,7 @@ fn next_of_listpack(input: &mut Bytes) -> Result<Bytes, Malformed> {
             return Ok(element);
         }
     }
-    Err(DAMAGED)
+    Err(CORRUPT)
 }
 
 /// Converts a number to text. A stream has several single digits in each entry, which need no
@@ -127,7 +127,7 @@ fn small_integer(number: u8) -> Bytes {
 fn next_of_ziplist(input: &mut Bytes) -> Result<Bytes, Malformed> {
     // An element begins with the length of the previous one, in one or five bytes.
     match input.byte()? {
-        END => return Err(DAMAGED),
+        END => return Err(CORRUPT),
         0xfe => input.array::<4>().map(drop)?,
         _ => {}
     }
@@ -142,7 +142,7 @@ fn next_of_ziplist(input: &mut Bytes) -> Result<Bytes, Malformed> {
         0xf0 => return integer(input, 3),
         0xfe => return integer(input, 1),
         0xf1..=0xfd => return Ok(small_integer(first - 0xf1)),
-        _ => return Err(DAMAGED),
+        _ => return Err(CORRUPT),
     };
     input.take(len)
 }
@@ -150,7 +150,7 @@ fn next_of_ziplist(input: &mut Bytes) -> Result<Bytes, Malformed> {
 /// Reads a field, or a value with the unused bytes after it.
 fn next_of_zipmap(input: &mut Bytes, is_value: bool) -> Result<Bytes, Malformed> {
     let len = match input.byte()? {
-        END => return Err(DAMAGED),
+        END => return Err(CORRUPT),
         0xfe => u32::from_le_bytes(input.array()?).into(),
         len => len.into(),
     };

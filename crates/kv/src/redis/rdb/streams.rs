@@ -43,7 +43,7 @@ const DELETED: i64 = 1;
 /// Memory of a string or a pending entry in one of the parser's lists, with the list's spare room.
 const ALLOCATED_BYTES: u64 = 96;
 
-const DAMAGED: Malformed = Malformed::Bytes("a stream is damaged");
+const CORRUPT: Malformed = Malformed::Bytes("a stream is corrupt");
 
 /// A piece of a stream. They come in the order of these variants, and each group is followed by its
 /// consumers and pending entries. Ids have their milliseconds in the upper half. Times are Unix
@@ -121,7 +121,7 @@ pub(super) fn read<I: Input>(input: &mut I, value_type: u8, visit: Visit<I>) -> 
 /// Reads the entries of a listpack. The listpack begins with the field names of its first entry,
 /// and all ids are relative to the id in front of it.
 fn read_entries<I: Input>(input: &mut I, texts_max: &mut u64, visit: Visit<I>) -> Result<(), I::Error> {
-    let base = u128::from_be_bytes(input.string()?[..].try_into().map_err(|_| DAMAGED)?);
+    let base = u128::from_be_bytes(input.string()?[..].try_into().map_err(|_| CORRUPT)?);
     let elements = &mut Packing::Listpack.read(input)?;
     let [_entries, _deleted, names] = integers(input, elements)?;
     let names = texts(input, elements, names, texts_max)?;
@@ -155,7 +155,7 @@ fn read_group<I: Input>(input: &mut I, value_type: u8, visit: Visit<I>) -> Resul
         let id = u128::from_be_bytes(input.array()?);
         pending.insert(id, (u64::from_le_bytes(input.array()?), input.length()?, None::<u32>));
     }
-    for number in 0..u32::try_from(input.length()?).map_err(|_| DAMAGED)? {
+    for number in 0..u32::try_from(input.length()?).map_err(|_| CORRUPT)? {
         let (name, seen_ms) = (input.string()?, u64::from_le_bytes(input.array()?));
         let active_ms =
             if value_type >= WITH_ACTIVITY { u64::from_le_bytes(input.array()?) } else { seen_ms };
@@ -164,16 +164,16 @@ fn read_group<I: Input>(input: &mut I, value_type: u8, visit: Visit<I>) -> Resul
         visit(input, StreamPart::Consumer { group: group.clone(), name, seen_ms, active_ms })?;
         for _ in 0..input.length()? {
             let entry = pending.get_mut(&u128::from_be_bytes(input.array()?));
-            entry.filter(|(_, _, owner)| owner.is_none()).ok_or(DAMAGED)?.2 = Some(number);
+            entry.filter(|(_, _, owner)| owner.is_none()).ok_or(CORRUPT)?.2 = Some(number);
         }
     }
     let mut released = Vec::new();
     for _ in 0..if value_type >= WITH_RELEASED { input.length()? } else { 0 } {
         let entry = pending.remove_entry(&u128::from_be_bytes(input.array()?));
-        released.push(entry.filter(|(_, (_, _, owner))| owner.is_none()).ok_or(DAMAGED)?);
+        released.push(entry.filter(|(_, (_, _, owner))| owner.is_none()).ok_or(CORRUPT)?);
     }
     if pending.values().any(|(_, _, owner)| owner.is_none()) {
-        return Err(DAMAGED.into());
+        return Err(CORRUPT.into());
     }
     pending.into_iter().chain(released).try_for_each(|(id, (delivered_ms, deliveries, owner))| {
         let consumer = owner.map(|number| consumers[number as usize].clone());
@@ -188,7 +188,7 @@ fn read_producers<I: Input>(input: &mut I, visit: Visit<I>) -> Result<(), I::Err
         let (producer, first) = (input.string()?, remembered.len());
         input.on_allocate(ALLOCATED_BYTES)?;
         if !producers.insert(producer.clone()) {
-            return Err(DAMAGED.into());
+            return Err(CORRUPT.into());
         }
         for _ in 0..input.length()? {
             input.on_allocate(2 * ALLOCATED_BYTES)?;
@@ -214,7 +214,7 @@ fn read_id<I: Input>(input: &mut I) -> Result<u128, I::Error> {
 fn integers<I: Input, const N: usize>(input: &mut I, elements: &mut Elements) -> Result<[i64; N], I::Error> {
     let mut numbers = [0; N];
     for number in &mut numbers {
-        *number = parse_integer(&elements.next(input)?).ok_or(DAMAGED)?;
+        *number = parse_integer(&elements.next(input)?).ok_or(CORRUPT)?;
     }
     Ok(numbers)
 }
@@ -234,12 +234,12 @@ fn texts<I: Input>(
         }
         elements.next(input)
     };
-    (1..=u64::try_from(count).map_err(|_| DAMAGED)?).map(read).collect()
+    (1..=u64::try_from(count).map_err(|_| CORRUPT)?).map(read).collect()
 }
 
 impl StreamPart {
     /// Whether a stream whose last id is `last_id` can have this part. Advances that id.
-    pub fn is_sound_after(&self, last_id: &mut u128) -> bool {
+    pub fn is_valid_after(&self, last_id: &mut u128) -> bool {
         // Redis never has a higher count, and increasing it could overflow.
         let is_count = |count: u64| count <= i64::MAX as u64;
         match *self {

@@ -4,7 +4,7 @@ use bytes::Bytes;
 
 use super::{
     Input, Malformed, StreamPart, Version, modules,
-    packed::{DAMAGED, Packing},
+    packed::{CORRUPT, Packing},
     streams,
 };
 use crate::redis::numbers::{parse_double, parse_unsigned};
@@ -18,7 +18,7 @@ pub enum Part {
     Element(Bytes),
     /// A member of a set.
     Member(Bytes),
-    /// A field of a hash, its value, and its deadline in Unix milliseconds.
+    /// A field of a hash, its value, and its expiry in Unix milliseconds.
     Field(Bytes, Bytes, Option<u64>),
     /// A member of a sorted set, and its score, which is a number.
     Scored(Bytes, f64),
@@ -64,7 +64,7 @@ pub fn read_value<I: Input>(
         18 => (0..input.length()?).try_for_each(|_| match input.length()? {
             1 => input.string().and_then(|text| visit(input, Part::Element(text))),
             2 => read_packed(input, Packing::Listpack, element, visit),
-            _ => Err(DAMAGED.into()),
+            _ => Err(CORRUPT.into()),
         }),
         20 => read_packed(input, Packing::Listpack, member, visit),
         22 if version.is_of_valkey() => each(input, &valkey_field),
@@ -115,7 +115,7 @@ fn field([field, value]: [Bytes; 2]) -> Result<Part, Malformed> {
 }
 
 fn expiring_field([field, value, time]: [Bytes; 3]) -> Result<Part, Malformed> {
-    let time_ms = parse_unsigned(&time).ok_or(BAD_DEADLINE)?;
+    let time_ms = parse_unsigned(&time).ok_or(BAD_EXPIRY)?;
     Ok(Part::Field(field, value, (time_ms > 0).then_some(time_ms)))
 }
 
@@ -138,22 +138,22 @@ fn score_of_text<I: Input>(input: &mut I) -> Result<Option<f64>, I::Error> {
     })
 }
 
-const BAD_DEADLINE: Malformed = Malformed::Bytes("the expiry time of a field is negative");
+const BAD_EXPIRY: Malformed = Malformed::Bytes("the expiry time of a field is negative");
 
-/// Reads a field after its distance from the earliest deadline plus 1, or after 0.
+/// Reads a field after its distance from the earliest expiry plus 1, or after 0.
 fn redis_field<I: Input>(input: &mut I, earliest_ms: u64) -> Result<Part, I::Error> {
-    let deadline_ms = input.length()?.checked_sub(1).map(|distance| earliest_ms.saturating_add(distance));
-    Ok(Part::Field(input.string()?, input.string()?, deadline_ms))
+    let expiry_ms = input.length()?.checked_sub(1).map(|distance| earliest_ms.saturating_add(distance));
+    Ok(Part::Field(input.string()?, input.string()?, expiry_ms))
 }
 
-/// Reads a field, and then its deadline or -1.
+/// Reads a field, and then its expiry or -1.
 fn valkey_field<I: Input>(input: &mut I) -> Result<Part, I::Error> {
     let (field, value) = (input.string()?, input.string()?);
-    let deadline_ms = match i64::from_le_bytes(input.array()?) {
+    let expiry_ms = match i64::from_le_bytes(input.array()?) {
         -1 => None,
-        time_ms => Some(u64::try_from(time_ms).map_err(|_| BAD_DEADLINE)?),
+        time_ms => Some(u64::try_from(time_ms).map_err(|_| BAD_EXPIRY)?),
     };
-    Ok(Part::Field(field, value, deadline_ms))
+    Ok(Part::Field(field, value, expiry_ms))
 }
 
 fn skip_array<I: Input>(input: &mut I) -> Result<(), I::Error> {
@@ -167,7 +167,7 @@ fn skip_array<I: Input>(input: &mut I) -> Result<(), I::Error> {
         match (input.length()?, input.length()?) {
             (_, 1 | 2) => input.array::<8>().map(drop)?,
             (_, 0 | 3) => input.string().map(drop)?,
-            _ => return Err(Malformed::Bytes("an array is damaged").into()),
+            _ => return Err(Malformed::Bytes("an array is corrupt").into()),
         }
     }
     Ok(())

@@ -34,16 +34,16 @@ pub(crate) struct Inspection {
 impl Inspection {
     pub(crate) fn add(&mut self, part: &Part) {
         self.measure.add(part);
-        let is_sound = match part {
+        let is_valid = match part {
             Part::Member(name) | Part::Field(name, ..) | Part::Scored(name, _) => {
                 self.measure.weight > SMALL_WEIGHT_MAX || self.is_new(name)
             }
-            Part::Stream(part) if !part.is_sound_after(&mut self.last_id) => false,
+            Part::Stream(part) if !part.is_valid_after(&mut self.last_id) => false,
             Part::Stream(StreamPart::Group { name, .. }) => self.is_new(name),
             Part::Stream(StreamPart::Consumer { group, name, .. }) => self.is_new((group, name)),
             _ => true,
         };
-        self.is_contradictory |= !is_sound;
+        self.is_contradictory |= !is_valid;
     }
 
     /// Whether the value is a string that no setting allows, which goes in pieces of a bitmap.
@@ -57,7 +57,7 @@ impl Inspection {
             return Some(values::foreign(description));
         }
         if self.is_contradictory {
-            let reason = "the value is damaged, because its parts repeat or contradict each other: leave it out with --skip";
+            let reason = "the value is corrupt, because its parts repeat or contradict each other: leave it out with --skip";
             return Some(reason.into());
         }
         match self.measure.longest {

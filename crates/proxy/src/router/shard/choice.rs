@@ -53,7 +53,7 @@ impl Shard {
         let better = candidates.filter_map(|other| Some((drawback(own, other)?, other)));
         let rank = |other: &Probe| {
             let is_nearest = self.probes.values().all(|third| !is_farther(other, third));
-            let is_avoided = self.quarantine.contains(other.endpoint.member, now);
+            let is_avoided = self.ejections.contains(other.endpoint.member, now);
             (
                 is_avoided,
                 !is_nearest,
@@ -81,19 +81,19 @@ impl Shard {
     }
 
     fn is_candidate(&self, own: &Probe, other: &Probe, now: Duration) -> bool {
-        let is_sound = other.is_steady(now) && other.condition() == Condition::Sound;
+        let is_healthy = other.is_steady(now) && other.condition() == Condition::Healthy;
         // A lost packet costs at least TCP's timeout.
         let is_lossless = other.round_trips.summary.is_some_and(|it| it.max < it.min + DOUBT_AFTER);
         let is_trusted =
-            is_lossless && !other.is_crowded() && !self.quarantine.contains(other.endpoint.member, now);
+            is_lossless && !other.is_crowded() && !self.ejections.contains(other.endpoint.member, now);
         other.endpoint.member != own.endpoint.member
-            && is_sound
+            && is_healthy
             && (is_trusted || own.condition() == Condition::Slow)
     }
 }
 
-/// The reason why a sound server is better than the one in use, if it is. The limits for leaving a
-/// server and for returning to it lie apart.
+/// The reason why a healthy server is better than the one in use, if it is. The limits for leaving
+/// a server and for returning to it lie apart.
 fn drawback(own: &Probe, other: &Probe) -> Option<Trouble> {
     if own.condition() == Condition::Slow {
         return Some(Trouble::Slow);

@@ -115,7 +115,7 @@ impl Probe {
             self.status = Some((
                 Status {
                     role: Role::Leaving,
-                    condition: Condition::Sound,
+                    condition: Condition::Healthy,
                     apply_state: ApplyState::Current,
                     connections: 0,
                     connections_max: 0,

@@ -2,7 +2,7 @@
 //!
 //! A stall alone says nothing about a server: the command may be slow, or the cluster overloaded.
 //! So a retry is an experiment. Only if the other server answers at once, the route gets a
-//! **strike**. The second one ends the route.
+//! **failure**. The second one ends the route.
 
 use std::time::Duration;
 
@@ -12,31 +12,31 @@ use pontoon_connection::protocol::Condition;
 use super::{RouteId, Shard};
 use crate::timing::DOUBT_AFTER;
 
-/// Time for which a strike counts.
-const STRIKE_TTL: Duration = Duration::from_secs(60);
+/// Time for which a failure counts.
+const FAILURE_TTL: Duration = Duration::from_secs(60);
 
 /// Time after a slow reply for which the other requests are taken to be in a queue that moves.
 const OVERLOAD_TTL: Duration = Duration::from_millis(750);
 
-/// The strikes of a route, with the time of the latest one.
+/// The failures of a route, with the time of the latest one.
 #[derive(Debug, Clone, Copy)]
-pub(super) enum Strikes {
+pub(super) enum FailureCount {
     None,
     One(Duration),
     Two(Duration),
 }
 
-impl Strikes {
+impl FailureCount {
     pub(super) fn end_route(self, now: Duration) -> bool {
-        matches!(self, Strikes::Two(at) if now < at + STRIKE_TTL)
+        matches!(self, FailureCount::Two(at) if now < at + FAILURE_TTL)
     }
 
     /// Counts a request that began at this time. Those that fail together count once.
     fn add(&mut self, began_at: Duration, now: Duration) {
         *self = match *self {
-            Strikes::One(at) if began_at < at => return,
-            Strikes::One(at) | Strikes::Two(at) if now < at + STRIKE_TTL => Strikes::Two(now),
-            _ => Strikes::One(now),
+            FailureCount::One(at) if began_at < at => return,
+            FailureCount::One(at) | FailureCount::Two(at) if now < at + FAILURE_TTL => FailureCount::Two(now),
+            _ => FailureCount::One(now),
         };
     }
 }
@@ -46,8 +46,8 @@ impl Shard {
     /// better, and a retry would only add to the load.
     pub(crate) fn route_for_retry(&mut self, failed: RouteId, now: Duration) -> Option<RouteId> {
         let own = &self.find_route(failed)?.endpoint;
-        let is_sound = self.probe_at(own).is_some_and(|probe| probe.condition() == Condition::Sound);
-        if is_sound && now < self.overloaded_until {
+        let is_healthy = self.probe_at(own).is_some_and(|probe| probe.condition() == Condition::Healthy);
+        if is_healthy && now < self.overloaded_until {
             return None;
         }
         let other = self.alternative(own, now)?;
@@ -79,8 +79,8 @@ impl Shard {
                 self.routes.iter_mut().find(|route| route.id == id && route.since <= began_at)
         {
             match has_helped {
-                true => route.strikes.add(began_at, now),
-                false => route.strikes = Strikes::None,
+                true => route.failures.add(began_at, now),
+                false => route.failures = FailureCount::None,
             }
         }
     }

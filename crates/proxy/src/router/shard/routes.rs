@@ -17,7 +17,7 @@ use pontoon_clerk::machine::{ConnectionId, Endpoint};
 use pontoon_connection::protocol::{ApplyState, Condition, Role, Status};
 use tracing::info;
 
-use super::{Counts, Shard, choice, probe::Probe, retries::Strikes};
+use super::{Counts, Shard, choice, probe::Probe, retries::FailureCount};
 use crate::timing::{RECENT, SILENCE_MAX};
 
 /// A server under load may be silent for this many times its recent jitter: up to 0.9 s.
@@ -45,7 +45,7 @@ pub(crate) struct Route {
     /// The time and the reason of a failure to open a link, unless a link has opened since.
     link_failure: Option<(Duration, String)>,
     doubt: Option<Doubt>,
-    pub(super) strikes: Strikes,
+    pub(super) failures: FailureCount,
     /// The time since which the server is in use, or takes the new links.
     pub(super) since: Duration,
     /// Whether the links needn't follow the new ones, because the server was only full.
@@ -146,7 +146,7 @@ impl Trouble {
 
     /// The least time for which the router avoids the server afterward. It's longer if heartbeats
     /// may not show whether the trouble is over.
-    fn quarantine(self) -> Option<Duration> {
+    fn ejection(self) -> Option<Duration> {
         Some(Duration::from_secs(match self {
             Trouble::Follower => return None,
             Trouble::Unreachable | Trouble::Unfit | Trouble::Full | Trouble::Far => 10,
@@ -307,7 +307,7 @@ impl Shard {
         let has_alternative = || self.alternative(&route.endpoint, now).is_some();
         match status.role {
             Role::Leaderless | Role::Leaving => Some(Trouble::Unfit),
-            _ if route.strikes.end_route(now) && has_alternative() => Some(Trouble::Failing),
+            _ if route.failures.end_route(now) && has_alternative() => Some(Trouble::Failing),
             _ if probe.condition() == Condition::Faulty && has_alternative() => Some(Trouble::Faulty),
             _ if takes_new_links && self.is_full(&route.endpoint, status, now) => Some(Trouble::Full),
             _ if !probe.is_late(now) => None,
@@ -352,7 +352,7 @@ impl Shard {
                 probe.condition() == Condition::Faulty,
                 probe.is_stalled(now),
                 probe.condition() == Condition::Slow,
-                self.quarantine.contains(endpoint.member, now),
+                self.ejections.contains(endpoint.member, now),
                 probe.is_late(now),
                 probe.is_crowded(),
                 self.is_far(probe, now),
@@ -379,8 +379,8 @@ impl Shard {
             "leaving server"
         );
         self.wakes_all = true;
-        if let Some(length) = trouble.quarantine() {
-            self.quarantine.add(self.routes[at].endpoint.member, length, now);
+        if let Some(length) = trouble.ejection() {
+            self.ejections.add(self.routes[at].endpoint.member, length, now);
         }
         self.routes[at].keeps_links = trouble == Trouble::Full;
         if trouble.ends_links() {
@@ -414,7 +414,7 @@ impl Shard {
             served_at: None,
             link_failure: None,
             doubt: None,
-            strikes: Strikes::None,
+            failures: FailureCount::None,
             since: now,
             keeps_links: false,
             links: Arc::default(),

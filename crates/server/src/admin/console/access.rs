@@ -28,14 +28,14 @@ const WRONG_PASSWORD_PAUSE: Duration = Duration::from_millis(500);
 
 /// The connection of a browser.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Visitor {
+pub(crate) struct Browser {
     pub(crate) address: SocketAddr,
     /// The address of the admin port.
     pub(crate) own: SocketAddr,
     pub(crate) has_tls: bool,
 }
 
-impl Visitor {
+impl Browser {
     /// Refuses a connection that may not carry passwords and data.
     pub(super) fn check_connection(&self, service: &Service) -> Result<(), Refusal> {
         self.check_transport(&service.settings, service.users().default_user().is_open())
@@ -57,7 +57,7 @@ impl Visitor {
         }
     }
 
-    /// Whether the visitor may act as a user that has no password. The port for clients may be on
+    /// Whether the browser may act as a user that has no password. The port for clients may be on
     /// loopback while the admin port isn't, so the server's start doesn't ensure this.
     fn needs_no_password(&self, settings: &Settings) -> bool {
         is_local(self.address, self.own) || settings.insecure || needs_certificate(settings)
@@ -92,11 +92,11 @@ fn needs_certificate(settings: &Settings) -> bool {
 }
 
 /// Refuses a host name that the operator hasn't configured. Otherwise any web site could point its
-/// own name at this server, and read the console through a visitor's browser (DNS rebinding).
+/// own name at this server, and read the console through a browser's browser (DNS rebinding).
 pub(super) fn check_host(header: Option<&HeaderValue>, settings: &Settings) -> Result<(), Refusal> {
     let host = host_of(header.and_then(|header| header.to_str().ok()).unwrap_or_default());
     let own = [&settings.admin_listen, &settings.advertise].into_iter().flatten();
-    let own = own.chain(settings.cluster.founders.get(&settings.node));
+    let own = own.chain(settings.cluster.initial_members.get(&settings.node));
     let mut names = own.chain(&settings.admin_names).map(|name| host_of(name)).chain(["localhost"]);
     if host.parse::<IpAddr>().is_ok() || names.any(|name| !name.is_empty() && name.eq_ignore_ascii_case(host))
     {
@@ -137,13 +137,13 @@ impl Sessions {
     pub(super) async fn log_in(
         &self,
         login: Login,
-        visitor: Visitor,
+        browser: Browser,
         service: &Service,
     ) -> Result<HeaderValue, Refusal> {
         let (users, password) = (service.users(), hash_password(login.password.as_bytes()));
         let user = users.get(login.user.as_bytes());
-        let Some(user) = user.filter(|user| accepts(user, &password, visitor, &service.settings)) else {
-            service.access_log.on_refused_console_login(login.user.as_bytes(), visitor.address, service);
+        let Some(user) = user.filter(|user| accepts(user, &password, browser, &service.settings)) else {
+            service.access_log.on_refused_console_login(login.user.as_bytes(), browser.address, service);
             tokio::time::sleep(WRONG_PASSWORD_PAUSE).await;
             return Err(Refusal(
                 StatusCode::UNAUTHORIZED,
@@ -156,14 +156,14 @@ impl Sessions {
         let token = format!("{:032x}", u128::from_le_bytes(random));
         let ends = Instant::now() + SESSION_TIME;
         self.add(Session { token: hash_password(token.as_bytes()), user: user.id(), password, ends });
-        Ok(visitor.cookie(&token, SESSION_TIME))
+        Ok(browser.cookie(&token, SESSION_TIME))
     }
 
     /// Ends the request's session, and returns a cookie that deletes the browser's.
-    pub(super) fn log_out(&self, headers: &HeaderMap, visitor: Visitor) -> HeaderValue {
-        let token = visitor.token(headers);
+    pub(super) fn log_out(&self, headers: &HeaderMap, browser: Browser) -> HeaderValue {
+        let token = browser.token(headers);
         self.oldest_first.lock().retain(|session| Some(session.token) != token);
-        visitor.cookie("", Duration::ZERO)
+        browser.cookie("", Duration::ZERO)
     }
 
     /// Ends the sessions of users who are disabled, or have lost the password. Otherwise, a stolen
@@ -176,23 +176,23 @@ impl Sessions {
     }
 
     /// Whether the request belongs to a session.
-    pub(super) fn has(&self, headers: &HeaderMap, visitor: Visitor) -> bool {
-        self.find(visitor.token(headers), Instant::now()).is_some()
+    pub(super) fn has(&self, headers: &HeaderMap, browser: Browser) -> bool {
+        self.find(browser.token(headers), Instant::now()).is_some()
     }
 
     /// The request's user, with the user's current permissions.
     pub(super) fn user(
         &self,
         headers: &HeaderMap,
-        visitor: Visitor,
+        browser: Browser,
         service: &Service,
     ) -> Result<Arc<User>, Refusal> {
         let (users, settings) = (service.users(), &service.settings);
-        let logged_in = self.find(visitor.token(headers), Instant::now()).and_then(|(id, password)| {
-            users.get(&id.name).filter(|user| user.id() == id && accepts(user, &password, visitor, settings))
+        let logged_in = self.find(browser.token(headers), Instant::now()).and_then(|(id, password)| {
+            users.get(&id.name).filter(|user| user.id() == id && accepts(user, &password, browser, settings))
         });
         let default =
-            Some(users.default_user()).filter(|user| user.is_open() && visitor.needs_no_password(settings));
+            Some(users.default_user()).filter(|user| user.is_open() && browser.needs_no_password(settings));
         logged_in.or(default).cloned().ok_or_else(|| Refusal(StatusCode::UNAUTHORIZED, "Log in.".into()))
     }
 
@@ -217,8 +217,8 @@ impl Sessions {
     }
 }
 
-fn accepts(user: &User, password: &PasswordHash, visitor: Visitor, settings: &Settings) -> bool {
-    user.accepts(password) && (!user.needs_no_password() || visitor.needs_no_password(settings))
+fn accepts(user: &User, password: &PasswordHash, browser: Browser, settings: &Settings) -> bool {
+    user.accepts(password) && (!user.needs_no_password() || browser.needs_no_password(settings))
 }
 
 #[cfg(test)]
@@ -232,8 +232,8 @@ mod tests {
         Settings::new(NodeId(1), "unused".into())
     }
 
-    fn visitor(ip: [u8; 4]) -> Visitor {
-        Visitor { address: (ip, 5).into(), own: ([10, 0, 0, 1], 9001).into(), has_tls: false }
+    fn browser(ip: [u8; 4]) -> Browser {
+        Browser { address: (ip, 5).into(), own: ([10, 0, 0, 1], 9001).into(), has_tls: false }
     }
 
     #[test]
@@ -253,10 +253,10 @@ mod tests {
 
     #[test]
     fn other_machines_need_tls_unless_the_operator_allows_it() {
-        let (local, remote) = (visitor([127, 0, 0, 1]), visitor([10, 0, 0, 9]));
-        let visitors = [local, remote, Visitor { has_tls: true, ..remote }];
+        let (local, remote) = (browser([127, 0, 0, 1]), browser([10, 0, 0, 9]));
+        let companions = [local, remote, Browser { has_tls: true, ..remote }];
         let admitted =
-            |settings: Settings| visitors.map(|visitor| visitor.check_transport(&settings, false).is_ok());
+            |settings: Settings| companions.map(|browser| browser.check_transport(&settings, false).is_ok());
         assert_eq!(admitted(settings()), [true, false, true]);
         assert_eq!(admitted(Settings { insecure: true, ..settings() }), [true, false, true]);
         let allowing = Settings { admin_login_without_tls: true, ..settings() };
@@ -269,7 +269,7 @@ mod tests {
     #[test]
     fn no_other_machine_logs_in_as_a_user_without_a_password() {
         let (users, any) = (Users::default(), hash_password(b"any"));
-        let logs_in = |ip, settings| accepts(users.default_user(), &any, visitor(ip), &settings);
+        let logs_in = |ip, settings| accepts(users.default_user(), &any, browser(ip), &settings);
         assert!(logs_in([127, 0, 0, 1], settings()));
         assert!(!logs_in([10, 0, 0, 9], Settings { admin_login_without_tls: true, ..settings() }));
         assert!(logs_in([10, 0, 0, 9], Settings { insecure: true, ..settings() }));

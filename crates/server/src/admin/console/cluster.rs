@@ -36,8 +36,8 @@ pub(super) fn session(service: &Service, user: &User, has_logged_in: bool) -> Js
 
 /// Times are milliseconds since this server started. `points` has only the frames after `after_ms`.
 pub(super) async fn overview(service: &Service, after_ms: Option<u64>) -> Json {
-    let diagnosis = service.survey.diagnose().await;
-    let frames = service.survey.history.frames();
+    let diagnosis = service.diagnostics.diagnose().await;
+    let frames = service.diagnostics.history.frames();
     let ms = |time: Instant| (time - service.started).as_millis() as u64;
     let new = frames.iter().filter(|frame| after_ms.is_none_or(|after_ms| ms(frame.at) > after_ms));
     let events = history::events(&frames);
@@ -61,8 +61,8 @@ pub(super) async fn overview(service: &Service, after_ms: Option<u64>) -> Json {
         "shards": shards(service),
         "points": new.map(|frame| point(frame, ms(frame.at))).collect::<Json>(),
         "events": events.collect::<Json>(),
-        "backup_age_s": service.survey.backup_age_s(),
-        "archive_lag_s": service.survey.archive.state().map(|archive| archive.lag.as_secs()),
+        "backup_age_s": service.diagnostics.backup_age_s(),
+        "archive_lag_s": service.diagnostics.archive.state().map(|archive| archive.lag.as_secs()),
         "feature_level": service.core.limits().level.0,
     })
 }

@@ -140,8 +140,8 @@ fn forget_archive(_: &[Bytes], state: &mut ConnectionState, _: &Service) -> Resu
 }
 
 fn doctor(_: &[Bytes], _: &mut ConnectionState, service: &Service) -> Result<Action, Reject> {
-    let survey = service.survey.clone();
-    Ok(later(async move { to_reply(&survey.diagnose().await) }))
+    let diagnostics = service.diagnostics.clone();
+    Ok(later(async move { to_reply(&diagnostics.diagnose().await) }))
 }
 
 fn slow(_: &[Bytes], state: &mut ConnectionState, _: &Service) -> Result<Action, Reject> {
@@ -155,9 +155,9 @@ fn health(words: &[Bytes], _: &mut ConnectionState, service: &Service) -> Result
         [option] if option.eq_ignore_ascii_case(b"json") => true,
         _ => return Err(Reject::Syntax),
     };
-    let survey = service.survey.clone();
+    let diagnostics = service.diagnostics.clone();
     Ok(later(async move {
-        match survey.health().await {
+        match diagnostics.health().await {
             health if wants_json => to_reply(&health),
             health if health.leader.is_none() => reply::error(format_args!("NOREPLICAS {health}")),
             health => bulk(health.to_string()),
@@ -199,15 +199,15 @@ fn shards(_: &[Bytes], state: &mut ConnectionState, service: &Service) -> Result
     if !state.is_authenticated() {
         return Err(Reject::NoAuth);
     }
-    let (directory, leader) = (service.directory(), service.core.status().replica.leader);
-    let mut shards = Shards { own: directory.members.slots.shard(), ..Shards::default() };
-    let mut own: Vec<_> = directory.members.iter().filter(|(_, member)| member.takes_clients()).collect();
+    let (topology, leader) = (service.topology(), service.core.status().replica.leader);
+    let mut shards = Shards { own: topology.members.slots.shard(), ..Shards::default() };
+    let mut own: Vec<_> = topology.members.iter().filter(|(_, member)| member.takes_clients()).collect();
     own.sort_by_key(|(node, _)| (Some(*node) != leader, *node != service.settings.node));
     shards.map.insert(shards.own, own.iter().map(|(_, member)| member.addresses.client.clone()).collect());
-    for (shard, servers) in directory.others() {
+    for (shard, servers) in topology.others() {
         shards.map.insert(shard, servers.iter().map(|server| server.addresses.client.clone()).collect());
     }
-    shards.map.set_pins(directory.members.pins);
+    shards.map.set_pins(topology.members.pins);
     Ok(shards.to_reply())
 }
 

@@ -8,7 +8,7 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use pontoon_kv::{FolderId, Member, Members, NodeId, ShardServer, registry::*};
+use pontoon_kv::{DirectoryId, Member, Members, NodeId, ShardServer, registry::*};
 use pontoon_resp::{
     Address, Reply,
     cluster::{ShardId, ShardMap, Slot, SlotRange},
@@ -65,9 +65,9 @@ struct Node {
 }
 
 impl Node {
-    fn new(node: NodeId, folder: FolderId, address: &str, is_own: bool) -> Node {
-        // The folder's id tells apart servers of different shards and clusters.
-        let id = format!("{:032x}{:08x}", folder.0, node.0 as u32);
+    fn new(node: NodeId, directory: DirectoryId, address: &str, is_own: bool) -> Node {
+        // The directory's id tells apart servers of different shards and clusters.
+        let id = format!("{:032x}{:08x}", directory.0, node.0 as u32);
         let Address { host, port } = Address::parse(address).unwrap_or_default();
         Node { id, host: host.to_string(), port: port.into(), is_own }
     }
@@ -76,12 +76,12 @@ impl Node {
 /// Returns the shards whose servers are known, in the order of their slots.
 fn all_shards(state: &ConnectionState, service: &Service) -> Result<Vec<Shard>, Reject> {
     check_mode(state)?;
-    let directory = service.directory();
+    let topology = service.topology();
     let describe =
-        |server: &ShardServer| Node::new(server.node, server.folder, &server.addresses.client, false);
-    let others = directory.others().map(|(id, servers)| (id, servers.into_iter().map(describe).collect()));
+        |server: &ShardServer| Node::new(server.node, server.directory, &server.addresses.client, false);
+    let others = topology.others().map(|(id, servers)| (id, servers.into_iter().map(describe).collect()));
     let mut nodes: BTreeMap<ShardId, Vec<Node>> = others.collect();
-    nodes.insert(directory.members.slots.shard(), own_nodes(&directory.members, state, service));
+    nodes.insert(topology.members.slots.shard(), own_nodes(&topology.members, state, service));
     let mut map = ShardMap::default();
     nodes.keys().for_each(|id| map.insert(*id, Vec::new()));
     let known = nodes.into_iter().filter(|(_, nodes)| !nodes.is_empty());
@@ -110,13 +110,13 @@ fn own_nodes(members: &Members, state: &ConnectionState, service: &Service) -> V
         false => member.takes_clients() && replica.membership.nodes().any(|known| known == *node),
     };
     let describe = |(node, member): (NodeId, &Member)| {
-        (node, Node::new(node, member.folder, &member.addresses.client, node == own))
+        (node, Node::new(node, member.directory, &member.addresses.client, node == own))
     };
     let mut nodes: Vec<_> = members.iter().filter(is_listed).map(describe).collect();
     if nodes.iter().all(|(node, _)| *node != own) {
         // The cluster doesn't know this server's address yet.
-        let folder = members.get(own).map(|member| member.folder).unwrap_or_default();
-        nodes.push((own, Node::new(own, folder, &state.client.local_address.to_string(), true)));
+        let directory = members.get(own).map(|member| member.directory).unwrap_or_default();
+        nodes.push((own, Node::new(own, directory, &state.client.local_address.to_string(), true)));
     }
     // Without a leader, this server is the only one that certainly runs.
     let is_out = service.core.notices().borrow().outage.is_some();

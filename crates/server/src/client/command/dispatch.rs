@@ -18,7 +18,7 @@ use pontoon_resp::Reply;
 use super::{
     Action, Reject,
     blocking::block,
-    command_info, definitions, monitor, proxy, pubsub,
+    command_info, metadata, monitor, proxy, pubsub,
     slots::redirect,
     table::{Handler, ServerCommand, find_server_command, resolve, resolve_for},
     tracking, transaction,
@@ -58,7 +58,7 @@ pub(crate) fn interpret(
     if let Ok(action) = &mut action
         && action.request().is_some_and(Request::defines)
     {
-        definitions::extend(action, state);
+        metadata::extend(action, state);
     }
     (action, state.command)
 }

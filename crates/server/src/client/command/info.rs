@@ -109,7 +109,7 @@ fn server(state: &ConnectionState) -> Fields {
         field("redis_git_sha1", "00000000"),
         field("redis_mode", state.mode()),
         field("server_name", "pontoon"),
-        field("pontoon_version", &service.settings.program.version),
+        field("pontoon_version", &service.settings.build.version),
         field("os", std::env::consts::OS),
         field("arch_bits", usize::BITS),
         field("process_id", std::process::id()),
@@ -263,11 +263,11 @@ fn raft(service: &Service) -> Fields {
     let mut fields = vec![
         field("raft_cluster_name", &status.cluster_name),
         field("raft_cluster_id", status.cluster_id.as_deref().unwrap_or_default()),
-        field("raft_founders", list(&status.founders)),
+        field("raft_initial_members", list(&status.initial_members)),
         field("raft_node_id", status.node_id),
-        field("raft_folder_id", &status.folder_id),
+        field("raft_directory_id", &status.directory_id),
         field("raft_members", status.members.len()),
-        field("raft_program_version", &status.program_version),
+        field("raft_binary_version", &status.binary_version),
         field("raft_feature_level", status.feature_level),
         field("raft_upgrade", upgrade),
         field("raft_role", status.role),
@@ -282,7 +282,7 @@ fn raft(service: &Service) -> Fields {
         field("raft_state_bytes", status.state_bytes),
         field("raft_sessions", status.sessions),
         field("raft_waiting", status.waiting),
-        field("raft_damaged_keys", status.damaged_keys),
+        field("raft_corrupt_keys", status.corrupt_keys),
         field("raft_clock_ahead_ms", status.clock_ahead_ms),
     ];
     if service.core.limits().cluster_mode == ClusterMode::Strict {

@@ -7,7 +7,7 @@
 //! - `dispatch` turns a request into an action. Start reading there.
 //! - `table` describes the server's commands, and finds them by name.
 //! - `blocking` starts the commands that wait for data.
-//! - `definitions` extends a change of users, functions or settings to all shards.
+//! - `metadata` extends a change of users, functions or settings to all shards.
 //! - `words` parses arguments, and builds replies.
 
 mod acl;
@@ -18,10 +18,10 @@ mod cluster;
 mod command_info;
 mod config;
 mod connection;
-mod definitions;
 mod diagnosis;
 mod dispatch;
 mod info;
+mod metadata;
 mod monitor;
 mod proxy;
 mod pubsub;

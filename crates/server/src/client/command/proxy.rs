@@ -42,7 +42,7 @@ pub(super) fn execute(control: Control, state: &mut ConnectionState) -> Result<A
         Control::State => Action::Notices(vec![describe(state)]),
         _ if !state.is_authenticated() => return Err(Reject::NoAuth),
         Control::Ping { proxy, is_padded } => {
-            state.service.core.metrics().visitors.add(format!("the proxy {}", proxy.name));
+            state.service.core.metrics().companions.add(format!("the proxy {}", proxy.name));
             state.client.labels().proxy = Some(proxy);
             state.is_router = true;
             ping(&state.service.limits(), state.service.core.members().slots, is_padded)

@@ -125,7 +125,7 @@ fn describe_master(name: &str, leader: &Member, service: &Service) -> Reply {
 
 fn fields(name: &str, member: &Member, role: &str) -> Vec<(Reply, Reply)> {
     let Address { host, port } = address(member);
-    let run_id = format!("{:040x}", member.folder.0);
+    let run_id = format!("{:040x}", member.directory.0);
     let fields = [
         ("name", name),
         ("ip", host),

@@ -173,11 +173,11 @@ impl Host for ServerHost<'_> {
             && *timer.command != admin::STATUS
         {
             let name = self.state.client.labels().name.clone();
-            let timeline = &self.service.core.metrics().timeline;
+            let trace = &self.service.core.metrics().trace;
             self.service.slow_log.add(
                 (timer.command, &timer.words),
                 time,
-                timeline,
+                trace,
                 self.state.client.address,
                 name,
             );

@@ -37,7 +37,7 @@ pub(super) async fn send(
     reactor: &Reactor,
 ) -> io::Result<()> {
     let number = |number: u64| Reply::Integer(number.cast_signed());
-    let count_visit = || service.core.metrics().visitors.add("the archiver".to_string());
+    let count_visit = || service.core.metrics().companions.add("the archiver".to_string());
     count_visit();
     // After this, a log that is shorter than the archive proves a fork.
     if let Err(error) = catch_up(&service.core).await {

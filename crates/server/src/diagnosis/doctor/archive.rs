@@ -15,7 +15,7 @@ const GAP_AGE_MAX: Duration = Duration::from_secs(DAY_S);
 pub(crate) struct ArchiveState {
     /// Age of the oldest log entry that the archive can't restore.
     pub(crate) lag: Duration,
-    /// Time since the archiver has last found a gap or a damaged object. `None`: it never has.
+    /// Time since the archiver has last found a gap or a corrupt object. `None`: it never has.
     pub(crate) gap_age: Option<Duration>,
 }
 
@@ -32,7 +32,7 @@ impl ArchiveState {
         }
         if let Some(age) = self.gap_age.filter(|age| *age < GAP_AGE_MAX) {
             let sentence = format!(
-                "The archive has a gap or a damaged object, as the archiver has found {} ago: some \
+                "The archive has a gap or a corrupt object, as the archiver has found {} ago: some \
                  moments may be lost. See its log.",
                 ago(age)
             );

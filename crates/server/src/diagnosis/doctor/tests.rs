@@ -56,7 +56,7 @@ fn each_fault_is_named_with_its_server_and_no_other() {
         (Cause::LittleCpuTime, |sample| sample.late_us = 90_000),
         (Cause::WriteStalls, |sample| sample.apply_wait_us = 900_000),
         (Cause::WrongClock, |sample| sample.clock_offset_ms = -5_000),
-        (Cause::DamagedKeys, |sample| sample.damaged_keys = 2),
+        (Cause::CorruptKeys, |sample| sample.corrupt_keys = 2),
         (Cause::FillingDisk, |sample| sample.disk_free_bytes = 4 << 30),
         (Cause::ExpiringCertificate, |sample| sample.certificate_left_s = Some(13 * DAY_S)),
     ];

@@ -14,7 +14,7 @@ pub(crate) fn voters(count: u64) -> Vec<Member> {
     (1..=count).map(voter).collect()
 }
 
-fn sound(members: &[Member]) -> replica::Health {
+fn healthy(members: &[Member]) -> replica::Health {
     let member = |member: &Member| replica::MemberHealth {
         node: NodeId(member.id),
         fault: None,
@@ -34,9 +34,9 @@ fn sound(members: &[Member]) -> replica::Health {
     }
 }
 
-/// The health of sound members, of which the first leads, after a change.
+/// The health of healthy members, of which the first leads, after a change.
 pub(crate) fn health(members: &[Member], change: impl FnOnce(&mut replica::Health)) -> Health {
-    let mut judged = sound(members);
+    let mut judged = healthy(members);
     change(&mut judged);
     convert(&judged, 1, members)
 }
@@ -75,7 +75,7 @@ fn two_learners_are_a_change_and_one_is_a_spare() {
 }
 
 #[test]
-fn a_removal_names_no_sound_voter() {
+fn a_removal_names_no_healthy_voter() {
     let mut members = voters(4);
     members[2].role = MemberRole::Leaving;
     members[3].role = MemberRole::Learner;
@@ -87,7 +87,10 @@ fn a_removal_names_no_sound_voter() {
 fn a_leader_that_hangs_does_not_repeat_its_last_health() {
     let with = |leader, due| {
         let replica = replica::Status { leader: Some(NodeId(leader)), ..Default::default() };
-        is_current(&sound(&voters(3)), &crate::Status { replica, core_due: Some(due), ..Default::default() })
+        is_current(
+            &healthy(&voters(3)),
+            &crate::Status { replica, core_due: Some(due), ..Default::default() },
+        )
     };
     let (overdue, later) = (Instant::now() - CORE_DELAY_MAX, Instant::now() + Duration::from_secs(3600));
     assert_eq!([with(1, later), with(1, overdue), with(2, later)], [true, false, false]);

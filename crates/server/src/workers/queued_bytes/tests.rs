@@ -55,11 +55,11 @@ fn a_wait_ends_when_the_queue_is_short_or_closed() {
 #[tokio::test]
 async fn the_log_thread_waits_for_unapplied_entries() {
     let _watchdog = Watchdog::start();
-    let (folder, (core, events)) = (tempfile::tempdir().expect("a folder"), idle_core());
+    let (directory, (core, events)) = (tempfile::tempdir().expect("a directory"), idle_core());
     let queued = Arc::new(QueuedBytes::new(100));
     let mut writer = LogWriter {
-        probe: DiskProbe::new(folder.path().into()),
-        log: Log::open(folder.path(), LogOptions::for_trim_bytes(Some(0))).expect("a new log"),
+        probe: DiskProbe::new(directory.path().into()),
+        log: Log::open(directory.path(), LogOptions::for_trim_bytes(Some(0))).expect("a new log"),
         reader: crossbeam_channel::unbounded().0,
         queued_entries: queued.clone(),
         disk: Arc::default(),
@@ -79,8 +79,8 @@ async fn the_log_thread_waits_for_unapplied_entries() {
 #[tokio::test]
 async fn the_apply_thread_waits_until_the_core_takes_outcomes() {
     let _watchdog = Watchdog::start();
-    let (folder, (core, events)) = (tempfile::tempdir().expect("a folder"), idle_core());
-    let store = StateStore::open(folder.path(), GROUP, StateOptions::default(), Arc::new(drop));
+    let (directory, (core, events)) = (tempfile::tempdir().expect("a directory"), idle_core());
+    let store = StateStore::open(directory.path(), GROUP, StateOptions::default(), Arc::new(drop));
     let store = store.expect("a new state");
     let [queued_entries, queued] = [u64::MAX, 0].map(|bytes_max| Arc::new(QueuedBytes::new(bytes_max)));
     // The applier subtracts the entries that it has applied.
@@ -96,7 +96,7 @@ async fn the_apply_thread_waits_until_the_core_takes_outcomes() {
         core,
         prefetcher: Default::default(),
         pacer: Default::default(),
-        memory_check: MemoryCheck::new(&Settings::new(NodeId(1), folder.path().into())),
+        memory_check: MemoryCheck::new(&Settings::new(NodeId(1), directory.path().into())),
         watch: Arc::new(crate::workers::ApplyWatch::new(Arc::default())),
         follows_long_write: false,
         work_since_flush: Duration::ZERO,

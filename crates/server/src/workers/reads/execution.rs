@@ -8,7 +8,9 @@ use std::{
 };
 
 use bytes::Bytes;
-use pontoon_kv::{Damage, Database, Limit, LongString, Lookups, ReadContext, Reader, StoreError, Unanswered};
+use pontoon_kv::{
+    Corruption, Database, Limit, LongString, Lookups, ReadContext, Reader, StoreError, Unanswered,
+};
 use pontoon_replica::{Answer, Input, NotExecuted, Ticket};
 
 use super::ReadBatch;
@@ -50,8 +52,8 @@ pub(crate) struct Executed {
     /// Reads of keys that expire at about this time. The replica repeats these reads as log
     /// entries, which have an exact time.
     pub(crate) undecided: ReadBatch,
-    /// Damaged values that the reads have found.
-    damage: Vec<Damage>,
+    /// Corrupt values that the reads have found.
+    corruption: Vec<Corruption>,
     /// Reports of [`Reader::on_cross_slot`].
     cross_slot: Vec<(&'static str, Database)>,
     lookups: Lookups,
@@ -61,7 +63,7 @@ pub(crate) struct Executed {
 impl Executed {
     /// Reports answers and undecided reads to the core. Returns `left` and `rest`.
     pub(crate) fn report(self, core: &CoreHandle) -> (ReadBatch, ReadBatch) {
-        core.damaged_keys().add(self.damage);
+        core.corrupt_keys().add(self.corruption);
         self.cross_slot
             .into_iter()
             .for_each(|(name, database)| core.metrics().cross_slot.add(name, database));
@@ -119,7 +121,8 @@ pub(crate) fn execute(
     let (started, mut reply_bytes) = (Instant::now(), 0);
     let mut context = context.with_reply_memory(replies.one_bytes_max);
     let mut answers = Vec::with_capacity(reads.len());
-    let (mut left, mut rest, mut undecided, mut damage) = (Vec::new(), Vec::new(), Vec::new(), Vec::new());
+    let (mut left, mut rest, mut undecided, mut corruption) =
+        (Vec::new(), Vec::new(), Vec::new(), Vec::new());
     let (mut cross_slot, mut lookups, mut refusals) = (Vec::new(), Lookups::default(), Vec::new());
     let mut connections: HashMap<u32, Usage> = HashMap::new();
     let mut elapsed = Duration::ZERO;
@@ -144,7 +147,7 @@ pub(crate) fn execute(
         let before = std::mem::replace(&mut elapsed, started.elapsed());
         usage.time += elapsed - before;
         usage.records = bounded.records.get();
-        bounded.damage.take().into_iter().for_each(|found| found.add_to(&mut damage));
+        bounded.corruption.take().into_iter().for_each(|found| found.add_to(&mut corruption));
         cross_slot.extend(bounded.cross_slot.get());
         lookups += bounded.lookups.get();
         refusals.extend(bounded.refusal.get());
@@ -166,7 +169,7 @@ pub(crate) fn execute(
             Err(error) => return Err(error),
         }
     }
-    Ok(Executed { answers, reply_bytes, left, rest, undecided, damage, cross_slot, lookups, refusals })
+    Ok(Executed { answers, reply_bytes, left, rest, undecided, corruption, cross_slot, lookups, refusals })
 }
 
 /// The amount of work that one connection's reads have used in a job.
@@ -187,7 +190,7 @@ struct Bounded<'a, R> {
     records: Cell<usize>,
     /// Time at which the bounds were first checked.
     started: OnceCell<Instant>,
-    damage: RefCell<Vec<Damage>>,
+    corruption: RefCell<Vec<Corruption>>,
     cross_slot: Cell<Option<(&'static str, Database)>>,
     lookups: Cell<Lookups>,
     refusal: Cell<Option<Limit>>,
@@ -195,8 +198,17 @@ struct Bounded<'a, R> {
 
 impl<'a, R: Reader> Bounded<'a, R> {
     fn new(reader: &'a R, records: usize, bounds: &'a ReadBounds) -> Bounded<'a, R> {
-        let (started, damage, cross_slot, lookups, refusal) = Default::default();
-        Bounded { reader, bounds, records: Cell::new(records), started, damage, cross_slot, lookups, refusal }
+        let (started, corruption, cross_slot, lookups, refusal) = Default::default();
+        Bounded {
+            reader,
+            bounds,
+            records: Cell::new(records),
+            started,
+            corruption,
+            cross_slot,
+            lookups,
+            refusal,
+        }
     }
 
     /// Counts a record, and checks the bounds.
@@ -259,8 +271,8 @@ impl<R: Reader> Reader for Bounded<'_, R> {
         self.check()
     }
 
-    fn on_damage(&self, damage: Damage) {
-        damage.add_to(&mut self.damage.borrow_mut());
+    fn on_corruption(&self, corruption: Corruption) {
+        corruption.add_to(&mut self.corruption.borrow_mut());
     }
 
     fn on_cross_slot(&self, name: &'static str, database: Database) {
@@ -384,11 +396,14 @@ mod tests {
     }
 
     #[test]
-    fn damage_that_a_read_finds_is_reported() {
+    fn corruption_that_a_read_finds_is_reported() {
         let reads = vec![(Ticket(1), Command::get("k"))];
-        let Executed { answers, damage, .. } = execute(&head_without_chunks(), reads, &records(10));
+        let Executed { answers, corruption, .. } = execute(&head_without_chunks(), reads, &records(10));
         assert!(matches!(answers[..], [(_, Answer::Reply(pontoon_kv::Reply::Error(_)))]), "{answers:?}");
-        assert_eq!(damage.into_iter().map(|damage| damage.key).collect::<Vec<_>>(), [Some("k".into())]);
+        assert_eq!(
+            corruption.into_iter().map(|corruption| corruption.key).collect::<Vec<_>>(),
+            [Some("k".into())]
+        );
     }
 
     #[test]

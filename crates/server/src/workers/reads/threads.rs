@@ -73,7 +73,7 @@ impl Worker for ReadWorker {
             while !reads.is_empty() {
                 self.pacer.wait(self.core.memory(), &context.limits);
                 let executed = disk.run(|| execute(&*view, context, reads, &bounds, self.replies))?;
-                self.core.metrics().timeline.on_read(since, Instant::now());
+                self.core.metrics().trace.on_read(since, Instant::now());
                 self.pacer.add(executed.reply_bytes as usize);
                 let (left, rest) = executed.report(&self.core);
                 if !left.is_empty() {
@@ -120,7 +120,7 @@ impl LongReadWorker {
             let mut executed = state.disk().run(|| execute(&view, context, vec![read], &bounds, *replies))?;
             // The wait for a turn counts as execution, unless the read has arrived since.
             for since in [turn.account.joined_at, started] {
-                core.metrics().timeline.on_read(since, Instant::now());
+                core.metrics().trace.on_read(since, Instant::now());
             }
             pacer.add(executed.reply_bytes as usize);
             reply_bytes += executed.reply_bytes;

@@ -81,9 +81,9 @@ mod tests {
     fn the_first_level_is_compacted_in_a_tree_of_any_shape() {
         pontoon_random::for_seeds(0..pontoon_random::scaled(100), |seed| {
             let mut rng = pontoon_random::Rng::new(seed);
-            let folder = tempfile::tempdir_in("/dev/shm").or_else(|_| tempfile::tempdir()).unwrap();
+            let directory = tempfile::tempdir_in("/dev/shm").or_else(|_| tempfile::tempdir()).unwrap();
             let seqno = SequenceNumberCounter::default();
-            let tree = Config::new(folder.path(), seqno.clone(), Default::default()).open().unwrap();
+            let tree = Config::new(directory.path(), seqno.clone(), Default::default()).open().unwrap();
             let lower_levels = (rng.within((1, 6)) as u8..=6).rev();
             for level in lower_levels.chain([0; LEVEL0_TABLES_MAX as usize]) {
                 let first = rng.below(1000);
@@ -107,8 +107,8 @@ mod tests {
     #[test]
     fn no_merge_copies_much_of_a_large_tree() {
         const TABLE_BYTES: u64 = 16 << 10;
-        let (folder, seqno) = (tempfile::tempdir().unwrap(), SequenceNumberCounter::default());
-        let tree = Config::new(folder.path(), seqno.clone(), Default::default()).open().unwrap();
+        let (directory, seqno) = (tempfile::tempdir().unwrap(), SequenceNumberCounter::default());
+        let tree = Config::new(directory.path(), seqno.clone(), Default::default()).open().unwrap();
         for flush in 0..240 {
             // The last key stands for the position record.
             for key in (flush * 101..).take(101).chain([u32::MAX]) {

@@ -8,7 +8,7 @@ use pontoon_kv::{LongString, StoreError, layout::CHUNK_BYTES};
 
 use super::{Generation, read_seqno};
 use crate::{
-    AFTER_DAMAGE,
+    AFTER_CORRUPTION,
     state::{
         blobs::{ReadAhead, Stored},
         gaps::Visit,
@@ -199,7 +199,7 @@ impl Generation {
 
     fn read_error(&self, error: &lsm_tree::Error) -> StoreError {
         StoreError::Failed(format!(
-            "{} is damaged or cannot be read: {error}. {AFTER_DAMAGE}",
+            "{} is corrupt or cannot be read: {error}. {AFTER_CORRUPTION}",
             self.path.display()
         ))
     }

@@ -112,7 +112,7 @@ impl Generation {
             self.unstalled.wait_for(&mut memtables, STALL_POLL_INTERVAL);
             drop(memtables);
             if tested.get_or_insert_with(Instant::now).elapsed() >= DISK_TEST_INTERVAL {
-                disk::touch_folder(&self.path).map_err(|error| StoreError::Failed(error.to_string()))?;
+                disk::touch_directory(&self.path).map_err(|error| StoreError::Failed(error.to_string()))?;
                 self.disk.progress();
                 tested = Some(Instant::now());
             }
@@ -162,7 +162,7 @@ mod tests {
     use pontoon_kv::{GroupId, Index};
 
     use super::*;
-    use crate::state::{Resources, StateOptions, folder};
+    use crate::state::{Resources, StateOptions, directory};
 
     #[test]
     fn the_pauses_outlast_a_compaction_of_a_minute() {
@@ -175,8 +175,8 @@ mod tests {
     /// Opens a generation that flushes and compacts only when the test says so.
     fn open_without_threads(path: &Path) -> Generation {
         let resources = Resources::new(StateOptions::default());
-        folder::create_first_generation(path, GroupId(1), &resources).unwrap();
-        Generation::open(folder::generation_path(path, 1), GroupId(1), &resources, Arc::new(drop)).unwrap()
+        directory::create_first_generation(path, GroupId(1), &resources).unwrap();
+        Generation::open(directory::generation_path(path, 1), GroupId(1), &resources, Arc::new(drop)).unwrap()
     }
 
     #[test]

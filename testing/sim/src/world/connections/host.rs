@@ -52,7 +52,7 @@ impl Host for SimHost {
     }
 
     fn owner(&self, slot: Slot) -> String {
-        self.state.directory.address_of(slot).unwrap_or_default().to_string()
+        self.state.topology.address_of(slot).unwrap_or_default().to_string()
     }
 
     fn status(&self) -> Option<Status> {

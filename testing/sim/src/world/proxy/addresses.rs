@@ -7,7 +7,7 @@ use pontoon_connection::{
     proxy::check_cluster,
 };
 use pontoon_kv::{ClusterId, Member, NodeId};
-use pontoon_replica::Directory;
+use pontoon_replica::Topology;
 use pontoon_resp::{Parsed, Protocol, Reply, RequestLimits, RequestParser, cluster::SlotRange, encode};
 
 use super::{ConnectionId, Event, ProxyEvent, World};
@@ -56,13 +56,13 @@ impl AddressFault {
 }
 
 /// The reply to `PONTOON ID`, `SHARDS` or `MEMBERS`.
-pub(in crate::world) fn describe(subcommand: &[u8], directory: &Directory, node: NodeId) -> Reply {
-    let members = &directory.members;
+pub(in crate::world) fn describe(subcommand: &[u8], topology: &Topology, node: NodeId) -> Reply {
+    let members = &topology.members;
     let is_for_split = |member: &Member| member.for_split.is_some();
     match subcommand {
         b"ID" if members.get(node).is_some_and(is_for_split) => identity(None, node, members.slots),
         b"ID" => identity(members.cluster.id, node, members.slots),
-        b"SHARDS" => shards_in(directory).to_reply(),
+        b"SHARDS" => shards_in(topology).to_reply(),
         _ => {
             let rows = members.iter().map(|(node, member)| {
                 let role = if is_for_split(member) { Reply::Bytes("for-split".into()) } else { Reply::Nil };
@@ -105,7 +105,7 @@ impl World {
         self.proxy().faults.insert(address, (fault, until));
     }
 
-    /// Draws some of the founders, partly by aliases, and some dead addresses.
+    /// Draws some of the initial members, partly by aliases, and some dead addresses.
     pub(super) fn draw_given_servers(&mut self) -> Vec<String> {
         let mut given: Vec<String> = World::dead_addresses(*self.rng.pick(&[0, 0, 1, 4])).collect();
         for server in self.servers().collect::<Vec<_>>() {
@@ -171,7 +171,7 @@ impl World {
                 Some(Control::Ping { .. }) => {
                     Notice::Status(Status {
                         role: Role::Leader,
-                        condition: Condition::Sound,
+                        condition: Condition::Healthy,
                         apply_state: ApplyState::Current,
                         connections: 1,
                         connections_max: 100,

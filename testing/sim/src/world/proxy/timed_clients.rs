@@ -20,7 +20,7 @@ use crate::{
 /// The application number of the first timed client.
 const FIRST: usize = 1_000;
 
-const PROPERTY: &str = "the proxy serves while a majority is sound";
+const PROPERTY: &str = "the proxy serves while a majority is healthy";
 
 /// The requests of a timed client.
 #[derive(Debug, Clone, Copy)]

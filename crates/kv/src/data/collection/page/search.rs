@@ -1,7 +1,7 @@
 //! Searches in a page.
 //!
 //! Most of a search is spent on the items before the place. So a tight loop first skips those, and
-//! looks at little more than their sizes. It stops at anything unusual, such as damage or the
+//! looks at little more than their sizes. It stops at anything unusual, such as corruption or the
 //! page's last bytes. A second loop, which checks each item, decides from there.
 
 use std::{cmp::Ordering, ops::Range};

@@ -16,7 +16,7 @@ use crate::{
         Records,
         member::{DIGEST_BYTES, LONG_BYTES, member_key, member_of, member_value},
     },
-    store::layout::damaged,
+    store::layout::corrupt,
 };
 
 #[derive(Debug, Clone, Copy)]
@@ -238,7 +238,7 @@ impl Stream {
     fn number(&self, records: &mut impl Records, names: &[u8], name: &[u8]) -> Result<Option<u32>, Failure> {
         let key = member_key(records, names, name)?;
         let Some(value) = self.lookup(records, &key)? else { return Ok(None) };
-        let number = value.last_chunk().ok_or_else(|| damaged("a name", "its number is missing"))?;
+        let number = value.last_chunk().ok_or_else(|| corrupt("a name", "its number is missing"))?;
         Ok(Some(u32::from_be_bytes(*number)))
     }
 
@@ -333,6 +333,6 @@ fn parse_group(number: u32, record: Bytes) -> Result<Group, Failure> {
 
 /// Parses the entry that maps the name of a group or consumer to its number. Returns both.
 fn parse_name(key: Bytes, value: Bytes) -> Result<(Bytes, u32), Failure> {
-    let (name, number) = member_of(key, value).ok_or_else(|| damaged("a name", "its end is missing"))?;
+    let (name, number) = member_of(key, value).ok_or_else(|| corrupt("a name", "its end is missing"))?;
     parse(number, |from| Ok((name, u32::from_be_bytes(from.array()?))))
 }

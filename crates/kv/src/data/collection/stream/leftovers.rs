@@ -15,7 +15,7 @@ use super::{
     producers::Stamp,
     second_tree::{MARKS, PARTS},
 };
-use crate::{Failure, data::collection::Records, store::layout::damaged};
+use crate::{Failure, data::collection::Records, store::layout::corrupt};
 
 /// Second byte of a mark's key.
 const OF_IDS: u8 = 0;
@@ -58,7 +58,7 @@ impl Mark {
 
     fn parse(key: &[u8], value: &Bytes) -> Result<Mark, Failure> {
         let mark = if key == [OF_IDS] { value[..].try_into().ok().map(Mark::Ids) } else { Mark::of_key(key) };
-        Ok(mark.ok_or_else(|| damaged("a stream", "a mark is malformed"))?)
+        Ok(mark.ok_or_else(|| corrupt("a stream", "a mark is malformed"))?)
     }
 }
 
@@ -71,7 +71,7 @@ impl Stream {
                 first = Some(Mark::parse(&key, &value)?);
                 Ok(false)
             })?;
-            self.sweep(records, first.ok_or_else(|| damaged("a stream", "a mark is missing"))?, goes_on)?;
+            self.sweep(records, first.ok_or_else(|| corrupt("a stream", "a mark is missing"))?, goes_on)?;
             if !goes_on(records) {
                 break;
             }

@@ -13,7 +13,7 @@ use super::{
     groups::{Group, numbered, part},
     second_tree::{PENDING, PENDING_BY_CONSUMER, PENDING_BY_TIME, joined, parse},
 };
-use crate::{Failure, codec::put_varint, data::collection::Records, store::layout::damaged};
+use crate::{Failure, codec::put_varint, data::collection::Records, store::layout::corrupt};
 
 /// Stands for the consumer of released entries.
 const NOBODY: u32 = u32::MAX;
@@ -339,7 +339,7 @@ impl Stream {
         visit(
             records,
             id,
-            placed.ok_or_else(|| damaged("a consumer group", "a delivery is missing"))?.pending,
+            placed.ok_or_else(|| corrupt("a consumer group", "a delivery is missing"))?.pending,
         )
     }
 }

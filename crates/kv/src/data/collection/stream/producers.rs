@@ -12,7 +12,7 @@ use super::{
     leftovers::{GoesOn, Mark},
     second_tree::{DIGEST_BYTES, IDEMPOTENCE, IDS, IDS_BY_PRODUCER, IDS_BY_TIME, PRODUCERS, parse},
 };
-use crate::{Failure, codec::put_varint, data::collection::Records, redis::rdb, store::layout::damaged};
+use crate::{Failure, codec::put_varint, data::collection::Records, redis::rdb, store::layout::corrupt};
 
 /// Maximum number of expired ids whose keys one new id removes. More than one, so that the keys of
 /// a burst go away.
@@ -192,7 +192,7 @@ impl Stream {
     /// Removes the keys of an id. The key of a producer has the stamp of its newest id, so it goes
     /// with the last one.
     fn forget(&mut self, records: &mut impl Records, stamp: &Stamp) -> Result<(), Failure> {
-        let missing = || damaged("a stream", "an idempotent id is missing");
+        let missing = || corrupt("a stream", "an idempotent id is missing");
         let producer = ending(&self.take(records, &stamped(IDS_BY_TIME, stamp))?.ok_or_else(missing)?)?;
         let (name, _) = parse_id(self.take(records, &own_key(&producer, stamp))?.ok_or_else(missing)?)?;
         let key = id_key(records, &producer, &name)?;
@@ -207,7 +207,7 @@ pub(super) fn stamp(ms: u64, turn: u64) -> Stamp {
 
 /// Returns the stamp or digest at the end of a key or value.
 fn ending(bytes: &[u8]) -> Result<[u8; 16], Failure> {
-    Ok(*bytes.last_chunk().ok_or_else(|| damaged("a stream", "a stamp or a digest is too short"))?)
+    Ok(*bytes.last_chunk().ok_or_else(|| corrupt("a stream", "a stamp or a digest is too short"))?)
 }
 
 pub(super) fn digest(records: &mut impl Records, name: &[u8]) -> Result<Digest, Failure> {

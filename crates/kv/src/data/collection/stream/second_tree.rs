@@ -15,7 +15,7 @@ use crate::{
         check::{Check, Order},
         page::{At, PAGE_BYTES},
     },
-    store::layout::damaged,
+    store::layout::corrupt,
 };
 
 /// First byte of the keys that map a group's name to its number.
@@ -58,7 +58,7 @@ impl Stream {
 
     /// Looks up a key to which another key refers.
     pub(super) fn record(&self, records: &mut impl Records, key: &[u8]) -> Result<Bytes, Failure> {
-        Ok(self.lookup(records, key)?.ok_or_else(|| damaged("a stream", "a record is missing"))?)
+        Ok(self.lookup(records, key)?.ok_or_else(|| corrupt("a stream", "a record is missing"))?)
     }
 
     pub(super) fn key_at(&self, records: &mut impl Records, position: u64) -> Result<Bytes, Failure> {
@@ -174,7 +174,7 @@ pub(super) fn parse<T>(
     record: Bytes,
     read: impl FnOnce(&mut Decoder) -> Result<T, DecodeError>,
 ) -> Result<T, Failure> {
-    Ok(read(&mut Decoder::new(record)).map_err(|error| damaged("a stream", error))?)
+    Ok(read(&mut Decoder::new(record)).map_err(|error| corrupt("a stream", error))?)
 }
 
 /// Checks a stream's history and second tree.
@@ -210,19 +210,19 @@ pub(in crate::data::collection) fn verify(check: &mut Check, rest: &Bytes) -> Re
     let agree = |counts: &[u64; 256], kinds: &[u8]| {
         kinds.iter().all(|kind| counts[usize::from(*kind)] == counts[usize::from(kinds[0])])
     };
-    let is_sound = |parts: &BTreeMap<u8, u64>| {
+    let is_valid = |parts: &BTreeMap<u8, u64>| {
         [(CONSUMER_NAMES, CONSUMERS), (PENDING, PENDING_BY_CONSUMER), (PENDING, PENDING_BY_TIME)]
             .iter()
             .all(|(one, other)| parts.get(one) == parts.get(other))
     };
-    if !agree(&keys, &[GROUP_NAMES, GROUPS]) || !groups.values().all(is_sound) {
-        return Err(damaged("a consumer group", "its numbers of names or deliveries disagree"));
+    if !agree(&keys, &[GROUP_NAMES, GROUPS]) || !groups.values().all(is_valid) {
+        return Err(corrupt("a consumer group", "its numbers of names or deliveries disagree"));
     }
     if has_leftovers != (keys[usize::from(MARKS)] > 0) {
-        return Err(damaged("a stream", "its head record and its marks disagree"));
+        return Err(corrupt("a stream", "its head record and its marks disagree"));
     }
     if !agree(&keys, &[IDS, IDS_BY_PRODUCER, IDS_BY_TIME]) || keys[usize::from(PRODUCERS)] != producers {
-        return Err(damaged("a stream", "its numbers of idempotent ids or producers disagree"));
+        return Err(corrupt("a stream", "its numbers of idempotent ids or producers disagree"));
     }
     Ok(())
 }

@@ -122,10 +122,10 @@ impl Sorter {
         pages: &mut Pages,
         key: &[u8],
         value: &[u8],
-        deadline: Option<ClusterTime>,
+        expiry: Option<ClusterTime>,
     ) -> Result<(), Failure> {
         records.spend_on_elements(PUSH_ELEMENTS)?;
-        pages.put_expiring(records, &mut self.leaf, key, value, deadline)?;
+        pages.put_expiring(records, &mut self.leaf, key, value, expiry)?;
         self.len += 1;
         if self.leaf.len() >= self.counted_bytes + COUNTED_BYTES {
             self.counted_bytes += COUNTED_BYTES;

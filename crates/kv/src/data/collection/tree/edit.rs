@@ -86,7 +86,7 @@ impl Tree {
         self.edit(records, pages, at, &[])
     }
 
-    /// Replaces the last bytes of a short value whose entry has no deadline, without a search.
+    /// Replaces the last bytes of a short value whose entry has no expiry, without a search.
     pub(in crate::data::collection) fn overwrite(
         &mut self,
         records: &mut impl Records,
@@ -155,7 +155,7 @@ impl Tree {
             return Ok((old, changed.transpose()?));
         }
         let (position, found) = node.find(&page, at, self.is_sorted())?;
-        // A search stops at its match, but a write must not build on a damaged leaf.
+        // A search stops at its match, but a write must not build on a corrupt leaf.
         node.check_rest(&page, found.as_ref().map_or_else(|gap| *gap, |item| item.range.start), position)?;
         let (old, range, edge) = match found {
             Ok(item) => (Some(item.contents(Bytes::copy_from_slice)?), item.range, Edge::Inside),

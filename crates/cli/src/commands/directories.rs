@@ -1,0 +1,461 @@
+//! The commands that work without a running server, on backups and data directories: `init`,
+//! `verify`, `restore`, `recover` and `inspect`.
+
+use std::{
+    collections::BTreeMap,
+    env,
+    fs::File,
+    io::{self, IsTerminal, Read, Write},
+    net::{TcpStream, ToSocketAddrs},
+    panic,
+    path::{Path, PathBuf},
+    thread,
+    time::Duration,
+};
+
+use pontoon_archive::{
+    archive::{Archive, clusters},
+    args::now_ms,
+    selection::{Scope, Selection},
+    store::{Location, Scratch, Store},
+};
+use pontoon_cli_support::{
+    backup::{shard_files, unusable},
+    terminal::{
+        failure::Failure,
+        output,
+        progress::{Progress, Unit},
+        units::{ByteSize, utc},
+    },
+};
+use pontoon_kv::{ClusterMode, ConfState, Findings, Members, NodeId};
+use pontoon_resp::cluster::{ShardId, SlotRange};
+use pontoon_server::GROUP;
+use pontoon_storage::{
+    StoppedServer,
+    backup::{self, BackupReader, Verified},
+    new_cluster::{self, InitialMember, Restoring},
+};
+
+use super::shard_backups;
+use crate::args::{InitArgs, InspectArgs, RecoverArgs, RestoreArgs, VerifyArgs};
+
+/// Time limit for a connection to a member of the old cluster.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// A restored cluster often runs next to the old one, to undo a mistake.
+const UNDO_ADVICE: &str = "If you only read or copy keys from the new cluster, leave the old one as it is. \
+                           On the same machine, choose other ports with --listen and --peer-listen.";
+
+const OLD_CLUSTER_WARNING: &str = "If the new cluster replaces the old one, an old server could answer clients, \
+                                   too. In that case, delete its data directory before it starts again";
+
+const OLD_SHARD_WARNING: &str = "Before any old server of this shard starts again, delete its data directory. \
+                                 Otherwise two shards could answer for the same slots";
+
+/// The kind of thing that a location has.
+enum Source<'a> {
+    Archive,
+    /// A backup of this size in a bucket.
+    Object(u64),
+    /// A directory with the backup of each shard.
+    Shards(BTreeMap<ShardId, PathBuf>),
+    /// A backup, stdin, a data directory, or nothing.
+    Path(&'a Path),
+}
+
+impl<'a> Source<'a> {
+    fn at(location: &'a Location, store: &dyn Store) -> Result<Source<'a>, Failure> {
+        Ok(match location {
+            Location::Path(_) if clusters(store).is_ok_and(|found| !found.is_empty()) => Source::Archive,
+            Location::Path(path) => match shard_files(path) {
+                Ok(Some(files)) => Source::Shards(shard_backups::check(path, &files)?),
+                _ => Source::Path(path),
+            },
+            Location::S3 { .. } => match store.size("").map_err(|error| location.unusable(error))? {
+                Some(bytes @ 1..) => Source::Object(bytes),
+                // Some programs make an empty object for each directory.
+                _ => Source::Archive,
+            },
+        })
+    }
+}
+
+pub fn init(args: InitArgs) -> Result<(), Failure> {
+    let initial_member = new_cluster::create(args.cluster_name, &args.data, GROUP).map_err(Failure::new)?;
+    print_next_step(&initial_member, &args.data);
+    Ok(())
+}
+
+pub fn verify(args: VerifyArgs) -> Result<(), Failure> {
+    let (location, store) = (&args.location, args.location.open()?);
+    match Source::at(location, &*store)? {
+        Source::Archive => {
+            name_request_on_panic();
+            for (findings, text) in
+                pontoon_archive::verify::run(&Archive::open(location, &args.read, GROUP)?, args.max_age.0)?
+            {
+                check_findings(
+                    &findings,
+                    "`pontoon restore --accept-corruption` restores the archive with them",
+                )?;
+                output::print_line(format_args!("intact: {text}"));
+            }
+            Ok(())
+        }
+        Source::Shards(files) => files.values().try_for_each(|file| report_backup(&verify_backup(file)?)),
+        Source::Object(bytes) => verify_copy(
+            store.get("", bytes).map_err(|error| location.unusable(error))?,
+            &location.to_string(),
+        ),
+        Source::Path(path) if path.as_os_str() != "-" => verify_path(path),
+        Source::Path(_) if io::stdin().is_terminal() => {
+            Err(Failure::new("a backup isn't text: name a file, or redirect stdin"))
+        }
+        Source::Path(_) => verify_copy(io::stdin().lock(), "-"),
+    }
+}
+
+fn verify_path(path: &Path) -> Result<(), Failure> {
+    if path.is_dir() {
+        let progress = Progress::new("verifying", None, Unit::Items);
+        let server = StoppedServer::open(path, GROUP).map_err(Failure::new)?;
+        let (hash, findings) = server.verify().map_err(Failure::new)?;
+        drop(progress);
+        check_findings(&findings, "start the server, and remove them with DEL")?;
+        let (index, later) = (server.applied.index, server.last().1.0 - server.applied.index.0);
+        output::print_line(format_args!(
+            "intact: server {} of the cluster {:?}, state {index}:{hash:032x}, {later} later log entries",
+            server.owner.node, server.owner.cluster
+        ));
+        return Ok(());
+    }
+    if path.metadata().is_ok_and(|found| !found.is_file()) {
+        let path = path.display();
+        return Err(Failure::new(format_args!(
+            "cannot verify {path}: a backup is read twice, so name a file, or use `-`"
+        )));
+    }
+    report_backup(&verify_backup(path)?)
+}
+
+/// Verifies a temporary copy of a stream, because a backup is read twice.
+fn verify_copy(mut input: impl Read, name: &str) -> Result<(), Failure> {
+    let directory = env::temp_dir();
+    let failed = |error| {
+        let directory = directory.display();
+        Failure::new(format_args!(
+            "cannot copy the backup to {directory}: {error}; set TMPDIR to a directory with space"
+        ))
+    };
+    let mut copy = Scratch::new(&directory).map_err(failed)?;
+    io::copy(&mut input, &mut copy.0).map_err(failed)?;
+    report_backup(&verify_named(&copy.0, name)?)
+}
+
+fn report_backup(backup: &Verified) -> Result<(), Failure> {
+    check_findings(&backup.findings, "`pontoon restore --accept-corruption` restores the backup with them")?;
+    let slots = backup.header.shard.map(|shard| format!("the slots {} of ", shard.slots)).unwrap_or_default();
+    output::print_line(format_args!(
+        "intact: backup of {slots}the cluster {:?} of {}, state {}:{:032x}, {}",
+        backup.header.cluster,
+        utc(backup.header.time_ms / 1000),
+        backup.applied.index,
+        backup.state_hash,
+        ByteSize(backup.bytes)
+    ));
+    Ok(())
+}
+
+/// Checks a backup file, and shows the progress.
+pub fn verify_backup(path: &Path) -> Result<Verified, Failure> {
+    let file = File::open(path).map_err(|error| unusable(path, &backup::Error::from(error)))?;
+    verify_named(&file, &path.display().to_string())
+}
+
+/// Like [`verify_backup`], for a copy of the backup with this name.
+pub fn verify_named(file: &File, name: &str) -> Result<Verified, Failure> {
+    // The bytes are read first, and then the records in about the same time.
+    let progress = Progress::new("verifying", file.metadata().ok().map(|file| 2 * file.len()), Unit::Share);
+    backup::verify(file, GROUP, &|bytes| progress.set(bytes))
+        .map_err(|error| unusable(Path::new(name), &error))
+}
+
+pub fn restore(args: RestoreArgs) -> Result<(), Failure> {
+    name_request_on_panic();
+    let location = &args.location;
+    let store = location.open()?;
+    let from_file = |path: &Path, data: &Path| {
+        let bytes = path.metadata().ok().filter(|file| file.is_file()).map(|file| file.len());
+        load_backup(File::open(path), bytes, &Location::Path(path.to_owned()), data)
+    };
+    // A single backup doesn't tell its shard before it's read.
+    let any = &[ShardId::default()];
+    match Source::at(location, &*store)? {
+        Source::Archive => {
+            let selection = Selection::new(Archive::open(location, &args.read, GROUP)?, &args.target)?;
+            let scope = if args.shard.is_some() { Scope::One } else { Scope::All };
+            restore_shards(&selection.shards(), &args, |shard, data| selection.load(shard, scope, data))
+        }
+        _ if args.target.until.is_some() || !args.target.before_entry.is_empty() => {
+            Err(location.unusable("it's no archive, so leave out --until and --before-entry"))
+        }
+        Source::Shards(files) => {
+            restore_shards(&files.keys().copied().collect::<Vec<_>>(), &args, |shard, data| {
+                from_file(files.get(&shard).ok_or_else(|| lacks_shard(location, shard))?, data)
+            })
+        }
+        Source::Object(bytes) => restore_shards(any, &args, |_, data| {
+            load_backup(store.get("", bytes), Some(bytes), location, data)
+        }),
+        Source::Path(path) if path.as_os_str() == "-" => {
+            restore_shards(any, &args, |_, data| load_backup(Ok(io::stdin().lock()), None, location, data))
+        }
+        Source::Path(path) => restore_shards(any, &args, |_, data| from_file(path, data)),
+    }
+}
+
+/// Loads the wanted ones of these shards. Only then, it begins a cluster with them.
+fn restore_shards(
+    all: &[ShardId],
+    args: &RestoreArgs,
+    load: impl Fn(ShardId, &Path) -> Result<(Restoring, String), Failure>,
+) -> Result<(), Failure> {
+    let mut loaded = Vec::new();
+    for (shard, data) in shard_backups::destinations(all, args.shard, &args.data)? {
+        let (mut restoring, sentence) = load(shard, &data)?;
+        restoring.slots = args.slots;
+        restoring.pins = args.pins;
+        let members = restoring.machine.members();
+        let slots = args.slots.unwrap_or(members.slots);
+        if args.shard.is_some_and(|wanted| wanted != slots.shard()) {
+            return Err(lacks_shard(&args.location, shard));
+        }
+        if slots == SlotRange::ALL && args.new_id.is_some() {
+            return Err(args.location.unusable("that cluster has only one shard, so leave out --new-id"));
+        }
+        if args.new_id.is_some() && args.new_id == members.cluster.id && args.slots.is_none() {
+            return Err(may_have_split(slots));
+        }
+        loaded.push((restoring, sentence, data));
+    }
+    let (mut id, count) = (args.new_id, loaded.len());
+    for (number, (mut restoring, sentence, data)) in (1..).zip(loaded) {
+        if args.keep_ttls {
+            restoring.keep_ttls(now_ms()).map_err(Failure::new)?;
+        }
+        let progress = Progress::new("verifying", None, Unit::Share);
+        let accepts = |findings: &Findings| {
+            progress.suspend(|| print_findings(findings));
+            findings.keys.is_empty() || args.accept_corruption
+        };
+        restoring.id = id;
+        let initial_member = restoring.begin(accepts).map_err(|error| not_restored(&args.location, error))?;
+        drop(progress);
+        output::print_line(sentence);
+        print_server(&initial_member, &data);
+        if number == count {
+            print_id(&initial_member, id.is_none());
+            if initial_member.keeps_id {
+                output::print_line(format_args!("{OLD_SHARD_WARNING}."));
+            } else {
+                output::print_line(format_args!("{UNDO_ADVICE}\n{OLD_CLUSTER_WARNING}."));
+            }
+        }
+        id = initial_member.cluster_id;
+    }
+    Ok(())
+}
+
+/// Old data can't know that its shard has given slots away, and would answer for them.
+fn may_have_split(slots: SlotRange) -> Failure {
+    Failure::new(format_args!(
+        "nothing was done, because this data may have missed a split: it has the slots {slots}. Name the shard's \
+         slots of today with --slots. `pontoon status` shows them at a server of another shard. If there never \
+         was another one, they are {}",
+        SlotRange::ALL
+    ))
+}
+
+fn lacks_shard(location: &Location, shard: ShardId) -> Failure {
+    location.unusable(format_args!("it has no shard {shard}: correct --shard"))
+}
+
+/// Copies the state of a backup. Returns it with a sentence that describes it.
+fn load_backup(
+    input: io::Result<impl Read>,
+    bytes: Option<u64>,
+    location: &Location,
+    data: &Path,
+) -> Result<(Restoring, String), Failure> {
+    let failed = |error: backup::Error| not_restored(location, error.into());
+    let progress = Progress::new("restoring", bytes, Unit::Bytes);
+    let input = progress.reader(input.map_err(|error| failed(error.into()))?);
+    let backup = BackupReader::new(io::BufReader::with_capacity(1 << 20, input), GROUP).map_err(failed)?;
+    let (made, entry) = (utc(backup.header().time_ms / 1000), backup.applied().index);
+    let restoring = Restoring::load(backup, data, GROUP).map_err(|error| not_restored(location, error))?;
+    Ok((restoring, format!("restored the backup of {made}, log entry {entry}")))
+}
+
+fn not_restored(location: &Location, error: new_cluster::Error) -> Failure {
+    match error {
+        new_cluster::Error::Backup(error) => unusable(Path::new(&location.to_string()), &error),
+        error => Failure::new(error),
+    }
+}
+
+pub fn recover(args: RecoverArgs) -> Result<(), Failure> {
+    if !args.accept_loss {
+        return Err(Failure::new(
+            "writes that only the lost servers have will be gone: start a majority of the old servers instead, or \
+             add --accept-loss",
+        ));
+    }
+    name_request_on_panic();
+    let mut survivor = StoppedServer::open(&args.old, GROUP).map_err(Failure::new)?;
+    for id in args.skip {
+        let request = survivor.skip(id).map_err(Failure::new)?;
+        output::print_line(format_args!("skipping {id}: {request}"));
+    }
+    let (membership, members) = survivor.members().map_err(Failure::new)?;
+    check_majority_is_gone(&membership, &members, survivor.owner.node)?;
+    if members.limits.cluster_mode == ClusterMode::Strict && args.slots.is_none() {
+        return Err(may_have_split(members.slots));
+    }
+    let initial_member =
+        new_cluster::recover(&survivor, args.slots, args.pins, &args.data, GROUP).map_err(Failure::new)?;
+    let (term, index) = survivor.last();
+    output::print_line(format_args!("recovered all entries up to term {term}, index {index}"));
+    print_next_step(&initial_member, &args.data);
+    let warning = if initial_member.keeps_id { OLD_SHARD_WARNING } else { OLD_CLUSTER_WARNING };
+    output::print_line(format_args!("{warning}:"));
+    for (node, member) in members.iter() {
+        let place = match node == survivor.owner.node {
+            true => format!("{}, once you no longer need it", args.old.display()),
+            false if member.addresses.peer.is_empty() => "at an unknown address".to_string(),
+            false => format!("at {}", member.addresses.peer),
+        };
+        output::print_line(format_args!("  server {node}: {place}"));
+    }
+    Ok(())
+}
+
+pub fn inspect(args: InspectArgs) -> Result<(), Failure> {
+    name_request_on_panic();
+    let server = StoppedServer::open(&args.directory, GROUP).map_err(Failure::new)?;
+    let (term, index) = server.last();
+    output::print_line(format_args!("cluster     {}", server.owner.cluster));
+    output::print_line(format_args!("server      {}", server.owner.node));
+    output::print_line(format_args!("last term   {term}"));
+    output::print_line(format_args!("last index  {index}"));
+    // This applies entries, so it may stop where the server did. The lines above are still needed.
+    let (membership, members) = server.members().map_err(Failure::new)?;
+    for (node, member) in members.iter() {
+        let role = if membership.voters.contains(&node) { "voter" } else { "learner" };
+        let leaving = if member.leaving { ", leaving" } else { "" };
+        let line = format!("member      {node}  {role}{leaving}  {}", member.addresses.peer);
+        output::print_line(line.trim_end());
+    }
+    Ok(())
+}
+
+/// Prints the findings, and fails with this advice if keys are corrupt.
+pub fn check_findings(findings: &Findings, advice: &str) -> Result<(), Failure> {
+    print_findings(findings);
+    match findings.keys.len() {
+        0 => Ok(()),
+        count => {
+            Err(Failure::new(format_args!("corrupt keys: {count}; all other keys are intact: {advice}")))
+        }
+    }
+}
+
+fn print_findings(findings: &Findings) {
+    findings.keys.iter().for_each(output::print_line);
+    if let Some(leftover) = &findings.leftover {
+        // An error doesn't matter: stderr may be closed.
+        let _ = writeln!(io::stderr(), "some records belong to no key, and do no harm: {leftover}");
+    }
+}
+
+/// Adds the request that is being applied to the report of a panic.
+fn name_request_on_panic() {
+    let report = panic::take_hook();
+    panic::set_hook(Box::new(move |panic| {
+        report(panic);
+        if let Some(place) = pontoon_kv::applying() {
+            Failure::new(place).report();
+        }
+    }));
+}
+
+fn print_next_step(initial_member: &InitialMember, data: &Path) {
+    print_server(initial_member, data);
+    print_id(initial_member, false);
+}
+
+fn print_server(InitialMember { owner, slots, .. }: &InitialMember, data: &Path) {
+    let subject = match *slots {
+        SlotRange::ALL => "The new cluster has".to_string(),
+        slots => format!("Shard {} has the slots {slots} and", slots.shard()),
+    };
+    output::print_line(format_args!(
+        "{subject} one server, with the id {}. If it's installed as a service, start that. \
+         Otherwise, run: pontoon serve --data {}",
+        owner.node,
+        data.display()
+    ));
+}
+
+/// `is_first`: no other shard has this id yet.
+fn print_id(initial_member: &InitialMember, is_first: bool) {
+    let Some(id) = initial_member.cluster_id else { return };
+    if initial_member.keeps_id {
+        return output::print_line(format_args!(
+            "The shard stays in the cluster {id}, and the other shards go on. Once it runs, name it and a \
+             server of another shard in: pontoon meet --servers HOST:PORT,HOST:PORT"
+        ));
+    }
+    output::print_line(format_args!(
+        "The cluster's new id is {id}. Running proxies and Clerks refuse it. If they are to use this \
+         cluster, restart them, and give the new id to those that have --cluster-id."
+    ));
+    if initial_member.slots != SlotRange::ALL {
+        let others =
+            if is_first { format!("Restore each other shard with --new-id {id}. ") } else { String::new() };
+        output::print_line(format_args!(
+            "{others}Once all shards run, name a server of each in: pontoon meet --servers HOST:PORT,..."
+        ));
+    }
+}
+
+/// Refuses to recover the data of `survivor` if that server and the members that still run are a
+/// majority.
+fn check_majority_is_gone(
+    membership: &ConfState,
+    members: &Members,
+    survivor: NodeId,
+) -> Result<(), Failure> {
+    let others = members.iter().filter(|(node, _)| *node != survivor && membership.voters.contains(node));
+    let dials: Vec<_> = others
+        .map(|(_, member)| {
+            let address = member.addresses.peer.clone();
+            thread::spawn(move || accepts_connections(&address).then_some(address))
+        })
+        .collect();
+    let answering: Vec<String> =
+        dials.into_iter().filter_map(|dial| dial.join().expect("a dial does not panic")).collect();
+    if answering.is_empty() || answering.len() < membership.voters.len() / 2 {
+        return Ok(());
+    }
+    Err(Failure::new(format_args!(
+        "nothing is lost yet: start this server again, because it is a majority together with {}. If that is \
+         impossible, stop them first",
+        answering.join(" and ")
+    )))
+}
+
+fn accepts_connections(address: &str) -> bool {
+    let mut addresses = address.to_socket_addrs().into_iter().flatten();
+    addresses.any(|address| TcpStream::connect_timeout(&address, CONNECT_TIMEOUT).is_ok())
+}

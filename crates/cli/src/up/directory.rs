@@ -1,0 +1,474 @@
+//! The directory of a cluster: its size, name and secret, and which servers have data.
+//!
+//! ```text
+//!   DIR                locked while a `pontoon up` uses it
+//!   DIR/cluster.toml   format = 5, size = 3, initial members = 3, cluster-name = "local-..."...
+//!   DIR/secret         the shared secret of the servers; only its owner can read it
+//!   DIR/server-N/        server N's data directory
+//!   DIR/server-N.log     server N's log; server-N.log.old is its earlier part
+//! ```
+
+use std::{
+    cmp::Ordering,
+    collections::BTreeSet,
+    fs::{self, File, TryLockError},
+    io::{self, Write},
+    iter,
+    os::unix::fs::OpenOptionsExt,
+    path::{Path, PathBuf},
+};
+
+use pontoon_cli_support::login::random_hex;
+use pontoon_resp::cluster::{ShardId, Slot};
+use serde::{Deserialize, Serialize};
+
+#[derive(Debug, thiserror::Error)]
+pub enum DirectoryError {
+    #[error("cannot {action} {}: {error}; correct this, or choose another --dir", path.display())]
+    Io { action: &'static str, path: PathBuf, error: io::Error },
+    #[error("{} is in use by another `pontoon up`: stop that one, or choose another --dir", dir.display())]
+    InUse { dir: PathBuf },
+    #[error(
+        "{} belongs to a cluster of {found} servers, and --size can only add some: use --size {found} or more, or choose \
+         another --dir",
+        dir.display()
+    )]
+    TooFew { dir: PathBuf, found: u16 },
+    #[error(
+        "{} belongs to a cluster of {found} shards, which can't merge: use --shards {found} or more, or choose another --dir",
+        dir.display()
+    )]
+    TooFewShards { dir: PathBuf, found: usize },
+    #[error(
+        "{} has data, but `pontoon up` didn't make it: run `pontoon serve --data {0}`, or choose another --dir for a new \
+         cluster",
+        data.display()
+    )]
+    ForeignData { data: PathBuf },
+    /// No server has its data any more. If only some had lost theirs, they would join the others
+    /// again.
+    #[error(
+        "the data directories of all servers in {} are gone: restore them, or choose another --dir for a new cluster",
+        dir.display()
+    )]
+    LostData { dir: PathBuf },
+    #[error("{} was written by {program} version of pontoon: use that version, or choose another --dir", path.display())]
+    OtherFormat {
+        path: PathBuf,
+        /// `a newer` or `an older`.
+        program: &'static str,
+    },
+    #[error("{} is corrupt ({reason}): restore it, or choose another --dir", path.display())]
+    Corrupt { path: PathBuf, reason: String },
+}
+
+/// The directory of a cluster, locked until this value is dropped.
+#[derive(Debug)]
+pub struct Directory {
+    dir: PathBuf,
+    cluster: Cluster,
+    _lock: File,
+}
+
+/// Format version of `cluster.toml`. Files of version 1 have no field `format`.
+const FORMAT: u32 = 5;
+
+/// The part of `cluster.toml` that all versions have.
+#[derive(Deserialize)]
+struct AnyFormat {
+    #[serde(default)]
+    format: u32,
+}
+
+/// The contents of `cluster.toml`.
+#[derive(Debug, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case", deny_unknown_fields)]
+struct Cluster {
+    format: u32,
+    size: u16,
+    /// Number of initial members: the cluster began with the servers 1 to `initial_members`.
+    initial_members: u16,
+    cluster_name: String,
+    /// Servers that have replied at least once, so they had data.
+    started: BTreeSet<u64>,
+    /// Servers that joined the cluster later, or again after they had lost their data.
+    joined: BTreeSet<u64>,
+    /// The shard of each server, from server 1 on. Empty until there are several shards.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    shards: Vec<u16>,
+    /// Shards that aren't split off yet.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    planned: BTreeSet<u16>,
+}
+
+impl Cluster {
+    fn shard_names(&self) -> BTreeSet<u16> {
+        self.shards.iter().copied().chain([0]).collect()
+    }
+
+    /// Adds servers until each of `count` shards has `size`. Existing servers keep their numbers.
+    fn grow(&mut self, size: u16, count: usize) {
+        let old = self.shard_names();
+        let new = boundaries(&old, count);
+        if count > 1 {
+            self.shards.resize(self.shards.len().max(self.size.into()), 0);
+            self.shards.extend(old.iter().flat_map(|shard| iter::repeat_n(shard, (size - self.size).into())));
+            self.shards.extend(new.iter().flat_map(|shard| iter::repeat_n(shard, size.into())));
+        }
+        self.planned.extend(new);
+        self.size = size;
+    }
+}
+
+/// Returns the first slots of new shards, so that there are `count`, as even as the old ones allow.
+fn boundaries(old: &BTreeSet<u16>, count: usize) -> Vec<u16> {
+    let ends = old.iter().skip(1).chain([&Slot::COUNT]);
+    // The first slot and the width of each old shard, and the number of its parts.
+    let mut ranges: Vec<_> =
+        old.iter().zip(ends).map(|(first, end)| (*first, u32::from(end - first), 1)).collect();
+    for _ in old.len()..count {
+        let widest =
+            ranges.iter_mut().max_by_key(|(_, width, parts)| width / parts).expect("there is a shard 0");
+        widest.2 += 1;
+    }
+    let cuts = |(first, width, parts): (u16, u32, u32)| {
+        (1..parts).map(move |part| first + (width * part / parts) as u16)
+    };
+    ranges.into_iter().flat_map(cuts).collect()
+}
+
+fn shard_id(first: u16) -> ShardId {
+    ShardId(Slot::new(first).unwrap_or(Slot::LAST))
+}
+
+/// The way in which a server becomes a member.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Entrance {
+    /// The server is one of the cluster's initial members, which have the numbers 1 to
+    /// `initial_members`.
+    InitialMember { initial_members: u16 },
+    /// The server asks the others for a place in their cluster.
+    Joins,
+    /// The server joins one of several shards, or waits for the split that creates it.
+    JoinsShard(ShardId),
+}
+
+/// The split that creates a shard.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Split {
+    pub parent: ShardId,
+    pub child: ShardId,
+}
+
+impl Directory {
+    /// Opens the directory of a cluster, or creates it. `size` and `shards` can be higher than
+    /// before, which adds servers to the cluster, but not lower.
+    pub fn open(dir: &Path, size: u16, shards: u16) -> Result<Directory, DirectoryError> {
+        fs::create_dir_all(dir).map_err(io("create", dir))?;
+        // Locked before any file is created, in case two processes create the same cluster.
+        let lock = File::open(dir).map_err(io("open", dir))?;
+        match lock.try_lock() {
+            Ok(()) => {}
+            Err(TryLockError::WouldBlock) => return Err(DirectoryError::InUse { dir: dir.to_path_buf() }),
+            Err(TryLockError::Error(error)) => return Err(io("lock", dir)(error)),
+        }
+        let path = cluster_path(dir);
+        if !path.exists() {
+            // After a restore, an empty cluster next to the data would look like a loss.
+            let inner = fs::read_dir(dir).map_err(io("read", dir))?.flatten().map(|entry| entry.path());
+            if let Some(data) = iter::once(dir.to_path_buf()).chain(inner).find(|data| has_data(data)) {
+                return Err(DirectoryError::ForeignData { data });
+            }
+            create(dir, size)?;
+        }
+        let mut cluster = read(&path)?;
+        if size < cluster.size {
+            return Err(DirectoryError::TooFew { dir: dir.to_path_buf(), found: cluster.size });
+        }
+        let found = cluster.shard_names().len();
+        if usize::from(shards) < found {
+            return Err(DirectoryError::TooFewShards { dir: dir.to_path_buf(), found });
+        }
+        if size > cluster.size || usize::from(shards) > found {
+            cluster.grow(size, shards.into());
+            save(dir, &cluster)?;
+        }
+        let directory = Directory { dir: dir.to_path_buf(), cluster, _lock: lock };
+        let started = &directory.cluster.started;
+        if !started.is_empty() && !started.iter().any(|node| directory.has_data(*node)) {
+            return Err(DirectoryError::LostData { dir: dir.to_path_buf() });
+        }
+        Ok(directory)
+    }
+
+    /// Whether a directory has a cluster that has run, and for which no split was ever planned.
+    pub fn has_one_shard(dir: &Path) -> bool {
+        read(&cluster_path(dir)).is_ok_and(|cluster| cluster.shards.is_empty() && !cluster.started.is_empty())
+    }
+
+    /// Records that a server has data now. If it loses the data, it joins the others again.
+    pub fn mark_started(&mut self, node: u64) -> Result<(), DirectoryError> {
+        if self.cluster.started.insert(node) { save(&self.dir, &self.cluster) } else { Ok(()) }
+    }
+
+    /// Decides how a server starts. A server that has lost its data must not start as an initial
+    /// member again, because it has forgotten its votes.
+    pub fn entrance(&mut self, node: u64) -> Result<Entrance, DirectoryError> {
+        let initial_members = self.cluster.initial_members;
+        let has_lost_data = self.cluster.started.contains(&node) && !self.has_data(node);
+        if (node > u64::from(initial_members) || has_lost_data) && self.cluster.joined.insert(node) {
+            save(&self.dir, &self.cluster)?;
+        }
+        Ok(match self.cluster.joined.contains(&node) {
+            true if self.cluster.shards.is_empty() => Entrance::Joins,
+            true => Entrance::JoinsShard(self.shard_of(node)),
+            false => Entrance::InitialMember { initial_members },
+        })
+    }
+
+    pub fn shard_of(&self, node: u64) -> ShardId {
+        self.cluster.shards.get(node as usize - 1).copied().map(shard_id).unwrap_or_default()
+    }
+
+    /// The shard to split off next, and the one that has its slots now.
+    pub fn next_split(&self) -> Option<Split> {
+        let Cluster { planned, .. } = &self.cluster;
+        let child = *planned.last()?;
+        let parent = self
+            .cluster
+            .shard_names()
+            .into_iter()
+            .rfind(|shard| *shard < child && !planned.contains(shard))?;
+        Some(Split { parent: shard_id(parent), child: shard_id(child) })
+    }
+
+    /// Whether the server must not start yet, because other shards are split off before its own.
+    pub fn is_early(&self, node: u64) -> bool {
+        let shard = self.shard_of(node).0.number();
+        self.cluster.planned.contains(&shard) && self.cluster.planned.last() != Some(&shard)
+    }
+
+    pub fn mark_split(&mut self, child: ShardId) -> Result<(), DirectoryError> {
+        self.cluster.planned.remove(&child.0.number());
+        save(&self.dir, &self.cluster)
+    }
+
+    fn has_data(&self, node: u64) -> bool {
+        has_data(&self.dir.join(format!("server-{node}")))
+    }
+
+    /// Returns the cluster's name, which is different in each directory.
+    pub fn cluster_name(&self) -> &str {
+        &self.cluster.cluster_name
+    }
+
+    pub fn secret_file(&self) -> PathBuf {
+        secret_path(&self.dir)
+    }
+}
+
+/// Whether this is the data directory of a server.
+fn has_data(directory: &Path) -> bool {
+    directory.join("identity").exists()
+}
+
+/// Creates the files of a new cluster. `cluster.toml` comes last, so a directory that has it is
+/// complete.
+fn create(dir: &Path, size: u16) -> Result<(), DirectoryError> {
+    write(&secret_path(dir), &random_hex::<32>())?;
+    let cluster_name = format!("local-{}", random_hex::<4>());
+    let (started, joined, shards, planned) = Default::default();
+    save(
+        dir,
+        &Cluster {
+            format: FORMAT,
+            size,
+            initial_members: size,
+            cluster_name,
+            started,
+            joined,
+            shards,
+            planned,
+        },
+    )
+}
+
+/// Replaces `cluster.toml` atomically.
+fn save(dir: &Path, cluster: &Cluster) -> Result<(), DirectoryError> {
+    let text = toml::to_string(cluster).expect("numbers and strings are TOML");
+    let (new, path) = (dir.join("cluster.toml.new"), cluster_path(dir));
+    write(&new, &text)?;
+    fs::rename(&new, &path).map_err(io("create", &path))
+}
+
+fn read(path: &Path) -> Result<Cluster, DirectoryError> {
+    let text = fs::read_to_string(path).map_err(io("read", path))?;
+    let corrupt = |error: toml::de::Error| DirectoryError::Corrupt {
+        path: path.to_path_buf(),
+        reason: error.message().to_string(),
+    };
+    let program = match toml::from_str::<AnyFormat>(&text).map_err(corrupt)?.format.cmp(&FORMAT) {
+        Ordering::Equal => return toml::from_str(&text).map_err(corrupt),
+        Ordering::Greater => "a newer",
+        Ordering::Less => "an older",
+    };
+    Err(DirectoryError::OtherFormat { path: path.to_path_buf(), program })
+}
+
+/// Writes and fsyncs a file that only its owner can read.
+fn write(path: &Path, text: &str) -> Result<(), DirectoryError> {
+    let mut options = File::options();
+    let mut file =
+        options.write(true).create(true).truncate(true).mode(0o600).open(path).map_err(io("create", path))?;
+    file.write_all(text.as_bytes()).and_then(|()| file.sync_all()).map_err(io("write", path))
+}
+
+fn cluster_path(dir: &Path) -> PathBuf {
+    dir.join("cluster.toml")
+}
+
+fn secret_path(dir: &Path) -> PathBuf {
+    dir.join("secret")
+}
+
+fn io(action: &'static str, path: &Path) -> impl FnOnce(io::Error) -> DirectoryError {
+    let path = path.to_path_buf();
+    move |error| DirectoryError::Io { action, path, error }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::os::unix::fs::PermissionsExt;
+
+    use super::*;
+
+    #[test]
+    fn a_directory_keeps_its_name_and_secret() {
+        let dir = tempfile::tempdir().unwrap();
+        let first = Directory::open(dir.path(), 3, 1).unwrap();
+        let (id, secret) = (first.cluster_name().to_string(), fs::read(first.secret_file()).unwrap());
+        drop(first);
+        let second = Directory::open(dir.path(), 3, 1).unwrap();
+        assert_eq!((second.cluster_name(), fs::read(second.secret_file()).unwrap()), (id.as_str(), secret));
+    }
+
+    #[test]
+    fn only_the_owner_can_read_the_secret() {
+        let dir = tempfile::tempdir().unwrap();
+        let directory = Directory::open(dir.path(), 3, 1).unwrap();
+        let mode = fs::metadata(directory.secret_file()).unwrap().permissions().mode();
+        assert_eq!(mode & 0o777, 0o600);
+    }
+
+    #[test]
+    fn the_error_for_too_few_servers_names_the_number() {
+        let dir = tempfile::tempdir().unwrap();
+        drop(Directory::open(dir.path(), 3, 1).unwrap());
+        let error = Directory::open(dir.path(), 2, 1).unwrap_err().to_string();
+        assert!(error.contains("use --size 3 or more"), "{error}");
+    }
+
+    #[test]
+    fn a_directory_has_one_user_at_a_time() {
+        let dir = tempfile::tempdir().unwrap();
+        let _first = Directory::open(dir.path(), 3, 1).unwrap();
+        assert!(matches!(Directory::open(dir.path(), 3, 1), Err(DirectoryError::InUse { .. })));
+    }
+
+    #[test]
+    fn a_directory_is_locked_before_files_are_created() {
+        let dir = tempfile::tempdir().unwrap();
+        let lock = File::open(dir.path()).unwrap();
+        lock.try_lock().unwrap();
+        assert!(matches!(Directory::open(dir.path(), 3, 1), Err(DirectoryError::InUse { .. })));
+        assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 0, "no file is created without the lock");
+    }
+
+    #[test]
+    fn a_directory_of_another_version_is_not_called_corrupt() {
+        let dir = tempfile::tempdir().unwrap();
+        drop(Directory::open(dir.path(), 3, 1).unwrap());
+        for (text, program) in [
+            ("format = 6\nsize = 3\nregion = 'here'\n", "a newer version"),
+            ("size = 3\n", "an older version"),
+        ] {
+            fs::write(dir.path().join("cluster.toml"), text).unwrap();
+            let error = Directory::open(dir.path(), 3, 1).unwrap_err().to_string();
+            assert!(error.contains(&format!("cluster.toml was written by {program}")), "{error}");
+        }
+    }
+
+    #[test]
+    fn a_server_that_has_lost_its_data_joins_the_others_again() {
+        let dir = tempfile::tempdir().unwrap();
+        let initial_member = Entrance::InitialMember { initial_members: 3 };
+        let create_data = |node: u64| {
+            let data = dir.path().join(format!("server-{node}"));
+            fs::create_dir(&data).unwrap();
+            fs::write(data.join("identity"), "").unwrap();
+        };
+        let mut directory = Directory::open(dir.path(), 3, 1).unwrap();
+        assert_eq!(directory.entrance(3).unwrap(), initial_member, "a first start needs no data");
+        (1..=3).for_each(create_data);
+        (1..=3).for_each(|node| directory.mark_started(node).unwrap());
+        fs::remove_dir_all(dir.path().join("server-3")).unwrap();
+        assert_eq!([2, 3].map(|node| directory.entrance(node).unwrap()), [initial_member, Entrance::Joins]);
+        create_data(3);
+        drop(directory);
+        let mut directory = Directory::open(dir.path(), 3, 1).unwrap();
+        assert_eq!(directory.entrance(3).unwrap(), Entrance::Joins, "it has another id now");
+        drop(directory);
+        (1..=3).for_each(|node| fs::remove_dir_all(dir.path().join(format!("server-{node}"))).unwrap());
+        assert!(
+            matches!(Directory::open(dir.path(), 3, 1), Err(DirectoryError::LostData { .. })),
+            "nobody to join"
+        );
+    }
+
+    #[test]
+    fn more_servers_join_the_first_ones() {
+        let dir = tempfile::tempdir().unwrap();
+        drop(Directory::open(dir.path(), 3, 1).unwrap());
+        let mut directory = Directory::open(dir.path(), 5, 1).unwrap();
+        assert_eq!(directory.entrance(3).unwrap(), Entrance::InitialMember { initial_members: 3 });
+        assert_eq!(directory.entrance(4).unwrap(), Entrance::Joins);
+        drop(directory);
+        assert!(matches!(Directory::open(dir.path(), 3, 1), Err(DirectoryError::TooFew { found: 5, .. })));
+    }
+
+    #[test]
+    fn shards_are_as_even_as_the_earlier_ones_allow() {
+        assert_eq!(boundaries(&[0].into(), 4), [4096, 8192, 12288]);
+        assert_eq!(boundaries(&[0].into(), 3), [5461, 10922]);
+        assert_eq!(boundaries(&[0, 4096].into(), 4), [8192, 12288]);
+    }
+
+    #[test]
+    fn servers_keep_their_shards_when_the_cluster_grows() {
+        let dir = tempfile::tempdir().unwrap();
+        drop(Directory::open(dir.path(), 1, 2).unwrap());
+        let mut directory = Directory::open(dir.path(), 2, 3).unwrap();
+        assert_eq!(
+            [1, 2, 3, 4, 5, 6].map(|node| directory.shard_of(node).0.number()),
+            [0, 8192, 0, 8192, 12288, 12288]
+        );
+        assert_eq!(directory.next_split(), Some(Split { parent: shard_id(0), child: shard_id(12288) }));
+        assert_eq!([1, 2, 5].map(|node| directory.is_early(node)), [false, true, false]);
+        directory.mark_split(shard_id(12288)).unwrap();
+        assert!(!directory.is_early(2));
+        drop(directory);
+        assert!(matches!(
+            Directory::open(dir.path(), 2, 2),
+            Err(DirectoryError::TooFewShards { found: 3, .. })
+        ));
+    }
+
+    #[test]
+    fn a_corrupt_cluster_file_is_named() {
+        let dir = tempfile::tempdir().unwrap();
+        drop(Directory::open(dir.path(), 3, 1).unwrap());
+        fs::write(dir.path().join("cluster.toml"), "size = ").unwrap();
+        let error = Directory::open(dir.path(), 3, 1).unwrap_err().to_string();
+        assert!(error.contains("cluster.toml is corrupt"), "{error}");
+    }
+}

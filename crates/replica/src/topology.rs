@@ -1,0 +1,50 @@
+//! Tells clients where the other shards are.
+
+use std::{collections::BTreeMap, sync::Arc};
+
+use pontoon_kv::{Members, NodeId, Shard, ShardServer};
+use pontoon_resp::cluster::{ShardId, Slot};
+
+/// For each other shard that has answered: its leader, or else a server that runs.
+pub type Masters = Arc<BTreeMap<ShardId, NodeId>>;
+
+/// The other shards, as one server knows them.
+#[derive(Debug, Clone, Default)]
+pub struct Topology {
+    pub members: Arc<Members>,
+    pub masters: Masters,
+}
+
+impl Topology {
+    /// The other shards in the order of their slots, each with its servers, the master first.
+    pub fn others(&self) -> impl Iterator<Item = (ShardId, Vec<&ShardServer>)> {
+        self.members.shards().map(|shard| (shard.id, self.servers(shard)))
+    }
+
+    /// The servers of the shard that owns a slot, the master first. Empty if that's this shard, or
+    /// if they're unknown.
+    pub fn owners(&self, slot: Slot) -> Vec<&ShardServer> {
+        if self.members.slots.contains(slot) {
+            return Vec::new();
+        }
+        let owner = self.members.shards().rfind(|shard| shard.id.0 <= slot);
+        owner.map(|shard| self.servers(shard)).unwrap_or_default()
+    }
+
+    /// The address (`host:port`) for the `MOVED` of a slot that this shard has refused. `None`: the
+    /// owner's servers are unknown, as after a restore.
+    pub fn address_of(&self, slot: Slot) -> Option<&str> {
+        // A read may see a split's `Commit` a moment before these records do.
+        if let Some(split) = self.members.split.as_ref().filter(|_| self.members.slots.contains(slot)) {
+            return Some(&self.members.get(*split.servers.first()?)?.addresses.client);
+        }
+        self.owners(slot).first().map(|server| server.addresses.client.as_str())
+    }
+
+    fn servers<'a>(&self, shard: &'a Shard) -> Vec<&'a ShardServer> {
+        let master = self.masters.get(&shard.id);
+        let mut servers: Vec<_> = shard.servers.iter().collect();
+        servers.sort_by_key(|server| Some(&server.node) != master);
+        servers
+    }
+}

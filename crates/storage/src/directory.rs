@@ -1,0 +1,390 @@
+//! The data directory: it belongs to one server, and only one process at a time can use it.
+//!
+//! `docs/formats.md`, section "Data directory, log and state store", lists the files.
+//!
+//! The file `identity` contains a copy of the log's secret: 16 random bytes that only this log has.
+//! So a server detects a log that is missing or belongs to another directory. A server without its
+//! own log has lost its votes, so it refuses to start. The first start makes the secret durable in
+//! `log/`, then writes `identity`, and only then opens the log.
+
+mod progress;
+mod running;
+mod unfinished;
+
+use std::{
+    collections::BTreeSet,
+    fs::{self, File},
+    io,
+    os::unix::fs::MetadataExt,
+    path::{Path, PathBuf},
+};
+
+use bytes::{Buf, BufMut};
+use pontoon_kv::{DirectoryId, GroupId, NodeId};
+
+pub(crate) use self::unfinished::UnfinishedDirectory;
+pub use self::{
+    progress::{Progress, ProgressFile},
+    running::RunMark,
+};
+use crate::{
+    AFTER_CORRUPTION,
+    disk::{self, SealError},
+    log::{self, secret::LogSecret},
+};
+
+/// A server's data directory, locked for this process until the value is dropped.
+#[derive(Debug)]
+pub struct DataDirectory {
+    path: PathBuf,
+    id: DirectoryId,
+    lock: File,
+}
+
+/// Tells whether a data directory is still at its path. An open file outlives the removal of its
+/// directory, so a server could go on acknowledging writes that no later start would find.
+#[derive(Debug, Clone)]
+pub struct DirectoryWatch {
+    lock: PathBuf,
+    /// Device and inode of the lock file.
+    identity: (u64, u64),
+}
+
+impl DirectoryWatch {
+    /// Checks that the path still leads to the directory that the server has opened.
+    ///
+    /// # Errors
+    ///
+    /// The directory was deleted or replaced.
+    pub fn check(&self) -> Result<(), String> {
+        let directory = self.lock.parent().expect("a file is in a directory").display();
+        match fs::metadata(&self.lock) {
+            Ok(found) if (found.dev(), found.ino()) == self.identity => Ok(()),
+            Err(error) if error.kind() != io::ErrorKind::NotFound => Ok(()),
+            _ => Err(format!(
+                "the data directory {directory} was deleted or replaced while the server was running"
+            )),
+        }
+    }
+}
+
+/// The data directory can't be used. Nothing in it was changed.
+#[derive(Debug, thiserror::Error)]
+pub enum DirectoryError {
+    #[error(
+        "the data directory {} is in use by another process: stop that server, or choose another \
+         directory (--data)",
+        .0.display()
+    )]
+    Locked(PathBuf),
+    #[error("{} is not a directory: choose another path for the data directory (--data)", .0.display())]
+    NotADirectory(PathBuf),
+    #[error(
+        "the directory {} holds other files and no Pontoon data: choose an empty or new directory (--data)",
+        .0.display()
+    )]
+    Foreign(PathBuf),
+    #[error("{} has no data of a server: name a server's data directory", .0.display())]
+    NoData(PathBuf),
+    #[error("the directory {} has data already: choose an empty or new directory (--data)", .0.display())]
+    NotEmpty(PathBuf),
+    #[error(
+        "the data directory {} is incomplete, because `pontoon restore` or `pontoon recover` was interrupted: \
+         run that command again",
+        .0.display()
+    )]
+    Unfinished(PathBuf),
+    #[error(
+        "the data directory {} belongs to server {found}, not to server {wanted}: start this server with its own directory (--data) \
+         or id (--id)",
+        path.display()
+    )]
+    OtherNode { path: PathBuf, found: NodeId, wanted: NodeId },
+    #[error(
+        "the data directory {} belongs to the cluster {found:?}, not to {wanted:?}: choose this server's own directory (--data) or \
+         correct the cluster name",
+        path.display()
+    )]
+    OtherCluster { path: PathBuf, found: String, wanted: String },
+    #[error(
+        "the data directory {} belongs to a cluster that began with the servers {}, not with {}: set --cluster \
+         to the first members, or leave it out. To add a server, start it with --join; to remove one, use \
+         `pontoon remove-server`",
+        path.display(), list(found), list(wanted)
+    )]
+    OtherMembers { path: PathBuf, found: BTreeSet<NodeId>, wanted: BTreeSet<NodeId> },
+    #[error(
+        "the data directory {} has format version {found}, and this program knows version {FORMAT_VERSION}: run the version of \
+         Pontoon that wrote it",
+        path.display()
+    )]
+    Newer { path: PathBuf, found: u32 },
+    #[error(
+        "the data directory {} has format version {found} of an older, unreleased build, and this program knows \
+         version {FORMAT_VERSION}: begin a new cluster in an empty directory (--data). To keep the data, run the \
+         older build, too, and copy the keys with DUMP and RESTORE",
+        path.display()
+    )]
+    Older { path: PathBuf, found: u32 },
+    #[error("the log in {} is missing, and with it this server's votes and entries. {AFTER_CORRUPTION}", .0.display())]
+    MissingLog(PathBuf),
+    #[error("the log in {} is that of another data directory. {AFTER_CORRUPTION}", .0.display())]
+    OtherLog(PathBuf),
+    /// The log's secret can't be read or written.
+    #[error(transparent)]
+    Log(#[from] log::OpenError),
+    #[error("the file {} is corrupt. {AFTER_CORRUPTION}", .0.display())]
+    Corrupt(PathBuf),
+    #[error(
+        "no permission to use {}: give this user read and write access to the data directory, or choose \
+         another (--data)",
+        .0.display()
+    )]
+    Permission(PathBuf),
+    #[error("cannot use the data directory's {}: {source}", path.display())]
+    Io { path: PathBuf, source: io::Error },
+}
+
+pub(crate) const FORMAT_VERSION: u32 = 12;
+
+const MAGIC: &[u8; 8] = b"PNTNIDNT";
+const IDENTITY: &str = "identity";
+pub(crate) const LOG: &str = "log";
+const STATE: &str = "state";
+
+/// The server that a data directory belongs to. The server's first start writes this record, which
+/// never changes.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Owner {
+    pub node: NodeId,
+    /// Ids of the cluster's first members.
+    pub initial_members: BTreeSet<NodeId>,
+    pub cluster: String,
+}
+
+impl DataDirectory {
+    /// Returns the owner of a data directory, or `None` if the directory is new or doesn't exist
+    /// yet.
+    ///
+    /// # Errors
+    ///
+    /// The path is no data directory, or the directory is unreadable, corrupt, incomplete or of
+    /// another format version.
+    pub fn owner_of(path: &Path) -> Result<Option<Owner>, DirectoryError> {
+        match path.try_exists().map_err(failed(path))? {
+            true => Ok(read_identity(path)?.map(|identity| identity.owner)),
+            false => Ok(None),
+        }
+    }
+
+    /// Creates a new data directory if there's none, and checks that this process can use it.
+    ///
+    /// # Errors
+    ///
+    /// The directory can't be created or locked, or another process uses it.
+    pub fn prepare(path: &Path) -> Result<(), DirectoryError> {
+        if !path.try_exists().map_err(failed(path))? {
+            create(path)?;
+        }
+        let lock = disk::lock(path).map_err(failed(&path.join(disk::LOCK)))?;
+        lock.map(drop).ok_or_else(|| DirectoryError::Locked(path.to_owned()))
+    }
+
+    /// Opens the data directory of a server, or creates it with the id `new_id`.
+    ///
+    /// # Errors
+    ///
+    /// Any [`DirectoryError`]: for example, the directory is in use, or belongs to another server.
+    pub fn open(path: &Path, owner: &Owner, new_id: DirectoryId) -> Result<DataDirectory, DirectoryError> {
+        let exists = path.try_exists().map_err(failed(path))?;
+        if exists {
+            // Checked before the lock file is created, because a refused directory must stay
+            // unchanged.
+            check(path, owner)?;
+        } else {
+            create(path)?;
+        }
+        let lock = disk::lock(path).map_err(failed(&path.join(disk::LOCK)))?;
+        let lock = lock.ok_or_else(|| DirectoryError::Locked(path.to_owned()))?;
+        let id = match check(path, owner)? {
+            Some(id) => id,
+            None => {
+                write_identity(path, owner, new_id)?;
+                new_id
+            }
+        };
+        Ok(DataDirectory { path: path.to_owned(), id, lock })
+    }
+
+    /// Returns the random id that the directory got when it was created.
+    pub fn id(&self) -> DirectoryId {
+        self.id
+    }
+
+    /// Returns a handle that notices if the directory is deleted or replaced.
+    ///
+    /// # Errors
+    ///
+    /// The metadata of the open lock file can't be read.
+    pub fn watch(&self) -> io::Result<DirectoryWatch> {
+        let metadata = self.lock.metadata()?;
+        Ok(DirectoryWatch { lock: self.path.join(disk::LOCK), identity: (metadata.dev(), metadata.ino()) })
+    }
+
+    /// Path of the directory with the log of all groups.
+    pub fn log(&self) -> PathBuf {
+        self.path.join(LOG)
+    }
+
+    /// Path of the directory with a group's state.
+    pub fn state(&self, group: GroupId) -> PathBuf {
+        state_path(&self.path, group)
+    }
+}
+
+pub(crate) fn state_path(path: &Path, group: GroupId) -> PathBuf {
+    path.join(STATE).join(group.to_string())
+}
+
+/// Creates the log's secret, then the file `identity`, which names the directory's owner.
+fn write_identity(path: &Path, owner: &Owner, id: DirectoryId) -> Result<(), DirectoryError> {
+    let log_secret = LogSecret::create(&path.join(LOG))?;
+    let identity = Identity { owner: owner.clone(), id, log_secret };
+    let file = path.join(IDENTITY);
+    disk::replace_file(&file, &identity.to_bytes()).map_err(failed(&file))
+}
+
+/// Reads the file `identity`. Returns `None` if the directory is new.
+fn read_identity(path: &Path) -> Result<Option<Identity>, DirectoryError> {
+    if !fs::metadata(path).map_err(failed(path))?.is_dir() {
+        return Err(DirectoryError::NotADirectory(path.to_owned()));
+    }
+    let identity = path.join(IDENTITY);
+    let bytes = match fs::read(&identity) {
+        Ok(bytes) => bytes,
+        Err(error) if error.kind() == io::ErrorKind::NotFound => {
+            return match is_fresh(path)? {
+                true => Ok(None),
+                false if unfinished::is_in(path) => Err(DirectoryError::Unfinished(path.to_owned())),
+                false => Err(DirectoryError::Foreign(path.to_owned())),
+            };
+        }
+        Err(error) => return Err(failed(&identity)(error)),
+    };
+    let body = disk::unseal(MAGIC, FORMAT_VERSION, &bytes).map_err(|error| match error {
+        SealError::Corrupt => DirectoryError::Corrupt(identity.clone()),
+        SealError::OtherVersion(found) if found < FORMAT_VERSION => {
+            DirectoryError::Older { path: path.to_owned(), found }
+        }
+        SealError::OtherVersion(found) => DirectoryError::Newer { path: path.to_owned(), found },
+    })?;
+    Identity::from_bytes(body).map(Some).ok_or(DirectoryError::Corrupt(identity))
+}
+
+/// Checks that the directory belongs to `wanted`, and returns its id, or `None` if the directory is
+/// new.
+pub(crate) fn check(path: &Path, wanted: &Owner) -> Result<Option<DirectoryId>, DirectoryError> {
+    let Some(Identity { owner: found, id, log_secret }) = read_identity(path)? else { return Ok(None) };
+    if found.cluster != wanted.cluster {
+        let (found, wanted) = (found.cluster, wanted.cluster.clone());
+        return Err(DirectoryError::OtherCluster { path: path.to_owned(), found, wanted });
+    }
+    if found.node != wanted.node {
+        return Err(DirectoryError::OtherNode {
+            path: path.to_owned(),
+            found: found.node,
+            wanted: wanted.node,
+        });
+    }
+    if found.initial_members != wanted.initial_members {
+        let (found, wanted) = (found.initial_members, wanted.initial_members.clone());
+        return Err(DirectoryError::OtherMembers { path: path.to_owned(), found, wanted });
+    }
+    let log = path.join(LOG);
+    match LogSecret::read(&log)? {
+        Some(secret) if secret == log_secret => Ok(Some(id)),
+        Some(_) => Err(DirectoryError::OtherLog(log)),
+        None => Err(DirectoryError::MissingLog(log)),
+    }
+}
+
+/// Whether the directory is empty, except for the files of an interrupted first start or of a new
+/// file system.
+fn is_fresh(path: &Path) -> Result<bool, DirectoryError> {
+    let log = path.join(LOG);
+    Ok(holds_only(path, &[disk::LOCK, "lost+found", LOG], IDENTITY)?
+        && (!log.is_dir() || holds_only(&log, &[LogSecret::FILE], LogSecret::FILE)?))
+}
+
+/// Whether each file in the directory is one of `names`, or the temporary file that an interrupted
+/// write of the file `replaced` leaves.
+fn holds_only(path: &Path, names: &[&str], replaced: &str) -> Result<bool, DirectoryError> {
+    let temporary = Path::new(replaced).with_extension(disk::TEMPORARY);
+    for entry in fs::read_dir(path).map_err(failed(path))? {
+        let name = entry.map_err(failed(path))?.file_name();
+        if name != *temporary && names.iter().all(|known| name != *known) {
+            return Ok(false);
+        }
+    }
+    Ok(true)
+}
+
+/// Creates the directory and missing parents durably.
+fn create(path: &Path) -> Result<(), DirectoryError> {
+    let path = std::path::absolute(path).map_err(failed(path))?;
+    let new: Vec<&Path> = path.ancestors().take_while(|directory| !directory.exists()).collect();
+    fs::create_dir_all(&path).map_err(failed(&path))?;
+    for parent in new.iter().filter_map(|directory| directory.parent()) {
+        disk::sync_directory(parent).map_err(failed(parent))?;
+    }
+    Ok(())
+}
+
+fn failed(path: &Path) -> impl FnOnce(io::Error) -> DirectoryError {
+    let path = path.to_owned();
+    move |source| match source.kind() {
+        io::ErrorKind::PermissionDenied | io::ErrorKind::ReadOnlyFilesystem => {
+            DirectoryError::Permission(path)
+        }
+        io::ErrorKind::NotADirectory | io::ErrorKind::AlreadyExists => DirectoryError::NotADirectory(path),
+        _ => DirectoryError::Io { path, source },
+    }
+}
+
+fn list(members: &BTreeSet<NodeId>) -> String {
+    members.iter().map(NodeId::to_string).collect::<Vec<_>>().join(", ")
+}
+
+/// Contents of the file `identity`: `docs/formats.md`, section "Sealed records".
+#[derive(Debug, PartialEq, Eq)]
+struct Identity {
+    owner: Owner,
+    id: DirectoryId,
+    log_secret: LogSecret,
+}
+
+impl Identity {
+    fn to_bytes(&self) -> Vec<u8> {
+        let Owner { node, initial_members, cluster } = &self.owner;
+        let mut body = Vec::new();
+        body.put_u64_le(node.0);
+        body.put_u128_le(self.id.0);
+        body.put_slice(&self.log_secret.0);
+        body.put_u16_le(u16::try_from(initial_members.len()).expect("a cluster has few members"));
+        initial_members.iter().for_each(|member| body.put_u64_le(member.0));
+        body.put_slice(cluster.as_bytes());
+        disk::seal(MAGIC, FORMAT_VERSION, &body)
+    }
+
+    fn from_bytes(mut body: &[u8]) -> Option<Identity> {
+        let node = NodeId(body.try_get_u64_le().ok()?);
+        let id = DirectoryId(body.try_get_u128_le().ok()?);
+        let mut log_secret = LogSecret([0; LogSecret::BYTES]);
+        body.try_copy_to_slice(&mut log_secret.0).ok()?;
+        let count = body.try_get_u16_le().ok()?;
+        let initial_members =
+            (0..count).map(|_| body.try_get_u64_le().ok().map(NodeId)).collect::<Option<_>>()?;
+        let cluster = String::from_utf8(body.to_vec()).ok()?;
+        Some(Identity { owner: Owner { node, initial_members, cluster }, id, log_secret })
+    }
+}

@@ -1,0 +1,107 @@
+//! A data directory that is created before its server's first start, from a backup or an old
+//! directory.
+//!
+//! The files are written to the subdirectory `unfinished`. When all are durable, they are moved to
+//! the data directory, `identity` last. So a server never starts with only some of them. (A
+//! temporary directory next to the data directory could be on another disk, or belong to another
+//! user.)
+
+use std::{
+    fs::{self, File},
+    path::{Path, PathBuf},
+};
+
+use pontoon_kv::{DirectoryId, GroupId};
+
+use super::{
+    DirectoryError, IDENTITY, LOG, Owner, STATE, create, failed, read_identity, state_path, write_identity,
+};
+use crate::disk;
+
+const UNFINISHED: &str = "unfinished";
+
+/// Whether an interrupted command has left this data directory unfinished.
+pub(super) fn is_in(path: &Path) -> bool {
+    path.join(UNFINISHED).is_dir()
+}
+
+/// A data directory that is being written. Dropping it removes its files.
+#[derive(Debug)]
+pub(crate) struct UnfinishedDirectory {
+    path: PathBuf,
+    files: PathBuf,
+    _lock: File,
+}
+
+impl UnfinishedDirectory {
+    /// Begins a data directory. The directory at `path` must be missing, empty or unfinished.
+    pub(crate) fn create(path: &Path) -> Result<UnfinishedDirectory, DirectoryError> {
+        if path.try_exists().map_err(failed(path))? {
+            check(path)?;
+        } else {
+            create(path)?;
+        }
+        let lock = disk::lock(path).map_err(failed(&path.join(disk::LOCK)))?;
+        let lock = lock.ok_or_else(|| DirectoryError::Locked(path.to_owned()))?;
+        check(path)?;
+        remove_files(path)?;
+        let files = path.join(UNFINISHED);
+        fs::create_dir(&files).map_err(failed(&files))?;
+        Ok(UnfinishedDirectory { path: path.to_owned(), files, _lock: lock })
+    }
+
+    pub(crate) fn state(&self, group: GroupId) -> PathBuf {
+        state_path(&self.files, group)
+    }
+
+    pub(crate) fn log(&self) -> PathBuf {
+        self.files.join(LOG)
+    }
+
+    /// Sets the server that the directory belongs to. Call this before you create the log.
+    pub(crate) fn set_owner(&self, owner: &Owner, id: DirectoryId) -> Result<(), DirectoryError> {
+        write_identity(&self.files, owner, id)
+    }
+
+    /// Moves all files to the data directory. They must be closed and durable.
+    pub(crate) fn finish(self) -> Result<(), DirectoryError> {
+        for names in [&[STATE, LOG][..], &[IDENTITY]] {
+            for name in names {
+                let file = self.files.join(name);
+                fs::rename(&file, self.path.join(name)).map_err(failed(&file))?;
+            }
+            disk::sync_directory(&self.path).map_err(failed(&self.path))?;
+        }
+        Ok(())
+    }
+}
+
+impl Drop for UnfinishedDirectory {
+    fn drop(&mut self) {
+        // If the removal fails, the next attempt to create the directory removes the files.
+        let _ = match self.path.join(IDENTITY).exists() {
+            true => fs::remove_dir_all(&self.files).map_err(failed(&self.files)),
+            false => remove_files(&self.path),
+        };
+    }
+}
+
+/// Removes the files of an unfinished data directory. The subdirectory that marks it as unfinished
+/// is removed last.
+fn remove_files(path: &Path) -> Result<(), DirectoryError> {
+    for directory in [STATE, LOG, UNFINISHED].map(|name| path.join(name)) {
+        if directory.exists() {
+            fs::remove_dir_all(&directory).map_err(failed(&directory))?;
+        }
+    }
+    Ok(())
+}
+
+/// Checks that the directory has no data.
+fn check(path: &Path) -> Result<(), DirectoryError> {
+    match read_identity(path) {
+        Ok(None) | Err(DirectoryError::Unfinished(_)) => Ok(()),
+        Ok(Some(_)) => Err(DirectoryError::NotEmpty(path.to_owned())),
+        Err(error) => Err(error),
+    }
+}
