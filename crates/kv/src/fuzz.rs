@@ -92,7 +92,7 @@ pub fn dry_run(machine: &Machine<MemStore>, command: &Command, steps_max: u64) -
     let reply = Call::in_log(command, &context.limits, &mut budget, &mut state).run();
     let (reply, steps) = (reply.expect("a store in memory does not fail"), state.usage.steps);
     if [CommandError::TOO_MANY_STEPS, CommandError::TOO_MUCH_MEMORY].map(Reply::from).contains(&reply) {
-        assert!(state.orphans.is_empty() && state.finish().0.is_empty(), "{command:?} has left changes");
+        assert!(!state.cleanup.has_orphans() && state.finish().0.is_empty(), "{command:?} has left changes");
     }
     (reply, steps)
 }

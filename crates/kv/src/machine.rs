@@ -350,8 +350,10 @@ impl<S: Store> Machine<S> {
         state.time_us = self.applied.time_us;
         state.clock = self.members.clock;
         state.is_importing = self.is_importing;
-        state.event_flags = self.members.limits.event_flags();
+        state.outbox.select_events(self.members.limits.event_flags());
         state.touches.are_wanted = self.observer.as_ref().is_some_and(|observer| observer.wants_touches());
+        self.cross_slot_writes.clear();
+        self.refusals.clear();
         let mut applier = EntryApplier {
             applied: &mut self.applied,
             members: &mut self.members,
@@ -360,6 +362,8 @@ impl<S: Store> Machine<S> {
             expiry: &mut self.expiry,
             expired_keys: &mut self.expired_keys,
             lookups: &mut self.lookups,
+            cross_slot_writes: &mut self.cross_slot_writes,
+            refusals: &mut self.refusals,
             reaper: &mut self.reaper,
             slow_steps: &mut self.slow_steps,
             state: &mut state,
@@ -385,7 +389,7 @@ impl<S: Store> Machine<S> {
                 || value_bytes > u64::from(applier.members.limits.reply_bytes_max)
                 || applier.state.len() >= BATCH_RECORDS_MAX
                 || applier.weight() >= BATCH_WEIGHT_MAX
-                || applier.state.has_many_messages()
+                || applier.state.outbox.is_full()
             {
                 break;
             }
@@ -397,8 +401,6 @@ impl<S: Store> Machine<S> {
         state.put(APPLIED_KEY.into(), Some(self.applied.encode()));
         self.steps += state.usage.steps;
         self.audits = mem::take(&mut state.audits.list);
-        self.cross_slot_writes = mem::take(&mut state.cross_slot_writes);
-        self.refusals = mem::take(&mut state.refusals);
         state.corruption.take().into_iter().for_each(|corruption| corruption.add_to(&mut self.corruption));
         if let Some(observer) = self.observer.as_ref().filter(|_| state.touches.are_wanted) {
             observer.on_touches(state.touches.take());

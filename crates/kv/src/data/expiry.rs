@@ -12,7 +12,7 @@
 
 mod parts;
 
-use std::{collections::BTreeSet, mem};
+use std::collections::BTreeSet;
 
 use bytes::Bytes;
 
@@ -92,9 +92,9 @@ impl ExpiryIndex {
         keys_max: u64,
         elapsed_ms: u64,
     ) -> Result<u64, StoreError> {
-        let left = (keys_max + mem::take(&mut state.expiries_set)).clamp(1, reaper::ENTRY_STEPS_MAX) as usize;
+        let left = (keys_max + state.cleanup.take_expiry_count()).clamp(1, reaper::ENTRY_STEPS_MAX) as usize;
         self.take_wakes(state);
-        let after_ms = state.now.0 + 1;
+        let after_ms = state.entry.now().0 + 1;
         if self.next_ms() >= after_ms || state.is_importing {
             return Ok(0);
         }
@@ -137,12 +137,14 @@ impl ExpiryIndex {
     /// Notes the expiry records that the entry has written. Only an import writes wake times
     /// that have passed.
     fn take_wakes(&mut self, state: &mut Overlay<'_>) {
-        for wake_ms in state.wakes_ms.drain(..) {
-            if wake_ms <= state.now.0 {
+        for wake_ms in state.cleanup.take_wakes() {
+            if wake_ms <= state.entry.now().0 {
                 self.next = start_of(0);
             }
             self.last_ms = self.last_ms.max(wake_ms);
-            if (state.now.0 + 1..state.now.0 + AHEAD_MS).contains(&wake_ms) && !state.is_importing {
+            if (state.entry.now().0 + 1..state.entry.now().0 + AHEAD_MS).contains(&wake_ms)
+                && !state.is_importing
+            {
                 self.soon_ms.insert(wake_ms);
             } else {
                 self.later_ms = self.later_ms.min(wake_ms);
@@ -182,10 +184,10 @@ fn wake(state: &mut Overlay<'_>, expiry_key: &Bytes, part_steps: &mut u64) -> Re
     let Some(record) = state.get(&head_key)? else { return Ok(false) };
     let (head, tail) = Head::of_scan(&head_key, record);
     let (database, key) = (database_of(&head_key), user_key(&head_key, &tail));
-    let is_over = head.end().is_some_and(|end| end <= state.now);
+    let is_over = head.end().is_some_and(|end| end <= state.entry.now());
     // If the key's database was emptied, the key was already gone, and doesn't count as expired.
     let was_emptied = head.revision < state.databases[database].at;
-    let has_parts = head.value.reaped_from().is_some_and(|first| first <= state.now);
+    let has_parts = head.value.reaped_from().is_some_and(|first| first <= state.entry.now());
     if is_over || was_emptied && has_parts {
         state.remove(head_key, &key, &head)?;
         return Ok(!was_emptied && state.notify_expired(database, &key, &head));
@@ -193,8 +195,8 @@ fn wake(state: &mut Overlay<'_>, expiry_key: &Bytes, part_steps: &mut u64) -> Re
     if has_parts {
         parts::reap(state, head_key, &key, head, part_steps)?;
     } else {
-        let due = state.due(head.expiry, &head.value);
-        state.reschedule(head_key, &key, head, due);
+        let wake = state.due(head.expiry, &head.value);
+        state.reschedule(head_key, &key, &head, &Head { wake, ..head.clone() })?;
     }
     Ok(false)
 }
@@ -205,7 +207,7 @@ impl Overlay<'_> {
     pub(crate) fn notify_expired(&mut self, database: Database, key: &[u8], head: &Head) -> bool {
         let has_expired = head.end() == head.expiry;
         let events: &[&'static str] = if has_expired { &["expired"] } else { &["hexpired", "del"] };
-        events.iter().for_each(|event| self.notify(database, key, event));
+        events.iter().for_each(|event| self.outbox.notify(database, key, event));
         has_expired
     }
 }

@@ -1,32 +1,37 @@
-//! The state while log entries are being applied: a store, with the changes of these entries on
-//! top.
+//! The state as commands in the log see it: the store, plus the changes that the current batch of
+//! entries has made so far.
 
 mod batch;
+mod cleanup;
+mod entry;
 mod heads;
+mod outbox;
 mod reader;
 
 use std::{cell::RefCell, mem, ops::Range};
 
 use bytes::Bytes;
 
-use self::batch::{Batch, Change};
+use self::{
+    batch::{Batch, Change},
+    cleanup::Cleanup,
+    entry::EntryState,
+    outbox::Outbox,
+};
 use super::{
     audits::Audits,
     counts::Counts,
     databases::{Databases, Emptied, database_key},
     reaper::Orphan,
-    record::{Chunked, Head, Revision, Stored, Value},
+    record::{Chunked, Head, Stored, Value},
     touches::Touches,
     usage::Usage,
 };
 use crate::{
-    ClockState, ClusterTime, Corruption, Database, Encoding, EventFlags, Index, Limit, Message, Reader,
-    StoreError, WriteBatch,
+    ClockState, ClusterTime, Corruption, Database, Encoding, Index, Message, Reader, StoreError, WriteBatch,
     store::{
         arena::Arena,
-        layout::{
-            CHUNK_BYTES, VALUE_COUNTER_BITS, ValueId, chunk_key, head_key_len, is_head_key_of, put_head_key,
-        },
+        layout::{CHUNK_BYTES, ValueId, chunk_key, head_key_len, is_head_key_of, put_head_key},
     },
 };
 
@@ -36,61 +41,33 @@ pub(crate) struct Overlay<'a> {
     store: &'a dyn Reader,
     /// Last log entry whose changes `store` contains.
     base: Index,
-    /// Entry that is being applied.
-    index: Index,
-    /// Cluster clock of the entry that is being applied.
-    pub(crate) now: ClusterTime,
-    pub(crate) clock: ClockState,
-    /// Whether the disks were full when the entry was proposed.
-    pub(crate) disks_full: bool,
-    /// Whether an import is open.
-    pub(crate) is_importing: bool,
-    /// Whether the running command is an operation of the import.
-    pub(crate) suspends_expiry: bool,
-    /// Whether the entry may have changed users, functions or settings.
-    pub(crate) has_new_metadata: bool,
-    /// Databases with the changes so far.
-    pub(crate) databases: Databases,
-    /// Number of value ids that the entry has used. An undo doesn't give them back.
-    values: u32,
-    /// Number of the entry's commands that have changed keys.
-    changes: u32,
-    /// Whether the running command has changed no key yet.
-    is_unchanged: bool,
-    /// Number of random seeds that the entry's commands have used.
-    seeds: u64,
-    /// The last time that `TIME` returned, in microseconds.
-    pub(crate) time_us: u64,
-    pub(crate) chunks_created: u64,
-    /// Values that the entry has removed, and whose chunks the reaper has to free.
-    pub(crate) orphans: Vec<Orphan>,
-    /// Number of expiries that the entry has set or changed.
-    pub(crate) expiries_set: u64,
-    /// Wake times of the expiry records that the entry has written, including undone ones.
-    pub(crate) wakes_ms: Vec<u64>,
-    pub(crate) usage: Usage,
-    /// Store key that the next command will probably ask for, from [`Overlay::preload_heads`].
-    pub(crate) expected_key: Option<Bytes>,
-    arena: &'a mut Arena,
     batch: Batch,
+    arena: &'a mut Arena,
     /// The batch's mark of each open savepoint, the innermost last.
     savepoints: Vec<usize>,
-    /// Databases that were emptied, and their state before.
+    /// The previous state of each database that was emptied since the outermost savepoint.
     undo_databases: Vec<(Database, Emptied)>,
-    /// Messages for subscribers, which get them once the batch is complete.
-    pub(crate) messages: Vec<Message>,
-    pub(crate) messages_before_entry: usize,
-    /// The value of `notify-keyspace-events` for the running request.
-    pub(crate) event_flags: EventFlags,
-    /// Total length of the keys in the batch's keyspace notifications.
-    pub(crate) notified_key_bytes: usize,
-    pub(crate) key_bytes_before_entry: usize,
+    /// Store key that the next command will probably ask for, from [`Overlay::preload_heads`].
+    pub(crate) expected_key: Option<Bytes>,
+
+    // Decoded copies of system records, which the machine carries from batch to batch.
+    pub(crate) databases: Databases,
+    pub(crate) clock: ClockState,
+    /// The last time that `TIME` returned, in microseconds.
+    pub(crate) time_us: u64,
+    /// Whether an import is open.
+    pub(crate) is_importing: bool,
+
+    /// Whether the running command is an operation of the import.
+    pub(crate) suspends_expiry: bool,
+    pub(crate) entry: EntryState,
+    pub(crate) cleanup: Cleanup,
+    pub(crate) usage: Usage,
+
+    // Results besides the changed records.
+    pub(crate) outbox: Outbox,
     pub(crate) touches: Touches,
     pub(crate) audits: Audits,
-    /// Names for [`Machine::cross_slot_writes`](crate::Machine::cross_slot_writes).
-    pub(crate) cross_slot_writes: Vec<(&'static str, Database)>,
-    /// Limits for [`Machine::refusals`](crate::Machine::refusals).
-    pub(crate) refusals: Vec<Limit>,
     /// Corrupt values that the batch's commands have found.
     pub(crate) corruption: RefCell<Vec<Corruption>>,
 }
@@ -98,12 +75,11 @@ pub(crate) struct Overlay<'a> {
 /// Point to which changes can be undone.
 #[derive(Debug)]
 pub(crate) struct Savepoint {
-    orphans: usize,
-    chunks_created: u64,
+    cleanup: cleanup::Mark,
     databases: usize,
     touches: usize,
     audits: usize,
-    messages: usize,
+    outbox: usize,
     is_importing: bool,
 }
 
@@ -119,38 +95,22 @@ impl<'a> Overlay<'a> {
         Overlay {
             store,
             base,
-            index: base,
-            now: ClusterTime(0),
-            clock: ClockState::default(),
-            disks_full: false,
-            is_importing: false,
-            suspends_expiry: false,
-            has_new_metadata: false,
-            databases,
-            values: 0,
-            changes: 0,
-            is_unchanged: true,
-            seeds: 0,
-            time_us: 0,
-            chunks_created: 0,
-            orphans: Vec::new(),
-            expiries_set: 0,
-            wakes_ms: Vec::new(),
-            usage: Usage::default(),
-            expected_key: None,
-            arena,
             batch: Batch::default(),
+            arena,
             savepoints: Vec::new(),
             undo_databases: Vec::new(),
-            messages: Vec::new(),
-            messages_before_entry: 0,
-            event_flags: EventFlags::default(),
-            notified_key_bytes: 0,
-            key_bytes_before_entry: 0,
+            expected_key: None,
+            databases,
+            clock: ClockState::default(),
+            time_us: 0,
+            is_importing: false,
+            suspends_expiry: false,
+            entry: EntryState::new(base, ClusterTime(0)),
+            cleanup: Cleanup::default(),
+            usage: Usage::default(),
+            outbox: Outbox::default(),
             touches: Touches::default(),
             audits: Audits::default(),
-            cross_slot_writes: Vec::new(),
-            refusals: Vec::new(),
             corruption: RefCell::default(),
         }
     }
@@ -164,16 +124,10 @@ impl<'a> Overlay<'a> {
     }
 
     pub(crate) fn begin(&mut self, index: Index, now: ClusterTime) {
-        assert!(index > self.index, "entry {index} comes after {}", self.index);
-        assert!(self.orphans.is_empty(), "the reaper ends each entry");
-        self.index = index;
-        self.now = now;
-        self.values = 0;
-        self.changes = 0;
-        self.seeds = 0;
-        self.chunks_created = 0;
-        self.messages_before_entry = self.messages.len();
-        self.key_bytes_before_entry = self.notified_key_bytes;
+        assert!(index > self.entry.index(), "entry {index} comes after {}", self.entry.index());
+        assert!(!self.cleanup.has_orphans(), "the reaper ends each entry");
+        self.entry = EntryState::new(index, now);
+        self.outbox.begin_entry(index);
         self.begin_request();
     }
 
@@ -183,35 +137,14 @@ impl<'a> Overlay<'a> {
         self.batch.begin_request();
     }
 
-    pub(crate) fn index(&self) -> Index {
-        self.index
-    }
-
-    /// The latest expiry that has passed. For the operations of an import, none has.
+    /// The time up to which keys have expired. Nothing expires for the operations of an import.
     pub(crate) fn expired_until(&self) -> ClusterTime {
-        if self.suspends_expiry { ClusterTime(0) } else { self.now }
-    }
-
-    /// Revision of the keys that the running command changes.
-    fn revision(&mut self) -> Revision {
-        self.changes += u32::from(mem::replace(&mut self.is_unchanged, false));
-        Revision::new(self.index, self.changes)
-    }
-
-    /// The revision of the last change so far. The expiry of fields counts as a part of it.
-    pub(crate) fn current_revision(&self) -> Revision {
-        Revision::new(self.index, self.changes)
-    }
-
-    /// A number for random decisions, which is the same on all replicas.
-    pub(crate) fn next_seed(&mut self) -> u64 {
-        self.seeds += 1;
-        self.index.0 << 20 ^ self.seeds ^ self.now.0.rotate_left(40)
+        if self.suspends_expiry { ClusterTime(0) } else { self.entry.now() }
     }
 
     /// Returns the time in microseconds. Each call returns a later time than the one before.
     pub(crate) fn next_time_us(&mut self) -> u64 {
-        self.time_us = (self.now.0 * 1000).max(self.time_us + 1);
+        self.time_us = (self.entry.now().0 * 1000).max(self.time_us + 1);
         self.time_us
     }
 
@@ -226,21 +159,20 @@ impl<'a> Overlay<'a> {
 
     pub(crate) fn finish(self) -> (WriteBatch, Vec<Message>) {
         assert!(self.savepoints.is_empty(), "a savepoint is still open");
-        (self.batch.finish(), self.messages)
+        (self.batch.finish(), self.outbox.finish())
     }
 
     /// Begins a command and opens its savepoint. Savepoints nest: each is closed or undone before
     /// the one around it.
     pub(crate) fn open_savepoint(&mut self) -> Savepoint {
         self.savepoints.push(self.batch.mark());
-        self.is_unchanged = true;
+        self.entry.begin_command();
         Savepoint {
-            orphans: self.orphans.len(),
-            chunks_created: self.chunks_created,
+            cleanup: self.cleanup.mark(),
             databases: self.undo_databases.len(),
             touches: self.touches.list.len(),
             audits: self.audits.list.len(),
-            messages: self.messages.len(),
+            outbox: self.outbox.mark(),
             is_importing: self.is_importing,
         }
     }
@@ -263,9 +195,8 @@ impl<'a> Overlay<'a> {
         }
         self.touches.list.truncate(savepoint.touches);
         self.audits.list.truncate(savepoint.audits);
-        self.orphans.truncate(savepoint.orphans);
-        self.messages.truncate(savepoint.messages);
-        self.chunks_created = savepoint.chunks_created;
+        self.cleanup.undo(savepoint.cleanup);
+        self.outbox.undo(savepoint.outbox);
         self.is_importing = savepoint.is_importing;
         self.close_savepoint();
     }
@@ -288,7 +219,7 @@ impl<'a> Overlay<'a> {
     }
 
     pub(crate) fn empty(&mut self, database: Database) {
-        let emptied = Emptied::at(self.revision());
+        let emptied = Emptied::at(self.entry.revision());
         let before = mem::replace(&mut self.databases[database], emptied);
         self.undo_databases.push((database, before));
         self.touches.add_all();
@@ -322,37 +253,24 @@ impl<'a> Overlay<'a> {
         self.put_value(store_key, user_key, old, Value::String(value), old.and_then(|old| old.expiry))
     }
 
-    /// Number of quarters that the entry has used of its value ids or of its revisions, whichever
-    /// is more. With high limits, these can run out before the steps or the memory do.
-    pub(crate) fn used_id_quarters(&self) -> u32 {
-        (self.values >> (VALUE_COUNTER_BITS - 2)).max(self.changes >> (Revision::COMMAND_BITS - 2))
-    }
-
-    /// Returns an id that no other value has.
-    pub(crate) fn new_value_id(&mut self) -> ValueId {
-        let id = ValueId::new(self.index, self.values);
-        self.values += 1;
-        id
-    }
-
     /// Stores bytes as chunks under a new id.
     pub(crate) fn store_chunks(&mut self, bytes: &Bytes) -> Chunked {
-        let id = self.new_value_id();
+        let id = self.entry.new_value_id();
         for (number, start) in (0..).zip((0..bytes.len()).step_by(CHUNK_BYTES)) {
             self.put_chunk(id, number, bytes.slice(start..bytes.len().min(start + CHUNK_BYTES)));
-            self.chunks_created += 1;
+            self.cleanup.count_chunk();
         }
         Chunked::new(id, bytes.len() as u64)
     }
 
     /// Leaves all chunks of a value to the reaper.
     pub(crate) fn discard_chunks(&mut self, chunked: &Chunked) {
-        self.orphans.push(Orphan { id: chunked.id, next: 0, end: chunked.count() });
+        self.cleanup.add_orphan(Orphan { id: chunked.id, next: 0, end: chunked.count() });
     }
 
     /// Leaves the pages 1 to `pages` of a collection to the reaper.
     pub(crate) fn discard_pages(&mut self, id: ValueId, pages: u32) {
-        self.orphans.push(Orphan { id, next: 1, end: pages.saturating_add(1) });
+        self.cleanup.add_orphan(Orphan { id, next: 1, end: pages.saturating_add(1) });
     }
 
     /// Removes a chunk. Only the reaper calls this, between commands.
@@ -366,7 +284,7 @@ impl<'a> Overlay<'a> {
     /// Leaves the chunks or pages of a key's value to the reaper.
     pub(crate) fn discard(&mut self, old: Option<&Head>) {
         if let Some((id, numbers)) = old.and_then(Head::chunks) {
-            self.orphans.push(Orphan { id, next: numbers.start, end: numbers.end });
+            self.cleanup.add_orphan(Orphan { id, next: numbers.start, end: numbers.end });
         }
     }
 
@@ -405,7 +323,9 @@ impl<'a> Overlay<'a> {
                 chunk.into()
             };
             self.put_chunk(old.id, number as u32, chunk);
-            self.chunks_created += u64::from(!exists);
+            if !exists {
+                self.cleanup.count_chunk();
+            }
         }
         Ok(new)
     }

@@ -9,8 +9,6 @@
 //! If an entry can't free all chunks of a value, an *orphan record* names the rest. Later entries
 //! free the chunks of the oldest orphan records first.
 
-use std::mem;
-
 use bytes::BufMut;
 
 use super::overlay::Overlay;
@@ -125,8 +123,9 @@ impl Reaper {
     /// entry has created. Begins with the values that the entry has removed, and continues with the
     /// oldest orphan records.
     pub(crate) fn run(&mut self, chunks_max: u64, state: &mut Overlay<'_>) -> Result<(), StoreError> {
-        let mut left = state.chunks_created.min(ENTRY_STEPS_MAX) + chunks_max;
-        for mut orphan in mem::take(&mut state.orphans) {
+        let (orphans, chunks_created) = state.cleanup.take_orphans();
+        let mut left = chunks_created.min(ENTRY_STEPS_MAX) + chunks_max;
+        for mut orphan in orphans {
             left -= orphan.free(left, state);
             if orphan.chunks() > 0 {
                 state.put(orphan_key(self.end), Some(orphan.encode()));

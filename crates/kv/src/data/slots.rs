@@ -23,6 +23,7 @@ use crate::{
     store::{
         layout::{
             CHUNK_BYTES, CLAIMS, LOST_SLOTS, SLOTS, SYSTEM, corrupt, database_of, position_of, system_key,
+            user_key,
         },
         try_scan,
     },
@@ -186,18 +187,20 @@ impl LostSlots {
             }
             last = Some(position);
             *left = left.saturating_sub(cost * (1 + (record.len() / CHUNK_BYTES) as u64));
-            let (head, _) = Head::of_scan(&key, record);
+            let (head, tail) = Head::of_scan(&key, record);
             match self.pass {
                 Pass::Counting if head.revision < state.databases[database].at => {}
                 Pass::Counting => counted.add(1, head.expiry, &head.value),
-                Pass::Removing => removed.push((key, head)),
+                Pass::Removing => removed.push((user_key(&key, &tail), key, head)),
             }
             true
         })?;
         if counted.keys > 0 {
             state.count(database, |counts| counts.subtract(counted))?;
         }
-        removed.into_iter().for_each(|(key, head)| state.remove_unowned(key, &head));
+        for (user_key, key, head) in removed {
+            state.remove_unowned(key, &user_key, &head)?;
+        }
         match (stopped, Database::new(database.number() + 1), self.pass) {
             (Some(position), ..) => self.next = (database, position),
             (None, Some(next), _) => self.next = (next, ScanPosition(0)),

@@ -238,7 +238,7 @@ impl<'a, 's> Call<'a, 's> {
     /// server's estimate for any other read.
     pub(crate) fn now(&self) -> ClusterTime {
         match &self.state {
-            State::Log(state) => state.now,
+            State::Log(state) => state.entry.now(),
             State::View(_, context) | State::Record(_, context) => context.now,
         }
     }

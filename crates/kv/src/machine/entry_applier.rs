@@ -11,9 +11,9 @@ use super::{
     system,
 };
 use crate::{
-    Applied, Change, ClusterTime, Command, ConfState, Database, DecodeError, Entry, Guard, Levels, Limits,
-    Lookups, Members, Outcome, Proposal, Refusal, Reply, Seq, SessionId, StoreError, WaitKey, WriteId,
-    WriteKind,
+    Applied, Change, ClusterTime, Command, ConfState, Database, DecodeError, Entry, Guard, Levels, Limit,
+    Limits, Lookups, Members, Outcome, Proposal, Refusal, Reply, Seq, SessionId, StoreError, WaitKey,
+    WriteId, WriteKind,
     data::{
         databases::Databases,
         expiry::{self, ExpiryIndex},
@@ -62,6 +62,8 @@ pub(crate) struct EntryApplier<'a, 's> {
     pub(super) expiry: &'a mut ExpiryIndex,
     pub(super) expired_keys: &'a mut u64,
     pub(super) lookups: &'a mut Lookups,
+    pub(super) cross_slot_writes: &'a mut Vec<(&'static str, Database)>,
+    pub(super) refusals: &'a mut Vec<Limit>,
     pub(super) reaper: &'a mut Reaper,
     pub(super) slow_steps: &'a mut SlowSteps,
     pub(crate) state: &'a mut Overlay<'s>,
@@ -141,7 +143,9 @@ impl EntryApplier<'_, '_> {
     fn payload(&mut self, entry: &Entry, outcomes: &mut Vec<(WaitKey, Outcome)>) -> Result<(), StoreError> {
         let (proposer, proposals) =
             Proposals::decode_with_proposer(entry.data.clone()).map_err(|error| unreadable(entry, error))?;
-        self.state.disks_full = proposer.is_some_and(|proposer| proposer.disks_full);
+        if proposer.is_some_and(|proposer| proposer.disks_full) {
+            self.state.entry.mark_disks_full();
+        }
         let seen = proposer.map(|proposer| self.slow_steps.seen_by(proposer));
         outcomes.reserve(proposals.len());
         self.state.reserve(proposals.len());
@@ -178,7 +182,7 @@ impl EntryApplier<'_, '_> {
             }
         }
         Applying::at(None);
-        if std::mem::take(&mut self.state.has_new_metadata) {
+        if self.state.entry.has_new_metadata() {
             Arc::make_mut(self.members).raise_version(self.state)?;
         }
         Ok(())
@@ -201,7 +205,7 @@ impl EntryApplier<'_, '_> {
     fn is_full(&self) -> bool {
         self.value_bytes > u64::from(self.members.limits.reply_bytes_max)
             || self.weight() > self.weight_end
-            || self.state.used_id_quarters() > 0
+            || self.state.entry.used_id_quarters() > 0
     }
 
     /// Executes a write that its server's session has accepted.
@@ -218,7 +222,9 @@ impl EntryApplier<'_, '_> {
         // All replicas record the reply to a write with an id.
         let mut budget = Budget::new(limits.write_reply_bytes_max(), wanted || write_id.is_some());
         let has_room = match write_id {
-            Some(write_id) if self.state.disks_full => Some(self.sessions.has_room_on_full_disks(write_id)),
+            Some(write_id) if self.state.entry.disks_full() => {
+                Some(self.sessions.has_room_on_full_disks(write_id))
+            }
             _ => None,
         };
         let mut execute = |state: &mut Overlay<'_>| {
@@ -250,11 +256,11 @@ impl EntryApplier<'_, '_> {
         if wanted && matches!(outcome, Outcome::Reply(_)) {
             *self.lookups += budget.lookups;
             if let Some(limit) = budget.refused_by {
-                self.state.refusals.push(limit);
+                self.refusals.push(limit);
             }
         }
         if wanted && let Some(blamed) = budget.slots.unnamed_in(command, &self.members.pins) {
-            self.state.cross_slot_writes.push(blamed);
+            self.cross_slot_writes.push(blamed);
         }
         Ok(outcome)
     }
@@ -333,7 +339,7 @@ impl EntryApplier<'_, '_> {
                 if matches!(change, Change::Users { .. } | Change::Adopt { .. }) {
                     self.sessions.close_orphans(self.users, self.state);
                 }
-                self.state.event_flags = self.members.limits.event_flags();
+                self.state.outbox.select_events(self.members.limits.event_flags());
                 self.applied.level = self.members.limits.level;
                 self.known.check(self.applied.level).map(|()| outcome).map_err(StoreError::from)
             }

@@ -60,7 +60,7 @@ impl Members {
     /// Ends an entry that has changed the owner's cluster metadata. A restored shard skips log
     /// indexes, so its versions exceed all that its lost servers have given.
     pub(super) fn raise_version(&mut self, state: &mut Overlay<'_>) -> Result<(), StoreError> {
-        self.metadata.version.0 = state.index().0.max(self.metadata.version.0.saturating_add(1));
+        self.metadata.version.0 = state.entry.index().0.max(self.metadata.version.0.saturating_add(1));
         self.save_metadata(state)
     }
 
@@ -70,7 +70,9 @@ impl Members {
             self.metadata.is_rejoining = false;
             self.save_metadata(state)?;
             // A shard that is down may have a later change, which was never acknowledged.
-            state.has_new_metadata |= self.owns_metadata();
+            if self.owns_metadata() {
+                state.entry.mark_new_metadata();
+            }
         }
         Ok(Outcome::Done)
     }

@@ -162,7 +162,9 @@ pub(super) fn step(
         if matches!(step, SplitStep::Begin { .. }) {
             set(Some(split), members, state);
             // A single shard doesn't count the changes of its cluster metadata.
-            state.has_new_metadata |= members.slots == SlotRange::ALL;
+            if members.slots == SlotRange::ALL {
+                state.entry.mark_new_metadata();
+            }
         }
         return Ok(Outcome::Done);
     }

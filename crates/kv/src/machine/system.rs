@@ -223,7 +223,9 @@ fn change_users(
         return Ok(Outcome::Reply(USERS.error.into()));
     }
     state.close_savepoint();
-    state.has_new_metadata |= members.has_shards() && changed != **users;
+    if members.has_shards() && changed != **users {
+        state.entry.mark_new_metadata();
+    }
     *users = Arc::new(changed);
     Ok(reply.map_or(Outcome::Done, Outcome::Reply))
 }
@@ -244,7 +246,9 @@ fn set(settings: &[(Bytes, Bytes)], members: &mut Members, state: &mut Overlay<'
         return Outcome::Refused(Refusal::Split(SplitRefusal::StaysStrict));
     }
     members.limits = changed;
-    state.has_new_metadata |= has_shards && !records.is_empty();
+    if has_shards && !records.is_empty() {
+        state.entry.mark_new_metadata();
+    }
     records.into_iter().for_each(|(key, record)| state.put(key, Some(record)));
     Outcome::Done
 }

@@ -37,21 +37,19 @@ pub(super) fn reap(
             // No command can tell whether a stream has leftovers, so their removal is no change.
             let is_changed = collection.kind == Kind::Hash;
             let value = Value::Collection(collection);
-            state.recount(database, Some(&head), head.expiry, &value)?;
-            let revision = if is_changed { state.current_revision() } else { head.revision };
-            let due = state.due(head.expiry, &value);
-            state.reschedule(store_key, key, Head { revision, value, ..head }, due);
+            let revision = if is_changed { state.entry.current_revision() } else { head.revision };
+            let wake = state.due(head.expiry, &value);
+            state.reschedule(store_key, key, &head, &Head { revision, wake, value, ..head })?;
             if is_changed {
                 state.touches.add_key(Touch::Expiry, key);
-                state.notify(database, key, "hexpired");
+                state.outbox.notify(database, key, "hexpired");
             }
         }
         // A corrupt value must not stop the replicas. It stays as it is until the key ends.
         Err(Failure::Store(StoreError::Corrupt(reason))) => {
             state.undo(savepoint);
             state.on_corruption(Corruption::of_key(database, key, Some(&head), reason));
-            let end = head.end();
-            state.reschedule(store_key, key, head, end);
+            state.reschedule(store_key, key, &head, &Head { wake: head.end(), ..head.clone() })?;
         }
         Err(Failure::Store(error)) => return Err(error),
         Err(failure) => unreachable!("the reaper has no limits, and the clock of the log: {failure}"),
@@ -77,7 +75,7 @@ impl Reaping<'_, '_> {
             hash.close(&mut self)?
         };
         let end = collection.field_expiries().and_then(|expiries| expiries.end);
-        if !collection.may_stay() || end.is_some_and(|end| end <= self.state.now) {
+        if !collection.may_stay() || end.is_some_and(|end| end <= self.state.entry.now()) {
             return Err(corrupt("a hash", "its head record has the wrong expiry times").into());
         }
         if let Some((id, pages)) = collection.shrink(&mut self, u64::MAX)? {
@@ -113,11 +111,11 @@ impl Records for Reaping<'_, '_> {
     }
 
     fn new_value_id(&mut self) -> ValueId {
-        self.state.new_value_id()
+        self.state.entry.new_value_id()
     }
 
     fn count_new_page(&mut self) {
-        self.state.chunks_created += 1;
+        self.state.cleanup.count_chunk();
     }
 
     fn spend_on_elements(&mut self, elements: u64) -> Result<(), Failure> {
@@ -145,15 +143,15 @@ impl Records for Reaping<'_, '_> {
     fn count_expiry(&mut self) {}
 
     fn now(&self) -> ClusterTime {
-        self.state.now
+        self.state.entry.now()
     }
 
     fn expired_until(&self) -> ClusterTime {
-        self.state.now
+        self.state.entry.now()
     }
 
     fn has_passed(&self, expiry: ClusterTime) -> Result<bool, Failure> {
-        Ok(expiry <= self.state.now)
+        Ok(expiry <= self.state.entry.now())
     }
 
     fn notify_of(&mut self, _: &[u8], event: &'static str) {

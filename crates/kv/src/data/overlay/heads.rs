@@ -1,7 +1,7 @@
-//! Changes of head records, and of the records that describe them.
+//! Changes to keys: their head records, and the records that are derived from them.
 //!
-//! Each function gets the key's current head record as `old`. So an expiry record comes and goes
-//! with its key's expiry, the counts of keys are exact, and each removal leaves a trace.
+//! Each function gets the key's current head record as `old`, and ends in [`Overlay::change_key`].
+//! That keeps the per-database counts exact, whichever command makes the change.
 
 use bytes::Bytes;
 
@@ -48,23 +48,42 @@ impl Overlay<'_> {
         value: Value,
         expiry: Option<ClusterTime>,
     ) -> Result<(), StoreError> {
-        self.expiries_set += u64::from(expiry.is_some() && old.is_none_or(|old| old.expiry != expiry));
-        self.recount(database_of(&store_key), old, expiry, &value)?;
+        if expiry.is_some() && old.is_none_or(|old| old.expiry != expiry) {
+            self.cleanup.count_expiry();
+        }
         // A later expiry keeps the expiry record, because many keys get one with each request.
         let due = self.due(expiry, &value);
         let wake = match old.and_then(|old| old.wake.filter(|_| !old.is_corrupt)) {
             Some(wake) if Some(wake) <= due => Some(wake),
             _ => self.move_expiry(&store_key, old, due),
         };
-        let head = Head { revision: self.revision(), expiry, wake, value, is_corrupt: false };
+        let head = Head { revision: self.entry.revision(), expiry, wake, value, is_corrupt: false };
         self.touches.add_key(self.touch_of(old), user_key);
-        self.put_head(store_key, user_key, &head);
+        self.change_key(store_key, user_key, old, Some(&head))
+    }
+
+    /// Writes or deletes a head record. Every change to a key passes through this function, except
+    /// for [`Overlay::empty`], which drops all keys of a database at once.
+    ///
+    /// `old` is the head record that the database's counts include, if any. Call this directly only
+    /// if the key keeps its wake time. If it also keeps its revision, `WATCH` notices no change.
+    #[inline]
+    pub(crate) fn change_key(
+        &mut self,
+        store_key: Bytes,
+        user_key: &[u8],
+        old: Option<&Head>,
+        new: Option<&Head>,
+    ) -> Result<(), StoreError> {
+        self.recount(database_of(&store_key), old, new)?;
+        match new {
+            Some(head) => self.put_head(store_key, user_key, head),
+            None => self.put(store_key, None),
+        }
         Ok(())
     }
 
-    /// Rewrites the head record of a key that keeps its expiry and its wake time. If it keeps its
-    /// revision, too, `WATCH` notices no change.
-    pub(crate) fn put_head(&mut self, store_key: Bytes, user_key: &[u8], head: &Head) {
+    fn put_head(&mut self, store_key: Bytes, user_key: &[u8], head: &Head) {
         // A script that pushes 100,000 jobs one by one would otherwise keep as many root pages.
         if self.savepoints.len() > 1
             && let Value::Collection(collection) = &head.value
@@ -88,18 +107,16 @@ impl Overlay<'_> {
         expiry.into_iter().chain(of_parts).min()
     }
 
-    /// Moves the expiry record of a key to another time, and writes its head record.
+    /// Writes a head record that has a new wake time, and moves the key's expiry record there.
     pub(crate) fn reschedule(
         &mut self,
         store_key: Bytes,
         user_key: &[u8],
-        old: Head,
-        wake: Option<ClusterTime>,
-    ) {
-        let wake = self.move_expiry(&store_key, Some(&old), wake);
-        if !old.is_corrupt {
-            self.put_head(store_key, user_key, &Head { wake, ..old });
-        }
+        old: &Head,
+        new: &Head,
+    ) -> Result<(), StoreError> {
+        self.move_expiry(&store_key, Some(old), new.wake);
+        if old.is_corrupt { Ok(()) } else { self.change_key(store_key, user_key, Some(old), Some(new)) }
     }
 
     /// Removes a user key, and discards its value.
@@ -110,14 +127,13 @@ impl Overlay<'_> {
 
     /// Removes a user key, but keeps the chunks of its value.
     pub(crate) fn unlink(&mut self, store_key: Bytes, user_key: &[u8], old: &Head) -> Result<(), StoreError> {
-        let database = database_of(&store_key);
-        if old.revision >= self.databases[database].at {
-            self.count(database, |counts| counts.add(-1, old.expiry, &old.value))?;
+        let is_counted = old.revision >= self.databases[database_of(&store_key)].at;
+        if is_counted {
             self.touches.add_key(self.touch_of(Some(old)), user_key);
         }
         let revision = match old.revision {
-            Revision::UNKNOWN => self.revision(),
-            _ if old.has_expired_fields(self.expired_until()) => self.current_revision(),
+            Revision::UNKNOWN => self.entry.revision(),
+            _ if old.has_expired_fields(self.expired_until()) => self.entry.current_revision(),
             revision => revision,
         };
         self.usage.add_counter();
@@ -126,39 +142,52 @@ impl Overlay<'_> {
             self.batch.put(key, Change::Replaced(Removal(revision).encode()));
         }
         self.move_expiry(&store_key, Some(old), None);
-        self.put(store_key, None);
-        Ok(())
+        self.change_key(store_key, user_key, is_counted.then_some(old), None)
     }
 
     /// Removes a key of another shard. Unlike [`Overlay::remove`], this leaves no trace.
-    pub(crate) fn remove_unowned(&mut self, store_key: Bytes, old: &Head) {
+    pub(crate) fn remove_unowned(
+        &mut self,
+        store_key: Bytes,
+        user_key: &[u8],
+        old: &Head,
+    ) -> Result<(), StoreError> {
         self.discard(Some(old));
         self.move_expiry(&store_key, Some(old), None);
-        self.put(store_key, None);
+        self.change_key(store_key, user_key, None, None)
     }
 
-    /// Counts a key with a new expiry and value in place of `old`.
-    pub(crate) fn recount(
+    /// Counts the head record `new` in place of `old`.
+    fn recount(
         &mut self,
         database: Database,
         old: Option<&Head>,
-        expiry: Option<ClusterTime>,
-        value: &Value,
+        new: Option<&Head>,
     ) -> Result<(), StoreError> {
-        let has_fields = |value: &Value| value.field_expiries().is_some();
-        if old.is_some_and(|old| old.expiry == expiry && has_fields(&old.value) == has_fields(value)) {
+        if let (Some(old), Some(new)) = (old, new)
+            && old.expiry == new.expiry
+            && old.value.field_expiries().is_some() == new.value.field_expiries().is_some()
+        {
+            return Ok(());
+        }
+        if old.is_none() && new.is_none() {
             return Ok(());
         }
         self.count(database, |counts| {
-            old.inspect(|old| counts.add(-1, old.expiry, &old.value));
-            counts.add(1, expiry, value);
+            if let Some(old) = old {
+                counts.add(-1, old.expiry, &old.value);
+            }
+            if let Some(new) = new {
+                counts.add(1, new.expiry, &new.value);
+            }
         })
     }
 
     /// The touch of a change. Even a client that ignores its own writes must learn of an expiry.
     fn touch_of(&self, old: Option<&Head>) -> fn(Bytes) -> Touch {
-        let has_expired =
-            |old: &Head| old.end().is_some_and(|end| end <= self.now) || old.has_expired_fields(self.now);
+        let has_expired = |old: &Head| {
+            old.end().is_some_and(|end| end <= self.entry.now()) || old.has_expired_fields(self.entry.now())
+        };
         if old.is_some_and(has_expired) { Touch::Expiry } else { Touch::Write }
     }
 
@@ -189,7 +218,7 @@ impl Overlay<'_> {
         }
         if let Some(wake) = wake {
             assert!(wake > self.expired_until(), "a key was written after its expiry");
-            self.wakes_ms.push(wake.0);
+            self.cleanup.add_wake(wake.0);
             self.put(expiry_key(wake.0, store_key), Some(Bytes::new()));
         }
         wake

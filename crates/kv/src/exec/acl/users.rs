@@ -131,7 +131,7 @@ impl Users {
         let (reply, records) = match change {
             UserChange::Create { name, .. } if self.has_record(name) => return Ok(None),
             UserChange::Set { name, rules } | UserChange::Create { name, rules } => {
-                let create = || Arc::new(User { created: state.index(), ..User::new(name.clone()) });
+                let create = || Arc::new(User { created: state.entry.index(), ..User::new(name.clone()) });
                 changed.by_name.entry(name.clone()).or_insert_with(create);
                 changed.set(name, rules)?;
                 let record = UserRecord::of(&changed.by_name[name]);

@@ -12,7 +12,7 @@ impl Call<'_, '_> {
         let (command, unix_ms) = (self.spec().name, self.clock().unix_ms(self.now()));
         let state = self.log();
         state.audits.add(Audit {
-            entry: state.index(),
+            entry: state.entry.index(),
             unix_ms,
             user,
             command,

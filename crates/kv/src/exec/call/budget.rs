@@ -248,7 +248,9 @@ impl Call<'_, '_> {
                 Err(CommandError::TOO_MUCH_MEMORY.into())
             }
             // The last quarter is a margin: a command checks only after each of its writes.
-            State::Log(state) if state.used_id_quarters() >= 3 => Err(CommandError::TOO_MANY_CHANGES.into()),
+            State::Log(state) if state.entry.used_id_quarters() >= 3 => {
+                Err(CommandError::TOO_MANY_CHANGES.into())
+            }
             _ => Ok(()),
         }
     }

@@ -72,9 +72,9 @@ impl Call<'_, '_> {
         let state = self.log();
         match state.due(head.expiry, &head.value) {
             Some(due) if head.wake.is_none_or(|wake| wake > due) => {
-                state.reschedule(opened.store_key, opened.key, head, Some(due));
+                state.reschedule(opened.store_key, opened.key, old, &Head { wake: Some(due), ..head })?;
             }
-            _ => state.put_head(opened.store_key, opened.key, &head),
+            _ => state.change_key(opened.store_key, opened.key, Some(old), Some(&head))?,
         }
         self.check_budget()
     }
@@ -124,7 +124,7 @@ impl Call<'_, '_> {
             if let Some((id, pages)) = collection.pages.owned() {
                 state.discard_pages(id, pages);
             }
-            state.notify(database_of(&opened.store_key), opened.key, "hexpired");
+            state.outbox.notify(database_of(&opened.store_key), opened.key, "hexpired");
             collection = Collection::empty(collection.kind);
         }
         if collection.may_stay() {
@@ -190,8 +190,8 @@ impl Call<'_, '_> {
         let (state, old) = (self.log(), to.head.as_ref());
         state.discard(old);
         state.put_value(to.store_key, to.key, old, copy, head.expiry)?;
-        state.notify(database, to.key, "new");
-        state.notify(database, to.key, event);
+        state.outbox.notify(database, to.key, "new");
+        state.outbox.notify(database, to.key, event);
         self.check_budget()
     }
 
@@ -237,11 +237,11 @@ impl Records for Call<'_, '_> {
     }
 
     fn count_new_page(&mut self) {
-        self.log().chunks_created += 1;
+        self.log().cleanup.count_chunk();
     }
 
     fn new_value_id(&mut self) -> ValueId {
-        self.log().new_value_id()
+        self.log().entry.new_value_id()
     }
 
     fn spend_on_elements(&mut self, elements: u64) -> Result<(), Failure> {
@@ -281,7 +281,7 @@ impl Records for Call<'_, '_> {
     }
 
     fn count_expiry(&mut self) {
-        self.log().expiries_set += 1;
+        self.log().cleanup.count_expiry();
     }
 
     fn notify_of(&mut self, key: &[u8], event: &'static str) {

@@ -36,7 +36,7 @@ impl Call<'_, '_> {
     /// as changed just now. Otherwise, a transaction could act on a lease that has ended.
     fn revision_of(&self, head: &Head) -> Revision {
         let (applied, current) = match &self.state {
-            State::Log(state) => (state.expired_until(), state.current_revision()),
+            State::Log(state) => (state.expired_until(), state.entry.current_revision()),
             State::View(_, context) | State::Record(_, context) => {
                 (context.applied, Revision::last_of(context.index))
             }

@@ -67,7 +67,7 @@ impl Call<'_, '_> {
         if self.placement().slots != SlotRange::ALL || self.reader().get(&[SYSTEM, SPLIT])?.is_some() {
             let bytes = LIBRARIES.used_bytes(self.reader())?.ok_or(LIBRARIES.error)?;
             self.spend(SYSTEM_SCAN_STEPS + (bytes / CHUNK_BYTES) as u64)?;
-            self.log().has_new_metadata = true;
+            self.log().entry.mark_new_metadata();
         }
         Ok(())
     }
@@ -79,7 +79,7 @@ impl Call<'_, '_> {
 
     /// Whether the script must store no data, because the disks are full.
     pub(crate) fn are_disks_full(&self) -> bool {
-        matches!(&self.state, State::Log(state) if state.disks_full)
+        matches!(&self.state, State::Log(state) if state.entry.disks_full())
     }
 
     /// Whether the servers describe themselves as a Redis Cluster.
@@ -116,7 +116,7 @@ impl Call<'_, '_> {
     /// Returns a seed for random decisions. In the log, it's the same on all replicas.
     pub(crate) fn next_seed(&mut self) -> u64 {
         match &mut self.state {
-            State::Log(state) => state.next_seed(),
+            State::Log(state) => state.entry.next_seed(),
             State::View(_, context) | State::Record(_, context) => {
                 self.budget.seeds += 1;
                 context.seed ^ self.budget.seeds << 32 ^ context.now.0.rotate_left(40)

@@ -4,7 +4,7 @@ use bytes::Bytes;
 
 use super::Call;
 use crate::{
-    Audience, ClusterTime, CommandError, Database, Failure, Message, Reply,
+    Audience, ClusterTime, CommandError, Database, Failure, Reply,
     data::record::{Head, Stored, Value},
     store::layout::{CHUNK_BYTES, database_of},
 };
@@ -55,8 +55,7 @@ impl Call<'_, '_> {
         self.budget.take(bytes, 1)?;
         self.budget.message_bytes += bytes + Reply::PART_BYTES;
         self.spend(1 + text.len() as u64 / CHUNK_BYTES as u64)?;
-        let log = self.log();
-        log.messages.push(Message { index: log.index(), audience, channel, text });
+        self.log().outbox.send(audience, channel, text);
         Ok(())
     }
 
@@ -143,9 +142,9 @@ impl Call<'_, '_> {
         state.unlink(from.store_key, from.key, &head)?;
         state.discard(to.head.as_ref());
         state.put_value(to.store_key, to.key, to.head.as_ref(), head.value, head.expiry)?;
-        state.notify(databases[1], to.key, "new");
-        state.notify(databases[0], from.key, events[0]);
-        state.notify(databases[1], to.key, events[1]);
+        state.outbox.notify(databases[1], to.key, "new");
+        state.outbox.notify(databases[0], from.key, events[0]);
+        state.outbox.notify(databases[1], to.key, events[1]);
         self.check_budget()
     }
 

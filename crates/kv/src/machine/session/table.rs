@@ -208,7 +208,7 @@ impl Sessions {
             // Beyond its user's share, each session may still record one reply.
             Verdict::Execute
                 if write_id.seq > client.floor.max(write_id.ack)
-                    && !self.shares.may_store(write_id.sender.user, state.disks_full) =>
+                    && !self.shares.may_store(write_id.sender.user, state.entry.disks_full()) =>
             {
                 return refuse(Refusal::OutsideWindow);
             }
