@@ -1,17 +1,17 @@
-//! Bounds on the time and memory of a script.
+//! Time and memory limits for scripts.
 
-/// Limits of one script call. All replicas must use the same limits, because a limit can decide how
-/// a script ends.
+/// The limits for one script call. All replicas must use the same limits, because a limit can
+/// change the outcome of a script.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Bounds {
-    /// Maximum script cost. The cost stands for time, but is the same on every server. A step of
-    /// the interpreter costs 1, as do 16 bytes of new memory and 64 bytes that a library function
-    /// reads. A script takes about a second to reach the default.
+    /// Maximum script cost, a deterministic measure of running time. One unit pays for an
+    /// interpreter step, 16 bytes of newly allocated memory, or 64 bytes read by a library
+    /// function. A script takes about a second to reach the default.
     pub cost_max: u64,
-    /// Maximum memory that the script uses at once, in bytes. Garbage counts until Lua collects it,
-    /// and can be about half of the memory. Compiling gets at most 64 MiB.
+    /// Maximum memory in use at any one time, in bytes. This includes uncollected garbage, which
+    /// can make up about half of the total. Compilation is limited to 64 MiB regardless.
     pub heap_bytes_max: usize,
-    /// Longest string, array or other single block, in bytes.
+    /// Maximum size of a single allocation, such as a string or an array, in bytes.
     pub block_bytes_max: usize,
 }
 
@@ -43,7 +43,7 @@ pub struct Usage {
     pub heap_bytes: usize,
 }
 
-/// The one of its [`Bounds`] that has ended a script.
+/// Identifies which of the [`Bounds`] a script exceeded.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum Bound {
     /// The script exceeded [`Bounds::cost_max`].
@@ -53,6 +53,6 @@ pub enum Bound {
     #[error("the script uses too much memory")]
     Heap,
     /// The script exceeded [`Bounds::block_bytes_max`].
-    #[error("the script creates too long a string or table")]
+    #[error("the script creates a string or table that is too large")]
     Block,
 }

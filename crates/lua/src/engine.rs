@@ -1,7 +1,7 @@
-//! Lua itself, behind an interface that is safe to use.
+//! A safe wrapper around the Lua virtual machine.
 //!
-//! All unsafe code of this crate is here. [`native`] explains how Lua can raise errors without
-//! jumping over Rust code.
+//! All of the crate's unsafe code lives here. [`native`] explains how Lua raises errors without
+//! jumping over Rust stack frames.
 
 mod arguments;
 mod c;

@@ -1,5 +1,4 @@
-//! Parses the first line of a script, such as `#!lua flags=no-writes`, or of a library of
-//! functions.
+//! Parses the shebang line of a script or function library, such as `#!lua flags=no-writes`.
 
 /// Flags that a script or a function declares.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -12,16 +11,16 @@ const KNOWN: [&str; 5] = ["no-writes", "allow-oom", "allow-stale", "no-cluster",
 const BAD_NAME: &str = "Library names can only contain letters, numbers, or underscores(_) and must be at least one character long";
 
 impl Flags {
-    /// Reads the flags of a script.
+    /// Parses the flags in a script's shebang line. A script without a shebang has no flags.
     ///
     /// # Errors
     ///
-    /// The first line is invalid. The text is that of Redis.
+    /// Returns Redis's error message if the shebang line is invalid.
     pub fn of(script: &[u8]) -> Result<Flags, String> {
         parse(script).map(|(flags, _)| flags)
     }
 
-    /// Whether the script changes no data.
+    /// Whether the script declares itself read-only with the `no-writes` flag.
     pub fn no_writes(self) -> bool {
         self.0 & 1 != 0
     }
@@ -31,12 +30,12 @@ impl Flags {
         (0..).zip(KNOWN).filter(move |(bit, _)| self.0 >> bit & 1 != 0).map(|(_, name)| name)
     }
 
-    /// Encodes the flags as a number.
+    /// Encodes the flags as a bit set.
     pub fn bits(self) -> u8 {
         self.0
     }
 
-    /// Decodes a number from [`bits`](Flags::bits).
+    /// Decodes the result of [`bits`](Flags::bits). Returns `None` if an unknown bit is set.
     pub fn from_bits(bits: u8) -> Option<Flags> {
         (bits >> KNOWN.len() == 0).then_some(Flags(bits))
     }
@@ -74,11 +73,11 @@ pub(crate) fn parse(script: &[u8]) -> Result<(Flags, usize), String> {
     Ok((flags, end))
 }
 
-/// Returns the name of a library from its first line, such as `#!lua name=carts`.
+/// Returns the name in a library's shebang line, such as `#!lua name=carts`.
 ///
 /// # Errors
 ///
-/// The line is missing or invalid. The text is that of Redis, without an error code.
+/// Returns Redis's error message, without an error code, if the line is missing or invalid.
 pub fn library_name(library: &[u8]) -> Result<String, String> {
     let text = library.strip_prefix(b"#!").ok_or("Missing library metadata")?;
     let end = text.iter().position(|byte| *byte == b'\n').ok_or("Invalid library metadata")?;
@@ -106,7 +105,7 @@ pub(crate) fn parse_name(name: &[u8]) -> Result<String, &'static str> {
         return Err(BAD_NAME);
     }
     if name.len() > NAME_BYTES_MAX {
-        return Err("not executed: the name of a library or function has up to 256 bytes");
+        return Err("not executed: library and function names are limited to 256 bytes");
     }
     Ok(String::from_utf8_lossy(name).into())
 }

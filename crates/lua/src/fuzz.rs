@@ -1,12 +1,12 @@
-//! Entry point for fuzzers and for the mutation tests. It accepts any text.
+//! The entry point for fuzzers and mutation tests, which accepts arbitrary input.
 
 use crate::{Bounds, Failure, Host, Interpreter, Protocol, Script, Stopped, Value};
 
 /// Limits at which each script ends within a few milliseconds.
 const BOUNDS: Bounds = Bounds { cost_max: 200_000, heap_bytes_max: 2 << 20, block_bytes_max: 64 << 10 };
 
-/// Runs a script three times. The reply must stay the same after another script, and in a new
-/// interpreter.
+/// Checks that a script is deterministic. Its reply must be the same on the first run, after
+/// another script has run, and in a fresh interpreter.
 pub fn script(data: &[u8]) {
     let mut interpreter = Interpreter::new();
     let first = run(&mut interpreter, data);

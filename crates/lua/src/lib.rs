@@ -1,6 +1,7 @@
-//! Runs Redis scripts: with the same result on every server, and within bounds.
+//! Runs Redis Lua scripts deterministically and within resource limits.
 //!
-//! This crate knows nothing about data: a script's `redis.call` reaches a [`Host`].
+//! The crate has no access to the data. When a script uses `redis.call`, the command goes to a
+//! [`Host`] that the caller provides:
 //!
 //! ```
 //! use pontoon_lua::{Bounds, Host, Interpreter, Protocol, Script, Stopped, Value};
@@ -24,8 +25,7 @@
 //! assert_eq!(reply, Ok(Value::Bytes("GETk".into())));
 //! ```
 //!
-//! Scripts run in Lua 5.1.5, which counts its steps. All library functions are written in Rust, in
-//! this crate:
+//! Scripts run on Lua 5.1.5, patched to count its steps. The libraries are reimplemented in Rust:
 //!
 //! ```text
 //!  Interpreter::run      compiles the script, sets KEYS and ARGV, converts the reply
@@ -36,27 +36,35 @@
 //!  allocate ──────► Run: script cost, memory, reason to stop
 //! ```
 //!
-//! **Same result.** Each call starts from the same copy of Lua's memory. The low 32 bits of all
-//! addresses in it are the same on every server, since the order of `pairs` depends on them.
-//! Numbers are computed and printed without the C library. Only Lua's own conversions between
-//! numbers and strings use the C library, and those are exact. Even a NaN has the same bits on
-//! all CPUs, because a script can print its sign.
+//! # Determinism
 //!
-//! **Bounds.** Lua, its memory and the library functions add to the [script
-//! cost](Bounds::cost_max). When a script exceeds a bound, no function can catch the error, and
-//! [`Failure::Exceeded`] tells the caller to undo the script's writes. A single instruction, such
-//! as `<` for long strings that begin alike, can contain a long loop. Each step of such a loop adds
-//! to the cost, too (`luai_work` in `build.rs`). The host [sees the usage](Host::on_usage) as it
-//! grows, so a script and its commands can share one budget.
+//! Every replica must compute the same result, so each call starts from the same image of Lua's
+//! heap. The low 32 bits of object addresses are identical on every server, because they determine
+//! the iteration order of `pairs`. Numbers are computed and formatted without the C library, except
+//! for Lua's own conversions between numbers and strings, which are exact. Even NaN has the same
+//! bits on every CPU, since a script can print its sign.
 //!
-//! **Differences from Redis 8.8.** `os.clock` comes from the cost. There is no `cjson.new` or
-//! `cjson.decode_array_with_array_mt`, and settings of `cjson` last until the end of the script.
-//! As in Valkey, `server` is another name of `redis`. Replies nest at most [`REPLY_DEPTH_MAX`]
-//! deep. A Redis function (`FCALL`) never sees changes that earlier calls made to the variables of
-//! its library. As in Redis since the security update for CVE-2025-46818, there is no `newproxy`,
-//! `getfenv` or `setfenv`.
+//! # Limits
+//!
+//! Instructions, allocations and library calls all add to the [script cost](Bounds::cost_max). So
+//! do loops inside a single instruction, such as comparing two strings with a long common prefix
+//! (see `luai_work` in `build.rs`). A script that exceeds a limit can't catch the error, and
+//! [`Failure::Exceeded`] tells the caller to undo its writes. The host [is told the
+//! usage](Host::on_usage) as it grows, which lets a script and its commands share one budget.
+//!
+//! # Differences from Redis 8.8
+//!
+//! - `os.clock` is derived from the script cost.
+//! - `cjson.new` and `cjson.decode_array_with_array_mt` aren't available, and `cjson` settings last
+//!   only until the script ends.
+//! - `server` is an alias for `redis`, as in Valkey.
+//! - Replies can be nested at most [`REPLY_DEPTH_MAX`] levels deep.
+//! - A function (`FCALL`) never sees changes that earlier calls made to its library's variables.
+//!
+//! `newproxy`, `getfenv` and `setfenv` aren't available, which matches Redis since the fix for
+//! CVE-2025-46818.
 
-#![warn(clippy::missing_errors_doc)]
+#![warn(missing_docs, clippy::missing_errors_doc)]
 
 mod bounds;
 mod engine;

@@ -1,8 +1,8 @@
-//! The functions that scripts can call.
+//! The libraries available to scripts.
 //!
-//! Lua's own libraries aren't used, because a script can't be interrupted inside of a C function.
-//! Each function here charges for its work. All replicas must charge the same, because the cost
-//! decides whether a script is stopped. Otherwise, their states would differ.
+//! Lua's own libraries aren't used, because a script can't be interrupted inside a C function.
+//! Instead, each function here charges for its work. The cost decides whether a script is aborted,
+//! so replicas would diverge unless they all charged the same amount.
 
 pub(crate) mod base;
 mod bits;
@@ -64,7 +64,7 @@ pub(crate) fn open(frame: &mut Frame<'_>) {
     protect_globals(frame, globals);
 }
 
-/// Gives the library `redis` the name that it has in Valkey, too.
+/// Adds `server` as an alias for the `redis` library, as Valkey does.
 fn add_server_alias(frame: &mut Frame<'_>, globals: i32) {
     frame.get_field(globals, "redis");
     frame.set_field(globals, "server");

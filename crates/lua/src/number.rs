@@ -1,7 +1,8 @@
-//! Converts numbers to text, from text, and to integers. The results are those of C on x86-64.
+//! Number formatting, parsing and integer conversion that match C on x86-64.
 
-/// Gives a result that is NaN the bits that x86-64 gives it: those of the first operand that is
-/// NaN, or else `-nan`. ARM's own NaN is positive, and compilers may change the order of operands.
+/// Normalizes a NaN result to the bits that x86-64 produces: the first NaN operand, or `-nan` if
+/// there is none. This is necessary because ARM's default NaN is positive, and because compilers
+/// may reorder operands.
 pub(crate) fn with_same_nan(result: f64, operands: &[f64]) -> f64 {
     const INVALID: f64 = f64::from_bits(0xfff8_0000_0000_0000);
     if !result.is_nan() {
@@ -92,10 +93,10 @@ fn with_exponent(digits: &str, exponent: i32) -> String {
     format!("{digits}e{sign}{:02}", exponent.abs())
 }
 
-/// Parses the number at the beginning of a text, like C's `strtod`. Returns the number, and the
-/// length of its part of the text.
+/// Parses the number at the start of `text`, like C's `strtod`. Returns the number and how many
+/// bytes were consumed.
 ///
-/// Unlike in C, hexadecimal numbers can't have a fraction.
+/// Unlike in C, hexadecimal numbers can't have a fractional part.
 pub(crate) fn parse(text: &[u8]) -> Option<(f64, usize)> {
     let signed = usize::from(matches!(text.first(), Some(b'+' | b'-')));
     let unsigned = &text[signed..];

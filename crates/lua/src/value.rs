@@ -1,4 +1,4 @@
-//! Replies of commands and scripts, and the interface through which scripts execute commands.
+//! Reply values, and the interface through which scripts execute commands.
 
 use bytes::Bytes;
 
@@ -9,13 +9,13 @@ use crate::Usage;
 pub enum Value {
     /// A missing value.
     Nil,
-    /// A number without fraction.
+    /// A signed 64-bit integer.
     Integer(i64),
-    /// A string.
+    /// A binary-safe string.
     Bytes(Bytes),
-    /// A short text such as `OK`.
+    /// A status reply such as `OK`.
     Status(Bytes),
-    /// An error, with its code as first word: `WRONGTYPE Operation against ...`.
+    /// An error reply, starting with its code: `WRONGTYPE Operation against ...`.
     Error(Bytes),
     /// A list.
     Array(Vec<Value>),
@@ -25,11 +25,11 @@ pub enum Value {
     Double(f64),
     /// RESP3: an integer of any size, in decimal digits.
     BigNumber(Bytes),
-    /// RESP3: a text with a format of three letters, such as `txt`.
+    /// RESP3: a string with a three-letter format tag, such as `txt`.
     Verbatim([u8; 3], Bytes),
-    /// RESP3: pairs of a key and a value.
+    /// RESP3: key-value pairs.
     Map(Vec<(Value, Value)>),
-    /// RESP3: a list without order.
+    /// RESP3: an unordered collection.
     Set(Vec<Value>),
 }
 
@@ -47,12 +47,16 @@ pub enum Protocol {
     Resp3,
 }
 
-/// Importance of a message that a script logs.
+/// The severity of a `redis.log` message.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum LogLevel {
+    /// `redis.LOG_DEBUG`, the lowest severity.
     Debug,
+    /// `redis.LOG_VERBOSE`.
     Verbose,
+    /// `redis.LOG_NOTICE`.
     Notice,
+    /// `redis.LOG_WARNING`, the highest severity.
     Warning,
 }
 
@@ -88,18 +92,19 @@ pub trait Host {
     /// Whether the script's user may execute a command, or `None` if there is no such command.
     fn permits(&mut self, command: &[&[u8]]) -> Option<bool>;
 
-    /// Converts a number in a command's arguments, or in its reply in RESP2. The text must read
-    /// back as the number.
+    /// Formats a number for use as a command argument or in a RESP2 reply. Parsing the result must
+    /// yield the same number.
     fn format_number(&self, number: f64) -> String {
         number.to_string()
     }
 
-    /// Receives a message of `redis.log`.
+    /// Receives a message that the script passed to `redis.log`. By default, the message is
+    /// discarded.
     fn log(&mut self, level: LogLevel, message: &[u8]) {
         let _ = (level, message);
     }
 }
 
-/// The host has ended the script.
+/// The error with which a [`Host`] aborts the running script.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Stopped;

@@ -62,5 +62,5 @@ fn a_library_has_up_to_1000_functions() {
         Interpreter::new().functions(text.as_bytes(), Bounds::default()).map(|functions| functions.len())
     };
     assert_eq!(load(1000), Ok(1000));
-    assert!(matches!(load(1001), Err(Failure::Error(text)) if text.ends_with(b"up to 1,000 functions")));
+    assert!(matches!(load(1001), Err(Failure::Error(text)) if text.ends_with(b"to 1,000 functions")));
 }

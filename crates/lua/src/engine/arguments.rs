@@ -1,4 +1,4 @@
-//! Arguments of library functions, converted and checked as Lua's own functions do.
+//! Argument checking and conversion for library functions, following Lua's own rules.
 
 #![expect(unsafe_code, reason = "see `frame`")]
 
@@ -200,8 +200,9 @@ impl<'a> Frame<'a> {
         format!("bad argument #{position} to '{name}' ({text})")
     }
 
-    /// Returns `source:line: ` of the function at this level of the call stack. Level 1 is the
-    /// caller of the library function. Returns an empty text if the function isn't written in Lua.
+    /// Returns the `source:line: ` prefix for the function at `level` of the call stack, where
+    /// level 1 is the library function's caller. The result is empty if that function isn't written
+    /// in Lua.
     pub(crate) fn place(&self, level: i32) -> String {
         // SAFETY: `lua_getstack` and `lua_getinfo` fill in the record.
         unsafe {

@@ -1,4 +1,4 @@
-//! Declarations of Lua's C interface: `lua.h` and `lauxlib.h` describe the functions.
+//! Bindings to the Lua C API. See `lua.h` and `lauxlib.h` for the functions.
 
 #![expect(unsafe_code, reason = "declares C functions")]
 #![expect(non_camel_case_types, reason = "names as in C")]
@@ -66,8 +66,8 @@ pub(super) unsafe fn lua_pushcfunction(state: *mut lua_State, function: lua_CFun
 }
 
 unsafe extern "C-unwind" {
-    /// Address of `luai_worked`, this thread's counter of the steps that Lua takes inside of long
-    /// instructions.
+    /// Returns the address of `luai_worked`, the thread-local count of steps taken inside
+    /// long-running instructions.
     pub(super) safe fn lua_worked() -> *mut usize;
 
     pub(super) fn lua_newstate(allocate: lua_Alloc, data: *mut c_void) -> *mut lua_State;

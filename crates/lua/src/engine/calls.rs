@@ -66,8 +66,8 @@ impl Frame<'_> {
         Ok(())
     }
 
-    /// Compiles a text and pushes the function. For an invalid text, pushes the error message and
-    /// returns false.
+    /// Compiles Lua source and pushes the resulting function. On a syntax error, pushes the error
+    /// message and returns false.
     pub(crate) fn compile(&mut self, text: &[u8], name: &[u8]) -> Result<bool, Error> {
         self.run.charge(compile_cost(text))?;
         self.reserve_one();
@@ -93,8 +93,8 @@ impl Frame<'_> {
     }
 }
 
-/// Cost of compiling a text. Lua patches the jumps of a condition such as `a or b or c` one by one,
-/// and visits all earlier jumps each time. So the cost grows with the square of their number.
+/// Returns the cost of compiling `text`. The cost is quadratic in the number of jumps, because Lua
+/// revisits all earlier jumps whenever it patches one in a condition such as `a or b or c`.
 fn compile_cost(text: &[u8]) -> usize {
     let words = text.split(|byte| !byte.is_ascii_alphanumeric() && *byte != b'_');
     let jumps = words.filter(|word| matches!(*word, b"and" | b"or" | b"else" | b"elseif" | b"break"));

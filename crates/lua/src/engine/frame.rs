@@ -124,7 +124,7 @@ impl<'a> Frame<'a> {
         unsafe { lua_pushvalue(self.state, position) };
     }
 
-    /// Replaces the top values by a library function that has them as upvalues.
+    /// Pops `upvalues` values and pushes a closure of `function` that captures them.
     pub(crate) fn push_function(&mut self, function: Native, upvalues: i32) {
         assert!(self.top() - self.arguments >= upvalues);
         self.reserve_one();
@@ -159,7 +159,7 @@ impl<'a> Frame<'a> {
         }
     }
 
-    /// A value as a number. 0 if it can't be converted.
+    /// Converts a value to a number, or returns 0 if that isn't possible.
     pub(crate) fn value_number(&self, position: i32) -> f64 {
         unsafe { lua_tonumber(self.state, self.checked(position)) }
     }

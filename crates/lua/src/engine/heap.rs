@@ -1,9 +1,9 @@
-//! Memory blocks of a Lua interpreter.
+//! A deterministic memory allocator for Lua.
 //!
-//! Lua hashes tables and functions by the low 32 bits of their addresses, so addresses decide in
-//! which order `pairs` visits such keys. All small blocks therefore come from one range that starts
-//! at a multiple of 4 GiB, and their places depend only on earlier allocations. Larger blocks are
-//! arrays and strings. Lua never hashes their addresses, so they can lie anywhere.
+//! Lua hashes tables and functions by the low 32 bits of their addresses, so addresses determine
+//! the order in which `pairs` visits such keys. All small blocks therefore come from a single range
+//! aligned to 4 GiB, where a block's offset depends only on earlier allocations. Large blocks are
+//! always arrays or strings, whose addresses Lua never hashes, so they can be placed anywhere.
 
 #![expect(unsafe_code, reason = "an allocator: `resize` states which blocks it may touch")]
 
@@ -18,16 +18,17 @@ const RANGE_BYTES: usize = 4 << 30;
 /// The range becomes writable in pieces of this size, because a kernel that doesn't overcommit
 /// reserves memory for every writable page.
 const WRITABLE_PIECE_BYTES: usize = 16 << 20;
-/// Alignment of the address range for small blocks. So the low 32 bits of an address are its offset
-/// in the range.
+/// Alignment of the small-block range, chosen so that the low 32 bits of an address equal its
+/// offset in the range.
 const ALIGNMENT: usize = 1 << 32;
 /// Maximum size of a small block. The largest object that can be a key, a C function, has about 4
 /// KiB.
 const SMALL_BYTES_MAX: usize = 32 << 10;
-/// Number of sizes of small blocks: the multiples of 16 up to 512, and then four sizes per
+/// Number of size classes for small blocks: the multiples of 16 up to 512, then four classes per
 /// doubling.
 const CLASSES: usize = 56;
-/// Memory for small blocks that is kept between two scripts, not returned to the operating system.
+/// Amount of small-block memory retained between scripts instead of being returned to the operating
+/// system.
 const KEPT_BYTES: usize = 4 << 20;
 const IMAGE_BYTES_MAX: usize = 1 << 20;
 const BLOCK_ALIGNMENT: usize = 16;
@@ -42,7 +43,7 @@ pub(crate) struct Image {
 /// enforces the bounds.
 pub(crate) struct Heap {
     range: *mut u8,
-    /// Offset in `range` after which no memory has been used yet.
+    /// High-water mark: the offset in `range` of the first byte that was never allocated.
     end: Cell<usize>,
     /// Offset of the first free block of each class, or 0. A free block starts with the offset of
     /// the next free block.

@@ -1,4 +1,4 @@
-//! Runs scripts, and caches compiled scripts.
+//! Script execution and the compiled-script cache.
 
 #![expect(unsafe_code, reason = "hands Lua's state and the host to one call after another")]
 
@@ -26,18 +26,19 @@ pub struct Interpreter {
     state: *mut lua_State,
     /// Lua's memory with all libraries, before any script is loaded.
     empty: Image,
-    /// For the text of each cached script: Lua's memory with the compiled script on the stack.
+    /// Maps the source of each cached script to a heap image with the compiled script on the stack.
     ///
-    /// A lookup in an ordered map compares the whole text once, which is much quicker than hashing
-    /// it. The SHA-1 can't be the key: two texts can share it, and replicas have different caches.
+    /// An ordered map compares the whole source only once per lookup, which is much faster than
+    /// hashing it. The SHA-1 can't serve as the key: two scripts can collide, and replicas with
+    /// different cache contents would then diverge.
     compiled: BTreeMap<Vec<u8>, Image>,
-    /// For the text of each cached library: Lua's memory with the loaded library, and the library's
-    /// functions.
+    /// Maps the source of each cached library to a heap image with the library loaded, and to the
+    /// functions it registered.
     libraries: BTreeMap<Vec<u8>, (Image, Rc<[Function]>)>,
     compiled_bytes: usize,
-    /// Bounds on memory under which the scripts and libraries above were compiled. Under other
-    /// bounds, compiling them might fail. The bound on cost may differ, because an image has its
-    /// cost.
+    /// The memory limits under which the cached entries were compiled. Compilation might fail under
+    /// other limits, so a change clears the cache. The cost limit may change freely, because each
+    /// image records its own cost.
     compiled_bounds: Bounds,
 }
 
@@ -47,11 +48,11 @@ const COMPILED_BYTES_MAX: usize = 16 << 20;
 /// A script or library, with the inputs of one run.
 #[derive(Debug, Clone, Copy)]
 pub struct Script<'a, T> {
-    /// Text in Lua 5.1.
+    /// Lua 5.1 source code.
     pub text: &'a [u8],
-    /// The table `KEYS`.
+    /// The contents of the `KEYS` table.
     pub keys: &'a [T],
-    /// The table `ARGV`.
+    /// The contents of the `ARGV` table.
     pub arguments: &'a [T],
     /// Seed of `math.random`. Take the seed from the log entry, so that all replicas use the same
     /// one.
@@ -61,12 +62,12 @@ pub struct Script<'a, T> {
 /// The reason why a script didn't return a value.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Failure {
-    /// The script is wrong, or has raised an error. The reply is this text, with an error code as
-    /// first word. As in Redis, the script's earlier writes stay.
+    /// The script is invalid or raised an error. The payload is the error reply, starting with its
+    /// error code. As in Redis, writes that the script has already made are kept.
     Error(Bytes),
-    /// The script has exceeded a bound. Undo all of its writes.
+    /// The script exceeded a limit. The caller must undo all of its writes.
     Exceeded(Bound),
-    /// The [`Host`] has ended the script. Undo all of its writes.
+    /// The [`Host`] aborted the script. The caller must undo all of its writes.
     Stopped,
 }
 
@@ -105,16 +106,15 @@ impl Interpreter {
 
     /// Runs a script. The result depends only on the script, the bounds and the host's replies.
     ///
-    /// This takes up to 512 KiB of the thread's stack, in addition to the stack that the host
-    /// needs.
+    /// The call needs up to 512 KiB of stack, plus whatever the host uses.
     ///
     /// # Errors
     ///
-    /// Any [`Failure`]. Its variant says whether the script's writes stay.
+    /// Returns a [`Failure`], whose variant tells the caller whether to keep the script's writes.
     ///
     /// # Panics
     ///
-    /// If the host does.
+    /// Propagates a panic in the host.
     pub fn run<T: AsRef<[u8]>>(
         &mut self,
         script: &Script<'_, T>,
@@ -125,16 +125,17 @@ impl Interpreter {
         execute(state, script.seed, bounds, host, |state| state.run(script))
     }
 
-    /// Runs a function of the library whose text is `script.text`. The function sees the library's
-    /// variables as they were right after the library was loaded.
+    /// Runs the function `name` from the library whose source is `script.text`. The function always
+    /// sees the library's variables as they were just after loading.
     ///
     /// # Errors
     ///
-    /// Like [`Interpreter::run`]. The library may also fail to load, or lack the function.
+    /// Fails as [`Interpreter::run`] does, and also if the library can't be loaded or doesn't
+    /// define the function.
     ///
     /// # Panics
     ///
-    /// If the host does.
+    /// Propagates a panic in the host.
     pub fn run_function<T: AsRef<[u8]>>(
         &mut self,
         name: &str,
@@ -157,33 +158,34 @@ impl Interpreter {
         self.load_library(library, bounds).map(|(_, functions)| functions)
     }
 
-    /// Cost of the last script, up to [`Bounds::cost_max`] and a little more.
+    /// Returns the cost of the last script, which can slightly exceed [`Bounds::cost_max`].
     pub fn cost(&self) -> u64 {
         self.run.counters().0
     }
 
-    /// The memory that stays between runs, in bytes: the libraries, and the compiled scripts.
+    /// Returns the memory retained between runs for libraries and compiled scripts, in bytes.
     pub fn kept_bytes(&self) -> usize {
         self.empty.bytes() + self.compiled_bytes
     }
 
-    /// Frees the compiled scripts and libraries. No later result or cost depends on that.
+    /// Drops all cached scripts and libraries. This never affects the result or cost of a later
+    /// call.
     pub fn clear_cache(&mut self) {
         self.compiled.clear();
         self.libraries.clear();
         self.compiled_bytes = 0;
     }
 
-    /// Checks whether a text is a script, without running it.
+    /// Compiles a script without running it.
     ///
     /// # Errors
     ///
-    /// The first line or the syntax is invalid, or compiling exceeds a bound.
+    /// Fails if the shebang line or the syntax is invalid, or if compilation exceeds a limit.
     pub fn compile(&mut self, text: &[u8], bounds: Bounds) -> Result<(), Failure> {
         self.load(text, bounds).map(drop)
     }
 
-    /// Returns Lua with the compiled script on its stack.
+    /// Returns a Lua state with the compiled script on its stack.
     fn load(&mut self, text: &[u8], bounds: Bounds) -> Result<CallState<'_>, Failure> {
         self.begin(bounds);
         if let Some(image) = self.compiled.get(text).filter(|image| image.cost() <= bounds.cost_max) {
@@ -198,7 +200,7 @@ impl Interpreter {
         Ok(state)
     }
 
-    /// Returns Lua with the loaded library, and the functions of the library.
+    /// Returns a Lua state with the library loaded, along with the library's functions.
     fn load_library(
         &mut self,
         text: &[u8],
@@ -267,7 +269,7 @@ fn execute<'a>(
     result
 }
 
-/// Continues the panic of a library function or the host, if there was one.
+/// Resumes unwinding if a library function or the host panicked.
 fn pass_on_panic(run: &Run) {
     if let Some(panic) = run.panic.take() {
         resume_unwind(panic);

@@ -1,16 +1,15 @@
-//! The border between Lua, which reports errors by jumping (`longjmp`), and Rust, which must not be
-//! jumped over.
+//! The boundary between Lua, which raises errors with `longjmp`, and Rust, whose stack frames must
+//! not be skipped.
 //!
-//! Lua's errors leave all functions up to the last protected call without running destructors. So
-//! library functions ([`Native`]) return their errors, and [`enter`] raises them after the values
-//! of the function have been dropped. While a library function runs, no call of Lua's interface
-//! jumps:
+//! A Lua error jumps to the nearest protected call without running destructors. Library functions
+//! ([`Native`]) therefore return their errors, and [`enter`] raises them once the function's locals
+//! have been dropped. No Lua API call can jump while a library function is running, because:
 //!
-//! - The allocator grants every request and notes an exceeded bound, which ends the script as soon
-//!   as the function checks it or returns.
+//! - The allocator grants every request. It only records an exceeded limit, which aborts the script
+//!   at the function's next check or when it returns.
 //! - A [`Frame`] accesses tables without metamethods, and calls Lua functions only in protected
 //!   mode.
-//! - No script can create a finalizer, because there is no `newproxy`.
+//! - Scripts can't create finalizers, since `newproxy` isn't available.
 
 #![expect(
     unsafe_code,
@@ -38,17 +37,17 @@ pub(crate) type Returned = Result<i32, Error>;
 /// An error that a library function raises in the script.
 #[derive(Debug)]
 pub(crate) enum Error {
-    /// A text that the script sees with a prefix: the `source:line: ` of the calling function.
+    /// A message that is prefixed with the caller's `source:line: `.
     Text(String),
-    /// A text that the script sees unchanged.
+    /// A message that is raised without a prefix.
     Bare(String),
-    /// The position of a wrong argument, counted from 1, and the problem.
+    /// A bad argument: its 1-based position and a description of the problem.
     Argument(i32, String),
     /// The value on top of the stack.
     Value,
-    /// The value on top of the stack, which a function called by this library function has raised.
+    /// The value on top of the stack, propagated from a function that this library function called.
     PassedOn,
-    /// The script has to end.
+    /// The script is being aborted.
     Stopping,
 }
 

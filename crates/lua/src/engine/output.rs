@@ -1,9 +1,9 @@
-//! A string under construction, within the bounds of the script.
+//! A string buffer that is subject to the script's memory limits.
 
 use super::run::{Run, Stop, Stopping};
 use crate::Bound;
 
-/// Bytes that a library function writes. They count as memory of the script.
+/// A library function's output buffer, which counts toward the script's memory.
 pub(crate) struct Output<'a> {
     run: &'a Run,
     bytes: Vec<u8>,

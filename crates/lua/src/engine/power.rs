@@ -1,8 +1,8 @@
-//! The operator `^` of scripts.
+//! A deterministic implementation of Lua's `^` operator.
 //!
-//! Lua calls C's `pow`. The last digit of the result depends on the C library and the CPU, so
-//! this program exports its own `pow`. The linker prefers this function to that of the C library.
-//! [`Interpreter::new`](crate::Interpreter::new) checks that.
+//! Lua calls C's `pow`, whose last digit varies with the C library and the CPU. The binary
+//! therefore exports its own `pow`, which the linker prefers over the C library's.
+//! [`Interpreter::new`](crate::Interpreter::new) verifies that the override is in effect.
 
 #[expect(unsafe_code, reason = "the function keeps the meaning that every caller of `pow` expects")]
 #[unsafe(no_mangle)]

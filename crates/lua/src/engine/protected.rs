@@ -1,9 +1,9 @@
 //! Functions that catch errors or switch between coroutines.
 //!
-//! These functions rearrange their whole stack, which a [`Frame`] doesn't allow. So they call Lua
-//! directly, like the functions in `lbaselib.c` of Lua 5.1. No value in them has a destructor, so
-//! Lua's errors may jump over them. If a script has to end, none of these functions catches the
-//! error that ends it.
+//! These functions rearrange their entire stack, which a [`Frame`] doesn't allow, so they call the
+//! C API directly, like their counterparts in Lua 5.1's `lbaselib.c`. None of their locals has a
+//! destructor, so a Lua error can safely jump over them. They never catch the error that aborts a
+//! script.
 
 #![expect(unsafe_code, reason = "C functions for Lua, which calls them with a valid state")]
 #![allow(clippy::missing_safety_doc, reason = "only Lua calls these functions")]

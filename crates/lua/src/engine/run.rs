@@ -1,4 +1,4 @@
-//! Counters and settings of one script call.
+//! Per-call counters and settings.
 
 #![expect(unsafe_code, reason = "the host and Lua's counter have no lifetimes here")]
 
@@ -7,7 +7,8 @@ use std::{any::Any, cell::Cell, ptr::NonNull};
 use super::{c::lua_worked, heap::Heap};
 use crate::{Bound, Bounds, Function, Host, Protocol, Stopped, Usage, libraries::json};
 
-/// Cost between two calls of [`Host::on_usage`]. It pays for at most 256 KiB of new memory.
+/// Cost interval between calls to [`Host::on_usage`]. A script can allocate at most 256 KiB in one
+/// interval.
 const COST_PER_REPORT: u64 = 16_384;
 /// Cost of a block, in addition to its bytes.
 const ALLOCATION_COST: usize = 4;
@@ -37,7 +38,7 @@ pub(crate) struct Run {
     /// error of another function, and `error_place` stays unchanged.
     pub(super) error_place: Cell<Option<Place>>,
     pub(super) error_is_placed: Cell<bool>,
-    /// Panic of a library function or the host, on its way through Lua.
+    /// A panic from a library function or the host, held here until Lua has returned.
     pub(super) panic: Cell<Option<Box<dyn Any + Send>>>,
     pub(super) host: Cell<Option<NonNull<dyn Host>>>,
     /// State of `math.random`.
@@ -48,7 +49,7 @@ pub(crate) struct Run {
     pub(crate) functions: Cell<Option<Vec<Function>>>,
 }
 
-/// A reason to end a script. The script can't catch it.
+/// The reason for aborting a script. Scripts can't catch an abort.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Stop {
     Bound(Bound),
@@ -56,7 +57,7 @@ pub(crate) enum Stop {
     Panic,
 }
 
-/// The script has to end: [`Run::stopped`] says why.
+/// Signals that the script is being aborted. [`Run::stopped`] returns the reason.
 #[derive(Debug)]
 pub(crate) struct Stopping;
 
@@ -140,8 +141,8 @@ impl Run {
         if self.cost.get() > self.next_report.get() { self.report(0) } else { self.check() }
     }
 
-    /// Checks the bound on cost, and tells the host what the script uses once it has allocated
-    /// `new_bytes` more.
+    /// Enforces the cost limit and reports the script's usage to the host, including `new_bytes`
+    /// that are about to be allocated.
     #[inline(never)]
     pub(crate) fn report(&self, new_bytes: usize) -> Result<(), Stopping> {
         let bounds = self.bounds.get();
@@ -172,7 +173,7 @@ impl Run {
         self.stop.get()
     }
 
-    /// Ends the script. The first reason counts.
+    /// Aborts the script. Only the first reason is kept.
     pub(crate) fn stop(&self, reason: Stop) {
         self.stop.set(self.stop.get().or(Some(reason)));
     }

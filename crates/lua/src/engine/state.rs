@@ -1,4 +1,4 @@
-//! Lua during one call: opened or restored, run, and closed.
+//! The life cycle of the Lua state during one call: open or restore, run, and close.
 
 #![expect(unsafe_code, reason = "creates, copies and frees Lua's state")]
 
@@ -17,11 +17,11 @@ use crate::{
     libraries::{self, base::describe, functions, redis::sha1_hex, reply},
 };
 
-/// Place in Lua's registry of the function that records where an error was raised.
+/// Registry index of the message handler that records where an error was raised.
 pub(super) const NOTE_PLACE: i32 = 1;
-/// Place in Lua's registry of the table that finds the original table of each read-only view.
+/// Registry index of the table that maps each read-only view to its underlying table.
 pub(super) const READ_ONLY: i32 = 2;
-/// Place in Lua's registry of the table with all global variables.
+/// Registry index of the globals table.
 const GLOBALS: i32 = 3;
 /// The Lua registry index of a library's first registered function. The others follow.
 pub(super) const CALLBACKS: i32 = 4;
@@ -160,7 +160,7 @@ impl<'a> CallState<'a> {
         }
     }
 
-    /// Pops a table, in which scripts find their global variables from now on.
+    /// Pops a table and makes it the table in which scripts look up global variables.
     fn set_visible_globals(&mut self) {
         let frame = &mut self.frame;
         frame.push_registry(GLOBALS);
@@ -171,7 +171,7 @@ impl<'a> CallState<'a> {
         frame.pop(4);
     }
 
-    /// Compiles a text from this position on, and leaves the function on the stack.
+    /// Compiles `text[start..]` and leaves the function on the stack.
     fn compile_from(&mut self, text: &[u8], start: usize, name: &[u8], problem: &str) -> Result<(), Failure> {
         match self.frame.compile(&text[start..], name) {
             Ok(true) => {

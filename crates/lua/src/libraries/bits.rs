@@ -1,4 +1,4 @@
-//! The library `bit`, after Lua BitOp 1.0.2. Results are signed 32-bit integers.
+//! The `bit` library, based on Lua BitOp 1.0.2. Results are signed 32-bit integers.
 
 use super::Functions;
 use crate::engine::{Error, Frame, Returned};

@@ -1,4 +1,4 @@
-//! `string.format`, after `lstrlib.c` of Lua 5.1 and C's `sprintf`.
+//! `string.format`, based on Lua 5.1's `lstrlib.c` and C's `sprintf`.
 
 use crate::{
     engine::{Error, Frame, Returned, output::Output},
@@ -102,7 +102,7 @@ fn in_case(letter: u8, mut text: Vec<u8>) -> Vec<u8> {
     text
 }
 
-/// `%q`: a string in quotes, as in the text of a script.
+/// Implements `%q`, which quotes a string as a Lua literal.
 fn quote(result: &mut Output<'_>, bytes: &[u8]) -> Result<(), Error> {
     result.push(b'"')?;
     for byte in bytes {

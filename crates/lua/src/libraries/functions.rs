@@ -1,4 +1,4 @@
-//! `redis.register_function`, with which a library registers its functions while it's loaded.
+//! `redis.register_function`, which a library calls at load time to register its functions.
 
 use bytes::Bytes;
 
@@ -19,12 +19,14 @@ const DESCRIPTION_BYTES_MAX: usize = 4 << 10;
 /// Functions of `redis` that a library can call while it's being loaded.
 const ON_LOAD: &Functions = &[("log", log), ("register_function", register_function)];
 
-/// Function that a library has registered.
+/// A function that a library registered with `redis.register_function`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Function {
+    /// The name to pass to `FCALL`. Names are unique within a library, ignoring case.
     pub name: String,
-    /// Empty if the library gives no description.
+    /// The description, or an empty string if the library didn't provide one.
     pub description: Bytes,
+    /// The flags that the function was registered with, such as `no-writes`.
     pub flags: Flags,
 }
 
@@ -56,7 +58,7 @@ fn register_function(frame: &mut Frame<'_>) -> Returned {
         return raise(frame, "Function already exists in the library");
     }
     if functions.len() == FUNCTIONS_MAX {
-        return raise(frame, "not executed: a library has up to 1,000 functions");
+        return raise(frame, "not executed: a library is limited to 1,000 functions");
     }
     // The callback is on top of the stack.
     frame.set_callback(functions.len());
@@ -107,7 +109,7 @@ fn read_named_arguments(frame: &mut Frame<'_>) -> Result<Function, &'static str>
         .ok_or("description argument given to redis.register_function must be a string")?
         .unwrap_or_default();
     if description.len() > DESCRIPTION_BYTES_MAX {
-        return Err("not executed: a description has up to 4 KiB");
+        return Err("not executed: a function description is limited to 4 KiB");
     }
     let flags = read_flags(frame)?;
     frame.get_field(1, "callback");

@@ -1,7 +1,8 @@
-//! The library `cjson`, after lua-cjson 2.1.0 as Redis 7.0.15 contains it.
+//! The `cjson` library, based on lua-cjson 2.1.0 as shipped with Redis 7.0.15.
 //!
-//! `serde_json` can't replace this code. Applications may compare two encoded texts byte by byte,
-//! and `cjson` writes an empty array as `{}`, `/` as `\/` and numbers with 14 digits.
+//! `serde_json` is no substitute, because applications may compare encoded documents byte for byte,
+//! and `cjson` has its quirks: it writes an empty array as `{}`, `/` as `\/`, and numbers with 14
+//! digits.
 
 mod decode;
 mod encode;

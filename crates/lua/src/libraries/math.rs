@@ -1,5 +1,4 @@
-//! The library `math`. Every CPU and C library gives the same digits, thanks to the crate
-//! `libm`.
+//! The `math` library. The `libm` crate makes the results independent of the CPU and the C library.
 
 use super::Functions;
 use crate::{
@@ -69,7 +68,7 @@ fn fold(frame: &mut Frame<'_>, function: fn(f64, f64) -> f64) -> Returned {
     Ok(1)
 }
 
-/// Only clears the sign, also of a NaN.
+/// Clears the sign bit and nothing else, even for NaN.
 fn abs(frame: &mut Frame<'_>) -> Returned {
     frame.push_number(frame.number(1)?.abs());
     Ok(1)

@@ -1,4 +1,4 @@
-//! The library `cmsgpack`, after lua-cmsgpack 0.4.0 as Redis 7.0.15 contains it.
+//! The `cmsgpack` library, based on lua-cmsgpack 0.4.0 as shipped with Redis 7.0.15.
 
 mod pack;
 mod unpack;

@@ -1,6 +1,6 @@
-//! Pattern matching, after `lstrlib.c` of Lua 5.1.
+//! Lua pattern matching, based on Lua 5.1's `lstrlib.c`.
 //!
-//! Each step has a cost, since a short pattern can take exponential time.
+//! Every step is charged for, because even a short pattern can take exponential time.
 
 use std::ops::Range;
 
@@ -102,7 +102,8 @@ impl<'a> Matcher<'a> {
         self.pattern.get(position).copied().unwrap_or(0)
     }
 
-    /// Matches the pattern from `pattern` on with the text from `text` on.
+    /// Matches the rest of the pattern, starting at offset `pattern`, against the subject at offset
+    /// `text`.
     fn matches(&mut self, text: usize, pattern: usize) -> Match {
         if self.depth == DEPTH_MAX {
             return Err("pattern too complex".into());
@@ -255,7 +256,7 @@ impl<'a> Matcher<'a> {
         Ok(None)
     }
 
-    /// Repeats a class as often as possible, then less often until the rest of the pattern matches.
+    /// Matches a class greedily, backtracking until the rest of the pattern matches.
     fn expand_most(&mut self, text: usize, pattern: usize, end: usize) -> Match {
         let mut count = 0;
         while self.is_single_match(text + count, pattern, end) {

@@ -1,9 +1,9 @@
-//! Tables that scripts can read but not change.
+//! Read-only tables.
 //!
-//! Redis has added read-only tables to its copy of Lua. Pontoon doesn't change Lua for that. The
-//! script sees a *view*: an empty table that looks up each key in the real table, and refuses each
-//! assignment. Lua's registry maps the view to the real table, for functions such as `pairs` that
-//! don't use metamethods.
+//! Redis patches its copy of Lua to support read-only tables. Pontoon instead gives the script a
+//! *view*: an empty table that forwards lookups to the real table and rejects assignments. The Lua
+//! registry maps each view to its real table, for functions such as `pairs` that bypass
+//! metamethods.
 
 use crate::engine::{Error, Frame, Returned};
 

@@ -1,4 +1,4 @@
-//! The library `redis`, after `script_lua.c` of Redis 8.8.
+//! The `redis` library, based on `script_lua.c` in Redis 8.8.
 
 use sha1::{Digest, Sha1};
 
@@ -27,7 +27,8 @@ pub(super) const FUNCTIONS: &Functions = &[
 /// Cost of calling a command. The host counts the command's own work separately.
 const CALL_COST: usize = 20;
 
-/// Version of Redis that scripts and clients see. Libraries choose their commands by it.
+/// The Redis version reported to scripts and clients. Client libraries use it to decide which
+/// commands to send.
 pub const REDIS_VERSION: &str = "8.8.0";
 
 pub(super) fn set_constants(frame: &mut Frame<'_>) {
@@ -172,7 +173,8 @@ fn sha1hex(frame: &mut Frame<'_>) -> Returned {
     Ok(1)
 }
 
-/// The id of a script: its SHA-1 in hexadecimal digits.
+/// Returns the SHA-1 digest of `text` in lowercase hexadecimal, which is how Redis identifies a
+/// script.
 pub fn sha1_hex(text: &[u8]) -> String {
     Sha1::digest(text).iter().map(|byte| format!("{byte:02x}")).collect()
 }

@@ -1,4 +1,4 @@
-//! Converts replies of commands to Lua values, and Lua values to replies.
+//! Conversions between command replies and Lua values.
 
 use bytes::Bytes;
 
@@ -206,7 +206,7 @@ pub(crate) fn as_line(text: &[u8]) -> Bytes {
     text[..end].iter().map(|byte| if is_line_end(*byte) { b' ' } else { *byte }).collect()
 }
 
-/// Counts bytes of the reply as memory of the script.
+/// Counts reply bytes toward the script's memory.
 fn count(frame: &Frame<'_>, bytes: usize) -> Result<(), Error> {
     frame.run.admit(bytes)?;
     frame.run.buffer_resized(0, bytes);

@@ -1,7 +1,8 @@
-//! `table.sort`, after `ltablib.c` of Lua 5.1.
+//! `table.sort`, based on Lua 5.1's `ltablib.c`.
 //!
-//! The script sees the order of comparisons and the place of equal elements, so this quicksort
-//! takes the same steps as Lua's. The median of the first, middle and last element is the pivot.
+//! A script can observe the sequence of comparisons and the final order of equal elements, so this
+//! quicksort takes exactly the same steps as Lua's. The pivot is the median of the first, middle
+//! and last elements.
 
 use crate::engine::{Error, Frame, Returned};
 

@@ -1,4 +1,4 @@
-//! The library `string`, after `lstrlib.c` of Lua 5.1.
+//! The `string` library, based on Lua 5.1's `lstrlib.c`.
 
 use super::{Functions, format::format, pattern::Matcher};
 use crate::engine::{Error, Frame, Kind, Returned, output::Output};
@@ -70,8 +70,8 @@ fn char(frame: &mut Frame<'_>) -> Returned {
     push(frame, &text)
 }
 
-/// Returns only the mark at the start of bytecode. That's enough, because Redis refuses bytecode in
-/// `loadstring`.
+/// Returns only the bytecode signature. Nothing more is needed, because Redis's `loadstring`
+/// rejects bytecode anyway.
 fn dump(frame: &mut Frame<'_>) -> Returned {
     frame.function(1)?;
     frame.push_bytes(b"\x1bLua");

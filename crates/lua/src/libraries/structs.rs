@@ -1,5 +1,5 @@
-//! The library `struct`, after `struct.c` by Roberto Ierusalimschy: packs numbers and strings into
-//! bytes.
+//! The `struct` library, which packs numbers and strings into binary data. Based on `struct.c` by
+//! Roberto Ierusalimschy.
 
 use super::Functions;
 use crate::{

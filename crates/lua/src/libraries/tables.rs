@@ -1,4 +1,4 @@
-//! The library `table`, after `ltablib.c` of Lua 5.1.
+//! The `table` library, based on Lua 5.1's `ltablib.c`.
 
 use super::{Functions, sort::sort};
 use crate::{

@@ -263,8 +263,8 @@ impl Reader<'_> {
         Token::Wrong(reason)
     }
 
-    /// The letter of an escape such as `\u00e9`, and the length of the escape. Letters outside of
-    /// Unicode's first plane take two escapes.
+    /// Decodes an escape such as `\u00e9`, and returns the character and the length of the escape.
+    /// Characters outside the Basic Multilingual Plane are written as surrogate pairs.
     fn unicode_escape(&self) -> Option<(char, usize)> {
         let unit = |offset: usize| {
             (0..4).try_fold(0, |unit, digit| {
