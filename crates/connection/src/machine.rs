@@ -235,7 +235,7 @@ impl<S> ConnectionMachine<S> {
 
     /// Like [`dismiss`](Self::dismiss), without waiting for answers or for the client. Only a
     /// blocking command that is taking data gets its reply, because the data would be lost.
-    pub fn eject(&mut self) {
+    pub fn close_abruptly(&mut self) {
         self.phase.close(Close::Abrupt);
     }
 
@@ -355,7 +355,7 @@ impl<S> ConnectionMachine<S> {
             && let Err(reason) = host.encode_messages(&self.waker)
         {
             host.on_disconnect(reason);
-            self.eject();
+            self.close_abruptly();
             // A blocking task must learn of it.
             self.waker.wake_by_ref();
         }

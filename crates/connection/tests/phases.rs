@@ -148,17 +148,17 @@ fn a_proxy_learns_of_a_dismissal_after_the_last_reply() {
     driver.run();
     assert_eq!(driver.read(), "");
     driver.answer(ONE);
-    driver.machine.eject();
+    driver.machine.close_abruptly();
     driver.run();
     assert_eq!(driver.read(), format!(":1\r\n{}", killed()));
 }
 
 #[test]
-fn an_ejection_waits_only_for_an_attempt_to_take_data() {
+fn an_abrupt_close_waits_only_for_an_attempt_to_take_data() {
     let (mut reader, mut worker) = (Driver::proxied(), Driver::proxied());
     for (driver, action) in [(&mut reader, get()), (&mut worker, pop())] {
         driver.request(action);
-        driver.machine.eject();
+        driver.machine.close_abruptly();
         driver.run();
     }
     assert_eq!((reader.end(), reader.read()), (Some(End::Abrupt), killed()));
@@ -168,7 +168,7 @@ fn an_ejection_waits_only_for_an_attempt_to_take_data() {
 }
 
 #[test]
-fn a_subscriber_that_has_missed_messages_is_ejected() {
+fn a_subscriber_that_has_missed_messages_is_disconnected() {
     let mut driver = Driver::proxied();
     driver.host.failure = Some("missed");
     driver.run();

@@ -86,7 +86,7 @@ pub trait Host {
     ///
     /// # Errors
     ///
-    /// The reason for ejecting the client: it reads too slowly, or has missed messages.
+    /// The reason for disconnecting the client: it reads too slowly, or has missed messages.
     fn encode_messages(&mut self, waker: &Waker) -> Result<(), &'static str>;
 
     /// The time at which the client has asked to learn of a successor, if it can move now.

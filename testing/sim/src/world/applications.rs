@@ -369,7 +369,7 @@ impl World {
             // As after `CLIENT KILL`, or a change of the client's permissions.
             Some(connection) if is_killed || moves => {
                 self.change_connection(connection, |open| match connection % 2 {
-                    0 => open.machine.eject(),
+                    0 => open.machine.close_abruptly(),
                     _ => open.machine.close(),
                 })
             }

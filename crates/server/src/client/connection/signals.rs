@@ -122,11 +122,11 @@ impl Connection<'_> {
                     self.host.service.statistics.evicted_clients.fetch_add(1, Ordering::Relaxed);
                     self.host.on_disconnect(&evicted.to_string());
                     self.input.buffer = Default::default();
-                    self.machine.eject();
+                    self.machine.close_abruptly();
                 }
                 Signal::Replaced if self.unauthenticated.is_some() => return Err(evicted()),
                 Signal::Replaced => {}
-                Signal::Killed => self.machine.eject(),
+                Signal::Killed => self.machine.close_abruptly(),
                 Signal::Stop => {
                     // The requests in the socket get a refusal, too.
                     self.read_arrived(reader).await?;
