@@ -33,7 +33,7 @@ pub const VERSION: u32 = 4;
 pub const ANONYMOUS: &str = "ANONYMOUS";
 
 /// Interval of [`Notice::Status`], while a server owes replies to a proxy's router.
-pub const STATUS_INTERVAL: Duration = Duration::from_millis(40);
+pub(crate) const STATUS_INTERVAL: Duration = Duration::from_millis(40);
 
 /// Maximum number of words that envelopes add to a request.
 pub const ENVELOPE_WORDS_MAX: usize = 10;
@@ -42,7 +42,7 @@ pub const ENVELOPE_WORDS_MAX: usize = 10;
 pub const POSITION_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The padding of a large heartbeat and of its reply. It fills a packet of any usual network.
-pub const PADDING: &[u8] = &[b'.'; 10_000];
+pub(crate) const PADDING: &[u8] = &[b'.'; 10_000];
 
 /// The bits of a direct client's `CLIENT ID` above these are the id of its server.
 pub const CLIENT_NUMBER_BITS: u32 = 40;
@@ -74,7 +74,7 @@ pub enum Control {
     Ping {
         /// The sender.
         proxy: Announcement,
-        /// Whether the request has padding. If so, [`PADDING`] is the reply's fourth element.
+        /// Whether the request has padding. If so, the padding is the reply's fourth element.
         is_padded: bool,
     },
     /// A request names a version that this server doesn't know.

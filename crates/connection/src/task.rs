@@ -156,7 +156,7 @@ impl<S> Task<S> {
     }
 
     /// Adds to the memory that counts for the task.
-    pub fn with_bytes(self, bytes: usize) -> Task<S> {
+    pub(crate) fn with_bytes(self, bytes: usize) -> Task<S> {
         Task { bytes: self.bytes + bytes, ..self }
     }
 

@@ -187,7 +187,7 @@ impl Relay {
 
     /// Whether the relay has refused a shard's requests so far, and goes on until
     /// [`on_input_idle`](Relay::on_input_idle).
-    pub fn is_refusing(&self) -> bool {
+    pub(crate) fn is_refusing(&self) -> bool {
         self.lanes.iter().any(|lane| lane.refusal.is_some())
             && self.client.buffers.from_client.is_empty()
             && self.client.inbox.is_empty()

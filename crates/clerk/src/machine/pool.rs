@@ -204,7 +204,7 @@ impl<T: Copy + PartialEq> Pool<T> {
     }
 
     /// Records that the server of a connection refuses the password.
-    pub fn on_password_refused(&mut self, connection: ConnectionId, error: String) {
+    pub(crate) fn on_password_refused(&mut self, connection: ConnectionId, error: String) {
         if let Some(at) = self.position(connection) {
             self.on_refusal(at, error);
             self.avoid(connection);
