@@ -13,7 +13,7 @@ pub mod core;
 
 pub mod peer;
 
-pub mod settings;
+mod settings;
 
 pub mod workers;
 
@@ -23,7 +23,7 @@ pub mod client;
 
 mod admin;
 
-pub mod server;
+mod server;
 
 pub use server::{Server, StartError};
 pub use settings::{ClusterSettings, GROUP, Settings, TlsFiles};

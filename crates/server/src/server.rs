@@ -133,7 +133,7 @@ impl Server {
         let peers =
             Peers::start(peer_listener, identity, initial_members, progress, runtime, sink, staged.clone());
         let peers = Arc::new(peers.map_err(StartError::new)?);
-        if recovered.begins_cluster() {
+        if recovered.bootstraps_cluster() {
             runtime.block_on(peers.check_rivals(&settings.contacts())).map_err(StartError::new)?;
         }
         peers.set_contacts(settings.contacts(), settings.shard);

@@ -62,7 +62,7 @@ impl ClusterSettings {
 
     /// An id that consists of the cluster's name and its initial members' ids. If the name were the
     /// whole id, two clusters with the same name and secret could mix after an operator's mistake.
-    pub fn unique_id(&self) -> String {
+    pub(crate) fn unique_id(&self) -> String {
         format!("{}/{}", self.name, self.initial_member_ids())
     }
 
@@ -142,7 +142,7 @@ pub struct Settings {
     pub election_ticks: u32,
     /// Memory for the state store's caches and unflushed records, in bytes.
     pub store_bytes: u64,
-    /// Whether the state store also gets the [spare memory](Settings::store_bytes_within).
+    /// Whether the state store also gets the spare memory.
     pub uses_spare_memory: bool,
     /// Memory for the program and its queues, in bytes. The large queues take shares of it.
     pub queue_bytes: u64,
@@ -244,7 +244,7 @@ impl Settings {
     }
 
     /// The server that the data directory must belong to.
-    pub fn owner(&self) -> Owner {
+    pub(crate) fn owner(&self) -> Owner {
         let ClusterSettings { name, initial_members, .. } = &self.cluster;
         Owner {
             node: self.node,

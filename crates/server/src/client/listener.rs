@@ -37,7 +37,7 @@ const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 /// The server can't listen for clients.
 #[derive(Debug, thiserror::Error)]
 pub enum BindError {
-    #[error("{listen} is in use by another build: stop it, or choose another --listen address")]
+    #[error("{listen} is in use by another program: stop it, or choose another --listen address")]
     Taken { listen: String, source: std::io::Error },
     #[error("--listen {listen} is not an address of this machine (host:port): {source}")]
     NotAnAddress { listen: String, source: std::io::Error },

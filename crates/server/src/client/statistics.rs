@@ -13,11 +13,11 @@ use crate::{core::CoreHandle, stats::command_counters::CommandTotals};
 
 const RATE_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Figures since the last reset. Other threads write the counters, so a reset can't set them to 0.
+/// Totals since the last reset. Other threads write the counters, so a reset can't set them to 0.
 /// Instead, a reset stores the counters' values, which are subtracted from all later values.
 #[derive(Debug, Default)]
 pub(crate) struct Statistics {
-    at_reset: Mutex<Figures>,
+    at_reset: Mutex<Totals>,
     rates: Mutex<Rates>,
     /// Connections that were closed because clients used too much memory, since the last reset.
     pub(crate) evicted_clients: AtomicU64,
@@ -33,7 +33,7 @@ pub(crate) struct Rates {
 
 /// Values of the counters at some time, or their growth since a reset.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct Figures {
+pub(crate) struct Totals {
     pub(crate) requests: CommandTotals,
     pub(crate) accepted: u64,
     pub(crate) refused: u64,
@@ -42,23 +42,23 @@ pub(crate) struct Figures {
 }
 
 impl Statistics {
-    /// Figures since the last reset, or since the start.
-    pub(crate) fn now(&self, core: &CoreHandle) -> Figures {
+    /// Totals since the last reset, or since the start.
+    pub(crate) fn now(&self, core: &CoreHandle) -> Totals {
         let at_reset = self.at_reset.lock();
-        let mut figures = Figures::since_start(core);
-        figures.requests.subtract(&at_reset.requests);
-        figures.accepted -= at_reset.accepted;
-        figures.refused -= at_reset.refused;
-        figures.expired_keys -= at_reset.expired_keys;
-        figures.lookups.hits -= at_reset.lookups.hits;
-        figures.lookups.misses -= at_reset.lookups.misses;
-        figures
+        let mut totals = Totals::since_start(core);
+        totals.requests.subtract(&at_reset.requests);
+        totals.accepted -= at_reset.accepted;
+        totals.refused -= at_reset.refused;
+        totals.expired_keys -= at_reset.expired_keys;
+        totals.lookups.hits -= at_reset.lookups.hits;
+        totals.lookups.misses -= at_reset.lookups.misses;
+        totals
     }
 
     /// `CONFIG RESETSTAT`
     pub(crate) fn reset(&self, core: &CoreHandle) {
         let mut at_reset = self.at_reset.lock();
-        *at_reset = Figures::since_start(core);
+        *at_reset = Totals::since_start(core);
         self.evicted_clients.store(0, Ordering::Relaxed);
     }
 
@@ -83,9 +83,9 @@ impl Statistics {
     }
 }
 
-impl Figures {
-    fn since_start(core: &CoreHandle) -> Figures {
-        Figures {
+impl Totals {
+    fn since_start(core: &CoreHandle) -> Totals {
+        Totals {
             requests: core.command_totals(),
             accepted: core.metrics().accepted.get(),
             refused: core.metrics().refused.get(),

@@ -20,7 +20,7 @@ use super::{
 };
 
 /// The end of an initial member's log before the first election.
-const FOUNDING_LOG_END: Index = Index(1);
+const BOOTSTRAP_LOG_END: Index = Index(1);
 
 /// A newcomer's knowledge about one of the other initial members.
 #[derive(Debug, PartialEq, Eq)]
@@ -37,7 +37,7 @@ pub(crate) enum Standing {
 /// Asks the server at `address`, which would be the initial member `node`, whether it has data.
 pub(crate) async fn ask_initial_member(node: NodeId, address: &str, identity: Identity) -> Standing {
     match Connection::open_to_advertised(address, identity, Purpose::Introduction).await {
-        Ok(Connection { peer, .. }) if peer.node == node && peer.log_end <= FOUNDING_LOG_END => {
+        Ok(Connection { peer, .. }) if peer.node == node && peer.log_end <= BOOTSTRAP_LOG_END => {
             Standing::Empty
         }
         Ok(_) | Err(ConnectionError::Handshake(_)) => Standing::Established,

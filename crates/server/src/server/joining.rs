@@ -65,7 +65,7 @@ impl Newcomer<'_> {
         let port = NewcomerPort::new(listener).map_err(StartError::new)?;
         let entered = async {
             match self.settings.as_initial_member(&self.addresses.peer) {
-                Some(initial_member) => Ok(self.join_or_found(initial_member, &port).await),
+                Some(initial_member) => Ok(self.join_or_bootstrap(initial_member, &port).await),
                 None => port.keep_silent_during(self.join_patiently()).await,
             }
         };
@@ -80,7 +80,7 @@ impl Newcomer<'_> {
         }
     }
 
-    async fn join_or_found(&self, initial_member: Settings, port: &NewcomerPort) -> Settings {
+    async fn join_or_bootstrap(&self, initial_member: Settings, port: &NewcomerPort) -> Settings {
         let identity = initial_member.identity(self.directory, self.addresses.clone());
         let throttle = LogThrottle::default();
         loop {

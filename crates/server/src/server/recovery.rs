@@ -79,7 +79,7 @@ impl Recovered {
 
     /// Whether `restore`, `recover` or `init` has written the directory, and no server has run on
     /// it.
-    pub(crate) fn begins_cluster(&self) -> bool {
+    pub(crate) fn bootstraps_cluster(&self) -> bool {
         let members: Vec<_> = self.machine.members().iter().collect();
         self.restored.entries.is_empty()
             && matches!(members[..], [(_, only)] if only.addresses.peer.is_empty())
@@ -102,9 +102,9 @@ fn restore_log(
     let applied = machine.applied();
     let restored = log.restore_end(group, applied.index, bytes_max).map_err(StartError::new)?;
     // A founding member starts with the state at entry 1, so its log begins after that entry.
-    let is_founding =
+    let is_bootstrapping =
         applied.index == Index(1) && restored.trimmed.0 == Index(0) && restored.entries.is_empty();
-    if !is_founding {
+    if !is_bootstrapping {
         restored.check_continues(group, applied.index).map_err(StartError::new)?;
     }
     if restored.entries_after((applied.index, applied.term)).is_some() {
@@ -112,7 +112,7 @@ fn restore_log(
     }
     let persist = Persist::continue_state(applied, restored.hard_state);
     log.write(&[(group, persist)]).map_err(StartError::new)?;
-    if !is_founding {
+    if !is_bootstrapping {
         tracing::info!(index = applied.index.0, "the log was behind the state and starts after it now");
     }
     log.restore(group).map_err(StartError::new)

@@ -45,14 +45,14 @@ impl MemoryCheck {
 impl Settings {
     /// The memory of each of `servers` servers that share this machine or container, in bytes.
     /// Together they get a quarter: the operating system needs the rest to cache their files. They
-    /// get less if their [peaks](Settings::peak_memory_bytes) wouldn't fit.
+    /// get less if their peaks wouldn't fit.
     pub fn memory_bytes_default(servers: u64) -> u64 {
         memory_bytes_within(usable_memory_bytes() / servers)
     }
 
     /// The most memory that the server can need, whatever its clients send, in bytes. This is the
     /// formula of `docs/operations/memory.md`. `limits` are those of the cluster.
-    pub fn peak_memory_bytes(&self, limits: &Limits) -> u64 {
+    pub(crate) fn peak_memory_bytes(&self, limits: &Limits) -> u64 {
         let memory_bytes = self.client_memory_bytes_max as u64 + self.queue_bytes + self.store_bytes;
         2 * memory_bytes + extra_memory_bytes(limits, self.snapshot_log_bytes.unwrap_or(LOG_BYTES_DEFAULT))
     }
@@ -62,7 +62,7 @@ impl Settings {
     /// The formula has a term for the log that a start reads, and one for the replies to writes.
     /// A server replays that log before it executes a write for a client, so the smaller of the two
     /// terms is spare.
-    pub fn store_bytes_within(&self, usable_bytes: u64) -> u64 {
+    pub(crate) fn store_bytes_within(&self, usable_bytes: u64) -> u64 {
         if !self.uses_spare_memory || usable_bytes < self.peak_memory_bytes(&Limits::DEFAULT) {
             return self.store_bytes;
         }

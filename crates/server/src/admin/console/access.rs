@@ -254,9 +254,9 @@ mod tests {
     #[test]
     fn other_machines_need_tls_unless_the_operator_allows_it() {
         let (local, remote) = (browser([127, 0, 0, 1]), browser([10, 0, 0, 9]));
-        let companions = [local, remote, Browser { has_tls: true, ..remote }];
+        let browsers = [local, remote, Browser { has_tls: true, ..remote }];
         let admitted =
-            |settings: Settings| companions.map(|browser| browser.check_transport(&settings, false).is_ok());
+            |settings: Settings| browsers.map(|browser| browser.check_transport(&settings, false).is_ok());
         assert_eq!(admitted(settings()), [true, false, true]);
         assert_eq!(admitted(Settings { insecure: true, ..settings() }), [true, false, true]);
         let allowing = Settings { admin_login_without_tls: true, ..settings() };

@@ -29,11 +29,11 @@ impl VoterSet {
     pub(crate) fn describe_missing(known: &[VoterSet]) -> Option<String> {
         let newest = known.iter().max_by_key(|server| server.applied)?;
         // The first election needs all initial members. Their first state counts as entry 1.
-        let is_founding = known.iter().all(|server| server.last <= 1);
+        let is_bootstrapping = known.iter().all(|server| server.last <= 1);
         let missing = |voters: &Vec<u64>| {
             let is_silent = |voter: &u64| known.iter().all(|server| server.node != *voter);
             let silent: Vec<u64> = voters.iter().copied().filter(is_silent).collect();
-            let dispensable = if is_founding { 0 } else { voters.len().saturating_sub(1) / 2 };
+            let dispensable = if is_bootstrapping { 0 } else { voters.len().saturating_sub(1) / 2 };
             match silent.len().saturating_sub(dispensable) {
                 0 => None,
                 needed if needed == silent.len() => Some(format!("server {}", list_ids(&silent))),
@@ -44,7 +44,7 @@ impl VoterSet {
         missing.dedup();
         let reason = match () {
             () if missing.is_empty() => return None,
-            () if is_founding => {
+            () if is_bootstrapping => {
                 "the others have no data, and a cluster begins only with all of its first members"
             }
             () if newest.voters[1].is_empty() => "an election needs a majority of the voters",

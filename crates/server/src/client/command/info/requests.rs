@@ -6,13 +6,12 @@ use pontoon_kv::Topic;
 
 use super::{Fields, field};
 use crate::{
-    client::{service::Service, statistics::Figures},
+    client::{service::Service, statistics::Totals},
     stats::command_counters::Calls,
 };
 
 pub(super) fn stats(service: &Service) -> Fields {
-    let Figures { requests, accepted, refused, expired_keys, lookups } =
-        service.statistics.now(&service.core);
+    let Totals { requests, accepted, refused, expired_keys, lookups } = service.statistics.now(&service.core);
     let (tracked, rates) = (service.core.trackers().counts(), service.statistics.rates());
     let kibibytes = |bytes: f64| format!("{:.2}", bytes / 1024.0);
     let names = |topic| service.core.subscribers().count_names(topic);
