@@ -1,10 +1,22 @@
-//! A Pontoon server: threads, sockets and files around the deterministic replica.
+//! The Pontoon server: the threads, sockets and files that drive the deterministic replica.
 //!
-//! Start reading at [`Server::start`](server::Server::start), which starts most threads.
+//! The replica (`pontoon_replica`) and the connection state machine (`pontoon_connection`) make the
+//! decisions but perform no I/O. This crate feeds them input and carries out their output. Start
+//! reading at [`Server::start`], which wires the modules together:
+//!
+//! - [`client`] serves Redis clients.
+//! - [`peer`] exchanges Raft messages and snapshots with the other members.
+//! - [`core`](crate::core) queues events for the replica and routes its answers back.
+//! - [`workers`] runs the core loop and the threads that do its disk I/O.
+//! - `admin` serves metrics, health checks and the web console over HTTP.
+//! - `diagnosis` turns the counters in `stats` into health reports and advice.
+//!
+//! Running a server takes only [`Settings`] and [`Server`]. The public modules exist so that
+//! integration tests can exercise one part at a time.
 
-#![warn(clippy::missing_errors_doc)]
+#![warn(missing_docs, clippy::missing_errors_doc)]
 
-// Each module uses only those above it. `tidy` checks that.
+// A module may depend only on the modules listed above it, which `tidy` enforces.
 mod net;
 
 mod stats;

@@ -1,4 +1,4 @@
-//! A server's life: open the directory, recover, run, stop.
+//! The server lifecycle: opening the data directory, recovery, serving and shutdown.
 
 mod joining;
 mod recovery;
@@ -56,7 +56,7 @@ const INBOX_LEN_MAX: usize = 16_384;
 /// commit without this server.
 const LOW_PER_LOG: u64 = 8;
 
-/// Time limit for each step of stopping: handing over leadership and answering requests,
+/// Timeout for each step of stopping: handing over leadership and answering requests,
 /// disconnecting clients, and closing files.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -221,7 +221,8 @@ impl Server {
         self.failed.clone()
     }
 
-    /// See [`Peers::refused`]. The process should then exit, and not start again.
+    /// Returns a channel that receives the reason if the cluster rejects this server's data
+    /// directory. The process should then exit and not be restarted. See [`Peers::refused`].
     pub fn refused(&self) -> Receiver<String> {
         self.peers.refused()
     }
@@ -232,6 +233,7 @@ impl Server {
         self.core.stop_requested()
     }
 
+    /// Returns the most recently published status, without waiting for the core loop.
     pub fn status(&self) -> Status {
         self.core.status()
     }
@@ -304,7 +306,7 @@ fn network_threads() -> NonZero<usize> {
     NonZero::new((cores / 2).clamp(1, 8)).expect("it is at least one")
 }
 
-/// Opens the port for other members. If the default port is in use, a server without other members
+/// Opens the peer port. If the default port is in use, a server without other members
 /// takes any free port, because no other server has to know the port yet.
 fn bind_peer_port(settings: &Settings) -> Result<TcpListener, StartError> {
     let address = &settings.peer_listen;

@@ -1,5 +1,5 @@
-//! Settings of a server: validated, and complete with defaults. (`cli` reads them from flags, files
-//! and the environment.)
+//! Validated server settings and their defaults. The `cli` crate builds them from flags, the
+//! configuration file and the environment.
 
 mod memory;
 
@@ -19,7 +19,7 @@ use pontoon_wire::handshake::{Build, Identity, Place};
 pub(crate) use self::memory::MemoryCheck;
 use crate::peer::Assignment;
 
-/// The only Raft group so far. Messages between members and records of the log name their group.
+/// The id of the server's only Raft group, which tags peer messages and log records.
 pub const GROUP: GroupId = GroupId(1);
 
 /// Default size limit of the log, in bytes.
@@ -30,28 +30,29 @@ pub(crate) const LOG_BYTES_DEFAULT: u64 = 128 << 20;
 pub struct ClusterSettings {
     /// The cluster's name. Servers of different clusters refuse each other.
     pub name: String,
-    /// The first members of the cluster, each with the address (`host:port`) at which the others
-    /// reach it. The address is empty if it's unknown. Members that joined later are only in the
-    /// replicated state.
+    /// The members that bootstrapped the cluster, each with its peer address (`host:port`, or empty
+    /// if unknown). Members that joined later are recorded only in the replicated state.
     pub initial_members: BTreeMap<NodeId, String>,
-    /// The first settings of a new cluster. The settings in force are in the replicated state.
+    /// Cluster settings to bootstrap with. After that, the values in the replicated state apply.
     pub limits: Limits,
-    /// Settings in `limits` that the operator has given. The server warns if the cluster's differ.
+    /// The `limits` that the operator set explicitly. The server warns if the cluster's values
+    /// differ.
     pub given_limits: Vec<Setting>,
     /// Shared secret that members use to authenticate each other. May be empty if all members are
     /// on loopback.
     pub secret: String,
-    /// Other secrets that are also valid, while an operator replaces the secret.
+    /// Additional secrets that are accepted during secret rotation.
     pub other_secrets: Vec<String>,
 }
 
-/// PEM files with the server's certificate.
+/// Paths of the PEM files for client TLS.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct TlsFiles {
     /// The certificate chain: the server's certificate, then the intermediate certificates.
     pub certificate: PathBuf,
+    /// The private key for the server's certificate.
     pub key: PathBuf,
-    /// Certificates of the authorities that sign clients' certificates. `None`: clients need none.
+    /// CA certificates for verifying clients (mTLS). With `None`, clients need no certificate.
     pub client_authorities: Option<PathBuf>,
 }
 
@@ -87,21 +88,22 @@ impl ClusterSettings {
 pub struct Settings {
     /// The server's id. A server that joins a cluster gets its id from the members.
     pub node: NodeId,
+    /// The cluster's identity, secrets and bootstrap settings.
     pub cluster: ClusterSettings,
     /// Peer addresses of members of an existing cluster. If this server's data directory is new,
     /// the server asks one of these members to add it to the cluster.
     pub join: Vec<String>,
     /// Whether `join` lists all servers, including this one, by the addresses that they advertise.
     pub join_lists_all: bool,
-    /// Whether the servers of such a list begin a cluster together if none of them has data.
+    /// Whether to bootstrap a cluster if `join` lists all servers and none of them has data.
     pub may_found: bool,
-    /// The shard that a new server joins. `None`: that of the member that it asks.
+    /// The shard for a new server to join. `None` means the shard of the member it contacts.
     pub shard: Option<ShardId>,
     /// Whether a new server waits for a split, unless its `shard` exists already.
     pub for_split: bool,
     /// The data directory. It's created if it doesn't exist.
     pub data: PathBuf,
-    /// Address for clients, `host:port`.
+    /// Client address, `host:port`.
     pub listen: String,
     /// Address for other members, `host:port`. If the default port is taken, a server without other
     /// members uses any free port.
@@ -116,7 +118,7 @@ pub struct Settings {
     pub advertise: Option<String>,
     /// The server's certificate, if clients can use TLS.
     pub tls: Option<TlsFiles>,
-    /// Password of the user `default`, until the cluster has stored a password for this user.
+    /// Password of the `default` user, until the cluster has stored a password for this user.
     pub password: Option<String>,
     /// Whether `password` replaces the one that the cluster has stored.
     pub resets_default_user: bool,
@@ -142,9 +144,10 @@ pub struct Settings {
     pub election_ticks: u32,
     /// Memory for the state store's caches and unflushed records, in bytes.
     pub store_bytes: u64,
-    /// Whether the state store also gets the spare memory.
+    /// Whether the state store may also use memory that the peak formula reserves but can't need,
+    /// because log replay and replies to writes never peak at the same time.
     pub uses_spare_memory: bool,
-    /// Memory for the program and its queues, in bytes. The large queues take shares of it.
+    /// Memory for the process itself and its queues, in bytes. Each large queue gets a fraction.
     pub queue_bytes: u64,
     /// Whether the memory has its default size, which grows with the limit of the container.
     pub has_default_memory: bool,
@@ -156,9 +159,9 @@ pub struct Settings {
     pub moves_clients: bool,
     /// Free space below which a disk is nearly full, in bytes. `None`: eight times the log's limit.
     pub disk_reserve_bytes: Option<u64>,
-    /// This program, as it introduces itself to other members.
+    /// This binary's version and supported feature levels, as announced to other members.
     pub build: Build,
-    /// Simulated fault: the log's disk hangs while this file exists.
+    /// Simulated fault: the log disk hangs while this file exists.
     pub fault_hang_file: Option<PathBuf>,
     /// Simulated fault: each write of the log takes this much longer.
     pub fault_fsync_delay: Duration,
@@ -166,8 +169,8 @@ pub struct Settings {
 
 impl Settings {
     pub(crate) const PEER_LISTEN_DEFAULT: &str = "127.0.0.1:8001";
-    /// With less memory, the shares of the clients and of the queues would be too small for the
-    /// large writes in flight.
+    /// The smallest supported memory budget. Below this, the client and queue shares couldn't hold
+    /// the large writes in flight.
     pub const MEMORY_BYTES_MIN: u64 = 256 << 20;
 
     /// Default settings, for a cluster of one.
@@ -225,8 +228,8 @@ impl Settings {
         Settings { has_default_memory: false, uses_spare_memory: false, ..self.divide_memory(bytes) }
     }
 
-    /// Divides the server's memory. Clients get a quarter, up to 1 GiB. As much is left for the
-    /// program and its queues, and the state store gets the rest.
+    /// Divides the memory budget. Clients get a quarter, up to 1 GiB, the process and its queues
+    /// get the same amount, and the state store gets the rest.
     fn divide_memory(self, bytes: u64) -> Settings {
         let share = (bytes / 4).min(1 << 30);
         Settings {
@@ -253,12 +256,12 @@ impl Settings {
         }
     }
 
-    /// Takes the server's id and its cluster from the data directory. Returns false if the
+    /// Loads the server id and cluster identity from the data directory. Returns false if the
     /// directory is new.
     ///
     /// # Errors
     ///
-    /// Like [`DataDirectory::owner_of`].
+    /// Fails if the directory's owner can't be determined. See [`DataDirectory::owner_of`].
     pub fn adopt_directory(&mut self) -> Result<bool, DirectoryError> {
         let Some(Owner { node, initial_members, cluster }) = DataDirectory::owner_of(&self.data)? else {
             return Ok(false);
@@ -270,9 +273,9 @@ impl Settings {
         Ok(true)
     }
 
-    /// The settings with which the server at the peer address `own` would begin a cluster with the
-    /// others in `join`. An initial member's id is its place in that list. `None`: the server only
-    /// joins.
+    /// The settings for bootstrapping a cluster with the peers in `join`, where `own` is this
+    /// server's peer address. A member's id is its position in the list. Returns `None` if this
+    /// server isn't an initial member.
     pub(crate) fn as_initial_member(&self, own: &str) -> Option<Settings> {
         let initial_members: BTreeMap<_, _> = (1..).map(NodeId).zip(self.join.iter().cloned()).collect();
         let (&node, _) =

@@ -1,8 +1,8 @@
-//! The console: a web page that shows the cluster, and changes nothing.
+//! The web console: a read-only view of the cluster.
 //!
-//! The page is in `console/assets`, and needs no build step. It gets its figures as JSON:
+//! The frontend in `console/assets` needs no build step, and fetches its data from a JSON API:
 //!
-//! | request | reply | right |
+//! | request | reply | permission |
 //! | --- | --- | --- |
 //! | `POST /api/login`, `POST /api/logout` | a cookie | |
 //! | `GET /api/session` | the user and the cluster's name | |
@@ -11,8 +11,8 @@
 //! | `GET /api/cluster` | settings, users, an import | one for each part |
 //! | `POST /api/keys`, `POST /api/key` | a page of keys, or of a value | those of the commands |
 //!
-//! Keys travel in the body of a request, so that they appear in no log of a proxy. An error is
-//! `{"error": sentence}`. `access` decides who may ask.
+//! Keys are sent in the request body to keep them out of HTTP access logs. An error is
+//! `{"error": sentence}`. `access` handles authentication.
 
 mod access;
 mod cluster;
@@ -38,7 +38,7 @@ use crate::client::{Service, check_permissions};
 
 /// Maximum length of a request's body. An escaped key takes up to five times its length.
 const BODY_BYTES_MAX: usize = 512 << 10;
-/// Maximum wait for the other requests of the key browser.
+/// How long a key browser request may wait for earlier ones to finish.
 const TURN_TIMEOUT: Duration = Duration::from_secs(3);
 
 const SCRIPT: &str = "text/javascript; charset=utf-8";
@@ -74,12 +74,12 @@ const HEADERS: [(&str, &str); 6] = [
 #[derive(Default)]
 pub(super) struct Console {
     pub(super) sessions: Sessions,
-    /// The key browser answers one request at a time, because no limit on the memory of clients
-    /// covers its reads.
+    /// Serializes key browser requests, because their reads don't count toward the client memory
+    /// limit.
     turn: Mutex<()>,
 }
 
-/// A request that isn't answered, with a sentence for the user.
+/// An HTTP error status, with a message for the user.
 #[derive(Debug, PartialEq, Eq)]
 struct Refusal(StatusCode, String);
 
@@ -132,7 +132,8 @@ async fn route(
         return Err(starting());
     }
     browser.check_connection(service)?;
-    // A page of another origin can't send this type without a permission, which it never gets.
+    // Prevents CSRF: a cross-origin request with this content type needs a CORS preflight, which
+    // this server never approves.
     let is_json = head.headers.get(CONTENT_TYPE).is_some_and(|media_type| media_type == "application/json");
     let is_post = head.method == Method::POST && is_json;
     let user = || sessions.user(&head.headers, browser, service);
@@ -160,7 +161,7 @@ async fn route(
             let browser = keys::Browser::new(&service.core, &before, parse(body).await?)?;
             let _turn = timeout(TURN_TIMEOUT, turn.lock()).await.map_err(|_| keys::busy())?;
             let page = if path == "/api/keys" { browser.list().await } else { browser.value().await }?;
-            // After a read, this server knows all changes of the users that were made before it.
+            // The read has brought this server up to date with all earlier ACL changes.
             if user()? != before {
                 return Err(Refusal::forbidden("Your permissions have just changed. Try again."));
             }
@@ -171,7 +172,7 @@ async fn route(
     Ok(json_response(&reply))
 }
 
-/// Refuses a user who may not run this command of the server.
+/// Checks that the user is allowed to run a server command.
 fn require(user: &User, words: &[&'static str]) -> Result<(), Refusal> {
     let missing =
         |_| Refusal::forbidden(format!("To see this, your user needs the permission +{}.", words.join("|")));

@@ -1,4 +1,4 @@
-//! Health checks, for load balancers and for people who are about to stop a server.
+//! HTTP health checks: liveness, readiness and cluster health.
 
 use std::time::Duration;
 
@@ -13,11 +13,11 @@ use crate::{client::Service, core::CoreHandle};
 
 /// If the core loop is overdue by more than this, the server counts as stuck.
 const CORE_DELAY_MAX: Duration = Duration::from_secs(10);
-/// Time limit for the read that tests whether a server is ready.
+/// Timeout for the read that tests whether a server is ready.
 const READ_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Checks that the core loop runs. The check fails only if a restart could help, so a full disk or
-/// a missing majority isn't a failure.
+/// Checks that the core loop is running. Liveness fails only if a restart could help, so a full
+/// disk or a lost quorum doesn't count.
 pub(super) fn livez(core: &CoreHandle) -> Page {
     match core.status().core_delay() {
         Some(delay) if delay > CORE_DELAY_MAX => {
@@ -28,8 +28,8 @@ pub(super) fn livez(core: &CoreHandle) -> Page {
     }
 }
 
-/// Reports whether clients should use this server. Tests that with a read, which succeeds only if a
-/// leader has a majority, and this server has applied all committed entries.
+/// Reports whether clients should use this server. The check is a linearizable read, which succeeds
+/// only if the leader has a quorum and this server has applied all committed entries.
 pub(super) async fn readyz(service: &Service) -> Page {
     if service.core.status().is_draining {
         return unavailable("this server is stopping");

@@ -1,4 +1,5 @@
-//! The page `/metrics`. `docs/operations/monitor.md` says which of the figures to watch.
+//! The Prometheus endpoint, `/metrics`. `docs/operations/monitor.md` explains which metrics to
+//! watch.
 
 use std::time::{SystemTime, UNIX_EPOCH};
 
@@ -126,7 +127,7 @@ fn add_cluster(exposition: &mut Exposition, service: &Service, status: &ServerSt
     );
 }
 
-/// Adds the leader's verdict. The alerts treat its absence as bad news.
+/// Adds the health metrics, which only the leader reports. An alert fires if they're missing.
 fn add_health(exposition: &mut Exposition, service: &Service, status: &ServerStatus) {
     let health = health::of_leader(&service.core);
     let health = health.as_ref();
@@ -190,7 +191,7 @@ fn add_health(exposition: &mut Exposition, service: &Service, status: &ServerSta
     );
 }
 
-/// `slots` is `None` if the cluster has only this shard.
+/// Adds the sharding metrics. `slots` is `None` in an unsharded cluster.
 fn add_shard(exposition: &mut Exposition, status: &ServerStatus, slots: Option<SlotRange>) {
     exposition.gauges(
         "pontoon_shard_slots",

@@ -1,7 +1,8 @@
-//! The admin port: the console, all metrics, for Prometheus, and health checks, over HTTP.
+//! The admin port: an HTTP server for the console, Prometheus metrics and health checks.
 //!
-//! The admin port has its own thread, which never waits for a disk. So it answers even if the rest
-//! of the server hangs. It changes nothing. Only the console shows data, and needs a login.
+//! The port has a dedicated thread that never blocks on disk I/O, so it responds even if the rest
+//! of the server is stuck. All endpoints are read-only. Only the console exposes data, so only the
+//! console requires a login.
 
 mod console;
 mod health;
@@ -41,7 +42,7 @@ use crate::{client::Service, core::CoreHandle, net::tls::is_offered};
 
 /// Maximum number of open connections. Beyond that, each new connection replaces the oldest one.
 const CONNECTIONS_MAX: usize = 32;
-/// Time limit for a connection, which carries only one request.
+/// Timeout for a connection, which carries only one request.
 const CONNECTION_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum length of a request's header.
 const HEADER_BYTES_MAX: usize = 16 << 10;
@@ -62,7 +63,7 @@ pub(crate) struct AdminPort {
     thread: JoinHandle<()>,
 }
 
-/// Creates the pages of the admin port.
+/// State shared by the admin port's request handlers.
 struct Pages {
     core: CoreHandle,
     /// Set after the server has recovered its data. Until then, most pages aren't available.

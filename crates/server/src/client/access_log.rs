@@ -19,7 +19,7 @@ use crate::net::log_throttle::LogThrottle;
 
 /// Maximum length of a recorded key or name, in bytes. Longer ones are truncated.
 const OBJECT_BYTES_MAX: usize = 256;
-/// Equal refusals share an entry if no more than this time passes between them.
+/// Identical refusals are merged into one entry if they occur within this time of each other.
 const GROUPING_TIME: Duration = Duration::from_secs(60);
 
 #[derive(Default)]

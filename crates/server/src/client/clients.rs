@@ -1,4 +1,4 @@
-//! Connected clients of this server, for `CLIENT LIST` and `CLIENT KILL`.
+//! The registry of connected clients, for `CLIENT LIST` and `CLIENT KILL`.
 
 use std::{
     collections::BTreeMap,
@@ -24,7 +24,8 @@ use tokio::{
 
 use super::moving::Endpoint;
 
-/// A proxy is listed for this long after a heartbeat. The connection of a dead machine stays open.
+/// How long a proxy stays listed after its last heartbeat. An open connection isn't enough, because
+/// a dead machine never closes it.
 const ANNOUNCEMENT_TTL: Duration = Duration::from_secs(10);
 
 #[derive(Debug, Default)]
@@ -141,7 +142,8 @@ impl Clients {
         self.by_number.lock().len()
     }
 
-    /// Finds a client by its id, unless several links claim that: any of them could be a forgery.
+    /// Finds a client by id. Returns `None` if several proxy links claim the id, because any of
+    /// them could be forged.
     pub(crate) fn get(&self, id: u64) -> Option<Arc<ClientInfo>> {
         let clients = self.by_number.lock();
         let mut found = clients.values().filter(|client| client.id() == id);
@@ -309,7 +311,8 @@ impl Registration {
 impl Drop for Registration {
     fn drop(&mut self) {
         self.client.redirected.close();
-        // A killed client no longer has an entry, and a new client may have got the same number.
+        // A killed client no longer has an entry, and a new client may have received the same
+        // number.
         let mut clients = self.clients.by_number.lock();
         if clients.get(&self.client.number).is_some_and(|listed| Arc::ptr_eq(listed, &self.client)) {
             clients.remove(&self.client.number);

@@ -135,9 +135,9 @@ struct Connection<'a> {
     unauthenticated: Option<Unauthenticated>,
     input: Input,
     memory: Share<'a>,
-    /// The part of the unsent replies that counts as large replies of the core.
+    /// The unsent reply bytes that count toward the limit for large replies.
     large_reply_bytes: usize,
-    /// Counts the latest replies until `memory` does.
+    /// Accounts for newly arrived replies until `memory` includes them.
     in_transit: Vec<Arc<InTransit>>,
     time_slice: TimeSlice,
     /// Number of the oldest request in the pipeline, and the time since which it's the oldest.
@@ -253,7 +253,7 @@ impl<'a> Connection<'a> {
                 () = self.time_slice.pause_unless(next == Next::Turn) => {}
             }
         };
-        // The end has a wait of its own for `CLIENT KILL`, which wakes only one.
+        // Shutdown waits for `CLIENT KILL` itself, and a kill wakes only one waiter.
         drop(signals);
         match end {
             End::Orderly => self.shut_down(reader, writer, stop).await,
@@ -261,7 +261,7 @@ impl<'a> Connection<'a> {
         }
     }
 
-    /// Whether the connection reads although the machine takes no request.
+    /// Whether to keep reading from the socket while the state machine isn't accepting requests.
     fn may_read_ahead(&self) -> bool {
         match &self.machine {
             _ if self.input.has_ended => false,

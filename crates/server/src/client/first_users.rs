@@ -1,5 +1,5 @@
-//! Users and settings at the start of a server: sets the first password, reports flags that no
-//! longer count, and decides when clients may connect.
+//! Startup tasks: sets the initial password, warns about ignored flags, and decides when to start
+//! accepting clients.
 
 use std::{net::SocketAddr, sync::Arc, time::Duration};
 
@@ -18,7 +18,7 @@ use super::Service;
 use crate::{ClusterSettings, Settings, core::CoreHandle};
 
 const RETRY_PAUSE: Duration = Duration::from_millis(100);
-/// If this server can't reach a majority, clients can connect anyway after this time.
+/// If this server can't reach a quorum, clients can connect anyway after this time.
 const CATCH_UP_TIME: Duration = Duration::from_secs(5);
 
 #[derive(Debug, thiserror::Error)]
@@ -41,7 +41,7 @@ pub(crate) fn check(settings: &Settings, listen: SocketAddr, users: &Users) -> R
 /// Waits until clients may connect. Returns false if they must not.
 ///
 /// A server that has just started may have missed changes of the users, such as the first password.
-/// So it catches up before clients connect. Without a majority, it can't catch up, but can't serve
+/// So it catches up before clients connect. Without a quorum, it can't catch up, but can't serve
 /// data either. So after some time, clients may connect anyway, for example for `INFO`. But a new
 /// member, or a server whose data anyone could read, accepts no clients until it has caught up.
 pub(crate) async fn ready_for_clients(
@@ -76,9 +76,9 @@ pub(crate) async fn ready_for_clients(
     checked.is_ok()
 }
 
-/// Returns once this server has applied the entry that made it wait for a split, and so has the
-/// users of that moment. In a busy shard, it may catch up only after the split has begun, which
-/// waits for logins here.
+/// Waits until this server has applied the entry that added it for a split, and therefore knows the
+/// users as of that entry. Waiting to catch up fully could deadlock: in a busy shard that may
+/// happen only after the split starts, and the split waits for logins on this server.
 async fn has_joined_for_split(Service { core, settings, .. }: &Service) {
     while core.members().get(settings.node).is_none_or(|own| own.for_split.is_none()) {
         sleep(Duration::from_millis(200)).await;
@@ -92,7 +92,7 @@ async fn catch_up(core: &CoreHandle) {
     }
 }
 
-/// Gives the user `default` the password from the settings, unless the cluster already has a record
+/// Gives the `default` user the password from the settings, unless the cluster already has a record
 /// of this user. With `--reset-default-user`, the user gets this password in any case, and all
 /// permissions.
 pub(crate) async fn set_first_password(service: Arc<Service>) {
@@ -135,7 +135,7 @@ pub(crate) async fn set_first_password(service: Arc<Service>) {
     }
 }
 
-/// Warns of each flag that differs from the cluster's setting. Flags count only for a new cluster.
+/// Warns about flags that differ from the cluster settings, because they apply only at bootstrap.
 pub(crate) async fn report_ignored_flags(cluster: ClusterSettings, core: CoreHandle) {
     if cluster.given_limits.is_empty() {
         return;

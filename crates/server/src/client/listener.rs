@@ -1,4 +1,4 @@
-//! The port that clients connect to.
+//! The client port: accepts connections and enforces the connection limit.
 
 mod port;
 
@@ -37,13 +37,31 @@ const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 /// The server can't listen for clients.
 #[derive(Debug, thiserror::Error)]
 pub enum BindError {
+    /// Another process is listening on the address.
     #[error("{listen} is in use by another program: stop it, or choose another --listen address")]
-    Taken { listen: String, source: std::io::Error },
+    Taken {
+        /// The configured address, `host:port`.
+        listen: String,
+        /// The underlying I/O error.
+        source: std::io::Error,
+    },
+    /// The address is malformed, can't be resolved, or doesn't belong to this machine.
     #[error("--listen {listen} is not an address of this machine (host:port): {source}")]
-    NotAnAddress { listen: String, source: std::io::Error },
+    NotAnAddress {
+        /// The configured address, `host:port`.
+        listen: String,
+        /// The underlying I/O error.
+        source: std::io::Error,
+    },
     /// Any other error, such as a port that needs privileges.
     #[error("cannot listen on {listen}: {source}; choose another --listen address")]
-    Refused { listen: String, source: std::io::Error },
+    Refused {
+        /// The configured address, `host:port`.
+        listen: String,
+        /// The underlying I/O error.
+        source: std::io::Error,
+    },
+    /// The TLS files can't be loaded.
     #[error("{0}")]
     Tls(#[from] TlsError),
 }
@@ -83,6 +101,7 @@ impl Listener {
         })
     }
 
+    /// The bound address, which includes the actual port if port 0 was requested.
     pub fn address(&self) -> SocketAddr {
         self.port.address
     }
@@ -180,7 +199,7 @@ impl Connections {
     }
 }
 
-/// A connection or a stream that has a place on the port.
+/// A connection or stream that was admitted under the connection limit.
 pub(crate) struct Admitted {
     pub(super) place: Arc<()>,
     pub(super) client: Registration,
@@ -188,8 +207,8 @@ pub(crate) struct Admitted {
     pub(super) core: ClientHandle,
 }
 
-/// Registers a new client, unless the port is full of authenticated ones. A stream names the thread
-/// of its transport.
+/// Registers a new client, unless authenticated clients already fill the connection limit. For a
+/// multiplexed stream, `thread` is its transport's thread.
 pub(super) fn admit(
     service: &Service,
     (address, local_address): (SocketAddr, SocketAddr),

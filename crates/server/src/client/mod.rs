@@ -1,4 +1,4 @@
-//! Redis clients: their connections, their commands, their replies.
+//! Serves Redis clients: accepts connections, interprets commands and writes replies.
 //!
 //! ```text
 //!  socket ─► Input ──► command ─► ConnectionMachine ─► ClientHandle::submit ───► core
@@ -7,13 +7,13 @@
 //!
 //! - [`Listener`] accepts connections. Each connection is a task on one of the [network
 //!   threads](crate::core::reactor).
-//! - `connection` is the loop of a connection, with its buffers. Start reading there.
+//! - `connection` is the per-connection I/O loop. Start reading there.
 //!   [`pontoon_connection`] makes its decisions.
 //! - `command` has the table of commands. It answers those about the connection and the server, and
 //!   turns the others into commands for the core.
 //! - `state` is the state of one connection, and `service` the state that all of them share.
 //! - `clients` lists all connections, for `CLIENT LIST`.
-//! - `moving` sends clients to another server before a planned stop.
+//! - `moving` sends clients to another server before a planned shutdown.
 //! - `access_log` records refused logins and requests, for `ACL LOG`.
 //! - `permissions` says which keys a user may see.
 

@@ -22,7 +22,7 @@ use crate::diagnosis::slow_log::{REDACTED, secrets};
 /// disconnected.
 pub(crate) const MONITOR_BYTES_MAX: usize = 32 << 20;
 
-/// An argument is cut after this many bytes. Quoting takes the time of another client's thread.
+/// Arguments are truncated to this length, because quoting runs on the monitored client's thread.
 const WORD_BYTES_MAX: usize = 64 << 10;
 
 /// The clients of a server that have sent `MONITOR`.
@@ -33,7 +33,7 @@ pub(crate) struct Monitors {
     exist: AtomicBool,
 }
 
-/// The lines that a monitor's connection hasn't taken.
+/// Output waiting to be sent to one monitor.
 #[derive(Default)]
 struct Feed {
     /// Encoded as status replies, which are the same in RESP2 and RESP3.

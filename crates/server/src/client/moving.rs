@@ -22,8 +22,8 @@ use tokio::time::{Instant, sleep};
 use super::service::Service;
 use crate::core::Successor;
 
-/// The server waits at most this long until the clients have left. An idle client of redis-py
-/// never does: it reads the push before its next request.
+/// How long to wait for clients to leave. An idle redis-py client never does, because it reads the
+/// push only before its next request.
 const MOVE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Time between two checks whether the clients have left.
 const CHECK_PERIOD: Duration = Duration::from_millis(20);
@@ -33,8 +33,8 @@ const HANDOVER_TIMEOUT: Duration = Duration::from_secs(2);
 /// Time for which the server answers with `-MOVED`.
 const REDIRECT_TIME: Duration = Duration::from_secs(1);
 
-/// The time in a push with an address. redis-py uses that address for new connections only so long,
-/// so the time includes a restart of this server.
+/// The TTL of a `MOVING` push that includes an address. redis-py uses the address for new
+/// connections only until the TTL expires, so it must cover a restart of this server.
 const SECONDS_WITH_ADDRESS: i64 = 15;
 
 /// The kind of address that a client wants in a push (`moving-endpoint-type`).
@@ -44,7 +44,7 @@ pub(crate) enum Endpoint {
     Any,
     /// A name, because the client checks the server's certificate.
     Name,
-    /// No address: the client connects to its own again, after half of the time in the push.
+    /// No address: the client reconnects to its configured address after half of the push's TTL.
     None,
 }
 
@@ -64,8 +64,8 @@ impl Endpoint {
     }
 }
 
-/// Names another server to the clients that have asked for it, and waits until they have left.
-/// Returns at once if there's no such client, or no other server is ready.
+/// Sends `MOVING` to the clients that opted in, and waits for them to leave. Returns immediately if
+/// there are none, or if no other server is ready.
 pub(crate) async fn move_clients(service: Arc<Service>) {
     let endpoints = || service.clients.list().into_iter().filter_map(|client| client.endpoint());
     if endpoints().next().is_none() {

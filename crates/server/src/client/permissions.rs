@@ -1,4 +1,4 @@
-//! A user's right to see the names of keys.
+//! Decides which key names and arguments a user may see.
 //!
 //! Redis's `SCAN` and `SLOWLOG` show the keys of all users. The console and `PONTOON SLOW` show
 //! only keys that the user may read.
@@ -17,8 +17,8 @@ pub(crate) fn readable_patterns(user: &User) -> Vec<Bytes> {
     user.key_rules().filter_map(readable).collect()
 }
 
-/// Whether the user may see the arguments of other clients' requests. They contain values, so the
-/// right to all keys isn't enough: it may come without any command that reads them.
+/// Whether the user may see the arguments of other clients' requests. Arguments contain values, so
+/// access to all keys isn't enough: the user might not be allowed any command that reads them.
 pub(crate) fn may_see_arguments(user: &User) -> bool {
     let slow_log = ["slowlog", "get"].map(Bytes::from);
     readable_patterns(user).iter().any(|pattern| pattern == "*") && check_permissions(user, &slow_log).is_ok()

@@ -42,11 +42,11 @@ use crate::{
 /// Default of `tracking-table-max-keys`, as in Redis.
 pub(crate) const TRACKED_KEYS_DEFAULT: i64 = 1_000_000;
 
-/// The parts of a server that its client connections use.
+/// Server state shared by all client connections.
 pub struct Service {
     pub(crate) settings: Settings,
     pub(crate) core: CoreHandle,
-    /// The way to other shards. Only a service without a server lacks it.
+    /// Connections to other servers, used to reach other shards. Unset only in tests.
     pub(crate) peers: OnceLock<Arc<Peers>>,
     /// Results of `DEBUG DIGEST`.
     pub(crate) digests: Arc<OnDemand<String>>,
@@ -64,9 +64,9 @@ pub struct Service {
     /// Settings that clients may change (`CONFIG SET`).
     pub(crate) adjustable: Adjustable,
     pub(crate) admission: Admission,
-    /// Counts, by its clones, the direct clients that have closed with requests in flight.
+    /// Reference count of the direct clients that disconnected with requests in flight.
     pub(crate) abandoned: Arc<()>,
-    /// Each open connection or stream has a clone.
+    /// Reference count of the open connections and streams.
     pub(crate) places: Arc<()>,
     pub(crate) access_log: AccessLog,
     /// Connections that haven't authenticated yet, by a certificate or a password.
@@ -81,6 +81,8 @@ pub struct Service {
 }
 
 impl Service {
+    /// Creates the shared state for the connections of `listener`. `digests` serves `DEBUG DIGEST`,
+    /// `pin_view` serves backups, and `keyspaces` serves `INFO keyspace`.
     pub fn new(
         settings: Settings,
         core: CoreHandle,
@@ -150,8 +152,8 @@ impl Service {
         self.topology().address_of(slot).unwrap_or_default().to_string()
     }
 
-    /// The id by which clients recognize the cluster. A client checks a server once for each
-    /// connection, so a server that is going to change its shard has none.
+    /// The cluster id that clients verify. They check it only once per connection, so a server that
+    /// is about to move to a new shard reports `None`.
     pub(crate) fn cluster_id(&self) -> Option<ClusterId> {
         let members = self.core.members();
         let waits = members.get(self.settings.node).is_some_and(|own| own.for_split.is_some());
@@ -168,7 +170,7 @@ impl Service {
         self.core.members().metadata.is_rejoining
     }
 
-    /// Lets shard 0 execute a change of users, functions or settings.
+    /// Forwards a cluster metadata change to shard 0.
     pub(crate) async fn forward(&self, request: Request) -> Answer {
         match self.peers.get() {
             _ if self.is_rejoining() => Answer::NotExecuted(NotExecuted::Rejoining),
@@ -178,7 +180,7 @@ impl Service {
     }
 
     /// The users, as of the entries that this server has applied. Until the cluster has stored a
-    /// password for the user `default`, the password in this server's settings is valid.
+    /// password for the `default` user, the password in this server's settings is valid.
     pub(crate) fn users(&self) -> Arc<Users> {
         let users = self.core.users().borrow().clone();
         match &self.settings.password {
@@ -192,7 +194,7 @@ impl Service {
         self.clients.proxies()
     }
 
-    /// The figures by which proxies choose their servers.
+    /// The status that proxies use to choose a server.
     pub(crate) fn status_for_proxies(&self) -> Status {
         let status = self.core.status();
         let is_leaving = self
@@ -218,7 +220,7 @@ impl Service {
         }
     }
 
-    /// The figures of the client port, for a sample.
+    /// Client port statistics for the sampler.
     pub(crate) fn client_port(&self) -> ClientPort {
         ClientPort {
             uptime: self.started.elapsed(),
@@ -228,8 +230,8 @@ impl Service {
         }
     }
 
-    /// Asks all members for their slow requests. Only a user who may read all keys gets the
-    /// arguments: the slow log cuts long words, so nobody can tell whose keys they were.
+    /// Collects the slow requests of all members. Arguments are shown only to users who may read
+    /// all keys, because truncated keys can't be checked against ACL patterns.
     pub(crate) async fn slow_requests(&self, user: &User) -> SlowReport {
         let mut report = self.diagnostics.slow_requests(self.own_slow_requests()).await;
         if !permissions::may_see_arguments(user) {
@@ -249,7 +251,7 @@ impl Service {
         )
     }
 
-    /// Answers the questions of other members, as long as the server runs.
+    /// Answers the questions of other members, until the server stops.
     pub(super) async fn answer_members(&self) {
         let answer = |words: &[_]| {
             let figures = self.diagnostics.answer(words, || self.own_slow_requests());

@@ -1,4 +1,4 @@
-//! The client at the other end of a connection.
+//! Per-connection client state: login, database, transaction and subscriptions.
 
 use std::sync::Arc;
 
@@ -129,12 +129,12 @@ pub(crate) enum LogStart {
     Now,
 }
 
-/// The writes that a backup must have.
+/// How up to date a backup must be.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Freshness {
-    /// All that were acknowledged before the request. Only a majority can confirm that.
+    /// Includes every write acknowledged before the request. Requires a quorum.
     Current,
-    /// Those that this server has applied.
+    /// Includes only the writes that this server has applied.
     Stale,
 }
 
@@ -273,8 +273,8 @@ impl ConnectionState {
         };
     }
 
-    /// Whether the client gets the answers of a Redis Cluster. A proxy's client never does: with
-    /// them, it would bypass the proxy, and perhaps name its keys differently.
+    /// Whether to present this client with a Redis Cluster. Always false behind a proxy, because
+    /// the client would then bypass the proxy and might name its keys differently.
     pub(crate) fn sees_cluster(&self) -> bool {
         self.proxy.is_none() && self.service.is_cluster_mode()
     }

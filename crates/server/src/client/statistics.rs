@@ -66,7 +66,7 @@ impl Statistics {
         *self.rates.lock()
     }
 
-    /// Measures the traffic per second, as long as the server runs.
+    /// Measures the traffic per second, until the server stops.
     pub(crate) async fn measure_rate(&self, core: &CoreHandle) {
         let (mut before, mut since) = (core.command_totals(), Instant::now());
         loop {

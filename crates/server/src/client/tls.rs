@@ -1,7 +1,7 @@
-//! TLS for clients.
+//! TLS and mTLS for client connections.
 //!
-//! The client port accepts both TLS and plain connections: the first byte tells them apart. Only
-//! programs on this machine may go without TLS, and only if clients need no certificate.
+//! The client port accepts both TLS and plaintext, and tells them apart by the first byte.
+//! Plaintext is allowed only from this machine, and only if client certificates aren't required.
 
 use std::{
     fs, io,
@@ -32,10 +32,10 @@ use crate::{
 
 const RELOAD_INTERVAL: Duration = Duration::from_secs(10);
 
-/// Time limit for a handshake, so that an attacker can't hold a connection for longer.
+/// Timeout for a handshake, so that an attacker can't hold a connection for longer.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The server's certificate can't be used.
+/// A certificate, private key or CA file can't be read or is invalid.
 #[derive(Debug, thiserror::Error)]
 #[error("cannot use {flag} {}: {reason}", .file.display())]
 pub struct TlsError {

@@ -8,8 +8,10 @@ use super::{CoreHandle, Event};
 /// The answer to [`Event::ReadCommitted`].
 #[derive(Debug)]
 pub enum CommittedEntries {
-    /// Empty: the first entry isn't committed and on this server's disk yet.
+    /// Consecutive entries from the requested index. Empty if that entry isn't yet both committed
+    /// and on this server's disk.
     Found(Vec<Entry>),
+    /// The first requested entry has already been trimmed from the log.
     Trimmed,
 }
 

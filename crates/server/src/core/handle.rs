@@ -37,26 +37,27 @@ use crate::{
     stats::{CorruptKeys, Metrics, command_counters::CommandTotals},
 };
 
-/// The state of this server that makes its clients leave.
+/// Server conditions under which clients should switch to another server.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Notice {
-    /// See [`pontoon_replica::Replica::outage`].
+    /// Why the server is out of service, or `None` if it's serving. See
+    /// [`pontoon_replica::Replica::outage`].
     pub outage: Option<pontoon_replica::Outage>,
-    /// Set shortly before a planned stop.
+    /// Where clients should move. `None` until shortly before a planned shutdown.
     pub successor: Option<Successor>,
 }
 
 /// The server to which clients move before this one stops.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Successor {
-    /// Tells this stop from earlier ones.
+    /// Sequence number of the `MOVING` push, which distinguishes this shutdown from earlier ones.
     pub number: u64,
-    /// The server's address for clients, `host:port`.
+    /// The server's client address, `host:port`.
     pub address: String,
 }
 
 /// A handle on the core that is cheap to clone. Connections use it to send requests and get
-/// answers. The core's threads use it to report results and publish figures.
+/// answers. The core's threads use it to report results and publish metrics.
 #[derive(Clone)]
 pub struct CoreHandle {
     shared: Arc<Shared>,
@@ -77,7 +78,7 @@ struct Shared {
     members: RwLock<Arc<Members>>,
     users: watch::Sender<Arc<Users>>,
     notice: watch::Sender<Notice>,
-    /// The other members, or `None` if this server isn't the leader.
+    /// The cluster's health, or `None` if this server isn't the leader.
     health: Mutex<Option<Health>>,
     is_disk_full: AtomicBool,
     notifier: Notifier,
@@ -92,9 +93,8 @@ impl CoreHandle {
     /// Creates a handle that spreads client connections over the threads of these reactors. There
     /// must be at least one reactor.
     pub fn new(reactors: Vec<Arc<Reactor>>) -> CoreHandle {
-        /// Maximum number of queued messages about clients. While the queue is full, new messages
-        /// are dropped. Then a reply such as that to `CLIENT LIST` lacks the clients of some
-        /// servers.
+        /// Capacity of the queue for queries between members. Overflow is dropped, in which case a
+        /// reply such as `CLIENT LIST` omits some servers.
         const QUESTIONS_MAX: usize = 256;
         assert!(!reactors.is_empty(), "connections need a thread");
         let (about_clients, messages_about_clients) = channel(QUESTIONS_MAX);
@@ -142,8 +142,8 @@ impl CoreHandle {
         }
     }
 
-    /// Submits a read of no data, and returns its answer. A server executes a read only after it
-    /// has applied all entries that are committed now.
+    /// Runs a read barrier: an empty read that completes only once this server has applied every
+    /// entry committed so far.
     pub(crate) async fn probe(&self) -> Answer {
         self.connect().ask(Request::Plain(Command::barrier())).await
     }
@@ -237,7 +237,7 @@ impl CoreHandle {
         notices
     }
 
-    /// Changes the notice, and wakes the port for clients and all of its connections.
+    /// Changes the notice, and wakes the client port and all of its connections.
     pub fn update_notice(&self, change: impl FnOnce(&mut Notice)) {
         self.shared.notice.send_modify(change);
     }
@@ -274,7 +274,7 @@ impl CoreHandle {
         self.shared.stop_request.1.clone()
     }
 
-    /// This server's figures, as its threads have last published them.
+    /// Returns the most recently published server status.
     pub fn status(&self) -> Status {
         self.shared.status.lock().clone()
     }
@@ -353,6 +353,7 @@ impl CoreHandle {
         self.shared.is_disk_full.store(is_full, Ordering::Relaxed);
     }
 
+    /// Publishes the member records as of the last applied entry.
     pub fn publish_members(&self, members: Arc<Members>) {
         *self.shared.members.write() = members;
     }
@@ -369,7 +370,7 @@ pub(crate) struct ClientHandle {
     id: u32,
     /// Requests that aren't submitted yet.
     batch: Vec<(Ticket, Request)>,
-    /// The next batch probably has this length, too.
+    /// Capacity hint for the next batch.
     last_batch_len: usize,
     /// Answers from the core. This queue has no limit of its own: the connection must limit its
     /// requests in flight.

@@ -34,29 +34,44 @@ pub enum Event {
     Messages(Option<ShardId>, Vec<Message>),
     /// The message of a snapshot that is complete and durable, with its sender's shard.
     Snapshot(Option<ShardId>, Box<Message>),
-    /// Another server's gossip, and the way back for the answer.
+    /// Gossip from another server, with a channel for the response.
     Gossip(Box<Gossip>, oneshot::Sender<Box<Gossip>>),
     /// Messages to other members that don't come from the replica.
     Send(Vec<Message>),
-    /// The state machine has applied the entries up to `index`. Their outcomes take `bytes` of
-    /// memory. At the cluster time `next_work`, the state machine will have data to remove, for
-    /// which the leader must append another entry.
+    /// The state machine has applied a batch of entries.
     Applied {
+        /// The last applied entry.
         index: Index,
+        /// The results of the applied proposals, each with the key that its request waits on.
         outcomes: Vec<(WaitKey, Outcome)>,
+        /// When the state machine will next have data to remove, for which the leader must append
+        /// an entry. `None` if no such work is scheduled.
         next_work: Option<ClusterTime>,
+        /// The value of [`pontoon_kv::Machine::slow_steps`] after this batch.
         slow_steps: u64,
+        /// Memory used by `outcomes`.
         bytes: u64,
     },
     /// A read thread has executed these reads.
     ReadsDone(Vec<(Ticket, Answer)>, Option<InTransit>),
     /// The read thread hands back reads that take too long for it, with their time of submission.
     ReadsLeft(Vec<(Ticket, Command)>, Instant),
-    /// The long-read thread has ended a connection's turn without finishing the reads in `left`.
-    /// `reply_bytes` is the size of the connection's replies in this turn and its earlier ones.
-    TurnEnded { left: Vec<(Ticket, Command)>, reply_bytes: u64 },
-    /// Asks for committed entries from the log on disk, from `low` on.
-    ReadCommitted { low: Index, bytes_max: u64, answer: oneshot::Sender<CommittedEntries> },
+    /// The long-read thread has ended a connection's turn.
+    TurnEnded {
+        /// The unfinished reads, in order.
+        left: Vec<(Ticket, Command)>,
+        /// Total size of the connection's replies in this turn and its earlier turns.
+        reply_bytes: u64,
+    },
+    /// Requests committed entries from the on-disk log.
+    ReadCommitted {
+        /// The first entry to read.
+        low: Index,
+        /// Approximate limit on the total size of the entries.
+        bytes_max: u64,
+        /// Receives the result.
+        answer: oneshot::Sender<CommittedEntries>,
+    },
     /// Any other input for the replica. (Boxed, because every slot of the queue is as large as the
     /// largest event.)
     Input(Box<Input>),
@@ -192,7 +207,7 @@ mod tests {
 
     use super::*;
 
-    /// Time limit for each wait in these tests.
+    /// Timeout for each wait in these tests.
     const TIMEOUT: Duration = Duration::from_secs(20);
 
     /// Reports which thread takes each event.

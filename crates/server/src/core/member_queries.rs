@@ -1,7 +1,7 @@
-//! Questions to the other members: about their clients, as for `CLIENT LIST`, and their figures.
+//! Scatter-gather queries to the other members, such as for `CLIENT LIST` and diagnostics.
 //!
-//! Questions and answers travel on the connections between members. A member is left out of the
-//! reply if it has no connection, or doesn't answer within half a second.
+//! Queries use the peer connections. A member is omitted from the result if it's disconnected or
+//! doesn't respond within half a second.
 
 use std::{
     collections::HashMap,
@@ -21,7 +21,7 @@ use tokio::{
 
 use super::CoreHandle;
 
-/// Time limit for the answers of all other members.
+/// Timeout for the answers of all other members.
 const ANSWER_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// First element of a question, before its number and the words of a command.

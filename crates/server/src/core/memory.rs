@@ -41,7 +41,7 @@ const STALLED_AFTER: Duration = Duration::from_secs(1);
 const WAIT_MAX: Duration = Duration::from_secs(2);
 const POLL_INTERVAL: Duration = Duration::from_millis(2);
 
-/// Size of the replies that a thread makes between two looks at the limit.
+/// Reply bytes that a thread may produce between checks of the limit.
 const UNPACED_BYTES_MAX: usize = 1 << 20;
 
 /// The memory that all connections use.
@@ -96,7 +96,7 @@ pub(crate) struct Share<'a> {
     holder: Arc<Holder>,
 }
 
-/// Counts replies that are on their way to their connections, until this value is dropped.
+/// Accounts for the memory of replies on their way to connections, until dropped.
 #[derive(Debug)]
 pub struct InTransit {
     memory: Arc<Memory>,
@@ -150,7 +150,8 @@ impl Memory {
         Share { memory: self, id, holder }
     }
 
-    /// Counts replies of this total size until their connections do. `None`: they are too small.
+    /// Accounts for replies until their connections receive them. Returns `None` if they're too
+    /// small to track.
     pub(crate) fn send(self: &Arc<Memory>, bytes: usize) -> Option<InTransit> {
         (bytes > LARGE_REPLY_BYTES).then(|| {
             self.in_transit_bytes.fetch_add(bytes, Ordering::Relaxed);
@@ -162,7 +163,7 @@ impl Memory {
         self.share_bytes.load(Ordering::Relaxed)
     }
 
-    /// Evicts connections until the buffers fit. One connection's request doesn't count.
+    /// Evicts connections until the buffers fit the limit. The single largest request is exempt.
     fn limit_buffers(&self, holders: &mut Holders, limits: &Limits) {
         let fit = |holders: &Holders| {
             let usages = holders.values().map(|holder| holder.usage.get());
@@ -175,8 +176,8 @@ impl Memory {
         }
     }
 
-    /// Returns whether a thread that has waited for this time may make more replies. Evicts the
-    /// connections that it must not wait for.
+    /// Returns whether a thread may produce more replies after waiting for `waited`. Evicts stalled
+    /// connections, and also slow ones once the wait reaches [`WAIT_MAX`].
     fn make_room_for_replies(&self, waited: Duration, limits: &Limits) -> bool {
         let bytes_max = self.share_bytes() + limits.write_reply_bytes_max() as usize;
         let (mut holders, is_late) = (self.holders.lock(), waited >= WAIT_MAX);
@@ -189,8 +190,8 @@ impl Memory {
         is_late || self.total.get().large_replies + self.in_transit_bytes.load(Ordering::Relaxed) <= bytes_max
     }
 
-    /// Chooses the connection with the most of some memory, among the stalled ones if any has such
-    /// memory. Also returns whether it's stalled.
+    /// Picks the connection to evict: the largest by `bytes`, preferring stalled connections.
+    /// Returns whether it's stalled, and its id.
     fn victim(&self, holders: &Holders, bytes: fn(Usage) -> usize) -> Option<(bool, u64)> {
         let now = self.millis(Instant::now());
         let rank = |(id, holder): (&u64, &Arc<Holder>)| {

@@ -1,10 +1,11 @@
-//! The way into the core, for all threads of a server. [`crate::workers`] runs the core itself.
+//! The interface between a server's threads and the *core*: the replica and the loop that drives
+//! it. The loop itself is in [`crate::workers`].
 //!
 //! - `inbox` holds the events for the core loop, and decides which thread runs that loop.
 //! - `handle` connects the core with client connections, and with the threads that work for it.
 //! - [`reactor`] is the event loop of a network thread.
 //! - `admission` limits the large writes in flight, and `memory` the memory of all connections.
-//! - `member_queries` sends questions to the other members, and collects their answers.
+//! - `member_queries` queries the other members.
 
 pub(crate) mod admission;
 mod committed;

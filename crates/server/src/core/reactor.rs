@@ -8,7 +8,7 @@
 //! the answers to all of its connections.
 //!
 //! **No network thread ever waits for a disk.** Disk work belongs to the threads in
-//! [`core`](crate::core).
+//! [`workers`](crate::workers).
 
 use std::{
     collections::{HashMap, hash_map::Entry},
@@ -42,7 +42,7 @@ const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(1);
 /// the median `PING` during a flood of `GET`s took 8 ms. With 16, it takes 3 ms.)
 const TASKS_PER_POLL: u32 = 16;
 
-/// Answers on their way to connections, each with the name of its request.
+/// Answers on their way to connections, each with the id of its request.
 pub(crate) struct Answers<T> {
     pub(crate) list: Vec<(T, Answer)>,
     /// Counts the memory of the replies. Empty if none of them is large.
@@ -218,6 +218,7 @@ impl Network {
         Ok(network)
     }
 
+    /// The reactors, one per network thread. Never empty.
     pub fn reactors(&self) -> &[Arc<Reactor>] {
         &self.reactors
     }

@@ -17,8 +17,8 @@ const READ_BYTES: u64 = 4 << 10;
 /// Measures the lag of the archive.
 pub(crate) struct ArchiveWatch {
     core: CoreHandle,
-    /// Unix time in milliseconds of the oldest entry that the archive can't restore. `None`: it can
-    /// restore all entries, except for reports of archivers.
+    /// Unix time in milliseconds of the oldest entry that can't be restored from the archive.
+    /// `None` if the archive is up to date, ignoring the archiver's own progress reports.
     oldest_unarchived: Mutex<Option<u64>>,
 }
 
@@ -42,9 +42,9 @@ impl ArchiveWatch {
         })
     }
 
-    /// Looks for the oldest unarchived entry, as long as the server runs.
+    /// Looks for the oldest unarchived entry, until the server stops.
     pub(crate) async fn run(self: Arc<ArchiveWatch>) {
-        // The record for which the search has ended. An archiver that is down causes no more reads.
+        // Remember the last record searched, so that a stopped archiver causes no repeated reads.
         let mut searched = None;
         loop {
             sleep(CHECK_INTERVAL).await;

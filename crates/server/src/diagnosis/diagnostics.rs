@@ -1,7 +1,7 @@
-//! Diagnoses the whole cluster, for `PONTOON HEALTH`, `DOCTOR` and `SLOW`, and the console.
+//! Cluster-wide diagnostics for `PONTOON HEALTH`, `DOCTOR`, `SLOW` and the console.
 //!
-//! Each server takes a sample of itself every second, and asks the other members for theirs. So
-//! any server can tell the last 15 minutes of all, also without a leader.
+//! Every second, each server samples its own metrics and fetches the other members' samples. Any
+//! server can therefore report on the whole cluster's last 15 minutes, even without a leader.
 
 use std::{collections::BTreeMap, sync::Arc, time::Instant};
 
@@ -24,12 +24,12 @@ use crate::{
     settings::Settings,
 };
 
-/// Questions between members. They aren't commands, so no client can ask them.
+/// Internal queries between members. They aren't commands, so clients can't send them.
 const SAMPLE: Bytes = Bytes::from_static(b"?sample");
 const HEALTH: Bytes = Bytes::from_static(b"?health");
 const SLOW: Bytes = Bytes::from_static(b"?slow");
 
-/// One server's knowledge of its whole cluster.
+/// One server's view of the whole cluster.
 pub(crate) struct Diagnostics {
     core: CoreHandle,
     settings: Settings,
@@ -51,7 +51,7 @@ impl Diagnostics {
         Diagnostics { core, settings, members, history: History::default(), archive }
     }
 
-    /// Fills the server's history, as long as the server runs.
+    /// Fills the server's history, until the server stops.
     pub(crate) async fn collect_samples(
         self: Arc<Diagnostics>,
         mut sampler: Sampler,

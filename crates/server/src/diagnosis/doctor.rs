@@ -1,10 +1,10 @@
-//! Finds the problems of a cluster, for `pontoon doctor`, `pontoon status` and the console.
+//! Diagnoses cluster problems for `pontoon doctor`, `pontoon status` and the console.
 //!
-//! Faults of servers and links come from the leader's verdict: see `verdict`. The rules here only
-//! add problems that don't decide about health.
+//! Server and link faults come from the leader's health verdict (see `verdict`). The rules in this
+//! file add problems that don't affect that verdict.
 //!
-//! A figure such as the time of an fsync is a problem only if it's bad in [`STREAK`] samples in a
-//! row. Every machine has a bad second now and then.
+//! Every machine has an occasional bad second, so a metric such as fsync latency counts as a
+//! problem only if it exceeds its threshold in [`STREAK`] consecutive samples.
 
 mod archive;
 mod leadership;
@@ -34,13 +34,13 @@ const ROUND_TRIP_US_MAX: u64 = 100_000;
 const APPLY_WAIT_US_MAX: u64 = 250_000;
 const DISK_READS_MAX: u64 = 100;
 const CLOCK_OFFSET_MS_MAX: u64 = 1_000;
-/// The next three limits are those of the alerts in `packaging/alerts.yaml`.
+/// This threshold and the next two match the alerts in `packaging/alerts.yaml`.
 const CLOCK_AHEAD_MS_MAX: u64 = 10_000;
 const BACKUP_AGE_S_MAX: u64 = 26 * 3600;
 const CERTIFICATE_LEFT_S_MIN: u64 = 14 * DAY_S;
 const DAY_S: u64 = 24 * 3600;
 
-/// All that one server knows about its cluster.
+/// The input to a diagnosis: everything one server knows about its cluster.
 #[derive(Clone, Copy)]
 pub(crate) struct Case<'a> {
     /// The server that has collected the frames.
@@ -90,12 +90,12 @@ impl Case<'_> {
         ))
     }
 
-    /// The number of the latest frames that lack a member's sample.
+    /// Counts the consecutive recent frames that have no sample from a member.
     fn missing_samples(&self, server: u64) -> usize {
         self.frames.iter().rev().take_while(|frame| matches!(frame.members.get(&server), Some(None))).count()
     }
 
-    /// The platform of a server. If it's unknown, it's probably that of this server.
+    /// A server's platform, falling back to the local platform if it's unknown.
     fn platform(&self, server: u64) -> &Platform {
         match (self.last_sample(server), self.last_sample(self.own)) {
             (Some(sample), _) => &sample.platform,
@@ -113,8 +113,8 @@ impl Case<'_> {
         self.member(server).map_or("HOST", Member::host)
     }
 
-    /// A command of `pontoon` for this cluster. Without `--servers`, it would go to whatever runs
-    /// on the default ports of the operator's machine.
+    /// Formats a `pontoon` command for this cluster. Without `--servers`, it would connect to
+    /// whatever is running on the default ports of the operator's machine.
     fn pontoon(&self, arguments: &str) -> String {
         match self.member(self.own).filter(|own| !own.client.is_empty()) {
             Some(own) => format!("pontoon {arguments} --servers {}", own.client),
@@ -163,10 +163,10 @@ struct Patient<'a> {
     latest: &'a Frame,
 }
 
-/// The latest [`STREAK`] of bad figures.
+/// The most recent run of [`STREAK`] samples above a threshold.
 struct Streak {
     median: u64,
-    /// Time since the last of the figures.
+    /// Time since the last sample of the run.
     age: Duration,
 }
 
@@ -194,7 +194,7 @@ impl Patient<'_> {
         rules.iter().filter_map(|rule| rule(self)).chain(links).collect()
     }
 
-    /// Finds a server about which the other rules know nothing, unless the verdict says why.
+    /// Reports a server whose samples are missing, unless the verdict already explains why.
     fn no_sample(&self) -> Option<Problem> {
         let (Case { own, health, now, .. }, server) = (*self.case, self.server);
         let is_explained = health.leader.is_none()
@@ -216,7 +216,8 @@ impl Patient<'_> {
         Some(self.problem(Cause::NoSample, text, &self.case.log_command(server), None))
     }
 
-    /// Finds a start after a crash. That's a past problem: while a server is down, it's silent.
+    /// Reports a restart after a crash. This is always a past problem, because a server that is
+    /// still down is reported as silent.
     fn crashed(&self) -> Option<Problem> {
         let (mut count, mut last, mut uptime_s) = (0, None, u64::MAX);
         for (at, sample) in
@@ -327,7 +328,7 @@ impl Patient<'_> {
         Some(self.problem(Cause::WriteStalls, text, &self.case.pontoon("slow"), Some(streak)))
     }
 
-    /// A clock is wrong if it agrees with no majority of the clocks that are known.
+    /// Reports a clock that disagrees with at least half of the known clocks.
     fn wrong_clock(&self) -> Option<Problem> {
         let own = self.latest.get(self.server)?;
         let differs = |other: &&Sample| {
@@ -365,12 +366,13 @@ impl Patient<'_> {
     }
 
     fn filling_disk(&self) -> Option<Problem> {
-        /// Compactions take and free much space within minutes, so a trend needs longer.
+        /// Minimum history for a forecast, because compactions make free space swing within
+        /// minutes.
         const TREND_TIME: Duration = Duration::from_secs(10 * 60);
         let now = self.latest.get(self.server).filter(|sample| sample.disk_size_bytes > 0)?;
         let measured = self.case.frames.iter().filter_map(|frame| Some((frame.at, frame.get(self.server)?)));
         let measured: Vec<_> = measured.filter(|(_, sample)| sample.disk_size_bytes > 0).collect();
-        // The slowest third counts, so that a snapshot or a backup makes no trend.
+        // Use the slowest third, so that one snapshot or backup isn't mistaken for a trend.
         let borders = [0, 1, 2, 3].map(|third| measured[(measured.len() - 1) * third / 3]);
         let bytes_per_s = |third: usize| {
             let ((start, before), (end, after)) = (borders[third], borders[third + 1]);
@@ -400,7 +402,7 @@ impl Patient<'_> {
             .then(|| self.problem(Cause::ExpiringCertificate, text, command, None))
     }
 
-    /// Finds the latest streak of figures above `max`. Samples without the figure are skipped.
+    /// Finds the latest streak of values above `max`, skipping samples that have no value.
     fn streak(&self, max: u64, figure: impl Fn(&Sample, &Frame) -> Option<u64>) -> Option<Streak> {
         let figures = self
             .case

@@ -1,7 +1,7 @@
-//! Turns the replica's health into that of the admin API, which every tool and page shows.
+//! Converts the replica's health assessment into the admin API's [`Health`], which all tools show.
 //!
-//! The replica alone judges servers and links. The doctor's other findings don't count: an old
-//! backup or an expiring certificate must not block a restart.
+//! Only the replica judges servers and links. The doctor's other findings don't affect health,
+//! because an old backup or an expiring certificate must not block a restart.
 
 mod voter_set;
 
@@ -16,8 +16,8 @@ pub(super) use self::voter_set::VoterSet;
 use super::status;
 use crate::core::CoreHandle;
 
-/// A core loop that is overdue by this much has left an outdated health behind. The admin port
-/// answers even if the rest of the server hangs.
+/// If the core loop is overdue by this much, its last health report is stale. The check is needed
+/// because the admin port responds even when the rest of the server is stuck.
 const CORE_DELAY_MAX: Duration = Duration::from_secs(2);
 
 /// Returns the cluster's current health if this server is the leader. Only the leader knows it.
@@ -86,7 +86,7 @@ fn convert_member(member: &replica::MemberHealth) -> MemberHealth {
 fn change(judged: &replica::Health, members: &[Member]) -> Option<Change> {
     let with_role = |role| members.iter().filter(move |member| member.role == role).map(|member| member.id);
     if let Some(server) = with_role(MemberRole::Leaving).next() {
-        // The leader may wait for the next answer of a healthy voter for a moment. That's no news.
+        // A brief wait for a healthy voter's next response isn't worth reporting.
         let delays = |member: &&replica::MemberHealth| {
             let is_learner = with_role(MemberRole::Learner).any(|id| id == member.node.0);
             member.is_awaited && (member.fault.is_some() || is_learner)

@@ -1,4 +1,4 @@
-//! The last 15 minutes of all members, as this server has seen them.
+//! A rolling 15-minute history of the samples collected from all members.
 
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -18,19 +18,19 @@ const FRAMES_MAX: usize = (HISTORY_TIME.as_secs() / SAMPLE_INTERVAL.as_secs()) a
 /// A member counts as gone after this many frames without its sample. A single sample may be late.
 pub(crate) const SILENT_FRAMES: usize = 3;
 
-/// The figures of one server for one [`SAMPLE_INTERVAL`]. Members exchange them as JSON. A missing
+/// The metrics of one server for one [`SAMPLE_INTERVAL`]. Members exchange them as JSON. A missing
 /// field is 0, so that servers of different versions understand each other.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct Sample {
     pub(crate) server: u64,
     pub(crate) version: String,
-    /// Address for clients, `host:port`.
+    /// Client address, `host:port`.
     pub(crate) address: String,
     /// Address of the admin port, `host:port`.
     pub(crate) admin_address: Option<String>,
     pub(crate) uptime_s: u64,
-    /// Whether the server's previous run has ended without an orderly stop.
+    /// Whether the server's previous run ended without a clean shutdown.
     pub(crate) follows_crash: bool,
     pub(crate) platform: Platform,
     pub(crate) clients: u64,
@@ -38,7 +38,7 @@ pub(crate) struct Sample {
     /// Requests of this server's clients, per second.
     pub(crate) reads: u64,
     pub(crate) writes: u64,
-    /// The 50th, 99th and 99.9th percentile of their times. 0: there were no such requests.
+    /// Latency at p50, p99 and p99.9, or 0 if there were no such requests.
     pub(crate) read_us: [u64; 3],
     pub(crate) write_us: [u64; 3],
     /// Median time of a write to the log. `None`: the server wrote nothing.
@@ -92,7 +92,7 @@ pub(crate) struct LimitSample {
     pub(crate) refusals: u64,
 }
 
-/// The figures that only a leader knows.
+/// The metrics that only a leader knows.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct Leadership {

@@ -1,4 +1,4 @@
-//! Finds out what is wrong with a cluster, for `pontoon doctor`, `pontoon slow` and the console.
+//! Cluster diagnostics for `pontoon doctor`, `pontoon slow` and the console.
 //!
 //! ```text
 //!  counters ─► sampler ─► history ─► doctor ─► problems
@@ -6,14 +6,15 @@
 //!  trace ─► slow_log ─────┴─────► slow ───► slow requests, with their causes
 //! ```
 //!
-//! - `sampler` describes this server once a second. `history` keeps the samples of all members.
+//! - `sampler` samples this server's metrics once a second. `history` keeps the samples of all
+//!   members.
 //! - `doctor` has the rules that find problems. `platform` chooses the commands in its advice.
 //! - `slow_log` keeps slow requests, and `slow` names the cause of each.
 //! - `health` turns the replica's health into the verdict that all tools and pages show.
 //! - `status` describes this server and the members. `archive` measures the lag of the archive.
 //! - `diagnostics` asks the other members. No other module here uses the network.
 //!
-//! The [`trace`](crate::stats::trace) is one of the core's figures: the core writes it.
+//! The [`trace`](crate::stats::trace) lives in `stats`, because the core writes it.
 
 mod archive;
 pub(crate) mod diagnostics;

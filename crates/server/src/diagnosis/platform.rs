@@ -1,4 +1,4 @@
-//! The kind of system that runs a server, so that the doctor advises commands that exist there.
+//! Detects how a server is deployed, so that the doctor suggests commands that work there.
 
 use std::{env, fs, net::IpAddr, path::Path};
 
@@ -46,7 +46,7 @@ impl Platform {
         }
     }
 
-    /// A command that shows the recent log of the server with this address for clients.
+    /// A command that shows the recent log of the server with this client address.
     pub(crate) fn log_command(&self, address: &str) -> String {
         match self {
             Platform::Systemd => "journalctl -u pontoon --since -15min".into(),
@@ -77,7 +77,7 @@ impl Platform {
     }
 }
 
-/// The file that stderr leads to, quoted for a shell.
+/// The file that stderr is redirected to, quoted for a shell.
 fn log_file() -> Option<String> {
     // Some systems only name the descriptor.
     let path =

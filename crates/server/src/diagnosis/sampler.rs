@@ -33,7 +33,7 @@ pub(crate) struct Sampler {
     before: Counters,
 }
 
-/// The figures of a sample that the core doesn't know.
+/// The metrics of a sample that the core doesn't know.
 pub(crate) struct ClientPort {
     pub(crate) uptime: Duration,
     pub(crate) clients: usize,

@@ -79,8 +79,8 @@ fn cause(entry: &Entry, server: u64, voters: &[NodeId], frames: &[Arc<Frame>]) -
     }
 }
 
-/// The other voters whose fsyncs explain a wait for a majority. Returns `None` if the remaining
-/// voters are a majority, because no write waits for the slow ones then.
+/// Names the other voters whose slow fsyncs explain a wait for a quorum. Returns `None` if the
+/// remaining voters form a quorum, because writes then don't wait for the slow ones.
 fn slow_disks(wait: Duration, server: u64, voters: &[NodeId], frames: &[Arc<Frame>]) -> Option<String> {
     let longest_fsync = |voter| frames.iter().filter_map(|frame| Some(frame.get(voter)?.fsync_us_max)).max();
     let (mut slow, mut fast) = (Vec::new(), 0);

@@ -40,10 +40,10 @@ pub(crate) struct SlowLog {
     entries: Mutex<Entries>,
 }
 
-/// Bounds the rate of new entries. An overloaded server has only slow requests, and an entry for
-/// each would take a quarter of its network threads' time.
+/// Rate limiter for new entries. On an overloaded server every request is slow, and logging them
+/// all would take a quarter of the network threads' time.
 ///
-/// A refusal needs no lock. Threads that race may admit a few requests more.
+/// The limiter is lock-free, so racing threads may admit a few extra requests.
 #[derive(Debug)]
 struct Quota {
     started: Instant,
@@ -165,8 +165,9 @@ impl Quota {
         Quota { started, interval: 0.into(), entries: 0.into(), longest_us: 0.into() }
     }
 
-    /// Admits the first requests of each interval, and later ones that are an eighth slower than
-    /// all of them. So the slowest requests are never missed by more than that.
+    /// Admits the first requests of each interval, and after that only requests that are an eighth
+    /// slower than any so far. The slowest logged request is thus within an eighth of the true
+    /// maximum.
     fn admits(&self, time_us: u64, now: Instant) -> bool {
         let interval = now.duration_since(self.started).as_millis() as u64 / QUOTA_INTERVAL_MS;
         if self.interval.load(Ordering::Relaxed) < interval {

@@ -1,4 +1,4 @@
-//! Ways to await a future.
+//! Small future combinators.
 
 use std::{
     future::{pending, poll_fn},

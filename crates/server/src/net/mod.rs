@@ -1,4 +1,4 @@
-//! Tools for sockets, which the ports for clients, for members and for operators share.
+//! Networking helpers shared by the client, peer and admin ports.
 
 pub(crate) mod buffer;
 pub(crate) mod future;

@@ -1,4 +1,4 @@
-//! Shows any bytes as text, and reads that text back.
+//! Reversible escaping of arbitrary bytes for display.
 
 use std::fmt::Write;
 
@@ -25,7 +25,7 @@ pub(crate) fn escape(bytes: &[u8]) -> String {
     text
 }
 
-/// Control characters, spaces without a width, and marks that change the direction of text.
+/// Whether a character is a control character, a zero-width space or a text direction mark.
 fn is_invisible(letter: char) -> bool {
     letter.is_control()
         || matches!(letter, '\u{200b}'..='\u{200f}' | '\u{2028}'..='\u{202e}' | '\u{2060}'..='\u{2069}' | '\u{feff}')

@@ -1,8 +1,8 @@
-//! Connections between members, which are encrypted unless both members are on one machine.
+//! The transport between members, which uses TLS unless both are on the same machine.
 //!
-//! Members don't need certificates from an authority. Each process creates its own certificate,
-//! which isn't checked. Then the [handshake](pontoon_wire::handshake) proves that both ends of the
-//! encrypted connection know the cluster's secret.
+//! No CA is needed. Each process generates a self-signed certificate, which isn't verified.
+//! Instead, the [handshake](pontoon_wire::handshake) proves that both ends of the TLS session know
+//! the cluster secret.
 
 use std::{
     io,
@@ -70,8 +70,8 @@ impl Channel {
         }
     }
 
-    /// Identifies an encrypted connection. Both ends have the same value only if nobody in between
-    /// decrypts the connection.
+    /// The TLS channel binding (RFC 9266), or `None` for plaintext. The two ends compute the same
+    /// value only if there is no man in the middle.
     pub(super) fn binding(&self) -> Option<ChannelBinding> {
         let Channel::Encrypted(stream) = self else { return None };
         let (output, label) = (ChannelBinding::default(), b"EXPORTER-Channel-Binding");

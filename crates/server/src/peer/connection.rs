@@ -28,17 +28,17 @@ use super::{
     sink::Stopped,
 };
 
-/// Time limit for looking up a member's address. This leaves time for a second DNS query, which
+/// Timeout for looking up a member's address. This leaves time for a second DNS query, which
 /// resolvers send if the first one isn't answered within 5 s.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(10);
-/// Time limit for opening a TCP connection. The limit can be short, because members are close to
+/// Timeout for opening a TCP connection. The limit can be short, because members are close to
 /// each other, and failed attempts are soon repeated.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
-/// Time limit for a handshake, so that an attacker can't hold a connection for longer.
+/// Timeout for a handshake, so that an attacker can't hold a connection for longer.
 pub(super) const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 /// If a member's host name leads to no connection within this time, its source address is tried.
 const NAME_HEAD_START: Duration = Duration::from_millis(200);
-/// Time limit for connecting to an address, including its lookup and the handshake.
+/// Timeout for connecting to an address, including its lookup and the handshake.
 pub(super) const ATTEMPT_TIMEOUT: Duration =
     LOOKUP_TIMEOUT.saturating_add(CONNECT_TIMEOUT).saturating_add(HANDSHAKE_TIMEOUT);
 /// A connection is closed after the other member has acknowledged nothing for this long.
@@ -115,7 +115,7 @@ impl Connection {
             return Ok(connection);
         }
         match open_at(&advertised).await {
-            // Another server may have got the member's old address.
+            // Another server may have received the member's old address.
             Err(error) if is_name_current => open_at(source).await.map_err(|_| error),
             result => result,
         }

@@ -1,8 +1,8 @@
-//! Finds the other members at addresses that the operator has named.
+//! Discovers other members through the addresses in the server's configuration.
 //!
-//! Usually, the member records have all addresses. But the records are useless after all servers
-//! have moved, or if a server returns after all members that it knew were replaced. And a
-//! new member has no records until the leader reaches it, which an outdated DNS name may prevent.
+//! The member records normally provide all addresses, but they're useless after every server has
+//! moved, or when a server returns after all the members it knew were replaced. A new member also
+//! has no records until the leader reaches it, which stale DNS can prevent.
 
 use std::{sync::Arc, time::Duration};
 

@@ -1,4 +1,4 @@
-//! Carries the messages of `PUBLISH` between shards. [`Feed`] and [`Cursors`] have the rules.
+//! Forwards pub/sub messages between shards. [`Feed`] and [`Cursors`] implement the logic.
 //!
 //! After the handshake, both sides send arrays of strings in RESP:
 //!
@@ -10,7 +10,7 @@
 //!                                   ◄──        position POSITION SLOTS  at least twice a second
 //! ```
 //!
-//! Messages are delivered together with their position. So a broken connection repeats none.
+//! Messages are delivered together with their position, so reconnecting causes no duplicates.
 
 use std::{collections::BTreeSet, future::poll_fn, pin::pin, sync::Arc, task::Poll, time::Duration};
 
@@ -44,7 +44,7 @@ use crate::core::CoreHandle;
 const PATIENCE: Duration = Duration::from_secs(2);
 /// A feed ends if no byte arrives, or no chunk can be sent, within this time.
 const SILENCE_MAX: Duration = Duration::from_secs(2);
-/// Time by which each server of a shard is asked for a feed before the next one.
+/// Delay between the staggered connection attempts to a shard's servers.
 const HEAD_START: Duration = Duration::from_millis(200);
 /// Pause before a shard's servers are asked again.
 const RETRY_PAUSE: Duration = Duration::from_millis(100);
@@ -54,7 +54,7 @@ const CHUNK_BYTES: usize = 64 << 10;
 const MALFORMED: ConnectionError = ConnectionError::Protocol("a malformed feed of messages");
 const OTHER_SHARD: ConnectionError = ConnectionError::Protocol("a feed of another shard");
 
-/// The feeds from all other shards, also from future ones. Dropping this ends them.
+/// A handle on the feeds from all other shards, including future shards. Dropping it closes them.
 pub(crate) struct Following {
     progress: watch::Receiver<Progress>,
     _task: JoinSet<()>,
@@ -101,7 +101,7 @@ impl Peers {
 }
 
 impl Progress {
-    /// The end of the wait for a shard's feed, if that hasn't begun.
+    /// The deadline for a shard's feed to start, or `None` if it has started.
     fn awaits(&self, shard: ShardId) -> Option<Instant> {
         self.cursors.position(shard).is_none().then_some(self.patience_end)
     }
@@ -172,8 +172,9 @@ impl Follower {
         }
     }
 
-    /// Returns the feed of the first server that can continue it. If the servers lack messages, the
-    /// subscribers are disconnected, and the next feed begins at the present.
+    /// Resumes a shard's feed on the first server that can serve it. If messages are no longer
+    /// available, the subscribers are disconnected and the next feed starts from the current
+    /// position.
     async fn open(&self, shard: ShardId) -> Option<(Link, Batch)> {
         let after = self.progress.borrow().cursors.position(shard);
         let topology = Topology { members: self.core.members(), masters: self.core.status().masters };
@@ -291,7 +292,7 @@ impl Link {
         Ok(link.receive_batch(shard).await?.map(|first| (link, first)))
     }
 
-    /// `None`: the server lacks messages.
+    /// Receives the next batch, or `None` if the server no longer has the requested messages.
     async fn receive_batch(&mut self, shard: ShardId) -> Result<Option<Batch>, ConnectionError> {
         let mut messages = Vec::new();
         loop {

@@ -27,7 +27,7 @@ use super::{
 };
 use crate::core::Event;
 
-/// Time limit for each part of a frame. A copy of the cluster metadata may take longer as a whole.
+/// Timeout for each part of a frame. A copy of the cluster metadata may take longer as a whole.
 const SILENCE_MAX: Duration = Duration::from_secs(2);
 const PART_BYTES: usize = 64 << 10;
 /// The asking side closes a connection that it hasn't used for this long.

@@ -31,9 +31,9 @@ use super::{
     sink::deliver,
 };
 
-/// Time limit for the members' agreement on a new member.
+/// Timeout for the members' agreement on a new member.
 const AGREE_TIMEOUT: Duration = Duration::from_secs(10);
-/// Time limit for a handshake that tests whether a member runs at an address.
+/// Timeout for a handshake that tests whether a member runs at an address.
 const INTRODUCTION_TIMEOUT: Duration = Duration::from_millis(500);
 /// Maximum length of the body of an answer.
 const FRAME_BYTES_MAX: usize = 8192;
@@ -41,8 +41,9 @@ const FRAME_BYTES_MAX: usize = 8192;
 /// The identity of a new member in its cluster.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Assignment {
+    /// The server id that the cluster assigned.
     pub node: NodeId,
-    /// The cluster's id.
+    /// The cluster's name and its initial members' ids, such as `orders/1,2,3`.
     pub cluster: String,
 }
 
@@ -67,7 +68,7 @@ impl JoinError {
 
     fn hint(&self) -> &'static str {
         match &self.reason {
-            // The address may be that of a port for clients, which waits for the rest of a request.
+            // The address may be that of a client port, which waits for the rest of a request.
             ConnectionError::TimedOut { .. } => "; use a member's address for other members (--peer-listen)",
             ConnectionError::Io(error) if error.kind() == io::ErrorKind::ConnectionRefused => {
                 "; check that this member runs, and that this is its --peer-listen address"
@@ -130,8 +131,8 @@ pub(super) async fn serve(
     Ok(channel::write(&mut write, &mut out).await?)
 }
 
-/// The shard that a member with this peer address serves. A server that has lost its disk belongs
-/// there, although its flags may still ask for the split that has made that shard.
+/// Finds the shard of the member with this peer address. A server that lost its disk must rejoin
+/// that shard, even if its flags still request the split that created it.
 fn shard_at(address: &str, members: &Members) -> Option<ShardId> {
     if let Some((_, own)) =
         members.iter().find(|(_, member)| !member.leaving && member.addresses.peer == address)

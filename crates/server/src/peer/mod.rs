@@ -101,14 +101,16 @@ pub struct Peers {
     shared: Arc<Shared>,
 }
 
-/// The port for other members can't be opened.
+/// The peer port can't be opened.
 #[derive(Debug, thiserror::Error)]
 #[error(
     "cannot listen for members at {address}: {source}; \
      set peer-listen to a free address of this machine (host:port)"
 )]
 pub struct BindError {
+    /// The configured peer address, `host:port`.
     pub address: String,
+    /// The underlying I/O error.
     pub source: io::Error,
 }
 
@@ -118,7 +120,7 @@ struct Shared {
     snapshots: Mutex<BTreeMap<(GroupId, NodeId), AbortHandle>>,
 }
 
-/// The place of a server with these member records.
+/// Derives a server's cluster and shard from its member records.
 pub(crate) fn place_of(members: &Members) -> Place {
     let shard = (!members.is_empty()).then(|| members.slots.shard());
     Place { cluster_id: members.cluster.id, shard, for_split: false }
@@ -178,8 +180,8 @@ impl Peers {
         Ok(Peers { shared: Arc::new(Shared { context, listener, snapshots: Mutex::default() }) })
     }
 
-    /// Looks for members at these addresses whenever this server has no leader. Until it knows its
-    /// shard, it only takes those of the `wanted` one, if there is any.
+    /// Looks for members at these addresses whenever there is no leader. Until this server knows
+    /// its own shard, it accepts only members of the `wanted` shard, if given.
     pub(crate) fn set_contacts(&self, contacts: Vec<String>, wanted: Option<ShardId>) {
         let context = &self.shared.context;
         context.run_until_stop(rivals::watch(context.clone(), contacts.clone()));

@@ -1,8 +1,8 @@
-//! A server without data, which isn't a member of any cluster yet.
+//! Peer protocol for a *newcomer*: a server that has no data and isn't a member yet.
 //!
-//! Servers that all start with the same list of peers must find out whether their cluster exists.
-//! Each one introduces itself to the others as the initial member that it would become. The
-//! handshake is the whole answer: it's authenticated, and has the end of the other server's log.
+//! Servers started with the same peer list must find out whether their cluster already exists. Each
+//! introduces itself as the initial member it would become. The handshake alone answers the
+//! question, because it's authenticated and includes the other server's last log index.
 
 use std::{convert::Infallible, io, net::TcpListener as StdListener};
 
@@ -45,7 +45,7 @@ pub(crate) async fn ask_initial_member(node: NodeId, address: &str, identity: Id
     }
 }
 
-/// The port for other members, while this server is a newcomer.
+/// The peer port, while this server is a newcomer.
 pub(crate) struct NewcomerPort(TcpListener);
 
 impl NewcomerPort {

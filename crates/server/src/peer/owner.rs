@@ -1,8 +1,8 @@
-//! Takes changes of users, functions and settings to shard 0, which owns them.
+//! Forwards cluster metadata changes to shard 0, which owns the metadata.
 //!
-//! A redirect won't do: cluster clients follow none for a command without keys. Each change has a
-//! connection of its own, and is sent once. A probe goes first, so that a change is certainly not
-//! executed if shard 0 has no majority.
+//! A redirect wouldn't work, because cluster clients don't follow redirects for keyless commands.
+//! Each change uses its own connection and is sent at most once. A probe is sent first, so that the
+//! change is definitely not executed if shard 0 has no quorum.
 
 use std::time::Duration;
 
@@ -27,7 +27,7 @@ use crate::core::CoreHandle;
 /// Time for which a change waits for the other shards: enough for a split's cut or an election, and
 /// less than the default request timeout.
 const PATIENCE: Duration = Duration::from_secs(3);
-/// Time by which each server of shard 0 is probed before the next one.
+/// Delay between the staggered probes of shard 0's servers.
 const HEAD_START: Duration = Duration::from_millis(200);
 
 impl Peers {
@@ -56,7 +56,7 @@ impl Peers {
         answer
     }
 
-    /// Connects to the first server of shard 0 that reaches its majority.
+    /// Connects to the first server of shard 0 that can reach a quorum.
     async fn find_owner(&self, core: &CoreHandle, limit: Duration) -> Option<Exchange> {
         let topology = Topology { members: core.members(), masters: core.status().masters };
         let mut probes = JoinSet::new();
@@ -78,7 +78,7 @@ impl Peers {
     }
 }
 
-/// Returns `None` if the request wasn't executed.
+/// Sends a request to shard 0 and returns the reply, or `None` if it wasn't executed.
 async fn ask(owner: &mut Exchange, request: Body, limit: Duration) -> Result<Option<Reply>, ConnectionError> {
     owner.send(request).await?;
     match owner.receive(limit).await? {
@@ -111,8 +111,8 @@ pub(super) async fn execute(context: &Context, forwarded: Body) -> Result<Body, 
     Ok(Body::Reply(reply::forwarded(answer).map(|reply| reply.encode()).unwrap_or_default()))
 }
 
-/// Returns the answer to a change once all shards have it, or else an error that names the others.
-/// `patience` replaces the usual time limit.
+/// Returns `answer` once all shards have the change, or an error that lists the shards that don't.
+/// `patience` overrides the default timeout.
 pub(crate) async fn await_shards(core: &CoreHandle, answer: Answer, patience: Option<Duration>) -> Answer {
     let members = core.members();
     let has_failed =

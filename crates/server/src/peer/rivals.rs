@@ -1,11 +1,11 @@
-//! Finds a second cluster among the servers that the operator has named.
+//! Guards against split brain by detecting a second cluster among the configured peers.
 //!
-//! `restore`, `recover` and `init` each begin a cluster of one member, which elects itself. If an
-//! operator runs them on each machine, as etcd demands, there would be as many leaders. So such a
-//! server asks its contacts before its first election. It already answers by then, so of any two
-//! servers, at least the later one finds the other.
+//! `restore`, `recover` and `init` each bootstrap a single-member cluster that elects itself.
+//! Running them on every machine, as etcd requires, would produce one leader per machine. Such a
+//! server therefore queries its contacts before its first election. It's already answering queries
+//! by then, so of any two servers, at least the later one detects the other.
 //!
-//! A contact that doesn't answer can't delay the start: its machine may be permanently lost.
+//! An unreachable contact doesn't block startup, because its machine may be gone for good.
 
 use std::{sync::Arc, time::Duration};
 

@@ -112,8 +112,8 @@ impl Routes {
         self.routes.read().values().cloned().collect()
     }
 
-    /// Refuses removed members, wrong data directories, and programs without the cluster's feature
-    /// level.
+    /// Refuses removed members, wrong data directories, and binaries that don't support the
+    /// cluster's feature level.
     pub(super) fn check(&self, peer: &Peer) -> Result<(), Refusal> {
         let (members, node) = (self.members.borrow(), peer.node);
         peer.build.levels.check(members.limits.level).map_err(|error| error.to_string())?;
@@ -135,8 +135,8 @@ impl Routes {
     }
 }
 
-/// Tells a former member why it's none. The new servers of a split may hear of it here first, and
-/// their directories are all that the new shard has.
+/// Explains to a server why it's no longer a member. Servers moved by a split may learn of it here
+/// first, and must not be told to delete their directories, which hold the new shard's only data.
 fn removal(members: &Members, Peer { node, directory, .. }: &Peer) -> String {
     match members.shards().find(|shard| shard.servers.iter().any(|server| server.directory == *directory)) {
         Some(shard) => format!("a split has moved server {node} to shard {}: let it run", shard.id),

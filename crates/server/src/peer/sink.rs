@@ -22,10 +22,11 @@ pub trait PeerSink: Send + Sync + 'static {
     /// Whether clients need a password to read the data.
     fn clients_need_password(&self) -> bool;
 
-    /// Whether this server knows a leader. Without a majority, it soon knows none.
+    /// Whether this server knows of a leader. This turns false soon after quorum is lost.
     fn knows_leader(&self) -> bool;
 
-    /// The core whose messages other shards may get, if there is one.
+    /// The core that serves pub/sub feeds and forwarded changes for other shards. With `None`, such
+    /// connections are closed.
     fn core(&self) -> Option<&CoreHandle> {
         None
     }

@@ -1,10 +1,10 @@
-//! Transfers a snapshot to another member, on a connection of its own. [`pontoon_wire::peer`] shows
-//! the frames that both sides exchange.
+//! Resumable snapshot transfer over a dedicated connection. The frames are specified in
+//! [`pontoon_wire::peer`].
 //!
-//! A transfer outlives its connections. After a cut, the sender keeps its view and the blocks that
-//! aren't acknowledged, and the receiver keeps its stage. The sender connects again, and resumes at
-//! the first block that the receiver lacks. Both give up after [`RESUME_TIMEOUT`], or in a later
-//! term. Nothing of a transfer survives a restart.
+//! If the connection drops, the sender keeps its view and the unacknowledged blocks, and the
+//! receiver keeps its staged data. The sender then reconnects and resumes at the first missing
+//! block. Both sides give up after [`RESUME_TIMEOUT`] or when the term changes. A transfer doesn't
+//! survive a restart.
 
 mod receiving;
 mod sending;

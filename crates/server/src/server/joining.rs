@@ -1,16 +1,15 @@
-//! The first start of a server that has addresses of others: it joins their cluster, or begins one
-//! with them.
+//! A server's first start with configured peers: joins their cluster, or bootstraps one with them.
 //!
-//! A server that has lost its disk looks like one that has never run. So with `--peers`, a server
-//! becomes an initial member only after *each* of the others has proved that it has no data either.
-//! A server that doesn't answer may have the data, so the others wait for it without a time limit.
-//! If any server has data, the only way in is to join, which needs a majority of the members.
+//! A server that lost its disk is indistinguishable from a new one. With `--peers`, a server
+//! therefore becomes an initial member only after *every* other peer has proved that it has no data
+//! either. An unreachable peer might have data, so the others wait for it indefinitely. If any peer
+//! has data, the server must join instead, which requires a quorum.
 //!
-//! The first election then needs the pre-votes of all initial members, too (`replica::founding`).
-//! So an outdated answer can't begin a second cluster.
+//! The first election also requires pre-votes from all initial members, so a stale answer can't
+//! bootstrap a second cluster.
 //!
-//! If all servers lose their disks, only the operator knows that this isn't their first start, and
-//! says so with `--no-new-cluster`.
+//! If all servers lose their disks, only the operator can know that this isn't a first start.
+//! `--no-new-cluster` prevents an empty cluster from being bootstrapped in that case.
 
 use std::{
     collections::VecDeque,
@@ -56,7 +55,8 @@ struct NotJoined {
 }
 
 impl Newcomer<'_> {
-    /// Waits for a place in a cluster. Returns the settings with the server's id and its cluster.
+    /// Joins or bootstraps a cluster, and returns the settings updated with the server id and
+    /// cluster.
     pub(super) async fn enter(
         &self,
         listener: &TcpListener,

@@ -101,7 +101,7 @@ fn restore_log(
 ) -> Result<RestoredLog, StartError> {
     let applied = machine.applied();
     let restored = log.restore_end(group, applied.index, bytes_max).map_err(StartError::new)?;
-    // A founding member starts with the state at entry 1, so its log begins after that entry.
+    // An initial member starts with the state at entry 1, so its log begins after that entry.
     let is_bootstrapping =
         applied.index == Index(1) && restored.trimmed.0 == Index(0) && restored.entries.is_empty();
     if !is_bootstrapping {
@@ -135,7 +135,7 @@ mod tests {
     }
 
     /// The log falls behind the state if a member applies and flushes entries of a new term while
-    /// the log's disk hangs.
+    /// the log disk hangs.
     #[test]
     fn a_log_behind_the_state_is_reset_to_start_after_it() {
         let data = tempfile::tempdir().expect("a directory");

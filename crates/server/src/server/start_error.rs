@@ -1,10 +1,10 @@
-//! The reasons why a server doesn't start.
+//! Startup errors, classified by whether a retry can help.
 
 use std::{error::Error, io, iter};
 
 use pontoon_storage::DirectoryError;
 
-/// Failure to start a server. The text says what to do.
+/// A failure to start the server. The message tells the operator how to fix it.
 #[derive(Debug, thiserror::Error)]
 #[error("{text}")]
 pub struct StartError {

@@ -1,11 +1,11 @@
-//! The formula for a server's peak memory, and the warning if the server has less.
+//! Computes a server's worst-case memory use, and warns if less memory is available.
 
 use pontoon_kv::Limits;
 use pontoon_os::usable_memory_bytes;
 
 use super::{LOG_BYTES_DEFAULT, Settings};
 
-/// Warns if the kernel could kill the server for its memory, again for each new peak.
+/// Warns if the server could be OOM-killed. The check is repeated whenever the peak changes.
 #[derive(Debug)]
 pub(crate) struct MemoryCheck {
     settings: Settings,
@@ -88,7 +88,7 @@ impl Settings {
 }
 
 /// The part of a server's peak that doesn't depend on `--memory-bytes`: the largest write, copies
-/// of the largest requests and replies, the log at a start, and the program with its scripts.
+/// of the largest requests and replies, the log at a start, and the process with its scripts.
 fn extra_memory_bytes(limits: &Limits, log_bytes: u64) -> u64 {
     let value_bytes = u64::from(limits.value_bytes_max);
     let reply_bytes = u64::from(limits.reply_bytes_max.max(Limits::DEFAULT.reply_bytes_max));

@@ -1,4 +1,4 @@
-//! Counts the requests of clients by command, separately on each network thread.
+//! Counts the client requests by command, separately on each network thread.
 
 use std::{collections::BTreeMap, sync::OnceLock, time::Duration};
 

@@ -1,5 +1,5 @@
-//! The proxies and archivers that have lately used this server. Before a split, each new server
-//! must have the companions of the old ones.
+//! Tracks *companions*: the proxies and archivers that have recently contacted this server. A split
+//! requires every new server to have heard from the same companions as the old servers.
 
 use std::{
     collections::BTreeMap,
@@ -8,10 +8,11 @@ use std::{
 
 use parking_lot::Mutex;
 
-/// A server that waits for a split gets a visit every 5 s, and one may fail.
+/// How long a companion stays listed. Companions contact a server that is waiting for a split every
+/// 5 s, so this tolerates one failed attempt.
 const TTL: Duration = Duration::from_secs(12);
 
-/// Any user can claim to be a proxy.
+/// Bounds the list, because any user can claim to be a proxy.
 const COMPANIONS_MAX: usize = 10_000;
 
 #[derive(Debug, Default)]

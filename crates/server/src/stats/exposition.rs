@@ -25,7 +25,7 @@ pub(crate) fn label(name: &'static str, value: impl Display) -> Labels {
     vec![(name, value.to_string())]
 }
 
-/// The metrics of one response. Each gets its full name, and whole sentences as its help.
+/// Builds one scrape response. Pass each metric's full name, and help text that ends in a period.
 #[derive(Debug)]
 pub(crate) struct Exposition(Registry);
 
@@ -86,7 +86,8 @@ impl Exposition {
     }
 
     fn register(&mut self, name: &str, help: &str, metric: impl Metric) {
-        // The library appends both again. Callers spell them, so that a search finds each name.
+        // The library adds both suffixes back. Callers spell out full names so that grep finds
+        // them.
         self.0.register(name.trim_end_matches("_total"), help.trim_end_matches('.'), metric);
     }
 }

@@ -1,7 +1,7 @@
-//! Figures of this server for operators: `INFO`, the doctor, and the admin port.
+//! Server metrics for `INFO`, the doctor and the admin port.
 //!
-//! Each figure has only one writer at a time. So an update is a plain load and a plain store, which
-//! are much cheaper than a lock or an atomic addition.
+//! Each counter has a single writer at a time, so an update is a plain load and store. That's much
+//! cheaper than a lock or an atomic add.
 
 pub(crate) mod command_counters;
 mod companions;
@@ -25,7 +25,7 @@ pub(crate) use self::{
     histogram::{Histogram, Times},
 };
 
-/// Figures that aren't about requests. Requests are counted in the
+/// Metrics that aren't about requests. Requests are counted in the
 /// [`CommandCounters`](crate::stats::command_counters::CommandCounters) of each network thread.
 #[derive(Debug, Default)]
 pub(crate) struct Metrics {
@@ -39,7 +39,7 @@ pub(crate) struct Metrics {
     pub(crate) companions: companions::Companions,
     /// Hits and misses. Several threads execute commands, and each adds those of a whole batch.
     pub(crate) lookups: Mutex<pontoon_kv::Lookups>,
-    /// Durations of writes to the log's disk.
+    /// Durations of writes to the log disk.
     pub(crate) log_sync: Histogram,
     /// Delays of the core loop's ticks.
     pub(crate) core_late: Histogram,
@@ -48,7 +48,7 @@ pub(crate) struct Metrics {
     disk: Mutex<Option<Disk>>,
 }
 
-/// Space on the log's disk or the state's disk, whichever has less free space.
+/// Space on the log disk or the state disk, whichever has less free space.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Disk {
     pub(crate) free_bytes: u64,

@@ -1,4 +1,4 @@
-//! Figures of this process from the operating system, on any Unix. `pontoon_os` has more.
+//! Process metrics that are available on any Unix. Platform-specific ones are in `pontoon_os`.
 
 use std::time::Duration;
 

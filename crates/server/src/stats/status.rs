@@ -1,17 +1,19 @@
-//! A server's figures, for `INFO` and `pontoon status`.
+//! The published server status, for `INFO` and `pontoon status`.
 
 use std::time::{Duration, Instant};
 
-/// The figures of one group on this server, as its threads publish them.
+/// A server's status, as most recently published by its threads.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Status {
+    /// The Raft role, term and log positions after the last iteration of the core loop.
     pub replica: pontoon_replica::Status,
     /// The other members to which this server had a connection at the last tick.
     pub connected: Vec<pontoon_kv::NodeId>,
     /// The masters of the other shards at the last tick.
     pub masters: pontoon_replica::Masters,
-    /// This server's verdict on itself at the last tick.
+    /// This server's assessment of its own health at the last tick.
     pub condition: pontoon_replica::Condition,
+    /// Number of open exactly-once sessions in the replicated state.
     pub sessions: u64,
     /// Size of the state on the disk, in bytes.
     pub state_bytes: u64,
@@ -21,7 +23,7 @@ pub struct Status {
     pub expired_keys: u64,
     /// Steps spent on log entries since the server started, in the unit of `write-steps-max`.
     pub write_steps: u64,
-    /// Memory of the interpreter for the scripts in the log, in bytes.
+    /// Memory used by the apply thread's Lua interpreter, in bytes.
     pub interpreter_bytes: usize,
     /// Whether clients can connect.
     pub accepts_clients: bool,

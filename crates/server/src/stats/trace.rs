@@ -1,8 +1,8 @@
-//! The recent progress of the log, which tells where a slow request has spent its time.
+//! Records the log's recent progress, to explain where a slow request spent its time.
 //!
-//! Requests carry no time stamps through the core. The core only notes when the positions of the
-//! log change, a few times for each batch. For a request that turns out to be slow, each moment
-//! between its start and its end counts for the stage that the log was in at that moment.
+//! Requests carry no timestamps through the core. Instead, the core records when the log positions
+//! change, a few times per batch. If a request turns out to be slow, each moment of its lifetime is
+//! attributed to the stage that the log was in at that moment.
 
 use std::{
     collections::VecDeque,
@@ -29,7 +29,7 @@ pub(crate) enum Stage {
     Cpu,
     /// The server's own disk was writing the log.
     Fsync,
-    /// The server waited for the leader, or for a majority.
+    /// The server waited for the leader, or for a quorum.
     Replication,
     /// The state machine was applying this entry, or earlier ones.
     Apply,

@@ -1,4 +1,4 @@
-//! Shows other threads what the apply thread is doing in the middle of a batch.
+//! Lets other threads observe the apply thread's progress within a batch.
 
 use std::{
     sync::Arc,
@@ -14,7 +14,7 @@ use pontoon_storage::DiskWatch;
 /// A batch that is still making progress after this time is a long write.
 pub(super) const LONG_WRITE_MIN: Duration = Duration::from_millis(LONG_WRITE_MS_MIN);
 
-/// A batch is logged after this time, because a process that is killed can't name its entry.
+/// A batch is logged once it has run this long, in case the process is killed before it finishes.
 const LOG_AFTER: Duration = Duration::from_secs(2);
 
 /// The apply thread's current batch of entries, if it has one.
@@ -37,7 +37,7 @@ impl ApplyWatch {
         ApplyWatch { disk, batch: Mutex::new(None) }
     }
 
-    /// Applies the batch that starts with the entry `first`, as one operation on the state's disk.
+    /// Applies the batch that starts with the entry `first`, as one operation on the state disk.
     pub(super) fn run<T>(&self, first: Index, apply: impl FnOnce() -> T) -> T {
         let (thread, cursor) = (thread::current().id(), ApplyCursor::current());
         *self.batch.lock() = Some(Batch { thread, cursor, first, started: Instant::now(), is_logged: false });

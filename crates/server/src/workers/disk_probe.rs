@@ -1,4 +1,4 @@
-//! Probes a disk, so that a server knows that it hangs or is slow before a request needs it.
+//! Probes a disk to detect that it's slow or unresponsive before a request depends on it.
 
 use std::{
     fs::File,
@@ -14,7 +14,7 @@ use std::{
 
 use pontoon_storage::DiskWatch;
 
-/// A younger operation doesn't count as hanging. It may just be large.
+/// Minimum age at which an operation counts as stuck rather than merely large.
 const HANGS_AFTER: Duration = Duration::from_secs(1);
 
 /// Writes, syncs and reads one block of a file. The file has no name, so no crash leaves it behind.
@@ -23,7 +23,7 @@ pub(crate) struct DiskProbe {
     file: Option<File>,
 }
 
-/// A disk has refused a probe, as it would refuse real work.
+/// A probe failed with an I/O error that real work would hit too.
 #[derive(Debug, thiserror::Error)]
 #[error("can't write and read a block in {}: {source}", directory.display())]
 pub(crate) struct ProbeError {
@@ -31,7 +31,7 @@ pub(crate) struct ProbeError {
     source: io::Error,
 }
 
-/// The speed of the state's disk, for [`Input::StateDisk`](pontoon_replica::Input).
+/// The speed of the state disk, for [`Input::StateDisk`](pontoon_replica::Input).
 pub(crate) struct DiskDelay {
     watch: Arc<DiskWatch>,
     probe_us: AtomicU64,

@@ -1,5 +1,5 @@
 //! Watches the free space of the disks, so that the cluster refuses new data before they are full.
-//! Also probes the state's disk, and notices if somebody deletes the data directory.
+//! Also probes the state disk, and notices if somebody deletes the data directory.
 
 use std::{
     convert::Infallible,

@@ -69,7 +69,7 @@ impl Worker for LogWriter {
     }
 }
 
-/// Simulated faults of the log's disk.
+/// Simulated faults of the log disk.
 pub(crate) struct LogFaults {
     pub(crate) fsync_delay: Duration,
     pub(crate) hang_file: Option<PathBuf>,

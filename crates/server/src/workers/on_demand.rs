@@ -1,4 +1,4 @@
-//! Computes results that take long and need the state's disk, such as the hash for `DEBUG DIGEST`.
+//! Coalesces expensive computations on the state, such as the hash for `DEBUG DIGEST`.
 
 use std::{sync::Arc, time::Instant};
 
@@ -18,6 +18,7 @@ type Computed<T> = Result<T, String>;
 type Last<T> = Option<(Instant, Computed<T>)>;
 
 impl<T: Clone + Send + 'static> OnDemand<T> {
+    /// Wraps `compute`, which may block and runs only when a result is requested.
     pub fn new(compute: impl Fn() -> Result<T, StoreError> + Send + Sync + 'static) -> Arc<OnDemand<T>> {
         Arc::new(OnDemand { compute: Box::new(compute), last: Arc::default() })
     }

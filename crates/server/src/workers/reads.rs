@@ -56,7 +56,7 @@ pub(crate) struct ReadScheduler {
     /// connection's numbers start again, and the order may be wrong.)
     waiting: BTreeMap<Ticket, Command>,
     turns: Turns,
-    /// A disk with this delay gets the blame for timeouts, so that clients try another server.
+    /// At this disk latency, timeouts are blamed on the disk, so that clients try another server.
     disk_delay_max: Duration,
 }
 

@@ -1,4 +1,4 @@
-//! Starts threads, and waits for their end.
+//! Spawns worker threads and waits for them to exit.
 
 use std::{fmt::Display, io, thread, time::Duration};
 

@@ -1,4 +1,4 @@
-//! Decides who may use the console, and as which user.
+//! Console authentication: transport and host checks, logins and sessions.
 
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -20,10 +20,10 @@ use super::Refusal;
 use crate::{Settings, client::Service, net::tls::is_local};
 
 const SESSION_TIME: Duration = Duration::from_secs(12 * 3600);
-/// Maximum number of sessions. Beyond that, a login ends the oldest session of the user who has
-/// the most. So no user can end the few sessions of others.
+/// Maximum number of sessions. At the limit, a login evicts the oldest session of the user who has
+/// the most, so that one user can't log everyone else out.
 const SESSIONS_MAX: usize = 1024;
-/// Pause before a login is refused, as on the port for clients.
+/// Delay before a failed login is reported, as on the client port.
 const WRONG_PASSWORD_PAUSE: Duration = Duration::from_millis(500);
 
 /// The connection of a browser.
@@ -36,7 +36,7 @@ pub(crate) struct Browser {
 }
 
 impl Browser {
-    /// Refuses a connection that may not carry passwords and data.
+    /// Refuses a connection that isn't secure enough for passwords and data.
     pub(super) fn check_connection(&self, service: &Service) -> Result<(), Refusal> {
         self.check_transport(&service.settings, service.users().default_user().is_open())
     }
@@ -57,8 +57,8 @@ impl Browser {
         }
     }
 
-    /// Whether the browser may act as a user that has no password. The port for clients may be on
-    /// loopback while the admin port isn't, so the server's start doesn't ensure this.
+    /// Whether the browser may act as a passwordless user. The startup check doesn't cover this,
+    /// because the admin port can be public while the client port is on loopback.
     fn needs_no_password(&self, settings: &Settings) -> bool {
         is_local(self.address, self.own) || settings.insecure || needs_certificate(settings)
     }
@@ -91,8 +91,8 @@ fn needs_certificate(settings: &Settings) -> bool {
     settings.tls.as_ref().is_some_and(|files| files.client_authorities.is_some())
 }
 
-/// Refuses a host name that the operator hasn't configured. Otherwise any web site could point its
-/// own name at this server, and read the console through a browser's browser (DNS rebinding).
+/// Refuses a host name that the operator hasn't configured. Otherwise any website could point its
+/// own name at this server and read the console through a visitor's browser (DNS rebinding).
 pub(super) fn check_host(header: Option<&HeaderValue>, settings: &Settings) -> Result<(), Refusal> {
     let host = host_of(header.and_then(|header| header.to_str().ok()).unwrap_or_default());
     let own = [&settings.admin_listen, &settings.advertise].into_iter().flatten();
@@ -117,14 +117,14 @@ pub(super) struct Login {
     password: String,
 }
 
-/// The logins at this server. A restart ends them.
+/// This server's console sessions, which don't survive a restart.
 #[derive(Default)]
 pub(crate) struct Sessions {
     oldest_first: Mutex<VecDeque<Session>>,
 }
 
 struct Session {
-    /// The hash of the cookie's token. Comparing hashes takes no time that reveals the token.
+    /// The hash of the cookie's token. Comparing hashes avoids leaking the token through timing.
     token: PasswordHash,
     user: UserId,
     /// The session ends when its user no longer has this password.
@@ -159,15 +159,15 @@ impl Sessions {
         Ok(browser.cookie(&token, SESSION_TIME))
     }
 
-    /// Ends the request's session, and returns a cookie that deletes the browser's.
+    /// Ends the request's session, and returns a `Set-Cookie` value that clears the cookie.
     pub(super) fn log_out(&self, headers: &HeaderMap, browser: Browser) -> HeaderValue {
         let token = browser.token(headers);
         self.oldest_first.lock().retain(|session| Some(session.token) != token);
         browser.cookie("", Duration::ZERO)
     }
 
-    /// Ends the sessions of users who are disabled, or have lost the password. Otherwise, a stolen
-    /// cookie would work again when its user is enabled.
+    /// Ends the sessions whose user was disabled or whose password was removed. Otherwise a stolen
+    /// cookie would work again once the user is re-enabled.
     pub(crate) fn end_revoked(&self, users: &Users) {
         let is_valid = |session: &Session| {
             users.get(&session.user.name).is_some_and(|user| user.accepts(&session.password))

@@ -1,4 +1,4 @@
-//! The console's figures about the cluster. None of them contains a key or a value.
+//! Console endpoints for cluster status and configuration. They never expose keys or values.
 
 use std::{
     sync::Arc,
@@ -34,7 +34,8 @@ pub(super) fn session(service: &Service, user: &User, has_logged_in: bool) -> Js
     })
 }
 
-/// Times are milliseconds since this server started. `points` has only the frames after `after_ms`.
+/// Returns the data for the overview page. Times are milliseconds since this server started, and
+/// `points` includes only the frames after `after_ms`.
 pub(super) async fn overview(service: &Service, after_ms: Option<u64>) -> Json {
     let diagnosis = service.diagnostics.diagnose().await;
     let frames = service.diagnostics.history.frames();
@@ -67,7 +68,7 @@ pub(super) async fn overview(service: &Service, after_ms: Option<u64>) -> Json {
     })
 }
 
-/// The shards, this server's split, and nothing for a cluster that has never split.
+/// Describes the shards and any split in progress. Returns `null` for an unsharded cluster.
 fn shards(service: &Service) -> Json {
     let members = service.core.members();
     if members.slots == SlotRange::ALL && members.split.is_none() {
@@ -95,7 +96,8 @@ fn shards(service: &Service) -> Json {
     })
 }
 
-/// The whole cluster at one time. Percentiles can't be added, so they're the slowest server's.
+/// Aggregates a frame into one chart point. Percentiles can't be summed, so the point uses the
+/// slowest server's.
 fn point(frame: &Frame, at_ms: u64) -> Json {
     let sum = |figure: fn(&Sample) -> u64| frame.samples().map(figure).fold(0, u64::saturating_add);
     let slowest = |times: fn(&Sample) -> [u64; 3]| {

@@ -23,12 +23,12 @@ use crate::{
 
 /// Number of keys or elements on a page. A scan may return a few more.
 const PAGE_LEN: usize = 100;
-/// A page has fewer elements if they would be larger than this together.
+/// Maximum total size of the elements on a page.
 const PAGE_BYTES_MAX: usize = 1 << 20;
 /// A search for a rare prefix returns after this many `SCAN`s, each of at most this many keys.
 const SCANS_MAX: usize = 20;
 const SCAN_COUNT_MAX: usize = 1_000;
-/// Length of a page of a string. Longer names of keys and elements are cut to this length.
+/// Page size for string values. Longer keys and elements are truncated to this length.
 const TEXT_BYTES_MAX: usize = 4_096;
 
 /// The body of a request. Texts are [escaped](escape).
@@ -127,8 +127,8 @@ impl<'a> Browser<'a> {
         )
     }
 
-    /// Reads as many elements as fit on a page. Their sizes aren't known, and 100 of them may
-    /// take gigabytes. So each attempt reads ten times as many as the one before.
+    /// Reads as many elements as fit on a page. Their sizes are unknown and 100 of them could take
+    /// gigabytes, so this starts with one element and grows tenfold per attempt.
     async fn longest_page(&self, kind: &str) -> Result<Page, Refusal> {
         let mut page = self.page(kind, 1).await?;
         for len in [PAGE_LEN / 10, PAGE_LEN] {
@@ -161,7 +161,7 @@ impl<'a> Browser<'a> {
         let Reply::Bytes(mut text) = self.on_key("getrange", &[&range[0], &range[1]]).await? else {
             return Ok(Page { rows: Vec::new(), next: None });
         };
-        // The page ends before a character of UTF-8, not inside of it.
+        // End the page on a UTF-8 character boundary.
         let begins_character = |at: &usize| text.get(*at).is_some_and(|byte| byte & 0xc0 != 0x80);
         let end = (TEXT_BYTES_MAX - 3..=TEXT_BYTES_MAX).rfind(begins_character).unwrap_or(TEXT_BYTES_MAX);
         let next = (text.len() > TEXT_BYTES_MAX).then(|| {
@@ -383,7 +383,7 @@ fn to_json(value: Reply) -> Json {
         }
         Reply::Bytes(text) => escape(&text).into(),
         Reply::Array(_) | Reply::Set(_) | Reply::Map(_) | Reply::Pairs(_) => {
-            // Only the fields and values of a stream's entry can be more than that.
+            // Only a stream entry's fields and values can exceed a page.
             let elements = flatten(value);
             let more = (elements.len() / 2).saturating_sub(PAGE_LEN);
             let end = (more > 0).then(|| [json!("..."), json!(format!("({more} more fields)"))]);

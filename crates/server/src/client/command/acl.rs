@@ -228,7 +228,7 @@ fn log(words: &[Bytes], _: Option<&mut ConnectionState>, service: &Service) -> R
     Ok(Reply::Array(service.access_log.entries(count)))
 }
 
-/// Joins the entries of all servers. Those of the client's own server come first.
+/// Concatenates the `ACL LOG` entries of all servers, starting with the local ones.
 fn join_logs(replies: Vec<Reply>) -> Reply {
     if replies[0] == Reply::Ok {
         return Reply::Ok;

@@ -1,6 +1,6 @@
-//! `PONTOON`: the commands about the whole cluster, such as its members and backups.
+//! `PONTOON`: cluster administration commands, such as membership changes and backups.
 //!
-//! Each subcommand has its own permissions: `+pontoon|members` doesn't allow `PONTOON REMOVE`.
+//! Permissions are per subcommand: `+pontoon|members` doesn't allow `PONTOON REMOVE`.
 
 use bytes::Bytes;
 use pontoon_admin::{ServerStatus, to_reply};
@@ -30,10 +30,10 @@ use crate::{
 const OPERATES: Class = class(&[ADMIN, NOSCRIPT]);
 const SHOWS: Class = class(&[LOADING, STALE, FAST]);
 
-/// `pontoon up` and other tools keep sending this command, so `MONITOR` and `SLOWLOG` leave it out.
+/// `PONTOON STATUS`. Tools such as `pontoon up` poll it, so `MONITOR` and `SLOWLOG` omit it.
 pub(crate) const STATUS: Spec = Spec::of_server("pontoon|status", 2, SHOWS);
 
-/// The only admin command that a rejoining shard takes.
+/// `PONTOON MEET`, the only admin command that a rejoining shard accepts.
 pub(crate) const MEET: Spec = Spec::of_server("pontoon|meet", -3, OPERATES);
 
 pub(super) const COMMANDS: &[ServerCommand] = &[container("pontoon", PONTOON).summary(
@@ -101,7 +101,7 @@ const PONTOON: &[ServerCommand] = &[
     help("pontoon|help"),
 ];
 
-/// The connection sends the backup after the replies to all earlier requests.
+/// Schedules a backup, which is streamed after the replies to all earlier requests.
 fn backup(words: &[Bytes], state: &mut ConnectionState, _: &Service) -> Result<Action, Reject> {
     state.check_direct("connect to a server")?;
     let freshness = match &words[2..] {
@@ -113,7 +113,7 @@ fn backup(words: &[Bytes], state: &mut ConnectionState, _: &Service) -> Result<A
     Ok(Action::Replies(Vec::new()))
 }
 
-/// The connection sends the entries after the replies to all earlier requests.
+/// Schedules a log stream, which starts after the replies to all earlier requests.
 fn log(words: &[Bytes], state: &mut ConnectionState, _: &Service) -> Result<Action, Reject> {
     state.check_direct("connect to a server")?;
     let start = match &words[2..] {
@@ -170,7 +170,8 @@ fn server_status(_: &[Bytes], state: &mut ConnectionState, service: &Service) ->
     Ok(to_reply(&ServerStatus { proxies: service.proxies(), is_proxied: state.proxy.is_some(), ..status }))
 }
 
-/// Needs no login, so that a client can check a server before it sends a password.
+/// Identifies the server. No login is required, so that a client can check the identity before it
+/// sends a password.
 fn id(_: &[Bytes], _: &mut ConnectionState, service: &Service) -> Result<Reply, Reject> {
     let members = service.core.members();
     let identity = Identity {
@@ -191,10 +192,10 @@ fn members(_: &[Bytes], _: &mut ConnectionState, service: &Service) -> Result<Re
     Ok(Reply::Array(rows.collect()))
 }
 
-/// Returns the map of the shards, as far as this server knows it.
+/// Returns this server's view of the shard map.
 ///
-/// Needs a login, but no right. Nobody would miss that right until a split has locked them out,
-/// and `MOVED` tells each user such addresses anyway.
+/// The command requires a login but no ACL permission. A missing permission would go unnoticed
+/// until a split locked the user out, and `MOVED` reveals these addresses to every user anyway.
 fn shards(_: &[Bytes], state: &mut ConnectionState, service: &Service) -> Result<Reply, Reject> {
     if !state.is_authenticated() {
         return Err(Reject::NoAuth);
@@ -250,7 +251,7 @@ fn split(words: &[Bytes], state: &mut ConnectionState, service: &Service) -> Res
     Ok(change(Change::Split(step), state))
 }
 
-/// Returns a list with this server's address for clients, or an empty one if they shouldn't use it.
+/// Returns a list containing this server's client address, or an empty list if it isn't ready.
 fn ready(_: &[Bytes], _: Option<&mut ConnectionState>, service: &Service) -> Result<Reply, Reject> {
     let (status, members) = (service.core.status(), service.core.members());
     let is_ready = !status.is_draining && service.core.notices().borrow().outage.is_none();

@@ -1,4 +1,4 @@
-//! `CLIENT`: the client's own connection, and the connections of all servers.
+//! `CLIENT`: inspects and manages the current connection and connections on all servers.
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
@@ -297,9 +297,11 @@ pub(super) fn rename(name: &Bytes, state: &ConnectionState) -> Result<(), Reject
     Ok(())
 }
 
-/// `CLIENT SETINFO`, with which most libraries greet. One that has timed out would retry its write
-/// next. So while there are abandoned requests, the reply waits until the cluster serves or refuses
-/// a read. `HELLO` and `AUTH` don't wait, because operators need them in an outage.
+/// Handles `CLIENT SETINFO`, which most libraries send on connect.
+///
+/// A library that reconnects after a timeout is about to retry its write. So while abandoned
+/// requests are in flight, the reply is delayed until the cluster serves or refuses a read. `HELLO`
+/// and `AUTH` aren't delayed, because operators need them during an outage.
 fn greet(words: &[Bytes], state: &mut ConnectionState, service: &Service) -> Result<Action, Reject> {
     let reply = set_info(words, state, service)?;
     if state.proxy.is_some() || Arc::strong_count(&service.abandoned) == 1 {
@@ -344,7 +346,7 @@ fn unblock(words: &[Bytes], _: Option<&mut ConnectionState>, service: &Service) 
         }
     };
     let clients = service.clients.list();
-    // A link that its proxy has given up may still wait, with the same id.
+    // A link that the proxy has abandoned may still be blocked under the same id.
     let links = clients.iter().filter(|client| client.id().cast_signed() == id);
     Ok(any(links.map(|link| Reply::Integer(link.unblock(reply.clone()).into())).collect()))
 }

@@ -1,9 +1,9 @@
-//! `CLUSTER`: with the setting `cluster-mode`, the servers are a Redis Cluster.
+//! `CLUSTER`: Redis Cluster emulation, enabled by the `cluster-mode` setting.
 //!
-//! A shard's leader is its only master, because clients add up the keys of all masters. The other
-//! members are its replicas. All of them take writes, so a change of leaders redirects nobody.
-//! The replies come from memory and cover all slots, even in an election: a client that finds a gap
-//! gives up.
+//! Only a shard's leader is reported as a master, because clients sum key counts over all masters.
+//! The other members appear as replicas but accept writes too, so a leader change needs no
+//! redirects. Replies come from memory and cover all slots even during an election, because clients
+//! give up if the slot map has a gap.
 
 use std::collections::BTreeMap;
 
@@ -88,8 +88,8 @@ fn all_shards(state: &ConnectionState, service: &Service) -> Result<Vec<Shard>, 
     Ok(known.map(|(id, nodes)| Shard { slots: map.slots(id), nodes }).collect())
 }
 
-/// Returns the shards by which a cluster client will route. It computes the slots of keys itself,
-/// so in a pinned database it would be redirected without end.
+/// Returns the shard map for a cluster client. Such a client hashes keys to slots itself, so it
+/// would be redirected forever in a pinned database.
 fn map_for_client(state: &ConnectionState, service: &Service) -> Result<Vec<Shard>, Reject> {
     let (shards, database) = (all_shards(state, service)?, state.database);
     if service.core.pins().get(database.number()).is_some() {
@@ -118,7 +118,7 @@ fn own_nodes(members: &Members, state: &ConnectionState, service: &Service) -> V
         let directory = members.get(own).map(|member| member.directory).unwrap_or_default();
         nodes.push((own, Node::new(own, directory, &state.client.local_address.to_string(), true)));
     }
-    // Without a leader, this server is the only one that certainly runs.
+    // Without a leader, this server is the only one known to be running.
     let is_out = service.core.notices().borrow().outage.is_some();
     nodes.sort_by_key(|(node, _)| (is_out && *node == own, Some(*node) != replica.leader, *node != own));
     nodes.into_iter().map(|(_, node)| node).collect()
@@ -191,7 +191,7 @@ fn shards(_: &[Bytes], state: &mut ConnectionState, service: &Service) -> Result
     let applied = service.core.status().replica.applied.0.cast_signed();
     let describe = |(at, Node { id, host, port, .. }): (usize, Node)| {
         let mut fields = vec![(bulk("id"), bulk(id)), (bulk("port"), Reply::Integer(port))];
-        // A server has one port for clients with and without TLS.
+        // A server has one client port with and without TLS.
         fields.extend(service.tls.as_ref().map(|_| (bulk("tls-port"), Reply::Integer(port))));
         fields.extend([
             (bulk("ip"), bulk(host.clone())),

@@ -1,4 +1,4 @@
-//! `CONFIG`: settings that Redis tools and clients read, and settings of Pontoon.
+//! `CONFIG`: Pontoon's settings, plus the Redis settings that tools and clients expect.
 
 mod adjustable;
 
@@ -122,7 +122,7 @@ fn set_own(pairs: &[[Bytes; 2]], service: &Service) -> Result<(), Reject> {
     Ok(())
 }
 
-/// What to do instead of changing a setting that `CONFIG SET` can't change.
+/// Suggests an alternative for a setting that `CONFIG SET` can't change.
 fn advice(name: &str) -> Option<&'static str> {
     Some(match name {
         "maxmemory" | "maxmemory-policy" | "maxmemory-samples" => {

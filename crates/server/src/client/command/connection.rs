@@ -1,4 +1,4 @@
-//! Commands about the connection.
+//! Connection commands: `AUTH`, `HELLO`, `PING`, `SELECT` and the like.
 
 use std::time::Duration;
 
@@ -112,14 +112,16 @@ fn log_in(
     Ok(Action::Task(Task::after(async { sleep(WRONG_PASSWORD_PAUSE).await }, again)))
 }
 
-/// Whether a link has a new login, which no request may confirm, because those go to other shards.
+/// Whether a proxy link's login needs explicit confirmation. Normally the next request confirms it,
+/// but in a sharded cluster all requests may go to other shards.
 fn must_confirm(state: &ConnectionState, service: &Service) -> bool {
     state.proxy.is_some()
         && state.has_unconfirmed_password()
         && service.core.members().slots != SlotRange::ALL
 }
 
-/// Replies after a read. From then on, the removal of the password doesn't close the connection.
+/// Delays the reply until a read has confirmed the login. After that, removing the password no
+/// longer closes the connection.
 fn confirm_login(reply: Reply) -> Action {
     let read = Request::Plain(Command::barrier());
     Action::Task(Task::after_answer(read, |state: &mut ConnectionState, answer| match answer {

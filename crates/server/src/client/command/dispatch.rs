@@ -1,4 +1,4 @@
-//! The way from a request's words to its action.
+//! Command dispatch: turns a parsed request into an action.
 
 use std::time::Duration;
 
@@ -29,8 +29,8 @@ use crate::client::{
     state::{ConnectionState, NO_COMMAND},
 };
 
-/// Interprets a request, and removes the envelope in which a proxy has sent it. `check` may reject
-/// the action. Also returns the command that the request counts for.
+/// Unwraps a request from its proxy envelope, if any, and interprets it. `check` may reject the
+/// action. Also returns the command under which the request is counted in the statistics.
 pub(crate) fn interpret(
     words: &mut Vec<Bytes>,
     state: &mut ConnectionState,
@@ -63,7 +63,8 @@ pub(crate) fn interpret(
     (action, state.command)
 }
 
-/// `age` is that of a request which a proxy has sent to another server before.
+/// Queues a request in the open transaction, or executes it. `age` is set if a proxy is retrying
+/// the request after sending it to another server.
 fn queue_or_execute(
     words: &[Bytes],
     age: Option<Duration>,
@@ -162,7 +163,7 @@ pub(super) fn change(change: Change, state: &mut ConnectionState) -> Action {
     }))
 }
 
-/// Submits a change that only reports progress. Once a second, it would flood the `audit` log.
+/// Submits a progress report. Reports arrive every second, so they aren't written to the audit log.
 pub(super) fn report(change: Change) -> Action {
     Action::Task(Task::after_answer(Request::Change(change), |_, answer| Progress::Answer(answer)))
 }

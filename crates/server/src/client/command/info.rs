@@ -1,8 +1,8 @@
-//! `INFO`: figures of this server, in Redis's format.
+//! `INFO`: server statistics in Redis's format.
 //!
-//! Monitoring agents read many fields about mechanisms that Pontoon lacks, such as forks. These
-//! fields have the values of a Redis server that has never used the mechanism. A field whose value
-//! would be a guess, such as `used_memory_dataset`, is left out.
+//! Monitoring agents expect many fields for mechanisms that Pontoon doesn't have, such as forking.
+//! These fields report the values of a Redis server that has never used the mechanism. Fields that
+//! could only be guessed, such as `used_memory_dataset`, are omitted.
 
 mod requests;
 
@@ -26,7 +26,7 @@ type Fields = Vec<(Cow<'static, str>, String)>;
 struct Section {
     title: &'static str,
     fields: fn(&ConnectionState) -> Fields,
-    /// Whether the section is missing in the reply to `INFO` without an argument.
+    /// Whether a plain `INFO` omits this section.
     is_extra: bool,
 }
 
@@ -251,7 +251,7 @@ fn cpu(_: &Service) -> Fields {
     ]
 }
 
-/// Prints the reply to `PONTOON STATUS` for people, and for agents that only know `INFO`.
+/// Formats `PONTOON STATUS` as an `INFO` section, for people and for monitoring agents.
 fn raft(service: &Service) -> Fields {
     let status = status::of_server(&service.core, &service.settings);
     let leader = status.leader.and_then(|leader| status.member(leader));

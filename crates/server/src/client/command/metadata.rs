@@ -1,4 +1,4 @@
-//! Extends a change of users, functions or settings to all shards.
+//! Propagates changes to the cluster metadata (users, functions and settings) to all shards.
 
 use std::{mem, time::Duration};
 
@@ -8,18 +8,18 @@ use pontoon_replica::{Answer, Request};
 use super::Action;
 use crate::{client::state::ConnectionState, peer::await_shards};
 
-/// A proxy or a Clerk soon takes a silent server for dead. It must get the names of the missing
-/// shards before that.
+/// How long to wait for other shards on behalf of a proxy or Clerk. Both quickly give up on a
+/// silent server, so the error that lists the missing shards must arrive first.
 const SHORT_PATIENCE: Duration = Duration::from_millis(1400);
 
-/// Makes an action whose request [defines](Request::defines) something go through shard 0, and
-/// wait for the other shards. Even a single shard may have split by the time of the answer.
+/// Routes a [metadata change](Request::defines) through shard 0 and waits for the other shards.
+/// This applies even to an unsharded cluster, which may split before the answer arrives.
 #[cold]
 pub(super) fn extend(action: &mut Action, state: &ConnectionState) {
     let request = action.request().expect("the caller has seen it").clone();
     let (service, own) = (state.service.clone(), mem::replace(action, Action::Queued));
     *action = if can_forward(&request) && !service.core.members().owns_metadata() {
-        // A server without a majority may not know that the client has lost its permissions.
+        // A server without a quorum may not know that the client has lost its permissions.
         own.with_detour(Request::Plain(Command::barrier()), async move |probed| match probed {
             Answer::Reply(_) => service.forward(request).await,
             refusal => refusal,
@@ -30,7 +30,8 @@ pub(super) fn extend(action: &mut Action, state: &ConnectionState) {
     };
 }
 
-/// Sessions, transactions and imports belong to one shard.
+/// Whether a request can be forwarded to shard 0. Sessions, transactions and imports can't, because
+/// they are local to a shard.
 fn can_forward(request: &Request) -> bool {
     match request {
         Request::Plain(command) => command.spec().is_in(Categories::SCRIPTING),

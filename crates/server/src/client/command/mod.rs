@@ -1,14 +1,14 @@
-//! Interprets a client's request: as a command for the state machine, or for this server itself.
+//! Interprets client requests, either as state machine commands or as server commands.
 //!
-//! The registry of the crate `kv` describes the commands of the state machine. All other commands
-//! concern the connection or the server, and are in the files of this module. To add a command,
-//! write its function in one of these files, and add a line to the file's `COMMANDS`.
+//! Commands on data are defined in the `kv` crate's registry. This module implements the rest,
+//! which concern the connection or the server. To add one, write its handler in the matching file
+//! and list it in that file's `COMMANDS`.
 //!
 //! - `dispatch` turns a request into an action. Start reading there.
-//! - `table` describes the server's commands, and finds them by name.
-//! - `blocking` starts the commands that wait for data.
-//! - `metadata` extends a change of users, functions or settings to all shards.
-//! - `words` parses arguments, and builds replies.
+//! - `table` describes the server commands and looks them up by name.
+//! - `blocking` starts blocking commands.
+//! - `metadata` propagates cluster metadata changes to all shards.
+//! - `words` parses arguments and builds replies.
 
 mod acl;
 pub(crate) mod admin;
@@ -52,7 +52,7 @@ use super::state::ConnectionState;
 
 pub(crate) type Action = pontoon_connection::Action<ConnectionState>;
 
-/// Reason for not executing a request. If Redis has the same error, its text is the same, too.
+/// Why a request wasn't executed. Errors that also exist in Redis use Redis's exact text.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum Reject {
     #[error("ERR unknown command '{name}'{arguments}")]
@@ -74,8 +74,8 @@ pub(crate) enum Reject {
     WrongPassword(Bytes),
     #[error("ERR Command not allowed inside a transaction")]
     NotInTransaction,
-    /// The text says *by this attempt*, because an earlier attempt of a `ONCE` may have been
-    /// executed under other limits.
+    /// The request exceeds a cluster limit. The message says *by this attempt* because an earlier
+    /// attempt of a `ONCE` may have been executed under different limits.
     #[error("OVERLIMIT not executed by this attempt: {0}")]
     Limit(#[from] LimitExceeded),
     #[error(

@@ -1,4 +1,4 @@
-//! `MONITOR`, and the choice of the requests that it shows.
+//! The `MONITOR` command, and the rules for which requests it shows.
 
 use std::mem;
 
@@ -31,8 +31,8 @@ fn monitor(_: &[Bytes], state: &mut ConnectionState, service: &Service) -> Resul
     Ok(Action::Reply(Reply::Ok))
 }
 
-/// Shows a request to the monitors. As in Redis, they see neither commands for operators nor those
-/// that are refused, and they see the commands of a transaction at its `EXEC`.
+/// Shows a request to all monitors. As in Redis, admin commands and rejected commands are hidden,
+/// and a transaction's commands appear at `EXEC`.
 pub(super) fn show(
     words: &[Bytes],
     action: &Result<Action, Reject>,

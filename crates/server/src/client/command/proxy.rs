@@ -1,4 +1,4 @@
-//! The requests that a proxy makes itself. [`pontoon_connection::protocol`] explains them.
+//! Control requests from a proxy, which are specified in [`pontoon_connection::protocol`].
 
 use bytes::Bytes;
 use pontoon_connection::{
@@ -72,8 +72,8 @@ pub(super) fn execute(control: Control, state: &mut ConnectionState) -> Result<A
     })
 }
 
-/// Refuses a command of a proxy's client that would reach one of several shards, and seem to reach
-/// all. `is_queued`: it's a server's own command in a transaction.
+/// Refuses a proxied command that would appear to be cluster-wide but reach only one shard.
+/// `is_queued` is true for a server command inside a transaction.
 #[inline]
 pub(super) fn check_routing(
     spec: &'static Spec,
@@ -91,8 +91,8 @@ pub(super) fn check_routing(
     needs_one_shard(spec, database, service, &format!("ERR not executed: '{}' {advice}", spec.name))
 }
 
-/// Sends the position with the subscriptions. Otherwise the proxy could renew a new subscription
-/// from before its beginning.
+/// Sends a subscriber's state together with its message position. Otherwise the proxy could resume
+/// a new subscription from a position before it existed.
 fn describe_subscriber(state: &mut ConnectionState, wakeup: pontoon_connection::Wakeup<'_>) -> Progress {
     let (Some(proxy), Some(subscription)) = (&mut state.proxy, &state.subscription) else {
         unreachable!("no request runs between the creation of a task and its end")
@@ -107,7 +107,7 @@ fn describe(state: &mut ConnectionState) -> Notice {
     let mut requests: Vec<Vec<Bytes>> = Vec::new();
     let labels = state.client.labels();
     if state.is_authenticated() {
-        // Unlike `CLIENT SETNAME`, `HELLO` needs no right.
+        // Unlike `CLIENT SETNAME`, `HELLO` needs no ACL permission.
         let version = if state.protocol == Protocol::Resp3 { "3" } else { "2" };
         requests.push(vec!["HELLO".into(), version.into(), "SETNAME".into(), labels.name.clone()]);
     }

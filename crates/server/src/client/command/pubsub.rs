@@ -27,7 +27,7 @@ use crate::{
 
 const OWN: Class = class(&[PUBSUB, LOADING, STALE, NOSCRIPT, FOR_SUBSCRIBERS]);
 
-/// The feeds of other shards outlast the last subscriber by this time, because the next may follow.
+/// How long cross-shard feeds stay open after the last subscriber leaves, in case another arrives.
 const FEEDS_LINGER: Duration = Duration::from_secs(10);
 
 /// The first three commands are in the order of [`Topic::ALL`].
@@ -50,9 +50,10 @@ pub(super) const COMMANDS: &[ServerCommand] = &[
         .summary("Ends subscriptions to shard channels, or all of them"),
 ];
 
-/// Reports the subscriptions of this server's clients to the cluster, as long as the server runs.
+/// Keeps the cluster informed of this server's subscriptions. Runs until the server stops.
 ///
-/// A subscription is confirmed after its report. So that's where it waits for other shards, too.
+/// A subscription is confirmed only after it has been reported, so this is also where it waits for
+/// the feeds from other shards.
 pub(crate) async fn report_subscriptions(service: &Service) {
     let process = UNIX_EPOCH.elapsed().map_or(0, |time| time.as_micros() as u64);
     let mut reporter = Reporter::new(service.core.subscribers().clone(), service.settings.node, process);
@@ -122,7 +123,7 @@ fn psubscribe(words: &[Bytes], _: &mut ConnectionState, _: &Service) -> Result<A
     Ok(pubsub::subscribe(Topic::Pattern, &words[1..], permit))
 }
 
-/// A proxy subscribes in all shards, so it gets no error about slots.
+/// Handles `SSUBSCRIBE`. Slots aren't checked for a proxy, which subscribes on every shard.
 fn ssubscribe(words: &[Bytes], state: &mut ConnectionState, _: &Service) -> Result<Action, Reject> {
     if state.sees_cluster() {
         return Ok(pubsub::subscribe_in_slot(&words[1..], permit));

@@ -18,7 +18,8 @@ pub(super) const COMMANDS: &[ServerCommand] = &[
     ServerCommand::new(WAITAOF, Handler::Reply(waitaof)),
 ];
 
-/// Whether this is a command with which replicas and `redis-cli --rdb` fetch a snapshot of Redis.
+/// Whether this is one of the commands that Redis replicas and `redis-cli --rdb` use to fetch an
+/// RDB.
 pub(super) fn asks_for_snapshot(name: &[u8]) -> bool {
     ["sync", "psync", "replconf"].iter().any(|known| name.eq_ignore_ascii_case(known.as_bytes()))
 }

@@ -1,8 +1,7 @@
-//! `SENTINEL`: applications that look for a master through Redis Sentinel find the leader.
+//! `SENTINEL`: Redis Sentinel emulation, which reports the leader as the master.
 //!
-//! Each server answers like a Sentinel, at its port for clients. Every server takes writes, but
-//! clients expect all Sentinels to name the same master, and to publish a message when the master
-//! changes.
+//! Every server acts as a Sentinel on its client port. Although any server accepts writes, clients
+//! expect all Sentinels to agree on one master and to publish a message when it changes.
 
 use std::{sync::Arc, time::Duration};
 
@@ -98,7 +97,7 @@ fn unknown() -> Reject {
     Reject::Other("ERR No such master with that name".to_string())
 }
 
-/// The current leader, if this server knows the leader's id and address for clients.
+/// The current leader, if this server knows the leader's id and client address.
 fn leader(service: &Service) -> Option<(NodeId, Member)> {
     let leader = service.core.status().replica.leader?;
     let member = service.core.members().get(leader)?.clone();

@@ -1,4 +1,4 @@
-//! `INFO`, `SHUTDOWN`, and the commands about Redis's files and modules.
+//! `INFO`, `SHUTDOWN`, and stubs for Redis's persistence and module commands.
 
 use std::time::Duration;
 
@@ -20,7 +20,7 @@ use crate::client::{
     state::{ConnectionState, Exit},
 };
 
-/// Time limit for counting the keys for `INFO`.
+/// Timeout for counting the keys for `INFO`.
 const COUNT_TIMEOUT: Duration = Duration::from_secs(1);
 
 const MANAGES: Class = class(&[ADMIN, NOSCRIPT]);
@@ -79,7 +79,8 @@ fn shutdown(words: &[Bytes], _: &mut ConnectionState, _: &Service) -> Result<Act
     Ok(Action::Task(task.blocking()))
 }
 
-/// The read that an `INFO` needs in a transaction, whose writes change the section `keyspace`.
+/// The read that `INFO` adds to a transaction, so that `keyspace` reflects the transaction's
+/// writes.
 pub(super) fn read_for_info(words: &[Bytes]) -> Option<Command> {
     info::wants_keyspace(&sections(words)).then(Command::key_counts)
 }
@@ -107,7 +108,7 @@ fn info_with_keyspace(
     }
     let counted = service.keyspaces.clone().next();
     Ok(later(async {
-        // If the state's disk hangs, the client still gets the other sections.
+        // If the state disk hangs, the client still gets the other sections.
         verbatim(match timeout(COUNT_TIMEOUT, counted).await {
             Ok(Ok(keyspaces)) => {
                 info::with_keyspace(text, &keyspaces.iter().map(ToString::to_string).collect::<String>())

@@ -1,8 +1,8 @@
-//! A server's part in the errors about slots.
+//! Server-side slot checks and redirects.
 //!
-//! The state machine refuses a request with several slots, and finds the keys that a request
-//! doesn't name. A server only counts those requests, and refuses the commands that would otherwise
-//! wait first. Before it stops, it also [redirects](crate::client::redirect_clients) requests.
+//! Cross-slot requests are normally refused by the state machine, which also sees undeclared keys.
+//! The server only counts them, and refuses early those that would otherwise block or be queued. It
+//! also [redirects](crate::client::redirect_clients) requests before a planned shutdown.
 
 use pontoon_kv::{ClusterMode, Command, CommandError, Database, Limits, registry::Spec};
 use pontoon_replica::Request;
@@ -11,7 +11,7 @@ use pontoon_resp::cluster::{Moved, Slot};
 use super::{Action, Reject};
 use crate::client::service::Service;
 
-/// Counts a request that submits `command`, if that names several slots.
+/// Counts `request` as cross-slot if the keys of `command` are in several slots.
 #[inline]
 pub(crate) fn count_slots(request: &'static Spec, command: &Command, limits: &Limits, service: &Service) {
     if limits.cluster_mode != ClusterMode::No && names_several_slots(command, service) {
@@ -25,8 +25,8 @@ fn names_several_slots(command: &Command, service: &Service) -> bool {
     command.only_key().is_none() && command.names_several_slots(&service.core.pins())
 }
 
-/// Counts a request of a server's own that several shards can't serve. With `cluster-mode strict`,
-/// also refuses it.
+/// Counts a server command that can't work in a sharded cluster, and refuses it under
+/// `cluster-mode strict`.
 pub(super) fn needs_one_shard(
     spec: &'static Spec,
     database: Database,

@@ -1,4 +1,4 @@
-//! The subcommands of `CLIENT` for caches. [`pontoon_connection::tracking`] explains how they work.
+//! The `CLIENT` subcommands for client-side caching. See [`pontoon_connection::tracking`].
 
 use std::{sync::Arc, time::Duration};
 
@@ -19,9 +19,10 @@ use crate::client::{service::Service, state::ConnectionState};
 /// Pause between two checks that a server with caching clients has all committed entries.
 const PROBE_PAUSE: Duration = Duration::from_millis(500);
 
-/// Empties the caches of this server's clients whenever its reads have failed for a request
-/// timeout. A server that hears its leader stays in service, even if it gets no entries, or is far
-/// behind. Meanwhile, it can't tell which keys have changed.
+/// Invalidates all client-side caches whenever reads have been failing for a full request timeout.
+///
+/// A server stays in service as long as it hears from the leader, even if it receives no entries or
+/// lags far behind. In that state it can't tell which keys have changed.
 pub(crate) async fn expire_caches(service: Arc<Service>) {
     let (trackers, mut fresh_at) = (service.core.trackers(), Instant::now());
     loop {

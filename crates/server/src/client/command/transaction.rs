@@ -1,4 +1,4 @@
-//! The commands of transactions. [`pontoon_connection::transaction`] explains how they work.
+//! `MULTI`, `EXEC` and the other transaction commands. See [`pontoon_connection::transaction`].
 
 use bytes::Bytes;
 use pontoon_connection::{

@@ -1,4 +1,4 @@
-//! Parses the words of requests, and builds those of replies.
+//! Helpers for parsing arguments and building replies.
 
 use bytes::Bytes;
 use pontoon_resp::Reply;

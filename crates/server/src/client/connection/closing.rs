@@ -1,4 +1,4 @@
-//! Ends a connection when its machine says so, and notices when the client has ended it.
+//! Closes a connection, and detects when the client has closed it.
 
 use std::{future::pending, io};
 
@@ -18,8 +18,8 @@ use crate::{
 };
 
 impl Connection<'_> {
-    /// Checks whether a blocked client has closed its side by now. Without this check, an answer
-    /// that has arrived at the same time could begin an attempt to take data.
+    /// Checks whether a blocked client has disconnected. Otherwise an answer that arrives at the
+    /// same moment could trigger a pop whose result nobody receives.
     pub(super) async fn check_client(&mut self, reader: &mut (impl AsyncRead + Unpin)) -> io::Result<()> {
         self.read_arrived(reader).await?;
         if self.input.has_ended
@@ -60,7 +60,7 @@ impl Connection<'_> {
                 Some(Exit::Log(start)) => tokio::select! {
                     biased;
                     () = stopped(stop) => {}
-                    // Otherwise, the task of each connection would have room for this future.
+                    // Boxed so that this large future doesn't inflate every connection's task.
                     sent = Box::pin(log::send(&mut writer, start, service, reactor)) => sent?,
                 },
                 Some(Exit::Quit) | None => {}

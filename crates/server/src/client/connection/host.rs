@@ -1,4 +1,5 @@
-//! The server's side of a connection's state machine: the way to the core, and the counters.
+//! The server's [`Host`] implementation, which gives a connection's state machine access to the
+//! core, the output buffer and the statistics.
 
 use std::{
     task::Waker,

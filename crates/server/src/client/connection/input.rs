@@ -1,4 +1,4 @@
-//! Bytes that a client has sent, on their way to the parser.
+//! Buffering and parsing of client input.
 
 use bytes::BytesMut;
 use pontoon_connection::protocol::ENVELOPE_WORDS_MAX;

@@ -1,8 +1,8 @@
 //! `PONTOON LOG`: sends committed log entries to an archiver, until the connection ends.
 //!
 //! ```text
-//! *6 version, index, offset,         this program's version, the last applied entry,
-//!    cut, clock, parent              and the split that has made this shard, or zeros
+//! *6 version, index, offset,         this binary's version, the last applied entry,
+//!    cut, clock, parent              and the split that created this shard, or zeros
 //! $...                               entries, in order and without holes
 //! *2 clock, feature level            all writes that were acknowledged by then have been sent
 //! -TRIMMED ...                       the next entry is gone. Any error ends the stream
@@ -11,7 +11,7 @@
 //! The stream repeats the last entry that the archiver has, which shows whether the log is still
 //! the one in the archive.
 //!
-//! The server looks for new entries at an interval, so no write does any work for an archiver.
+//! The server polls for new entries, so archiving adds no work to the write path.
 
 use std::{io, time::Duration};
 
@@ -93,8 +93,8 @@ pub(super) async fn send(
     write(socket, &error).await
 }
 
-/// Returns the last entry up to `index` that has a time. A leader's first entry has none, so it
-/// may be the same in two histories.
+/// Returns the last entry at or before `index` that has a timestamp. A leader's first entry has
+/// none, so it can be identical in two diverged logs.
 async fn last_stamped(service: &Service, mut index: Index) -> Index {
     while let Some(CommittedEntries::Found(entries)) = service.core.committed_entries(index, 1).await
         && entries.first().is_some_and(|entry| entry.clock.0 == 0)

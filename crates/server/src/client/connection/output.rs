@@ -1,4 +1,4 @@
-//! Encoded replies on their way to the socket.
+//! Buffering of encoded replies, with vectored writes for long strings.
 
 use std::{
     collections::VecDeque,

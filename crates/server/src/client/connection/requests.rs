@@ -155,7 +155,7 @@ impl Connection<'_> {
         false
     }
 
-    /// Continues with the large write that has waited for a permit, or has got none in time.
+    /// Submits the large write that was waiting for a permit, or refuses it if the wait timed out.
     pub(super) fn on_permit(&mut self, permit: Option<Permit>) {
         match self.host.large_write.take_if(|_| permit.is_some()) {
             Some((number, request, _)) => self.host.core.add(number, request, permit),
@@ -169,7 +169,7 @@ impl Connection<'_> {
         }
     }
 
-    /// Takes all answers that have arrived, so that their replies leave with one write.
+    /// Drains all pending answers, so that their replies go out in a single write.
     pub(super) fn on_answers(&mut self, answers: AnswerBatch) {
         self.on_batch(answers);
         while let Ok(more) = self.host.core.answers.try_recv() {

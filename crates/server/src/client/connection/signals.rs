@@ -1,9 +1,8 @@
-//! Rare events from the rest of the server: a stop, `CLIENT KILL`, an eviction, and changes of the
-//! users or of the server's [`Notice`].
+//! Delivers rare events to a connection: shutdown, `CLIENT KILL`, eviction, ACL changes and changes
+//! to the server's [`Notice`].
 //!
-//! All of them call the connection's one waker, as tasks and messages do. Their futures last as
-//! long as the connection, and are polled only after such a call. So a request pays nothing for
-//! them.
+//! These events share one waker with tasks and pub/sub messages. Their futures live as long as the
+//! connection and are polled only after a wakeup, so they add no per-request cost.
 
 use std::{
     future::pending,
@@ -32,7 +31,8 @@ use crate::{
 /// A connection's waker.
 #[derive(Default)]
 pub(super) struct Woken {
-    /// Whether the signals must be polled. A busy connection may not wait for a long time.
+    /// Whether the signals need polling. A flag is required because a busy connection may go a long
+    /// time without awaiting `notify`.
     was_called: AtomicBool,
     notify: Notify,
 }

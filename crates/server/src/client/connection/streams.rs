@@ -1,6 +1,6 @@
-//! A proxy's transport: a connection whose streams are clients of their own.
+//! Serves a proxy transport: one connection that multiplexes many client streams.
 //!
-//! A stream inherits nothing from its transport but TLS. It logs in, counts toward the limits, and
+//! A stream inherits only TLS from its transport. It authenticates, counts toward the limits and
 //! appears in `CLIENT LIST` like any other connection.
 
 use std::{
@@ -38,21 +38,21 @@ use crate::{
 /// Interval at which a transport frees its buffers, and checks whether it's still in use.
 const REVIEW_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The most input that one read of a transport brings.
+/// Maximum input from a single read on a transport.
 const FRESH_BYTES_MAX: usize = 512 << 10;
 
 pub(super) type Socket = (Box<dyn AsyncRead + Send + Unpin>, Box<dyn AsyncWrite + Send + Unpin>);
 
-/// What the streams of a transport have in common.
+/// State shared by all streams of a transport.
 pub(super) struct Origin {
     service: Arc<Service>,
     /// The connection that has become the transport. It's no longer in the list of clients.
     client: Arc<ClientInfo>,
     /// The thread of the transport and of all its streams.
     reactor: Arc<Reactor>,
-    /// Each stream that has logged in has a clone.
+    /// Reference count of the authenticated streams.
     logins: Arc<()>,
-    /// Set while there is no such stream, so that a new connection can take the transport's place.
+    /// Set while no stream is authenticated, which allows a new connection to evict the transport.
     unauthenticated: Mutex<Option<Unauthenticated>>,
     stop: watch::Receiver<bool>,
 }
@@ -102,7 +102,8 @@ impl Origin {
             let mut memory = self.service.core.memory().open();
             let uses_too_much = memory.evicted();
             let replaced = self.unauthenticated.lock().as_ref().map(Unauthenticated::evicted);
-            // A working proxy's transport has few buffers of its own, and many clients need it.
+            // Spare a healthy transport: it uses little memory itself, and many clients depend on
+            // it.
             let is_expendable = move |origin: &Origin| is_stalled || origin.unauthenticated.lock().is_some();
             let on_step = |transport: &Transport, opened: Option<Vec<Stream>>| {
                 while let Some(ended) = tasks.try_join_next() {

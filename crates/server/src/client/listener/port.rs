@@ -1,11 +1,12 @@
-//! The listening socket, which closes while the server is out of service.
+//! The listening socket, which is closed while the server is out of service.
 //!
-//! A client tries the next address of a DNS name only if its TCP connection is refused. After an
-//! error reply or a closed connection, it comes back to the same address. But an operator must
-//! reach the server, above all in an outage, and may know or be allowed no other port. The kernel
-//! can't tell the two apart. So the port opens for a moment about twice a second, and operators'
-//! commands try again until then ([`REOPEN_TIME`]). An application seldom hits such a moment, and
-//! is sent away again if it does.
+//! A client moves on to the next address of a DNS name only if its TCP connection is refused. After
+//! an error reply or a disconnect, it retries the same address. Operators, however, need to reach
+//! the server especially during an outage, and may have access to no other port.
+//!
+//! The kernel can't tell the two apart, so the port opens briefly about twice a second, and the CLI
+//! keeps retrying for [`REOPEN_TIME`]. An application rarely hits that window, and is disconnected
+//! again if it does.
 
 use std::{io, net::SocketAddr, time::Duration};
 

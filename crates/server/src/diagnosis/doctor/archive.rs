@@ -1,4 +1,4 @@
-//! The problems of the cluster's archive. The limits are those of `packaging/alerts.yaml`.
+//! Doctor rules for the archive. The thresholds match `packaging/alerts.yaml`.
 
 use std::time::Duration;
 

@@ -10,7 +10,7 @@ use crate::diagnosis::history::{self, Event, Frame, SILENT_FRAMES};
 /// Frequent elections are a past problem after this time without one.
 const ELECTIONS_PAST_AFTER: Duration = Duration::from_secs(5 * 60);
 
-/// Explains a missing verdict. The others may be well, and only this server cut off.
+/// Explains why no leader responded. The cluster may be fine, with only this server partitioned.
 pub(super) fn no_leader(case: &Case) -> Vec<Problem> {
     let own = case.own;
     let is_silent = |server: &u64| case.missing_samples(*server) >= SILENT_FRAMES;
@@ -41,7 +41,7 @@ pub(super) fn no_leader(case: &Case) -> Vec<Problem> {
     [Problem::new(Cause::NoLeader, sentence, command)].into_iter().chain(silent).collect()
 }
 
-/// Names the latest election. Only frequent ones are a current problem.
+/// Reports the latest election. Elections are a current problem only if they're frequent.
 pub(super) fn elections(case: &Case, latest: &Frame) -> Option<Problem> {
     let elections = history::events(case.frames).into_iter().filter_map(|(at, event)| match event {
         Event::Leads { server, term } => Some((latest.at - at, server, term)),

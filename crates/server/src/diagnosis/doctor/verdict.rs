@@ -1,4 +1,4 @@
-//! Gives advice for each finding in the leader's verdict. Nothing here judges.
+//! Turns each finding in the leader's verdict into advice, without making judgments of its own.
 
 use std::{collections::BTreeSet, time::Duration};
 
@@ -10,7 +10,7 @@ use super::{Case, STREAK, last_seen, span};
 const WAIT: &str = "wait --timeout 10m";
 const CHECK_LINK: &str = "if that lasts, check the firewall of the peer ports, and the MTU";
 
-/// Returns the problems in a leader's verdict. Unless it's healthy, at least one explains it.
+/// Lists the problems in a verdict. Any verdict other than healthy yields at least one.
 pub(super) fn explain(case: &Case) -> Vec<Problem> {
     let health = case.health;
     let mut problems = Vec::new();
@@ -108,7 +108,7 @@ fn fault(case: &Case, server: u64, fault: Fault) -> Problem {
     }
 }
 
-/// Returns `None` if the fault of one end already describes this link.
+/// Reports a broken link, unless a fault at either end already covers it.
 fn broken_link(case: &Case, mut ends: [u64; 2]) -> Option<Problem> {
     let health = case.health;
     let is_cut_off = |end: &u64| health.fault(*end) == Some(Fault::CutOff);

@@ -6,10 +6,10 @@ use serde::{Deserialize, Serialize};
 
 use crate::diagnosis::status::ids;
 
-/// The servers that decide an election, as far as one server knows.
+/// One server's view of the voting members.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct VoterSet {
-    /// The server that knows this.
+    /// The server whose view this is.
     node: u64,
     applied: u64,
     last: u64,

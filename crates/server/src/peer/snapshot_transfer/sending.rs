@@ -44,13 +44,13 @@ struct Outgoing<'a> {
     blocks: mpsc::Receiver<Block>,
     /// Number of blocks that the receiver has.
     acknowledged: u64,
-    /// The blocks after those. They stay here, because a source can't go back.
+    /// Blocks sent but not yet acknowledged, which are kept because the source can't rewind.
     in_flight: VecDeque<Bytes>,
     /// Whether the source has no further block.
     is_exhausted: bool,
     /// Size of all blocks that were read.
     bytes: u64,
-    /// The first cut since the receiver has last acknowledged a new block.
+    /// When the connection first dropped after the last newly acknowledged block.
     cut_at: Option<Instant>,
 }
 

@@ -100,7 +100,7 @@ pub(crate) struct ReadBounds<'a> {
     pub(crate) time_max: Duration,
     /// Deadline of the reads. A read that has more work to do after this time fails.
     pub(crate) until: Option<Instant>,
-    /// Once this is set, the running read is abandoned and left.
+    /// When set, the running read is abandoned and handed back to the scheduler.
     pub(crate) interrupt: Option<&'a AtomicBool>,
 }
 
@@ -417,6 +417,6 @@ mod tests {
     fn head_without_chunks() -> MemStore {
         let head = Bytes::from_static(&[2, 1, 0x90, 0x4e, 0, 0, 0, 0, 0, 0, 0, 1]);
         let key = pontoon_kv::sole_key(&Command::get("k")).expect("the key of its head");
-        MemStore::from_pairs([(key, head)]).expect("a sound store")
+        MemStore::from_pairs([(key, head)]).expect("a valid store")
     }
 }

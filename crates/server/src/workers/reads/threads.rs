@@ -1,4 +1,4 @@
-//! Threads for reads that may wait for the state's disk. They read views of the state, so no read
+//! Threads for reads that may wait for the state disk. They read views of the state, so no read
 //! sees half of a batch, and no write waits for a read.
 
 use std::{
@@ -40,7 +40,8 @@ pub(crate) struct ReadJob {
 /// Executes short reads, and hands the others back to the core.
 pub(crate) struct ReadWorker {
     state: StateHandle,
-    /// After this time, the client of a read has got a timeout error, so nobody needs the result.
+    /// After this time, the client of a read has received a timeout error, so nobody needs the
+    /// result.
     request_timeout: Duration,
     replies: ReplyBounds,
     prefetcher: Prefetcher,

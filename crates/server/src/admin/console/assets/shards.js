@@ -1,4 +1,4 @@
-// The shards of a cluster. All pages show only this server's shard, and lead to the others.
+// Shard navigation. Every page shows only this server's shard, and links to the other shards.
 
 import { h, notice, section, table } from "./view.js";
 

@@ -1,4 +1,4 @@
-// Elements, numbers and requests, for all pages. Text from the cluster only ever becomes a text node.
+// Shared DOM, formatting and API helpers. Cluster data is only ever inserted as text nodes.
 
 const SVG_TAGS = new Set(["svg", "g", "path", "rect", "line", "circle", "text"]);
 const HANDLERS = ["onclick", "onsubmit", "onchange", "onkeydown", "onpointermove", "onpointerleave", "onblur"];

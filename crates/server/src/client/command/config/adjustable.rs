@@ -1,4 +1,4 @@
-//! The settings of Redis that `CONFIG SET` changes on one server, until its restart.
+//! Per-server Redis settings that `CONFIG SET` can change. They are reset by a restart.
 
 use std::{collections::BTreeMap, ops::RangeInclusive};
 
@@ -18,8 +18,8 @@ const TRACKED_KEYS_MAX: &str = "tracking-table-max-keys";
 const LATENCY_TRACKING: &str = "latency-tracking";
 const PERCENTILES: &str = "latency-tracking-info-percentiles";
 
-/// Settings that are numbers, with their defaults and ranges. Those that can have [`ANY`] value
-/// describe Redis's memory layout, and have no effect.
+/// Numeric settings, with their defaults and ranges. Settings with the range [`ANY`] tune Redis's
+/// memory layout and have no effect here.
 const NUMBERS: [(&str, i64, RangeInclusive<i64>); 16] = [
     // Each refusal searches the whole log.
     (ACCESS_LOG_LEN_MAX, 128, 0..=10_000),
@@ -75,8 +75,8 @@ impl Default for Values {
 }
 
 impl Values {
-    /// Changes a setting. Returns false if it isn't one of these, or the reason for refusing the
-    /// value.
+    /// Changes a setting, or returns `Ok(false)` if it isn't adjustable. An error explains why the
+    /// value is invalid.
     pub(super) fn set(&mut self, name: &str, value: &[u8]) -> Result<bool, String> {
         match &*main_name(name) {
             LATENCY_TRACKING if value.eq_ignore_ascii_case(b"yes") => self.shows_latencies = true,
@@ -123,7 +123,7 @@ impl Values {
     }
 }
 
-/// Today's name of a setting. Earlier versions of Redis say `ziplist`.
+/// The canonical name of a setting. Older Redis versions use `ziplist` for `listpack`.
 pub(super) fn main_name(name: &str) -> String {
     name.replace("ziplist", "listpack")
 }
