@@ -68,6 +68,12 @@ pub fn load(raw: RawSettings, file: Option<&Path>) -> Result<Config, Failure> {
     Ok(Config { settings, log_level, log_format })
 }
 
+/// Returns the name of a setting's environment variable. The name is leaked because clap needs a
+/// static string.
+fn variable(setting: &str) -> &'static str {
+    format!("PONTOON_{}", setting.to_uppercase().replace('-', "_")).leak()
+}
+
 /// Returns the path of a systemd credential, if the service's unit provides it with
 /// `LoadCredential=`.
 fn credential(name: &str) -> Option<PathBuf> {

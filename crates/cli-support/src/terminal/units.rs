@@ -53,6 +53,16 @@ impl FromStr for ByteBound {
     }
 }
 
+impl fmt::Display for ByteBound {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self.0 {
+            None => f.write_str("-1"),
+            Some(bytes) if bytes.is_multiple_of(1 << 20) => write!(f, "{}MiB", bytes >> 20),
+            Some(bytes) => write!(f, "{bytes}"),
+        }
+    }
+}
+
 impl FromStr for HumanDuration {
     type Err = String;
 
@@ -64,6 +74,12 @@ impl FromStr for HumanDuration {
                 "{text:?} isn't a duration: use a number with a unit (ms, s, m, h, d), such as 500ms or 5s"
             )),
         }
+    }
+}
+
+impl fmt::Display for HumanDuration {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        humantime::format_duration(self.0).fmt(f)
     }
 }
 

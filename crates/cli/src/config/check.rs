@@ -84,7 +84,7 @@ pub fn check(raw: RawSettings) -> Result<Settings, String> {
         shard,
         for_split: raw.for_split,
         advertise,
-        program: if raw.as_next_release { Build::next_release() } else { Build::default() },
+        build: if raw.as_next_release { Build::next_release() } else { Build::default() },
         fault_hang_file: raw.fault_hang_file.map(|file| data.join(file)),
         data,
         tls,

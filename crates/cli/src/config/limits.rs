@@ -4,6 +4,8 @@ use clap::{Arg, ArgMatches, Command};
 use pontoon_cli_support::terminal::units::{ByteSize, HumanDuration, flag_text};
 use pontoon_kv::{EventFlags, Limits, Setting, Unit};
 
+use super::variable;
+
 const HEADING: &str = "First settings of a new cluster (later, use `pontoon config`)";
 
 /// The settings of the cluster that one source gives, with values in their ranges.
@@ -64,12 +66,10 @@ pub fn parse_setting(setting: Setting, text: &str) -> Result<u64, String> {
 }
 
 fn flag(setting: Setting) -> Arg {
-    // clap wants a static name.
-    let variable: &str = format!("PONTOON_{}", setting.name().to_uppercase().replace('-', "_")).leak();
     let default = setting.format(Limits::DEFAULT.get(setting));
     Arg::new(setting.name())
         .long(setting.name())
-        .env(variable)
+        .env(variable(setting.name()))
         .value_name(match setting.unit() {
             Unit::Count => "N",
             Unit::Bytes => "SIZE",
