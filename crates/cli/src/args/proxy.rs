@@ -40,7 +40,7 @@ pub struct ProxyArgs {
     pub client: ClientArgs,
     /// Time after which a request gets an error while no server can serve it. Keep it below the
     /// clients' own timeout
-    #[arg(long, value_name = "TIME", default_value = "4500ms")]
+    #[arg(long, value_name = "TIME", env = "PONTOON_PROXY_REQUEST_TIMEOUT", default_value = "4500ms")]
     pub request_timeout: HumanDuration,
     /// Let requests wait without a limit while no server can serve them, instead of getting an
     /// error. For programs that drop or retry a write after any error
@@ -54,11 +54,16 @@ pub struct ProxyArgs {
     #[arg(long, value_name = "HOST:PORT", env = "PONTOON_PROXY_ADMIN_LISTEN")]
     pub admin_listen: Option<String>,
     /// Maximum number of clients
-    #[arg(long, value_name = "N", default_value_t = Settings::CONNECTIONS_MAX)]
+    #[arg(long, value_name = "N", env = "PONTOON_PROXY_CONNECTIONS_MAX", default_value_t = Settings::CONNECTIONS_MAX)]
     pub connections_max: usize,
     /// Maximum memory of all requests and replies, at least 256MiB. Above that, the largest
     /// client is disconnected
-    #[arg(long, value_name = "SIZE", default_value_t = ByteSize(Settings::MEMORY_BYTES as u64))]
+    #[arg(
+        long,
+        value_name = "SIZE",
+        env = "PONTOON_PROXY_MEMORY_BYTES",
+        default_value_t = ByteSize(Settings::MEMORY_BYTES as u64)
+    )]
     pub memory_bytes: ByteSize,
     /// Log level (error, warn, info, debug, trace, off), or a filter. Logs go to stderr
     #[arg(long, value_name = "FILTER", env = "PONTOON_LOG", default_value = logging::DEFAULT)]
@@ -76,4 +81,18 @@ pub struct ProxyArgs {
     /// Stop at the end of stdin, so that the proxy doesn't outlive its parent process
     #[arg(long, hide = true)]
     pub stop_on_stdin_eof: bool,
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The packaged proxy is configured only through `proxy.env`.
+    #[test]
+    fn every_proxy_flag_has_an_environment_variable() {
+        let command = ProxyArgs::augment_args(clap::Command::new("pontoon"));
+        for flag in command.get_arguments().filter(|flag| !flag.is_hide_set()) {
+            assert!(flag.get_env().is_some(), "{} has no environment variable", flag.get_id());
+        }
+    }
 }
