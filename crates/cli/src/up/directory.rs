@@ -87,6 +87,7 @@ struct Cluster {
     format: u32,
     size: u16,
     /// Number of initial members: the cluster began with the servers 1 to `initial_members`.
+    #[serde(alias = "founders")]
     initial_members: u16,
     cluster_name: String,
     /// Servers that have replied at least once, so they had data.
