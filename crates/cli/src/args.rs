@@ -6,7 +6,7 @@ mod cluster;
 mod containers;
 mod diagnosis;
 mod directories;
-mod help;
+pub mod help;
 mod proxy;
 mod split;
 
@@ -338,6 +338,7 @@ The Debian package installs the scripts for bash, fish and zsh.
 Example:
   pontoon completions bash >~/.local/share/bash-completion/completions/pontoon")]
 pub struct CompletionsArgs {
+    /// Shell to generate the script for
     #[arg(value_name = "SHELL")]
     pub shell: clap_complete::Shell,
 }

@@ -2,7 +2,8 @@
 
 use clap::Command;
 
-const HEADINGS: &[(&str, &[&str])] = &[
+/// Each heading with its subcommands, in the order of `--help` and of the manual.
+pub const HEADINGS: &[(&str, &[&str])] = &[
     ("Run", &["up", "init", "serve", "proxy"]),
     ("Data", &["get", "put", "append", "del", "each"]),
     ("Health", &["status", "doctor", "wait", "ready", "slow"]),

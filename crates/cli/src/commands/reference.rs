@@ -22,3 +22,6 @@ pub fn man(args: ManArgs) -> Result<(), Failure> {
     write()
         .map_err(|error| Failure::new(format_args!("cannot write to {}: {error}", args.directory.display())))
 }
+
+#[cfg(test)]
+mod tests;
