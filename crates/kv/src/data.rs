@@ -13,7 +13,7 @@ pub(crate) mod import;
 pub(crate) mod metadata;
 pub(crate) mod observer;
 pub(crate) mod overlay;
-pub mod reaper;
+pub(crate) mod reaper;
 pub(crate) mod record;
 pub(crate) mod removals;
 pub(crate) mod slots;

@@ -72,7 +72,6 @@ pub use data::{
     collection::SIZE_THRESHOLDS,
     failure::Failure,
     observer::{Audience, Message, Observer},
-    reaper,
     subscriptions::{SUBSCRIPTION_LEASE_MS, Topic},
     touches::Touch,
 };

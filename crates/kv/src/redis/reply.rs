@@ -100,7 +100,7 @@ impl CommandError {
     }
 
     /// Whether the command has exceeded a limit on sizes or work, which Redis doesn't have.
-    pub fn is_of_limit(&self) -> bool {
+    pub(crate) fn is_of_limit(&self) -> bool {
         [
             CommandError::KEY_TOO_LARGE,
             CommandError::VALUE_TOO_LARGE,

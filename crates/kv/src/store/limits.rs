@@ -267,7 +267,7 @@ impl Limits {
 
     /// Maximum length of an argument other than a payload of `DUMP`, in bytes. Long enough for the
     /// longest key that `key-bytes-max` can ever have allowed, so that each key can be named.
-    pub fn argument_bytes_max(&self) -> u32 {
+    pub(crate) fn argument_bytes_max(&self) -> u32 {
         self.value_bytes_max.max(Limits::LARGEST.key_bytes_max)
     }
 

@@ -35,19 +35,19 @@ bitflags! {
 }
 
 /// Reveals data of a key.
-pub const REVEALS: KeyFlags = KeyFlags::RO.union(KeyFlags::ACCESS);
+pub(crate) const REVEALS: KeyFlags = KeyFlags::RO.union(KeyFlags::ACCESS);
 /// Changes data in a key. Unless a spec says otherwise, each write does.
-pub const MODIFIES: KeyFlags = KeyFlags::RW.union(KeyFlags::UPDATE);
+pub(crate) const MODIFIES: KeyFlags = KeyFlags::RW.union(KeyFlags::UPDATE);
 /// Adds data to a key.
-pub const INSERTS: KeyFlags = KeyFlags::RW.union(KeyFlags::INSERT);
+pub(crate) const INSERTS: KeyFlags = KeyFlags::RW.union(KeyFlags::INSERT);
 /// Removes data from a key.
-pub const DELETES: KeyFlags = KeyFlags::RW.union(KeyFlags::DELETE);
+pub(crate) const DELETES: KeyFlags = KeyFlags::RW.union(KeyFlags::DELETE);
 /// Sets a key, whatever its value was.
-pub const REPLACES: KeyFlags = KeyFlags::OW.union(KeyFlags::UPDATE);
+pub(crate) const REPLACES: KeyFlags = KeyFlags::OW.union(KeyFlags::UPDATE);
 /// Sets a key that is missing.
-pub const CREATES: KeyFlags = KeyFlags::OW.union(KeyFlags::INSERT);
+pub(crate) const CREATES: KeyFlags = KeyFlags::OW.union(KeyFlags::INSERT);
 /// Removes a key, whatever its value was.
-pub const DROPS: KeyFlags = KeyFlags::RM.union(KeyFlags::DELETE);
+pub(crate) const DROPS: KeyFlags = KeyFlags::RM.union(KeyFlags::DELETE);
 
 /// A run of keys among the arguments of a command.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
