@@ -152,7 +152,7 @@ async fn a_wrong_or_unsupported_command_is_rejected() {
         ("MULTI", "Clerk::transaction"),
         ("SUBSCRIBE news", "use a Redis client"),
         ("select 1", "database 0"),
-        ("QUIT", "not a command on data"),
+        ("QUIT", "not a data command"),
     ] {
         let outcome = clerk.call(&command.split_whitespace().collect::<Vec<_>>()).await;
         assert!(

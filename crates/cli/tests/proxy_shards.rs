@@ -128,7 +128,7 @@ fn commands_without_keys_reach_all_shards() {
     assert!((0..20).any(|_| cache.receive().expect("a push") == invalidation));
 
     assert!(client.error_of("MGET a b").contains("--split-commands"));
-    assert!(client.error_of("EVAL \"return redis.call('flushall')\" 0").contains("concerns all shards"));
+    assert!(client.error_of("EVAL \"return redis.call('flushall')\" 0").contains("applies to all shards"));
     for commands in [["DEL a", "DEL b"], ["DEL a", "FLUSHALL"]] {
         client.ask("MULTI");
         commands.into_iter().for_each(|command| drop(client.ask(command)));
@@ -174,9 +174,9 @@ fn an_operator_sees_and_closes_the_clients_of_all_shards() {
     assert!(text(&admin.ask("INFO")).contains("db0:keys=2,expires=1,avg_ttl=9"));
     let clients = text(&admin.ask("CLIENT LIST"));
     assert_eq!(["name=admin", "user=shop"].map(|field| clients.matches(field).count()), [1, 1], "{clients}");
-    assert!(admin.error_of("SESSION OPEN").contains("concerns one shard"));
+    assert!(admin.error_of("SESSION OPEN").contains("applies to a single shard"));
     admin.ask("MULTI");
-    assert!(admin.error_of("CLIENT KILL USER shop").contains("concerns all shards"));
+    assert!(admin.error_of("CLIENT KILL USER shop").contains("applies to all shards"));
     admin.ask("DISCARD");
 
     cluster.kill(1);

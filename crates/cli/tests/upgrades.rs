@@ -48,7 +48,7 @@ async fn no_write_is_lost_during_an_upgrade_and_on_the_way_back() {
         for id in [2, 4] {
             assert!(!cluster.await_end(id).success());
             let log = cluster.log(id);
-            assert!(log.contains("feature level 2, and a program that knows 1 to 1"), "{log}");
+            assert!(log.contains("feature level 2, but this binary supports only level 1"), "{log}");
         }
     });
 }

@@ -14,15 +14,15 @@ use bytes::{BufMut, Bytes};
 /// The reason why bytes are no valid encoding.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum DecodeError {
-    #[error("ends too early")]
+    #[error("unexpected end of input")]
     Truncated,
-    #[error("{0} bytes too many at the end")]
+    #[error("{0} unexpected trailing bytes")]
     Trailing(usize),
     /// A varint is longer than necessary, or too large for its type.
     #[error("a number is malformed")]
     Number,
     /// This program doesn't know the version. If the bytes are intact, a newer program wrote them.
-    #[error("{what} has format version {found}, this program knows {known}")]
+    #[error("{what} has format version {found}, but this binary supports only version {known}")]
     Version { what: &'static str, found: u8, known: u8 },
     #[error("{what} has the unknown tag {tag}")]
     Tag { what: &'static str, tag: u8 },

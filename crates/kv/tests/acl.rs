@@ -223,18 +223,18 @@ fn a_cluster_has_at_most_1000_users() {
         let proposal = propose(Change::Users { author: None, change: set(name) });
         assert_eq!(group.apply_one(proposal), Outcome::Done);
     }
-    assert_eq!(error(change(&mut group, set(1000))), "ERR not executed: there are 1000 users");
+    assert_eq!(error(change(&mut group, set(1000))), "ERR not executed: the limit is 1000 users");
 }
 
 #[test]
 fn somebody_can_always_change_users() {
     let mut group = Group::new();
     for line in ["default off", "default resetpass", "default -@admin", "default -acl"] {
-        assert!(error(set_user(&mut group, line)).contains("no user could change users"), "{line}");
+        assert!(error(set_user(&mut group, line)).contains("no user able to manage users"), "{line}");
     }
     assert_eq!(set_user(&mut group, "root on >sesame +acl"), Outcome::Done);
     assert_eq!(set_user(&mut group, "default off"), Outcome::Done);
-    assert!(error(delete(&mut group, "root")).contains("no user could change users"));
+    assert!(error(delete(&mut group, "root")).contains("no user able to manage users"));
     assert!(error(delete(&mut group, "default")).contains("cannot be removed"));
     assert_eq!(set_user(&mut group, "default on"), Outcome::Done);
     assert_eq!(delete(&mut group, "root nobody"), integer(1));

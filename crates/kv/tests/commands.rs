@@ -203,7 +203,7 @@ fn a_pattern_cannot_take_long() {
     assert_eq!(group.machine.read(&slow).unwrap(), error);
     assert_eq!(group.execute(slow), error);
     let Reply::Error(error) = group.execute(keys(&"a".repeat(4_097))) else { panic!("no error") };
-    assert_eq!(error, "ERR not executed: a pattern has up to 4,096 bytes");
+    assert_eq!(error, "ERR not executed: patterns are limited to 4,096 bytes");
     assert_eq!(group.execute(keys("*a*a*a*b")), Reply::Array(Vec::new()));
     let list = command(&format!("FUNCTION LIST LIBRARYNAME *[{}", "a".repeat(5_000)));
     assert!(matches!(group.execute(list), Reply::Error(_)), "all replicas run it, although it's a read");

@@ -216,7 +216,7 @@ fn a_batch_in_a_batch_is_refused() {
     // Version, batch of one: batch of none.
     assert_eq!(
         Command::decode(Bytes::from_static(&[2, 96, 0, 1, 96, 0, 0])),
-        Err(DecodeError::Invalid("a batch holds a batch"))
+        Err(DecodeError::Invalid("a BATCH contains another BATCH"))
     );
 }
 

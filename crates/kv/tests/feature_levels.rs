@@ -11,7 +11,7 @@ fn levels(lowest: u32, highest: u32) -> Levels {
     Levels { lowest: FeatureLevel(lowest), highest: FeatureLevel(highest) }
 }
 
-/// The founding members are 1, 2 and 3.
+/// The initial members are 1, 2 and 3.
 fn open(store: MemStore, level: u32, known: Levels) -> Result<Machine<MemStore>, StoreError> {
     let initial = Applied { conf_state: members(), level: FeatureLevel(level), ..Applied::default() };
     Machine::open_knowing(known, store, initial)
@@ -36,7 +36,7 @@ fn raise(machine: &mut Machine<MemStore>, level: u32) -> Result<Outcome, StoreEr
 fn the_level_rises_one_by_one_once_all_members_know_the_next() {
     let refused = Outcome::Refused(Refusal::Level);
     let mut machine = open(MemStore::new(), 1, levels(1, 3)).unwrap();
-    assert_eq!(machine.members().next_level(), None, "no program knows another level");
+    assert_eq!(machine.members().next_level(), None, "no binary supports another level");
     announce(&mut machine, 1, levels(1, 3));
     announce(&mut machine, 2, levels(1, 3));
     assert_eq!(machine.members().next_level(), Some((FeatureLevel(2), vec![NodeId(3)])));
@@ -56,11 +56,11 @@ fn a_program_refuses_a_state_whose_level_it_does_not_know() {
     announce(&mut machine, 1, levels(1, 2));
     let open = |known| open(machine.store().clone(), 0, known).map(drop).map_err(|error| error.to_string());
     assert_eq!(open(levels(2, 3)), Ok(()));
-    assert!(open(levels(1, 1)).unwrap_err().ends_with("knows 1 to 1 can't take part: run a newer version"));
+    assert!(open(levels(1, 1)).unwrap_err().ends_with("supports only level 1: run a newer version"));
     assert!(
         open(levels(3, 4))
             .unwrap_err()
-            .ends_with("run an older version on all servers, and there `pontoon upgrade`")
+            .ends_with("run `pontoon upgrade` with an older version on all servers first")
     );
 }
 
@@ -86,7 +86,7 @@ fn commands_and_settings_of_a_later_level_are_refused() {
     assert_eq!(outcome, Outcome::Refused(Refusal::Setting));
 }
 
-/// A member with an older program, which doesn't know the command, gives the script this error. It
+/// A member with an older binary, which doesn't know the command, gives the script this error. It
 /// may become a part of the state.
 #[test]
 fn a_script_finds_no_command_of_a_later_level() {

@@ -35,7 +35,7 @@ fn an_operation_takes_effect_once_and_in_order() {
             ("IMPORT APPLY 1 1 0 c 0 0 0 3 APPEND k c", "ERR not executed: earlier operations"),
             ("IMPORT APPLY 1 2 0 b 0 3 APPEND k b 0 2 INCR k", "FAILED 1 ERR value is not an integer"),
             ("IMPORT APPLY 1 2 0 b 0 3 UNCHANGED k 0", "FAILED 0 BUSYKEY"),
-            ("IMPORT APPLY 1 2 0 b 0 3 IMPORT ABORT 1", "FAILED 0 ERR not executed: an operation can't"),
+            ("IMPORT APPLY 1 2 0 b 0 3 IMPORT ABORT 1", "FAILED 0 ERR not executed: not allowed inside"),
             ("IMPORT APPLY 1 2 0 b 0 9 APPEND k b", "ERR syntax"),
             ("IMPORT APPLY 1 2 0 b 0 3 APPEND k b 5 3 SET k other", "Ok"),
             ("GET k", "ab"),

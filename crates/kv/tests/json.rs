@@ -51,7 +51,7 @@ fn a_document_has_at_most_127_levels() {
 #[test]
 fn a_session_can_record_the_deepest_reply() {
     let group = &mut group_with(&nested(121));
-    assert_refused(group, "JSON.RESP k", "120 levels");
+    assert_refused(group, "JSON.RESP k", "120 nesting levels");
     let (session, request) = (group.open(), command("BATCH 2 2 INCR n 3 JSON.RESP k $[0]"));
     let first = group.once(session, 1, 1, request.clone());
     group.restart();

@@ -130,7 +130,7 @@ fn a_script_over_1_mib_runs_but_is_not_known() {
     assert!(matches!(run(&["SCRIPT", "LOAD", &known]), Reply::Bytes(_)));
     assert_eq!(run(&["EVAL", &long, "0"]), Reply::Integer(1));
     let Reply::Error(error) = run(&["SCRIPT", "LOAD", &long]) else { panic!("it is known") };
-    assert_eq!(error, "ERR not executed: a known script has up to 1 MiB: use EVAL");
+    assert_eq!(error, "ERR not executed: cached scripts are limited to 1 MiB: use EVAL");
     assert_eq!(group.pairs(SYSTEM).len(), 2, "a script, and its directory");
 }
 
@@ -181,9 +181,9 @@ fn there_are_up_to_1000_functions_in_libraries_of_1_mib() {
     let refused = |text: &'static str| Reply::from(CommandError::new(text));
     assert_eq!(load("a", functions(999)), value("a"));
     assert_eq!(load("b", function("b")), value("b"));
-    assert_eq!(load("c", function("c")), refused("ERR not executed: there can be up to 1,000 functions"));
+    assert_eq!(load("c", function("c")), refused("ERR not executed: the limit is 1,000 functions"));
     let long = format!("--{}", " ".repeat(1 << 20));
-    assert_eq!(load("c", long), refused("ERR not executed: a library has up to 1 MiB"));
+    assert_eq!(load("c", long), refused("ERR not executed: a library is limited to 1 MiB"));
 }
 
 #[test]

@@ -7,7 +7,7 @@ use pontoon_kv::{
 
 use crate::common::{integer, members, open, propose};
 
-/// The founding members are 1, 2 and 3.
+/// The initial members are 1, 2 and 3.
 struct Cluster(Machine<MemStore>);
 
 impl Cluster {

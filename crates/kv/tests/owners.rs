@@ -55,11 +55,11 @@ fn a_known_session_id_grants_nothing() {
         let (session, private) =
             (group.open_kind(SessionKind::Client(owner)), Outcome::Reply(value("private")));
         assert_eq!(send(&mut group, owner, session, 1, 1, "GETDEL token"), private);
-        for stranger in [user(2), linked(2, "guess")] {
+        for intruder in [user(2), linked(2, "guess")] {
             for (seq, ack) in [(1, 1), (2, 1), (9, 9)] {
-                assert_eq!(send(&mut group, stranger, session, seq, ack, "INCRBY n 10"), UNKNOWN);
+                assert_eq!(send(&mut group, intruder, session, seq, ack, "INCRBY n 10"), UNKNOWN);
             }
-            let outcomes = keep_alive_and_close(&mut group, stranger, session);
+            let outcomes = keep_alive_and_close(&mut group, intruder, session);
             assert_eq!(outcomes, vec![refused(Refusal::SessionUnknown); 2]);
             group.restart();
         }

@@ -250,7 +250,7 @@ fn shared_metadata_has_a_limit() {
     assert_eq!(begin(&mut group, MIDDLE), refused(SplitRefusal::LargeMetadata));
     group.run("FUNCTION DELETE l8");
     let (mut owner, _) = two_shards(group);
-    assert!(format!("{:?}", owner.execute(load("l8", 1_000_000))).contains("up to 8 MiB"));
+    assert!(format!("{:?}", owner.execute(load("l8", 1_000_000))).contains("limited to 8 MiB"));
     owner.run("FUNCTION FLUSH");
 
     let rules: Vec<_> = (0..200).map(|number| bytes(format!("~{number:0200}"))).collect();
@@ -260,6 +260,6 @@ fn shared_metadata_has_a_limit() {
     };
     let outcomes = owner.apply(&(0..105).map(user).collect::<Vec<_>>());
     assert_eq!(outcomes[100], Outcome::Done);
-    assert!(format!("{:?}", outcomes[104]).contains("up to 4 MiB"));
+    assert!(format!("{:?}", outcomes[104]).contains("limited to 4 MiB"));
     assert_eq!(open(owner.machine.store().clone()).users(), owner.machine.users());
 }

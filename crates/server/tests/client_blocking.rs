@@ -216,7 +216,7 @@ async fn subscribers_get_messages_by_channel_and_by_pattern() {
 async fn a_pattern_cannot_take_long() {
     let server = Server::executing().await;
     let mut client = server.send(frame(&["PSUBSCRIBE", &"x".repeat(4097)])).await;
-    client.expect_line("-ERR not executed: a channel's name may have up to 4096 bytes").await;
+    client.expect_line("-ERR not executed: channel names are limited to 4096 bytes").await;
 }
 
 /// A client would take such a message for the reply to its next request.

@@ -77,7 +77,7 @@ async fn requests_that_are_answered_without_the_core() {
         (
             "CONFIG REWRITE",
             "-ERR Pontoon never writes its configuration file: edit the file and restart the server. \
-             Limits of the cluster need no CONFIG REWRITE: CONFIG SET stores them",
+             CONFIG SET persists cluster settings automatically",
         ),
         ("CONFIG GET hash-max-ziplist-entries", "*2\r\n$24\r\nhash-max-ziplist-entries\r\n$1\r\n7"),
         (
@@ -137,7 +137,7 @@ async fn requests_that_are_answered_without_the_core() {
         ("MSET a", "-ERR wrong number of arguments for 'mset' command"),
         ("SESSION CLOSE", "-ERR wrong number of arguments for 'session|close' command"),
         ("SESSION CLOSE x", "-ERR value is not an integer or out of range"),
-        ("ONCE 1 2 3 PING", "-ERR not executed: not a command on data"),
+        ("ONCE 1 2 3 PING", "-ERR not executed: not a data command"),
         ("ONCE 1 2 3 GET", "-ERR wrong number of arguments for 'get' command"),
         ("BATCH 1 3 GET k", "-ERR syntax error"),
         ("DEBUG DIGEST", "+c0ffee"),

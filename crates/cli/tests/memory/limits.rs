@@ -24,7 +24,7 @@ const REQUESTS: [Case; 12] = [
     (34 * MIB, "split it", |len| with("RPUSH l", [text(16 * MIB), text(16 * MIB), text(len - 32 * MIB - 1)])),
     (COMMAND_PARTS_MAX, "split it", |count| with("EXISTS", vec![text(68); count])),
     (COMMAND_PARTS_MAX, "split it", |count| with("DEL", vec![text(68); count])),
-    (MIB, "up to 1 MiB", |len| with("SCRIPT LOAD", [format!("--{}", "x".repeat(len - 2)).into()])),
+    (MIB, "limited to 1 MiB", |len| with("SCRIPT LOAD", [format!("--{}", "x".repeat(len - 2)).into()])),
     (4096, "4096 bytes", |len| with("PUBLISH", [text(len), text(16 * MIB)])),
     (64 * MIB / (1024 + 2 * 4), "--memory-bytes", |count| {
         with("BLPOP", [vec!["none".into(); count], vec!["0.01".into()]].concat())

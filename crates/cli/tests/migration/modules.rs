@@ -46,7 +46,7 @@ fn documents_of_any_size_move_in_and_out() {
     let mut records = vec![document("cbor", 4, b"\x82\x01\x02"), document("later", 5, b"?"), expiry(LATER)];
     records.extend(texts.iter().map(|(name, text)| document(name, 3, text.as_bytes())));
     let ([first, second], bytes) = ([start_cluster(), start_cluster()], file("REDIS0014", &records));
-    import(&first, &bytes, &[]).expect(1, &["key \"later\": it's a form of JSON", "nothing was written"]);
+    import(&first, &bytes, &[]).expect(1, &["key \"later\": it's a JSON document", "nothing was written"]);
     import(&first, &bytes, &["--skip", "later"]).expect(0, &["5 JSON"]);
     check(&first);
 

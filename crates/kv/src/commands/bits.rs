@@ -23,7 +23,7 @@ const WRITES: Class = class(&[WRITE, DENYOOM]).of(Categories::BITMAP);
 
 pub(crate) const SPECS: &[Spec] = &[
     spec(32, "setbit", 4, WRITES, FIRST, Updates("setbit"), setbit)
-        .summary("Sets a bit and returns the old one"),
+        .summary("Sets a bit and returns its previous value"),
     spec(33, "getbit", 3, READS.and(FAST), FIRST, Reads, getbit).summary("Returns a bit"),
     spec(34, "bitcount", -2, READS, FIRST, Reads, bitcount)
         .summary("Counts the bits that are 1: BITCOUNT key [start end [BYTE | BIT]]"),

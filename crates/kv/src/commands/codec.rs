@@ -95,14 +95,14 @@ fn read(from: &mut Decoder, may_hold_commands: bool) -> Result<Command, DecodeEr
     let database =
         Database::new(database & !flag).ok_or(DecodeError::Invalid("a command's database is unknown"))?;
     if spec.has(BATCH) && !may_hold_commands {
-        return Err(DecodeError::Invalid("a batch holds a batch"));
+        return Err(DecodeError::Invalid("a BATCH contains another BATCH"));
     }
     if let Some(args) = read_fields(spec, from)? {
         return Ok(Command::from_parts(spec, database, args));
     }
     let count = from.count(1)?;
     if spec.check_arity(count).is_err() {
-        return Err(DecodeError::Invalid("a command has a wrong number of arguments"));
+        return Err(DecodeError::Invalid("a command has the wrong number of arguments"));
     }
     let args = match (count, flag) {
         (0, 0) => Args::Zero,

@@ -26,7 +26,7 @@ use crate::{
 
 pub(crate) const SPECS: &[Spec] = &[
     spec(67, "dump", 2, class(&[READONLY, RETURNS_VALUES]).of(Categories::KEYSPACE), FIRST, Reads, dump)
-        .summary("Returns a value in the format of Redis's snapshots"),
+        .summary("Returns a value serialized in RDB format"),
     spec(
         68,
         "restore",

@@ -7,14 +7,13 @@ const READS: Class = class(&[READONLY, FAST]).of(Categories::KEYSPACE);
 const WRITES: Class = class(&[WRITE, FAST]).of(Categories::KEYSPACE);
 
 pub(crate) const SPECS: &[Spec] = &[
-    spec(80, "expire", -3, WRITES, FIRST, Writes(BY_FUNCTION), expire)
-        .summary("Lets a key expire in seconds"),
+    spec(80, "expire", -3, WRITES, FIRST, Writes(BY_FUNCTION), expire).summary("Sets a key's TTL in seconds"),
     spec(81, "pexpire", -3, WRITES, FIRST, Writes(BY_FUNCTION), pexpire)
-        .summary("Lets a key expire in milliseconds"),
+        .summary("Sets a key's TTL in milliseconds"),
     spec(82, "expireat", -3, WRITES, FIRST, Writes(BY_FUNCTION), |call| change(call, 1000, None))
-        .summary("Lets a key expire at a Unix time"),
+        .summary("Sets a key to expire at a Unix time"),
     spec(83, "pexpireat", -3, WRITES, FIRST, Writes(BY_FUNCTION), |call| change(call, 1, None))
-        .summary("Lets a key expire at a Unix time in milliseconds"),
+        .summary("Sets a key to expire at a Unix time in milliseconds"),
     spec(84, "persist", 2, WRITES, FIRST, Writes(BY_FUNCTION), persist).summary("Removes the TTL of a key"),
     spec(85, "ttl", 2, READS, FIRST, Reads, |call| time(call, |_, left| left.saturating_add(500) / 1000))
         .summary("Returns the seconds until a key expires"),

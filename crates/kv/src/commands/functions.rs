@@ -24,9 +24,9 @@ use crate::{
 pub(crate) const SPECS: &[Spec] = &[
     spec(109, "fcall", -3, WRITES, KEYS, Updates(BY_FUNCTION), fcall)
         .summary("Runs a function: FCALL name numkeys key... argument..."),
-    spec(110, "fcall_ro", -3, READS, KEYS, Reads, fcall).summary("Runs a function that changes no data"),
+    spec(110, "fcall_ro", -3, READS, KEYS, Reads, fcall).summary("Runs a read-only function"),
     container(111, "function", MANAGES, SUBCOMMANDS).summary(
-        "Manages libraries of functions: FUNCTION LOAD | DELETE | LIST | STATS | DUMP | RESTORE | FLUSH | KILL",
+        "Manages function libraries: FUNCTION LOAD | DELETE | LIST | STATS | DUMP | RESTORE | FLUSH | KILL",
     ),
 ];
 
@@ -37,24 +37,24 @@ const SUBCOMMANDS: &[Spec] = &[
         .takes("<library>")
         .summary("Removes a library"),
     spec(111, "function|dump", 2, MANAGES, Keys::Any, Inspects, dump)
-        .summary("Returns all libraries in the format of Redis"),
+        .summary("Returns all libraries serialized in RDB format"),
     spec(111, "function|flush", -2, CHANGES, Keys::Any, Inspects, |call| change(call, flush))
         .takes("[ASYNC|SYNC]")
         .summary("Removes all libraries"),
     help(111, "function|help", MANAGES),
     spec(111, "function|kill", 2, MANAGES, Keys::Any, Inspects, kill)
-        .summary("Finds no function: a long one ends by itself"),
+        .summary("Always fails with NOTBUSY: long-running functions are aborted automatically"),
     spec(111, "function|list", -2, MANAGES, Keys::Any, Inspects, list)
         .takes("[LIBRARYNAME <pattern>] [WITHCODE]")
         .summary("Describes libraries and their functions"),
     spec(111, "function|load", -3, CHANGES.and(DENYOOM), Keys::Any, Inspects, |call| change(call, load))
         .takes("[REPLACE] <text>")
-        .summary("Adds a library. Its first line is like #!lua name=carts"),
+        .summary("Loads a library, which must start with a line such as #!lua name=carts"),
     spec(111, "function|restore", -3, CHANGES.and(DENYOOM).and(TAKES_DUMP), Keys::Any, Inspects, |call| {
         change(call, restore)
     })
     .takes("<payload> [APPEND|REPLACE|FLUSH]")
-    .summary("Adds the libraries of a DUMP"),
+    .summary("Restores libraries from a FUNCTION DUMP payload"),
     spec(111, "function|stats", 2, MANAGES, Keys::Any, Inspects, stats)
         .summary("Counts the libraries and functions"),
 ];
@@ -186,7 +186,7 @@ fn text(call: &mut Call, library: &[u8]) -> Result<Bytes, Failure> {
 /// Adds a library, and replies with its name. As in Redis, only the error of `LOAD` has a `quote`.
 fn add(call: &mut Call, text: &Bytes, replaces: bool, quote: &str) -> Result<Reply, Failure> {
     if text.len() > TEXT_BYTES_MAX {
-        return Err(CommandError::new("ERR not executed: a library has up to 1 MiB").into());
+        return Err(CommandError::new("ERR not executed: a library is limited to 1 MiB").into());
     }
     let name = library_name(text).map_err(|text| CommandError::from(format!("ERR {text}")))?;
     let functions = load_library(call, text)?;
@@ -206,7 +206,7 @@ fn add(call: &mut Call, text: &Bytes, replaces: bool, quote: &str) -> Result<Rep
         }
     }
     if others.len() + functions.len() > FUNCTIONS_MAX {
-        return Err(CommandError::new("ERR not executed: there can be up to 1,000 functions").into());
+        return Err(CommandError::new("ERR not executed: the limit is 1,000 functions").into());
     }
     let library = Bytes::from(name);
     remove(call, &library, &replaced.unwrap_or_default());

@@ -53,7 +53,7 @@ pub(crate) const SPECS: &[Spec] = &[
     spec(141, "hstrlen", 3, READS.and(FAST), FIRST, Inspects, hstrlen)
         .summary("Returns the length of a field's value in bytes"),
     spec(142, "hrandfield", -2, RETURNS, FIRST, Reads, hrandfield).summary("Returns random fields"),
-    spec(143, "hscan", -3, RETURNS, FIRST, Reads, hscan).summary("Lists fields and values step by step"),
+    spec(143, "hscan", -3, RETURNS, FIRST, Reads, hscan).summary("Iterates over fields and values"),
     spec(144, "hgetdel", -5, REMOVES.and(RETURNS_VALUES), FIRST, Updates("hdel"), hgetdel)
         .changes(DELETES)
         .returns(count_of_fields)

@@ -16,7 +16,7 @@ pub(crate) const SPECS: &[Spec] = &[
         .changes(INSERTS)
         .summary("Adds elements to a HyperLogLog, and returns whether its estimate may change"),
     spec(321, "pfcount", -2, class(&[READONLY]).of(Categories::HYPERLOGLOG), ALL, Reads, pfcount)
-        .summary("Estimates the number of different elements in HyperLogLogs"),
+        .summary("Estimates the number of distinct elements in HyperLogLogs"),
     spec(322, "pfmerge", -2, WRITES, ALL, Merges("pfadd"), pfmerge)
         .summary("Merges HyperLogLogs into the first one"),
 ];

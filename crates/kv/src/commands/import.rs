@@ -36,24 +36,24 @@ const SUBCOMMANDS: &[Spec] = &[
         .summary("Ends the import, and removes all keys and functions"),
     spec(99, "import|apply", -6, STORES, Keys::Any, Writes(BY_FUNCTION), apply)
         .takes("<epoch> <from> <offset> <position> [<database> <argc> <command> <arg> ...] ...")
-        .summary("Executes the operations after the first <from>, all or none, and only once"),
+        .summary("Executes the operations after the first <from>, atomically and exactly once"),
     spec(99, "import|begin", 5, CHANGES, Keys::Any, Writes(BY_FUNCTION), begin)
         .takes("<epoch> <id> <source>")
         .summary("Begins an import into an empty cluster, or takes over the one with this id"),
     spec(99, "import|cutover", 4, CHANGES, Keys::Any, Writes(BY_FUNCTION), cutover)
         .takes("<epoch> <1|0>")
-        .summary("Asks the importer to finish, or takes that back"),
+        .summary("Asks the importer to finish, or cancels that request"),
     spec(99, "import|finish", 3, CHANGES.and(DEFINES), Keys::Any, Writes(BY_FUNCTION), finish)
         .takes("<epoch>")
         .summary("Ends the import after a CUTOVER: keys expire, and clients may write"),
     help(99, "import|help", class(&[])),
     spec(99, "import|json", 4, STORES, SECOND, Writes("restore"), document)
         .takes("<key> <json>")
-        .summary("As an operation of APPLY, adds elements or new members to the root of a document"),
+        .summary("Inside APPLY, adds elements or new members to the root of a document"),
     spec(99, "import|status", 2, READS, Keys::Any, Inspects, status).summary("Describes the last import"),
     spec(99, "import|stream", -4, STORES, SECOND, Writes("restore"), stream)
         .takes("<key> <part> [<part> ...]")
-        .summary("As an operation of APPLY, adds parts to a stream that is too large for RESTORE"),
+        .summary("Inside APPLY, adds parts to a stream that is too large for RESTORE"),
 ];
 
 const FENCED: CommandError =
@@ -167,7 +167,7 @@ fn execute(call: &mut Call, at: usize, database: Database, words: &[Bytes]) -> R
 fn check_imported(call: &Call) -> Result<(), CommandError> {
     match call.is_imported() {
         true => Ok(()),
-        false => Err(CommandError::new("ERR not executed: this is an operation of IMPORT APPLY")),
+        false => Err(CommandError::new("ERR not executed: only allowed inside IMPORT APPLY")),
     }
 }
 
@@ -224,7 +224,7 @@ fn open(call: &mut Call) -> Result<Import, Failure> {
 
 fn load_to_change(call: &mut Call) -> Result<Option<Import>, Failure> {
     if call.is_imported() {
-        return Err(CommandError::new("ERR not executed: an operation can't change its import").into());
+        return Err(CommandError::new("ERR not executed: not allowed inside IMPORT APPLY").into());
     }
     load(call)
 }

@@ -36,15 +36,15 @@ pub(crate) const SPECS: &[Spec] = &[
     spec(52, "type", 2, READS.and(FAST), FIRST, Inspects, type_of).summary("Returns the type of a key"),
     spec(53, "rename", 3, WRITES, FIRST_TWO, Moves(BY_FUNCTION), rename)
         .changes(REPLACES)
-        .summary("Renames a key, and replaces the other"),
+        .summary("Renames a key, overwriting the destination"),
     spec(54, "renamenx", 3, WRITES.and(FAST), FIRST_TWO, Moves(BY_FUNCTION), renamenx)
         .changes(CREATES)
-        .summary("Renames a key if no other has the new name"),
+        .summary("Renames a key unless the destination exists"),
     spec(55, "copy", -3, WRITES.and(DENYOOM), FIRST_TWO, Copies("copy_to"), copy).summary("Copies a key"),
     spec(56, "move", 3, WRITES.and(FAST), FIRST, Updates(BY_FUNCTION), move_key)
         .summary("Moves a key to another database"),
     spec(57, "scan", -2, READS.and(WHOLE_DATABASE), Keys::Any, Inspects, scan)
-        .summary("Lists keys step by step"),
+        .summary("Iterates over the keys of the database"),
     spec(58, "keys", 2, READS.and(WHOLE_DATABASE).of(Categories::DANGEROUS), Keys::Any, Inspects, keys)
         .summary("Lists all keys that match a pattern"),
     spec(59, "dbsize", 1, READS.and(WHOLE_DATABASE).and(FAST), Keys::Any, Inspects, dbsize)
@@ -67,9 +67,9 @@ pub(crate) const SPECS: &[Spec] = &[
     spec(64, "time", 1, class(&[READONLY, FAST]), NO_KEYS, Inspects, time)
         .summary("Returns the cluster's time: seconds and microseconds"),
     spec(65, "swapdb", 3, WRITES.and(FAST).of(Categories::DANGEROUS), Keys::Any, Writes(BY_FUNCTION), swapdb)
-        .summary("Exchanges the keys of two databases that have few of them"),
+        .summary("Swaps the keys of two small databases"),
     container(66, "memory", class(&[READONLY]), MEMORY)
-        .summary("Estimates the memory of a key: MEMORY USAGE key"),
+        .summary("Estimates the memory usage of a key: MEMORY USAGE key"),
     KEY_COUNTS,
 ];
 
@@ -84,11 +84,11 @@ const OBJECT: &[Spec] = &[
     .summary("Returns the encoding that Redis would choose for the value"),
     spec(61, "object|freq", 3, READS, SECOND, Inspects, |_| Err(NO_FREQUENCY.into()))
         .takes("<key>")
-        .summary("Refuses: the number of uses isn't known"),
+        .summary("Always fails: access frequency isn't tracked"),
     help(61, "object|help", READS),
     spec(61, "object|idletime", 3, READS, SECOND, Inspects, |call| object(call, |_| NO_IDLE_TIME.into()))
         .takes("<key>")
-        .summary("Refuses: the last use of a key isn't known"),
+        .summary("Always fails: idle time isn't tracked"),
     spec(61, "object|refcount", 3, READS, SECOND, Inspects, |call| object(call, |_| Reply::Integer(1)))
         .takes("<key>")
         .summary("Returns 1"),
@@ -98,7 +98,7 @@ const MEMORY: &[Spec] = &[
     help(66, "memory|help", class(&[])),
     spec(66, "memory|usage", -3, class(&[READONLY]), SECOND, Inspects, memory)
         .takes("<key> [SAMPLES <count>]")
-        .summary("Estimates the memory of a key"),
+        .summary("Estimates the memory usage of a key"),
 ];
 
 const NO_FREQUENCY: CommandError = CommandError::new(
@@ -107,7 +107,7 @@ const NO_FREQUENCY: CommandError = CommandError::new(
 );
 
 const NO_IDLE_TIME: CommandError = CommandError::new(
-    "ERR idle times aren't known, because reads leave no trace: let unused keys expire, and renew the others \
+    "ERR idle times aren't tracked: to drop unused keys, give keys a TTL and renew it on each access \
      with GETEX or EXPIRE",
 );
 
@@ -247,7 +247,7 @@ fn swapdb(call: &mut Call) -> Result<Reply, Failure> {
     }
     call.hold(bytes)?;
     if keys.len() > KEYS_MAX {
-        return Err(CommandError::new("ERR not executed: the databases have more than 50,000 keys").into());
+        return Err(CommandError::new("ERR not executed: SWAPDB is limited to 50,000 keys").into());
     }
     for key in &keys {
         let (one, other) = (call.open_in(first, key)?, call.open_in(second, key)?);

@@ -26,10 +26,10 @@ pub(crate) const SPECS: &[Spec] = &[
         .summary("Adds elements at the end of a list"),
     spec(162, "lpushx", -3, WRITES.and(FAST), FIRST, Writes("lpush"), |call| push(call, End::Left, false))
         .changes(INSERTS)
-        .summary("Adds elements at the start of a list that exists"),
+        .summary("Adds elements at the start of an existing list"),
     spec(163, "rpushx", -3, WRITES.and(FAST), FIRST, Writes("rpush"), |call| push(call, End::Right, false))
         .changes(INSERTS)
-        .summary("Adds elements at the end of a list that exists"),
+        .summary("Adds elements at the end of an existing list"),
     spec(164, "lpop", -2, POPS.and(FAST), FIRST, Updates(BY_FUNCTION), |call| pop(call, End::Left))
         .changes(DELETES)
         .returns(count_after_key)
@@ -65,7 +65,7 @@ pub(crate) const SPECS: &[Spec] = &[
     })
     .changes(DELETES)
     .returns(count_option)
-    .summary("Removes and returns elements of the first list that has some"),
+    .summary("Removes and returns elements from the first non-empty list"),
 ];
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

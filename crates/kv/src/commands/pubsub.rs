@@ -27,8 +27,7 @@ pub(crate) const SPECS: &[Spec] = &[
         .summary("Sends a message to the subscribers of a channel"),
     spec(121, "spublish", 3, FLAGS, FIRST, Publishes, |call| send(call, Audience::ShardChannel))
         .summary("Sends a message to the subscribers of a shard channel"),
-    container(122, "pubsub", class(&[]), SUBCOMMANDS)
-        .summary("Shows the subscriptions of all servers' clients"),
+    container(122, "pubsub", class(&[]), SUBCOMMANDS).summary("Inspects subscriptions across all servers"),
     REPORT,
     CHECK_CHANNELS,
 ];
@@ -191,7 +190,7 @@ fn list(call: &mut Call, topic: Topic) -> Result<Reply, Failure> {
     let pattern = match &call.args()[1..] {
         [] => &b"*"[..],
         [pattern] if pattern.len() <= PATTERN_BYTES_MAX => pattern,
-        [_] => return Err(CommandError::new("ERR not executed: a pattern has up to 4,096 bytes").into()),
+        [_] => return Err(CommandError::new("ERR not executed: patterns are limited to 4,096 bytes").into()),
         _ => return Err(bad_option(call).into()),
     };
     let names = names(call, topic, pattern)?;

@@ -95,7 +95,7 @@ const COMPARED_PER_STEP: u64 = 64;
 impl<'a> Pattern<'a> {
     pub(super) fn new(pattern: Option<&'a Bytes>) -> Result<Pattern<'a>, CommandError> {
         if pattern.is_some_and(|pattern| pattern.len() > PATTERN_BYTES_MAX) {
-            return Err(CommandError::new("ERR not executed: a pattern has up to 4,096 bytes"));
+            return Err(CommandError::new("ERR not executed: patterns are limited to 4,096 bytes"));
         }
         Ok(Pattern { pattern, seen_bytes: 0, compared: 0, spent: 0 })
     }

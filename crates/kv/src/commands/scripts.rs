@@ -44,27 +44,27 @@ pub(crate) const SPECS: &[Spec] = &[
     spec(104, "eval", -3, WRITES, KEYS, Updates(BY_FUNCTION), eval)
         .summary("Runs a script: EVAL text numkeys key... argument..."),
     spec(105, "evalsha", -3, WRITES, KEYS, Updates(BY_FUNCTION), evalsha)
-        .summary("Runs a script that is named by its SHA-1"),
-    spec(106, "eval_ro", -3, READS, KEYS, Reads, eval).summary("Runs a script that changes no data"),
+        .summary("Runs a cached script by its SHA-1"),
+    spec(106, "eval_ro", -3, READS, KEYS, Reads, eval).summary("Runs a read-only script"),
     spec(107, "evalsha_ro", -3, READS, KEYS, Reads, evalsha)
-        .summary("Runs a script that changes no data and is named by its SHA-1"),
+        .summary("Runs a cached read-only script by its SHA-1"),
     container(108, "script", MANAGES, SUBCOMMANDS)
-        .summary("Manages the known scripts: SCRIPT LOAD text | EXISTS sha1... | FLUSH | KILL"),
+        .summary("Manages the script cache: SCRIPT LOAD text | EXISTS sha1... | FLUSH | KILL"),
 ];
 
 const SUBCOMMANDS: &[Spec] = &[
     spec(108, "script|exists", -3, MANAGES, Keys::Any, Inspects, exists)
         .takes("<sha1>...")
-        .summary("Returns which scripts EVALSHA knows"),
+        .summary("Checks whether scripts are in the script cache"),
     spec(108, "script|flush", -2, MANAGES, Keys::Any, Inspects, flush)
         .takes("[ASYNC|SYNC]")
         .summary("Removes all scripts"),
     help(108, "script|help", MANAGES),
     spec(108, "script|kill", 2, MANAGES, Keys::Any, Inspects, kill)
-        .summary("Finds no script: a long one ends by itself"),
+        .summary("Always fails with NOTBUSY: long-running scripts are aborted automatically"),
     spec(108, "script|load", 3, MANAGES.and(DENYOOM), Keys::Any, Inspects, load)
         .takes("<text>")
-        .summary("Adds a script to those that EVALSHA knows, and returns its SHA-1"),
+        .summary("Adds a script to the script cache and returns its SHA-1"),
 ];
 
 const WRONG_ARITY: CommandError =

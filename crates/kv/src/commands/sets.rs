@@ -44,22 +44,22 @@ pub(crate) const SPECS: &[Spec] = &[
         .changes(INSERTS)
         .summary("Moves a member to another set"),
     spec(201, "sinter", -2, RETURNS, ALL, Reads, |call| combined(call, Combine::Intersection))
-        .summary("Returns the members that all sets have"),
+        .summary("Returns the intersection of sets"),
     spec(202, "sinterstore", -3, STORES, ALL, Stores("sinterstore"), |call| {
         store(call, Combine::Intersection)
     })
-    .summary("Stores the members that all sets have"),
+    .summary("Stores the intersection of sets"),
     spec(203, "sintercard", -3, READS, Keys::Counted(1), Reads, sintercard)
-        .summary("Counts the members that all sets have"),
+        .summary("Counts the members in the intersection of sets"),
     spec(204, "sunion", -2, RETURNS, ALL, Reads, |call| combined(call, Combine::Union))
-        .summary("Returns the members of all sets"),
+        .summary("Returns the union of sets"),
     spec(205, "sunionstore", -3, STORES, ALL, Stores("sunionstore"), |call| store(call, Combine::Union))
-        .summary("Stores the members of all sets"),
+        .summary("Stores the union of sets"),
     spec(206, "sdiff", -2, RETURNS, ALL, Reads, |call| combined(call, Combine::Difference))
-        .summary("Returns the members that only the first set has"),
+        .summary("Returns the difference between the first set and the others"),
     spec(207, "sdiffstore", -3, STORES, ALL, Stores("sdiffstore"), |call| store(call, Combine::Difference))
-        .summary("Stores the members that only the first set has"),
-    spec(208, "sscan", -3, RETURNS, FIRST, Reads, sscan).summary("Lists members step by step"),
+        .summary("Stores the difference between the first set and the others"),
+    spec(208, "sscan", -3, RETURNS, FIRST, Reads, sscan).summary("Iterates over members"),
 ];
 
 fn load(call: &mut Call, key: &[u8]) -> Result<Table, Failure> {

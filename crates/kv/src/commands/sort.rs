@@ -29,9 +29,9 @@ pub(crate) const SPECS: &[Spec] = &[
         execute(call, true)
     })
     .returns(count_of_sort)
-    .summary("Returns or stores the elements of a list, set or sorted set in another order"),
+    .summary("Sorts a list, set or sorted set, and returns or stores the result"),
     spec(70, "sort_ro", -2, SORTS.and(READONLY), KEYS, Reads, |call| execute(call, false))
-        .summary("Returns the elements of a list, set or sorted set in another order"),
+        .summary("Sorts a list, set or sorted set, and returns the result"),
 ];
 
 /// `SORT key [BY pattern] [LIMIT offset count] [GET pattern]... [ASC|DESC] [ALPHA] [STORE target]`

@@ -40,9 +40,9 @@ pub(crate) const SPECS: &[Spec] = &[
     spec(229, "zmscore", -3, READS.and(FAST), FIRST, Reads, zmscore)
         .summary("Returns the scores of several members"),
     spec(230, "zrank", -3, READS.and(FAST), FIRST, Reads, |call| rank(call, Direction::Forward))
-        .summary("Returns the number of members before one"),
+        .summary("Returns a member's rank, from the lowest score"),
     spec(231, "zrevrank", -3, READS.and(FAST), FIRST, Reads, |call| rank(call, Direction::Backward))
-        .summary("Returns the number of members after one"),
+        .summary("Returns a member's rank, from the highest score"),
     spec(232, "zpopmin", -2, POPS.and(FAST), FIRST, Updates(BY_FUNCTION), |call| {
         pop(call, Direction::Forward)
     })
@@ -60,9 +60,9 @@ pub(crate) const SPECS: &[Spec] = &[
     })
     .changes(DELETES)
     .returns(count_option)
-    .summary("Removes and returns members of the first sorted set that has some"),
+    .summary("Removes and returns members from the first non-empty sorted set"),
     spec(235, "zrandmember", -2, RETURNS, FIRST, Reads, zrandmember).summary("Returns random members"),
-    spec(236, "zscan", -3, RETURNS, FIRST, Reads, zscan).summary("Lists members and scores step by step"),
+    spec(236, "zscan", -3, RETURNS, FIRST, Reads, zscan).summary("Iterates over members and scores"),
 ];
 
 pub(super) const NOT_A_FLOAT: CommandError = CommandError::new("ERR value is not a valid float");

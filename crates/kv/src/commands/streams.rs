@@ -34,7 +34,7 @@ pub(crate) const SPECS: &[Spec] = &[
     spec(274, "xrange", -4, RETURNS, FIRST, Reads, |call| range(call, Direction::Forward))
         .summary("Returns entries by id"),
     spec(275, "xrevrange", -4, RETURNS, FIRST, Reads, |call| range(call, Direction::Backward))
-        .summary("Returns entries by id, from the last"),
+        .summary("Returns entries by id, in reverse order"),
     spec(276, "xdel", -3, WRITES.and(FAST), FIRST, Writes("xdel"), xdel)
         .changes(DELETES)
         .summary("Removes entries by id"),
@@ -49,7 +49,7 @@ pub(crate) const SPECS: &[Spec] = &[
     spec(280, "xreadgroup", -7, WRITES.and(RETURNS_VALUES), Keys::Streams, Reads, reads::xreadgroup)
         .blocks(waiting::block)
         .returns(count_of_xreadgroup)
-        .summary("Returns entries that no other consumer of the group gets"),
+        .summary("Reads entries as a member of a consumer group"),
     container(281, "xgroup", WRITES, groups::XGROUP)
         .summary("Manages consumer groups: XGROUP CREATE | SETID | DESTROY | CREATECONSUMER | DELCONSUMER"),
     spec(282, "xack", -4, WRITES.and(FAST), FIRST, Writes(BY_FUNCTION), groups::xack)
@@ -58,7 +58,7 @@ pub(crate) const SPECS: &[Spec] = &[
         .summary("Returns which entries aren't acknowledged yet"),
     spec(284, "xclaim", -6, WRITES.and(FAST).and(RETURNS_VALUES), FIRST, Writes(BY_FUNCTION), claims::xclaim)
         .returns(count_of_xclaim)
-        .summary("Gives pending entries to another consumer"),
+        .summary("Transfers pending entries to another consumer"),
     spec(
         285,
         "xautoclaim",
@@ -70,14 +70,14 @@ pub(crate) const SPECS: &[Spec] = &[
     )
     .changes(DELETES)
     .returns(count_of_xautoclaim)
-    .summary("Gives entries that have been pending for long to another consumer"),
+    .summary("Transfers idle pending entries to another consumer"),
     container(286, "xinfo", READS, info::XINFO)
         .summary("Describes a stream: XINFO STREAM | GROUPS | CONSUMERS"),
     XLASTID,
     XREADY,
     spec(289, "xdelex", -5, WRITES.and(FAST), FIRST, Writes("xdel"), removals::xdelex)
         .changes(DELETES)
-        .summary("Removes entries by id, with regard to the groups that need them"),
+        .summary("Removes entries by id, with control over consumer group references"),
     spec(290, "xackdel", -6, WRITES.and(FAST), FIRST, Writes("xdel"), removals::xackdel)
         .changes(MODIFIES.union(DELETES))
         .summary("Acknowledges entries, and removes them"),

@@ -31,7 +31,7 @@ pub(crate) const SPECS: &[Spec] = &[
     spec(2, "set", -3, WRITES.and(CHEAP).and(RETURNS_VALUES), FIRST, Varies(flags_of_set, "set"), set)
         .changes(MODIFIES.union(KeyFlags::ACCESS))
         .returns(count_of_set)
-        .summary("Sets a value, on conditions and with a TTL if you like"),
+        .summary("Sets a value, with an optional condition and TTL"),
     spec(3, "append", 3, WRITES.and(FAST), FIRST, Writes("append"), append)
         .changes(INSERTS)
         .summary("Appends to a value, or creates it, and returns its length"),
@@ -79,14 +79,14 @@ pub(crate) const SPECS: &[Spec] = &[
         .summary("Returns a value and changes when it expires"),
     spec(23, "delex", -2, REMOVES, FIRST, Varies(flags_of_delex, BY_FUNCTION), delex)
         .changes(DELETES)
-        .summary("Removes a key, on a condition about its value if you like"),
+        .summary("Removes a key, optionally only if its value meets a condition"),
     spec(24, "delifeq", 3, REMOVES, FIRST, Writes(BY_FUNCTION), delifeq)
         .changes(DELETES)
         .summary("Removes a key if it has this value"),
     spec(25, "digest", 2, READS.and(FAST), FIRST, Reads, digest).summary("Returns the hash of a value"),
     spec(26, "msetex", -4, WRITES, Keys::CountedPairs, Writes("set"), msetex)
         .changes(REPLACES)
-        .summary("Sets several keys atomically, on a condition and with a TTL if you like"),
+        .summary("Sets several keys atomically, with an optional condition and TTL"),
     spec(27, "increx", -2, WRITES.and(FAST), FIRST, Updates(BY_FUNCTION), increx)
         .summary("Adds to a number within bounds, and changes when it expires"),
 ];

@@ -124,7 +124,7 @@ pub(crate) fn parse_batch(database: Database, args: &[Bytes]) -> Result<Vec<Comm
         // A nested `BATCH` is refused before it's parsed. Otherwise, batches could nest without a
         // limit.
         if find(name).is_some_and(|spec| spec.has(BATCH)) {
-            return Err(CommandError::new("ERR not executed: a batch holds no batch"));
+            return Err(CommandError::new("ERR not executed: BATCH cannot be nested"));
         }
         commands.push(Command::parse(database, words)?);
         rest = after;

@@ -163,7 +163,7 @@ impl Encoding for Emptied {
     fn read(from: &mut Decoder) -> Result<Emptied, DecodeError> {
         let (at, next) = (Revision(from.varint()?), ScanPosition(from.varint()?));
         if next > ScanPosition::END {
-            return Err(DecodeError::Invalid("a scan position behind the last one"));
+            return Err(DecodeError::Invalid("the scan position is out of range"));
         }
         Ok(Emptied { at, next })
     }

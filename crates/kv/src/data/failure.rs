@@ -19,6 +19,6 @@ pub enum Failure {
     Undecided,
     /// A key is in another shard, or in a second slot. The whole request is undone, also if the
     /// command is only a part of it.
-    #[error("the request uses a slot that it must not")]
+    #[error("the request spans several slots or uses another shard's slot")]
     WrongSlot,
 }

@@ -10,7 +10,7 @@ pub(crate) const USERS: Quota = Quota {
     kinds: &[USER],
     bytes_max: 4 << 20,
     error: CommandError::new(
-        "ERR not executed: with several shards, all users have up to 4 MiB; delete some",
+        "ERR not executed: ACL users are limited to 4 MiB in total in a sharded cluster; delete some",
     ),
 };
 
@@ -18,7 +18,7 @@ pub(crate) const LIBRARIES: Quota = Quota {
     kinds: &[LIBRARY, FUNCTION],
     bytes_max: 8 << 20,
     error: CommandError::new(
-        "ERR not executed: with several shards, all libraries have up to 8 MiB; delete some",
+        "ERR not executed: libraries are limited to 8 MiB in total in a sharded cluster; delete some",
     ),
 };
 

@@ -257,7 +257,7 @@ impl Encoding for LostSlots {
         let database = read_database(from)?;
         let position = ScanPosition(from.varint()?);
         if position >= ScanPosition::END {
-            return Err(DecodeError::Invalid("a scan position behind the last one"));
+            return Err(DecodeError::Invalid("the scan position is out of range"));
         }
         Ok(LostSlots { slots, pass, next: (database, position) })
     }
@@ -272,7 +272,7 @@ impl Encoding for Slot {
     }
 
     fn read(from: &mut Decoder) -> Result<Slot, DecodeError> {
-        Slot::new(from.varint()?).ok_or(DecodeError::Invalid("a slot above the last one"))
+        Slot::new(from.varint()?).ok_or(DecodeError::Invalid("the slot is out of range"))
     }
 }
 

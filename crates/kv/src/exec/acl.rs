@@ -78,7 +78,7 @@ pub enum Denied {
     /// A `BY` or `GET` pattern of `SORT`, which may read keys that the arguments don't name.
     #[error("ERR {0} option of SORT denied due to insufficient ACL permissions.")]
     SortOption(&'static str),
-    #[error("NOPERM not executed: checking the permissions takes too long: use fewer or shorter keys")]
+    #[error("NOPERM not executed: the permission check takes too long; use fewer or shorter keys")]
     TooLong,
 }
 

@@ -192,7 +192,7 @@ pub const SELECT: Spec =
 pub const INFO: Spec = Spec::of_server("info", -1, class(&[LOADING, STALE]).of(Categories::DANGEROUS))
     .summary("Describes this server: INFO [server | clients | memory | replication | raft]...");
 pub const WAIT: Spec = Spec::of_server("wait", 3, class(&[]).of(Categories::CONNECTION))
-    .summary("Returns how many other servers certainly have all acknowledged writes");
+    .summary("Returns how many other servers are guaranteed to have all acknowledged writes");
 pub const WAITAOF: Spec = Spec::of_server("waitaof", 4, class(&[]).of(Categories::CONNECTION))
     .summary("Returns 1 for this server's disk, and the number that WAIT returns");
 pub const ACL_SETUSER: Spec =

@@ -54,7 +54,9 @@ impl FromStr for ProposalId {
         let parse = |(index, position): (&str, &str)| {
             Some(ProposalId { index: Index(index.parse().ok()?), position: position.parse().ok()? })
         };
-        text.split_once(':').and_then(parse).ok_or("copy the request from the server's log, such as 1234:0")
+        text.split_once(':')
+            .and_then(parse)
+            .ok_or("expected INDEX:POSITION from the server log, such as 1234:0")
     }
 }
 

@@ -111,7 +111,7 @@ impl Members {
         }
         try_scan(reader, &[SYSTEM, MEMBER], &[SYSTEM, MEMBER + 1], |key, record| {
             let id = key.get(2..).and_then(|id| id.try_into().ok()).map(u64::from_be_bytes);
-            let id = id.ok_or_else(|| corrupt("a member record", "its key has another length"))?;
+            let id = id.ok_or_else(|| corrupt("a member record", "its key has the wrong length"))?;
             let member = Member::decode(record).map_err(|error| corrupt("a member record", error))?;
             members.list.insert(NodeId(id), member);
             Ok(())

@@ -164,7 +164,7 @@ impl Encoding for Records {
         };
         let records = from.list(4, |from| match from.bytes()? {
             key if is_metadata(&key) => Ok((key, from.bytes()?)),
-            _ => Err(DecodeError::Invalid("a record is no definition")),
+            _ => Err(DecodeError::Invalid("a record is not cluster metadata")),
         });
         records.map(Records)
     }

@@ -276,18 +276,18 @@ pub enum Refusal {
     #[error("no member has this id and data directory")]
     NotAMember,
     /// The feature level isn't the next one, or some member doesn't know it.
-    #[error("not all members know this feature level as the next one")]
+    #[error("this is not the next feature level, or some members don't support it")]
     Level,
     #[error("this is the last member")]
     LastMember,
-    #[error("the cluster has {} members, the most it can have", crate::MEMBERS_MAX)]
+    #[error("the cluster already has the maximum of {} members", crate::MEMBERS_MAX)]
     TooManyMembers,
     /// A split holds this call. The server proposes it again after the split's decision.
-    #[error("a split holds the request")]
+    #[error("the request is paused by a shard split")]
     Held,
-    #[error("only shard 0 changes users and settings, and not while it's rejoining")]
+    #[error("users and settings can only be changed on shard 0, and not while it is rejoining")]
     NotOwner,
-    #[error("this change, or a later one of the same server, has been applied")]
+    #[error("this change, or a later one from the same server, has already been applied")]
     Overtaken,
     #[error(transparent)]
     Split(SplitRefusal),

@@ -116,7 +116,7 @@ impl Encoding for SlowSteps {
             return Ok(SlowSteps { total, allowance: 0 });
         }
         match from.varint()? {
-            0 => Err(DecodeError::Invalid("an allowance of 0 is left out")),
+            0 => Err(DecodeError::Invalid("an allowance of 0 must be omitted")),
             allowance => Ok(SlowSteps { total, allowance }),
         }
     }

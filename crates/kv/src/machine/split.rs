@@ -75,17 +75,17 @@ pub enum SplitStep {
 pub enum SplitRefusal {
     #[error("a split needs cluster-mode strict")]
     NotStrict,
-    #[error("the slot would leave a part of the shard without slots")]
+    #[error("splitting at this slot would leave one of the shards without slots")]
     SlotOutside,
     /// `waiting` leaves out the servers that are meant for another slot.
-    #[error("this split needs {needed} new servers, and has {waiting}")]
+    #[error("this split needs {needed} new servers, but has {waiting}")]
     TooFewServers { needed: u8, waiting: u8 },
     /// The members would stay in the parent, which no longer owns their slot.
-    #[error("members wait for a split at a higher slot")]
+    #[error("some members are waiting for a split at a higher slot")]
     HigherFirst,
     #[error("another split is in progress")]
     InProgress,
-    #[error("the users or the libraries are too large for several shards")]
+    #[error("the ACL users or function libraries are too large for a sharded cluster")]
     LargeMetadata,
     #[error("an import is open")]
     Importing,

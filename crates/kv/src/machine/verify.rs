@@ -199,7 +199,7 @@ impl Census {
     fn check(self, reader: &dyn Reader) -> Result<Option<String>, StoreError> {
         for (database, counts) in Database::all().zip(self.counts) {
             if Counts::load(reader, database)? != counts {
-                return Ok(Some(format!("the counts of keys in database {database} are wrong")));
+                return Ok(Some(format!("the key counts of database {database} are wrong")));
             }
         }
         Ok(self.has_stray_key.then(|| format!("a key is outside of the slots {}", self.databases.own.slots)))

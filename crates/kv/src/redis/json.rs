@@ -28,4 +28,4 @@ pub const TYPE_NAME: &str = "ReJSON-RL";
 pub(crate) const DEPTH_MAX: usize = 127;
 
 pub(crate) const TOO_DEEP: CommandError =
-    CommandError::new("ERR recursion limit exceeded: a document may have 127 levels");
+    CommandError::new("ERR recursion limit exceeded: documents are limited to 127 levels");

@@ -62,10 +62,10 @@ pub enum Malformed {
     /// The length of such a record is unknown, so nothing after it can be read.
     #[error("the type {0} is unknown")]
     Type(u8),
-    #[error("a library has the format of the release candidates of Redis 7.0")]
+    #[error("a library uses the unsupported format of the Redis 7.0 release candidates")]
     CandidateLibrary,
     /// Only the module knows the length of such a value.
-    #[error("a module's value has the format of the release candidates of Redis 4.0")]
+    #[error("a module value uses the unsupported format of the Redis 4.0 release candidates")]
     CandidateModuleValue,
 }
 

@@ -67,7 +67,7 @@ impl CommandError {
         "ERR the command changed nothing, because it would have corrupted its key; report this bug in Pontoon",
     );
     /// The command is about the connection or the server, so no log entry can contain it.
-    pub(crate) const NOT_ON_DATA: CommandError = CommandError::new("ERR not executed: not a command on data");
+    pub(crate) const NOT_ON_DATA: CommandError = CommandError::new("ERR not executed: not a data command");
     /// The command would store data, but no majority of the servers has space for it.
     pub const DISK_FULL: CommandError = CommandError::new(
         "DISKFULL not executed: the disks of too many servers are nearly full; delete data \

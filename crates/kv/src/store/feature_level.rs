@@ -61,8 +61,8 @@ pub struct Levels {
 /// A program doesn't know the feature level of its cluster.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error(
-    "the cluster has feature level {level}, and a program that knows {} to {} can't take part: run {}",
-    known.lowest, known.highest, self.advice()
+    "the cluster has feature level {level}, but this binary supports only {}: run {}",
+    self.supported(), self.advice()
 )]
 pub struct UnknownLevel {
     pub level: FeatureLevel,
@@ -95,10 +95,15 @@ impl Default for Levels {
 }
 
 impl UnknownLevel {
+    fn supported(&self) -> String {
+        let Levels { lowest, highest } = self.known;
+        if lowest == highest { format!("level {lowest}") } else { format!("levels {lowest} to {highest}") }
+    }
+
     fn advice(&self) -> &'static str {
         match self.level > self.known.highest {
             true => "a newer version",
-            false => "an older version on all servers, and there `pontoon upgrade`",
+            false => "`pontoon upgrade` with an older version on all servers first",
         }
     }
 }

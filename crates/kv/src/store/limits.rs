@@ -297,7 +297,7 @@ pub const COMMAND_PARTS_MAX: usize = 524_288;
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum LimitExceeded {
     #[error(
-        "{name} needs feature level {since}, and the cluster has {level}: start the newest version on all servers, \
+        "{name} needs feature level {since}, but the cluster is at level {level}: upgrade the binary on all servers, \
          then run `pontoon upgrade`"
     )]
     Level { name: &'static str, since: FeatureLevel, level: FeatureLevel },
@@ -312,7 +312,7 @@ pub enum LimitExceeded {
     )]
     Command { bytes: u64, max: u64 },
     #[error(
-        "{count} arguments and commands are more than one request may carry ({max}); split it",
+        "the request has {count} arguments and commands, but the limit is {max}; split it",
         max = COMMAND_PARTS_MAX
     )]
     Parts { count: usize },

@@ -90,7 +90,7 @@ pub enum SnapshotError {
     Unreadable { block: u32, error: DecodeError },
     #[error("the snapshot is out of order at block {block}: {how}")]
     Disorder { block: u32, how: &'static str },
-    #[error("the snapshot is of group {found}, not {expected}")]
+    #[error("the snapshot belongs to group {found}, not {expected}")]
     Group { expected: GroupId, found: GroupId },
     #[error("the snapshot contradicts itself: {0}")]
     Mislabelled(&'static str),
@@ -210,7 +210,7 @@ impl SnapshotReader {
             (PAIRS | COMPRESSED_PAIRS, Stage::Pairs) => self.on_pairs(kind, payload)?,
             (END, Stage::Pairs) => self.on_end(payload)?,
             (HEADER | PAIRS | COMPRESSED_PAIRS | END, _) => {
-                return Err(self.disorder("a block of this kind has no place here"));
+                return Err(self.disorder("unexpected block type"));
             }
             _ => return Err(self.corrupt("its kind is unknown")),
         };
@@ -248,7 +248,7 @@ impl SnapshotReader {
             return Err(self.corrupt("its length does not match"));
         }
         if checked[1..5] != self.number.to_le_bytes() {
-            return Err(self.disorder("another block is due"));
+            return Err(self.disorder("unexpected block number"));
         }
         Ok((block[0], block.slice(FRAME_BYTES..FRAME_BYTES + len)))
     }
@@ -271,7 +271,7 @@ impl SnapshotReader {
             if self.hash.pairs == 0 {
                 self.check_label(key, value)?;
             } else if *key <= self.last {
-                return Err(self.disorder("its keys do not ascend"));
+                return Err(self.disorder("its keys are not in ascending order"));
             }
             self.hash.pair(key, value);
             self.last.clone_from(key);
@@ -289,7 +289,7 @@ impl SnapshotReader {
             return Err(SnapshotError::Mislabelled("it is empty"));
         }
         if payload != expected {
-            return Err(SnapshotError::Mislabelled("the count or the hash of its pairs is another"));
+            return Err(SnapshotError::Mislabelled("its pair count or state hash does not match"));
         }
         self.stage = Stage::Done;
         Ok(Part::End)
@@ -333,7 +333,7 @@ impl Header {
 
     fn read(from: &mut Decoder) -> Result<Header, DecodeError> {
         if from.array()? != MAGIC {
-            return Err(DecodeError::Invalid("it is no snapshot"));
+            return Err(DecodeError::Invalid("not a Pontoon snapshot"));
         }
         from.version("snapshot", Header::VERSION)?;
         Ok(Header { group: GroupId(from.varint()?), applied: Applied::read(from)? })

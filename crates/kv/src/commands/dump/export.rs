@@ -62,7 +62,7 @@ pub enum Error {
     Sink,
     #[error("the key \"{}\" in database {database} is corrupt ({reason})", key.escape_ascii())]
     CorruptKey { database: Database, key: Bytes, reason: String },
-    #[error("the shards have different functions: `pontoon doctor` names them")]
+    #[error("the shards have different functions: run `pontoon doctor` for details")]
     FunctionsDiffer,
     #[error("the state can't be read: {0}")]
     State(Failure),

@@ -20,13 +20,13 @@ const TELLS: Class = READS.and(FAST);
 
 pub(crate) const SPECS: &[Spec] = &[
     spec(145, "hexpire", -6, REMOVES, FIRST, Writes(BY_FUNCTION), |call| expire(call, "ex"))
-        .summary("Lets fields expire in seconds"),
+        .summary("Sets the TTL of hash fields in seconds"),
     spec(146, "hpexpire", -6, REMOVES, FIRST, Writes(BY_FUNCTION), |call| expire(call, "px"))
-        .summary("Lets fields expire in milliseconds"),
+        .summary("Sets the TTL of hash fields in milliseconds"),
     spec(147, "hexpireat", -6, REMOVES, FIRST, Writes(BY_FUNCTION), |call| expire(call, "exat"))
-        .summary("Lets fields expire at a Unix time"),
+        .summary("Sets hash fields to expire at a Unix time"),
     spec(148, "hpexpireat", -6, REMOVES, FIRST, Writes(BY_FUNCTION), |call| expire(call, "pxat"))
-        .summary("Lets fields expire at a Unix time in milliseconds"),
+        .summary("Sets hash fields to expire at a Unix time in milliseconds"),
     spec(149, "httl", -5, TELLS, FIRST, Reads, |call| times(call, |_, left| left.div_ceil(1000)))
         .summary("Returns the seconds until fields expire"),
     spec(150, "hpttl", -5, TELLS, FIRST, Reads, |call| times(call, |_, left| left))
@@ -41,7 +41,7 @@ pub(crate) const SPECS: &[Spec] = &[
         .returns(count_of_fields)
         .summary("Returns the values of fields, and changes when they expire"),
     spec(155, "hsetex", -6, WRITES, FIRST, Writes(BY_FUNCTION), hsetex)
-        .summary("Sets fields, on a condition and with a TTL if you like"),
+        .summary("Sets fields, with an optional condition and TTL"),
 ];
 
 /// The latest expiry that a command may give a field, in Unix milliseconds.

@@ -14,9 +14,9 @@ const SIZE_PER_WORK: usize = 16;
 const PARSE_COST: usize = 128;
 
 const INVALID: CommandError =
-    CommandError::new("ERR the pattern after =~ is invalid, too large, or has a class of Unicode");
+    CommandError::new("ERR the pattern after =~ is invalid, too large, or uses a Unicode class");
 const NEEDS_UNICODE: CommandError = CommandError::new(
-    "ERR the classes and the flag i of =~ know only ASCII, and a string has other characters: list the \
+    "ERR character classes and the i flag of =~ support only ASCII, but a string is not ASCII: list the \
      characters in brackets, as in [0-9]",
 );
 

@@ -163,7 +163,9 @@ pub(super) fn nested(meter: &mut Meter, node: Node) -> Result<Reply, Failure> {
         (Type::String, _) => string(meter, node.text())?,
         // Any read may be a part of a request whose reply a session records.
         _ if node.depth >= REPLY_DEPTH_MAX => {
-            return Err(CommandError::new("ERR a reply may have 120 levels: use JSON.GET").into());
+            return Err(
+                CommandError::new("ERR replies are limited to 120 nesting levels: use JSON.GET").into()
+            );
         }
         (kind, _) => {
             let mut parts = vec![Reply::Status(if kind == Type::Array { "[" } else { "{" }.into())];
@@ -193,7 +195,7 @@ pub(super) fn get(call: &mut Call) -> Result<Reply, Failure> {
             "newline" => layout.newline = value()?,
             "space" => layout.space = value()?,
             "noescape" => {}
-            "format" => return Err(CommandError::new("ERR there's no option FORMAT: leave it out").into()),
+            "format" => return Err(CommandError::new("ERR the FORMAT option is not supported").into()),
             _ => paths.push(word),
         }
     }

@@ -20,7 +20,7 @@ const LOADED: Kind = Kind { name: b"load", scripts_max: 1_000 };
 const EVALUATED: Kind = Kind { name: b"eval", scripts_max: 500 };
 
 const TOO_LONG: CommandError =
-    CommandError::new("ERR not executed: a known script has up to 1 MiB: use EVAL");
+    CommandError::new("ERR not executed: cached scripts are limited to 1 MiB: use EVAL");
 
 /// The SHA-1 of a script's text, in hexadecimal digits.
 type Digest = [u8; 40];

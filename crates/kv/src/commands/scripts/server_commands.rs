@@ -53,7 +53,8 @@ fn info(args: &[Bytes], call: &mut Call) -> Result<Value, Failure> {
     let names: Vec<Word> = args.iter().map(|name| Word::new(name)).collect();
     let is_named = |section: &str| names.iter().any(|name| name.eq_ignore_ascii_case(section));
     if let Some(section) = SECTIONS_OF_ONE_SERVER.into_iter().find(|section| is_named(section)) {
-        let text = format!("ERR all servers run a script, so call INFO {section} outside of it");
+        let text =
+            format!("ERR INFO {section} is not allowed in scripts, because it differs between servers");
         return Err(CommandError::from(text).into());
     }
     let members = call.system_records(MEMBER)?;

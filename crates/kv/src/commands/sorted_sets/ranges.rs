@@ -18,11 +18,11 @@ pub(crate) const SPECS: &[Spec] = &[
     spec(237, "zcount", 4, READS.and(FAST), FIRST, Reads, |call| count(call, By::Score))
         .summary("Counts members by score"),
     spec(238, "zlexcount", 4, READS.and(FAST), FIRST, Reads, |call| count(call, By::Bytes))
-        .summary("Counts members by their bytes, if all scores are equal"),
+        .summary("Counts members in a lexicographical range, if all scores are equal"),
     spec(239, "zrange", -4, RETURNS, FIRST, Reads, |call| range(call, By::Rank, Direction::Forward, true))
-        .summary("Returns members by rank, by score, or by their bytes"),
+        .summary("Returns members by rank, by score, or lexicographically"),
     spec(240, "zrangestore", -5, STORES, FIRST_TWO, Stores("zrangestore"), zrangestore)
-        .summary("Stores members by rank, by score, or by their bytes"),
+        .summary("Stores members by rank, by score, or lexicographically"),
     spec(241, "zrevrange", -4, RETURNS, FIRST, Reads, |call| {
         range(call, By::Rank, Direction::Backward, false)
     })
@@ -38,11 +38,11 @@ pub(crate) const SPECS: &[Spec] = &[
     spec(244, "zrangebylex", -4, RETURNS, FIRST, Reads, |call| {
         range(call, By::Bytes, Direction::Forward, false)
     })
-    .summary("Returns members by their bytes, if all scores are equal"),
+    .summary("Returns members in a lexicographical range, if all scores are equal"),
     spec(245, "zrevrangebylex", -4, RETURNS, FIRST, Reads, |call| {
         range(call, By::Bytes, Direction::Backward, false)
     })
-    .summary("Returns members by their bytes, from the last, if all scores are equal"),
+    .summary("Returns members in a lexicographical range, in reverse order, if all scores are equal"),
     spec(246, "zremrangebyrank", 4, REMOVES, FIRST, Writes("zremrangebyrank"), |call| remove(call, By::Rank))
         .changes(DELETES)
         .summary("Removes members by rank"),
@@ -53,7 +53,7 @@ pub(crate) const SPECS: &[Spec] = &[
     .summary("Removes members by score"),
     spec(248, "zremrangebylex", 4, REMOVES, FIRST, Writes("zremrangebylex"), |call| remove(call, By::Bytes))
         .changes(DELETES)
-        .summary("Removes members by their bytes, if all scores are equal"),
+        .summary("Removes members in a lexicographical range, if all scores are equal"),
 ];
 
 /// Meaning of a range's bounds: ranks, scores, or the bytes of members.

@@ -22,25 +22,25 @@ use crate::{
 
 pub(crate) const SPECS: &[Spec] = &[
     spec(249, "zunion", -3, RETURNS, Keys::Counted(1), Reads, |call| combined(call, Combine::Union))
-        .summary("Returns the members of all sorted sets, with combined scores"),
+        .summary("Returns the union of sorted sets, with combined scores"),
     spec(250, "zunionstore", -4, STORES, Keys::FirstAndCounted, Stores("zunionstore"), |call| {
         store(call, Combine::Union)
     })
-    .summary("Stores the members of all sorted sets, with combined scores"),
+    .summary("Stores the union of sorted sets, with combined scores"),
     spec(251, "zinter", -3, RETURNS, Keys::Counted(1), Reads, |call| combined(call, Combine::Intersection))
-        .summary("Returns the members that all sorted sets have, with combined scores"),
+        .summary("Returns the intersection of sorted sets, with combined scores"),
     spec(252, "zinterstore", -4, STORES, Keys::FirstAndCounted, Stores("zinterstore"), |call| {
         store(call, Combine::Intersection)
     })
-    .summary("Stores the members that all sorted sets have, with combined scores"),
+    .summary("Stores the intersection of sorted sets, with combined scores"),
     spec(253, "zintercard", -3, READS, Keys::Counted(1), Reads, zintercard)
-        .summary("Counts the members that all sorted sets have"),
+        .summary("Counts the members in the intersection of sorted sets"),
     spec(254, "zdiff", -3, RETURNS, Keys::Counted(1), Reads, |call| combined(call, Combine::Difference))
-        .summary("Returns the members that only the first sorted set has"),
+        .summary("Returns the difference between the first sorted set and the others"),
     spec(255, "zdiffstore", -4, STORES, Keys::FirstAndCounted, Stores("zdiffstore"), |call| {
         store(call, Combine::Difference)
     })
-    .summary("Stores the members that only the first sorted set has"),
+    .summary("Stores the difference between the first sorted set and the others"),
 ];
 
 #[derive(Debug, Clone, Copy)]

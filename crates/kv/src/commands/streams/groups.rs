@@ -42,7 +42,7 @@ pub(super) const XGROUP: &[Spec] = &[
     help(281, "xgroup|help", READS),
     spec(281, "xgroup|setid", -5, WRITES, SECOND, Writes("xgroup-setid"), set_id)
         .takes("<key> <group> <id>|$ [ENTRIESREAD <count>]")
-        .summary("Continues a group after another id"),
+        .summary("Sets a group's last delivered id"),
 ];
 
 /// `XGROUP CREATE key group id|$ [MKSTREAM] [ENTRIESREAD count]`

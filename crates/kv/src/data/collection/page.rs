@@ -396,7 +396,7 @@ impl From<Fault> for StoreError {
     fn from(fault: Fault) -> StoreError {
         match fault {
             Fault::Malformed => corrupt("a page", "its items are malformed"),
-            Fault::Misdescribed => corrupt("an inner page", "it describes a child wrongly"),
+            Fault::Misdescribed => corrupt("an inner page", "it does not match a child page"),
         }
     }
 }

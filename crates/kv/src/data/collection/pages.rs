@@ -62,7 +62,7 @@ impl Pages {
         let id = Some(ValueId(u64::from_be_bytes(from.array()?)));
         let (free, free_len) = (from.varint_u32()?, from.varint_u32()?);
         if free > used || free_len >= used || (free == 0) != (free_len == 0) {
-            return Err(DecodeError::Invalid("the numbers of a collection's pages disagree"));
+            return Err(DecodeError::Invalid("a collection's page counts are inconsistent"));
         }
         Ok(Pages { id, used, free, free_len })
     }

@@ -410,7 +410,7 @@ fn parse_score(key: &[u8]) -> Result<f64, crate::StoreError> {
     let sortable = key.first_chunk().ok_or_else(|| corrupt("a sorted set", "a score is missing"))?;
     let sortable = u64::from_be_bytes(*sortable);
     let score = f64::from_bits(if sortable >> 63 == 1 { sortable ^ 1 << 63 } else { !sortable });
-    if score.is_nan() { Err(corrupt("a sorted set", "a score is no number")) } else { Ok(score) }
+    if score.is_nan() { Err(corrupt("a sorted set", "a score is not a number")) } else { Ok(score) }
 }
 
 #[cfg(test)]

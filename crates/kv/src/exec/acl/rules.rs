@@ -39,7 +39,7 @@ pub enum RuleError {
     ChannelsAfterAll,
     #[error("selectors aren't supported: create another user for these permissions")]
     Selector,
-    #[error("a user has up to {RULES_MAX} rules, each of up to {max} bytes", max = RULE_BYTES.end())]
+    #[error("a user is limited to {RULES_MAX} rules of at most {max} bytes each", max = RULE_BYTES.end())]
     TooMany,
 }
 

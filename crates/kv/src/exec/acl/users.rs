@@ -150,7 +150,7 @@ impl Users {
         };
         if !changed.by_name.values().any(|user| user.manages_users()) {
             return Err(CommandError::new(
-                "ERR not executed: no user could change users any more; first create another one with +@admin",
+                "ERR not executed: this would leave no user able to manage users; create another +@admin user first",
             ));
         }
         *self = changed;
@@ -174,7 +174,7 @@ impl Users {
     /// some rules may have been applied.
     pub fn set(&mut self, name: &Bytes, rules: &[Bytes]) -> Result<(), CommandError> {
         if name.is_empty() || name.len() > NAME_BYTES_MAX {
-            let text = format!("ERR not executed: a user's name has 1 to {NAME_BYTES_MAX} bytes");
+            let text = format!("ERR not executed: a username must be 1 to {NAME_BYTES_MAX} bytes long");
             return Err(CommandError::from(text));
         }
         if name.iter().any(|byte| byte.is_ascii_whitespace() || *byte == 0) {
@@ -195,7 +195,7 @@ impl Users {
         // refused.
         *user = UserRecord::of(user).user(name).map_err(|error| refuse(b"", error))?;
         if self.by_name.len() > USERS_MAX {
-            return Err(CommandError::from(format!("ERR not executed: there are {USERS_MAX} users")));
+            return Err(CommandError::from(format!("ERR not executed: the limit is {USERS_MAX} users")));
         }
         self.has_default_record |= name == DEFAULT_USER;
         Ok(())

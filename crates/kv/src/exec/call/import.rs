@@ -10,7 +10,7 @@ use crate::{
 
 /// Redis has this code while it loads its data, so many clients wait and try again.
 const IMPORTING: CommandError = CommandError::new(
-    "LOADING not executed: an import is open; writes are possible after `pontoon import --finish`",
+    "LOADING not executed: an import is open; writes are disabled until `pontoon import --finish`",
 );
 
 impl Call<'_, '_> {

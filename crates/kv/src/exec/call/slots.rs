@@ -103,7 +103,7 @@ impl Call<'_, '_> {
         let (name, other_way) =
             (inner.spec().name, if covers_database { ", or use a pinned database" } else { "" });
         Ok(self.use_any_slot(CommandError::from(format!(
-            "CROSSSLOT not executed: '{name}' concerns all shards, so send it outside of transactions and \
+            "CROSSSLOT not executed: '{name}' applies to all shards, so send it outside of transactions and \
              scripts{other_way}"
         )))?)
     }

@@ -45,7 +45,7 @@ impl Call<'_, '_> {
     /// Sends a message to subscribers, unless the command is undone.
     pub(crate) fn send(&mut self, audience: Audience, channel: Bytes, text: Bytes) -> Result<(), Failure> {
         const CHANNEL: CommandError =
-            CommandError::new("ERR not executed: a channel's name may have up to 4096 bytes");
+            CommandError::new("ERR not executed: channel names are limited to 4096 bytes");
         if channel.len() > CHANNEL_BYTES_MAX {
             return Err(CHANNEL.into());
         }

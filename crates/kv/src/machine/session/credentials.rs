@@ -45,7 +45,7 @@ impl Credentials {
     pub(crate) fn read(from: &mut Decoder) -> Result<Credentials, DecodeError> {
         let user = Principal(from.varint()?);
         match (Credentials { user, grant: NonZeroU64::new(from.varint()?).map(Grant) }) {
-            Credentials::DEFAULT => Err(DecodeError::Invalid("default credentials are left out")),
+            Credentials::DEFAULT => Err(DecodeError::Invalid("default credentials must be omitted")),
             credentials => Ok(credentials),
         }
     }

@@ -113,7 +113,7 @@ impl Recorded {
             let id = ValueId(u64::from_be_bytes(from.array()?));
             let len = from.varint()?;
             if len > LEN_MAX {
-                return Err(DecodeError::Invalid("a recorded reply is longer than any can be"));
+                return Err(DecodeError::Invalid("a recorded reply exceeds the maximum length"));
             }
             return Ok(Recorded::Chunked(Box::new(Chunked::new(id, len))));
         }

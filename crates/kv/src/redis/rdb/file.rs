@@ -40,7 +40,7 @@ pub fn read_header<I: Input>(input: &mut I) -> Result<Version, I::Error> {
     let header: [u8; 9] = input.array()?;
     let digits = header.strip_prefix(b"REDIS").or_else(|| header.strip_prefix(b"VALKEY"));
     let version = digits.and_then(|digits| str::from_utf8(digits).ok()?.parse().ok());
-    Ok(Version(version.ok_or(Malformed::Bytes("the header is not that of an RDB file"))?))
+    Ok(Version(version.ok_or(Malformed::Bytes("the file has no RDB header"))?))
 }
 
 /// Reads the next record. Skips hints for Redis's memory: sizes, idle times and frequencies.

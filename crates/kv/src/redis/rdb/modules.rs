@@ -65,7 +65,7 @@ pub(super) fn read_value<I: Input>(input: &mut I) -> Result<Part, I::Error> {
         _ => None,
     };
     let Some(text) = text else {
-        return Ok(Part::Foreign("a form of JSON documents (--scan avoids it)".into()));
+        return Ok(Part::Foreign("a JSON document in an unknown encoding (--scan avoids it)".into()));
     };
     input.on_allocate((text.len() * PARSE_COST) as u64)?;
     Ok(match canonical(&text) {

@@ -124,7 +124,7 @@ fn scored_member([member, score]: [Bytes; 2]) -> Result<Part, Malformed> {
 }
 
 fn scored(member: Bytes, score: Option<f64>) -> Result<Part, Malformed> {
-    let score = score.filter(|score| !score.is_nan()).ok_or(Malformed::Bytes("a score is no number"))?;
+    let score = score.filter(|score| !score.is_nan()).ok_or(Malformed::Bytes("a score is not a number"))?;
     Ok(Part::Scored(member, score))
 }
 

@@ -82,7 +82,7 @@ fn put_pairs(out: &mut Vec<u8>, tag: u8, pairs: &[(Reply, Reply)]) {
 
 fn read(from: &mut Decoder, tag: u8, depth: u32) -> Result<Reply, DecodeError> {
     if depth > REPLY_DEPTH_MAX {
-        return Err(DecodeError::Invalid("a reply nests too deep"));
+        return Err(DecodeError::Invalid("a reply is nested too deeply"));
     }
     let inner = |from: &mut Decoder| {
         let tag = from.byte()?;
