@@ -21,25 +21,26 @@ mod maintenance;
 mod ranges;
 mod reads;
 mod sampling;
+mod sizes;
 mod stall;
+mod status;
+mod tables;
+mod throttle;
+mod watermarks;
 
-use std::{
-    fs,
-    path::PathBuf,
-    sync::{
-        Arc,
-        atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering},
-    },
-    time::Instant,
-};
+use std::{fs, path::PathBuf, sync::Arc};
 
 use lsm_tree::{AbstractTree, AnyTree, SeqNo, SequenceNumberCounter};
-use parking_lot::{Condvar, Mutex};
+use parking_lot::Mutex;
 use pontoon_kv::{GroupId, Index, StoreError, WriteBatch};
 
 pub(super) use self::reads::ReadPoint;
+use self::{
+    estimates::EstimateCache, maintenance::Maintenance, sizes::TreeSizes, status::Status, throttle::Throttle,
+    watermarks::Watermarks,
+};
 use super::{
-    Notice, Notify, OpenError, Resources, StallWatch,
+    Notify, OpenError, Resources,
     blobs::Blobs,
     current,
     keys::{self, POSITION_KEY, is_key},
@@ -65,54 +66,33 @@ fn read_seqno(index: Index) -> SeqNo {
     seqno_of(Index(index.0 + 1))
 }
 
+/// An LSM tree with its memtables and record cache, shared by the writer, readers and workers.
+///
+/// Invariants:
+///
+/// - Only one thread writes batches, in increasing index order.
+/// - Every applied batch is in `tree` or in `memtables`.
+/// - While `memtables` is locked, no other thread can apply a batch or retire a flushed memtable.
+/// - Whoever adds or removes tables calls [`Generation::update_tree_size`] afterwards.
+///
+/// Lock order: `maintenance`, `sizes`, `memtables`, then `records` or `throttle`.
 pub(super) struct Generation {
-    tree: AnyTree,
-    blobs: Blobs,
-    /// The tree has the pointers to all blob groups below this number. A flush may be writing
-    /// the others.
-    flushed_groups_end: AtomicU64,
-    pub(super) records: Records,
-    /// Shared with the tree, which takes a number for each flush and compaction.
-    seqno: SequenceNumberCounter,
     path: PathBuf,
     group: GroupId,
     memtable_bytes: u64,
     table_bytes: u64,
-    notify: Notify,
-    pub(super) disk: Arc<DiskWatch>,
-    stalls: Arc<StallWatch>,
-    applied: AtomicU64,
-    durable: AtomicU64,
+    tree: AnyTree,
+    blobs: Blobs,
+    pub(super) records: Records,
     memtables: Mutex<Memtables>,
-    /// Cached sizes of the tree: the number of runs in its first level, and the records and bytes
-    /// in all levels. Asking the tree could mean waiting for the disk, because the tree holds its
-    /// lock while it syncs files.
-    level0_runs: AtomicUsize,
-    tree_records: AtomicU64,
-    tree_bytes: AtomicU64,
-    uncompressed_bytes: AtomicU64,
-    blob_bytes: AtomicU64,
-    /// Held while the cached sizes are updated, so that older sizes never replace newer ones.
-    measuring: Mutex<()>,
-    last_estimates: Mutex<estimates::Estimates>,
-    /// Earliest time for the next rewrite of the tree, while the disk has space.
-    next_rewrite: Mutex<Instant>,
-    last_flush: Mutex<Instant>,
-    slowdown: Mutex<stall::Slowdown>,
-    /// Held while tables of the tree are replaced. Locked before `flushing`.
-    compacting: Mutex<()>,
-    /// Held while tables are added to the first level. Locked before `memtables`.
-    flushing: Mutex<()>,
-    /// Held while garbage collection has `compacting`, so that a stalled writer can name the cause.
-    garbage_blocks_compactions: Mutex<()>,
-    /// Held while garbage collection has `flushing`, for the same purpose.
-    garbage_blocks_flushes: Mutex<()>,
-    failure: Mutex<Option<StoreError>>,
+    watermarks: Watermarks,
+    sizes: TreeSizes,
+    estimates: EstimateCache,
+    maintenance: Maintenance,
+    throttle: Throttle,
+    status: Status,
     pub(super) signals: Signals,
-    /// Wakes a stalled writer. Used with the lock of `memtables`.
-    unstalled: Condvar,
-    /// Whether the directory is removed when the generation is dropped.
-    obsolete: AtomicBool,
+    pub(super) disk: Arc<DiskWatch>,
 }
 
 impl Generation {
@@ -142,72 +122,44 @@ impl Generation {
         if highest.is_some_and(|highest| highest >= read_seqno(applied)) {
             return Err(corrupt(format!("its position record names entry {applied}, but it has later ones")));
         }
-        seqno.set(seqno_of(applied) + 1);
         let generation = Generation {
-            level0_runs: 0.into(),
-            tree_records: 0.into(),
-            tree_bytes: 0.into(),
-            uncompressed_bytes: 0.into(),
-            blob_bytes: 0.into(),
-            measuring: Mutex::default(),
-            flushed_groups_end: blobs.tree.next_table_id().into(),
-            tree,
-            blobs,
-            records: Records::new(resources.records_bytes, applied),
-            seqno,
             path,
             group,
             memtable_bytes: resources.memtable_bytes,
             table_bytes: resources.table_bytes,
-            notify,
-            disk: resources.disk.clone(),
-            stalls: resources.stalls.clone(),
-            applied: applied.0.into(),
-            durable: applied.0.into(),
+            watermarks: Watermarks::new(applied, seqno, blobs.tree.next_table_id()),
+            tree,
+            blobs,
+            records: Records::new(resources.records_bytes, applied),
             memtables: Mutex::new(Memtables::new(applied)),
-            last_estimates: Mutex::default(),
-            next_rewrite: Mutex::new(Instant::now()),
-            last_flush: Mutex::new(Instant::now()),
-            slowdown: Mutex::default(),
-            compacting: Mutex::default(),
-            flushing: Mutex::default(),
-            garbage_blocks_compactions: Mutex::default(),
-            garbage_blocks_flushes: Mutex::default(),
-            failure: Mutex::default(),
+            sizes: TreeSizes::default(),
+            estimates: EstimateCache::default(),
+            maintenance: Maintenance::new(),
+            throttle: Throttle::new(resources.memtable_bytes, resources.stalls.clone()),
+            status: Status::new(notify),
             signals: Signals::new(Pending { compact: true, ..Pending::default() }),
-            unstalled: Condvar::new(),
-            obsolete: AtomicBool::new(false),
+            disk: resources.disk.clone(),
         };
         generation.update_tree_size();
         Ok(generation)
     }
 
     pub(super) fn applied(&self) -> Index {
-        Index(self.applied.load(Ordering::Acquire))
+        self.watermarks.applied()
     }
 
     pub(super) fn durable(&self) -> Index {
-        Index(self.durable.load(Ordering::Acquire))
+        self.watermarks.durable()
     }
 
     pub(super) fn disk_bytes(&self) -> u64 {
-        self.tree_bytes() + self.blob_bytes.load(Ordering::Relaxed)
-    }
-
-    /// Size of the main tree's files.
-    fn tree_bytes(&self) -> u64 {
-        self.tree_bytes.load(Ordering::Relaxed)
+        self.sizes.tree_bytes() + self.sizes.blob_bytes()
     }
 
     /// Writes a batch. `None` removes a key. Only one thread may write.
     pub(super) fn write(&self, index: Index, batch: WriteBatch) -> Result<(), StoreError> {
         self.wait_while_stalled()?;
-        let applied = self.applied();
-        assert!(index > applied, "batch {index} comes after batch {applied}");
-        assert!(
-            self.seqno.get() < read_seqno(applied),
-            "the tree has taken 2^20 numbers since batch {applied}"
-        );
+        self.watermarks.assert_can_apply(index);
         let batch = batch.into_iter().inspect(|(key, _)| {
             assert!(is_key(key), "a key has 1 to 65535 bytes and does not begin with {POSITION_KEY:?}");
         });
@@ -217,10 +169,8 @@ impl Generation {
         let sealed = memtables.write(&self.records, index, batch, self.memtable_bytes)
             || (self.is_much_removed(memtables.removed()) || self.slows_scans(memtables.tombstones()))
                 && memtables.seal(&self.records);
-        self.applied.store(index.0, Ordering::Release);
-        // The sequence numbers that the tree takes next must come after this batch.
-        self.seqno.set(seqno_of(index) + 1);
-        self.slow_down(bytes_before, memtables.bytes());
+        self.watermarks.on_applied(index);
+        self.throttle.plan_pause(bytes_before, memtables.bytes(), &self.sizes, &self.maintenance);
         drop(memtables);
         if sealed {
             self.signals.send(|pending| pending.flush = true);
@@ -235,31 +185,26 @@ impl Generation {
 
     /// Records a failure, and announces it if it's the first. Nothing is written afterwards.
     pub(super) fn fail(&self, reason: &str) {
-        let error = StoreError::Failed(format!("{}: {reason}", self.path.display()));
-        let first = self.failure.lock().replace(error.clone()).is_none();
-        if first {
-            (self.notify)(Notice::Failed(error));
-        }
+        self.status.fail(StoreError::Failed(format!("{}: {reason}", self.path.display())));
         self.wake_stalled_writer();
     }
 
     /// Returns the reason why nothing can be written any more, if there is one.
     pub(super) fn failure(&self) -> Option<StoreError> {
-        self.failure.lock().clone()
+        self.status.failure()
     }
 
     /// Refuses further batches, because a snapshot has replaced this generation. The directory is
     /// removed when the last view is dropped.
     pub(super) fn make_obsolete(&self) {
-        *self.failure.lock() = Some(StoreError::Failed("a snapshot has replaced this state".to_owned()));
-        self.obsolete.store(true, Ordering::Release);
+        self.status.make_obsolete();
         self.records.stop_caching();
     }
 }
 
 impl Drop for Generation {
     fn drop(&mut self) {
-        if self.obsolete.load(Ordering::Acquire)
+        if self.status.is_obsolete()
             && let Err(error) = fs::remove_dir_all(&self.path)
         {
             // The next start tries again to remove the directory.

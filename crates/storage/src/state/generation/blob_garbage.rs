@@ -6,15 +6,15 @@
 //!
 //! Neither flushes nor compactions wait for this, and it needs the free space of one table.
 
-use std::sync::{Arc, atomic::Ordering};
+use std::sync::Arc;
 
 use lsm_tree::{AbstractTree, SeqNo, Slice, Table, compaction::MoveDown};
 
 use super::{
     Generation,
     garbage::{GARBAGE_PERCENT, URGENT_GARBAGE_PERCENT},
-    maintenance::uncompressed_bytes,
     sampling,
+    sizes::uncompressed_bytes,
 };
 use crate::state::blobs::{GROUP_BYTES, TableWriter, points_to};
 
@@ -40,12 +40,12 @@ pub(in crate::state) struct Neighbors {
 impl Generation {
     /// Returns the free space that a compaction leaves for a copy of blobs at the same time.
     pub(super) fn blob_copy_bytes_max(&self) -> u64 {
-        self.blob_bytes.load(Ordering::Relaxed).min(self.table_bytes)
+        self.sizes.blob_bytes().min(self.table_bytes)
     }
 
     /// Flushes the newest writes if they may have made many blobs dead.
     pub(in crate::state) fn flush_for_blobs(&self, is_disk_full: bool) {
-        let blob_bytes = self.blob_bytes.load(Ordering::Relaxed);
+        let blob_bytes = self.sizes.blob_bytes();
         let bytes_min =
             if is_disk_full { (blob_bytes / 16).min(self.table_bytes / 4) } else { self.small_tree_bytes() };
         let shrinkage = self.memtables.lock().shrinkage();
@@ -142,7 +142,7 @@ impl Generation {
     /// Returns the tables of finished flushes, in the order of their keys. First drops those that a
     /// crash has left next to their copy, and keeps the first level short.
     fn tidy_blob_tables(&self) -> lsm_tree::Result<Vec<Table>> {
-        let end = self.flushed_groups_end.load(Ordering::Acquire).to_be_bytes();
+        let end = self.watermarks.flushed_groups_end().to_be_bytes();
         let version = self.blobs.tree.current_version();
         let mut sorted: Vec<&Table> = version.iter_tables().collect();
         sorted.retain(|table| table.metadata.key_range.min()[..] < end[..]);

@@ -3,9 +3,10 @@
 use std::sync::Arc;
 
 use lsm_tree::{AbstractTree, AnyTree, KeyRange, SeqNo, Table};
+use parking_lot::Mutex;
 
-use super::{Generation, sampling::garbage_bytes};
-use crate::state::keys::POSITION_KEY;
+use super::sampling::garbage_bytes;
+use crate::state::{keys::POSITION_KEY, signals::Signals};
 
 /// Number of tables from which a range is wide.
 const WIDE_TABLES: usize = 8;
@@ -55,17 +56,24 @@ impl Estimates {
     }
 }
 
-impl Generation {
+/// The most recent [`Estimates`], which are valid for exactly one version of the tree.
+///
+/// The lock is held during sampling, so that concurrent callers share the work. Only the locks of
+/// the tree and of [`Signals`] are taken under it.
+#[derive(Default)]
+pub(super) struct EstimateCache(Mutex<Estimates>);
+
+impl EstimateCache {
     /// Returns the estimates of the current tree. Reads nothing if the tree hasn't changed since
     /// the last call.
-    pub(super) fn estimates(&self) -> lsm_tree::Result<Estimates> {
-        let (version, mut last) = (self.tree.current_version(), self.last_estimates.lock());
+    pub(super) fn get(&self, tree: &AnyTree, signals: &Signals) -> lsm_tree::Result<Estimates> {
+        let (version, mut last) = (tree.current_version(), self.0.lock());
         if last.version != version.id() {
-            let tables = version.iter_tables().take_while(|_| !self.signals.is_stopping());
-            let tables: lsm_tree::Result<_> = tables.map(|table| estimate(&self.tree, table)).collect();
+            let tables = version.iter_tables().take_while(|_| !signals.is_stopping());
+            let tables: lsm_tree::Result<_> = tables.map(|table| estimate(tree, table)).collect();
             *last = Estimates { version: version.id(), tables: tables? };
         }
-        Ok(if self.signals.is_stopping() { Estimates::default() } else { last.clone() })
+        Ok(if signals.is_stopping() { Estimates::default() } else { last.clone() })
     }
 }
 

@@ -5,11 +5,7 @@
 //! by range (module `ranges`), which needs little free space. Blobs have their own rules (module
 //! `blob_garbage`).
 
-use std::{
-    io,
-    sync::atomic::Ordering,
-    time::{Duration, Instant},
-};
+use std::{io, time::Instant};
 
 use lsm_tree::{
     AbstractTree, Guard, InternalValue, SeqNo, ValueType,
@@ -41,12 +37,6 @@ const REWRITTEN_TABLES_MAX: u64 = 32;
 /// Minimum garbage that is worth removing while the disk has space, in sizes of a small tree. The
 /// compactions of the first level remove less than that by themselves.
 const GARBAGE_SMALL_TREES_MIN: u64 = 4;
-/// After a rewrite, the next one waits this many times as long as it took. Otherwise, a mass expiry
-/// would have the tree rewritten again and again.
-const REWRITE_PAUSE_FACTOR: u32 = 20;
-const REWRITE_PAUSE_MAX: Duration = Duration::from_secs(30);
-/// Longest time between the flushes of a busy writer.
-const BUSY_FLUSH_INTERVAL: Duration = Duration::from_secs(5);
 /// Approximate space of a record's sequence number, and of its bits in a filter.
 const RECORD_OVERHEAD_BYTES: u64 = 6;
 /// Space of a block's header.
@@ -92,8 +82,8 @@ impl TableBytes {
 impl Generation {
     /// Whether this many removed records are worth a rewrite of the tree.
     pub(super) fn is_much_removed(&self, removed: u64) -> bool {
-        let records = self.tree_records.load(Ordering::Relaxed).max(1);
-        let live_bytes = self.tree_bytes() / records * records.saturating_sub(removed);
+        let records = self.sizes.tree_records().max(1);
+        let live_bytes = self.sizes.tree_bytes() / records * records.saturating_sub(removed);
         !self.is_small()
             && removed * 100 >= records * URGENT_GARBAGE_PERCENT
             && live_bytes <= self.rewritten_bytes_max()
@@ -110,9 +100,9 @@ impl Generation {
         let tombstones = self.tree.tombstone_count();
         if (self.is_much_removed(tombstones) || self.slows_scans(tombstones))
             && !self.has_old_view()
-            && !self.is_resting()
+            && !self.maintenance.is_rewrite_paused()
         {
-            self.rewrite(&self.estimates()?)?;
+            self.rewrite(&self.estimates.get(&self.tree, &self.signals)?)?;
         }
         let (removed, gone) = {
             let memtables = self.memtables.lock();
@@ -127,24 +117,27 @@ impl Generation {
     /// Removes garbage if there's much of it, and returns true if it has removed any. Flushes the
     /// newest writes if they may make enough garbage, so that the next call finds it.
     pub(in crate::state) fn reclaim_space(&self, is_disk_full: bool) -> lsm_tree::Result<bool> {
-        let tree_bytes = self.tree_bytes();
+        let tree_bytes = self.sizes.tree_bytes();
         let quarter = tree_bytes * URGENT_GARBAGE_PERCENT / 100;
         let (percent, garbage_min) = match is_disk_full {
             true => (URGENT_GARBAGE_PERCENT, quarter.min(self.table_bytes)),
             false => (
                 GARBAGE_PERCENT,
-                quarter.max(self.compressed(GARBAGE_SMALL_TREES_MIN * self.small_tree_bytes()))
+                quarter.max(self.sizes.compressed(GARBAGE_SMALL_TREES_MIN * self.small_tree_bytes()))
                     + self.due_bytes(),
             ),
         };
-        if tree_bytes <= garbage_min || self.has_old_view() || !is_disk_full && self.is_resting() {
+        if tree_bytes <= garbage_min
+            || self.has_old_view()
+            || !is_disk_full && self.maintenance.is_rewrite_paused()
+        {
             return Ok(false);
         }
-        let estimates = self.estimates()?;
+        let estimates = self.estimates.get(&self.tree, &self.signals)?;
         let garbage = estimates.garbage_bytes();
         let missing = garbage_min.saturating_sub(garbage).max(garbage_min / 4);
         let shrinkage = self.memtables.lock().shrinkage();
-        if self.compressed(shrinkage) > missing {
+        if self.sizes.compressed(shrinkage) > missing {
             self.request_flush();
         }
         if garbage < garbage_min {
@@ -171,16 +164,14 @@ impl Generation {
         if estimates.live_bytes() > self.rewritten_bytes_max() {
             return Ok(false);
         }
-        let _compacting = self.compacting.lock();
-        let _blocking = self.garbage_blocks_compactions.lock();
+        let _rewriting = self.maintenance.lock_for_rewrite();
         if !self.live_records_fit(estimates)? {
             tracing::info!("deleted data stays on the disk: removing all of it needs more free space");
             return Ok(false);
         }
         let (started, replaced) = (Instant::now(), self.tree.current_version());
         self.tree.major_compact(self.table_target_bytes(), self.gc_watermark())?;
-        *self.next_rewrite.lock() =
-            Instant::now() + (REWRITE_PAUSE_FACTOR * started.elapsed()).min(REWRITE_PAUSE_MAX);
+        self.maintenance.on_rewritten(started);
         self.drop_old_versions()?;
         self.update_tree_size();
         // Deletes the tables outside of the tree's lock.
@@ -191,7 +182,7 @@ impl Generation {
     /// Whether a copy of the live records fits on the disk.
     fn live_records_fit(&self, estimates: &Estimates) -> lsm_tree::Result<bool> {
         let room = self.room_bytes()?.saturating_sub(self.blob_copy_bytes_max());
-        if KEY_COPIES_MAX * self.tree_bytes() <= room {
+        if KEY_COPIES_MAX * self.sizes.tree_bytes() <= room {
             return Ok(true);
         }
         // An estimate only saves the measurement. One that is too low must not start a rewrite.
@@ -223,16 +214,11 @@ impl Generation {
     /// Returns the size of the first level, if flushes go on. Its compaction is then due soon, and
     /// overwrites have left as much garbage for it.
     fn due_bytes(&self) -> u64 {
-        let is_busy = self.last_flush.lock().elapsed() < BUSY_FLUSH_INTERVAL;
-        if is_busy { self.tree.current_version().l0().size() } else { 0 }
-    }
-
-    fn is_resting(&self) -> bool {
-        Instant::now() < *self.next_rewrite.lock()
+        if self.maintenance.has_flushed_recently() { self.tree.current_version().l0().size() } else { 0 }
     }
 
     fn is_small(&self) -> bool {
-        self.uncompressed_bytes.load(Ordering::Relaxed) < self.small_tree_bytes()
+        self.sizes.uncompressed_bytes() < self.small_tree_bytes()
     }
 
     pub(super) fn small_tree_bytes(&self) -> u64 {
@@ -240,6 +226,6 @@ impl Generation {
     }
 
     fn rewritten_bytes_max(&self) -> u64 {
-        self.compressed(REWRITTEN_TABLES_MAX * self.table_bytes)
+        self.sizes.compressed(REWRITTEN_TABLES_MAX * self.table_bytes)
     }
 }

@@ -1,184 +1,140 @@
-//! Flushes and compactions, which run on a generation's own threads.
+//! Mutual exclusion and pacing for flushes, compactions and garbage collection.
 
-use std::{sync::atomic::Ordering, time::Instant};
+use std::time::{Duration, Instant};
 
-use lsm_tree::{AbstractTree, AnyTree, InternalValue, SeqNo, Slice, Table, ValueType, compaction::Choice};
-use parking_lot::MutexGuard;
-use pontoon_kv::Index;
+use parking_lot::{Mutex, MutexGuard};
 
-use super::{Generation, levels, read_seqno, seqno_of, stall::LEVEL0_RUNS_SLOW};
-use crate::{
-    disk,
-    state::{
-        Notice,
-        blobs::Separator,
-        keys::{self, POSITION_KEY},
-        memtable::Sealed,
-        records::PRELOAD_MAX,
-        trees::BLOCK_BYTES,
-    },
-};
+use crate::state::Stall;
 
-/// Approximate maximum of a table's records. The sizes of the levels follow that of a table, and
-/// the time for merging short records, such as pointers to blobs, depends on their number.
-const TABLE_RECORDS_MAX: u64 = 200_000;
+/// After a rewrite, the next one waits this many times as long as it took. Otherwise, a mass expiry
+/// would have the tree rewritten again and again.
+const REWRITE_PAUSE_FACTOR: u32 = 20;
+const REWRITE_PAUSE_MAX: Duration = Duration::from_secs(30);
+/// Longest time between the flushes of a busy writer.
+const BUSY_FLUSH_INTERVAL: Duration = Duration::from_secs(5);
 
-/// Returns the approximate number of records in all levels, without tombstones.
-fn record_count(tree: &AnyTree) -> u64 {
-    (tree.approximate_len() as u64).saturating_sub(tree.tombstone_count())
+/// Coordinates the background jobs that modify the main tree.
+///
+/// Invariants:
+///
+/// - At most one job replaces tables (`compacting`), and at most one adds tables to level 0
+///   (`flushing`).
+/// - Each `garbage_blocks_*` marker is held only while garbage collection holds the corresponding
+///   lock, which lets a stalled writer report the real cause.
+///
+/// Lock order: `compacting`, `flushing`, the markers, then any other lock in the generation. No
+/// lock is taken under `next_rewrite` or `last_flush`.
+pub(super) struct Maintenance {
+    compacting: Mutex<()>,
+    flushing: Mutex<()>,
+    garbage_blocks_compactions: Mutex<()>,
+    garbage_blocks_flushes: Mutex<()>,
+    /// Earliest time for the next rewrite of the tree, unless the disk is full.
+    next_rewrite: Mutex<Instant>,
+    last_flush: Mutex<Instant>,
 }
 
-/// Returns the approximate size of a table before compression.
-pub(super) fn uncompressed_bytes(table: &Table) -> u64 {
-    (table.metadata.data_block_count.saturating_sub(1) * BLOCK_BYTES).max(table.metadata.file_size)
+/// The exclusive right to flush, or to compact.
+#[must_use]
+pub(super) struct JobGuard<'a>(MutexGuard<'a, ()>);
+
+/// Blocks compactions on behalf of garbage collection. The fields are in unlock order.
+#[must_use]
+pub(super) struct RewriteGuard<'a> {
+    _marker: MutexGuard<'a, ()>,
+    _compacting: JobGuard<'a>,
 }
 
-impl Generation {
-    /// Flushes the oldest sealed memtable. Returns false if there is none.
-    pub(in crate::state) fn flush_oldest(&self) -> lsm_tree::Result<bool> {
-        let flushing = self.flushing.lock();
-        self.disk.run(|| {
-            let Some(memtable) = self.memtables.lock().oldest_sealed() else { return Ok(false) };
-            let (started, keys) = (Instant::now(), memtable.keys.all());
-            let mut separator = self.blobs.separator();
-            let tables =
-                self.write_tables(self.values_of(&memtable, &keys, &mut separator), memtable.hold.last)?;
-            separator.finish(self.gc_watermark())?;
-            self.tree.register_tables(&tables, None, None, &[], self.gc_watermark())?;
-            self.flushed_groups_end.store(self.blobs.tree.next_table_id(), Ordering::Release);
-            self.slowdown.lock().flush_time = started.elapsed();
-            *self.last_flush.lock() = Instant::now();
-            let mut memtables = self.memtables.lock();
-            memtables.remove_flushed(&self.records);
-            if memtable.bytes >= self.unflushed_bytes_max() && memtable.hold.last == self.applied() {
-                // The writer has stalled for this memtable, and its next batch may be as large.
-                self.records.evict_last_flush(&keys);
-            }
-            drop(memtables);
-            self.durable.store(memtable.hold.last.0, Ordering::Release);
-            MutexGuard::unlock_fair(flushing);
-            self.update_tree_size();
-            self.announce_durable();
-            self.records.evict_excess();
-            Ok(true)
-        })
-    }
+/// Blocks compactions and flushes on behalf of garbage collection. The fields are in unlock order.
+#[must_use]
+pub(super) struct RangeGuard<'a> {
+    markers: [MutexGuard<'a, ()>; 2],
+    flushing: JobGuard<'a>,
+    compacting: JobGuard<'a>,
+}
 
-    pub(in crate::state) fn announce_durable(&self) {
-        (self.notify)(Notice::Durable(self.durable()));
-    }
-
-    /// Returns the memtable's records, as a flush writes them.
-    fn values_of(
-        &self,
-        memtable: &Sealed,
-        sorted_keys: &[Slice],
-        separator: &mut Separator<'_>,
-    ) -> impl Iterator<Item = lsm_tree::Result<InternalValue>> {
-        let seqno = seqno_of(memtable.hold.last);
-        let preloaded = sorted_keys.chunks(PRELOAD_MAX).flat_map(|keys| {
-            self.disk.progress();
-            self.records.preload(keys.iter().map(|key| &key[..]));
-            keys
-        });
-        preloaded.map(move |key| {
-            Ok(match memtable.record(&self.records, key) {
-                Some(record) => {
-                    let value = separator.push(key, &record)?;
-                    InternalValue::from_components(key.clone(), value, seqno, ValueType::Value)
-                }
-                None => InternalValue::new_tombstone(key.clone(), seqno),
-            })
-        })
-    }
-
-    /// Writes records, and the position record of the batch `last`, to tables that aren't in the
-    /// tree yet.
-    pub(super) fn write_tables(
-        &self,
-        records: impl Iterator<Item = lsm_tree::Result<InternalValue>>,
-        last: Index,
-    ) -> lsm_tree::Result<Vec<Table>> {
-        let position = keys::encode_position(self.group, last);
-        let position =
-            InternalValue::from_components(POSITION_KEY, position, seqno_of(last), ValueType::Value);
-        let written = self.tree.flush_to_tables(records.chain([Ok(position)]))?;
-        Ok(written.expect("there is at least the position").0)
-    }
-
-    /// Does the compaction that the sizes of the levels call for. Returns false if there is none,
-    /// or the threads must end. A compaction that might fill the disk waits until it can't be
-    /// avoided.
-    pub(in crate::state) fn compact(&self) -> lsm_tree::Result<bool> {
-        let compacting = self.compacting.lock();
-        let (strategy, choice) = levels::strategy(&self.tree, self.table_target_bytes());
-        let version = self.tree.current_version();
-        let is_due = match choice {
-            Choice::DoNothing => false,
-            Choice::Merge(input) => {
-                let merged = version.iter_tables().filter(|table| input.table_ids.contains(&table.id()));
-                merged.map(|table| table.metadata.file_size).sum::<u64>() + self.blob_copy_bytes_max()
-                    <= disk::free_bytes(&self.path)?
-                    || self.tree.l0_run_count() >= LEVEL0_RUNS_SLOW
-            }
-            Choice::Move(_) | Choice::Drop(_) => true,
-        };
-        if !is_due || self.signals.is_stopping() {
-            return Ok(false);
+impl Maintenance {
+    pub(super) fn new() -> Maintenance {
+        Maintenance {
+            compacting: Mutex::default(),
+            flushing: Mutex::default(),
+            garbage_blocks_compactions: Mutex::default(),
+            garbage_blocks_flushes: Mutex::default(),
+            next_rewrite: Mutex::new(Instant::now()),
+            last_flush: Mutex::new(Instant::now()),
         }
-        self.tree.compact(strategy, self.gc_watermark())?;
-        // Otherwise the merged tables would stay during the next compaction.
-        self.drop_old_versions()?;
-        self.update_tree_size();
-        // Deletes the merged tables. The tree would do that under its lock, while reads wait.
-        drop(version);
-        MutexGuard::unlock_fair(compacting);
-        Ok(true)
     }
 
-    /// Drops versions of the tree, and their files, that no view needs. Otherwise they would stay
-    /// until the next flush.
-    pub(in crate::state) fn drop_old_versions(&self) -> lsm_tree::Result<()> {
-        [&self.tree, &self.blobs.tree].into_iter().try_for_each(|tree| {
-            tree.get_version_history_lock().maintenance(&tree.tree_config().path, self.gc_watermark())
-        })
+    pub(super) fn lock_for_flush(&self) -> JobGuard<'_> {
+        JobGuard(self.flushing.lock())
     }
 
-    pub(in crate::state) fn has_old_versions(&self) -> bool {
-        self.tree.version_free_list_len() + self.blobs.tree.version_free_list_len() > 0
+    pub(super) fn lock_for_compaction(&self) -> JobGuard<'_> {
+        JobGuard(self.compacting.lock())
     }
 
-    /// Returns the sequence number of the oldest view or sealed memtable, or else of the current
-    /// state. Below it, the tree needs only the newest record of each key, and only the newest
-    /// version of itself. (A view keeps reading the version of the tree that it started with, even
-    /// if that version's tables are compacted.)
-    pub(super) fn gc_watermark(&self) -> SeqNo {
-        read_seqno(self.records.oldest_held_or(|| self.applied()))
+    pub(super) fn lock_for_rewrite(&self) -> RewriteGuard<'_> {
+        let compacting = self.lock_for_compaction();
+        RewriteGuard { _marker: self.garbage_blocks_compactions.lock(), _compacting: compacting }
     }
 
-    /// Returns the size on disk of the tables that a compaction writes.
-    pub(super) fn table_target_bytes(&self) -> u64 {
-        let record_bytes = (self.tree_bytes() + 1).div_ceil(self.tree_records.load(Ordering::Relaxed) + 1);
-        self.compressed(self.table_bytes).min(TABLE_RECORDS_MAX * record_bytes)
+    pub(super) fn lock_for_range_compaction(&self) -> RangeGuard<'_> {
+        let compacting = self.lock_for_compaction();
+        // A concurrent flush would put newer records underneath the copy of the range.
+        let flushing = self.lock_for_flush();
+        let markers = [self.garbage_blocks_compactions.lock(), self.garbage_blocks_flushes.lock()];
+        RangeGuard { markers, flushing, compacting }
     }
 
-    /// Returns the space that records of this size take in the tree, on average. Limits on work are
-    /// sizes before compression, because a compaction's time depends on those.
-    pub(super) fn compressed(&self, bytes: u64) -> u64 {
-        let ratio =
-            (self.tree_bytes() + 1) as f64 / (self.uncompressed_bytes.load(Ordering::Relaxed) + 1) as f64;
-        (bytes as f64 * ratio.min(1.0)).ceil() as u64
+    /// Attributes a stall to garbage collection if that is holding up the awaited job.
+    pub(super) fn root_cause(&self, awaited: Stall) -> Stall {
+        match awaited {
+            Stall::Flush if self.garbage_blocks_flushes.is_locked() => Stall::GarbageCollection,
+            Stall::Compaction if self.garbage_blocks_compactions.is_locked() => Stall::GarbageCollection,
+            _ => awaited,
+        }
     }
 
-    /// Updates the cached size of the tree after a change, which may end a write stall.
-    pub(super) fn update_tree_size(&self) {
-        let _measuring = self.measuring.lock();
-        self.tree_bytes.store(self.tree.disk_space(), Ordering::Relaxed);
-        let uncompressed = self.tree.current_version().iter_tables().map(uncompressed_bytes).sum();
-        self.uncompressed_bytes.store(uncompressed, Ordering::Relaxed);
-        self.blob_bytes.store(self.blobs.tree.disk_space(), Ordering::Relaxed);
-        self.level0_runs.store(self.tree.l0_run_count(), Ordering::Relaxed);
-        self.tree_records.store(record_count(&self.tree), Ordering::Relaxed);
-        self.wake_stalled_writer();
+    pub(super) fn on_flushed(&self) {
+        *self.last_flush.lock() = Instant::now();
+    }
+
+    pub(super) fn has_flushed_recently(&self) -> bool {
+        self.last_flush.lock().elapsed() < BUSY_FLUSH_INTERVAL
+    }
+
+    /// Postpones the next rewrite in proportion to the duration of the one that just finished.
+    pub(super) fn on_rewritten(&self, started: Instant) {
+        *self.next_rewrite.lock() =
+            Instant::now() + (REWRITE_PAUSE_FACTOR * started.elapsed()).min(REWRITE_PAUSE_MAX);
+    }
+
+    pub(super) fn is_rewrite_paused(&self) -> bool {
+        Instant::now() < *self.next_rewrite.lock()
+    }
+
+    /// Sets the marker for a job without actually blocking the job.
+    #[cfg(test)]
+    pub(super) fn blame_garbage_collection(&self, awaited: Stall) -> MutexGuard<'_, ()> {
+        match awaited {
+            Stall::Flush => self.garbage_blocks_flushes.lock(),
+            _ => self.garbage_blocks_compactions.lock(),
+        }
+    }
+}
+
+impl JobGuard<'_> {
+    /// Hands the lock directly to a waiting job, so that a busy worker can't starve it.
+    pub(super) fn unlock_fair(self) {
+        MutexGuard::unlock_fair(self.0);
+    }
+}
+
+impl RangeGuard<'_> {
+    /// Hands both locks directly to waiting jobs, which then run before the next range.
+    pub(super) fn unlock_fair(self) {
+        drop(self.markers);
+        self.flushing.unlock_fair();
+        self.compacting.unlock_fair();
     }
 }

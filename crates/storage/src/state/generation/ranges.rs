@@ -11,7 +11,6 @@
 use std::iter;
 
 use lsm_tree::{AbstractTree, InternalValue, KeyRange, Table, merge::Merger};
-use parking_lot::MutexGuard;
 
 use super::{Generation, garbage::TableBytes, levels::LEVEL0_TABLES_MAX, seqno_of, stall::LEVEL0_RUNS_SLOW};
 
@@ -36,11 +35,7 @@ impl Generation {
         while first_level() >= usize::from(LEVEL0_TABLES_MAX) && self.compact()? {}
         // If the first level can't be compacted, more tables in it would slow the writer.
         let may_copy = first_level() + 1 < LEVEL0_RUNS_SLOW;
-        let compacting = self.compacting.lock();
-
-        // A flush in between would end up below the copy, with newer records.
-        let no_flush = self.flushing.lock();
-        let blocking = (self.garbage_blocks_compactions.lock(), self.garbage_blocks_flushes.lock());
+        let exclusive = self.maintenance.lock_for_range_compaction();
         let tables = self.tree.current_version().iter_tables().cloned().collect();
         let overlap = Overlap::new(range, tables);
         let table_bytes: u64 = overlap.inside.iter().map(|table| table.metadata.file_size).sum();
@@ -59,9 +54,7 @@ impl Generation {
             self.copy(&overlap)?;
         }
         self.tree.drop_range(range.min().clone()..=range.max().clone())?;
-        drop(blocking);
-        MutexGuard::unlock_fair(no_flush);
-        MutexGuard::unlock_fair(compacting);
+        exclusive.unlock_fair();
 
         self.drop_old_versions()?;
         self.update_tree_size();
