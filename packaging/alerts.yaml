@@ -1,5 +1,5 @@
-# Alerts for Prometheus. docs/operations/monitor.md says what to do for each.
-# Each job of the scrape configuration must be one cluster. The label `shard` exists only if it has several.
+# Prometheus alerting rules. docs/operations/monitor.md explains how to respond to each alert.
+# Use one scrape job per cluster. The `shard` label exists only in sharded clusters.
 groups:
   - name: pontoon
     rules:
@@ -8,13 +8,13 @@ groups:
         for: 10s
         labels: { severity: critical }
         annotations:
-          summary: "{{ $labels.job }}{{ with $labels.shard }} shard {{ . }}{{ end }} has no leader: requests fail"
+          summary: "{{ $labels.job }}{{ with $labels.shard }} shard {{ . }}{{ end }} has no leader: requests are failing"
       - alert: PontoonNoQuorum
         expr: max by (job, shard) (pontoon_has_quorum) == 0
         for: 10s
         labels: { severity: critical }
         annotations:
-          summary: "the writes of {{ $labels.job }}{{ with $labels.shard }} shard {{ . }}{{ end }} reach no majority"
+          summary: "{{ $labels.job }}{{ with $labels.shard }} shard {{ . }}{{ end }} has no quorum: writes are failing"
       - alert: PontoonCommitStalled
         expr: >-
           max by (job, shard) (changes(pontoon_raft_commit_index[1m])) == 0
@@ -22,39 +22,39 @@ groups:
         for: 30s
         labels: { severity: critical }
         annotations:
-          summary: "the leader of {{ $labels.job }}{{ with $labels.shard }} shard {{ . }}{{ end }} has writes, but commits none"
+          summary: "the leader of {{ $labels.job }}{{ with $labels.shard }} shard {{ . }}{{ end }} has pending writes but isn't committing them"
       - alert: PontoonHealthUnknown
-        # Only the leader has the verdict. Without its metrics, the alerts about servers and links are blind.
+        # Only the leader reports health. Without its metrics, the server and link alerts can't fire.
         expr: max by (job, shard) (pontoon_has_leader) == 1 unless max by (job, shard) (pontoon_healthy)
         for: 1m
         labels: { severity: critical }
         annotations:
-          summary: "no leader of {{ $labels.job }}{{ with $labels.shard }} shard {{ . }}{{ end }} reports its health"
+          summary: "health metrics from the leader of {{ $labels.job }}{{ with $labels.shard }} shard {{ . }}{{ end }} are missing"
       - alert: PontoonMetricsMissing
         expr: up{job=~".*pontoon.*"} == 0 or absent(pontoon_has_leader)
         for: 5m
         labels: { severity: warning }
         annotations:
-          summary: "there are no metrics of {{ with $labels.instance }}{{ . }}{{ else }}any Pontoon server{{ end }}"
+          summary: "no metrics from {{ with $labels.instance }}{{ . }}{{ else }}any Pontoon server{{ end }}"
       - alert: PontoonShardDown
         # A shard whose servers are all down has no metrics, so its slots are missing from the sum.
         expr: 16384 - sum by (job) (max by (job, shard) (pontoon_shard_slots)) > 0
         for: 30s
         labels: { severity: critical }
         annotations:
-          summary: "no server of {{ $labels.job }} answers for {{ $value }} slots: their requests fail"
+          summary: "a shard of {{ $labels.job }} is down: requests for {{ $value }} slots are failing"
       - alert: PontoonSplitHangs
         expr: max by (job, shard) (pontoon_split{phase="cut"}) > 0
         for: 30s
         labels: { severity: critical }
         annotations:
-          summary: "a split holds the writes of {{ $labels.job }}{{ with $labels.shard }} shard {{ . }}{{ end }}"
+          summary: "a stuck split is blocking writes to {{ $labels.job }}{{ with $labels.shard }} shard {{ . }}{{ end }}"
       - alert: PontoonNoFailureSurvived
         expr: max by (job, shard) (pontoon_failures_survived) < 1 and max by (job, shard) (pontoon_members{role="voter"}) > 2
         for: 5m
         labels: { severity: critical }
         annotations:
-          summary: "{{ $labels.job }}{{ with $labels.shard }} shard {{ . }}{{ end }} stops if one more server fails"
+          summary: "{{ $labels.job }}{{ with $labels.shard }} shard {{ . }}{{ end }} will lose quorum if one more server fails"
       - alert: PontoonNotHealthy
         expr: max by (job, shard) (pontoon_healthy) == 0
         for: 15m
@@ -66,7 +66,7 @@ groups:
         for: 5m
         labels: { severity: warning }
         annotations:
-          summary: "server {{ $labels.member }} of {{ $labels.job }}{{ with $labels.shard }} shard {{ . }}{{ end }} doesn't work"
+          summary: "server {{ $labels.member }} of {{ $labels.job }}{{ with $labels.shard }} shard {{ . }}{{ end }} is down or faulty"
       - alert: PontoonLinkBroken
         expr: max by (job, shard, from, to) (pontoon_link_broken) > 0
         for: 5m
@@ -78,14 +78,14 @@ groups:
         for: 15m
         labels: { severity: warning }
         annotations:
-          summary: "the {{ $labels.part }} of server {{ $labels.member }} of {{ $labels.job }}{{ with $labels.shard }} shard {{ . }}{{ end }} is several times slower than that of the others"
+          summary: "the {{ $labels.part }} of server {{ $labels.member }} of {{ $labels.job }}{{ with $labels.shard }} shard {{ . }}{{ end }} is several times slower than on the other servers"
       - alert: PontoonWritesSlow
         expr: >-
           histogram_quantile(0.99, sum by (job, shard, le) (rate(pontoon_request_seconds_bucket{kind="write"}[5m]))) > 0.25
         for: 5m
         labels: { severity: warning }
         annotations:
-          summary: "1% of the writes of {{ $labels.job }}{{ with $labels.shard }} shard {{ . }}{{ end }} take over {{ $value | humanizeDuration }}"
+          summary: "p99 write latency of {{ $labels.job }}{{ with $labels.shard }} shard {{ . }}{{ end }} is {{ $value | humanizeDuration }}"
       - alert: PontoonErrors
         expr: >-
           sum by (job, shard) (rate(pontoon_errors_total{kind=~"UNKNOWN|NOREPLICAS|TRYAGAIN|READONLY|DISKFULL|DISKFULLSCRIPT"}[5m]))
@@ -93,7 +93,7 @@ groups:
         for: 5m
         labels: { severity: warning }
         annotations:
-          summary: "{{ $value | humanizePercentage }} of the requests to {{ $labels.job }}{{ with $labels.shard }} shard {{ . }}{{ end }} fail because of the servers"
+          summary: "{{ $value | humanizePercentage }} of the requests to {{ $labels.job }}{{ with $labels.shard }} shard {{ . }}{{ end }} are failing with server errors"
       - alert: PontoonDiskFilling
         # A prediction needs an hour of samples: a new server fills its disk quickly at first.
         expr: >-
@@ -102,51 +102,51 @@ groups:
         for: 10m
         labels: { severity: warning }
         annotations:
-          summary: "the disk of {{ $labels.instance }} is 80% full, or will be full within 3 days"
+          summary: "the disk on {{ $labels.instance }} is 80% full, or will be full within 3 days"
       - alert: PontoonKeyCorrupt
         expr: max by (job, shard) (pontoon_corrupt_keys) > 0
         labels: { severity: critical }
         annotations:
-          summary: "commands on {{ $value }} corrupt keys of {{ $labels.job }}{{ with $labels.shard }} shard {{ . }}{{ end }} fail"
+          summary: "{{ $labels.job }}{{ with $labels.shard }} shard {{ . }}{{ end }} has {{ $value }} corrupt keys"
       - alert: PontoonOverLimit
         # Job queues retry a refused request forever, and often log nothing.
         expr: sum by (job, shard, setting) (increase(pontoon_limit_refusals_total[15m])) >= 3
         labels: { severity: warning }
         annotations:
-          summary: "{{ $labels.setting }} keeps refusing requests of {{ $labels.job }}{{ with $labels.shard }} shard {{ . }}{{ end }}"
+          summary: "requests to {{ $labels.job }}{{ with $labels.shard }} shard {{ . }}{{ end }} keep exceeding {{ $labels.setting }}"
           description: "Raise it with `pontoon config {{ $labels.setting }} VALUE`. `pontoon doctor` suggests a value."
       - alert: PontoonBackupOld
-        # Without any backup, the time is 0.
+        # The timestamp is 0 if there has never been a backup.
         expr: time() - max by (job, shard) (pontoon_backup_success_timestamp_seconds) > 26 * 3600
         for: 10m
         labels: { severity: warning }
         annotations:
           summary: "the last backup of {{ $labels.job }}{{ with $labels.shard }} shard {{ . }}{{ end }} is older than 26 hours"
       - alert: PontoonArchiveLate
-        # A server that is cut off doesn't hear of the archiver's progress.
+        # Use the minimum, because a partitioned server doesn't see the archiver's progress.
         expr: min by (job, shard) (pontoon_archive_lag_seconds) > 60
         for: 1m
         labels: { severity: warning }
         annotations:
-          summary: "the archive of {{ $labels.job }}{{ with $labels.shard }} shard {{ . }}{{ end }} lacks the writes of the last {{ $value | humanizeDuration }}"
+          summary: "the archive of {{ $labels.job }}{{ with $labels.shard }} shard {{ . }}{{ end }} is {{ $value | humanizeDuration }} behind"
       - alert: PontoonArchiveGap
         expr: time() - max by (job, shard) (pontoon_archive_gap_timestamp_seconds) < 24 * 3600
         labels: { severity: warning }
         annotations:
-          summary: "the archive of {{ $labels.job }}{{ with $labels.shard }} shard {{ . }}{{ end }} has a gap or a corrupt object: some moments may be lost"
+          summary: "the archive of {{ $labels.job }}{{ with $labels.shard }} shard {{ . }}{{ end }} has a gap or a corrupt object: some points in time may not be restorable"
       - alert: PontoonCertificateExpires
         expr: pontoon_certificate_expiry_timestamp_seconds - time() < 14 * 24 * 3600
         labels: { severity: warning }
         annotations:
-          summary: "clients refuse the TLS certificate of {{ $labels.instance }} in {{ $value | humanizeDuration }}"
+          summary: "the TLS certificate on {{ $labels.instance }} expires in {{ $value | humanizeDuration }}"
       - alert: PontoonClockWrong
         expr: abs(pontoon_cluster_clock_ahead_seconds) > 10
         for: 5m
         labels: { severity: warning }
         annotations:
-          summary: "the clock of {{ $labels.instance }} differs from that of its cluster by {{ $value | humanizeDuration }}"
+          summary: "the clock on {{ $labels.instance }} differs from the cluster clock by {{ $value | humanizeDuration }}"
       - alert: PontoonServerRestarts
         expr: changes(process_start_time_seconds{job=~".*pontoon.*"}[1h]) > 2
         labels: { severity: warning }
         annotations:
-          summary: "{{ $labels.instance }} has started {{ $value }} times in an hour"
+          summary: "{{ $labels.instance }} has restarted {{ $value }} times in the last hour"

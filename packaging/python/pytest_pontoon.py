@@ -26,21 +26,21 @@ WAIT_SECONDS_MAX = 30
 
 @pytest.fixture
 def pontoon():
-    """A new cluster of three servers and a proxy. It ends with the test, and its data is deleted."""
+    """A new cluster of three servers and a proxy. It's stopped and deleted after the test."""
     with Cluster() as cluster:
         yield cluster
 
 
 class Cluster:
-    """Three servers and a proxy on free ports. `options` are more options of `pontoon up`.
+    """Three servers and a proxy on free ports. `options` are extra arguments for `pontoon up`.
 
     `url` is the address for your application's Redis client, such as `redis://127.0.0.1:40123`.
-    With several shards, "the leader" is that of shard 0.
+    With several shards, "the leader" means the leader of shard 0.
     Raises `RuntimeError` if the cluster doesn't start.
     """
 
     def __init__(self, *options):
-        # The cluster ends with its stdin, so it also ends if this process is killed.
+        # The cluster stops when its stdin closes, even if this process is killed.
         command = [_program(), "up", "--temporary", "--json", *options]
         # Variables such as PONTOON_PASSWORD describe another cluster.
         variables = {name: value for name, value in os.environ.items() if not name.startswith("PONTOON_")}
@@ -57,26 +57,26 @@ class Cluster:
     def kill_leader(self):
         """Kills the leader with SIGKILL, and returns at once. The server is started again after a second.
 
-        First waits until all servers work, so that a majority stays. That thaws a frozen server.
+        To preserve the quorum, this first thaws any frozen server and waits until all servers are up.
         """
         os.kill(self._await_leader(), signal.SIGKILL)
 
     def freeze_leader(self):
-        """Halts the leader until `thaw`, and returns at once. Like a lost machine, it closes no connection.
+        """Suspends the leader until `thaw`, and returns at once. Connections stay open, as if its machine had died.
 
-        First waits until all servers work, so that a majority stays. That thaws a frozen server.
+        To preserve the quorum, this first thaws any frozen server and waits until all servers are up.
         """
         self._frozen.append(self._await_leader())
         os.kill(self._frozen[-1], signal.SIGSTOP)
 
     def thaw(self):
-        """Lets a frozen server continue."""
+        """Resumes any frozen server."""
         while self._frozen:
             with contextlib.suppress(ProcessLookupError):
                 os.kill(self._frozen.pop(), signal.SIGCONT)
 
     def close(self):
-        """Ends the cluster, and deletes its data."""
+        """Stops the cluster and deletes its data."""
         # A forked process may keep stdin open.
         self._process.terminate()
         self._process.communicate()
@@ -104,11 +104,11 @@ class Cluster:
 
 
 def _program():
-    """Returns the path of `pontoon`: that in $PONTOON_PROGRAM, the one from this package, or one in $PATH."""
+    """Finds the `pontoon` binary in $PONTOON_PROGRAM, this package or $PATH, in that order."""
     directories = [sysconfig.get_path("scripts"), os.path.dirname(sys.executable), *os.get_exec_path()]
     program = os.environ.get("PONTOON_PROGRAM") or shutil.which("pontoon", path=os.pathsep.join(directories))
     if not program:
-        raise RuntimeError("the program `pontoon` isn't in $PATH: name it in $PONTOON_PROGRAM")
+        raise RuntimeError("the `pontoon` binary isn't in $PATH: set $PONTOON_PROGRAM to its path")
     return program
 
 

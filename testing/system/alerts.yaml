@@ -1,4 +1,4 @@
-# Tests of the alerts about health and limits: promtool test rules testing/system/alerts.yaml
+# Tests for the health and limit alerts: promtool test rules testing/system/alerts.yaml
 rule_files: [../../packaging/alerts.yaml]
 evaluation_interval: 10s
 tests:
@@ -91,7 +91,7 @@ tests:
         exp_alerts:
           - exp_labels: { job: pontoon, setting: write-steps-max, severity: warning }
             exp_annotations:
-              summary: write-steps-max keeps refusing requests of pontoon
+              summary: requests to pontoon keep exceeding write-steps-max
               description: Raise it with `pontoon config write-steps-max VALUE`. `pontoon doctor` suggests a value.
       - alertname: PontoonOverLimit
         eval_time: 40m

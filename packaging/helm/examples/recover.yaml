@@ -1,4 +1,4 @@
-# Begins a new cluster for pod 0 of the release `pontoon`, with the surviving volume of pod 2: docs/operations/kubernetes.md
+# Bootstraps a new cluster on pod 0 of the release `pontoon` from the surviving volume of pod 2: docs/operations/kubernetes.md
 # Set the image, the numbers of the two pods, and the new volume's size and class.
 apiVersion: v1
 kind: PersistentVolumeClaim

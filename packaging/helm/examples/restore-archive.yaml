@@ -1,5 +1,5 @@
 # Restores an archive into a new volume for the first server of the release `pontoon`: docs/operations/kubernetes.md
-# Set the image, the archive's URL, the Secret with the variables of AWS, and the volume's size and class.
+# Set the image, the archive's URL, the Secret with the AWS_* variables, and the volume's size and class.
 apiVersion: v1
 kind: PersistentVolumeClaim
 metadata:

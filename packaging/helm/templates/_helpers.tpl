@@ -5,12 +5,12 @@
 {{- $name -}}
 {{- end }}
 
-{{/* The domain in which each server has its name. */}}
+{{/* The DNS domain of the server pods. */}}
 {{- define "pontoon.domain" -}}
 {{ include "pontoon.name" . }}-servers.{{ .Release.Namespace }}.svc.{{ .Values.clusterDomain }}
 {{- end }}
 
-{{/* The first slots of all shards, as a JSON array of strings. The highest comes first, as their splits must. */}}
+{{/* The first slots of all shards, as a JSON array of strings. Sorted in descending order, which splits require. */}}
 {{- define "pontoon.shards" -}}
 {{- $padded := list "00000" }}
 {{- range .Values.shards }}{{ $padded = append $padded (printf "%05d" (int .)) }}{{ end }}
@@ -47,7 +47,7 @@
 {{- $name := .metadata.name }}
 {{- $before := int .spec.replicas }}
 {{- if not (has $shard (include "pontoon.shards" $ | fromJsonArray)) }}
-{{- fail (printf "shards can't merge: keep %s in the value shards. If it was never split off, delete the StatefulSet %s first" $shard $name) }}
+{{- fail (printf "shards can't be merged: keep %s in `shards`. If it was never split off, delete the StatefulSet %s first" $shard $name) }}
 {{- end }}
 {{- range $number := untilStep (int $.Values.replicas) $before 1 }}
 {{- $pod := printf "%s-%d" $name $number }}
@@ -84,7 +84,7 @@ pontoon/shard: {{ last . | quote }}
 {{/* The fields that all pods have. */}}
 {{- define "pontoon.pod" -}}
 automountServiceAccountToken: false
-{{- /* Variables for the services could have the names of settings. */}}
+{{- /* Service link variables could collide with PONTOON_* settings. */}}
 enableServiceLinks: false
 securityContext: {{- toYaml .Values.podSecurityContext | nindent 2 }}
 imagePullSecrets: {{ toJson .Values.image.pullSecrets }}
@@ -111,7 +111,7 @@ env:
   - { name: PONTOON_PASSWORD_FILE, value: /secrets/password }
 {{- end }}
 
-{{/* The volume for /secrets. Takes a list: the context, and whether the pod is a server. Clients get no keys of servers. */}}
+{{/* The volume for /secrets. Takes a list: the context, and whether the pod is a server. Only servers get the cluster secret and TLS key. */}}
 {{- define "pontoon.secretsVolume" -}}
 {{- $root := first . -}}
 {{- $isServer := last . -}}

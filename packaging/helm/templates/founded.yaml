@@ -1,6 +1,6 @@
 {{- /*
 Servers that have all lost their volumes look like new ones. So once a server is ready, a job records in the ConfigMap that
-the cluster exists. No rendering of the chart has that key, so none can take it back.
+the cluster exists. The chart never renders that key, so an upgrade can't remove it.
 */}}
 {{- $name := include "pontoon.name" . }}
 
@@ -28,7 +28,7 @@ spec:
 apiVersion: batch/v1
 kind: Job
 metadata:
-  # A job can't be changed, so other settings get another job.
+  # Jobs are immutable, so the name changes with the settings.
   name: {{ $name }}-founded-{{ include "pontoon.foundedPod" . | sha256sum | trunc 8 }}
   labels:
     {{- include "pontoon.labels" . | nindent 4 }}

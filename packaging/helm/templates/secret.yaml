@@ -9,7 +9,7 @@ metadata:
     # The volumes outlive `helm uninstall`, and the data in them needs this password.
     helm.sh/resource-policy: keep
 {{- if not (or $known (lookup "v1" "Secret" .Release.Namespace "")) }}
-# Rendered without access to Kubernetes, so the next rendering has other secrets. They must not replace these.
+# Rendered without access to Kubernetes, so every render generates new secrets, which must not replace these.
 immutable: true
 {{- end }}
 data:

@@ -1,4 +1,4 @@
-# A name for each server.
+# Headless service that gives each server a DNS name.
 apiVersion: v1
 kind: Service
 metadata:
@@ -14,7 +14,7 @@ spec:
     - { name: peer, port: 8001, targetPort: peer }
     - { name: admin, port: 9001, targetPort: admin }
 ---
-# One address for clients without the proxy. It leads to any server that is ready.
+# A single address for clients that don't use the proxy. It routes to any ready server.
 apiVersion: v1
 kind: Service
 metadata:

@@ -12,7 +12,7 @@
 apiVersion: batch/v1
 kind: Job
 metadata:
-  {{- /* A job can't be changed, so other values get another job. */}}
+  {{- /* Jobs are immutable, so the name changes with the values. */}}
   name: {{ include "pontoon.name" . }}-split-{{ list .Values .Chart.Version .Chart.AppVersion | toJson | sha256sum | trunc 8 }}
   labels:
     {{- include "pontoon.labels" . | nindent 4 }}

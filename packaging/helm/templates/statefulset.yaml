@@ -23,7 +23,7 @@ metadata:
 spec:
   serviceName: {{ $name }}-servers
   replicas: {{ .Values.replicas }}
-  # No server is ready without a majority, so they can't start one after another.
+  # No server is ready without a quorum, so they can't start one after another.
   podManagementPolicy: Parallel
   minReadySeconds: {{ .Values.minReadySeconds }}
   selector:
@@ -55,7 +55,7 @@ spec:
           {{- if eq $shard "0" }}
           args: [serve]
           {{- else }}
-          # These pods never begin a cluster. They wait for their split, or join their shard once it exists.
+          # These pods never bootstrap a cluster. They wait for their split, or join their shard once it exists.
           args: [serve, --for-split, --shard, {{ quote $shard }}]
           {{- end }}
           {{- include "pontoon.container" . | nindent 10 }}
