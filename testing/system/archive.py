@@ -143,7 +143,7 @@ def survive_faults(cluster, s3, archiver, load):
     load.continue_for(OUTAGE_SECONDS)
     if OUTAGE_SECONDS > 60:
         doctor = subprocess.run(["pontoon", "doctor"], capture_output=True, text=True).stdout
-        assert "The archive lacks the writes" in doctor, doctor
+        assert "behind: start the archiver" in doctor, doctor
     s3.start()
     await_archive(cluster)
     wait_for("a second base", lambda: cluster.log("archiver").count("base backup stored") > 1)
@@ -161,7 +161,7 @@ def lose_everything(cluster, archiver, load):
         cluster.stop(server)
         shutil.rmtree(cluster.directory / str(server))
     verified = pontoon("verify", URL)
-    assert "the replay gives the base" in verified and "has a gap" not in cluster.log("archiver"), verified
+    assert "the replay matches the base" in verified and "has a gap" not in cluster.log("archiver"), verified
     progress(verified.splitlines()[-1])
     pontoon("restore", URL, "--data", cluster.directory / "1")
     cluster.start(1)
@@ -175,10 +175,10 @@ def delete_old_objects(cluster):
     """The restored cluster gets its own archive at the same URL."""
     new = ["--cluster-id", cluster.info(1)["raft_cluster_id"]]
     archiver = cluster.spawn("second", ["pontoon", "archive", URL, "--retention", "2s", "--base-interval", "1s"])
-    wait_for("retention", lambda: cluster.call(1, "INCR", "visits") and cluster.log("second").count("are deleted") > 1)
+    wait_for("retention", lambda: cluster.call(1, "INCR", "visits") and cluster.log("second").count("deleted expired objects") > 1)
     archiver.terminate()
     assert archiver.wait() == 0
-    assert "choose one of its clusters" in pontoon("verify", URL, code=1)
+    assert "choose one of the archived clusters" in pontoon("verify", URL, code=1)
     assert cluster.log("second").split("base backup stored entry=")[1].split()[0] + ")" not in pontoon("history", URL, *new)
 
 

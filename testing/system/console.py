@@ -78,7 +78,7 @@ def logs_in():
     cluster.start_initial_member(3, *flags, "--fault-fsync-delay-ms", 60)
     open_console(1)
     log_in(password="wrong")
-    see("Wrong name or password")
+    see("Wrong username or password")
     inspect("login")
     log_in()
     see("Healthy:")
@@ -92,7 +92,7 @@ def shows_import():
     see(f"pontoon backup pontoon.backup --servers {cluster.address(1)}")
     press("link", "Overview")
     see("Requests per second")
-    see("An import of old:6379 is open")
+    see("An import of old:6379 is in progress")
     if options.pages:
         inspect("import")
     cluster.call(1, "IMPORT", "ABORT", 1)
@@ -159,13 +159,13 @@ def refuses_key():
     press("button", "Log out")
     log_in("ada", "lovelace")
     press("link", "Slow")
-    see("Only a user who may read all keys")
+    see("To see arguments, you need permission")
     search("session:")
-    see("no such key that you may read")
+    see("No matching keys")
     search("shop:")
     cluster.call(1, "ACL", "SETUSER", "ada", "resetkeys")
     press("button", "shop:prices")
-    see("You may not read this key")
+    see("permission to read this key")
     assert page.get_by_text("element-").count() == 0
 
 
@@ -174,7 +174,7 @@ def shows_new_server():
     press("link", "Cluster")
     page.get_by_role("link", name=cluster.address(4, ADMIN)).wait_for()
     press("link", "Overview")
-    see("server 4 joins")
+    see("server 4 joined")
 
 
 def shows_failover():
@@ -186,7 +186,7 @@ def shows_failover():
     page.locator(".role.leader").wait_for()
     page.locator(".role", has_text="follower").first.wait_for()
     cluster.stop(old)
-    see(f"Server {old} doesn't answer")
+    see(f"Server {old} is unreachable")
     see(re.compile("Degraded: no answer"))
     page.locator("line.mark").first.wait_for(state="attached")
     if options.pages:

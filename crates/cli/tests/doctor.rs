@@ -31,7 +31,7 @@ fn slow_disks_are_named_with_their_servers() {
     await_line(&cluster, [1, 2], "status", &["Server 3 has a slow disk"]);
     // Each majority has a slow disk. A server blames its own, or finds those of the others.
     await_line(&cluster, [2, 1], "slow", &["SET cart:2 x: ", "ms fsync on server 2"]);
-    await_line(&cluster, [1, 3], "slow", &["SET cart:1 x: ", "ms fsync on server 2, 3"]);
+    await_line(&cluster, [1, 3], "slow", &["SET cart:1 x: ", "ms fsync on servers 2 and 3"]);
 }
 
 #[test]
@@ -67,6 +67,6 @@ fn the_slowest_request_is_found_behind_newer_ones() {
     client.call(&["DEBUG", "SLEEP", "0.2"]);
     (0..200).for_each(|_| drop(client.call(&["ECHO", "x"])));
     let [newest, slowest] = [&["slow"][..], &["slow", "--slowest"]].map(|args| cluster.run(args).stdout);
-    assert!(!newest.contains("DEBUG") && newest.contains("--slowest shows it"), "{newest}");
+    assert!(!newest.contains("DEBUG") && newest.contains("use --slowest"), "{newest}");
     assert!(slowest.contains("DEBUG SLEEP 0.2"), "{slowest}");
 }

@@ -44,7 +44,7 @@ fn writes_return_after_clients_have_deleted_data() {
     store_large_values(&cluster, 150);
     set_free_space(&cluster, 1, 900 * MIB);
     await_reply(&cluster, 1, &["SET", "job", "1"], "DISKFULL");
-    await_reply(&cluster, 1, &["PONTOON", "HEALTH"], "the disk of server 1 is nearly full");
+    await_reply(&cluster, 1, &["PONTOON", "HEALTH"], "the disk on server 1 is nearly full");
     // Writes return at 1,280 MiB, so 60 MiB must come from the deleted values.
     set_free_space(&cluster, 1, 1220 * MIB);
     await_reply(&cluster, 1, &["FLUSHALL"], "Ok");

@@ -31,7 +31,7 @@ fn a_leader_whose_disk_hangs_hands_over_and_stops() {
     assert_eq!(end.code(), Some(75));
     let log = cluster.log(old);
     let sentence = log.lines().last().unwrap_or_default();
-    assert!(sentence.contains(&format!("data-{old}/log hangs")), "{log}");
+    assert!(sentence.contains(&format!("data-{old}/log is not responding")), "{log}");
     fs::remove_file(hang).unwrap();
     cluster.restart(old);
     cluster.assert_states_equal();

@@ -131,7 +131,7 @@ fn an_initial_member_that_lost_its_disk_is_told_to_join() {
     cluster.restart(3);
     assert_eq!(cluster.await_end(3).code(), Some(1));
     let log = cluster.log(3);
-    assert!(log.lines().last().unwrap().contains("move this one away and start it with --join"), "{log}");
+    assert!(log.lines().last().unwrap().contains("move this one aside and use --join"), "{log}");
 }
 
 #[test]
@@ -236,7 +236,7 @@ fn a_removal_names_the_server_for_which_it_waits() {
     cluster.kill(3);
     let status = || cluster.run(&["status"]).stdout;
     wait_until("it's noticed", || status().contains("no answer from server 3"));
-    let reason = "the removal of server 2 waits for server 3: start it, or remove it, too\n";
+    let reason = "the removal of server 2 is waiting for server 3, which must be started or also removed\n";
     let said = cluster.run(&["remove-server", "2", "--yes", "--timeout", "5s"]).stdout;
     assert!(said.contains(reason) && status().contains(reason), "{said}\n{}", cluster.logs());
     cluster.restart(3);
@@ -251,7 +251,7 @@ fn status_names_the_server_that_must_return() {
     remove(&cluster, 2, 1);
     cluster.kill(3);
     let status = || cluster.run_at(1, &["status"]).stdout;
-    eventually(|| status().contains("no leader answers: server 3 must return").then_some(()))
+    eventually(|| status().contains("no leader is reachable: server 3 must return").then_some(()))
         .unwrap_or_else(|| panic!("{}", status()));
 }
 
@@ -277,7 +277,7 @@ fn a_transfer_to_a_dead_server_says_why_it_fails() {
     let dead = leader % 3 + 1;
     cluster.kill(dead);
     let error = || cluster.run_at(leader, &["transfer-leader", &dead.to_string(), "--timeout", "2s"]).stderr;
-    wait_until("the error names the reason", || error().contains("only a server that runs"));
+    wait_until("the error names the reason", || error().contains("must be running and caught up"));
 }
 
 /// Waits until the member records have the directories and addresses of all initial members. That

@@ -92,7 +92,7 @@ fn health_checks_tell_what_is_wrong() {
         });
         found.unwrap_or_else(|| panic!("{path} is {:?}\n{}", page(cluster, path), cluster.logs()));
     };
-    let healthy = "healthy: all servers work, and the cluster survives one more failure";
+    let healthy = "healthy: all servers are up, and the cluster can survive one more failure";
     await_page(&cluster, "/clusterz", 200, healthy);
     await_page(&cluster, "/readyz", 200, "ready");
     cluster.kill(3);

@@ -28,18 +28,18 @@ fn a_server_without_a_majority_sends_its_clients_away() {
     let names_the_others = || {
         let table = cluster.run_at(3, &["status"]).stdout;
         table.contains("candidate")
-            && table.contains("no leader answers")
+            && table.contains("no leader is reachable")
             && table.contains("$ pontoon recover")
     };
     wait_until("`pontoon status` reaches the server", names_the_others);
 
     let proxy = Proxy::start(&cluster, &["--servers", &cluster.address(3), "--request-timeout", "1s"]);
     let names_a_cause = || match proxy.connect().try_call(&["GET", "k"])? {
-        Reply::Error(error) if error.contains(&format!("says: {}: ", cluster.address(3))) => Some(error),
+        Reply::Error(error) if error.contains(&format!("request ({}: ", cluster.address(3))) => Some(error),
         _ => None,
     };
     let error = eventually(names_a_cause).expect("the proxy says why it has no server");
-    assert!(error.contains("run `pontoon status`") && !error.contains("says: not executed"), "{error}");
+    assert!(error.contains("run `pontoon status`") && !error.contains("(not executed"), "{error}");
 
     (1..=2).for_each(|id| cluster.resume(id));
     let serves = || cluster.connect(3).try_call(&["SET", "k", "v"]).filter(|reply| *reply == Reply::Ok);

@@ -6,8 +6,8 @@ use pontoon_resp::Reply;
 
 use crate::support::{Cluster, bulk, eventually, proxy::Proxy, run, wait_until};
 
-const WAITS: &str = "waits for the others";
-const BEGINS: &str = "beginning a new cluster";
+const WAITS: &str = "waiting for its peers";
+const BEGINS: &str = "bootstrapping a new cluster";
 
 fn peer_address(cluster: &Cluster, id: usize) -> String {
     format!("localhost:{}", cluster.peer_port(id))
@@ -66,7 +66,7 @@ fn a_peer_without_its_data_waits_for_a_majority_and_joins() {
     start(&mut cluster, 1, 3);
     cluster.await_log(1, WAITS);
     start(&mut cluster, 2, 3);
-    cluster.await_log(1, "this member knows no leader");
+    cluster.await_log(1, "this member has no leader");
     assert!(!has_identity(&cluster, 1));
     // The next process has another directory id. The earlier attempts must have left no proposal.
     cluster.kill(1);
@@ -85,7 +85,7 @@ fn a_majority_without_data_begins_no_second_cluster() {
     let reason = format!("\"no answer from {}", peer_address(&cluster, 3));
     (1..=2).for_each(|id| cluster.await_log(id, &reason));
     start(&mut cluster, 3, 3);
-    (1..=2).for_each(|id| cluster.await_log(id, "this member knows no leader"));
+    (1..=2).for_each(|id| cluster.await_log(id, "this member has no leader"));
     assert!((1..=2).all(|id| !has_identity(&cluster, id) && !cluster.log(id).contains(BEGINS)));
 }
 
@@ -116,7 +116,7 @@ fn a_restore_on_each_server_gives_only_one_leader() {
     assert!(cluster.log(2).contains("on only one server"), "{}", cluster.logs());
     // This server asks no other, as if the network were down.
     cluster.spawn(3, &[]);
-    cluster.await_log(1, "there are two clusters");
+    cluster.await_log(1, "detected a second cluster");
     cluster.kill(3);
     cluster.delete_data(2);
     start(&mut cluster, 2, 3);

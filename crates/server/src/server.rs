@@ -272,7 +272,7 @@ impl Server {
         } else {
             match server.apply_watch.describe() {
                 Some(entry) => tracing::warn!("stopped in {entry}"),
-                None => tracing::warn!("a disk is slow or hangs: the server ends without closing its files"),
+                None => tracing::warn!("a disk is slow or not responding; exiting without closing files"),
             }
             std::mem::forget(server);
         }
@@ -325,9 +325,7 @@ fn bind_peer_port(settings: &Settings) -> Result<TcpListener, StartError> {
 /// that they wouldn't accept in a handshake.
 fn check_advertised(Addresses { peer, client }: &Addresses) -> Result<(), StartError> {
     let text = if peer.parse().is_ok_and(|address: SocketAddr| address.ip().is_unspecified()) {
-        format!(
-            "no other server can connect to {peer}: set --advertise to an address at which they reach this one"
-        )
+        format!("no other server can connect to {peer}: set --advertise to an address that they can reach")
     } else if let Some(long) = [peer, client].into_iter().find(|address| address.len() > TEXT_BYTES_MAX) {
         format!("this server's address {long} has more than {TEXT_BYTES_MAX} bytes: use a shorter host name")
     } else {

@@ -411,7 +411,7 @@ async fn patterns_of_subscribers_are_bounded() {
     let patterns: Vec<String> = (0..1000).map(|number| format!("{number}{}", "?".repeat(2200))).collect();
     let words: Vec<&str> = ["PSUBSCRIBE"].into_iter().chain(patterns.iter().map(String::as_str)).collect();
     client.send(frame(&words)).await;
-    let refusal = "-ERR not executed: the clients of this server have subscribed to too many patterns";
+    let refusal = "-ERR not executed: this server's clients are subscribed to too many patterns";
     assert_eq!(client.line().await, refusal);
 }
 

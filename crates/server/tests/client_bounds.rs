@@ -422,7 +422,7 @@ async fn the_error_of_an_unusable_port_names_the_setting() {
     assert_eq!(
         error.to_string(),
         format!(
-            "{} is in use by another build: stop it, or choose another --listen address",
+            "{} is in use by another program: stop it, or choose another --listen address",
             server.address
         )
     );

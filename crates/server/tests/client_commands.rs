@@ -306,7 +306,7 @@ async fn every_outcome_has_its_code_and_says_whether_it_happened() {
         (not(NotExecuted::Refused(Refusal::Stale)), "-STALE not executed by this attempt"),
         (not(NotExecuted::Refused(Refusal::OutsideWindow)), "-OUTSIDEWINDOW not executed"),
         (not(NotExecuted::Refused(Refusal::TooManySessions)), "-TOOMANYSESSIONS not executed"),
-        (Answer::Unknown(Unknown::TimedOut), "-UNKNOWN no result in time"),
+        (Answer::Unknown(Unknown::TimedOut), "-UNKNOWN timed out"),
         (Answer::Unknown(Unknown::Missed), "-UNKNOWN "),
         (Answer::Unknown(Unknown::Stopping), "-UNKNOWN "),
     ] {

@@ -41,7 +41,7 @@ async fn awaited_keys_count_as_the_memory_of_their_client() {
         let server = Server::with(Settings { client_memory_bytes_max: 4 << 20, ..settings() }, 1024).await;
         server.run_machine();
         let mut client = wait_for(&server, request, 5_000).await;
-        client.expect_line("-OVERLIMIT not executed: the keys need more memory").await;
+        client.expect_line("-OVERLIMIT not executed: blocking on this many keys").await;
         let _worker = wait_for(&server, request, 2_000).await;
         await_keys(&mut client, 2_000).await;
         client.send("INFO memory\r\n").await;

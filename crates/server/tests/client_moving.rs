@@ -69,5 +69,5 @@ async fn notifications_need_resp3_and_the_servers_consent() {
     let server = Server::start().await;
     server.connect().await.ask(&ON, "-ERR not executed: pushes need RESP3").await;
     let server = Server::with(Settings { moves_clients: false, ..settings() }, 16).await;
-    connect(&server).await.ask(&ON, "-ERR not executed: this server runs with --no-moving").await;
+    connect(&server).await.ask(&ON, "-ERR not executed: this server was started with --no-moving").await;
 }

@@ -95,7 +95,7 @@ async fn a_wait_without_a_successful_look_gets_no_empty_reply() {
 #[tokio::test]
 async fn a_refusal_names_the_one_cause_of_the_outage() {
     let causes =
-        [(Outage::CutOff, "no majority"), (Outage::Removed, "was removed"), (Outage::DiskFull, "is full")];
+        [(Outage::CutOff, "no quorum"), (Outage::Removed, "was removed"), (Outage::DiskFull, "is full")];
     for (outage, cause) in causes {
         let (server, mut client) = start().await;
         // The write waits for the read, so the connection itself refuses it.

@@ -67,7 +67,7 @@ async fn clients_may_need_a_certificate() {
         }
     }
     let mut plain = server.connect().await;
-    plain.ask(&["GET", "k"], "-NOAUTH this server needs TLS: connect with it\r\n").await;
+    plain.ask(&["GET", "k"], "-NOAUTH this server needs TLS: enable it in your client\r\n").await;
     plain.expect_closed().await;
 }
 
@@ -108,10 +108,7 @@ async fn an_unusable_certificate_is_named_at_the_start() {
     let error = Listener::bind(&settings).await.expect_err("there is no certificate");
     assert!(matches!(error, BindError::Tls(_)), "{error:?}");
     let file = files.certificate.display();
-    assert_eq!(
-        error.to_string(),
-        format!("cannot use --tls-cert-file {file}: it has no certificate in PEM format")
-    );
+    assert_eq!(error.to_string(), format!("cannot use --tls-cert-file {file}: no PEM certificate found"));
 }
 
 async fn start(files: TlsFiles) -> Server {

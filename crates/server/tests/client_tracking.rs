@@ -194,6 +194,6 @@ async fn too_many_keys_at_once_empty_the_cache() {
 async fn a_client_has_a_limited_number_of_prefixes() {
     let options: String = (0..1024).map(|number| format!(" PREFIX {number:04}")).collect();
     let (_server, mut client, _) = start(&format!("BCAST{options}")).await;
-    let refusal = "-ERR not executed: a client may have 1024 prefixes of up to 1024 bytes\r\n";
+    let refusal = "-ERR not executed: a client is limited to 1024 prefixes of up to 1024 bytes\r\n";
     client.ask(&["CLIENT", "TRACKING", "ON", "BCAST", "PREFIX", "x"], refusal).await;
 }

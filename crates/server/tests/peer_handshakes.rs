@@ -145,7 +145,7 @@ fn a_server_of_a_split_is_not_told_to_delete_its_data() {
     let cut = change(Change::Split(SplitStep::Cut(begun.split.as_ref().expect("it has begun").number)));
     change(Change::Split(SplitStep::Commit(cut.cut().expect("it has a cut"))));
     let records = apply(ConfState::of_voters([NodeId(1)]).to_payload());
-    assert!(refused_by(&records, "a split has moved server 2 to shard 8192: let it run"));
+    assert!(refused_by(&records, "a split has moved server 2 to shard 8192: leave it running"));
 }
 
 #[test]
@@ -155,7 +155,10 @@ fn a_member_with_another_data_directory_is_refused() {
         &[Change::Announce { node, directory, addresses: Addresses::default(), levels: Levels::KNOWN }],
         &[1, 2],
     );
-    assert!(!refused_by(&announced, "server 2 has another data directory: this one is new, or an old copy"));
+    assert!(!refused_by(
+        &announced,
+        "server 2 is registered with a different data directory: this one is new or an old copy"
+    ));
 }
 
 /// A server that has just started learns the directories when it replays its log.
@@ -170,7 +173,7 @@ fn a_wrong_directory_that_has_connected_is_refused_later() {
         &[1, 2],
     ));
     let reason = two.peers.refused().recv_timeout(TIMEOUT).expect("the server is told to stop");
-    assert!(reason.contains("server 2 has another data directory"), "{reason}");
+    assert!(reason.contains("server 2 is registered with a different data directory"), "{reason}");
 }
 
 #[test]
@@ -217,7 +220,7 @@ fn a_running_copy_of_a_server_is_refused() {
     let mut answer = Vec::new();
     connection.read_to_end(&mut answer).unwrap();
     let reason =
-        format!("server 2 already runs at {}, with the same data directory", settings[1].peer_listen);
+        format!("server 2 is already running at {} with the same data directory", settings[1].peer_listen);
     assert!(String::from_utf8_lossy(&answer).contains(&reason), "{}", log());
     one.reaches(&two);
 }
@@ -253,7 +256,7 @@ fn a_new_server_joins_by_asking_a_member() {
     let peer = settings[0].peer_listen.clone();
     let copied = Identity { addresses: Addresses { peer: peer.clone(), ..addresses }, ..new };
     let error = runtime.block_on(join(&peer, copied)).expect_err("it's a member's address");
-    assert!(error.to_string().contains(&format!("another server listens at {peer}")), "{error}");
+    assert!(error.to_string().contains(&format!("another server is listening at {peer}")), "{error}");
 }
 
 #[test]

@@ -146,7 +146,7 @@ def install():
     await_condition("PodScheduled", "pod", *pods())
     step("Kubernetes: the rollout of the right image stops at the first pod, until the pods are deleted")
     upgrade("image.tag=")
-    await_line("pontoon-2", "waits for the others")
+    await_line("pontoon-2", "waiting for its peers")
     assert get("pod/pontoon-1")["status"]["phase"] == "Pending"
     kubectl("delete", "pod", "--selector", SERVERS)
     assert await_servers(pods()) == [1, 2, 3]
@@ -225,7 +225,7 @@ def lose_volume_while_alone():
     node.unplug("pontoon-1")
     node.unplug("pontoon-2")
     lose_volumes("pontoon-0")
-    await_line("pontoon-0", "waits for the others")
+    await_line("pontoon-0", "waiting for its peers")
     assert fetch("pontoon-0", 9001, "/livez") and not succeeds(*pontoon(), "ready")
     kubectl("delete", "pod", "pontoon-1", "pontoon-2", "--force")
     assert await_servers(pods()) == [7, 2, 3]
@@ -256,7 +256,7 @@ def recover():
     # A survivor may lack writes, but not those that it has answered itself.
     run(*pontoon(), "put", "greeting", "after the backup", "--servers", address("pontoon-2"), TIMEOUT)
     lose_volumes("pontoon-0", "pontoon-1")
-    await_line("pontoon-0", "this member knows no leader")
+    await_line("pontoon-0", "this member has no leader")
     delete_servers()
     kubectl("delete", "pvc", "data-pontoon-0", "data-pontoon-1")
     run_example("recover")

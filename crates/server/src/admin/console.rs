@@ -167,7 +167,7 @@ async fn route(
             }
             page
         }
-        _ => return Err(Refusal(StatusCode::NOT_FOUND, "The console has no such request.".into())),
+        _ => return Err(Refusal(StatusCode::NOT_FOUND, "Unknown API endpoint.".into())),
     };
     Ok(json_response(&reply))
 }
@@ -175,7 +175,7 @@ async fn route(
 /// Checks that the user is allowed to run a server command.
 fn require(user: &User, words: &[&'static str]) -> Result<(), Refusal> {
     let missing =
-        |_| Refusal::forbidden(format!("To see this, your user needs the permission +{}.", words.join("|")));
+        |_| Refusal::forbidden(format!("You need the +{} permission to see this.", words.join("|")));
     let words: Vec<Bytes> = words.iter().map(|word| Bytes::from_static(word.as_bytes())).collect();
     check_permissions(user, &words).map_err(missing)
 }

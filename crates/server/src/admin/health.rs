@@ -35,14 +35,14 @@ pub(super) async fn readyz(service: &Service) -> Page {
         return unavailable("this server is stopping");
     }
     if !service.core.status().accepts_clients {
-        return unavailable("clients can't connect yet; if that doesn't change, the log says why");
+        return unavailable("not accepting clients yet; if this persists, check the server log");
     }
     let reason = match timeout(READ_TIMEOUT, service.core.probe()).await {
         Ok(Answer::Reply(Reply::Integer(_))) => return ok("ready"),
         Ok(Answer::NotExecuted(NotExecuted::Stopping)) => "this server is stopping",
         Ok(Answer::NotExecuted(NotExecuted::OutOfService(cause))) => reply::outage(cause),
-        _ if service.core.status().replica.leader.is_none() => "this server knows no leader",
-        _ => "this server is behind the others, or can't reach a majority",
+        _ if service.core.status().replica.leader.is_none() => "this server has no leader",
+        _ => "this server is lagging or can't reach a quorum",
     };
     unavailable(reason)
 }

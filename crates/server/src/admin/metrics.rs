@@ -31,31 +31,31 @@ fn add_requests(exposition: &mut Exposition, service: &Service) {
     let totals = service.core.command_totals();
     let [reads, writes] = totals.read_and_write_times();
     let requests = totals.commands.iter().map(|(name, calls)| (label("command", name), calls.count()));
-    exposition.counters("pontoon_requests_total", "Executed requests of clients.", requests);
+    exposition.counters("pontoon_requests_total", "Client requests executed, by command.", requests);
     exposition.histograms(
         "pontoon_request_seconds",
-        "Time from the beginning of a request to its result.",
+        "Request latency.",
         [(label("kind", "read"), reads), (label("kind", "write"), writes)],
     );
     let errors = totals.errors.iter().map(|(code, count)| (label("kind", code), *count));
-    exposition.counters("pontoon_errors_total", "Errors that clients got, by their first word.", errors);
+    exposition.counters("pontoon_errors_total", "Error replies, by error code.", errors);
     let refusals = service.core.metrics().limit_refusals.counts();
     exposition.counters(
         "pontoon_limit_refusals_total",
-        "Requests that a cluster limit has refused, by the setting that raises it.",
+        "Requests refused for exceeding a cluster limit, by setting.",
         refusals.map(|(limit, count)| (label("setting", limit.name()), count)),
     );
     if service.is_cluster_mode() {
         exposition.counter(
             "pontoon_cross_slot_requests_total",
-            "Requests with several slots, which cluster-mode strict refuses.",
+            "Cross-slot requests, which cluster-mode strict refuses.",
             service.core.metrics().cross_slot.total(),
         );
     }
     let network = [("in", totals.received_bytes), ("out", totals.sent_bytes)];
     exposition.counters(
         "pontoon_network_bytes_total",
-        "Bytes that clients have sent (in) and received (out).",
+        "Bytes received from (in) and sent to (out) clients.",
         network.map(|(direction, bytes)| {
             ([label("side", "client"), label("direction", direction)].concat(), bytes)
         }),
@@ -74,11 +74,11 @@ fn add_clients(exposition: &mut Exposition, service: &Service) {
     let expiry = service.tls.as_ref().and_then(|tls| tls.expiry());
     exposition.gauges(
         "pontoon_certificate_expiry_timestamp_seconds",
-        "Unix time at which the TLS certificate for clients expires.",
+        "Unix time at which the server's TLS certificate expires.",
         expiry.map(|time| (Vec::new(), seconds(time))),
     );
-    exposition.gauge("pontoon_sessions", "Open sessions of the cluster.", status.sessions);
-    exposition.gauge("pontoon_requests_waiting", "Requests without a result.", status.replica.waiting);
+    exposition.gauge("pontoon_sessions", "Open exactly-once sessions.", status.sessions);
+    exposition.gauge("pontoon_requests_waiting", "Requests in flight.", status.replica.waiting);
     exposition.counter(
         "pontoon_expired_keys_total",
         "Expired keys that this server has removed.",
@@ -86,7 +86,7 @@ fn add_clients(exposition: &mut Exposition, service: &Service) {
     );
     exposition.counter(
         "pontoon_write_steps_total",
-        "Work spent on applying log entries, in the unit of write-steps-max.",
+        "Steps spent applying log entries, as counted by write-steps-max.",
         status.write_steps,
     );
 }
@@ -96,33 +96,41 @@ fn add_cluster(exposition: &mut Exposition, service: &Service, status: &ServerSt
     let leads = u32::from(status.role == Role::Leader);
     exposition.gauge(
         "pontoon_has_leader",
-        "Whether this server knows a leader.",
+        "Whether this server has a leader.",
         u32::from(replica.leader.is_some() && !replica.is_removed),
     );
-    exposition.gauge("pontoon_raft_leader", "Whether this server leads.", leads);
+    exposition.gauge("pontoon_raft_leader", "Whether this server is the leader.", leads);
     let context = service.core.read_context();
     let cluster_clock = context.clock.unix_ms(context.now) as f64 / 1000.0;
     exposition.gauge(
         "pontoon_cluster_clock_ahead_seconds",
-        "Cluster clock, by which keys expire, minus this server's own clock.",
+        "How far the cluster clock, which drives key expiry, is ahead of this server's clock.",
         cluster_clock - seconds(SystemTime::now()),
     );
-    exposition.gauge("pontoon_raft_term", "Number of the present leadership.", status.term);
-    exposition.gauge("pontoon_raft_last_index", "The last entry in this server's log.", status.last_index);
-    exposition.gauge("pontoon_raft_commit_index", "The last log entry on a majority.", status.commit_index);
-    exposition.gauge("pontoon_raft_applied_index", "The last executed log entry.", status.applied_index);
+    exposition.gauge("pontoon_raft_term", "Current Raft term.", status.term);
+    exposition.gauge("pontoon_raft_last_index", "Index of the last log entry.", status.last_index);
+    exposition.gauge(
+        "pontoon_raft_commit_index",
+        "Index of the last committed log entry.",
+        status.commit_index,
+    );
+    exposition.gauge(
+        "pontoon_raft_applied_index",
+        "Index of the last applied log entry.",
+        status.applied_index,
+    );
     exposition.counter(
         "pontoon_leader_changes_total",
-        "Leaders that this server has seen.",
+        "Leader changes seen by this server.",
         metrics.leader_changes.get(),
     );
     let learners = replica.membership.learners.len() + replica.membership.learners_next.len();
     let members = [("voter", replica.membership.voters.len()), ("learner", learners)];
     let members = members.map(|(role, count)| (label("role", role), count));
-    exposition.gauges("pontoon_members", "Servers of the cluster.", members);
+    exposition.gauges("pontoon_members", "Cluster members, by role.", members);
     exposition.histograms(
         "pontoon_core_late_seconds",
-        "Delay of the core loop's clock ticks: high if the CPUs are busy.",
+        "Scheduling delay of the core loop. High values indicate CPU contention.",
         [(Vec::new(), metrics.core_late.get())],
     );
 }
@@ -135,48 +143,48 @@ fn add_health(exposition: &mut Exposition, service: &Service, status: &ServerSta
     let link = |from: u64, to: u64| [label("from", from), label("to", to)].concat();
     exposition.gauges(
         "pontoon_healthy",
-        "Whether the verdict is healthy. Only the leader has this metric.",
+        "Whether the cluster is healthy. Reported by the leader only.",
         health.map(|health| (Vec::new(), u32::from(health.is_healthy()))),
     );
     exposition.gauges(
         "pontoon_has_quorum",
-        "Whether writes reach a majority. Only the leader has this metric.",
+        "Whether the leader can replicate to a quorum. Reported by the leader only.",
         health.map(|health| (Vec::new(), u32::from(health.verdict != Verdict::Unhealthy))),
     );
     exposition.gauges(
         "pontoon_failures_survived",
-        "Servers that can fail now without stopping writes. Only the leader has this metric.",
+        "Server failures that the cluster can currently tolerate. Reported by the leader only.",
         health.map(|health| (Vec::new(), health.failures_survived)),
     );
     exposition.gauges(
         "pontoon_member_up",
-        "Whether a server works, so that it has no fault. Only the leader has this metric.",
+        "Whether a server is up and has no fault. Reported by the leader only.",
         members().map(|member| (label("member", member.id), u32::from(member.fault.is_none()))),
     );
     exposition.gauges(
         "pontoon_member_fault",
-        "1 for each server that doesn't work, with the reason. Only the leader has this metric.",
+        "1 for each faulty server, labeled with the fault. Reported by the leader only.",
         members().filter_map(|member| {
             Some(([label("member", member.id), label("fault", member.fault?)].concat(), 1))
         }),
     );
     exposition.gauges(
         "pontoon_member_slow",
-        "1 for each server that is several times slower than the others. Only the leader has this metric.",
+        "1 for each server that is several times slower than the others. Reported by the leader only.",
         members().filter_map(|member| {
             Some(([label("member", member.id), label("part", member.slowness?.part)].concat(), 1))
         }),
     );
     exposition.gauges(
         "pontoon_member_lag_entries",
-        "Log entries that a server has yet to store. Only the leader has this metric.",
+        "Log entries that a server has yet to store. Reported by the leader only.",
         members().map(|member| {
             (label("member", member.id), status.last_index.saturating_sub(member.stored_index))
         }),
     );
     exposition.gauges(
         "pontoon_link_broken",
-        "1 for each link that fails although both servers run. Only the leader has this metric.",
+        "1 for each broken link between two running servers. Reported by the leader only.",
         health
             .into_iter()
             .flat_map(|health| &health.broken_links)
@@ -184,7 +192,7 @@ fn add_health(exposition: &mut Exposition, service: &Service, status: &ServerSta
     );
     exposition.gauges(
         "pontoon_link_round_trip_seconds",
-        "Round-trip time of each link that works. Only the leader has this metric.",
+        "Round-trip time of each working link. Reported by the leader only.",
         members().flat_map(|member| {
             member.round_trips_us.iter().map(|(to, us)| (link(member.id, *to), *us as f64 / 1e6))
         }),
@@ -195,13 +203,13 @@ fn add_health(exposition: &mut Exposition, service: &Service, status: &ServerSta
 fn add_shard(exposition: &mut Exposition, status: &ServerStatus, slots: Option<SlotRange>) {
     exposition.gauges(
         "pontoon_shard_slots",
-        "Slots of this server's shard. Only a cluster with several shards has this metric.",
+        "Slots owned by this server's shard. Reported in sharded clusters only.",
         slots.map(|slots| (Vec::new(), u32::from(slots.last.number() - slots.first.number()) + 1)),
     );
     let phase = status.split.as_ref().map(|split| split.phase);
     exposition.gauges(
         "pontoon_split",
-        "1 during a split: while its servers copy the shard, or while writes are held.",
+        "1 while a split is in progress, labeled with its phase.",
         phase.map(|phase| (label("phase", phase), 1)),
     );
 }
@@ -210,7 +218,7 @@ fn add_disk(exposition: &mut Exposition, service: &Service) {
     let (metrics, status) = (service.core.metrics(), service.core.status());
     exposition.histograms(
         "pontoon_log_sync_seconds",
-        "Time to write to the log's disk.",
+        "Log write latency, including fsync.",
         [(Vec::new(), metrics.log_sync.get())],
     );
     let disk = |value: fn(Disk) -> u64| metrics.disk().map(|disk| (Vec::new(), value(disk)));
@@ -221,7 +229,7 @@ fn add_disk(exposition: &mut Exposition, service: &Service) {
     );
     exposition.gauges(
         "pontoon_disk_size_bytes",
-        "Size of the data directory's disk, without reserved space.",
+        "Size of the data directory's disk, excluding reserved space.",
         disk(|disk| disk.size_bytes),
     );
     exposition.gauges(
@@ -231,31 +239,27 @@ fn add_disk(exposition: &mut Exposition, service: &Service) {
     );
     exposition.gauge(
         "pontoon_corrupt_keys",
-        "Keys in which commands have found a corrupt value. The log names them.",
+        "Keys found to have a corrupt value. The server log lists them.",
         service.core.corrupt_keys().count(),
     );
-    exposition.gauge("pontoon_log_bytes", "Size of the log.", status.replica.log_bytes);
-    exposition.gauge("pontoon_state_bytes", "Size of the data on the disk.", status.state_bytes);
+    exposition.gauge("pontoon_log_bytes", "Size of the Raft log.", status.replica.log_bytes);
+    exposition.gauge("pontoon_state_bytes", "Size of the data on disk.", status.state_bytes);
     if let Some(bytes) = pontoon_os::disk_written_bytes() {
-        exposition.counter(
-            "pontoon_written_bytes_total",
-            "Bytes that this server has written to disks.",
-            bytes,
-        );
+        exposition.counter("pontoon_written_bytes_total", "Bytes written to disk.", bytes);
     }
     exposition.gauge(
         "pontoon_backup_success_timestamp_seconds",
-        "Unix time of the cluster's last complete backup. 0: there was none.",
+        "Unix time of the cluster's last complete backup, or 0 if there is none.",
         service.core.members().cluster.last_backup,
     );
     exposition.gauges(
         "pontoon_archive_lag_seconds",
-        "Age of the oldest log entry that the archive can't restore. Missing without an archiver.",
+        "Age of the oldest log entry not yet restorable from the archive. Absent without an archiver.",
         service.diagnostics.archive.state().map(|archive| (Vec::new(), archive.lag.as_secs_f64())),
     );
     exposition.gauges(
         "pontoon_archive_gap_timestamp_seconds",
-        "Unix time at which the archiver has last found a gap or a corrupt object. 0: it never has.",
+        "Unix time at which the archiver last found a gap or a corrupt object, or 0 if never.",
         service.core.members().cluster.archive.map(|record| (Vec::new(), record.gap_unix_ms / 1000)),
     );
 }
@@ -264,14 +268,22 @@ fn add_process(exposition: &mut Exposition, service: &Service) {
     let version = label("version", &service.settings.build.version);
     exposition.gauges("pontoon_build_info", "Version of this server.", [(version, 1)]);
     let cpu = process::cpu_time();
-    exposition.counter("process_cpu_seconds_total", "CPU time.", (cpu.user + cpu.system).as_secs_f64());
+    exposition.counter(
+        "process_cpu_seconds_total",
+        "Total user and system CPU time.",
+        (cpu.user + cpu.system).as_secs_f64(),
+    );
     if let Some(bytes) = pontoon_os::resident_bytes() {
-        exposition.gauge("process_resident_memory_bytes", "Memory in use.", bytes);
+        exposition.gauge("process_resident_memory_bytes", "Resident memory size.", bytes);
     }
     if let Some(files) = pontoon_os::open_files() {
-        exposition.gauge("process_open_fds", "Open files and connections.", files);
+        exposition.gauge("process_open_fds", "Open file descriptors.", files);
     }
-    exposition.gauge("process_max_fds", "Limit of open files and connections.", process::open_files_max());
+    exposition.gauge(
+        "process_max_fds",
+        "Maximum number of open file descriptors.",
+        process::open_files_max(),
+    );
     exposition.gauge(
         "process_start_time_seconds",
         "Unix time at which this server started.",

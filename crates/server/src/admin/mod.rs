@@ -50,10 +50,10 @@ const HEADER_BYTES_MAX: usize = 16 << 10;
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
 const PATHS: &str = "/         the console\n\
-    /metrics  all metrics, for Prometheus\n\
-    /livez    200 if this server works\n\
+    /metrics  Prometheus metrics\n\
+    /livez    200 if this server is alive\n\
     /readyz   200 if this server can serve clients\n\
-    /clusterz 200 if all servers work, and the cluster survives a failure\n";
+    /clusterz 200 if the cluster is healthy\n";
 
 /// The thread that serves the admin port.
 pub(crate) struct AdminPort {

@@ -125,7 +125,7 @@ async fn accept(
 }
 
 fn evicted() -> io::Error {
-    io::Error::other("too many clients that haven't authenticated")
+    io::Error::other("too many unauthenticated clients")
 }
 
 struct Connection<'a> {

@@ -23,7 +23,7 @@ const CATCH_UP_TIME: Duration = Duration::from_secs(5);
 
 #[derive(Debug, thiserror::Error)]
 #[error(
-    "other machines can reach --listen {0}, and the user default needs no password: set --password-file and \
+    "other machines can reach --listen {0}, and the default user has no password: set --password-file and \
      --reset-default-user, or --insecure if anyone who can connect may read and change the data"
 )]
 pub(crate) struct OpenToAll(SocketAddr);
@@ -119,9 +119,11 @@ pub(crate) async fn set_first_password(service: Arc<Service>) {
         if known.has_default_record() && (!resets || known.default_user().rules() == wanted) {
             let user = known.default_user();
             if resets {
-                tracing::warn!(target: "audit", "the user default is reset: remove --reset-default-user");
+                tracing::warn!(target: "audit", "the default user was reset: remove --reset-default-user");
             } else if user.is_open() || user.is_on() && !user.accepts(&hash_password(password.as_bytes())) {
-                tracing::warn!("the user default has no password, or another one than the configuration");
+                tracing::warn!(
+                    "the configured password is ignored: the default user has a different password, or none"
+                );
             }
             return;
         }
@@ -150,8 +152,9 @@ pub(crate) async fn report_ignored_flags(cluster: ClusterSettings, core: CoreHan
         if given != in_force {
             let name = setting.name();
             tracing::warn!(
-                "--{name} {given} is ignored, because it counts only when a cluster begins. The cluster has \
-                 {in_force}: remove the setting from this server, or run `pontoon config {name} {given}`"
+                "--{name} {given} is ignored, because it applies only when bootstrapping a cluster. The \
+                 current value is {in_force}: remove the setting from this server, or run `pontoon config \
+                 {name} {given}`"
             );
         }
     }

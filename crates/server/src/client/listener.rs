@@ -87,7 +87,7 @@ impl Listener {
             Ok(addresses) => addresses.collect(),
             Err(source) => return Err(BindError::NotAnAddress { listen, source }),
         };
-        let mut failure = std::io::Error::other("the name has no address");
+        let mut failure = std::io::Error::other("the host name resolves to no address");
         for address in addresses {
             match Port::open(address) {
                 Ok(port) => return Ok(Listener { port, tls }),
@@ -252,7 +252,7 @@ pub(super) fn log_panic(ended: Result<(), JoinError>) {
     if let Err(error) = ended
         && error.is_panic()
     {
-        tracing::error!(%error, "the task of a client connection panicked");
+        tracing::error!(%error, "a client connection task panicked");
     }
 }
 

@@ -105,7 +105,7 @@ impl Tls {
             // Read the client's bytes first. If the server closed a connection with unread bytes,
             // the system would reset it, and the client might not get the error.
             let _ = stream.read(&mut [0; 16 << 10]).await?;
-            stream.write_all(b"-NOAUTH this server needs TLS: connect with it\r\n").await?;
+            stream.write_all(b"-NOAUTH this server needs TLS: enable it in your client\r\n").await?;
             return Err(io::Error::other("the client doesn't use TLS"));
         }
         Ok(Stream::Plain(stream))
@@ -120,9 +120,11 @@ impl Tls {
             let tls = self.clone();
             // The network threads must not wait for a disk.
             match spawn_blocking(move || tls.reload()).await {
-                Ok(Ok(true)) => tracing::info!("the TLS certificate has changed"),
+                Ok(Ok(true)) => tracing::info!("reloaded the TLS certificate"),
                 Ok(Ok(false)) | Err(_) => {}
-                Ok(Err(error)) => tracing::warn!(%error, "the previous TLS certificate stays in use"),
+                Ok(Err(error)) => {
+                    tracing::warn!(%error, "TLS reload failed; keeping the previous certificate")
+                }
             }
         }
     }

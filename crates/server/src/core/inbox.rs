@@ -47,7 +47,7 @@ pub enum Event {
         /// When the state machine will next have data to remove, for which the leader must append
         /// an entry. `None` if no such work is scheduled.
         next_work: Option<ClusterTime>,
-        /// The value of [`pontoon_kv::Machine::slow_steps`] after this batch.
+        /// Total steps spent on slow writes in the entries applied so far.
         slow_steps: u64,
         /// Memory used by `outcomes`.
         bytes: u64,

@@ -111,7 +111,7 @@ pub(crate) struct Pacer {
 
 /// The connection must be closed, because all connections together use too much memory.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-#[error("clients use too much memory in total, and this one uses more than its share")]
+#[error("the client memory limit is exceeded, and this client is using more than its share")]
 pub(crate) struct Evicted;
 
 /// The approximate memory of an answer, in bytes.

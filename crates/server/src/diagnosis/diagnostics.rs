@@ -105,7 +105,7 @@ impl Diagnostics {
         }
         verdicts.into_iter().max_by_key(Health::authority).unwrap_or_else(|| {
             let missing = VoterSet::describe_missing(&voter_sets).map(|text| format!(": {text}"));
-            Health::without_leader(format!("no leader answers{}", missing.unwrap_or_default()))
+            Health::without_leader(format!("no leader is reachable{}", missing.unwrap_or_default()))
         })
     }
 

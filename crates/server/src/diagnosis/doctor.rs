@@ -86,7 +86,8 @@ impl Case<'_> {
     fn store_stall(&self, server: u64, at: Instant) -> Option<String> {
         let work = self.frames.iter().rfind(|frame| frame.at <= at)?.get(server)?.stalled_by.as_ref()?;
         Some(format!(
-            "is holding up writes until {work} finishes: if this lasts, reduce the write rate, or check its disk and CPU"
+            "is holding up writes until {work} finishes: if this persists, reduce the write rate, or check \
+             its disk and CPU"
         ))
     }
 
@@ -133,7 +134,8 @@ fn of_cluster(case: &Case, latest: &Frame) -> Vec<Problem> {
     {
         let ahead = span(Duration::from_millis(leader.clock_ahead_ms));
         let sentence = format!(
-            "The cluster's time is {ahead} ahead of the servers' clocks: if these are right, reset it."
+            "The cluster clock is {ahead} ahead of the servers' clocks. If their time is correct, reset the \
+             cluster clock."
         );
         add(Cause::TimeAhead, sentence, "reset-clock");
     }
@@ -141,7 +143,8 @@ fn of_cluster(case: &Case, latest: &Frame) -> Vec<Problem> {
     let held = frames.iter().rev().map_while(cut_at).count();
     if let Some(at) = frames.last().and_then(cut_at).filter(|_| held >= STREAK) {
         let sentence = format!(
-            "The split at slot {at} has held writes for {held} s: its shard needs a majority to end it."
+            "The split at slot {at} has been blocking writes for {held} s. The shard needs a quorum to \
+             finish it."
         );
         add(Cause::HangingSplit, sentence, "status");
     }
@@ -149,7 +152,7 @@ fn of_cluster(case: &Case, latest: &Frame) -> Vec<Problem> {
     if backup_age_s.unwrap_or(uptime_s) > BACKUP_AGE_S_MAX {
         let sentence = match backup_age_s {
             Some(age_s) => format!("The last backup is {} old.", span(Duration::from_secs(age_s))),
-            None => "The cluster has never had a backup.".into(),
+            None => "The cluster has never been backed up.".into(),
         };
         add(Cause::OldBackup, sentence, "backup pontoon.backup");
     }
@@ -210,7 +213,8 @@ impl Patient<'_> {
             return None;
         }
         let text = format!(
-            "Server {own} has had no metrics of server {server} for {}: that server may hang, or its link may be overloaded",
+            "Server {own} has received no metrics from server {server} for {}. Server {server} may be \
+             stuck, or its link may be overloaded",
             span(time)
         );
         Some(self.problem(Cause::NoSample, text, &self.case.log_command(server), None))
@@ -233,8 +237,8 @@ impl Patient<'_> {
         let (age, sample) = last?;
         let times = if count > 1 { format!(" {count} times") } else { String::new() };
         let text = format!(
-            "Server {} crashed or was killed{times}, and started again {} ago: if its log has no reason, \
-             see the kernel's",
+            "Server {} crashed or was killed{times}, and restarted {} ago. If its log doesn't show why, \
+             check the kernel log",
             self.server,
             ago(age)
         );
@@ -257,7 +261,7 @@ impl Patient<'_> {
             self.streak(DISK_READS_MAX, |sample, _| Some(sample.disk_reads).filter(|_| is_large(sample)))?;
         let sample = self.case.last_sample(self.server)?;
         let text = format!(
-            "Server {} has too little memory for the data in use: {} reads per second wait for its disk",
+            "Server {} has too little memory for its working set: {} reads per second are going to disk",
             self.server, streak.median
         );
         // The state store gets at least half of a server's memory.
@@ -270,8 +274,8 @@ impl Patient<'_> {
         let sample = self.latest.get(self.server)?;
         let (usable, needed) = (sample.usable_memory_bytes, sample.needed_memory_bytes);
         let text = format!(
-            "Server {} may use {} MiB of memory, but large requests can make it need more: raise the limit of its \
-             container or machine to {} MiB, or lower --memory-bytes or write-memory-max",
+            "Server {} is limited to {} MiB of memory, which large requests can exceed. Raise the container \
+             or machine memory to {} MiB, or lower --memory-bytes or write-memory-max",
             self.server,
             usable >> 20,
             needed.div_ceil(1 << 20)
@@ -284,7 +288,8 @@ impl Patient<'_> {
     fn little_cpu_time(&self) -> Option<Problem> {
         let streak = self.streak(LATE_US_MAX, |sample, _| Some(sample.late_us))?;
         let time = span(Duration::from_micros(streak.median));
-        let text = format!("Server {} gets too little CPU time: its work starts {time} late", self.server);
+        let text =
+            format!("Server {} isn't getting enough CPU time: scheduling delay is {time}", self.server);
         Some(self.problem(Cause::LittleCpuTime, text, "top", Some(streak)))
     }
 
@@ -317,11 +322,12 @@ impl Patient<'_> {
         let streak = self.streak(APPLY_WAIT_US_MAX, |sample, _| Some(sample.apply_wait_us))?;
         if let Some(text) = self.case.store_stall(self.server, self.latest.at - streak.age) {
             let wait = span(Duration::from_micros(streak.median));
-            let text = format!("Committed entries wait {wait} on server {}, which {text}", self.server);
+            let text =
+                format!("Committed entries are waiting {wait} on server {}, which {text}", self.server);
             return Some(self.problem(Cause::WriteStalls, text, "iostat -x 1", Some(streak)));
         }
         let text = format!(
-            "Writes stall on server {}: they wait {} for slow commands, or for the disk with the data",
+            "Writes are stalling on server {}: they wait {} for slow commands or the data disk",
             self.server,
             span(Duration::from_micros(streak.median))
         );
@@ -346,10 +352,10 @@ impl Patient<'_> {
         let time = span(Duration::from_millis(own.clock_offset_ms.abs_diff(median)));
         // Of two clocks, either one may be the wrong one.
         let reference = match self.latest.samples().find(differs).filter(|_| others.len() == 1) {
-            Some(other) => format!("that of server {}", other.server),
+            Some(other) => format!("the clock on server {}", other.server),
             None => "the others".to_string(),
         };
-        let text = format!("The clock of server {} is {time} {direction} {reference}", self.server);
+        let text = format!("The clock on server {} is {time} {direction} {reference}", self.server);
         Some(self.problem(Cause::WrongClock, text, "timedatectl set-ntp true", None))
     }
 
@@ -359,8 +365,10 @@ impl Patient<'_> {
             1 => "1 corrupt key".to_string(),
             count => format!("{count} corrupt keys"),
         };
-        let text =
-            format!("Server {} has found {keys}: its log has the names, and DEL removes them", self.server);
+        let text = format!(
+            "Server {} has found {keys}. Look up the key names in its log, and remove them with DEL",
+            self.server
+        );
         let Sample { platform, address, .. } = self.latest.get(self.server)?;
         Some(self.problem(Cause::CorruptKeys, text, &platform.search_command(address, "corrupt"), None))
     }
@@ -386,7 +394,7 @@ impl Patient<'_> {
             Some(left_s) => format!("will be full in {}", span(Duration::from_secs(left_s))),
             None => return None,
         };
-        let text = format!("The disk of server {} {state}: add space, or delete data", self.server);
+        let text = format!("The disk on server {} {state}: add space or delete data", self.server);
         Some(self.problem(Cause::FillingDisk, text, "df -h", None))
     }
 
@@ -396,7 +404,7 @@ impl Patient<'_> {
             0 => "has expired".to_string(),
             _ => format!("expires in {}", span(Duration::from_secs(left_s))),
         };
-        let text = format!("The certificate of server {} {state}: renew it", self.server);
+        let text = format!("The TLS certificate on server {} {state}: renew it", self.server);
         let command = "openssl x509 -noout -enddate -in CERTIFICATE";
         (left_s < CERTIFICATE_LEFT_S_MIN)
             .then(|| self.problem(Cause::ExpiringCertificate, text, command, None))

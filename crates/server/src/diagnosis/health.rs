@@ -7,13 +7,11 @@ mod voter_set;
 
 use std::time::Duration;
 
-use pontoon_admin::{
-    Change, Fault, Health, Link, Member, MemberHealth, MemberRole, Part, Slowness, Verdict, list_ids,
-};
+use pontoon_admin::{Change, Fault, Health, Link, Member, MemberHealth, MemberRole, Part, Slowness, Verdict};
 use pontoon_replica::{self as replica, reconciler::promotions};
 
 pub(super) use self::voter_set::VoterSet;
-use super::status;
+use super::{name_servers, status};
 use crate::core::CoreHandle;
 
 /// If the core loop is overdue by this much, its last health report is stale. The check is needed
@@ -115,15 +113,15 @@ fn reason(health: &Health) -> String {
     let findings: Vec<String> = faults.chain(links).collect();
     let mut text = match health.verdict {
         _ if !findings.is_empty() => findings.join(", "),
-        Verdict::Healthy | Verdict::Changing => "all servers work".to_string(),
-        Verdict::Degraded | Verdict::Unhealthy => "not all links pass their probes in time".to_string(),
+        Verdict::Healthy | Verdict::Changing => "all servers are up".to_string(),
+        Verdict::Degraded | Verdict::Unhealthy => "probes between some servers are timing out".to_string(),
     };
     text += &match (health.verdict, health.failures_survived) {
-        (Verdict::Unhealthy, _) => ", and writes reach no majority".to_string(),
+        (Verdict::Unhealthy, _) => ", and there is no quorum for writes".to_string(),
         (Verdict::Healthy, 0) => ", but the cluster needs three voters to survive a failure".to_string(),
         (_, 0) => ", and the cluster can't survive another failure".to_string(),
-        (_, 1) => ", and the cluster survives one more failure".to_string(),
-        (_, survived) => format!(", and the cluster survives {survived} more failures"),
+        (_, 1) => ", and the cluster can survive one more failure".to_string(),
+        (_, survived) => format!(", and the cluster can survive {survived} more failures"),
     };
     for member in health.members.iter().filter(|member| member.slowness.is_some()) {
         text += &format!("; server {} is slow", member.id);
@@ -138,9 +136,9 @@ fn describe_fault(fault: Fault, server: u64) -> String {
     match fault {
         Fault::Silent => format!("no answer from server {server}"),
         Fault::CutOff => format!("server {server} is cut off from the leader"),
-        Fault::DiskFull => format!("the disk of server {server} is nearly full"),
-        Fault::StateStalled => format!("the data of server {server} has stalled"),
-        Fault::LogStalled => format!("the log of server {server} has stalled"),
+        Fault::DiskFull => format!("the disk on server {server} is nearly full"),
+        Fault::StateStalled => format!("the state store on server {server} has stalled"),
+        Fault::LogStalled => format!("log writes on server {server} have stalled"),
         Fault::LongWrite => format!("server {server} is executing a long write"),
         Fault::Behind => format!("server {server} is behind"),
     }
@@ -152,10 +150,10 @@ fn describe_change(change: &Change, health: &Health) -> String {
         awaited.iter().copied().filter(|id| health.fault(*id) == Some(Fault::Silent)).collect();
     let end = match (&awaited[..], &silent[..]) {
         ([], _) => return change.to_string(),
-        (_, []) => format!("until server {} has caught up", list_ids(awaited)),
-        _ => format!("for server {}: start it, or remove it, too", list_ids(&silent)),
+        (_, []) => format!("for {} to catch up", name_servers(awaited)),
+        _ => format!("for {}, which must be started or also removed", name_servers(&silent)),
     };
-    format!("the removal of server {server} waits {end}")
+    format!("the removal of server {server} is waiting {end}")
 }
 
 #[cfg(test)]

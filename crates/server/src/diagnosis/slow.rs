@@ -61,7 +61,7 @@ pub(crate) fn own(
 
 fn cause(entry: &Entry, server: u64, voters: &[NodeId], frames: &[Arc<Frame>]) -> String {
     match entry.stages.longest() {
-        Stage::Queue => format!("in the queue of server {server}"),
+        Stage::Queue => format!("queued on server {server}"),
         Stage::Election => format!("without a leader on server {server}"),
         Stage::Cpu => format!("waiting for a CPU on server {server}"),
         Stage::Fsync => format!("fsync on server {server}"),
@@ -72,8 +72,8 @@ fn cause(entry: &Entry, server: u64, voters: &[NodeId], frames: &[Arc<Frame>]) -
             let index_of = |time| frames.partition_point(|frame| frame.at < time);
             let around = &frames[index_of(entry.ended)..index_of(entry.ended + SAMPLE_INTERVAL * 5 / 2)];
             match slow_disks(entry.stages.get(Stage::Replication), server, voters, around) {
-                Some(servers) if entry.is_write => format!("fsync on server {servers}"),
-                _ => format!("waiting for a majority on server {server}"),
+                Some(servers) if entry.is_write => format!("fsync on {servers}"),
+                _ => format!("waiting for a quorum on server {server}"),
             }
         }
     }
@@ -87,12 +87,12 @@ fn slow_disks(wait: Duration, server: u64, voters: &[NodeId], frames: &[Arc<Fram
     for NodeId(voter) in voters {
         match longest_fsync(*voter).map(Duration::from_micros) {
             // With group commit, a write may wait for two fsyncs.
-            Some(fsync) if *voter != server && fsync >= wait / 2 => slow.push(voter.to_string()),
+            Some(fsync) if *voter != server && fsync >= wait / 2 => slow.push(*voter),
             Some(_) => fast += 1,
             None => {}
         }
     }
-    (!slow.is_empty() && fast <= voters.len() / 2).then(|| slow.join(", "))
+    (!slow.is_empty() && fast <= voters.len() / 2).then(|| super::name_servers(&slow))
 }
 
 #[cfg(test)]
@@ -110,7 +110,10 @@ mod tests {
             slow_disks(Duration::from_millis(100), 1, &[1, 2, 3].map(NodeId), &frames)
         };
         assert_eq!(blamed(|_| {}), None);
-        assert_eq!(blamed(|frame| sample(frame, 2).fsync_us_max = 90_000).as_deref(), Some("2, 3"));
-        assert_eq!(blamed(|frame| drop(frame.members.insert(2, None))).as_deref(), Some("3"));
+        assert_eq!(
+            blamed(|frame| sample(frame, 2).fsync_us_max = 90_000).as_deref(),
+            Some("servers 2 and 3")
+        );
+        assert_eq!(blamed(|frame| drop(frame.members.insert(2, None))).as_deref(), Some("server 3"));
     }
 }

@@ -63,7 +63,7 @@ pub(super) enum ConnectionError {
     Handshake(#[from] HandshakeError),
     #[error("{0}")]
     Frame(#[from] FrameError),
-    #[error("the other member broke the protocol: {0}")]
+    #[error("peer protocol violation: {0}")]
     Protocol(&'static str),
     #[error("{0}")]
     Stopped(#[from] Stopped),

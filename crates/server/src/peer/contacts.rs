@@ -39,7 +39,8 @@ pub(super) async fn run(context: Arc<Context>, contacts: Vec<String>, wanted: Op
                         tracing::warn!(
                             contact,
                             reason,
-                            "no member answers at this address: start that server, or correct --join or --cluster"
+                            "no member is reachable at this address: start that server, or correct --join \
+                             or --cluster"
                         );
                     }
                 }

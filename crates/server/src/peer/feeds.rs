@@ -51,8 +51,8 @@ const RETRY_PAUSE: Duration = Duration::from_millis(100);
 /// Size at which encoded messages are sent, and of a read.
 const CHUNK_BYTES: usize = 64 << 10;
 
-const MALFORMED: ConnectionError = ConnectionError::Protocol("a malformed feed of messages");
-const OTHER_SHARD: ConnectionError = ConnectionError::Protocol("a feed of another shard");
+const MALFORMED: ConnectionError = ConnectionError::Protocol("malformed pub/sub feed");
+const OTHER_SHARD: ConnectionError = ConnectionError::Protocol("pub/sub feed from the wrong shard");
 
 /// A handle on the feeds from all other shards, including future shards. Dropping it closes them.
 pub(crate) struct Following {

@@ -95,7 +95,7 @@ async fn ask_once(
     let gossip = newest.borrow_and_update().clone();
     exchange.send(Body::Gossip(gossip)).await?;
     let Body::Gossip(answer) = exchange.receive(SILENCE_MAX).await? else {
-        return Err(ConnectionError::Protocol("another frame in place of gossip"));
+        return Err(ConnectionError::Protocol("expected a gossip frame"));
     };
     deliver(&*context.sink, None, Input::Gossip(answer)).await?;
     Ok(exchange)

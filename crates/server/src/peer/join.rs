@@ -69,9 +69,9 @@ impl JoinError {
     fn hint(&self) -> &'static str {
         match &self.reason {
             // The address may be that of a client port, which waits for the rest of a request.
-            ConnectionError::TimedOut { .. } => "; use a member's address for other members (--peer-listen)",
+            ConnectionError::TimedOut { .. } => "; use the member's peer address (--peer-listen)",
             ConnectionError::Io(error) if error.kind() == io::ErrorKind::ConnectionRefused => {
-                "; check that this member runs, and that this is its --peer-listen address"
+                "; check that the member is running and that this is its --peer-listen address"
             }
             _ => "",
         }
@@ -101,11 +101,11 @@ async fn await_assignment(
         let connection = opened?;
         let cluster = connection.peer.cluster.clone();
         let (mut frames, _write_half) = connection.into_frames(Decoder::new(FRAME_BYTES_MAX));
-        match within(2 * AGREE_TIMEOUT, "the members' agreement", frames.next()).await?.body {
+        match within(2 * AGREE_TIMEOUT, "committing the membership change", frames.next()).await?.body {
             Body::Joined(Ok(node)) => Ok(Assignment { node, cluster }),
             Body::Joined(Err(reason)) => Err(ConnectionError::NotJoined(reason)),
             Body::Redirect(addresses) => Err(ConnectionError::Redirected(addresses)),
-            _ => Err(ConnectionError::Protocol("another frame than the result of joining")),
+            _ => Err(ConnectionError::Protocol("expected a join response")),
         }
     };
     ask.await.map_err(|reason| JoinError { contact: contact.to_string(), reason })
@@ -162,7 +162,7 @@ async fn admit(
     }
     .await;
     match &result {
-        Ok(node) => tracing::info!(node = node.0, "a server joins the cluster"),
+        Ok(node) => tracing::info!(node = node.0, "a server is joining the cluster"),
         Err(reason) if context.log_throttle.allows(reason) => {
             tracing::warn!(reason, "a server can't join the cluster");
         }
@@ -175,7 +175,7 @@ async fn admit(
 fn check_place(wanted: Place, members: &Members) -> Result<Option<ForSplit>, String> {
     let Some(shard) = wanted.shard else { return Ok(wanted.for_split.then(ForSplit::default)) };
     if members.is_empty() || !members.slots.contains(shard.0) {
-        return Err(format!("this member knows no server of shard {shard}: ask another one"));
+        return Err(format!("this member doesn't know any server in shard {shard}: try another member"));
     }
     match (shard == members.slots.shard(), wanted.for_split) {
         (true, _) => Ok(None),
@@ -203,7 +203,7 @@ fn check_secret(context: &Context) -> Result<(), String> {
 fn check_leader(context: &Context) -> Result<(), String> {
     match context.sink.knows_leader() {
         true => Ok(()),
-        false => Err("this member knows no leader: a majority of the members must run".to_string()),
+        false => Err("this member has no leader: a majority of the members must be running".to_string()),
     }
 }
 
@@ -228,7 +228,7 @@ async fn check_address(context: &Context, address: &str, source: IpAddr) -> Resu
     if address != context.identity.addresses.peer && timeout(patience, answer).await.is_err() {
         return Ok(());
     }
-    Err(format!("another server listens at {address}: {ADVICE}"))
+    Err(format!("another server is listening at {address}: {ADVICE}"))
 }
 
 /// Proposes a member record, and waits until this server has applied it.
@@ -238,7 +238,7 @@ async fn add_member(
     change: Change,
 ) -> Result<NodeId, String> {
     let mut members = context.routes.members.subscribe();
-    let stopped = |_| "this member is stopping: ask another one".to_string();
+    let stopped = |_| "this member is stopping: try another member".to_string();
     deliver(&*context.sink, None, Input::Propose(change)).await.map_err(stopped)?;
     let joined = async {
         loop {
@@ -257,7 +257,6 @@ async fn add_member(
     };
     let agreed = timeout(AGREE_TIMEOUT, joined).await;
     agreed.map_err(|_| {
-        "the members didn't agree in time: a majority of them must run, and there can be 32 at most"
-            .to_string()
+        "the membership change timed out: it needs a quorum, and there can be at most 32 members".to_string()
     })
 }

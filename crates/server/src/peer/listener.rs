@@ -49,7 +49,7 @@ pub(super) async fn run(context: Arc<Context>, listener: TcpListener) {
             Err(error) => {
                 let reason = error.to_string();
                 if context.log_throttle.allows(&reason) {
-                    tracing::warn!(reason, "cannot accept connections of members");
+                    tracing::warn!(reason, "cannot accept a peer connection");
                 }
                 tokio::time::sleep(ACCEPT_PAUSE).await;
             }
@@ -118,7 +118,7 @@ async fn serve(context: Arc<Context>, stream: TcpStream, address: IpAddr, unauth
         error => {
             let reason = error.to_string();
             if context.log_throttle.allows(&format!("{node} {reason}")) {
-                tracing::warn!(peer = node.0, reason, "connection of a member closed");
+                tracing::warn!(peer = node.0, reason, "peer connection closed");
             }
         }
     }

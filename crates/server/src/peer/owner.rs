@@ -39,7 +39,7 @@ impl Peers {
         };
         if matches!(&body, Body::Change(bytes) | Body::Command(bytes) if bytes.len() as u64 > MESSAGE_BYTES_MAX)
         {
-            let text = "OVERLIMIT not executed: with several shards, such a request has up to 16 MiB";
+            let text = "OVERLIMIT not executed: in a sharded cluster, a metadata change is limited to 16 MiB";
             return Answer::Reply(reply::error(text));
         }
         let deadline = Instant::now() + limit;
@@ -106,7 +106,7 @@ pub(super) async fn execute(context: &Context, forwarded: Body) -> Result<Body, 
             let answer = core.connect().ask(request).await;
             await_shards(core, answer, None).await
         }
-        _ => return Err(ConnectionError::Protocol("a forwarded request that changes no definition")),
+        _ => return Err(ConnectionError::Protocol("forwarded request isn't a metadata change")),
     };
     Ok(Body::Reply(reply::forwarded(answer).map(|reply| reply.encode()).unwrap_or_default()))
 }
@@ -130,8 +130,8 @@ pub(crate) async fn await_shards(core: &CoreHandle, answer: Answer, patience: Op
         _ => members.shards().map(|shard| shard.id.to_string()).collect(),
     };
     Answer::Reply(reply::error(format_args!(
-        "INCOMPLETE executed, but not confirmed by shard {}: each shard gets the change by itself once it works; \
-         see `pontoon status`",
+        "INCOMPLETE executed, but not confirmed by shard {}: shards apply the change automatically when \
+         they recover; see `pontoon status`",
         missing.join(", ")
     )))
 }

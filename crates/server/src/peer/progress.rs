@@ -22,7 +22,8 @@ pub(super) struct PeerProgress {
 impl PeerProgress {
     pub(super) fn open(file: ProgressFile) -> PeerProgress {
         let known = file.read().unwrap_or_else(|error| {
-            tracing::warn!(%error, "can't read the file `progress`: old copies of other servers' data directories may not be noticed");
+            tracing::warn!(%error, "can't read the `progress` file: stale copies of other servers' data \
+                 directories may go undetected");
             Progress::new()
         });
         PeerProgress { known: Mutex::new(known), file }
@@ -43,8 +44,8 @@ impl PeerProgress {
             return Ok(());
         }
         Err(format!(
-            "server {} has lost entries that it had: its data directory is an old copy. Delete the directory, and start the \
-             server with --join",
+            "server {} has lost log entries: its data directory is an old copy. Delete the directory, and \
+             start the server with --join",
             peer.node
         ))
     }
@@ -64,7 +65,7 @@ impl PeerProgress {
             if known != saved {
                 match self.clone().save().await {
                     Ok(()) => saved = known,
-                    Err(error) => tracing::warn!(%error, "can't store how far the other servers are"),
+                    Err(error) => tracing::warn!(%error, "can't write the `progress` file"),
                 }
             }
         }

@@ -103,13 +103,13 @@ async fn receive_messages(
 /// Rejects frames that no correct member sends here.
 fn check(frame: Frame, from: NodeId, to: NodeId) -> Result<(GroupId, Message), ConnectionError> {
     let Frame { group, body: Body::Message(message) } = frame else {
-        return Err(ConnectionError::Protocol("a snapshot's frame among messages"));
+        return Err(ConnectionError::Protocol("unexpected frame on a message connection"));
     };
     // `TransferLeader` names the future leader as its sender, even if another member forwards the
     // message.
     let is_sender = message.from == from || message.kind == MessageKind::TransferLeader;
     if !is_sender || message.to != to {
-        return Err(ConnectionError::Protocol("a message from or to another member"));
+        return Err(ConnectionError::Protocol("message has the wrong sender or recipient"));
     }
     if message.kind == MessageKind::Snapshot {
         return Err(ConnectionError::Protocol("a snapshot without its contents"));

@@ -47,7 +47,7 @@ pub(super) async fn watch(context: Arc<Context>, contacts: Vec<String>) {
         sleep(WATCH_PAUSE).await;
         let is_alone = context.routes.members.borrow().iter().count() == 1;
         if is_alone && let Err(reason) = check(&context, &contacts).await {
-            tracing::error!(%reason, "there are two clusters");
+            tracing::error!(%reason, "detected a second cluster");
         }
     }
 }

@@ -125,9 +125,10 @@ impl Routes {
         }
         if has_other_directory(&members, node, peer.directory) {
             let text = format!(
-                "server {node} has another data directory: this one is new, or an old copy. Start the server with its \
-                 own directory, or move this one away and start it with --join instead of --id and --cluster. Keep the \
-                 directory until you have checked that the cluster has your data"
+                "server {node} is registered with a different data directory: this one is new or an old \
+                 copy. Start the server with its original directory, or move this one aside and use --join \
+                 instead of --id and --cluster. Keep the directory until you have checked that the cluster \
+                 has your data"
             );
             return Err(Refusal { code: RefusalCode::OtherDirectory, text });
         }
@@ -139,7 +140,7 @@ impl Routes {
 /// first, and must not be told to delete their directories, which hold the new shard's only data.
 fn removal(members: &Members, Peer { node, directory, .. }: &Peer) -> String {
     match members.shards().find(|shard| shard.servers.iter().any(|server| server.directory == *directory)) {
-        Some(shard) => format!("a split has moved server {node} to shard {}: let it run", shard.id),
+        Some(shard) => format!("a split has moved server {node} to shard {}: leave it running", shard.id),
         None => format!(
             "server {node} was removed from the cluster: to add this machine again, delete the server's data \
              directory and start it with --join"
@@ -192,8 +193,8 @@ impl Context {
                     && self.check(&other).is_ok() =>
             {
                 Err(format!(
-                    "server {} already runs at {known}, with the same data directory: stop one of the two servers. If it \
-                     was the copy, delete its directory",
+                    "server {} is already running at {known} with the same data directory: stop one of the \
+                     two servers, and delete its directory if it's the copy",
                     peer.node
                 )
                 .into())

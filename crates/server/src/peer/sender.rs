@@ -352,7 +352,7 @@ impl Sender {
 /// Waits until the connection fails. The other side must not send anything here.
 async fn failure(frames: &mut FrameReader) -> ConnectionError {
     match frames.next().await {
-        Ok(_) => ConnectionError::Protocol("data from the receiver of messages"),
+        Ok(_) => ConnectionError::Protocol("unexpected data on a send-only connection"),
         Err(error) => error,
     }
 }

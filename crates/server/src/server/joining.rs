@@ -36,8 +36,8 @@ const JOIN_TIME_MAX: Duration = Duration::from_secs(60);
 /// Pause between two checks whether the start is canceled.
 const CANCEL_PAUSE: Duration = Duration::from_millis(50);
 
-const ALL_EMPTY: &str = "none of the peers has data: bring back their disks, restore a backup, or restart all of \
-                         them without --no-new-cluster to begin an empty cluster";
+const ALL_EMPTY: &str = "none of the peers has data: bring back their disks, restore a backup, or restart \
+     all of them without --no-new-cluster to bootstrap an empty cluster";
 
 /// A server without data.
 pub(super) struct Newcomer<'a> {
@@ -98,7 +98,7 @@ impl Newcomer<'_> {
                 if initial_member.may_found {
                     tracing::info!(
                         node = initial_member.node.0,
-                        "none of the peers has data: beginning a new cluster"
+                        "none of the peers has data: bootstrapping a new cluster"
                     );
                     return initial_member;
                 }
@@ -119,7 +119,7 @@ impl Newcomer<'_> {
         let mut contacts = self.settings.join.clone();
         contacts.retain(|contact| *contact != self.addresses.peer);
         if contacts.is_empty() {
-            return Err("--join names no other server: add the address of a member".to_string());
+            return Err("--join lists no other server: add the address of a member".to_string());
         }
         let (started, throttle) = (Instant::now(), LogThrottle::default());
         loop {
@@ -204,6 +204,6 @@ async fn ask_standings(initial_member: &Settings, identity: &Identity) -> Vec<(S
 
 fn report_wait(throttle: &LogThrottle, reason: &str) {
     if throttle.allows(reason) {
-        tracing::warn!(reason, "this server has no data, and waits for the others");
+        tracing::warn!(reason, "this server has no data and is waiting for its peers");
     }
 }

@@ -113,7 +113,7 @@ fn restore_log(
     let persist = Persist::continue_state(applied, restored.hard_state);
     log.write(&[(group, persist)]).map_err(StartError::new)?;
     if !is_bootstrapping {
-        tracing::info!(index = applied.index.0, "the log was behind the state and starts after it now");
+        tracing::info!(index = applied.index.0, "reset the log, which was behind the state store");
     }
     log.restore(group).map_err(StartError::new)
 }

@@ -32,9 +32,9 @@ impl MemoryCheck {
         let usable = usable_memory_bytes();
         if (1..peak).contains(&usable) {
             tracing::warn!(
-                "this server may use {} MiB of memory, but large requests can make it need more, and the kernel \
-                 would kill it: raise the limit of its container or machine to {} MiB, or lower --memory-bytes \
-                 or write-memory-max (docs/operations/memory.md)",
+                "this server is limited to {} MiB of memory, so large requests could get it OOM-killed: \
+                 raise the container or machine memory to {} MiB, or lower --memory-bytes or \
+                 write-memory-max (docs/operations/memory.md)",
                 usable >> 20,
                 self.settings.needed_memory_bytes(limits, usable).div_ceil(1 << 20)
             );

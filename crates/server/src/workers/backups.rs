@@ -34,7 +34,7 @@ pub(crate) fn pin_for_backups<R: Reader + Send + 'static>(
     Arc::new(move || {
         let place = places.clone();
         if Arc::strong_count(&places) > 1 + BACKUPS_MAX {
-            return Err(format!("{BACKUPS_MAX} other backups are being made: try again later"));
+            return Err(format!("{BACKUPS_MAX} other backups are in progress: try again later"));
         }
         let view = view();
         let shard = ShardOrigin::of(&view).map_err(|error| error.to_string())?;

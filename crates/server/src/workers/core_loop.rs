@@ -212,7 +212,7 @@ impl Core {
         let before = self.handle.members();
         if before.split != members.split {
             let (slots, phase) = (members.slots, members.split_phase());
-            tracing::info!(%slots, phase, "a split has taken a step");
+            tracing::info!(%slots, phase, "split phase changed");
         }
         self.shard = place_of(members).shard;
         self.peers.set_members(members);
@@ -365,7 +365,9 @@ impl Core {
         }
         self.handle.update_notice(|notice| notice.outage = outage);
         match outage {
-            Some(cause) => tracing::warn!(reason = reply::outage(cause), "sending clients away"),
+            Some(cause) => {
+                tracing::warn!(reason = reply::outage(cause), "out of service; disconnecting clients")
+            }
             None => tracing::info!("serving clients again"),
         }
     }
@@ -392,11 +394,11 @@ impl Core {
             && let Some((_, step_down_reason)) = now.resignation
         {
             let reason = match step_down_reason {
-                StepDownReason::NoQuorum => "its entries reach no majority",
-                StepDownReason::StalledDisk => "its log or its state has stalled",
-                StepDownReason::Slow => "it's several times slower than the others",
+                StepDownReason::NoQuorum => "can't replicate to a quorum",
+                StepDownReason::StalledDisk => "the log or the state store has stalled",
+                StepDownReason::Slow => "several times slower than the other servers",
             };
-            tracing::warn!(reason, "this server gives up leadership");
+            tracing::warn!(reason, "stepping down as leader");
         }
         if (before.role, before.term, before.leader) != (now.role, now.term, now.leader) {
             self.peers.set_term(now.term);

@@ -68,11 +68,12 @@ impl SpaceWatch {
             match space {
                 DiskSpace::Enough => tracing::info!(free_bytes, "the disk has space again"),
                 DiskSpace::Low => {
-                    tracing::warn!(free_bytes, "the disk is nearly full: add space, or delete data")
+                    tracing::warn!(free_bytes, "the disk is nearly full: add space or delete data")
                 }
                 DiskSpace::Exhausted => tracing::error!(
                     free_bytes,
-                    "the disk is full: this server stores nothing more, and its clients must use others. Add space"
+                    "the disk is full: this server has stopped storing data, so clients must use other \
+                     servers. Add disk space"
                 ),
             }
             self.core.blocking_submit(Input::DiskSpace(space));

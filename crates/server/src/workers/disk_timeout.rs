@@ -71,7 +71,8 @@ impl DiskTimeout {
         let hanging = [&self.disks.log, &self.disks.state].into_iter().find(hangs);
         if let Some(disk) = hanging {
             self.stop(&format!(
-                "the disk with {} hangs: it has made no progress for {} s. Start this server again when the disk works",
+                "the disk holding {} is not responding: it has made no progress for {} s. Restart this \
+                 server once the disk is fixed",
                 disk.directory.display(),
                 self.timeout.as_secs()
             ));

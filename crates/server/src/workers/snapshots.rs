@@ -126,7 +126,7 @@ impl SnapshotSink for StagedSnapshots {
             return Err(format!("this server has no group {group}"));
         }
         if self.is_refused.load(Ordering::Relaxed) {
-            return Err("the disk of this server is full".to_string());
+            return Err("this server's disk is full".to_string());
         }
         let state = self.state.get().ok_or("this server is still starting")?;
         let stage = state.stage(meta.index).map_err(|error| error.to_string())?;

@@ -102,7 +102,7 @@ pub(super) fn check_host(header: Option<&HeaderValue>, settings: &Settings) -> R
     {
         return Ok(());
     }
-    let text = "This server doesn't know the name in your address. Use its IP address, or add the name to --admin-names.";
+    let text = "Unknown host name. Use the server's IP address, or add the name to --admin-names.";
     Err(Refusal(StatusCode::MISDIRECTED_REQUEST, text.into()))
 }
 
@@ -147,7 +147,7 @@ impl Sessions {
             tokio::time::sleep(WRONG_PASSWORD_PAUSE).await;
             return Err(Refusal(
                 StatusCode::UNAUTHORIZED,
-                "Wrong name or password, or the user is disabled.".into(),
+                "Wrong username or password, or the user is disabled.".into(),
             ));
         };
         let mut random = [0; 16];

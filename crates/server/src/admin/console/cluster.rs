@@ -44,11 +44,13 @@ pub(super) async fn overview(service: &Service, after_ms: Option<u64>) -> Json {
     let events = history::events(&frames);
     let events = events[events.len().saturating_sub(EVENTS_MAX)..].iter().map(|(at, event)| {
         let (kind, text) = match event {
-            Event::Leads { server, term } => ("election", format!("server {server} leads (term {term})")),
-            Event::Gone(server) => ("gone", format!("server {server} stops answering")),
+            Event::Leads { server, term } => {
+                ("election", format!("server {server} became leader (term {term})"))
+            }
+            Event::Gone(server) => ("gone", format!("server {server} stopped responding")),
             Event::Back(server) => ("member", format!("server {server} is back")),
-            Event::Joined(server) => ("member", format!("server {server} joins")),
-            Event::Removed(server) => ("member", format!("server {server} is removed")),
+            Event::Joined(server) => ("member", format!("server {server} joined")),
+            Event::Removed(server) => ("member", format!("server {server} was removed")),
         };
         json!({ "at_ms": ms(*at), "kind": kind, "text": text })
     });

@@ -111,7 +111,7 @@ impl<'a> Browser<'a> {
     /// Returns a page of the key's value, as `rows` of texts.
     pub(super) async fn value(&self) -> Result<Json, Refusal> {
         if !permissions::readable_patterns(self.user).iter().any(|pattern| matches(pattern, &self.key)) {
-            return Err(Refusal::forbidden("You may not read this key."));
+            return Err(Refusal::forbidden("You don't have permission to read this key."));
         }
         let kind = to_json(self.on_key("type", &[]).await?);
         let [ttl_ms, size] = ["pttl", size_command(&kind)].map(|name| (name, &self.key));
@@ -320,8 +320,7 @@ fn executed(answer: Answer) -> Result<Reply, Refusal> {
 }
 
 pub(super) fn busy() -> Refusal {
-    let text =
-        "This server can't read now: it's busy, or reaches no majority. Try again, or use another server.";
+    let text = "This server is busy or can't reach a quorum. Try again, or use another server.";
     Refusal(StatusCode::SERVICE_UNAVAILABLE, text.into())
 }
 

@@ -26,7 +26,7 @@ const ALL: Class = OWN.and(ADMIN);
 const SUBCOMMANDS: &[ServerCommand] = &[
     command("acl|cat", -2, OWN, Handler::Reply(categories))
         .takes("[<category>]")
-        .summary("Returns all categories of commands, or the commands of one"),
+        .summary("Lists the ACL categories, or the commands in a category"),
     ServerCommand::new(ACL_DELUSER, Handler::Action(delete_users)).takes("<user>...").audited(),
     command("acl|dryrun", -4, ALL, Handler::Reply(dry_run))
         .takes("<user> <command> [<argument>...]")
@@ -39,14 +39,16 @@ const SUBCOMMANDS: &[ServerCommand] = &[
         .summary("Returns the permissions of a user"),
     help("acl|help"),
     command("acl|list", 2, ALL, Handler::Reply(list)).summary("Returns all users with their rules"),
-    command("acl|load", 2, ALL, Handler::Reply(refuse_file)).summary("Refuses: the cluster stores the users"),
+    command("acl|load", 2, ALL, Handler::Reply(refuse_file))
+        .summary("Not supported: users are stored in the cluster"),
     command("acl|log", -2, ALL, Handler::All(log, join_logs))
         .takes("[<count> | RESET]")
-        .summary("Returns refused logins and requests of all servers"),
-    command("acl|save", 2, ALL, Handler::Reply(refuse_file)).summary("Refuses: the cluster stores the users"),
+        .summary("Lists failed logins and denied requests on all servers"),
+    command("acl|save", 2, ALL, Handler::Reply(refuse_file))
+        .summary("Not supported: users are stored in the cluster"),
     ServerCommand::new(ACL_SETUSER, Handler::Action(set_user)).takes("<user> [<rule>...]").audited(),
     command("acl|users", 2, ALL, Handler::Reply(names)).summary("Returns the names of all users"),
-    command("acl|whoami", 2, OWN, Handler::Reply(who_am_i)).summary("Returns the name of the own user"),
+    command("acl|whoami", 2, OWN, Handler::Reply(who_am_i)).summary("Returns the connection's username"),
 ];
 
 fn who_am_i(_: &[Bytes], state: &mut ConnectionState, _: &Service) -> Result<Reply, Reject> {
@@ -82,7 +84,8 @@ fn set_user(words: &[Bytes], state: &mut ConnectionState, service: &Service) -> 
     let (name, rules) = (&words[2], &words[3..]);
     let users = service.users();
     if service.settings.password.is_some() && !users.has_default_record() {
-        let text = "TRYAGAIN not executed: the cluster is storing the password of `default`; try again";
+        let text =
+            "TRYAGAIN not executed: the default user's initial password is still being stored; try again";
         return Err(Reject::Other(text.to_string()));
     }
     // Check the rules here: the state machine gets passwords only as hashes, and doesn't know all
@@ -99,8 +102,8 @@ fn set_user(words: &[Bytes], state: &mut ConnectionState, service: &Service) -> 
     changed.set(name, rules)?;
     let is_safe = |users| first_users::check(&service.settings, service.listen, users).is_ok();
     if is_safe(&users) && !is_safe(&changed) {
-        let text = "ERR not executed: everyone who can reach this server could read and change the data without a \
-                    password. To allow that, start all servers with --insecure";
+        let text = "ERR not executed: this would let anyone who can reach this server read and change the \
+             data without a password. To allow that, start all servers with --insecure";
         return Err(Reject::Other(text.to_string()));
     }
     let (name, rules) = (name.clone(), rules.iter().map(hash_passwords).collect());
@@ -209,8 +212,8 @@ fn dry_run(words: &[Bytes], state: &mut ConnectionState, service: &Service) -> R
 
 /// Refuses `ACL LOAD` and `ACL SAVE`, as Redis does if it has no ACL file.
 fn refuse_file(_: &[Bytes], _: &mut ConnectionState, _: &Service) -> Result<Reply, Reject> {
-    let text = "ERR This Redis instance is not configured to use an ACL file: the cluster stores each change of a \
-                user at once";
+    let text = "ERR This Redis instance is not configured to use an ACL file: user changes are stored in \
+         the cluster automatically";
     Err(Reject::Other(text.to_string()))
 }
 

@@ -37,13 +37,15 @@ pub(crate) const STATUS: Spec = Spec::of_server("pontoon|status", 2, SHOWS);
 pub(crate) const MEET: Spec = Spec::of_server("pontoon|meet", -3, OPERATES);
 
 pub(super) const COMMANDS: &[ServerCommand] = &[container("pontoon", PONTOON).summary(
-    "Operates the cluster: PONTOON ARCHIVED | BACKUP | DOCTOR | FORGET-ARCHIVE | HEALTH | ID | LOG | MEET | MEMBERS | PIN | READY | REMOVE | RESET-CLOCK | SHARDS | SLOW | SPLIT | STATUS | TRANSFER | UPGRADE",
+    "Administers the cluster: PONTOON ARCHIVED | BACKUP | DOCTOR | FORGET-ARCHIVE | HEALTH | ID | LOG | \
+     MEET | MEMBERS | PIN | READY | REMOVE | RESET-CLOCK | SHARDS | SLOW | SPLIT | STATUS | TRANSFER | \
+     UPGRADE",
 )];
 
 const PONTOON: &[ServerCommand] = &[
     command("pontoon|archived", 6, OPERATES.and(WRITE), Handler::Action(archived))
         .takes("<stored entry> <restorable entry> <its time> <time of a gap>")
-        .summary("Records the progress of the archive: pontoon archive sends this"),
+        .summary("Records archive progress (used by pontoon archive)"),
     command("pontoon|backup", -2, OPERATES, Handler::Action(backup))
         .takes("[STALE]")
         .audited()
@@ -52,12 +54,12 @@ const PONTOON: &[ServerCommand] = &[
         .summary("Returns the problems of the last 15 minutes as JSON: use pontoon doctor"),
     command("pontoon|forget-archive", 2, OPERATES.and(WRITE), Handler::Action(forget_archive))
         .audited()
-        .summary("Stops keeping log entries for the archiver, and reporting its lag"),
+        .summary("Stops retaining log entries for the archiver and reporting its lag"),
     command("pontoon|health", -2, SHOWS, Handler::Action(health))
         .takes("[JSON]")
-        .summary("Tells whether all servers work, and how many failures the cluster survives"),
+        .summary("Reports the cluster's health and how many failures it can tolerate"),
     command("pontoon|id", 2, SHOWS.and(NO_AUTH), Handler::Reply(id))
-        .summary("Returns the id of the cluster, that of this server, and its first and last slot"),
+        .summary("Returns the cluster id, the server id and the server's slot range"),
     command("pontoon|log", -2, OPERATES, Handler::Action(log))
         .takes("[<last entry that the client has>]")
         .audited()
@@ -67,20 +69,20 @@ const PONTOON: &[ServerCommand] = &[
         .audited()
         .summary("Tells a restored shard where servers of the other shards are"),
     command("pontoon|members", 2, SHOWS, Handler::Reply(members))
-        .summary("Lists the servers of the cluster: id, role, address for clients, address for members"),
+        .summary("Lists each member's id, role, client address and peer address"),
     command("pontoon|pin", 4, OPERATES.and(WRITE), Handler::Action(pin))
         .takes("<database> <slot>|NONE")
         .audited()
         .summary("Keeps all keys of a database in the shard of one slot: use pontoon pin"),
     command("pontoon|ready", 2, SHOWS, Handler::All(ready, concatenate))
-        .summary("Lists the addresses of the servers that serve clients now, and aren't about to stop"),
+        .summary("Lists the addresses of the servers that are ready for clients"),
     command("pontoon|remove", 3, OPERATES.and(WRITE), Handler::Action(remove))
         .takes("<id>")
         .audited()
         .summary("Removes a server from the cluster"),
     command("pontoon|reset-clock", 2, OPERATES.and(WRITE), Handler::Action(reset_clock))
         .audited()
-        .summary("Sets the cluster's time back to that of the servers' clocks"),
+        .summary("Resets the cluster clock to match the servers' clocks"),
     command("pontoon|shards", 2, SHOWS.and(NO_AUTH), Handler::Reply(shards))
         .summary("Returns this server's shard, the first slot and the addresses of each shard, and the pins"),
     command("pontoon|slow", 2, OPERATES, Handler::Action(slow))
@@ -88,7 +90,7 @@ const PONTOON: &[ServerCommand] = &[
     command("pontoon|split", -3, OPERATES.and(WRITE), Handler::Action(split))
         .takes("<slot> [CHECK]|CANCEL")
         .audited()
-        .summary("Begins to give the slots from this one on to a new shard: use pontoon split"),
+        .summary("Starts moving this slot and all higher ones to a new shard: use pontoon split"),
     ServerCommand::new(STATUS, Handler::Reply(server_status))
         .summary("Returns this server's role and progress, and the members, as JSON: use pontoon status"),
     command("pontoon|transfer", -2, OPERATES, Handler::Reply(transfer))
@@ -222,7 +224,7 @@ fn meet(words: &[Bytes], _: &mut ConnectionState, service: &Service) -> Result<R
     let addresses: Option<Vec<String>> = words[2..].iter().map(address).collect();
     let addresses = addresses.filter(|addresses| addresses.len() <= ADDRESSES_MAX).ok_or_else(|| {
         Reject::Other(format!(
-            "ERR not executed: name up to {ADDRESSES_MAX} peer addresses, each as host:port"
+            "ERR not executed: specify at most {ADDRESSES_MAX} peer addresses, each as host:port"
         ))
     })?;
     submit(Input::Meet(addresses), service)
@@ -290,12 +292,13 @@ fn transfer(words: &[Bytes], _: &mut ConnectionState, service: &Service) -> Resu
     };
     if let Some(to) = to.filter(|to| !replica.membership.voters.contains(to)) {
         return Err(Reject::Other(format!(
-            "ERR server {to} can't lead: it isn't a voter (see PONTOON MEMBERS)"
+            "ERR server {to} can't become leader: it isn't a voter (see PONTOON MEMBERS)"
         )));
     }
     if replica.leader.is_none() {
         return Err(Reject::Other(
-            "NOREPLICAS not done: there is no leader now; try again, or run `pontoon status`".to_string(),
+            "NOREPLICAS not executed: there is currently no leader; try again, or run `pontoon status`"
+                .to_string(),
         ));
     }
     submit(Input::Transfer(to), service)
@@ -303,6 +306,7 @@ fn transfer(words: &[Bytes], _: &mut ConnectionState, service: &Service) -> Resu
 
 fn submit(input: Input, service: &Service) -> Result<Reply, Reject> {
     let submitted = service.core.try_submit(input.into());
-    submitted.map_err(|_| Reject::Other("TRYAGAIN not done: this server is busy; try again".to_string()))?;
+    submitted
+        .map_err(|_| Reject::Other("TRYAGAIN not executed: this server is busy; try again".to_string()))?;
     Ok(Reply::Ok)
 }

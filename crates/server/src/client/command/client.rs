@@ -23,7 +23,7 @@ use crate::client::{
 };
 
 pub(super) const COMMANDS: &[ServerCommand] =
-    &[container("client", SUBCOMMANDS).summary("Shows and changes connections")];
+    &[container("client", SUBCOMMANDS).summary("Inspects and manages connections")];
 
 const OWN: Class = class(&[NOSCRIPT, LOADING, STALE]).of(Categories::CONNECTION);
 const ALL: Class = OWN.and(ADMIN);
@@ -47,32 +47,32 @@ pub(super) const SUBCOMMANDS: &[ServerCommand] = &[
         .summary("Describes the connections of all servers"),
     command("client|maint_notifications", -3, OWN, Handler::Reply(maintenance_notifications))
         .takes("ON|OFF [moving-endpoint-type <type>]")
-        .summary("Asks for the push MOVING, which names another server before this one stops"),
+        .summary("Enables MOVING pushes, which redirect the client before a shutdown"),
     command("client|no-evict", 3, ALL, Handler::Reply(switch))
         .takes("ON|OFF")
-        .summary("Changes nothing: every connection may be closed if clients use too much memory"),
+        .summary("No effect: any connection may be closed if clients use too much memory"),
     command("client|no-touch", 3, OWN, Handler::Reply(switch))
         .takes("ON|OFF")
-        .summary("Changes nothing: reads leave no trace"),
+        .summary("No effect: key access isn't tracked"),
     command("client|reply", 3, OWN, Handler::Reply(reply))
         .takes("ON|OFF|SKIP")
         .summary("Chooses whether requests get replies"),
     command("client|setinfo", 4, OWN, Handler::Slow(set_info, greet))
         .takes("LIB-NAME|LIB-VER <value>")
-        .summary("Names the client's library"),
+        .summary("Sets the client library's name or version"),
     command("client|setname", 3, OWN, Handler::Reply(set_name))
         .takes("<name>")
-        .summary("Names the connection"),
+        .summary("Sets the connection name"),
     command("client|tracking", -3, OWN, Handler::Slow(tracking::switch_queued, tracking::switch))
         .takes("ON|OFF [REDIRECT id] [BCAST] [PREFIX prefix]... [OPTIN] [OPTOUT] [NOLOOP]")
-        .summary("Asks for invalidations of the keys that the client caches"),
+        .summary("Controls invalidation messages for client-side caching"),
     command("client|trackinginfo", 2, OWN, Handler::Reply(tracking::info))
         .summary("Returns the options of CLIENT TRACKING"),
     command("client|unblock", -3, ALL, Handler::All(unblock, any))
         .takes("<id> [TIMEOUT|ERROR]")
-        .summary("Ends the wait of a client, as if its time were over"),
+        .summary("Unblocks a client that is waiting in a blocking command"),
     command("client|unpause", 2, ALL, Handler::Reply(unpause))
-        .summary("Changes nothing: no client is paused"),
+        .summary("No effect: clients are never paused"),
 ];
 
 /// Maximum length of a name. Names stay in memory for as long as the connection is open.
@@ -263,7 +263,7 @@ fn maintenance_notifications(
         false => state.maintenance = None,
         // The proxy moves its client itself. After a push, the client would bypass the proxy.
         true if state.proxy.is_some() => {}
-        true if !service.settings.moves_clients => return refuse("this server runs with --no-moving"),
+        true if !service.settings.moves_clients => return refuse("this server was started with --no-moving"),
         true if state.protocol == Protocol::Resp2 => return refuse("pushes need RESP3: send HELLO 3 first"),
         true => state.want_maintenance_notifications(endpoint),
     }

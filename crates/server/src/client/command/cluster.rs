@@ -27,11 +27,10 @@ const SHOWS: Class = class(&[LOADING, STALE]);
 
 pub(super) const COMMANDS: &[ServerCommand] = &[
     command("asking", 1, class(&[FAST]).of(Categories::CONNECTION), Handler::Reply(accept))
-        .summary("Changes nothing: no server sends ASK"),
-    container("cluster", SUBCOMMANDS).summary("Describes the servers to clients of Redis Cluster"),
-    command("readonly", 1, MODE, Handler::Reply(accept)).summary("Changes nothing: every server takes reads"),
-    command("readwrite", 1, MODE, Handler::Reply(accept))
-        .summary("Changes nothing: every server takes writes"),
+        .summary("No effect: servers never send ASK"),
+    container("cluster", SUBCOMMANDS).summary("Describes the servers to Redis Cluster clients"),
+    command("readonly", 1, MODE, Handler::Reply(accept)).summary("No effect: every server accepts reads"),
+    command("readwrite", 1, MODE, Handler::Reply(accept)).summary("No effect: every server accepts writes"),
 ];
 
 const SUBCOMMANDS: &[ServerCommand] = &[
@@ -41,11 +40,10 @@ const SUBCOMMANDS: &[ServerCommand] = &[
         .takes("<key>")
         .summary("Returns the slot of a key"),
     command("cluster|myid", 2, SHOWS, Handler::Reply(own_id)).summary("Returns the id of this server"),
-    command("cluster|nodes", 2, SHOWS, Handler::Reply(nodes))
-        .summary("Describes the servers, one on each line"),
+    command("cluster|nodes", 2, SHOWS, Handler::Reply(nodes)).summary("Describes the servers, one per line"),
     command("cluster|shards", 2, SHOWS, Handler::Reply(shards)).summary("Describes the shards"),
     command("cluster|slots", 2, SHOWS, Handler::Reply(slots))
-        .summary("Returns the servers of each range of slots"),
+        .summary("Returns the servers for each slot range"),
 ];
 
 /// A shard, as clients of Redis Cluster know it.

@@ -26,7 +26,7 @@ const SUBCOMMANDS: &[ServerCommand] = &[
     command("command|count", 2, FLAGS, Handler::Reply(count)).summary("Returns the number of commands"),
     command("command|docs", -2, FLAGS, Handler::Reply(docs))
         .takes("[<command>...]")
-        .summary("Describes commands in words"),
+        .summary("Returns documentation for commands"),
     command("command|getkeys", -3, FLAGS, Handler::Reply(get_keys))
         .takes("<command> [<argument>...]")
         .summary("Returns the keys among the arguments"),
@@ -57,7 +57,7 @@ fn names(words: &[Bytes]) -> Result<&[Bytes], Reject> {
     let names = &words[2..];
     match names.len() {
         0..=NAMES_MAX => Ok(names),
-        _ => Err(Reject::Other(format!("ERR not executed: ask for up to {NAMES_MAX} commands at once"))),
+        _ => Err(Reject::Other(format!("ERR not executed: request at most {NAMES_MAX} commands at a time"))),
     }
 }
 

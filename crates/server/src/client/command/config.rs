@@ -18,7 +18,8 @@ use super::{
 };
 use crate::client::{service::Service, state::ConnectionState};
 
-pub(super) const COMMANDS: &[ServerCommand] = &[container("config", SUBCOMMANDS).summary("Shows settings")];
+pub(super) const COMMANDS: &[ServerCommand] =
+    &[container("config", SUBCOMMANDS).summary("Reads and changes settings")];
 
 const FLAGS: Class = class(&[ADMIN, NOSCRIPT, LOADING, STALE]);
 
@@ -27,16 +28,13 @@ const SUBCOMMANDS: &[ServerCommand] = &[
         .takes("<pattern>...")
         .summary("Returns settings and their values"),
     help("config|help"),
-    command("config|resetstat", 2, FLAGS, Handler::Reply(reset_stat))
-        .summary("Sets the counters of INFO to 0"),
+    command("config|resetstat", 2, FLAGS, Handler::Reply(reset_stat)).summary("Resets the INFO statistics"),
     command("config|rewrite", 2, FLAGS, Handler::Reply(rewrite))
-        .summary("Refuses: Pontoon never writes its configuration file"),
+        .summary("Not supported: Pontoon never writes its configuration file"),
     command("config|set", -4, FLAGS, Handler::Slow(set_in_transaction, set))
         .takes("<name> <value>...")
         .audited()
-        .summary(
-            "Changes the limits of the whole cluster. Accepts settings of Redis that make no difference here",
-        ),
+        .summary("Changes settings. Some Redis settings are accepted but have no effect"),
 ];
 
 fn get(words: &[Bytes], _: &mut ConnectionState, service: &Service) -> Result<Reply, Reject> {
@@ -58,7 +56,10 @@ fn set(words: &[Bytes], state: &mut ConnectionState, service: &Service) -> Resul
         count if count == pairs.len() => {
             Ok(change(check_settings(of_cluster, &service.core.limits())?, state))
         }
-        _ => Err(failed(of_cluster[0].0.name(), "cluster settings need a CONFIG SET of their own")),
+        _ => Err(failed(
+            of_cluster[0].0.name(),
+            "change cluster settings and per-server settings in separate commands",
+        )),
     }
 }
 
@@ -113,7 +114,7 @@ fn set_own(pairs: &[[Bytes; 2]], service: &Service) -> Result<(), Reject> {
         })?;
         let is_adjusted = changed.set(&name, value).map_err(|reason| failed(&reason))?;
         if !is_adjusted && !now.as_bytes().eq_ignore_ascii_case(value) {
-            let advice = advice(&name).unwrap_or("it can't have another value in Pontoon");
+            let advice = advice(&name).unwrap_or("Pontoon supports no other value");
             return Err(failed(&format!("can't set immutable config: {advice}")));
         }
     }
@@ -129,14 +130,14 @@ fn advice(name: &str) -> Option<&'static str> {
             "Pontoon keeps its data on disk and never evicts a key. Let keys expire, and size the caches with \
              --memory-bytes"
         }
-        "maxmemory-clients" => "restart the server with another --memory-bytes: clients get a quarter of it",
-        "bind" | "port" => "restart the server with another --listen",
-        "maxclients" | "connections-max" => "restart the server with another --connections-max",
-        "request-timeout-ms" => "restart the server with another --request-timeout",
-        "snapshot-log-bytes" => "restart the server with another --snapshot-log-bytes",
-        "lua-time-limit" | "busy-reply-threshold" => {
-            "a long script ends by itself, at the limit write-steps-max"
+        "maxmemory-clients" => {
+            "restart the server with a different --memory-bytes: clients get a quarter of it"
         }
+        "bind" | "port" => "restart the server with a different --listen",
+        "maxclients" | "connections-max" => "restart the server with a different --connections-max",
+        "request-timeout-ms" => "restart the server with a different --request-timeout",
+        "snapshot-log-bytes" => "restart the server with a different --snapshot-log-bytes",
+        "lua-time-limit" | "busy-reply-threshold" => "scripts are limited by write-steps-max instead",
         "latency-monitor-threshold" => "use SLOWLOG and slowlog-log-slower-than",
         "requirepass" => "use ACL SETUSER default resetpass >password",
         _ => return None,
@@ -155,7 +156,7 @@ fn reset_stat(_: &[Bytes], _: &mut ConnectionState, service: &Service) -> Result
 
 fn rewrite(_: &[Bytes], _: &mut ConnectionState, _: &Service) -> Result<Reply, Reject> {
     let text = "ERR Pontoon never writes its configuration file: edit the file and restart the server. \
-                Limits of the cluster need no CONFIG REWRITE: CONFIG SET stores them";
+         CONFIG SET persists cluster settings automatically";
     Err(Reject::Other(text.to_string()))
 }
 

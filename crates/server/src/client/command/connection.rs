@@ -37,7 +37,7 @@ pub(super) const COMMANDS: &[ServerCommand] = &[
     ServerCommand::new(PING, Handler::Reply(ping)),
     command("quit", -1, ANYTIME, Handler::Reply(quit))
         .summary("Closes the connection after the pending replies"),
-    command("reset", 1, ANYTIME, Handler::Reply(reset)).summary("Resets the connection to its first state"),
+    command("reset", 1, ANYTIME, Handler::Reply(reset)).summary("Resets the connection to its initial state"),
     ServerCommand::new(SELECT, Handler::Reply(select)),
 ];
 

@@ -21,7 +21,7 @@ use crate::{
 const FLAGS: Class = class(&[ADMIN, NOSCRIPT, LOADING, STALE]);
 
 pub(super) const COMMANDS: &[ServerCommand] = &[
-    container("debug", DEBUG).summary("Helps to test clients"),
+    container("debug", DEBUG).summary("Commands for testing and debugging"),
     container("latency", LATENCY).summary("Shows the latencies of commands"),
     container("slowlog", SLOWLOG).summary("Shows requests that took longer than slowlog-log-slower-than"),
 ];
@@ -32,15 +32,17 @@ const DEBUG: &[ServerCommand] = &[
     help("debug|help"),
     command("debug|set-active-expire", 3, FLAGS, Handler::Reply(set_active_expire))
         .takes("0|1")
-        .summary("Changes nothing: an expired key is never visible"),
+        .summary("No effect: an expired key is never visible"),
     command("debug|sleep", 3, FLAGS, Handler::Action(sleep))
         .takes("<seconds>")
-        .summary("Stops this connection for some time, but no other one"),
+        .summary("Pauses this connection without affecting others"),
 ];
 
 const LATENCY: &[ServerCommand] = &[
     command("latency|doctor", 2, FLAGS, Handler::Reply(doctor)).summary("Says where to find latencies"),
-    command("latency|graph", 3, FLAGS, Handler::Reply(graph)).takes("<event>").summary("Finds no samples"),
+    command("latency|graph", 3, FLAGS, Handler::Reply(graph))
+        .takes("<event>")
+        .summary("Returns an error: there are no samples"),
     help("latency|help"),
     command("latency|histogram", -2, FLAGS, Handler::Reply(histogram))
         .takes("[<command>...]")
@@ -57,7 +59,7 @@ const SLOWLOG: &[ServerCommand] = &[
     help("slowlog|help"),
     command("slowlog|len", 2, FLAGS, Handler::Reply(slow_count))
         .summary("Returns the number of slow requests"),
-    command("slowlog|reset", 2, FLAGS, Handler::Reply(reset)).summary("Forgets the slow requests"),
+    command("slowlog|reset", 2, FLAGS, Handler::Reply(reset)).summary("Clears the slow log"),
 ];
 
 fn digest(_: &[Bytes], _: &mut ConnectionState, service: &Service) -> Result<Action, Reject> {
@@ -88,8 +90,8 @@ fn set_active_expire(words: &[Bytes], _: &mut ConnectionState, _: &Service) -> R
 }
 
 fn doctor(_: &[Bytes], _: &mut ConnectionState, _: &Service) -> Result<Reply, Reject> {
-    let text = "See PONTOON DOCTOR, PONTOON SLOW and INFO latencystats. If writes are slow, look at the disks: each write waits \
-                for those of a majority.";
+    let text = "See PONTOON DOCTOR, PONTOON SLOW and INFO latencystats. If writes are slow, check the \
+         disks: every write waits for an fsync on a quorum of servers.";
     Ok(verbatim(text))
 }
 

@@ -113,8 +113,8 @@ fn execute(
     // No session protects these commands. A retried `SHUTDOWN` would stop one server after
     // another.
     if command.is_audited && age.is_some() {
-        let text =
-            "UNKNOWN the proxy has lost its server: the command may have been executed; look at its effect";
+        let text = "UNKNOWN the proxy lost its server connection: the command may have been executed; \
+             check before retrying";
         return Err(Reject::Other(text.to_string()));
     }
     let action = state.check(&command.spec, &words[1..]).and_then(|()| start(command, words, state, service));

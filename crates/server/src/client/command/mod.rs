@@ -79,8 +79,8 @@ pub(crate) enum Reject {
     #[error("OVERLIMIT not executed by this attempt: {0}")]
     Limit(#[from] LimitExceeded),
     #[error(
-        "OVERLIMIT not executed: the keys need more memory than all clients may use; wait for fewer keys, or \
-         raise --memory-bytes"
+        "OVERLIMIT not executed: blocking on this many keys would exceed the client memory limit; use fewer \
+         keys, or raise --memory-bytes"
     )]
     TooManyKeys,
     /// Error that the command registry finds in a request. The state machine would return the same

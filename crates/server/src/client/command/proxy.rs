@@ -82,9 +82,9 @@ pub(super) fn check_routing(
     service: &Service,
 ) -> Result<(), Reject> {
     let advice = match spec.request_policy() {
-        RequestPolicy::Direct => "concerns one shard, so send it to a server instead of the proxy",
+        RequestPolicy::Direct => "applies to a single shard, so send it to a server instead of the proxy",
         RequestPolicy::AllShards(..) | RequestPolicy::AllNodes(_) if is_queued && *spec != INFO => {
-            "concerns all shards, so send it outside of transactions"
+            "applies to all shards, so send it outside a transaction"
         }
         _ => return Ok(()),
     };

@@ -42,12 +42,12 @@ pub(super) const COMMANDS: &[ServerCommand] = &[
         .on(ALL, Subscribes)
         .summary("Subscribes to shard channels"),
     command("unsubscribe", -1, OWN, Handler::Action(unsubscribe))
-        .summary("Ends subscriptions to channels, or all of them"),
+        .summary("Unsubscribes from the given channels, or from all"),
     command("punsubscribe", -1, OWN, Handler::Action(punsubscribe))
-        .summary("Ends subscriptions to patterns, or all of them"),
+        .summary("Unsubscribes from the given patterns, or from all"),
     command("sunsubscribe", -1, OWN, Handler::Action(sunsubscribe))
         .on(ALL, Inspects)
-        .summary("Ends subscriptions to shard channels, or all of them"),
+        .summary("Unsubscribes from the given shard channels, or from all"),
 ];
 
 /// Keeps the cluster informed of this server's subscriptions. Runs until the server stops.

@@ -23,7 +23,7 @@ const USUAL_NAME: &str = "mymaster";
 const CHECK_PERIOD: Duration = Duration::from_millis(100);
 
 pub(super) const COMMANDS: &[ServerCommand] =
-    &[container("sentinel", SUBCOMMANDS).summary("Names the leader to clients of Redis Sentinel")];
+    &[container("sentinel", SUBCOMMANDS).summary("Reports the leader to Redis Sentinel clients")];
 
 const FLAGS: Class = class(&[LOADING, STALE, FAST]).of(Categories::CONNECTION);
 
@@ -38,13 +38,13 @@ const SUBCOMMANDS: &[ServerCommand] = &[
     command("sentinel|masters", 2, FLAGS, Handler::Reply(masters)).summary("Describes the leader"),
     command("sentinel|replicas", 3, FLAGS, Handler::Reply(replicas))
         .takes("<name>")
-        .summary("Returns an empty list, because every server takes writes"),
+        .summary("Returns an empty list, because every server accepts writes"),
     command("sentinel|sentinels", 3, FLAGS, Handler::Reply(sentinels))
         .takes("<name>")
         .summary("Describes the other servers"),
     command("sentinel|slaves", 3, FLAGS, Handler::Reply(replicas))
         .takes("<name>")
-        .summary("Returns an empty list, because every server takes writes"),
+        .summary("Returns an empty list, because every server accepts writes"),
 ];
 
 fn master_address(words: &[Bytes], _: &mut ConnectionState, service: &Service) -> Result<Reply, Reject> {

@@ -24,7 +24,7 @@ use crate::client::{
 const COUNT_TIMEOUT: Duration = Duration::from_secs(1);
 
 const MANAGES: Class = class(&[ADMIN, NOSCRIPT]);
-const SAVES_NOTHING: &str = "Refuses: `pontoon backup` copies the data";
+const SAVES_NOTHING: &str = "Not supported: use `pontoon backup`";
 
 pub(super) const COMMANDS: &[ServerCommand] = &[
     command("bgrewriteaof", 1, MANAGES, Handler::Reply(save)).summary(SAVES_NOTHING),
@@ -43,13 +43,13 @@ pub(super) const COMMANDS: &[ServerCommand] = &[
 const MODULE: &[ServerCommand] = &[
     help("module|help"),
     command("module|list", 2, MANAGES, Handler::Reply(|_, _, _| Ok(Reply::Array(Vec::new()))))
-        .summary("Returns no modules: they run only inside a Redis server"),
+        .summary("Returns an empty list: Redis modules aren't supported"),
 ];
 
 /// Refuses to save. After an `OK`, a backup script would copy a dump file that doesn't exist.
 fn save(_: &[Bytes], _: &mut ConnectionState, _: &Service) -> Result<Reply, Reject> {
-    let text = "ERR not executed: Pontoon has no dump file, and every acknowledged write is on disks already. For a \
-                copy of all data, run `pontoon backup`";
+    let text = "ERR not executed: Pontoon has no dump file, and every acknowledged write is already on \
+         disk. To make a backup, run `pontoon backup`";
     Err(Reject::Other(text.to_string()))
 }
 

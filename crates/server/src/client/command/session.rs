@@ -24,7 +24,7 @@ const SESSION: &[ServerCommand] = &[
     help("session|help"),
     command("session|keepalive", 3, FLAGS, Handler::Action(keep_alive))
         .takes("<sid>")
-        .summary("Keeps a session alive that isn't used"),
+        .summary("Keeps an idle session alive"),
     command("session|open", 2, FLAGS, Handler::Action(open)).summary("Opens a session and returns its id"),
 ];
 

@@ -27,12 +27,12 @@ const AT_ONCE: Class = FLAGS.and(NOT_QUEUED);
 
 pub(super) const WATCH: Spec = Spec::of_server("watch", -2, AT_ONCE)
     .on(ALL, Inspects)
-    .summary("Lets the next EXEC do nothing if one of the keys changes");
+    .summary("Aborts the next EXEC if any of the keys changes");
 
 pub(super) const COMMANDS: &[ServerCommand] = &[
     command("multi", 1, AT_ONCE, Handler::Action(multi)).summary("Begins a transaction"),
     command("exec", -1, SLOW.and(NOT_QUEUED).and(BATCH), Handler::Action(exec))
-        .summary("Executes the transaction as one step"),
+        .summary("Executes the transaction atomically"),
     command("discard", 1, AT_ONCE, Handler::Action(discard))
         .summary("Ends the transaction without executing it"),
     ServerCommand::new(WATCH, Handler::Action(watch)),

@@ -104,10 +104,10 @@ fn record_time(core: &CoreHandle) {
 /// Waits until this server has applied all acknowledged writes. On failure, returns the reply.
 pub(super) async fn catch_up(core: &CoreHandle) -> Result<(), Reply> {
     match core.probe().await {
-        Answer::Reply(Reply::Error(error)) => Err(reply::error(format_args!("ERR no backup: {error}"))),
+        Answer::Reply(Reply::Error(error)) => Err(reply::error(format_args!("ERR backup failed: {error}"))),
         Answer::Reply(_) => Ok(()),
         Answer::NotExecuted(reason) => Err(refusal(&reason, true)),
-        _ => Err(reply::error("NOREPLICAS no backup: this server couldn't confirm that it's up to date")),
+        _ => Err(reply::error("NOREPLICAS backup failed: this server couldn't confirm that it's up to date")),
     }
 }
 
@@ -119,7 +119,7 @@ async fn begin(service: &Service) -> Result<(Index, Option<ShardOrigin>, Receive
         spawn_blocking(move || pin().map(|(index, shard, view)| (index, shard, read_ahead(&runtime, view))))
             .await;
     let begun = begun.unwrap_or_else(|error| Err(error.to_string()));
-    begun.map_err(|reason| format!("ERR no backup: {reason}"))
+    begun.map_err(|reason| format!("ERR backup failed: {reason}"))
 }
 
 pub(super) async fn write(socket: &mut (impl AsyncWrite + Unpin), value: &Reply) -> io::Result<()> {
@@ -128,8 +128,8 @@ pub(super) async fn write(socket: &mut (impl AsyncWrite + Unpin), value: &Reply)
     encode(value, Protocol::Resp2, &mut output);
     while output.needs_socket() {
         let written = timeout(STALL_TIMEOUT, output.write(socket)).await;
-        let written = written
-            .map_err(|_| io::Error::other("the client has taken nothing of its backup for a minute"))?;
+        let written =
+            written.map_err(|_| io::Error::other("the client hasn't read any backup data for a minute"))?;
         output.on_written(written?)?;
     }
     Ok(())

@@ -128,7 +128,7 @@ impl Host for ServerHost<'_> {
         if let Some(monitor) = &state.monitor {
             let lines =
                 monitor.take(waker).filter(|lines| lines.is_empty() || output.len() <= MONITOR_BYTES_MAX);
-            let lines = lines.ok_or("the client reads the output of MONITOR too slowly")?;
+            let lines = lines.ok_or("the client is reading MONITOR output too slowly")?;
             output.text().extend_from_slice(lines.as_bytes());
         }
         Ok(())

@@ -96,7 +96,7 @@ impl Connection<'_> {
             }
         };
         if is_http(&words) {
-            host.on_disconnect("the client speaks HTTP, perhaps for a web page");
+            host.on_disconnect("the client sent an HTTP request (possible cross-protocol attack)");
             return machine.close();
         }
         let mut words = if is_copied { copies(&words) } else { words };

@@ -155,7 +155,7 @@ impl Connection<'_> {
         if self.machine.has_blocking_task() && !keeps_permissions() {
             // The client will reconnect, and send its command again. Then the new permissions
             // apply.
-            self.host.on_disconnect("the permissions of the client changed while it waited for data");
+            self.host.on_disconnect("the client's permissions changed while it was blocked");
             self.machine.close();
         }
         if !may_stay {

@@ -24,16 +24,14 @@ impl ArchiveState {
         let mut problems = Vec::new();
         let mut add = |cause, sentence, command| problems.push(Problem::new(cause, sentence, command));
         if self.lag > LAG_MAX {
-            let sentence = format!(
-                "The archive lacks the writes of the last {}: start the archiver, or see its log.",
-                span(self.lag)
-            );
+            let sentence =
+                format!("The archive is {} behind: start the archiver, or check its log.", span(self.lag));
             add(Cause::LateArchive, sentence, "pontoon archive URL");
         }
         if let Some(age) = self.gap_age.filter(|age| *age < GAP_AGE_MAX) {
             let sentence = format!(
-                "The archive has a gap or a corrupt object, as the archiver has found {} ago: some \
-                 moments may be lost. See its log.",
+                "The archive has a gap or a corrupt object (found {} ago), so some points in time may not be \
+                 restorable. Check the archiver's log.",
                 ago(age)
             );
             add(Cause::ArchiveGap, sentence, "pontoon verify URL");

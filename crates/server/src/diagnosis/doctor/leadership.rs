@@ -2,10 +2,13 @@
 
 use std::time::Duration;
 
-use pontoon_admin::{Cause, MemberRole, Problem, list_ids};
+use pontoon_admin::{Cause, MemberRole, Problem};
 
 use super::{Case, ago};
-use crate::diagnosis::history::{self, Event, Frame, SILENT_FRAMES};
+use crate::diagnosis::{
+    history::{self, Event, Frame, SILENT_FRAMES},
+    name_servers,
+};
 
 /// Frequent elections are a past problem after this time without one.
 const ELECTIONS_PAST_AFTER: Duration = Duration::from_secs(5 * 60);
@@ -20,22 +23,23 @@ pub(super) fn no_leader(case: &Case) -> Vec<Problem> {
     let (sentence, command) = match missed.is_empty() || heard.len() > missed.len() {
         true => (
             format!(
-                "No leader answers server {own}: if that lasts, check the links between the servers, and their logs."
+                "Server {own} can't reach a leader. If this persists, check the network between the \
+                 servers, and their logs."
             ),
             case.log_command(own),
         ),
         false => (
             format!(
-                "Server {own} finds no leader, and misses server {}: requests fail until a majority \
-                 is back. Only if that is permanently lost, begin a new cluster with a survivor's data.",
-                list_ids(&missed)
+                "No quorum: server {own} can't reach {}. Requests will fail until a majority is back. \
+                 Recover from a surviving server only if the majority is permanently lost.",
+                name_servers(&missed)
             ),
             "pontoon recover --help".to_string(),
         ),
     };
     let silent = silent.into_iter().map(|server| {
         let sentence =
-            format!("Server {server} doesn't answer server {own}: start it, or check the network.");
+            format!("Server {server} is unreachable from server {own}: start it, or check the network.");
         Problem::new(Cause::Silent, sentence, case.platform(server).status_command()).of(server)
     });
     [Problem::new(Cause::NoLeader, sentence, command)].into_iter().chain(silent).collect()
@@ -51,8 +55,10 @@ pub(super) fn elections(case: &Case, latest: &Frame) -> Option<Problem> {
     let (count, &(age, server, term)) = (elections.len(), elections.last()?);
     // A rolling restart needs up to one election for each server.
     if count > latest.members.len().max(3) + 1 {
-        let sentence =
-            format!("There were {count} elections, the last one {} ago: the logs say why.", ago(age));
+        let sentence = format!(
+            "Leadership is unstable: {count} elections, most recently {} ago. Check the logs for the cause.",
+            ago(age)
+        );
         let problem = Problem::new(Cause::Elections, sentence, case.log_command(case.own));
         return Some(Problem { is_past: age >= ELECTIONS_PAST_AFTER, ..problem });
     }

@@ -19,7 +19,7 @@ fn case<'a>(health: &'a Health, members: &'a [Member], frames: &'a [Arc<Frame>])
 /// The problems of three voters, which are healthy unless the latest frame has no leader.
 fn examine(frames: &[Arc<Frame>], backup_age_s: Option<u64>) -> Vec<Problem> {
     let health = match frames.last() {
-        Some(latest) if latest.leader().is_none() => Health::without_leader("no leader answers"),
+        Some(latest) if latest.leader().is_none() => Health::without_leader("no leader is reachable"),
         _ => health(&voters(3), |_| {}),
     };
     Case { backup_age_s, ..case(&health, &voters(3), frames) }.examine()
@@ -116,7 +116,7 @@ fn a_server_finds_that_its_own_clock_is_the_wrong_one() {
     let frames =
         frames(1, |_, frame| (2..=3).for_each(|other| sample(frame, other).clock_offset_ms = -60_000));
     let sentences: Vec<_> = examine(&frames, None).into_iter().map(|problem| problem.sentence).collect();
-    assert_eq!(sentences, ["The clock of server 1 is 60 s ahead of the others."]);
+    assert_eq!(sentences, ["The clock on server 1 is 60 s ahead of the others."]);
 }
 
 #[test]
@@ -254,9 +254,9 @@ fn an_isolated_server_advises_no_replacement_of_the_others() {
         sample(frame, 1).leadership = None;
         frame.members.extend([(2, None), (3, None)]);
     }));
-    assert!(advice[0].starts_with("Server 1 finds no leader, and misses server 2, 3"), "{advice:?}");
+    assert!(advice[0].starts_with("No quorum: server 1 can't reach servers 2 and 3"), "{advice:?}");
     assert!(advice[0].ends_with("$ pontoon recover --help"), "{advice:?}");
-    assert!(advice[1].starts_with("Server 2 doesn't answer server 1: start it, or check the network."));
+    assert!(advice[1].starts_with("Server 2 is unreachable from server 1: start it, or check the network."));
 }
 
 #[test]
@@ -265,7 +265,10 @@ fn of_two_clocks_neither_is_called_the_others() {
         frame.members.remove(&3);
         sample(frame, 2).clock_offset_ms = 60_000;
     }));
-    assert!(advice[0].starts_with("The clock of server 1 is 60 s behind that of server 2."), "{advice:?}");
+    assert!(
+        advice[0].starts_with("The clock on server 1 is 60 s behind the clock on server 2."),
+        "{advice:?}"
+    );
 }
 
 #[test]
@@ -310,8 +313,7 @@ fn crashes_are_counted_for_fifteen_minutes() {
         .concat()
     };
     assert!(
-        with(|s| s % 40, true)
-            .starts_with("Server 2 crashed or was killed 3 times, and started again 19 s ago")
+        with(|s| s % 40, true).starts_with("Server 2 crashed or was killed 3 times, and restarted 19 s ago")
     );
     assert_eq!([with(|s| s % 40, false), with(|s| s + 850, true)], ["", ""]);
 }

@@ -8,24 +8,27 @@ use super::{Case, STREAK, last_seen, span};
 
 /// Arguments of the command that shows when the cluster has recovered.
 const WAIT: &str = "wait --timeout 10m";
-const CHECK_LINK: &str = "if that lasts, check the firewall of the peer ports, and the MTU";
+const CHECK_LINK: &str = "if this persists, check the MTU and the firewall rules for the peer ports";
 
 /// Lists the problems in a verdict. Any verdict other than healthy yields at least one.
 pub(super) fn explain(case: &Case) -> Vec<Problem> {
     let health = case.health;
     let mut problems = Vec::new();
     if health.verdict == Verdict::Unhealthy {
-        let sentence = "The leader's entries reach no majority: writes fail until more servers work.";
+        let sentence = "No quorum: the leader can't replicate to a majority. Writes will fail until more \
+             servers recover.";
         problems.push(Problem::new(Cause::NoQuorum, sentence, case.pontoon("status")));
     }
     problems.extend(of_servers(case));
     if let Some(change) = &health.change {
-        let sentence = format!("The members are changing, because {change}: stop no server meanwhile.");
+        let sentence = format!(
+            "A membership change is in progress: {change}. Don't stop any server until it completes."
+        );
         problems.push(Problem::new(Cause::Changing, sentence, case.pontoon(WAIT)));
     }
     if !health.is_healthy() && !problems.iter().any(Problem::explains_verdict) {
-        let sentence = "Not all links between the servers pass their probes in time: stop no server meanwhile. \
-                        If that lasts, look for a server with a CPU quota or a slow network.";
+        let sentence = "Probes between some servers are timing out, so don't stop any server now. If this \
+             persists, look for a server with a CPU quota or a slow network.";
         problems.push(Problem::new(Cause::UnprovenLinks, sentence, case.pontoon(WAIT)));
     }
     problems
@@ -69,27 +72,29 @@ fn fault(case: &Case, server: u64, fault: Fault) -> Problem {
         Problem::new(cause, format!("Server {server} {text}."), command).of(server)
     };
     if let Some(successor) = case.member(server).and_then(|member| member.successor) {
-        let sentence = format!("Server {successor} replaces server {server}: stop no server until it votes.");
+        let sentence = format!(
+            "Server {successor} is replacing server {server}. Don't stop any server until it becomes a voter."
+        );
         return Problem::new(Cause::Replaced, sentence, case.pontoon(WAIT)).of(server);
     }
     match fault {
         Fault::Silent => {
-            let text = "doesn't answer any other server: start it, check its network, or replace it";
+            let text = "is unreachable from all other servers: start it, check its network, or replace it";
             problem(Cause::Silent, text, case.platform(server).status_command())
         }
         Fault::CutOff => {
             let leader = case.health.leader.unwrap_or(case.own);
-            let text = format!("runs, but its link with server {leader}, which leads, fails: {CHECK_LINK}");
+            let text = format!("is running but is cut off from the leader, server {leader}: {CHECK_LINK}");
             Problem { peer: Some(leader), ..problem(Cause::CutOff, &text, &large_ping(case, leader)) }
         }
         Fault::DiskFull => {
-            problem(Cause::DiskFull, "has a nearly full disk: add space, or delete data", "df -h")
+            problem(Cause::DiskFull, "has a nearly full disk: add space or delete data", "df -h")
         }
         Fault::LogStalled => {
-            problem(Cause::LogStalled, "can't write its log: that disk hangs", "iostat -x 1")
+            problem(Cause::LogStalled, "can't write its log: the disk is not responding", "iostat -x 1")
         }
         Fault::StateStalled => {
-            let text = "can't use its data: that disk hangs, or can't keep up with the writes";
+            let text = "can't access its data: the disk is not responding or can't keep up with the writes";
             problem(
                 Cause::StateStalled,
                 case.store_stall(server, case.now).as_deref().unwrap_or(text),
@@ -97,12 +102,12 @@ fn fault(case: &Case, server: u64, fault: Fault) -> Problem {
             )
         }
         Fault::LongWrite => {
-            let text =
-                "is executing a long write, which its log names: wait, because a restart would run it again";
+            let text = "is executing a long write (see its log). Let it finish, because a restart would \
+                 run it again";
             problem(Cause::Behind, text, &case.pontoon(WAIT))
         }
         Fault::Behind => {
-            let text = "is behind: wait until it has caught up, or else check its disk and its link";
+            let text = "is behind the leader. If it doesn't catch up, check its disk and network";
             problem(Cause::Behind, text, &case.pontoon(WAIT))
         }
     }
@@ -125,7 +130,7 @@ fn broken_link(case: &Case, mut ends: [u64; 2]) -> Option<Problem> {
         (true, false) => format!("from server {server} to server {peer}"),
         (false, _) => format!("from server {peer} to server {server}"),
     };
-    let sentence = format!("The link {link} fails, although both run: {CHECK_LINK}.");
+    let sentence = format!("The link {link} is broken, although both servers are running: {CHECK_LINK}.");
     Some(Problem {
         peer: Some(peer),
         ..Problem::new(Cause::BrokenLink, sentence, large_ping(case, peer)).of(server)
@@ -140,10 +145,11 @@ fn slowness(case: &Case, server: u64, Slowness { part, own_us, others_us }: Slow
             (Cause::SlowServer, text, format!("ping {}", case.host(peer.map_or(server, |peer| peer.id))))
         }
         Part::Log => (Cause::SlowDisk, "has a slow disk: an fsync", "iostat -x 1".into()),
-        Part::State => (Cause::SlowStateDisk, "has its data on a slow disk: an access", "iostat -x 1".into()),
+        Part::State => (Cause::SlowStateDisk, "has a slow data disk: an I/O operation", "iostat -x 1".into()),
     };
     let [own, others] = [own_us, others_us].map(|us| span(Duration::from_micros(us)));
-    let sentence = format!("Server {server} {text} takes {own}, and {others} on the others.");
+    let sentence =
+        format!("Server {server} {text} takes {own}, compared with {others} on the other servers.");
     Problem::new(cause, sentence, command).of(server)
 }
 

@@ -43,7 +43,7 @@ pub(crate) fn health(members: &[Member], change: impl FnOnce(&mut replica::Healt
 
 #[test]
 fn a_lone_voter_is_healthy_but_promises_nothing() {
-    let text = "healthy: all servers work, but the cluster needs three voters to survive a failure";
+    let text = "healthy: all servers are up, but the cluster needs three voters to survive a failure";
     assert_eq!(health(&voters(1), |_| {}).to_string(), text);
 }
 

@@ -1,10 +1,9 @@
 //! Names the servers that must return before a cluster can elect a leader.
 
-use pontoon_admin::list_ids;
 use pontoon_replica::Status;
 use serde::{Deserialize, Serialize};
 
-use crate::diagnosis::status::ids;
+use crate::diagnosis::{name_servers, status::ids};
 
 /// One server's view of the voting members.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -36,8 +35,8 @@ impl VoterSet {
             let dispensable = if is_bootstrapping { 0 } else { voters.len().saturating_sub(1) / 2 };
             match silent.len().saturating_sub(dispensable) {
                 0 => None,
-                needed if needed == silent.len() => Some(format!("server {}", list_ids(&silent))),
-                needed => Some(format!("{needed} of the servers {}", list_ids(&silent))),
+                needed if needed == silent.len() => Some(name_servers(&silent)),
+                needed => Some(format!("{needed} of {}", name_servers(&silent))),
             }
         };
         let mut missing: Vec<String> = newest.voters.iter().filter_map(missing).collect();
@@ -45,10 +44,12 @@ impl VoterSet {
         let reason = match () {
             () if missing.is_empty() => return None,
             () if is_bootstrapping => {
-                "the others have no data, and a cluster begins only with all of its first members"
+                "the others have no data, and bootstrapping a cluster requires all initial members"
             }
             () if newest.voters[1].is_empty() => "an election needs a majority of the voters",
-            () => "while the voters change, an election needs a majority of the old ones and of the new ones",
+            () => {
+                "an election during a membership change needs a majority of both the old and the new voters"
+            }
         };
         Some(format!("{} must return, because {reason}", missing.join(" and ")))
     }
@@ -76,7 +77,7 @@ mod tests {
 
     #[test]
     fn any_servers_that_make_a_majority_may_return() {
-        assert_eq!(missing(&[answer(2, 8, [&[1, 2, 3, 4, 5], &[]])]).unwrap(), "2 of the servers 1, 3, 4, 5");
+        assert_eq!(missing(&[answer(2, 8, [&[1, 2, 3, 4, 5], &[]])]).unwrap(), "2 of servers 1, 3, 4 and 5");
     }
 
     #[test]

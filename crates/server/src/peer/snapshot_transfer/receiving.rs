@@ -43,7 +43,7 @@ pub(in crate::peer) async fn receive(context: &Context, from: NodeId, connection
         Ok(begin) => begin,
         Err(error) => {
             if context.log_throttle.allows(&format!("snapshot {from} {error}")) {
-                tracing::warn!(peer = from.0, reason = %error, "connection for a snapshot closed");
+                tracing::warn!(peer = from.0, reason = %error, "snapshot connection closed");
             }
             return;
         }
@@ -78,7 +78,7 @@ async fn hand_over(context: &Context, message: &Message, mut link: Link) {
         Some(links) => drop(links.try_send(link)),
         None => {
             let (peer, index) = (message.from.0, index_of(message));
-            tracing::info!(peer, index, "snapshot not resumed: its transfer has ended here");
+            tracing::info!(peer, index, "snapshot not resumed: the transfer is no longer active");
             let _ = link.write(Body::SnapshotDone { ok: false }).await;
         }
     }
@@ -93,13 +93,13 @@ async fn read_begin(
     let frame = within(HANDSHAKE_TIMEOUT, "announcing a snapshot", frames.next()).await?;
     let resumes = matches!(frame.body, Body::SnapshotResume(_));
     let Frame { group, body: Body::SnapshotBegin(message) | Body::SnapshotResume(message) } = frame else {
-        return Err(ConnectionError::Protocol("a snapshot that begins with another frame"));
+        return Err(ConnectionError::Protocol("unexpected first frame in a snapshot"));
     };
     if (message.from, message.to) != (from, context.identity.node) {
-        return Err(ConnectionError::Protocol("a snapshot from or to another member"));
+        return Err(ConnectionError::Protocol("snapshot has the wrong sender or recipient"));
     }
     if message.kind != MessageKind::Snapshot || message.snapshot.is_none() {
-        return Err(ConnectionError::Protocol("a snapshot announced by another message"));
+        return Err(ConnectionError::Protocol("snapshot announced by the wrong kind of message"));
     }
     Ok((group, message, resumes))
 }
@@ -112,7 +112,7 @@ async fn receive_blocks(
 ) -> Result<u64, ConnectionError> {
     let (resume, links) = mpsc::channel(1);
     let Some(slot) = context.incoming_snapshots.replace(link.group, message, resume) else {
-        return Err(ConnectionError::Snapshot("one of a later term is being received".into()));
+        return Err(ConnectionError::Snapshot("already receiving a snapshot from a later term".into()));
     };
     let staging = async {
         let previous_stage = async { Ok(slot.stage.clone().lock_owned().await) };
@@ -122,7 +122,7 @@ async fn receive_blocks(
     tokio::select! {
         result = staging => result,
         error = outdated(context, message.term) => Err(error),
-        () = slot.replaced.notified() => Err(ConnectionError::Snapshot("a newer one replaces it".into())),
+        () = slot.replaced.notified() => Err(ConnectionError::Snapshot("superseded by a newer snapshot".into())),
     }
 }
 
@@ -244,7 +244,7 @@ impl Staging {
     /// the total size of the blocks.
     async fn run(mut self, link: &mut Link) -> Result<u64, ConnectionError> {
         let opened = async { Ok(self.staged.changed().await) };
-        if within(STALL_TIMEOUT, "opening a stage", opened).await?.is_err() {
+        if within(STALL_TIMEOUT, "preparing to stage the snapshot", opened).await?.is_err() {
             return Err(self.failure().await);
         }
         loop {
@@ -275,7 +275,7 @@ impl Staging {
                         self.push(Some(bytes)).await?;
                     }
                     Body::SnapshotEnd { blocks } if blocks == self.received => return Ok(None),
-                    _ => return Err(ConnectionError::Protocol("a snapshot's frames out of order")),
+                    _ => return Err(ConnectionError::Protocol("snapshot frames out of order")),
                 },
                 changed = self.staged.changed() => {
                     if changed.is_err() {
@@ -299,7 +299,7 @@ impl Staging {
             Ok(Ok(())) => Ok(()),
             Ok(Err(_)) => Err(self.failure().await),
             // This is no cut: another connection wouldn't help.
-            Err(_) => Err(ConnectionError::Snapshot("the disk takes too long for a block".into())),
+            Err(_) => Err(ConnectionError::Snapshot("timed out writing a block to disk".into())),
         }
     }
 
@@ -319,7 +319,7 @@ impl Staging {
     /// Returns the reason why the stage's thread ended early.
     async fn failure(&mut self) -> ConnectionError {
         match staging_result((&mut self.finished).await) {
-            Ok(()) => ConnectionError::Protocol("a stage finished before its end"),
+            Ok(()) => ConnectionError::Protocol("staging finished before the last block"),
             Err(error) => error,
         }
     }

@@ -143,12 +143,12 @@ impl Outgoing<'_> {
         let (frames, write) = connection.into_frames(Decoder::new(BLOCK_FRAME_BYTES_MAX));
         let mut link = Link::new(self.group, frames, write);
         link.write(first).await?;
-        match within(STALL_TIMEOUT, "opening a stage", link.frames.next()).await?.body {
+        match within(STALL_TIMEOUT, "preparing to stage the snapshot", link.frames.next()).await?.body {
             Body::SnapshotAck { next } => self.on_ack(next).map(|()| link),
             Body::SnapshotDone { ok: false } => {
-                Err(ConnectionError::Snapshot("the receiver has no stage for it: see its log".into()))
+                Err(ConnectionError::Snapshot("the receiver can't stage it: see its log".into()))
             }
-            _ => Err(ConnectionError::Protocol("no answer to the begin of a snapshot")),
+            _ => Err(ConnectionError::Protocol("unexpected response to the start of a snapshot")),
         }
     }
 
@@ -169,7 +169,7 @@ impl Outgoing<'_> {
                     Body::SnapshotDone { ok: false } => {
                         return Err(ConnectionError::Snapshot("the receiver failed: see its log".into()));
                     }
-                    _ => return Err(ConnectionError::Protocol("a wrong answer to a snapshot's blocks")),
+                    _ => return Err(ConnectionError::Protocol("unexpected response to a snapshot block")),
                 },
                 block = self.blocks.recv(), if has_room => {
                     let body = self.on_block(block).map_err(ConnectionError::Snapshot)?;

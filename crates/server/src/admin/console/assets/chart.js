@@ -36,7 +36,7 @@ export function charts({ points, events, now_ms, unixOffset }, width) {
       if (direction) choose((chosen?.at_ms ?? endMs) + (direction * spanMs) / 60);
     },
   };
-  const label = "Charts. The left and right arrow keys choose a time.";
+  const label = "Charts. Use the left and right arrow keys to select a time.";
   const time = chosen && `at ${clock(chosen.at_ms + unixOffset)}`;
   return h("div.charts", { tabindex: 0, role: "group", "aria-label": label, ...handlers },
     throughput(axis, time), latency(axis, time), timeAxis(axis, startMs, spanMs, unixOffset));

@@ -6,10 +6,10 @@ import { bytes, command, empty, h, importNotice, notice, ownAddress, section, sp
 
 /** The step of a change of the members, by the member's role. */
 const STEPS = {
-  joining: "is joining: it receives a copy of the data.",
-  learner: "is a learner: it keeps a copy, and gets a vote when the cluster needs one.",
-  "for-split": "waits for a split: it keeps a copy, and will serve the new shard.",
-  leaving: "is leaving: it hands its vote over, and is then removed.",
+  joining: "is joining and is receiving a copy of the data.",
+  learner: "is a learner: it replicates the data, and becomes a voter when the cluster needs one.",
+  "for-split": "is waiting for a split: it replicates the data, and will serve the new shard.",
+  leaving: "is leaving: it will be removed once it's no longer a voter.",
 };
 
 export function clusterPage({ session, overview, cluster, errors }) {
@@ -32,7 +32,7 @@ function members({ members, feature_level }, session) {
     serverName(member), role(member), member.peer_address, member.id === session.server ? "this page" : consoleLink(member) ?? "none",
     member.sample?.disk_size_bytes ? bytes(member.sample.disk_free_bytes) : "–", member.sample?.version ?? "–",
   ];
-  const columns = [["Server"], ["Role"], ["Address for members", "wide"], ["Console", "medium"], ["Free space", "number.wide"], ["Version", "number"]];
+  const columns = [["Server"], ["Role"], ["Peer address", "wide"], ["Console", "medium"], ["Free space", "number.wide"], ["Version", "number"]];
   const changing = members.filter(member => STEPS[member.role]);
   return section("Members", `feature level ${feature_level}`, table(columns, members.map(row)),
     changing.map(member => notice("past", `Server ${member.id} ${STEPS[member.role]}`)), snapshots(members));
@@ -40,7 +40,7 @@ function members({ members, feature_level }, session) {
 
 const backup = ({ backup_age_s, archive_lag_s }, address) =>
   section("Backup", null, h("div.backup",
-    h("p", backup_age_s === null ? "The cluster has never had a backup." : `The last backup was made ${span(backup_age_s)} ago.`,
+    h("p", backup_age_s === null ? "The cluster has never been backed up." : `The last backup was made ${span(backup_age_s)} ago.`,
       archive_lag_s === null ? "" : archive_lag_s < 5 ? " The archive is up to date." : ` The archive is ${span(archive_lag_s)} behind.`),
     command(`pontoon backup pontoon.backup${address ? ` --servers ${address}` : ""}`)));
 

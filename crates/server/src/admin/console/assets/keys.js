@@ -108,7 +108,7 @@ function list() {
     badge(entry.type), size(entry), lifetime(entry),
   ];
   const columns = [["Key", "rest"], ["Type"], ["Size", "number.medium"], ["Expires", "number.wide"]];
-  const summary = isBusy ? "Searching…" : next ? `${plural(keys.length, "key")} so far` : keys.length ? plural(keys.length, "key") : "There's no such key that you may read.";
+  const summary = isBusy ? "Searching…" : next ? `${plural(keys.length, "key")} so far` : keys.length ? plural(keys.length, "key") : "No matching keys that you have permission to read.";
   return [
     h("div.scrolls", keys.length > 0 && table(columns, keys.map(row))),
     error ? notice("bad", error.message)
@@ -143,7 +143,7 @@ function groups(all) {
     (oldest_pending ?? []).map(([id, consumer, idleMs, deliveries]) => [id, `${name} / ${consumer}`, span(idleMs / 1000), count(deliveries)]));
   return h("div.groups",
     table([["Group", "data.rest"], ["Consumers", "number"], ["Pending", "number"], ["Lag", "number"]], all.map(group)),
-    all.length === GROUPS_MAX && empty(`These are the first ${GROUPS_MAX} groups. XINFO GROUPS shows all.`),
+    all.length === GROUPS_MAX && empty(`Showing the first ${GROUPS_MAX} groups. Use XINFO GROUPS to list them all.`),
     pending.length > 0 && h("div.scrolls", { tabindex: 0, role: "group", "aria-label": "Pending entries" },
       table([["Oldest pending", "data.id"], ["Consumer", "data.rest"], ["Idle", "number"], ["Deliveries", "number.medium"]], pending)));
 }

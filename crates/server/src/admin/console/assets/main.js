@@ -102,7 +102,7 @@ function staleness() {
   // If this server has heard nobody, it may have been the one that was cut off.
   const answering = others.filter(({ id }) => !overview.problems.some(({ cause, server }) => cause === "silent" && server === id));
   const links = (answering.length ? answering : others).map(member => consoleLink(member, `server ${member.id}`)).filter(Boolean);
-  return h("div.outage", notice("warning", h("b", { role: "alert" }, `Server ${session.server} doesn't answer.`),
+  return h("div.outage", notice("warning", h("b", { role: "alert" }, `Server ${session.server} is not responding.`),
     ` These metrics are ${span((Date.now() - overview.receivedAt) / 1000)} old. `,
     links.length > 0 && ["Open the console of ", links.map((link, at) => [at > 0 && " or ", link]), "."]));
 }
@@ -123,7 +123,7 @@ function login() {
   }
   return h("form.login", { onsubmit },
     h("h1", "Log in"),
-    h("p", "Any user of the cluster can log in, and sees as much as its permissions allow."),
+    h("p", "Log in as any cluster user. Your ACL permissions determine what you can see."),
     h("label", "User", h("input", { name: "user", value: "default", required: true, autocomplete: "username", autocapitalize: "off" })),
     h("label", "Password", h("input", { name: "password", type: "password", autocomplete: "current-password" })),
     h("button.primary", "Log in"),

@@ -75,14 +75,14 @@ function roundTrips({ members, health }) {
 
 function proxies({ proxies }) {
   const rows = Object.entries(proxies).map(([name, servers]) => [name, servers.join(", ") || "unknown"]);
-  return section("Proxies", "and the server that each uses",
+  return section("Proxies", "and the servers they use",
     rows.length ? table([["Proxy", "data.rest"], ["Server", "number"]], rows) : empty("No proxy is connected."));
 }
 
 function servers(members) {
   const scale = h("span.scale", ["1 s", "0.1 s", "10 ms", "now"].map(text => h("span.tick", text)));
   const columns = [["Server"], ["Role"], [scale, "lag.medium"], ["Lag", "number"], ["Fsync", "number.medium"],
-    ["Disk", "number.wide"], ["Clients", "number.wide"], ["Up for", "number.wide"]];
+    ["Disk", "number.wide"], ["Clients", "number.wide"], ["Uptime", "number.wide"]];
   const row = member => {
     const { lag_ms, fsync_us } = member;
     const sample = member.is_up ? member.sample : null;

@@ -16,7 +16,7 @@ export function shardTable(state) {
   const { own, all } = state.overview?.shards ?? { all: [] };
   const consoles = ({ id, servers }) => id === own ? "this page"
     : servers.length ? servers.map(address => [link(address, state), " "]) : ["unknown: run ", h("code", "pontoon meet")];
-  return all.length > 1 && section("Shards", [h("code", "pontoon status"), " shows the health of all"],
+  return all.length > 1 && section("Shards", [h("code", "pontoon status"), " shows the health of every shard"],
     table([["Shard", "number.first"], ["Slots", "id"], ["Pinned databases", "id"], ["Consoles", "rest"]],
       all.map(shard => [`${shard.id}`, shard.slots, shard.pinned.join(", ") || "none", consoles(shard)])));
 }
@@ -24,10 +24,10 @@ export function shardTable(state) {
 /** Says that a page has only the `subject` of one shard. */
 export function shardNotice({ overview }, subject) {
   const { own, slots, all } = overview?.shards ?? { all: [] };
-  return all.length > 1 && notice("past", `These are the ${subject} of shard ${own}, which has the slots ${slots}. `, h("a", { href: "#cluster" }, `All ${all.length} shards`));
+  return all.length > 1 && notice("past", `These are the ${subject} of shard ${own}, which owns slots ${slots}. `, h("a", { href: "#cluster" }, `All ${all.length} shards`));
 }
 
 export function splitNotice({ overview }) {
   const split = overview?.shards?.split;
-  return split && notice("past", `This shard is being split at slot ${split.at}: ${split.phase === "cut" ? "writes are held for a moment" : "the new servers copy its data"}.`);
+  return split && notice("past", `This shard is being split at slot ${split.at}: ${split.phase === "cut" ? "writes are paused briefly" : "the new servers are copying its data"}.`);
 }

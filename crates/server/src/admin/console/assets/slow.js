@@ -35,13 +35,13 @@ function typicalWrite(points) {
 }
 
 const slowest = ({ slowest }) =>
-  slowest.length > 0 && requestSection("Slowest requests", "of the last 15 minutes", slowest.slice(0, SLOWEST_MAX));
+  slowest.length > 0 && requestSection("Slowest requests", "in the last 15 minutes", slowest.slice(0, SLOWEST_MAX));
 
 const newest = ({ requests, silent }, address) =>
-  requestSection("Slow requests", "of all servers, the newest first", requests,
-    h("div", silent.length > 0 && notice("warning", `No answer from server ${silent.join(", ")}, so some requests may be missing.`),
-      requests.some(request => !request.arguments) && empty("Only a user who may read all keys and run SLOWLOG GET sees the arguments.")),
-    requests.length === 0 && [empty("No request was slow. This command lowers this server's threshold to 2 ms:"),
+  requestSection("Slow requests", "on all servers, newest first", requests,
+    h("div", silent.length > 0 && notice("warning", `No response from ${silent.length > 1 ? "servers" : "server"} ${silent.join(", ")}, so some requests may be missing.`),
+      requests.some(request => !request.arguments) && empty("To see arguments, you need permission to read all keys and run SLOWLOG GET.")),
+    requests.length === 0 && [empty("No slow requests. To lower this server's threshold to 2 ms, run:"),
       command(`redis-cli ${address?.replace(/^\[?(.*?)]?:(\d+)$/, "-h $1 -p $2 ") ?? ""}CONFIG SET slowlog-log-slower-than 2000`)]);
 
 function requestSection(title, subtitle, requests, ...notes) {
@@ -68,7 +68,7 @@ function commands(all) {
     h("code", h("b", name.toUpperCase().replace("|", " "))), count(calls), micros(us / calls),
     `${Math.round((100 * us) / total)}%`, bar([["writes", us]], total),
   ];
-  const columns = [["Command"], ["Calls", "number"], ["Mean", "number"], ["Share", "number"], ["Share of all time", "graph.medium"]];
+  const columns = [["Command"], ["Calls", "number"], ["Mean", "number"], ["Share", "number"], ["Share of total time", "graph.medium"]];
   return section("Commands that take the most time", "since the servers started",
-    sorted.length ? table(columns, sorted.slice(0, 10).map(row)) : empty("There were no requests yet."));
+    sorted.length ? table(columns, sorted.slice(0, 10).map(row)) : empty("No requests yet."));
 }

@@ -48,7 +48,7 @@ export async function api(path, body) {
     response = await fetch(`api/${path}`, { ...post, signal: AbortSignal.timeout(body ? 10_000 : 4_000) });
     json = await response.json();
   } catch {
-    throw Object.assign(new Error("This server doesn't answer."), { status: 0 });
+    throw Object.assign(new Error("This server is not responding."), { status: 0 });
   }
   if (response.ok) return json;
   if (response.status === 401 && path !== "login") dispatchEvent(new Event("loggedout"));
@@ -133,7 +133,7 @@ export const ownAddress = ({ session, overview }) => overview?.members.find(memb
 export function importNotice(cluster) {
   const { state, source, operations } = cluster?.import ?? {};
   return ["open", "cutover"].includes(state) && notice("warning", "An import of ", h("code", source),
-    ` is ${state === "open" ? "open" : "in its cutover"}, after ${plural(operations, "operation")}: clients can't write, and no key expires.`);
+    ` is ${state === "open" ? "in progress" : "cutting over"} (${plural(operations, "operation")} so far). Until it finishes, clients can't write and keys don't expire.`);
 }
 
 export const problemList = problems =>
