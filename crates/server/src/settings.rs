@@ -53,7 +53,7 @@ pub struct TlsFiles {
     /// The private key for the server's certificate.
     pub key: PathBuf,
     /// CA certificates for verifying clients (mTLS). With `None`, clients need no certificate.
-    pub client_authorities: Option<PathBuf>,
+    pub client_ca: Option<PathBuf>,
 }
 
 impl ClusterSettings {
@@ -96,7 +96,7 @@ pub struct Settings {
     /// Whether `join` lists all servers, including this one, by the addresses that they advertise.
     pub join_lists_all: bool,
     /// Whether to bootstrap a cluster if `join` lists all servers and none of them has data.
-    pub may_found: bool,
+    pub may_bootstrap: bool,
     /// The shard for a new server to join. `None` means the shard of the member it contacts.
     pub shard: Option<ShardId>,
     /// Whether a new server waits for a split, unless its `shard` exists already.
@@ -187,7 +187,7 @@ impl Settings {
             },
             join: Vec::new(),
             join_lists_all: false,
-            may_found: true,
+            may_bootstrap: true,
             shard: None,
             for_split: false,
             data,

@@ -56,7 +56,7 @@ async fn clients_may_need_a_certificate() {
     let (authority, directory) = (Authority::new(), TempDir::new().expect("a directory"));
     let file = directory.path().join("authority.pem");
     fs::write(&file, &authority.pem).expect("a writable file");
-    let server = start(TlsFiles { client_authorities: Some(file), ..authority.files(&directory) }).await;
+    let server = start(TlsFiles { client_ca: Some(file), ..authority.files(&directory) }).await;
     let mut known = authority.connect(&server, Some(&authority)).await.expect("the certificate is valid");
     expect(&mut known, &["PING"], "+PONG\r\n").await;
     for certificate in [None, Some(&Authority::new())] {
@@ -157,7 +157,7 @@ impl Authority {
         let issued = self.issue();
         fs::write(&certificate, issued.0).expect("a writable file");
         fs::write(&key, issued.1).expect("a writable file");
-        TlsFiles { certificate, key, client_authorities: None }
+        TlsFiles { certificate, key, client_ca: None }
     }
 
     /// Connects a client that trusts this authority, with a certificate that `issuer` has signed.

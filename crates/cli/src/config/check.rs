@@ -21,19 +21,23 @@ use pontoon_wire::handshake::Build;
 
 use super::{RawSettings, members};
 
-/// Minimum length of a secret. Shorter secrets could be guessed: if a member connects to a
-/// stranger, for example at an outdated address, the stranger gets a MAC with which to test guesses
+/// Minimum length of a secret. Shorter secrets could be guessed: if a member connects to an
+/// attacker, for example at an outdated address, the attacker gets a MAC to test guesses against
 /// offline.
 const SECRET_BYTES_MIN: usize = 16;
 
-/// Adds the defaults and validates all settings. This function neither changes the data directory
-/// nor opens a port. An error is a sentence that names the flag to change.
+/// Applies the defaults and validates all settings, without changing the data directory or opening
+/// a port.
+///
+/// # Errors
+///
+/// Returns a message that names the flag to change.
 pub fn check(raw: RawSettings) -> Result<Settings, String> {
     let data = raw
         .data
         .clone()
         .filter(|path| !path.as_os_str().is_empty())
-        .ok_or("no data directory is given: set --data DIR")?;
+        .ok_or("no data directory given: set --data DIR")?;
     let defaults = defaults(&raw, data.clone())?;
     let listen = address("--listen", raw.listen.clone().unwrap_or(defaults.listen), true)?;
     let (node, initial_members, peer_listen) = initial_members(&raw, defaults.peer_listen)?;
@@ -44,11 +48,11 @@ pub fn check(raw: RawSettings) -> Result<Settings, String> {
         raw.admin_listen.clone().map(|given| address("--admin-listen", given, false)).transpose()?;
     if admin_listen.as_ref().is_some_and(|admin| [&listen, &peer_listen].contains(&admin)) {
         return Err(
-            "--admin-listen is the address of another port of this server: use a different one".to_string()
+            "--admin-listen is the same as --listen or --peer-listen: use a different port".to_string()
         );
     }
     let tls = tls_files(&raw)?;
-    let identifies_clients = tls.as_ref().is_some_and(|files| files.client_authorities.is_some());
+    let identifies_clients = tls.as_ref().is_some_and(|files| files.client_ca.is_some());
     let password = secret("password", raw.password.clone(), raw.password_file.as_deref(), 1)?;
     if raw.reset_default_user && password.is_none() {
         return Err("--reset-default-user needs the new password: set --password-file".to_string());
@@ -59,8 +63,8 @@ pub fn check(raw: RawSettings) -> Result<Settings, String> {
     let is_protected = password.is_some() || identifies_clients;
     if is_new && !is_protected && !raw.insecure && !members::is_loopback(&listen) {
         return Err(format!(
-            "other machines can reach --listen {listen}: set --password-file, or --insecure if anyone who can \
-             connect may read and change the data"
+            "other machines can reach --listen {listen}: set --password-file, or use --insecure to let \
+             anyone who can connect read and change the data"
         ));
     }
     let (join, advertise) = contacts(&raw, &peer_listen)?;
@@ -80,7 +84,7 @@ pub fn check(raw: RawSettings) -> Result<Settings, String> {
         },
         join,
         join_lists_all: raw.peers.is_some(),
-        may_found: !raw.no_new_cluster,
+        may_bootstrap: !raw.no_new_cluster,
         shard,
         for_split: raw.for_split,
         advertise,
@@ -144,16 +148,16 @@ fn defaults(raw: &RawSettings, data: PathBuf) -> Result<Settings, String> {
 }
 
 fn tls_files(raw: &RawSettings) -> Result<Option<TlsFiles>, String> {
-    let client_authorities = raw.tls_ca_cert_file.clone();
+    let client_ca = raw.tls_ca_cert_file.clone();
     match (raw.tls_cert_file.clone(), raw.tls_key_file.clone()) {
-        (Some(certificate), Some(key)) => Ok(Some(TlsFiles { certificate, key, client_authorities })),
-        (None, None) if client_authorities.is_none() => Ok(None),
+        (Some(certificate), Some(key)) => Ok(Some(TlsFiles { certificate, key, client_ca })),
+        (None, None) if client_ca.is_none() => Ok(None),
         _ => Err("TLS needs both --tls-cert-file and --tls-key-file: set the missing one".to_string()),
     }
 }
 
 pub fn cluster_name(name: &str) -> Result<String, String> {
-    text("the name of the cluster", name.to_string(), 1..=ClusterSettings::NAME_BYTES_MAX)
+    text("the cluster name", name.to_string(), 1..=ClusterSettings::NAME_BYTES_MAX)
 }
 
 /// Returns this server's id, the initial members of its cluster, and this server's peer address.
@@ -164,13 +168,13 @@ fn initial_members(
     let peer_listen =
         raw.peer_listen.clone().map(|given| address("--peer-listen", given, false)).transpose()?;
     if raw.join.is_some() && (raw.cluster.is_some() || raw.id.is_some() || raw.cluster_name.is_some()) {
-        let error = "--join is for a server that gets its id and the cluster's name from a running cluster: remove --id, \
+        let error = "with --join, the server gets its id and the cluster name from the running cluster: remove --id, \
                      --cluster and --cluster-name";
         return Err(error.to_string());
     }
     let members = match raw.cluster.clone() {
         Some(members) => members.into_map(),
-        // This server is the only initial member, so no other initial member needs its address.
+        // The only initial member needs no address, because nobody has to connect to it yet.
         None => BTreeMap::from([(raw.id.unwrap_or(1), String::new())]),
     };
     let names = members.keys().map(u64::to_string).collect::<Vec<_>>().join(", ");
@@ -186,7 +190,7 @@ fn initial_members(
     number("--id", id, 1..=u64::MAX)?;
     if !members.contains_key(&id) {
         return Err(format!(
-            "id {id} is not a member of the cluster ({names}): correct --id, or --cluster on all members"
+            "id {id} is not a member of the cluster ({names}): fix --id, or fix --cluster on all members"
         ));
     }
     let peer_listen = match (peer_listen, members.len()) {
@@ -215,13 +219,13 @@ fn contacts(raw: &RawSettings, peer_listen: &str) -> Result<(Vec<String>, Option
     };
     if raw.join.is_some() || raw.cluster.is_some() || raw.id.is_some() {
         return Err(
-            "--peers decides how this server enters its cluster: remove --join, --id and --cluster".into()
+            "--peers conflicts with the other membership flags: remove --join, --id and --cluster".into()
         );
     }
     let (peers, own) = (list("--peers", peers)?, advertise.unwrap_or_else(|| peer_listen.to_string()));
     if !peers.contains(&own) {
         return Err(format!(
-            "--peers lacks this server's address {own}: list all servers, or correct --advertise"
+            "--peers is missing this server's address {own}: list all servers, or fix --advertise"
         ));
     }
     // A single server couldn't tell a lost disk from its first start.
@@ -231,7 +235,7 @@ fn contacts(raw: &RawSettings, peer_listen: &str) -> Result<(Vec<String>, Option
     Ok((peers, Some(own)))
 }
 
-/// Returns the shard of `--shard`. A server that begins a cluster is one of shard 0.
+/// Validates `--shard`. A server that bootstraps a cluster always belongs to shard 0.
 fn shard(raw: &RawSettings) -> Result<Option<ShardId>, String> {
     if raw.join.is_none() && (raw.for_split || raw.shard.is_some_and(|shard| shard != 0)) {
         return Err("--for-split and --shard work only with --join: add the peer address of a member".into());
@@ -240,7 +244,7 @@ fn shard(raw: &RawSettings) -> Result<Option<ShardId>, String> {
     Ok(raw.shard.map(first_slot).transpose()?.map(ShardId))
 }
 
-/// Returns the cluster's secrets, one in each line. Without a secret, anyone who can reach a member
+/// Returns the cluster's secrets, one per line. Without a secret, anyone who can reach a member
 /// could join the cluster and read all data. So a secret is required, unless all members are on
 /// loopback addresses and clients need no password.
 fn cluster_secrets(
@@ -254,7 +258,8 @@ fn cluster_secrets(
         given.iter().flat_map(|given| given.lines()).find(|line| line.len() < SECRET_BYTES_MIN)
     {
         return Err(format!(
-            "--secret-file has a line of {} bytes: each line is a secret, and must have {SECRET_BYTES_MIN} or more",
+            "--secret-file has a line of {} bytes: each line is a secret and must be at least \
+             {SECRET_BYTES_MIN} bytes long",
             line.len()
         ));
     }
@@ -262,14 +267,17 @@ fn cluster_secrets(
         (Some(given), _) => Ok(given),
         (None, None) if !has_password => Ok(String::new()),
         // Nobody else knows a random secret, so nobody can join.
-        (None, None) if members.len() == 1 && raw.join.is_none() && raw.peers.is_none() => Ok(login::random_hex::<32>()),
-        (None, None) => Err(
-            "without a secret, users of this machine can join the cluster and need no password: set --secret-file to a \
-             file with the same secret on all members"
-                .to_string(),
-        ),
+        (None, None) if members.len() == 1 && raw.join.is_none() && raw.peers.is_none() => {
+            Ok(login::random_hex::<32>())
+        }
+        (None, None) => {
+            Err("without a secret, any local user could join the cluster and bypass the password: set \
+             --secret-file to a file with the same secret on all members"
+                .to_string())
+        }
         (None, Some(exposed)) => Err(format!(
-            "other machines can reach {exposed}: set --secret-file to a file with the same secret on all members"
+            "other machines can reach {exposed}: set --secret-file to a file with the same secret on all \
+             members"
         )),
     }
 }
@@ -313,8 +321,8 @@ fn ticks(raw: &RawSettings, heartbeat: u32, election: u32) -> Result<(u32, u32),
         number("--election-ticks", raw.election_ticks.unwrap_or(election.into()), 2..=10_000)? as u32;
     if election < 2 * heartbeat {
         return Err(format!(
-            "--election-ticks is {election}, less than twice --heartbeat-ticks ({heartbeat}): raise it, or a late \
-             heartbeat starts an election"
+            "--election-ticks is {election}, less than twice --heartbeat-ticks ({heartbeat}): raise it, or \
+             one late heartbeat can trigger an election"
         ));
     }
     Ok((heartbeat, election))
@@ -333,7 +341,7 @@ fn text(setting: &str, value: String, length: RangeInclusive<usize>) -> Result<S
         Ok(value)
     } else {
         let (min, max) = length.into_inner();
-        Err(format!("{setting} has {} bytes: it must have from {min} to {max}", value.len()))
+        Err(format!("{setting} has {} bytes: the length must be from {min} to {max}", value.len()))
     }
 }
 

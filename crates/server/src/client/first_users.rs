@@ -32,7 +32,7 @@ pub(crate) struct OpenToAll(SocketAddr);
 /// has allowed that.
 pub(crate) fn check(settings: &Settings, listen: SocketAddr, users: &Users) -> Result<(), OpenToAll> {
     let has_password = settings.password.is_some() && !users.has_default_record();
-    let identifies_clients = settings.tls.as_ref().is_some_and(|files| files.client_authorities.is_some());
+    let identifies_clients = settings.tls.as_ref().is_some_and(|files| files.client_ca.is_some());
     let is_protected =
         has_password || !users.default_user().is_open() || identifies_clients || settings.insecure;
     if is_protected || listen.ip().is_loopback() { Ok(()) } else { Err(OpenToAll(listen)) }

@@ -63,7 +63,7 @@ struct Loaded {
 struct Contents {
     certificate: Vec<u8>,
     key: Vec<u8>,
-    client_authorities: Option<Vec<u8>>,
+    client_ca: Option<Vec<u8>>,
 }
 
 /// A client's connection, after the handshake.
@@ -92,7 +92,7 @@ impl Tls {
     pub(super) async fn accept(&self, mut stream: TcpStream, address: SocketAddr) -> io::Result<Stream> {
         // In a container, the address of a forwarded connection may look like a local one. So if
         // clients need a certificate, local clients need one, too.
-        let may_be_plain = self.files.client_authorities.is_none() && is_local(address, stream.local_addr()?);
+        let may_be_plain = self.files.client_ca.is_none() && is_local(address, stream.local_addr()?);
         // A client without TLS may connect long before its first request, so there's no time limit
         // if the client may go without TLS.
         let limit = if may_be_plain { Duration::MAX } else { HANDSHAKE_TIMEOUT };
@@ -149,11 +149,7 @@ impl TlsFiles {
         Ok(Contents {
             certificate: read(CERTIFICATE, &self.certificate)?,
             key: read(KEY, &self.key)?,
-            client_authorities: self
-                .client_authorities
-                .as_ref()
-                .map(|file| read(CLIENT_AUTHORITIES, file))
-                .transpose()?,
+            client_ca: self.client_ca.as_ref().map(|file| read(CLIENT_CA, file)).transpose()?,
         })
     }
 
@@ -166,10 +162,10 @@ impl TlsFiles {
         let config = ServerConfig::builder_with_provider(tls::provider())
             .with_safe_default_protocol_versions()
             .expect("the provider supports them");
-        let config = match (&self.client_authorities, &contents.client_authorities) {
+        let config = match (&self.client_ca, &contents.client_ca) {
             (Some(file), Some(pem)) => {
                 let verifier = client_verifier(pem);
-                let verifier = verifier.map_err(|reason| TlsError::new(CLIENT_AUTHORITIES, file, reason))?;
+                let verifier = verifier.map_err(|reason| TlsError::new(CLIENT_CA, file, reason))?;
                 config.with_client_cert_verifier(verifier)
             }
             _ => config.with_no_client_auth(),
@@ -194,7 +190,7 @@ fn client_verifier(authorities: &[u8]) -> Result<Arc<dyn ClientCertVerifier>, St
 
 const CERTIFICATE: &str = "--tls-cert-file";
 const KEY: &str = "--tls-key-file";
-const CLIENT_AUTHORITIES: &str = "--tls-ca-cert-file";
+const CLIENT_CA: &str = "--tls-ca-cert-file";
 
 impl TlsError {
     fn new(flag: &'static str, file: &Path, reason: String) -> TlsError {
@@ -217,7 +213,7 @@ mod tests {
             generate_simple_self_signed(["localhost".to_string()]).expect("a valid name");
         fs::write(&certificate, cert.pem()).expect("a writable file");
         fs::write(&key, signing_key.serialize_pem()).expect("a writable file");
-        let tls = Tls::load(TlsFiles { certificate, key, client_authorities: None }).expect("they match");
+        let tls = Tls::load(TlsFiles { certificate, key, client_ca: None }).expect("they match");
 
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("a free port");
         let address = listener.local_addr().expect("it is bound");

@@ -95,7 +95,7 @@ impl Newcomer<'_> {
                 }
             }
             if members.is_empty() && reasons.is_empty() {
-                if initial_member.may_found {
+                if initial_member.may_bootstrap {
                     tracing::info!(
                         node = initial_member.node.0,
                         "none of the peers has data: bootstrapping a new cluster"

@@ -88,7 +88,7 @@ impl Browser {
 }
 
 fn needs_certificate(settings: &Settings) -> bool {
-    settings.tls.as_ref().is_some_and(|files| files.client_authorities.is_some())
+    settings.tls.as_ref().is_some_and(|files| files.client_ca.is_some())
 }
 
 /// Refuses a host name that the operator hasn't configured. Otherwise any website could point its
@@ -261,8 +261,7 @@ mod tests {
         assert_eq!(admitted(Settings { insecure: true, ..settings() }), [true, false, true]);
         let allowing = Settings { admin_login_without_tls: true, ..settings() };
         assert_eq!(admitted(allowing.clone()), [true; 3]);
-        let files =
-            TlsFiles { certificate: "c".into(), key: "k".into(), client_authorities: Some("a".into()) };
+        let files = TlsFiles { certificate: "c".into(), key: "k".into(), client_ca: Some("a".into()) };
         assert_eq!(admitted(Settings { tls: Some(files), ..allowing }), [false, false, true]);
     }
 
