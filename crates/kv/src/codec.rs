@@ -1,38 +1,54 @@
-//! Encodings of log entries and of the records in the state store. They are written by hand, so
-//! that no library can change them: all replicas must agree on the bytes.
+//! Binary encodings of log entries and state store records. They are hand-written because all
+//! replicas must agree on the bytes, and a library upgrade must not be able to change them.
 //!
-//! `docs/formats.md` defines the building blocks *byte*, *varint*, *signed*, *bytes* and *list*,
-//! and lists all formats. A record or log entry starts with a version byte ([`Encoding::encode`]).
-//! The values inside a record or entry have no version byte ([`Encoding::write`]). Types with
-//! variants start with a tag.
+//! `docs/formats.md` defines the primitives *byte*, *varint*, *signed*, *bytes* and *list*, and
+//! specifies every format. A record or log entry starts with a version byte ([`Encoding::encode`]),
+//! but the values nested inside it don't ([`Encoding::write`]). Enums start with a tag.
 //!
-//! A decoder accepts exactly the bytes that the encoder makes, and refuses all others with a
-//! [`DecodeError`]. It never panics, and allocates memory in proportion to its input.
+//! Encodings are canonical: a decoder accepts exactly the bytes that the encoder produces, and
+//! rejects everything else with a [`DecodeError`]. Decoders never panic, and their memory use is
+//! proportional to the input.
 
 use bytes::{BufMut, Bytes};
 
-/// The reason why bytes are no valid encoding.
+/// The reason why a byte string can't be decoded.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum DecodeError {
+    /// The input ends in the middle of a value.
     #[error("unexpected end of input")]
     Truncated,
+    /// This many bytes remain after the end of the value.
     #[error("{0} unexpected trailing bytes")]
     Trailing(usize),
     /// A varint is longer than necessary, or too large for its type.
     #[error("a number is malformed")]
     Number,
-    /// This program doesn't know the version. If the bytes are intact, a newer program wrote them.
+    /// The format version is unsupported. If the bytes are intact, a newer binary wrote them.
     #[error("{what} has format version {found}, but this binary supports only version {known}")]
-    Version { what: &'static str, found: u8, known: u8 },
+    Version {
+        /// The name of the type being decoded.
+        what: &'static str,
+        /// The version in the input.
+        found: u8,
+        /// The version that this binary supports.
+        known: u8,
+    },
+    /// An enum tag or a boolean has an unknown value.
     #[error("{what} has the unknown tag {tag}")]
-    Tag { what: &'static str, tag: u8 },
+    Tag {
+        /// The name of the type or field being decoded.
+        what: &'static str,
+        /// The byte in the input.
+        tag: u8,
+    },
+    /// The value violates an invariant of its type, as described by the message.
     #[error("{0}")]
     Invalid(&'static str),
 }
 
 /// A type whose encoding all replicas agree on.
 pub trait Encoding: Sized {
-    /// Name of the type in errors.
+    /// The type's name in error messages.
     const NAME: &'static str;
     /// Version byte that [`Encoding::encode`] writes. A value inside another value has no version
     /// byte.
@@ -45,7 +61,7 @@ pub trait Encoding: Sized {
     ///
     /// # Errors
     ///
-    /// The next bytes are no encoding of this type.
+    /// The next bytes are not a valid encoding of this type.
     fn read(from: &mut Decoder) -> Result<Self, DecodeError>;
 
     /// Encodes the version byte and the value.
@@ -69,8 +85,8 @@ pub trait Encoding: Sized {
     }
 }
 
-/// Decodes numbers, byte strings and lists one after the other. Byte strings are slices of the
-/// input, not copies.
+/// A cursor that decodes numbers, byte strings and lists. Decoded byte strings are zero-copy slices
+/// of the input.
 #[derive(Debug, Clone)]
 pub struct Decoder {
     data: Bytes,
@@ -78,6 +94,7 @@ pub struct Decoder {
 }
 
 impl Decoder {
+    /// Creates a decoder positioned at the start of `data`.
     pub fn new(data: Bytes) -> Decoder {
         Decoder { data, at: 0 }
     }
@@ -86,7 +103,7 @@ impl Decoder {
         self.data.len() - self.at
     }
 
-    /// Reads a version byte, and refuses any other than `known`.
+    /// Reads a version byte and checks that it equals `known`.
     pub(crate) fn version(&mut self, what: &'static str, known: u8) -> Result<(), DecodeError> {
         let found = self.byte()?;
         if found == known { Ok(()) } else { Err(DecodeError::Version { what, found, known }) }
@@ -117,7 +134,7 @@ impl Decoder {
         }
     }
 
-    /// Reads a varint that doesn't end with its first byte.
+    /// Reads a multi-byte varint.
     fn long_varint(&mut self) -> Result<u64, DecodeError> {
         const BYTES_MAX: usize = 10;
         let mut n = 0u64;
@@ -162,15 +179,14 @@ impl Decoder {
         Ok(self.data.slice(self.at - len..self.at))
     }
 
-    /// Reads a length, and that many bytes.
+    /// Reads a length-prefixed byte string.
     pub(crate) fn bytes(&mut self) -> Result<Bytes, DecodeError> {
         let len = usize::try_from(self.varint()?).map_err(|_| DecodeError::Truncated)?;
         self.slice(len)
     }
 
-    /// Reads the number of elements that follow, each of at least `bytes_min` bytes. Refuses a
-    /// number of elements that can't fit into the rest of the input, so that no caller allocates
-    /// memory for them.
+    /// Reads the length of a list whose elements take at least `bytes_min` bytes each. Rejects a
+    /// length that can't fit in the remaining input, so callers can safely preallocate.
     pub(crate) fn count(&mut self, bytes_min: usize) -> Result<usize, DecodeError> {
         let count = usize::try_from(self.varint()?).map_err(|_| DecodeError::Truncated)?;
         if count > self.remaining() / bytes_min { Err(DecodeError::Truncated) } else { Ok(count) }
@@ -199,7 +215,7 @@ impl Decoder {
         Ok(list)
     }
 
-    /// Refuses bytes that are left over.
+    /// Checks that the whole input has been consumed.
     ///
     /// # Errors
     ///
@@ -230,7 +246,7 @@ pub(crate) fn put_signed(out: &mut Vec<u8>, n: i64) {
     put_varint(out, (n << 1 ^ n >> 63) as u64);
 }
 
-/// Appends a length and the bytes.
+/// Appends a length-prefixed byte string.
 pub(crate) fn put_bytes(out: &mut impl BufMut, bytes: &[u8]) {
     put_varint(out, bytes.len() as u64);
     out.put_slice(bytes);

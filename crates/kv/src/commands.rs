@@ -1,5 +1,4 @@
-//! All commands of the state machine, with their specs. [`crate::commands::registry`] says how to
-//! add one.
+//! Command implementations and their specs. See [`crate::commands::registry`] for how to add one.
 
 pub(crate) mod bits;
 pub(crate) mod blocking;

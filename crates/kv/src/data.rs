@@ -1,5 +1,5 @@
-//! The users' data in the store: head records, collections and expiries, and the reaper that frees
-//! their space. All changes go through an [`Overlay`](overlay::Overlay), which can undo them.
+//! The storage of user data: head records, collections, expiry, and the reaper that reclaims space.
+//! All changes go through an [`Overlay`](overlay::Overlay), which can undo them.
 
 pub(crate) mod audits;
 pub(crate) mod clock;

@@ -1,5 +1,5 @@
-//! Execution of one command, whichever it is: its spec, its permissions, and the
-//! [`Call`](call::Call) through which its function reads and changes the data.
+//! The command execution framework: specs, permissions, and the [`Call`](call::Call) through which
+//! a command reads and changes data.
 
 pub mod acl;
 pub mod blocking;

@@ -1,6 +1,5 @@
-//! Entry points for fuzzers and mutation tests of the decoders and the state machine. Each function
-//! takes any bytes, and panics if a property doesn't hold. Those for commands are in the swarm
-//! (`testing/swarm`).
+//! Entry points for fuzzers and mutation tests of the decoders and the state machine. Each takes
+//! arbitrary bytes and panics if a property is violated. Commands are fuzzed in `testing/swarm`.
 
 mod machine;
 mod session_log;

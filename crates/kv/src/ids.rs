@@ -1,4 +1,4 @@
-//! Ids, positions and times. Each meaning has its own type.
+//! Newtypes for ids, log positions and times.
 
 use std::{fmt, str::FromStr};
 
@@ -48,8 +48,8 @@ number! {
     ClusterTime
 }
 
-/// Id of a data directory: random bits from its creation. They distinguish a member's directory
-/// from a new directory on the same server. 0 stands for "unknown".
+/// A random id assigned to a data directory when it is created, which distinguishes a member's
+/// directory from a fresh one on the same server. 0 means unknown.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub struct DirectoryId(pub u128);
 
@@ -59,9 +59,9 @@ impl fmt::Display for DirectoryId {
     }
 }
 
-/// Id of a cluster: 64 random bits, written as 16 lower-case hexadecimal digits. The first leader
-/// commits it, and a restore or a recovery renews it. So clients can tell their cluster from one
-/// that has taken over its addresses, its name and its users.
+/// A cluster's id: 64 random bits, written as 16 lowercase hexadecimal digits. The first leader
+/// commits it and a restore or recovery replaces it, so clients can detect a different cluster that
+/// has taken over the same addresses, name and users.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ClusterId(pub u64);
 
@@ -91,7 +91,7 @@ impl Database {
     /// Number of databases, as in the default configuration of Redis.
     pub const COUNT: u8 = 16;
 
-    /// Database that a connection begins with.
+    /// Database 0, which new connections use.
     pub const FIRST: Database = Database(0);
 
     /// Returns `None` unless the number is below [`Database::COUNT`].
@@ -99,10 +99,12 @@ impl Database {
         (number < Database::COUNT).then_some(Database(number))
     }
 
+    /// All databases in ascending order.
     pub fn all() -> impl Iterator<Item = Database> {
         (0..Database::COUNT).map(Database)
     }
 
+    /// The number used with `SELECT`.
     pub fn number(self) -> u8 {
         self.0
     }

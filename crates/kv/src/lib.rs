@@ -1,25 +1,25 @@
-//! Pontoon's state machine: executes every request with the same result on all replicas.
+//! Pontoon's state machine: executes requests deterministically on every replica.
 //!
-//! This crate has no clock, I/O, threads, randomness, `async`, or iteration over a `HashMap`. The
-//! same log entries give the same bytes on every replica.
+//! This crate uses no clock, I/O, threads, randomness, `async` or `HashMap` iteration, so the same
+//! log entries produce a byte-identical state on every replica.
 //!
 //! The path of a write:
 //!
 //! 1. A client's request is a [`Command`]: a spec, a database and arguments. The [`registry`]
-//!    contains the specs of all commands, and says how to add a command. [`read()`] executes
-//!    commands that only read data. These need a log entry only if a key may have just expired.
-//! 2. A server wraps each write in a [`Proposal`]. The proposal names a [session], which makes the
-//!    write take effect exactly once. Each server has one session for all of its writes. A client
-//!    that uses `ONCE` also has a session of its own, in which each write has a [`WriteId`].
+//!    holds the specs and explains how to add a command. Read-only commands go through [`read()`]
+//!    instead, and need a log entry only if a key may have just expired.
+//! 2. A server wraps each write in a [`Proposal`]. The proposal belongs to a [session], which
+//!    guarantees exactly-once execution. Each server has one session for all of its writes. A
+//!    client that uses `ONCE` also has a session of its own, in which each write has a [`WriteId`].
 //! 3. Encoded [`Proposals`] are the payload of one [`Entry`] of the Raft log. [`codec`]
-//!    defines the bytes.
+//!    defines the encoding.
 //! 4. The [`Machine`] applies committed entries to a [`Store`]. Data, sessions and the [`Applied`]
 //!    record change in one atomic [`WriteBatch`], and each proposal gets an [`Outcome`].
-//! 5. The function of a command reads and changes the state through a [`Call`]. If the function
+//! 5. A command's function reads and changes the state through a [`Call`]. If the function
 //!    fails, its changes are undone.
-//! 6. In the store, a key's head record contains its value. A long value is in chunks instead
-//!    ([`layout`]), so an append costs only as much as the appended bytes. The [reaper] removes the
-//!    chunks of deleted values, a bounded number in each entry.
+//! 6. In the store, a key's head record contains its value. A long value is split into chunks
+//!    ([`layout`]), so an append costs only as much as the appended bytes. The *reaper* frees the
+//!    chunks of deleted values lazily, a bounded number per entry.
 //! 7. A [snapshot] contains the whole store, sorted by key, in checksummed blocks.
 //!
 //! ```text
@@ -32,15 +32,15 @@
 //!         one WriteBatch: Applied, sessions, heads, chunks   and one Outcome per proposal
 //! ```
 //!
-//! A failure that is the same on all replicas is a reply ([`CommandError`]) or a [`Refusal`]. That
-//! includes [`Corruption`] inside a value. A failure of one server, such as a wrong checksum, is a
-//! [`StoreError`] and stops its replica.
-//! Equal states have the same [`state_hash()`], and [`verify()`] checks the records.
+//! Deterministic failures, including [`Corruption`] inside a value, become an error reply
+//! ([`CommandError`]) or a [`Refusal`]. A local failure, such as a checksum mismatch, is a
+//! [`StoreError`] and stops the replica. Use [`state_hash()`] to compare replicas and [`verify()`]
+//! to check a state's integrity.
 //!
-//! The [users](acl) and the [`Limits`] on keys, values, sessions and replies are part of the state,
-//! and log entries change them.
+//! The [users](acl) and the [`Limits`] on keys, values, sessions and replies are part of the
+//! replicated state, and change only through the log.
 
-#![warn(clippy::missing_errors_doc)]
+#![warn(missing_docs, clippy::missing_errors_doc)]
 
 // Each module uses only those above it. `tidy` checks that.
 mod ids;

@@ -36,8 +36,8 @@ use crate::{
     store::{arena::Arena, layout::APPLIED_KEY},
 };
 
-/// A batch of log entries ends when they have this total size. Their outcomes and records may take
-/// many times as much memory: a `DEL` of a short key has only a few bytes in the log.
+/// Payload size, in bytes, at which a batch of log entries is cut off. Outcomes and records can
+/// take many times more memory, since a `DEL` of a short key is only a few bytes in the log.
 pub const BATCH_BYTES_MAX: usize = 4 << 20;
 
 /// A batch of log entries ends when it has changed this many records. An entry of a few bytes may
@@ -70,7 +70,7 @@ pub struct Machine<S> {
     slow_steps: SlowSteps,
     arena: Arena,
     observer: Option<Box<dyn Observer>>,
-    /// Feature levels that this program knows.
+    /// The feature levels that this binary supports.
     known: Levels,
     expired_keys: u64,
     steps: u64,
@@ -80,14 +80,12 @@ pub struct Machine<S> {
     audits: Vec<Audit>,
     cross_slot_writes: Vec<(&'static str, Database)>,
     refusals: Vec<Limit>,
-    /// Error of an earlier call of `apply`. Since then, the fields in memory are ahead of the
-    /// store.
+    /// The error from a failed `apply`, after which the in-memory fields are ahead of the store.
     failed: Option<StoreError>,
 }
 
 impl<S: Store> Machine<S> {
-    /// Opens the machine on a store, and writes nothing. If the store is empty, the machine begins
-    /// at `initial`.
+    /// Opens the machine on a store without writing to it. An empty store starts at `initial`.
     ///
     /// # Errors
     ///
@@ -96,7 +94,7 @@ impl<S: Store> Machine<S> {
         Machine::open_knowing(Levels::KNOWN, store, initial)
     }
 
-    /// Like [`Machine::open`], for a program that knows other feature levels.
+    /// Like [`Machine::open`], but with an explicit range of supported feature levels.
     ///
     /// # Errors
     ///
@@ -137,7 +135,7 @@ impl<S: Store> Machine<S> {
         })
     }
 
-    /// Replaces the machine's store with `store`, which has a snapshot. Returns the old store.
+    /// Switches to `store`, which holds an installed snapshot, and returns the old store.
     ///
     /// # Errors
     ///
@@ -198,12 +196,12 @@ impl<S: Store> Machine<S> {
         context.with_clock(self.members.clock)
     }
 
-    /// Number of steps that this machine has spent on log entries, for operators.
+    /// Total steps that this machine has spent applying entries, for metrics.
     pub fn steps(&self) -> u64 {
         self.steps
     }
 
-    /// Number of expired keys that this machine has removed, for operators.
+    /// Total expired keys that this machine has removed, for metrics.
     pub fn expired_keys(&self) -> u64 {
         self.expired_keys
     }
@@ -213,13 +211,13 @@ impl<S: Store> Machine<S> {
         mem::take(&mut self.lookups)
     }
 
-    /// Returns the corrupt values that commands in the log have found since the last call, for
-    /// operators. Replicas can differ in this, because some read values that others skip.
+    /// Drains the corrupt values found while applying entries. The list can differ between
+    /// replicas, because some read values that others skip.
     pub fn take_corruption(&mut self) -> Vec<Corruption> {
         mem::take(&mut self.corruption)
     }
 
-    /// Commands such as `FLUSHALL` in the latest batch of entries, for operators.
+    /// The audit records of the latest batch, for commands such as `FLUSHALL`.
     pub fn audits(&self) -> &[Audit] {
         &self.audits
     }
@@ -240,7 +238,7 @@ impl<S: Store> Machine<S> {
         self.slow_steps.total
     }
 
-    /// Number of open sessions, of clients and of servers.
+    /// Number of open client and server sessions.
     pub fn sessions(&self) -> usize {
         self.sessions.len()
     }
@@ -250,6 +248,7 @@ impl<S: Store> Machine<S> {
         self.sessions.iter()
     }
 
+    /// The underlying store.
     pub fn store(&self) -> &S {
         &self.store
     }
@@ -278,8 +277,8 @@ impl<S: Store> Machine<S> {
         }))
     }
 
-    /// Returns the prefetches for entries that will be applied next. Run them with
-    /// [`Machine::read_context`], and apply nothing meanwhile.
+    /// Returns prefetches for upcoming entries. Run them with [`Machine::read_context`], and don't
+    /// apply entries while they are running.
     pub fn prefetches(&self, entries: &[Entry]) -> impl Iterator<Item = Prefetch> {
         entries.iter().flat_map(Prefetch::of_entry)
     }

@@ -1,8 +1,8 @@
-//! Bugs planted on purpose, to check that the tests find them.
+//! Deliberately planted bugs, used to check that the simulator detects them.
 //!
 //! A call site reads `if planted(Mutant::X)`. In normal builds [`planted`] is always false, so the
-//! compiler removes the bug. With the feature `mutants`, the simulator can plant one bug per
-//! process. A bug that an ordinary test finds doesn't belong here: that test is its guard.
+//! compiler removes the bug. With the `mutants` feature, the simulator can enable one bug per
+//! process. Bugs that an ordinary test already catches don't belong here.
 
 #[cfg(feature = "mutants")]
 mod switch;
@@ -17,7 +17,7 @@ pub(crate) use normal::{clock_ahead_ms, own_value_bytes_max};
 #[cfg(not(feature = "mutants"))]
 pub use normal::{planted, set_server};
 
-/// A bug of this crate, `replica`, `connection`, `proxy` or the simulator.
+/// A plantable bug in this crate, `replica`, `connection`, `proxy` or the simulator.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[repr(u8)]
 pub enum Mutant {
@@ -31,11 +31,11 @@ pub enum Mutant {
     OwnLimits,
     /// Keys expire by each server's own clock.
     OwnClockExpiresKeys,
-    /// A cluster clock that was behind jumps ahead, although keys got their deadlines meanwhile.
+    /// A lagging cluster clock jumps ahead, although keys were given expiry times in the meantime.
     ClockCatchesUp,
     /// A script's random numbers depend on the script that ran before it.
     ScriptsShareState,
-    /// A read has no deadline while it waits for a disk that hangs.
+    /// A read has no deadline while it is waiting for an unresponsive disk.
     HangingReadWaits,
 
     /// A cluster's log begins at entry 1, so a server that joins may get no snapshot.
@@ -133,6 +133,7 @@ mod normal {
         false
     }
 
+    /// Does nothing in a normal build. With `mutants`, sets the simulated server's local values.
     pub const fn set_server(_: u64, _: u32) {}
 
     pub(crate) const fn clock_ahead_ms() -> u64 {

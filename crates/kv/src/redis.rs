@@ -1,5 +1,5 @@
-//! Parts of Redis's behavior that need no state: errors, numbers, patterns, key slots, and the
-//! formats of geo sets, HyperLogLogs, JSON and snapshots.
+//! Stateless parts of Redis compatibility: errors, numbers, glob patterns, key slots, and the
+//! geohash, HyperLogLog, JSON and RDB formats.
 
 pub(crate) mod argv;
 pub(crate) mod decimal;

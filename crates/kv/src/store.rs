@@ -1,5 +1,5 @@
-//! The interface to the store of a group's state: an LSM tree in production, an ordered map in the
-//! simulator.
+//! The storage interface of the state machine, implemented by an LSM tree in production and by an
+//! ordered map in the simulator.
 
 mod applied_codec;
 pub(crate) mod arena;
@@ -24,7 +24,9 @@ use crate::{
 /// A Raft group's membership, in the form of raft-rs (joint consensus, learners).
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct ConfState {
+    /// The voting members. During a joint change, the voters of the incoming configuration.
     pub voters: Vec<NodeId>,
+    /// Members that replicate the log without voting.
     pub learners: Vec<NodeId>,
     /// Voters of the outgoing configuration during a joint change. Otherwise empty.
     pub voters_outgoing: Vec<NodeId>,
@@ -46,7 +48,7 @@ impl ConfState {
         lists.into_iter().flatten().copied()
     }
 
-    /// Whether a change of voters is under way: the old and the new majority must both agree.
+    /// Whether the group is in joint consensus, which requires both the old and the new quorum.
     pub fn is_joint(&self) -> bool {
         !self.voters_outgoing.is_empty()
     }
@@ -57,10 +59,11 @@ impl ConfState {
 pub struct Applied {
     /// The last applied entry.
     pub index: Index,
+    /// The term of the last applied entry.
     pub term: Term,
     /// The cluster clock after that entry.
     pub clock: ClusterTime,
-    /// Time by which sessions expire. It follows the cluster clock, but skips most of an outage.
+    /// The clock for session expiry. It follows the cluster clock but skips most of an outage.
     pub session_time: ClusterTime,
     /// Reply to the last `TIME` command in the log, in microseconds. No two replies may be equal,
     /// because applications use them as unique names.
@@ -72,8 +75,9 @@ pub struct Applied {
 }
 
 impl Applied {
-    /// The first state of a cluster. It counts as entry 1, which no log contains. So a server that
-    /// joins later always begins with a snapshot, from which it learns the membership.
+    /// The initial state of a newly bootstrapped cluster. It counts as entry 1, which no log
+    /// contains, so a server that joins later always starts from a snapshot and learns the
+    /// membership from it.
     pub fn founding(voters: impl IntoIterator<Item = NodeId>) -> Applied {
         let conf_state = ConfState::of_voters(voters);
         let entry = if planted(Mutant::JoinsWithoutSnapshot) { 0 } else { 1 };
@@ -84,18 +88,17 @@ impl Applied {
 /// Reason why the state can't be read or written.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum StoreError {
-    /// A failure of this server, such as an I/O error, a wrong checksum, or a format that its
-    /// program doesn't know. Its replica must stop. This is never a reply, because the other
-    /// replicas work.
+    /// A local failure, such as an I/O error, a checksum mismatch, or a format that this binary
+    /// doesn't support. The replica must stop. This never becomes a reply, because other replicas
+    /// are unaffected.
     #[error("state store: {0}")]
     Failed(String),
-    /// The store returned the records that were written, but they are malformed or contradict each
-    /// other. That's a bug, which all replicas meet alike. Inside a key's value, it becomes a
-    /// [`Corruption`], and only the command fails. Anywhere else, the replica must stop.
+    /// Records were read back intact but are malformed or inconsistent, which indicates a bug that
+    /// affects every replica. Inside a key's value, this becomes a [`Corruption`] and only the
+    /// command fails. Anywhere else, the replica must stop.
     #[error("{0}")]
     Corrupt(String),
-    /// A reader outside of the log has ended a read, because the read exceeds its bounds. Nothing
-    /// is wrong with the state.
+    /// A read outside the log was aborted because it exceeded its limits. The state is intact.
     #[error("the read was abandoned")]
     Abandoned,
 }
@@ -143,22 +146,22 @@ pub trait Reader {
         Ok(None)
     }
 
-    /// Announces lookups of these keys. A store may load their records into the CPU's cache
-    /// together, which is quicker than one by one. This never waits for a disk.
+    /// Hints that these keys are about to be read, so the store can pull their records into the CPU
+    /// cache together. Never waits for the disk.
     fn preload(&self, _keys: &[&[u8]]) {}
 
-    /// Whether lookups have lately waited for a disk, so that [`Reader::prefetch`] is worthwhile.
-    /// Replicas differ in this, so no result and no count of steps may depend on it.
+    /// Whether recent lookups went to disk, which makes [`Reader::prefetch`] worthwhile. This
+    /// differs between replicas, so it must not affect results or step counts.
     fn is_cold(&self) -> bool {
         false
     }
 
-    /// Brings the records of these keys into memory, with many reads of the disk at a time. Ignores
-    /// errors, because the lookups that follow meet them again.
+    /// Loads these keys' records into memory with concurrent disk reads. Errors are ignored,
+    /// because the lookups that follow will report them.
     fn prefetch(&self, _keys: Vec<Bytes>) {}
 
-    /// Reports that a command is still computing. A command calls this regularly, because it may
-    /// need no record for seconds. A store learns that its disk isn't the cause.
+    /// Called periodically while a command is computing. A command may go seconds without reading a
+    /// record, and this tells the store that the delay is not a disk stall.
     ///
     /// # Errors
     ///
@@ -181,18 +184,18 @@ pub trait Reader {
     fn on_lookups(&self, _: Lookups) {}
 }
 
-/// The changes of some log entries, in any order, and with each key only once. `None` deletes a
-/// key. Keys and records are slices of messages, or of memory that is reused, so a store must copy
-/// those that it keeps.
+/// The changes made by a batch of log entries, unordered and with unique keys. `None` deletes a
+/// key. Keys and records are slices of messages or reused buffers, so a store must copy any that it
+/// retains.
 pub type WriteBatch = Vec<(Bytes, Option<Bytes>)>;
 
 /// A group's state, with one writer and any number of views. Keys have up to
 /// [`STORE_KEY_BYTES_MAX`](crate::store::layout::STORE_KEY_BYTES_MAX) bytes.
 ///
-/// Each [`Store::write`] becomes visible as a whole to later reads and views. It becomes durable as
-/// a whole *some time later*, in order. So after a crash, the store has exactly the batches up to
-/// some index, and the Raft log replays the rest. A write waits for the disk only if the writer is
-/// faster than the disk. After an I/O error, the store refuses all further writes.
+/// Each [`Store::write`] becomes visible atomically to later reads and views. Batches become
+/// durable *asynchronously*, but atomically and in order, so after a crash the store has exactly
+/// the batches up to some index, and the Raft log replays the rest. A write waits for the disk only
+/// if the writer is faster than the disk. After an I/O error, the store refuses all further writes.
 pub trait Store: Reader {
     /// A view that doesn't change while the writer continues.
     type View: Reader + Send + 'static;

@@ -231,7 +231,7 @@ fn read_fields(call: &mut Call, operations: &[Operation]) -> Result<Reply, Failu
     Ok(Reply::Array(operations.iter().map(|operation| spans.execute(operation)).collect()))
 }
 
-/// The parts of a string that operations use.
+/// The byte ranges of a string that a `BITFIELD` command touches.
 struct Spans {
     /// In order, each with the position of its first byte.
     parts: Vec<(u64, Vec<u8>)>,
@@ -239,8 +239,8 @@ struct Spans {
 }
 
 impl Spans {
-    /// Reads the parts, or a single one that covers them all. Zeros extend the string to `min_len`
-    /// bytes, and the parts end where it does.
+    /// Reads the spans, or a single span that covers them all. The string is zero-padded to
+    /// `min_len` bytes, and spans are clipped at its end.
     fn read(
         call: &mut Call,
         value: Option<&Stored>,
@@ -362,7 +362,7 @@ impl Operation {
         (Reply::Integer(if reply_old { old } else { new } as i64), new != old)
     }
 
-    /// A negative argument for an unsigned integer stands for the number with the same bits.
+    /// Reinterprets the bits of a negative argument as unsigned if the field is unsigned.
     fn reinterpret(&self, value: i64) -> i128 {
         if self.signed { value.into() } else { value.cast_unsigned().into() }
     }

@@ -1,7 +1,7 @@
-//! Commands that wait until a list or a sorted set has elements.
+//! Blocking list and sorted set commands.
 //!
-//! The functions here don't wait, because they run in the log. Instead, the client's server waits,
-//! and proposes the command once there are elements: see [`crate::exec::blocking`].
+//! These functions run in the log, so they never block. The client's server does the waiting, and
+//! proposes the command once elements are available. See [`crate::exec::blocking`].
 
 use bytes::Bytes;
 

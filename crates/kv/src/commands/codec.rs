@@ -17,12 +17,11 @@ use crate::{
     },
 };
 
-/// Flag in the byte of the database. If it's set, the user whose permissions apply is encoded after
-/// the arguments.
+/// Flag in the database byte: the arguments are followed by the user whose permissions apply.
 const BY_USER: u8 = 0x80;
-/// Flag in the byte of the database. If it's set, the author's name is encoded after the arguments.
+/// Flag in the database byte: the arguments are followed by the author's name.
 const BY_AUTHOR: u8 = 0x40;
-/// Flags in the byte of the database, for the [`Sender`].
+/// Flags in the database byte that encode the [`Sender`].
 const FROM_PROXY: u8 = 0x20;
 const FROM_SERVER: u8 = 0x10;
 
@@ -125,7 +124,7 @@ fn has_defining_subcommand(spec: &Spec) -> bool {
     spec.subcommands().iter().any(|subcommand| subcommand.has(DEFINES))
 }
 
-/// Reads the arguments of a command that has no words. `None`: this command has words.
+/// Reads the structured arguments of an internal command, or returns `None` for other commands.
 fn read_fields(spec: &Spec, from: &mut Decoder) -> Result<Option<Args>, DecodeError> {
     Ok(Some(match spec.number {
         number if number == CLAIM.number => Args::Claim(Arc::new(Claim {

@@ -1,9 +1,9 @@
-//! `DUMP` and `RESTORE` move values between Redis and Pontoon, in the format of Redis's snapshots.
-//! `docs/formats.md` describes the format in the section "Formats of Redis".
+//! `DUMP` and `RESTORE`, which move values between Redis and Pontoon in RDB format. See "Formats of
+//! Redis" in `docs/formats.md`.
 //!
-//! Unlike Redis, `DUMP` packs only the entries of streams, and not the elements of other small
-//! collections. Redis 7.0 and later versions can read the result. A hash whose fields have
-//! expiries needs Redis 7.4, and a stream needs the version that has its features.
+//! Unlike Redis, `DUMP` uses packed encodings only for stream entries. Redis 7.0 and later can read
+//! the result, except that a hash with field expiries needs Redis 7.4, and a stream needs a version
+//! that supports the features it uses.
 
 pub mod export;
 mod output;
@@ -40,9 +40,9 @@ pub(crate) const SPECS: &[Spec] = &[
     .summary("Creates a key from the result of DUMP"),
 ];
 
-/// Version of the format in Redis 7.0.
+/// The RDB version of Redis 7.0.
 const VERSION: Version = Version(10);
-/// Version of the format in Redis 7.4, the first with expiries of fields.
+/// The RDB version of Redis 7.4, which introduced field expiries.
 const VERSION_WITH_EXPIRIES: Version = Version(12);
 /// Type of a hash whose fields have expiries.
 const HASH_WITH_EXPIRIES: u8 = 24;

@@ -1,4 +1,4 @@
-//! Commands that read or change the expiries of keys.
+//! Commands that read or change a key's expiry time.
 
 use super::strings::invalid_expire_time;
 use crate::{Call, ClusterTime, CommandError, Failure, Reply, exec::spec::*, redis::argv::integer};

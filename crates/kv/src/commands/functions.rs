@@ -1,6 +1,6 @@
-//! Libraries of functions in Lua: `FUNCTION` and `FCALL`.
+//! Lua function libraries: `FUNCTION` and `FCALL`.
 //!
-//! The state contains the text of each library, and a record for each function.
+//! The state stores each library's source, plus one record per function.
 
 use std::collections::BTreeMap;
 
@@ -110,7 +110,7 @@ fn fcall(call: &mut Call) -> Result<Reply, Failure> {
     run(call, &text, Some(&function))
 }
 
-/// Executes a change of the libraries, if this shard owns them.
+/// Applies a library change, provided that this shard owns the cluster metadata.
 pub(super) fn change(
     call: &mut Call,
     execute: fn(&mut Call) -> Result<Reply, Failure>,
@@ -183,7 +183,8 @@ fn text(call: &mut Call, library: &[u8]) -> Result<Bytes, Failure> {
     Ok(text.ok_or_else(|| corrupt("a function", "its library is missing"))?)
 }
 
-/// Adds a library, and replies with its name. As in Redis, only the error of `LOAD` has a `quote`.
+/// Adds a library and replies with its name. `quote` is used in the error message, because Redis
+/// quotes the name only for `LOAD`.
 fn add(call: &mut Call, text: &Bytes, replaces: bool, quote: &str) -> Result<Reply, Failure> {
     if text.len() > TEXT_BYTES_MAX {
         return Err(CommandError::new("ERR not executed: a library is limited to 1 MiB").into());

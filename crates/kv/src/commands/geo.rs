@@ -1,4 +1,4 @@
-//! Geo sets: sorted sets whose scores are positions on Earth.
+//! Geospatial commands. A geo set is a sorted set whose scores encode coordinates.
 
 use bytes::Bytes;
 

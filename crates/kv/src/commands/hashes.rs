@@ -1,4 +1,4 @@
-//! Hashes: fields with values.
+//! Hash commands.
 
 pub(crate) mod expiry;
 

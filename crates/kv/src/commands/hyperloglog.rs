@@ -1,4 +1,4 @@
-//! HyperLogLogs: strings that estimate how many different elements were added.
+//! HyperLogLog commands, which estimate the number of distinct elements added to a key.
 
 use bytes::Bytes;
 

@@ -1,12 +1,12 @@
-//! `IMPORT` writes the data of another server, each operation exactly once and in order.
+//! `IMPORT` replays another server's data, applying each operation exactly once and in order.
 //!
-//! The source decides when a key expires, and an importer is always behind. If the cluster used its
-//! own clock, a lease that the source has extended would be gone before the extension arrives. So
-//! while an import is open, no expiry has passed for its operations, the reaper removes no
-//! expired key, and all other writes are refused. Reads hide the keys that are due.
+//! The source decides when a key expires, and the importer always lags behind it. If the cluster
+//! used its own clock, a lease that the source has extended could expire before the extension
+//! arrives. While an import is open, expiry is therefore suspended for imported operations and for
+//! the reaper, and all other writes are refused. Reads still hide expired keys.
 //!
-//! Each change of the [`Import`] names its epoch. Beginning, continuing and ending an import raise
-//! the epoch, which locks out earlier importers and the late copies of their requests.
+//! Every change to the [`Import`] carries its epoch. Starting, resuming or ending an import
+//! increments the epoch, which fences off earlier importers and their delayed requests.
 
 use bytes::Bytes;
 use pontoon_resp::ErrorCode;
@@ -115,9 +115,9 @@ fn check_empty(call: &mut Call) -> Result<(), Failure> {
     Ok(())
 }
 
-/// An operation without words does nothing, but moves the position. If an operation fails, the
-/// error is a code, its number in the request, and its own error. The code is `EXCEEDED` for a
-/// limit of Pontoon, and otherwise `FAILED`.
+/// Applies a batch of operations. An empty operation only advances the position. On failure, the
+/// error consists of a code, the operation's index in the request, and the operation's own error.
+/// The code is `EXCEEDED` for a Pontoon limit and `FAILED` otherwise.
 fn apply(call: &mut Call) -> Result<Reply, Failure> {
     let (old, args) = (open(call)?, call.args());
     let (from, offset, operations) = (number(&args[2])?, number(&args[3])?, parse_operations(&args[5..])?);
@@ -215,7 +215,7 @@ fn end(call: &mut Call, phase: Phase) -> Result<Reply, Failure> {
     Ok(Reply::Ok)
 }
 
-/// Returns the open import, if it has the epoch in the first argument.
+/// Returns the open import, provided that its epoch matches the first argument.
 fn open(call: &mut Call) -> Result<Import, Failure> {
     let epoch = number(&call.args()[1])?;
     let import = load_to_change(call)?.filter(|import| import.phase.is_open() && import.epoch == epoch);

@@ -1,11 +1,11 @@
-//! Commands on JSON documents. `docs/json.md` is their manual.
+//! JSON commands, documented for users in `docs/json.md`.
 //!
-//! A command loads an [`excerpt`]: the text of the document, or of the entries that its path can
-//! reach. [`search`] finds the matches in that text. A write makes a new text with [`rewrite`], and
-//! the excerpt stores the entries that differ. The [`meter`] counts the work of all of them.
+//! A command loads an [`excerpt`], which is the text of the document or of the entries that its
+//! path can reach, and [`search`] finds the matches in it. A write then builds a new text with
+//! [`rewrite`], and only the changed entries are stored. The [`meter`] accounts for all this work.
 //!
-//! A path with `$` has a result for each match. For a legacy path, a read answers about the first
-//! match, and a write about the last one of the right type.
+//! A `$` path returns one result per match. With a legacy path, a read reports on the first match
+//! and a write on the last match of the right type.
 
 mod excerpt;
 mod meter;

@@ -1,4 +1,4 @@
-//! Commands for keys of any type, and for whole databases.
+//! Generic keyspace commands, which work on keys of any type or on whole databases.
 
 use std::collections::BTreeSet;
 

@@ -1,4 +1,4 @@
-//! Lists: elements in order, pushed and popped at both ends.
+//! List commands.
 
 use bytes::Bytes;
 

@@ -1,4 +1,4 @@
-//! Creates commands: from a client's request, or from their arguments.
+//! Builds a [`Command`] from a client request or from explicit arguments.
 
 use std::sync::Arc;
 
@@ -14,11 +14,11 @@ use crate::{
 };
 
 impl Command {
-    /// Parses a request: a name in any case, and its arguments.
+    /// Parses a request: a case-insensitive command name followed by its arguments.
     ///
     /// # Errors
     ///
-    /// The name is no command on data, or [`Command::new`] fails.
+    /// The name is not a state machine command, or [`Command::new`] fails.
     pub fn parse(database: Database, words: &[Bytes]) -> Result<Command, CommandError> {
         let spec = words.first().and_then(|name| registry::find(name)).ok_or(CommandError::NOT_ON_DATA)?;
         Command::new(spec, database, &words[1..])
@@ -44,22 +44,27 @@ impl Command {
 
 /// Constructors. Unless they take a database, the command is for database 0.
 impl Command {
+    /// Creates `GET key`.
     pub fn get(key: impl Into<Bytes>) -> Command {
         Command::known("get", [key.into()])
     }
 
+    /// Creates `SET key value`.
     pub fn set(key: impl Into<Bytes>, value: impl Into<Bytes>) -> Command {
         Command::known("set", [key.into(), value.into()])
     }
 
+    /// Creates `APPEND key value`.
     pub fn append(key: impl Into<Bytes>, value: impl Into<Bytes>) -> Command {
         Command::known("append", [key.into(), value.into()])
     }
 
+    /// Creates `INCRBY key delta`.
     pub fn incrby(key: impl Into<Bytes>, delta: i64) -> Command {
         Command::known("incrby", [key.into(), delta.to_string().into()])
     }
 
+    /// Creates `STRLEN key`.
     pub fn strlen(key: impl Into<Bytes>) -> Command {
         Command::known("strlen", [key.into()])
     }
@@ -93,7 +98,7 @@ impl Command {
         Command::from_parts(spec, Database::default(), Args::Commands(commands))
     }
 
-    /// `REVISION`: reads a number that grows with each change of the key. 0: no such key.
+    /// Creates `REVISION key`, which returns a number that increases whenever the key changes.
     pub fn revision(database: Database, key: Bytes) -> Command {
         Command::known_in(database, "revision", [key])
     }

@@ -1,5 +1,5 @@
-//! Messages to subscribers, and the [counts of subscribers](crate::data::subscriptions). Messages
-//! travel through the log, so all subscribers get them in the same order.
+//! Pub/sub commands, and updates to the [subscriber counts](crate::data::subscriptions). Messages
+//! go through the log, so all subscribers receive them in the same order.
 
 use std::collections::BTreeSet;
 
@@ -60,32 +60,32 @@ const CHECK_CHANNELS: Spec =
     spec(124, "check-channels", -2, SHOWS.and(INTERNAL).and(FAST), ALL, Inspects, |_| Ok(Reply::Integer(0)))
         .summary("Returns 0 if this shard has these shard channels");
 
-/// Time after the end of its lease for which a server keeps its tables, in milliseconds. So after
-/// an outage, the first server's report doesn't make all others report everything again.
+/// How long a server's tables are retained after its lease ends, in milliseconds. Without this, the
+/// first report after an outage would force all other servers to resend their counts.
 const KEPT_MS: u64 = 60_000;
 
 /// Maximum number of servers with tables. That's twice the number of members that a cluster can
 /// have, so only former members have to make room.
 const SERVERS_MAX: usize = 64;
 
-/// Maximum number of byte comparisons between a channel and the patterns of one server, and the
-/// number that each byte of the channel's name adds. Beyond that, the server disconnects
-/// subscribers, so the remaining patterns don't count.
+/// Budget for matching a channel against one server's patterns, in byte comparisons: a base amount,
+/// and an extra amount per byte of the channel name. The server disconnects subscribers beyond this
+/// budget, so their patterns aren't counted.
 const COMPARED_MAX: (u64, u64) = (1 << 20, 16);
 
 /// Maximum number of byte comparisons of a `PUBSUB CHANNELS`.
 const LIST_COMPARED_MAX: u64 = 1 << 24;
 
 impl Command {
-    /// Creates a read that fails as an `SPUBLISH` would, if these shard channels have the wrong
-    /// slots. Panics without a channel.
+    /// Creates a read that checks the slots of shard channels the way `SPUBLISH` does. Panics if
+    /// `names` is empty.
     pub fn check_channels(names: &[Bytes]) -> Command {
         Command::new(&CHECK_CHANNELS, Database::FIRST, names).expect("there's a channel")
     }
 
-    /// Creates a server's report, which sets its numbers of subscribers and renews its lease. The
-    /// first report replaces all earlier ones. The reply is 1, or 0 if the state has no counts of
-    /// this process afterward. Then the next report must be a first one.
+    /// Creates a report that updates a server's subscriber counts and renews its lease. A report
+    /// marked as first replaces all earlier counts. The reply is 1, or 0 if the state now has no
+    /// counts for this process, in which case the next report must be marked as first.
     pub fn report_subscriptions(
         node: NodeId,
         process: u64,

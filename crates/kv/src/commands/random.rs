@@ -1,4 +1,4 @@
-//! Random elements of collections.
+//! Random sampling from collections.
 
 use std::collections::BTreeSet;
 
@@ -69,7 +69,7 @@ pub(super) fn choose(
     chosen.into_iter().try_for_each(|number| visit(call, number))
 }
 
-/// SplitMix64, a generator of pseudorandom numbers.
+/// The SplitMix64 pseudorandom number generator (Steele, Lea and Flood, OOPSLA 2014).
 struct Random(u64);
 
 impl Random {

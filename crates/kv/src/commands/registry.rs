@@ -1,8 +1,8 @@
 //! Command registry: the single description of every command that the state machine executes.
 //!
-//! A command's [`Spec`] stands next to its function, in one of the files of `commands/`. Everything
+//! A command's [`Spec`] sits next to its function, in one of the files of `commands/`. Everything
 //! else derives from it: arity errors, `COMMAND`, ACL categories, the order of a connection's
-//! requests, ReadIndex for reads, and the command's form in the log.
+//! requests, ReadIndex for reads, and the command's log encoding.
 //!
 //! # Adding a command
 //!
@@ -23,31 +23,31 @@
 //! }
 //! ```
 //!
-//! - **Number**: names the command in the log, so it is never changed or reused. Take the lowest
-//!   free number of the file's range: strings 1, bits 32, keys 48, expiry 80, transactions 96,
-//!   scripts 104, pub/sub 120, hashes 128, lists 160, sets 192, sorted sets 224, streams 272, geo
-//!   304, HyperLogLog 320, JSON 336.
-//! - **Arity, [`Class`] and [`Keys`]**: as `COMMAND INFO` of Redis shows them. Arity counts
+//! - **Number**: identifies the command in the log, so it is never changed or reused. Take the
+//!   lowest free number of the file's range: strings 1, bits 32, keys 48, expiry 80, transactions
+//!   96, scripts 104, pub/sub 120, hashes 128, lists 160, sets 192, sorted sets 224, streams 272,
+//!   geo 304, HyperLogLog 320, JSON 336.
+//! - **Arity, [`Class`] and [`Keys`]**: as Redis shows them in `COMMAND INFO`. Arity counts
 //!   the command's name, and a negative arity is a minimum. An arity must never become stricter,
 //!   because replicas would refuse old log entries. `READONLY` commands are executed without a log
 //!   entry. Commands whose replies contain stored values also have the flag `RETURNS_VALUES`.
-//!   A write whose arguments say how many also has `.returns(function)`.
-//! - **[`Effect`]**: the permissions that a user needs to the keys, and the name of the keyspace
+//!   If a write's arguments determine how many, add `.returns(function)`.
+//! - **[`Effect`]**: the permissions that a user needs on the keys, and the name of the keyspace
 //!   event. A write that only adds, removes or replaces says so with `.changes(INSERTS)` or the
 //!   like, for its [`KeySpec`].
 //! - **[`RequestPolicy`]**: a command without keys needs a row in `exec/spec/routing.rs`.
 //! - **Subcommands**: a `container` lists their specs: see [`CommandTree`].
 //! - **Feature level**: a command that is new since the last release has `.since(level)`.
-//!   [`crate::store::feature_level`] says which level.
+//!   [`crate::store::feature_level`] explains which level to use.
 //! - **Function**: parses the arguments and executes the command. `call.args()` returns the
-//!   arguments without the name, after their number was checked. The same function serves reads on
-//!   a view of the state and commands of the log. [`Call`](crate::Call) has the tools: `string` or
-//!   `load` to look up a key, `value` to reply with a string, `open` and then `write`, `patch` or
-//!   `remove` to change a key, `overwrite` to set a key whatever its old value is, `options` to
-//!   parse `NX`, `EX 5` and the like. Commands that differ in a parameter share a function: `|call|
-//!   push(call, End::Left, true)`.
+//!   arguments without the name, after the arity check. The same function serves reads on
+//!   a view of the state and commands in the log. [`Call`](crate::Call) provides the helpers:
+//!   `string` or `load` to look up a key, `value` to reply with a string, `open` and then `write`,
+//!   `patch` or `remove` to change a key, `overwrite` to set a key whatever its old value is,
+//!   `options` to parse `NX`, `EX 5` and the like. Commands that differ in a parameter share a
+//!   function: `|call| push(call, End::Left, true)`.
 //! - **Errors**: return an error with `?` or `Err(CommandError::SYNTAX.into())`, at any point. All
-//!   changes of the command are then undone. For a new text, use
+//!   changes of the command are then undone. For a new message, use
 //!   `CommandError::new("ERR no such key")`.
 //! - **Determinism**: the reply and the changes depend only on the state, the arguments, and the
 //!   entry's clock and index. No local clock, no randomness, no iteration over a `HashMap`.

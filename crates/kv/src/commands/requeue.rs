@@ -1,4 +1,4 @@
-//! Requeuing: the inverse of a blocking pop, for elements whose client has left.
+//! Requeuing: undoes a blocking pop whose client disconnected before receiving the elements.
 
 use bytes::Bytes;
 
@@ -13,7 +13,7 @@ use crate::{
     exec::spec::{BLOCKING, Categories},
 };
 
-/// The place from which a blocking pop takes its elements, apart from the key in its reply.
+/// Where a blocking pop takes its elements from. The key is omitted because the reply contains it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Pop {
     database: Database,
@@ -28,8 +28,8 @@ enum Origin {
 }
 
 impl Command {
-    /// Whether this is a blocking pop whose elements exist only in its reply. Moves and stream
-    /// reads leave theirs in the database.
+    /// Whether this is a blocking pop, whose elements are lost unless the reply is delivered. Moves
+    /// and stream reads leave their elements in the database.
     pub fn is_requeueable(&self) -> bool {
         Pop::of(self).is_some()
     }

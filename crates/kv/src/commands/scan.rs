@@ -1,4 +1,4 @@
-//! Patterns, and the arguments of `HSCAN`, `SSCAN` and `ZSCAN`.
+//! Argument parsing and pattern matching for the `SCAN` family of commands.
 
 use std::mem;
 

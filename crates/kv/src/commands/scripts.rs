@@ -1,7 +1,7 @@
-//! Scripts in Lua.
+//! Lua scripting: `EVAL`, `EVALSHA` and `SCRIPT`.
 //!
-//! The log contains the command, and every replica runs the script with the same result. The state
-//! contains the texts of scripts, so `EVALSHA` works on any server.
+//! The log stores the command itself, and every replica runs the script with the same result.
+//! Script sources are part of the replicated state, so `EVALSHA` works on any server.
 
 mod budget;
 mod cache;
@@ -78,11 +78,11 @@ pub(super) const TEXT_BYTES_MAX: usize = 1 << 20;
 
 thread_local! {
     static INTERPRETER: RefCell<Interpreter> = RefCell::new(Interpreter::new());
-    /// Separate from the interpreter, because asking that would create it.
+    /// Tracked separately, because accessing the interpreter would initialize it.
     static INTERPRETER_BYTES: Cell<usize> = const { Cell::new(0) };
 }
 
-/// The memory that this thread's interpreter keeps between scripts, for operators.
+/// Bytes of memory that this thread's Lua interpreter retains between scripts.
 pub fn interpreter_bytes() -> usize {
     INTERPRETER_BYTES.get()
 }
@@ -202,8 +202,8 @@ struct Data<'c, 'a, 's> {
 }
 
 impl Data<'_, '_, '_> {
-    /// Looks up a command. Finds no commands of later feature levels, even if this program knows
-    /// them, because all replicas must give the script the same error.
+    /// Looks up a command. Commands above the cluster's feature level are hidden even if this
+    /// binary supports them, because every replica must give the script the same error.
     fn find(&self, words: &[&[u8]]) -> Option<&'static Spec> {
         let spec = match (find(words[0])?, words.get(1)) {
             (spec, Some(name)) if !spec.subcommands().is_empty() => spec.subcommand(name)?,

@@ -1,4 +1,4 @@
-//! Sets: members without an order.
+//! Set commands.
 
 use std::collections::BTreeSet;
 
@@ -131,8 +131,7 @@ fn smembers(call: &mut Call) -> Result<Reply, Failure> {
     Ok(Reply::Set(in_numeric_order(members)))
 }
 
-/// Sorts a few members that are all integers. Redis stores such a set in their order, and
-/// applications rely on it.
+/// Sorts a small all-integer set numerically, because applications rely on Redis's intset order.
 fn in_numeric_order(mut members: Vec<Reply>) -> Vec<Reply> {
     const MEMBERS_MAX: usize = 512;
     let number = |member: &Reply| if let Reply::Bytes(text) = member { parse_integer(text) } else { None };

@@ -1,4 +1,4 @@
-//! Sorted sets: members in the order of their scores.
+//! Sorted set commands.
 
 pub(crate) mod ranges;
 pub(crate) mod unions;

@@ -1,4 +1,4 @@
-//! Streams: entries with fields, in the order of their ids, and consumer groups.
+//! Stream commands, including consumer groups.
 
 mod arguments;
 mod claims;
@@ -124,7 +124,7 @@ fn delivered_max(call: &Call) -> u64 {
     (call.steps_max().0 / DELIVERY_STEPS).min(10_000)
 }
 
-/// Returns a condition that holds while a command may remove leftovers, in place of the reaper.
+/// Returns a predicate that is true while the command has budget to remove leftovers itself.
 fn may_reap<'a, 's>(call: &Call<'a, 's>) -> impl Fn(&Call<'a, 's>) -> bool + use<'a, 's> {
     // Most of the steps stay for the later commands of a script or transaction.
     let (start, steps_max) = (call.steps_left(), call.reaping_steps().min(call.spare_steps() / 8));

@@ -1,4 +1,4 @@
-//! Strings: values as plain bytes, and counters.
+//! String and counter commands.
 
 mod conditions;
 mod counters;

@@ -1,4 +1,4 @@
-//! Shared parts of the commands that have subcommands.
+//! Helpers for commands that have subcommands.
 
 use super::registry::{self, *};
 use crate::{Call, CommandError, Failure, Reply};

@@ -33,7 +33,7 @@ pub(crate) const SPECS: &[Spec] = &[
     LAST_SLOT,
 ];
 
-/// With a key, the read can be answered from a single record, without waiting for other reads.
+/// The barrier takes a dummy key so that it uses the single-record path and skips the read queue.
 const BARRIER: Spec = spec(100, "barrier", 2, BARRIER_CLASS, FIRST, Inspects, |call| {
     call.load(&call.args()[0]).map(|_| Reply::Integer(0))
 })
@@ -50,9 +50,9 @@ impl Command {
         Command::new(&LAST_SLOT, Database::FIRST, &[Bytes::new()]).expect("it has its key")
     }
 
-    /// Creates a batch whose replies are that of this command, and the last slot that the shard
-    /// owns at that moment. So the sender knows which keys a `FLUSHALL` or a `SCAN` has reached.
-    /// A `BATCH` stays as it is.
+    /// Wraps this command in a batch that also returns the last slot the shard owns at that moment,
+    /// which tells the sender how far a `FLUSHALL` or `SCAN` reached. A `BATCH` is returned
+    /// unchanged.
     pub fn with_last_slot(self) -> Command {
         if self.spec().has(BATCH) { self } else { Command::batch([self, Command::last_slot()]) }
     }
@@ -62,8 +62,8 @@ impl Command {
         matches!(self.parts(), [_, last] if *last.spec() == LAST_SLOT)
     }
 
-    /// Creates a read of no data, which every shard answers with 0. Like any read, it shows that
-    /// the server has applied all entries that were committed before.
+    /// Creates a read barrier, which every shard answers with 0. Like any read, its completion
+    /// proves that the server has applied all previously committed entries.
     pub fn barrier() -> Command {
         Command::new(&BARRIER, Database::FIRST, &[Bytes::new()]).expect("it has its key")
     }
@@ -98,7 +98,7 @@ fn revision(call: &mut Call) -> Result<Reply, Failure> {
     call.revision(&call.args()[0]).map(Reply::length)
 }
 
-/// `UNCHANGED key revision`. No key has the revision 0, which stands for any missing key.
+/// `UNCHANGED key revision`. Revision 0 matches any missing key.
 fn unchanged(call: &mut Call) -> Result<Reply, Failure> {
     let expected = integer(&call.args()[1])?;
     let holds = match expected {

@@ -1,13 +1,13 @@
-//! Turns: keeps the waiting clients of one server from starving those of another.
+//! Fairness between blocked clients on different servers.
 //!
-//! After a write, the servers race for the data, and the leader usually wins. So a client that has
-//! lost several races *claims* its queue, in the log. An attempt leaves one element for each
-//! earlier claim. A claim ends when its client gets data, or at the client's timeout. If elements
-//! are left and no claiming client takes one within [`GRACE_MS`], all those claims end together.
-//! So any number of clients that are gone delay an element only once.
+//! After a write, the servers race for the data and the leader usually wins. A client that has lost
+//! several races therefore *claims* its queue in the log, and every attempt leaves one element for
+//! each earlier claim. A claim ends when its client receives data or times out. If reserved
+//! elements aren't taken within [`GRACE_MS`], all those claims end together, so departed clients
+//! delay an element only once, however many there are.
 //!
-//! Listing all waiting clients in the state would give a strict order. But then each call would
-//! cost a log entry, also that of an idle job runner.
+//! Storing every blocked client in the state would give strict FIFO order, but each call would then
+//! cost a log entry, even for an idle worker.
 
 use std::sync::Arc;
 
@@ -37,8 +37,8 @@ pub(super) const TURN: Spec = spec(190, "turn", 1, OWN.and(BATCH), NO_KEYS, Writ
 /// Maximum number of claims in a record. Only the first client of each server claims a queue.
 const CLAIMS_MAX: usize = 64;
 
-/// The claims of all queues whose names begin with the same two bytes, oldest first. So the claims
-/// that nobody removes take a bounded number of records.
+/// The claims on all queues whose names share a two-byte prefix, oldest first. Bucketing bounds the
+/// number of records that abandoned claims can occupy.
 #[derive(Debug, Default)]
 struct Claims(Vec<OpenClaim>);
 
@@ -47,22 +47,23 @@ struct OpenClaim {
     queue: Bytes,
     waiter: Waiter,
     end: ClusterTime,
-    /// An earlier end, while an element is left for this claim or for one before it.
+    /// End of the grace period, which runs while an element is reserved for this or an earlier
+    /// claim.
     grace_end: ClusterTime,
 }
 
 impl Command {
-    /// Creates the claim of a waiting client for a [queue](Source::queue), for up to `ms`
-    /// milliseconds. A client that has a claim keeps its place.
+    /// Creates a blocked client's claim on a [queue](Source::queue), valid for up to `ms`
+    /// milliseconds. A client that already has a claim keeps its place.
     pub fn claim(queue: Bytes, waiter: Waiter, ms: u64) -> Command {
         Command::from_parts(&CLAIM, Database::FIRST, Args::Claim(Arc::new(Claim { queue, waiter, ms })))
     }
 }
 
 impl Source {
-    /// Returns the attempt of a waiting client. It leaves elements for earlier claims, and for
-    /// `ahead` more clients. Its reply may be a [`Miss`]. Any other reply ends the client's claims
-    /// of `claimed`.
+    /// Returns a blocked client's attempt, which leaves elements for earlier claims and for `ahead`
+    /// other clients. Unless the reply is a [`Miss`], the client's claims on the `claimed` queues
+    /// are released.
     pub fn attempt_in_turn(&self, waiter: Waiter, ahead: usize, claimed: Vec<Bytes>) -> Command {
         let (Some(queue), Some(available)) = (&self.queue, &self.available) else {
             return self.attempt.clone();

@@ -1,7 +1,7 @@
-//! Records of the commands that remove or move all data at once, for the `audit` log.
+//! Audit log records for commands that delete or move data in bulk.
 //!
-//! The state doesn't depend on these records. They come from the execution, not from the request,
-//! so they include the commands of scripts, and no command that was undone or was only a copy.
+//! Audit records are not part of the replicated state. They are produced during execution, so they
+//! include commands called by scripts and exclude undone commands and duplicate requests.
 
 use bytes::Bytes;
 
@@ -10,13 +10,15 @@ use crate::{Database, Index};
 /// A command such as `FLUSHALL` that has taken effect.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Audit {
+    /// The log entry that executed the command.
     pub entry: Index,
-    /// The time of the log entry. A server that restarts may apply the entry again much later.
+    /// The entry's Unix time in milliseconds. A restarted server may replay the entry much later.
     pub unix_ms: u64,
-    /// The name of the user who has sent the request.
+    /// The name of the user who sent the request.
     pub user: Bytes,
+    /// The command's lowercase name.
     pub command: &'static str,
-    /// The databases that the command has chosen. Empty if it has no choice.
+    /// The databases that the command targeted. Empty if it doesn't select any, as with `FLUSHALL`.
     pub databases: Vec<Database>,
 }
 
@@ -33,7 +35,7 @@ impl Audits {
         self.request_start = self.list.len();
     }
 
-    /// Adds an audit, unless the running request has an equal one. So a script's loop makes few.
+    /// Adds a record unless the current request has an identical one, so loops can't flood the log.
     pub(crate) fn add(&mut self, audit: Audit) {
         if !self.list[self.request_start.min(self.list.len())..].contains(&audit) {
             self.list.push(audit);

@@ -1,9 +1,9 @@
-//! Converts between the cluster clock and Unix time.
+//! Conversion between cluster time and Unix time.
 //!
-//! All stored times are in cluster time, which never goes back. Commands that take or return a Unix
-//! time, such as `EXPIREAT` and `TIME`, convert it with an offset that is part of the state. A
-//! correction of the time changes only that offset. So each key keeps its remaining time to live,
-//! no expired key comes back, and sessions and expiry records need no change.
+//! All stored times are in cluster time, which is monotonic. Commands that take or return a Unix
+//! time, such as `EXPIREAT` and `TIME`, convert it using a replicated offset. A clock correction
+//! changes only that offset, so keys keep their remaining TTL, expired keys never reappear, and
+//! sessions and expiry records are unaffected.
 
 use super::overlay::Overlay;
 use crate::{
@@ -20,18 +20,18 @@ const TIME_MS_MAX: u64 = i64::MAX.cast_unsigned();
 pub struct ClockState {
     /// Cluster time minus Unix time, in milliseconds. 0 until the first correction.
     pub offset_ms: i64,
+    /// How leaders currently advance the clock.
     pub mode: ClockMode,
 }
 
 /// Tells leaders how to advance the cluster clock.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum ClockMode {
-    /// The clock follows the clocks of a majority. A new leader adds the time of an outage.
+    /// The clock tracks the system clocks of a quorum. A new leader catches up after an outage.
     #[default]
     Synced,
-    /// The servers' clocks disagree, so the cluster clock may be behind. It counts only time that a
-    /// leader has measured, because catching up would shorten the expiries that were set
-    /// meanwhile.
+    /// The servers' clocks disagree, so the cluster clock may be behind. It advances only by time
+    /// that a leader has measured, because catching up would shorten TTLs set in the meantime.
     Holdover,
     /// An operator has allowed the leader to set the Unix time back.
     Reset,
@@ -48,7 +48,7 @@ impl ClockState {
         ClusterTime(unix_ms.saturating_add_signed(self.offset_ms).min(TIME_MS_MAX))
     }
 
-    /// Reads the clock's record of a state.
+    /// Loads the clock state, or the default if none has been stored.
     ///
     /// # Errors
     ///

@@ -62,8 +62,8 @@ use crate::{
     store::layout::corrupt,
 };
 
-/// Lengths of members and values, in bytes, at which the way of storing them changes. Random tests
-/// draw lengths around these.
+/// Member and value lengths, in bytes, at which the storage representation changes. Randomized
+/// tests pick lengths near these boundaries.
 pub const SIZE_THRESHOLDS: [usize; 9] = [
     page::COMPACT_BYTES_MAX,
     member::LONG_BYTES - member::DIGEST_BYTES,
@@ -84,7 +84,7 @@ pub(crate) enum Kind {
     Set,
     SortedSet,
     Stream,
-    /// The number 8 is that of sparse strings.
+    /// Tag 8 is taken by sparse strings.
     Json = 9,
 }
 
@@ -112,9 +112,9 @@ pub(crate) struct Collection {
     pub(crate) pages: Pages,
     /// Root page of the tree.
     pub(crate) root: Bytes,
-    /// Sorted set: root page of the second tree, if there is one. Stream: history, and root page of
-    /// the second tree. Hash: [`FieldExpiries`] and root page of the second tree, if a field has a
-    /// expiry. Document: its text or its form. Other types: empty.
+    /// Type-specific data. For a sorted set, the root of its second tree, if any. For a stream, its
+    /// history and second root. For a hash with expiring fields, [`FieldExpiries`] and the second
+    /// root. For a document, its text or form. Otherwise empty.
     pub(crate) rest: Bytes,
 }
 
@@ -130,7 +130,7 @@ impl Collection {
         self.root == page::EMPTY_LEAF
     }
 
-    /// Whether a key can have this value. Only streams and documents may lack entries.
+    /// Whether the key survives with this value. Only streams and documents may be empty.
     pub(crate) fn may_stay(&self) -> bool {
         matches!(self.kind, Kind::Stream | Kind::Json) || !self.is_empty()
     }

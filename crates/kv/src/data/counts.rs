@@ -1,4 +1,4 @@
-//! Numbers of keys in each database. As in Redis, an expired key counts until it's removed.
+//! Per-database key counts. As in Redis, an expired key is counted until it is removed.
 
 use bytes::BufMut;
 
@@ -31,8 +31,8 @@ impl Counts {
         Counts::decode(record).map_err(|error| corrupt("the count of keys", error))
     }
 
-    /// Counts a key: once more if `sign` is 1, and once less if it's -1. Counts saturate, because a
-    /// corrupt head record can have lost its expiries.
+    /// Adds a key to the counts if `sign` is 1, or subtracts it if `sign` is -1. The counts
+    /// saturate, because a corrupt head record may have lost its expiry times.
     pub(crate) fn add(&mut self, sign: i64, expiry: Option<ClusterTime>, value: &Value) {
         if value.field_expiries().is_some() {
             self.expiring_hashes = self.expiring_hashes.saturating_add_signed(sign);

@@ -1,7 +1,7 @@
-//! Databases, and the removal of their keys after `FLUSHDB`.
+//! Databases, and lazy key removal after `FLUSHDB`.
 //!
-//! `FLUSHDB` writes only one record, with the revision of the command. Keys with an earlier
-//! revision don't exist any more. The reaper removes their records later, in scan order.
+//! `FLUSHDB` writes a single record containing its revision, and keys with an earlier revision are
+//! treated as deleted. The reaper removes their records later, in scan order.
 
 use std::ops::{Index as At, IndexMut as AtMut, Range};
 
@@ -24,7 +24,7 @@ use crate::{
     },
 };
 
-/// Says which head records are those of keys, and which are left for the reaper.
+/// The state that determines which head records are live and which are waiting for the reaper.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Databases {
     emptied: [Emptied; Database::COUNT as usize],

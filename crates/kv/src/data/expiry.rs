@@ -1,14 +1,15 @@
-//! Removal of expired keys, and of the expired fields of hashes.
+//! Active expiry of keys and hash fields.
 //!
-//! Every command checks the expiry in a key's head record, so an expired key is gone at once. The
-//! reaper frees its memory, and sends its `expired` event. It finds the key by its *expiry record*.
+//! Every command checks the expiry time in a key's head record, so an expired key disappears
+//! immediately. The reaper later finds it through its *expiry record*, reclaims its space and sends
+//! the `expired` event.
 //!
-//! A key with an expiry has exactly one expiry record, for a *wake time* that the head record
-//! names. That's the expiry, or an earlier expiry of the key. So extending the life of a key
-//! writes no expiry record. If the reaper comes too early, it moves the record to the expiry.
+//! An expiring key has exactly one expiry record, filed under the *wake time* in its head record.
+//! The wake time is the key's current expiry time or an earlier one, so extending a TTL doesn't
+//! touch the expiry record. If the reaper wakes too early, it reschedules the record.
 //!
-//! The first expiry of a hash's fields, and the leftovers of a stream, wake the reaper in the
-//! same way: see [`parts`].
+//! A hash's earliest field expiry and a stream's leftovers wake the reaper in the same way. See
+//! [`parts`].
 
 mod parts;
 
@@ -29,22 +30,21 @@ use crate::{
 /// be read, often from the disk, while writes wait.
 const RECORDS_PER_KEY: u64 = 10;
 
-/// Steps that the reaper may spend on the [parts] of collections in place of one key. They are
-/// enough for about two fields of a hash with a million.
+/// Steps that the reaper may spend on collection [parts] instead of removing one key. This covers
+/// about two fields of a million-field hash.
 pub(crate) const PART_STEPS_PER_KEY: u64 = 16;
 
-/// Time for which the reaper plans ahead, in ms. Removed keys leave tombstones among the expiry
-/// records of the future. A search for the next record has to step over them, so it never looks
-/// further than this, and never twice at the same time.
+/// The reaper's lookahead in milliseconds. Deleted keys leave tombstones among future expiry
+/// records, which a search has to skip, so it looks no further than this and never rescans a range.
 const AHEAD_MS: u64 = 10_000;
 
 /// Maximum [`share`] of an empty entry, unless the limits are above their defaults. Without it, a
 /// slow disk would make an entry late, give the next one more keys, and leave no time for clients.
 const ENTRY_KEYS_MAX: u64 = 256;
 
-/// Number of keys that an entry may look at, `elapsed_ms` after the previous entry. An empty entry
-/// gets more, because only requests that arrive meanwhile wait for it. An entry with writes
-/// gets no minimum of time, or else frequent writes would speed the reaper up until they starve.
+/// The number of keys that an entry may examine, `elapsed_ms` after the previous entry. An empty
+/// entry gets more, because it delays only requests that arrive while it runs. An entry with writes
+/// gets no minimum share, or frequent writes would speed up the reaper until it starved them.
 pub(crate) fn share(elapsed_ms: u64, is_empty: bool, limits: &Limits) -> u64 {
     let raised = u64::from(limits.chunks_freed_max.div_ceil(Limits::DEFAULT.chunks_freed_max));
     let records = reaper::share(elapsed_ms, limits).min(raised * ENTRY_KEYS_MAX);
@@ -52,10 +52,10 @@ pub(crate) fn share(elapsed_ms: u64, is_empty: bool, limits: &Limits) -> u64 {
     if is_empty { records } else { records.min(earned) / RECORDS_PER_KEY }
 }
 
-/// Progress of the reaper through the expiry records.
+/// The reaper's position in the expiry records.
 ///
-/// The fields only say where no record can be. They differ between replicas, but all replicas find
-/// the same records.
+/// The fields are only hints that rule out empty ranges. They may differ between replicas, but all
+/// replicas find the same records.
 #[derive(Debug)]
 pub(crate) struct ExpiryIndex {
     /// Lower bound of the store keys of all expiry records.
@@ -80,12 +80,12 @@ impl ExpiryIndex {
         self.soon_ms.first().map_or(self.later_ms, |first| self.later_ms.min(*first))
     }
 
-    /// Removes expired keys, and returns their number. Looks at up to `keys_max` keys, and at one
-    /// more for each expiry that the entry has set, so that the reaper keeps up. Stops after
+    /// Removes expired keys and returns how many. Examines up to `keys_max` keys, plus one per
+    /// expiry set by this entry so that the reaper keeps up. Stops after
     /// [`reaper::ENTRY_STEPS_MAX`].
     ///
-    /// If more are due, up to half of these are keys that have expired in the `elapsed_ms` since
-    /// the previous entry. So a timer doesn't wait for a mass of earlier keys.
+    /// When the reaper is behind, up to half of this budget goes to keys that expired in the last
+    /// `elapsed_ms`, so that a key used as a timer isn't stuck behind a mass expiry.
     pub(crate) fn reap(
         &mut self,
         state: &mut Overlay<'_>,
@@ -171,8 +171,8 @@ fn prefetch<'k>(state: &Overlay<'_>, expiry_keys: impl Iterator<Item = &'k Bytes
     state.prefetch(owned.flat_map(|key| [Bytes::copy_from_slice(&Removal::key(&key)), key]).collect());
 }
 
-/// Removes an expiry record that is due, and its key if that has expired. Returns whether it has.
-/// The removal of parts uses up `part_steps`.
+/// Processes a due expiry record, and returns whether its key expired and was removed. Removing
+/// parts of a collection consumes `part_steps`.
 fn wake(state: &mut Overlay<'_>, expiry_key: &Bytes, part_steps: &mut u64) -> Result<bool, StoreError> {
     let (_, head_key) =
         parse_expiry_key(expiry_key).ok_or_else(|| corrupt("an expiry record", "its key is too short"))?;
@@ -202,8 +202,8 @@ fn wake(state: &mut Overlay<'_>, expiry_key: &Bytes, part_steps: &mut u64) -> Re
 }
 
 impl Overlay<'_> {
-    /// Sends the events of a key whose [end](Head::end) has passed. Returns whether the key itself
-    /// has expired, and not its last field.
+    /// Sends the notifications for a key whose [end](Head::end) has passed. Returns true if the key
+    /// itself expired, and false if its last field did.
     pub(crate) fn notify_expired(&mut self, database: Database, key: &[u8], head: &Head) -> bool {
         let has_expired = head.end() == head.expiry;
         let events: &[&'static str] = if has_expired { &["expired"] } else { &["hexpired", "del"] };

@@ -5,20 +5,19 @@ use crate::{CommandError, StoreError};
 /// Reason why a command's function ended early.
 #[derive(Debug, thiserror::Error)]
 pub enum Failure {
-    /// Error that all replicas reach alike. The command's changes are undone, and the error is the
-    /// reply.
+    /// A deterministic error. The command's changes are undone, and the error becomes the reply.
     #[error(transparent)]
     Command(#[from] CommandError),
     /// The state can't be read. Corruption inside a value becomes the command's reply, and its
     /// changes are undone. Any other error ends the read, or stops the replica.
     #[error(transparent)]
     Store(#[from] StoreError),
-    /// A read has found a key or field that has expired by this server's clock, but not yet by the
-    /// clock of the log. So the read is repeated in the log.
+    /// A read found a key or field that has expired by this server's clock but not yet by the log's
+    /// clock. The read must be retried through the log.
     #[error("a log entry must decide whether a key has expired")]
     Undecided,
-    /// A key is in another shard, or in a second slot. The whole request is undone, also if the
-    /// command is only a part of it.
+    /// A key belongs to another shard or to a second slot. The whole request is undone, including
+    /// any enclosing script or transaction.
     #[error("the request spans several slots or uses another shard's slot")]
     WrongSlot,
 }

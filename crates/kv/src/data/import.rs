@@ -1,4 +1,4 @@
-//! The record of the last import. [`crate::commands::import`] says what it's for.
+//! The persistent state of the most recent import. See [`crate::commands::import`].
 
 use bytes::Bytes;
 
@@ -16,13 +16,13 @@ pub(crate) struct Import {
     /// Identifies the data. Only an importer with the same id can continue. Empty: the importer has
     /// no data yet, and only reserves the cluster.
     pub(crate) id: Bytes,
-    /// Names the source, for people.
+    /// A human-readable name for the source.
     pub(crate) source: Bytes,
     /// Number of operations that have been executed.
     pub(crate) operations: u64,
     /// Replication offset of the source after these operations. 0: there is none yet.
     pub(crate) offset: u64,
-    /// The place in the source after these operations, in a form that only importers know.
+    /// The source position after these operations, opaque to everything but the importer.
     pub(crate) position: Bytes,
 }
 

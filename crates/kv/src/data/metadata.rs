@@ -1,5 +1,5 @@
-//! Limits on the size of the users and functions that shards share. A copy of them all must fit
-//! into one message, and into one log entry.
+//! Size limits on the users and functions that shards share. A full copy of the cluster metadata
+//! must fit in one message and one log entry.
 
 use crate::{
     CommandError, Reader, StoreError,

@@ -1,13 +1,13 @@
-//! Lazy free: removes the chunks of removed values, a bounded number in each log entry.
+//! Lazy freeing of deleted values, a bounded number of chunks per log entry.
 //!
-//! `DEL`, a `SET` over a large value, and the acknowledgement of a large reply leave the chunks to
-//! the reaper. So their cost doesn't grow with the size of the value. At the end of each entry, the
-//! reaper frees as many chunks as the entry has created, and more in proportion to the cluster time
-//! since the last entry ([`Limits::chunks_freed_max`]). So the number of orphaned chunks can't grow
-//! for long, and freeing them takes a small part of the time.
+//! `DEL`, overwriting a large value and acknowledging a large reply all leave the chunks to the
+//! reaper, so their cost is independent of the value's size. At the end of each entry, the reaper
+//! frees as many chunks as the entry created, plus a share proportional to the elapsed cluster time
+//! ([`Limits::chunks_freed_max`]). Garbage therefore can't accumulate for long, and collecting it
+//! takes only a small fraction of the time.
 //!
-//! If an entry can't free all chunks of a value, an *orphan record* names the rest. Later entries
-//! free the chunks of the oldest orphan records first.
+//! If an entry can't free a whole value, an *orphan record* tracks the remaining chunks. Later
+//! entries process orphan records oldest first.
 
 use bytes::BufMut;
 
@@ -22,14 +22,12 @@ use crate::{
     },
 };
 
-/// If this many milliseconds of cluster time have passed since the previous log entry, an entry may
-/// free [`Limits::chunks_freed_max`] chunks. A longer time doesn't raise the number, because an
-/// entry must be quick.
+/// The interval, in milliseconds, that earns an entry the full [`Limits::chunks_freed_max`]. Longer
+/// gaps earn no more, because entries must stay fast.
 pub(crate) const SPAN_MS: u64 = 100;
 
-/// If less cluster time than this has passed since the previous entry, the reaper counts this much.
-/// So every entry may free at least a few chunks. A short value is then usually gone at once, and
-/// needs no [`Orphan`] record for the rest.
+/// The minimum elapsed time credited to an entry. Every entry can thus free a few chunks, so short
+/// values rarely need an [`Orphan`] record.
 const ENTRY_MS_MIN: u64 = 2;
 
 /// Maximum work that the reaper does to keep up with one entry, for chunks and for expired keys.

@@ -1,10 +1,10 @@
-//! A key's head record, and the chunks of its value. `docs/formats.md` describes their bytes in the
-//! section "Keys of the state store".
+//! Head records and value chunks. The format is described under "Keys of the state store" in
+//! `docs/formats.md`.
 //!
-//! Reading or writing a part of a value needs only the head record and the chunks that the part
-//! overlaps. An append changes only the last chunk.
+//! A partial read or write needs only the head record and the chunks that it overlaps, and an
+//! append changes only the last chunk.
 //!
-//! A chunk that is missing or has the wrong size is corruption: a [`StoreError`], never a value.
+//! A missing or wrongly sized chunk is reported as a [`StoreError`], never returned as data.
 
 use std::ops::Range;
 
@@ -29,7 +29,7 @@ const FORM_EXPIRY: u8 = 0x20;
 const FORM_WAKE: u8 = 0x40;
 const FORM_LONG_KEY: u8 = 0x80;
 
-/// Number of a command that changes keys. It's unique, and later commands have higher numbers.
+/// A unique, increasing number for each command that changes keys.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default)]
 pub(crate) struct Revision(pub(crate) u64);
 
@@ -37,8 +37,8 @@ impl Revision {
     /// Number of bits for a command's number within its log entry. The entry is full before its
     /// commands have written 2^21 records.
     pub(crate) const COMMAND_BITS: u32 = 21;
-    /// Stands for the revision of a head record that is too corrupt to tell. It's later than any
-    /// `FLUSHDB`, so that the key doesn't vanish unnoticed.
+    /// Placeholder for an unreadable revision in a corrupt head record. It is later than any
+    /// `FLUSHDB`, so the key doesn't silently vanish.
     pub(crate) const UNKNOWN: Revision = Revision(u64::MAX);
 
     /// Revision of a command. `command` is its number among the entry's commands that change keys.
@@ -110,7 +110,7 @@ pub(crate) struct Chunked {
 }
 
 impl Head {
-    /// Reason of the corruption if [`Head::is_corrupt`] is set.
+    /// The corruption reason reported when [`Head::is_corrupt`] is set.
     pub(crate) const CORRUPT: &str = "its head record is malformed";
 
     pub(crate) fn load(
@@ -150,7 +150,7 @@ impl Head {
         Head { revision, expiry, wake, value, is_corrupt: true }
     }
 
-    /// Cluster time at which the key is gone: its own expiry, or that of its last field.
+    /// The cluster time at which the key disappears, because either it or its last field expires.
     pub(crate) fn end(&self) -> Option<ClusterTime> {
         let of_fields = self.value.field_expiries().and_then(|expiries| expiries.end);
         self.expiry.into_iter().chain(of_fields).min()

@@ -1,9 +1,9 @@
-//! Revisions of removed keys, so that `WATCH` notices a key that came and went.
+//! Revisions of deleted keys, which let `WATCH` detect a key that was created and deleted again.
 //!
-//! A record for each removed key would stay forever. So the keys of a database fall into 16,384
-//! groups by their hash, and each group has the highest revision that a removed key of it had. A
-//! transaction that watches a missing key then also fails if another key of its group is removed.
-//! That's rare, and applications repeat failed transactions.
+//! Per-key tombstones would accumulate forever, so each database hashes its keys into 16,384 groups
+//! and stores the highest deleted revision per group. A transaction that watches a missing key can
+//! therefore abort spuriously when another key in the group is deleted. This is rare, and
+//! applications retry aborted transactions anyway.
 
 use super::record::Revision;
 use crate::{

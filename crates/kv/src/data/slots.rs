@@ -1,14 +1,14 @@
-//! The slots that a shard owns, and the removal of the keys in those that it has lost.
+//! Slot ownership, and cleanup of the keys in slots that a shard has lost.
 //!
-//! A cluster that has never split owns all slots. After a split, both shards still have the
-//! records of all keys. No command sees an **unowned key**, and none changes it. A pinned database
-//! is unowned as a whole, or not at all. The reaper passes over each lost range twice:
+//! A cluster that has never split owns all slots. Right after a split, both shards still store
+//! every key, but commands can neither see nor change an **unowned key**. A pinned database is
+//! owned entirely or not at all. The reaper makes two passes over each lost range:
 //!
-//! 1. It subtracts the keys from the [`Counts`]. That only reads, so `DBSIZE` is soon exact again.
-//! 2. It removes their records. Subscribers, caches and `WATCH` notice nothing of that.
+//! 1. It subtracts the keys from the [`Counts`]. This only reads, so `DBSIZE` is soon exact again.
+//! 2. It deletes their records, without notifying subscribers, caches or `WATCH`.
 //!
-//! Counts for each slot would be exact at once, but would cost all clusters a record for each new
-//! key.
+//! Per-slot counts would be exact immediately, but would cost every cluster an extra record write
+//! per new key.
 
 use std::ops::Range;
 
@@ -31,10 +31,10 @@ use crate::{
 
 /// Number of keys that the reaper can count in the time of removing one.
 const COUNTED_PER_REMOVED: u64 = 4;
-/// An empty entry does this many times the work of another one, because no client waits for it.
+/// Work multiplier for empty entries, which no client is waiting for.
 const IDLE_FACTOR: u64 = 4;
 
-/// Says which keys belong to some slots.
+/// A slot range plus the database pins, which together determine a set of keys.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub(crate) struct Placement {
     pub(crate) slots: SlotRange,
@@ -46,7 +46,7 @@ pub(crate) struct Placement {
 pub(crate) struct LostSlots {
     slots: SlotRange,
     pass: Pass,
-    /// The place at which the pass goes on.
+    /// Where the pass resumes.
     next: (Database, ScanPosition),
 }
 
@@ -170,8 +170,8 @@ impl LostSlots {
         system_key(LOST_SLOTS, &self.slots.first.number().to_be_bytes())
     }
 
-    /// Goes on in one database, until the work that is `left` is used up. Counting a key is 1, and
-    /// more for a long record. Returns whether all keys are removed.
+    /// Continues the pass in one database until the budget `left` runs out. Counting a key costs 1,
+    /// or more for a long record. Returns whether all keys have been removed.
     fn advance(&mut self, state: &mut Overlay<'_>, left: &mut u64) -> Result<bool, StoreError> {
         let (database, from) = self.next;
         let Range { start, end } = Placement { slots: self.slots, ..state.databases.own }.positions(database);

@@ -1,9 +1,9 @@
-//! The number of subscribers of each channel and pattern, as the servers have reported them.
+//! Per-channel and per-pattern subscriber counts, as reported by the servers.
 //!
-//! The counts are in the state, so that `PUBLISH` has the same reply on all replicas. Each server
-//! has a table of counts for each [`Topic`]. The tables are collections, so the reaper frees even a
-//! large one in small steps. A server's counts are valid until its lease ends, which each of its
-//! reports renews. So nobody has to notice that a server has died or was removed.
+//! The counts are replicated so that `PUBLISH` returns the same reply on every replica. Each server
+//! has one table per [`Topic`], stored as a collection so that the reaper can free it
+//! incrementally. Counts are held under a lease that every report renews, which makes it
+//! unnecessary to detect dead or removed servers.
 
 use bytes::Bytes;
 
@@ -18,18 +18,18 @@ use crate::{
     store::layout::{SUBSCRIBING_SERVERS, SUBSCRIPTIONS, SYSTEM, corrupt, system_key},
 };
 
-/// Time after a server's last report until its subscribers no longer count, in milliseconds. A
-/// server that can't report for this long has usually sent its clients away.
+/// How long a server's subscribers are counted after its last report, in milliseconds. A server
+/// that can't report for this long has usually disconnected its clients.
 pub const SUBSCRIPTION_LEASE_MS: u64 = 6_000;
 
 /// Kind of a subscription.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Topic {
-    /// `SUBSCRIBE`
+    /// A channel subscription (`SUBSCRIBE`).
     Channel,
-    /// `PSUBSCRIBE`: all channels whose names match.
+    /// A pattern subscription (`PSUBSCRIBE`).
     Pattern,
-    /// `SSUBSCRIBE`
+    /// A shard channel subscription (`SSUBSCRIBE`).
     ShardChannel,
 }
 
@@ -51,7 +51,7 @@ impl From<Audience> for Topic {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct SubscribingServer {
     pub(crate) node: NodeId,
-    /// Tells the server's process from earlier ones, whose reports may arrive late.
+    /// Distinguishes the server's current process from earlier ones, whose reports may arrive late.
     pub(crate) process: u64,
     pub(crate) lease_end: ClusterTime,
 }

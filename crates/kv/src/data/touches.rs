@@ -1,19 +1,19 @@
-//! The keys that a batch of log entries reads and changes, for clients that cache keys.
+//! The keys that a batch of log entries reads and writes, for client-side caching.
 //!
-//! The state doesn't depend on this list, so a server makes it only while it has such clients.
-//! Unlike keyspace notifications, it comes from the changes of head records. So no command can
-//! forget it, and no setting turns it off.
+//! The list is not replicated, so a server builds it only while it has tracking clients. Unlike
+//! keyspace notifications, it is derived from head record changes, so a command can't omit it and
+//! no setting disables it.
 
 use bytes::Bytes;
 
 /// Maximum memory of a batch's touches, in bytes. Above that, they become one [`Touch::All`].
 const BYTES_MAX: usize = 32 << 20;
 
-/// An event that concerns the caches of clients. Keys have no database, as in Redis.
+/// An event relevant to client-side caching. As in Redis, keys are tracked across all databases.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Touch {
-    /// A request with this [fingerprint](crate::Command::fingerprint) is executed. The following
-    /// reads and writes are its own.
+    /// The start of the request with this [fingerprint](crate::Command::fingerprint). The reads and
+    /// writes that follow belong to it.
     Request(u64),
     /// A script has called a read-only command with this key.
     Read(Bytes),

@@ -1,9 +1,9 @@
-//! The time and memory that a batch of log entries has used, and the prices of its records.
+//! Time and memory accounting for a batch of log entries.
 //!
-//! Both figures decide whether a write is refused, so every replica must charge a request the same
-//! amounts. Prices are therefore constants: they don't depend on a clock, an allocator or a cache,
-//! nor on which other requests share the batch. `bench/run steps` compares them with measured CPU
-//! time, and `testing/system/memory.py` with measured memory.
+//! Both figures can cause a write to be refused, so every replica must charge a request exactly the
+//! same amounts. Costs are therefore constants, independent of clocks, allocators, caches and the
+//! other requests in the batch. `bench/run steps` compares them with measured CPU time, and
+//! `testing/system/memory.py` with measured memory.
 
 /// A step stands for about a microsecond. Smaller amounts of work are priced in elements: the work
 /// of looking at one element of a collection that is in memory.

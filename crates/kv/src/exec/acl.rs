@@ -1,9 +1,9 @@
-//! Users and their permissions, as in Redis's ACL.
+//! Users and permissions, compatible with Redis ACLs.
 //!
-//! The users are part of the replicated state, so every server knows them. A server checks a
-//! request when it arrives ([`User::permit`]). A script chooses its commands only when it runs. So
-//! the log entry names the user, and each replica checks the script's commands. Each replica also
-//! checks who changes the users, because the server may not know yet that a right was lost.
+//! Users are part of the replicated state, and a server checks each request on arrival
+//! ([`User::permit`]). A script's commands are known only at run time, so its log entry carries the
+//! user and every replica checks them. Replicas also recheck the author of an ACL change, because
+//! the proposing server may not yet have seen a revocation.
 
 mod rules;
 mod users;
@@ -49,10 +49,12 @@ pub struct User {
     commands: Vec<CommandRule>,
 }
 
-/// Identifies a user in the log. `created` is [`User::created`].
+/// Identifies a user in the log, distinguishing it from deleted users with the same name.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct UserId {
+    /// The username.
     pub name: Bytes,
+    /// The log entry that created the user. See [`User::created`].
     pub created: Index,
 }
 
@@ -66,24 +68,33 @@ struct KeyPattern {
     access: Access,
 }
 
-/// Right that a user lacks for a request. The error's text is the reply to the request.
+/// The reason why a user may not run a request. The error message is sent as the reply.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum Denied {
+    /// The user may not run the command.
     #[error("NOPERM User {} has no permissions to run the '{command}' command", String::from_utf8_lossy(.user))]
-    Command { user: Bytes, command: &'static str },
+    Command {
+        /// The username.
+        user: Bytes,
+        /// The spec name, such as `get`.
+        command: &'static str,
+    },
+    /// The user may not access this key.
     #[error("NOPERM No permissions to access a key")]
     Key(Bytes),
+    /// The user may not access this channel or channel pattern.
     #[error("NOPERM No permissions to access a channel")]
     Channel(Bytes),
     /// A `BY` or `GET` pattern of `SORT`, which may read keys that the arguments don't name.
     #[error("ERR {0} option of SORT denied due to insufficient ACL permissions.")]
     SortOption(&'static str),
+    /// Matching the request against the user's patterns exceeded the work limit.
     #[error("NOPERM not executed: the permission check takes too long; use fewer or shorter keys")]
     TooLong,
 }
 
 impl Denied {
-    /// Error text for a script that calls a command without this right.
+    /// The error message to use when the denied command was called from a script.
     pub(crate) fn text_for_script(&self) -> String {
         let text = self.to_string();
         text.strip_prefix("NOPERM ")
@@ -112,24 +123,28 @@ impl User {
         }
     }
 
+    /// The username.
     pub fn name(&self) -> &Bytes {
         &self.name
     }
 
-    /// The log entry that created the user. It distinguishes the user from a deleted user of the
-    /// same name. 0: the user has existed since the cluster began.
+    /// The log entry that created the user, which distinguishes it from a deleted user of the same
+    /// name. 0 if the user has existed since the cluster was bootstrapped.
     pub fn created(&self) -> Index {
         self.created
     }
 
+    /// The identity under which log entries refer to this user.
     pub fn id(&self) -> UserId {
         UserId { name: Bytes::copy_from_slice(&self.name), created: self.created }
     }
 
+    /// Whether the user is enabled (the `on` rule), so that clients can authenticate as it.
     pub fn is_on(&self) -> bool {
         self.is_on
     }
 
+    /// Whether any password is accepted (the `nopass` rule).
     pub fn needs_no_password(&self) -> bool {
         self.needs_no_password
     }
@@ -145,9 +160,8 @@ impl User {
         self.is_on && (self.needs_no_password || self.passwords.contains(password))
     }
 
-    /// Checks the user's permissions to a command. If the command runs a script, the returned
-    /// command restricts the script to those permissions. It also names the user for an
-    /// [`Audit`](crate::Audit).
+    /// Authorizes a command. The returned command carries the user, so that scripts run with its
+    /// permissions and an [`Audit`](crate::Audit) can name it.
     ///
     /// # Errors
     ///
@@ -166,7 +180,7 @@ impl User {
         Ok(command.run_by(self))
     }
 
-    /// Checks the user's permissions to a request. `args` are all arguments after the command's
+    /// Checks the user's permissions for a request. `args` are all arguments after the command's
     /// name, including a subcommand.
     ///
     /// # Errors

@@ -1,9 +1,9 @@
 //! Blocking calls: how a server waits for data on behalf of a client.
 //!
-//! A command such as `BLPOP` never waits in the log. A log entry contains a single attempt, which
-//! replies nil if all keys are empty. The client's server does the waiting, as the command's
-//! [`BlockingCall`] describes. For lists, sorted sets and consumer groups, the server repeats an
-//! attempt only when a read has found elements. So waiting costs no log entries.
+//! A command such as `BLPOP` never blocks in the log. A log entry holds a single attempt, which
+//! returns nil if all keys are empty, and the client's server does the waiting as described by a
+//! [`BlockingCall`]. For lists, sorted sets and consumer groups, the server retries only after a
+//! read has found elements, so waiting costs no log entries.
 
 use bytes::Bytes;
 use xxhash_rust::xxh3::xxh3_128;
@@ -12,19 +12,19 @@ pub use super::turn::{Miss, Waiter};
 use super::{command::Sender, read::sole_key};
 use crate::{Command, CommandError, LimitExceeded, Limits, Reply, redis::numbers::parse_double};
 
-/// Time for which an element is left for a client that has [claimed](Command::claim) it, in
-/// milliseconds. If that client is gone, the element waits this long.
+/// How long an element is reserved for a client that has [claimed](Command::claim) it, in
+/// milliseconds. If that client has disconnected, the element is delayed by this much.
 pub const GRACE_MS: u64 = 500;
 
-/// Command that waits until there's data.
+/// Describes how a server waits for data on behalf of a blocking command.
 #[derive(Debug, Clone)]
 pub struct BlockingCall {
     /// Milliseconds after which the reply is a null array. `None`: the client waits forever.
     pub timeout_ms: Option<u64>,
     /// Places where data can appear, in the order in which they are tried.
     pub sources: Vec<Source>,
-    /// Command that looks up the ids for which `$` stands in an `XREAD`. Before the first attempt,
-    /// pass the reply of this command to [`BlockingCall::set_last_ids`].
+    /// The command that resolves each `$` in an `XREAD` to an id, if needed. Pass its reply to
+    /// [`BlockingCall::set_last_ids`] before the first attempt.
     pub last_ids: Option<Command>,
 }
 
@@ -37,20 +37,22 @@ pub struct Source {
     /// Name of the queue in which clients wait for their turn. All clients of a queue can take the
     /// same elements. `None`: the client doesn't compete with others, and needs no turn.
     pub queue: Option<Bytes>,
-    /// Command that counts the available elements. If there are none, but time alone will bring
-    /// one, the reply has a [`delay_ms`] instead. `None`: make the attempt at once.
+    /// The command that counts available elements. If there are none yet but one will become
+    /// available over time, the reply carries a [`delay_ms`]. `None` means attempt without
+    /// counting.
     pub available: Option<Command>,
     /// Command that takes or reads the data. Its reply is nil if another client was faster.
     pub attempt: Command,
     /// Number of elements that the attempt takes if there are enough. 1 for streams.
     pub takes: usize,
-    /// Whether the client is a consumer of a group. Then its first attempt comes before any count,
-    /// because the group records it even without data. And any error of a count ends the wait.
+    /// Whether the client reads through a consumer group. If so, the first attempt precedes any
+    /// count, because the group registers the consumer even without data, and a failed count ends
+    /// the wait.
     pub is_group: bool,
 }
 
 impl BlockingCall {
-    /// Replaces each `$` with the id that it stands for. So repeated attempts miss no entry.
+    /// Replaces each `$` with a concrete id, so that no entry is missed between attempts.
     pub fn set_last_ids(&mut self, ids: &Reply) {
         for source in &mut self.sources {
             source.attempt = source.attempt.with_last_ids(ids);
@@ -63,14 +65,14 @@ impl BlockingCall {
         self.sources.iter().map(|source| BlockingCall::bytes_for(&source.attempt)).sum()
     }
 
-    /// Estimates [`BlockingCall::bytes`] for a command, without taking that memory.
+    /// Estimates [`BlockingCall::bytes`] for a command without building the call.
     pub fn bytes_for(command: &Command) -> usize {
         /// Approximate memory of a key's source, of its count, and of its place in the queues.
         const KEY_OVERHEAD_BYTES: usize = 1024;
         command.bytes() as usize + command.keys().map(|key| key.len() + KEY_OVERHEAD_BYTES).sum::<usize>()
     }
 
-    /// Checks that the commands of the wait fit into a log entry, as a client's own must.
+    /// Checks that the commands issued while waiting fit in a log entry, like any client request.
     ///
     /// # Errors
     ///

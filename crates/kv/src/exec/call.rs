@@ -36,15 +36,15 @@ use crate::{
     store::layout::{CHUNK_BYTES, ValueId},
 };
 
-/// A command that is being executed: its arguments, and the state that it reads and changes.
+/// The execution context of a command: its arguments and the state that it reads and changes.
 ///
-/// [`crate::commands::registry`] says how to write a command's function. The function needn't know
-/// which of these forms the state has:
+/// See [`crate::registry`] for how to implement a command. The same function works on all three
+/// forms of the state:
 ///
-/// - the store with the changes of the latest log entries, for commands in the log;
-/// - a view of the state, for reads outside of the log;
-/// - only the head record of the command's key and the cached long strings, for quick reads. If the
-///   function needs any other record, the read is repeated on a view.
+/// - the store plus the current batch's changes, for commands in the log;
+/// - an immutable view, for reads outside the log;
+/// - the key's head record plus the long string cache, for fast reads. If the function needs any
+///   other record, the read is retried on a view.
 pub struct Call<'a, 's> {
     command: &'a Command,
     /// The [author](Command::author) of the command, or of the script that has called it.
@@ -215,12 +215,12 @@ impl<'a, 's> Call<'a, 's> {
         self.command.database()
     }
 
-    /// Arguments without the command's name. Their number fits the arity.
+    /// The arguments, excluding the command name. The arity has already been checked.
     pub(crate) fn args(&self) -> &'a [Bytes] {
         self.command.args()
     }
 
-    /// The arguments of a command that has fields instead of words.
+    /// The structured arguments of an internal command.
     pub(crate) fn fields(&self) -> &'a Args {
         &self.command.args
     }
@@ -251,7 +251,7 @@ impl<'a, 's> Call<'a, 's> {
         }
     }
 
-    /// Looks up a key, to read it. That counts as a hit or a miss.
+    /// Looks up a key for reading, and counts a keyspace hit or miss.
     #[inline]
     pub(crate) fn load(&mut self, key: &[u8]) -> Result<Option<Head>, Failure> {
         let head = self.peek(key);
@@ -426,7 +426,7 @@ impl<'a, 's> Call<'a, 's> {
 struct NoState;
 
 impl Reader for NoState {
-    /// A network thread executes such a call, so a long one must move to another thread.
+    /// Abandons a long call, which must not keep running on a network thread.
     fn on_progress(&self) -> Result<(), StoreError> {
         Err(StoreError::Abandoned)
     }

@@ -1,5 +1,5 @@
-//! Commands: a spec, a database and arguments. Servers parse requests into this type, log entries
-//! contain it, and the functions of the commands receive it.
+//! The parsed form of a request: a spec, a database and arguments. Servers parse requests into a
+//! [`Command`], log entries store it, and command functions execute it.
 
 use std::{fmt, slice, sync::Arc};
 
@@ -37,10 +37,10 @@ pub struct Command {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Sender {
     Client,
-    /// A client of a proxy, which expects a standalone Redis: in its scripts' `INFO`, its changes
-    /// of functions, and its `SCAN` of a pinned database.
+    /// A client behind a proxy, which expects standalone Redis behavior from `INFO` in scripts,
+    /// function changes, and `SCAN` on a pinned database.
     Proxy,
-    /// A server looks for data for a waiting client. That's neither a hit nor a miss.
+    /// A server polling on behalf of a blocked client. Lookups don't count as hits or misses.
     Server,
 }
 
@@ -54,8 +54,7 @@ pub(crate) enum Args {
     Many(Arc<[Bytes]>),
     /// Arguments of a script that runs with a user's permissions. Other scripts may do everything.
     ByUser(UserId, Arc<[Bytes]>),
-    /// Arguments of a command that may leave an audit, after the name of its user. The name
-    /// restricts nothing.
+    /// A username and the arguments of an auditable command. The name is used only for auditing.
     ByAuthor(Bytes, Arc<[Bytes]>),
     /// The commands of a `BATCH`. None of them is a `BATCH`.
     Commands(Arc<[Command]>),
@@ -83,7 +82,7 @@ impl Command {
         Command { sender, ..self }
     }
 
-    /// Tells the command that its client uses a proxy, which hides the cluster.
+    /// Marks the command as sent through a proxy, which presents the cluster as a single server.
     pub fn through_proxy(mut self) -> Command {
         if let Args::Commands(commands) = &self.args {
             self.args = Args::Commands(commands.iter().cloned().map(Command::through_proxy).collect());
@@ -93,6 +92,7 @@ impl Command {
         self
     }
 
+    /// The spec of the command, or of its subcommand if it has one.
     pub fn spec(&self) -> &'static Spec {
         self.spec
     }
@@ -102,6 +102,7 @@ impl Command {
         self.spec.names().0
     }
 
+    /// The database that the command runs in.
     pub fn database(&self) -> Database {
         self.database
     }
@@ -120,7 +121,7 @@ impl Command {
         }
     }
 
-    /// The name of the user who has sent a command that may leave an audit. `None`: `default`.
+    /// The user who sent an auditable command. `None` means `default`.
     pub fn author(&self) -> Option<&Bytes> {
         match &self.args {
             Args::ByUser(UserId { name, .. }, _) | Args::ByAuthor(name, _) => Some(name),
@@ -128,8 +129,7 @@ impl Command {
         }
     }
 
-    /// Restricts the scripts in this command to the permissions of a user, and names the user in
-    /// the parts that may leave an audit.
+    /// Attaches the user to the command, to restrict its scripts and to attribute audit records.
     pub(crate) fn run_by(mut self, user: &User) -> Command {
         if let Args::Commands(commands) = &self.args {
             if commands.iter().any(|part| part.is_restricted_for(user) || part.names(user)) {
@@ -166,12 +166,12 @@ impl Command {
         }
     }
 
-    /// Whether the command never changes data. Then it needs no log entry, only a read index.
+    /// Whether the command is read-only, and so needs only a read index instead of a log entry.
     pub fn is_read(&self) -> bool {
         self.parts().iter().all(|part| part.spec.has(READONLY))
     }
 
-    /// The blocking call, if the command may wait for data. In the log, no command waits.
+    /// Describes how to wait for data, or returns `None` if the command doesn't block.
     ///
     /// # Errors
     ///
@@ -200,17 +200,17 @@ impl Command {
         keys.next().is_none().then_some(key)
     }
 
-    /// The slot of the first key or shard channel that the command names, in a spread database.
+    /// The slot of the command's first key or shard channel, assuming no database is pinned.
     pub fn slot(&self) -> Option<Slot> {
         self.slot_with(&Pins::default())
     }
 
-    /// The first slot that the command names, if these databases are pinned.
+    /// Like [`Command::slot`], taking pinned databases into account.
     pub fn slot_with(&self, pins: &Pins) -> Option<Slot> {
         self.slots(*pins).next()
     }
 
-    /// Whether the command names several slots, if these databases are pinned.
+    /// Whether the command's keys and shard channels span several slots, given these pins.
     pub fn names_several_slots(&self, pins: &Pins) -> bool {
         let mut slots = self.slots(*pins);
         slots.next().is_some_and(|first| slots.any(|slot| slot != first))
@@ -245,8 +245,8 @@ impl Command {
         parts.map(values).fold(0, usize::saturating_add)
     }
 
-    /// A hash of the names, databases and arguments. The log doesn't say which connection has sent
-    /// a command, so a server recognizes those of its clients by this.
+    /// A hash of the command names, databases and arguments. The log doesn't record connections, so
+    /// a server uses this to recognize its own clients' commands.
     pub fn fingerprint(&self) -> u64 {
         let sender = match &self.args {
             Args::Turn(turn) => turn.waiter.node.0.rotate_left(32) ^ turn.waiter.client,
@@ -259,7 +259,7 @@ impl Command {
         })
     }
 
-    /// Bytes of all arguments: about the cost of keeping and sending the command.
+    /// Total length of the arguments, which approximates the cost of storing and sending them.
     #[inline]
     pub fn bytes(&self) -> u64 {
         match &self.args {

@@ -1,4 +1,4 @@
-//! Number of keys in each database, for `INFO`.
+//! Per-database key counts for `INFO keyspace`.
 
 use std::fmt;
 
@@ -7,7 +7,9 @@ use crate::{ClusterTime, Database, ReadContext, Reader, StoreError, data::counts
 /// Key counts of a database that isn't empty.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Keyspace {
+    /// The database that the counts describe.
     pub database: Database,
+    /// Number of keys, including expired keys that haven't been removed yet.
     pub keys: u64,
     /// Keys with a time to live.
     pub expires: u64,
@@ -18,7 +20,7 @@ pub struct Keyspace {
 }
 
 impl fmt::Display for Keyspace {
-    /// Writes the database's line of `INFO keyspace`, with its end.
+    /// Writes the database's `INFO keyspace` line, including the trailing CRLF.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Keyspace { database, keys, expires, average_ttl_ms, expiring_hashes } = self;
         write!(

@@ -18,9 +18,10 @@ pub struct ReadContext {
     /// The last applied entry. A read needs the records as they were after exactly this entry.
     /// Otherwise, it could see a part of a `FLUSHDB`.
     pub index: Index,
+    /// The cluster settings that apply to the read.
     pub limits: Limits,
-    /// Clock of the last applied entry. A key with this expiry or an earlier one has expired on
-    /// all replicas.
+    /// Cluster time of the last applied entry. Keys that expire at or before it have expired on all
+    /// replicas.
     pub applied: ClusterTime,
     /// The cluster clock now, as this server estimates it.
     pub now: ClusterTime,
@@ -31,7 +32,7 @@ pub struct ReadContext {
     /// Seed for random decisions. Reads at about the same time have different seeds.
     pub seed: u64,
     pub(crate) databases: Databases,
-    /// Bytes that this server has for a reply, in addition to the longest value.
+    /// This server's memory limit for a reply, on top of `value-bytes-max`.
     reply_memory_bytes: u64,
 }
 
@@ -71,11 +72,11 @@ impl ReadContext {
         }
     }
 
-    /// The context for reads of a view that was opened after this context was made.
+    /// Brings the context up to date with a view that was opened after it.
     ///
     /// # Errors
     ///
-    /// If the view has later entries, and its records can't be read.
+    /// The view's system records can't be read.
     pub fn on_view(self, view: &dyn Reader) -> Result<ReadContext, StoreError> {
         let Some(applied) = Applied::load(view)?.filter(|applied| applied.index != self.index) else {
             return Ok(self);
@@ -96,11 +97,12 @@ impl ReadContext {
         })
     }
 
+    /// Replaces the cluster settings that apply to the read.
     pub fn with_limits(self, limits: Limits) -> ReadContext {
         ReadContext { limits, ..self }
     }
 
-    /// Lowers the limit on a reply to this many bytes, in addition to the longest value.
+    /// Caps the reply size at `bytes` plus `value-bytes-max`.
     pub fn with_reply_memory(self, bytes: u64) -> ReadContext {
         ReadContext { reply_memory_bytes: bytes, ..self }
     }
@@ -114,8 +116,7 @@ impl ReadContext {
         ReadContext { clock, ..self }
     }
 
-    /// Sets the estimate of the cluster clock, in microseconds. If the current estimate is later,
-    /// changes nothing.
+    /// Advances the estimated cluster time to `us` microseconds. An earlier millisecond is ignored.
     pub fn at_us(self, us: u64) -> ReadContext {
         match us / 1000 >= self.now.0 {
             true => ReadContext { now: ClusterTime(us / 1000), now_us: us % 1000, ..self },
@@ -168,8 +169,8 @@ pub fn read(
     Ok(Ok(reply))
 }
 
-/// Store key of the record that may suffice for a read, for [`read_record`]. `None`: the command
-/// needs [`read`] or the log.
+/// The store key to fetch for the single-record fast path, [`read_record`]. Returns `None` if the
+/// command needs [`read`] or the log.
 pub fn sole_key(command: &Command) -> Option<Bytes> {
     if !command.is_read() {
         return None;
@@ -188,8 +189,8 @@ pub fn read_record(command: &Command, record: Option<Bytes>, context: &ReadConte
     read_record_counting(command, record, &|_| None, context, &mut Lookups::default())
 }
 
-/// Like [`read_record`], but also replies with long strings that the record's store has cached.
-/// With a reply, it adds the hit or the miss to `lookups`.
+/// Like [`read_record`], but can also serve long strings from the store's cache. If it returns a
+/// reply, the hit or miss is added to `lookups`.
 pub fn read_record_counting(
     command: &Command,
     record: Option<Bytes>,

@@ -1,5 +1,5 @@
-//! Specs: the description of a command, with its arity, class, keys, effect, routing and
-//! subcommands. [`crate::commands::registry`] has the specs of all commands.
+//! Command specs: arity, flags, keys, effect, routing and subcommands. The specs themselves are
+//! collected in [`crate::commands::registry`].
 
 mod class;
 mod effect;
@@ -38,14 +38,15 @@ type CountFunction = fn(&[Bytes]) -> usize;
 /// Description of a command.
 #[derive(Clone, Copy)]
 pub struct Spec {
-    /// Number in the log, never reused. 0: a server answers the command without the state machine.
-    /// A subcommand has the number of its command.
+    /// The command's id in the log, which is never reused and is shared by its subcommands. 0 for
+    /// commands that the server answers without the state machine.
     pub number: u16,
     /// Name in lower case, such as `get` or `xgroup|create`.
     pub name: &'static str,
     /// Number of arguments including the name. A negative number is a minimum.
     pub arity: i32,
     class: Class,
+    /// Which arguments are keys.
     pub keys: Keys,
     /// `None`: the command goes to the shard of its keys.
     policy: Option<RequestPolicy>,
@@ -107,7 +108,7 @@ impl Spec {
         spec(0, name, arity, class, NO_KEYS, Inspects, |_| Err(CommandError::NOT_ON_DATA.into()))
     }
 
-    /// Adds the arguments of a subcommand, for `HELP`.
+    /// Sets the argument syntax that `HELP` shows for a subcommand.
     pub const fn takes(self, arguments: &'static str) -> Spec {
         Spec { arguments, ..self }
     }
@@ -117,12 +118,12 @@ impl Spec {
         Spec { summary, ..self }
     }
 
-    /// Names the feature level that introduced the command, if that isn't the first level.
+    /// Sets the feature level that introduced the command. The default is the first level.
     pub const fn since(self, since: FeatureLevel) -> Spec {
         Spec { since, ..self }
     }
 
-    /// Names the keys or channels of a command that a server answers.
+    /// Declares the keys or channels of a server command, and its effect on them.
     pub const fn on(self, keys: Keys, effect: Effect) -> Spec {
         Spec { keys, effect, ..self }
     }
@@ -132,7 +133,7 @@ impl Spec {
         Spec { change, ..self }
     }
 
-    /// Lets a server wait until there's data for the command.
+    /// Makes the command a blocking command.
     pub(crate) const fn blocks(self, block: BlockFunction) -> Spec {
         Spec { block: Some(block), class: self.class.and(BLOCKING), ..self }
     }
@@ -142,16 +143,16 @@ impl Spec {
         Spec { value_count: Some(count), ..self }
     }
 
-    /// The name of the command, and that of the subcommand.
+    /// The command name, and the subcommand name if there is one.
     pub fn names(&self) -> (&'static str, Option<&'static str>) {
         self.name.split_once('|').map_or((self.name, None), |(command, own)| (command, Some(own)))
     }
 
-    /// Checks the number of arguments. `args` counts them without the name.
+    /// Checks the argument count `args`, which excludes the command name.
     ///
     /// # Errors
     ///
-    /// The number is wrong. The text is that of Redis.
+    /// Returns Redis's "wrong number of arguments" error.
     pub fn check_arity(&self, args: usize) -> Result<(), CommandError> {
         let (count, arity) = (args + 1, self.arity.unsigned_abs() as usize);
         if count == arity || self.arity < 0 && count > arity { Ok(()) } else { Err(self.arity_error()) }
@@ -183,20 +184,28 @@ impl fmt::Debug for Spec {
 
 // Commands that a server answers, but that the state machine also needs to know. Scripts can call
 // all except those of `ACL`.
+/// The spec of `ECHO`, shared by servers and scripts.
 pub const ECHO: Spec =
     Spec::of_server("echo", 2, SHORT.and(LOADING).and(STALE)).summary("Returns its argument");
+/// The spec of `PING`, shared by servers and scripts.
 pub const PING: Spec =
     Spec::of_server("ping", -1, SHORT.and(FOR_SUBSCRIBERS)).summary("Returns PONG, or its argument");
+/// The spec of `SELECT`, shared by servers and scripts.
 pub const SELECT: Spec =
     Spec::of_server("select", 2, SHORT.and(LOADING).and(STALE)).summary("Selects a database, from 0 to 15");
+/// The spec of `INFO`, shared by servers and scripts.
 pub const INFO: Spec = Spec::of_server("info", -1, class(&[LOADING, STALE]).of(Categories::DANGEROUS))
     .summary("Describes this server: INFO [server | clients | memory | replication | raft]...");
+/// The spec of `WAIT`, shared by servers and scripts.
 pub const WAIT: Spec = Spec::of_server("wait", 3, class(&[]).of(Categories::CONNECTION))
     .summary("Returns how many other servers are guaranteed to have all acknowledged writes");
+/// The spec of `WAITAOF`, shared by servers and scripts.
 pub const WAITAOF: Spec = Spec::of_server("waitaof", 4, class(&[]).of(Categories::CONNECTION))
     .summary("Returns 1 for this server's disk, and the number that WAIT returns");
+/// The spec of `ACL SETUSER`, which replicas use to recheck the author's permissions.
 pub const ACL_SETUSER: Spec =
     Spec::of_server("acl|setuser", -3, MANAGES).summary("Creates a user, or changes its permissions");
+/// The spec of `ACL DELUSER`, which replicas use to recheck the author's permissions.
 pub const ACL_DELUSER: Spec =
     Spec::of_server("acl|deluser", -3, MANAGES).summary("Removes users, and closes their connections");
 const SHORT: Class = class(&[FAST, SHORT_REPLY]).of(Categories::CONNECTION);

@@ -1,5 +1,5 @@
-//! The fields of the commands with which waiting clients take turns, and the result of an attempt.
-//! `commands/turns.rs` executes these commands.
+//! Arguments and results of the internal commands through which blocked clients take turns.
+//! `commands/turns.rs` implements them.
 
 use bytes::Bytes;
 
@@ -11,6 +11,7 @@ use crate::{
 /// Identifies a waiting client in the cluster.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Waiter {
+    /// The server that the client is connected to.
     pub node: NodeId,
     /// The client's number on that server.
     pub client: u64,
@@ -38,26 +39,26 @@ pub(crate) struct Turn {
     pub(crate) commands: [Command; 2],
 }
 
-/// The reason why an attempt has taken nothing. It travels as a [`Reply`], in a form that only this
-/// file knows.
+/// The reason why a blocking attempt returned no data. It is encoded as a [`Reply`], in a form
+/// private to this module.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Miss {
     /// There was no data.
     Empty,
-    /// All elements are left for other clients.
+    /// All available elements are reserved for other clients.
     LeftForOthers,
-    /// The source can't be read, usually because its key has got another type.
+    /// The source can't be read, usually because its key now has a different type.
     SourceFailed(CommandError),
 }
 
 const LEFT_FOR_OTHERS: &str = "left for others";
 
 impl Miss {
-    /// Interprets the reply to an attempt. `None`: it's the client's reply, with data or with an
-    /// error such as that of a move's destination.
+    /// Classifies the reply to an attempt. Returns `None` if the reply is final and goes to the
+    /// client, whether it is data or an error such as a bad move destination.
     ///
-    /// The wait and the session must agree on this. After a miss, the next attempt has the same
-    /// number, so it would get a recorded miss forever.
+    /// The waiting server and the session must agree on this. The attempt after a miss reuses the
+    /// sequence number, so a recorded miss would be replayed forever.
     pub fn of(reply: &Reply) -> Option<Miss> {
         match reply {
             Reply::Nil | Reply::NullArray => Some(Miss::Empty),
@@ -72,7 +73,7 @@ impl Miss {
 }
 
 impl From<Miss> for Reply {
-    /// No command that waits has these forms as replies with data.
+    /// Encodes a miss in a form that no blocking command uses for data.
     fn from(miss: Miss) -> Reply {
         match miss {
             Miss::Empty => Reply::NullArray,

@@ -1,4 +1,4 @@
-//! Compares the machine with the model of sessions.
+//! Differential test of the state machine against the session model.
 
 use std::slice;
 

@@ -43,8 +43,11 @@ const CALL: CallId = CallId { node: NodeId(1), nonce: 7 };
 /// An entry, and the event after it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Step {
+    /// The log entry to apply.
     pub entry: Entry,
+    /// The decoded contents of `entry`.
     pub proposals: Vec<Proposal>,
+    /// The event to simulate after applying the entry.
     pub then: Then,
 }
 
@@ -72,6 +75,7 @@ pub struct SessionLog<'a> {
 }
 
 impl<'a> SessionLog<'a> {
+    /// Creates a generator that draws its choices from `data`.
     pub fn new(data: &'a [u8]) -> SessionLog<'a> {
         SessionLog { choices: Choices(data), index: 0, clock: 1000, sessions: Vec::new() }
     }

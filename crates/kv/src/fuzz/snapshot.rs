@@ -77,7 +77,7 @@ fn framed(kind: u8, number: u32, payload: &[u8]) -> Bytes {
     seal(block)
 }
 
-/// Converts a snapshot's blocks to an example for [`snapshot`].
+/// Converts a snapshot's blocks to a seed input for [`snapshot`].
 pub fn unframed(blocks: &[Bytes]) -> Vec<u8> {
     let mut data = Vec::new();
     for block in blocks {

@@ -1,4 +1,4 @@
-//! Generates changes of users.
+//! Generates random ACL changes.
 
 use bytes::Bytes;
 

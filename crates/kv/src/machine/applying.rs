@@ -1,8 +1,8 @@
-//! Names the request that stops the state machine, and takes it out of its log entry.
+//! Identifies a request that crashes the state machine, and removes it from its log entry.
 //!
-//! A bug in a command stops all replicas at the same entry, again at each start. The way out is a
-//! new cluster that is recovered from one log, without that request. Skipping it in the running
-//! cluster instead would need all servers to agree, while none of them can apply an entry.
+//! A bug in a command crashes every replica at the same entry, on every restart. The way out is to
+//! recover a new cluster from one log with that request skipped. Skipping it in place would require
+//! consensus among servers that can't apply any entry.
 
 use std::{
     fmt,
@@ -33,9 +33,10 @@ pub struct ApplyCursor {
     position: AtomicUsize,
 }
 
-/// The place of a proposal in the log. Its text is `INDEX:POSITION`.
+/// The location of a proposal in the log, formatted as `INDEX:POSITION`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ProposalId {
+    /// The log entry that contains the proposal.
     pub index: Index,
     /// Position within the entry, from 0.
     pub position: usize,
@@ -82,8 +83,8 @@ impl Drop for Applying {
     }
 }
 
-/// Describes the entry, the command and the keys that this thread is applying, and says how to get
-/// past them. A panic hook adds this to its report. `None`: the thread applies no entry.
+/// Describes the request that this thread is applying and how to skip it, for a panic hook's
+/// report. Returns `None` if the thread is not applying an entry.
 pub fn applying() -> Option<String> {
     Some(format!("stopped in {}", CURSOR.try_with(|cursor| cursor.describe()).ok()??))
 }
@@ -119,11 +120,11 @@ impl ApplyCursor {
 }
 
 impl Entry {
-    /// Makes the proposal at a position have no effect on data, members, users or settings. Returns
-    /// a description of the proposal, or `None` if there's none at this position.
+    /// Turns the proposal at `position` into a no-op. Returns a description of the original
+    /// proposal, or `None` if there is none at that position.
     ///
-    /// A request keeps its number in its session. So the session accepts the requests after it, and
-    /// executes no later copy of it. Other proposals keep their positions, on which ids depend.
+    /// The request keeps its sequence number, so its session accepts later requests and rejects
+    /// duplicates of this one. Other proposals keep their positions, from which ids are derived.
     pub fn skip(&mut self, position: usize) -> Option<String> {
         let (proposer, mut proposals) = Proposals::decode_with_proposer(self.data.clone()).ok()?;
         let proposal = proposals.get_mut(position)?;

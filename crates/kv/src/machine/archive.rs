@@ -1,4 +1,4 @@
-//! The state machine's part in continuous backup: the archiver's reports, and entries as bytes.
+//! State machine support for continuous backup: archiver progress reports and entry serialization.
 
 use crate::{
     Change, ClockState, ClusterTime, DecodeError, Entry, Index, Proposal, Proposals, Term,
@@ -7,7 +7,7 @@ use crate::{
 
 /// No entry with a [`Change::SetClock`] is longer than this.
 const CORRECTION_BYTES_MAX: usize = 40;
-/// A longer entry has more than a few reports. Short ones are quick to decode.
+/// Size above which an entry is assumed not to be a pure report, to avoid decoding it.
 const REPORT_BYTES_MAX: usize = 256;
 
 /// The progress of the cluster's archive, as its archivers have reported it.
@@ -17,7 +17,7 @@ pub struct ArchiveRecord {
     pub stored: Index,
     /// The last entry that can be restored. 0: none.
     pub restorable: Index,
-    /// Unix time of `restorable` in milliseconds, or since when there's none.
+    /// Unix time of `restorable` in milliseconds. If nothing is restorable, the time since when.
     pub restorable_unix_ms: u64,
     /// Unix time at which an archiver last began a new timeline, or found an object lost or
     /// corrupt. 0: never.
@@ -25,8 +25,8 @@ pub struct ArchiveRecord {
 }
 
 impl ArchiveRecord {
-    /// Adds a report. Reports may be late or repeated, so only the archiver that is furthest ahead
-    /// can say that less is restorable than before.
+    /// Merges a report. Reports may be delayed or duplicated, so only the archiver that is furthest
+    /// ahead may move `restorable` backward.
     pub(crate) fn with(self, report: ArchiveRecord) -> ArchiveRecord {
         let is_loss = report.restorable < self.restorable && report.stored >= self.stored;
         let newer = if is_loss || report.restorable > self.restorable { report } else { self };
@@ -68,8 +68,8 @@ impl Entry {
         }
     }
 
-    /// Whether this entry has nothing but reports of archivers. Such an entry is archived only with
-    /// later ones, and doesn't count as lag. Otherwise, each report would cause another one.
+    /// Whether this entry contains only archiver reports. Such an entry doesn't count as lag and is
+    /// archived only along with later entries, or every report would trigger another.
     pub fn is_archive_report(&self) -> bool {
         let is_report = |proposal: &Proposal| {
             matches!(proposal, Proposal::Admin { change: Change::RecordArchive(_), .. })

@@ -1,4 +1,4 @@
-//! Applies one entry of the log.
+//! Applies a single log entry.
 
 use std::sync::Arc;
 
@@ -193,8 +193,8 @@ impl EntryApplier<'_, '_> {
         self.state.usage.weight() + self.reply_bytes
     }
 
-    /// Counts the reply to a request. A reply that a session records takes memory even if the
-    /// request is a copy, which has used no budget.
+    /// Accounts for a reply's size. A recorded reply takes memory even for a duplicate request,
+    /// which used no budget.
     fn count_reply(&mut self, budget: &Budget, recorded: Option<&Reply>) {
         let used = self.members.limits.write_reply_bytes_max() - budget.left;
         self.value_bytes += recorded.map_or(0, Reply::value_bytes).max(budget.value_bytes);

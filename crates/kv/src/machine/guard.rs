@@ -1,9 +1,10 @@
-//! Guards: they let a read of unknown cost share a log entry with the writes around it.
+//! Guards, which let a read of unknown cost share a log entry with the writes around it.
 //!
-//! All replicas execute a read in the log, and all writes wait for it. So a *trial read* gets a
-//! small budget. If it needs more, it's [deferred](crate::Refusal::Deferred): its sender reads
-//! outside of the log instead. That read must not see the connection's later writes, so those are
-//! refused, too. A proxy's [session](super::session) sees to that. Other requests are *chained*.
+//! A read in the log runs on every replica and delays all writes, so a *trial read* gets a small
+//! budget. If that isn't enough, it is [deferred](crate::Refusal::Deferred) and its sender reads
+//! outside the log instead. That read must not observe the connection's later writes, so they are
+//! refused too. A proxy's [session](super::session) enforces this, and other requests are
+//! *chained*.
 
 use super::execute;
 use crate::{
@@ -19,34 +20,35 @@ use crate::{
 const QUICK_ARGUMENTS_MAX: usize = 8;
 
 const TRIAL_STEPS_MAX: u64 = 1024;
-/// A connection may have 1,024 requests in flight, and 32 MiB of replies.
+/// A connection's 32 MiB reply budget, divided among 1,024 in-flight requests.
 const TRIAL_REPLY_BYTES_MAX: u64 = 32 << 10;
 
 /// Maximum memory of a reply that a session stores while the disks are full.
 const FULL_DISK_REPLY_BYTES_MAX: u64 = 8 << 10;
-/// That maximum for a user who has used up its share, and may have thousands of sessions.
+/// The lower limit for a user who has exhausted its share and may have thousands of sessions.
 const FULL_SHARE_REPLY_BYTES_MAX: u64 = 1 << 10;
 
 /// The condition under which a request in a server's session is executed. If it doesn't hold, the
 /// request is [deferred](crate::Refusal::Deferred).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Guard {
+    /// The request is executed unconditionally.
     None,
-    /// If the request is a read, it takes at most 1,024 steps, and its reply 32 KiB.
+    /// A read must finish within 1,024 steps and 32 KiB of reply.
     Trial,
-    /// Like `Trial`. Also, the session's previous request has a guard, and was executed in the same
-    /// log entry. So the state needn't remember a deferred request.
+    /// Like `Trial`, and the session's previous request must be guarded and have been executed in
+    /// the same log entry. This way the state needn't remember deferred requests.
     Chained,
 }
 
 impl Command {
-    /// Whether this read takes few steps, whatever the data is. Its reply may still be large.
+    /// Whether this read is cheap regardless of the data. Its reply may still be large.
     pub fn is_quick(&self) -> bool {
         self.spec().has(FAST) && self.args().len() <= QUICK_ARGUMENTS_MAX && self.only_key().is_some()
     }
 
-    /// Whether this read may have a [`Guard`]. A scan never fits into the budget. A script or a
-    /// batch would go on after a part has exceeded it, and `XREAD` would shorten its reply.
+    /// Whether this read can run under a [`Guard`]. Scans never fit the budget, scripts and batches
+    /// would continue after one command exceeded it, and `XREAD` would truncate its reply.
     pub fn is_triable(&self) -> bool {
         !self.spec().has(BATCH | BLOCKING | RUNS_SCRIPT)
             && !self.touches_any_key()

@@ -1,9 +1,9 @@
-//! Member records: the servers of the cluster with their data directories and addresses.
+//! Member records: the cluster's servers, with their data directories and addresses.
 //!
-//! Raft's membership ([`ConfState`]) says who votes. These records say where a member is, which
-//! data directory is its own, and whether it's about to leave. The leader moves the membership
-//! toward these records (`replica::reconciler`). A member with a record becomes a learner, and then
-//! a voter. A leaving member loses its vote, and then its record.
+//! Raft's membership ([`ConfState`]) determines who votes. These records add each member's
+//! addresses, its data directory, and whether it is leaving. The leader reconciles the Raft
+//! membership with them (`replica::reconciler`): a new member becomes a learner and then a voter,
+//! and a leaving member loses its vote and then its record.
 
 use std::collections::BTreeMap;
 
@@ -48,26 +48,30 @@ pub struct Addresses {
 /// The record of one server in the replicated state.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Member {
-    /// Id of the member's data directory. 0: a founding member that hasn't announced itself yet.
+    /// The member's data directory, or 0 for an initial member that hasn't announced itself yet.
     pub directory: DirectoryId,
+    /// Where the member can be reached. Empty until an initial member announces itself.
     pub addresses: Addresses,
     /// Whether the member is being removed.
     pub leaving: bool,
-    /// Feature levels that the member's program knows.
+    /// The feature levels that the member's binary supports.
     pub levels: Levels,
-    /// Set if the member waits for a split.
+    /// Set if the member is reserved for the new shard of a split.
     pub for_split: Option<ForSplit>,
 }
 
-/// All members of the cluster, and the limits and the clock that they obey.
+/// The cluster's members, together with its settings, clock and shard layout.
 ///
 /// Invariants:
 /// - Every node of Raft's membership is in the list.
 /// - The next id is higher than that of any present or former member.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Members {
+    /// The cluster settings and feature level.
     pub limits: Limits,
+    /// The relation of cluster time to Unix time.
     pub clock: ClockState,
+    /// The cluster's id and backup status.
     pub cluster: ClusterRecord,
     /// The slots that the members' shard owns.
     pub slots: SlotRange,
@@ -75,6 +79,7 @@ pub struct Members {
     pub pins: Pins,
     /// The split of this shard that is in progress.
     pub split: Option<Split>,
+    /// This shard's version of the cluster metadata.
     pub metadata: Metadata,
     pub(super) shards: ShardRecords,
     former: FormerMembers,
@@ -130,10 +135,12 @@ impl Members {
         self.former.next = self.former.next.max(last + 1);
     }
 
+    /// Looks up a member by id.
     pub fn get(&self, node: NodeId) -> Option<&Member> {
         self.list.get(&node)
     }
 
+    /// All members in id order, including learners and leaving members.
     pub fn iter(&self) -> impl Iterator<Item = (NodeId, &Member)> {
         self.list.iter().map(|(node, member)| (*node, member))
     }
@@ -145,16 +152,18 @@ impl Members {
         run_id(&members.map(Member::encode).collect::<Vec<_>>())
     }
 
+    /// Number of members, including learners and leaving members.
     pub fn len(&self) -> usize {
         self.list.len()
     }
 
+    /// Whether there are no members.
     pub fn is_empty(&self) -> bool {
         self.list.is_empty()
     }
 
-    /// The next feature level, and the members whose programs don't know it yet. `None`: no
-    /// member's program knows the next level.
+    /// The next feature level and the members whose binaries don't support it yet. Returns `None`
+    /// if no member supports it.
     pub fn next_level(&self) -> Option<(FeatureLevel, Vec<NodeId>)> {
         let next = self.limits.level.next();
         let unaware = self.iter().filter(|(_, member)| member.levels.highest < next);
@@ -162,8 +171,8 @@ impl Members {
         (unaware.len() < self.len()).then_some((next, unaware))
     }
 
-    /// Raises the cluster's feature level to `level`, if that's the next one and all members know
-    /// it. A late copy of the proposal changes nothing.
+    /// Raises the feature level to `level` if it is the next one and all members support it. A
+    /// duplicate proposal has no effect.
     pub(crate) fn raise_level(&mut self, level: FeatureLevel) -> Outcome {
         if level > self.limits.level {
             if self.next_level() != Some((level, Vec::new())) {
@@ -201,7 +210,7 @@ impl Members {
         self.split.as_ref()?.cut
     }
 
-    /// The phase of this shard's split, for people: `none`, `copying` or `cut`.
+    /// The split phase for display: `none`, `copying` or `cut`.
     pub fn split_phase(&self) -> &'static str {
         match &self.split {
             None => "none",
@@ -262,12 +271,12 @@ impl Members {
 
     /// Adds a server and replies with its id.
     ///
-    /// The log may contain late copies of the proposal. They get the same id and change nothing.
-    /// After the server was removed, a late copy must not add the server again. That member would
-    /// never run, and would replace the member that uses the same address now.
+    /// Duplicate proposals get the same id and have no effect. A duplicate that arrives after the
+    /// server's removal is refused, because that member would never run and would displace
+    /// whichever member uses the address now.
     ///
-    /// If another member has the same peer address, that member's data directory must be gone,
-    /// because the new server answers at this address now. So the old member leaves.
+    /// An existing member with the same peer address is marked as leaving: its data directory must
+    /// be gone, since the new server now answers at that address.
     pub(crate) fn join(
         &mut self,
         directory: DirectoryId,
@@ -319,7 +328,7 @@ impl Members {
         self.iter().filter(is_successor).map(|(id, _)| id).max()
     }
 
-    /// Updates the addresses and feature levels of a member. A founding member's first announcement
+    /// Updates a member's addresses and feature levels. An initial member's first announcement
     /// binds its id to its data directory.
     pub(crate) fn announce(
         &mut self,
@@ -380,8 +389,8 @@ impl Members {
         state.put(vec![SYSTEM, FORMER_MEMBERS].into(), Some(self.former.encode()));
     }
 
-    /// Replaces all members with the single initial member of a new cluster, and returns the
-    /// initial member's id. Keeps these slots, and the names of the other shards.
+    /// Replaces all members with a single initial member, and returns its id. Keeps `slots` and the
+    /// ids of the other shards.
     pub(crate) fn begin_cluster(&mut self, slots: SlotRange, state: &mut Overlay<'_>) -> NodeId {
         assert!(self.can_keep(slots), "{slots} aren't a shard of {}", self.slots);
         if let Some(child) = slots.last.next().filter(|_| slots != self.slots) {

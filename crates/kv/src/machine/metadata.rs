@@ -1,8 +1,8 @@
 //! Cluster metadata: the users, functions and settings that all shards share.
 //!
-//! Only shard 0, the **owner**, changes them, and each change gives them a higher version. Another
-//! shard adopts a whole copy in one log entry. So it needs no history, however long it was away,
-//! and its log can be replayed by itself. `docs/design/metadata.md` tells the whole story.
+//! Only shard 0, the **owner**, changes the metadata, and every change raises its version. Other
+//! shards adopt a full copy in a single log entry, so they need no history however long they were
+//! offline, and their logs can be replayed independently. See `docs/design/metadata.md`.
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -25,13 +25,14 @@ use crate::{
 
 const KINDS: [u8; 4] = [USER, SETTING, LIBRARY, FUNCTION];
 
-/// Orders the states of a cluster's cluster metadata. 0: the owner hasn't shared these.
+/// An increasing version of the cluster metadata. 0 means that the owner hasn't shared it yet.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default)]
 pub struct MetadataVersion(pub u64);
 
 /// The state of a shard's users, functions and settings.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Metadata {
+    /// The version that this shard has applied.
     pub version: MetadataVersion,
     /// Whether the shard was restored into a running cluster, and may still have deleted users.
     pub is_rejoining: bool,
@@ -39,7 +40,7 @@ pub struct Metadata {
     pub copy: Option<Bytes>,
 }
 
-/// The records of all cluster metadata, each with its store key.
+/// All cluster metadata records, each with its store key.
 struct Records(Vec<(Bytes, Bytes)>);
 
 impl Metadata {
@@ -52,19 +53,19 @@ impl Metadata {
 }
 
 impl Members {
-    /// Whether this shard's log orders the changes of users, functions and settings.
+    /// Whether this shard owns the cluster metadata, so that changes go through its log.
     pub fn owns_metadata(&self) -> bool {
         self.slots.shard() == ShardId::OWNER
     }
 
-    /// Ends an entry that has changed the owner's cluster metadata. A restored shard skips log
-    /// indexes, so its versions exceed all that its lost servers have given.
+    /// Raises the version after an entry has changed the owner's metadata. A restored shard skips
+    /// log indexes, so its versions exceed any that its lost servers issued.
     pub(super) fn raise_version(&mut self, state: &mut Overlay<'_>) -> Result<(), StoreError> {
         self.metadata.version.0 = state.entry.index().0.max(self.metadata.version.0.saturating_add(1));
         self.save_metadata(state)
     }
 
-    /// Ends the time in which a restored shard refuses clients.
+    /// Marks a restored shard as caught up, so that it accepts clients again.
     pub(super) fn rejoin(&mut self, state: &mut Overlay<'_>) -> Result<Outcome, StoreError> {
         if self.metadata.is_rejoining {
             self.metadata.is_rejoining = false;
@@ -77,8 +78,8 @@ impl Members {
         Ok(Outcome::Done)
     }
 
-    /// Lets the owner's cluster metadata prevail in a new cluster. Otherwise a shard from a later
-    /// moment would bring back the very mistake that the restore undoes.
+    /// Makes the owner's metadata take precedence in a new cluster. Otherwise a shard restored to a
+    /// later point could bring back the very mistake that the restore is meant to undo.
     pub(super) fn reset_version(&mut self) {
         self.metadata.version = MetadataVersion(self.owns_metadata().into());
     }
@@ -89,13 +90,13 @@ impl Members {
         Ok(())
     }
 
-    /// Whether this shard takes the newer cluster metadata of other shards.
+    /// Whether this shard adopts newer cluster metadata from other shards.
     pub fn adopts_metadata(&self) -> bool {
         !self.owns_metadata() || self.metadata.is_rejoining
     }
 }
 
-/// Replaces all cluster metadata by a copy, unless that's outdated.
+/// Replaces the cluster metadata with `copy`, unless the copy is stale.
 pub(super) fn adopt(
     version: MetadataVersion,
     copy: &Bytes,
@@ -170,7 +171,7 @@ impl Encoding for Records {
     }
 }
 
-/// The record has no `copy`, which follows from the other records.
+/// `copy` is not stored, because it is derived from the other records.
 impl Encoding for Metadata {
     const NAME: &'static str = "version of the metadata";
     const VERSION: u8 = 1;

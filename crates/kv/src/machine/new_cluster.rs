@@ -1,4 +1,4 @@
-//! Starts a new cluster with the state of an old one, from a backup or a surviving member.
+//! Bootstraps a new cluster from an old cluster's state, taken from a backup or a surviving member.
 
 use std::sync::Arc;
 
@@ -16,20 +16,20 @@ use crate::{
     },
 };
 
-/// A shard that begins again in its old cluster skips this many log indexes, which its lost servers
-/// may have used. So the other shards prefer its new members, an archiver sees a gap and no other
-/// history, and no revision is given twice.
+/// Log indexes skipped by a shard that is restored into its old cluster, since its lost servers may
+/// have used them. The jump makes other shards prefer its new members, shows an archiver a gap
+/// instead of a divergent history, and keeps revisions unique.
 const SKIPPED_INDEXES: u64 = 1 << 28;
 
-/// Such a shard also skips as many as it could have used since its state, if busy. So a second
-/// recovery of the same state begins after all entries of the first.
+/// Additional indexes skipped per millisecond of the state's age, enough for a busy shard. A second
+/// recovery from the same state thus starts after all entries of the first.
 const SKIPPED_INDEXES_PER_MS: u64 = 16;
 
 /// Two years. Even with a wrong clock, a recovery takes only a quarter of the 2^42 indexes.
 const AGE_MS_MAX: u64 = 1 << 36;
 
 impl<S: Store> Machine<S> {
-    /// Turns this state into that of a new cluster with the same data and a single member. Returns
+    /// Bootstraps a new single-member cluster from this state, keeping its data. Returns
     /// the member's id, which no server of the old cluster has had.
     ///
     /// `id` replaces the old cluster's id. It must be random, so that two clusters which begin with

@@ -1,8 +1,8 @@
-//! Prefetching: reads the records that commands will need, so that the store caches them. Commands
-//! are executed one at a time, but many prefetches can wait for the disk together.
+//! Prefetching warms the store's cache with the records that commands will need. Commands execute
+//! one at a time, but prefetches can wait for the disk concurrently.
 //!
-//! A prefetch changes nothing and ignores errors. So no result depends on it, and each replica
-//! decides by itself whether to prefetch.
+//! A prefetch changes nothing and ignores errors, so results never depend on it and each replica is
+//! free to decide whether to prefetch.
 
 use std::{
     cell::Cell,
@@ -80,8 +80,8 @@ impl Prefetch {
         self.run_up_to(DRY_RUN_RECORDS_MAX, store, context);
     }
 
-    /// Like [`Prefetch::run`], but a read outside of the log also loads its long string, if it can
-    /// subtract the length from `bytes_left`. Commands in the log don't use cached strings.
+    /// Like [`Prefetch::run`], but a read outside the log also caches its long string if it fits in
+    /// `bytes_left`, which is decremented. Commands in the log don't use cached strings.
     pub fn run_with_strings(&self, store: &dyn Reader, context: &ReadContext, bytes_left: &AtomicUsize) {
         let (Kind::DryRun(command), None) = (&self.kind, &self.origin) else {
             return self.run(store, context);
@@ -90,7 +90,7 @@ impl Prefetch {
         drop(Call::on_view(command, context, &mut Budget::new(STRING_REPLY_BYTES_MAX, true), &store).run());
     }
 
-    /// Reads at most `records_max` of the records.
+    /// Like [`Prefetch::run`], but reads at most `records_max` records.
     pub fn run_up_to(&self, records_max: usize, store: &dyn Reader, context: &ReadContext) {
         let store =
             FewRecords { store, left: Cell::new(records_max), string_bytes_left: &AtomicUsize::new(0) };

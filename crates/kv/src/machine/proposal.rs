@@ -1,4 +1,4 @@
-//! Entries of the log, the proposals in them, and their outcomes.
+//! Log entries, the proposals in them, and their outcomes.
 
 mod codec;
 mod payload;
@@ -14,9 +14,10 @@ use crate::{
     exec::acl::{UserChange, UserId},
 };
 
-/// An entry of a group's log, in the form that the core, the disk and the network share.
+/// A Raft log entry, in the form shared by the consensus core, storage and the network.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Entry {
+    /// The entry's position in the log.
     pub index: Index,
     /// The term of the leader that created the entry.
     pub term: Term,
@@ -43,13 +44,13 @@ impl Entry {
 /// outcome.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct CallId {
+    /// The proposing server.
     pub node: NodeId,
     /// Unique among all proposals of this node. Each process starts at a random number.
     pub nonce: u64,
 }
 
-/// The rules by which a session distinguishes new requests from copies. [`crate::machine::session`]
-/// lists them.
+/// The kind of a session, which determines how it deduplicates requests. See [`crate::session`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum SessionKind {
     /// A client's session. It executes the requests of a window in any order, and keeps each reply
@@ -60,19 +61,22 @@ pub enum SessionKind {
     Server,
 }
 
-/// The place of a write in a client's session. [`crate::machine::session`] has the rules.
+/// Identifies a write within a client session. See [`crate::session`] for the rules.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct WriteId {
+    /// The client's session.
     pub session: SessionId,
-    /// The write's number, from 1. Numbers may have gaps.
+    /// The write's sequence number, starting at 1. Gaps are allowed.
     pub seq: Seq,
-    /// The lowest number to which the client has no reply yet.
+    /// The lowest sequence number for which the client has not yet received a reply.
     pub ack: Seq,
+    /// How the write is ordered within the session.
     pub kind: WriteKind,
+    /// The sender, who must be authorized to use the session.
     pub sender: Credentials,
 }
 
-/// The order of a write among the others of its session, and whether its reply is always recorded.
+/// How a write is ordered within its session, and whether its reply is always recorded.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum WriteKind {
     /// A `ONCE` request. It may take effect before or after any other.
@@ -84,90 +88,144 @@ pub enum WriteKind {
     },
     /// A proxy's attempt of a blocking command, which is ordered like its writes. An attempt that
     /// finds no data isn't recorded, so the next attempt can use the same id.
-    Attempt { after: Seq },
-    /// Settles the blocking pop with the previous number, whose client has left. If that pop has
-    /// taken elements, they're put back. Otherwise, it will never take any. The reply is their
-    /// number, or an array with the error that has lost them. The proposal's command is ignored.
+    Attempt {
+        /// The number of the write that must have been executed before this one. 0: none.
+        after: Seq,
+    },
+    /// Cancels the blocking pop with the previous sequence number, whose client has disconnected.
+    /// Any elements that it took are put back, and it can take none later. The reply is the number
+    /// of elements restored, or an array holding the error that prevented it. The proposal's
+    /// command is ignored.
     Requeue,
 }
 
 /// One request in a log entry. Applying it gives an [`Outcome`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Proposal {
-    /// Opens a session. `random` is 63 random bits for the session's id.
-    Open { call: CallId, kind: SessionKind, random: u64 },
-    /// Marks a session of this kind as active now.
-    KeepAlive { call: CallId, kind: SessionKind, session: SessionId },
-    /// Ends a session of this kind. With [`SessionKind::Server`], the proposal comes from a server
-    /// itself, which may also end a client's session that it has opened too late.
-    Close { call: CallId, kind: SessionKind, session: SessionId },
-    /// Executes a command exactly once and in order in a server's session. `ack` is the lowest seq
-    /// that the server still waits for. Requests below `ack` that weren't executed never will be.
-    /// After a lost proposal, the server proposes the rest again with the next `attempt`, and
-    /// ignores refusals of earlier attempts. With a `write_id`, the client may have sent the
-    /// command before, to any server.
-    Server {
+    /// Opens a session.
+    Open {
+        /// Routes the outcome back to the proposer.
+        call: CallId,
+        /// The session's kind, and its owner if it is a client session.
+        kind: SessionKind,
+        /// 63 random bits for the session's id.
+        random: u64,
+    },
+    /// Resets a session's idle timer.
+    KeepAlive {
+        /// Routes the outcome back to the proposer.
+        call: CallId,
+        /// The kind and owner that the session must have.
+        kind: SessionKind,
+        /// The session to keep alive.
         session: SessionId,
+    },
+    /// Closes a session.
+    Close {
+        /// Routes the outcome back to the proposer.
+        call: CallId,
+        /// The kind and owner that the session must have. [`SessionKind::Server`] matches any
+        /// session, so that a server can close a client session that it opened too late.
+        kind: SessionKind,
+        /// The session to close.
+        session: SessionId,
+    },
+    /// Executes a command exactly once and in order within a server's session.
+    Server {
+        /// The proposing server's session.
+        session: SessionId,
+        /// The request's sequence number in that session.
         seq: Seq,
+        /// The lowest sequence number that the server is still waiting for. Lower requests that
+        /// haven't been executed never will be.
         ack: Seq,
+        /// Incremented when the server re-proposes its requests after a lost proposal, so that it
+        /// can ignore refusals of earlier attempts.
         attempt: u32,
+        /// The condition under which the request is executed.
         guard: Guard,
+        /// Deduplicates the client's retries, which may have gone to any server.
         write_id: Option<WriteId>,
+        /// The command to execute.
         command: Command,
     },
     /// Changes the cluster's members, users, settings or feature level.
-    Admin { call: CallId, change: Change },
+    Admin {
+        /// Routes the outcome back to the proposer, and identifies duplicates.
+        call: CallId,
+        /// The change to apply.
+        change: Change,
+    },
 }
 
-/// A change of the cluster's members, users, settings, clock or feature level.
+/// A change to the cluster's members, users, settings, clock or feature level.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Change {
     /// Adds a server to the cluster. The outcome is the server's id.
     Join {
+        /// The server's data directory, which also identifies duplicates of this change.
         directory: DirectoryId,
+        /// Where the server can be reached.
         addresses: Addresses,
+        /// The feature levels that the server's binary supports.
         levels: Levels,
+        /// Set if the server is reserved for the new shard of a split.
         for_split: Option<ForSplit>,
     },
-    /// Updates the addresses of a member, and the feature levels that its program knows.
+    /// Updates a member's addresses and supported feature levels.
     Announce {
+        /// The member to update.
         node: NodeId,
+        /// The member's data directory, which must match the recorded one, if any.
         directory: DirectoryId,
+        /// The member's current addresses.
         addresses: Addresses,
+        /// The feature levels that the member's binary supports.
         levels: Levels,
     },
+    /// Marks a member as leaving, after which the leader removes it from the Raft group.
     Remove {
+        /// The member to remove.
         node: NodeId,
     },
-    /// Gives settings new values, all of them or none.
+    /// Changes cluster settings atomically.
     Set {
+        /// Setting names with their new values in decimal.
         settings: Vec<(Bytes, Bytes)>,
     },
-    /// Gives a new cluster its id and first settings. Only the first of these in the log counts.
+    /// Sets a new cluster's id and initial settings. Only the first such change takes effect.
     Initialize {
+        /// The randomly chosen cluster id.
         id: ClusterId,
+        /// Setting names with their values in decimal.
         settings: Vec<(Bytes, Bytes)>,
     },
     /// Records that a client has stored a backup.
     RecordBackup {
+        /// The time of the backup.
         unix_seconds: u64,
     },
     /// Records the progress of an archiver.
     RecordArchive(ArchiveRecord),
-    /// Pins a database to a slot, or spreads it again. Refused once the first split has begun.
+    /// Pins a database to a slot, or unpins it. Refused once the first split has begun.
     Pin {
+        /// The database to pin or unpin.
         database: Database,
+        /// The slot for all of the database's keys, or `None` to unpin it.
         slot: Option<Slot>,
     },
     /// Removes the record of the archive, until an archiver reports again.
     ForgetArchive,
     /// Raises the cluster's feature level to the next one.
     RaiseLevel {
+        /// The new level, which all members must support.
         level: FeatureLevel,
     },
+    /// Creates, changes or deletes users.
     Users {
-        /// The user who requests the change. `None`: a server.
+        /// The user who requested the change, or `None` if a server did.
         author: Option<Box<UserId>>,
+        /// The change to apply.
         change: UserChange,
     },
     /// Corrects the Unix time, or changes the clock's mode. Only a leader proposes this, as the
@@ -175,26 +233,29 @@ pub enum Change {
     SetClock(ClockState),
     /// Allows the leader to set the Unix time back to that of the servers' clocks.
     ResetClock,
+    /// Advances a shard split.
     Split(SplitStep),
     /// Adds another shard to the map, or updates its servers.
     RecordShard(Box<Shard>),
-    /// Takes the [cluster metadata](crate::Cluster metadata) of another shard, if they are newer.
+    /// Adopts another shard's [cluster metadata](crate::Metadata) if it is newer.
     Adopt {
+        /// The version of `copy`.
         version: MetadataVersion,
+        /// The encoded records, from [`Metadata::copy`](crate::Metadata::copy).
         copy: Bytes,
     },
-    /// Records that a restored shard has all acknowledged changes of the cluster metadata.
+    /// Records that a restored shard has caught up on all acknowledged metadata changes.
     Rejoin,
 }
 
 impl Change {
-    /// Whether only the owner of the [cluster metadata](crate::Cluster metadata) makes this change.
+    /// Whether this changes the [cluster metadata](crate::Metadata), which only its owner may do.
     pub fn defines(&self) -> bool {
         matches!(self, Change::Set { .. } | Change::Users { .. })
     }
 }
 
-/// Identifies the waiting client of a proposal.
+/// Matches a proposal's outcome to the caller that is waiting for it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum WaitKey {
     /// The proposer of an `Open`, `KeepAlive`, `Close` or `Admin`.
@@ -219,17 +280,17 @@ impl Proposal {
 /// The result of applying a [`Proposal`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Outcome {
-    /// The command's reply. For a copy of an executed request, this is the recorded reply.
+    /// The command's reply, or the recorded reply if the request is a duplicate.
     Reply(Reply),
+    /// A session was opened with this id.
     Opened(SessionId),
     /// A session was kept alive or closed, or a change was made.
     Done,
     /// This copy of the request wasn't executed. Another copy may have been.
     Refused(Refusal),
-    /// The server's session has accepted the write, but it's `Deferred`, its slot has `Moved`, or
-    /// the client's session of its [`WriteId`] has refused it: `SessionUnknown`, `Stale` or
-    /// `OutsideWindow`. No copy of this proposal is ever executed. Another proposal with the same
-    /// id may have been.
+    /// The server's session accepted the write, but it was `Deferred`, its slot has `Moved`, or the
+    /// client session in its [`WriteId`] refused it. This proposal will never be executed, although
+    /// another proposal with the same id may have been.
     IdRefused(Refusal),
 }
 
@@ -258,7 +319,7 @@ pub enum Refusal {
         /// Value of `attempt` in the refused [`Proposal::Server`].
         attempt: u32,
     },
-    /// The request's [`Guard`] doesn't hold. Its sender submits it again without one.
+    /// The request's [`Guard`] failed. The sender resubmits it without a guard.
     #[error("the request is a read that is too large for the log, or follows one")]
     Deferred,
     /// Another shard owns the request's slot. If the request has an id whose session is open, this
@@ -268,27 +329,34 @@ pub enum Refusal {
     /// The id of the new session is in use. With random ids, that practically never happens.
     #[error("a session with this id is open")]
     SessionExists,
+    /// The user has reached its share of `sessions-max`.
     #[error("too many open sessions")]
     TooManySessions,
-    /// A setting has no such name, or can't have this value.
+    /// A setting's name is unknown or its value is out of range.
     #[error("the setting is unknown, or its value is out of range")]
     Setting,
+    /// The server is not a member, was removed, or has a different data directory.
     #[error("no member has this id and data directory")]
     NotAMember,
-    /// The feature level isn't the next one, or some member doesn't know it.
+    /// The feature level isn't the next one, or some member doesn't support it.
     #[error("this is not the next feature level, or some members don't support it")]
     Level,
+    /// The removal would leave no member to serve the shard.
     #[error("this is the last member")]
     LastMember,
+    /// The cluster already has [`MEMBERS_MAX`](crate::MEMBERS_MAX) members.
     #[error("the cluster already has the maximum of {} members", crate::MEMBERS_MAX)]
     TooManyMembers,
-    /// A split holds this call. The server proposes it again after the split's decision.
+    /// A split has paused writes. The server proposes the call again once the split is decided.
     #[error("the request is paused by a shard split")]
     Held,
+    /// This shard doesn't own the cluster metadata, or is still rejoining after a restore.
     #[error("users and settings can only be changed on shard 0, and not while it is rejoining")]
     NotOwner,
+    /// The change is a duplicate, or a later change from the same server has been applied.
     #[error("this change, or a later one from the same server, has already been applied")]
     Overtaken,
+    /// A split can't begin, or sharding rules out the change.
     #[error(transparent)]
     Split(SplitRefusal),
 }

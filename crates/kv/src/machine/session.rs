@@ -1,4 +1,5 @@
-//! Exactly-once execution: a session remembers requests, and recognizes copies of them.
+//! Exactly-once execution: sessions remember requests in order to detect duplicates. The design
+//! builds on section 6.3 of Ongaro's dissertation, "Consensus: Bridging Theory and Practice".
 //!
 //! Only an [`Open`](crate::Proposal::Open) proposal creates a session. A request that names an
 //! unknown session is refused. A session expires after it has been idle for
@@ -13,10 +14,10 @@
 //!
 //! A session's id has 63 random bits, XORed with the log index and the position of the proposal
 //! that opened the session. The random bits make the id unique among clusters, and hard to guess.
-//! The position gives a late copy of the proposal a session of its own. Otherwise, the copy could
-//! reopen a closed or expired session, whose requests could then be executed twice.
+//! The position gives a delayed duplicate of the proposal its own session. Otherwise, the duplicate
+//! could reopen a closed or expired session, whose requests could then be executed twice.
 //!
-//! **A client's session** takes requests in any order within a window. It keeps the replies to all
+//! **A client session** accepts requests in any order within a window. It keeps the replies to all
 //! executed requests from `floor` on, which starts at 1. For a request (seq, ack):
 //!
 //! 1. seq < floor: `Stale`.
@@ -29,7 +30,7 @@
 //! sender may not own the session. If the recorded replies of this session or of its user take
 //! too much memory, new requests with seq > max(floor, ack) are refused as `OutsideWindow`.
 //!
-//! **A server's session** takes requests strictly in order, and keeps no replies. It keeps `next`,
+//! **A server session** accepts requests strictly in order, and keeps no replies. It keeps `next`,
 //! which starts at 1. For a request (seq, ack):
 //!
 //! 1. ack > next: next = ack. The skipped requests are never executed.
@@ -37,14 +38,13 @@
 //! 3. seq > next: `Gap`.
 //! 4. Otherwise, the request is executed, and next = seq + 1.
 //!
-//! **A write with a [`WriteId`]** is in two sessions. The session of the server that proposes it
-//! recognizes that server's copies of the proposal, and keeps the write in order with the server's
-//! other writes. The client's session of the id recognizes the client's retries, to any
-//! server. This is the only way into a client's session, for `ONCE` and for a proxy.
+//! **A write with a [`WriteId`]** belongs to two sessions. The proposing server's session
+//! deduplicates that server's proposals and orders the write among its other writes. The client
+//! session deduplicates the client's retries, whichever server they reach. Both `ONCE` and proxies
+//! use client sessions only in this way.
 //!
-//! A proxy's writes are [ordered](WriteKind::Ordered). Unless seq is recorded, three rules come
-//! before those of a client's session. With them, the writes of a connection take effect in order
-//! or never:
+//! A proxy's writes are [ordered](WriteKind::Ordered). Unless seq is recorded, three more rules are
+//! checked first, so that a connection's writes take effect in order or not at all:
 //!
 //! 1. A higher seq is recorded: `Stale`.
 //! 2. `after` is neither recorded nor acknowledged: `OutsideWindow`.
@@ -53,11 +53,11 @@
 //!
 //! If the client's session refuses the write, the outcome is
 //! [`IdRefused`](crate::Outcome::IdRefused). The server's session has accepted the write by
-//! then, and goes on with the next one.
+//! then, and continues with the next one.
 //!
 //! A write for a slot of another shard is refused as `Moved`, unless its reply is recorded. That
-//! changes nothing in the client's session. For a `ONCE`, `Moved` comes before `SessionUnknown`,
-//! because a library may send it to a shard that has never had the session.
+//! changes nothing in the client's session. For a `ONCE`, `Moved` takes precedence over
+//! `SessionUnknown`, because a library may send it to a shard that has never had the session.
 //!
 //! A request for one kind of session that names a session of the other kind is refused, as if
 //! there were no such session.
@@ -361,8 +361,8 @@ impl Recorded {
         if let Recorded::Chunked(chunked) = self { chunked.count() + LARGE_REPLY_COST } else { 0 }
     }
 
-    /// Returns the reply for a copy of the request. All replicas find the same corruption in it, so
-    /// they must not stop.
+    /// Returns the recorded reply for a duplicate request. Corruption becomes an error reply,
+    /// because it would otherwise stop every replica.
     fn reply(&self, reader: &dyn Reader) -> Result<Reply, StoreError> {
         const LOST: CommandError =
             CommandError::new("REPLYLOST the request was executed, but its recorded reply is corrupt");

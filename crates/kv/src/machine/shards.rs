@@ -1,6 +1,6 @@
-//! Shard records: the other shards of the cluster, as far as this one knows them.
+//! Shard records: this shard's view of the other shards in the cluster.
 //!
-//! The set of shards only grows. A record's servers may be outdated, which costs a redirect.
+//! Shards are never removed. A record's server list may be stale, which only costs a redirect.
 
 use std::collections::BTreeMap;
 
@@ -20,9 +20,11 @@ use crate::{
 /// The record of a shard.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Shard {
+    /// The shard's id, which is its first slot.
     pub id: ShardId,
+    /// Where the shard split off from its parent.
     pub origin: Origin,
-    /// An entry of the shard's own log after which it had these servers.
+    /// The index in the shard's own log as of which `servers` was current.
     pub index: Index,
     /// The servers that clients may use, by id. Empty after a restore.
     pub servers: Vec<ShardServer>,
@@ -40,12 +42,15 @@ pub struct Origin {
 /// A server in a [`Shard`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ShardServer {
+    /// The server's id within its shard.
     pub node: NodeId,
+    /// The server's data directory.
     pub directory: DirectoryId,
+    /// Where the server can be reached.
     pub addresses: Addresses,
 }
 
-/// All records. A shard's record of itself has only its origin, and shard 0 has none of itself.
+/// All shard records. A shard's own record holds only its origin, and shard 0 has no own record.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub(super) struct ShardRecords(BTreeMap<ShardId, Shard>);
 

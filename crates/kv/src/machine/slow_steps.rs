@@ -1,17 +1,17 @@
-//! Keeps slow writes from queuing up in the log.
+//! Admission control that keeps slow writes from piling up in the log.
 //!
-//! A server stops proposing while its state machine is busy with a slow write. But several slow
-//! writes can reach the log before any server has noticed the first. So the state counts the work
-//! of slow writes, and each payload says which count its [`Proposer`] had seen. The difference is
-//! the slow work that was ahead of the payload in the log. If that's too much, the payload's slow
-//! requests aren't executed. Their server proposes them again, unless they have timed out
-//! meanwhile.
+//! A server stops proposing while its state machine is busy with a slow write, but several slow
+//! writes can reach the log before any server notices the first. The state therefore keeps a
+//! running total of slow work, and each payload carries the total that its [`Proposer`] had seen.
+//! The difference is the slow work queued ahead of the payload. If it is too large, the payload is
+//! *late* and its slow requests are skipped. Their server re-proposes them unless they have timed
+//! out.
 //!
-//! A follower could lose that race each time. So slow writes that are on time earn an *allowance*,
-//! which late writes of moderate size may spend. And a server whose oldest request was skipped
-//! proposes a [priority entry](Proposer::with_priority), for which only its own slow work counts.
-//! Exempting every skipped request would let a pipeline of slow writes fill the log at its second
-//! attempt.
+//! Two mechanisms keep a follower from losing this race forever. On-time slow writes earn an
+//! *allowance* that moderately slow late writes may spend, and a server whose oldest request was
+//! skipped proposes a [priority entry](Proposer::with_priority), for which only its own slow work
+//! counts. Exempting every skipped request would let a pipeline of slow writes fill the log on its
+//! second attempt.
 
 use super::execute;
 use crate::{
@@ -65,8 +65,8 @@ impl SlowSteps {
         }
     }
 
-    /// Returns the total from which the requests of a payload wait. `self` is the count at the
-    /// start of the payload.
+    /// Returns the baseline from which a payload's waiting time is measured. `self` is the count at
+    /// the start of the payload.
     pub(crate) fn seen_by(self, proposer: Proposer) -> u64 {
         self.total.min(proposer.slow_steps)
     }

@@ -1,4 +1,4 @@
-//! The steps that split a shard in two. `docs/design/shards.md` tells the whole story.
+//! The steps that split a shard in two. See `docs/design/shards.md` for the full protocol.
 //!
 //! The **parent** keeps the lower slots. Its **new servers** become the **child**, which gets the
 //! upper slots.
@@ -9,7 +9,7 @@
 //! ```
 //!
 //! From `Cut` until the decision, the parent *holds* all proposals that would change data, users or
-//! settings. So the child, which begins with the state at `Cut`, misses nothing.
+//! settings, so the child misses nothing by starting from the state at `Cut`.
 
 use bytes::Bytes;
 use pontoon_resp::cluster::{ShardId, Slot, SlotRange};
@@ -30,7 +30,7 @@ use crate::{
 /// No entry with only a [`SplitStep`] is longer than this.
 const STEP_BYTES_MAX: usize = 40;
 
-/// Marks a member that waits for a split. Such a member never votes in the parent.
+/// Marks a member as reserved for a split. Such a member never votes in the parent.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct ForSplit {
     /// The first slot of the shard that the member is meant for. `None`: any.
@@ -46,51 +46,74 @@ pub struct Split {
     pub at: Slot,
     /// The new servers, in ascending order.
     pub servers: Vec<NodeId>,
-    /// The index of the split's `Cut`. `None`: the new servers still copy the shard.
+    /// The index of the split's `Cut`, or `None` while the new servers are still copying the shard.
     pub cut: Option<Index>,
 }
 
-/// A step of a split. `Cut` and `Abort` name the split's number, and the later steps the index of
-/// its `Cut`. They do nothing in another split or phase, so a late step is harmless.
+/// A step of a split. `Cut` and `Abort` carry the split's number, and the later steps carry the
+/// index of its `Cut`. A step for a different split or phase is ignored, so duplicates are
+/// harmless.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum SplitStep {
-    /// Chooses this many of the members that wait for a split.
-    Begin { at: Slot, servers: u8 },
-    /// Has the outcome that `Begin` would have, and changes nothing.
-    Check { at: Slot, servers: u8 },
-    /// Fixes the child's first state, and begins to hold writes.
+    /// Starts a split, choosing the child's servers from the members reserved for one.
+    Begin {
+        /// The child's first slot.
+        at: Slot,
+        /// The number of servers for the child.
+        servers: u8,
+    },
+    /// A dry run of `Begin`.
+    Check {
+        /// The child's first slot.
+        at: Slot,
+        /// The number of servers for the child.
+        servers: u8,
+    },
+    /// Fixes the child's initial state and pauses writes.
     Cut(Index),
     /// Gives the upper slots to the child. All new servers must have stopped at `Cut`.
     Commit(Index),
-    /// Ends the hold without a decision for the child. The new servers copy again.
+    /// Resumes writes without creating the child. The new servers go back to copying.
     Retry(Index),
     /// Ends the split without a child. The new servers wait for the next one.
     Abort(Index),
-    /// The child's first own entry. Nobody proposes it: see [`Origin::founding_entry`].
+    /// The child's first entry, which is derived, not proposed. See [`Origin::founding_entry`].
     Found(Index),
 }
 
 /// The reason why a split can't begin, or why it prevents another change.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum SplitRefusal {
+    /// `cluster-mode` is not `strict`.
     #[error("a split needs cluster-mode strict")]
     NotStrict,
+    /// The slot is outside the shard's range, or is its first slot.
     #[error("splitting at this slot would leave one of the shards without slots")]
     SlotOutside,
-    /// `waiting` leaves out the servers that are meant for another slot.
+    /// Too few members are reserved for the split.
     #[error("this split needs {needed} new servers, but has {waiting}")]
-    TooFewServers { needed: u8, waiting: u8 },
-    /// The members would stay in the parent, which no longer owns their slot.
+    TooFewServers {
+        /// The number of servers requested for the child.
+        needed: u8,
+        /// The number available, excluding servers reserved for a different slot.
+        waiting: u8,
+    },
+    /// Members reserved for a higher slot would be stranded in the parent, so split there first.
     #[error("some members are waiting for a split at a higher slot")]
     HigherFirst,
+    /// A split at a different slot is in progress.
     #[error("another split is in progress")]
     InProgress,
+    /// The users or function libraries exceed the size that shards can share.
     #[error("the ACL users or function libraries are too large for a sharded cluster")]
     LargeMetadata,
+    /// An import is open.
     #[error("an import is open")]
     Importing,
+    /// `cluster-mode` can't be changed once the first split has begun.
     #[error("a cluster with several shards must keep cluster-mode strict")]
     StaysStrict,
+    /// Database pins can't be changed once the first split has begun.
     #[error("pins can change only before the first split")]
     PinsAreFinal,
 }
@@ -161,7 +184,7 @@ pub(super) fn step(
         };
         if matches!(step, SplitStep::Begin { .. }) {
             set(Some(split), members, state);
-            // A single shard doesn't count the changes of its cluster metadata.
+            // An unsharded cluster doesn't version its metadata.
             if members.slots == SlotRange::ALL {
                 state.entry.mark_new_metadata();
             }

@@ -2,7 +2,7 @@
 //! whole cluster agrees on.
 //!
 //! Settings are the [`Limits`]. A setting without a record has its default. Only a log entry
-//! changes settings, so every replica uses the same limits at the same index, also in a replay.
+//! changes settings, so every replica uses the same limits at the same index, even during replay.
 
 pub(super) mod calls;
 
@@ -60,14 +60,14 @@ impl Limits {
     }
 }
 
-/// Facts about the cluster that all servers report, and that no operator can set.
+/// The cluster's identity and backup status. Unlike settings, these aren't set by operators.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct ClusterRecord {
-    /// `None`: no leader has given the cluster its id and settings yet ([`Change::Initialize`]).
+    /// The cluster id, or `None` until the first leader commits [`Change::Initialize`].
     pub id: Option<ClusterId>,
     /// Unix time of the last backup, in seconds. 0: there was none.
     pub last_backup: u64,
-    /// `None`: the cluster isn't archived.
+    /// The archive's progress, or `None` if the cluster isn't being archived.
     pub archive: Option<ArchiveRecord>,
 }
 
@@ -108,7 +108,7 @@ impl Encoding for ClusterId {
 }
 
 impl ClusterRecord {
-    /// Reads the record of a state.
+    /// Loads the record, or the default if none has been stored.
     ///
     /// # Errors
     ///
@@ -197,7 +197,7 @@ pub(crate) fn change(
     })
 }
 
-/// Succeeds at any time if the database has this pin already, so that a script can run again.
+/// Pins or unpins a database. Repeating the current pin always succeeds, so scripts can be rerun.
 fn pin(database: Database, slot: Option<Slot>, members: &mut Members, state: &mut Overlay<'_>) -> Outcome {
     let mut pins = members.pins;
     pins.set(database.number(), slot);

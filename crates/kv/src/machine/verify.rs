@@ -30,7 +30,7 @@ use crate::{
     },
 };
 
-/// Corruption that a cluster can run with.
+/// Non-fatal corruption found by an integrity check.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Findings {
     /// The keys whose values are corrupt.
@@ -166,7 +166,7 @@ fn scan_heads(
     })
 }
 
-/// The counts of keys that the state should have, and its keys of other shards.
+/// Recomputes the key counts and looks for keys that belong to other shards.
 struct Census {
     databases: Databases,
     lost: Vec<LostSlots>,
@@ -210,7 +210,7 @@ impl Census {
 #[derive(Default)]
 struct Owners {
     by_id: BTreeMap<ValueId, Owned>,
-    /// The first reason why each corrupt value is corrupt.
+    /// The first problem found in each corrupt value.
     corrupt: BTreeMap<ValueId, String>,
 }
 

@@ -13,6 +13,7 @@ pub fn plant(mutant: Mutant) {
     PLANTED.store(mutant as u8, Ordering::Relaxed);
 }
 
+/// Whether this bug is enabled in this process.
 pub fn planted(mutant: Mutant) -> bool {
     PLANTED.load(Ordering::Relaxed) == mutant as u8
 }

@@ -1,4 +1,4 @@
-//! Parsers of a command's arguments.
+//! Command argument parsing.
 
 use std::{ops::Deref, slice};
 

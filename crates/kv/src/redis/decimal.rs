@@ -1,7 +1,7 @@
-//! Decimal numbers of `INCRBYFLOAT`.
+//! Decimal arithmetic for `INCRBYFLOAT`.
 //!
-//! Redis adds 80-bit floating-point numbers, whose results differ between CPUs. Decimals are
-//! exact, and the same on every replica.
+//! Redis uses `long double`, whose results differ between CPUs. Decimal arithmetic is exact and
+//! identical on every replica.
 
 use std::{cmp::Ordering, fmt, ops::Neg};
 

@@ -1,14 +1,13 @@
-//! The flags of `notify-keyspace-events`, which choose the keyspace notifications. The letters and
-//! their order are those of Redis 8.8.
+//! The `notify-keyspace-events` flags, with the same letters and order as in Redis 8.8.
 
-/// The letter of each flag, from the lowest bit on. `d` stands for the events of modules, which
-/// are those of JSON here. `a` stands for arrays, so it chooses nothing.
+/// The letter for each flag, lowest bit first. `d` selects module events, which here means JSON.
+/// `a` selects array events, and so has no effect.
 const LETTERS: &str = "g$lshzxetdanKE";
 
 /// The flags for which the letter `A` stands.
 const ALL_CLASSES: u16 = (1 << 11) - 1;
 
-/// A set of flags.
+/// A set of `notify-keyspace-events` flags, one bit per letter.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct EventFlags(pub u16);
 
@@ -26,7 +25,7 @@ impl EventFlags {
         text.chars().try_fold(0, |all, letter| Some(all | bits(letter)?)).map(EventFlags)
     }
 
-    /// The shortest text that has exactly these flags.
+    /// Formats the flags as the shortest equivalent string of letters.
     pub fn letters(self) -> String {
         let has_all = self.0 & ALL_CLASSES == ALL_CLASSES;
         let rest = EventFlags(if has_all { self.0 & !ALL_CLASSES } else { self.0 });

@@ -1,12 +1,12 @@
-//! Positions on Earth as geohashes of 52 bits, the scores of geo sets.
+//! 52-bit geohashes, which serve as the scores of geo sets.
 //!
-//! A [`Cell`] is a rectangle of a grid that divides the map into 2^steps columns and rows. In its
-//! geohash, the bits of its column and its row alternate. So the positions in a cell have adjacent
-//! scores, and a search only looks at the cells around its center.
+//! A [`Cell`] is a rectangle in a grid of 2^steps columns and rows, and its geohash interleaves the
+//! bits of its column and row. Positions within a cell therefore have adjacent scores, and a search
+//! only scans the cells around its center.
 //!
-//! Scores and positions are those of Redis to the last bit, so the order of the floating-point
-//! operations matters. Distances can differ from Redis's in their last digits: sines and cosines
-//! come from `libm`, not from the C library, because replicas must agree.
+//! Scores and positions match Redis bit for bit, so the order of floating-point operations matters.
+//! Distances can differ in their last digits, because replicas must agree and so use `libm` instead
+//! of the C library for trigonometry.
 
 use std::{f64::consts::PI, ops::Range};
 

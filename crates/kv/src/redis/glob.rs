@@ -1,5 +1,5 @@
-//! Patterns of `KEYS`, `SCAN` and `CONFIG GET`, as in Redis: `*`, `?`, `[a-c]`, `[^a]`, and `\` in
-//! front of a character that stands for itself.
+//! Redis glob patterns, as used by `KEYS`, `SCAN` and `CONFIG GET`: `*`, `?`, `[a-c]`, `[^a]`, and
+//! `\` to escape a character.
 
 /// Maximum length of a pattern. A longer pattern could take minutes to match a single text.
 pub const PATTERN_BYTES_MAX: usize = 4096;

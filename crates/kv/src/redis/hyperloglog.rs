@@ -1,8 +1,8 @@
-//! HyperLogLogs: 16,384 small registers that estimate how many different elements were added.
+//! HyperLogLog cardinality estimation (Flajolet et al., 2007), with 16,384 registers.
 //!
-//! The bytes are those of Redis, so that values can move between Redis and Pontoon.
-//! `docs/formats.md` describes them in the section "Formats of Redis". A new value has the sparse
-//! form. It becomes dense under the same conditions as in Redis.
+//! The encoding matches Redis, so values can move between the two. See "Formats of Redis" in
+//! `docs/formats.md`. A new value starts out sparse and becomes dense under the same conditions as
+//! in Redis.
 
 use crate::CommandError;
 
@@ -86,8 +86,8 @@ enum Registers {
     Sparse(Runs),
 }
 
-/// Returns the registers of a HyperLogLog, or `None` for any other string. Strings with the same
-/// registers count alike, even if their bytes differ.
+/// Decodes a HyperLogLog into one byte per register, or returns `None` for any other string. Values
+/// with equal registers give the same estimate even if their encodings differ.
 pub fn hyperloglog_registers(value: &[u8]) -> Option<Vec<u8>> {
     Sketch::parse(value).ok().map(|sketch| sketch.values())
 }

@@ -1,9 +1,9 @@
-//! JSON values and paths, as Redis's `JSON.*` commands know them.
+//! JSON values and paths, compatible with Redis's `JSON.*` commands.
 //!
-//! A value is never a tree in memory, which would take ten times its size. It stays *canonical
-//! text*, the reply to `JSON.GET`: without spaces, without repeated names, and with one spelling
-//! for each string and number. [`canonical`] checks and converts all text from outside. A [`Node`]
-//! then finds the parts of a value by its brackets and quotes alone.
+//! Values are never parsed into a tree, which would take ten times the memory. They are kept as
+//! *canonical text*, the form that `JSON.GET` returns: no whitespace, no duplicate names, and a
+//! single spelling for each string and number. [`canonical`] validates and converts external input,
+//! after which a [`Node`] can navigate by brackets and quotes alone.
 
 mod cbor;
 mod node;
@@ -24,7 +24,7 @@ use crate::CommandError;
 /// The reply to `TYPE` for a document.
 pub const TYPE_NAME: &str = "ReJSON-RL";
 
-/// Maximum number of arrays and objects inside one another.
+/// Maximum nesting depth of arrays and objects.
 pub(crate) const DEPTH_MAX: usize = 127;
 
 pub(crate) const TOO_DEEP: CommandError =

@@ -1,13 +1,18 @@
 //! The cluster settings that can refuse a request.
 
-/// A limit that refuses a request again on every retry, until an operator raises its
+/// A limit that keeps refusing a request, however often it is retried, until an operator raises its
 /// [setting](crate::Setting::of_limit).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Limit {
+    /// The key length limit, `key-bytes-max`.
     KeyBytes,
+    /// The value length limit, `value-bytes-max`.
     ValueBytes,
+    /// The reply size limit, `reply-bytes-max`.
     ReplyBytes,
+    /// The per-write time budget, `write-steps-max`.
     WriteSteps,
+    /// The per-write memory budget, `write-memory-max`.
     WriteMemory,
 }
 

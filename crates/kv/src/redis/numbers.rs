@@ -1,4 +1,4 @@
-//! Numbers as text, exactly as Redis reads and prints them.
+//! Number parsing and formatting that matches Redis exactly.
 
 pub use pontoon_resp::{format_double, parse_integer};
 

@@ -1,9 +1,8 @@
-//! Reads the RDB format: the snapshot files of Redis 2 to 8.8 and of Valkey, and the payloads of
-//! `DUMP`. `RESTORE` and `pontoon import` share this parser. `docs/formats.md` describes the format
-//! in the section "Formats of Redis".
+//! Parser for RDB files from Redis 2 to 8.8 and Valkey, and for `DUMP` payloads. It is shared by
+//! `RESTORE` and `pontoon import`. See "Formats of Redis" in `docs/formats.md`.
 //!
-//! The parser pulls bytes from an [`Input`], and hands out a value in [`Part`]s. So it holds only
-//! one string at a time, and the pending entries of one consumer group.
+//! The parser streams bytes from an [`Input`] and emits each value in [`Part`]s, so it holds only
+//! one string, plus one consumer group's pending entries, at a time.
 
 mod file;
 mod input;
@@ -40,7 +39,8 @@ const FOOTER_BYTES: usize = 10;
 pub struct Version(pub u16);
 
 impl Version {
-    /// Valkey 9. From here on, the type 22 has another layout than in Redis.
+    /// The RDB version of Valkey 9, starting with which type 22 has a different layout than in
+    /// Redis.
     pub const VALKEY_9: Version = Version(80);
     const REDIS_8_8: Version = Version(14);
 
@@ -54,22 +54,24 @@ impl Version {
     }
 }
 
-/// Bytes that no release of Redis has written.
+/// Invalid or unsupported RDB data.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum Malformed {
+    /// The data is truncated or corrupt, as described by the message.
     #[error("{0}")]
     Bytes(&'static str),
-    /// The length of such a record is unknown, so nothing after it can be read.
+    /// An unknown record type. Its length is unknown too, so nothing after it can be read.
     #[error("the type {0} is unknown")]
     Type(u8),
+    /// A function library in the format of the Redis 7.0 release candidates.
     #[error("a library uses the unsupported format of the Redis 7.0 release candidates")]
     CandidateLibrary,
-    /// Only the module knows the length of such a value.
+    /// A module value from a Redis 4.0 release candidate, whose length only the module knows.
     #[error("a module value uses the unsupported format of the Redis 4.0 release candidates")]
     CandidateModuleValue,
 }
 
-/// Appends the footer to a payload, which has a type and a value so far.
+/// Appends the version and checksum footer to a serialized type and value.
 pub fn seal(payload: &mut Vec<u8>, version: Version) {
     payload.extend(version.0.to_le_bytes());
     payload.extend(CRC64.checksum(payload).to_le_bytes());

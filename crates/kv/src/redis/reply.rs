@@ -1,4 +1,4 @@
-//! Errors of commands, and the encoding of replies.
+//! Command errors and reply encoding.
 
 pub(crate) mod codec;
 
@@ -8,10 +8,10 @@ use pontoon_resp::Reply;
 
 use super::limit::Limit;
 
-/// Error reply with the wording of Redis: a code, such as `ERR`, and a text.
+/// A Redis-style error reply: a code such as `ERR`, followed by a message.
 ///
-/// The text is a part of the replicated state, since sessions record replies. Servers with
-/// different texts would compute different states.
+/// Sessions record replies, so the message is part of the replicated state. Servers that worded an
+/// error differently would diverge.
 #[derive(Debug, Clone, Eq, thiserror::Error)]
 #[error("{text}")]
 pub struct CommandError {
@@ -22,7 +22,7 @@ pub struct CommandError {
 impl CommandError {
     /// An option is unknown, misplaced, or without its value.
     pub(crate) const SYNTAX: CommandError = CommandError::new("ERR syntax error");
-    /// The key holds a value of another type than the command's.
+    /// The key holds a different type than the command expects.
     pub const WRONG_TYPE: CommandError =
         CommandError::new("WRONGTYPE Operation against a key holding the wrong kind of value");
     /// An argument or a value isn't a decimal 64-bit integer.
@@ -68,7 +68,7 @@ impl CommandError {
     );
     /// The command is about the connection or the server, so no log entry can contain it.
     pub(crate) const NOT_ON_DATA: CommandError = CommandError::new("ERR not executed: not a data command");
-    /// The command would store data, but no majority of the servers has space for it.
+    /// The command would store data, but no quorum of servers has disk space for it.
     pub const DISK_FULL: CommandError = CommandError::new(
         "DISKFULL not executed: the disks of too many servers are nearly full; delete data \
          (DEL and reads work), or add space",
@@ -94,12 +94,12 @@ impl CommandError {
         self.limit
     }
 
-    /// Code and text.
+    /// The full message, including the error code.
     pub fn text(&self) -> &str {
         &self.text
     }
 
-    /// Whether the command has exceeded a limit on sizes or work, which Redis doesn't have.
+    /// Whether the command exceeded a size or work limit that Redis doesn't have.
     pub(crate) fn is_of_limit(&self) -> bool {
         [
             CommandError::KEY_TOO_LARGE,
@@ -114,7 +114,7 @@ impl CommandError {
     }
 }
 
-/// A reply carries only the text, and an error that is rebuilt from one equals the original.
+/// Compares only the text, so that an error rebuilt from a reply equals the original.
 impl PartialEq for CommandError {
     fn eq(&self, other: &CommandError) -> bool {
         self.text == other.text

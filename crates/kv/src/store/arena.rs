@@ -1,4 +1,4 @@
-//! Memory for the keys and records of a batch.
+//! Arena allocation for the keys and records of a batch.
 
 use bytes::{Bytes, BytesMut};
 

@@ -1,8 +1,9 @@
-//! Corruption inside the value of one key.
+//! Corruption within a single key's value.
 //!
-//! Checksums catch what a disk does to one server. If records with correct checksums contradict
-//! each other, a bug has written them, on all replicas alike. Stopping would end the whole cluster,
-//! again at each start. So the commands that meet the corruption fail, and all other keys continue.
+//! Checksums catch disk faults on an individual server. If records with valid checksums are
+//! inconsistent, a bug wrote them, and did so on every replica. Stopping would take down the whole
+//! cluster on every restart, so only the commands that hit the corruption fail and all other keys
+//! stay available.
 
 use std::fmt;
 
@@ -17,12 +18,13 @@ pub(crate) const CORRUPT_KEYS_MAX: usize = 32;
 /// A value whose records are malformed, or contradict each other.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Corruption {
+    /// The database that contains the key.
     pub database: Database,
-    /// `None`: a command has read several keys, and the corrupt one wasn't found.
+    /// The corrupt key, or `None` if it couldn't be identified among a command's several keys.
     pub key: Option<Bytes>,
-    /// The contradiction, for a bug report.
+    /// A description of the inconsistency, for a bug report.
     pub reason: String,
-    /// Id of the value's chunks or pages. It tells the value from later values of the key.
+    /// The id of the value's chunks or pages, which distinguishes it from the key's later values.
     pub(crate) id: Option<ValueId>,
     /// Revision of the key when the corruption was found.
     pub(crate) revision: u64,

@@ -1,14 +1,13 @@
-//! Feature levels: how a cluster changes its commands and formats while servers are upgraded one by
-//! one.
+//! Feature levels: how commands and formats evolve across rolling upgrades.
 //!
-//! The level is a number in the replicated state. It says which commands, options and formats the
-//! log and the state may contain. Each program knows several levels, and uses the cluster's level.
-//! `pontoon upgrade` raises the level by one, once all members know the next one. Until then, old
-//! and new programs work together, and a server can go back to its old program.
+//! The level is a number in the replicated state that determines which commands, options and
+//! formats the log and the state may contain. Each binary supports a range of levels and runs at
+//! the cluster's level. `pontoon upgrade` raises the level by one once all members support the next
+//! level. Until then, old and new binaries interoperate and any server can be downgraded.
 //!
 //! # Adding a level
 //!
-//! All replicas must compute the same state, even if their programs differ. So a release needs a
+//! All replicas must compute the same state even if their binaries differ, so a release needs a
 //! new level if it adds a command or a setting, or if it changes any result, record or log entry,
 //! even to fix a bug:
 //!
@@ -32,8 +31,10 @@ use crate::{
 pub struct FeatureLevel(pub u32);
 
 impl FeatureLevel {
+    /// Level 1, the lowest level.
     pub const FIRST: FeatureLevel = FeatureLevel(1);
 
+    /// The level after this one.
     pub fn next(self) -> FeatureLevel {
         FeatureLevel(self.0 + 1)
     }
@@ -51,29 +52,33 @@ impl fmt::Display for FeatureLevel {
     }
 }
 
-/// The feature levels that a program knows.
+/// The inclusive range of feature levels that a binary supports.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Levels {
+    /// The oldest supported level.
     pub lowest: FeatureLevel,
+    /// The newest supported level.
     pub highest: FeatureLevel,
 }
 
-/// A program doesn't know the feature level of its cluster.
+/// The error returned when a binary doesn't support its cluster's feature level.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error(
     "the cluster has feature level {level}, but this binary supports only {}: run {}",
     self.supported(), self.advice()
 )]
 pub struct UnknownLevel {
+    /// The cluster's level.
     pub level: FeatureLevel,
+    /// The levels that the binary supports.
     pub known: Levels,
 }
 
 impl Levels {
-    /// The levels that this program knows.
+    /// The levels that this binary supports.
     pub const KNOWN: Levels = Levels { lowest: FeatureLevel::FIRST, highest: FeatureLevel::FIRST };
 
-    /// Checks that a program with these levels can use a state of this level.
+    /// Checks that a binary with these levels can use a state at `level`.
     ///
     /// # Errors
     ///

@@ -1,12 +1,11 @@
-//! Keys of the state store, as described in `docs/formats.md`, section "Keys of the state store".
+//! The key layout of the state store. See "Keys of the state store" in `docs/formats.md`.
 //!
-//! Store keys are short, because the indexes of the LSM tree keep some of them in memory, outside
-//! of any cache. So the store key of a long user key contains only its first
-//! [`USER_KEY_PREFIX_BYTES`] bytes, and a hash of the remaining bytes. These remaining bytes, the
-//! *tail*, are in the head record.
+//! Store keys must be short, because the LSM tree's indexes keep some of them in memory outside any
+//! cache. A long user key is therefore stored as its first [`USER_KEY_PREFIX_BYTES`] bytes plus a
+//! hash of the remainder. That remainder, the *tail*, goes in the head record.
 //!
-//! A value id consists of a log index and a counter within that entry. So it's unique without a
-//! stored counter, and the same on every replica.
+//! A value id combines a log index with a per-entry counter, which makes it unique and identical on
+//! every replica without a stored counter.
 
 use bytes::{BufMut, Bytes};
 use sha2::{Digest, Sha256};
@@ -33,7 +32,7 @@ pub const USER_KEY_PREFIX_BYTES: usize = 256 - HEAD_PREFIX_BYTES - TAIL_DIGEST_B
 pub(crate) const TREE_PAGE_BYTES_MAX: usize = 1025;
 /// First byte of a page with a part of a long element. The pages of trees begin with lower bytes.
 pub(crate) const LONG_PAGE: u8 = 0x80;
-/// A shorter record costs compactions too little to be worth a second lookup.
+/// Minimum blob size. Smaller records are too cheap to compact to justify a second lookup.
 const BLOB_BYTES_MIN: usize = 256;
 const CHUNK_KEY_BYTES: usize = 13;
 

@@ -1,7 +1,7 @@
-//! Settings of the cluster: limits on keys, values, sessions and replies that all replicas share.
+//! Cluster settings: the replicated limits on keys, values, sessions and replies.
 //!
-//! Each setting is one row of the table below. The flags of `pontoon serve`, their variables, the
-//! configuration file, `pontoon config` and `CONFIG` all come from this table.
+//! Each setting is one row in the table below, which drives the `pontoon serve` flags, their
+//! environment variables, the configuration file, `pontoon config` and `CONFIG`.
 
 use std::ops::RangeInclusive;
 
@@ -75,19 +75,20 @@ macro_rules! settings {
 settings! {
     /// Maximum length of a key.
     key_bytes_max: u32 = "key-bytes-max", Bytes, 64 << 10, 1, 1 << 20, 1;
-    /// Maximum length of a value, also of one that grows by `APPEND`.
+    /// Maximum length of a value, including one that grows through `APPEND`.
     value_bytes_max: u32 = "value-bytes-max", Bytes, 16 << 20, 1, 128 << 20, 1;
-    /// Maximum number of clients' open sessions. Further ones are refused, and none is evicted.
+    /// Maximum number of open client sessions. At the limit, new sessions are refused and existing
+    /// ones are never evicted.
     sessions_max: u32 = "sessions-max", Count, 100_000, 1, 10_000_000, 1;
-    /// Maximum number of requests in flight in a session. A change affects only new sessions.
+    /// Maximum number of in-flight requests per session. A change affects only new sessions.
     session_window: u32 = "session-window", Count, 1_024, 1, 4_096, 1;
     /// Time until an idle session expires. An outage, however long, uses up at most half of it.
     session_ttl_ms: u64 = "session-ttl", Milliseconds, 5 * 60_000, 1_000, 30 * 86_400_000, 1;
     /// Maximum size of the reply to a write, in addition to `value-bytes-max`. Once the replies to
     /// a log entry exceed this size, its remaining requests move to a later entry.
     reply_bytes_max: u32 = "reply-bytes-max", Bytes, 64 << 20, 0, 512 << 20, 1;
-    /// Maximum number of 4 KiB chunks of removed values that are freed in 100 ms, in addition to
-    /// one for each new chunk.
+    /// Maximum number of 4 KiB chunks of deleted values to free per 100 ms, in addition to one per
+    /// newly written chunk.
     chunks_freed_max: u32 = "chunks-freed-max", Count, 4_096, 1, 64 << 10, 1;
     /// Time budget of a write, a script or a transaction, in steps of about a microsecond. Other
     /// requests wait while it runs: with the default, for up to eight seconds.
@@ -95,12 +96,13 @@ settings! {
     /// Memory budget of a write, a script or a transaction: its changes, its intermediate results
     /// and its Lua heap. Every server needs 1.5 times this amount on top of its other memory.
     write_memory_max: u64 = "write-memory-max", Bytes, 512 << 20, 16 << 20, 4 << 30, 1;
-    /// Whether the servers answer like a Redis Cluster, for clients in cluster mode. With `yes`,
-    /// other clients work as before, unless they switch to cluster mode by themselves. With
-    /// `strict`, each command, transaction and script may use only one slot. A split needs that.
+    /// Whether the servers present themselves as a Redis Cluster to cluster-aware clients. With
+    /// `yes`, other clients work as before unless they detect cluster mode automatically. With
+    /// `strict`, which splitting a shard requires, each command, transaction and script may use
+    /// only one slot.
     cluster_mode: ClusterMode = "cluster-mode", Mode, ClusterMode::No, 0, ClusterMode::Strict, 1;
-    /// The keyspace notifications that subscribers get, as Redis's letters. With `Ex`, the channel
-    /// `__keyevent@0__:expired` names each key that expires. `KEA` turns most events on.
+    /// The keyspace notifications to publish, using the same letters as Redis. `Ex` publishes each
+    /// expired key to `__keyevent@0__:expired`, and `KEA` enables most events.
     keyspace_events: u16 = "notify-keyspace-events", Events, 0, 0, EventFlags::MAX.0, 1;
 }
 
@@ -117,19 +119,22 @@ pub struct Setting {
 /// The unit of a setting's value.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Unit {
+    /// A plain number.
     Count,
+    /// A size in bytes.
     Bytes,
+    /// A duration in milliseconds.
     Milliseconds,
-    /// The number of a [`ClusterMode`]. People and clients see `no`, `yes` or `strict`.
+    /// A [`ClusterMode`] discriminant, displayed as `no`, `yes` or `strict`.
     Mode,
-    /// The bits of [`EventFlags`]. People and clients see their letters.
+    /// The bits of [`EventFlags`], displayed as letters.
     Events,
 }
 
 /// The value of `cluster-mode`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ClusterMode {
-    /// Slots don't matter.
+    /// Standalone behavior: a request may use keys from any slots.
     No,
     /// The servers answer `CLUSTER`, and count the requests that `Strict` would refuse.
     Yes,
@@ -171,6 +176,7 @@ impl Setting {
         self.name
     }
 
+    /// The unit in which the value is stored.
     pub fn unit(self) -> Unit {
         self.unit
     }
@@ -199,7 +205,7 @@ impl Setting {
         }
     }
 
-    /// Parses a text of [`Setting::to_config`]. The value may be out of range.
+    /// Parses the output of [`Setting::to_config`], without checking the range.
     pub fn parse_config(self, text: &str) -> Option<u64> {
         match self.unit {
             Unit::Mode => {
@@ -233,7 +239,8 @@ impl Default for Limits {
 }
 
 impl Limits {
-    /// All settings of the feature level as names and texts, for [`Change::Set`](crate::Change).
+    /// The name and decimal value of each setting at this feature level, for
+    /// [`Change::Set`](crate::Change).
     pub fn settings(&self) -> Vec<(Bytes, Bytes)> {
         let known = Setting::ALL.into_iter().filter(|setting| setting.since <= self.level);
         known.map(|setting| (setting.name.into(), self.get(setting).to_string().into())).collect()
@@ -265,8 +272,8 @@ impl Limits {
         EventFlags(self.keyspace_events)
     }
 
-    /// Maximum length of an argument other than a payload of `DUMP`, in bytes. Long enough for the
-    /// longest key that `key-bytes-max` can ever have allowed, so that each key can be named.
+    /// Maximum length in bytes of any argument except a `DUMP` payload. It is at least the highest
+    /// possible `key-bytes-max`, so every stored key stays addressable.
     pub(crate) fn argument_bytes_max(&self) -> u32 {
         self.value_bytes_max.max(Limits::LARGEST.key_bytes_max)
     }
@@ -293,29 +300,59 @@ impl Limits {
 /// each command counts as one more.
 pub const COMMAND_PARTS_MAX: usize = 524_288;
 
-/// A command exceeds a limit. It's refused before it's proposed, so it's certainly not executed.
+/// A limit violation detected before the command is proposed, so the command was not executed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum LimitExceeded {
+    /// The command or setting requires a higher feature level.
     #[error(
         "{name} needs feature level {since}, but the cluster is at level {level}: upgrade the binary on all servers, \
          then run `pontoon upgrade`"
     )]
-    Level { name: &'static str, since: FeatureLevel, level: FeatureLevel },
+    Level {
+        /// The name of the command or setting.
+        name: &'static str,
+        /// The level that introduced it.
+        since: FeatureLevel,
+        /// The cluster's current level.
+        level: FeatureLevel,
+    },
+    /// A key is longer than `key-bytes-max`.
     #[error("a key of {bytes} bytes is longer than key-bytes-max ({max})")]
-    Key { bytes: usize, max: u32 },
+    Key {
+        /// The key's length.
+        bytes: usize,
+        /// The limit in bytes.
+        max: u32,
+    },
+    /// A value is longer than `value-bytes-max`.
     #[error("a value of {bytes} bytes is longer than value-bytes-max ({max})")]
-    Value { bytes: usize, max: u32 },
+    Value {
+        /// The value's length.
+        bytes: usize,
+        /// The limit in bytes.
+        max: u32,
+    },
+    /// The request as a whole is too large.
     #[error(
         "the request counts as {bytes} bytes (its arguments, plus 128 per command in a transaction), but the limit \
          is 2 MiB + twice value-bytes-max ({max}); split it, raise value-bytes-max, or move a large key with \
          `pontoon import`"
     )]
-    Command { bytes: u64, max: u64 },
+    Command {
+        /// The request's size.
+        bytes: u64,
+        /// The limit, [`Limits::command_bytes_max`].
+        max: u64,
+    },
+    /// The request exceeds [`COMMAND_PARTS_MAX`].
     #[error(
         "the request has {count} arguments and commands, but the limit is {max}; split it",
         max = COMMAND_PARTS_MAX
     )]
-    Parts { count: usize },
+    Parts {
+        /// The number of arguments and commands in the request.
+        count: usize,
+    },
 }
 
 impl LimitExceeded {

@@ -1,4 +1,4 @@
-//! Names the contents of a string in chunks, so that a store can cache the string whole.
+//! Cache keys for chunked strings, which let a store cache such a string as a whole.
 
 use bytes::Bytes;
 
@@ -28,7 +28,7 @@ impl LongString {
     /// Maximum length. Longer strings are read by a scan, which a reader can abandon at any chunk.
     pub const BYTES_MAX: usize = 1 << 20;
 
-    /// A number that no other version of any string has.
+    /// A cache key that is unique across all versions of all strings.
     pub fn version(self) -> u128 {
         u128::from(self.id.0) << 64 | u128::from(self.revision)
     }

@@ -1,8 +1,8 @@
-//! Hits and misses, for `INFO`.
+//! Keyspace hit and miss counters for `INFO`.
 
 use std::ops::AddAssign;
 
-/// Numbers of the keys that commands have looked up to read them.
+/// Counts of the key lookups that commands made for reading.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Lookups {
     /// Keys that existed, with any type.

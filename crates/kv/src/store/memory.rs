@@ -1,5 +1,4 @@
-//! A store in memory, for the simulator and for tests. It panics if its caller breaks a rule of
-//! [`Store`].
+//! An in-memory store for the simulator and tests. It panics if the [`Store`] contract is violated.
 
 use std::{collections::BTreeMap, ops::Bound, sync::Arc};
 
@@ -17,6 +16,7 @@ pub struct MemStore {
 }
 
 impl MemStore {
+    /// Creates an empty store.
     pub fn new() -> MemStore {
         MemStore::default()
     }
@@ -37,11 +37,12 @@ impl MemStore {
         self.index
     }
 
-    /// Number of records, including those that are no users' keys.
+    /// Number of records, including internal ones.
     pub fn len(&self) -> usize {
         self.pairs.len()
     }
 
+    /// Whether the store has no records at all.
     pub fn is_empty(&self) -> bool {
         self.pairs.is_empty()
     }

@@ -1,8 +1,8 @@
-//! A snapshot: the sorted contents of the store, in compressed and checksummed blocks.
-//! `docs/formats.md`, section "Snapshot", describes the bytes.
+//! Snapshots: the store's sorted contents in compressed, checksummed blocks. The format is
+//! described under "Snapshot" in `docs/formats.md`.
 //!
-//! The header contains the applied record, which is also the first pair. So the reader notices if a
-//! header belongs to another state.
+//! The applied record appears both in the header and as the first pair, so the reader can detect a
+//! header that belongs to a different state.
 
 use std::ops::RangeInclusive;
 
@@ -15,8 +15,8 @@ use crate::{
     codec::{Decoder, put_bytes, put_varint},
 };
 
-/// A block is complete when its pairs have this size. A single pair can be larger, because long
-/// keys and scripts have up to 1 MiB.
+/// Target size of a block's pairs, in bytes. A single pair can exceed it, because keys and scripts
+/// can be up to 1 MiB.
 pub const BLOCK_BYTES: usize = 256 << 10;
 
 const MAGIC: [u8; 8] = *b"PONTOONS";
@@ -26,7 +26,7 @@ pub(crate) const END: u8 = 3;
 const COMPRESSED_PAIRS: u8 = 4;
 /// Sizes of the pairs that a compressed block may have. The maximum bounds a reader's memory.
 const COMPRESSED_BYTES: RangeInclusive<usize> = 4 << 10..=2 << 20;
-/// LZ4 makes no bytes shorter by more than this factor.
+/// The highest compression ratio that LZ4 can achieve.
 const COMPRESSION_RATIO_MAX: usize = 255;
 /// Length of a block's frame: its kind, its number, and the length of its payload.
 pub const FRAME_BYTES: usize = 1 + 4 + 4;
@@ -35,6 +35,7 @@ const CHECKSUM_BYTES: usize = 8;
 /// The contents of a snapshot's first block.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Header {
+    /// The Raft group that the snapshot belongs to.
     pub group: GroupId,
     /// The last applied entry, with the clock and the membership after it.
     pub applied: Applied,
@@ -74,6 +75,7 @@ pub struct SnapshotReader {
 /// A decoded block. A snapshot has a header, blocks of pairs, and an end, in this order.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Part {
+    /// The first block, which identifies the state.
     Header(Header),
     /// Pairs of the state, in the order of their keys.
     Pairs(Vec<(Bytes, Bytes)>),
@@ -84,18 +86,47 @@ pub enum Part {
 /// Reason for refusing a snapshot.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum SnapshotError {
+    /// A block's frame or checksum is invalid.
     #[error("block {block} of the snapshot is corrupt: {how}")]
-    Corrupt { block: u32, how: &'static str },
+    Corrupt {
+        /// The block number, starting at 0.
+        block: u32,
+        /// A description of the problem.
+        how: &'static str,
+    },
+    /// A block has a valid checksum but can't be decoded.
     #[error("block {block} of the snapshot cannot be read: {error}")]
-    Unreadable { block: u32, error: DecodeError },
+    Unreadable {
+        /// The block number, starting at 0.
+        block: u32,
+        /// The decoder's error.
+        error: DecodeError,
+    },
+    /// Blocks or keys are out of order.
     #[error("the snapshot is out of order at block {block}: {how}")]
-    Disorder { block: u32, how: &'static str },
+    Disorder {
+        /// The block number, starting at 0.
+        block: u32,
+        /// A description of the problem.
+        how: &'static str,
+    },
+    /// The snapshot belongs to a different Raft group.
     #[error("the snapshot belongs to group {found}, not {expected}")]
-    Group { expected: GroupId, found: GroupId },
+    Group {
+        /// The reader's group.
+        expected: GroupId,
+        /// The group in the header.
+        found: GroupId,
+    },
+    /// The header or the end block doesn't match the contents.
     #[error("the snapshot contradicts itself: {0}")]
     Mislabelled(&'static str),
+    /// The end block is missing.
     #[error("the snapshot is incomplete: it ends after {blocks} blocks")]
-    Truncated { blocks: u32 },
+    Truncated {
+        /// The number of blocks received.
+        blocks: u32,
+    },
 }
 
 impl<R: Reader> SnapshotWriter<R> {
@@ -118,6 +149,7 @@ impl<R: Reader> SnapshotWriter<R> {
         })
     }
 
+    /// The header, which is written as the first block.
     pub fn header(&self) -> &Header {
         &self.header
     }
@@ -187,6 +219,7 @@ impl<R: Reader> SnapshotWriter<R> {
 }
 
 impl SnapshotReader {
+    /// Creates a reader that accepts only a snapshot of `group`.
     pub fn new(group: GroupId) -> SnapshotReader {
         SnapshotReader {
             group,
@@ -202,7 +235,8 @@ impl SnapshotReader {
     ///
     /// # Errors
     ///
-    /// The block is corrupt, out of order, or of another group or state. Discard the snapshot.
+    /// The block is corrupt, out of order, or from a different group or state. Discard the
+    /// snapshot.
     pub fn push(&mut self, block: Bytes) -> Result<Part, SnapshotError> {
         let (kind, payload) = self.open(block)?;
         let part = match (kind, self.stage) {
@@ -346,7 +380,7 @@ pub fn block_len(frame: &[u8; FRAME_BYTES]) -> usize {
     FRAME_BYTES + u32::from_le_bytes([a, b, c, d]) as usize + CHECKSUM_BYTES
 }
 
-/// Pairs of a block that a [`SnapshotReader`] has checked before.
+/// Decodes the pairs of a block that a [`SnapshotReader`] has already validated.
 ///
 /// # Errors
 ///

@@ -1,4 +1,4 @@
-//! `BITOP`: combines strings bit by bit, as if zeros followed the shorter ones.
+//! `BITOP`: bitwise operations between strings. Shorter strings are padded with zeros.
 
 use std::collections::BTreeMap;
 
@@ -18,13 +18,13 @@ enum Operator {
     Or,
     Xor,
     Not,
-    /// The first source has the bit, and no other.
+    /// The bit is set in the first source only.
     Diff,
-    /// The first source lacks the bit, and another one has it.
+    /// The bit is clear in the first source and set in at least one other.
     Diff1,
-    /// The first source has the bit, and another one, too.
+    /// The bit is set in the first source and in at least one other.
     AndOr,
-    /// Exactly one source has the bit.
+    /// The bit is set in exactly one source.
     One,
 }
 

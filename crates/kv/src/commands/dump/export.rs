@@ -1,6 +1,6 @@
-//! Writes a whole state as an RDB file, which Redis or Valkey loads when it starts.
+//! Exports the whole state as an RDB file that Redis or Valkey can load at startup.
 //!
-//! `docs/formats.md` describes the bytes in the section "Formats of Redis".
+//! The format is described under "Formats of Redis" in `docs/formats.md`.
 
 use bytes::Bytes;
 use crc::{CRC_64_REDIS, Crc, Digest, Table};
@@ -21,49 +21,62 @@ const END: u8 = 0xff;
 /// Length of the version and the checksum after a payload.
 const FOOTER_BYTES: usize = 10;
 
-/// Limits on the keys that are in memory together.
+/// Limits on the batch of keys held in memory at a time.
 const BATCH_KEYS_MAX: usize = 20_000;
 const BATCH_KEY_BYTES_MAX: usize = 16 << 20;
 
-/// The server that will load the file. No format with expiries of fields suits both Redis and
-/// Valkey.
+/// The server that will load the file. Redis and Valkey encode field expiries incompatibly, so no
+/// single format suits both.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Target {
+    /// Redis 7.0, the oldest supported format.
     Redis70,
+    /// Redis 8.8.
     Redis88,
+    /// Valkey 9.
     Valkey9,
 }
 
-/// A feature of a value that the target can't hold. The file has the value without it.
+/// A feature that the target doesn't support. The value is exported without it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Loss {
-    /// Fields of a hash lose their expiries, and stay forever.
+    /// Hash fields lose their expiry times and become persistent.
     FieldExpiries,
-    /// Entries that `XNACK` has released belong to the consumer with the empty name.
+    /// Entries released by `XNACK` are assigned to a consumer with an empty name.
     ReleasedEntries,
     /// A stream loses its idempotent ids and their settings.
     IdempotentIds,
 }
 
-/// Receives an export.
+/// The destination of an export.
 pub trait Sink {
-    /// Takes the next bytes of the file. `false` ends the export with [`Error::Sink`].
+    /// Writes the next bytes of the file. Return `false` to abort with [`Error::Sink`].
     fn write(&mut self, bytes: &[u8]) -> bool;
 
-    /// Is called after each key, with its `TYPE` and the features that it has lost.
+    /// Called after each key, with its `TYPE` and any features that were dropped.
     fn on_key(&mut self, database: Database, key: &[u8], type_name: &str, losses: &[Loss]);
 }
 
 /// Reason why an export is incomplete.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
-    /// [`Sink::write`] has returned `false`.
+    /// [`Sink::write`] returned `false`.
     #[error("the file can't be written")]
     Sink,
+    /// A key's value is corrupt.
     #[error("the key \"{}\" in database {database} is corrupt ({reason})", key.escape_ascii())]
-    CorruptKey { database: Database, key: Bytes, reason: String },
+    CorruptKey {
+        /// The database that contains the key.
+        database: Database,
+        /// The key's name.
+        key: Bytes,
+        /// A description of the inconsistency.
+        reason: String,
+    },
+    /// The shards have different function libraries, so there is no single set to export.
     #[error("the shards have different functions: run `pontoon doctor` for details")]
     FunctionsDiffer,
+    /// Reading the state failed.
     #[error("the state can't be read: {0}")]
     State(Failure),
 }
@@ -77,12 +90,12 @@ impl<E: Into<Failure>> From<E> for Error {
     }
 }
 
-/// Writes the functions and all keys of the states of all shards, except those that had expired at
-/// their state's last log entry. Holds no whole value in memory.
+/// Exports the function libraries and keys of `states`, one state per shard. Keys that had expired
+/// as of a state's last log entry are skipped. Values are streamed, not loaded whole.
 ///
 /// # Errors
 ///
-/// Any [`Error`](enum@Error).
+/// The sink fails, a state is unreadable or has a corrupt key, or the shards' functions differ.
 pub fn write(states: &[&dyn Reader], target: Target, sink: &mut dyn Sink) -> Result<(), Error> {
     let mut checked = Checksummed { sink, checksum: CRC64.digest() };
     let mut out = Output::of_export(target, &mut checked);

@@ -1,4 +1,4 @@
-//! Writes values in the format of Redis's snapshots, for `DUMP` and for exports.
+//! Serializes values in RDB format, for `DUMP` and for exports.
 
 mod listpack;
 mod streams;
@@ -22,7 +22,7 @@ const SORTED_SET: u8 = 5;
 const HASH_OF_VALKEY: u8 = 22;
 const HASH_WITH_EXPIRIES: u8 = 24;
 
-/// An export hands its bytes to the sink once it has this many.
+/// An export flushes to its sink once this many bytes are buffered.
 const PIECE_BYTES: usize = 1 << 20;
 /// The latest expiry of a field that Redis loads, in Unix ms.
 const FIELD_EXPIRY_MS_MAX: u64 = (1 << 48) - 1;
@@ -57,11 +57,11 @@ fn append_length(payload: &mut Vec<u8>, len: u64) {
     }
 }
 
-/// A payload in memory, or the latest bytes of an export.
+/// The output buffer: a whole `DUMP` payload, or the unflushed bytes of an export.
 pub(super) struct Output<'a> {
     pub(super) bytes: Vec<u8>,
     export: Option<(Target, &'a mut dyn Sink)>,
-    /// The features that values had and the target lacks. The caller takes them after each key.
+    /// Features dropped because the target lacks them. The caller drains this after each key.
     pub(super) losses: Vec<Loss>,
 }
 

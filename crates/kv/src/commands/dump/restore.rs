@@ -1,4 +1,4 @@
-//! Builds a value from the parts that the parser finds in a payload.
+//! Builds a value from a parsed `RESTORE` payload.
 
 use bytes::Bytes;
 
@@ -9,7 +9,7 @@ use crate::{
     redis::rdb::{self, Input, Malformed, Part, Version},
 };
 
-/// The unread rest of a payload. Reading it counts as work of the command.
+/// The unread remainder of a payload. Reads are charged to the command's budget.
 pub(super) struct Payload<'c, 'a, 's> {
     pub(super) call: &'c mut Call<'a, 's>,
     pub(super) rest: Bytes,

@@ -1,4 +1,4 @@
-//! Stores the parts of a stream, and refuses those that contradict it.
+//! Restores a stream from its RDB parts, rejecting inconsistent input.
 
 use std::{collections::BTreeMap, mem};
 
@@ -15,7 +15,7 @@ use crate::{
 /// Memory of a consumer or an idempotent id in the lists of a [`StreamRestorer`].
 const HELD_BYTES: usize = 64;
 
-/// Creates a whole stream, from parts in the order of the parser.
+/// Builds a new stream from parts in the order in which the parser emits them.
 #[derive(Default)]
 pub(super) struct StreamRestorer {
     builder: StreamBuilder,
@@ -31,7 +31,7 @@ pub(super) struct StreamRestorer {
     ids: Vec<(Bytes, StreamId, u64)>,
 }
 
-/// Adds parts to a stream that exists. Each takes several steps, but the stream may have any size.
+/// Appends parts to an existing stream. This costs several steps per part, but works at any size.
 pub(crate) struct StreamAppender {
     pub(crate) stream: Stream,
     /// The last group that a part has named, and the numbers of its consumers that were looked up.
@@ -93,7 +93,7 @@ impl StreamRestorer {
         Ok(stream)
     }
 
-    /// Returns the number of a consumer. All of a group come before its first pending entry.
+    /// Looks up a consumer's number. A group's consumers all precede its first pending entry.
     fn consumer(&mut self, call: &mut Call, name: &Bytes) -> Result<u32, Failure> {
         call.spend_on_hash(name)?;
         if mem::replace(&mut self.sorted_len, self.consumers.len()) != self.consumers.len() {

@@ -1,6 +1,6 @@
-//! Commands that read or change the expiries of a hash's fields.
+//! Commands that read or change the expiry times of hash fields.
 //!
-//! Their arguments and errors are those of Redis 8.8. `HSETEX` also takes Valkey's `NX` and `XX`.
+//! Arguments and errors follow Redis 8.8. `HSETEX` also accepts Valkey's `NX` and `XX`.
 
 use bytes::Bytes;
 
@@ -322,7 +322,7 @@ fn parse_expiry(call: &Call, unit: &str, text: &[u8]) -> Result<ClusterTime, Com
 }
 
 fn unknown_argument(text: &[u8]) -> CommandError {
-    /// The argument may be a long value, and sessions record errors.
+    /// Truncation limit, because the argument may be large and sessions store error replies.
     const SHOWN_BYTES_MAX: usize = 128;
     let text = String::from_utf8_lossy(&text[..text.len().min(SHOWN_BYTES_MAX)]);
     format!("ERR unknown argument: {text}").into()

@@ -16,21 +16,21 @@ use crate::{
 /// Changing an entry costs as much as building about this many.
 const CHANGE_COST: usize = 16;
 
-/// Returns the positions of the children that a command needs of a root with this many.
+/// Maps the root's child count to the range of children that a command needs.
 pub(super) type Window<'w> = &'w dyn Fn(usize) -> Range<usize>;
 
 pub(super) const ALL_CHILDREN: Window = &|len| 0..len;
-/// No children. New ones follow the last one.
+/// The empty window after the last child, used for appending.
 pub(super) const END: Window = &|len| len..len;
 
-/// The text of a document, whose root may lack children at its start and at its end.
+/// A document's text, possibly omitting leading and trailing children of the root.
 pub(super) struct Excerpt {
     pub(super) text: Vec<u8>,
     omitted: (usize, usize),
 }
 
 impl Excerpt {
-    /// Loads all that a path can reach. `of_root` applies if the path is that of the root.
+    /// Loads everything that a path can reach. `of_root` is the window for the root path.
     pub(super) fn load(
         meter: &mut Meter,
         document: &Document,

@@ -1,4 +1,4 @@
-//! Counts the work and the memory of a JSON command.
+//! Work and memory accounting for JSON commands.
 
 use bytes::Bytes;
 
@@ -18,7 +18,7 @@ const PATH_COST: usize = 64;
 
 pub(super) struct Meter<'c, 'a, 's> {
     pub(super) call: &'c mut Call<'a, 's>,
-    /// The work of a path can grow exponentially with its length. So even a read has a limit.
+    /// Remaining work. Reads are limited too, because a path's cost can be exponential.
     elements_left: u64,
     /// Memory that the command holds, in addition to its reply.
     pub(super) held_bytes: usize,

@@ -5,10 +5,10 @@ use regex_lite::{Regex, RegexBuilder};
 use super::meter::Meter;
 use crate::{CommandError, Failure};
 
-/// Limits on the memory of a compiled pattern. The library doesn't tell its size, so the lowest
-/// limit that suffices stands for it.
+/// Size limits tried when compiling a pattern. The regex library doesn't report a compiled size, so
+/// the smallest limit that succeeds serves as the estimate.
 const SIZES: [usize; 4] = [512, 2 << 10, 8 << 10, 32 << 10];
-/// Bytes of a compiled pattern that cause one byte of work, for each byte of a string.
+/// Matching costs one unit of work per input byte for this many bytes of compiled pattern.
 const SIZE_PER_WORK: usize = 16;
 /// Work and memory of parsing a pattern, for each of its bytes.
 const PARSE_COST: usize = 128;
@@ -23,7 +23,7 @@ const NEEDS_UNICODE: CommandError = CommandError::new(
 pub(super) struct Pattern {
     regex: Regex,
     size: usize,
-    /// Whether Redis, which knows Unicode, may have another result for a string that isn't ASCII.
+    /// Whether Redis, which is Unicode-aware, might match non-ASCII input differently.
     needs_ascii: bool,
 }
 

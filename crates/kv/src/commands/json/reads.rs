@@ -1,4 +1,4 @@
-//! The commands that only read documents.
+//! Read-only JSON commands.
 
 use std::{collections::BTreeSet, iter};
 
@@ -33,9 +33,9 @@ const EXPECTED_ARRAY: CommandError = CommandError::new("WRONGTYPE wrong type of 
 const EXPECTED_OBJECT: CommandError =
     CommandError::new("WRONGTYPE wrong type of path value - expected object");
 
-/// The differences between the commands that describe each match.
+/// Per-command behavior of the commands that report a property of each match.
 struct Rules {
-    /// The type that the command is about, and the error if a legacy path finds another one.
+    /// The expected type, and the error returned when a legacy path matches a different type.
     only: Option<(Type, CommandError)>,
     /// The reply if the key is missing.
     no_key: Result<Reply, CommandError>,
@@ -116,7 +116,7 @@ pub(super) fn objkeys(call: &mut Call) -> Result<Reply, Failure> {
     })
 }
 
-/// `JSON.ARRINDEX key path value [start [end]]`. The end isn't included, and 0 stands for none.
+/// `JSON.ARRINDEX key path value [start [end]]`. `end` is exclusive, and 0 means unbounded.
 pub(super) fn arrindex(call: &mut Call) -> Result<Reply, Failure> {
     let args = call.args();
     let wanted = Meter::new(call).value(&args[2])?;

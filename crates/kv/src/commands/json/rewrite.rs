@@ -1,4 +1,4 @@
-//! Makes a new text in which the matches of a path are changed or removed.
+//! Rewrites a document's text, replacing or removing the matches of a path.
 
 use std::{cmp::Reverse, collections::BTreeMap};
 
@@ -44,7 +44,7 @@ pub(super) fn rewrite(
     Ok(is_changed.then(|| [head, &tail.buffer[tail.start..]].concat()))
 }
 
-/// A text that grows at its start.
+/// A buffer that is built by prepending.
 #[derive(Default)]
 struct Tail {
     buffer: Vec<u8>,

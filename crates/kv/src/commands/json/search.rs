@@ -45,7 +45,7 @@ pub(super) fn are_same(meter: &mut Meter, one: Node, other: Node) -> Result<bool
 
 struct Search<'t> {
     root: Node<'t>,
-    /// The matches so far. Those of an operand follow them until it's complete.
+    /// The matches so far, temporarily followed by those of the filter operand being evaluated.
     found: Vec<Node<'t>>,
     /// The values of the operands that begin with `$`, which are the same for each candidate.
     of_root: BTreeMap<usize, Rc<[Node<'t>]>>,

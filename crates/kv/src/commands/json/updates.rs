@@ -211,7 +211,7 @@ fn end_after(index: i64, len: usize) -> usize {
     len.min(position(index, len).unwrap_or(0) + 1)
 }
 
-/// Returns the texts of an array's elements before some positions, at them, and after them.
+/// Splits an array's text into the elements before, inside and after `range`.
 fn split(array: Node<'_>, range: Range<usize>) -> [&[u8]; 3] {
     let mut spans: [Option<Range<usize>>; 3] = Default::default();
     for (element, at) in array.children().zip(array.omitted.0..) {

@@ -116,7 +116,7 @@ fn add_member(
     })
 }
 
-/// `JSON.DEL key [path]`. The key goes with the last element or member of its root.
+/// `JSON.DEL key [path]`. Removing the root's last element or member deletes the key.
 pub(super) fn del(call: &mut Call) -> Result<Reply, Failure> {
     let (args, meter) = (call.args(), &mut Meter::new(call));
     let path = meter.path(args.get(1))?;

@@ -1,10 +1,10 @@
-//! Charges a script's computation and heap to the budget that its commands use, too.
+//! Charges a script's CPU time and heap to the same budget as the commands it calls.
 
 use pontoon_lua::{Bound, Bounds, Usage};
 
 use crate::{Call, CommandError, Failure};
 
-/// Script cost, as the interpreter counts it, that takes as long as a step.
+/// Interpreter cost units per step.
 const COST_PER_STEP: u64 = 80;
 /// A script may spend this fraction of `write-steps-max` in Lua itself, so that an endless loop
 /// doesn't block the cluster for as long as real work may.
@@ -26,7 +26,7 @@ impl Account {
         Account { steps_left_at_start: call.steps_left(), lua_steps: 0 }
     }
 
-    /// Charges what a running script has used since the last call. Fails if the script must end.
+    /// Charges the script's usage since the last call. Fails if the budget is exhausted.
     pub(super) fn update(&mut self, call: &mut Call, usage: Usage) -> Result<(), Failure> {
         call.set_heap_bytes(usage.heap_bytes);
         self.charge(call, usage.cost)?;

@@ -1,11 +1,11 @@
-//! The script cache: the texts that `EVALSHA` can run.
+//! The script cache, which holds the sources that `EVALSHA` can run.
 //!
-//! A *loaded* script comes from `SCRIPT LOAD`, and an *evaluated* one from `EVAL`. Each kind has a
-//! catalog, in which newer scripts evict the oldest one. So an application that builds a new text
-//! for each call can't keep others from running their scripts.
+//! *Loaded* scripts come from `SCRIPT LOAD` and *evaluated* scripts from `EVAL`. Each kind has its
+//! own catalog with FIFO eviction, so an application that generates a new script for every call
+//! can't lock others out.
 //!
-//! A script is evicted even if it's in use, because tracking its use would cost each call a write.
-//! Clients send the text again after `NOSCRIPT`, as they do after a restart of Redis.
+//! Even a script in active use can be evicted, because tracking use would cost a write per call.
+//! Clients resend the source after `NOSCRIPT`, just as they do after a Redis restart.
 
 use bytes::Bytes;
 use pontoon_lua::sha1_hex;

@@ -1,5 +1,5 @@
-//! Commands of a server that scripts can call. Every replica runs the script, so these replies
-//! contain only what all servers agree on.
+//! Server commands that scripts can call. Every replica runs the script, so the replies are limited
+//! to information that is identical on all servers.
 
 use std::fmt::Write;
 
@@ -41,10 +41,10 @@ pub(super) fn find(name: &[u8]) -> Option<&'static ServerCommand> {
     COMMANDS.iter().find(|(spec, _)| spec.name.as_bytes().eq_ignore_ascii_case(name))
 }
 
-/// Derives the `run_id` of `INFO` from the records of all members, in the order of their ids.
+/// Derives the `run_id` of `INFO` from the member records, ordered by id.
 ///
-/// Programs watch this field to notice that a server may have lost writes. A restart loses none in
-/// Pontoon. A restore or a recovery can, and both replace the members.
+/// Applications watch this field to detect that a server may have lost writes. A Pontoon restart
+/// never loses writes. A restore or a recovery can, and both replace the members.
 pub(crate) fn run_id(members: &[Bytes]) -> String {
     sha1_hex(&members.concat())
 }

@@ -1,4 +1,4 @@
-//! Ranges of sorted sets: by rank, by score, and by the bytes of the members.
+//! Sorted set range commands: by rank, by score, or lexicographical.
 
 use std::ops::Range;
 
@@ -56,7 +56,7 @@ pub(crate) const SPECS: &[Spec] = &[
         .summary("Removes members in a lexicographical range, if all scores are equal"),
 ];
 
-/// Meaning of a range's bounds: ranks, scores, or the bytes of members.
+/// Whether a range's bounds are ranks, scores or lexicographical.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum By {
     Rank,

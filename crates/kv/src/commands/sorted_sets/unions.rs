@@ -65,7 +65,7 @@ impl Aggregate {
         }
     }
 
-    /// The share of one set in a member's score. For an infinity with the weight 0, it's NaN.
+    /// One set's contribution to a member's score. An infinite score with weight 0 yields NaN.
     fn weighted(self, score: f64, weight: f64) -> f64 {
         if matches!(self, Aggregate::Count) { weight } else { score * weight }
     }

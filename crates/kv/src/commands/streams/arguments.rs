@@ -1,4 +1,4 @@
-//! Parses ids of entries, and the options of `XADD` and `XTRIM`.
+//! Parses stream ids and the options of `XADD` and `XTRIM`.
 
 use std::ops::RangeInclusive;
 
@@ -122,7 +122,8 @@ pub(super) struct Options<'a> {
 }
 
 impl Options<'_> {
-    /// `is_imported`: the source of an import has chosen the id, so a producer may name it, too.
+    /// Parses the options. `is_imported` permits an explicit id together with a producer, because
+    /// the import source has already assigned the id.
     pub(super) fn parse(args: &[Bytes], adds: bool, is_imported: bool) -> Result<Options<'_>, CommandError> {
         let (mut must_exist, mut threshold, mut is_exact, mut limit, mut entry) =
             (false, None, true, None, None);

@@ -61,7 +61,7 @@ impl Claim<'_> {
         entry_reply(call, id, fields)
     }
 
-    /// Saves the stream. A consumer that has claimed nothing was seen nevertheless.
+    /// Saves the stream. The consumer's seen time is updated even if it claimed nothing.
     fn finish(
         self,
         call: &mut Call,

@@ -243,7 +243,7 @@ fn summary(call: &mut Call, stream: &Stream, group: &Group) -> Result<Reply, Fai
     Ok(Reply::Array(vec![count, id_reply(call, first)?, id_reply(call, last)?, Reply::Array(consumers)]))
 }
 
-/// Cache of consumers' names. The keys are the numbers of the consumers.
+/// Cache of consumer names by consumer number.
 #[derive(Debug, Default)]
 pub(super) struct Names(BTreeMap<u32, Bytes>);
 

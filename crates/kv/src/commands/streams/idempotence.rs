@@ -1,4 +1,4 @@
-//! Idempotent `XADD`: a producer names its entries, and a stream adds each name only once.
+//! Idempotent `XADD`: producers tag entries with an id, which the stream uses for deduplication.
 
 use bytes::Bytes;
 use xxhash_rust::xxh3::xxh3_128;

@@ -32,7 +32,7 @@ pub(super) const XINFO: &[Spec] = &[
 /// pending entries for each group and each consumer.
 const DETAILS: u64 = 10;
 
-/// Stands for the time of the last activity of a consumer that has had none.
+/// The active time of a consumer that has never been active.
 const NEVER: Reply = Reply::Integer(-1);
 
 /// Counts the entries that were ever added to a stream up to some id. Deletions can make that

@@ -15,8 +15,8 @@ use crate::{
     store::layout::corrupt,
 };
 
-/// Number of deleted entries from which a `CLAIM` sets them aside, so that later ones needn't skip
-/// them again. A few stay in place, because `XSETID` lets a stream get their ids back.
+/// `CLAIM` sets deleted entries aside once it meets this many, so later calls needn't skip them
+/// again. Smaller numbers stay in place, because `XSETID` allows their ids to be reused.
 const SET_ASIDE_MIN: usize = 64;
 
 /// Arguments of an `XREAD`: `[COUNT count] [BLOCK ms] STREAMS key... id...`. An `XREADGROUP` also
@@ -194,7 +194,7 @@ pub(super) fn xreadgroup(call: &mut Call) -> Result<Reply, Failure> {
     Ok(reply(streams))
 }
 
-/// Pending entries that have been idle for long enough, from the longest idle on.
+/// Pending entries that have reached the minimum idle time, longest idle first.
 #[derive(Default)]
 pub(super) struct IdleEntries {
     pub(super) found: Vec<(StreamId, Pending)>,

@@ -1,4 +1,4 @@
-//! Removes entries with regard to consumer groups: `XDELEX`, `XACKDEL`, and trimming.
+//! Entry removal that takes consumer groups into account: `XDELEX`, `XACKDEL` and trimming.
 
 use bytes::Bytes;
 
@@ -80,7 +80,7 @@ pub(super) enum Threshold {
 }
 
 impl Trim {
-    /// Removes the oldest entries that may go, and returns their number.
+    /// Removes the oldest eligible entries and returns how many were removed.
     pub(super) fn apply(&self, call: &mut Call, stream: &mut Stream) -> Result<u64, Failure> {
         let len = stream.len();
         let excess = match self.threshold {

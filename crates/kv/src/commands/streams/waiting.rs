@@ -1,4 +1,4 @@
-//! `BLOCK` in `XREAD` and `XREADGROUP`: the reads with which a client's server waits for entries.
+//! `BLOCK` support for `XREAD` and `XREADGROUP`: the reads that a server uses to check for entries.
 
 use bytes::Bytes;
 

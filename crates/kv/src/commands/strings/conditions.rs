@@ -22,7 +22,7 @@ pub(super) enum Condition<'a> {
 }
 
 impl<'a> Condition<'a> {
-    /// Parses an option in lower case, and its argument. `None`: the option is no comparison.
+    /// Parses a lowercase option and its argument. Returns `None` if it is not a comparison.
     pub(super) fn on_value(option: &str, argument: &'a [u8]) -> Option<Condition<'a>> {
         match option {
             "ifeq" | "ifne" => Some(Condition::Value { value: argument, is_equal: option == "ifeq" }),

@@ -1,7 +1,7 @@
-//! Sparse strings: bitmaps that are longer than a value may be, such as those by user id.
+//! Sparse strings, for bitmaps that exceed the value size limit, such as those indexed by user id.
 //!
-//! Such a string is a tree of blocks by their numbers. A block of zeros has no entry, so setting
-//! the last of 2^32 bits writes a single record.
+//! A sparse string is a tree of blocks keyed by block number. All-zero blocks are omitted, so
+//! setting the last of 2^32 bits writes a single record.
 
 use std::ops::Range;
 

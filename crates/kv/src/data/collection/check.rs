@@ -32,7 +32,7 @@ pub(super) struct Check<'a> {
     reader: &'a dyn Reader,
     pages: &'a Pages,
     seen: BTreeSet<u32>,
-    /// XOR of the hashes of the keys that a hash's second tree needs for the entries so far.
+    /// XOR of the hashes of the expiry index keys expected for the fields seen so far.
     pub(super) expiries: u64,
     /// Tests the value of each entry.
     pub(super) is_valid_value: fn(&[u8]) -> bool,

@@ -1,7 +1,7 @@
-//! JSON documents, as [canonical text](crate::json).
+//! JSON document storage, as [canonical text](crate::json).
 //!
-//! A small document is in its head record. A large one has an entry for each element or member of
-//! its root, in a tree like that of a list. So a command reads and writes only some entries.
+//! A small document lives in its head record. A large one is a list-like tree with one entry per
+//! child of the root, so a command reads and writes only the entries it needs.
 
 use std::ops::Range;
 
@@ -22,7 +22,7 @@ use crate::{
 /// Maximum length of a text in the head record.
 const SMALL_BYTES_MAX: usize = CHUNK_BYTES;
 
-/// The forms of large documents. None is the text of a value.
+/// Form markers for large documents. None is valid JSON, so they can't be confused with a text.
 const ARRAY: &[u8] = b"[";
 const OBJECT: &[u8] = b"{";
 /// The only entry is the whole text.
@@ -65,7 +65,7 @@ impl Document {
         Collection { kind: Kind::Json, pages: self.pages, root: self.tree.close(), rest: self.form }
     }
 
-    /// Whether the document is that of a key. A missing key opens as a document without text.
+    /// Whether the key exists. A missing key opens as a document with no text.
     pub(crate) fn exists(&self) -> bool {
         !self.form.is_empty()
     }
@@ -94,8 +94,8 @@ impl Document {
         Ok((before < self.tree.len()).then_some(before as usize))
     }
 
-    /// Visits the text in pieces. Of a root with [entries](Document::entries), the text has only
-    /// those in the window.
+    /// Visits the text in pieces. If the root is stored as [entries](Document::entries), only the
+    /// entries in the window are included.
     pub(crate) fn visit_text<R: Records>(
         &self,
         records: &mut R,

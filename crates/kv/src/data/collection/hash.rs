@@ -1,10 +1,10 @@
-//! Hashes: a [`Table`] of fields, which may have expiries.
+//! Hashes: a [`Table`] of fields with optional expiry times.
 //!
-//! A field's entry contains its expiry. A second tree has a key for each such field, in the order
-//! of the expiries. Its counts give the number of expired fields without visiting them.
+//! A field's entry stores its expiry time, and a second tree indexes expiring fields by that time.
+//! The index's counts give the number of expired fields without visiting them.
 //!
-//! A field is gone at its expiry: no method shows it. Its entries stay until the reaper removes
-//! them, or until the field is set again.
+//! An expired field is immediately invisible to all methods, but its entries remain until the
+//! reaper removes them or the field is set again.
 
 use std::{collections::BTreeMap, mem};
 
@@ -23,7 +23,7 @@ use crate::{ClusterTime, Failure, StoreError, store::layout::corrupt};
 /// Number of expired fields that [`Hash::reap`] finds with one search.
 const REAPED_AT_ONCE: usize = 32;
 
-/// The expiries of a hash's fields, as far as its head record tells them.
+/// The summary of field expiry times that is stored in a hash's head record.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct FieldExpiries {
     pub(crate) first: ClusterTime,

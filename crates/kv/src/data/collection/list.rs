@@ -1,4 +1,4 @@
-//! Lists: entries without keys, found by their position.
+//! Lists: trees of keyless entries, addressed by position.
 
 use bytes::Bytes;
 

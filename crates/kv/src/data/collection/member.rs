@@ -1,8 +1,8 @@
-//! Keys of members and fields in a tree.
+//! Tree keys for set members and hash fields.
 //!
-//! Members can be long, but keys must be short. So the key of a long member consists of the
-//! member's first bytes and the SHA-256 of the rest. The rest, called the *tail*, is in the entry's
-//! value. Such keys aren't in the order of their members: see [`super::sorted_set`].
+//! Members can be long but tree keys must be short, so a long member's key is its prefix plus the
+//! SHA-256 of the remainder. That remainder, the *tail*, is stored in the entry's value. Such keys
+//! don't sort in member order: see [`super::sorted_set`].
 
 use bytes::{BufMut, Bytes};
 use sha2::{Digest, Sha256};
@@ -46,8 +46,8 @@ pub(super) fn hashed_key(records: &mut impl Records, member: &[u8]) -> Result<By
     member_key(records, &hash.to_be_bytes(), member)
 }
 
-/// Like [`hashed_key`], for a prefetch. A long member gets an empty key, because no step would
-/// count its digest.
+/// Like [`hashed_key`], for prefetching. Returns an empty key for a long member, because computing
+/// its digest would be unmetered work.
 pub(super) fn key_to_prefetch(member: &[u8]) -> Vec<u8> {
     if is_whole(member) { [&member_hash(member).to_be_bytes(), member].concat() } else { Vec::new() }
 }

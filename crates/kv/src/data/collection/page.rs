@@ -1,7 +1,7 @@
-//! Pages of a B+ tree. `docs/formats.md` describes their bytes under "Keys of the state store".
+//! B+ tree pages. The format is described under "Keys of the state store" in `docs/formats.md`.
 //!
-//! A page is its height and its items, and is never decoded. A search reads the items one by one,
-//! and stops at its match. Items check their own bounds, so a corrupt page can't cause a panic.
+//! A page is a height byte followed by items, and is searched linearly in its encoded form. Every
+//! item access is bounds-checked, so a corrupt page can't cause a panic.
 
 mod search;
 
@@ -125,11 +125,11 @@ pub(super) struct Part {
     pub(super) len: u64,
 }
 
-/// Corruption of a page. Unlike a [`StoreError`], it costs the loops over items nothing.
+/// A page corruption error. Unlike [`StoreError`], it is cheap enough for the hot item loops.
 #[derive(Debug, Clone, Copy)]
 pub(super) enum Fault {
     Malformed,
-    /// The page has another height or another number of entries than its parent says.
+    /// The page's height or entry count doesn't match its parent.
     Misdescribed,
 }
 
@@ -148,8 +148,8 @@ impl Node {
         self.start + self.len
     }
 
-    /// Checks the first byte of this node's page. Heights fall along each path, so no corruption
-    /// can lead a search in a circle.
+    /// Checks the page's height byte. Heights strictly decrease along a path, so corruption can't
+    /// send a search into a cycle.
     pub(super) fn check_height(self, page: &[u8]) -> Result<(), Fault> {
         if page.first() == Some(&self.height) { Ok(()) } else { Err(Fault::Misdescribed) }
     }
@@ -369,7 +369,7 @@ pub(super) fn fill(page: &[u8]) -> Result<Vec<Part>, Fault> {
     parts(page, |part, item| overflows(part.page.len() + item.range.len()))
 }
 
-/// Returns the shortest bound between two leaves, which lets their parent have more children.
+/// Returns the shortest separator key between two leaves, which increases the parent's fanout.
 pub(super) fn bound<'k>(last: &[u8], first: &'k [u8]) -> &'k [u8] {
     let common = iter::zip(last, first).take_while(|(one, other)| one == other).count();
     first.get(..=common).unwrap_or(first)

@@ -1,5 +1,5 @@
-//! Copies of values that have pages. A copy has no free pages, so a value that has shrunk moves
-//! into one, and leaves its old pages to the reaper.
+//! Copying and compaction of paged values. A copy has no free pages, so a value that has shrunk is
+//! compacted by moving it to a copy and leaving the old pages to the reaper.
 
 use bytes::Bytes;
 
@@ -10,8 +10,8 @@ use super::{
 };
 use crate::{Failure, store::layout::ValueId};
 
-/// A value moves once it has this many free pages for each one in use. So the move costs a small
-/// part of the work that has freed them.
+/// A value is moved once it has this many free pages per used page, which amortizes the move over
+/// the work that freed them.
 const FREE_PER_PAGE: u32 = 8;
 /// Number of free pages that are never worth a move.
 const FREE_KEPT: u32 = 16;

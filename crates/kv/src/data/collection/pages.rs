@@ -1,4 +1,4 @@
-//! Records of a collection other than its head record: the pages of its trees, and long values.
+//! Page allocation for a collection's trees and long values.
 
 use std::ops::Range;
 

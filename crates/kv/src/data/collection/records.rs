@@ -14,18 +14,18 @@ pub(crate) const GROWTH_BYTES: usize = 256;
 /// Number of bytes that the CPU loads at once.
 const CACHE_LINE_BYTES: usize = 64;
 
-/// Bytes of a record: those in the batch, which later changes overwrite, or those of the store.
+/// A record's bytes, either borrowed from the mutable batch or shared with the store.
 pub(crate) enum Record<'a> {
     Borrowed(&'a [u8]),
     Shared(Bytes),
 }
 
-/// The records of the state, and the steps that a command may spend on them.
+/// Metered access to the records of the state.
 ///
 /// A method fails if the command exceeds its budget, or if the store fails. The implementor then
 /// undoes all of the command's writes, so a collection needn't stay consistent after an error.
 pub(crate) trait Records {
-    /// Reads a page. A missing page is corruption.
+    /// Reads a page. A missing page is reported as corruption.
     fn page(&mut self, id: ValueId, number: u32) -> Result<Record<'_>, Failure>;
 
     /// Returns the state, if it [is cold](Reader::is_cold). Only prefetches may read it, because
@@ -111,8 +111,8 @@ impl From<Record<'_>> for Bytes {
     }
 }
 
-/// Reads a page, and loads all of it into the CPU's cache at once. A search would wait for
-/// one cache line after the other, because each item tells where the next one begins.
+/// Reads a page and pulls all of it into the CPU cache. A search would otherwise miss on one cache
+/// line after another, because each item's offset depends on the previous item.
 pub(crate) fn fetch_page(reader: &dyn Reader, key: &[u8]) -> Result<Option<Bytes>, StoreError> {
     let page = reader.get(key)?;
     if let Some(page) = &page {
@@ -127,7 +127,7 @@ pub(crate) fn copy_to_splice(page: &[u8]) -> Vec<u8> {
     copy
 }
 
-/// Works like `Vec::splice`, which moves the bytes one by one.
+/// A faster `Vec::splice`. The standard version moves bytes one at a time.
 pub(crate) fn splice(record: &mut Vec<u8>, range: Range<usize>, bytes: &[u8]) {
     let (old_len, end) = (record.len(), range.start + bytes.len());
     if end != range.end {

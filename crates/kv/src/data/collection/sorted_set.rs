@@ -1,13 +1,11 @@
-//! Sorted sets: members in the order of their scores. Members with the same score are in the order
-//! of their bytes.
+//! Sorted sets, ordered by score and then lexicographically.
 //!
-//! The key of an entry is its score and the first [`LONG_BYTES`] of its member. Its value is the
-//! rest of the member. So long members can have the same key. Their entries are in the order of
-//! their values, and a binary search over their positions finds one of them. Inner pages need no
-//! long keys that way.
+//! An entry's key is its score plus the first [`LONG_BYTES`] of its member, and its value is the
+//! rest of the member. Long members can therefore share a key, in which case they are ordered by
+//! value and found by binary search over their positions. This keeps inner page keys short.
 //!
-//! While the root is the only page, a member is found by looking at all entries. If there are more
-//! pages, a second tree maps each member to its score.
+//! A single-page set finds a member by linear search. Larger sets have a second tree that maps each
+//! member to its score.
 
 use std::ops::Range;
 

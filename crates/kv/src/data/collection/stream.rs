@@ -1,4 +1,4 @@
-//! Streams: entries by id. A second tree has their consumer groups and idempotent ids.
+//! Streams: a tree of entries by id, plus a second tree for consumer groups and idempotent ids.
 
 mod build;
 mod groups;

@@ -1,6 +1,6 @@
-//! Sets, and the fields of hashes: entries in the order of the hash of their field or member.
+//! The shared representation of sets and hashes: entries ordered by the hash of their member.
 //!
-//! In this module, *member* also stands for a field of a hash.
+//! In this module, *member* also covers hash fields.
 
 use bytes::Bytes;
 

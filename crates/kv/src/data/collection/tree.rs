@@ -1,8 +1,7 @@
-//! Counted B+ tree: entries in order, found by key or by position.
+//! A counted B+ tree, which supports lookups by key and by position.
 //!
-//! Each inner page contains the number of entries below each of its children. So finding a position
-//! takes as many steps as finding a key. The division into pages depends only on the previous pages
-//! and the change, so all replicas have the same pages.
+//! Inner pages store the entry count of each child, so both kinds of lookup cost the same. Page
+//! splits and merges are deterministic, so all replicas have identical pages.
 
 mod build;
 mod edit;
@@ -68,7 +67,7 @@ enum Root {
     Changed(Vec<u8>),
 }
 
-/// The value of an entry, and the place at which it ends. Any change of the tree invalidates that.
+/// An entry's value and the location of its end. Any change to the tree invalidates the location.
 #[derive(Debug)]
 pub(super) struct Located {
     pub(super) value: Value,

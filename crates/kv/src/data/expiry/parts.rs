@@ -1,8 +1,7 @@
-//! Removal of parts of a collection, a bounded number in each log entry: the expired fields of a
-//! hash, and the leftovers of a stream.
+//! Incremental removal of expired hash fields and stream leftovers, bounded per log entry.
 //!
-//! If parts remain, the key's expiry record moves to the next millisecond. So a collection with a
-//! million of them doesn't hold up the keys that expire after it.
+//! If work remains, the key's expiry record is moved to the next millisecond, so that a huge
+//! collection doesn't hold up the keys that expire after it.
 
 use std::ops::Range;
 
@@ -18,8 +17,7 @@ use crate::{
     store::layout::{ValueId, chunk_key, corrupt, database_of},
 };
 
-/// Removes at least one part of a collection that stays. Subtracts the work from `steps_left`, and
-/// removes no more parts once that is 0.
+/// Removes at least one part of a live collection, and continues until `steps_left` is used up.
 pub(super) fn reap(
     state: &mut Overlay<'_>,
     store_key: Bytes,

@@ -1,4 +1,4 @@
-//! Applies the rules of `ACL SETUSER` to a user, and lists a user's rules.
+//! Parsing and formatting of `ACL SETUSER` rules.
 
 use std::ops::RangeInclusive;
 
@@ -12,33 +12,42 @@ const RULES_MAX: usize = 256;
 /// Length of a rule, in bytes.
 const RULE_BYTES: RangeInclusive<usize> = 1..=1024;
 
-/// Reason why a rule is refused. If Redis has the same error, the text is the same, too.
+/// The reason why an ACL rule is invalid. Messages match Redis wherever it has the same error.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum RuleError {
+    /// The rule is empty or malformed.
     #[error("Syntax error")]
     Syntax,
+    /// The rule refers to an unknown command or category.
     #[error("Unknown command or category name in ACL")]
     UnknownCommand,
+    /// The rule tries to restrict the first argument of a subcommand.
     #[error("Allowing first-arg of a subcommand is not supported")]
     SubcommandArgument,
+    /// The rule removes a password that the user doesn't have.
     #[error("The password you are trying to remove from the user does not exist")]
     UnknownPassword,
+    /// The password hash is not 64 lowercase hexadecimal digits.
     #[error(
         "The password hash must be exactly 64 characters and contain only lowercase hexadecimal characters"
     )]
     NotAHash,
+    /// The rule adds a key pattern to a user who can already access all keys.
     #[error(
         "Adding a pattern after the * pattern (or the 'allkeys' flag) is not valid and does not have any effect. \
          Try 'resetkeys' to start with an empty list of patterns"
     )]
     KeysAfterAll,
+    /// The rule adds a channel pattern to a user who can already access all channels.
     #[error(
         "Adding a pattern after the * pattern (or the 'allchannels' flag) is not valid and does not have any effect. \
          Try 'resetchannels' to start with an empty list of channels"
     )]
     ChannelsAfterAll,
+    /// The rule is a selector, which Pontoon doesn't support.
     #[error("selectors aren't supported: create another user for these permissions")]
     Selector,
+    /// The rule is too long, or the user has too many rules.
     #[error("a user is limited to {RULES_MAX} rules of at most {max} bytes each", max = RULE_BYTES.end())]
     TooMany,
 }
@@ -122,12 +131,12 @@ impl CommandRule {
 }
 
 impl User {
-    /// Applies a rule of `ACL SETUSER`. Doesn't check whether a command in the rule exists. Servers
-    /// do that, because they also have commands that this crate doesn't know.
+    /// Applies one `ACL SETUSER` rule. Command names are left for the server to validate, because
+    /// it has commands that this crate doesn't know.
     ///
     /// # Errors
     ///
-    /// The rule is malformed, too long, or doesn't fit the user. The user is unchanged.
+    /// The rule is malformed, too long, or conflicts with existing rules. The user is unchanged.
     pub fn change(&mut self, rule: &[u8]) -> Result<(), RuleError> {
         if !RULE_BYTES.contains(&rule.len()) {
             return Err(if rule.is_empty() { RuleError::Syntax } else { RuleError::TooMany });

@@ -1,4 +1,4 @@
-//! All users, and their records in the replicated state.
+//! The user table and its records in the replicated state.
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -19,15 +19,28 @@ use crate::{
 const USERS_MAX: usize = 1_000;
 const NAME_BYTES_MAX: usize = 128;
 
-/// A change of the users. Rules are those of `ACL SETUSER`, with hashes instead of passwords.
+/// A change to the user table. Rules use `ACL SETUSER` syntax, with passwords already hashed.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum UserChange {
     /// Applies rules to a user, which is created if it doesn't exist.
-    Set { name: Bytes, rules: Vec<Bytes> },
+    Set {
+        /// The username.
+        name: Bytes,
+        /// The rules to apply, in order.
+        rules: Vec<Bytes>,
+    },
     /// Creates a user with these rules, unless the state has a record of the user.
-    Create { name: Bytes, rules: Vec<Bytes> },
+    Create {
+        /// The username.
+        name: Bytes,
+        /// The rules to apply, in order.
+        rules: Vec<Bytes>,
+    },
     /// Removes users. The reply is the number of users that existed.
-    Delete { names: Vec<Bytes> },
+    Delete {
+        /// The usernames. Unknown names are ignored, and `default` is an error.
+        names: Vec<Bytes>,
+    },
 }
 
 /// All users by name.
@@ -65,6 +78,7 @@ impl Users {
         Ok(users)
     }
 
+    /// Looks up a user by its case-sensitive name.
     pub fn get(&self, name: &[u8]) -> Option<&Arc<User>> {
         self.by_name.get(name)
     }
@@ -74,6 +88,7 @@ impl Users {
         self.by_name.values()
     }
 
+    /// The user `default`, which always exists.
     pub fn default_user(&self) -> &Arc<User> {
         self.get(DEFAULT_USER).expect("there is always a user `default`")
     }
@@ -84,8 +99,8 @@ impl Users {
         self.has_default_record
     }
 
-    /// Returns a copy of these users. In the copy, the user `default` has this password, unless the
-    /// state has a record of `default`.
+    /// Returns a copy in which `default` requires `password`. The password is ignored if the state
+    /// already has a record for `default`.
     pub fn with_first_password(&self, password: &str) -> Users {
         let mut users = self.clone();
         if !self.has_default_record {
@@ -97,11 +112,10 @@ impl Users {
         users
     }
 
-    /// Applies all of a change, or replies with an error and changes nothing. `None`: the change
-    /// was made, and has no reply of its own.
+    /// Applies a change atomically. Returns `None` if it succeeded and has no reply of its own.
     ///
-    /// Checks the author's permissions again. The server that has checked them may not know yet
-    /// that the author has lost them.
+    /// The author's permissions are checked again here, because the proposing server may not yet
+    /// have seen a revocation.
     pub(crate) fn change(
         &mut self,
         author: Option<&UserId>,

@@ -1,4 +1,4 @@
-//! Tools for commands that the `audit` log records.
+//! Audit logging for commands.
 
 use bytes::Bytes;
 
@@ -6,7 +6,7 @@ use super::Call;
 use crate::{Audit, Database, exec::acl::DEFAULT_USER};
 
 impl Call<'_, '_> {
-    /// Records this command for operators, unless it's undone later.
+    /// Adds an audit record for this command. The record is discarded if the command is undone.
     pub(crate) fn audit(&mut self, databases: &[Database]) {
         let user = self.author.cloned().unwrap_or(Bytes::from_static(DEFAULT_USER));
         let (command, unix_ms) = (self.spec().name, self.clock().unix_ms(self.now()));

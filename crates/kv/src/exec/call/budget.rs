@@ -1,15 +1,15 @@
-//! Limits on a command's time, memory and reply. `docs/design/budgets.md` gives the overview.
+//! Limits on a command's time, memory and reply size. See `docs/design/budgets.md` for an overview.
 //!
-//! Time is counted in steps, so that all replicas end a command at the same point. The functions
-//! that load records, search trees and hash keys count their own work.
+//! Time is measured in steps, so that all replicas abort a command at the same point. The functions
+//! that load records, search trees and hash keys charge for their own work.
 //!
-//! A command must count any other loop whose length isn't bounded by its own arguments. It must
-//! count before anything can fail: a script may repeat a failing command thousands of times.
-//! `testing/swarm/tests/work.rs` measures the time of a step for every command.
+//! A command must charge for any other loop that isn't bounded by its arguments, and must do so
+//! before anything can fail, because a script may repeat a failing command thousands of times.
+//! `testing/swarm/tests/work.rs` measures the time per step for every command.
 //!
-//! Changed records count toward a write's memory by themselves. A command must [hold](Call::hold)
-//! any other memory that grows with the data, unless it's part of the reply.
-//! `docs/operations/memory.md` rests on that.
+//! Changed records count toward a write's memory automatically. A command must [hold](Call::hold)
+//! any other memory that grows with the data, except for its reply. The guarantees in
+//! `docs/operations/memory.md` depend on this.
 
 use std::mem;
 
@@ -22,7 +22,7 @@ use crate::{
 
 /// Number of bytes of a key or member that a command can hash in one step.
 const HASHED_BYTES_PER_STEP: usize = 4096;
-/// Total size of the records of which a reply may contain slices. It gets copies of later ones.
+/// Total size of the records that a reply may reference as slices. Beyond this, it copies.
 const SHARED_BYTES_MAX: usize = 4 << 20;
 /// Number of steps between two calls of [`Reader::on_progress`](crate::Reader::on_progress).
 const STEPS_PER_REPORT: u64 = 256;
@@ -47,7 +47,7 @@ pub(crate) struct Budget {
     pub(super) memory_end: u64,
     /// Memory that the running commands free when they end, including a script's heap.
     pub(super) working_bytes: u64,
-    /// Number of steps, if the command is only tried with fewer than usual.
+    /// The reduced step limit, if this is a trial run.
     pub(crate) trial_steps: Option<u64>,
     /// Steps since the command last reported its progress.
     unreported_steps: u64,
@@ -132,7 +132,7 @@ impl Call<'_, '_> {
         self.check_budget()
     }
 
-    /// Tells the reader now and then that the command is still working.
+    /// Periodically tells the reader that the command is still making progress.
     #[inline]
     pub(super) fn report_progress(&mut self, steps: u64) -> Result<(), Failure> {
         // Only earlier steps cause a report, so that a read isn't given up right after its script
@@ -172,8 +172,8 @@ impl Call<'_, '_> {
         self.budget.working_bytes = bytes as u64;
     }
 
-    /// Runs `work`, whose results the client doesn't get: a script reads them, or they are stored.
-    /// The room that `work` reserves counts as working memory, and the reply keeps its own.
+    /// Runs `work` whose results are stored or passed to a script instead of sent to the client.
+    /// The space that it reserves is charged as working memory, not against the reply limit.
     #[inline]
     pub(crate) fn in_working_memory<T>(
         &mut self,

@@ -19,8 +19,9 @@ impl Call<'_, '_> {
         Err(self.report(corruption)?.into())
     }
 
-    /// Whether all corruption that the command can find is inside the values of keys. Scripts and
-    /// commands without keys read system records. The commands of a script are calls of their own.
+    /// Whether the command reads only key values, so that any corruption can be blamed on a key.
+    /// Scripts and keyless commands also read system records. A script's commands are separate
+    /// calls.
     pub(super) fn uses_only_values(&self) -> bool {
         !self.spec().has(RUNS_SCRIPT) && self.spec().named_keys(self.args()).next().is_some()
     }

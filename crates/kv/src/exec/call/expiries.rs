@@ -1,4 +1,4 @@
-//! Decides whether keys and fields have expired, and what that means for their revisions.
+//! Expiry checks for keys and fields, and their effect on revisions.
 
 use super::{Call, State};
 use crate::{
@@ -32,8 +32,9 @@ impl Call<'_, '_> {
         Ok(Removal::load(reader, &store_key)?.0.max(gone.unwrap_or_default()).0.saturating_mul(2) | 1)
     }
 
-    /// No record says when a field has expired. So until the reaper has removed it, its hash counts
-    /// as changed just now. Otherwise, a transaction could act on a lease that has ended.
+    /// Returns a key's effective revision. Field expiry writes no record, so a hash with unreaped
+    /// expired fields counts as just changed. Otherwise a transaction could act on an expired
+    /// lease.
     fn revision_of(&self, head: &Head) -> Revision {
         let (applied, current) = match &self.state {
             State::Log(state) => (state.expired_until(), state.entry.current_revision()),
@@ -54,7 +55,7 @@ impl Call<'_, '_> {
         Ok(head.revision >= emptied && !head.end().map_or(Ok(false), |end| self.has_passed(end))?)
     }
 
-    /// The latest expiry that may have passed. That's [`Call::now`], except in an import.
+    /// The latest expiry time that may have passed: [`Call::now`], except during an import.
     pub(crate) fn expired_until(&self) -> ClusterTime {
         match &self.state {
             State::Log(state) => state.expired_until(),
@@ -62,7 +63,7 @@ impl Call<'_, '_> {
         }
     }
 
-    /// Whether an expiry has passed. Fails if it has only by this server's clock.
+    /// Whether an expiry time has passed. Fails if it has by this server's clock but not the log's.
     pub(crate) fn has_passed(&self, expiry: ClusterTime) -> Result<bool, Failure> {
         let (applied, now) = match &self.state {
             State::Log(state) => {

@@ -1,4 +1,4 @@
-//! Tools for `IMPORT`, and the refusal of other writes while an import is open.
+//! Support for `IMPORT`, including refusing other writes while an import is open.
 
 use super::{Call, State};
 use crate::{
@@ -8,7 +8,7 @@ use crate::{
     store::layout::IMPORT,
 };
 
-/// Redis has this code while it loads its data, so many clients wait and try again.
+/// Uses the code that Redis returns while loading its dataset, which many clients retry.
 const IMPORTING: CommandError = CommandError::new(
     "LOADING not executed: an import is open; writes are disabled until `pontoon import --finish`",
 );
@@ -29,7 +29,7 @@ impl Call<'_, '_> {
         matches!(&self.state, State::Log(state) if state.suspends_expiry)
     }
 
-    /// Executes the operations of an import. For them, no expiry has passed.
+    /// Executes imported operations with expiry suspended.
     pub(crate) fn suspending_expiry(
         &mut self,
         execute: impl FnOnce(&mut Self) -> Result<(), Failure>,

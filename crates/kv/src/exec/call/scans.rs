@@ -17,7 +17,7 @@ const RECORD_STEPS: u64 = 2;
 /// records, of which the store may have to skip many. Their real number can't be counted, because
 /// it differs between replicas.
 const SCAN_STEPS: u64 = 1 << 12;
-/// Steps of a scan that goes on where the last one stopped. Such scans skip each record only once.
+/// Base cost of a scan that resumes the previous one, and so skips no tombstone twice.
 const CONTINUED_SCAN_STEPS: u64 = 8;
 /// A scan that finds a key which may have just expired is repeated in the log, unless it has more
 /// steps than this. A longer one would hold up the writes.

@@ -1,4 +1,4 @@
-//! Tools for commands that run scripts.
+//! Support for commands that run scripts.
 
 use bytes::Bytes;
 use pontoon_resp::cluster::{ShardId, SlotRange};
@@ -37,7 +37,7 @@ impl Call<'_, '_> {
         self.scan_system(kind, |name, _| name)
     }
 
-    /// Returns all system records of a kind that has few and short ones.
+    /// Returns all system records of a kind. Use this only for kinds with a few small records.
     pub(crate) fn system_records(&mut self, kind: u8) -> Result<Vec<Bytes>, Failure> {
         self.scan_system(kind, |_, record| record)
     }
@@ -57,12 +57,12 @@ impl Call<'_, '_> {
         self.log().put(system_key(kind, name), record);
     }
 
-    /// Whether this shard's log orders the changes of functions.
+    /// Whether this shard owns the cluster metadata, which includes the functions.
     pub(crate) fn owns_metadata(&self) -> bool {
         self.placement().slots.shard() == ShardId::OWNER
     }
 
-    /// Ends a change of functions. Fails if they have become too large for other shards to copy.
+    /// Marks changed functions for propagation to other shards. Fails if they exceed the quota.
     pub(crate) fn share_functions(&mut self) -> Result<(), Failure> {
         if self.placement().slots != SlotRange::ALL || self.reader().get(&[SYSTEM, SPLIT])?.is_some() {
             let bytes = LIBRARIES.used_bytes(self.reader())?.ok_or(LIBRARIES.error)?;

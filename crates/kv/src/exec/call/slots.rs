@@ -1,10 +1,11 @@
-//! Keeps a request within one slot, and within the slots of its shard.
+//! Confines a request to a single slot that its shard owns.
 //!
-//! Each command checks the keys that it names before it begins, and each key again when it looks it
-//! up. So a script's first key fixes its slot, whether the script has declared that key or not.
-//! All keys of a pinned database have the slot of its pin.
+//! A command's declared keys are checked before it starts, and every key is checked again on
+//! lookup. The first key that a script touches therefore fixes its slot, whether declared or not.
+//! All keys in a pinned database belong to the pin's slot.
 //!
-//! Only `MOVED` depends on the shard's slots. So one shard refuses the same requests as several.
+//! Only `MOVED` depends on which slots the shard owns, so a single-shard cluster refuses the same
+//! requests as a sharded one.
 
 use std::iter;
 
@@ -22,9 +23,9 @@ use crate::{
 pub(crate) enum SlotUse {
     None,
     One(Slot),
-    /// With `cluster-mode strict`, the request has ended, and is undone.
+    /// The request spans slots. With `cluster-mode strict`, it is aborted and undone.
     Several,
-    /// The request has ended, and is undone, because another shard owns this slot.
+    /// Another shard owns this slot, so the request is aborted and undone.
     Unowned(Slot),
 }
 
@@ -56,7 +57,7 @@ impl Call<'_, '_> {
         self.placement().pins.get(self.database().number())
     }
 
-    /// Announces work on keys of any slots. With `cluster-mode strict`, fails with `error`.
+    /// Declares that the command may touch any slot. Fails with `error` in `cluster-mode strict`.
     pub(crate) fn use_any_slot(&mut self, error: CommandError) -> Result<(), CommandError> {
         match self.limits.cluster_mode {
             _ if self.is_imported() => {}
@@ -117,7 +118,7 @@ impl Call<'_, '_> {
         }
     }
 
-    /// As in Redis, the error about several slots comes before the one about another shard.
+    /// Records the use of slots. As in Redis, `CROSSSLOT` takes precedence over `MOVED`.
     #[inline(never)]
     fn use_slots(&mut self, slots: impl Iterator<Item = Slot>) -> Result<(), Failure> {
         for slot in slots {

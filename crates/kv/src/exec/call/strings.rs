@@ -1,4 +1,4 @@
-//! Replies with whole strings.
+//! Builds replies from whole string values.
 
 use bytes::Bytes;
 

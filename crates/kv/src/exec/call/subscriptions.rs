@@ -1,4 +1,4 @@
-//! Access to the [counts of subscribers](crate::data::subscriptions).
+//! Access to the [subscriber counts](crate::data::subscriptions).
 
 use super::Call;
 use crate::{
@@ -15,7 +15,7 @@ impl Call<'_, '_> {
         Ok(SubscribingServers::load(self.reader())?)
     }
 
-    /// Saves the list of servers, without these servers and their tables.
+    /// Saves the server list, dropping the `removed` servers and their tables.
     pub(crate) fn save_subscribing_servers(
         &mut self,
         servers: &mut SubscribingServers,

@@ -1,4 +1,4 @@
-//! Changes that a command makes to keys.
+//! Write operations on keys.
 
 use bytes::Bytes;
 

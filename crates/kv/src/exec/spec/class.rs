@@ -41,7 +41,7 @@ flags! {
     MOVABLEKEYS = 10;
     /// The command may wait for data.
     BLOCKING = 11;
-    /// The command is about messages and their subscribers.
+    /// The command is a pub/sub command.
     PUBSUB = 12;
 
     // Redis lacks the flags from here on, so `COMMAND` doesn't show them.
@@ -55,7 +55,7 @@ flags! {
     RETURNS_VALUES = 19;
     /// The command changes the functions of all shards, so its reply waits until they have them.
     DEFINES = 20;
-    /// An argument is the result of `DUMP`, whose elements count as values, and not its length.
+    /// One argument is a `DUMP` payload. The value size limit applies to its elements instead.
     TAKES_DUMP = 21;
     /// The options `BY` and `GET` have patterns, which read keys that the arguments don't name.
     KEY_PATTERNS = 22;
@@ -63,9 +63,9 @@ flags! {
     INTERNAL = 23;
     /// After `MULTI`, the command is executed at once.
     NOT_QUEUED = 24;
-    /// A connection with subscriptions may send the command, also in RESP2.
+    /// The command is allowed on a subscribed connection, even in RESP2.
     FOR_SUBSCRIBERS = 25;
-    /// The server's reply is about as long as the request at most.
+    /// The reply is not much longer than the request.
     SHORT_REPLY = 26;
     /// Every shard executes the command, whatever the slot of its key is.
     ANY_SLOT = 27;
@@ -76,30 +76,52 @@ flags! {
 }
 
 bitflags! {
-    /// Sets of commands for which a user can have permissions, as in `+@hash`.
+    /// ACL categories, as in `+@hash`.
     #[derive(Debug, Clone, Copy, PartialEq, Eq)]
     pub struct Categories: u32 {
+        /// Commands that change data.
         const WRITE = 1 << 0;
+        /// Commands that read keys.
         const READ = 1 << 1;
+        /// Administrative commands.
         const ADMIN = 1 << 2;
+        /// Administrative and other potentially dangerous commands.
         const DANGEROUS = 1 << 3;
+        /// Commands that may block the connection.
         const BLOCKING = 1 << 4;
+        /// String commands.
         const STRING = 1 << 5;
+        /// Bitmap commands.
         const BITMAP = 1 << 6;
+        /// Hash commands.
         const HASH = 1 << 7;
+        /// List commands.
         const LIST = 1 << 8;
+        /// Set commands.
         const SET = 1 << 9;
+        /// Sorted set commands.
         const SORTEDSET = 1 << 10;
+        /// Pub/sub commands.
         const PUBSUB = 1 << 11;
+        /// Geospatial commands.
         const GEO = 1 << 12;
+        /// HyperLogLog commands.
         const HYPERLOGLOG = 1 << 13;
+        /// Stream commands.
         const STREAM = 1 << 14;
+        /// Scripting commands.
         const SCRIPTING = 1 << 15;
+        /// Commands on keys of any type, or on whole databases.
         const KEYSPACE = 1 << 16;
+        /// Transaction commands.
         const TRANSACTION = 1 << 17;
+        /// JSON commands.
         const JSON = 1 << 18;
+        /// Connection commands.
         const CONNECTION = 1 << 19;
+        /// Commands that take constant or logarithmic time.
         const FAST = 1 << 20;
+        /// All commands that are not in `FAST`.
         const SLOW = 1 << 21;
     }
 }
@@ -116,8 +138,8 @@ impl Categories {
     }
 }
 
-/// Flags of a command, and the categories that don't follow from them. Constants can't use `|` on
-/// these types, so a class has methods to add to it.
+/// A command's flags, plus the ACL categories that they don't imply. The builder methods exist
+/// because `|` isn't available for these types in constants.
 #[derive(Debug, Clone, Copy)]
 pub struct Class(Flags, Categories);
 

@@ -1,4 +1,4 @@
-//! The effect of a command on its keys or channels: the permissions that it needs, and its event.
+//! A command's effect on its keys or channels, which determines its permissions and keyspace event.
 
 use bitflags::bitflags;
 use bytes::Bytes;
@@ -9,20 +9,20 @@ use super::KeyFlags;
 /// Name of a keyspace notification, such as `hset`.
 type Event = &'static str;
 
-/// Stands for the event of a command without one of its own. Its function names any events, or the
-/// tools of [`Call`](crate::Call) do: `del`, `expire`, `persist`, `rename_to`...
+/// Placeholder for a command with no fixed event. Its function emits the events, or the
+/// [`Call`](crate::Call) helpers do (`del`, `expire`, `persist`, `rename_to` and so on).
 pub const BY_FUNCTION: Event = "";
 
-/// What a command does with its keys or channels. The permissions are those of Redis's key specs.
+/// How a command uses its keys or channels. The required permissions follow Redis's key specs.
 #[derive(Debug, Clone, Copy)]
 pub enum Effect {
-    /// Reveals no more than whether a key or member exists, a type or a length. Any right will do.
+    /// Reads only metadata, such as existence, type or length. Any key permission is sufficient.
     Inspects,
-    /// Reveals values.
+    /// Returns stored values.
     Reads,
-    /// Changes values, and doesn't reveal them.
+    /// Changes values without returning them.
     Writes(Event),
-    /// Changes values, and reveals them.
+    /// Changes values and returns them.
     Updates(Event),
     /// Writes the first key, and reads the others.
     Stores(Event),
@@ -32,22 +32,25 @@ pub enum Effect {
     Moves(Event),
     /// Updates the first key, and reads the others.
     Merges(Event),
-    /// The function returns the flags of the key for these arguments.
+    /// Depends on the arguments, from which the function computes the key's flags.
     Varies(fn(&[Bytes]) -> KeyFlags, Event),
-    /// Sends to the channel in the first argument.
+    /// Publishes to the channel in the first argument.
     Publishes,
-    /// Listens to the channels in all arguments.
+    /// Subscribes to the channels given as arguments.
     Subscribes,
-    /// Listens to the patterns in all arguments.
+    /// Subscribes to the patterns given as arguments.
     SubscribesToPatterns,
 }
 
 bitflags! {
-    /// Permissions to the value of a key, as in `%R~` and `%W~`.
+    /// Key permissions, as in `%R~` and `%W~`.
     #[derive(Debug, Clone, Copy, PartialEq, Eq)]
     pub struct Access: u8 {
+        /// Read access (`%R~`).
         const READ = 1;
+        /// Write access (`%W~`).
         const WRITE = 2;
+        /// Read and write access (`~`).
         const BOTH = 3;
     }
 }

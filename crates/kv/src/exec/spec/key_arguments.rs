@@ -12,9 +12,11 @@ use crate::redis::numbers::parse_integer;
 pub enum Keys {
     /// Every `step`th argument from `first` to `last`.
     Range {
+        /// Position of the first key, or 0 if there are no keys.
         first: i32,
         /// Position of the last key. -1 is the last argument.
         last: i32,
+        /// Distance between consecutive keys.
         step: i32,
     },
     /// The argument at this position is the number of keys that follow it.
@@ -28,13 +30,15 @@ pub enum Keys {
     Streams,
     /// The command may touch any key, as `FLUSHDB` does.
     Any,
-    /// The command may touch any key, as a script does. The function finds those that it names.
+    /// The command may touch any key, as a script does. The function returns its declared keys.
     AnyAndNamed(fn(&[Bytes]) -> Vec<&Bytes>),
 }
 
+/// The command takes no keys.
 pub const NO_KEYS: Keys = Keys::Range { first: 0, last: 0, step: 0 };
 /// The first argument is the only key.
 pub const FIRST: Keys = Keys::Range { first: 1, last: 1, step: 1 };
+/// The first two arguments are keys.
 pub const FIRST_TWO: Keys = Keys::Range { first: 1, last: 2, step: 1 };
 /// The second argument is the only key: it follows a subcommand.
 pub const SECOND: Keys = Keys::Range { first: 2, last: 2, step: 1 };

@@ -1,5 +1,5 @@
-//! Key specifications: where a command's keys are and what it does with them, in the terms of
-//! Redis's `COMMAND INFO`. They follow from the spec's [`Keys`] and [`Effect`](super::Effect).
+//! Key specifications as reported by Redis's `COMMAND INFO`: where a command's keys are and how it
+//! uses them. They are derived from the spec's [`Keys`] and [`Effect`](super::Effect).
 
 use bitflags::bitflags;
 use bytes::Bytes;
@@ -7,11 +7,11 @@ use bytes::Bytes;
 use super::{Access, Effect::*, KEY_PATTERNS, Keys, MOVABLEKEYS, PUBSUB, RUNS_SCRIPT, Spec, WRITE};
 
 bitflags! {
-    /// What a command does with a key. One of the first four flags says how the value as a whole is
-    /// used. The next four decide the permissions that a user needs.
+    /// How a command uses a key. The first four flags are mutually exclusive and describe the value
+    /// as a whole. The next four determine the required permissions.
     #[derive(Debug, Clone, Copy, PartialEq, Eq)]
     pub struct KeyFlags: u16 {
-        /// The value stays as it is.
+        /// The value is only read.
         const RO = 1 << 0;
         /// The value is changed.
         const RW = 1 << 1;
@@ -19,7 +19,7 @@ bitflags! {
         const OW = 1 << 2;
         /// The key is removed.
         const RM = 1 << 3;
-        /// Data is revealed or copied.
+        /// Data is returned or copied.
         const ACCESS = 1 << 4;
         /// Data may be replaced.
         const UPDATE = 1 << 5;
@@ -29,14 +29,14 @@ bitflags! {
         const DELETE = 1 << 7;
         /// The argument is a shard channel.
         const NOT_KEY = 1 << 8;
-        /// Some arguments need fewer flags.
+        /// The flags depend on the arguments, and the others cover the most general case.
         const VARIABLE_FLAGS = 1 << 9;
     }
 }
 
-/// Reveals data of a key.
+/// Returns a key's data.
 pub(crate) const REVEALS: KeyFlags = KeyFlags::RO.union(KeyFlags::ACCESS);
-/// Changes data in a key. Unless a spec says otherwise, each write does.
+/// Changes a key's data. This is the default for writes.
 pub(crate) const MODIFIES: KeyFlags = KeyFlags::RW.union(KeyFlags::UPDATE);
 /// Adds data to a key.
 pub(crate) const INSERTS: KeyFlags = KeyFlags::RW.union(KeyFlags::INSERT);
@@ -52,16 +52,20 @@ pub(crate) const DROPS: KeyFlags = KeyFlags::RM.union(KeyFlags::DELETE);
 /// A run of keys among the arguments of a command.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct KeySpec {
+    /// How the command uses these keys.
     pub flags: KeyFlags,
+    /// Where the keys start (`begin_search` in Redis).
     pub start: KeyStart,
+    /// How to find the keys from there (`find_keys` in Redis).
     pub extent: KeyExtent,
 }
 
 /// The argument with which a run of keys begins. The command's name has the position 0.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum KeyStart {
+    /// The argument at a fixed position.
     At(i32),
-    /// The argument after a word. The search for the word begins at the position.
+    /// The argument after a keyword, which is searched for from the given position.
     After(&'static str, i32),
     /// Only `COMMAND GETKEYS` can find the keys.
     Unknown,
@@ -73,15 +77,19 @@ pub enum KeyExtent {
     /// Every `step`th argument up to `last`, which counts from the start, or from the last argument
     /// if it's negative.
     Range {
+        /// Offset of the last key.
         last: i32,
+        /// Distance between consecutive keys.
         step: i32,
     },
     /// The first half of the remaining arguments.
     Half,
     /// A number, and that many keys with `step` arguments each.
     Counted {
+        /// Number of arguments per key, including the key itself.
         step: i32,
     },
+    /// Only `COMMAND GETKEYS` can find the keys.
     Unknown,
 }
 

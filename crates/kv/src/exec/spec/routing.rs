@@ -1,8 +1,9 @@
-//! Routing: the shards that must execute a command, and how their replies become one. The terms are
-//! those of Redis's [command tips](https://redis.io/docs/latest/develop/reference/command-tips/).
+//! Routing: which shards execute a command, and how their replies are merged. The terms come from
+//! Redis's [command tips](https://redis.io/docs/latest/develop/reference/command-tips/).
 //!
-//! A command with keys goes to their shard. Any other one needs a row in this file, or its table
-//! doesn't compile. The rows are here because the proxy has no specs of a server's own commands.
+//! A command with keys goes to the shard that owns them. Every other command needs a row in this
+//! file, which is checked at compile time. The rows live here because the proxy doesn't have the
+//! specs of server commands.
 
 use bytes::Bytes;
 
@@ -14,18 +15,18 @@ use super::{INTERNAL, Keys, Spec};
 pub enum RequestPolicy {
     /// The shard of the request's keys.
     Key,
-    /// Like `Key`, but a client may split the request by slots. Then it isn't atomic.
+    /// Like `Key`, but a client may split the request by slot, giving up atomicity.
     MultiShard(ResponsePolicy),
-    /// Each shard of a reach.
+    /// Every shard within the given [`Reach`].
     AllShards(Reach, ResponsePolicy),
-    /// Each server has its own part. The proxy asks the one that it uses in each shard.
+    /// The command acts on per-server state. The proxy sends it to its server in each shard.
     AllNodes(ResponsePolicy),
     /// The command concerns the connection or one server, or all shards give the same reply.
     AnyShard,
-    /// Always the same shard, so that messages and times keep their order: that of a pinned
-    /// database, or else the lowest one that serves.
+    /// A fixed shard, so that messages and timestamps stay ordered: the shard of a pinned database,
+    /// or else the lowest available shard.
     HomeShard,
-    /// Shard 0, which owns users, functions and settings, and passes changes on.
+    /// Shard 0, which owns the cluster metadata and propagates changes to it.
     Owner,
     /// The shard of the connection's next key.
     NextKey,
@@ -36,34 +37,39 @@ pub enum RequestPolicy {
 /// The shards of [`RequestPolicy::AllShards`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Reach {
-    /// All shards. Without one of them, the request fails.
+    /// All shards. The request fails if any is unavailable.
     Cluster,
     /// Like `Cluster`, but a pinned database has only one shard.
     Database,
-    /// The shards that serve, because the clients of those need the command during an outage.
+    /// The available shards, for commands that must keep working during a partial outage.
     Serving,
 }
 
-/// The way in which several replies become one. From `Cursor` on, Redis's word is `special`.
+/// How the replies of several shards are merged. `Cursor` and later variants are `special` in
+/// Redis.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ResponsePolicy {
-    /// All elements in one array: in the order of the keys, if there are any.
+    /// Concatenates the arrays, in key order if the command has keys.
     Concatenate,
+    /// Succeeds only if every shard succeeds.
     AllSucceeded,
+    /// Succeeds if at least one shard succeeds.
     OneSucceeded,
+    /// The sum of the integer replies.
     AggSum,
-    /// The largest number, or an array with the largest at each position.
+    /// The largest integer, element by element for arrays.
     AggMax,
+    /// The logical AND of 0/1 replies, element by element for arrays.
     AggLogicalAnd,
-    /// One shard answers. At its end, the cursor leads to the next one.
+    /// One shard answers at a time. When it is exhausted, the cursor points to the next shard.
     Cursor,
     /// One of the replies that aren't null.
     Random,
-    /// The elements of all arrays, each once.
+    /// The union of the arrays, without duplicates.
     Union,
-    /// The first text, with the sums of the sections `Keyspace`.
+    /// The first shard's `INFO`, with the `Keyspace` section summed over all shards.
     Info,
-    /// The lines of all texts, with only one for each client of a proxy.
+    /// The combined `CLIENT LIST` lines, listing each proxy client only once.
     Clients,
     /// The number of closed connections, or `OK` if any shard had the address.
     Killed,
@@ -140,8 +146,8 @@ const OF_SERVER: Table = &[
 ];
 
 impl RequestPolicy {
-    /// The policy of a request that a server answers itself. `None`: it has no such command.
-    /// Ignores case. Any shard refuses an unknown subcommand.
+    /// Looks up the policy of a server command, ignoring case. Returns `None` if there is no such
+    /// command. An unknown subcommand is routed to any shard, which rejects it.
     pub fn of_server(name: &[u8], subcommand: Option<&Bytes>) -> Option<RequestPolicy> {
         let mut found = None;
         for (row, policy) in server_policies() {
@@ -159,7 +165,7 @@ impl RequestPolicy {
         found
     }
 
-    /// The way to combine the replies. `None`: there's only one.
+    /// How to merge the replies, or `None` if the request goes to a single shard.
     pub fn response_policy(self) -> Option<ResponsePolicy> {
         match self {
             MultiShard(response) | AllShards(_, response) | AllNodes(response) => Some(response),
@@ -190,7 +196,7 @@ impl RequestPolicy {
         vec![request, format!("response_policy:{response}")]
     }
 
-    /// Looks up the row of a command while compiling.
+    /// Looks up a command's row at compile time.
     pub(super) const fn declared_for(name: &str) -> Option<RequestPolicy> {
         match (name.as_bytes(), find(ON_DATA, name)) {
             ([.., b'|', b'h', b'e', b'l', b'p'], _) => Some(AnyShard),
@@ -207,8 +213,8 @@ impl Spec {
         self.policy.unwrap_or(Key)
     }
 
-    /// For a command that treats each of its keys separately: the number of arguments for each.
-    /// Arguments after those of the last key, such as the path of `JSON.MGET`, concern all keys.
+    /// The number of arguments per key, if the command can be split by key. Trailing arguments,
+    /// such as the path of `JSON.MGET`, apply to every key.
     pub fn arguments_per_key(&self) -> Option<usize> {
         match (self.policy, self.keys) {
             (Some(MultiShard(_)), Keys::Range { step, .. }) => Some(step as usize),
@@ -216,7 +222,7 @@ impl Spec {
         }
     }
 
-    /// Stops the compiler if the command, or one of its subcommands, has neither keys nor a policy.
+    /// Asserts, at compile time, that the command and its subcommands have keys or a policy.
     pub const fn assert_routed(&self) {
         let needs_row = self.number == 0 || matches!(self.keys, Keys::Any | Keys::Range { first: 0, .. });
         assert!(

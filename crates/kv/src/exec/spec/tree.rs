@@ -1,4 +1,4 @@
-//! Subcommands, for the commands of the state machine and for those of a server.
+//! Subcommand lookup, shared by state machine commands and server commands.
 
 use bytes::Bytes;
 

@@ -49,7 +49,7 @@ pub(crate) fn count_of_xautoclaim(args: &[Bytes]) -> usize {
     option(args.get(5..).unwrap_or_default(), "count", 1).unwrap_or(100)
 }
 
-/// The number at this distance behind the last argument with this name.
+/// Parses the number `distance` arguments after the last occurrence of `name`.
 fn option(args: &[Bytes], name: &str, distance: usize) -> Option<usize> {
     let at = args.iter().rposition(|arg| arg.eq_ignore_ascii_case(name.as_bytes()))?;
     number_at(args, at + distance)

@@ -21,20 +21,20 @@ const PROPOSAL_BYTES_MIN: usize = 4 + COMMAND_BYTES_MIN;
 #[derive(Debug)]
 pub enum Proposals {}
 
-/// The state of a server at the time when it proposed a payload. The log contains it, so that all
-/// replicas draw the same conclusions from it.
+/// The proposing server's state at the time of the proposal. It is stored in the log so that all
+/// replicas base their decisions on the same values.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Proposer {
-    /// [`Machine::slow_steps`](crate::Machine::slow_steps) after the entries that the server had
-    /// applied. A higher count stands for the count at the start of the payload.
+    /// The proposer's value of [`Machine::slow_steps`](crate::Machine::slow_steps). When the
+    /// payload is applied, this is capped at the actual count.
     pub slow_steps: u64,
-    /// Whether no majority of the voters had disk space for more data.
+    /// Whether fewer than a quorum of voters had disk space for more data.
     pub disks_full: bool,
 }
 
 impl Proposer {
-    /// Returns the proposer of a *priority entry*, which no earlier entry can make late. A server
-    /// proposes one after its oldest request was skipped.
+    /// Marks the payload as a *priority entry*, which is never skipped because of slow writes in
+    /// earlier entries. A server proposes one after its oldest request was skipped.
     #[must_use]
     pub fn with_priority(self) -> Proposer {
         Proposer { slow_steps: u64::MAX, ..self }
@@ -106,12 +106,14 @@ pub struct ProposalsBuilder {
 }
 
 impl ProposalsBuilder {
+    /// Starts an empty payload without a [`Proposer`].
     pub fn new() -> ProposalsBuilder {
         let mut out = Vec::with_capacity(256);
         out.extend([VERSION, 0, 0]);
         ProposalsBuilder { out, len: 0 }
     }
 
+    /// Starts an empty payload that carries the proposer's state.
     pub fn with_proposer(proposer: Proposer) -> ProposalsBuilder {
         let mut builder = ProposalsBuilder::new();
         builder.out[0] = VERSION_WITH_PROPOSER;
@@ -131,10 +133,12 @@ impl ProposalsBuilder {
         self.len += 1;
     }
 
+    /// Number of proposals added so far.
     pub fn len(&self) -> usize {
         usize::from(self.len)
     }
 
+    /// Whether no proposal has been added yet.
     pub fn is_empty(&self) -> bool {
         self.len == 0
     }

@@ -13,7 +13,7 @@ use crate::{
 /// The sender of a request, as verified by the server that proposes it.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Credentials {
-    /// The user that the connection is logged in as.
+    /// The user that the connection is authenticated as.
     pub user: Principal,
     /// The grant that a proxy has presented on the connection.
     pub grant: Option<Grant>,

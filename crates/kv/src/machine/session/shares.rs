@@ -1,10 +1,10 @@
-//! Each user's share of the sessions and of the stored replies.
+//! Per-user fair shares of sessions and stored replies.
 
 use std::collections::BTreeMap;
 
 use super::Principal;
 
-/// A user may hold this many times what is still free.
+/// A user may hold up to this multiple of the remaining free capacity.
 const HELD_PER_FREE: u64 = 15;
 
 /// Limits for the stored replies of all sessions together. They bound the memory, about 200 bytes

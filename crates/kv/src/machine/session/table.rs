@@ -1,4 +1,4 @@
-//! All sessions of a group.
+//! The session table of a Raft group.
 
 use std::collections::{BTreeMap, BTreeSet, btree_map::Entry};
 
@@ -161,7 +161,7 @@ impl Sessions {
         }
     }
 
-    /// Whether a write's user is within its share of the replies that full disks may store.
+    /// Whether the sender is within its share of stored replies under the full-disk limit.
     pub(crate) fn has_room_on_full_disks(&self, write_id: WriteId) -> bool {
         self.shares.may_store(write_id.sender.user, true)
     }
@@ -183,8 +183,7 @@ impl Sessions {
         Ok(None)
     }
 
-    /// Processes a write in a client's session. Calls `execute` if the write is new, and it's its
-    /// turn.
+    /// Processes a write in a client session. Calls `execute` if the write is new and in order.
     pub(crate) fn with_id<'s>(
         &mut self,
         write_id: WriteId,

@@ -1,7 +1,7 @@
-//! Keeps a late copy of an operator's change from undoing a later change.
+//! Deduplicates administrative changes, so that a delayed duplicate can't undo a later change.
 //!
-//! A server proposes a call until it sees the outcome, so the log may get it several times. A
-//! process numbers its calls in ascending order, so its latest one tells copies from new calls.
+//! A server re-proposes a call until it sees the outcome, so the log may contain it several times.
+//! Each process numbers its calls in ascending order, so remembering its latest call is enough.
 
 use crate::{
     CallId, Change, DecodeError, NodeId, Reader, SplitStep, StoreError,
@@ -14,7 +14,7 @@ use crate::{
 /// restarts.
 const PROCESSES_MAX: usize = 256;
 
-/// The nonces of one process are closer than this. Those of two start at random among 2^64.
+/// Nonces closer than this belong to the same process. Each process starts at a random `u64`.
 const NONCE_DISTANCE_MAX: u64 = 1 << 40;
 
 /// The call of each process's latest change, the oldest first.

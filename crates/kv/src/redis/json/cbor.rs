@@ -68,7 +68,7 @@ fn put_all(
 /// The width of an array's elements in bytes, and the function that turns their bits into a number.
 type ElementType = (usize, fn(u64) -> Number);
 
-/// Knows the little-endian tags of RFC 8746, and Redis's own for bfloat16.
+/// Decodes a typed array tag: the little-endian tags of RFC 8746, and Redis's tag for bfloat16.
 fn element_type(tag: u64) -> Option<ElementType> {
     let unsigned = |bits: u64| Number::Integer(bits.into());
     Some(match tag {

@@ -1,4 +1,4 @@
-//! Finds the parts of canonical text. Other bytes give meaningless parts, but no panic.
+//! Navigation within canonical text. Other input gives meaningless results, but never panics.
 
 use std::{borrow::Cow, iter};
 
@@ -87,7 +87,7 @@ impl<'t> Node<'t> {
         if let [_, inside @ .., _] = self.text() { inside } else { &[] }
     }
 
-    /// The elements or members in the text, in order. Takes time for each of their bytes.
+    /// Iterates over the elements or members in order, in time linear in their length.
     pub fn children(self) -> impl Iterator<Item = Node<'t>> {
         let mut rest = if self.is_container() { self.inside() } else { &[] };
         let has_names = self.kind() == Type::Object;
@@ -114,8 +114,7 @@ impl<'t> Node<'t> {
         text.parse().map(Number::Integer).or_else(|_| text.parse().map(Number::Float)).ok()
     }
 
-    /// Returns the entry with all members in the order of their names. So values that differ only
-    /// in that order have the same text.
+    /// Returns the entry with all object members sorted by name, for order-insensitive comparison.
     pub fn sorted(self) -> Vec<u8> {
         let sorted = match self.kind() {
             Type::Array => enclose(b'[', self.children().map(Node::sorted)),
@@ -151,7 +150,8 @@ impl Number {
     }
 }
 
-/// Returns the array or object that begins with `bracket`. Each part is any number of entries.
+/// Joins `parts` into an array or object that opens with `bracket`. Each part holds zero or more
+/// comma-separated entries.
 pub fn enclose(bracket: u8, parts: impl IntoIterator<Item = impl AsRef<[u8]>>) -> Vec<u8> {
     let mut text = vec![bracket];
     for part in parts.into_iter().filter(|part| !part.as_ref().is_empty()) {

@@ -1,4 +1,4 @@
-//! Converts any JSON to canonical text, while `serde_json` parses it.
+//! Streaming conversion of JSON to canonical text, using `serde_json` as the parser.
 
 use std::{collections::BTreeMap, fmt};
 
@@ -11,13 +11,13 @@ use crate::CommandError;
 /// Work and memory of [`canonical`] for each byte of its input, in copied bytes.
 pub(crate) const PARSE_COST: usize = 8;
 
-/// Replicas store errors, so this one has neither the parser's words nor its position.
+/// Error replies are replicated state, so this omits the parser's own message and position.
 const INVALID: CommandError = CommandError::new(
     "ERR invalid JSON: send exactly one value in UTF-8, with strings in double quotes and finite numbers",
 );
 
-/// Returns the canonical text of a JSON value. Of members with the same name, the last value takes
-/// the first place.
+/// Converts a JSON value to canonical text. A duplicated member keeps the position of its first
+/// occurrence and the value of its last.
 ///
 /// # Errors
 ///

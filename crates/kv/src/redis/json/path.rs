@@ -1,5 +1,5 @@
-//! Parses paths. Redis's dialect differs from RFC 9535, so no library for JSONPath would do.
-//! `docs/json.md` describes it.
+//! JSONPath parser. It is hand-written because Redis's dialect, described in `docs/json.md`,
+//! differs from RFC 9535.
 
 use std::ops::Range;
 
@@ -120,7 +120,7 @@ pub(crate) fn position(index: i64, len: usize) -> Option<usize> {
     usize::try_from(if index < 0 { index + len as i64 } else { index }).ok()
 }
 
-/// The positions of those indexes of a range that exist.
+/// Resolves an index range to positions, clamped to the array.
 pub(crate) fn positions(range: &Range<i64>, len: usize) -> Range<usize> {
     let [start, end] = [range.start, range.end].map(|index| position(index, len).unwrap_or(0).min(len));
     start..end.max(start)

@@ -12,30 +12,38 @@ pub(crate) const CANDIDATE_LIBRARY: u8 = 246;
 /// The first version whose files end with a checksum.
 const WITH_CHECKSUM: u16 = 5;
 
-/// A record of a file.
+/// A top-level record in an RDB file.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Record {
-    /// The value follows: read it with [`read_value`](super::read_value).
-    Key { key: Bytes, value_type: u8 },
+    /// A key. Its value follows, and must be read with [`read_value`](super::read_value).
+    Key {
+        /// The key's name.
+        key: Bytes,
+        /// The RDB type byte of the value.
+        value_type: u8,
+    },
     /// The next key expires at this Unix time in ms. Other records may come first, as in KeyDB.
     Expiry(u64),
     /// The following keys belong to this database.
     Database(u64),
-    /// The text of a library of functions.
+    /// The source of a function library.
     Library(Bytes),
-    /// A fact about the file: a name such as `redis-ver`, and a value.
+    /// An auxiliary field: a name such as `redis-ver`, and its value.
     Aux(Bytes, Bytes),
     /// A module's data that belongs to no key.
     ModuleData(ModuleData),
-    /// The [checksum](super::CRC64) covers all bytes before itself. `None`: the file has none.
-    End { checksum: Option<u64> },
+    /// The end of the file.
+    End {
+        /// The [checksum](super::CRC64) of all preceding bytes, or `None` if the file has none.
+        checksum: Option<u64>,
+    },
 }
 
 /// Reads the first nine bytes of a file.
 ///
 /// # Errors
 ///
-/// The input fails, or is no snapshot of Redis or Valkey.
+/// The input fails, or is not a Redis or Valkey RDB file.
 pub fn read_header<I: Input>(input: &mut I) -> Result<Version, I::Error> {
     let header: [u8; 9] = input.array()?;
     let digits = header.strip_prefix(b"REDIS").or_else(|| header.strip_prefix(b"VALKEY"));
@@ -43,7 +51,7 @@ pub fn read_header<I: Input>(input: &mut I) -> Result<Version, I::Error> {
     Ok(Version(version.ok_or(Malformed::Bytes("the file has no RDB header"))?))
 }
 
-/// Reads the next record. Skips hints for Redis's memory: sizes, idle times and frequencies.
+/// Reads the next record, skipping table size, LRU and LFU hints.
 ///
 /// # Errors
 ///

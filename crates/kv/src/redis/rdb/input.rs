@@ -1,4 +1,4 @@
-//! Reads lengths and strings.
+//! RDB length and string encodings.
 
 use bytes::{Buf, Bytes};
 
@@ -9,9 +9,10 @@ const LZF_RATIO_MAX: u64 = 88;
 
 /// A source of bytes for the parser.
 ///
-/// The methods that have no body must fail if the input ends early, before they reserve memory.
+/// If the input is truncated, the required methods must fail before allocating memory.
 #[expect(clippy::missing_errors_doc, reason = "each method fails if the input fails or is malformed")]
 pub trait Input {
+    /// The error type, which covers both input failures and malformed data.
     type Error: From<Malformed>;
 
     /// Returns the next `len` bytes.
@@ -20,17 +21,17 @@ pub trait Input {
     /// Returns the next `N` bytes.
     fn array<const N: usize>(&mut self) -> Result<[u8; N], Self::Error>;
 
-    /// Called before a string is decompressed to `len` bytes. May refuse that.
+    /// Called before a string is decompressed to `len` bytes. Return an error to abort.
     fn on_decompress(&mut self, _len: u64) -> Result<(), Self::Error> {
         Ok(())
     }
 
-    /// Called for each string, and for each element inside a packed string. May end the work.
+    /// Called for each string and each element of a packed string. Return an error to abort.
     fn on_element(&mut self) -> Result<(), Self::Error> {
         Ok(())
     }
 
-    /// Called before the parser keeps this many more bytes for its own lists. May refuse that.
+    /// Called before the parser allocates this many bytes internally. Return an error to abort.
     fn on_allocate(&mut self, _bytes: u64) -> Result<(), Self::Error> {
         Ok(())
     }
@@ -40,7 +41,7 @@ pub trait Input {
         self.array().map(|[byte]| byte)
     }
 
-    /// Reads a number in the encoding of lengths.
+    /// Reads a length-encoded integer.
     fn length(&mut self) -> Result<u64, Self::Error> {
         let first = self.byte()?;
         length_after(self, first)

@@ -1,4 +1,4 @@
-//! The data of modules. Only JSON documents are understood, and all else is skipped.
+//! Module data in RDB files. JSON documents are decoded, and everything else is skipped.
 
 use bytes::Bytes;
 
@@ -18,7 +18,7 @@ const JSON_AS_CBOR: u64 = JSON_AS_TEXT + 1;
 /// Work and memory of converting a byte of CBOR, in copied bytes.
 const CBOR_COST: u64 = 32;
 
-/// A module's value, or its data that belongs to no key.
+/// A module value, or auxiliary module data that belongs to no key.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ModuleData {
     id: u64,
@@ -44,7 +44,7 @@ impl ModuleData {
         }
     }
 
-    /// The name of the module's type, which has nine letters.
+    /// The nine-character name of the module type.
     pub fn name(&self) -> String {
         const LETTERS: &[u8; 64] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789-_";
         (1..=9).map(|at| char::from(LETTERS[(self.id >> (64 - 6 * at)) as usize % 64])).collect()
@@ -74,7 +74,7 @@ pub(super) fn read_value<I: Input>(input: &mut I) -> Result<Part, I::Error> {
     })
 }
 
-/// Returns the payload with which `RESTORE` creates a document of this text.
+/// Builds the `RESTORE` payload for a JSON document.
 pub fn json_payload(text: &[u8]) -> Vec<u8> {
     /// Precedes a length of 64 bits.
     const LONG: u8 = 0x81;

@@ -1,4 +1,4 @@
-//! Packed strings: a single string that contains the elements of a small collection.
+//! Packed encodings of small collections: listpack, ziplist, zipmap and intset.
 
 use bytes::Bytes;
 
@@ -20,7 +20,7 @@ pub(super) enum Packing {
     Intset,
 }
 
-/// The unread elements of a packed string. A list of all would take many times the string's memory.
+/// A cursor over a packed string. Decoding all elements at once would take far more memory.
 pub(super) struct Elements {
     packing: Packing,
     rest: Bytes,

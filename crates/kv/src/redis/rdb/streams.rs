@@ -1,5 +1,4 @@
-//! Reads a stream: listpacks with entries, ids and counts of the whole stream, consumer groups, and
-//! idempotent ids.
+//! Parses RDB streams: entry listpacks, stream metadata, consumer groups and idempotent ids.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -17,7 +16,7 @@ use crate::{
     redis::numbers::parse_integer,
 };
 
-/// Types of streams, from that of Redis 5.0 on. Each adds something to the one before.
+/// The RDB stream types since Redis 5.0. Each extends the previous one.
 pub(super) const TYPES: [u8; 5] = [15, WITH_COUNTS, WITH_ACTIVITY, WITH_PRODUCERS, WITH_RELEASED];
 /// Redis 7.0: the numbers of entries that were added and read.
 const WITH_COUNTS: u8 = 19;
@@ -28,7 +27,7 @@ const WITH_PRODUCERS: u8 = 26;
 /// Redis 8.8: released entries.
 const WITH_RELEASED: u8 = 27;
 
-/// Stands for a count that is unknown, and for the time of something that has never happened.
+/// Sentinel for an unknown count, or for the time of an event that never happened.
 pub(crate) const NONE: u64 = u64::MAX;
 
 /// Highest settings of idempotent ids: seconds, and ids of each producer.
@@ -45,54 +44,80 @@ const ALLOCATED_BYTES: u64 = 96;
 
 const CORRUPT: Malformed = Malformed::Bytes("a stream is corrupt");
 
-/// A piece of a stream. They come in the order of these variants, and each group is followed by its
-/// consumers and pending entries. Ids have their milliseconds in the upper half. Times are Unix
-/// milliseconds.
+/// A piece of a stream. Parts arrive in variant order, with each group followed by its consumers
+/// and pending entries. An id holds milliseconds in its upper 64 bits and a sequence number in its
+/// lower 64. Times are Unix milliseconds.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum StreamPart {
-    /// Fields and values alternate.
+    /// A stream entry.
     Entry {
+        /// The entry's id.
         id: u128,
+        /// Alternating field names and values.
         fields: Vec<Bytes>,
     },
-    /// `len` is the number of entries that the stream claims to have.
+    /// The stream's metadata.
     History {
+        /// The number of entries that the stream claims to have.
         len: u64,
+        /// The id that new entries must exceed.
         last_id: u128,
+        /// The highest id removed by `XDEL`.
         max_deleted_id: u128,
+        /// The number of entries ever added.
         entries_added: u64,
     },
-    /// `entries_read` is `None` before Redis 7.0, and `u64::MAX` if the number is unknown.
+    /// A consumer group.
     Group {
+        /// The group's name.
         name: Bytes,
+        /// The last id delivered to the group.
         last_id: u128,
+        /// The group's read counter: `None` before Redis 7.0, and `u64::MAX` if unknown.
         entries_read: Option<u64>,
     },
-    /// `active_ms` is `u64::MAX` if the consumer has never got an entry.
+    /// A consumer in a group.
     Consumer {
+        /// The group's name.
         group: Bytes,
+        /// The consumer's name.
         name: Bytes,
+        /// When the consumer last tried to read or claim entries.
         seen_ms: u64,
+        /// When the consumer last received entries, or `u64::MAX` if never.
         active_ms: u64,
     },
-    /// `consumer` is `None` if `XNACK` has released the entry.
+    /// An entry that was delivered but not yet acknowledged.
     Pending {
+        /// The group's name.
         group: Bytes,
+        /// The owning consumer, or `None` if `XNACK` released the entry.
         consumer: Option<Bytes>,
+        /// The entry's id.
         id: u128,
+        /// The time of the last delivery.
         delivered_ms: u64,
+        /// The delivery count.
         deliveries: u64,
     },
+    /// The settings and counters of idempotent `XADD`.
     Idempotence {
+        /// How long an idempotent id is remembered, in seconds.
         duration_s: u64,
+        /// The number of ids remembered per producer.
         ids_max: u64,
+        /// The number of entries ever added with an idempotent id.
         added: u64,
+        /// The number of duplicates ever detected.
         duplicates: u64,
     },
-    /// An idempotent id. Those of a producer come in the order of their entries.
+    /// An idempotent id. Each producer's ids arrive in entry order.
     Remembered {
+        /// The producer's name.
         producer: Bytes,
+        /// The idempotent id.
         name: Bytes,
+        /// The id of the stream entry that it refers to.
         id: u128,
     },
 }
@@ -238,7 +263,7 @@ fn texts<I: Input>(
 }
 
 impl StreamPart {
-    /// Whether a stream whose last id is `last_id` can have this part. Advances that id.
+    /// Whether this part is valid in a stream whose last id so far is `last_id`, which is updated.
     pub fn is_valid_after(&self, last_id: &mut u128) -> bool {
         // Redis never has a higher count, and increasing it could overflow.
         let is_count = |count: u64| count <= i64::MAX as u64;

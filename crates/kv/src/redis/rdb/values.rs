@@ -1,4 +1,4 @@
-//! Reads a value of any type.
+//! Parses RDB values of every type.
 
 use bytes::Bytes;
 
@@ -20,12 +20,13 @@ pub enum Part {
     Member(Bytes),
     /// A field of a hash, its value, and its expiry in Unix milliseconds.
     Field(Bytes, Bytes, Option<u64>),
-    /// A member of a sorted set, and its score, which is a number.
+    /// A sorted set member and its score, which is never NaN.
     Scored(Bytes, f64),
+    /// A piece of a stream.
     Stream(StreamPart),
     /// A whole document, as [canonical text](crate::json).
     Json(Bytes),
-    /// A whole value of a type that Pontoon lacks, by a description such as `an array`.
+    /// A value of an unsupported type, with a description such as `an array`.
     Foreign(String),
 }
 
@@ -140,7 +141,7 @@ fn score_of_text<I: Input>(input: &mut I) -> Result<Option<f64>, I::Error> {
 
 const BAD_EXPIRY: Malformed = Malformed::Bytes("the expiry time of a field is negative");
 
-/// Reads a field after its distance from the earliest expiry plus 1, or after 0.
+/// Reads a field preceded by its expiry, stored as 1 plus the offset from `earliest_ms` (0: none).
 fn redis_field<I: Input>(input: &mut I, earliest_ms: u64) -> Result<Part, I::Error> {
     let expiry_ms = input.length()?.checked_sub(1).map(|distance| earliest_ms.saturating_add(distance));
     Ok(Part::Field(input.string()?, input.string()?, expiry_ms))

@@ -4,10 +4,11 @@ use bytes::Bytes;
 
 use crate::data::collection::StreamId;
 
-/// Returns a listpack with these entries. Unlike in Redis, each entry repeats its field names.
+/// Encodes stream entries as a listpack. Unlike in Redis, every entry repeats its field names.
 ///
-/// Each element ends with its own length, in groups of 7 bits. Redis 7.0 spends another byte on a
-/// length that fills its groups, such as 16,383. Redis 8.8 and Valkey 9.1 don't: `is_tight`.
+/// Each element ends with its own length in 7-bit groups. Redis 7.0 uses an extra byte when the
+/// length exactly fills its groups, such as 16,383. Set `is_tight` for Redis 8.8 and Valkey 9.1,
+/// which don't.
 pub(super) fn of_entries(entries: &[(StreamId, Vec<Bytes>)], is_tight: bool) -> Vec<u8> {
     let (first_id, mut listpack) = (entries[0].0, Listpack { elements: Vec::new(), count: 0, is_tight });
     [entries.len(), 0, 0, 0].into_iter().for_each(|number| listpack.put_integer(number as i64));

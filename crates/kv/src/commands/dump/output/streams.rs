@@ -1,5 +1,4 @@
-//! Writes streams: listpacks with entries, ids and counts of the whole stream, consumer groups, and
-//! idempotent ids.
+//! Serializes streams: entry listpacks, stream metadata, consumer groups and idempotent ids.
 
 use std::mem;
 
@@ -20,7 +19,7 @@ const WITH_PRODUCERS: u8 = 26;
 /// Redis 8.8: released entries.
 const WITH_RELEASED: u8 = 27;
 
-/// Stands for the time of the last activity of a consumer that has had none.
+/// The active time of a consumer that has never been active.
 const NEVER: u64 = u64::MAX;
 
 /// A listpack ends after this many entries, as in Redis.
@@ -155,7 +154,7 @@ impl Output<'_> {
         Ok(())
     }
 
-    /// Begins a list of ids with these. The caller appends `later` more.
+    /// Writes the start of an id list. The caller appends `later` more ids.
     fn put_ids(&mut self, call: &Call, later: u64, ids: Vec<StreamId>) -> Result<(), Failure> {
         self.put_length(ids.len() as u64 + later);
         self.bytes.extend(ids.iter().flat_map(|id| id.0.to_be_bytes()));
@@ -191,8 +190,8 @@ impl Output<'_> {
     }
 }
 
-/// Returns the oldest type that loses nothing. Older types reach more servers: Valkey reads none
-/// above [`WITH_ACTIVITY`].
+/// Returns the oldest RDB type that represents the stream without loss. Older types are more
+/// portable: Valkey reads nothing above [`WITH_ACTIVITY`].
 fn oldest_type(call: &mut Call, stream: &Stream, idempotence: &Idempotence) -> Result<u8, Failure> {
     let mut oldest = if *idempotence == Idempotence::DEFAULT { WITH_COUNTS } else { WITH_PRODUCERS };
     for group in stream.groups(call)? {

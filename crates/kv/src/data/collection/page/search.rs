@@ -1,8 +1,8 @@
-//! Searches in a page.
+//! Searching within a page.
 //!
-//! Most of a search is spent on the items before the place. So a tight loop first skips those, and
-//! looks at little more than their sizes. It stops at anything unusual, such as corruption or the
-//! page's last bytes. A second loop, which checks each item, decides from there.
+//! A search spends most of its time on the items before its target, so a tight loop first skips
+//! those, reading little more than their sizes. It stops at anything unusual, such as corruption or
+//! the last bytes of the page, and a fully checked loop takes over from there.
 
 use std::{cmp::Ordering, ops::Range};
 
@@ -26,12 +26,12 @@ pub(in crate::data::collection) enum At<'k> {
     Bound { skip: usize, key: &'k [u8] },
 }
 
-/// An item, as far as the skipping loops read it.
+/// The parts of an item that the skip loops read.
 #[derive(Clone, Copy)]
 struct Glimpse<'p> {
     bytes: &'p [u8],
     key_len: usize,
-    /// The bytes at the start of the key. After a short key, any bytes follow.
+    /// The key's first bytes. A short key is padded with arbitrary bytes.
     prefix: u64,
 }
 

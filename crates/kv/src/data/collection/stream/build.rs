@@ -22,7 +22,7 @@ use crate::{
 /// Takes the entries of a stream, then its history, and then the contents of its second tree.
 #[derive(Debug)]
 pub(crate) struct StreamBuilder {
-    /// Has its entries after [`StreamBuilder::end_entries`], and no second tree.
+    /// The stream without its second tree. [`StreamBuilder::end_entries`] fills in the entries.
     stream: Stream,
     entries: Builder,
     /// The entries of the second tree, by the first byte of their keys. Some of these kinds arrive

@@ -1,6 +1,6 @@
-//! Consumer groups of a stream, and their consumers.
+//! Stream consumer groups and their consumers.
 //!
-//! Groups and consumers have numbers, which replace their names in the keys of pending entries.
+//! Groups and consumers are numbered, and pending entry keys use those numbers instead of names.
 
 use bytes::{BufMut, Bytes};
 

@@ -1,11 +1,11 @@
-//! Lazy free inside of a stream.
+//! Lazy freeing within a stream.
 //!
-//! A consumer, a group and the idempotent ids can have millions of keys, and no client can split
-//! their removal. So a command *marks* them, which hides them from all other commands, and removes
-//! as many keys as it has time for. The rest are *leftovers*, which the reaper removes.
+//! A consumer, a group or the idempotent ids can span millions of tree keys, and clients have no
+//! way to remove them incrementally. A command therefore *marks* them, which hides them from other
+//! commands, and removes as many keys as its budget allows. The reaper removes the *leftovers*.
 //!
-//! A removed group or consumer loses its name at once. Its record goes last, so that no new one
-//! gets its number while leftovers have that number.
+//! A removed group or consumer loses its name immediately, but its record is deleted last, so that
+//! its number isn't reused while leftovers still refer to it.
 
 use bytes::Bytes;
 

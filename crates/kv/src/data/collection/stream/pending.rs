@@ -1,8 +1,7 @@
-//! Pending entries of a consumer group, in three orders: by id, by consumer, and by the time of
-//! their delivery.
+//! A consumer group's pending entries list, indexed by id, by consumer and by delivery time.
 //!
-//! The entries of a removed consumer may still be there, as [leftovers](super::leftovers). They
-//! aren't pending.
+//! A removed consumer's entries may linger as [leftovers](super::leftovers), which don't count as
+//! pending.
 
 use std::ops::Range;
 
@@ -15,7 +14,7 @@ use super::{
 };
 use crate::{Failure, codec::put_varint, data::collection::Records, store::layout::corrupt};
 
-/// Stands for the consumer of released entries.
+/// The consumer number used for released entries.
 const NOBODY: u32 = u32::MAX;
 
 /// Sections of the order by time. Released entries come first.
@@ -62,7 +61,7 @@ impl Pending {
         self.consumer.map_or(u64::MAX, |_| now_ms.saturating_sub(self.delivered_ms))
     }
 
-    /// Returns `None` if the consumer is one of these removed ones, whose numbers ascend.
+    /// Returns `None` if the entry's consumer is in `removed`, which must be sorted.
     fn unless_of(self, removed: &[u32]) -> Option<Pending> {
         self.consumer.is_none_or(|number| removed.binary_search(&number).is_err()).then_some(self)
     }

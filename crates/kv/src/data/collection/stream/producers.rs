@@ -1,8 +1,7 @@
-//! Idempotent ids: the names that producers give to their entries, so that a stream recognizes a
-//! repeated `XADD`.
+//! Idempotent ids, which producers attach to entries so that a stream can detect a retried `XADD`.
 //!
-//! Each idempotent id has a *stamp*: the cluster time of its `XADD`, and a turn. An id is gone once
-//! its stamp is too old, whether or not its keys are still there. Later `XADD`s remove those keys.
+//! Each id has a *stamp*: the cluster time of its `XADD` plus a turn that breaks ties. An id
+//! expires once its stamp is too old, and later `XADD`s lazily remove its keys.
 
 use bytes::Bytes;
 use sha2::{Digest as _, Sha256};

@@ -1,6 +1,6 @@
-//! The second tree of a stream: its keys, and access to them by their prefixes.
+//! The key layout of a stream's second tree, and prefix-based access to it.
 //!
-//! `docs/formats.md` lists the keys under "Keys of the state store".
+//! The keys are listed under "Keys of the state store" in `docs/formats.md`.
 
 use std::{collections::BTreeMap, ops::Range};
 

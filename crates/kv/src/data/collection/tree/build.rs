@@ -1,8 +1,8 @@
-//! Builds a tree from entries that come one by one, and writes each page only once.
+//! Bulk loading of a tree from a stream of entries, writing each page only once.
 //!
-//! A request can hold millions of tiny elements. So entries wait as the bytes of their items, and
-//! not as values with allocations of their own. [`Tree::build`] is for
-//! entries that are in memory already. It numbers the pages differently.
+//! A request can hold millions of tiny elements, so entries are buffered in encoded form instead of
+//! being allocated individually. For entries that are already in memory, use [`Tree::build`], which
+//! numbers the pages differently.
 
 use std::mem;
 
@@ -34,7 +34,7 @@ pub(in crate::data::collection) struct Builder {
     len: u64,
 }
 
-/// Takes entries with different keys, in any order.
+/// Buffers and sorts entries with distinct keys.
 #[derive(Debug)]
 pub(in crate::data::collection) struct Sorter {
     /// A leaf of any size.
@@ -153,7 +153,7 @@ impl Sorter {
         Ok(Some(Tree { sorts_root, ..builder.finish(records, pages)? }))
     }
 
-    /// Hands the entries to a builder with only lower keys. Returns false if a key occurs twice.
+    /// Appends the entries to a builder whose keys are all lower. Returns false on a duplicate key.
     pub(in crate::data::collection) fn append_to(
         self,
         records: &mut impl Records,
@@ -197,7 +197,7 @@ impl Sorter {
     }
 }
 
-/// Returns a number that has the order of the keys, unless they begin alike.
+/// Returns a key's first bytes as an integer, for fast comparisons.
 fn first_bytes(key: &[u8]) -> u64 {
     let (mut bytes, len) = ([0; 8], key.len().min(8));
     bytes[..len].copy_from_slice(&key[..len]);

@@ -1,4 +1,4 @@
-//! Changes of a tree. Each one splices a leaf, and then the counts on the path to the root.
+//! Tree mutations. Each one splices a leaf and then updates the counts on the path to the root.
 
 use std::ops::Range;
 

@@ -1,5 +1,5 @@
-//! Prefetches the pages of many entries. All searches descend together, so they wait for the disk
-//! once for each level, and not once for each entry.
+//! Batched page prefetching. All searches descend together, so they wait for the disk once per
+//! level instead of once per entry.
 
 use bytes::Bytes;
 
