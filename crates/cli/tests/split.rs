@@ -153,10 +153,10 @@ fn a_refused_or_canceled_split_changes_nothing() {
         |cluster: &Cluster, args: &[&str]| cluster.run_at(1, &[&["split", "--shard", "0"], args].concat());
     split(&cluster, &[]).expect(1, &["pontoon config cluster-mode strict"]);
     cluster.run_at(1, &["config", "cluster-mode", "strict"]).expect(0, &[]);
-    split(&cluster, &[]).expect(1, &["has 0 of 1", "--for-split"]);
+    split(&cluster, &[]).expect(1, &["has only 0 of 1", "--for-split"]);
     cluster.run_at(1, &["split", "--shard", "5"]).expect(1, &["there is no shard 5"]);
     cluster.start_for_split(1, &[2]);
-    split(&cluster, &["--at", "0"]).expect(1, &["the slot must be one of the shard's"]);
+    split(&cluster, &["--at", "0"]).expect(1, &["the slot must belong to the shard"]);
     assert_eq!(cluster.members(1).unwrap()[1], (2, "for-split".to_string()));
     cluster
         .wait_until("status names that role", || cluster.run_at(1, &["status"]).stdout.contains("for-split"));
@@ -167,7 +167,7 @@ fn a_refused_or_canceled_split_changes_nothing() {
     cluster.kill(2);
     split(&cluster, &["--timeout", "1ms"]).expect(1, &["nothing was done, because server 2"]);
     split(&cluster, &["--timeout", "1ms", "--skip-logins"])
-        .expect(1, &["server 2 copies the data, or doesn't run"]);
+        .expect(1, &["server 2 is still copying data, or isn't running"]);
     split(&cluster, &["--at", "100"]).expect(1, &["is being split at another slot"]);
     cluster.run_at(1, &["config", "cluster-mode", "yes"]).expect(1, &["must keep cluster-mode strict"]);
     split(&cluster, &["--cancel"]).expect(0, &["the split is canceled"]);
@@ -228,7 +228,7 @@ fn a_check_refuses_libraries_that_shards_cannot_share() {
         assert_eq!(client.call(&["FUNCTION", "LOAD", &library]), bulk(&name));
     }
     let check = || cluster.run_at(1, &["split", "--at", "8192", "--check"]);
-    check().expect(1, &["up to 8 MiB"]);
+    check().expect(1, &["limited to 8 MiB"]);
     assert_eq!(client.ask("FUNCTION DELETE l8"), Reply::Ok);
     check().expect(0, &["ready to split"]);
     assert_eq!(client.ask("CONFIG SET cluster-mode yes"), Reply::Ok, "no split has begun");

@@ -1,15 +1,16 @@
-//! Waits for data on behalf of clients, for commands such as `BLPOP`. [`pontoon_kv::blocking`]
-//! explains why these commands don't wait in the log.
+//! Blocking commands such as `BLPOP`. [`pontoon_kv::blocking`] explains why the connection does the
+//! waiting rather than the state machine.
 //!
-//! Most counts read this server's state without a round trip, because the attempt in the log
-//! decides anyway. `Freshness` says when that isn't enough.
+//! Before attempting to take data, a client counts the available elements. The count usually reads
+//! this server's local state without a round trip, because the attempt in the log has the final
+//! say. `Freshness` describes when a local read isn't sufficient.
 //!
-//! An attempt that takes data is never interrupted, because the data would be lost. It has no
-//! deadline ([`Request::Take`]), and the wait ends only between attempts.
+//! An attempt that takes data is never interrupted, since the data would be lost. Such an attempt
+//! has no deadline ([`Request::Take`]), and the wait can only end between attempts.
 //!
-//! If the server can't go on waiting, it closes the connection, so that the client reconnects and
-//! sends the command again. An error reply would make some job runners exit, and an empty reply
-//! would look like a timeout.
+//! If the server can't keep waiting, it closes the connection so that the client reconnects and
+//! retries. An error reply would make some job runners exit, and an empty reply would be mistaken
+//! for a timeout.
 
 use std::{
     collections::BTreeMap,
@@ -36,17 +37,19 @@ use crate::{
 /// Pause between attempts to get data while the cluster can't execute them.
 const RETRY_PAUSE: Duration = Duration::from_millis(100);
 
-/// A client [claims](Command::claim) its queue after this many writes that have brought it nothing.
-/// Each element that another client gets makes two: its push and its pop.
+/// A client [claims](Command::claim) its queue after being woken this many times without getting
+/// data. Each element that goes to another client counts twice, for its push and its pop.
 const LOSSES_MAX: u32 = 3;
-/// Minimum time between two claims of a client for the same queue.
+/// Minimum interval between a client's claims on the same queue.
 const CLAIM_INTERVAL: Duration = Duration::from_secs(1);
 /// Maximum duration of a claim.
 const CLAIM_TIME_MAX: Duration = Duration::from_secs(10);
 
-/// Creates the task of a command that waits until there's data, or until its timeout has passed.
-/// `unblocked` may end the wait with another reply, as `CLIENT UNBLOCK` does. That function is
-/// called each time that the task is resumed, until it has returned a reply.
+/// Creates the task for a blocking command, which waits until data arrives or the command times
+/// out.
+///
+/// `unblocked` can end the wait early by returning a reply, as for `CLIENT UNBLOCK`. Until it does,
+/// it is polled every time the task resumes.
 pub fn wait_for_data<S>(
     call: BlockingCall,
     node: NodeId,
@@ -88,16 +91,16 @@ struct WaitForData {
     call: BlockingCall,
     blocked: Arc<BlockedClients>,
     node: NodeId,
-    /// Number of writes that have brought the client nothing, since its last claim.
+    /// Number of fruitless wakeups since the client's last claim.
     losses: u32,
     /// The queues that the client has claimed, with the times of its latest claims.
     claims: BTreeMap<Bytes, Instant>,
-    /// The client's places in the queues, from its first look on.
+    /// The client's registration in the wait queues. `None` before its first look.
     client: Option<BlockedClient>,
     /// The time at which the command's timeout passes.
     end: Option<Instant>,
-    /// The time at which a source has data without any write, as for `XREADGROUP` with `CLAIM`, or
-    /// at the end of another client's claim.
+    /// When data will become available without a write: for `XREADGROUP` with `CLAIM`, or when
+    /// another client's claim expires.
     due: Option<Instant>,
     /// Whether an attempt is due even without data, as for a consumer that its group must record.
     must_attempt: bool,
@@ -106,7 +109,8 @@ struct WaitForData {
     /// skip such a key.
     is_first: bool,
     freshness: Freshness,
-    /// Numbers of elements of the sources that the current look hasn't reached, if it has counted.
+    /// Element counts for the sources that the current look has yet to visit. `None` if this look
+    /// skipped counting.
     counts: Option<vec::IntoIter<Reply>>,
     state: State,
 }
@@ -114,18 +118,18 @@ struct WaitForData {
 /// Whether this server's state has all writes that were acknowledged before the call.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Freshness {
-    /// A local count may lead to an attempt at the first source. It can't show that this source is
-    /// empty, so it says nothing about the others.
+    /// A local count can justify an attempt on the first source. It can't prove that the first
+    /// source is empty, so the later sources must not be tried yet.
     Unknown,
     /// The look uses a linearizable read, or the log.
     Confirming,
-    /// Such a look has succeeded. Only now may the client get an empty reply.
+    /// A linearizable look has succeeded. Only now may the client be given an empty reply.
     Confirmed,
 }
 
 enum State {
     New,
-    /// Reads the ids for which `$` stands.
+    /// Resolving `$` to the last entry id of each stream.
     ReadsLastIds,
     Counts,
     /// Takes or reads data from the source at this position.
@@ -138,7 +142,7 @@ enum State {
 }
 
 impl WaitForData {
-    /// Continues without an answer of the core.
+    /// Resumes the wait when there is no new answer from the core.
     fn proceed(&mut self, wakeup: &Wakeup<'_>) -> Progress {
         if self.is_taking() && !planted(Mutant::ClosesDuringPop) {
             return Progress::Wait(None);
@@ -150,11 +154,11 @@ impl WaitForData {
         let has_looked = self.freshness == Freshness::Confirmed;
         let timed_out = || match has_looked {
             true => Progress::Replies(vec![Reply::NullArray]),
-            false => Progress::Disconnect("a command that waits couldn't look for data before its timeout"),
+            false => Progress::Disconnect("a blocking command timed out before it could check for data"),
         };
         match self.state {
             State::New => self.begin(wakeup),
-            // Without a majority, counting may take longer than the client wants to wait.
+            // Without a quorum, the count may outlast the client's timeout.
             State::Counts | State::Claims if has_looked && is_over => timed_out(),
             State::Counts | State::Claims if has_looked => Progress::Wait(self.end),
             State::Idle | State::Paused(_) if is_over => timed_out(),
@@ -163,7 +167,7 @@ impl WaitForData {
                 self.client().stop_idling();
                 self.look(wakeup)
             }
-            // Without a count, an attempt would leave elements even for clients that have theirs.
+            // Without a count, the attempt would leave elements even for clients already served.
             State::Idle if self.client().take_turn() => {
                 match self.must_attempt && self.client().ahead(&self.call.sources[0]) > 0 {
                     true => self.count(wakeup),
@@ -185,7 +189,7 @@ impl WaitForData {
                 return Progress::Disconnect("the server is stopping");
             }
             Answer::Unknown(_) if self.is_taking() => {
-                return Progress::Disconnect("the outcome of a command that waits is unknown");
+                return Progress::Disconnect("the outcome of a blocking command is unknown");
             }
             // The session of a proxy's write has refused the attempt, and would refuse the next
             // one.
@@ -206,7 +210,9 @@ impl WaitForData {
                 self.call.set_last_ids(&ids);
                 self.look(wakeup)
             }
-            (State::ReadsLastIds, None) => Progress::Disconnect("the ids of the last entries are unknown"),
+            (State::ReadsLastIds, None) => {
+                Progress::Disconnect("couldn't read the last entry ids of the streams")
+            }
             (State::Attempts(at), Some(reply)) => self.on_attempt(at, reply, wakeup),
             (State::Counts | State::Attempts(_), None) => {
                 self.end_look(State::Paused(wakeup.now + RETRY_PAUSE), wakeup)
@@ -276,7 +282,7 @@ impl WaitForData {
         }
     }
 
-    /// Counts a look without success. Returns a claim if others keep getting the client's data.
+    /// Records an unsuccessful look. Returns a claim if other clients keep taking the data first.
     fn claim(&mut self, now: Instant) -> Option<Command> {
         let queue = self.client().take_woken_in()?;
         let source = self.call.sources.iter().find(|source| source.queue.as_ref() == Some(&queue))?;
@@ -311,7 +317,7 @@ impl WaitForData {
                 return end(error.into());
             }
             Some(Miss::Empty | Miss::SourceFailed(_)) => self.must_attempt = false,
-            // Those clients may be gone.
+            // The other clients may be gone, so look again after the grace period.
             Some(Miss::LeftForOthers) => {
                 self.due = self.due.into_iter().chain([wakeup.now + Duration::from_millis(GRACE_MS)]).min();
             }
@@ -336,7 +342,7 @@ impl WaitForData {
         self.interruption(wakeup).unwrap_or(Progress::Submit(request))
     }
 
-    /// The end of the wait, if the client was unblocked or the connection is closing.
+    /// Returns the task's final result if the client was unblocked or the connection is closing.
     fn interruption(&mut self, wakeup: &Wakeup<'_>) -> Option<Progress> {
         let unblocked = self.unblocked.take().map(|reply| Progress::Replies(vec![reply]));
         unblocked.or(wakeup.is_closing.then_some(Progress::Disconnect("the connection is closing")))

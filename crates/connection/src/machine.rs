@@ -33,17 +33,16 @@ use crate::{
     reply::{self, Outcome},
 };
 
-/// The requests of a connection, from their arrival until their replies are encoded.
+/// Manages a connection's requests from their arrival until their replies are encoded.
 ///
-/// Call [`advance`](Self::advance) after each other call that changes the machine, when the client
-/// has taken replies, when the waker is called, and at [`wake_at`](Self::wake_at). Each time that
-/// it returns true, the machine takes one more request. Then write the output, and check
-/// [`end`](Self::end).
+/// Call [`advance`](Self::advance) after any call that changes the machine, after the client reads
+/// replies, when the waker fires, and at [`wake_at`](Self::wake_at). Whenever it returns true, you
+/// may pass in one more request. Finally, write the output and check [`end`](Self::end).
 ///
 /// Invariants:
 ///
-/// - There's an `unsent` request or a `task`, never both.
-/// - After a task has begun, the pipeline is empty until that task ends.
+/// - At most one of `unsent` and `task` is set.
+/// - The pipeline stays empty while a task is running.
 pub struct ConnectionMachine<S> {
     phase: Phase,
     timers: Timers,
@@ -58,7 +57,7 @@ pub struct ConnectionMachine<S> {
 }
 
 impl<S> ConnectionMachine<S> {
-    /// Creates the machine of a new connection. Other threads use `waker` to resume its tasks.
+    /// Creates the machine for a new connection. Other threads use `waker` to resume its tasks.
     pub fn new(waker: Waker, outage: Option<Outage>, now: Instant) -> ConnectionMachine<S> {
         ConnectionMachine {
             phase: Phase::new(outage, now),
@@ -72,8 +71,8 @@ impl<S> ConnectionMachine<S> {
         }
     }
 
-    /// Begins or continues the requests that needn't wait, and encodes the replies that are ready.
-    /// Returns whether the machine takes another request now.
+    /// Starts or resumes every request that can proceed, and encodes the replies that are ready.
+    /// Returns whether the machine can accept another request.
     pub fn advance(&mut self, host: &mut impl Host<State = S>, now: Instant) -> bool {
         self.phase.advance(self.refusal.is_some(), self.awaits_request(), host, now);
         self.pipeline.encode(host.output());
@@ -96,21 +95,21 @@ impl<S> ConnectionMachine<S> {
         self.timers.advance_status(self.is_waiting(), host, now);
         self.timers.advance_moving(self.phase.is_closing(), host, now);
         self.phase.finish(self.is_busy(), self.is_blocked(), host);
-        // Further requests wait for held messages, or those might never get their turn.
+        // New requests wait for pending messages, which could otherwise starve.
         let is_ready =
             self.is_idle() && self.may_begin(host) && !(self.awaits_answer() && host.has_messages());
         if self.timers.advance_stall(!is_ready && !self.is_waiting(), host, now) {
-            host.on_disconnect("the client has taken no replies for a minute");
+            host.on_disconnect("the client hasn't read any replies for a minute");
             self.phase = Phase::Cut;
         }
         is_ready
     }
 
-    /// Takes the client's next request.
+    /// Accepts the client's next request. Call this only after `advance` has returned true.
     pub fn on_request(&mut self, action: Action<S>, timer: RequestTimer, host: &mut impl Host) {
         assert!(self.is_idle(), "a request came before the machine was ready");
         self.phase.end_last_request();
-        // A library that renews its subscriptions after a reconnect has nobody to pass an error to.
+        // A library that is resubscribing after a reconnect has no caller to report an error to.
         if self.phase.outage().is_some() && timer.command.has(PUBSUB) && timer.command.has(FOR_SUBSCRIBERS) {
             return self.close();
         }
@@ -130,19 +129,19 @@ impl<S> ConnectionMachine<S> {
         }
     }
 
-    /// Answers the client's next request, without reporting its end to the host.
+    /// Answers the client's next request directly, without calling [`Host::on_end`].
     pub fn reply(&mut self, reply: Reply, host: &mut impl Host) {
         self.phase.end_last_request();
         if let Reply::Error(text) = &reply {
             host.on_error(text);
         }
-        // As in Redis, confirmations of subscriptions are sent in any case.
+        // As in Redis, subscription confirmations ignore `CLIENT REPLY`.
         let protocol = reply_protocol(host).or(matches!(reply, Reply::Push(_)).then(|| host.protocol()));
         self.pipeline.complete(reply, protocol);
     }
 
-    /// Like [`reply`](Self::reply), with an error that depends on this server's limits, permissions
-    /// or disks. So it says nothing about a proxy's earlier attempts.
+    /// Like [`reply`](Self::reply), for an error caused by this server's limits, permissions or
+    /// disks. A proxy gets a notice instead, because an earlier attempt may have been executed.
     pub fn reject(&mut self, error: Reply, host: &mut impl Host) {
         match error {
             Reply::Error(text) if host.is_proxied() => {
@@ -154,7 +153,7 @@ impl<S> ConnectionMachine<S> {
         }
     }
 
-    /// Takes the core's answer to a request.
+    /// Delivers the core's answer to the request with this number.
     pub fn on_answer(&mut self, number: u32, answer: Answer, host: &mut impl Host, now: Instant) {
         host.tracking().0.on_answer(number, &answer);
         let (outcome, error) = reply::outcome(&answer, wording(host));
@@ -182,8 +181,8 @@ impl<S> ConnectionMachine<S> {
         }
     }
 
-    /// Reports that the machine is ready, but no further request has arrived. Returns whether that
-    /// closes the connection, because its client was sent away.
+    /// Reports that the machine is ready but no more requests have arrived. Returns whether the
+    /// connection is closing, which it starts to do now if its client has been sent away.
     pub fn on_input_drained(&mut self) -> bool {
         if let Phase::Refusing(_) = self.phase {
             self.close();
@@ -191,9 +190,10 @@ impl<S> ConnectionMachine<S> {
         self.is_closing()
     }
 
-    /// Closes the connection, because the client has closed its side. Returns an
-    /// [attempt](Self::attempt) for [`Input::ClientLeft`](pontoon_replica::Input::ClientLeft), but
-    /// only once. The client may still read, so it gets the data that the attempt takes.
+    /// Closes the connection after the client has closed its side. Returns the pending
+    /// [attempt](Self::attempt) once, for
+    /// [`Input::ClientLeft`](pontoon_replica::Input::ClientLeft). The client may still be reading,
+    /// so it is sent any data that the attempt takes.
     pub fn on_client_left(&mut self) -> Option<u32> {
         self.close();
         self.task.as_mut()?.abandon()
@@ -205,11 +205,11 @@ impl<S> ConnectionMachine<S> {
         self.phase.send_away(self.awaits_request(), host, now);
     }
 
-    /// Reports a change of the server's [outage](pontoon_replica::Replica::outage).
+    /// Reports a change in the server's [outage](pontoon_replica::Replica::outage) state.
     ///
-    /// In an outage, a blocking command closes the connection unless it's taking data. A
-    /// subscriber, a client that caches keys, and one whose request fails are sent away at once.
-    /// Others may stay for a request timeout.
+    /// During an outage, a blocking command closes the connection unless it is taking data.
+    /// Subscribers, clients that cache keys and clients whose request fails are sent away
+    /// immediately. All others may stay for one request timeout.
     pub fn on_outage(&mut self, outage: Option<Outage>, host: &mut impl Host, now: Instant) {
         if outage.is_some() {
             host.tracking().0.invalidate_all();
@@ -222,8 +222,8 @@ impl<S> ConnectionMachine<S> {
         self.timers.on_successor();
     }
 
-    /// Closes the connection after the replies to the requests that have begun. A blocking command
-    /// ends without a reply, unless it's taking data. A proxy may move its client.
+    /// Closes the connection once the requests in progress have been answered. A blocking command
+    /// ends without a reply unless it is taking data. A proxy may move its client elsewhere.
     pub fn close(&mut self) {
         self.phase.close(Close::Movable);
     }
@@ -253,12 +253,12 @@ impl<S> ConnectionMachine<S> {
         self.phase.refusal().or(self.refusal.as_ref()).cloned()
     }
 
-    /// Whether a request was refused or has timed out, and the connection goes on.
+    /// Whether the connection is staying open, but refusing the rest of a pipeline because one of
+    /// its requests was refused or timed out.
     ///
-    /// If so, the driver passes the requests that have arrived behind it, before it writes any
-    /// reply. Otherwise they could time out one after another. Or a write among them could be
-    /// executed, and executed again when the client retries its whole pipeline. Then the driver
-    /// calls [`end_refusal`](Self::end_refusal).
+    /// If so, the driver must pass in all requests that have already arrived before it writes any
+    /// reply, and then call [`end_refusal`](Self::end_refusal). Otherwise those requests could time
+    /// out one by one, or a write among them could run twice when the client retries the pipeline.
     pub fn refuses_pipeline(&self) -> bool {
         self.refusal.is_some() && !self.phase.is_ending()
     }
@@ -268,22 +268,22 @@ impl<S> ConnectionMachine<S> {
         self.refusal = None;
     }
 
-    /// Whether the connection waits only for the client to read replies.
+    /// Whether the connection is blocked only because the client isn't reading its replies.
     pub fn is_stalled(&self) -> bool {
         self.timers.is_stalled()
     }
 
-    /// Whether the connection takes no more requests.
+    /// Whether the connection has stopped accepting requests.
     pub fn is_closing(&self) -> bool {
         self.phase.is_closing()
     }
 
-    /// Whether a request has begun, and its reply isn't encoded yet.
+    /// Whether a request has started and its reply isn't encoded yet.
     pub fn is_busy(&self) -> bool {
         !self.pipeline.is_empty() || self.running().is_some()
     }
 
-    /// Whether a reply waits for the core or for a task, not just for the client.
+    /// Whether a reply is waiting for the core or a task, rather than for the client to read it.
     pub fn is_waiting(&self) -> bool {
         self.pipeline.is_waiting() || self.running().is_some()
     }
@@ -304,12 +304,12 @@ impl<S> ConnectionMachine<S> {
         self.running().is_some_and(|running| running.task.is_blocking)
     }
 
-    /// Number of a blocking task's unanswered request, which may have no deadline.
+    /// Returns the number of a blocking task's pending request, which may have no deadline.
     pub fn attempt(&self) -> Option<u32> {
         self.running()?.attempt()
     }
 
-    /// Number of the oldest request in the pipeline, unless all are answered.
+    /// Returns the number of the oldest request in the pipeline, or `None` if all are answered.
     pub fn oldest(&self) -> Option<u32> {
         self.pipeline.oldest()
     }
@@ -320,19 +320,19 @@ impl<S> ConnectionMachine<S> {
         [task_at, self.phase.until(), self.timers.wake_at()].into_iter().flatten().min()
     }
 
-    /// Memory of the requests, and of the replies that aren't encoded yet.
+    /// Returns the memory used by requests and by replies that aren't encoded yet, in bytes.
     pub fn bytes(&self) -> usize {
         let unsent =
             self.unsent.as_ref().and_then(|(request, _)| request.command()).map_or(0, Command::bytes);
         self.pipeline.bytes() + unsent as usize + self.task.as_ref().map_or(0, |running| running.task.bytes)
     }
 
-    /// The part of [`bytes`](Self::bytes) that replies take.
+    /// Returns the portion of [`bytes`](Self::bytes) used by replies.
     pub fn reply_bytes(&self) -> usize {
         self.pipeline.reply_bytes()
     }
 
-    /// Whether the next request may begin. A refusal doesn't count for the limit.
+    /// Whether the next request may start. Refused requests don't count toward the in-flight limit.
     fn may_begin(&self, host: &impl Host) -> bool {
         let fits = self.refusal().is_some() || self.limit.has_room(self.pipeline.in_flight());
         fits && !self.is_closing() && self.pipeline.has_room(host.output_bytes())
@@ -344,7 +344,7 @@ impl<S> ConnectionMachine<S> {
         !self.pipeline.is_empty() || self.running().is_some_and(is_awaiting)
     }
 
-    /// Whether the next step is the client's.
+    /// Whether the connection is idle and waiting for the client's next request.
     fn awaits_request(&self) -> bool {
         self.is_idle() && !self.pipeline.is_waiting()
     }

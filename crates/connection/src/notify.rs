@@ -1,7 +1,12 @@
-//! The lists that all connections of a server share: `blocked_clients` wait for data, `subscribers`
-//! for messages, and `trackers` for the `invalidations` of their caches. `notifier` informs them
-//! about applied log entries. `backlog` keeps the latest messages, for subscribers that come from
-//! another server. `reporter` tells the cluster how many subscribers there are.
+//! Server-wide tables of the clients that are waiting to be notified.
+//!
+//! - [`BlockedClients`] are waiting for data.
+//! - [`Subscribers`] are waiting for pub/sub messages. A backlog of recent messages lets a
+//!   subscriber from another server resume here.
+//! - [`Trackers`] are waiting for cache invalidations.
+//!
+//! The [`Notifier`] updates all three as log entries are applied, and the [`Reporter`] publishes
+//! this server's subscriber counts to the cluster.
 
 mod backlog;
 mod blocked_clients;

@@ -1,5 +1,4 @@
-//! Keeps the replies of a connection in the order of its requests, and bounds the requests in
-//! flight.
+//! Keeps a connection's replies in request order, and limits its requests in flight.
 
 mod in_flight_limit;
 mod order;
@@ -34,9 +33,9 @@ pub(crate) const REPLY_BYTES_MAX: usize = 32 << 20;
 /// reads in flight.
 const VALUE_BYTES_EXPECTED: usize = 1 << 20;
 
-/// A write that asks for more values is a **bulk write**: no request follows it before its answer.
-/// An estimate isn't enough here. The core can postpone a read that turns out to be large, but a
-/// write's reply is lost if it finds no room.
+/// A write that asks for more values than this is a **bulk write**, and later requests wait for its
+/// answer. A size estimate isn't good enough for writes: the core can postpone a read that turns
+/// out to be large, but a write's reply is lost if there is no room for it.
 const WRITE_VALUES_MAX: usize = REPLY_BYTES_MAX / VALUE_BYTES_EXPECTED;
 
 const REPLY_OVERHEAD_BYTES: usize = 64;
@@ -293,7 +292,7 @@ impl Pipeline {
         })
     }
 
-    /// Sets the core's answer to the request of a proxy, which may be a notice.
+    /// Like `answer`, for a proxy connection, where a failed attempt becomes a notice.
     pub(crate) fn answer_proxy(
         &mut self,
         number: u32,
@@ -352,7 +351,7 @@ impl Pipeline {
         while self.postponed > 0 {
             let (number, at) = (self.postponed_from, self.postponed_from.wrapping_sub(self.first) as usize);
             if let State::Postponed(Waiting { copy: Some(request), .. }) = &self.slots[at].state {
-                // One request needs no room, because the replies behind it may take all of that.
+                // Always let one request through, since later replies may be using all the room.
                 let has_room = self.waiting == 0 || self.has_room_for_replies(encoded_bytes);
                 match self.order.access(request, || Chaining::Never) {
                     Some(access) if has_room => resumed.push((number, self.begin_again(number, access, now))),

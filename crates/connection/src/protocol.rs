@@ -1,15 +1,15 @@
-//! The protocol between a proxy and a server. `docs/formats.md` describes it.
+//! The protocol between a proxy and a server, as specified in `docs/formats.md`.
 //!
-//! A proxy opens a **link** for each of its clients, and passes the requests on. So the server
-//! does for that client what it does for any other. In addition, the proxy can move its client to
-//! another server at any moment:
+//! A proxy opens one **link** per client and forwards requests over it, so the server treats a
+//! proxied client like any other. A few additions let the proxy move the client to another server
+//! at any time:
 //!
-//! - An [`Envelope`] gives a write a [`WriteId`](pontoon_kv::WriteId) in a session. So the proxy
-//!   can send it again.
-//! - [`Notice::Refused`] and [`Notice::Unknown`] replace errors about an attempt. So each ordinary
-//!   reply is final, whatever its text is.
-//! - [`Notice::State`] has the requests that give another connection the state of this one.
-//! - [`Notice::Messages`] says how far a subscriber has got, so that another server can continue.
+//! - An [`Envelope`] gives each write a [`WriteId`](pontoon_kv::WriteId) in a session, which makes
+//!   it safe to retry.
+//! - [`Notice::Refused`] and [`Notice::Unknown`] report failed attempts, so an ordinary reply is
+//!   always final, whatever its text.
+//! - [`Notice::State`] lists the requests that recreate the connection's state on another server.
+//! - [`Notice::Messages`] carries a subscriber's position, from which another server can resume.
 
 mod notice;
 
@@ -22,14 +22,14 @@ use pontoon_resp::{cluster::ShardId, encode_request_start, encode_word};
 
 pub use self::notice::{Cause, Changes, Notice, ReportedState, Role, Status, UnknownNotice};
 
-/// The first word of all requests that a proxy makes itself, and of envelopes.
+/// The first word of every envelope and control request.
 pub const PROXY: &str = "PROXY";
 
-/// The version of this protocol. Proxies and servers are upgraded apart, so a proxy names its
-/// version on each connection.
+/// The protocol version. Proxies and servers are upgraded independently, so a proxy states its
+/// version on every connection.
 pub const VERSION: u32 = 4;
 
-/// The reply to `PROXY BEGIN` on a connection that executes nothing until it has logged in.
+/// The reply to `PROXY BEGIN` when the client must authenticate before it can run commands.
 pub const ANONYMOUS: &str = "ANONYMOUS";
 
 /// Interval of [`Notice::Status`], while a server owes replies to a proxy's router.
@@ -38,90 +38,94 @@ pub(crate) const STATUS_INTERVAL: Duration = Duration::from_millis(40);
 /// Maximum number of words that envelopes add to a request.
 pub const ENVELOPE_WORDS_MAX: usize = 10;
 
-/// Interval at which an idle subscriber's proxy learns its position.
+/// How often a proxy is sent the position of an idle subscriber.
 pub const POSITION_INTERVAL: Duration = Duration::from_millis(500);
 
-/// The padding of a large heartbeat and of its reply. It fills a packet of any usual network.
+/// Padding for a large heartbeat and its reply, enough to fill a packet on any common network.
 pub(crate) const PADDING: &[u8] = &[b'.'; 10_000];
 
-/// The bits of a direct client's `CLIENT ID` above these are the id of its server.
+/// Width of the per-server counter in a direct client's `CLIENT ID`. The higher bits hold the
+/// server's id.
 pub const CLIENT_NUMBER_BITS: u32 = 40;
 
-/// The ids that proxies give their clients. JavaScript represents all of them exactly.
+/// The range of `CLIENT ID`s that proxies assign. All of them are exact as JavaScript numbers.
 pub const PROXY_CLIENT_IDS: Range<u64> = 1 << 52..1 << 53;
 
 /// A server cuts a proxy's name to this length.
 const NAME_BYTES_MAX: usize = 200;
 
-/// A request that a proxy makes itself. Only `PROXY OPEN` needs a permission.
+/// A control request, which a proxy sends on its own behalf. Only `PROXY OPEN` requires a
+/// permission.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Control {
     /// `PROXY STREAMS version`: after the reply `+OK`, the connection is a **transport**, which
     /// carries links as multiplexed streams.
     Streams,
-    /// `PROXY BEGIN version cluster shard client secret`: the connection is a link of a proxy that
-    /// has pinned the cluster with this id. The link is meant for this shard, has this `CLIENT ID`,
-    /// and may use the proxy's sessions. The reply is `+OK`, or the status [`ANONYMOUS`].
+    /// `PROXY BEGIN version cluster shard client secret`: starts a link. The arguments are the
+    /// cluster id and shard that the proxy expects, the link's `CLIENT ID`, and the secret that
+    /// grants access to the proxy's sessions. The reply is `+OK` or the status [`ANONYMOUS`].
     Begin(Bytes, ShardId, u64, Grant),
     /// `PROXY OPEN secret`: like `SESSION OPEN`, for a session that the proxy lends to its links.
     Open(Grant),
     /// `PROXY REQUEUE secret session seq`: a [requeue](pontoon_kv::WriteKind::Requeue), which
     /// acknowledges all earlier numbers.
     Requeue(Grant, SessionId, Seq),
-    /// `PROXY PING version name is-route padding`: a read, which shows that the server can serve.
-    /// The reply has `session-ttl` in milliseconds, `session-window`, and the shard's last slot.
-    /// From now on, the connection gets [`Notice::Status`].
+    /// `PROXY PING version name is-route padding`: a heartbeat, executed as a read to prove that
+    /// the server is available. The reply holds `session-ttl` in milliseconds, `session-window`,
+    /// and the shard's last slot. The first ping also enables [`Notice::Status`].
     Ping {
         /// The sender.
         proxy: Announcement,
         /// Whether the request has padding. If so, the padding is the reply's fourth element.
         is_padded: bool,
     },
-    /// A request names a version that this server doesn't know.
+    /// A request for a protocol version that this server doesn't support.
     OtherVersion(u32),
     /// `PROXY STATE`: asks for [`Notice::State`].
     State,
-    /// `PROXY ABORT`: a command of the open transaction was refused.
+    /// `PROXY ABORT`: marks the open transaction as failed, because one of its commands was
+    /// refused.
     Abort,
-    /// `PROXY DISCARD`: the client's watched keys, its transaction and its `CLIENT CACHING` move to
-    /// the link of another shard.
+    /// `PROXY DISCARD`: drops the watched keys, the transaction and the `CLIENT CACHING` flag,
+    /// which are moving to another shard's link.
     Discard,
-    /// `PROXY WATCH database revision key`: the client has watched a key on another server.
+    /// `PROXY WATCH database revision key`: restores a watch that began on another server.
     Watch(Database, i64, Bytes),
-    /// `PROXY RENEW position topic name...`: the client has subscribed on another server.
+    /// `PROXY RENEW position topic name...`: resumes subscriptions that began on another server.
     Renew(Position, Vec<(Topic, Bytes)>),
 }
 
-/// A proxy's description of itself, in each heartbeat.
+/// How a proxy identifies itself in each heartbeat.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Announcement {
-    /// The proxy's host and listen address, such as `web1/127.0.0.1:6379`. On a server, this has at
-    /// most 200 visible ASCII characters.
+    /// The proxy's host and listen address, such as `web1/127.0.0.1:6379`. Servers limit the name
+    /// to 200 printable ASCII characters.
     pub name: String,
     /// Whether the proxy's new links go to this server.
     pub is_route: bool,
 }
 
-/// The words that a proxy puts in front of its client's request.
+/// The prefix that a proxy adds to a client's request.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Envelope {
     /// `PROXY AGAIN ms`: the request was first sent this long ago, and may have been executed.
     pub age: Option<Duration>,
-    /// `PROXY RANGE`: the reply is an array of the request's reply, and the last slot that the
-    /// shard owned when it executed the request. An error of the server itself stays as it is.
+    /// `PROXY RANGE`: wraps the reply in an array, followed by the last slot that the shard owned
+    /// at execution time. Errors from the server itself aren't wrapped.
     pub has_range: bool,
-    /// `PROXY WRITE session seq ack`. Without a request, this *cancels* the write: the reply is the
-    /// recorded one, or else an integer, and no other copy is executed later.
+    /// `PROXY WRITE session seq ack`: the write's id. An envelope without a request *cancels* the
+    /// write, so that no copy can execute later. The server then returns the recorded reply, or an
+    /// integer if there is none.
     pub write: Option<(SessionId, Seq, Seq)>,
 }
 
-/// A place in the sequence of all published messages: a log index in the upper 64 bits, and the
-/// number of a message of that entry in the lower ones.
+/// A position in a shard's stream of published messages. The upper 64 bits are a log index, and the
+/// lower 64 bits number the messages within that entry.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Position(pub u128);
 
 impl Control {
-    /// Returns `None` for all other requests.
+    /// Parses a control request. Returns `None` for any other or malformed request.
     pub fn parse(words: &[Bytes]) -> Option<Control> {
         let [proxy, name, arguments @ ..] = words else { return None };
         if proxy != PROXY {
@@ -183,7 +187,7 @@ impl Announcement {
 }
 
 impl Envelope {
-    /// Removes the envelope from a request, which may have none.
+    /// Strips the envelope from a request and returns it. The envelope is empty if there was none.
     pub fn open(words: &mut Vec<Bytes>) -> Envelope {
         let mut envelope = Envelope::default();
         if let [proxy, again, ms, _, ..] = &words[..]
@@ -240,11 +244,10 @@ impl Envelope {
 }
 
 impl Position {
-    /// Stands for the moment at which the server's shard was split off. A subscriber of the parent
-    /// shard continues there.
+    /// The point at which the shard was split off, where subscribers from the parent shard resume.
     pub const ORIGIN: Position = Position(0);
 
-    /// Stands for the moment at which the server gets the request.
+    /// A placeholder for the current position at the time the server handles the request.
     pub const PRESENT: Position = Position(u128::MAX);
 
     pub(crate) fn start_of(index: Index) -> Position {
@@ -252,7 +255,7 @@ impl Position {
     }
 }
 
-/// Parses a number of each write's envelope, without the check for UTF-8 of [`number`].
+/// Like [`number`], but skips UTF-8 validation because it runs for every write.
 fn unsigned(word: &[u8]) -> Option<u64> {
     let append = |number: u64, digit: &u8| {
         number.checked_mul(10)?.checked_add(char::from(*digit).to_digit(10)?.into())

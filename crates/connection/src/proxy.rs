@@ -1,5 +1,5 @@
-//! The server's side of a proxy's connections: it gives writes their ids, and describes the
-//! connection. [`crate::protocol`] has the messages.
+//! The server side of a proxy connection, which attaches ids to writes and reports the connection's
+//! state. The messages are defined in [`crate::protocol`].
 
 use std::task::Waker;
 
@@ -23,7 +23,7 @@ use crate::{
     transaction::Transaction,
 };
 
-/// A server's state of a connection that a proxy has opened for a client.
+/// The server's state for a link that a proxy opened on behalf of a client.
 #[derive(Debug)]
 pub struct Proxied {
     grant: Grant,
@@ -41,8 +41,8 @@ impl Proxied {
         Proxied { grant, login: None, latest: None, position: Position::default() }
     }
 
-    /// Gives the write of an action the envelope's id. Other requests don't use the id:
-    /// those that the server answers itself, and reads that never go into the log.
+    /// Attaches the envelope's write id to an action. The id is ignored for requests that the
+    /// server answers itself, and for reads that never enter the log.
     pub fn with_id<S: 'static>(
         &mut self,
         envelope: Envelope,
@@ -82,12 +82,13 @@ impl Proxied {
         }
     }
 
-    /// Takes a subscriber's messages, unless the proxy knows all that there is. `waker` is called
-    /// when more arrive. `output_bytes` counts the bytes that the proxy hasn't taken.
+    /// Takes a subscriber's pending messages as a notice, or returns `None` if the proxy is up to
+    /// date. `waker` is called when more arrive. `output_bytes` is the amount of output that the
+    /// proxy hasn't read yet.
     ///
     /// # Errors
     ///
-    /// The reason for disconnecting the client: it reads too slowly, or has missed messages.
+    /// Returns the reason to disconnect the client if it reads too slowly or has missed messages.
     pub fn messages(
         &mut self,
         subscription: &Subscription,
@@ -105,8 +106,8 @@ impl Proxied {
         Ok(is_new.then(|| Notice::Messages(position, encoded.freeze())))
     }
 
-    /// Describes a connection. `requests` restore the part of its state that only the driver knows.
-    /// For a subscriber, [`Proxied::messages`] must come first, in a task.
+    /// Builds the connection's [`Notice::State`]. `requests` must restore the state that only the
+    /// driver knows about. For a subscriber, call this from a task, after [`Proxied::messages`].
     pub fn state(
         &mut self,
         mut requests: Vec<Vec<Bytes>>,
@@ -140,25 +141,26 @@ impl Proxied {
     }
 }
 
-/// Checks that a new link has reached the cluster that its proxy has pinned.
+/// Checks that a new link has reached the cluster that its proxy expects.
 ///
 /// # Errors
 ///
-/// The text of the error reply.
+/// Returns the error reply if this server belongs to another cluster or doesn't know its cluster id
+/// yet.
 pub fn check_cluster(pinned: &[u8], own: Option<ClusterId>) -> Result<(), String> {
     match own {
         Some(own) if own.to_string().as_bytes() == pinned => Ok(()),
-        Some(own) => Err(format!("ERR this server belongs to cluster {own}, which isn't that of the proxy")),
-        None => Err("TRYAGAIN this server is starting, and doesn't know its cluster yet".to_string()),
+        Some(own) => Err(format!("ERR this server belongs to cluster {own}, not to the proxy's cluster")),
+        None => Err("TRYAGAIN this server is starting and doesn't know its cluster id yet".to_string()),
     }
 }
 
-/// Checks that a new link has reached its shard. A server of another one may have taken over the
-/// address.
+/// Checks that a new link has reached the intended shard, since an address can be reused by another
+/// shard's server.
 ///
 /// # Errors
 ///
-/// The text of the error reply.
+/// Returns the error reply if this server belongs to another shard.
 pub fn check_shard(meant: ShardId, own: SlotRange) -> Result<(), String> {
     match own.shard() == meant {
         true => Ok(()),
@@ -166,15 +168,15 @@ pub fn check_shard(meant: ShardId, own: SlotRange) -> Result<(), String> {
     }
 }
 
-/// The text of the error for a proxy that speaks this version of the protocol.
+/// Returns the error reply for a proxy that uses an unsupported protocol version.
 pub fn other_version(version: u32) -> String {
     let older = if version < VERSION { "proxy" } else { "servers" };
     format!(
-        "NOPROTO the proxy speaks version {version} of its protocol, and this server {VERSION}: upgrade the {older}"
+        "NOPROTO the proxy uses protocol version {version}, but this server uses {VERSION}: upgrade the {older}"
     )
 }
 
-/// The action of [`Control::Ping`](crate::protocol::Control::Ping).
+/// Handles [`Control::Ping`](crate::protocol::Control::Ping).
 pub fn ping<S>(limits: &Limits, slots: SlotRange, is_padded: bool) -> Action<S> {
     let numbers =
         [limits.session_ttl_ms.cast_signed(), limits.session_window.into(), slots.last.number().into()];
@@ -183,20 +185,20 @@ pub fn ping<S>(limits: &Limits, slots: SlotRange, is_padded: bool) -> Action<S> 
     Action::Task(Task::after_reply(Command::barrier(), |_, _| vec![Reply::Array(elements)]))
 }
 
-/// The action of [`Control::Requeue`](crate::protocol::Control::Requeue).
+/// Handles [`Control::Requeue`](crate::protocol::Control::Requeue).
 pub fn requeue<S>(sender: Credentials, session: SessionId, seq: Seq) -> Action<S> {
     let write_id = WriteId { session, seq, ack: seq, kind: WriteKind::Requeue, sender };
     Action::Request(Request::WithId(write_id.into(), Command::barrier()))
 }
 
-/// The action of an envelope without a request: a read that needs no permissions, and whose reply
-/// is an integer.
+/// Handles an envelope without a request by running a no-op read, which needs no permissions and
+/// returns an integer.
 pub fn read_nothing<S>() -> Action<S> {
     Action::Request(Request::Plain(Command::barrier()))
 }
 
-/// Looks up the ids for which `$` stands in a call, and ends with [`Notice::Resolved`]. Otherwise
-/// the next server would skip the entries that are added during a failover.
+/// Resolves each `$` in a call to an entry id and replies with [`Notice::Resolved`]. If the next
+/// server resolved `$` again, it would skip the entries added during the failover.
 pub fn resolve_ids<S>(mut call: BlockingCall, last_ids: Command) -> Action<S> {
     Action::Task(Task::after_answer(Request::Plain(last_ids), move |_, answer| match answer {
         Answer::Reply(ids @ Reply::Array(_)) => {

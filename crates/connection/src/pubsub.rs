@@ -1,7 +1,7 @@
-//! Begins and ends a connection's subscriptions, and encodes their messages.
+//! The subscribe and unsubscribe commands, and the encoding of pub/sub messages.
 //!
-//! A change is confirmed after the server has [reported](crate::notify::Reporter) it. So any later
-//! `PUBLISH` has the right count.
+//! The server [reports](crate::notify::Reporter) a change before confirming it, so that any later
+//! `PUBLISH` returns the correct subscriber count.
 
 use std::{mem, task::Waker};
 
@@ -21,26 +21,27 @@ use crate::{
 /// message is compared with all patterns.
 const NAME_BYTES_MAX: usize = 4096;
 
-/// Returns a connection's subscriptions if the client may add these names, or else an error reply.
+/// A permission check that returns the connection's subscriptions if the client may subscribe to
+/// the given names, and an error reply otherwise.
 pub type Permit<S> = for<'a> fn(&'a mut S, Topic, &[Bytes]) -> Result<&'a mut Subscription, Reply>;
 
 /// Handles `SUBSCRIBE`, `PSUBSCRIBE` or `SSUBSCRIBE`.
 ///
-/// A read comes first. So this server has applied all earlier log entries, and delivers no message
-/// that was published before the subscription.
+/// The command starts with a linearizable read, which ensures that this server has applied all
+/// earlier log entries and won't deliver messages published before the subscription.
 pub fn subscribe<S: 'static>(topic: Topic, names: &[Bytes], permit: Permit<S>) -> Action<S> {
     subscribe_after(Command::last_slot(), topic, names, permit)
 }
 
-/// Handles the `SSUBSCRIBE` of a direct client in cluster mode. The read names the channels, so the
-/// rules about the slots of keys apply.
+/// Handles `SSUBSCRIBE` from a direct client in cluster mode, where channels are subject to the
+/// same slot rules as keys.
 pub fn subscribe_in_slot<S: 'static>(names: &[Bytes], permit: Permit<S>) -> Action<S> {
     subscribe_after(Command::check_channels(&copies(names)), Topic::ShardChannel, names, permit)
 }
 
 fn subscribe_after<S: 'static>(read: Command, topic: Topic, names: &[Bytes], permit: Permit<S>) -> Action<S> {
     if names.iter().any(|name| name.len() > NAME_BYTES_MAX) {
-        let text = format!("ERR not executed: a channel's name may have up to {NAME_BYTES_MAX} bytes");
+        let text = format!("ERR not executed: channel names are limited to {NAME_BYTES_MAX} bytes");
         return Action::Reply(reply::error(text));
     }
     let (bytes, names) = (names.iter().map(Bytes::len).sum(), copies(names));
@@ -94,10 +95,10 @@ fn change<S: 'static>(
 }
 
 fn own<S>(state: &mut S, permit: Permit<S>) -> &mut Subscription {
-    permit(state, Topic::Channel, &[]).expect("no names need no permissions")
+    permit(state, Topic::Channel, &[]).expect("an empty list needs no permissions")
 }
 
-/// Continues the subscriptions that a proxy's client had on another server, with the messages after
+/// Resumes the subscriptions that a proxied client had on another server, starting after
 /// `position`. The reply is `OK`, or an error if the client would miss messages.
 pub fn renew<S: 'static>(position: Position, names: Vec<(Topic, Bytes)>, permit: Permit<S>) -> Action<S> {
     let bytes = names.iter().map(|(_, name)| name.len()).sum();
@@ -120,7 +121,7 @@ pub fn renew<S: 'static>(position: Position, names: Vec<(Topic, Bytes)>, permit:
 
 fn add(topic: Topic, names: Vec<Bytes>, subscription: &mut Subscription) -> Vec<Reply> {
     if topic == Topic::Pattern && !subscription.has_room_for(&names) {
-        let text = "ERR not executed: the clients of this server have subscribed to too many patterns";
+        let text = "ERR not executed: this server's clients are subscribed to too many patterns";
         return vec![reply::error(text)];
     }
     let confirm = |name| {
@@ -130,7 +131,8 @@ fn add(topic: Topic, names: Vec<Bytes>, subscription: &mut Subscription) -> Vec<
     names.into_iter().map(confirm).collect()
 }
 
-/// Handles `UNSUBSCRIBE`, `PUNSUBSCRIBE` or `SUNSUBSCRIBE`. No names stand for all.
+/// Handles `UNSUBSCRIBE`, `PUNSUBSCRIBE` or `SUNSUBSCRIBE`. An empty list unsubscribes from
+/// everything of that kind.
 pub fn unsubscribe<S: 'static>(topic: Topic, names: &[Bytes], permit: Permit<S>) -> Action<S> {
     let (bytes, names) = (names.iter().map(Bytes::len).sum(), copies(names));
     Action::Task(
@@ -159,13 +161,13 @@ fn confirmation(words: [&'static str; 3], name: Reply, topic: Topic, subscriptio
     Reply::Push(vec![Reply::Bytes(words[topic as usize].into()), name, Reply::Integer(count)])
 }
 
-/// Encodes the messages that have arrived for a direct subscriber, and ends its subscriptions of
-/// shard channels that have moved to another shard. `waker` is called when more messages arrive.
-/// `output_bytes` counts the bytes in the output that the client hasn't taken.
+/// Encodes a direct subscriber's pending messages, and unsubscribes it from shard channels that
+/// have moved to another shard. `waker` is called when more messages arrive. `output_bytes` returns
+/// the amount of output that the client hasn't read yet.
 ///
 /// # Errors
 ///
-/// The reason for disconnecting the client: it reads too slowly, or has missed messages.
+/// Returns the reason to disconnect the client if it reads too slowly or has missed messages.
 pub fn encode_messages<O: Sink>(
     subscription: &mut Subscription,
     waker: &Waker,
@@ -201,7 +203,7 @@ pub(crate) fn encode_deliveries<O: Sink>(
             [word.into()].into_iter().chain(pattern).chain([message.channel.clone(), message.text.clone()]);
         pontoon_resp::encode(&Reply::Push(parts.map(Reply::Bytes).collect()), protocol, output);
         if output_bytes(output) > MAILBOX_BYTES_MAX {
-            return Err("the client takes its messages too slowly");
+            return Err("the client is reading its messages too slowly");
         }
     }
     Ok(())

@@ -1,7 +1,7 @@
-//! Converts the core's answers to replies of the Redis protocol.
+//! Converts the core's answers into RESP replies.
 //!
-//! An error's first word is its code. Each text says whether the request was executed, and what to
-//! do.
+//! Every error starts with its code, says whether the request was executed, and tells the user how
+//! to proceed.
 
 use std::borrow::Cow;
 
@@ -11,11 +11,11 @@ use pontoon_resp::{ErrorCode, Reply};
 
 use crate::protocol::{Cause, Notice};
 
-/// The reason for [`NotExecuted::Rejoining`], and what to do.
+/// The explanation and advice for [`NotExecuted::Rejoining`].
 pub const REJOINING: &str =
-    "this shard was restored, and waits for the current users of another shard; run `pontoon meet`";
+    "this shard was restored and is waiting for cluster metadata from another shard; run `pontoon meet`";
 
-/// Result of a request, for the counters.
+/// How a request ended, for command statistics.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Outcome {
     /// The command was executed.
@@ -33,7 +33,7 @@ impl Outcome {
     }
 }
 
-/// Returns the error that one connection gets for a reason, if its client may retry the request.
+/// Turns a refusal into the error for a particular connection, assuming that a retry is safe.
 pub(crate) trait Wording: Fn(&NotExecuted) -> Reply {}
 
 impl<F: Fn(&NotExecuted) -> Reply> Wording for F {}
@@ -49,7 +49,8 @@ pub(crate) fn answer(answer: Answer, wording: impl Wording) -> Reply {
     }
 }
 
-/// The reply for a client of another shard's server. `None`: not executed, but a retry may succeed.
+/// Returns the reply to a request forwarded from another shard, or `None` if the request wasn't
+/// executed and a retry may succeed.
 pub fn forwarded(result: Answer) -> Option<Reply> {
     match result {
         Answer::NotExecuted(reason) if !matches!(reason, NotExecuted::Refused(_)) => None,
@@ -57,7 +58,7 @@ pub fn forwarded(result: Answer) -> Option<Reply> {
     }
 }
 
-/// The notice that a proxy gets in place of the error for this answer, unless the answer is final.
+/// Returns the notice that a proxy receives instead of an error, or `None` if the answer is final.
 pub(crate) fn notice(answer: &Answer, wording: impl Wording) -> Option<Notice> {
     let reason = match answer {
         Answer::Reply(_) | Answer::Opened(_) | Answer::Done => return None,
@@ -78,30 +79,30 @@ pub(crate) fn notice(answer: &Answer, wording: impl Wording) -> Option<Notice> {
     Some(Notice::Refused(cause, text.into_owned().into()))
 }
 
-/// The reply to a request that was not executed.
+/// Returns the error reply for a request that wasn't executed.
 ///
-/// Common client libraries recognize the first word, and retry the request if that can help. Some
-/// libraries retry the whole pipeline. If that isn't safe, `may_retry` is false, and the error
-/// begins with a word that no library recognizes. Sidekiq searches the whole text for the
-/// recognized words, so no other error may contain them.
+/// Common client libraries recognize the error code and retry, in some cases resending the whole
+/// pipeline. Pass false for `may_retry` if that would be unsafe, and the error gets a code that no
+/// library recognizes. Sidekiq searches the entire message for the retryable codes, so they must
+/// not appear in any other error.
 pub fn refusal(reason: &NotExecuted, may_retry: bool) -> Reply {
     let (word, text) = match reason {
         NotExecuted::NoMajority => (ErrorCode::NoReplicas, outage(Outage::CutOff)),
         NotExecuted::TimedOut => (
             ErrorCode::NoReplicas,
             "this server couldn't confirm the request in time; try again, or use another server. \
-             `pontoon doctor` finds the cause",
+             Run `pontoon doctor` to find the cause",
         ),
         NotExecuted::Busy | NotExecuted::Postponed => (
             ErrorCode::TryAgain,
-            "this server has too many requests, is busy with a slow write, or has just started and executes its \
-             log again; try again later, or use another server",
+            "this server has too many requests, is busy with a slow write, or is replaying its log after a \
+             restart; try again later, or use another server",
         ),
         NotExecuted::Rejoining => (ErrorCode::NoReplicas, REJOINING),
         NotExecuted::NoOwner => (
             ErrorCode::NoReplicas,
-            "users, functions and settings change only through shard 0, which doesn't serve now; try again, or \
-             start the servers that `pontoon status` names",
+            "shard 0 is unavailable, so users, functions and settings can't be changed; try again, or \
+             start the servers that `pontoon status` reports as down",
         ),
         NotExecuted::Stopping => (ErrorCode::ReadOnly, "this server is stopping; use another server"),
         NotExecuted::OutOfService(cause) => (ErrorCode::ReadOnly, outage(*cause)),
@@ -113,29 +114,29 @@ pub fn refusal(reason: &NotExecuted, may_retry: bool) -> Reply {
     error(format_args!("NOTREADY not executed: {text}; don't retry the requests after this one"))
 }
 
-/// Says why a server is out of service, and what to do.
+/// Explains why a server is out of service and how to proceed.
 pub fn outage(cause: Outage) -> &'static str {
     match cause {
         Outage::CutOff => {
-            "this server reaches no majority of the cluster; use another server, or start those that \
-             `pontoon status` names"
+            "no quorum: this server can't reach a majority of the cluster; use another server, or start the \
+             servers that `pontoon status` reports as down"
         }
         Outage::Removed => "this server was removed from the cluster; use another server",
-        Outage::DiskFull => "the disk of this server is full; use another server, and add space",
+        Outage::DiskFull => "this server's disk is full; use another server, and add disk space",
     }
 }
 
-/// An error reply. `text` begins with the code.
+/// Builds an error reply. `text` must start with the error code.
 pub fn error(text: impl std::fmt::Display) -> Reply {
     Reply::Error(Cow::Owned(text.to_string()))
 }
 
-/// The reply to a request that was skipped because of its size, which is `bytes` on the wire.
+/// Returns the error reply for an oversized request, whose size on the wire is `bytes`.
 pub fn too_large(bytes: u64, limits: &Limits) -> Reply {
     error(format_args!(
-        "OVERLIMIT not executed by this attempt: the request has {bytes} bytes; a key may have key-bytes-max ({}), \
-         a value value-bytes-max ({}), and a whole request 2 MiB + twice value-bytes-max ({}); \
-         move a larger key with `pontoon import`",
+        "OVERLIMIT not executed by this attempt: the request is too large ({bytes} bytes); keys are limited to \
+         key-bytes-max ({}), values to value-bytes-max ({}), and requests to 2 MiB + twice value-bytes-max ({}); \
+         use `pontoon import` to migrate larger keys",
         limits.key_bytes_max,
         limits.value_bytes_max,
         limits.command_bytes_max(),
@@ -147,37 +148,39 @@ pub fn too_large(bytes: u64, limits: &Limits) -> Reply {
 fn refused(refusal: Refusal) -> Reply {
     let text = match refusal {
         Refusal::SessionUnknown => {
-            "SESSIONEXPIRED not executed by this attempt: the session was closed, has expired or isn't this user's; \
-             open another one with SESSION OPEN (an earlier attempt of this request may have been executed)"
+            "SESSIONEXPIRED not executed by this attempt: the session was closed, has expired or belongs to another \
+             user; open a new one with SESSION OPEN (an earlier attempt of this request may have been executed)"
         }
-        Refusal::OtherUser => "NOPERM not executed by this attempt: another user made the earlier one",
+        Refusal::OtherUser => "NOPERM not executed by this attempt: another user made the earlier attempt",
         Refusal::Stale => {
-            "STALE not executed by this attempt: the client has acknowledged the reply to this number; \
+            "STALE not executed by this attempt: this sequence number has already been acknowledged; \
              use the next number for a new request"
         }
         Refusal::OutsideWindow => {
-            "OUTSIDEWINDOW not executed: its number is not below ack + session-window, or the session has large replies \
-             without an ack; wait for earlier replies, then send it again with a higher ack"
+            "OUTSIDEWINDOW not executed: the sequence number is not below ack + session-window, or the session \
+             holds large unacknowledged replies; wait for earlier replies, then retry with a higher ack"
         }
         Refusal::Gap { .. } => {
-            "NOREPLICAS not executed: an earlier request of this server was lost; try again"
+            "NOREPLICAS not executed: an earlier request from this server was lost; try again"
         }
-        Refusal::SessionExists => "NOREPLICAS not executed: the new session's id is taken; try again",
+        Refusal::SessionExists => "NOREPLICAS not executed: the new session id is in use; try again",
         Refusal::TooManySessions => {
             "TOOMANYSESSIONS not executed: this user has reached its share of sessions-max; close some sessions \
              with SESSION CLOSE, raise that setting, or wait until idle ones expire"
         }
-        Refusal::Moved(_) => "ERR not executed: another shard has the key; `pontoon status` lists the shards",
+        Refusal::Moved(_) => {
+            "ERR not executed: another shard owns the key; `pontoon status` lists the shards"
+        }
         Refusal::Setting => "ERR not executed: the setting is unknown, or its value is out of range",
         Refusal::NotAMember => "ERR not executed: no member has this id: `pontoon status` lists them",
         Refusal::Level => {
-            "ERR not done: not all servers know the next feature level: `pontoon status` lists their versions"
+            "ERR not done: not all servers support the next feature level: `pontoon status` lists their versions"
         }
         Refusal::LastMember => "ERR not executed: this is the last member: add another server first",
-        Refusal::TooManyMembers => "ERR not executed: the cluster has 32 members: remove one first",
+        Refusal::TooManyMembers => "ERR not executed: the cluster already has 32 members: remove one first",
         Refusal::Deferred => "ERR not executed: the read is too large for the log; send it without a number",
-        Refusal::NotOwner => "TRYAGAIN not executed: this server has just changed its shard; try again",
-        Refusal::Overtaken => "TRYAGAIN not executed: a later change has overtaken this one; try again",
+        Refusal::NotOwner => "TRYAGAIN not executed: this server has just moved to another shard; try again",
+        Refusal::Overtaken => "TRYAGAIN not executed: a later change was applied first; try again",
         Refusal::Held => "TRYAGAIN not executed: the shard is being split; try again",
         Refusal::Split(refusal) => return split_refused(refusal),
     };
@@ -187,32 +190,33 @@ fn refused(refusal: Refusal) -> Reply {
 fn split_refused(refusal: SplitRefusal) -> Reply {
     error(match refusal {
         SplitRefusal::NotStrict => {
-            "ERR not executed: with several shards, each command can use only one slot. Check with `pontoon status` \
-             that your application is ready, then run `pontoon config cluster-mode strict`"
+            "ERR not executed: sharding requires each command to use only one slot. Use `pontoon status` \
+             to check that your application is ready, then run `pontoon config cluster-mode strict`"
         }
         SplitRefusal::SlotOutside => {
-            "ERR not executed: the slot must be one of the shard's, and not its first: `pontoon status` lists the \
-             slots of each shard"
+            "ERR not executed: the slot must belong to the shard and can't be its first slot: `pontoon status` \
+             lists each shard's slots"
         }
         SplitRefusal::TooFewServers { needed, waiting } => {
             return error(format_args!(
-                "ERR not executed: a split needs as many new servers as the shard has voters, and has {waiting} \
-                 of {needed}: start the missing ones with `pontoon serve --join ADDRESS --for-split`"
+                "ERR not executed: a split needs as many new servers as the shard has voters, but has only \
+                 {waiting} of {needed}: start the rest with `pontoon serve --join ADDRESS --for-split`"
             ));
         }
         SplitRefusal::HigherFirst => {
-            "ERR not executed: servers wait for a split of this shard at a higher slot (--shard): split there \
+            "ERR not executed: servers are waiting to split this shard at a higher slot (--shard): split there \
              first, or remove them"
         }
         SplitRefusal::InProgress => {
-            "ERR not executed: the shard is being split at another slot: wait for that, or run `pontoon split` \
-             with --cancel"
+            "ERR not executed: the shard is being split at another slot: wait for that split to finish, or \
+             run `pontoon split` with --cancel"
         }
         SplitRefusal::LargeMetadata => {
-            "ERR not executed: with several shards, all libraries have up to 8 MiB, and all users 4 MiB: delete some"
+            "ERR not executed: a sharded cluster is limited to 8 MiB of function libraries and 4 MiB of users: \
+             delete some first"
         }
         SplitRefusal::Importing => {
-            "ERR not executed: an import is open: end it with `pontoon import --finish` or --abort"
+            "ERR not executed: an import is in progress: end it with `pontoon import --finish` or --abort"
         }
         SplitRefusal::PinsAreFinal => {
             "ERR not executed: pins can change only before the first split: use a database that `pontoon pin` \
@@ -227,16 +231,17 @@ fn split_refused(refusal: SplitRefusal) -> Reply {
 fn unknown(reason: Unknown) -> &'static str {
     match reason {
         Unknown::TimedOut => {
-            "UNKNOWN no result in time: the request may have been executed, or may be soon; \
-             in a session (ONCE) send it again with the same number, otherwise look at the data first"
+            "UNKNOWN timed out: the request may have been executed, or may still be; \
+             in a session (ONCE), retry with the same sequence number; otherwise check the data before retrying"
         }
         Unknown::Missed => {
             "UNKNOWN this server has caught up from a snapshot: the request may have been executed; \
-             in a session (ONCE) send it again with the same number, otherwise look at the data first"
+             in a session (ONCE), retry with the same sequence number; otherwise check the data before retrying"
         }
         Unknown::Stopping => {
-            "UNKNOWN this server stopped before there was a result: the request may have been executed, or may be soon; \
-             in a session (ONCE) send it to another server with the same number, otherwise look at the data first"
+            "UNKNOWN this server stopped before it had a result: the request may have been executed, or may still be; \
+             in a session (ONCE), retry on another server with the same sequence number; otherwise check the data \
+             before retrying"
         }
     }
 }

@@ -1,4 +1,4 @@
-//! The ways in which a request ends: at once, with the core's answer, or after a [`Task`].
+//! How a request completes: immediately, with the core's answer, or through a [`Task`].
 
 use std::{
     task::{Context, Poll, Waker},
@@ -11,7 +11,7 @@ use pontoon_resp::Reply;
 
 use crate::protocol::Notice;
 
-/// The meaning of a client's request. `S` is the driver's state of the connection.
+/// The action to take for a client request. `S` is the driver's per-connection state.
 pub enum Action<S> {
     /// Send this reply.
     Reply(Reply),
@@ -19,18 +19,19 @@ pub enum Action<S> {
     Replies(Vec<Reply>),
     /// Send these notices to a proxy, in place of a reply.
     Notices(Vec<Notice>),
-    /// The command is part of a transaction now.
+    /// Reply `QUEUED`, because the command was added to a transaction.
     Queued,
-    /// Submit this request to the core, whose answer is the reply. Later requests needn't wait.
+    /// Submit this request to the core and reply with its answer. Later requests can be pipelined.
     Request(Request),
-    /// Finish the request later.
+    /// Run this task, which produces the reply later.
     Task(Task<S>),
 }
 
-/// A request that the connection finishes later.
+/// A request that completes asynchronously, possibly in several steps.
 ///
-/// A task runs alone: it begins after the replies to all earlier requests, and later requests wait
-/// until it has ended. So it needs no rules of order, and may change the connection's state.
+/// A task runs alone: it starts once all earlier requests have been answered, and later requests
+/// wait for it to finish. It therefore needs no ordering rules and is free to change the
+/// connection's state.
 pub struct Task<S> {
     /// The request that the task begins with.
     pub(crate) request: Option<Request>,
@@ -42,9 +43,9 @@ pub struct Task<S> {
 
 type Resume<S> = dyn FnMut(&mut S, Wakeup<'_>) -> Progress + Send;
 
-/// The input of a [`Task`]. A task may be resumed although nothing has happened.
+/// The input to a [`Task`] each time it resumes. Spurious wakeups are possible.
 pub struct Wakeup<'a> {
-    /// The driver's time.
+    /// The current time on the driver's clock.
     pub now: Instant,
     /// The core's answer to the task's latest request, if that answer has just arrived.
     pub answer: Option<Answer>,
@@ -58,13 +59,13 @@ pub struct Wakeup<'a> {
 pub enum Progress {
     /// Submit this request, and resume the task with the answer.
     Submit(Request),
-    /// Resume the task after an answer or a call of its waker, and at this time at the latest.
+    /// Resume the task when an answer arrives, when its waker fires, or at the given time, if any.
     Wait(Option<Instant>),
     /// The task ends with these replies.
     Replies(Vec<Reply>),
     /// The task ends with these notices for a proxy.
     Notices(Vec<Notice>),
-    /// The task ends as a plain request with this answer would.
+    /// The task ends with this answer, which is handled like the answer to a plain request.
     Answer(Answer),
     /// The task ends without a reply, and the connection closes for this reason.
     Disconnect(&'static str),
@@ -80,8 +81,9 @@ impl<S> Action<S> {
         }
     }
 
-    /// Submits `request` in place of the action's only one, and lets the driver's own work make the
-    /// action's answer from that of the core.
+    /// Submits `request` instead of the action's own single request, and passes the core's answer
+    /// through the asynchronous `detour` before the action sees it. Actions that reply immediately
+    /// are returned unchanged.
     pub fn with_detour<F>(
         self,
         request: Request,
@@ -111,12 +113,12 @@ impl<S> Action<S> {
 }
 
 impl<S> Task<S> {
-    /// Creates a task that is resumed until it ends.
+    /// Creates a task that calls `resume` on every wakeup until it returns a final [`Progress`].
     pub fn new(resume: impl FnMut(&mut S, Wakeup<'_>) -> Progress + Send + 'static) -> Task<S> {
         Task { request: None, resume: Box::new(resume), bytes: 0, is_blocking: false }
     }
 
-    /// Creates a task that submits a request, and continues once with the answer.
+    /// Creates a task that submits `request` and calls `finish` once with the answer.
     pub fn after_answer(
         request: Request,
         finish: impl FnOnce(&mut S, Answer) -> Progress + Send + 'static,
@@ -142,8 +144,8 @@ impl<S> Task<S> {
         })
     }
 
-    /// Creates a task that makes its reply from the result of the driver's own work. The future is
-    /// first polled when the task begins.
+    /// Creates a task that awaits `future` and builds its reply with `finish`. The future isn't
+    /// polled until the task starts.
     pub fn after<T>(
         future: impl Future<Output = T> + Send + 'static,
         mut finish: impl FnMut(&mut S, T) -> Reply + Send + 'static,
@@ -155,13 +157,13 @@ impl<S> Task<S> {
         })
     }
 
-    /// Adds to the memory that counts for the task.
+    /// Adds `bytes` to the memory attributed to the task.
     pub(crate) fn with_bytes(self, bytes: usize) -> Task<S> {
         Task { bytes: self.bytes + bytes, ..self }
     }
 
-    /// Marks a task that may wait without end, unless [`Wakeup::is_closing`]. Only the request that
-    /// ends it counts as latency.
+    /// Marks the task as one that may wait indefinitely, until [`Wakeup::is_closing`] is set. Only
+    /// its final request counts toward latency statistics.
     pub fn blocking(self) -> Task<S> {
         Task { is_blocking: true, ..self }
     }

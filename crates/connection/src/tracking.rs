@@ -1,16 +1,17 @@
-//! `CLIENT TRACKING`: tells clients which keys of their caches have changed.
+//! Client-side caching (`CLIENT TRACKING`), which tells clients when their cached keys change.
 //!
-//! Every server applies every entry, so each has a table of its own clients' keys, outside of the
-//! log. Two rules keep a cache from staying stale:
+//! Since every server applies every entry, each keeps a local, unreplicated table of its own
+//! clients' keys. Two rules ensure that a cache never stays stale:
 //!
-//! - A key enters the table **before** its read is submitted. So the read sees each change that the
-//!   table doesn't report. Only the execution of a script tells its keys, so a script runs in the
-//!   log, and its keys enter the table between the writes before and after it.
-//! - An invalidation leaves **after** the replies to all requests that its connection has
-//!   submitted. Otherwise the client would cache a reply whose key has left the table.
+//! - A key is added to the table **before** its read is submitted, so every change is either seen
+//!   by the read or reported by the table. A script's keys are only known once it runs, so scripts
+//!   go through the log, and their keys are added in log order.
+//! - An invalidation is sent **after** the replies to all requests that the connection has
+//!   submitted. Otherwise the client could cache a reply whose key is no longer tracked.
 //!
-//! A needless invalidation is harmless. So if the changed keys aren't known, or are too many, the
-//! client is told to empty its cache. A server that is out of service closes the connection, too.
+//! Spurious invalidations are harmless, so if the changed keys are unknown or too numerous, the
+//! client is told to flush its whole cache. A server that is out of service also closes the
+//! connection.
 
 mod options;
 
@@ -38,7 +39,7 @@ const CHANNEL: &str = "__redis__:invalidate";
 /// hold up all users of the table.
 const KEYS_PER_REQUEST_MAX: usize = 1 << 16;
 
-/// A connection's part in tracking. Dropping this ends it.
+/// A connection's tracking state. Dropping it turns tracking off.
 #[derive(Debug)]
 pub struct Tracking {
     trackers: Arc<Trackers>,
@@ -62,29 +63,31 @@ struct Tracker {
     is_redirect_broken: bool,
 }
 
-/// The state of a connection that decides the form of its invalidations.
+/// The connection properties that determine how invalidations are encoded.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct Recipient {
     /// The protocol that the client has chosen.
     pub protocol: Protocol,
-    /// Whether the client has subscriptions. In RESP2, only then can it get invalidations.
+    /// Whether the client has subscriptions, which RESP2 requires for receiving invalidations.
     pub is_subscriber: bool,
     /// Whether a proxy has opened the connection.
     pub is_proxied: bool,
 }
 
 impl Tracking {
-    /// Creates the state of a connection that tracks no keys yet. Other clients may name
-    /// `redirected` in [`Options::redirect`].
+    /// Creates the state for a new connection, with tracking off. `redirected` is the mailbox that
+    /// other clients can target with [`Options::redirect`].
     pub fn new(trackers: Arc<Trackers>, redirected: Arc<Mailbox>) -> Tracking {
         Tracking { trackers, redirected, tracker: None, is_pinned: false }
     }
 
-    /// Handles `CLIENT TRACKING ON`. The options replace earlier ones, but prefixes add up.
+    /// Handles `CLIENT TRACKING ON`. The options replace any earlier ones, except that prefixes
+    /// accumulate.
     ///
     /// # Errors
     ///
-    /// The options contradict each other or earlier ones. The text is the error reply.
+    /// Returns the error reply if the options conflict with each other or with earlier options, or
+    /// if the prefixes exceed their limits.
     pub fn turn_on(&mut self, mut options: Options) -> Result<(), String> {
         options.check(self.options())?;
         let tracker = self.tracker.get_or_insert_with(|| {
@@ -117,13 +120,13 @@ impl Tracking {
         }
     }
 
-    /// The client's options. `None`: tracking is off.
+    /// Returns the client's options, or `None` if tracking is off.
     pub fn options(&self) -> Option<&Options> {
         self.tracker.as_ref().map(|tracker| &tracker.options)
     }
 
-    /// Sets whether `CLIENT CACHING` applies: with `OPTIN`, the next reads count, and with `OPTOUT`
-    /// they don't.
+    /// Sets whether `CLIENT CACHING` is in effect, which makes the next reads tracked under `OPTIN`
+    /// and untracked under `OPTOUT`.
     pub fn set_exception(&mut self, is_exception: bool) {
         self.tracker.iter_mut().for_each(|tracker| tracker.is_exception = is_exception);
     }
@@ -133,7 +136,7 @@ impl Tracking {
         self.tracker.as_ref().is_some_and(|tracker| tracker.is_exception)
     }
 
-    /// Whether an invalidation was lost, because the target of `REDIRECT` had left.
+    /// Whether an invalidation was lost because the `REDIRECT` target had disconnected.
     pub fn is_redirect_broken(&self) -> bool {
         self.tracker.as_ref().is_some_and(|tracker| tracker.is_redirect_broken)
     }
@@ -155,7 +158,7 @@ impl Tracking {
             .collect()
     }
 
-    /// Memory of the client's prefixes.
+    /// Returns the memory used by the client's prefixes, in bytes.
     pub fn bytes(&self) -> usize {
         const PREFIX_OVERHEAD_BYTES: usize = 256;
         let prefixes = self.options().into_iter().flat_map(|options| &options.prefixes);
@@ -272,8 +275,8 @@ impl Tracking {
 }
 
 impl Drop for Tracking {
-    /// Empties a cache that another connection keeps up to date. Its client may not notice for long
-    /// that this one has closed.
+    /// Flushes the cache behind a `REDIRECT`, since the client may take a long time to notice that
+    /// this connection has closed.
     fn drop(&mut self) {
         if let Some((_, target)) = self.options().and_then(|options| options.redirect.as_ref()) {
             target.push(Invalidation::All);

@@ -1,9 +1,9 @@
 //! Transactions: `MULTI`, `EXEC`, `DISCARD`, `WATCH` and `UNWATCH`.
 //!
-//! The commands of a transaction wait in the connection. `EXEC` puts them into one `BATCH`, which
-//! begins with an `UNCHANGED` for each watched key. So the state machine checks the keys and
-//! executes the commands as one step. Commands about the connection aren't in the batch: the server
-//! answers them after the batch.
+//! Commands are queued in the connection until `EXEC` submits them as a single `BATCH`, preceded by
+//! an `UNCHANGED` condition for each watched key. The state machine checks the keys and executes
+//! the commands in one atomic step. Connection commands are left out of the batch, and the server
+//! answers them afterward.
 
 use std::{collections::BTreeMap, mem};
 
@@ -24,7 +24,7 @@ const ARGUMENT_OVERHEAD_BYTES: u64 = 64;
 /// A connection's queued commands and watched keys.
 #[derive(Debug, Default)]
 pub struct Transaction {
-    /// Commands since `MULTI`.
+    /// The commands queued since `MULTI`, or `None` outside a transaction.
     pub queue: Option<Queue>,
     /// Revision of each watched key.
     watched: BTreeMap<(Database, Bytes), i64>,
@@ -40,7 +40,7 @@ pub struct Queue {
     of_server: Vec<ServerCommand>,
     /// Number of the client's commands.
     len: usize,
-    /// Database of the next command.
+    /// The database that the next queued command will use.
     pub database: Database,
     bytes: u64,
     /// Whether a command was refused. If so, `EXEC` returns an error and executes nothing.
@@ -58,12 +58,13 @@ struct ServerCommand {
 }
 
 impl Transaction {
-    /// Memory of the queued commands and the watched keys.
+    /// Returns the memory used by queued commands and watched keys, in bytes.
     pub fn bytes(&self) -> u64 {
         self.queue.as_ref().map_or(0, |queue| queue.bytes) + self.watched_bytes
     }
 
-    /// Number of commands since `MULTI`, and their size in bytes.
+    /// Returns the number of queued commands and their size in bytes, or `None` outside a
+    /// transaction.
     pub fn queued(&self) -> Option<(usize, u64)> {
         self.queue.as_ref().map(|queue| (queue.len, queue.bytes))
     }
@@ -91,12 +92,13 @@ impl Transaction {
         Reply::Ok
     }
 
-    /// Handles `EXEC`. `answer` executes a queued command that isn't in the batch, such as
-    /// `SELECT`, unless a watched key has changed. It gets the reply of the command's read, if any.
+    /// Handles `EXEC`. Unless a watched key has changed, `answer` is called for each queued command
+    /// that isn't part of the batch, such as `SELECT`, with the reply to that command's read, if
+    /// any.
     ///
     /// # Errors
     ///
-    /// The user has lost a right since a command was queued.
+    /// Fails if the user has lost a required permission since the command was queued.
     pub fn exec<S: 'static>(
         &mut self,
         user: &User,
@@ -190,7 +192,7 @@ impl Transaction {
         self.new_watches.replace(Vec::new()).map_or_else(|| (true, all().collect()), |new| (false, new))
     }
 
-    /// Watches a key since it had this revision, on any server.
+    /// Watches a key starting from `revision`, which may have been read on another server.
     pub fn watch_since(&mut self, database: Database, key: &Bytes, revision: i64) -> Reply {
         self.on_watched(
             database,
@@ -210,11 +212,11 @@ impl Queue {
         Queue { commands: Vec::new(), of_server: Vec::new(), len: 0, database, bytes: 0, is_broken: false }
     }
 
-    /// Queues a command on data.
+    /// Queues a data command.
     ///
     /// # Errors
     ///
-    /// The command or the whole transaction is too large.
+    /// Fails if the command or the whole transaction is too large.
     pub fn add(&mut self, command: Command, limits: &Limits) -> Result<(), LimitExceeded> {
         command.check(limits)?;
         self.reserve(command.bytes(), limits)?;

@@ -21,24 +21,24 @@ use crate::{
 
 /// The driver's side of a [`ConnectionMachine`](super::ConnectionMachine). No method may block.
 pub trait Host {
-    /// The driver's state of the connection, which tasks may change.
+    /// The driver's per-connection state, which tasks may modify.
     type State;
 
-    /// Lends the state to a task.
+    /// Returns the state that is passed to tasks.
     fn state(&mut self) -> &mut Self::State;
 
-    /// Takes a request for the core. The driver must submit the requests in this order, and pass
-    /// exactly one answer for each to [`on_answer`](super::ConnectionMachine::on_answer).
+    /// Submits a request to the core. The driver must preserve the order of submission, and pass
+    /// exactly one answer per request to [`on_answer`](super::ConnectionMachine::on_answer).
     fn submit(&mut self, number: u32, request: Request);
 
-    /// Whether the core will get the next request right behind the latest one, with no request of
-    /// another client between them. That needn't hold for one of [`crate::UNCHAINED_BYTES`].
+    /// Whether the next request will reach the core directly after the previous one, with no other
+    /// client's request in between. Requests of [`crate::UNCHAINED_BYTES`] or more are exempt.
     fn has_batch(&self) -> bool {
         false
     }
 
-    /// Whether the connection may have up to 1,024 cheap requests in flight, before answers have
-    /// shown that the server keeps up. A server must not allow that to many connections at once.
+    /// Asks whether the connection may put up to 1,024 cheap requests in flight before the server
+    /// has shown that it can keep up. A server must not grant this to many connections at once.
     fn admit_burst(&mut self) -> bool {
         true
     }
@@ -46,10 +46,10 @@ pub trait Host {
     /// The buffer for encoded replies.
     fn output(&mut self) -> &mut impl Sink;
 
-    /// Bytes in [`Host::output`] that the client hasn't taken.
+    /// The number of bytes in [`Host::output`] that the client hasn't read yet.
     fn output_bytes(&self) -> usize;
 
-    /// The time since which the client has taken nothing of the output. `None`: it's empty.
+    /// The time since which the client hasn't read any pending output, or `None` if there is none.
     fn stalled_since(&mut self) -> Option<Instant> {
         None
     }
@@ -57,24 +57,25 @@ pub trait Host {
     /// The protocol that the client has chosen.
     fn protocol(&self) -> Protocol;
 
-    /// Lends the connection's tracking of keys, and describes the client that gets the pushes.
+    /// Returns the connection's `CLIENT TRACKING` state and a description of the client that
+    /// receives the invalidations.
     fn tracking(&mut self) -> (&mut Tracking, Recipient);
 
     /// Whether the connection is a proxy's link.
     fn is_proxied(&self) -> bool;
 
-    /// Whether the setting `cluster-mode` is `strict`.
+    /// Whether `cluster-mode` is set to `strict`.
     fn is_strict(&self) -> bool {
         false
     }
 
-    /// The address (`host:port`) of a server that is nearer to a slot of another shard. Empty if
-    /// none is known.
+    /// Returns the `host:port` to redirect to for a slot that another shard owns, or an empty
+    /// string if no address is known.
     fn owner(&self, _slot: Slot) -> String {
         String::new()
     }
 
-    /// The server's status, if the connection is that of a proxy's router.
+    /// Returns the server's status if the peer is a proxy's router, and `None` otherwise.
     fn status(&self) -> Option<Status> {
         None
     }
@@ -82,14 +83,14 @@ pub trait Host {
     /// Whether messages have arrived for a subscriber.
     fn has_messages(&self) -> bool;
 
-    /// Appends the messages that have arrived to the output. `waker` is called when more arrive.
+    /// Appends pending pub/sub messages to the output. `waker` is called when more arrive.
     ///
     /// # Errors
     ///
-    /// The reason for disconnecting the client: it reads too slowly, or has missed messages.
+    /// Returns the reason to disconnect the client if it reads too slowly or has missed messages.
     fn encode_messages(&mut self, waker: &Waker) -> Result<(), &'static str>;
 
-    /// The time at which the client has asked to learn of a successor, if it can move now.
+    /// When the client asked to be notified of a successor, or `None` if it can't move right now.
     fn movable_since(&self) -> Option<Instant> {
         None
     }
@@ -97,19 +98,19 @@ pub trait Host {
     /// Appends the push that names the server's successor to the output.
     fn push_successor(&mut self) {}
 
-    /// A number below `places_max` and below the number of the server's connections. As few
-    /// connections as possible should have the same one.
+    /// Returns this connection's position for staggering disconnects. The result must be below both
+    /// `places_max` and the server's connection count, and should be spread evenly.
     fn place(&self, _places_max: u64) -> u64 {
         0
     }
 
-    /// The next time at which a periodic timer fires. If that's the same for all connections, their
-    /// output can share a packet.
+    /// Returns the next firing time of a periodic timer. Aligning this time across connections lets
+    /// their output share a packet.
     fn next_multiple(&self, interval: Duration, now: Instant) -> Instant {
         now + interval
     }
 
-    /// The time within which the core answers a request.
+    /// The server's request timeout.
     fn request_timeout(&self) -> Duration {
         REQUEST_TIMEOUT_DEFAULT
     }
@@ -119,7 +120,8 @@ pub trait Host {
         true
     }
 
-    /// Reports that a request has ended. `time` is `None` if its duration doesn't count.
+    /// Reports that a request has finished. `time` is its latency, or `None` if it should be left
+    /// out of latency statistics.
     fn on_end(&mut self, _timer: &RequestTimer, _time: Option<Duration>, _outcome: Outcome) {}
 
     /// Reports the text of an error reply.
@@ -128,18 +130,19 @@ pub trait Host {
     /// Reports that the cluster has executed a request that was submitted at this time.
     fn on_executed(&mut self, _submitted: Instant) {}
 
-    /// Reports why the server closes the connection.
+    /// Reports why the server is closing the connection.
     fn on_disconnect(&mut self, _reason: &str) {}
 }
 
-/// Words the refusals of a connection, with the errors of Redis Cluster where clients need those.
+/// Returns the function that turns this connection's refusals into errors, using Redis Cluster's
+/// error codes where clients depend on them.
 pub(super) fn wording(host: &impl Host) -> impl Wording {
     |reason: &NotExecuted| {
         if let NotExecuted::Refused(Refusal::Moved(slot)) = *reason {
             return match host.owner(slot) {
                 address if address.is_empty() => reply::error(format_args!(
-                    "CLUSTERDOWN not executed: this server knows no address of the shard with slot {slot}; \
-                     `pontoon status` says what to do"
+                    "CLUSTERDOWN not executed: this server has no address for the shard that owns slot {slot}; \
+                     run `pontoon status` for advice"
                 )),
                 address => reply::error(Moved { slot, address }),
             };

@@ -18,14 +18,14 @@ use pontoon_replica::{NotExecuted, Outage};
 use super::Host;
 use crate::protocol::Notice;
 
-/// A client that connects to a server that is out of service may stay for this long. That's enough
-/// for an operator's command.
+/// How long a client may stay if it connects while the server is out of service. This is enough
+/// time for an operator to run a command.
 const VISIT_TIME: Duration = Duration::from_secs(1);
 
 /// Minimum duration of [`Phase::LastRequest`], if no request arrives.
 const LAST_REQUEST_TIME: Duration = Duration::from_millis(100);
-/// A server closes about one idle connection per millisecond, but all of them within this time. So
-/// their clients don't all reconnect to the other servers at the same moment.
+/// Idle connections are closed at a rate of about one per millisecond, and all within this time, so
+/// that their clients don't reconnect to the other servers at the same moment.
 const CLOSING_MS_MAX: u64 = 900;
 
 #[derive(Debug)]
@@ -35,12 +35,12 @@ pub(super) enum Phase {
     /// The server is out of service. An idle client loses nothing in a short outage, so it may
     /// stay for a while.
     Outage { outage: Outage, until: Instant },
-    /// An idle client must leave, but its next request may be on its way. A refusal tells it that
-    /// this request wasn't executed. If the connection just closed, the client couldn't know.
+    /// An idle client must leave, but its next request may already be on the wire. Refusing that
+    /// request tells the client that it wasn't executed, whereas closing would leave it in doubt.
     LastRequest { reason: NotExecuted, until: Instant },
     /// The client must find another server. The requests that have arrived are refused.
     Refusing(NotExecuted),
-    /// No request begins. Those that have begun may end.
+    /// No new requests start, but those in progress may finish.
     Closing(Close),
     /// The last reply is encoded. The connection ends when the client has taken it.
     Flushing,
@@ -48,7 +48,7 @@ pub(super) enum Phase {
     Cut,
 }
 
-/// The ways to close. A later one in this list overrides an earlier one.
+/// How a connection closes. Later variants override earlier ones.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Close {
     /// After the last reply. A proxy may move its client to another server.
@@ -59,12 +59,12 @@ pub(super) enum Close {
     Abrupt,
 }
 
-/// The way in which the driver must end a connection.
+/// How the driver must close a connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum End {
-    /// The client has taken all replies.
+    /// All replies have been sent, so the socket can be shut down normally.
     Orderly,
-    /// The client gets only the replies that fit into its socket now.
+    /// Close immediately, sending only the replies that fit into the socket buffer.
     Abrupt,
 }
 
@@ -73,7 +73,7 @@ impl Phase {
         outage.map_or(Phase::Open, |outage| Phase::Outage { outage, until: now + VISIT_TIME })
     }
 
-    /// Begins or ends an outage. `until` counts only if the outage is new.
+    /// Enters or leaves an outage. `until` is ignored if an outage is already in progress.
     pub(super) fn on_outage(&mut self, outage: Option<Outage>, until: Instant) {
         let until = match self {
             Phase::Open => until,
@@ -105,7 +105,7 @@ impl Phase {
         }
     }
 
-    /// Whether the connection can only end from here on.
+    /// Whether the connection is irreversibly on its way to closing.
     pub(super) fn is_ending(&self) -> bool {
         !matches!(self, Phase::Open | Phase::Outage { .. })
     }
@@ -174,8 +174,8 @@ impl Phase {
         };
     }
 
-    /// Ends [`Phase::Closing`] if no request delays that. A proxy learns that the connection closes
-    /// on purpose. Otherwise it would open a new one.
+    /// Leaves [`Phase::Closing`] once no request is holding it up. A proxy is told when the close
+    /// is final, because it would otherwise reconnect.
     pub(super) fn finish(&mut self, is_busy: bool, is_blocked: bool, host: &mut impl Host) {
         let Phase::Closing(close) = *self else { return };
         *self = match close {

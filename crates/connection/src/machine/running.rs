@@ -1,4 +1,4 @@
-//! A connection's task, with its request to the core.
+//! A running task and its pending request to the core.
 
 use std::{mem, task::Waker, time::Instant};
 
@@ -68,8 +68,8 @@ impl<S> Running<S> {
         host.submit(number, request);
     }
 
-    /// Keeps the answer, and returns the time of its request's submission. `None`: the answer is
-    /// for an earlier task, which has ended without it.
+    /// Stores the answer and returns when its request was submitted. Returns `None` if the answer
+    /// belongs to an earlier task that has already finished.
     pub(super) fn on_answer(&mut self, number: u32, answer: Answer) -> Option<Instant> {
         let (_, submitted) = self.awaited.take_if(|(awaited, _)| *awaited == number)?;
         self.answer = Some(answer);

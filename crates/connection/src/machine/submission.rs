@@ -1,4 +1,4 @@
-//! The submission of a pipeline's requests to the core.
+//! Submits pipelined requests to the core.
 
 use std::time::Instant;
 

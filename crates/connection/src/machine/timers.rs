@@ -1,23 +1,23 @@
-//! The timers that run in several phases of a connection.
+//! Connection timers that span several phases.
 
 use std::time::{Duration, Instant};
 
 use super::Host;
 use crate::protocol::{Notice, POSITION_INTERVAL, STATUS_INTERVAL};
 
-/// The connection closes after it has waited this long for only one thing: that the client reads
-/// its replies.
+/// The connection is closed after being blocked this long solely by a client that isn't reading its
+/// replies.
 const STALL_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// A client gets `MOVING` at the earliest this long after it has asked for it. A library can't move
-/// a connection before its handshake has ended.
+/// Minimum delay between a client asking for `MOVING` notifications and receiving one. Client
+/// libraries can't move a connection in the middle of its handshake.
 const HANDSHAKE_TIME: Duration = Duration::from_millis(200);
 
 #[derive(Debug, Default)]
 pub(super) struct Timers {
     /// Set while the connection waits only for the client to read.
     stall_at: Option<Instant>,
-    /// The time at which a subscriber's proxy learns its position, even if there's no message.
+    /// When to next send a subscriber's position to its proxy, even if there are no messages.
     position_at: Option<Instant>,
     /// The time at which a router that waits for replies gets the next status.
     status_at: Option<Instant>,
@@ -56,7 +56,7 @@ impl Timers {
         };
     }
 
-    /// Sets the time of the next position. The position itself leaves with the messages.
+    /// Schedules the next position update, which is sent along with the messages.
     pub(super) fn advance_position(&mut self, host: &mut impl Host, now: Instant) {
         let (_, recipient) = host.tracking();
         self.position_at = match self.position_at {

@@ -1,8 +1,9 @@
-//! The latest published messages. With them, a subscriber that a proxy moves to this server misses
-//! none. All servers get the same messages from the log, so a position means the same on each.
+//! A backlog of recently published messages, which lets a proxy move a subscriber to this server
+//! without losing any. Every server takes the same messages from the log, so a position is valid on
+//! all of them.
 //!
-//! Keyspace notifications have a queue of their own. They come with each write, and would otherwise
-//! leave no room for the messages of clients that don't want them.
+//! Keyspace notifications are queued separately. Every write can produce one, so they would
+//! otherwise crowd out ordinary messages.
 
 use std::{collections::VecDeque, iter, sync::Arc};
 
@@ -18,8 +19,8 @@ const BYTES_MAX: usize = 8 << 20;
 pub(super) struct Backlog {
     published: Queue,
     key_events: Queue,
-    /// The queues have got all messages after this position. `None`: no entry has been applied
-    /// since the start or the last snapshot.
+    /// Every message after this position was added to the queues. `None` if no entry has been
+    /// applied since startup or the last snapshot.
     start: Option<Position>,
     /// The position at which this shard was split off, if this process has seen that.
     origin: Option<Position>,
@@ -31,7 +32,7 @@ pub(super) struct Backlog {
 struct Queue {
     messages: VecDeque<(Position, Arc<Message>)>,
     bytes: usize,
-    /// The position of the latest message that had to make room.
+    /// The position of the most recently evicted message.
     dropped: Position,
 }
 
@@ -60,7 +61,7 @@ impl Backlog {
         self.start = None;
     }
 
-    /// Returns the messages after a position, unless some are missing.
+    /// Returns the messages after `position`, or `None` if any of them are missing.
     pub(super) fn after(
         &self,
         position: Position,

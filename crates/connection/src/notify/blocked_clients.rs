@@ -1,12 +1,13 @@
-//! Clients whose commands wait for data, such as `BLPOP`, in order of arrival.
+//! First-come, first-served queues of the clients in blocking commands such as `BLPOP`.
 //!
-//! A client that waits for a key is in one of the key's queues. A client *looks* while it checks
-//! for data, and is *idle* otherwise. When a log entry writes the key, the first idle client of
-//! each queue looks. If that client leaves the queue, the next one looks, so no write goes
-//! unnoticed. A client that finds elements leaves the clients ahead of it as many as they take.
+//! A blocked client joins a queue for each of its keys. It is *looking* while it checks for data,
+//! and *idle* otherwise. When a log entry writes a key, the first idle client in each of the key's
+//! queues is woken to look. If that client leaves, the next one looks instead, so no write goes
+//! unnoticed.
 //!
-//! That client also wakes the others for whom there are enough elements, and *clears* them to take
-//! theirs. A cleared client doesn't walk the queue again, so waking many takes linear time.
+//! A client that finds elements leaves enough for the clients ahead of it. It also wakes every
+//! client for which there are enough elements, and *clears* it to take them. Cleared clients don't
+//! scan the queue again, so waking many clients takes linear time.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -28,7 +29,7 @@ const AHEAD_MAX: usize = 1024;
 /// pass the turn on when they leave.
 const SEARCHED_MAX: usize = 16;
 
-/// All blocked clients of a server.
+/// A server's table of clients that are waiting in a blocking command.
 #[derive(Debug, Default)]
 pub struct BlockedClients {
     state: Mutex<State>,
@@ -61,8 +62,8 @@ struct Client {
     has_turn: bool,
     /// Whether this client has finished its first look.
     has_looked: bool,
-    /// Whether this client gets its queues' turns even while it looks. Each call of a consumer
-    /// writes its stream, so a new consumer would otherwise overtake the one that it has woken.
+    /// Whether this client keeps its turn even while it is looking. Every call by a consumer writes
+    /// to the stream, so a new consumer could otherwise overtake the one that it just woke.
     keeps_turn: bool,
     /// Number of elements that this client takes at once: see [`Source::takes`].
     takes: usize,
@@ -86,8 +87,8 @@ pub(crate) struct BlockedClient {
 }
 
 impl BlockedClients {
-    /// Number of clients that have looked for data, and wait for it. As in Redis, a write that
-    /// begins after a client is counted comes after that client's command.
+    /// Returns the number of clients that have checked for data and are now waiting. As in Redis,
+    /// once a client is counted here, any new write is ordered after its command.
     pub fn count(&self) -> usize {
         self.state.lock().clients.values().filter(|client| client.has_looked).count()
     }
@@ -97,7 +98,8 @@ impl BlockedClients {
         self.count.load(Ordering::SeqCst) > 0
     }
 
-    /// Number of keys that clients wait for, and of those among them that consumer groups wait for.
+    /// Returns the number of keys that clients are blocked on, and how many of those keys have a
+    /// consumer group waiting.
     pub fn count_keys(&self) -> (usize, usize) {
         let state = self.state.lock();
         let (mut keys, mut of_groups) = ((0, None), (0, None));
@@ -172,8 +174,9 @@ impl BlockedClients {
 }
 
 impl State {
-    /// Makes the first idle client of a queue check for data. If no client is idle, or the first
-    /// one keeps its turn, that one checks again after its current check. Returns the earlier one.
+    /// Wakes the first idle client in a queue. If none is idle, or if the head of the queue keeps
+    /// its turn, the head is told to check again after its current check. Returns the earliest
+    /// client that was given a turn.
     fn give_turn(&mut self, queue: &QueueKey) -> Option<Number> {
         let Queue { clients } = self.queues.get(queue)?;
         let keeps_turn = clients.first().is_some_and(|first| self.clients[first].keeps_turn);

@@ -1,4 +1,4 @@
-//! Invalidations on their way to a connection.
+//! Per-connection queues of pending cache invalidations.
 
 use std::{
     mem,
@@ -9,8 +9,8 @@ use std::{
 use bytes::Bytes;
 use parking_lot::{Mutex, MutexGuard};
 
-/// Maximum memory of the invalidations that a connection hasn't taken, in bytes. Above that, they
-/// become one [`Invalidation::All`].
+/// Memory limit for a connection's pending invalidations, in bytes. Beyond it, they are collapsed
+/// into a single [`Invalidation::All`].
 const BYTES_MAX: usize = 1 << 20;
 const KEY_OVERHEAD_BYTES: usize = 64;
 
@@ -21,7 +21,7 @@ pub(crate) enum Invalidation {
     All,
 }
 
-/// The invalidations that a connection hasn't taken yet. Any thread may add some.
+/// A connection's pending invalidations. Any thread may add to the mailbox.
 #[derive(Debug, Default)]
 pub struct Mailbox {
     state: Mutex<State>,
@@ -50,7 +50,7 @@ impl Invalidation {
 }
 
 impl Mailbox {
-    /// Reports that the connection has ended.
+    /// Marks the connection as closed, discarding pending and future invalidations.
     pub fn close(&self) {
         *self.change() = State { is_closed: true, ..State::default() };
     }
@@ -80,8 +80,8 @@ impl Mailbox {
         self.state.lock().is_closed
     }
 
-    /// Whether [`Mailbox::take`] would neither find nor change anything. A connection looks before
-    /// each request, so this takes no lock.
+    /// Whether [`Mailbox::take`] would have no effect. This is checked before every request, so it
+    /// is lock-free.
     pub(crate) fn is_quiet(&self) -> bool {
         self.is_quiet.load(Ordering::Acquire)
     }

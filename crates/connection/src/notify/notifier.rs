@@ -7,23 +7,23 @@ use pontoon_resp::cluster::SlotRange;
 
 use super::{BlockedClients, Subscribers, Trackers};
 
-/// Channel on which Sentinel's clients learn of a new leader.
+/// The channel on which Sentinel clients are told about a new leader.
 pub const SWITCH_MASTER: &str = "+switch-master";
 
-/// The state machine's observer for the waiting clients of a server.
+/// The state machine observer that wakes a server's waiting clients.
 #[derive(Debug, Clone, Default)]
 pub struct Notifier {
-    /// Clients that wait for data.
+    /// Clients in a blocking command.
     pub blocked: Arc<BlockedClients>,
-    /// Clients that wait for messages.
+    /// Pub/sub subscribers.
     pub subscribers: Arc<Subscribers>,
-    /// Clients that cache keys.
+    /// Clients that use client-side caching.
     pub trackers: Arc<Trackers>,
 }
 
 impl Notifier {
-    /// Whether clients wait for data, messages or invalidations. If so, the server must learn of
-    /// commits immediately.
+    /// Whether any client is waiting for data, messages or invalidations, in which case the server
+    /// needs to hear about commits immediately.
     pub fn has_listeners(&self) -> bool {
         self.blocked.exist() || self.subscribers.exist() || self.trackers.exist()
     }
@@ -32,8 +32,7 @@ impl Notifier {
 impl Observer for Notifier {
     fn on_entries(&self, last: Index, changes: &WriteBatch, mut messages: Vec<Message>) {
         self.blocked.on_changes(changes);
-        // Clients that use Sentinel trust this channel. So messages that clients `PUBLISH` there
-        // aren't delivered, only those of the servers themselves.
+        // Sentinel clients trust this channel, so only the servers may publish on it.
         messages.retain(|message| message.channel != SWITCH_MASTER);
         self.subscribers.deliver(messages);
         self.subscribers.on_applied(last);

@@ -1,7 +1,8 @@
-//! Reports a server's numbers of subscribers to the replicated state, for `PUBLISH` and `PUBSUB`.
+//! Reports a server's subscriber counts to the replicated state, for `PUBLISH` and `PUBSUB`.
 //!
-//! One report is in flight at a time, with the changes of all clients since the last one. Reports
-//! contain numbers, not differences, so one with an unknown outcome is simply sent again.
+//! One report is in flight at a time, and covers all changes since the previous report. Reports
+//! carry absolute counts rather than deltas, so a report with an unknown outcome can simply be
+//! resent.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -21,7 +22,7 @@ use super::Subscribers;
 /// accepts.
 const NAMES_MAX: usize = 256;
 
-/// Interval of the reports without changes, which renew the lease.
+/// How often to send a report just to renew the lease.
 const RENEWAL_INTERVAL: Duration = Duration::from_millis(SUBSCRIPTION_LEASE_MS / 4);
 
 /// Pause after a report that has failed.
@@ -42,16 +43,16 @@ pub(super) struct Changes {
     waiting: BTreeMap<u64, Waker>,
 }
 
-/// The state machine that makes a server's reports.
+/// The state machine that reports a server's subscriber counts.
 ///
-/// Call [`next_request`](Self::next_request) after each answer, when the waker is called, and at
+/// Call [`next_request`](Self::next_request) after each answer, when the waker fires, and at
 /// [`wake_at`](Self::wake_at).
 #[derive(Debug)]
 pub struct Reporter {
     subscribers: Arc<Subscribers>,
     node: NodeId,
     process: u64,
-    /// Whether the state has counts of this process.
+    /// Whether the replicated state holds counts from this process.
     is_listed: bool,
     /// Names that must be reported, so that the state contains all changes up to `taken`.
     unreported: Names,
@@ -88,8 +89,7 @@ impl Changes {
 }
 
 impl Reporter {
-    /// Creates the reporter of a server. `process` must differ from the numbers of the server's
-    /// earlier processes.
+    /// Creates a server's reporter. `process` must be different on every restart of the server.
     pub fn new(subscribers: Arc<Subscribers>, node: NodeId, process: u64) -> Reporter {
         Reporter {
             subscribers,
@@ -127,7 +127,7 @@ impl Reporter {
         Some(Request::Plain(Command::report_subscriptions(self.node, self.process, !self.is_listed, counts)))
     }
 
-    /// Takes the core's answer to the latest report.
+    /// Handles the core's answer to the report in flight.
     pub fn on_answer(&mut self, answer: &Answer, now: Instant) {
         let counts = self.in_flight.take().expect("a report is in flight");
         self.has_failed = !matches!(answer, Answer::Reply(Reply::Integer(_)));

@@ -1,8 +1,8 @@
-//! Subscribers of channels and patterns, and the messages on their way to them.
+//! Pub/sub subscriptions and message delivery.
 //!
-//! Each `PUBLISH` is a log entry. When a server applies the entry, it delivers the message to its
-//! own subscribers. So all subscribers in the shard get its messages in the same order.
-//! The messages of other shards come by a `feed`.
+//! Every `PUBLISH` goes through the log, and each server delivers the message to its own
+//! subscribers when it applies the entry. All subscribers in a shard therefore see that shard's
+//! messages in the same order. Messages from other shards arrive through a `feed`.
 
 mod feed;
 mod lost_slots;
@@ -31,8 +31,7 @@ use self::mailbox::Mailbox;
 use super::{SWITCH_MASTER, backlog::Backlog, reporter::Changes};
 use crate::protocol::Position;
 
-/// Maximum size of the messages that a subscriber hasn't taken yet, in bytes. A subscriber with
-/// more is disconnected.
+/// Limit on a subscriber's unread messages, in bytes. A subscriber that exceeds it is disconnected.
 pub(crate) const MAILBOX_BYTES_MAX: usize = 32 << 20;
 pub(super) const MESSAGE_OVERHEAD_BYTES: usize = 128;
 
@@ -51,12 +50,12 @@ const COMPARED_PER_BYTE: u64 = 16;
 /// are disconnected. After this number of disconnected patterns, the subscribers of all remaining
 /// patterns are disconnected, too.
 const DISCONNECTED_MAX: usize = 16;
-const PATTERNS_TOO_EXPENSIVE: &str = "the client's patterns take too long to compare with channels";
+const PATTERNS_TOO_EXPENSIVE: &str = "the client's patterns take too long to match";
 
 /// Memory that a pattern takes in addition to its text.
 const PATTERN_OVERHEAD_BYTES: usize = 64;
 
-/// All subscriptions of a server's clients.
+/// A server's table of pub/sub subscriptions.
 #[derive(Debug, Default)]
 pub struct Subscribers {
     /// Locked before the mailboxes, for the delivery of each message.
@@ -83,7 +82,7 @@ type Mailboxes = BTreeMap<(Topic, Bytes), Vec<Arc<Mailbox>>>;
 /// The pattern that matched (`None`: a subscription to the channel itself), and the message.
 pub(crate) type Delivery = (Option<Bytes>, Arc<Message>);
 
-/// Subscriptions of one client. Dropping this ends them.
+/// One client's subscriptions, which end when this value is dropped.
 #[derive(Debug)]
 pub struct Subscription {
     subscribers: Arc<Subscribers>,
@@ -91,7 +90,7 @@ pub struct Subscription {
     names: BTreeSet<(Topic, Bytes)>,
     counts: [usize; 3],
     bytes: usize,
-    /// Names that have come or gone since [`Subscription::take_changes`]. `None`: all are new.
+    /// Names added or removed since [`Subscription::take_changes`]. `None` before its first call.
     changed: Option<BTreeSet<(Topic, Bytes)>>,
     /// Number of the client's latest change among the [`Changes`] of all clients.
     last_change: u64,
@@ -102,7 +101,7 @@ pub struct Subscription {
 }
 
 impl Subscribers {
-    /// Puts messages of the log into the mailboxes of their subscribers.
+    /// Delivers messages from the log to their subscribers' mailboxes.
     pub fn deliver(&self, messages: Vec<Message>) {
         for message in messages {
             // The locks are taken for each message separately, so that clients can subscribe in
@@ -140,16 +139,16 @@ impl Subscribers {
         self.backlog.lock().on_gap();
         let feeds = self.feeds.lock().clone();
         for mailbox in self.mailboxes.read().values().flatten().chain(&feeds) {
-            mailbox.fail("the server has skipped messages, because it was too far behind");
+            mailbox.fail("the server skipped messages because it was too far behind");
         }
     }
 
-    /// Number of subscribers of a channel or a pattern.
+    /// Returns the number of local subscribers to a channel or pattern.
     pub fn count(&self, topic: Topic, name: &Bytes) -> usize {
         self.mailboxes.read().get(&(topic, name.clone())).map_or(0, Vec::len)
     }
 
-    /// Number of the channels or patterns that have subscribers.
+    /// Returns the number of channels or patterns of this kind that have local subscribers.
     pub fn count_names(&self, topic: Topic) -> usize {
         let mailboxes = self.mailboxes.read();
         mailboxes.range((topic, Bytes::new())..).take_while(|((own, _), _)| *own == topic).count()
@@ -186,7 +185,7 @@ fn may_get_key_events(topic: Topic, name: &[u8]) -> bool {
     name.starts_with(KEY_EVENTS) || wildcard.is_some_and(|at| KEY_EVENTS.starts_with(&name[..at]))
 }
 
-/// Whether a channel or a pattern is one of keyspace notifications.
+/// Whether a channel or pattern has the keyspace notification prefix.
 pub(super) fn is_key_event(name: &[u8]) -> bool {
     name.starts_with(KEY_EVENTS)
 }
@@ -196,7 +195,7 @@ fn crosses_shards(topic: Topic, name: &[u8]) -> bool {
     topic != Topic::ShardChannel && !is_key_event(name) && name != SWITCH_MASTER.as_bytes()
 }
 
-/// Puts a message into those mailboxes of its subscribers that `is_meant` selects.
+/// Delivers a message to each of its subscribers for which `is_meant` returns true.
 fn distribute(mailboxes: &Mailboxes, message: &Arc<Message>, is_meant: impl Fn(&&Arc<Mailbox>) -> bool) {
     let topic = (message.audience.into(), message.channel.clone());
     for mailbox in mailboxes.get(&topic).into_iter().flatten().filter(&is_meant) {
@@ -254,7 +253,7 @@ fn matching<'a>(mailboxes: &'a Mailboxes, channel: &[u8]) -> Vec<(&'a Bytes, &'a
 }
 
 impl Subscription {
-    /// Creates the subscriptions of a client, which has none yet.
+    /// Creates an empty set of subscriptions that receives only this shard's messages.
     pub fn new(subscribers: Arc<Subscribers>) -> Subscription {
         Subscription {
             subscribers,
@@ -269,7 +268,7 @@ impl Subscription {
         }
     }
 
-    /// Like [`new`](Self::new), for a client that gets the messages of other shards, too.
+    /// Like [`new`](Self::new), but also receives the messages published in other shards.
     pub fn in_all_shards(subscribers: Arc<Subscribers>) -> Subscription {
         let mut subscription = Subscription::new(subscribers);
         subscription.mailbox = Arc::new(Mailbox { is_for_all_shards: true, ..Mailbox::default() });
@@ -291,8 +290,9 @@ impl Subscription {
         }
     }
 
-    /// Begins subscriptions as if they had existed since a position. Returns false if that would
-    /// leave out messages, or take too long. Then the subscriptions may or may not exist.
+    /// Subscribes retroactively, replaying the messages after `position`. Returns false if messages
+    /// are missing or the replay would take too long, in which case the subscriptions may or may
+    /// not have been added.
     pub(crate) fn renew(&mut self, names: &[(Topic, Bytes)], position: Position) -> bool {
         const COMPARED_MAX: u64 = 16 * COMPARED_MIN;
         let is_pattern = |(topic, _): &&(Topic, Bytes)| *topic == Topic::Pattern;
@@ -333,19 +333,19 @@ impl Subscription {
         }
     }
 
-    /// Whether the wait for the report of the client's changes is over. If not, `waker` is called
-    /// after that report.
+    /// Returns true once the client's changes have been reported, or if `gives_up` is set.
+    /// Otherwise, `waker` is called after the report.
     pub(crate) fn settle(&mut self, waker: &Waker, gives_up: bool) -> bool {
         self.is_settling = !gives_up && !self.subscribers.changes.lock().is_reported(self.last_change, waker);
         !self.is_settling
     }
 
-    /// Whether the client waits for a confirmation, which must come before any further message.
+    /// Whether the client is waiting for a confirmation, which must precede any further message.
     pub fn is_settling(&self) -> bool {
         self.is_settling
     }
 
-    /// Whether messages have arrived that the client hasn't taken.
+    /// Whether messages are waiting to be sent to the client.
     pub fn has_messages(&self) -> bool {
         !self.mailbox.state.lock().deliveries.is_empty()
     }
@@ -358,8 +358,8 @@ impl Subscription {
         }
     }
 
-    /// Returns the names that have come or gone since the last call, each with whether it has come.
-    /// Also returns whether these are all names.
+    /// Returns the names that changed since the last call, each paired with true if it was added.
+    /// The leading flag is true if the list is the complete set.
     pub(crate) fn take_changes(&mut self) -> (bool, Vec<(Topic, Bytes, bool)>) {
         let changed = self.changed.replace(BTreeSet::new());
         let names = changed.as_ref().unwrap_or(&self.names).iter();
@@ -381,7 +381,7 @@ impl Subscription {
         self.names.iter().filter(move |(of, _)| *of == topic).map(|(_, name)| name)
     }
 
-    /// The client's channels and patterns of all kinds.
+    /// Returns all of the client's channels, patterns and shard channels.
     pub fn all(&self) -> impl Iterator<Item = &(Topic, Bytes)> {
         self.names.iter()
     }
@@ -396,7 +396,7 @@ impl Subscription {
         self.counts
     }
 
-    /// Memory of the subscriptions, without their messages.
+    /// Returns the memory used by the subscriptions in bytes, excluding pending messages.
     pub fn bytes(&self) -> usize {
         self.bytes
     }
@@ -422,8 +422,8 @@ impl Subscription {
         self.mailbox.take(waker)
     }
 
-    /// Like [`take_deliveries`](Self::take_deliveries), and returns the position up to which the
-    /// client has all its messages with these.
+    /// Like [`take_deliveries`](Self::take_deliveries), but also returns the position that the
+    /// client has now caught up to.
     pub(crate) fn take_up_to(&self, waker: &Waker) -> Result<(Vec<Delivery>, Position), &'static str> {
         let backlog = self.subscribers.backlog.lock();
         Ok((self.take_deliveries(waker)?, backlog.end))

@@ -1,4 +1,4 @@
-//! The table of a server: which client must learn of which key's next change.
+//! The server's tracking table, which records the clients to notify when a key next changes.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -26,7 +26,7 @@ pub(crate) type Id = u64;
 /// The [`Command::fingerprint`] of a request.
 pub(crate) type Fingerprint = u64;
 
-/// All clients of a server that cache keys, and their keys.
+/// A server's table of the clients that use `CLIENT TRACKING` and the keys they cache.
 #[derive(Debug, Default)]
 pub struct Trackers {
     /// Locked before the mailboxes.
@@ -34,16 +34,16 @@ pub struct Trackers {
     exist: AtomicBool,
 }
 
-/// The size of a server's table, for `INFO`.
+/// Tracking table statistics, for `INFO`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Counts {
     /// Clients with `CLIENT TRACKING ON`.
     pub clients: usize,
-    /// Keys that have readers.
+    /// Tracked keys.
     pub keys: usize,
-    /// Sum of the readers of all keys.
+    /// Tracked pairs of a key and a client.
     pub items: usize,
-    /// Different prefixes of all clients.
+    /// Distinct `BCAST` prefixes across all clients.
     pub prefixes: usize,
 }
 
@@ -59,7 +59,8 @@ struct Table {
     bytes_max: Option<usize>,
 }
 
-/// The keys that clients have read. As in Redis, a reader that has left stays until its key goes.
+/// The keys that clients have read. As in Redis, a disconnected reader stays listed until the key
+/// is invalidated.
 #[derive(Debug, Default)]
 struct Keys {
     /// The number and the readers of each key. Later keys have higher numbers.
@@ -69,7 +70,7 @@ struct Keys {
     key_bytes: usize,
 }
 
-/// A client's interest in the execution of its own request.
+/// How the execution of a client's own request affects its cache.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) struct Interest {
     /// Whether the client caches the keys that the request's scripts read.
@@ -83,7 +84,7 @@ struct Expected {
     command: Command,
     interest: Interest,
     sent: u32,
-    /// Number of executions that count as those of these requests. It's at most `sent`.
+    /// Number of executions attributed to these requests, which never exceeds `sent`.
     executed: u32,
 }
 
@@ -91,8 +92,8 @@ struct Expected {
 type Broadcasts = BTreeMap<(Id, Bytes), BTreeSet<Bytes>>;
 
 impl Trackers {
-    /// Limits the table to a number of keys (0: no limit), and to a memory in bytes. The oldest
-    /// keys above a limit are invalidated.
+    /// Limits the table to `keys_max` keys (0 means unlimited) and `bytes_max` bytes. When a limit
+    /// is exceeded, the oldest keys are invalidated.
     pub fn set_limits(&self, keys_max: usize, bytes_max: usize) {
         let mut table = self.table.lock();
         (table.keys_max, table.bytes_max) = (Some(keys_max).filter(|max| *max > 0), Some(bytes_max));
@@ -262,7 +263,7 @@ impl Table {
         }
     }
 
-    /// Tells those clients of a change that `is_told` selects.
+    /// Invalidates a key for the clients selected by `is_told`.
     fn invalidate(&mut self, key: &Bytes, is_told: impl Fn(Id) -> bool, broadcasts: &mut Broadcasts) {
         self.invalidate_readers(key, &is_told);
         // Each round finds a prefix of the key, or the longest start that could still be one.
@@ -282,8 +283,8 @@ impl Table {
         }
     }
 
-    /// Tells readers of a key that it has changed, and forgets them. A reader that isn't told
-    /// stays, because a read behind its write may be in flight.
+    /// Notifies the selected readers of a key and stops tracking it for them. The other readers
+    /// stay, because a read that follows their own write may be in flight.
     fn invalidate_readers(&mut self, key: &Bytes, is_told: impl Fn(Id) -> bool) {
         let Some((number, clients)) = self.keys.readers.get_mut(key) else { return };
         let key = self.keys.by_number[number].clone();

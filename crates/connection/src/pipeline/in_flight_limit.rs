@@ -1,12 +1,12 @@
-//! Adapts the number of a connection's requests in flight to the speed of the server.
+//! Adapts a connection's in-flight limit to the speed of the server.
 //!
-//! A server that is slow, or a burst of slow requests, would make requests time out in the queues
-//! of the core, or get them refused. Most clients retry neither. So the requests wait in the
-//! socket instead, where their timeout hasn't begun. The rules are those of TCP's congestion window
-//! (RFC 5681), with a late answer in place of a lost segment.
+//! On a slow server, or during a run of slow requests, requests would time out in the core's queues
+//! or be refused, and most clients don't retry either error. The limit keeps them in the socket
+//! instead, where their timeout hasn't started. It follows the rules of TCP's congestion window
+//! (RFC 5681), treating a late answer as a lost segment.
 //!
-//! Growing the limit takes round trips. So a **burst** of requests that are known to be cheap gets
-//! the maximum at once, unless too many other connections have just had one.
+//! Because the limit takes several round trips to grow, a **burst** of requests that are known to
+//! be cheap gets the maximum immediately, unless too many other connections have just had a burst.
 
 use std::time::{Duration, Instant};
 
@@ -19,7 +19,7 @@ use pontoon_kv::{
 pub(super) const REQUESTS_MAX: usize = 1024;
 /// The limit of a new connection, and of one that has been idle for a while.
 const REQUESTS_FIRST: usize = 128;
-/// Even with a slow disk, this many requests of a connection share a write.
+/// The lowest limit, which lets this many requests share a disk write even on a slow disk.
 const REQUESTS_MIN: usize = 16;
 
 /// An answer is late after this fraction of the request timeout. The limit may double before the
@@ -29,7 +29,7 @@ const LATE_DIVISOR: u32 = 8;
 /// Maximum number of arguments of a cheap request.
 const CHEAP_ARGUMENTS_MAX: usize = 16;
 
-/// The state of the requests since the connection last had none in flight.
+/// Whether the requests since the connection was last idle qualify as a burst.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Burst {
     /// All are cheap, and haven't reached the limit.

@@ -1,17 +1,15 @@
-//! Program order: a connection's plain requests take effect in the order in which they were sent.
+//! Program order: a connection's plain requests take effect in the order they were sent.
 //!
-//! A request takes one of two paths. The core executes the requests in the log in order, and also
-//! those that wait for a read index, but the two paths could overtake each other. So all requests
-//! of a connection that are in flight are on the same path, and a request for the other path waits
-//! for their answers.
+//! A request either goes through the log or waits for a read index. The core preserves order within
+//! each path, but not between them. All of a connection's in-flight requests therefore use the same
+//! path, and a request for the other path waits until they are answered.
 //!
-//! A mixed pipeline would change paths at each request. Therefore a quick read behind a write
-//! becomes a [`Request::LoggedRead`], and stays on the path of the writes. Requests with `ONCE`
-//! have no order.
+//! To keep a mixed pipeline from switching paths on every request, a quick read that follows a
+//! write goes through the log as a [`Request::LoggedRead`]. `ONCE` requests are unordered.
 //!
-//! A read whose cost depends on the data, such as `HGETALL`, follows as a [trial](Guard::Trial).
-//! It begins a **chain**: the requests behind it are executed only if it was. The core must get a
-//! chain all at once, so requests that come later wait for its answers.
+//! A read whose cost depends on the data, such as `HGETALL`, is logged as a [trial](Guard::Trial).
+//! It starts a **chain**, in which the following requests are executed only if the trial was. The
+//! core must receive a whole chain at once, so requests that arrive later wait for its answers.
 
 use pontoon_kv::{
     Command, Guard,
@@ -21,7 +19,7 @@ use pontoon_replica::Request;
 
 use super::WRITE_VALUES_MAX;
 
-/// A request of this many bytes is never in a chain. So a driver may hold back such a write.
+/// Requests of at least this many bytes are never chained, so a driver is free to delay them.
 pub const UNCHAINED_BYTES: u64 = 4 << 10;
 /// A chain ends once its requests have this size. It must fit into one log entry.
 const CHAIN_BYTES_MAX: u64 = 64 << 10;
@@ -39,7 +37,7 @@ pub(crate) struct Order {
     chain_bytes: u64,
 }
 
-/// The part that a connection's next request may have in a chain.
+/// Whether a connection's next request may start or continue a chain.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Chaining {
     Never,

@@ -1,4 +1,4 @@
-//! The command and the start time of a request, for the counters and the slow log.
+//! Request timing for command statistics and the slow log.
 
 use std::time::{Duration, Instant};
 
@@ -8,11 +8,11 @@ use pontoon_kv::registry::Spec;
 /// A request's command and start time.
 #[derive(Debug)]
 pub struct RequestTimer {
-    /// The command or subcommand that the request counts for.
+    /// The command or subcommand to which the request is attributed.
     pub command: &'static Spec,
     /// The first words of the request.
     pub words: Vec<Bytes>,
-    /// Time of the submission. For a command that waits for data, that of its latest attempt.
+    /// When the request was submitted. For a blocking command, this refers to the latest attempt.
     since: Option<Instant>,
 }
 
@@ -22,8 +22,8 @@ impl RequestTimer {
         RequestTimer { command, words, since: None }
     }
 
-    /// Copies the words, for a request that may take long. Otherwise the words would keep the
-    /// client's whole input in memory.
+    /// Copies the words, so that a long-running request doesn't keep the client's entire input
+    /// buffer alive.
     pub fn detached(self) -> RequestTimer {
         RequestTimer { words: copies(&self.words), ..self }
     }
@@ -42,8 +42,8 @@ impl RequestTimer {
     }
 }
 
-/// Copies arguments that are kept for long. A slice would keep the client's whole input in memory.
-/// Long arguments stay slices, because they make up most of that input anyway.
+/// Copies long-lived arguments, so that they don't keep the client's entire input buffer alive.
+/// Large arguments aren't copied, because they make up most of that buffer anyway.
 pub fn copies(arguments: &[Bytes]) -> Vec<Bytes> {
     const SLICE_BYTES_MIN: usize = 128 << 10;
     let copy = |argument: &Bytes| match argument.len() {

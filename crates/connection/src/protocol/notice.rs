@@ -1,7 +1,8 @@
-//! Notices: RESP3 pushes for a proxy, whatever the protocol of its client is. No reply and no
-//! message begins as they do, so clients and scripts can't forge them.
+//! Notices: RESP3 pushes addressed to the proxy, regardless of the client's protocol version.
 //!
-//! A notice is a push of the status `proxy` and an array. The array begins with the notice's kind.
+//! A notice is a push of two elements: the status `proxy`, and an array that starts with the
+//! notice's kind. No reply or message starts with the same bytes, so clients and scripts can't
+//! forge a notice.
 
 use std::fmt;
 
@@ -16,55 +17,57 @@ const START: &[u8] = b">2\r\n+proxy\r\n";
 /// A server's message to the proxy itself.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Notice {
-    /// In place of a reply: this attempt wasn't executed. A direct client would get this error.
+    /// Replaces a reply when the attempt wasn't executed. Carries the error that a direct client
+    /// would have received.
     Refused(Cause, Bytes),
-    /// In place of a reply: this attempt may have been executed. A direct client would get this
-    /// error.
+    /// Replaces a reply when the attempt may have been executed. Carries the error that a direct
+    /// client would have received.
     Unknown(Bytes),
-    /// Tells a proxy's router that the server is alive, although it owes replies.
+    /// Tells a proxy's router that the server is alive while replies are outstanding.
     Status(Status),
     /// A subscriber's messages up to a position, encoded for the client. There may be none.
     Messages(Position, Bytes),
     /// The reply to `PROXY STATE`.
     State(ReportedState),
-    /// The answer to a blocking command whose meaning depends on the moment, such as `XREAD` with
-    /// `$`. The proxy must send these words instead, now and after a failover.
+    /// Answers a blocking command whose meaning depends on when it runs, such as `XREAD` with `$`.
+    /// The proxy must send this resolved command instead, both now and after a failover.
     Resolved(Vec<Bytes>),
-    /// A push about the client's cache, encoded for the client.
+    /// A cache invalidation, encoded for the client.
     Invalidation(Bytes),
-    /// The connection is one end of a `REDIRECT`. That names a client of this server, so the proxy
-    /// must close the connection instead of moving it.
+    /// The connection is one end of a `CLIENT TRACKING` redirect. Both ends must be on the same
+    /// server, so the proxy has to close the connection rather than move it.
     Redirect,
-    /// The server closes the connection on purpose, as after `CLIENT KILL`. So must the proxy.
+    /// The server is deliberately closing the connection, as after `CLIENT KILL`, and the proxy
+    /// must disconnect its client too.
     Killed,
 }
 
 /// The reason for [`Notice::Refused`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Cause {
-    /// The server can't serve now. Another attempt may succeed.
+    /// The server is temporarily unavailable. A retry may succeed.
     Unavailable,
-    /// A limit, a missing right or a full disk would stop other attempts, too. The server hasn't
-    /// looked for an earlier attempt in the session.
+    /// A limit, a missing permission or a full disk would make a retry fail too. The server didn't
+    /// check the session for an earlier attempt.
     Rejected,
-    /// The session has ended. No attempt is executed in it any more.
+    /// The session has ended, so no further attempt can execute in it.
     SessionExpired,
     /// Earlier writes of the session must come first.
     OutsideWindow,
-    /// A later write of the session has come first. So no attempt was or will be executed.
+    /// A later write in the session was executed first, so this write never was and never will be.
     Overtaken,
-    /// Another shard owns the slot, and the error names one of its servers. A write's session has
-    /// answered first, so no attempt was or will be executed in this shard.
+    /// Another shard owns the slot, and the error names one of its servers. The session is checked
+    /// before the slot, so the write never was and never will be executed in this shard.
     Moved,
-    /// A numbered read is too large for the log. The session has executed no later number, and
-    /// executes none until this one is acknowledged.
+    /// A numbered read is too large for the log. The session won't execute any later sequence
+    /// number until this one is acknowledged.
     Deferred,
 }
 
-/// A server's report about itself.
+/// The status that a server reports to a proxy's router.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Status {
-    /// The server's part in its cluster.
+    /// The server's current role.
     pub role: Role,
     /// The server's health, compared with the other members.
     pub condition: Condition,
@@ -72,24 +75,24 @@ pub struct Status {
     pub apply_state: ApplyState,
     /// Number of open client connections.
     pub connections: u64,
-    /// The number at which the server refuses new ones.
+    /// The connection limit, at which the server refuses new clients.
     pub connections_max: u64,
 }
 
-/// A server's part in its cluster.
+/// A server's role, as reported to proxies.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Role {
-    /// The server leads.
+    /// The server is the leader.
     Leader,
-    /// The server knows the leader.
+    /// The server is following a known leader.
     Follower,
-    /// There's an election, or the server is cut off.
+    /// An election is in progress, or the server is cut off.
     Leaderless,
     /// The server is about to stop, or is out of service.
     Leaving,
 }
 
-/// The error of a notice that this version of the protocol doesn't have.
+/// The error for a notice that is malformed or unknown to this protocol version.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct UnknownNotice;
 
@@ -116,33 +119,34 @@ const CONDITIONS: [(Condition, &str); 3] =
 const APPLY_STATES: [(ApplyState, &str); 3] =
     [(ApplyState::Current, "current"), (ApplyState::Behind, "behind"), (ApplyState::LongWrite, "long-write")];
 
-/// The state of a connection, in the form in which a proxy passes it to the next server.
+/// A connection's state, in a form that a proxy can replay on another server.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct ReportedState {
-    /// The request that logs the client in, if that has changed since the last notice. An empty
-    /// request: the client hasn't logged in.
+    /// The request that authenticates the client, or `None` if it hasn't changed since the last
+    /// notice. An empty request means that the client hasn't logged in.
     pub login: Option<Vec<Bytes>>,
-    /// Requests that restore the protocol, the database, the names and the tracking of keys.
+    /// The requests that restore the protocol version, database, client names and key tracking.
     pub requests: Vec<Vec<Bytes>>,
     /// For each watched key, the arguments of `PROXY WATCH`.
     pub watched: Changes,
     /// For each subscription, its two arguments of `PROXY RENEW`.
     pub subscriptions: Changes,
-    /// Set between `MULTI` and `EXEC`: whether all commands so far were accepted.
+    /// Whether every queued command has been accepted, or `None` outside a transaction.
     pub transaction: Option<bool>,
-    /// Whether the client gets invalidations in RESP3. If so, it misses some when a link breaks.
+    /// Whether the client receives RESP3 invalidations, which it can miss when a link breaks.
     pub has_cache: bool,
-    /// The slots of the server's shard, after the connection's requests so far. After a
-    /// subscription, they are those of its beginning: a later shard's messages all belong to it.
+    /// The slots that the shard owned after the connection's latest request. After a subscribe
+    /// command, these are the slots owned when the subscription began, since it must receive every
+    /// message from shards that were split off later.
     pub slots: SlotRange,
 }
 
-/// The changes of a set since the last notice. The whole set could be large.
+/// The changes to a set since the last notice, sent because the whole set could be large.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Changes {
     /// Whether the set was emptied before these changes.
     pub is_reset: bool,
-    /// Elements, each with whether the set has it now.
+    /// The changed elements, each paired with true if it was added or false if it was removed.
     pub elements: Vec<(Vec<Bytes>, bool)>,
 }
 
@@ -210,7 +214,7 @@ impl Notice {
         pontoon_resp::encode(&self.into(), Protocol::Resp3, output);
     }
 
-    /// Decodes a frame from a server. Returns `None` for replies, and for other pushes.
+    /// Decodes a frame from a server. Returns `None` if the frame isn't a notice.
     pub fn decode(frame: &[u8]) -> Option<Result<Notice, UnknownNotice>> {
         let mut array = BytesMut::from(frame.strip_prefix(START)?);
         let (bytes, limits) = (frame.len(), ReplyLimits::default());
@@ -220,7 +224,7 @@ impl Notice {
         Some(array.as_ref().and_then(Notice::of_array).ok_or(UnknownNotice))
     }
 
-    /// Converts the second element of a notice's push.
+    /// Parses the second element of a notice's push. Returns `None` if it isn't recognized.
     pub fn of_array(array: &Reply) -> Option<Notice> {
         use Reply::{Array, Boolean, Bytes, Integer};
         let Array(elements) = array else { return None };
@@ -256,7 +260,7 @@ impl Notice {
                 requests: requests.iter().map(words).collect::<Option<_>>()?,
                 watched: changes(watched)?,
                 subscriptions: changes(subscriptions)?,
-                transaction: if let Boolean(is_healthy) = transaction { Some(*is_healthy) } else { None },
+                transaction: if let Boolean(is_intact) = transaction { Some(*is_intact) } else { None },
                 has_cache: *has_cache,
                 slots: number(slots)?,
             }),
@@ -271,7 +275,7 @@ impl Notice {
 
 impl fmt::Display for UnknownNotice {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "it sends a notice that version {VERSION} of the proxy's protocol lacks: upgrade the proxy")
+        write!(f, "the server sent a notice unknown to proxy protocol version {VERSION}: upgrade the proxy")
     }
 }
 

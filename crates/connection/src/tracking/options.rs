@@ -1,5 +1,4 @@
-//! The options of `CLIENT TRACKING ON`, and the rules for combining them. The errors have the texts
-//! of Redis.
+//! `CLIENT TRACKING ON` options and the rules for combining them, with Redis's error messages.
 
 use std::sync::Arc;
 
@@ -14,15 +13,15 @@ const PREFIX_BYTES_MAX: usize = 1024;
 /// The options of `CLIENT TRACKING ON`.
 #[derive(Debug, Clone, Default)]
 pub struct Options {
-    /// `BCAST`: the client learns of all keys with its prefixes, whether or not it has read them.
+    /// `BCAST`: invalidate every key that matches a prefix, whether or not the client has read it.
     pub is_broadcast: bool,
-    /// `PREFIX`. A broadcast without prefixes has the empty one.
+    /// `PREFIX`: the prefixes for `BCAST`. If none are given, the empty prefix is used.
     pub prefixes: Vec<Bytes>,
-    /// `OPTIN`: only reads after `CLIENT CACHING YES` count.
+    /// `OPTIN`: track only the reads that follow `CLIENT CACHING YES`.
     pub is_opt_in: bool,
-    /// `OPTOUT`: reads after `CLIENT CACHING NO` don't count.
+    /// `OPTOUT`: track all reads except those that follow `CLIENT CACHING NO`.
     pub is_opt_out: bool,
-    /// `NOLOOP`: the client doesn't learn of its own writes.
+    /// `NOLOOP`: don't send invalidations for the client's own writes.
     pub skips_own_writes: bool,
     /// `REDIRECT`: the id of the client that gets the invalidations, and its mailbox.
     pub redirect: Option<(u64, Arc<Mailbox>)>,
@@ -73,7 +72,7 @@ impl Options {
 fn check_prefixes(new: &[Bytes], old: &[Bytes]) -> Result<(), String> {
     if new.len() + old.len() > PREFIXES_MAX || new.iter().any(|prefix| prefix.len() > PREFIX_BYTES_MAX) {
         return Err(format!(
-            "ERR not executed: a client may have {PREFIXES_MAX} prefixes of up to {PREFIX_BYTES_MAX} bytes"
+            "ERR not executed: a client is limited to {PREFIXES_MAX} prefixes of up to {PREFIX_BYTES_MAX} bytes"
         ));
     }
     for (at, prefix) in new.iter().enumerate() {

@@ -1,12 +1,13 @@
-//! The messages of `PUBLISH` on their way to other shards.
+//! Forwards `PUBLISH` messages between shards.
 //!
-//! A server with subscribers has a **feed** from one server of each other shard: all messages of
-//! that shard's own log, with their positions. When that server fails, another one continues at the
-//! same position, from its backlog. Messages from a feed enter no backlog and no other feed, so
-//! none travels in a circle.
+//! A server with subscribers opens a **feed** from one server in each other shard. The feed carries
+//! every message in that shard's log, with its position. If the source fails, another server
+//! resumes from the same position using its backlog. Messages received from a feed never enter a
+//! backlog or another feed, so they can't loop.
 //!
-//! A feed has all channels, as Redis Cluster's bus has. So only a server's first subscriber waits
-//! for other shards, and all subscribers of a server share one position in each.
+//! Like the Redis Cluster bus, a feed carries all channels. As a result, only a server's first
+//! subscriber has to wait for the other shards, and all of its subscribers share one position per
+//! shard.
 
 use std::{
     collections::BTreeMap,
@@ -21,19 +22,19 @@ use pontoon_resp::cluster::{ShardId, Slot, SlotRange};
 use super::{Mailbox, Subscribers, crosses_shards, distribute};
 use crate::protocol::Position;
 
-/// The sending end of a feed. Dropping this ends it.
+/// The sending end of a feed, which closes when dropped.
 #[derive(Debug)]
 pub struct Feed {
     subscribers: Arc<Subscribers>,
     mailbox: Arc<Mailbox>,
 }
 
-/// The position up to which a server has the messages of each other shard.
+/// A server's position in the message stream of every other shard.
 ///
-/// A shard that exists when the server begins to listen starts at its present end. A shard that is
-/// split off later starts at its [origin](Position::ORIGIN), or the subscribers would miss its
-/// first messages. The two are told apart by the nearest lower shard: when its feed began, its
-/// range still had the new shard's slots.
+/// If a shard already existed when the server started listening, its feed starts at the current
+/// end. If it was split off later, the feed starts at its [origin](Position::ORIGIN), so that
+/// subscribers don't miss its first messages. A shard counts as split off later if the next lower
+/// shard still owned its slots when that shard's feed started.
 #[derive(Debug)]
 pub struct Cursors {
     own: ShardId,
@@ -42,7 +43,8 @@ pub struct Cursors {
 }
 
 impl Feed {
-    /// Begins a feed after a position, or else now. Returns `None` if the backlog lacks messages.
+    /// Opens a feed that resumes after a position, or starts now if `after` is `None`. Returns
+    /// `None` if the backlog doesn't cover that position.
     pub fn open(subscribers: Arc<Subscribers>, after: Option<Position>) -> Option<Feed> {
         let (backlog, mailbox) = (subscribers.backlog.lock(), Arc::<Mailbox>::default());
         if let Some(position) = after {
@@ -57,11 +59,12 @@ impl Feed {
         Some(Feed { subscribers, mailbox })
     }
 
-    /// Takes the messages up to the returned position. `waker` is called when there are more.
+    /// Takes the pending messages and returns them with the position reached. `waker` is called
+    /// when more arrive.
     ///
     /// # Errors
     ///
-    /// The reason why messages are missing.
+    /// Fails with the reason if the feed has lost messages.
     pub fn take(&self, waker: &Waker) -> Result<(Vec<Arc<Message>>, Position), &'static str> {
         let backlog = self.subscribers.backlog.lock();
         let deliveries = self.mailbox.take(waker)?;
@@ -76,7 +79,7 @@ impl Drop for Feed {
 }
 
 impl Subscribers {
-    /// Whether a client needs the messages of other shards, if there are any.
+    /// Whether any subscriber needs the messages published in other shards.
     pub fn want_other_shards(&self) -> bool {
         self.of_other_shards.load(Ordering::Relaxed) > 0
     }
@@ -95,7 +98,7 @@ impl Subscribers {
             self.mailboxes.read().iter().filter(|((topic, name), _)| crosses_shards(*topic, name))
         {
             for mailbox in mailboxes.iter().filter(|mailbox| mailbox.is_for_all_shards) {
-                mailbox.fail("the server may have missed messages of another shard");
+                mailbox.fail("the server may have missed messages from another shard");
             }
         }
     }
@@ -117,7 +120,7 @@ impl Subscribers {
 }
 
 impl Cursors {
-    /// Creates the cursors of a server whose shard has these slots now.
+    /// Creates the cursors for a server whose shard currently owns the slots `own`.
     pub fn new(own: SlotRange) -> Cursors {
         let others = [Some(ShardId::default()), next_after(own.last)].into_iter().flatten();
         let mut positions: BTreeMap<_, _> = others.map(|shard| (shard, None)).collect();
@@ -130,12 +133,13 @@ impl Cursors {
         self.own
     }
 
-    /// All other shards that are known.
+    /// Returns all known shards except the server's own.
     pub fn shards(&self) -> impl Iterator<Item = ShardId> {
         self.positions.keys().copied().filter(|shard| *shard != self.own)
     }
 
-    /// The position after which a shard's feed continues. `None`: it begins at the present end.
+    /// Returns the position after which a shard's feed resumes, or `None` to start at the current
+    /// end.
     pub fn position(&self, shard: ShardId) -> Option<Position> {
         self.positions.get(&shard).copied().flatten()
     }
@@ -146,7 +150,8 @@ impl Cursors {
         self.positions.entry(shard).or_insert(is_new.then_some(Position::ORIGIN));
     }
 
-    /// Records the last slot of a shard, which may be the own one. Another shard follows it.
+    /// Records the last slot of any shard, which implies that another shard starts at the next
+    /// slot.
     pub fn on_last_slot(&mut self, last: Slot) {
         if let Some(next) = next_after(last) {
             self.on_shard(next);
@@ -160,7 +165,8 @@ impl Cursors {
         self.positions.insert(slots.shard(), Some(position));
     }
 
-    /// Records that no server of a shard can continue its feed.
+    /// Records that no server in `shard` can resume its feed, which must restart at the current
+    /// end.
     pub fn on_gap(&mut self, shard: ShardId) {
         self.positions.insert(shard, None);
     }

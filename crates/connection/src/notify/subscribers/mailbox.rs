@@ -1,4 +1,4 @@
-//! The messages on their way to one subscriber.
+//! A subscriber's queue of pending messages.
 
 use std::task::Waker;
 
@@ -10,7 +10,8 @@ use super::{Delivery, MAILBOX_BYTES_MAX, MESSAGE_OVERHEAD_BYTES};
 #[derive(Debug, Default)]
 pub(super) struct Mailbox {
     pub(super) state: Mutex<MailboxState>,
-    /// Whether it takes the messages of other shards. A proxy subscribes in each shard itself.
+    /// Whether to accept messages from other shards. Proxies don't need them, because they
+    /// subscribe in every shard.
     pub(super) is_for_all_shards: bool,
 }
 
@@ -34,7 +35,7 @@ impl Mailbox {
             state.deliveries.push(delivery);
         } else {
             state.deliveries = Vec::new();
-            state.failure = Some("the client takes its messages too slowly");
+            state.failure = Some("the client is reading its messages too slowly");
         }
         state.waker.take().into_iter().for_each(Waker::wake);
     }

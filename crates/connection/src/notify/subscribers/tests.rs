@@ -1,4 +1,4 @@
-//! The limit on comparisons with patterns.
+//! Tests for the limit on pattern matching work.
 
 use super::*;
 
