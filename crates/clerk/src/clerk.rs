@@ -1,4 +1,4 @@
-//! [`Clerk`], the handle with which a program makes calls.
+//! [`Clerk`], the handle through which an application makes calls.
 
 mod shards;
 mod typed;
@@ -28,14 +28,14 @@ use crate::{
 /// Maximum number of commands in the queue to the driver.
 const COMMANDS_MAX: usize = 1024;
 
-/// A client of one cluster. This is a cheap handle: its clones share one session in each shard,
-/// and one connection to each server.
+/// A client for one cluster. Cloning is cheap, and clones share one session per shard and one
+/// connection per server.
 ///
-/// Calls run concurrently, up to [`ClerkOptions::inflight_max`]. Two calls are executed in order
-/// only if you await the first one before you start the second.
+/// Up to [`ClerkOptions::inflight_max`] calls run concurrently. If two calls must execute in order,
+/// await the first before you start the second.
 ///
-/// To abandon a call, drop its future, for example with a timeout of your own. The call may still
-/// be executed, but never after a write that you start later in the same shard.
+/// To cancel a call, drop its future, for example with your own timeout. The call may still be
+/// executed, but never after a write that you start later in the same shard.
 #[derive(Debug, Clone)]
 pub struct Clerk {
     commands: mpsc::Sender<driver::Command>,
@@ -48,15 +48,15 @@ pub struct Clerk {
 }
 
 impl Clerk {
-    /// Creates a Clerk. It connects to a server at the first call.
+    /// Creates a Clerk. Connections are opened lazily, on the first call.
     ///
     /// # Errors
     ///
-    /// An option is invalid.
+    /// Fails if an option is invalid.
     ///
     /// # Panics
     ///
-    /// Outside of a tokio runtime.
+    /// Panics if called outside a Tokio runtime.
     pub fn connect(options: ClerkOptions) -> Result<Clerk, OptionsError> {
         options.check()?;
         let options = options.clamp();
@@ -67,8 +67,8 @@ impl Clerk {
         Ok(Clerk { commands, abandoned, next_call: Arc::default(), deadline, shard: None })
     }
 
-    /// Executes any command on data exactly once, and returns its reply in the types of RESP2. The
-    /// reply is never a [`Reply::Error`].
+    /// Executes any data command exactly once and returns its RESP2 reply, which is never a
+    /// [`Reply::Error`].
     ///
     /// ```no_run
     /// # use pontoon_clerk::{Clerk, ClerkError, Reply};
@@ -83,18 +83,19 @@ impl Clerk {
     ///
     /// # Errors
     ///
-    /// Any [`ClerkError`]. Commands that wait (`BLPOP`, `XREAD BLOCK`), and commands
-    /// about a connection or a server (`MULTI`, `SUBSCRIBE`, `SELECT`, `INFO`) are
-    /// [rejected](ClerkError::Rejected). With `cluster-mode strict`, so are commands on all keys or
-    /// scripts (`DBSIZE`, `SCAN`, `FLUSHALL`, `SCRIPT`): see [`Clerk::shards`].
+    /// Returns a [`ClerkError`] if the call fails. Blocking commands (`BLPOP`, `XREAD BLOCK`) and
+    /// connection or server commands (`MULTI`, `SUBSCRIBE`, `SELECT`, `INFO`) are
+    /// [rejected](ClerkError::Rejected). With `cluster-mode strict`, so are commands that apply to
+    /// all keys or scripts (`DBSIZE`, `SCAN`, `FLUSHALL`, `SCRIPT`); use [`Clerk::shards`] for
+    /// those.
     pub async fn call(&self, words: &[impl AsRef<[u8]>]) -> Result<Reply, ClerkError> {
         self.execute(copies(words)).await
     }
 
-    /// Executes commands in order, as one atomic step and exactly once. Returns a reply for each.
+    /// Executes commands in order, atomically and exactly once, and returns one reply per command.
     ///
-    /// As with `MULTI` and `EXEC`, a command that fails has a [`Reply::Error`] as its reply, and
-    /// the others are still executed. A blocking command doesn't wait.
+    /// As with `MULTI` and `EXEC`, a failed command yields a [`Reply::Error`] without stopping the
+    /// others, and blocking commands return immediately.
     ///
     /// ```no_run
     /// # async fn example(clerk: pontoon_clerk::Clerk) -> Result<(), pontoon_clerk::ClerkError> {
@@ -105,14 +106,16 @@ impl Clerk {
     ///
     /// # Errors
     ///
-    /// Any [`ClerkError`]. If a command isn't about data, or has a wrong number of
-    /// arguments, the whole transaction is [rejected](ClerkError::Rejected).
+    /// Returns a [`ClerkError`] if the call fails. The whole transaction is
+    /// [rejected](ClerkError::Rejected) if any command isn't a data command or has the wrong number
+    /// of arguments.
     pub async fn transaction<W: AsRef<[u8]>>(&self, commands: &[&[W]]) -> Result<Vec<Reply>, ClerkError> {
         self.transaction_if(&[], commands).await?.ok_or_else(|| unexpected_reply(&Reply::Nil))
     }
 
-    /// Executes a [transaction](Clerk::transaction) only if each key of `unchanged` still has the
-    /// given [revision](Clerk::revision). `None`: a key has changed, and nothing was executed.
+    /// Executes a [transaction](Clerk::transaction) only if every key in `unchanged` still has the
+    /// given [revision](Clerk::revision). Returns `None`, without executing anything, if a key has
+    /// changed.
     ///
     /// ```no_run
     /// # async fn example(clerk: pontoon_clerk::Clerk) -> Result<(), pontoon_clerk::ClerkError> {
@@ -127,7 +130,7 @@ impl Clerk {
     ///
     /// # Errors
     ///
-    /// Fails like [`Clerk::transaction`].
+    /// Fails in the same cases as [`Clerk::transaction`].
     pub async fn transaction_if<W: AsRef<[u8]>>(
         &self,
         unchanged: &[(W, u64)],
@@ -146,7 +149,7 @@ impl Clerk {
         }
         // The server would take it for a condition, which has no reply.
         if parts.first().is_some_and(|first| first.is_one_of("unchanged")) {
-            let text = "ERR not executed: give conditions to Clerk::transaction_if, instead of UNCHANGED";
+            let text = "ERR not executed: use Clerk::transaction_if for conditions instead of UNCHANGED";
             return Err(ClerkError::Rejected(text.to_string()));
         }
         match self.submit_batch(conditions, parts).await? {
@@ -156,10 +159,10 @@ impl Clerk {
         }
     }
 
-    /// Waits for all calls to end, then ends the sessions. Later calls on other clones are not
-    /// executed.
+    /// Waits for all pending calls to finish, then closes the sessions. Later calls on other clones
+    /// fail without being executed.
     ///
-    /// If you drop all clones instead, the same happens in the background.
+    /// Dropping the last clone does the same in the background.
     pub async fn close(self) {
         let (done, closed) = oneshot::channel();
         if self.commands.send(driver::Command::Close(done)).await.is_ok() {
@@ -212,7 +215,7 @@ impl Clerk {
     }
 }
 
-/// A caller that waits for the outcome of a call. Dropping it earlier abandons the call.
+/// A guard for a pending call, which abandons the call if it is dropped early.
 struct Waiting<'a> {
     call: CallId,
     outcome: oneshot::Receiver<Result<Reply, ClerkError>>,
@@ -244,5 +247,5 @@ fn unexpected_reply(value: &Reply) -> ClerkError {
         Reply::Array(_) => "an array",
         _ => "a reply",
     };
-    ClerkError::Unknown { reason: format!("the server replied with {kind} that does not fit the request") }
+    ClerkError::Unknown { reason: format!("the server replied with {kind} that doesn't match the request") }
 }

@@ -1,4 +1,4 @@
-//! Commands as requests: which of them need a session, and which the Clerk refuses.
+//! Command classification: which commands need a session, and which the Clerk rejects.
 
 use std::sync::Arc;
 
@@ -18,10 +18,10 @@ const READS: &str = "bitcount bitfield_ro bitpos dbsize digest dump eval_ro eval
     json.arrindex json.arrlen json.debug json.get json.mget json.objkeys json.objlen json.resp json.strlen \
     json.type";
 
-/// Commands whose errors a script can choose freely.
+/// Commands that run a script, and can therefore return arbitrary errors.
 pub(crate) const SCRIPTS: &str = "eval evalsha fcall eval_ro evalsha_ro fcall_ro";
 
-/// Commands without keys, whose result or effect is that of one shard only.
+/// Keyless commands that only read or affect a single shard.
 const PER_SHARD: &str = "dbsize flushall flushdb function keys pubsub randomkey scan script swapdb";
 
 /// Commands that can't work in a session, or on a shared connection, each group with its advice.
@@ -29,11 +29,11 @@ const PER_SHARD: &str = "dbsize flushall flushdb function keys pubsub randomkey 
 const UNSUPPORTED: [(&str, &str); 5] = [
     (
         "blpop brpop blmove brpoplpush blmpop bzpopmin bzpopmax bzmpop",
-        "a session can't wait for data; poll with the command that lacks the B, such as LPOP",
+        "blocking isn't supported; poll with the non-blocking variant, such as LPOP",
     ),
     ("multi exec discard", "use Clerk::transaction"),
     ("watch unwatch", "use Clerk::revision and Clerk::transaction_if"),
-    ("subscribe psubscribe ssubscribe monitor", "calls share their connections; use a Redis client"),
+    ("subscribe psubscribe ssubscribe monitor", "it needs a dedicated connection; use a Redis client"),
     ("select", "the Clerk uses database 0; a script can select another one"),
 ];
 
@@ -49,10 +49,11 @@ pub(crate) struct Command(Vec<Bytes>);
 impl Command {
     pub(crate) fn new(words: Vec<Bytes>) -> Result<Command, ClerkError> {
         if words.is_empty() {
-            return Err(ClerkError::Rejected("ERR not executed: a command needs a name".to_string()));
+            return Err(ClerkError::Rejected("ERR not executed: the command is empty".to_string()));
         }
         if let Some(long) = words.iter().find(|word| word.len() > WORD_BYTES_MAX) {
-            let text = format!("ERR {} bytes are more than any server accepts as a key or value", long.len());
+            let text =
+                format!("ERR a key or value of {} bytes is larger than any server accepts", long.len());
             return Err(ClerkError::Rejected(text));
         }
         Ok(Command(words))
@@ -76,16 +77,18 @@ impl Command {
         self.is_one_of(SCRIPTS)
     }
 
-    /// Refuses a command that can't be a call of its own. A server would execute a blocking command
-    /// in a session without waiting, and its nil would look like a timeout.
+    /// Rejects a command that can't be sent on its own. Inside a session, a blocking command would
+    /// return immediately, and its nil reply would look like a timeout.
     pub(crate) fn check_supported(&self) -> Result<(), ClerkError> {
         let advice = match UNSUPPORTED.iter().find(|(names, _)| self.is_one_of(names)) {
             Some((_, advice)) => advice,
-            None if self.waits_for_streams() => "a session can't wait for data; poll without BLOCK",
+            None if self.waits_for_streams() => "blocking isn't supported; poll without BLOCK",
             None => return Ok(()),
         };
         let name = String::from_utf8_lossy(&self.0[0]).to_uppercase();
-        Err(ClerkError::Rejected(format!("ERR not executed: the Clerk can't send this {name}: {advice}")))
+        Err(ClerkError::Rejected(format!(
+            "ERR not executed: the Clerk can't send this {name} command: {advice}"
+        )))
     }
 
     /// Whether this is an `XREAD` or `XREADGROUP` with the option `BLOCK`. A group, a consumer or a

@@ -135,7 +135,7 @@ async fn write(
             return error;
         }
     }
-    io::Error::other("the clerk has closed it")
+    io::Error::other("the clerk closed the connection")
 }
 
 async fn read(reader: &mut Reader, events: &Events) -> io::Error {

@@ -1,31 +1,31 @@
-//! Errors of calls.
+//! The error type for calls.
 
-/// The reason why a call has no result. Each kind says whether the call may have had an effect.
+/// Why a call failed. The variant tells you whether the call may have taken effect.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ClerkError {
-    /// The call was not executed, and never will be. You can call again.
+    /// The call was not executed and never will be, so it is safe to retry.
     #[error("not executed: {reason}")]
     NotExecuted {
         /// The last error.
         reason: String,
     },
-    /// The call may have been executed, or may be executed later, but not more than once. A new
-    /// call is another request, so its effect may come on top.
-    #[error("unknown whether it was executed: {reason}")]
+    /// The call may have been executed, or may still be, but at most once. Calling again creates a
+    /// new request, which could apply the change a second time.
+    #[error("the request may have been executed: {reason}")]
     Unknown {
         /// The last error.
         reason: String,
     },
-    /// The servers refuse the call, or its command has failed. It changed nothing.
+    /// The call was refused or its command failed. Nothing was changed.
     #[error("rejected: {0}")]
     Rejected(
         /// The server's error, such as `ERR string exceeds maximum allowed size`.
         String,
     ),
-    /// A script ended with an error. It ran at most once, and as in Redis, its writes before the
-    /// error stay. Errors such as `NOSCRIPT` are of this kind, too: a script can return any text,
-    /// so the text alone doesn't prove that it wrote nothing.
-    #[error("the script failed, and keeps any writes before the error: {0}")]
+    /// A script returned an error. The script ran at most once and, as in Redis, any writes it made
+    /// before the error are kept. This variant also covers errors such as `NOSCRIPT`, because a
+    /// script can return any text, so the text can't prove that nothing was written.
+    #[error("the script failed, and any writes it made before the error were kept: {0}")]
     ScriptFailed(
         /// The script's error, such as `SOLDOUT no seat is left`.
         String,

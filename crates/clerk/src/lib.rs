@@ -1,4 +1,4 @@
-//! The Rust client of Pontoon. Each write takes effect exactly once, even while servers fail.
+//! The Rust client for Pontoon. Writes are applied exactly once, even when servers fail.
 //!
 //! ```no_run
 //! # async fn example() -> Result<(), Box<dyn std::error::Error>> {
@@ -20,35 +20,36 @@
 //!
 //! # Outcomes
 //!
-//! A [`Clerk`] sends a call to one server. If the server fails, the Clerk retries the call on
-//! another one. Servers recognize retried writes, so they execute each once. Every call ends
-//! within [`ClerkOptions::deadline`]:
+//! A [`Clerk`] sends each call to one server, and retries on another if that server fails. The
+//! servers deduplicate retried writes. Every call finishes within [`ClerkOptions::deadline`], with
+//! one of these outcomes:
 //!
 //! | outcome | was it executed? | next step |
 //! | --- | --- | --- |
 //! | `Ok` | once | |
-//! | [`ClerkError::NotExecuted`] | no | call again |
-//! | [`ClerkError::Rejected`] | it changed nothing, and never will | correct the request |
-//! | [`ClerkError::ScriptFailed`] | once, up to the error | the script's error says |
-//! | [`ClerkError::Unknown`] | perhaps | look at the data before you call again |
+//! | [`ClerkError::NotExecuted`] | no | retry |
+//! | [`ClerkError::Rejected`] | it changed nothing, and never will | fix the request |
+//! | [`ClerkError::ScriptFailed`] | once, up to the error | depends on the script's error |
+//! | [`ClerkError::Unknown`] | possibly | check the data before you retry |
 //!
 //! # Concurrency
 //!
-//! Clones of a `Clerk` share their sessions, and one connection to each server. Their calls run
-//! concurrently. To execute several commands as one atomic step, use [`Clerk::transaction`].
+//! Clones of a `Clerk` share their sessions and connections, and their calls run concurrently. To
+//! execute several commands atomically, use [`Clerk::transaction`].
 //!
 //! # Servers
 //!
-//! A Clerk pins the id of its cluster, and refuses any server with another one. It learns the
-//! members that [`ClerkOptions::servers`] doesn't name.
+//! You don't need to list every member in [`ClerkOptions::servers`], because the Clerk discovers
+//! the rest. It pins the cluster id and refuses servers from any other cluster.
 //!
 //! # Shards
 //!
-//! A Clerk follows the cluster's splits, and each write still takes effect once. The given servers
-//! may belong to any shards. A command, a transaction or a script uses the keys of one slot. For
-//! commands about all keys or scripts, such as `SCAN` or `SCRIPT LOAD`, use [`Clerk::shards`].
+//! The Clerk follows shard splits automatically, and writes are still applied exactly once. The
+//! configured servers may belong to any shard. All keys in a command, transaction or script must be
+//! in the same slot. For commands that apply to all keys or scripts, such as `SCAN` or
+//! `SCRIPT LOAD`, use [`Clerk::shards`].
 //!
-//! # Inside
+//! # Internals
 //!
 //! ```text
 //!            calls               inputs
@@ -58,8 +59,8 @@
 //!                 connections
 //! ```
 //!
-//! [`machine::ClerkMachine`] makes all decisions. It has no sockets and no clock, so tests and the
-//! simulator control everything that happens to it.
+//! All decisions are made by [`machine::ClerkMachine`], which has no sockets or clock, so tests and
+//! the simulator can drive it deterministically.
 
 #![deny(missing_docs, clippy::missing_errors_doc)]
 #![forbid(unsafe_code)]

@@ -1,4 +1,4 @@
-//! Options of a Clerk.
+//! Clerk configuration.
 
 use std::{sync::Arc, time::Duration};
 
@@ -10,76 +10,76 @@ use rustls::ClientConfig;
 /// The defaults suit a cluster with default settings.
 #[derive(Debug, Clone)]
 pub struct ClerkOptions {
-    /// Servers of one cluster, as `host:port`. At least one.
+    /// The `host:port` addresses of one or more servers in the cluster.
     pub servers: Vec<String>,
-    /// The cluster's id, as `pontoon status` shows it. The Clerk refuses servers with another one.
-    /// `None`: the Clerk pins the id that the given servers have at its start.
+    /// The expected cluster id, as shown by `pontoon status`. Servers with any other id are
+    /// refused. With `None`, the Clerk pins the id that the configured servers first report.
     pub cluster_id: Option<String>,
-    /// Maximum number of servers that the Clerk may learn for each shard, in addition to
-    /// `servers`. 0: the Clerk uses only `servers`.
+    /// Maximum number of servers to discover per shard, in addition to `servers`. Zero disables
+    /// discovery.
     pub members_max: usize,
-    /// The user that the password belongs to. `None`: the user `default`.
+    /// The user to authenticate as, or `None` for the `default` user.
     pub user: Option<String>,
-    /// The password for `AUTH`, if the servers have one.
+    /// The password for `AUTH`, or `None` to skip authentication.
     pub password: Option<String>,
-    /// Settings for connections with TLS. `None`: the Clerk connects without TLS.
+    /// The TLS configuration, or `None` to connect without TLS.
     ///
     /// ```no_run
     /// # fn example() -> Result<(), Box<dyn std::error::Error>> {
     /// use pontoon_clerk::{ClerkOptions, rustls};
     /// use rustls::pki_types::{CertificateDer, pem::PemObject};
     ///
-    /// let mut authorities = rustls::RootCertStore::empty();
-    /// authorities.add(CertificateDer::from_pem_file("ca.pem")?)?;
-    /// let tls = rustls::ClientConfig::builder().with_root_certificates(authorities);
+    /// let mut roots = rustls::RootCertStore::empty();
+    /// roots.add(CertificateDer::from_pem_file("ca.pem")?)?;
+    /// let tls = rustls::ClientConfig::builder().with_root_certificates(roots);
     /// let mut options = ClerkOptions::new(["db1.example.com:7001"]);
     /// options.tls = Some(tls.with_no_client_auth().into());
     /// # Ok(())
     /// # }
     /// ```
     pub tls: Option<Arc<ClientConfig>>,
-    /// Time limit of each call. A refused write ends earlier, as not executed, if no time is left
-    /// for another attempt. If the cluster runs long writes, such as scripts that move a large
-    /// backlog, allow for the longest one plus 5 s, or its call ends as unknown.
+    /// The per-call timeout. A refused write fails earlier, as not executed, if there is no time
+    /// left for another attempt. If the cluster runs long writes, such as scripts that move a lot
+    /// of data, allow for the longest write plus 5 s, or its outcome will be reported as unknown.
     pub deadline: Duration,
-    /// Maximum number of concurrent calls in each shard. Additional calls wait. Must not exceed the
+    /// Maximum number of concurrent calls per shard. Additional calls wait. Must not exceed the
     /// cluster's `session-window`.
     pub inflight_max: usize,
     /// Time after which an idle session may expire. The Clerk sends a keepalive whenever its
     /// session has been idle for a third of this time. Must not exceed the cluster's
     /// `session-ttl`.
     pub session_ttl: Duration,
-    /// Time limit for opening and verifying a connection. The Clerk connects to all servers side by
-    /// side.
+    /// Timeout for opening and verifying a connection. The Clerk connects to all servers in
+    /// parallel.
     pub connect_timeout: Duration,
-    /// Time after which the unanswered requests of a *silent* server are also sent to another
-    /// server. The first reply counts. A server is silent while it owes replies and no byte is sent
-    /// or received.
+    /// How long a server may be *silent* before its pending requests are also sent to another
+    /// server. The first reply wins. A server is silent while replies are outstanding and no data
+    /// is being sent or received.
     pub hedge_after: Duration,
     /// Time after which the connection to a silent server is closed (see `hedge_after`). Servers
     /// reply within their `--request-timeout`, or within twice that time if a large write has to
     /// wait for memory. A long write may take longer, and then a retry fetches its result.
     pub silence_max: Duration,
-    /// The longest pause before the first retry. This limit doubles with each later retry, up to
+    /// Maximum delay before the first retry. The limit doubles with each retry, up to
     /// `backoff_max`.
     pub backoff_min: Duration,
-    /// The longest pause before any retry.
+    /// Maximum delay before any retry.
     pub backoff_max: Duration,
-    /// Maximum length of a reply. The connection to a server that exceeds it is closed.
+    /// Maximum reply size in bytes. A larger reply closes the connection.
     pub reply_bytes_max: usize,
 }
 
-/// The reason why [`Clerk::connect`](crate::Clerk::connect) refuses its options.
+/// Why [`Clerk::connect`](crate::Clerk::connect) rejected its options.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum OptionsError {
     /// `servers` is empty.
-    #[error("no servers are given: name at least one as host:port")]
+    #[error("no servers configured: specify at least one as host:port")]
     NoServers,
-    /// This element of `servers` is no address.
+    /// This entry in `servers` isn't a valid `host:port` address.
     #[error("server {0:?} is not of the form host:port")]
     BadServer(String),
-    /// The option with this name is zero.
-    #[error("{0} must be above zero")]
+    /// The named option is zero but must be positive.
+    #[error("{0} must be greater than zero")]
     Zero(&'static str),
 }
 
@@ -122,11 +122,11 @@ impl ClerkOptions {
         self
     }
 
-    /// Checks the options, as [`Clerk::connect`](crate::Clerk::connect) does.
+    /// Validates the options, as [`Clerk::connect`](crate::Clerk::connect) does.
     ///
     /// # Errors
     ///
-    /// There is no server, an address is malformed, or a time or limit is zero.
+    /// Fails if `servers` is empty, an address is malformed, or a timeout or limit is zero.
     pub fn check(&self) -> Result<(), OptionsError> {
         if self.servers.is_empty() {
             return Err(OptionsError::NoServers);

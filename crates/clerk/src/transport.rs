@@ -1,4 +1,4 @@
-//! The sockets of a [`Pool`](crate::machine::Pool), for drivers. Each connection has its own task.
+//! Socket I/O for drivers of a [`Pool`](crate::machine::Pool), with one task per connection.
 
 use std::{collections::BTreeMap, io, sync::Arc};
 
@@ -18,15 +18,15 @@ use crate::{
     machine::{ConnectionId, Input, Output},
 };
 
-/// The receiving side of a connection, with TLS or without.
+/// The read half of a plain or TLS connection.
 pub type Reader = Box<dyn AsyncRead + Send + Unpin>;
-/// The sending side of a connection. With TLS, bytes may stay in it until it's flushed.
+/// The write half of a plain or TLS connection. With TLS, data may be buffered until it is flushed.
 pub type Writer = Box<dyn AsyncWrite + Send + Unpin>;
 
 /// Maximum number of events in the queue from the connections to the driver.
 const EVENTS_MAX: usize = 64;
 
-/// Performs the outputs of a machine that concern connections, and receives their events.
+/// Performs a machine's connection outputs on real sockets, and collects the resulting inputs.
 #[derive(Debug)]
 pub struct Transport {
     options: Arc<ClerkOptions>,
@@ -57,8 +57,8 @@ impl Transport {
         Transport { options: Arc::new(options), connections: BTreeMap::new(), sender, events }
     }
 
-    /// Performs an output of the machine. Returns the output instead if it isn't
-    /// about a connection. Requests wait for [`flush`](Self::flush).
+    /// Performs a connection output, or returns any other output to the caller. Requests are
+    /// buffered until [`flush`](Self::flush).
     pub fn perform(&mut self, output: Output) -> Option<Output> {
         match output {
             Output::Connect { connection, server } => {
@@ -80,7 +80,7 @@ impl Transport {
         None
     }
 
-    /// Sends the requests since the last call, in one packet for each connection.
+    /// Sends the buffered requests, in one batch per connection.
     pub fn flush(&mut self) {
         for connection in self.connections.values_mut().filter(|connection| !connection.unsent.is_empty()) {
             // An error means that the task has ended. Its event is on the way.
@@ -88,7 +88,7 @@ impl Transport {
         }
     }
 
-    /// Waits for the machine's next inputs. Cancelling the wait loses none.
+    /// Waits for the machine's next inputs. This method is cancel safe.
     pub async fn receive(&mut self) -> Vec<Input> {
         let inputs = self.events.recv().await.expect("the transport has a sender itself");
         self.forget_lost(inputs)
@@ -107,12 +107,12 @@ impl Transport {
     }
 }
 
-/// Prepares a new connection to the server with this `name`, which is `host:port`. If the options
-/// ask for TLS, the server's certificate must be for that host.
+/// Sets up a new connection to the server `name`, given as `host:port`. If TLS is configured, the
+/// server's certificate must be valid for that host.
 ///
 /// # Errors
 ///
-/// The connection has ended, or the TLS handshake fails.
+/// Fails if the connection is lost or the TLS handshake fails.
 pub async fn open(options: &ClerkOptions, name: &str, socket: TcpStream) -> io::Result<(Reader, Writer)> {
     // Drivers batch requests themselves. Nagle's algorithm would only delay them.
     socket.set_nodelay(true)?;

@@ -80,7 +80,7 @@ fn a_server_of_another_cluster_gets_no_request() {
 fn given_servers_that_disagree_never_serve() {
     let mut script = Script::new(options(), 0);
     script.set(&["c"], Listener::Of("staging"));
-    let error = "the given servers belong to different clusters (a to ours, b to ours, c to staging)";
+    let error = "the configured servers belong to different clusters (a to ours, b to ours, c to staging)";
     assert!(script.read(1, "GET k").last().unwrap().starts_with(&format!("1: rejected {error}")));
     script.set(&["a", "b"], Listener::Refusing);
     script.pass(1_000);
@@ -98,7 +98,7 @@ fn an_id_in_the_options_chooses_the_cluster() {
 fn servers_without_an_id_are_reported_at_once() {
     let mut script = Script::new(options(), 0);
     script.set(&["a", "b", "c"], Listener::Fails("ERR unknown command 'PONTOON'"));
-    assert!(script.read(1, "GET k").last().unwrap().ends_with("is it a Pontoon server of this version?"));
+    assert!(script.read(1, "GET k").last().unwrap().ends_with("is this a compatible Pontoon server?"));
 }
 
 #[test]

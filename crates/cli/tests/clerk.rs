@@ -145,10 +145,10 @@ async fn a_wrong_or_unsupported_command_is_rejected() {
         ("XPENDING stream missing", "NOGROUP"),
         ("INCR stream", "WRONGTYPE"),
         ("INCR", "wrong number of arguments"),
-        ("", "needs a name"),
-        ("BLPOP list 0", "can't wait"),
-        ("XREAD COUNT 1 block 0 STREAMS stream $", "can't wait"),
-        ("XREADGROUP GROUP block streams BLOCK 0 STREAMS stream >", "can't wait"),
+        ("", "command is empty"),
+        ("BLPOP list 0", "blocking isn't supported"),
+        ("XREAD COUNT 1 block 0 STREAMS stream $", "blocking isn't supported"),
+        ("XREADGROUP GROUP block streams BLOCK 0 STREAMS stream >", "blocking isn't supported"),
         ("MULTI", "Clerk::transaction"),
         ("SUBSCRIBE news", "use a Redis client"),
         ("select 1", "database 0"),
@@ -211,7 +211,7 @@ async fn the_clerk_knows_which_commands_write_wait_or_run_scripts() {
         let words = [spec.name, "BLOCK", "0"];
         let outcome = format!("{:?}", reader.call(&words).await);
         if spec.has(registry::BLOCKING) {
-            assert!(outcome.contains("can't wait"), "{}: {outcome}", spec.name);
+            assert!(outcome.contains("blocking isn't supported"), "{}: {outcome}", spec.name);
         } else if !spec.has(registry::READONLY) {
             assert!(outcome.contains("NOPERM"), "{} is sent without a session: {outcome}", spec.name);
             if spec.has(registry::RUNS_SCRIPT) {

@@ -1,4 +1,4 @@
-//! Commands that concern all shards. No reply may pass off one shard's result as the cluster's.
+//! Commands that apply to all shards. One shard's result must never be mistaken for the cluster's.
 
 use bytes::Bytes;
 use pontoon_resp::{
@@ -13,14 +13,14 @@ use crate::{
     machine::ClerkRequest,
 };
 
-const ADVICE: &str = "the command concerns all shards: send it to each of Clerk::shards";
+const ADVICE: &str = "the command applies to all shards: send it to each handle from Clerk::shards";
 
 impl Clerk {
-    /// Returns a handle for each shard, in the order of their slots. Such a handle sends commands
-    /// without keys to its shard. Commands with keys still reach the shard that has them.
+    /// Returns one handle per shard, in slot order. Each handle sends keyless commands to its own
+    /// shard, while commands with keys still go to the shard that owns them.
     ///
-    /// Nothing is atomic across shards. A shard that is split off after this call isn't in the
-    /// list: if that matters, check afterward that the number of shards is still the same.
+    /// Operations aren't atomic across shards, and the list doesn't include shards that are split
+    /// off later. If that matters, check afterward that the number of shards hasn't changed.
     ///
     /// ```no_run
     /// # async fn example(clerk: pontoon_clerk::Clerk) -> Result<(), pontoon_clerk::ClerkError> {
@@ -33,7 +33,7 @@ impl Clerk {
     ///
     /// # Errors
     ///
-    /// No server of some shard answers.
+    /// Fails if any shard is unreachable.
     pub async fn shards(&self) -> Result<Vec<Clerk>, ClerkError> {
         let (mut shards, mut next) = (Vec::new(), Some(Slot::default()));
         while let Some(first) = next {
@@ -44,8 +44,9 @@ impl Clerk {
         Ok(shards)
     }
 
-    /// In a batch, a server refuses a command that would miss other shards, or redirects it to the
-    /// shard of a pinned database. That holds even if the Clerk's map is outdated.
+    /// Submits commands as a batch. Inside a batch, a server refuses a command that would miss
+    /// other shards, or redirects it to a pinned database's shard, even if the Clerk's map is
+    /// stale.
     pub(super) async fn submit_batch(
         &self,
         conditions: Vec<Command>,
@@ -67,7 +68,7 @@ impl Clerk {
         }
     }
 
-    /// Asks for the slots of this handle's shard. That needs no right.
+    /// Fetches the slot range of this handle's shard, which requires no permission.
     async fn slots(&self) -> Result<SlotRange, ClerkError> {
         let reply = self.submit(ClerkRequest::Read(["PONTOON", "ID"].map(Bytes::from).into())).await?;
         Identity::from_reply(&reply).map(|identity| identity.slots).ok_or_else(|| unexpected_reply(&reply))

@@ -1,4 +1,4 @@
-//! Common commands with typed arguments and results. [`Clerk::call`] sends all others.
+//! Typed wrappers for common commands. Use [`Clerk::call`] for all others.
 
 use std::time::Duration;
 
@@ -13,11 +13,11 @@ use crate::{ClerkError, command::copies};
 const COPIED_BYTES_MAX: usize = 4096;
 
 impl Clerk {
-    /// Sets the key's value, and removes its expiry (`SET`).
+    /// Sets the key's value and clears its expiry (`SET`).
     ///
     /// # Errors
     ///
-    /// Any [`ClerkError`]. The key or the value may be over the cluster's limit.
+    /// Returns a [`ClerkError`], for example if the key or value exceeds the cluster's size limit.
     pub async fn put(&self, key: impl Into<Bytes>, value: impl Into<Bytes>) -> Result<(), ClerkError> {
         match self.execute(vec!["SET".into(), key.into(), value.into()]).await? {
             Reply::Ok => Ok(()),
@@ -25,22 +25,21 @@ impl Clerk {
         }
     }
 
-    /// Appends to the key's value and returns the new length in bytes (`APPEND`). A missing key
-    /// counts as empty.
+    /// Appends to the key's value and returns the new length in bytes (`APPEND`). A missing key is
+    /// treated as empty.
     ///
     /// # Errors
     ///
-    /// Any [`ClerkError`]. The key may hold no string, or the value grow too long.
+    /// Returns a [`ClerkError`], for example if the value isn't a string or would grow too large.
     pub async fn append(&self, key: impl Into<Bytes>, value: impl Into<Bytes>) -> Result<u64, ClerkError> {
         unsigned(self.execute(vec!["APPEND".into(), key.into(), value.into()]).await?)
     }
 
-    /// Reads the key's value, as of some moment during the call (`GET`). `None`: there is no such
-    /// key.
+    /// Returns the key's value, or `None` if it doesn't exist (`GET`). The read is linearizable.
     ///
     /// # Errors
     ///
-    /// Any [`ClerkError`]. The key may hold no string.
+    /// Returns a [`ClerkError`], for example if the value isn't a string.
     pub async fn get(&self, key: impl Into<Bytes>) -> Result<Option<Bytes>, ClerkError> {
         optional(self.execute(vec!["GET".into(), key.into()]).await?)
     }
@@ -49,27 +48,28 @@ impl Clerk {
     ///
     /// # Errors
     ///
-    /// Any [`ClerkError`].
+    /// Returns a [`ClerkError`] if the call fails.
     pub async fn delete(&self, key: impl Into<Bytes>) -> Result<bool, ClerkError> {
         truth(self.execute(vec!["DEL".into(), key.into()]).await?)
     }
 
-    /// Makes the key expire after this time, and returns whether the key exists (`PEXPIRE`). The
-    /// time is rounded up to milliseconds. Zero deletes the key.
+    /// Sets the key's time to live and returns whether the key exists (`PEXPIRE`). The duration is
+    /// rounded up to whole milliseconds, and zero deletes the key.
     ///
     /// # Errors
     ///
-    /// Any [`ClerkError`]. The time may be out of range.
+    /// Returns a [`ClerkError`], for example if the duration is out of range.
     pub async fn expire(&self, key: impl Into<Bytes>, after: Duration) -> Result<bool, ClerkError> {
         let after_ms = after.as_nanos().div_ceil(1_000_000).to_string();
         truth(self.execute(vec!["PEXPIRE".into(), key.into(), after_ms.into()]).await?)
     }
 
-    /// Adds to the key's number and returns the sum (`INCRBY`). A missing key counts as 0.
+    /// Adds `delta` to the key's value and returns the result (`INCRBY`). A missing key is treated
+    /// as 0.
     ///
     /// # Errors
     ///
-    /// Any [`ClerkError`]. The key may hold no integer, or the sum overflow.
+    /// Returns a [`ClerkError`], for example if the value isn't an integer or would overflow.
     pub async fn incr_by(&self, key: impl Into<Bytes>, delta: i64) -> Result<i64, ClerkError> {
         match self.execute(vec!["INCRBY".into(), key.into(), delta.to_string().into()]).await? {
             Reply::Integer(sum) => Ok(sum),
@@ -81,7 +81,7 @@ impl Clerk {
     ///
     /// # Errors
     ///
-    /// Any [`ClerkError`]. The key may hold no list.
+    /// Returns a [`ClerkError`], for example if the value isn't a list.
     pub async fn lpush(&self, key: impl Into<Bytes>, element: impl Into<Bytes>) -> Result<u64, ClerkError> {
         unsigned(self.execute(vec!["LPUSH".into(), key.into(), element.into()]).await?)
     }
@@ -90,25 +90,25 @@ impl Clerk {
     ///
     /// # Errors
     ///
-    /// Any [`ClerkError`]. The key may hold no list.
+    /// Returns a [`ClerkError`], for example if the value isn't a list.
     pub async fn rpush(&self, key: impl Into<Bytes>, element: impl Into<Bytes>) -> Result<u64, ClerkError> {
         unsigned(self.execute(vec!["RPUSH".into(), key.into(), element.into()]).await?)
     }
 
-    /// Removes and returns the first element of a list (`LPOP`). `None`: the list is empty.
+    /// Removes and returns the first element of a list (`LPOP`), or `None` if the list is empty.
     ///
     /// # Errors
     ///
-    /// Any [`ClerkError`]. The key may hold no list.
+    /// Returns a [`ClerkError`], for example if the value isn't a list.
     pub async fn lpop(&self, key: impl Into<Bytes>) -> Result<Option<Bytes>, ClerkError> {
         optional(self.execute(vec!["LPOP".into(), key.into()]).await?)
     }
 
-    /// Removes and returns the last element of a list (`RPOP`). `None`: the list is empty.
+    /// Removes and returns the last element of a list (`RPOP`), or `None` if the list is empty.
     ///
     /// # Errors
     ///
-    /// Any [`ClerkError`]. The key may hold no list.
+    /// Returns a [`ClerkError`], for example if the value isn't a list.
     pub async fn rpop(&self, key: impl Into<Bytes>) -> Result<Option<Bytes>, ClerkError> {
         optional(self.execute(vec!["RPOP".into(), key.into()]).await?)
     }
@@ -117,7 +117,7 @@ impl Clerk {
     ///
     /// # Errors
     ///
-    /// Any [`ClerkError`]. The key may hold no hash.
+    /// Returns a [`ClerkError`], for example if the value isn't a hash.
     pub async fn hset(
         &self,
         key: impl Into<Bytes>,
@@ -127,11 +127,11 @@ impl Clerk {
         truth(self.execute(vec!["HSET".into(), key.into(), field.into(), value.into()]).await?)
     }
 
-    /// Reads a field of a hash (`HGET`). `None`: there is no such field.
+    /// Reads a field of a hash (`HGET`), or `None` if there is no such field.
     ///
     /// # Errors
     ///
-    /// Any [`ClerkError`]. The key may hold no hash.
+    /// Returns a [`ClerkError`], for example if the value isn't a hash.
     pub async fn hget(
         &self,
         key: impl Into<Bytes>,
@@ -144,22 +144,22 @@ impl Clerk {
     ///
     /// # Errors
     ///
-    /// Any [`ClerkError`]. The key may hold no set.
+    /// Returns a [`ClerkError`], for example if the value isn't a set.
     pub async fn sadd(&self, key: impl Into<Bytes>, member: impl Into<Bytes>) -> Result<bool, ClerkError> {
         truth(self.execute(vec!["SADD".into(), key.into(), member.into()]).await?)
     }
 
-    /// Returns a number that grows with each change of the key, for [`Clerk::transaction_if`]
-    /// (`REVISION`). The number is odd if the key is missing.
+    /// Returns the key's revision for use with [`Clerk::transaction_if`] (`REVISION`). The revision
+    /// increases with every change, and is odd if the key doesn't exist.
     ///
     /// # Errors
     ///
-    /// Any [`ClerkError`].
+    /// Returns a [`ClerkError`] if the call fails.
     pub async fn revision(&self, key: impl Into<Bytes>) -> Result<u64, ClerkError> {
         unsigned(self.execute(vec!["REVISION".into(), key.into()]).await?)
     }
 
-    /// Runs a Lua script once, as one atomic step, and returns its result (`EVAL`).
+    /// Runs a Lua script atomically and exactly once, and returns its result (`EVAL`).
     ///
     /// ```no_run
     /// # async fn example(clerk: pontoon_clerk::Clerk) -> Result<(), pontoon_clerk::ClerkError> {
@@ -171,7 +171,8 @@ impl Clerk {
     ///
     /// # Errors
     ///
-    /// Any [`ClerkError`]. An error of the script is [`ClerkError::ScriptFailed`].
+    /// Returns [`ClerkError::ScriptFailed`] if the script fails, or another [`ClerkError`] if the
+    /// call does.
     pub async fn eval<W: AsRef<[u8]>>(
         &self,
         script: &str,

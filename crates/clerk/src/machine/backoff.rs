@@ -1,4 +1,4 @@
-//! Pauses before retries.
+//! Exponential backoff with jitter.
 
 use std::time::Duration;
 
@@ -15,8 +15,8 @@ impl Backoff {
         Backoff { state: seed }
     }
 
-    /// Returns the next pause. Its upper limit doubles with each failure. Its lower limit is half
-    /// the upper one.
+    /// Returns the next delay, chosen between half of a limit and the full limit, which doubles
+    /// with each failure.
     pub(super) fn pause(&mut self, options: &ClerkOptions, failures: u32) -> Duration {
         let doubled = options.backoff_min.saturating_mul(1 << failures.min(20));
         let longest = doubled.min(options.backoff_max);

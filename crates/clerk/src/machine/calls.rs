@@ -1,4 +1,4 @@
-//! The life of a call: it waits, is sent, pauses after a failure, is sent again, and ends.
+//! The life cycle of a call: queueing, sending, backing off, retrying and finishing.
 
 mod moved;
 
@@ -26,7 +26,7 @@ pub(super) struct Job {
     pub(super) slot: Option<Slot>,
 }
 
-/// A call without an outcome.
+/// A call that hasn't finished yet.
 #[derive(Debug)]
 pub(super) struct Call {
     job: Job,
@@ -90,7 +90,7 @@ fn front(queue: &mut VecDeque<CallId>, calls: &BTreeMap<CallId, Call>, state: St
 }
 
 impl Job {
-    /// The slot by which the call is routed. `pin` is that of database 0.
+    /// Returns the slot used to route the call. `pin` is the slot that database 0 is pinned to.
     pub(super) fn slot(&self, pin: Option<Slot>) -> Slot {
         self.slot
             .or(pin)
@@ -179,7 +179,7 @@ impl Shard {
         self.set_state(id, State::Sent);
     }
 
-    /// Sends the call to another server, too, because the first one is silent.
+    /// Hedges the call by also sending it to another server, because the first is silent.
     pub(super) fn hedge_call(&mut self, id: CallId) {
         let current = self.session.sid();
         let Some(call) = self.calls.get(&id) else { return };
@@ -209,7 +209,7 @@ impl Shard {
             }
             // Every server would reject this request.
             Verdict::Rejected(error) => self.finish(id, Err(ClerkError::Rejected(error))),
-            // This attempt exceeds a limit or lacks a right. An earlier attempt may have been
+            // This attempt exceeds a limit or lacks a permission. An earlier attempt may have been
             // executed before the limit or the permissions changed.
             Verdict::Refused(error) => {
                 let error = match call.may_be_executed() {
@@ -326,7 +326,7 @@ impl Shard {
                 continue;
             }
             if call.uncertain {
-                let reason = "the session expired before a retry had a result".to_string();
+                let reason = "the session expired before a retry returned a result".to_string();
                 self.finish(id, Err(ClerkError::Unknown { reason }));
                 continue;
             }

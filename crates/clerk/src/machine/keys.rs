@@ -1,7 +1,8 @@
-//! The first key of a command, which chooses its shard.
+//! Finds a command's first key, which determines its shard.
 //!
-//! For most commands, it's the first argument. A wrong guess only costs a `MOVED`. A command
-//! without keys may go to any shard, so the messages of one channel all go to the same one.
+//! For most commands, the key is the first argument, and a wrong guess costs only a `MOVED`
+//! redirect. Keyless commands may go to any shard, so they are routed the same way, which sends all
+//! messages for one channel to the same shard.
 
 use bytes::Bytes;
 
@@ -27,7 +28,7 @@ pub(super) fn first(words: &[Bytes]) -> Option<&Bytes> {
     }
 }
 
-/// Each command of a batch follows its number of words.
+/// Finds the first key in a batch, where each command is prefixed with its word count.
 fn first_of_batch(mut words: &[Bytes]) -> Option<&Bytes> {
     loop {
         let (len, rest) = words.split_first()?;

@@ -1,33 +1,34 @@
-//! The Clerk's decisions as a state machine: no sockets, no clock, no randomness except a seed.
+//! The Clerk's logic as a sans-I/O state machine, with no sockets, no clock and only seeded
+//! randomness.
 //!
-//! A driver calls [`ClerkMachine::step`] with each [`Input`], named for the event, and the time.
-//! Then it performs the actions that [`ClerkMachine::outputs`] returns. The Clerk's own driver has
-//! sockets, and the simulator has its own network.
+//! A driver passes each [`Input`] and the current time to [`ClerkMachine::step`], then performs the
+//! actions returned by [`ClerkMachine::outputs`]. The Clerk's own driver uses real sockets, and the
+//! simulator uses a simulated network.
 //!
 //! ```text
 //!   Submit, Connected, Reply, Tick, ...     Connect, Send, Disconnect, Finish, Closed
 //!           driver ─────────► step ──► outputs ─────────► driver
 //! ```
 //!
-//! A call is sent in one or more *attempts*, each on another connection:
+//! A call consists of one or more *attempts*, with at most one in flight per connection:
 //!
-//! - A write gets a place in the session's window, `(sid, seq)`, at its first attempt, and keeps
-//!   this place for all later attempts. So servers execute the write once, however many attempts
-//!   reach them.
-//! - All calls use the same preferred server until it fails. On each connection, replies come in
-//!   the order of the requests.
-//! - A silent server may be slow or gone. The machine keeps its connection and sends the same
-//!   requests to another server: the first reply counts. Only after [`silence_max`]
-//!   does the machine close the connection.
-//! - An attempt ends with a result, as *not executed*, or as *unknown* (because the server says so,
-//!   or the connection was lost). After an unknown attempt, only a result settles the call.
-//! - A call also ends at its deadline, or when its caller is gone. Then the write's seq is given
-//!   up: `ack` moves past it, and servers refuse late attempts. Until `ack` has moved, no other
-//!   write gets a seq. So servers never execute a given-up write after a newer one.
+//! - A write is assigned an id, `(sid, seq)`, on its first attempt and keeps it for all retries, so
+//!   the servers execute it only once.
+//! - All calls use the same preferred server until it fails. On each connection, replies arrive in
+//!   request order.
+//! - A silent server may be slow or dead. The machine keeps the connection open, sends the same
+//!   requests to another server, and uses the first reply. It closes the connection only after
+//!   [`silence_max`].
+//! - An attempt ends with a result, as *not executed*, or as *unknown*, either because the server
+//!   says so or because the connection was lost. After an unknown attempt, only a result can settle
+//!   the call.
+//! - A call also ends at its deadline or when its caller drops it. The write's `seq` is then given
+//!   up: `ack` moves past it, which makes servers refuse late attempts. No new write is numbered
+//!   until `ack` has moved, so an abandoned write never executes after a newer one.
 //!
-//! All of this happens in one shard. Each shard has its own session, and its own [`Pool`], which
-//! finds the members, and verifies each by the cluster's id. A call goes to the shard of its first
-//! key, and changes shards only if the old one has certainly not executed it (`calls/moved.rs`).
+//! Each shard has its own session and its own [`Pool`], which discovers the members and verifies
+//! their cluster id. A call goes to the shard that owns its first key, and moves to another shard
+//! only if it certainly wasn't executed (see `calls/moved.rs`).
 //!
 //! [`silence_max`]: crate::ClerkOptions::silence_max
 
@@ -72,13 +73,13 @@ impl ConnectionId {
         ConnectionId(u64::from(shard.0.number()) << ConnectionId::NUMBER_BITS | number)
     }
 
-    /// The shard of the [`Pool`] that has this connection.
+    /// Returns the shard whose [`Pool`] owns this connection.
     pub fn shard(self) -> ShardId {
         ShardId(Slot::new(self.0 >> ConnectionId::NUMBER_BITS).unwrap_or_default())
     }
 }
 
-/// The command of a call, as words. Clones are cheap.
+/// A call's command name and arguments. Cloning is cheap.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum ClerkRequest {
     /// A command that changes nothing. It needs no session, and can be retried freely.
@@ -97,27 +98,26 @@ impl ClerkRequest {
 /// An event for [`ClerkMachine::step`].
 #[derive(Debug)]
 pub enum Input {
-    /// A caller makes a call. [`Output::Finish`] reports the outcome, at the deadline at the
-    /// latest.
+    /// Starts a call. [`Output::Finish`] reports the outcome no later than the deadline.
     Submit {
-        /// An id that no other call has.
+        /// A unique id for the call.
         call: CallId,
-        /// The command. A script must be inside a `BATCH`: the machine takes each error reply for
-        /// the server's own.
+        /// The command. Scripts must be wrapped in a `BATCH`, because the machine assumes that
+        /// every error reply comes from the server itself.
         request: ClerkRequest,
-        /// The shard for a command without keys, which must exist. `None`: the machine chooses.
+        /// An existing shard to send a keyless command to, or `None` to let the machine choose.
         shard: Option<ShardId>,
-        /// The latest time for the outcome, on the clock of [`ClerkMachine::step`].
+        /// When the call times out, on the clock passed to [`ClerkMachine::step`].
         deadline: Duration,
     },
     /// The caller no longer waits for this call. Unless the call has an outcome already, it ends as
     /// if its deadline had passed.
     Abandoned(CallId),
-    /// The connection is open and authenticated. It leads to this IP address and port.
+    /// The connection is open and authenticated. The string is the peer's IP address and port.
     Connected(ConnectionId, String),
-    /// A part of a request or reply has passed over the connection.
+    /// Part of a request or reply was transferred, which shows that the server is alive.
     Progress(ConnectionId),
-    /// The server refuses the password, or requires one. This is its error.
+    /// The server rejected the password or requires one. The string is its error.
     AuthFailed(ConnectionId, String),
     /// The connection has ended, or could not be opened, for this reason.
     Lost(ConnectionId, String),
@@ -125,13 +125,13 @@ pub enum Input {
     Reply(ConnectionId, Reply),
     /// The time that [`ClerkMachine::wake_at`] returned has come.
     Tick,
-    /// No more calls follow. After the present calls, the sessions end, and [`Output::Closed`]
-    /// follows.
+    /// Shuts the machine down. Once pending calls finish, it closes the sessions and emits
+    /// [`Output::Closed`].
     Close,
 }
 
 impl Input {
-    /// The connection that the event is about.
+    /// Returns the connection that the event refers to, if any.
     pub fn connection(&self) -> Option<ConnectionId> {
         match self {
             Input::Connected(connection, _)

@@ -1,11 +1,11 @@
-//! The pool: a verified connection to each server of one shard.
+//! The connection pool, which keeps a verified connection to each server in one shard.
 //!
-//! - The pool connects to all servers side by side, so a dead address delays no other.
-//! - A connection is *ready* once its server has named the pinned cluster ([`identity`]).
-//! - The pool learns the [`members`] that its options don't name.
-//! - The given servers may belong to any [`shards`] of the cluster.
-//! - A server is *silent* while it owes replies, and no bytes have passed for
-//!   [`ClerkOptions::hedge_after`]. After [`ClerkOptions::silence_max`], its connection closes.
+//! - The pool connects to all servers in parallel, so a dead address doesn't delay the others.
+//! - A connection is *ready* once the server has confirmed the pinned cluster id ([`identity`]).
+//! - The pool discovers [`members`] that aren't listed in its options.
+//! - The configured servers may belong to any of the cluster's [`shards`].
+//! - A server is *silent* if replies are outstanding and no data has moved for
+//!   [`ClerkOptions::hedge_after`]. Its connection is closed after [`ClerkOptions::silence_max`].
 
 mod identity;
 mod members;
@@ -34,16 +34,16 @@ use crate::ClerkOptions;
 pub struct Endpoint {
     /// `host:port`, as in [`ClerkOptions::servers`] or in the list of members.
     pub name: String,
-    /// The IP address and port that the name has led to.
+    /// The IP address and port that the name resolved to.
     pub address: String,
     /// The server's id in its shard. Several names may lead to the same member.
     pub member: u64,
 }
 
-/// Something that the owner of a [`Pool`] must handle. `T` identifies the owner's requests.
+/// An event that the owner of a [`Pool`] must handle. `T` identifies the owner's requests.
 #[derive(Debug)]
 pub enum Event<T> {
-    /// A request has its reply.
+    /// A reply has arrived.
     Reply {
         /// The connection that the request was sent on.
         connection: ConnectionId,
@@ -56,22 +56,21 @@ pub enum Event<T> {
     },
     /// A server has sent a RESP3 push with these elements.
     Push(ConnectionId, Vec<Reply>),
-    /// The server that owes these replies has fallen silent. They may still come.
+    /// The server handling these requests has gone silent, although it may still reply.
     Silent(Vec<T>),
     /// A connection has ended, or couldn't be opened, for this reason. The outcomes of these
     /// requests are unknown.
     Lost(Vec<T>, String),
-    /// All given servers refuse this client, with an error such as this one.
+    /// Every configured server has refused this client. The string is the last error.
     Refused(String),
-    /// A server has sent its map of shards, or refuses to with this error. Pass a map to
-    /// [`Pool::learn`] of all pools.
+    /// A server returned its shard map, or an error. Pass the map to [`Pool::learn`] on every pool.
     Shards(Result<Shards, String>),
 }
 
-/// The connections of a Clerk or a proxy, without sockets or a clock.
+/// A sans-I/O connection pool for one shard, used by both the Clerk and the proxy.
 ///
 /// Pass each [`Input`] to [`step`](Pool::step), handle the [events](Pool::next_event), and perform
-/// the [`outputs`](Pool::outputs). The pool connects only in [`maintain`](Pool::maintain).
+/// the [`outputs`](Pool::outputs). The pool opens connections only in [`maintain`](Pool::maintain).
 #[derive(Debug)]
 pub struct Pool<T> {
     options: ClerkOptions,
@@ -84,7 +83,7 @@ pub struct Pool<T> {
     identity: Identity,
     members: MemberList,
     visits: Visits,
-    /// The time of the next question for the map. `None`: nothing suggests a split.
+    /// When to next request the shard map, or `None` if nothing suggests a split.
     ask_for_shards_at: Option<Duration>,
     next_connection: u64,
     events: VecDeque<Event<T>>,
@@ -92,8 +91,8 @@ pub struct Pool<T> {
 }
 
 impl<T: Copy + PartialEq> Pool<T> {
-    /// Creates the pool of shard 0, without connections. The seed determines the order of the
-    /// servers, which spreads the load, and the exact length of pauses.
+    /// Creates an unconnected pool for shard 0. The seed determines the backoff jitter and the
+    /// order of the servers, which spreads the load.
     pub fn new(options: ClerkOptions, seed: u64) -> Pool<T> {
         let given = shuffled(options.servers.clone(), seed);
         Pool {
@@ -113,7 +112,7 @@ impl<T: Copy + PartialEq> Pool<T> {
         }
     }
 
-    /// Processes an event of a connection, and the timeouts. Any other input counts as a tick.
+    /// Processes a connection event and any expired timeouts. Other inputs are treated as ticks.
     pub fn step(&mut self, now: Duration, input: Input) {
         self.now = self.now.max(now);
         self.step_visit(&input);
@@ -142,8 +141,8 @@ impl<T: Copy + PartialEq> Pool<T> {
         self.pin();
     }
 
-    /// Connects to each server that has neither a connection nor a pause, and asks for the members
-    /// and the map if that's due.
+    /// Connects to every server that is disconnected and not backing off, and refreshes the member
+    /// list and shard map when due.
     pub fn maintain(&mut self) {
         if !self.may_connect() {
             return;
@@ -181,22 +180,22 @@ impl<T: Copy + PartialEq> Pool<T> {
             .all(|server| matches!(server.state, ServerState::Ready(Ready { is_silent: true, .. })))
     }
 
-    /// Sends a request, whose `id` comes back in an [`Event`].
+    /// Sends a request. Its `id` is returned in an [`Event`].
     ///
     /// # Panics
     ///
-    /// The connection isn't ready.
+    /// Panics if the connection isn't ready.
     pub fn send(&mut self, connection: ConnectionId, id: T, request: WireRequest) {
         self.transmit(connection, Question::Owners(id), request);
     }
 
-    /// Whether the reply to this request is outstanding: on this connection, or else on any.
+    /// Whether request `id` is outstanding on `connection`, or on any connection if that is `None`.
     pub fn awaits(&self, connection: Option<ConnectionId>, id: T) -> bool {
         let is_meant = |server: &&Server<T>| connection.is_none() || server.connection() == connection;
         self.servers.iter().filter(is_meant).any(|server| server.pending().any(|pending| pending == id))
     }
 
-    /// Prefers all other servers to the one of this connection.
+    /// Moves this connection's server to the end of the preference order.
     pub fn avoid(&mut self, connection: ConnectionId) {
         if let Some(at) = self.position(connection) {
             self.servers[at..].rotate_left(1);
@@ -211,7 +210,7 @@ impl<T: Copy + PartialEq> Pool<T> {
         }
     }
 
-    /// The error of a server that refuses this client.
+    /// Returns the error from a server that has refused this client, if any.
     pub fn refusal(&self) -> Option<&str> {
         self.servers.iter().find_map(|server| server.refusal.as_deref())
     }
@@ -220,7 +219,7 @@ impl<T: Copy + PartialEq> Pool<T> {
     pub fn failures(&self) -> impl Iterator<Item = (&str, &str)> {
         self.own_servers().filter_map(|server| {
             let reason = match &server.state {
-                ServerState::Ready(ready) => ready.is_silent.then_some("it is silent")?,
+                ServerState::Ready(ready) => ready.is_silent.then_some("the server is not responding")?,
                 _ => server.failure.as_deref()?,
             };
             Some((&*server.endpoint.name, reason))
@@ -232,7 +231,8 @@ impl<T: Copy + PartialEq> Pool<T> {
         self.events.pop_front()
     }
 
-    /// Adds an output of the pool's owner, so that the driver gets all outputs in order.
+    /// Queues an output on behalf of the pool's owner, so that the driver sees all outputs in
+    /// order.
     pub fn push_output(&mut self, output: Output) {
         self.outputs.push(output);
     }
@@ -242,7 +242,7 @@ impl<T: Copy + PartialEq> Pool<T> {
         std::mem::take(&mut self.outputs)
     }
 
-    /// The time of the next timeout, or at which a pause ends.
+    /// Returns when the next timeout or backoff expires, or `None` if there is none.
     pub fn wake_at(&self) -> Option<Duration> {
         let wake_at = |server: &Server<T>| match server.state {
             ServerState::Down { until } => (until > self.now).then_some(until),
@@ -289,7 +289,7 @@ impl<T: Copy + PartialEq> Pool<T> {
             }
             Some(Pending { question: Question::Members, .. }) => self.on_members(&value),
             Some(Pending { question: Question::Shards, .. }) => self.on_shards(value),
-            None => self.disconnect(at, "it sent a reply without a request".to_string()),
+            None => self.disconnect(at, "the server sent an unsolicited reply".to_string()),
         }
     }
 
@@ -303,8 +303,9 @@ impl<T: Copy + PartialEq> Pool<T> {
         self.on_failure(at, error);
     }
 
-    /// Reports a refusal once all given servers have made one. If only some refuse the password, an
-    /// operator may be changing it. Learned servers may be unreachable, and never say anything.
+    /// Reports a refusal once every configured server has refused. If only some reject the
+    /// password, an operator may be rotating it. Discovered servers are ignored, because they may
+    /// be unreachable.
     fn on_refusal(&mut self, at: usize, error: String) {
         self.servers[at].refusal = Some(error.clone());
         if self.servers.iter().all(|server| server.refusal.is_some() || server.listing != Listing::Given) {
@@ -324,8 +325,8 @@ impl<T: Copy + PartialEq> Pool<T> {
                 self.events.push_back(Event::Silent(server.pending().collect()));
                 self.servers[at..].rotate_left(1);
             }
-            ServerState::Ready(_) => self.disconnect(at, "it has been silent for too long".to_string()),
-            _ => self.disconnect(at, "it did not answer a new connection in time".to_string()),
+            ServerState::Ready(_) => self.disconnect(at, "the server stopped responding".to_string()),
+            _ => self.disconnect(at, "connection attempt timed out".to_string()),
         }
     }
 

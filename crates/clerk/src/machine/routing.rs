@@ -1,4 +1,4 @@
-//! The map of shards, by which each call finds its [`Shard`].
+//! Routes each call to its [`Shard`] using the shard map.
 
 use std::{collections::BTreeMap, mem, time::Duration};
 
@@ -11,14 +11,14 @@ use super::{
 };
 use crate::{ClerkError, ClerkOptions};
 
-/// The state machine of a Clerk. See the [module](super).
+/// The Clerk's state machine. See the [module documentation](super) for an overview.
 ///
 /// After each [`step`](ClerkMachine::step), perform the [`outputs`](ClerkMachine::outputs), and
-/// step again at [`wake_at`](ClerkMachine::wake_at) if nothing happens earlier.
+/// step again at [`wake_at`](ClerkMachine::wake_at) unless another event comes first.
 #[derive(Debug)]
 pub struct ClerkMachine {
     seed: u64,
-    /// The names of `shards`. The pools have the addresses.
+    /// The slot ranges of `shards`. Server addresses are kept in the pools.
     map: ShardMap,
     shards: BTreeMap<ShardId, Shard>,
     /// Unlike a shard, the machine has calls while it's closing. They may go to any shard.
@@ -27,12 +27,11 @@ pub struct ClerkMachine {
 }
 
 impl ClerkMachine {
-    /// Creates a machine without connections. The seed determines the first server and the exact
-    /// length of pauses.
+    /// Creates an unconnected machine. The seed determines the first server and the backoff jitter.
     ///
     /// # Panics
     ///
-    /// There is no server, or `inflight_max` is 0.
+    /// Panics if `servers` is empty or `inflight_max` is 0.
     pub fn new(options: ClerkOptions, seed: u64) -> ClerkMachine {
         assert!(!options.servers.is_empty(), "a clerk has at least one server");
         assert!(options.inflight_max > 0, "a clerk has room for at least one call");
@@ -46,7 +45,7 @@ impl ClerkMachine {
         }
     }
 
-    /// Processes an event. `now` is the time since any fixed moment.
+    /// Processes an event. `now` is measured from an arbitrary fixed epoch.
     pub fn step(&mut self, now: Duration, input: Input) {
         match input {
             Input::Submit { call, .. } if self.phase != Phase::Serving => {
@@ -83,7 +82,7 @@ impl ClerkMachine {
         }
     }
 
-    /// Returns the actions that follow from all steps since the last call.
+    /// Takes the actions produced since the last call.
     pub fn outputs(&mut self) -> Vec<Output> {
         mem::take(&mut self.outputs)
     }
@@ -134,16 +133,14 @@ impl ClerkMachine {
             // Only a script can return to a shard, where an old reply would be taken for a new one.
             let pool = &self.shards[&self.owner(&job)].pool;
             match pool.awaits(None, RequestId::Call(call)) || pool.awaits(None, RequestId::Proof(call)) {
-                true => {
-                    self.refuse(call, "the slot of the request keeps changing: declare the script's keys")
-                }
+                true => self.refuse(call, "the request's slot keeps changing: declare the script's keys"),
                 false => self.submit(call, job, now),
             }
         }
     }
 
-    /// Lets the pools without calls connect, too, and then ask for the map. All known servers of a
-    /// shard may have left it, and only other shards can name the new ones then.
+    /// Makes even idle pools connect and request the shard map. If all known servers of a shard
+    /// have left it, only the other shards can supply the new addresses.
     fn ask_all_for_map(&mut self, now: Duration) {
         self.step_all(now, || Input::Tick);
         for shard in self.shards.values_mut() {

@@ -156,7 +156,7 @@ impl Shard {
             Verdict::Result(value) => {
                 let Some(sid) = session_id(&value) else {
                     self.session = Session::None;
-                    return self.reject_new_writes("the server does not know sessions: is it Pontoon?");
+                    return self.reject_new_writes("the server doesn't support sessions: is it Pontoon?");
                 };
                 self.session = Session::Open(Open {
                     sid,

@@ -1,4 +1,4 @@
-//! The calls of one shard, with its session and its connections.
+//! The per-shard state of a Clerk: its calls, session and connections.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -40,9 +40,9 @@ pub(super) struct Shard {
     pub(super) timers: BTreeSet<(Duration, Timer)>,
     pub(super) phase: Phase,
     pub(super) last_error: Option<String>,
-    /// Errors and lost connections since the last other reply, or [`Shard::take_suspicion`].
+    /// Errors and lost connections since the last successful reply or [`Shard::take_suspicion`].
     failures: u32,
-    /// The error with which a server has refused the latest question for the map.
+    /// The error from the latest shard map request, if it failed.
     pub(super) map_error: Option<String>,
     /// Maps that servers have sent since the last step.
     pub(super) maps: Vec<Shards>,
@@ -70,7 +70,7 @@ pub(super) enum Timer {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum RequestId {
     Call(CallId),
-    /// The keepalive that shows that a `MOVED` of this call came while its session lived.
+    /// The keepalive which proves that the session was still alive when this call got `MOVED`.
     Proof(CallId),
     OpenSession,
     KeepAlive(u64),
@@ -177,7 +177,8 @@ impl Shard {
         }
     }
 
-    /// An idle Clerk opens no connection.
+    /// Sends all requests that are ready. Connections are opened only if there is something to
+    /// send.
     fn send_requests(&mut self) {
         while let Some(next) = self.next() {
             self.pool.maintain();

@@ -1,16 +1,16 @@
-//! The meaning of replies.
+//! Classifies server replies for the retry logic.
 
 use pontoon_resp::{ErrorCode, Reply, cluster};
 
-/// The meaning of a reply for its attempt, and for other attempts of the same request.
+/// The implications of a reply for this attempt and for other attempts at the same request.
 #[derive(Debug, Clone, PartialEq)]
 pub enum Verdict {
     /// The request was executed, now or by an earlier attempt. This is its result.
     Result(Reply),
-    /// The request is wrong and changed nothing. Every server rejects it.
+    /// The request is invalid and changed nothing. Every server would reject it.
     Rejected(String),
-    /// This attempt was not executed: it's over a limit, or the user lacks a right. A later attempt
-    /// would be refused, too, but an earlier attempt may have been executed.
+    /// This attempt was not executed, because it exceeds a limit or the user lacks a permission. A
+    /// retry would be refused too, but an earlier attempt may have been executed.
     Refused(String),
     /// This attempt was not executed: the server refuses our password. Other servers may accept it.
     AuthFailed(String),
@@ -34,7 +34,8 @@ pub enum Verdict {
 }
 
 impl Verdict {
-    /// Judges a reply. An error counts as the server's own, although a script can return any text.
+    /// Classifies a reply. Errors are assumed to come from the server rather than from a script,
+    /// which could return any text.
     pub fn of(reply: Reply) -> Verdict {
         use ErrorCode::*;
         let error = match reply {

@@ -5,18 +5,18 @@ use std::sync::Arc;
 use bytes::{Bytes, BytesMut};
 use pontoon_resp::encode_request;
 
-/// A request of the Clerk to a server.
+/// A request from the Clerk to a server.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum WireRequest {
-    /// A read.
+    /// A command sent outside any session, such as a read.
     Plain(Arc<[Bytes]>),
-    /// An attempt of a write.
+    /// One attempt at a write, sent with `ONCE`.
     Once {
         /// The session's id.
         sid: u64,
-        /// The write's number in the session.
+        /// The write's sequence number in the session.
         seq: u64,
-        /// The lowest number of a write without a reply.
+        /// The lowest sequence number that is still unanswered.
         ack: u64,
         /// The command's name and arguments.
         command: Arc<[Bytes]>,
@@ -33,9 +33,9 @@ pub enum WireRequest {
         /// The session's id.
         sid: u64,
     },
-    /// Asks for the servers of the shard.
+    /// Requests the shard's member list.
     Members,
-    /// Asks for the map of all shards.
+    /// Requests the shard map.
     Shards,
     /// Asks for the id of the cluster, the server's id in its shard, and that shard's slots.
     Identify,

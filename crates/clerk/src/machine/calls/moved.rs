@@ -1,14 +1,14 @@
-//! The way of a call to another shard. There, it's a new write in another session, so this shard
-//! must never have executed it.
+//! Moves a call to another shard. There it becomes a new write in a different session, so the old
+//! shard must be known not to have executed it.
 //!
-//! A new map proves nothing: this shard may have executed an attempt before it split. So a write
-//! with an unknown attempt stays until this shard answers it. Servers look for a recorded reply
-//! before they say `MOVED`, so that error is a proof, with two exceptions:
+//! A new shard map isn't proof, because the old shard may have executed an attempt before it split.
+//! A write with an unknown outcome therefore stays until the old shard answers. Servers check for a
+//! recorded reply before returning `MOVED`, so that error is proof, with two exceptions:
 //!
-//! - The session has expired, and the record with it.
-//! - The server is stopping, and sends all clients away.
+//! - The session has expired, along with its recorded replies.
+//! - The server is shutting down and redirecting all clients.
 //!
-//! A keepalive that succeeds afterward on the same connection rules out both.
+//! A successful keepalive on the same connection afterward rules out both.
 
 use pontoon_resp::{
     Reply,
@@ -22,7 +22,7 @@ use crate::machine::{
 };
 
 impl Call {
-    /// Whether the call belongs to another shard than that of these slots, and is free to go.
+    /// Whether the call's slot is outside `slots` and the call can safely move.
     pub(super) fn must_leave(&self, slots: SlotRange, pin: Option<Slot>) -> bool {
         self.attempts == 0 && !self.may_be_executed() && !slots.contains(self.job.slot(pin))
     }
@@ -74,7 +74,7 @@ impl Shard {
             }
             _ => {
                 self.pool.avoid(connection);
-                self.retry_or_end(id, "the slot has moved, and its old shard doesn't serve".to_string());
+                self.retry_or_end(id, "the slot has moved, and its old shard is unavailable".to_string());
             }
         }
     }

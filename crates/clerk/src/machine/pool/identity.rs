@@ -1,8 +1,9 @@
-//! The cluster's id. Addresses outlive their servers, so a known address may lead to another
-//! cluster one day. The pool **pins** an id, and checks it on each connection.
+//! Cluster id verification. Addresses get reused, so a known address may one day lead to another
+//! cluster. The pool **pins** a cluster id and checks it on every connection.
 //!
-//! Unless the options name the id, the pool waits until each given server has answered or failed.
-//! If the answers differ, it never serves: asking again could pin whichever cluster is up then.
+//! If the options don't specify the id, the pool waits until every configured server has answered
+//! or failed. If the answers disagree, the pool fails permanently, because asking again would pin
+//! whichever cluster happened to be up.
 
 use pontoon_resp::Reply;
 use tracing::{error, warn};
@@ -19,17 +20,19 @@ pub(super) enum Identity {
 }
 
 impl<T: Copy + PartialEq> Pool<T> {
-    /// The pinned id of the cluster. `None`: the given servers haven't answered yet, or disagree.
+    /// Returns the pinned cluster id, or `None` if the configured servers haven't answered yet or
+    /// disagree.
     pub fn cluster_id(&self) -> Option<&str> {
         if let Identity::Pinned(id) = &self.identity { Some(id) } else { None }
     }
 
-    /// The reason why the pool never serves, if the given servers belong to different clusters.
+    /// Returns the pool's permanent error if the configured servers belong to different clusters.
     pub fn dispute(&self) -> Option<&str> {
         if let Identity::Disputed(error) = &self.identity { Some(error) } else { None }
     }
 
-    /// Whether new connections may begin. They must not keep the first answers waiting forever.
+    /// Whether new connections may be opened. Reconnects must not delay pinning the id
+    /// indefinitely.
     pub(super) fn may_connect(&self) -> bool {
         match self.identity {
             Identity::Unknown => self.answers().next().is_none(),
@@ -51,12 +54,13 @@ impl<T: Copy + PartialEq> Pool<T> {
                 (cluster, member, (!is_for_split).then_some(slots))
             }
             Some(_) => {
-                return self
-                    .disconnect(at, "it is starting, or its cluster has never had a majority".to_string());
+                return self.disconnect(
+                    at,
+                    "the server is starting, or its cluster has never had a quorum".to_string(),
+                );
             }
             None => {
-                let error =
-                    "it does not know PONTOON ID: is it a Pontoon server of this version?".to_string();
+                let error = "PONTOON ID is not supported: is this a compatible Pontoon server?".to_string();
                 self.on_refusal(at, format!("{}: {error}", self.servers[at].endpoint.name));
                 return self.disconnect(at, error);
             }
@@ -67,10 +71,11 @@ impl<T: Copy + PartialEq> Pool<T> {
             Identity::Pinned(id) if *id == cluster => self.on_slots(at, connection, slots),
             Identity::Pinned(id) => {
                 let reason = format!(
-                    "it belongs to cluster {cluster}, not to {id}; after a restore or a recovery, restart this client"
+                    "the server belongs to cluster {cluster}, not to {id}; restart this client if the cluster \
+                     was restored or recovered"
                 );
                 if server.failure.as_ref() != Some(&reason) {
-                    warn!(server = server.endpoint.name, reason, "refusing a server of another cluster");
+                    warn!(server = server.endpoint.name, reason, "refusing a server from another cluster");
                 }
                 self.disconnect(at, reason);
             }
@@ -104,13 +109,14 @@ impl<T: Copy + PartialEq> Pool<T> {
             self.answers().map(|(name, cluster)| format!("{name} to {cluster}")).collect();
         answers.sort();
         let error = format!(
-            "the given servers belong to different clusters ({}): correct them, or name the cluster with --cluster-id",
+            "the configured servers belong to different clusters ({}): fix the list, or choose a cluster \
+             with --cluster-id",
             answers.join(", ")
         );
         error!("{error}");
         self.identity = Identity::Disputed(error);
         while let Some(at) = self.servers.iter().position(|server| server.connection().is_some()) {
-            self.disconnect(at, "the given servers disagree".to_string());
+            self.disconnect(at, "the configured servers belong to different clusters".to_string());
         }
     }
 

@@ -1,5 +1,5 @@
-//! Servers that the pool learns from the cluster, in addition to [`ClerkOptions::servers`]. Their
-//! addresses may lead anywhere for this client, but each connection is verified.
+//! Discovers members beyond those in [`ClerkOptions::servers`]. An advertised address may lead
+//! somewhere else from this client's network, which is safe because every connection is verified.
 //!
 //! [`ClerkOptions::servers`]: crate::ClerkOptions::servers
 
@@ -23,7 +23,7 @@ const INTERVAL_MIN: Duration = Duration::from_millis(200);
 /// The pool's knowledge of the list of members.
 #[derive(Debug, Default)]
 pub(super) struct MemberList {
-    /// The time of the next question. `None`: one is in flight.
+    /// When to next request the member list, or `None` while a request is in flight.
     ask_at: Option<Duration>,
     /// The highest id in all lists so far.
     newest: i64,
@@ -46,7 +46,7 @@ impl MemberList {
 }
 
 impl<T: Copy + PartialEq> Pool<T> {
-    /// The number of the shard's members. `None`: no server has listed them.
+    /// Returns the number of members in the shard, or `None` if no server has listed them yet.
     pub fn members(&self) -> Option<usize> {
         self.members.len
     }
@@ -62,7 +62,7 @@ impl<T: Copy + PartialEq> Pool<T> {
 
     /// Adds the members that aren't known yet, and forgets learned servers that have left.
     pub(super) fn on_members(&mut self, reply: &Reply) {
-        // After an error, the user may get the right later.
+        // Ask again even after an error, because the user may be granted the permission later.
         self.members.ask_at = Some(self.now + INTERVAL);
         let (waiting, members): (Vec<Row>, Vec<Row>) = parse(reply).partition(|row| row.is_for_split);
         self.visits.due = Some(waiting.into_iter().filter_map(|row| row.name).collect());

@@ -1,4 +1,4 @@
-//! A server of the pool, and the states of its connection.
+//! The pool's per-server connection state.
 
 use std::{collections::VecDeque, time::Duration};
 
@@ -12,7 +12,8 @@ pub(super) struct Server<T> {
     /// The address and the member are those of the latest connection.
     pub(super) endpoint: Endpoint,
     pub(super) listing: Listing,
-    /// Whether the latest connection has led to another shard, or to a server that waits for one.
+    /// Whether the latest connection reached another shard, or a server that is waiting for a
+    /// split.
     pub(super) is_foreign: bool,
     pub(super) state: ServerState<T>,
     /// Number of failures since the last reply.
@@ -23,11 +24,11 @@ pub(super) struct Server<T> {
     pub(super) refusal: Option<String>,
 }
 
-/// The reason why the pool has a server.
+/// Why a server is in the pool.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Listing {
-    /// The options name it. The pool never forgets it, because the addresses of members may be
-    /// unreachable for this client.
+    /// The server is listed in the options. The pool never forgets it, because the advertised
+    /// member addresses may be unreachable from this client.
     Given,
     Member,
     /// The server has left the cluster. The pool forgets it when its connection ends.

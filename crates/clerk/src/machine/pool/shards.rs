@@ -1,10 +1,11 @@
-//! The pool's shard, and the map of all shards.
+//! Shard discovery.
 //!
-//! A client has one pool for each shard, and all get the same given servers. A **foreign** server
-//! belongs to another shard, or waits for a split. The pool asks it for the map, which names the
-//! pool's own servers, and disconnects. It asks again only while it has no usable server.
+//! A client has one pool per shard, and all pools start from the same configured servers. A
+//! **foreign** server belongs to another shard or is waiting for a split. The pool fetches the
+//! shard map from it to find its own servers and then disconnects, coming back only if it has no
+//! usable server.
 //!
-//! A pool never asks for the map until something suggests a split.
+//! A pool doesn't request the map until something suggests a split.
 
 use pontoon_resp::{
     Reply,
@@ -23,7 +24,7 @@ use crate::{
 };
 
 impl<T: Copy + PartialEq> Pool<T> {
-    /// Creates the pool of another shard of the same cluster, without connections.
+    /// Creates an unconnected pool for another shard of the same cluster.
     pub fn for_shard(&self, shard: ShardId) -> Pool<T> {
         let options =
             ClerkOptions { cluster_id: self.cluster_id().map(String::from), ..self.options.clone() };
@@ -35,16 +36,16 @@ impl<T: Copy + PartialEq> Pool<T> {
         self.shard
     }
 
-    /// Makes the next [`maintain`](Pool::maintain) ask for the map, unless a question is in flight.
-    /// [`Event::Shards`] has the answer, which may be older than this call.
+    /// Makes the next [`maintain`](Pool::maintain) request the shard map, unless a request is
+    /// already in flight. The answer arrives as [`Event::Shards`] and may predate this call.
     pub fn ask_for_shards(&mut self) {
         self.ask_for_shards_at = Some(self.now);
     }
 
-    /// Adds the addresses of this pool's shard from a map.
+    /// Adds the addresses that a shard map lists for this pool's shard.
     ///
-    /// A usable server is no reason to ignore them: it may have been removed without knowing, and
-    /// then its list of members never changes.
+    /// The addresses are added even if the pool has a usable server, because that server may have
+    /// been removed without knowing it, in which case its member list never changes.
     pub fn learn(&mut self, shards: &Shards) {
         let knows_members = self.members().is_some();
         let names = shards.map.servers(self.shard).iter().filter(|name| is_address(name));
@@ -88,7 +89,7 @@ impl<T: Copy + PartialEq> Pool<T> {
 
     pub(super) fn on_foreign_shards(&mut self, at: usize, reply: Reply) {
         self.events.push_back(Event::Shards(parse(reply)));
-        self.disconnect(at, "it belongs to another shard".to_string());
+        self.disconnect(at, "the server belongs to another shard".to_string());
     }
 }
 

@@ -1,5 +1,5 @@
-//! Visits to the servers that wait for a split. They prove to `pontoon split` that this client
-//! reaches those servers, and can log in there.
+//! Visits: brief connections to the servers that are waiting for a split. A visit proves to
+//! `pontoon split` that this client can reach those servers and authenticate.
 
 use std::{collections::BTreeMap, mem};
 
@@ -8,15 +8,15 @@ use crate::machine::{ConnectionId, Input, Output, WireRequest};
 
 #[derive(Debug, Default)]
 pub(super) struct Visits {
-    /// The waiting servers in a list of members that is newer than the latest visits.
+    /// The servers to visit, set whenever a new member list arrives.
     pub(super) due: Option<Vec<String>>,
-    /// Each visit has its own connection, until the reply to its request or the next visits.
+    /// One connection per visit, kept until the reply arrives or the next round starts.
     open: BTreeMap<ConnectionId, WireRequest>,
 }
 
 impl<T: Copy + PartialEq> Pool<T> {
-    /// Sends a request to each server that waits for a split, once for each new list of members.
-    /// Replies and failures cause no event.
+    /// Sends a request to every server that is waiting for a split, once per member list refresh.
+    /// Replies and failures don't produce events.
     pub fn visit_new_servers(&mut self, request: impl Fn() -> WireRequest) {
         let Some(servers) = self.visits.due.take() else { return };
         self.outputs.extend(mem::take(&mut self.visits.open).into_keys().map(Output::Disconnect));
