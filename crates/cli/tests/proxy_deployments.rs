@@ -48,7 +48,7 @@ fn one_alias_is_enough_to_fail_over() {
     wait_until("it notices", || metric(admin, "standby_members") == 0);
     // `pontoon ready` prints these warnings, but it fails 0.5 s after the majority is lost.
     let mut warnings = || format!("{:?}", client.ask("PROXY WARNINGS"));
-    wait_until("it warns", || warnings().contains("the proxy couldn't fail over"));
+    wait_until("it warns", || warnings().contains("the proxy can't fail over"));
 }
 
 #[test]

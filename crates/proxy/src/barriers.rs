@@ -1,8 +1,9 @@
-//! A shard's barriers, at which new connections wait for **abandoned writes**: the undecided writes
-//! of connections that have closed.
+//! Per-shard barriers, which make new connections wait for **abandoned writes**: writes whose
+//! connection closed before their outcome was known.
 //!
-//! A client that times out closes its connection, opens another, greets, and retries its write.
-//! Without barriers, each attempt would leave a copy, and a copy could undo a later write.
+//! A client that times out typically closes its connection, opens another, performs its handshake
+//! and retries the write. Without barriers, every attempt would leave a copy in flight, and a
+//! delayed copy could overwrite a later write.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -14,31 +15,35 @@ use pontoon_kv::SessionId;
 
 use crate::RelayId;
 
-/// The requests that wait at a barrier.
+/// A kind of barrier, named for the requests that it holds back.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Barrier {
-    /// All requests of open connections, so that a client which greets can't retry its write. They
-    /// wait for the writes of clients that have timed out, and for a shard that stalls.
+    /// Holds all requests on open connections, so that a client can't finish its handshake and
+    /// retry its write. Raised for the writes of clients that timed out, and while the shard is
+    /// stalled.
     Requests,
-    /// The writes of open connections. They wait for all abandoned writes.
+    /// Holds writes on open connections. Raised for all abandoned writes.
     Writes,
-    /// The writes of connections that have closed, too. They wait only for writes that have passed
-    /// this barrier. In single file, clients that send and close would get one write per commit.
+    /// Holds writes on closed connections. Raised only for writes that have passed this barrier
+    /// themselves, because strict ordering would limit clients that send and close to one write per
+    /// commit.
     AbandonedWrites,
 }
 
-/// The time of an event, and its relay. A stall of the shard has none.
+/// The time of an event and the relay that caused it, which is `None` for a shard stall.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Stamp(pub(crate) Duration, pub(crate) Option<RelayId>);
 
-/// Invariant: a relay waits only for barriers that were raised before its first request. So no two
-/// relays wait for each other, and none starves.
+/// A shard's raised barriers and the relays waiting at them.
+///
+/// Invariant: a relay waits only for barriers raised before its first request, which rules out both
+/// deadlock and starvation.
 #[derive(Debug, Default)]
 pub(crate) struct Barriers {
     raised: BTreeSet<(Barrier, Stamp)>,
     waiting: BTreeSet<(Barrier, Stamp)>,
-    /// The **fences**: sessions that are being closed, because a server may still have a copy of a
-    /// write that no relay follows. Each keeps all barriers up.
+    /// The **fences**: sessions being closed because a server may still hold a write that no relay
+    /// is tracking. Each fence keeps all barriers raised.
     fences: BTreeMap<SessionId, Stamp>,
     stall: Option<Stamp>,
     /// The closed relays that must lower their barriers as soon as a later write waits.
@@ -68,7 +73,7 @@ impl Barriers {
         }
     }
 
-    /// Whether a relay must wait whose first request came at `opened`.
+    /// Whether `barrier` holds back a relay whose first request arrived at `opened`.
     pub(crate) fn holds(&self, barrier: Barrier, opened: Stamp) -> bool {
         self.raised.range((barrier, Stamp::default())..(barrier, opened)).next().is_some()
     }

@@ -1,4 +1,4 @@
-//! The proxy's thread: a task for the router, and one for each client.
+//! The proxy's I/O driver: a single thread with one task for the router and one per client.
 
 mod admin;
 mod client;
@@ -44,33 +44,35 @@ const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 const CHECKS_MIN: u32 = 4;
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
-/// The servers and the limits of a proxy.
+/// The configuration of a proxy.
 #[derive(Debug, Clone)]
 pub struct Settings {
-    /// The servers, TLS toward them, and the proxy's own user. Clients log in as their own users.
+    /// The server addresses, the TLS settings for reaching them, and the proxy's own credentials.
+    /// Clients authenticate separately, as their own users.
     pub clerk: ClerkOptions,
-    /// Time after which a request ends with an error, while no server serves. `None`: requests wait
-    /// until a majority is back.
+    /// How long a request waits for an available server before it fails. With `None`, requests wait
+    /// until the cluster regains quorum.
     pub request_timeout: Option<Duration>,
     /// Maximum number of clients.
     pub connections_max: usize,
-    /// Maximum memory of all requests and replies. Above that, the largest client is disconnected.
+    /// Memory limit for all requests and replies, in bytes. When it is exceeded, the client using
+    /// the most memory is disconnected.
     pub memory_bytes: usize,
     /// Whether the proxy splits `MGET` and the like: see [`Router::split_commands`].
     pub splits_commands: bool,
-    /// Whether the proxy leaves the servers alone until its first client connects.
+    /// Whether to delay connecting to the servers until the first client arrives.
     pub is_lazy: bool,
 }
 
 impl Settings {
-    /// Default of `request_timeout`. It's above the servers' own, and below the 5 s after which
-    /// redis-py sends a request again.
+    /// The default `request_timeout`, which is longer than the servers' own timeout but shorter
+    /// than the 5 s after which redis-py resends a request.
     pub const REQUEST_TIMEOUT: Duration = Duration::from_millis(4500);
-    /// Default of `connections_max`.
+    /// The default `connections_max`.
     pub const CONNECTIONS_MAX: usize = 10_000;
-    /// Default of `memory_bytes`.
+    /// The default `memory_bytes`.
     pub const MEMORY_BYTES: usize = 1 << 30;
-    /// With less memory, the largest request that a cluster permits by default wouldn't fit.
+    /// The minimum `memory_bytes`, which fits the largest request that a cluster allows by default.
     pub const MEMORY_BYTES_MIN: usize = 256 << 20;
 
     /// Creates the default settings for these servers.
@@ -86,7 +88,7 @@ impl Settings {
     }
 }
 
-/// The state that the tasks of a proxy share.
+/// A running proxy: the state shared by the router task and the client tasks.
 pub struct Proxy {
     settings: Settings,
     /// Time zero of the machines' clock.
@@ -104,13 +106,13 @@ pub struct Proxy {
 }
 
 impl Proxy {
-    /// Serves clients on the calling thread until `stop` ends, and metrics on the `admin` port.
-    /// Then [drains](crate::Relay::drain) the clients, and waits up to the request timeout for the
-    /// replies to the requests in flight.
+    /// Serves clients, and metrics on the `admin` port, on the calling thread until `stop`
+    /// resolves. The proxy then [drains](crate::Relay::drain) its clients and waits up to the
+    /// request timeout for outstanding replies.
     ///
     /// # Errors
     ///
-    /// [`Settings::clerk`] is invalid, or the system has no resources for a runtime.
+    /// Fails if [`Settings::clerk`] is invalid or the runtime can't be created.
     pub fn run(
         listener: Listener,
         admin: Option<net::TcpListener>,
@@ -193,7 +195,7 @@ impl Proxy {
         };
         let limit = self.settings.request_timeout.unwrap_or(Settings::REQUEST_TIMEOUT) + CLOSE_TIMEOUT;
         if timeout(DRAIN_TIME_MAX + limit, all_done).await.is_err() && !clients.is_empty() {
-            warn!(clients = clients.len(), "stopping although clients lack replies");
+            warn!(clients = clients.len(), "stopping while clients are still waiting for replies");
         }
         clients.shutdown().await;
         drop(timeout(CLOSE_TIMEOUT, self.requeued()).await);
@@ -219,7 +221,7 @@ impl Proxy {
         loop {
             let wake_at = self.router.borrow().wake_at();
             let inputs = tokio::select! {
-                // After a stall, the bytes that have arrived count before the timeouts.
+                // After a stall, process received bytes before timeouts.
                 biased;
                 inputs = transport.receive() => inputs,
                 _ = &mut close, if !is_closing => vec![Input::Close],
@@ -239,7 +241,7 @@ impl Proxy {
         }
     }
 
-    /// Logs the beginning and the end of each problem that lasts.
+    /// Logs when a persistent problem starts and when it ends.
     async fn log_problems(self: Rc<Proxy>) {
         let (mut failing, mut alone) = (0, 0);
         loop {
@@ -247,9 +249,12 @@ impl Proxy {
             let router = self.router.borrow();
             match lasting(&mut failing, router.problem(self.start.elapsed())) {
                 Some(Some(error)) => {
-                    warn!(error, "requests fail: check --servers, the login, and `pontoon status`")
+                    warn!(
+                        error,
+                        "requests are failing: check --servers, the credentials and `pontoon status`"
+                    )
                 }
-                Some(None) => info!("the cluster serves again"),
+                Some(None) => info!("the cluster is available again"),
                 None => {}
             }
             match lasting(&mut alone, router.failover_warning(self.start.elapsed())) {
@@ -260,7 +265,7 @@ impl Proxy {
         }
     }
 
-    /// Lends the router to a relay, and wakes the tasks that this gives work.
+    /// Runs `work` with the router, then wakes any tasks that now have work to do.
     fn with_router<T>(&self, work: impl FnOnce(&mut Router) -> T) -> T {
         let mut router = self.router.borrow_mut();
         let result = work(&mut router);
@@ -282,8 +287,8 @@ impl Proxy {
     }
 }
 
-/// Counts the consecutive `checks` that have found a problem. Returns the result of this check if
-/// the problem has just lasted long enough, or if it has ended after that.
+/// Debounces a problem by counting the consecutive `checks` that found it. Returns `Some` only on a
+/// transition: when the problem has just become persistent, or when a persistent problem has ended.
 fn lasting(checks: &mut u32, problem: Option<String>) -> Option<Option<String>> {
     let before = *checks;
     *checks = if problem.is_some() { CHECKS_MIN.min(before + 1) } else { 0 };

@@ -1,5 +1,5 @@
-//! `pontoon proxy`: the Clerk for every language. The proxy runs next to an application, and looks
-//! like one Redis that never fails.
+//! `pontoon proxy`, which gives Redis clients in any language automatic failover and exactly-once
+//! writes. The proxy runs next to the application and looks like a single Redis server.
 //!
 //! ```text
 //!   client ──► Relay ── link ──► server 1 ◄── heartbeats, sessions ──┐
@@ -8,22 +8,22 @@
 //!                                server 3 ◄── heartbeats ────────────┘
 //! ```
 //!
-//! - The [`Router`] has a verified connection to each member. It chooses the **route**: the server
-//!   that clients use. It also opens the sessions.
-//! - Each client has a [`Relay`], with a connection of its own to that server: its **link**. So the
-//!   server checks the client's permissions, queues its transactions, and waits for its data, as
-//!   for any other client. The relay numbers the writes in a session.
-//! - After any failure, a relay does the same: it opens a new link, restores the connection's state
-//!   there, and sends the unanswered requests again. [`pontoon_connection::protocol`] has the
-//!   messages for this.
-//! - A request that stalls is retried on another server, and counts against the route. The router
-//!   also keeps looking for a nearer server, to which the relays follow if that costs them nothing.
-//! - A new connection waits for the writes that earlier ones have abandoned.
-//! - With several shards, the router does all this for each one, and a relay has a link to each
-//!   shard that it uses. They work at the same time, and the relay puts their replies in order.
+//! - The [`Router`] keeps a verified connection to every member. It opens sessions and chooses the
+//!   **route**, the server that clients use.
+//! - Each client has a [`Relay`] with a dedicated connection to that server, called its **link**.
+//!   The server therefore handles permissions, transactions and blocking commands as it does for
+//!   any other client. The relay gives each write a sequence number in a session.
+//! - A relay recovers from every failure in the same way: it opens a new link, restores the
+//!   connection state, and resends the unanswered requests. See [`pontoon_connection::protocol`]
+//!   for the messages.
+//! - A stalled request is retried on another server and counts against the route. The router also
+//!   keeps looking for a closer server, and relays switch to it when their clients wouldn't notice.
+//! - A new connection waits for any writes that earlier connections abandoned.
+//! - In a sharded cluster, the router does all of this per shard, and a relay has a link to each
+//!   shard it uses. The links work in parallel, and the relay puts their replies back in order.
 //!
-//! `Router` and `Relay` have no sockets and no clock, so the simulator runs them, too. [`Proxy`]
-//! drives them on one thread.
+//! `Router` and `Relay` have no sockets or clock, so they also run in the simulator. [`Proxy`]
+//! drives them on a single thread.
 
 #![deny(missing_docs, clippy::missing_errors_doc)]
 #![forbid(unsafe_code)]

@@ -1,13 +1,13 @@
-//! The logins that servers have accepted on the proxy's links.
+//! A cache of the credentials that servers have accepted on the proxy's links.
 //!
-//! A remembered login authorizes nothing. It only tells the proxy to keep the order of writes for
-//! a client that has sent `AUTH` and a write, and has closed before the reply.
+//! The cache grants no access. It only tells the proxy to preserve write order for a client that
+//! sends `AUTH` and a write, and then disconnects before the reply.
 
 use std::collections::BTreeSet;
 
 use pontoon_kv::acl::{PasswordHash, hash_password};
 
-/// A user without a password has any number of logins.
+/// The cache must be bounded, because a user without a password accepts any credentials.
 const LOGINS_MAX: usize = 4096;
 
 /// A digest of a user's name and password.

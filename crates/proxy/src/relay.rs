@@ -1,17 +1,18 @@
-//! The relay of one client: it passes requests and replies on, and fails over to other servers.
+//! The per-client relay, which forwards requests and replies and fails over between servers.
 //!
 //! ```text
-//!   intake ──► inbox ──► steering ──► lane of shard 0 ────┬──► reorder ──► client
-//!                 ▲                 └─► lane of shard 8192 ─┤
-//!                 └───────── moved, or for the next shard ──┘
+//!  intake ──► inbox ──► steering ──► lane of shard 0 ────┬──► reorder ──► client
+//!               ▲                └─► lane of shard 8192 ─┤
+//!               └───────── moved, or for the next shard ─┘
 //! ```
 //!
-//! - The relay has a [`Lane`] for each shard that it uses. [`steering`] chooses among them, and
-//!   [`gather`] collects the replies of several. With one shard, most requests skip the inbox.
-//! - A reply that changes the connection's state reaches the client only together with the
-//!   server's report of that state. So the [`context`] always fits the replies.
-//! - A client that caches keys misses invalidations between two links. So it's told to empty its
-//!   cache when the old link ends, and again when the new one is ready.
+//! - The relay has one [`Lane`] per shard in use. [`steering`] assigns requests to lanes, and
+//!   [`gather`] collects replies from several shards. With a single shard, most requests bypass the
+//!   inbox.
+//! - A reply that changes the connection state is held until the server reports the new state, so
+//!   the [`context`] always matches the replies that the client has seen.
+//! - A client that caches keys misses invalidations while it has no link. It is told to flush its
+//!   cache when the old link closes, and again when the new link is ready.
 
 mod abandoned_writes;
 mod client;
@@ -58,51 +59,52 @@ use self::{
 pub use self::{client::Buffers, drain::Drain, link::LinkEnd};
 use crate::{Router, sessions::RelayId};
 
-/// Maximum number of unanswered requests, and their memory. Above that, the client has to wait.
+/// Limits on the number and size of unanswered requests, beyond which the client has to wait.
 const REQUESTS_MAX: u64 = 1024;
 pub(crate) const REQUEST_BYTES_MAX: usize = 16 << 20;
 
-/// While the relay takes no requests, it reads this many bytes ahead. So it notices if the client
-/// of a blocking command leaves.
+/// How far the relay reads ahead while it isn't accepting requests, so that it notices when a
+/// blocked client disconnects.
 const READ_AHEAD_BYTES: usize = login::UNAUTHENTICATED_BYTES_MAX;
 
-/// The state machine of one client of the proxy. See the [crate](crate).
+/// The state machine for one proxy client. See the [crate documentation](crate) for an overview.
 ///
-/// The driver moves bytes between the buffers and the sockets. It calls
-/// [`advance`](Relay::advance) after each event, including a write to the client, at
-/// [`wake_at`](Relay::wake_at), and when the router has [woken](Router::take_woken) the relay. Then
-/// it makes its connections to servers match the relay's [`Links`].
+/// The driver moves bytes between the buffers and the sockets. It must call
+/// [`advance`](Relay::advance) after every event (including a write to the client), at
+/// [`wake_at`](Relay::wake_at), and when the router [wakes](Router::take_woken) the relay. It then
+/// opens and closes server connections to match the relay's [`Links`].
 #[derive(Debug)]
 pub struct Relay {
     client: Client,
     lanes: Lanes,
     mode: Mode,
-    /// Whether the client has used a key of one of several shards. So its handshake is over.
+    /// Whether the client has accessed a key in a sharded cluster, which means that its handshake
+    /// is over.
     has_used_keys: bool,
     arrival: Arrival,
     hangup: Option<Box<Hangup>>,
 }
 
-/// The surroundings of a relay during one step.
+/// The current time and the router, borrowed for one step of a relay.
 struct Env<'a> {
     now: Duration,
     router: &'a mut Router,
 }
 
-/// The connections that a [`Relay`] needs: one for each shard, and one more during a failover.
-/// Close all others, and ignore their bytes.
+/// The server connections that a [`Relay`] needs: one per shard, plus one during a failover. The
+/// driver must close any other connection and discard its data.
 #[derive(Debug)]
 pub struct Links<'a>(&'a mut Lanes);
 
 impl Links<'_> {
-    /// Lends the connections. Their order changes only when the relay advances.
+    /// Iterates over the connections. Their order changes only when the relay advances.
     pub fn each(&mut self) -> impl Iterator<Item = LinkEnd<'_>> {
         self.0.iter_mut().flat_map(Lane::ends)
     }
 }
 
 impl Relay {
-    /// Creates the relay of a new client, with an id that no other relay of its router has.
+    /// Creates the relay for a new client. `id` must be unique among the router's relays.
     pub fn new(id: RelayId) -> Relay {
         Relay {
             client: Client::new(id),
@@ -154,7 +156,7 @@ impl Relay {
         }
     }
 
-    /// The time of the next call of [`advance`](Relay::advance), unless an event comes first.
+    /// Returns when to call [`advance`](Relay::advance) next, or `None` if no timer is pending.
     pub fn wake_at(&self, now: Duration, router: &Router) -> Option<Duration> {
         let active = self.lanes.active();
         if self.lanes.others().is_empty() && self.hangup.is_none() {
@@ -164,18 +166,18 @@ impl Relay {
         self.lanes.iter().filter_map(|lane| lane.wake_at(now, router)).chain(hangup).min()
     }
 
-    /// Lends the bytes on their way from and to the client.
+    /// Returns the client's input and output buffers.
     #[inline]
     pub fn buffers(&mut self) -> &mut Buffers {
         &mut self.client.buffers
     }
 
-    /// Lends the client's buffers, and the connections to servers that the relay needs.
+    /// Returns both the client's buffers and the server connections that the relay needs.
     pub fn ends(&mut self) -> (&mut Buffers, Links<'_>) {
         (&mut self.client.buffers, Links(&mut self.lanes))
     }
 
-    /// Reports that the link with this id has ended, or can't be opened, for this reason.
+    /// Reports that link `id` was lost or couldn't be opened.
     pub fn on_link_lost(&mut self, id: u64, reason: &str, now: Duration, router: &mut Router) {
         let env = &mut Env { now, router };
         let released = self.client.buffers.to_client.len();
@@ -185,15 +187,15 @@ impl Relay {
         self.hold_for_fanout(released, env.router);
     }
 
-    /// Whether the relay has refused a shard's requests so far, and goes on until
-    /// [`on_input_idle`](Relay::on_input_idle).
+    /// Whether the relay has refused all pending requests for a shard, and will keep refusing new
+    /// ones until [`on_input_idle`](Relay::on_input_idle).
     pub(crate) fn is_refusing(&self) -> bool {
         self.lanes.iter().any(|lane| lane.refusal.is_some())
             && self.client.buffers.from_client.is_empty()
             && self.client.inbox.is_empty()
     }
 
-    /// Reports that all bytes which the client has sent so far have been passed to the relay.
+    /// Reports that the client's socket has no more data to read for now.
     pub fn on_input_idle(&mut self) {
         // A refusal must reach the inbox, whose writes may have numbers of an expired session.
         if self.is_refusing() {
@@ -201,29 +203,29 @@ impl Relay {
         }
     }
 
-    /// Whether the client's connection must close, once the client has its bytes.
+    /// Whether the driver should close the client connection after flushing its output.
     pub fn is_done(&self) -> bool {
         self.client.lifecycle.is_closing() && self.requests().next().is_none()
     }
 
-    /// Whether to read from the client.
+    /// Whether the driver should read from the client.
     pub fn takes_requests(&self) -> bool {
         let Client { lifecycle, buffers, .. } = &self.client;
         // Many clients send a whole pipeline before they read the first reply.
         let has_room = || {
             self.is_authenticated() && !lifecycle.is_closing() && (self.has_room() || !self.takes_replies())
         };
-        // If the end of the input stayed hidden behind a pipeline, the pop would lose its element.
+        // A pop would lose its element if the client's EOF stayed hidden behind a pipeline.
         let read_ahead = if self.awaits_pop() { REQUEST_BYTES_MAX } else { READ_AHEAD_BYTES };
         (buffers.from_client.len() < read_ahead || has_room()) && !lifecycle.has_left()
     }
 
-    /// Whether to read from the links.
+    /// Whether the driver should read from the links.
     pub fn takes_replies(&self) -> bool {
         self.client.takes_replies() && !self.lanes.active().withholds_pop(&self.client)
     }
 
-    /// The memory of the relay's buffers and requests, in bytes.
+    /// Returns the memory used by the relay's buffers and requests, in bytes.
     pub fn bytes(&self) -> usize {
         self.client.bytes() + self.lanes.iter().map(Lane::bytes).sum::<usize>()
     }
@@ -238,7 +240,8 @@ impl Relay {
         [buffers.from_client.len(), to_servers, from_servers + early + buffers.to_client.len()]
     }
 
-    /// The requests without a reply: first those of the active lane, and last the inbox.
+    /// Iterates over the unanswered requests, starting with the active lane and ending with the
+    /// inbox.
     fn requests(&self) -> impl Iterator<Item = &PendingRequest> {
         self.lanes.iter().flat_map(|lane| lane.queue.iter()).chain(self.client.inbox.iter())
     }
@@ -295,7 +298,7 @@ impl Relay {
         }
     }
 
-    /// Stops reading replies that would only wait for those of another lane, if many do so.
+    /// Pauses the lanes that are ahead of the next reply once the reorder buffer is full.
     fn pause_early_lanes(&mut self) {
         let Client { reorder, .. } = &self.client;
         let is_next = |lane: &Lane| lane.queue.first().is_some_and(|first| first.position == reorder.next);
@@ -321,7 +324,7 @@ impl Relay {
         self.give_up(env);
     }
 
-    /// Takes no more requests, and ends those that it has with errors.
+    /// Stops accepting requests and fails all pending ones.
     fn give_up(&mut self, env: &mut Env) {
         self.client.lifecycle.close();
         for lane in self.lanes.iter_mut() {

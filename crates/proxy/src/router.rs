@@ -1,9 +1,9 @@
-//! The router: knows the shards, and chooses their servers for all relays.
+//! The router, which tracks the shards and chooses their servers on behalf of all relays.
 //!
-//! Each [`Shard`] has its own connections, routes and sessions. The router learns of a split from
-//! the range of slots that a shard reports: in a heartbeat, a reply, or by refusing a slot. Then it
-//! asks for the map until that names the new shard. Meanwhile, those slots have no owner, and their
-//! requests wait.
+//! Each [`Shard`] has its own connections, routes and sessions. The router detects a split when a
+//! shard reports a smaller slot range in a heartbeat, reply or redirect, and then polls the shard
+//! map until the new shard appears. In the meantime, those slots have no owner and their requests
+//! wait.
 
 mod client_ids;
 mod report;
@@ -29,11 +29,11 @@ use crate::{
     timing::{GRACE, HEARTBEAT_INTERVAL, STALL_TIMEOUT, TICK},
 };
 
-/// The state machine that all relays of a proxy share.
+/// The state machine shared by all of a proxy's relays.
 ///
-/// Perform the [`outputs`](Router::outputs) after each [`step`](Router::step), and step again at
-/// [`wake_at`](Router::wake_at). Advance the [woken](Router::take_woken) relays. A relay may move
-/// that time, and wake other relays.
+/// After each [`step`](Router::step), perform the [`outputs`](Router::outputs) and advance the
+/// [woken](Router::take_woken) relays. Step again at [`wake_at`](Router::wake_at). Advancing a
+/// relay can change that time and wake other relays.
 #[derive(Debug)]
 pub struct Router {
     /// The name under which the servers list the proxy.
@@ -43,14 +43,14 @@ pub struct Router {
     /// Whether the proxy needs a password. If it doesn't, neither do its clients.
     pub(crate) has_password: bool,
     pub(crate) logins: Logins,
-    /// Shard 0, which most clusters have alone, and which needs no lookup.
+    /// Shard 0, stored separately to avoid a lookup, since most clusters have no other shard.
     lowest: Shard,
     others: BTreeMap<ShardId, Shard>,
-    /// The error with which a server has refused the latest question for the map.
+    /// The error from the latest shard map request, if it failed.
     map_error: Option<String>,
-    /// No further question for the map is due before this time.
+    /// The earliest time for the next shard map request.
     asks_at: Duration,
-    /// The latest time at which each slot had a known owner, and the state of those without one.
+    /// When every slot last had a known owner. `unowned` is the availability of slots without one.
     complete_at: Duration,
     unowned: Availability,
     /// The time at which the router found its newest shard. An earlier request may be in the lane
@@ -64,7 +64,7 @@ pub struct Router {
     moved_requeues: Vec<(Slot, SessionId, Seq)>,
     last_link: u64,
     pub(crate) client_ids: ClientIds,
-    /// The time after which a request ends with an error while no server serves. `None`: it waits.
+    /// How long a request waits for an available server, or `None` to wait indefinitely.
     pub(crate) request_timeout: Option<Duration>,
     /// The time without progress after which a request is retried on another server.
     pub(crate) stall_timeout: Duration,
@@ -78,18 +78,20 @@ pub struct Router {
 /// The relays that must [advance](crate::Relay::advance).
 #[derive(Debug, PartialEq, Eq)]
 pub enum Woken {
-    /// The routes or the shards have changed.
+    /// All relays, because the routes or shards have changed.
     All,
-    /// These relays have got their sessions, or may pass a barrier.
+    /// Only these relays, which were granted a session or may now pass a barrier.
     Only(Vec<RelayId>),
 }
 
 impl Router {
-    /// Creates a router without a route. It logs in as the user of the options, who needs the
-    /// permissions `+session` and `+pontoon|members`. Without a `request_timeout`,
-    /// requests wait for a majority. The `seed` must be random: it keeps the
-    /// ids of this proxy's clients apart from those of others. The `secret` protects the proxy's
-    /// sessions, so it must be unpredictable, and independent of the seed.
+    /// Creates a router that hasn't chosen a server yet.
+    ///
+    /// - The user in `options` needs the `+session` and `+pontoon|members` permissions.
+    /// - Without a `request_timeout`, requests wait until the cluster has a quorum.
+    /// - `seed` must be random, so that client ids don't collide with those of other proxies.
+    /// - `secret` protects the proxy's sessions, so it must be unpredictable and independent of
+    ///   `seed`.
     pub fn new(options: ClerkOptions, request_timeout: Option<Duration>, seed: u64, secret: u128) -> Router {
         let timeout = request_timeout.unwrap_or(Duration::MAX);
         let stall_timeout = (timeout / 2).clamp(STALL_TIMEOUT.0, STALL_TIMEOUT.1);
@@ -124,14 +126,14 @@ impl Router {
         self.name = name;
     }
 
-    /// Lets the relays split `MGET`, `MSET`, `DEL`, `UNLINK`, `EXISTS` and `TOUCH` into one command
-    /// for each slot.
+    /// Enables splitting `MGET`, `MSET`, `DEL`, `UNLINK`, `EXISTS` and `TOUCH` into one command per
+    /// slot.
     pub fn split_commands(&mut self) {
         self.splits_commands = true;
     }
 
-    /// Processes an event of the router's connections, a tick, or [`Input::Close`], which closes
-    /// the sessions. `now` is the time since any fixed moment, the same as for the relays.
+    /// Processes a connection event, a tick, or [`Input::Close`], which closes the sessions. `now`
+    /// is measured from an arbitrary epoch that the relays must share.
     pub fn step(&mut self, now: Duration, input: Input) {
         let is_close = matches!(input, Input::Close);
         if is_close && self.requeues() > 0 {
@@ -167,7 +169,7 @@ impl Router {
         }
     }
 
-    /// Returns the actions on connections since the last call, and [`Output::Closed`] at the end.
+    /// Takes the pending connection actions. The final output is [`Output::Closed`].
     pub fn outputs(&mut self) -> Vec<Output> {
         self.shards_mut().flat_map(|shard| shard.pool.outputs()).collect()
     }
@@ -177,7 +179,7 @@ impl Router {
         self.shards().filter_map(|shard| shard.pool.wake_at()).fold(self.tick_at, Duration::min)
     }
 
-    /// Whether a relay has asked for a step at once.
+    /// Whether a relay has requested an immediate step.
     pub fn is_needed(&self) -> bool {
         self.tick_at.is_zero()
     }
@@ -193,7 +195,7 @@ impl Router {
         if wakes_all { Woken::All } else { Woken::Only(granted) }
     }
 
-    /// The server of shard 0 for new links. `None`: no server has served yet.
+    /// Returns the server that new links to shard 0 use, or `None` if none has been available yet.
     pub fn server(&self) -> Option<&Endpoint> {
         self.lowest.server()
     }
@@ -204,7 +206,7 @@ impl Router {
         self.moved_requeues.len() + self.shards().map(|shard| shard.sessions.requeues()).sum::<usize>()
     }
 
-    /// Whether the proxy knows of no split.
+    /// Whether the cluster has a single shard, as far as the proxy knows.
     pub(crate) fn is_unsharded(&self) -> bool {
         self.lowest.slots.last == Slot::LAST
     }
@@ -218,7 +220,7 @@ impl Router {
         1 + self.others.len()
     }
 
-    /// Finds a shard that this router has named before.
+    /// Returns a shard whose id came from this router.
     pub(crate) fn shard(&self, id: ShardId) -> &Shard {
         if id == ShardId::default() { &self.lowest } else { &self.others[&id] }
     }
@@ -230,7 +232,8 @@ impl Router {
         }
     }
 
-    /// The shard of a slot. `None`: it's a new one that the map doesn't name yet.
+    /// Returns the shard that owns `slot`, or `None` if it is a new shard that isn't in the map
+    /// yet.
     pub(crate) fn owner(&self, slot: Slot) -> Option<ShardId> {
         let shard = self.others.range(..=ShardId(slot)).next_back().map_or(&self.lowest, |(_, shard)| shard);
         shard.slots.contains(slot).then(|| shard.id())
@@ -291,7 +294,7 @@ impl Router {
         self.map_error = None;
         for id in shards.map.shards().skip(1) {
             if !self.others.contains_key(&id) {
-                info!(shard = %id, "found a shard");
+                info!(shard = %id, "discovered a new shard");
                 self.grown_at = now;
                 self.pins = shards.map.pins();
                 self.others.insert(id, self.lowest.sibling(id));

@@ -1,8 +1,8 @@
-//! Scripts that only some of several shards are known to have.
+//! Remembers the scripts that only some shards are known to have.
 //!
-//! After one `EVAL` or `SCRIPT LOAD`, libraries use `EVALSHA`, also in transactions, where they
-//! can't recover from `NOSCRIPT`. So a shard gets the text in its place, until it has run the
-//! script.
+//! After one `EVAL` or `SCRIPT LOAD`, client libraries switch to `EVALSHA`, even in transactions,
+//! where they can't recover from `NOSCRIPT`. The proxy therefore sends a shard the full script
+//! until that shard has run it.
 
 use std::collections::{BTreeMap, BTreeSet};
 

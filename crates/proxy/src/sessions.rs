@@ -1,8 +1,9 @@
-//! The sessions of a proxy. A relay uses one only while it has writes in flight, so the number of
-//! sessions follows that of concurrent writers, not that of connections.
+//! The proxy's session pool. A relay holds a session only while it has writes in flight, so the
+//! pool grows with the number of concurrent writers rather than connections.
 //!
-//! Blocked clients keep their sessions, so each user's pops get only a [share](is_within_share) of
-//! the pool. The rest stays idle, for other users when the cluster has no more sessions to give.
+//! Blocked clients hold on to their sessions, so each user's pops are limited to a
+//! [share](is_within_share) of the pool. The remainder stays idle, reserved for other users in case
+//! the cluster runs out of sessions.
 
 use std::collections::{BTreeMap, BTreeSet, btree_map::Entry};
 
@@ -11,7 +12,7 @@ use pontoon_kv::{
     session::{is_within_share, spare_for},
 };
 
-/// Identifies a relay among those of its router.
+/// Identifies a relay. Ids must be unique per router.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct RelayId(pub u64);
 
@@ -27,9 +28,9 @@ pub(crate) struct PooledSession {
 /// The purpose for which a relay needs a session.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Need {
-    /// The session comes back soon.
+    /// An ordinary write, which returns the session quickly.
     Write,
-    /// The session stays with a blocking command for any time. The number identifies its user.
+    /// A blocking command, which may hold the session indefinitely. The number identifies the user.
     Pop(u64),
 }
 
@@ -47,7 +48,9 @@ pub(crate) enum Call {
     Close(SessionId),
 }
 
-/// Invariant: no session is idle while a relay waits that is within its share.
+/// One shard's session pool.
+///
+/// Invariant: no session is idle while a relay that is within its share is waiting.
 #[derive(Debug, Default)]
 pub(crate) struct Sessions {
     /// All sessions: in use, granted or idle. An idle one has [`Need::Write`].

@@ -1,10 +1,10 @@
-//! The time limits of failure detection and failover, which depend on each other.
+//! The interdependent timeouts for failure detection and failover.
 
 use std::time::Duration;
 
 use crate::Settings;
 
-/// Interval at which the router looks at its clock.
+/// How often the router checks its timers.
 pub(crate) const TICK: Duration = Duration::from_millis(25);
 
 /// Interval of heartbeats to a server in use, and to all servers while one in use is in doubt.
@@ -16,18 +16,18 @@ pub(crate) const STANDBY_INTERVAL: Duration = Duration::from_secs(1);
 /// A server is in doubt if it has been silent for this long, or a heartbeat takes this long.
 pub(crate) const DOUBT_AFTER: Duration = Duration::from_millis(150);
 
-/// New connections wait after this long without a served heartbeat. The proxy doesn't see that a
-/// client has closed while it has no room for the rest of that client's pipeline.
+/// New connections are held after this long without a successful heartbeat. The proxy can't see
+/// that a client has disconnected while it has no room to read the rest of its pipeline.
 pub(crate) const SHARD_STALLED_AFTER: Duration = Duration::from_millis(500);
 
 /// A heartbeat that takes this long has stalled.
 pub(crate) const HEARTBEAT_STALLED_AFTER: Duration = Duration::from_millis(750);
 
-/// Time from the end of a stall until the server is steady. After an election or a slow write, one
-/// server is always the first to answer.
+/// How long after a stall until a server counts as steady. Some server is always the first to
+/// answer after an election or a slow write, which doesn't make it better.
 pub(crate) const STEADY_AFTER: Duration = Duration::from_millis(500);
 
-/// Time for which a served heartbeat or a failed link says something about its server.
+/// How long a successful heartbeat or a failed link counts as evidence about its server.
 pub(crate) const RECENT: Duration = Duration::from_secs(1);
 
 /// The connection to a server that has been silent for this long is replaced.
@@ -47,17 +47,18 @@ pub(crate) const STALL_TIMEOUT: (Duration, Duration) =
 /// Time limit for getting a successor ready.
 pub(crate) const SUCCESSOR_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Time for which a link stays after a retry, so that the rest of a pipeline doesn't stall, too.
+/// How long a link stays on its new server after a retry, so that the rest of the pipeline doesn't
+/// stall too.
 pub(crate) const STAY_AFTER_RETRY: Duration = Duration::from_secs(3);
 
-/// Time for which a link stays after its successor has failed.
+/// How long a link stays on its server after its successor has failed.
 pub(crate) const STAY_AFTER_FAILURE: Duration = Duration::from_secs(60);
 
-/// Time limit for opening a link. TCP alone would wait longer and longer for its next attempt.
+/// Timeout for opening a link, which avoids waiting on TCP's exponential backoff.
 pub(crate) const OPEN_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Time between the first sign that a request must end, and its end. If the proxy itself has
-/// stalled, the replies and a heartbeat arrive meanwhile.
+/// The grace period before an overdue request fails. If the proxy itself was stalled, this gives
+/// pending replies and a heartbeat time to arrive.
 pub(crate) const GRACE: Duration = Duration::from_millis(250);
 
 // Each verdict about a server needs more evidence than the one before.

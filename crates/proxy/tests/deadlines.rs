@@ -82,7 +82,7 @@ fn a_pop_ends_if_the_cluster_refuses_sessions() {
     script.session_error = Some("TOOMANYSESSIONS");
     script.send(1, "BLPOP jobs 0");
     assert_eq!(script.pass(4_600), ["1 < -NOREPLICAS"]);
-    assert!(script.send(1, "PROXY WARNINGS")[0].contains("no session: TOOMANYSESSIONS"));
+    assert!(script.send(1, "PROXY WARNINGS")[0].contains("open a session: TOOMANYSESSIONS"));
 }
 
 #[test]

@@ -19,7 +19,7 @@ fn accept_login(script: &mut Script, client: u64) -> Vec<String> {
     [script.reply(client, "+OK"), script.notify(client, Notice::State(logged_in())), script.pass(10)].concat()
 }
 
-/// The start of a request that is too large for a stranger.
+/// The start of a request that is too large for an unauthenticated client.
 fn large_request() -> String {
     format!("*2;$4;ECHO;$999999;{}", "x".repeat(64 << 10))
 }

@@ -85,7 +85,7 @@ fn a_busy_server_is_named_before_dead_addresses() {
     let mut script = started(&["0:1", "a:1"]);
     script.set(&["a", "b", "c"], Server::Waits(Role::Follower));
     script.pass(2_000);
-    assert!(script.router.problem(script.now).unwrap().starts_with("a:1: it is busy"));
+    assert!(script.router.problem(script.now).unwrap().starts_with("a:1: the server is busy"));
 }
 
 #[test]
@@ -120,7 +120,9 @@ fn a_server_of_another_cluster_is_never_used() {
     script.pass(3_500);
     script.set(&["b"], Server::OfOtherCluster);
     assert_eq!(script.pass(5_000), ["1 < -NOREPLICAS"]);
-    assert!(script.router.problem(script.now).unwrap().contains("b:1: it belongs to cluster staging"));
+    assert!(
+        script.router.problem(script.now).unwrap().contains("b:1: the server belongs to cluster staging")
+    );
     script.set(&["c"], Server::Serves(Role::Leader));
     script.pass(2_000);
     assert_eq!(script.route(), "c");
@@ -161,7 +163,7 @@ fn a_proxy_that_could_not_fail_over_says_so() {
     script.set(&["b", "c"], Server::Silent);
     script.pass(2_000);
     let warning = script.router.failover_warning(script.now).unwrap();
-    assert!(warning.contains("b:1: it did not answer"), "{warning}");
+    assert!(warning.contains("b:1: connection attempt timed out"), "{warning}");
     assert!(script.send(1, "PROXY WARNINGS")[0].contains(&warning));
     script.set(&["c"], Server::Serves(Role::Follower));
     script.pass(2_000);

@@ -407,5 +407,5 @@ fn a_map_that_cannot_be_read_is_named() {
     script.pass(200);
     assert_eq!(script.send(1, "GET foo"), NOTHING);
     assert_eq!(script.pass(4_600), ["1 < -NOREPLICAS"]);
-    assert!(script.send(1, "PROXY WARNINGS")[0].contains("can't read the map: NOPERM"));
+    assert!(script.send(1, "PROXY WARNINGS")[0].contains("can't read the shard map: NOPERM"));
 }

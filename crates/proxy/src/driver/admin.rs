@@ -1,4 +1,4 @@
-//! The proxy's admin port: metrics for Prometheus, over HTTP.
+//! The proxy's admin port, which serves Prometheus metrics over HTTP.
 
 use std::{convert::Infallible, future::ready, io, net, rc::Rc, time::Duration};
 
@@ -59,7 +59,7 @@ fn respond(request: &Request<Incoming>, proxy: &Proxy) -> Response<Full<Bytes>> 
             let (clients, memory_bytes) = (proxy.wakers.borrow().len(), proxy.memory.bytes());
             (StatusCode::OK, proxy.router.borrow().metrics(proxy.start.elapsed(), clients, memory_bytes))
         }
-        _ => (StatusCode::NOT_FOUND, "the proxy has only /metrics\n".to_string()),
+        _ => (StatusCode::NOT_FOUND, "not found: the proxy serves only /metrics\n".to_string()),
     };
     let mut response = Response::new(Full::new(Bytes::from(text)));
     *response.status_mut() = status;

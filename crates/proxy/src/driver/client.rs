@@ -1,4 +1,4 @@
-//! The task of one client: it moves bytes between a [`Relay`] and its socket and streams.
+//! The per-client task, which moves bytes between a [`Relay`], the client socket and the links.
 
 use std::{
     cell::RefCell,
@@ -38,7 +38,7 @@ const LINGER: Duration = Duration::from_millis(250);
 #[derive(Default)]
 struct LinkStreams(Vec<Stream>);
 
-/// A relay that the proxy knows. It ends in an orderly way even if its task is cancelled.
+/// A guard that unregisters and ends a relay, even if its task is cancelled.
 struct Registered<'a> {
     proxy: &'a Proxy,
     id: RelayId,
@@ -89,7 +89,7 @@ async fn run(
         proxy.router.borrow_mut().counts.refused_clients += 1;
         return warn!(
             bytes = own.relay.bytes(),
-            "closing the largest client: raise --memory-bytes, or read replies sooner"
+            "memory limit reached, closing the largest client: raise --memory-bytes, or read replies sooner"
         );
     }
     drop(own);
@@ -189,7 +189,7 @@ async fn drain(relay: &mut Relay, reader: &mut Reader, began_at: Duration, now: 
     match step {
         Drain::Until(_) | Drain::Evict => {}
         Drain::Over => relay.stop(),
-        // The pause may be the proxy's own. During a yield, the runtime looks at its sockets.
+        // The proxy itself may have been paused. Yielding lets the runtime poll its sockets.
         Drain::Paused => tokio::select! {
             biased;
             Ok(()) = read(reader, &mut relay.buffers().from_client) => {}

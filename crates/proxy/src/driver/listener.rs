@@ -1,4 +1,4 @@
-//! The socket on which clients connect.
+//! The listening socket for client connections.
 
 use std::{
     fs, io, iter,
@@ -20,28 +20,29 @@ use tokio::net::{TcpListener, TcpStream, UnixListener, UnixStream};
 /// Number of connections that may wait to be accepted. The system may allow fewer.
 const BACKLOG: u16 = 4096;
 
-/// Suffix of the name that a Unix socket has until it atomically replaces another.
+/// Suffix for the temporary name of a Unix socket that will atomically replace another.
 const NEW: &str = ".new";
 
-/// A TCP port or a Unix socket.
+/// A listening TCP or Unix socket.
 #[derive(Debug)]
 pub struct Listener(Socket);
 
-/// A listener of the calling task's runtime.
+/// A listener that is registered with the runtime.
 pub(super) enum Acceptor {
     Tcp(TcpListener),
     Unix(UnixListener),
 }
 
 impl Listener {
-    /// Listens at `host:port`, or on a Unix socket if the address contains a slash. Everybody who
-    /// can reach the socket's directory may connect. A socket on which nobody listens is replaced.
-    /// With `reuses_port`, a port is shared with other such listeners of the same user, and a Unix
-    /// socket is replaced even while it's in use.
+    /// Listens on `host:port`, or on a Unix socket if the address contains a slash.
+    ///
+    /// Anyone with access to a Unix socket's directory may connect, and a stale socket file is
+    /// replaced. With `reuses_port`, a TCP port is shared with the same user's other listeners, and
+    /// a Unix socket is replaced even if it is in use.
     ///
     /// # Errors
     ///
-    /// The address is malformed or in use, or this process may not use it.
+    /// Fails if the address is malformed or in use, or if permission is denied.
     pub fn bind(address: &str, reuses_port: bool) -> io::Result<Listener> {
         Ok(Listener(match address.contains('/') {
             true => bind_path(Path::new(address), reuses_port)?.into(),
@@ -49,20 +50,20 @@ impl Listener {
         }))
     }
 
-    /// Uses a listening socket that the service manager has passed to this process.
+    /// Adopts a listening socket passed in by the service manager.
     ///
     /// # Errors
     ///
-    /// The descriptor isn't a stream socket, or it's a single connection.
+    /// Fails if the descriptor isn't a stream socket, or is connected rather than listening.
     pub fn inherit(descriptor: OwnedFd) -> io::Result<Listener> {
         let socket = Socket::from(descriptor);
         if socket.r#type()? != Type::STREAM || socket.peer_addr().is_ok() {
-            return Err(io::Error::other("it doesn't listen for streams"));
+            return Err(io::Error::other("not a listening stream socket"));
         }
         Ok(Listener(socket))
     }
 
-    /// The IP address and the port. `None`: this is a Unix socket.
+    /// Returns the bound IP address and port, or `None` for a Unix socket.
     pub fn address(&self) -> Option<SocketAddr> {
         self.0.local_addr().ok()?.as_socket()
     }
@@ -96,7 +97,8 @@ impl Acceptor {
         })
     }
 
-    /// Stops listening. Returns the connections that have waited, which would otherwise be reset.
+    /// Stops listening and returns the connections still in the accept queue, which would otherwise
+    /// be reset.
     pub(super) fn close(self) -> Vec<(Reader, Writer)> {
         // The runtime may not know of the latest ones yet.
         let accept = |listener: SockRef<'_>| {
@@ -111,11 +113,12 @@ impl Acceptor {
     }
 }
 
-/// Listens at the first address of `host:port` that works. `reuses_port` sets `SO_REUSEPORT`.
+/// Listens on the first usable address that `host:port` resolves to. `reuses_port` sets
+/// `SO_REUSEPORT`.
 ///
 /// # Errors
 ///
-/// The address is malformed or in use, or this process may not use it.
+/// Fails if the address is malformed or in use, or if permission is denied.
 pub fn bind_port(address: &str, reuses_port: bool) -> io::Result<net::TcpListener> {
     let bind = |address: SocketAddr| {
         let socket = Socket::new(Domain::for_address(address), Type::STREAM, None)?;
@@ -125,7 +128,7 @@ pub fn bind_port(address: &str, reuses_port: bool) -> io::Result<net::TcpListene
         socket.listen(BACKLOG.into())?;
         Ok(socket.into())
     };
-    let mut bound = Err(io::Error::other("the name has no address"));
+    let mut bound = Err(io::Error::other("the host name doesn't resolve to any address"));
     for address in address.to_socket_addrs()? {
         bound = bound.or_else(|_| bind(address));
     }

@@ -1,9 +1,9 @@
-//! The limit on the memory of all clients.
+//! The proxy-wide limit on client memory.
 //!
-//! The cluster's settings decide how large a request or a reply can be, and the proxy doesn't know
-//! them. So one client's replies and its largest request are **exempt** from the limit. The servers
-//! bound the replies. Anyone can send a request, so that is exempt only up to the size that any
-//! cluster can permit.
+//! The maximum request and reply sizes depend on cluster settings that the proxy doesn't know, so a
+//! single client's replies and largest request are **exempt** from the limit. Replies are bounded
+//! by the servers. Since anyone can send a request, the exemption for requests is capped at the
+//! largest size that any cluster can allow.
 
 use std::{
     cell::{Cell, RefCell},
@@ -16,7 +16,7 @@ use tokio::sync::Notify;
 
 use crate::Relay;
 
-/// Memory that is enough for any library's greeting.
+/// Enough memory for any client library's handshake.
 const LOGIN_BYTES_MAX: usize = 4 << 10;
 
 pub(super) struct Memory {
@@ -33,7 +33,8 @@ struct Client {
     bytes: Cell<usize>,
     /// The part of `bytes` that may be exempt.
     exempt_bytes: Cell<usize>,
-    /// Whether the client takes more than a login needs, and hasn't logged in. It's evicted first.
+    /// Whether the client is unauthenticated but using more memory than a login needs. Such clients
+    /// are evicted first.
     is_suspect: Cell<bool>,
     is_evicted: Cell<bool>,
     evicted: Notify,

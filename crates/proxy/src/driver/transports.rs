@@ -1,5 +1,5 @@
-//! The proxy's transports: one connection per server, which carries all links as streams. The
-//! router has connections of its own, so heartbeats never wait behind data.
+//! Transports: one connection per server, which multiplexes all links as streams. The router uses
+//! separate connections, so heartbeats never queue behind data.
 
 use std::{
     cell::{Cell, RefCell},
@@ -24,8 +24,8 @@ use tokio::{
 
 use crate::timing::{OPEN_TIMEOUT, SUCCESSOR_TIMEOUT};
 
-/// A transport is given up if the server's machine acknowledges nothing for this long. A firewall
-/// may have forgotten this one connection, which no heartbeat would show.
+/// A transport is dropped if sent data goes unacknowledged for this long. A firewall may have lost
+/// the state of just this connection, which heartbeats wouldn't reveal.
 const UNACKNOWLEDGED_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Time after which TCP probes an idle transport.
@@ -41,7 +41,7 @@ pub(super) struct Transports(RefCell<Vec<Weak<Carrier>>>);
 struct Carrier {
     server: Endpoint,
     streams: Streams,
-    /// The time of the first link that was opened since the server's last bytes.
+    /// When the first link was opened since the server last sent anything.
     awaited_since: Cell<Option<Duration>>,
     /// Tells the task to end with its last stream.
     retired: Notify,
@@ -83,7 +83,7 @@ impl Carrier {
         let mut transport = match timeout(OPEN_TIMEOUT, self.connect(&options)).await {
             Ok(Ok(transport)) => transport,
             Ok(Err(error)) => return self.streams.lock().fail(&error.to_string()),
-            Err(_) => return self.streams.lock().fail("it did not answer a new connection in time"),
+            Err(_) => return self.streams.lock().fail("connection attempt timed out"),
         };
         let on_step = |_: &Transport, received: Option<_>| {
             if received.is_some() {

@@ -1,5 +1,5 @@
-//! A relay's place among the connections before and after it: the [barriers](crate::barriers) at
-//! which it waits, and those that it raises once its client has closed.
+//! Write ordering across connections. A relay waits at the [barriers](crate::barriers) of earlier
+//! connections, and raises its own when its client disconnects.
 
 use std::time::Duration;
 
@@ -12,17 +12,18 @@ use crate::{
     router::Shard,
 };
 
-/// A client that closes this long after its request has timed out. An earlier one never waited.
+/// A client that disconnects at least this long after a request is assumed to have timed out. A
+/// client that disconnects sooner never meant to wait.
 const CLIENT_TIMEOUT_MIN: Duration = Duration::from_millis(10);
 
 /// Time for which an abandoned pipeline may keep later connections waiting.
 const ABANDONED_TIME_MAX: Duration = Duration::from_millis(500);
 
-/// At most this much of that time counts while the cluster owes the reply to a write, so that a
-/// failover doesn't use it up.
+/// The most that a single wait for the cluster counts toward [`ABANDONED_TIME_MAX`], so that a
+/// failover doesn't exhaust it.
 const STEP_TIME_MAX: Duration = Duration::from_millis(125);
 
-/// A relay's relation to the abandoned writes of earlier connections.
+/// Whether a relay still has to wait for writes abandoned by earlier connections.
 #[derive(Debug)]
 pub(super) enum Arrival {
     /// The client has sent no request. The end of its old connection may not have been seen yet.
@@ -40,7 +41,7 @@ pub(super) enum Arrival {
 pub(super) struct Hangup {
     closed: Stamp,
     has_timed_out: bool,
-    /// The time since which the relay is both closed and free to write.
+    /// When the relay, already closed, became free to write.
     passed: Option<Stamp>,
     budget: Budget,
     /// See [`Intake::writes_end`](super::intake::Intake::writes_end). `None`: not known yet.
@@ -49,7 +50,7 @@ pub(super) struct Hangup {
     shards: Vec<ShardId>,
 }
 
-/// The rest of [`ABANDONED_TIME_MAX`].
+/// The remaining part of [`ABANDONED_TIME_MAX`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Budget {
     Left {
@@ -107,8 +108,8 @@ impl Budget {
 }
 
 impl Relay {
-    /// Reports that the client sends no more bytes. Its requests so far are still executed, and
-    /// later connections wait for its writes.
+    /// Reports EOF from the client. The requests already received are still executed, and later
+    /// connections wait for the writes among them.
     pub fn on_input_ended(&mut self, now: Duration) {
         self.client.lifecycle.on_input_ended();
         let has_timed_out = self.requests().any(|request| request.received_at + CLIENT_TIMEOUT_MIN <= now);
@@ -122,7 +123,8 @@ impl Relay {
         }));
     }
 
-    /// Returns the relay's sessions to the router, which fences those with undecided writes.
+    /// Shuts the relay down and returns its sessions to the router, which fences any session with a
+    /// write that may still execute.
     pub fn end(&mut self, now: Duration, router: &mut Router) {
         let env = &mut Env { now, router };
         self.lanes.active_mut().abandon_pop(&mut self.client, env);
@@ -223,8 +225,9 @@ impl Relay {
         has_unparsed_write || self.requests().any(is_write)
     }
 
-    /// The time up to which the budget counts: that of the latest reply, or the present if the
-    /// client itself is delaying its writes, with unread replies or a slow request before them.
+    /// Returns the time up to which the budget is charged. This is normally the time of the latest
+    /// reply, but it is now if the client is delaying its own writes with unread replies or a slow
+    /// request.
     fn progress_at(&self, env: &Env) -> Duration {
         let of_lane = |lane: &Lane| {
             let route = lane.link.state.route().and_then(|id| env.router.shard(lane.shard).find_route(id));
@@ -241,8 +244,9 @@ impl Relay {
         }
     }
 
-    /// Whether the relay waits for a shard that is down, and may have further writes for others.
-    /// Their new clients don't wait for it. After a split, a write may yet move to the child.
+    /// Whether the relay is waiting for a shard that is down while it may have more writes for
+    /// other shards, whose new clients aren't waiting for this relay. After a split, a pending
+    /// write may also still move to the new shard.
     fn may_write_past_down_shard(&self, router: &Router) -> bool {
         let Client { lifecycle, inbox, .. } = &self.client;
         let is_awaited = |id| {

@@ -1,4 +1,4 @@
-//! The client's side of a relay, which all its lanes share.
+//! The client-facing state of a relay, shared by all of its lanes.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -21,21 +21,21 @@ use super::{
 };
 use crate::{RelayId, Router, scripts::Scripts};
 
-/// With this many bytes of replies that wait for the client or for their turn, servers have to
-/// wait.
+/// The relay stops reading from servers once this many reply bytes are unread or waiting to be
+/// reordered.
 pub(super) const REPLY_BYTES_MAX: usize = 16 << 20;
 
 pub(super) const UNKNOWN: Bytes = Bytes::from_static(
-    b"-UNKNOWN the proxy got no result from the cluster: the request may have been executed, or may be \
-      soon; look at the data before you retry it\r\n",
+    b"-UNKNOWN the proxy got no result from the cluster: the request may have been executed, or may \
+     still be; check the data before retrying\r\n",
 );
 
-/// The bytes between a relay and its client's socket.
+/// The buffers between a relay and its client's socket.
 #[derive(Debug, Default)]
 pub struct Buffers {
-    /// Bytes that the client has sent.
+    /// Input from the client that hasn't been parsed yet.
     pub from_client: BytesMut,
-    /// Bytes for the client.
+    /// Output that hasn't been written to the client yet.
     pub to_client: BytesMut,
 }
 
@@ -43,7 +43,7 @@ pub struct Buffers {
 pub(super) struct Client {
     pub(super) buffers: Buffers,
     pub(super) intake: Intake,
-    /// The requests that no lane has.
+    /// Requests that haven't been assigned to a lane.
     pub(super) inbox: Queue,
     pub(super) reorder: Reorder,
     pub(super) context: Context,
@@ -56,8 +56,8 @@ pub(super) struct Client {
     pub(super) fanout: Option<Box<Fanout>>,
     /// The commands that are split by slots, by their positions.
     pub(super) parts: BTreeMap<u64, Parts>,
-    /// The scripts of this client's `EVAL`s. They count before a server has checked them, so other
-    /// clients must not see them.
+    /// The scripts that this client sent with `EVAL`. A script is recorded before any server has
+    /// checked it, so other clients must not see it.
     pub(super) scripts: Scripts,
     pub(super) lifecycle: Lifecycle,
     pub(super) login: Login,
@@ -86,7 +86,8 @@ impl Client {
         self.fits(self.buffers.to_client.len(), REPLY_BYTES_MAX)
     }
 
-    /// Whether this many bytes are within a limit that is lower before the login.
+    /// Whether `bytes` is below `bytes_max`, or below the lower limit for an unauthenticated
+    /// client.
     #[inline]
     pub(super) fn fits(&self, bytes: usize, bytes_max: usize) -> bool {
         bytes < UNAUTHENTICATED_BYTES_MAX || bytes < bytes_max && self.login == Login::Done
@@ -164,7 +165,7 @@ impl Client {
         }
     }
 
-    /// Returns a request with the text of its script, if it names one that the shard may lack.
+    /// Rewrites an `EVALSHA` as an `EVAL` if the shard may not have the script.
     pub(super) fn with_script(&self, words: &[Bytes], shard: ShardId, router: &Router) -> Option<Vec<Bytes>> {
         let names = [("evalsha", "EVAL"), ("evalsha_ro", "EVAL_RO")];
         let (_, name) = names.into_iter().find(|(by_name, _)| is_word(words, 0, by_name))?;

@@ -1,4 +1,4 @@
-//! The state that a client expects of its connection, after the replies that it has got.
+//! The connection state that a client expects, given the replies it has received.
 
 use std::{
     collections::BTreeSet,
@@ -28,8 +28,8 @@ use crate::{router::Route, sessions::RelayId};
 
 pub(super) const QUEUED: &[u8] = b"+QUEUED\r\n";
 
-/// The sum of the states that servers have reported, as far as it holds on all links.
-/// [`ReportedState`] describes most fields.
+/// The accumulated connection state that applies to all of a client's links. See [`ReportedState`]
+/// for most fields.
 #[derive(Debug, Default)]
 pub(super) struct Context {
     pub(super) relay: RelayId,
@@ -42,7 +42,8 @@ pub(super) struct Context {
     pub(super) has_redirect: bool,
 }
 
-/// The rest of the state. It concerns only the client's next commands, so only their link has it.
+/// The connection state that affects only the client's next commands, and so lives on a single
+/// link.
 #[derive(Debug, Default)]
 pub(super) struct Transaction {
     /// The request `CLIENT CACHING`, while it applies.
@@ -104,7 +105,7 @@ impl Context {
         self.is_subscriber() || self.has_cache
     }
 
-    /// Whether a new link may be unable to continue: it lacks a `REDIRECT`, and perhaps messages.
+    /// Whether moving to a new link could break a `REDIRECT` or lose messages.
     pub(super) fn is_bound_to_server(&self) -> bool {
         self.has_redirect || self.is_subscriber()
     }
@@ -118,7 +119,8 @@ impl Context {
         self.subscriptions.bytes
     }
 
-    /// The requests that each new link gets. A subscriber has its messages up to `position`.
+    /// Returns the requests that restore this state on a new link. Subscriptions resume after
+    /// `position`.
     pub(super) fn requests(&self, position: Position) -> impl Iterator<Item = Vec<Bytes>> {
         let names = self.subscriptions.elements.iter().flatten().cloned();
         let renewal: Vec<Bytes> = [position.0.to_string().into()].into_iter().chain(names).collect();
@@ -131,7 +133,7 @@ impl Context {
 }
 
 impl Transaction {
-    /// Takes its part out of a server's report.
+    /// Extracts the transaction state from a server's report.
     pub(super) fn on_state(&mut self, state: &mut ReportedState) {
         self.caching = state.requests.pop_if(|words| is_word(words, 1, "caching"));
         self.is_intact = state.transaction;
@@ -151,7 +153,7 @@ impl Transaction {
             self.queued_bytes += request::bytes(words);
             self.queued.push(copies(words));
         } else {
-            // If this wasn't a refusal, the state corrects that.
+            // If this wasn't a refusal, the state report that follows corrects it.
             self.is_intact = Some(false);
         }
     }

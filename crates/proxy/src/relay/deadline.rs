@@ -1,22 +1,22 @@
-//! The deadline of a request that gets no reply.
+//! The deadline for an unanswered request.
 
 use std::time::Duration;
 
 use crate::timing::GRACE;
 
-/// A request ends after this many timeouts in which its link has moved no byte, even if the server
-/// answers heartbeats.
+/// A request fails once its link has moved no data for this many timeouts, even if the server is
+/// answering heartbeats.
 const SILENT_TIMEOUTS_MAX: u32 = 3;
 
-/// The times that count for a lane's first request.
+/// The timestamps that determine when a lane's first request times out.
 #[derive(Debug, Default)]
 pub(super) struct Deadline {
-    /// The time of the last reply, or the last at which the client didn't take its replies.
+    /// When the last reply arrived, or when the client was last behind on reading its replies.
     pub(super) progress_at: Duration,
     was_client_slow: bool,
-    /// The time at which the request was first overdue, and not served.
+    /// When the request was first found to be overdue and not being served.
     doubt_at: Option<Duration>,
-    /// The lengths of the link's buffers, and the time since which they have these lengths.
+    /// The lengths of the link's buffers, and when they last changed.
     buffers: ([usize; 2], Duration),
     /// The time at which a part of a reply last arrived.
     pub(super) receiving_at: Duration,
@@ -41,7 +41,7 @@ impl Deadline {
         }
     }
 
-    /// The time since which the first request has had its turn.
+    /// Returns when the first request reached the head of the queue.
     pub(super) fn began_at(&self, received_at: Duration) -> Duration {
         received_at.max(self.progress_at)
     }
@@ -50,8 +50,8 @@ impl Deadline {
         self.overdue_at(received_at, timeout) <= now
     }
 
-    /// Whether the first request, which is overdue, must end. It goes on while its server serves,
-    /// because that server has a timeout of its own.
+    /// Whether the overdue first request must fail. The request keeps waiting while its server is
+    /// available, because the server enforces its own timeout.
     pub(super) fn has_passed(
         &mut self,
         (received_at, timeout): (Duration, Duration),

@@ -1,15 +1,16 @@
-//! The end of a relay whose proxy stops.
+//! Draining a relay when the proxy shuts down.
 //!
-//! A client that loses its connection within a pipeline sends all of it again, and RESP doesn't
-//! mark a pipeline's end. So the relay goes on until its client **pauses**: all requests are
-//! answered, and no further one has come for a moment. That moment gets shorter as the drain goes
-//! on, so even a busy client is closed in one of its longest pauses.
+//! A client that loses its connection in the middle of a pipeline resends the whole pipeline, and
+//! RESP doesn't mark where a pipeline ends. The relay therefore keeps serving until the client
+//! **pauses**, meaning that all requests are answered and no new one has arrived for a short time.
+//! The required pause shrinks as the drain progresses, so even a busy client is disconnected during
+//! one of its longest pauses.
 
 use std::time::Duration;
 
 use super::Relay;
 
-/// The length of a pause at the beginning of a drain, and the time in which it shrinks to nothing.
+/// The pause required at the start of a drain, and how long it takes to shrink to zero.
 const PAUSE_MAX: Duration = Duration::from_millis(100);
 const SHRINK_TIME: Duration = Duration::from_secs(1);
 
@@ -20,11 +21,11 @@ pub(crate) const DRAIN_TIME_MAX: Duration = Duration::from_secs(3);
 /// The next step of a [drain](Relay::drain).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Drain {
-    /// Go on, and ask again after the next event, or at this time.
+    /// Keep serving, and ask again after the next event or at the given time.
     Until(Option<Duration>),
-    /// The client pauses. [Stop](Relay::stop) the relay, unless the client's socket has bytes.
+    /// The client has paused. [Stop](Relay::stop) the relay, unless its socket has unread data.
     Paused,
-    /// The drain's time is over. [Stop](Relay::stop) the relay.
+    /// The drain has timed out. [Stop](Relay::stop) the relay.
     Over,
     /// The client still hasn't logged in, so none of its writes has run. Close it without waiting
     /// for it to read its replies, because new connections may be waiting for the next proxy.
@@ -32,7 +33,8 @@ pub enum Drain {
 }
 
 impl Relay {
-    /// Decides about a relay that has just advanced, in a drain that began at this time.
+    /// Returns the next step of a drain that started at `began_at`. Call this right after advancing
+    /// the relay.
     pub fn drain(&self, began_at: Duration, now: Duration) -> Drain {
         let evicted_at = began_at + SHRINK_TIME;
         match self.await_pause(began_at, now) {
@@ -62,7 +64,7 @@ impl Relay {
         }
     }
 
-    /// Takes no more requests. Advance the relay until it [is done](Relay::is_done).
+    /// Stops accepting requests. Keep advancing the relay until it [is done](Relay::is_done).
     pub fn stop(&mut self) {
         self.client.lifecycle.drain();
     }

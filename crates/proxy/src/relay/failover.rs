@@ -1,8 +1,9 @@
-//! A lane's own change of servers: to retry a request that stalls, or to follow a better route.
+//! Lane-initiated failover, either to retry a stalled request or to follow a better route.
 //!
-//! The old link may be healthy, so the change must not harm the client. The relay first opens a
-//! **successor**, and restores the context there. Only then does it give up the old link. If the
-//! successor fails, as with a password that has changed since the login, the client stays.
+//! The old link may be healthy, so the switch must not disrupt the client. The relay first opens a
+//! **successor** link and restores the context on it, and only then drops the old link. If the
+//! successor fails, for example because the password has changed since the client logged in, the
+//! client stays where it is.
 
 use std::time::Duration;
 
@@ -26,10 +27,11 @@ use crate::{
 /// Interval at which a stalled request asks for another server.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
-/// A request gets a further millisecond for this many bytes. Its upload shows no progress.
+/// The assumed upload rate. A large request gets extra time, because its upload shows no progress.
 const BYTES_PER_MS: u64 = 4 << 10;
 
-/// The state of a failover. It ends with the first request, whose reply may change the context.
+/// The state of a failover. The state is discarded when the first request completes, since its
+/// reply may change the context.
 #[derive(Debug, Default)]
 pub(super) struct Failover {
     successor: Option<Successor>,
@@ -59,7 +61,7 @@ struct Retry {
     /// The id of the attempt's link.
     link: u64,
     sent_at: Duration,
-    /// The route and the beginning of the failed attempt, if its heartbeats were fine.
+    /// The route and start time of the failed attempt, if that route's heartbeats were healthy.
     suspect: Option<(RouteId, Duration)>,
 }
 
@@ -74,7 +76,8 @@ impl Failover {
 }
 
 impl Lane {
-    /// Looks at a first request that is slow. Refusals and new links aren't progress.
+    /// Retries the slow first request on another server if it has stalled. Refusals and new links
+    /// don't count as progress.
     #[cold]
     pub(super) fn retry_if_stalled(&mut self, client: &Client, env: &mut Env) {
         let (Some(first), Some(stalled_at)) = (self.queue.first(), self.stalled_at(env.router)) else {
@@ -101,7 +104,8 @@ impl Lane {
         }
     }
 
-    /// Retries elsewhere if the second link in a row has broken. One says little about its server.
+    /// Retries on another server after two links in a row have broken. A single broken link says
+    /// little about the server.
     pub(super) fn retry_if_links_break(&mut self, client: &Client, env: &mut Env) {
         if self.link.state.failures() == 2 {
             self.retry(client, env);
@@ -148,7 +152,7 @@ impl Lane {
         self.failover.as_ref()?.successor.as_ref()
     }
 
-    /// The time at which the first request has stalled. A blocking command never has.
+    /// Returns when the first request counts as stalled. Blocking commands never do.
     fn stalled_at(&self, router: &Router) -> Option<Duration> {
         let first = self.queue.first().filter(|first| !first.kind.blocks())?;
         let restarted_at = self.failover.as_ref().map_or(Duration::ZERO, |failover| failover.restarted_at);
@@ -175,7 +179,7 @@ impl Lane {
             && self.queue.in_flight().all(PendingRequest::is_retryable)
     }
 
-    /// The route for the next request, if that's another one, and the client wouldn't notice.
+    /// Returns a better route for the next request, if the client wouldn't notice the switch.
     fn better_route(&self, client: &Client, env: &Env) -> Option<RouteId> {
         let stream = self.link.state.stream().filter(|stream| stream.stays_until <= env.now)?;
         let route =

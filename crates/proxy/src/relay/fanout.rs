@@ -1,8 +1,9 @@
-//! Fan-out: the subscriptions of a pinned database's client.
+//! Fans out subscription changes for a client of a pinned database.
 //!
-//! Celery doesn't await a confirmation before it causes the message. So the database's own shard
-//! gets each change as soon as a single one would, and the other shards follow side by side. The
-//! client's bytes are held until they have, so a confirmation still holds for all shards.
+//! Celery triggers a message without waiting for its subscription to be confirmed. The database's
+//! own shard therefore receives each change as early as it would in an unsharded cluster, and the
+//! other shards follow in parallel. Output to the client is held until they have caught up, so a
+//! confirmation still covers all shards.
 
 use bytes::{Bytes, BytesMut};
 use pontoon_kv::Topic;
@@ -16,18 +17,18 @@ use super::{
 };
 use crate::Router;
 
-/// The state from a confirmation of one shard until all others have the change.
+/// A subscription change that one shard has confirmed and the others have yet to apply.
 #[derive(Debug, Default)]
 pub(super) struct Fanout {
     /// The changes that the other lanes haven't got. Each has one name, and so one reply.
     requests: Vec<Vec<Bytes>>,
-    /// After a client's first subscription: the slots of the shard that has made it.
+    /// For a client's first subscription, the slots of the shard that confirmed it.
     first_in: Option<SlotRange>,
     pub(super) held: BytesMut,
 }
 
 impl Client {
-    /// Takes one shard's confirmations, before the context has their effect.
+    /// Starts a fan-out from one shard's confirmations. Call this before updating the context.
     pub(super) fn begin_fanout(&mut self, confirmations: &[Bytes], slots: SlotRange) {
         let fanout = self.fanout.get_or_insert_default();
         let changes = confirmations.iter().filter_map(|frame| kind_and_name(frame));
@@ -60,7 +61,8 @@ impl Relay {
         fanout.first_in = None;
     }
 
-    /// Holds the client's bytes after the first `released` ones, or ends the fan-out.
+    /// Holds back the client output beyond the first `released` bytes, or releases everything if
+    /// the fan-out is complete.
     #[cold]
     pub(super) fn hold_for_fanout(&mut self, released: usize, router: &Router) {
         let is_behind = |lane: &Lane| {
@@ -79,7 +81,7 @@ impl Relay {
     }
 }
 
-/// Removes the messages of subscriptions whose end a shard hasn't seen yet.
+/// Filters out messages for subscriptions that the client has already cancelled.
 pub(super) fn wanted_messages(messages: &[u8], context: &Context) -> Bytes {
     let (mut rest, mut wanted) = (BytesMut::from(messages), BytesMut::new());
     while let Ok(Some(frame)) = FrameParser::default().parse(&mut rest) {

@@ -1,8 +1,8 @@
-//! A request that several shards or slots answer.
+//! Collects the replies to a request that spans several shards or slots.
 //!
-//! A request for all shards visits them one after another. Each names its last slot together with
-//! its reply, and the request goes on at the next slot. So it skips no shard, whatever the map
-//! says. And it doesn't visit a shard that has inherited its effect.
+//! A request for all shards visits them one at a time. Each shard returns its last slot along with
+//! its reply, and the request continues at the next slot. It therefore never skips a shard, even
+//! with a stale shard map, and never visits a new shard that has already inherited its effect.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -24,13 +24,13 @@ use crate::{Router, scripts::Scripts};
 #[derive(Debug, Default)]
 pub(super) struct Gather {
     pieces: Vec<Piece>,
-    /// The errors of the shards that the request can do without.
+    /// Errors from unavailable shards that the request may skip.
     skipped: Vec<Piece>,
     /// The shards below this slot have changed the client's subscriptions.
     unconfirmed_end: Slot,
     /// Pushes that must follow the reply.
     pub(super) held: Vec<Bytes>,
-    /// The latest shard's report of the connection. It counts once all shards have the request.
+    /// The connection state reported by the latest shard, applied once all shards have replied.
     pub(super) state: Option<ReportedState>,
 }
 
@@ -74,8 +74,8 @@ impl Gather {
                 let (count, shards) =
                     (reply[1..].trim_ascii_end().escape_ascii(), merge::shard_names(&self.skipped));
                 Bytes::from(format!(
-                    "-INCOMPLETE executed, but not by shard {shards}: {count} connections are closed; retry the \
-                     command when `pontoon status` shows that all shards work\r\n"
+                    "-INCOMPLETE executed, but not by shard {shards}: {count} connections were closed; retry the \
+                     command once `pontoon status` shows that all shards are available\r\n"
                 ))
             }
             _ => reply,
@@ -160,7 +160,7 @@ impl Client {
         self.inbox.push_first(request.for_slot(next));
     }
 
-    /// Handles a shard's news that the request's database is pinned, to a slot of another shard.
+    /// Handles a redirect which reveals that the request's database is pinned to another shard.
     pub(super) fn on_visit_moved(
         &mut self,
         mut request: PendingRequest,

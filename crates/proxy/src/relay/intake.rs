@@ -1,4 +1,4 @@
-//! Turns a client's bytes into requests.
+//! Parses and classifies a client's requests.
 
 use std::time::Duration;
 
@@ -28,15 +28,17 @@ pub(super) struct Intake {
     pub(super) count: u64,
     /// The time of the latest request.
     pub(super) received_at: Duration,
-    /// Set from `MULTI` to `EXEC`: whether a write has come in between. The server may have refused
-    /// any of these requests, so only the time at which later writes are sent depends on this.
+    /// Whether the open transaction contains a write, or `None` outside `MULTI`. The server may
+    /// have refused any of these commands, so this is used only to decide when later writes are
+    /// sent.
     transaction_has_write: Option<bool>,
     reply_mode: ReplyMode,
-    /// The server of the client that the latest `REDIRECT` names. No other one accepts it.
+    /// The server that hosts the target of the latest `REDIRECT`. No other server would accept it.
     pub(super) redirect_member: Option<u64>,
 }
 
-/// The state of `CLIENT REPLY`. The proxy keeps it, because it needs a reply to each request.
+/// The `CLIENT REPLY` mode. The proxy implements it locally, because it needs a server reply to
+/// every request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum ReplyMode {
     On,
@@ -110,14 +112,14 @@ impl Intake {
         Some(request)
     }
 
-    /// Creates a request of the relay itself, in front of the client's next one.
+    /// Creates an internal request, ordered before the client's next request.
     pub(super) fn insert(&mut self, words: Vec<Bytes>, now: Duration) -> PendingRequest {
         let (kind, policy) = Kind::of(&words);
         self.count += 1;
         PendingRequest { position: self.count - 1, policy, ..PendingRequest::new(words, kind, now) }
     }
 
-    /// The [`count`](Self::count) from which on the rest of a client's input has no write.
+    /// Returns the [`count`](Self::count) just past the last write in the unparsed input `rest`.
     pub(super) fn writes_end(&self, rest: &[u8], env: &Env) -> u64 {
         if rest.len() > SCANNED_BYTES_MAX {
             return u64::MAX;
@@ -175,7 +177,7 @@ impl Intake {
             _ if let Some(has_write) = &mut self.transaction_has_write => *has_write |= kind.writes(),
             _ => {}
         }
-        // As in Redis, confirmations of subscriptions are sent in any case.
+        // As in Redis, subscription confirmations ignore `CLIENT REPLY`.
         let wants_reply =
             self.reply_mode.on_request(mode) || matches!(scope, Scope::Every(ResponsePolicy::Subscription));
         let slot = match scope {

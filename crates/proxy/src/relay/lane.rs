@@ -1,13 +1,13 @@
-//! A lane: a relay's requests for one shard, with its link and its session there.
+//! A lane holds a relay's requests, link and session for one shard.
 //!
-//! - A write gets a number in the session when it's first sent, and keeps that number. The session
-//!   executes the numbers in order, and each once.
-//! - A write isn't sent before the reads in front of it are answered. So a retried read doesn't
-//!   see a later write. A small read between writes gets a number instead.
-//! - If a link breaks, a server refuses a request, or the router leaves the server, the lane gives
-//!   up the link. The next link gets the context, and then all unanswered requests.
-//! - A link that works is replaced in a [failover](super::failover): if a request stalls, or for a
-//!   better route.
+//! - A write is assigned a sequence number when it is first sent, and keeps it across retries. The
+//!   session executes sequence numbers in order and exactly once.
+//! - A write isn't sent until the reads before it are answered, so a retried read can't observe a
+//!   later write. A small read between writes is numbered instead.
+//! - The lane drops its link if the link breaks, the server refuses a request, or the router leaves
+//!   the server. On the next link, it restores the context and resends all unanswered requests.
+//! - A working link is replaced by a [failover](super::failover) when a request stalls or a better
+//!   route appears.
 
 use std::{mem, time::Duration};
 
@@ -46,8 +46,8 @@ pub(super) struct Lane {
     pub(super) quick_reads_from: u64,
     /// The strictest barrier at which the lane waits for earlier connections.
     pub(super) barrier: Option<Barrier>,
-    /// New requests get this error, from a failure until the client's input has run dry. Otherwise
-    /// the end of a long pipeline could be executed after its beginning was refused.
+    /// The error given to new requests after a failure, until the client's input is drained.
+    /// Otherwise the tail of a long pipeline could be executed after its head was refused.
     pub(super) refusal: Option<Bytes>,
     /// See [`LinkEnd::is_paused`].
     pub(super) is_paused: bool,
@@ -56,9 +56,9 @@ pub(super) struct Lane {
 /// A subscriber's place in the messages of one shard.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Cursor {
-    /// The shard is younger than the subscriptions, so all its messages are wanted.
+    /// The shard was created after the client subscribed, so all of its messages are wanted.
     FromStart,
-    /// The subscriptions begin when a server gets them, and it hasn't said where that was.
+    /// The subscriptions start when a server receives them, and that position isn't known yet.
     Unconfirmed,
     /// The subscriber has the messages up to this position.
     At(Position),
@@ -146,7 +146,7 @@ impl Lane {
         }
     }
 
-    /// Lends the link and its successor.
+    /// Returns the link and its successor, if any.
     pub(super) fn ends(&mut self) -> impl Iterator<Item = LinkEnd<'_>> {
         let successor = self.failover.as_mut().and_then(|failover| failover.successor_mut()?.end(false));
         self.link.end(self.is_paused).into_iter().chain(successor)
@@ -229,7 +229,7 @@ impl Lane {
 
     /// Gives up the link. The next one gets all unanswered requests again.
     pub(super) fn drop_link(&mut self, client: &mut Client, now: Duration, in_flight: InFlight) {
-        // The link has subscribed, but never said where.
+        // The link has subscribed, but never reported its position.
         if self.cursor == Cursor::Unconfirmed && self.link.state.is_ready() {
             self.cursor = Cursor::Missed;
         }
@@ -251,7 +251,7 @@ impl Lane {
         self.queue.move_to(&mut client.inbox);
     }
 
-    /// Lends the requests that have numbers in the lane's session, while its link has none of them.
+    /// Iterates over the requests numbered in this lane's session. None of them may be in flight.
     pub(super) fn numbered<'a>(
         &'a mut self,
         client: &'a mut Client,
@@ -265,8 +265,8 @@ impl Lane {
         self.barrier.is_some() && self.queue.sent() == 0
     }
 
-    /// The arrival and the timeout of the first request, if it has one. A blocking command has
-    /// none: the data that it may have taken would be lost, and errors make some workers exit.
+    /// Returns the arrival time and timeout of the first request. Blocking commands normally have
+    /// no timeout, because any data they took would be lost, and errors make some workers exit.
     fn time_limit(&self, router: &Router) -> Option<(Duration, Duration)> {
         let first = self.queue.first()?;
         let is_hopeless =
@@ -295,8 +295,8 @@ impl Lane {
                 || self.queue.iter().any(|request| request.kind.writes() && request.is_uncertain()))
     }
 
-    /// Whether the first request is with a server that serves. At a barrier, that counts only for
-    /// a client that has closed, and so wouldn't learn of a refusal.
+    /// Whether an available server is handling the first request. Waiting at a barrier counts only
+    /// if the client has disconnected, since it would never see a refusal.
     fn is_served(&self, client: &Client, env: &Env) -> bool {
         let State::Ready { stream, .. } = &self.link.state else { return false };
         !matches!(self.session, Session::Wanted(_))

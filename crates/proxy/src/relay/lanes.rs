@@ -6,9 +6,10 @@ use pontoon_resp::cluster::ShardId;
 
 use super::lane::Lane;
 
-/// The **active** lane takes the exclusive requests, and has the client's transaction.
+/// A relay's lanes. The **active** lane handles exclusive requests and holds the client's
+/// transaction.
 ///
-/// Invariant: no two lanes have the same shard.
+/// Invariant: there is at most one lane per shard.
 #[derive(Debug)]
 pub(super) struct Lanes {
     active: Lane,

@@ -23,8 +23,8 @@ enum State {
     Closing(Ending),
 }
 
-/// The reason why a connection ends, which decides what happens to a blocking command. A later
-/// reason in this list overrides an earlier one.
+/// Why a connection is ending, which determines the fate of a blocking command. Later variants
+/// override earlier ones.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Ending {
     /// The client has sent `QUIT`, or a request that the connection can't survive.

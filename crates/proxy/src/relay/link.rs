@@ -1,4 +1,4 @@
-//! A link: a relay's connection to a server, with its bytes.
+//! A link: a relay's connection to a server, and its buffers.
 
 mod state;
 
@@ -21,18 +21,18 @@ pub(super) struct Link {
     pub(super) to_server: BytesMut,
 }
 
-/// A connection to a server, with its bytes.
+/// The driver's view of one server connection.
 #[derive(Debug)]
 pub struct LinkEnd<'a> {
-    /// Identifies the connection among those of all relays.
+    /// The connection's id, which is unique across all relays.
     pub id: u64,
     /// The server to connect to.
     pub server: &'a Endpoint,
-    /// Bytes that have arrived.
+    /// The buffer to which the driver appends received bytes.
     pub from_server: &'a mut BytesMut,
     /// Bytes to send, even if the connection isn't open yet.
     pub to_server: &'a mut BytesMut,
-    /// Whether to leave the socket unread, because many replies wait for those of another shard.
+    /// Whether to stop reading, because too many replies are queued behind another shard's.
     pub is_paused: bool,
 }
 
@@ -40,13 +40,14 @@ pub struct LinkEnd<'a> {
 pub(super) enum Received {
     Reply(Bytes),
     Notice(Notice),
-    /// A request of the relay itself has succeeded, or nobody awaits this answer.
+    /// An internal request succeeded, or the reply is no longer needed.
     Accepted,
-    /// A new link has got the client's context.
+    /// The client's context has been restored on a new link.
     Restored,
     /// The link is useless, and must be replaced.
     Broken,
-    /// The client has lost its login, a right, or messages. A server would close, too.
+    /// The client's credentials or permissions are no longer valid, or it has missed messages. A
+    /// server would disconnect it too.
     Unrestorable,
 }
 
@@ -103,8 +104,8 @@ impl Link {
         true
     }
 
-    /// Sends requests that change the client's context on the link, if there is one. A link that
-    /// isn't accepted yet may lead to another cluster, so it's closed instead.
+    /// Applies context changes to the link, if it is open. A link that hasn't been accepted yet
+    /// might lead to another cluster, so it is closed instead.
     pub(super) fn update(&mut self, requests: impl IntoIterator<Item = Vec<Bytes>>, now: Duration) {
         for words in requests {
             match self.state {
@@ -177,7 +178,7 @@ impl Link {
         }
         let is_late = self.state.wake_at().is_some_and(|at| at <= env.now);
         if is_late {
-            self.on_lost("it did not answer a new connection in time", env);
+            self.on_lost("connection attempt timed out", env);
         }
         is_late
     }

@@ -1,4 +1,4 @@
-//! A client that hasn't logged in. It gets little memory, no session, and no lasting barrier.
+//! Limits for unauthenticated clients, which get little memory, no session and no lasting barrier.
 
 use bytes::Bytes;
 use pontoon_kv::acl::DEFAULT_USER;
@@ -7,12 +7,13 @@ use pontoon_net::unauthenticated::REQUEST_LIMITS;
 use super::{Env, Relay, place::is_word, request::PendingRequest};
 use crate::{Router, logins::LoginDigest};
 
-/// Limit for each of an unauthenticated client's input, pending requests and unread replies.
+/// The limit applied separately to an unauthenticated client's input, pending requests and unread
+/// replies.
 pub(super) const UNAUTHENTICATED_BYTES_MAX: usize = REQUEST_LIMITS.request_bytes_max;
 
 pub(super) const NO_AUTH: Bytes = Bytes::from_static(b"-NOAUTH Authentication required.\r\n");
 
-/// Number of a connection's pending requests among which a login is expected.
+/// How many of a connection's pending requests are searched for a login.
 const GREETING_REQUESTS_MAX: usize = 4;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -68,7 +69,7 @@ impl Relay {
         }
     }
 
-    /// The login with which an unauthenticated client is trying to get in.
+    /// Returns the credentials in an unauthenticated client's pending login, if any.
     pub(super) fn pending_login(&self) -> Option<LoginDigest> {
         self.requests().take(GREETING_REQUESTS_MAX).find_map(PendingRequest::login)
     }

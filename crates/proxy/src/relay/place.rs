@@ -1,4 +1,4 @@
-//! The shards that a request concerns. The [policy](RequestPolicy) of its command decides.
+//! Determines which shards a request goes to, based on its command's [policy](RequestPolicy).
 
 use bytes::Bytes;
 use pontoon_kv::{
@@ -9,7 +9,7 @@ use pontoon_resp::cluster::Slot;
 
 use super::{merge, request::PendingRequest};
 
-/// The number of shards or slots that must execute a request. Inside of a transaction, it's one.
+/// How many shards or slots must execute a request. Inside a transaction, this is always one.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Scope {
     One,
@@ -27,7 +27,7 @@ pub(super) enum Place {
     Slot(Slot),
     /// The request stays in the present shard, unless that is down.
     Any,
-    /// The lowest shard that serves.
+    /// The lowest available shard.
     Lowest,
     /// The shard of the next request that has a key.
     Ahead,
@@ -91,7 +91,7 @@ pub(super) fn slot_of(words: &[Bytes], pin: Option<Slot>) -> Option<Slot> {
     }
 }
 
-/// Whether a request has this word at a position, in upper or lower case.
+/// Whether the word at index `at` equals `name`, ignoring case.
 pub(super) fn is_word(words: &[Bytes], at: usize, name: &str) -> bool {
     words.get(at).is_some_and(|word| word.eq_ignore_ascii_case(name.as_bytes()))
 }

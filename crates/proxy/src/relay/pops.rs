@@ -1,10 +1,10 @@
-//! The end of a blocking command whose connection is ending. It may have taken data by then.
+//! Ends a blocking command when its connection closes, without losing data that it may have taken.
 //!
-//! - If the client is still there, as in a drain, the lane **settles** the command: it cancels it
-//!   on a new link, and passes on the recorded reply if there is one.
-//! - If the client has left, the router **requeues** what a plain pop has taken. The client then
-//!   gets no byte of the reply, even if it has only closed its sending side. Moves and stream reads
-//!   lose nothing, so they're settled.
+//! - If the client is still connected, as during a drain, the lane **settles** the command by
+//!   cancelling it on a new link and forwarding the recorded reply, if any.
+//! - If the client has disconnected, the router **requeues** the elements taken by a plain pop. The
+//!   client then receives no part of the reply, even if it only half-closed. Moves and stream reads
+//!   can't lose data, so they are settled instead.
 
 use super::{
     Env, Relay,
@@ -15,8 +15,8 @@ use super::{
 };
 
 impl Relay {
-    /// Whether the next reply may have popped elements. The driver must then check for the end of
-    /// the client's input before it passes on a server's bytes.
+    /// Whether the next reply may contain popped elements. If so, the driver must check for EOF
+    /// from the client before passing on data from a server.
     pub fn awaits_pop(&self) -> bool {
         self.lanes.active().has_requeueable_pop()
     }

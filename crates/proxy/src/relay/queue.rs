@@ -1,4 +1,4 @@
-//! Unanswered requests, and the rules for the order in which a link sends them.
+//! The queue of unanswered requests, and the rules for when a link may send them.
 
 use std::{collections::VecDeque, time::Duration};
 
@@ -10,7 +10,7 @@ use super::{
     request::{self, Kind, PendingRequest, Progress},
 };
 
-/// Number of requests behind a read among which a write makes it worth a number.
+/// How many requests to scan for a later write when deciding whether to number a read.
 const LOOKAHEAD: usize = 32;
 
 /// Invariants:
@@ -34,7 +34,7 @@ pub(super) enum Dispatch {
     Numbered,
 }
 
-/// What is known about the requests that a link has sent, when the lane stops awaiting them.
+/// Which in-flight requests may have run, at the point where the lane stops waiting for them.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum InFlight {
     MayHaveRun,
@@ -100,7 +100,7 @@ impl Queue {
         }
     }
 
-    /// Gives the next request other words.
+    /// Replaces the words of the next unsent request.
     pub(super) fn reword_next(&mut self, words: Vec<Bytes>) {
         let next = &mut self.requests[self.sent];
         self.bytes = self.bytes + request::bytes(&words) - request::bytes(&next.words);
@@ -159,7 +159,8 @@ impl Queue {
         (self.reads == 0).then_some((request, Dispatch::Numbered))
     }
 
-    /// Counts the next request as sent, with this number. `began_at` counts for its first attempt.
+    /// Marks the next request as sent with sequence number `seq`. `began_at` is recorded only for
+    /// the first attempt.
     pub(super) fn send(&mut self, seq: Option<Seq>, began_at: Duration) -> &PendingRequest {
         let request = &mut self.requests[self.sent];
         request.seq = seq;
@@ -171,7 +172,7 @@ impl Queue {
         request
     }
 
-    /// Counts no request as sent, because the link has ended.
+    /// Marks all requests as unsent, so that they are sent again.
     pub(super) fn rewind(&mut self, in_flight: InFlight) {
         for (at, request) in self.requests.iter_mut().enumerate().take(self.sent) {
             let may_have_run = match in_flight {
@@ -187,8 +188,8 @@ impl Queue {
         self.reads = 0;
     }
 
-    /// Lets a link send the first request again, which has had no effect so far, and has no sent
-    /// request behind it. Returns the number that it has had.
+    /// Marks the first request as unsent and returns its old sequence number. The request must have
+    /// had no effect, and no later request may be in flight.
     pub(super) fn restart_first(&mut self) -> Option<Seq> {
         self.sent = 0;
         self.reads = 0;
@@ -205,7 +206,7 @@ impl Queue {
         self.requests.make_contiguous()
     }
 
-    /// Removes the requests from a position of the client on, while no link has them.
+    /// Drops the requests at position `end` and later. No request may be in flight.
     pub(super) fn truncate(&mut self, end: u64) {
         self.requests.retain(|request| request.position < end);
         self.bytes = self.unsent().iter().map(|request| request::bytes(&request.words)).sum();

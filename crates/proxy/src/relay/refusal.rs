@@ -1,6 +1,7 @@
-//! The errors with which a lane ends its requests if its shard doesn't answer.
+//! Fails a lane's requests when its shard doesn't respond.
 //!
-//! With several shards, the connection stays open if it can: its other requests go on.
+//! In a sharded cluster, the connection stays open where possible, so that requests for other
+//! shards can proceed.
 
 use bytes::Bytes;
 use pontoon_kv::registry::RequestPolicy;
@@ -103,9 +104,9 @@ impl Lane {
             .router
             .problem_of(env.router.shard(self.shard), env.now)
             .or_else(|| env.router.problem(env.now));
-        let reason = reason.unwrap_or_else(|| "no server has answered in time".to_string());
+        let reason = reason.unwrap_or_else(|| "no server responded in time".to_string());
         Bytes::from(format!(
-            "-NOREPLICAS not executed: try again, or run `pontoon status`; the proxy says: {}\r\n",
+            "-NOREPLICAS not executed: the proxy can't serve the request ({}); try again, or run `pontoon status`\r\n",
             reason.replace(['\r', '\n'], " ")
         ))
     }

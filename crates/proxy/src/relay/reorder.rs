@@ -1,4 +1,4 @@
-//! The reorder buffer: it holds replies that arrive before those to earlier requests.
+//! The reorder buffer, which holds replies that arrive out of order.
 
 use std::collections::BTreeMap;
 
@@ -14,12 +14,12 @@ const REPEATED_MAX: usize = 64;
 #[derive(Debug, Default)]
 pub(super) struct Reorder {
     pub(super) next: u64,
-    /// No request from this position on has a reply, or a part of one, that must wait.
+    /// One past the last position for which a full or partial reply has been held.
     pub(super) end: u64,
     held: BTreeMap<u64, Bytes>,
     pub(super) bytes: usize,
-    /// Invalidations that have overtaken replies, each with the `end` of its time. They're repeated
-    /// after those replies, whose values the client would otherwise cache.
+    /// Invalidations that overtook held replies, each with the value of `end` at the time. Each is
+    /// sent again after those replies, because the client would otherwise cache stale values.
     repeated: Vec<(u64, Bytes)>,
 }
 

@@ -1,5 +1,5 @@
-//! A lane's handling of the frames that come from its server. Only a notice can say that an
-//! attempt has failed. Each ordinary reply is final.
+//! Handles the frames that a lane receives from its server. Only a notice can report a failed
+//! attempt; an ordinary reply is always final.
 
 use std::{mem, time::Duration};
 
@@ -20,7 +20,7 @@ use super::{
 };
 
 const OVERTAKEN: Bytes =
-    Bytes::from_static(b"-NOTREADY not executed: a later write of the connection came first\r\n");
+    Bytes::from_static(b"-NOTREADY not executed: a later write on this connection came first\r\n");
 
 /// After a deferred read, the relay numbers no trial reads for this long.
 const TRIAL_PAUSE: Duration = Duration::from_secs(10);
@@ -117,7 +117,7 @@ impl Lane {
             {
                 self.on_reply(error_frame(&error), client, env);
             }
-            // Another attempt will tell. The other notices don't fit the link's state.
+            // A retry will reveal the outcome. The other notices are unexpected in this state.
             Notice::Unknown(_)
             | Notice::Refused(..)
             | Notice::State(_)
@@ -180,13 +180,13 @@ impl Lane {
                 self.session.keep();
                 self.on_reply(UNKNOWN, client, env);
             }
-            // Without a number, a refusal by a session is about one of the client's own.
+            // For an unnumbered request, a session error refers to the client's own session.
             (Cause::Rejected, Some(_)) | (_, None) => self.on_reply(error_frame(error), client, env),
         }
     }
 
-    /// Sends the first request to the shard of this slot. A session answers before it looks at the
-    /// slot. So no attempt was executed here, and none will be.
+    /// Redirects the first request to the shard that owns `slot`. Servers check the session before
+    /// the slot, so the request never was and never will be executed in this shard.
     fn on_moved(&mut self, slot: Slot, client: &mut Client, env: &mut Env) {
         if let Some(last) = slot.previous() {
             env.router.on_last_slot(self.shard, last);
@@ -220,8 +220,9 @@ impl Lane {
         self.hand_back(client);
     }
 
-    /// Sends the first request again as a plain read, for which the later writes wait. Their
-    /// present numbers are never executed, because the session gets no acknowledgement among them.
+    /// Resends the first request as a plain read, which later writes wait for. Their current
+    /// sequence numbers can never execute, because the session receives no acknowledgement within
+    /// that range.
     fn on_deferred(&mut self, client: &mut Client, now: Duration) {
         self.tries_from = now + TRIAL_PAUSE;
         if self.queue.first().is_some_and(|first| first.kind == Kind::QuickRead) {
@@ -249,9 +250,9 @@ impl Lane {
         self.session.acknowledge(seq);
     }
 
-    /// Ends the writes that the expired session may have executed, because another session would
-    /// execute them again. A retry of a read before them might see them, so that ends, too. Outside
-    /// of transactions, the other requests go on.
+    /// Fails the writes that the expired session may have executed, since a new session would
+    /// execute them again. Earlier reads fail too, because a retry could observe those writes.
+    /// Outside a transaction, the remaining requests continue.
     fn on_session_expired(&mut self, client: &mut Client, env: &mut Env) {
         // The session refuses the later writes of this link, too.
         self.drop_link(client, env.now, InFlight::FirstAndNumberedRefused);

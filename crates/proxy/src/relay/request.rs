@@ -1,4 +1,4 @@
-//! A client's request, and what a relay must know about it. The server decides everything else.
+//! A pending client request and its classification. All other interpretation is left to the server.
 
 use std::time::Duration;
 
@@ -29,25 +29,25 @@ pub(super) struct PendingRequest {
     pub(super) wants_reply: bool,
     pub(super) policy: RequestPolicy,
     pub(super) scope: Scope,
-    /// The slot that chooses the shard, if the words don't: that of a refusal, or the next one of a
-    /// request for all shards.
+    /// Overrides the slot derived from the request: the slot named in a redirect, or the next slot
+    /// of a request for all shards.
     pub(super) slot: Option<Slot>,
     /// The shard of the latest attempt.
     pub(super) shard: ShardId,
     /// The request's number in the relay's session of that shard.
     pub(super) seq: Option<Seq>,
     pub(super) progress: Progress,
-    /// The open transaction that the request continues, while no lane has the two.
+    /// The open transaction that this request continues, carried here while it moves between lanes.
     pub(super) transaction: Option<Box<Transaction>>,
 }
 
-/// The effect of a request's attempts so far. A time is that of the first attempt.
+/// The outcome of a request's attempts so far. Timestamps refer to the first attempt.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Progress {
     New,
-    /// No link that has ended can have executed the request.
+    /// The request has been sent, but certainly wasn't executed on an earlier link.
     Tried(Duration),
-    /// A link that has ended may have executed the request.
+    /// The request may have been executed on an earlier link.
     Uncertain(Duration),
     /// The request needs no server. The client gets this reply after the earlier ones.
     Answered(Bytes),
@@ -75,10 +75,10 @@ pub(super) enum Kind {
     Exec {
         has_write: bool,
     },
-    /// A command that a newer server may know. Its envelope also keeps clients from sending
-    /// `PROXY`.
+    /// An unrecognized command, which a newer server may support. Wrapping it in an envelope also
+    /// prevents clients from sending `PROXY`.
     Unknown,
-    /// A request that no server gets.
+    /// A request that the proxy answers itself.
     Own,
 }
 
@@ -100,7 +100,7 @@ impl Kind {
             let Ok(command) = Command::new(spec, Database::FIRST, &words[1..]) else { return UNKNOWN };
             return (Kind::of_command(&command), command.spec().request_policy());
         }
-        // Most writes can be told without a command, which would copy the list of arguments.
+        // Most writes can be classified without building a `Command`, which copies the arguments.
         spec.check_arity(words.len() - 1).map_or(UNKNOWN, |()| (Kind::Write, spec.request_policy()))
     }
 
@@ -151,7 +151,7 @@ impl PendingRequest {
         }
     }
 
-    /// Makes the request a new one, for the shard of another slot.
+    /// Resets the request for a fresh attempt on the shard that owns `slot`.
     pub(super) fn for_slot(mut self, slot: Slot) -> PendingRequest {
         self.slot = Some(slot);
         self.seq = None;
@@ -159,19 +159,18 @@ impl PendingRequest {
         self
     }
 
-    /// Moves the request out of its place.
+    /// Takes the request, leaving a placeholder behind.
     pub(super) fn take(&mut self) -> PendingRequest {
         std::mem::replace(self, PendingRequest::new(Vec::new(), Kind::Own, Duration::ZERO))
     }
 
-    /// Lets only one shard get the request.
+    /// Restricts the request to a single shard.
     pub(super) fn narrow(&mut self) {
         self.scope = Scope::One;
         self.slot = None;
     }
 
-    /// Whether the request is a command on data that one shard answers at once, and that no shard
-    /// has numbered.
+    /// Whether this is a non-blocking, single-shard data command that hasn't been numbered yet.
     pub(super) fn is_ordinary(&self) -> bool {
         matches!(self.kind, Kind::Read | Kind::QuickRead | Kind::TrialRead | Kind::Write)
             && !self.scope.is_wide()
@@ -184,7 +183,7 @@ impl PendingRequest {
         self.policy.response_policy() == Some(ResponsePolicy::Subscription)
     }
 
-    /// Whether a second attempt is as good as the first. That of an operator's command is refused.
+    /// Whether the request is safe to retry. Servers refuse retries of administrative commands.
     pub(super) fn is_retryable(&self) -> bool {
         let is_any = |at, names: &[&str]| names.iter().any(|name| is_word(&self.words, at, name));
         self.kind != Kind::OfServer
@@ -227,7 +226,8 @@ impl PendingRequest {
     }
 
     /// Whether the relay sends a cancellation instead of this request. A blocking command can't
-    /// wait on with the same id: its old server could take data unnoticed, even after the timeout.
+    /// resume under the same id, because its old server could still take data unnoticed, even after
+    /// the timeout.
     pub(super) fn is_cancelled(&self) -> bool {
         matches!(self.kind, Kind::Pop { .. }) && self.may_be_recorded()
     }

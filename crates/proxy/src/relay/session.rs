@@ -1,4 +1,4 @@
-//! A relay's use of a session.
+//! The session that a lane borrows from the pool.
 
 use std::mem;
 
@@ -18,9 +18,10 @@ pub(super) enum Session {
     None,
     /// A write waits for a session.
     Wanted(Ticket),
-    /// The session goes back once all its writes are answered.
+    /// The session returns to the pool once all of its writes are answered.
     InUse(PooledSession),
-    /// A write has ended as unknown. Only this session keeps it from overtaking a later one.
+    /// A write's outcome is unknown. Keeping the session prevents it from executing after a later
+    /// write.
     Kept(PooledSession),
     /// The last write is a pop whose client won't get the reply. The router will requeue it.
     Abandoned(PooledSession),
@@ -36,8 +37,8 @@ impl Session {
         self.has_writes_in_flight() || matches!(self, Session::Kept(_) | Session::Abandoned(_))
     }
 
-    /// Returns the session, the number and the acknowledgement for a write that may have a number
-    /// already. `None`: the write must wait for a session, or for room in its window.
+    /// Returns the session id, sequence number and acknowledgement for a write, reusing `known` on
+    /// a retry. Returns `None` if the write must wait for a session or for room in the window.
     pub(super) fn number(
         &mut self,
         known: Option<Seq>,
@@ -84,7 +85,7 @@ impl Session {
         }
     }
 
-    /// Records that the requests before this number have ended. `None`: all have.
+    /// Acknowledges all requests before `unanswered`, or every request if it is `None`.
     pub(super) fn acknowledge_below(&mut self, unanswered: Option<Seq>) {
         if let Some(pooled) = self.pooled() {
             pooled.ack = unanswered.unwrap_or(pooled.next);

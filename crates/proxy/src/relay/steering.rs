@@ -1,12 +1,12 @@
-//! Steering: the way of requests from the inbox to the lanes of their shards.
+//! Steering assigns the requests in the inbox to the lanes of their shards.
 //!
-//! - Ordinary commands and whole transactions are **independent**: each goes to its lane at once.
-//!   A slot has one lane, so its requests keep their order.
-//! - Any other request is **exclusive**, because it changes the connection, waits for data, or has
-//!   no known slot. It uses the **active** lane, while no other one has requests. Watched keys and
-//!   an open transaction move to the lane that becomes active.
-//! - After a split, the lanes drain before the new shard gets a request. So none overtakes an
-//!   earlier one that the old shard refuses.
+//! - Ordinary commands and complete transactions are **independent**, and go to their lanes
+//!   immediately. Each slot maps to one lane, so requests for the same slot stay in order.
+//! - All other requests are **exclusive**, because they change the connection state, block, or have
+//!   no known slot. They run on the **active** lane while the other lanes are empty. Watched keys
+//!   and an open transaction follow the active lane.
+//! - After a split, the lanes drain before the new shard gets a request, so that nothing can
+//!   overtake an earlier request that the old shard redirects.
 
 use std::mem;
 
@@ -25,10 +25,10 @@ use super::{
 };
 use crate::Router;
 
-/// Number of requests behind `MULTI` among which a key chooses its shard.
+/// How many requests after `MULTI` are searched for a key to choose the shard.
 const LOOKAHEAD: usize = 16;
 
-/// The kind of the requests that the lanes have.
+/// The kind of requests currently in the lanes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Mode {
     /// Only the active lane has requests, and the context may lack their effect.
@@ -124,7 +124,8 @@ impl Relay {
         }
     }
 
-    /// The place of the first requests and their number, if they're independent.
+    /// If the inbox starts with an independent command or transaction, returns its destination and
+    /// how many requests it consists of.
     fn independent_requests(&self, pin: Option<Slot>) -> Option<(Place, usize)> {
         let first = self.first_unassigned();
         let (place, count) = match first.kind {
@@ -141,7 +142,7 @@ impl Relay {
             _ if first.is_ordinary() => (Place::of(first, pin), 1),
             _ => return None,
         };
-        // A pinned database keeps the order of all requests, also of those for shard channels.
+        // A pinned database keeps all requests in order, including those for shard channels.
         pin.map_or(place != Place::Any, |pin| place == Place::Slot(pin)).then_some((place, count))
     }
 
@@ -247,8 +248,7 @@ impl Relay {
         self.lanes.active_mut().replace_transaction(transaction, &self.client, env);
     }
 
-    /// Lets the other lanes receive, and all lanes follow the changes of the context and the
-    /// shards.
+    /// Processes input on the inactive lanes, and updates all lanes after context or shard changes.
     pub(super) fn review_lanes(&mut self, env: &mut Env) {
         if self.client.context.listens() && self.client.shards.len() < env.router.shard_count() {
             self.add_missing_lanes(env.router);
@@ -301,7 +301,7 @@ impl Relay {
         }
     }
 
-    /// Logs a client in at each shard that it may use. Later, its password may have been replaced.
+    /// Authenticates the client on every shard up front, because its password may change later.
     pub(super) fn spread_login(&mut self, env: &mut Env) {
         if !self.has_used_keys || !self.client.context.has_login() || self.client.gather.is_some() {
             return;
@@ -322,8 +322,8 @@ impl Lane {
         request.kind.blocks() && !self.transaction.is_open()
     }
 
-    /// Lets a request such as `INFO` go on without this shard. A subscription waits for longer,
-    /// because the shard's return would then close the connection.
+    /// Lets a request such as `INFO` skip this shard while it is down. Subscriptions wait longer,
+    /// because a subscriber that skipped a shard is disconnected when the shard returns.
     fn skip_visit_if_down(&mut self, client: &mut Client, env: &mut Env) {
         if env.router.shard(self.shard).is_down()
             && let Some(first) = self.queue.first()

@@ -1,8 +1,9 @@
-//! The `CLIENT ID`s of a proxy's clients.
+//! `CLIENT ID` assignment for a proxy's clients.
 //!
-//! The proxy chooses them, so that they hold on every server and in every shard. The id of a
-//! client's first link wouldn't do: its server gives it to another client after a restart. Ids
-//! count up from a random one of 2^51, so those of two proxies practically never meet.
+//! The proxy assigns the ids itself, so that they are valid on every server and shard. The id of a
+//! client's first link wouldn't work, because a server reuses ids after a restart. Ids count up
+//! from one of 2^51 random starting points, which makes collisions between proxies extremely
+//! unlikely.
 
 use std::collections::BTreeMap;
 
@@ -35,7 +36,7 @@ impl ClientIds {
         self.members.remove(&self.of(relay));
     }
 
-    /// The server of a direct client, or of one of this proxy.
+    /// Returns the server that hosts a client, which may be direct or one of this proxy's own.
     pub(crate) fn member_of(&self, id: u64) -> Option<u64> {
         match PROXY_CLIENT_IDS.contains(&id) {
             true => self.members.get(&id).copied(),

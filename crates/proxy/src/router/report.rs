@@ -1,4 +1,4 @@
-//! The router's view for operators: problems, warnings and metrics.
+//! Problems, warnings and metrics that the router reports to operators.
 
 use std::{collections::BTreeMap, sync::atomic::AtomicU64, time::Duration};
 
@@ -13,26 +13,26 @@ use super::{Router, Shard, shard::Trouble};
 /// The names and values of a sample's labels.
 type Labels = Vec<(&'static str, String)>;
 
-/// Counts of events since the proxy's start.
+/// Event counters since the proxy started.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Counts {
-    /// Changes of the route, by their reasons.
+    /// Route changes, keyed by reason.
     pub failovers: BTreeMap<&'static str, u64>,
     /// Links that couldn't be opened.
     pub link_failures: u64,
-    /// Attempts of writes that an earlier attempt may have executed.
+    /// Retries of writes that may already have been executed.
     pub retried_writes: u64,
-    /// Attempts that a server has refused, and that the proxy retries.
+    /// Attempts that a server refused and the proxy retried.
     pub refused_attempts: u64,
-    /// Requests that the proxy has ended as not executed.
+    /// Requests that the proxy failed without their being executed.
     pub refused_requests: u64,
-    /// Requests that the proxy has ended as unknown.
+    /// Requests that the proxy failed with an unknown outcome.
     pub unknown_requests: u64,
     /// Clients that were refused, or disconnected for lack of memory.
     pub refused_clients: u64,
     /// Abandoned pipelines whose remaining writes were refused, because later connections waited.
     pub cut_pipelines: u64,
-    /// Popped elements that were put back, because their clients had left.
+    /// Popped elements that were requeued because their client had disconnected.
     pub requeued_elements: u64,
     /// Abandoned pops whose elements may be lost.
     pub failed_requeues: u64,
@@ -56,26 +56,27 @@ impl Default for Counts {
 }
 
 impl Router {
-    /// The counts of the router and its relays.
+    /// Returns the event counters for the router and its relays.
     pub fn counts(&self) -> &Counts {
         &self.counts
     }
 
-    /// The reason why the requests of some shard fail now, if they do.
+    /// Explains why requests to some shard are failing, or returns `None` if all are available.
     pub fn problem(&self, now: Duration) -> Option<String> {
         self.shards().find_map(|shard| self.problem_of(shard, now))
     }
 
-    /// The reason why requests for the slots of a shard fail now, if they do.
+    /// Explains why requests to this shard are failing, if they are.
     pub(crate) fn problem_of(&self, shard: &Shard, now: Duration) -> Option<String> {
         let problem = shard.problem(now).or_else(|| {
             let error = self.map_error.as_ref().filter(|_| self.has_unknown_child(shard))?;
-            Some(format!("it has split, and the proxy can't read the map: {error}"))
+            Some(format!("the shard was split, but the proxy can't read the shard map: {error}"))
         });
         problem.map(|problem| named(shard, problem))
     }
 
-    /// The reason why the proxy couldn't leave a server, unless that shard has no other.
+    /// Returns a warning if the proxy has no server to fail over to. Single-member shards are
+    /// ignored.
     pub fn failover_warning(&self, now: Duration) -> Option<String> {
         self.shards().find_map(|shard| Some(named(shard, shard.failover_warning(now)?)))
     }
@@ -89,7 +90,8 @@ impl Router {
         self.failover_warning(now).into_iter().chain(problems).collect()
     }
 
-    /// Returns the metrics in the text format of Prometheus. The driver knows the arguments.
+    /// Renders the metrics in the Prometheus text format. The driver supplies the number of
+    /// connected clients and their memory use.
     pub fn metrics(&self, now: Duration, clients: usize, memory_bytes: usize) -> String {
         let mut registry = Registry::with_prefix("pontoon_proxy");
         let mut family = |name: &str, help: &str, samples| register(&mut registry, name, help, samples);
@@ -103,13 +105,17 @@ impl Router {
             labels.extend(shard_label(shard));
             Some((labels, 1))
         };
-        family("route", "The server that new links go to", self.shards().filter_map(route).collect());
+        family(
+            "route",
+            "The server that new client connections are routed to",
+            self.shards().filter_map(route).collect(),
+        );
         let failovers = self
             .counts
             .failovers
             .iter()
             .map(|(reason, count)| (vec![("reason", reason.to_string())], *count));
-        family("failovers_total", "Changes of the route", failovers.collect());
+        family("failovers_total", "Failovers to another server, by reason", failovers.collect());
         let each = |value: &dyn Fn(&Shard) -> usize| {
             self.shards().map(|shard| (shard_label(shard), value(shard) as u64)).collect()
         };
@@ -124,27 +130,35 @@ impl Router {
             each(&Shard::standby_members),
         );
         family("sessions", "Open sessions", each(&|it| it.sessions.len()));
-        family("session_waiters", "Clients that wait for a session", each(&|it| it.sessions.waiting()));
-        family("barriers", "Closed connections with undecided writes", each(&|it| it.barriers.len()));
-        family("barrier_waiters", "New connections behind a barrier", each(&|it| it.barriers.waiting()));
+        family("session_waiters", "Clients waiting for a session", each(&|it| it.sessions.waiting()));
+        family("barriers", "Closed connections with writes still pending", each(&|it| it.barriers.len()));
+        family("barrier_waiters", "New connections waiting at a barrier", each(&|it| it.barriers.waiting()));
         let counts = &self.counts;
         for (name, help, value) in [
             ("clients", "Connected clients", clients as u64),
-            ("memory_bytes", "Memory of all requests and replies", memory_bytes as u64),
-            ("link_failures_total", "Links that couldn't be opened", counts.link_failures),
-            ("retried_writes_total", "Writes sent again that may have been executed", counts.retried_writes),
+            ("memory_bytes", "Memory used by requests and replies", memory_bytes as u64),
+            ("link_failures_total", "Failed attempts to open a link to a server", counts.link_failures),
+            ("retried_writes_total", "Retries of writes with an unknown outcome", counts.retried_writes),
             (
                 "refused_attempts_total",
-                "Refusals by servers that the proxy has hidden",
+                "Attempts that a server refused and the proxy retried",
                 counts.refused_attempts,
             ),
             (
                 "refused_requests_total",
-                "Requests that the proxy ended as not executed",
+                "Requests that failed without being executed",
                 counts.refused_requests,
             ),
-            ("unknown_requests_total", "Requests that the proxy ended as unknown", counts.unknown_requests),
-            ("refused_clients_total", "Clients refused or closed at a limit", counts.refused_clients),
+            (
+                "unknown_requests_total",
+                "Requests that failed with an unknown outcome",
+                counts.unknown_requests,
+            ),
+            (
+                "refused_clients_total",
+                "Clients refused or disconnected due to a limit",
+                counts.refused_clients,
+            ),
             (
                 "cut_pipelines_total",
                 "Abandoned pipelines cut short for new connections",
@@ -152,7 +166,7 @@ impl Router {
             ),
             (
                 "requeued_elements_total",
-                "Popped elements put back after their clients left",
+                "Popped elements requeued after their client disconnected",
                 counts.requeued_elements,
             ),
             ("failed_requeues_total", "Abandoned pops whose elements may be lost", counts.failed_requeues),

@@ -1,11 +1,11 @@
-//! The router's part for one shard: it chooses the servers, and manages the sessions.
+//! Per-shard routing: server selection and session management.
 //!
-//! The router sends **heartbeats** to all members: linearizable reads, which only a server with a
-//! majority answers. Until it answers, a server keeps sending its status. That tells a busy server
-//! from a silent one, and measures its [`latency`].
+//! The router sends **heartbeats** to all members. A heartbeat is a linearizable read, so only a
+//! server with a quorum can answer it. Until it answers, the server keeps sending its status, which
+//! distinguishes a busy server from an unresponsive one and measures its [`latency`].
 //!
-//! [`routes`] has the rules for leaving a server that fails, and [`choice`] those for preferring a
-//! faster one. In [`retries`], the outcomes of real requests count.
+//! [`routes`] decides when to leave a failing server, [`choice`] when to switch to a faster one,
+//! and [`retries`] how the outcomes of real requests count.
 
 mod availability;
 mod choice;
@@ -51,7 +51,8 @@ const CACHE_LEASE: (Duration, Duration) = (Duration::from_secs(1), Duration::fro
 #[derive(Debug)]
 pub(crate) struct Shard {
     pub(super) pool: Pool<Purpose>,
-    /// The shard owns no other slots. After a split that the proxy doesn't know, it owns fewer.
+    /// An upper bound on the shard's slots. The shard owns fewer after a split that the proxy
+    /// hasn't seen yet.
     pub(crate) slots: SlotRange,
     /// The heartbeats of each connection that is ready.
     probes: BTreeMap<ConnectionId, Probe>,
@@ -60,7 +61,8 @@ pub(crate) struct Shard {
     last_route: u64,
     choice: Choice,
     ejections: Ejections,
-    /// No request counts as stalled before this time, because slow ones get their replies.
+    /// Until this time, the shard counts as overloaded rather than stalled, because slow requests
+    /// are still being answered.
     overloaded_until: Duration,
     cache_lease: Duration,
     pub(crate) sessions: Sessions,
@@ -69,9 +71,9 @@ pub(crate) struct Shard {
     pub(super) moved_requeues: Vec<(Slot, SessionId, Seq)>,
     /// The shard's `session-window`: the maximum number of a relay's unanswered writes.
     pub(crate) window: u64,
-    /// The error with which a server that works has refused the latest session.
+    /// The error from an otherwise available server that refused the latest session request.
     session_refusal: Option<String>,
-    /// No call about sessions is made before this time, because the last one has failed.
+    /// The end of the backoff after a failed session request.
     calls_at: Duration,
     swept_at: Duration,
     sweep_period: Duration,
@@ -215,7 +217,7 @@ impl Shard {
         self.is_closing && self.probes.values().all(|probe| probe.calls == 0)
     }
 
-    /// Whether the shard works, but gives the proxy no more sessions.
+    /// Whether the shard is available but refuses to open more sessions for the proxy.
     pub(crate) fn is_refused_sessions(&self) -> bool {
         self.session_refusal.is_some()
     }
@@ -244,7 +246,8 @@ impl Shard {
         }
     }
 
-    /// Any call may be retried. At worst, an unused session expires.
+    /// Sends the session requests that are due. All are safe to retry: at worst, an unused session
+    /// expires.
     fn send_calls(&mut self, secret: &str, now: Duration) {
         let Some(connection) = self.connection_for_calls(now) else { return };
         let probe = self.probes.entry(connection).or_default();
@@ -366,10 +369,7 @@ impl Shard {
                             }
                             _ => "its session has ended",
                         };
-                        warn!(
-                            error,
-                            "cannot requeue the pop of a client that has left: its elements may be lost"
-                        );
+                        warn!(error, "cannot requeue a disconnected client's pop: its elements may be lost");
                     }
                 }
                 self.barriers.on_session_closed(session);

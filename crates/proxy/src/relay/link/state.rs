@@ -12,22 +12,23 @@ use crate::{
     timing::OPEN_TIMEOUT,
 };
 
-/// Pauses before the next link on the same route. The pause doubles with each failure.
+/// Bounds on the backoff before reconnecting on the same route, which doubles with each failure.
 const PAUSE_MIN: Duration = Duration::from_millis(5);
 const PAUSE_MAX: Duration = Duration::from_millis(250);
 
 #[derive(Debug)]
 pub(in crate::relay) enum State {
-    /// The relay has no connection. The last one may have left a pause.
+    /// There is no connection. A backoff from the previous connection may apply.
     Down(Option<Pause>),
-    /// The server hasn't accepted the link yet. That many requests restore the context afterward.
+    /// The server hasn't accepted the link yet. `requests` counts the queued requests that restore
+    /// the context.
     Opening {
         stream: Stream,
         timeout_at: Duration,
         requests: usize,
     },
-    /// That many requests of the context are unanswered. The client's requests wait for them,
-    /// because they must not run as another user or in another database.
+    /// The link is waiting for `requests` replies to finish restoring the context. Client requests
+    /// wait, so that they can't run as the wrong user or in the wrong database.
     Restoring {
         stream: Stream,
         requests: usize,
@@ -47,19 +48,19 @@ pub(in crate::relay) struct Stream {
     pub(in crate::relay) frames: FrameParser,
     /// Number of links that have failed since the relay's last reply from a server.
     pub(in crate::relay) failures: u32,
-    /// Whether the link has been ready. It may get further requests about the context.
+    /// Whether the link has ever been ready. Later context updates don't reset this.
     pub(in crate::relay) is_restored: bool,
     /// Whether the link needed a login when it was opened.
     pub(in crate::relay) is_anonymous: bool,
     /// Number of answers to skip, because their requests have been sent again.
     pub(in crate::relay) ignored: usize,
-    /// The link follows no other route by choice before this time.
+    /// The link won't switch to a better route before this time.
     pub(in crate::relay) stays_until: Duration,
     /// See [`Route::links`].
     pub(in crate::relay) replies: Arc<ReplyCount>,
 }
 
-/// The route of a link that has ended gets no new one before this time.
+/// The backoff before another link may be opened on the same route.
 #[derive(Debug, Clone, Copy)]
 pub(in crate::relay) struct Pause {
     route: RouteId,
@@ -113,7 +114,7 @@ impl State {
         }
     }
 
-    /// Keeps the link from following another route by choice before this time.
+    /// Prevents the link from switching to a better route before `until`.
     pub(in crate::relay) fn stay_until(&mut self, until: Duration) {
         if let Some(stream) = self.stream_mut() {
             stream.stays_until = stream.stays_until.max(until);

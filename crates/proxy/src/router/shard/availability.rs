@@ -1,4 +1,4 @@
-//! The stages of an outage of some slots.
+//! The availability of a slot range over the course of an outage.
 
 use std::{mem, time::Duration};
 
@@ -7,7 +7,7 @@ use crate::timing::{DOWN_AFTER, GRACE};
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Availability {
     Up,
-    /// The time counts from the router's first look, because the proxy itself may have stalled.
+    /// `since` is when the router noticed the outage, because the proxy itself may have stalled.
     Down {
         since: Duration,
     },

@@ -1,7 +1,7 @@
-//! Failovers by choice: the route works, but another server would be faster.
+//! Voluntary failover, for when the route works but another server would be faster.
 //!
-//! The nearest server is best. Among equally near ones, the leader saves each write a hop. The old
-//! route keeps its links until their relays follow.
+//! The closest server is preferred. Among equally close servers, the leader wins because it saves
+//! each write a hop. The old route keeps its links until their relays have switched.
 
 use std::time::Duration;
 
@@ -10,16 +10,16 @@ use pontoon_connection::protocol::{Condition, Role};
 use super::{Counts, Route, RouteId, Shard, Trouble, latency::WINDOW, probe::Probe};
 use crate::timing::DOUBT_AFTER;
 
-/// Time for which another server must be better. By then, all samples are younger than the doubt.
+/// How long another server must stay better. By then, all older samples have left the window.
 pub(super) const PATIENCE: Duration = WINDOW.saturating_add(Duration::from_secs(1));
 
 /// Round trips within one zone differ by less than this.
 const ZONE_MARGIN: Duration = Duration::from_micros(500);
 
-/// A difference that counts although the samples are few, or include the work of servers.
+/// A latency difference that is significant even if the samples are few or include server time.
 const NOISE_MARGIN: Duration = Duration::from_millis(10);
 
-/// The route than which another server is better, and the time since which that is so.
+/// The route that another server is outperforming, and since when.
 #[derive(Debug, Default)]
 pub(super) struct Choice(Option<(RouteId, Duration)>);
 
@@ -30,12 +30,13 @@ impl Choice {
 }
 
 impl Shard {
-    /// Whether some links may be elsewhere than on the route for new ones.
+    /// Whether some links may still be using a route other than the current one.
     pub(crate) fn has_several_routes(&self) -> bool {
         self.routes.len() > 1
     }
 
-    /// The route to which a link on `own` should move, if any. Its client may need a `member`.
+    /// Returns the route to which a link on `own` should move, if any. `member` is the server that
+    /// the client requires for a `REDIRECT`.
     pub(crate) fn destination(&self, own: RouteId, member: Option<u64>, now: Duration) -> Option<&Route> {
         let route = match self.routes.iter().rfind(|route| Some(route.endpoint.member) == member) {
             Some(route) => route,
@@ -92,8 +93,8 @@ impl Shard {
     }
 }
 
-/// The reason why a healthy server is better than the one in use, if it is. The limits for leaving
-/// a server and for returning to it lie apart.
+/// Returns why the healthy server `other` is better than `own`, if it is. The thresholds for
+/// leaving and returning differ, which prevents flapping.
 fn drawback(own: &Probe, other: &Probe) -> Option<Trouble> {
     if own.condition() == Condition::Slow {
         return Some(Trouble::Slow);

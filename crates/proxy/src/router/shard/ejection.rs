@@ -1,13 +1,15 @@
-//! The servers that the router has left, and avoids for a time.
+//! Ejection: after leaving a server, the router avoids it for a period of time.
 //!
-//! A fault may show only under real requests. Then its server looks healthy as soon as it's left.
+//! Some faults appear only under real traffic, so a faulty server can look healthy as soon as the
+//! router leaves it.
 
 use std::{collections::BTreeMap, time::Duration};
 
 /// Maximum length of an ejection.
 const LENGTH_MAX: Duration = Duration::from_secs(3600);
 
-/// An ejection that begins within this time after the last one is at least twice as long.
+/// If a server is ejected again within this time after an ejection ends, the length at least
+/// doubles.
 const PROBATION: Duration = Duration::from_secs(600);
 
 /// The latest ejection of each member.

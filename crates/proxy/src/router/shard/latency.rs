@@ -1,7 +1,8 @@
-//! The latency of a server, apart from its load.
+//! Estimates a server's network latency independently of its load.
 //!
-//! The server in use always answers later than the idle ones, so a mean would send the proxy in
-//! circles. But queues make times scatter, while distance adds the same to each one.
+//! The server in use always responds more slowly than the idle ones, so comparing means would make
+//! the proxy switch endlessly. The two effects can be separated because queueing spreads the
+//! samples out, whereas distance adds the same delay to all of them.
 
 use std::{collections::VecDeque, time::Duration};
 
@@ -12,20 +13,21 @@ pub(super) const WINDOW: Duration = Duration::from_secs(4);
 
 #[derive(Debug, Default)]
 pub(super) struct Latency {
-    /// The end and the length of each sample, oldest first. There's at most one for a heartbeat.
+    /// The completion time and duration of each sample, oldest first, with at most one per
+    /// heartbeat.
     samples: VecDeque<(Duration, Duration)>,
     /// `None`: there's no sample yet.
     pub(super) summary: Option<Summary>,
 }
 
-/// The samples of the [`WINDOW`] that ends with the latest one.
+/// Statistics over the [`WINDOW`] that ends with the latest sample.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Summary {
-    /// The part of `min` that queues can't explain: what remains without twice the scatter.
+    /// The part of `min` that queueing can't explain: `min` minus twice the spread.
     pub(super) floor: Duration,
     pub(super) min: Duration,
     pub(super) max: Duration,
-    /// The longest wait in a queue. Waits that are as long as that for a lost packet don't count.
+    /// The longest queueing delay, ignoring delays long enough to be a lost packet.
     pub(super) jitter: Duration,
     /// The lowest `min` so far, which no later load can raise.
     pub(super) min_ever: Duration,

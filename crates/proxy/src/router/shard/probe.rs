@@ -1,4 +1,4 @@
-//! The router's knowledge of a server, from the heartbeats on one connection.
+//! A server's health, as observed through the heartbeats on one connection.
 
 use std::time::Duration;
 
@@ -10,8 +10,8 @@ use pontoon_resp::ErrorCode;
 use super::latency::Latency;
 use crate::timing::{DOUBT_AFTER, HEARTBEAT_STALLED_AFTER, STEADY_AFTER, TICK};
 
-/// One in this many heartbeats is large. No request would show that the large packets for a
-/// subscriber or a blocked client get lost.
+/// One in this many heartbeats is padded. Subscribers and blocked clients send no requests that
+/// would reveal the loss of large packets.
 const PADDED_ONE_IN: u64 = 16;
 
 #[derive(Debug, Default)]
@@ -24,7 +24,7 @@ pub(super) struct Probe {
     timed_from: Option<Duration>,
     /// The time from which the server is steady, unless another heartbeat fails or stalls.
     steady_at: Duration,
-    /// The times from a heartbeat to its first status, for which the server needs no other one.
+    /// Time from a heartbeat to its first status, which involves no other server.
     pub(super) round_trips: Latency,
     /// The times from a heartbeat to its reply.
     pub(super) reads: Latency,
@@ -72,13 +72,14 @@ impl Probe {
         is_due
     }
 
-    /// The time by which a rare heartbeat comes early. Regular ones could always meet the pause of
-    /// a server with a CPU quota, which would look like distance.
+    /// Returns how much earlier to send a standby heartbeat. At a fixed interval, heartbeats could
+    /// always coincide with a server's CPU throttling, which would look like distance.
     pub(super) fn jitter(&self) -> Duration {
         TICK * (self.heartbeats % 4) as u32
     }
 
-    /// Whether the latest heartbeat is a large one. The first isn't, so a proxy starts in any case.
+    /// Whether the latest heartbeat is padded. The first never is, so that a proxy can start even
+    /// if large packets are being lost.
     pub(super) fn is_padded(&self) -> bool {
         self.heartbeats % PADDED_ONE_IN == 2
     }
@@ -108,7 +109,7 @@ impl Probe {
         self.end_heartbeat();
         let error = match reply {
             Reply::Error(error) => error.into_owned(),
-            _ => "its reply to a heartbeat is malformed".to_string(),
+            _ => "malformed heartbeat reply".to_string(),
         };
         // A server that sends its clients away refuses at once, without a status.
         if ErrorCode::of(&error) == Some(ErrorCode::ReadOnly) {
@@ -126,7 +127,7 @@ impl Probe {
         self.error = Some(error);
     }
 
-    /// Whether the latest heartbeat has failed, or takes long.
+    /// Whether the latest heartbeat failed or is overdue.
     pub(super) fn is_late(&self, now: Duration) -> bool {
         self.error.is_some() || matches!(self.heartbeat, Heartbeat::InFlight(at) if at + DOUBT_AFTER <= now)
     }
@@ -151,7 +152,7 @@ impl Probe {
         self.status.map(|(status, _)| status.role)
     }
 
-    /// The server's own verdict. One that hasn't sent any counts as faulty.
+    /// The server's self-reported health. A server that hasn't reported yet counts as faulty.
     pub(super) fn condition(&self) -> Condition {
         self.status.map_or(Condition::Faulty, |(status, _)| status.condition)
     }

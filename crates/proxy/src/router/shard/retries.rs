@@ -1,8 +1,8 @@
-//! The router's part in retries: it names the other server, and learns from the outcome.
+//! The router's role in retries: choosing another server and learning from the outcome.
 //!
-//! A stall alone says nothing about a server: the command may be slow, or the cluster overloaded.
-//! So a retry is an experiment. Only if the other server answers at once, the route gets a
-//! **failure**. The second one ends the route.
+//! A stall alone doesn't implicate a server, since the command may be slow or the cluster
+//! overloaded. A retry therefore serves as an experiment, and the route's **failure count** goes up
+//! only if the other server answers promptly. The router leaves the route on the second failure.
 
 use std::time::Duration;
 
@@ -12,13 +12,14 @@ use pontoon_connection::protocol::Condition;
 use super::{RouteId, Shard};
 use crate::timing::DOUBT_AFTER;
 
-/// Time for which a failure counts.
+/// How long a failure counts against a route.
 const FAILURE_TTL: Duration = Duration::from_secs(60);
 
-/// Time after a slow reply for which the other requests are taken to be in a queue that moves.
+/// For this long after a slow reply, other slow requests are assumed to be queued rather than
+/// stuck.
 const OVERLOAD_TTL: Duration = Duration::from_millis(750);
 
-/// The failures of a route, with the time of the latest one.
+/// A route's failure count, with the time of the latest failure.
 #[derive(Debug, Clone, Copy)]
 pub(super) enum FailureCount {
     None,
@@ -31,7 +32,7 @@ impl FailureCount {
         matches!(self, FailureCount::Two(at) if now < at + FAILURE_TTL)
     }
 
-    /// Counts a request that began at this time. Those that fail together count once.
+    /// Counts a failed request that started at `began_at`. Concurrent failures count only once.
     fn add(&mut self, began_at: Duration, now: Duration) {
         *self = match *self {
             FailureCount::One(at) if began_at < at => return,
@@ -60,8 +61,8 @@ impl Shard {
         self.overloaded_until = now + OVERLOAD_TTL;
     }
 
-    /// Records the reply of `server` to a retry that has taken this `time`. `suspect` has the route
-    /// of the failed attempt and its beginning, unless the heartbeats explain that failure.
+    /// Records that `server` answered a retry after `time`. `suspect` is the route and start time
+    /// of the failed attempt, or `None` if the heartbeats already explain the failure.
     pub(crate) fn on_retry_answered(
         &mut self,
         suspect: Option<(RouteId, Duration)>,

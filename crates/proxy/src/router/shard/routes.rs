@@ -1,9 +1,9 @@
 //! The rules for choosing and leaving servers.
 //!
-//! A failover empties caches, and closes both ends of a `REDIRECT`. So the router leaves a
-//! server only if it has had a [`Trouble`] for some time, during which another server has done
-//! better. After a stall of the proxy or of the whole cluster, any server may be the first to
-//! answer.
+//! A failover flushes client caches and closes both ends of a `REDIRECT`, so the router leaves a
+//! server only after a [`Trouble`] has persisted while another server did better. Being first to
+//! answer isn't enough, because any server may be first after the proxy or the whole cluster
+//! stalls.
 
 use std::{
     sync::{
@@ -23,11 +23,11 @@ use crate::timing::{RECENT, SILENCE_MAX};
 /// A server under load may be silent for this many times its recent jitter: up to 0.9 s.
 const SILENT_JITTERS_MAX: u32 = 6;
 
-/// This many replies to clients show that a silent server is only loaded. They excuse it for at
-/// most [`RECENT`], because it may lose only large packets.
+/// This many client replies show that a server with missing heartbeats is merely under load. The
+/// allowance lasts at most [`RECENT`], because the server may be losing only large packets.
 const LOADED_REPLIES_MIN: u64 = 16;
 
-/// Identifies one period of a server's use.
+/// Identifies a route. A server gets a new id each time it comes back into use.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct RouteId(u64);
 
@@ -36,9 +36,10 @@ pub(crate) struct RouteId(u64);
 pub(crate) struct Route {
     pub(crate) id: RouteId,
     pub(crate) endpoint: Endpoint,
-    /// Whether the server has lately shown that it misses no write, so that clients may cache keys.
+    /// Whether the server has recently proved that it is up to date, so that clients may cache
+    /// keys.
     pub(crate) allows_caches: bool,
-    /// The time from which the lease of those caches counts.
+    /// The start of the current cache lease.
     confirmed_at: Duration,
     /// The time of the latest reply to a heartbeat that the server has executed.
     served_at: Option<Duration>,
@@ -46,9 +47,9 @@ pub(crate) struct Route {
     link_failure: Option<(Duration, String)>,
     doubt: Option<Doubt>,
     pub(super) failures: FailureCount,
-    /// The time since which the server is in use, or takes the new links.
+    /// When the server came into use, or last became the route for new links.
     pub(super) since: Duration,
-    /// Whether the links needn't follow the new ones, because the server was only full.
+    /// Whether existing links may stay, because the server was left only for being full.
     pub(super) keeps_links: bool,
     /// Each link has a clone. A route that takes no new links ends with its last one.
     pub(crate) links: Arc<ReplyCount>,
@@ -65,21 +66,22 @@ pub(crate) enum Trouble {
     Unreachable,
     /// The server has no leader, or sends its clients away.
     Unfit,
-    /// The server takes no new links. The open ones stay.
+    /// The server isn't accepting new links. Existing links stay.
     Full,
-    /// The server executes no heartbeat, because it's behind with its log.
+    /// The server isn't completing heartbeats, because it is behind on applying its log.
     Busy,
-    /// The server executes no heartbeat for another reason, such as a disk that hangs.
+    /// The server isn't completing heartbeats for another reason, such as an unresponsive disk.
     Late,
     /// The server reports a fault of its own.
     Faulty,
-    /// The server executes heartbeats, but fails at requests that another one answers at once.
+    /// The server completes heartbeats, but stalls on requests that another server answers
+    /// promptly.
     Failing,
     /// The server reports that it's several times slower than the others.
     Slow,
     /// Another server is nearer.
     Far,
-    /// The leader is as near.
+    /// The server is a follower, and the leader is just as close.
     Follower,
 }
 
@@ -144,8 +146,8 @@ impl Trouble {
         })
     }
 
-    /// The least time for which the router avoids the server afterward. It's longer if heartbeats
-    /// may not show whether the trouble is over.
+    /// Returns the minimum ejection time after leaving for this reason. Ejections are longer when
+    /// heartbeats may not show whether the problem is over.
     fn ejection(self) -> Option<Duration> {
         Some(Duration::from_secs(match self {
             Trouble::Follower => return None,
@@ -215,7 +217,8 @@ impl Shard {
         self.probes.get(&self.connection_of(&route.endpoint)?)
     }
 
-    /// The probe of a server, even of a silent one. A distant server is silent in each heartbeat.
+    /// Returns a server's probe even if the server is silent, as a distant server briefly is during
+    /// every heartbeat.
     pub(super) fn probe_at(&self, server: &Endpoint) -> Option<&Probe> {
         self.probes.values().find(|probe| probe.endpoint == *server)
     }
@@ -238,7 +241,8 @@ impl Shard {
         }
     }
 
-    /// Chooses once a server has served, and each one that isn't silent has said something.
+    /// Chooses the initial route once some server has served a heartbeat and every responsive
+    /// server has reported.
     fn choose_first_route(&mut self, now: Duration) {
         let has_spoken = |connection| {
             self.probes
@@ -265,7 +269,7 @@ impl Shard {
         route.allows_caches = allows_caches;
     }
 
-    /// Updates the doubt about a route. Returns a better server if the router's patience is over.
+    /// Re-evaluates a route. Returns a better server once the trouble has lasted long enough.
     fn review(&mut self, at: usize, now: Duration) -> Option<(Trouble, Endpoint)> {
         let earlier = self.routes[at].doubt.take();
         let trouble = self.trouble(at, now)?;
