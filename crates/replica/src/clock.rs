@@ -19,7 +19,7 @@
 use std::collections::BTreeMap;
 
 use pontoon_kv::{
-    ClockMode, ClockState, ClusterTime, NodeId, Term,
+    ClockMode, ClockState, ClusterTime, Index, NodeId, Term,
     mutants::{Mutant, planted},
 };
 
@@ -45,6 +45,8 @@ pub(crate) struct ClusterClock {
     origins: BTreeMap<NodeId, (Term, u64)>,
     /// The bounds when this leader last advanced the clock. `None`: it knew no majority's clocks.
     bounds: Option<Bounds>,
+    /// The last correction in this leader's log, unless it was applied before the election.
+    logged: Option<(Index, ClockState)>,
 }
 
 /// A member's Unix time at some moment between two uptimes of this server.
@@ -192,6 +194,16 @@ impl ClusterClock {
             return None;
         }
         (corrected != state).then_some(corrected)
+    }
+
+    /// Records the last unapplied correction in this leader's log.
+    pub(crate) fn set_logged(&mut self, correction: Option<(Index, ClockState)>) {
+        self.logged = correction;
+    }
+
+    /// Returns the last correction in this leader's log if it hasn't been applied yet.
+    pub(crate) fn unapplied(&self, applied: Index) -> Option<ClockState> {
+        self.logged.filter(|(index, _)| *index > applied).map(|(_, state)| state)
     }
 
     /// On a leader: by how much the cluster's Unix time is ahead of a majority's clocks.

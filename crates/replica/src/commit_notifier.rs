@@ -23,6 +23,8 @@ pub(crate) struct CommitNotifier {
     waiting: BTreeSet<(Index, NodeId)>,
     /// Members to notify of every commit.
     listeners: BTreeSet<NodeId>,
+    /// Whether this member is itself a listener, which it reports to its leader.
+    is_own_listening: bool,
 }
 
 impl CommitNotifier {
@@ -51,6 +53,14 @@ impl CommitNotifier {
         } else {
             self.listeners.remove(&member);
         }
+    }
+
+    pub(crate) fn set_own_listening(&mut self, listens: bool) {
+        self.is_own_listening = listens;
+    }
+
+    pub(crate) fn is_own_listening(&self) -> bool {
+        self.is_own_listening
     }
 
     /// Returns the members to notify now that the log is committed up to `commit`.

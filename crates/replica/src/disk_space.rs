@@ -14,7 +14,7 @@ use crate::io::DiskSpace;
 
 #[derive(Default)]
 pub(crate) struct ClusterSpace {
-    pub(crate) own: DiskSpace,
+    own: DiskSpace,
     /// On a leader: the other members with little space.
     full_members: BTreeSet<NodeId>,
     /// On a follower: whether the leader's last heartbeat said that the cluster is full.
@@ -35,6 +35,14 @@ impl ClusterSpace {
 
     pub(crate) fn has_space(&self, member: NodeId) -> bool {
         !self.full_members.contains(&member)
+    }
+
+    pub(crate) fn set_own(&mut self, space: DiskSpace) {
+        self.own = space;
+    }
+
+    pub(crate) fn is_own_exhausted(&self) -> bool {
+        self.own == DiskSpace::Exhausted
     }
 
     pub(crate) fn is_own_low(&self) -> bool {

@@ -1,7 +1,7 @@
 //! The state of one member, and the function that steps it.
 
+mod bootstrap;
 mod flow_control;
-mod founding;
 mod gossip;
 mod inputs;
 mod membership;
@@ -13,15 +13,15 @@ mod service;
 mod splitting;
 mod time;
 
-use std::{collections::BTreeMap, sync::Arc};
+use std::sync::Arc;
 
 use pontoon_kv::{
-    CallId, ClockState, ConfState, Entry, Index, Members, NodeId, SessionId, Term,
+    ConfState, Entry, Index, Members, NodeId, SessionId, Term,
     mutants::{Mutant, planted},
 };
 use raft::{RawNode, StateRole};
 
-use self::{founding::PreVotes, membership::MembershipChanges};
+use self::{bootstrap::BootstrapVotes, membership::MembershipChanges};
 use crate::{
     ApplyState, Config, Message, MessageKind, Restored, Role, Status,
     apply_lag::ApplyLag,
@@ -29,20 +29,15 @@ use crate::{
     commit_notifier::CommitNotifier,
     disk_space::ClusterSpace,
     empty_entries::EmptyEntries,
-    gossiper::Gossiper,
-    health::{LAG_ELECTIONS, Monitor, Resignation},
-    io::{Answer, DiskSpace, Input, Output, Ticket},
+    health::{LAG_ELECTIONS, Monitor},
+    io::{Answer, Input, Output, Ticket},
+    leadership::{Leadership, SLOW_VOTE_FACTOR},
     log::{DiskProgress, LogWindow, SnapshotViews, Trim, WriteQueue},
-    metadata::{Adoption, ShardWaiters},
     read_index::ReadIndex,
-    requests::{Calls, Forwarded, RetryTimeout, ServerSession},
-    split::{Coordinator, NewServer},
+    requests::Requests,
+    sharding::Sharding,
+    split::NewServer,
 };
-
-/// From its second attempt on, a candidate that nobody has rejected waits this many times as long.
-/// A vote needs an fsync, and may wait for an earlier one. In a log that hasn't stalled, each takes
-/// up to three election timeouts.
-const SLOW_VOTE_FACTOR: u64 = 6;
 
 /// A member of a Raft group. See the [crate] for how to drive it.
 pub struct Replica {
@@ -51,58 +46,29 @@ pub struct Replica {
     /// Ticks since the start.
     now: u64,
     clock: ClusterClock,
-    /// On a leader: the last correction of the clock in its log, unless that was applied earlier.
-    clock_correction: Option<(Index, ClockState)>,
-    applied: Index,
-    apply_lag: ApplyLag,
-    /// The state machine's count of slow work. After a start or a snapshot, it's too low until the
-    /// next entry is applied. That costs a request one more proposal at most.
-    slow_steps: u64,
-    /// The nonce of the newest [`CallId`] of this process.
-    nonce: u64,
-    /// The last term in which this member led and proposed its [`Config::limits`].
-    limits_term: u64,
-    empty_entries: EmptyEntries,
-    /// Whether the server is about to stop. If so, the replica refuses new requests.
-    stopping: bool,
-    /// The tick at which another member last said that this server was removed from the cluster.
-    removed_at: Option<u64>,
-    /// Whether this server has clients that wait for other clients' writes, such as subscribers.
-    listens: bool,
+    leadership: Leadership,
+    bootstrap_votes: BootstrapVotes,
+    monitor: Monitor,
     disk_space: ClusterSpace,
-    server_session: ServerSession,
-    calls: Calls,
-    forwarded: Forwarded,
-    /// Set if the leader has dropped proposals of this member: the index from which on this member
-    /// has the outcomes of the accepted ones.
-    repeat_at: Option<Index>,
+
+    requests: Requests,
     read_index: ReadIndex,
     commit_notifier: CommitNotifier,
+
     writes: WriteQueue,
     trim: Trim,
     views: SnapshotViews,
+    applied: Index,
+    apply_lag: ApplyLag,
+    empty_entries: EmptyEntries,
+
     members: Arc<Members>,
     /// The membership that raft-rs uses now, for elections and majorities.
     membership: Arc<ConfState>,
     membership_changes: MembershipChanges,
-    first_pre_votes: PreVotes,
-    coordinator: Coordinator,
+    sharding: Sharding,
     new_server: NewServer,
-    gossiper: Gossiper,
-    adoption: Adoption,
-    shard_waiters: ShardWaiters,
-    monitor: Monitor,
-    resignation: Resignation,
-    /// On a leader: the tick at which it last asked each paused follower for its position.
-    asked_at: BTreeMap<NodeId, u64>,
-    /// The tick of the last Raft message from each member.
-    heard_at: BTreeMap<NodeId, u64>,
-    /// The last tick at which this member led, or got a message from its leader.
-    led_at: u64,
-    /// The last term in which this member knew a leader, or else the term at its start.
-    led_term: u64,
-    /// Term, leader and role after the last ready loop.
-    leadership: (u64, u64, StateRole),
+
     messages: Vec<Message>,
     answers: Vec<(Ticket, Answer)>,
     outputs: Vec<Output>,
@@ -120,48 +86,29 @@ impl Replica {
         let clock = restored.applied.clock.0.max(latest_clock(&restored.entries));
         let raft = raw_node(&config, restored);
         let writes = WriteQueue::new(DiskProgress::new(raft.store().last()));
-        let retry_timeout = RetryTimeout::new(&config);
         let mut replica = Replica {
             trim: Trim::new(config.node, config.log_bytes_max, durable),
-            nonce: mix(config.seed),
-            forwarded: Forwarded::new(config.uncommitted_bytes_max),
-            repeat_at: None,
             commit_notifier: CommitNotifier::default(),
             monitor: Monitor::new(&config),
-            resignation: Resignation::new(&config),
-            asked_at: BTreeMap::new(),
-            led_term: raft.raft.term,
+            leadership: Leadership::new(&config, raft.raft.term),
+            requests: Requests::new(&config),
             config,
             raft,
             now: 0,
             clock: ClusterClock::new(clock),
-            clock_correction: None,
             applied,
             apply_lag: ApplyLag::default(),
-            slow_steps: 0,
-            limits_term: 0,
             empty_entries: EmptyEntries::default(),
-            stopping: false,
-            removed_at: None,
-            listens: false,
             disk_space: ClusterSpace::default(),
-            server_session: ServerSession::new(retry_timeout),
-            calls: Calls::new(retry_timeout),
             read_index: ReadIndex::default(),
             writes,
             views: SnapshotViews::default(),
             members: Arc::default(),
             membership: Arc::default(),
             membership_changes: MembershipChanges::default(),
-            first_pre_votes: PreVotes::new(),
-            coordinator: Coordinator::default(),
+            bootstrap_votes: BootstrapVotes::default(),
+            sharding: Sharding::default(),
             new_server: NewServer::default(),
-            gossiper: Gossiper::default(),
-            adoption: Adoption::default(),
-            shard_waiters: ShardWaiters::default(),
-            heard_at: BTreeMap::new(),
-            led_at: 0,
-            leadership: (0, 0, StateRole::Follower),
             messages: Vec::new(),
             answers: Vec::new(),
             outputs: Vec::new(),
@@ -183,25 +130,25 @@ impl Replica {
             Input::Receiving { from, bytes } => self.monitor.on_receiving(from, bytes),
             Input::StateDisk { delay_us } => self.monitor.on_state_disk(delay_us),
             Input::LongWrite => self.apply_lag.on_long_write(self.now),
-            Input::Listening(listens) => self.listens = listens,
+            Input::Listening(listens) => self.commit_notifier.set_own_listening(listens),
             // A request only joins a queue, so raft-rs keeps its election timeout.
             Input::Request(ticket, request) => return self.on_request(ticket, request),
-            Input::ClientLeft(ticket) => self.server_session.set_needs_outcome(ticket, false),
+            Input::ClientLeft(ticket) => self.requests.set_needs_outcome(ticket, false),
             Input::Persisted(number) => self.on_persisted(number),
             Input::Applied { index, outcomes, next_work, slow_steps } => {
                 self.on_applied(index, outcomes);
-                self.slow_steps = slow_steps;
+                self.requests.set_slow_steps(slow_steps);
                 self.empty_entries.on_applied(index, next_work, self.clock.uptime_ms());
             }
             Input::ReadsBegun(reads) => self.read_index.reads.begin(reads),
             Input::ReadsDone(answers) => self.answers.extend(self.read_index.reads.finish(answers)),
             Input::ReadsUndecided(reads) => self.on_reads_undecided(reads),
             Input::Members(members) => self.on_members(members),
-            Input::Propose(change) => self.propose_change(change),
+            Input::Propose(change) => self.requests.propose_change(change),
             Input::Gossip(gossip) => self.on_gossip(&gossip),
-            Input::Meet(addresses) => self.gossiper.meet(addresses),
+            Input::Meet(addresses) => self.sharding.meet(addresses),
             Input::Transfer(to) => self.on_transfer(to),
-            Input::DiskSpace(space) => self.disk_space.own = space,
+            Input::DiskSpace(space) => self.disk_space.set_own(space),
             Input::LogRead(read) => self.on_log_read(read),
             Input::StateDurable(index) => self.trim.on_durable(index),
             Input::SnapshotBuilt { to, meta } => self.on_snapshot_built(to, meta),
@@ -241,7 +188,7 @@ impl Replica {
         self.run_ready_loop();
         self.maintain_server_session();
         self.reconcile();
-        self.repeat_dropped();
+        self.requests.repeat_dropped(self.applied, self.now);
         self.propose();
         self.start_read_round();
         self.run_ready_loop();
@@ -257,7 +204,7 @@ impl Replica {
     /// Returns the session in which this server proposes the writes of its clients, for
     /// [`Machine::apply_for`](pontoon_kv::Machine::apply_for).
     pub fn session(&self) -> Option<SessionId> {
-        self.server_session.id()
+        self.requests.session()
     }
 
     pub fn status(&self) -> Status {
@@ -283,9 +230,9 @@ impl Replica {
             clock_ahead_ms: if self.leads() { self.clock.ahead_ms(self.clock_state()) } else { 0 },
             apply_state: self.apply_state(),
             waiting: self.waiting() as u64,
-            is_stopping: self.stopping,
+            is_stopping: self.requests.is_stopping(),
             is_removed: self.is_removed(),
-            resignation: self.resignation.recent(),
+            resignation: self.leadership.recent_resignation(),
         }
     }
 
@@ -305,24 +252,22 @@ impl Replica {
 
     fn leader(&self) -> Option<NodeId> {
         let leader = Some(NodeId(self.raft.raft.leader_id)).filter(|leader| leader.0 != raft::INVALID_ID)?;
-        let is_silent = || self.heard_at.get(&leader).is_none_or(|at| *at < self.responsive_since());
         // A learner calls no election, so raft-rs would keep its last leader forever.
         // (This would hide a planted bug: a removed server could no longer keep its session alive.)
         let keeps_leader = self.raft.raft.promotable() || planted(Mutant::RemovedMemberHeard);
-        (keeps_leader || !is_silent()).then_some(leader)
+        (keeps_leader || self.leadership.is_responsive(leader, self.now)).then_some(leader)
     }
 
     fn is_cluster_full(&self) -> bool {
-        let (own, since) = (self.config.node, self.responsive_since());
-        let answers = |node| self.heard_at.get(&node).is_some_and(|at| *at >= since);
+        let answers = |node| self.leadership.is_responsive(node, self.now);
         let stores = |node| answers(node) && self.membership_changes.stores_entries(node);
-        self.disk_space.is_cluster_full(self.leads(), own, &self.membership, stores)
+        self.disk_space.is_cluster_full(self.leads(), self.config.node, &self.membership, stores)
     }
 
     /// Whether this server drops new log entries, because its disk is full and the other members
     /// can commit without it.
     fn drops_entries(&self) -> bool {
-        self.disk_space.own == DiskSpace::Exhausted && !self.is_cluster_full()
+        self.disk_space.is_own_exhausted() && !self.is_cluster_full()
     }
 
     /// Sets the fields of outgoing messages that report this server's clock and disk space, and
@@ -330,7 +275,8 @@ impl Replica {
     fn report_own_state(&mut self) {
         let is_cluster_full = self.is_cluster_full();
         for message in &mut self.messages {
-            message.listens = self.listens && message.kind == MessageKind::HeartbeatResponse;
+            message.listens =
+                self.commit_notifier.is_own_listening() && message.kind == MessageKind::HeartbeatResponse;
             message.disk_full = match message.kind {
                 MessageKind::HeartbeatResponse => self.disk_space.is_own_low(),
                 MessageKind::Heartbeat => is_cluster_full,
@@ -341,33 +287,11 @@ impl Replica {
     }
 
     fn waiting(&self) -> usize {
-        self.server_session.len() + self.calls.len() + self.read_index.reads.len() + self.shard_waiters.len()
-    }
-
-    fn call_id(&mut self) -> CallId {
-        self.nonce = self.nonce.wrapping_add(1);
-        CallId { node: self.config.node, nonce: self.nonce }
-    }
-
-    /// Whether this process created the [`CallId`], rather than an earlier process of this server.
-    /// Sessions that the earlier process opened stay open, because clients may still use them.
-    fn has_proposed(&self, call: CallId) -> bool {
-        let first = mix(self.config.seed);
-        call.node == self.config.node && call.nonce.wrapping_sub(first) <= self.nonce.wrapping_sub(first)
+        self.requests.len() + self.read_index.reads.len() + self.sharding.waiting()
     }
 
     fn set_election_timeout(&mut self) {
-        let raft = &mut self.raft.raft;
-        let min = u64::from(self.config.election_ticks);
-        let drawn = mix(self.config.seed ^ mix(raft.id) ^ mix(raft.term << 2 | raft.state as u64));
-        if raft.leader_id != raft::INVALID_ID {
-            self.led_term = raft.term;
-        }
-        let awaits_votes = raft.state == StateRole::Candidate
-            && raft.term > self.led_term + 1
-            && matches!(raft.prs().tally_votes(), (_, 0, _));
-        let factor = if awaits_votes { SLOW_VOTE_FACTOR } else { 1 };
-        raft.set_randomized_election_timeout((factor * min + drawn % min) as usize);
+        self.leadership.set_election_timeout(&mut self.raft.raft);
     }
 }
 
@@ -396,12 +320,4 @@ fn raw_node(config: &Config, restored: Restored) -> RawNode<LogWindow> {
 /// new leader's first entry has no clock.
 fn latest_clock(entries: &[Entry]) -> u64 {
     entries.iter().map(|entry| entry.clock.0).max().unwrap_or_default()
-}
-
-/// Spreads a seed over all bits (the finalizer of splitmix64).
-fn mix(seed: u64) -> u64 {
-    let mut z = seed.wrapping_add(0x9e37_79b9_7f4a_7c15);
-    z = (z ^ (z >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-    z = (z ^ (z >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-    z ^ (z >> 31)
 }

@@ -15,13 +15,335 @@ mod retry_timeout;
 mod server_session;
 mod waiter;
 
-use crate::io::{Answer, Ticket};
+use pontoon_kv::{
+    CallId, Change, ClusterId, Command, Guard, Index, Members, NodeId, Outcome, Proposal, Proposer, Refusal,
+    SessionId, SessionKind, WaitKey, WriteId,
+};
+use raft::eraftpb;
 
-pub(crate) use calls::Calls;
-pub(crate) use forwarded::Forwarded;
-pub(crate) use payloads::Payloads;
-pub(crate) use retry_timeout::RetryTimeout;
-pub(crate) use server_session::ServerSession;
-pub(crate) use waiter::{GiveUp, Waiter};
+pub(crate) use self::waiter::GiveUp;
+use self::{
+    calls::Calls, forwarded::Forwarded, payloads::Payloads, retry_timeout::RetryTimeout,
+    server_session::ServerSession, waiter::Waiter,
+};
+use crate::{
+    Config,
+    io::{Answer, Ticket},
+    seed::CallIds,
+};
 
 pub(crate) type Answers = Vec<(Ticket, Answer)>;
+
+/// Everything that this member has yet to propose, or whose outcome it's waiting for.
+///
+/// - Each ticket is held by either `session` or `calls`, and is answered exactly once.
+/// - Every call has an id from `ids`. The call that maintains `session` is queued in `calls`.
+/// - Nothing counts as proposed until raft-rs has accepted its [`Batch`].
+/// - The cluster's initialization is proposed at most once per term.
+/// - Once set, `is_stopping` stays set.
+pub(crate) struct Requests {
+    session: ServerSession,
+    calls: Calls,
+    forwarded: Forwarded,
+    ids: CallIds,
+    /// Set if proposals were dropped. They are proposed again once this index has been applied.
+    repeat_at: Option<Index>,
+    /// The state machine's count of slow work. After a restart or a snapshot, it's too low until
+    /// the next entry is applied, which costs a request at most one extra proposal.
+    slow_steps: u64,
+    /// The last term in which this member proposed to initialize the cluster.
+    initialized_term: u64,
+    /// Whether the server is shutting down and must refuse new requests.
+    is_stopping: bool,
+}
+
+/// Which of this member's own requests may go into a batch. Forwarded proposals always may.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Eligible {
+    Nothing,
+    Calls,
+    CallsAndWrites,
+}
+
+/// A receipt for the requests in a batch of entries, to pass to [`Requests::on_accepted`].
+pub(crate) struct Batch {
+    initialized_term: Option<u64>,
+    calls: usize,
+    writes: usize,
+}
+
+impl Requests {
+    pub(crate) fn new(config: &Config) -> Requests {
+        let retry_timeout = RetryTimeout::new(config);
+        Requests {
+            session: ServerSession::new(retry_timeout),
+            calls: Calls::new(retry_timeout),
+            forwarded: Forwarded::new(config.uncommitted_bytes_max),
+            ids: CallIds::new(config),
+            repeat_at: None,
+            slow_steps: 0,
+            initialized_term: 0,
+            is_stopping: false,
+        }
+    }
+
+    /// Returns the number of client requests that are waiting for an answer.
+    pub(crate) fn len(&self) -> usize {
+        self.session.len() + self.calls.len()
+    }
+
+    /// Returns the total size of the waiting commands.
+    pub(crate) fn bytes(&self) -> u64 {
+        self.session.bytes()
+    }
+
+    pub(crate) fn session(&self) -> Option<SessionId> {
+        self.session.id()
+    }
+
+    pub(crate) fn is_stopping(&self) -> bool {
+        self.is_stopping
+    }
+
+    pub(crate) fn stop(&mut self) {
+        self.is_stopping = true;
+    }
+
+    /// Returns a fresh id.
+    pub(crate) fn call_id(&mut self) -> CallId {
+        self.ids.issue()
+    }
+
+    /// Queues a client's command in the server's session.
+    #[inline]
+    pub(crate) fn push_command(
+        &mut self,
+        ticket: Ticket,
+        write_id: Option<WriteId>,
+        guard: Guard,
+        command: Command,
+        bytes: u64,
+        deadline: u64,
+    ) {
+        self.session.push(ticket, write_id, guard, command, bytes, deadline);
+    }
+
+    /// Sets whether a command, once proposed, keeps waiting for its outcome past its deadline.
+    pub(crate) fn set_needs_outcome(&mut self, ticket: Ticket, needs_outcome: bool) {
+        self.session.set_needs_outcome(ticket, needs_outcome);
+    }
+
+    /// Queues a client's session call or cluster change.
+    pub(crate) fn push_call(&mut self, ticket: Ticket, proposal: Proposal, deadline: u64) {
+        self.calls.push(ticket, proposal, deadline);
+    }
+
+    /// Proposes a change for which no client waits, unless the same change is still without an
+    /// outcome.
+    pub(crate) fn propose_change(&mut self, change: Change) {
+        if self.calls.has_change(|pending| *pending == change) {
+            return;
+        }
+        if let Change::Announce { node, .. } = change {
+            // A retry of an older announcement would bring back the member's old addresses.
+            self.calls.withdraw_changes(
+                |older| matches!(older, Change::Announce { node: member, .. } if *member == node),
+            );
+        }
+        let proposal = Proposal::Admin { call: self.call_id(), change };
+        self.calls.push_own(proposal);
+    }
+
+    /// Whether a matching change is waiting for its outcome.
+    pub(crate) fn has_change(&self, wanted: impl Fn(&Change) -> bool) -> bool {
+        self.calls.has_change(wanted)
+    }
+
+    /// Stops proposing obsolete changes, unless a client is waiting for them.
+    pub(crate) fn withdraw_changes(&mut self, is_obsolete: impl Fn(&Change) -> bool) {
+        self.calls.withdraw_changes(is_obsolete);
+    }
+
+    /// Queues another member's proposals for this leader's next batch.
+    pub(crate) fn push_forwarded(&mut self, from: NodeId, entries: impl IntoIterator<Item = eraftpb::Entry>) {
+        self.forwarded.push(from, entries);
+    }
+
+    pub(crate) fn forwarded(&self) -> &Forwarded {
+        &self.forwarded
+    }
+
+    pub(crate) fn drop_forwarded(&mut self) {
+        self.forwarded.clear();
+    }
+
+    /// Opens the server's session if there is none, or keeps it alive if it has been idle.
+    #[inline]
+    pub(crate) fn maintain_session(&mut self, now: u64, idle_ticks_max: u64) {
+        if self.session.needs_call(now, idle_ticks_max) {
+            let call = self.call_id();
+            let proposal = self.session.start_call(call, self.ids.random(call), now);
+            self.calls.push_own(proposal);
+        }
+    }
+
+    /// Packs waiting requests into entries, or returns `None` if there's nothing to propose.
+    /// `bootstrap_term` is the current term if this member leads a cluster that has no id yet.
+    #[inline]
+    pub(crate) fn next_batch(
+        &mut self,
+        config: &Config,
+        eligible: Eligible,
+        disks_full: bool,
+        bootstrap_term: Option<u64>,
+    ) -> Option<(Vec<eraftpb::Entry>, Batch)> {
+        let proposer = Proposer { slow_steps: self.slow_steps, disks_full };
+        let mut payloads =
+            Payloads::new(config.payload_bytes_max, config.append_bytes_max as usize, proposer);
+        let initialized_term = bootstrap_term.filter(|term| *term != self.initialized_term);
+        if initialized_term.is_some() {
+            assert!(payloads.push(&self.initialization(config)), "there is room for the first");
+        }
+        let (mut calls, mut writes) = (0, 0);
+        if eligible != Eligible::Nothing {
+            calls = self.calls.unproposed().take_while(|proposal| payloads.push(proposal)).count();
+        }
+        if eligible == Eligible::CallsAndWrites {
+            if self.session.has_priority() {
+                payloads.begin_priority_entry();
+            }
+            writes = self.session.unproposed().take_while(|proposal| payloads.push(proposal)).count();
+        }
+        if initialized_term.is_none() && calls + writes + self.forwarded.entries().len() == 0 {
+            return None;
+        }
+        let mut entries = payloads.finish();
+        entries.extend_from_slice(self.forwarded.entries());
+        Some((entries, Batch { initialized_term, calls, writes }))
+    }
+
+    /// Returns the proposal that gives a new cluster its id and initial settings. The state machine
+    /// ignores it if an earlier leader's proposal is already in the log.
+    fn initialization(&mut self, config: &Config) -> Proposal {
+        let call = self.call_id();
+        let id = ClusterId(self.ids.random(call));
+        Proposal::Admin { call, change: Change::Initialize { id, settings: config.limits.settings() } }
+    }
+
+    /// Marks a batch as proposed. No request may have been added or answered since it was built.
+    #[inline]
+    pub(crate) fn on_accepted(&mut self, batch: Batch, now: u64) {
+        if let Some(term) = batch.initialized_term {
+            self.initialized_term = term;
+        }
+        self.calls.mark_proposed(batch.calls, now);
+        self.session.mark_proposed(batch.writes, now);
+        self.forwarded.clear();
+    }
+
+    /// Delivers the outcome of an applied proposal to the request that is waiting for it, if any.
+    #[inline]
+    pub(crate) fn on_outcome(
+        &mut self,
+        key: WaitKey,
+        outcome: Outcome,
+        members: &Members,
+        now: u64,
+        answers: &mut Answers,
+    ) {
+        match key {
+            // A write of another server, or of a session that this server has lost.
+            WaitKey::Server(session, _) if Some(session) != self.session.id() => {}
+            // A write of this server's client.
+            WaitKey::Server(_, seq) => {
+                self.session.on_outcome(seq, outcome, now, answers);
+            }
+            // This server's session was opened or kept alive.
+            WaitKey::Call(call) if self.session.is_pending_call(call) => {
+                self.calls.on_outcome(call, &outcome, now, answers);
+                self.session.on_call_outcome(&outcome, now, answers);
+            }
+            // A split holds the call. The split may have ended in the same batch of entries.
+            WaitKey::Call(call) if outcome == Outcome::Refused(Refusal::Held) => {
+                if members.cut().is_none() && self.ids.has_issued(call) {
+                    self.calls.propose_again();
+                }
+            }
+            // Any other call, of this server or another one.
+            WaitKey::Call(call) => {
+                let waited = self.calls.on_outcome(call, &outcome, now, answers);
+                if let Outcome::Opened(session) = outcome
+                    && !waited
+                    && self.ids.has_issued(call)
+                {
+                    // This session isn't needed: the client has timed out, or uses the session that
+                    // an earlier copy of the call has opened.
+                    let call = self.call_id();
+                    self.calls.push_own(Proposal::Close { call, kind: SessionKind::Server, session });
+                }
+            }
+        }
+    }
+
+    pub(crate) fn set_slow_steps(&mut self, slow_steps: u64) {
+        self.slow_steps = slow_steps;
+    }
+
+    /// Requeues everything in flight, because the leader changed or proposals were lost.
+    pub(crate) fn propose_again(&mut self, now: u64) {
+        self.session.propose_again(now);
+        self.calls.propose_again();
+    }
+
+    /// Requeues the proposals that have gone too long without an outcome.
+    pub(crate) fn retry(&mut self, now: u64) {
+        self.session.retry(now);
+        self.calls.retry(now);
+    }
+
+    /// Requeues the calls that the state machine may have refused while a split was holding writes.
+    pub(crate) fn on_cut_ended(&mut self) {
+        self.calls.propose_again();
+    }
+
+    /// Schedules a retry because the leader had no room for some proposals. The proposals that it
+    /// accepted are in its log up to `index`.
+    pub(crate) fn on_dropped(&mut self, index: Index) {
+        self.repeat_at = Some(self.repeat_at.map_or(index, |earlier| earlier.min(index)));
+    }
+
+    /// Schedules an immediate retry, because proposals may have been lost on the old connection.
+    pub(crate) fn on_leader_reconnected(&mut self, applied: Index) {
+        self.repeat_at = Some(applied);
+    }
+
+    /// Requeues dropped proposals as soon as the accepted proposals have their outcomes. Any
+    /// earlier, and duplicates would fill the leader's queue again. Waiting for the
+    /// [`RetryTimeout`] instead would cost a second or more each time the queue fills.
+    #[inline]
+    pub(crate) fn repeat_dropped(&mut self, applied: Index, now: u64) {
+        if self.repeat_at.take_if(|index| *index <= applied).is_some() {
+            self.propose_again(now);
+        }
+    }
+
+    /// Requeues everything in flight. A snapshot may contain a request's effects but never its
+    /// outcome, so only the state machine can tell whether the request was executed.
+    pub(crate) fn on_snapshot_installed(&mut self, now: u64) {
+        self.session.on_snapshot_installed(now);
+        self.calls.on_snapshot_installed();
+    }
+
+    /// Answers the clients that can't wait any longer.
+    pub(crate) fn give_up(&mut self, why: GiveUp, answers: &mut Answers) {
+        self.session.give_up(why, answers);
+        self.calls.give_up(why, answers);
+    }
+
+    /// Abandons the old log, because a split has moved this member into a new shard.
+    pub(crate) fn start_over(&mut self, answers: &mut Answers) {
+        self.repeat_at = None;
+        self.session.start_over(answers);
+        self.calls.withdraw_changes(|_| true);
+    }
+}

@@ -18,5 +18,5 @@ mod throttle;
 
 pub(crate) use self::{
     coordinator::Coordinator,
-    new_server::{Decision, NewServer, Stage},
+    new_server::{Decision, Duty, NewServer, Transition},
 };

@@ -20,7 +20,7 @@ impl Replica {
         let mut unsent = self.raft.raft.msgs.iter().filter(|message| message.to == follower.0);
         let would_overtake = unsent.any(|message| message.get_msg_type() == MessageType::MsgAppend);
         // Rounds of reads can be thousands a second.
-        if !would_overtake && self.asked_at.insert(follower, self.now) != Some(self.now) {
+        if !would_overtake && self.leadership.may_ask(follower, self.now) {
             // A follower whose log hangs can't respond to any append. It needs further entries
             // anyway, to answer its own clients.
             if self.group_view().vitals(follower).is_some_and(|vitals| vitals.log.is_stalled) {

@@ -8,8 +8,7 @@ use crate::{
     Gossip, MetadataGossip, Ticket, Topology, Transfer,
     io::{Output, Recipient},
     metadata::Step,
-    requests::GiveUp,
-    split::{Decision, NewServer, Stage},
+    split::NewServer,
 };
 
 /// Time between two reminders to the shards that lack a change of the cluster metadata.
@@ -49,32 +48,28 @@ impl Replica {
 
     /// The other shards and their masters.
     pub fn topology(&self) -> Topology {
-        Topology { members: self.members.clone(), masters: self.gossiper.masters().clone() }
+        Topology { members: self.members.clone(), masters: self.sharding.masters().clone() }
     }
 
     pub(super) fn on_gossip(&mut self, gossip: &Gossip) {
         if gossip.cluster.is_none() || gossip.cluster != self.members.cluster.id {
             return;
         }
-        let own = self.members.slots.shard();
-        if gossip.shard.id == own {
-            self.coordinator.on_gossip(gossip, self.now);
-        } else {
-            self.compare_metadata(gossip);
+        let wants_metadata = self.wants_metadata();
+        let step =
+            self.sharding.on_gossip(gossip, &self.members, wants_metadata, self.now, &mut self.answers);
+        if let Some(step) = step {
+            self.adopt_metadata(step, gossip);
         }
         if let Some(split) = NewServer::split_of(self.config.node, &self.members) {
-            if gossip.shard.id == own && split.servers.contains(&gossip.from) {
-                self.new_server.heard_at.insert(gossip.from, self.now);
-            }
-            if let Stage::Stopped { .. } = self.new_server.stage
-                && let Some(decision) = Decision::of(gossip, own, split)
-            {
+            let parent = self.members.slots.shard();
+            if let Some(decision) = self.new_server.on_gossip(gossip, parent, split, self.now) {
                 self.on_decision(decision);
             }
             // The parent's other members keep its records current.
             return;
         }
-        for shard in self.gossiper.on_gossip(gossip, &self.members) {
+        for shard in self.sharding.learn_topology(gossip, &self.members) {
             self.propose_record(shard);
         }
     }
@@ -84,31 +79,25 @@ impl Replica {
     fn wants_metadata(&self) -> bool {
         self.leads()
             && self.members.adopts_metadata()
-            && !self.calls.has_change(|change| matches!(change, Change::Adopt { .. }))
+            && !self.requests.has_change(|change| matches!(change, Change::Adopt { .. }))
     }
 
-    fn compare_metadata(&mut self, gossip: &Gossip) {
-        self.shard_waiters.on_gossip(gossip);
-        self.shard_waiters.answer(GiveUp::TimedOut { now: self.now }, &self.members, &mut self.answers);
-        if !self.wants_metadata() {
-            return;
-        }
-        match self.adoption.on_gossip(gossip, &self.members) {
-            Some(Step::Propose(change)) => self.propose_change(change),
-            Some(Step::Ask) => {
+    fn adopt_metadata(&mut self, step: Step, gossip: &Gossip) {
+        match step {
+            Step::Propose(change) => self.requests.propose_change(change),
+            Step::Ask => {
                 let sender = gossip.shard.servers.iter().filter(|server| server.node == gossip.from);
                 self.send_gossip(
                     sender.map(|server| Recipient::Address(server.addresses.peer.clone())).collect(),
                 );
             }
-            None => {}
         }
     }
 
     pub(super) fn await_shards(&mut self, ticket: Ticket, patience_ms: u64) {
         let ticks = self.config.request_timeout_ticks.min(patience_ms / self.config.tick_ms.max(1));
-        self.shard_waiters.push(ticket, self.members.metadata.version, self.now + ticks);
-        self.gossip_to_shards(&self.shard_waiters.missing(&self.members));
+        self.sharding.await_shards(ticket, &self.members, self.now + ticks);
+        self.gossip_to_shards(&self.sharding.unconfirmed(&self.members));
     }
 
     /// Tells the owner about adopted cluster metadata at once, because a client may wait there.
@@ -125,18 +114,18 @@ impl Replica {
 
     /// Proposes a shard's record, in place of an older proposal that has no outcome yet.
     fn propose_record(&mut self, shard: &Shard) {
-        if self.leader().is_some() && !self.stopping {
-            self.calls
+        if self.leader().is_some() && !self.requests.is_stopping() {
+            self.requests
                 .withdraw_changes(|older| matches!(older, Change::RecordShard(old) if old.id == shard.id));
-            self.propose_change(Change::RecordShard(Box::new(shard.clone())));
+            self.requests.propose_change(Change::RecordShard(Box::new(shard.clone())));
         }
     }
 
     pub(super) fn gossip_if_due(&mut self) {
-        let addresses = self.gossiper.due(&self.members, &self.config, self.now);
+        let addresses = self.sharding.due_addresses(&self.members, &self.config, self.now);
         self.send_gossip(addresses.into_iter().map(Recipient::Address).collect());
         if self.now.is_multiple_of(REMINDER_TICKS) {
-            self.gossip_to_shards(&self.shard_waiters.missing(&self.members));
+            self.gossip_to_shards(&self.sharding.unconfirmed(&self.members));
         }
         // A stopped server needs the decision even if all members that it knows are gone.
         if self.leads() && self.now.is_multiple_of(self.config.member_check_ticks.max(1)) {

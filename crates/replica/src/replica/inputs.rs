@@ -13,10 +13,6 @@ use crate::{
     requests::GiveUp,
 };
 
-/// An [`Input::Removed`](crate::Input::Removed) expires after this many election timeouts. If this
-/// server was really removed, the input comes again before that.
-const REMOVED_FOR_ELECTIONS: u64 = 10;
-
 impl Replica {
     pub(super) fn on_tick(&mut self) {
         self.now += 1;
@@ -35,10 +31,9 @@ impl Replica {
         // A leader has its proposals in its own log. Only forwarded proposals can get lost. During
         // a long write, a missing outcome is no sign of that.
         if !self.leads() && !self.apply_lag.is_in_long_write() {
-            self.server_session.retry(self.now);
-            self.calls.retry(self.now);
+            self.requests.retry(self.now);
         }
-        self.observe_leader();
+        self.leadership.on_tick(self.leads(), self.leader(), self.now);
         self.time_out();
         self.release_old_views();
     }
@@ -71,7 +66,10 @@ impl Replica {
     /// Hands leadership over again if this server is stopping and still leads: the successor may
     /// have failed.
     fn leave_again(&mut self) {
-        if self.stopping && self.leads() && self.now.is_multiple_of(self.config.election_ticks.into()) {
+        if self.requests.is_stopping()
+            && self.leads()
+            && self.now.is_multiple_of(self.config.election_ticks.into())
+        {
             self.hand_over();
         }
     }
@@ -92,7 +90,7 @@ impl Replica {
     /// may have learned of its leader before it could send one.
     pub(super) fn on_reconnected(&mut self, member: NodeId) {
         if self.leader() == Some(member) {
-            self.repeat_at = Some(self.applied);
+            self.requests.on_leader_reconnected(self.applied);
         }
     }
 
@@ -116,7 +114,7 @@ impl Replica {
     fn on_raft_message(&mut self, message: Message) {
         // In a `TransferLeader`, `from` is the member that should lead, not the sender.
         if message.kind != MessageKind::TransferLeader {
-            self.heard_at.insert(message.from, self.now);
+            self.leadership.on_heard(message.from, self.now);
         }
         let is_own_term = matches!(self.raft.raft.state, StateRole::Candidate | StateRole::Leader);
         self.clock.on_message(&message, is_own_term.then_some(Term(self.raft.raft.term)));
@@ -140,20 +138,17 @@ impl Replica {
                 let mut entries = convert::message_to_raft(message).entries;
                 // Only the leader itself proposes a membership.
                 entries.retain(|entry| entry.entry_type == EntryType::EntryNormal);
-                return self.forwarded.push(from, entries);
+                return self.requests.push_forwarded(from, entries);
             }
             // The leader had no room. One repetition answers all such messages so far.
-            MessageKind::ProposalsDropped => {
-                self.repeat_at = Some(self.repeat_at.map_or(message.index, |index| index.min(message.index)));
-                return;
-            }
+            MessageKind::ProposalsDropped => return self.requests.on_dropped(message.index),
             // A follower asks for a read index.
             MessageKind::ReadIndex => {
                 let answer = self.read_index.on_read_index_request(message, &self.raft);
                 return self.send_read_indexes(answer);
             }
             // Another initial member confirms that it has no data either.
-            MessageKind::RequestPreVoteResponse if !message.reject && self.is_founding() => {
+            MessageKind::RequestPreVoteResponse if !message.reject && self.is_bootstrapping() => {
                 return self.on_first_pre_vote(message);
             }
             MessageKind::Heartbeat => {
@@ -241,14 +236,11 @@ impl Replica {
         for persist in self.writes.on_installed() {
             self.outputs.push(Output::Persist(persist));
         }
-        // The snapshot may contain the effects of waiting requests, but not their outcomes. So the
-        // requests are proposed again, and the state machine tells whether it has executed them.
-        self.server_session.on_snapshot_installed(self.now);
-        self.calls.on_snapshot_installed();
+        self.requests.on_snapshot_installed(self.now);
     }
 
     pub(super) fn on_stop(&mut self) {
-        self.stopping = true;
+        self.requests.stop();
         if self.leads() {
             self.hand_over();
         }
@@ -262,18 +254,12 @@ impl Replica {
         }
     }
 
-    /// Returns the tick since which a member must have sent a message to count as responsive.
-    /// (raft-rs tracks active members, too, but forgets them at every election timeout.)
-    pub(super) fn responsive_since(&self) -> u64 {
-        self.now.saturating_sub(2 * u64::from(self.config.election_ticks))
-    }
-
     /// Hands leadership over to the responsive voter with the longest log, if possible to one that
     /// stores entries, has disk space and is healthy. A voter that is being replaced doesn't count.
     pub(super) fn hand_over(&mut self) {
-        let (raft, voters, since) = (&self.raft.raft, &self.membership.voters, self.responsive_since());
+        let (raft, voters) = (&self.raft.raft, &self.membership.voters);
         let can_lead = |id: NodeId| {
-            let is_responsive = self.heard_at.get(&id).is_some_and(|at| *at >= since);
+            let is_responsive = self.leadership.is_responsive(id, self.now);
             id.0 != raft.id && is_responsive && voters.contains(&id)
         };
         let voters = raft.prs().iter().filter(|(id, _)| can_lead(NodeId(**id)));
@@ -289,7 +275,7 @@ impl Replica {
     }
 
     pub(super) fn on_removed(&mut self) {
-        self.removed_at = Some(self.now);
+        self.leadership.on_removal_claimed(self.now);
         if self.is_removed() {
             self.give_up(GiveUp::Removed);
         }
@@ -298,22 +284,19 @@ impl Replica {
     /// Whether another member has recently said that this server was removed, and no leader sends
     /// messages that prove the opposite. So an impostor has no lasting effect.
     pub(super) fn is_removed(&self) -> bool {
-        let expires = |at| at + REMOVED_FOR_ELECTIONS * u64::from(self.config.election_ticks);
-        let leader_heard_at = || self.leader().and_then(|leader| self.heard_at.get(&leader));
-        self.removed_at.is_some_and(|at| self.now <= expires(at))
+        self.leadership.is_removal_claimed(self.now)
             && !self.leads()
-            && leader_heard_at().is_none_or(|at| *at < self.responsive_since())
+            && self.leader().is_none_or(|leader| !self.leadership.is_responsive(leader, self.now))
     }
 
     pub(super) fn on_abandon(&mut self) {
-        self.stopping = true;
+        self.requests.stop();
         self.give_up(GiveUp::Stopping);
     }
 
     fn give_up(&mut self, why: GiveUp) {
-        self.server_session.give_up(why, &mut self.answers);
-        self.calls.give_up(why, &mut self.answers);
-        self.shard_waiters.answer(why, &self.members, &mut self.answers);
+        self.requests.give_up(why, &mut self.answers);
+        self.sharding.give_up(why, &self.members, &mut self.answers);
         self.read_index.reads.give_up(why, &mut self.answers);
     }
 }

@@ -15,7 +15,7 @@ use std::{
 };
 
 use pontoon_kv::{
-    Change, ConfState, Entry, Index, Member, Members, NodeId, Proposal,
+    Change, ConfState, Entry, Index, Member, Members, NodeId,
     mutants::{Mutant, planted},
 };
 use raft::eraftpb::{self, ConfChangeSingle, ConfChangeTransition, ConfChangeType, ConfChangeV2};
@@ -24,7 +24,6 @@ use super::Replica;
 use crate::{
     convert,
     reconciler::{Activity, Step, next_step},
-    split::Stage,
 };
 
 /// A learner has caught up when it had nearly the whole log at this many consecutive checks of the
@@ -119,7 +118,7 @@ impl Replica {
             }
             // The followers that used to confirm this leader may not be voters any more.
             self.read_index.release_withheld(&mut self.raft);
-            self.heard_at.retain(|node, _| next.nodes().any(|member| member == *node));
+            self.leadership.on_membership(&next);
         }
     }
 
@@ -163,45 +162,29 @@ impl Replica {
         let (node, directory, levels) = (self.config.node, self.config.directory, self.config.levels);
         let change = Change::Announce { node, directory, addresses: self.config.addresses.clone(), levels };
         let is_outdated = self.members.get(node).is_some() && !is_recorded(&change, &self.members);
-        if is_outdated && self.leader().is_some() && !self.stopping {
-            self.propose_change(change);
+        if is_outdated && self.leader().is_some() && !self.requests.is_stopping() {
+            self.requests.propose_change(change);
         }
     }
 
     /// Adopts new member records, and withdraws the announcements that they already contain. All
     /// members announce a move, and their retries would compete with other proposals.
     pub(super) fn on_members(&mut self, members: Arc<Members>) {
-        self.calls.withdraw_changes(|change| is_recorded(change, &members));
+        self.requests.withdraw_changes(|change| is_recorded(change, &members));
         let before = std::mem::replace(&mut self.members, members);
         // The servers of a split's child leave without the usual pause between two steps.
         let has_left = |(_, member): (_, &Member)| member.leaving && member.for_split.is_some();
         self.membership_changes.is_due |= self.members.iter().any(has_left);
         if before.cut().is_some() && before.cut() != self.members.cut() {
-            self.calls.propose_again();
+            self.requests.on_cut_ended();
         }
-        self.coordinator.follow(self.members.split.as_ref(), self.now);
+        self.sharding.on_members(&self.members, self.now);
         self.greet_child(&before);
         self.confirm_metadata(&before);
         // After a start, the last applied entry may be a `Cut`: see `Restored::replay_split`.
         if before.is_empty() && self.members.cut() == Some(self.applied) {
-            self.new_server.stage = Stage::Checking(self.applied);
+            self.new_server.check(self.applied);
         }
-    }
-
-    /// Proposes a change for which no client waits, unless the same change is still without an
-    /// outcome.
-    pub(super) fn propose_change(&mut self, change: Change) {
-        if self.calls.has_change(|pending| *pending == change) {
-            return;
-        }
-        if let Change::Announce { node, .. } = change {
-            // A retry of an older announcement would bring back the member's old addresses.
-            self.calls.withdraw_changes(
-                |older| matches!(older, Change::Announce { node: member, .. } if *member == node),
-            );
-        }
-        let proposal = Proposal::Admin { call: self.call_id(), change };
-        self.calls.push_own(proposal);
     }
 
     /// Hands leadership over if this disk is full and a majority has space.
@@ -271,7 +254,7 @@ impl Replica {
 
     fn activity(&self) -> Activity {
         let leader_since = self.membership_changes.leader_since;
-        let heard_at = |node: &NodeId| self.heard_at.get(node).copied();
+        let heard_at = |node: &NodeId| self.leadership.heard_at(*node);
         let silence = |node: &NodeId| self.now - heard_at(node).unwrap_or_default().max(leader_since);
         let others = || self.membership.nodes().filter(|node| *node != self.config.node);
         let heard_since = |tick: u64| {
@@ -289,7 +272,7 @@ impl Replica {
         let checks_kept_up = changes.checks_kept_up.iter();
         let activity = Activity {
             storing,
-            responsive: heard_since(self.responsive_since()),
+            responsive: heard_since(self.leadership.responsive_since(self.now)),
             silent: others()
                 .filter(|node| silence(node) >= SILENT_CHECKS * self.config.member_check_ticks)
                 .collect(),

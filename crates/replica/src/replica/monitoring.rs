@@ -10,7 +10,7 @@ use raft::ProgressState;
 
 use super::Replica;
 use crate::{
-    DiskSpace, Message, MessageKind, Output, Persist,
+    Message, MessageKind, Output, Persist,
     health::{Action, Condition, Fault, GroupView, Health, MemberHealth, Positions, StepDownReason},
 };
 
@@ -85,7 +85,7 @@ impl Replica {
     }
 
     fn probe_log(&mut self) {
-        let may_write = self.disk_space.own != DiskSpace::Exhausted && self.new_server.pause().is_none();
+        let may_write = !self.disk_space.is_own_exhausted() && self.new_server.pause().is_none();
         if may_write && self.monitor.is_log_idle() && self.writes.disk().oldest_pending().is_none() {
             let probe = self.writes.push(Persist { sync: true, ..Persist::default() });
             self.outputs.extend(probe.map(Output::Persist));
@@ -103,7 +103,7 @@ impl Replica {
         };
         let (step_down_reason, successor) = verdict.unzip();
         match self
-            .resignation
+            .leadership
             .review(self.now, self.clock.uptime_ms(), self.leads(), step_down_reason)
             .zip(successor)
         {
@@ -130,7 +130,7 @@ impl Replica {
             applied: self.applied,
             apply_stalled_ticks: self.apply_lag.stalled_ticks(self.now),
             apply_blocked_ticks: self.apply_lag.blocked_ticks(self.now),
-            has_resigned: self.resignation.recent().is_some(),
+            has_resigned: self.leadership.recent_resignation().is_some(),
         }
     }
 }

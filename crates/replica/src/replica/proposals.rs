@@ -1,17 +1,14 @@
 //! The path of a client's request: it waits, becomes a proposal in the leader's log, and gets its
 //! answer once the state machine has executed it.
 
-use pontoon_kv::{
-    CallId, Change, ClusterId, Command, Guard, Index, Outcome, Proposal, Proposer, Refusal, SessionKind,
-    WaitKey, WriteKind,
-};
+use pontoon_kv::{Command, Guard, Index, Outcome, Proposal, SessionKind, WaitKey, WriteKind};
 use raft::eraftpb;
 
-use super::{Replica, mix};
+use super::Replica;
 use crate::{
     Message, MessageKind, convert, empty_entries,
     io::{Answer, NotExecuted, Outage, Read, Request, Ticket},
-    requests::Payloads,
+    requests::Eligible,
 };
 
 impl Replica {
@@ -19,7 +16,7 @@ impl Replica {
     /// executed.
     pub fn has_room(&self, request: &Request) -> bool {
         let bytes = request.command().map_or(0, Command::bytes);
-        let waiting_bytes = self.server_session.bytes();
+        let waiting_bytes = self.requests.bytes();
         let bytes_max = self.config.waiting_bytes_max;
         // `value-bytes-max` may permit a request that is larger than this limit.
         self.waiting() < self.config.waiting_max && waiting_bytes + bytes.min(bytes_max / 2) <= bytes_max
@@ -34,7 +31,7 @@ impl Replica {
 
     pub(super) fn on_request(&mut self, ticket: Ticket, request: Request) {
         self.monitor.on_request();
-        if self.stopping {
+        if self.requests.is_stopping() {
             self.answers.push((ticket, Answer::NotExecuted(NotExecuted::Stopping)));
             return;
         }
@@ -68,14 +65,14 @@ impl Replica {
             }
             Request::LocalRead(command) => return self.read_index.reads.push(ticket, command, deadline),
             Request::Plain(command) | Request::LoggedRead(command) => {
-                return self.server_session.push(ticket, None, Guard::None, command, bytes, deadline);
+                return self.requests.push_command(ticket, None, Guard::None, command, bytes, deadline);
             }
             Request::Guarded(guard, command) => {
-                return self.server_session.push(ticket, None, guard, command, bytes, deadline);
+                return self.requests.push_command(ticket, None, guard, command, bytes, deadline);
             }
             Request::WithId(write_id, command) => {
                 let guard = if command.is_read() { Guard::Trial } else { Guard::None };
-                return self.server_session.push(ticket, Some(*write_id), guard, command, bytes, deadline);
+                return self.requests.push_command(ticket, Some(*write_id), guard, command, bytes, deadline);
             }
             // A removed member gets no more entries, so it wouldn't learn the outcome.
             Request::Take(_) if self.may_miss_entries() => {
@@ -83,22 +80,26 @@ impl Replica {
                 return self.answers.push((ticket, Answer::NotExecuted(refusal)));
             }
             Request::Take(command) => {
-                self.server_session.push(ticket, None, Guard::None, command, bytes, deadline);
-                return self.server_session.set_needs_outcome(ticket, true);
+                self.requests.push_command(ticket, None, Guard::None, command, bytes, deadline);
+                return self.requests.set_needs_outcome(ticket, true);
             }
             Request::OpenSession { random, owner } => {
-                Proposal::Open { call: self.call_id(), kind: SessionKind::Client(owner), random }
+                Proposal::Open { call: self.requests.call_id(), kind: SessionKind::Client(owner), random }
             }
-            Request::KeepAliveSession(session, user) => {
-                Proposal::KeepAlive { call: self.call_id(), kind: SessionKind::Client(user.into()), session }
-            }
-            Request::CloseSession(session, user) => {
-                Proposal::Close { call: self.call_id(), kind: SessionKind::Client(user.into()), session }
-            }
-            Request::Change(change) => Proposal::Admin { call: self.call_id(), change },
+            Request::KeepAliveSession(session, user) => Proposal::KeepAlive {
+                call: self.requests.call_id(),
+                kind: SessionKind::Client(user.into()),
+                session,
+            },
+            Request::CloseSession(session, user) => Proposal::Close {
+                call: self.requests.call_id(),
+                kind: SessionKind::Client(user.into()),
+                session,
+            },
+            Request::Change(change) => Proposal::Admin { call: self.requests.call_id(), change },
             Request::AwaitShards { patience_ms } => return self.await_shards(ticket, patience_ms),
         };
-        self.calls.push(ticket, proposal, deadline);
+        self.requests.push_call(ticket, proposal, deadline);
     }
 
     /// Proposes reads in the log, so that the clock of their log entry decides which keys have
@@ -107,23 +108,18 @@ impl Replica {
         for (ticket, command) in reads {
             if let Some(deadline) = self.read_index.reads.take_executing(ticket) {
                 let bytes = command.bytes();
-                self.server_session.push(ticket, None, Guard::None, command, bytes, deadline);
+                self.requests.push_command(ticket, None, Guard::None, command, bytes, deadline);
             }
         }
     }
 
     /// Opens the server's session as soon as there is a leader, and keeps it alive while it's idle.
     pub(super) fn maintain_server_session(&mut self) {
-        if self.stopping || self.leader().is_none() {
+        if self.requests.is_stopping() || self.leader().is_none() {
             return;
         }
         let idle_ticks_max = self.members.limits.session_ttl_ms / 3 / self.config.tick_ms.max(1);
-        if self.server_session.needs_call(self.now, idle_ticks_max) {
-            let call = self.call_id();
-            let random = self.random(call);
-            let proposal = self.server_session.start_call(call, random, self.now);
-            self.calls.push_own(proposal);
-        }
+        self.requests.maintain_session(self.now, idle_ticks_max);
     }
 
     /// Proposes all waiting requests, in messages of about
@@ -154,62 +150,37 @@ impl Replica {
 
     /// Proposes one batch. Returns false if no request is left, or if raft-rs accepts none now.
     fn propose_batch(&mut self) -> bool {
-        let proposer = Proposer { slow_steps: self.slow_steps, disks_full: self.is_cluster_full() };
-        let mut payloads =
-            Payloads::new(self.config.payload_bytes_max, self.config.append_bytes_max as usize, proposer);
-        let limits = self.limits_due();
-        limits.iter().for_each(|proposal| assert!(payloads.push(proposal), "there is room for the first"));
-        // While the state machine is stalled, requests wait outside of the log, where they can time
-        // out as not executed. Each member decides that for its own clients, so a leader never
-        // holds back forwarded proposals.
-        let is_stalled = self.apply_lag.is_stalled(self.now);
-        let (mut calls, mut writes) = (0, 0);
-        if !is_stalled {
-            calls = self.calls.unproposed().take_while(|proposal| payloads.push(proposal)).count();
-        }
-        // While a split holds writes, the state machine would only refuse them.
-        if !is_stalled && self.members.cut().is_none() {
-            if self.server_session.has_priority() {
-                payloads.begin_priority_entry();
-            }
-            writes = self.server_session.unproposed().take_while(|proposal| payloads.push(proposal)).count();
-        }
-        if limits.is_none() && calls + writes + self.forwarded.entries().len() == 0 {
-            return false;
-        }
-        let mut entries = payloads.finish();
-        entries.extend_from_slice(self.forwarded.entries());
+        let eligible = if self.apply_lag.is_stalled(self.now) {
+            // Requests wait outside the log, where they can time out as not executed. Each member
+            // decides this for its own clients, so a leader never holds back forwarded proposals.
+            Eligible::Nothing
+        } else if self.members.cut().is_some() {
+            // While a split holds writes, the state machine would only refuse them.
+            Eligible::Calls
+        } else {
+            Eligible::CallsAndWrites
+        };
+        let bootstrap_term =
+            (self.leads() && self.members.cluster.id.is_none()).then_some(self.raft.raft.term);
+        let disks_full = self.is_cluster_full();
+        let next = self.requests.next_batch(&self.config, eligible, disks_full, bootstrap_term);
+        let Some((entries, batch)) = next else { return false };
         let accepted = self.hand_to_raft(entries);
         if accepted {
-            if limits.is_some() {
-                self.limits_term = self.raft.raft.term;
-            }
-            self.calls.mark_proposed(calls, self.now);
-            self.server_session.mark_proposed(writes, self.now);
             self.on_forwarded_appended();
+            self.requests.on_accepted(batch, self.now);
         }
         accepted
     }
 
     fn on_forwarded_appended(&mut self) {
         let index = Index(self.raft.raft.raft_log.last_index());
-        for member in self.forwarded.members() {
+        for member in self.requests.forwarded().members() {
             self.commit_notifier.notify_at(index, member);
         }
-        for member in self.forwarded.turned_away() {
+        for member in self.requests.forwarded().turned_away() {
             let message = Message::new(MessageKind::ProposalsDropped, self.config.node, member);
             self.messages.push(Message { index, ..message });
-        }
-        self.forwarded.clear();
-    }
-
-    /// Proposes the requests that the leader has dropped again, as soon as the accepted ones have
-    /// their outcomes. Earlier, copies of those would take the leader's room again. After a
-    /// [timeout](crate::requests::RetryTimeout), each full queue would cost a second or more.
-    pub(super) fn repeat_dropped(&mut self) {
-        if self.repeat_at.take_if(|index| *index <= self.applied).is_some() {
-            self.server_session.propose_again(self.now);
-            self.calls.propose_again();
         }
     }
 
@@ -230,7 +201,7 @@ impl Replica {
 
     pub(super) fn on_applied(&mut self, index: Index, outcomes: Vec<(WaitKey, Outcome)>) {
         for (key, outcome) in outcomes {
-            self.on_outcome(key, outcome);
+            self.requests.on_outcome(key, outcome, &self.members, self.now, &mut self.answers);
         }
         self.applied = self.applied.max(index);
         let was_long_write = self.apply_lag.is_in_long_write();
@@ -245,41 +216,6 @@ impl Replica {
         }
     }
 
-    fn on_outcome(&mut self, key: WaitKey, outcome: Outcome) {
-        match key {
-            // A write of another server, or of a session that this server has lost.
-            WaitKey::Server(session, _) if Some(session) != self.server_session.id() => {}
-            // A write of this server's client.
-            WaitKey::Server(_, seq) => {
-                self.server_session.on_outcome(seq, outcome, self.now, &mut self.answers);
-            }
-            // This server's session was opened or kept alive.
-            WaitKey::Call(call) if self.server_session.is_pending_call(call) => {
-                self.calls.on_outcome(call, &outcome, self.now, &mut self.answers);
-                self.server_session.on_call_outcome(&outcome, self.now, &mut self.answers);
-            }
-            // A split holds the call. The split may have ended in the same batch of entries.
-            WaitKey::Call(call) if outcome == Outcome::Refused(Refusal::Held) => {
-                if self.members.cut().is_none() && self.has_proposed(call) {
-                    self.calls.propose_again();
-                }
-            }
-            // Any other call, of this server or another one.
-            WaitKey::Call(call) => {
-                let waited = self.calls.on_outcome(call, &outcome, self.now, &mut self.answers);
-                if let Outcome::Opened(session) = outcome
-                    && !waited
-                    && self.has_proposed(call)
-                {
-                    // This session isn't needed: the client has timed out, or uses the session that
-                    // an earlier copy of the call has opened.
-                    let call = self.call_id();
-                    self.calls.push_own(Proposal::Close { call, kind: SessionKind::Server, session });
-                }
-            }
-        }
-    }
-
     /// On a leader, appends an [empty entry](empty_entries) if one is due at this tick.
     pub(super) fn append_empty_entry(&mut self) {
         let (last, uptime_ms) = (Index(self.raft.raft.raft_log.last_index()), self.clock.uptime_ms());
@@ -290,23 +226,6 @@ impl Replica {
         if appends && self.hand_to_raft(vec![eraftpb::Entry::default()]) {
             self.empty_entries.on_appended(Index(last.0 + 1), uptime_ms);
         }
-    }
-
-    /// Returns the first proposal of a leader of a new cluster, which gives the cluster its id and
-    /// first settings. The state machine ignores it if an earlier leader's proposal is in the log.
-    fn limits_due(&mut self) -> Option<Proposal> {
-        if !self.leads() || self.limits_term == self.raft.raft.term || self.members.cluster.id.is_some() {
-            return None;
-        }
-        let call = self.call_id();
-        let change =
-            Change::Initialize { id: ClusterId(self.random(call)), settings: self.config.limits.settings() };
-        Some(Proposal::Admin { call, change })
-    }
-
-    /// Returns random bits for an id. The seed is secret, so clients can't guess them.
-    fn random(&self, call: CallId) -> u64 {
-        mix(self.config.seed ^ mix(call.nonce))
     }
 
     /// Writes the cluster clock into entries. Only a leader does that, when it appends them.

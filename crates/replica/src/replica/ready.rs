@@ -21,23 +21,18 @@ impl Replica {
             self.handle_ready();
             self.release_committed();
         }
-        let raft = &self.raft.raft;
-        let leadership = (raft.term, raft.leader_id, raft.state);
-        let changed = leadership != self.leadership && raft.leader_id != raft::INVALID_ID;
+        let changed = self.leadership.observe(&self.raft.raft);
         if changed {
-            self.server_session.propose_again(self.now);
-            self.calls.propose_again();
+            self.requests.propose_again(self.now);
             self.read_index.reads.ask_again(self.now);
         }
         if changed && self.leads() {
             self.begin_clock();
             self.membership_changes.on_leading(self.now);
         }
-        self.leadership = leadership;
         if !self.leads() {
             // The members that sent these requests ask the next leader.
-            self.forwarded.clear();
-            self.asked_at.clear();
+            self.requests.drop_forwarded();
             self.commit_notifier.clear();
             self.read_index.reads.clear_requests();
         }
@@ -161,7 +156,7 @@ impl Replica {
                 }
                 MessageKind::Snapshot => self.send(message),
                 // This member's longer log would win against a better candidate.
-                MessageKind::RequestPreVote if self.resignation.abstains(self.led_at) => {}
+                MessageKind::RequestPreVote if self.leadership.abstains() => {}
                 _ => kept.push(message),
             }
         }
@@ -189,7 +184,7 @@ impl Replica {
 
     pub(super) fn start_read_round(&mut self) {
         if self.read_index.wants_round(&self.raft) {
-            let id = self.call_id();
+            let id = self.requests.call_id();
             self.read_index.start_round(id, &mut self.raft, self.now);
         }
     }
@@ -258,7 +253,8 @@ impl Replica {
             Follower {
                 node,
                 last: snapshot.filter(|_| last < log.trimmed()).unwrap_or(last),
-                pins_log: snapshot.is_some() || self.coordinator.awaits_stop(node, Term(raft.term)),
+                pins_log: snapshot.is_some()
+                    || self.sharding.coordinator().awaits_stop(node, Term(raft.term)),
             }
         });
         // A new shard inherits its parent's position, but its archive begins with `Cut`. That entry

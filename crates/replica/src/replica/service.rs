@@ -29,12 +29,6 @@ impl Replica {
         self.outage().is_some()
     }
 
-    /// Records the latest sign of life of a leader. Call this at each tick.
-    pub(super) fn observe_leader(&mut self) {
-        let heard_at = self.leader().and_then(|leader| self.heard_at.get(&leader).copied());
-        self.led_at = if self.leads() { self.now } else { self.led_at.max(heard_at.unwrap_or(0)) };
-    }
-
     /// The latest deadline that ends at this tick. Clients of a member that is cut off don't wait
     /// for their deadlines, because they leave only after their answers.
     pub(super) fn last_due_deadline(&self) -> u64 {
@@ -53,6 +47,8 @@ impl Replica {
             return None;
         }
         let elections = CUT_OFF_ELECTIONS_MIN * u64::from(self.config.election_ticks);
-        (self.now - self.led_at).checked_sub(self.config.request_timeout_ticks.max(elections))
+        self.leadership
+            .leaderless_ticks(self.now)
+            .checked_sub(self.config.request_timeout_ticks.max(elections))
     }
 }

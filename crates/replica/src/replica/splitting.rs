@@ -9,28 +9,25 @@ use crate::{
     apply_lag::ApplyLag,
     convert,
     io::{Output, Persist},
-    split::{Decision, NewServer, Stage},
+    split::{Decision, Duty, NewServer, Transition},
 };
-
-/// Time between two gossip messages of a new server that still copies the shard.
-const GOSSIP_TICKS: u64 = 4;
 
 impl Replica {
     /// On a leader, appends the next step of a split, in an entry of its own.
     pub(super) fn propose_split_step(&mut self) {
         let Some(split) = self.members.split.as_ref().filter(|_| self.leads()) else { return };
         let term = Term(self.raft.raft.term);
-        let Some(step) = self.coordinator.next_step(term, &self.config, self.now) else { return };
+        let Some(step) = self.sharding.coordinator().next_step(term, &self.config, self.now) else { return };
         // A new server that needs a snapshot would skip the `Cut`.
         let is_in_log = |node: &NodeId| self.followers_in_log().iter().any(|follower| follower.node == *node);
         if matches!(step, SplitStep::Cut(_)) && !split.servers.iter().all(is_in_log) {
             return;
         }
-        let data = step.to_payload(self.call_id());
+        let data = step.to_payload(self.requests.call_id());
         if !self.hand_to_raft(vec![eraftpb::Entry { data, ..eraftpb::Entry::default() }]) {
             return;
         }
-        self.coordinator.on_proposed(term);
+        self.sharding.on_split_step_proposed(term);
         // Writes wait until the members hear of the commit.
         let index = Index(self.raft.raft.raft_log.last_index());
         let is_listener = |node: &NodeId| match step {
@@ -44,32 +41,21 @@ impl Replica {
 
     /// Whether this leader lets proposals wait, so that the new servers of a split catch up.
     pub(super) fn is_throttled(&self) -> bool {
-        self.leads() && self.coordinator.throttles(Index(self.raft.raft.raft_log.last_index()))
+        self.leads() && self.sharding.coordinator().throttles(Index(self.raft.raft.raft_log.last_index()))
     }
 
     pub(super) fn tick_split(&mut self) {
         if self.members.split.is_some() {
             let log = &self.raft.raft.raft_log;
-            self.coordinator.on_tick(Index(log.last_index()), Index(log.committed), &self.config);
+            self.sharding.on_split_tick(Index(log.last_index()), Index(log.committed), &self.config);
         }
-        let election_ticks = u64::from(self.config.election_ticks);
-        let is_due = match self.new_server.stage {
-            Stage::Following => self.now.is_multiple_of(GOSSIP_TICKS),
-            // The parent decides within seconds, unless it has no majority.
-            Stage::Stopped { since, .. } => {
-                self.now - since <= 8 * election_ticks || self.now.is_multiple_of(election_ticks)
+        let has_leader = self.leader().is_some();
+        match self.new_server.on_tick(has_leader, self.config.election_ticks.into(), self.now) {
+            Some(Duty::Campaign) => self.begin_first_election(),
+            Some(Duty::Gossip) if NewServer::split_of(self.config.node, &self.members).is_some() => {
+                self.gossip_to_members(|_| true);
             }
-            Stage::Founded(since) if self.leader().is_none() && self.now - since <= election_ticks => {
-                return self.begin_first_election();
-            }
-            Stage::Founded(_) => {
-                self.new_server.stage = Stage::Following;
-                false
-            }
-            _ => false,
-        };
-        if is_due && NewServer::split_of(self.config.node, &self.members).is_some() {
-            self.gossip_to_members(|_| true);
+            Some(Duty::Gossip) | None => {}
         }
     }
 
@@ -86,31 +72,17 @@ impl Replica {
         let Some(split) = NewServer::split_of(self.config.node, &self.members) else {
             return Readiness::None;
         };
-        let answers = |node: &NodeId| {
-            let heard_at = self.new_server.heard_at.get(node);
-            *node == self.config.node || heard_at.is_some_and(|at| *at >= self.responsive_since())
-        };
-        match self.new_server.stage {
-            Stage::Stopped { cut, .. } => Readiness::Stopped(cut),
-            Stage::Following if split.servers.iter().all(answers) => Readiness::Connected,
-            _ => Readiness::None,
-        }
+        self.new_server.readiness(self.config.node, split, self.leadership.responsive_since(self.now))
     }
 
     /// Moves a new server to its next stage, once the disk or the state machine has done its part.
     pub(super) fn advance_new_server(&mut self) {
-        match &self.new_server.stage {
-            Stage::Checking(index) if *index <= self.applied => self.check_cut(*index),
-            Stage::Stopping { cut, persist } if self.writes.is_durable(*persist) => {
-                self.new_server.stage = Stage::Stopped { cut: *cut, since: self.now };
-                self.gossip_to_members(|_| true);
-            }
-            Stage::Founding { found, persist } if self.writes.is_durable(*persist) => {
-                self.outputs.push(Output::Apply(vec![found.clone()]));
-                self.new_server.stage = Stage::Applying(found.clone());
-            }
-            Stage::Applying(found) if found.index <= self.applied => self.enter_child(&found.clone()),
-            _ => {}
+        match self.new_server.advance(self.applied, &self.writes, self.now) {
+            None => {}
+            Some(Transition::CheckCut(index)) => self.check_cut(index),
+            Some(Transition::ReportStop) => self.gossip_to_members(|_| true),
+            Some(Transition::Apply(found)) => self.outputs.push(Output::Apply(vec![found])),
+            Some(Transition::EnterChild(found)) => self.enter_child(&found),
         }
     }
 
@@ -123,7 +95,7 @@ impl Replica {
         self.run_ready_loop();
         let hard_state = convert::hard_state_from_raft(&self.raft.raft.hard_state());
         let persist = self.write(hard_state, Vec::new());
-        self.new_server.stage = Stage::Stopping { cut: index, persist };
+        self.new_server.stop(index, persist);
     }
 
     pub(super) fn on_decision(&mut self, decision: Decision) {
@@ -144,7 +116,7 @@ impl Replica {
         let term = self.raft.raft.raft_log.term(origin.cut.0).expect("the log has the last applied entry");
         let found = origin.founding_entry(Term(term));
         let persist = self.write(self.first_hard_state(&found), vec![found.clone()]);
-        self.new_server.stage = Stage::Founding { found, persist };
+        self.new_server.leave(found, persist);
     }
 
     fn first_hard_state(&self, found: &Entry) -> HardState {
@@ -168,17 +140,11 @@ impl Replica {
         self.raft = raw_node(&self.config, log);
         self.update_membership();
         self.membership_changes = MembershipChanges::default();
-        self.new_server = NewServer::default();
-        self.new_server.stage = Stage::Founded(self.now);
+        self.new_server = NewServer::founded(self.now);
         self.clock.on_stamp(self.clock.now().max(found.clock).0);
         self.apply_lag = ApplyLag::default();
-        self.heard_at.clear();
-        self.led_at = self.now;
-        self.removed_at = None;
-        self.repeat_at = None;
-        self.leadership = (0, 0, StateRole::Follower);
+        self.leadership.start_over(self.now);
         self.read_index.reads.start_over();
-        self.server_session.start_over(&mut self.answers);
-        self.calls.withdraw_changes(|_| true);
+        self.requests.start_over(&mut self.answers);
     }
 }

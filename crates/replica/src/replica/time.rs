@@ -28,27 +28,29 @@ impl Replica {
         let first = (self.applied.0 + 1).max(log.first_index());
         let unapplied = log.entries(first, None, GetEntriesContext::empty(false));
         let unapplied = unapplied.expect("unapplied entries are in memory");
-        self.clock_correction =
+        let correction =
             unapplied.iter().rev().find_map(|entry| Some((Index(entry.index), correction_in(&entry.data)?)));
+        self.clock.set_logged(correction);
         self.clock.begin_term(self.config.node, &self.voters(), self.clock_state());
     }
 
     /// On a leader: the clock's state for the next entry.
     pub(super) fn clock_state(&self) -> ClockState {
-        let unapplied = self.clock_correction.filter(|(index, _)| *index > self.applied);
-        unapplied.map_or(self.members.clock, |(_, state)| state)
+        self.clock.unapplied(self.applied).unwrap_or(self.members.clock)
     }
 
     /// On a leader, appends a correction of the clock if one is due. Returns false if raft-rs
     /// accepts no entry now.
     pub(super) fn correct_clock(&mut self) -> bool {
         let Some(state) = self.clock.correction(self.clock_state()) else { return true };
-        let data =
-            Proposals::encode(&[Proposal::Admin { call: self.call_id(), change: Change::SetClock(state) }]);
+        let data = Proposals::encode(&[Proposal::Admin {
+            call: self.requests.call_id(),
+            change: Change::SetClock(state),
+        }]);
         assert!(correction_in(&data).is_some(), "the next leader must find a correction");
         let accepted = self.hand_to_raft(vec![eraftpb::Entry { data, ..eraftpb::Entry::default() }]);
         if accepted {
-            self.clock_correction = Some((Index(self.raft.raft.raft_log.last_index()), state));
+            self.clock.set_logged(Some((Index(self.raft.raft.raft_log.last_index()), state)));
         }
         accepted
     }

@@ -5,23 +5,29 @@ use std::collections::BTreeMap;
 use pontoon_kv::{Entry, Index, Machine, Members, NodeId, Origin, Split, SplitStep, Store, StoreError};
 use pontoon_resp::cluster::ShardId;
 
-use crate::{Gossip, MessageKind, Restored};
+use crate::{Gossip, MessageKind, Readiness, Restored, log::WriteQueue};
 
-/// A member's way from the parent into the child. Other members stay at [`Stage::Following`].
+/// Time between two gossip messages of a new server that still copies the shard.
+const GOSSIP_TICKS: u64 = 4;
+
+/// A member's progress from the parent shard into the child. Other members stay at
+/// [`Stage::Following`].
 ///
-/// From the moment when `Cut` goes to the state machine until the decision, the server applies no
-/// later entry, and takes no snapshot. So its state stays the one with which the child begins.
+/// - From the moment that `Cut` goes to the state machine until the decision, the server applies no
+///   later entry and accepts no snapshot, so it keeps the state that the child will start from.
+/// - The server only reports that it has stopped once the stop is durable.
+/// - The child's first entry is only applied once it's durable.
 #[derive(Debug, Default)]
 pub(crate) struct NewServer {
-    pub(crate) stage: Stage,
+    stage: Stage,
     /// Committed entries after the `Cut`. No more arrive, because the server drops appends.
     withheld: Vec<Entry>,
     /// The tick of the last gossip from each other server of this shard.
-    pub(crate) heard_at: BTreeMap<NodeId, u64>,
+    heard_at: BTreeMap<NodeId, u64>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub(crate) enum Stage {
+enum Stage {
     #[default]
     Following,
     /// The state machine applies this entry. Only its result tells whether the server must stop.
@@ -46,7 +52,111 @@ pub(crate) enum Decision {
     Abort,
 }
 
+/// Periodic work that the replica does for a new server.
+pub(crate) enum Duty {
+    /// Report progress to the shard's other members.
+    Gossip,
+    /// Start the child's first election.
+    Campaign,
+}
+
+/// The replica's next action after the disk or the state machine has completed a stage.
+pub(crate) enum Transition {
+    /// This `Cut` has been applied, so either stop there or resume.
+    CheckCut(Index),
+    /// The stop is durable, so report it to the other members.
+    ReportStop,
+    /// The child's first entry is durable, so apply it.
+    Apply(Entry),
+    /// The child's first entry has been applied, so switch to the child's group.
+    EnterChild(Entry),
+}
+
 impl NewServer {
+    /// Returns the state of a server that has just entered the child.
+    pub(crate) fn founded(now: u64) -> NewServer {
+        NewServer { stage: Stage::Founded(now), ..NewServer::default() }
+    }
+
+    /// Pauses at a `Cut` until it's known whether this server must stop there.
+    pub(crate) fn check(&mut self, cut: Index) {
+        self.stage = Stage::Checking(cut);
+    }
+
+    /// Waits for the log write `persist`, which records that `cut` is committed.
+    pub(crate) fn stop(&mut self, cut: Index, persist: u64) {
+        self.stage = Stage::Stopping { cut, persist };
+    }
+
+    /// Leaves the parent, and waits for the log write `persist` with the child's first entry.
+    pub(crate) fn leave(&mut self, found: Entry, persist: u64) {
+        self.stage = Stage::Founding { found, persist };
+    }
+
+    /// Returns the next transition if the current stage is complete.
+    #[inline]
+    pub(crate) fn advance(&mut self, applied: Index, writes: &WriteQueue, now: u64) -> Option<Transition> {
+        match &self.stage {
+            Stage::Checking(index) if *index <= applied => Some(Transition::CheckCut(*index)),
+            Stage::Stopping { cut, persist } if writes.is_durable(*persist) => {
+                self.stage = Stage::Stopped { cut: *cut, since: now };
+                Some(Transition::ReportStop)
+            }
+            Stage::Founding { found, persist } if writes.is_durable(*persist) => {
+                let found = found.clone();
+                self.stage = Stage::Applying(found.clone());
+                Some(Transition::Apply(found))
+            }
+            Stage::Applying(found) if found.index <= applied => Some(Transition::EnterChild(found.clone())),
+            _ => None,
+        }
+    }
+
+    pub(crate) fn on_tick(&mut self, has_leader: bool, election_ticks: u64, now: u64) -> Option<Duty> {
+        match self.stage {
+            Stage::Following => now.is_multiple_of(GOSSIP_TICKS).then_some(Duty::Gossip),
+            // The parent decides within seconds, unless it has no quorum.
+            Stage::Stopped { since, .. } => {
+                let is_due = now - since <= 8 * election_ticks || now.is_multiple_of(election_ticks);
+                is_due.then_some(Duty::Gossip)
+            }
+            Stage::Founded(since) if !has_leader && now - since <= election_ticks => Some(Duty::Campaign),
+            Stage::Founded(_) => {
+                self.stage = Stage::Following;
+                None
+            }
+            _ => None,
+        }
+    }
+
+    /// Processes gossip. Returns the parent's decision if this server has stopped and the gossip
+    /// reveals it.
+    pub(crate) fn on_gossip(
+        &mut self,
+        gossip: &Gossip,
+        parent: ShardId,
+        split: &Split,
+        now: u64,
+    ) -> Option<Decision> {
+        if gossip.shard.id == parent && split.servers.contains(&gossip.from) {
+            self.heard_at.insert(gossip.from, now);
+        }
+        match self.stage {
+            Stage::Stopped { .. } => Decision::of(gossip, parent, split),
+            _ => None,
+        }
+    }
+
+    /// Returns the progress to report. Gossip from before the tick `since` is ignored.
+    pub(crate) fn readiness(&self, own: NodeId, split: &Split, since: u64) -> Readiness {
+        let answers = |node: &NodeId| *node == own || self.heard_at.get(node).is_some_and(|at| *at >= since);
+        match self.stage {
+            Stage::Stopped { cut, .. } => Readiness::Stopped(cut),
+            Stage::Following if split.servers.iter().all(answers) => Readiness::Connected,
+            _ => Readiness::None,
+        }
+    }
+
     /// The entry after which this server applies nothing for now.
     pub(crate) fn pause(&self) -> Option<Index> {
         match &self.stage {
@@ -91,7 +201,7 @@ impl NewServer {
 
 impl Decision {
     /// The decision that gossip proves about a split of the shard `parent`.
-    pub(crate) fn of(gossip: &Gossip, parent: ShardId, split: &Split) -> Option<Decision> {
+    fn of(gossip: &Gossip, parent: ShardId, split: &Split) -> Option<Decision> {
         let cut = split.cut?;
         let mut shards = gossip.others.iter().chain([&gossip.shard]);
         match shards.find(|shard| shard.id == ShardId(split.at)) {

@@ -1,0 +1,55 @@
+//! The first election of a cluster needs the pre-votes of all initial members, not only of a
+//! majority.
+//!
+//! An initial member that has lost its disk looks like one that has never run. If a majority were
+//! enough, two such servers of three would elect a leader, and begin a second, empty cluster. A
+//! member grants its pre-vote to a candidate with an empty log only if its own log is empty, too.
+//! So the pre-votes of all initial members confirm that none of them has data.
+//!
+//! This deviates from the Raft paper, in which no server loses its disk.
+
+use std::collections::BTreeMap;
+
+use pontoon_kv::NodeId;
+
+use super::Replica;
+use crate::{Config, Message};
+
+/// Pre-votes for a cluster's first election that raft-rs hasn't seen yet.
+///
+/// - There is at most one grant per member, stored with its arrival tick.
+/// - Grants are only released together, and only if all arrived within one election timeout.
+#[derive(Default)]
+pub(super) struct BootstrapVotes {
+    grants: BTreeMap<NodeId, (u64, Message)>,
+}
+
+impl BootstrapVotes {
+    /// Adds a grant. Returns all grants once the vote is unanimous, and nothing before that.
+    fn collect(&mut self, grant: Message, voters: &[NodeId], config: &Config, now: u64) -> Vec<Message> {
+        // An old pre-vote proves nothing, because the cluster may have been bootstrapped since.
+        let since = now.saturating_sub(config.election_ticks.into());
+        self.grants.retain(|_, (at, _)| *at >= since);
+        self.grants.insert(grant.from, (now, grant));
+        if !voters.iter().all(|node| *node == config.node || self.grants.contains_key(node)) {
+            return Vec::new();
+        }
+        std::mem::take(&mut self.grants).into_values().map(|(_, grant)| grant).collect()
+    }
+}
+
+impl Replica {
+    /// Whether this member has nothing but the first state of a cluster
+    /// ([`Applied::founding`](pontoon_kv::Applied::founding)), which counts as entry 1.
+    pub(super) fn is_bootstrapping(&self) -> bool {
+        self.raft.store().trimmed().0 == 1 && self.raft.raft.raft_log.last_index() == 1
+    }
+
+    /// Keeps a granted pre-vote until all other initial members have granted theirs, too. Then
+    /// passes them all to raft-rs.
+    pub(super) fn on_first_pre_vote(&mut self, grant: Message) {
+        for grant in self.bootstrap_votes.collect(grant, &self.membership.voters, &self.config, self.now) {
+            self.step_raft(grant);
+        }
+    }
+}
