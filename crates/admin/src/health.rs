@@ -1,4 +1,4 @@
-//! The leader's verdict on its shard. No tool judges health by itself.
+//! Shard health, as judged by the leader. Tools report this verdict instead of computing their own.
 
 use std::{collections::BTreeMap, fmt};
 
@@ -7,23 +7,24 @@ use serde::{Deserialize, Serialize};
 /// The reply to `PONTOON HEALTH JSON`. `Display` gives the reply to `PONTOON HEALTH`.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Health {
-    /// The result, which decides all exit codes and health checks.
+    /// The overall result, on which all exit codes and health checks are based.
     pub verdict: Verdict,
-    /// The other fields as a clause for people, such as `no leader answers`.
+    /// A human-readable summary of the other fields.
     pub reason: String,
-    /// The server that has judged. `None`: no leader answers, and all fields below are empty or 0.
+    /// The leader that produced the verdict. `None` if no leader responded, in which case all
+    /// fields below are empty or 0.
     pub leader: Option<u64>,
     /// The leader's term.
     pub term: u64,
-    /// The last log entry that is on a majority.
+    /// The last log entry stored by a quorum.
     pub commit_index: u64,
-    /// Number of voters that can fail now, whichever they are, without stopping writes.
+    /// How many more voters, chosen arbitrarily, could fail without stopping writes.
     pub failures_survived: usize,
-    /// All members, including the leader, in the order of their ids.
+    /// All members including the leader, sorted by id.
     pub members: Vec<MemberHealth>,
-    /// The links that fail although the servers at both ends run.
+    /// Links that are down even though both servers are running.
     pub broken_links: Vec<Link>,
-    /// The change of the members that is in progress.
+    /// The membership change in progress, if any.
     pub change: Option<Change>,
 }
 
@@ -31,14 +32,14 @@ pub struct Health {
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Verdict {
-    /// All servers and links work, so the shard survives as many failures as its size allows. With
-    /// one or two voters, that's none.
+    /// All servers and links are working, so the shard tolerates as many failures as its size
+    /// allows. A shard with one or two voters tolerates none.
     Healthy,
-    /// All servers and links work, but a [`Change`] isn't complete.
+    /// All servers and links are working, but a membership [`Change`] is in progress.
     Changing,
-    /// Writes commit, but a server or a link isn't known to work.
+    /// Writes are committing, but a server or link is faulty or unverified.
     Degraded,
-    /// No leader answers, or its entries reach no majority.
+    /// No leader is responding, or the leader can't replicate to a quorum.
     #[default]
     Unhealthy,
 }
@@ -48,15 +49,16 @@ pub enum Verdict {
 pub struct MemberHealth {
     /// The server's id in its shard.
     pub id: u64,
-    /// `None`: the member can take the place of a failed one.
+    /// The member's fault, or `None` if it's healthy enough to cover for a failed member.
     pub fault: Option<Fault>,
-    /// A slow part doesn't change the verdict: the shard would still work with this member.
+    /// The member's slow component, if any. Slowness doesn't affect the verdict, because the member
+    /// can still take part in a quorum.
     pub slowness: Option<Slowness>,
     /// The last log entry that is known to be on the member's disk.
     pub stored_index: u64,
-    /// The last log entry that the member has executed. `None`: it hasn't reported lately.
+    /// The last log entry that the member applied, or `None` if it hasn't reported recently.
     pub applied_index: Option<u64>,
-    /// The round-trip time of the last seconds, by the id of each member whose link works.
+    /// Recent round-trip times in microseconds, by peer id. Only working links are included.
     pub round_trips_us: BTreeMap<u64, u64>,
 }
 
@@ -64,15 +66,15 @@ pub struct MemberHealth {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Fault {
-    /// No other member hears it.
+    /// No other member is hearing from this member.
     Silent,
-    /// The member runs, but its link with the leader fails.
+    /// The member is running, but its link to the leader is down.
     CutOff,
     /// The member's disk is nearly full.
     DiskFull,
-    /// The disk with the data hangs, or can't keep up with the writes.
+    /// The data disk is not responding or can't keep up with writes.
     StateStalled,
-    /// The log's disk finishes no write.
+    /// The log disk is not completing writes.
     LogStalled,
     /// The member has been executing one write for seconds, and is making progress.
     LongWrite,
@@ -80,26 +82,26 @@ pub enum Fault {
     Behind,
 }
 
-/// A part of a member that is several times slower than that of the others.
+/// A component that is several times slower on one member than on the others.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Slowness {
-    /// The slow part.
+    /// The slow component.
     pub part: Part,
-    /// The latency of that part on this member.
+    /// The component's latency on this member, in microseconds.
     pub own_us: u64,
-    /// The latency of that part on the other voters.
+    /// The component's median latency on the other voters, in microseconds.
     pub others_us: u64,
 }
 
-/// A part of a member whose latency is measured.
+/// A component whose latency each member measures.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Part {
-    /// The round trip to a majority. A lack of CPU time lengthens it, too.
+    /// The round trip to a quorum, which CPU starvation also lengthens.
     Network,
-    /// A write of the log, with its fsync.
+    /// A log write, including its fsync.
     Log,
-    /// An access to the disk with the data.
+    /// An access to the data disk.
     State,
 }
 
@@ -112,7 +114,7 @@ pub struct Link {
     pub to: u64,
 }
 
-/// A change of a shard's members. `Display` gives a clause for people.
+/// A membership change in a shard. `Display` gives a human-readable clause.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case", tag = "kind")]
 pub enum Change {
@@ -135,7 +137,7 @@ pub enum Change {
 display_as_in_json!(Verdict, Fault, Part);
 
 impl Health {
-    /// The health of a shard whose leader gave no verdict, for this reason.
+    /// Creates the unhealthy result for a shard whose leader gave no verdict.
     pub fn without_leader(reason: impl Into<String>) -> Health {
         Health { reason: reason.into(), ..Health::default() }
     }
@@ -145,8 +147,8 @@ impl Health {
         self.verdict == Verdict::Healthy
     }
 
-    /// Sort key for the answers of several servers. The greatest one counts: a leader's verdict
-    /// beats none, and an earlier leader may not know that it was replaced.
+    /// Returns a sort key for choosing among the verdicts of several servers. Use the greatest: any
+    /// leader's verdict beats none, and a deposed leader may not know that it was replaced.
     pub fn authority(&self) -> impl Ord + use<> {
         (self.leader.is_some(), self.term, self.commit_index, !self.is_healthy())
     }
@@ -161,7 +163,7 @@ impl Health {
         self.member(id)?.fault
     }
 
-    /// Whether the link from one member to another fails in that direction.
+    /// Whether the link is down in the direction from `from` to `to`.
     pub fn is_broken(&self, from: u64, to: u64) -> bool {
         self.broken_links.contains(&Link { from, to })
     }
@@ -178,7 +180,7 @@ impl fmt::Display for Change {
         match self {
             Change::Removal { server, .. } => write!(f, "server {server} is leaving"),
             Change::Join { server } => write!(f, "server {server} is joining"),
-            Change::Promotion => f.write_str("new servers don't vote yet"),
+            Change::Promotion => f.write_str("new servers aren't voters yet"),
         }
     }
 }

@@ -1,4 +1,4 @@
-//! The admin API: the types in which servers describe themselves and their cluster.
+//! The reply types of the admin API, in which servers report on themselves and their cluster.
 //!
 //! | request | reply, as JSON |
 //! | --- | --- |
@@ -7,10 +7,10 @@
 //! | `PONTOON DOCTOR` | [`Diagnosis`] |
 //! | `PONTOON SLOW` | [`SlowReport`] |
 //!
-//! The command line, the console, the metrics and `INFO raft` all show these values. Programs
-//! decide by their enums and numbers. Their sentences are for people, and may change.
+//! The CLI, the console, the metrics and `INFO raft` all present these values. Code should rely
+//! only on the enums and numbers, because the human-readable text may change.
 //!
-//! Readers ignore unknown fields, so later versions may add some. A missing field is an error,
+//! Readers ignore unknown fields, so newer versions can add fields. A missing field is an error
 //! unless it's an `Option`.
 
 #![deny(missing_docs)]
@@ -42,16 +42,16 @@ pub use self::{
     status::{CrossSlot, Member, MemberRole, Proxy, Role, ServerStatus, Split, SplitPhase, Upgrade},
 };
 
-/// Encodes a value as a bulk string with JSON.
+/// Encodes a value as JSON in a bulk string reply.
 pub fn to_reply(value: &impl Serialize) -> Reply {
     Reply::Bytes(serde_json::to_vec(value).expect("all keys of maps are texts or numbers").into())
 }
 
-/// Decodes a bulk string with JSON.
+/// Decodes the JSON in a bulk string reply.
 ///
 /// # Errors
 ///
-/// The reply has another type, or its JSON has another shape.
+/// Fails if the reply isn't a bulk string, or if its JSON doesn't match `T`.
 pub fn from_reply<T: DeserializeOwned>(reply: &Reply) -> Result<T, serde_json::Error> {
     match reply {
         Reply::Bytes(json) => serde_json::from_slice(json),
@@ -59,7 +59,7 @@ pub fn from_reply<T: DeserializeOwned>(reply: &Reply) -> Result<T, serde_json::E
     }
 }
 
-/// Formats the ids of servers for a sentence: `2, 3`.
+/// Formats server ids as a comma-separated list, such as `2, 3`.
 pub fn list_ids(ids: &[u64]) -> String {
     ids.iter().map(u64::to_string).collect::<Vec<_>>().join(", ")
 }

@@ -1,4 +1,4 @@
-//! The doctor's findings.
+//! The findings of `pontoon doctor`.
 
 use std::collections::HashSet;
 
@@ -9,34 +9,35 @@ use crate::{Health, Member};
 /// The reply to `PONTOON DOCTOR`, and the output of `pontoon doctor --json`.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Diagnosis {
-    /// The cluster's id. `None`: the server hasn't applied the cluster's first entries.
+    /// The cluster id, or `None` until the server has applied the cluster's first entries.
     pub cluster_id: Option<String>,
-    /// The server that has made the diagnosis. In a merged one, the source of `health`.
+    /// The server that made the diagnosis. In a merged diagnosis, the server that supplied
+    /// `health`.
     pub server: u64,
-    /// Length of the examined history, at most 15 minutes.
+    /// How many seconds of history were examined, up to 15 minutes.
     pub seconds: u64,
-    /// The leader's verdict. Unless it's healthy, a current problem explains it.
+    /// The leader's verdict. Any verdict other than healthy is explained by a current problem.
     pub health: Health,
     /// All members of the shard, so that a client can ask the others, too.
     pub members: Vec<Member>,
-    /// The current problems, and then the past ones.
+    /// Current problems, followed by past problems.
     pub problems: Vec<Problem>,
 }
 
-/// A problem, with a command that helps.
+/// A diagnosed problem, with a suggested command.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Problem {
     /// The kind of problem.
     pub cause: Cause,
-    /// The id of the server to look at. `None`: the problem concerns the whole cluster.
+    /// The id of the affected server, or `None` for a cluster-wide problem.
     pub server: Option<u64>,
-    /// For a problem of a link: the id of the server at its other end.
+    /// For a link problem, the id of the server at the other end.
     pub peer: Option<u64>,
-    /// A description for people, with advice.
+    /// A human-readable description, with advice.
     pub sentence: String,
-    /// A shell command. Words in capitals are placeholders.
+    /// The suggested shell command. Uppercase words are placeholders.
     pub command: String,
-    /// Whether the problem was seen in the last 15 minutes, but not lately.
+    /// Whether the problem occurred in the last 15 minutes but has since cleared.
     pub is_past: bool,
 }
 
@@ -44,53 +45,54 @@ pub struct Problem {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Cause {
-    /// No leader answers.
+    /// No leader is responding.
     NoLeader,
-    /// The leader's entries reach no majority.
+    /// The leader can't replicate to a quorum.
     NoQuorum,
-    /// No other member hears the server.
+    /// No other member is hearing from the server.
     Silent,
     /// The server is gone, and a new one has joined at its address.
     Replaced,
-    /// The server runs, but its link with the leader fails.
+    /// The server is running, but its link to the leader is down.
     CutOff,
-    /// The link between two servers that run fails.
+    /// The link between two running servers is down.
     BrokenLink,
     /// The server's disk has too little space for new data.
     DiskFull,
-    /// The disk with the server's log finishes no write.
+    /// The server's log disk is not completing writes.
     LogStalled,
-    /// The disk with the server's data hangs, or a command doesn't end.
+    /// The server's data disk is not responding, or a command is stuck.
     StateStalled,
     /// The server lacks entries that were committed seconds ago.
     Behind,
-    /// The shard can't count on some links: they haven't passed a probe yet, or keep being late.
+    /// Some links are unreliable: they haven't passed a probe yet, or are persistently late.
     UnprovenLinks,
-    /// A change of the members isn't complete.
+    /// A membership change is in progress.
     Changing,
-    /// The server answers several times later than the others: its network or its CPU is slow.
+    /// The server takes several times longer to respond than the others, because of its network or
+    /// CPU.
     SlowServer,
-    /// The disk with the server's log is slow.
+    /// The server's log disk is slow.
     SlowDisk,
-    /// The disk with the server's data is several times slower than those of the others.
+    /// The server's data disk is several times slower than the other servers' data disks.
     SlowStateDisk,
-    /// A round trip between two servers takes long.
+    /// The round-trip time between two servers is high.
     SlowLink,
     /// The server's metrics are missing, so its other problems are unknown.
     NoSample,
-    /// The server works for the other members, but doesn't answer this client.
+    /// The other members can reach the server, but this client can't.
     Unreachable,
-    /// The server has started after a run without an orderly stop.
+    /// The server restarted after an unclean shutdown.
     Crashed,
-    /// Many reads wait for the server's disk.
+    /// Many reads miss the cache and have to wait for the disk.
     LittleMemory,
     /// The server may need more memory than its container or machine has.
     LowMemoryLimit,
-    /// The server's work starts late.
+    /// The server is starved of CPU time, so its work is scheduled late.
     LittleCpuTime,
-    /// Committed writes wait long to be applied.
+    /// Committed writes are waiting a long time to be applied.
     WriteStalls,
-    /// The server's clock differs from those of the others.
+    /// The server's clock disagrees with the other servers' clocks.
     WrongClock,
     /// Commands have found corrupt values.
     CorruptKeys,
@@ -98,7 +100,7 @@ pub enum Cause {
     OverLimit,
     /// The server's disk will soon be full.
     FillingDisk,
-    /// The server's certificate for clients expires soon.
+    /// The server's client-facing TLS certificate expires soon.
     ExpiringCertificate,
     /// The server has become the leader.
     Elected,
@@ -106,7 +108,7 @@ pub enum Cause {
     Elections,
     /// The cluster's time is ahead of the servers' clocks.
     TimeAhead,
-    /// A split has held writes for seconds.
+    /// A split has been blocking writes for several seconds.
     HangingSplit,
     /// The last backup is old, or there is none.
     OldBackup,
@@ -114,11 +116,11 @@ pub enum Cause {
     LateArchive,
     /// The archive has a gap or a corrupt object.
     ArchiveGap,
-    /// No server of a shard answers.
+    /// None of a shard's servers is responding.
     SilentShard,
-    /// A shard may lack a change of the users, functions or settings.
+    /// A shard may have missed a cluster metadata change.
     ShardBehind,
-    /// A cause that only a later version knows.
+    /// A cause added by a newer version.
     #[serde(other)]
     Unknown,
 }
@@ -126,7 +128,7 @@ pub enum Cause {
 display_as_in_json!(Cause);
 
 impl Problem {
-    /// Creates a current problem of the whole cluster.
+    /// Creates a current, cluster-wide problem.
     pub fn new(cause: Cause, sentence: impl Into<String>, command: impl Into<String>) -> Problem {
         Problem {
             cause,
@@ -143,7 +145,7 @@ impl Problem {
         Problem { server: Some(server), ..self }
     }
 
-    /// Puts the current problems first, and keeps one for each cause at each server or link.
+    /// Sorts current problems first and keeps one problem per cause and server or link.
     pub fn distinct(mut problems: Vec<Problem>) -> Vec<Problem> {
         problems.sort_by_key(|problem| problem.is_past);
         let mut seen = HashSet::new();

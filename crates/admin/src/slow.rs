@@ -4,39 +4,40 @@ use std::{cmp::Reverse, collections::BTreeMap};
 
 use serde::{Deserialize, Serialize};
 
-/// The reply to `PONTOON SLOW`: the slow requests of all servers of a shard.
+/// The reply to `PONTOON SLOW`: slow requests from every server in a shard.
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub struct SlowReport {
-    /// The latest slow requests, the newest first.
+    /// The most recent slow requests, newest first.
     pub requests: Vec<SlowRequest>,
-    /// The slowest requests of the last 15 minutes, the slowest first.
+    /// The slowest requests of the last 15 minutes, slowest first.
     pub slowest: Vec<SlowRequest>,
-    /// For each command: its calls, and the sum of their times in microseconds.
+    /// Per-command call count and total time in microseconds.
     pub commands: BTreeMap<String, (u64, u64)>,
     /// Members whose requests are missing, because they didn't answer in time.
     pub silent: Vec<u64>,
-    /// The server that has made this report.
+    /// The id of the server that produced this report.
     pub server: u64,
 }
 
 /// A request that took longer than `slowlog-log-slower-than`.
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub struct SlowRequest {
-    /// The client's server.
+    /// The id of the server that the client was connected to.
     pub server: u64,
-    /// Time since the request ended.
+    /// Milliseconds since the request finished.
     pub age_ms: u64,
-    /// Time from the request's beginning to its result.
+    /// The request's duration in microseconds.
     pub time_us: u64,
     /// The command's name, in upper case.
     pub command: String,
-    /// The first arguments, escaped. `None`: the user may not see them.
+    /// The first few arguments, escaped, or `None` if the user isn't allowed to see them.
     pub arguments: Option<Vec<String>>,
-    /// The time of each stage that took any, by names such as `queue` and `fsync`.
+    /// Microseconds spent per stage, such as `queue` or `fsync`. Stages that took no time are
+    /// omitted.
     pub stages_us: BTreeMap<String, u64>,
-    /// A phrase with the longest stage, and the servers that it has waited for.
+    /// A phrase that names the longest stage and any servers that it waited for.
     pub cause: String,
-    /// The time of the longest stage.
+    /// The duration of the longest stage in microseconds.
     pub cause_us: u64,
 }
 
@@ -44,7 +45,7 @@ impl SlowReport {
     /// Maximum length of each list of requests.
     pub const REQUESTS_MAX: usize = 50;
 
-    /// Adds the reports of the other members. Those of `members` without one count as silent.
+    /// Merges in the other members' reports. Any of `members` without a report is listed as silent.
     pub fn merge(&mut self, members: &[u64], others: impl Iterator<Item = SlowReport>) {
         self.silent = members.iter().copied().filter(|node| *node != self.server).collect();
         for other in others {

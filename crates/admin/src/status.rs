@@ -1,4 +1,4 @@
-//! One server's description of itself, and of the members that it knows.
+//! A server's status and its view of the shard's membership.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -8,16 +8,17 @@ use pontoon_resp::{
 };
 use serde::{Deserialize, Serialize};
 
-/// The reply to `PONTOON STATUS`. The server asks no other one, so it also answers without a
-/// leader. Facts about the cluster are as of `applied_index`.
+/// The reply to `PONTOON STATUS`. The server answers from local state, so this works even without a
+/// leader. Cluster-wide values are as of `applied_index`.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ServerStatus {
     /// The name that the operator has given the cluster.
     pub cluster_name: String,
-    /// 16 hex digits. `None`: the server hasn't applied the cluster's first entries.
+    /// The cluster id as 16 hex digits, or `None` until the server has applied the cluster's first
+    /// entries.
     pub cluster_id: Option<String>,
-    /// Ids of the cluster's first members. A restored cluster has its old name, but a new initial
-    /// member.
+    /// The ids of the members that bootstrapped the cluster. A restored cluster keeps its name but
+    /// has a new initial member.
     pub initial_members: Vec<u64>,
     /// The slots of the server's shard, such as `"0-8191"`. Node ids and log positions mean nothing
     /// in other shards.
@@ -36,13 +37,13 @@ pub struct ServerStatus {
     pub term: u64,
     /// The id of the leader of `term`, if the server knows it.
     pub leader: Option<u64>,
-    /// The last log entry that is on a majority, as far as the server knows.
+    /// The last log entry that the server knows to be stored by a quorum.
     pub commit_index: u64,
     /// The last log entry that the server has executed.
     pub applied_index: u64,
     /// The last entry in the server's log.
     pub last_index: u64,
-    /// The last entry that the server has deleted from its log. 0: it has deleted none.
+    /// The last entry trimmed from the server's log, or 0 if nothing has been trimmed.
     pub trimmed_index: u64,
     /// Size of the entries after `trimmed_index`.
     pub log_bytes: u64,
@@ -50,34 +51,38 @@ pub struct ServerStatus {
     pub state_bytes: u64,
     /// Number of open sessions in the shard.
     pub sessions: u64,
-    /// Number of requests without a reply.
+    /// Number of requests still waiting for a reply.
     pub waiting: u64,
     /// Number of keys in which commands have found a corrupt value.
     pub corrupt_keys: u64,
-    /// On the leader: by how much the cluster's time is ahead of the clocks of most servers.
+    /// How many milliseconds the cluster time is ahead of a quorum's clocks. Always 0 except on the
+    /// leader.
     pub clock_ahead_ms: u64,
     /// The server's version of Pontoon, such as `0.1.0`.
     pub binary_version: String,
     /// The level of commands and formats that the cluster has enabled.
     pub feature_level: u32,
-    /// The version of the users, functions and settings. A shard with a lower one lacks a change.
+    /// The cluster metadata version. A shard with a lower version than the others is missing a
+    /// change.
     pub metadata_version: u64,
-    /// Whether the shard was restored, and refuses clients until it has the current users.
+    /// Whether the shard was restored and is refusing clients until it gets the current cluster
+    /// metadata.
     pub is_rejoining: bool,
-    /// Whether the feature level can rise.
+    /// Whether the feature level can be raised.
     pub upgrade: Upgrade,
     /// The split of this shard that is in progress.
     pub split: Option<Split>,
-    /// The databases in which requests have used several slots. Empty if the cluster mode is off.
+    /// Per-database counts of cross-slot requests. Empty if cluster mode is off.
     pub cross_slot: Vec<CrossSlot>,
-    /// All members of the shard, in the order of their ids.
+    /// All members of the shard, sorted by id.
     pub members: Vec<Member>,
-    /// The proxies that are connected to this server, in the order of their names.
+    /// The proxies connected to this server, sorted by name.
     pub proxies: Vec<Proxy>,
-    /// The proxies and the archiver that have logged in and used this server in the last 12 s, such
-    /// as `the proxy web-1/127.0.0.1:6379`. Each has the same name at all servers.
+    /// The authenticated proxies and archiver that used this server in the last 12 s, such as
+    /// `the proxy web-1/127.0.0.1:6379`. Each has the same name on every server.
     pub companions: Vec<String>,
-    /// Whether the request came through a proxy. The asked address then isn't this server's.
+    /// Whether the request came through a proxy, in which case the address that the client used
+    /// isn't this server's.
     pub is_proxied: bool,
 }
 
@@ -96,35 +101,35 @@ pub enum Role {
     Learner,
 }
 
-/// A server in the list of a shard's members.
+/// An entry in a shard's member list.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Member {
-    /// Unique in the shard, and never used again.
+    /// The member's id, which is unique within the shard and never reused.
     pub id: u64,
-    /// The member's place in the shard. Elections don't change it.
+    /// The member's standing in the shard, which elections don't change.
     pub role: MemberRole,
-    /// Address for clients, `host:port`. Empty until the server has announced it.
+    /// The client address as `host:port`. Empty until the server has announced it.
     pub client: String,
-    /// Address for other servers, `host:port`.
+    /// The peer address as `host:port`.
     pub peer: String,
     /// The server that has joined at this member's address, and will replace it.
     pub successor: Option<u64>,
 }
 
-/// A member's place in its shard.
+/// A member's standing in its shard.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum MemberRole {
-    /// Counts toward a majority.
+    /// Counts toward the quorum.
     #[default]
     Voter,
-    /// Keeps a copy, and gets a vote when the shard needs one.
+    /// Replicates the data, and is promoted when the shard needs another voter.
     Learner,
     /// Is becoming a learner or a voter.
     Joining,
     /// Is being removed.
     Leaving,
-    /// Keeps a copy, and will serve the new shard after a split.
+    /// Replicates the data, and will serve the new shard after a split.
     ForSplit,
 }
 
@@ -137,14 +142,14 @@ pub struct Proxy {
     pub is_route: bool,
 }
 
-/// Whether a cluster's feature level can rise.
+/// Whether a cluster's feature level can be raised.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Upgrade {
-    /// No server knows a higher level.
+    /// No server supports a higher level.
     #[default]
     None,
-    /// All servers know the next level.
+    /// All servers support the next level.
     Ready,
     /// The servers with these ids need a newer version first.
     WaitsFor(Vec<u64>),
@@ -166,22 +171,22 @@ pub struct Split {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum SplitPhase {
-    /// The new servers copy the shard.
+    /// The new servers are copying the shard.
     Copying,
     /// Writes are held until the new servers have all entries.
     Cut,
 }
 
-/// One server's requests with several slots, which `cluster-mode strict` refuses.
+/// Statistics on one server's cross-slot requests, which `cluster-mode strict` would reject.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CrossSlot {
-    /// The database of these requests.
+    /// The database that the requests used.
     pub database: u8,
-    /// Number since the server started.
+    /// Number of such requests since the server started.
     pub count: u64,
     /// Name of the latest request's command, in lower case.
     pub last_command: String,
-    /// Time since the latest request.
+    /// Seconds since the latest request.
     pub last_age_s: u64,
 }
 
@@ -195,15 +200,15 @@ impl ServerStatus {
 }
 
 impl Member {
-    /// The host of the address for other servers, or the placeholder `HOST` if there is none.
+    /// Returns the host part of the peer address, or the placeholder `HOST` if it's unknown.
     pub fn host(&self) -> &str {
         Address::parse(&self.peer).map_or("HOST", |address| address.host)
     }
 }
 
 impl Proxy {
-    /// Merges the lists of several servers, each with its server's id. Returns the servers that
-    /// each proxy uses: usually one, but none or two during a failover.
+    /// Merges per-server proxy lists, given as `(server id, proxies)`. Returns the servers that
+    /// each proxy routes to: usually one, but possibly zero or two during a failover.
     pub fn routes<'a>(
         lists: impl Iterator<Item = (u64, &'a Vec<Proxy>)>,
     ) -> BTreeMap<&'a str, BTreeSet<u64>> {

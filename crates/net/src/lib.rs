@@ -1,5 +1,7 @@
-//! The networking that servers and proxies share: the protections of a client port, and the
-//! multiplexing of a proxy's links as [`Stream`]s of one [`Transport`] per server.
+//! Networking code shared by servers and proxies.
+//!
+//! The crate protects listening ports against [`unauthenticated`] and vanished clients, and
+//! multiplexes a proxy's links as [`Stream`]s over one [`Transport`] per server.
 
 #![deny(missing_docs, clippy::missing_errors_doc)]
 #![forbid(unsafe_code)]

@@ -1,14 +1,15 @@
-//! Many byte streams on one connection between a proxy and a server, without I/O.
+//! Multiplexes many byte streams over one proxy-to-server connection. This module does no I/O.
 //!
 //! - Each stream has credit-based **flow control**, as in HTTP/2 (RFC 9113, section 5.2). The
-//!   receiver can always buffer what arrives, so a slow reader never blocks the connection.
-//! - While the connection is congested, streams take turns, one frame each. Short writes skip the
-//!   line, so a large reply doesn't delay its neighbors.
-//! - Both sides remember the latest **shared** frames, and an equal one is sent as a reference. So
-//!   a published message crosses the connection once, however many streams subscribe to it.
+//!   receiver can always buffer incoming data, so a slow reader never blocks the connection.
+//! - While the connection is congested, streams send one frame each in round-robin order. Short
+//!   writes skip the queue, so a large reply doesn't delay other streams.
+//! - Both sides remember the latest **shared** frames, and duplicates are sent as back-references.
+//!   A published message therefore crosses the connection once, however many streams subscribe to
+//!   it.
 //!
-//! The `yamux` and `h2` crates lack the last feature, and the simulator couldn't drive them.
-//! `docs/formats.md` describes the frames.
+//! We don't use the `yamux` or `h2` crates because they can't deduplicate frames and the simulator
+//! couldn't drive them. `docs/formats.md` specifies the frame format.
 
 mod frame;
 
@@ -34,14 +35,15 @@ const IDLE_BYTES_MAX: usize = 4 << 10;
 
 /// An end of a connection. Only a proxy opens streams, and only a server shares frames.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-#[allow(missing_docs, reason = "the names say it all")]
 pub enum Side {
+    /// The end that connects and opens streams.
     Proxy,
+    /// The end that accepts streams.
     Server,
 }
 
-/// The maximum data of a frame, in bytes, from which all other sizes follow. Both sides must have
-/// the same value, which only tests lower.
+/// The maximum frame payload in bytes, from which all other sizes are derived. Both sides must use
+/// the same value. Only tests lower it.
 #[derive(Debug, Clone, Copy)]
 pub struct FrameBytes(pub usize);
 
@@ -104,7 +106,7 @@ impl FrameBytes {
     /// The size that real connections use.
     pub const DEFAULT: FrameBytes = FrameBytes(32 << 10);
 
-    /// The bytes of one stream that this side buffers: 256 KiB of requests, or 1 MiB of replies.
+    /// The per-stream receive window: by default 256 KiB of requests or 1 MiB of replies.
     fn window(self, receiver: Side) -> usize {
         self.0 * if receiver == Side::Server { 8 } else { 32 }
     }
@@ -125,7 +127,7 @@ impl FrameBytes {
 }
 
 impl Multiplexer {
-    /// Creates an end without streams.
+    /// Creates one end of a connection, with no streams open.
     pub fn new(side: Side, frame_bytes: FrameBytes) -> Multiplexer {
         Multiplexer {
             side,
@@ -139,25 +141,25 @@ impl Multiplexer {
         }
     }
 
-    /// Opens a stream, which can be written at once.
+    /// Opens a stream, which is writable immediately.
     pub fn open(&mut self, id: StreamId) {
         self.streams.insert(id, State { credit: self.frame_bytes.window(Side::Server), ..State::default() });
         self.output.push(Header(Kind::Open, id, 0));
     }
 
-    /// Forgets a stream. The other side can still read what was written.
+    /// Closes a stream. The other side can still read the data already written.
     pub fn close(&mut self, id: StreamId) {
         self.reset(id);
         self.streams.remove(&id);
         self.output.wake_driver();
     }
 
-    /// Writes a frame with the first bytes of `data`, and returns their number. Set `is_shared` if
-    /// other streams may be about to write the same bytes.
+    /// Writes up to one frame from `data` and returns the number of bytes written. Set `is_shared`
+    /// if other streams may be about to write the same bytes.
     ///
     /// # Errors
     ///
-    /// The stream or the connection has ended.
+    /// Returns `BrokenPipe` if the stream or the connection is closed.
     pub fn poll_write(
         &mut self,
         id: StreamId,
@@ -208,12 +210,12 @@ impl Multiplexer {
         Poll::Ready(Ok(length))
     }
 
-    /// Lets `take` remove bytes from the front of a stream's input, and returns their number. At
-    /// the end of the stream, that's 0.
+    /// Calls `take` to consume bytes from the front of a stream's input. Returns the number of
+    /// bytes consumed, which is 0 at the end of the stream.
     ///
     /// # Errors
     ///
-    /// The connection has ended before the stream.
+    /// Returns `ConnectionReset` if the connection ended while the stream was still open.
     pub fn poll_read(
         &mut self,
         id: StreamId,
@@ -245,14 +247,14 @@ impl Multiplexer {
         Poll::Ready(Ok(taken))
     }
 
-    /// Removes complete frames from `input`, and returns the streams that they have opened.
+    /// Consumes complete frames from `input` and returns the streams that they opened.
     ///
-    /// A few bytes of references can stand for gigabytes, so this stops after about 1 MiB of data.
-    /// If it has removed anything, let the streams read, and call it again.
+    /// A few bytes of back-references can expand to gigabytes, so each call stops after about 1 MiB
+    /// of data. If any input was consumed, let the streams read and then call this again.
     ///
     /// # Errors
     ///
-    /// The other side has broken the protocol, which no stream's data can cause.
+    /// Fails if the other side violates the protocol. A stream's payload can never cause this.
     pub fn receive(&mut self, input: &mut BytesMut) -> io::Result<Vec<StreamId>> {
         let (mut opened, unread_end) = (Vec::new(), self.unread_bytes + self.frame_bytes.full());
         while self.unread_bytes < unread_end {
@@ -272,8 +274,8 @@ impl Multiplexer {
         Ok(opened)
     }
 
-    /// Exchanges the empty buffer `sending` for the pending output, and gives the next streams
-    /// their turns. `waker` is called when there's more to do.
+    /// Swaps the pending output into `sending`, which must be empty, and grants the next streams
+    /// their turns. Wakes `waker` when there's more to do.
     pub fn take_output(&mut self, sending: &mut BytesMut, waker: &Waker) {
         assert!(sending.is_empty(), "the previous output hasn't been sent");
         self.output.driver.get_or_insert_with(|| waker.clone());
@@ -288,20 +290,20 @@ impl Multiplexer {
                 granted += length;
             }
         }
-        // Those streams may not use their turns.
+        // The streams that were just woken might not use their turns.
         if !self.line.is_empty() {
             self.output.wake_driver();
         }
     }
 
     /// Whether a stream has written a shared frame since the last call, so that others may follow.
-    pub fn take_fanning_out(&mut self) -> bool {
+    pub(crate) fn take_fanning_out(&mut self) -> bool {
         mem::take(&mut self.output.is_fanning_out)
     }
 
-    /// Whether to read from the connection. A server doesn't while its output is piling up, which
-    /// would let the other side fill its memory with refusals and credits.
-    pub fn takes_input(&self) -> bool {
+    /// Whether to read from the connection. A server stops reading while its output is backed up,
+    /// or the other side could exhaust its memory with unsent refusals and credits.
+    pub(crate) fn takes_input(&self) -> bool {
         self.side == Side::Proxy || self.output.bytes.len() < 2 * self.frame_bytes.full()
     }
 
@@ -315,12 +317,12 @@ impl Multiplexer {
         self.streams[&id].credit >= self.frame_bytes.0
     }
 
-    /// The bytes that have arrived, and that the streams haven't read.
+    /// Returns the number of received bytes that the streams haven't read yet.
     pub fn unread_bytes(&self) -> usize {
         self.unread_bytes
     }
 
-    /// The memory of the unread input and of everything else, in bytes.
+    /// Returns the approximate memory usage in bytes, including unread input.
     pub fn bytes(&self) -> usize {
         let tables = self.streams.capacity() * size_of::<State>()
             + self.line.capacity() * size_of::<(StreamId, usize)>();
@@ -330,7 +332,7 @@ impl Multiplexer {
             + self.history.iter().map(Vec::len).sum::<usize>()
     }
 
-    /// Frees the memory that a burst has left. Only a server may call this.
+    /// Releases the spare capacity left over from a burst. Only a server may call this.
     pub fn trim(&mut self) {
         self.history.clear();
         self.streams.shrink_to(2 * self.streams.len());
@@ -345,7 +347,7 @@ impl Multiplexer {
         }
     }
 
-    /// Records the end of the connection. Streams can still read what has arrived.
+    /// Marks the connection as ended. Streams can still read the data already received.
     pub fn fail(&mut self, reason: &str) {
         self.failure.get_or_insert_with(|| reason.to_string());
         self.streams.values_mut().for_each(State::wake);
@@ -432,7 +434,7 @@ fn remember(history: &mut VecDeque<Vec<u8>>, data: &[u8]) {
 }
 
 fn violation(what: &str) -> io::Error {
-    io::Error::other(format!("the other end of a multiplexed connection has sent {what}"))
+    io::Error::other(format!("protocol error on a multiplexed connection: received {what}"))
 }
 
 #[cfg(test)]

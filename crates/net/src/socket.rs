@@ -1,13 +1,12 @@
-//! TCP options of client connections.
+//! TCP options for client connections.
 
 use std::time::Duration;
 
 use socket2::{SockRef, TcpKeepalive};
 use tokio::net::TcpStream;
 
-/// The system probes an idle connection after this time, and closes it after three probes without a
-/// reply. So the port notices after 90 s that a client has vanished without closing its
-/// connection.
+/// Idle time before the first keepalive probe. The kernel closes the connection after three
+/// unanswered probes, so a client that vanishes is detected after 90 s.
 const KEEPALIVE_TIME: Duration = Duration::from_secs(60);
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(10);
 const KEEPALIVE_PROBES: u32 = 3;
@@ -16,7 +15,7 @@ const KEEPALIVE_PROBES: u32 = 3;
 ///
 /// # Errors
 ///
-/// The system refuses an option, usually because the client has already left.
+/// Fails if the kernel rejects an option, usually because the client has already disconnected.
 pub fn set_client_options(stream: &TcpStream) -> std::io::Result<()> {
     stream.set_nodelay(true)?;
     let keepalive = TcpKeepalive::new()

@@ -1,4 +1,4 @@
-//! A [`Multiplexer`] on a socket.
+//! Drives a [`Multiplexer`] over a socket.
 
 use std::{
     future::poll_fn,
@@ -18,17 +18,18 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, ReadBuf};
 
 use crate::multiplexer::{FrameBytes, Multiplexer, Side, StreamId};
 
-/// A read has room for twice the size of the previous one, within these bounds.
+/// Bounds of the read buffer, which is sized at twice the previous read.
 const READ_BYTES: (usize, usize) = (4 << 10, 256 << 10);
 
-/// Maximum number of times that output waits for the other tasks of its thread.
+/// Maximum number of times to yield to the thread's other tasks before sending pending output.
 const YIELDS_MAX: u32 = 4;
 
 /// A handle on the streams of one connection, which needn't be established yet.
 #[derive(Debug, Clone)]
 pub struct Streams(Arc<Mutex<Multiplexer>>);
 
-/// One stream, for a single task. A reference reads and writes it, and dropping it closes it.
+/// A byte stream for use by a single task. Read and write through `&Stream`, and drop the stream to
+/// close it.
 #[derive(Debug)]
 pub struct Stream {
     streams: Streams,
@@ -36,7 +37,7 @@ pub struct Stream {
     is_shared: AtomicBool,
 }
 
-/// The connection that carries some [`Streams`]. Dropping it ends them.
+/// The connection underlying a set of [`Streams`]. Dropping the transport ends them all.
 pub struct Transport {
     streams: Streams,
     reader: Box<dyn AsyncRead + Send + Unpin>,
@@ -59,13 +60,13 @@ impl Streams {
         Streams(Arc::new(Mutex::new(Multiplexer::new(side, FrameBytes::DEFAULT))))
     }
 
-    /// Opens a stream with an id that this connection has never had.
+    /// Opens a stream. `id` must never have been used on this connection.
     pub fn open(&self, id: StreamId) -> Stream {
         self.lock().open(id);
         self.handle(id)
     }
 
-    /// Lends the multiplexer. Using or dropping a [`Stream`] meanwhile would deadlock.
+    /// Locks the multiplexer. Using or dropping a [`Stream`] while you hold the guard deadlocks.
     pub fn lock(&self) -> MutexGuard<'_, Multiplexer> {
         self.0.lock()
     }
@@ -91,11 +92,11 @@ impl Stream {
         self.streams.lock().has_credit(self.id)
     }
 
-    /// Appends all input that has arrived to `buffer`, without a copy if that is empty.
+    /// Appends all received input to `buffer`. Nothing is copied if `buffer` is empty.
     ///
     /// # Errors
     ///
-    /// The stream or its connection has ended.
+    /// Fails if the stream or its connection is closed.
     pub fn poll_read_all(&self, context: &Context<'_>, buffer: &mut BytesMut) -> Poll<io::Result<()>> {
         let take = |inbox: &mut BytesMut| {
             match buffer.is_empty() {
@@ -177,16 +178,16 @@ impl Transport {
         }
     }
 
-    /// Sends and receives frames until the connection fails, or `on_step` returns true. That
-    /// function is called after each pass, with the streams that the other side has opened, or
-    /// with `None` if no bytes have arrived. Cancelling this future loses nothing.
+    /// Sends and receives frames until the connection fails or `on_step` returns true. After each
+    /// pass, `on_step` receives the streams that the other side opened, or `None` if nothing
+    /// arrived. This future is cancel-safe.
     ///
-    /// The streams' tasks must run on the same thread. Each pass then comes after those that are
-    /// ready, so their frames share one write.
+    /// The streams' tasks must run on the same thread. Each pass then runs after all ready tasks,
+    /// so their frames are batched into one write.
     ///
     /// # Errors
     ///
-    /// The socket has failed or was closed, or the other side has broken the protocol.
+    /// Fails if the socket fails or closes, or if the other side violates the protocol.
     pub async fn run(
         &mut self,
         mut on_step: impl FnMut(&Transport, Option<Vec<Stream>>) -> bool,
@@ -195,7 +196,7 @@ impl Transport {
             let sent = self.poll_send(context);
             let opened = match self.poll_receive(context)? {
                 Poll::Ready(opened) => Some(opened),
-                // A failed write counts only now, because the last replies may have been waiting.
+                // Report a write error only after reading the last buffered replies.
                 Poll::Pending => {
                     let _ = sent?;
                     None
@@ -218,23 +219,23 @@ impl Transport {
         !self.needs_flush && self.streams.lock().is_idle()
     }
 
-    /// The memory of the buffers and the streams, in bytes.
+    /// Returns the approximate memory usage of the buffers and streams, in bytes.
     pub fn bytes(&self) -> usize {
         self.buffer_bytes + self.streams.lock().bytes()
     }
 
-    /// The bytes of all frames so far that are sent, or are being sent. The number stands still
-    /// while the socket is refusing them.
+    /// Returns the total size of the frames sent or being sent, in bytes. The count stops growing
+    /// while the socket is blocked.
     pub fn sent_bytes(&self) -> u64 {
         self.sent_bytes
     }
 
-    /// Whether the socket has refused some of the output.
+    /// Whether output is waiting for the socket to become writable.
     pub fn is_congested(&self) -> bool {
         self.needs_flush
     }
 
-    /// Frees the memory that a burst has left. Only a server may call this.
+    /// Releases the spare capacity left over from a burst. Only a server may call this.
     pub fn trim(&mut self) {
         self.streams.lock().trim();
         self.input = BytesMut::from(&self.input[..]);

@@ -1,4 +1,5 @@
-//! Unauthenticated connections. On the admin port, connections never authenticate.
+//! Keeps unauthenticated connections from exhausting a port's connection limit. Connections to the
+//! admin port always count as unauthenticated.
 //!
 //! When a port has no room left, a new connection replaces the oldest unauthenticated one. A
 //! legitimate client or member authenticates within milliseconds. To keep such a client out, an
@@ -18,7 +19,7 @@ pub const ACCEPTS_PER_YIELD: usize = 32;
 /// Maximum number of evicted connections that haven't ended yet.
 const EVICTED_MAX: usize = 64;
 
-/// The request limits of a client that hasn't logged in. It gets hardly any memory, as in Redis.
+/// Request limits for unauthenticated clients. As in Redis, they allow very little memory use.
 pub const REQUEST_LIMITS: RequestLimits = RequestLimits {
     arguments_max: 10,
     bulk_bytes_max: 16 << 10,
@@ -57,8 +58,8 @@ impl UnauthenticatedList {
         Unauthenticated { list: self.clone(), number, eviction }
     }
 
-    /// Returns whether a port with `open` connections has room for another. At its limit, evicts
-    /// the oldest unauthenticated connection, which ends a moment later.
+    /// Returns whether a port with `open` connections can accept another. At the limit, this evicts
+    /// the oldest unauthenticated connection, which closes shortly afterward.
     pub fn make_room(&self, open: usize, connections_max: usize) -> bool {
         open.checked_sub(connections_max).is_none_or(|excess| excess < EVICTED_MAX && self.evict_oldest())
     }

@@ -1,7 +1,7 @@
-//! The figures and settings that only Linux has. All other code of Pontoon needs only Unix.
+//! Linux-specific process statistics and tuning. The rest of Pontoon runs on any Unix.
 //!
-//! On another system, a figure is `None`, and a setting has no effect. Such a system is for
-//! development only.
+//! Other systems are supported for development only. There, the Linux statistics are `None` and the
+//! tuning functions do nothing.
 
 #![deny(missing_docs, clippy::missing_errors_doc)]
 
@@ -14,19 +14,20 @@ pub use system::{
     open_files, peak_resident_bytes, resident_bytes, return_large_blocks, thread_sleeps,
 };
 
-/// The machine's memory, in bytes.
+/// Returns the machine's physical memory, in bytes.
 pub fn machine_memory_bytes() -> u64 {
     #[expect(unsafe_code, reason = "reads a figure of the C library")]
     let figure = |name| u64::try_from(unsafe { libc::sysconf(name) }).expect("Unix has this figure");
     figure(libc::_SC_PHYS_PAGES) * figure(libc::_SC_PAGESIZE)
 }
 
-/// The machine's memory in bytes, or the limit of this process's control group if that's lower.
+/// Returns the machine's physical memory or this process's cgroup limit, whichever is lower, in
+/// bytes.
 pub fn usable_memory_bytes() -> u64 {
     machine_memory_bytes().min(system::memory_limit_bytes().unwrap_or(u64::MAX))
 }
 
-/// The machine's host name. `None`: the system doesn't tell it.
+/// Returns the machine's host name, or `None` if it's unavailable.
 pub fn host_name() -> Option<String> {
     let mut name = [0u8; 256];
     #[expect(unsafe_code, reason = "the C library writes at most the given number of bytes")]

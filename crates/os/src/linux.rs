@@ -1,4 +1,4 @@
-//! Linux: figures from `/proc`, and settings of the kernel and of glibc.
+//! The Linux implementation: statistics from `/proc`, and kernel and glibc tuning.
 
 use std::{fs, io, os::fd::AsFd, path::Path, time::Duration};
 
@@ -34,7 +34,7 @@ impl ThreadClock {
     }
 }
 
-/// The memory that this process has in use, in bytes.
+/// Returns this process's resident set size (RSS), in bytes.
 pub fn resident_bytes() -> Option<u64> {
     Some(figure("/proc/self/status", "VmRSS:")? * 1024)
 }
@@ -49,37 +49,39 @@ pub fn peak_resident_bytes() -> Option<u64> {
     Some(figure("/proc/self/status", "VmHWM:")? * 1024)
 }
 
-/// The number of bytes that this process has written to disks.
+/// Returns the number of bytes that this process has written to disk.
 pub fn disk_written_bytes() -> Option<u64> {
     figure("/proc/self/io", "write_bytes:")
 }
 
-/// The number of this process's open files and connections.
+/// Returns the number of open file descriptors, including sockets.
 pub fn open_files() -> Option<usize> {
     fs::read_dir("/proc/self/fd").ok().map(Iterator::count)
 }
 
-/// How often the calling thread has slept, as it does for a disk.
+/// Returns the calling thread's count of voluntary context switches, such as waits for disk I/O.
 pub fn thread_sleeps() -> Option<i64> {
     getrusage(UsageWho::RUSAGE_THREAD).ok().map(|usage| usage.voluntary_context_switches())
 }
 
-/// Makes the system close a TCP connection whose peer acknowledges nothing for this long.
+/// Sets `TCP_USER_TIMEOUT`, so the kernel closes the connection if sent data goes unacknowledged
+/// for `limit`.
 ///
 /// # Errors
 ///
-/// The socket isn't one of TCP.
+/// Fails if the socket isn't a TCP socket.
 pub fn limit_unacknowledged(socket: &impl AsFd, limit: Duration) -> io::Result<()> {
     SockRef::from(socket).set_tcp_user_timeout(Some(limit))
 }
 
-/// Makes the next read of a synced file go to its disk, if the file system allows that.
+/// Drops a synced file from the page cache, so that the next read hits the disk. This is best
+/// effort.
 pub fn evict_from_page_cache(file: &fs::File) {
     let _ = posix_fadvise(file, 0, 0, PosixFadviseAdvice::POSIX_FADV_DONTNEED);
 }
 
-/// Makes freed memory go back to the system. The C library returns each block of at least this many
-/// bytes, instead of keeping up to 32 MiB, and the process gets no transparent huge pages.
+/// Makes glibc return freed blocks of at least `bytes` to the kernel, instead of retaining blocks
+/// of up to 32 MiB. Also disables transparent huge pages for this process.
 pub fn return_large_blocks(bytes: usize) {
     #[cfg(target_env = "gnu")]
     {
@@ -96,8 +98,8 @@ pub(crate) fn memory_limit_bytes() -> Option<u64> {
     group_limit_bytes(Path::new("/sys/fs/cgroup"), &fs::read_to_string("/proc/self/cgroup").ok()?)
 }
 
-/// The lowest memory limit of these control groups and their ancestors, in either version of the
-/// interface. In a container, the group may be mounted at the root, although its path is longer.
+/// Returns the lowest memory limit among these cgroups (v1 or v2) and their ancestors. In a
+/// container, the cgroup may be mounted at the root even though its path is longer.
 fn group_limit_bytes(mount: &Path, groups: &str) -> Option<u64> {
     let limit_of = |line: &str| {
         let (directory, file, group) = match line.split_once(':')?.1.split_once(":/")? {
@@ -111,7 +113,7 @@ fn group_limit_bytes(mount: &Path, groups: &str) -> Option<u64> {
     groups.lines().filter_map(limit_of).min()
 }
 
-/// Reads the number after a name, from a file with one name on each line.
+/// Reads a named number from a `/proc` file with one `name: value` pair per line.
 fn figure(file: &str, name: &str) -> Option<u64> {
     let text = fs::read_to_string(file).ok()?;
     text.lines().find_map(|line| line.strip_prefix(name))?.split_whitespace().next()?.parse().ok()

@@ -1,4 +1,4 @@
-//! All systems but Linux. `linux.rs` describes these functions.
+//! Stubs for systems other than Linux. See `linux.rs` for the documentation.
 
 #![allow(missing_docs, clippy::missing_errors_doc, reason = "the documentation is built on Linux")]
 

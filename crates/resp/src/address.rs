@@ -1,4 +1,4 @@
-//! The `host:port` form in which settings, replies and redirects name a server.
+//! The `host:port` addresses used in settings, replies and redirects.
 
 use std::{
     fmt,
@@ -23,25 +23,26 @@ pub struct Address<'a> {
 }
 
 impl<'a> Address<'a> {
-    /// Splits an address, without looking up its host. `None`: the text has another form.
+    /// Parses an address without resolving its host. Returns `None` if the text is malformed.
     pub fn parse(text: &'a str) -> Option<Address<'a>> {
         let (host, port) = text.rsplit_once(':')?;
         Some(Address { host: parse_host(host)?, port: port.parse().ok()? })
     }
 
-    /// Splits an address whose port may be missing, as in a URL. `None`: the text has another form.
+    /// Parses an address whose port is optional, as in a URL. Returns `None` if the text is
+    /// malformed.
     pub fn parse_with_default_port(text: &'a str, port: u16) -> Option<Address<'a>> {
         Address::parse(text).or_else(|| Some(Address { host: parse_host(text)?, port }))
     }
 
-    /// The host as an IP address, without the zone of IPv6. `None`: the host is a name.
+    /// Returns the host as an IP address without its IPv6 zone, or `None` for a host name.
     pub fn ip(&self) -> Option<IpAddr> {
         without_zone(self.host).parse().ok()
     }
 }
 
 fn parse_host(text: &str) -> Option<&str> {
-    // DNS allows no longer name.
+    // DNS names are limited to 253 characters.
     if !(1..=253).contains(&text.len()) || text.contains(char::is_whitespace) {
         return None;
     }

@@ -1,8 +1,8 @@
-//! Slots and shards: which servers have a key.
+//! Maps keys to slots, and slots to shards.
 //!
 //! As in [Redis Cluster], each key belongs to one of 16,384 slots. A **shard** is a group of
-//! servers that owns a range of slots. Shards only split, and never merge. So a shard's first slot
-//! is its name forever, and the set of these names says who owns each slot.
+//! servers that owns a range of slots. Shards split but never merge, so a shard's first slot serves
+//! as its permanent id, and the set of shard ids determines the owner of every slot.
 //!
 //! [Redis Cluster]: https://redis.io/docs/latest/operate/oss_and_stack/reference/cluster-spec/
 
@@ -19,16 +19,16 @@ static CRC16: Crc<u16, Table<16>> = Crc::<u16, Table<16>>::new(&CRC_16_XMODEM);
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub struct Slot(u16);
 
-/// The name of a shard: its first slot. A cluster that has never split is shard 0.
+/// Identifies a shard by its first slot. A cluster that has never split consists of shard 0.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub struct ShardId(pub Slot);
 
 impl ShardId {
-    /// Shard 0, whose log orders the changes of all users, functions and settings.
+    /// Shard 0, whose log orders all changes to the cluster metadata.
     pub const OWNER: ShardId = ShardId(SlotRange::ALL.first);
 }
 
-/// The slots from `first` to `last`, both included. The text is `0-8191`.
+/// An inclusive range of slots, written as `0-8191`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct SlotRange {
     /// The lowest slot.
@@ -37,30 +37,31 @@ pub struct SlotRange {
     pub last: Slot,
 }
 
-/// The shards that somebody knows, with the addresses (`host:port`) of their servers for clients.
+/// The known shards, with the client addresses (`host:port`) of their servers.
 ///
-/// Shard 0 is always in the map, so each slot has an owner. A map may lack the newest shards. That
-/// costs a [`Moved`], and never gives a wrong result.
+/// Shard 0 is always present, so every slot has an owner. A stale map may be missing the newest
+/// shards, which costs a [`Moved`] redirect but never produces a wrong result.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ShardMap {
     servers: BTreeMap<ShardId, Vec<String>>,
     pins: Pins,
 }
 
-/// The pinned databases. All keys of such a database count as keys of one slot, its **pin**, so
-/// they stay in one shard. Pins change only before the first split.
+/// The pinned databases. Every key in a pinned database maps to a single slot, its **pin**, so the
+/// database stays in one shard. Pins can only change before the first split.
 ///
-/// The text has `database:slot` for each pin, such as `0:100,2:12000`. It's empty without pins.
+/// The text form lists `database:slot` pairs, such as `0:100,2:12000`, and is empty if nothing is
+/// pinned.
 #[derive(Clone, Copy, PartialEq, Eq, Default)]
 pub struct Pins([Option<NonZeroU16>; Pins::DATABASES as usize]);
 
-/// The reply to `PONTOON SHARDS`: `[own, [[shard, [address...]]...], pins]`, with
-/// the text of [`Pins`].
+/// The reply to `PONTOON SHARDS`: `[own, [[shard, [address...]]...], pins]`, where `pins` is the
+/// text form of [`Pins`].
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Shards {
-    /// The shard of the server that replies. Its range in `map` is exact.
+    /// The replying server's shard, whose range in `map` is exact.
     pub own: ShardId,
-    /// All shards that this server knows. A shard's first address is that of its likely leader.
+    /// All shards known to the server. Each shard's probable leader is listed first.
     pub map: ShardMap,
 }
 
@@ -70,18 +71,18 @@ pub struct Shards {
 pub struct Moved {
     /// The request's slot.
     pub slot: Slot,
-    /// A server of the shard that owns the slot, or of one from which that shard was split off.
+    /// A server in the shard that owns the slot, or in one of that shard's ancestors.
     pub address: String,
 }
 
-/// The reason why some ranges aren't those of one cluster at one moment.
+/// The error for a set of ranges that doesn't cover every slot exactly once.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum Coverage {
-    /// No range has these slots.
-    #[error("the slots {0} are missing")]
+    /// No range covers these slots.
+    #[error("slots {0} are missing")]
     Missing(SlotRange),
-    /// Several ranges have these slots.
-    #[error("the slots {0} are there twice")]
+    /// More than one range covers these slots.
+    #[error("slots {0} appear more than once")]
     Twice(SlotRange),
 }
 
@@ -91,7 +92,7 @@ impl Slot {
     /// The highest slot.
     pub const LAST: Slot = Slot(Slot::COUNT - 1);
 
-    /// Returns `None` if no slot has this number.
+    /// Returns the slot with this number, or `None` if the number is out of range.
     pub fn new(number: impl TryInto<u16>) -> Option<Slot> {
         number.try_into().ok().filter(|number| *number < Slot::COUNT).map(Slot)
     }
@@ -102,7 +103,8 @@ impl Slot {
         Slot(CRC16.checksum(tag(key).unwrap_or(key)) % Slot::COUNT)
     }
 
-    /// The slot of all keys that match a pattern. `None`: they may be in several slots.
+    /// Returns the slot shared by all keys that match a glob pattern, or `None` if they may span
+    /// slots.
     pub fn of_pattern(pattern: &[u8]) -> Option<Slot> {
         match pattern.iter().position(|byte| b"*?[\\".contains(byte)) {
             Some(wildcard) => tag(&pattern[..wildcard]).map(|_| Slot::of(pattern)),
@@ -110,12 +112,12 @@ impl Slot {
         }
     }
 
-    /// The slot at which a `SCAN` with this cursor goes on. `None`: the cursor is behind all slots.
+    /// Returns the slot at which a `SCAN` cursor resumes, or `None` if it's past the last slot.
     pub fn of_cursor(cursor: u64) -> Option<Slot> {
         Slot::new(cursor >> 32)
     }
 
-    /// The cursor with which a `SCAN` begins at this slot.
+    /// Returns the `SCAN` cursor that starts at this slot.
     pub const fn first_cursor(self) -> u64 {
         (self.0 as u64) << 32
     }
@@ -160,12 +162,13 @@ impl SlotRange {
         ShardId(self.first)
     }
 
-    /// The first slot of the upper half. `None`: the range has only one slot.
+    /// Returns the first slot of the upper half, or `None` for a single-slot range.
     pub fn middle(self) -> Option<Slot> {
         (self.first < self.last).then(|| Slot((self.first.0 + self.last.0).div_ceil(2)))
     }
 
-    /// The slots below `at`, and the others. `None`: one of the parts would be empty.
+    /// Splits the range so that `at` starts the upper part. Returns `None` if either part would be
+    /// empty.
     pub fn split(self, at: Slot) -> Option<(SlotRange, SlotRange)> {
         let parts = || (SlotRange { last: Slot(at.0 - 1), ..self }, SlotRange { first: at, ..self });
         (self.first < at && at <= self.last).then(parts)
@@ -176,7 +179,7 @@ impl SlotRange {
 ///
 /// # Errors
 ///
-/// Names the lowest slots that are missing, or that are there twice.
+/// Returns the first gap or overlap.
 pub fn check_coverage(ranges: impl IntoIterator<Item = SlotRange>) -> Result<(), Coverage> {
     let mut ranges: Vec<SlotRange> = ranges.into_iter().collect();
     ranges.sort_by_key(|range| range.first);
@@ -202,18 +205,23 @@ impl Default for SlotRange {
 impl Pins {
     const DATABASES: u8 = 16;
 
-    /// The pin of a database. `None`: the database is spread, or doesn't exist.
+    /// Returns a database's pin, or `None` if the database is unpinned or doesn't exist.
     #[inline]
     pub fn get(&self, database: u8) -> Option<Slot> {
         self.0.get(usize::from(database))?.map(|above| Slot(above.get() - 1))
     }
 
-    /// Pins a database, or spreads it. Panics unless `database` is from 0 to 15.
+    /// Pins a database to a slot, or unpins it if `pin` is `None`.
+    ///
+    /// # Panics
+    ///
+    /// If `database` is greater than 15.
     pub fn set(&mut self, database: u8, pin: Option<Slot>) {
         self.0[usize::from(database)] = pin.and_then(|slot| NonZeroU16::new(slot.0 + 1));
     }
 
-    /// The slot whose shard has a key of this database.
+    /// Returns the slot used to route a key: the database's pin if it has one, otherwise the key's
+    /// hash slot.
     #[inline]
     pub fn slot_of(&self, database: u8, key: &[u8]) -> Slot {
         self.get(database).unwrap_or_else(|| Slot::of(key))
@@ -226,7 +234,7 @@ impl Pins {
 }
 
 impl ShardMap {
-    /// The pinned databases. They're final if they come from a cluster with several shards.
+    /// Returns the pinned databases. Pins can no longer change once a cluster has split.
     pub fn pins(&self) -> Pins {
         self.pins
     }
@@ -241,7 +249,7 @@ impl ShardMap {
         self.servers.range(..=ShardId(slot)).next_back().map_or_else(ShardId::default, |(shard, _)| *shard)
     }
 
-    /// The slots from a shard's first one up to the next known shard.
+    /// Returns a shard's slots, assuming that its range extends to the next known shard.
     pub fn slots(&self, shard: ShardId) -> SlotRange {
         let next = self.servers.range(shard..).map(|(next, _)| *next).find(|next| *next != shard);
         SlotRange { first: shard.0, last: next.map_or(Slot::LAST, |next| Slot(next.0.0 - 1)) }
@@ -270,7 +278,7 @@ impl Default for ShardMap {
 }
 
 impl Shards {
-    /// Creates the reply.
+    /// Encodes the shards as a reply.
     pub fn to_reply(&self) -> Reply {
         let id = |shard: ShardId| Reply::Integer(shard.0.0.into());
         let row = |(shard, servers): (&ShardId, &Vec<String>)| {
@@ -281,7 +289,8 @@ impl Shards {
         Reply::Array(vec![id(self.own), Reply::Array(self.map.servers.iter().map(row).collect()), pins])
     }
 
-    /// Reads the reply. `None`: it has another shape. Later versions may append fields.
+    /// Decodes a reply, or returns `None` if it's malformed. Trailing fields added by newer
+    /// versions are ignored.
     pub fn from_reply(reply: &Reply) -> Option<Shards> {
         let id = |reply: &Reply| match reply {
             Reply::Integer(number) => Slot::new(*number).map(ShardId),
@@ -306,7 +315,7 @@ fn elements(reply: &Reply) -> Option<&[Reply]> {
 }
 
 impl Moved {
-    /// Reads the text of an error, without the `-`. `None`: it's another error.
+    /// Parses an error message without its leading `-`. Returns `None` unless it's a valid `MOVED`.
     pub fn parse(text: &str) -> Option<Moved> {
         let (slot, address) =
             text.strip_prefix(ErrorCode::Moved.as_str())?.strip_prefix(' ')?.split_once(' ')?;
@@ -318,7 +327,7 @@ impl FromStr for Slot {
     type Err = &'static str;
 
     fn from_str(text: &str) -> Result<Slot, &'static str> {
-        text.parse::<u16>().ok().and_then(Slot::new).ok_or("a slot is a number from 0 to 16383")
+        text.parse::<u16>().ok().and_then(Slot::new).ok_or("a slot must be a number from 0 to 16383")
     }
 }
 
@@ -328,7 +337,7 @@ impl FromStr for SlotRange {
     fn from_str(text: &str) -> Result<SlotRange, &'static str> {
         let parse = |(first, last): (&str, &str)| first.parse().ok().zip(last.parse().ok());
         let range = text.split_once('-').and_then(parse).map(|(first, last)| SlotRange { first, last });
-        range.filter(|range| range.first <= range.last).ok_or("a range of slots has the form 0-8191")
+        range.filter(|range| range.first <= range.last).ok_or("expected a slot range such as 0-8191")
     }
 }
 
@@ -336,7 +345,7 @@ impl FromStr for ShardId {
     type Err = &'static str;
 
     fn from_str(text: &str) -> Result<ShardId, &'static str> {
-        text.parse().map(ShardId).map_err(|_| "name a shard by its first slot, as `pontoon status` does")
+        text.parse().map(ShardId).map_err(|_| "expected the shard's first slot, as shown by `pontoon status`")
     }
 }
 
@@ -346,9 +355,9 @@ impl FromStr for Pins {
     fn from_str(text: &str) -> Result<Pins, &'static str> {
         let mut pins = Pins::default();
         for pin in text.split_terminator(',') {
-            let (database, slot) = pin.split_once(':').ok_or("a pin has the form DATABASE:SLOT")?;
+            let (database, slot) = pin.split_once(':').ok_or("expected a pin in the form DATABASE:SLOT")?;
             let database = database.parse().ok().filter(|number| *number < Pins::DATABASES);
-            let database = database.ok_or("a database is a number from 0 to 15")?;
+            let database = database.ok_or("a database must be a number from 0 to 15")?;
             if pins.get(database).is_some() {
                 return Err("a database can have only one pin");
             }
@@ -449,10 +458,10 @@ mod tests {
             check_coverage(ranges).err().map(|error| error.to_string()).unwrap_or_default()
         };
         assert_eq!(check("100-16383 0-99"), "");
-        assert_eq!(check(""), "the slots 0-16383 are missing");
-        assert_eq!(check("0-9 11-16383"), "the slots 10-10 are missing");
-        assert_eq!(check("0-16382"), "the slots 16383-16383 are missing");
-        assert_eq!(check("0-16383 4096-8191"), "the slots 4096-8191 are there twice");
+        assert_eq!(check(""), "slots 0-16383 are missing");
+        assert_eq!(check("0-9 11-16383"), "slots 10-10 are missing");
+        assert_eq!(check("0-16382"), "slots 16383-16383 are missing");
+        assert_eq!(check("0-16383 4096-8191"), "slots 4096-8191 appear more than once");
     }
 
     #[test]

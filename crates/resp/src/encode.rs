@@ -4,10 +4,10 @@ use bytes::{BufMut, Bytes, BytesMut};
 
 use crate::{Protocol, Reply, format_double};
 
-/// Output of [`encode`]. An implementation may keep long strings as they are, between pieces of
-/// encoded text, and write them to a socket without a copy. A [`BytesMut`] copies them.
+/// The destination of [`encode`]. An implementation may hold on to long strings by reference and
+/// write them to a socket without copying. A [`BytesMut`] copies them.
 pub trait Sink {
-    /// Buffer for encoded text after the last string.
+    /// Returns the buffer for the encoded text that follows the last string.
     fn text(&mut self) -> &mut BytesMut;
 
     /// Appends the content of a bulk string, after the text so far.
@@ -26,8 +26,8 @@ impl Sink for BytesMut {
     }
 }
 
-/// Appends a reply to `sink`. Line ends in simple strings and errors become spaces, so that no text
-/// can forge a second reply.
+/// Appends a reply to `sink`. Line breaks in simple strings and errors are replaced with spaces, so
+/// their text can't inject a second reply.
 pub fn encode(reply: &Reply, protocol: Protocol, sink: &mut impl Sink) {
     let resp3 = protocol == Protocol::Resp3;
     let out = sink.text();
@@ -101,7 +101,7 @@ pub fn encode_request(args: &[impl AsRef<[u8]>], out: &mut BytesMut) {
     }
 }
 
-/// Appends the start of a request. [`encode_word`] must follow `words` times.
+/// Appends a request's array header. Call [`encode_word`] exactly `words` times afterward.
 #[inline]
 pub fn encode_request_start(words: usize, out: &mut BytesMut) {
     header(b'*', length(words), out);
@@ -145,7 +145,7 @@ fn line(kind: u8, text: &str, out: &mut BytesMut) {
 /// is slower.
 #[inline]
 fn header(kind: u8, number: i64, out: &mut BytesMut) {
-    // A line of a fixed length is copied without a call.
+    // A fixed-length copy is inlined instead of calling `memcpy`.
     match u8::try_from(number) {
         Ok(ones @ 0..10) => out.extend_from_slice(&[kind, b'0' + ones, b'\r', b'\n']),
         Ok(short @ 10..100) => {

@@ -1,4 +1,4 @@
-//! The codes of error replies. Programs decide by these, because the rest of a text is for people.
+//! Error reply codes. Match on these in code, because the rest of a message is meant for people.
 
 use std::fmt;
 
@@ -14,7 +14,8 @@ macro_rules! codes {
         impl ErrorCode {
             const ALL: &[ErrorCode] = &[$(ErrorCode::$name,)*];
 
-            /// The start of the error's text: one word, or more if it has no code of its own.
+            /// Returns the message prefix: a single word, or a phrase for errors that have no code
+            /// of their own.
             pub const fn as_str(self) -> &'static str {
                 match self {
                     $(ErrorCode::$name => $text,)*
@@ -25,22 +26,22 @@ macro_rules! codes {
 }
 
 codes! {
-    // Errors of commands, as in Redis.
-    /// The request is wrong, or its command has failed.
+    // Command errors, as in Redis.
+    /// The request is invalid, or the command failed.
     Err = "ERR",
-    /// The key has another type.
+    /// The key holds a value of a different type.
     WrongType = "WRONGTYPE",
-    /// The consumer group exists already.
+    /// The consumer group already exists.
     BusyGroup = "BUSYGROUP",
-    /// The target of `RESTORE` exists already.
+    /// The target key of `RESTORE` already exists.
     BusyKey = "BUSYKEY",
-    /// A command of the transaction was refused when it was queued.
+    /// The transaction was discarded because a command failed to queue.
     ExecAbort = "EXECABORT",
     /// The HyperLogLog is malformed.
     InvalidObj = "INVALIDOBJ",
     /// The stream or its consumer group is missing.
     NoGroup = "NOGROUP",
-    /// `HELLO` has asked for an unknown protocol.
+    /// `HELLO` requested an unsupported protocol version.
     NoProto = "NOPROTO",
     /// No script has this digest.
     NoScript = "NOSCRIPT",
@@ -54,11 +55,11 @@ codes! {
     NoAuth = "NOAUTH",
     /// The user or the password is wrong.
     WrongPass = "WRONGPASS",
-    /// The user lacks a right.
+    /// The user lacks a required permission.
     NoPerm = "NOPERM",
 
     // The state of a server or a cluster.
-    /// Not executed: the server has reached no majority in time.
+    /// Not executed: the server couldn't reach a quorum in time.
     NoReplicas = "NOREPLICAS",
     /// Not executed: the server is busy.
     TryAgain = "TRYAGAIN",
@@ -68,13 +69,14 @@ codes! {
     NotReady = "NOTREADY",
     /// The request may have been executed, or may still be.
     Unknown = "UNKNOWN",
-    /// Not executed: an import is open. In Redis: the server is loading its data.
+    /// Not executed: an import is in progress. From Redis, it means that the server is loading its
+    /// data.
     Loading = "LOADING",
-    /// Not executed by this attempt: the request is too large, or needs a later feature level.
+    /// Not executed by this attempt: the request is too large or needs a higher feature level.
     OverLimit = "OVERLIMIT",
     /// Not executed: too many disks are full.
     DiskFull = "DISKFULL",
-    /// A script was undone because of full disks. A session records this reply.
+    /// A script was rolled back because the disks are full. Sessions record this reply.
     DiskFullScript = "DISKFULLSCRIPT",
     /// Not executed: the value of a key is corrupt.
     Corrupt = "CORRUPT",
@@ -82,35 +84,35 @@ codes! {
     Trimmed = "TRIMMED",
 
     // Slots and shards, as in Redis Cluster.
-    /// Not executed: the keys of the request are in several slots.
+    /// Not executed: the request's keys span more than one slot.
     CrossSlot = "CROSSSLOT",
     /// Not executed: the request belongs to another server. See [`Moved`](crate::cluster::Moved).
     Moved = "MOVED",
-    /// Like [`ErrorCode::NoReplicas`], with `cluster-mode strict`.
+    /// Replaces [`ErrorCode::NoReplicas`] under `cluster-mode strict`.
     ClusterDown = "CLUSTERDOWN",
-    /// A change of users, functions or settings was executed, but some shards may still lack it.
+    /// A cluster metadata change was executed, but may not have reached every shard yet.
     Incomplete = "INCOMPLETE",
 
     // Sessions.
     /// Not executed by this attempt: there's no such session.
     SessionExpired = "SESSIONEXPIRED",
-    /// Not executed by this attempt: the client has acknowledged this number.
+    /// Not executed by this attempt: the client has already acknowledged this sequence number.
     Stale = "STALE",
-    /// Not executed by this attempt: earlier requests of the session must end first.
+    /// Not executed by this attempt: earlier requests in the session must finish first.
     OutsideWindow = "OUTSIDEWINDOW",
-    /// No session was opened.
+    /// The session wasn't opened because the session limit has been reached.
     TooManySessions = "TOOMANYSESSIONS",
     /// The request was executed, but its recorded reply is corrupt.
     ReplyLost = "REPLYLOST",
 
     // Imports.
-    /// No import can begin, because the cluster has data.
+    /// The import can't start because the cluster already contains data.
     NotEmpty = "NOTEMPTY",
-    /// The import has ended, or has another importer.
+    /// The import has ended or belongs to another importer.
     Fenced = "FENCED",
-    /// An operation has failed. Its number and its error follow.
+    /// An import operation failed. The message continues with its number and error.
     Failed = "FAILED",
-    /// An operation has exceeded a limit. Its number and its error follow.
+    /// An import operation exceeded a limit. The message continues with its number and error.
     Exceeded = "EXCEEDED",
 
     // Only the source of a migration sends these.
@@ -121,23 +123,24 @@ codes! {
     /// The replica has lost its master.
     NoMasterLink = "NOMASTERLINK",
 
-    // Errors without a code of their own, which only their first words identify.
-    /// Not executed: the server has too many connections, and closes this one.
+    // Errors that have no code of their own and are recognized by their first words.
+    /// Not executed: the server is at its connection limit and is closing this connection.
     MaxClients = "ERR max number of clients",
-    /// Not executed: the server closes this connection, because it lacks TLS.
+    /// Not executed: the server requires TLS and is closing this plaintext connection.
     NeedsTls = "NOAUTH this server needs TLS",
-    /// `AUTH` has reached a server that needs no password.
+    /// `AUTH` was sent to a server that doesn't require a password.
     NoPassword = "ERR AUTH <password> called without any password",
     /// The request is malformed, and the server closes the connection.
     Protocol = "ERR Protocol error",
-    /// The command has asked for too much at once.
+    /// The command's reply would exceed the size limit.
     ReplyTooLarge = "ERR reply exceeds maximum allowed size",
     /// The server doesn't know the command.
     UnknownCommand = "ERR unknown command",
 }
 
 impl ErrorCode {
-    /// Finds the code of an error's text, which comes without the `-`. `None`: the code is unknown.
+    /// Returns the code of an error message (without its leading `-`), or `None` if the code is
+    /// unknown.
     pub fn of(text: &str) -> Option<ErrorCode> {
         let fits = |code: &ErrorCode| {
             let rest = text.strip_prefix(code.as_str());
@@ -146,7 +149,7 @@ impl ErrorCode {
         ErrorCode::ALL.iter().copied().filter(fits).max_by_key(|code| code.as_str().len())
     }
 
-    /// Whether this is the code of the error's text.
+    /// Whether the error message has this code.
     pub fn begins(self, text: &str) -> bool {
         ErrorCode::of(text) == Some(self)
     }

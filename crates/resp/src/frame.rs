@@ -1,15 +1,16 @@
-//! Splits replies without decoding them, for proxies.
+//! Finds reply boundaries without decoding the replies, so that a proxy can forward them.
 
 use bytes::{Bytes, BytesMut};
 
 use crate::{ProtocolError, parse_integer};
 
-/// Removes replies from the front of a buffer, and returns their bytes unchanged. Understands RESP2
-/// and RESP3 without attributes. An incomplete reply stays in the buffer, so the caller must limit
-/// that. After an error, close the connection.
+/// Splits a byte stream into raw RESP2 or RESP3 replies. Attributes aren't supported.
+///
+/// An incomplete reply stays in the buffer, so the caller must limit the buffer's size. After an
+/// error, close the connection.
 #[derive(Debug, Default)]
 pub struct FrameParser {
-    /// Start of the next line. This may be behind the end of the buffer, while a string arrives.
+    /// Offset of the next line, which may be past the end of the buffer while a string is arriving.
     at: usize,
     /// Number of bytes from `at` on that contain no line end.
     scanned: usize,
@@ -18,12 +19,12 @@ pub struct FrameParser {
 }
 
 impl FrameParser {
-    /// Removes the first reply from `buf`. Call this until it returns `None`: then `buf` contains
-    /// no complete reply.
+    /// Consumes the first reply in `buf`. Call this repeatedly until it returns `None`, which means
+    /// that more bytes are needed.
     ///
     /// # Errors
     ///
-    /// The bytes are no RESP.
+    /// Fails if the input isn't valid RESP.
     pub fn parse(&mut self, buf: &mut BytesMut) -> Result<Option<Bytes>, ProtocolError> {
         self.left += usize::from(self.at == 0 && self.left == 0);
         while self.left > 0 {
@@ -41,7 +42,7 @@ impl FrameParser {
     }
 }
 
-/// Returns the number of bytes and the number of values that belong to a line, and follow it.
+/// Returns the number of payload bytes and nested values that follow a line.
 fn announced(line: &[u8]) -> Result<(usize, usize), ProtocolError> {
     let [kind, text @ .., b'\r', b'\n'] = line else { return Err(ProtocolError::Malformed("line")) };
     let length = || {

@@ -1,4 +1,4 @@
-//! The reply by which a client recognizes a server.
+//! The `PONTOON ID` reply, which tells a client which server it has reached.
 
 use crate::{
     Reply,
@@ -7,22 +7,22 @@ use crate::{
 
 /// The reply to `PONTOON ID`: `[cluster, member, first slot, last slot]`.
 ///
-/// A server that waits for a split sends null for the cluster, so that no client stays with it. It
-/// appends the cluster as a fifth element, for tools that only watch it.
+/// A server that is waiting for a split sends a null cluster id so that clients move on. It appends
+/// the real id as a fifth element for tools that only observe it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Identity {
-    /// The cluster's id. `None`: the server hasn't applied the cluster's first entries.
+    /// The cluster id, or `None` until the server has applied the cluster's first entries.
     pub cluster: Option<String>,
     /// The server's id in its shard.
     pub member: u64,
     /// The slots of the server's shard.
     pub slots: SlotRange,
-    /// Whether the server waits for a split, after which it belongs to another shard.
+    /// Whether the server is waiting for a split, after which it will belong to the new shard.
     pub is_for_split: bool,
 }
 
 impl Identity {
-    /// Creates the reply.
+    /// Encodes the identity as a reply.
     pub fn to_reply(&self) -> Reply {
         let cluster = self.cluster.clone().map_or(Reply::Nil, |id| Reply::Bytes(id.into()));
         let member = Reply::Integer(self.member.cast_signed());
@@ -34,7 +34,8 @@ impl Identity {
         })
     }
 
-    /// Reads the reply. `None`: it has another shape. Later versions may append fields.
+    /// Decodes a reply, or returns `None` if it's malformed. Trailing fields added by newer
+    /// versions are ignored.
     pub fn from_reply(reply: &Reply) -> Option<Identity> {
         let Reply::Array(fields) = reply else { return None };
         let [cluster, Reply::Integer(member), Reply::Integer(first), Reply::Integer(last), rest @ ..] =

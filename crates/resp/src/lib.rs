@@ -1,9 +1,9 @@
 //! The [Redis protocol](https://redis.io/docs/latest/develop/reference/protocol-spec/), RESP2 and
 //! RESP3.
 //!
-//! Servers use [`RequestParser`] and [`encode()`], clients [`encode_request`] and [`ReplyParser`].
-//! This crate has no sockets: you fill a buffer with received bytes, and send the buffer that an
-//! encoder fills.
+//! Servers use [`RequestParser`] and [`encode()`]; clients use [`encode_request`] and
+//! [`ReplyParser`]. The crate does no I/O: you pass it the bytes that you receive, and send the
+//! bytes that it encodes.
 //!
 //! ```
 //! use bytes::BytesMut;
@@ -21,9 +21,9 @@
 //! # Ok::<(), pontoon_resp::ProtocolError>(())
 //! ```
 //!
-//! Both parsers accept hostile input. They never panic, don't scan earlier bytes again when the
-//! next packet arrives, and allocate no memory for a declared length before the bytes arrive.
-//! Parsed strings share the memory of the input buffer.
+//! Both parsers are safe to use on untrusted input. They never panic, never rescan earlier bytes
+//! when more arrive, and never allocate for a declared length before the data is there. Parsed
+//! strings share memory with the input buffer.
 
 #![deny(missing_docs, clippy::missing_errors_doc)]
 #![forbid(unsafe_code)]
@@ -50,37 +50,37 @@ pub use reply::{Double, Reply};
 pub use reply_parser::{ReplyLimits, ReplyParser};
 pub use request::{BULK_BYTES_HARD_MAX, Parsed, RequestLimits, RequestParser};
 
-/// Version of the protocol on a connection. The client changes it with `HELLO`.
+/// A connection's protocol version, which the client selects with `HELLO`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum Protocol {
-    /// Version at the start of every connection.
+    /// The version that every connection starts with.
     #[default]
     Resp2,
     /// Adds maps, sets, booleans, doubles, a separate null, and pushes.
     Resp3,
 }
 
-/// A violation of the protocol, or of a limit such as `arguments_max`. Close the connection: the
-/// start of the next request or reply is unknown. The messages are those of Redis, without the
-/// leading `-ERR`.
+/// A protocol violation, or an exceeded limit such as `arguments_max`. Close the connection,
+/// because there's no way to find the start of the next message. The wording follows Redis, without
+/// the leading `-ERR`.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ProtocolError {
     /// The number of arguments isn't a number, or exceeds `arguments_max`.
     #[error("Protocol error: invalid multibulk length")]
     InvalidMultibulkLength,
-    /// The line with the number of arguments doesn't end.
+    /// The argument count line is too long.
     #[error("Protocol error: too big mbulk count string")]
     MultibulkLengthUnended,
     /// A length isn't a number, or exceeds 512 MiB.
     #[error("Protocol error: invalid bulk length")]
     InvalidBulkLength,
-    /// The line with the length of an argument doesn't end.
+    /// An argument's length line is too long.
     #[error("Protocol error: too big bulk count string")]
     BulkLengthUnended,
     /// An argument begins with this byte instead of `$`.
     #[error("Protocol error: expected '$', got '{}'", .0.escape_ascii())]
     ExpectedBulk(u8),
-    /// No line end follows a string of the declared length.
+    /// A bulk string isn't followed by CRLF at its declared length.
     #[error("Protocol error: expected CRLF after a bulk string")]
     ExpectedLineEnd,
     /// An inline request exceeds `inline_bytes_max`.

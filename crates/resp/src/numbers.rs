@@ -1,7 +1,7 @@
-//! Numbers as text, exactly as Redis reads and prints them.
+//! Parses and formats numbers the way Redis does.
 //!
-//! Pontoon's state machine uses these functions, too. If a result changes, replicas of different
-//! versions compute different states.
+//! The state machine also uses these functions, so changing a result would make replicas that run
+//! different versions diverge.
 
 /// Parses a decimal integer in its only canonical form, as Redis's `string2ll` does: without plus
 /// sign, leading zeros, spaces, or `-0`.
@@ -28,10 +28,10 @@ pub fn parse_integer(digits: &[u8]) -> Option<i64> {
     if negative { Some(value) } else { value.checked_neg() }
 }
 
-/// Prints a double with the fewest digits that read back as the same number, in the notation of
-/// Redis since 7.2: `0.1`, `100000000000000000`, `1e-7`, `1.7982356278531234e+9`.
+/// Formats a double with the fewest digits that round-trip, in the notation that Redis has used
+/// since 7.2: `0.1`, `100000000000000000`, `1e-7`, `1.7982356278531234e+9`.
 ///
-/// For about one number in a hundred, Redis chooses other last digits. Both texts read back alike.
+/// For about 1% of numbers, Redis picks different final digits. Both forms parse to the same value.
 pub fn format_double(number: f64) -> String {
     const INTEGER_MAX: f64 = (1_u64 << 62) as f64;
     if !number.is_finite() {

@@ -1,4 +1,4 @@
-//! The replies of commands, as servers create them and clients receive them.
+//! The reply type shared by servers and clients.
 
 use std::borrow::Cow;
 
@@ -11,11 +11,11 @@ pub enum Reply {
     Ok,
     /// No such value, or a condition that was not met.
     Nil,
-    /// A count, a length, or a truth value of RESP2.
+    /// A signed integer, such as a count, a length or a RESP2 boolean.
     Integer(i64),
-    /// A string of any bytes: a bulk string.
+    /// A binary-safe bulk string.
     Bytes(Bytes),
-    /// Replies in order.
+    /// An ordered list of replies.
     Array(Vec<Reply>),
     /// An error. Its first word is its [code](crate::ErrorCode), as in `ERR syntax error`.
     Error(Cow<'static, str>),
@@ -23,48 +23,49 @@ pub enum Reply {
     Status(Cow<'static, str>),
     /// A floating-point number. RESP2: its decimal form, as a bulk string.
     Double(Double),
-    /// A truth value. RESP2: 1 or 0.
+    /// A boolean. RESP2: 1 or 0.
     Boolean(bool),
     /// Key-value pairs. RESP2: a flat array.
     Map(Vec<(Reply, Reply)>),
     /// Pairs in order. RESP2: a flat array, RESP3: an array of arrays. Parsers return an array.
     Pairs(Vec<(Reply, Reply)>),
-    /// Keys of streams with their entries. RESP2: an array of arrays, RESP3: a map. Parsers return
-    /// an array or a map.
+    /// Stream keys with their entries. RESP2: an array of arrays, RESP3: a map. Parsers return an
+    /// array or a map.
     Streams(Vec<(Reply, Reply)>),
-    /// Replies without an order. RESP2: an array.
+    /// An unordered collection. RESP2: an array.
     Set(Vec<Reply>),
-    /// A message that no request has asked for. RESP2: an array.
+    /// An out-of-band message, such as a pub/sub delivery. RESP2: an array.
     Push(Vec<Reply>),
     /// A missing array, for which RESP2 has a separate null. Parsers return [`Reply::Nil`].
     NullArray,
-    /// Text for people, in the format `txt`. RESP2: a bulk string. Parsers accept any format.
+    /// Human-readable text in the `txt` format. RESP2: a bulk string. Parsers accept any format.
     Verbatim(Bytes),
     /// Decimal digits of an integer of any size. RESP2: a bulk string.
     BigNumber(Cow<'static, str>),
-    /// A floating-point number as text, because its digits differ from those of a
+    /// A preformatted floating-point number, for commands that don't use the digits of
     /// [`Reply::Double`]. RESP2: a bulk string. Parsers return a [`Reply::Double`].
     Decimal(Cow<'static, str>),
-    /// The reply in RESP2, and an unrelated one in RESP3. Parsers return the one that was sent.
+    /// A reply whose shape depends on the protocol: `[RESP2, RESP3]`. Parsers return whichever form
+    /// was sent.
     ByProtocol(Box<[Reply; 2]>),
 }
 
 impl Reply {
-    /// Approximate memory of each part of a reply, in addition to its value.
+    /// Approximate memory overhead of each nested element, in bytes.
     pub const PART_BYTES: u64 = 64;
 
-    /// A length or a count, as an integer.
+    /// Creates an integer reply from a length or a count.
     pub fn length(length: u64) -> Reply {
         Reply::Integer(length.cast_signed())
     }
 
-    /// Approximate memory of the reply, in bytes. The figure is the same on every machine, because
-    /// Pontoon's replicas decide by it.
+    /// Estimates the reply's memory usage in bytes. The estimate is platform-independent because
+    /// replicas must make identical decisions based on it.
     pub fn bytes(&self) -> u64 {
         self.value_bytes() + Reply::PART_BYTES * self.nested_parts()
     }
 
-    /// Total length of the reply's values and texts.
+    /// Returns the total length of all strings in the reply, in bytes.
     pub fn value_bytes(&self) -> u64 {
         match self {
             Reply::Bytes(value) | Reply::Verbatim(value) => value.len() as u64,

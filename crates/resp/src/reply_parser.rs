@@ -1,4 +1,4 @@
-//! Parses replies, for clients.
+//! The client-side reply parser.
 
 use std::borrow::Cow;
 
@@ -6,7 +6,7 @@ use bytes::{Buf, BytesMut};
 
 use crate::{ProtocolError, Reply, parse_integer};
 
-/// Limits of a reply. A larger reply is a [`ProtocolError`].
+/// Reply size limits, with lengths in bytes. Exceeding a limit is a [`ProtocolError`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ReplyLimits {
     /// Maximum length of a string.
@@ -33,10 +33,10 @@ impl Default for ReplyLimits {
     }
 }
 
-/// Removes replies from the front of a buffer. Understands RESP2 and RESP3.
+/// An incremental parser for RESP2 and RESP3 replies.
 ///
-/// Removes each value of a reply as soon as it's complete, so no byte is scanned twice. Discards
-/// attributes (`|`). After an error, close the connection.
+/// Each value is consumed as soon as it's complete, so no byte is scanned twice. Attributes (`|`)
+/// are discarded. After an error, close the connection.
 #[derive(Debug, Default)]
 pub struct ReplyParser {
     limits: ReplyLimits,
@@ -89,12 +89,12 @@ impl ReplyParser {
         ReplyParser { limits, ..ReplyParser::default() }
     }
 
-    /// Removes the first reply from `buf`. Call this until it returns `None`: then `buf` contains
-    /// no complete reply.
+    /// Consumes the first reply in `buf`. Call this repeatedly until it returns `None`, which means
+    /// that more bytes are needed.
     ///
     /// # Errors
     ///
-    /// The bytes are no RESP, or the reply exceeds a limit. Close the connection.
+    /// Fails if the input isn't valid RESP or the reply exceeds a limit. Close the connection.
     pub fn parse(&mut self, buf: &mut BytesMut) -> Result<Option<Reply>, ProtocolError> {
         loop {
             let value = match self.string {
@@ -150,7 +150,7 @@ impl ReplyParser {
         if self.open.len() >= self.limits.depth_max {
             return Err(ProtocolError::ReplyTooLarge("depth_max"));
         }
-        // The count is only declared, so the list grows with the values that arrive.
+        // The declared count is untrusted, so the list only grows as values arrive.
         self.open.push(Aggregate { kind, left, values: Vec::with_capacity(left.min(16)) });
         Ok(())
     }

@@ -1,4 +1,4 @@
-//! Parses requests, for servers.
+//! The server-side request parser.
 
 use bytes::{Buf, Bytes, BytesMut};
 
@@ -11,13 +11,13 @@ pub const BULK_BYTES_HARD_MAX: u64 = 512 << 20;
 /// Maximum length of a line `*<count>` or `$<length>`. An i64 has at most 20 characters.
 const HEADER_BYTES_MAX: usize = 32;
 
-/// Number of arguments for whose positions the parser keeps memory between two requests.
+/// The argument list's capacity is shrunk to this size between requests.
 const ARGUMENTS_KEPT_MAX: usize = 16;
 
-/// Limits of a request. Lengths are in bytes.
+/// Request size limits, with lengths in bytes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct RequestLimits {
-    /// Maximum number of arguments. More are a protocol error.
+    /// Maximum number of arguments. Exceeding it is a protocol error.
     pub arguments_max: usize,
     /// Maximum length of an argument. A request with a longer argument is skipped, unless the
     /// argument exceeds 512 MiB: that is a protocol error.
@@ -52,7 +52,7 @@ pub enum Parsed {
     },
 }
 
-/// Removes requests from the front of a buffer.
+/// An incremental parser for RESP and inline requests.
 ///
 /// - An incomplete request stays in the buffer, unless it exceeds a limit: then its bytes are
 ///   skipped as they arrive.
@@ -118,13 +118,13 @@ impl RequestParser {
         }
     }
 
-    /// Removes the first request from `buf`. Call this until it returns `None`: then `buf` contains
-    /// no complete request. Skips empty arrays and empty lines.
+    /// Consumes the first request in `buf`, skipping empty arrays and blank lines. Call this
+    /// repeatedly until it returns `None`, which means that more bytes are needed.
     ///
     /// # Errors
     ///
-    /// The bytes are no request, or exceed a limit for which [`RequestLimits`] says so. Close the
-    /// connection.
+    /// Fails if the input is malformed, or exceeds one of the [`RequestLimits`] that are protocol
+    /// errors. Close the connection.
     pub fn parse(&mut self, buf: &mut BytesMut) -> Result<Option<Parsed>, ProtocolError> {
         loop {
             let parsed = match &mut self.state {
@@ -190,7 +190,7 @@ impl RequestParser {
         if left > self.limits.arguments_max {
             return Err(ProtocolError::InvalidMultibulkLength);
         }
-        // The count is only declared, so `arguments` grows with those that arrive.
+        // The declared count is untrusted, so `arguments` only grows as they arrive.
         self.state = State::Array(Array { left, at: end, bulk: None });
         Ok(true)
     }

@@ -10,13 +10,14 @@ use super::{StreamId, violation};
 pub(super) enum Kind {
     /// The proxy opens a stream. The number is 0.
     Open,
-    /// That number of bytes follow.
+    /// Stream data. The number is the length of the payload that follows.
     Data,
-    /// Like `Data`, and both sides add the bytes to their history.
+    /// Like `Data`, but both sides also add the payload to their history.
     Shared,
-    /// The data is in the history, that number of places before the newest entry.
+    /// A back-reference. The number is the payload's position in the history, where 0 is the
+    /// newest.
     Repeat,
-    /// The other side may send that many more bytes.
+    /// A flow control update. The number is the additional credit, in bytes.
     Credit,
     /// The sender will neither read nor write this stream again. The number is 0.
     Close,
@@ -40,7 +41,7 @@ impl Header {
         out.put_slice(&bytes[..length]);
     }
 
-    /// Removes a header from the input. `None`: it's incomplete.
+    /// Consumes a header from the input, or returns `None` if it's incomplete.
     pub(super) fn decode(input: &mut &[u8]) -> io::Result<Option<Header>> {
         const KINDS: [Kind; 6] =
             [Kind::Open, Kind::Data, Kind::Shared, Kind::Repeat, Kind::Credit, Kind::Close];
