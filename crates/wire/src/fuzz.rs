@@ -1,5 +1,4 @@
-//! One entry point for each parser, for fuzzers and for the mutation tests. Every entry point
-//! accepts any bytes.
+//! One entry point per parser, for fuzzers and mutation tests. Each accepts arbitrary bytes.
 //!
 //! The parsers get the bytes twice, in one piece and split into packets. An entry point panics if
 //! the results differ, or if a parsed value changes when it's encoded and parsed again.
@@ -84,8 +83,8 @@ fn check_encoding(value: &Reply) {
     }
 }
 
-/// Decodes the bytes twice: as they are, and with valid checksums, because no mutated body would be
-/// decoded otherwise. A decoded frame must encode to the original bytes.
+/// Decodes peer frames twice: unmodified, and with the checksums fixed up so that mutated bodies
+/// reach the decoder. Each decoded frame must re-encode to the original bytes.
 pub fn peer_frame(data: &[u8]) {
     frames(data);
     frames(&sealed(data));
@@ -121,7 +120,7 @@ fn frames(data: &[u8]) {
     });
 }
 
-/// Hands the bytes to a responder, and to an initiator, as if a stranger had sent them.
+/// Feeds the bytes to both a responder and an initiator, as if from an unauthenticated peer.
 pub fn handshake(data: &[u8]) {
     let identity = || Identity {
         cluster: "fuzz".to_string(),

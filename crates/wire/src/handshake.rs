@@ -1,12 +1,12 @@
 //! Mutual authentication of two members on a new connection, before any frame is parsed.
 //!
-//! The two sides exchange Hellos, then Proofs. `docs/formats.md`, section "Handshake", has the
-//! messages and their bytes.
+//! The two sides exchange Hellos and then Proofs, which are HMAC-SHA-256 tags (RFC 2104) keyed with
+//! the cluster secret. The "Handshake" section of `docs/formats.md` specifies the encoding.
 //!
-//! - A Proof's MAC covers both Hellos with their fresh nonces, and the sender's role. So a Proof
-//!   can't be replayed or reflected, and any change to a Hello on its way is detected.
-//! - The initiator proves itself first. So a stranger that connects gets no MAC with which to guess
-//!   the secret.
+//! - A Proof covers the sender's role and both Hellos, including their fresh nonces. It can't be
+//!   replayed or reflected, and it exposes any tampering with a Hello.
+//! - The initiator sends its Proof first, so an attacker who connects gets no MAC to guess the
+//!   secret against.
 //! - The shared secret is never sent.
 //! - Once the other side has authenticated, the caller decides whether to admit it
 //!   ([`Handshake::admitting`]).
@@ -36,14 +36,13 @@ pub use peek::{PeekedPart, peek};
 pub use place::Place;
 pub use refusal::{Refusal, RefusalCode};
 
-/// Random bytes that are used only once, so that no recorded Proof is valid again.
+/// Single-use random bytes that prevent a recorded Proof from being replayed.
 pub type Nonce = [u8; 32];
 
-/// Identifies an encrypted connection: both of its ends have the same value, and no other
-/// connection has it.
+/// A value that is unique to one TLS connection and identical at both of its ends.
 pub type ChannelBinding = [u8; 32];
 
-/// The use of a connection, which the initiator declares in the handshake.
+/// A connection's purpose, which the initiator declares in the handshake.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Purpose {
     /// Raft messages with entries, from the initiator to the responder.
@@ -59,14 +58,14 @@ pub enum Purpose {
     Introduction,
     /// Gossip in both directions, between any two servers of a cluster.
     Gossip,
-    /// The messages of `PUBLISH`, from the responder to a server of another shard.
+    /// `PUBLISH` messages, from the responder to a server in another shard.
     Feed,
-    /// The initiator asks for the responder's cluster, which may be any with the same secret.
+    /// The initiator asks which cluster the responder belongs to. Only the secret has to match.
     Inquiry,
 }
 
 impl Purpose {
-    /// Whether the two servers may be of different shards. Only their cluster ids must be equal.
+    /// Whether the two servers may belong to different shards, as long as their cluster ids match.
     pub fn crosses_shards(self) -> bool {
         matches!(self, Purpose::Gossip | Purpose::Feed)
     }
@@ -80,34 +79,46 @@ impl Purpose {
 /// Everything that a member claims and checks in a handshake.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Identity {
-    /// Cluster name. Members of different clusters refuse each other. A server that joins may leave
-    /// it empty.
+    /// The cluster name. Members of different clusters refuse each other. A joining server may
+    /// leave it empty.
     pub cluster: String,
-    /// The member's id. 0 for a server that joins.
+    /// The member's id, or 0 for a joining server.
     pub node: NodeId,
+    /// The id of the server's data directory.
     pub directory: DirectoryId,
+    /// The peer and client addresses that the server advertises.
     pub addresses: Addresses,
     /// The cluster's shared secret, which this member uses when it opens a connection. An empty
     /// secret proves nothing: leave it empty only if all members are on loopback addresses.
     pub secret: Vec<u8>,
     /// Other secrets that this member accepts, while an operator is replacing the cluster's secret.
     pub other_secrets: Vec<Vec<u8>>,
+    /// The versions that this binary supports.
     pub build: Build,
     /// The last entry of the log on this server's disk.
     pub log_end: Index,
+    /// The server's cluster id and shard.
     pub place: Place,
 }
 
 /// The authenticated member at the other end of a connection.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Peer {
+    /// The versions that the peer's binary supports.
     pub build: Build,
+    /// The peer's member id, or 0 if it's joining.
     pub node: NodeId,
+    /// The id of the peer's data directory.
     pub directory: DirectoryId,
+    /// The addresses that the peer advertises.
     pub addresses: Addresses,
+    /// The peer's cluster name, which may be empty if it's joining.
     pub cluster: String,
+    /// The last log entry on the peer's disk.
     pub log_end: Index,
+    /// The peer's cluster id and shard.
     pub place: Place,
+    /// The purpose that the initiator declared.
     pub purpose: Purpose,
 }
 
@@ -177,8 +188,8 @@ impl Handshake {
         Handshake { identity, state, admits: None, binding: None, expected: None }
     }
 
-    /// Lets `admits` decide whether to admit the other side. Without this, every authenticated
-    /// member is admitted.
+    /// Sets an admission check, which runs once the other side has authenticated. By default, every
+    /// authenticated member is admitted.
     pub fn admitting(self, admits: Admission) -> Handshake {
         Handshake { admits: Some(admits), ..self }
     }
@@ -189,23 +200,23 @@ impl Handshake {
         Handshake { expected: Some(address.to_string()), ..self }
     }
 
-    /// Binds the Proofs to an encrypted connection, so that they fail if somebody in between
-    /// decrypts the connection.
+    /// Binds the Proofs to a TLS connection, so that a man in the middle makes the handshake fail.
+    /// Pass `None` for a plaintext connection.
     pub fn on_channel(self, binding: Option<ChannelBinding>) -> Handshake {
         Handshake { binding, ..self }
     }
 
     /// Consumes complete parts from `input`, and appends the replies to `out`.
     ///
-    /// Call this once at the start, because the initiator speaks first, then each time bytes
-    /// arrive. Always send `out`, *also after an error*.
+    /// Call this once at the start, because the initiator speaks first, and again whenever bytes
+    /// arrive. Always send `out`, *even after an error*.
     ///
     /// - `Some`: the handshake has succeeded. The rest of `input` belongs to the frames.
     /// - `None`: more bytes are needed.
     ///
     /// # Errors
     ///
-    /// One side refuses the other, or the bytes are no handshake. Send `out`, then close the
+    /// Fails if either side refuses the other or the input is malformed. Send `out`, then close the
     /// connection.
     pub fn step(&mut self, input: &mut BytesMut, out: &mut BytesMut) -> Result<Option<Peer>, HandshakeError> {
         loop {
@@ -287,7 +298,7 @@ impl Handshake {
                 admitted.map_err(HandshakeError::NotAdmitted)?;
                 Ok(Progress::Done(peer))
             }
-            _ => Err(HandshakeError::Malformed("a part of the handshake out of order")),
+            _ => Err(HandshakeError::Malformed("handshake message out of order")),
         }
     }
 
@@ -298,7 +309,8 @@ impl Handshake {
         if theirs.purpose == Purpose::Inquiry {
             return Ok(());
         }
-        // A restored shard has other initial members, and node ids are unique only within a shard.
+        // A restored shard has different initial members, and node ids are only unique within a
+        // shard.
         if theirs.purpose.crosses_shards() {
             return self.identity.place.check(theirs.place, theirs.purpose);
         }

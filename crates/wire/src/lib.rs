@@ -1,20 +1,19 @@
-//! The bytes on the network, without sockets: the protocol between members, and TLS.
+//! The peer protocol that members speak to each other, and shared TLS configuration.
 //!
-//! This crate has no sockets, clocks, randomness or `async`: the caller fills a buffer with
-//! received bytes, and sends the buffer that an encoder fills.
+//! The crate uses no sockets, clocks, randomness or `async`. The caller passes in the bytes that it
+//! receives, and sends the bytes that the encoders produce.
 //!
-//! - [`handshake`]: two members authenticate each other, before any frame is parsed.
-//! - [`peer`]: frames with Raft messages, and with snapshots on connections of their own.
-//! - [`tls`]: settings of encrypted connections.
+//! - [`handshake`]: mutual authentication, which completes before any frame is parsed.
+//! - [`peer`]: frames that carry Raft messages, gossip and snapshots.
+//! - [`tls`]: certificate loading and TLS configuration.
 //!
-//! Every parser accepts hostile input. It never panics, doesn't scan earlier bytes again when the
-//! next packet arrives, and allocates no memory for a declared length before the bytes arrive.
-//! Parsed messages share the memory of the input buffer ([`bytes::Bytes`]), so parsing doesn't copy
-//! their values.
+//! All parsers are safe to use on untrusted input. They never panic, never rescan earlier bytes
+//! when more arrive, and never allocate for a declared length before the data is there. The entries
+//! of a parsed message share their frame's memory ([`bytes::Bytes`]).
 //!
-//! `docs/formats.md` describes the bytes.
+//! `docs/formats.md` specifies the wire format.
 
-#![warn(clippy::missing_errors_doc)]
+#![warn(missing_docs, clippy::missing_errors_doc)]
 
 #[cfg(feature = "fuzz")]
 pub mod fuzz;
@@ -24,6 +23,6 @@ pub mod tls;
 
 use std::time::Duration;
 
-/// A server that is out of service opens its port for clients twice within this time. If the port
-/// refuses all connections for that long, no server runs there.
+/// An out-of-service server reopens its client port twice within this interval. If a port refuses
+/// every connection for this long, no server is running there.
 pub const REOPEN_TIME: Duration = Duration::from_millis(1300);

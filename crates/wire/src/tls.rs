@@ -14,27 +14,27 @@ use rustls::{
 };
 use yasna::{ASN1Result, BERReader, parse_der, tags::TAG_UTCTIME};
 
-/// The cryptography of all TLS connections.
+/// Returns the crypto provider for all TLS connections.
 #[allow(deprecated, reason = "the alternative, aws-lc-rs, takes minutes to compile")]
 pub fn provider() -> Arc<CryptoProvider> {
     Arc::new(ring::default_provider())
 }
 
-/// Reads the certificates in a PEM file, in their order.
+/// Parses the certificates in a PEM file, preserving their order.
 ///
 /// # Errors
 ///
-/// The file is malformed, or has no certificate.
+/// Fails if the file is malformed or contains no certificate.
 pub fn certificates(pem: &[u8]) -> Result<Vec<CertificateDer<'static>>, String> {
     let certificates: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(pem).collect();
     match certificates {
-        Ok(certificates) if certificates.is_empty() => Err("it has no certificate in PEM format".to_string()),
+        Ok(certificates) if certificates.is_empty() => Err("no PEM certificate found".to_string()),
         Ok(certificates) => Ok(certificates),
         Err(error) => Err(error.to_string()),
     }
 }
 
-/// Returns the earliest expiry of these certificates.
+/// Returns the earliest expiry time among these certificates, or `None` if none can be parsed.
 pub fn expiry(certificates: &[CertificateDer<'_>]) -> Option<SystemTime> {
     /// Index of the validity period among the fields of a certificate (RFC 5280, section 4.1).
     const VALIDITY: usize = 4;
@@ -63,38 +63,38 @@ fn unix_time(time: BERReader<'_, '_>) -> ASN1Result<i64> {
 ///
 /// # Errors
 ///
-/// The file is malformed, or has no such key.
+/// Fails if the file is malformed or contains no supported key.
 pub fn private_key(pem: &[u8]) -> Result<PrivateKeyDer<'static>, String> {
     PrivateKeyDer::from_pem_slice(pem).map_err(text)
 }
 
-/// Reads the certificates of authorities in a PEM file.
+/// Builds a trust store from the CA certificates in a PEM file.
 ///
 /// # Errors
 ///
-/// The file has no certificate, or a malformed one.
+/// Fails if the file contains no certificate or a malformed certificate.
 pub fn authorities(pem: &[u8]) -> Result<RootCertStore, String> {
-    let mut authorities = RootCertStore::empty();
+    let mut roots = RootCertStore::empty();
     for certificate in certificates(pem)? {
-        authorities.add(certificate).map_err(text)?;
+        roots.add(certificate).map_err(text)?;
     }
-    Ok(authorities)
+    Ok(roots)
 }
 
-/// Creates the settings of a client that trusts these authorities. `own` is the client's
-/// certificate and private key, for servers that require them.
+/// Creates a client configuration that trusts the CAs in `roots`. For mTLS, pass the client's
+/// certificate chain and private key as `own`.
 ///
 /// # Errors
 ///
-/// The private key is unusable, or doesn't belong to the certificate.
+/// Fails if the private key is unusable or doesn't match the certificate.
 pub fn client_config(
-    authorities: RootCertStore,
+    roots: RootCertStore,
     own: Option<(Vec<CertificateDer<'static>>, PrivateKeyDer<'static>)>,
 ) -> Result<Arc<ClientConfig>, String> {
     let config = ClientConfig::builder_with_provider(provider())
         .with_safe_default_protocol_versions()
         .map_err(text)?
-        .with_root_certificates(authorities);
+        .with_root_certificates(roots);
     let config = match own {
         Some((certificates, key)) => config.with_client_auth_cert(certificates, key).map_err(text)?,
         None => config.with_no_client_auth(),
@@ -102,11 +102,11 @@ pub fn client_config(
     Ok(Arc::new(config))
 }
 
-/// Returns the name or IP address that the certificate of the server at `host:port` must have.
+/// Returns the DNS name or IP address to verify in the certificate of the server at `host:port`.
 ///
 /// # Errors
 ///
-/// The host is neither a DNS name nor an IP address.
+/// Fails if the host is neither a DNS name nor an IP address.
 pub fn server_name(address: &str) -> Result<ServerName<'static>, String> {
     let host = Address::parse(address).map_or(address, |address| address.host);
     ServerName::try_from(host.to_string()).map_err(text)

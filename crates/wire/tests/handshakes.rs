@@ -290,7 +290,7 @@ fn programs_without_a_common_protocol_name_each_other() {
     let (ours, theirs) = (Build::default(), newer.build);
     assert_eq!(right, Err(HandshakeError::Version { ours, theirs }));
     let Err(HandshakeError::Refused(Refusal { text: why, .. })) = left else { panic!("{left:?}") };
-    assert!(why.contains("runs Pontoon 9.1 (versions 90 to 100), this one Pontoon "), "{why}");
+    assert!(why.contains("runs Pontoon 9.1 (protocols 90 to 100), but this member runs Pontoon "), "{why}");
     assert!(why.ends_with("upgrade the older one"), "{why}");
 }
 

@@ -1,20 +1,21 @@
-//! Versions of the peer protocol, so that members with different programs understand each other.
+//! Peer protocol version negotiation, which lets members run different binaries.
 //!
-//! A later release may add a version with other frames, or change the meaning of frames. Such a
-//! release still speaks the earlier version, and only adds fields to the end of the Hello. So
-//! servers can be upgraded one by one.
+//! A future release may add a protocol version with new or changed frames. That release must still
+//! speak the previous version and may only append fields to the Hello, so that rolling upgrades
+//! work.
 
 use std::{fmt, ops::RangeInclusive};
 
 use pontoon_kv::Levels;
 
-/// A build, as it introduces itself to other members.
+/// The version information that a binary announces to other members.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Build {
-    /// Version of Pontoon, for people.
+    /// The Pontoon version, for display only.
     pub version: String,
     /// Versions of the peer protocol that the build speaks.
     pub protocols: RangeInclusive<u16>,
+    /// The feature levels that the build supports.
     pub levels: Levels,
 }
 
@@ -26,8 +27,8 @@ impl Default for Build {
 }
 
 impl Build {
-    /// For tests of upgrades: returns a build that poses as the next release, with one more
-    /// feature level and protocol version.
+    /// Returns a build that poses as the next release in upgrade tests, with one more feature level
+    /// and protocol version.
     pub fn next_release() -> Build {
         let Build { version, protocols, levels } = Build::default();
         Build {
@@ -37,8 +38,8 @@ impl Build {
         }
     }
 
-    /// Returns the version of the peer protocol that two programs use with each other: the lower of
-    /// their two highest versions. Returns `None` if one of them no longer speaks that version.
+    /// Returns the peer protocol version that two binaries use with each other: the lower of their
+    /// highest versions. Returns `None` if either binary no longer supports it.
     pub fn common_protocol(&self, other: &Build) -> Option<u16> {
         let common = *self.protocols.end().min(other.protocols.end());
         let is_spoken = self.protocols.contains(&common) && other.protocols.contains(&common);
@@ -49,6 +50,6 @@ impl Build {
 impl fmt::Display for Build {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let (lowest, highest) = self.protocols.clone().into_inner();
-        write!(f, "Pontoon {} (versions {lowest} to {highest})", self.version)
+        write!(f, "Pontoon {} (protocols {lowest} to {highest})", self.version)
     }
 }

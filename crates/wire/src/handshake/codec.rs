@@ -5,17 +5,17 @@ use pontoon_kv::{Addresses, DirectoryId, FeatureLevel, Index, Levels, NodeId};
 
 use super::{Build, HandshakeError, Nonce, Peer, Place, Purpose, Refusal, RefusalCode};
 
-/// Maximum length of the contents of a Hello, Proof or Refusal. A stranger can't make a member
-/// buffer more.
+/// Maximum payload of a Hello, Proof or Refusal, which bounds the memory that an unauthenticated
+/// peer can tie up.
 const PART_BYTES_MAX: usize = 1024;
-/// Maximum length of the cluster's id, of an address, and of a build's version.
+/// Maximum length in bytes of a cluster name, an address or a version string in a Hello.
 pub const TEXT_BYTES_MAX: usize = 128;
 
 const MAGIC: &[u8; 4] = b"PONT";
 const HEADER_BYTES: usize = 4 + 1 + 4;
 const HELLO_FIXED_BYTES: usize = 1 + 1 + 8 + 8 + 32 + 16;
 const MAC_BYTES: usize = 32;
-/// Maximum number of characters that a log line shows of a stranger's text.
+/// Maximum number of characters to log from an unauthenticated peer's text.
 const SHOWN_CHARS_MAX: usize = 240;
 
 const HELLO: u8 = 1;
@@ -140,7 +140,7 @@ pub(super) fn decode(input: &mut BytesMut, ours: &Build) -> Result<Option<Part>,
     let kind = header[4];
     let length = (&header[5..]).get_u32_le() as usize;
     if length > PART_BYTES_MAX {
-        return Err(HandshakeError::Malformed("a part of the handshake is too long"));
+        return Err(HandshakeError::Malformed("handshake message too long"));
     }
     if input.len() < HEADER_BYTES + length {
         return Ok(None);
@@ -151,13 +151,13 @@ pub(super) fn decode(input: &mut BytesMut, ours: &Build) -> Result<Option<Part>,
         HELLO => Part::Hello(Box::new(decode_hello(contents, ours)?)),
         PROOF => decode_proof(contents)?,
         REFUSAL => Part::Refusal(decode_refusal(&contents)?),
-        _ => return Err(HandshakeError::Malformed("an unknown part of the handshake")),
+        _ => return Err(HandshakeError::Malformed("unknown handshake message")),
     };
     Ok(Some(part))
 }
 
 fn decode_hello(mut contents: Bytes, ours: &Build) -> Result<Hello, HandshakeError> {
-    const SHORT: HandshakeError = HandshakeError::Malformed("a short hello");
+    const SHORT: HandshakeError = HandshakeError::Malformed("truncated hello");
     let mut protocol = || contents.try_get_u16_le().map_err(|_| SHORT);
     let protocols = protocol()?..=protocol()?;
     let version = text(&mut contents)?;
@@ -213,12 +213,12 @@ fn decode_hello(mut contents: Bytes, ours: &Build) -> Result<Hello, HandshakeErr
 }
 
 fn decode_proof(contents: Bytes) -> Result<Part, HandshakeError> {
-    let mac = contents[..].try_into().map_err(|_| HandshakeError::Malformed("a proof of another length"))?;
+    let mac = contents[..].try_into().map_err(|_| HandshakeError::Malformed("wrong proof length"))?;
     Ok(Part::Proof { mac })
 }
 
 fn decode_refusal(contents: &[u8]) -> Result<Refusal, HandshakeError> {
-    let (code, text) = contents.split_first().ok_or(HandshakeError::Malformed("a short refusal"))?;
+    let (code, text) = contents.split_first().ok_or(HandshakeError::Malformed("truncated refusal"))?;
     let known = [
         RefusalCode::Removed,
         RefusalCode::UnknownSecret,
@@ -237,15 +237,15 @@ fn put_text(text: &str, out: &mut BytesMut) {
 
 fn text(contents: &mut Bytes) -> Result<String, HandshakeError> {
     let bytes =
-        usize::from(contents.try_get_u16_le().map_err(|_| HandshakeError::Malformed("a short hello"))?);
+        usize::from(contents.try_get_u16_le().map_err(|_| HandshakeError::Malformed("truncated hello"))?);
     if bytes > contents.len() || bytes > TEXT_BYTES_MAX {
-        return Err(HandshakeError::Malformed("a text in the hello that is too long"));
+        return Err(HandshakeError::Malformed("string too long in hello"));
     }
     String::from_utf8(contents.split_to(bytes).to_vec())
         .map_err(|_| HandshakeError::Malformed("text that is not UTF-8"))
 }
 
-/// Makes a stranger's text safe for the log: short, and without control characters.
+/// Makes untrusted text safe to log by truncating it and replacing control characters.
 pub(super) fn printable(text: &str) -> String {
     text.chars().take(SHOWN_CHARS_MAX).map(|c| if c.is_control() { ' ' } else { c }).collect()
 }

@@ -14,23 +14,42 @@ pub enum HandshakeError {
          a member's peer address"
     )]
     Malformed(&'static str),
+    /// The two binaries have no peer protocol version in common.
     #[error(
-        "the other member runs {theirs}, this one {ours}, and they have no version of the peer protocol in \
-         common: upgrade the older one"
+        "incompatible peer protocols: the other member runs {theirs}, but this member runs {ours}: \
+         upgrade the older one"
     )]
-    Version { ours: Build, theirs: Build },
+    Version {
+        /// This server's build.
+        ours: Build,
+        /// The other server's build.
+        theirs: Build,
+    },
+    /// The two servers belong to different clusters.
     #[error(
-        "the other member belongs to cluster {theirs:?}, this one to {ours:?}: check the members' \
-         addresses and the cluster name"
+        "the other member belongs to cluster {theirs:?}, but this member belongs to {ours:?}: check \
+         the peer addresses and the cluster name"
     )]
-    Cluster { ours: String, theirs: String },
-    /// Servers of different shards can't compare their clusters yet. The next attempt may succeed.
-    #[error("one of the two servers is new, and doesn't know its cluster yet")]
+    Cluster {
+        /// This server's cluster name, or its cluster id on a cross-shard connection.
+        ours: String,
+        /// The other server's cluster name or id.
+        theirs: String,
+    },
+    /// One side of a cross-shard connection doesn't know its cluster id yet. A retry may succeed.
+    #[error("one of the two servers is new and doesn't know its cluster id yet")]
     NoClusterId,
-    #[error("the other server belongs to shard {theirs}, this one to shard {ours}")]
-    Shard { ours: ShardId, theirs: ShardId },
+    /// The servers belong to different shards, which the connection's purpose doesn't allow.
+    #[error("the other server belongs to shard {theirs}, but this server belongs to shard {ours}")]
+    Shard {
+        /// This server's shard.
+        ours: ShardId,
+        /// The other server's shard.
+        theirs: ShardId,
+    },
+    /// The address led to a different member than the initiator intended.
     #[error(
-        "the connection was meant for member {wanted}, and this is member {found}: check the \
+        "the connection was meant for member {wanted} but reached member {found}: check the \
          addresses in the cluster's membership"
     )]
     WrongMember {
@@ -41,23 +60,28 @@ pub enum HandshakeError {
     },
     /// The responder advertises a different address than [expected](super::Handshake::expecting).
     #[error(
-        "the server at {wanted} advertises {found}: wait if its name is out of date, or list each server \
-         by the address that it advertises"
+        "the server at {wanted} advertises {found}: list each server by its advertised address, or wait \
+         if the DNS record is out of date"
     )]
-    WrongAddress { wanted: String, found: String },
+    WrongAddress {
+        /// The peer address that the initiator expected.
+        wanted: String,
+        /// The peer address that the responder advertises.
+        found: String,
+    },
     /// Two members have the same id, or a member connected to itself.
     #[error("the other side is also member {0}: give each member its own id and address")]
     SameMember(NodeId),
+    /// This member's Proof doesn't match any accepted secret.
     #[error(
         "member {0} does not know the cluster's secret, or its messages were changed in transit: set the \
          same secret on all members"
     )]
     WrongSecret(NodeId),
-    /// The caller doesn't admit the other side, which has authenticated.
+    /// The other side authenticated, but the caller's admission check rejected it.
     #[error("{0}")]
     NotAdmitted(Refusal),
-    /// The other side refused the connection. The refusal isn't authenticated, so a stranger may
-    /// have sent it.
+    /// The other side refused the connection. Refusals aren't authenticated, so this may be forged.
     #[error("the other member refused the connection: {0}")]
     Refused(Refusal),
 }

@@ -12,7 +12,7 @@ use super::{
 pub struct PeekedPart {
     /// Length of the part. In a successful handshake each side sends two parts, then frames.
     pub bytes: usize,
-    /// Who the sender claims to be, and why it connects. `None`: this part isn't a Hello.
+    /// The sender's unverified identity and purpose, or `None` if this part isn't a Hello.
     pub claimed: Option<Peer>,
 }
 
@@ -21,7 +21,7 @@ pub struct PeekedPart {
 ///
 /// # Errors
 ///
-/// The bytes are no handshake, or one of another protocol version.
+/// Fails if the input is malformed or uses an incompatible protocol version.
 pub fn peek(sent: &[u8]) -> Result<Option<PeekedPart>, HandshakeError> {
     let mut rest = BytesMut::from(sent);
     let Some(part) = codec::decode(&mut rest, &Build::default())? else { return Ok(None) };

@@ -1,4 +1,4 @@
-//! A server's place among the shards of a cluster.
+//! The cluster id and shard that a server announces in its Hello.
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use pontoon_kv::ClusterId;
@@ -13,11 +13,12 @@ const FOR_SPLIT: u8 = 4;
 /// The cluster and the shard that a server claims in a handshake.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Place {
-    /// `None`: the server hasn't applied the cluster's first entries.
+    /// The cluster id, or `None` until the server has applied the cluster's first entries.
     pub cluster_id: Option<ClusterId>,
-    /// `None`: the server has no state yet. A server that joins names the shard that it wants.
+    /// The server's shard, or `None` if it has no state yet. A joining server names the shard that
+    /// it wants to join.
     pub shard: Option<ShardId>,
-    /// Whether a server that joins wants to wait for a split.
+    /// Whether the server is joining in order to serve the new shard of a future split.
     pub for_split: bool,
 }
 

@@ -1,4 +1,4 @@
-//! The answer of a server that refuses a connection.
+//! The message that a server sends when it refuses a peer connection.
 
 use bytes::BytesMut;
 
@@ -8,26 +8,28 @@ use super::codec::{self, Part};
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{text}")]
 pub struct Refusal {
+    /// The machine-readable reason.
     pub code: RefusalCode,
-    /// A sentence that says what to do.
+    /// A human-readable explanation, with advice.
     pub text: String,
 }
 
-/// The kind of a [`Refusal`], for programs. The numbers are those on the network.
+/// The machine-readable kind of a [`Refusal`]. The discriminants are the wire values.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum RefusalCode {
+    /// Any other reason, including codes added by newer versions.
     Other = 0,
     /// The refused server was removed from the cluster.
     Removed = 1,
     /// The refusing member doesn't know the secret that the other server has used. That server may
     /// try again with another secret.
     UnknownSecret = 2,
-    /// The cluster knows the refused server with another data directory. A responder sends this
-    /// refusal after its Proof, so that a stranger can't make a server stop.
+    /// The cluster has a different data directory on record for the refused server. A responder
+    /// sends this after its Proof, so that an unauthenticated peer can't shut a server down.
     OtherDirectory = 3,
     /// The two servers belong to different shards.
     OtherShard = 4,
-    /// One of two servers of different shards doesn't know its cluster yet.
+    /// One side of a cross-shard connection doesn't know its cluster id yet.
     NoClusterId = 5,
 }
 

@@ -10,7 +10,7 @@ use super::{Body, FRAME_VERSION, Frame, FrameError, HEADER_BYTES, gossip, kind, 
 /// buffer's memory. (A read from a socket returns up to about this many bytes.)
 const COPIED_BYTES_MAX: usize = 128 << 10;
 
-/// Removes frames from the front of a buffer.
+/// An incremental decoder for peer frames.
 ///
 /// An incomplete frame stays in the buffer, so the buffer must be able to grow to one frame. A
 /// decoded frame doesn't prevent the rest of the buffer from being freed.
@@ -26,8 +26,8 @@ impl Decoder {
         Decoder { body_bytes_max }
     }
 
-    /// Removes the first frame from `buf`. Call this until it returns `None`: then `buf` contains
-    /// no complete frame.
+    /// Consumes the first frame in `buf`. Call this repeatedly until it returns `None`, which means
+    /// that more bytes are needed.
     ///
     /// # Errors
     ///

@@ -76,7 +76,7 @@ pub fn encode(Frame { group, body }: &Frame, out: &mut BytesMut) {
     }
 }
 
-/// Appends a header and the body that `body` writes, which must have `body_bytes`.
+/// Appends a header and a body. `body` must write exactly `body_bytes` bytes.
 fn frame(group: GroupId, kind: u8, body_bytes: usize, out: &mut BytesMut, body: impl FnOnce(&mut BytesMut)) {
     let length =
         u32::try_from(body_bytes).expect("a frame's body is below 4 GiB: append_bytes_max bounds it");

@@ -74,13 +74,13 @@ pub(super) fn encode(message: &Message, out: &mut BytesMut) {
     }
 }
 
-/// Decodes any bytes to a message or to an error. Allocates at most twice the length of `body`.
+/// Decodes a message from untrusted bytes, allocating at most twice the length of `body`.
 pub(super) fn decode(body: Bytes) -> Result<Message, FrameError> {
     let mut reader = Reader(body);
     let kind = message_kind(reader.u8()?)?;
     let flags = reader.u8()?;
     if flags & !(REJECT | SNAPSHOT | LISTENS | DISK_FULL | VITALS) != 0 {
-        return Err(FrameError::Malformed("unknown flags of a message"));
+        return Err(FrameError::Malformed("unknown message flags"));
     }
     // Rust evaluates the fields in the order of this literal, which is the order of the bytes.
     let message = Message {
@@ -105,7 +105,7 @@ pub(super) fn decode(body: Bytes) -> Result<Message, FrameError> {
         vitals: if flags & VITALS != 0 { Some(Box::new(vitals::decode(&mut reader)?)) } else { None },
     };
     if !reader.0.is_empty() {
-        return Err(FrameError::Malformed("bytes after a message's end"));
+        return Err(FrameError::Malformed("trailing bytes after a message"));
     }
     Ok(message)
 }
@@ -146,7 +146,7 @@ fn nodes(reader: &mut Reader) -> Result<Vec<NodeId>, FrameError> {
     (0..count).map(|_| reader.u64().map(NodeId)).collect()
 }
 
-/// The lists of a membership, in the order of the bytes.
+/// Returns a membership's node lists in wire order.
 fn members(conf_state: &ConfState) -> [&[NodeId]; 4] {
     [&conf_state.voters, &conf_state.learners, &conf_state.voters_outgoing, &conf_state.learners_next]
 }

@@ -16,8 +16,8 @@
 //!                               ◄───────────  SnapshotDone(ok)     durable, or given up
 //! ```
 //!
-//! After a cut, a new connection begins with `SnapshotResume`. Its first `SnapshotAck` says where
-//! the blocks continue.
+//! If the connection drops, the sender reconnects and starts with `SnapshotResume`. The first
+//! `SnapshotAck` tells it which block to resume from.
 
 mod decoder;
 mod encode;
@@ -43,7 +43,9 @@ pub const HEADER_BYTES: usize = 32;
 /// A unit of the peer protocol.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Frame {
+    /// The Raft group that the frame belongs to.
     pub group: GroupId,
+    /// The decoded payload.
     pub body: Body,
 }
 
@@ -55,13 +57,16 @@ pub enum Body {
     /// Starts the transfer of a snapshot. The receiver's replica gets the message once the snapshot
     /// is durable.
     SnapshotBegin(Message),
-    /// Continues the transfer that this message has begun on an earlier connection.
+    /// Resumes the transfer that the same message started on an earlier connection.
     SnapshotResume(Message),
+    /// One block of snapshot data.
     SnapshotBlock {
         /// Number of the block, counted from 0 without gaps.
         sequence: u64,
+        /// The block's contents, which are opaque to this crate.
         bytes: Bytes,
     },
+    /// Marks the end of a snapshot's blocks.
     SnapshotEnd {
         /// Number of blocks in the snapshot.
         blocks: u64,
@@ -71,6 +76,7 @@ pub enum Body {
         /// Number of the block that the receiver expects next.
         next: u64,
     },
+    /// The receiver's final result for a snapshot transfer.
     SnapshotDone {
         /// Whether the snapshot is durable at the receiver. If not, the sender may start again.
         ok: bool,
@@ -78,36 +84,48 @@ pub enum Body {
     /// The answer to a server that asked to join: its id as a new member, or the reason why it
     /// can't join.
     Joined(Result<NodeId, String>),
-    /// The sender has executed the log up to this entry, and has the entry on its disk. If the
-    /// sender ever comes back with a shorter log, its data directory is an old copy.
+    /// The sender has applied and stored the log up to this entry. If it ever comes back with a
+    /// shorter log, its data directory was replaced by an old copy.
     Progress(Index),
     /// The answer to a server that wants to join another shard: the peer addresses to ask next.
     Redirect(Vec<String>),
+    /// A gossip request or response.
     Gossip(Box<Gossip>),
     /// An encoded [`Change`](pontoon_kv::Change) of users or settings, for shard 0.
     Change(Bytes),
     /// An encoded [`Command`](pontoon_kv::Command) for shard 0: a change of functions, or a probe.
     Command(Bytes),
-    /// The encoded [`Reply`](pontoon_kv::Reply) to one of these two. Empty: it wasn't executed.
+    /// The encoded [`Reply`](pontoon_kv::Reply) to a `Change` or `Command`. Empty if the request
+    /// wasn't executed.
     Reply(Bytes),
 }
 
 /// A frame that can't be decoded. Each of these errors ends the connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum FrameError {
+    /// The header's checksum doesn't match.
     #[error("corrupt frame header: bytes were changed or lost in transit; reconnecting")]
     HeaderCorrupt,
+    /// The body's checksum doesn't match.
     #[error("corrupt frame body: bytes were changed in transit; reconnecting")]
     BodyCorrupt,
+    /// The header's version isn't [`FRAME_VERSION`].
     #[error("unknown frame version {0}: run the same version of pontoon on all members")]
     UnknownVersion(u8),
+    /// This binary doesn't support the frame kind in the header.
     #[error("unknown frame kind {0}: run the same version of pontoon on all members")]
     UnknownKind(u8),
+    /// The body exceeds the decoder's size limit.
     #[error(
         "a frame of {bytes} bytes exceeds the limit of {bytes_max}: run the same version of \
          pontoon on all members"
     )]
-    TooLong { bytes: u32, bytes_max: usize },
+    TooLong {
+        /// The body length declared in the header.
+        bytes: u32,
+        /// The decoder's limit.
+        bytes_max: usize,
+    },
     /// The checksums match, but the contents break the format: the sender has a bug.
     #[error("malformed frame: {0}")]
     Malformed(&'static str),

@@ -80,7 +80,7 @@ fn latency(reader: &mut Reader) -> Result<Option<Latency>, FrameError> {
     match (flags(reader)?, reader.u64()?, reader.u64()?) {
         ([true], mean_us, min_us) => Ok(Some(Latency { mean_us, min_us })),
         ([false], 0, 0) => Ok(None),
-        _ => Err(FrameError::Malformed("times in an unknown latency")),
+        _ => Err(FrameError::Malformed("nonzero times in an absent latency")),
     }
 }
 
@@ -92,6 +92,6 @@ fn put_flags<const N: usize>(flags: [bool; N], out: &mut BytesMut) {
 fn flags<const N: usize>(reader: &mut Reader) -> Result<[bool; N], FrameError> {
     match reader.u8()? {
         byte if byte >> N == 0 => Ok(std::array::from_fn(|bit| byte >> bit & 1 == 1)),
-        _ => Err(FrameError::Malformed("unknown flags of vitals")),
+        _ => Err(FrameError::Malformed("unknown vitals flags")),
     }
 }
