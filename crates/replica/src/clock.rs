@@ -1,12 +1,13 @@
-//! Cluster clock: the time that the leader writes into each log entry.
+//! The cluster clock: the timestamp that the leader writes into each log entry.
 //!
-//! The clock never goes back. While only a minority of the servers' clocks is wrong, it also never
-//! gains on real time after a key has got its expiry. So one wrong clock can't shorten a lock.
+//! The clock never goes backward. As long as only a minority of the servers' clocks are wrong, it
+//! also never gains on real time after a key's expiry has been set, so a single bad clock can't cut
+//! a lock short.
 //!
-//! Members report their clocks when they vote and when they answer heartbeats. As in NTP (RFC 5905,
-//! section 8), a report is only as exact as its round trip is short. The true time is within the
-//! [`Bounds`] that a majority's reports give. The cluster clock advances by measured uptime, and
-//! the bounds correct it:
+//! Members report their clocks in vote and heartbeat responses. As in NTP (RFC 5905, section 8), a
+//! report's error is bounded by its round-trip time. The true time lies within the [`Bounds`]
+//! derived from a majority's reports. The cluster clock advances with measured uptime, and is
+//! corrected against those bounds:
 //!
 //! - A new leader jumps to the lower bound, so that keys expire during an outage.
 //! - If the upper bound is later than that, the leader can't tell which clock is right. It records
@@ -49,7 +50,7 @@ pub(crate) struct ClusterClock {
     logged: Option<(Index, ClockState)>,
 }
 
-/// A member's Unix time at some moment between two uptimes of this server.
+/// A member's Unix time, sampled at some point between two local uptimes.
 #[derive(Debug, Clone, Copy)]
 struct Report {
     unix_ms: u64,
@@ -137,7 +138,7 @@ impl ClusterClock {
         self.bounds = self.bounds(own, voters);
         let next_ms = state.unix_ms(ClusterTime(self.now_ms + elapsed_ms));
         self.now_ms += match self.bounds.is_some_and(|bounds| bounds.upper_ms < next_ms) {
-            // Halving the uptimes loses no odd milliseconds.
+            // Halving the uptimes instead of their difference avoids accumulating rounding errors.
             true => self.uptime_ms() / 2 - (self.uptime_ms() - elapsed_ms) / 2,
             false => elapsed_ms,
         };
@@ -206,7 +207,8 @@ impl ClusterClock {
         self.logged.filter(|(index, _)| *index > applied).map(|(_, state)| state)
     }
 
-    /// On a leader: by how much the cluster's Unix time is ahead of a majority's clocks.
+    /// Returns how far the cluster's Unix time is ahead of a majority's clocks. Only valid on a
+    /// leader.
     pub(crate) fn ahead_ms(&self, state: ClockState) -> u64 {
         self.bounds.map_or(0, |bounds| state.unix_ms(self.now()).saturating_sub(bounds.upper_ms))
     }

@@ -1,4 +1,4 @@
-//! On a leader: notifies members of a commit at once if their clients wait for it.
+//! Lets a leader notify members of a commit immediately when their clients are waiting for it.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -1,23 +1,27 @@
-//! The settings of a member, and the contents of its disk when it starts.
+//! A member's configuration, and the state that it restores from disk at startup.
 
 use pontoon_kv::{Addresses, Applied, DirectoryId, Entry, GroupId, Index, Levels, Limits, NodeId, Term};
 
 use crate::HardState;
 
-/// The settings of a member. Times are in ticks of the driver's clock, sizes in bytes.
+/// A member's configuration. Unless noted, times are in ticks and sizes are in bytes.
 #[derive(Debug, Clone)]
 pub struct Config {
+    /// The Raft group that this member belongs to.
     pub group: GroupId,
+    /// This member's id, which is unique within the group and never 0.
     pub node: NodeId,
     /// The id of this server's data directory, for its member record.
     pub directory: DirectoryId,
+    /// The peer and client addresses to announce in the member record.
     pub addresses: Addresses,
-    /// The feature levels that this server's program knows.
+    /// The feature levels that this server's binary supports.
     pub levels: Levels,
-    /// The seed of election timeouts and ids. Use a new one for each start.
+    /// The seed for election timeouts and ids. Keep it secret, and use a new seed at every start.
     pub seed: u64,
     /// The time between two ticks, in milliseconds.
     pub tick_ms: u64,
+    /// The leader's heartbeat interval, which must be shorter than `election_ticks`.
     pub heartbeat_ticks: u32,
     /// The minimum election timeout. Actual timeouts are random, up to twice as long.
     pub election_ticks: u32,
@@ -25,8 +29,8 @@ pub struct Config {
     pub member_check_ticks: u64,
     /// The longest time that a request waits for its answer.
     pub request_timeout_ticks: u64,
-    /// The settings that a new cluster gets if this member is its first leader. The settings in
-    /// force are in the replicated state.
+    /// The initial cluster settings, used only if this member becomes a new cluster's first leader.
+    /// The effective settings are part of the replicated state.
     pub limits: Limits,
     /// Maximum number of requests that wait for an answer.
     pub waiting_max: usize,
@@ -86,14 +90,15 @@ impl Config {
 /// The contents of a member's disk when it starts.
 #[derive(Debug, Clone, Default)]
 pub struct Restored {
+    /// The term, vote and commit index that were last stored.
     pub hard_state: HardState,
-    /// The position and the membership of the state. A new member starts with index 0, and with the
-    /// first members of the group.
+    /// The log position and membership that the state machine has reached.
     pub applied: Applied,
-    /// The last entry whose effects are durable in the state. That's the one of `applied`, until
-    /// [`Restored::replay_split`] applies more.
+    /// The last entry whose effects are durable in the state. This equals `applied.index` until
+    /// [`Restored::replay_split`] applies further entries.
     pub durable: Index,
     /// The last trimmed entry. `entries` begin right after it.
     pub trimmed: (Index, Term),
+    /// All entries in the log, in order and without gaps.
     pub entries: Vec<Entry>,
 }

@@ -1,4 +1,4 @@
-//! Conversions between this crate's types and those of raft-rs. No entry's data is copied.
+//! Conversions to and from raft-rs types. Entry data is never copied.
 
 use bytes::Bytes;
 use pontoon_kv::{

@@ -1,7 +1,7 @@
-//! The pace of empty entries.
+//! Paces the empty entries that drive background cleanup.
 //!
-//! The state machine removes data, such as expired keys, only when it applies an entry. So an idle
-//! leader appends empty entries while there is such work.
+//! The state machine only removes data, such as expired keys, while applying an entry. An idle
+//! leader therefore appends empty entries for as long as there's something to remove.
 
 use pontoon_kv::{ClusterTime, Index};
 
@@ -9,14 +9,15 @@ use pontoon_kv::{ClusterTime, Index};
 /// time since the last one, and a new write has to wait for that work.
 pub(crate) const INTERVAL_MS: u64 = 25;
 
-/// Longest rest, in milliseconds. An entry may also have waited for a disk or for a majority.
+/// Maximum rest in milliseconds. The cap matters because an entry's duration may include waiting
+/// for a disk or a quorum.
 const REST_MS_MAX: u64 = 1_000;
 
 /// Decides when the next empty entry is due.
 ///
-/// After an empty entry, the leader rests for as long as that entry took. So the removal takes at
-/// most half of its time. Otherwise, a slightly slower follower would fall further and further
-/// behind. Its clients would wait, so that the leader would seem idle, and would go on.
+/// After each empty entry, the leader rests for as long as the entry took, so cleanup uses at most
+/// half of its time. Otherwise a slightly slower follower would fall ever further behind. That
+/// follower's clients would stall, which would make the leader look idle and keep it appending.
 #[derive(Debug, Default)]
 pub(crate) struct EmptyEntries {
     /// Cluster time at which the state machine will have data to remove.

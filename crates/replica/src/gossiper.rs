@@ -3,10 +3,10 @@
 //! Each server regularly exchanges [gossip](crate::gossip) with one server of each other shard.
 //! If gossip differs from the records, the server proposes a new record.
 //!
-//! - A shard's own server is believed if it knows a leader. Its log index needn't be higher than
-//!   the record's, because a recovered shard may have lost the end of its log.
-//! - A third shard's record counts if the shard is unknown, or if it's silent and that record is
-//!   newer. So shards find each other after all of their servers have moved.
+//! - A server is trusted about its own shard if it knows a leader. Its log index doesn't have to
+//!   exceed the record's, because a recovered shard may have lost the end of its log.
+//! - A secondhand record is accepted if the shard is unknown, or if the shard is silent and the
+//!   record is newer. This lets shards find each other even after all their servers have moved.
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -15,7 +15,8 @@ use pontoon_resp::cluster::ShardId;
 
 use crate::{Config, Gossip, Masters};
 
-/// A shard is silent after this many questions in a row without a good answer.
+/// A shard counts as silent after this many consecutive requests without a response that names a
+/// leader.
 const SILENT_QUESTIONS: u64 = 10;
 
 /// Number of times that the addresses of an [`Input::Meet`](crate::Input::Meet) are asked.
@@ -25,17 +26,17 @@ const MEET_ROUNDS: u32 = 20;
 pub(crate) struct Gossiper {
     contacts: BTreeMap<ShardId, Contact>,
     masters: Masters,
-    /// Addresses from the operator, and the number of times that they're still to be asked.
-    strangers: (Vec<String>, u32),
+    /// Addresses supplied by the operator, and the number of attempts left.
+    seeds: (Vec<String>, u32),
 }
 
 #[derive(Debug, Default)]
 struct Contact {
-    /// The tick from which on the next question is due.
+    /// The tick at which the next request is due.
     due_at: u64,
-    /// Questions since the last answer of a server with a leader.
+    /// Requests sent since the last response that named a leader.
     unanswered: u64,
-    /// Number of changes to the shard's next server.
+    /// How many times this member has moved on to the shard's next server.
     turns: u64,
 }
 
@@ -45,17 +46,17 @@ impl Gossiper {
     }
 
     pub(crate) fn meet(&mut self, addresses: Vec<String>) {
-        self.strangers = (addresses, MEET_ROUNDS);
+        self.seeds = (addresses, MEET_ROUNDS);
     }
 
-    /// Returns the peer addresses to ask at this tick. That's at most one shard's, so the load has
-    /// a bound however many shards there are.
+    /// Returns the peer addresses to contact at this tick. At most one known shard is contacted per
+    /// tick, which bounds the load however many shards there are.
     pub(crate) fn due(&mut self, members: &Members, config: &Config, now: u64) -> Vec<String> {
         let period = (config.member_check_ticks / 2).max(1);
         let mut addresses = Vec::new();
-        if now.is_multiple_of(period) && self.strangers.1 > 0 {
-            self.strangers.1 -= 1;
-            addresses.clone_from(&self.strangers.0);
+        if now.is_multiple_of(period) && self.seeds.1 > 0 {
+            self.seeds.1 -= 1;
+            addresses.clone_from(&self.seeds.0);
         }
         let due_at = |shard: &&Shard| self.contacts.get(&shard.id).map_or(0, |contact| contact.due_at);
         if let Some(shard) = members.shards().min_by_key(due_at).filter(|shard| due_at(shard) <= now) {

@@ -1,13 +1,13 @@
-//! The one rule for health, which judges members by the progress of their work.
+//! The health model, which judges members by whether their work is making progress.
 //!
-//! Heartbeats prove little: they are small, have a connection of their own, and touch no disk. So
-//! each member watches the stages that a write passes, and probes those that are idle (Huang et
-//! al., "Gray Failure", HotOS 2017).
+//! Heartbeats prove little, because they are small, use their own connection and never touch a
+//! disk. Instead, each member monitors every stage that a write passes through, and probes any
+//! stage that is idle (Huang et al., "Gray Failure", HotOS 2017).
 //!
 //! ```text
 //!  links, log, state ─► Monitor ─► Vitals ─► all members ─► GroupView ─┬─► Health, for operators
-//!                                                                   ├─► Condition, for proxies
-//!                                                                   └─► Resignation of a leader
+//!                                                                      ├─► Condition, for proxies
+//!                                                                      └─► Resignation of a leader
 //! ```
 //!
 //! Times in this module are multiples of the election timeout, which is 400 ms by default.
@@ -35,47 +35,51 @@ pub use self::{
 /// The health of a group, as its leader sees it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Health {
+    /// The leader that made this assessment.
     pub leader: NodeId,
+    /// The leader's commit index.
     pub commit: Index,
-    /// The number of voters that can fail now, whichever they are, without stopping writes.
+    /// How many more voters, chosen arbitrarily, could fail without stopping writes.
     pub failures_survived: usize,
-    /// Whether the leader's entries reach the disks of a majority.
+    /// Whether a quorum is storing the leader's entries.
     pub has_quorum: bool,
     /// All members, including the leader, in the order of their ids.
     pub members: Vec<MemberHealth>,
-    /// The sender and the receiver of each link that fails although both members run.
+    /// The `(sender, receiver)` of each link that is down even though both members are running.
     pub broken_links: Vec<(NodeId, NodeId)>,
 }
 
 /// The health of one member.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct MemberHealth {
+    /// The member's id.
     pub node: NodeId,
-    /// `None`: the member can take the place of a failed one.
+    /// The member's fault, or `None` if it's healthy enough to cover for a failed member.
     pub fault: Option<Fault>,
+    /// The member's slowest component, or `None` if it's keeping pace with the other voters.
     pub slowness: Option<Slowness>,
     /// The last entry that is known to be on the member's disk.
     pub stored: Index,
-    /// The last entry that the member has applied. `None`: it hasn't reported lately.
+    /// The last entry that the member applied, or `None` if it hasn't reported recently.
     pub applied: Option<Index>,
-    /// The mean round-trip time of the last seconds, to each member whose link works.
+    /// Recent mean round-trip times in microseconds, by peer. Only working links are included.
     pub round_trips_us: Vec<(NodeId, u64)>,
-    /// Whether the next change of the membership waits for this member.
+    /// Whether the next membership change is waiting for this member.
     pub is_awaited: bool,
 }
 
-/// The reason why a group can't count on a member. Of several, the first one is reported.
+/// The reason why a group can't rely on a member. If several apply, the first is reported.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Fault {
-    /// No member hears it.
+    /// No other member is hearing from this member.
     Silent,
-    /// The member runs, but its link with the leader fails in one direction or both.
+    /// The member is running, but its link to the leader is down in one or both directions.
     CutOff,
-    /// A disk of the member is nearly full.
+    /// One of the member's disks is nearly full.
     DiskFull,
-    /// The state's disk hangs, or the state machine makes no progress.
+    /// The state disk is not responding, or the state machine is making no progress.
     StateStalled,
-    /// The log's disk finishes no write.
+    /// The log disk is not completing writes.
     LogStalled,
     /// The member has been executing one write for seconds, and is making progress.
     LongWrite,
@@ -83,44 +87,47 @@ pub enum Fault {
     Behind,
 }
 
-/// A part of a member that has been several times slower than that of the others for about ten
-/// seconds. That's no [`Fault`]: with this member, the group would be slow, but would work.
+/// A component that has been several times slower on one member than on the others for about ten
+/// seconds. This isn't a [`Fault`], because a quorum that includes the member still works.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Slowness {
+    /// The slow component.
     pub part: Part,
+    /// The component's latency on this member, in microseconds.
     pub own_us: u64,
-    /// The median of the other voters.
+    /// The component's median latency on the other voters, in microseconds.
     pub others_us: u64,
 }
 
-/// A part of a member whose latency is measured.
+/// A component whose latency each member measures.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Part {
-    /// The round trip to a majority. A lack of CPU time lengthens it, too.
+    /// The round trip to a quorum, which CPU starvation also lengthens.
     Network,
-    /// A write of the log, with its fsync.
+    /// A log write, including its fsync.
     Log,
     /// A probe of the state's disk.
     State,
 }
 
-/// A member's verdict on itself, in comparison with the others. If all are equally bad, all are
-/// `Healthy`, because clients gain nothing by leaving.
+/// A member's assessment of itself relative to the others. If all members are equally degraded, all
+/// are `Healthy`, because clients would gain nothing by switching.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum Condition {
+    /// The member is no worse than the others.
     #[default]
     Healthy,
     /// The member has a [`Slowness`].
     Slow,
-    /// A disk of the member has stalled, or its link with the leader fails, and the other voters
-    /// work without it.
+    /// The member has a stalled disk or a broken link to the leader, and the other voters can work
+    /// without it.
     Faulty,
 }
 
 /// The time at which the monitor sees an event.
 #[derive(Debug, Clone, Copy, Default)]
 struct Now {
-    /// Ticks decide about stalls, because they stand still while this process is paused.
+    /// Stalls are measured in ticks, because ticks stop while this process is paused.
     tick: u64,
     uptime_us: u64,
     election_ticks: u64,

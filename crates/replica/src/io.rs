@@ -19,33 +19,34 @@ pub struct Ticket(pub u64);
 /// A client's request, for [`Input::Request`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Request {
-    /// A command of a plain Redis client, which has no session. The replica proposes writes in the
-    /// server's own session, in order of arrival.
+    /// A command from an ordinary Redis client, which has no session. The replica proposes writes
+    /// in the server's own session, in arrival order.
     Plain(Command),
-    /// A read that must see the same client's earlier plain writes, which have no answer yet. The
-    /// replica proposes the read in the log, after those writes, so the client needn't wait for
-    /// their answers.
+    /// A read that must observe the same client's earlier, still unanswered writes. It goes through
+    /// the log behind those writes, so the client doesn't have to wait for their answers.
     LoggedRead(Command),
     /// A logged read or a plain write that may be [deferred](Refusal::Deferred). A
     /// [chained](Guard::Chained) one must be the next input after its client's previous request.
     Guarded(Guard, Command),
-    /// A read that may be stale, and needs no other member. It sees all entries that this member
-    /// knows to be committed. Without a leader, it waits like any other read.
+    /// A possibly stale read that involves no other member. It observes every entry that this
+    /// member knows to be committed. Without a leader, it waits like any other read.
     LocalRead(Command),
-    /// A plain write that takes data for a blocking command, such as `BLPOP`. The data is lost
-    /// unless the client gets the reply. So once the write is proposed, it has no deadline until
+    /// A write that consumes data for a blocking command such as `BLPOP`. The data would be lost if
+    /// the client missed the reply, so once the write is proposed, its deadline is suspended until
     /// [`Input::ClientLeft`].
     Take(Command),
-    /// A `ONCE` command, a write of a proxy, or a read between that proxy's writes. It's proposed
-    /// like a plain write, but takes effect only once, however often the client sends it to any
-    /// server. The answer is about this request alone, not about others with the same id.
+    /// A `ONCE` command, a proxy's write, or a read between a proxy's writes. It's proposed like a
+    /// plain write, but takes effect exactly once however often the client retries it on any
+    /// server. The answer describes only this attempt, not other attempts with the same id.
     ///
-    /// The read of a `ONCE` is executed outside of the session, because reading twice is harmless.
-    /// A proxy's read is a [trial](Guard::Trial), because its reply is stored.
+    /// A read wrapped in `ONCE` runs outside the session, because reading twice is harmless. A
+    /// proxy's read is a [trial](Guard::Trial), because its reply is stored.
     WithId(Box<WriteId>, Command),
+    /// Opens a client session. On success, the answer is [`Answer::Opened`].
     OpenSession {
         /// 63 random bits from the driver, so that the session's id can't be guessed.
         random: u64,
+        /// The credentials of the session's owner.
         owner: Credentials,
     },
     /// Keeps a session alive, if this user owns it.
@@ -54,16 +55,19 @@ pub enum Request {
     CloseSession(SessionId, Principal),
     /// Changes the cluster's members or settings.
     Change(Change),
-    /// Waits until all shards have this member's [cluster metadata](pontoon_kv::Cluster metadata),
-    /// but at most for the request timeout. The reply is an array with the shards that haven't
-    /// confirmed.
-    AwaitShards { patience_ms: u64 },
+    /// Waits until every shard has this member's [cluster metadata](pontoon_kv::Metadata). The
+    /// reply is an array of the shards that didn't confirm in time, so an empty array means
+    /// success.
+    AwaitShards {
+        /// The longest time to wait in milliseconds, capped at the request timeout.
+        patience_ms: u64,
+    },
 }
 
 const _: () = assert!(size_of::<Request>() <= 128, "each move of a larger request calls memcpy");
 
 impl Request {
-    /// The request of `ONCE session seq ack command`, sent by this user.
+    /// Creates the request for `ONCE session seq ack command`, as sent by `user`.
     pub fn once(user: Principal, session: SessionId, seq: Seq, ack: Seq, command: Command) -> Request {
         Request::WithId(
             WriteId { session, seq, ack, kind: WriteKind::Unordered, sender: user.into() }.into(),
@@ -76,6 +80,7 @@ impl Request {
         matches!(self, Request::WithId(write_id, _) if write_id.kind == WriteKind::Unordered)
     }
 
+    /// Returns the request's command, or `None` for session and cluster management requests.
     #[inline]
     pub fn command(&self) -> Option<&Command> {
         match self {
@@ -89,7 +94,7 @@ impl Request {
         }
     }
 
-    /// Whether the request changes users, functions or settings.
+    /// Whether the request changes the cluster metadata (users, functions or settings).
     #[inline]
     pub fn defines(&self) -> bool {
         match self {
@@ -101,7 +106,8 @@ impl Request {
         }
     }
 
-    /// Whether the request takes disk space: for its data, or for its reply, which a session keeps.
+    /// Whether the request consumes disk space, either for data or for a reply that a session
+    /// stores.
     pub fn stores_data(&self) -> bool {
         let keeps_reply = self.is_once();
         self.command().is_some_and(|command| {
@@ -113,7 +119,9 @@ impl Request {
 /// A read that can be executed now, because this member has applied the log up to the read index.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Read {
+    /// The ticket of the client's request.
     pub ticket: Ticket,
+    /// The read-only command to execute.
     pub command: Command,
     /// The tick at which the replica stops waiting and answers that the read was not executed.
     /// Return this tick in [`Input::ReadsBegun`].
@@ -127,22 +135,24 @@ pub enum Input {
     Clock {
         /// Unix time in milliseconds. It may be wrong, and may go back.
         unix_ms: u64,
-        /// Time of a clock that never goes back. Only differences count.
+        /// Monotonic time in microseconds, from an arbitrary origin.
         uptime_us: u64,
     },
     /// A tick of the driver's clock has passed ([`Config::tick_ms`](crate::Config)).
     Tick,
+    /// A message has arrived from another member.
     Message(Message),
     /// More of a [bulk](crate::MessageKind::is_bulk) message has arrived, but not all of it. Report
     /// this a few times in each election timeout, so that a slow link doesn't count as broken.
     Receiving {
+        /// The sender.
         from: NodeId,
-        /// The part of the message that has arrived so far.
+        /// The number of bytes received so far.
         bytes: u64,
     },
-    /// The speed of the state's disk. Report it a few times in each election timeout.
+    /// A latency sample for the state disk. Report this a few times per election timeout.
     StateDisk {
-        /// The duration of the latest probe, or the age of an operation that hangs.
+        /// The duration of the latest probe, or the age of a stuck operation, in microseconds.
         delay_us: u64,
     },
     /// The state machine has been working on one batch of entries for at least
@@ -162,6 +172,7 @@ pub enum Input {
     Persisted(u64),
     /// The state machine has applied the entries of [`Output::Apply`] up to `index`.
     Applied {
+        /// The last entry applied.
         index: Index,
         /// The outcomes of the applied proposals, in order.
         outcomes: Vec<(WaitKey, Outcome)>,
@@ -178,21 +189,21 @@ pub enum Input {
     ReadsBegun(Vec<(Ticket, u64)>),
     /// The answers of background reads. The replica drops answers that come too late.
     ReadsDone(Vec<(Ticket, Answer)>),
-    /// Background reads that this server's clock can't decide, because a key expires about now. The
-    /// replica proposes them instead, and the clock of their log entry decides.
+    /// Background reads that involve a key too close to its expiry for the local clock to judge.
+    /// The replica proposes them instead, so that their log entry's timestamp decides.
     ReadsUndecided(Vec<(Ticket, Command)>),
     /// The member records. Report them after the start, and after each change.
     Members(Arc<Members>),
     /// Propose this change of the cluster's members. It needs no answer, because the member records
     /// show the result.
     Propose(Change),
-    /// Another server's gossip: its question, or its answer to [`Output::Gossip`].
+    /// Gossip from another server: either a request, or a response to [`Output::Gossip`].
     Gossip(Box<Gossip>),
-    /// Ask the servers at these peer addresses for their shards, because a restored shard knows no
-    /// others' servers.
+    /// Start gossiping with these peer addresses. A restored shard needs this because it doesn't
+    /// know the other shards' servers.
     Meet(Vec<String>),
-    /// Hand leadership over to this member. `None`: to any suitable member. A follower forwards the
-    /// request to its leader, but ignores `None`.
+    /// Transfer leadership to this member, or to the best candidate if `None`. A follower forwards
+    /// the request to its leader, but ignores `None`.
     Transfer(Option<NodeId>),
     /// The free space on this server's disks has changed.
     DiskSpace(DiskSpace),
@@ -202,12 +213,14 @@ pub enum Input {
     StateDurable(Index),
     /// The response to [`Output::BuildSnapshot`]: the driver has pinned a view of the state.
     SnapshotBuilt {
+        /// The follower that the snapshot is for.
         to: NodeId,
         /// The position of the view.
         meta: SnapshotMeta,
     },
     /// The transfer of a snapshot has ended.
     SnapshotSent {
+        /// The follower that the snapshot was sent to.
         to: NodeId,
         /// Whether the follower has received all of it.
         ok: bool,
@@ -221,14 +234,14 @@ pub enum Input {
     SnapshotInstalled(SnapshotMeta),
     /// A member can't be reached at the moment.
     Unreachable(NodeId),
-    /// Messages with entries reach this member again, after some may have been lost.
+    /// The bulk connection to this member is up again, and earlier messages may have been lost.
     Reconnected(NodeId),
-    /// Another member says that this server was removed from the cluster. That may be a lie, so the
-    /// replica believes it only while this input is repeated, about once a second.
+    /// Another member claims that this server was removed from the cluster. The claim may be
+    /// forged, so it expires unless this input is repeated about once a second.
     Removed,
     /// The server is about to stop: refuse new requests, and hand over leadership.
     Stop,
-    /// The server stops now: answer all waiting requests.
+    /// The server is stopping immediately: answer all waiting requests.
     Abandon,
 }
 
@@ -256,6 +269,7 @@ pub enum Output {
     /// Execute these reads on the current state or a later one. Either answer the clients at once,
     /// or report [`Input::ReadsBegun`] at once and [`Input::ReadsDone`] later.
     Read(Vec<Read>),
+    /// Deliver these answers to the waiting clients.
     Answer(Vec<(Ticket, Answer)>),
     /// Read at least one entry from the log on disk, then report [`Input::LogRead`].
     ReadLog {
@@ -269,10 +283,12 @@ pub enum Output {
     /// Pin a view of the state, for a snapshot to this follower. Release an earlier view for the
     /// same follower. Then report [`Input::SnapshotBuilt`].
     BuildSnapshot {
+        /// The follower that needs the snapshot.
         to: NodeId,
     },
     /// Release the view that was pinned for this follower.
     ReleaseSnapshot {
+        /// The follower whose view is no longer needed.
         to: NodeId,
     },
     /// Send the follower this message and then the contents of its pinned view. Report
@@ -287,7 +303,9 @@ pub enum Output {
     /// Send the gossip to these servers. Each answers with
     /// [`Replica::answer_to`](crate::Replica::answer_to). Gossip may be lost, late or repeated.
     Gossip {
+        /// The recipients. Never empty.
         to: Vec<Recipient>,
+        /// The message to send to each recipient.
         gossip: Box<Gossip>,
     },
 }
@@ -295,8 +313,8 @@ pub enum Output {
 /// A server that gets [`Gossip`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Recipient {
-    /// A member of this shard, at the address to which its Raft messages go. Its record may be
-    /// older, because a server that has stopped for a split applies no new addresses.
+    /// A member of this shard, reached at the same address as its Raft messages. The address in its
+    /// record may be stale, because a server that has stopped for a split applies no updates.
     Member(NodeId),
     /// The server at this peer address, of any shard.
     Address(String),
@@ -310,10 +328,10 @@ pub struct Persist {
     /// Whether the replica waits for this write. If not, the driver may delay the write until the
     /// next write with `sync`.
     pub sync: bool,
-    /// Before the other changes, empty the log. The next entry will follow this position, the last
-    /// one that the state includes.
+    /// If set, empty the log before making the other changes. The next entry follows this position,
+    /// which is the last entry included in the state.
     pub reset_to: Option<(Index, Term)>,
-    /// `None`: unchanged.
+    /// The new hard state, or `None` if it's unchanged.
     pub hard_state: Option<HardState>,
     /// Entries to append. They replace all existing entries from the first new index on.
     pub entries: Vec<Entry>,
@@ -350,6 +368,7 @@ impl Persist {
 pub enum Answer {
     /// The command was executed exactly once, with this reply.
     Reply(Reply),
+    /// A session was opened with this id.
     Opened(SessionId),
     /// The session was kept alive or closed, or the change was made.
     Done,
@@ -361,7 +380,7 @@ pub enum Answer {
 }
 
 impl Answer {
-    /// The answer to a request for a slot of another shard.
+    /// Creates the answer to a request whose slot belongs to another shard.
     pub fn moved(slot: Slot) -> Answer {
         Answer::NotExecuted(NotExecuted::Refused(Refusal::Moved(slot)))
     }
@@ -370,6 +389,7 @@ impl Answer {
 /// Free space on a server's disks.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum DiskSpace {
+    /// There is room for new data.
     #[default]
     Enough,
     /// The server still stores log entries, but the cluster no longer counts on its disk for new
@@ -384,18 +404,20 @@ pub enum DiskSpace {
 pub enum NotExecuted {
     /// The request has timed out on a member without a leader.
     NoMajority,
-    /// The request has timed out for another or an unknown reason, such as a slow disk or link.
+    /// The request timed out for some other reason, such as a slow disk or link.
     TimedOut,
     /// Too many requests are waiting on this server, or they have to wait for too long.
     Busy,
     /// The replies to the client's earlier reads take too much memory. The driver repeats the read
     /// once the client has received some of those replies. Clients never see this reason.
     Postponed,
+    /// The server is shutting down.
     Stopping,
+    /// This member can't serve clients, but another member might.
     OutOfService(Outage),
-    /// The shard was restored, and hasn't got the cluster's current users yet.
+    /// The shard was restored and hasn't received the current cluster metadata yet.
     Rejoining,
-    /// No server of shard 0 takes a change of users, functions or settings.
+    /// No server in shard 0 accepted the cluster metadata change.
     NoOwner,
     /// The state machine refused the request.
     Refused(Refusal),
@@ -406,6 +428,7 @@ pub enum NotExecuted {
 pub enum Outage {
     /// The member has had no leader for a request timeout.
     CutOff,
+    /// The member was removed from the cluster.
     Removed,
     /// The member drops entries, because its disk is full.
     DiskFull,

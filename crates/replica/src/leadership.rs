@@ -12,13 +12,13 @@ use crate::{
     seed::mix,
 };
 
-/// From its second attempt on, a candidate that nobody has rejected waits this many times as long.
-/// A vote needs an fsync, and may wait for an earlier one. In a log that hasn't stalled, each takes
-/// up to three election timeouts.
+/// From its second attempt on, a candidate with no rejections multiplies its election timeout by
+/// this factor. A vote needs an fsync and may queue behind another, and each fsync can take up to
+/// three election timeouts before the log counts as stalled.
 pub(crate) const SLOW_VOTE_FACTOR: u64 = 6;
 
-/// An [`Input::Removed`](crate::Input::Removed) expires after this many election timeouts. If this
-/// server was really removed, the input comes again before that.
+/// An [`Input::Removed`](crate::Input::Removed) expires after this many election timeouts. If the
+/// server really was removed, the input is repeated before then.
 const REMOVED_FOR_ELECTIONS: u64 = 10;
 
 /// A term, its leader, and this member's role in it.

@@ -1,21 +1,21 @@
-//! A member of a Raft group, as a function of its inputs.
+//! One member of a Raft group, implemented as a deterministic state machine.
 //!
-//! A group is a set of members that keep copies of the same data. Clients may ask any member. The
-//! members elect a leader, which orders all writes in a replicated log. A write is *committed* once
-//! a majority has its log entry on disk. Each member then applies it to its own copy, so the data
-//! survives as long as a majority of the members does.
+//! A group is a set of members that replicate the same data, and clients may connect to any of
+//! them. The members elect a leader, which orders all writes in a replicated log. A write is
+//! *committed* once a quorum (a majority of the voters) has stored its log entry. Each member then
+//! applies the write to its own copy, so the data survives as long as a quorum does.
 //!
-//! This crate decides everything that one member does. The consensus itself is TiKV's raft-rs,
-//! which follows the [Raft paper] and is hidden here: no other crate sees its types. Around it,
-//! this crate keeps the clients' requests until they have an outcome, answers linearizable reads,
-//! and bounds the log and all queues.
+//! This crate makes all of a member's decisions. Consensus comes from TiKV's raft-rs, an
+//! implementation of the [Raft paper], whose types don't appear in our API. On top of raft-rs, the
+//! crate tracks client requests until they have an outcome, serves linearizable reads, and bounds
+//! the size of the log and of every queue.
 //!
 //! # Inputs and outputs
 //!
-//! The crate has no clock, I/O, threads, randomness or `async`. A driver calls [`Replica::step`]
-//! with each [`Input`], named for an event, and then performs the [`Output`]s of
-//! [`Replica::outputs`], named for an action. The server's driver has threads and sockets. The
-//! simulator's has virtual time, and replays a run from its seed.
+//! The crate uses no clock, I/O, threads, randomness or `async`. A driver passes each event to
+//! [`Replica::step`] as an [`Input`], and then performs the [`Output`]s that [`Replica::outputs`]
+//! returns. The server's driver uses real threads and sockets. The simulator's driver uses virtual
+//! time, so it can replay any run from its seed.
 //!
 //! ```text
 //!  Tick, Message, Request, Persisted, Applied               Send, Persist, Apply, Read, Answer
@@ -28,30 +28,30 @@
 //! forget the vote or the entries. So the replica withholds such a message until
 //! [`Input::Persisted`] reports that the matching write is durable.
 //!
-//! # A write
+//! # The write path
 //!
-//! 1. A request arrives at some member and waits there. The member proposes it in its own
-//!    session, so that it takes effect once, however often it's proposed. A write that the client
-//!    may repeat, such as a `ONCE`, also has an id in the client's session.
-//! 2. If the member is the leader, it appends the proposal to its log. Otherwise, it forwards the
-//!    proposal to the leader. A forwarded proposal can get lost, so the member forwards it again if
-//!    there's no outcome in time, or if the leader says that it had no room.
-//! 3. The leader sends the entry to its followers while its own disk writes it ([`Output::Send`],
-//!    [`Output::Persist`]). Each follower acknowledges the entry once its own disk has it.
-//! 4. Once a majority has the entry on disk, it's committed. Followers learn that from the leader's
-//!    next message. The follower that forwarded the proposal gets such a message at once.
-//! 5. Each member applies the entry ([`Output::Apply`]). The outcome comes back as
-//!    [`Input::Applied`], and the member with the waiting request answers it.
+//! 1. A member queues the request and proposes it in the member's own session, so it takes effect
+//!    exactly once however often it's proposed. A write that the client may retry, such as a
+//!    `ONCE`, also carries an id from the client's session.
+//! 2. A leader appends the proposal to its log, and any other member forwards it to the leader.
+//!    Forwarded proposals can be lost, so the member resends a proposal if no outcome arrives in
+//!    time or the leader reports that it had no room.
+//! 3. The leader replicates the entry while writing it to its own disk ([`Output::Send`],
+//!    [`Output::Persist`]). Each follower acknowledges the entry once it's durable.
+//! 4. The entry is committed when a quorum has stored it. Followers learn this from the leader's
+//!    next message, and the follower that forwarded the proposal is notified immediately.
+//! 5. Every member applies the entry ([`Output::Apply`]). The outcome comes back as
+//!    [`Input::Applied`], and the member that holds the request answers the client.
 //!
 //! A request that has no outcome at its deadline is answered as *unknown* if it was proposed, and
 //! as *not executed* if it never was.
 //!
-//! # A read
+//! # The read path
 //!
-//! Reads need no log entry. The member asks the leader for its commit index, and the leader
-//! confirms with a majority that it still leads (ReadIndex, section 6.4 of the [thesis]). Once the
-//! member has applied the log up to that index, it reads its own copy ([`Output::Read`]). There are
-//! no leases, so no clock has to be right.
+//! Reads don't need a log entry. The member asks the leader for its commit index, and the leader
+//! confirms its leadership with a quorum (ReadIndex, section 6.4 of the [thesis]). Once the member
+//! has applied the log up to that index, it reads its local copy ([`Output::Read`]). There are no
+//! leader leases, so correctness doesn't depend on clocks.
 //!
 //! # The log and snapshots
 //!
@@ -63,41 +63,43 @@
 //!
 //! # Differences from the paper
 //!
-//! - A member that lost its leader first asks whether it could win an election (PreVote), and a
-//!   leader that hears from no majority steps down (CheckQuorum; thesis, sections 9.6 and 6.2). So
-//!   a member with a bad connection doesn't disturb the others.
-//! - A leader needn't wait for its own disk. An entry is committed and applied once the disks of
-//!   any majority have it.
-//! - A leader makes way for another voter if it can't replicate, if its disk hangs, or if it stays
-//!   several times slower than that voter would be ([`health`]).
-//! - The leader stamps each entry with the cluster clock, which follows a majority of the
-//!   servers' clocks, and never goes back. Keys and sessions expire by this clock, so they
-//!   expire at the same entry on every member.
+//! - A member that loses its leader first asks whether it could win an election (PreVote), and a
+//!   leader that stops hearing from a quorum steps down (CheckQuorum; thesis, sections 9.6 and
+//!   6.2). This keeps a poorly connected member from disrupting the group.
+//! - A leader doesn't wait for its own disk. An entry is committed and applied as soon as any
+//!   quorum has stored it.
+//! - A leader resigns in favor of another voter if it can't replicate, if its disk stops
+//!   responding, or if it stays several times slower than that voter ([`health`]).
+//! - The leader stamps each entry with the cluster clock, which tracks a majority of the servers'
+//!   clocks and never goes backward. Keys and sessions expire by this clock, so they expire at the
+//!   same entry on every member.
 //!
 //! # Modules
 //!
 //! | module | contents |
 //! | --- | --- |
 //! | [`io`] | all inputs and outputs |
-//! | `replica` | the state of a member, a handler for each input, the ready loop of raft-rs |
-//! | `requests` | this member's writes without an outcome, and writes forwarded by other members |
+//! | `replica` | the input handlers and the raft-rs ready loop, which connect the modules below |
+//! | `leadership` | election timeouts, and which members are responsive |
+//! | `requests` | this member's pending writes, and writes forwarded by other members |
 //! | `read_index` | linearizable reads |
-//! | [`reconciler`] | chooses the next change of the membership |
+//! | [`reconciler`] | chooses the next membership change |
 //! | [`health`] | probes of links and disks, the health of the group, and when a leader resigns |
 //! | `log` | the newest log entries in memory, pending disk writes, and the rule for trimming |
 //! | `clock` | the cluster clock |
 //! | `apply_lag` | how long committed entries wait to be applied |
 //! | `commit_notifier` | notifies members of a commit at once if their clients wait for it |
 //! | `disk_space` | whether the cluster has disk space for more data |
-//! | `split` | the leader's steps of a split, and a new server's way into the child |
-//! | [`gossip`], `gossiper`, `topology` | messages between shards; the resulting map |
-//! | `metadata` | copies users, functions and settings, and finds the shards that lack them |
+//! | `sharding` | a member's view of other shards, built from the next three rows |
+//! | `split` | both sides of a split: the parent's leader and the new servers |
+//! | [`gossip`], `gossiper`, `topology` | messages between shards, and the resulting shard map |
+//! | `metadata` | propagates cluster metadata, and finds the shards that are missing a change |
 //! | [`message`] | the messages between members |
 //!
 //! [Raft paper]: https://raft.github.io/raft.pdf
 //! [thesis]: https://github.com/ongardie/dissertation
 
-#![warn(clippy::missing_errors_doc)]
+#![warn(missing_docs, clippy::missing_errors_doc)]
 
 mod apply_lag;
 mod clock;

@@ -1,4 +1,4 @@
-//! The log of this member: its latest entries in memory, its pending disk writes, and its trimming.
+//! This member's log: the in-memory tail, pending disk writes, and trimming.
 
 mod disk_progress;
 mod snapshot_views;

@@ -1,7 +1,7 @@
 //! Messages between members, a member's hard state, and the metadata of snapshots.
 //!
-//! These types replace those of raft-rs outside of this crate. Their encodings are in `wire` and
-//! `storage`.
+//! Other crates use these types instead of their raft-rs counterparts. `wire` and `storage` define
+//! the encodings.
 
 use bytes::Bytes;
 use pontoon_kv::{ClusterTime, ConfState, Entry, Index, NodeId, Term};
@@ -13,7 +13,7 @@ use crate::health::Vitals;
 pub struct HardState {
     /// The latest term that this member has seen.
     pub term: Term,
-    /// The candidate that this member has voted for in `term`. Node 0: none.
+    /// The candidate that this member voted for in `term`, or node 0 if it hasn't voted.
     pub vote: NodeId,
     /// A lower bound of the commit index. A new commit index is written only together with other
     /// changes.
@@ -58,6 +58,7 @@ pub enum MessageKind {
     /// Asks whether the receiver would vote for the sender in the next term (PreVote; thesis, 9.6).
     /// Neither member starts that term.
     RequestPreVote = 8,
+    /// The response to a pre-vote request, which is granted unless `reject` is set.
     RequestPreVoteResponse = 9,
     /// InstallSnapshot (section 7): `snapshot`. The snapshot's contents travel separately, and
     /// arrive first.
@@ -76,11 +77,11 @@ pub enum MessageKind {
     /// A question about the receiver's clients, or the answer to such a question, in `context`. The
     /// server handles it, not the replica.
     ClientQuery = 15,
-    /// The leader had no room for some of the receiver's proposals. Those that it has accepted are
-    /// in its log up to `index`.
+    /// The leader had no room for some of the receiver's proposals. The proposals that it accepted
+    /// are in its log up to `index`.
     ProposalsDropped = 16,
-    /// Tests the path of appends between any two members, in any term: `index` is the sender's
-    /// uptime in microseconds, and `context` is padding.
+    /// Tests the bulk connection between any two members, regardless of term. `index` is the
+    /// sender's uptime in microseconds, and `context` is padding.
     Probe = 17,
     /// The response to a probe: the probe's `index`, and `vitals`. A member that gets no probes
     /// sends it anyway, with index 0.
@@ -88,8 +89,8 @@ pub enum MessageKind {
 }
 
 impl MessageKind {
-    /// Whether such messages can be large. They share a connection, and all others share a second
-    /// one, so that heartbeats and votes never wait for a large entry.
+    /// Whether messages of this kind can be large. Bulk messages use their own connection, so
+    /// heartbeats and votes never queue behind a large entry.
     pub fn is_bulk(self) -> bool {
         matches!(
             self,
@@ -102,8 +103,11 @@ impl MessageKind {
 /// empty.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Message {
+    /// The message type, which determines the meaning of the other fields.
     pub kind: MessageKind,
+    /// The sender, except in a [`MessageKind::TransferLeader`].
     pub from: NodeId,
+    /// The recipient.
     pub to: NodeId,
     /// The sender's term. 0 in proposals and in `ProposalsDropped`, which are valid in any term.
     pub term: Term,
@@ -111,15 +115,18 @@ pub struct Message {
     pub log_term: Term,
     /// A log position: see [`MessageKind`].
     pub index: Index,
+    /// Log entries, forwarded proposals, or the name of a read round: see [`MessageKind`].
     pub entries: Vec<Entry>,
     /// The commit index, as far as the sender knows it.
     pub commit: Index,
     /// The term of the entry at `commit`. 0: unknown.
     pub commit_term: Term,
+    /// The snapshot's position. Only set in a [`MessageKind::Snapshot`].
     pub snapshot: Option<SnapshotMeta>,
-    /// In a rejected append: the follower needs a snapshot of at least this index. 0: it needs
-    /// none.
+    /// In a rejected append, the minimum index of the snapshot that the follower needs, or 0 if it
+    /// doesn't need one.
     pub request_snapshot: Index,
+    /// In a response, whether the append, vote or pre-vote was rejected.
     pub reject: bool,
     /// In a rejected append: the last index at which the logs may agree.
     pub reject_hint: Index,
@@ -127,8 +134,8 @@ pub struct Message {
     pub context: Bytes,
     /// The sender's own clock, in Unix milliseconds.
     pub clock: ClusterTime,
-    /// In a heartbeat or a vote request: the sender's uptime in milliseconds. The response returns
-    /// it, which tells how old the response's `clock` can be.
+    /// In a heartbeat or vote request, the sender's uptime in milliseconds. The response echoes it,
+    /// which bounds the age of the response's `clock`.
     pub origin_ms: u64,
     /// In a response to a heartbeat: the sender has clients that wait for other clients' writes, so
     /// it must hear of each commit at once.
@@ -141,7 +148,7 @@ pub struct Message {
 }
 
 impl Message {
-    /// A message whose other fields are zero or empty.
+    /// Creates a message with all other fields zero or empty.
     pub fn new(kind: MessageKind, from: NodeId, to: NodeId) -> Message {
         Message {
             kind,

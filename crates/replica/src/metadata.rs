@@ -1,4 +1,5 @@
-//! Draws conclusions from the [cluster metadata](pontoon_kv::Cluster metadata) of other shards.
+//! Propagates [cluster metadata](pontoon_kv::Metadata) between shards, and tracks which shards have
+//! confirmed a change.
 
 use std::collections::BTreeMap;
 
@@ -22,7 +23,7 @@ struct Waiter {
 /// A leader's progress in getting the newest cluster metadata.
 #[derive(Debug, Default)]
 pub(crate) struct Adoption {
-    /// The highest version that this member has asked for out of turn.
+    /// The highest version that this member has requested outside the regular gossip schedule.
     asked_for: MetadataVersion,
     /// The shards that are rejoining like this one, and have nothing newer.
     rejoining: Coverage,
@@ -30,12 +31,13 @@ pub(crate) struct Adoption {
 
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Step {
-    /// Send gossip back, so that its answer has a copy.
+    /// Send gossip to the sender, so that it responds with a copy.
     Ask,
     Propose(Change),
 }
 
-/// Shards, each with its last slot. A list of names would miss a child that has just split off.
+/// A set of shards with the last slot of each. Tracking ids alone would miss a child that has just
+/// split off.
 #[derive(Debug, Default)]
 struct Coverage(BTreeMap<ShardId, Slot>);
 
@@ -48,7 +50,7 @@ impl ShardWaiters {
         self.0.push(Waiter { ticket, deadline, version, confirmed: Coverage::default() });
     }
 
-    /// The shards that the newest request waits for. The others wait for no further shard.
+    /// Returns the shards that the newest request is waiting for. Older requests wait for a subset.
     pub(crate) fn missing(&self, members: &Members) -> Vec<ShardId> {
         self.0.last().map(|waiter| waiter.confirmed.missing(members)).unwrap_or_default()
     }
@@ -59,7 +61,7 @@ impl ShardWaiters {
         }
     }
 
-    /// Answers the requests that miss no shard, or can't wait any longer.
+    /// Answers the requests that every shard has confirmed, or that can't wait any longer.
     pub(crate) fn answer(&mut self, why: GiveUp, members: &Members, answers: &mut Vec<(Ticket, Answer)>) {
         self.0.retain(|waiter| {
             let missing = waiter.confirmed.missing(members);
@@ -90,8 +92,8 @@ impl Adoption {
         }
     }
 
-    /// Whether gossip without newer cluster metadata proves that a restored shard lacks no
-    /// acknowledged change. Every shard has those, unless it was restored, too.
+    /// Whether gossip with no newer cluster metadata proves that this restored shard has every
+    /// acknowledged change. Any other shard has all such changes, unless it was also restored.
     fn may_rejoin(&mut self, gossip: &Gossip, members: &Members) -> bool {
         // A server that lags may lack changes. If it has applied a record of this shard's new
         // servers, its state is from after the restore.
@@ -112,7 +114,7 @@ impl Coverage {
         self.0.entry(gossip.shard.id).or_insert(gossip.metadata.last_slot);
     }
 
-    /// The shards whose slots belong neither to these shards, nor to that of `members`.
+    /// Returns the shards that own slots covered neither by this set nor by the local shard.
     fn missing(&self, members: &Members) -> Vec<ShardId> {
         let own = members.slots.shard();
         let (mut missing, mut next) = (Vec::new(), Some(ShardId::default()));

@@ -28,7 +28,7 @@ use pontoon_kv::{ConfState, Members, NodeId};
 /// Maximum number of voters. More voters would make every write slower.
 const VOTERS_MAX: usize = 5;
 
-/// The members' part in replication over the leader's last checks.
+/// How each member has been replicating, as observed at the leader's recent checks.
 #[derive(Debug, Clone, Default)]
 pub struct Activity {
     /// Members that store entries now. Since the leader's last check, each has sent a message, and

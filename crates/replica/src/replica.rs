@@ -1,4 +1,4 @@
-//! The state of one member, and the function that steps it.
+//! The [`Replica`] type and its entry points. The submodules contain the input handlers.
 
 mod bootstrap;
 mod flow_control;
@@ -120,8 +120,8 @@ impl Replica {
 
     /// Processes an event. [`Replica::outputs`] returns the actions that follow from it.
     ///
-    /// If you have several inputs, step them all before you call `outputs`. Then they share one
-    /// disk write, one message to each follower and one [`Output::Apply`].
+    /// Step all available inputs before you call `outputs`, so that they share one disk write, one
+    /// message per follower and one [`Output::Apply`].
     pub fn step(&mut self, input: Input) {
         match input {
             Input::Clock { unix_ms, uptime_us } => self.on_clock(unix_ms, uptime_us),
@@ -183,7 +183,7 @@ impl Replica {
         std::mem::take(&mut self.outputs)
     }
 
-    /// Does this member's work in its group.
+    /// Performs one round of Raft work: proposing, reading, replicating and trimming.
     fn take_part(&mut self) {
         self.run_ready_loop();
         self.maintain_server_session();
@@ -201,12 +201,13 @@ impl Replica {
         }
     }
 
-    /// Returns the session in which this server proposes the writes of its clients, for
-    /// [`Machine::apply_for`](pontoon_kv::Machine::apply_for).
+    /// Returns the session in which this server proposes its clients' writes, or `None` if none is
+    /// open. Pass it to [`Machine::apply_for`](pontoon_kv::Machine::apply_for).
     pub fn session(&self) -> Option<SessionId> {
         self.requests.session()
     }
 
+    /// Returns the member's current role, log positions and queue sizes.
     pub fn status(&self) -> Status {
         let raft = &self.raft.raft;
         Status {

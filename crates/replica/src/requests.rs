@@ -1,4 +1,4 @@
-//! Writes that are waiting to be proposed, or for their outcome.
+//! Writes that are waiting to be proposed or waiting for their outcome.
 //!
 //! A client's request waits as a [`Waiter`] in one of two places:
 //!
@@ -138,8 +138,8 @@ impl Requests {
         self.calls.push(ticket, proposal, deadline);
     }
 
-    /// Proposes a change for which no client waits, unless the same change is still without an
-    /// outcome.
+    /// Queues a change that no client is waiting for, unless an identical change is already
+    /// pending.
     pub(crate) fn propose_change(&mut self, change: Change) {
         if self.calls.has_change(|pending| *pending == change) {
             return;

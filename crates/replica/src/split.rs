@@ -1,4 +1,4 @@
-//! The decisions of a split. `docs/design/shards.md` tells the whole story.
+//! The shard split protocol. See `docs/design/shards.md` for the full design.
 //!
 //! ```text
 //!   the parent's leader (Coordinator)              each new server (NewServer)
@@ -9,8 +9,8 @@
 //!   or Retry ────────── a parent's gossip ───────► goes on with the parent's log
 //! ```
 //!
-//! Only the parent's log decides. A stopped server never gives up by a timeout, because the parent
-//! may have committed the split, and may be deleting its copy of the child's keys.
+//! The outcome is decided only in the parent's log. A stopped server never times out, because the
+//! parent may already have committed the split and started deleting its copy of the child's keys.
 
 mod coordinator;
 mod new_server;

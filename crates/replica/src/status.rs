@@ -9,10 +9,12 @@ use crate::StepDownReason;
 /// A member's role in its current term (Raft paper, section 5.1).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum Role {
+    /// Replicates the leader's log, and votes in elections.
     #[default]
     Follower,
     /// Asks the others for their votes or pre-votes.
     Candidate,
+    /// Orders all writes and replicates them to the other members.
     Leader,
     /// Replicates the log, but has no vote.
     Learner,
@@ -46,28 +48,34 @@ pub enum ApplyState {
 /// The role, log positions and queue sizes of a member.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Status {
+    /// The member's role in `term`.
     pub role: Role,
+    /// The latest term that the member has seen.
     pub term: Term,
     /// The leader of `term`, if the member knows it.
     pub leader: Option<NodeId>,
+    /// The last entry that the member knows to be committed.
     pub commit: Index,
+    /// The last entry that the state machine has applied.
     pub applied: Index,
+    /// The last entry in the log, which may not be on disk yet.
     pub last: Index,
     /// The last entry that is on this member's disk.
     pub persisted: Index,
-    /// The last entry that was removed from the log's start. 0: none was.
+    /// The last entry trimmed from the log, or 0 if nothing has been trimmed.
     pub trimmed: Index,
     /// The size of the entries after `trimmed`.
     pub log_bytes: u64,
     /// The size of the log entries in memory.
     pub window_bytes: u64,
-    /// The members that vote, and those that only replicate.
+    /// The current voters and learners.
     pub membership: Arc<ConfState>,
-    /// Whether no majority of the voters has disk space for more data.
+    /// Whether fewer than a quorum of voters have disk space for more data.
     pub disk_full: bool,
-    /// On a leader: by how much the cluster's Unix time is ahead of the clocks of a majority of the
-    /// voters. 0 on other members.
+    /// How many milliseconds the cluster's Unix time is ahead of a quorum's clocks. Always 0 except
+    /// on the leader.
     pub clock_ahead_ms: u64,
+    /// Whether the state machine is keeping up with the log.
     pub apply_state: ApplyState,
     /// The number of requests without an answer.
     pub waiting: u64,
@@ -75,8 +83,8 @@ pub struct Status {
     pub is_stopping: bool,
     /// Whether other members say that this one was removed from the cluster.
     pub is_removed: bool,
-    /// The tick and the reason of the member's last attempt to make way for a better leader.
-    /// `None`: it has made none in the last minutes.
+    /// The tick and reason of the member's last attempt to resign as leader, or `None` if there was
+    /// none in the last few minutes.
     pub resignation: Option<(u64, StepDownReason)>,
 }
 

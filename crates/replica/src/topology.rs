@@ -5,24 +5,27 @@ use std::{collections::BTreeMap, sync::Arc};
 use pontoon_kv::{Members, NodeId, Shard, ShardServer};
 use pontoon_resp::cluster::{ShardId, Slot};
 
-/// For each other shard that has answered: its leader, or else a server that runs.
+/// The master to report for each other shard that has responded: its leader if known, otherwise a
+/// running server.
 pub type Masters = Arc<BTreeMap<ShardId, NodeId>>;
 
 /// The other shards, as one server knows them.
 #[derive(Debug, Clone, Default)]
 pub struct Topology {
+    /// The replicated records of this shard's members and of the other shards.
     pub members: Arc<Members>,
+    /// Each shard's master, as learned from gossip.
     pub masters: Masters,
 }
 
 impl Topology {
-    /// The other shards in the order of their slots, each with its servers, the master first.
+    /// Returns the other shards in slot order, each with its servers. The master comes first.
     pub fn others(&self) -> impl Iterator<Item = (ShardId, Vec<&ShardServer>)> {
         self.members.shards().map(|shard| (shard.id, self.servers(shard)))
     }
 
-    /// The servers of the shard that owns a slot, the master first. Empty if that's this shard, or
-    /// if they're unknown.
+    /// Returns the servers of the shard that owns a slot, master first. The list is empty if this
+    /// shard owns the slot or the owner's servers are unknown.
     pub fn owners(&self, slot: Slot) -> Vec<&ShardServer> {
         if self.members.slots.contains(slot) {
             return Vec::new();
@@ -31,8 +34,8 @@ impl Topology {
         owner.map(|shard| self.servers(shard)).unwrap_or_default()
     }
 
-    /// The address (`host:port`) for the `MOVED` of a slot that this shard has refused. `None`: the
-    /// owner's servers are unknown, as after a restore.
+    /// Returns the `host:port` to put in a `MOVED` redirect for a slot that this shard refused, or
+    /// `None` if the owner's servers are unknown, as after a restore.
     pub fn address_of(&self, slot: Slot) -> Option<&str> {
         // A read may see a split's `Commit` a moment before these records do.
         if let Some(split) = self.members.split.as_ref().filter(|_| self.members.slots.contains(slot)) {

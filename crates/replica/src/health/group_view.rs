@@ -1,4 +1,4 @@
-//! Judges a group by the vitals of its members. A member without vitals never counts as healthy.
+//! Assesses a group from its members' vitals. A member without vitals never counts as healthy.
 
 use std::{cmp::Reverse, collections::BTreeMap};
 
@@ -6,7 +6,8 @@ use pontoon_kv::{ConfState, Index, NodeId};
 
 use super::{Condition, Fault, LinkVitals, MemberHealth, Part, Slowness, StepDownReason, Vitals};
 
-/// A member is slow if it takes this many times as long as another, and [`SLOW_US_MIN`] longer.
+/// A member is slow if it takes this many times as long as the others, and at least [`SLOW_US_MIN`]
+/// longer.
 pub(super) const SLOW_FACTOR: u64 = 4;
 /// Smaller differences are usual between availability zones, and on busy machines.
 const SLOW_US_MIN: u64 = 10_000;
@@ -18,13 +19,15 @@ pub(crate) struct GroupView<'a> {
     pub(super) own: NodeId,
     pub(super) membership: &'a ConfState,
     pub(super) own_vitals: Vitals,
-    /// Whether this member has stalled, and no write that is slow for the others explains that.
+    /// Whether this member has stalled for a reason other than a write that is slow on every
+    /// member.
     pub(super) has_own_stall: bool,
     /// The vitals that have arrived lately.
     pub(super) others: BTreeMap<NodeId, &'a Vitals>,
-    /// On a leader: the followers that lack entries and get none, whatever the probes say.
+    /// This leader's followers that are behind and making no progress, even if their probes
+    /// succeed.
     pub(super) stuck: Vec<NodeId>,
-    /// The commit index of some seconds ago.
+    /// The commit index as of a few seconds ago.
     pub(super) old_commit: Index,
 }
 
@@ -50,8 +53,8 @@ impl GroupView<'_> {
         self.is_majority(|voter| self.replicates(self.own, voter) && !self.stuck.contains(&voter))
     }
 
-    /// The number of failures after which a majority is left whose members have no fault, and all
-    /// reach each other. Less isn't enough, because only the longest log can win an election.
+    /// Returns how many voters could fail while leaving a fault-free, fully connected quorum. Full
+    /// connectivity is required because only the longest log can win an election.
     pub(crate) fn failures_survived(&self, members: &[MemberHealth]) -> usize {
         let is_healthy = |member: &&MemberHealth| member.fault.is_none() && self.votes(member.node);
         let mut healthy: Vec<NodeId> = members.iter().filter(is_healthy).map(|member| member.node).collect();
@@ -68,7 +71,7 @@ impl GroupView<'_> {
         self.voter_sets().map(spare).min().unwrap_or(0)
     }
 
-    /// The sender and the receiver of each link that fails although both run.
+    /// Returns the `(sender, receiver)` of each link that is down between running members.
     pub(crate) fn broken_links(&self, members: &[MemberHealth]) -> Vec<(NodeId, NodeId)> {
         let running = || members.iter().map(|member| member.node).filter(|node| self.runs(*node));
         let is_broken = |&(from, to): &(NodeId, NodeId)| match (self.link(from, to), self.link(to, from)) {
@@ -87,7 +90,8 @@ impl GroupView<'_> {
         measured.map(|link| (link.peer, link.round_trip_us)).collect()
     }
 
-    /// The part of a member that lags furthest behind that of the other voters.
+    /// Returns the member's slowest component among those that are much slower than on other
+    /// voters.
     pub(crate) fn slowness(&self, node: NodeId) -> Option<Slowness> {
         let compare = |part| {
             let others = self.membership.voters.iter().filter(|voter| **voter != node);
@@ -155,8 +159,8 @@ impl GroupView<'_> {
         })
     }
 
-    /// Whether the entries of `leader` would reach the disk of `voter`. This member may be the one
-    /// that can't hear the voter, so the word of `leader` is enough.
+    /// Whether `voter` would store entries sent by `leader`. The report from `leader` is
+    /// sufficient, because this member may be the one that can't hear the voter.
     fn replicates(&self, leader: NodeId, voter: NodeId) -> bool {
         self.reaches(leader, voter) && self.vitals(voter).is_none_or(|vitals| !vitals.log.is_stalled)
     }
@@ -203,8 +207,8 @@ impl GroupView<'_> {
         times_us.get(self.membership.voters.len() / 2).copied()
     }
 
-    /// The round-trip time between two members. Under load, the mean would be unfair: the links of
-    /// any leader have queues, and those between followers have none.
+    /// Returns the round-trip time between two members. Under load, the mean would penalize any
+    /// leader, because only a leader's links have queues, so the minimum is used instead.
     fn round_trip_us(&self, a: NodeId, b: NodeId) -> Option<u64> {
         if a == b {
             return Some(0);

@@ -1,7 +1,8 @@
-//! Probes the connections with one other member.
+//! Probes the connections to one other member.
 //!
-//! A probe takes the connection of appends, and its response that of acknowledgements. The receiver
-//! judges a link, because only it sees the bytes of a large entry arrive while the probes wait.
+//! Probes share a connection with appends, and their responses share one with acknowledgements. The
+//! receiver judges the link, because only the receiver can see a large entry arriving while probes
+//! queue behind it.
 
 use bytes::Bytes;
 use pontoon_kv::NodeId;
@@ -11,17 +12,18 @@ use super::{LinkVitals, Now, Vitals, latency::LatencyWindow};
 /// A link has stalled if nothing arrives for this many election timeouts.
 pub(super) const STALL_ELECTIONS: u64 = 2;
 
-/// A link is late if its responses keep coming late for this many election timeouts. A response is
-/// late if its round trip, or the silence before it, has taken one.
+/// A link is late if its responses keep arriving late for this many election timeouts. A response
+/// is late if its round trip, or the silence before it, lasted a full election timeout.
 const LATE_ELECTIONS: u64 = 3;
 
-/// The padding of a large probe. It exceeds a jumbo frame, so it finds any wrong MTU.
+/// Padding for large probes. It's larger than a jumbo frame, so it exposes any MTU mismatch.
 static PADDING: [u8; 10_000] = [0; _];
 /// Election timeouts between two large probes. Most probes are small, because traffic between
 /// availability zones costs money. A leader with a wrong MTU resigns about three election timeouts
 /// after the next large probe, and clients should wait at most 3 s in all.
 const PADDING_ELECTIONS: u64 = 3;
-/// A link fails without a large message for this many election timeouts. Two probes may get lost.
+/// A link counts as down if no large message arrives for this many election timeouts, which allows
+/// for two lost probes.
 const LARGE_ELECTIONS: u64 = 4 * PADDING_ELECTIONS;
 
 /// The link with one other member. All `_at` fields are ticks.
@@ -31,8 +33,8 @@ pub(super) struct Link {
     vitals: Option<(Now, Box<Vitals>)>,
     /// The last arrival of bytes on the connection of appends.
     bytes_at: Option<u64>,
-    /// The last arrival of a large message. A stall clears it: small messages pass a wrong MTU on
-    /// each new connection, until the first large one blocks it again.
+    /// When the last large message arrived. A stall clears this, because with an MTU mismatch, each
+    /// new connection carries small messages until the first large message blocks it.
     large_at: Option<u64>,
     /// The last arrival of a part of a message.
     part_at: Option<u64>,
@@ -40,8 +42,9 @@ pub(super) struct Link {
     padded: Option<Now>,
     /// The uptime at which the newest answered probe was sent.
     answered_us: u64,
-    /// The uptimes of the first and the last late response of a series, which ends with an election
-    /// timeout without one. Ticks would hide the pauses of a member that lacks CPU time.
+    /// The uptimes of the first and last response in the current run of late responses. A run ends
+    /// after an election timeout with no late response. Ticks would hide the pauses of a
+    /// CPU-starved member.
     late_us: Option<(u64, u64)>,
     /// The last time at which this member sent its vitals to the peer.
     pub(super) reported_at: u64,
@@ -87,8 +90,8 @@ impl Link {
         }
     }
 
-    /// Returns the padding of the next probe. A link that the peer doubts gets a large probe early,
-    /// but not while another one is on its way: they would fill a thin link.
+    /// Returns the padding for the next probe. If the peer reports the link as down, a large probe
+    /// is sent early, but only one at a time so as not to saturate a slow link.
     pub(super) fn next_padding(&mut self, own: NodeId, now: Now) -> Bytes {
         let is_due = self.padded.is_none_or(|padded| {
             !now.is_within(PADDING_ELECTIONS, padded.tick)

@@ -18,13 +18,13 @@ const PROBES_PER_ELECTION: u64 = 4;
 pub(super) const LOG_IDLE_ELECTIONS: u64 = 2;
 /// The log has stalled if it finishes no write for this many election timeouts.
 const LOG_STALL_ELECTIONS: u64 = 3;
-/// The state has stalled, or a member is behind, after this many election timeouts. By default,
-/// that's when a server begins to refuse requests.
+/// The state counts as stalled, or a member as behind, after this many election timeouts. With
+/// default settings, that's when a server starts refusing requests.
 pub(crate) const LAG_ELECTIONS: u64 = 6;
 
-/// A member counts as loaded from this much work on: 500 requests or 100 KB of entries a second.
+/// The workload at which a member counts as loaded: 500 requests or 100 KB of entries per second.
 const LOADED_BYTES_PER_MS: u64 = 100;
-/// The work of a request, apart from its entry.
+/// The fixed workload charged per request, in addition to its entry.
 const REQUEST_BYTES: u64 = 200;
 
 /// The part of the vitals that the replica knows.
@@ -40,7 +40,7 @@ pub(crate) struct Positions {
     pub(crate) has_resigned: bool,
 }
 
-/// The time for which even the quickest other member hadn't applied a committed entry.
+/// How long a committed entry waited to be applied on even the fastest other member.
 #[derive(Debug, Clone, Copy, Default)]
 struct Lag {
     ticks: u64,
@@ -104,8 +104,9 @@ impl Monitor {
             self.period_since_us = Some(self.now.uptime_us);
             self.finish_period();
         }
-        // Each round takes another tick of its interval. A CPU quota has a period of 100 ms, too,
-        // so regular probes could always arrive just when a throttled member runs.
+        // Each round uses a different tick within its interval. CPU quotas also have a period of
+        // 100 ms, so evenly spaced probes could always arrive just when a throttled member is
+        // running.
         let (tick, interval) = (self.now.tick, self.probe_ticks());
         tick % interval == tick / interval % interval
     }
@@ -252,8 +253,9 @@ impl Monitor {
         }
     }
 
-    /// Whether this member's state has finished no work for much longer than the others took. All
-    /// members execute a long write and flush its records, and equal machines can end far apart.
+    /// Whether this member's state machine has been stuck for much longer than the others needed.
+    /// Every member executes and flushes a long write, and even identical machines can finish far
+    /// apart.
     fn is_state_outpaced(&self, own: &Vitals, positions: Positions) -> bool {
         let others_ticks = match () {
             // However long the others take, they excuse a lack of progress only for seconds.

@@ -1,4 +1,4 @@
-//! Decides when a leader makes way for a better one, and when it campaigns again.
+//! Decides when a leader resigns in favor of a better voter, and when it may campaign again.
 
 use super::{Now, latency::PERIOD_ELECTIONS, monitor::LOG_IDLE_ELECTIONS};
 use crate::Config;
@@ -17,7 +17,7 @@ const RESIGNED_ELECTIONS: u64 = 300;
 /// The reason why another voter would be a better leader.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum StepDownReason {
-    /// The member's entries reach no majority.
+    /// The member can't replicate to a quorum.
     NoQuorum,
     /// The member's log or state has stalled.
     StalledDisk,
@@ -25,7 +25,7 @@ pub enum StepDownReason {
     Slow,
 }
 
-/// A leader's step toward a better leader.
+/// The way in which a leader gives up its leadership.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Action {
     /// Hand over once the successor has the whole log (thesis, section 3.10).
@@ -49,8 +49,8 @@ pub(crate) struct Resignation {
 }
 
 impl StepDownReason {
-    /// Election timeouts for which the step-down reason must last. A fault of all members shows on
-    /// one of them first, so this exceeds the time by which their measurements can differ.
+    /// How many election timeouts the reason must persist. A fault that affects every member shows
+    /// up on one of them first, so this exceeds the possible skew between their measurements.
     fn patience(self) -> u64 {
         match self {
             StepDownReason::NoQuorum => 1,
@@ -114,7 +114,7 @@ impl Resignation {
         is_bad && self.now.is_within(ABSTAIN_ELECTIONS, led_at.min(self.now.tick))
     }
 
-    /// The tick and the reason of the last resignation, unless that's long ago.
+    /// Returns the tick and reason of the last resignation, if it was recent.
     pub(crate) fn recent(&self) -> Option<(u64, StepDownReason)> {
         self.last.filter(|(at, _)| self.now.is_within(RESIGNED_ELECTIONS, *at))
     }

@@ -9,48 +9,54 @@ pub struct Vitals {
     pub last: Index,
     /// The last entry on the member's disk.
     pub stored: Index,
+    /// The last entry that the member has applied.
     pub applied: Index,
+    /// The log disk.
     pub log: DiskVitals,
     /// The state's disk. It also counts as stalled while the state machine makes no progress.
     pub state: DiskVitals,
     /// Whether the state machine has spent seconds on one batch, and is making progress.
     pub is_in_long_write: bool,
-    /// Whether the member has lately had enough work to explain queues on its links.
+    /// Whether the member's recent workload is high enough to explain queueing on its links.
     pub is_loaded: bool,
     /// Whether the member has lately given up leadership because it was stalled or slow.
     pub has_resigned: bool,
+    /// The member's link to each of its peers.
     pub links: Vec<LinkVitals>,
 }
 
 /// The progress of a disk.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct DiskVitals {
+    /// Whether an operation has been pending for too long.
     pub is_stalled: bool,
-    /// `None`: not measured for long enough.
+    /// The disk's latency, or `None` until there are enough samples.
     pub latency: Option<Latency>,
 }
 
 /// A member's view of its connections with another member.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct LinkVitals {
+    /// The member at the other end.
     pub peer: NodeId,
     /// Whether any of the peer's probes or vitals arrive.
     pub is_heard: bool,
     /// Whether the peer's messages arrive on both connections, including large ones.
     pub works_inbound: bool,
-    /// Whether the peer has lately said the same of this member's messages.
+    /// Whether the peer recently reported `works_inbound` for this member's messages.
     pub works_outbound: bool,
-    /// Whether a large message of the peer is arriving.
+    /// Whether a large message from the peer is currently arriving.
     pub is_receiving: bool,
-    /// Whether the peer's responses keep taking an election timeout, or pause that long.
+    /// Whether the peer's responses are repeatedly delayed by an election timeout or more.
     pub is_late: bool,
-    /// The mean round-trip time of the last seconds. 0: no probe was answered in that time.
+    /// The recent mean round-trip time in microseconds, or 0 if no probe was answered.
     pub round_trip_us: u64,
-    /// The round-trip time over a longer period. `None`: not measured for long enough.
+    /// The longer-term round-trip time, or `None` until there are enough samples.
     pub latency: Option<Latency>,
 }
 
-/// The duration of an operation, over three periods of ten election timeouts.
+/// An operation's latency in microseconds, measured over three periods of ten election timeouts
+/// each.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Latency {
     /// The median of the periods' means. Recurring delays raise it, but a single pause doesn't.

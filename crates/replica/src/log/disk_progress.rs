@@ -1,4 +1,4 @@
-//! Tracks which writes of the log the disk has finished.
+//! Tracks which log writes have reached the disk.
 
 use std::collections::VecDeque;
 

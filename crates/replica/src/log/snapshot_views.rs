@@ -1,4 +1,4 @@
-//! Views of the state that the driver pins, for followers that need a snapshot.
+//! Tracks the state views that the driver has pinned for followers that need a snapshot.
 
 use std::collections::BTreeMap;
 

@@ -1,4 +1,4 @@
-//! The rule for trimming the log.
+//! The log trimming policy.
 
 use std::collections::BTreeMap;
 
@@ -8,8 +8,8 @@ use super::LogWindow;
 
 /// While followers need old entries, a leader's log may grow to this many times its size limit.
 const FOLLOWERS_LIMITS: u64 = 4;
-/// Maximum number of entries for a follower that gets a snapshot. The log's index on disk takes
-/// about 32 bytes of memory for each.
+/// Maximum number of entries to retain for a follower that is receiving a snapshot. Indexing the
+/// on-disk log takes about 32 bytes of memory per entry.
 const CATCH_UP_ENTRIES_MAX: u64 = 1 << 23;
 
 /// Decides when to trim the log, and how far.
@@ -42,9 +42,10 @@ pub(crate) struct Trim {
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Follower {
     pub(crate) node: NodeId,
-    /// The last entry that it has, or that the snapshot for it contains.
+    /// The last entry in the follower's log, or in the snapshot that it's being sent.
     pub(crate) last: Index,
-    /// Whether another snapshot would undo its progress: it's getting one, or must stop at a `Cut`.
+    /// Whether another snapshot would undo the follower's progress, because it's already receiving
+    /// one or must stop at a `Cut`.
     pub(crate) pins_log: bool,
 }
 

@@ -1,4 +1,4 @@
-//! The storage that raft-rs reads the log from: the latest entries in memory.
+//! The raft-rs `Storage` implementation, backed by an in-memory window of the newest entries.
 
 use std::{
     cell::RefCell,

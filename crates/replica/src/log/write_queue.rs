@@ -1,4 +1,4 @@
-//! Writes to the log's disk in their order, and the messages that wait for them.
+//! Orders log writes, and holds back the messages that depend on them.
 
 use std::collections::VecDeque;
 

@@ -1,4 +1,4 @@
-//! The followers that a leader asks to confirm that it still leads.
+//! Chooses which followers a leader asks to confirm its leadership.
 
 use std::collections::BTreeSet;
 

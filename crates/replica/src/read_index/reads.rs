@@ -20,10 +20,10 @@ use crate::{
 /// share the next one. (etcd has one round at a time. With two, a read that has just missed a round
 /// needn't wait until that round ends.)
 const UNPACED_ROUNDS_MAX: usize = 2;
-/// Maximum number of rounds at the same time. Between distant servers, they spread over a round
-/// trip, so that a read waits for only a small part of one.
+/// Maximum number of concurrent rounds. On high-latency links, the rounds are spread across the
+/// round-trip time, so a read only waits a fraction of it for the next round.
 const ROUNDS_MAX: usize = 16;
-/// Minimum pause before a further round. Between near servers, large rounds matter more.
+/// Minimum interval between paced rounds. On low-latency links, batching matters more than waiting.
 const PAUSE_US_MIN: u64 = 1_000;
 
 /// Bounds of the time after which an unanswered round is repeated, in ticks. A round can take three

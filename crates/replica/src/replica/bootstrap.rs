@@ -1,10 +1,9 @@
-//! The first election of a cluster needs the pre-votes of all initial members, not only of a
-//! majority.
+//! Bootstrapping a cluster requires pre-votes from all initial members, not just a quorum.
 //!
-//! An initial member that has lost its disk looks like one that has never run. If a majority were
-//! enough, two such servers of three would elect a leader, and begin a second, empty cluster. A
-//! member grants its pre-vote to a candidate with an empty log only if its own log is empty, too.
-//! So the pre-votes of all initial members confirm that none of them has data.
+//! An initial member that has lost its disk looks like one that has never run. If a quorum were
+//! enough, two such servers out of three would elect a leader and bootstrap a second, empty
+//! cluster. A member only grants a pre-vote to a candidate with an empty log if its own log is also
+//! empty, so a unanimous vote proves that no initial member has data.
 //!
 //! This deviates from the Raft paper, in which no server loses its disk.
 
@@ -45,7 +44,7 @@ impl Replica {
         self.raft.store().trimmed().0 == 1 && self.raft.raft.raft_log.last_index() == 1
     }
 
-    /// Keeps a granted pre-vote until all other initial members have granted theirs, too. Then
+    /// Holds a granted pre-vote until all other initial members have granted theirs, and then
     /// passes them all to raft-rs.
     pub(super) fn on_first_pre_vote(&mut self, grant: Message) {
         for grant in self.bootstrap_votes.collect(grant, &self.membership.voters, &self.config, self.now) {

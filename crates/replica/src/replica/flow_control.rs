@@ -1,9 +1,9 @@
-//! Keeps a leader from sending a follower entries that are still on their way.
+//! Stops a leader from resending entries that are still in flight.
 //!
-//! raft-rs 0.7.0 takes each response to a heartbeat as a sign that an append may be lost, and sends
-//! entries again. But heartbeats overtake appends, and each round of reads is a heartbeat. So a
-//! slow link would fill up with copies. Like etcd's Raft, this leader asks with an *empty* append,
-//! which waits behind the entries. The response to it says whether they have arrived.
+//! raft-rs 0.7.0 treats every heartbeat response as a sign that an append may have been lost, and
+//! resends entries. But heartbeats overtake appends, and every read round sends a heartbeat, so a
+//! slow link would fill up with duplicates. Like etcd's Raft, we probe with an *empty* append
+//! instead. It queues behind the entries, so its response shows whether they arrived.
 
 use pontoon_kv::{Index, NodeId, Term};
 use raft::{Progress, ProgressState, Storage, eraftpb::MessageType};
@@ -12,14 +12,14 @@ use super::Replica;
 use crate::{Message, MessageKind, convert};
 
 impl Replica {
-    /// Passes a response to a heartbeat to raft-rs, without resuming a paused follower.
+    /// Passes a heartbeat response to raft-rs without resuming a paused follower.
     pub(super) fn step_heartbeat_response(&mut self, response: Message) {
         let follower = response.from;
         let Some(append) = self.empty_append(&response) else { return self.step_raft(response) };
         // The question would overtake an append that raft-rs hasn't handed out yet.
         let mut unsent = self.raft.raft.msgs.iter().filter(|message| message.to == follower.0);
         let would_overtake = unsent.any(|message| message.get_msg_type() == MessageType::MsgAppend);
-        // Rounds of reads can be thousands a second.
+        // There can be thousands of read rounds per second, so ask at most once per tick.
         if !would_overtake && self.leadership.may_ask(follower, self.now) {
             // A follower whose log hangs can't respond to any append. It needs further entries
             // anyway, to answer its own clients.
@@ -38,8 +38,8 @@ impl Replica {
         progress.paused = paused;
     }
 
-    /// The append that asks a paused follower for its position. `None`: the follower isn't paused,
-    /// or needs a snapshot.
+    /// Returns the append that asks a paused follower for its position, or `None` if the follower
+    /// isn't paused or needs a snapshot.
     fn empty_append(&mut self, response: &Message) -> Option<Message> {
         if !self.leads_in(response.term) {
             return None;

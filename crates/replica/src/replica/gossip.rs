@@ -11,11 +11,12 @@ use crate::{
     split::NewServer,
 };
 
-/// Time between two reminders to the shards that lack a change of the cluster metadata.
+/// Interval between reminders to shards that haven't confirmed a cluster metadata change.
 const REMINDER_TICKS: u64 = 8;
 
 impl Replica {
-    /// The answer to another server's [`Output::Gossip`].
+    /// Returns the response to another server's [`Output::Gossip`]. It includes a copy of the
+    /// cluster metadata if the sender asked for one and has an older version.
     pub fn answer_to(&self, question: &Gossip) -> Box<Gossip> {
         let mut answer = self.gossip();
         if question.metadata.transfer == Transfer::Wanted
@@ -74,8 +75,8 @@ impl Replica {
         }
     }
 
-    /// Whether this member would propose a newer copy now. Copies are large, so only a leader does,
-    /// and one at a time.
+    /// Whether this member is ready to propose newer cluster metadata. Copies are large, so only
+    /// the leader proposes them, one at a time.
     fn wants_metadata(&self) -> bool {
         self.leads()
             && self.members.adopts_metadata()
@@ -100,7 +101,8 @@ impl Replica {
         self.gossip_to_shards(&self.sharding.unconfirmed(&self.members));
     }
 
-    /// Tells the owner about adopted cluster metadata at once, because a client may wait there.
+    /// Confirms newly adopted cluster metadata to shard 0 immediately, because a client may be
+    /// waiting there.
     pub(super) fn confirm_metadata(&mut self, before: &Members) {
         if self.leads() && before.metadata.version != self.members.metadata.version {
             self.gossip_to_shards(&[ShardId::OWNER]);
@@ -133,7 +135,8 @@ impl Replica {
         }
     }
 
-    /// Tells the servers of a split's child about `Commit` at once, because clients wait for them.
+    /// Tells the child's servers about a split's `Commit` immediately, because clients are waiting
+    /// for them.
     pub(super) fn greet_child(&mut self, before: &Members) {
         if before.split.is_some() && before.slots.last != self.members.slots.last {
             self.gossip_to_members(|member| member.for_split.is_some());

@@ -28,8 +28,8 @@ impl Replica {
         self.check_members();
         self.tick_split();
         self.gossip_if_due();
-        // A leader has its proposals in its own log. Only forwarded proposals can get lost. During
-        // a long write, a missing outcome is no sign of that.
+        // Only forwarded proposals can be lost, because a leader's are in its own log. During a
+        // long write, a missing outcome doesn't indicate a loss.
         if !self.leads() && !self.apply_lag.is_in_long_write() {
             self.requests.retry(self.now);
         }
@@ -53,7 +53,7 @@ impl Replica {
         if self.leader().is_none() {
             return;
         }
-        // The requests haven't waited for a majority to return.
+        // There is a leader, so the lack of a quorum isn't why these requests timed out.
         let cause =
             if self.apply_lag.is_stalled(self.now) { NotExecuted::Busy } else { NotExecuted::TimedOut };
         for (_, answer) in &mut self.answers[first..] {
@@ -86,8 +86,8 @@ impl Replica {
         self.read_index.release_withheld(&mut self.raft);
     }
 
-    /// Repeats the forwarded proposals. Heartbeats have a connection of their own, so this member
-    /// may have learned of its leader before it could send one.
+    /// Resends forwarded proposals after reconnecting to the leader. Heartbeats use a separate
+    /// connection, so this member may have learned of its leader before it could send proposals.
     pub(super) fn on_reconnected(&mut self, member: NodeId) {
         if self.leader() == Some(member) {
             self.requests.on_leader_reconnected(self.applied);
@@ -140,7 +140,7 @@ impl Replica {
                 entries.retain(|entry| entry.entry_type == EntryType::EntryNormal);
                 return self.requests.push_forwarded(from, entries);
             }
-            // The leader had no room. One repetition answers all such messages so far.
+            // The leader had no room. A single retry covers all such messages so far.
             MessageKind::ProposalsDropped => return self.requests.on_dropped(message.index),
             // A follower asks for a read index.
             MessageKind::ReadIndex => {
@@ -187,8 +187,8 @@ impl Replica {
         !self.leads() && raft.prs().is_singleton() && raft.raft_log.last_index() > raft.raft_log.persisted
     }
 
-    /// Whether this member has no leader, and its log is writing. Its election timer stands still
-    /// meanwhile, or a slow log would use up a campaign's time before any request has left.
+    /// Whether this member has no leader and a log write is pending. The election timer pauses
+    /// meanwhile, or a slow disk would use up a campaign's time before any vote request was sent.
     fn is_election_on_hold(&self) -> bool {
         self.leader().is_none() && self.writes.disk().oldest_pending().is_some()
     }
@@ -254,8 +254,8 @@ impl Replica {
         }
     }
 
-    /// Hands leadership over to the responsive voter with the longest log, if possible to one that
-    /// stores entries, has disk space and is healthy. A voter that is being replaced doesn't count.
+    /// Transfers leadership to the responsive voter with the longest log, preferring voters that
+    /// are storing entries, have disk space and are healthy. Outgoing voters aren't considered.
     pub(super) fn hand_over(&mut self) {
         let (raft, voters) = (&self.raft.raft, &self.membership.voters);
         let can_lead = |id: NodeId| {
@@ -281,8 +281,8 @@ impl Replica {
         }
     }
 
-    /// Whether another member has recently said that this server was removed, and no leader sends
-    /// messages that prove the opposite. So an impostor has no lasting effect.
+    /// Whether another member recently claimed that this server was removed, and no leader is
+    /// contradicting it. The claim expires, so an impostor has no lasting effect.
     pub(super) fn is_removed(&self) -> bool {
         self.leadership.is_removal_claimed(self.now)
             && !self.leads()

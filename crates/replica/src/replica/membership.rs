@@ -1,5 +1,5 @@
-//! Changes of the membership: the leader proposes them, and each member passes them on to raft-rs
-//! when it applies them.
+//! Membership changes. The leader proposes them, and each member passes them to raft-rs as it
+//! applies them.
 //!
 //! - A change is a log entry with the resulting membership ([`ConfState::to_payload`]). Nothing is
 //!   decoded as protobuf, which raft-rs would use.
@@ -26,18 +26,17 @@ use crate::{
     reconciler::{Activity, Step, next_step},
 };
 
-/// A learner has caught up when it had nearly the whole log at this many consecutive checks of the
-/// leader.
+/// A learner counts as caught up once it has had nearly the whole log at this many consecutive
+/// member checks.
 const CAUGHT_UP_CHECKS: u32 = 3;
-/// A member is silent when it has sent nothing for this many checks of the leader. Then a spare
-/// replaces it as a voter.
+/// A member counts as silent after sending nothing for this many member checks, at which point a
+/// spare takes over its vote.
 const SILENT_CHECKS: u64 = 30;
-/// Number of the leader's checks between two attempts to hand leadership over. Each attempt
-/// interrupts writes.
+/// Minimum number of member checks between leadership transfers, each of which interrupts writes.
 const TRANSFER_CHECKS: u64 = 10;
 
-/// Changes of the membership that this member hasn't applied yet, and the data from which a leader
-/// chooses the next change.
+/// Unapplied membership changes, and the replication history from which a leader chooses the next
+/// change.
 #[derive(Default)]
 pub(crate) struct MembershipChanges {
     /// Memberships in committed entries that the state machine hasn't applied yet.
@@ -65,7 +64,7 @@ impl MembershipChanges {
         !self.stalled.contains(&member)
     }
 
-    /// Whether the next change of the membership waits for this member.
+    /// Whether the next membership change is waiting for this member.
     pub(super) fn awaits(&self, member: NodeId) -> bool {
         self.awaited.contains(&member)
     }
@@ -167,8 +166,8 @@ impl Replica {
         }
     }
 
-    /// Adopts new member records, and withdraws the announcements that they already contain. All
-    /// members announce a move, and their retries would compete with other proposals.
+    /// Installs new member records and withdraws any announcements that they already reflect. Every
+    /// member announces an address change, and the retries would compete with other proposals.
     pub(super) fn on_members(&mut self, members: Arc<Members>) {
         self.requests.withdraw_changes(|change| is_recorded(change, &members));
         let before = std::mem::replace(&mut self.members, members);

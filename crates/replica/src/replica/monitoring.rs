@@ -1,4 +1,4 @@
-//! Feeds the [rule for health](crate::health), and acts on its verdicts.
+//! Feeds measurements to the [health model](crate::health) and acts on its verdicts.
 
 use std::collections::BTreeSet;
 
@@ -39,7 +39,8 @@ impl Replica {
         })
     }
 
-    /// This member's verdict on itself, in any role.
+    /// Returns this member's assessment of its own health. Unlike [`Replica::health`], this works
+    /// in any role.
     pub fn condition(&self) -> Condition {
         self.group_view().condition(self.leader())
     }

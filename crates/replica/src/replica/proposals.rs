@@ -1,5 +1,5 @@
-//! The path of a client's request: it waits, becomes a proposal in the leader's log, and gets its
-//! answer once the state machine has executed it.
+//! The life of a client request: it's queued, proposed to the leader's log, and answered once the
+//! state machine has executed it.
 
 use pontoon_kv::{Command, Guard, Index, Outcome, Proposal, SessionKind, WaitKey, WriteKind};
 use raft::eraftpb;
@@ -237,8 +237,8 @@ impl Replica {
     }
 }
 
-/// Whether a request relies on the users, functions or settings. Servers must be able to join and
-/// to pass their probes without them.
+/// Whether a request depends on the cluster metadata. Servers must be able to join and pass their
+/// probes without it.
 #[cold]
 fn uses_metadata(request: &Request) -> bool {
     request.defines() || request.command().is_some_and(|command| *command != Command::barrier())

@@ -1,4 +1,4 @@
-//! The ready loop of raft-rs: it hands out messages, entries to write and entries to apply.
+//! The raft-rs ready loop, which collects messages to send, entries to store and entries to apply.
 
 use pontoon_kv::{
     Entry, Index, NodeId, Term,
@@ -107,8 +107,8 @@ impl Replica {
         }
     }
 
-    /// Hands committed entries to the state machine, except for those behind a split's `Cut` at
-    /// which this server may have to stop.
+    /// Hands committed entries to the state machine, withholding any that follow a `Cut` at which
+    /// this server may have to stop.
     pub(super) fn apply(&mut self, mut entries: Vec<Entry>) {
         if !self.raft.raft.promotable() || self.new_server.pause().is_some() {
             self.new_server.withhold(&mut entries);

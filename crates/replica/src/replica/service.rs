@@ -1,8 +1,8 @@
-//! Decides whether this member is **out of service**: it can't serve clients, and other members
-//! perhaps can. Its server then sends the clients away.
+//! Decides whether this member is **out of service**, meaning that it can't serve clients but other
+//! members might. Its server then disconnects the clients so that they fail over.
 //!
-//! A member without a leader can't tell whether it's cut off, or whether the whole cluster has no
-//! majority. So it's out of service in both cases.
+//! A leaderless member can't tell whether it's partitioned or the whole cluster has lost its
+//! quorum, so it goes out of service in both cases.
 
 use super::Replica;
 use crate::Outage;
@@ -15,7 +15,8 @@ const CUT_OFF_ELECTIONS_MIN: u64 = 6;
 const GIVE_UP_ELECTIONS: u64 = 2;
 
 impl Replica {
-    /// The reason why clients should use other members. `None`: this member is in service.
+    /// Returns the reason why clients should use another member, or `None` if this member is in
+    /// service.
     pub fn outage(&self) -> Option<Outage> {
         match () {
             () if self.is_removed() => Some(Outage::Removed),
@@ -29,8 +30,8 @@ impl Replica {
         self.outage().is_some()
     }
 
-    /// The latest deadline that ends at this tick. Clients of a member that is cut off don't wait
-    /// for their deadlines, because they leave only after their answers.
+    /// Returns the latest deadline that counts as expired at this tick. A member that is cut off
+    /// expires requests early, because its clients can't fail over until they are answered.
     pub(super) fn last_due_deadline(&self) -> u64 {
         let interval = GIVE_UP_ELECTIONS * u64::from(self.config.election_ticks);
         match self.cut_off_ticks() {
@@ -39,7 +40,7 @@ impl Replica {
         }
     }
 
-    /// The time for which this member has counted as cut off. `None`: it doesn't.
+    /// Returns how long this member has counted as cut off, or `None` if it isn't cut off.
     fn cut_off_ticks(&self) -> Option<u64> {
         let voters = &self.membership.voters;
         // Without this member, the others have no majority. So its clients have no place to go.

@@ -1,4 +1,4 @@
-//! Performs the decisions of a [split](crate::split) on this member's log.
+//! Carries out the steps of a [split](crate::split) on this member's log.
 
 use pontoon_kv::{Applied, ConfState, Entry, Index, NodeId, Origin, SplitStep, Term};
 use raft::{StateRole, eraftpb};
@@ -39,7 +39,7 @@ impl Replica {
         }
     }
 
-    /// Whether this leader lets proposals wait, so that the new servers of a split catch up.
+    /// Whether this leader is holding back proposals so that a split's new servers can catch up.
     pub(super) fn is_throttled(&self) -> bool {
         self.leads() && self.sharding.coordinator().throttles(Index(self.raft.raft.raft_log.last_index()))
     }
@@ -86,7 +86,7 @@ impl Replica {
         }
     }
 
-    /// Stops at this applied entry if it's the `Cut` of this server's split. Otherwise goes on.
+    /// Stops at this applied entry if it's the `Cut` of this server's split, and resumes otherwise.
     fn check_cut(&mut self, index: Index) {
         if NewServer::split_of(self.config.node, &self.members).is_none_or(|split| split.cut != Some(index)) {
             return self.resume();
@@ -129,8 +129,8 @@ impl Replica {
         self.writes.last()
     }
 
-    /// Makes this server a member of the child, whose first entry it has applied. Waiting requests
-    /// go on there.
+    /// Switches this server to the child's group once it has applied the child's first entry.
+    /// Waiting requests carry over.
     fn enter_child(&mut self, found: &Entry) {
         let conf_state = ConfState::of_voters(self.members.iter().map(|(node, _)| node));
         let applied = Applied { index: found.index, term: found.term, conf_state, ..Applied::default() };

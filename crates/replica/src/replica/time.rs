@@ -34,7 +34,7 @@ impl Replica {
         self.clock.begin_term(self.config.node, &self.voters(), self.clock_state());
     }
 
-    /// On a leader: the clock's state for the next entry.
+    /// Returns the clock state that applies to this leader's next entry.
     pub(super) fn clock_state(&self) -> ClockState {
         self.clock.unapplied(self.applied).unwrap_or(self.members.clock)
     }

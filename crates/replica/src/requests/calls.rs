@@ -1,4 +1,4 @@
-//! Calls that manage sessions, and changes of the cluster.
+//! Pending session management calls and cluster changes.
 
 use std::collections::BTreeMap;
 

@@ -47,7 +47,8 @@ impl Forwarded {
         &self.entries
     }
 
-    /// The members that have forwarded proposals since the last append, also dropped ones.
+    /// Returns the members that have forwarded proposals since the last append, including dropped
+    /// proposals.
     pub(crate) fn members(&self) -> impl Iterator<Item = NodeId> {
         self.members.iter().copied()
     }

@@ -1,4 +1,4 @@
-//! The time after which a follower proposes a request again.
+//! How long a follower waits before proposing a request again.
 
 use crate::Config;
 

@@ -18,8 +18,8 @@ use crate::io::Ticket;
 /// then had all writes, the log would grow with the square of their number. So there's a congestion
 /// window, as in TCP (RFC 5681): a gap halves the writes in flight, and each outcome adds one.
 ///
-/// A client's retry of a write is a write of its own here. The state machine recognizes it by
-/// its [`WriteId`], as it does if the retry goes to another server.
+/// A client's retry counts as a separate write here. The state machine deduplicates it by its
+/// [`WriteId`], just as if the retry had gone to another server.
 ///
 /// - In `writes`, numbered writes come first, in ascending order.
 /// - The present attempt has proposed the first `proposed` writes.
@@ -34,7 +34,7 @@ pub(crate) struct ServerSession {
     proposed_max: usize,
     next_seq: u64,
     attempt: u32,
-    /// Whether the state machine has skipped the oldest write since that was last proposed.
+    /// Whether the state machine has skipped the oldest write since it was last proposed.
     has_priority: bool,
     bytes: u64,
     /// The tick of the last outcome or proposal.

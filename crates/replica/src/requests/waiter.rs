@@ -1,4 +1,4 @@
-//! A waiting request, and the choice between *unknown* and *not executed*.
+//! Tracks one waiting request, and decides whether a failure is *unknown* or *not executed*.
 
 use pontoon_kv::{Refusal, Reply};
 

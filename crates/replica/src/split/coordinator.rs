@@ -9,15 +9,16 @@ use crate::{Config, Gossip, Readiness};
 
 /// Time from `Cut` to `Retry`. With the entries before and after, writes wait for up to 2 s.
 const CUT_MS_MAX: u64 = 1_500;
-/// Time from `Retry` to the next `Cut`, so that a slow new server can't hold most writes.
+/// Delay from `Retry` to the next `Cut`, so that a slow new server can't block writes most of the
+/// time.
 const RETRY_PAUSE_MS: u64 = 5_000;
 
-/// A new server is close if it has applied the entries that were committed this many ticks ago. Its
-/// gossip counts for as long.
+/// A new server is close to caught up if it has applied the entries committed this many ticks ago.
+/// Its report stays valid for the same time.
 const CLOSE_TICKS: u64 = 12;
 
-/// The new servers' gossip about the split in progress. Each member collects it, so a new leader
-/// decides at once.
+/// Collects the new servers' gossip about the current split. Every member does this, so a newly
+/// elected leader can decide immediately.
 #[derive(Debug, Default)]
 pub(crate) struct Coordinator {
     split: Option<Split>,

@@ -1,4 +1,4 @@
-//! A new server's side of a split: its stop at `Cut`, and the decision that ends the stop.
+//! A new server's side of a split: it stops at `Cut` and waits for the parent's decision.
 
 use std::collections::BTreeMap;
 
@@ -7,7 +7,7 @@ use pontoon_resp::cluster::ShardId;
 
 use crate::{Gossip, MessageKind, Readiness, Restored, log::WriteQueue};
 
-/// Time between two gossip messages of a new server that still copies the shard.
+/// Gossip interval of a new server that is still copying the shard.
 const GOSSIP_TICKS: u64 = 4;
 
 /// A member's progress from the parent shard into the child. Other members stay at
@@ -30,17 +30,18 @@ pub(crate) struct NewServer {
 enum Stage {
     #[default]
     Following,
-    /// The state machine applies this entry. Only its result tells whether the server must stop.
+    /// This `Cut` is being applied. Only the result shows whether the server must stop.
     Checking(Index),
-    /// The disk writes that `cut` is committed, so that the server stops there after a crash, too.
+    /// The commit of `cut` is being written to disk, so that the server stops there even after a
+    /// crash.
     Stopping { cut: Index, persist: u64 },
     /// The server has waited for the decision since this tick.
     Stopped { cut: Index, since: u64 },
-    /// The disk writes the child's first entry.
+    /// The child's first entry is being written to disk.
     Founding { found: Entry, persist: u64 },
-    /// The state machine applies the child's first entry.
+    /// The child's first entry is being applied.
     Applying(Entry),
-    /// The child is new at this tick, and has had no leader yet.
+    /// The child was created at this tick and hasn't elected a leader yet.
     Founded(u64),
 }
 
@@ -157,7 +158,7 @@ impl NewServer {
         }
     }
 
-    /// The entry after which this server applies nothing for now.
+    /// Returns the entry at which applying is paused, if any.
     pub(crate) fn pause(&self) -> Option<Index> {
         match &self.stage {
             Stage::Following | Stage::Founded(_) => None,
@@ -200,7 +201,7 @@ impl NewServer {
 }
 
 impl Decision {
-    /// The decision that gossip proves about a split of the shard `parent`.
+    /// Returns the outcome of `parent`'s split, if the gossip proves one.
     fn of(gossip: &Gossip, parent: ShardId, split: &Split) -> Option<Decision> {
         let cut = split.cut?;
         let mut shards = gossip.others.iter().chain([&gossip.shard]);
@@ -218,13 +219,13 @@ impl Decision {
 }
 
 impl Restored {
-    /// Applies the log up to a child's first entry, or up to a `Cut` at which this server has
-    /// stopped. Call this at each start, before the server talks to any other: until then, the
-    /// state may name the wrong shard, or the server may forget its promise to stop.
+    /// Applies the log up to a child's first entry, or up to the `Cut` at which this server
+    /// stopped. Call this at every startup before contacting other servers. Otherwise the state
+    /// could name the wrong shard, or the server could break its promise to stop.
     ///
     /// # Errors
     ///
-    /// Like [`Machine::apply`].
+    /// Returns any error from [`Machine::apply`].
     pub fn replay_split<S: Store>(
         &mut self,
         node: NodeId,
