@@ -326,7 +326,7 @@ fn with_a_certificate_the_console_speaks_tls() {
     let cluster = patient_server(&["--tls-cert-file", &certificate, "--tls-key-file", &key]);
     let browser = Browser::of(&cluster, 1);
     let config =
-        tls::client_config(tls::authorities(&fs::read(&certificate).unwrap()).unwrap(), None).unwrap();
+        tls::client_config(tls::trust_store(&fs::read(&certificate).unwrap()).unwrap(), None).unwrap();
     let connection = rustls::ClientConnection::new(config, "localhost".try_into().unwrap());
     let stream = rustls::StreamOwned::new(connection.unwrap(), browser.socket());
     let login = json!({ "user": "default", "password": "" });

@@ -166,7 +166,7 @@ impl Authority {
         server: &Server,
         issuer: Option<&Authority>,
     ) -> std::io::Result<TlsStream<TcpStream>> {
-        let authorities = tls::authorities(self.pem.as_bytes()).expect("a certificate");
+        let authorities = tls::trust_store(self.pem.as_bytes()).expect("a certificate");
         let own = issuer.map(Authority::issue).map(|(certificate, key)| {
             let certificates = tls::certificates(certificate.as_bytes()).expect("a certificate");
             (certificates, tls::private_key(key.as_bytes()).expect("a key"))

@@ -73,7 +73,7 @@ pub fn private_key(pem: &[u8]) -> Result<PrivateKeyDer<'static>, String> {
 /// # Errors
 ///
 /// Fails if the file contains no certificate or a malformed certificate.
-pub fn authorities(pem: &[u8]) -> Result<RootCertStore, String> {
+pub fn trust_store(pem: &[u8]) -> Result<RootCertStore, String> {
     let mut roots = RootCertStore::empty();
     for certificate in certificates(pem)? {
         roots.add(certificate).map_err(text)?;

@@ -182,7 +182,7 @@ async fn in_time<T>(limit: Duration, step: impl Future<Output = io::Result<T>>) 
 }
 
 fn client_verifier(authorities: &[u8]) -> Result<Arc<dyn ClientCertVerifier>, String> {
-    let authorities = Arc::new(tls::authorities(authorities)?);
+    let authorities = Arc::new(tls::trust_store(authorities)?);
     WebPkiClientVerifier::builder_with_provider(authorities, tls::provider())
         .build()
         .map_err(|error| error.to_string())
