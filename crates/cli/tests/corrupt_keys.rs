@@ -65,7 +65,7 @@ fn a_corrupt_key_is_reported_and_all_others_go_on() {
     });
     expect(&cluster, "verify backup", false, NAMED);
     expect(&cluster, "restore backup --data data-1", false, NAMED);
-    expect(&cluster, "inspect data-1", false, "has no data");
+    expect(&cluster, "inspect data-1", false, "contains no server data");
     expect(&cluster, "restore backup --data data-1 --accept-corruption", true, NAMED);
     begin(&mut cluster);
 
@@ -130,7 +130,7 @@ fn a_request_that_stops_all_servers_is_skipped() {
     }
     let recover = format!("recover old-{newest} --data data-1 --accept-loss");
     expect(&cluster, &recover, false, &format!("--skip {request}"));
-    expect(&cluster, &format!("{recover} --skip 1:0"), false, "has executed the request");
+    expect(&cluster, &format!("{recover} --skip 1:0"), false, "has already executed request");
     expect(&cluster, &format!("{recover} --skip 999999:0"), false, "has no request");
     expect(&cluster, &format!("{recover} --skip {request}"), true, "EVAL \"poison\"");
     begin(&mut cluster);

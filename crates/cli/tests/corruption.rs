@@ -76,7 +76,7 @@ async fn a_server_with_corrupt_files_starts_once_they_are_restored() {
         let log = cluster.log(down);
         let sentence = log.lines().last().unwrap_or_default();
         let names_it = sentence.contains(file.to_str().unwrap()) && sentence.contains("is corrupt");
-        assert!(names_it && sentence.contains("Bring back the same bytes"), "{}:\n{log}", file.display());
+        assert!(names_it && sentence.contains("Recover the exact files"), "{}:\n{log}", file.display());
         clerk.put("meanwhile", "1").await.expect("the other servers continue");
         flip(&file, offset);
     }
@@ -105,7 +105,7 @@ async fn a_corrupt_table_is_never_served() {
     });
     assert!(!status.expect("the server stops").success());
     let log = cluster.log(down);
-    assert!(log.contains("gen-") && log.contains("Bring back the same bytes"), "{log}");
+    assert!(log.contains("gen-") && log.contains("Recover the exact files"), "{log}");
     clerk.put("meanwhile", "1").await.expect("the other servers continue");
     for (table, bytes) in intact {
         fs::write(table, bytes).unwrap();

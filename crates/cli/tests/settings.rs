@@ -75,7 +75,7 @@ fn a_server_with_data_refuses_other_members() {
         cluster.restart_among(1, vec![(1, port), (2, free_port()), (3, free_port())]);
         assert_eq!(cluster.await_end(1).code(), Some(1));
         let message =
-            "set --cluster to the first members, or leave it out. To add a server, start it with --join";
+            "set --cluster to the initial members, or omit it. To add a server, start it with --join";
         assert!(cluster.log(1).contains(message), "{}", cluster.log(1));
 
         // Another port is as good as another machine.

@@ -1,5 +1,6 @@
-//! Backup files: a header, and a snapshot of the state. `docs/formats.md`, section "Backup file",
-//! describes the bytes.
+//! Reads and verifies backup files, which consist of a header followed by a state snapshot.
+//!
+//! The format is specified under "Backup file" in `docs/formats.md`.
 
 mod state;
 
@@ -20,7 +21,7 @@ use self::state::{BackupState, Place};
 use crate::disk::{self, SealError};
 
 const MAGIC: &[u8; 8] = b"PNTNBKUP";
-/// Begins the backup of one of several shards, whose header has a [`ShardOrigin`].
+/// Magic number of a per-shard backup, whose header includes a [`ShardOrigin`].
 const SHARD_MAGIC: &[u8; 8] = b"PNTNSHRD";
 const VERSION: u32 = 6;
 /// The previous version, which differs only in that no block is compressed.
@@ -33,31 +34,34 @@ const HEADER_BYTES_MAX: usize = 4 << 10;
 /// has at most about 1 MiB. So a longer block is corrupt.
 const BLOCK_BYTES_MAX: usize = 8 << 20;
 
-/// Header of a backup file, which tells where the backup comes from.
+/// The header of a backup file, which records where and when the backup was taken.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Header {
+    /// The name of the cluster that was backed up.
     pub cluster: String,
-    /// Unix time in milliseconds.
+    /// When the backup was taken, in Unix milliseconds.
     pub time_ms: u64,
     /// Version of the server that made the backup.
     pub program: String,
-    /// `None`: the backup has all slots.
+    /// The shard that was backed up, or `None` if the backup covers all slots.
     pub shard: Option<ShardOrigin>,
 }
 
-/// The cluster and the slots of the backup of one of several shards.
+/// Identifies the shard that a per-shard backup was taken from.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ShardOrigin {
+    /// The cluster that the shard belongs to.
     pub cluster_id: ClusterId,
+    /// The slots that the shard owned at the time of the backup.
     pub slots: SlotRange,
 }
 
 impl ShardOrigin {
-    /// Returns `None` for the state of a cluster that has never split.
+    /// Reads the origin from a state. Returns `None` if the cluster has never been split.
     ///
     /// # Errors
     ///
-    /// The state can't be read.
+    /// Fails if the state can't be read.
     pub fn of(state: &dyn Reader) -> Result<Option<ShardOrigin>, StoreError> {
         let (cluster_id, slots) = pontoon_kv::shard_of(state)?;
         Ok(cluster_id.filter(|_| slots != SlotRange::ALL).map(|cluster_id| ShardOrigin { cluster_id, slots }))
@@ -71,32 +75,38 @@ impl ShardOrigin {
     }
 }
 
-/// Reason why a backup can't be used. Each message follows "cannot use the backup FILE: ".
+/// Why a backup can't be used. Messages are worded to follow a prefix that names the file.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
-    #[error("it isn't one: choose a file that `pontoon backup` wrote")]
+    /// The file doesn't start with a backup's magic number.
+    #[error("not a Pontoon backup: choose a file written by `pontoon backup`")]
     NotABackup,
-    #[error("its format version is {0}, and this program knows version {VERSION}: run a newer Pontoon")]
+    /// The file has this format version, which is newer than the binary supports.
+    #[error("its format version is {0}, but this binary supports version {VERSION}: run a newer Pontoon")]
     Newer(u32),
+    /// The file has this format version, which is no longer supported.
     #[error(
-        "it has format version {0} of an older, unreleased build, and this program knows version {VERSION}: \
-         restore it with that build, and copy the keys with DUMP and RESTORE"
+        "it has format version {0} from an older, unreleased build, but this binary supports version \
+         {VERSION}: restore it with that build, and copy the keys with DUMP and RESTORE"
     )]
     Older(u32),
+    /// The header is malformed or fails its checksum.
     #[error("its header is corrupt: use another backup")]
     CorruptHeader,
+    /// A snapshot block is invalid.
     #[error("it is corrupt: use another backup ({0})")]
     Corrupt(#[from] SnapshotError),
-    #[error(
-        "it is cut off, perhaps because copying it was interrupted: copy it again, or use another backup"
-    )]
+    /// The file ends before the snapshot does.
+    #[error("it is truncated, possibly by an interrupted copy: copy it again, or use another backup")]
     Truncated,
-    #[error("other bytes follow its end: use another backup")]
+    /// The file continues past the end of the snapshot.
+    #[error("it has unexpected trailing data: use another backup")]
     Trailing,
-    /// The checksums are right, but records that the whole cluster needs are corrupt.
+    /// The checksums match, but cluster-wide records are corrupt.
     #[error("its contents are corrupt: use another backup ({0})")]
     State(#[from] StoreError),
-    #[error("reading it failed: check its path and its permissions ({0})")]
+    /// The file couldn't be opened or read.
+    #[error("read failed: check the path and permissions ({0})")]
     Io(io::Error),
 }
 
@@ -110,7 +120,7 @@ impl From<io::Error> for Error {
 }
 
 impl Header {
-    /// The first bytes of a backup file. The blocks of a snapshot follow them.
+    /// Encodes the header. In a backup file, the snapshot blocks follow immediately.
     pub fn to_bytes(&self) -> Vec<u8> {
         let mut body = Vec::new();
         if let Some(ShardOrigin { cluster_id, slots }) = self.shard {
@@ -163,7 +173,7 @@ impl Header {
     }
 }
 
-/// Reads a backup from its start to its end, and checks each byte.
+/// Reads a backup sequentially, verifying checksums as it goes.
 #[derive(Debug)]
 pub struct BackupReader<R> {
     input: R,
@@ -175,11 +185,12 @@ pub struct BackupReader<R> {
 }
 
 impl<R: Read> BackupReader<R> {
-    /// Reads the headers of the backup and of its snapshot.
+    /// Reads the backup header and the snapshot header.
     ///
     /// # Errors
     ///
-    /// The input can't be read, is no backup of this version and group, or a header is corrupt.
+    /// Fails if the input is unreadable, isn't a supported backup of `group`, or has a corrupt
+    /// header.
     pub fn new(mut input: R, group: GroupId) -> Result<BackupReader<R>, Error> {
         let header = Header::read(&mut input)?;
         let offset = header.to_bytes().len() as u64;
@@ -192,20 +203,21 @@ impl<R: Read> BackupReader<R> {
         Ok(reader)
     }
 
+    /// Returns the backup's header.
     pub fn header(&self) -> &Header {
         &self.header
     }
 
-    /// Position of the last log entry that is applied to the state in the backup.
+    /// Returns the position of the last log entry included in the backup.
     pub fn applied(&self) -> &Applied {
         &self.applied
     }
 
-    /// Reads the next key-value pairs of the state. Returns `None` at the end of an intact backup.
+    /// Reads the next block of key-value pairs. Returns `None` at the end of an intact backup.
     ///
     /// # Errors
     ///
-    /// The input can't be read, is corrupt or cut off, or goes on after the backup's end.
+    /// Fails if the input is unreadable, corrupt or truncated, or has trailing data.
     pub fn next_pairs(&mut self) -> Result<Option<Vec<(Bytes, Bytes)>>, Error> {
         let block = self.read_block()?;
         match self.snapshot.push(block)? {
@@ -215,7 +227,8 @@ impl<R: Read> BackupReader<R> {
         }
     }
 
-    /// Hash of the state, as in `DEBUG DIGEST`. Call this after the last pairs.
+    /// Returns the state hash, as reported by `DEBUG DIGEST`. Only valid once all pairs have been
+    /// read.
     pub fn state_hash(&self) -> u128 {
         self.snapshot.state_hash()
     }
@@ -240,21 +253,25 @@ impl<R: Read> BackupReader<R> {
 /// Summary of a backup that can be restored.
 #[derive(Debug)]
 pub struct Verified {
+    /// Where and when the backup was taken.
     pub header: Header,
+    /// The position of the last log entry included in the backup.
     pub applied: Applied,
     /// Hash of the state, as in `DEBUG DIGEST`.
     pub state_hash: u128,
-    /// Length of the file.
+    /// The file size.
     pub bytes: u64,
+    /// The result of checking the records, including any corrupt keys.
     pub findings: Findings,
 }
 
-/// Checks a whole backup: first its bytes, then the records of the state. Reports the progress as
-/// a number that grows to about twice the length of the file.
+/// Verifies a backup in two passes: first the checksums, then the records. `progress` receives a
+/// byte count that ends at about twice the file size.
 ///
 /// # Errors
 ///
-/// Any [`Error`](enum@Error). Corrupt keys are no error: see [`Verified::findings`].
+/// Can return any [`Error`](enum@Error). Corrupt keys don't fail the verification; they are
+/// reported in [`Verified::findings`].
 pub fn verify(file: &File, group: GroupId, progress: &dyn Fn(u64)) -> Result<Verified, Error> {
     let (backup, places) = index(file, group, progress)?;
     let loaded = |bytes: u64| progress(backup.offset + bytes.min(backup.offset));
@@ -269,12 +286,12 @@ pub fn verify(file: &File, group: GroupId, progress: &dyn Fn(u64)) -> Result<Ver
     })
 }
 
-/// Checks the bytes of a backup, and opens its state for reading. Reports the number of bytes that
-/// are checked to `progress`.
+/// Verifies a backup's checksums and opens it for random access. `progress` receives the number of
+/// bytes verified so far.
 ///
 /// # Errors
 ///
-/// Any [`Error`](enum@Error) except [`Error::State`].
+/// Can return any [`Error`](enum@Error) except [`Error::State`].
 pub fn open(path: &Path, group: GroupId, progress: &dyn Fn(u64)) -> Result<impl Reader + use<>, Error> {
     let file = File::open(path)?;
     let (_, places) = index(&file, group, progress)?;

@@ -1,11 +1,12 @@
-//! The data directory: it belongs to one server, and only one process at a time can use it.
+//! Creates, locks and validates a server's data directory.
 //!
-//! `docs/formats.md`, section "Data directory, log and state store", lists the files.
+//! A data directory belongs to one server and can be used by one process at a time. Its files are
+//! listed in `docs/formats.md`.
 //!
-//! The file `identity` contains a copy of the log's secret: 16 random bytes that only this log has.
-//! So a server detects a log that is missing or belongs to another directory. A server without its
-//! own log has lost its votes, so it refuses to start. The first start makes the secret durable in
-//! `log/`, then writes `identity`, and only then opens the log.
+//! A server that has lost its log has also lost its votes, so it must not start. To detect a
+//! missing or swapped log, the `identity` file holds a copy of the log's secret, 16 random bytes
+//! unique to that log. On first startup, the server syncs the secret to `log/`, then writes
+//! `identity`, and only then opens the log.
 
 mod progress;
 mod running;
@@ -41,8 +42,10 @@ pub struct DataDirectory {
     lock: File,
 }
 
-/// Tells whether a data directory is still at its path. An open file outlives the removal of its
-/// directory, so a server could go on acknowledging writes that no later start would find.
+/// Detects that a data directory has been deleted or replaced while in use.
+///
+/// Open files outlive their directory, so the server could otherwise keep acknowledging writes that
+/// would be gone after a restart.
 #[derive(Debug, Clone)]
 pub struct DirectoryWatch {
     lock: PathBuf,
@@ -71,78 +74,132 @@ impl DirectoryWatch {
 /// The data directory can't be used. Nothing in it was changed.
 #[derive(Debug, thiserror::Error)]
 pub enum DirectoryError {
+    /// Another process holds the directory's lock.
     #[error(
         "the data directory {} is in use by another process: stop that server, or choose another \
          directory (--data)",
         .0.display()
     )]
     Locked(PathBuf),
+    /// The path, or one of its parents, isn't a directory.
     #[error("{} is not a directory: choose another path for the data directory (--data)", .0.display())]
     NotADirectory(PathBuf),
+    /// The directory contains unrelated files.
     #[error(
-        "the directory {} holds other files and no Pontoon data: choose an empty or new directory (--data)",
+        "the directory {} is not empty and contains no Pontoon data: choose an empty or new directory \
+         (--data)",
         .0.display()
     )]
     Foreign(PathBuf),
-    #[error("{} has no data of a server: name a server's data directory", .0.display())]
+    /// The operation needs existing data, but the directory has none.
+    #[error("{} contains no server data: specify a server's data directory", .0.display())]
     NoData(PathBuf),
-    #[error("the directory {} has data already: choose an empty or new directory (--data)", .0.display())]
+    /// The operation needs an empty directory, but this one already has data.
+    #[error("the directory {} already contains data: choose an empty or new directory (--data)", .0.display())]
     NotEmpty(PathBuf),
+    /// An interrupted restore or recovery left the directory incomplete.
     #[error(
         "the data directory {} is incomplete, because `pontoon restore` or `pontoon recover` was interrupted: \
          run that command again",
         .0.display()
     )]
     Unfinished(PathBuf),
+    /// The directory belongs to a different server.
     #[error(
         "the data directory {} belongs to server {found}, not to server {wanted}: start this server with its own directory (--data) \
          or id (--id)",
         path.display()
     )]
-    OtherNode { path: PathBuf, found: NodeId, wanted: NodeId },
+    OtherNode {
+        /// The data directory.
+        path: PathBuf,
+        /// The id stored in the directory.
+        found: NodeId,
+        /// The id that the server was started with.
+        wanted: NodeId,
+    },
+    /// The directory belongs to a different cluster.
     #[error(
         "the data directory {} belongs to the cluster {found:?}, not to {wanted:?}: choose this server's own directory (--data) or \
          correct the cluster name",
         path.display()
     )]
-    OtherCluster { path: PathBuf, found: String, wanted: String },
+    OtherCluster {
+        /// The data directory.
+        path: PathBuf,
+        /// The cluster name stored in the directory.
+        found: String,
+        /// The configured cluster name.
+        wanted: String,
+    },
+    /// The cluster was bootstrapped with different initial members.
     #[error(
-        "the data directory {} belongs to a cluster that began with the servers {}, not with {}: set --cluster \
-         to the first members, or leave it out. To add a server, start it with --join; to remove one, use \
+        "the data directory {} belongs to a cluster whose initial members were {}, not {}: set --cluster \
+         to the initial members, or omit it. To add a server, start it with --join; to remove one, use \
          `pontoon remove-server`",
         path.display(), list(found), list(wanted)
     )]
-    OtherMembers { path: PathBuf, found: BTreeSet<NodeId>, wanted: BTreeSet<NodeId> },
+    OtherMembers {
+        /// The data directory.
+        path: PathBuf,
+        /// The initial members stored in the directory.
+        found: BTreeSet<NodeId>,
+        /// The configured initial members.
+        wanted: BTreeSet<NodeId>,
+    },
+    /// The directory was written by a newer binary.
     #[error(
-        "the data directory {} has format version {found}, and this program knows version {FORMAT_VERSION}: run the version of \
-         Pontoon that wrote it",
+        "the data directory {} has format version {found}, but this binary supports version \
+         {FORMAT_VERSION}: run the version of Pontoon that wrote it",
         path.display()
     )]
-    Newer { path: PathBuf, found: u32 },
+    Newer {
+        /// The data directory.
+        path: PathBuf,
+        /// The directory's format version.
+        found: u32,
+    },
+    /// The directory uses a format that is no longer supported.
     #[error(
-        "the data directory {} has format version {found} of an older, unreleased build, and this program knows \
-         version {FORMAT_VERSION}: begin a new cluster in an empty directory (--data). To keep the data, run the \
-         older build, too, and copy the keys with DUMP and RESTORE",
+        "the data directory {} has format version {found} from an older, unreleased build, but this \
+         binary supports version {FORMAT_VERSION}: bootstrap a new cluster in an empty directory \
+         (--data). To keep the data, run the older build alongside it and copy the keys with DUMP and \
+         RESTORE",
         path.display()
     )]
-    Older { path: PathBuf, found: u32 },
-    #[error("the log in {} is missing, and with it this server's votes and entries. {AFTER_CORRUPTION}", .0.display())]
+    Older {
+        /// The data directory.
+        path: PathBuf,
+        /// The directory's format version.
+        found: u32,
+    },
+    /// The directory has an identity, but its log is gone.
+    #[error("the log in {} is missing, so this server has lost its votes and log entries. {AFTER_CORRUPTION}", .0.display())]
     MissingLog(PathBuf),
-    #[error("the log in {} is that of another data directory. {AFTER_CORRUPTION}", .0.display())]
+    /// The log's secret doesn't match the directory's identity.
+    #[error("the log in {} belongs to another data directory. {AFTER_CORRUPTION}", .0.display())]
     OtherLog(PathBuf),
     /// The log's secret can't be read or written.
     #[error(transparent)]
     Log(#[from] log::OpenError),
+    /// The `identity` file is malformed or fails its checksum.
     #[error("the file {} is corrupt. {AFTER_CORRUPTION}", .0.display())]
     Corrupt(PathBuf),
+    /// Access was denied, or the file system is read-only.
     #[error(
-        "no permission to use {}: give this user read and write access to the data directory, or choose \
+        "permission denied for {}: give this user read and write access to the data directory, or choose \
          another (--data)",
         .0.display()
     )]
     Permission(PathBuf),
-    #[error("cannot use the data directory's {}: {source}", path.display())]
-    Io { path: PathBuf, source: io::Error },
+    /// Any other I/O failure.
+    #[error("cannot access {} in the data directory: {source}", path.display())]
+    Io {
+        /// The file or directory being accessed.
+        path: PathBuf,
+        /// The underlying error.
+        source: io::Error,
+    },
 }
 
 pub(crate) const FORMAT_VERSION: u32 = 12;
@@ -152,24 +209,24 @@ const IDENTITY: &str = "identity";
 pub(crate) const LOG: &str = "log";
 const STATE: &str = "state";
 
-/// The server that a data directory belongs to. The server's first start writes this record, which
-/// never changes.
+/// The server that a data directory belongs to. Written on first startup and never changed.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Owner {
+    /// The server's id.
     pub node: NodeId,
-    /// Ids of the cluster's first members.
+    /// The ids of the members that the cluster was bootstrapped with.
     pub initial_members: BTreeSet<NodeId>,
+    /// The cluster name.
     pub cluster: String,
 }
 
 impl DataDirectory {
-    /// Returns the owner of a data directory, or `None` if the directory is new or doesn't exist
-    /// yet.
+    /// Returns the owner of a data directory, or `None` if the directory is empty or missing.
     ///
     /// # Errors
     ///
-    /// The path is no data directory, or the directory is unreadable, corrupt, incomplete or of
-    /// another format version.
+    /// Fails if the path isn't a data directory, or if the directory is unreadable, corrupt,
+    /// incomplete or in an unsupported format.
     pub fn owner_of(path: &Path) -> Result<Option<Owner>, DirectoryError> {
         match path.try_exists().map_err(failed(path))? {
             true => Ok(read_identity(path)?.map(|identity| identity.owner)),
@@ -216,7 +273,7 @@ impl DataDirectory {
         Ok(DataDirectory { path: path.to_owned(), id, lock })
     }
 
-    /// Returns the random id that the directory got when it was created.
+    /// Returns the random id assigned to the directory when it was created.
     pub fn id(&self) -> DirectoryId {
         self.id
     }
@@ -231,12 +288,12 @@ impl DataDirectory {
         Ok(DirectoryWatch { lock: self.path.join(disk::LOCK), identity: (metadata.dev(), metadata.ino()) })
     }
 
-    /// Path of the directory with the log of all groups.
+    /// Returns the path of the log directory, which all groups share.
     pub fn log(&self) -> PathBuf {
         self.path.join(LOG)
     }
 
-    /// Path of the directory with a group's state.
+    /// Returns the path of a group's state directory.
     pub fn state(&self, group: GroupId) -> PathBuf {
         state_path(&self.path, group)
     }
@@ -308,8 +365,8 @@ pub(crate) fn check(path: &Path, wanted: &Owner) -> Result<Option<DirectoryId>, 
     }
 }
 
-/// Whether the directory is empty, except for the files of an interrupted first start or of a new
-/// file system.
+/// Whether the directory is empty, ignoring `lost+found` and leftovers from an interrupted first
+/// startup.
 fn is_fresh(path: &Path) -> Result<bool, DirectoryError> {
     let log = path.join(LOG);
     Ok(holds_only(path, &[disk::LOCK, "lost+found", LOG], IDENTITY)?

@@ -1,4 +1,4 @@
-//! Durable changes of directories and of small files.
+//! File system helpers: locking, atomic replacement, and checksummed ("sealed") records.
 
 use std::{
     fs::{self, File, TryLockError},
@@ -10,7 +10,7 @@ use std::{
 use nix::sys::statvfs::statvfs;
 use xxhash_rust::xxh3::xxh3_64;
 
-/// Name of the file by which a process locks a directory.
+/// Name of a directory's lock file.
 pub(crate) const LOCK: &str = "LOCK";
 
 /// Locks a directory until the returned file is dropped. Returns `None` if another process has
@@ -51,7 +51,7 @@ pub(crate) fn replace_file(path: &Path, contents: &[u8]) -> io::Result<()> {
     sync_directory(directory)
 }
 
-/// Space that this process may still use on the disk of a directory, in bytes.
+/// Returns the disk space available to this process on the file system that holds `directory`.
 pub(crate) fn free_bytes(directory: &Path) -> io::Result<u64> {
     let disk = statvfs(directory)?;
     Ok(disk.blocks_available() * disk.fragment_size())
@@ -112,7 +112,7 @@ pub(crate) fn unseal<'a>(magic: &[u8; 8], version: u32, record: &'a [u8]) -> Res
     Ok(body)
 }
 
-/// Number of bytes that a sealed record has in addition to its body.
+/// Framing overhead of a sealed record.
 const FRAME_BYTES: usize = 8 + 4 + 4 + 8;
 
 #[cfg(test)]

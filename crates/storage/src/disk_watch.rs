@@ -1,4 +1,4 @@
-//! Detects disks that hang or are slow.
+//! Detects slow and unresponsive disks.
 
 use std::{
     collections::HashMap,
@@ -14,7 +14,7 @@ use pontoon_os::{ThreadClock, thread_sleeps};
 /// operating system's cache takes about a tenth of this time, unless the CPUs are busy.
 const SLOW_READ: Duration = Duration::from_micros(100);
 
-/// Time after a slow read for which further ones are likely.
+/// How long the cache is considered cold after a slow read.
 const COLD_TIME: Duration = Duration::from_millis(200);
 
 /// Interval at which the CPU clock of an operation that reports no progress is sampled.
@@ -24,12 +24,12 @@ const SAMPLE_INTERVAL: Duration = Duration::from_millis(100);
 /// zero, because the kernel periodically wakes some threads that are blocked on a disk.
 const CPU_SHARE_DIVISOR: u32 = 200;
 
-/// Detects that a disk hangs, because an operation on it makes no progress for a long time. The
-/// operating system reports no error for that.
+/// Detects an unresponsive disk by tracking the progress of operations on it, since the operating
+/// system reports no error for a hang.
 ///
-/// A thread that is blocked on a disk uses no CPU time, so an advancing CPU clock counts as
-/// progress. That covers code that can't report any, such as a sort or a destructor. The methods
-/// that query the watch also sample the clocks, so call one of them several times a second.
+/// A thread that is blocked on I/O uses no CPU time, so an advancing CPU clock counts as progress.
+/// This covers code that can't report progress itself, such as a sort or a destructor. The clocks
+/// are sampled by the query methods, so call one of them several times a second.
 #[derive(Debug, Default)]
 pub struct DiskWatch {
     operations: Mutex<HashMap<ThreadId, Operation>>,
@@ -109,8 +109,8 @@ impl DiskWatch {
         }
     }
 
-    /// Runs the read of a record, and counts it if it's slow. Each read counts as progress, because
-    /// one operation may read a million records.
+    /// Runs a record read and counts it if it was slow. Every read counts as progress, because a
+    /// single operation may read millions of records.
     pub fn read<T>(&self, read: impl FnOnce() -> T) -> T {
         let (started, sleeps_before) = (Instant::now(), thread_sleeps());
         let record = read();
@@ -129,7 +129,7 @@ impl DiskWatch {
         self.slow_reads.load(Ordering::Relaxed)
     }
 
-    /// Whether a read has lately waited for the disk.
+    /// Whether a recent read had to wait for the disk.
     pub(crate) fn is_cold(&self) -> bool {
         self.last_slow_read.lock().is_some_and(|last| last.elapsed() < COLD_TIME)
     }
@@ -139,7 +139,8 @@ impl DiskWatch {
         self.sampled().values().map(|operation| operation.progress_at.elapsed()).max().unwrap_or_default()
     }
 
-    /// Returns the time since a thread's operation made progress, or `None` if it's running none.
+    /// Returns the time since the thread's operation last made progress, or `None` if the thread is
+    /// idle.
     pub fn thread_stalled_for(&self, thread: ThreadId) -> Option<Duration> {
         Some(self.sampled().get(&thread)?.progress_at.elapsed())
     }
@@ -174,7 +175,8 @@ mod tests {
 
     const MOMENT: Duration = Duration::from_millis(20);
 
-    /// A server once took busy CPUs for a slow disk, and prefetched half of the time.
+    /// Regression test: CPU contention used to be mistaken for a slow disk, which triggered
+    /// prefetching.
     #[cfg(target_os = "linux")]
     #[test]
     fn only_a_read_that_sleeps_is_slow() {

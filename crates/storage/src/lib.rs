@@ -1,17 +1,16 @@
-//! Bytes on disk: the Raft log, the state of each group, and the data directory that holds them.
+//! Persistent storage: the Raft log, each group's state, and the data directory that holds them.
 //!
-//! This crate has files and threads, but no sockets. You can use each part by itself:
+//! This crate does file I/O and runs background threads, but has no networking. Its modules can be
+//! used independently:
 //!
-//! - [`directory`]: the data directory. It belongs to one server of one cluster, and one process at
-//!   a time can use it.
-//! - [`log`]: the Raft log of all groups. A write is durable here before it's acknowledged.
-//! - [`state`]: the state of a group, in an LSM tree. The Raft log is the tree's write-ahead log,
-//!   so the log is trimmed only up to the last entry that is durable in the tree.
-//! - [`backup`]: files with a copy of a state. [`new_cluster`] begins a cluster with a backup, or
-//!   with the directory of a [stopped] server.
+//! - [`directory`] locks the data directory and checks that it belongs to this server.
+//! - [`log`] stores the Raft log for all groups. A write is durable here before it is acknowledged.
+//! - [`state`] stores a group's state in an LSM tree. The Raft log doubles as the tree's
+//!   write-ahead log, so it can only be trimmed up to the last flushed entry.
+//! - [`backup`] reads and verifies backup files.
+//! - [`new_cluster`] bootstraps a cluster from a backup or from a [stopped] server's directory.
 //!
-//! After a crash, a group restarts with the state of the last flush, and applies the later entries
-//! of the log again:
+//! After a crash, a group reopens its state as of the last flush and replays the rest of the log:
 //!
 //! ```text
 //!            trimmed          durable state           last entry
@@ -19,11 +18,11 @@
 //! state  ───────────────────────────┘ └── replayed ──► applied again
 //! ```
 //!
-//! Everything on disk has a checksum and a format version. If a file is corrupt, opening it changes
-//! nothing on disk, and returns an error that names the file. After a failed write or sync, nothing
-//! more is written. `docs/formats.md`, "Data directory, log and state store", describes the bytes.
+//! All stored data is checksummed and versioned. Opening a corrupt file returns an error that names
+//! the file and leaves the disk untouched. After a failed write or sync, all further writes are
+//! refused. The file formats are specified in `docs/formats.md`.
 
-#![warn(clippy::missing_errors_doc)]
+#![warn(missing_docs, clippy::missing_errors_doc)]
 
 use std::any::Any;
 
@@ -45,9 +44,9 @@ pub use read_pool::{PARALLEL_READS_MAX, read_in_parallel};
 pub use state::{StateOptions, StateStore};
 pub use stopped::StoppedServer;
 
-/// Advice for the operator, at the end of each message about corruption.
-pub const AFTER_CORRUPTION: &str = "Bring back the same bytes from this disk (never an older copy), or \
-     leave this server off and continue with the others: see docs/operations/corrupt-files.md";
+/// Recovery advice appended to every error message about corruption.
+pub const AFTER_CORRUPTION: &str = "Recover the exact files from this disk (never an older copy), or \
+     leave this server stopped and continue with the others: see docs/operations/corrupt-files.md";
 
 fn panic_message(panic: &(dyn Any + Send)) -> &str {
     let message =

@@ -1,29 +1,30 @@
-//! The Raft log: hard states and entries of all groups, in a single raft-engine.
+//! The Raft log, which stores the entries and hard states of all groups in one raft-engine
+//! instance.
 //!
-//! [`Log::write`] writes all pending [`Persist`]s as one atomic batch, with at most one
-//! `fdatasync`. [`Log::purge`] deletes files that contain only trimmed entries.
+//! [`Log::write`] writes all pending [`Persist`]s as one atomic batch with at most one `fdatasync`.
+//! [`Log::purge`] deletes files that contain only trimmed entries.
 //!
-//! Traps of raft-engine 0.4.2, and how this module avoids them:
+//! This module works around several pitfalls in raft-engine 0.4.2:
 //!
-//! - After a flipped bit in its newest file, the engine drops everything that follows, as if it
-//!   were a torn tail. So `scan` checks the files first, and truncates a torn tail itself.
-//! - A purge copies needed entries of old files, batch by batch. It panics if a write replaces
-//!   already copied entries between two batches, and it deletes files that a concurrent read may
-//!   need. So `PurgeLock` prevents reads, and writes that replace entries, during a purge.
-//! - A purge deletes a file once newer batches have replaced its contents, even if those batches
-//!   aren't durable. So every write during a purge is synced.
-//! - The engine panics after a failed sync. The panic is caught, or ends the process if panics
-//!   abort. Nothing is written afterwards.
-//! - The engine skips the sync if the batch is empty. So each batch begins with a `Mark`.
-//! - Entries that were trimmed after a purge had copied them can come back at a restart. So the log
-//!   stores the position before its first entry. When a snapshot replaces the whole log (a
-//!   *reset*), old entries can have the same indexes as new ones, so the stored position doesn't
-//!   exclude them. A reset also uses the engine's own `Clean` command.
-//! - If a shorter tail replaces entries, the old entries after the new end can come back at a
-//!   restart. So the log also stores the position of its last entry.
-//! - The engine's cache of the last block is per *thread*, not per engine: see
-//!   `Log::with_own_block_cache`. A cached block, as large as the batch that wrote it, stays in
-//!   memory until the thread reads another block or ends.
+//! - The engine treats a flipped bit in its newest file as a torn tail and drops everything after
+//!   it, so `scan` verifies the files first and truncates torn tails itself.
+//! - A purge copies live entries out of old files in batches. It panics if a write replaces entries
+//!   that it has already copied, and it deletes files that a concurrent read may need. `PurgeLock`
+//!   therefore excludes reads and truncating writes during a purge.
+//! - A purge deletes a file as soon as newer batches supersede it, even if they aren't durable yet,
+//!   so every write during a purge is synced.
+//! - The engine panics when a sync fails. The panic is caught (unless panics abort the process),
+//!   and nothing is written afterwards.
+//! - The engine doesn't sync an empty batch, so every batch starts with a `Mark`.
+//! - Entries that were trimmed after a purge copied them can reappear on restart, so the log stores
+//!   the position before its first entry. That isn't enough when a snapshot replaces the whole log
+//!   (a *reset*), because old and new entries can share indexes, so a reset also issues the
+//!   engine's `Clean` command.
+//! - When entries are replaced by a shorter tail, those past the new end can reappear on restart,
+//!   so the log also stores the position of its last entry.
+//! - The engine caches the last block per *thread*, not per engine (see
+//!   `Log::with_own_block_cache`). That block is as large as the batch that wrote it, and stays in
+//!   memory until the thread reads another block or exits.
 
 mod error;
 mod files;
@@ -100,12 +101,12 @@ const BATCH_BYTES_MAX: usize = 64 << 20;
 const BATCH_BYTES_KEPT_MAX: usize = 1 << 20;
 
 impl Log {
-    /// Opens the log in `directory`, or creates it if the directory is missing or empty. Truncates
-    /// a torn tail, which a crash during a write leaves.
+    /// Opens the log in `directory`, creating it if the directory is missing or empty. A torn tail
+    /// left by a crash is truncated.
     ///
     /// # Errors
     ///
-    /// A file is unreadable, corrupt, missing or of a newer format version.
+    /// Fails if a file is unreadable, corrupt, missing or in a newer format.
     pub fn open(directory: &Path, options: LogOptions) -> Result<Log, OpenError> {
         static IDS: AtomicU64 = AtomicU64::new(1);
         let secret = match LogSecret::read(directory)? {
@@ -154,7 +155,7 @@ impl Log {
         Ok(log)
     }
 
-    /// The groups for which anything was written, in ascending order.
+    /// Returns the groups that have data in the log, in ascending order.
     pub fn groups(&self) -> Vec<GroupId> {
         self.writer().groups.keys().copied().collect()
     }
@@ -164,7 +165,7 @@ impl Log {
         self.writer().groups.get(&group).copied().unwrap_or_default().trimmed
     }
 
-    /// Size of the log's files, without those that are kept for recycling.
+    /// Returns the total size of the log files, excluding files kept for recycling.
     pub fn disk_bytes(&self) -> u64 {
         self.inner.engine.get_used_size() as u64
     }
@@ -245,7 +246,7 @@ impl Log {
         let check = |(stored, expected)| {
             let entry =
                 record::entry_from_stored(group, stored).filter(|entry| entry.index == Index(expected));
-            entry.ok_or_else(|| corrupt(&format!("another entry is in the place of entry {expected}")))
+            entry.ok_or_else(|| corrupt(&format!("found a different entry in place of entry {expected}")))
         };
         stored.into_iter().zip(low.0..).map(check).collect()
     }
@@ -293,9 +294,9 @@ impl Inner {
                 }
                 return Ok(());
             }
-            // The engine has its own word for a full disk, in errors of several kinds.
+            // The engine reports a full disk as "nospace", under several different error kinds.
             Ok(Err(error)) if error.to_string().contains("nospace") => {
-                "No space left on device: make space, then start the server again".to_owned()
+                "No space left on device: free up disk space, then restart the server".to_owned()
             }
             Ok(Err(error)) => error.to_string(),
             Err(panic) => panic_message(panic.as_ref()).to_owned(),
@@ -313,7 +314,7 @@ impl Drop for Inner {
         }
         let closed = self.commit(&mut writer, true).and_then(|()| self.commit(&mut writer, true));
         if let Err(error) = closed {
-            tracing::warn!(%error, "the log wasn't closed cleanly; the next start checks it");
+            tracing::warn!(%error, "the log wasn't closed cleanly; it will be checked at the next startup");
         }
     }
 }

@@ -1,9 +1,10 @@
-//! The data directory with which a new cluster begins: empty, or with the data of an old cluster.
+//! Builds the data directory that bootstraps a new cluster, either empty or from existing data.
 //!
-//! The new cluster has one member. If it begins with an old cluster's data, it keeps that cluster's
-//! name, and the member gets an id that no server has had. Members of both clusters refuse each
-//! other, because a cluster's first members are a part of its identity. The backup or the old data
-//! directory isn't changed, so a failed or interrupted attempt can be repeated.
+//! The new cluster has a single member. When it inherits an old cluster's data, it keeps that
+//! cluster's name, but the member gets a previously unused id. Since the initial members are part
+//! of a cluster's identity, servers from the old and new clusters reject each other.
+//!
+//! The source backup or directory is never modified, so a failed attempt is safe to retry.
 
 use std::{
     io::Read,
@@ -36,41 +37,58 @@ use crate::{
 /// Approximate size of the key-value pairs that are copied at a time.
 const PAIRS_BYTES: usize = 256 << 10;
 
-/// The new data directory can't be written. It's left as it was before.
+/// Why the new data directory couldn't be created. Partially written files are removed.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
+    /// The destination isn't empty, is locked, or is inaccessible.
     #[error(transparent)]
     Directory(#[from] DirectoryError),
-    /// This message follows the text "cannot use the backup FILE: ".
+    /// The backup is unusable. Callers should prefix the message with the file name.
     #[error(transparent)]
     Backup(#[from] backup::Error),
+    /// The copy of the state couldn't be written.
     #[error("cannot write the data directory (--data): {0}")]
     Stage(#[from] StageError),
+    /// The new state store couldn't be opened.
     #[error(transparent)]
     State(#[from] state::OpenError),
+    /// The new log couldn't be opened.
     #[error(transparent)]
     Log(#[from] log::OpenError),
+    /// The new log couldn't be written.
     #[error("cannot write the data directory (--data): {0}")]
     Write(#[from] WriteError),
-    #[error("the old server has received no data yet: recover another one")]
+    /// The server being recovered has neither state nor log entries.
+    #[error("the old server has received no data yet: recover a different server")]
     NoData,
+    /// The caller rejected the state because it contains corrupt keys.
     #[error(
-        "nothing was restored, because keys are corrupt: use another backup, or add --accept-corruption to get all \
-         other keys back"
+        "nothing was restored, because keys are corrupt: use another backup, or add --accept-corruption \
+         to restore all other keys"
     )]
     CorruptKeys,
+    /// The data doesn't come from the shard that owns the requested slots.
     #[error(
-        "nothing was done, because this data has the slots {has}, and isn't from a shard that has {wanted} now: \
-         correct --slots, or use newer data"
+        "nothing was done, because this data covers slots {has} and doesn't come from the shard that now \
+         owns {wanted}: correct --slots, or use newer data"
     )]
-    OtherSlots { has: SlotRange, wanted: SlotRange },
+    OtherSlots {
+        /// The slots that the data covers.
+        has: SlotRange,
+        /// The slots requested with `--slots`.
+        wanted: SlotRange,
+    },
+    /// The data predates the first split, so the current pins must be supplied.
     #[error(
-        "nothing was done, because this data is from before the first split, and databases may have been pinned \
-         since: add --pins with the output of `pontoon pin` at another shard, or --pins '' if there are none"
+        "nothing was done, because this data predates the first split, and databases may have been \
+         pinned since: add --pins with the output of `pontoon pin` on another shard, or --pins '' if \
+         there are none"
     )]
     UnknownPins,
-    #[error("nothing was done, because the pins of this data are final: leave out --pins")]
+    /// The supplied pins differ from those in the data.
+    #[error("nothing was done, because the pins in this data can no longer change: omit --pins")]
     OtherPins,
+    /// Reading, applying or flushing the data failed.
     #[error("the data cannot be copied: {0}")]
     Store(#[from] StoreError),
 }
@@ -78,21 +96,23 @@ pub enum Error {
 /// The first server of the new cluster.
 #[derive(Debug)]
 pub struct InitialMember {
+    /// The identity written to the new data directory.
     pub owner: Owner,
-    /// `None`: the cluster has no data, and gets its id from its first leader.
+    /// The cluster id, or `None` for an empty cluster, whose first leader assigns the id.
     pub cluster_id: Option<ClusterId>,
-    /// Whether the server is one of several shards, and has the id of its old cluster.
+    /// Whether the old cluster id was kept, because the server replaces one shard of that cluster.
     pub keeps_id: bool,
+    /// The slots that the server owns.
     pub slots: SlotRange,
     /// Position at which the server's log begins.
     pub applied: Applied,
 }
 
-/// Begins a cluster without data.
+/// Bootstraps an empty cluster.
 ///
 /// # Errors
 ///
-/// The directory `data` isn't empty, is in use, or can't be written.
+/// Fails if the `data` directory isn't empty, is in use, or can't be written.
 pub fn create(cluster: String, data: &Path, group: GroupId) -> Result<InitialMember, Error> {
     let new = NewCluster::create(data, group)?;
     let initial = Applied { level: Levels::KNOWN.highest, ..Applied::default() };
@@ -100,31 +120,33 @@ pub fn create(cluster: String, data: &Path, group: GroupId) -> Result<InitialMem
     new.begin(machine, cluster, None, None, None, 0)
 }
 
-/// The state of a backup in an unfinished data directory. Dropping it removes the files.
+/// A restore in progress: a backup loaded into an unfinished data directory. Dropping it removes
+/// the files.
 pub struct Restoring {
-    /// Apply later log entries to this machine before the new cluster begins. Afterward, their
-    /// sessions would have ended.
+    /// The restored state machine. Replay any later log entries before calling
+    /// [`Restoring::begin`], which ends the sessions that they belong to.
     pub machine: Machine<StateStore>,
-    /// The id of the new cluster, which all its shards need. `None`: a random one.
+    /// The id for the new cluster, which must be the same on all shards. `None` picks a random id.
     pub id: Option<ClusterId>,
-    /// The slots that the shard owns today, if it has split since. `None`: those of the state.
+    /// The shard's current slots, if it has been split since the backup. `None` keeps the slots in
+    /// the backup.
     pub slots: Option<SlotRange>,
-    /// The pins of today. Needed if the state has missed the cluster's first split.
+    /// The current database pins. Required if the backup predates the cluster's first split.
     pub pins: Option<Pins>,
-    /// The time from the last entry until the restored moment, in milliseconds.
+    /// Milliseconds between the last entry and the restore target.
     pub idle_ms: u64,
-    /// The Unix time of the last entry in milliseconds, if the clock was set since.
+    /// The original Unix time of the last entry in milliseconds, saved when the clock is shifted.
     true_unix_ms: Option<u64>,
     new: NewCluster,
     cluster: String,
 }
 
 impl Restoring {
-    /// Copies the state of a backup.
+    /// Loads a backup into the directory `data`.
     ///
     /// # Errors
     ///
-    /// Like [`create`]. The backup may also be corrupt.
+    /// Fails if the backup is corrupt, or under the same conditions as [`create`].
     pub fn load<R: Read>(
         mut backup: BackupReader<R>,
         data: &Path,
@@ -152,12 +174,12 @@ impl Restoring {
         })
     }
 
-    /// Makes the restored moment equal to `unix_ms`, so that each key has as long to live
-    /// from then on as it had at that moment.
+    /// Shifts the cluster clock so that the restore target corresponds to `unix_ms`. Every key then
+    /// has the same remaining TTL as it had at the target.
     ///
     /// # Errors
     ///
-    /// The state can't be written.
+    /// Fails if the state can't be written.
     pub fn keep_ttls(&mut self, unix_ms: u64) -> Result<(), Error> {
         self.true_unix_ms = Some(last_unix_ms(&self.machine)?);
         let Applied { index, term, clock, .. } = *self.machine.applied();
@@ -170,21 +192,21 @@ impl Restoring {
         Ok(())
     }
 
-    /// Verifies the records of the state.
+    /// Checks every record in the restored state.
     ///
     /// # Errors
     ///
-    /// The state can't be read, or records that the whole cluster needs are corrupt.
+    /// Fails if the state is unreadable or cluster-wide records are corrupt.
     pub fn find_corruption(&self) -> Result<Findings, Error> {
         pontoon_kv::find_corruption(self.machine.store()).map_err(blame_backup)
     }
 
-    /// Verifies the state, and begins a cluster with it if `accepts` returns true for the findings.
+    /// Verifies the state and, if `accepts` approves the findings, bootstraps a cluster from it.
     ///
     /// # Errors
     ///
-    /// Like [`Restoring::find_corruption`]. `accepts` may also refuse, or the directory be
-    /// unwritable.
+    /// Fails if [`Restoring::find_corruption`] fails, `accepts` returns false, the slots or pins
+    /// don't match the data, or the directory can't be written.
     pub fn begin(self, accepts: impl FnOnce(&Findings) -> bool) -> Result<InitialMember, Error> {
         if !accepts(&self.find_corruption()?) {
             return Err(Error::CorruptKeys);
@@ -205,16 +227,16 @@ fn blame_backup(error: StoreError) -> Error {
     }
 }
 
-/// Begins a cluster with the data of a server of an old cluster.
+/// Bootstraps a cluster from a surviving server's data, after a permanent loss of quorum.
 ///
-/// Applies all entries of the log, even those after the server's commit index, because they may
-/// contain acknowledged writes. Skips membership changes. One of several shards keeps its
-/// cluster's id, because the other shards go on. `slots` and `pins` are as in [`Restoring`].
+/// The whole log is applied, except for membership changes, because entries past the server's
+/// commit index may contain acknowledged writes. In a sharded cluster, the cluster id is kept
+/// because the other shards are still running. See [`Restoring`] for `slots` and `pins`.
 ///
 /// # Errors
 ///
-/// Like [`create`]. The server may also have no data, data that can't be read or applied, or that
-/// of another shard.
+/// Fails if the server's data is missing, can't be read or applied, or belongs to another shard, or
+/// under the same conditions as [`create`].
 pub fn recover(
     survivor: &StoppedServer,
     slots: Option<SlotRange>,
@@ -314,7 +336,7 @@ impl NewCluster {
         Ok(empty.install(stage.finish()?)?)
     }
 
-    /// Turns the machine's state into that of a new cluster, and completes the directory.
+    /// Gives the state its new cluster identity and finalizes the directory.
     fn begin(
         self,
         mut machine: Machine<StateStore>,

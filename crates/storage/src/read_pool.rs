@@ -1,8 +1,8 @@
-//! A pool of threads that wait for the disk together. A single thread gets only 1,000 records per
-//! second from a disk that answers in a millisecond.
+//! A thread pool for parallel disk reads. With a disk latency of one millisecond, a single thread
+//! can read only 1,000 records per second.
 //!
-//! Each thread that joins a job invites the next one. So a job whose reads are quick ends before it
-//! has woken many threads. (The idle threads of a pool for computations, such as rayon's, spin.)
+//! Each thread that joins a job wakes the next, so a job with fast reads finishes before it has
+//! woken many threads. A compute pool such as rayon is a poor fit because its idle threads spin.
 
 use std::{
     collections::VecDeque,
@@ -16,11 +16,11 @@ use std::{
 
 use parking_lot::{Condvar, Mutex, MutexGuard};
 
-/// Maximum number of threads that work for one call of [`read_in_parallel`], with the caller.
+/// Maximum number of threads per [`read_in_parallel`] call, including the caller.
 pub const PARALLEL_READS_MAX: usize = 16;
 
-/// Time after which an idle thread ends. The allocator reuses the memory of the records that a
-/// thread has read only if that thread reads more, or ends.
+/// Idle timeout for pool threads. The allocator only reuses memory allocated by a thread once that
+/// thread allocates again or exits.
 const IDLE_TIME_MAX: Duration = Duration::from_secs(1);
 
 /// Jobs that want one more thread, each with the number of its threads so far.
@@ -35,8 +35,8 @@ struct Job {
     finished: Condvar,
 }
 
-/// Calls `read` for each item, on this thread and on those of the pool. Returns when all calls have
-/// ended. Another thread may drop `read` a moment later.
+/// Calls `read` for every item, using the calling thread and the pool, and waits for all calls to
+/// finish. A pool thread may drop `read` shortly after this function returns.
 pub fn read_in_parallel<T: Send + Sync + 'static>(items: Vec<T>, read: impl Fn(&T) + Send + Sync + 'static) {
     let job = Arc::new(Job {
         len: items.len(),
@@ -50,7 +50,7 @@ pub fn read_in_parallel<T: Send + Sync + 'static>(items: Vec<T>, read: impl Fn(&
     job.finished.wait_while(&mut job.unfinished.lock(), |unfinished| *unfinished > 0);
 }
 
-/// Reads items until none is left. With this thread, the job has `threads`.
+/// Reads items until none remain. `threads` counts the job's threads, including this one.
 fn work(job: &Arc<Job>, threads: usize) {
     if threads < PARALLEL_READS_MAX && job.next.load(Ordering::Relaxed) + 1 < job.len {
         INVITATIONS.lock().push_back((job.clone(), threads));

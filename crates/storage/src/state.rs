@@ -1,18 +1,18 @@
-//! A group's state on disk: an LSM tree that uses the Raft log as its write-ahead log.
+//! A group's persistent state: an LSM tree that uses the Raft log as its write-ahead log.
 //!
-//! A write doesn't wait for the disk: a batch goes to a memtable. Memtables are flushed to the tree
-//! in the background, in order and with whole batches. So after a crash, the store has exactly the
-//! batches up to some index ([`StateStore::applied`]), and the Raft log replays the rest. The log
-//! may be trimmed up to [`StateStore::durable`], which [`Notice::Durable`] announces.
+//! Writes go to a memtable and don't wait for the disk. Memtables are flushed in the background, in
+//! order and on batch boundaries, so after a crash the store holds exactly the batches up to some
+//! index ([`StateStore::applied`]) and the rest are replayed from the Raft log. The log may be
+//! trimmed up to [`StateStore::durable`], which is announced through [`Notice::Durable`].
 //!
-//! The parts of long values are in a second tree, where no compaction copies them (module `blobs`).
+//! Chunks of large values are kept in a second tree so that compactions don't have to copy them.
 //!
-//! The tree is in the directory of a *generation*. A snapshot is received into a new generation
-//! ([`StateHandle::stage`]), which then replaces the current one atomically
-//! ([`StateStore::install`]). After an I/O error the store refuses all batches. Unflushed batches
-//! are still in the log.
+//! Both trees live in a *generation* directory. An incoming snapshot is written to a new generation
+//! ([`StateHandle::stage`]), which then atomically replaces the current one
+//! ([`StateStore::install`]). After an I/O error the store rejects all writes; unflushed batches
+//! remain safe in the log.
 //!
-//! `docs/formats.md`, section "The state", describes the files.
+//! The files are specified in `docs/formats.md`.
 
 mod blobs;
 mod current;
@@ -58,16 +58,18 @@ pub use self::{
 };
 use crate::{DiskWatch, disk, read_in_parallel};
 
-/// Limits on the memory and the files of a [`StateStore`].
+/// Memory and file limits for a [`StateStore`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct StateOptions {
-    /// Size at which a memtable is flushed. The writer waits while twice this size is unflushed.
+    /// The size at which a memtable is flushed. Writes stall when unflushed data reaches twice this
+    /// size.
     pub memtable_bytes: u64,
-    /// Total size of the caches: three quarters for records that are also in the tree, and one
-    /// quarter for blocks of the tree's table files.
+    /// The total cache size. Three quarters go to the record cache and one quarter to the block
+    /// cache.
     pub cache_bytes: u64,
     /// Approximate size of the table files that a compaction writes, before compression.
     pub table_bytes: u64,
+    /// Capacity of each generation's cache of open table files.
     pub open_files_max: usize,
 }
 
@@ -91,7 +93,7 @@ impl StateOptions {
 /// A report from the store's background threads.
 #[derive(Debug, Clone)]
 pub enum Notice {
-    /// The state is durable up to this index, so the log isn't needed up to there.
+    /// The state is durable up to this index, so the log can be trimmed that far.
     Durable(Index),
     /// A write failed. The data on this disk can't be trusted, so the store refuses all batches,
     /// and the server must stop.
@@ -199,7 +201,7 @@ impl StateStore {
         self.generation.durable()
     }
 
-    /// Size of the trees' files, without the memtables.
+    /// Returns the total size of the table files, which excludes unflushed data.
     pub fn disk_bytes(&self) -> u64 {
         self.generation.disk_bytes()
     }
@@ -273,7 +275,8 @@ impl Store for StateStore {
     }
 
     fn write(&mut self, index: Index, mut batch: WriteBatch) -> Result<(), StoreError> {
-        /// Size from which a batch must not be in memory twice while the store copies it.
+        /// Batches of at least this size are too large to hold in memory twice while they are
+        /// copied.
         const LARGE_BYTES: usize = 16 << 20;
         self.gaps.clear();
         let bytes: usize = batch.iter().filter_map(|(_, record)| record.as_ref()).map(Bytes::len).sum();
@@ -334,10 +337,10 @@ impl Reader for StateStore {
     }
 }
 
-/// The state as it was when the view was created.
+/// A consistent, read-only view of the state as of its creation.
 ///
-/// A view is cheap to create, and doesn't delay the writer. It keeps the files of its time, and the
-/// records that were unflushed then. Dropping it may delete files, and so wait for the disk.
+/// Views are cheap to create and don't block the writer, but they pin the files and unflushed
+/// records that they can see. Dropping a view may delete files, so it can block on the disk.
 pub struct View {
     generation: Arc<Generation>,
     read_point: ReadPoint,

@@ -1,8 +1,8 @@
-//! Reads the data directory of a stopped server without changing it.
+//! Read-only access to a stopped server's data directory.
 //!
-//! Opening the log or the state changes their files: torn tails are truncated, and leftovers are
-//! removed. So both are opened in a temporary directory with links to the files that never change,
-//! and with copies of the others.
+//! Opening the log or the state normally modifies it by truncating torn tails and removing leftover
+//! files. Both are therefore opened in a temporary directory, which has symlinks to the immutable
+//! files and copies of the rest.
 
 use std::{
     fs::{self, File, TryLockError},
@@ -26,7 +26,9 @@ use crate::{
 /// The log and the state of a stopped server. The data directory is locked until this value is
 /// dropped.
 pub struct StoppedServer {
+    /// The server and cluster that the directory belongs to.
     pub owner: Owner,
+    /// An in-memory copy of the server's log.
     pub log: RestoredLog,
     /// The flushed state. Later entries are in the log.
     pub state: Box<dyn Reader>,
@@ -38,27 +40,40 @@ pub struct StoppedServer {
     _scratch: TempDir,
 }
 
-/// The directory of the stopped server can't be read.
+/// An error from inspecting a stopped server's data.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
+    /// The directory is locked, inaccessible or not a valid data directory.
     #[error(transparent)]
     Directory(#[from] DirectoryError),
+    /// The log couldn't be opened.
     #[error(transparent)]
     Log(#[from] log::OpenError),
+    /// The log entries are unreadable or inconsistent with the state.
     #[error(transparent)]
     Entries(#[from] ReadError),
+    /// The state store couldn't be opened.
     #[error(transparent)]
     State(#[from] state::OpenError),
+    /// A record in the state is unreadable or corrupt.
     #[error("the data is corrupt: {0}")]
     Store(#[from] StoreError),
-    #[error("this server has executed the request {0}, so it can't be skipped: leave out that --skip")]
+    /// The request to skip has already been applied.
+    #[error("this server has already executed request {0}, so it can't be skipped: remove that --skip")]
     Executed(ProposalId),
+    /// The request to skip isn't in the log.
     #[error(
         "this server's log has no request {0}: correct --skip, or recover the server with the newest log"
     )]
     NoRequest(ProposalId),
+    /// The temporary copy couldn't be created.
     #[error("cannot use the temporary directory {}: {source}; set TMPDIR to another one", path.display())]
-    Scratch { path: PathBuf, source: io::Error },
+    Scratch {
+        /// The system's temporary directory.
+        path: PathBuf,
+        /// The underlying error.
+        source: io::Error,
+    },
 }
 
 impl StoppedServer {
@@ -120,22 +135,22 @@ impl StoppedServer {
         Ok(pontoon_kv::members_after(&*self.state, &self.applied, later)?)
     }
 
-    /// Reads and checks the whole state. Returns its hash, as in `DEBUG DIGEST`, and its
-    /// corruption.
+    /// Verifies the whole state. Returns its hash, as reported by `DEBUG DIGEST`, and any
+    /// corruption found.
     ///
     /// # Errors
     ///
-    /// The state can't be read, or records that the whole cluster needs are corrupt.
+    /// Fails if the state is unreadable or cluster-wide records are corrupt.
     pub fn verify(&self) -> Result<(u128, Findings), Error> {
         let hash = pontoon_kv::state_hash(&*self.state)?;
         Ok((hash, pontoon_kv::find_corruption(&*self.state)?))
     }
 
-    /// Takes a request out of the copy of the log in memory, and returns a description of it.
+    /// Removes a request from the in-memory copy of the log and returns its description.
     ///
     /// # Errors
     ///
-    /// The request is already applied to the state, or isn't in the log.
+    /// Fails if the request has already been applied or isn't in the log.
     pub fn skip(&mut self, id: ProposalId) -> Result<String, Error> {
         if id.index <= self.applied.index {
             return Err(Error::Executed(id));

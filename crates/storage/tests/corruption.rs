@@ -176,7 +176,7 @@ fn flip_and_read(directory: &Path, name: &Path, offset: u64, bit: u64, contents:
     let server = match opened.unwrap_or_else(|_panic| panic!("{context}: the start panics")) {
         Ok(server) => server,
         Err(sentence) => {
-            let says_what_to_do = sentence.contains(AFTER_CORRUPTION) || sentence.contains("run the newer");
+            let says_what_to_do = sentence.contains(AFTER_CORRUPTION) || sentence.contains("run a newer");
             let names_it = sentence.contains(&*corrupt.path().to_string_lossy());
             assert!(says_what_to_do && names_it && !sentence.contains('\n'), "{context}: {sentence}");
             return Outcome::Refused;

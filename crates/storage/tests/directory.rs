@@ -75,8 +75,8 @@ fn other_members_are_refused_with_advice() {
     let directory = created();
     for members in [servers([3]), servers(1..=4), servers([1, 3, 4])] {
         let error = refusal(directory.path(), &Owner { initial_members: members, ..owner() }).to_string();
-        assert!(error.contains("a cluster that began with the servers 1, 2, 3, not with "), "{error}");
-        assert!(error.contains("set --cluster to the first members"), "{error}");
+        assert!(error.contains("a cluster whose initial members were 1, 2, 3, not "), "{error}");
+        assert!(error.contains("set --cluster to the initial members"), "{error}");
     }
     open(directory.path()).expect("the members as they were");
 }
@@ -98,7 +98,7 @@ fn any_corruption_to_the_identity_is_refused() {
 #[test]
 fn a_newer_or_older_format_is_refused() {
     for (version, text) in
-        [(99, "format version 99, and"), (3, "format version 3 of an older, unreleased build")]
+        [(99, "format version 99, but"), (3, "format version 3 from an older, unreleased build")]
     {
         let directory = created();
         let identity = directory.join("identity");

@@ -200,7 +200,7 @@ fn a_commit_index_beyond_the_end_is_refused() {
     let log = open(directory.path());
     write(&log, Persist { hard_state: Some(hard_state(1, 1, 7)), ..append(entries(1..=3, 1, 100)) });
     let error = log.restore(GROUP).expect_err("the end is missing");
-    assert!(error.to_string().contains("its end is lost"), "{error}");
+    assert!(error.to_string().contains("the tail of the log is lost"), "{error}");
 }
 
 #[test]

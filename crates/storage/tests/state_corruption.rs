@@ -66,7 +66,7 @@ fn corrupt_records_are_never_served() {
             assert!(scanned.is_err() || served == model, "{name:?}, byte {offset}: corrupt data were served");
         }
     }
-    assert!(refused > 100, "only {refused} corrupts were refused at the start");
+    assert!(refused > 100, "only {refused} corruptions were detected at startup");
 }
 
 #[test]

@@ -32,7 +32,7 @@ pub(super) struct BackupState<P> {
     recent: RefCell<VecDeque<(usize, Rc<Pairs>)>>,
     /// Number of bytes read from the file so far. A block may be read several times.
     loaded_bytes: Cell<u64>,
-    /// Gets `loaded_bytes` after each block.
+    /// Called with `loaded_bytes` after each block.
     progress: P,
 }
 

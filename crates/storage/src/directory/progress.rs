@@ -1,7 +1,7 @@
-//! The file `progress`, which records the log positions of the other servers.
+//! The `progress` file, which records the log positions of the other servers.
 //!
-//! If a server comes back with an old copy of its data directory, the others refuse it. This file
-//! lets them do so even after their own restart.
+//! A server that comes back with a stale copy of its data directory is rejected by its peers. This
+//! file lets them detect the stale copy even after they have restarted themselves.
 
 use std::{
     collections::BTreeMap,
@@ -17,8 +17,7 @@ use crate::disk;
 const MAGIC: &[u8; 8] = b"PNTNPROG";
 const FORMAT_VERSION: u32 = 1;
 
-/// For each server's data directory: the last log entry that the server has executed and has on
-/// disk.
+/// The last log entry that each server has both applied and persisted, keyed by its directory id.
 pub type Progress = BTreeMap<DirectoryId, Index>;
 
 /// The file in a data directory that stores the [`Progress`] of the other servers.
@@ -26,6 +25,7 @@ pub type Progress = BTreeMap<DirectoryId, Index>;
 pub struct ProgressFile(PathBuf);
 
 impl ProgressFile {
+    /// Returns a handle to the file in `directory`, without accessing the disk.
     pub fn of(directory: &Path) -> ProgressFile {
         ProgressFile(directory.join("progress"))
     }

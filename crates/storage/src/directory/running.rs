@@ -1,4 +1,4 @@
-//! The file `running`, which tells a server whether its last run has ended with a crash.
+//! The `running` file, which tells a server whether its previous run crashed.
 
 use std::{
     fs::{self, File},
@@ -8,8 +8,10 @@ use std::{
 use super::DataDirectory;
 use crate::disk;
 
-/// An empty file that exists from a server's start until it begins an orderly stop. Only operators
-/// are interested in it, so errors are ignored: a server must start on a full disk, too.
+/// An empty marker file that exists from startup until a clean shutdown begins.
+///
+/// The marker is purely informational, and a server must start even on a full disk, so I/O errors
+/// are ignored.
 #[derive(Debug, Clone)]
 pub struct RunMark {
     path: PathBuf,
@@ -18,6 +20,7 @@ pub struct RunMark {
 }
 
 impl RunMark {
+    /// Creates the marker, noting whether the previous run left one behind.
     pub fn set(directory: &DataDirectory) -> RunMark {
         let path = directory.path.join("running");
         let follows_crash = path.exists();
@@ -25,7 +28,7 @@ impl RunMark {
         RunMark { path, follows_crash }
     }
 
-    /// Records an orderly stop.
+    /// Removes the marker to record a clean shutdown.
     pub fn clear(self) {
         let _ = fs::remove_file(self.path);
     }

@@ -1,10 +1,9 @@
-//! A data directory that is created before its server's first start, from a backup or an old
-//! directory.
+//! Builds a data directory atomically, for a restore or recovery.
 //!
-//! The files are written to the subdirectory `unfinished`. When all are durable, they are moved to
-//! the data directory, `identity` last. So a server never starts with only some of them. (A
-//! temporary directory next to the data directory could be on another disk, or belong to another
-//! user.)
+//! Files are written to the `unfinished` subdirectory and moved into place once they are all
+//! durable. `identity` is moved last, so a server never starts from a partial directory. A
+//! temporary sibling directory wouldn't work, because the parent may be on another disk or belong
+//! to another user.
 
 use std::{
     fs::{self, File},
@@ -34,7 +33,7 @@ pub(crate) struct UnfinishedDirectory {
 }
 
 impl UnfinishedDirectory {
-    /// Begins a data directory. The directory at `path` must be missing, empty or unfinished.
+    /// Starts building a data directory. `path` must be missing, empty or unfinished.
     pub(crate) fn create(path: &Path) -> Result<UnfinishedDirectory, DirectoryError> {
         if path.try_exists().map_err(failed(path))? {
             check(path)?;

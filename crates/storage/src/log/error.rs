@@ -1,4 +1,4 @@
-//! Errors of the log.
+//! Errors from opening, reading and writing the log.
 
 use std::{
     io,
@@ -12,33 +12,57 @@ use crate::AFTER_CORRUPTION;
 /// The log can't be opened. Nothing on disk was changed, unless truncating a torn tail failed.
 #[derive(Debug, thiserror::Error)]
 pub enum OpenError {
-    #[error("cannot use the log's {}: {source}", path.display())]
-    Io { path: PathBuf, source: io::Error },
+    /// An I/O operation failed.
+    #[error("cannot access the log at {}: {source}", path.display())]
+    Io {
+        /// The file or directory being accessed.
+        path: PathBuf,
+        /// The underlying error.
+        source: io::Error,
+    },
+    /// A file is invalid in a way that a torn write can't explain.
     #[error(
         "the log file {} is corrupt at byte {offset}: {reason}. Entries that this server acknowledged \
          may be lost. {AFTER_CORRUPTION}",
         path.display()
     )]
     Corrupt {
+        /// The corrupt file.
         path: PathBuf,
         /// Offset of the first corrupt byte or batch.
         offset: u64,
+        /// The check that failed.
         reason: &'static str,
     },
+    /// A file that the log needs doesn't exist.
     #[error(
         "the log file {} is missing. {AFTER_CORRUPTION}",
         path.display()
     )]
-    Missing { path: PathBuf },
+    Missing {
+        /// The missing file, or a glob pattern if all append files are gone.
+        path: PathBuf,
+    },
+    /// A file has an unsupported format version.
     #[error(
-        "the log file {} has format version {version}, which is newer than this program: run the newer \
-         one",
+        "the log file {} has format version {version}, which is newer than this binary supports: run a \
+         newer Pontoon",
         path.display()
     )]
-    Newer { path: PathBuf, version: u64 },
-    /// raft-engine refuses files that passed the log's own check.
+    Newer {
+        /// The unsupported file.
+        path: PathBuf,
+        /// The file's format version.
+        version: u64,
+    },
+    /// raft-engine rejected files that passed this crate's own checks.
     #[error("the log in {} cannot be opened: {reason}. {AFTER_CORRUPTION}", path.display())]
-    Engine { path: PathBuf, reason: String },
+    Engine {
+        /// The log directory.
+        path: PathBuf,
+        /// The error or panic message.
+        reason: String,
+    },
 }
 
 impl OpenError {
@@ -48,11 +72,13 @@ impl OpenError {
     }
 }
 
-/// The entries or records of a group can't be read, or contradict each other.
+/// A group's log is unreadable or inconsistent.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("the log of group {group} is corrupt: {reason}. {AFTER_CORRUPTION}")]
 pub struct ReadError {
+    /// The affected group.
     pub group: GroupId,
+    /// A description of the problem, for the operator.
     pub reason: String,
 }
 

@@ -1,10 +1,10 @@
-//! Preallocation: the log's next file is filled with zeros before it's needed.
+//! Preallocates the next log file by filling it with zeros in the background.
 //!
-//! `fdatasync` of a growing file also writes its size and its new blocks to the file system's
-//! journal. `fdatasync` of an overwritten file writes only the data.
+//! Syncing a growing file also commits its size and new blocks to the file system journal, whereas
+//! syncing an overwritten file writes only the data.
 //!
-//! raft-engine recycles purged files for the same reason, but a new log has none. (The engine can
-//! preallocate files, too, but only all of them at startup, which takes too long.)
+//! raft-engine recycles purged files for the same reason, but a new log has none to recycle. The
+//! engine's own preallocation fills every file at startup, which takes too long.
 
 use std::{
     fs::{self, File},
@@ -27,7 +27,7 @@ const SPARE: &str = "spare";
 /// bytes changes (`write_bytes` in `/proc/PID/io`).
 const ZEROS: [u8; 4096] = [0; 4096];
 
-/// The file system of the log's raft-engine.
+/// The file system implementation that raft-engine runs on.
 pub(super) struct PreallocatedFiles {
     directory: PathBuf,
     file_bytes: u64,
@@ -104,7 +104,7 @@ impl FileSystem for PreallocatedFiles {
         match taken {
             Ok(()) => DefaultFileSystem.open(path, Permission::ReadWrite),
             Err(error) => {
-                tracing::debug!(%error, "no file of the log is preallocated");
+                tracing::debug!(%error, "no preallocated log file is available");
                 DefaultFileSystem.create(path)
             }
         }

@@ -1,5 +1,5 @@
-//! Entry points for fuzzers and mutation tests, one for each parser of the log. Each accepts any
-//! bytes, and panics if the parser breaks a promise.
+//! Entry points for fuzzers and mutation tests, one per log parser. Each accepts arbitrary bytes
+//! and panics if the parser violates an invariant.
 
 use std::{
     env, fs,
@@ -121,7 +121,7 @@ fn sealed(data: &[u8]) -> Vec<u8> {
     file
 }
 
-/// A temporary directory of this thread.
+/// A per-thread temporary directory.
 struct Directory(PathBuf);
 
 impl Directory {

@@ -1,4 +1,4 @@
-//! Sizes of the log's files, and the configuration of raft-engine.
+//! Log file sizing and raft-engine configuration.
 
 use std::path::Path;
 
@@ -7,11 +7,11 @@ use raft_engine::{Config, ReadableSize, RecoveryMode};
 /// Sizes of the log's files, in bytes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct LogOptions {
-    /// Size at which the log begins a new file. Files are purged and recycled as a whole.
+    /// The size at which the log rotates to a new file. Only whole files are purged and recycled.
     pub file_bytes: u64,
-    /// Total size of the log's files above which [`Log::purge`](super::Log::purge) has an effect.
-    /// Purged files are recycled, as long as all files together have at most 1.5 times this size.
-    /// So steady writes create no new files.
+    /// The total log size above which [`Log::purge`](super::Log::purge) takes effect. Purged files
+    /// are recycled up to a total of 1.5 times this size, so a steady workload creates no new
+    /// files.
     pub purge_bytes: u64,
 }
 
@@ -48,8 +48,8 @@ impl LogOptions {
     }
 }
 
-/// Size from which the entries of a batch are compressed. The disk writes whole pages, so a shorter
-/// batch would gain little.
+/// Compression threshold for a batch. The disk writes whole pages, so smaller batches would gain
+/// little.
 pub(super) const COMPRESSED_BYTES_MIN: u64 = 8 << 10;
 /// Minimum size of a file. With smaller files, the log would spend noticeable time on creating
 /// them.

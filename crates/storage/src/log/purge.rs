@@ -1,5 +1,4 @@
-//! Purging: deletes files of trimmed entries, after copying the entries in them that are still
-//! needed.
+//! Reclaims log space by copying live entries out of old files and then deleting those files.
 
 use std::{
     io,
@@ -15,16 +14,16 @@ use super::{Log, WriteError, record::Mark};
 use crate::panic_message;
 
 impl Log {
-    /// Deletes files that are no longer needed, if the log is larger than
+    /// Deletes obsolete files if the log exceeds
     /// [`LogOptions::purge_bytes`](super::LogOptions::purge_bytes).
     ///
-    /// Call this after trims, on a thread that may take its time, because a purge may copy many
-    /// entries. Reads wait until the purge has ended. A write that replaces entries or resets a log
-    /// interrupts the purge instead. After the write, the purge starts again.
+    /// Call this from a background thread after trimming, because a purge may copy many entries.
+    /// Reads block until it finishes. A write that replaces entries or resets a log interrupts the
+    /// purge, which then starts over.
     ///
     /// # Errors
     ///
-    /// Like [`Log::write`].
+    /// Fails under the same conditions as [`Log::write`].
     pub fn purge(&self) -> Result<(), WriteError> {
         if let Some(reason) = &self.writer().failure {
             return Err(WriteError::Refused(reason.clone()));

@@ -1,4 +1,4 @@
-//! Encodes the log's entries and records for raft-engine: `docs/formats.md`, section "The log".
+//! Encodes log entries and metadata records for raft-engine, as specified in `docs/formats.md`.
 
 use bytes::{BufMut, BytesMut};
 use pontoon_kv::{ClusterTime, Entry, GroupId, Index, NodeId, Term};

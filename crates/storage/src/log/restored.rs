@@ -18,12 +18,13 @@ const READ_BYTES: u64 = 16 << 20;
 /// The contents of a group's log at startup.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct RestoredLog {
+    /// The last persisted term, vote and commit index.
     pub hard_state: HardState,
-    /// Position before the first entry. (0, 0): the log was never trimmed.
+    /// The position just before the first entry, or `(0, 0)` if the log has never been trimmed.
     pub trimmed: (Index, Term),
     /// All entries after `trimmed`, without a gap.
     pub entries: Vec<Entry>,
-    /// Length of the entries' data.
+    /// The total payload size of `entries`.
     pub bytes: u64,
 }
 
@@ -33,30 +34,29 @@ impl RestoredLog {
         *self == RestoredLog::default()
     }
 
-    /// Checks that the log continues a state that is durable up to `applied`. No entry after
-    /// `applied` may be trimmed, and the log may be empty only if the state is empty. The hard
-    /// state must not be older than the entries. Otherwise, a newer hard state, perhaps with a
-    /// vote, is lost.
+    /// Checks that the log is consistent with a state that is durable up to `applied`.
     ///
     /// # Errors
     ///
-    /// One of these rules is broken, so the disk has lost data.
+    /// Fails if the disk has lost data: entries after `applied` have been trimmed, the log is blank
+    /// but the state isn't, or the hard state is older than the entries (so a vote may have been
+    /// lost).
     pub fn check_continues(&self, group: GroupId, applied: Index) -> Result<(), ReadError> {
         let trimmed = self.trimmed.0;
         if trimmed > applied {
             let reason = format!(
-                "it begins after entry {trimmed}, and the state ends at entry {applied}: entries are lost"
+                "it begins after entry {trimmed}, but the state ends at entry {applied}: entries are lost"
             );
             return Err(ReadError { group, reason });
         }
         if self.is_blank() && applied > Index(0) {
-            let reason = format!("it is empty, and the state ends at entry {applied}: the log is lost");
+            let reason = format!("it is empty, but the state ends at entry {applied}: the log is lost");
             return Err(ReadError { group, reason });
         }
         let term = self.hard_state.term;
         if let Some(entry) = self.entries.last().filter(|entry| entry.term > term) {
             let reason = format!(
-                "it ends in term {}, but its hard state is of term {term}: the last hard state is lost",
+                "it ends in term {}, but its hard state is from term {term}: the last hard state is lost",
                 entry.term
             );
             return Err(ReadError { group, reason });
@@ -92,12 +92,12 @@ impl Log {
         self.restore_end(group, Index(0), u64::MAX)
     }
 
-    /// Like [`Log::restore`], but returns the log as if it were trimmed to `bytes_max` bytes of
-    /// data. Entries after `applied` always stay. A leader's log can be larger than its memory.
+    /// Reads a group's log like [`Log::restore`], but keeps only the last `bytes_max` bytes,
+    /// because a leader's log can be larger than memory. Entries after `applied` are always kept.
     ///
     /// # Errors
     ///
-    /// If an entry can't be read, or fails the checks.
+    /// Fails if an entry is unreadable or inconsistent.
     pub fn restore_end(
         &self,
         group: GroupId,
@@ -136,7 +136,8 @@ impl Log {
         if hard_state.commit > last {
             let commit = hard_state.commit;
             return Err(corrupt(format!(
-                "it ends at entry {last}, although entry {commit} was committed: its end is lost"
+                "it ends at entry {last}, although entry {commit} was committed: the tail of the log is \
+                 lost"
             )));
         }
         Ok(RestoredLog { hard_state, trimmed, entries: entries.into(), bytes })

@@ -1,23 +1,20 @@
-//! Checks the log's files before raft-engine opens them.
+//! Verifies the log files before raft-engine opens them.
 //!
-//! raft-engine can truncate a torn tail itself, but it treats everything after the first corrupt
-//! byte of its newest file as a torn tail. A flipped bit in the middle of that file would silently
-//! drop acknowledged entries. So the engine is opened in its strictest mode, and this module
-//! truncates torn tails:
+//! raft-engine treats everything after the first invalid byte of its newest file as a torn tail, so
+//! a flipped bit in the middle of that file would silently drop acknowledged entries. The engine is
+//! therefore opened in its strictest mode, and this module tells torn tails from corruption:
 //!
 //! - Older files were synced when they were closed, so any invalid batch in them is corruption.
-//! - The valid part of a [`Queue`]'s newest file ends at the first invalid batch. If a [`Mark`]
-//!   says that later bytes were durable, the file is **corrupt**, and the log isn't opened.
-//!   Otherwise, the rest is a **torn tail**, preallocated space, or the old contents of a recycled
-//!   file.
+//! - A [`Queue`]'s newest file is valid up to its first invalid batch. If a [`Mark`] shows that
+//!   later bytes had been synced, the file is **corrupt** and the log isn't opened. Otherwise the
+//!   remainder is a **torn tail**, preallocated space, or stale data in a recycled file.
 //!
-//! The append files contain the marks of both queues. Only the server can write a mark, because a
-//! mark contains the log's secret. A batch without a mark ends the valid part of an append file, so
-//! a client's value never becomes part of the log.
+//! The append files hold the marks for both queues. Marks include the log's secret, so clients
+//! can't forge them, and the valid part of an append file ends at the first batch without one. A
+//! client's value can therefore never be mistaken for a batch.
 //!
-//! Corruption to the very last durable batch isn't detected if nothing was written after that
-//! batch, because it looks like a torn tail. A clean shutdown writes another mark at the end, so
-//! only corruption to that mark can go undetected.
+//! Corruption in the very last batch is indistinguishable from a torn tail. A clean shutdown
+//! appends an extra mark, so that only corruption of that mark can go undetected.
 
 use std::{
     fs::{self, File},
@@ -288,7 +285,7 @@ fn valid_part(bytes: &[u8], number: u64, secret: Option<LogSecret>) -> ValidPart
         let mark = secret.and_then(|secret| mark_of(rest, secret));
         match batch_at(rest, number) {
             Ok(_) if secret.is_some() && mark.is_none() => {
-                part.invalid = Some("a batch isn't this log's");
+                part.invalid = Some("a batch doesn't belong to this log");
             }
             Ok(length) => {
                 part.end += length;
@@ -336,15 +333,16 @@ fn batch_at(bytes: &[u8], number: u64) -> Result<usize, &'static str> {
         return Err("a batch's entries do not match their checksum");
     }
     if bytes[COMPRESSION_AT] != u8::from(are_compressed(batch.entries)) {
-        return Err("a batch's header names the wrong compression");
+        return Err("a batch's header has the wrong compression type");
     }
     Ok(batch.length)
 }
 
-/// Whether a batch's entries are compressed. Its header says so, too, but has no checksum.
+/// Infers whether a batch's entries are compressed, to cross-check the header, which has no
+/// checksum.
 ///
-/// Compressed entries begin with their original length. Others are short, and their fourth byte is
-/// never 0. So they seem to begin with a higher length than LZ4 could have packed into them.
+/// Compressed entries start with their original length. Uncompressed entries are short and never
+/// have a zero fourth byte, so their apparent length is more than LZ4 could have packed into them.
 fn are_compressed(entries: &[u8]) -> bool {
     const RATIO_MAX: usize = 255;
     const _: () = assert!((COMPRESSED_BYTES_MIN as usize + CHECKSUM_BYTES) * RATIO_MAX < 1 << 24);

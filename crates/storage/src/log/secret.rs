@@ -1,8 +1,8 @@
-//! The log's secret, which distinguishes the log's own batches from bytes that a client chose.
+//! The log secret, which prevents clients from forging log batches.
 //!
-//! The log stores clients' values verbatim, and a recycled file keeps its old contents. So the
-//! bytes after the log's end may contain well-formed batches that a client wrote. A checksum
-//! doesn't distinguish them from the log's own batches, because a client can compute one, too.
+//! Client values are stored verbatim and recycled files keep their old contents, so the bytes past
+//! the end of the log may include well-formed batches crafted by a client. A checksum is no
+//! defense, because the client can compute it too.
 
 use std::{fmt, fs, io, path::Path};
 

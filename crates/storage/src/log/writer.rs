@@ -24,7 +24,7 @@ pub(super) struct Writer {
     /// The mark that the next batch begins with.
     pub(super) mark: Mark,
     pub(super) groups: BTreeMap<GroupId, Group>,
-    /// Reason of the first failed write. Nothing is written after it.
+    /// The error from the first failed write. Once it is set, nothing more is written.
     pub(super) failure: Option<String>,
 }
 

@@ -1,15 +1,17 @@
-//! Key-value separation: the parts of long values are written once, and the compactions of the main
-//! tree copy only pointers to them. `docs/decisions/blobs.md` gives the reasons, and
-//! `docs/formats.md`, section "The state", the bytes.
+//! Key-value separation, as in WiscKey (Lu et al., FAST 2016): chunks of large values are written
+//! once, and compactions of the main tree copy only pointers to them. See `docs/decisions/blobs.md`
+//! for the rationale and `docs/formats.md` for the encoding.
 //!
-//! Blobs are in a second tree, which is never compacted. A flush writes them to new tables. Each
-//! new table has a **blob group**: a number that is higher than all groups before. A blob's key is
-//! its group and the key of its record, so no two tables overlap. A **pointer** is just the group.
+//! Blobs live in a second tree that is never compacted. A flush writes them to new tables, each
+//! identified by an increasing **blob group** number. A blob's key is its group followed by the
+//! record key, so tables never overlap and a **pointer** only needs to store the group.
 //!
-//! - Blobs are durable before their pointers. A power cut in between leaves only garbage.
-//! - A blob is live while the newest record of its key in the main tree points to its group.
-//! - A blob keeps its key when it's copied, so removing garbage never changes the main tree.
-//! - Both trees take their sequence numbers from one counter. So a view finds all of its blobs.
+//! Invariants:
+//!
+//! - Blobs become durable before their pointers, so a crash in between only leaves garbage.
+//! - A blob is live as long as the newest record for its key points to its group.
+//! - Copying a blob preserves its key, so garbage collection never modifies the main tree.
+//! - Both trees share one sequence number counter, so a view can always find its blobs.
 
 mod read_ahead;
 
@@ -24,7 +26,7 @@ use pontoon_kv::layout::is_blob;
 pub(super) use self::read_ahead::ReadAhead;
 use super::trees::COMPRESSION;
 
-/// First bytes of the main tree's values: a record follows, or a group.
+/// Tag bytes for values in the main tree, followed by the record or its blob group respectively.
 const INLINE: u8 = 0;
 const POINTER: u8 = 1;
 pub(super) const GROUP_BYTES: usize = size_of::<TableId>();
@@ -32,11 +34,11 @@ pub(super) const GROUP_BYTES: usize = size_of::<TableId>();
 /// The blobs of a generation.
 pub(super) struct Blobs {
     pub(super) tree: AnyTree,
-    /// Size of a new table's blobs before compression.
+    /// Target size of a blob table, before compression.
     table_bytes: u64,
 }
 
-/// Converts ascending records to values for the main tree, and writes those that are blobs.
+/// Splits a sorted stream of records into blobs, which it writes, and values for the main tree.
 pub(super) struct Separator<'a> {
     blobs: &'a Blobs,
     open: Option<TableWriter>,
@@ -44,7 +46,7 @@ pub(super) struct Separator<'a> {
     value: Vec<u8>,
 }
 
-/// Writes a table of blobs. It has no filter, because each lookup finds its key.
+/// Writes a blob table. Lookups never miss, so the table needs no Bloom filter.
 pub(super) struct TableWriter {
     pub(super) id: TableId,
     path: PathBuf,
@@ -92,7 +94,8 @@ impl AsRef<[u8]> for Stored {
 }
 
 impl Separator<'_> {
-    /// Returns the value that the main tree gets for a record.
+    /// Adds a record and returns the value to store in the main tree: the record itself or a
+    /// pointer.
     pub(super) fn push(&mut self, key: &[u8], record: &[u8]) -> lsm_tree::Result<Slice> {
         if !is_blob(key, record) {
             return Ok(self.value_of(INLINE, record));

@@ -1,8 +1,6 @@
-//! The file `CURRENT`, which names the current generation: `docs/formats.md`, section "Sealed
-//! records".
+//! The `CURRENT` file, a sealed record (see `docs/formats.md`) that names the active generation.
 //!
-//! Other generations in the directory are snapshots that were never installed, or generations that
-//! a snapshot has replaced.
+//! Any other generation in the directory is either an uninstalled snapshot or a replaced state.
 
 use std::{fs, io, path::Path};
 
@@ -49,7 +47,7 @@ impl Current {
                 Ok(Some(Current { generation, base: Index(base) }))
             }
             [owner, _, _] => Err(corrupt(format!("it belongs to group {owner}, not to group {group}"))),
-            _ => Err(corrupt("it has a wrong length".to_owned())),
+            _ => Err(corrupt("it has the wrong length".to_owned())),
         }
     }
 
@@ -85,7 +83,7 @@ pub(super) fn check_manifest(generation: &Path) -> Result<(), OpenError> {
         }
         Err(error) => return Err(OpenError::io(&current)(error)),
     };
-    let bytes: &[u8; 25] = bytes[..].try_into().map_err(|_| corrupt(&current, "it has a wrong length"))?;
+    let bytes: &[u8; 25] = bytes[..].try_into().map_err(|_| corrupt(&current, "it has the wrong length"))?;
     let version = u64::from_le_bytes(bytes[..8].try_into().expect("eight bytes"));
     let checksum = u128::from_le_bytes(bytes[8..24].try_into().expect("sixteen bytes"));
     let manifest = generation.join(format!("v{version}"));

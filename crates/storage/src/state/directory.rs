@@ -1,4 +1,4 @@
-//! The directory of a group's state: a lock, the file `CURRENT`, and a directory per generation.
+//! Manages a group's state directory: a lock file, `CURRENT`, and one subdirectory per generation.
 
 use std::{
     fs, io,
@@ -11,7 +11,7 @@ use pontoon_kv::{GroupId, Index};
 use super::{OpenError, Resources, current::Current, trees};
 use crate::disk;
 
-/// Start of the name of a generation's directory.
+/// Name prefix of generation directories.
 const GENERATION_PREFIX: &str = "gen-";
 
 /// Creates the directory durably if it's missing.

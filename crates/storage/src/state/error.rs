@@ -1,4 +1,4 @@
-//! Errors of opening a state.
+//! Errors from opening a state store.
 
 use std::{
     io,
@@ -10,18 +10,37 @@ use crate::AFTER_CORRUPTION;
 /// The state can't be opened. Nothing on disk was changed.
 #[derive(Debug, thiserror::Error)]
 pub enum OpenError {
+    /// Another process holds the lock on this state directory.
     #[error("the state in {} is in use by another process: stop that server", .0.display())]
     Locked(PathBuf),
-    #[error("cannot use the state's {}: {source}", path.display())]
-    Io { path: PathBuf, source: io::Error },
-    #[error("the state's {} is corrupt: {reason}. {AFTER_CORRUPTION}", path.display())]
-    Corrupt { path: PathBuf, reason: String },
+    /// An I/O operation failed.
+    #[error("cannot access the state at {}: {source}", path.display())]
+    Io {
+        /// The file or directory being accessed.
+        path: PathBuf,
+        /// The underlying error.
+        source: io::Error,
+    },
+    /// A file is missing, malformed or inconsistent with the others.
+    #[error("the state at {} is corrupt: {reason}. {AFTER_CORRUPTION}", path.display())]
+    Corrupt {
+        /// The affected file or generation directory.
+        path: PathBuf,
+        /// The check that failed.
+        reason: String,
+    },
+    /// A file has an unsupported format version.
     #[error(
-        "the state's {} has format version {version}, which is newer than this program: run the newer \
-         one",
+        "the state at {} has format version {version}, which is newer than this binary supports: run a \
+         newer Pontoon",
         path.display()
     )]
-    Newer { path: PathBuf, version: u32 },
+    Newer {
+        /// The unsupported file.
+        path: PathBuf,
+        /// The file's format version.
+        version: u32,
+    },
 }
 
 impl OpenError {
@@ -30,7 +49,7 @@ impl OpenError {
         move |source| OpenError::Io { path, source }
     }
 
-    /// Converts an error of the tree to corrupt, unless the machine has run out of a resource.
+    /// Classifies a tree error as corruption, unless it was caused by resource exhaustion.
     pub(super) fn tree(path: &Path) -> impl FnOnce(io::Error) -> OpenError {
         let path = path.to_owned();
         move |source| match crate::has_run_out(&source) {

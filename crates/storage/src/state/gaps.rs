@@ -1,7 +1,8 @@
-//! Gaps: ranges without records, which a scan took long to cross because of their removed keys.
+//! Caches *gaps*: empty key ranges that are slow to scan because they are full of tombstones.
 //!
-//! Replicas have different tombstones, so no step can count them. Without this memory, a script
-//! could cross the same gap thousands of times, and hold up all writes for minutes.
+//! Tombstones differ between replicas, so they can't be charged to a command's step budget. Without
+//! this cache, a script could scan the same gap thousands of times and block all writes for
+//! minutes.
 
 use std::{
     collections::BTreeMap,
@@ -15,7 +16,8 @@ use pontoon_kv::StoreError;
 
 use super::keys::POSITION_KEY;
 
-/// Time from which a gap is remembered. Starting a scan again behind it takes a tenth of that.
+/// A gap is cached if crossing it takes at least this long. Seeking past it takes a tenth of the
+/// time.
 const CROSSING_TIME_MIN: Duration = Duration::from_micros(200);
 /// Maximum size of the keys of all gaps.
 const KEY_BYTES_MAX: usize = 1 << 20;
@@ -29,13 +31,13 @@ pub(super) struct Gaps(Mutex<Known>);
 
 #[derive(Default)]
 struct Known {
-    /// The first key of each gap, and the first key behind it.
+    /// Maps the inclusive start of each gap to its exclusive end.
     ends: BTreeMap<Bytes, Bytes>,
     key_bytes: usize,
 }
 
 impl Gaps {
-    /// Forgets all gaps, because the records change.
+    /// Invalidates all gaps. Must be called before every write.
     pub(super) fn clear(&self) {
         *self.0.lock() = Known::default();
     }

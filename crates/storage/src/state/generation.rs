@@ -1,17 +1,16 @@
-//! A generation: an LSM tree in its own directory, with the memtables and the record cache in front
-//! of it.
+//! A generation: an LSM tree in its own directory, fronted by memtables and a record cache.
 //!
-//! - Batches go to a memtable. A flush writes a whole memtable, and so whole batches, as a run of
-//!   tables to the tree's first level.
-//! - The **sequence number** of a batch is its log index shifted left by [`GAP_BITS`]. All records
-//!   of a flush get the number of the memtable's last batch. The tree takes another number for each
-//!   flush and compaction. These numbers are in the gap between two batches, so a reader at the
-//!   *next* batch's number sees exactly the batches so far.
-//! - Each flush writes the store's own record, [`POSITION_KEY`], with the index of the last batch
-//!   in the tree. (The tree's highest sequence number can't replace this record, because that
-//!   number decreases when a compaction removes the last tombstone.)
-//! - A view holds the unflushed records, and reads the tree at its sequence number. So it doesn't
-//!   matter whether these records are replaced or flushed in the meantime.
+//! - Batches are written to a memtable. A flush writes an entire memtable to level 0 as one sorted
+//!   run, so the tree never contains a partial batch.
+//! - A batch's **sequence number** is its log index shifted left by [`GAP_BITS`], and all records
+//!   in a flush take the number of its last batch. The tree also consumes a number for each flush
+//!   and compaction. Those fall in the gap between two batches, so reading at the *next* batch's
+//!   number sees exactly the batches so far.
+//! - Every flush stores the index of its last batch under [`POSITION_KEY`]. The tree's highest
+//!   sequence number can't be used instead, because it decreases when a compaction drops the newest
+//!   tombstone.
+//! - A view pins the unflushed records and reads the tree at a fixed sequence number, so later
+//!   writes and flushes don't affect it.
 
 mod blob_garbage;
 mod estimates;

@@ -24,9 +24,11 @@ impl StateHandle {
         self.generation().request_flush();
     }
 
-    /// Frees the space of removed and overwritten records in the background, wherever they are a
-    /// quarter of a range of keys. The newest writes take a second call. Use this only while the
-    /// disk is full: the store frees the space by itself once they are two fifths.
+    /// Requests urgent garbage collection of key ranges that are at least 25% garbage. Garbage
+    /// caused by unflushed writes needs a second call.
+    ///
+    /// Use this only when the disk is full. The store collects garbage automatically once it
+    /// reaches 40%.
     pub fn request_space(&self) {
         self.generation().signals.send(|pending| pending.reclaim = true);
     }
@@ -36,13 +38,13 @@ impl StateHandle {
         self.generation().durable()
     }
 
-    /// Like [`StateStore::disk_bytes`](super::StateStore::disk_bytes).
+    /// Returns the total size of the table files, which excludes unflushed data.
     pub fn disk_bytes(&self) -> u64 {
         self.generation().disk_bytes()
     }
 
-    /// Returns the watch of the state's disk. The store's flushes run under this watch. Run batches
-    /// and reads with [`DiskWatch::run`], too.
+    /// Returns the [`DiskWatch`] that monitors flushes. Callers should also wrap their own writes
+    /// and reads in [`DiskWatch::run`].
     pub fn disk(&self) -> &Arc<DiskWatch> {
         &self.shared.resources.disk
     }
@@ -88,15 +90,15 @@ pub struct CachedReader<'a> {
 }
 
 impl CachedReader<'_> {
-    /// Looks up the records that several keys had after the batch `last`. `None`: the record isn't
-    /// in memory, or a later batch has replaced it. `Some(None)`: the key has no record.
+    /// Looks up several keys as of batch `last`. For each key, `Some(None)` means that it doesn't
+    /// exist, and `None` means that its record isn't in memory or was overwritten by a later batch.
     pub fn get(&self, keys: &[Bytes], last: Index) -> Vec<Option<Option<Bytes>>> {
         let records = &self.generation.records;
         records.preload(keys.iter().map(|key| &key[..]));
         keys.iter().map(|key| records.get(key, last).map(|record| record.map(Bytes::from_owner))).collect()
     }
 
-    /// Looks up a whole string, whose head record must come from this reader.
+    /// Returns a long string if it is cached. Its head record must have come from this reader.
     pub fn long_string(&self, string: LongString) -> Option<Bytes> {
         self.generation.records.long_string(string).map(Bytes::from_owner)
     }

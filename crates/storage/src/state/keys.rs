@@ -1,12 +1,11 @@
-//! Keys in the tree: the keys of the data, and a key of the store itself.
+//! The tree's keyspace, which consists of data keys and one reserved key.
 
 use std::ops::Bound;
 
 use pontoon_kv::{GroupId, Index, layout::STORE_KEY_BYTES_MAX};
 
-/// Key of the store's own record, the index of the last batch in the tree (`docs/formats.md`,
-/// section "The state"). No key of the data begins with this byte, so this key sorts after all of
-/// them.
+/// The reserved key that stores the index of the last flushed batch (see `docs/formats.md`). No
+/// data key starts with this byte, so it sorts last.
 pub(super) const POSITION_KEY: &[u8] = &[0xff];
 
 const KEY_BYTES_MAX: usize = STORE_KEY_BYTES_MAX;
@@ -22,7 +21,7 @@ pub(super) fn encode_position(group: GroupId, index: Index) -> [u8; 16] {
 /// Decodes the value of [`POSITION_KEY`], and checks that it belongs to this group.
 pub(super) fn decode_position(group: GroupId, position: &[u8]) -> Result<Index, String> {
     let Ok(position) = <&[u8; 16]>::try_from(position) else {
-        return Err("its position record has a wrong length".to_owned());
+        return Err("its position record has the wrong length".to_owned());
     };
     let number = |at: usize| u64::from_le_bytes(position[at..at + 8].try_into().expect("eight bytes"));
     match (number(0), number(8)) {
@@ -31,7 +30,7 @@ pub(super) fn decode_position(group: GroupId, position: &[u8]) -> Result<Index, 
     }
 }
 
-/// Whether this can be a key of the data.
+/// Whether `key` is a valid data key.
 pub(super) fn is_key(key: &[u8]) -> bool {
     !key.is_empty() && key.len() <= KEY_BYTES_MAX && !key.starts_with(POSITION_KEY)
 }

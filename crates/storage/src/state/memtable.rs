@@ -1,9 +1,9 @@
-//! Memtables: the keys of the records that recent batches wrote.
+//! Memtables, which track the keys written since the last flush.
 //!
-//! The records themselves are in a hash table (module `records`), which has the newest record of
-//! each key. A memtable has the keys of some consecutive batches. Batches go to the **active**
-//! memtable. When that's full, it's **sealed**, and takes a [`Hold`] on its records. So its flush
-//! writes whole batches to the tree, although later batches replace some of the records.
+//! A memtable holds only the keys from a run of consecutive batches; the records themselves are in
+//! the `records` hash table. Writes go to the **active** memtable. Once full, it is **sealed** and
+//! takes a [`Hold`] on its records, so that the flush sees a consistent state even if later batches
+//! overwrite some of them.
 
 mod keys;
 
@@ -18,13 +18,13 @@ use super::records::{ENTRY_BYTES, Hold, Record, Records, Replaced};
 /// A memtable is also sealed when it has this many keys, because a scan may have to sort them all.
 const KEYS_MAX: u64 = 500_000;
 
-/// A record below this length may stand for a freed page.
+/// A record shorter than this may be the stub of a freed page.
 const STUB_BYTES: usize = 16;
 /// Length of a chunk. Few records are longer.
 const CHUNK_BYTES: usize = 4096;
 
-/// Estimates by how many bytes a write makes the data smaller. If the replaced record isn't in
-/// memory, a removal counts as that of a chunk.
+/// Estimates how many bytes a write frees. If the old record isn't in memory, a deletion is assumed
+/// to free one chunk.
 fn shrinkage(key: &[u8], len: Option<usize>, replaced: Option<&Replaced>) -> u64 {
     let unknown = Some(len.filter(|len| *len >= STUB_BYTES).unwrap_or(CHUNK_BYTES));
     let bytes = |len: Option<usize>| len.map_or(0, |len| (key.len() + len) as u64);
@@ -39,7 +39,7 @@ struct Active {
     removed: u64,
     /// Number of keys without a record. Scans step over them until the flush.
     tombstones: u64,
-    /// Bytes by which the writes have made the data smaller.
+    /// Estimated number of bytes that the writes have freed.
     shrinkage: u64,
     /// Index of the last batch before this memtable.
     base: Index,
@@ -61,7 +61,7 @@ impl Active {
     }
 }
 
-/// A memtable that waits for its flush.
+/// An immutable memtable that is waiting to be flushed.
 #[derive(Clone)]
 pub(super) struct Sealed {
     pub(super) keys: Arc<Keys>,

@@ -1,10 +1,8 @@
-//! The newest records in memory: those that no flush has written to the tree yet, and a cache of
-//! records that are in the tree.
+//! The in-memory record table, which serves as both the write buffer and the read cache.
 //!
-//! Both are in the same hash table. So a write looks up its key once, and a read needs a single
-//! lookup instead of several in memtables, filters, indexes and data blocks. (RocksDB has separate
-//! memtables and a row cache, which would hold most records twice.) The order of the keys, which
-//! flushes and scans need, is in the memtables (module `memtable`).
+//! Because unflushed and cached records share one hash table, a write or a cached read takes a
+//! single lookup. Separate memtables and a row cache, as in RocksDB, would hold most records twice.
+//! Flushes and scans get their key order from the `memtable` module.
 
 mod hold;
 mod long_strings;
@@ -33,8 +31,8 @@ pub(super) use self::{
     shard::{ENTRY_BYTES, Replaced},
 };
 
-/// Size of the cache for each part of the table. Each part has its own lock, so a part that grows
-/// blocks only its own readers, and only briefly.
+/// Target size of a hash table shard. Each shard has its own lock, so a resize only blocks that
+/// shard's readers, and only briefly.
 const SHARD_BYTES: u64 = 16 << 20;
 const SHARDS_MIN: u64 = 8;
 const SHARDS_MAX: u64 = 1024;
@@ -43,9 +41,8 @@ const SHARDS_MAX: u64 = 1024;
 /// after them.
 const EVICTION_SCAN_MAX: usize = 64;
 
-/// A record in memory. It has its own allocation, so it keeps no message and no block of the tree
-/// alive. The reference count is next to the bytes, so checking the count costs no extra memory
-/// access.
+/// An in-memory record. Each has its own allocation, so it doesn't pin a network buffer or a table
+/// block. The reference count is adjacent to the data, so checking it causes no extra cache miss.
 pub(super) type Record = Arc<[u8]>;
 
 /// A key and its record. `None`: the key was removed.
@@ -78,7 +75,7 @@ pub(super) struct Records {
     flushed: AtomicU64,
     /// Locked before any shard.
     holds: RwLock<Vec<Arc<Hold>>>,
-    /// Random, so that clients can't choose keys with equal hashes.
+    /// A random seed that protects against hash flooding.
     seed: u64,
 }
 
@@ -193,8 +190,8 @@ impl Records {
         self.unflushed_bytes.store(bytes as usize, Ordering::Relaxed);
     }
 
-    /// Evicts records above the limit, and shrinks the table. Call it after a flush, on a thread
-    /// that may take its time.
+    /// Evicts records down to the limit and shrinks the table. Call this from a background thread
+    /// after a flush.
     pub(super) fn evict_excess(&self) {
         for shard in &self.shards {
             self.evict_excess_of(shard);
@@ -213,10 +210,11 @@ impl Records {
         }
     }
 
-    /// Frees the records of a flush at once, also those that views have held. No batch may have
-    /// followed the flushed ones: then the views of the last batch find its records in the tree.
+    /// Immediately evicts the records that were just flushed, including those held by views. This
+    /// is only safe if no later batch has been written, so that the views can find them in the
+    /// tree.
     ///
-    /// If the cache kept some of the records, they would pin most pages of the allocator.
+    /// Keeping even some of the records cached would pin most of the allocator's pages.
     pub(super) fn evict_last_flush(&self, keys: &[Slice]) {
         let (holds, flushed) = (self.holds.read(), self.flushed());
         holds.iter().filter(|hold| hold.last == flushed).for_each(|hold| hold.end());
@@ -226,7 +224,7 @@ impl Records {
         }
     }
 
-    /// Evicts all records that are in the tree, now and from now on.
+    /// Evicts all flushed records and disables further caching.
     pub(super) fn stop_caching(&self) {
         self.bytes_max.store(0, Ordering::Relaxed);
         self.set_unflushed_bytes(0);

@@ -1,5 +1,4 @@
-//! Staging: a received snapshot is written to a new generation, and is durable before it's
-//! installed.
+//! Stages an incoming snapshot by writing it durably to a new generation before it is installed.
 
 use std::{
     fs,
@@ -90,11 +89,11 @@ impl Stage {
         self.send(Message::Block(pairs))
     }
 
-    /// Waits until all pairs are durable.
+    /// Completes the snapshot and waits until it is durable.
     ///
     /// # Errors
     ///
-    /// Like [`Stage::push`].
+    /// Fails under the same conditions as [`Stage::push`].
     pub fn finish(mut self) -> Result<Staged, StageError> {
         self.send(Message::Finish)?;
         self.join()?;

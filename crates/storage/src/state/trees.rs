@@ -1,4 +1,4 @@
-//! Opens the two trees of a generation: the main tree, and that of the [blobs](super::blobs).
+//! Opens a generation's main tree and its [blob tree](super::blobs).
 
 use std::{
     io,
@@ -18,12 +18,12 @@ use super::{Resources, blobs::Blobs};
 
 /// Directory of the blobs' tree, inside that of the main tree. (lsm-tree claims the name `blobs`.)
 pub(super) const BLOB_DIRECTORY: &str = "blob-tree";
-/// Size of the blocks in a table before compression, with records or with a part of the index.
+/// Uncompressed size of data blocks and index blocks.
 pub(super) const BLOCK_BYTES: u64 = 4096;
 pub(super) const COMPRESSION: CompressionType = CompressionType::Lz4;
 
-/// Size of the filters in the first level, and in the others. A read asks a filter of each run in
-/// the first level, so these must err less often.
+/// Bloom filter sizes for level 0 and for all other levels. A read checks every run in level 0, so
+/// those filters need a lower false positive rate.
 const FILTER_BITS_PER_KEY: [f32; 2] = [14.0, 10.0];
 
 /// Opens the trees in a directory, or creates them. Treats a panic within a tree as corruption.

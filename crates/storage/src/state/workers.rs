@@ -1,4 +1,4 @@
-//! The threads of a generation: they flush memtables, compact the tree, and remove garbage.
+//! A generation's background threads, which flush memtables, compact the tree and collect garbage.
 
 use std::{
     panic::{AssertUnwindSafe, catch_unwind},
@@ -15,15 +15,15 @@ use crate::{AFTER_CORRUPTION, panic_message};
 /// Interval for dropping old versions of the tree, while there are any.
 const OLD_VERSIONS_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Interval for looking for garbage while the tree doesn't change.
+/// Interval between garbage checks while the tree is idle.
 const GARBAGE_INTERVAL: Duration = Duration::from_secs(10);
-/// After a look for garbage, the next one waits this many times as long as it took.
+/// The pause after a garbage check, as a multiple of that check's duration.
 const GARBAGE_PAUSE_FACTOR: u32 = 30;
-/// Maximum pause, unless the look took even longer. On a busy machine, a look takes long although
-/// it costs little.
+/// Maximum pause, unless the check itself took longer. On a busy machine, even a cheap check is
+/// slow.
 const GARBAGE_PAUSE_MAX: Duration = Duration::from_secs(30);
 
-/// The threads of a generation. Dropping this value waits until they have ended.
+/// A generation's background threads. Dropping this value stops and joins them.
 pub(super) struct Workers {
     /// Weak, so that the generation can be dropped once its threads have ended.
     generation: Weak<Generation>,
@@ -50,7 +50,7 @@ impl Workers {
         Ok(workers)
     }
 
-    /// Asks the threads to end, and doesn't wait.
+    /// Signals the threads to stop, without waiting for them.
     pub(super) fn stop(&self) {
         if let Some(generation) = self.generation.upgrade() {
             generation.signals.send(|pending| pending.stop = true);
@@ -114,7 +114,7 @@ fn compact(generation: &Generation) -> lsm_tree::Result<()> {
 fn remove_garbage(generation: &Generation) -> lsm_tree::Result<()> {
     let mut next_tree_look = Instant::now() + GARBAGE_INTERVAL;
     let mut next_blob_look = Instant::now();
-    // The flush after which all garbage among the blobs was removed. Only a flush makes more.
+    // The durable index at the last complete blob collection. Only a flush creates more garbage.
     let mut cleaned: Option<Index> = None;
     loop {
         let is_disk_full = generation.signals.wait(None, |pending| {
@@ -143,7 +143,7 @@ fn remove_garbage(generation: &Generation) -> lsm_tree::Result<()> {
     }
 }
 
-/// Returns the time of the next look for garbage, after one that has just ended.
+/// Schedules the next garbage check, based on the duration of the one that just finished.
 fn next_look(started: Instant) -> Instant {
     let took = started.elapsed();
     Instant::now() + (GARBAGE_PAUSE_FACTOR * took).min(GARBAGE_PAUSE_MAX.max(took))

@@ -42,7 +42,7 @@ impl<'a> ReadAhead<'a> {
         ReadAhead { blobs, to, blocks: BTreeMap::new(), reads: 0 }
     }
 
-    /// Like [`Blobs::resolve`].
+    /// Resolves a value like [`Blobs::resolve`], reading neighboring blobs ahead.
     pub(in crate::state) fn resolve(
         &mut self,
         key: &[u8],
@@ -97,7 +97,7 @@ impl<'a> ReadAhead<'a> {
     }
 }
 
-/// The block index of a table. lsm-tree keeps its own reader of it private.
+/// Reads a table's block index, because lsm-tree doesn't expose its own index reader.
 struct TableIndex<'a> {
     table: &'a Table,
     id: GlobalTableId,

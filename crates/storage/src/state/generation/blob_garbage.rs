@@ -1,10 +1,10 @@
-//! Removes dead blobs, in two steps for a few neighboring tables:
+//! Garbage collection for blobs, which processes a few adjacent tables at a time:
 //!
-//! 1. Their live blobs are copied to a new table, with the same keys.
-//! 2. Their range of keys is dropped. The copy begins with a **fence**: a key that is lower than
-//!    all of theirs. So it isn't inside of that range, and stays.
+//! 1. Their live blobs are copied to a new table under the same keys.
+//! 2. Their key range is dropped. The copy survives because it starts with a **fence** key that
+//!    sorts before the range.
 //!
-//! Neither flushes nor compactions wait for this, and it needs the free space of one table.
+//! This blocks neither flushes nor compactions, and needs only enough free space for one table.
 
 use std::sync::Arc;
 
@@ -18,11 +18,11 @@ use super::{
 };
 use crate::state::blobs::{GROUP_BYTES, TableWriter, points_to};
 
-/// A table is small if this many of its size fit into a full one. As many small neighbors are
-/// merged, even without garbage.
+/// A table counts as small if this many would fit in a full table. This many adjacent small tables
+/// are merged even if they contain no garbage.
 const SMALL_TABLES: usize = 8;
-/// Number of tables at which those of the first level move to another one. The time that the tree
-/// takes to add a table grows with the square of the tables in its level, and reads wait meanwhile.
+/// Level 0 is moved down once it has this many tables. Adding a table blocks reads for a time that
+/// is quadratic in the size of its level.
 const LEVEL0_TABLES_MAX: usize = 128;
 /// The byte after the group in a fence's key. It's lower than the first byte of any blob's record
 /// key.
@@ -38,12 +38,12 @@ pub(in crate::state) struct Neighbors {
 }
 
 impl Generation {
-    /// Returns the free space that a compaction leaves for a copy of blobs at the same time.
+    /// Returns the disk space that a compaction must reserve for concurrent blob collection.
     pub(super) fn blob_copy_bytes_max(&self) -> u64 {
         self.sizes.blob_bytes().min(self.table_bytes)
     }
 
-    /// Flushes the newest writes if they may have made many blobs dead.
+    /// Requests a flush if unflushed writes may have turned many blobs into garbage.
     pub(in crate::state) fn flush_for_blobs(&self, is_disk_full: bool) {
         let blob_bytes = self.sizes.blob_bytes();
         let bytes_min =
@@ -54,7 +54,7 @@ impl Generation {
         }
     }
 
-    /// Returns the tables that are worth a copy.
+    /// Returns the groups of tables that are worth rewriting.
     pub(in crate::state) fn find_blob_garbage(&self, is_disk_full: bool) -> lsm_tree::Result<Vec<Neighbors>> {
         let percent = if is_disk_full { URGENT_GARBAGE_PERCENT } else { GARBAGE_PERCENT };
         let (mut found, mut open) = (Vec::new(), Neighbors::default());

@@ -1,4 +1,4 @@
-//! The estimated garbage in each table of the main tree, and the key ranges that are worth a copy.
+//! Estimates the garbage in each table of the main tree and picks the key ranges to compact.
 
 use std::sync::Arc;
 
@@ -8,10 +8,10 @@ use parking_lot::Mutex;
 use super::sampling::garbage_bytes;
 use crate::state::{keys::POSITION_KEY, signals::Signals};
 
-/// Number of tables from which a range is wide.
+/// A range that spans at least this many tables counts as wide.
 const WIDE_TABLES: usize = 8;
 
-/// The estimates for a version of the tree. They keep no file alive.
+/// Garbage estimates for one version of the tree. Holding them doesn't pin any files.
 #[derive(Clone, Default)]
 pub(super) struct Estimates {
     version: u64,

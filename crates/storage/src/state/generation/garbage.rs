@@ -1,9 +1,8 @@
-//! Garbage: records in the tree that later ones have replaced or removed.
+//! Garbage collection for the main tree, which reclaims overwritten and deleted records.
 //!
-//! The tree's own compactions go by the sizes of its levels, so they may never reach the garbage.
-//! A tree with few live records is rewritten as a whole. Any other gets its garbage removed range
-//! by range (module `ranges`), which needs little free space. Blobs have their own rules (module
-//! `blob_garbage`).
+//! Leveled compaction is triggered by level sizes, so it may never reach the garbage. A tree with
+//! little live data is rewritten completely. Larger trees are compacted range by range (see
+//! `ranges`), which needs little free space. Blobs are collected separately (see `blob_garbage`).
 
 use std::{io, time::Instant};
 
@@ -21,27 +20,27 @@ use crate::{
     },
 };
 
-/// Share of garbage, in percent, from which a tree or a range is worth copying.
+/// The garbage percentage at which a tree or range is worth rewriting.
 pub(super) const GARBAGE_PERCENT: u64 = 40;
-/// The lower share that's enough while the disk is full. It's also enough as a share of removed
-/// records, which slow scans.
+/// The lower threshold that applies when the disk is full, and to tombstones because they slow down
+/// scans.
 pub(super) const URGENT_GARBAGE_PERCENT: u64 = 25;
 /// Maximum number of removed keys that a scan should have to step over. That takes about ten
 /// milliseconds.
 const TOMBSTONES_MAX: u64 = 50_000;
-/// A tree below this size, and below that of a memtable, is quick to rewrite, but takes too little
-/// space for that to matter.
+/// A tree counts as small below both this size and the memtable size. It is quick to rewrite, but
+/// doing so frees little space.
 const SMALL_TREE_BYTES: u64 = 48 << 20;
 /// Maximum size of a tree after a rewrite, in tables. Other compactions wait for the rewrite.
 const REWRITTEN_TABLES_MAX: u64 = 32;
-/// Minimum garbage that is worth removing while the disk has space, in sizes of a small tree. The
-/// compactions of the first level remove less than that by themselves.
+/// Minimum amount of garbage to collect unless the disk is full, in multiples of the small tree
+/// size. Level 0 compactions take care of smaller amounts.
 const GARBAGE_SMALL_TREES_MIN: u64 = 4;
 /// Approximate space of a record's sequence number, and of its bits in a filter.
 const RECORD_OVERHEAD_BYTES: u64 = 6;
 /// Space of a block's header.
 const BLOCK_OVERHEAD_BYTES: u64 = 33;
-/// Number of a block's records whose keys share their common start. This is the tree's default.
+/// Restart interval for key prefix compression, matching the lsm-tree default.
 const RESTART_INTERVAL: u8 = 16;
 /// Maximum number of a key's copies in a table: the record, and both levels of the index.
 const KEY_COPIES_MAX: u64 = 3;
@@ -200,19 +199,20 @@ impl Generation {
         Ok(true)
     }
 
-    /// Returns the space that a copy may take. One that fills the disk would stop the server, and
-    /// begin again after each restart.
+    /// Returns the disk space that a rewrite may use. Filling the disk would stop the server, and
+    /// the rewrite would do so again after every restart.
     pub(super) fn room_bytes(&self) -> lsm_tree::Result<u64> {
         Ok(disk::free_bytes(&self.path)? / 3 * 2)
     }
 
-    /// Whether a view keeps an older version of the tree. Then a copy would free nothing yet.
+    /// Whether a view is pinning an older version of the tree, in which case a rewrite wouldn't
+    /// free space yet.
     pub(super) fn has_old_view(&self) -> bool {
         self.records.oldest_held_or(|| NEWEST) < self.durable()
     }
 
-    /// Returns the size of the first level, if flushes go on. Its compaction is then due soon, and
-    /// overwrites have left as much garbage for it.
+    /// Estimates the garbage that the next level 0 compaction will remove anyway: the size of level
+    /// 0 if the writer is busy, and otherwise 0.
     fn due_bytes(&self) -> u64 {
         if self.maintenance.has_flushed_recently() { self.tree.current_version().l0().size() } else { 0 }
     }

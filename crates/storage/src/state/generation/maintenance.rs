@@ -6,11 +6,11 @@ use parking_lot::{Mutex, MutexGuard};
 
 use crate::state::Stall;
 
-/// After a rewrite, the next one waits this many times as long as it took. Otherwise, a mass expiry
-/// would have the tree rewritten again and again.
+/// The pause after a rewrite, as a multiple of its duration. Without it, a mass expiry would cause
+/// back-to-back rewrites.
 const REWRITE_PAUSE_FACTOR: u32 = 20;
 const REWRITE_PAUSE_MAX: Duration = Duration::from_secs(30);
-/// Longest time between the flushes of a busy writer.
+/// The writer counts as busy if the last flush was more recent than this.
 const BUSY_FLUSH_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Coordinates the background jobs that modify the main tree.

@@ -1,12 +1,12 @@
-//! Compaction of a key range, in two steps that lsm-tree offers (`docs/decisions/garbage.md`):
+//! Compacts a key range using two lsm-tree primitives (see `docs/decisions/garbage.md`):
 //!
-//! 1. The needed records of all tables inside of the range are written like a flush, as a new
-//!    table in the first level.
-//! 2. These tables are dropped.
+//! 1. The live records of all tables within the range are written to a new level 0 table, as in a
+//!    flush.
+//! 2. The old tables are dropped.
 //!
-//! Each step is atomic and durable, and neither changes what a read finds. So a power cut between
-//! them only leaves garbage. The new table also has the position record, which is outside of the
-//! range, so the second step doesn't drop it.
+//! Each step is atomic, durable and invisible to readers, so a crash between them only leaves
+//! garbage. The new table survives the second step because it includes the position record, which
+//! lies outside the range.
 
 use std::iter;
 

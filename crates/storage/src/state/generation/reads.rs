@@ -1,4 +1,4 @@
-//! Reads of a generation: memtables and cached records first, then the tree.
+//! The read path, which checks unflushed and cached records before the tree.
 
 use std::{iter, ops::Bound, sync::Arc};
 
@@ -28,7 +28,7 @@ const GATHERED_MAX: usize = 4096;
 /// Returns the record for a key and its value in the main tree, at a sequence number.
 type Resolve<'a> = &'a mut dyn FnMut(&[u8], &Slice, SeqNo) -> lsm_tree::Result<Stored>;
 
-/// All that a view needs to see the state after a batch, next to the tree as it was then.
+/// The in-memory state that a view pins in order to read as of one batch.
 pub(in crate::state) struct ReadPoint {
     /// Holds the records that weren't in the tree.
     hold: Arc<Hold>,

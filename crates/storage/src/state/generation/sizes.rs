@@ -7,8 +7,8 @@ use parking_lot::Mutex;
 
 use crate::state::trees::BLOCK_BYTES;
 
-/// Approximate maximum of a table's records. The sizes of the levels follow that of a table, and
-/// the time for merging short records, such as pointers to blobs, depends on their number.
+/// Approximate limit on records per table. Level sizes derive from the table size, and the time to
+/// merge small records, such as blob pointers, depends on their count.
 const TABLE_RECORDS_MAX: u64 = 200_000;
 
 /// The sizes of the trees at the last refresh. Querying a tree directly could block on the disk,

@@ -1,11 +1,11 @@
-//! Slowdowns and stalls of a writer that is faster than the disk.
+//! Stalls a writer that is outpacing the disk.
 //!
-//! While flushes or compactions fall behind, the writer pauses after each batch, in proportion to
-//! the batch's size. So many writes wait a little, instead of a few for a whole compaction. Only at
-//! the limits of the memory and of the tree's first level does the writer stall.
+//! When flushes or compactions fall behind, the writer first pauses after each batch in proportion
+//! to its size (see `throttle`), which spreads the delay over many writes. It stalls completely
+//! only at the memory limit or the level 0 limit.
 //!
-//! Every stall ends. At the memory limit there's always a sealed memtable, whose flush has been
-//! requested. At the limit of the first level there's always a compaction (module `levels`).
+//! Every stall ends: at the memory limit a flush has always been requested, and at the level 0
+//! limit a compaction is always available (see `levels`).
 
 use std::time::{Duration, Instant};
 
@@ -28,7 +28,7 @@ const STALL_POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// Interval at which a stalled writer tests the disk with a small write. The test distinguishes a
 /// disk that hangs from a slow one: a compaction may take minutes.
 const DISK_TEST_INTERVAL: Duration = Duration::from_secs(1);
-/// Duration from which a stall is logged. It's logged again each time its duration has doubled.
+/// A stall is logged once it has lasted this long, and again whenever its duration doubles.
 const LOGGED_STALL_MIN: Duration = Duration::from_secs(2);
 
 // The writer must wait only for a first level whose compaction is guaranteed.

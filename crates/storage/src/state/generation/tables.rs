@@ -1,4 +1,4 @@
-//! Flushes and compactions, which run on a generation's own threads.
+//! Writes and merges tables: the flushes and compactions run by a generation's background threads.
 
 use std::time::Instant;
 
@@ -89,9 +89,8 @@ impl Generation {
         Ok(written.expect("there is at least the position").0)
     }
 
-    /// Does the compaction that the sizes of the levels call for. Returns false if there is none,
-    /// or the threads must end. A compaction that might fill the disk waits until it can't be
-    /// avoided.
+    /// Runs one leveled compaction. Returns false if none is due or the store is stopping. A
+    /// compaction that might fill the disk is deferred for as long as possible.
     pub(in crate::state) fn compact(&self) -> lsm_tree::Result<bool> {
         let compacting = self.maintenance.lock_for_compaction();
         let (strategy, choice) = levels::strategy(&self.tree, self.table_target_bytes());

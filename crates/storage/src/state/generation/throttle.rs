@@ -17,7 +17,7 @@ use crate::state::{Stall, StallWatch, memtable::Memtables};
 
 /// Write rate at [`LEVEL0_RUNS_SLOW`] runs.
 const SLOW_BYTES_PER_SECOND: f64 = 128e6;
-/// Share of its speed that the writer keeps with each further run.
+/// Factor applied to the write rate for each additional run.
 const SPEED_PER_RUN: f64 = 0.8;
 /// Longest pause after a batch.
 const PAUSE_MAX: Duration = Duration::from_millis(200);

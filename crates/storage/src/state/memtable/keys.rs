@@ -50,7 +50,7 @@ impl Keys {
         for keys in &self.0[first_byte(range.0, 0)..=first_byte(range.1, u8::MAX)] {
             let mut sorted = keys.sorted.lock();
             let mut added = mem::take(&mut *keys.unsorted.lock());
-            // Keys in order find their part of the set in the CPU's cache.
+            // Inserting in sorted order improves cache locality.
             added.sort_unstable();
             sorted.extend(added);
             found.extend(sorted.range::<[u8], _>(range).take(max - found.len()).cloned());

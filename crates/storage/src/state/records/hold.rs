@@ -8,11 +8,11 @@ use pontoon_kv::Index;
 
 use super::{Record, shard::Entry};
 
-/// Keeps the records that a range of batches wrote, as they were after the last of these batches.
+/// A copy-on-write snapshot of the records written by a range of batches.
 ///
-/// A hold starts empty, because these records are in the table. It gets a record only when a later
-/// batch replaces it, or when it's evicted. So a hold is cheap to take, and never has more than
-/// what was unflushed at that time.
+/// A hold starts out empty and receives a record only when that record is overwritten or evicted
+/// from the table. It is therefore cheap to take, and never grows beyond the data that was
+/// unflushed at the time.
 pub(in crate::state) struct Hold {
     /// The last batch before the range.
     pub(in crate::state) base: Index,

@@ -1,7 +1,7 @@
-//! Whole long strings share the table, and its limit, with the cached records.
+//! Caches reassembled long strings in the record table, under the same memory limit.
 //!
-//! Their keys name [immutable versions](LongString), so writes ignore them. A version that is no
-//! longer read gets evicted like any other record.
+//! They are keyed by [immutable version](LongString), so writes don't need to invalidate them.
+//! Stale versions are evicted like any other unused record.
 
 use std::sync::atomic::Ordering;
 

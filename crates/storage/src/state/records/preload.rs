@@ -1,5 +1,4 @@
-//! Preloading brings several records into the CPU's cache at once. Reading them one after
-//! another would wait for memory each time.
+//! Prefetches several records into the CPU cache at once, so that their cache misses overlap.
 
 use std::hint::black_box;
 

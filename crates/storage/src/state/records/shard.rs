@@ -1,4 +1,4 @@
-//! A part of the table of newest records.
+//! One shard of the in-memory record table, with CLOCK eviction.
 
 use std::{
     mem,
