@@ -207,12 +207,12 @@ class Run:
         directories, wanted = sorted(data.glob("shard-*")) or [data], moment.values if moment else self.values()
         entries = re.findall(r"restored the cluster .* \(log entry (\d+)\)", text)
         # In place of a moment that isn't archived, `--shard` may get a state after the split.
-        is_split = len(directories) > 1 or not is_promised and "--shard" in flags and "has the slots" in text
+        is_split = len(directories) > 1 or not is_promised and "--shard" in flags and "has slots" in text
         for number, (directory, entry) in enumerate(zip(directories, map(int, entries), strict=True)):
             for key, value in self.read(directory, [KEYS[number]] if is_split else KEYS).items():
                 assert self.has_occurred(key, value, entry), f"rule 1: {key} wasn't {value} at that entry: {context}"
                 assert value == wanted[key] or not is_promised, f"rule 2: {key} is {value}, not {wanted[key]}: {context}"
-                is_warned = re.search("later writes may be missing|has jumped over", text)
+                is_warned = re.search("later writes may be missing|jumped over", text)
                 assert value == wanted[key] or is_warned, f"rule 1: {key} is old without a warning: {context}"
         return True
 

@@ -1,4 +1,4 @@
-//! Lists, reads and checks the objects of one shard.
+//! Lists, downloads and verifies the objects in one shard's archive.
 
 mod listing;
 
@@ -29,10 +29,10 @@ use crate::{
     store::{Location, Store},
 };
 
-/// Number of segments that are read at the same time. Most of them are small, so the latency of the
-/// store decides.
+/// Maximum number of concurrent segment downloads. Most segments are small, so throughput is bound
+/// by the store's latency.
 const READERS_MAX: u64 = 64;
-/// Large segments get fewer readers, which hold about this many bytes.
+/// Approximate memory budget for read-ahead, which reduces the concurrency for large segments.
 const READ_AHEAD_BYTES: u64 = 128 << 20;
 
 /// The archive of one shard.
@@ -43,15 +43,15 @@ pub struct Archive {
     pub(crate) shard: Shard,
     pub(crate) group: GroupId,
     keys: Arc<PrivateKeys>,
-    /// The only timeline that is listed. `None`: all.
+    /// Restricts listings to one timeline, if set.
     timeline: Option<Timeline>,
-    /// The shard that messages name. `None`: the cluster has only one.
+    /// The shard id to show in messages, or `None` in an unsharded cluster.
     pub(crate) label: Option<ShardId>,
 }
 
 /// The reason why an object wasn't read.
 pub(crate) enum ReadError {
-    /// The object is lost or corrupt. Another one may replace it.
+    /// The object is missing or corrupt, but another object may cover the same data.
     Corrupt(Failure),
     /// No private key fits the object's recipients.
     NoKey(Failure),
@@ -78,7 +78,11 @@ struct Checked<'a> {
     checksum: u64,
 }
 
-/// The clusters that have an archive at a location.
+/// Returns the ids of the clusters archived in `store`, in ascending order.
+///
+/// # Errors
+///
+/// Fails if the store can't be listed.
 pub fn clusters(store: &dyn Store) -> io::Result<Vec<ClusterId>> {
     let mut clusters: Vec<ClusterId> =
         store.directories("")?.iter().filter_map(|name| name.parse().ok()).collect();
@@ -99,8 +103,13 @@ impl Archive {
         }
     }
 
-    /// Opens the archives of all shards of the only cluster at a location, or of the one that
-    /// `args` name. Shard 0 comes first.
+    /// Opens the archive of every shard in a cluster, starting with shard 0. If the location holds
+    /// several clusters, `args` must select one.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the store or identity file is unreadable, or if the cluster or a requested timeline
+    /// is missing or ambiguous.
     pub fn open(location: &Location, args: &ReadArgs, group: GroupId) -> Result<Vec<Archive>, Failure> {
         let store = location.open()?;
         let mut clusters = clusters(&*store).map_err(|error| location.unusable(error))?;
@@ -114,12 +123,14 @@ impl Archive {
         }
         let cluster = match (&clusters[..], args.cluster_id) {
             ([], _) => {
-                return Err(location.unusable("it has no archive: give the URL that `pontoon archive` has"));
+                return Err(
+                    location.unusable("no archive found: use the URL you passed to `pontoon archive`")
+                );
             }
             ([only], None) => *only,
             (_, Some(chosen)) if clusters.contains(&chosen) => chosen,
             _ => {
-                let mut text = "choose one of its clusters with --cluster-id:".to_string();
+                let mut text = "choose one of the archived clusters with --cluster-id:".to_string();
                 for cluster in clusters {
                     text += &format!("\n  {cluster}  {}", of(cluster).summary());
                 }
@@ -170,12 +181,12 @@ impl Archive {
         }
     }
 
-    /// Says which shard a message belongs to.
+    /// Prefixes a message with the shard id, if the cluster is sharded.
     pub(crate) fn about(&self, message: impl Display) -> String {
         self.label.map_or_else(|| message.to_string(), |shard| format!("shard {shard}: {message}"))
     }
 
-    /// The number of an entry or a timeline, as an operator must type it.
+    /// Formats an entry or timeline number in command-line syntax: `N` or `SHARD:N`.
     pub(crate) fn qualify(&self, number: impl Display) -> String {
         self.label.map_or_else(|| number.to_string(), |shard| format!("{shard}:{number}"))
     }
@@ -189,17 +200,19 @@ impl Archive {
         format!("{}/{object}", self.shard)
     }
 
-    /// The failure that names a bad object.
+    /// Builds the error for an invalid object, with advice on how to restore without it.
     pub(crate) fn refuse(&self, object: &Object, reason: impl Display) -> Failure {
         let (location, name) = (&self.location, self.name(object));
         let advice = match object.kind {
-            Kind::Log => format!("--before-entry {} doesn't need it", self.qualify(object.first.index)),
+            Kind::Log => {
+                format!("a restore with --before-entry {} doesn't need it", self.qualify(object.first.index))
+            }
             Kind::Base | Kind::End => "an earlier base backup and its log can replace it".to_string(),
         };
         Failure::new(format_args!("cannot use the object {location}/{name}: {reason}; {advice}"))
     }
 
-    /// The failure of a read. Without a key or a connection, the object itself may be good.
+    /// Classifies a read error. A missing key or a network failure doesn't imply a corrupt object.
     fn unreadable(&self, object: &Object, error: io::Error) -> ReadError {
         let failure = Failure::new(format_args!(
             "cannot read the object {}/{}: {error}",
@@ -222,7 +235,7 @@ impl Archive {
         read.map(drop).map_err(|error| self.unreadable(object, error))
     }
 
-    /// Begins to read a base.
+    /// Opens a base backup for streaming.
     pub(crate) fn base<'a>(
         &'a self,
         object: &Object,
@@ -233,8 +246,7 @@ impl Archive {
         BackupReader::new(input, self.group).map_err(|error| self.refuse_base(object, error))
     }
 
-    /// Reads a whole base, checks that it's the one that its name says, and returns its state's
-    /// hash.
+    /// Reads a whole base backup, checks that it matches its name, and returns its state hash.
     pub(crate) fn check_base(&self, object: &Object) -> Result<u128, Failure> {
         let progress = Progress::new("checking", Some(object.bytes), Unit::Bytes);
         let mut base = self.base(object, &progress)?;
@@ -243,7 +255,7 @@ impl Archive {
         Ok(base.state_hash())
     }
 
-    /// Checks the cluster and the moment of the state that a base has given.
+    /// Checks that a loaded base backup has the expected cluster id and log position.
     pub(crate) fn check_identity(
         &self,
         base: &Object,
@@ -253,7 +265,7 @@ impl Archive {
             return Ok(());
         }
         let cluster = cluster.map_or("without an id".to_string(), |cluster| cluster.to_string());
-        let reason = format!("it's the state of the cluster {cluster} at {moment}");
+        let reason = format!("it contains the state of cluster {cluster} at {moment}");
         Err(ReadError::Corrupt(self.refuse(base, reason)))
     }
 
@@ -306,7 +318,9 @@ impl Archive {
         let (origin, segment) = Segment::decode(bytes.into()).map_err(|error| self.refuse(object, error))?;
         if (origin.shard, segment.first(), segment.last()) != (self.shard, object.first, object.last) {
             let (shard, first, last) = (origin.shard, segment.first(), segment.last());
-            return Err(self.refuse(object, format_args!("it's the log of {shard} from {first} to {last}")));
+            return Err(
+                self.refuse(object, format_args!("it contains the log of {shard} from {first} to {last}"))
+            );
         }
         Ok((origin, segment))
     }
@@ -330,7 +344,7 @@ impl Archive {
 pub(crate) fn identify(
     base: &mut BackupReader<impl Read>,
 ) -> Result<(Option<ClusterId>, Moment), backup::Error> {
-    /// The records of the cluster and of its clock have keys of this length.
+    /// Key length of the cluster record and the clock record.
     const KEY_BYTES: usize = 2;
     let mut records = Vec::new();
     while let Some(pairs) = base.next_pairs()? {
@@ -342,12 +356,13 @@ pub(crate) fn identify(
     Ok((ClusterRecord::load(&records)?.id, moment))
 }
 
-/// Returns the place of the archive that has an entry or a timeline.
+/// Returns the index of the archive that an entry or timeline argument refers to.
 pub(crate) fn find(archives: &[Archive], name: &InShard<impl Display>, noun: &str) -> Result<usize, Failure> {
     match name.shard {
         None if archives.len() == 1 => Ok(0),
         None => Err(archives[0].location.unusable(format_args!(
-            "it has several shards, so name the {noun} with its shard, as `pontoon history` does: SHARD:{}",
+            "it has several shards, so prefix the {noun} with its shard, as `pontoon history` does: \
+             SHARD:{}",
             name.number
         ))),
         Some(shard) => archives
@@ -394,7 +409,7 @@ impl Read for Checked<'_> {
         let count = self.input.inner.read(out)?;
         self.input.hasher.update(&out[..count]);
         if count == 0 && !out.is_empty() && self.input.checksum() != self.checksum {
-            let reason = "it's cut off or changed: its checksum isn't the one in its name";
+            let reason = "it is truncated or modified: its checksum doesn't match its name";
             return Err(io::Error::new(ErrorKind::InvalidData, reason));
         }
         Ok(count)

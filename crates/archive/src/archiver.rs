@@ -1,7 +1,8 @@
-//! `pontoon archive`: copies the bases and the log of each shard to an archive.
+//! `pontoon archive`: continuously uploads each shard's base backups and log to an archive.
 //!
-//! The archiver is a client, so no write waits for it. It has no state of its own: after a start,
-//! it continues where the archive ends. Each job has a thread, because each may wait for long:
+//! The archiver is an ordinary client, so it never delays writes. It is stateless and resumes from
+//! the end of the archive after a restart. Each task can block for a long time, so each has its own
+//! thread:
 //!
 //! ```text
 //!  PONTOON LOG ────► reader ──► spool ──► uploader ──► log/, end/
@@ -51,15 +52,15 @@ use crate::{
     store::{Location, Scratch, Store},
 };
 
-/// Time limit for the cluster's id at the start, and for a report.
+/// Timeout for fetching the cluster id at startup, and for each progress report.
 const CLUSTER_TIMEOUT: Duration = Duration::from_secs(10);
-/// Time for the last segment after a request to stop.
+/// How long shutdown waits for the last segment to be uploaded.
 const STOP_TIMEOUT: Duration = Duration::from_secs(5);
 /// Interval at which a thread looks for work.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// Pause after a failure.
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
-/// A failure that lasts is logged at this interval.
+/// Interval at which a persistent failure is logged again.
 const WARNING_INTERVAL: Duration = Duration::from_secs(30);
 
 /// The running archiver of one shard.
@@ -73,7 +74,7 @@ struct Archiver {
 /// The settings and the state that all threads share.
 struct Shared {
     archive: Archive,
-    /// The addresses follow the map of the shards.
+    /// The shard's server addresses, kept in sync with the shard map.
     servers: Mutex<Vec<String>>,
     access: Access,
     retention_period: Option<Duration>,
@@ -86,14 +87,14 @@ struct Shared {
     running: Receiver<()>,
 }
 
-/// Logs the first of a series of failures, and then one now and then.
+/// Rate-limits the warnings for a task that keeps failing.
 struct Warnings {
     task: &'static str,
     last: Option<Instant>,
 }
 
 impl Archiver {
-    /// Begins to archive a shard. Sends the reason to `fail` if waiting won't help.
+    /// Starts archiving a shard. A permanent error is sent to `fail`.
     fn start(
         args: &ArchiverArgs,
         archive: Archive,
@@ -133,7 +134,7 @@ impl Archiver {
         Ok(Archiver { shared, running, uploader_ended })
     }
 
-    /// Stores the entries that have arrived, if that's possible within a few seconds.
+    /// Stops the archiver, allowing a few seconds to upload the entries already received.
     fn stop(self) {
         drop(self.running);
         let _ = self.uploader_ended.recv_timeout(STOP_TIMEOUT);
@@ -148,7 +149,7 @@ impl Shared {
         run: impl FnOnce(&Shared) + Send + 'static,
     ) -> Result<(), Failure> {
         let shared = self.clone();
-        // The first shard's lines look like those of a cluster that has never split.
+        // Shard 0 has no span, so its log lines look the same before and after the first split.
         let shard = self.archive.shard.id;
         let span = if shard == ShardId::default() { Span::none() } else { error_span!("shard", id = %shard) };
         let spawned = thread::Builder::new().name(name.into()).spawn(move || span.in_scope(|| run(&shared)));
@@ -164,7 +165,7 @@ impl Shared {
         self.running.recv_timeout(time) == Err(RecvTimeoutError::Timeout)
     }
 
-    /// Retries an attempt until it succeeds. `None`: the archiver is stopping.
+    /// Retries `attempt` until it succeeds. Returns `None` if the archiver stops first.
     fn insist<T, E: std::fmt::Display>(
         &self,
         task: &'static str,
@@ -185,7 +186,8 @@ impl Shared {
         }
     }
 
-    /// Writes the bytes of an object to the spool, as they'll be stored, and completes its name.
+    /// Spools an object, encrypting it if configured, and fills in its size, checksum and
+    /// recipients.
     fn prepare(&self, object: Object, contents: impl Read) -> io::Result<(Object, Scratch)> {
         let file = Scratch::new(&self.spool)?;
         let mut output = io::BufWriter::with_capacity(256 << 10, Hashing::new(&file.0));
@@ -197,7 +199,7 @@ impl Shared {
         ))
     }
 
-    /// Stores an object, however long that takes. `None`: the archiver is stopping.
+    /// Uploads an object, retrying indefinitely. Returns `None` if the archiver stops first.
     fn store(&self, object: &Object, file: &Scratch) -> Option<()> {
         let name = self.archive.name(object);
         self.insist("writing to the archive", || self.archive.store.put(&name, &file.0))
@@ -211,29 +213,29 @@ impl Warnings {
 
     fn on_failure(&mut self, reason: impl std::fmt::Display) {
         if self.last.is_none_or(|last| last.elapsed() >= WARNING_INTERVAL) {
-            warn!(%reason, "{} has failed, and is retried", self.task);
+            warn!(%reason, "{} failed; retrying", self.task);
             self.last = Some(Instant::now());
         }
     }
 
     fn on_success(&mut self) {
         if self.last.take().is_some() {
-            info!("{} works again", self.task);
+            info!("{} is working again", self.task);
         }
     }
 }
 
-/// Writes and deletes an object, so that missing permissions show at the start.
+/// Writes and deletes a test object to detect missing permissions at startup.
 fn probe(store: &dyn Store, location: &Location, empty: &Scratch) -> Result<(), Failure> {
     let name = format!("probe-{}", random_hex::<8>());
     store.put(&name, &empty.0).map_err(|error| location.unwritable(error))?;
     if let Err(reason) = store.delete(vec![name]) {
-        warn!(%reason, "objects can't be deleted, so the archive only grows");
+        warn!(%reason, "cannot delete objects, so the archive will keep growing");
     }
     Ok(())
 }
 
-/// Asks for the servers' cluster. The servers may be starting, too.
+/// Fetches the cluster id, with retries in case the servers are still starting.
 fn find_cluster(servers: &[String], access: &Access) -> Result<ClusterId, Failure> {
     let mut client = ShardClient::new(servers.to_vec(), access.clone());
     let found = client.retry(2 * DEAD_AFTER, CLUSTER_TIMEOUT, |attempt| {
@@ -245,12 +247,12 @@ fn find_cluster(servers: &[String], access: &Access) -> Result<ClusterId, Failur
         }
         Failure::with_code(
             TEMPORARY,
-            format_args!("no server answers: start one, or correct --servers ({round})"),
+            format_args!("no server is responding: start one, or check --servers ({round})"),
         )
     })
 }
 
-/// Tells the cluster of each change of the progress.
+/// Reports the archiver's progress to the cluster whenever it changes.
 fn report(shared: &Shared) {
     let mut servers = ShardClient::new(shared.servers(), shared.access.clone());
     let (mut reported, mut warnings) = (None, Warnings::new("reporting to the cluster"));

@@ -1,4 +1,4 @@
-//! The options of the commands that write and read archives.
+//! Command-line options for writing and reading archives.
 
 use std::{
     path::PathBuf,
@@ -16,73 +16,78 @@ use pontoon_resp::cluster::ShardId;
 
 use crate::{encryption::PublicKey, store::Location};
 
-/// Options of the archiver.
+/// Options for `pontoon archive`.
 #[derive(Debug, Args)]
 pub struct ArchiverArgs {
-    /// s3://BUCKET/NAME, or a directory
+    /// Archive location: s3://BUCKET/NAME or a directory
     #[arg(value_name = "URL", env = "PONTOON_ARCHIVE", value_parser = location())]
     pub location: Location,
-    /// How far back you can restore. Older objects are deleted [default: delete nothing]
+    /// How far back restores must reach; older objects are deleted [default: keep everything]
     #[arg(long, value_name = "TIME", env = "PONTOON_ARCHIVE_RETENTION")]
     pub retention: Option<HumanDuration>,
-    /// Maximum time between two base backups. A restore replays the log since the last one
+    /// Maximum interval between base backups. A restore replays the log from the preceding one
     #[arg(long, value_name = "TIME", env = "PONTOON_ARCHIVE_BASE_INTERVAL", default_value = "1d")]
     pub base_interval: HumanDuration,
-    /// Time between two uploads of the log. About that much is lost with all servers
+    /// Interval between log uploads: roughly the window of writes at risk if all servers are lost
     #[arg(long, value_name = "TIME", env = "PONTOON_ARCHIVE_UPLOAD_INTERVAL", default_value = "1s")]
     pub upload_interval: HumanDuration,
-    /// Store a base backup of each shard now, and exit. Another archiver may be running
+    /// Take a base backup of each shard now, then exit. Safe while another archiver is running
     #[arg(long)]
     pub new_base: bool,
-    /// Encrypt the archive to these public keys of age. Each private key can read it alone
+    /// Encrypt the archive to these age public keys. Any one of the private keys can decrypt it
     #[arg(long, value_name = "KEY,...", env = "PONTOON_ARCHIVE_ENCRYPT_TO", value_delimiter = ',')]
     pub encrypt_to: Vec<PublicKey>,
-    /// Continue an encrypted archive without keys, or a post-quantum one with classic keys
+    /// Allow an existing archive to continue unencrypted, or with classic instead of post-quantum
+    /// keys
     #[arg(long, env = "PONTOON_ARCHIVE_ACCEPT_WEAKER_ENCRYPTION")]
     pub accept_weaker_encryption: bool,
-    /// Directory for a base backup, and for the log while the archive can't be reached
+    /// Directory for staging base backups and for buffering the log while the archive is
+    /// unreachable
     #[arg(long, value_name = "DIR", env = "TMPDIR", default_value = "/var/tmp")]
     pub spool: PathBuf,
+    /// How to connect to the cluster.
     #[command(flatten)]
     pub client: ClientArgs,
 }
 
-/// Options of all commands that read an archive.
+/// Options shared by all commands that read an archive.
 #[derive(Debug, Args)]
-#[command(next_help_heading = "Options for an archive")]
+#[command(next_help_heading = "Archive options")]
 pub struct ReadArgs {
-    /// The cluster, if the URL has the archives of several
+    /// Cluster to read, if the location holds archives of several clusters
     #[arg(long, value_name = "ID")]
     pub cluster_id: Option<ClusterId>,
-    /// Use only this timeline, which `pontoon history` lists. With several shards: SHARD:N,...
+    /// Use only this timeline, as listed by `pontoon history`. For a sharded cluster: SHARD:N,...
     #[arg(long, value_name = "N", value_delimiter = ',')]
     pub timeline: Vec<InShard<u32>>,
-    /// File with the private key of an encrypted archive, from age-keygen
+    /// Private key file for an encrypted archive, as written by age-keygen
     #[arg(long, value_name = "FILE", env = "PONTOON_IDENTITY_FILE")]
     pub identity_file: Option<PathBuf>,
 }
 
-/// The moment to restore.
+/// Options that select the point in time to restore.
 #[derive(Debug, Args)]
-#[command(next_help_heading = "Options for an archive")]
+#[command(next_help_heading = "Archive options")]
 pub struct TargetArgs {
     /// Restore the writes up to this time: 2026-12-24T03:06:09Z, or 10m for ten minutes ago
     #[arg(long, value_name = "TIME", value_parser = unix_ms)]
     pub until: Option<u64>,
-    /// Restore the writes before this log entry, which `pontoon history` finds. With shards:
-    /// SHARD:N,... The others are restored up to --until, or up to the time of the first entry
+    /// Restore the writes before this log entry; find it with `pontoon history`. For a sharded
+    /// cluster: SHARD:N,... Unlisted shards are restored to --until, or else to the time of the
+    /// first entry given
     #[arg(long, value_name = "N", value_delimiter = ',')]
     pub before_entry: Vec<InShard<u64>>,
 }
 
+/// Options for `pontoon history`.
 #[derive(Debug, Args)]
 #[command(after_help = "\
-Without options, lists the moments that can be restored. With options, lists the writes that match \
-all of them: time, log entry, database, command and keys. That includes the commands of transactions. \
-Without --key, a listed request may have failed, or be the copy of an earlier one.
+Without filters, lists the time ranges that can be restored. With filters, lists the writes that match \
+all of them, showing the time, log entry, database, command and keys. Commands inside transactions are \
+included. Unless you use --key, the list can include failed requests and retries.
 
-The log has scripts, but not the commands that they call. --key finds their effects, too: it replays \
-the log in TMPDIR, which needs room for the data. Add --since to make that quicker.
+The log records scripts, but not the commands they call. To find a script's effects, use --key, which \
+replays the log in TMPDIR and needs enough space there for the data set. Add --since to speed it up.
 
 Examples:
   pontoon history s3://backups/orders
@@ -90,32 +95,35 @@ Examples:
   pontoon history s3://backups/orders --key 'user:42:*' --since 2026-12-24T03:00:00Z
   pontoon history s3://backups/orders --entry 81234")]
 pub struct HistoryArgs {
-    /// s3://BUCKET/NAME, or a directory
+    /// Archive location: s3://BUCKET/NAME or a directory
     #[arg(value_name = "URL", value_parser = location())]
     pub location: Location,
-    /// Only these commands
+    /// Show only these commands
     #[arg(long, value_name = "NAME,...", value_delimiter = ',', value_parser = command)]
     pub command: Vec<String>,
-    /// Only writes that have changed a key with this pattern, as in KEYS
+    /// Show only writes that changed a key matching this glob pattern
     #[arg(long, value_name = "PATTERN")]
     pub key: Option<String>,
-    /// Only from this time on: 2026-12-24T03:06:09Z, or 10m for ten minutes ago
+    /// Show only writes at or after this time: 2026-12-24T03:06:09Z, or 10m for ten minutes ago
     #[arg(long, value_name = "TIME", value_parser = unix_ms)]
     pub since: Option<u64>,
-    /// Only up to this time
+    /// Show only writes up to this time
     #[arg(long, value_name = "TIME", value_parser = unix_ms)]
     pub until: Option<u64>,
-    /// Only the writes of this log entry
+    /// Show only the writes in this log entry
     #[arg(long, value_name = "N")]
     pub entry: Option<InShard<u64>>,
+    /// How to select and decrypt the archive.
     #[command(flatten)]
     pub read: ReadArgs,
 }
 
-/// A log entry or a timeline: `5678`, or `8192:5678` in a cluster with several shards.
+/// An entry or timeline number with an optional shard prefix, such as `5678` or `8192:5678`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct InShard<T> {
+    /// The shard, or `None` if the argument had no prefix.
     pub shard: Option<ShardId>,
+    /// The log index or timeline number.
     pub number: T,
 }
 
@@ -124,18 +132,18 @@ impl<T: FromStr> FromStr for InShard<T> {
 
     fn from_str(text: &str) -> Result<InShard<T>, &'static str> {
         let (shard, number) = text.split_once(':').map_or((None, text), |(shard, rest)| (Some(shard), rest));
-        let number = number.parse().map_err(|_| "name it as `pontoon history` does")?;
+        let number = number.parse().map_err(|_| "expected N or SHARD:N, as shown by `pontoon history`")?;
         Ok(InShard { shard: shard.map(str::parse).transpose()?, number })
     }
 }
 
-/// The name under which `history` lists changes of users.
+/// The command name under which `history` lists ACL changes.
 pub(crate) const USERS_COMMAND: &str = "acl";
 
 fn command(text: &str) -> Result<String, &'static str> {
     let name = text.to_ascii_lowercase();
     let is_known = name == USERS_COMMAND || registry::find(name.as_bytes()).is_some();
-    is_known.then_some(name).ok_or("the log has no such command: name one such as flushall or xgroup")
+    is_known.then_some(name).ok_or("unknown command: use a command name such as flushall or xgroup")
 }
 
 /// Parses an argument as a [`Location`].
@@ -150,7 +158,7 @@ pub fn now_ms() -> u64 {
 
 fn unix_ms(text: &str) -> Result<u64, &'static str> {
     let ago = || SystemTime::now().checked_sub(text.parse::<HumanDuration>().ok()?.0);
-    // A time without its zone could be meant as local time.
+    // Require the `Z` suffix, because a time without a zone might be intended as local time.
     let time = text.ends_with('Z').then(|| humantime::parse_rfc3339_weak(text).ok()).flatten().or_else(ago);
     let time = time.ok_or("use a time in UTC such as 2026-12-24T03:06:09Z, or an age such as 10m")?;
     Ok(time.duration_since(UNIX_EPOCH).unwrap_or_default().as_millis() as u64)

@@ -1,4 +1,4 @@
-//! Encrypts objects to public keys, in the format of [age](https://age-encryption.org).
+//! Public-key encryption of archive objects in the [age](https://age-encryption.org) format.
 
 use std::{
     collections::BTreeSet,
@@ -14,10 +14,10 @@ use pontoon_cli_support::{remote::access::read, terminal::failure::Failure};
 
 use crate::rules::{Protection, Recipients};
 
-/// The kind of error if no private key decrypts an object.
+/// The error kind used when none of the private keys can decrypt an object.
 pub(crate) const NO_KEY: ErrorKind = ErrorKind::InvalidInput;
 
-/// A post-quantum key (`age1pq1...`), or a classic one (`age1...`).
+/// An age public key, either post-quantum (`age1pq1...`) or classic (`age1...`).
 #[derive(Clone)]
 pub struct PublicKey {
     recipient: Arc<dyn Recipient + Send + Sync>,
@@ -46,7 +46,7 @@ impl fmt::Debug for PublicKey {
     }
 }
 
-/// Describes a set of keys, whatever their order.
+/// Returns the protection level and an order-independent fingerprint for a set of keys.
 pub(crate) fn recipients(keys: &[PublicKey]) -> Recipients {
     let Some(protection) = keys.iter().map(|key| key.protection).min() else { return Recipients::default() };
     let texts: BTreeSet<&str> = keys.iter().map(|key| key.text.as_str()).collect();
@@ -70,7 +70,7 @@ pub(crate) fn encrypt(keys: &[PublicKey], mut input: impl Read, mut output: impl
 pub(crate) struct PrivateKeys(Vec<Box<dyn Identity + Send + Sync>>);
 
 impl PrivateKeys {
-    /// Reads a file of `age-keygen`.
+    /// Reads an identity file written by `age-keygen`.
     pub(crate) fn read(file: &Path) -> Result<PrivateKeys, Failure> {
         read("--identity-file", file, |text| {
             let file = IdentityFile::from_buffer(text).map_err(|error| error.to_string())?;
@@ -80,14 +80,18 @@ impl PrivateKeys {
 
     pub(crate) fn decrypt<'a>(&self, input: impl Read + 'a) -> io::Result<Box<dyn Read + 'a>> {
         if self.0.is_empty() {
-            return Err(io::Error::new(NO_KEY, "it's encrypted: name the private key with --identity-file"));
+            return Err(io::Error::new(
+                NO_KEY,
+                "it's encrypted: provide the private key with --identity-file",
+            ));
         }
         let keys = self.0.iter().map(|key| &**key as &dyn Identity);
         match Decryptor::new_buffered(BufReader::new(input)).and_then(|decryptor| decryptor.decrypt(keys)) {
             Ok(plain) => Ok(Box::new(plain)),
             Err(DecryptError::NoMatchingKeys) => Err(io::Error::new(
                 NO_KEY,
-                "--identity-file doesn't decrypt it: add the private key of the archiver's --encrypt-to",
+                "no key in --identity-file can decrypt it: add the private key that matches the \
+                 archiver's --encrypt-to",
             )),
             Err(DecryptError::Io(error)) => Err(error),
             Err(error) => Err(io::Error::new(ErrorKind::InvalidData, format!("it's corrupt ({error})"))),

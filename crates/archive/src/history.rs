@@ -1,4 +1,4 @@
-//! `pontoon history`: lists the moments of an archive, or searches its log.
+//! `pontoon history`: lists an archive's restorable time ranges, or searches its log for writes.
 
 mod effects;
 mod write;
@@ -23,11 +23,17 @@ struct Search<'a> {
     args: &'a HistoryArgs,
     archive: &'a Archive,
     catalog: &'a Catalog,
-    /// `None`: the shard has only one.
+    /// The timeline to show in results, or `None` if the shard has only one.
     timeline: Option<Timeline>,
     is_found: bool,
 }
 
+/// Prints the writes that match the filters in `args`, or the restorable ranges if there are no
+/// filters.
+///
+/// # Errors
+///
+/// Fails if the archive can't be opened, or if a required object can't be read or replayed.
 pub fn run(args: &HistoryArgs, group: GroupId) -> Result<(), Failure> {
     let archives = Archive::open(&args.location, &args.read, group)?;
     let is_search = !args.command.is_empty()
@@ -56,8 +62,8 @@ pub fn run(args: &HistoryArgs, group: GroupId) -> Result<(), Failure> {
     }
     if is_search && !is_found {
         warn(format_args!(
-            "no request matches, up to the archive's end at {}. For the commands of scripts, see \
-             `pontoon history --help`",
+            "no matching requests up to the end of the archive at {}. For commands called by scripts, \
+             see `pontoon history --help`",
             time(end_ms)
         ));
     }
@@ -112,7 +118,8 @@ impl Search<'_> {
         })
     }
 
-    /// Replays the part of a window that these segments have.
+    /// Replays the part of `window` covered by `segments`, printing writes to keys that match
+    /// `pattern`.
     fn replay_effects(&mut self, pattern: &str, window: Window, segments: &[Object]) -> Result<(), Failure> {
         let inside = || {
             let is_inside = move |last: Index| window.first.index < last && last <= window.last.index;
@@ -145,7 +152,7 @@ impl Search<'_> {
         })
     }
 
-    /// Prints the wanted ones of an entry's writes.
+    /// Prints the writes from one entry that pass the filters.
     fn print(&mut self, moment: Moment, mut writes: Vec<Write>, progress: &Progress) -> Result<(), Failure> {
         let names = &self.args.command;
         writes.retain(|write| names.is_empty() || names.iter().any(|name| write.command() == Some(name)));
@@ -163,7 +170,7 @@ impl Search<'_> {
 }
 
 impl HistoryArgs {
-    /// The state before the first entry that is asked for.
+    /// Returns the target just before the start of the search range.
     fn start(&self) -> Target {
         match (self.entry, self.since) {
             (Some(entry), _) => Target::Before(Index(entry.number)),
@@ -172,7 +179,7 @@ impl HistoryArgs {
         }
     }
 
-    /// Whether a range of entries may have one that is asked for.
+    /// Whether the entries from `first` to `last` overlap the search range.
     fn overlaps(&self, first: Moment, last: Moment) -> bool {
         self.since.is_none_or(|since| since <= last.unix_ms)
             && self.until.is_none_or(|until| first.unix_ms <= until)

@@ -1,7 +1,8 @@
 //! Continuous backup to object storage, and point-in-time recovery.
 //!
-//! The state machine is deterministic, and each log entry carries its time. So a backup plus the
-//! later entries is the state at any entry. An archive has these objects for each shard:
+//! The state machine is deterministic and log entries are timestamped, so a base backup plus the
+//! log after it can reproduce the state at any later entry. An archive has three kinds of objects
+//! per shard:
 //!
 //! ```text
 //! CLUSTER-ID/SHARD/base/   ●                    ●              ●           backups
@@ -9,20 +10,22 @@
 //! CLUSTER-ID/SHARD/end/                                                 ◆  no later writes by then
 //! ```
 //!
-//! Each segment names the entry that it continues. If the servers' log doesn't have that entry, the
-//! archiver begins a new *timeline* with a base. So two histories are never joined.
+//! Each segment records the entry that precedes it. If the servers' log doesn't contain that entry,
+//! the archiver starts a new *timeline* with a fresh base backup, so divergent histories are never
+//! spliced together.
 //!
-//! Objects are only created and deleted, never replaced. The name of an object has its entries,
-//! their times, its size, its checksum and its recipients. So a listing is enough for all
-//! decisions, also without a private key, and a plain copy of an archive is an archive.
+//! Objects are immutable, and their names encode their log range, timestamps, size, checksum and
+//! encryption recipients. A listing is therefore enough to plan restores and retention, even
+//! without a private key, and a plain file copy of an archive is itself a valid archive.
 //!
-//! - [`rules`] has all decisions and formats, without I/O. The simulator runs them, too.
-//! - [`store`] is a bucket or a directory. Segments get [`compression`]. [`encryption`] is
-//!   optional.
-//! - [`archive`] reads and checks the objects of one shard.
-//! - [`archiver`] is a client of the cluster that writes them.
-//! - `restore`, [`history`] and [`verify`] are the commands that read them. A [`selection`] is the
-//!   shards that a restore needs.
+//! - [`rules`] contains the formats and policies. It does no I/O, so the simulator can run it.
+//! - [`store`] abstracts over S3 buckets and local directories.
+//! - [`compression`] and the optional [`encryption`] transform objects before they are stored.
+//! - [`archive`] reads and verifies one shard's objects, and [`archiver`] writes them.
+//! - [`selection`] restores shards to a point in time.
+//! - [`history`] and [`verify`] implement the commands of the same names.
+
+#![warn(missing_docs, clippy::missing_errors_doc)]
 
 // Each module uses only those above it. `tidy` checks that.
 pub mod rules;

@@ -1,6 +1,6 @@
-//! `pontoon restore` of an archive: loads a base, and replays the log after it.
+//! Restores one shard from an archive by loading a base backup and replaying the log after it.
 //!
-//! Each object is read once. After a failure, the unfinished data directory is emptied again.
+//! Each object is read only once. If the restore fails, the unfinished data directory is emptied.
 
 use std::{collections::BTreeSet, env, path::Path};
 
@@ -18,23 +18,23 @@ use crate::{
     rules::{Chain, ChainError, Kind, Moment, Object, Plan, Target, Timeline, apply, time},
 };
 
-/// The treatment of a segment that can't be read, although others have its entries.
+/// How to handle a corrupt segment whose entries are also available in other segments.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum OnCorruption {
     Warn,
     Fail,
 }
 
-/// Writes the state at a target into the unfinished directory `data`. Returns it with its plan. An
-/// earlier base of the same timeline replaces one that can't be read.
+/// Restores `target` into the unfinished directory `data`, and returns the state with the plan
+/// used. If a base backup is unreadable, falls back to an earlier one on the same timeline.
 pub(crate) fn load(
     archive: &Archive,
     listing: &Listing,
     target: Target,
     data: &Path,
 ) -> Result<(Restoring, Plan), Failure> {
-    for name in &listing.strangers {
-        warn(format_args!("ignoring {name}: no archiver writes an object with this name"));
+    for name in &listing.unrecognized {
+        warn(format_args!("ignoring {name}: not a valid archive object name"));
     }
     listing.corruption(archive).for_each(warn);
     let plan = listing.timelines(|_| true).plan(target).map_err(|refusal| archive.refusal(&refusal))?;
@@ -64,7 +64,7 @@ fn execute(archive: &Archive, mut plan: Plan, data: &Path) -> Result<(Restoring,
     Ok((restoring, plan))
 }
 
-/// Looks for other objects that give the same state as a plan.
+/// Looks for an alternative plan that reaches the same state using only usable objects.
 fn plan_again(
     archive: &Archive,
     plan: &Plan,
@@ -104,11 +104,11 @@ pub(crate) fn load_base(archive: &Archive, base: &Object, data: &Path) -> Result
     Ok(restoring)
 }
 
-/// Restores the parent up to a split, and turns that state into the first one of the new shard.
+/// Derives a new shard's initial state by restoring its parent up to the split.
 fn split_off(archive: &Archive, base: &Object, parent: ShardId, data: &Path) -> Result<Restoring, Failure> {
     let (source, target) = (archive.sibling(parent), Target::Before(base.last.index));
     let timelines = source.list(target, |_| true)?.timelines(|_| true);
-    let mut reason = Failure::new("its archive lacks that entry");
+    let mut reason = Failure::new("its archive doesn't contain that entry");
     for (_, catalog) in timelines.iter().filter(|(_, catalog)| catalog.covers(target)) {
         let plan = catalog.plan(target).map_err(|refusal| source.refusal(&refusal));
         match plan.and_then(|plan| execute(&source, plan, data)) {
@@ -129,7 +129,8 @@ fn split_off(archive: &Archive, base: &Object, parent: ShardId, data: &Path) -> 
     )))
 }
 
-/// Visits the entries of a plan in order, each once. Warns if another version has executed them.
+/// Visits each entry in a plan exactly once, in order. Warns if the entries were originally
+/// executed by a different Pontoon version.
 pub(crate) fn replay(
     archive: &Archive,
     plan: &Plan,
@@ -171,8 +172,8 @@ pub(crate) fn replay(
     }
     for program in programs.iter().filter(|program| *program != OWN) {
         warn(format_args!(
-            "Pontoon {program} has executed log entries that version {OWN} replays: if a command was \
-             corrected in between, the result may differ"
+            "version {OWN} is replaying log entries originally executed by Pontoon {program}: if a \
+             command was fixed between these versions, the result may differ"
         ));
     }
     Ok(())
@@ -182,7 +183,7 @@ pub(crate) fn not_applied(error: StoreError) -> Failure {
     Failure::new(format_args!("cannot replay the log: {error}"))
 }
 
-/// A directory in TMPDIR for a state that is only looked at.
+/// Creates a directory under `TMPDIR` for a throwaway restore.
 pub(crate) fn temporary_directory() -> Result<TempDir, Failure> {
     tempfile::Builder::new().prefix("pontoon-replay").tempdir().map_err(|error| {
         Failure::new(format_args!("cannot write to {}: {error}; set TMPDIR", env::temp_dir().display()))

@@ -1,5 +1,6 @@
-//! The decisions and formats of an archive, without a clock or I/O. `docs/formats.md`, section
-//! "Archive", describes the names and bytes.
+//! Archive formats and policies, free of clocks and I/O.
+//!
+//! Object names and encodings are specified under "Archive" in `docs/formats.md`.
 
 mod catalog;
 mod cost;

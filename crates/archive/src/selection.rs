@@ -1,8 +1,9 @@
-//! The shards that a cluster had at one moment, for `pontoon restore`.
+//! Determines which shards existed at the target of a `pontoon restore`, and restores them.
 //!
-//! A shard's archive begins with its split, unless the archiver was too late for that, or objects
-//! are lost. So each restored shard must end exactly where the next one with a base begins. If all
-//! pass that check, they have each slot once, even if they're restored on different machines.
+//! A shard's archive normally starts at its split, but not if the archiver was late or objects were
+//! lost. Each restored shard is therefore checked: its slots must end exactly where the next
+//! restorable shard's slots begin. If every shard passes, each slot is restored exactly once, even
+//! when the shards are restored on different machines.
 
 use std::{ops::Range, path::Path, time::Duration};
 
@@ -27,8 +28,10 @@ pub struct Selection(Vec<Part>);
 /// The shards that one command restores.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Scope {
+    /// The whole cluster, so missing or duplicate slots are an error.
     All,
-    /// The others may come from elsewhere, so a fault of their archives only causes a warning.
+    /// A single shard. The others may be restored from elsewhere, so problems in their archives
+    /// only cause a warning.
     One,
 }
 
@@ -36,21 +39,28 @@ struct Part {
     archive: Archive,
     listing: Listing,
     target: Target,
-    /// The Unix time of the target in milliseconds, as far as the archive tells it.
+    /// The target in Unix milliseconds, as precisely as the archive can determine it.
     target_ms: u64,
     /// Whether the shard is restored. If not, it has no base before the target.
     is_present: bool,
 }
 
 impl Selection {
-    /// Lists the archives.
+    /// Lists each shard's archive and resolves its restore target.
+    ///
+    /// # Errors
+    ///
+    /// Fails if an archive can't be listed, the targets conflict, or a `--before-entry` target
+    /// can't be restored.
     pub fn new(archives: Vec<Archive>, args: &TargetArgs) -> Result<Selection, Failure> {
         let mut parts: Vec<Option<Part>> = archives.iter().map(|_| None).collect();
         let mut until_ms = args.until;
         for entry in &args.before_entry {
             let at = find(&archives, entry, "entry")?;
             if parts[at].is_some() || args.until.is_some() && args.before_entry.len() == archives.len() {
-                return Err(Failure::new("give each shard only one moment: --until, or one --before-entry"));
+                return Err(Failure::new(
+                    "specify only one target per shard: either --until or a single --before-entry",
+                ));
             }
             let part = Part::new(archives[at].clone(), Target::Before(Index(entry.number)))?;
             until_ms.get_or_insert(part.target_ms);
@@ -72,8 +82,13 @@ impl Selection {
         self.0.iter().filter(|part| part.is_present).map(|part| part.archive.shard.id).collect()
     }
 
-    /// Writes a shard's state into the unfinished directory `data`. Returns it with a sentence that
-    /// names the moment.
+    /// Restores a shard into the unfinished directory `data`. Returns the state and a summary for
+    /// the operator.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the shard or target isn't in the archive, an object is unreadable, or `data` can't
+    /// be written. With [`Scope::All`], also fails if slots would be missing or duplicated.
     pub fn load(&self, shard: ShardId, scope: Scope, data: &Path) -> Result<(Restoring, String), Failure> {
         let part = self.part(shard).ok_or_else(|| no_shard(&self.0[0].archive, shard))?;
         let loaded = restore::load(&part.archive, &part.listing, part.target, data);
@@ -122,13 +137,15 @@ impl Selection {
         let (problem, hole) = match (found, expected) {
             (Some(found), _) if members.slots.contains(found.0) => (
                 format!(
-                    "the slots of shard {found} would be there twice: the archive of shard {own} lacks that split"
+                    "the slots of shard {found} would be restored twice: the archive of shard {own} \
+                     doesn't contain that split"
                 ),
                 first_ms(found)..u64::MAX,
             ),
             (_, Some(missing)) if found != expected => (
                 format!(
-                    "the slots of shard {missing} would be missing: its archive has no base backup before that moment"
+                    "the slots of shard {missing} would be missing: its archive has no base backup \
+                     before the target"
                 ),
                 holes
                     .iter()
@@ -143,7 +160,7 @@ impl Selection {
             nearest(hole, &holes).map(|unix_ms| format!("--until {}", time(unix_ms))).collect();
         Err(match choices.is_empty() {
             true => format!("{problem}. Let the archiver catch up"),
-            false => format!("{problem}. The nearest moments that work: {}", choices.join(" and ")),
+            false => format!("{problem}. Nearest restore points: {}", choices.join(" and ")),
         })
     }
 }
@@ -159,11 +176,13 @@ impl Part {
         let target_ms = match (target, plan) {
             (Target::Newest, _) => u64::MAX,
             (Target::Until(unix_ms), _) => unix_ms,
-            // After a typing error, the newest state would have the very entry that is unwanted.
+            // The index may be a typo, and the latest state would include the very write being
+            // undone.
             (Target::Before(index), Ok(plan)) if plan.fit == Fit::AfterEnd => {
                 return Err(Failure::new(archive.about(format!(
-                    "nothing was restored, because the archive ends at entry {}, and lacks entry {index}: find \
-                     the entry with `pontoon history`, or leave out --before-entry for the newest state",
+                    "nothing was restored, because the archive ends at entry {}, before entry {index}: \
+                     find the entry with `pontoon history`, or omit --before-entry to restore the latest \
+                     state",
                     plan.last
                 ))));
             }
@@ -176,8 +195,8 @@ impl Part {
         Ok(Part { archive, listing, target, target_ms, is_present })
     }
 
-    /// Whether this shard has the slots of another one again, after the end of that one's log. So
-    /// it is if all disks went back to before their split.
+    /// Whether this shard regained the slots of `other` after that shard's log ended. This happens
+    /// when all disks are rolled back to before the split.
     fn has_taken_back(&self, other: &Part) -> bool {
         let plan = |part: &Part| part.listing.timelines(|_| true).plan(part.target);
         let end_ms = match plan(other) {
@@ -195,14 +214,18 @@ impl Part {
         })
     }
 
-    /// Warns if a restored moment may not be the wanted one. Returns the sentence that names it.
+    /// Warns if the restored state may not match the target, and returns a summary.
     fn report(&self, plan: &Plan, moment: Moment) -> String {
         let warn = |text: String| warn(self.archive.about(text));
         match plan.fit {
             Fit::Exact => {}
-            Fit::InPause => warn("the log has a long pause there: the cluster was idle or down, or its time has jumped over that moment".into()),
+            Fit::InPause => warn(
+                "the target falls in a long pause in the log: the cluster was idle or down, or its clock \
+                 jumped over the target"
+                    .into(),
+            ),
             Fit::Skipped => {
-                warn("the cluster's time has jumped over that moment: this is the state before".into())
+                warn("the cluster clock jumped over the target: restoring the state before the jump".into())
             }
             Fit::AfterEnd => warn(format!("{}: later writes may be missing", describe_end(plan.end_ms))),
         }
@@ -225,7 +248,7 @@ pub(crate) fn describe_end(end_ms: u64) -> String {
     format!("the archive ends at {}, {} {side}", time(end_ms), humantime::format_duration(distance))
 }
 
-/// Returns the last time before a hole and the first time after it that are in no other hole.
+/// Returns the closest times before and after `hole` that don't fall into any other hole.
 fn nearest(mut hole: Range<u64>, holes: &[Range<u64>]) -> impl Iterator<Item = u64> + use<> {
     while let Some(earlier) = holes.iter().find(|other| hole.start > 0 && other.contains(&(hole.start - 1))) {
         hole.start = earlier.start;

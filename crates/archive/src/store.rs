@@ -1,7 +1,7 @@
-//! The place of an archive or a backup: a bucket of S3, or a directory.
+//! Object storage for archives and backups, backed by an S3 bucket or a local directory.
 //!
-//! Servers that speak S3 differ. So this module needs no conditional writes, no order of listings,
-//! and no times or checksums of the server.
+//! S3-compatible services vary, so this module doesn't rely on conditional writes, listing order,
+//! or server-side timestamps and checksums.
 
 mod directory;
 mod s3;
@@ -17,37 +17,77 @@ use std::{
 
 use pontoon_cli_support::terminal::failure::Failure;
 
-/// A path, or an address such as `s3://bucket/orders`.
+/// The location of an archive or backup: a local path, or a URL such as `s3://bucket/orders`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Location {
+    /// A local file or directory.
     Path(PathBuf),
-    S3 { bucket: String, prefix: String },
+    /// An object or prefix in an S3-compatible service.
+    S3 {
+        /// The bucket name.
+        bucket: String,
+        /// The key prefix, without leading or trailing slashes. Empty for the bucket root.
+        prefix: String,
+    },
 }
 
-/// Objects with names such as `a/b/c`. The empty name is that of the [`Location`] itself. All
-/// functions block, may be called from any thread, and return errors that include advice.
+/// A store of objects with slash-separated names. The empty name refers to the [`Location`] itself.
+///
+/// All methods block and may be called from any thread. Errors should include advice for the
+/// operator.
 pub trait Store: fmt::Debug + Send + Sync {
-    /// Durably stores a whole file as an object. An interrupted call leaves no part of it.
+    /// Stores a file as an object, atomically and durably.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the file can't be read or the store doesn't confirm the write.
     fn put(&self, name: &str, contents: &File) -> io::Result<()>;
 
-    /// The size of an object in bytes. `None`: there's no such object.
+    /// Returns an object's size in bytes, or `None` if it doesn't exist.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the store is unreachable or denies access.
     fn size(&self, name: &str) -> io::Result<Option<u64>>;
 
-    /// Reads an object, which has this size.
+    /// Opens an object whose size is `bytes`.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the object is missing or inaccessible. The error may be deferred until the first
+    /// read.
     fn get(&self, name: &str, bytes: u64) -> io::Result<Box<dyn Read + '_>>;
 
-    /// Visits the name and size of each object in a directory, in any order. May leave out those
-    /// with names up to `after`.
+    /// Visits the name and size of each object in a directory, in any order. As an optimization,
+    /// names up to `after` may be omitted.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the store is unreachable or denies access.
     fn list(&self, directory: &str, after: Option<&str>, visit: &mut dyn FnMut(&str, u64)) -> io::Result<()>;
 
-    /// The names of the directories in a directory.
+    /// Returns the names of a directory's subdirectories.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the store is unreachable or denies access.
     fn directories(&self, directory: &str) -> io::Result<Vec<String>>;
 
-    /// Deletes objects. A missing one is no error.
+    /// Deletes objects, ignoring any that don't exist.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the store is unreachable or denies access. Some objects may already have been
+    /// deleted.
     fn delete(&self, names: Vec<String>) -> io::Result<()>;
 }
 
 impl Location {
+    /// Parses a path, a `file://` URL or an `s3://` URL.
+    ///
+    /// # Errors
+    ///
+    /// Returns a usage hint if the scheme is unsupported or the bucket name is missing.
     pub fn parse(text: OsString) -> Result<Location, String> {
         let is_scheme = |scheme: &str| scheme.bytes().all(|byte| byte.is_ascii_alphanumeric());
         match text.to_str().and_then(|text| text.split_once("://")).filter(|(scheme, _)| is_scheme(scheme)) {
@@ -58,12 +98,18 @@ impl Location {
                 Ok(Location::S3 { bucket: bucket.into(), prefix: prefix.trim_matches('/').into() })
             }
             Some(_) => {
-                Err("use s3://BUCKET/NAME or a path. For another server than AWS, set AWS_ENDPOINT".into())
+                Err("use s3://BUCKET/NAME or a path. For an S3-compatible service other than AWS, set \
+                     AWS_ENDPOINT"
+                    .into())
             }
         }
     }
 
-    /// Prepares the access, but sends no request yet.
+    /// Creates a client for this location, without sending any requests.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the prefix or the `AWS_*` settings are invalid.
     pub fn open(&self) -> Result<Arc<dyn Store>, Failure> {
         match self {
             Location::Path(path) => Ok(Arc::new(directory::Directory(path.clone()))),
@@ -74,8 +120,13 @@ impl Location {
         }
     }
 
-    /// Opens the store, and checks the credentials and the bucket before anything is written.
-    /// SeaweedFS would create a missing bucket, so a typing error would go unnoticed.
+    /// Opens the store and checks the credentials and bucket up front. SeaweedFS creates missing
+    /// buckets on write, so a typo would otherwise go unnoticed.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the store can't be opened or reached, access is denied, or the bucket doesn't
+    /// exist.
     pub fn open_for_writing(&self) -> Result<Arc<dyn Store>, Failure> {
         const UNUSED: &str = "probe";
         let store = self.open()?;
@@ -84,10 +135,12 @@ impl Location {
         checked.map(|()| store).map_err(|error| self.unwritable(error))
     }
 
+    /// Wraps `error` in a "cannot write to" message for this location.
     pub fn unwritable(&self, error: impl fmt::Display) -> Failure {
         Failure::new(format_args!("cannot write to {self}: {error}"))
     }
 
+    /// Wraps `error` in a "cannot use" message for this location.
     pub fn unusable(&self, error: impl fmt::Display) -> Failure {
         Failure::new(format_args!("cannot use {self}: {error}"))
     }
@@ -103,11 +156,16 @@ impl fmt::Display for Location {
     }
 }
 
-/// A temporary file without a name, so not even `kill -9` leaves it behind.
+/// An anonymous temporary file, which is cleaned up even after `kill -9`.
 #[derive(Debug)]
 pub struct Scratch(pub File);
 
 impl Scratch {
+    /// Creates an empty temporary file in `directory`.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the directory is missing or not writable.
     pub fn new(directory: &Path) -> io::Result<Scratch> {
         tempfile::tempfile_in(directory).map(Scratch)
     }

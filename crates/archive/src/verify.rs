@@ -1,5 +1,5 @@
-//! `pontoon verify` of an archive: replays the log from each base to the next, and compares the
-//! states.
+//! `pontoon verify` for archives: replays the log from each base backup to the next and compares
+//! the state hashes.
 
 use std::{ops::RangeInclusive, time::Duration};
 
@@ -16,7 +16,8 @@ use crate::{
     selection::describe_end,
 };
 
-/// The check of a shard begins at most this often, if retention deletes the objects under it.
+/// Maximum attempts per shard. Verification restarts if retention deletes objects while it is
+/// running.
 const ATTEMPTS_MAX: usize = 10;
 
 /// The last state of a window.
@@ -26,12 +27,13 @@ struct State {
     slots: SlotRange,
 }
 
-/// Checks all objects and replays the whole log of each shard, in TMPDIR. For each, returns the
-/// corruption in its newest state, and a sentence that describes its archive.
+/// Verifies every object and replays each shard's entire log in `TMPDIR`. For each shard, returns
+/// any corruption in the latest state and a summary of the archive.
 ///
 /// # Errors
 ///
-/// An object is bad, moments are missing, or an archive ends more than `age_max` from now.
+/// Fails if an object is invalid, the archive has a gap, or its end is more than `age_max` from the
+/// current time.
 pub fn run(archives: &[Archive], age_max: Duration) -> Result<Vec<(Findings, String)>, Failure> {
     let (mut ranges, mut reports) = (Vec::new(), Vec::new());
     for archive in archives {
@@ -68,8 +70,8 @@ fn check_listing(
     listing: &Listing,
     recent_ms: RangeInclusive<u64>,
 ) -> Result<(State, String), Failure> {
-    if let Some(name) = listing.strangers.first() {
-        return Err(Failure::new(format_args!("no archiver writes an object such as {name}: move it away")));
+    if let Some(name) = listing.unrecognized.first() {
+        return Err(Failure::new(format_args!("unrecognized object {name}: move it out of the archive")));
     }
     listing.corruption(archive).try_for_each(Err)?;
     let (timelines, mut newest) = (listing.timelines(|_| true), None);
@@ -81,16 +83,16 @@ fn check_listing(
     let gaps: Vec<String> = timelines.gaps().iter().map(|gap| gap.describe(archive.label)).collect();
     if !gaps.is_empty() {
         return Err(Failure::new(format_args!(
-            "{}\nCopy lost objects back, verify one --timeline, or wait until the archiver's --retention has deleted \
-             the objects before that",
+            "{}\nCopy lost objects back, verify one --timeline, or wait until the archiver's --retention \
+             has deleted the objects before the gap",
             gaps.join("\n")
         )));
     }
     let (state, Window { first, last }, end_ms) = newest.ok_or_else(|| archive.refusal(&Refusal::NoBase))?;
     if !recent_ms.contains(&end_ms) {
         return Err(Failure::new(format_args!(
-            "all listed objects are good, but {}: check that the archiver runs, and that the store lists all \
-             objects. For the archive of a former cluster, raise --max-age",
+            "all listed objects are intact, but {}: check that the archiver is running and that the \
+             store lists all objects. For the archive of a retired cluster, raise --max-age",
             describe_end(end_ms)
         )));
     }
@@ -112,14 +114,15 @@ fn replay_window(archive: &Archive, catalog: &Catalog, window: &Window) -> Resul
         restoring = match advance(archive, catalog, restoring, earlier, base.last.index)? {
             Some((_, hash)) if hash != expected => {
                 return Err(Failure::new(format_args!(
-                    "the replay of the log gives the state {hash:032x}, but the object {} has {expected:032x}: \
-                     restore earlier moments with the version that has written them",
+                    "replaying the log produces state {hash:032x}, but the object {} has \
+                     {expected:032x}: to restore an earlier point in time, use the version that wrote \
+                     that part of the log",
                     archive.name(base)
                 )));
             }
             Some((restoring, hash)) => {
                 print_line(format_args!(
-                    "the replay gives the base backup of {}, state {hash:032x}",
+                    "the replay matches the base backup of {}, state {hash:032x}",
                     base.last
                 ));
                 restoring

@@ -1,4 +1,5 @@
-//! The one way to list an archive. So the archiver's check sees the same objects as a restore.
+//! Lists an archive. All readers share this code, so the archiver's self-check sees exactly the
+//! objects that a restore would.
 
 use pontoon_cli_support::terminal::failure::Failure;
 use pontoon_kv::Index;
@@ -9,20 +10,20 @@ use crate::{
     rules::{Kind, Object, Target, Timeline, Timelines},
 };
 
-/// The objects of a shard, from some base on.
+/// A shard's objects, starting from a base backup.
 #[derive(Default)]
 pub(crate) struct Listing {
     /// The oldest base, even if the listing begins later.
     pub(crate) oldest: Option<Object>,
     objects: Vec<Object>,
-    /// The objects whose size isn't the one in their names.
+    /// Objects whose actual size differs from the size in their name.
     pub(crate) resized: Vec<Object>,
-    /// The addresses of objects whose names no archiver writes.
-    pub(crate) strangers: Vec<String>,
+    /// URLs of objects whose names aren't in the archive's format.
+    pub(crate) unrecognized: Vec<String>,
 }
 
 impl Listing {
-    /// The timelines for a reader that can use only some of the objects.
+    /// Groups the objects into timelines, treating unusable objects as end markers.
     pub(crate) fn timelines(&self, is_usable: impl Fn(&Object) -> bool) -> Timelines {
         Timelines::new(
             self.objects.iter().map(|object| if is_usable(object) { *object } else { object.as_end() }),
@@ -33,24 +34,25 @@ impl Listing {
         self.objects.is_empty()
     }
 
-    /// Names each object that has a wrong size.
+    /// Returns an error for each object with the wrong size.
     pub(crate) fn corruption(&self, archive: &Archive) -> impl Iterator<Item = Failure> {
-        let reason = "it's cut off or changed: its size isn't the one in its name";
+        let reason = "it is truncated or modified: its size doesn't match its name";
         self.resized.iter().map(move |object| archive.refuse(object, reason))
     }
 }
 
 impl Archive {
-    /// Lists the objects from the last usable base before a target on, and all later timelines.
+    /// Lists the objects from the last usable base backup before `target` onward, including all
+    /// later timelines.
     ///
-    /// That saves requests. It also skips the names that retention has deleted, after too many of
-    /// which some stores end a listing.
+    /// Starting there saves requests. It also skips the key range deleted by retention, which
+    /// matters because some stores cut a listing short after too many deleted keys.
     pub(crate) fn list(
         &self,
         target: Target,
         is_usable: impl Fn(&Object) -> bool,
     ) -> Result<Listing, Failure> {
-        // Only a wrong clock has shown a future time, and that may have been between any two bases.
+        // A future time can only come from an incorrect clock, so it may lie between any two bases.
         let is_future = matches!(target, Target::Until(unix_ms) if unix_ms > now_ms());
         let mut listing = Listing::default();
         let objects = Timelines::list::<Failure>(|| {
@@ -84,7 +86,7 @@ impl Archive {
         self.scan(kind, from, &mut Listing::default())
     }
 
-    /// The oldest base. Only retention makes that a later one.
+    /// Returns the oldest base backup, which only advances when retention deletes objects.
     pub(crate) fn oldest(&self) -> Result<Option<Object>, Failure> {
         Ok(self.bases(&mut Listing::default())?.first().copied())
     }
@@ -95,7 +97,7 @@ impl Archive {
         for base in self.scan(Kind::Base, None, listing)? {
             let is_kept = match base.parent {
                 None => true,
-                // A parent has the lower slots. So not even wrong names form a cycle.
+                // A parent always has a lower id, so even invalid names can't cause a cycle.
                 Some(parent) if parent >= self.shard.id => false,
                 Some(parent) => {
                     let others = self.sibling(parent).bases(&mut Listing::default())?;
@@ -107,7 +109,7 @@ impl Archive {
         Ok(bases)
     }
 
-    /// Lists one directory, and adds its oddities to `listing`.
+    /// Lists one directory, recording unrecognized and wrongly sized objects in `listing`.
     fn scan(
         &self,
         kind: Kind,
@@ -126,15 +128,15 @@ impl Archive {
                     listing.resized.extend((object.bytes != bytes).then_some(object));
                 }
                 None if Object::is_of_old_format(name) => is_old = true,
-                None => listing.strangers.push(format!("{}/{path}", self.location)),
+                None => listing.unrecognized.push(format!("{}/{path}", self.location)),
             }
         };
         let listed = self.store.list(&format!("{prefix}{}", kind.directory()), after.as_deref(), &mut visit);
         listed.map_err(|error| self.location.unusable(error))?;
         if is_old {
             return Err(self.location.unusable(
-                "the archive has format 1, and this program knows format 2: read it with the version that has \
-                 written it, and give the archiver a new URL",
+                "the archive has format 1, but this binary supports format 2: read it with the version \
+                 that wrote it, and give the archiver a new URL",
             ));
         }
         objects.sort_by_key(Object::position);

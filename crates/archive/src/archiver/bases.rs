@@ -1,4 +1,4 @@
-//! Makes new bases, looks for lost objects, and deletes those that are no longer needed.
+//! Takes base backups, checks for missing objects, and enforces the retention period.
 
 use std::{
     io::{BufReader, BufWriter, Seek},
@@ -26,19 +26,19 @@ use crate::{
     store::Scratch,
 };
 
-/// Pause after a failed base. It doubles up to the maximum, because each attempt costs a server
-/// much work.
+/// Initial backoff after a failed base backup. It grows exponentially because attempts are
+/// expensive for the server.
 const FAILURE_PAUSE: Duration = Duration::from_secs(1);
 const FAILURE_PAUSE_MAX: Duration = Duration::from_secs(300);
 
-/// Lost and old objects are looked for four times within `--retention` and `--base-interval`, but
-/// within these bounds.
+/// Bounds on the upkeep interval, which is a quarter of `--retention` or `--base-interval`,
+/// whichever is shorter.
 const UPKEEP_INTERVAL_MIN: Duration = Duration::from_secs(1);
 const UPKEEP_INTERVAL_MAX: Duration = Duration::from_secs(600);
 
 pub(super) fn run(shared: &Shared) {
     let (mut base_warnings, mut upkeep_warnings) =
-        (Warnings::new("making a base backup"), Warnings::new("looking for lost and old objects"));
+        (Warnings::new("making a base backup"), Warnings::new("checking for missing and expired objects"));
     let shortest = shared.base_interval.min(shared.retention_period.unwrap_or(Duration::MAX));
     let upkeep_interval = (shortest / 4).clamp(UPKEEP_INTERVAL_MIN, UPKEEP_INTERVAL_MAX);
     let (mut failure_pause, mut last_upkeep, mut retained) = (FAILURE_PAUSE, Instant::now(), None);
@@ -83,21 +83,24 @@ fn make_base(shared: &Shared) -> Result<(), Failure> {
         Failure::new(format_args!("cannot use the backup from {}: {error}", incoming.server))
     })?;
 
-    // If the base came first, a kill would leave a gap before it.
+    // Upload the log first. Otherwise, a crash would leave a gap before the base backup.
     while shared.progress.lock().stored() < Some(base.position()) {
         if !shared.pause(POLL_INTERVAL) {
             return Ok(());
         }
     }
     if !shared.progress.lock().witness.has_seen(&base) {
-        return Err(Failure::new(format_args!("the log of timeline {timeline} lacks {}", base.last)));
+        return Err(Failure::new(format_args!(
+            "the log of timeline {timeline} doesn't contain {}",
+            base.last
+        )));
     }
     if shared.store(&base, &file).is_none() {
         return Ok(());
     }
     let stored = shared.progress.lock().stored();
     if !check(shared, stored) {
-        return Err(Failure::new("it's stored, but a restore wouldn't find it and its log"));
+        return Err(Failure::new("the backup was uploaded, but a restore wouldn't find both it and its log"));
     }
     incoming.confirm();
     info!(entry = base.last.index.0, bytes = base.bytes, "base backup stored");
@@ -105,7 +108,8 @@ fn make_base(shared: &Shared) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Verifies a backup while it can still be read: the archiver has no private key.
+/// Verifies a backup and then spools it. The archiver has no private key, so it can't verify the
+/// backup after encrypting it.
 fn verify_and_prepare(
     shared: &Shared,
     timeline: Timeline,
@@ -114,7 +118,7 @@ fn verify_and_prepare(
     let group = shared.archive.group;
     let corrupt_keys = backup::verify(&plain.0, group, &|_| ())?.findings.keys.len();
     if corrupt_keys > 0 {
-        warn!(corrupt_keys, "the base backup has corrupted keys: see docs/operations/corrupt-key.md");
+        warn!(corrupt_keys, "the base backup contains corrupt keys: see docs/operations/corrupt-key.md");
     }
     let open = || (&plain.0).rewind().map(|()| BufReader::new(&plain.0));
     let (_, moment) = identify(&mut BackupReader::new(open()?, group)?)?;
@@ -123,12 +127,12 @@ fn verify_and_prepare(
 
 fn keep_up(shared: &Shared, retained: &mut Option<Retention>) -> Result<(), Failure> {
     let promised = shared.progress.lock().promised();
-    // Old objects are the only good ones while new ones can't be restored.
+    // Never delete old objects while the newer ones can't be restored.
     if check(shared, promised) { delete_old(shared, retained) } else { Ok(()) }
 }
 
-/// Returns whether a restore would get to this entry. If not, raises the alert. Waits while the
-/// store can't be listed.
+/// Checks that a restore would reach the `promised` entry, and raises the gap alert if not. Blocks
+/// until the store can be listed.
 fn check(shared: &Shared, promised: Option<(Timeline, Index)>) -> bool {
     let Some((timeline, _)) = promised else { return false };
     let take = || ArchiveCheck::take(shared).inspect_err(|_| shared.progress.lock().on_listing_failed());
@@ -140,7 +144,10 @@ fn check(shared: &Shared, promised: Option<(Timeline, Index)>) -> bool {
     if check.reach() < promised || check.condition == Condition::Corrupt {
         let found = check.restorable.filter(|found| found.base.timeline == timeline);
         let after = found.map(|found| found.last.index.0);
-        error!(after, "objects are missing, cut off or unlisted: find out why. Making a new base backup");
+        error!(
+            after,
+            "objects are missing, truncated or unlisted: check the object store. Making a new base backup"
+        );
         shared.progress.lock().on_corruption(found, now_ms());
         return false;
     }
@@ -148,8 +155,8 @@ fn check(shared: &Shared, promised: Option<(Timeline, Index)>) -> bool {
     true
 }
 
-/// Deletes the objects that only moments before `--retention` need. `done` is the last retention
-/// that was completed or given up.
+/// Deletes objects that aren't needed for any restore within `--retention`. `done` tracks the last
+/// pass that was completed or abandoned.
 fn delete_old(shared: &Shared, done: &mut Option<Retention>) -> Result<(), Failure> {
     let Some(period) = shared.retention_period else { return Ok(()) };
     let archive = &shared.archive;
@@ -166,13 +173,13 @@ fn delete_old(shared: &Shared, done: &mut Option<Retention>) -> Result<(), Failu
     if let Some(shard) =
         dependent_shard(archive, &bases, retention, now.0.saturating_sub(period.as_millis() as u64))?
     {
-        info!(%shard, "older objects stay, because a shard that was split off needs them");
+        info!(%shard, "keeping expired objects because a shard that was split off needs them");
         return Ok(());
     }
     match archive.check_bytes(&retention.base) {
         Ok(()) => {}
         Err(ReadError::Corrupt(reason)) => {
-            error!(%reason, "a base backup is corrupt, so older objects stay");
+            error!(%reason, "a base backup is corrupt, so older objects are being kept");
             shared.progress.lock().on_corruption(None, now_ms());
             *done = Some(retention);
             return Ok(());
@@ -195,13 +202,14 @@ fn delete_old(shared: &Shared, done: &mut Option<Retention>) -> Result<(), Failu
             archive.store.delete(names).map_err(|error| archive.location.unusable(error))?;
         }
     }
-    info!(oldest = %retention.base.last, "older objects are deleted");
+    info!(oldest = %retention.base.last, "deleted expired objects");
     *done = Some(retention);
     Ok(())
 }
 
-/// Finds a shard whose moments from the cluster time `since_ms` on need a state that a retention
-/// would delete. Until its first real base, a shard is restored from its parent's objects.
+/// Finds a child shard that needs the objects about to be deleted in order to restore cluster time
+/// `since_ms` or later. A new shard depends on its parent's objects until it has a full base
+/// backup.
 fn dependent_shard(
     archive: &Archive,
     bases: &[Object],

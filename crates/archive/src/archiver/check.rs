@@ -1,4 +1,4 @@
-//! Plans a restore of the newest moment, from the store as it is.
+//! The archiver's self-check, which plans a restore of the latest state from a fresh listing.
 
 use pontoon_cli_support::terminal::failure::Failure;
 use pontoon_kv::Index;
@@ -6,13 +6,14 @@ use pontoon_kv::Index;
 use super::Shared;
 use crate::rules::{Kind, Moment, Object, Refusal, Target, Timeline};
 
-/// The newest timeline of an archive. The default is that of an empty one.
+/// The status of an archive's newest timeline. The default value describes an empty archive.
 #[derive(Debug, Default)]
 pub(super) struct ArchiveCheck {
     pub(super) timeline: Timeline,
     /// The last entry of any base or segment.
     pub(super) last: Option<Moment>,
-    /// `None`: no base has the archiver's recipients, or a restore wouldn't find the shard.
+    /// The restorable range, or `None` if no base backup uses the archiver's keys or a restore
+    /// wouldn't find the shard.
     pub(super) restorable: Option<Restorable>,
     pub(super) ends: Vec<Object>,
     pub(super) condition: Condition,
@@ -22,15 +23,15 @@ pub(super) struct ArchiveCheck {
 pub(super) enum Condition {
     #[default]
     Intact,
-    /// The newest base has other recipients than the archiver.
+    /// The newest base backup uses different encryption keys than the archiver.
     OtherKeys,
-    /// The newest base or a later object is cut off, or a segment is missing.
+    /// The newest base backup or a later object is truncated, or a segment is missing.
     Corrupt,
     /// Another copy of the cluster has written to the timeline, too.
     Forked,
 }
 
-/// A base, and the log that follows it without a hole.
+/// A base backup and the contiguous log that follows it.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Restorable {
     pub(super) base: Object,

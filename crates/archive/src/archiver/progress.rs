@@ -1,4 +1,4 @@
-//! The state that the archiver's threads share, and the rule for the next base.
+//! Progress shared by the archiver's threads, and the policy for scheduling base backups.
 
 use std::ops::RangeInclusive;
 
@@ -7,39 +7,43 @@ use pontoon_kv::{ArchiveRecord, ClusterTime, Index};
 use super::check::Restorable;
 use crate::rules::{Moment, Object, Timeline};
 
-/// A log that is replayed within this time needs no new base.
+/// Minimum estimated replay time that triggers a new base backup.
 const REPLAY_MS_MIN: u64 = 300_000;
-/// Nor does a log that is replayed faster than its base is loaded, at about this rate.
+/// Approximate load rate of a base backup. Replay time only triggers a new base backup once it also
+/// exceeds the time to load the current one.
 const BASE_BYTES_PER_MS: u64 = 20_000;
 
 #[derive(Debug, Default)]
 pub(super) struct Progress {
-    /// The last entry in the archive. `None`: no server has shown that its log continues one.
+    /// The last archived entry, or `None` until a server has confirmed that its log continues from
+    /// there.
     stored: Option<(Timeline, Moment)>,
     record: ArchiveRecord,
-    /// The newest base. `None`: the stored log follows no base.
+    /// The newest base backup, or `None` if the archived log has no usable base.
     base: Option<Object>,
     /// The estimated time for the replay of the segments since that base.
     replay_ms: u64,
-    /// The cluster's feature level at the last base, and now. `None`: no server has told it yet.
+    /// The feature level at the last base backup and the current level, once a server has reported
+    /// it.
     levels: Option<(u64, u64)>,
-    /// The cluster clock, as a server has last told it.
+    /// The cluster time most recently reported by a server.
     pub(super) now: ClusterTime,
-    /// The operator waits for a base.
+    /// Whether a base backup requested with `--new-base` is still outstanding.
     pub(super) is_base_requested: bool,
-    /// The latest listing has failed, so no restore is known to find new segments.
+    /// Whether the latest listing failed, in which case new segments don't count as restorable.
     is_unlisted: bool,
     /// A timeline that the reader must leave.
     pub(super) abandoned: Option<Timeline>,
     pub(super) witness: Witness,
 }
 
-/// Shows that a base is of the history that the reader reads. They come over different connections.
+/// Confirms that a base backup and the log, which arrive over different connections, belong to the
+/// same history.
 #[derive(Debug, Default)]
 pub(super) struct Witness {
     /// The reader's last entry.
     last: Option<(Timeline, Moment)>,
-    /// The entries at which the base in progress may be.
+    /// The possible log positions of the base backup in progress.
     watched: Option<RangeInclusive<Index>>,
     seen: Vec<(Timeline, Moment)>,
 }
@@ -54,7 +58,7 @@ impl Progress {
         self.stored.map(|(timeline, last)| (timeline, last.index))
     }
 
-    /// The last entry that the newest base and its log must restore. `None`: a base is missing.
+    /// Returns the last entry that should be restorable, or `None` if there is no base backup.
     pub(super) fn promised(&self) -> Option<(Timeline, Index)> {
         self.base.and(self.stored())
     }
@@ -77,14 +81,14 @@ impl Progress {
         self.record.stored = Index(anchor.0 - 1);
     }
 
-    /// Takes note that the servers' log doesn't continue the archive.
+    /// Records that the servers' log no longer continues the archive.
     pub(super) fn on_break(&mut self, unix_ms: u64) {
         self.on_corruption(None, unix_ms);
         self.stored = None;
         self.record.stored = Index(0);
     }
 
-    /// Takes note that only `found` can be restored. A new base doesn't depend on lost objects.
+    /// Records that only `found` is restorable, which triggers a new base backup.
     pub(super) fn on_corruption(&mut self, found: Option<Restorable>, unix_ms: u64) {
         self.record.gap_unix_ms = unix_ms;
         self.base = None;
@@ -97,18 +101,18 @@ impl Progress {
         self.advance();
     }
 
-    /// Takes note that the store can't be listed. The lag grows from now on.
+    /// Records a failed listing. The reported lag grows until a check succeeds.
     pub(super) fn on_listing_failed(&mut self) {
         self.is_unlisted = true;
     }
 
-    /// Takes note that a listing has shown all promised objects.
+    /// Records that a listing contained all expected objects.
     pub(super) fn on_checked(&mut self) {
         self.is_unlisted = false;
         self.advance();
     }
 
-    /// Takes note of a stored base. The log must be stored from its entry on.
+    /// Records an uploaded base backup. The log must be archived from its position onward.
     pub(super) fn on_base(&mut self, base: Object) {
         // Another timeline may have begun while the base was made.
         if let Some((_, stored)) = self.stored.filter(|(timeline, _)| *timeline == base.timeline) {
@@ -125,8 +129,8 @@ impl Progress {
         self.levels = Some((self.levels.map_or(level, |(at_base, _)| at_base), level));
     }
 
-    /// Whether to make a base now. A later program may know only the new feature level, so an
-    /// upgrade needs one, too.
+    /// Whether a base backup is due. An upgrade also triggers one, because a future binary may only
+    /// support the new feature level.
     pub(super) fn wants_base(&self, interval_ms: u64) -> bool {
         let Some((_, stored)) = self.stored else { return false };
         let Some(base) = self.base else { return true };
@@ -149,7 +153,8 @@ impl Progress {
 }
 
 impl Witness {
-    /// Remembers these entries, as far as the reader hasn't passed them, and forgets all others.
+    /// Starts recording the entries in `watched` as they are read, and discards any outside that
+    /// range.
     pub(super) fn watch(&mut self, watched: Option<RangeInclusive<Index>>) {
         self.seen.extend(self.last);
         self.seen.retain(|(_, moment)| watched.as_ref().is_some_and(|range| range.contains(&moment.index)));

@@ -1,4 +1,4 @@
-//! Reads the committed log from any server, and puts segments into the spool.
+//! Streams the committed log from any available server and spools it as segments.
 
 use std::{
     mem,
@@ -31,13 +31,13 @@ use crate::{
 /// A segment ends after `--upload-interval`, or at this size.
 const SEGMENT_BYTES: usize = 8 << 20;
 
-/// The end of an idle cluster's archive moves after a pause that doubles within these bounds. It's
-/// never shorter than `--upload-interval`.
+/// Bounds on the interval between end markers, which doubles while the cluster is idle. It is never
+/// shorter than `--upload-interval`.
 const END_INTERVAL_MIN: Duration = Duration::from_secs(1);
 const END_INTERVAL_MAX: Duration = Duration::from_secs(60);
 
-/// Time after which a silent server is given up. It doubles while no server works, because a large
-/// entry may need longer.
+/// Initial read timeout. It doubles whenever all servers fail, because a large entry may need more
+/// time.
 const SILENCE: Duration = Duration::from_secs(3);
 const SILENCE_MAX: Duration = Duration::from_secs(96);
 
@@ -46,8 +46,9 @@ const ROUND_PAUSE: Duration = Duration::from_millis(300);
 /// The next entry counts as lost after this many rounds in which a server has trimmed it and none
 /// has sent it. A server that has the entry may be busy with an election.
 const TRIMMED_ROUNDS: u32 = 5;
-/// The archiver ends after this many rounds in which a server has refused it, and the others were
-/// refusing or dead. A restored cluster begins with one server, and the others may never come back.
+/// The archiver exits after this many rounds in which every reachable server rejected it. Waiting
+/// for the rest isn't an option, because a restored cluster starts with one server and the others
+/// may never return.
 const REFUSED_ROUNDS: u32 = 10;
 
 pub(super) struct Reader<'a> {
@@ -56,10 +57,10 @@ pub(super) struct Reader<'a> {
     origin: Origin,
     timeline: Timeline,
     stage: Stage,
-    /// Without meaning, unless the stage is [`Stage::Following`].
+    /// Only valid in [`Stage::Following`].
     cutter: Cutter,
     cost: ReplayCost,
-    /// The time of the last job, and the pause between it and the next end.
+    /// When the last job was queued. The next end marker is due `end_interval` later.
     last_job: Instant,
     end_interval: Duration,
     silence: Duration,
@@ -68,17 +69,17 @@ pub(super) struct Reader<'a> {
     warnings: Warnings,
 }
 
-/// The place at which the next connection begins.
+/// Where the next connection starts reading.
 enum Stage {
-    /// A timeline begins. A server must tell whether the shard was split off.
+    /// Starting a new timeline, but it isn't known yet whether the shard came from a split.
     Undecided,
-    /// A timeline begins at a server's last entry.
+    /// Starting a new timeline at the server's last entry.
     Beginning,
-    /// A timeline begins at the shard's split.
+    /// Starting a new timeline at the split that created the shard.
     Splitting(Split),
     /// The archive ends with this entry, which no server has confirmed yet.
     Resuming(Box<ArchiveCheck>, Moment),
-    /// After the cutter's last entry.
+    /// Continuing after the cutter's last entry.
     Following,
 }
 
@@ -87,7 +88,10 @@ enum Stage {
 enum Break {
     #[error("the servers have trimmed the next entries, or the shard was recovered")]
     Trimmed,
-    #[error("the history has forked: the servers' data went back, or a copy of the cluster uses this URL")]
+    #[error(
+        "the history has forked: the servers' data was rolled back, or a copy of the cluster is using \
+         this URL"
+    )]
     Forked,
 }
 
@@ -111,11 +115,11 @@ impl Reader<'_> {
         }
     }
 
-    /// Reads until the archiver stops.
+    /// Reads the log until the archiver stops.
     ///
     /// # Errors
     ///
-    /// All servers that run refuse the archiver, or belong to another cluster.
+    /// Fails if every reachable server rejects the archiver or belongs to another cluster.
     pub(super) fn run(mut self) -> Result<(), Failure> {
         self.locate(None);
         while self.shared.pause(Duration::ZERO) {
@@ -152,8 +156,9 @@ impl Reader<'_> {
         Ok(())
     }
 
-    /// Continues at the archive's end if that's further, and otherwise with a new timeline. Another
-    /// archiver may have begun that, and the servers keep their logs only for the fastest.
+    /// Resumes from the end of the archive if that is ahead of this reader, or else starts a new
+    /// timeline. The archive can be ahead when several archivers run, because servers only retain
+    /// their logs for the fastest.
     fn locate(&mut self, mut reason: Option<Break>) {
         self.cut();
         let Some(check) = self.shared.insist("listing the archive", || ArchiveCheck::take(self.shared))
@@ -178,7 +183,7 @@ impl Reader<'_> {
             let reason = reason.map_or("its objects are lost".to_string(), |reason| reason.to_string());
             error!(
                 after = own.map(|index| index.0),
-                reason, "the archive has a gap. Beginning a new timeline"
+                reason, "the archive has a gap. Starting a new timeline"
             );
             self.spool.add(Job::Break);
         }
@@ -190,7 +195,7 @@ impl Reader<'_> {
         self.stage = Stage::Beginning;
     }
 
-    /// The entry that a server's log must have.
+    /// Returns the entry that a server's log must contain in order to continue the archive.
     fn last(&self) -> Option<Moment> {
         match self.stage {
             Stage::Undecided | Stage::Beginning | Stage::Splitting(_) => None,
@@ -236,8 +241,8 @@ impl Reader<'_> {
         Ok(())
     }
 
-    /// Reads a stream up to the entry after which the archive goes on, and returns that entry.
-    /// `None`: the stage has changed, and needs another stream.
+    /// Advances the stream to the entry after which archiving resumes, and returns that entry.
+    /// Returns `None` if the stage changed and a new stream is needed.
     fn join(&mut self, stream: &mut Stream) -> Result<Option<Moment>, ConnectionError> {
         match (self.last(), &self.stage, stream.split) {
             (Some(last), ..) => {
@@ -282,7 +287,8 @@ impl Reader<'_> {
                 caught_up = Some(clock);
             }
         }
-        // While the archive is slow or down, segments grow. So few requests empty the spool.
+        // Let segments grow while the store is slow or down, so that catching up takes few
+        // requests.
         if !self.spool.is_empty() {
             return;
         }
@@ -303,7 +309,7 @@ impl Reader<'_> {
         }
     }
 
-    /// Records that the archive still had all writes at this time.
+    /// Queues an end marker, which records that the archive was complete as of `clock`.
     fn move_end(&mut self, clock: ClusterTime) {
         let Moment { index, term, offset_ms, .. } = self.cutter.last_cut();
         let end = Moment::new(index, term, clock, offset_ms);

@@ -1,4 +1,4 @@
-//! Runs an [`Archiver`] for each shard, also for those that are split off later.
+//! Runs one [`Archiver`] per shard, including shards created by later splits.
 
 use std::{
     collections::BTreeMap,
@@ -32,20 +32,20 @@ use crate::{
     store::{Scratch, Store},
 };
 
-/// Pause before the archiver of one of several shards starts again, after a lasting failure.
+/// Delay before restarting a shard's archiver after a permanent error.
 const RESTART_PAUSE: Duration = Duration::from_secs(30);
 
-/// Interval of the visits to servers that wait for a split.
+/// Interval for contacting servers that are waiting for a split.
 const VISIT_INTERVAL: Duration = Duration::from_secs(5);
 
-/// The running archivers of a cluster.
+/// Supervises the archivers for all shards of a cluster.
 pub struct Archivers<'a> {
     args: &'a ArchiverArgs,
     group: GroupId,
     store: Arc<dyn Store>,
     cluster: ClusterId,
     access: Access,
-    /// The given servers, and all others that were in the latest map.
+    /// A client for the configured servers plus those in the latest shard map.
     servers: ShardClient,
     /// The number of shards in that map.
     shards: usize,
@@ -63,15 +63,15 @@ impl<'a> Archivers<'a> {
     /// Interval at which to call [`Archivers::poll`].
     pub const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
-    /// Begins to archive the cluster of the servers in `args`.
+    /// Starts archiving the cluster that the servers in `args` belong to.
     ///
     /// # Errors
     ///
-    /// The spool or the archive can't be written, no server accepts the login, or the archive had
-    /// stronger encryption.
+    /// Fails if the spool or archive isn't writable, no server accepts the login, or the encryption
+    /// settings are invalid or weaker than the archive's.
     pub fn start(args: &'a ArchiverArgs, group: GroupId) -> Result<Archivers<'a>, Failure> {
         encrypt(&args.encrypt_to, io::empty(), io::sink()).map_err(|error| {
-            Failure::new(format_args!("give --encrypt-to only classic or only post-quantum keys: {error}"))
+            Failure::new(format_args!("--encrypt-to can't mix classic and post-quantum keys: {error}"))
         })?;
         let store = args.location.open_for_writing()?;
         let empty = Scratch::new(&args.spool).map_err(|error| {
@@ -106,11 +106,12 @@ impl<'a> Archivers<'a> {
         Ok(archivers)
     }
 
-    /// Starts the archivers of new shards.
+    /// Starts archivers for new shards and restarts those that have failed.
     ///
     /// # Errors
     ///
-    /// All archivers have ended, and waiting won't help: a right is missing, for example.
+    /// Fails once every archiver has hit a permanent error, such as a missing permission. With
+    /// `--new-base`, a single such error is fatal.
     pub fn poll(&mut self) -> Result<(), Failure> {
         while let Ok((shard, failure)) = self.failures.try_recv() {
             if let Some(archiver) = self.running.remove(&shard) {
@@ -119,7 +120,7 @@ impl<'a> Archivers<'a> {
             if self.running.is_empty() || self.args.new_base {
                 return Err(failure);
             }
-            tracing::error!(%shard, reason = %failure, "this shard isn't archived now");
+            tracing::error!(%shard, reason = %failure, "this shard is not being archived");
             self.failed_at.insert(shard, Instant::now());
         }
         match self.follow_map() {
@@ -134,14 +135,14 @@ impl<'a> Archivers<'a> {
         Ok(())
     }
 
-    /// Whether `--new-base` is given, and each shard has that base.
+    /// Whether `--new-base` was given and every shard has stored its base backup.
     pub fn is_done(&self) -> bool {
         let done =
             self.running.values().filter(|archiver| !archiver.shared.progress.lock().is_base_requested);
         self.args.new_base && done.count() >= self.shards
     }
 
-    /// Stores the entries that have arrived, if that's possible within a few seconds.
+    /// Stops all archivers, allowing a few seconds to upload the entries already received.
     pub fn stop(self) {
         shards::in_parallel(self.running.into_values(), Archiver::stop);
     }
@@ -152,7 +153,8 @@ impl<'a> Archivers<'a> {
         let identity =
             Identity::from_reply(self.servers.call(&["PONTOON", "ID"], Patience::Poll, deadline)?);
         if identity.map_err(Failure::new)?.slots == SlotRange::ALL {
-            // A lagging server doesn't know of the first split. Its addresses must not count then.
+            // A lagging server may not know about the first split yet, so don't update any
+            // addresses.
             return if self.running.is_empty() {
                 self.archive(ShardId::default(), given.clone())
             } else {
@@ -167,14 +169,15 @@ impl<'a> Archivers<'a> {
         reachable.map(|shard| self.archive(shard.id(), shard.servers)).fold(Ok(()), Result::and)
     }
 
-    /// Gives a shard's archiver these addresses, or starts it.
+    /// Updates the server addresses of a shard's archiver, starting it if necessary.
     fn archive(&mut self, id: ShardId, servers: Vec<String>) -> Result<(), Failure> {
         if let Some(archiver) = self.running.get(&id) {
             *archiver.shared.servers.lock() = servers;
         } else if self.failed_at.get(&id).is_none_or(|failed| failed.elapsed() >= RESTART_PAUSE) {
             let shard = Shard { cluster: self.cluster, id };
             let archive = Archive::new(&self.args.location, self.store.clone(), shard, self.group);
-            // Even in a cluster of one shard, a given server may become one of a new shard.
+            // Pin the shard even in an unsharded cluster, because a split may move a server to a
+            // new shard.
             let access = Access { shard: Some(id), ..self.access.clone() };
             self.running.insert(id, Archiver::start(self.args, archive, servers, access, self.fail.clone())?);
         }
@@ -182,7 +185,7 @@ impl<'a> Archivers<'a> {
     }
 }
 
-/// Asks each server that waits for a split of this shard for its log. That proves to
+/// Requests the log from each server that is waiting for this shard to split. This proves to
 /// `pontoon split` that the new shard will be archived.
 fn visit_new_servers(servers: Vec<String>, access: &Access) {
     let reply =
@@ -193,13 +196,13 @@ fn visit_new_servers(servers: Vec<String>, access: &Access) {
         let (server, deadline) = (&member.client, Instant::now() + DEAD_AFTER);
         let opened = Connection::open(server, access, deadline);
         if let Err(reason) = opened.and_then(|mut new| new.call(&["PONTOON", "LOG"], deadline)) {
-            tracing::debug!(server, %reason, "cannot use a server that waits for a split");
+            tracing::debug!(server, %reason, "cannot read the log from a server that is waiting for a split");
         }
     });
 }
 
-/// Refuses to store data with less protection than the newest object has. A lost variable is enough
-/// for that mistake.
+/// Rejects encryption settings that are weaker than those of the newest object. One missing
+/// environment variable could otherwise turn encryption off.
 fn check_protection(args: &ArchiverArgs, archive: &Archive) -> Result<(), Failure> {
     let timelines = archive.list(Target::Newest, |_| true)?.timelines(|_| true);
     let objects = timelines.iter().flat_map(|(_, catalog)| catalog.contents());

@@ -1,7 +1,7 @@
-//! Begins the archive of a new shard at its split, however late the archiver comes.
+//! Starts a new shard's archive at its split point, even if the archiver connects later.
 //!
-//! The shard's first state is that of its parent, so its first base only refers to the parent's
-//! archive. The archiver couldn't compute that state: it has no private key.
+//! A new shard inherits its parent's state, so its first base is just a reference to the parent's
+//! archive. The archiver can't materialize that state because it has no private key.
 
 use std::{
     mem,
@@ -13,9 +13,10 @@ use pontoon_resp::cluster::ShardId;
 use super::{RETRY_PAUSE, Shared, stream::Split};
 use crate::rules::{Kind, Moment, Object, Target, Timeline};
 
-/// The parent's archive is given up if it doesn't grow for this long.
+/// How long to wait for a parent archive that has stopped growing.
 const STALL_MAX: Duration = Duration::from_secs(60);
-/// Time for the parent's archiver to notice a fork. Until then, its last entry means nothing.
+/// Grace period for the parent's archiver to detect a fork. Until then, its last entry is
+/// unreliable.
 const SETTLING: Duration = Duration::from_secs(10);
 
 impl Split {
@@ -31,8 +32,9 @@ impl Split {
         first.iter().any(|object| object.first.index <= self.cut && object.first.clock() <= self.clock)
     }
 
-    /// Waits until the parent's archive has the entry `cut`, and returns the first base. `found` is
-    /// the entry after it. Only that archive knows the offset of their times.
+    /// Waits until the parent's archive contains `cut`, then returns the reference that serves as
+    /// the first base. `found` is the entry after `cut`. The clock offset for both comes from the
+    /// parent's archive.
     pub(super) fn reference(
         self,
         shared: &Shared,

@@ -1,6 +1,7 @@
-//! The queue between the reader and the archive, on the local disk.
+//! The disk-backed queue between the log reader and the uploader.
 //!
-//! With it, an outage of the archive leaves no gap, even if the servers trim their logs meanwhile.
+//! Spooling prevents an object store outage from leaving a gap, even if the servers trim their logs
+//! in the meantime.
 
 use std::mem;
 
@@ -18,12 +19,12 @@ use crate::{
     store::Scratch,
 };
 
-/// Maximum number of waiting jobs: about 4 GiB of segments, each in an open file. Then the reader
-/// waits, and the servers keep their logs for it.
+/// Queue capacity: about 4 GiB of segments, each in an open file. When the queue is full, the
+/// reader blocks and the servers retain their logs.
 const JOBS_MAX: usize = 512;
 
 pub(super) enum Job {
-    /// A server's log has this last entry of a timeline.
+    /// Starts or resumes a timeline after `last`, which a server has confirmed.
     Start {
         check: Box<ArchiveCheck>,
         last: Moment,
@@ -33,7 +34,7 @@ pub(super) enum Job {
     Break,
     /// The first base of a shard that was split off.
     Reference(Object),
-    /// A segment, and its last entry that has a time of its own.
+    /// A segment, its spool file, and the index of its last timestamped entry.
     Segment(Object, Scratch, Option<Index>),
     End(Object),
 }
@@ -91,7 +92,7 @@ pub(super) fn upload(shared: &Shared, jobs: &Receiver<Job>) -> Option<()> {
                 let older = mem::replace(&mut ends, vec![end]).into_iter().filter(|older| *older != end);
                 let names = older.map(|older| shared.archive.name(&older)).collect();
                 if let Err(reason) = shared.archive.store.delete(names) {
-                    debug!(%reason, "an earlier end stays in the archive");
+                    debug!(%reason, "cannot delete an old end marker");
                 }
             }
         }
@@ -105,9 +106,9 @@ fn start(shared: &Shared, check: &ArchiveCheck, last: Moment, anchor: Index) {
     progress.on_start(check.timeline, last, check.restorable);
     progress.on_anchor(anchor);
     if check.condition == Condition::Corrupt {
-        error!("objects are missing or cut off: find out why. Making a new base backup");
+        error!("objects are missing or truncated: check the object store. Making a new base backup");
         progress.on_corruption(check.restorable, now_ms());
     } else if check.condition == Condition::OtherKeys && progress.promised().is_none() {
-        info!("the keys of --encrypt-to have changed. Making a new base backup");
+        info!("the --encrypt-to keys have changed. Making a new base backup");
     }
 }

@@ -1,4 +1,4 @@
-//! The client's side of `PONTOON LOG`.
+//! The client side of the `PONTOON LOG` protocol.
 
 use std::{
     mem,
@@ -14,12 +14,12 @@ use pontoon_resp::{
 
 use crate::rules::Moment;
 
-/// The committed entries of one server.
+/// A stream of committed entries from one server.
 pub(super) struct Stream<'a> {
     /// The server's version.
     pub(super) program: String,
-    /// The entry that the server had applied when the stream began. No later one was committed
-    /// before.
+    /// The server's applied index when the stream was opened, which covers everything committed
+    /// until then.
     pub(super) applied: Index,
     /// Cluster time minus Unix time after that entry.
     pub(super) offset_ms: i64,
@@ -29,17 +29,17 @@ pub(super) struct Stream<'a> {
     connection: &'a mut Connection,
     /// The last entry that has arrived.
     last: Option<Index>,
-    /// Entries that have arrived, and follow the one that was sought.
+    /// Buffered entries that follow the seek target.
     rest: Vec<Entry>,
     timeout: Duration,
 }
 
-/// The split that has made a shard.
+/// The split that created a shard.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Split {
     /// The last entry that the shard shares with its parent.
     pub(super) cut: Index,
-    /// The time of the next entry, which has founded the shard.
+    /// The timestamp of the entry after `cut`, which created the shard.
     pub(super) clock: ClusterTime,
     pub(super) parent: ShardId,
 }
@@ -107,7 +107,8 @@ impl<'a> Stream<'a> {
                 clock = clock.max(entry.clock);
             }
         }
-        // A busy server may have begun with an entry that has no time. That proves nothing.
+        // A busy server may start at an entry without a timestamp, which can't identify the
+        // history.
         if last != index || clock.0 == 0 {
             return Err(unexpected(Reply::Nil));
         }
@@ -150,7 +151,7 @@ pub(super) fn is_dead(error: &ConnectionError) -> bool {
     matches!(error, ConnectionError::NotListening | ConnectionError::Unreachable(_))
 }
 
-/// Whether only the operator can remove the cause of an error.
+/// Whether an error requires operator intervention.
 pub(super) fn is_permanent(error: &ConnectionError) -> bool {
     use ErrorCode::{NoAuth, NoPerm, WrongPass};
     matches!(error.code(), Some(NoAuth | NoPerm | WrongPass))

@@ -1,6 +1,7 @@
-//! Finds the writes that have changed some keys, by applying them.
+//! Finds the writes that changed a set of keys by replaying the log.
 //!
-//! The state machine reports each changed key for clients that cache, so no command is missed.
+//! The state machine already reports every changed key for client-side caching, so this works for
+//! all commands.
 
 use std::{collections::BTreeSet, mem, slice, sync::Arc};
 
@@ -13,7 +14,7 @@ use pontoon_kv::{
 
 use super::write::{Write, proposals};
 
-/// Watches the keys with a pattern.
+/// Observes changes to the keys that match a pattern.
 #[derive(Debug, Clone)]
 pub(super) struct Effects {
     pattern: Bytes,
@@ -51,12 +52,13 @@ impl Effects {
                     Touch::Expiry(key) if glob::matches(&self.pattern, key) => {
                         expiries.push(Write::Expiry(key.clone()));
                     }
-                    // No state shows the effect of a flush on the keys that its entry also writes.
+                    // If one entry both writes and flushes a key, comparing states wouldn't reveal
+                    // the flush.
                     Touch::All => is_flushed = is_written,
                     _ => {}
                 }
             }
-            // An entry with too many touches has only this one.
+            // An entry with too many touches reports a single `Touch::All` instead.
             is_flushed |= touches[0] == Touch::All;
             if !is_flushed && touches.contains(&Touch::All) {
                 let old = self.keys(&before, &context)?;
@@ -73,7 +75,7 @@ impl Effects {
         Ok(writes)
     }
 
-    /// The watched keys of each database. `None`: there are too many keys to tell.
+    /// Returns the matching keys per database, or `None` if there are too many to list.
     fn keys(&self, state: &dyn Reader, context: &ReadContext) -> Result<Option<Vec<Vec<Reply>>>, StoreError> {
         let of = |database| {
             let command =

@@ -1,4 +1,4 @@
-//! The lines of `pontoon history`. Values and passwords stay out of them.
+//! Formats the output of `pontoon history`, which never includes values or passwords.
 
 use std::fmt;
 
@@ -8,13 +8,13 @@ use sha1::{Digest, Sha1};
 
 use crate::args::USERS_COMMAND;
 
-/// Maximum number of keys in a line, and of bytes of each.
+/// Limits on the number of keys per line and on the displayed length of each key.
 const KEYS_MAX: usize = 8;
 const KEY_BYTES_MAX: usize = 256;
 
 /// A change in a log entry.
 pub(super) enum Write {
-    /// A command, and the wanted keys that it has changed without naming them.
+    /// A command, plus any matching keys that it changed without naming them as arguments.
     Command(Command, Vec<Bytes>),
     Users(UserChange),
     /// A key has expired, or some of its fields have.
@@ -22,7 +22,7 @@ pub(super) enum Write {
 }
 
 impl Write {
-    /// The requested writes of an entry, whatever their effects.
+    /// Returns every write requested in an entry, whether or not it had any effect.
     pub(super) fn all_of(entry: &Entry) -> Vec<Write> {
         let mut writes = Vec::new();
         for proposal in proposals(entry) {
@@ -50,7 +50,7 @@ impl Write {
     }
 }
 
-/// The proposals of an entry. Entries of Raft itself have none.
+/// Decodes an entry's proposals. Raft's internal entries have none.
 pub(super) fn proposals(entry: &Entry) -> Vec<Proposal> {
     Proposals::decode(entry.data.clone()).unwrap_or_default()
 }
@@ -93,7 +93,8 @@ fn list<'a>(
     names.next().map_or(Ok(()), |_| f.write_str(" and more"))
 }
 
-/// A hash or the name of a function is one word. The text of a script may contain values.
+/// Returns a function name or script hash as is. Script source is hashed, because it may contain
+/// values.
 fn script_name(script: &[u8]) -> String {
     if script.iter().all(|byte| byte.is_ascii_alphanumeric() || *byte == b'_') {
         return shortened(script).to_string();

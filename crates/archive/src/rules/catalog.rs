@@ -1,4 +1,4 @@
-//! The moments that a timeline can restore, and the objects that each of them needs.
+//! Determines which points on a timeline can be restored, and which objects each restore needs.
 
 use pontoon_kv::Index;
 
@@ -11,60 +11,71 @@ pub struct Catalog {
     bases: Vec<Object>,
     segments: Vec<Object>,
     ends: Vec<Object>,
-    /// The entries whose times the names tell, in order. An end has a later time than its entry.
+    /// The entries whose timestamps appear in object names, in order. End markers are excluded
+    /// because their timestamp is later than their entry's.
     moments: Vec<Moment>,
 }
 
-/// The moment that an operator asks for.
+/// The point in time to restore.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Target {
+    /// The latest archived state.
     Newest,
     /// The state after all entries up to this Unix time in milliseconds.
     Until(u64),
+    /// The state just before this entry was applied.
     Before(Index),
 }
 
-/// A range of entries, each of which can be restored. It begins with a base.
+/// A contiguous range of restorable entries.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Window {
+    /// The position of the base backup that starts the range.
     pub first: Moment,
+    /// The last restorable entry, inclusive.
     pub last: Moment,
 }
 
-/// The objects that give a state, and the place where the replay ends.
+/// A restore plan: the objects to read and the point at which replay stops.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Plan {
+    /// The base backup to load.
     pub base: Object,
-    /// Ordered by first entry, and without holes. The segments of a second archiver are included:
-    /// they replace corrupt ones, and show a fork.
+    /// The segments to replay, ordered by first entry and without gaps. Overlapping segments from a
+    /// second archiver are included, because they can replace corrupt ones and reveal a fork.
     pub segments: Vec<Object>,
-    /// All entries up to this one are applied.
+    /// Entries up to this index are applied unconditionally.
     pub certain: Index,
-    /// Later entries are applied up to this one, unless their Unix time is after `until_ms`.
+    /// Entries after `certain` are applied up to this index, as long as they aren't later than
+    /// `until_ms`.
     pub last: Index,
+    /// The target in Unix milliseconds, or `u64::MAX` if the target isn't a time.
     pub until_ms: u64,
     /// The [end](Catalog::end_ms) of the timeline.
     pub end_ms: u64,
+    /// How closely the resulting state matches the target.
     pub fit: Fit,
 }
 
-/// The relation of a plan's state to its target.
+/// How closely a restored state matches its target.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Fit {
+    /// The state is exactly the one requested.
     Exact,
-    /// The target is in a long pause of the log. An idle cluster has those, but so has one that
-    /// boots with a wrong clock. Its true moment is then after a reset, whose objects may be lost.
+    /// The target falls in a long pause in the log. The cluster may have been idle, or it may have
+    /// started with an incorrect clock, in which case the real target follows a clock reset that
+    /// the archive may have lost.
     InPause,
-    /// The cluster's time has jumped over the target. The state is the one before the jump.
+    /// The cluster clock jumped over the target, so the state from before the jump is used.
     Skipped,
-    /// The timeline ends before the target. That's always so for [`Target::Newest`].
+    /// The timeline ends before the target. This is always the case for [`Target::Newest`].
     AfterEnd,
 }
 
-/// A place in the log at which the cluster's time has passed a target.
+/// A point in the log where the cluster clock passed the target time.
 #[derive(Clone, Copy)]
 struct Passage {
-    /// The first and the last entry that may be the last one up to the target.
+    /// The final entry to apply lies in `certain..=last`.
     certain: Index,
     last: Index,
     fit: Fit,
@@ -72,9 +83,9 @@ struct Passage {
 
 impl Target {
     /// A target that precedes all moments.
-    pub const BEGINNING: Target = Target::Before(Index(0));
+    pub(crate) const BEGINNING: Target = Target::Before(Index(0));
 
-    /// Whether a moment counts for the target.
+    /// Whether the target comes after `moment`, so that a restore includes that entry.
     pub fn follows(self, moment: Moment) -> bool {
         match self {
             Target::Newest => true,
@@ -91,6 +102,7 @@ impl Plan {
 }
 
 impl Catalog {
+    /// Builds a catalog from one timeline's objects, given in any order.
     pub fn new(objects: impl IntoIterator<Item = Object>) -> Catalog {
         let mut catalog = Catalog::default();
         for object in objects {
@@ -118,12 +130,12 @@ impl Catalog {
         }
     }
 
-    /// The bases and the segments.
+    /// Returns the objects that hold data: base backups, then segments.
     pub fn contents(&self) -> impl Iterator<Item = &Object> {
         self.bases.iter().chain(&self.segments)
     }
 
-    /// The ranges that can be restored, oldest first. There's a gap between each two of them.
+    /// Returns the restorable ranges, oldest first. Consecutive ranges are separated by gaps.
     pub fn windows(&self) -> Vec<Window> {
         let mut windows: Vec<Window> = Vec::new();
         for base in &self.bases {
@@ -138,8 +150,8 @@ impl Catalog {
         windows
     }
 
-    /// The first and the last moment that can be restored. `None`: there's no base.
-    pub fn span(&self) -> Option<Window> {
+    /// Returns the earliest and latest restore points, or `None` if there is no base backup.
+    pub(crate) fn span(&self) -> Option<Window> {
         Some(Window { first: self.bases.first()?.last, last: self.reach(self.bases.last()?.last) })
     }
 
@@ -148,12 +160,12 @@ impl Catalog {
         self.moments.last().copied()
     }
 
-    /// The last entry that follows `start` without a hole.
+    /// Returns the last entry that can be reached from `start` without crossing a gap.
     pub fn reach(&self, start: Moment) -> Moment {
         self.chain(start.index).last().map_or(start, |segment| segment.last)
     }
 
-    /// Segments that have the entries after `start`, up to the first hole.
+    /// Returns the segments that cover the entries after `start`, up to the first gap.
     pub fn chain(&self, start: Index) -> impl Iterator<Item = &Object> {
         let mut last = start;
         self.segments.iter().filter(move |segment| {
@@ -165,7 +177,8 @@ impl Catalog {
         })
     }
 
-    /// The Unix time up to which the archiver has seen all writes. 0: there's no base or segment.
+    /// Returns the Unix time in milliseconds up to which the archiver has seen every write, or 0 if
+    /// the timeline holds no data.
     pub fn end_ms(&self) -> u64 {
         let Some(last) = self.last() else { return 0 };
         // An end may name an earlier entry: another archiver has stored the reports after that one.
@@ -178,7 +191,8 @@ impl Catalog {
             .fold(last.unix_ms, u64::max)
     }
 
-    /// The first entry at which the names can't be those of one log.
+    /// Returns the first index at which the object names contradict each other, which indicates a
+    /// fork.
     pub fn fork(&self) -> Option<Index> {
         let is_ordered =
             |a: Moment, b: Moment| a.index < b.index && a.term <= b.term && a.clock() <= b.clock();
@@ -193,7 +207,12 @@ impl Catalog {
         }
     }
 
-    /// Chooses the newest base before the target, and the segments after that base.
+    /// Plans a restore from the newest base backup before `target`.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the target has no preceding base backup, is ambiguous, or lies beyond a gap or
+    /// fork.
     pub fn plan(&self, target: Target) -> Result<Plan, Refusal> {
         let Passage { certain, last, fit } = self.locate(target)?;
         let base = self.bases.iter().rfind(|base| base.last.index <= certain).ok_or(Refusal::NoBase)?;
@@ -201,12 +220,16 @@ impl Catalog {
         Ok(Plan { certain, until_ms, fit, ..self.plan_from(base, last)? })
     }
 
-    /// Plans the replay from a base up to an entry.
+    /// Plans a replay from `base` through the entry `last`.
+    ///
+    /// # Errors
+    ///
+    /// Fails if there is a gap or fork before `last`.
     ///
     /// # Panics
     ///
-    /// If the entry is after all objects.
-    pub fn plan_from(&self, base: &Object, last: Index) -> Result<Plan, Refusal> {
+    /// Panics if `last` is beyond every object in the timeline.
+    pub(crate) fn plan_from(&self, base: &Object, last: Index) -> Result<Plan, Refusal> {
         if let Some(index) = self.fork().filter(|index| *index <= last) {
             return Err(Refusal::Forked(index));
         }
@@ -221,7 +244,7 @@ impl Catalog {
         Ok(Plan { base: *base, segments, certain: last, last, until_ms: u64::MAX, end_ms, fit: Fit::Exact })
     }
 
-    /// Describes each range of entries after the oldest base that no segment has.
+    /// Returns a [`Refusal::Gap`] for each missing range of entries after the oldest base backup.
     pub fn gaps(&self) -> Vec<Refusal> {
         let newest = self.newest();
         let windows = self.windows().into_iter().filter(|window| window.last.index < newest);
@@ -277,7 +300,8 @@ impl Catalog {
         passages
     }
 
-    /// The last entry that any name has. An end may show that the last segments are missing.
+    /// Returns the highest index in any object name. An end marker can reveal missing trailing
+    /// segments.
     fn newest(&self) -> Index {
         self.ends.iter().map(|end| end.last).chain(self.last()).max().unwrap_or_default().index
     }

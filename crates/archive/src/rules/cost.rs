@@ -1,22 +1,23 @@
-//! Estimates the time that the replay of a segment takes. The archiver has no state to measure it.
+//! Estimates how long a segment takes to replay. The archiver holds no state, so it can't measure
+//! this.
 
 use pontoon_kv::{Proposal, Proposals, registry::RUNS_SCRIPT};
 
 use super::Segment;
 
-/// The download of a segment, next to many others.
+/// Amortized download time per segment, given parallel downloads.
 const SEGMENT_US: u64 = 1_000;
 const COMMAND_US: u64 = 10;
-/// A script calls several commands.
+/// Cost of a script, which typically runs several commands.
 const SCRIPT_US: u64 = 100;
-/// A step of a slow write, which the servers count in their entries.
+/// Cost per step of a slow write. Servers record their step counts in log entries.
 const SLOW_STEP_US: u64 = 2;
 const BYTES_PER_US: u64 = 100;
 
-/// About this many entries of a segment are decoded. They stand for the others.
+/// Approximate number of entries sampled per segment.
 const SAMPLES: usize = 32;
 
-/// Estimates the segments of one log, in order.
+/// Estimates replay times for consecutive segments of one log.
 #[derive(Debug, Default)]
 pub struct ReplayCost {
     /// The highest count of slow steps in any entry so far.
@@ -24,6 +25,7 @@ pub struct ReplayCost {
 }
 
 impl ReplayCost {
+    /// Returns the estimated replay time of `segment`. Segments must be passed in log order.
     pub fn estimate_ms(&mut self, segment: &Segment) -> u32 {
         let stride = segment.entries.len().div_ceil(SAMPLES);
         let bytes: u64 = segment.entries.iter().map(|entry| entry.data.len() as u64).sum();

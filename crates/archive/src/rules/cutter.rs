@@ -6,7 +6,8 @@ use pontoon_kv::Entry;
 
 use super::{Moment, Segment};
 
-/// A segment ends before a longer pause, so that names show it. The clock may have jumped there.
+/// A longer pause between entries starts a new segment, so that a possible clock jump is visible in
+/// the object names.
 pub(crate) const PAUSE_MS_MAX: u64 = 300_000;
 
 /// Collects entries until a segment is full, or the caller cuts it.
@@ -22,7 +23,8 @@ pub struct Cutter {
 }
 
 impl Cutter {
-    /// Begins after the entry `last`. A segment ends once its entries take `bytes_max` of memory.
+    /// Creates a cutter that continues after `last`. A segment is full once it uses `bytes_max` of
+    /// memory.
     pub fn new(last: Moment, bytes_max: usize) -> Cutter {
         Cutter { bytes_max, last, last_cut: last, pending: Vec::new(), pending_bytes: 0, has_writes: false }
     }
@@ -32,22 +34,22 @@ impl Cutter {
         self.last
     }
 
-    /// The last entry that isn't pending.
+    /// Returns the entry just before the pending ones.
     pub fn last_cut(&self) -> Moment {
         self.last_cut
     }
 
-    /// Whether any pending entry is more than a report of an archiver. Other entries can wait, so
-    /// the archive of an idle cluster doesn't grow.
+    /// Whether anything other than archiver progress reports is pending. Reports alone don't
+    /// trigger an upload, so an idle cluster's archive doesn't grow.
     pub fn has_writes(&self) -> bool {
         self.has_writes
     }
 
-    /// Adds an entry. Returns the earlier ones if this entry must begin a new segment.
+    /// Adds an entry. If it has to start a new segment, returns the completed one.
     ///
     /// # Panics
     ///
-    /// If the entry isn't the next one.
+    /// Panics if the entry doesn't directly follow the previous one.
     #[must_use]
     pub fn push(&mut self, mut entry: Entry) -> Option<Segment> {
         assert_eq!(entry.index.0, self.last.index.0 + 1, "an archive has no holes within a segment");

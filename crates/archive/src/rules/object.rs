@@ -1,4 +1,4 @@
-//! The objects of an archive, as far as their names describe them.
+//! Archive objects and the metadata encoded in their names.
 
 use std::{
     fmt,
@@ -8,55 +8,68 @@ use std::{
 use pontoon_kv::{ClockState, ClusterTime, Index, Machine, Store, Term};
 use pontoon_resp::cluster::ShardId;
 
-/// The number of an unbroken log, from 1 on. An archiver begins the next one whenever it can't
-/// prove that the servers' log continues the archive.
+/// Identifies one continuous log history, numbered from 1. The archiver starts a new timeline
+/// whenever it can't prove that the servers' log continues the archive.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default)]
 pub struct Timeline(pub u32);
 
-/// A log entry. Its term and its time distinguish it from one with that index in another history.
+/// The position and time of a log entry. The index alone doesn't identify an entry across divergent
+/// histories.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default)]
 pub struct Moment {
+    /// The entry's log index.
     pub index: Index,
+    /// The Raft term in which the entry was proposed.
     pub term: Term,
-    /// Unlike the cluster clock, this time goes back after `pontoon reset-clock`.
+    /// The entry's Unix time in milliseconds. Unlike cluster time, it can go backward after
+    /// `pontoon reset-clock`.
     pub unix_ms: u64,
     /// Cluster time minus Unix time after the entry.
     pub offset_ms: i64,
 }
 
+/// The type of an archive object.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Kind {
     /// A backup file with the state after an entry, or a reference to a [parent](Object::parent).
     Base,
     /// A [`Segment`](super::Segment).
     Log,
-    /// An empty object. Its name says that an entry was still the last write at a later time.
+    /// An end marker: an empty object whose name records that no write had followed an entry as of
+    /// a later time.
     End,
 }
 
-/// An object of a shard's archive. `Display` gives its name.
+/// The metadata of an archive object. `Display` formats it as the object's name.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Object {
+    /// Whether this is a base backup, a segment or an end marker.
     pub kind: Kind,
+    /// The timeline that the object belongs to.
     pub timeline: Timeline,
-    /// Equal to `last`, except in a segment, and in a base with a parent.
+    /// The first entry covered. Equals `last`, except for segments and for bases with a parent.
     pub first: Moment,
+    /// The last entry covered, inclusive.
     pub last: Moment,
-    /// The first base of a shard that was split off is empty. It stands for the state of this
-    /// other shard at `first`, plus the entry that has founded the new one.
+    /// The parent shard, if this is the first base of a shard created by a split. Such a base is
+    /// empty, and refers to the parent's state at `first` plus the entry that created the new
+    /// shard.
     pub parent: Option<ShardId>,
-    /// The [estimated](super::ReplayCost) time for the replay of a segment.
+    /// The [estimated](super::ReplayCost) replay time of a segment, or 0 for other objects.
     pub replay_ms: u32,
+    /// The stored size, after compression and encryption.
     pub bytes: u64,
     /// XXH3 of the stored bytes. Objects with different bytes have different names, so two
     /// archivers never replace each other's objects.
     pub checksum: u64,
+    /// The keys that the object is encrypted to.
     pub recipients: Recipients,
 }
 
 /// The public keys to which an object is encrypted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Recipients {
+    /// The kind of encryption used.
     pub protection: Protection,
     /// A hash of the keys. 0 without encryption.
     pub fingerprint: u64,
@@ -65,13 +78,17 @@ pub struct Recipients {
 /// The kind of encryption, weakest first.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default)]
 pub enum Protection {
+    /// No encryption.
     #[default]
     Plain,
+    /// age encryption with X25519 keys.
     Classic,
+    /// age encryption with post-quantum keys.
     PostQuantum,
 }
 
 impl Timeline {
+    /// The timeline that a new archive starts with.
     pub const FIRST: Timeline = Timeline(1);
 }
 
@@ -82,6 +99,7 @@ impl fmt::Display for Timeline {
 }
 
 impl Moment {
+    /// Creates a moment from an entry's cluster time. `offset_ms` is cluster time minus Unix time.
     pub fn new(index: Index, term: Term, clock: ClusterTime, offset_ms: i64) -> Moment {
         let unix_ms = ClockState { offset_ms, ..ClockState::default() }.unix_ms(clock);
         Moment { index, term, unix_ms, offset_ms }
@@ -93,6 +111,7 @@ impl Moment {
         Moment::new(applied.index, applied.term, applied.clock, machine.members().clock.offset_ms)
     }
 
+    /// Returns the entry's timestamp in cluster time.
     pub fn clock(self) -> ClusterTime {
         ClusterTime(self.unix_ms.saturating_add_signed(self.offset_ms))
     }
@@ -112,8 +131,10 @@ pub fn time(unix_ms: u64) -> String {
 }
 
 impl Kind {
+    /// Every kind, in the order in which retention deletes them.
     pub const ALL: [Kind; 3] = [Kind::Base, Kind::Log, Kind::End];
 
+    /// Returns the subdirectory that holds objects of this kind.
     pub fn directory(self) -> &'static str {
         match self {
             Kind::Base => "base",
@@ -123,7 +144,7 @@ impl Kind {
     }
 
     /// A name that sorts before those of all objects at this [position](Object::position) or later.
-    pub fn name_before(self, (timeline, last): (Timeline, Index)) -> String {
+    pub(crate) fn name_before(self, (timeline, last): (Timeline, Index)) -> String {
         format!("{}/{timeline:06}_{:020}", self.directory(), last.0)
     }
 }
@@ -135,17 +156,18 @@ impl Object {
         Object { kind, timeline, first, last, parent: None, replay_ms: 0, bytes: 0, checksum, recipients }
     }
 
-    /// The place of the object in a listing.
+    /// Returns the object's sort key in a listing.
     pub fn position(&self) -> (Timeline, Index) {
         (self.timeline, self.last.index)
     }
 
-    /// The rest of an object that can't be read: its name still shows how far the log went.
-    pub fn as_end(&self) -> Object {
+    /// Converts an unreadable object to an end marker, because its name still shows how far the log
+    /// reached.
+    pub(crate) fn as_end(&self) -> Object {
         Object::empty(Kind::End, self.timeline, self.last, self.last)
     }
 
-    /// Parses a name that `Display` has written.
+    /// Parses an object name. Returns `None` unless it is exactly as `Display` would format it.
     pub fn parse(name: &str) -> Option<Object> {
         let (directory, file) = name.split_once('/')?;
         let kind = Kind::ALL.into_iter().find(|kind| kind.directory() == directory)?;
@@ -186,8 +208,8 @@ impl Object {
         (object.first.index <= object.last.index && object.to_string() == name).then_some(object)
     }
 
-    /// Whether a name is that of a base in format 1, which had no timelines.
-    pub fn is_of_old_format(name: &str) -> bool {
+    /// Whether `name` is a base backup in archive format 1, which predates timelines.
+    pub(crate) fn is_of_old_format(name: &str) -> bool {
         let fields: Vec<&str> = name.strip_prefix("base/").unwrap_or_default().split('_').collect();
         matches!(fields[..], [index, _, _, _] if index.len() == 20)
     }

@@ -1,4 +1,4 @@
-//! The reasons why a moment can't be restored, with advice.
+//! Explains why a target can't be restored and suggests alternatives.
 
 use std::fmt;
 
@@ -10,27 +10,32 @@ use super::{Kind, Moment, Object, Timeline, Window, time};
 /// The reason why a target can't be restored.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Refusal {
+    /// The archive contains no base backup.
     NoBase,
-    /// The target is before this moment, the oldest base.
+    /// The target predates the oldest base backup, which was taken at this moment.
     TooOld(Moment),
     /// The target needs entries that its timeline has lost.
     Gap {
+        /// The last restore point before the gap.
         before: Moment,
-        /// `None`: no later moment can be restored.
+        /// The first restore point after the gap, if any.
         after: Option<Moment>,
         /// The first object after the missing entries.
         next: Box<Object>,
     },
-    /// The target is after the last moment of a timeline, and before the first base of the next.
+    /// The target falls between the end of one timeline and the first base backup of the next.
     Break {
+        /// The last restore point on the earlier timeline.
         before: (Timeline, Moment),
+        /// The first restore point on a later timeline, if any.
         after: Option<(Timeline, Moment)>,
     },
-    /// The cluster's time was set back, so the target came after this entry, and again later.
+    /// The cluster clock was set back, so the target time occurred both after this entry and again
+    /// later.
     Ambiguous(Index),
-    /// Two copies of a cluster have written to one timeline. They differ at about this entry.
+    /// Two copies of a cluster wrote to the same timeline, and they diverge near this entry.
     Forked(Index),
-    /// Each of these timelines has the target.
+    /// The target exists on all of these timelines, so the operator must choose one.
     Timelines(Vec<(Timeline, Window)>),
 }
 
@@ -47,33 +52,38 @@ impl Refusal {
         let and = |choice: Option<String>| choice.map(|choice| format!(" and {choice}")).unwrap_or_default();
         match self {
             Refusal::NoBase => {
-                "the archive has no base backup: wait for the archiver's first one, or copy the directory `base`, too"
+                "the archive has no base backup: wait for the archiver to store one, or include the \
+                 `base` directory in your copy"
                     .into()
             }
             Refusal::TooOld(oldest) => {
-                format!("that moment is before the oldest base backup: the nearest that works is {}", choice(oldest))
+                format!(
+                    "the target is before the oldest base backup: the nearest restore point is {}",
+                    choice(oldest)
+                )
             }
             Refusal::Gap { before, after, next } => format!(
                 "the archive has a gap: the log entries {} to {} are missing, because objects are lost, \
-                 corrupt or unlisted. The nearest moments that work: {}{}",
+                 corrupt or unlisted. Nearest restore points: {}{}",
                 before.index.0 + 1,
                 next.first.index.0 - u64::from(next.kind == Kind::Log),
                 choice(before),
                 and(after.as_ref().map(choice))
             ),
             Refusal::Break { before, after } => format!(
-                "the archive has a gap after timeline {}: the servers' data went back, a shard was recovered, \
-                 or the archiver was too late. The nearest moments that work: {}{}",
+                "the archive has a gap after timeline {}: the servers' data was rolled back, a shard was \
+                 recovered, or the archiver fell too far behind. Nearest restore points: {}{}",
                 before.0,
                 choice_in(before),
                 and(after.as_ref().map(choice_in))
             ),
             Refusal::Ambiguous(index) => format!(
-                "that time has occurred twice, because the cluster's time was set back after log entry \
-                 {shard}{index}: find the entry with `pontoon history`, and give --before-entry for each shard"
+                "that time occurred twice, because the cluster clock was set back after log entry \
+                 {shard}{index}: find the entry with `pontoon history`, and pass --before-entry for each \
+                 shard"
             ),
             Refusal::Forked(index) => format!(
-                "two copies of the cluster have written to one timeline, and differ at about log entry \
+                "two copies of the cluster wrote to the same timeline and diverge near log entry \
                  {shard}{index}: restore an earlier entry, or a later timeline"
             ),
             Refusal::Timelines(choices) => {

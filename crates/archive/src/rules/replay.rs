@@ -1,4 +1,4 @@
-//! Joins the segments of a plan to one log, and checks that they are of one history.
+//! Joins a plan's segments into one log and checks that they belong to the same history.
 
 use std::{collections::VecDeque, iter};
 
@@ -6,32 +6,36 @@ use pontoon_kv::{Entry, Index, Machine, Store, StoreError};
 
 use super::{Moment, Plan, Segment};
 
-/// The log from a plan's base on.
+/// Validates and deduplicates the segments that follow a plan's base backup.
 #[derive(Debug)]
 pub struct Chain<'a> {
     plan: &'a Plan,
-    /// The newest entries, as far as a later segment may overlap them. Consecutive, and not empty.
+    /// Recent entries that a later segment might overlap. Always consecutive and never empty.
     known: VecDeque<Moment>,
 }
 
+/// Why a segment doesn't continue a [`Chain`].
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ChainError {
-    #[error("the entry after {0} is missing before it")]
+    /// Entries are missing between this index and the start of the segment.
+    #[error("the log has a gap between entry {0} and this segment")]
     Hole(Index),
-    #[error("it's of another history than the objects before it, which have another log entry {0}")]
+    /// The segment disagrees with earlier objects about the entry at this index.
+    #[error("it belongs to a different history: log entry {0} doesn't match the preceding objects")]
     Foreign(Index),
 }
 
 impl Chain<'_> {
+    /// Starts a chain at the plan's base backup.
     pub fn new(plan: &Plan) -> Chain<'_> {
         Chain { plan, known: VecDeque::from([plan.base.last]) }
     }
 
-    /// Adds the plan's next segment that can be read. Returns its new entries, up to the target.
+    /// Adds the next readable segment and returns its new entries, up to the target.
     ///
     /// # Errors
     ///
-    /// The segment doesn't continue the log, or differs where it overlaps it.
+    /// Fails if the segment leaves a gap or contradicts entries already seen.
     pub fn add<'s>(&mut self, segment: &'s Segment) -> Result<&'s [Entry], ChainError> {
         let before = self.last().index;
         if segment.previous.index > before {
@@ -63,11 +67,11 @@ impl Chain<'_> {
     }
 }
 
-/// Applies the next entries of a machine's log.
+/// Applies all of `entries` to the state machine, discarding the replies.
 ///
 /// # Errors
 ///
-/// The machine fails.
+/// Propagates any storage error from the state machine.
 pub fn apply<S: Store>(machine: &mut Machine<S>, mut entries: &[Entry]) -> Result<(), StoreError> {
     while !entries.is_empty() {
         // No client waits for replies.

@@ -1,4 +1,4 @@
-//! The objects that an archive no longer needs.
+//! The retention policy, which decides when archive objects can be deleted.
 
 use std::mem;
 
@@ -6,21 +6,21 @@ use pontoon_kv::ClusterTime;
 
 use super::{Kind, Object};
 
-/// Allows the deletion of everything before a base.
+/// A retention cutoff: everything before one base backup may be deleted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Retention {
-    /// The oldest base that stays. Check its bytes before you delete anything.
+    /// The oldest base backup to keep. Verify its checksum before deleting anything.
     pub base: Object,
 }
 
 impl Retention {
-    /// Chooses the newest base that is at least `keep_ms` old, if there is one. All later moments
-    /// can be restored without earlier objects.
+    /// Chooses the newest base backup that is at least `keep_ms` old, if any. Every later point can
+    /// be restored without earlier objects.
     ///
-    /// A base must be that old by the cluster's clock and by the archiver's. So one wrong clock
-    /// deletes nothing. Both may be the same clock, so later bases must also show that the time has
-    /// passed: the archiver makes one each `interval_ms`. A pause of more than twice that counts as
-    /// one interval, and the newest such pause not at all.
+    /// To keep an incorrect clock from deleting data, the backup must be old enough according to
+    /// both the cluster and the archiver. Since they may share a clock, the later base backups,
+    /// taken every `interval_ms`, must also account for the elapsed time. A pause longer than two
+    /// intervals counts as one interval, and the most recent such pause doesn't count at all.
     pub fn new(
         bases: &[Object],
         keep_ms: u64,
@@ -48,6 +48,7 @@ impl Retention {
         None
     }
 
+    /// Whether `object` precedes the cutoff and can be deleted.
     pub fn deletes(&self, object: &Object) -> bool {
         match object.kind {
             Kind::Log => object.position() <= self.base.position(),

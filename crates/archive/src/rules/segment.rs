@@ -1,4 +1,4 @@
-//! Segments: the objects that contain the log.
+//! Encodes and decodes log segments, as specified under "Archive" in `docs/formats.md`.
 
 use std::{fmt, iter};
 
@@ -11,28 +11,33 @@ use super::Moment;
 const MAGIC: &[u8; 8] = b"PNTNALOG";
 const VERSION: u32 = 4;
 
-/// The owner of an archive: one Raft group of a cluster. `Display` gives its directory.
+/// Identifies the shard that an archive belongs to. `Display` formats it as the archive's
+/// directory.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Shard {
+    /// The cluster that the shard is part of.
     pub cluster: ClusterId,
+    /// The shard's id, which is its first slot.
     pub id: ShardId,
 }
 
 /// The source of a segment.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Origin {
+    /// The shard whose log the segment contains.
     pub shard: Shard,
-    /// Random bits of the archiver's process, which give its objects their own names.
+    /// A random per-process id, which keeps the object names of concurrent archivers distinct.
     pub archiver: u64,
-    /// Version of the server that has sent the entries.
+    /// The Pontoon version of the server that sent the entries.
     pub program: String,
 }
 
-/// Committed log entries.
+/// A run of committed log entries.
 ///
 /// Invariants:
-/// - There's at least one entry, and each index is one higher than the previous one.
-/// - Neither term nor clock goes back, and the clock has the same offset after each entry.
+///
+/// - There is at least one entry, and the indexes are consecutive.
+/// - Terms and timestamps never decrease, and all entries share one clock offset.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Segment {
     pub(super) previous: Moment,
@@ -40,14 +45,18 @@ pub struct Segment {
     pub(super) entries: Vec<Entry>,
 }
 
+/// Why a segment can't be decoded.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum SegmentError {
-    #[error("it isn't a segment of a log")]
+    /// The magic number is wrong or the header is malformed.
+    #[error("it isn't a log segment")]
     NotASegment,
+    /// The segment has this unsupported format version.
     #[error(
-        "its format version is {0}, and this program knows version {VERSION}: use the build that wrote it"
+        "its format version is {0}, but this binary supports version {VERSION}: use the build that wrote it"
     )]
     Version(u32),
+    /// The entries are malformed, missing or out of order.
     #[error("its entries are corrupt: {0}")]
     Entries(#[from] DecodeError),
 }
@@ -59,6 +68,7 @@ impl fmt::Display for Shard {
 }
 
 impl Segment {
+    /// Returns the entries in log order. The slice is never empty.
     pub fn entries(&self) -> &[Entry] {
         &self.entries
     }
@@ -68,19 +78,22 @@ impl Segment {
         Moment::new(entry.index, entry.term, entry.clock, self.offset_ms)
     }
 
-    /// The entry that this segment continues.
+    /// Returns the entry immediately before this segment.
     pub fn previous(&self) -> Moment {
         self.previous
     }
 
+    /// Returns the position and time of the first entry.
     pub fn first(&self) -> Moment {
         self.moment(&self.entries[0])
     }
 
+    /// Returns the position and time of the last entry.
     pub fn last(&self) -> Moment {
         self.moment(&self.entries[self.entries.len() - 1])
     }
 
+    /// Serializes the segment and its origin, without compression or encryption.
     pub fn encode(self, origin: &Origin) -> Vec<u8> {
         let mut out = MAGIC.to_vec();
         out.put_u32_le(VERSION);
@@ -98,6 +111,12 @@ impl Segment {
         out
     }
 
+    /// Parses the output of [`Segment::encode`].
+    ///
+    /// # Errors
+    ///
+    /// Fails if the input is malformed, has another format version, or violates a segment's
+    /// invariants.
     pub fn decode(mut bytes: Bytes) -> Result<(Origin, Segment), SegmentError> {
         if !bytes.starts_with(MAGIC) {
             return Err(SegmentError::NotASegment);

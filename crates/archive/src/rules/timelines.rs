@@ -4,14 +4,15 @@ use std::collections::BTreeMap;
 
 use super::{Catalog, Object, Plan, Refusal, Target, Timeline, Window};
 
-/// An older timeline that ends less than this before the newest one may still be growing.
+/// An older timeline may still be active if it ends within this many milliseconds of the newest.
 const RIVAL_MS: u64 = 120_000;
 
-/// The objects of one shard's archive.
+/// One shard's archive objects, grouped by timeline.
 #[derive(Debug, Default)]
 pub struct Timelines(BTreeMap<Timeline, Catalog>);
 
 impl Timelines {
+    /// Groups objects, given in any order, by timeline.
     pub fn new(objects: impl IntoIterator<Item = Object>) -> Timelines {
         let mut groups: BTreeMap<Timeline, Vec<Object>> = BTreeMap::new();
         for object in objects {
@@ -20,11 +21,15 @@ impl Timelines {
         Timelines(groups.into_iter().map(|(timeline, objects)| (timeline, Catalog::new(objects))).collect())
     }
 
-    /// Lists an archive that may be growing. `list` returns all objects, except perhaps for some
-    /// that are stored or deleted during the call.
+    /// Obtains a consistent listing of an archive that may be growing. `list` must return all
+    /// objects, except possibly those created or deleted during the call.
     ///
-    /// A directory is listed in no order, so a listing may have a new segment without the one
-    /// before it. The next listing has that one, but may have new holes after it.
+    /// Listings are unordered, so one may include a new segment but miss its predecessor. If there
+    /// is a gap, this lists again and ignores objects newer than the first listing.
+    ///
+    /// # Errors
+    ///
+    /// Propagates errors from `list`.
     pub fn list<E>(mut list: impl FnMut() -> Result<Vec<Object>, E>) -> Result<Vec<Object>, E> {
         let objects = list()?;
         if Timelines::new(objects.iter().copied()).iter().all(|(_, catalog)| catalog.gaps().is_empty()) {
@@ -42,16 +47,22 @@ impl Timelines {
         self.0.iter().map(|(timeline, catalog)| (*timeline, catalog))
     }
 
+    /// Returns the highest-numbered timeline, or `None` if the archive is empty.
     pub fn newest(&self) -> Option<(Timeline, &Catalog)> {
         self.iter().next_back()
     }
 
-    pub fn are_several(&self) -> bool {
+    /// Whether the archive has more than one timeline.
+    pub(crate) fn are_several(&self) -> bool {
         self.0.len() > 1
     }
 
-    /// Plans a restore in the only timeline that has the target. A target after all of them is in
-    /// the newest.
+    /// Plans a restore on the timeline that contains `target`, or on the newest timeline if the
+    /// target is later than all of them.
+    ///
+    /// # Errors
+    ///
+    /// Fails if no timeline can restore the target, or if several could.
     pub fn plan(&self, target: Target) -> Result<Plan, Refusal> {
         let (newest, catalog) = self.newest().ok_or(Refusal::NoBase)?;
         let has_target = |(timeline, _): &(Timeline, Window)| self.0[timeline].covers(target);
@@ -75,7 +86,7 @@ impl Timelines {
         }
     }
 
-    /// Describes each place after the oldest base where moments can't be restored.
+    /// Returns every gap, fork and timeline break after the oldest base backup.
     pub fn gaps(&self) -> Vec<Refusal> {
         let mut gaps = Vec::new();
         for (timeline, span) in self.spans() {
@@ -89,7 +100,7 @@ impl Timelines {
     }
 
     /// The first and the last moment of each timeline that has a base.
-    pub fn spans(&self) -> impl Iterator<Item = (Timeline, Window)> {
+    pub(crate) fn spans(&self) -> impl Iterator<Item = (Timeline, Window)> {
         self.iter().filter_map(|(timeline, catalog)| Some((timeline, catalog.span()?)))
     }
 

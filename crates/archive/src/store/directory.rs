@@ -1,4 +1,4 @@
-//! Objects as the files of a directory.
+//! An object store backed by a local directory, with one file per object.
 
 use std::{
     fs::{self, DirEntry, File},
@@ -11,7 +11,7 @@ use pontoon_cli_support::backup::{PARTIAL, PartialFile};
 
 use super::Store;
 
-/// An unfinished file that is unchanged for this long belongs to a process that was killed.
+/// A partial file that hasn't changed for this long is assumed to be left over from a crash.
 const ABANDONED_AFTER: Duration = Duration::from_secs(24 * 3600);
 
 #[derive(Debug)]
@@ -59,7 +59,7 @@ impl Store for Directory {
         entries.map(|entry| Ok(entry?.file_name().display().to_string())).collect()
     }
 
-    /// Also deletes the abandoned files next to the first object, unless that's the only one.
+    /// Bulk deletions also clean up abandoned partial files in the first object's directory.
     fn delete(&self, names: Vec<String>) -> io::Result<()> {
         for name in &names {
             unless_missing(fs::remove_file(self.path(name)))?;

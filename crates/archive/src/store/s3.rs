@@ -1,4 +1,4 @@
-//! Objects in a bucket of S3, or of a server with the same protocol.
+//! An object store backed by Amazon S3 or a compatible service.
 
 use std::{
     env,
@@ -28,18 +28,17 @@ use super::Store;
 
 /// Larger objects are sent and read in parts of this size.
 const PART_BYTES: u64 = 16 << 20;
-/// S3 accepts this many parts. So objects of more than 156 GiB need larger ones.
+/// S3's limit on parts per upload. Objects over 156 GiB need larger parts to stay within it.
 const PARTS_MAX: u64 = 10_000;
 
-/// The library retries a request this often, within about two seconds if it fails at once. So wrong
-/// settings show quickly. The archiver then retries its writes forever.
+/// Retries per request. Immediate failures use them up in about two seconds, so misconfiguration is
+/// reported quickly. On top of this, the archiver retries its writes indefinitely.
 const RETRIES_MAX: usize = 4;
-/// The library begins no retry after this time, except of an upload. It must outlast one
-/// [`SILENCE_MAX`].
+/// Retry budget for requests other than uploads. Must exceed [`SILENCE_MAX`].
 const RETRY_TIME: Duration = Duration::from_secs(60);
 
-/// A request other than an upload fails after this time without a byte of its response. Its total
-/// time hardly has a limit, so a slow link works.
+/// Read timeout for requests other than uploads. Their total duration is practically unlimited, so
+/// slow links still work.
 const SILENCE_MAX: Duration = Duration::from_secs(30);
 const REQUEST_TIME_MAX: Duration = Duration::from_secs(24 * 3600);
 
@@ -50,7 +49,7 @@ const REQUEST_TIME_MAX: Duration = Duration::from_secs(24 * 3600);
 /// 30 s, because reqwest turns on TCP keepalive and `TCP_USER_TIMEOUT`.
 const UPLOAD_BYTES_PER_SECOND_MIN: u64 = 16 << 10;
 
-/// Once the bucket has answered, a read is retried for this long, with this pause.
+/// How long reads are retried during an outage, provided that an earlier read has succeeded.
 const OUTAGE_MAX: Duration = Duration::from_secs(600);
 const OUTAGE_PAUSE: Duration = Duration::from_secs(1);
 
@@ -73,13 +72,13 @@ pub(super) struct Bucket {
 /// The outcome of the latest reads.
 #[derive(Debug, Clone, Copy)]
 enum Contact {
-    /// None has succeeded, so the settings may be wrong.
+    /// No read has succeeded yet, so the configuration may be wrong.
     Unproven,
     Working,
     Interrupted,
 }
 
-/// Reads an object part by part, so that a slow reader meets no time limit.
+/// Downloads an object in ranges, so that a slow consumer doesn't cause a timeout.
 struct Download<'a> {
     bucket: &'a Bucket,
     path: Path,
@@ -161,7 +160,8 @@ impl Bucket {
         else {
             let time = humantime::format_duration(time_max);
             let text = format!(
-                "an upload of {bytes} bytes wasn't confirmed within {time}: check the link to the bucket"
+                "an upload of {bytes} bytes wasn't confirmed within {time}: check the network connection \
+                 to the bucket"
             );
             return Err(io::Error::new(ErrorKind::TimedOut, text));
         };
@@ -191,7 +191,7 @@ impl Store for Bucket {
         let id = self.wait(self.client.create_multipart(&path))?;
         let result = self.put_parts(&path, &id, contents, bytes);
         if result.is_err() {
-            // If this fails too, the parts stay until a rule of the bucket removes them.
+            // If the abort fails too, the parts remain until a bucket lifecycle rule removes them.
             let _ = self.wait(self.client.abort_multipart(&path, &id));
         }
         result
@@ -300,9 +300,9 @@ fn client(
     builder.build().map_err(advised)
 }
 
-/// The archiver has a log. The other commands have only stderr, which may be closed.
+/// Reports an outage to the log if there is one (in the archiver), or else to stderr.
 fn report_outage(reason: &io::Error) {
-    let text = format!("a read has failed, and is retried for {}", humantime::format_duration(OUTAGE_MAX));
+    let text = format!("a read failed; retrying for up to {}", humantime::format_duration(OUTAGE_MAX));
     if tracing::dispatcher::has_been_set() {
         tracing::warn!(%reason, "{text}");
     } else {
@@ -316,7 +316,7 @@ fn read_part(file: &File, start: u64, bytes: u64) -> io::Result<Vec<u8>> {
     Ok(part)
 }
 
-/// Puts advice in front of the library's text, and the innermost cause after it.
+/// Converts a client error, adding advice for the operator and the root cause.
 fn advised(error: Error) -> io::Error {
     let mut text = error.to_string();
     let cause = std::iter::successors(error.source(), |cause| (*cause).source()).last();
@@ -332,11 +332,12 @@ fn advised(error: Error) -> io::Error {
             format!("access is denied: {CREDENTIALS}")
         }
         _ if is_unknown_issuer(&error) => {
-            "the server's certificate isn't trusted: set SSL_CERT_FILE to the file of its authority".into()
+            "the server's certificate isn't trusted: set SSL_CERT_FILE to its CA certificate file".into()
         }
-        // The library gives the failures of listings no kind.
+        // The library doesn't classify listing errors.
         _ => format!(
-            "the request failed: check that the bucket exists, AWS_ENDPOINT and AWS_REGION, and {CREDENTIALS}"
+            "the request failed: check that the bucket exists and that AWS_ENDPOINT and AWS_REGION are \
+             correct, then {CREDENTIALS}"
         ),
     };
     io::Error::new(kind, format!("{advice} ({})", text.replace('\n', " ")))

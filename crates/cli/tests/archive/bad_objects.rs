@@ -145,14 +145,14 @@ fn a_replay_that_may_differ_or_does_differ_is_reported() {
     let archive = filled(&cluster);
     let (copy, path) = copy_with(&archive, "log");
     rewrite(&path, |origin, _| origin.program = "0.0.1".into());
-    copy.restore(&[]).0.expect(0, &["Pontoon 0.0.1 has executed", "may differ"]);
+    copy.restore(&[]).0.expect(0, &["executed by Pontoon 0.0.1", "may differ"]);
 
     let archiver = archive.start(&cluster, &["--base-interval", "3s"]);
     cluster.wait_until("there's another base", || archive.objects("base").len() > 1);
     drop(archiver);
-    archive.run("verify", &[]).expect(0, &["the replay gives the base backup"]);
+    archive.run("verify", &[]).expect(0, &["the replay matches the base backup"]);
     rewrite(&archive.path.join(path.strip_prefix(&copy.path).unwrap()), |_, entry| entry.data.clear());
-    archive.run("verify", &[]).expect(1, &["the replay of the log gives", name(&archive.objects("base")[1])]);
+    archive.run("verify", &[]).expect(1, &["replaying the log produces", name(&archive.objects("base")[1])]);
 }
 
 #[test]
@@ -216,7 +216,7 @@ fn retention_spares_the_state_that_a_new_shard_refers_to() {
         cluster.connect(1).ask("INCR counter");
         !base.exists()
     };
-    cluster.wait_until("retention runs", || is_deleted() || archive.log().contains("older objects stay"));
+    cluster.wait_until("retention runs", || is_deleted() || archive.log().contains("older objects are being kept"));
     assert!(base.exists());
     plant(parse(&archive.objects("base")[1]));
     cluster.wait_until("a real base frees the parent's", is_deleted);

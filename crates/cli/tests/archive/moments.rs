@@ -54,7 +54,7 @@ fn a_mistake_is_found_and_undone() {
     archive.run("history", &["--command", "flushall", "--timeline", "7"]).expect(1, &["no timeline 7"]);
     archive.run("history", &["--entry", "5:3"]).expect(1, &["no shard 5"]);
     archive.expect_refusal(&["--until", "1d"], &["before the oldest base backup", "--before-entry"]);
-    archive.expect_refusal(&["--before-entry", "999999"], &["lacks entry 999999", "pontoon history"]);
+    archive.expect_refusal(&["--before-entry", "999999"], &["before entry 999999", "pontoon history"]);
     archive.restore(&["--until", "2999-01-01T00:00:00Z"]).0.expect(0, &["later writes may be missing"]);
 }
 
@@ -127,8 +127,8 @@ fn an_encrypted_archive_needs_one_of_its_keys() {
     }
     archive.run("history", &[]).expect(0, &["can be restored"]);
     archive.expect_refusal(&[], &["it's encrypted", "--identity-file"]);
-    archive.expect_refusal(&["--identity-file", &wrong], &["doesn't decrypt it"]);
-    assert!(!archive.restore(&[]).0.stderr.contains("move it away"), "the base is good");
+    archive.expect_refusal(&["--identity-file", &wrong], &["no key in --identity-file"]);
+    assert!(!archive.restore(&[]).0.stderr.contains("move it out"), "the base is good");
     archive.run("verify", &["--identity-file", &right]).expect(0, &["intact"]);
     assert_eq!(archive.serve(&["--identity-file", &right]).call(&["EXISTS", "a", "b"]), Reply::Integer(2));
 }
@@ -162,7 +162,7 @@ fn retention_leaves_an_archive_that_verifies() {
     });
     drop(archiver);
     drop(archive.start(&cluster, &[]));
-    archive.run("verify", &[]).expect(0, &["the replay gives the base backup", "intact"]);
+    archive.run("verify", &[]).expect(0, &["the replay matches the base backup", "intact"]);
     assert_eq!(archive.serve(&[]).call(&["INCRBY", "counter", "0"]), count);
 }
 
@@ -190,7 +190,7 @@ fn a_key_leads_to_the_writes_that_have_changed_it() {
     assert_eq!(commands("hot"), "SET FLUSHDB INCR");
     let others = archive.run("history", &["--command", "xgroup,acl"]);
     assert!(!others.expect(0, &["XGROUP CREATE \"s\"", "ACL DELUSER \"eve\""]).stdout.contains("secret"));
-    archive.run("history", &["--command", "flushal"]).expect(1, &["no such command"]);
+    archive.run("history", &["--command", "flushal"]).expect(1, &["unknown command"]);
 }
 
 #[test]
