@@ -95,11 +95,11 @@ fn commands_cover_all_shards_from_any_address() {
     let at = |args: &[&str]| cluster.run_at(2, args);
     at(&["wait", "--timeout", "1m"]).expect(0, &["healthy"]);
     at(&["status"])
-        .expect(0, &["shard 0, slots 0-4095", "shard 8192, slots 8192-16383", "3 of 3 shards work"]);
+        .expect(0, &["shard 0, slots 0-4095", "shard 8192, slots 8192-16383", "3 of 3 shards are available"]);
     at(&["status", "--json"]).expect(0, &["\"shard\":4096"]);
     at(&["slow"]).expect(0, &["shard 0: ", "shard 4096: "]);
     at(&["upgrade"]).expect(0, &["feature level"]);
-    at(&["reset-clock"]).expect(0, &["the cluster's time"]);
+    at(&["reset-clock"]).expect(0, &["the cluster time"]);
     at(&["put", "b", "1"]).expect(0, &["OK"]);
     assert_eq!(cluster.connect(1).ask("GET b"), bulk("1"));
 
@@ -109,7 +109,7 @@ fn commands_cover_all_shards_from_any_address() {
     each.expect(0, &["shard 0: 1", "shard 4096: 0"]);
 
     at(&["remove-server", "1"]).expect(1, &["choose one of 0, 4096, 8192 with --shard"]);
-    at(&["transfer-leader", "1", "--shard", "0"]).expect(0, &["server 1 leads already"]);
+    at(&["transfer-leader", "1", "--shard", "0"]).expect(0, &["server 1 is already the leader"]);
     let (_, metrics) = http_get(cluster.admin_port(3), "/metrics");
     assert!(metrics.contains("\npontoon_shard_slots{shard=\"4096\"} 4096\n"), "{metrics}");
     assert!(
@@ -126,7 +126,7 @@ fn four_shards_are_restored_with_one_new_id() {
     for _ in ["new", "replaced"] {
         cluster.run_at(3, &["backup", name(&backup)]).expect(0, &["shard 0: backup", "shard 12288: backup"]);
     }
-    run(&["verify", name(&backup)]).expect(0, &["the slots 0-4095", "the slots 12288-16383"]);
+    run(&["verify", name(&backup)]).expect(0, &["slots 0-4095", "slots 12288-16383"]);
     let restore = |data: &str, flags: &[&str]| {
         run(&[&["restore", name(&backup), "--data", name(&cluster.path(data))], flags].concat())
     };
@@ -142,16 +142,16 @@ fn four_shards_are_restored_with_one_new_id() {
         ["0", "4096", "8192", "12288", "together/shard-12288"].map(|data| serve(&cluster.path(data)));
     let [one, two, three, four, foreign] = servers.each_ref().map(|server| server.port);
     meet(&[one, two, three, foreign]).expect(1, &["belong to different clusters"]);
-    meet(&[one, two, three]).expect(1, &["the slots 12288-16383 are missing"]);
+    meet(&[one, two, three]).expect(1, &["slots 12288-16383 are missing"]);
     meet(&[one, two, three, four]).expect(0, &[]);
     assert_values(&[one, two, three, four], "saved");
-    run(&["status", "--servers", &format!("127.0.0.1:{two}")]).expect(0, &[&id, "4 of 4 shards work"]);
+    run(&["status", "--servers", &format!("127.0.0.1:{two}")]).expect(0, &[&id, "4 of 4 shards are available"]);
 
     let (upper, other) = (backup.join("slots-12288-16383.backup"), format!("127.0.0.1:{four}"));
     run(&["backup", name(&upper), "--shard", "12288", "--servers", &other]).expect(0, &[]);
     run(&["verify", name(&backup)]).expect(1, &["are from different clusters"]);
     fs::remove_file(upper).unwrap();
-    restore("incomplete", &[]).expect(1, &["the slots 12288-16383 are missing"]);
+    restore("incomplete", &[]).expect(1, &["slots 12288-16383 are missing"]);
     assert!(!cluster.path("incomplete").exists());
 }
 
@@ -163,13 +163,13 @@ fn a_dead_shard_stops_only_its_part_until_it_is_recovered() {
     cluster.kill(2);
     let backups = cluster.path("backups");
     let commands: [(&[&str], &[&str]); 5] = [
-        (&["status"], &["shard 8192 has no majority", "1 of 2 shards work"]),
-        (&["doctor"], &["Shard 8192 has no majority"]),
+        (&["status"], &["shard 8192 has no quorum", "1 of 2 shards are available"]),
+        (&["doctor"], &["Shard 8192 has no quorum"]),
         (&["wait", "--timeout", "1s"], &["shard 8192: "]),
         (&["config", "value-bytes-max", "2MiB"], &["executed, but not confirmed by shard 8192"]),
         (
             &["backup", name(&backups), "--keep", "1"],
-            &["is incomplete", "shard 8192: no server makes a backup"],
+            &["is incomplete", "shard 8192: no server can provide a backup"],
         ),
     ];
     let address = cluster.address(1);
@@ -185,7 +185,7 @@ fn a_dead_shard_stops_only_its_part_until_it_is_recovered() {
     cluster.run_at(1, &["wait", "--shard", "0"]).expect(0, &["healthy"]);
     assert_eq!(cluster.connect(1).ask("CONFIG GET value-bytes-max"), array(&["value-bytes-max", "2097152"]));
     let incomplete = fs::read_dir(&backups).unwrap().next().unwrap().unwrap().path();
-    run(&["verify", name(&incomplete)]).expect(1, &["the slots 8192-16383 are missing"]);
+    run(&["verify", name(&incomplete)]).expect(1, &["slots 8192-16383 are missing"]);
     run(&["verify", name(&incomplete.join("slots-0-8191.backup"))]).expect(0, &["intact"]);
 
     let data = cluster.path("recovered");
@@ -198,7 +198,7 @@ fn a_dead_shard_stops_only_its_part_until_it_is_recovered() {
         "--slots",
         "8192-16383",
     ])
-    .expect(0, &[&format!("stays in the cluster {id}")]);
+    .expect(0, &[&format!("remains part of cluster {id}")]);
     let recovered = SingleServer::start(&data, &["--secret-file", name(&cluster.path("secret"))]);
     recovered.call(&["PING"]);
     meet(&[recovered.port, cluster.port(1)]).expect(0, &[]);
@@ -228,7 +228,7 @@ fn old_data_gives_up_the_slots_of_a_split_that_it_has_missed() {
     run(&[&recover[..], &["--slots", "8192-16383"]].concat()).expect(1, &["correct --slots"]);
     run(&[&recover[..], &["--slots", "0-8191"]].concat()).expect(1, &["add --pins"]);
     run(&[&recover[..], &["--slots", "0-8191", "--pins", "3:9000"]].concat())
-        .expect(0, &["the slots 0-8191", "stays in the"]);
+        .expect(0, &["slots 0-8191", "remains part of"]);
 
     // An archiver would take two logs with the same indexes for one.
     let again = cluster.path("again");
@@ -266,7 +266,7 @@ fn old_data_gives_up_the_slots_of_a_split_that_it_has_missed() {
     let restored = cluster.path("restored");
     let restore = ["restore", name(&backup), "--data", name(&restored), "--new-id", &id];
     run(&[&restore[..], &["--slots", "0-8191", "--pins", "3:9000"]].concat())
-        .expect(0, &[&format!("stays in the cluster {id}")]);
+        .expect(0, &[&format!("remains part of cluster {id}")]);
     let parent = SingleServer::start(&restored, &["--secret-file", name(&cluster.path("secret"))]);
     parent.call(&["PING"]);
     Connection::open(parent.port).unwrap().error_of("SET a twice");
@@ -306,9 +306,9 @@ fn an_export_and_an_import_take_each_key_to_its_shard() {
     let file = old.path("dump.rdb");
     old.run_at(2, &["export", name(&file), "--for", "redis-8.8"])
         .expect(0, &["exported 2 shards", "40 keys"]);
-    new.run_at(2, &["import", "redis://127.0.0.1:1"]).expect(1, &["only a cluster of one shard can follow"]);
+    new.run_at(2, &["import", "redis://127.0.0.1:1"]).expect(1, &["only a single-shard cluster can follow"]);
     new.run_at(2, &["import", name(&file)]).expect(0, &["imported 40 keys"]);
-    new.run_at(1, &["import", name(&file)]).expect(0, &["has finished already"]);
+    new.run_at(1, &["import", name(&file)]).expect(0, &["has already finished"]);
     assert_values(&ports(&new), "moved");
     for id in [1, 2] {
         assert_eq!(new.connect(id).ask("FCALL one 0"), Reply::Integer(1));

@@ -1,4 +1,4 @@
-//! Options of `pontoon import`, `copy`, `compare` and `export`.
+//! Command-line options for `pontoon import`, `copy`, `compare` and `export`.
 
 mod import;
 mod source;
@@ -10,20 +10,21 @@ use pontoon_cli_support::args::ClientArgs;
 
 pub use self::{import::ImportArgs, source::SourceArgs};
 
+/// Options for `pontoon copy`.
 #[derive(Debug, Args)]
 #[command(after_help = "\
-Copies keys of any size with their TTLs, each into the database that it has in the source. Clients of the cluster \
-continue meanwhile, and see each key whole or not at all. Nobody should write to the source.
+Copies keys of any size, preserving their TTLs and database numbers. The cluster stays available, and \
+each key appears atomically. Stop writes to the source first.
 
-If the source has several shards, copy from a server of each in turn.
+If the source is sharded, run the command once per shard.
 
 Examples:
   pontoon copy redis://127.0.0.1:7101 --match 'user:42:*'
   pontoon copy redis://127.0.0.1:7101 --match 'cart:*' --databases 0,3 --replace
 
-Exit codes: 0 each key that matches is copied, or exists already; 1 otherwise, or no key matches.")]
+Exit codes: 0 every matching key was copied or already existed; 1 a failure, or no matching keys.")]
 pub struct CopyArgs {
-    /// The source, such as a restored server: redis://HOST:PORT, or rediss://HOST:PORT for TLS
+    /// Server to copy from, such as a restored backup: redis://HOST:PORT, or rediss:// for TLS
     #[arg(value_name = "URL")]
     pub url: String,
     /// Copy the keys that match a pattern such as 'user:*'. May be repeated
@@ -32,50 +33,57 @@ pub struct CopyArgs {
     /// Copy only from these databases [default: all]
     #[arg(long, value_name = "N,...", value_delimiter = ',')]
     pub databases: Vec<u64>,
-    /// Replace the keys that the cluster has. Otherwise, they stay as they are
+    /// Overwrite keys that already exist in the cluster instead of skipping them
     #[arg(long)]
     pub replace: bool,
+    /// How to connect to the source.
     #[command(flatten)]
     pub source: SourceArgs,
+    /// How to connect to the cluster.
     #[command(flatten)]
     pub client: ClientArgs,
 }
 
+/// Options for `pontoon compare`.
 #[derive(Debug, Args)]
 #[command(after_help = "\
-Reads both sides with ordinary commands, and changes nothing. It compares all databases: keys, values, TTLs \
-(also of hash fields), consumer groups with their pending entries, and functions. Each key that differs gets a line. \
-While an import follows the source, a key that differs is read again after the import has caught up.
+Compares keys, values, key and hash field TTLs, consumer groups with their pending entries, and functions, \
+and prints one line per difference. Neither side is modified. During a live import, keys that differ are \
+rechecked once the import has caught up.
 
-For a Redis Cluster, compare each shard's master in turn.
+For a Redis Cluster, run the command once for each shard's master.
 
 Examples:
   pontoon compare redis://old:6379
   pontoon compare rediss://old:6379 --source-user mover --source-password-file password
 
-Exit codes: 0 equal; 1 different, or not compared; 3 no difference was found, but some keys changed too often to tell.")]
+Exit codes: 0 equal; 1 different, or the comparison failed; 3 inconclusive (some keys kept changing).")]
 pub struct CompareArgs {
     /// The Redis or Valkey server: redis://HOST:PORT, or rediss://HOST:PORT for TLS
     #[arg(value_name = "URL")]
     pub url: String,
-    /// Leave out the keys that match a pattern such as 'cache:*'. May be repeated
+    /// Ignore keys that match a pattern such as 'cache:*'. May be repeated
     #[arg(long, value_name = "PATTERN")]
     pub skip: Vec<OsString>,
     /// Compare only these databases [default: all]
     #[arg(long, value_name = "N,...", value_delimiter = ',')]
     pub databases: Vec<u64>,
+    /// How to connect to the source.
     #[command(flatten)]
     pub source: SourceArgs,
+    /// How to connect to the cluster.
     #[command(flatten)]
     pub client: ClientArgs,
 }
 
+/// Options for `pontoon export`.
 #[derive(Debug, Args)]
 #[command(after_help = "\
-The file has all keys and functions as they were at one moment (one for each shard), with every write that was acknowledged before the \
-command began. Clients continue meanwhile. It has no users, settings or cached scripts.
+Writes a point-in-time snapshot (per shard) of all keys and functions, including every write acknowledged \
+before the command started. The cluster stays available. Users, settings and cached scripts are not exported.
 
-The command needs room for a backup next to FILE. An existing FILE is replaced only when the export is complete.
+You need enough free space next to FILE for a temporary backup. An existing FILE is replaced only once the \
+export is complete.
 
 Examples:
   pontoon export dump.rdb --for redis-8.8
@@ -83,28 +91,30 @@ Examples:
 
 Exit codes: 0 the file is complete; 1 otherwise.")]
 pub struct ExportArgs {
-    /// The new RDB file
+    /// RDB file to write
     #[arg(value_name = "FILE")]
     pub file: PathBuf,
     /// The server that will load the file
     #[arg(long = "for", value_name = "SERVER")]
     pub target: ExportTarget,
-    /// Write the file even if keys lose a feature that this server lacks. They are named
+    /// Write the file even if the target server can't fully represent some keys, which are listed
     #[arg(long)]
     pub accept_loss: bool,
+    /// How to connect to the cluster.
     #[command(flatten)]
     pub client: ClientArgs,
 }
 
+/// The server that an exported RDB file must be compatible with.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub enum ExportTarget {
-    /// Redis 7.0 to 8.6: no TTLs of hash fields, released entries or idempotent ids
+    /// Redis 7.0 to 8.6: drops hash field TTLs, XNACK release state and idempotent ids
     #[value(name = "redis-7.0")]
     Redis70,
-    /// Redis 8.8, which holds everything
+    /// Redis 8.8: lossless
     #[value(name = "redis-8.8")]
     Redis88,
-    /// Valkey 9.1: no released entries or idempotent ids
+    /// Valkey 9.1: drops XNACK release state and idempotent ids
     #[value(name = "valkey-9")]
     Valkey9,
 }

@@ -1,10 +1,10 @@
-//! `pontoon compare`: finds the keys in which a Redis server and a cluster differ.
+//! `pontoon compare`: finds keys that differ between a Redis server and a cluster.
 //!
-//! A key whose summaries differ is only a *suspect*: the source may have changed it
-//! between the two reads, or an import may be behind. So it gets another *look*: read it in the
-//! source, wait for the import, and read it in Pontoon. If its `REVISION` in Pontoon is the same
-//! before and after, no write was on its way, and the difference is real. Equal summaries in
-//! several looks wouldn't prove that: a flag may come and go in step with them.
+//! A key whose summaries differ is only a *suspect*, because the source may have changed it between
+//! the two reads or an import may be lagging. Suspects are rechecked by reading the source, waiting
+//! for the import to catch up, and then reading Pontoon. If the key's `REVISION` in Pontoon didn't
+//! change during the recheck, no write was in flight and the difference is real. Seeing the same
+//! summaries repeatedly wouldn't prove this, because a value could toggle in step with the reads.
 
 mod summary;
 
@@ -35,15 +35,17 @@ use crate::{
     source::Source,
 };
 
-/// Suspects are decided once there are this many, which bounds their memory.
+/// Suspects are rechecked in batches of this size to bound memory use.
 const SUSPECTS_MAX: usize = 5000;
-/// A suspect differs after this many looks that find it unchanged. One isn't enough, because a scan
-/// of a collection may repeat elements.
+/// Number of rechecks at a stable revision that confirm a difference. One isn't enough, because
+/// scanning a collection may return duplicates.
 const STILL_LOOKS: u32 = 2;
-/// A suspect is undecided after this many looks that find it changed, or after this many in all.
+/// A key is reported as undecided once it has changed during this many rechecks, or after
+/// `LOOKS_MAX` rechecks in total.
 const CHANGED_LOOKS_MAX: u32 = 5;
 const LOOKS_MAX: u32 = 12;
-/// The pause before a look grows by this much. All pauses together outlast a key that is due.
+/// Linear backoff step between rechecks. The total is long enough for an expiring key to expire on
+/// both sides.
 const LOOK_PAUSE: Duration = Duration::from_millis(80);
 /// Pause between two checks of an import that is behind.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
@@ -62,7 +64,7 @@ struct Comparison<'a> {
     counts: &'a mut Counts,
 }
 
-/// Numbers of the source's keys, of differences, and of undecided keys.
+/// Totals for the final report.
 #[derive(Default)]
 struct Counts {
     keys: u64,
@@ -70,6 +72,11 @@ struct Counts {
     undecided: u64,
 }
 
+/// Compares the source with every shard, printing each difference and a summary.
+///
+/// # Errors
+///
+/// Fails if either side can't be read, the data differs, or some keys changed too often to compare.
 pub fn run(args: CompareArgs) -> Result<(), Failure> {
     let mut source = Reader::of_source(&Source::new(&args.url, &args.source)?)?;
     let (shards, readers): (Vec<_>, Vec<_>) = Reader::of_shards(&args.client)?.into_iter().unzip();
@@ -94,7 +101,7 @@ pub fn run(args: CompareArgs) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Compares a shard with the source's keys of its slots.
+/// Compares a shard with the source keys that belong to its slots.
 fn compare_shard(
     source: &mut Reader,
     mut own: Reader,
@@ -181,9 +188,9 @@ impl Comparison<'_> {
         if self.suspects.len() < SUSPECTS_MAX { Ok(()) } else { self.decide() }
     }
 
-    /// Looks at the suspects until each is equal, different or undecided.
+    /// Rechecks the suspects until each is found to be equal, different or undecided.
     fn decide(&mut self) -> Result<(), Failure> {
-        // Each key with its numbers of looks that found it unchanged and changed.
+        // Each key, with the number of rechecks in which it was stable and in which it changed.
         let mut suspects: Vec<(Bytes, u32, u32)> =
             mem::take(&mut self.suspects).into_iter().map(|key| (key, 0, 0)).collect();
         for look in 1..=LOOKS_MAX {
@@ -239,7 +246,8 @@ impl Comparison<'_> {
         while replication_offset(&status).is_none_or(|applied| applied < wanted) {
             if moved.elapsed() > STALL_MAX {
                 return Err(Failure::new(
-                    "an import is open, but doesn't follow this source: run `pontoon import` until it says `following`",
+                    "an import is open, but isn't following this source: run `pontoon import` until it \
+                     says `following`",
                 ));
             }
             thread::sleep(POLL_INTERVAL);
@@ -258,7 +266,7 @@ impl Comparison<'_> {
         for name in source.keys().chain(own.keys()).collect::<BTreeSet<_>>() {
             let difference = match (source.get(name), own.get(name)) {
                 (source, own) if source == own => continue,
-                (None, _) => "it's only in Pontoon",
+                (None, _) => "it exists only in Pontoon",
                 (_, None) => "it's missing in Pontoon",
                 _ => "the code differs",
             };

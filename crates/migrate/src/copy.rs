@@ -1,8 +1,8 @@
-//! `pontoon copy`: brings some keys of another server into a running cluster.
+//! `pontoon copy`: copies selected keys from another server into a live cluster.
 //!
-//! The keys are read as by `import --scan`. But clients use the cluster meanwhile, so the writes
-//! are ordinary commands, and each key appears in one step: a small one by `RESTORE`, and a large
-//! one by the renaming of a temporary key.
+//! Keys are read the same way as in `import --scan`. Because clients keep using the cluster, they
+//! are written with ordinary commands, and each key appears atomically: small keys through
+//! `RESTORE`, and large keys by renaming a temporary key.
 
 mod staging;
 mod target;
@@ -29,15 +29,15 @@ use crate::{
     source::Source,
 };
 
-/// At most this many of the existing keys are named.
+/// Maximum number of already existing keys to report individually.
 const NAMED_MAX: u64 = 10;
 
 /// The result for one key.
 enum Outcome {
     Copied,
-    /// The cluster has the key, and keeps it.
+    /// The key already exists in the cluster and was skipped.
     Exists,
-    /// The key in the cluster is unchanged, for this reason.
+    /// The copy failed for this reason, leaving the key in the cluster unchanged.
     Failed(String),
 }
 
@@ -50,18 +50,19 @@ struct Copier<'a> {
     failed: u64,
 }
 
-/// Copies the keys, and prints their numbers.
+/// Copies the matching keys and prints the totals.
 ///
 /// # Errors
 ///
-/// A side can't be reached, no key matches, or some keys are refused. The others are still copied.
+/// Fails if either side is unreachable, no key matches, or any key is rejected. A rejected key
+/// doesn't stop the others from being copied.
 pub fn run(args: &CopyArgs) -> Result<(), Failure> {
     let source = Source::new(&args.url, &args.source)?;
     let mut reader = Reader::of_source(&source)?;
     let (target, counts) = (Target::connect(&args.client)?, reader.databases()?);
     let mut databases = BTreeSet::from_iter(args.databases.iter().copied());
     if databases.is_empty() {
-        // The counts may be late, or those of one shard.
+        // The counts may be stale or cover only one shard, so scan every database.
         databases.extend(Database::all().map(|database| u64::from(database.number())));
         databases.extend(counts.keys());
     }
@@ -75,15 +76,15 @@ pub fn run(args: &CopyArgs) -> Result<(), Failure> {
     let result = databases.into_iter().try_for_each(|database| copier.copy_database(&mut scanner, database));
     let Copier { copied, existing, failed, .. } = copier;
     drop(progress);
-    print_line(format_args!("keys copied: {copied}, left as they are: {existing}, failed: {failed}"));
+    print_line(format_args!("keys copied: {copied}, skipped (already exist): {existing}, failed: {failed}"));
     result?;
     match (copied + existing, failed) {
         (0, 0) => Err(Failure::new(format_args!(
-            "no key of {source} matches: check --match, and the restored moment"
+            "no matching keys on {source}: check --match and, for a restored server, the restore point"
         ))),
         (_, 0) => Ok(()),
         _ => Err(Failure::new(
-            "the keys that have failed are unchanged: remove the causes above, and copy them again",
+            "some keys could not be copied and are unchanged: fix the errors above, then copy them again",
         )),
     }
 }
@@ -140,12 +141,12 @@ impl Copier<'_> {
         }
         let mut staging = Staging::new(&mut self.target, key, self.progress);
         let mut failures = scanner.read_pages(slice::from_ref(found), &[staging.name()], &mut staging)?;
-        // The pages of a key that expires end without an error.
+        // If the key expired while it was being read, its pages just end early without an error.
         if scanner.is_gone(key)? {
             return staging.discard();
         }
         let outcome = match failures.remove(&0) {
-            Some(reason) => Outcome::Failed(format!("the source has refused: {reason}")),
+            Some(reason) => Outcome::Failed(format!("cannot read it from the source: {reason}")),
             None => staging.commit(head.expiry, self.args.replace)?,
         };
         if !matches!(outcome, Outcome::Copied) {
@@ -164,7 +165,7 @@ impl Copier<'_> {
             Outcome::Exists => {
                 self.existing += 1;
                 if self.existing <= NAMED_MAX {
-                    report("it exists, and stays as it is without --replace");
+                    report("already exists; use --replace to overwrite it");
                 }
             }
             Outcome::Failed(reason) => {

@@ -1,5 +1,4 @@
-//! `pontoon export`: takes a backup, which is one moment of the cluster, and converts it to an RDB
-//! file.
+//! `pontoon export`: takes a point-in-time backup and converts it to an RDB file.
 
 use std::{
     fs::File,
@@ -31,7 +30,7 @@ use crate::{
     reader::{Reader, quoted},
 };
 
-/// Writes the file, and names the keys that lose something.
+/// Writes the RDB file and reports keys that the target format can't fully represent.
 struct Writer<'a> {
     file: &'a File,
     error: Option<io::Error>,
@@ -42,13 +41,21 @@ struct Writer<'a> {
     documents: u64,
 }
 
-/// Exports the data of the Raft group `group`.
+/// Exports the cluster's keys and functions to an RDB file. `group` is the Raft group id expected
+/// in the backups.
+///
+/// # Errors
+///
+/// Fails if an import is in progress, the backup or the file can't be written, a key is corrupt, or
+/// data would be lost without `--accept-loss`.
 pub fn run(args: ExportArgs, group: GroupId) -> Result<(), Failure> {
     let started = Instant::now();
     let ExportArgs { file: path, target, accept_loss, client } = args;
     let name = path.display();
     if name.to_string() == "-" || path.exists() && !path.is_file() {
-        return Err(Failure::new(format_args!("{name} isn't a file: name a file, such as dump.rdb")));
+        return Err(Failure::new(format_args!(
+            "{name} isn't a regular file: specify a file name such as dump.rdb"
+        )));
     }
     let cannot_write =
         |error: io::Error| Failure::new(format_args!("cannot write {name}: {error}; choose another file"));
@@ -86,7 +93,8 @@ pub fn run(args: ExportArgs, group: GroupId) -> Result<(), Failure> {
     })?;
     if keys_with_losses > 0 && !accept_loss {
         return Err(Failure::new(format_args!(
-            "nothing was written, because keys would lose something: {keys_with_losses}; choose another server with --for, or add --accept-loss"
+            "nothing was written, because the target server can't fully represent {keys_with_losses} of \
+             the keys: choose another server with --for, or add --accept-loss"
         )));
     }
     rdb.complete().map_err(cannot_write)?;
@@ -100,7 +108,8 @@ pub fn run(args: ExportArgs, group: GroupId) -> Result<(), Failure> {
     );
     if documents > 0 {
         output::print_line(format_args!(
-            "The server needs the module RedisJSON or valkey-json, or it refuses the file. JSON documents: {documents}"
+            "The server needs the RedisJSON or valkey-json module to load this file. JSON documents: \
+             {documents}"
         ));
     }
     Ok(())
@@ -113,10 +122,12 @@ fn count_keys(shard: &mut Reader) -> Result<u64, Failure> {
     Ok(shard.databases()?.values().sum())
 }
 
-/// Takes a backup of each shard next to `path`. Returns their states, and words for their moment.
+/// Takes a temporary backup of each shard next to `path`. Returns the states and a description for
+/// the report.
 ///
-/// The servers aren't told that the backups are stored: these can't restore the cluster later. The
-/// files are removed at once. They stay readable, and leave nothing behind after a kill.
+/// The backups aren't confirmed to the servers, because they won't be available for a restore. The
+/// files are unlinked once they are open, so a crash during the conversion doesn't leave them
+/// behind.
 fn take_states(
     client: &ClientArgs,
     path: &Path,
@@ -163,9 +174,9 @@ impl Sink for Writer<'_> {
         self.progress.set(self.keys);
         for loss in losses {
             let text = match loss {
-                Loss::FieldExpiries => "fields lose their TTLs, and stay forever",
-                Loss::ReleasedEntries => "entries that XNACK has released go to the consumer \"\"",
-                Loss::IdempotentIds => "the stream forgets its idempotent ids and their settings",
+                Loss::FieldExpiries => "fields lose their TTLs and will never expire",
+                Loss::ReleasedEntries => "entries released by XNACK are assigned to the consumer \"\"",
+                Loss::IdempotentIds => "the stream loses its idempotent ids and their settings",
             };
             self.progress.suspend(|| {
                 output::print_line(format_args!("database {database}, key {}: {text}", quoted(key)))

@@ -1,4 +1,4 @@
-//! The keys and databases that an import or a comparison leaves out.
+//! Excludes keys and databases from an import or comparison.
 
 use std::{ffi::OsString, os::unix::ffi::OsStrExt};
 
@@ -7,7 +7,7 @@ use pontoon_kv::{glob, rdb::CRC64};
 #[derive(Debug, Default)]
 pub(crate) struct Filter {
     patterns: Vec<Vec<u8>>,
-    /// Empty: all.
+    /// The databases to include. An empty list includes all of them.
     databases: Vec<u64>,
 }
 
@@ -29,7 +29,8 @@ impl Filter {
         !self.patterns.is_empty()
     }
 
-    /// Part of an import's id, because only the same filter can continue it.
+    /// Hashes the filter for the import id, because an import can only be resumed with the same
+    /// filter.
     pub(crate) fn fingerprint(&self) -> u64 {
         CRC64.checksum(format!("{:?} {:?}", self.patterns, self.databases).as_bytes())
     }

@@ -1,4 +1,4 @@
-//! `pontoon import`: writes the data of Redis or Valkey into an empty cluster.
+//! `pontoon import`: loads data from Redis or Valkey into an empty cluster.
 //!
 //! ```text
 //!   source ── link ──► spool ─┐    ┌─ values: keys of a snapshot ─┐
@@ -6,12 +6,14 @@
 //!   files ────────────────────┘    └─ commands: later writes ─────┘
 //! ```
 //!
-//! The data is a sequence of *records*: keys, commands and transactions. Each becomes *operations*,
-//! always the same ones. The cluster stores the `Position` after the last
-//! operation in the same step as its effect, so an importer can continue there after any failure.
-//! Files and snapshots are read twice: a `check` finds all problems before the first write.
+//! The input is a sequence of *records* (keys, commands and transactions), each of which is
+//! translated deterministically into *operations*. The cluster stores the current `Position`
+//! atomically with each operation's effect, so the importer can resume after any failure and apply
+//! every operation exactly once. Files and snapshots are read twice, so that `check` can report
+//! problems before anything is written.
 //!
-//! Each shard has an import of its own, with the operations for its `slots`.
+//! In a sharded cluster, each shard runs its own import and receives only the operations for its
+//! slots.
 
 mod application;
 mod check;
@@ -52,15 +54,21 @@ use self::{
 use crate::{args::ImportArgs, filter::Filter, scan, source::Source};
 
 const NOT_INCLUDED: &str = "Users, settings and cached scripts aren't imported: see docs/move-from-redis.md.";
-const NOT_EXECUTED: &str = "The check doesn't execute commands on keys. If one fails, the import leaves it out with a \
-    warning, as Redis does. If one exceeds a limit, the import stops until you raise that.";
+const NOT_EXECUTED: &str = "The check doesn't execute commands on keys. If one fails, the import skips it with a warning, as \
+     Redis does. If one exceeds a limit, the import stops until you raise the limit.";
 
-/// Returns the source's replication offset that an import has applied. `None`: the import is in a
-/// snapshot or a file.
+/// Returns the source replication offset that an import has applied, or `None` while it is loading
+/// a snapshot or file.
 pub(crate) fn replication_offset(status: &Status) -> Option<u64> {
     position::Position::parse(&status.position)?.replication_offset()
 }
 
+/// Checks, starts, resumes, finishes or aborts an import, as selected by `args`.
+///
+/// # Errors
+///
+/// Fails if either side is unavailable, the cluster isn't empty, or the data is corrupt,
+/// unsupported or over a limit. An import that has already begun stays open and can be resumed.
 pub fn run(args: ImportArgs) -> Result<(), Failure> {
     let cluster = ImportClient::new(&args.call)?;
     if args.finish {
@@ -74,7 +82,7 @@ pub fn run(args: ImportArgs) -> Result<(), Failure> {
     let url = args.sources.iter().filter_map(|source| source.to_str()).find(|source| Source::is_url(source));
     let Some(url) = url else {
         if args.scan {
-            return Err(Failure::new("--scan reads a running server: name it as redis://HOST:PORT"));
+            return Err(Failure::new("--scan requires a running server: specify it as redis://HOST:PORT"));
         }
         let names: Vec<_> = args.sources.iter().map(|path| path.display().to_string()).collect();
         let source = &names.join(" ");
@@ -92,8 +100,8 @@ pub fn run(args: ImportArgs) -> Result<(), Failure> {
     let shards = &mut cluster.into_shards(args.check)?;
     if shards.clusters.len() > 1 && !args.scan {
         return Err(Failure::new(
-            "nothing was done, because only a cluster of one shard can follow a server: import before the first \
-             split, or stop the writes, and use --scan or an RDB file",
+            "nothing was done, because only a single-shard cluster can follow a server: import before \
+             the first split, or stop the writes, and use --scan or an RDB file",
         ));
     }
     let warnings = application::warn(source, shards.clusters[0].command_names().as_deref());
@@ -105,7 +113,7 @@ pub fn run(args: ImportArgs) -> Result<(), Failure> {
         let _ = fs::remove_dir(&args.spool);
         if warnings > 0 {
             print_line(format_args!(
-                "The application may not work with Pontoon. Warnings about it: {warnings}"
+                "The application may not work with Pontoon. Compatibility warnings: {warnings}"
             ));
         }
         return result;
@@ -121,7 +129,8 @@ pub fn run(args: ImportArgs) -> Result<(), Failure> {
         .each(|cluster| cluster.reserve(&source.to_string()))
         .and_then(|_| import_server(shards, &args, source, &spool, filter, open));
     shards.release();
-    // An open import needs the spool. So may an operator, if somebody else has finished it early.
+    // Keep the spool for an open import, or for the operator if the import was finished
+    // prematurely.
     let is_needed =
         |last: Status| last.is_open() || last.state == ImportState::Finished && spool.has_stream();
     let is_spare = |cluster: &mut ImportClient| {
@@ -134,7 +143,7 @@ pub fn run(args: ImportArgs) -> Result<(), Failure> {
     result
 }
 
-/// Imports a running server. `open` is the import that this one continues.
+/// Imports from a running server, resuming `open` if given.
 fn import_server(
     shards: &mut Shards,
     args: &ImportArgs,
@@ -167,9 +176,9 @@ fn import_files(
     source: &str,
     filter: &Filter,
 ) -> Result<(), Failure> {
-    // The commands of a scan are the importer's own.
+    // A scan's commands are generated by the importer, so none of them is expected to fail.
     let on_failure = if args.scan { OnFailure::Stop } else { OnFailure::Skip };
-    // The first shard stands for all. If another one has a lower limit, the import stops there.
+    // Assume that all shards have the same limits. If one is lower, the import stops at that shard.
     let limits = shards.clusters[0].limits(args.check)?;
     let pins = (shards.clusters.len() > 1).then(|| shards.clusters[0].shard.pins);
     let checked = check::run(&files::list(paths)?, filter, &limits, on_failure, pins)?;
@@ -199,9 +208,7 @@ fn import_files(
     })?;
     print_line(format_args!("imported {checked}\n{NOT_INCLUDED}"));
     if failed > 0 {
-        print_line(format_args!(
-            "Commands that have failed, and were left out: {failed}. The warnings above name them."
-        ));
+        print_line(format_args!("Commands that failed and were skipped: {failed}. See the warnings above."));
     }
     Ok(())
 }
@@ -216,17 +223,17 @@ fn report_check(checked: &Checked) -> Result<(), Failure> {
 }
 
 enum Start {
-    /// The import continues the open one, or begins.
+    /// Resume this open import, or start a new one if `None`.
     At(Option<Status>),
-    /// This command has run to its end before, with this source.
+    /// The same import, from this source, has already completed.
     Finished(String),
 }
 
-/// Whether the import has finished in all shards. If so, says that.
+/// Returns whether the import has already finished on every shard, and prints a note if so.
 fn have_finished(starts: &[Start]) -> bool {
     let have_finished = starts.iter().all(|start| matches!(start, Start::Finished(_)));
     if let Some(Start::Finished(source)) = starts.first().filter(|_| have_finished) {
-        print_line(format_args!("the import of {source} has finished already"));
+        print_line(format_args!("the import of {source} has already finished"));
     }
     have_finished
 }

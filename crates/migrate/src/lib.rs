@@ -1,7 +1,16 @@
-//! Moves data between Redis or Valkey and Pontoon. `docs/move-from-redis.md` is the manual.
+//! Migrates data between Pontoon and Redis or Valkey. See `docs/move-from-redis.md` for the user
+//! guide.
 //!
-//! [`import`], [`copy`], [`compare`] and [`export`] are subcommands of `pontoon`. Their tests run
-//! that program, so they are in the crate `cli`.
+//! Each of these modules implements a `pontoon` subcommand:
+//!
+//! - [`import`] loads files or a live server into an empty cluster.
+//! - [`copy`] copies selected keys into a cluster that is in use.
+//! - [`compare`] verifies that a cluster matches its source.
+//! - [`export`] writes a cluster's data to an RDB file.
+//!
+//! Their integration tests run the binary, so they are in the `cli` crate.
+
+#![warn(missing_docs, clippy::missing_errors_doc)]
 
 // Each module uses only those above it. `tidy` checks that.
 pub mod args;

@@ -1,7 +1,7 @@
-//! Reads values of any size in pages, for `compare`, `copy` and `import --scan`.
+//! Reads arbitrarily large values page by page, for `compare`, `copy` and `import --scan`.
 //!
-//! Each key has a chain of [`Step`]s. The reply to a step is a [`Part`] of the value, and leads to
-//! the next steps. The steps of many keys share a pipeline.
+//! Each key is read through a chain of [`Step`]s. The reply to a step yields a [`Part`] of the
+//! value and determines the next steps. Steps for many keys are pipelined together.
 
 pub(crate) mod streams;
 
@@ -33,7 +33,8 @@ pub(crate) enum Part {
     /// Elements of a list, members of a set, or pairs: members and scores, or fields and values. A
     /// scan may repeat some.
     Elements(Vec<Bytes>),
-    /// Fields with their expiries in Unix ms, and those that are gone since their page was read.
+    /// Hash field expiry times in Unix milliseconds, and the fields that have disappeared since
+    /// they were read.
     FieldExpiries {
         fields: Vec<(Bytes, i64)>,
         gone: Vec<Bytes>,
@@ -57,7 +58,7 @@ pub(crate) enum Step {
     Text {
         offset: usize,
     },
-    /// A bitmap of Kvrocks, which only `GET` reads.
+    /// Reads a Kvrocks bitmap, which requires `GET`.
     Bitmap,
     Json,
     List {
@@ -71,7 +72,7 @@ pub(crate) enum Step {
     Entries {
         start: StreamId,
     },
-    /// Leads to the groups, their consumers and their pending entries.
+    /// Reads a stream's metadata, followed by its groups, consumers and pending entries.
     Facts,
     Groups,
     Consumers {
@@ -222,8 +223,8 @@ impl Part {
     }
 }
 
-/// Takes each step on the key with its index, and all steps that follow. `visit` gets the parts of
-/// different keys in turns, but those of each chain in order.
+/// Runs each step, and its follow-up steps, on the key at the given index. `visit` receives the
+/// parts of each chain in order, interleaved with those of other chains.
 pub(crate) fn read(
     reader: &mut Reader,
     keys: &[Bytes],

@@ -1,4 +1,4 @@
-//! Reads the keys of a Redis or Pontoon server with ordinary commands, in pipelines.
+//! Reads keys from a Redis or Pontoon server using ordinary, pipelined commands.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -24,7 +24,7 @@ use crate::source::Source;
 
 /// Time limit for each reply.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(60);
-/// Time for which a new cluster may lack a leader, and so an id.
+/// How long to wait for a new cluster to elect a leader and get its id.
 const ELECTION_TIMEOUT: Duration = Duration::from_secs(5);
 /// A pipeline ends after this many bytes of requests. They must fit into the sockets' buffers,
 /// because a server may stop reading until its replies are read.
@@ -92,7 +92,7 @@ impl Reader {
             false => Err(Unanswered::of(servers)),
         };
         connected.map_err(|round| {
-            Failure::new(format_args!("no server answers: start one, or correct --servers ({round})"))
+            Failure::new(format_args!("no server is responding: start one, or check --servers ({round})"))
         })?;
         Ok(Reader::new("Pontoon".to_string(), Side::Pontoon(client)))
     }
@@ -151,7 +151,7 @@ impl Reader {
         }
     }
 
-    /// Returns the replies to requests whose replies are short.
+    /// Pipelines requests and collects all replies in memory, so the replies should be small.
     pub(crate) fn replies(
         &mut self,
         requests: impl IntoIterator<Item = Words>,
@@ -164,12 +164,12 @@ impl Reader {
         Ok(replies)
     }
 
-    /// Returns a reply, which may be an error.
+    /// Sends one request and returns its reply, even if that is an error.
     pub(crate) fn try_call(&mut self, request: Words) -> Result<Reply, Failure> {
         Ok(self.replies([request])?.remove(0))
     }
 
-    /// Returns a reply that isn't an error.
+    /// Sends one request and treats an error reply as a failure.
     fn call(&mut self, request: &[&str]) -> Result<Reply, Failure> {
         match self.try_call(words(request))? {
             error @ Reply::Error(_) => Err(self.unexpected(request[0], &error)),
@@ -183,11 +183,12 @@ impl Reader {
         Failure::new(match reply {
             Reply::Error(error) if ErrorCode::NoPerm.begins(error) => {
                 format!(
-                    "{name} refuses {command}: give the user +@read +@connection +info +function|list ~* ({error})"
+                    "{name} rejected {command}: grant the user +@read +@connection +info +function|list \
+                     ~* ({error})"
                 )
             }
-            Reply::Error(error) => format!("{name} refuses {command}: {error}"),
-            _ => format!("{name} gives an unexpected reply to {command}"),
+            Reply::Error(error) => format!("{name} rejected {command}: {error}"),
+            _ => format!("{name} sent an unexpected reply to {command}"),
         })
     }
 
@@ -229,8 +230,8 @@ impl Reader {
         Ok(())
     }
 
-    /// Returns the next keys of the database, and moves the cursor on. It starts as `"0"`, and is
-    /// `None` after the last keys. A later call may return a key again.
+    /// Returns the next batch of keys and advances the cursor, which starts at `"0"` and becomes
+    /// `None` at the end. A key may be returned more than once.
     pub(crate) fn scan(&mut self, cursor: &mut Option<String>) -> Result<Vec<Bytes>, Failure> {
         let Some(from) = cursor.take() else { return Ok(Vec::new()) };
         let reply = self.call(&["SCAN", &from, "COUNT", SCAN_COUNT])?;
@@ -239,7 +240,7 @@ impl Reader {
         Ok(BTreeSet::from_iter(keys).into_iter().collect())
     }
 
-    /// Returns the head of each key. `None`: the key is missing.
+    /// Returns each key's type and expiry time, or `None` for a missing key.
     pub(crate) fn heads(&mut self, keys: &[Bytes]) -> Result<Vec<Option<Head>>, Failure> {
         let command = if self.has_exact_expiries { "PEXPIRETIME" } else { "PTTL" };
         let requests = keys.iter().flat_map(|key| [on_key("TYPE", key, &[]), on_key(command, key, &[])]);
@@ -256,7 +257,7 @@ impl Reader {
         replies.chunks(2).map(head).collect()
     }
 
-    /// Returns the code of each library of functions, by its name.
+    /// Returns the source code of each function library, keyed by name.
     pub(crate) fn libraries(&mut self) -> Result<BTreeMap<Bytes, Bytes>, Failure> {
         let library = |library| {
             let mut fields = fields(library)?;

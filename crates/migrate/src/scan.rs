@@ -1,7 +1,8 @@
-//! Copies a source that accepts no replicas, key by key, to a file of commands. `copy` reads
-//! its keys in the same way.
+//! Copies a source key by key into a command file, for servers that don't allow replicas.
+//! `pontoon copy` uses the same scanner.
 //!
-//! The keys are read at different moments, so the copy is right only while nobody writes.
+//! Keys are read at different times, so the copy is only consistent if the source receives no
+//! writes.
 
 mod streams;
 
@@ -31,13 +32,13 @@ const DUMP_TEXT_BYTES_MAX: i64 = 64 << 10;
 /// A longer payload is dropped, and its key is read in pages.
 const PAYLOAD_BYTES_MAX: usize = 1 << 20;
 
-/// Fields with versions in the `INFO` of Redis, Valkey and Pontoon. Other products add their own.
+/// The version fields in `INFO` on Redis, Valkey and Pontoon. Other products add their own.
 const KNOWN_VERSIONS: [&str; 4] = ["redis_version", "valkey_version", "pontoon_version", "gcc_version"];
 
-/// A command ends after about this many bytes of elements. With one more, it fits into a request.
+/// Target size of a command, leaving room for one more element within the request limit.
 const COMMAND_BYTES: usize = 512 << 10;
 
-/// Takes the commands that create keys, and must execute them in order.
+/// A sink for the commands that recreate keys. Implementations must preserve their order.
 pub(crate) trait Commands {
     fn put(&mut self, request: Words) -> Result<(), Failure>;
 
@@ -78,7 +79,7 @@ pub(crate) fn copy(source: &Source, filter: &Filter, out: &mut impl Write) -> Re
     let mut reader = Reader::of_source(source)?;
     if reader.is_shard()? {
         let advice = "import the RDB files of all its shards together";
-        return Err(Failure::new(format_args!("{source} is a part of a Redis Cluster: {advice}")));
+        return Err(Failure::new(format_args!("{source} is part of a Redis Cluster: {advice}")));
     }
     let changes = |reader: &mut Reader| -> Result<_, Failure> {
         Ok(reader.info("persistence")?.remove("rdb_changes_since_last_save"))
@@ -87,7 +88,10 @@ pub(crate) fn copy(source: &Source, filter: &Filter, out: &mut impl Write) -> Re
     let progress =
         Progress::new("scanning", Some(databases.values().sum()).filter(|keys| *keys > 0), Unit::Items);
     if reader.info("keydb").is_ok_and(|fields| fields.contains_key("mvcc_depth")) {
-        progress.println("warning: a scan can't find the TTLs of KeyDB's EXPIREMEMBER, so such members stay");
+        progress.println(
+            "warning: a scan can't read TTLs set by KeyDB's EXPIREMEMBER, so those members will never \
+             expire",
+        );
     }
     let (mut commands, mut copied) = (CommandFile { out, encoded: BytesMut::new() }, 0);
     for code in reader.libraries()?.into_values() {
@@ -108,14 +112,15 @@ pub(crate) fn copy(source: &Source, filter: &Filter, out: &mut impl Write) -> Re
     }
     if changes(&mut scanner.reader)? != changes_before {
         progress.println(&format!(
-            "warning: {source} may have taken writes during the scan, and the copy may lack them: check it with `pontoon compare`"
+            "warning: {source} may have received writes during the scan, so the copy may be incomplete: \
+             check it with `pontoon compare`"
         ));
     }
     commands.out.flush().map_err(cannot_write)
 }
 
-/// Whether the fields of `INFO server` are those of a product whose `DUMP` is exact. That of
-/// Kvrocks 2.14 turns the string `007` into the number 7.
+/// Whether the `INFO server` fields identify a product whose `DUMP` is lossless. Kvrocks 2.14, for
+/// example, dumps the string `007` as the number 7.
 fn is_known_product(fields: impl IntoIterator<Item = impl AsRef<str>>) -> bool {
     fields
         .into_iter()
@@ -133,14 +138,15 @@ fn copy_keys(
     let keys: Vec<Bytes> = others.iter().map(|(key, _)| key.clone()).collect();
     keys.iter().try_for_each(|key| commands.put(on_key("DEL", key, &[])))?;
     let failures = scanner.read_pages(&others, &keys, commands)?;
-    // The expiry comes last. Otherwise, the key could expire and come back as a part.
+    // Set the expiry last, or the key could expire midway and be partially recreated.
     for (key, expiry) in others.iter().filter_map(|(key, head)| Some((key, head.expiry?))) {
         commands.put(on_key("PEXPIREAT", key, &[expiry.to_string().as_bytes()]))?;
     }
     for (index, reason) in failures {
         if !scanner.is_gone(&keys[index])? {
             return Err(Failure::new(format_args!(
-                "cannot copy the key {} of database {database} ({reason}): stop all writes to the source, or leave the key out with --skip",
+                "cannot copy the key {} of database {database} ({reason}): stop all writes to the \
+                 source, or exclude the key with --skip",
                 quoted(&keys[index]),
             )));
         }
@@ -155,8 +161,8 @@ impl Scanner<'_> {
         Ok(Scanner { reader, progress, trusts_dump })
     }
 
-    /// Writes the commands that create the values of keys under these names, without expiries.
-    /// Returns the index of each key that the source has refused to read, with the reason.
+    /// Emits commands that recreate the `found` keys under `names`, without expiry times. Returns
+    /// the index and error for each key that couldn't be read.
     pub(crate) fn read_pages(
         &mut self,
         found: &[(Bytes, Head)],
@@ -166,7 +172,7 @@ impl Scanner<'_> {
         let (mut steps, mut failures) = (Vec::new(), BTreeMap::new());
         for (index, (key, head)) in found.iter().enumerate() {
             let failure = match Step::first(&head.kind) {
-                first if first.is_empty() => Some(format!("no command reads its type, {}", head.kind)),
+                first if first.is_empty() => Some(format!("unsupported type {}", head.kind)),
                 _ if head.kind == "stream" => streams::copy(self, key, &names[index], commands)?,
                 first => {
                     steps.extend(first.into_iter().map(|step| (index, step)));
@@ -207,7 +213,7 @@ impl Scanner<'_> {
             "stream" => ("XLEN", DUMP_ELEMENTS_MAX),
             // The text of `JSON.GET` is the same in all versions, unlike the dump.
             json::TYPE_NAME => ("EXISTS", 0),
-            // The import names a type that Pontoon lacks.
+            // Dump unknown types, so that the import can report them by name.
             _ => ("EXISTS", 1),
         };
         let sizes = self.reader.replies(keys.iter().map(|(key, head)| on_key(size(head).0, key, &[])))?;
@@ -242,7 +248,8 @@ impl Scanner<'_> {
     }
 }
 
-/// Whether the parser knows the form of a payload. A later Redis may have new forms of old types.
+/// Whether the RDB parser understands a payload. A newer Redis may add encodings for existing
+/// types.
 fn is_readable(payload: &Bytes) -> bool {
     rdb::unseal(payload).is_some_and(|(mut input, version)| {
         let read = input.byte().and_then(|value_type| {

@@ -1,4 +1,4 @@
-//! The source of a migration: a running Redis or Valkey server.
+//! Connects to a migration source, which is a running Redis or Valkey server.
 
 use std::{
     fmt,
@@ -50,10 +50,12 @@ impl Source {
         let (login, rest) = rest.rsplit_once('@').unwrap_or(("", rest));
         let (host, path) = rest.split_once('/').unwrap_or((rest, ""));
         if !matches!(path, "" | "0") {
-            return Err(Failure::new("the source's URL stands for all its databases: end it after the port"));
+            return Err(Failure::new(
+                "the source URL can't include a database number: use --databases instead",
+            ));
         }
         let address = Address::parse_with_default_port(host, PORT_DEFAULT).ok_or_else(malformed)?.to_string();
-        // As for redis-cli, a single word is the password, unless the flags have one.
+        // As in redis-cli, a lone word is the password, unless a password was given separately.
         let (user, password) = match login.split_once(':') {
             Some(both) => both,
             None if args.password().is_some() => (login, ""),
@@ -67,7 +69,7 @@ impl Source {
         // A user with the rule `nopass` accepts any password.
         let password = decode(password)?.or_else(|| args.password()).or(user.as_ref().map(|_| String::new()));
         if !has_tls && (args.source_ca_cert_file.is_some() || args.source_cert_file.is_some()) {
-            return Err(Failure::new("certificates need TLS: begin the source's URL with rediss://"));
+            return Err(Failure::new("certificates require TLS: use a rediss:// source URL"));
         }
         let tls = has_tls.then(|| tls_config(args)).transpose()?;
         Ok(Source {
@@ -124,18 +126,20 @@ fn tls_config(args: &SourceArgs) -> Result<Arc<ClientConfig>, Failure> {
         )),
         _ => None,
     };
-    let authorities = match &args.source_ca_cert_file {
-        Some(file) => read("--source-ca-cert-file", file, tls::authorities)?,
+    let roots = match &args.source_ca_cert_file {
+        Some(file) => read("--source-ca-cert-file", file, tls::trust_store)?,
         None => {
-            let mut authorities = RootCertStore::empty();
-            authorities.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
-            authorities
+            let mut roots = RootCertStore::empty();
+            roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
+            roots
         }
     };
-    if authorities.is_empty() {
-        return Err(Failure::new("this machine trusts no authorities: set --source-ca-cert-file"));
+    if roots.is_empty() {
+        return Err(Failure::new(
+            "no trusted CA certificates found on this machine: set --source-ca-cert-file",
+        ));
     }
-    tls::client_config(authorities, own).map_err(Failure::new)
+    tls::client_config(roots, own).map_err(Failure::new)
 }
 
 #[cfg(test)]

@@ -27,7 +27,7 @@ const PLANTED: [(&str, &str, &str); 22] = [
     (
         "HSET K a 1; HPEXPIREAT K 33177117420000 FIELDS 1 a",
         "HPEXPIREAT K 33177117420001 FIELDS 1 a",
-        "the expiry times of fields differ",
+        "the field expiry times differ",
     ),
     ("XADD K 1-1 a 1", "DEL K; XADD K 1-1 a 2", "the elements differ"),
     ("XADD K 1-1 a 1", "XSETID K 2-1", "the last id is 2-1"),

@@ -69,8 +69,8 @@ fn a_key_is_replaced_only_if_asked_and_if_it_fits() {
     let copy =
         |flags: &[&str]| pontoon(&target, &[&["copy", &url(&source), "--match", "a:*"], flags].concat());
 
-    copy(&["--databases", "1"]).expect(1, &["no key"]);
-    copy(&[]).expect(0, &["copied: 1, left as they are: 3", "\"a:text\": it exists"]);
+    copy(&["--databases", "1"]).expect(1, &["no matching keys"]);
+    copy(&[]).expect(0, &["copied: 1, skipped (already exist): 3", "\"a:text\": already exists"]);
     assert_eq!(client.ask("MGET a:1 a:2 a:text a:list"), array(&["new", "old", "new", "new"]));
     copy(&["--replace"]).expect(1, &["copied: 3", "failed: 1", "\"a:list\"", "value-bytes-max"]);
     assert_eq!(client.ask("MGET a:1 a:text a:list"), array(&["old", &long, "new"]));

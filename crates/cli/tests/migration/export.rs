@@ -40,7 +40,7 @@ fn an_export_loses_nothing_unless_that_is_accepted() {
     for (program, count) in [(Program::Redis70, "something: 4;"), (Program::Valkey9, "something: 3;")] {
         fs::write(&file, "old").unwrap();
         let export = ["export", "dump.rdb", "--for", program.name(), "--accept-loss"];
-        let named = ["\"once\": the stream forgets", "\"released\": entries", "\"nameless\": entries"];
+        let named = ["\"once\": the stream loses", "\"released\": entries", "\"nameless\": entries"];
         pontoon(&cluster, &export[..4]).expect(1, &named).expect(1, &[count, "--accept-loss"]);
         assert_eq!((fs::read(&file).unwrap(), files(directory, ".partial")), (b"old".to_vec(), Vec::new()));
 

@@ -59,7 +59,7 @@ fn files_of_redis_6_2_and_7_4_and_8_6_are_imported() {
         let bytes = fs::read(path).unwrap();
         import(&cluster, &bytes, &[])
             .expect(0, &["imported 11 keys (2 hash, 1 list, 2 set, 1 stream, 3 string, 2 zset)"]);
-        import(&cluster, &bytes, &[]).expect(0, &["has finished already"]);
+        import(&cluster, &bytes, &[]).expect(0, &["has already finished"]);
         expect(
             &cluster,
             &[
@@ -178,11 +178,11 @@ fn all_that_a_file_has_and_the_import_drops_is_named() {
     let bytes =
         [file("REDIS0009", &[fields.concat(), set("online"), set("skipped")]), vec![b'e'; 40]].concat();
     let named = [
-        "key \"online\": the TTLs that KeyDB's EXPIREMEMBER has set are left out",
-        "cached scripts are left out",
+        "key \"online\": TTLs set by KeyDB's EXPIREMEMBER are skipped",
+        "cached scripts are skipped",
         "field \"other\" is unknown",
         "40 bytes follow the end",
-        "4 warnings about data that is left out",
+        "4 warnings about skipped data",
     ];
     let checked = import(&cluster, &bytes, &["--skip", "skipped", "--check"]);
     assert!(!checked.expect(0, &named).text().contains("everything fits"), "{}", checked.text());
@@ -224,34 +224,34 @@ fn a_bad_file_is_refused_before_the_first_write() {
         (b"hello, world".to_vec(), "neither an RDB file"),
         (vec![0x1f, 0x8b, 8, 0], "gunzip"),
         (vec![0x28, 0xb5, 0x2f, 0xfd], "unzstd"),
-        (Vec::new(), "cut off"),
-        (valid[..valid.len() - 12].to_vec(), "offset 22, database 0, key \"list\": the data is cut off"),
-        (valid[..valid.len() - 1].to_vec(), "cut off"),
+        (Vec::new(), "truncated"),
+        (valid[..valid.len() - 12].to_vec(), "offset 22, database 0, key \"list\": the data is truncated"),
+        (valid[..valid.len() - 1].to_vec(), "truncated"),
         (flipped, "checksum"),
-        (with(&[&[245][..], &string("no library")].concat()), "a library doesn't load"),
-        (commands("EVAL return 0"), "a script can't be repeated"),
+        (with(&[&[245][..], &string("no library")].concat()), "a library failed to load"),
+        (commands("EVAL return 0"), "a script can't be replayed"),
         (with(&[107]), "offset 22, database 0: the type 107 is unknown"),
         (with(&[243]), "the type 243 is unknown"),
         (with(&key(29, "newer", &[])), "key \"newer\": the type 29 is unknown"),
-        (with(&key(0, "long", &[0x81, 1, 0, 0, 0, 0, 0, 0, 0])), "key \"long\": the data is cut off"),
+        (with(&key(0, "long", &[0x81, 1, 0, 0, 0, 0, 0, 0, 0])), "key \"long\": the data is truncated"),
         (
             with(&key(0, "packed", &[0xc3, 1, 0x81, 1, 0, 0, 0, 0, 0, 0, 0, 0])),
             "compressed string is corrupt",
         ),
         (with(&[246]), "Redis 7.0 release candidates: load the file with Redis 7.0"),
         (with(&key(6, "module", &[])), "key \"module\": a module value uses the unsupported format"),
-        ([with(&field("aof-preamble", "1")), b"rest".to_vec()].concat(), "no command"),
+        ([with(&field("aof-preamble", "1")), b"rest".to_vec()].concat(), "expected a command"),
         (valid.repeat(2), "a second RDB file follows"),
-        (commands("SET a 1; MULTI; SET b 1"), "the last command is cut off"),
-        (commands("SET a 1; BF.ADD seen 1"), "BF.ADD \"seen\": Pontoon doesn't have this command"),
+        (commands("SET a 1; MULTI; SET b 1"), "the last command is truncated"),
+        (commands("SET a 1; BF.ADD seen 1"), "BF.ADD \"seen\": Pontoon doesn't support this command"),
     ] {
         import(&cluster, &bytes, &[]).expect(1, &["nothing was written", reason]);
     }
     write(&cluster, "replica.rdb", &valid);
-    import(&cluster, &valid, &["replica.rdb"]).expect(1, &["key \"list\": an earlier file has this key"]);
+    import(&cluster, &valid, &["replica.rdb"]).expect(1, &["key \"list\": an earlier file also contains this key"]);
     assert!(words(cluster.connect(1).call(&["IMPORT", "STATUS"])).starts_with("state aborted"));
     expect(&cluster, &[("DBSIZE", "0"), ("SET own key", "OK")]);
-    import(&cluster, &valid, &[]).expect(1, &["the cluster has keys", "FLUSHALL"]);
+    import(&cluster, &valid, &[]).expect(1, &["this cluster has keys", "FLUSHALL"]);
     for option in ["--finish", "--abort"] {
         pontoon(&cluster, &["import", option]).expect(1, &["no import is open"]);
     }
@@ -280,13 +280,13 @@ fn a_check_names_all_that_would_not_fit() {
         "module type vectorset",
         "key \"no:array\": it's an array",
         "database 16, key \"high\"",
-        "in the way: 5",
+        "(5 found)",
     ];
     import(&cluster, &bytes, &["--check"]).expect(1, &problems);
     import(&cluster, &bytes, &[]).expect(1, &problems);
     run(&mut cluster.connect(1), "CONFIG SET value-bytes-max 1048576 key-bytes-max 1048576");
     let options = ["--skip", "no:*", "--databases", "0", "--check"];
-    import(&cluster, &bytes, &options).expect(0, &["everything fits: 3 keys", "3 keys left out"]);
+    import(&cluster, &bytes, &options).expect(0, &["everything fits: 3 keys", "3 keys skipped"]);
     expect(&cluster, &[("DBSIZE", "0")]);
     import(&cluster, &bytes, &options[..4]).expect(0, &["imported 3 keys"]);
     expect(&cluster, &[("DBSIZE", "3")]);
@@ -310,7 +310,7 @@ fn an_append_only_file_is_replayed_with_held_expiries() {
         &commands("PERSIST lease; INCR list; SETRANGE after 99 x; APPEND after y"),
     );
     write(&cluster, "directory/a.4.incr.aof", &[]);
-    pontoon(&cluster, &["import", "directory/a.2.incr.aof"]).expect(1, &["name its directory"]);
+    pontoon(&cluster, &["import", "directory/a.2.incr.aof"]).expect(1, &["specify its directory"]);
     // The import stops in front of a command that exceeds a limit.
     run(&mut cluster.connect(1), "CONFIG SET value-bytes-max 100");
     for _ in 0..2 {
@@ -319,7 +319,7 @@ fn an_append_only_file_is_replayed_with_held_expiries() {
         expect(&cluster, &[("MGET lease list", "2 1"), ("SELECT 3", "OK"), ("LRANGE list 0 -1", "a b")]);
     }
     pontoon(&cluster, &["status"]).expect(0, &["an import of directory is open"]);
-    pontoon(&cluster, &["import", "--finish"]).expect(1, &["in the middle of its data"]);
+    pontoon(&cluster, &["import", "--finish"]).expect(1, &["still loading data"]);
     pontoon(&cluster, &["import", "directory", "--skip", "after"]).expect(1, &["--restart"]);
     pontoon(&cluster, &["import", "directory", "--skip", "after", "--restart"]).expect(0, &["imported"]);
     expect(
@@ -354,9 +354,9 @@ fn a_command_that_fails_is_named_and_left_out_as_in_redis() {
         commands("INCR a; HSET a f v"),
     ];
     import(&cluster, &bytes.concat(), &["--check"])
-        .expect(0, &["FUNCTION \"RESTORE\" fails, and is left out: ERR Pre-GA", "doesn't execute commands"]);
+        .expect(0, &["FUNCTION \"RESTORE\" fails and is skipped: ERR Pre-GA", "doesn't execute commands"]);
     import(&cluster, &bytes.concat(), &[])
-        .expect(0, &["warning: dump.rdb, offset 51, database 0: LPUSH \"a\": WRONGTYPE", "were left out: 6"]);
+        .expect(0, &["warning: dump.rdb, offset 51, database 0: LPUSH \"a\": WRONGTYPE", "were skipped: 6"]);
     expect(&cluster, &[("GET a", "3"), ("SET own key", "OK")]);
 }
 
@@ -398,7 +398,7 @@ fn a_check_accepts_exactly_what_the_import_does() {
     };
     sources.extend([
         (file("REDIS0010", &[library("a"), library("b")]), Some("Function f already exists")),
-        (file("REDIS0010", &[key(0, "k", &string("v")).repeat(2)]), Some("has this key twice")),
+        (file("REDIS0010", &[key(0, "k", &string("v")).repeat(2)]), Some("contains this key twice")),
         (commands(&format!("XADD k 1 {0} {0}", "v".repeat(49))), None),
         (commands(&format!("XADD k 1 {0} {0}", "v".repeat(50))), Some("a value of 102 bytes")),
     ]);

@@ -64,7 +64,7 @@ impl Importer {
     pub(crate) fn finish(self, cluster: &Cluster) {
         let finished = pontoon(cluster, &["import", "--finish", "--timeout", "60s"]);
         assert_eq!(finished.code, 0, "{}\n{}", finished.text(), self.text());
-        self.end().expect(0, &["the cluster has all writes"]);
+        self.end().expect(0, &["the cluster has every write"]);
     }
 }
 
@@ -117,7 +117,7 @@ fn follows_all_commands(program: Program, own: &[&str]) {
     assert!(words(cluster.connect(1).call(&["SET", "k", "v"])).starts_with("LOADING"));
     importer.finish(&cluster);
     assert_equal(&cluster, &source);
-    pontoon(&cluster, &["import", &source.url()]).expect(0, &["has finished already"]);
+    pontoon(&cluster, &["import", &source.url()]).expect(0, &["has already finished"]);
     assert!(!cluster.path("pontoon-spool").exists());
 }
 
@@ -156,7 +156,7 @@ fn writes_are_refused_while_the_importer_awaits_a_snapshot() {
     // The next importer takes over from one that was killed, and obeys an abort.
     drop(start(connection));
     let importer = start(connection);
-    pontoon(&cluster, &["import", "--finish"]).expect(1, &["let its command go on"]);
+    pontoon(&cluster, &["import", "--finish"]).expect(1, &["let the importer continue"]);
     pontoon(&cluster, &["import", "--abort"]).expect(0, &[]);
     run(connection, "CONFIG SET repl-diskless-sync-delay 0");
     importer.end().expect(1, &["the import has ended"]);
@@ -176,7 +176,7 @@ fn leases_outlive_an_importer_that_is_late() {
         ),
     );
     wait_until("the key expires", || connection.call(&["EXISTS", "short"]) == Reply::Integer(0));
-    pontoon(&cluster, &["import", "--finish", "--timeout", "1s"]).expect(1, &["run its command again"]);
+    pontoon(&cluster, &["import", "--finish", "--timeout", "1s"]).expect(1, &["rerun the import command"]);
     Importer::following(&cluster, &source.url(), &[]).finish(&cluster);
     expect(&cluster, &[("GET lease", "2"), ("HGET h f", "v"), ("SET short 1 NX PX 1", "OK")]);
     wait_until("the key expires", || cluster.connect(1).call(&["DBSIZE"]) == Reply::Integer(2));
@@ -284,8 +284,8 @@ fn an_importer_stops_at_what_it_cannot_follow() {
     // Neither a check nor a restart that fails removes anything.
     pontoon(&cluster, &["import", url, "--check"]).expect(1, &["an array", "vectorset"]);
     pontoon(&cluster, &["import", "redis://127.0.0.1:1", "--restart"]).expect(1, &["refused"]);
-    pontoon(&cluster, &["import", url, "--scan"]).expect(1, &["its own command"]);
-    pontoon(&cluster, &["import", "--finish", "--force"]).expect(1, &["has writes that the cluster lacks"]);
+    pontoon(&cluster, &["import", url, "--scan"]).expect(1, &["the original command"]);
+    pontoon(&cluster, &["import", "--finish", "--force"]).expect(1, &["contains unapplied writes"]);
     expect(&cluster, &[("GET before", "1")]);
     let importer = Importer::following(&cluster, url, &["--restart", "--skip", "no:*"]);
     run(connection, "ARSET no:array 1 x; DEL no:vectors before");
@@ -325,7 +325,7 @@ fn there_is_no_cutover_while_the_source_takes_writes() {
             finish.join().unwrap().expect(1, &["still open"]);
         });
     }
-    assert!(importer.text().contains("still takes writes"), "{}", importer.text());
+    assert!(importer.text().contains("still receiving writes"), "{}", importer.text());
     importer.finish(&cluster);
     assert_equal(&cluster, &source);
 }

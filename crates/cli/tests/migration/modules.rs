@@ -68,7 +68,7 @@ fn documents_of_any_size_move_in_and_out() {
 fn skip_drops_no_key_that_it_does_not_match() {
     let (cluster, skip) = (start_cluster(), ["--skip", "no:*"]);
     for (command, reason) in [
-        ("JSON.MSET no:1 $ 1 wanted $ 2", "it joins data"),
+        ("JSON.MSET no:1 $ 1 wanted $ 2", "both imported and excluded"),
         ("LMOVEM no:1 wanted LEFT LEFT", "its keys are unknown"),
         ("TS.MADD no:1 1 1 wanted 1 1", "its keys are unknown"),
     ] {
@@ -124,7 +124,7 @@ fn a_check_names_what_the_application_would_lack() {
         reply => reply,
     });
     let named =
-        ["ARLEN (calls=1)", "MEMORY MALLOC-STATS", "allkeys-lru", "\"by_color\"", "Warnings about it: 4"];
+        ["ARLEN (calls=1)", "MEMORY MALLOC-STATS", "allkeys-lru", "\"by_color\"", "Compatibility warnings: 4"];
     pontoon(&cluster, &["import", &url(with_index), "--scan", "--check"]).expect(0, &named);
 }
 

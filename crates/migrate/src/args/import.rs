@@ -1,4 +1,4 @@
-//! Options of `pontoon import`.
+//! Command-line options for `pontoon import`.
 
 use std::{ffi::OsString, path::PathBuf};
 
@@ -7,51 +7,56 @@ use pontoon_cli_support::args::CallArgs;
 
 use super::SourceArgs;
 
+/// Options for `pontoon import`.
 #[derive(Debug, Args)]
 #[command(after_help = "\
-The cluster must be empty. Until the import has finished, it refuses other writes, and no key expires. If the command \
-is interrupted, run it again: it continues, and writes nothing twice. An import of files finishes by itself.
+The cluster must be empty. Until the import finishes, the cluster rejects other writes and keys don't \
+expire. If the command is interrupted, run it again to resume: every write is applied exactly once. A file \
+import finishes automatically, while a live import runs until you use --finish.
 
 Examples:
-  pontoon import dump.rdb --check       write nothing, and name all that wouldn't fit
+  pontoon import dump.rdb --check       dry run: report incompatible data
   pontoon import dump.rdb
   pontoon import shard-*.rdb            the shards of a Redis Cluster
   pontoon import appendonlydir
   pontoon import redis://old:6379       copy the data, then follow all writes
-  pontoon import --finish               in another terminal, once nobody writes to old:6379")]
+  pontoon import --finish               in another terminal, after stopping writes to old:6379")]
 pub struct ImportArgs {
     /// RDB files, an append-only file or its directory, or redis://HOST:PORT (rediss:// for TLS)
     #[arg(value_name = "SOURCE", required_unless_present = "end", conflicts_with = "end")]
     pub sources: Vec<PathBuf>,
-    /// Write nothing. Count the keys, and name all that wouldn't fit or work
+    /// Dry run: count the keys and report anything that is unsupported or over a limit
     #[arg(long, conflicts_with_all = ["end", "restart"])]
     pub check: bool,
-    /// Leave out the keys that match this pattern, such as 'cache:*'. May be repeated
+    /// Exclude keys that match a pattern such as 'cache:*'. May be repeated
     #[arg(long, value_name = "PATTERN", conflicts_with = "end")]
     pub skip: Vec<OsString>,
     /// Import only these databases [default: all]
     #[arg(long, value_name = "N,...", value_delimiter = ',', conflicts_with = "end")]
     pub databases: Vec<u64>,
-    /// Read the server's keys one by one, because it refuses replicas. Nobody may write meanwhile
+    /// Copy key by key, for a source that doesn't allow replicas. Stop all writes to it first
     #[arg(long, conflicts_with = "end")]
     pub scan: bool,
-    /// Directory for the server's snapshot, and for writes that the cluster doesn't have yet
+    /// Directory for buffering the source's snapshot and replication stream
     #[arg(long, value_name = "DIR", default_value = "pontoon-spool")]
     pub spool: PathBuf,
-    /// Abort the open import, and begin again
+    /// Abort the import in progress and start over
     #[arg(long, conflicts_with = "end")]
     pub restart: bool,
-    /// Let the running importer apply the last writes. Then keys expire, and clients may write
+    /// Cut over: wait for the importer to apply the last writes, then enable client writes and key
+    /// expiry
     #[arg(long, group = "end")]
     pub finish: bool,
-    /// Finish without the importer, because the source is gone. Its last writes may be missing
+    /// Finish without the importer when the source is gone. Its most recent writes may be lost
     #[arg(long, requires = "finish", conflicts_with_all = ["sources", "abort"])]
     pub force: bool,
-    /// End the open import, and remove all that it has written
+    /// Cancel the import in progress and delete everything it has written
     #[arg(long, group = "end")]
     pub abort: bool,
+    /// How to connect to the source.
     #[command(flatten)]
     pub source: SourceArgs,
+    /// How to connect to the cluster, and the request timeout.
     #[command(flatten)]
     pub call: CallArgs,
 }

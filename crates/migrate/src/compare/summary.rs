@@ -1,6 +1,7 @@
-//! A short summary of a key, which is equal on two servers if they hold the same data.
+//! Computes a compact summary of a key that is identical on any two servers holding the same data.
 //!
-//! Payloads of `DUMP` can't serve: equal sets have different ones, even on one server.
+//! `DUMP` payloads can't be compared instead, because equal sets can serialize differently even on
+//! the same server.
 
 use std::fmt::Display;
 
@@ -17,12 +18,12 @@ use crate::{
     reader::{Head, Reader, now_ms},
 };
 
-/// By how much clocks and estimated expiries may be wrong, in ms.
+/// Tolerance for clock skew and for estimated expiry times.
 const CLOCK_TOLERANCE_MS: u64 = 2000;
 /// Strings are hashed in blocks of this size, so that the size of their pages doesn't matter.
 const TEXT_BLOCK_BYTES: usize = 64 << 10;
 
-/// The hash of a multiset of elements, each of which has several strings.
+/// An order-independent hash of a multiset whose elements are tuples of strings.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 struct Digest {
     count: u64,
@@ -58,7 +59,7 @@ pub(crate) struct Summary {
     idempotence: Option<(i64, i64)>,
     groups: Digest,
     pending: Digest,
-    /// Redis doesn't send all changes of these three to its replicas.
+    /// Redis doesn't fully replicate this field or the next two, so mismatches are only remarks.
     consumers: Digest,
     deliveries: Digest,
     entries_read: Digest,
@@ -152,8 +153,7 @@ impl Summary {
         }
     }
 
-    /// Whether the key or a field expires about now, so that it may be gone by the other server's
-    /// clock.
+    /// Whether the key or a field is so close to its expiry time that the two servers may disagree.
     pub(crate) fn is_due(&self) -> bool {
         let mut expiries = self.expiry.into_iter().chain(self.first_field_expiry);
         expiries.any(|ms| ms.abs_diff(now_ms()) <= CLOCK_TOLERANCE_MS)
@@ -191,7 +191,7 @@ impl Summary {
                 return self
                     .elements
                     .difference(own.elements, "elements")
-                    .or_else(|| self.field_expiries.difference(own.field_expiries, "expiry times of fields"))
+                    .or_else(|| self.field_expiries.difference(own.field_expiries, "field expiry times"))
                     .or_else(|| known("the last id", self.last_id, own.last_id))
                     .or_else(|| known("the greatest deleted id", self.max_deleted_id, own.max_deleted_id))
                     .or_else(|| known("entries-added", self.entries_added, own.entries_added))
@@ -211,12 +211,12 @@ impl Summary {
         })
     }
 
-    /// Describes a difference that a replica of the source may have, too.
+    /// Describes a benign difference, which even a Redis replica of the source could have.
     pub(crate) fn remark(&self, own: &Summary) -> Option<String> {
         let remark = self.consumers.difference(own.consumers, "consumers");
         remark
             .or_else(|| self.deliveries.difference(own.deliveries, "delivery counts"))
-            .or_else(|| self.entries_read.difference(own.entries_read, "groups' counts of read entries"))
+            .or_else(|| self.entries_read.difference(own.entries_read, "entries-read counters"))
     }
 }
 
@@ -236,7 +236,7 @@ fn both(name: &str, source: impl Display, own: impl Display) -> String {
     format!("{name} is {source} in the source, and {own} in Pontoon")
 }
 
-/// Describes the difference in a fact, if both servers have that fact.
+/// Describes a mismatch in a property, provided that both servers report it.
 fn known<T: Display + PartialEq>(name: &str, source: Option<T>, own: Option<T>) -> Option<String> {
     source.zip(own).filter(|(source, own)| source != own).map(|(source, own)| both(name, source, own))
 }

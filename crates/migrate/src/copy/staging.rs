@@ -18,10 +18,11 @@ use crate::{
     scan::Commands,
 };
 
-/// The temporary key of an interrupted copy expires this long after its last write.
+/// TTL of the temporary key, renewed on every write, so that an interrupted copy cleans up after
+/// itself.
 const LIFETIME_SECONDS: &[u8] = b"3600";
 
-/// A temporary key in the slot of the key that it will become.
+/// A temporary key in the same slot as the destination key.
 pub(super) struct Staging<'a> {
     target: &'a mut Target,
     key: &'a Bytes,
@@ -36,7 +37,7 @@ pub(super) struct Staging<'a> {
 enum State {
     Missing,
     Growing,
-    /// The value lacks a part, for this reason. Later parts are dropped.
+    /// Writing a part failed for this reason, so the remaining parts are discarded.
     Broken(String),
 }
 
@@ -61,7 +62,8 @@ impl<'a> Staging<'a> {
         self.name.clone()
     }
 
-    /// Gives the value its name, and its expiry in Unix milliseconds.
+    /// Atomically sets the expiry time, in Unix milliseconds, and renames the value to its final
+    /// key.
     pub(super) fn commit(&mut self, expiry: Option<i64>, replaces: bool) -> Result<Outcome, Failure> {
         let rest = mem::take(&mut self.pending);
         self.write(rest)?;
@@ -87,8 +89,8 @@ impl<'a> Staging<'a> {
         self.transact(pending.requests).map(drop)
     }
 
-    /// Executes commands in one step, and returns the reply to the last one. Notices if a client
-    /// has deleted the earlier parts, perhaps with `FLUSHDB`.
+    /// Executes commands atomically and returns the last reply. Detects whether a client has
+    /// deleted the temporary key, for example with `FLUSHDB`.
     fn transact(&mut self, mut commands: Vec<Words>) -> Result<Reply, Failure> {
         if matches!(self.state, State::Broken(_)) {
             return Ok(Reply::Nil);

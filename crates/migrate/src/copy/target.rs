@@ -22,11 +22,11 @@ use crate::reader::{Words, select, text, words};
 
 /// Time limit for finding the shards.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
-/// Time limit for a server's replies, and for the attempts at all servers.
+/// Timeout per attempt. `PATIENCE` limits the total time across all servers.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(40);
 const PATIENCE: Duration = Duration::from_secs(120);
 
-/// Limits of the requests that are sent together. Other clients wait for at most that much work.
+/// Batch limits, which bound how long the copy can delay other clients.
 const REQUESTS_MAX: usize = 256;
 const WORDS_MAX: usize = 8 << 10;
 const BYTES_MAX: usize = 1 << 20;
@@ -38,7 +38,7 @@ pub(super) struct Target {
     pub(super) database: u64,
 }
 
-/// Requests that are sent together. Only a single one may exceed the limits.
+/// A batch of requests. It can only exceed the limits if it consists of a single request.
 #[derive(Default)]
 pub(super) struct Pending {
     pub(super) requests: Vec<Words>,
@@ -56,19 +56,19 @@ impl Target {
         })
     }
 
-    /// The number of the shard that has a key.
+    /// Returns the index of the shard that owns `key`.
     pub(super) fn owner(&self, key: &[u8]) -> usize {
         self.shards.iter().position(|(shard, _)| shard.owns(self.database, key)).unwrap_or(0)
     }
 
-    /// Executes requests in the shard of a key, in any order. An error among the replies means that
-    /// its request has changed nothing.
+    /// Executes requests, in any order, on the shard that owns `key`. A request that gets an error
+    /// reply had no effect.
     ///
-    /// Each call has its own session, because a scan may find no key for longer than one lasts.
+    /// Each call opens its own session, because a session could expire between two matching keys.
     pub(super) fn execute(&mut self, key: &[u8], requests: &[Words]) -> Result<Vec<Reply>, Failure> {
         let session = match self.exchange(key, &[words(&["SESSION", "OPEN"])])?.remove(0) {
             Reply::Error(error) => return Err(Failure::new(with_advice(&error))),
-            reply => text(reply).ok_or_else(|| Failure::new("the cluster has opened no session"))?,
+            reply => text(reply).ok_or_else(|| Failure::new("the cluster didn't open a session"))?,
         };
         let once = |(seq, request): (u64, &Words)| {
             [&["ONCE".into(), session.clone(), seq.to_string().into(), "1".into()], &request[..]].concat()
@@ -98,8 +98,8 @@ impl Target {
         };
         self.shards[owner].1.retry(REPLY_TIMEOUT, PATIENCE, work).map_err(|round| {
             Failure::new(format_args!(
-                "the copy has stopped, and its last keys may or may not be written ({round}): check `pontoon status`, \
-                 and run the same command again"
+                "the copy was interrupted, and the last keys may or may not have been written ({round}): \
+                 check `pontoon status`, and run the same command again"
             ))
         })?;
         Ok(replies)
@@ -115,7 +115,7 @@ fn is_undecided(request: &Words, error: &str) -> bool {
 }
 
 impl Pending {
-    /// Adds a request. Returns the earlier ones if it doesn't fit next to them.
+    /// Adds a request. If it doesn't fit, starts a new batch and returns the full one.
     pub(super) fn push(&mut self, request: Words) -> Option<Pending> {
         let bytes = request.iter().map(Bytes::len).sum::<usize>();
         let fits = self.requests.len() < REQUESTS_MAX

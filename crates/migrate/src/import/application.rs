@@ -1,4 +1,4 @@
-//! Finds the features of a running source that its application uses, and that Pontoon lacks.
+//! Inspects a running source for features that the application uses but Pontoon doesn't support.
 
 use bytes::Bytes;
 use pontoon_cli_support::terminal::{failure::Failure, output::print_line};
@@ -10,21 +10,21 @@ use crate::{
     source::Source,
 };
 
-/// Commands that replicas and this program send, and applications don't.
+/// Commands sent by replicas and by the importer rather than by applications.
 const OF_TOOLS: [&str; 4] = ["ft._list", "psync", "replconf", "sync"];
 
-const OLD_DEL: &str = "the source keeps a document that JSON.DEL empties, but Pontoon removes its key, also \
-    while it follows the source: check the copy with `pontoon compare`";
+const OLD_DEL: &str = "when JSON.DEL empties a document, the source keeps the key but Pontoon deletes it, even during a \
+     live import: check the copy with `pontoon compare`";
 
-/// Prints a warning for each such feature, and for each question that the source doesn't answer.
-/// Returns their number. Without the cluster's `COMMAND LIST`, subcommands aren't checked.
+/// Prints a warning for each unsupported feature and each check that couldn't run, and returns the
+/// count. Subcommands are only checked if `known` holds the cluster's `COMMAND LIST`.
 pub(super) fn warn(source: &Source, known: Option<&[Bytes]>) -> usize {
     let answers = match Reader::of_source(source) {
         Ok(ref mut reader) => vec![missing_commands(reader, known), indexes(reader), eviction(reader)],
         Err(reason) => vec![Err(reason)],
     };
     let or_reason = |answer: Result<_, _>| {
-        answer.unwrap_or_else(|reason| vec![format!("the application isn't fully checked: {reason}")])
+        answer.unwrap_or_else(|reason| vec![format!("the compatibility check is incomplete: {reason}")])
     };
     let warnings: Vec<_> = answers.into_iter().flat_map(or_reason).collect();
     for warning in &warnings {
@@ -35,7 +35,7 @@ pub(super) fn warn(source: &Source, known: Option<&[Bytes]>) -> usize {
 
 fn missing_commands(reader: &mut Reader, known: Option<&[Bytes]>) -> Result<Vec<String>, Failure> {
     let statistics = reader.info("commandstats")?;
-    // This connection has sent commands already.
+    // Real statistics would at least include this connection's own commands.
     if statistics.is_empty() {
         return Err(Failure::new("INFO commandstats is empty"));
     }
@@ -54,7 +54,7 @@ fn missing_commands(reader: &mut Reader, known: Option<&[Bytes]>) -> Result<Vec<
         let calls = figures.split(',').next()?;
         (!exists(&name) && !OF_TOOLS.contains(&&*name) && calls != "calls=0").then(|| {
             let name = name.replace('|', " ").to_uppercase();
-            format!("the source's clients use {name} ({calls}), which Pontoon doesn't have")
+            format!("the source's clients use {name} ({calls}), which Pontoon doesn't support")
         })
     };
     let mut warnings: Vec<_> = statistics.iter().filter_map(warning).collect();
@@ -78,14 +78,19 @@ fn indexes(reader: &mut Reader) -> Result<Vec<String>, Failure> {
         reply => texts(reply).ok_or_else(|| reader.unexpected("FT._LIST", &Reply::Nil))?,
     };
     let names = names.iter().map(|name| quoted(name));
-    Ok(names.map(|name| format!("the search index {name} is left out: Pontoon has no FT.SEARCH")).collect())
+    Ok(names
+        .map(|name| format!("the search index {name} is skipped: Pontoon doesn't support FT.SEARCH"))
+        .collect())
 }
 
 fn eviction(reader: &mut Reader) -> Result<Vec<String>, Failure> {
     let policy = reader.info("memory")?.remove("maxmemory_policy");
     let policy = policy.ok_or_else(|| Failure::new("INFO memory has no maxmemory_policy"))?;
     Ok(Vec::from_iter((policy != "noeviction").then(|| {
-        format!("the source has maxmemory-policy {policy}, but Pontoon never evicts: give each key of a cache an expiry")
+        format!(
+            "the source has maxmemory-policy {policy}, but Pontoon never evicts: set a TTL on every \
+             cache key"
+        )
     })))
 }
 

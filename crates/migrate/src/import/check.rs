@@ -1,4 +1,4 @@
-//! Reads all files before the first write: finds corruption, and names all that wouldn't fit.
+//! Validates all input before the first write, reporting corrupt, unsupported and oversized data.
 
 mod fit;
 mod libraries;
@@ -33,11 +33,11 @@ use super::{
 };
 use crate::reader::quoted;
 
-/// Number of keys that are remembered, to find a key that occurs twice. For further keys, only the
-/// cluster notices that.
+/// Maximum number of keys tracked for duplicate detection. Beyond this, duplicates are only caught
+/// by the cluster.
 const REMEMBERED_KEYS_MAX: usize = 3 << 20;
 
-/// Auxiliary fields that describe a file or its server, and hold no data of an application.
+/// Auxiliary RDB fields that describe the file or server and carry no application data.
 const NOTES: [&str; 13] = [
     "redis-ver",
     "valkey-ver",
@@ -53,7 +53,7 @@ const NOTES: [&str; 13] = [
     "slot-info",
     "mvcc-tstamp",
 ];
-/// Number of different unknown fields after which no further ones are named.
+/// Maximum number of distinct unknown fields to warn about.
 const NAMED_FIELDS_MAX: usize = 100;
 
 /// A part of a file. Before Redis 7.0, an append-only file has a snapshot and then commands.
@@ -62,11 +62,11 @@ pub(crate) struct Section {
     pub(crate) path: PathBuf,
     /// The records, without a snapshot's header and end.
     pub(crate) range: Range<u64>,
-    /// The version of a snapshot. `None`: the records are commands.
+    /// The RDB version, or `None` if the section contains commands.
     pub(crate) version: Option<Version>,
 }
 
-/// Files in which everything fits.
+/// The input files after successful validation.
 #[derive(Debug, Default)]
 pub(crate) struct Checked {
     pub(crate) sections: Vec<Section>,
@@ -74,7 +74,7 @@ pub(crate) struct Checked {
     pub(crate) fingerprint: u64,
     /// The database in which the replication stream continues after the snapshot.
     pub(crate) stream_database: u64,
-    /// The response to a command of these files that fails.
+    /// How to handle a command in these files that fails.
     pub(crate) on_failure: OnFailure,
     keys: BTreeMap<&'static str, u64>,
     libraries: u64,
@@ -84,7 +84,8 @@ pub(crate) struct Checked {
     pub(crate) losses: u64,
 }
 
-/// Checks the files, and prints each problem and warning. `pins` are those of a target with shards.
+/// Validates the files and prints every problem and warning. `pins` is set if the target cluster is
+/// sharded.
 pub(crate) fn run(
     shards: &[Shard],
     filter: &Filter,
@@ -117,9 +118,9 @@ pub(crate) fn run(
     }
     match checker.problems {
         0 => Ok(checker.checked),
-        count => {
-            Err(Failure::new(format_args!("nothing was written. The problems above are in the way: {count}")))
-        }
+        count => Err(Failure::new(format_args!(
+            "nothing was written. Fix the problems above first ({count} found)"
+        ))),
     }
 }
 
@@ -150,10 +151,10 @@ struct Checker<'a> {
     place: Place,
 }
 
-/// Facts of a snapshot that matter for its later records.
+/// Parser state carried between the records of a snapshot.
 #[derive(Default)]
 struct Snapshot {
-    /// The last key, until a warning has named it. `None` also if it's left out.
+    /// The previous key, or `None` if it is excluded or has already been warned about.
     last_key: Option<Bytes>,
     /// Whether the snapshot says that it's the beginning of an append-only file.
     is_preamble: bool,
@@ -168,13 +169,14 @@ impl Checker<'_> {
         match start[..] {
             [0x1f, 0x8b, ..] => return unfit("the file is compressed: unpack it with gunzip"),
             [0x28, 0xb5, 0x2f, 0xfd] => return unfit("the file is compressed: unpack it with unzstd"),
-            // Only a part of an append-only file may be empty.
+            // An empty file is only valid as part of a multi-part AOF.
             [] if path.extension().is_none_or(|extension| extension != "aof") => return Err(Fault::CutOff),
             [] | [b'*' | b'#', ..] => {}
             _ if b"REDI".starts_with(&start) || b"VALK".starts_with(&start) => self.snapshot(input)?,
             _ => {
                 return unfit(
-                    "this is neither an RDB file nor an append-only file: use the dump.rdb of BGSAVE",
+                    "this is neither an RDB file nor an append-only file: use the dump.rdb written by \
+                     BGSAVE",
                 );
             }
         }
@@ -189,7 +191,7 @@ impl Checker<'_> {
         let version = rdb::read_header(input)?;
         if !version.is_known() {
             self.warn(format_args!(
-                "version {} of the format is unknown, but most files use no new type",
+                "unknown RDB version {}; continuing, because most files use no new types",
                 version.0
             ));
         }
@@ -206,7 +208,9 @@ impl Checker<'_> {
                 Record::Library(text) => {
                     self.checked.libraries += 1;
                     if let Err(error) = self.libraries.execute(&values::load_library(text)) {
-                        self.refuse(format_args!("a library doesn't load: {error}. Delete it in the source"));
+                        self.refuse(format_args!(
+                            "a library failed to load: {error}. Delete it in the source"
+                        ));
                     }
                 }
                 Record::Aux(name, value) => self.field(&mut snapshot, &name, &value),
@@ -214,7 +218,7 @@ impl Checker<'_> {
                 Record::End { checksum } => {
                     let actual = self.checksum(input, 0..self.place.offset + 1)?;
                     if checksum.is_some_and(|checksum| checksum != actual) {
-                        return Err(rdb::Malformed::Bytes("the checksum of the file is wrong").into());
+                        return Err(rdb::Malformed::Bytes("the file's checksum doesn't match").into());
                     }
                     self.add_section(start..self.place.offset, Some(version));
                     return if snapshot.is_preamble { Ok(()) } else { self.trailer(input) };
@@ -225,13 +229,13 @@ impl Checker<'_> {
 
     fn module_data(&mut self, data: &ModuleData) {
         match (&*data.name(), &data.first_string) {
-            // RediSearch writes these also if it has no indexes and no dictionaries.
+            // RediSearch writes these even when it has no indexes or dictionaries.
             ("ft_index0" | "scdtype00", None) => {}
             ("ft_index0", Some(index)) => self.lose(format_args!(
-                "search indexes are left out, such as {}: Pontoon has no FT.SEARCH",
+                "search indexes are skipped, such as {}: Pontoon doesn't support FT.SEARCH",
                 quoted(index.strip_suffix(b"\0").unwrap_or(index))
             )),
-            (name, _) => self.lose(format_args!("the own data of the module {name} is left out")),
+            (name, _) => self.lose(format_args!("the auxiliary data of module {name} is skipped")),
         }
     }
 
@@ -248,14 +252,14 @@ impl Checker<'_> {
                 self.place.key = snapshot.last_key.take();
                 if self.place.key.is_some() {
                     self.lose(
-                        "the TTLs that KeyDB's EXPIREMEMBER has set are left out, so these members stay",
+                        "TTLs set by KeyDB's EXPIREMEMBER are skipped, so these members will never expire",
                     );
                 }
             }
             _ if NOTES.iter().any(|note| note.as_bytes() == name) => {}
             _ if self.fields.len() >= NAMED_FIELDS_MAX || !self.fields.insert(name.to_vec()) => {}
-            b"lua" => self.lose("cached scripts are left out: clients load them again"),
-            _ => self.lose(format_args!("the auxiliary field {} is unknown, and is left out", quoted(name))),
+            b"lua" => self.lose("cached scripts are skipped: clients must reload them"),
+            _ => self.lose(format_args!("the auxiliary field {} is unknown and is skipped", quoted(name))),
         }
     }
 
@@ -267,11 +271,11 @@ impl Checker<'_> {
         input.offset = match first[..] {
             [] | [b'*' | b'#', ..] => start,
             _ if first.starts_with(b"REDIS") || first.starts_with(b"VALKEY") => {
-                return Err(Fault::Unfit("a second RDB file follows: name each file by itself".into()));
+                return Err(Fault::Unfit("a second RDB file follows: pass each file separately".into()));
             }
             _ => {
                 self.lose(format_args!(
-                    "{len} bytes follow the end of the snapshot, and are left out as in Redis"
+                    "{len} bytes follow the end of the snapshot and are skipped as in Redis"
                 ));
                 input.len
             }
@@ -302,18 +306,18 @@ impl Checker<'_> {
         }
         let measure = &value.measure;
         if measure.weight == 0 {
-            self.warn("the collection is empty, and is left out as in Redis");
+            self.warn("the collection is empty and is skipped as in Redis");
             return Ok(());
         }
         *self.checked.keys.entry(measure.type_name).or_default() += 1;
         if measure.is_miscounted {
-            self.warn("the stream's length is wrong in the file, and is counted again");
+            self.warn("the stream's length is wrong in the file, and will be recalculated");
         }
         let max = self.limits.key_bytes_max;
         if let Some(problem) = value.problem(self.limits) {
             self.refuse(problem);
         } else if database >= Database::COUNT.into() {
-            self.refuse("Pontoon has the databases 0 to 15: choose some with --databases");
+            self.refuse("Pontoon supports only databases 0 to 15: select from those with --databases");
         } else if key.len() > max as usize {
             self.refuse(fit::advice(LimitExceeded::Key { bytes: key.len(), max }));
         } else if value.is_bitmap() {
@@ -323,8 +327,14 @@ impl Checker<'_> {
             CRC64.checksum(&[&database.to_le_bytes()[..], &(key.len() as u64).to_le_bytes(), &key].concat());
         if self.keys.contains(&hash) {
             self.refuse(match self.shards {
-                1 => "the file has this key twice: let Redis save it again, or leave the key out with --skip",
-                _ => "an earlier file has this key, too: name each shard only once, and none of its replicas",
+                1 => {
+                    "the file contains this key twice: have Redis save it again, or exclude the key with \
+                     --skip"
+                }
+                _ => {
+                    "an earlier file also contains this key: pass one file per shard, and none from \
+                     replicas"
+                }
             });
         } else if self.keys.len() < REMEMBERED_KEYS_MAX {
             self.keys.insert(hash);
@@ -338,7 +348,7 @@ impl Checker<'_> {
         let mut translator = Translator { filter: self.filter, database: 0, arrival_ms: 0 };
         (self.place.offset, self.place.key) = (start, None);
         if self.shards > 1 {
-            let reason = "the commands of several shards have no common order: import their RDB files";
+            let reason = "commands from several shards can't be put in order: import their RDB files";
             return Err(Fault::Unfit(reason.into()));
         }
         while input.offset < input.len {
@@ -350,7 +360,8 @@ impl Checker<'_> {
             self.progress.set(self.done + input.offset);
         }
         if !reader.is_at_end() {
-            let reason = "the last command is cut off: stop Redis before you copy the files, or run redis-check-aof --fix";
+            let reason = "the last command is truncated: stop Redis before you copy the files, or run \
+                 redis-check-aof --fix";
             return Err(Fault::Unfit(reason.into()));
         }
         self.checksum(input, start..input.len)?;
@@ -395,7 +406,7 @@ impl Checker<'_> {
         let Err(error) = self.libraries.execute(words) else { return };
         let name = shown(&words[..2]);
         match self.checked.on_failure {
-            OnFailure::Skip => self.lose(format_args!("{name} fails, and is left out: {error}")),
+            OnFailure::Skip => self.lose(format_args!("{name} fails and is skipped: {error}")),
             OnFailure::Stop => {
                 self.refuse(format_args!("{name} fails: {error}. Delete the library in the source"))
             }
@@ -451,8 +462,8 @@ impl fmt::Display for Checked {
         let others = [
             (self.libraries, "libraries"),
             (self.commands, "commands"),
-            (self.skipped, "keys left out"),
-            (self.losses, "warnings about data that is left out"),
+            (self.skipped, "keys skipped"),
+            (self.losses, "warnings about skipped data"),
         ];
         let others = others
             .iter()

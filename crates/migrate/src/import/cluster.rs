@@ -1,5 +1,5 @@
-//! The importer's connection to a cluster. After a failure, it tries the next server. It uses
-//! only servers with the [pinned](pontoon_cli_support::remote::pin) id.
+//! The importer's cluster client, which fails over between servers that have the
+//! [pinned](pontoon_cli_support::remote::pin) cluster id.
 
 use std::{
     io::{self, Write},
@@ -24,7 +24,7 @@ use pontoon_resp::{ErrorCode, Reply, cluster::SlotRange};
 
 /// Time limit for a reply. A server answers each request within seconds.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(40);
-/// An importer that has begun gives up after this long without success.
+/// How long to keep retrying once the import has begun.
 const PATIENCE: Duration = Duration::from_secs(600);
 
 pub(crate) struct ImportClient {
@@ -44,7 +44,7 @@ pub(crate) struct Shards {
 }
 
 impl Shards {
-    /// Runs a step in one shard after the other, also if it fails in some.
+    /// Runs `step` on each shard in turn, even if it fails on some of them.
     pub(crate) fn each<T>(
         &mut self,
         step: impl FnMut(&mut ImportClient) -> Result<T, Failure>,
@@ -91,7 +91,7 @@ impl ImportClient {
         self.shard.is_unsharded()
     }
 
-    /// Like [`ImportClient::call`]. If `is_brief` is set, gives up soon.
+    /// Sends a request like [`ImportClient::call`], with a short timeout if `is_brief` is set.
     fn briefly_if(&mut self, is_brief: bool, words: &[&str]) -> Result<Reply, Failure> {
         let patience = self.patience;
         self.patience = if is_brief { DEAD_AFTER.min(patience) } else { patience };
@@ -100,7 +100,8 @@ impl ImportClient {
         reply
     }
 
-    /// The names of the servers' commands and subcommands. `None`: no server tells them soon.
+    /// Returns the cluster's command and subcommand names, or `None` if no server responds
+    /// promptly.
     pub(crate) fn command_names(&mut self) -> Option<Vec<Bytes>> {
         texts(self.briefly_if(true, &["COMMAND", "LIST"]).ok()?)
     }
@@ -109,8 +110,8 @@ impl ImportClient {
         self.call(&["IMPORT", "STATUS"]).map(Status::from_reply)
     }
 
-    /// Makes an empty cluster refuse writes while the importer gets and checks its data. Otherwise,
-    /// one early write of a client would end the import.
+    /// Blocks client writes to an empty cluster while the importer fetches and validates its data.
+    /// A single early write would otherwise make the import fail.
     pub(crate) fn reserve(&mut self, source: &str) -> Result<(), Failure> {
         if !self.status()?.is_some_and(|last| last.has_begun()) && self.is_empty()? {
             self.reservation = Some(self.open("", source)?.epoch);
@@ -147,7 +148,7 @@ impl ImportClient {
         let status = self.change(|last| {
             ["BEGIN".into(), last.map_or(0, |last| last.epoch).to_string(), id.into(), source.into()].into()
         })?;
-        Status::from_reply(status).ok_or_else(|| Failure::new("the cluster has sent no status of the import"))
+        Status::from_reply(status).ok_or_else(|| Failure::new("the cluster didn't return an import status"))
     }
 
     /// Aborts the open import, if there is one.
@@ -159,8 +160,8 @@ impl ImportClient {
         .map(drop)
     }
 
-    /// Sends the subcommand that fits the current status. If that has changed meanwhile, perhaps by
-    /// an earlier copy of the request, tries again.
+    /// Sends the `IMPORT` subcommand derived from the current status. Retries if the status has
+    /// changed in the meantime, possibly because of a duplicate of this request.
     fn change(&mut self, subcommand: impl Fn(Option<&Status>) -> Vec<String>) -> Result<Reply, Failure> {
         for _ in 0..10 {
             let words = [vec!["IMPORT".into()], subcommand(self.status()?.as_ref())].concat();
@@ -179,7 +180,8 @@ impl ImportClient {
         Ok(!info.contains("keys="))
     }
 
-    /// Returns the limits on keys and values. If `or_defaults` is set, the cluster needn't run.
+    /// Returns the key and value size limits. With `or_defaults`, falls back to the defaults if the
+    /// cluster is unavailable.
     pub(crate) fn limits(&mut self, or_defaults: bool) -> Result<Limits, Failure> {
         let fields = match self.briefly_if(or_defaults, &["CONFIG", "GET", "*-bytes-max"]) {
             Err(failure) if or_defaults => {
@@ -210,7 +212,7 @@ impl ImportClient {
         })
     }
 
-    /// Runs `work` with one server after the other, until it succeeds or there's no hope.
+    /// Tries `work` on each server in turn until it succeeds, fails permanently or times out.
     pub(crate) fn retry<T>(
         &mut self,
         work: impl FnMut(Attempt) -> Result<T, ConnectionError>,
@@ -220,7 +222,7 @@ impl ImportClient {
                 return Failure::new(round);
             }
             let advice = "check --servers and `pontoon status`, then run the same command again";
-            Failure::new(format_args!("the cluster doesn't answer ({round}): {advice}"))
+            Failure::new(format_args!("the cluster is not responding ({round}): {advice}"))
         })
     }
 
@@ -230,18 +232,19 @@ impl ImportClient {
     }
 }
 
-/// The failure of an importer whose data or options aren't those of the open import.
+/// Builds the error for an attempt to resume an import with different data or options.
 pub(crate) fn is_another(open: &Status) -> Failure {
     Failure::new(format_args!(
-        "the open import of {} had other data or options: continue it with its own command, or use --restart",
+        "the open import of {} was started with different data or options: resume it with the original \
+         command, or use --restart",
         open.source
     ))
 }
 
 pub(crate) fn not_empty() -> Failure {
     Failure::new(
-        "the cluster has keys or functions, and an import needs an empty one: check --servers, add keys with \
-         `pontoon copy`, or delete all its data with FLUSHALL and FUNCTION FLUSH",
+        "an import requires an empty cluster, but this cluster has keys or functions: check --servers, \
+         add keys with `pontoon copy`, or delete all its data with FLUSHALL and FUNCTION FLUSH",
     )
 }
 
@@ -252,6 +255,6 @@ pub(crate) fn refusal(error: &str) -> Failure {
         Some(ErrorCode::Fenced) => {
             Failure::new("the import has ended, or another importer has taken it over: see `pontoon status`")
         }
-        _ => Failure::new(format_args!("the cluster has refused: {}", with_advice(error))),
+        _ => Failure::new(format_args!("the cluster rejected the request: {}", with_advice(error))),
     }
 }

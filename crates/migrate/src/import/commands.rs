@@ -1,7 +1,8 @@
-//! Turns the commands of a replication stream, or of an append-only file, into operations.
+//! Translates commands from a replication stream or append-only file into operations.
 //!
-//! Redis has already made them deterministic: it sends `SREM` for `SPOP`, and the effects of a
-//! script. So most stay as they are. `docs/formats.md` lists the others.
+//! Redis has already made these commands deterministic, for example by replacing `SPOP` with `SREM`
+//! and a script with its effects, so most pass through unchanged. `docs/formats.md` lists the
+//! exceptions.
 
 use std::mem;
 
@@ -22,17 +23,17 @@ use super::{
 
 pub(crate) type Words = Vec<Bytes>;
 
-const NO_COMMAND: Malformed = Malformed::Bytes("the next bytes are no command");
+const NO_COMMAND: Malformed = Malformed::Bytes("expected a command");
 
-/// Writes that Pontoon lacks, and whose only key is their first argument. The keys of any other
-/// unknown command can't be told, so `--skip` never leaves it out.
+/// Unsupported write commands whose only key is their first argument. `--skip` can't exclude other
+/// unknown commands, because their keys can't be determined.
 const FOREIGN_WITH_ONE_KEY: &str = "ardel ardelrange arinsert armset arring arseek arset vadd vrem vsetattr \
     bf.add bf.insert bf.loadchunk bf.madd bf.reserve cf.add cf.addnx cf.del cf.insert cf.insertnx \
     cf.loadchunk cf.reserve cms.incrby cms.initbydim cms.initbyprob ft.sugadd ft.sugdel tdigest.add \
     tdigest.create tdigest.reset topk.add topk.incrby topk.reserve ts.add ts.alter ts.create ts.decrby \
     ts.del ts.incrby";
 
-/// Finds records in bytes that arrive in any pieces. A record is a command, or a transaction.
+/// An incremental parser for records, each of which is a command or a transaction.
 pub(crate) struct CommandReader {
     parser: ReplyParser,
     buffer: BytesMut,
@@ -70,8 +71,8 @@ impl CommandReader {
         self.buffer.is_empty() && !self.is_in_command && self.transaction.is_none()
     }
 
-    /// Returns the commands of the next record, without `MULTI` and `EXEC`. `None`: bytes are
-    /// missing.
+    /// Returns the next record's commands without `MULTI` and `EXEC`, or `None` if more input is
+    /// needed.
     pub(crate) fn next_record(&mut self) -> Result<Option<Vec<Words>>, Fault> {
         while let Some(words) = self.next_command()? {
             match &mut self.transaction {
@@ -141,7 +142,10 @@ impl Translator<'_> {
             return Ok(());
         }
         if self.database >= Database::COUNT.into() {
-            return Err(unfit(&words, "Pontoon has the databases 0 to 15: choose some with --databases"));
+            return Err(unfit(
+                &words,
+                "Pontoon supports only databases 0 to 15: select from those with --databases",
+            ));
         }
         match &name[..] {
             b"restore" | b"restore-asking" => return self.restore(&words, emit),
@@ -156,29 +160,31 @@ impl Translator<'_> {
             }
             b"xidmprecord" => words = remembered(&words).ok_or(NO_COMMAND)?,
             b"set" | b"setex" | b"psetex" | b"expire" | b"pexpire" => self.make_absolute(&name, &mut words),
-            // A script has other random numbers and another time here. Redis 5.0 and later send its
-            // effects.
+            // A script would see a different time and random numbers here. Redis 5.0 and later
+            // replicate its effects instead.
             b"eval" | b"evalsha" => {
                 return Err(unfit(
                     &words[..1],
-                    "a script can't be repeated exactly: set lua-replicate-commands yes, or use an RDB file",
+                    "a script can't be replayed deterministically: set lua-replicate-commands yes, or \
+                     use an RDB file",
                 ));
             }
             // The source sends it only if the condition has held.
             b"msetnx" => words[0] = "MSET".into(),
             _ if registry::find(&name).is_none() => {
                 let advice = match has_one_key(&name) {
-                    true => "leave its key out with --skip",
+                    true => "exclude its key with --skip",
                     false => "its keys are unknown, so stop sending it, or import an RDB file",
                 };
-                return Err(unfit(&words, &format!("Pontoon doesn't have this command: {advice}")));
+                return Err(unfit(&words, &format!("Pontoon doesn't support this command: {advice}")));
             }
             _ => {}
         }
         split(&name, words).try_for_each(|words| Ok(emit(Operation::new(self.database, words))?))
     }
 
-    /// Whether the command concerns only keys that are left out. Fails if it concerns both kinds.
+    /// Whether the command touches only excluded keys. Fails if it mixes excluded and imported
+    /// keys.
     fn is_skipped(&self, name: &[u8], words: &Words) -> Result<bool, Fault> {
         let (args, is_left_out) = (&words[1..], self.filter.skips_database(self.database));
         let other_database = match name {
@@ -211,7 +217,8 @@ impl Translator<'_> {
         }
     }
 
-    /// The payload may be too large for one command, so it takes the path of a snapshot's key.
+    /// Translates `RESTORE` like a snapshot key, because the payload may be too large for one
+    /// command.
     fn restore(&self, words: &Words, emit: Emit) -> Result<(), Fault> {
         let [_, name, ttl, payload, options @ ..] = &words[..] else { return Err(NO_COMMAND.into()) };
         let (mut input, value_type, version) = values::open_payload(payload)?;
@@ -226,14 +233,14 @@ impl Translator<'_> {
         })
     }
 
-    /// Replaces a time to live by an expiry. It counts from the arrival of the command, because
-    /// the cluster may get it much later.
+    /// Converts a relative TTL to an absolute expiry time. The TTL counts from the command's
+    /// arrival, because the cluster may apply it much later.
     fn make_absolute(&self, name: &[u8], words: &mut Words) {
         if let (b"setex" | b"psetex", [_, key, ttl, value]) = (name, &words[..]) {
             let unit = if name == b"setex" { "EX" } else { "PX" };
             *words = vec!["SET".into(), key.clone(), value.clone(), unit.into(), ttl.clone()];
         }
-        // The place of the unit or of the command's name, that of the time, and the new word.
+        // The index of the word to replace, the index of the TTL, and the replacement word.
         let (at, time, absolute) = match name {
             b"expire" | b"pexpire" => (0, 2, "PEXPIREAT"),
             _ if words.len() == 5 => (3, 4, "PXAT"),
@@ -299,12 +306,12 @@ fn remembered(words: &Words) -> Option<Words> {
     Some(vec!["IMPORT".into(), "STREAM".into(), key.clone(), part.encode()])
 }
 
-/// Splits a long command with a list of arguments into several.
+/// Splits a long variadic command into several shorter ones.
 fn split(name: &[u8], mut words: Words) -> impl Iterator<Item = Words> + use<> {
     let is_option = |word: &&Bytes| {
         [b"nx", b"xx", b"gt", b"lt", b"ch"].iter().any(|option| word.eq_ignore_ascii_case(*option))
     };
-    // The number of words that each command repeats, and that of the words that stay together.
+    // The length of the prefix that every command repeats, and the size of an argument group.
     let (head, width) = match name {
         b"del" | b"unlink" => (1, 1),
         b"mset" | b"msetnx" => (1, 2),
@@ -334,7 +341,7 @@ fn unsigned(text: &[u8]) -> Result<u64, Fault> {
 }
 
 fn mixed(words: &Words) -> Fault {
-    unfit(words, "it joins data that is imported and data that is left out: change --skip or --databases")
+    unfit(words, "it touches both imported and excluded data: change --skip or --databases")
 }
 
 fn unfit(words: &[Bytes], reason: &str) -> Fault {

@@ -1,7 +1,7 @@
-//! The end of an import: `--finish` and `--abort`.
+//! Ends an import with `--finish` or `--abort`.
 //!
-//! Only the importer has the spool and the login to the source. So `--finish` asks it through the
-//! cluster, and waits.
+//! Only the running importer has the spool and the source credentials, so `--finish` signals it
+//! through the cluster and waits for it to complete the cutover.
 
 use std::{
     path::{Path, PathBuf},
@@ -28,13 +28,14 @@ use super::{
 
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-/// Finishes the import. `forced` is the spool, if that must happen without the importer.
+/// Finishes the import. With `--force`, `forced` is the spool directory and the importer is
+/// bypassed.
 pub(crate) fn finish(cluster: &mut ImportClient, forced: Option<&PathBuf>) -> Result<(), Failure> {
     let first = cluster.status()?.filter(|last| last.state != ImportState::Aborted).ok_or_else(none_open)?;
     let at = Position::parse(&first.position).unwrap_or(Position::START);
     if first.is_open() && (at.section != Position::STREAM || forced.is_some() && at.done > 0) {
         return Err(Failure::new(format_args!(
-            "the import of {} is in the middle of its data: let its command go on, or run it again",
+            "the import of {} is still loading data: let the importer continue, or rerun it",
             first.source
         )));
     }
@@ -43,7 +44,7 @@ pub(crate) fn finish(cluster: &mut ImportClient, forced: Option<&PathBuf>) -> Re
         // Taking the import over stops an importer that still runs, perhaps inside a transaction.
         let own = cluster.begin(&first.id, &first.source, false)?;
         if Position::parse(&own.position).is_none_or(|at| at.done > 0) {
-            return Err(Failure::new("the importer was still writing: run its command again"));
+            return Err(Failure::new("the importer was still writing: rerun the import command"));
         }
         finish_now(cluster, own.epoch)?;
         print_line(format_args!("writes to {} after the offset {} are missing", own.source, own.offset));
@@ -51,7 +52,7 @@ pub(crate) fn finish(cluster: &mut ImportClient, forced: Option<&PathBuf>) -> Re
         await_importer(cluster, &first.id)?;
     }
     print_line(format_args!(
-        "the import of {} has finished: keys expire, and clients may write",
+        "the import of {} has finished: key expiry is enabled and clients can write",
         first.source
     ));
     Ok(())
@@ -61,7 +62,7 @@ pub(crate) fn finish(cluster: &mut ImportClient, forced: Option<&PathBuf>) -> Re
 fn check_spool(directory: &Path, at: Position) -> Result<(), Failure> {
     if !directory.is_dir() {
         print_line(format_args!(
-            "there is no spool {}, which might have had later writes",
+            "no spool found at {}, so it couldn't be checked for unapplied writes",
             directory.display()
         ));
         return Ok(());
@@ -75,8 +76,8 @@ fn check_spool(directory: &Path, at: Position) -> Result<(), Failure> {
         commands.push(&chunk.data);
         if !matches!(commands.next_record(), Ok(None)) {
             return Err(Failure::new(format_args!(
-                "{0} has writes that the cluster lacks: run the import's command until it's 0 B behind, stop it, \
-                 and try again. To give them up, delete {0}",
+                "{0} contains unapplied writes: run the import command until it's 0 B behind, stop it, \
+                 and try again. To discard them, delete {0}",
                 directory.display()
             )));
         }
@@ -84,7 +85,8 @@ fn check_spool(directory: &Path, at: Position) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Asks each importer for the cutover, until one has finished. Gives up if none makes progress.
+/// Requests the cutover and waits for it, repeating the request if a new importer takes over. Times
+/// out if there is no progress.
 fn await_importer(cluster: &mut ImportClient, id: &str) -> Result<(), Failure> {
     let _progress = Progress::new("finishing", None, Unit::Share);
     let (mut asked, mut operations, mut progressed) = (None, 0, Instant::now());
@@ -101,7 +103,8 @@ fn await_importer(cluster: &mut ImportClient, id: &str) -> Result<(), Failure> {
             }
             ImportState::Open => {
                 return Err(Failure::new(format_args!(
-                    "the import is still open: {} takes writes, or doesn't answer. The importer says more",
+                    "the import is still open: {} is still receiving writes or is not responding. See \
+                     the importer's output",
                     status.source
                 )));
             }
@@ -109,8 +112,8 @@ fn await_importer(cluster: &mut ImportClient, id: &str) -> Result<(), Failure> {
                 if progressed.elapsed() > cluster.patience && request(cluster, status.epoch, false)? =>
             {
                 return Err(Failure::new(
-                    "the import is still open, and its importer doesn't go on: run its command again, then --finish. \
-                     If the source is gone for good, add --force",
+                    "the import is still open, and the importer is making no progress: rerun the import \
+                     command, then --finish. If the source is gone for good, add --force",
                 ));
             }
             ImportState::Cutover => thread::sleep(POLL_INTERVAL),
@@ -118,7 +121,7 @@ fn await_importer(cluster: &mut ImportClient, id: &str) -> Result<(), Failure> {
     }
 }
 
-/// Asks for the cutover, or takes that back. Returns false if the epoch is over.
+/// Requests or cancels the cutover. Returns false if `epoch` is stale.
 pub(crate) fn request(cluster: &mut ImportClient, epoch: u64, is_wanted: bool) -> Result<bool, Failure> {
     match cluster.try_call(&["IMPORT", "CUTOVER", &epoch.to_string(), if is_wanted { "1" } else { "0" }])? {
         Reply::Error(error) if ErrorCode::Fenced.begins(&error) => Ok(false),
@@ -127,9 +130,10 @@ pub(crate) fn request(cluster: &mut ImportClient, epoch: u64, is_wanted: bool) -
     }
 }
 
-/// Finishes the import, if the cutover is still wanted in this epoch. Returns whether it has.
+/// Finishes the import if the cutover is still requested in this epoch. Returns whether it
+/// finished.
 pub(crate) fn try_finish(cluster: &mut ImportClient, epoch: u64) -> Result<bool, Failure> {
-    // The reply may be that to a second copy of the request.
+    // The reply may belong to a retry, so check the status instead.
     cluster.try_call(&["IMPORT", "FINISH", &epoch.to_string()])?;
     Ok(cluster
         .status()?
@@ -149,7 +153,7 @@ pub(crate) fn abort(shards: &mut Shards, spool: &Path) -> Result<(), Failure> {
         let Some(open) = cluster.status()?.filter(Status::is_open) else { return Ok(None) };
         cluster.abort()?;
         if cluster.status()?.is_some_and(|last| last.state == ImportState::Finished) {
-            return Err(Failure::new("the import has just finished, and its data stays"));
+            return Err(Failure::new("the import has just finished, so its data was kept"));
         }
         Ok(Some(open))
     })?;
@@ -163,10 +167,10 @@ pub(crate) fn abort(shards: &mut Shards, spool: &Path) -> Result<(), Failure> {
     } else {
         "the shards in which it was open are"
     };
-    print_line(format_args!("the import of {} is aborted, and {emptied} empty", open.source));
+    print_line(format_args!("the import of {} was aborted, and {emptied} empty", open.source));
     Ok(())
 }
 
 fn none_open() -> Failure {
-    Failure::new("no import is open: `pontoon import SOURCE` begins one")
+    Failure::new("no import is open: start one with `pontoon import SOURCE`")
 }

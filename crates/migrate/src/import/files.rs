@@ -1,4 +1,4 @@
-//! Finds the files behind the names that an operator gives.
+//! Resolves command-line paths to RDB files and append-only files.
 
 use std::{
     fs,
@@ -20,21 +20,20 @@ pub(crate) fn list(paths: &[PathBuf]) -> Result<Vec<Shard>, Failure> {
 
 fn shard(path: &Path) -> Result<Shard, String> {
     let name = path.file_name().unwrap_or_default().to_string_lossy();
-    let missing = |error| format!("{error}. Name a file, a directory, or a server as redis://HOST:PORT");
+    let missing = |error| format!("{error}. Specify a file, a directory, or a server as redis://HOST:PORT");
     let manifest = if path.metadata().map_err(missing)?.is_dir() {
         let manifest = find_manifest(path).or_else(|| find_manifest(&path.join("appendonlydir")));
-        manifest.ok_or(
-            "the directory doesn't have exactly one manifest of an append-only file: name an RDB file",
-        )?
+        manifest.ok_or("the directory must contain exactly one AOF manifest: specify an RDB file instead")?
     } else if name.ends_with(".manifest") {
         path.to_path_buf()
     } else if [".base.rdb", ".base.aof", ".incr.aof"].iter().any(|ending| name.ends_with(ending)) {
-        return Err("this is only a part of an append-only file: name its directory".into());
+        return Err("this is only one part of an append-only file: specify its directory".into());
     } else {
         return Ok(vec![path.to_path_buf()]);
     };
     let text = fs::read_to_string(&manifest).map_err(|error| error.to_string())?;
-    let names = parse_manifest(&text).ok_or("the manifest is corrupt: let Redis save an RDB file instead")?;
+    let names =
+        parse_manifest(&text).ok_or("the manifest is corrupt: have Redis save an RDB file instead")?;
     Ok(names.into_iter().map(|name| manifest.with_file_name(name)).collect())
 }
 

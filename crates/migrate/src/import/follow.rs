@@ -1,4 +1,4 @@
-//! Imports a running server: loads its snapshot, and follows its writes until the cutover.
+//! Live import: loads a running server's snapshot, then replicates its writes until the cutover.
 
 use std::{
     ops::Range,
@@ -34,16 +34,16 @@ use super::{
 };
 use crate::{args::ImportArgs, source::Source};
 
-/// Time between two looks at the import's state.
+/// Interval for polling the import's status.
 const ROUND: Duration = Duration::from_millis(100);
-/// At the cutover, the source must take no write for this long.
+/// How long the source must be free of client writes before the cutover.
 const QUIET: Duration = Duration::from_millis(500);
-/// Commands that a source sends although no client writes data.
+/// Replicated commands that don't modify data.
 const NO_WRITES: [&[u8]; 5] = [b"ping", b"replconf", b"select", b"publish", b"spublish"];
-/// Commands that it sends for a client's write, or for expired keys and fields.
+/// Replicated commands that can come either from a client or from key and field expiry.
 const REMOVALS: [&[u8]; 3] = [b"del", b"unlink", b"hdel"];
 
-/// Imports the source. `open` is the import that this one continues.
+/// Imports from the source, resuming `open` if given.
 pub(crate) fn run(
     cluster: &mut ImportClient,
     args: &ImportArgs,
@@ -110,14 +110,14 @@ pub(crate) fn run(
     })
 }
 
-/// Returns the place from which the source must send its stream, for an import that has begun at
-/// `start`, and has got as far as `at`.
+/// Returns the cursor at which to resume replication, for an import that began at `start` and has
+/// reached `at`.
 fn recover(spool: &Spool, start: Cursor, at: Position) -> Result<Cursor, Failure> {
     let Some(offset) = at.replication_offset() else {
         let snapshot = spool.path(Spool::SNAPSHOT);
         return spool.recover(start)?.filter(|_| snapshot.exists()).ok_or_else(|| {
             Failure::new(format_args!(
-                "{} isn't the snapshot of the open import: name its --spool, or use --restart",
+                "{} isn't the snapshot of the open import: pass the original --spool, or use --restart",
                 snapshot.display()
             ))
         });
@@ -140,9 +140,9 @@ struct Follower<'a> {
     news: Receiver<()>,
     stream: SpoolReader<'a>,
     commands: CommandReader,
-    /// Offset after the last write that was no removal.
+    /// The offset after the last write other than a deletion.
     last_write: u64,
-    /// The offsets of the last quiet time, and the number of removals in it.
+    /// The stream offsets of the last quiet period. `removals` counts the deletions within it.
     quiet: Range<u64>,
     removals: u64,
     progress: Progress,
@@ -190,21 +190,21 @@ impl<'a> Follower<'a> {
                 Ok(()) if cutover::try_finish(self.writer.cluster, epoch)? => break,
                 Ok(()) => {}
                 Err(reason) => {
-                    self.progress.println(&format!("no cutover: {reason}"));
+                    self.progress.println(&format!("cannot cut over: {reason}"));
                     cutover::request(self.writer.cluster, epoch, false)?;
                 }
             }
         }
         drop(self.progress);
         print_line(format_args!(
-            "finished: the cluster has all writes of {} until now\n{NOT_INCLUDED}",
+            "finished: the cluster has every write made to {} so far\n{NOT_INCLUDED}",
             self.source
         ));
         Ok(())
     }
 
-    /// Applies the writes that arrive within a [`ROUND`]. Returns the import's status, which is
-    /// still this importer's.
+    /// Applies incoming writes for one [`ROUND`] and returns the import's status. Fails if another
+    /// importer has taken over.
     fn round(&mut self) -> Result<Status, Failure> {
         let end = Instant::now() + ROUND;
         while Instant::now() < end {
@@ -221,7 +221,7 @@ impl<'a> Follower<'a> {
         let behind = HumanBytes(self.shared.received.load(SeqCst).saturating_sub(offset));
         self.progress.note(match self.shared.id().is_some() {
             true => format!("{behind} behind"),
-            false => format!("{} doesn't answer; trying again", self.source),
+            false => format!("{} is not responding; retrying", self.source),
         });
         let status = self.writer.cluster.status()?;
         status.filter(|status| status.epoch == self.writer.epoch()).ok_or_else(|| refusal("FENCED"))
@@ -274,10 +274,11 @@ impl<'a> Follower<'a> {
         }
     }
 
-    /// Applies all writes of the source. The inner error is the reason against a cutover.
+    /// Applies the source's remaining writes. The inner error explains why the cutover can't
+    /// proceed.
     ///
-    /// The source's offset never stands still, because pings and expired keys move it. So this
-    /// reads it twice, and looks for a client's write in between.
+    /// Pings and expiring keys keep advancing the source's offset, so instead of waiting for it to
+    /// settle, this samples it twice and checks for client writes in between.
     fn catch_up(&mut self) -> Result<Result<(), String>, Failure> {
         let states = SourceState::read(self.source).and_then(|first| {
             thread::sleep(QUIET);
@@ -297,7 +298,7 @@ impl<'a> Follower<'a> {
             {
                 let advice =
                     "stop them, for example with `CLIENT PAUSE 600000 WRITE`, and run --finish again";
-                return Ok(Err(format!("{} still takes writes: {advice}", self.source)));
+                return Ok(Err(format!("{} is still receiving writes: {advice}", self.source)));
             }
             // A source that has restarted meanwhile counts its offsets in another stream.
             if self.writer.position().offset >= last.end.offset && self.shared.id() == Some(last.end.id) {

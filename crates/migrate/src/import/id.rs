@@ -1,4 +1,4 @@
-//! The identity of an import.
+//! Import ids, which ensure that an import is only resumed with the same data and filter.
 
 use std::fmt;
 

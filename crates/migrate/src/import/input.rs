@@ -1,4 +1,4 @@
-//! Buffered reading of a file, for the parser.
+//! Buffered, seekable input for the RDB parser.
 
 use std::{fs::File, io, os::unix::fs::FileExt, path::Path};
 
@@ -14,17 +14,17 @@ pub(crate) const BUFFER_BYTES: u64 = 256 << 10;
 pub(crate) enum Fault {
     #[error("{0}")]
     Io(#[from] io::Error),
-    #[error("the data is cut off: copy the whole file again, after Redis has finished writing it")]
+    #[error("the data is truncated: copy the whole file again, after Redis has finished writing it")]
     CutOff,
     #[error("{0}: {advice}", advice = advice(.0))]
     Malformed(#[from] Malformed),
-    /// The data is valid, but Pontoon can't hold it. The text has advice.
+    /// The data is valid, but Pontoon can't store it. The message includes advice.
     #[error("{0}")]
     Unfit(String),
     /// The importer must stop, for a reason other than the data.
     #[error("{0}")]
     Stopped(Failure),
-    /// A value must go in pieces. This ends only the attempt to measure it.
+    /// The value must be written in pieces. Only used to stop measuring it early.
     #[error("the value is large")]
     Large,
 }
@@ -36,7 +36,7 @@ impl From<Failure> for Fault {
 }
 
 impl Fault {
-    /// Returns the failure of the import, if this fault has happened at a place in the data.
+    /// Converts the fault to a failure, prefixing data errors with their location.
     pub(crate) fn at(self, place: impl std::fmt::Display) -> Failure {
         match self {
             Fault::Stopped(failure) => failure,
@@ -47,7 +47,7 @@ impl Fault {
 
 fn advice(malformed: &Malformed) -> &'static str {
     match malformed {
-        Malformed::Bytes(_) => "the data is corrupt, so let Redis save it again",
+        Malformed::Bytes(_) => "the data is corrupt, so have Redis save it again",
         Malformed::Type(_) => "the data is corrupt or from another product, so import the server with --scan",
         Malformed::CandidateLibrary => "load the file with Redis 7.0, and save it again",
         Malformed::CandidateModuleValue => {
@@ -71,7 +71,7 @@ impl FileInput {
     pub(crate) fn open(path: &Path) -> io::Result<FileInput> {
         // Opening a pipe would wait for its writer.
         if !path.metadata()?.is_file() {
-            return Err(io::Error::other("it's read twice, so it must be a plain file"));
+            return Err(io::Error::other("not a regular file: the import needs to read it twice"));
         }
         let file = File::open(path)?;
         Ok(FileInput { len: file.metadata()?.len(), file: Some(file), ..FileInput::of_bytes(Bytes::new()) })

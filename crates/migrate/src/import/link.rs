@@ -1,4 +1,4 @@
-//! The link to the source: the importer's side of Redis's replication protocol.
+//! The replica side of the Redis replication protocol (`PSYNC`), used to follow the source.
 
 use std::{
     io::{self, BufRead, BufReader, Read, Write},
@@ -28,28 +28,28 @@ use super::{
 };
 use crate::source::Source;
 
-/// Time limit for a silent source. Redis has the same default, and pings every ten seconds.
+/// Replication timeout. Redis has the same default and pings its replicas every ten seconds.
 const SILENCE_MAX: Duration = Duration::from_secs(60);
 const CALL_TIMEOUT: Duration = Duration::from_secs(10);
 /// Time between two acknowledgments. Redis ignores one that comes right after its snapshot.
 const ACK_INTERVAL: Duration = Duration::from_millis(100);
-/// Length of the mark at the end of a snapshot whose length the source doesn't know in advance.
+/// Length of the EOF marker that ends a diskless snapshot, whose size isn't known in advance.
 const MARK_BYTES: usize = 40;
 
-const OTHER_WAYS: &str = "Give its user the permissions +psync +replconf +ping +info. If it allows no replicas, \
-     import an RDB file, or use --scan";
+const OTHER_WAYS: &str = "Grant the source user +psync +replconf +ping +info. If the source doesn't allow replicas, import an \
+     RDB file, or use --scan";
 
 /// The state that the link's thread shares with the importer.
 #[derive(Debug, Default)]
 pub(crate) struct Shared {
-    /// The offset up to which the spool has the stream.
+    /// The replication offset written to the spool.
     pub(crate) received: AtomicU64,
-    /// The offset up to which the cluster has it. The source's `WAIT` relies on this.
+    /// The replication offset committed by the cluster. `WAIT` on the source relies on this.
     pub(crate) committed: AtomicU64,
     /// The id of the stream. `None`: the link is down.
     id: Mutex<Option<ReplicationId>>,
     pub(crate) must_stop: AtomicBool,
-    /// The reason why the link has ended for good.
+    /// The permanent error that ended replication, if any.
     pub(crate) failure: OnceLock<String>,
 }
 
@@ -82,16 +82,17 @@ enum Sync {
     Refused(String),
 }
 
-/// The figures in the source's `INFO`.
+/// The source's replication state, from `INFO`.
 pub(crate) struct SourceState {
-    /// The end of its stream.
+    /// The current end of the replication stream.
     pub(crate) end: Cursor,
-    /// Number of keys and fields that it has removed by itself.
+    /// The number of keys and fields that the source has expired or evicted.
     pub(crate) expired: u64,
 }
 
 impl SourceState {
-    /// Refuses a node of a Redis Cluster, and a replica that may lack writes.
+    /// Queries the source. Fails for a Redis Cluster node, or for a replica disconnected from its
+    /// master.
     pub(crate) fn read(source: &Source) -> Result<SourceState, Failure> {
         let failure = |reason: &dyn std::fmt::Display| Failure::new(format_args!("{source}: {reason}"));
         let reply = source
@@ -111,13 +112,14 @@ impl SourceState {
             .and_then(|(id, offset)| parse_cursor(id, offset));
         if field("master_link_status") == Some("down") {
             return Err(failure(
-                &"it's a replica that has lost its master: mend that link, or run REPLICAOF NO ONE",
+                &"it's a replica that has lost its master: fix the replication link, or run REPLICAOF \
+                     NO ONE",
             ));
         }
         let counters = ["expired_keys", "expired_subkeys", "expired_fields", "evicted_keys"];
         let expired = counters.into_iter().filter_map(|name| field(name)?.parse::<u64>().ok()).sum();
         cursor.map(|end| SourceState { end, expired }).ok_or_else(|| {
-            failure(&"it has no replication stream of Redis: import an RDB file, or use --scan")
+            failure(&"it doesn't support Redis replication: import an RDB file, or use --scan")
         })
     }
 }
@@ -144,7 +146,7 @@ impl Link {
             (_, Sync::Refused(error)) => {
                 return Err(Failure::new(format_args!("{source}: {error}. {OTHER_WAYS}")));
             }
-            (_, Sync::Partial(_)) => return Err(broken(io::Error::other("it has sent no snapshot"))),
+            (_, Sync::Partial(_)) => return Err(broken(io::Error::other("it didn't send a snapshot"))),
         };
         let header = link.line().map_err(broken)?;
         drop(waiting);
@@ -192,8 +194,8 @@ impl Link {
         Ok((link, sync.unwrap_or_else(|| Sync::Refused(line.trim_start_matches('-').into()))))
     }
 
-    /// Copies the stream into the spool, and connects again whenever the link breaks. Tells `news`
-    /// of each change in `shared`.
+    /// Copies the replication stream to the spool, reconnecting as needed. Signals `news` when data
+    /// arrives.
     pub(crate) fn follow(
         mut link: Option<Link>,
         source: &Source,
@@ -217,7 +219,7 @@ impl Link {
         }
     }
 
-    /// Connects again. `None`: that may work later.
+    /// Reconnects with a partial resync. Returns `None` after a transient failure.
     fn resume(source: &Source, spool: &mut SpoolWriter) -> Result<Option<Link>, Failure> {
         match Link::open(source, Some(spool.end)) {
             Ok((link, Sync::Partial(id))) => {
@@ -227,10 +229,12 @@ impl Link {
             // A new snapshot on top of the old data would keep the keys that were deleted
             // meanwhile.
             Ok((_, Sync::Full(new))) if new.id != spool.end.id => Err(Failure::new(format_args!(
-                "{source} has restarted or was replaced, and can't continue its stream: begin again with --restart"
+                "{source} has restarted or was replaced, and can't resume replication: start over with \
+                 --restart"
             ))),
             Ok((_, Sync::Full(_))) => Err(Failure::new(format_args!(
-                "{source} no longer has the writes after offset {}: raise its repl-backlog-size, and begin again with --restart",
+                "{source} no longer has the writes after offset {}: raise its repl-backlog-size, and \
+                 start over with --restart",
                 spool.end.offset
             ))),
             Ok((_, Sync::Refused(error)))
@@ -253,7 +257,8 @@ impl Link {
         }
     }
 
-    /// Returns when the link breaks, or must stop. Fails if the spool does.
+    /// Spools the stream until the link breaks or a stop is requested. Only spool errors are
+    /// returned.
     fn copy_stream(
         mut self,
         spool: &mut SpoolWriter,
@@ -289,7 +294,7 @@ impl Link {
         self.stream.get_mut().write_all(&request).and_then(|()| self.stream.get_mut().flush())
     }
 
-    /// Reads the next line with a text. The source sends empty lines while it's busy.
+    /// Reads the next non-empty line. The source sends empty lines as keepalives.
     fn line(&mut self) -> io::Result<String> {
         loop {
             let mut line = Vec::new();
@@ -303,8 +308,8 @@ impl Link {
     }
 }
 
-/// Hands the snapshot after a header line to `write`, and returns its length. If a mark ends it,
-/// `write` gets the mark, too.
+/// Streams the snapshot that follows `header` to `write` and returns its length. An EOF marker is
+/// also passed to `write`, but isn't counted.
 fn copy_snapshot(
     header: &str,
     input: &mut impl BufRead,
@@ -313,7 +318,7 @@ fn copy_snapshot(
     let mark = header.strip_prefix("$EOF:").filter(|mark| mark.len() == MARK_BYTES);
     let total = header.strip_prefix('$').and_then(|len| len.parse::<u64>().ok());
     if mark.is_none() && total.is_none() {
-        return Err(io::Error::other(format!("it has sent no snapshot, but {header:?}")));
+        return Err(io::Error::other(format!("expected a snapshot, but received {header:?}")));
     }
     let progress = Progress::new("receiving", total, Unit::Bytes);
     let (mut len, mut tail) = (0, Vec::new());
@@ -340,7 +345,7 @@ fn copy_snapshot(
 }
 
 fn closed() -> io::Error {
-    io::Error::other("it has closed the connection (its log says why)")
+    io::Error::other("it closed the connection (see its log for the reason)")
 }
 
 fn is_pause(error: &io::Error) -> bool {

@@ -1,4 +1,4 @@
-//! Writes the records of files that were checked.
+//! Loads validated files into the cluster.
 
 use std::time::SystemTime;
 
@@ -20,8 +20,8 @@ use super::{
 };
 use crate::reader::quoted;
 
-/// Writes all records after the writer's position. Stops if `check_source` fails. Returns the
-/// number of commands that have failed, and were left out.
+/// Writes all records after the writer's position, stopping if `check_source` fails. Returns the
+/// number of commands that failed and were skipped.
 pub(crate) fn run(
     checked: &Checked,
     filter: &Filter,
@@ -115,7 +115,8 @@ impl Loader<'_, '_> {
                 Record::Library(text) => self.writer.push(Operation::new(0, values::load_library(text)))?,
                 Record::Aux(..) | Record::ModuleData(_) | Record::End { .. } => {}
             }
-            // An importer that continues must read an expiry together with its key.
+            // Don't checkpoint between an expiry time and its key, or a resumed import would lose
+            // it.
             if expiry_ms.is_none() {
                 self.end_record(input.offset, database);
             }
@@ -174,7 +175,7 @@ impl Loader<'_, '_> {
     fn report_skipped(&mut self) {
         for Skipped { section, text } in self.writer.skipped.drain(..) {
             let path = self.sections[section as usize].path.display();
-            self.progress.println(&format!("warning: {path}, {text}. The command is left out"));
+            self.progress.println(&format!("warning: {path}, {text}. The command was skipped"));
             self.failed += 1;
         }
     }

@@ -1,14 +1,14 @@
-//! Places in the data of an import.
+//! The checkpoint from which an interrupted import resumes.
 
 use std::fmt;
 
-/// A replication id of Redis. The same id and offset always mean the same bytes of the stream.
+/// A Redis replication id. Together with an offset, it uniquely identifies a point in the stream.
 pub(crate) type ReplicationId = [u8; 40];
 
-/// Version of the text, and of the way in which records become operations.
+/// Version of both the position format and the translation from records to operations.
 const VERSION: u64 = 1;
 
-/// The place after an operation. Its text is stored in the cluster.
+/// The input position after an operation. The cluster stores it as text.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Position {
     /// Number of the [`Section`](super::check::Section), or [`Position::STREAM`].
@@ -19,7 +19,7 @@ pub(crate) struct Position {
     pub(crate) database: u64,
     /// Number of that record's operations that have been executed.
     pub(crate) done: u64,
-    /// Zeros, except in the stream.
+    /// The source's replication id, or all zeros outside the replication stream.
     pub(crate) replication_id: ReplicationId,
 }
 

@@ -1,4 +1,4 @@
-//! Divides operations among the shards of a cluster.
+//! Routes import operations to shards.
 
 use bytes::Bytes;
 use pontoon_cli_support::remote::shards::Shard;
@@ -10,7 +10,7 @@ use pontoon_resp::{
 
 use super::writer::{Operation, shown};
 
-/// Returns the part of an operation that concerns this shard. One without keys concerns all.
+/// Returns the part of an operation that belongs to `shard`. Keyless operations go to every shard.
 /// The operation must have passed [`problem`].
 pub(crate) fn part_for(shard: &Shard, mut operation: Operation) -> Option<Operation> {
     let is_own = |key: &Bytes| shard.owns(operation.database, key);
@@ -37,11 +37,14 @@ pub(crate) fn problem(operation: &Operation, pins: Pins) -> Option<String> {
     let spans = words_per_key(words).is_none() && command.names_several_slots(&pins);
     let leaves = slot_of_target(words, pins).is_some_and(|slot| Some(slot) != command.slot_with(&pins));
     (spans || leaves || (has_patterns && is_spread) || is("swapdb")).then(|| {
-        format!("{}: it uses several slots, and the cluster has shards: import an RDB file", shown(words))
+        format!(
+            "{}: it spans several slots, which a sharded cluster doesn't allow: import an RDB file",
+            shown(words)
+        )
     })
 }
 
-/// For a command that treats each of its keys separately: the number of words for each.
+/// Returns the number of arguments per key, if the command can be split by key.
 fn words_per_key(words: &[Bytes]) -> Option<usize> {
     pontoon_kv::registry::find(words.first()?)?.arguments_per_key()
 }

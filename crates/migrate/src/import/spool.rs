@@ -1,12 +1,12 @@
-//! The spool: local files with the source's snapshot and its replication stream.
+//! The spool, which buffers the source's snapshot and replication stream on local disk.
 //!
-//! The source drops a replica that reads slowly, and keeps only a megabyte for one that comes back.
-//! So the link writes to the spool, and never waits for the cluster.
+//! Redis disconnects slow replicas and by default keeps only a 1 MB backlog for them, so the link
+//! writes to the spool instead of waiting for the cluster.
 //!
-//! The stream is in segments, each named after its first offset. A segment consists of chunks: a
-//! CRC-64 of the rest, the length of the data, the time of arrival (each a little-endian u64), the
-//! replication id, and the data. Nothing is synced: after a power cut, the stream ends before the
-//! first corrupt chunk, and the source sends the rest again.
+//! The stream is stored in segment files named after their first offset. A segment is a sequence of
+//! chunks, each consisting of a CRC-64 of the rest of the chunk, the data length, the arrival time
+//! (all little-endian u64), the replication id, and the data. Segments aren't synced: after a power
+//! failure, the stream is truncated at the first corrupt chunk and the source resends the rest.
 
 use std::{
     fs::{self, File},
@@ -19,13 +19,13 @@ use pontoon_kv::rdb::CRC64;
 
 use super::{load::unix_ms, position::ReplicationId};
 
-/// A segment ends at this size, so that it can be deleted.
+/// Segments are rotated at this size so that applied data can be deleted.
 const SEGMENT_BYTES: u64 = 4 << 20;
 const SEGMENT_PREFIX: &str = "stream-";
 const HEADER_BYTES: usize = 3 * 8 + size_of::<ReplicationId>();
 pub(crate) const CHUNK_BYTES_MAX: usize = 256 << 10;
 
-/// A locked directory. Only the files with the names here are ever deleted.
+/// A locked spool directory. Unrelated files in it are never deleted.
 #[derive(Debug)]
 pub(crate) struct Spool {
     directory: PathBuf,
@@ -36,7 +36,7 @@ pub(crate) struct Spool {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Cursor {
     pub(crate) id: ReplicationId,
-    /// Number of bytes of the stream before it.
+    /// The replication offset, in bytes from the start of the stream.
     pub(crate) offset: u64,
 }
 
@@ -93,7 +93,7 @@ impl Spool {
             .try_for_each(|name| self.delete(&name))
     }
 
-    /// Deletes the files, and the directory unless it has others.
+    /// Deletes the spool's files, and then the directory if it is empty.
     pub(crate) fn remove(&self) -> Result<(), Failure> {
         self.clear().map(|()| drop(fs::remove_dir(&self.directory)))
     }
@@ -111,8 +111,8 @@ impl Spool {
             .try_for_each(|pair| self.delete(&segment_name(pair[0])))
     }
 
-    /// Returns the end of the stream, after removing a corrupt rest. `None`: the stream doesn't
-    /// reach this cursor.
+    /// Truncates any corrupt tail and returns the end of the stream, or `None` if the stream
+    /// doesn't contain `wanted`.
     pub(crate) fn recover(&self, wanted: Cursor) -> Result<Option<Cursor>, Failure> {
         let (mut end, mut is_found) = (None::<Cursor>, false);
         for start in self.segments()? {
@@ -203,8 +203,8 @@ impl<'a> SpoolReader<'a> {
         Ok(SpoolReader { spool, file: open_segment(spool, next)?, next, from })
     }
 
-    /// Returns the next bytes. `end` is an offset that the writer has reached, and `None` means
-    /// that the reader is there, too.
+    /// Returns the next chunk, or `None` once the reader has reached `end`, which must already have
+    /// been written.
     pub(crate) fn read(&mut self, end: u64) -> Result<Option<Chunk>, Failure> {
         while self.next < end {
             let is_at_end = io::BufRead::fill_buf(&mut self.file).is_ok_and(<[u8]>::is_empty);
@@ -245,7 +245,8 @@ fn read_chunk(input: &mut impl Read) -> io::Result<Chunk> {
 
 fn failure(directory: &Path, error: io::Error) -> Failure {
     Failure::new(format_args!(
-        "cannot use the spool {}: {error}. Make room or choose another --spool, then run the same command again",
+        "cannot use the spool {}: {error}. Free up space or choose another --spool, then run the same \
+         command again",
         directory.display()
     ))
 }

@@ -1,8 +1,8 @@
-//! Turns a key of a snapshot into operations.
+//! Translates a snapshot key into operations.
 //!
-//! A small value is a single `RESTORE`: its bytes in the file are a payload without the footer. A
-//! large one goes in pieces. The limits here are constants and not the cluster's settings, because
-//! an importer that continues must make the same pieces.
+//! A small value becomes a single `RESTORE`, since its RDB encoding is a `DUMP` payload without the
+//! footer. A large value is written in pieces. The thresholds are constants rather than cluster
+//! settings because a resumed import must produce exactly the same pieces.
 
 use std::mem;
 
@@ -18,16 +18,16 @@ use super::{
     writer::{Emit, Operation},
 };
 
-/// Limits of a small value: its weight, and its bytes before and after decompression. With its key,
-/// it fits into a request whatever the settings are.
+/// Maximum weight and size (compressed or not) of a small value. Such a value and its key fit in
+/// one request under any settings.
 pub(crate) const SMALL_WEIGHT_MAX: u64 = 32 << 10;
 const SMALL_BYTES_MAX: u64 = 1000 << 10;
 /// A piece ends at this weight, or at this many bytes.
 pub(crate) const PIECE_WEIGHT: u64 = 4 << 10;
 pub(crate) const PIECE_BYTES: usize = 512 << 10;
-/// Length of JSON that weighs as much as an element.
+/// Number of JSON bytes that count as one element.
 const JSON_BYTES_PER_WEIGHT: u64 = 16;
-/// Memory for members that are sorted together.
+/// Size of the sort buffer for set members and hash fields.
 const RUN_BYTES: usize = 64 << 20;
 
 /// A key whose value comes next in the input.
@@ -37,9 +37,9 @@ pub(crate) struct Key {
     pub(crate) name: Bytes,
     pub(crate) value_type: u8,
     pub(crate) version: Version,
-    /// Unix milliseconds.
+    /// The expiry time in Unix milliseconds, or `None` if the key has no TTL.
     pub(crate) expiry_ms: Option<u64>,
-    /// Whether the key may exist already. If not, that's an error.
+    /// Whether to overwrite an existing key instead of failing.
     pub(crate) replaces: bool,
 }
 
@@ -56,7 +56,7 @@ pub(crate) struct Measure {
     /// A description, if Pontoon lacks the type.
     pub(crate) foreign: Option<String>,
     entries: u64,
-    /// Whether a stream claims another number of entries than it has.
+    /// Whether a stream's recorded length disagrees with its actual number of entries.
     pub(crate) is_miscounted: bool,
 }
 
@@ -121,20 +121,22 @@ pub(crate) fn entry_bytes(fields: &[Bytes]) -> u64 {
 
 /// Returns the bytes of the value in a payload of `DUMP`, its type, and its version.
 pub(crate) fn open_payload(payload: &Bytes) -> Result<(FileInput, u8, Version), Fault> {
-    let (bytes, version) = rdb::unseal(payload).ok_or(Malformed::Bytes("a payload has a wrong checksum"))?;
+    let (bytes, version) =
+        rdb::unseal(payload).ok_or(Malformed::Bytes("a payload has an invalid checksum"))?;
     let mut input = FileInput::of_bytes(bytes);
     let value_type = input.byte()?;
     Ok((input, value_type, version))
 }
 
-/// Returns the command for a library of a snapshot. It replaces, because all shards have the same.
+/// Returns the command that loads a function library. It uses `REPLACE` because every shard's file
+/// contains the same libraries.
 pub(crate) fn load_library(text: Bytes) -> Vec<Bytes> {
     vec!["FUNCTION".into(), "LOAD".into(), "REPLACE".into(), text]
 }
 
 /// Returns the advice for a value of a type that Pontoon lacks.
 pub(crate) fn foreign(description: &str) -> String {
-    format!("it's {description}, which Pontoon doesn't have: leave it out with --skip")
+    format!("it's {description}, which Pontoon doesn't support: exclude it with --skip")
 }
 
 /// Reads the value of a key, and emits the operations that create the key.
@@ -173,7 +175,7 @@ pub(crate) fn operations(input: &mut FileInput, key: &Key, emit: Emit) -> Result
     }
 }
 
-/// Formats an expiry. For commands, 0 is invalid or means none.
+/// Formats an expiry time, avoiding 0, which commands either reject or treat as no expiry.
 fn time(unix_ms: u64) -> Bytes {
     unix_ms.clamp(1, i64::MAX as u64).to_string().into()
 }
@@ -189,8 +191,8 @@ struct Pieces<'a, 'e> {
     run: Run,
 }
 
-/// Members of a set, or fields of a hash with their values. A cluster keeps them in the order of a
-/// hash. Added in any other order, each one would rewrite a page.
+/// A sort buffer for set members or hash fields. The cluster stores them in hash order, so
+/// inserting them in any other order would rewrite a page per member.
 #[derive(Default)]
 struct Run {
     texts: Vec<u8>,
@@ -252,7 +254,7 @@ impl Pieces<'_, '_> {
         Ok(())
     }
 
-    /// Emits the children of the root, some at a time.
+    /// Emits a JSON document as batches of the root's children.
     fn document(&mut self, text: &Bytes) -> Result<(), Fault> {
         let mut children = Node::new(text).children().map(|child| child.entry).peekable();
         if children.peek().is_none() {

@@ -1,8 +1,8 @@
-//! Sends operations to the cluster, several requests at a time.
+//! Pipelines operations to the cluster and ensures that each is applied exactly once.
 //!
-//! A request names the number of operations before it. The cluster executes it only at that number,
-//! and acknowledges a copy without executing it. So after any failure, the writer simply sends all
-//! unacknowledged requests again.
+//! Every request carries the number of operations that precede it. The cluster executes a request
+//! only when that number matches, and acknowledges duplicates without executing them, so after any
+//! failure the writer simply resends all unacknowledged requests.
 
 use std::{collections::VecDeque, mem};
 
@@ -19,7 +19,7 @@ use super::{
 };
 use crate::reader::quoted;
 
-/// A request is full at this size, or at this weight. It then takes some tens of milliseconds.
+/// Size and weight limits for a request, chosen so that it executes in tens of milliseconds.
 const REQUEST_BYTES: usize = 1 << 20;
 const REQUEST_WEIGHT: u64 = 16 << 10;
 /// Weight of an operation, in addition to that of its elements.
@@ -42,24 +42,24 @@ impl Operation {
     }
 }
 
-/// Takes the operations of a record, in order.
+/// A callback that receives a record's operations in order.
 pub(crate) type Emit<'a, 'e> = &'a mut (dyn FnMut(Operation) -> Result<(), Failure> + 'e);
 
-/// The response to an operation that fails. One that exceeds a limit always stops the import,
-/// because the source has executed it, and a higher limit helps.
+/// How to handle a failed operation. Exceeding a limit always stops the import, because the
+/// operation succeeded on the source and raising the limit fixes it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub(crate) enum OnFailure {
     #[default]
     Stop,
-    /// Leaves it out, as Redis does when it loads an append-only file.
+    /// Skip the operation, as Redis does when loading an append-only file.
     Skip,
 }
 
-/// An operation that has failed, and was left out.
+/// An operation that failed and was skipped.
 pub(crate) struct Skipped {
     /// Number of its [`Section`](super::check::Section).
     pub(crate) section: u64,
-    /// Its place, its name and its error.
+    /// The location, command name and error, formatted for a warning.
     pub(crate) text: String,
 }
 
@@ -78,7 +78,7 @@ pub(crate) struct Writer<'c> {
     pub(crate) cluster: &'c mut ImportClient,
     /// Applies to the operations that are pushed from now on.
     pub(crate) on_failure: OnFailure,
-    /// The caller takes these, and reports them.
+    /// Skipped operations, for the caller to drain and report.
     pub(crate) skipped: Vec<Skipped>,
     epoch: u64,
     /// Number of operations that the cluster has acknowledged.
@@ -89,7 +89,7 @@ pub(crate) struct Writer<'c> {
     filling: Request,
     /// The place after the last operation.
     position: Position,
-    /// Number of the next operations that an earlier importer has written.
+    /// Number of upcoming operations to drop because a previous run already applied them.
     repeated: u64,
 }
 
@@ -113,8 +113,8 @@ struct Mark {
 }
 
 impl<'c> Writer<'c> {
-    /// Begins an import, or continues it. The caller must go on with the record at
-    /// [`Writer::position`]. If `restarts` is set, aborts the open import first.
+    /// Starts or resumes an import, aborting any open one first if `restarts` is set. The caller
+    /// must continue with the record at [`Writer::position`].
     pub(crate) fn begin(
         cluster: &'c mut ImportClient,
         id: ImportId,
@@ -157,8 +157,7 @@ impl<'c> Writer<'c> {
             self.repeated -= 1;
             return Ok(());
         }
-        // A full request waits for the next operation, so that it may still get the end of a
-        // record.
+        // A full request is held until now so that `end_record` can still update its position.
         if self.filling.bytes.len() >= REQUEST_BYTES || self.filling.weight >= REQUEST_WEIGHT {
             self.send_until(WINDOW)?;
         }
@@ -181,7 +180,7 @@ impl<'c> Writer<'c> {
         self.send_until(0)
     }
 
-    /// Ends the request that is being filled. Returns once at most `len` requests lack a reply.
+    /// Sends the current request, then waits until at most `len` requests are in flight.
     fn send_until(&mut self, len: usize) -> Result<(), Failure> {
         if !self.filling.marks.is_empty() {
             self.queue.push_back(mem::take(&mut self.filling));
@@ -200,7 +199,8 @@ impl<'c> Writer<'c> {
         Ok(())
     }
 
-    /// Sends the unsent requests. If more than `len` lack a reply, returns that of the first.
+    /// Sends any unsent requests. If more than `len` are in flight, waits for the oldest one's
+    /// reply.
     fn exchange(&mut self, len: usize) -> Result<Option<Reply>, Failure> {
         self.cluster.retry(|mut attempt| {
             if attempt.is_new {
@@ -229,11 +229,12 @@ impl<'c> Writer<'c> {
         };
         let Mark { section, on_failure, after, .. } = request.marks[0];
         let rest = if (1..request.marks.len()).contains(&at) {
-            // Write the operations before it. It may then succeed, because it has more steps left.
+            // Send the preceding operations separately. With a fresh step budget, this one may
+            // succeed.
             request.split_off(at)
         } else if cause == Cause::Command && on_failure == OnFailure::Skip {
             self.skipped.push(Skipped { section, text: request.describe(reason) });
-            // An operation without words takes its place, so the later ones keep their numbers.
+            // Substitute a no-op so that later operations keep their numbers.
             let rest = mem::take(&mut request).split_off(1);
             request.add(Operation::new(0, Vec::new()), after, OnFailure::Stop);
             rest
@@ -312,7 +313,7 @@ impl Request {
 fn advice(cause: Cause, reason: &str) -> &'static str {
     match cause {
         Cause::Command if ErrorCode::BusyKey.begins(reason) => {
-            "Two files have this key: name each shard only once, and use --restart"
+            "Two files contain this key: pass one file per shard, and use --restart"
         }
         Cause::Command => {
             "Nothing after it was written: use --restart, perhaps with --skip, or run `pontoon import --abort`"
@@ -327,7 +328,7 @@ fn put_words(out: &mut BytesMut, words: impl IntoIterator<Item = Bytes>) {
     words.into_iter().for_each(|word| pontoon_resp::encode(&Reply::Bytes(word), Protocol::Resp2, out));
 }
 
-/// Shows the name of a command and its key. Values stay out of messages.
+/// Formats a command's name and key for a message, omitting any values.
 pub(crate) fn shown(words: &[Bytes]) -> String {
     let Some((name, args)) = words.split_first() else { return String::new() };
     let is_container = registry::find(name).is_some_and(|spec| !spec.subcommands().is_empty());

@@ -7,7 +7,8 @@ use pontoon_resp::Reply;
 
 use crate::reader::{array, fields, text, texts};
 
-/// The id of an entry: milliseconds in the upper half, and a number in the lower half.
+/// A stream entry id, with the milliseconds in the upper 64 bits and the sequence number in the
+/// lower.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct StreamId(u128);
 
@@ -36,13 +37,13 @@ impl fmt::Display for StreamId {
     }
 }
 
-/// The reply to `XINFO STREAM`. `None`: the server is too old to have that field.
+/// Stream metadata from `XINFO STREAM`. A field is `None` if the server is too old to report it.
 #[derive(Debug)]
 pub(crate) struct Facts {
     pub(crate) last_id: StreamId,
     pub(crate) max_deleted_id: Option<StreamId>,
     pub(crate) entries_added: Option<i64>,
-    /// For how many seconds the stream remembers idempotent ids, and how many for each producer.
+    /// How long idempotent ids are retained, in seconds, and how many are retained per producer.
     pub(crate) idempotence: Option<(i64, i64)>,
     /// Number of idempotent ids that it remembers now.
     pub(crate) idempotent_ids: i64,
@@ -65,7 +66,7 @@ impl Facts {
 pub(crate) struct Group {
     pub(crate) name: Bytes,
     pub(crate) last_id: StreamId,
-    /// `None`: the number is unknown.
+    /// The group's read counter, if the server knows it.
     pub(crate) entries_read: Option<i64>,
 }
 
@@ -88,7 +89,7 @@ impl Group {
 pub(crate) struct Pending {
     pub(crate) id: StreamId,
     pub(crate) consumer: Bytes,
-    /// `None`: `XNACK` has released the entry, and the consumer's name is empty.
+    /// The idle time, or `None` if the entry was released by `XNACK` and has no consumer.
     pub(crate) idle_ms: Option<i64>,
     pub(crate) deliveries: i64,
 }

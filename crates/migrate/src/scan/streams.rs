@@ -1,7 +1,7 @@
-//! Copies a stream in pages.
+//! Copies a stream page by page, including its consumer groups.
 //!
-//! `XCLAIM` ignores a pending id whose entry is gone. So each such id gets a placeholder, which is
-//! removed after the claims.
+//! `XCLAIM` ignores pending ids whose entries have been deleted, so a placeholder entry is added
+//! for each such id and removed after the claim.
 
 use std::{collections::BTreeSet, slice};
 
@@ -20,14 +20,15 @@ use crate::{
 /// The settings for idempotent ids that a new stream has.
 const IDEMPOTENCE_DEFAULT: (i64, i64) = (100, 100);
 
-/// All of a stream except its entries.
+/// A stream's metadata: everything except its entries.
 #[derive(Default)]
 struct Outline {
     facts: Option<Facts>,
     groups: Vec<Group>,
     /// The names of a group and of its consumers.
     consumers: Vec<(Bytes, Vec<Bytes>)>,
-    /// The name of a group, the Unix time in ms at which some of its entries were read, and those.
+    /// Pages of pending entries, each with its group name and the Unix time in milliseconds when it
+    /// was read.
     pending: Vec<(Bytes, i64, Vec<Pending>)>,
 }
 

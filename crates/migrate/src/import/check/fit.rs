@@ -1,4 +1,4 @@
-//! Finds the reasons for which the cluster would refuse a value or an operation.
+//! Predicts whether the cluster would reject a value or an operation.
 
 use std::{
     collections::HashSet,
@@ -20,12 +20,13 @@ use crate::import::{
 /// Length of the longest bitmap.
 const STRING_BYTES_MAX: u64 = 512 << 20;
 
-/// The size and the soundness of a value's parts so far.
+/// Accumulates a value's size and checks its consistency, part by part.
 #[derive(Default)]
 pub(crate) struct Inspection {
     pub(crate) measure: Measure,
-    /// Hashes of the groups, the consumers, and the members of a value that may be small. The
-    /// pieces of a large one may repeat a member.
+    /// Hashes of group, consumer and member names, for duplicate detection. Members are only
+    /// tracked for small values, because large values are written in pieces, which tolerate
+    /// duplicates.
     names: HashSet<u64>,
     last_id: u128,
     is_contradictory: bool,
@@ -46,7 +47,8 @@ impl Inspection {
         self.is_contradictory |= !is_valid;
     }
 
-    /// Whether the value is a string that no setting allows, which goes in pieces of a bitmap.
+    /// Whether the value is a string above the highest possible limit, which is imported as a
+    /// bitmap.
     pub(crate) fn is_bitmap(&self) -> bool {
         self.measure.type_name == "string" && self.measure.longest > Limits::LARGEST.value_bytes_max.into()
     }
@@ -57,7 +59,8 @@ impl Inspection {
             return Some(values::foreign(description));
         }
         if self.is_contradictory {
-            let reason = "the value is corrupt, because its parts repeat or contradict each other: leave it out with --skip";
+            let reason = "the value is corrupt, because it has duplicate or inconsistent elements: exclude it \
+                 with --skip";
             return Some(reason.into());
         }
         match self.measure.longest {
@@ -71,7 +74,7 @@ impl Inspection {
     }
 }
 
-/// Returns the reason why the cluster would refuse an operation, whatever its data is.
+/// Returns why the cluster would reject an operation regardless of the stored data, if it would.
 pub(crate) fn problem(operation: &Operation, limits: &Limits, on_failure: OnFailure) -> Option<String> {
     let words = &operation.words;
     let reason = match Command::parse(Database::default(), words).map(|command| command.check(limits)) {
@@ -109,6 +112,6 @@ pub(crate) fn advice(exceeded: LimitExceeded) -> String {
         true => {
             format!("{exceeded}: run `pontoon config {name} {}MiB`, or use --skip", bytes.div_ceil(1 << 20))
         }
-        false => format!("{exceeded}, and than its highest value: leave the key out with --skip"),
+        false => format!("{exceeded}, and the limit can't be raised that far: exclude the key with --skip"),
     }
 }

@@ -1,4 +1,4 @@
-//! Tries the commands on libraries of functions, in a state machine of its own.
+//! Dry-runs `FUNCTION` commands against an in-memory state machine.
 
 use bytes::Bytes;
 use pontoon_kv::{
@@ -6,7 +6,7 @@ use pontoon_kv::{
     NodeId, Outcome, Proposal, Proposals, Reply, Seq, SessionId, SessionKind, Term,
 };
 
-/// The libraries that the cluster will have. Two that load by themselves may still conflict.
+/// The function libraries loaded so far. Libraries that are valid on their own can still conflict.
 pub(crate) struct Libraries {
     machine: Machine<MemStore>,
     session: SessionId,
