@@ -16,19 +16,21 @@ const DOCUMENT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/commands
 const INTRODUCTION: &str = "\
 # Commands
 
-Every command of Redis 8.8 and Valkey 9.1, and whether it works in Pontoon. Where the two differ, replies and errors are those of Redis.
-Of Redis's modules, Pontoon has [JSON](json.md). Search (`FT.*`), time series (`TS.*`), and filters and sketches (`BF.*`, `CF.*`, `CMS.*`, `TOPK.*`, `TDIGEST.*`) don't exist.
+This page lists every command in Redis 8.8 and Valkey 9.1, whether Pontoon supports it, and how its behavior differs.
+Where Redis and Valkey disagree, Pontoon follows Redis.
+[JSON](json.md) is built in. The other Redis modules aren't supported: search (`FT.*`), time series (`TS.*`), and probabilistic data types (`BF.*`, `CF.*`, `CMS.*`, `TOPK.*`, `TDIGEST.*`).
 
-**Applications that use Redis run with Pontoon:** caches, web sessions, locks, rate limiters, counters, leaderboards, job queues, streams.
-Tested with BullMQ, RQ, Celery, Sidekiq, socket.io, Django's cache and sessions, django-redis, redlock, and the locks of redis-py.
-Give redlock the address of only one server: they all have the same locks.
+You can use Pontoon for caches, web sessions, locks, rate limiters, counters, leaderboards, job queues and streams.
+It's tested with BullMQ, RQ, Celery, Sidekiq, socket.io, Django's cache and sessions, django-redis, redlock and redis-py's locks.
+Give redlock only one address, because all servers share the same locks.
 
-**Pontoon never evicts a key.** There's no `maxmemory`: give the keys of a cache an expiry, or they [fill the disks](operations/disks.md#the-disk-is-full).
+These differences apply to all commands:
 
-Three differences apply to all commands: a request can end as [*unknown*](clients.md#replies), keys expire by the clock of the whole cluster (`TIME`),
-and a floating-point number may have other last digits than in Redis, which read back as the same number.
-
-**With several shards, a server has only the keys of its own.** `KEYS`, `SCAN`, `DBSIZE`, `FLUSHALL` and the like reach all shards [through the proxy](proxy.md#several-shards).
+- **Keys are never evicted.** There is no `maxmemory`, so give cache keys a TTL or they will [fill the disks](operations/disks.md#the-disk-is-full).
+- A request can fail with an [unknown outcome](clients.md#replies).
+- Keys expire according to the cluster time, which `TIME` returns.
+- A floating-point number may be printed with different trailing digits than in Redis, but parses to the same value.
+- In a sharded cluster, a server holds only its own shard's keys. To run `KEYS`, `SCAN`, `DBSIZE`, `FLUSHALL` and similar commands on all shards, [use the proxy](proxy.md#several-shards).
 ";
 
 #[test]

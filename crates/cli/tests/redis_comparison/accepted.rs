@@ -42,7 +42,7 @@ const ACCEPTED: [Accepted; 5] = [
     },
     // With `COUNT`, Redis uses a sort that isn't stable.
     Accepted {
-        documented_as: "With `COUNT`, members at the same distance may come in another order.",
+        documented_as: "With `COUNT`, members at the same distance may be returned in a different order.",
         explains: has_tied_members,
         example: &[
             "EVAL|for i = 1, 20 do redis.call('GEOADD', 'g', 0, 0, i) end|0",
@@ -52,7 +52,7 @@ const ACCEPTED: [Accepted; 5] = [
     },
     // Lua leaves this order open. It follows from the size with which a table was created.
     Accepted {
-        documented_as: "`cmsgpack.pack` may visit a table with gaps in another order.",
+        documented_as: "`cmsgpack.pack` may traverse a sparse table in a different order.",
         explains: packs_in_another_order,
         example: &[
             "HSET|h|a|1",
@@ -61,7 +61,7 @@ const ACCEPTED: [Accepted; 5] = [
     },
     // Redis's result depends on its memory layout, and leaves the stream too long.
     Accepted {
-        documented_as: "Redis can stop at the end of a block if entries that aren't acknowledged are in the way.",
+        documented_as: "Redis can stop at the end of a block if unacknowledged entries are in the way.",
         explains: trims_beyond_a_block,
         example: &[
             "EVAL|for i = 1, 150 do redis.call('XADD', 's', i, 'field', 'value') end|0",
