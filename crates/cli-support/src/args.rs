@@ -1,4 +1,4 @@
-//! The options that all clients of a cluster share.
+//! Options shared by the commands that connect to a cluster.
 
 use std::path::PathBuf;
 
@@ -14,7 +14,7 @@ pub const SERVERS_DEFAULT: &str = "127.0.0.1:7001,127.0.0.1:7002,127.0.0.1:7003"
 /// Options of all commands that connect to a cluster.
 #[derive(Debug, Args)]
 pub struct ClientArgs {
-    /// Servers of the cluster, some or all
+    /// Addresses of some or all of the cluster's servers
     #[arg(
         long,
         value_name = "HOST:PORT,...",
@@ -24,23 +24,24 @@ pub struct ClientArgs {
         value_parser = server_address
     )]
     pub servers: Vec<String>,
-    /// Use only servers of the cluster with this id, which `pontoon status` shows
+    /// Connect only to the cluster with this id, as shown by `pontoon status`
     #[arg(long, value_name = "ID", env = "PONTOON_CLUSTER_ID")]
     pub cluster_id: Option<ClusterId>,
-    /// User that the password belongs to. [default: default]
+    /// User to authenticate as [default: default]
     #[arg(long, value_name = "NAME", env = "PONTOON_USER")]
     pub user: Option<String>,
+    /// The source of the password.
     #[command(flatten)]
     pub password: PasswordArgs,
-    /// Connect with TLS. The PEM file has the authorities that sign the servers' certificates
+    /// Connect with TLS, and verify server certificates against the CAs in this PEM file
     // The variables of these three flags lack `TLS_`, because `serve` uses those names for its own
     // files.
     #[arg(long, value_name = "FILE", env = "PONTOON_CA_CERT_FILE")]
     pub tls_ca_cert_file: Option<PathBuf>,
-    /// PEM file with this client's certificate, if the servers require one
+    /// PEM file containing the client certificate, if the servers require one
     #[arg(long, value_name = "FILE", env = "PONTOON_CERT_FILE", requires_all = ["tls_ca_cert_file", "tls_key_file"])]
     pub tls_cert_file: Option<PathBuf>,
-    /// PEM file with the certificate's private key
+    /// PEM file containing the client certificate's private key
     #[arg(long, value_name = "FILE", env = "PONTOON_KEY_FILE", requires = "tls_cert_file")]
     pub tls_key_file: Option<PathBuf>,
 }
@@ -48,9 +49,10 @@ pub struct ClientArgs {
 /// Options of client commands that have a time limit.
 #[derive(Debug, Args)]
 pub struct CallArgs {
+    /// The connection options.
     #[command(flatten)]
     pub client: ClientArgs,
-    /// Time limit of the command
+    /// How long to wait for the command to finish
     #[arg(long, value_name = "TIME", default_value = "10s")]
     pub timeout: HumanDuration,
 }
@@ -58,7 +60,7 @@ pub struct CallArgs {
 /// The option of commands that can be limited to one shard.
 #[derive(Debug, Clone, Copy, Args)]
 pub struct ShardArg {
-    /// In a cluster with several shards: only this one, named by its first slot
+    /// In a sharded cluster, apply only to the shard that starts at this slot
     #[arg(long, value_name = "SLOT")]
     pub shard: Option<ShardId>,
 }

@@ -38,8 +38,8 @@ use crate::{
 /// server may have to wait for a majority of the servers.
 const SILENCE_MAX: Duration = Duration::from_secs(60);
 
-/// A server that fails within this many bytes of a backup is replaced by the next one. Its first
-/// reply is too short to show that its disk and its network work.
+/// If a server fails within this many bytes, the next server is tried. The first reply alone is too
+/// short to prove that the server's disk and network work.
 const TRIAL_BYTES: usize = 256 << 10;
 
 /// Time limit for telling the server that the backup is stored.
@@ -48,26 +48,38 @@ const CONFIRMATION_TIMEOUT: Duration = Duration::from_secs(1);
 /// Extension of a [`PartialFile`].
 pub const PARTIAL: &str = ".partial";
 
-/// Advice if no server answers, and if those that answer refuse.
-const NO_SERVER: &str = "start one, or correct --servers";
-const REFUSED: &str = "remove the cause, and run this again";
+/// Advice for when no server responds.
+const NO_SERVER: &str = "start a server, or check --servers";
+/// Advice for when every server that responds refuses.
+const REFUSED: &str = "fix the cause and try again";
 
-/// A temporary file that replaces another one once it's complete. Dropping it removes it.
+/// A temporary file that atomically replaces its target once complete. An incomplete file is
+/// removed on drop.
 pub struct PartialFile {
+    /// The file, open for writing.
     pub file: File,
+    /// The temporary path, which ends in [`PARTIAL`].
     pub path: PathBuf,
     target: PathBuf,
 }
 
 impl PartialFile {
-    /// Creates a file next to `target`.
+    /// Creates a temporary file next to `target`, readable only by its owner.
+    ///
+    /// # Errors
+    ///
+    /// The file can't be created.
     pub fn create(target: &Path) -> io::Result<PartialFile> {
         let path = partial_path(target);
         let file = File::options().write(true).create_new(true).mode(0o600).open(&path)?;
         Ok(PartialFile { file, path, target: target.to_owned() })
     }
 
-    /// Replaces the target, durably.
+    /// Syncs the file and durably renames it to the target.
+    ///
+    /// # Errors
+    ///
+    /// Syncing or renaming fails.
     pub fn complete(self) -> io::Result<()> {
         self.file.sync_all()?;
         fs::rename(&self.path, &self.target)?;
@@ -94,33 +106,40 @@ impl Drop for PartialFile {
     }
 }
 
+/// The failure for an I/O error while writing a backup to `target`.
 pub fn cannot_write(target: &str, error: &io::Error) -> Failure {
     Failure::new(format_args!("cannot write the backup to {target}: {error}; choose another file"))
 }
 
+/// The failure for a backup that is unreadable or invalid.
 pub fn unusable(path: &Path, error: &impl Display) -> Failure {
     Failure::new(format_args!("cannot use the backup {}: {error}", path.display()))
 }
 
-/// The writes that a backup must have.
+/// How up to date a backup must be.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Freshness {
-    /// All that were acknowledged before it began. That needs a majority.
+    /// Includes every write acknowledged before the backup started. Requires a quorum.
     Current,
-    /// Those of the server that has applied the most.
+    /// Includes the writes applied by the most up-to-date reachable server.
     Stale,
 }
 
 /// The backup of a cluster.
 pub enum Backup {
-    /// The cluster has one shard, or only one is wanted.
+    /// A single file, because the cluster is unsharded or one shard was selected.
     File(Box<Incoming>),
-    /// Each of these shards gives a file, in a [`PartialDirectory`].
+    /// Shards to back up into a [`PartialDirectory`], each with the status of its servers.
     Shards(Vec<(Shard, Vec<Row>)>),
 }
 
 impl Backup {
-    /// Finds the shards. If there's only one, or `only` names one, also begins its backup.
+    /// Discovers the shards, and starts the backup if there is just one or `only` selects one.
+    ///
+    /// # Errors
+    ///
+    /// The servers are unreachable or belong to different clusters, the selected shard doesn't
+    /// exist, or no server can provide a backup.
     pub fn begin(
         client: &ClientArgs,
         only: Option<ShardId>,
@@ -147,10 +166,13 @@ impl Backup {
 
 /// A backup that is being received from a server.
 pub struct Incoming {
+    /// The `host:port` of the server that is sending the backup.
     pub server: String,
+    /// The cluster name.
     pub cluster: String,
     /// Index of the last log entry in the backup.
     pub entry: String,
+    /// The slots that the backup covers.
     pub slots: SlotRange,
     connection: Connection,
     /// Replies that have arrived, and aren't written yet.
@@ -158,14 +180,18 @@ pub struct Incoming {
 }
 
 impl Incoming {
-    /// Asks the servers of one shard one after the other, until one sends a backup.
+    /// Tries each of a shard's servers in turn until one starts sending a backup.
+    ///
+    /// # Errors
+    ///
+    /// No server can provide a backup of the requested freshness.
     pub fn begin(servers: Vec<Row>, access: &Access, freshness: Freshness) -> Result<Incoming, Failure> {
         let infos = || servers.iter().filter_map(|(_, info)| info.as_ref().ok());
         let advice = match infos().next() {
             None => NO_SERVER,
             Some(_) if freshness == Freshness::Current && infos().all(|info| info.leader.is_none()) => {
-                "there's no majority. Start the servers that `pontoon status` names, or copy the data of a \
-                 survivor with `pontoon backup --accept-loss`"
+                "there is no quorum. Start the servers that `pontoon status` reports as down, or back up a \
+                 surviving server with `pontoon backup --accept-loss`"
             }
             Some(_) => REFUSED,
         };
@@ -182,7 +208,7 @@ impl Incoming {
         });
         let (server, entry, slots, first_parts) = begun.map_err(|mut round| {
             round.0.extend(Unanswered::of(silent).0);
-            Failure::new(format_args!("no server makes a backup: {advice} ({round})"))
+            Failure::new(format_args!("no server can provide a backup: {advice} ({round})"))
         })?;
         let connection = client.disconnect().expect("an attempt has succeeded");
         Ok(Incoming { server, cluster, entry, slots, connection, first_parts })
@@ -193,7 +219,12 @@ impl Incoming {
         let _ = self.connection.call(&["STORED"], Instant::now() + CONFIRMATION_TIMEOUT);
     }
 
-    /// Writes the backup as it arrives. Returns its size in bytes.
+    /// Streams the backup to `out` and returns its size in bytes. Errors refer to `out` as
+    /// `target`.
+    ///
+    /// # Errors
+    ///
+    /// Writing fails, or the server fails before the backup is complete.
     pub fn copy_to(&mut self, out: &mut impl Write, target: &str) -> Result<u64, Failure> {
         self.copy_with(out, target, &Progress::new("receiving", None, Unit::Bytes))
     }
@@ -219,7 +250,7 @@ impl Incoming {
             };
             let server = &self.server;
             return Err(Failure::new(format_args!(
-                "the backup from {server} is incomplete: run this again ({reason})"
+                "the backup from {server} is incomplete: try again ({reason})"
             )));
         }
     }

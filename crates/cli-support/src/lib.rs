@@ -1,7 +1,9 @@
-//! The parts that the subcommands of `pontoon` share, in the crates `cli`, `archive` and
-//! `migrate`.
+//! Code shared by the `pontoon` subcommands in the `cli`, `archive` and `migrate` crates: terminal
+//! output, common options, and a blocking cluster client with failover.
 //!
-//! Nothing here depends on the server, so `migrate` compiles next to it.
+//! This crate doesn't depend on the server, so `migrate` and the server can compile in parallel.
+
+#![warn(missing_docs)]
 
 // Each module uses only those above it. `tidy` checks that.
 pub mod terminal;

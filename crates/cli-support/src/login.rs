@@ -6,18 +6,21 @@ use std::{fs::File, io::Read, path::Path};
 use clap::Args;
 use pontoon_resp::ErrorCode;
 
-/// Maximum length of a secret or password. This limit refuses wrong files, such as `/dev/zero`.
+/// Maximum length of a secret or password. The limit guards against reading the wrong file, such as
+/// `/dev/zero`.
 pub const SECRET_BYTES_MAX: usize = 1024;
 
 /// User and password that a client sends with `AUTH`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Login {
-    /// `None`: the user `default`.
+    /// The user name, or `None` for the `default` user.
     pub user: Option<String>,
+    /// The password in plain text.
     pub password: String,
 }
 
 impl Login {
+    /// Returns the `AUTH` command for these credentials.
     pub fn request(&self) -> Vec<&str> {
         ["AUTH"].into_iter().chain(self.user.as_deref()).chain([&*self.password]).collect()
     }
@@ -26,8 +29,7 @@ impl Login {
 /// Options for a password.
 #[derive(Debug, Clone, Args)]
 pub struct PasswordArgs {
-    /// File with the password. The environment variable `PONTOON_PASSWORD` can have the password
-    /// itself
+    /// File containing the password. Alternatively, put the password itself in `PONTOON_PASSWORD`
     #[arg(long = "password-file", value_name = "FILE", env = "PONTOON_PASSWORD_FILE", value_parser = read_argument)]
     of_file: Option<String>,
     #[arg(skip = from_environment("PONTOON_PASSWORD"))]
@@ -35,20 +37,31 @@ pub struct PasswordArgs {
 }
 
 impl PasswordArgs {
+    /// Returns the password from `--password-file`, falling back to `PONTOON_PASSWORD`.
     pub fn password(&self) -> Option<String> {
         self.of_file.clone().or_else(|| self.of_environment.clone())
     }
 }
 
+/// Returns an environment variable, or `None` if it's unset or isn't valid UTF-8.
 pub fn from_environment(variable: &str) -> Option<String> {
     std::env::var(variable).ok()
 }
 
+/// A clap value parser that [reads](read) a password file.
+///
+/// # Errors
+///
+/// The file is unreadable or isn't valid UTF-8.
 pub fn read_argument(path: &str) -> Result<String, String> {
     read(path.as_ref())
 }
 
-/// Reads a password or secret from a file. A line break at the end of the file doesn't count.
+/// Reads a password or secret from a file, ignoring trailing newlines.
+///
+/// # Errors
+///
+/// The file is unreadable or isn't valid UTF-8.
 pub fn read(path: &Path) -> Result<String, String> {
     let mut text = String::new();
     let read = File::open(path)
@@ -57,12 +70,13 @@ pub fn read(path: &Path) -> Result<String, String> {
     read.map(|_| text.trim_end_matches(['\r', '\n']).to_string())
 }
 
-/// Adds advice to a server's error, if the login or TLS is its cause.
+/// Appends advice to a server error that was caused by authentication or TLS.
 pub fn with_advice(refusal: &str) -> String {
     format!("{refusal}{}", advice(refusal).unwrap_or_default())
 }
 
-/// Returns the flags to change after an error with the code of a login or of TLS, in parentheses.
+/// Returns a parenthesized hint about the flags to change after an authentication or TLS error, or
+/// `None` for other errors.
 pub fn advice(refusal: &str) -> Option<&'static str> {
     // The Clerk's errors quote a server's error, after a colon.
     refusal.split(": ").find_map(|part| match ErrorCode::of(part)? {
@@ -73,6 +87,7 @@ pub fn advice(refusal: &str) -> Option<&'static str> {
     })
 }
 
+/// Returns `BYTES` cryptographically secure random bytes in hexadecimal.
 pub fn random_hex<const BYTES: usize>() -> String {
     let mut bytes = [0; BYTES];
     getrandom::fill(&mut bytes).expect("the operating system provides random bytes");

@@ -1,4 +1,4 @@
-//! Connections to the servers of a cluster, for the commands of operators.
+//! Blocking connections to a cluster's servers, for administrative commands.
 
 pub mod access;
 pub mod client;

@@ -1,4 +1,4 @@
-//! Input and output for people: messages, exit codes, progress, and numbers with units.
+//! Terminal input and output: messages, exit codes, progress bars, and numbers with units.
 
 pub mod failure;
 pub mod output;

@@ -1,4 +1,5 @@
-//! The command line.
+//! The command-line definition. Its doc comments are the source of `--help`, the man pages and
+//! `docs/cli.md`.
 
 mod archive;
 pub mod bench;
@@ -51,106 +52,106 @@ Start here:
   pontoon up                             start three servers and a proxy on this machine
   redis-cli -p 7000 set greeting hello   write through the proxy
   pontoon get greeting                   read the value from the cluster
-  pontoon status                         see which server leads
+  pontoon status                         see which server is the leader
   pontoon help status                    read more about a command
 
 Exit codes:
   0    success
-  1    wrong usage, or nothing was changed; the reason is on stderr
+  1    usage error, or the command failed; the reason is on stderr
   2    `get`: no such key
   3    the outcome of a write is unknown
-  75   `serve`: the problem may pass, for example a port in use or a full disk; try again
+  75   `serve`: temporary failure, such as a port in use or a full disk; try again
   130  interrupted twice";
 
 #[derive(Debug, Subcommand)]
 pub enum Command {
     /// Start a cluster on this machine
     Up(UpArgs),
-    /// Begin a new cluster with one server. Others join it
+    /// Bootstrap a new single-server cluster that other servers can join
     Init(InitArgs),
     /// Start one server
     Serve(Box<ServeArgs>),
-    /// Let any Redis client survive a failed server, and write exactly once
+    /// Give any Redis client automatic failover and exactly-once writes
     Proxy(ProxyArgs),
     /// Set a key
     Put(WriteArgs),
-    /// Append to a key's value, and print the new length in bytes
+    /// Append to a key's value and print the new length in bytes
     Append(WriteArgs),
     /// Print a key's value
     Get(GetArgs),
-    /// Delete keys in one atomic step, and print how many existed
+    /// Delete keys atomically and print how many existed
     Del(DelArgs),
-    /// Show whether the cluster is healthy now, and each server's role and progress
+    /// Show the cluster's health, and each server's role and progress
     Status(StatusArgs),
-    /// Explain the problems of the last 15 minutes, each with a command that helps
+    /// Diagnose problems from the last 15 minutes and suggest fixes
     Doctor(DoctorArgs),
-    /// Show the latest slow requests, and where each has spent its time
+    /// Show recent slow requests and where they spent their time
     Slow(SlowArgs),
     /// Remove a server from the cluster
     RemoveServer(RemoveServerArgs),
-    /// Stop a server without an interruption for clients
+    /// Stop a server gracefully, without interrupting clients
     Drain(DrainArgs),
-    /// Hand leadership over to another server
+    /// Transfer leadership to another server
     TransferLeader(TransferLeaderArgs),
-    /// Give a part of the keys to new servers, which become a shard of their own
+    /// Split a shard by moving some of its slots to new servers
     Split(SplitArgs),
-    /// Keep all keys of a database in one shard, or print the pinned databases
+    /// Pin a database to one shard, or list the pinned databases
     Pin(PinArgs),
-    /// Let splits spread a pinned database again
+    /// Unpin a database, so that splits can spread it across shards
     Unpin(UnpinArgs),
-    /// Print or change the settings of the whole cluster
+    /// Show or change cluster-wide settings
     Config(ConfigArgs),
-    /// Send a Redis command to each shard
+    /// Run a Redis command on every shard
     Each(EachArgs),
-    /// Enable the features of a new version, once all servers run it
+    /// Enable a new version's features once all servers are running it
     Upgrade(UpgradeArgs),
-    /// Set the cluster's time back to that of the servers' clocks, if it's ahead
+    /// Reset the cluster time if it has run ahead of the servers' clocks
     ResetClock(CallArgs),
-    /// Wait until the whole cluster is healthy: for scripts
+    /// Wait until the whole cluster is healthy
     Wait(WaitArgs),
-    /// Check that one server or proxy can serve clients: for readiness probes
+    /// Check whether one server or proxy can serve clients (readiness probe)
     Ready(ReadyArgs),
     /// Write random secrets to files that don't exist yet
     #[command(hide = true)]
     Secret(SecretArgs),
     /// Measure throughput and latency under load
     Bench(Box<BenchArgs>),
-    /// Write all data of a running cluster to a file
+    /// Back up a running cluster
     Backup(BackupArgs),
-    /// Copy each write to S3 or a directory, for point-in-time recovery
+    /// Continuously archive writes to S3 or a directory
     Archive(Box<ArchiveArgs>),
-    /// List the moments of an archive, or find a request in it
+    /// List an archive's restorable time ranges, or search it for a request
     History(HistoryArgs),
-    /// Check a backup, an archive, or the data directory of a stopped server
+    /// Verify a backup, an archive, or a stopped server's data directory
     Verify(VerifyArgs),
-    /// Begin a new cluster from a backup, or from any point in time in an archive
+    /// Create a new cluster from a backup, or from any point in time in an archive
     Restore(RestoreArgs),
-    /// Tell restored or recovered shards each other's addresses
+    /// Reconnect shards to each other after a restore or recovery
     Meet(MeetArgs),
-    /// Move the data of Redis or Valkey into an empty cluster
+    /// Import data from Redis or Valkey into an empty cluster
     Import(Box<ImportArgs>),
-    /// Copy some keys of another server, such as a restored one, into the cluster
+    /// Copy selected keys into the cluster from another server, such as a restored one
     Copy(CopyArgs),
-    /// Find the keys in which a Redis server and the cluster differ
+    /// List the keys that differ between a Redis server and the cluster
     Compare(CompareArgs),
-    /// Write all data to a file that Redis or Valkey loads
+    /// Export all data to an RDB file for Redis or Valkey
     Export(ExportArgs),
-    /// Begin a new cluster from one server's data, after a majority is permanently lost
+    /// Create a new cluster from one server's data after quorum is permanently lost
     Recover(RecoverArgs),
-    /// Show the cluster, the last log entry and the members that a stopped server knows
+    /// Show a stopped server's cluster, last log entry and known members
     Inspect(InspectArgs),
-    /// Print a script that completes commands and flags in your shell
+    /// Print a shell completion script
     Completions(CompletionsArgs),
-    /// Write manual pages to a directory
+    /// Write man pages to a directory
     #[command(hide = true)]
     Man(ManArgs),
 }
 
 #[derive(Debug, Args)]
 #[command(after_help = "\
-Each server runs in its own process. A server that dies is restarted after a second, or after up to \
-a minute if it fails repeatedly. Ctrl-C stops all servers. To continue with the same data, use the \
-same --dir.
+Each server runs in its own process. A server that dies is restarted after a second, backing off to \
+a minute if it keeps failing. Ctrl-C stops all servers. To resume with the same data, use the same \
+--dir.
 
 Examples:
   pontoon up
@@ -158,14 +159,14 @@ Examples:
   pontoon up --shards 4 --pin 1:0,2:8192
   pontoon up -- --snapshot-log-bytes 1MiB --log-level debug")]
 pub struct UpArgs {
-    /// Number of servers. To add servers to the cluster in an existing --dir, use a higher number
+    /// Number of servers. Raise it to add servers to the cluster in an existing --dir
     #[arg(long, value_name = "N", default_value_t = 3, value_parser = clap::value_parser!(u16).range(1..=9))]
     pub size: u16,
-    /// Number of shards, each with --size servers. Several need `cluster-mode strict`, so this sets
-    /// it. To split the cluster in an existing --dir, use a higher number
+    /// Number of shards, each with --size servers. More than one shard also sets
+    /// `cluster-mode strict`. Raise it to split the cluster in an existing --dir
     #[arg(long, value_name = "N", default_value_t = 1, value_parser = clap::value_parser!(u16).range(1..=64))]
     pub shards: u16,
-    /// Databases to keep in one shard each, as with `pontoon pin`
+    /// Databases to pin to a single shard, as with `pontoon pin`
     #[arg(long, value_name = "DATABASE:SLOT,...")]
     pub pin: Option<Pins>,
     /// Allow the first split of the cluster in an existing --dir: see `pontoon split --help`
@@ -174,21 +175,22 @@ pub struct UpArgs {
     /// Directory for data and logs, created if missing
     #[arg(long, value_name = "DIR", default_value = "pontoon-data")]
     pub dir: PathBuf,
-    /// Client port of the first server. The other servers get the next ports
+    /// Client port of the first server. The other servers use the following ports
     #[arg(long, value_name = "PORT", default_value_t = 7001, value_parser = clap::value_parser!(u16).range(1..))]
     pub port: u16,
-    /// Peer port of the first server. The other servers get the next ports [default: --port + 1000]
+    /// Peer port of the first server. The other servers use the following ports [default: --port
+    /// plus 1000]
     #[arg(long, value_name = "PORT", value_parser = clap::value_parser!(u16).range(1..))]
     pub peer_port: Option<u16>,
-    /// Port of the proxy, for applications [default: --port - 1, or any free port]
+    /// Proxy port for applications [default: --port minus 1, or any free port]
     #[arg(long, value_name = "PORT")]
     pub proxy_port: Option<u16>,
-    /// For an application's tests: use free ports, little memory and a temporary directory. Stop at
-    /// the end of stdin, and delete the data
+    /// Run a throwaway cluster for tests, with free ports, little memory and a temporary directory.
+    /// When stdin closes, stop the cluster and delete its data
     #[arg(long, conflicts_with_all = ["dir", "port", "peer_port"])]
     pub temporary: bool,
-    /// Once the cluster serves, print its addresses and process ids as one line of JSON. All other
-    /// messages go to stderr
+    /// Once the cluster is ready, print its addresses and process ids as one line of JSON. All
+    /// other messages go to stderr
     #[arg(long)]
     pub json: bool,
     /// Don't restart servers that die
@@ -196,23 +198,24 @@ pub struct UpArgs {
     pub no_restart: bool,
     #[command(flatten)]
     pub password: PasswordArgs,
-    /// Options of `pontoon serve` for all servers
+    /// `pontoon serve` options to pass to every server
     #[arg(last = true, value_name = "SERVE OPTIONS")]
     pub serve_options: Vec<OsString>,
 }
 
 #[derive(Debug, Args)]
 #[command(after_help = "\
-Each setting can also be an environment variable, or a line in a TOML file (--config) with the name \
-of the flag. Flags override environment variables, and those override the file.
+You can also give each setting as an environment variable, or in a TOML file (--config) with the \
+flag's name as the key. Flags override environment variables, which override the file.
 
-Sizes are in bytes or have a unit: KiB, MiB, GiB, or kB, MB, GB for powers of 1000. Times have a \
-unit: ms, s, m, h.
+Sizes are in bytes unless you add a unit: KiB, MiB or GiB, or kB, MB or GB for powers of 1000. \
+Durations always need a unit: ms, s, m, h or d.
 
 Examples:
   pontoon serve --data /var/lib/pontoon
 
-  pontoon serve --data DIR --listen 127.0.0.1:7002 --peer-listen 127.0.0.1:8002 --join 127.0.0.1:8001
+  pontoon serve --data DIR --listen 127.0.0.1:7002 --peer-listen 127.0.0.1:8002 \\
+    --join 127.0.0.1:8001
 
   pontoon serve --config pontoon.toml
 
@@ -224,29 +227,30 @@ pontoon.toml:
   secret-file = \"/etc/pontoon/secret\"
   join = [\"10.0.0.2:8001\", \"10.0.0.3:8001\"]
 
-On SIGTERM or SIGINT, the server hands over its leadership, replies to the requests in flight, and \
-exits. On a second signal, it exits immediately.")]
+On SIGTERM or SIGINT, the server transfers leadership, finishes in-flight requests and exits. A \
+second signal makes it exit immediately.")]
 pub struct ServeArgs {
-    /// TOML file with settings
+    /// TOML configuration file
     #[arg(long, value_name = "FILE", env = "PONTOON_CONFIG")]
     pub config: Option<PathBuf>,
     #[command(flatten)]
     pub settings: RawSettings,
-    /// Stop at the end of stdin, so that the server doesn't outlive its parent process
+    /// Stop when stdin closes, so that the server doesn't outlive its parent process
     #[arg(long, hide = true)]
     pub stop_on_stdin_eof: bool,
 }
 
 #[derive(Debug, Args)]
 #[command(after_help = "\
-Creates the data directory of the first server, which you then start with `pontoon serve`. On a server \
-that only its own machine can reach, `pontoon serve` does both.
+Creates the first server's data directory. Then start the server with `pontoon serve`. You can skip \
+`init` if the peer address is a loopback address, because `pontoon serve` then bootstraps the \
+cluster itself.
 
 Examples:
   pontoon init --data /var/lib/pontoon --cluster-name orders
   pontoon serve --config pontoon.toml")]
 pub struct InitArgs {
-    /// Data directory of the first server: a new or empty one
+    /// The first server's data directory, which must be new or empty
     #[arg(long, value_name = "DIR", env = "PONTOON_DATA")]
     pub data: PathBuf,
     /// Name of the cluster
@@ -262,9 +266,9 @@ Examples:
   pontoon put picture - <picture.png
   pontoon put -- --key --value
 
-The write takes effect exactly once, even if it has to be sent several times.
+The write is applied exactly once, even if it has to be retried.
 
-Exit codes: 0 done; 1 not done; 3 unknown (the write may have been executed, or may still be).")]
+Exit codes: 0 success; 1 not executed; 3 unknown (the write may have been executed, or may still be).")]
 pub struct WriteArgs {
     /// The key
     #[arg(value_name = "KEY")]
@@ -282,12 +286,12 @@ Examples:
   pontoon get greeting
   pontoon get picture --raw >picture.png
 
-Exit codes: 0 printed; 1 no reply; 2 no such key.")]
+Exit codes: 0 success; 1 no reply; 2 no such key.")]
 pub struct GetArgs {
     /// The key
     #[arg(value_name = "KEY")]
     pub key: OsString,
-    /// Print no line break after the value
+    /// Don't print a newline after the value
     #[arg(long, alias = "no-newline")]
     pub raw: bool,
     #[command(flatten)]
@@ -296,7 +300,7 @@ pub struct GetArgs {
 
 #[derive(Debug, Args)]
 #[command(after_help = "\
-Exit codes: 0 done; 1 not done; 3 unknown (the keys may have been deleted, or may still be).")]
+Exit codes: 0 success; 1 not executed; 3 unknown (the keys may have been deleted, or may still be).")]
 pub struct DelArgs {
     /// The keys
     #[arg(value_name = "KEY", required = true)]
@@ -309,24 +313,26 @@ pub struct DelArgs {
 #[command(after_help = "\
 Columns:
   ID         the server's id
-  LEADER     the id of the leader, as far as this server knows
-  COMMIT     the last log entry that is on a majority of servers
-  APPLIED    the last log entry that this server has executed
+  LEADER     the leader's id, as far as this server knows
+  COMMIT     the last log entry stored on a majority of servers
+  APPLIED    the last log entry that this server has applied
   LAST       the last entry in this server's log
   TRIMMED    the last entry that this server has deleted from its log
   SESSIONS   open client sessions
-  WAITING    requests without a reply
-  VERSION    the server's version of Pontoon
+  WAITING    requests waiting for a reply
+  VERSION    the server's Pontoon version
 
-Below the table are the round-trip times between the servers, the proxies, the current problems, and the leader's verdict.
+The table is followed by the round-trip times between servers, the connected proxies, any current \
+problems, and the leader's verdict on the cluster's health.
 
-`pontoon doctor` explains problems, including past ones. `pontoon wait` waits for a healthy verdict.
+Use `pontoon doctor` to see past problems as well, and `pontoon wait` to wait until the cluster is \
+healthy.
 
-Exit codes: 0 the verdict is healthy; 1 otherwise. With several shards, each must be healthy.")]
+Exit codes: 0 every shard is healthy; 1 otherwise.")]
 pub struct StatusArgs {
     #[command(flatten)]
     pub client: ClientArgs,
-    /// Print a JSON object for each shard instead of tables
+    /// Print one JSON object per shard instead of tables
     #[arg(long)]
     pub json: bool,
 }
@@ -355,8 +361,11 @@ pub struct ManArgs {
     pub directory: PathBuf,
 }
 
-/// Parses the arguments of this process. `Err`: this function has printed an error or a help text,
-/// and the process must exit with this code.
+/// Parses the process's arguments.
+///
+/// # Errors
+///
+/// Returns the exit code to use after printing a usage error, the help or the version.
 pub fn parse() -> Result<Cli, ExitCode> {
     let matches = help::with_headings(Cli::command()).try_get_matches();
     matches.and_then(|matches| Cli::from_arg_matches(&matches)).map_err(|error| match error.kind() {
@@ -366,22 +375,23 @@ pub fn parse() -> Result<Cli, ExitCode> {
             ExitCode::SUCCESS
         }
         ErrorKind::DisplayHelpOnMissingArgumentOrSubcommand => {
-            Failure::new("no command is given: start with `pontoon up`, or see `pontoon --help`").report()
+            Failure::new("no command given: start with `pontoon up`, or see `pontoon --help`").report()
         }
         _ if error.get(ContextKind::InvalidSubcommand).is_some_and(|name| name.to_string() == "set") => {
             let advice =
                 "`pontoon put KEY VALUE` sets a key, and `pontoon config NAME VALUE` changes a setting";
-            Failure::new(format_args!("there is no command `set`: {advice}")).report()
+            Failure::new(format_args!("unknown command `set`: {advice}")).report()
         }
         ErrorKind::UnknownArgument if confuses_keep_and_retention(&error) => Failure::new(
-            "this command has no such flag: use `pontoon backup --keep N`, or `pontoon archive --retention TIME`",
+            "this command has no such flag: use `pontoon backup --keep N`, or `pontoon archive --retention \
+             TIME`",
         )
         .report(),
         _ => Failure::new(usage_error(&error)).report(),
     })
 }
 
-/// Whether the unknown flag is one of these two, and its command has no similar one.
+/// Whether the unknown flag is `--keep` or `--retention`, and clap has no better suggestion.
 fn confuses_keep_and_retention(error: &clap::Error) -> bool {
     let flag = error.get(ContextKind::InvalidArg).map(ToString::to_string);
     matches!(flag.as_deref(), Some("--keep" | "--retention"))

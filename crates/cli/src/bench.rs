@@ -12,9 +12,9 @@
 //!   report     the results as text or JSON
 //! ```
 //!
-//! The generator often shares a machine with the servers, so it must use little CPU time. It
-//! has one thread, one wait for many connections, one `read` and one `write` for many
-//! requests, and no allocation per request.
+//! The generator often shares a machine with the servers, so it must use little CPU time. It runs
+//! on one thread, polls all connections at once, batches requests into single `read` and `write`
+//! calls, and doesn't allocate per request.
 //!
 //! At a fixed rate, latency counts from the moment when a request was due. A closed loop would send
 //! nothing to a stalled server, and so hide the stall (wrk2 calls this coordinated omission).

@@ -1,4 +1,5 @@
-//! The subcommands of `pontoon`, except for `bench`, `up` and those of the crate `migrate`.
+//! The subcommands of `pontoon`, except for `bench`, `up`, and the commands implemented in the
+//! `migrate` and `archive` crates.
 
 pub mod archive;
 pub mod backup;

@@ -6,9 +6,9 @@
 //!   --config FILE ──► RawSettings ─┴─ or ─► RawSettings ─► check ─► Settings
 //! ```
 //!
-//! Flags override environment variables, which override the file, which overrides the defaults. In
-//! all three places, a setting has the name of its field in [`RawSettings`], or of its row in the
-//! table of the cluster's settings ([`pontoon_kv::Setting`]).
+//! Flags override environment variables, which override the file, which overrides the defaults.
+//! Each setting is declared once: server settings in the table behind [`RawSettings`], and cluster
+//! settings in the table behind [`pontoon_kv::Setting`].
 
 mod check;
 mod file;
@@ -37,8 +37,8 @@ pub struct Config {
     pub log_format: LogFormat,
 }
 
-/// Returns a server's validated settings. `raw` has those from flags and environment variables.
-/// `file` and the defaults provide the others.
+/// Merges `raw` (flags and environment variables) with `file` and the defaults, and validates the
+/// result.
 pub fn load(raw: RawSettings, file: Option<&Path>) -> Result<Config, Failure> {
     let raw = match file {
         Some(path) => raw.or(file::read(path).map_err(Failure::new)?),
@@ -47,18 +47,18 @@ pub fn load(raw: RawSettings, file: Option<&Path>) -> Result<Config, Failure> {
     let raw = raw.or(RawSettings { secret_file: credential("secret"), ..RawSettings::default() });
     let log_level = raw.log_level.clone().unwrap_or_else(|| logging::DEFAULT.to_string());
     let log_format = raw.log_format.unwrap_or_default();
-    // The id of the server and the name of the cluster normally come from the data directory. If
-    // the settings contain them, the server checks at its start that they match the directory.
+    // The server id and cluster name normally come from the data directory. If they are set
+    // explicitly, the server checks at startup that they match the directory.
     let is_owner_given = raw.id.is_some() || raw.cluster.is_some() || raw.cluster_name.is_some();
     let mut settings = check(raw).map_err(Failure::new)?;
     let mut adopted = settings.clone();
     let is_new = !adopted.adopt_directory().map_err(Failure::new)?;
     let is_alone = settings.join.is_empty() && settings.cluster.initial_members.len() == 1;
     if is_new && is_alone && !members::is_loopback(&settings.peer_listen) {
-        // Otherwise, a server that has lost its disk would silently begin a new, empty cluster.
+        // Otherwise, a server that has lost its disk would silently bootstrap an empty cluster.
         return Err(Failure::new(format_args!(
-            "{0} has no data yet: `pontoon init --data {0}` begins a new cluster, and `--join HOST:8001` joins that of \
-             a member",
+            "{0} has no data yet: run `pontoon init --data {0}` to bootstrap a new cluster, or add `--join \
+             HOST:8001` to join an existing one",
             settings.data.display()
         )));
     }
@@ -197,7 +197,7 @@ mod tests {
         let short = file("0123456789abcde\n");
         let error =
             load(flags(&format!("--data d --secret-file {}", short.path().display())), None).unwrap_err();
-        assert_eq!(error, Failure::new("--secret-file has 15 bytes: it must have from 16 to 1024"));
+        assert_eq!(error, Failure::new("--secret-file has 15 bytes: the length must be from 16 to 1024"));
     }
 
     #[test]
@@ -222,7 +222,7 @@ mod tests {
         assert!(load("127.0.0.1:8001,127.0.0.1:8002").unwrap().settings.join_lists_all);
         let password = file("p");
         for (line, advice) in [
-            ("127.0.0.1:8002,127.0.0.1:8003", "lacks this server's address 127.0.0.1:8001"),
+            ("127.0.0.1:8002,127.0.0.1:8003", "is missing this server's address 127.0.0.1:8001"),
             ("127.0.0.1:8001", "two or more"),
             ("a:1,b:1,b:1 --advertise a:1", "each server once"),
             ("a:1,b:1 --advertise a:1 --id 1", "remove --join, --id"),

@@ -1,5 +1,10 @@
-//! The program `pontoon`: starts clusters and servers, and sends them commands.
+//! The `pontoon` binary: runs servers, proxies and archivers, and administers clusters.
+//!
+//! `args` defines the command line, and `config` turns it into validated server settings. Most
+//! subcommands are implemented in `commands`; the larger `bench` and `up` have their own modules. A
+//! subcommand that fails returns a `Failure`, which `main` prints and turns into an exit code.
 
+#![warn(missing_docs)]
 #![allow(unreachable_pub, reason = "in a binary, `pub` marks the interface of a module for the others")]
 
 // Each module uses only those above it. `tidy` checks that.
@@ -35,7 +40,7 @@ fn main() -> ExitCode {
         Err(exit) => return exit,
     };
     if !matches!(cli.command, Command::Completions(_) | Command::Man(_)) {
-        // Other users of this machine must not read data and secrets.
+        // Keep data and secrets unreadable to other users of this machine.
         umask(Mode::S_IRWXG | Mode::S_IRWXO);
     }
     let done = match cli.command {

@@ -1,4 +1,4 @@
-//! This process: its memory, threads, signals and logs, and its service manager.
+//! Process-wide concerns: the allocator, threads, signals, logging and the service manager.
 
 pub mod allocator;
 pub mod logging;

@@ -3,10 +3,10 @@
 //! ```text
 //!   plan         addresses, files and command lines of the servers
 //!   temporary    the directory, ports and sizes of a cluster for tests
-//!   directory       the cluster's size, name and secret, kept between two runs
+//!   directory    the cluster's size, name and secret, persisted across runs
 //!   supervisor   the servers' processes: starts, restarts and stops them
 //!   splitter     splits the cluster until it has all its shards
-//!   poller       asks each server for its state, on a separate thread for each
+//!   poller       polls each server's status, with one thread per server
 //!   proxy        the address for applications, on a thread of this process
 //!   report       prints changes for the user
 //! ```
@@ -34,15 +34,16 @@ use supervisor::Supervisor;
 use crate::{args::UpArgs, commands::serve::stdin_end, process::signals};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
-const EARLY_END: &str = "stdin ended before the cluster served: with --temporary, keep it open";
-const FIRST_SPLIT: &str = "nothing was done, because after the first split, a pipeline keeps its order only \
-    within a slot, except in the databases of --pin: add --accept-reordering, or leave out --shards";
+const EARLY_END: &str = "stdin was closed before the cluster was ready: with --temporary, keep it open";
+const FIRST_SPLIT: &str = "\
+    nothing was done, because after the first split, pipelines preserve order only within a slot, except \
+    in databases pinned with --pin: add --accept-reordering, or omit --shards";
 
 /// Runs a cluster until the user stops it, or all servers have failed.
 pub fn run(mut args: UpArgs) -> Result<(), Failure> {
     if args.temporary {
-        // A closed terminal ends the parent, and so stdin. Then the directory must still be
-        // deleted.
+        // Closing the terminal kills the parent, which closes stdin. Survive the hangup so that the
+        // directory is still deleted.
         signals::block(Signal::SIGHUP.into())?;
     }
     let signals = signals::listen()?;
@@ -50,7 +51,7 @@ pub fn run(mut args: UpArgs) -> Result<(), Failure> {
     let _directory = args.temporary.then(|| temporary::prepare(&mut args)).transpose()?;
     let parent = if args.temporary { stdin_end()? } else { never() };
     let mut plan = Plan::new(&args).map_err(Failure::new)?;
-    // This comes before any change, because a planned split can't be taken back.
+    // Check this before changing anything, because a planned split can't be undone.
     if args.shards > 1 && !args.accept_reordering && Directory::has_one_shard(&args.dir) {
         return Err(Failure::new(FIRST_SPLIT));
     }

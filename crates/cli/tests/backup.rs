@@ -127,9 +127,9 @@ fn a_backup_under_load_has_the_state_of_its_entry() {
         }
     }
     let said = succeed(&["restore", file, "--data", data]);
-    assert!(said.contains("leave the old one as it is") && said.contains("In that case, delete"), "{said}");
+    assert!(said.contains("leave the old one as it is") && said.contains("To prevent that, delete"), "{said}");
     assert!(fail(&["restore", file, "--data", data]).contains("choose an empty or new directory"));
-    assert!(succeed(&["verify", data]).starts_with("intact: server 4 of the cluster"));
+    assert!(succeed(&["verify", data]).starts_with("intact: server 4 of cluster"));
     let restored = SingleServer::start(Path::new(data), &[]);
     let count: u64 = text(&restored.call(&["GET", "counter"])).parse().unwrap();
     assert!(count >= acknowledged, "{acknowledged} writes were acknowledged before, and it has {count}");
@@ -144,7 +144,7 @@ fn a_restored_cluster_is_told_apart_from_the_old_one() {
     let (file, data) = (cluster.path("a.backup"), cluster.path("restored"));
     succeed(&["backup", file.to_str().unwrap(), "--servers", old]);
     let said = succeed(&["restore", file.to_str().unwrap(), "--data", data.to_str().unwrap()]);
-    assert!(said.contains("an old server could answer clients"), "{said}");
+    assert!(said.contains("an old server could still serve clients"), "{said}");
     let restored = SingleServer::start(&data, &[]);
     assert_eq!(restored.call(&["SET", "new", "1"]), Reply::Ok);
     let both = format!("{old},127.0.0.1:{}", restored.port);
@@ -164,7 +164,7 @@ fn regular_backups_replace_the_oldest_ones() {
     let servers = cluster.addresses().join(",");
     let backup = ["backup", directory_name, "--keep", "1", "--servers", &servers];
     fs::remove_file(succeed(&backup).trim_end()).expect("the directory is created");
-    assert!(fail(&backup[..2]).contains("is a directory: name a file in it, or add --keep N"));
+    assert!(fail(&backup[..2]).contains("is a directory: specify a file in it, or add --keep N"));
     fs::write(directory.join("pontoon-2026-01-01-00-00-00.backup"), "an old one").unwrap();
     let written = succeed(&backup);
     let left: Vec<PathBuf> = fs::read_dir(&directory).unwrap().map(|entry| entry.unwrap().path()).collect();
@@ -206,7 +206,7 @@ fn only_a_stored_backup_counts_as_the_last_one() {
 fn a_backup_replaces_no_device() {
     let mut backup = pontoon(&["backup", "/dev/stdin", "--servers", "127.0.0.1:1"]);
     let said = Ended::of(backup.stdin(Stdio::piped())).stderr;
-    assert!(said.contains("/dev/stdin isn't a file"), "{said}");
+    assert!(said.contains("/dev/stdin isn't a regular file"), "{said}");
 }
 
 #[test]
@@ -222,7 +222,7 @@ fn a_broken_transfer_is_never_a_complete_backup() {
     }
     let file = cluster.path("b.backup");
     let error = fail(&["backup", file.to_str().unwrap(), "--servers", &cluster.address(1)]);
-    assert!(error.contains("no server makes a backup: start one") && !file.exists(), "{error}");
+    assert!(error.contains("no server can provide a backup: start a") && !file.exists(), "{error}");
 }
 
 #[test]
@@ -243,7 +243,7 @@ fn the_last_server_is_recovered_only_if_the_others_are_gone() {
     cluster.kill(2);
     assert!(fail(&recover[..4]).contains("add --accept-loss"));
     let error = fail(&recover);
-    assert!(error.contains("start this server again"), "{error}");
+    assert!(error.contains("restart this server"), "{error}");
     cluster.kill(1);
     cluster.kill(3);
 
@@ -262,7 +262,7 @@ fn a_survivor_is_backed_up_only_if_a_loss_is_accepted() {
     fill(&cluster, 3);
     cluster.await_caught_up(1);
     (2..=3).for_each(|id| cluster.kill(id));
-    cluster.await_log(1, "sending clients away");
+    cluster.await_log(1, "disconnecting clients");
     let (file, data) = (cluster.path("a.backup"), cluster.path("restored"));
     let [file, data] = [&file, &data].map(|path| path.to_str().unwrap());
     let backup = ["backup", file, "--servers", &cluster.address(1), "--accept-loss"];
@@ -270,7 +270,7 @@ fn a_survivor_is_backed_up_only_if_a_loss_is_accepted() {
     let refusal =
         eventually(|| Some(fail(&backup[..4])).filter(|error| !error.contains("connection refused")));
     let refusal = refusal.expect("the command reaches the server");
-    assert!(refusal.contains("there's no majority") && refusal.contains("--accept-loss"), "{refusal}");
+    assert!(refusal.contains("there is no quorum") && refusal.contains("--accept-loss"), "{refusal}");
     wait_until("the server sends its data", || run(&backup).code == 0);
     succeed(&["restore", file, "--data", data]);
     assert_eq!(SingleServer::start(Path::new(data), &[]).call(&["GET", "key-2"]), bulk(&value(2)));

@@ -103,7 +103,7 @@ fn a_server_without_which_requests_would_fail_keeps_running() {
     await_all(&cluster);
     cluster.kill(3);
     let error = drain(&cluster, 1, "3s").stderr;
-    assert!(error.contains("server 1 still runs: server 3 at "), "{error}");
+    assert!(error.contains("didn't stop server 1: server 3 at "), "{error}");
     assert!(cluster.try_end(1).is_none());
     cluster.restart(3);
     drain(&cluster, 1, "1m").expect(0, &[]);
@@ -135,7 +135,7 @@ fn a_server_at_the_address_of_another_is_not_stopped() {
     assert_eq!(other.call(&["PING"]), Reply::Status("PONG".into()));
     for confirmation in [&[][..], &["--yes"]] {
         let error = cluster.run_at(1, &[&["drain", "3", "--timeout", "3s"], confirmation].concat()).stderr;
-        assert!(error.contains("server 3 at ") && error.contains("it belongs to the cluster"), "{error}");
+        assert!(error.contains("server 3 at ") && error.contains("it belongs to cluster"), "{error}");
     }
     assert_eq!(other.call(&["PING"]), Reply::Status("PONG".into()));
 }

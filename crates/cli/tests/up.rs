@@ -304,5 +304,5 @@ fn a_temporary_cluster_ends_with_its_stdin() {
         assert!(servers.iter().all(|server| kill(pid(server), None).is_err()), "a server is left");
         assert!(!Path::new(cluster["dir"].as_str().unwrap()).exists());
     }
-    run(&["up", "--temporary", "--json"]).expect(1, &["stdin ended"]);
+    run(&["up", "--temporary", "--json"]).expect(1, &["stdin was closed"]);
 }

@@ -1,6 +1,6 @@
-//! The backup of a cluster with several shards: a directory with a file such as
-//! `slots-0-8191.backup` for each. The names are for people. A file's header says which slots it
-//! has.
+//! The backup of a sharded cluster: a directory with one file per shard, such as
+//! `slots-0-8191.backup`. The range in the name is only informational; the file's header is
+//! authoritative.
 
 use std::{
     fs::{self, DirBuilder, File},
@@ -24,7 +24,8 @@ use crate::{
     },
 };
 
-/// A temporary directory that becomes a backup once it's complete. Dropping it removes it.
+/// A temporary directory that becomes a backup once complete. An incomplete directory is removed on
+/// drop.
 pub struct PartialDirectory {
     path: PathBuf,
     /// The complete files so far, in the order of their slots.
@@ -33,25 +34,33 @@ pub struct PartialDirectory {
 
 /// The backup of one shard in a [`PartialDirectory`].
 pub struct ShardFile {
+    /// The file's path inside the temporary directory.
     pub path: PathBuf,
+    /// The file's size.
     pub bytes: u64,
+    /// The finished transfer, kept to confirm the backup to its server.
     pub source: Incoming,
 }
 
 impl PartialDirectory {
-    /// Creates a directory next to `target`.
+    /// Creates a temporary directory next to `target`, accessible only to its owner.
+    ///
+    /// # Errors
+    ///
+    /// The directory can't be created.
     pub fn create(target: &Path) -> io::Result<PartialDirectory> {
         let path = partial_path(target);
         DirBuilder::new().mode(0o700).create(&path)?;
         Ok(PartialDirectory { path, files: Vec::new() })
     }
 
-    /// Receives the backups of these shards at the same time, and then those of shards that were
-    /// split off meanwhile.
+    /// Backs up these shards in parallel, followed by any shards that were split off in the
+    /// meantime.
     ///
     /// # Errors
     ///
-    /// Names the shards that have given no backup. The files of the others are complete.
+    /// Some shards provided no backup. The message lists them, and the other shards' files are
+    /// complete.
     pub fn receive(
         &mut self,
         mut wanted: Vec<(Shard, Vec<Row>)>,
@@ -73,25 +82,29 @@ impl PartialDirectory {
             let Err(coverage) = check_coverage(self.files.iter().map(|file| file.source.slots)) else {
                 return Ok(());
             };
-            // A server whose backup has shrunk knows the new shard.
+            // A server whose backup covers fewer slots than expected knows the new shard.
             let sources = self.files.iter().map(|file| file.source.server.clone()).collect();
             wanted = shards::discover(ask_all(sources, &access), &access)?;
             wanted.retain(|(shard, _)| {
                 !self.files.iter().any(|file| file.source.slots.contains(shard.slots.first))
             });
             if wanted.is_empty() {
-                return Err(Failure::new(format_args!("{coverage} in the shards' backups: run this again")));
+                return Err(Failure::new(format_args!("{coverage} in the shards' backups: try again")));
             }
         }
     }
 
-    /// Replaces `target`, durably. That must be missing, a file, or a backup of shards.
+    /// Durably replaces `target` with this directory.
+    ///
+    /// # Errors
+    ///
+    /// `target` is a directory other than a sharded backup, or a file system operation fails.
     pub fn complete(&self, target: &Path) -> io::Result<()> {
         let old = partial_path(target);
         let has_old = target.symlink_metadata().is_ok();
         if has_old {
             if target.is_dir() && shard_files(target)?.is_none() {
-                return Err(io::Error::other("it's a directory with other files"));
+                return Err(io::Error::other("it's a directory that contains other files"));
             }
             fs::rename(target, &old)?;
         }
@@ -122,7 +135,8 @@ fn receive_file(mut source: Incoming, directory: &Path, progress: &Progress) -> 
     Ok(ShardFile { path, bytes, source })
 }
 
-/// Returns the files of a backup of shards. `None`: the directory is empty, or has other entries.
+/// Returns the files of a sharded backup, or `None` if the directory is empty or contains anything
+/// else.
 ///
 /// # Errors
 ///

@@ -12,19 +12,20 @@ use crate::{args::ClientArgs, login::Login, terminal::failure::Failure};
 /// Login and TLS settings with which a client connects to any server of a cluster.
 #[derive(Debug, Clone, Default)]
 pub struct Access {
-    /// `None`: the servers need no password.
+    /// The credentials, or `None` to skip authentication.
     pub login: Option<Login>,
+    /// The TLS configuration, or `None` for plain TCP.
     pub tls: Option<Arc<ClientConfig>>,
-    /// `None`: connections may lead to any cluster.
+    /// The cluster that servers must belong to, or `None` to accept any cluster.
     pub pin: Option<Arc<Pin>>,
-    /// `None`: connections may lead to any shard of the pinned cluster.
+    /// The shard that servers must belong to, or `None` to accept any. Checked only with a `pin`.
     pub shard: Option<ShardId>,
 }
 
 impl Access {
-    /// Puts the servers first that have answered already. Otherwise, a command would wait for a
-    /// dead address a second time.
-    pub fn live_first(&self, mut servers: Vec<String>) -> Vec<String> {
+    /// Moves servers that have already responded to the front, so that a command doesn't wait for a
+    /// dead address twice.
+    pub(crate) fn live_first(&self, mut servers: Vec<String>) -> Vec<String> {
         if let Some(pin) = &self.pin {
             servers.sort_by_key(|server| !pin.is_witness(server));
         }
@@ -33,8 +34,13 @@ impl Access {
 }
 
 impl ClientArgs {
-    /// Returns the access for a command that changes or copies something, and so must stay within
-    /// one cluster. Fails if the servers belong to several, unless `--cluster-id` names one.
+    /// Like [`access`](Self::access), but pinned to one cluster, for commands that change or copy
+    /// data.
+    ///
+    /// # Errors
+    ///
+    /// A TLS file is unusable, or the servers belong to different clusters and `--cluster-id` isn't
+    /// set.
     pub fn pinned_access(&self) -> Result<Access, Failure> {
         let mut access = self.access()?;
         if access.pin.is_none() {
@@ -43,7 +49,11 @@ impl ClientArgs {
         Ok(access)
     }
 
-    /// Returns the access that the flags describe. Reads the certificates that they name.
+    /// Builds the connection settings from the flags, and loads the TLS files.
+    ///
+    /// # Errors
+    ///
+    /// A TLS file is unreadable or invalid.
     pub fn access(&self) -> Result<Access, Failure> {
         let own = match (&self.tls_cert_file, &self.tls_key_file) {
             (Some(certificate), Some(key)) => Some((
@@ -54,7 +64,7 @@ impl ClientArgs {
         };
         let authorities = self.tls_ca_cert_file.as_deref();
         let authorities =
-            authorities.map(|file| read("--tls-ca-cert-file", file, tls::authorities)).transpose()?;
+            authorities.map(|file| read("--tls-ca-cert-file", file, tls::trust_store)).transpose()?;
         let tls = authorities.map(|authorities| tls::client_config(authorities, own)).transpose();
         let login = self.password.password().map(|password| Login { user: self.user.clone(), password });
         let pin = self.cluster_id.map(|id| Arc::new(Pin::new(Some(id))));
@@ -62,7 +72,11 @@ impl ClientArgs {
     }
 }
 
-/// Reads the PEM file that a flag names.
+/// Reads and parses the PEM file given by `flag`.
+///
+/// # Errors
+///
+/// The file is unreadable, or `parse` rejects it. The message names the flag.
 pub fn read<T>(flag: &str, file: &Path, parse: impl Fn(&[u8]) -> Result<T, String>) -> Result<T, Failure> {
     let parsed = fs::read(file).map_err(|error| error.to_string()).and_then(|pem| parse(&pem));
     parsed.map_err(|reason| Failure::new(format_args!("cannot use {flag} {}: {reason}", file.display())))

@@ -1,8 +1,8 @@
-//! The failover loop of all tools.
+//! The failover loop shared by all command-line tools.
 //!
-//! A **round** gives each server of a shard one attempt, until one succeeds. Any error leads to the
-//! next server, because a full or half-working server says nothing about the others. A server that
-//! has failed comes last in later rounds.
+//! A **round** tries each of a shard's servers in turn until one succeeds. Any error moves on to
+//! the next server, because an overloaded or partly failed server says nothing about the others. A
+//! server that failed is tried last in later rounds.
 
 use std::{
     cmp::Reverse,
@@ -24,7 +24,7 @@ use super::{
 };
 use crate::{login::with_advice, terminal::failure::Failure};
 
-/// With less time left, refused connections aren't tried again.
+/// Minimum remaining time for retrying refused connections.
 const ATTEMPT_TIME_MIN: Duration = Duration::from_millis(200);
 /// Time between two rounds of [`ShardClient::retry`], and between two messages about them.
 const ROUND_PAUSE: Duration = Duration::from_millis(100);
@@ -32,37 +32,40 @@ const REPORT_INTERVAL: Duration = Duration::from_secs(10);
 
 /// A blocking client of one shard. It stays with a server until that server fails.
 pub struct ShardClient {
-    /// In the order of the next round.
+    /// The servers, in the order in which the next round tries them.
     addresses: Vec<String>,
+    /// The credentials and restrictions for new connections.
     pub access: Access,
-    /// Leads to the first address.
+    /// The open connection to the first address, if any.
     connection: Option<Connection>,
     /// The addresses whose attempt in the latest round has failed.
     failed: BTreeSet<String>,
     is_visitor: bool,
 }
 
-/// The servers that a client tries first. Those that didn't tell their state come last.
+/// Which servers a client tries first. Servers with an unknown status come last.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Prefer {
     /// The leader, whose reads are the quickest.
     Leader,
-    /// A follower that knows its leader, to spare the leader long work.
+    /// A follower that knows its leader, which keeps long-running work off the leader.
     Follower,
     /// The server that has applied the most entries, whatever its role.
     Any,
 }
 
-/// The kind of a [`ShardClient::call`], which decides when a server is given up.
+/// How long [`ShardClient::call`] waits for one server before moving on to the next.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Patience {
-    /// [`DEAD_AFTER`], for a question that needs no other server, and that the caller retries.
+    /// Wait for [`DEAD_AFTER`]. Suits requests that a server can answer alone and that the caller
+    /// retries.
     Poll,
-    /// A share of the time until the deadline. Each server but the last must first show within
-    /// [`DEAD_AFTER`] that it runs: the system accepts connections for a process that hangs, and an
-    /// open connection may lead to a machine that is gone.
+    /// Wait for an equal share of the remaining time. Every server except the last must first
+    /// respond within [`DEAD_AFTER`], because the kernel accepts connections for a hung process,
+    /// and an open connection may lead to a dead machine.
     Request,
-    /// Like `Request`, for a command of the user's choice: `UNKNOWN` isn't retried.
+    /// Like `Request`, but `UNKNOWN` isn't retried, because the user's command may not be
+    /// idempotent.
     UserCommand,
 }
 
@@ -70,16 +73,17 @@ pub enum Patience {
 pub struct Attempt<'a> {
     /// The server's `host:port`.
     pub server: &'a str,
+    /// The authenticated connection to the server.
     pub connection: &'a mut Connection,
     /// Whether the connection has just been opened. The caller then restores its state: it selects
     /// its database, and sends its unanswered requests again.
     pub is_new: bool,
-    /// The end of this server's time.
+    /// The deadline for this attempt.
     pub deadline: Instant,
     alive_by: Instant,
 }
 
-/// A round without success: the address and the error of each attempt.
+/// A failed round: the address and error of each attempt.
 #[derive(Debug, Default)]
 pub struct Unanswered(pub Vec<(String, ConnectionError)>);
 
@@ -102,7 +106,7 @@ impl ShardClient {
         ShardClient::new(shard.servers.clone(), shard.access.clone())
     }
 
-    /// Creates a client of servers whose state has just been asked for.
+    /// Creates a client that ranks the servers by the status in `rows`.
     pub fn preferring(prefer: Prefer, rows: &[Row], access: Access) -> ShardClient {
         let mut rows: Vec<&Row> = rows.iter().collect();
         rows.sort_by_key(|(_, info)| Reverse(info.as_ref().ok().map(|info| prefer.merit(info))));
@@ -111,26 +115,26 @@ impl ShardClient {
     }
 
     /// Makes the client wait for a server that is out of service, as [`Connection::visit`] does.
-    pub fn visiting(self) -> ShardClient {
+    pub(crate) fn visiting(self) -> ShardClient {
         ShardClient { is_visitor: true, ..self }
     }
 
     /// The address of the server that has answered the latest command.
-    pub fn answering(&self) -> Option<&str> {
+    pub(crate) fn answering(&self) -> Option<&str> {
         self.connection.is_some().then(|| &*self.addresses[0])
     }
 
-    /// All addresses. Those that have just failed come last.
+    /// All addresses, with the most recently failed last.
     pub fn addresses(&self) -> &[String] {
         &self.addresses
     }
 
-    /// The addresses, without those that have just failed.
+    /// The addresses that didn't fail in the latest round.
     pub fn promising(&self) -> Vec<String> {
         self.addresses.iter().filter(|address| !self.failed.contains(*address)).cloned().collect()
     }
 
-    /// Gives up the connection of the latest successful attempt, with the replies that are due.
+    /// Takes the connection of the latest successful attempt, including its unread replies.
     pub fn disconnect(&mut self) -> Option<Connection> {
         self.connection.take()
     }
@@ -158,7 +162,7 @@ impl ShardClient {
     ///
     /// # Errors
     ///
-    /// No server was reached with which `work` succeeds.
+    /// Every server was unreachable, or `work` failed on it.
     pub fn try_each<T>(
         &mut self,
         timeout: Duration,
@@ -172,7 +176,7 @@ impl ShardClient {
     ///
     /// # Errors
     ///
-    /// Rounds have failed for the time `patience`, or [waiting won't help](Self::is_permanent).
+    /// Rounds kept failing for `patience`, or [waiting won't help](Self::is_permanent).
     pub fn retry<T>(
         &mut self,
         timeout: Duration,
@@ -193,7 +197,7 @@ impl ShardClient {
                 Ok(result) => return Ok(result),
                 Err(round) => round,
             };
-            // An operator may need any time to free space.
+            // Wait indefinitely for an operator to free disk space.
             if round.errors().any(|error| error.code() == Some(ErrorCode::DiskFull)) {
                 failing_since = None;
             }
@@ -210,7 +214,7 @@ impl ShardClient {
         }
     }
 
-    /// Whether a round has failed for a reason that only the user can remove, such as a password.
+    /// Whether a round failed for a reason that only the user can fix, such as a wrong password.
     pub fn is_permanent(&self, round: &Unanswered) -> bool {
         round.errors().any(|error| match error {
             ConnectionError::Refused(_) => !error.code().is_some_and(ErrorCode::is_retryable),
@@ -220,7 +224,7 @@ impl ShardClient {
         })
     }
 
-    /// `timeouts` gets the number of attempts that are left, including the next one.
+    /// Runs one round. `timeouts` is given the number of remaining attempts, including the next.
     fn round<T>(
         &mut self,
         timeouts: impl Fn(u32) -> Timeouts,
@@ -265,7 +269,7 @@ impl ShardClient {
         Ok(result)
     }
 
-    /// Chooses the error that says most: a reply about the cluster, before one about a connection.
+    /// Picks the most informative error, preferring a server's reply to a connection failure.
     fn explain(&self, round: &Unanswered) -> Failure {
         let rank = |error: &&ConnectionError| match error.code() {
             Some(ErrorCode::Unknown) => 0,
@@ -275,9 +279,9 @@ impl ShardClient {
         };
         Failure::new(match (round.errors().min_by_key(rank), self.access.shard) {
             (Some(ConnectionError::Refused(error)), _) => with_advice(error),
-            (Some(error), _) => format!("no server answers: {error}; name others with --servers"),
-            (None, Some(_)) => "no server's address is known: name one with `pontoon meet`".to_string(),
-            (None, None) => "no server is given: set --servers".to_string(),
+            (Some(error), _) => format!("no server is responding: {error}; try others with --servers"),
+            (None, Some(_)) => "no server address is known: provide one with `pontoon meet`".to_string(),
+            (None, None) => "no servers given: set --servers".to_string(),
         })
     }
 }
@@ -308,8 +312,8 @@ impl Patience {
 }
 
 impl Attempt<'_> {
-    /// Sends encoded requests. The deadline moves by the time that this takes, so that a long
-    /// pipeline can pass a slow link.
+    /// Sends encoded requests. The deadline is extended by the time spent sending, so that a long
+    /// pipeline can cross a slow link.
     ///
     /// # Errors
     ///
@@ -321,7 +325,7 @@ impl Attempt<'_> {
         Ok(())
     }
 
-    /// Waits for the next reply, which may be an error that no other server would avoid.
+    /// Waits for the next reply, which may be a non-retryable error.
     ///
     /// # Errors
     ///
@@ -335,9 +339,9 @@ impl Attempt<'_> {
         }
     }
 
-    /// Sends a command once the server has shown that it runs.
+    /// Sends a command once the server has shown that it's alive.
     fn call(self, words: &[&str], patience: Patience) -> Result<Reply, ConnectionError> {
-        // Unlike `PING`, `HELLO` needs no right.
+        // Unlike `PING`, `HELLO` needs no permission.
         if self.alive_by < self.deadline
             && let Reply::Error(error) = self.connection.call(&["HELLO"], self.alive_by)?
             && !ErrorCode::NoAuth.begins(&error)
@@ -358,7 +362,7 @@ impl Attempt<'_> {
 }
 
 impl Unanswered {
-    /// Collects the errors of the servers that haven't told their state.
+    /// Collects the errors of the servers that didn't respond.
     pub fn of<T>(rows: Vec<Row<T>>) -> Unanswered {
         Unanswered(rows.into_iter().filter_map(|(server, info)| Some((server, info.err()?))).collect())
     }

@@ -21,8 +21,8 @@ use rustls::{AlertDescription, CertificateError, ClientConfig, ClientConnection}
 use super::{access::Access, pin::Pin};
 use crate::login::{Login, with_advice};
 
-/// Time after which a server counts as dead if it has neither accepted a connection nor shown that
-/// it runs. That's enough to repeat a lost packet, which Linux does after a second.
+/// How long a server has to accept a connection or respond before it's considered dead. This allows
+/// for one retransmission, which Linux sends after a second.
 pub const DEAD_AFTER: Duration = Duration::from_millis(1_500);
 
 /// The reason why a server gave no usable reply.
@@ -31,20 +31,36 @@ pub enum ConnectionError {
     /// The server can't be reached, or didn't reply in time.
     #[error("{0}")]
     Unreachable(String),
-    /// No server runs, or the server is out of service.
+    /// The connection was refused, because the server is down or out of service.
     #[error("connection refused")]
     NotListening,
+    /// The server closed or reset the connection.
     #[error("the server closed the connection")]
     Closed,
+    /// The server replied with this error, which starts with its error code.
     #[error("refused: {}", with_advice(.0))]
     Refused(String),
+    /// The peer isn't a compatible Pontoon server, for the given reason.
     #[error("not a Pontoon server: {0}")]
     NotPontoon(String),
-    #[error("it belongs to the cluster {found}, and not to {pinned}")]
-    OtherCluster { found: ClusterId, pinned: ClusterId },
-    #[error("it belongs to shard {found}, and not to shard {wanted}")]
-    OtherShard { found: ShardId, wanted: ShardId },
-    #[error("it doesn't know its cluster yet, because it's new or has found no leader")]
+    /// The server doesn't belong to the pinned cluster.
+    #[error("it belongs to cluster {found}, not {pinned}")]
+    OtherCluster {
+        /// The id that the server reported.
+        found: ClusterId,
+        /// The id that the command expects.
+        pinned: ClusterId,
+    },
+    /// The server doesn't belong to the requested shard.
+    #[error("it belongs to shard {found}, not shard {wanted}")]
+    OtherShard {
+        /// The shard that the server reported.
+        found: ShardId,
+        /// The shard that the command expects.
+        wanted: ShardId,
+    },
+    /// The server can't be checked against the pin, because it has no cluster id yet.
+    #[error("it doesn't know its cluster yet, because it's new or hasn't found a leader")]
     NoClusterId,
     /// The source of a migration has refused the login. The text includes advice.
     #[error("refused: {0}")]
@@ -55,12 +71,12 @@ pub enum ConnectionError {
 }
 
 impl ConnectionError {
-    /// The code of a Pontoon server's refusal.
+    /// The error code of a Pontoon server's error reply, or `None` for any other error.
     pub fn code(&self) -> Option<ErrorCode> {
         if let ConnectionError::Refused(error) = self { ErrorCode::of(error) } else { None }
     }
 
-    pub fn is_not_listening(&self) -> bool {
+    pub(crate) fn is_not_listening(&self) -> bool {
         matches!(self, ConnectionError::NotListening)
     }
 }
@@ -68,16 +84,20 @@ impl ConnectionError {
 /// The cluster and the shard in the reply to `PONTOON ID`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Identity {
-    /// `None`: the server doesn't know its cluster yet.
+    /// The cluster id, or `None` if the server doesn't know it yet.
     pub cluster: Option<ClusterId>,
     /// The slots of the server's shard.
     pub slots: SlotRange,
 }
 
 impl Identity {
+    /// Decodes the reply to `PONTOON ID`.
+    ///
+    /// # Errors
+    ///
+    /// The reply is an error, or doesn't come from a Pontoon server.
     pub fn from_reply(reply: Reply) -> Result<Identity, ConnectionError> {
-        let not_pontoon =
-            || ConnectionError::NotPontoon("it has no cluster id: correct --servers".to_string());
+        let not_pontoon = || ConnectionError::NotPontoon("it has no cluster id: check --servers".to_string());
         match reply {
             // For example, the server has too many clients, or needs TLS.
             Reply::Error(error) if !ErrorCode::UnknownCommand.begins(&error) => {
@@ -96,11 +116,13 @@ impl Identity {
 /// The kind of server at the other end of a connection. Errors name different flags for each.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Remote {
+    /// A Pontoon server or proxy.
     Pontoon,
     /// The Redis server that data is imported from, or compared with.
     Source,
 }
 
+/// A blocking RESP connection, with or without TLS.
 #[derive(Debug)]
 pub struct Connection {
     remote: Remote,
@@ -111,19 +133,31 @@ pub struct Connection {
 }
 
 impl Connection {
-    /// Connects to `host:port`, checks the server's cluster if the access has a pin, and
-    /// authenticates if it has a password. Gives up an address that doesn't accept the connection
-    /// within [`DEAD_AFTER`].
+    /// Connects to `host:port`, verifies the cluster id if `access` has a pin, and authenticates if
+    /// it has a password.
+    ///
+    /// # Errors
+    ///
+    /// The server doesn't accept the connection within [`DEAD_AFTER`] or reply by the deadline,
+    /// belongs to another cluster or shard, or rejects the credentials.
     pub fn open(address: &str, access: &Access, deadline: Instant) -> Result<Connection, ConnectionError> {
         Connection::open_to(Remote::Pontoon, address, access, deadline)
     }
 
-    /// Connects like [`open`](Connection::open), even to a server that is out of service.
+    /// Connects even to a server that is out of service, by retrying refused connections.
+    ///
+    /// # Errors
+    ///
+    /// See [`open`](Connection::open).
     pub fn visit(address: &str, access: &Access, deadline: Instant) -> Result<Connection, ConnectionError> {
         while_refused(ConnectionError::is_not_listening, || Connection::open(address, access, deadline))
     }
 
-    /// Connects to any kind of server, like [`open`](Connection::open).
+    /// Connects to either a Pontoon server or a migration source.
+    ///
+    /// # Errors
+    ///
+    /// See [`open`](Connection::open). A source has until the deadline to accept the connection.
     pub fn open_to(
         remote: Remote,
         address: &str,
@@ -183,6 +217,10 @@ impl Connection {
     }
 
     /// Asks for the server's cluster and shard.
+    ///
+    /// # Errors
+    ///
+    /// The request fails, or the peer isn't a Pontoon server.
     pub fn identity(&mut self, deadline: Instant) -> Result<Identity, ConnectionError> {
         Identity::from_reply(self.call(&["PONTOON", "ID"], deadline)?)
     }
@@ -197,13 +235,21 @@ impl Connection {
         }
     }
 
-    /// Sends a request, and waits for the next reply.
+    /// Sends a request and waits for the next reply. Error replies are returned as `Ok`.
+    ///
+    /// # Errors
+    ///
+    /// The connection fails, the deadline passes, or the reply isn't valid RESP.
     pub fn call(&mut self, words: &[impl AsRef<[u8]>], deadline: Instant) -> Result<Reply, ConnectionError> {
         self.send(words, deadline)?;
         self.receive(deadline)
     }
 
     /// Sends a request without waiting for its reply.
+    ///
+    /// # Errors
+    ///
+    /// The connection fails, or the deadline passes.
     pub fn send(&mut self, words: &[impl AsRef<[u8]>], deadline: Instant) -> Result<(), ConnectionError> {
         let mut request = BytesMut::new();
         pontoon_resp::encode_request(words, &mut request);
@@ -211,11 +257,15 @@ impl Connection {
     }
 
     /// Sends any number of encoded requests without waiting for their replies.
+    ///
+    /// # Errors
+    ///
+    /// The connection fails, or the deadline passes.
     pub fn send_encoded(&mut self, requests: &[u8], deadline: Instant) -> Result<(), ConnectionError> {
         let remote = self.remote;
         let unreachable = |error| remote.unreachable(error);
         self.stream.set_write_timeout(Some(time_left(deadline)?)).map_err(unreachable)?;
-        // The first write includes the handshake of TLS, which also reads.
+        // The first write includes the TLS handshake, which also reads.
         if self.tls.as_ref().is_some_and(|tls| tls.is_handshaking()) {
             self.stream.set_read_timeout(Some(time_left(deadline)?)).map_err(unreachable)?;
         }
@@ -227,12 +277,16 @@ impl Connection {
     }
 
     /// Waits for the next reply. Some requests, such as `PONTOON BACKUP`, have several replies.
+    ///
+    /// # Errors
+    ///
+    /// The connection fails, the deadline passes, or the reply isn't valid RESP.
     pub fn receive(&mut self, deadline: Instant) -> Result<Reply, ConnectionError> {
         let remote = self.remote;
         let unreachable = |error| remote.unreachable(error);
         loop {
             let reply = self.parser.parse(&mut self.received);
-            if let Some(reply) = reply.map_err(|error| remote.stranger(error.to_string()))? {
+            if let Some(reply) = reply.map_err(|error| remote.wrong_protocol(error.to_string()))? {
                 return Ok(reply);
             }
             self.stream.set_read_timeout(Some(time_left(deadline)?)).map_err(unreachable)?;
@@ -258,8 +312,8 @@ impl Connection {
 }
 
 /// Repeats an attempt while its error is a refused connection, for up to [`REOPEN_TIME`]. A server
-/// that is out of service opens its port only for moments.
-pub fn while_refused<T, E>(
+/// that is out of service opens its port only briefly.
+pub(crate) fn while_refused<T, E>(
     is_refused: impl Fn(&E) -> bool,
     mut attempt: impl FnMut() -> Result<T, E>,
 ) -> Result<T, E> {
@@ -298,7 +352,7 @@ impl Remote {
         ConnectionError::RefusedBySource(format!("{refusal}{advice}"))
     }
 
-    fn stranger(self, reason: String) -> ConnectionError {
+    fn wrong_protocol(self, reason: String) -> ConnectionError {
         match self {
             Remote::Pontoon => ConnectionError::NotPontoon(reason),
             Remote::Source => ConnectionError::NotRedis(reason),
@@ -308,7 +362,7 @@ impl Remote {
     /// Returns the error for a failure of the socket or of TLS.
     pub fn unreachable(self, error: io::Error) -> ConnectionError {
         let (without_tls, certificate) = match self {
-            Remote::Pontoon => ("leave out --tls-ca-cert-file", "set --tls-cert-file and --tls-key-file"),
+            Remote::Pontoon => ("omit --tls-ca-cert-file", "set --tls-cert-file and --tls-key-file"),
             Remote::Source => ("use redis://", "set --source-cert-file and --source-key-file"),
         };
         ConnectionError::Unreachable(match (error.kind(), tls_cause(&error)) {
@@ -321,19 +375,21 @@ impl Remote {
                 return ConnectionError::Closed;
             }
             // The server's first bytes aren't a TLS record.
-            (_, Some(rustls::Error::InvalidMessage(_))) => format!("the server has no TLS: {without_tls}"),
+            (_, Some(rustls::Error::InvalidMessage(_))) => {
+                format!("the server isn't using TLS: {without_tls}")
+            }
             (_, Some(rustls::Error::AlertReceived(AlertDescription::CertificateRequired))) => {
                 format!("the server needs a client certificate: {certificate}")
             }
             _ if self == Remote::Source && is_unknown_issuer(&error) => {
-                format!("{error}: name its authority with --source-ca-cert-file")
+                format!("{error}: specify its CA with --source-ca-cert-file")
             }
             _ => error.to_string(),
         })
     }
 }
 
-/// Whether the cause of an error is a certificate that no trusted authority has signed.
+/// Whether an error was caused by a certificate that no trusted CA has signed.
 pub fn is_unknown_issuer(error: &(dyn Error + 'static)) -> bool {
     tls_cause(error) == Some(&rustls::Error::InvalidCertificate(CertificateError::UnknownIssuer))
 }

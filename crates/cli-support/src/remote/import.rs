@@ -4,30 +4,42 @@ use std::collections::BTreeMap;
 
 use pontoon_resp::Reply;
 
+/// The phase of an import.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ImportState {
+    /// The import is in progress, and clients can't write.
     Open,
     /// The import is open, and `--finish` is waiting for the importer.
     Cutover,
+    /// The import completed.
     Finished,
+    /// The import was aborted.
     Aborted,
 }
 
 /// The reply to `IMPORT STATUS`.
 #[derive(Debug)]
 pub struct Status {
+    /// The current phase.
     pub state: ImportState,
+    /// A human-readable name for the source.
     pub source: String,
+    /// Identifies the data, so that only an importer with the same id can resume. Empty while the
+    /// importer has only reserved the cluster.
     pub id: String,
+    /// Increases whenever an import begins, ends, or is taken over by another importer.
     pub epoch: u64,
+    /// The number of operations executed so far.
     pub operations: u64,
-    /// The source's replication offset that is applied. 0 while a snapshot or a file loads.
+    /// The source's replication offset that has been applied, or 0 while a snapshot or file is
+    /// loading.
     pub offset: u64,
+    /// The position in the source to resume from, in a format that only importers understand.
     pub position: String,
 }
 
 impl Status {
-    /// `None`: there has never been an import.
+    /// Decodes the reply. Returns `None` if there has never been an import.
     pub fn from_reply(reply: Reply) -> Option<Status> {
         let mut fields = fields(reply);
         let state = match fields.get("state")?.as_str() {
@@ -47,24 +59,26 @@ impl Status {
         })
     }
 
+    /// Whether the import is still in progress, including its cutover.
     pub fn is_open(&self) -> bool {
         matches!(self.state, ImportState::Open | ImportState::Cutover)
     }
 
-    /// Whether the import is open, and more than a reservation of an importer without data.
+    /// Whether the import is open and has started loading data, rather than just reserving the
+    /// cluster.
     pub fn has_begun(&self) -> bool {
         self.is_open() && !self.id.is_empty()
     }
 }
 
-/// Converts a flat array of names and values.
+/// Converts a flat array of names and values to a map. Any other reply yields an empty map.
 pub fn fields(reply: Reply) -> BTreeMap<String, String> {
     let Reply::Array(values) = reply else { return BTreeMap::new() };
     let mut texts = values.into_iter().map(text);
     std::iter::from_fn(|| texts.next().zip(texts.next())).collect()
 }
 
-/// Converts a string or a number. Any other reply is an empty text.
+/// Converts a bulk string or integer reply to a string. Any other reply yields an empty string.
 pub fn text(value: Reply) -> String {
     match value {
         Reply::Bytes(text) => String::from_utf8_lossy(&text).into_owned(),

@@ -1,4 +1,4 @@
-//! Requests of the admin API to single servers, without failover.
+//! Admin API requests to individual servers, without failover.
 
 use std::{
     thread,
@@ -20,13 +20,13 @@ pub const STATUS: &[&str] = &["PONTOON", "STATUS"];
 /// The request for a [`Health`](pontoon_admin::Health).
 pub const HEALTH: &[&str] = &["PONTOON", "HEALTH", "JSON"];
 
-/// Time limit for a server's answer. A slower server counts as unreachable.
+/// Reply timeout, after which a server is considered unreachable.
 pub const ANSWER_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The address and reply of a server.
 pub type Row<T = ServerStatus> = (String, Result<T, ConnectionError>);
 
-/// Asks one server repeatedly. All requests use the same connection until it breaks.
+/// Polls one server, reusing the connection until it breaks.
 #[derive(Debug)]
 pub struct Probe {
     address: String,
@@ -35,12 +35,17 @@ pub struct Probe {
 }
 
 impl Probe {
+    /// Creates a probe that connects on its first request.
     pub fn new(address: String, access: Access) -> Probe {
         Probe { address, access, connection: None }
     }
 
-    /// Asks the server, even if it's out of service. This may take longer than `timeout` if a DNS
-    /// lookup does, or if the server refuses connections.
+    /// Sends an admin request, even to a server that is out of service. A slow DNS lookup or
+    /// refused connections can make this take longer than `timeout`.
+    ///
+    /// # Errors
+    ///
+    /// The server is unreachable, refuses the request, or sends a reply that can't be decoded.
     pub fn ask<T: DeserializeOwned>(
         &mut self,
         request: &[&str],
@@ -72,12 +77,12 @@ impl Probe {
     }
 }
 
-/// Asks all servers for their status, at the same time.
+/// Queries the status of all servers in parallel.
 pub fn ask_all(servers: Vec<String>, access: &Access) -> Vec<Row> {
     ask_each(servers, access, STATUS, ANSWER_TIMEOUT)
 }
 
-/// Sends a request to all servers at the same time. The rows have the order of the servers.
+/// Sends a request to all servers in parallel. The rows are in the same order as `servers`.
 pub fn ask_each<T: DeserializeOwned + Send>(
     servers: Vec<String>,
     access: &Access,
@@ -91,7 +96,7 @@ pub fn ask_each<T: DeserializeOwned + Send>(
     })
 }
 
-/// Returns the addresses and the answers of the servers that have answered.
+/// Returns the address and reply of each server that responded.
 pub fn answers<T>(rows: &[Row<T>]) -> impl Iterator<Item = (&String, &T)> {
     rows.iter().filter_map(|(server, answer)| Some((server, answer.as_ref().ok()?)))
 }
@@ -100,15 +105,17 @@ pub fn answers<T>(rows: &[Row<T>]) -> impl Iterator<Item = (&String, &T)> {
 ///
 /// # Errors
 ///
-/// The server has refused the request, or is no Pontoon server of this version.
+/// The server refused the request, or isn't a compatible Pontoon server.
 pub fn decode<T: DeserializeOwned>(reply: Reply) -> Result<T, ConnectionError> {
     match reply {
         Reply::Error(error) if ErrorCode::UnknownCommand.begins(&error) => {
-            Err(ConnectionError::NotPontoon("it has no command PONTOON".to_string()))
+            Err(ConnectionError::NotPontoon("it doesn't support the PONTOON command".to_string()))
         }
         Reply::Error(error) => Err(ConnectionError::Refused(error.into_owned())),
         reply => pontoon_admin::from_reply(&reply).map_err(|error| {
-            ConnectionError::NotPontoon(format!("its reply is malformed, or of another version ({error})"))
+            ConnectionError::NotPontoon(format!(
+                "its reply is malformed or from an incompatible version ({error})"
+            ))
         }),
     }
 }

@@ -1,5 +1,4 @@
-//! Keeps the connections of a command within one cluster, although another cluster may answer at
-//! some of the given addresses.
+//! Pins a command to one cluster id, in case some of the given addresses belong to another cluster.
 
 use std::{
     collections::BTreeSet,
@@ -17,12 +16,11 @@ use super::{
 };
 use crate::terminal::failure::Failure;
 
-/// Time limit for the servers' ids at the start. A slower server is checked when it's used.
-/// A command may wait another second for the servers' status, and has 2 s for a dead address.
+/// Timeout for collecting cluster ids at startup. A slower server is checked when it's first used.
+/// Together with the one-second status timeout, a dead address must cost less than 2 s.
 const DISCOVERY_TIMEOUT: Duration = Duration::from_millis(800);
 
-/// The id of the cluster that a command uses. Unless it's given, the first server with an id
-/// decides.
+/// The cluster id that a command is restricted to.
 #[derive(Debug)]
 pub struct Pin {
     id: OnceLock<ClusterId>,
@@ -33,13 +31,14 @@ pub struct Pin {
 }
 
 impl Pin {
+    /// Pins `id`. With `None`, the first id that a server reports is pinned.
     pub fn new(id: Option<ClusterId>) -> Pin {
         let id = id.map_or_else(OnceLock::new, OnceLock::from);
         Pin { id, witnesses: BTreeSet::new(), refused: Mutex::default() }
     }
 
     /// Asks all servers at the same time, and pins their id. Fails if they disagree.
-    pub fn agreed_by(servers: &[String], access: &Access) -> Result<Pin, Failure> {
+    pub(crate) fn agreed_by(servers: &[String], access: &Access) -> Result<Pin, Failure> {
         if servers.len() == 1 {
             return Ok(Pin::new(None));
         }
@@ -58,24 +57,24 @@ impl Pin {
                 Ok(Pin { witnesses, ..Pin::new(Some(*id)) })
             }
             Some((other_server, other)) => Err(Failure::new(format_args!(
-                "{server} and {other_server} belong to different clusters, {id} and {other}: correct \
+                "{server} and {other_server} belong to different clusters, {id} and {other}: fix \
                  --servers, or choose one with --cluster-id"
             ))),
         }
     }
 
     /// Whether this server has reported the id at the start.
-    pub fn is_witness(&self, server: &str) -> bool {
+    pub(crate) fn is_witness(&self, server: &str) -> bool {
         self.witnesses.contains(server)
     }
 
-    pub fn is_set(&self) -> bool {
+    pub(crate) fn is_set(&self) -> bool {
         self.id.get().is_some()
     }
 
     /// Checks the id that a server has reported. A server without one passes only while no id is
     /// pinned.
-    pub fn check(&self, server: &str, found: Option<ClusterId>) -> Result<(), ConnectionError> {
+    pub(crate) fn check(&self, server: &str, found: Option<ClusterId>) -> Result<(), ConnectionError> {
         let Some(found) = found else {
             return if self.is_set() { Err(ConnectionError::NoClusterId) } else { Ok(()) };
         };

@@ -1,4 +1,4 @@
-//! Waits for a condition of a cluster.
+//! Polls a cluster until a condition holds.
 
 use std::{
     thread,
@@ -54,7 +54,8 @@ pub fn wait_until<T>(
 }
 
 impl Unmet {
-    /// Returns a permanent failure as it is. `explain` makes a message of any other reason.
+    /// Converts to a failure. A permanent failure is returned unchanged, and `explain` supplies the
+    /// message for any other reason.
     pub fn into_failure(self, explain: impl FnOnce(Unmet) -> String) -> Failure {
         match self {
             Unmet::Permanent(failure) => failure,

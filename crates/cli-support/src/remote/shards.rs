@@ -1,7 +1,7 @@
 //! Finds all shards of a cluster, from the address of any server.
 //!
-//! A server's map may lack the newest shards, but it knows where its own range ends. So each shard
-//! is asked for its map, until no answer names a new shard.
+//! A server's shard map may be missing the newest shards, but every shard knows where its own range
+//! ends. Discovery therefore asks each known shard for its map until no new shard turns up.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -26,15 +26,17 @@ use crate::terminal::failure::Failure;
 /// Time limit for the map, from servers that have just answered.
 const DISCOVERY_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// One shard, and the way to its servers. A cluster that has never split is one shard.
+/// A shard and how to reach its servers. An unsharded cluster counts as one shard.
 #[derive(Debug, Clone)]
 pub struct Shard {
+    /// The slots that the shard owns.
     pub slots: SlotRange,
-    /// The cluster's pinned databases. Empty for the only shard, which has all keys anyway.
+    /// The cluster's pinned databases. Empty in an unsharded cluster, where pins don't affect
+    /// routing.
     pub pins: Pins,
-    /// Addresses for clients. Empty after a restore, until the shards have met.
+    /// The servers' client addresses. Empty after a restore until `pontoon meet` has run.
     pub servers: Vec<String>,
-    /// Admits only servers of this shard, if there are others.
+    /// The connection settings, restricted to this shard in a sharded cluster.
     pub access: Access,
 }
 
@@ -44,16 +46,18 @@ impl Shard {
         Shard { slots: SlotRange::ALL, pins: Pins::default(), servers, access }
     }
 
+    /// The shard's id, which is its first slot.
     pub fn id(&self) -> ShardId {
         self.slots.shard()
     }
 
-    /// Whether the cluster has no other shard. Messages then don't speak of shards.
+    /// Whether this is the cluster's only shard, in which case messages don't mention shards.
     pub fn is_unsharded(&self) -> bool {
         self.slots == SlotRange::ALL
     }
 
-    /// The pin of a database. Other servers may have databases that Pontoon lacks.
+    /// The slot that a database is pinned to, if any. `database` may be out of range, because a
+    /// migration source can have more databases than Pontoon.
     pub fn pin_of(&self, database: u64) -> Option<Slot> {
         self.pins.get(database.try_into().ok()?)
     }
@@ -76,9 +80,10 @@ impl Shard {
     }
 }
 
-/// Returns all shards in the order of their slots, also those that don't answer.
+/// Returns all shards in slot order, including shards that don't respond.
 ///
-/// A cluster of one shard keeps the given addresses. With several, a proxy only names servers.
+/// An unsharded cluster is reached through the given addresses. In a sharded cluster, a proxy's
+/// address is used only to discover the servers.
 ///
 /// # Errors
 ///
@@ -110,7 +115,7 @@ pub fn find(servers: &[String], access: &Access, deadline: Instant) -> Result<Ve
         if new.is_empty() {
             return Ok(shards);
         }
-        // A silent shard must leave the command time for the others.
+        // An unresponsive shard must not use up the whole timeout.
         let deadline = Instant::now() + DEAD_AFTER;
         let answers = in_parallel(&new, |shard| ask(&mut ShardClient::of(shard), deadline));
         for answer in answers.iter().flatten() {
@@ -119,12 +124,12 @@ pub fn find(servers: &[String], access: &Access, deadline: Instant) -> Result<Ve
     }
 }
 
-/// Returns each shard with the state of its servers. `given` is the state of the given servers,
-/// which is all there is to know about a cluster of one shard.
+/// Returns each shard with the status of its servers. `given` holds the status of the servers on
+/// the command line, which is returned as is for an unsharded cluster.
 ///
 /// # Errors
 ///
-/// Like [`find`], but only if a server belongs to one of several shards.
+/// The cluster is sharded and [`find`] fails.
 pub fn discover(given: Vec<Row>, access: &Access) -> Result<Vec<(Shard, Vec<Row>)>, Failure> {
     let is_part = |(_, info): &&Row| info.as_ref().is_ok_and(|info| info.slots != SlotRange::ALL);
     let parts: Vec<String> = given.iter().filter(is_part).map(|(server, _)| server.clone()).collect();
@@ -202,8 +207,8 @@ pub fn narrow(shards: Vec<Shard>, wanted: Option<ShardId>) -> Result<Vec<Shard>,
     if wanted.is_none() { Ok(shards) } else { Ok(vec![select(shards, wanted)?]) }
 }
 
-/// Works on all shards at the same time, so that a silent one delays no other. Returns the results
-/// in the order of the shards.
+/// Runs `work` on all shards in parallel, so that an unresponsive shard doesn't delay the others.
+/// The results are in the same order as `shards`.
 pub fn in_parallel<S: Send, T: Send>(
     shards: impl IntoIterator<Item = S>,
     work: impl Fn(S) -> T + Sync,
@@ -221,7 +226,7 @@ pub fn in_parallel<S: Send, T: Send>(
 ///
 /// # Errors
 ///
-/// The message has a line for each shard that has failed. The exit code is the highest of theirs.
+/// Any shard failed. The message has one line per failed shard, and the highest exit code is used.
 pub fn all_of<T>(shards: &[Shard], results: Vec<Result<T, Failure>>) -> Result<Vec<T>, Failure> {
     let (mut done, mut failures) = (Vec::new(), Vec::new());
     for (shard, result) in shards.iter().zip(results) {

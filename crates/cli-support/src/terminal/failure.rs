@@ -1,4 +1,4 @@
-//! Failed commands: an exit code, and a sentence for the user.
+//! Command failures and exit codes.
 
 use std::{
     fmt,
@@ -8,7 +8,7 @@ use std::{
 
 use super::output;
 
-/// Exit code after wrong usage, or if the command wasn't executed.
+/// Exit code for a usage error, or a command that wasn't executed.
 pub const FAILED: u8 = 1;
 /// Exit code of `get` if there is no such key.
 pub const NOT_FOUND: u8 = 2;
@@ -19,10 +19,11 @@ pub const UNKNOWN: u8 = 3;
 /// server failed while it ran. (`EX_TEMPFAIL` in `sysexits.h`.)
 pub const TEMPORARY: u8 = 75;
 
+/// A failed command: its exit code and a message for the user.
 #[derive(Debug, PartialEq, Eq)]
 pub struct Failure {
     code: u8,
-    /// The sentence for stderr. `None`: the exit code is enough.
+    /// The message for stderr, or `None` if there is nothing more to print.
     message: Option<String>,
 }
 
@@ -32,14 +33,17 @@ impl Failure {
         Failure::with_code(FAILED, message)
     }
 
+    /// A failure with the given exit code.
     pub fn with_code(code: u8, message: impl fmt::Display) -> Failure {
         Failure { code, message: Some(message.to_string()) }
     }
 
+    /// A failure without a message, for commands that have already printed the reason.
     pub fn silent(code: u8) -> Failure {
         Failure { code, message: None }
     }
 
+    /// The process exit code.
     pub fn code(&self) -> u8 {
         self.code
     }
@@ -53,6 +57,7 @@ impl Failure {
         Failure::silent(self.code)
     }
 
+    /// Prints the message, if any, to stderr and returns the exit code.
     pub fn report(self) -> ExitCode {
         let code = self.code;
         self.reported_by(|line| drop(io::stderr().write_all(line.as_bytes())));

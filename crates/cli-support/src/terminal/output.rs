@@ -12,6 +12,7 @@ pub fn print_line(line: impl Display) {
     let _ = writeln!(io::stdout().lock(), "{line}");
 }
 
+/// Formats an error for stderr, with the `pontoon: ` prefix and any URL credentials redacted.
 pub fn error_line(message: impl Display) -> String {
     format!("pontoon: {}\n", hide_logins(&message.to_string()))
 }
@@ -25,7 +26,11 @@ fn hide_logins(text: &str) -> String {
     start.into_iter().chain(parts.map(hide)).collect::<Vec<_>>().join("://")
 }
 
-/// Writes the result of a command to stdout. The command fails if that's impossible.
+/// Writes a command's result to stdout.
+///
+/// # Errors
+///
+/// Writing or flushing fails, for example because stdout is closed.
 pub fn write_result(parts: &[&[u8]]) -> Result<(), Failure> {
     let mut stdout = io::stdout().lock();
     let written = parts.iter().try_for_each(|part| stdout.write_all(part)).and_then(|()| stdout.flush());

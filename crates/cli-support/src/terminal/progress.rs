@@ -1,4 +1,4 @@
-//! The progress of a long command, on stderr.
+//! Progress reporting on stderr for long-running commands.
 
 use std::{
     io::{self, Read, Write},
@@ -14,13 +14,14 @@ const LINE_INTERVAL: Duration = Duration::from_secs(10);
 /// Time between two updates of a terminal. A shorter phase shows nothing.
 const DRAW_INTERVAL: Duration = Duration::from_millis(200);
 
-/// The meaning of the numbers of a [`Progress`].
+/// The unit that a [`Progress`] counts in.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Unit {
+    /// Bytes, shown with binary prefixes.
     Bytes,
-    /// Keys, for example.
+    /// Countable items, such as keys.
     Items,
-    /// The numbers mean nothing to people, so only their ratio is shown.
+    /// An arbitrary unit, so only the percentage is shown.
     Share,
 }
 

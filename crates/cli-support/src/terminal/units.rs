@@ -91,7 +91,7 @@ pub fn utc(unix_seconds: u64) -> String {
     humantime::format_rfc3339_seconds(time).to_string()
 }
 
-/// Returns a value of the configuration file as the text that its flag would have.
+/// Converts a configuration file value to the equivalent command-line text.
 pub fn flag_text(value: &toml::Value) -> String {
     value.as_str().map_or_else(|| value.to_string(), str::to_string)
 }

@@ -17,9 +17,9 @@ pub enum Op {
 
 #[derive(Debug, Args)]
 #[command(after_help = "\
-The connections are spread over --servers. Keys are chosen at random, with a fixed seed. Latencies \
-are those of successful requests. Failed requests are counted by kind and not retried. Requests in \
-flight after --seconds still count, but not in the throughput.
+Connections are spread across --servers, and keys are chosen at random with a fixed seed. Latencies \
+cover successful requests only; failed requests are counted by error type and aren't retried. \
+Requests still in flight after --seconds count toward latency but not throughput.
 
 Examples:
   pontoon bench
@@ -27,40 +27,41 @@ Examples:
   pontoon bench --rate 20000 --seconds 300
   pontoon bench --json >report.json
 
-Exit codes: 0 measured, perhaps with errors; 1 wrong usage, no server, or no request succeeded.")]
+Exit codes: 0 the benchmark ran, possibly with errors; 1 usage error, no reachable server, or no \
+successful request.")]
 pub struct BenchArgs {
     #[command(flatten)]
     pub client: ClientArgs,
-    /// Like a cluster client, connect to the leader of each shard, and send it its own keys.
-    /// With one shard, use one of --servers
+    /// Route each key to its shard's leader, as a cluster client does. If there is only one shard,
+    /// use one of --servers
     #[arg(long)]
     pub cluster: bool,
     /// Number of connections
     #[arg(long, value_name = "N", default_value_t = 16, value_parser = count(1..=10_000))]
     pub clients: usize,
-    /// Requests in flight on each connection
+    /// In-flight requests per connection (pipeline depth)
     #[arg(long, value_name = "N", default_value_t = 16, value_parser = count(1..=65_536))]
     pub inflight: usize,
-    /// Kind of requests. zadd gives one of 16 members of a sorted set a new score
+    /// Request type. zadd updates the score of one of a sorted set's 16 members
     #[arg(long, value_enum, hide_possible_values = true, value_name = "put|get|zadd", default_value_t = Op::Put)]
     pub op: Op,
-    /// Length of each value, such as 256 or 1MiB
+    /// Value size, such as 256 or 1MiB
     #[arg(long, value_name = "SIZE", default_value = "256", value_parser = value_bytes)]
     pub value_bytes: ByteSize,
     /// Number of keys
     #[arg(long, value_name = "N", default_value_t = 100_000, value_parser = clap::value_parser!(u64).range(1..=1_000_000_000_000))]
     pub keys: u64,
-    /// Length of the measurement in seconds
+    /// Duration of the measurement, in seconds
     #[arg(long, value_name = "N", default_value_t = 10, value_parser = clap::value_parser!(u64).range(1..=86_400))]
     pub seconds: u64,
-    /// Seconds of the same load before the measurement
+    /// Duration of the warm-up before the measurement, in seconds
     #[arg(long, value_name = "N", default_value_t = 0, value_parser = clap::value_parser!(u64).range(0..=3_600))]
     pub warmup: u64,
     /// Write every key once before the measurement
     #[arg(long)]
     pub load: bool,
-    /// Start this many requests per second. Latency then counts from the time when a request was
-    /// due, so it includes pauses of the servers [default: as many as --inflight allows]
+    /// Send requests at this fixed rate per second. Latency is then measured from each request's
+    /// scheduled time, so it includes server stalls [default: as fast as --inflight allows]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..=100_000_000))]
     pub rate: Option<u64>,
     /// Print the report as JSON

@@ -5,14 +5,15 @@ use pontoon_cli_support::args::{CallArgs, ShardArg};
 
 #[derive(Debug, Args)]
 #[command(after_help = "\
-A spare server takes its place, if there is one. If the leader is removed, it hands leadership over first. The command \
-waits until the change is complete. Ctrl-C ends only the wait.
+If the cluster has a spare server, the spare takes the removed server's place. A leader transfers \
+leadership before it leaves. The command waits for the removal to finish; Ctrl-C stops waiting but \
+doesn't cancel the removal.
 
 Examples:
   pontoon remove-server 3
   pontoon remove-server 3 --servers 10.0.0.1:7001,10.0.0.2:7001 --yes")]
 pub struct RemoveServerArgs {
-    /// The server's id: see `pontoon status`
+    /// Server id, as shown by `pontoon status`
     #[arg(value_name = "ID")]
     pub id: u64,
     /// Don't ask for confirmation, even if the remaining servers can't survive a failure
@@ -26,23 +27,22 @@ pub struct RemoveServerArgs {
 
 #[derive(Debug, Args)]
 #[command(after_help = "\
-The command first waits until the cluster is healthy, like `pontoon wait`. Then it stops the server, as \
-SIGTERM does: the server hands over its leadership, replies to the requests in flight, and exits. If a service manager \
-runs the server, it may start it again.
+Waits until the cluster is healthy, like `pontoon wait`, and then stops the server as SIGTERM would: \
+the server transfers leadership, finishes in-flight requests and exits. A service manager may then \
+restart it.
 
 Examples:
   pontoon drain 3
-  pontoon drain --all --timeout 10m    # restarts the servers of the Debian package")]
+  pontoon drain --all --timeout 10m    # rolling restart with the Debian package")]
 pub struct DrainArgs {
-    /// The server's id: see `pontoon status`
+    /// Server id, as shown by `pontoon status`
     #[arg(value_name = "ID", required_unless_present = "all")]
     pub id: Option<u64>,
-    /// Stop all servers one by one, and wait until each has started again. --timeout applies to
-    /// each server
+    /// Stop all servers one at a time, waiting for each to restart. --timeout applies per server
     #[arg(long, conflicts_with = "id")]
     pub all: bool,
-    /// Don't ask for confirmation. Without --all, don't check the other servers either. Requests
-    /// may then fail
+    /// Don't ask for confirmation. Without --all, this also skips the health check, so requests may
+    /// fail
     #[arg(long)]
     pub yes: bool,
     #[command(flatten)]
@@ -57,8 +57,8 @@ Examples:
   pontoon config
   pontoon config value-bytes-max 64MiB
 
-All servers follow the new value from the same moment on, also after restarts. `pontoon serve --help` describes each \
-setting.")]
+A new value takes effect on all servers at once and survives restarts. `pontoon serve --help` \
+describes each setting.")]
 pub struct ConfigArgs {
     /// The setting's name
     #[arg(value_name = "NAME")]
@@ -72,8 +72,8 @@ pub struct ConfigArgs {
 
 #[derive(Debug, Args)]
 pub struct TransferLeaderArgs {
-    /// The next leader's id. Without an id, the first of --servers that answers takes over. If that
-    /// server leads already, it chooses another one
+    /// Id of the new leader. If omitted, the first reachable server in --servers takes over, or
+    /// picks another server if it's already the leader
     #[arg(value_name = "ID")]
     pub id: Option<u64>,
     #[command(flatten)]
@@ -84,8 +84,9 @@ pub struct TransferLeaderArgs {
 
 #[derive(Debug, Args)]
 #[command(after_help = "\
-First start the new version on all servers, one by one. Until this command, each server can return \
-to the earlier version. Afterwards, none can. `pontoon status` says when it's due.")]
+Run this after you have restarted every server with the new version, one at a time. `pontoon status` \
+tells you when the cluster is ready. You can downgrade servers until you run this command, but not \
+afterward.")]
 pub struct UpgradeArgs {
     #[command(flatten)]
     pub call: CallArgs,
@@ -93,10 +94,11 @@ pub struct UpgradeArgs {
 
 #[derive(Debug, Args)]
 #[command(after_help = "\
-Waits until the verdict of `pontoon status` is healthy, and each server has answered and caught up. \
-Use it in scripts, for example between the restarts of two servers.
+Waits until `pontoon status` reports a healthy cluster and every server has responded and caught up. \
+Use it in scripts, for example between the steps of a rolling restart.
 
-Exit codes: 0 the cluster is healthy; 1 otherwise, at the latest after --timeout.")]
+Exit codes: 0 the cluster is healthy; 1 it didn't become healthy within --timeout, or another error \
+occurred.")]
 pub struct WaitArgs {
     #[command(flatten)]
     pub only: ShardArg,
@@ -106,16 +108,18 @@ pub struct WaitArgs {
 
 #[derive(Debug, Args)]
 #[command(after_help = "\
-Changes of users, functions and settings reach all shards without this command. If a connection breaks, a shard may execute the command twice. \
-Options must come before the command.
+You don't need this command to change users, functions or settings, which reach all shards \
+automatically. If a connection breaks, a shard may execute the command twice. Options must come \
+before the command.
 
 Examples:
   pontoon each SCRIPT LOAD - <script.lua
   pontoon each DBSIZE
 
-Exit codes: 0 all shards have executed it; 1 otherwise. The error names the others: run it again.")]
+Exit codes: 0 every shard executed the command; 1 otherwise. The error lists the shards that failed, \
+so you can retry.")]
 pub struct EachArgs {
-    /// The command and its arguments. `-` as the last one reads it from stdin
+    /// The command and its arguments. If the last argument is `-`, it's read from stdin
     #[arg(value_name = "COMMAND", required = true, trailing_var_arg = true, allow_hyphen_values = true)]
     pub command: Vec<String>,
     #[command(flatten)]
@@ -126,8 +130,9 @@ pub struct EachArgs {
 
 #[derive(Debug, Args)]
 #[command(after_help = "\
-After a restore, name one running server of each shard in --servers. After the recovery of one shard, name its new \
-server, and any server of another shard. The shards must have the same cluster id, and each slot once.
+After a restore, list one running server from each shard in --servers. After recovering a single \
+shard, list its new server and any server from another shard. The shards must share a cluster id and \
+cover every slot exactly once.
 
 Example:
   pontoon meet --servers 10.0.0.1:7001,10.0.0.4:7001")]

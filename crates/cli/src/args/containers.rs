@@ -1,4 +1,4 @@
-//! Options of the commands for containers, which have no other tools.
+//! Options of `pontoon ready` and `secret`, for container images that ship no other tools.
 
 use std::path::PathBuf;
 
@@ -7,22 +7,22 @@ use pontoon_cli_support::login::PasswordArgs;
 
 #[derive(Debug, Args)]
 #[command(after_help = "\
-Asks the page /readyz of the server's admin port, and needs no password. This is the health check of \
-the container image. A server can be ready while another one is down: `pontoon status` judges the \
-whole cluster.
+Queries /readyz on the server's admin port, which needs no password. The container image uses this \
+as its health check. A server can be ready while another is down, so use `pontoon status` to check \
+the whole cluster.
 
-With --proxy, checks instead that a request passes through that proxy to a server. The proxy's own \
-user has the permissions for this request.
+With --proxy, checks instead that a request reaches a server through that proxy. The proxy's own \
+user has the permissions that this request needs.
 
 Exit codes: 0 clients can use the server or the proxy; 1 otherwise.")]
 pub struct ReadyArgs {
-    /// The server's admin port
+    /// The server's admin address
     #[arg(long, value_name = "HOST:PORT", env = "PONTOON_ADMIN_LISTEN", required_unless_present = "proxy")]
     pub admin_listen: Option<String>,
-    /// The address of a proxy, to check instead of a server
+    /// Check the proxy at this address instead of a server
     #[arg(long, value_name = "HOST:PORT")]
     pub proxy: Option<String>,
-    /// With --proxy: user that the password belongs to. [default: default]
+    /// User to authenticate as, with --proxy [default: default]
     #[arg(long, value_name = "NAME", env = "PONTOON_USER")]
     pub user: Option<String>,
     #[command(flatten)]
@@ -31,8 +31,8 @@ pub struct ReadyArgs {
 
 #[derive(Debug, Args)]
 #[command(after_help = "\
-Each new file gets 64 random hexadecimal digits, and only its owner can read it. An existing file stays \
-as it is, so you can run the command before each start.
+Each new file contains 64 random hexadecimal digits and is readable only by its owner. Existing \
+files are left unchanged, so it's safe to run this before every start.
 
 Example:
   pontoon secret /etc/pontoon/secret /etc/pontoon/password")]

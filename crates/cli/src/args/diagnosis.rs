@@ -5,32 +5,32 @@ use pontoon_cli_support::args::CallArgs;
 
 #[derive(Debug, Args)]
 #[command(after_help = "\
-Asks all servers, and looks at the last 15 minutes for servers that are silent, cut off or behind, \
-slow or broken disks and links, write stalls, too little \
-CPU time or memory, crashes, elections, wrong clocks, corrupt keys, disks that fill up, \
-expiring certificates and old backups. So it can find a problem in a cluster that `pontoon status` \
-calls healthy.
+Checks the last 15 minutes on all servers for unresponsive, isolated or lagging servers, slow or \
+failed disks and links, write stalls, processor or memory shortages, crashes, elections, clock skew, \
+corrupt keys, low disk space, expiring certificates and overdue backups. It can therefore find \
+problems even when `pontoon status` reports a healthy cluster.
 
-Exit codes: 0 no current problem; 1 a current problem, or no reply.")]
+Exit codes: 0 no current problems; 1 there is a current problem, or no server responded.")]
 pub struct DoctorArgs {
     #[command(flatten)]
     pub call: CallArgs,
-    /// Print a JSON object instead of sentences
+    /// Print JSON instead of text
     #[arg(long)]
     pub json: bool,
 }
 
 #[derive(Debug, Args)]
 #[command(after_help = "\
-Shows the newest 50 requests of all servers that took longer than slowlog-log-slower-than (10 ms), \
-the newest last. Only a user who may read all keys and run SLOWLOG GET sees their arguments.")]
+Shows the 50 most recent requests, across all servers, that took longer than slowlog-log-slower-than \
+(10 ms by default), newest last. Arguments are shown only if your user can read all keys and run \
+SLOWLOG GET.")]
 pub struct SlowArgs {
     #[command(flatten)]
     pub call: CallArgs,
-    /// Show the slowest 50 requests of the last 15 minutes instead, the slowest last
+    /// Show the 50 slowest requests of the last 15 minutes instead, slowest last
     #[arg(long)]
     pub slowest: bool,
-    /// Print a JSON object with all stages instead of lines
+    /// Print JSON, including the time spent in every stage
     #[arg(long)]
     pub json: bool,
 }

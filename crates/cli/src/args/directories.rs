@@ -14,8 +14,9 @@ use pontoon_resp::cluster::{Pins, ShardId, SlotRange};
 
 #[derive(Debug, Args)]
 #[command(after_help = "\
-The backup has every write that was acknowledged before the command began. Clients continue meanwhile. \
-The backup contains all data, so keep it as safe as the servers. If possible, a follower sends it.
+The backup includes every write acknowledged before the command started. It's taken from a follower \
+if possible, and doesn't interrupt clients. Because it contains all your data, protect it as \
+carefully as the servers.
 
 Examples:
   pontoon backup monday.backup
@@ -24,27 +25,27 @@ Examples:
   pontoon backup /var/backups/pontoon --keep 14
   pontoon backup s3://backups/monday.backup
 
-An existing FILE is replaced only when the backup is complete. With `-`, check the exit code of \
-`pontoon`, or the backup with `pontoon verify`.
+An existing FILE is replaced only once the backup is complete. When you write to `-`, check the exit \
+code of `pontoon`, or run `pontoon verify` on the result.
 
-With --keep, the new file is named after the cluster and the time, and its path is printed. The \
-backup is verified before old ones are removed. If it has corrupted keys, the new file and all old ones \
-stay, and the exit code is 1. Other files in the directory stay. \
-Clusters with the same name need different directories.
+With --keep, the command names the new file after the cluster and the time, prints its path, and \
+verifies it before removing old backups. If the new backup contains corrupt keys, nothing is removed \
+and the exit code is 1. Unrelated files are left alone, but clusters with the same name need \
+separate directories.
 
-With several shards, the backup is a directory with a file for each, unless --shard names one.
+The backup of a sharded cluster is a directory with one file per shard, unless you select a shard \
+with --shard.
 
 Exit codes: 0 the backup is complete; 1 otherwise.")]
 pub struct BackupArgs {
-    /// The new file, or s3://BUCKET/NAME. `-` writes to stdout. With --keep, the directory for the
-    /// new file
+    /// Output file, s3://BUCKET/NAME, or `-` for stdout. With --keep, the directory to write to
     #[arg(value_name = "FILE|URL|DIR", value_parser = location())]
     pub location: Location,
-    /// Write a new file in DIR, which is created if needed, then
-    /// remove all but the newest N backups of this cluster
+    /// Write a new file in DIR (created if missing), and then remove all but this cluster's N
+    /// newest backups
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u16).range(1..), conflicts_with = "shard")]
     pub keep: Option<u16>,
-    /// Back up a server's data even without a majority. Acknowledged writes may be missing
+    /// Back up a server's data even without a quorum. Acknowledged writes may be missing
     #[arg(long, conflicts_with = "keep")]
     pub accept_loss: bool,
     #[command(flatten)]
@@ -55,38 +56,38 @@ pub struct BackupArgs {
 
 #[derive(Debug, Args)]
 #[command(after_help = "\
-Reads everything, checks all checksums and records, and changes nothing. Names each corrupt key. The hash is that of \
-`DEBUG DIGEST`.
+Checks every checksum and record without changing anything, and lists any corrupt keys. The printed \
+hash matches `DEBUG DIGEST`.
 
-In an archive, it also replays the log from each base backup to the next, and compares the states. That needs \
-space for the data in TMPDIR. A gap is a failure.
+For an archive, it also replays the log from each base backup to the next and compares the results, \
+so TMPDIR needs enough space for the data. A gap in the archive counts as a failure.
 
 Examples:
   pontoon verify monday.backup
   pontoon verify /var/lib/pontoon
   pontoon verify s3://backups/orders
 
-Exit codes: 0 intact; 1 corrupt, or not checked.")]
+Exit codes: 0 intact; 1 corrupt, or the check couldn't run.")]
 pub struct VerifyArgs {
-    /// A backup, an archive, or the data directory of a stopped server. `-` reads a backup from
-    /// stdin, and keeps a copy in TMPDIR meanwhile
+    /// A backup, an archive, or a stopped server's data directory. `-` reads a backup from stdin,
+    /// using a temporary copy in TMPDIR
     #[arg(value_name = "FILE|URL|DIR", value_parser = location())]
     pub location: Location,
     #[command(flatten)]
     pub read: ReadArgs,
-    /// Fail if the archive ends longer ago than this
+    /// Fail if the end of the archive is older than this
     #[arg(long, value_name = "TIME", default_value = "10m")]
     pub max_age: HumanDuration,
 }
 
 #[derive(Debug, Args)]
 #[command(after_help = "\
-The new cluster has one server. Others join it with empty data directories. Sessions of the old cluster \
-have ended. The backup isn't changed, and an interrupted restore can be repeated. Several shards \
-find each other with `pontoon meet`.
+The new cluster starts with one server, which others can join with empty data directories. Sessions \
+from the old cluster don't carry over. The backup is never modified, so you can rerun an interrupted \
+restore. If you restore several shards, reconnect them with `pontoon meet`.
 
-The restored data is verified. If keys are corrupt, they are named, and nothing is restored without \
---accept-corruption.
+The restored data is verified. If any keys are corrupt, the command lists them and restores nothing \
+unless you pass --accept-corruption.
 
 Examples:
   pontoon restore monday.backup --data /var/lib/pontoon
@@ -100,26 +101,28 @@ pub struct RestoreArgs {
     /// A backup, or an archive. `-` reads a backup from stdin
     #[arg(value_name = "FILE|URL", value_parser = location())]
     pub location: Location,
-    /// Data directory of the new server: a new or empty one
+    /// The new server's data directory, which must be new or empty
     #[arg(long, value_name = "NEW")]
     pub data: PathBuf,
-    /// Restore only this shard. Otherwise, each of several gets a directory below --data
+    /// Restore only this shard. By default, each shard of a sharded cluster is restored to a
+    /// subdirectory of --data
     #[arg(long, value_name = "SLOT")]
     pub shard: Option<ShardId>,
-    /// The id that the restore of the first shard has printed. All shards need the same one
+    /// Cluster id that was printed when you restored the first shard. All shards need the same id
     #[arg(long, value_name = "ID")]
     pub new_id: Option<ClusterId>,
-    /// The shard's slots of today, such as 0-8191. Needed if it returns to its running cluster
+    /// The shard's current slots, such as 0-8191. Required if the shard rejoins its running cluster
     #[arg(long, value_name = "FIRST-LAST", requires = "new_id")]
     pub slots: Option<SlotRange>,
-    /// The output of `pontoon pin` today. Needed if the data has missed the first split
+    /// The current output of `pontoon pin`. Required if the data predates the first split
     #[arg(long, value_name = "DATABASE:SLOT,...", requires = "slots")]
     pub pins: Option<Pins>,
-    /// Restore a backup that has corrupted keys. Commands on these keys fail until DEL removes them
+    /// Restore the backup even if it contains corrupt keys. Commands on those keys fail until you
+    /// remove them with DEL
     #[arg(long)]
     pub accept_corruption: bool,
-    /// Give each key the TTL that it had at the restored moment. Otherwise, the keys whose
-    /// time has passed since then expire at once
+    /// Give each key the TTL that it had at the restore point. By default, keys whose expiry time
+    /// has since passed expire immediately
     #[arg(long)]
     pub keep_ttls: bool,
     #[command(flatten)]
@@ -130,12 +133,12 @@ pub struct RestoreArgs {
 
 #[derive(Debug, Args)]
 #[command(after_help = "\
-Use this only if a majority of the servers is permanently lost, or if a request stops all servers. \
-Otherwise, start the others again, and nothing is lost.
+Use this only if a majority of the servers is permanently lost, or if a request crashes every \
+server. In any other case, restart the other servers, which loses no data.
 
-The new cluster has the writes that this server has received. Some that were acknowledged may be \
-missing. If several servers are left, `pontoon inspect` shows which one has the most: the one with \
-the highest last term, and if several have it, the highest last index. OLD isn't changed.
+The new cluster contains only the writes that this server received, so acknowledged writes may be \
+missing. If several servers survive, run `pontoon inspect` on each and choose the highest last term, \
+breaking ties by the highest last index. OLD is not modified.
 
 Examples:
   pontoon inspect /var/lib/pontoon
@@ -144,22 +147,22 @@ Examples:
 Then start the server:
   pontoon serve --data /var/lib/pontoon-new")]
 pub struct RecoverArgs {
-    /// Data directory of a stopped server of the old cluster
+    /// Data directory of a stopped server from the old cluster
     #[arg(value_name = "OLD")]
     pub old: PathBuf,
-    /// Data directory of the new server: a new or empty one
+    /// The new server's data directory, which must be new or empty
     #[arg(long, value_name = "NEW")]
     pub data: PathBuf,
-    /// Accept that writes of the old cluster may be lost
+    /// Confirm that acknowledged writes may be lost
     #[arg(long)]
     pub accept_loss: bool,
-    /// The shard's slots of today, such as 0-8191. Needed with cluster-mode strict
+    /// The shard's current slots, such as 0-8191. Required with cluster-mode strict
     #[arg(long, value_name = "FIRST-LAST")]
     pub slots: Option<SlotRange>,
-    /// The output of `pontoon pin` today. Needed if the data has missed the first split
+    /// The current output of `pontoon pin`. Required if the data predates the first split
     #[arg(long, value_name = "DATABASE:SLOT,...", requires = "slots")]
     pub pins: Option<Pins>,
-    /// Leave out a request that stops all servers. Their logs name it. May be repeated
+    /// Skip a request that crashes every server, as identified in their logs. Can be repeated
     #[arg(long, value_name = "ENTRY:POSITION")]
     pub skip: Vec<ProposalId>,
 }

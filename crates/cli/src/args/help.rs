@@ -26,22 +26,22 @@ pub const HEADINGS: &[(&str, &[&str])] = &[
     ("Other", &["bench", "completions"]),
 ];
 
-/// Makes the program's help list its commands under headings.
-pub fn with_headings(program: Command) -> Command {
-    let header = *program.get_styles().get_header();
-    let literal = *program.get_styles().get_literal();
-    let width = program.get_subcommands().map(|command| command.get_name().len()).max().unwrap_or(0);
+/// Groups the subcommands in the top-level help under headings.
+pub fn with_headings(root: Command) -> Command {
+    let header = *root.get_styles().get_header();
+    let literal = *root.get_styles().get_literal();
+    let width = root.get_subcommands().map(|command| command.get_name().len()).max().unwrap_or(0);
     let mut template = "{about-with-newline}\n{usage-heading} {usage}\n".to_string();
     for &(heading, names) in HEADINGS {
         template += &format!("\n{header}{heading}:{header:#}\n");
         for &name in names {
-            let about = program.find_subcommand(name).and_then(Command::get_about);
+            let about = root.find_subcommand(name).and_then(Command::get_about);
             let about = about.expect("each listed command exists, and has a summary");
             template += &format!("  {literal}{name:width$}{literal:#}  {about}\n");
         }
     }
     template += &format!("\n{header}Options:{header:#}\n{{options}}{{after-help}}");
-    program.help_template(template)
+    root.help_template(template)
 }
 
 #[cfg(test)]

@@ -11,21 +11,22 @@ use crate::process::logging::{self, LogFormat};
 
 #[derive(Debug, Args)]
 #[command(after_help = "\
-Run a proxy next to each application, and let the application connect to it as to Redis. When a \
-server fails, the proxy fails over to another one, and retries its clients' writes. Each write \
-takes effect once.
+Run a proxy next to each application, and connect to it as you would to Redis. When a server fails, \
+the proxy fails over to another server and retries in-flight writes. Each write is applied exactly \
+once.
 
-Clients log in as their own users. --user and the password are the proxy's own: it needs the \
-permissions +session and +pontoon|members.
+Clients authenticate as their own users. --user and the password are for the proxy's own user, which \
+needs the permissions +session and +pontoon|members.
 
 Examples:
   pontoon proxy --servers db1:7001,db2:7001,db3:7001
-  pontoon proxy --listen /run/shop/redis.sock --servers db1:7001 --password-file proxy.password
+  pontoon proxy --listen /run/shop/redis.sock --servers db1:7001 \\
+    --password-file proxy.password
 
-On SIGTERM or SIGINT, the proxy replies to the requests in flight, and exits.")]
+On SIGTERM or SIGINT, the proxy finishes in-flight requests and exits.")]
 pub struct ProxyArgs {
-    /// Address for clients, or the path of a Unix socket. Clients connect without TLS. A socket
-    /// from systemd replaces it
+    /// Address or Unix socket path for client connections, which don't use TLS. Ignored if systemd
+    /// passes a socket
     #[arg(
         long,
         value_name = "HOST:PORT|PATH",
@@ -33,31 +34,32 @@ pub struct ProxyArgs {
         default_value = "127.0.0.1:6379"
     )]
     pub listen: String,
-    /// Let a new proxy with this flag start on the same address before this one stops
+    /// Allow a new proxy to listen on the same address before this one stops. Both proxies need
+    /// this flag
     #[arg(long, env = "PONTOON_PROXY_REUSE_PORT")]
     pub reuse_port: bool,
     #[command(flatten)]
     pub client: ClientArgs,
-    /// Time after which a request gets an error while no server can serve it. Keep it below the
+    /// How long a request waits for an available server before it fails. Keep this below your
     /// clients' own timeout
     #[arg(long, value_name = "TIME", env = "PONTOON_PROXY_REQUEST_TIMEOUT", default_value = "4500ms")]
     pub request_timeout: HumanDuration,
-    /// Let requests wait without a limit while no server can serve them, instead of getting an
-    /// error. For programs that drop or retry a write after any error
+    /// Make requests wait indefinitely for an available server instead of failing. Use this for
+    /// applications that drop or retry a write after any error
     #[arg(long, conflicts_with = "request_timeout", env = "PONTOON_PROXY_WAIT_FOR_MAJORITY")]
     pub wait_for_majority: bool,
-    /// Split MGET, MSET, DEL, UNLINK, EXISTS and TOUCH into one command for each slot, as a cluster
-    /// with shards needs. Then they aren't atomic
+    /// Split MGET, MSET, DEL, UNLINK, EXISTS and TOUCH into one command per slot, so that they work
+    /// across shards. Split commands aren't atomic
     #[arg(long, env = "PONTOON_PROXY_SPLIT_COMMANDS")]
     pub split_commands: bool,
-    /// Address for /metrics, over HTTP
+    /// HTTP address for /metrics
     #[arg(long, value_name = "HOST:PORT", env = "PONTOON_PROXY_ADMIN_LISTEN")]
     pub admin_listen: Option<String>,
-    /// Maximum number of clients
+    /// Maximum number of client connections
     #[arg(long, value_name = "N", env = "PONTOON_PROXY_CONNECTIONS_MAX", default_value_t = Settings::CONNECTIONS_MAX)]
     pub connections_max: usize,
-    /// Maximum memory of all requests and replies, at least 256MiB. Above that, the largest
-    /// client is disconnected
+    /// Memory limit for all buffered requests and replies, at least 256MiB. If it's exceeded, the
+    /// client that uses the most is disconnected
     #[arg(
         long,
         value_name = "SIZE",
@@ -68,7 +70,7 @@ pub struct ProxyArgs {
     /// Log level (error, warn, info, debug, trace, off), or a filter. Logs go to stderr
     #[arg(long, value_name = "FILTER", env = "PONTOON_LOG", default_value = logging::DEFAULT)]
     pub log_level: String,
-    /// Format of the log
+    /// Log format
     #[arg(
         long,
         value_enum,
@@ -78,7 +80,7 @@ pub struct ProxyArgs {
         default_value = "text"
     )]
     pub log_format: LogFormat,
-    /// Stop at the end of stdin, so that the proxy doesn't outlive its parent process
+    /// Stop when stdin closes, so that the proxy doesn't outlive its parent process
     #[arg(long, hide = true)]
     pub stop_on_stdin_eof: bool,
 }

@@ -9,13 +9,13 @@ use pontoon_resp::cluster::{Pins, ShardId, Slot};
 
 #[derive(Debug, Args)]
 #[command(after_help = "\
-The shard keeps its lower slots. New servers get the upper ones, and become a shard of their own. First \
-run `pontoon config cluster-mode strict`, and start as many new servers as the shard has voters, with \
-`pontoon serve --join ADDRESS --for-split`. Shards never merge again.
+The shard keeps its lower slots, and the upper slots move to new servers that form a new shard. \
+Before you split, run `pontoon config cluster-mode strict`, and start one new server for each of the \
+shard's voters with `pontoon serve --join ADDRESS --for-split`. Shards can't be merged again.
 
-The split begins once this command, all running proxies and the archiver have logged in at each new \
-server. Keep the command running: after Ctrl-C, the split goes on, but nothing checks those logins \
-any more. If the slot of --at begins a shard already, the command succeeds.
+The split starts once this command, all running proxies and the archiver have logged in to every new \
+server. Keep the command running: the split continues after Ctrl-C, but those logins are no longer \
+checked. If a shard already starts at the --at slot, the command succeeds without changing anything.
 
 Examples:
   pontoon split --shard 0 --check
@@ -23,44 +23,44 @@ Examples:
   pontoon split --at 12288
   pontoon split --shard 0 --cancel")]
 pub struct SplitArgs {
-    /// The shard's first slot: see `pontoon status`. A cluster that has never split is shard 0.
-    /// [default: the shard with the slot of --at]
+    /// Shard to split, identified by its first slot (see `pontoon status`). An unsharded cluster is
+    /// shard 0 [default: the shard that owns the --at slot]
     #[arg(long, value_name = "SLOT", required_unless_present = "at")]
     pub shard: Option<ShardId>,
-    /// The first slot of the new shard. [default: the middle of the shard's slots]
+    /// First slot of the new shard [default: the middle of the shard's range]
     #[arg(long, value_name = "SLOT")]
     pub at: Option<Slot>,
-    /// End the split that is in progress. Its new servers wait for the next one
+    /// Cancel the split in progress. Its new servers remain available for the next split
     #[arg(long, conflicts_with = "at")]
     pub cancel: bool,
-    /// Only check whether the split could begin, and change nothing
+    /// Check whether the split could start, without changing anything
     #[arg(long, conflicts_with_all = ["cancel", "skip_logins"])]
     pub check: bool,
-    /// Accept that pipelines keep their order only within a slot, except in pinned databases. The
-    /// first split needs this if another database has keys
+    /// Accept that pipelines preserve order only within a slot, except in pinned databases.
+    /// Required for the first split if an unpinned database contains keys
     #[arg(long)]
     pub accept_reordering: bool,
-    /// Begin without proof that clients, proxies and the archiver can log in at the new servers
+    /// Don't check that clients, proxies and the archiver can log in to the new servers
     #[arg(long)]
     pub skip_logins: bool,
     #[command(flatten)]
     pub client: ClientArgs,
-    /// Time limit of the wait
+    /// How long to wait for the split to finish
     #[arg(long, value_name = "TIME", default_value = "24h")]
     pub timeout: HumanDuration,
 }
 
 #[derive(Debug, Args)]
 #[command(after_help = "\
-All keys of a pinned database count as keys of one slot. So it stays in one shard, and behaves as one \
-Redis through the proxy. Cluster clients can't use it. Pins can change only before the first split, \
-so pin some spare databases, too. The command prints all pins.
+All keys in a pinned database belong to one slot, so the database stays on one shard and behaves \
+like a single Redis server through the proxy. Cluster clients can't use it. You can change pins only \
+before the first split, so pin a few spare databases too. The command prints the resulting pins.
 
 Examples:
   pontoon pin
   pontoon pin 1:0,2:8192")]
 pub struct PinArgs {
-    /// The databases to pin, each with a slot from 0 to 16383. Other pins stay
+    /// Databases to pin, each with a slot from 0 to 16383. Other pins are unchanged
     #[arg(value_name = "DATABASE:SLOT,...")]
     pub pins: Option<Pins>,
     #[command(flatten)]
@@ -69,7 +69,7 @@ pub struct PinArgs {
 
 #[derive(Debug, Args)]
 pub struct UnpinArgs {
-    /// The database's number
+    /// Database number
     #[arg(value_parser = clap::value_parser!(u8).range(0..16))]
     pub database: u8,
     #[command(flatten)]

@@ -36,7 +36,7 @@ const DRAIN_MAX: Duration = Duration::from_secs(10);
 const WAIT_MAX: Duration = Duration::from_millis(50);
 
 pub struct Load {
-    /// The key of a socket is the number of its connection.
+    /// Sockets are keyed by connection number.
     poller: Poller,
     /// One slot for each connection. `None`: the connection is lost.
     slots: Vec<Option<Slot>>,
@@ -171,7 +171,8 @@ impl Load {
         }
     }
 
-    /// Gives up connections that still lack a reply, and counts requests that never started.
+    /// Drops connections that are still waiting for replies, and counts requests that never
+    /// started.
     fn finish(&mut self, phase: &Phase<'_>, stats: &mut Stats) {
         for number in 0..self.slots.len() {
             // A lost connection has been reported.
@@ -205,7 +206,9 @@ fn targets(args: &BenchArgs) -> Result<Vec<Shard>, Failure> {
     }
     let mut shards = shards::find(servers, &access, Instant::now() + CONNECT_TIMEOUT)?;
     if shards[0].pin_of(0).is_some() {
-        return Err(Failure::new("database 0 is pinned to one shard: name a proxy, and leave out --cluster"));
+        return Err(Failure::new(
+            "database 0 is pinned to one shard: point --servers at a proxy, and omit --cluster",
+        ));
     }
     if args.clients < shards.len() {
         return Err(Failure::new(format_args!(
@@ -219,7 +222,7 @@ fn targets(args: &BenchArgs) -> Result<Vec<Shard>, Failure> {
         }
         if shard.servers.is_empty() {
             return Err(Failure::new(format_args!(
-                "no server of shard {} is known: see `pontoon status`",
+                "no server is known for shard {}: see `pontoon status`",
                 shard.id()
             )));
         }

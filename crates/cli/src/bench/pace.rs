@@ -1,4 +1,4 @@
-//! Start times of requests.
+//! Schedules requests, either in a closed loop or at a fixed rate.
 
 use std::time::{Duration, Instant};
 

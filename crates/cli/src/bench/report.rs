@@ -7,7 +7,7 @@ use serde::Serialize;
 use super::stats::{Pause, Second, Stats, errors_text};
 use crate::args::bench::{BenchArgs, Op};
 
-/// The load and its results. The fields are those of the JSON.
+/// The workload and its results. The field names are the `--json` keys.
 #[derive(Debug, Serialize)]
 pub struct Report {
     op: Op,

@@ -1,4 +1,4 @@
-//! Requests as bytes: random keys and values, copied from templates.
+//! Encodes requests with random keys and values from byte templates.
 
 use std::{collections::VecDeque, rc::Rc};
 
@@ -22,8 +22,8 @@ pub enum Work {
     EveryKey,
 }
 
-/// The source of values. Each value is a piece of a pool in which random bytes come twice in a
-/// row. So values compress to about half, like those of RocksDB's `db_bench`.
+/// A pool from which values are sliced. Each run of random bytes appears twice in a row, so values
+/// compress to about half their size, as in RocksDB's `db_bench`.
 #[derive(Debug)]
 pub struct Values {
     pool: Vec<u8>,
@@ -55,7 +55,7 @@ impl Values {
     }
 }
 
-/// The keys of a connection: those of the first `count` that are in its server's slots.
+/// A connection's key space: the keys numbered below `count` that hash to `slots`.
 #[derive(Debug, Clone, Copy)]
 pub struct Keys {
     pub count: u64,
@@ -63,7 +63,7 @@ pub struct Keys {
 }
 
 impl Keys {
-    /// Whether no key of this kind of requests is in the slots.
+    /// Whether none of the keys that `op` uses hashes to the slots.
     pub fn lack(self, op: Op) -> bool {
         (0..self.count).all(|key| !self.contains(op, key))
     }
@@ -102,7 +102,8 @@ const MEMBERS: u64 = 16;
 const REPEATS_MAX: usize = 1_000;
 
 impl Requests {
-    /// Creates the requests of connection `number` of the `connections` that have the same keys.
+    /// Creates the request generator for connection `number`, one of `connections` that share these
+    /// keys.
     pub fn new(number: usize, connections: usize, keys: Keys, values: Rc<Values>) -> Requests {
         Requests {
             random: Xoshiro256StarStar::seed_from_u64(1 + number as u64),

@@ -24,7 +24,7 @@ pub struct Second {
     pub max_us: u64,
 }
 
-/// A time without any reply.
+/// An interval during which no reply arrived.
 #[derive(Debug, Clone, Copy, PartialEq, Serialize)]
 pub struct Pause {
     /// Start of the pause, counted from the start of the phase.

@@ -1,4 +1,4 @@
-//! `pontoon archive`, from its options to its end.
+//! `pontoon archive`: runs one archiver per shard until the process is told to stop.
 
 use crossbeam_channel::RecvTimeoutError;
 use pontoon_archive::archiver::Archivers;
@@ -27,7 +27,8 @@ pub fn run(args: &ArchiveArgs) -> Result<(), Failure> {
             result = archivers.poll();
         }
         if result.is_ok() && args.archiver.new_base && !archivers.is_done() {
-            result = Err(Failure::new("stopped before each shard had a new base backup: run this again"));
+            result =
+                Err(Failure::new("stopped before every shard had a new base backup: run the command again"));
         }
         archivers.stop();
         result

@@ -1,5 +1,5 @@
-//! `pontoon backup`: receives a backup from a server, and writes it to a file or a bucket. With
-//! several shards, it writes a directory.
+//! `pontoon backup`: streams a backup from a server to a file or a bucket. The backup of a sharded
+//! cluster is a directory.
 
 use std::{
     env,
@@ -31,7 +31,7 @@ use crate::args::BackupArgs;
 /// Extension of the files in a directory of backups: `orders-2026-12-24-03-06-09.backup`.
 const EXTENSION: &str = ".backup";
 
-/// Extension of the directory with the files of some shards, if others have given no backup.
+/// Extension of a backup directory in which some shards are missing.
 const INCOMPLETE: &str = "incomplete";
 
 pub fn run(args: BackupArgs) -> Result<(), Failure> {
@@ -51,14 +51,16 @@ pub fn run(args: BackupArgs) -> Result<(), Failure> {
     };
     let to_stdout = path.as_os_str() == "-" && keep.is_none();
     if to_stdout && io::stdout().is_terminal() {
-        return Err(Failure::new("a backup isn't text: name a file, or redirect stdout"));
+        return Err(Failure::new(
+            "refusing to write a binary backup to a terminal: specify a file, or redirect stdout",
+        ));
     }
     check_target(&path, keep)?;
     let mut backup = match Backup::begin(&client, only.shard, freshness)? {
         Backup::File(backup) => *backup,
         Backup::Shards(_) if to_stdout => {
             return Err(Failure::new(
-                "the backup of several shards is a directory: name one, or add --shard",
+                "a sharded cluster is backed up to a local directory: specify one, or add --shard",
             ));
         }
         Backup::Shards(shards) => return write_shards(shards, &path, keep, freshness, started),
@@ -79,7 +81,9 @@ fn upload(
 ) -> Result<(Incoming, u64), Failure> {
     let store = location.open_for_writing()?;
     let Backup::File(mut backup) = begin()? else {
-        return Err(Failure::new("the backup of several shards is a directory: name one, or add --shard"));
+        return Err(Failure::new(
+            "a sharded cluster is backed up to a local directory: specify one, or add --shard",
+        ));
     };
     let directory = format!("TMPDIR ({})", env::temp_dir().display());
     let mut copy = Scratch::new(&env::temp_dir()).map_err(|error| cannot_write(&directory, &error))?;
@@ -98,14 +102,17 @@ fn check_target(path: &Path, keep: Option<u16>) -> Result<(), Failure> {
     let is_backup = path.is_dir() && shard_files(path).is_ok_and(|files| files.is_some());
     if (path.is_dir() && !is_backup) != keep.is_some() {
         let (what, advice) = match keep {
-            Some(_) => ("isn't a directory", "name one, or leave out --keep"),
-            None => ("is a directory", "name a file in it, or add --keep N"),
+            Some(_) => ("isn't a directory", "specify one, or omit --keep"),
+            None => ("is a directory", "specify a file in it, or add --keep N"),
         };
-        let what = if is_backup { "is a backup, and no directory for backups" } else { what };
+        let what = if is_backup { "is itself a backup, not a directory of backups" } else { what };
         return Err(Failure::new(format_args!("{} {what}: {advice}", path.display())));
     }
     if path.exists() && !path.is_file() && !path.is_dir() {
-        let text = format_args!("{} isn't a file: name a file, or use `-` and redirect it", path.display());
+        let text = format_args!(
+            "{} isn't a regular file: specify a file, or use `-` and redirect stdout",
+            path.display()
+        );
         return Err(Failure::new(text));
     }
     Ok(())
@@ -122,12 +129,11 @@ fn report(backup: &mut Incoming, bytes: u64, freshness: Freshness, started: Inst
         writeln!(io::stderr(), "{shard}backup of log entry {entry} from {server}: {size}, {seconds:.1} s");
     if freshness == Freshness::Stale {
         let _ =
-            writeln!(io::stderr(), "it lacks any writes that the cluster has acknowledged after that entry");
+            writeln!(io::stderr(), "any writes acknowledged after that entry are missing from the backup");
     }
 }
 
-/// Writes a directory with a file for each shard. With `keep`, it's a new one in the directory
-/// `path`.
+/// Writes a directory with one file per shard. With `keep`, the directory is created inside `path`.
 fn write_shards(
     shards: Vec<(Shard, Vec<Row>)>,
     path: &Path,
@@ -137,7 +143,7 @@ fn write_shards(
 ) -> Result<(), Failure> {
     let info = shards.iter().flat_map(|(_, rows)| rows).find_map(|(_, info)| info.as_ref().ok());
     let cluster = file_name(info.map_or("pontoon", |info| &info.cluster_name));
-    // The incomplete directory has a fixed name, so that a shard that stays down fills no disk.
+    // Incomplete backups share one name, so they can't fill the disk while a shard stays down.
     let (target, incomplete) = match keep {
         Some(_) => (path.join(new_name(&cluster)), path.join(format!("{cluster}.{INCOMPLETE}"))),
         None => (path.to_owned(), path.with_added_extension(INCOMPLETE)),
@@ -160,7 +166,7 @@ fn write_shards(
     }
     received.map_err(|failure| {
         Failure::new(format_args!(
-            "the backup is incomplete, and {} has the other shards. It {failure}",
+            "the backup is incomplete (the shards that succeeded are in {}): {failure}",
             incomplete.display()
         ))
     })?;
@@ -185,15 +191,19 @@ fn new_name(cluster: &str) -> String {
     format!("{cluster}-{}{EXTENSION}", time.trim_end_matches('Z').replace(['T', ':'], "-"))
 }
 
-/// Names a new backup, and removes the oldest ones next to it unless it has corrupted keys.
+/// Prints the new backup's path, and removes the oldest backups unless the new one contains corrupt
+/// keys.
 fn replace_old(new: &Path, cluster: &str, findings: &Findings, keep: u16) -> Result<(), Failure> {
     output::print_line(new.display());
     // Old backups may have the last good values of corrupt keys.
-    check_findings(findings, "remove them with DEL. The backup is complete, and no old one was removed")?;
+    check_findings(
+        findings,
+        "remove them with DEL. The backup is complete, and no old backups were removed",
+    )?;
     let (directory, name) = new.parent().zip(new.file_name()).expect("the backup is in a directory");
     remove_old(directory, cluster, &name.to_string_lossy(), keep.into()).map_err(|error| {
         Failure::new(format_args!(
-            "the backup is complete, but old ones can't be removed from {}: {error}",
+            "the backup is complete, but old backups couldn't be removed from {}: {error}",
             directory.display()
         ))
     })
@@ -232,8 +242,7 @@ fn complete_name(name: &str) -> &str {
     unfinished.map_or(name, |(complete, _)| complete)
 }
 
-/// Whether `name` is that of a complete backup of this cluster, in the form that [`new_name`]
-/// uses.
+/// Whether `name` belongs to a complete backup of this cluster, as named by [`new_name`].
 fn is_backup_of(cluster: &str, name: &str) -> bool {
     let time = name.strip_prefix(cluster).and_then(|rest| rest.strip_prefix('-')?.strip_suffix(EXTENSION));
     let form = |time: &str| time.replace(|letter: char| letter.is_ascii_digit(), "0");

@@ -50,7 +50,7 @@ pub fn delete(args: DelArgs) -> Result<(), Failure> {
     let words: Vec<Bytes> = ["DEL".into()].into_iter().chain(args.keys.into_iter().map(bytes)).collect();
     let reply = with_clerk(args.call, async |clerk| clerk.call(&words).await)?.map_err(failed_write)?;
     let Reply::Integer(deleted) = reply else {
-        return Err(Failure::with_code(UNKNOWN, "the reply is no number: is the server Pontoon?"));
+        return Err(Failure::with_code(UNKNOWN, "the reply isn't a number: is this a Pontoon server?"));
     };
     output::write_result(&[format!("{deleted}\n").as_bytes()])
 }
@@ -87,7 +87,7 @@ fn failed_write(error: ClerkError) -> Failure {
 /// A failed read changed nothing, so its outcome is never unknown.
 fn failed_read(error: ClerkError) -> Failure {
     match error {
-        ClerkError::Unknown { reason } => Failure::new(format_args!("not read: {reason}")),
+        ClerkError::Unknown { reason } => Failure::new(format_args!("the read failed: {reason}")),
         error => Failure::new(with_advice(&error)),
     }
 }
@@ -117,7 +117,7 @@ fn bytes(text: OsString) -> Bytes {
     text.into_vec().into()
 }
 
-/// Returns the default options of a Clerk with these servers, this login and these certificates.
+/// Returns default Clerk options with the given servers, credentials and certificates.
 pub fn clerk_options(client: ClientArgs) -> Result<ClerkOptions, Failure> {
     let Access { login, tls, .. } = client.access()?;
     let password = login.map(|login| login.password);

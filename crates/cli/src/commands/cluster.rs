@@ -1,4 +1,5 @@
-//! Commands about the servers of a cluster: `remove-server`, `drain` and `transfer-leader`.
+//! Commands that manage servers (`remove-server`, `drain` and `transfer-leader`), and the admin
+//! client that other commands share.
 
 use std::{
     io::{self, IsTerminal, Write},
@@ -33,7 +34,7 @@ pub fn remove_server(args: RemoveServerArgs) -> Result<(), Failure> {
     let members = cluster.members()?;
     find(&members, id)?;
     if leaves_two(&members, id) && !yes {
-        confirm("two servers will vote, and both must run for any write: add a server first, or")?;
+        confirm("only two voters would remain, and writes would need both: add a server first, or")?;
     }
     cluster.call(&["PONTOON", "REMOVE", &id.to_string()])?;
     output::print_line(format_args!("server {id} is leaving"));
@@ -50,7 +51,7 @@ pub fn remove_server(args: RemoveServerArgs) -> Result<(), Failure> {
             shown = Some(health.reason.clone());
         }
         Err(Unmet::Because(format!(
-            "server {id} is still a member ({health}): the servers go on with the change"
+            "server {id} is still a member ({health}): the removal continues in the background"
         )))
     })?;
     output::print_line(format_args!("server {id} has left: stop it, and delete its data directory"));
@@ -79,15 +80,15 @@ fn drain_shard(shard: &Shard, id: Option<u64>, yes: bool, timeout: Duration) -> 
     };
     let is_voter = |member: &&Member| member.role == MemberRole::Voter;
     if !yes && servers.iter().any(is_voter) && members.iter().filter(is_voter).count() < 3 {
-        confirm("no majority is left without this server, so requests fail until it's back:")?;
+        confirm("there is no quorum without this server, so requests will fail until it's back:")?;
     }
     let ids: Vec<u64> = servers.iter().map(|server| server.id).collect();
     for id in ids {
         if all || !yes {
             // A server may announce a new address during the wait.
             members = wait::await_health(shard, cluster.deadline).map_err(|reason| {
-                let advice = if all { "" } else { "; --yes stops it in spite of that" };
-                Failure::new(format_args!("server {id} still runs: {reason}{advice}"))
+                let advice = if all { "" } else { "; use --yes to stop it anyway" };
+                Failure::new(format_args!("didn't stop server {id}: {reason}{advice}"))
             })?;
         }
         stop(find(&members, id)?, &shard.prefix(), &cluster)?;
@@ -132,7 +133,7 @@ pub fn transfer_leader(args: TransferLeaderArgs) -> Result<(), Failure> {
     let mut cluster = AdminClient::of_shard(&shard, args.call.timeout.0);
     let before = cluster.leader()?;
     if before.is_some() && before == args.id {
-        output::print_line(format_args!("server {} leads already", before.unwrap_or_default()));
+        output::print_line(format_args!("server {} is already the leader", before.unwrap_or_default()));
         return Ok(());
     }
     match args.id {
@@ -140,17 +141,17 @@ pub fn transfer_leader(args: TransferLeaderArgs) -> Result<(), Failure> {
         None => cluster.call(&["PONTOON", "TRANSFER"])?,
     };
     let is_wanted = |leader: &u64| args.id.map_or(Some(*leader) != before, |id| *leader == id);
-    let reason = "leadership hasn't moved: only a server that runs and has caught up can lead";
+    let reason = "leadership hasn't moved: the new leader must be running and caught up";
     let leader = cluster.wait_until(|cluster| {
         cluster.leader()?.filter(is_wanted).ok_or_else(|| Unmet::Because(reason.into()))
     })?;
-    output::print_line(format_args!("server {leader} leads now"));
+    output::print_line(format_args!("server {leader} is now the leader"));
     Ok(())
 }
 
 fn find(members: &[Member], id: u64) -> Result<&Member, Failure> {
     let found = members.iter().find(|member| member.id == id);
-    found.ok_or_else(|| Failure::new(format_args!("server {id} isn't a member: `pontoon status` lists them")))
+    found.ok_or_else(|| Failure::new(format_args!("server {id} isn't a member: see `pontoon status`")))
 }
 
 /// Whether the removal of this server leaves a cluster of two voters without a spare.
@@ -163,7 +164,7 @@ fn leaves_two(members: &[Member], id: u64) -> bool {
 /// Asks the user, and fails if the answer isn't yes.
 fn confirm(question: &str) -> Result<(), Failure> {
     if !io::stdin().is_terminal() {
-        return Err(Failure::new(format_args!("not done: {question} confirm with --yes")));
+        return Err(Failure::new(format_args!("nothing was changed: {question} confirm with --yes")));
     }
     let mut answer = String::new();
     let asked =
@@ -179,7 +180,7 @@ pub fn shards_to_change(args: &CallArgs) -> Result<Vec<Shard>, Failure> {
     shards::find(&args.client.servers, &args.client.pinned_access()?, Instant::now() + args.timeout.0)
 }
 
-/// The requests of one command to one shard, under a common deadline.
+/// A client for one shard's admin API. All of its requests share one deadline.
 pub struct AdminClient {
     servers: ShardClient,
     deadline: Instant,
@@ -195,7 +196,7 @@ impl AdminClient {
         AdminClient { servers: ShardClient::of(shard), deadline: Instant::now() + timeout }
     }
 
-    /// The shard's addresses, beginning with the server that has answered last.
+    /// The shard's addresses, starting with the server that replied most recently.
     pub fn addresses(&self) -> &[String] {
         self.servers.addresses()
     }
@@ -239,17 +240,17 @@ impl AdminClient {
         info::decode(self.servers.call(request, patience, self.deadline)?).map_err(Failure::new)
     }
 
-    /// Returns the leader's verdict, which is unhealthy if no server can tell it.
+    /// Returns the leader's verdict, or an unhealthy verdict if no server can provide one.
     fn health(&mut self) -> Health {
         self.ask(HEALTH, Patience::Request)
             .unwrap_or_else(|failure| Health::without_leader(failure.to_string()))
     }
 
-    /// Returns a line about the open import, or an empty text.
+    /// Returns a line describing the open import, or an empty string if there is none.
     pub fn import_note(&mut self) -> String {
         let open = self.call(&["IMPORT", "STATUS"]).ok().and_then(import::Status::from_reply);
         open.filter(import::Status::is_open).map_or(String::new(), |open| {
-            format!("an import of {} is open: clients can't write, and no key expires\n", open.source)
+            format!("an import of {} is open: clients can't write, and keys don't expire\n", open.source)
         })
     }
 

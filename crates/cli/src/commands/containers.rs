@@ -1,4 +1,4 @@
-//! Commands for containers, which have no other tools: `ready` and `secret`.
+//! `pontoon ready` and `secret`, for container images that ship no other tools.
 
 use std::{
     fs::{self, File},
@@ -18,9 +18,9 @@ use pontoon_cli_support::{
 use super::cluster::AdminClient;
 use crate::args::{ReadyArgs, SecretArgs};
 
-/// Time limit for the answer of a proxy, or of `/readyz`, which itself waits for a second at most.
+/// Timeout for a reply from a proxy or from `/readyz`, which itself waits at most a second.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
-/// Maximum length of that answer.
+/// Maximum length of a `/readyz` response.
 const ANSWER_BYTES_MAX: u64 = 16 << 10;
 
 pub fn ready(args: ReadyArgs) -> Result<(), Failure> {
@@ -52,7 +52,7 @@ pub fn ready(args: ReadyArgs) -> Result<(), Failure> {
 
 fn check_server(address: &str) -> Result<(), Failure> {
     let answer = ask_readyz(address).map_err(|error| {
-        Failure::new(format_args!("no answer from {address}: {error}; check that the server runs"))
+        Failure::new(format_args!("no response from {address}: {error}; check that the server is running"))
     })?;
     match answer.split_once("\r\n\r\n") {
         Some((head, text)) if head.split(' ').nth(1) == Some("200") => {
@@ -60,7 +60,7 @@ fn check_server(address: &str) -> Result<(), Failure> {
             Ok(())
         }
         Some((_, text)) => Err(Failure::new(format_args!("not ready: {}", text.trim_end()))),
-        None => Err(Failure::new(format_args!("{address} isn't an admin port: correct --admin-listen"))),
+        None => Err(Failure::new(format_args!("{address} isn't an admin port: check --admin-listen"))),
     }
 }
 
@@ -81,7 +81,7 @@ pub fn secret(args: SecretArgs) -> Result<(), Failure> {
         let name = file.display();
         let is_new = create_secret(&file)
             .map_err(|error| Failure::new(format_args!("cannot create {name}: {error}")))?;
-        output::print_line(format_args!("{name} {}", if is_new { "is new" } else { "exists already" }));
+        output::print_line(format_args!("{name} {}", if is_new { "was created" } else { "already exists" }));
     }
     Ok(())
 }

@@ -1,4 +1,4 @@
-//! `pontoon doctor` and `pontoon slow`. The servers find the problems and causes.
+//! `pontoon doctor` and `pontoon slow`. The servers do the diagnosis; this module prints it.
 
 use std::time::{Duration, Instant};
 
@@ -34,7 +34,7 @@ pub fn doctor(args: DoctorArgs) -> Result<(), Failure> {
             Err(failure) => problems.push(Problem::new(
                 Cause::SilentShard,
                 format!(
-                    "Shard {} has no majority, so requests for the slots {} fail ({failure}).",
+                    "Shard {} has no quorum, so requests for slots {} are failing ({failure}).",
                     shard.id(),
                     shard.slots
                 ),
@@ -43,7 +43,8 @@ pub fn doctor(args: DoctorArgs) -> Result<(), Failure> {
         }
     }
     problems.extend(metadata::examine(&answering));
-    // As in a server's advice, the command must not go to whatever runs on the default ports.
+    // Include the address, as the servers' advice does, so that the suggested command doesn't reach
+    // another cluster on the default ports.
     if let Some(server) = answering.first().and_then(|shard| shard.servers.first()) {
         problems
             .iter_mut()
@@ -59,7 +60,7 @@ pub fn doctor(args: DoctorArgs) -> Result<(), Failure> {
 
 /// Returns the report of one shard, and whether it has current problems.
 fn examine(shard: &Shard, args: &DoctorArgs) -> Result<(String, bool), Failure> {
-    /// Without a leader, no server tells whether an import is open.
+    /// Short, because without a leader no server can say whether an import is open.
     const IMPORT_TIMEOUT: Duration = Duration::from_secs(2);
     let diagnosis = examination::examine(&shard.servers, &shard.access, args.call.timeout.0)?;
     let Diagnosis { seconds, health, problems, .. } = &diagnosis;
@@ -89,12 +90,13 @@ pub fn slow(args: SlowArgs) -> Result<(), Failure> {
     shards::all_of(&shards, texts).map(drop)
 }
 
-/// Finds the shards for a command that only looks, and so works with any servers.
+/// Finds the shards for a read-only command, without requiring the servers to agree on a cluster
+/// id.
 fn find_shards(args: &CallArgs) -> Result<Vec<Shard>, Failure> {
     shards::find(&args.client.servers, &args.client.access()?, Instant::now() + args.timeout.0)
 }
 
-/// Returns a line of JSON. If there are several shards, the object names its own.
+/// Formats `object` as one line of JSON, adding a `shard` field in a sharded cluster.
 pub fn json_line(shard: &Shard, mut object: Json) -> String {
     if let Some(fields) = object.as_object_mut().filter(|_| !shard.is_unsharded()) {
         fields.insert("shard".to_string(), shard.id().0.number().into());
@@ -107,7 +109,7 @@ pub fn describe_problems<'a>(problems: impl IntoIterator<Item = &'a Problem>) ->
 }
 
 fn describe_report(report: &SlowReport, wants_slowest: bool) -> String {
-    /// Longer requests are cut, so that the cause stays on the screen.
+    /// Longer requests are truncated, so that the cause stays on the screen.
     const REQUEST_CHARS_MAX: usize = 48;
     let line = |request: &SlowRequest| {
         let words = [&request.command].into_iter().chain(request.arguments.iter().flatten());
@@ -128,13 +130,13 @@ fn describe_report(report: &SlowReport, wants_slowest: bool) -> String {
         && shown.iter().all(|request| request.time_us < slowest.time_us)
     {
         let (age, ms) = (age(slowest.age_ms / 1000), slowest.time_us / 1000);
-        text.push_str(&format!("{age} ago, a request took {ms} ms: --slowest shows it\n"));
+        text.push_str(&format!("{age} ago, a request took {ms} ms: use --slowest to see it\n"));
     }
     text.extend(
         report
             .silent
             .iter()
-            .map(|server| format!("server {server} didn't answer: its requests are missing\n")),
+            .map(|server| format!("server {server} didn't respond, so its requests are missing\n")),
     );
     text
 }
@@ -157,7 +159,7 @@ mod tests {
             "server": 1, "stages_us": {}, "age_ms": 4000, "time_us": 412000, "command": "SET",
             "arguments": ["cart:81", "x"], "cause": "fsync on server 1", "cause_us": 398000}]}"#;
         let expected = "    4 s ago   412 ms  SET cart:81 x: 398 ms fsync on server 1\n\
-            server 3 didn't answer: its requests are missing\n";
+            server 3 didn't respond, so its requests are missing\n";
         assert_eq!(describe_report(&serde_json::from_str(json).unwrap(), false), expected);
     }
 }

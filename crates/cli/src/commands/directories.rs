@@ -1,5 +1,5 @@
-//! The commands that work without a running server, on backups and data directories: `init`,
-//! `verify`, `restore`, `recover` and `inspect`.
+//! Offline commands for backups and data directories: `init`, `verify`, `restore`, `recover` and
+//! `inspect`.
 
 use std::{
     collections::BTreeMap,
@@ -44,16 +44,18 @@ use crate::args::{InitArgs, InspectArgs, RecoverArgs, RestoreArgs, VerifyArgs};
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// A restored cluster often runs next to the old one, to undo a mistake.
-const UNDO_ADVICE: &str = "If you only read or copy keys from the new cluster, leave the old one as it is. \
-                           On the same machine, choose other ports with --listen and --peer-listen.";
+const UNDO_ADVICE: &str = "\
+    If you only want to read or copy keys from the new cluster, leave the old one as it is. To run both \
+    on one machine, choose different ports with --listen and --peer-listen.";
 
-const OLD_CLUSTER_WARNING: &str = "If the new cluster replaces the old one, an old server could answer clients, \
-                                   too. In that case, delete its data directory before it starts again";
+const OLD_CLUSTER_WARNING: &str = "\
+    If the new cluster replaces the old one, an old server could still serve clients. To prevent that, \
+    delete its data directory before it starts again";
 
 const OLD_SHARD_WARNING: &str = "Before any old server of this shard starts again, delete its data directory. \
-                                 Otherwise two shards could answer for the same slots";
+                                 Otherwise two shards could serve the same slots";
 
-/// The kind of thing that a location has.
+/// The kind of data found at a location.
 enum Source<'a> {
     Archive,
     /// A backup of this size in a bucket.
@@ -97,7 +99,7 @@ pub fn verify(args: VerifyArgs) -> Result<(), Failure> {
             {
                 check_findings(
                     &findings,
-                    "`pontoon restore --accept-corruption` restores the archive with them",
+                    "`pontoon restore --accept-corruption` restores the archive anyway",
                 )?;
                 output::print_line(format_args!("intact: {text}"));
             }
@@ -109,9 +111,9 @@ pub fn verify(args: VerifyArgs) -> Result<(), Failure> {
             &location.to_string(),
         ),
         Source::Path(path) if path.as_os_str() != "-" => verify_path(path),
-        Source::Path(_) if io::stdin().is_terminal() => {
-            Err(Failure::new("a backup isn't text: name a file, or redirect stdin"))
-        }
+        Source::Path(_) if io::stdin().is_terminal() => Err(Failure::new(
+            "cannot read a binary backup from a terminal: specify a file, or redirect stdin",
+        )),
         Source::Path(_) => verify_copy(io::stdin().lock(), "-"),
     }
 }
@@ -125,7 +127,7 @@ fn verify_path(path: &Path) -> Result<(), Failure> {
         check_findings(&findings, "start the server, and remove them with DEL")?;
         let (index, later) = (server.applied.index, server.last().1.0 - server.applied.index.0);
         output::print_line(format_args!(
-            "intact: server {} of the cluster {:?}, state {index}:{hash:032x}, {later} later log entries",
+            "intact: server {} of cluster {:?}, state {index}:{hash:032x}, {later} later log entries",
             server.owner.node, server.owner.cluster
         ));
         return Ok(());
@@ -133,7 +135,7 @@ fn verify_path(path: &Path) -> Result<(), Failure> {
     if path.metadata().is_ok_and(|found| !found.is_file()) {
         let path = path.display();
         return Err(Failure::new(format_args!(
-            "cannot verify {path}: a backup is read twice, so name a file, or use `-`"
+            "cannot verify {path}: a backup is read twice, so specify a file, or use `-`"
         )));
     }
     report_backup(&verify_backup(path)?)
@@ -145,7 +147,7 @@ fn verify_copy(mut input: impl Read, name: &str) -> Result<(), Failure> {
     let failed = |error| {
         let directory = directory.display();
         Failure::new(format_args!(
-            "cannot copy the backup to {directory}: {error}; set TMPDIR to a directory with space"
+            "cannot copy the backup to {directory}: {error}; set TMPDIR to a directory with enough space"
         ))
     };
     let mut copy = Scratch::new(&directory).map_err(failed)?;
@@ -154,10 +156,10 @@ fn verify_copy(mut input: impl Read, name: &str) -> Result<(), Failure> {
 }
 
 fn report_backup(backup: &Verified) -> Result<(), Failure> {
-    check_findings(&backup.findings, "`pontoon restore --accept-corruption` restores the backup with them")?;
-    let slots = backup.header.shard.map(|shard| format!("the slots {} of ", shard.slots)).unwrap_or_default();
+    check_findings(&backup.findings, "`pontoon restore --accept-corruption` restores the backup anyway")?;
+    let slots = backup.header.shard.map(|shard| format!("slots {} of ", shard.slots)).unwrap_or_default();
     output::print_line(format_args!(
-        "intact: backup of {slots}the cluster {:?} of {}, state {}:{:032x}, {}",
+        "intact: backup of {slots}cluster {:?} taken at {}, state {}:{:032x}, {}",
         backup.header.cluster,
         utc(backup.header.time_ms / 1000),
         backup.applied.index,
@@ -173,9 +175,9 @@ pub fn verify_backup(path: &Path) -> Result<Verified, Failure> {
     verify_named(&file, &path.display().to_string())
 }
 
-/// Like [`verify_backup`], for a copy of the backup with this name.
+/// Like [`verify_backup`], but for an open file. Errors refer to the backup as `name`.
 pub fn verify_named(file: &File, name: &str) -> Result<Verified, Failure> {
-    // The bytes are read first, and then the records in about the same time.
+    // There are two passes of similar length: one over the bytes and one over the records.
     let progress = Progress::new("verifying", file.metadata().ok().map(|file| 2 * file.len()), Unit::Share);
     backup::verify(file, GROUP, &|bytes| progress.set(bytes))
         .map_err(|error| unusable(Path::new(name), &error))
@@ -189,7 +191,7 @@ pub fn restore(args: RestoreArgs) -> Result<(), Failure> {
         let bytes = path.metadata().ok().filter(|file| file.is_file()).map(|file| file.len());
         load_backup(File::open(path), bytes, &Location::Path(path.to_owned()), data)
     };
-    // A single backup doesn't tell its shard before it's read.
+    // The shard of a single backup is unknown until the backup is read.
     let any = &[ShardId::default()];
     match Source::at(location, &*store)? {
         Source::Archive => {
@@ -198,7 +200,7 @@ pub fn restore(args: RestoreArgs) -> Result<(), Failure> {
             restore_shards(&selection.shards(), &args, |shard, data| selection.load(shard, scope, data))
         }
         _ if args.target.until.is_some() || !args.target.before_entry.is_empty() => {
-            Err(location.unusable("it's no archive, so leave out --until and --before-entry"))
+            Err(location.unusable("it isn't an archive, so omit --until and --before-entry"))
         }
         Source::Shards(files) => {
             restore_shards(&files.keys().copied().collect::<Vec<_>>(), &args, |shard, data| {
@@ -215,7 +217,7 @@ pub fn restore(args: RestoreArgs) -> Result<(), Failure> {
     }
 }
 
-/// Loads the wanted ones of these shards. Only then, it begins a cluster with them.
+/// Loads the selected shards, and bootstraps the cluster only after all of them have loaded.
 fn restore_shards(
     all: &[ShardId],
     args: &RestoreArgs,
@@ -232,7 +234,7 @@ fn restore_shards(
             return Err(lacks_shard(&args.location, shard));
         }
         if slots == SlotRange::ALL && args.new_id.is_some() {
-            return Err(args.location.unusable("that cluster has only one shard, so leave out --new-id"));
+            return Err(args.location.unusable("that cluster has only one shard, so omit --new-id"));
         }
         if args.new_id.is_some() && args.new_id == members.cluster.id && args.slots.is_none() {
             return Err(may_have_split(slots));
@@ -267,21 +269,22 @@ fn restore_shards(
     Ok(())
 }
 
-/// Old data can't know that its shard has given slots away, and would answer for them.
+/// The error for data that may predate a split, and so could serve slots that its shard no longer
+/// owns.
 fn may_have_split(slots: SlotRange) -> Failure {
     Failure::new(format_args!(
-        "nothing was done, because this data may have missed a split: it has the slots {slots}. Name the shard's \
-         slots of today with --slots. `pontoon status` shows them at a server of another shard. If there never \
-         was another one, they are {}",
+        "nothing was done, because this data (slots {slots}) may have missed a split. Pass the shard's \
+         current slots with --slots; to find them, run `pontoon status` against another shard. If the \
+         cluster was never split, use {}",
         SlotRange::ALL
     ))
 }
 
 fn lacks_shard(location: &Location, shard: ShardId) -> Failure {
-    location.unusable(format_args!("it has no shard {shard}: correct --shard"))
+    location.unusable(format_args!("it has no shard {shard}: check --shard"))
 }
 
-/// Copies the state of a backup. Returns it with a sentence that describes it.
+/// Loads a backup's state into `data`. Also returns a description for the user.
 fn load_backup(
     input: io::Result<impl Read>,
     bytes: Option<u64>,
@@ -294,7 +297,7 @@ fn load_backup(
     let backup = BackupReader::new(io::BufReader::with_capacity(1 << 20, input), GROUP).map_err(failed)?;
     let (made, entry) = (utc(backup.header().time_ms / 1000), backup.applied().index);
     let restoring = Restoring::load(backup, data, GROUP).map_err(|error| not_restored(location, error))?;
-    Ok((restoring, format!("restored the backup of {made}, log entry {entry}")))
+    Ok((restoring, format!("restored the backup taken at {made}, log entry {entry}")))
 }
 
 fn not_restored(location: &Location, error: new_cluster::Error) -> Failure {
@@ -307,8 +310,8 @@ fn not_restored(location: &Location, error: new_cluster::Error) -> Failure {
 pub fn recover(args: RecoverArgs) -> Result<(), Failure> {
     if !args.accept_loss {
         return Err(Failure::new(
-            "writes that only the lost servers have will be gone: start a majority of the old servers instead, or \
-             add --accept-loss",
+            "recovery loses any writes that reached only the lost servers: start a majority of the old \
+             servers instead, or add --accept-loss",
         ));
     }
     name_request_on_panic();
@@ -374,7 +377,7 @@ fn print_findings(findings: &Findings) {
     findings.keys.iter().for_each(output::print_line);
     if let Some(leftover) = &findings.leftover {
         // An error doesn't matter: stderr may be closed.
-        let _ = writeln!(io::stderr(), "some records belong to no key, and do no harm: {leftover}");
+        let _ = writeln!(io::stderr(), "found harmless records that belong to no key: {leftover}");
     }
 }
 
@@ -397,40 +400,44 @@ fn print_next_step(initial_member: &InitialMember, data: &Path) {
 fn print_server(InitialMember { owner, slots, .. }: &InitialMember, data: &Path) {
     let subject = match *slots {
         SlotRange::ALL => "The new cluster has".to_string(),
-        slots => format!("Shard {} has the slots {slots} and", slots.shard()),
+        slots => format!("Shard {} has slots {slots} and", slots.shard()),
     };
     output::print_line(format_args!(
-        "{subject} one server, with the id {}. If it's installed as a service, start that. \
+        "{subject} one server, with id {}. If Pontoon is installed as a service, start the service. \
          Otherwise, run: pontoon serve --data {}",
         owner.node,
         data.display()
     ));
 }
 
-/// `is_first`: no other shard has this id yet.
+/// Prints the cluster id and the next steps. `is_first` means that no other shard has this id yet.
 fn print_id(initial_member: &InitialMember, is_first: bool) {
     let Some(id) = initial_member.cluster_id else { return };
     if initial_member.keeps_id {
         return output::print_line(format_args!(
-            "The shard stays in the cluster {id}, and the other shards go on. Once it runs, name it and a \
-             server of another shard in: pontoon meet --servers HOST:PORT,HOST:PORT"
+            "The shard remains part of cluster {id}, and the other shards keep running. Once it has \
+             started, pass its address and one from another shard to: pontoon meet --servers \
+             HOST:PORT,HOST:PORT"
         ));
     }
     output::print_line(format_args!(
-        "The cluster's new id is {id}. Running proxies and Clerks refuse it. If they are to use this \
-         cluster, restart them, and give the new id to those that have --cluster-id."
+        "The cluster's new id is {id}. Running proxies and Clerks will refuse to use it. To switch them to \
+         this cluster, restart them, and update --cluster-id wherever it's set."
     ));
     if initial_member.slots != SlotRange::ALL {
-        let others =
-            if is_first { format!("Restore each other shard with --new-id {id}. ") } else { String::new() };
+        let others = if is_first {
+            format!("Restore the remaining shards with --new-id {id}. ")
+        } else {
+            String::new()
+        };
         output::print_line(format_args!(
-            "{others}Once all shards run, name a server of each in: pontoon meet --servers HOST:PORT,..."
+            "{others}Once all shards are running, pass one server from each to: pontoon meet --servers \
+             HOST:PORT,..."
         ));
     }
 }
 
-/// Refuses to recover the data of `survivor` if that server and the members that still run are a
-/// majority.
+/// Refuses recovery if `survivor` and the members that are still running form a quorum.
 fn check_majority_is_gone(
     membership: &ConfState,
     members: &Members,
@@ -449,8 +456,8 @@ fn check_majority_is_gone(
         return Ok(());
     }
     Err(Failure::new(format_args!(
-        "nothing is lost yet: start this server again, because it is a majority together with {}. If that is \
-         impossible, stop them first",
+        "nothing is lost yet: restart this server, because it forms a quorum with {}. If you can't, stop \
+         the other servers first",
         answering.join(" and ")
     )))
 }

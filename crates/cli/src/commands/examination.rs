@@ -1,7 +1,8 @@
-//! Asks all servers of a shard for their diagnoses, and merges them.
+//! Collects and merges the diagnoses of all servers in a shard.
 //!
-//! One witness isn't enough: it may be full, may have just started, or may be the one that is cut
-//! off. The command also knows more than any server: a server that answers it certainly runs.
+//! One server's view isn't enough, because it may be at its connection limit, may have just
+//! started, or may itself be cut off. The command also knows something that the servers don't: any
+//! server that responds to it is certainly running.
 
 use std::{cmp::Reverse, collections::BTreeSet, time::Duration};
 
@@ -20,7 +21,7 @@ use pontoon_cli_support::{
 pub const TIMEOUT: Duration = Duration::from_secs(4);
 pub const DOCTOR: &[&str] = &["PONTOON", "DOCTOR"];
 
-/// Asks the given servers, and then the other members that they name.
+/// Queries the given servers, and then any other members that they report.
 pub fn examine(given: &[String], access: &Access, timeout: Duration) -> Result<Diagnosis, Failure> {
     let ask = |servers| ask_each::<Diagnosis>(servers, access, DOCTOR, timeout.min(TIMEOUT));
     let mut rows = ask(given.to_vec());
@@ -31,23 +32,29 @@ pub fn examine(given: &[String], access: &Access, timeout: Duration) -> Result<D
     }
     let members = witnesses(&rows).first().map(|best| best.members.clone()).unwrap_or_default();
     let others = ask(unasked(&members, &rows, |diagnosis| diagnosis.server));
-    // Only the given addresses may lead to the cluster from here, through a tunnel for example.
+    // The given addresses may be the only ones that work from here, for example through a tunnel.
     rows.extend(others.into_iter().filter(|(_, answer)| match answer {
         Ok(diagnosis) => diagnosis.cluster_id.as_ref() == clusters.first(),
         Err(error) => matches!(error, ConnectionError::Refused(_)),
     }));
     merge(&rows).ok_or_else(|| {
-        Failure::new(format_args!("no server answers ({}); name others with --servers", Unanswered::of(rows)))
+        Failure::new(format_args!(
+            "no server is responding ({}); try others with --servers",
+            Unanswered::of(rows)
+        ))
     })
 }
 
-/// Asks these servers only for the verdict, and returns the one with the most authority.
+/// Asks these servers for just their verdict, and returns the most authoritative one.
 pub fn verdict(servers: Vec<String>, access: &Access) -> Health {
     let rows: Vec<Row<Health>> = ask_each(servers, access, HEALTH, TIMEOUT);
     match answers(&rows).map(|(_, health)| health).max_by_key(|health| health.authority()) {
         Some(health) => health.clone(),
-        None if rows.is_empty() => Health::without_leader("no server answers"),
-        None => Health::without_leader(format!("no server tells the verdict ({})", Unanswered::of(rows))),
+        None if rows.is_empty() => Health::without_leader("no server is responding"),
+        None => Health::without_leader(format!(
+            "no server reported the cluster's health ({})",
+            Unanswered::of(rows)
+        )),
     }
 }
 
@@ -61,7 +68,7 @@ pub fn unasked<T>(members: &[Member], rows: &[Row<T>], id_of: fn(&T) -> u64) -> 
     unasked.map(|member| member.client.clone()).collect()
 }
 
-/// Returns `None` if no server has answered.
+/// Merges the servers' diagnoses into one. Returns `None` if no server responded.
 pub fn merge(rows: &[Row<Diagnosis>]) -> Option<Diagnosis> {
     let witnesses = witnesses(rows);
     let (best, others) = witnesses.split_first()?;
@@ -69,7 +76,7 @@ pub fn merge(rows: &[Row<Diagnosis>]) -> Option<Diagnosis> {
     let mut problems: Vec<Problem> =
         best.problems.iter().map(|problem| correct(problem, best, &running)).collect();
     for witness in others {
-        // A server without the current leader has outdated news of all others.
+        // A server that doesn't know the current leader has stale information about the others.
         let is_informed = witness.health.term == best.health.term;
         let counts = |problem: &&Problem| {
             !problem.explains_verdict() && (is_informed || problem.server == Some(witness.server))
@@ -89,7 +96,8 @@ pub fn add_unreachable<T>(members: &[Member], rows: &[Row<T>], problems: &mut Ve
             && !problems.iter().any(|problem| problem.server == Some(id) && problem.explains_verdict())
         {
             let sentence = format!(
-                "Server {id} doesn't answer this client at {address} ({error}): check that port, and its number of clients."
+                "Server {id} is unreachable from this client at {address} ({error}): check the port and \
+                 the server's connection count."
             );
             problems.push(
                 Problem::new(Cause::Unreachable, sentence, format!("pontoon status --servers {address}"))
@@ -99,14 +107,14 @@ pub fn add_unreachable<T>(members: &[Member], rows: &[Row<T>], problems: &mut Ve
     }
 }
 
-/// Returns the diagnoses, the one with the most authority first.
+/// Returns the diagnoses, most authoritative first.
 fn witnesses(rows: &[Row<Diagnosis>]) -> Vec<&Diagnosis> {
     let mut witnesses: Vec<_> = answers(rows).map(|(_, diagnosis)| diagnosis).collect();
     witnesses.sort_by_key(|witness| Reverse((witness.health.authority(), witness.seconds)));
     witnesses
 }
 
-/// Replaces advice that assumes that running servers are down.
+/// Replaces advice that assumes a server is down when it's known to be running.
 fn correct(problem: &Problem, witness: &Diagnosis, running: &BTreeSet<u64>) -> Problem {
     let members = &witness.members;
     let ping_from = |server| {
@@ -118,14 +126,16 @@ fn correct(problem: &Problem, witness: &Diagnosis, running: &BTreeSet<u64>) -> P
     match (problem.cause, problem.server) {
         (Cause::Silent, Some(server)) if running.contains(&server) => {
             let sentence = format!(
-                "Server {server} runs, but server {} doesn't hear it: check the network and the firewall of the peer ports.",
+                "Server {server} is running, but server {} can't hear from it: check the network and the \
+                 firewall rules for the peer ports.",
                 witness.server
             );
             Problem::new(Cause::CutOff, sentence, ping_from(server)).of(server)
         }
         (Cause::NoLeader, _) if up.len() > down.len() => {
             let sentence = format!(
-                "No leader answers, although a majority runs (server {}): if that lasts, check the links between them, and their logs.",
+                "No leader is responding, although a majority is running (servers {}): if this persists, \
+                 check their logs and the links between them.",
                 list_ids(&up)
             );
             Problem::new(Cause::NoLeader, sentence, ping_from(witness.server))

@@ -1,4 +1,4 @@
-//! `pontoon meet`: tells the shards each other's addresses, after a restore or a recovery.
+//! `pontoon meet`: gives the shards each other's addresses after a restore or recovery.
 
 use std::{
     collections::BTreeMap,
@@ -24,8 +24,8 @@ pub fn run(args: CallArgs) -> Result<(), Failure> {
     let shards = gather(&args.client.servers, &args.client.access()?, timeout)?;
     check_coverage(shards.iter().map(|shard| shard.slots)).map_err(|coverage| {
         Failure::new(format_args!(
-            "nothing was done, because {coverage}: name a server of each shard in --servers, and restore all \
-             shards from the same backup"
+            "nothing was done, because {coverage}: list one server from each shard in --servers, and \
+             restore all shards from the same backup"
         ))
     })?;
     if let Some(other) = shards.iter().find(|shard| shard.pins != shards[0].pins) {
@@ -48,17 +48,21 @@ pub fn run(args: CallArgs) -> Result<(), Failure> {
             ["PONTOON", "MEET"].into_iter().chain(peers.filter(|peer| !peer.is_empty())).collect();
         AdminClient::of_shard(shard, timeout).wait_until(|cluster| {
             let map = Shards::from_reply(&cluster.call(&["PONTOON", "SHARDS"])?).unwrap_or_default().map;
-            let stranger = others().find(|(other, members)| {
+            let unknown = others().find(|(other, members)| {
                 members.iter().all(|member| !map.servers(other.id()).contains(&member.client))
             });
-            let Some((stranger, _)) = stranger else { return Ok(()) };
+            let Some((unknown, _)) = unknown else { return Ok(()) };
             cluster.call(&words)?;
             Err(Unmet::Because(format!(
-                "it doesn't reach shard {}: give all servers the same secret, and open their peer ports",
-                stranger.id()
+                "cannot reach shard {}: give all servers the same secret, and open their peer ports",
+                unknown.id()
             )))
         })?;
-        output::print_line(format_args!("shard {} has {}, and knows the others", shard.id(), shard.slots));
+        output::print_line(format_args!(
+            "shard {} has {} and is connected to the other shards",
+            shard.id(),
+            shard.slots
+        ));
         Ok(())
     });
     shards::all_of(&shards, met)?;
@@ -82,8 +86,8 @@ fn gather(servers: &[String], access: &Access, timeout: Duration) -> Result<Vec<
         let (witness, id) = *first.get_or_insert((server, identity.cluster));
         if id != identity.cluster {
             return Err(Failure::new(format_args!(
-                "nothing was done, because {witness} and {server} belong to different clusters: restore each \
-                 further shard with the --new-id that the first restore has printed"
+                "nothing was done, because {witness} and {server} belong to different clusters: restore \
+                 the remaining shards with the --new-id that the first restore printed"
             )));
         }
         for shard in known.into_iter().filter(|shard| !shard.servers.is_empty()) {
@@ -99,7 +103,8 @@ fn gather(servers: &[String], access: &Access, timeout: Duration) -> Result<Vec<
     Ok(others.into_values().collect())
 }
 
-/// Waits until a server that has just started leads or follows, and has told its addresses.
+/// Returns a server's identity, waiting until a newly started server has a leader and has announced
+/// its addresses.
 fn identify(server: &str, access: &Access, timeout: Duration) -> Result<Identity, Failure> {
     let mut cluster = AdminClient::of(vec![server.to_string()], access.clone(), timeout);
     cluster.wait_until(|cluster| match cluster.members()?.iter().all(|member| member.peer.is_empty()) {

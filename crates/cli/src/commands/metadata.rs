@@ -1,4 +1,4 @@
-//! Finds the shards that lack a change of the users, functions or settings.
+//! Finds shards whose cluster metadata (users, functions and settings) is out of date.
 
 use pontoon_admin::{Cause, Problem, ServerStatus};
 use pontoon_cli_support::remote::{
@@ -14,7 +14,8 @@ pub fn examine(shards: &[Shard]) -> Vec<Problem> {
     problems(&shards::in_parallel(shards, |shard| ask_all(shard.servers.clone(), &shard.access)))
 }
 
-/// Returns a problem for each shard that is behind. Each item has the rows of one shard.
+/// Returns a problem for each shard that is behind. Each item of `shards` holds one shard's
+/// replies.
 pub fn problems<'a>(shards: impl IntoIterator<Item = &'a Vec<Row>>) -> Vec<Problem> {
     let latest = |rows: &'a Vec<Row>| {
         answers(rows).map(|(_, status)| status).max_by_key(|status| status.applied_index)
@@ -23,9 +24,9 @@ pub fn problems<'a>(shards: impl IntoIterator<Item = &'a Vec<Row>>) -> Vec<Probl
     let newest = statuses.iter().map(|status| status.metadata_version).max().unwrap_or_default();
     let problem = |status: &ServerStatus| {
         let reason = if status.is_rejoining {
-            "was restored, and refuses clients until another shard tells it the current users"
+            "was restored, and refuses clients until it receives the current users from another shard"
         } else if status.metadata_version < newest {
-            "lacks a change of the users, functions or settings: if that lasts, check its peer ports"
+            "has outdated users, functions or settings: if this persists, check its peer ports"
         } else {
             return None;
         };

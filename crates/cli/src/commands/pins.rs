@@ -21,7 +21,8 @@ pub fn unpin(UnpinArgs { database, call }: UnpinArgs) -> Result<(), Failure> {
     change(&call, [(database, "NONE".to_string())])
 }
 
-/// Any shard can answer, because pins change only while there's one.
+/// Applies the pins and prints the result. Any server will do, because pins can change only before
+/// the first split.
 fn change(call: &CallArgs, pins: impl IntoIterator<Item = (u8, String)>) -> Result<(), Failure> {
     let mut cluster =
         AdminClient::of(call.client.servers.clone(), call.client.pinned_access()?, call.timeout.0);
@@ -32,14 +33,15 @@ fn change(call: &CallArgs, pins: impl IntoIterator<Item = (u8, String)>) -> Resu
     Ok(())
 }
 
-/// A command that pins these databases. Neighbors get slots that early splits take apart.
+/// Suggests a command that pins these databases. Slots are assigned in bit-reversed order, so the
+/// first splits separate adjacent databases.
 pub(super) fn suggestion(databases: &[u8]) -> String {
     let pin = |database: &u8| format!("{database}:{}", u16::from(*database).reverse_bits() >> 2);
     format!("pontoon pin {}", databases.iter().map(pin).collect::<Vec<_>>().join(","))
 }
 
-/// Returns lines about a shard's pinned databases, and the requests with several slots on its
-/// servers. The text is empty if there are neither.
+/// Describes a shard's pinned databases and the cross-slot requests that its servers have seen.
+/// Returns an empty string if there are neither.
 pub(super) fn note(rows: &[Row]) -> String {
     let statuses = || answers(rows).map(|(_, status)| status);
     let Some(ServerStatus { slots, pins, .. }) = statuses().max_by_key(|status| status.applied_index) else {
@@ -70,7 +72,7 @@ fn describe(of_servers: &[&CrossSlot]) -> Option<String> {
     };
     Some(format!(
         "{requests} used several slots in database {database} since the servers started, which cluster-mode strict \
-         refuses; the last one: {}, {last_age_s} s ago\n",
+         refuses; most recent: {}, {last_age_s} s ago\n",
         last_command.to_uppercase(),
     ))
 }

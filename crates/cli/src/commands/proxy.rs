@@ -1,4 +1,4 @@
-//! `pontoon proxy`, from its options to its end.
+//! `pontoon proxy`: opens the listeners and runs the proxy until the process is told to stop.
 
 use std::{io, net::TcpListener, time::Duration};
 
@@ -58,7 +58,9 @@ pub fn run(args: ProxyArgs) -> Result<(), Failure> {
     })?;
     let log = logging::start(&args.log_level, args.log_format)?;
     if listener.address().is_some_and(|address| !address.ip().is_loopback()) {
-        warn!("other machines can connect, without TLS: prefer a proxy on each application's machine");
+        warn!(
+            "other machines can connect without TLS: consider running a proxy on each application's machine"
+        );
     }
     if settings.connections_max < args.connections_max {
         open_files::warn_of_limit(settings.connections_max, args.connections_max);
@@ -67,7 +69,7 @@ pub fn run(args: ProxyArgs) -> Result<(), Failure> {
         info!(%address, "serving metrics");
     }
     let address = listener.location();
-    output::print_line(format_args!("ready: the proxy listens on {address}"));
+    output::print_line(format_args!("ready: the proxy is listening on {address}"));
     notify(NotifyState::Ready);
     let served = Proxy::run(listener, admin, settings, async { stop.await.unwrap_or_default() });
     info!("stopped");
@@ -80,11 +82,11 @@ pub fn bind(address: &str, flag: &str, reuses_port: bool) -> Result<Listener, Fa
     Listener::bind(address, reuses_port).map_err(|error| unusable(address, flag, &error))
 }
 
-/// The listener of socket activation, if this process has one.
+/// Returns the listener inherited through socket activation, if any.
 fn inherited_listener() -> io::Result<Option<Listener>> {
     let mut sockets = take_sockets()?;
     if sockets.len() > 1 {
-        return Err(io::Error::other("there are several"));
+        return Err(io::Error::other("more than one socket was passed"));
     }
     sockets.pop().map(Listener::inherit).transpose()
 }
@@ -101,8 +103,8 @@ fn unusable(address: &str, flag: &str, error: &io::Error) -> Failure {
     }
 }
 
-/// Raises the limit of open files, and returns how many clients it allows. Each takes one. The
-/// limit rises further if it may, because each new shard needs connections to its servers.
+/// Raises the open-file limit and returns how many clients it allows, at one descriptor each. Extra
+/// descriptors are requested because every new shard needs connections to its servers.
 pub fn connections_max(wanted: usize) -> usize {
     const FILES_FOR_SHARDS: usize = 10_000;
     open_files::raise_limit(wanted.min(1 << 30) + FILES_FOR_SHARDS).min(wanted)

@@ -1,4 +1,4 @@
-//! `pontoon serve`: one server, from its settings to its end.
+//! `pontoon serve`: runs one server until it's told to stop or fails.
 
 use std::{
     backtrace::{Backtrace, BacktraceStatus},
@@ -22,7 +22,7 @@ use crate::{
         allocator::Allocator,
         logging::{self, Log},
         open_files,
-        service_manager::{NotifyState, SignsOfLife, notify},
+        service_manager::{NotifyState, Watchdog, notify},
         signals, threads,
     },
 };
@@ -31,8 +31,8 @@ use crate::{
 /// `TimeoutStopSec` in `packaging/debian/pontoon.service`.
 const STOP_TIME_MAX: Duration = Duration::from_secs(60);
 
-/// Interval at which the main thread releases memory. It has read the whole log at the start, and
-/// other threads free those entries.
+/// How often the main thread releases memory. It allocated the log entries that were read at
+/// startup, and other threads free them later.
 const COLLECT_INTERVAL: Duration = Duration::from_secs(1);
 
 enum End {
@@ -95,7 +95,7 @@ fn serve(mut settings: Settings, signals: &Receiver<Signal>, stop_on_stdin_eof: 
 fn wait(signals: &Receiver<Signal>, parent: Option<Receiver<()>>, server: &Server) -> End {
     let parent = parent.unwrap_or_else(crossbeam_channel::never);
     let (failed, refused, stop_requested) = (server.failed(), server.refused(), server.stop_requested());
-    let (signs_of_life, collect) = (SignsOfLife::new(), tick(COLLECT_INTERVAL));
+    let (watchdog, collect) = (Watchdog::new(), tick(COLLECT_INTERVAL));
     let unknown = |_| "the server stopped unexpectedly: see its log".to_string();
     loop {
         select! {
@@ -109,12 +109,12 @@ fn wait(signals: &Receiver<Signal>, parent: Option<Receiver<()>>, server: &Serve
             }
             recv(refused) -> message => return End::Failed(Failure::new(message.unwrap_or_else(unknown))),
             recv(collect) -> _ => Allocator::collect(),
-            recv(signs_of_life.due) -> _ => signs_of_life.send(server.status().core_delay().unwrap_or_default()),
+            recv(watchdog.due) -> _ => watchdog.send(server.status().core_delay().unwrap_or_default()),
         }
     }
 }
 
-/// Returns a channel that is disconnected at the end of stdin.
+/// Returns a channel that disconnects when stdin closes.
 pub fn stdin_end() -> Result<Receiver<()>, Failure> {
     let (open, closed) = bounded(0);
     let drain = move || {
@@ -144,7 +144,7 @@ fn abort_on_panic(log: Log) {
     }));
 }
 
-/// Lowers `--connections-max` to the number of connections that the limit of open files allows.
+/// Caps `--connections-max` at the number of connections that the open-file limit allows.
 fn connections_max(settings: &Settings) -> usize {
     let connections_max = open_files::raise_limit(settings.connections_max);
     if connections_max < settings.connections_max {

@@ -1,4 +1,4 @@
-//! Commands that concern all shards: `config`, `upgrade`, `reset-clock` and `each`.
+//! Commands that apply to all shards: `config`, `upgrade`, `reset-clock` and `each`.
 
 use std::{
     io,
@@ -24,7 +24,7 @@ use crate::{
     config::parse_setting,
 };
 
-/// Maximum time until the other servers know the version of a server that has just started.
+/// How long a newly started server may take to announce its version to the others.
 const ANNOUNCEMENT_TIME: Duration = Duration::from_secs(3);
 
 /// A reset of the clock is complete once the cluster's time is at most this far ahead.
@@ -61,7 +61,7 @@ pub fn config(args: ConfigArgs) -> Result<(), Failure> {
     })
 }
 
-/// Raises the cluster's feature level to the highest one that all servers know.
+/// Raises the cluster's feature level to the highest level that all servers support.
 pub fn upgrade(args: CallArgs) -> Result<(), Failure> {
     in_all_shards(&args, None, |cluster| {
         let announced_by = Instant::now() + ANNOUNCEMENT_TIME;
@@ -72,16 +72,20 @@ pub fn upgrade(args: CallArgs) -> Result<(), Failure> {
             let ServerStatus { feature_level, upgrade, .. } = cluster.status()?;
             let servers = match upgrade {
                 Upgrade::None => return Ok(feature_level),
-                Upgrade::Ready => return Err(Unmet::Because("the feature level hasn't risen".into())),
+                Upgrade::Ready => return Err(Unmet::Because("the feature level hasn't changed yet".into())),
                 Upgrade::WaitsFor(servers) => list_ids(&servers),
             };
             let reason = format!(
-                "not all servers have the new version: start it on server {servers}, or remove what no longer runs \
-                 (`pontoon remove-server ID`)"
+                "not all servers are running the new version: start it on server {servers}, or remove any \
+                 dead servers (`pontoon remove-server ID`)"
             );
-            Err(if Instant::now() < announced_by { Unmet::Because(reason) } else { Failure::new(reason).into() })
+            Err(if Instant::now() < announced_by {
+                Unmet::Because(reason)
+            } else {
+                Failure::new(reason).into()
+            })
         })?;
-        Ok(format!("the cluster has feature level {level}, the highest that its servers know\n"))
+        Ok(format!("the cluster is at feature level {level}, the highest that its servers support\n"))
     })
 }
 
@@ -98,9 +102,10 @@ pub fn reset_clock(args: CallArgs) -> Result<(), Failure> {
             }
             Err(Unmet::Because("no leader has confirmed the new time".into()))
         })?;
-        // This entry follows the correction in the log. So the correction is committed afterward.
+        // This entry follows the correction in the log, so its reply proves that the correction is
+        // committed.
         cluster.call(&["PONTOON", "RESET-CLOCK"])?;
-        Ok("the cluster's time is that of most servers' clocks\n".to_string())
+        Ok("the cluster time now matches the clocks of most servers\n".to_string())
     })
 }
 
@@ -132,7 +137,7 @@ fn lines(reply: &Reply) -> String {
 /// Each shard with its output.
 type Outcomes = Vec<(Shard, Result<String, Failure>)>;
 
-/// Runs `work` in each shard, and prints its text: only once, if all shards agree.
+/// Runs `work` on each shard and prints the output, just once if it's the same for all shards.
 fn in_all_shards(
     call: &CallArgs,
     only: Option<ShardId>,
@@ -164,7 +169,7 @@ fn run_in_shards(
         new = shards::find(&servers, &access, deadline).unwrap_or_else(|reason| {
             // The command may have changed its own user's password.
             if !outcomes[0].0.is_unsharded() {
-                let advice = "if a shard was split meanwhile, run the command again";
+                let advice = "if a shard was split in the meantime, run the command again";
                 Failure::new(format_args!("done, but the shards can't be listed: {reason}; {advice}"))
                     .report();
             }

@@ -1,4 +1,4 @@
-//! The backup of several shards, and the data directories that it's restored to.
+//! Validates the backup of a sharded cluster, and chooses the data directories to restore it to.
 
 use std::{
     collections::BTreeMap,
@@ -16,7 +16,8 @@ use pontoon_storage::backup::{self, BackupReader, Header};
 ///
 /// # Errors
 ///
-/// A header can't be read, or the files aren't those of one cluster with each slot once.
+/// A header is unreadable, or the files don't come from one cluster and cover every slot exactly
+/// once.
 pub fn check(directory: &Path, files: &[PathBuf]) -> Result<BTreeMap<ShardId, PathBuf>, Failure> {
     let read = |path: &PathBuf| -> Result<Header, backup::Error> {
         Ok(BackupReader::new(BufReader::new(File::open(path)?), GROUP)?.header().clone())
@@ -28,17 +29,17 @@ pub fn check(directory: &Path, files: &[PathBuf]) -> Result<BTreeMap<ShardId, Pa
         let (one, other) = (files[0].display(), files[other].display());
         return Err(unusable(
             directory,
-            &format_args!("{one} and {other} are from different clusters: move one away"),
+            &format_args!("{one} and {other} are from different clusters: move one of them elsewhere"),
         ));
     }
     check_coverage(headers.iter().map(Header::slots)).map_err(|coverage| {
-        unusable(directory, &format_args!("{coverage}: use another backup, or name the file of one shard"))
+        unusable(directory, &format_args!("{coverage}: use another backup, or specify a single shard's file"))
     })?;
     Ok(headers.iter().map(|header| header.slots().shard()).zip(files.iter().cloned()).collect())
 }
 
-/// Returns the shards to restore, each with its data directory: `data`, or one below it for
-/// several.
+/// Returns the shards to restore and their data directories: `data` itself for a single shard, and
+/// otherwise one subdirectory per shard.
 pub fn destinations(
     all: &[ShardId],
     only: Option<ShardId>,

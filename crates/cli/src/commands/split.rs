@@ -1,4 +1,4 @@
-//! `pontoon split`: begins the split of a shard, and shows its progress. The servers do the rest.
+//! `pontoon split`: starts a shard split and reports its progress. The servers do the actual work.
 
 mod check;
 
@@ -23,13 +23,13 @@ use pontoon_resp::cluster::{ShardId, Slot, SlotRange};
 use super::cluster::AdminClient;
 use crate::args::SplitArgs;
 
-/// Time limit of each single request.
+/// Timeout for each request.
 const CALL_TIMEOUT: Duration = Duration::from_secs(10);
 
 #[derive(Debug, PartialEq, Eq)]
 enum Attempt {
     Finished,
-    /// This command has canceled the split, because the logins at a new server no longer work.
+    /// The command canceled the split because logging in to a new server no longer works.
     Withdrawn,
 }
 
@@ -45,7 +45,7 @@ pub fn run(args: SplitArgs) -> Result<(), Failure> {
         print_result(shard.slots, child.slots);
         return Ok(());
     }
-    // The given server may die, or become one of the new shard.
+    // Use all members, because the given server may die or move to the new shard.
     let members = client(&shard).members()?;
     let stays = |member: &Member| member.role != MemberRole::ForSplit && !member.client.is_empty();
     shard.servers.extend(members.into_iter().filter(stays).map(|member| member.client));
@@ -55,12 +55,14 @@ pub fn run(args: SplitArgs) -> Result<(), Failure> {
     }
     let in_progress = client(&shard).status()?.split.map(|split| split.at);
     let at = args.at.or(in_progress).or(shard.slots.middle()).ok_or_else(|| {
-        Failure::new("nothing was done, because the shard has only one slot: spread its keys with other tags")
+        Failure::new("nothing was done, because the shard has only one slot: use more hash tags")
     })?;
     if in_progress.is_none() {
         check::run(&shard, at, &args, deadline)?;
     } else if args.check {
-        return Err(Failure::new("the shard is being split already: wait for that, or use --cancel"));
+        return Err(Failure::new(
+            "the shard is already being split: wait for the split to finish, or use --cancel",
+        ));
     }
     if args.check {
         return Ok(());
@@ -73,8 +75,8 @@ pub fn run(args: SplitArgs) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Begins the split, and waits for its end. The cut may be far off, so the check of the logins goes
-/// on meanwhile.
+/// Starts the split and waits for it to finish. That can take a long time, so logins are rechecked
+/// while waiting.
 fn attempt(shard: &mut Shard, at: Slot, args: &SplitArgs, deadline: Instant) -> Result<Attempt, Failure> {
     let mut first = client(shard);
     first.call(&["PONTOON", "SPLIT", &at.to_string()])?;
@@ -85,7 +87,7 @@ fn attempt(shard: &mut Shard, at: Slot, args: &SplitArgs, deadline: Instant) -> 
     let show = |reason: &str| progress.note(reason);
     let has_child = || check_child(shard, ShardId(at)).map_err(|reason| Unmet::Because(reason.to_string()));
     let unfinished = |reason| {
-        format!("the split isn't finished ({reason}): the servers go on with it; see `pontoon status`")
+        format!("the split isn't finished ({reason}): it continues in the background; see `pontoon status`")
     };
     let mut has_canceled = false;
     let has_committed = || match check_parent(shard, at, begun) {
@@ -125,15 +127,19 @@ fn cancel(shard: &Shard) -> Result<(), Failure> {
     };
     parent.call(&["PONTOON", "SPLIT", "CANCEL"])?;
     if !parent.status()?.slots.contains(at) {
-        return Err(Failure::new(format_args!("too late: shard {at} exists, and shards never merge")));
+        return Err(Failure::new(format_args!(
+            "too late to cancel: shard {at} already exists, and shards can't be merged"
+        )));
     }
     output::print_line(
-        "the split is canceled: its servers wait for the next one, or for `pontoon remove-server`",
+        "the split is canceled: keep its new servers for the next split, or remove them with `pontoon \
+         remove-server`",
     );
     Ok(())
 }
 
-/// Succeeds once the parent has given up the slots. It had begun the split at the entry `begun`.
+/// Succeeds once the parent has given up the slots. `begun` is the parent's applied index when the
+/// split started.
 fn check_parent(shard: &Shard, at: Slot, begun: u64) -> Result<(), Unmet> {
     let parent = client(shard).status().map_err(|failure| Unmet::Because(failure.to_string()))?;
     match parent.split {
@@ -143,7 +149,9 @@ fn check_parent(shard: &Shard, at: Slot, begun: u64) -> Result<(), Unmet> {
             let states = new.map(|server| describe(server, parent.applied_index, &shard.access));
             Err(Unmet::Because(states.collect::<Vec<_>>().join(", ")))
         }
-        _ if parent.applied_index < begun => Err(Unmet::Because("a server of the shard lags".to_string())),
+        _ if parent.applied_index < begun => {
+            Err(Unmet::Because("one of the shard's servers is lagging".to_string()))
+        }
         _ => Err(Unmet::Permanent(Failure::new(
             "nothing has changed: the split was canceled, or one of its servers was removed or replaced; run \
              this command again",
@@ -156,9 +164,9 @@ fn describe(server: &Member, wanted: u64, access: &Access) -> String {
     let (id, access) = (server.id, Access { shard: None, ..access.clone() });
     match Probe::new(server.client.clone(), access).ask::<ServerStatus>(STATUS, ANSWER_TIMEOUT) {
         Ok(status) if status.applied_index >= wanted => format!("server {id} has the data"),
-        Ok(status) => format!("server {id} lacks {} entries", wanted - status.applied_index),
+        Ok(status) => format!("server {id} is {} entries behind", wanted - status.applied_index),
         // A new member accepts no clients before it has caught up.
-        Err(_) => format!("server {id} copies the data, or doesn't run"),
+        Err(_) => format!("server {id} is still copying data, or isn't running"),
     }
 }
 
@@ -166,7 +174,7 @@ fn describe(server: &Member, wanted: u64, access: &Access) -> String {
 fn check_child(parent: &Shard, child: ShardId) -> Result<(), Failure> {
     let all = shards::find(&parent.servers, &parent.access, Instant::now() + CALL_TIMEOUT)?;
     let child = all.iter().find(|shard| shard.id() == child);
-    let child = child.ok_or_else(|| Failure::new("a server of the shard lags"))?;
+    let child = child.ok_or_else(|| Failure::new("one of the shard's servers is lagging"))?;
     if client(child).status()?.leader.is_none() {
         return Err(Failure::new("the new shard has no leader"));
     }

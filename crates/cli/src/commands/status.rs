@@ -25,13 +25,13 @@ use super::{
 };
 use crate::args::StatusArgs;
 
-/// The answers of one shard.
+/// The status of one shard.
 struct Report {
-    /// Has only the addresses that have answered.
+    /// The shard, limited to the addresses that responded.
     shard: Shard,
     rows: Vec<Row>,
     health: Health,
-    /// The current problems. Empty if the user may not ask the doctor.
+    /// The current problems. Empty if the user isn't allowed to run `PONTOON DOCTOR`.
     problems: Vec<Problem>,
 }
 
@@ -57,7 +57,7 @@ pub fn run(args: StatusArgs) -> Result<(), Failure> {
 }
 
 impl Report {
-    /// Adds the other members to the rows of the given servers, and asks all for the verdict.
+    /// Queries the members that are missing from `rows`, and then asks all servers for the verdict.
     fn ask(mut shard: Shard, mut rows: Vec<Row>) -> Report {
         let given = rows.len();
         let statuses = answers(&rows).map(|(_, status)| status);
@@ -71,7 +71,7 @@ impl Report {
         let (health, problems) = match conflict(&rows) {
             Some(conflict) => (Health::without_leader(conflict), Vec::new()),
             None if rows.is_empty() => (
-                Health::without_leader("no server's address is known: name one with `pontoon meet`"),
+                Health::without_leader("no server address is known: provide one with `pontoon meet`"),
                 Vec::new(),
             ),
             None => ask_for_verdict(&shard, &rows[..given]),
@@ -110,7 +110,7 @@ impl Report {
     }
 }
 
-/// Returns the verdict, and the current problems of the same moment.
+/// Returns the verdict and the current problems, both from the same diagnosis.
 fn ask_for_verdict(Shard { servers, access, .. }: &Shard, given: &[Row]) -> (Health, Vec<Problem>) {
     if let Some(mut diagnosis) =
         examination::merge(&ask_each(servers.clone(), access, DOCTOR, examination::TIMEOUT))
@@ -137,7 +137,7 @@ fn without_proxies(mut rows: Vec<Row>) -> Vec<Row> {
     rows
 }
 
-/// Returns the last lines about several shards.
+/// Returns the closing summary for a sharded cluster.
 fn summary(reports: &[Report], behind: &[Problem]) -> String {
     if reports.len() == 1 {
         return String::new();
@@ -147,13 +147,13 @@ fn summary(reports: &[Report], behind: &[Problem]) -> String {
     let mut text = diagnosis::describe_problems(behind);
     for Report { shard, .. } in failing {
         text +=
-            &format!("shard {} has no majority: requests for the slots {} fail\n", shard.id(), shard.slots);
+            &format!("shard {} has no quorum: requests for slots {} are failing\n", shard.id(), shard.slots);
     }
-    text + &format!("{} of {} shards work\n", working.len(), reports.len())
+    text + &format!("{} of {} shards are available\n", working.len(), reports.len())
 }
 
 /// Returns an error message if these servers belong to different clusters, for example because each
-/// of them has begun its own.
+/// of them bootstrapped its own.
 pub fn conflict(rows: &[Row]) -> Option<String> {
     let statuses: Vec<_> = answers(rows).collect();
     let pairs = statuses
@@ -169,8 +169,8 @@ pub fn conflict(rows: &[Row]) -> Option<String> {
     };
     let ((one, _), (two, _)) = pairs.into_iter().find(|((_, one), (_, two))| are_apart(one, two))?;
     Some(format!(
-        "{one} and {two} belong to different clusters: keep the one with your data, and let the other server join it \
-         with a new data directory"
+        "{one} and {two} belong to different clusters: keep the one with your data, and join the other \
+         server to it with an empty data directory"
     ))
 }
 

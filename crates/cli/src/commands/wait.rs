@@ -1,8 +1,8 @@
-//! `pontoon wait`, and the same wait before `pontoon drain` stops a server.
+//! `pontoon wait`, and the health check that `pontoon drain` runs before it stops a server.
 //!
-//! The leader's verdict decides. But the leader needs a moment to miss a server, and these commands
-//! often run right after a stop. So each member must also confirm that the verdict applies to its
-//! present run: it answers, follows that leader, and has applied the entries of before the wait.
+//! The leader's verdict alone isn't enough, because the leader takes a moment to notice that a
+//! server is gone, and these commands often run right after a stop. Every member must therefore
+//! also respond, follow that leader, and have applied the entries committed before the wait began.
 
 use std::time::{Duration, Instant};
 
@@ -36,7 +36,8 @@ pub fn run(WaitArgs { only, call }: WaitArgs) -> Result<(), Failure> {
     let (given, access) = (call.client.servers.clone(), call.client.access()?);
     let deadline = Instant::now() + call.timeout.0;
     let find = || {
-        // A silent server must not take all the time: another one may start meanwhile.
+        // Don't spend the whole timeout on an unresponsive server, because another may start in the
+        // meantime.
         let deadline = deadline.min(Instant::now() + DEAD_AFTER * given.len() as u32);
         shards::find(&given, &access, deadline).map_err(Unmet::Unanswered)
     };
@@ -65,7 +66,8 @@ pub fn report_health(shards: &[Shard], timeout: Duration) -> Result<(), Failure>
     Ok(())
 }
 
-/// Returns the members of a shard once it's healthy, or at the deadline the reason why it isn't.
+/// Waits until a shard is healthy and returns its members. At the deadline, returns the reason why
+/// it's unhealthy.
 pub fn await_health(shard: &Shard, deadline: Instant) -> Result<Vec<Member>, String> {
     let mut watch = Watch::of(shard);
     await_condition(deadline, || watch.check(deadline)).map(|(_, members)| members)
@@ -92,7 +94,7 @@ impl Watch {
 
     /// Returns the verdict and the members, if it's healthy and all of them confirm it.
     fn check(&mut self, deadline: Instant) -> Result<(Health, Vec<Member>), Unmet> {
-        // Otherwise, a lack of time would make a healthy shard look silent in the last check.
+        // Allow extra time, or a healthy shard would look unresponsive in the last check.
         let reply = self.client.call(STATUS, Patience::Poll, deadline + DEAD_AFTER);
         let ServerStatus { members, .. } =
             reply.and_then(|reply| info::decode(reply).map_err(Failure::new)).map_err(Unmet::Unanswered)?;
@@ -113,7 +115,7 @@ impl Watch {
         let has_all = health.members.iter().all(|judged| members.iter().any(|member| member.id == judged.id));
         Err(Unmet::Because(match (doubt, health.is_healthy()) {
             (None, true) if has_all => return Ok((health, members)),
-            (None, true) => "not all servers know the newest member".to_string(),
+            (None, true) => "some servers don't know about the newest member yet".to_string(),
             (Some(doubt), true) => doubt,
             (Some(doubt), false) => format!("{doubt}; {health}"),
             (None, false) => health.to_string(),
@@ -136,12 +138,12 @@ impl Watch {
 }
 
 pub fn has_no_address(id: u64) -> String {
-    format!("server {id} hasn't told the others its address yet")
+    format!("server {id} hasn't announced its address yet")
 }
 
 pub fn another_answers(Member { id, client, .. }: &Member, found: u64) -> String {
     format!(
-        "at the address of server {id}, {client}, server {found} answers: restart server {id} with a `listen` address that \
-         other machines can reach"
+        "server {found} responded at {client}, the address of server {id}: restart server {id} with a \
+         `listen` address that other machines can reach"
     )
 }

@@ -168,8 +168,8 @@ fn initial_members(
     let peer_listen =
         raw.peer_listen.clone().map(|given| address("--peer-listen", given, false)).transpose()?;
     if raw.join.is_some() && (raw.cluster.is_some() || raw.id.is_some() || raw.cluster_name.is_some()) {
-        let error = "with --join, the server gets its id and the cluster name from the running cluster: remove --id, \
-                     --cluster and --cluster-name";
+        let error = "with --join, the server gets its id and the cluster name from the running \
+                     cluster: remove --id, --cluster and --cluster-name";
         return Err(error.to_string());
     }
     let members = match raw.cluster.clone() {

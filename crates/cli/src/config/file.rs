@@ -6,7 +6,7 @@ use clap::Args;
 
 use super::{RawSettings, limits::GivenLimits};
 
-/// Reads a configuration file. An error is a sentence for the user.
+/// Reads a configuration file. Errors are user-facing messages.
 pub fn read(path: &Path) -> Result<RawSettings, String> {
     let text = fs::read_to_string(path)
         .map_err(|error| format!("cannot read the configuration file {}: {error}", path.display()))?;
@@ -22,8 +22,7 @@ pub fn read(path: &Path) -> Result<RawSettings, String> {
     Ok(RawSettings { limits, ..toml::from_str(&text).map_err(|error| malformed(path, &text, &error))? })
 }
 
-/// Returns the names of all settings: those of the flags, and `password` and `secret`, which have
-/// no flag.
+/// Returns all valid keys: the flag names, plus `password` and `secret`, which have no flag.
 fn keys() -> Vec<String> {
     let flags = RawSettings::augment_args(clap::Command::new("settings"));
     flags

@@ -1,4 +1,5 @@
-//! Flags, variables and keys of the configuration file for the rows of [`Setting::ALL`].
+//! Flags, environment variables and configuration keys for the cluster settings in
+//! [`Setting::ALL`].
 
 use clap::{Arg, ArgMatches, Command};
 use pontoon_cli_support::terminal::units::{ByteSize, HumanDuration, flag_text};
@@ -6,14 +7,14 @@ use pontoon_kv::{EventFlags, Limits, Setting, Unit};
 
 use super::variable;
 
-const HEADING: &str = "First settings of a new cluster (later, use `pontoon config`)";
+const HEADING: &str = "Initial cluster settings (change them later with `pontoon config`)";
 
-/// The settings of the cluster that one source gives, with values in their ranges.
+/// The cluster settings given by one source. Every value is within its setting's range.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct GivenLimits([Option<u64>; Setting::ALL.len()]);
 
 impl GivenLimits {
-    /// Reads the settings of a configuration file. An error is a sentence for the user.
+    /// Reads the cluster settings from a configuration file. Errors are user-facing messages.
     pub fn from_table(table: &toml::Table) -> Result<GivenLimits, String> {
         let mut given = GivenLimits::default();
         for (setting, value) in Setting::ALL.into_iter().zip(&mut given.0) {
@@ -44,8 +45,8 @@ impl GivenLimits {
     }
 }
 
-/// Parses a setting's value with its unit, and checks its range. An error is a sentence for the
-/// user.
+/// Parses a setting's value, including its unit, and checks its range. Errors are user-facing
+/// messages.
 pub fn parse_setting(setting: Setting, text: &str) -> Result<u64, String> {
     let name = setting.name();
     let value = match setting.unit() {

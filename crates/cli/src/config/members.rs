@@ -36,11 +36,11 @@ impl Members {
                 ));
             }
             if members.insert(number, address).is_some() {
-                return Err(format!("member {number} is named twice: give each member its own id"));
+                return Err(format!("member {number} is listed twice: give each member its own id"));
             }
         }
         if members.is_empty() {
-            return Err("no members are named: use ID=HOST:PORT for each".to_string());
+            return Err("no members are listed: use ID=HOST:PORT for each".to_string());
         }
         Ok(Members(members))
     }
@@ -119,7 +119,7 @@ mod tests {
             ("1=127.0.0.1:0", "member 1's address"),
             ("1=127.0.0.1:70000", "member 1's address"),
             ("1=::1:8001", "member 1's address"),
-            ("1=a:1,1=b:1", "member 1 is named twice"),
+            ("1=a:1,1=b:1", "member 1 is listed twice"),
             ("1=a:1,2=a:1", "members 1 and 2 share the address a:1"),
         ] {
             let error = text.parse::<Members>().unwrap_err();

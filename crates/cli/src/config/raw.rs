@@ -74,129 +74,138 @@ macro_rules! settings {
 }
 
 settings! {
-    "This server" {
-        /// This server's id, if it begins a new cluster: a number from 1. Never reuse the id of a
-        /// server that lost its data.
-        id: Option<u64> { value_name = "N" } = "that of the data directory, or 1";
-        /// Data directory, created if missing. Required
+    "Server" {
+        /// This server's id (1 or higher) as an initial member of a new cluster. Never reuse the id
+        /// of a server that lost its data.
+        id: Option<u64> { value_name = "N" } = "the id in the data directory, or 1";
+        /// Data directory, created if missing. Required.
         data: Option<PathBuf> { value_name = "DIR" };
-        /// Address for clients.
+        /// Address to listen on for clients.
         listen: Option<String> { value_name = "HOST:PORT" } = DEFAULTS.listen;
-        /// Address for the other members. Required with --cluster.
+        /// Address to listen on for other members. Required with --cluster.
         peer_listen: Option<String> { value_name = "HOST:PORT" } = DEFAULTS.peer_listen;
-        /// Address for the console, and for metrics (Prometheus) and health checks, which need no
-        /// login.
+        /// Address for the console, Prometheus metrics and health checks. Metrics and health checks
+        /// need no login.
         admin_listen: Option<String> { value_name = "HOST:PORT" } = "none";
-        /// Host names under which browsers may open the console. IP addresses, localhost, and this
-        /// server's hosts in --admin-listen, --advertise and --cluster always work
+        /// Additional host names that browsers may use to open the console. IP addresses,
+        /// localhost, and this server's hosts in --admin-listen, --advertise and --cluster are
+        /// always allowed.
         admin_names: Option<Vec<String>> { value_name = "NAME,...", value_delimiter = ',' };
-        /// Let browsers on other machines use the console without TLS. Passwords and data then
-        /// cross the network unencrypted
+        /// Allow browsers on other machines to use the console without TLS. Passwords and data then
+        /// cross the network unencrypted.
         admin_login_without_tls: bool;
-        /// File with the initial password of the user `default`. Later, ACL SETUSER changes the
-        /// password. Required for a new cluster if other machines can reach --listen
+        /// File containing the initial password of the `default` user, which you can change later
+        /// with ACL SETUSER. Required for a new cluster if other machines can reach --listen.
+        /// Alternatively, put the password itself in `PONTOON_PASSWORD` or the configuration key
+        /// `password`.
         password_file: Option<PathBuf> { value_name = "FILE" };
-        /// Give the user `default` all permissions and the password in --password-file, whatever
-        /// ACL SETUSER has done to it. Remove this flag once you have logged in
+        /// Reset the `default` user to full permissions and the password in --password-file,
+        /// undoing any ACL SETUSER changes. Remove this flag once you have logged in.
         reset_default_user: bool;
-        /// Accept clients from other machines without a password. Anyone who can connect can read
-        /// and change the data
+        /// Accept clients from other machines without a password. Anyone who can connect can then
+        /// read and change the data.
         insecure: bool;
-        /// PEM file with this server's certificate chain. Clients on other machines must then use
-        /// TLS, and clients on this machine may. The server notices a changed file within ten
-        /// seconds
+        /// PEM file containing this server's certificate chain. TLS then becomes required for
+        /// remote clients and optional for local clients. The file is reloaded within ten seconds
+        /// of a change.
         tls_cert_file: Option<PathBuf> { value_name = "FILE" };
-        /// PEM file with the certificate's private key
+        /// PEM file containing the certificate's private key.
         tls_key_file: Option<PathBuf> { value_name = "FILE" };
-        /// PEM file with the authorities that sign clients' certificates. If this is set, clients
-        /// that use TLS need a certificate from one of them
+        /// PEM file containing the CAs that sign client certificates. If set, TLS clients must
+        /// present a certificate from one of these CAs (mTLS).
         tls_ca_cert_file: Option<PathBuf> { value_name = "FILE" };
         /// Log level (error, warn, info, debug, trace, off), or a filter such as
         /// `pontoon_server=debug,raft_engine=info`. Logs go to stderr.
         log_level: Option<String> { value_name = "FILTER", env = "PONTOON_LOG" } = logging::DEFAULT;
-        /// Format of the log: lines of text for people, or a JSON object in each line.
+        /// Log format: human-readable text, or one JSON object per line.
         log_format: Option<LogFormat> { hide_possible_values = true, value_name = "text|json" }
             = value_text(LogFormat::default());
-        /// Before the server stops, don't send its clients to another server's address. Set this if
-        /// clients can't reach the servers' own addresses, as behind NAT or a load balancer
+        /// Don't redirect clients to another server before shutting down. Set this if clients can't
+        /// reach the servers directly, for example behind NAT or a load balancer.
         no_moving: bool;
     }
 
-    "Cluster (the same on all members)" {
-        /// Join the cluster of these members: one or several peer addresses. Later, the server uses
-        /// them to find members that have moved
+    "Cluster membership" {
+        /// Peer addresses of one or more members of the cluster to join. After joining, the server
+        /// uses them to find members that have moved.
         join: Option<Vec<String>> { value_name = "HOST:PORT,...", value_delimiter = ',' };
-        /// Peer addresses of all servers, including this one, in the same order on each. If none of
-        /// them has data, they begin a cluster once all of them run. Otherwise, a server without
-        /// data joins the others. Use this where all servers start the same way, as in Kubernetes
+        /// Peer addresses of all servers, including this one, in the same order on every server. If
+        /// none of them has data, they bootstrap a cluster once they are all running. Otherwise, a
+        /// server without data joins the others. Use this when all servers start the same way, as
+        /// in Kubernetes.
         peers: Option<Vec<String>> { value_name = "HOST:PORT,...", value_delimiter = ',' };
-        /// With --peers: if none of them has data, wait instead of beginning an empty cluster. Set
-        /// this once the cluster runs, so that the loss of all disks can't go unnoticed
+        /// With --peers, wait instead of creating an empty cluster if no server has data. Set this
+        /// once the cluster is running, so that losing every disk can't go unnoticed.
         no_new_cluster: bool;
-        /// With --join: copy the shard's data, and wait for `pontoon split` to make this server
-        /// part of a new shard
+        /// With --join, copy the shard's data and wait for `pontoon split` to move this server into
+        /// a new shard.
         for_split: bool;
-        /// With --join: join the shard with this first slot, whichever shard answers. If there is
-        /// none yet, --for-split waits for a split at this slot.
-        shard: Option<u16> { value_name = "SLOT" } = "the shard that answers";
-        /// Address at which the other members reach this server, if it isn't --peer-listen
+        /// With --join, join the shard that starts at this slot, even if the contacted server
+        /// belongs to another shard. If no such shard exists yet, --for-split waits for a split at
+        /// this slot.
+        shard: Option<u16> { value_name = "SLOT" } = "the shard of the contacted server";
+        /// Address that other members use to reach this server, if it differs from --peer-listen.
         advertise: Option<String> { value_name = "HOST:PORT" };
-        /// Begin a new cluster with these members: ids and peer addresses, such as
-        /// `1=10.0.0.1:8001,2=10.0.0.2:8001,3=10.0.0.3:8001`. In a file, this can be a table
-        /// `[cluster]`. Servers that you add later need --join instead.
+        /// Ids and peer addresses of a new cluster's initial members, such as
+        /// `1=10.0.0.1:8001,2=10.0.0.2:8001,3=10.0.0.3:8001`. Use the same list on all of them. In
+        /// the configuration file, this can be a `[cluster]` table. Servers that you add later use
+        /// --join instead.
         cluster: Option<Members> { value_name = "ID=HOST:PORT,..." } = "this server alone";
-        /// Name of the cluster. Servers with different names don't talk to each other.
+        /// Cluster name, which must be the same on all members.
         cluster_name: Option<String> { value_name = "NAME" } = DEFAULTS.cluster.name;
-        /// File with the shared secret that members use to authenticate each other, at least 16
-        /// characters. Required if other machines can reach a member, or if clients need a
-        /// password. Only a single server on a loopback address may have a password and no secret,
-        /// but then no other server can join it. Each line of the file is a valid secret, so that
-        /// you can replace a secret without an outage.
+        /// File containing the shared secret (at least 16 characters) that members use to
+        /// authenticate each other. Required if other machines can reach a member, or if clients
+        /// need a password. A single server on a loopback address may have a password without a
+        /// secret, but then no other server can join it. Every line of the file is accepted as a
+        /// secret, so you can rotate secrets without downtime. Alternatively, put the secret itself
+        /// in `PONTOON_SECRET` or the configuration key `secret`.
         secret_file: Option<PathBuf> { value_name = "FILE" } = "the systemd credential `secret`";
     }
 
     "Resources and timeouts" {
-        /// Maximum number of client connections. At this limit, a new connection replaces one that
-        /// hasn't sent its password yet. If all have sent theirs, the new connection gets an error
-        /// and is closed.
+        /// Maximum number of client connections. At the limit, a new connection replaces an
+        /// unauthenticated one, or is rejected with an error if all are authenticated.
         connections_max: Option<u64> { value_name = "N" } = DEFAULTS.connections_max;
-        /// Time limit of a request. After this time, the client gets an error that says whether the
-        /// request may have been executed. A large write may first wait for memory, for at most the
-        /// same time. Writes in the log keep waiting while a long write is executing.
+        /// How long a request may take before the client gets an error, which says whether the
+        /// request may have been executed. A large write may first wait up to the same time for
+        /// memory. Writes that are already in the log don't time out while a long write is
+        /// executing.
         request_timeout: Option<HumanDuration> { value_name = "TIME" }
             = HumanDuration(DEFAULTS.request_timeout);
-        /// Size at which the older half of the Raft log is deleted. While a follower is catching
-        /// up, the log may grow to four times this size. -1: never delete any of it.
+        /// Raft log size at which the older half of the log is deleted. The log may grow to four
+        /// times this size while a follower is catching up. Use -1 to keep the whole log.
         snapshot_log_bytes: Option<ByteBound> { value_name = "SIZE", allow_negative_numbers = true }
             = ByteBound(DEFAULTS.snapshot_log_bytes);
-        /// Memory for caches, unflushed writes and the buffers of clients, at least 256MiB. The
-        /// data needn't fit into it. Large requests can make a server need twice this, plus 1.5GiB.
+        /// Memory for caches, unflushed writes and client buffers, at least 256MiB. The data set
+        /// doesn't have to fit in it. With large requests, a server can need twice this amount plus
+        /// 1.5GiB.
         memory_bytes: Option<ByteSize> { value_name = "SIZE" }
-            = "up to a quarter of the memory of the machine or the container";
-        /// Length of a tick, the unit of Raft's timeouts, in milliseconds.
+            = "up to a quarter of the machine's or container's memory";
+        /// Length of a Raft tick, in milliseconds. Heartbeats and election timeouts are measured in
+        /// ticks.
         tick_ms: Option<u64> { value_name = "MS" } = DEFAULTS.tick.as_millis();
-        /// Ticks between a leader's heartbeats.
+        /// Leader heartbeat interval, in ticks.
         heartbeat_ticks: Option<u64> { value_name = "TICKS" } = DEFAULTS.heartbeat_ticks;
-        /// Minimum number of ticks without a leader before a member starts an election. The actual
-        /// number is random, and up to twice as high.
+        /// Minimum election timeout, in ticks. The actual timeout is randomized, up to twice this
+        /// value.
         election_ticks: Option<u64> { value_name = "TICKS" } = DEFAULTS.election_ticks;
         /// Stop the server if a disk makes no progress for this long.
         disk_timeout: Option<HumanDuration> { value_name = "TIME" } = HumanDuration(DEFAULTS.disk_timeout);
-        /// Before the server stops, let its health checks fail for this long, so that load
-        /// balancers choose other servers.
+        /// How long to fail health checks before shutting down, so that load balancers can move
+        /// clients to other servers.
         drain_time: Option<HumanDuration> { value_name = "TIME" } = HumanDuration(DEFAULTS.drain_time);
 
-        /// For experiments: the state store gets this much memory, instead of its share
+        /// For experiments: override the state store's share of memory.
         store_bytes: Option<ByteSize> { value_name = "SIZE", hide = true };
-        /// For temporary clusters: the free disk space below which writes are refused. With less
-        /// than the default, a full disk may not recover by itself
+        /// For temporary clusters: refuse writes when free disk space drops below this. With less
+        /// than the default, a full disk may not recover by itself.
         disk_reserve_bytes: Option<ByteSize> { value_name = "SIZE", hide = true };
-        /// For experiments: the log's disk hangs while this file exists in the data directory
+        /// For experiments: simulate a hung log disk while this file exists in the data directory.
         fault_hang_file: Option<PathBuf> { value_name = "FILE", hide = true };
-        /// For experiments: each fsync of the log takes this much longer, in milliseconds.
+        /// For experiments: delay every log fsync by this many milliseconds.
         fault_fsync_delay_ms: Option<u64> { value_name = "MS", hide = true }
             = DEFAULTS.fault_fsync_delay.as_millis();
-        /// For tests of upgrades: pose as the next release of Pontoon
+        /// For upgrade tests: pose as the next release of Pontoon.
         as_next_release: bool { hide = true, env = None };
     }
 }

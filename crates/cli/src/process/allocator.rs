@@ -24,8 +24,8 @@ use mimalloc::MiMalloc;
 /// pages cost time: with a limit below 2 MiB, the throughput of reads of 2 MiB values fell to 60%.
 const LARGE_BYTES: usize = 4 << 20;
 
-/// A thread trims its heap each time that it has taken this much in large blocks. The page faults
-/// of these blocks cost more than the visit of each page of the heap.
+/// A thread trims its heap whenever it has allocated this many bytes in large blocks. Trimming
+/// costs less than the page faults for those blocks.
 const TRIM_INTERVAL_BYTES: usize = 32 << 20;
 
 thread_local! {

@@ -26,7 +26,7 @@ use super::threads;
 pub const DEFAULT: &str = "info";
 /// Number of lines that may wait for stderr. Further lines are dropped.
 const PENDING_LINES_MAX: usize = 4096;
-/// Time for which the process waits for stderr before it exits.
+/// How long to wait for stderr to drain before exiting.
 const FINISH_TIMEOUT: Duration = Duration::from_secs(1);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, ValueEnum, Deserialize)]
@@ -34,7 +34,7 @@ const FINISH_TIMEOUT: Duration = Duration::from_secs(1);
 pub enum LogFormat {
     #[default]
     Text,
-    /// An object in each line.
+    /// One JSON object per line.
     Json,
 }
 
@@ -90,7 +90,7 @@ fn write(pending: &Receiver<Line>) {
 }
 
 impl Log {
-    /// Writes a last text after all pending lines, unless stderr has stalled.
+    /// Writes a final message after all pending lines, unless stderr has stalled.
     pub fn finish(&self, text: &str) {
         let deadline = Instant::now() + FINISH_TIMEOUT;
         let (written, wait) = bounded(0);

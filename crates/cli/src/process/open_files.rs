@@ -1,9 +1,8 @@
-//! The limit of open files. At that limit, a server can't open the next file of its log, and stops.
+//! The open-file limit. A server that reaches it can't open its next log file and has to stop.
 
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
 
-/// Number of open files that are reserved for other uses than client connections: log files,
-/// tables, and connections to members.
+/// File descriptors reserved for log files, tables and peer connections.
 const RESERVED: u64 = 1024;
 
 /// Raises this process's limit of open files, so that `connections_max` clients can connect.
@@ -25,12 +24,13 @@ pub fn warn_of_limit(connections_max: usize, wanted: usize) {
     tracing::warn!(
         connections_max,
         wanted,
-        "fewer clients can connect: raise the hard limit of open files (ulimit -Hn, LimitNOFILE=), or lower --connections-max"
+        "fewer clients can connect than configured: raise the hard open-file limit (ulimit -Hn, \
+         LimitNOFILE=), or lower --connections-max"
     );
 }
 
-/// Returns how many connections a limit of open files allows. If the limit is low, half of the
-/// files may be connections.
+/// Returns how many connections an open-file limit allows. Even with a low limit, connections get
+/// half of the descriptors.
 fn connections(files: u64) -> usize {
     files.saturating_sub(RESERVED).max(files / 2) as usize
 }

@@ -15,7 +15,7 @@ pub use sd_notify::NotifyState;
 /// clients aren't affected.
 pub fn notify(state: NotifyState<'_>) {
     if let Err(error) = sd_notify::notify(&[state]) {
-        tracing::warn!(%error, "the service manager can't be notified");
+        tracing::warn!(%error, "cannot notify the service manager");
     }
 }
 
@@ -29,25 +29,24 @@ pub fn take_sockets() -> io::Result<Vec<OwnedFd>> {
     Ok(sd_notify::listen_fds()?.map(|descriptor| unsafe { OwnedFd::from_raw_fd(descriptor) }).collect())
 }
 
-/// Regular messages to the watchdog of the service manager. If they stop, the service manager
-/// restarts the server.
-pub struct SignsOfLife {
-    /// Receives a message when the next sign of life is due.
+/// Periodic keep-alives for the service manager's watchdog, which restarts the server if they stop.
+pub struct Watchdog {
+    /// Receives a message when the next keep-alive is due.
     pub due: Receiver<Instant>,
     /// If the core loop is delayed by this much, the server counts as stuck.
     delay_max: Duration,
 }
 
-impl SignsOfLife {
-    pub fn new() -> SignsOfLife {
+impl Watchdog {
+    pub fn new() -> Watchdog {
         match sd_notify::watchdog_enabled() {
-            // A sign of life is due three times in each timeout, so one may be late.
-            Some(timeout) => SignsOfLife { due: tick(timeout / 3), delay_max: timeout / 3 },
-            None => SignsOfLife { due: never(), delay_max: Duration::MAX },
+            // A keep-alive is due three times in each timeout, so one may be late.
+            Some(timeout) => Watchdog { due: tick(timeout / 3), delay_max: timeout / 3 },
+            None => Watchdog { due: never(), delay_max: Duration::MAX },
         }
     }
 
-    /// Sends a sign of life, unless the core loop is stuck.
+    /// Sends a keep-alive, unless the core loop is stuck.
     pub fn send(&self, core_delay: Duration) {
         if core_delay < self.delay_max {
             notify(NotifyState::Watchdog);

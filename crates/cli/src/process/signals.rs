@@ -1,4 +1,4 @@
-//! SIGINT and SIGTERM as messages.
+//! Delivers SIGINT and SIGTERM through a channel.
 
 use std::{
     process,
@@ -47,7 +47,7 @@ pub fn listen() -> Result<Receiver<Signal>, Failure> {
     Ok(received)
 }
 
-/// Holds signals back in this thread, and in all threads that start later.
+/// Blocks signals in this thread, and in all threads that start later.
 pub fn block(set: SigSet) -> Result<(), Failure> {
     set.thread_block().map_err(|error| Failure::new(format_args!("cannot block signals: {error}")))
 }

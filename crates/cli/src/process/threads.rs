@@ -1,4 +1,4 @@
-//! Threads of this process.
+//! Spawns named threads.
 
 use std::thread;
 
@@ -8,6 +8,6 @@ use pontoon_cli_support::terminal::failure::Failure;
 pub fn spawn(name: &str, run: impl FnOnce() + Send + 'static) -> Result<(), Failure> {
     let spawned = thread::Builder::new().name(name.to_string()).spawn(run);
     spawned.map(drop).map_err(|error| {
-        Failure::new(format_args!("cannot start a thread: {error}; raise the limit of processes (ulimit -u)"))
+        Failure::new(format_args!("cannot start a thread: {error}; raise the process limit (ulimit -u)"))
     })
 }

@@ -2,10 +2,10 @@
 //!
 //! ```text
 //!   DIR                locked while a `pontoon up` uses it
-//!   DIR/cluster.toml   format = 5, size = 3, initial members = 3, cluster-name = "local-..."...
+//!   DIR/cluster.toml   format = 5, size = 3, initial-members = 3, cluster-name = "local-..."...
 //!   DIR/secret         the shared secret of the servers; only its owner can read it
-//!   DIR/server-N/        server N's data directory
-//!   DIR/server-N.log     server N's log; server-N.log.old is its earlier part
+//!   DIR/server-N/      server N's data directory
+//!   DIR/server-N.log   server N's log; server-N.log.old is its earlier part
 //! ```
 
 use std::{
@@ -24,39 +24,40 @@ use serde::{Deserialize, Serialize};
 
 #[derive(Debug, thiserror::Error)]
 pub enum DirectoryError {
-    #[error("cannot {action} {}: {error}; correct this, or choose another --dir", path.display())]
+    #[error("cannot {action} {}: {error}; fix the problem, or choose another --dir", path.display())]
     Io { action: &'static str, path: PathBuf, error: io::Error },
-    #[error("{} is in use by another `pontoon up`: stop that one, or choose another --dir", dir.display())]
+    #[error("{} is in use by another `pontoon up`: stop it, or choose another --dir", dir.display())]
     InUse { dir: PathBuf },
     #[error(
-        "{} belongs to a cluster of {found} servers, and --size can only add some: use --size {found} or more, or choose \
-         another --dir",
+        "{} belongs to a cluster of {found} servers, and --size can't shrink it: use --size {found} or \
+         more, or choose another --dir",
         dir.display()
     )]
     TooFew { dir: PathBuf, found: u16 },
     #[error(
-        "{} belongs to a cluster of {found} shards, which can't merge: use --shards {found} or more, or choose another --dir",
+        "{} belongs to a cluster of {found} shards, which can't be merged: use --shards {found} or more, \
+         or choose another --dir",
         dir.display()
     )]
     TooFewShards { dir: PathBuf, found: usize },
     #[error(
-        "{} has data, but `pontoon up` didn't make it: run `pontoon serve --data {0}`, or choose another --dir for a new \
-         cluster",
+        "{} contains data that `pontoon up` didn't create: run `pontoon serve --data {0}`, or choose \
+         another --dir for a new cluster",
         data.display()
     )]
     ForeignData { data: PathBuf },
-    /// No server has its data any more. If only some had lost theirs, they would join the others
-    /// again.
+    /// Every server has lost its data. If only some had, they would rejoin the others.
     #[error(
-        "the data directories of all servers in {} are gone: restore them, or choose another --dir for a new cluster",
+        "the data directories of all servers in {} are gone: restore them, or choose another --dir for a \
+         new cluster",
         dir.display()
     )]
     LostData { dir: PathBuf },
-    #[error("{} was written by {program} version of pontoon: use that version, or choose another --dir", path.display())]
+    #[error("{} was written by {age} version of pontoon: use that version, or choose another --dir", path.display())]
     OtherFormat {
         path: PathBuf,
         /// `a newer` or `an older`.
-        program: &'static str,
+        age: &'static str,
     },
     #[error("{} is corrupt ({reason}): restore it, or choose another --dir", path.display())]
     Corrupt { path: PathBuf, reason: String },
@@ -86,7 +87,7 @@ struct AnyFormat {
 struct Cluster {
     format: u32,
     size: u16,
-    /// Number of initial members: the cluster began with the servers 1 to `initial_members`.
+    /// Number of initial members. They are numbered from 1.
     #[serde(alias = "founders")]
     initial_members: u16,
     cluster_name: String,
@@ -121,7 +122,8 @@ impl Cluster {
     }
 }
 
-/// Returns the first slots of new shards, so that there are `count`, as even as the old ones allow.
+/// Returns the first slots of the new shards needed to reach `count`, spaced as evenly as the
+/// existing shards allow.
 fn boundaries(old: &BTreeSet<u16>, count: usize) -> Vec<u16> {
     let ends = old.iter().skip(1).chain([&Slot::COUNT]);
     // The first slot and the width of each old shard, and the number of its parts.
@@ -142,13 +144,13 @@ fn shard_id(first: u16) -> ShardId {
     ShardId(Slot::new(first).unwrap_or(Slot::LAST))
 }
 
-/// The way in which a server becomes a member.
+/// How a server becomes a member.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Entrance {
     /// The server is one of the cluster's initial members, which have the numbers 1 to
     /// `initial_members`.
     InitialMember { initial_members: u16 },
-    /// The server asks the others for a place in their cluster.
+    /// The server joins the running cluster.
     Joins,
     /// The server joins one of several shards, or waits for the split that creates it.
     JoinsShard(ShardId),
@@ -202,7 +204,7 @@ impl Directory {
         Ok(directory)
     }
 
-    /// Whether a directory has a cluster that has run, and for which no split was ever planned.
+    /// Whether `dir` holds a cluster that has run and has never had a split planned.
     pub fn has_one_shard(dir: &Path) -> bool {
         read(&cluster_path(dir)).is_ok_and(|cluster| cluster.shards.is_empty() && !cluster.started.is_empty())
     }
@@ -231,7 +233,7 @@ impl Directory {
         self.cluster.shards.get(node as usize - 1).copied().map(shard_id).unwrap_or_default()
     }
 
-    /// The shard to split off next, and the one that has its slots now.
+    /// Returns the next planned split, if any.
     pub fn next_split(&self) -> Option<Split> {
         let Cluster { planned, .. } = &self.cluster;
         let child = *planned.last()?;
@@ -308,12 +310,12 @@ fn read(path: &Path) -> Result<Cluster, DirectoryError> {
         path: path.to_path_buf(),
         reason: error.message().to_string(),
     };
-    let program = match toml::from_str::<AnyFormat>(&text).map_err(corrupt)?.format.cmp(&FORMAT) {
+    let age = match toml::from_str::<AnyFormat>(&text).map_err(corrupt)?.format.cmp(&FORMAT) {
         Ordering::Equal => return toml::from_str(&text).map_err(corrupt),
         Ordering::Greater => "a newer",
         Ordering::Less => "an older",
     };
-    Err(DirectoryError::OtherFormat { path: path.to_path_buf(), program })
+    Err(DirectoryError::OtherFormat { path: path.to_path_buf(), age })
 }
 
 /// Writes and fsyncs a file that only its owner can read.
@@ -389,13 +391,13 @@ mod tests {
     fn a_directory_of_another_version_is_not_called_corrupt() {
         let dir = tempfile::tempdir().unwrap();
         drop(Directory::open(dir.path(), 3, 1).unwrap());
-        for (text, program) in [
+        for (text, age) in [
             ("format = 6\nsize = 3\nregion = 'here'\n", "a newer version"),
             ("size = 3\n", "an older version"),
         ] {
             fs::write(dir.path().join("cluster.toml"), text).unwrap();
             let error = Directory::open(dir.path(), 3, 1).unwrap_err().to_string();
-            assert!(error.contains(&format!("cluster.toml was written by {program}")), "{error}");
+            assert!(error.contains(&format!("cluster.toml was written by {age}")), "{error}");
         }
     }
 

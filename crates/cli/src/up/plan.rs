@@ -21,8 +21,9 @@ use crate::args::{self, Cli, UpArgs};
 /// likewise an admin port.
 #[derive(Debug)]
 pub struct Plan {
-    /// Number of all servers, and of those of each shard.
+    /// Total number of servers.
     size: u16,
+    /// Number of servers per shard.
     shard_size: u16,
     port: u16,
     peer_port: u16,
@@ -36,8 +37,7 @@ pub struct Plan {
 }
 
 impl Plan {
-    /// Validates the arguments, without touching ports or files. An error is a sentence for the
-    /// user.
+    /// Validates the arguments without touching ports or files. Errors are user-facing messages.
     pub fn new(args: &UpArgs) -> Result<Plan, String> {
         let peer_port = args.peer_port.map_or(u32::from(args.port) + 1000, u32::from);
         let size = args.size * args.shards;
@@ -78,8 +78,8 @@ impl Plan {
             for port in first..first + self.size {
                 TcpListener::bind((Ipv4Addr::LOCALHOST, port)).map_err(|error| match error.kind() {
                     io::ErrorKind::AddrInUse => format!(
-                        "port {port} is in use by another program, or by servers that are still stopping: stop it, or \
-                         choose another {setting}"
+                        "port {port} is in use by another program, or by servers that are still stopping: \
+                         stop it, or choose another {setting}"
                     ),
                     _ => format!("cannot listen on port {port}: {error}; choose another {setting}"),
                 })?;
@@ -104,7 +104,7 @@ impl Plan {
         1..=u64::from(self.size)
     }
 
-    /// The majority of a shard.
+    /// The quorum size of a shard.
     pub fn majority(&self) -> usize {
         usize::from(self.shard_size) / 2 + 1
     }
@@ -127,7 +127,7 @@ impl Plan {
 
     /// Returns the options that client commands such as `pontoon get` need for this cluster.
     pub fn client_options(&self) -> String {
-        // The first servers tell the addresses of other shards.
+        // Clients discover the other shards from these servers.
         let first = self.ids().take(self.shard_size.into());
         let servers = first.map(|node| self.address(node)).collect::<Vec<_>>().join(",");
         if servers == SERVERS_DEFAULT { String::new() } else { format!(" --servers {servers}") }
@@ -190,12 +190,12 @@ fn first_port(first: u32, size: u16, setting: &str) -> Result<u16, String> {
     match u16::try_from(first + u32::from(size) - 1) {
         Ok(_) => Ok(first as u16),
         Err(_) => Err(format!(
-            "{size} servers from port {first} on need ports above 65535: choose a lower {setting}"
+            "{size} servers starting at port {first} would need ports above 65535: choose a lower {setting}"
         )),
     }
 }
 
-/// Returns the distance of a server's ports from those of the first server.
+/// Returns a server's port offset from the first server.
 fn offset(node: u64) -> u16 {
     u16::try_from(node - 1).expect("there are few servers")
 }

@@ -1,4 +1,4 @@
-//! Asks each server for its state repeatedly.
+//! Polls the status of every server.
 
 use std::{
     thread,
@@ -24,7 +24,7 @@ const INTERVAL: Duration = Duration::from_millis(200);
 /// Time limit for a server's answer. A slower server counts as unreachable.
 const TIMEOUT: Duration = Duration::from_secs(1);
 
-/// A server and its state. `None`: the server doesn't reply.
+/// A server's number and its status, or `None` if it didn't respond.
 pub type Observation = (u64, Option<ServerStatus>);
 
 /// Observes each server on a separate thread. The threads end when the receiver is dropped.

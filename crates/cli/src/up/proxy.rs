@@ -23,7 +23,7 @@ pub fn start(plan: &Plan, port: Option<u16>) -> Result<SocketAddr, Failure> {
     };
     let request_timeout =
         plan.request_timeout.map_or(Settings::REQUEST_TIMEOUT, |timeout| timeout + timeout / 8);
-    // Unless the proxy is used, the servers' statistics show only the user's own requests.
+    // Connect lazily, so that an unused proxy doesn't show up in the servers' statistics.
     let settings = Settings {
         is_lazy: true,
         request_timeout: Some(request_timeout),

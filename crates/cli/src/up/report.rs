@@ -1,4 +1,4 @@
-//! Messages about the cluster for the user.
+//! The progress messages of `pontoon up`.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -23,9 +23,9 @@ use super::{
     supervisor::{Event, Supervisor},
 };
 
-/// Time after which a message names the servers that haven't started.
+/// How long to wait before reporting servers that haven't started.
 const START_MAX: Duration = Duration::from_secs(10);
-/// Time without a leader after which a message says so. An election takes less.
+/// How long to wait before reporting that there is no leader. A normal election is quicker.
 const LEADERLESS_MAX: Duration = Duration::from_secs(3);
 
 /// The observed state of the cluster, and the state that was last printed.
@@ -33,11 +33,11 @@ const LEADERLESS_MAX: Duration = Duration::from_secs(3);
 pub struct Report<'a> {
     plan: &'a Plan,
     proxy: SocketAddr,
-    /// The place for the line of JSON that replaces the welcome, until that line is written.
+    /// With `--json`, the original stdout, until the JSON line has been written to it.
     json: Option<File>,
     /// The latest state of each server that replies.
     infos: BTreeMap<u64, ServerStatus>,
-    /// Servers that were restarted and don't work yet.
+    /// Servers that were restarted and aren't serving yet.
     returning: BTreeSet<u64>,
     /// Whether the cluster has been ready: it had a leader, and every running server replied.
     ready: bool,
@@ -51,7 +51,7 @@ pub struct Report<'a> {
 /// The number of a server in `pontoon up`, and its term.
 type Leader = (u64, u64);
 
-/// The servers of a shard, and the news about its leader that were last printed.
+/// A shard's servers, and its last reported leadership state.
 #[derive(Debug)]
 struct Shard {
     /// `shard 8192: `, or nothing for the only one.
@@ -62,7 +62,7 @@ struct Shard {
     leaderless_printed: bool,
 }
 
-/// Returns stdout. From now on, all messages go to stderr instead.
+/// Redirects stdout to stderr, and returns the original stdout.
 pub fn take_stdout() -> Result<File, Failure> {
     let take = || {
         let stdout = io::stdout().as_fd().try_clone_to_owned()?;
@@ -93,7 +93,7 @@ impl Shard {
             }
             None if !self.leaderless_printed && now.duration_since(self.leader_seen) > LEADERLESS_MAX => {
                 output::print_line(format_args!(
-                    "{prefix}no leader: requests fail until a majority of the servers runs"
+                    "{prefix}no leader: requests will fail until a majority of the servers is running"
                 ));
                 self.leader = None;
                 self.leaderless_printed = true;
@@ -186,14 +186,14 @@ impl<'a> Report<'a> {
         }
     }
 
-    /// Returns an error message once the cluster can't work any more: all servers have ended, or
+    /// Returns an error message once the cluster can't work any more: all servers have exited, or
     /// too many of a shard ended before the cluster was ready.
     pub fn failure(&self, supervisor: &Supervisor) -> Option<String> {
         let alive = |shard: &Shard| shard.servers.iter().filter(|node| supervisor.is_alive(**node)).count();
         let reason = self.refusal.as_deref().unwrap_or("see their logs");
         match self.ready {
             true if self.shards.iter().all(|shard| alive(shard) == 0) => {
-                Some(format!("all servers have ended: {reason}"))
+                Some(format!("all servers have exited: {reason}"))
             }
             false if self.shards.iter().any(|shard| alive(shard) < self.plan.majority()) => {
                 Some(format!("the cluster didn't start: {reason}"))
@@ -202,7 +202,7 @@ impl<'a> Report<'a> {
         }
     }
 
-    /// `leaders` has the leader of each shard. `None`: a shard has none.
+    /// Announces the cluster once it's ready. `leaders` is `None` until every shard has a leader.
     fn print_ready(&mut self, now: Instant, supervisor: &Supervisor, leaders: Option<Vec<Leader>>) {
         let silent: Vec<String> = self
             .plan
@@ -236,7 +236,7 @@ impl<'a> Report<'a> {
         }
     }
 
-    /// Prints servers that work again: those that lead or have a leader.
+    /// Reports restarted servers once they lead or follow a leader.
     fn print_returned(&mut self) {
         let works = |info: &ServerStatus| info.leader.is_some() || info.role == Role::Leader;
         let returned: Vec<u64> =
@@ -247,7 +247,7 @@ impl<'a> Report<'a> {
         }
     }
 
-    /// The cluster for programs. `examples/README.md` shows the fields.
+    /// Describes the cluster for `--json`. `examples/README.md` documents the fields.
     fn describe(&self, leaders: &[Leader], supervisor: &Supervisor) -> serde_json::Value {
         let server = |node| {
             json!({
@@ -265,14 +265,17 @@ impl<'a> Report<'a> {
     }
 
     fn welcome(&self, (leader, term): Leader, supervisor: &Supervisor) -> String {
-        let program = env::args().next().unwrap_or_else(|| "pontoon".to_string());
+        let binary = env::args().next().unwrap_or_else(|| "pontoon".to_string());
         let options = self.plan.client_options();
         let (proxy, port, auth) =
             (self.proxy, self.proxy.port(), if self.plan.password.is_some() { " -a PASSWORD" } else { "" });
         let servers: String = self.shards.iter().map(|shard| self.shard_lines(shard, supervisor)).collect();
         let has_other_ids = self.plan.ids().any(|node| self.other_id(node).is_some());
-        let ids =
-            if has_other_ids { "  Where a server has an id, other commands know it by that.\n" } else { "" };
+        let ids = if has_other_ids {
+            "  If an id is shown for a server, use that id in other commands.\n"
+        } else {
+            ""
+        };
         let state = match self.shards.len() {
             1 => format!("server {leader} leads (term {term})"),
             count => format!("{count} shards have leaders"),
@@ -288,8 +291,8 @@ impl<'a> Report<'a> {
                proxy     {proxy}  for applications: it survives the failure of any server\n{console}{servers}{ids}\n\
              Try this in another terminal:\n  \
                redis-cli -p {port}{auth} set greeting hello\n  \
-               {program} get greeting{options}\n  \
-               {program} status{options}\n  \
+               {binary} get greeting{options}\n  \
+               {binary} status{options}\n  \
                kill -9 {leader_pid}    # the leader: another server takes over\n\n\
              Ctrl-C stops all servers. Their data stays in {}.\n",
             self.plan.dir.display()

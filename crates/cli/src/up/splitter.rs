@@ -1,4 +1,4 @@
-//! Pins databases, and splits off the planned shards, with the commands that an operator uses.
+//! Pins databases and performs the planned splits, using the same commands as an operator.
 
 use std::{
     env,
@@ -18,7 +18,7 @@ use super::{
 
 /// Pause after a command that has failed, for example because new servers haven't joined yet.
 const RETRY_PAUSE: Duration = Duration::from_millis(200);
-/// Time for which a step may fail before the user sees why.
+/// How long a step may keep failing before the reason is printed.
 const QUIET_TIME: Duration = Duration::from_secs(10);
 
 /// Runs one command at a time, until it succeeds. Dropping the splitter ends the command, and the
@@ -63,8 +63,8 @@ impl Splitter {
             return Ok(());
         }
         Err(Failure::new(format_args!(
-            "cannot pin {wanted}, because this cluster has split, and its pins '{}' are final: leave out --pin, \
-             or choose another --dir",
+            "cannot pin {wanted}, because this cluster has already been split and its pins '{}' are final: \
+             omit --pin, or choose another --dir",
             status.pins
         )))
     }
@@ -74,7 +74,8 @@ impl Splitter {
         self.pins.map(Step::Pin).or_else(|| directory.next_split().map(of_split))
     }
 
-    /// Begins or ends a step. Returns whether a shard has been split off.
+    /// Starts the next step, or checks on the running one. Returns whether a split has just
+    /// finished.
     pub fn poll(&mut self, now: Instant, plan: &Plan, directory: &mut Directory) -> Result<bool, Failure> {
         let Some(step) = self.next_step(directory) else { return Ok(false) };
         let failed = |error| Failure::new(format_args!("cannot run `pontoon {}`: {error}", step.command()));
@@ -107,7 +108,7 @@ impl Splitter {
             Step::Strict => self.is_strict = true,
             Step::Split(Split { child, .. }) => {
                 directory.mark_split(child).map_err(Failure::new)?;
-                output::print_line(format_args!("shard {child} is split off"));
+                output::print_line(format_args!("shard {child} has been split off"));
             }
         }
         Ok(matches!(step, Step::Split(_)))

@@ -1,4 +1,4 @@
-//! The processes of the servers.
+//! Starts, restarts and stops the server processes.
 
 use std::{
     collections::BTreeMap,
@@ -26,13 +26,13 @@ use super::{directory::Directory, plan::Plan};
 /// didn't reply.
 const RESTART_PAUSE_MIN: Duration = Duration::from_secs(1);
 const RESTART_PAUSE_MAX: Duration = Duration::from_secs(60);
-/// After this number of consecutive starts without a reply, a server isn't restarted, unless the
-/// cluster was ready at some time.
+/// Number of consecutive failed starts after which a server is abandoned, unless the cluster has
+/// been ready before.
 const FAILED_STARTS_MAX: u32 = 5;
 const STOP_TIMEOUT: Duration = Duration::from_secs(10);
 /// Number of bytes that are read from the end of a log to find its last line.
 const LOG_TAIL_BYTES: u64 = 4096;
-/// Size at which a log is replaced by a new one when its server starts.
+/// Size above which a log is rotated when its server starts.
 const LOG_BYTES_MAX: u64 = 64 << 20;
 
 /// Environment variables that servers don't inherit, because `pontoon up` decides these settings.
@@ -138,7 +138,7 @@ impl Supervisor {
         Ok(supervisor)
     }
 
-    /// Starts the servers that have never run, and that aren't early.
+    /// Starts the servers that have never run and aren't waiting for a later split.
     pub fn start_due(&mut self, directory: &Directory) -> Result<(), SpawnError> {
         for (&node, member) in &mut self.members {
             if matches!(member.state, State::Early) && !directory.is_early(node) {
@@ -212,7 +212,7 @@ impl Supervisor {
         }
     }
 
-    /// Kills all servers, even frozen ones, and waits for their end.
+    /// Kills all servers, even frozen ones, and waits for them to exit.
     pub fn kill(self) {
         for member in self.members.into_values() {
             if let State::Running(mut child) = member.state {

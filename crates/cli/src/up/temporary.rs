@@ -1,4 +1,4 @@
-//! `pontoon up --temporary`: a cluster for an application's tests, next to any number of others.
+//! `pontoon up --temporary`: a throwaway cluster for tests. Any number can run side by side.
 
 use std::{
     hash::{BuildHasher, RandomState},
@@ -16,7 +16,7 @@ use crate::args::UpArgs;
 const PORTS: Range<u16> = 10_000..30_000;
 const ATTEMPTS_MAX: u32 = 100;
 
-/// Options of the servers, unless the user gives them.
+/// Default server options, which the user can override.
 const SERVE_OPTIONS: [(&str, &str); 3] =
     [("--memory-bytes", "256MiB"), ("--snapshot-log-bytes", "8MiB"), ("--disk-reserve-bytes", "32MiB")];
 
@@ -33,7 +33,7 @@ pub fn prepare(args: &mut UpArgs) -> Result<TempDir, Failure> {
     }
     let directory = TempDir::with_prefix("pontoon-").map_err(|error| {
         Failure::new(format_args!(
-            "cannot create a temporary directory: {error}; set TMPDIR to another place"
+            "cannot create a temporary directory: {error}; set TMPDIR to another directory"
         ))
     })?;
     args.dir = directory.path().to_owned();
@@ -51,7 +51,7 @@ fn free_ports(count: u16) -> Result<u16, Failure> {
     let found = (0..ATTEMPTS_MAX).map(draw).find(|first| (*first..*first + count).all(is_free));
     found.ok_or_else(|| {
         Failure::new(format_args!(
-            "found no {count} free ports in a row: stop other clusters, or start fewer servers"
+            "cannot find {count} consecutive free ports: stop other clusters, or start fewer servers"
         ))
     })
 }

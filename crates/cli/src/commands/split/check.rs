@@ -1,7 +1,8 @@
-//! The checks before a split, which can't be undone.
+//! Preflight checks for a split, which can't be undone.
 //!
-//! Only a proxy or an archiver can tell whether it reaches a server, and trusts its certificate. So
-//! they visit the servers that wait for a split, and each server lists its companions.
+//! Only a proxy or an archiver can tell whether it can reach a server and trusts its certificate.
+//! They therefore log in to the servers that are waiting for a split, and each server reports them
+//! as its companions.
 
 use std::{
     collections::BTreeSet,
@@ -28,10 +29,10 @@ use pontoon_resp::cluster::Slot;
 use super::client;
 use crate::{args::SplitArgs, commands::pins};
 
-/// Time for several visits, and for the servers to forget a proxy that has ended.
+/// Long enough for several login attempts, and for the servers to forget a proxy that has exited.
 const VISITS_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Succeeds if the split may begin. With `--check`, also says what was proved.
+/// Succeeds if the split can start. With `--check`, also prints the logins that were confirmed.
 pub(super) fn run(shard: &Shard, at: Slot, args: &SplitArgs, deadline: Instant) -> Result<(), Failure> {
     check_shard(shard, at, args)?;
     if args.skip_logins {
@@ -49,7 +50,7 @@ pub(super) fn run(shard: &Shard, at: Slot, args: &SplitArgs, deadline: Instant) 
     check_shard(shard, at, args)?;
     if args.check {
         output::print_line(format_args!(
-            "ready to split shard {} at slot {at}; logged in at each new server: this command{}",
+            "ready to split shard {} at slot {at}; logged in to each new server: this command{}",
             shard.id(),
             companions.iter().map(|companion| format!(", {companion}")).collect::<String>()
         ));
@@ -66,9 +67,10 @@ fn check_shard(shard: &Shard, at: Slot, args: &SplitArgs) -> Result<(), Failure>
         let spread: Vec<u8> = used.filter(|database| status.pins.get(*database).is_none()).collect();
         if !spread.is_empty() {
             return Err(Failure::new(format_args!(
-                "nothing was done, because the first split would spread the keys of database {}. There, a pipeline \
-                 then keeps its order only within a slot: after `SET job:1`, `LPUSH queue`, a worker may not find \
-                 the job yet. Add --accept-reordering, or first run `{}`",
+                "nothing was done, because the first split would spread the keys of database {} across \
+                 shards. Pipelines would then preserve order only within a slot: after `SET job:1` and \
+                 `LPUSH queue`, a worker may not find the job yet. Add --accept-reordering, or first run \
+                 `{}`",
                 list_ids(&spread.iter().copied().map(u64::from).collect::<Vec<_>>()),
                 pins::suggestion(&spread)
             )));
@@ -78,7 +80,7 @@ fn check_shard(shard: &Shard, at: Slot, args: &SplitArgs) -> Result<(), Failure>
     Ok(())
 }
 
-/// Logs in at each new server, at the address that clients will be sent to. Returns the statuses.
+/// Logs in to each new server, at the address that clients will be sent to. Returns the statuses.
 fn log_in(shard: &Shard) -> Result<Vec<(String, ServerStatus)>, Unmet> {
     let parent = client(shard).current_status().map_err(|failure| Unmet::Because(failure.to_string()))?;
     let new = || parent.members.iter().filter(|member| member.role == MemberRole::ForSplit);
@@ -86,12 +88,12 @@ fn log_in(shard: &Shard) -> Result<Vec<(String, ServerStatus)>, Unmet> {
     let rows = ask_all(new().map(|member| member.client.clone()).collect(), &access);
     let check = |(Member { id, .. }, (address, answer)): (&Member, Row)| match answer {
         Ok(status) if status.node_id == *id && status.slots == parent.slots => Ok((address, status)),
-        Ok(_) => {
-            Err(Unmet::Because(format!("{address} doesn't lead to server {id}: correct its --advertise")))
-        }
+        Ok(_) => Err(Unmet::Because(format!(
+            "the server at {address} isn't server {id}: check server {id}'s --advertise"
+        ))),
         Err(error) => Err(Unmet::Because(format!(
-            "server {id} copies the data, or doesn't run, or clients can't use {address} ({error}): wait for it, \
-             correct its settings, or run `pontoon remove-server {id}`"
+            "server {id} is still copying data, isn't running, or is unreachable at {address} ({error}): \
+             wait for it, fix its settings, or run `pontoon remove-server {id}`"
         ))),
     };
     new().zip(rows).map(check).collect()
@@ -101,15 +103,18 @@ fn log_in(shard: &Shard) -> Result<Vec<(String, ServerStatus)>, Unmet> {
 pub(super) fn check_companions(shard: &Shard) -> Result<BTreeSet<String>, Unmet> {
     let old = ask_all(shard.servers.clone(), &shard.access);
     if answers(&old).next().is_none() {
-        return Err(Unmet::Because("no server of the shard answers: see `pontoon status`".to_string()));
+        return Err(Unmet::Because(
+            "none of the shard's servers is responding: see `pontoon status`".to_string(),
+        ));
     }
     let companions: BTreeSet<String> =
         answers(&old).flat_map(|(_, status)| status.companions.clone()).collect();
     for (address, new) in log_in(shard)? {
         if let Some(missing) = companions.iter().find(|companion| !new.companions.contains(companion)) {
             return Err(Unmet::Because(format!(
-                "{missing} hasn't logged in at the new server {address}: let it reach that address and trust that \
-                 server's certificate, and give a proxy's user +pontoon|members. --skip-logins splits anyway"
+                "{missing} hasn't logged in to the new server {address}: check that it can reach that \
+                 address and trusts the server's certificate. A proxy's user also needs +pontoon|members. \
+                 Use --skip-logins to split anyway"
             )));
         }
     }

@@ -61,19 +61,21 @@ pub(super) fn proxies(rows: &[Row]) -> String {
         return String::new();
     }
     let rows = routes.into_iter().map(|(name, servers)| match &Vec::from_iter(servers)[..] {
-        [] => vec![name.to_string(), "not known".to_string()],
+        [] => vec![name.to_string(), "unknown".to_string()],
         servers => vec![name.to_string(), format!("server {}", list_ids(servers))],
     });
     table(vec!["PROXY".to_string(), "USES".to_string()], rows, &[0, 1]) + "\n"
 }
 
-/// Says which feature level the cluster has, and how it can rise.
+/// Describes the cluster's feature level and the next upgrade step, if any.
 pub(super) fn feature_level(ServerStatus { feature_level, upgrade, .. }: &ServerStatus) -> String {
     let next = match upgrade {
         Upgrade::None => String::new(),
-        Upgrade::Ready => "; all servers know the next one: `pontoon upgrade` enables it".to_string(),
+        Upgrade::Ready => {
+            "; all servers support the next level: run `pontoon upgrade` to enable it".to_string()
+        }
         Upgrade::WaitsFor(servers) => {
-            format!("; for the next one, start the new version on server {}", list_ids(servers))
+            format!("; to upgrade, start the new version on server {}", list_ids(servers))
         }
     };
     format!("feature level {feature_level}{next}\n")
