@@ -72,7 +72,7 @@ fn every_function_that_the_architecture_names_exists() {
 #[test]
 fn every_test_of_a_limit_or_a_guarantee_exists() {
     let sources = sources();
-    for page in ["docs/limits.md", "docs/guarantees.md"] {
+    for page in ["docs/limits.md", "docs/design/internal-limits.md", "docs/guarantees.md"] {
         for (file, test) in functions_named_in(&read(page)) {
             let start = format!("fn {test}(");
             let exists = sources.iter().any(|(path, text)| path.ends_with(file) && text.contains(&start));
@@ -82,9 +82,9 @@ fn every_test_of_a_limit_or_a_guarantee_exists() {
 }
 
 #[test]
-fn every_guarantee_names_its_end_and_a_test() {
+fn every_guarantee_names_its_limitations_and_a_test() {
     for section in read("docs/guarantees.md").split("\n## ").skip(1) {
-        assert!(section.contains("**Where it ends.**"), "{section}");
+        assert!(section.contains("**Limitations.**"), "{section}");
         assert!(functions_named_in(section).next().is_some(), "{section}");
     }
 }
