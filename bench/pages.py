@@ -19,9 +19,9 @@ SYSTEMS = ["Pontoon", "etcd", "Redis", "Valkey", "Kvrocks"]
 PANELS = {"`SET`, 16 x 64": "`SET`s per second, 1,024 in flight", "`GET`, 16 x 64": "`GET`s per second, 1,024 in flight"}
 # The builds, by the directory in a stamp.
 BUILDS = {
-    "pgo": "the packages' build, with profile-guided optimization. That of `cargo install` [takes more CPU time](bench/README.md#cpu-time-and-bytes-per-operation)",
-    "dist": "`cargo build --profile dist`, which optimizes more than `cargo install`",
-    "release": "the build that `cargo install` makes",
+    "pgo": "the packaged build, which uses profile-guided optimization. A `cargo install` build [is slower](bench/README.md#cpu-time-and-bytes-per-operation)",
+    "dist": "`cargo build --profile dist`, which is more optimized than a `cargo install` build",
+    "release": "a `cargo install` build",
 }
 NO_FIGURE = "not measured"
 

@@ -226,5 +226,5 @@ def summary(options):
     for workload, turns in measure(options, SUMMARY_TARGETS, workloads):
         cells = {SUMMARY_TARGETS[name]: f"{median(some, 'rate')} ({p99(workload, name, some)} ms)" for name, some in turns.items()}
         rows.append({"requests per second (p99 latency)": workload.title, **cells})
-    notes = f"{pace_of(options)} Latency is measured to the first reply of a pipeline, so it leaves out Redis's `WAIT`."
+    notes = f"{pace_of(options)} Latency is measured to the first reply of a pipeline, so it excludes Redis's `WAIT`."
     return f"{pages.markdown(rows)}\n\n{notes} Pontoon's figures are from {pages.build(options.pontoon)}."
