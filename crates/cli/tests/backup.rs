@@ -127,7 +127,10 @@ fn a_backup_under_load_has_the_state_of_its_entry() {
         }
     }
     let said = succeed(&["restore", file, "--data", data]);
-    assert!(said.contains("leave the old one as it is") && said.contains("To prevent that, delete"), "{said}");
+    assert!(
+        said.contains("leave the old one as it is") && said.contains("To prevent that, delete"),
+        "{said}"
+    );
     assert!(fail(&["restore", file, "--data", data]).contains("choose an empty or new directory"));
     assert!(succeed(&["verify", data]).starts_with("intact: server 4 of cluster"));
     let restored = SingleServer::start(Path::new(data), &[]);

@@ -81,7 +81,10 @@ fn a_wrong_value_in_the_environment_is_named() {
 #[test]
 fn a_bad_cluster_is_refused() {
     assert_contains(&serve_refusal(&["--id", "1", "--cluster", "1"]), &["ID=HOST:PORT"]);
-    assert_contains(&serve_refusal(&["--id", "1", "--cluster", "1=a:1,1=b:1"]), &["member 1 is listed twice"]);
+    assert_contains(
+        &serve_refusal(&["--id", "1", "--cluster", "1=a:1,1=b:1"]),
+        &["member 1 is listed twice"],
+    );
     assert_contains(&serve_refusal(&["--cluster", THREE]), &["--id", "1, 2, 3"]);
     assert_contains(&serve_refusal(&["--id", "4", "--cluster", THREE]), &["id 4", "1, 2, 3", "--cluster"]);
     assert_contains(&serve_refusal(&["--id", "1", "--cluster", THREE]), &["--peer-listen"]);

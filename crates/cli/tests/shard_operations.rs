@@ -145,7 +145,8 @@ fn four_shards_are_restored_with_one_new_id() {
     meet(&[one, two, three]).expect(1, &["slots 12288-16383 are missing"]);
     meet(&[one, two, three, four]).expect(0, &[]);
     assert_values(&[one, two, three, four], "saved");
-    run(&["status", "--servers", &format!("127.0.0.1:{two}")]).expect(0, &[&id, "4 of 4 shards are available"]);
+    run(&["status", "--servers", &format!("127.0.0.1:{two}")])
+        .expect(0, &[&id, "4 of 4 shards are available"]);
 
     let (upper, other) = (backup.join("slots-12288-16383.backup"), format!("127.0.0.1:{four}"));
     run(&["backup", name(&upper), "--shard", "12288", "--servers", &other]).expect(0, &[]);

@@ -98,7 +98,12 @@ fn a_hanging_disk_is_noticed_without_any_write() {
     let leader = cluster.await_leader();
     let (degraded, other) = (leader % 3 + 1, (leader + 1) % 3 + 1);
     fs::write(cluster.data(degraded).join("hang"), "").unwrap();
-    await_verdict(&cluster, other, Verdict::Degraded, &format!("log writes on server {degraded} have stalled"));
+    await_verdict(
+        &cluster,
+        other,
+        Verdict::Degraded,
+        &format!("log writes on server {degraded} have stalled"),
+    );
     await_problem(&cluster, Cause::LogStalled, degraded);
     cluster.run(&["drain", &other.to_string(), "--timeout", "2s"]).expect(1, &[]);
     // An orchestrator must not restart a server for this, or send the clients of the others away.

@@ -216,7 +216,9 @@ fn retention_spares_the_state_that_a_new_shard_refers_to() {
         cluster.connect(1).ask("INCR counter");
         !base.exists()
     };
-    cluster.wait_until("retention runs", || is_deleted() || archive.log().contains("older objects are being kept"));
+    cluster.wait_until("retention runs", || {
+        is_deleted() || archive.log().contains("older objects are being kept")
+    });
     assert!(base.exists());
     plant(parse(&archive.objects("base")[1]));
     cluster.wait_until("a real base frees the parent's", is_deleted);

@@ -6,7 +6,8 @@ use crate::support::{Cluster, wait_until};
 
 /// The memory that each warning of the server asks for, in MiB.
 fn figures(cluster: &Cluster) -> Vec<u64> {
-    let figure = |line: &str| line.split_once("container or machine memory to ")?.1.split_once(' ')?.0.parse().ok();
+    let figure =
+        |line: &str| line.split_once("container or machine memory to ")?.1.split_once(' ')?.0.parse().ok();
     cluster.log(1).lines().filter_map(figure).collect()
 }
 

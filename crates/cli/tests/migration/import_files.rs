@@ -248,7 +248,8 @@ fn a_bad_file_is_refused_before_the_first_write() {
         import(&cluster, &bytes, &[]).expect(1, &["nothing was written", reason]);
     }
     write(&cluster, "replica.rdb", &valid);
-    import(&cluster, &valid, &["replica.rdb"]).expect(1, &["key \"list\": an earlier file also contains this key"]);
+    import(&cluster, &valid, &["replica.rdb"])
+        .expect(1, &["key \"list\": an earlier file also contains this key"]);
     assert!(words(cluster.connect(1).call(&["IMPORT", "STATUS"])).starts_with("state aborted"));
     expect(&cluster, &[("DBSIZE", "0"), ("SET own key", "OK")]);
     import(&cluster, &valid, &[]).expect(1, &["this cluster has keys", "FLUSHALL"]);

@@ -123,8 +123,13 @@ fn a_check_names_what_the_application_would_lack() {
         Reply::Error(error) if error.contains("FT._LIST") => Reply::Array(vec![bulk("by_color")]),
         reply => reply,
     });
-    let named =
-        ["ARLEN (calls=1)", "MEMORY MALLOC-STATS", "allkeys-lru", "\"by_color\"", "Compatibility warnings: 4"];
+    let named = [
+        "ARLEN (calls=1)",
+        "MEMORY MALLOC-STATS",
+        "allkeys-lru",
+        "\"by_color\"",
+        "Compatibility warnings: 4",
+    ];
     pontoon(&cluster, &["import", &url(with_index), "--scan", "--check"]).expect(0, &named);
 }
 
