@@ -9,7 +9,7 @@ import subprocess
 from cluster import PATIENT, ROOT, SERVERS, TOOLS, Cluster, argument_parser, install, run, run_client, wait_for
 
 # Only the address differs from the page.
-TLS = (ROOT / "docs/operations/tls.md").read_text().replace("10.0.0.1", "127.0.0.1")
+TLS = (ROOT / "docs/operations/tls.md").read_text().replace("10.0.0.1", "127.0.0.1").replace("\\\n", "")
 USERS = (ROOT / "docs/operations/users.md").read_text()
 TUTORIAL = (ROOT / "docs/tutorial.md").read_text()
 
@@ -18,13 +18,13 @@ def make_certificates(directory):
     for command in re.findall(r"^openssl .*", TLS, re.MULTILINE):
         run("bash", "-ec", command, cwd=directory, stderr=subprocess.STDOUT)
     (directory / "client").mkdir()
-    for file in directory.glob("authority.*"):
+    for file in directory.glob("ca.*"):
         shutil.copy(file, directory / "client")
     for command in re.findall(r"^openssl .*server\..*", TLS, re.MULTILINE):
         for_client = re.sub('subjectAltName=[^"]*', "extendedKeyUsage=clientAuth", command)
         run("bash", "-ec", for_client, cwd=directory / "client", stderr=subprocess.STDOUT)
     for certificate in "server.pem", "client/server.pem":
-        run("openssl", "verify", "-x509_strict", "-CAfile", "authority.pem", certificate, cwd=directory)
+        run("openssl", "verify", "-x509_strict", "-CAfile", "ca.pem", certificate, cwd=directory)
 
 
 def follow_tutorial(cluster):
@@ -67,15 +67,15 @@ install("redis", "python-strict", "node-clients")
 with Cluster(options.pontoon, options.port, *PATIENT) as cluster:
     make_certificates(cluster.directory)
     cluster.up("--tls-cert-file", cluster.directory / "server.pem", "--tls-key-file", cluster.directory / "server.key")
-    port, authority = cluster.ports()[0], cluster.directory / "authority.pem"
+    port, ca = cluster.ports()[0], cluster.directory / "ca.pem"
 
-    client = f"redis.Redis('127.0.0.1', {port}, ssl=True, ssl_ca_certs='{authority}')"
+    client = f"redis.Redis('127.0.0.1', {port}, ssl=True, ssl_ca_certs='{ca}')"
     run(TOOLS / "python-strict/bin/python", "-c", f"import redis; assert {client}.set('greeting', 'hello')")
 
     user = re.search(r"^> (ACL SETUSER shop .*)", USERS, re.MULTILINE)[1]
     password, prefix = re.search(r" >(\S+)", user)[1], re.search(r'`prefix: "([^"]+)', USERS)[1]
-    assert run("redis-cli", "-h", "127.0.0.1", "-p", port, "--tls", "--cacert", authority, input=f"{user}\n") == "OK\n"
-    run_client("node-clients", "bullmq_user.js", port, authority, "shop", password, prefix)
+    assert run("redis-cli", "-h", "127.0.0.1", "-p", port, "--tls", "--cacert", ca, input=f"{user}\n") == "OK\n"
+    run_client("node-clients", "bullmq_user.js", port, ca, "shop", password, prefix)
 
 with Cluster(options.pontoon, options.port) as cluster:
     follow_tutorial(cluster)
