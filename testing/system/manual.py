@@ -1,7 +1,8 @@
 #!/usr/bin/env python3
-"""Builds the manual with checked links, and searches it in Chromium for the terms that a stranger knows."""
+"""Builds the manual and checks its links. Then checks in Chromium that search finds common terms, and that tables and code fit the page."""
 
 import argparse
+import re
 import shutil
 import site
 from pathlib import Path
@@ -19,7 +20,14 @@ FIRST_RESULTS = {
     "hash tag": "operations/shards",
     "CPU": "design/throughput",
     "troubleshooting": "operations/README",
+    "corruption": "operations/corrupt-files",
+    "mTLS": "operations/tls",
+    "downgrade": "operations/upgrade",
+    "bootstrap": "operations/start",
+    "hardware": "operations/start",
 }
+# The pages for users and operators, without their extension and relative to docs/.
+USER_PAGES = re.findall(r"\]\((.*)\.md\)", (ROOT / "docs/SUMMARY.md").read_text().split("\n# Internals\n")[0])
 
 
 def open_first_result(term):
@@ -34,6 +42,15 @@ def open_first_result(term):
     return page.url.partition("?")[0]
 
 
+def overflowing_blocks(name):
+    """Describes each table or code block of a page that needs horizontal scrolling."""
+    page.goto(f"{book}/docs/{name}.html")
+    page.evaluate("document.fonts.ready")
+    blocks = page.locator("main .table-wrapper, main pre, main pre > code")
+    measured = blocks.evaluate_all("blocks => blocks.map(block => [block.scrollWidth - block.clientWidth, block.innerText])")
+    return [f"{name}: {excess} px too wide: {text[:60]!r}" for excess, text in measured if excess > 1]
+
+
 argparse.ArgumentParser(description=__doc__).parse_args()
 install("mdbook", "browser")
 site.addsitedir(next(TOOLS.glob("browser/python/lib/*/site-packages")))
@@ -45,5 +62,8 @@ with sync_playwright() as playwright:
     # The machine may be very busy.
     page.set_default_timeout(120_000)
     found = {term: open_first_result(term) for term in FIRST_RESULTS}
-wrong = {term: url for term, url in found.items() if url != f"{book}/docs/{FIRST_RESULTS[term]}.html"}
-assert not wrong, f"another page comes first: {wrong}"
+    problems = [block for name in USER_PAGES for block in overflowing_blocks(name)]
+for term, url in found.items():
+    if url != f"{book}/docs/{FIRST_RESULTS[term]}.html":
+        problems.append(f"searching for {term!r} finds {url} first")
+assert not problems, "\n".join(problems)
