@@ -7,8 +7,8 @@ use pontoon_archive::{
     },
 };
 use pontoon_kv::{
-    ArchiveRecord, CallId, Change, ClockState, ClusterTime, Entry, Index, NodeId, Proposal, Proposals,
-    Proposer, Term,
+    ArchiveRecord, CallId, Change, ClockState, ClusterTime, DiskSpace, Entry, Index, NodeId, Proposal,
+    Proposals, Proposer, Term,
 };
 
 fn entry(index: u64, changes: &[Change]) -> Entry {
@@ -101,7 +101,7 @@ fn many_requests_and_slow_ones_cost_more_than_their_bytes() {
         let mut cutter = Cutter::new(Moment::default(), usize::MAX);
         for index in 1..=20 {
             let entry = entry(index, &vec![Change::ResetClock; requests]);
-            let proposer = Proposer { slow_steps: index * steps, disks_full: false };
+            let proposer = Proposer { slow_steps: index * steps, disk_space: DiskSpace::Enough };
             let data =
                 Proposals::encode_with_proposer(Some(proposer), &Proposals::decode(entry.data).unwrap());
             assert_eq!(cutter.push(Entry { data, ..entry }), None);

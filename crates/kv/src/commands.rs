@@ -4,6 +4,7 @@ pub(crate) mod bits;
 pub(crate) mod blocking;
 pub(crate) mod codec;
 pub(crate) mod dump;
+pub(crate) mod eviction;
 pub(crate) mod expiry;
 pub(crate) mod functions;
 pub(crate) mod geo;

@@ -87,6 +87,7 @@ pub use machine::{
     BATCH_BYTES_MAX, Machine,
     applying::{ApplyCursor, ProposalId, applying},
     archive::{ArchiveRecord, Entries},
+    evictor::{Evictor, Sweep},
     guard::Guard,
     members::{Addresses, MEMBERS_MAX, Member, Members},
     members_after,
@@ -118,6 +119,7 @@ pub use store::{
     long_string::{CachedStrings, LongString},
     lookups::Lookups,
     memory::MemStore,
+    quota::{DiskSpace, EvictionPolicy, Quota, Quotas},
     snapshot::{self, SnapshotError, SnapshotReader, SnapshotWriter},
     state_hash::state_hash,
 };

@@ -3,6 +3,7 @@
 pub(crate) mod applying;
 pub(crate) mod archive;
 mod entry_applier;
+pub(crate) mod evictor;
 pub(crate) mod guard;
 pub(crate) mod members;
 pub(crate) mod metadata;
@@ -12,6 +13,7 @@ pub mod proposal;
 pub mod session;
 pub(crate) mod shards;
 pub(crate) mod slow_steps;
+mod space;
 pub(crate) mod split;
 pub(crate) mod system;
 pub(crate) mod verify;
@@ -27,7 +29,10 @@ use crate::{
     Applied, Audit, ClusterTime, Command, Corruption, Database, Entry, Levels, Limit, Limits, Lookups,
     Members, Observer, Outcome, Prefetch, Reply, Seq, SessionId, SessionKind, Store, StoreError, WaitKey,
     codec::Encoding,
-    data::{databases::Databases, expiry::ExpiryIndex, import::Import, overlay::Overlay, reaper::Reaper},
+    data::{
+        counts::Counts, databases::Databases, expiry::ExpiryIndex, import::Import, overlay::Overlay,
+        reaper::Reaper,
+    },
     exec::{
         acl::Users,
         read::{ReadContext, Unanswered, read},
@@ -73,6 +78,7 @@ pub struct Machine<S> {
     /// The feature levels that this binary supports.
     known: Levels,
     expired_keys: u64,
+    evicted_keys: [u64; Database::COUNT as usize],
     steps: u64,
     lookups: Lookups,
     /// Corrupt values that commands have found since the last call of `take_corruption`.
@@ -125,6 +131,7 @@ impl<S: Store> Machine<S> {
             observer: None,
             known,
             expired_keys: 0,
+            evicted_keys: Default::default(),
             steps: 0,
             lookups: Lookups::default(),
             corruption: Vec::new(),
@@ -144,6 +151,7 @@ impl<S: Store> Machine<S> {
         let before = mem::replace(self, Machine::open_knowing(self.known, store, Applied::default())?);
         self.observer = before.observer;
         self.expired_keys = before.expired_keys;
+        self.evicted_keys = before.evicted_keys;
         self.steps = before.steps;
         if let Some(observer) = &self.observer {
             observer.on_snapshot();
@@ -204,6 +212,20 @@ impl<S: Store> Machine<S> {
     /// Total expired keys that this machine has removed, for metrics.
     pub fn expired_keys(&self) -> u64 {
         self.expired_keys
+    }
+
+    /// Number of keys that this machine has evicted since it was opened, by database number.
+    pub fn evicted_keys(&self) -> &[u64; Database::COUNT as usize] {
+        &self.evicted_keys
+    }
+
+    /// The size of a database in bytes, as it counts toward its [quota](crate::Quota).
+    ///
+    /// # Errors
+    ///
+    /// The store fails, or the record with the database's counts is corrupt.
+    pub fn database_bytes(&self, database: Database) -> Result<u64, StoreError> {
+        Ok(Counts::load(&self.store, database)?.bytes)
     }
 
     /// Returns the hits and misses of this server's requests in the log, since the last call.
@@ -360,6 +382,7 @@ impl<S: Store> Machine<S> {
             sessions: &mut self.sessions,
             expiry: &mut self.expiry,
             expired_keys: &mut self.expired_keys,
+            evicted_keys: &mut self.evicted_keys,
             lookups: &mut self.lookups,
             cross_slot_writes: &mut self.cross_slot_writes,
             refusals: &mut self.refusals,

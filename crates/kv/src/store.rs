@@ -10,6 +10,7 @@ pub mod limits;
 pub(crate) mod long_string;
 pub(crate) mod lookups;
 pub(crate) mod memory;
+pub(crate) mod quota;
 pub mod snapshot;
 pub(crate) mod state_hash;
 

@@ -16,8 +16,14 @@ fn keys_are_counted_in_each_database() {
         group.run(line);
     }
     group.idle(100);
-    let first =
-        Keyspace { database: Database::FIRST, keys: 3, expires: 2, average_ttl_ms: 1900, expiring_hashes: 0 };
+    let first = Keyspace {
+        database: Database::FIRST,
+        keys: 3,
+        expires: 2,
+        average_ttl_ms: 1900,
+        expiring_hashes: 0,
+        bytes: 198,
+    };
     assert_eq!(counted(&group), [first]);
     assert_eq!(group.machine.expired_keys(), 1);
     group.run("FLUSHDB");

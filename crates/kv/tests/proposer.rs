@@ -1,14 +1,14 @@
 //! The state machine takes the state of a block's proposer into account.
 
 use pontoon_kv::{
-    CallId, Change, Command, CommandError, Database, Entry, NodeId, Outcome, Proposal, Proposals, Proposer,
-    Refusal, Reply, SessionId, Slot, SplitStep, acl::UserChange,
+    CallId, Change, Command, CommandError, Database, DiskSpace, Entry, NodeId, Outcome, Proposal, Proposals,
+    Proposer, Refusal, Reply, SessionId, Slot, SplitStep, acl::UserChange,
 };
 
 use crate::common::*;
 
-const FULL: Proposer = Proposer { slow_steps: 0, disks_full: true };
-const ROOMY: Proposer = Proposer { slow_steps: 0, disks_full: false };
+const FULL: Proposer = Proposer { slow_steps: 0, disk_space: DiskSpace::Low };
+const ROOMY: Proposer = Proposer { slow_steps: 0, disk_space: DiskSpace::Enough };
 
 fn execute(group: &mut Group, proposer: Proposer, command: Command) -> Outcome {
     let proposals = [plain(group.open_server(), 1, command)];

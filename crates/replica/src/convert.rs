@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use pontoon_kv::{
-    ClusterTime, ConfState, Entry, Index, NodeId, Term,
+    ClusterTime, ConfState, DiskSpace, Entry, Index, NodeId, Term,
     mutants::{Mutant, planted},
 };
 use raft::eraftpb;
@@ -174,7 +174,7 @@ pub(crate) fn message_from_raft(mut raft: eraftpb::Message) -> Message {
         clock: ClusterTime(0),
         origin_ms: 0,
         listens: false,
-        disk_full: false,
+        disk_space: DiskSpace::Enough,
         vitals: None,
     }
 }

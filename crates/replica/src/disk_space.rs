@@ -2,39 +2,41 @@
 //!
 //! - A member with little space still stores log entries, but doesn't lead. If fewer than a
 //!   majority of the voters have enough space, all servers refuse commands that store data. `DEL`
-//!   still works, and can free space.
+//!   still works, and queues can drain until a voter's space is exhausted.
 //! - A member whose space is exhausted drops entries while the other voters can commit without it.
 //!   Meanwhile, its clients have to use other servers.
 
-use std::collections::BTreeSet;
+use std::collections::BTreeMap;
 
-use pontoon_kv::{ConfState, NodeId};
-
-use crate::io::DiskSpace;
+use pontoon_kv::{ConfState, DiskSpace, NodeId};
 
 #[derive(Default)]
 pub(crate) struct ClusterSpace {
     own: DiskSpace,
     /// On a leader: the other members with little space.
-    full_members: BTreeSet<NodeId>,
-    /// On a follower: whether the leader's last heartbeat said that the cluster is full.
-    leader_reports_full: bool,
+    full_members: BTreeMap<NodeId, DiskSpace>,
+    /// On a follower: the cluster's space, according to the leader's last heartbeat.
+    reported: DiskSpace,
 }
 
 impl ClusterSpace {
-    pub(crate) fn on_response(&mut self, from: NodeId, is_full: bool) {
-        match is_full {
-            true => self.full_members.insert(from),
-            false => self.full_members.remove(&from),
+    pub(crate) fn on_response(&mut self, from: NodeId, space: DiskSpace) {
+        match space {
+            DiskSpace::Enough => self.full_members.remove(&from),
+            DiskSpace::Low | DiskSpace::Exhausted => self.full_members.insert(from, space),
         };
     }
 
-    pub(crate) fn on_heartbeat(&mut self, is_cluster_full: bool) {
-        self.leader_reports_full = is_cluster_full;
+    pub(crate) fn on_heartbeat(&mut self, of_cluster: DiskSpace) {
+        self.reported = of_cluster;
     }
 
     pub(crate) fn has_space(&self, member: NodeId) -> bool {
-        !self.full_members.contains(&member)
+        !self.full_members.contains_key(&member)
+    }
+
+    pub(crate) fn own(&self) -> DiskSpace {
+        self.own
     }
 
     pub(crate) fn set_own(&mut self, space: DiskSpace) {
@@ -49,29 +51,38 @@ impl ClusterSpace {
         self.own != DiskSpace::Enough
     }
 
-    /// Whether fewer than a majority of the voters have enough disk space. Only the leader can
-    /// tell, so a follower returns its leader's last report. `stores` says whether another voter
-    /// keeps up with the log. A voter that doesn't keep up counts as full.
-    pub(crate) fn is_cluster_full(
+    /// The cluster has enough space if a majority of its voters has. Otherwise, it has as little as
+    /// its fullest voter. Only the leader can tell, so a follower returns its leader's last report.
+    /// `stores` says whether another voter keeps up with the log. If not, it counts as low.
+    pub(crate) fn of_cluster(
         &self,
         leads: bool,
         own: NodeId,
         membership: &ConfState,
         stores: impl Fn(NodeId) -> bool,
-    ) -> bool {
+    ) -> DiskSpace {
         if !leads {
-            return self.leader_reports_full;
+            return self.reported;
         }
         if !self.is_own_low() && self.full_members.is_empty() {
-            return false;
+            return DiskSpace::Enough;
         }
         let is_full = |voter: NodeId| if voter == own { self.is_own_low() } else { !self.has_space(voter) };
         // During a joint change, both the new and the outgoing voters need a majority.
-        [&membership.voters, &membership.voters_outgoing].into_iter().any(|voters| {
+        let lacks_majority = [&membership.voters, &membership.voters_outgoing].into_iter().any(|voters| {
             let has_space = |voter: &&NodeId| !is_full(**voter) && (**voter == own || stores(**voter));
             voters.iter().any(|voter| is_full(*voter))
                 && voters.iter().filter(has_space).count() <= voters.len() / 2
-        })
+        });
+        let is_exhausted =
+            |voter: &NodeId| self.full_members.get(voter) == Some(&DiskSpace::Exhausted) && stores(*voter);
+        match lacks_majority {
+            false => DiskSpace::Enough,
+            true if self.is_own_exhausted() || membership.voters.iter().any(is_exhausted) => {
+                DiskSpace::Exhausted
+            }
+            true => DiskSpace::Low,
+        }
     }
 }
 
@@ -83,26 +94,37 @@ mod tests {
 
     fn is_full(space: &ClusterSpace, leads: bool, storing: &[u64]) -> bool {
         let membership = ConfState::of_voters([SELF, NodeId(2), NodeId(3)]);
-        space.is_cluster_full(leads, SELF, &membership, |node| storing.contains(&node.0))
+        space.of_cluster(leads, SELF, &membership, |node| storing.contains(&node.0)) != DiskSpace::Enough
     }
 
     #[test]
     fn a_cluster_is_full_when_no_majority_has_space() {
         let mut space = ClusterSpace::default();
-        space.on_response(NodeId(2), true);
-        space.on_response(NodeId(4), true);
+        space.on_response(NodeId(2), DiskSpace::Low);
+        space.on_response(NodeId(4), DiskSpace::Low);
         assert!(!is_full(&space, true, &[2, 3]), "two of three voters have space");
         space.own = DiskSpace::Low;
         assert!(is_full(&space, true, &[2, 3]));
-        space.on_response(NodeId(2), false);
+        space.on_response(NodeId(2), DiskSpace::Enough);
         assert!(!is_full(&space, true, &[2, 3]));
+    }
+
+    #[test]
+    fn a_full_cluster_is_exhausted_once_any_voter_is() {
+        let membership = ConfState::of_voters([SELF, NodeId(2), NodeId(3)]);
+        let mut space = ClusterSpace::default();
+        space.on_response(NodeId(2), DiskSpace::Exhausted);
+        assert_eq!(space.of_cluster(true, SELF, &membership, |_| true), DiskSpace::Enough);
+        space.set_own(DiskSpace::Low);
+        assert_eq!(space.of_cluster(true, SELF, &membership, |_| true), DiskSpace::Exhausted);
+        assert_eq!(space.of_cluster(true, SELF, &membership, |node| node != NodeId(2)), DiskSpace::Low);
     }
 
     #[test]
     fn a_silent_voter_has_no_space() {
         let mut space = ClusterSpace::default();
         assert!(!is_full(&space, true, &[]), "no disk is full");
-        space.on_response(NodeId(3), true);
+        space.on_response(NodeId(3), DiskSpace::Low);
         assert!(is_full(&space, true, &[3]));
     }
 
@@ -110,7 +132,7 @@ mod tests {
     fn a_follower_believes_its_leader() {
         let mut space = ClusterSpace { own: DiskSpace::Low, ..ClusterSpace::default() };
         assert!(!is_full(&space, false, &[]));
-        space.on_heartbeat(true);
+        space.on_heartbeat(DiskSpace::Low);
         assert!(is_full(&space, false, &[]));
     }
 }

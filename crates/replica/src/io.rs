@@ -3,8 +3,9 @@
 use std::sync::Arc;
 
 use pontoon_kv::{
-    Applied, Change, ClusterTime, Command, Credentials, Entry, Guard, Index, Members, NodeId, Outcome,
-    Principal, Refusal, Reply, Seq, SessionId, Slot, Term, WaitKey, WriteId, WriteKind, registry::DEFINES,
+    Applied, Change, ClusterTime, Command, Credentials, DiskSpace, Entry, Guard, Index, Members, NodeId,
+    Outcome, Principal, Refusal, Reply, Seq, SessionId, Slot, Term, WaitKey, WriteId, WriteKind,
+    registry::DEFINES,
 };
 
 use crate::{
@@ -106,12 +107,14 @@ impl Request {
         }
     }
 
-    /// Whether the request consumes disk space, either for data or for a reply that a session
-    /// stores.
+    /// Whether a server refuses the request while the disks are full, because it needs space for
+    /// its data or for its stored reply. The state machine decides about one that may drain a
+    /// queue.
     pub fn stores_data(&self) -> bool {
         let keeps_reply = self.is_once();
         self.command().is_some_and(|command| {
-            command.stores_data() || keeps_reply && !command.is_read() && command.values() > 0
+            let stores_reply = keeps_reply && !command.is_read() && command.values() > 0;
+            (command.stores_data() || stores_reply) && !command.may_consume()
         })
     }
 }
@@ -384,19 +387,6 @@ impl Answer {
     pub fn moved(slot: Slot) -> Answer {
         Answer::NotExecuted(NotExecuted::Refused(Refusal::Moved(slot)))
     }
-}
-
-/// Free space on a server's disks.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub enum DiskSpace {
-    /// There is room for new data.
-    #[default]
-    Enough,
-    /// The server still stores log entries, but the cluster no longer counts on its disk for new
-    /// data.
-    Low,
-    /// The server drops new log entries, unless the cluster can't commit without it.
-    Exhausted,
 }
 
 /// The reason why a request certainly had no effect.

@@ -131,11 +131,11 @@ pub use config::{Config, Restored};
 pub use gossip::{Gossip, MetadataGossip, Readiness, Transfer};
 pub use health::{Condition, Fault, Health, MemberHealth, Part, Slowness, StepDownReason};
 pub use io::{
-    Answer, DiskSpace, Input, LogRead, NotExecuted, Outage, Output, Persist, Read, Recipient, Request,
-    Ticket, Unknown,
+    Answer, Input, LogRead, NotExecuted, Outage, Output, Persist, Read, Recipient, Request, Ticket, Unknown,
 };
 pub use log::flush_threshold;
 pub use message::{HardState, Message, MessageKind, SnapshotMeta};
+pub use pontoon_kv::DiskSpace;
 pub use replica::Replica;
 pub use status::{ApplyState, Role, Status};
 pub use topology::{Masters, Topology};

@@ -4,7 +4,7 @@
 //! the encodings.
 
 use bytes::Bytes;
-use pontoon_kv::{ClusterTime, ConfState, Entry, Index, NodeId, Term};
+use pontoon_kv::{ClusterTime, ConfState, DiskSpace, Entry, Index, NodeId, Term};
 
 use crate::health::Vitals;
 
@@ -140,9 +140,8 @@ pub struct Message {
     /// In a response to a heartbeat: the sender has clients that wait for other clients' writes, so
     /// it must hear of each commit at once.
     pub listens: bool,
-    /// In a response to a heartbeat: the sender's disk is nearly full. In a heartbeat: no majority
-    /// of the voters has space.
-    pub disk_full: bool,
+    /// The sender's disk space in a heartbeat response, and the cluster's in a heartbeat.
+    pub disk_space: DiskSpace,
     /// In a response to a probe: the sender's measurements.
     pub vitals: Option<Box<Vitals>>,
 }
@@ -168,7 +167,7 @@ impl Message {
             clock: ClusterTime(0),
             origin_ms: 0,
             listens: false,
-            disk_full: false,
+            disk_space: DiskSpace::Enough,
             vitals: None,
         }
     }

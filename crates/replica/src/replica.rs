@@ -16,7 +16,7 @@ mod time;
 use std::sync::Arc;
 
 use pontoon_kv::{
-    ConfState, Entry, Index, Members, NodeId, SessionId, Term,
+    ConfState, DiskSpace, Entry, Index, Members, NodeId, SessionId, Term,
     mutants::{Mutant, planted},
 };
 use raft::{RawNode, StateRole};
@@ -260,9 +260,13 @@ impl Replica {
     }
 
     fn is_cluster_full(&self) -> bool {
+        self.cluster_space() != DiskSpace::Enough
+    }
+
+    fn cluster_space(&self) -> DiskSpace {
         let answers = |node| self.leadership.is_responsive(node, self.now);
         let stores = |node| answers(node) && self.membership_changes.stores_entries(node);
-        self.disk_space.is_cluster_full(self.leads(), self.config.node, &self.membership, stores)
+        self.disk_space.of_cluster(self.leads(), self.config.node, &self.membership, stores)
     }
 
     /// Whether this server drops new log entries, because its disk is full and the other members
@@ -274,14 +278,14 @@ impl Replica {
     /// Sets the fields of outgoing messages that report this server's clock and disk space, and
     /// whether its clients wait for other clients' writes.
     fn report_own_state(&mut self) {
-        let is_cluster_full = self.is_cluster_full();
+        let cluster_space = self.cluster_space();
         for message in &mut self.messages {
             message.listens =
                 self.commit_notifier.is_own_listening() && message.kind == MessageKind::HeartbeatResponse;
-            message.disk_full = match message.kind {
-                MessageKind::HeartbeatResponse => self.disk_space.is_own_low(),
-                MessageKind::Heartbeat => is_cluster_full,
-                _ => false,
+            message.disk_space = match message.kind {
+                MessageKind::HeartbeatResponse => self.disk_space.own(),
+                MessageKind::Heartbeat => cluster_space,
+                _ => DiskSpace::Enough,
             };
             self.clock.fill_in(message);
         }

@@ -16,8 +16,8 @@ mod server_session;
 mod waiter;
 
 use pontoon_kv::{
-    CallId, Change, ClusterId, Command, Guard, Index, Members, NodeId, Outcome, Proposal, Proposer, Refusal,
-    SessionId, SessionKind, WaitKey, WriteId,
+    CallId, Change, ClusterId, Command, DiskSpace, Guard, Index, Members, NodeId, Outcome, Proposal,
+    Proposer, Refusal, SessionId, SessionKind, WaitKey, WriteId,
 };
 use raft::eraftpb;
 
@@ -194,10 +194,10 @@ impl Requests {
         &mut self,
         config: &Config,
         eligible: Eligible,
-        disks_full: bool,
+        disk_space: DiskSpace,
         bootstrap_term: Option<u64>,
     ) -> Option<(Vec<eraftpb::Entry>, Batch)> {
-        let proposer = Proposer { slow_steps: self.slow_steps, disks_full };
+        let proposer = Proposer { slow_steps: self.slow_steps, disk_space };
         let mut payloads =
             Payloads::new(config.payload_bytes_max, config.append_bytes_max as usize, proposer);
         let initialized_term = bootstrap_term.filter(|term| *term != self.initialized_term);

@@ -75,7 +75,8 @@ fn a_server_with_a_full_disk_stores_nothing_while_the_others_commit() {
     follower.step(Input::DiskSpace(DiskSpace::Exhausted));
     assert_eq!(follower.append(2, 10, 0), NOTHING);
     assert_eq!(follower.client(1, "GET k"), ["1: not executed (OutOfService(DiskFull))"]);
-    let heartbeat = Message { disk_full: true, ..message(MessageKind::Heartbeat, 2, follower.term()) };
+    let heartbeat =
+        Message { disk_space: DiskSpace::Low, ..message(MessageKind::Heartbeat, 2, follower.term()) };
     follower.step(Input::Message(heartbeat));
     assert_eq!(follower.append(2, 10, 0), ["write 1+1", "n2 < acknowledge 2"], "the cluster needs it");
 }

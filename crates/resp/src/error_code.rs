@@ -76,8 +76,10 @@ codes! {
     OverLimit = "OVERLIMIT",
     /// Not executed: too many disks are full.
     DiskFull = "DISKFULL",
-    /// A script was rolled back because the disks are full. Sessions record this reply.
+    /// A script or transaction was undone because the disks are full. Sessions record this reply.
     DiskFullScript = "DISKFULLSCRIPT",
+    /// Not executed: the request would grow a full database. Sessions record this reply.
+    OutOfMemory = "OOM",
     /// Not executed: the value of a key is corrupt.
     Corrupt = "CORRUPT",
     /// The server no longer has the log entry that an archiver needs.

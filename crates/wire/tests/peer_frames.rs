@@ -3,7 +3,7 @@
 use std::{fs, path::Path};
 
 use bytes::{Bytes, BytesMut};
-use pontoon_kv::{ClusterTime, ConfState, Entry, GroupId, Index, NodeId, Term};
+use pontoon_kv::{ClusterTime, ConfState, DiskSpace, Entry, GroupId, Index, NodeId, Term};
 use pontoon_random::{Rng, for_seeds};
 use pontoon_replica::{
     Message, MessageKind, SnapshotMeta,
@@ -78,7 +78,7 @@ fn message(random: &mut Rng) -> Message {
         reject: random.one_in(2),
         reject_hint: Index(random.magnitude()),
         listens: random.index(2) == 0,
-        disk_full: random.index(2) == 0,
+        disk_space: [DiskSpace::Enough, DiskSpace::Low, DiskSpace::Exhausted][random.index(3)],
         context: data(random),
         clock: ClusterTime(random.magnitude()),
         origin_ms: random.magnitude(),

@@ -10,8 +10,14 @@ use super::variable;
 const HEADING: &str = "Initial cluster settings (change them later with `pontoon config`)";
 
 /// The cluster settings given by one source. Every value is within its setting's range.
-#[derive(Debug, Clone, Default, PartialEq)]
+#[derive(Debug, Clone, PartialEq)]
 pub struct GivenLimits([Option<u64>; Setting::ALL.len()]);
+
+impl Default for GivenLimits {
+    fn default() -> GivenLimits {
+        GivenLimits([None; Setting::ALL.len()])
+    }
+}
 
 impl GivenLimits {
     /// Reads the cluster settings from a configuration file. Errors are user-facing messages.
@@ -56,6 +62,9 @@ pub fn parse_setting(setting: Setting, text: &str) -> Result<u64, String> {
         // A configuration file may have a Boolean.
         Unit::Mode => (text.parse::<bool>().ok().map(u64::from).or(setting.parse_config(text)))
             .ok_or_else(|| format!("{text:?} isn't a mode: use no, yes or strict")),
+        Unit::Eviction => {
+            setting.parse_config(text).ok_or_else(|| "use noeviction, allkeys or volatile".to_string())
+        }
         Unit::Events => setting.parse_config(text).ok_or_else(|| format!("use {}", EventFlags::VALID)),
     };
     let value = value.map_err(|error| format!("{name}: {error}"))?;
@@ -77,6 +86,7 @@ fn flag(setting: Setting) -> Arg {
             Unit::Milliseconds => "TIME",
             Unit::Mode => "no|yes|strict",
             Unit::Events => "FLAGS",
+            Unit::Eviction => "POLICY",
         })
         .value_parser(move |text: &str| parse_setting(setting, text))
         .help(format!("{} [default: {}]", setting.help(), if default.is_empty() { "none" } else { &default }))

@@ -19,8 +19,8 @@ use crate::{
     },
 };
 
-const LISTS: Class = class(&[WRITE, RETURNS_VALUES]).of(Categories::LIST);
-const SETS: Class = class(&[WRITE, RETURNS_VALUES]).of(Categories::SORTEDSET);
+const LISTS: Class = class(&[WRITE, RETURNS_VALUES, CONSUMES]).of(Categories::LIST);
+const SETS: Class = class(&[WRITE, RETURNS_VALUES, CONSUMES]).of(Categories::SORTEDSET);
 const ALL_BUT_LAST: Keys = Keys::Range { first: 1, last: -2, step: 1 };
 
 pub(super) const BLPOP: Spec =

@@ -10,7 +10,10 @@ use super::{
 };
 use crate::{
     Call, Command, CommandError, Database, Failure, Reply,
-    data::record::{Stored, Value},
+    data::{
+        counts::key_bytes,
+        record::{Stored, Value},
+    },
     exec::spec::*,
     redis::{
         argv::integer,
@@ -41,7 +44,7 @@ pub(crate) const SPECS: &[Spec] = &[
         .changes(CREATES)
         .summary("Renames a key unless the destination exists"),
     spec(55, "copy", -3, WRITES.and(DENYOOM), FIRST_TWO, Copies("copy_to"), copy).summary("Copies a key"),
-    spec(56, "move", 3, WRITES.and(FAST), FIRST, Updates(BY_FUNCTION), move_key)
+    spec(56, "move", 3, WRITES.and(FAST).and(CROSSES_DATABASES), FIRST, Updates(BY_FUNCTION), move_key)
         .summary("Moves a key to another database"),
     spec(57, "scan", -2, READS.and(WHOLE_DATABASE), Keys::Any, Inspects, scan)
         .summary("Iterates over the keys of the database"),
@@ -66,8 +69,16 @@ pub(crate) const SPECS: &[Spec] = &[
         .summary("Removes all keys of all databases"),
     spec(64, "time", 1, class(&[READONLY, FAST]), NO_KEYS, Inspects, time)
         .summary("Returns the cluster's time: seconds and microseconds"),
-    spec(65, "swapdb", 3, WRITES.and(FAST).of(Categories::DANGEROUS), Keys::Any, Writes(BY_FUNCTION), swapdb)
-        .summary("Swaps the keys of two small databases"),
+    spec(
+        65,
+        "swapdb",
+        3,
+        WRITES.and(FAST).and(CROSSES_DATABASES).of(Categories::DANGEROUS),
+        Keys::Any,
+        Writes(BY_FUNCTION),
+        swapdb,
+    )
+    .summary("Swaps the keys of two small databases"),
     container(66, "memory", class(&[READONLY]), MEMORY)
         .summary("Estimates the memory usage of a key: MEMORY USAGE key"),
     KEY_COUNTS,
@@ -111,6 +122,10 @@ const NO_IDLE_TIME: CommandError = CommandError::new(
      with GETEX or EXPIRE",
 );
 
+const OTHER_POLICY: CommandError = CommandError::new(
+    "ERR not executed: the databases have different eviction policies, which stay with their numbers; \
+     give both the same dbN-eviction first",
+);
 const BAD_DATABASE: CommandError = CommandError::new("ERR DB index is out of range");
 const SAME_KEY: CommandError = CommandError::new("ERR source and destination objects are the same");
 
@@ -235,6 +250,10 @@ fn swapdb(call: &mut Call) -> Result<Reply, Failure> {
     if first == second {
         return Ok(Reply::Ok);
     }
+    let quotas = &call.limits().quotas;
+    if quotas.of(first).policy != quotas.of(second).policy && !call.is_imported() {
+        return Err(OTHER_POLICY.into());
+    }
     call.audit(&[first, second]);
     let (mut keys, mut bytes, bytes_max) = (BTreeSet::new(), 0, call.buffer_bytes_max());
     for database in [first, second] {
@@ -270,8 +289,6 @@ fn key_counts(call: &mut Call) -> Result<Reply, Failure> {
 
 /// `MEMORY USAGE key [SAMPLES count]`
 fn memory(call: &mut Call) -> Result<Reply, Failure> {
-    /// Approximate memory of a key, in addition to its name and value.
-    const OVERHEAD_BYTES: u64 = 64;
     let key = match &call.args()[1..] {
         [key] => key,
         [key, option, count] if option.eq_ignore_ascii_case(b"samples") => {
@@ -281,12 +298,7 @@ fn memory(call: &mut Call) -> Result<Reply, Failure> {
         _ => return Err(CommandError::SYNTAX.into()),
     };
     let Some(head) = call.peek(key)? else { return Ok(Reply::Nil) };
-    let value_bytes = match head.value {
-        Value::String(Stored::Sparse(bitmap)) => bitmap.bytes(),
-        Value::String(value) => value.len(),
-        Value::Collection(collection) => collection.bytes(),
-    };
-    Ok(Reply::length(key.len() as u64 + value_bytes + OVERHEAD_BYTES))
+    Ok(Reply::length(key_bytes(key, &head.value)))
 }
 
 /// `SCAN cursor [MATCH pattern] [COUNT count] [TYPE type]`. The cursor is a scan position, so any

@@ -15,7 +15,7 @@ use crate::{
 const READS: Class = class(&[READONLY]).of(Categories::LIST);
 const REMOVES: Class = class(&[WRITE]).of(Categories::LIST);
 const WRITES: Class = REMOVES.and(DENYOOM);
-const POPS: Class = REMOVES.and(RETURNS_VALUES);
+const POPS: Class = REMOVES.and(RETURNS_VALUES).and(CONSUMES);
 
 pub(crate) const SPECS: &[Spec] = &[
     spec(160, "lpush", -3, WRITES.and(FAST), FIRST, Writes("lpush"), |call| push(call, End::Left, true))
@@ -47,19 +47,27 @@ pub(crate) const SPECS: &[Spec] = &[
     spec(170, "ltrim", 4, REMOVES, FIRST, Writes("ltrim"), ltrim)
         .changes(DELETES)
         .summary("Removes all elements outside of a range"),
-    spec(171, "lrem", 4, REMOVES, FIRST, Writes("lrem"), lrem)
+    spec(171, "lrem", 4, REMOVES.and(CONSUMES), FIRST, Writes("lrem"), lrem)
         .changes(DELETES)
         .summary("Removes elements by their value"),
     spec(172, "linsert", 5, WRITES, FIRST, Writes("linsert"), linsert)
         .changes(INSERTS)
         .summary("Inserts an element before or after another"),
     spec(173, "lpos", -3, READS, FIRST, Reads, lpos).summary("Returns the index of an element"),
-    spec(174, "lmove", 5, WRITES.and(RETURNS_VALUES), FIRST_TWO, Moves(BY_FUNCTION), lmove)
+    spec(174, "lmove", 5, WRITES.and(CONSUMES).and(RETURNS_VALUES), FIRST_TWO, Moves(BY_FUNCTION), lmove)
         .changes(INSERTS)
         .summary("Moves an element from an end of a list to an end of another"),
-    spec(175, "rpoplpush", 3, WRITES.and(RETURNS_VALUES), FIRST_TWO, Moves(BY_FUNCTION), rpoplpush)
-        .changes(INSERTS)
-        .summary("Moves the last element of a list to the start of another"),
+    spec(
+        175,
+        "rpoplpush",
+        3,
+        WRITES.and(CONSUMES).and(RETURNS_VALUES),
+        FIRST_TWO,
+        Moves(BY_FUNCTION),
+        rpoplpush,
+    )
+    .changes(INSERTS)
+    .summary("Moves the last element of a list to the start of another"),
     spec(176, "lmpop", -4, POPS, Keys::Counted(1), Updates(BY_FUNCTION), |call| {
         pop_counted(call, call.args())
     })

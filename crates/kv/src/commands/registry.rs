@@ -58,15 +58,16 @@
 //! If a command needs special treatment, give it a flag. Don't compare its name.
 
 use super::{
-    bits, blocking, dump, expiry, functions, geo, hashes, hyperloglog, import, json, keys, lists, pubsub,
-    scripts, sets, sort, sorted_sets, streams, strings, transactions, turns,
+    bits, blocking, dump, eviction, expiry, functions, geo, hashes, hyperloglog, import, json, keys, lists,
+    pubsub, scripts, sets, sort, sorted_sets, streams, strings, transactions, turns,
 };
 pub use crate::exec::spec::*;
 
-const TABLES: [&[Spec]; 24] = [
+const TABLES: [&[Spec]; 25] = [
     strings::SPECS,
     bits::SPECS,
     keys::SPECS,
+    eviction::SPECS,
     sort::SPECS,
     expiry::SPECS,
     transactions::SPECS,

@@ -273,10 +273,6 @@ impl Host for Data<'_, '_, '_> {
             Ok(command) => command,
             Err(refusal) => return Ok(error(refusal)),
         };
-        // Redis refuses only a script's first write, because it can't undo the earlier ones.
-        if self.call.are_disks_full() && command.stores_data() {
-            return Err(self.stop(CommandError::DISK_FULL_IN_SCRIPT.into()));
-        }
         match self.call.in_working_memory(|call| call.execute(&command)) {
             Ok(Reply::Streams(streams)) if protocol == Protocol::Resp3 => {
                 Ok(value_of(Reply::Map(streams), protocol))

@@ -35,12 +35,12 @@ pub(crate) const SPECS: &[Spec] = &[
         .summary("Returns which of several members exist"),
     spec(196, "scard", 2, READS.and(FAST), FIRST, Inspects, scard).summary("Returns the number of members"),
     spec(197, "smembers", 2, RETURNS, FIRST, Reads, smembers).summary("Returns all members"),
-    spec(198, "spop", -2, REMOVES.and(RETURNS_VALUES), FIRST, Updates("spop"), spop)
+    spec(198, "spop", -2, REMOVES.and(CONSUMES).and(RETURNS_VALUES), FIRST, Updates("spop"), spop)
         .changes(DELETES)
         .returns(count_after_key)
         .summary("Removes and returns random members"),
     spec(199, "srandmember", -2, RETURNS, FIRST, Reads, srandmember).summary("Returns random members"),
-    spec(200, "smove", 4, REMOVES, FIRST_TWO, Moves(BY_FUNCTION), smove)
+    spec(200, "smove", 4, REMOVES.and(CONSUMES), FIRST_TWO, Moves(BY_FUNCTION), smove)
         .changes(INSERTS)
         .summary("Moves a member to another set"),
     spec(201, "sinter", -2, RETURNS, ALL, Reads, |call| combined(call, Combine::Intersection))

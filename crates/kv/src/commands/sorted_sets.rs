@@ -25,14 +25,14 @@ const READS: Class = class(&[READONLY]).of(Categories::SORTEDSET);
 const RETURNS: Class = READS.and(RETURNS_VALUES);
 const REMOVES: Class = class(&[WRITE]).of(Categories::SORTEDSET);
 const STORES: Class = REMOVES.and(DENYOOM);
-const POPS: Class = REMOVES.and(RETURNS_VALUES);
+const POPS: Class = REMOVES.and(RETURNS_VALUES).and(CONSUMES);
 
 pub(crate) const SPECS: &[Spec] = &[
     spec(224, "zadd", -4, STORES.and(FAST), FIRST, Writes("zadd"), zadd)
         .summary("Sets scores, and returns how many members are new"),
     spec(225, "zincrby", 4, STORES.and(FAST), FIRST, Updates(BY_FUNCTION), zincrby)
         .summary("Adds to a score"),
-    spec(226, "zrem", -3, REMOVES.and(FAST), FIRST, Writes("zrem"), zrem)
+    spec(226, "zrem", -3, REMOVES.and(CONSUMES).and(FAST), FIRST, Writes("zrem"), zrem)
         .changes(DELETES)
         .summary("Removes members, and returns how many existed"),
     spec(227, "zcard", 2, READS.and(FAST), FIRST, Inspects, zcard).summary("Returns the number of members"),

@@ -35,7 +35,7 @@ pub(crate) const SPECS: &[Spec] = &[
         .summary("Returns entries by id"),
     spec(275, "xrevrange", -4, RETURNS, FIRST, Reads, |call| range(call, Direction::Backward))
         .summary("Returns entries by id, in reverse order"),
-    spec(276, "xdel", -3, WRITES.and(FAST), FIRST, Writes("xdel"), xdel)
+    spec(276, "xdel", -3, WRITES.and(CONSUMES).and(FAST), FIRST, Writes("xdel"), xdel)
         .changes(DELETES)
         .summary("Removes entries by id"),
     spec(277, "xtrim", -4, WRITES, FIRST, Writes("xtrim"), xtrim)
@@ -46,24 +46,40 @@ pub(crate) const SPECS: &[Spec] = &[
     spec(279, "xread", -4, RETURNS, Keys::Streams, Reads, reads::xread)
         .blocks(waiting::block)
         .summary("Returns the entries of several streams after an id"),
-    spec(280, "xreadgroup", -7, WRITES.and(RETURNS_VALUES), Keys::Streams, Reads, reads::xreadgroup)
-        .blocks(waiting::block)
-        .returns(count_of_xreadgroup)
-        .summary("Reads entries as a member of a consumer group"),
+    spec(
+        280,
+        "xreadgroup",
+        -7,
+        WRITES.and(CONSUMES).and(RETURNS_VALUES),
+        Keys::Streams,
+        Reads,
+        reads::xreadgroup,
+    )
+    .blocks(waiting::block)
+    .returns(count_of_xreadgroup)
+    .summary("Reads entries as a member of a consumer group"),
     container(281, "xgroup", WRITES, groups::XGROUP)
         .summary("Manages consumer groups: XGROUP CREATE | SETID | DESTROY | CREATECONSUMER | DELCONSUMER"),
-    spec(282, "xack", -4, WRITES.and(FAST), FIRST, Writes(BY_FUNCTION), groups::xack)
+    spec(282, "xack", -4, WRITES.and(CONSUMES).and(FAST), FIRST, Writes(BY_FUNCTION), groups::xack)
         .summary("Acknowledges entries that a consumer has processed"),
     spec(283, "xpending", -3, READS, FIRST, Reads, groups::xpending)
         .summary("Returns which entries aren't acknowledged yet"),
-    spec(284, "xclaim", -6, WRITES.and(FAST).and(RETURNS_VALUES), FIRST, Writes(BY_FUNCTION), claims::xclaim)
-        .returns(count_of_xclaim)
-        .summary("Transfers pending entries to another consumer"),
+    spec(
+        284,
+        "xclaim",
+        -6,
+        WRITES.and(CONSUMES).and(FAST).and(RETURNS_VALUES),
+        FIRST,
+        Writes(BY_FUNCTION),
+        claims::xclaim,
+    )
+    .returns(count_of_xclaim)
+    .summary("Transfers pending entries to another consumer"),
     spec(
         285,
         "xautoclaim",
         -6,
-        WRITES.and(FAST).and(RETURNS_VALUES),
+        WRITES.and(CONSUMES).and(FAST).and(RETURNS_VALUES),
         FIRST,
         Writes(BY_FUNCTION),
         claims::xautoclaim,
@@ -75,13 +91,13 @@ pub(crate) const SPECS: &[Spec] = &[
         .summary("Describes a stream: XINFO STREAM | GROUPS | CONSUMERS"),
     XLASTID,
     XREADY,
-    spec(289, "xdelex", -5, WRITES.and(FAST), FIRST, Writes("xdel"), removals::xdelex)
+    spec(289, "xdelex", -5, WRITES.and(CONSUMES).and(FAST), FIRST, Writes("xdel"), removals::xdelex)
         .changes(DELETES)
         .summary("Removes entries by id, with control over consumer group references"),
-    spec(290, "xackdel", -6, WRITES.and(FAST), FIRST, Writes("xdel"), removals::xackdel)
+    spec(290, "xackdel", -6, WRITES.and(CONSUMES).and(FAST), FIRST, Writes("xdel"), removals::xackdel)
         .changes(MODIFIES.union(DELETES))
         .summary("Acknowledges entries, and removes them"),
-    spec(291, "xnack", -7, WRITES.and(FAST), FIRST, Writes(BY_FUNCTION), claims::xnack)
+    spec(291, "xnack", -7, WRITES.and(CONSUMES).and(FAST), FIRST, Writes(BY_FUNCTION), claims::xnack)
         .summary("Releases pending entries, so that any consumer can claim them at once"),
     spec(292, "xcfgset", -2, WRITES.and(FAST), FIRST, Writes(BY_FUNCTION), idempotence::xcfgset)
         .summary("Sets how many idempotent ids a stream remembers, and for how long"),

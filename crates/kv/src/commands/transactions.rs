@@ -84,12 +84,7 @@ fn batch(call: &mut Call) -> Result<Reply, Failure> {
     }
     let mut replies = Vec::with_capacity(commands.len());
     for command in commands {
-        let reply = call.execute(command)?;
-        // A server refuses a transaction with a `SET` as a whole. The same holds for a script.
-        if call.are_disks_full() && reply == Reply::from(CommandError::DISK_FULL_IN_SCRIPT) {
-            return Err(CommandError::DISK_FULL_IN_SCRIPT.into());
-        }
-        replies.push(reply);
+        replies.push(call.execute(command)?);
     }
     Ok(Reply::Array(replies))
 }

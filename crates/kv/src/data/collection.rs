@@ -145,9 +145,9 @@ impl Collection {
         self.kind == Kind::Stream && stream::Rest::read(&self.rest).is_ok_and(|rest| rest.has_leftovers)
     }
 
-    /// Approximate size in bytes. All pages in use count as full, except for the roots.
+    /// Total length of the roots and of the pages in use.
     pub(crate) fn bytes(&self) -> u64 {
-        (self.root.len() + self.rest.len()) as u64 + u64::from(self.pages.in_use()) * page::PAGE_BYTES as u64
+        self.pages.bytes().saturating_add((self.root.len() + self.rest.len()) as u64)
     }
 
     /// Encoding that Redis would choose for a collection of this size.

@@ -1,11 +1,12 @@
-//! Per-database key counts. As in Redis, an expired key is counted until it is removed.
+//! The number and size of the keys in each database. As in Redis, an expired key counts until it is
+//! removed.
 
 use bytes::BufMut;
 
 use crate::{
-    ClusterTime, Database, DecodeError, Reader, StoreError,
+    Database, DecodeError, Reader, StoreError,
     codec::{Decoder, Encoding, put_varint},
-    data::record::Value,
+    data::record::{Head, Stored, Value},
     store::layout::{COUNTS, SYSTEM, corrupt},
 };
 
@@ -19,6 +20,8 @@ pub(crate) struct Counts {
     pub(crate) expiries_ms: u128,
     /// Hashes in which a field has an expiry.
     pub(crate) expiring_hashes: u64,
+    /// Total [size](key_bytes) of the keys.
+    pub(crate) bytes: u64,
 }
 
 impl Counts {
@@ -33,12 +36,14 @@ impl Counts {
 
     /// Adds a key to the counts if `sign` is 1, or subtracts it if `sign` is -1. The counts
     /// saturate, because a corrupt head record may have lost its expiry times.
-    pub(crate) fn add(&mut self, sign: i64, expiry: Option<ClusterTime>, value: &Value) {
-        if value.field_expiries().is_some() {
+    pub(crate) fn add(&mut self, sign: i64, key: &[u8], head: &Head) {
+        self.bytes =
+            self.bytes.saturating_add_signed(sign.saturating_mul(key_bytes(key, &head.value) as i64));
+        if head.value.field_expiries().is_some() {
             self.expiring_hashes = self.expiring_hashes.saturating_add_signed(sign);
         }
         self.keys = self.keys.saturating_add_signed(sign);
-        if let Some(expiry) = expiry {
+        if let Some(expiry) = head.expiry {
             self.expires = self.expires.saturating_add_signed(sign);
             self.expiries_ms =
                 self.expiries_ms.saturating_add_signed(i128::from(sign) * i128::from(expiry.0));
@@ -46,6 +51,7 @@ impl Counts {
     }
 
     pub(crate) fn subtract(&mut self, other: Counts) {
+        self.bytes = self.bytes.saturating_sub(other.bytes);
         self.keys = self.keys.saturating_sub(other.keys);
         self.expires = self.expires.saturating_sub(other.expires);
         self.expiries_ms = self.expiries_ms.saturating_sub(other.expiries_ms);
@@ -53,21 +59,35 @@ impl Counts {
     }
 }
 
+/// The size of a key, as `MEMORY USAGE` reports it and as it counts toward its database's limit.
+#[inline]
+pub(crate) fn key_bytes(key: &[u8], value: &Value) -> u64 {
+    /// Stands for the key's header and its entries in the store's indexes.
+    const OVERHEAD_BYTES: u64 = 64;
+    let value_bytes = match value {
+        Value::String(Stored::Sparse(bitmap)) => bitmap.bytes(),
+        Value::String(value) => value.len(),
+        Value::Collection(collection) => collection.bytes(),
+    };
+    value_bytes.saturating_add(key.len() as u64 + OVERHEAD_BYTES)
+}
+
 impl Encoding for Counts {
     const NAME: &'static str = "count of keys";
     const VERSION: u8 = 1;
 
     fn write(&self, out: &mut Vec<u8>) {
-        out.reserve(32);
+        out.reserve(40);
         put_varint(out, self.keys);
         put_varint(out, self.expires);
         out.put_u128_le(self.expiries_ms);
         put_varint(out, self.expiring_hashes);
+        put_varint(out, self.bytes);
     }
 
     fn read(from: &mut Decoder) -> Result<Counts, DecodeError> {
         let (keys, expires) = (from.varint()?, from.varint()?);
         let expiries_ms = u128::from_le_bytes(from.array()?);
-        Ok(Counts { keys, expires, expiries_ms, expiring_hashes: from.varint()? })
+        Ok(Counts { keys, expires, expiries_ms, expiring_hashes: from.varint()?, bytes: from.varint()? })
     }
 }

@@ -91,6 +91,11 @@ impl Databases {
         self.own.contains(head_key)
     }
 
+    /// Whether the counts still include keys that a split has given to another shard.
+    pub(crate) fn are_recounting(&self, reader: &dyn Reader) -> Result<bool, StoreError> {
+        Ok(self.has_lost_slots && LostSlots::load_all(reader)?.iter().any(LostSlots::is_counting))
+    }
+
     /// Whether the reaper has to remove keys of an emptied database, or of lost slots.
     pub(crate) fn has_work(&self) -> bool {
         self.has_lost_slots || self.emptied.iter().any(|emptied| emptied.next < ScanPosition::END)

@@ -5,6 +5,7 @@ mod batch;
 mod cleanup;
 mod entry;
 mod heads;
+mod ledger;
 mod outbox;
 mod reader;
 
@@ -16,6 +17,7 @@ use self::{
     batch::{Batch, Change},
     cleanup::Cleanup,
     entry::EntryState,
+    ledger::Ledger,
     outbox::Outbox,
 };
 use super::{
@@ -42,6 +44,7 @@ pub(crate) struct Overlay<'a> {
     /// Last log entry whose changes `store` contains.
     base: Index,
     batch: Batch,
+    ledger: Ledger,
     arena: &'a mut Arena,
     /// The batch's mark of each open savepoint, the innermost last.
     savepoints: Vec<usize>,
@@ -96,6 +99,7 @@ impl<'a> Overlay<'a> {
             store,
             base,
             batch: Batch::default(),
+            ledger: Ledger::default(),
             arena,
             savepoints: Vec::new(),
             undo_databases: Vec::new(),
@@ -148,6 +152,12 @@ impl<'a> Overlay<'a> {
         self.time_us
     }
 
+    /// Whether nothing is refused or evicted for now: an import must copy its source exactly, and
+    /// sizes are too high right after a split.
+    pub(crate) fn are_quotas_suspended(&self) -> Result<bool, StoreError> {
+        Ok(self.is_importing || self.databases.are_recounting(self)?)
+    }
+
     /// Prepares the batch for this many more records.
     pub(crate) fn reserve(&mut self, records: usize) {
         self.batch.reserve(records);
@@ -157,8 +167,12 @@ impl<'a> Overlay<'a> {
         self.batch.len()
     }
 
-    pub(crate) fn finish(self) -> (WriteBatch, Vec<Message>) {
+    pub(crate) fn finish(mut self) -> (WriteBatch, Vec<Message>) {
         assert!(self.savepoints.is_empty(), "a savepoint is still open");
+        for (database, counts) in self.ledger.changed(0) {
+            let change = if counts.keys == 0 { Change::Deleted } else { Change::Replaced(counts.encode()) };
+            self.batch.put(self.arena.copy(&Counts::key(database)), change);
+        }
         (self.batch.finish(), self.outbox.finish())
     }
 
@@ -179,6 +193,7 @@ impl<'a> Overlay<'a> {
 
     /// Keeps the changes since the innermost savepoint.
     pub(crate) fn close_savepoint(&mut self) {
+        self.ledger.keep(self.savepoints.len());
         self.savepoints.pop();
         if self.savepoints.is_empty() {
             self.batch.keep();
@@ -195,6 +210,7 @@ impl<'a> Overlay<'a> {
         }
         self.touches.list.truncate(savepoint.touches);
         self.audits.list.truncate(savepoint.audits);
+        self.ledger.undo(self.savepoints.len());
         self.cleanup.undo(savepoint.cleanup);
         self.outbox.undo(savepoint.outbox);
         self.is_importing = savepoint.is_importing;
@@ -224,7 +240,7 @@ impl<'a> Overlay<'a> {
         self.undo_databases.push((database, before));
         self.touches.add_all();
         self.put(database_key(database), Some(emptied.encode()));
-        self.put(Counts::key(database).to_vec().into(), None);
+        self.ledger.set(database, self.savepoints.len(), Counts::default());
     }
 
     /// Writes bytes into the value of a user key whose current record is `old`. Zeros fill a gap

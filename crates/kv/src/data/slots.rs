@@ -151,6 +151,10 @@ impl LostSlots {
         Ok(all)
     }
 
+    pub(super) fn is_counting(&self) -> bool {
+        self.pass == Pass::Counting
+    }
+
     /// Whether the reaper is yet to subtract the key of this head record from the counts.
     pub(crate) fn will_count(&self, head_key: &[u8], pins: Pins) -> bool {
         self.pass == Pass::Counting && self.will_remove(head_key, pins) && self.next <= place_of(head_key)
@@ -190,7 +194,7 @@ impl LostSlots {
             let (head, tail) = Head::of_scan(&key, record);
             match self.pass {
                 Pass::Counting if head.revision < state.databases[database].at => {}
-                Pass::Counting => counted.add(1, head.expiry, &head.value),
+                Pass::Counting => counted.add(1, &user_key(&key, &tail), &head),
                 Pass::Removing => removed.push((user_key(&key, &tail), key, head)),
             }
             true

@@ -12,6 +12,7 @@ mod key_events;
 mod scans;
 mod scripts;
 mod slots;
+mod space;
 mod strings;
 mod subscriptions;
 mod writes;
@@ -20,7 +21,7 @@ use std::ops::Range;
 
 use bytes::Bytes;
 
-pub(crate) use self::{budget::Budget, slots::SlotUse, writes::OpenKey};
+pub(crate) use self::{budget::Budget, slots::SlotUse, space::SpaceUse, writes::OpenKey};
 use super::{
     command::{Args, Sender},
     spec::{INTERNAL, READONLY, RUNS_SCRIPT, Spec},
@@ -179,6 +180,7 @@ impl<'a, 's> Call<'a, 's> {
     /// and only this command's changes are undone.
     pub(crate) fn execute(&mut self, command: &Command) -> Result<Reply, Failure> {
         self.check_reach(command)?;
+        let key_changes = self.key_changes();
         let state = match &mut self.state {
             State::Log(state) => {
                 let (outer, spec) = (self.command.spec(), command.spec());
@@ -198,6 +200,10 @@ impl<'a, 's> Call<'a, 's> {
         let mut call = Call::new(command, self.limits, self.budget, state);
         call.author = call.author.or(self.author);
         let reply = call.run()?;
+        if !matches!(reply, Reply::Error(_)) {
+            let has_changed_keys = self.key_changes() > key_changes;
+            self.budget.space.add(command.spec(), has_changed_keys);
+        }
         self.check_slots()?;
         self.check_budget()?;
         Ok(reply)

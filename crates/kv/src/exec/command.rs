@@ -11,8 +11,8 @@ use super::{
     acl::{DEFAULT_USER, User, UserId},
     blocking::BlockingCall,
     spec::{
-        ANY_SLOT, DEFINES, DENYOOM, Keys, PUBSUB, READONLY, RETURNS_VALUES, RUNS_SCRIPT, Spec, TAKES_DUMP,
-        WHOLE_DATABASE, WRITE,
+        ANY_SLOT, CONSUMES, DEFINES, DENYOOM, Keys, PUBSUB, READONLY, RETURNS_VALUES, RUNS_SCRIPT, Spec,
+        TAKES_DUMP, WHOLE_DATABASE, WRITE,
     },
     turn::{Claim, Turn},
 };
@@ -279,10 +279,23 @@ impl Command {
         self.parts().iter().map(own).sum::<u64>() + claimed
     }
 
-    /// Whether the command may need more disk space. Scripts don't count, because the state machine
-    /// decides that for each command that they call.
+    /// Whether the command needs disk space for new data. Scripts don't count, because only their
+    /// execution shows that.
     pub fn stores_data(&self) -> bool {
-        self.parts().iter().any(|part| part.spec.has(DENYOOM) && !part.spec.has(RUNS_SCRIPT))
+        self.parts().iter().any(|part| part.spec.stores_data())
+    }
+
+    /// Whether the command may take, move or acknowledge a queue element. If so, the state machine
+    /// decides whether it runs on full disks.
+    pub fn may_consume(&self) -> bool {
+        self.parts().iter().any(|part| part.spec.has(CONSUMES | RUNS_SCRIPT))
+    }
+
+    /// The selected databases of the commands that may store data, including scripts.
+    pub fn growing_databases(&self) -> impl Iterator<Item = Database> {
+        let may_store =
+            |part: &&Command| part.spec.stores_data() || part.spec.has(RUNS_SCRIPT) && !part.is_read();
+        self.parts().iter().filter(may_store).map(Command::database)
     }
 
     /// Checks the command against the limits that a server knows, before it's proposed. The machine

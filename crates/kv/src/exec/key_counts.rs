@@ -17,15 +17,17 @@ pub struct Keyspace {
     pub average_ttl_ms: u64,
     /// Hashes in which a field has a time to live.
     pub expiring_hashes: u64,
+    /// Total size of the keys: the sum of their `MEMORY USAGE`.
+    pub bytes: u64,
 }
 
 impl fmt::Display for Keyspace {
     /// Writes the database's `INFO keyspace` line, including the trailing CRLF.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Keyspace { database, keys, expires, average_ttl_ms, expiring_hashes } = self;
+        let Keyspace { database, keys, expires, average_ttl_ms, expiring_hashes, bytes } = self;
         write!(
             f,
-            "db{database}:keys={keys},expires={expires},avg_ttl={average_ttl_ms},subexpiry={expiring_hashes}\r\n"
+            "db{database}:keys={keys},expires={expires},avg_ttl={average_ttl_ms},subexpiry={expiring_hashes},bytes={bytes}\r\n"
         )
     }
 }
@@ -37,13 +39,16 @@ impl fmt::Display for Keyspace {
 ///
 /// The reader fails or abandons the read, or a record is malformed.
 pub fn keyspaces(reader: &dyn Reader, context: &ReadContext) -> Result<Vec<Keyspace>, StoreError> {
-    keyspaces_at(reader, context.now)
+    keyspaces_at(|database| Counts::load(reader, database), context.now)
 }
 
-pub(crate) fn keyspaces_at(reader: &dyn Reader, now: ClusterTime) -> Result<Vec<Keyspace>, StoreError> {
+pub(crate) fn keyspaces_at(
+    counts: impl Fn(Database) -> Result<Counts, StoreError>,
+    now: ClusterTime,
+) -> Result<Vec<Keyspace>, StoreError> {
     let mut keyspaces = Vec::new();
     for database in Database::all() {
-        let Counts { keys, expires, expiries_ms, expiring_hashes } = Counts::load(reader, database)?;
+        let Counts { keys, expires, expiries_ms, expiring_hashes, bytes } = counts(database)?;
         let average_ttl_ms = ((expiries_ms / u128::from(expires.max(1))) as u64).saturating_sub(now.0);
         keyspaces.extend((keys > 0).then_some(Keyspace {
             database,
@@ -51,6 +56,7 @@ pub(crate) fn keyspaces_at(reader: &dyn Reader, now: ClusterTime) -> Result<Vec<
             expires,
             average_ttl_ms,
             expiring_hashes,
+            bytes,
         }));
     }
     Ok(keyspaces)

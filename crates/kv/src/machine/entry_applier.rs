@@ -8,7 +8,7 @@ use super::{
     proposal::Proposals,
     session::{Sessions, Use},
     slow_steps::{SlowSteps, is_slow},
-    system,
+    space, system,
 };
 use crate::{
     Applied, Change, ClusterTime, Command, ConfState, Database, DecodeError, Entry, Guard, Levels, Limit,
@@ -50,6 +50,9 @@ pub(crate) fn execute(
 ) -> Result<Reply, StoreError> {
     state.touches.add_request(|| command.fingerprint());
     state.audits.begin_request();
+    if limits.quotas.has_limit() || state.entry.disks_full() {
+        return space::execute_within(state, command, limits, budget);
+    }
     Call::in_log(command, limits, budget, state).run()
 }
 
@@ -61,6 +64,7 @@ pub(crate) struct EntryApplier<'a, 's> {
     pub(crate) sessions: &'a mut Sessions,
     pub(super) expiry: &'a mut ExpiryIndex,
     pub(super) expired_keys: &'a mut u64,
+    pub(super) evicted_keys: &'a mut [u64; Database::COUNT as usize],
     pub(super) lookups: &'a mut Lookups,
     pub(super) cross_slot_writes: &'a mut Vec<(&'static str, Database)>,
     pub(super) refusals: &'a mut Vec<Limit>,
@@ -143,8 +147,8 @@ impl EntryApplier<'_, '_> {
     fn payload(&mut self, entry: &Entry, outcomes: &mut Vec<(WaitKey, Outcome)>) -> Result<(), StoreError> {
         let (proposer, proposals) =
             Proposals::decode_with_proposer(entry.data.clone()).map_err(|error| unreadable(entry, error))?;
-        if proposer.is_some_and(|proposer| proposer.disks_full) {
-            self.state.entry.mark_disks_full();
+        if let Some(proposer) = proposer {
+            self.state.entry.set_disk_space(proposer.disk_space);
         }
         let seen = proposer.map(|proposer| self.slow_steps.seen_by(proposer));
         outcomes.reserve(proposals.len());
@@ -243,6 +247,9 @@ impl EntryApplier<'_, '_> {
             None => execute(self.state)?,
         };
         match &outcome {
+            Outcome::Reply(Reply::Integer(keys)) if command.is_eviction() => {
+                self.evicted_keys[usize::from(command.database().number())] += *keys as u64;
+            }
             Outcome::Reply(reply) => self.count_reply(&budget, write_id.map(|_| reply)),
             Outcome::IdRefused(Refusal::SessionUnknown)
                 if write_id.is_some_and(|id| id.kind == WriteKind::Unordered) =>
@@ -277,6 +284,7 @@ impl EntryApplier<'_, '_> {
             value_bytes_max,
             write_steps_max,
             write_memory_max,
+            quotas: Limits::DEFAULT.quotas,
             ..self.members.limits
         };
         self.sessions.with_id(write_id, command, self.applied.session_time, self.state, |state| {

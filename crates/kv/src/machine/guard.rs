@@ -6,7 +6,7 @@
 //! refused too. A proxy's [session](super::session) enforces this, and other requests are
 //! *chained*.
 
-use super::execute;
+use super::{execute, space::may_use_reserve};
 use crate::{
     Command, CommandError, Limits, Reply, StoreError,
     data::overlay::Overlay,
@@ -112,7 +112,10 @@ pub(super) fn on_full_disks(
     };
     let savepoint = state.open_savepoint();
     let reply = execute(state, command, limits, budget)?;
-    if is_small(&reply) || !command.parts().iter().any(copies_data) {
+    if is_small(&reply)
+        || has_room && may_use_reserve(state, budget.space)
+        || !command.parts().iter().any(copies_data)
+    {
         state.close_savepoint();
         return Ok(Some(reply));
     }

@@ -75,8 +75,8 @@ pub fn find_corruption(reader: &dyn Reader) -> Result<Findings, StoreError> {
     }
     check_subscriptions(reader, &mut owners)?;
     let (mut by_key, mut census) = (BTreeMap::new(), Census::new(reader, databases)?);
-    scan_heads(reader, |key, head, _| {
-        census.add(key, head);
+    scan_heads(reader, |key, head, tail| {
+        census.add(key, &user_key(key, tail), head);
         let is_late = head
             .value
             .reaped_from()
@@ -185,11 +185,11 @@ impl Census {
         })
     }
 
-    fn add(&mut self, key: &[u8], head: &Head) {
+    fn add(&mut self, key: &[u8], user_key: &[u8], head: &Head) {
         let (database, is_own) = (database_of(key), self.databases.owns(key));
         let is_counted = is_own || self.lost.iter().any(|lost| lost.will_count(key, self.databases.own.pins));
         if is_counted && head.revision >= self.databases[database].at {
-            self.counts[usize::from(database.number())].add(1, head.expiry, &head.value);
+            self.counts[usize::from(database.number())].add(1, user_key, head);
         }
         self.has_stray_key |=
             !is_own && !self.lost.iter().any(|lost| lost.will_remove(key, self.databases.own.pins));

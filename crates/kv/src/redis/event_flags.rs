@@ -51,6 +51,7 @@ impl EventFlags {
         self.has(match event {
             "new" => 'n',
             "expired" => 'x',
+            "evicted" => 'e',
             "set" | "setrange" | "setbit" | "append" | "incrby" | "incrbyfloat" | "pfadd" => '$',
             "rpush" | "rpop" | "sortstore" => 'l',
             _ => match event.chars().next() {

@@ -73,10 +73,10 @@ impl CommandError {
         "DISKFULL not executed: the disks of too many servers are nearly full; delete data \
          (DEL and reads work), or add space",
     );
-    /// A script was undone, because it would store data while the disks are full.
+    /// A script or transaction was undone, because it stored data while the disks are full.
     pub const DISK_FULL_IN_SCRIPT: CommandError = CommandError::new(
-        "DISKFULLSCRIPT not executed: the script stores data, and the disks of too many servers are nearly \
-         full; delete data (DEL and reads work), or add space",
+        "DISKFULLSCRIPT not executed: the script or transaction stores data, and the disks of too many servers \
+         are nearly full; delete data (DEL and reads work), or add space",
     );
 
     /// Creates an error from a text that starts with its code, such as `ERR`, without a `-`.

@@ -74,7 +74,7 @@ const TAIL_DIGEST_BYTES: usize = 32;
 pub(crate) const VALUE_COUNTER_BITS: u32 = 20;
 
 /// Id of a value in chunks, or of a collection's pages.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default)]
 pub(crate) struct ValueId(pub(crate) u64);
 
 impl ValueId {

@@ -7,7 +7,7 @@ use std::ops::RangeInclusive;
 
 use bytes::Bytes;
 
-use crate::{FeatureLevel, Limit, redis::event_flags::EventFlags};
+use crate::{Database, EvictionPolicy, FeatureLevel, Limit, Quota, Quotas, redis::event_flags::EventFlags};
 
 /// Defines [`Limits`] and [`Setting::ALL`] from rows of this form:
 ///
@@ -18,7 +18,7 @@ use crate::{FeatureLevel, Limit, redis::event_flags::EventFlags};
 macro_rules! settings {
     ($($(#[doc = $help:literal])+
        $field:ident: $type:ty = $name:literal, $unit:ident, $default:expr, $min:expr, $max:expr, $since:literal;
-    )+) => {
+    )+ databases: $($database:literal)+) => {
         /// The values of the cluster's settings. They are part of the replicated state: a log entry
         /// changes them ([`Change::Set`](crate::Change)), and every replica obeys them from that
         /// entry on. Durations are in milliseconds of the cluster clock.
@@ -29,21 +29,25 @@ macro_rules! settings {
         pub struct Limits {
             /// The cluster's feature level. Commands and settings of later levels are refused.
             pub level: FeatureLevel,
+            /// The values of `dbN-bytes-max` and `dbN-eviction`.
+            pub quotas: Quotas,
             $($(#[doc = $help])+ pub $field: $type,)+
         }
 
         impl Limits {
             /// Values of the settings that have no record in the state. All replicas need the same
             /// defaults, to compute the same state.
-            pub const DEFAULT: Limits = Limits { level: FeatureLevel::FIRST, $($field: $default,)+ };
+            pub const DEFAULT: Limits =
+                Limits { level: FeatureLevel::FIRST, quotas: Quotas::all(Quota::NONE), $($field: $default,)+ };
             /// The maximum of each setting.
-            pub const LARGEST: Limits = Limits { level: FeatureLevel(u32::MAX), $($field: $max,)+ };
+            pub const LARGEST: Limits =
+                Limits { level: FeatureLevel(u32::MAX), quotas: Quotas::all(Quota::LARGEST), $($field: $max,)+ };
 
             /// The value of a setting, in its [unit](Setting::unit).
             pub fn get(&self, setting: Setting) -> u64 {
                 match setting.name {
                     $($name => self.$field.into(),)+
-                    name => unreachable!("{name} isn't in the table"),
+                    _ => self.quota_value(setting),
                 }
             }
 
@@ -51,7 +55,7 @@ macro_rules! settings {
             pub fn with_value(mut self, setting: Setting, value: u64) -> Option<Limits> {
                 match setting.name {
                     $($name => self.$field = <$type>::try_from(value).ok()?,)+
-                    name => unreachable!("{name} isn't in the table"),
+                    _ => self.set_quota_value(setting, value)?,
                 }
                 setting.range().contains(&value).then_some(self)
             }
@@ -59,13 +63,17 @@ macro_rules! settings {
 
         impl Setting {
             /// All settings, in the order of the table.
-            pub const ALL: [Setting; [$($name),+].len()] = [$(Setting {
+            pub const ALL: [Setting; [$($name),+].len() + 2 * Database::COUNT as usize] = [$(Setting {
                 name: $name,
                 unit: Unit::$unit,
                 min: $min,
                 since: FeatureLevel($since),
                 help: concat!($($help),+),
-            }),+];
+                database: None,
+            },)+ $(
+                Setting { name: concat!("db", $database, "-bytes-max"), database: Some($database), ..BYTES_MAX },
+                Setting { name: concat!("db", $database, "-eviction"), database: Some($database), ..EVICTION },
+            )+];
         }
     };
 }
@@ -104,7 +112,26 @@ settings! {
     /// The keyspace notifications to publish, using the same letters as Redis. `Ex` publishes each
     /// expired key to `__keyevent@0__:expired`, and `KEA` enables most events.
     keyspace_events: u16 = "notify-keyspace-events", Events, 0, 0, EventFlags::MAX.0, 1;
+    // Each database also has the two settings below.
+    databases: 0 1 2 3 4 5 6 7 8 9 10 11 12 13 14 15
 }
+
+const BYTES_MAX: Setting = Setting {
+    name: "",
+    unit: Unit::Bytes,
+    min: 0,
+    since: FeatureLevel::FIRST,
+    help: "Size limit of the database in each shard: at least 1 MiB, or 0 for no limit. The size is the \
+           sum of `MEMORY USAGE` over all keys.",
+    database: None,
+};
+
+const EVICTION: Setting = Setting {
+    unit: Unit::Eviction,
+    help: "How the database stays within its size limit. `noeviction` refuses writes that would grow it, \
+           `allkeys` evicts any key, and `volatile` evicts only keys that have a TTL.",
+    ..BYTES_MAX
+};
 
 /// The description of one setting of the cluster. [`Limits`] has the values.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -114,6 +141,7 @@ pub struct Setting {
     min: u64,
     since: FeatureLevel,
     help: &'static str,
+    database: Option<u8>,
 }
 
 /// The unit of a setting's value.
@@ -129,6 +157,8 @@ pub enum Unit {
     Mode,
     /// The bits of [`EventFlags`], displayed as letters.
     Events,
+    /// The number of an [`EvictionPolicy`], shown as its name.
+    Eviction,
 }
 
 /// The value of `cluster-mode`.
@@ -186,6 +216,17 @@ impl Setting {
         self.min..=Limits::LARGEST.get(self)
     }
 
+    /// Whether an operator may choose this value. A database's limit has a gap in its range.
+    pub fn accepts(self, value: u64) -> bool {
+        let is_size_limit = self.database.is_some() && self.unit == Unit::Bytes;
+        self.range().contains(&value) && !(is_size_limit && (1..Quota::BYTES_MIN).contains(&value))
+    }
+
+    /// The database that the setting applies to, or `None` if it applies to all of them.
+    pub fn database(self) -> Option<Database> {
+        self.database.and_then(Database::new)
+    }
+
     /// The feature level that introduced the setting.
     pub fn since(self) -> FeatureLevel {
         self.since
@@ -199,7 +240,7 @@ impl Setting {
     /// Formats a value for `CONFIG`: as a plain number, as a word, or as letters.
     pub fn to_config(self, value: u64) -> String {
         match self.unit {
-            Unit::Mode => self.format(value),
+            Unit::Mode | Unit::Eviction => self.format(value),
             Unit::Events => EventFlags(value as u16).to_config(),
             _ => value.to_string(),
         }
@@ -211,6 +252,10 @@ impl Setting {
             Unit::Mode => {
                 (0..).zip(MODES).find(|(_, word)| word.eq_ignore_ascii_case(text)).map(|(value, _)| value)
             }
+            Unit::Eviction => EvictionPolicy::ALL
+                .into_iter()
+                .find(|policy| policy.name().eq_ignore_ascii_case(text))
+                .map(|policy| policy as u64),
             Unit::Events => EventFlags::parse(text).map(|flags| flags.0.into()),
             _ => text.parse().ok().filter(|value: &u64| value.to_string() == text),
         }
@@ -221,7 +266,8 @@ impl Setting {
         let units: &[(&str, u64)] = match self.unit {
             Unit::Mode if value < 3 => return MODES[value as usize].to_string(),
             Unit::Events if self.range().contains(&value) => return EventFlags(value as u16).letters(),
-            Unit::Count | Unit::Mode | Unit::Events => &[],
+            Unit::Eviction if value < 3 => return EvictionPolicy::ALL[value as usize].name().to_string(),
+            Unit::Count | Unit::Mode | Unit::Events | Unit::Eviction => &[],
             Unit::Bytes => &[("MiB", 1 << 20), ("KiB", 1 << 10)],
             Unit::Milliseconds => {
                 &[("d", 86_400_000), ("h", 3_600_000), ("m", 60_000), ("s", 1_000), ("ms", 1)]
@@ -253,6 +299,22 @@ impl Limits {
         let value: u64 = std::str::from_utf8(text).ok()?.parse().ok()?;
         // Each value has only one text: `08` isn't valid.
         self.with_value(setting, value).filter(|_| value.to_string().as_bytes() == text)
+    }
+
+    fn quota_value(&self, setting: Setting) -> u64 {
+        let quota = self.quotas.of(setting.database().expect("all other settings have a field"));
+        if setting.unit == Unit::Eviction { quota.policy as u64 } else { quota.bytes_max }
+    }
+
+    fn set_quota_value(&mut self, setting: Setting, value: u64) -> Option<()> {
+        let database = setting.database()?;
+        let mut quota = self.quotas.of(database);
+        match setting.unit {
+            Unit::Eviction => quota.policy = *EvictionPolicy::ALL.get(usize::try_from(value).ok()?)?,
+            _ => quota.bytes_max = value,
+        }
+        self.quotas.set(database, quota);
+        Some(())
     }
 
     /// Checks that the cluster may use a command or setting that the level `since` has added.

@@ -152,13 +152,13 @@ impl Replica {
                 return self.on_first_pre_vote(message);
             }
             MessageKind::Heartbeat => {
-                self.disk_space.on_heartbeat(message.disk_full);
+                self.disk_space.on_heartbeat(message.disk_space);
                 self.step_raft(message);
             }
             MessageKind::HeartbeatResponse => {
                 self.read_index.on_heartbeat_response(message.from, &message.context);
                 self.commit_notifier.set_listening(message.from, message.listens);
-                self.disk_space.on_response(message.from, message.disk_full);
+                self.disk_space.on_response(message.from, message.disk_space);
                 self.step_heartbeat_response(message);
             }
             MessageKind::AppendResponse => self.step_append_response(message),

@@ -162,8 +162,8 @@ impl Replica {
         };
         let bootstrap_term =
             (self.leads() && self.members.cluster.id.is_none()).then_some(self.raft.raft.term);
-        let disks_full = self.is_cluster_full();
-        let next = self.requests.next_batch(&self.config, eligible, disks_full, bootstrap_term);
+        let disk_space = self.cluster_space();
+        let next = self.requests.next_batch(&self.config, eligible, disk_space, bootstrap_term);
         let Some((entries, batch)) = next else { return false };
         let accepted = self.hand_to_raft(entries);
         if accepted {

@@ -61,7 +61,11 @@ mod tests {
 
     #[test]
     fn an_entry_ends_with_the_request_that_fills_it() {
-        let mut payloads = Payloads::new(1_000, usize::MAX, Proposer { slow_steps: 0, disks_full: false });
+        let mut payloads = Payloads::new(
+            1_000,
+            usize::MAX,
+            Proposer { slow_steps: 0, disk_space: crate::DiskSpace::Enough },
+        );
         let command = Command::append("k", vec![0; 100]);
         let request = Proposal::Server {
             session: SessionId(1),

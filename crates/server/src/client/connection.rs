@@ -179,7 +179,15 @@ impl<'a> Connection<'a> {
             machine: ConnectionMachine::new(woken.clone().into(), outage, Instant::now().into_std()),
             unauthenticated: unauthenticated.filter(|_| !state.is_authenticated()),
             input: Input::new(service.limits(), state.is_authenticated()),
-            host: ServerHost { service, core, state, output: Output::default(), large_write: None, notices },
+            host: ServerHost {
+                service,
+                core,
+                state,
+                output: Output::default(),
+                large_write: None,
+                delay: None,
+                notices,
+            },
             memory: service.core.memory().open(),
             large_reply_bytes: 0,
             in_transit: Vec::new(),
@@ -248,6 +256,7 @@ impl<'a> Connection<'a> {
                 }
                 bytes = reader.read_buf(&mut self.input.buffer), if reads => self.on_read(bytes?),
                 permit = wait(host.large_write.as_mut().map(|(.., permit)| permit)) => self.on_permit(permit),
+                () = wait(host.delay.as_mut()) => self.host.delay = None,
                 () = self.woken.wait() => {}
                 () = &mut timer, if wake_at.is_some() => {}
                 () = self.time_slice.pause_unless(next == Next::Turn) => {}

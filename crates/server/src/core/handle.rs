@@ -31,6 +31,7 @@ use super::{
     admission::{Permit, TicketPermits},
     memory::{Memory, answer_bytes},
     reactor::{AnswerBatch, Reactor},
+    throttle::Throttle,
 };
 use crate::{
     Status,
@@ -68,6 +69,7 @@ struct Shared {
     reactors: Vec<Arc<Reactor>>,
     last_connection: AtomicU32,
     permits: TicketPermits,
+    throttle: Throttle,
     memory: Arc<Memory>,
     status: Mutex<Status>,
     metrics: Metrics,
@@ -103,6 +105,7 @@ impl CoreHandle {
                 reactors,
                 last_connection: AtomicU32::new(0),
                 permits: TicketPermits::default(),
+                throttle: Throttle::default(),
                 memory: Arc::default(),
                 status: Mutex::default(),
                 metrics: Metrics::default(),
@@ -148,11 +151,11 @@ impl CoreHandle {
         self.connect().ask(Request::Plain(Command::barrier())).await
     }
 
-    /// Submits reads, and returns their answers in the same order.
-    pub(crate) async fn read(&self, reads: Vec<Command>) -> Vec<Answer> {
-        let (mut handle, count) = (self.connect(), reads.len());
-        for (read, number) in reads.into_iter().zip(0..) {
-            handle.add(number, Request::Plain(read), None);
+    /// Submits commands, and returns their answers in the same order.
+    pub(crate) async fn execute(&self, commands: Vec<Command>) -> Vec<Answer> {
+        let (mut handle, count) = (self.connect(), commands.len());
+        for (command, number) in commands.into_iter().zip(0..) {
+            handle.add(number, Request::Plain(command), None);
         }
         if handle.submit().is_err() {
             return vec![Answer::NotExecuted(NotExecuted::Busy); count];
@@ -202,6 +205,10 @@ impl CoreHandle {
     /// The memory of all client connections.
     pub(crate) fn memory(&self) -> &Arc<Memory> {
         &self.shared.memory
+    }
+
+    pub(crate) fn throttle(&self) -> &Throttle {
+        &self.shared.throttle
     }
 
     pub(crate) fn corrupt_keys(&self) -> &CorruptKeys {

@@ -14,6 +14,7 @@ mod inbox;
 pub(crate) mod member_queries;
 pub(crate) mod memory;
 pub mod reactor;
+pub(crate) mod throttle;
 
 pub use self::{
     committed::CommittedEntries,

@@ -1,6 +1,11 @@
 //! The published server status, for `INFO` and `pontoon status`.
 
-use std::time::{Duration, Instant};
+use std::{
+    sync::Arc,
+    time::{Duration, Instant},
+};
+
+use pontoon_kv::{Database, Keyspace};
 
 /// A server's status, as most recently published by its threads.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
@@ -21,6 +26,10 @@ pub struct Status {
     pub core_due: Option<Instant>,
     /// Expired keys that were removed since the server started.
     pub expired_keys: u64,
+    /// Keys that were evicted since this server started, by database number.
+    pub evicted_keys: [u64; Database::COUNT as usize],
+    /// The databases that aren't empty, as of up to a second ago.
+    pub keyspaces: Arc<[Keyspace]>,
     /// Steps spent on log entries since the server started, in the unit of `write-steps-max`.
     pub write_steps: u64,
     /// Memory used by the apply thread's Lua interpreter, in bytes.

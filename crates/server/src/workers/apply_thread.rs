@@ -15,7 +15,8 @@ use pontoon_replica::{Input, SnapshotMeta};
 use pontoon_storage::{StateStore, state::StateHandle};
 
 use super::{
-    ApplyWatch, PinnedViews, Prefetcher, QueuedBytes, StagedSnapshots, Worker, apply_watch::LONG_WRITE_MIN,
+    ApplyWatch, PinnedViews, Prefetcher, QueuedBytes, QuotaWatch, StagedSnapshots, Worker,
+    apply_watch::LONG_WRITE_MIN,
 };
 use crate::{
     core::{CoreHandle, Event, memory::Pacer},
@@ -58,6 +59,7 @@ pub(crate) struct Applier {
     pub(crate) core: CoreHandle,
     pub(crate) prefetcher: Prefetcher,
     pub(crate) pacer: Pacer,
+    pub(crate) quota_watch: QuotaWatch,
     pub(crate) memory_check: MemoryCheck,
     pub(crate) work_since_flush: Duration,
     pub(crate) watch: Arc<ApplyWatch>,
@@ -118,6 +120,7 @@ impl Applier {
             self.core.publish_users(self.machine.users());
             self.report_members(&members);
             self.check_memory(&members.limits);
+            self.quota_watch.update(&self.machine, &self.core)?;
             let index = self.machine.applied().index;
             let (applied, later) = left.split_at(left.partition_point(|entry| entry.index <= index));
             left = later;
@@ -127,6 +130,7 @@ impl Applier {
             self.core.update_status(|status| {
                 (status.sessions, status.state_bytes) = (sessions, state_bytes);
                 status.expired_keys = expired_keys;
+                status.evicted_keys = *self.machine.evicted_keys();
                 status.write_steps = self.machine.steps();
                 status.interpreter_bytes = pontoon_kv::interpreter_bytes();
             });

@@ -10,6 +10,7 @@ use std::{
 
 use crossbeam_channel::{Receiver, RecvTimeoutError};
 use nix::sys::statvfs::statvfs;
+use pontoon_kv::keyspaces;
 use pontoon_replica::{DiskSpace, Input};
 use pontoon_storage::{DirectoryWatch, state::StateHandle};
 
@@ -50,6 +51,10 @@ impl SpaceWatch {
             }
             if let Err(error) = self.state_delay.measure(&mut self.state_probe) {
                 return self.fatal.report(error);
+            }
+            // A failing disk is reported by the threads that depend on it.
+            if let Ok(keyspaces) = keyspaces(&self.state.view(), &self.core.read_context()) {
+                self.core.update_status(|status| status.keyspaces = keyspaces.into());
             }
             let disks = self.directories.iter().filter_map(|directory| measure(directory));
             let Some((free_bytes, size_bytes)) = disks.min() else { continue };

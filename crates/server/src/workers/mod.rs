@@ -28,6 +28,7 @@ mod counted_source;
 mod disk_probe;
 mod disk_space;
 mod disk_timeout;
+mod eviction;
 mod log_thread;
 mod on_demand;
 mod prefetcher;
@@ -47,6 +48,7 @@ pub(crate) use self::{
     disk_probe::{DiskDelay, DiskProbe},
     disk_space::SpaceWatch,
     disk_timeout::{Disk, DiskTimeout, Disks},
+    eviction::{QuotaWatch, evict},
     log_thread::{LogFaults, LogReadJob, LogReader, LogWriter},
     on_demand::digest,
     prefetcher::Prefetcher,

@@ -1,7 +1,7 @@
 //! Encodes and decodes Raft messages: `docs/formats.md`, section "Frames".
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
-use pontoon_kv::{ClusterTime, ConfState, Entry, Index, NodeId, Term};
+use pontoon_kv::{ClusterTime, ConfState, DiskSpace, Entry, Index, NodeId, Term};
 use pontoon_replica::{Message, MessageKind, SnapshotMeta};
 
 use super::{FrameError, vitals};
@@ -9,8 +9,9 @@ use super::{FrameError, vitals};
 const REJECT: u8 = 1;
 const SNAPSHOT: u8 = 2;
 const LISTENS: u8 = 4;
-const DISK_FULL: u8 = 8;
+const DISK_LOW: u8 = 8;
 const VITALS: u8 = 16;
+const DISK_EXHAUSTED: u8 = 32;
 
 /// Length of a message's fixed part: kind, flags, eleven numbers and two lengths.
 const FIXED_BYTES: usize = 2 + 11 * 8 + 4 + 4;
@@ -35,9 +36,13 @@ pub(super) fn encode(message: &Message, out: &mut BytesMut) {
     let snapshot = if message.snapshot.is_some() { SNAPSHOT } else { 0 };
     out.put_u8(message.kind as u8);
     let listens = if message.listens { LISTENS } else { 0 };
-    let disk_full = if message.disk_full { DISK_FULL } else { 0 };
+    let disk_space = match message.disk_space {
+        DiskSpace::Enough => 0,
+        DiskSpace::Low => DISK_LOW,
+        DiskSpace::Exhausted => DISK_EXHAUSTED,
+    };
     let has_vitals = if message.vitals.is_some() { VITALS } else { 0 };
-    out.put_u8(reject | snapshot | listens | disk_full | has_vitals);
+    out.put_u8(reject | snapshot | listens | disk_space | has_vitals);
     out.put_u64_le(message.from.0);
     out.put_u64_le(message.to.0);
     out.put_u64_le(message.term.0);
@@ -79,7 +84,7 @@ pub(super) fn decode(body: Bytes) -> Result<Message, FrameError> {
     let mut reader = Reader(body);
     let kind = message_kind(reader.u8()?)?;
     let flags = reader.u8()?;
-    if flags & !(REJECT | SNAPSHOT | LISTENS | DISK_FULL | VITALS) != 0 {
+    if flags & !(REJECT | SNAPSHOT | LISTENS | DISK_LOW | VITALS | DISK_EXHAUSTED) != 0 {
         return Err(FrameError::Malformed("unknown message flags"));
     }
     // Rust evaluates the fields in the order of this literal, which is the order of the bytes.
@@ -87,7 +92,12 @@ pub(super) fn decode(body: Bytes) -> Result<Message, FrameError> {
         kind,
         reject: flags & REJECT != 0,
         listens: flags & LISTENS != 0,
-        disk_full: flags & DISK_FULL != 0,
+        disk_space: match flags & (DISK_LOW | DISK_EXHAUSTED) {
+            0 => DiskSpace::Enough,
+            DISK_LOW => DiskSpace::Low,
+            DISK_EXHAUSTED => DiskSpace::Exhausted,
+            _ => return Err(FrameError::Malformed("unknown message flags")),
+        },
         from: NodeId(reader.u64()?),
         to: NodeId(reader.u64()?),
         term: Term(reader.u64()?),

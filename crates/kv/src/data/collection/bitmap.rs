@@ -10,7 +10,7 @@ use bytes::{BufMut, Bytes};
 use super::{
     Records,
     check::{Check, Order},
-    page::{At, EMPTY_LEAF, Entry, PAGE_BYTES, Value},
+    page::{At, EMPTY_LEAF, Entry, Value},
     paged::{Copier, Paged},
     pages::Pages,
     tree::{Direction, Tree},
@@ -67,9 +67,9 @@ impl Bitmap {
         Bitmap::build(records, text.len() as u64, (0..).zip(text.chunks(Bitmap::BLOCK_BYTES)))
     }
 
-    /// Approximate size in the store, in bytes.
+    /// Total length of the root and of the pages in use.
     pub(crate) fn bytes(&self) -> u64 {
-        self.root.len() as u64 + u64::from(self.pages.in_use()) * PAGE_BYTES as u64
+        self.pages.bytes().saturating_add(self.root.len() as u64)
     }
 
     pub(crate) fn encode(&self) -> Vec<u8> {

@@ -32,6 +32,7 @@ pub(super) struct Check<'a> {
     reader: &'a dyn Reader,
     pages: &'a Pages,
     seen: BTreeSet<u32>,
+    seen_bytes: u64,
     /// XOR of the hashes of the expiry index keys expected for the fields seen so far.
     pub(super) expiries: u64,
     /// Tests the value of each entry.
@@ -50,7 +51,7 @@ struct Walk<'v> {
 
 impl<'a> Check<'a> {
     pub(super) fn new(reader: &'a dyn Reader, pages: &'a Pages) -> Check<'a> {
-        Check { reader, pages, seen: BTreeSet::new(), expiries: 0, is_valid_value: |_| true }
+        Check { reader, pages, seen: BTreeSet::new(), seen_bytes: 0, expiries: 0, is_valid_value: |_| true }
     }
 
     /// Checks a tree, visits its keys, and returns the number of its entries.
@@ -72,6 +73,9 @@ impl<'a> Check<'a> {
     pub(super) fn finish(mut self) -> Result<(), StoreError> {
         if self.expiries != 0 {
             return Err(corrupt("a collection", "its trees have different expiry times"));
+        }
+        if self.seen_bytes != self.pages.bytes() {
+            return Err(corrupt("a collection", "its recorded size is wrong"));
         }
         let ((mut next, free_len), in_use) = (self.pages.free_list(), self.seen.len());
         while next > 0 {
@@ -141,6 +145,7 @@ impl<'a> Check<'a> {
             return Err(corrupt("a collection", format_args!("page {number} is used twice")));
         }
         let record = self.reader.get(&chunk_key(self.pages.id()?, number))?;
+        self.seen_bytes += record.as_ref().map_or(0, |record| record.len() as u64);
         record.ok_or_else(|| corrupt("a collection", format_args!("page {number} is missing")))
     }
 }

@@ -31,26 +31,34 @@ pub(super) const PAGES_SCANNED_AT_ONCE: u32 = 256;
 /// When most pages are free, the collection [moves](super::Paged::shrink) to a new value id.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub(crate) struct Pages {
-    id: Option<ValueId>,
+    /// The value id of the pages, if `used` isn't 0. An `Option` would make every head larger.
+    id: ValueId,
     used: u32,
     free: u32,
     free_len: u32,
+    /// Total length of the pages in use.
+    bytes: u64,
 }
 
 impl Pages {
     /// Number of bytes that [`Pages::write`] appends.
     pub(super) fn encoded_bytes(&self) -> usize {
-        let of_list =
-            || size_of::<ValueId>() + varint_len(self.free.into()) + varint_len(self.free_len.into());
-        varint_len(self.used.into()) + self.id.map_or(0, |_| of_list())
+        let of_list = || {
+            size_of::<ValueId>()
+                + varint_len(self.free.into())
+                + varint_len(self.free_len.into())
+                + varint_len(self.bytes)
+        };
+        varint_len(self.used.into()) + if self.used > 0 { of_list() } else { 0 }
     }
 
     pub(super) fn write(&self, out: &mut impl BufMut) {
         put_varint(out, self.used.into());
-        if let Some(id) = self.id {
-            out.put_u64(id.0);
+        if self.used > 0 {
+            out.put_u64(self.id.0);
             put_varint(out, self.free.into());
             put_varint(out, self.free_len.into());
+            put_varint(out, self.bytes);
         }
     }
 
@@ -59,12 +67,12 @@ impl Pages {
         if used == 0 {
             return Ok(Pages::default());
         }
-        let id = Some(ValueId(u64::from_be_bytes(from.array()?)));
+        let id = ValueId(u64::from_be_bytes(from.array()?));
         let (free, free_len) = (from.varint_u32()?, from.varint_u32()?);
         if free > used || free_len >= used || (free == 0) != (free_len == 0) {
             return Err(DecodeError::Invalid("a collection's page counts are inconsistent"));
         }
-        Ok(Pages { id, used, free, free_len })
+        Ok(Pages { id, used, free, free_len, bytes: from.varint()? })
     }
 
     /// Number of pages, including free ones.
@@ -77,13 +85,20 @@ impl Pages {
         self.used.saturating_sub(self.free_len)
     }
 
+    /// Total length of the pages that aren't free.
+    pub(super) fn bytes(&self) -> u64 {
+        self.bytes
+    }
+
     /// Value id and number of the pages. `None`: the head record contains the whole collection.
     pub(crate) fn owned(&self) -> Option<(ValueId, u32)> {
-        self.id.map(|id| (id, self.used))
+        (self.used > 0).then_some((self.id, self.used))
     }
 
     pub(super) fn id(&self) -> Result<ValueId, StoreError> {
-        self.id.ok_or_else(|| corrupt("a collection", "it refers to a page, but has none"))
+        (self.used > 0)
+            .then_some(self.id)
+            .ok_or_else(|| corrupt("a collection", "it refers to a page, but has none"))
     }
 
     /// The page that was freed last (0: none), and the number of free pages.
@@ -101,12 +116,13 @@ impl Pages {
 
     /// Replaces a part of a page, and returns the page's new size.
     pub(super) fn splice_page(
-        &self,
+        &mut self,
         records: &mut impl Records,
         number: u32,
         range: Range<usize>,
         bytes: &[u8],
     ) -> Result<usize, Failure> {
+        self.resize(range.len(), bytes.len());
         records.splice_page(self.id()?, number, range, bytes)
     }
 
@@ -186,12 +202,19 @@ impl Pages {
     /// Returns the value of a removed entry, and frees its pages.
     pub(super) fn take_value(&mut self, records: &mut impl Records, value: Value) -> Result<Bytes, Failure> {
         read_value(value, |number| {
-            let page = self.read_page(records, number)?.into();
-            self.release(records, number).map(|()| page)
+            let page = Bytes::from(self.read_page(records, number)?);
+            self.release(records, number, page.len()).map(|()| page)
         })
     }
 
-    pub(super) fn release(&mut self, records: &mut impl Records, number: u32) -> Result<(), Failure> {
+    /// Frees a page whose length is `bytes`.
+    pub(super) fn release(
+        &mut self,
+        records: &mut impl Records,
+        number: u32,
+        bytes: usize,
+    ) -> Result<(), Failure> {
+        self.resize(bytes, 0);
         records.put_page(self.id()?, number, [&[FREE][..], &self.free.to_le_bytes()].concat().into())?;
         (self.free, self.free_len) = (number, self.free_len + 1);
         Ok(())
@@ -200,12 +223,20 @@ impl Pages {
     /// Writes a new page, and returns its number.
     pub(super) fn store(&mut self, records: &mut impl Records, page: Vec<u8>) -> Result<u32, Failure> {
         let number = self.allocate(records)?;
+        self.resize(0, page.len());
         records.put_page(self.id()?, number, page.into()).map(|()| number)
+    }
+
+    /// Updates the total length. It saturates, because a corrupt head record may hold any number.
+    fn resize(&mut self, removed: usize, added: usize) {
+        self.bytes = self.bytes.saturating_add(added as u64).saturating_sub(removed as u64);
     }
 
     fn allocate(&mut self, records: &mut impl Records) -> Result<u32, Failure> {
         if self.free == 0 {
-            self.id.get_or_insert_with(|| records.new_value_id());
+            if self.used == 0 {
+                self.id = records.new_value_id();
+            }
             records.count_new_page();
             self.used += 1;
             return Ok(self.used);

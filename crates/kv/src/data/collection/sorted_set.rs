@@ -162,7 +162,7 @@ impl SortedSet {
         self.by_score.put(records, &mut self.pages, at, &key, rest)?;
         if let Some(by_member) = &mut self.by_member {
             if let Some(indexed) = old.and_then(|old| old.indexed) {
-                by_member.overwrite(records, &self.pages, &indexed, &sortable(score))?;
+                by_member.overwrite(records, &mut self.pages, &indexed, &sortable(score))?;
             } else {
                 let (key, value) = index_entry(records, member, score)?;
                 by_member.put(records, &mut self.pages, At::Key(&key), &key, &value)?;

@@ -3,7 +3,7 @@
 use std::mem;
 
 use crate::{
-    ClusterTime, Index,
+    ClusterTime, DiskSpace, Index,
     data::record::Revision,
     store::layout::{VALUE_COUNTER_BITS, ValueId},
 };
@@ -25,7 +25,8 @@ pub(crate) struct EntryState {
     has_revision: bool,
     /// Number of random seeds handed out.
     seeds: u64,
-    disks_full: bool,
+    key_changes: u64,
+    disk_space: DiskSpace,
     has_new_metadata: bool,
 }
 
@@ -43,13 +44,26 @@ impl EntryState {
         self.now
     }
 
-    /// Whether the disks were full when the entry was proposed.
-    pub(crate) fn disks_full(&self) -> bool {
-        self.disks_full
+    /// The cluster's disk space when the entry was proposed.
+    pub(crate) fn disk_space(&self) -> DiskSpace {
+        self.disk_space
     }
 
-    pub(crate) fn mark_disks_full(&mut self) {
-        self.disks_full = true;
+    pub(crate) fn disks_full(&self) -> bool {
+        self.disk_space != DiskSpace::Enough
+    }
+
+    pub(crate) fn set_disk_space(&mut self, space: DiskSpace) {
+        self.disk_space = space;
+    }
+
+    /// Number of changes to keys so far, including those that `WATCH` doesn't see.
+    pub(crate) fn key_changes(&self) -> u64 {
+        self.key_changes
+    }
+
+    pub(super) fn count_key_change(&mut self) {
+        self.key_changes += 1;
     }
 
     /// Whether the entry may have changed users, functions or settings.

@@ -9,7 +9,7 @@ use super::{Overlay, batch::Change};
 use crate::{
     ClusterTime, Database, Encoding, StoreError, Touch,
     data::{
-        counts::Counts,
+        counts::{Counts, key_bytes},
         record::{Head, Revision, Value},
         removals::Removal,
     },
@@ -75,7 +75,8 @@ impl Overlay<'_> {
         old: Option<&Head>,
         new: Option<&Head>,
     ) -> Result<(), StoreError> {
-        self.recount(database_of(&store_key), old, new)?;
+        self.entry.count_key_change();
+        self.recount(database_of(&store_key), user_key, old, new)?;
         match new {
             Some(head) => self.put_head(store_key, user_key, head),
             None => self.put(store_key, None),
@@ -161,26 +162,32 @@ impl Overlay<'_> {
     fn recount(
         &mut self,
         database: Database,
+        key: &[u8],
         old: Option<&Head>,
         new: Option<&Head>,
     ) -> Result<(), StoreError> {
-        if let (Some(old), Some(new)) = (old, new)
-            && old.expiry == new.expiry
-            && old.value.field_expiries().is_some() == new.value.field_expiries().is_some()
-        {
-            return Ok(());
-        }
-        if old.is_none() && new.is_none() {
-            return Ok(());
-        }
-        self.count(database, |counts| {
-            if let Some(old) = old {
-                counts.add(-1, old.expiry, &old.value);
+        let has_fields = |head: &Head| head.value.field_expiries().is_some();
+        match (old, new) {
+            (None, None) => Ok(()),
+            (Some(old), Some(new)) if old.expiry == new.expiry && has_fields(old) == has_fields(new) => {
+                match key_bytes(key, &new.value).wrapping_sub(key_bytes(key, &old.value)) as i64 {
+                    0 => Ok(()),
+                    growth => self
+                        .count(database, |counts| counts.bytes = counts.bytes.saturating_add_signed(growth)),
+                }
             }
-            if let Some(new) = new {
-                counts.add(1, new.expiry, &new.value);
+            _ => {
+                self.usage.add_counter();
+                self.count(database, |counts| {
+                    if let Some(old) = old {
+                        counts.add(-1, key, old);
+                    }
+                    if let Some(new) = new {
+                        counts.add(1, key, new);
+                    }
+                })
             }
-        })
+        }
     }
 
     /// The touch of a change. Even a client that ignores its own writes must learn of an expiry.
@@ -197,13 +204,35 @@ impl Overlay<'_> {
         database: Database,
         change: impl FnOnce(&mut Counts),
     ) -> Result<(), StoreError> {
-        let mut counts = Counts::load(self, database)?;
+        let mut counts = self.counts(database)?;
         change(&mut counts);
-        self.usage.add_counter();
-        let key = self.arena.copy(&Counts::key(database));
-        self.batch
-            .put(key, if counts.keys == 0 { Change::Deleted } else { Change::Replaced(counts.encode()) });
+        // An empty database has no record, so it also forgets any bytes of corrupt keys.
+        let counts = if counts.keys == 0 { Counts::default() } else { counts };
+        self.ledger.set(database, self.savepoints.len(), counts);
         Ok(())
+    }
+
+    /// The current counts of a database. Their record is only written when the batch ends.
+    #[inline]
+    pub(crate) fn counts(&self, database: Database) -> Result<Counts, StoreError> {
+        self.ledger.get(self.store, database, self.savepoints.len())
+    }
+
+    /// Finds a database that has grown since the innermost savepoint, although it already had at
+    /// least `bytes_max` bytes then.
+    pub(crate) fn grown_beyond(
+        &self,
+        bytes_max: impl Fn(Database) -> u64,
+    ) -> Result<Option<Database>, StoreError> {
+        let depth = self.savepoints.len();
+        for (database, counts) in self.ledger.changed(depth) {
+            let excess = bytes_max(database)..counts.bytes;
+            if !excess.is_empty() && excess.contains(&self.ledger.get(self.store, database, depth - 1)?.bytes)
+            {
+                return Ok(Some(database));
+            }
+        }
+        Ok(None)
     }
 
     /// Replaces the expiry record of a key by one for this wake time, and returns that time.

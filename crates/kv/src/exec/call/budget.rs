@@ -13,7 +13,7 @@
 
 use std::mem;
 
-use super::{Call, SlotUse, State};
+use super::{Call, SlotUse, SpaceUse, State};
 use crate::{
     CommandError, Database, Failure, Limit, Lookups, Reply,
     data::usage::{BYTES_PER_ELEMENT, ELEMENTS_PER_STEP},
@@ -62,6 +62,7 @@ pub(crate) struct Budget {
     /// Whether the read ended with [`Failure::Undecided`], so that its reply doesn't count.
     pub(crate) is_undecided: bool,
     pub(crate) slots: SlotUse,
+    pub(crate) space: SpaceUse,
     pub(crate) lookups: Lookups,
     /// The last limit that has refused the request, or a command in its script or transaction.
     pub(crate) refused_by: Option<Limit>,
@@ -94,6 +95,7 @@ impl Budget {
             seeds: 0,
             is_undecided: false,
             slots: SlotUse::None,
+            space: SpaceUse::default(),
             lookups: Lookups::default(),
             refused_by: None,
         }

@@ -3,7 +3,7 @@
 use super::{Call, State};
 use crate::{
     Command, CommandError, Database, Encoding, Failure, Limits,
-    data::{counts::Counts, import::Import},
+    data::import::Import,
     exec::spec::{ADMIN, INTERNAL, RUNS_SCRIPT, WRITE},
     store::layout::IMPORT,
 };
@@ -48,7 +48,7 @@ impl Call<'_, '_> {
     /// Whether any database has keys, or records of expired keys.
     pub(crate) fn has_keys(&mut self) -> Result<bool, Failure> {
         self.spend(Database::COUNT.into())?;
-        let counts = Database::all().map(|database| Ok(Counts::load(self.reader(), database)?.keys));
+        let counts = Database::all().map(|database| Ok(self.counts(database)?.keys));
         Ok(counts.sum::<Result<u64, Failure>>()? > 0)
     }
 

@@ -5,7 +5,7 @@ use bytes::Bytes;
 use super::Call;
 use crate::{
     Database, Failure, Keyspace,
-    data::{counts::Counts, databases::scan_heads, record::Head},
+    data::{databases::scan_heads, record::Head},
     exec::key_counts::keyspaces_at,
     redis::slot::ScanPosition,
     store::layout::{position_of, user_key},
@@ -27,13 +27,13 @@ impl Call<'_, '_> {
     /// Number of keys in the command's database, including expired ones that still have records.
     pub(crate) fn count_keys(&mut self) -> Result<u64, Failure> {
         self.spend(1)?;
-        Ok(Counts::load(self.reader(), self.database())?.keys)
+        Ok(self.counts(self.database())?.keys)
     }
 
     /// The key counts of the databases that aren't empty.
     pub(crate) fn keyspaces(&mut self) -> Result<Vec<Keyspace>, Failure> {
         self.spend(Database::COUNT.into())?;
-        Ok(keyspaces_at(self.reader(), self.now())?)
+        Ok(keyspaces_at(|database| self.counts(database), self.now())?)
     }
 
     /// Visits the keys of a database in scan order until `visit` returns false. Only a scan of more

@@ -77,7 +77,7 @@ impl Call<'_, '_> {
         self.placement().slots != SlotRange::ALL && !self.is_proxied()
     }
 
-    /// Whether the script must store no data, because the disks are full.
+    /// Whether the disks were full when the command was proposed.
     pub(crate) fn are_disks_full(&self) -> bool {
         matches!(&self.state, State::Log(state) if state.entry.disks_full())
     }

@@ -71,8 +71,12 @@ flags! {
     ANY_SLOT = 27;
     /// The command concerns all keys of its database, and nothing else.
     WHOLE_DATABASE = 28;
+    /// The command takes, moves or acknowledges queue elements, so it works without free space.
+    CONSUMES = 29;
     /// The command is fast here, but not in Redis, where it may have to free a large value.
     CHEAP = 30;
+    /// The command moves keys to another database, so it needs room there, but no disk space.
+    CROSSES_DATABASES = 31;
 }
 
 bitflags! {
@@ -167,6 +171,11 @@ impl Spec {
     /// Whether the command has any of these flags.
     pub const fn has(&self, flags: Flags) -> bool {
         self.class.0.intersects(flags)
+    }
+
+    /// Whether the command needs disk space for new data. A script depends on its commands.
+    pub(crate) const fn stores_data(&self) -> bool {
+        self.has(DENYOOM) && !self.has(RUNS_SCRIPT.union(CONSUMES))
     }
 
     /// Names of the command's flags in the reply to `COMMAND`.

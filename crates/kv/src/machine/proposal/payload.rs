@@ -4,7 +4,7 @@
 use bytes::Bytes;
 
 use crate::{
-    Proposal,
+    DiskSpace, Proposal,
     codec::{DecodeError, Decoder, Encoding, put_varint},
     commands::codec::COMMAND_BYTES_MIN,
 };
@@ -28,8 +28,8 @@ pub struct Proposer {
     /// The proposer's value of [`Machine::slow_steps`](crate::Machine::slow_steps). When the
     /// payload is applied, this is capped at the actual count.
     pub slow_steps: u64,
-    /// Whether fewer than a quorum of voters had disk space for more data.
-    pub disks_full: bool,
+    /// The cluster's disk space, which decides whether scripts and transactions may store data.
+    pub disk_space: DiskSpace,
 }
 
 impl Proposer {
@@ -80,7 +80,7 @@ impl Proposals {
         from.version("log entry", if has_proposer { VERSION_WITH_PROPOSER } else { VERSION })?;
         let count = usize::from(u16::from_le_bytes(from.array()?));
         let proposer = match has_proposer {
-            true => Some(Proposer { slow_steps: from.varint()?, disks_full: from.bool("disks full")? }),
+            true => Some(Proposer { slow_steps: from.varint()?, disk_space: read_disk_space(&mut from)? }),
             false => None,
         };
         if count == 0 {
@@ -95,6 +95,15 @@ impl Proposals {
         }
         from.finish()?;
         Ok((proposer, proposals))
+    }
+}
+
+fn read_disk_space(from: &mut Decoder) -> Result<DiskSpace, DecodeError> {
+    match from.byte()? {
+        0 => Ok(DiskSpace::Enough),
+        1 => Ok(DiskSpace::Low),
+        2 => Ok(DiskSpace::Exhausted),
+        tag => Err(DecodeError::Tag { what: "disk space", tag }),
     }
 }
 
@@ -118,7 +127,7 @@ impl ProposalsBuilder {
         let mut builder = ProposalsBuilder::new();
         builder.out[0] = VERSION_WITH_PROPOSER;
         put_varint(&mut builder.out, proposer.slow_steps);
-        builder.out.push(proposer.disks_full.into());
+        builder.out.push(proposer.disk_space as u8);
         builder
     }
 

@@ -268,7 +268,7 @@ impl<'a> Browser<'a> {
     }
 
     async fn read(&self, command: Command) -> Result<Reply, Refusal> {
-        match executed(self.core.read(vec![command]).await.remove(0))? {
+        match executed(self.core.execute(vec![command]).await.remove(0))? {
             Reply::Error(error) => Err(malformed(error)),
             value => Ok(value),
         }
@@ -285,7 +285,7 @@ impl<'a> Browser<'a> {
             None => self.command(name, std::slice::from_ref(key)).ok(),
         };
         let commands: Vec<_> = reads.map(command).collect();
-        let mut answers = self.core.read(commands.iter().flatten().cloned().collect()).await.into_iter();
+        let mut answers = self.core.execute(commands.iter().flatten().cloned().collect()).await.into_iter();
         let result = |command: &Option<Command>| match command.as_ref().and_then(|_| answers.next()) {
             Some(answer) => executed(answer).map(to_json),
             None => Ok(Json::Null),

@@ -93,6 +93,7 @@ fn check_settings(settings: Vec<(Setting, &Bytes)>, limits: &Limits) -> Result<C
             Unit::Bytes => format!("a number of bytes from {min} to {max}"),
             Unit::Milliseconds => format!("a number of milliseconds from {min} to {max}"),
             Unit::Mode => "no, yes or strict".to_string(),
+            Unit::Eviction => "noeviction, allkeys or volatile".to_string(),
             Unit::Events => EventFlags::VALID.to_string(),
         };
         let number = number.ok_or_else(|| failed(setting.name(), &format!("it must be {valid}")))?;

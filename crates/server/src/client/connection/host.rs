@@ -29,6 +29,7 @@ use crate::{
     core::{
         ClientHandle, Notice,
         admission::{Admission, PermitFuture},
+        throttle::Delay,
     },
 };
 
@@ -39,6 +40,8 @@ pub(super) struct ServerHost<'a> {
     pub(super) output: Output,
     /// A large write that waits for its permit. Meanwhile, no further request is parsed.
     pub(super) large_write: Option<(u32, Request, PermitFuture)>,
+    /// Set after a write to a throttled database. Meanwhile, no further request is parsed.
+    pub(super) delay: Option<Delay>,
     pub(super) notices: watch::Receiver<Notice>,
 }
 
@@ -50,17 +53,21 @@ impl Host for ServerHost<'_> {
     }
 
     fn submit(&mut self, number: u32, request: Request) {
-        let admission = &self.service.admission;
-        match Admission::bytes_needed(&request)
-            .map(|bytes| admission.try_admit(bytes).ok_or(bytes))
-            .transpose()
-        {
-            Ok(permit) => self.core.add(number, request, permit),
-            Err(bytes) => {
-                let earlier = self.large_write.replace((number, request, admission.admit(bytes)));
-                assert!(earlier.is_none(), "a write has overtaken one that waits for its permit");
+        let (admission, delay) = (&self.service.admission, self.service.core.throttle().delay(&request));
+        let Some(bytes) = Admission::bytes_needed(&request) else {
+            // A small write may be part of a chain, so the delay comes after it.
+            if delay.is_some() {
+                self.delay = delay;
             }
+            return self.core.add(number, request, None);
+        };
+        if delay.is_none()
+            && let Some(permit) = admission.try_admit(bytes)
+        {
+            return self.core.add(number, request, Some(permit));
         }
+        let earlier = self.large_write.replace((number, request, admission.admit(bytes, delay)));
+        assert!(earlier.is_none(), "a write has overtaken one that waits for its permit");
     }
 
     fn has_batch(&self) -> bool {

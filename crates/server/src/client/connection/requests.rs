@@ -46,7 +46,7 @@ impl Connection<'_> {
             let time = if self.machine.has_task() { Instant::now() } else { now };
             let is_ready = self.machine.advance(&mut self.host, time.into_std());
             self.on_login();
-            if !is_ready || self.host.large_write.is_some() {
+            if !is_ready || self.host.large_write.is_some() || self.host.delay.is_some() {
                 break Next::Progress;
             }
             if is_over {

@@ -90,7 +90,7 @@ impl Tree {
     pub(in crate::data::collection) fn overwrite(
         &mut self,
         records: &mut impl Records,
-        pages: &Pages,
+        pages: &mut Pages,
         value: &Located,
         bytes: &[u8],
     ) -> Result<(), Failure> {
@@ -196,7 +196,7 @@ impl Tree {
                 }
                 let below = self.cut_below(records, pages, child, range)?;
                 if is_emptied {
-                    pages.release(records, child.number)?;
+                    pages.release(records, child.number, below.bytes)?;
                 } else {
                     changed = self.update(records, pages, node, child, item.range, below)?;
                     node.len = changed.len;
@@ -204,7 +204,7 @@ impl Tree {
             }
         }
         if is_emptied {
-            (changed.bytes, changed.len) = (HEIGHT_BYTES, 0);
+            changed.len = 0;
         } else if let Some(removed) = removed {
             changed.bytes = self.splice(records, pages, node, removed, &[])?;
         }
@@ -233,7 +233,7 @@ impl Tree {
             (len, range.end) = (len + added, end);
         }
         let bytes = if len == 0 {
-            pages.release(records, child.number)?;
+            pages.release(records, child.number, below.bytes)?;
             self.splice(records, pages, parent, item, &[])?
         } else if next.is_empty() {
             self.splice(records, pages, parent, range, &len.to_le_bytes()[..LEN_BYTES])?
@@ -275,8 +275,9 @@ impl Tree {
             rest = first.range.end;
         }
         items.extend_from_slice(&right[rest..]);
+        let right_bytes = right.len();
         self.splice(records, pages, child, bytes..bytes, &items)?;
-        pages.release(records, neighbor.number)?;
+        pages.release(records, neighbor.number, right_bytes)?;
         Ok((neighbor.len, new_end))
     }
 
@@ -307,7 +308,7 @@ impl Tree {
             if Node::of_root(&page)?.len != self.len {
                 return Err(Fault::Misdescribed.into());
             }
-            pages.release(records, child.number)?;
+            pages.release(records, child.number, page.len())?;
             self.root = Root::Changed(page);
         }
         Ok(())
@@ -317,7 +318,7 @@ impl Tree {
     fn splice(
         &mut self,
         records: &mut impl Records,
-        pages: &Pages,
+        pages: &mut Pages,
         node: Node,
         range: Range<usize>,
         bytes: &[u8],

@@ -1,0 +1,69 @@
+//! Database sizes, and the space that a request needs.
+
+use super::{Call, State};
+use crate::{
+    Database, Failure, StoreError,
+    data::{
+        counts::{Counts, key_bytes},
+        record::Revision,
+    },
+    exec::spec::{CONSUMES, CROSSES_DATABASES, Spec},
+};
+
+/// The kinds of commands that a request has executed, including those of its scripts.
+#[derive(Debug, Clone, Copy, Default)]
+pub(crate) struct SpaceUse {
+    pub(crate) needs_disk: bool,
+    pub(crate) needs_quota: bool,
+    /// Whether a command has really taken a queue element. Popping an empty queue doesn't count.
+    pub(crate) has_consumed: bool,
+}
+
+impl SpaceUse {
+    pub(crate) fn add(&mut self, spec: &Spec, has_changed_keys: bool) {
+        self.needs_disk |= spec.stores_data();
+        self.needs_quota |= spec.stores_data() || spec.has(CROSSES_DATABASES);
+        self.has_consumed |= has_changed_keys && spec.has(CONSUMES);
+    }
+}
+
+impl Call<'_, '_> {
+    pub(crate) fn counts(&self, database: Database) -> Result<Counts, StoreError> {
+        match &self.state {
+            State::Log(state) => state.counts(database),
+            State::View(..) | State::Record(..) => Counts::load(self.reader(), database),
+        }
+    }
+
+    pub(crate) fn are_quotas_suspended(&mut self) -> Result<bool, StoreError> {
+        self.log().are_quotas_suspended()
+    }
+
+    /// Evicts a key if the policy allows that, and the key still has the revision for which it was
+    /// chosen. A key larger than the limit goes even if it has changed. Returns whether it did.
+    pub(crate) fn evict(&mut self, key: &[u8], revision: Revision) -> Result<bool, Failure> {
+        let database = self.database();
+        let (quota, state) = (self.limits.quotas.of(database), self.log());
+        let store_key = state.head_key(database, key);
+        if !state.databases.owns(&store_key) {
+            return Ok(false);
+        }
+        let opened = self.open_to_remove(database, key)?;
+        let is_victim = opened.head.as_ref().is_some_and(|head| {
+            quota.policy.covers(head.expiry.is_some())
+                && (head.revision == revision || key_bytes(key, &head.value) > quota.bytes_max)
+        });
+        if is_victim {
+            self.remove_as(opened, "evicted")?;
+        }
+        Ok(is_victim)
+    }
+
+    /// A number that grows with each change of a key.
+    pub(super) fn key_changes(&self) -> u64 {
+        match &self.state {
+            State::Log(state) => state.entry.key_changes(),
+            State::View(..) | State::Record(..) => 0,
+        }
+    }
+}

@@ -1,0 +1,246 @@
+//! Picks the keys to evict. This runs on the leader, outside of the state machine.
+//!
+//! Reads aren't in the log, but misses are, because the application writes the key again. So a key
+//! that returns after its eviction is popular. A hand sweeps over the keys in hash order. From each
+//! window of 64, it takes those with the highest *age / (1 + 16 × earlier evictions)*.
+
+mod ghosts;
+
+use std::{cmp::Reverse, collections::BTreeMap};
+
+use bytes::Bytes;
+
+use self::ghosts::Ghosts;
+use crate::{
+    ClusterTime, Command, Database, Quota, ReadContext, Reader, StoreError,
+    data::{
+        counts::{Counts, key_bytes},
+        databases::scan_heads,
+        import::Import,
+        record::{Head, Revision},
+    },
+    redis::slot::ScanPosition,
+    store::layout::{position_key, user_key},
+};
+
+const WINDOW_KEYS: usize = 64;
+/// The factor by which each earlier eviction makes a key count as younger.
+const GHOST_WEIGHT: u64 = 16;
+/// Maximum number of victims per command, which is as many as a replica prefetches.
+const COMMAND_KEYS_MAX: usize = 256;
+/// Maximum number of records that one sweep reads in a database. Its view gets stale meanwhile.
+const SWEEP_RECORDS_MAX: usize = 16 << 10;
+/// A sweep ends once the keys that it has considered have this total length.
+const SWEEP_KEY_BYTES_MAX: usize = 1 << 20;
+/// Maximum number of records among which a key that is larger than the limit is found first.
+const SEARCHED_RECORDS_MAX: u64 = 256 << 10;
+
+/// The result of [`Evictor::sweep`].
+#[derive(Debug, PartialEq, Eq)]
+pub enum Sweep {
+    /// Every database fits, or has no key to evict. Sweep again after a write, or in a second.
+    Idle,
+    /// Propose these commands, and sweep again once they are applied. The list is empty if the
+    /// search for victims isn't over yet.
+    Evict(Vec<Command>),
+}
+
+/// The leader's eviction state. Losing it in a failover only lowers the hit ratio for a while.
+#[derive(Debug)]
+pub struct Evictor {
+    hands: BTreeMap<Database, Hand>,
+    memory_bytes_max: usize,
+}
+
+/// The progress of the sweep through one database.
+#[derive(Debug)]
+struct Hand {
+    /// The store key at which the sweep continues.
+    next: Bytes,
+    ghosts: Ghosts,
+    lap: Lap,
+    /// The database's size at the previous sweep.
+    seen_bytes: u64,
+}
+
+#[derive(Debug, Clone, Copy)]
+enum Lap {
+    Fruitful,
+    /// The hand has found no victim since it was at the first key.
+    Fruitless {
+        since: ClusterTime,
+    },
+    /// A whole lap had no victim, as in a `volatile` database without TTLs.
+    Resting {
+        until: ClusterTime,
+    },
+}
+
+struct Candidate {
+    key: Bytes,
+    revision: Revision,
+    bytes: u64,
+    score: u64,
+}
+
+/// One database that exceeds its limit, on one view.
+struct Overrun<'a> {
+    view: &'a dyn Reader,
+    context: &'a ReadContext,
+    database: Database,
+    quota: Quota,
+    counts: Counts,
+}
+
+impl Evictor {
+    /// Creates an evictor that uses up to `memory_bytes_max` to remember evictions. It works best
+    /// with 8 bytes per cached key.
+    pub fn new(memory_bytes_max: usize) -> Evictor {
+        Evictor { hands: BTreeMap::new(), memory_bytes_max }
+    }
+
+    /// Picks a bounded number of victims in each database that exceeds its limit. `context` must
+    /// [belong to the view](ReadContext::on_view).
+    ///
+    /// # Errors
+    ///
+    /// The view fails, or one of its system records is corrupt.
+    pub fn sweep(&mut self, view: &dyn Reader, context: &ReadContext) -> Result<Sweep, StoreError> {
+        let quotas = &context.limits.quotas;
+        self.hands.retain(|database, _| quotas.of(*database).evicts());
+        if !quotas.has_limit() || Import::is_open_in(view)? || context.databases.are_recounting(view)? {
+            return Ok(Sweep::Idle);
+        }
+        let mut commands: Option<Vec<Command>> = None;
+        for (database, quota) in quotas.evicting() {
+            let counts = Counts::load(view, database)?;
+            let hand = self.hands.entry(database).or_insert_with(|| Hand::new(database, context));
+            let growth = counts.bytes.saturating_sub(hand.seen_bytes);
+            hand.seen_bytes = counts.bytes;
+            if counts.bytes <= quota.bytes_max
+                || matches!(hand.lap, Lap::Resting { until } if context.now < until)
+            {
+                continue;
+            }
+            hand.ghosts.fit(counts.keys, self.memory_bytes_max / quotas.evicting().count());
+            let overrun = Overrun { view, context, database, quota, counts };
+            let oversized = if growth > quota.bytes_max { overrun.find_oversized()? } else { None };
+            let victims = match oversized {
+                Some(victim) => {
+                    // There may be another one.
+                    hand.seen_bytes = 0;
+                    vec![(victim.key, victim.revision)]
+                }
+                None => hand.advance(&overrun)?,
+            };
+            let evictions = victims.chunks(COMMAND_KEYS_MAX).map(|victims| Command::evict(database, victims));
+            commands.get_or_insert_default().extend(evictions);
+        }
+        Ok(commands.map_or(Sweep::Idle, Sweep::Evict))
+    }
+}
+
+impl Hand {
+    /// Starts at an arbitrary key, so that failovers don't hit the same keys again and again.
+    fn new(database: Database, context: &ReadContext) -> Hand {
+        let next = position_key(database, ScanPosition::of(&context.index.0.to_le_bytes()));
+        Hand { next, ghosts: Ghosts::default(), lap: Lap::Fruitful, seen_bytes: 0 }
+    }
+
+    /// Moves on until the victims make the database fit, or the sweep or the lap ends.
+    fn advance(&mut self, overrun: &Overrun<'_>) -> Result<Vec<(Bytes, Revision)>, StoreError> {
+        let Overrun { view, context, database, quota, counts } = *overrun;
+        let own = context.databases.own.positions(database);
+        let [start, end] = [own.start, own.end].map(|position| position_key(database, position));
+        // A hand that is behind is less choosy, which halves its reads.
+        let keys_per_victim = if counts.bytes > quota.bytes_max / 10 * 11 { 2 } else { 4 };
+        let (mut victims, mut excess_bytes) = (Vec::new(), counts.bytes - quota.target_bytes());
+        let mut pick = |window: &mut Vec<Candidate>| {
+            for candidate in window.iter_mut() {
+                candidate.score /= 1 + GHOST_WEIGHT * self.ghosts.count(&candidate.key);
+            }
+            window.sort_by_key(|candidate| Reverse(candidate.score));
+            window.truncate(window.len().div_ceil(keys_per_victim));
+            for victim in window.drain(..) {
+                if excess_bytes > 0 {
+                    excess_bytes = excess_bytes.saturating_sub(victim.bytes);
+                    self.ghosts.add(&victim.key);
+                    victims.push((victim.key, victim.revision));
+                }
+            }
+            excess_bytes == 0
+        };
+        let (mut window, mut records, mut key_bytes) = (Vec::with_capacity(WINDOW_KEYS), 0, 0);
+        let (from, mut stopped) = (self.next.clone().clamp(start, end.clone()), None);
+        view.scan(&from, &end, &mut |store_key, record| {
+            let fits = window.len() == WINDOW_KEYS && pick(&mut window);
+            if fits || records == SWEEP_RECORDS_MAX || key_bytes >= SWEEP_KEY_BYTES_MAX {
+                stopped = Some(Bytes::copy_from_slice(&store_key));
+                return false;
+            }
+            records += 1;
+            if let Some(candidate) = overrun.candidate(&store_key, record) {
+                key_bytes += candidate.key.len();
+                window.push(candidate);
+            }
+            true
+        })?;
+        pick(&mut window);
+        self.lap = self.lap.after(!victims.is_empty(), stopped.is_none(), context.now);
+        self.next = stopped.unwrap_or_default();
+        Ok(victims)
+    }
+}
+
+impl Lap {
+    fn after(self, has_victims: bool, has_ended: bool, now: ClusterTime) -> Lap {
+        match (self, has_victims, has_ended) {
+            // Searching in vain takes at most a tenth of the time, unless a lap is very long.
+            (Lap::Fruitless { since }, false, true) => {
+                let rest_ms = (9 * now.0.saturating_sub(since.0)).clamp(500, 10_000);
+                Lap::Resting { until: ClusterTime(now.0 + rest_ms) }
+            }
+            (_, _, true) | (Lap::Resting { .. }, false, false) => Lap::Fruitless { since: now },
+            (_, true, false) => Lap::Fruitful,
+            (lap, false, false) => lap,
+        }
+    }
+}
+
+impl Overrun<'_> {
+    /// Scores a key by its age, if it may be evicted.
+    fn candidate(&self, store_key: &Bytes, record: Bytes) -> Option<Candidate> {
+        let (head, tail) = Head::of_scan(store_key, record);
+        let is_flushed = head.revision < self.context.emptied(self.database);
+        if is_flushed || head.is_corrupt || !self.quota.policy.covers(head.expiry.is_some()) {
+            return None;
+        }
+        // A slice would keep a whole block of the store in memory.
+        let key = Bytes::copy_from_slice(&user_key(store_key, &tail));
+        let bytes = key_bytes(&key, &head.value);
+        let goes_first =
+            bytes > self.quota.bytes_max || head.end().is_some_and(|end| end <= self.context.applied);
+        let age = Revision::last_of(self.context.index).0.saturating_sub(head.revision.0);
+        Some(Candidate {
+            key,
+            revision: head.revision,
+            bytes,
+            score: if goes_first { u64::MAX } else { age },
+        })
+    }
+
+    /// Looks for a key that is larger than the limit. The hand would evict many others in vain
+    /// before it got there.
+    fn find_oversized(&self) -> Result<Option<Candidate>, StoreError> {
+        if self.counts.keys > SEARCHED_RECORDS_MAX {
+            return Ok(None);
+        }
+        let (own, mut records, mut found) = (self.context.databases.own.positions(self.database), 0, None);
+        scan_heads(self.view, self.database, own, &mut |store_key, record| {
+            records += 1;
+            found = self.candidate(&store_key, record).filter(|key| key.bytes > self.quota.bytes_max);
+            found.is_none() && records < SEARCHED_RECORDS_MAX
+        })?;
+        Ok(found)
+    }
+}

@@ -1,0 +1,60 @@
+//! Slows down the writers of databases that are growing faster than they can evict.
+//!
+//! Only those connections wait, so a flooded cache doesn't delay a queue in another database.
+
+use std::{
+    pin::Pin,
+    sync::atomic::{AtomicU16, Ordering},
+    time::Duration,
+};
+
+use pontoon_kv::Database;
+use pontoon_replica::Request;
+use tokio::sync::watch;
+
+/// Maximum delay per write. It's well below the time after which a proxy tries another server.
+const DELAY_MAX: Duration = Duration::from_millis(500);
+
+/// Resolves when a throttled writer may continue.
+pub(crate) type Delay = Pin<Box<dyn Future<Output = ()> + Send>>;
+
+/// The set of throttled databases, with one bit for each.
+#[derive(Debug, Default)]
+pub(crate) struct Throttle {
+    /// Every request checks this copy, which needs no lock.
+    current: AtomicU16,
+    changes: watch::Sender<u16>,
+}
+
+impl Throttle {
+    pub(crate) fn set(&self, throttled: impl Iterator<Item = Database>) {
+        let throttled = bits(throttled);
+        if self.current.swap(throttled, Ordering::Relaxed) != throttled {
+            self.changes.send_replace(throttled);
+        }
+    }
+
+    /// Returns a delay if the request may grow a throttled database.
+    #[inline]
+    pub(crate) fn delay(&self, request: &Request) -> Option<Delay> {
+        match self.current.load(Ordering::Relaxed) {
+            0 => None,
+            throttled => self.delay_for(throttled & bits(request.command()?.growing_databases())),
+        }
+    }
+
+    fn delay_for(&self, databases: u16) -> Option<Delay> {
+        if databases == 0 {
+            return None;
+        }
+        let mut changes = self.changes.subscribe();
+        Some(Box::pin(async move {
+            let _ = tokio::time::timeout(DELAY_MAX, changes.wait_for(|throttled| throttled & databases == 0))
+                .await;
+        }))
+    }
+}
+
+fn bits(databases: impl Iterator<Item = Database>) -> u16 {
+    databases.fold(0, |bits, database| bits | 1 << database.number())
+}

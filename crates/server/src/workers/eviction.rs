@@ -1,0 +1,149 @@
+//! Keeps evicting databases within their limits. The leader proposes evictions, and every server
+//! slows its own clients down if they write faster than that.
+
+use std::{
+    collections::BTreeMap,
+    sync::Arc,
+    time::{Duration, Instant},
+};
+
+use pontoon_kv::{Database, Evictor, Machine, Quota, Reply, Store, StoreError, Sweep};
+use pontoon_replica::{Answer, Role};
+use pontoon_storage::state::StateHandle;
+use tokio::{
+    sync::Notify,
+    task::spawn_blocking,
+    time::{sleep, timeout},
+};
+
+use crate::core::CoreHandle;
+
+/// Time after which the leader checks the sizes even without a write.
+const IDLE_INTERVAL: Duration = Duration::from_secs(1);
+/// Pause after a sweep that evicted nothing, so that a hopeless overrun costs little.
+const PAUSE: Duration = Duration::from_millis(10);
+/// If a database has evicted nothing for this long, delaying its writers wouldn't help.
+const STUCK_AFTER: Duration = Duration::from_secs(2);
+
+/// Proposes evictions while this server is the leader. `overrun` is notified by a [`QuotaWatch`].
+pub(crate) async fn evict(mut evictor: Evictor, core: CoreHandle, state: StateHandle, overrun: Arc<Notify>) {
+    loop {
+        let mut sweep = Ok(Sweep::Idle);
+        if core.limits().quotas.has_limit() && core.status().replica.role == Role::Leader {
+            let (context, state) = (core.read_context(), state.clone());
+            let swept = spawn_blocking(move || {
+                let view = state.view();
+                (context.on_view(&view).and_then(|context| evictor.sweep(&view, &context)), evictor)
+            });
+            // The task only fails when the runtime is stopping.
+            let Ok(swept) = swept.await else { return };
+            (sweep, evictor) = swept;
+        }
+        match sweep {
+            Ok(Sweep::Evict(commands)) => {
+                let answers = core.execute(commands).await;
+                let has_evicted = |answer| matches!(answer, &Answer::Reply(Reply::Integer(1..)));
+                if !answers.is_empty() && !answers.iter().any(has_evicted) {
+                    sleep(PAUSE).await;
+                }
+            }
+            Ok(Sweep::Idle) => {
+                sleep(PAUSE).await;
+                let _ = timeout(IDLE_INTERVAL, overrun.notified()).await;
+            }
+            Err(error) => {
+                tracing::warn!(%error, "can't pick keys to evict");
+                sleep(IDLE_INTERVAL).await;
+            }
+        }
+    }
+}
+
+/// Follows the sizes of the evicting databases from batch to batch, on the apply thread.
+pub(crate) struct QuotaWatch {
+    overrun: Arc<Notify>,
+    paces: BTreeMap<Database, Pace>,
+}
+
+/// Above its throttle size, a database may only grow by half of the bytes it evicted. Stopping its
+/// writers until it fits would stall them for minutes after a limit is lowered.
+#[derive(Debug)]
+struct Pace {
+    bytes: u64,
+    evicted_keys: u64,
+    /// Growth that eviction hasn't made up for yet. Writers wait while there is any.
+    debt_bytes: u64,
+    /// The last time at which the database evicted a key, or passed its throttle size.
+    progressed_at: Instant,
+}
+
+impl QuotaWatch {
+    pub(crate) fn new(overrun: Arc<Notify>) -> QuotaWatch {
+        QuotaWatch { overrun, paces: BTreeMap::new() }
+    }
+
+    /// Wakes [`evict`] and sets the throttle. Call this after each batch of entries.
+    pub(crate) fn update(
+        &mut self,
+        machine: &Machine<impl Store>,
+        core: &CoreHandle,
+    ) -> Result<(), StoreError> {
+        let quotas = &machine.limits().quotas;
+        if !quotas.has_limit() && self.paces.is_empty() {
+            return Ok(());
+        }
+        self.paces.retain(|database, _| quotas.of(*database).evicts());
+        let now = Instant::now();
+        for (database, quota) in quotas.evicting() {
+            let (bytes, evicted_keys) =
+                (machine.database_bytes(database)?, machine.evicted_keys()[usize::from(database.number())]);
+            let first = Pace { bytes, evicted_keys, debt_bytes: 0, progressed_at: now };
+            self.paces.entry(database).or_insert(first).update(quota, bytes, evicted_keys, now);
+            if bytes > quota.bytes_max {
+                self.overrun.notify_one();
+            }
+        }
+        let indebted = self.paces.iter().filter(|(_, pace)| pace.debt_bytes > 0);
+        core.throttle().set(indebted.map(|(database, _)| *database));
+        Ok(())
+    }
+}
+
+impl Pace {
+    fn update(&mut self, quota: Quota, bytes: u64, evicted_keys: u64, now: Instant) {
+        if evicted_keys > self.evicted_keys || self.bytes <= quota.throttle_bytes() {
+            self.progressed_at = now;
+        }
+        let (grown, shrunk) = (bytes.saturating_sub(self.bytes), self.bytes.saturating_sub(bytes));
+        self.debt_bytes = match bytes > quota.throttle_bytes() && now < self.progressed_at + STUCK_AFTER {
+            true => (self.debt_bytes + grown).saturating_sub(shrunk / 2),
+            false => 0,
+        };
+        self.bytes = bytes;
+        self.evicted_keys = evicted_keys;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use pontoon_kv::EvictionPolicy;
+
+    use super::*;
+
+    #[test]
+    fn writers_wait_only_while_eviction_is_catching_up() {
+        let (quota, start) =
+            (Quota { bytes_max: 100 << 20, policy: EvictionPolicy::AllKeys }, Instant::now());
+        let mut pace = Pace { bytes: 0, evicted_keys: 0, debt_bytes: 0, progressed_at: start };
+        let mut waits = |mib: u64, evicted_keys, seconds| {
+            pace.update(quota, mib << 20, evicted_keys, start + Duration::from_secs(seconds));
+            pace.debt_bytes > 0
+        };
+        assert!(!waits(105, 0, 0));
+        assert!(waits(150, 0, 10));
+        assert!(!waits(151, 0, 20), "nothing is being evicted");
+        assert!(waits(155, 1, 21));
+        assert!(waits(150, 2, 22));
+        assert!(!waits(147, 3, 23), "twice the growth is gone");
+    }
+}
