@@ -134,6 +134,8 @@ struct Connection<'a> {
     /// Set until the client has authenticated, if the server requires that.
     unauthenticated: Option<Unauthenticated>,
     input: Input,
+    /// The version of the cluster's limits that `input` has.
+    limits_version: Option<u32>,
     memory: Share<'a>,
     /// The unsent reply bytes that count toward the limit for large replies.
     large_reply_bytes: usize,
@@ -189,6 +191,7 @@ impl<'a> Connection<'a> {
                 notices,
             },
             memory: service.core.memory().open(),
+            limits_version: None,
             large_reply_bytes: 0,
             in_transit: Vec::new(),
             time_slice: TimeSlice::default(),

@@ -77,6 +77,7 @@ struct Shared {
     /// The context of the last applied entry, and the time at which the cluster clock reached that
     /// entry's time.
     read_context: RwLock<(ReadContext, Instant)>,
+    limits_version: AtomicU32,
     members: RwLock<Arc<Members>>,
     users: watch::Sender<Arc<Users>>,
     notice: watch::Sender<Notice>,
@@ -111,6 +112,7 @@ impl CoreHandle {
                 metrics: Metrics::default(),
                 corrupt_keys: CorruptKeys::default(),
                 read_context: RwLock::new((ReadContext::default(), Instant::now())),
+                limits_version: AtomicU32::new(0),
                 members: RwLock::default(),
                 users: watch::Sender::default(),
                 notice: watch::Sender::default(),
@@ -303,6 +305,11 @@ impl CoreHandle {
         self.shared.read_context.read().0.limits
     }
 
+    /// A number that changes with the [limits](CoreHandle::limits), and is much cheaper to read.
+    pub(crate) fn limits_version(&self) -> u32 {
+        self.shared.limits_version.load(Ordering::Acquire)
+    }
+
     /// Everything that a read depends on apart from the data, such as the time.
     pub(crate) fn read_context(&self) -> ReadContext {
         let (context, since) = *self.shared.read_context.read();
@@ -315,6 +322,9 @@ impl CoreHandle {
     pub fn publish_read_context(&self, context: ReadContext) {
         let mut published = self.shared.read_context.write();
         let since = if context.now > published.0.now { Instant::now() } else { published.1 };
+        if context.limits != published.0.limits {
+            self.shared.limits_version.fetch_add(1, Ordering::Release);
+        }
         *published = (context, since);
     }
 

@@ -32,9 +32,9 @@ impl Connection<'_> {
     /// slice ends. Also encodes the replies and messages that are ready.
     pub(super) fn process_requests(&mut self) -> Next {
         let now = self.time_slice.start();
-        let limits = self.host.service.limits();
-        if limits != self.input.limits {
-            self.input.set_limits(limits, self.input.is_authenticated);
+        let version = self.host.service.core.limits_version();
+        if self.limits_version.replace(version) != Some(version) {
+            self.input.set_limits(self.host.service.limits(), self.input.is_authenticated);
         }
         if let Some(refusal) = self.machine.refusal() {
             self.refuse_large_write(refusal);
