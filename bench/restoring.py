@@ -87,7 +87,7 @@ def make_archive(binary, port, directory, count):
         later = (entry for entry in entries(connection) if entry[0] > previous[0])
         for index, term, clock, entry in itertools.islice(later, count):
             unix_ms = clock - offset
-            body = struct.pack("<8sIQHQ", b"PNTNALOG", 1 if is_old else 4, int(shard.parent.name, 16), 0, 0)
+            body = struct.pack("<8sIQHQ", b"PNTNALOG", 1 if is_old else 5, int(shard.parent.name, 16), 0, 0)
             body += b"" if is_old else struct.pack("<QQQq", *previous, offset)
             body += struct.pack("<qI", offset, len(program)) + program + b"\x01" + entry
             frame = LZ4_HEADER + struct.pack("<I", LZ4_PLAIN | len(body)) + body + bytes(4)

@@ -16,7 +16,7 @@ from cluster import PATIENT, Cluster, Connection, argument_parser, encode, print
 PASSWORD = "example-password"
 PAUSE_SECONDS_MAX = 1
 CONNECTIONS_MAX = 200
-PROXY_PROTOCOL = 4
+PROXY_PROTOCOL = 5
 # The replies exceed all that a server, the proxy and their sockets buffer for one client.
 LARGE_READS = [["GET", "rogue:page"]] * 60
 WRITE = ["INCR", "rogue:count"]

@@ -27,7 +27,7 @@ pub const PROXY: &str = "PROXY";
 
 /// The protocol version. Proxies and servers are upgraded independently, so a proxy states its
 /// version on every connection.
-pub const VERSION: u32 = 4;
+pub const VERSION: u32 = 5;
 
 /// The reply to `PROXY BEGIN` when the client must authenticate before it can run commands.
 pub const ANONYMOUS: &str = "ANONYMOUS";

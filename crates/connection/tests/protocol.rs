@@ -33,7 +33,7 @@ fn requests_of_version_3_are_understood() {
     };
     for (request, control) in [
         (
-            "PROXY BEGIN 4 id 8192 4503599627370496 secret",
+            "PROXY BEGIN 5 id 8192 4503599627370496 secret",
             Control::Begin("id".into(), "8192".parse().unwrap(), 1 << 52, pontoon_kv::Grant::of(b"secret")),
         ),
         ("PROXY PING 4 web1/:6379 1 ", ping("web1/:6379", true, false)),

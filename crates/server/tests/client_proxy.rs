@@ -19,12 +19,12 @@ async fn notice(link: &mut Client, lines: usize) -> Notice {
 #[tokio::test]
 async fn a_link_needs_this_version_and_this_cluster() {
     let server = Server::start().await;
-    let mut early = server.send("PROXY BEGIN 4 00000000000000ab 0 4503599627370496 secret\r\n").await;
+    let mut early = server.send("PROXY BEGIN 5 00000000000000ab 0 4503599627370496 secret\r\n").await;
     early.expect_line("-TRYAGAIN this server is starting").await;
     let mut link = server.connect_proxy().await;
     for (request, error) in [
         (
-            "PROXY BEGIN 4 00000000000000cd 0 4503599627370496 secret",
+            "PROXY BEGIN 5 00000000000000cd 0 4503599627370496 secret",
             "-ERR this server belongs to cluster 00000000000000ab",
         ),
         ("PROXY BEGIN 99 any other words", "upgrade the servers"),
@@ -96,6 +96,6 @@ async fn a_link_cannot_take_the_invalidations_of_another_client() {
     client.send(redirect).await;
     client.expect_line("-ERR The client ID").await;
     // This id is one of a direct client.
-    twin.send("PROXY BEGIN 4 00000000000000ab 0 1099511627777 secret\r\n").await;
+    twin.send("PROXY BEGIN 5 00000000000000ab 0 1099511627777 secret\r\n").await;
     twin.expect_line("-ERR").await;
 }

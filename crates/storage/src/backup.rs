@@ -23,9 +23,7 @@ use crate::disk::{self, SealError};
 const MAGIC: &[u8; 8] = b"PNTNBKUP";
 /// Magic number of a per-shard backup, whose header includes a [`ShardOrigin`].
 const SHARD_MAGIC: &[u8; 8] = b"PNTNSHRD";
-const VERSION: u32 = 6;
-/// The previous version, which differs only in that no block is compressed.
-const UNCOMPRESSED_VERSION: u32 = 5;
+const VERSION: u32 = 7;
 
 /// Lengths of the header before a sealed record's body, and of the checksum after it.
 const SEAL_BYTES: (usize, usize) = (16, 8);
@@ -153,8 +151,7 @@ impl Header {
         }
         record.resize(SEAL_BYTES.0 + length + SEAL_BYTES.1, 0);
         input.read_exact(&mut record[SEAL_BYTES.0..])?;
-        let body = disk::unseal(magic, UNCOMPRESSED_VERSION, &record)
-            .or_else(|_| disk::unseal(magic, VERSION, &record));
+        let body = disk::unseal(magic, VERSION, &record);
         let body = body.map_err(|error| match error {
             SealError::Corrupt => Error::CorruptHeader,
             SealError::OtherVersion(version) if version < VERSION => Error::Older(version),

@@ -202,7 +202,7 @@ pub enum DirectoryError {
     },
 }
 
-pub(crate) const FORMAT_VERSION: u32 = 12;
+pub(crate) const FORMAT_VERSION: u32 = 13;
 
 const MAGIC: &[u8; 8] = b"PNTNIDNT";
 const IDENTITY: &str = "identity";

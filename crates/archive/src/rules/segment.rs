@@ -9,7 +9,7 @@ use pontoon_resp::cluster::{ShardId, Slot};
 use super::Moment;
 
 const MAGIC: &[u8; 8] = b"PNTNALOG";
-const VERSION: u32 = 4;
+const VERSION: u32 = 5;
 
 /// Identifies the shard that an archive belongs to. `Display` formats it as the archive's
 /// directory.

@@ -419,7 +419,7 @@ impl Script {
             {
                 let text = String::from_utf8(words.join(&b' ')).expect("requests are text");
                 let id = (1 << 52) + client;
-                let begin = format!("PROXY BEGIN 4 ours {} {id} abc", slots_of(server, true).shard());
+                let begin = format!("PROXY BEGIN 5 ours {} {id} abc", slots_of(server, true).shard());
                 match known_links.insert(link.id) {
                     false => lines.push(format!("{server} < {}", text.replace("PROXY ", ""))),
                     true if text == begin => lines.push(format!("{client} -> {server}")),

@@ -22,7 +22,7 @@ pub struct Build {
 /// Describes the running build.
 impl Default for Build {
     fn default() -> Build {
-        Build { version: env!("CARGO_PKG_VERSION").to_string(), protocols: 12..=12, levels: Levels::KNOWN }
+        Build { version: env!("CARGO_PKG_VERSION").to_string(), protocols: 13..=13, levels: Levels::KNOWN }
     }
 }
 
