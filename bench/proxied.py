@@ -124,7 +124,7 @@ def pontoon(program, port, proxy=True):
     """Runs three servers. Only the leader's CPU time counts."""
     # The generator stops at the first error, and thousands of new clients can wait for seconds.
     with Cluster(program, port, *PATIENT) as cluster:
-        cluster.found()
+        cluster.bootstrap()
         if proxy:
             cluster.start_proxy(*PATIENT)
         leader = cluster.leader()

@@ -63,7 +63,7 @@ def pontoon(program, port, *flags, servers=3, proxy=False, environment=None):
         if servers == 1:
             cluster.start(1)
         else:
-            cluster.found()
+            cluster.bootstrap()
         eventually(lambda: cluster.call(1, "GET", "ready"))
         if proxy:
             cluster.start_proxy()

@@ -47,7 +47,7 @@ def throttled(process):
 @contextlib.contextmanager
 def started(options, port, splits):
     with Cluster(options.pontoon, port, *PATIENT, "--cluster-mode", "strict") as cluster, contextlib.ExitStack() as limits:
-        cluster.found()
+        cluster.bootstrap()
         for at, contact in splits:
             cluster.split([server + len(cluster.processes) for server in SERVERS], at, contact)
         cluster.start_proxy("--request-timeout", "30s")

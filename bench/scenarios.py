@@ -35,7 +35,7 @@ def sleep_until(moment):
 def expiry(options):
     sessions = int(2 * MILLION * options.scale)
     with Cluster(options.pontoon, options.port) as cluster:
-        cluster.found()
+        cluster.bootstrap()
         target = Target(options.port + 1)
 
         def row(moment):
@@ -134,7 +134,7 @@ def archive(options):
     requests, turns = int(2 * MILLION * options.scale), 1 if options.short else 5
     with Cluster(options.pontoon, options.port) as cluster:
         s3 = S3(cluster, "minio", options.port + PORTS_PER_SYSTEM)
-        cluster.found()
+        cluster.bootstrap()
         leader = Target(options.port + cluster.leader())
         leader.run(sets, requests)  # Creates the keys.
         shares, replays, peak_kib = [], [], 0

@@ -134,7 +134,7 @@ ETCD_ROWS = {"`GET`": ("kv/range", {"key": "a2V5"}), "`SET`": ("kv/put", {"key":
 def measure_pontoon(network, program):
     """Yields the row, the column and the median seconds of each cell."""
     with ClusterOnMachines(network, program, PORT) as cluster:
-        cluster.found()
+        cluster.bootstrap()
         cluster.start_proxy()
         wait_for("the proxy to use its zone", lambda: f'member="{HOME}"' in "".join(cluster.proxy_samples("route{")))
         exchange(Connection(PORT), ["ACL SETUSER anna on >sesame ~* +@all", "HSET user name anna", "ZADD board 1 anna"])

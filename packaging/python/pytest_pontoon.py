@@ -41,7 +41,7 @@ class Cluster:
 
     def __init__(self, *options):
         # The cluster stops when its stdin closes, even if this process is killed.
-        command = [_program(), "up", "--temporary", "--json", *options]
+        command = [_binary(), "up", "--temporary", "--json", *options]
         # Variables such as PONTOON_PASSWORD describe another cluster.
         variables = {name: value for name, value in os.environ.items() if not name.startswith("PONTOON_")}
         self._process = subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, env=variables)
@@ -103,13 +103,13 @@ class Cluster:
         raise TimeoutError(f"the servers didn't agree on a leader within {WAIT_SECONDS_MAX} s")
 
 
-def _program():
-    """Finds the `pontoon` binary in $PONTOON_PROGRAM, this package or $PATH, in that order."""
+def _binary():
+    """Finds the `pontoon` binary in $PONTOON_BINARY, this package or $PATH, in that order."""
     directories = [sysconfig.get_path("scripts"), os.path.dirname(sys.executable), *os.get_exec_path()]
-    program = os.environ.get("PONTOON_PROGRAM") or shutil.which("pontoon", path=os.pathsep.join(directories))
-    if not program:
-        raise RuntimeError("the `pontoon` binary isn't in $PATH: set $PONTOON_PROGRAM to its path")
-    return program
+    binary = os.environ.get("PONTOON_BINARY") or shutil.which("pontoon", path=os.pathsep.join(directories))
+    if not binary:
+        raise RuntimeError("the `pontoon` binary isn't in $PATH: set $PONTOON_BINARY to its path")
+    return binary
 
 
 def _info(address):

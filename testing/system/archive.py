@@ -191,7 +191,7 @@ install("redis", "node-applications")
 # In the long outage, the servers of a fast machine trim entries that only the spool still has.
 with Cluster(options.pontoon, options.port, *PATIENT, "--snapshot-log-bytes", "64MiB" if options.short else "4MiB") as cluster:
     s3 = S3(cluster, options.s3, options.port + 500)
-    cluster.found()
+    cluster.bootstrap()
     cluster.start_proxy("--wait-for-majority")
     os.chdir(cluster.directory)
     (cluster.directory / "pontoon").symlink_to(options.pontoon)

@@ -59,7 +59,7 @@ def empty_database():
         if options.one_server:
             cluster.start(1)
         else:
-            cluster.found()
+            cluster.bootstrap()
         cluster.start_proxy()
         yield "127.0.0.1", cluster.port
 

@@ -251,7 +251,7 @@ class Cluster(Programs):
         initial_members = ",".join(f"{initial_member}={self.address(initial_member, PEER)}" for initial_member in SERVERS)
         self.start(server, "--id", server, "--cluster", initial_members, *flags, **options)
 
-    def found(self):
+    def bootstrap(self):
         """Starts three servers, and waits until they are healthy."""
         for server in SERVERS:
             self.start_initial_member(server)

@@ -70,7 +70,7 @@ def fault(cluster, cause):
 
 
 def healthy(cluster, seconds):
-    cluster.found()
+    cluster.bootstrap()
     cluster.start_load("--servers", cluster.addresses())
     time.sleep(seconds)
     found = sum(problems(cluster), [])
@@ -102,7 +102,7 @@ def cost(cluster, seconds):
             if second % 3 == 0:
                 console(cluster, "slow")
 
-    cluster.found()
+    cluster.bootstrap()
     for server in SERVERS:
         cluster.call(server, "CONFIG", "SET", "slowlog-log-slower-than", 1000)
     load = cluster.start_load("--servers", cluster.addresses())

@@ -84,7 +84,7 @@ class Redis(Programs):
         settings = write_lines(self.directory / f"{name}.conf", ["protected-mode no", f"dir {self.directory}/{machine}", *lines])
         self.spawn(name, self.machines.on(machine, [self.program, settings, *flags]))
 
-    def found(self):
+    def bootstrap(self):
         server = ["appendonly yes", "appendfsync always", "min-replicas-to-write 1", "min-replicas-max-lag 1"]
         server += ["repl-diskless-sync-delay 0"]
         sentinel = [f"sentinel monitor mymaster {HOSTS[1]} {PORT} 2", "sentinel down-after-milliseconds mymaster 1000"]
@@ -291,7 +291,7 @@ def trial(options, way, fault, role):
     """Causes one fault on new machines, and prints the outcomes as JSON. Fails if a promise is broken."""
     flags = ["--no-moving", "--drain-time", "2s"] if way == "balancer" else []
     with Redis(Machines(), options.redis) if way == "redis" else Pontoon(Machines(), options.pontoon, PORT, *flags) as system:
-        system.found()
+        system.bootstrap()
         outcomes = cause_fault(options, system, way, fault, role)
         print(json.dumps(outcomes))
         if broken := list(broken_promises(options, way, fault, outcomes)):

@@ -55,7 +55,7 @@ class Testbed(ClusterOnMachines):
         super().start(server, *flags, env=disk_variables(self, server))
 
     def begin(self):
-        self.found()
+        self.bootstrap()
         self.start_proxy(*self.timeout_flags)
 
     def store(self, keys, value_bytes):

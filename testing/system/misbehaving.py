@@ -140,7 +140,7 @@ def main():
     flags, longest = ["--connections-max", CONNECTIONS_MAX, *(PATIENT if options.short else [])], 0
     with Cluster(options.pontoon, options.port, "--sessions-max", 800, *flags, password=PASSWORD) as cluster:
         cluster.environment["PONTOON_SECRET"] = "example-secret-of-the-servers"
-        cluster.found()
+        cluster.bootstrap()
         cluster.start_proxy(*flags)
         cluster.call(1, "ACL", "SETUSER", "rogue", "on", ">rogue-password", "~rogue:*", "+@all", "-@admin")
         cluster.call(1, "SET", "rogue:page", bytes(1 << 20))

@@ -32,7 +32,7 @@ def cluster_with_proxy(options):
     # These accept connections, and never answer.
     dead = [socket.create_server(("127.0.0.1", 0), backlog=0) for _ in range(4)]
     with Cluster(options.pontoon, options.port) as cluster:
-        cluster.found()
+        cluster.bootstrap()
         cluster.start_proxy(servers="".join(f"127.0.0.1:{one.getsockname()[1]}," for one in dead) + cluster.addresses())
         yield cluster
 

@@ -25,7 +25,7 @@ SETTLED_SECONDS = 5
 @contextlib.contextmanager
 def started(options, port, splits):
     with Cluster(options.pontoon, port, "--cluster-mode", "strict") as cluster:
-        cluster.found()
+        cluster.bootstrap()
         for at, contact in splits:
             cluster.split([server + len(cluster.processes) for server in SERVERS], at, contact)
         cluster.start_proxy()

@@ -70,7 +70,7 @@ def main():
     splits, pause = (SPLITS[:1], 0.5) if options.short else (SPLITS, 0.05)
     install(*{tool for tool, *_ in APPLICATIONS.values()})
     with Shards(options.pontoon, options.port, *BUSY_FLAGS) as cluster, ThreadPoolExecutor() as threads, contextlib.ExitStack() as end:
-        cluster.found()
+        cluster.bootstrap()
         cluster.start_proxy(*PATIENT)
         cluster.run("pin", ",".join(f"{database}:{pin}" for database, (_, _, pin, _) in APPLICATIONS.items()))
         until, processes = cluster.directory / "until", {}

@@ -159,7 +159,7 @@ def trial(options, way):
     """Returns the figures of each client."""
     megabytes = options.megabytes if way == "proxy" else 0
     with Shards(options.pontoon, options.port, *(BUSY_FLAGS if options.any_pause else [])) as cluster:
-        cluster.found()
+        cluster.bootstrap()
         store_megabytes(cluster.port + cluster.leader(), megabytes)
         if way == "proxy":
             cluster.start_proxy(*(PATIENT if options.any_pause else []))

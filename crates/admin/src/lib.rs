@@ -59,7 +59,19 @@ pub fn from_reply<T: DeserializeOwned>(reply: &Reply) -> Result<T, serde_json::E
     }
 }
 
-/// Formats server ids as a comma-separated list, such as `2, 3`.
-pub fn list_ids(ids: &[u64]) -> String {
-    ids.iter().map(u64::to_string).collect::<Vec<_>>().join(", ")
+/// Formats server ids for a sentence: `server 1`, `servers 1 and 2`, `servers 1, 2 and 3`.
+pub fn name_servers(ids: &[u64]) -> String {
+    name_all("server", ids)
+}
+
+/// Formats a list like [`name_servers`], for any singular `noun` with a regular plural.
+pub fn name_all(noun: &str, ids: &[impl std::fmt::Display]) -> String {
+    match ids {
+        [] => format!("no {noun}s"),
+        [only] => format!("{noun} {only}"),
+        [others @ .., last] => {
+            let others: Vec<String> = others.iter().map(ToString::to_string).collect();
+            format!("{noun}s {} and {last}", others.join(", "))
+        }
+    }
 }

@@ -114,8 +114,7 @@ fn split_off(archive: &Archive, base: &Object, parent: ShardId, data: &Path) -> 
         match plan.and_then(|plan| execute(&source, plan, data)) {
             Ok((mut restoring, _)) if Moment::of(&restoring.machine) == base.first => {
                 let origin = Origin { cut: base.first.index, clock: base.last.clock() };
-                apply(&mut restoring.machine, &[origin.founding_entry(base.first.term)])
-                    .map_err(not_applied)?;
+                apply(&mut restoring.machine, &[origin.first_entry(base.first.term)]).map_err(not_applied)?;
                 return Ok(restoring);
             }
             // Another timeline has an entry with the same index.
@@ -138,7 +137,7 @@ pub(crate) fn replay(
     mut visit: impl FnMut(&[Entry], &Progress) -> Result<(), Failure>,
 ) -> Result<(), Failure> {
     const OWN: &str = env!("CARGO_PKG_VERSION");
-    let (mut chain, mut programs, mut skipped) = (Chain::new(plan), BTreeSet::new(), Vec::new());
+    let (mut chain, mut versions, mut skipped) = (Chain::new(plan), BTreeSet::new(), Vec::new());
     // The first of the skipped segments that have entries after the chain's last one.
     let culprit = |skipped: &mut Vec<(Index, ReadError)>, last: Index| {
         let at = skipped.iter().position(|(index, _)| *index > last).expect("a plan has no holes");
@@ -154,7 +153,7 @@ pub(crate) fn replay(
                 return Ok(());
             }
         };
-        programs.insert(origin.program);
+        versions.insert(origin.binary_version);
         progress.note(time(object.last.unix_ms));
         match chain.add(&segment) {
             Ok(entries) => visit(entries, progress),
@@ -170,9 +169,9 @@ pub(crate) fn replay(
             warn(format_args!("another archiver's copy was used: {failure}"));
         }
     }
-    for program in programs.iter().filter(|program| *program != OWN) {
+    for version in versions.iter().filter(|version| *version != OWN) {
         warn(format_args!(
-            "version {OWN} is replaying log entries originally executed by Pontoon {program}: if a \
+            "version {OWN} is replaying log entries originally executed by Pontoon {version}: if a \
              command was fixed between these versions, the result may differ"
         ));
     }

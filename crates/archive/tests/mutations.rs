@@ -15,7 +15,8 @@ fn segments_and_names() {
         assert_eq!(cutter.push(entry), None);
     }
     let shard = Shard { cluster: ClusterId(0xab), id: ShardId::default() };
-    let segment = cutter.cut().unwrap().encode(&Origin { shard, archiver: 5, program: "1.2.3".into() });
+    let segment =
+        cutter.cut().unwrap().encode(&Origin { shard, archiver: 5, binary_version: "1.2.3".into() });
     let objects = [
         (Kind::Base, 3, 3),
         (Kind::Log, 4, 11),

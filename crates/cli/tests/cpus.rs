@@ -1,6 +1,6 @@
 //! Members compute the same bytes, even on different CPUs.
 //!
-//! `testing/arm` sets `PONTOON_OTHER_PROGRAM` to the command that runs an ARM program under qemu.
+//! `testing/arm` sets `PONTOON_OTHER_BINARY` to the command that runs an ARM program under qemu.
 //! Without that variable, all members run the same program.
 
 #![expect(clippy::print_stdout, reason = "the digests are the result of `testing/arm`")]
@@ -70,7 +70,7 @@ keep(redis.call('ZRANGE', 'weighted', 0, -1, 'WITHSCORES'))
 fn members_compute_the_same_bytes() {
     let mut cluster = Cluster::stopped(3, 3, &["--request-timeout", "60s"]);
     (1..=2).for_each(|id| cluster.restart(id));
-    if let Ok(command) = env::var("PONTOON_OTHER_PROGRAM") {
+    if let Ok(command) = env::var("PONTOON_OTHER_BINARY") {
         cluster.set_program(&command);
     }
     cluster.restart(3);

@@ -100,7 +100,7 @@ async fn a_split_outlives_the_leader_and_a_new_server() {
     await_child(&cluster, &[4, 5, 6]);
     load.await_progress(20).await;
 
-    // Right after `Found`.
+    // Right after `Bootstrap`.
     cluster.kill(4);
     load.await_progress(20).await;
     let has_live_master = |id| map(&cluster, id)[1].1[0] != cluster.address(4);

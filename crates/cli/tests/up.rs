@@ -266,7 +266,7 @@ fn other_pins_are_refused_after_a_split() {
 }
 
 #[test]
-fn no_cluster_is_founded_next_to_restored_data() {
+fn no_cluster_is_bootstrapped_next_to_restored_data() {
     let cluster = Cluster::start(1, &[]);
     let (backup, dir) = (cluster.path("backup"), cluster.path("restored"));
     let data = dir.join("shard-0");

@@ -79,7 +79,7 @@ impl Applied {
     /// The initial state of a newly bootstrapped cluster. It counts as entry 1, which no log
     /// contains, so a server that joins later always starts from a snapshot and learns the
     /// membership from it.
-    pub fn founding(voters: impl IntoIterator<Item = NodeId>) -> Applied {
+    pub fn initial(voters: impl IntoIterator<Item = NodeId>) -> Applied {
         let conf_state = ConfState::of_voters(voters);
         let entry = if planted(Mutant::JoinsWithoutSnapshot) { 0 } else { 1 };
         Applied { index: Index(entry), term: Term(entry), conf_state, ..Applied::default() }

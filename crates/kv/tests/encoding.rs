@@ -88,7 +88,7 @@ fn proposals() -> Vec<Proposal> {
             servers: vec![ShardServer { node: NodeId(4), directory: DirectoryId(5), addresses: addresses() }],
         }))),
     ];
-    let steps = [SplitStep::Cut, SplitStep::Commit, SplitStep::Retry, SplitStep::Abort, SplitStep::Found];
+    let steps = [SplitStep::Cut, SplitStep::Commit, SplitStep::Retry, SplitStep::Abort, SplitStep::Bootstrap];
     proposals.extend(steps.map(|step| propose(Change::Split(step(Index(u64::MAX))))));
     for sender in [Principal(0).into(), Principal(u64::MAX).into(), linked(0, "secret"), linked(7, "secret")]
     {

@@ -15,7 +15,7 @@ use crate::{
     slots::{SLOW, STRICT, fill, reap, split},
 };
 
-const SIDES: [fn(Index) -> SplitStep; 2] = [SplitStep::Commit, SplitStep::Found];
+const SIDES: [fn(Index) -> SplitStep; 2] = [SplitStep::Commit, SplitStep::Bootstrap];
 
 fn pin(group: &mut Group, database: u8, slot: Option<u16>) -> Outcome {
     let (database, slot) = (Database::new(database).unwrap(), slot.and_then(Slot::new));
@@ -50,7 +50,7 @@ fn pins_change_only_before_the_first_split() {
     split(&mut group, 8192, SplitStep::Abort);
     assert_eq!(pin(&mut group, 2, Some(0)), Outcome::Done);
     // The first of these leaves the split in progress.
-    for end in [SplitStep::Retry, SplitStep::Commit, SplitStep::Found] {
+    for end in [SplitStep::Retry, SplitStep::Commit, SplitStep::Bootstrap] {
         let mut group = pinned(STRICT);
         split(&mut group, 8192, end);
         group.restart();

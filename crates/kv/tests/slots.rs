@@ -18,7 +18,8 @@ pub(crate) const STRICT: Limits = Limits { cluster_mode: ClusterMode::Strict, ..
 pub(crate) const SLOW: Limits = Limits { chunks_freed_max: 1, keyspace_events: EventFlags::MAX.0, ..STRICT };
 const SET_BOTH: &str = r#"EVAL "redis.call('SET', ARGV[1], 1) redis.pcall('SET', ARGV[2], 1) return 1" 0"#;
 
-/// Splits the shard in one entry, and goes on as the parent (`Commit`) or as the child (`Found`).
+/// Splits the shard in one entry, and goes on as the parent (`Commit`) or as the child
+/// (`Bootstrap`).
 pub(crate) fn split(group: &mut Group, at: u16, end: fn(Index) -> SplitStep) {
     let number = Index(group.machine.applied().index.0 + 1);
     let join = Change::Join {
@@ -174,7 +175,7 @@ fn a_read_checks_the_slots_of_the_state_that_it_reads() {
 #[test]
 fn every_shard_answers_a_barrier() {
     let mut group = Group::with(STRICT);
-    split(&mut group, 8192, SplitStep::Found);
+    split(&mut group, 8192, SplitStep::Bootstrap);
     assert_eq!(
         read_record(&Command::barrier(), None, &group.machine.read_context()),
         Some(Reply::Integer(0))
@@ -211,7 +212,7 @@ fn scans_stay_within_the_slots_while_unowned_keys_remain() {
     let (mut group, kept) = (Group::with(SLOW), slots(4000, 11_999));
     let own = fill(&mut group, &kept);
     split(&mut group, 12_000, SplitStep::Commit);
-    split(&mut group, 4000, SplitStep::Found);
+    split(&mut group, 4000, SplitStep::Bootstrap);
     assert_eq!(group.pairs(HEAD).len(), 400);
     let scan = |cursor: u64| elements(group.read(&format!("SCAN {cursor} COUNT 1000")));
     let all = group.read("KEYS *");
@@ -233,7 +234,7 @@ fn scans_stay_within_the_slots_while_unowned_keys_remain() {
 fn a_small_shard_has_exact_counts_from_the_split_on() {
     let mut group = Group::with(STRICT);
     let own = fill(&mut group, &slots(8192, 16_383)) as u64;
-    split(&mut group, 8192, SplitStep::Found);
+    split(&mut group, 8192, SplitStep::Bootstrap);
     let counts = keyspaces(group.machine.store(), &group.machine.read_context()).unwrap();
     assert_eq!(counts.iter().map(|keyspace| keyspace.keys).collect::<Vec<_>>(), [own; 2]);
 }
@@ -249,7 +250,7 @@ fn the_reaper_counts_and_then_removes_unowned_keys() {
     split(&mut group, 12_000, SplitStep::Commit);
     (0..15).for_each(|_| drop(group.apply(&[])));
     assert!(group.machine.has_work() && group.pairs(HEAD).len() < 400, "the first removal has begun");
-    split(&mut group, 4000, SplitStep::Found);
+    split(&mut group, 4000, SplitStep::Bootstrap);
     let records = group.pairs(HEAD).len();
     (0..7).for_each(|_| drop(group.apply(&[])));
     assert_eq!(group.read("DBSIZE"), Reply::length(own as u64));
@@ -265,7 +266,7 @@ fn a_shard_keeps_the_keys_at_both_ends_of_its_slots() {
     let keys = [99, 100, 101, 102].map(|slot| in_slot(slot).unwrap());
     keys.iter().for_each(|key| drop(group.execute(set(key, "v"))));
     split(&mut group, 102, SplitStep::Commit);
-    split(&mut group, 100, SplitStep::Found);
+    split(&mut group, 100, SplitStep::Bootstrap);
     reap(&mut group);
     assert_eq!(elements(group.read("KEYS *")), [value(&keys[1]), value(&keys[2])]);
     assert_eq!(group.pairs(HEAD).len(), 2);

@@ -107,7 +107,7 @@ fn a_decision_counts_only_for_its_own_cut() {
     let first = cut(&mut group);
     step(&mut group, SplitStep::Retry(first));
     let second = cut(&mut group);
-    for late in [SplitStep::Commit, SplitStep::Retry, SplitStep::Abort, SplitStep::Found] {
+    for late in [SplitStep::Commit, SplitStep::Retry, SplitStep::Abort, SplitStep::Bootstrap] {
         step(&mut group, late(first));
         assert_eq!(group.machine.members().cut(), Some(second));
     }
@@ -138,7 +138,7 @@ fn the_child_has_the_sessions_and_the_clock_of_its_parent() {
     step(&mut parent, SplitStep::Commit(cut));
 
     let record = parent.machine.members().shard(ShardId(slot(MIDDLE))).unwrap().clone();
-    child.machine.apply(&[record.origin.founding_entry(Term(1))]).unwrap();
+    child.machine.apply(&[record.origin.first_entry(Term(1))]).unwrap();
     let members = child.machine.members().clone();
     assert_eq!(members.own_shard(record.index), record);
     assert_eq!(members.shards().map(|shard| shard.id).collect::<Vec<_>>(), [ShardId::default()]);
@@ -175,7 +175,7 @@ fn two_shards(mut parent: Group) -> (Group, Group) {
     let mut child =
         Group { machine: open(parent.machine.store().clone()), limits: parent.limits, clock: parent.clock };
     step(&mut parent, SplitStep::Commit(cut));
-    step(&mut child, SplitStep::Found(cut));
+    step(&mut child, SplitStep::Bootstrap(cut));
     (parent, child)
 }
 

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use pontoon_kv::{
     Applied, Change, ClusterTime, Command, Credentials, DiskSpace, Entry, Guard, Index, Members, NodeId,
     Outcome, Principal, Refusal, Reply, Seq, SessionId, Slot, Term, WaitKey, WriteId, WriteKind,
-    registry::DEFINES,
+    registry::CHANGES_METADATA,
 };
 
 use crate::{
@@ -97,12 +97,12 @@ impl Request {
 
     /// Whether the request changes the cluster metadata (users, functions or settings).
     #[inline]
-    pub fn defines(&self) -> bool {
+    pub fn changes_metadata(&self) -> bool {
         match self {
             Request::Plain(command) | Request::WithId(_, command) => {
-                command.parts().iter().any(|part| part.spec().has(DEFINES))
+                command.parts().iter().any(|part| part.spec().has(CHANGES_METADATA))
             }
-            Request::Change(change) => change.defines(),
+            Request::Change(change) => change.changes_metadata(),
             _ => false,
         }
     }

@@ -141,7 +141,7 @@ mod tests {
 
     /// Shard 0 with the lower half of the slots, version 5, and server 4.
     fn owner() -> Members {
-        let machine = Machine::open(MemStore::new(), Applied::founding([NodeId(4)])).unwrap();
+        let machine = Machine::open(MemStore::new(), Applied::initial([NodeId(4)])).unwrap();
         let mut members = Members::clone(machine.members());
         members.slots = "0-8191".parse().unwrap();
         members.metadata.version = MetadataVersion(5);

@@ -5,7 +5,7 @@
 //!                                   ◄── Connected  has nearly the whole log, reaches the others
 //!   appends Cut ─────────────────────────────────► applies the log up to Cut, and no further
 //!                                   ◄── Stopped    has that on its disk
-//!   appends Commit ──── any server's gossip ─────► replaces the rest of its log by Found
+//!   appends Commit ──── any server's gossip ─────► replaces the rest of its log by Bootstrap
 //!   or Retry ────────── a parent's gossip ───────► goes on with the parent's log
 //! ```
 //!

@@ -1,9 +1,9 @@
 //! The crate's integration tests, with a module for each subject.
 
+mod bootstrap;
 mod bounds;
 mod disk;
 mod flow_control;
-mod founding;
 mod health;
 mod membership;
 mod reads;

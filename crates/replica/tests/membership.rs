@@ -12,7 +12,7 @@ use crate::script::{Script, command, config, message};
 fn a_change_begins_after_the_previous_one_is_applied() {
     let mut leader = Script::leader(3);
     leader.applies_nothing = true;
-    let with_a_fourth = Applied::founding((1..=4).map(NodeId));
+    let with_a_fourth = Applied::initial((1..=4).map(NodeId));
     let machine = Machine::open(MemStore::new(), with_a_fourth).expect("an empty state opens");
     leader.step(Input::Members(machine.members().clone()));
     let mut writes = leader.pass(200);
@@ -88,8 +88,8 @@ fn an_announcement_ends_when_the_records_agree_with_it() {
     follower.step(Input::Propose(announcement("new")));
     assert_eq!(repeated_announcements(&mut follower), [announcement("new")]);
 
-    let founding = Applied::founding((1..=3).map(NodeId));
-    let mut machine = Machine::open(MemStore::new(), founding).expect("an empty state opens");
+    let initial = Applied::initial((1..=3).map(NodeId));
+    let mut machine = Machine::open(MemStore::new(), initial).expect("an empty state opens");
     let of_n2 = Proposal::Admin { call: CallId { node: NodeId(2), nonce: 1 }, change: announcement("new") };
     let entry =
         Entry { index: Index(2), term: Term(1), data: Proposals::encode(&[of_n2]), ..Entry::default() };
@@ -121,7 +121,7 @@ fn repeated_announcements(follower: &mut Script) -> Vec<Change> {
 #[test]
 fn a_member_that_has_applied_its_removal_begins_no_pop() {
     let mut follower = Script::follower();
-    let others = Machine::open(MemStore::new(), Applied::founding([NodeId(2), NodeId(3)])).unwrap();
+    let others = Machine::open(MemStore::new(), Applied::initial([NodeId(2), NodeId(3)])).unwrap();
     follower.step(Input::Members(others.members().clone()));
     let outputs = follower.request(1, Request::Take(command("LPOP jobs")));
     assert_eq!(outputs, ["1: not executed (OutOfService(Removed))"]);

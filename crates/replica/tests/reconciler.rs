@@ -23,8 +23,8 @@ struct Cluster {
 impl Cluster {
     /// A cluster with these voters, the first of which leads.
     fn of(voters: &[u64]) -> Cluster {
-        let founding = Applied::founding(voters.iter().copied().map(NodeId));
-        let machine = Machine::open(MemStore::new(), founding).expect("an empty store");
+        let initial = Applied::initial(voters.iter().copied().map(NodeId));
+        let machine = Machine::open(MemStore::new(), initial).expect("an empty store");
         Cluster { machine, leader: voters[0], dead: BTreeSet::new(), lagging: BTreeSet::new() }
     }
 

@@ -91,8 +91,8 @@ fn a_member_of_another_cluster_is_refused() {
 
 /// Changes the records of a cluster that began with the members 1 and 2.
 fn records(changes: &[Change], voters: &[u64]) -> Arc<Members> {
-    let founding = Applied::founding([NodeId(1), NodeId(2)]);
-    let mut machine = Machine::open(MemStore::new(), founding).expect("an empty store");
+    let initial = Applied::initial([NodeId(1), NodeId(2)]);
+    let mut machine = Machine::open(MemStore::new(), initial).expect("an empty store");
     let call = CallId { node: NodeId(1), nonce: 1 };
     let proposals = changes.iter().map(|change| Proposal::Admin { call, change: change.clone() });
     let membership = ConfState::of_voters(voters.iter().copied().map(NodeId)).to_payload();
@@ -127,7 +127,7 @@ fn a_removed_server_learns_how_to_join_again() {
 
 #[test]
 fn a_server_of_a_split_is_not_told_to_delete_its_data() {
-    let mut parent = Machine::open(MemStore::new(), Applied::founding([NodeId(1)])).expect("an empty store");
+    let mut parent = Machine::open(MemStore::new(), Applied::initial([NodeId(1)])).expect("an empty store");
     let mut apply = |data| {
         let entry =
             Entry { index: Index(parent.applied().index.0 + 1), term: Term(1), data, ..Entry::default() };

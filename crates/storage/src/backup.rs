@@ -40,7 +40,7 @@ pub struct Header {
     /// When the backup was taken, in Unix milliseconds.
     pub time_ms: u64,
     /// Version of the server that made the backup.
-    pub program: String,
+    pub binary_version: String,
     /// The shard that was backed up, or `None` if the backup covers all slots.
     pub shard: Option<ShardOrigin>,
 }
@@ -127,8 +127,8 @@ impl Header {
             body.put_u16_le(slots.last.number());
         }
         body.put_u64_le(self.time_ms);
-        body.put_u16_le(u16::try_from(self.program.len()).expect("a version is short"));
-        body.put_slice(self.program.as_bytes());
+        body.put_u16_le(u16::try_from(self.binary_version.len()).expect("a version is short"));
+        body.put_slice(self.binary_version.as_bytes());
         body.put_slice(self.cluster.as_bytes());
         disk::seal(if self.shard.is_some() { SHARD_MAGIC } else { MAGIC }, VERSION, &body)
     }
@@ -163,10 +163,10 @@ impl Header {
     fn from_body(mut body: &[u8], magic: &[u8; 8]) -> Option<Header> {
         let shard = if magic == SHARD_MAGIC { Some(ShardOrigin::read(&mut body)?) } else { None };
         let time_ms = body.try_get_u64_le().ok()?;
-        let program_bytes = body.try_get_u16_le().ok()?;
-        let (program, cluster) = body.split_at_checked(program_bytes.into())?;
+        let version_bytes = body.try_get_u16_le().ok()?;
+        let (binary_version, cluster) = body.split_at_checked(version_bytes.into())?;
         let text = |bytes: &[u8]| String::from_utf8(bytes.to_vec()).ok();
-        Some(Header { cluster: text(cluster)?, time_ms, program: text(program)?, shard })
+        Some(Header { cluster: text(cluster)?, time_ms, binary_version: text(binary_version)?, shard })
     }
 }
 

@@ -108,7 +108,7 @@ impl StoppedServer {
         let found = Applied::load(&*state)?;
         let has_state = found.is_some();
         let initial = match owner.initial_members.contains(&owner.node) {
-            true => Applied::founding(owner.initial_members.iter().copied()),
+            true => Applied::initial(owner.initial_members.iter().copied()),
             false => Applied::default(),
         };
         let applied = found.unwrap_or(initial);

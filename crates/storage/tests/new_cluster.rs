@@ -35,8 +35,12 @@ fn fill(server: &mut Member, keys: usize) {
 fn back_up(server: &mut Member, file: &Path) -> Model {
     let view = server.machine.view();
     let expected = contents(&view);
-    let header =
-        Header { cluster: "shop".to_string(), time_ms: 1 << 40, program: "0.1.0".to_string(), shard: None };
+    let header = Header {
+        cluster: "shop".to_string(),
+        time_ms: 1 << 40,
+        binary_version: "0.1.0".to_string(),
+        shard: None,
+    };
     let mut bytes = header.to_bytes();
     let mut snapshot = SnapshotWriter::new(view, GROUP).expect("the state isn't empty");
     while let Some(block) = snapshot.next_block().expect("the view is readable") {

@@ -37,7 +37,7 @@ pub(crate) use fresh_cache::{CacheRequest, FreshCache};
 pub(crate) use job_delivery::{JobDelivery, Queue};
 pub(crate) use log_continues::check_log_continues;
 pub(crate) use message_order::MessageOrder;
-pub(crate) use one_owner::{check_cluster_ids, check_found, check_new_server, check_ranges};
+pub(crate) use one_owner::{check_bootstrap, check_cluster_ids, check_new_server, check_ranges};
 pub(crate) use program_order::ProgramOrder;
 pub(crate) use slot_order::{CounterRequest, SlotOrder};
 pub use time_to_live::check_time_to_live;

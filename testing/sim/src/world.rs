@@ -95,7 +95,7 @@ const GROUP: GroupId = GroupId(1);
 #[derive(Debug, Clone)]
 pub struct Setup {
     pub seed: u64,
-    /// Number of founding members.
+    /// Number of initial members.
     pub servers: usize,
     /// Settings of all replicas. Each replica gets its own node id and seed.
     pub config: Config,

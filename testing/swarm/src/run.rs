@@ -155,7 +155,7 @@ impl Run {
             levels: Levels::default(),
             for_split: Some(ForSplit::default()),
         };
-        let end = if is_child { SplitStep::Found(number) } else { SplitStep::Commit(number) };
+        let end = if is_child { SplitStep::Bootstrap(number) } else { SplitStep::Commit(number) };
         let steps = [SplitStep::Begin { at: upper.first, servers: 1 }, SplitStep::Cut(number), end];
         let changes = iter::once(join).chain(steps.map(Change::Split));
         self.apply(&changes.map(|change| Proposal::Admin { call: CALL, change }).collect::<Vec<_>>());

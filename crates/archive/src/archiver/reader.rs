@@ -101,7 +101,7 @@ impl Reader<'_> {
         Reader {
             shared,
             spool,
-            origin: Origin { shard: shared.archive.shard, archiver, program: String::new() },
+            origin: Origin { shard: shared.archive.shard, archiver, binary_version: String::new() },
             timeline: Timeline::default(),
             stage: Stage::Beginning,
             cutter: Cutter::new(Moment::default(), SEGMENT_BYTES),
@@ -224,7 +224,7 @@ impl Reader<'_> {
             self.spool.add(Job::Start { check, last, anchor: stream.anchor });
         }
         let mut event = stream.next()?;
-        self.origin.program.clone_from(&stream.program);
+        self.origin.binary_version.clone_from(&stream.binary_version);
         self.warnings.on_success();
         self.silence = SILENCE;
         self.trimmed_rounds = 0;

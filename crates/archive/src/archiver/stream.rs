@@ -17,7 +17,7 @@ use crate::rules::Moment;
 /// A stream of committed entries from one server.
 pub(super) struct Stream<'a> {
     /// The server's version.
-    pub(super) program: String,
+    pub(super) binary_version: String,
     /// The server's applied index when the stream was opened, which covers everything committed
     /// until then.
     pub(super) applied: Index,
@@ -67,7 +67,7 @@ impl<'a> Stream<'a> {
             other => return Err(unexpected(other)),
         };
         let [
-            Reply::Bytes(program),
+            Reply::Bytes(binary_version),
             Reply::Integer(index @ 1..),
             Reply::Integer(offset_ms),
             Reply::Integer(cut @ 0..),
@@ -79,7 +79,7 @@ impl<'a> Stream<'a> {
         };
         let parent = u16::try_from(*parent).ok().and_then(Slot::new).ok_or_else(|| unexpected(Reply::Nil))?;
         Ok(Stream {
-            program: String::from_utf8_lossy(program).into_owned(),
+            binary_version: String::from_utf8_lossy(binary_version).into_owned(),
             applied: Index(index.cast_unsigned()),
             offset_ms: *offset_ms,
             split: (*cut > 0).then_some(Split {

@@ -29,7 +29,7 @@ pub struct Origin {
     /// A random per-process id, which keeps the object names of concurrent archivers distinct.
     pub archiver: u64,
     /// The Pontoon version of the server that sent the entries.
-    pub program: String,
+    pub binary_version: String,
 }
 
 /// A run of committed log entries.
@@ -105,8 +105,8 @@ impl Segment {
         out.put_u64_le(self.previous.unix_ms);
         out.put_i64_le(self.previous.offset_ms);
         out.put_i64_le(self.offset_ms);
-        out.put_u32_le(origin.program.len() as u32);
-        out.put_slice(origin.program.as_bytes());
+        out.put_u32_le(origin.binary_version.len() as u32);
+        out.put_slice(origin.binary_version.as_bytes());
         Entries(self.entries).write(&mut out);
         out
     }
@@ -153,7 +153,7 @@ fn read_header(bytes: &mut Bytes) -> Option<(Origin, Moment, i64)> {
     };
     let offset_ms = bytes.try_get_i64_le().ok()?;
     let length = bytes.try_get_u32_le().ok()? as usize;
-    let program = str::from_utf8(bytes.get(..length)?).ok()?.to_owned();
+    let binary_version = str::from_utf8(bytes.get(..length)?).ok()?.to_owned();
     bytes.advance(length);
-    Some((Origin { shard, archiver, program }, previous, offset_ms))
+    Some((Origin { shard, archiver, binary_version }, previous, offset_ms))
 }

@@ -6,7 +6,7 @@
 
 use std::{cmp::Reverse, collections::BTreeSet, time::Duration};
 
-use pontoon_admin::{Cause, Diagnosis, Health, Member, MemberRole, Problem, list_ids};
+use pontoon_admin::{Cause, Diagnosis, Health, Member, MemberRole, Problem, name_servers};
 use pontoon_cli_support::{
     remote::{
         access::Access,
@@ -134,9 +134,9 @@ fn correct(problem: &Problem, witness: &Diagnosis, running: &BTreeSet<u64>) -> P
         }
         (Cause::NoLeader, _) if up.len() > down.len() => {
             let sentence = format!(
-                "No leader is responding, although a majority is running (servers {}): if this persists, \
+                "No leader is responding, although a majority is running ({}): if this persists, \
                  check their logs and the links between them.",
-                list_ids(&up)
+                name_servers(&up)
             );
             Problem::new(Cause::NoLeader, sentence, ping_from(witness.server))
         }

@@ -5,7 +5,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use pontoon_admin::{ServerStatus, Upgrade, list_ids};
+use pontoon_admin::{ServerStatus, Upgrade, name_servers};
 use pontoon_cli_support::{
     args::CallArgs,
     remote::{
@@ -73,10 +73,10 @@ pub fn upgrade(args: CallArgs) -> Result<(), Failure> {
             let servers = match upgrade {
                 Upgrade::None => return Ok(feature_level),
                 Upgrade::Ready => return Err(Unmet::Because("the feature level hasn't changed yet".into())),
-                Upgrade::WaitsFor(servers) => list_ids(&servers),
+                Upgrade::WaitsFor(servers) => name_servers(&servers),
             };
             let reason = format!(
-                "not all servers are running the new version: start it on server {servers}, or remove any \
+                "not all servers are running the new version: start it on {servers}, or remove any \
                  dead servers (`pontoon remove-server ID`)"
             );
             Err(if Instant::now() < announced_by {

@@ -225,7 +225,7 @@ impl<'a> Report<'a> {
                 self.waiting_printed = true;
                 let missing = match silent.is_empty() {
                     true => "a leader".to_string(),
-                    false => format!("server {}", silent.join(", ")),
+                    false => pontoon_admin::name_all("server", &silent),
                 };
                 output::print_line(format_args!(
                     "still waiting for {missing}; logs: {}",

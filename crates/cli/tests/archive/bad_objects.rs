@@ -144,7 +144,7 @@ fn a_replay_that_may_differ_or_does_differ_is_reported() {
     let cluster = Cluster::start(1, &PATIENT);
     let archive = filled(&cluster);
     let (copy, path) = copy_with(&archive, "log");
-    rewrite(&path, |origin, _| origin.program = "0.0.1".into());
+    rewrite(&path, |origin, _| origin.binary_version = "0.0.1".into());
     copy.restore(&[]).0.expect(0, &["executed by Pontoon 0.0.1", "may differ"]);
 
     let archiver = archive.start(&cluster, &["--base-interval", "3s"]);

@@ -12,7 +12,7 @@ use crate::{
     exec::{
         acl::UserId,
         command::{Args, Sender},
-        spec::{BATCH, Categories, CommandTree, DEFINES, RUNS_SCRIPT, Spec, WHOLE_DATABASE},
+        spec::{BATCH, CHANGES_METADATA, Categories, CommandTree, RUNS_SCRIPT, Spec, WHOLE_DATABASE},
         turn::{Claim, Turn, Waiter},
     },
 };
@@ -121,7 +121,7 @@ fn read(from: &mut Decoder, may_hold_commands: bool) -> Result<Command, DecodeEr
 }
 
 fn has_defining_subcommand(spec: &Spec) -> bool {
-    spec.subcommands().iter().any(|subcommand| subcommand.has(DEFINES))
+    spec.subcommands().iter().any(|subcommand| subcommand.has(CHANGES_METADATA))
 }
 
 /// Reads the structured arguments of an internal command, or returns `None` for other commands.

@@ -31,7 +31,7 @@ pub(crate) const SPECS: &[Spec] =
     &[container(99, "import", class(&[]), SUBCOMMANDS).summary("Serves `pontoon import`")];
 
 const SUBCOMMANDS: &[Spec] = &[
-    spec(99, "import|abort", 3, CHANGES.and(DEFINES), Keys::Any, Writes(BY_FUNCTION), abort)
+    spec(99, "import|abort", 3, CHANGES.and(CHANGES_METADATA), Keys::Any, Writes(BY_FUNCTION), abort)
         .takes("<epoch>")
         .summary("Ends the import, and removes all keys and functions"),
     spec(99, "import|apply", -6, STORES, Keys::Any, Writes(BY_FUNCTION), apply)
@@ -43,7 +43,7 @@ const SUBCOMMANDS: &[Spec] = &[
     spec(99, "import|cutover", 4, CHANGES, Keys::Any, Writes(BY_FUNCTION), cutover)
         .takes("<epoch> <1|0>")
         .summary("Asks the importer to finish, or cancels that request"),
-    spec(99, "import|finish", 3, CHANGES.and(DEFINES), Keys::Any, Writes(BY_FUNCTION), finish)
+    spec(99, "import|finish", 3, CHANGES.and(CHANGES_METADATA), Keys::Any, Writes(BY_FUNCTION), finish)
         .takes("<epoch>")
         .summary("Ends the import after a CUTOVER: keys expire, and clients may write"),
     help(99, "import|help", class(&[])),

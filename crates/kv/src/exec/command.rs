@@ -11,8 +11,8 @@ use super::{
     acl::{DEFAULT_USER, User, UserId},
     blocking::BlockingCall,
     spec::{
-        ANY_SLOT, CONSUMES, DEFINES, DENYOOM, Keys, PUBSUB, READONLY, RETURNS_VALUES, RUNS_SCRIPT, Spec,
-        TAKES_DUMP, WHOLE_DATABASE, WRITE,
+        ANY_SLOT, CHANGES_METADATA, CONSUMES, DENYOOM, Keys, PUBSUB, READONLY, RETURNS_VALUES, RUNS_SCRIPT,
+        Spec, TAKES_DUMP, WHOLE_DATABASE, WRITE,
     },
     turn::{Claim, Turn},
 };
@@ -86,7 +86,7 @@ impl Command {
     pub fn through_proxy(mut self) -> Command {
         if let Args::Commands(commands) = &self.args {
             self.args = Args::Commands(commands.iter().cloned().map(Command::through_proxy).collect());
-        } else if self.spec.has(RUNS_SCRIPT | WHOLE_DATABASE | DEFINES) {
+        } else if self.spec.has(RUNS_SCRIPT | WHOLE_DATABASE | CHANGES_METADATA) {
             self.sender = Sender::Proxy;
         }
         self

@@ -175,7 +175,7 @@ mod tests {
     #[test]
     fn a_new_cluster_has_the_old_data_and_nothing_else() {
         let initial_members = [1, 2, 3].map(NodeId);
-        let mut machine = Machine::open(MemStore::new(), Applied::founding(initial_members)).unwrap();
+        let mut machine = Machine::open(MemStore::new(), Applied::initial(initial_members)).unwrap();
         let change = Change::Join {
             directory: DirectoryId(9),
             addresses: Addresses::default(),

@@ -250,7 +250,7 @@ pub enum Change {
 
 impl Change {
     /// Whether this changes the [cluster metadata](crate::Metadata), which only its owner may do.
-    pub fn defines(&self) -> bool {
+    pub fn changes_metadata(&self) -> bool {
         matches!(self, Change::Set { .. } | Change::Users { .. })
     }
 }

@@ -5,7 +5,7 @@
 //!
 //! ```text
 //!   the parent's log   ... Begin ... Cut ... Commit ...     (or Retry or Abort, and no child)
-//!                                     └─ Found ...          the child's log
+//!                                     └─ Bootstrap ...      the child's log
 //! ```
 //!
 //! From `Cut` until the decision, the parent *holds* all proposals that would change data, users or
@@ -77,8 +77,8 @@ pub enum SplitStep {
     Retry(Index),
     /// Ends the split without a child. The new servers wait for the next one.
     Abort(Index),
-    /// The child's first entry, which is derived, not proposed. See [`Origin::founding_entry`].
-    Found(Index),
+    /// The child's first entry, which is derived, not proposed. See [`Origin::first_entry`].
+    Bootstrap(Index),
 }
 
 /// The reason why a split can't begin, or why it prevents another change.
@@ -128,8 +128,8 @@ impl Split {
 impl Origin {
     /// The child's first entry, which follows `Cut`. All new servers compute the same bytes. `term`
     /// is that of `Cut`.
-    pub fn founding_entry(self, term: Term) -> Entry {
-        let data = SplitStep::Found(self.cut).to_payload(CallId { node: NodeId(0), nonce: 0 });
+    pub fn first_entry(self, term: Term) -> Entry {
+        let data = SplitStep::Bootstrap(self.cut).to_payload(CallId { node: NodeId(0), nonce: 0 });
         Entry { index: Index(self.cut.0 + 1), term, clock: self.clock, data }
     }
 }
@@ -161,7 +161,8 @@ impl Proposal {
             Proposal::Open { kind, .. } | Proposal::Close { kind, .. } => *kind != SessionKind::Server,
             Proposal::KeepAlive { .. } => false,
             Proposal::Admin { change, .. } => {
-                change.defines() || matches!(change, Change::RaiseLevel { .. } | Change::Adopt { .. })
+                change.changes_metadata()
+                    || matches!(change, Change::RaiseLevel { .. } | Change::Adopt { .. })
             }
         }
     }
@@ -205,8 +206,8 @@ pub(super) fn step(
             set(Some(Split { cut: None, ..split }), members, state);
         }
         (SplitStep::Abort(number), _) if number == split.number => set(None, members, state),
-        (SplitStep::Found(cut), Some(origin)) if cut == origin.cut => {
-            found(&split, origin, members, state);
+        (SplitStep::Bootstrap(cut), Some(origin)) if cut == origin.cut => {
+            bootstrap(&split, origin, members, state);
             members.save_metadata(state)?;
             applied.conf_state = ConfState::of_voters(split.servers);
             SubscribingServers::clear(state)?;
@@ -273,7 +274,7 @@ fn commit(split: &Split, origin: Origin, members: &mut Members, state: &mut Over
     set(None, members, state);
 }
 
-fn found(split: &Split, origin: Origin, members: &mut Members, state: &mut Overlay<'_>) {
+fn bootstrap(split: &Split, origin: Origin, members: &mut Members, state: &mut Overlay<'_>) {
     let (_, upper) = members.slots.split(split.at).expect("`plan` has checked the slot");
     let parent = members.own_shard(origin.cut);
     members.shards.put(parent, state);
@@ -324,7 +325,7 @@ impl Encoding for SplitStep {
             SplitStep::Cut(number) => (2, number),
             SplitStep::Commit(number) => (3, number),
             SplitStep::Abort(number) => (4, number),
-            SplitStep::Found(number) => (5, number),
+            SplitStep::Bootstrap(number) => (5, number),
             SplitStep::Retry(number) => (6, number),
         };
         out.push(tag);
@@ -337,7 +338,7 @@ impl Encoding for SplitStep {
             2 => SplitStep::Cut(Index(from.varint()?)),
             3 => SplitStep::Commit(Index(from.varint()?)),
             4 => SplitStep::Abort(Index(from.varint()?)),
-            5 => SplitStep::Found(Index(from.varint()?)),
+            5 => SplitStep::Bootstrap(Index(from.varint()?)),
             6 => SplitStep::Retry(Index(from.varint()?)),
             7 => SplitStep::Check { at: Slot::read(from)?, servers: from.byte()? },
             tag => return Err(DecodeError::Tag { what: SplitStep::NAME, tag }),

@@ -146,7 +146,7 @@ pub(crate) fn change(
     state: &mut Overlay<'_>,
 ) -> Result<Outcome, StoreError> {
     Ok(match change {
-        _ if change.defines() && members.adopts_metadata() => Outcome::Refused(Refusal::NotOwner),
+        _ if change.changes_metadata() && members.adopts_metadata() => Outcome::Refused(Refusal::NotOwner),
         Change::Join { directory, addresses, levels, for_split } => {
             Arc::make_mut(members).join(*directory, addresses, *levels, *for_split, state)
         }

@@ -39,7 +39,7 @@ impl BootstrapVotes {
 
 impl Replica {
     /// Whether this member has nothing but the first state of a cluster
-    /// ([`Applied::founding`](pontoon_kv::Applied::founding)), which counts as entry 1.
+    /// ([`Applied::initial`](pontoon_kv::Applied::initial)), which counts as entry 1.
     pub(super) fn is_bootstrapping(&self) -> bool {
         self.raft.store().trimmed().0 == 1 && self.raft.raft.raft_log.last_index() == 1
     }

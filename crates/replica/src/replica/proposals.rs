@@ -241,5 +241,5 @@ impl Replica {
 /// probes without it.
 #[cold]
 fn uses_metadata(request: &Request) -> bool {
-    request.defines() || request.command().is_some_and(|command| *command != Command::barrier())
+    request.changes_metadata() || request.command().is_some_and(|command| *command != Command::barrier())
 }

@@ -258,7 +258,7 @@ impl Replica {
             }
         });
         // A new shard inherits its parent's position, but its archive begins with `Cut`. That entry
-        // and `Found` stay on the disk until the first trim.
+        // and `Bootstrap` stay on the disk until the first trim.
         let start = match self.members.origin().cut.0 {
             0 => Index(0),
             cut if log.trimmed().0 == cut + 1 => log.trimmed(),

@@ -81,8 +81,8 @@ impl Replica {
             None => {}
             Some(Transition::CheckCut(index)) => self.check_cut(index),
             Some(Transition::ReportStop) => self.gossip_to_members(|_| true),
-            Some(Transition::Apply(found)) => self.outputs.push(Output::Apply(vec![found])),
-            Some(Transition::EnterChild(found)) => self.enter_child(&found),
+            Some(Transition::Apply(entry)) => self.outputs.push(Output::Apply(vec![entry])),
+            Some(Transition::EnterChild(entry)) => self.enter_child(&entry),
         }
     }
 
@@ -100,7 +100,7 @@ impl Replica {
 
     pub(super) fn on_decision(&mut self, decision: Decision) {
         match decision {
-            Decision::Commit(origin) => self.write_found(origin),
+            Decision::Commit(origin) => self.write_first_entry(origin),
             Decision::Abort => self.resume(),
         }
     }
@@ -111,16 +111,16 @@ impl Replica {
     }
 
     /// Replaces all entries after `Cut` by the child's first one, in one atomic write.
-    fn write_found(&mut self, origin: Origin) {
+    fn write_first_entry(&mut self, origin: Origin) {
         assert_eq!(self.applied, origin.cut, "the child begins with the state at the cut");
         let term = self.raft.raft.raft_log.term(origin.cut.0).expect("the log has the last applied entry");
-        let found = origin.founding_entry(Term(term));
-        let persist = self.write(self.first_hard_state(&found), vec![found.clone()]);
-        self.new_server.leave(found, persist);
+        let entry = origin.first_entry(Term(term));
+        let persist = self.write(self.first_hard_state(&entry), vec![entry.clone()]);
+        self.new_server.leave(entry, persist);
     }
 
-    fn first_hard_state(&self, found: &Entry) -> HardState {
-        HardState { term: Term(self.raft.raft.term), vote: NodeId(0), commit: found.index }
+    fn first_hard_state(&self, entry: &Entry) -> HardState {
+        HardState { term: Term(self.raft.raft.term), vote: NodeId(0), commit: entry.index }
     }
 
     fn write(&mut self, hard_state: HardState, entries: Vec<Entry>) -> u64 {
@@ -131,17 +131,17 @@ impl Replica {
 
     /// Switches this server to the child's group once it has applied the child's first entry.
     /// Waiting requests carry over.
-    fn enter_child(&mut self, found: &Entry) {
+    fn enter_child(&mut self, entry: &Entry) {
         let conf_state = ConfState::of_voters(self.members.iter().map(|(node, _)| node));
-        let applied = Applied { index: found.index, term: found.term, conf_state, ..Applied::default() };
+        let applied = Applied { index: entry.index, term: entry.term, conf_state, ..Applied::default() };
         // No member needs an earlier entry. The disk drops them at the next trim.
-        let (hard_state, trimmed) = (self.first_hard_state(found), (found.index, found.term));
+        let (hard_state, trimmed) = (self.first_hard_state(entry), (entry.index, entry.term));
         let log = Restored { hard_state, applied, trimmed, ..Restored::default() };
         self.raft = raw_node(&self.config, log);
         self.update_membership();
         self.membership_changes = MembershipChanges::default();
-        self.new_server = NewServer::founded(self.now);
-        self.clock.on_stamp(self.clock.now().max(found.clock).0);
+        self.new_server = NewServer::electing(self.now);
+        self.clock.on_stamp(self.clock.now().max(entry.clock).0);
         self.apply_lag = ApplyLag::default();
         self.leadership.start_over(self.now);
         self.read_index.reads.start_over();

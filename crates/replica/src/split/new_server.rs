@@ -38,11 +38,11 @@ enum Stage {
     /// The server has waited for the decision since this tick.
     Stopped { cut: Index, since: u64 },
     /// The child's first entry is being written to disk.
-    Founding { found: Entry, persist: u64 },
+    Bootstrapping { entry: Entry, persist: u64 },
     /// The child's first entry is being applied.
     Applying(Entry),
     /// The child was created at this tick and hasn't elected a leader yet.
-    Founded(u64),
+    Electing(u64),
 }
 
 /// The outcome of a split in the parent's log.
@@ -75,8 +75,8 @@ pub(crate) enum Transition {
 
 impl NewServer {
     /// Returns the state of a server that has just entered the child.
-    pub(crate) fn founded(now: u64) -> NewServer {
-        NewServer { stage: Stage::Founded(now), ..NewServer::default() }
+    pub(crate) fn electing(now: u64) -> NewServer {
+        NewServer { stage: Stage::Electing(now), ..NewServer::default() }
     }
 
     /// Pauses at a `Cut` until it's known whether this server must stop there.
@@ -90,8 +90,8 @@ impl NewServer {
     }
 
     /// Leaves the parent, and waits for the log write `persist` with the child's first entry.
-    pub(crate) fn leave(&mut self, found: Entry, persist: u64) {
-        self.stage = Stage::Founding { found, persist };
+    pub(crate) fn leave(&mut self, entry: Entry, persist: u64) {
+        self.stage = Stage::Bootstrapping { entry, persist };
     }
 
     /// Returns the next transition if the current stage is complete.
@@ -103,12 +103,12 @@ impl NewServer {
                 self.stage = Stage::Stopped { cut: *cut, since: now };
                 Some(Transition::ReportStop)
             }
-            Stage::Founding { found, persist } if writes.is_durable(*persist) => {
-                let found = found.clone();
-                self.stage = Stage::Applying(found.clone());
-                Some(Transition::Apply(found))
+            Stage::Bootstrapping { entry, persist } if writes.is_durable(*persist) => {
+                let entry = entry.clone();
+                self.stage = Stage::Applying(entry.clone());
+                Some(Transition::Apply(entry))
             }
-            Stage::Applying(found) if found.index <= applied => Some(Transition::EnterChild(found.clone())),
+            Stage::Applying(entry) if entry.index <= applied => Some(Transition::EnterChild(entry.clone())),
             _ => None,
         }
     }
@@ -121,8 +121,8 @@ impl NewServer {
                 let is_due = now - since <= 8 * election_ticks || now.is_multiple_of(election_ticks);
                 is_due.then_some(Duty::Gossip)
             }
-            Stage::Founded(since) if !has_leader && now - since <= election_ticks => Some(Duty::Campaign),
-            Stage::Founded(_) => {
+            Stage::Electing(since) if !has_leader && now - since <= election_ticks => Some(Duty::Campaign),
+            Stage::Electing(_) => {
                 self.stage = Stage::Following;
                 None
             }
@@ -161,15 +161,15 @@ impl NewServer {
     /// Returns the entry at which applying is paused, if any.
     pub(crate) fn pause(&self) -> Option<Index> {
         match &self.stage {
-            Stage::Following | Stage::Founded(_) => None,
+            Stage::Following | Stage::Electing(_) => None,
             Stage::Checking(cut) | Stage::Stopping { cut, .. } | Stage::Stopped { cut, .. } => Some(*cut),
-            Stage::Founding { found, .. } | Stage::Applying(found) => Some(found.index),
+            Stage::Bootstrapping { entry, .. } | Stage::Applying(entry) => Some(entry.index),
         }
     }
 
     /// Whether the server is between the two groups.
     pub(crate) fn has_left(&self) -> bool {
-        matches!(self.stage, Stage::Founding { .. } | Stage::Applying(_))
+        matches!(self.stage, Stage::Bootstrapping { .. } | Stage::Applying(_))
     }
 
     /// Whether the server must ignore such a message.
@@ -237,8 +237,8 @@ impl Restored {
         let up_to = |index| self.entries.partition_point(|entry| entry.index <= index);
         let first = up_to(machine.applied().index);
         let committed = &self.entries[first..up_to(self.hard_state.commit).max(first)];
-        let is_found = |entry: &Entry| matches!(entry.split_step(), Some(SplitStep::Found(_)));
-        if let Some(at) = committed.iter().position(is_found) {
+        let is_bootstrap = |entry: &Entry| matches!(entry.split_step(), Some(SplitStep::Bootstrap(_)));
+        if let Some(at) = committed.iter().position(is_bootstrap) {
             apply_all(machine, &committed[..=at])?;
         } else {
             for part in committed.split_inclusive(is_cut).filter(|part| part.last().is_some_and(is_cut)) {

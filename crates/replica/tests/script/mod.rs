@@ -114,7 +114,7 @@ impl Script {
 
     /// An initial member of a cluster with this many, at its first start.
     pub fn initial_member(members: u64) -> Script {
-        let applied = Applied::founding((1..=members).map(NodeId));
+        let applied = Applied::initial((1..=members).map(NodeId));
         let hard_state = HardState { term: applied.term, vote: NodeId(0), commit: applied.index };
         let trimmed = (applied.index, applied.term);
         Script::of(

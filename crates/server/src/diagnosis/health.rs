@@ -7,11 +7,13 @@ mod voter_set;
 
 use std::time::Duration;
 
-use pontoon_admin::{Change, Fault, Health, Link, Member, MemberHealth, MemberRole, Part, Slowness, Verdict};
+use pontoon_admin::{
+    Change, Fault, Health, Link, Member, MemberHealth, MemberRole, Part, Slowness, Verdict, name_servers,
+};
 use pontoon_replica::{self as replica, reconciler::promotions};
 
 pub(super) use self::voter_set::VoterSet;
-use super::{name_servers, status};
+use super::status;
 use crate::core::CoreHandle;
 
 /// If the core loop is overdue by this much, its last health report is stale. The check is needed

@@ -26,15 +26,3 @@ pub(crate) mod sampler;
 pub(crate) mod slow;
 pub(crate) mod slow_log;
 pub(crate) mod status;
-
-/// Formats server ids for a sentence: `server 1`, `servers 1 and 2`, `servers 1, 2 and 3`.
-fn name_servers(ids: &[u64]) -> String {
-    match ids {
-        [] => "no servers".to_string(),
-        [only] => format!("server {only}"),
-        [others @ .., last] => {
-            let others: Vec<String> = others.iter().map(u64::to_string).collect();
-            format!("servers {} and {last}", others.join(", "))
-        }
-    }
-}

@@ -5,7 +5,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use pontoon_admin::{SlowReport, SlowRequest};
+use pontoon_admin::{SlowReport, SlowRequest, name_servers};
 use pontoon_kv::NodeId;
 
 use super::{
@@ -92,7 +92,7 @@ fn slow_disks(wait: Duration, server: u64, voters: &[NodeId], frames: &[Arc<Fram
             None => {}
         }
     }
-    (!slow.is_empty() && fast <= voters.len() / 2).then(|| super::name_servers(&slow))
+    (!slow.is_empty() && fast <= voters.len() / 2).then(|| name_servers(&slow))
 }
 
 #[cfg(test)]

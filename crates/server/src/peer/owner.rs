@@ -102,7 +102,7 @@ pub(super) async fn execute(context: &Context, forwarded: Body) -> Result<Body, 
         Some(request) if request.stores_data() && core.is_disk_full() => {
             Answer::Reply(CommandError::DISK_FULL.into())
         }
-        Some(request) if request.defines() => {
+        Some(request) if request.changes_metadata() => {
             let answer = core.connect().ask(request).await;
             await_shards(core, answer, None).await
         }
@@ -130,8 +130,8 @@ pub(crate) async fn await_shards(core: &CoreHandle, answer: Answer, patience: Op
         _ => members.shards().map(|shard| shard.id.to_string()).collect(),
     };
     Answer::Reply(reply::error(format_args!(
-        "INCOMPLETE executed, but not confirmed by shard {}: shards apply the change automatically when \
+        "INCOMPLETE executed, but not confirmed by {}: shards apply the change automatically when \
          they recover; see `pontoon status`",
-        missing.join(", ")
+        pontoon_admin::name_all("shard", &missing)
     )))
 }

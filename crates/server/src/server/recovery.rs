@@ -43,7 +43,7 @@ impl Recovered {
             StateStore::open(&directory.state(group), group, options, notify).map_err(StartError::new)?;
         let initial_members = &settings.cluster.initial_members;
         let initial = match initial_members.contains_key(&settings.node) {
-            true => Applied::founding(initial_members.keys().copied()),
+            true => Applied::initial(initial_members.keys().copied()),
             false => Applied::default(), // A server that joins waits for a snapshot.
         };
         let mut machine =

@@ -62,7 +62,7 @@ mod tests {
 
     #[test]
     fn a_server_makes_four_backups_at_a_time() {
-        let applied = Applied::founding([]);
+        let applied = Applied::initial([]);
         let pair = (Bytes::from(APPLIED_KEY), applied.encode());
         let store = MemStore::from_pairs([pair]).expect("a state");
         let (fatal, _failed) = crossbeam_channel::bounded(1);

@@ -171,7 +171,7 @@ impl Core {
             Event::ReadCommitted { low, bytes_max, answer } => {
                 let status = self.replica.status();
                 let high = Index(status.committed_on_disk().0 + 1);
-                // A new shard's archive begins with `Cut` and `Found`, which only its disk has.
+                // A new shard's archive begins with `Cut` and `Bootstrap`, which only its disk has.
                 let cut = self.handle.members().origin().cut;
                 let is_of_split = low >= cut && status.trimmed.0 == cut.0 + 1;
                 if low <= status.trimmed && !is_of_split {

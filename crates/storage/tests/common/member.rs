@@ -38,9 +38,9 @@ impl Member {
         let directory = DataDirectory::open(path, &owner, DirectoryId(7)).expect("a new directory");
         let log = Log::open(&directory.log(), log_options).expect("a log");
         let (state, notices) = open_with_notices(&directory.state(GROUP), state_options);
-        let founding = Applied::founding(owner.initial_members);
-        log::write(&log, Persist::continue_state(&founding, HardState::default()));
-        let machine = Machine::open(state, founding).expect("an empty machine");
+        let initial = Applied::initial(owner.initial_members);
+        log::write(&log, Persist::continue_state(&initial, HardState::default()));
+        let machine = Machine::open(state, initial).expect("an empty machine");
         let mut member =
             Member { machine, last: 1, log, notices, session: SessionId(0), seq: 0, _directory: directory };
         let call = CallId { node: NodeId(1), nonce: 1 };

@@ -79,7 +79,7 @@ impl Shard {
 
     fn restore(&mut self) {
         let header =
-            Header { cluster: "shop".to_owned(), time_ms: 0, program: "test".to_owned(), shard: None };
+            Header { cluster: "shop".to_owned(), time_ms: 0, binary_version: "test".to_owned(), shard: None };
         let mut backup = header.to_bytes();
         let mut snapshot = SnapshotWriter::new(self.machine.view(), GROUP).unwrap();
         while let Some(block) = snapshot.next_block().unwrap() {

@@ -19,8 +19,8 @@ pub(super) struct DurableMajority {
 impl DurableMajority {
     /// Creates a check of the entries after `checked`.
     pub(super) fn new(initial_members: Vec<NodeId>, checked: Index) -> DurableMajority {
-        let founding = ConfState::of_voters(initial_members);
-        DurableMajority { checked, memberships: [(Index(0), founding)].into() }
+        let initial = ConfState::of_voters(initial_members);
+        DurableMajority { checked, memberships: [(Index(0), initial)].into() }
     }
 
     pub(super) fn on_apply<'a>(

@@ -229,7 +229,7 @@ impl Archive {
         let Some(segment) = segment else { return };
         let name = Object::empty(Kind::Log, Timeline::FIRST, segment.first(), segment.last()).to_string();
         let shard = Shard { cluster: ClusterId(1), id: ShardId::default() };
-        let bytes = segment.encode(&Origin { shard, archiver: 0, program: String::new() });
+        let bytes = segment.encode(&Origin { shard, archiver: 0, binary_version: String::new() });
         self.objects.insert(name, Contents::Segment(bytes.into()));
     }
 

@@ -202,7 +202,7 @@ impl Disk {
     fn first_state(&self) -> Applied {
         match self.initial_members.as_deref() {
             None | Some([]) => Applied::default(),
-            Some(initial_members) => Applied::founding(initial_members.iter().copied()),
+            Some(initial_members) => Applied::initial(initial_members.iter().copied()),
         }
     }
 

@@ -10,7 +10,7 @@ use pontoon_resp::cluster::{ShardId, Slot, SlotRange};
 
 use super::{Synced, World, node::Node};
 use crate::{
-    check::{Checks, Violation, check_found, check_new_server, check_ranges, ensure},
+    check::{Checks, Violation, check_bootstrap, check_new_server, check_ranges, ensure},
     cluster::{Cluster, Server},
     trace::trace,
 };
@@ -181,9 +181,9 @@ impl World {
         for synced in durable {
             let Node { group, disk, .. } = &mut self.nodes[server];
             if let Some(first) = synced.persist.entries.first()
-                && let Some(SplitStep::Found(_)) = first.split_step()
+                && let Some(SplitStep::Bootstrap(_)) = first.split_step()
             {
-                check_found(first.index, (*group != disk.group).then(|| self.groups[*group].cut))?;
+                check_bootstrap(first.index, (*group != disk.group).then(|| self.groups[*group].cut))?;
                 disk.group = *group;
             }
             self.checks_of(server).on_durable(synced)?;

@@ -210,14 +210,14 @@ impl World {
     /// the newest in the server's log.
     pub fn memberships(&self, server: Server) -> Vec<ConfState> {
         let (node, group) = (&self.nodes[server], self.group_of(server));
-        let founding = ConfState::of_voters(group.initial_members.iter().copied());
+        let initial = ConfState::of_voters(group.initial_members.iter().copied());
         if node.disk.group != node.group {
-            return vec![founding];
+            return vec![initial];
         }
         let applied = node.disk.applied();
         let last = applied.index.max(group.cut);
         let is_in_parent = node.group > 0 && applied.index <= group.cut && applied.index.0 > 0;
-        let mut memberships = vec![if is_in_parent { founding } else { applied.conf_state }];
+        let mut memberships = vec![if is_in_parent { initial } else { applied.conf_state }];
         for entry in node.log_with(&[]).entries.iter().filter(|entry| entry.index > last) {
             if let Some(Ok(membership)) = entry.membership() {
                 if entry.index <= node.disk.log.hard_state.commit {

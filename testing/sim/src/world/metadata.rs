@@ -64,7 +64,7 @@ impl World {
         }
     }
 
-    /// A child that isn't founded yet has the state of its new servers.
+    /// A child that isn't bootstrapped yet has the state of its new servers.
     fn check_acknowledged(&self, version: u64) -> Result<(), Violation> {
         for group in &self.groups {
             let processes = group.servers.values().filter_map(|server| self.nodes[*server].process.as_ref());

@@ -209,7 +209,7 @@ impl World {
         }
     }
 
-    /// Starts a server with these founding members on its command line.
+    /// Starts a server with these initial members on its command line.
     pub(super) fn start_with(&mut self, server: Server, initial_members: Vec<NodeId>) {
         let (node, seed) = (&mut self.nodes[server], self.rng.next());
         let id = label(server);

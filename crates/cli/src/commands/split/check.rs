@@ -9,7 +9,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use pontoon_admin::{Member, MemberRole, ServerStatus, list_ids};
+use pontoon_admin::{Member, MemberRole, ServerStatus, name_all};
 use pontoon_cli_support::{
     remote::{
         access::Access,
@@ -67,11 +67,11 @@ fn check_shard(shard: &Shard, at: Slot, args: &SplitArgs) -> Result<(), Failure>
         let spread: Vec<u8> = used.filter(|database| status.pins.get(*database).is_none()).collect();
         if !spread.is_empty() {
             return Err(Failure::new(format_args!(
-                "nothing was done, because the first split would spread the keys of database {} across \
+                "nothing was done, because the first split would spread the keys of {} across \
                  shards. Pipelines would then preserve order only within a slot: after `SET job:1` and \
                  `LPUSH queue`, a worker may not find the job yet. Add --accept-reordering, or first run \
                  `{}`",
-                list_ids(&spread.iter().copied().map(u64::from).collect::<Vec<_>>()),
+                name_all("database", &Vec::from_iter(&spread)),
                 pins::suggestion(&spread)
             )));
         }

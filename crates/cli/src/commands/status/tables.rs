@@ -1,6 +1,6 @@
 //! The tables of `pontoon status`.
 
-use pontoon_admin::{Health, MemberHealth, MemberRole, Proxy, ServerStatus, Upgrade, list_ids};
+use pontoon_admin::{Health, MemberHealth, MemberRole, Proxy, ServerStatus, Upgrade, name_servers};
 use pontoon_cli_support::remote::info::{Row, answers, leader};
 
 use super::conflict;
@@ -62,7 +62,7 @@ pub(super) fn proxies(rows: &[Row]) -> String {
     }
     let rows = routes.into_iter().map(|(name, servers)| match &Vec::from_iter(servers)[..] {
         [] => vec![name.to_string(), "unknown".to_string()],
-        servers => vec![name.to_string(), format!("server {}", list_ids(servers))],
+        servers => vec![name.to_string(), name_servers(servers)],
     });
     table(vec!["PROXY".to_string(), "USES".to_string()], rows, &[0, 1]) + "\n"
 }
@@ -75,7 +75,7 @@ pub(super) fn feature_level(ServerStatus { feature_level, upgrade, .. }: &Server
             "; all servers support the next level: run `pontoon upgrade` to enable it".to_string()
         }
         Upgrade::WaitsFor(servers) => {
-            format!("; to upgrade, start the new version on server {}", list_ids(servers))
+            format!("; to upgrade, start the new version on {}", name_servers(servers))
         }
     };
     format!("feature level {feature_level}{next}\n")

@@ -53,7 +53,7 @@ cluster id 0123456789abcdef, feature level 1
 fn an_upgrade_that_is_due_is_named() {
     let with = |upgrade| tables::feature_level(&ServerStatus { upgrade, ..status(1, Role::Leader, 3) });
     assert!(with(Upgrade::Ready).contains("`pontoon upgrade`"));
-    assert!(with(Upgrade::WaitsFor(vec![2, 3])).ends_with("start the new version on server 2, 3\n"));
+    assert!(with(Upgrade::WaitsFor(vec![2, 3])).ends_with("start the new version on servers 2 and 3\n"));
 }
 
 #[test]

@@ -54,7 +54,7 @@ flags! {
     /// The reply contains stored values, so a connection can have fewer such requests in flight.
     RETURNS_VALUES = 19;
     /// The command changes the functions of all shards, so its reply waits until they have them.
-    DEFINES = 20;
+    CHANGES_METADATA = 20;
     /// One argument is a `DUMP` payload. The value size limit applies to its elements instead.
     TAKES_DUMP = 21;
     /// The options `BY` and `GET` have patterns, which read keys that the arguments don't name.

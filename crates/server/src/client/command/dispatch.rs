@@ -56,7 +56,7 @@ pub(crate) fn interpret(
         None => action.and_then(|action| redirect(action, service)),
     };
     if let Ok(action) = &mut action
-        && action.request().is_some_and(Request::defines)
+        && action.request().is_some_and(Request::changes_metadata)
     {
         metadata::extend(action, state);
     }

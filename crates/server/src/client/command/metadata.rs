@@ -12,8 +12,8 @@ use crate::{client::state::ConnectionState, peer::await_shards};
 /// silent server, so the error that lists the missing shards must arrive first.
 const SHORT_PATIENCE: Duration = Duration::from_millis(1400);
 
-/// Routes a [metadata change](Request::defines) through shard 0 and waits for the other shards.
-/// This applies even to an unsharded cluster, which may split before the answer arrives.
+/// Routes a [metadata change](Request::changes_metadata) through shard 0 and waits for the other
+/// shards. This applies even to an unsharded cluster, which may split before the answer arrives.
 #[cold]
 pub(super) fn extend(action: &mut Action, state: &ConnectionState) {
     let request = action.request().expect("the caller has seen it").clone();

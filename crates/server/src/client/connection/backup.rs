@@ -66,7 +66,7 @@ pub(super) async fn send(
     let header = Header {
         cluster: service.settings.cluster.name.clone(),
         time_ms: UNIX_EPOCH.elapsed().map_or(0, |time| time.as_millis() as u64),
-        program: env!("CARGO_PKG_VERSION").to_string(),
+        binary_version: env!("CARGO_PKG_VERSION").to_string(),
         shard,
     };
     write(socket, &Reply::Bytes(header.to_bytes().into())).await?;

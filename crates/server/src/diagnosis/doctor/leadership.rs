@@ -2,13 +2,10 @@
 
 use std::time::Duration;
 
-use pontoon_admin::{Cause, MemberRole, Problem};
+use pontoon_admin::{Cause, MemberRole, Problem, name_servers};
 
 use super::{Case, ago};
-use crate::diagnosis::{
-    history::{self, Event, Frame, SILENT_FRAMES},
-    name_servers,
-};
+use crate::diagnosis::history::{self, Event, Frame, SILENT_FRAMES};
 
 /// Frequent elections are a past problem after this time without one.
 const ELECTIONS_PAST_AFTER: Duration = Duration::from_secs(5 * 60);

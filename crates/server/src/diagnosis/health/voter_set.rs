@@ -1,9 +1,10 @@
 //! Names the servers that must return before a cluster can elect a leader.
 
+use pontoon_admin::name_servers;
 use pontoon_replica::Status;
 use serde::{Deserialize, Serialize};
 
-use crate::diagnosis::{name_servers, status::ids};
+use crate::diagnosis::status::ids;
 
 /// One server's view of the voting members.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

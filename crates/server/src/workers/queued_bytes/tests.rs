@@ -87,7 +87,7 @@ async fn the_apply_thread_waits_until_the_core_takes_outcomes() {
     queued_entries.add(1 << 20);
     let mut applier = Applier {
         state: store.handle(),
-        machine: Machine::open(store, Applied::founding([NodeId(1)])).expect("a new machine"),
+        machine: Machine::open(store, Applied::initial([NodeId(1)])).expect("a new machine"),
         group: GROUP,
         queued_entries,
         queued_outcomes: queued.clone(),
