@@ -360,7 +360,7 @@ fn an_archive_restores_only_moments_with_all_slots() {
     let restore = |data: &str, flags: &[&str]| {
         run(&[&["restore", name(&archive), "--data", name(&cluster.path(data))], flags].concat())
     };
-    restore("unnamed", &["--before-entry", "5"]).expect(1, &["name the entry with its shard"]);
+    restore("unnamed", &["--before-entry", "5"]).expect(1, &["prefix the entry with its shard"]);
     restore("undone", &["--before-entry", &flushes[1]]).expect(0, &[]);
     assert_restored(&cluster.path("undone"), &[0, 8192], "wanted");
 
@@ -374,7 +374,7 @@ fn an_archive_restores_only_moments_with_all_slots() {
         .expect(0, &["would be missing"]);
     let refused = restore("hole", &["--before-entry", &entries("del")[0]]);
     refused.expect(1, &["the slots of shard 8192 would be missing"]);
-    restore("earlier", &["--until", &word_after(&refused, "work: --until")])
+    restore("earlier", &["--until", &word_after(&refused, "points: --until")])
         .expect(0, &["The new cluster has"]);
     assert_values(&[serve(&cluster.path("earlier")).port], "before");
     restore("later", &["--until", &word_after(&refused, "and --until")]).expect(0, &[]);

@@ -138,7 +138,7 @@ fn the_spool_bridges_an_outage_that_the_log_does_not() {
         std::thread::sleep(std::time::Duration::from_millis(200));
         cluster.figure(1, "raft_trimmed_index") > Some(before + 5)
     });
-    assert!(archive.log().contains("writing to the archive has failed"));
+    assert!(archive.log().contains("writing to the archive failed"));
     point_at(&directory);
     archive.await_writes(&cluster);
     archive.run("verify", &[]).expect(0, &["intact"]);

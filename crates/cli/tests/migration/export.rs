@@ -37,7 +37,7 @@ fn an_export_loses_nothing_unless_that_is_accepted() {
     ];
     run(&mut cluster.connect(1), &commands.concat());
     let (directory, file) = (cluster.directory.path(), cluster.path("dump.rdb"));
-    for (program, count) in [(Program::Redis70, "something: 4;"), (Program::Valkey9, "something: 3;")] {
+    for (program, count) in [(Program::Redis70, "represent 4 of"), (Program::Valkey9, "represent 3 of")] {
         fs::write(&file, "old").unwrap();
         let export = ["export", "dump.rdb", "--for", program.name(), "--accept-loss"];
         let named = ["\"once\": the stream loses", "\"released\": entries", "\"nameless\": entries"];
@@ -49,7 +49,7 @@ fn an_export_loses_nothing_unless_that_is_accepted() {
         let compared = pontoon(&cluster, &["compare", &server.url()]);
         match program {
             Program::Redis70 => {
-                compared.expect(1, &["\"fields\": the number of expiry times", "differences: 1\n"])
+                compared.expect(1, &["\"fields\": the number of field expiry times", "differences: 1\n"])
             }
             _ => compared.expect(0, &[]),
         };
