@@ -135,7 +135,7 @@ fn an_initial_member_that_lost_its_disk_is_told_to_join() {
 }
 
 #[test]
-fn two_initial_members_that_lost_their_disks_begin_no_second_cluster() {
+fn two_members_that_lost_their_disks_form_no_second_cluster() {
     let mut cluster = Cluster::start(3, &[]);
     await_announcements(&cluster);
     assert_eq!(cluster.connect(1).call(&["SET", "key", "value"]), Reply::Ok);

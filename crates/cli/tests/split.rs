@@ -193,7 +193,7 @@ fn a_new_server_finds_its_shard_through_any_other() {
 }
 
 #[test]
-fn a_replacement_in_a_new_shard_is_reached_although_its_name_is_out_of_date() {
+fn a_replacement_in_a_new_shard_is_reached_despite_a_stale_name() {
     let mut cluster = Cluster::start_some(1, 3, &[]);
     cluster.split(1, 8192, &[2]);
     let contacts = [1, 2].map(|id| format!("127.0.0.1:{}", cluster.peer_port(id))).join(",");

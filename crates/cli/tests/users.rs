@@ -124,7 +124,7 @@ fn a_change_of_permissions_reaches_the_clients_of_all_servers() {
 }
 
 #[test]
-fn a_login_with_outdated_rules_ends_when_the_server_has_caught_up() {
+fn a_login_with_outdated_rules_ends_when_the_server_catches_up() {
     // After a request timeout without a leader, the server would close the connection anyway.
     let mut cluster = Cluster::start(3, &["--request-timeout", "1m"]);
     let mut root = cluster.connect(1);

@@ -307,7 +307,7 @@ mod tests {
     }
 
     #[test]
-    fn a_count_beyond_the_bytes_is_refused_before_it_is_allocated_for() {
+    fn a_count_beyond_the_input_is_refused_before_allocating() {
         let mut out = Vec::new();
         put_varint(&mut out, u64::MAX >> 1);
         assert_eq!(Decoder::new(out.into()).list(1, |from| from.byte()), Err(DecodeError::Truncated));

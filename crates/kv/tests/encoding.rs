@@ -156,7 +156,7 @@ fn round_trips<T: Encoding + PartialEq + std::fmt::Debug>(values: Vec<T>) {
 }
 
 #[test]
-fn everything_round_trips_and_nothing_shorter_longer_or_newer_is_accepted() {
+fn values_round_trip_and_other_lengths_or_versions_are_refused() {
     round_trips(commands());
     round_trips(replies());
     round_trips(proposals());

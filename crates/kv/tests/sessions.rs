@@ -169,7 +169,7 @@ fn a_whole_window_of_replies_may_be_in_chunks() {
 }
 
 #[test]
-fn below_the_floor_a_request_is_stale_whether_or_not_it_was_executed() {
+fn a_request_below_the_floor_is_stale_even_if_it_never_ran() {
     let (mut group, session) = Group::with_session();
     group.once(session, 1, 1, append("k", "1"));
     group.once(session, 3, 3, append("k", "3"));
@@ -203,7 +203,7 @@ fn a_copy_with_a_higher_ack_raises_the_floor() {
 }
 
 #[test]
-fn a_request_below_its_own_ack_is_executed_once_and_leaves_no_record() {
+fn a_request_below_its_own_ack_runs_once_and_leaves_no_record() {
     let (mut group, session) = Group::with_session();
     assert_eq!(group.once(session, 2, 9, append("k", "x")), integer(1));
     assert_eq!(group.once(session, 2, 9, append("k", "x")), id_refused(Refusal::Stale));
@@ -211,7 +211,7 @@ fn a_request_below_its_own_ack_is_executed_once_and_leaves_no_record() {
 }
 
 #[test]
-fn a_large_reply_is_kept_apart_from_the_record_and_goes_with_the_floor() {
+fn a_large_reply_is_stored_separately_until_it_is_acknowledged() {
     let (mut group, session) = Group::with_session();
     let old = vec![b'o'; 10_000];
     group.execute(set("k", &old));
@@ -406,7 +406,7 @@ fn after_a_restart_a_copy_is_still_a_copy() {
 }
 
 #[test]
-fn a_sessions_record_is_written_once_per_batch_however_often_it_is_used() {
+fn a_session_record_is_written_once_per_batch() {
     let mut machine = open(Spy::default());
     let group = Group::new();
     let open = group.entry(&[opening(SessionKind::Client(Default::default())), opening(SessionKind::Server)]);

@@ -71,7 +71,7 @@ fn a_snapshot_restores_data_sessions_and_position() {
 }
 
 #[test]
-fn a_copy_of_a_request_from_before_the_snapshot_is_a_copy_after_it() {
+fn a_duplicate_request_is_recognized_after_a_snapshot() {
     let (mut group, session) = Group::with_session();
     group.once(session, 1, 1, append("k", "x"));
     let store = install(blocks(group.machine.store())).unwrap();
@@ -94,7 +94,7 @@ fn an_empty_state_has_no_snapshot() {
 }
 
 #[test]
-fn blocks_are_bounded_and_the_view_may_be_long_gone_from_the_store() {
+fn blocks_are_bounded_and_may_come_from_an_old_view() {
     let mut group = large();
     let mut writer = SnapshotWriter::new(group.machine.view(), GROUP).unwrap();
     let expected = group.hash();
@@ -226,7 +226,7 @@ fn nonsense_under_a_valid_checksum_is_refused() {
 
 /// Lab suite, SnapshotSize: "snapshot size is reasonable".
 #[test]
-fn after_800_operations_of_one_session_on_one_key_a_snapshot_has_at_most_500_bytes() {
+fn a_snapshot_after_800_operations_on_one_key_fits_in_500_bytes() {
     let (mut group, session) = Group::with_session();
     let mut seq = 0;
     for _ in 0..200 {

@@ -42,7 +42,7 @@ fn appends_of_any_size_join_seamlessly() {
 }
 
 #[test]
-fn appends_within_a_batch_see_one_another_and_end_in_the_same_state() {
+fn appends_in_a_batch_see_each_other_and_give_the_same_state() {
     let parts: Vec<_> = pattern(30_000).chunks(3000).map(<[u8]>::to_vec).collect();
     let mut apart = Group::new();
     let mut together = Group::new();
@@ -60,7 +60,7 @@ fn appends_within_a_batch_see_one_another_and_end_in_the_same_state() {
 }
 
 #[test]
-fn overwriting_and_deleting_a_chunked_value_leaves_no_chunk_behind() {
+fn overwriting_or_deleting_a_chunked_value_leaks_no_chunk() {
     let mut group = Group::new();
     group.execute(set("k", pattern(20_000)));
     group.execute(set("k", pattern(9_000)));
@@ -74,7 +74,7 @@ fn overwriting_and_deleting_a_chunked_value_leaves_no_chunk_behind() {
 }
 
 #[test]
-fn overwriting_a_value_that_was_chunked_before_a_restart_leaves_no_chunk_behind() {
+fn overwriting_a_chunked_value_after_a_restart_leaks_no_chunk() {
     let mut group = Group::new();
     group.execute(set("k", pattern(20_000)));
     group.restart();
@@ -83,7 +83,7 @@ fn overwriting_a_value_that_was_chunked_before_a_restart_leaves_no_chunk_behind(
 }
 
 #[test]
-fn an_append_to_8_mib_writes_at_most_three_times_what_one_to_8_kib_writes() {
+fn an_append_to_8_mib_costs_at_most_three_appends_to_8_kib() {
     let written = |len: usize| {
         let mut group = Group::new();
         let session = group.open_server();

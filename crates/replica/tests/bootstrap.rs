@@ -16,7 +16,7 @@ fn campaigns(initial_member: &mut Script, granting: &[u64]) -> bool {
 }
 
 #[test]
-fn the_first_election_needs_the_pre_votes_of_all_initial_members() {
+fn the_first_election_needs_pre_votes_from_all_initial_members() {
     assert!(!campaigns(&mut Script::initial_member(3), &[2]));
     assert!(campaigns(&mut Script::initial_member(3), &[2, 3]));
     assert!(!campaigns(&mut Script::initial_member(5), &[2, 3, 4, 4]));

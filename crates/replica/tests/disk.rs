@@ -68,7 +68,7 @@ fn a_leader_whose_disk_hangs_bounds_its_memory() {
 }
 
 #[test]
-fn a_server_with_a_full_disk_stores_nothing_while_the_others_commit() {
+fn a_server_with_a_full_disk_stores_nothing_while_others_commit() {
     let mut follower = Script::follower();
     follower.step(Input::DiskSpace(DiskSpace::Low));
     assert_eq!(follower.append(1, 10, 0), ["write 0+1", "n2 < acknowledge 1"]);

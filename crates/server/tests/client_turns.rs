@@ -113,7 +113,7 @@ async fn a_client_counts_as_blocked_only_after_its_first_look() {
 }
 
 #[tokio::test]
-async fn a_key_that_is_replaced_before_the_attempt_fails_only_a_first_look() {
+async fn a_key_replaced_before_the_attempt_fails_only_a_first_look() {
     let replaced = || Reply::from(Miss::SourceFailed(CommandError::WRONG_TYPE));
     for (replies, expected) in [
         (vec![count(1), replaced()], "-WRONGTYPE"),

@@ -42,6 +42,27 @@ fn every_file_of_tests_belongs_to_a_program() {
 }
 
 #[test]
+fn no_test_name_is_longer_than_60_characters() {
+    let (mut tests, mut long) = (0, Vec::new());
+    for (path, text) in sources() {
+        let mut is_test = false;
+        for line in text.lines().map(str::trim_start) {
+            if line == "#[test]" || line.starts_with("#[tokio::test") {
+                is_test = true;
+            } else if is_test && let Some(rest) = line.trim_start_matches("async ").strip_prefix("fn ") {
+                is_test = false;
+                tests += 1;
+                if rest.find('(').is_some_and(|length| length > 60) {
+                    long.push(format!("{}: {line}", path.display()));
+                }
+            }
+        }
+    }
+    assert!(tests > 1_000, "only {tests} tests were found");
+    assert!(long.is_empty(), "shorten these names: {long:#?}");
+}
+
+#[test]
 fn nothing_is_left_unfinished() {
     let marks =
         [concat!("FIX", "ME"), concat!("XX", "X:"), concat!("todo", "!("), concat!("unimplemented", "!(")];

@@ -60,7 +60,7 @@ mod tests {
     }
 
     #[test]
-    fn a_batch_begins_where_the_last_one_did_if_nobody_has_anything_of_that() {
+    fn a_batch_reuses_the_last_ones_memory_once_it_is_released() {
         let mut arena = Arena::default();
         let mut batch = |records| {
             arena.begin();

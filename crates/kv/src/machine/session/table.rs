@@ -356,7 +356,7 @@ mod tests {
     }
 
     #[test]
-    fn an_idle_session_holds_no_memory_but_for_what_it_must_remember() {
+    fn an_idle_session_holds_no_spare_memory() {
         let mut sessions = with_one_session();
         assert_eq!(recorded(&sessions, ID), (0, 0));
         once(&mut sessions, 1, 1);
