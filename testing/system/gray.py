@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Makes one server of three degraded, and checks that clients of the proxy hardly notice. Needs root.
+"""Degrades one of three servers, and checks that clients of the proxy hardly notice. Needs root.
 
 The degraded server is the one that the proxy uses. Clients must see no error, no lost or doubled write, and no pause above 3 s.
 Within 30 s, `doctor` must name the server, and the median latency must be at most twice that with the server stopped.
@@ -45,7 +45,7 @@ now = time.monotonic
 
 
 class Testbed(ClusterOnMachines):
-    """Three servers, whose links and disks can be made degraded."""
+    """Three servers, whose links and disks can be degraded."""
 
     def __init__(self, options, *flags):
         self.timeout_flags = PATIENT if options.short else []

@@ -68,7 +68,7 @@ impl PartialFile {
     ///
     /// # Errors
     ///
-    /// The file can't be created.
+    /// Returns an error if the file can't be created.
     pub fn create(target: &Path) -> io::Result<PartialFile> {
         let path = partial_path(target);
         let file = File::options().write(true).create_new(true).mode(0o600).open(&path)?;
@@ -79,7 +79,7 @@ impl PartialFile {
     ///
     /// # Errors
     ///
-    /// Syncing or renaming fails.
+    /// Returns an error if syncing or renaming fails.
     pub fn complete(self) -> io::Result<()> {
         self.file.sync_all()?;
         fs::rename(&self.path, &self.target)?;
@@ -138,8 +138,8 @@ impl Backup {
     ///
     /// # Errors
     ///
-    /// The servers are unreachable or belong to different clusters, the selected shard doesn't
-    /// exist, or no server can provide a backup.
+    /// Returns an error if the servers are unreachable or belong to different clusters, the
+    /// selected shard doesn't exist, or no server can provide a backup.
     pub fn begin(
         client: &ClientArgs,
         only: Option<ShardId>,
@@ -184,7 +184,7 @@ impl Incoming {
     ///
     /// # Errors
     ///
-    /// No server can provide a backup of the requested freshness.
+    /// Returns an error if no server can provide a backup of the requested freshness.
     pub fn begin(servers: Vec<Row>, access: &Access, freshness: Freshness) -> Result<Incoming, Failure> {
         let infos = || servers.iter().filter_map(|(_, info)| info.as_ref().ok());
         let advice = match infos().next() {
@@ -224,7 +224,7 @@ impl Incoming {
     ///
     /// # Errors
     ///
-    /// Writing fails, or the server fails before the backup is complete.
+    /// Returns an error if writing fails, or the server fails before the backup is complete.
     pub fn copy_to(&mut self, out: &mut impl Write, target: &str) -> Result<u64, Failure> {
         self.copy_with(out, target, &Progress::new("receiving", None, Unit::Bytes))
     }

@@ -52,7 +52,7 @@ pub fn from_environment(variable: &str) -> Option<String> {
 ///
 /// # Errors
 ///
-/// The file is unreadable or isn't valid UTF-8.
+/// Returns an error if the file is unreadable or isn't valid UTF-8.
 pub fn read_argument(path: &str) -> Result<String, String> {
     read(path.as_ref())
 }
@@ -61,7 +61,7 @@ pub fn read_argument(path: &str) -> Result<String, String> {
 ///
 /// # Errors
 ///
-/// The file is unreadable or isn't valid UTF-8.
+/// Returns an error if the file is unreadable or isn't valid UTF-8.
 pub fn read(path: &Path) -> Result<String, String> {
     let mut text = String::new();
     let read = File::open(path)

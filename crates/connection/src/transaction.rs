@@ -231,7 +231,7 @@ impl Queue {
     ///
     /// # Errors
     ///
-    /// The transaction is too large.
+    /// Returns an error if the transaction is too large.
     pub fn add_of_server(
         &mut self,
         words: &[Bytes],

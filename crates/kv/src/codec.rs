@@ -61,7 +61,7 @@ pub trait Encoding: Sized {
     ///
     /// # Errors
     ///
-    /// The next bytes are not a valid encoding of this type.
+    /// Returns an error if the next bytes are not a valid encoding of this type.
     fn read(from: &mut Decoder) -> Result<Self, DecodeError>;
 
     /// Encodes the version byte and the value.
@@ -75,7 +75,7 @@ pub trait Encoding: Sized {
     ///
     /// # Errors
     ///
-    /// The version is unknown, the value is malformed, or bytes are left over.
+    /// Returns an error if the version is unknown, the value is malformed, or bytes are left over.
     fn decode(data: Bytes) -> Result<Self, DecodeError> {
         let mut from = Decoder::new(data);
         from.version(Self::NAME, Self::VERSION)?;
@@ -219,7 +219,7 @@ impl Decoder {
     ///
     /// # Errors
     ///
-    /// Bytes are left over.
+    /// Returns an error if bytes are left over.
     pub fn finish(self) -> Result<(), DecodeError> {
         match self.remaining() {
             0 => Ok(()),

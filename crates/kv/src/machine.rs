@@ -95,7 +95,8 @@ impl<S: Store> Machine<S> {
     ///
     /// # Errors
     ///
-    /// The store fails, its system records are corrupt, or its feature level is unknown.
+    /// Returns an error if the store fails, its system records are corrupt, or its feature level is
+    /// unknown.
     pub fn open(store: S, initial: Applied) -> Result<Machine<S>, StoreError> {
         Machine::open_knowing(Levels::KNOWN, store, initial)
     }
@@ -223,12 +224,12 @@ impl<S: Store> Machine<S> {
     ///
     /// # Errors
     ///
-    /// The store fails, or the record with the database's counts is corrupt.
+    /// Returns an error if the store fails, or the record with the database's counts is corrupt.
     pub fn database_bytes(&self, database: Database) -> Result<u64, StoreError> {
         Ok(Counts::load(&self.store, database)?.bytes)
     }
 
-    /// Returns the hits and misses of this server's requests in the log, since the last call.
+    /// Returns the keyspace hits and misses of this server's logged requests since the last call.
     pub fn take_lookups(&mut self) -> Lookups {
         mem::take(&mut self.lookups)
     }
@@ -289,7 +290,7 @@ impl<S: Store> Machine<S> {
     ///
     /// # Errors
     ///
-    /// The store fails. A command that fails gives a [`Reply::Error`] instead.
+    /// Returns an error if the store fails. A command that fails gives a [`Reply::Error`] instead.
     pub fn read(&self, command: &Command) -> Result<Reply, StoreError> {
         Ok(read(&self.store, command, &self.read_context())?.unwrap_or_else(|reason| match reason {
             Unanswered::Moved(slot) => {
@@ -318,8 +319,8 @@ impl<S: Store> Machine<S> {
     ///
     /// # Errors
     ///
-    /// The store fails, an entry or a system record is unreadable, or the new feature level is
-    /// unknown. The replica must stop. All further calls return the same error.
+    /// Returns an error if the store fails, an entry or a system record is unreadable, or the new
+    /// feature level is unknown. The replica must stop. All further calls return the same error.
     pub fn apply(&mut self, entries: &[Entry]) -> Result<Vec<(WaitKey, Outcome)>, StoreError> {
         self.apply_or_fail(entries, &|_| true)
     }

@@ -120,7 +120,8 @@ pub trait Reader {
     ///
     /// # Errors
     ///
-    /// The disk fails or returns corrupt bytes, or the reader abandons the read.
+    /// Returns an error if the disk fails or returns corrupt bytes, or the reader abandons the
+    /// read.
     fn get(&self, key: &[u8]) -> Result<Option<Bytes>, StoreError>;
 
     /// Visits all pairs with `from <= key < to` in key order, until `visit` returns false. An empty
@@ -216,7 +217,7 @@ pub trait Store: Reader {
     ///
     /// # Errors
     ///
-    /// The store has failed, now or earlier. The replica must stop.
+    /// Returns an error if the store has failed, now or earlier. The replica must stop.
     fn write(&mut self, index: Index, batch: WriteBatch) -> Result<(), StoreError>;
 
     /// A view of the state as it is now.

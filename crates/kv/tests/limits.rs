@@ -131,7 +131,7 @@ fn a_script_over_1_mib_runs_but_is_not_known() {
     assert_eq!(run(&["EVAL", &long, "0"]), Reply::Integer(1));
     let Reply::Error(error) = run(&["SCRIPT", "LOAD", &long]) else { panic!("it is known") };
     assert_eq!(error, "ERR not executed: cached scripts are limited to 1 MiB: use EVAL");
-    assert_eq!(group.pairs(SYSTEM).len(), 2, "a script, and its directory");
+    assert_eq!(group.pairs(SYSTEM).len(), 2, "a script, and its catalog");
 }
 
 /// Returns the numbers N whose script `return N` is known.

@@ -84,7 +84,7 @@ impl Server {
     ///
     /// # Errors
     ///
-    /// A port or the data directory can't be used, or joining fails. See
+    /// Returns an error if a port or the data directory can't be used, or joining fails. See
     /// [`StartError::is_temporary`].
     pub fn start(mut settings: Settings, is_canceled: impl Fn() -> bool) -> Result<Server, StartError> {
         let (inbox, events) = Inbox::new(INBOX_LEN_MAX);

@@ -58,7 +58,7 @@ impl DirectoryWatch {
     ///
     /// # Errors
     ///
-    /// The directory was deleted or replaced.
+    /// Returns an error if the directory was deleted or replaced.
     pub fn check(&self) -> Result<(), String> {
         let directory = self.lock.parent().expect("a file is in a directory").display();
         match fs::metadata(&self.lock) {
@@ -238,7 +238,7 @@ impl DataDirectory {
     ///
     /// # Errors
     ///
-    /// The directory can't be created or locked, or another process uses it.
+    /// Returns an error if the directory can't be created or locked, or another process uses it.
     pub fn prepare(path: &Path) -> Result<(), DirectoryError> {
         if !path.try_exists().map_err(failed(path))? {
             create(path)?;
@@ -282,7 +282,7 @@ impl DataDirectory {
     ///
     /// # Errors
     ///
-    /// The metadata of the open lock file can't be read.
+    /// Returns an error if the metadata of the open lock file can't be read.
     pub fn watch(&self) -> io::Result<DirectoryWatch> {
         let metadata = self.lock.metadata()?;
         Ok(DirectoryWatch { lock: self.path.join(disk::LOCK), identity: (metadata.dev(), metadata.ino()) })

@@ -178,7 +178,8 @@ impl Log {
     ///
     /// # Errors
     ///
-    /// This write or an earlier one failed. The log takes no more writes: stop the server.
+    /// Returns an error if this write or an earlier one failed. The log takes no more writes: stop
+    /// the server.
     ///
     /// # Panics
     ///
@@ -209,7 +210,7 @@ impl Log {
     ///
     /// # Errors
     ///
-    /// The entries can't be read, or are corrupt.
+    /// Returns an error if the entries can't be read, or are corrupt.
     pub fn read(
         &self,
         group: GroupId,

@@ -158,7 +158,8 @@ impl StateStore {
     ///
     /// # Errors
     ///
-    /// The directory is in use, unreadable or corrupt, or has another format version.
+    /// Returns an error if the directory is in use, unreadable or corrupt, or has another format
+    /// version.
     pub fn open(
         path: &Path,
         group: GroupId,
@@ -220,7 +221,7 @@ impl StateStore {
     ///
     /// # Errors
     ///
-    /// The disk fails, now or earlier. Then both stores refuse batches.
+    /// Returns an error if the disk fails, now or earlier. Then both stores refuse batches.
     ///
     /// # Panics
     ///

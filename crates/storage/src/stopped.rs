@@ -82,8 +82,8 @@ impl StoppedServer {
     ///
     /// # Errors
     ///
-    /// The directory has no data, is in use or corrupt, or the temporary directory can't be
-    /// written.
+    /// Returns an error if the directory has no data, is in use or corrupt, or the temporary
+    /// directory can't be written.
     pub fn open(path: &Path, group: GroupId) -> Result<StoppedServer, Error> {
         let owner = match DataDirectory::owner_of(path) {
             Ok(Some(owner)) => owner,
@@ -129,7 +129,7 @@ impl StoppedServer {
     ///
     /// # Errors
     ///
-    /// The member records or the entries after them can't be read.
+    /// Returns an error if the member records or the entries after them can't be read.
     pub fn members(&self) -> Result<(ConfState, Arc<Members>), Error> {
         let later = self.log.entries_after((self.applied.index, self.applied.term)).unwrap_or_default();
         Ok(pontoon_kv::members_after(&*self.state, &self.applied, later)?)

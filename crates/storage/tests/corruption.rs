@@ -192,6 +192,6 @@ fn flip_and_read(directory: &Path, name: &Path, offset: u64, bit: u64, contents:
         return Outcome::Detected;
     }
     let served = Contents { log: server.restored.clone(), applied: server.store.applied(), state };
-    assert!(contents.contains(&served), "{context}: corrupt data are served");
+    assert!(contents.contains(&served), "{context}: corrupt data is served");
     Outcome::Harmless
 }

@@ -63,7 +63,7 @@ fn corrupt_records_are_never_served() {
                 served.insert(key, value);
                 true
             });
-            assert!(scanned.is_err() || served == model, "{name:?}, byte {offset}: corrupt data were served");
+            assert!(scanned.is_err() || served == model, "{name:?}, byte {offset}: corrupt data was served");
         }
     }
     assert!(refused > 100, "only {refused} corruptions were detected at startup");

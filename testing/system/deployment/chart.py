@@ -37,7 +37,7 @@ assert_accepted(run("helm", "template", "other", CHART, "--set", ",".join(OPTION
 for example in sorted(Path(CHART, "examples").iterdir()):
     kubectl("create", "--dry-run=server", "--warnings-as-errors", "--namespace", "kube-public", "--filename", example)
 
-step("Chart: an upgrade keeps the record of the founding, also with other settings for its job")
+step("Chart: an upgrade keeps the bootstrap record, even with other settings for its job")
 kubectl("patch", "configmap/pontoon", "--patch", '{"data": {"no-new-cluster": "true"}}')
 run("helm", "upgrade", "pontoon", CHART, "--reuse-values", "--set", "kubectlImage=other")
 assert get("configmap/pontoon")["data"]["no-new-cluster"] == "true"

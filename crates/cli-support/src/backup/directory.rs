@@ -47,7 +47,7 @@ impl PartialDirectory {
     ///
     /// # Errors
     ///
-    /// The directory can't be created.
+    /// Returns an error if the directory can't be created.
     pub fn create(target: &Path) -> io::Result<PartialDirectory> {
         let path = partial_path(target);
         DirBuilder::new().mode(0o700).create(&path)?;
@@ -59,8 +59,8 @@ impl PartialDirectory {
     ///
     /// # Errors
     ///
-    /// Some shards provided no backup. The message lists them, and the other shards' files are
-    /// complete.
+    /// Returns an error if some shards provided no backup. The message lists them, and the other
+    /// shards' files are complete.
     pub fn receive(
         &mut self,
         mut wanted: Vec<(Shard, Vec<Row>)>,
@@ -98,7 +98,8 @@ impl PartialDirectory {
     ///
     /// # Errors
     ///
-    /// `target` is a directory other than a sharded backup, or a file system operation fails.
+    /// Returns an error if `target` is a directory other than a sharded backup, or a file system
+    /// operation fails.
     pub fn complete(&self, target: &Path) -> io::Result<()> {
         let old = partial_path(target);
         let has_old = target.symlink_metadata().is_ok();
@@ -140,7 +141,7 @@ fn receive_file(mut source: Incoming, directory: &Path, progress: &Progress) -> 
 ///
 /// # Errors
 ///
-/// The directory can't be read.
+/// Returns an error if the directory can't be read.
 pub fn shard_files(directory: &Path) -> io::Result<Option<Vec<PathBuf>>> {
     let paths =
         fs::read_dir(directory)?.map(|entry| Ok(entry?.path())).collect::<io::Result<Vec<PathBuf>>>()?;

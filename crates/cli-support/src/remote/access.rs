@@ -39,8 +39,8 @@ impl ClientArgs {
     ///
     /// # Errors
     ///
-    /// A TLS file is unusable, or the servers belong to different clusters and `--cluster-id` isn't
-    /// set.
+    /// Returns an error if a TLS file is unusable, or the servers belong to different clusters and
+    /// `--cluster-id` isn't set.
     pub fn pinned_access(&self) -> Result<Access, Failure> {
         let mut access = self.access()?;
         if access.pin.is_none() {
@@ -53,7 +53,7 @@ impl ClientArgs {
     ///
     /// # Errors
     ///
-    /// A TLS file is unreadable or invalid.
+    /// Returns an error if a TLS file is unreadable or invalid.
     pub fn access(&self) -> Result<Access, Failure> {
         let own = match (&self.tls_cert_file, &self.tls_key_file) {
             (Some(certificate), Some(key)) => Some((
@@ -62,10 +62,9 @@ impl ClientArgs {
             )),
             _ => None,
         };
-        let authorities = self.tls_ca_cert_file.as_deref();
-        let authorities =
-            authorities.map(|file| read("--tls-ca-cert-file", file, tls::trust_store)).transpose()?;
-        let tls = authorities.map(|authorities| tls::client_config(authorities, own)).transpose();
+        let ca_certs = self.tls_ca_cert_file.as_deref();
+        let ca_certs = ca_certs.map(|file| read("--tls-ca-cert-file", file, tls::trust_store)).transpose()?;
+        let tls = ca_certs.map(|ca_certs| tls::client_config(ca_certs, own)).transpose();
         let login = self.password.password().map(|password| Login { user: self.user.clone(), password });
         let pin = self.cluster_id.map(|id| Arc::new(Pin::new(Some(id))));
         Ok(Access { login, tls: tls.map_err(Failure::new)?, pin, shard: None })
@@ -76,7 +75,7 @@ impl ClientArgs {
 ///
 /// # Errors
 ///
-/// The file is unreadable, or `parse` rejects it. The message names the flag.
+/// Returns an error if the file is unreadable, or `parse` rejects it. The message names the flag.
 pub fn read<T>(flag: &str, file: &Path, parse: impl Fn(&[u8]) -> Result<T, String>) -> Result<T, Failure> {
     let parsed = fs::read(file).map_err(|error| error.to_string()).and_then(|pem| parse(&pem));
     parsed.map_err(|reason| Failure::new(format_args!("cannot use {flag} {}: {reason}", file.display())))

@@ -144,7 +144,8 @@ impl ShardClient {
     ///
     /// # Errors
     ///
-    /// The reply is an error that isn't retryable, or each server has failed once.
+    /// Returns an error if the reply is an error that isn't retryable, or each server has failed
+    /// once.
     pub fn call(&mut self, words: &[&str], patience: Patience, deadline: Instant) -> Result<Reply, Failure> {
         let timeouts = |servers_left| patience.timeouts(deadline, servers_left);
         let is_refused = |round: &Unanswered| {
@@ -162,7 +163,7 @@ impl ShardClient {
     ///
     /// # Errors
     ///
-    /// Every server was unreachable, or `work` failed on it.
+    /// Returns an error if every server was unreachable, or `work` failed on it.
     pub fn try_each<T>(
         &mut self,
         timeout: Duration,
@@ -176,7 +177,8 @@ impl ShardClient {
     ///
     /// # Errors
     ///
-    /// Rounds kept failing for `patience`, or [waiting won't help](Self::is_permanent).
+    /// Returns an error if rounds kept failing for `patience`, or [waiting won't
+    /// help](Self::is_permanent).
     pub fn retry<T>(
         &mut self,
         timeout: Duration,
@@ -317,7 +319,7 @@ impl Attempt<'_> {
     ///
     /// # Errors
     ///
-    /// The connection has failed.
+    /// Returns an error if the connection has failed.
     pub fn send(&mut self, requests: &[u8]) -> Result<(), ConnectionError> {
         let started = Instant::now();
         self.connection.send_encoded(requests, self.deadline)?;
@@ -329,7 +331,8 @@ impl Attempt<'_> {
     ///
     /// # Errors
     ///
-    /// The connection has failed, or the reply is a [retryable](ErrorCode::is_retryable) error.
+    /// Returns an error if the connection has failed, or the reply is a
+    /// [retryable](ErrorCode::is_retryable) error.
     pub fn receive(self) -> Result<Reply, ConnectionError> {
         match self.connection.receive(self.deadline)? {
             Reply::Error(error) if ErrorCode::of(&error).is_some_and(ErrorCode::is_retryable) => {

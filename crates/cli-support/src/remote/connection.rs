@@ -95,7 +95,7 @@ impl Identity {
     ///
     /// # Errors
     ///
-    /// The reply is an error, or doesn't come from a Pontoon server.
+    /// Returns an error if the reply is an error, or doesn't come from a Pontoon server.
     pub fn from_reply(reply: Reply) -> Result<Identity, ConnectionError> {
         let not_pontoon = || ConnectionError::NotPontoon("it has no cluster id: check --servers".to_string());
         match reply {
@@ -138,8 +138,8 @@ impl Connection {
     ///
     /// # Errors
     ///
-    /// The server doesn't accept the connection within [`DEAD_AFTER`] or reply by the deadline,
-    /// belongs to another cluster or shard, or rejects the credentials.
+    /// Returns an error if the server doesn't accept the connection within [`DEAD_AFTER`] or reply
+    /// by the deadline, belongs to another cluster or shard, or rejects the credentials.
     pub fn open(address: &str, access: &Access, deadline: Instant) -> Result<Connection, ConnectionError> {
         Connection::open_to(Remote::Pontoon, address, access, deadline)
     }
@@ -220,7 +220,7 @@ impl Connection {
     ///
     /// # Errors
     ///
-    /// The request fails, or the peer isn't a Pontoon server.
+    /// Returns an error if the request fails, or the peer isn't a Pontoon server.
     pub fn identity(&mut self, deadline: Instant) -> Result<Identity, ConnectionError> {
         Identity::from_reply(self.call(&["PONTOON", "ID"], deadline)?)
     }
@@ -239,7 +239,8 @@ impl Connection {
     ///
     /// # Errors
     ///
-    /// The connection fails, the deadline passes, or the reply isn't valid RESP.
+    /// Returns an error if the connection fails, the deadline passes, or the reply isn't valid
+    /// RESP.
     pub fn call(&mut self, words: &[impl AsRef<[u8]>], deadline: Instant) -> Result<Reply, ConnectionError> {
         self.send(words, deadline)?;
         self.receive(deadline)
@@ -249,7 +250,7 @@ impl Connection {
     ///
     /// # Errors
     ///
-    /// The connection fails, or the deadline passes.
+    /// Returns an error if the connection fails, or the deadline passes.
     pub fn send(&mut self, words: &[impl AsRef<[u8]>], deadline: Instant) -> Result<(), ConnectionError> {
         let mut request = BytesMut::new();
         pontoon_resp::encode_request(words, &mut request);
@@ -260,7 +261,7 @@ impl Connection {
     ///
     /// # Errors
     ///
-    /// The connection fails, or the deadline passes.
+    /// Returns an error if the connection fails, or the deadline passes.
     pub fn send_encoded(&mut self, requests: &[u8], deadline: Instant) -> Result<(), ConnectionError> {
         let remote = self.remote;
         let unreachable = |error| remote.unreachable(error);
@@ -280,7 +281,8 @@ impl Connection {
     ///
     /// # Errors
     ///
-    /// The connection fails, the deadline passes, or the reply isn't valid RESP.
+    /// Returns an error if the connection fails, the deadline passes, or the reply isn't valid
+    /// RESP.
     pub fn receive(&mut self, deadline: Instant) -> Result<Reply, ConnectionError> {
         let remote = self.remote;
         let unreachable = |error| remote.unreachable(error);

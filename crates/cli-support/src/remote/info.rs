@@ -45,7 +45,8 @@ impl Probe {
     ///
     /// # Errors
     ///
-    /// The server is unreachable, refuses the request, or sends a reply that can't be decoded.
+    /// Returns an error if the server is unreachable, refuses the request, or sends a reply that
+    /// can't be decoded.
     pub fn ask<T: DeserializeOwned>(
         &mut self,
         request: &[&str],
@@ -105,7 +106,7 @@ pub fn answers<T>(rows: &[Row<T>]) -> impl Iterator<Item = (&String, &T)> {
 ///
 /// # Errors
 ///
-/// The server refused the request, or isn't a compatible Pontoon server.
+/// Returns an error if the server refused the request, or isn't a compatible Pontoon server.
 pub fn decode<T: DeserializeOwned>(reply: Reply) -> Result<T, ConnectionError> {
     match reply {
         Reply::Error(error) if ErrorCode::UnknownCommand.begins(&error) => {

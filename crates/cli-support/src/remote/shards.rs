@@ -87,7 +87,7 @@ impl Shard {
 ///
 /// # Errors
 ///
-/// None of `servers` answers before the deadline.
+/// Returns an error if none of `servers` answers before the deadline.
 pub fn find(servers: &[String], access: &Access, deadline: Instant) -> Result<Vec<Shard>, Failure> {
     let mut given = ShardClient::new(servers.to_vec(), access.clone());
     let identity = Identity::from_reply(given.call(&["PONTOON", "ID"], Patience::Request, deadline)?);
@@ -129,7 +129,7 @@ pub fn find(servers: &[String], access: &Access, deadline: Instant) -> Result<Ve
 ///
 /// # Errors
 ///
-/// The cluster is sharded and [`find`] fails.
+/// Returns an error if the cluster is sharded and [`find`] fails.
 pub fn discover(given: Vec<Row>, access: &Access) -> Result<Vec<(Shard, Vec<Row>)>, Failure> {
     let is_part = |(_, info): &&Row| info.as_ref().is_ok_and(|info| info.slots != SlotRange::ALL);
     let parts: Vec<String> = given.iter().filter(is_part).map(|(server, _)| server.clone()).collect();
@@ -184,7 +184,7 @@ fn list(addresses: &BTreeMap<ShardId, Vec<String>>, pins: Pins, access: &Access)
 ///
 /// # Errors
 ///
-/// There's no such shard, or there are several and none is named.
+/// Returns an error if there's no such shard, or there are several and none is named.
 pub fn select(mut shards: Vec<Shard>, wanted: Option<ShardId>) -> Result<Shard, Failure> {
     let names = shards.iter().map(|shard| shard.id().to_string()).collect::<Vec<_>>().join(", ");
     match wanted {
@@ -202,7 +202,7 @@ pub fn select(mut shards: Vec<Shard>, wanted: Option<ShardId>) -> Result<Shard, 
 ///
 /// # Errors
 ///
-/// There's no such shard.
+/// Returns an error if there's no such shard.
 pub fn narrow(shards: Vec<Shard>, wanted: Option<ShardId>) -> Result<Vec<Shard>, Failure> {
     if wanted.is_none() { Ok(shards) } else { Ok(vec![select(shards, wanted)?]) }
 }
@@ -226,7 +226,8 @@ pub fn in_parallel<S: Send, T: Send>(
 ///
 /// # Errors
 ///
-/// Any shard failed. The message has one line per failed shard, and the highest exit code is used.
+/// Returns an error if any shard failed. The message has one line per failed shard, and the highest
+/// exit code is used.
 pub fn all_of<T>(shards: &[Shard], results: Vec<Result<T, Failure>>) -> Result<Vec<T>, Failure> {
     let (mut done, mut failures) = (Vec::new(), Vec::new());
     for (shard, result) in shards.iter().zip(results) {

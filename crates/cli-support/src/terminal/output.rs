@@ -30,7 +30,7 @@ fn hide_logins(text: &str) -> String {
 ///
 /// # Errors
 ///
-/// Writing or flushing fails, for example because stdout is closed.
+/// Returns an error if writing or flushing fails, for example because stdout is closed.
 pub fn write_result(parts: &[&[u8]]) -> Result<(), Failure> {
     let mut stdout = io::stdout().lock();
     let written = parts.iter().try_for_each(|part| stdout.write_all(part)).and_then(|()| stdout.flush());

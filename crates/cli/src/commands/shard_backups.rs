@@ -16,8 +16,8 @@ use pontoon_storage::backup::{self, BackupReader, Header};
 ///
 /// # Errors
 ///
-/// A header is unreadable, or the files don't come from one cluster and cover every slot exactly
-/// once.
+/// Returns an error if a header is unreadable, or the files don't come from one cluster and cover
+/// every slot exactly once.
 pub fn check(directory: &Path, files: &[PathBuf]) -> Result<BTreeMap<ShardId, PathBuf>, Failure> {
     let read = |path: &PathBuf| -> Result<Header, backup::Error> {
         Ok(BackupReader::new(BufReader::new(File::open(path)?), GROUP)?.header().clone())

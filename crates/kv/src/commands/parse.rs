@@ -18,7 +18,7 @@ impl Command {
     ///
     /// # Errors
     ///
-    /// The name is not a state machine command, or [`Command::new`] fails.
+    /// Returns an error if the name is not a state machine command, or [`Command::new`] fails.
     pub fn parse(database: Database, words: &[Bytes]) -> Result<Command, CommandError> {
         let spec = words.first().and_then(|name| registry::find(name)).ok_or(CommandError::NOT_ON_DATA)?;
         Command::new(spec, database, &words[1..])
@@ -28,7 +28,8 @@ impl Command {
     ///
     /// # Errors
     ///
-    /// The subcommand is unknown, the number of arguments is wrong, or a `BATCH` is malformed.
+    /// Returns an error if the subcommand is unknown, the number of arguments is wrong, or a
+    /// `BATCH` is malformed.
     pub fn new(spec: &'static Spec, database: Database, args: &[Bytes]) -> Result<Command, CommandError> {
         let spec = spec.resolve(args)?;
         let args = match args {

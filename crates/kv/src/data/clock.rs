@@ -52,7 +52,7 @@ impl ClockState {
     ///
     /// # Errors
     ///
-    /// The store fails, or the record is corrupt.
+    /// Returns an error if the store fails, or the record is corrupt.
     pub fn load(reader: &dyn Reader) -> Result<ClockState, StoreError> {
         let Some(record) = reader.get(&[SYSTEM, CLOCK])? else { return Ok(ClockState::default()) };
         ClockState::decode(record).map_err(|error| corrupt("the clock record", error))

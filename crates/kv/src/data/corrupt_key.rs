@@ -16,7 +16,7 @@ impl Corruption {
     ///
     /// # Errors
     ///
-    /// The key's head record can't be read.
+    /// Returns an error if the key's head record can't be read.
     pub fn is_present(&self, reader: &dyn Reader) -> Result<bool, StoreError> {
         let Some(key) = &self.key else { return Ok(false) };
         let Some(head) = Head::load(reader, self.database, key)? else { return Ok(false) };

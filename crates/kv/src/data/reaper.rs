@@ -64,7 +64,7 @@ impl Encoding for Orphan {
         let id = ValueId(u64::from_be_bytes(from.array()?));
         let (next, end) = (from.varint_u32()?, from.varint_u32()?);
         if next >= end {
-            return Err(DecodeError::Invalid("an orphan record without chunks"));
+            return Err(DecodeError::Invalid("an orphan record has no chunks"));
         }
         Ok(Orphan { id, next, end })
     }

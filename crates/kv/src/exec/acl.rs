@@ -165,7 +165,7 @@ impl User {
     ///
     /// # Errors
     ///
-    /// The user may not use the command, or one of its keys or channels.
+    /// Returns an error if the user may not use the command, or one of its keys or channels.
     pub fn permit(&self, command: Command) -> Result<Command, Denied> {
         if self.is_unrestricted() {
             return Ok(command.run_by(self));

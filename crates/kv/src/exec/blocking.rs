@@ -76,7 +76,7 @@ impl BlockingCall {
     ///
     /// # Errors
     ///
-    /// The counts of all sources and an attempt are too large together.
+    /// Returns an error if the counts of all sources and an attempt are too large together.
     pub fn check(&self, limits: &Limits) -> Result<(), LimitExceeded> {
         let counts = self.sources.iter().filter_map(|source| source.available.clone());
         let attempt = self.sources.first().map(|source| source.attempt.clone());

@@ -175,7 +175,7 @@ impl Command {
     ///
     /// # Errors
     ///
-    /// The timeout or another argument is invalid. The error is the reply.
+    /// Returns an error if the timeout or another argument is invalid. The error is the reply.
     pub fn blocking_call(&self) -> Result<Option<BlockingCall>, CommandError> {
         self.spec.block.map_or(Ok(None), |block| block(self))
     }
@@ -303,8 +303,8 @@ impl Command {
     ///
     /// # Errors
     ///
-    /// A key, a value or the whole request is too large, or the command needs a later feature
-    /// level.
+    /// Returns an error if a key, a value or the whole request is too large, or the command needs a
+    /// later feature level.
     pub fn check(&self, limits: &Limits) -> Result<(), LimitExceeded> {
         let mut count = match &self.args {
             Args::Commands(commands) => commands.len(),

@@ -37,7 +37,7 @@ impl fmt::Display for Keyspace {
 ///
 /// # Errors
 ///
-/// The reader fails or abandons the read, or a record is malformed.
+/// Returns an error if the reader fails or abandons the read, or a record is malformed.
 pub fn keyspaces(reader: &dyn Reader, context: &ReadContext) -> Result<Vec<Keyspace>, StoreError> {
     keyspaces_at(|database| Counts::load(reader, database), context.now)
 }

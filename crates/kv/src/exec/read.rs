@@ -76,7 +76,7 @@ impl ReadContext {
     ///
     /// # Errors
     ///
-    /// The view's system records can't be read.
+    /// Returns an error if the view's system records can't be read.
     pub fn on_view(self, view: &dyn Reader) -> Result<ReadContext, StoreError> {
         let Some(applied) = Applied::load(view)?.filter(|applied| applied.index != self.index) else {
             return Ok(self);
@@ -143,7 +143,8 @@ impl ReadContext {
 ///
 /// # Errors
 ///
-/// The reader fails, or abandons the read. A command that fails gives a [`Reply::Error`] instead.
+/// Returns an error if the reader fails, or abandons the read. A command that fails gives a
+/// [`Reply::Error`] instead.
 pub fn read(
     reader: &dyn Reader,
     command: &Command,

@@ -104,7 +104,7 @@ impl Evictor {
     ///
     /// # Errors
     ///
-    /// The view fails, or one of its system records is corrupt.
+    /// Returns an error if the view can't be read, or one of its system records is corrupt.
     pub fn sweep(&mut self, view: &dyn Reader, context: &ReadContext) -> Result<Sweep, StoreError> {
         let quotas = &context.limits.quotas;
         self.hands.retain(|database, _| quotas.of(*database).evicts());

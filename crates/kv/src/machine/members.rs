@@ -470,7 +470,7 @@ impl Encoding for Addresses {
     fn read(from: &mut Decoder) -> Result<Addresses, DecodeError> {
         let mut text = || {
             let text = String::from_utf8(from.bytes()?.to_vec());
-            text.map_err(|_| DecodeError::Invalid("an address that isn't UTF-8"))
+            text.map_err(|_| DecodeError::Invalid("an address isn't valid UTF-8"))
         };
         Ok(Addresses { peer: text()?, client: text()? })
     }

@@ -46,7 +46,7 @@ struct Records(Vec<(Bytes, Bytes)>);
 impl Metadata {
     pub(super) fn load(reader: &dyn Reader, slots: SlotRange) -> Result<Metadata, StoreError> {
         let record = reader.get(&[SYSTEM, METADATA])?.map(Metadata::decode).transpose();
-        let record = record.map_err(|error| corrupt("the version of the metadata", error))?;
+        let record = record.map_err(|error| corrupt("the cluster metadata version", error))?;
         let copy = if slots == SlotRange::ALL { None } else { Some(Records::load(reader)?.encode()) };
         Ok(Metadata { copy, ..record.unwrap_or_default() })
     }
@@ -149,7 +149,7 @@ impl Records {
 }
 
 impl Encoding for Records {
-    const NAME: &'static str = "copy of the metadata";
+    const NAME: &'static str = "cluster metadata copy";
     const VERSION: u8 = 1;
 
     fn write(&self, out: &mut Vec<u8>) {
@@ -173,7 +173,7 @@ impl Encoding for Records {
 
 /// `copy` is not stored, because it is derived from the other records.
 impl Encoding for Metadata {
-    const NAME: &'static str = "version of the metadata";
+    const NAME: &'static str = "cluster metadata version";
     const VERSION: u8 = 1;
 
     fn write(&self, out: &mut Vec<u8>) {

@@ -45,7 +45,7 @@ impl<S: Store> Machine<S> {
     ///
     /// # Errors
     ///
-    /// The store fails or is corrupt. Discard the machine.
+    /// Returns an error if the store fails or is corrupt. Discard the machine.
     pub fn begin_cluster(
         &mut self,
         id: ClusterId,
@@ -61,7 +61,7 @@ impl<S: Store> Machine<S> {
     ///
     /// # Errors
     ///
-    /// The store fails or is corrupt. Discard the machine.
+    /// Returns an error if the store fails or is corrupt. Discard the machine.
     pub fn rejoin_cluster(
         &mut self,
         id: ClusterId,
@@ -115,7 +115,7 @@ impl<S: Store> Machine<S> {
 ///
 /// # Errors
 ///
-/// The state can't be read.
+/// Returns an error if the state can't be read.
 pub fn shard_of(state: &dyn Reader) -> Result<(Option<ClusterId>, SlotRange), StoreError> {
     Ok((ClusterRecord::load(state)?.id, Placement::load(state)?.slots))
 }
@@ -125,7 +125,7 @@ pub fn shard_of(state: &dyn Reader) -> Result<(Option<ClusterId>, SlotRange), St
 ///
 /// # Errors
 ///
-/// The state can't be read, or [`Machine::open`] or [`Machine::apply`] fails.
+/// Returns an error if the state can't be read, or [`Machine::open`] or [`Machine::apply`] fails.
 pub fn members_after(
     state: &dyn Reader,
     applied: &Applied,

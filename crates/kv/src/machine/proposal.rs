@@ -305,7 +305,7 @@ pub enum Refusal {
     OtherUser,
     /// The client has acknowledged the reply to this request. In a server's session: the request
     /// was executed or skipped.
-    #[error("the request is older than the session's acknowledged floor")]
+    #[error("the request's sequence number has already been acknowledged")]
     Stale,
     /// `seq` is at or above `ack + window`, or the recorded replies take too much memory. The
     /// client must acknowledge replies first.
@@ -339,7 +339,7 @@ pub enum Refusal {
     #[error("no member has this id and data directory")]
     NotAMember,
     /// The feature level isn't the next one, or some member doesn't support it.
-    #[error("this is not the next feature level, or some members don't support it")]
+    #[error("the feature level can only be raised by one, and only if all members support it")]
     Level,
     /// The removal would leave no member to serve the shard.
     #[error("this is the last member")]

@@ -112,7 +112,7 @@ impl ClusterRecord {
     ///
     /// # Errors
     ///
-    /// The store fails, or the record is corrupt.
+    /// Returns an error if the store fails, or the record is corrupt.
     pub fn load(reader: &dyn Reader) -> Result<ClusterRecord, StoreError> {
         let Some(record) = reader.get(&[SYSTEM, CLUSTER])? else { return Ok(ClusterRecord::default()) };
         ClusterRecord::decode(record).map_err(|error| corrupt("the cluster record", error))

@@ -44,7 +44,7 @@ pub struct Findings {
 ///
 /// # Errors
 ///
-/// The store fails, or has any corruption. The error names the first finding.
+/// Returns an error if the store fails, or has any corruption. The error names the first finding.
 pub fn verify(reader: &dyn Reader) -> Result<(), StoreError> {
     let Findings { keys, leftover } = find_corruption(reader)?;
     keys.first().map(Corruption::to_string).or(leftover).map(StoreError::Corrupt).map_or(Ok(()), Err)

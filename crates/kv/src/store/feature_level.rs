@@ -82,7 +82,7 @@ impl Levels {
     ///
     /// # Errors
     ///
-    /// The level is outside of this range.
+    /// Returns an error if the level is outside of this range.
     pub fn check(&self, level: FeatureLevel) -> Result<(), UnknownLevel> {
         match (self.lowest..=self.highest).contains(&level) {
             true => Ok(()),

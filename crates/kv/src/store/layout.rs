@@ -96,7 +96,7 @@ impl Applied {
     ///
     /// # Errors
     ///
-    /// The store fails, or the record is malformed.
+    /// Returns an error if the store fails, or the record is malformed.
     pub fn load(reader: &dyn Reader) -> Result<Option<Applied>, StoreError> {
         let Some(record) = reader.get(APPLIED_KEY)? else { return Ok(None) };
         Applied::decode(record).map(Some).map_err(|error| corrupt("the applied record", error))

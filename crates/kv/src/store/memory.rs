@@ -25,7 +25,7 @@ impl MemStore {
     ///
     /// # Errors
     ///
-    /// The applied record is malformed, or has an unknown version.
+    /// Returns an error if the applied record is malformed, or has an unknown version.
     pub fn from_pairs(pairs: impl IntoIterator<Item = (Bytes, Bytes)>) -> Result<MemStore, StoreError> {
         let mut store = MemStore { index: Index(0), pairs: Arc::new(pairs.into_iter().collect()) };
         store.index = Applied::load(&store)?.map_or(Index(0), |applied| applied.index);

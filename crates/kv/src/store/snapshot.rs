@@ -134,7 +134,7 @@ impl<R: Reader> SnapshotWriter<R> {
     ///
     /// # Errors
     ///
-    /// The state is empty, or its applied record can't be read.
+    /// Returns an error if the state is empty, or its applied record can't be read.
     pub fn new(view: R, group: GroupId) -> Result<SnapshotWriter<R>, StoreError> {
         let applied = Applied::load(&view)?
             .ok_or_else(|| StoreError::Failed("an empty state has no snapshot".to_string()))?;
@@ -158,7 +158,7 @@ impl<R: Reader> SnapshotWriter<R> {
     ///
     /// # Errors
     ///
-    /// The view can't be read.
+    /// Returns an error if the view can't be read.
     pub fn next_block(&mut self) -> Result<Option<Bytes>, StoreError> {
         let block = match self.stage {
             Stage::Header => {
@@ -235,8 +235,8 @@ impl SnapshotReader {
     ///
     /// # Errors
     ///
-    /// The block is corrupt, out of order, or from a different group or state. Discard the
-    /// snapshot.
+    /// Returns an error if the block is corrupt, out of order, or from a different group or state.
+    /// Discard the snapshot.
     pub fn push(&mut self, block: Bytes) -> Result<Part, SnapshotError> {
         let (kind, payload) = self.open(block)?;
         let part = match (kind, self.stage) {
@@ -261,7 +261,7 @@ impl SnapshotReader {
     ///
     /// # Errors
     ///
-    /// The end block hasn't arrived.
+    /// Returns an error if the end block hasn't arrived.
     pub fn finish(self) -> Result<Header, SnapshotError> {
         match (self.stage, self.header) {
             (Stage::Done, Some(header)) => Ok(header),
@@ -384,7 +384,7 @@ pub fn block_len(frame: &[u8; FRAME_BYTES]) -> usize {
 ///
 /// # Errors
 ///
-/// The pairs are malformed, so the block has changed since that check.
+/// Returns an error if the pairs are malformed, so the block has changed since that check.
 pub fn pairs_of(block: &Bytes) -> Result<Vec<(Bytes, Bytes)>, DecodeError> {
     pairs(block[0], block.slice(FRAME_BYTES..block.len() - CHECKSUM_BYTES))
 }

@@ -9,7 +9,7 @@ use crate::{Reader, StoreError};
 ///
 /// # Errors
 ///
-/// The state can't be read.
+/// Returns an error if the state can't be read.
 pub fn state_hash(reader: &dyn Reader) -> Result<u128, StoreError> {
     let mut hash = StateHash::new();
     reader.scan(&[], &[], &mut |key, value| {

@@ -153,7 +153,8 @@ impl Interpreter {
     ///
     /// # Errors
     ///
-    /// The library doesn't compile, raises an error while it loads, or exceeds a bound.
+    /// Returns an error if the library doesn't compile, raises an error while it loads, or exceeds
+    /// a bound.
     pub fn functions(&mut self, library: &[u8], bounds: Bounds) -> Result<Rc<[Function]>, Failure> {
         self.load_library(library, bounds).map(|(_, functions)| functions)
     }

@@ -158,9 +158,9 @@ async fn route(
         "/api/cluster" if is_get => cluster::configuration(service, &*user()?).await,
         "/api/keys" | "/api/key" if is_post => {
             let before = user()?;
-            let browser = keys::Browser::new(&service.core, &before, parse(body).await?)?;
+            let keys = keys::Browser::new(&service.core, &before, parse(body).await?)?;
             let _turn = timeout(TURN_TIMEOUT, turn.lock()).await.map_err(|_| keys::busy())?;
-            let page = if path == "/api/keys" { browser.list().await } else { browser.value().await }?;
+            let page = if path == "/api/keys" { keys.list().await } else { keys.value().await }?;
             // The read has brought this server up to date with all earlier ACL changes.
             if user()? != before {
                 return Err(Refusal::forbidden("Your permissions have just changed. Try again."));

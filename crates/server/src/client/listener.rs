@@ -78,7 +78,7 @@ impl Listener {
     ///
     /// # Errors
     ///
-    /// The address is invalid or in use, or the files for TLS can't be used.
+    /// Returns an error if the address is invalid or in use, or the files for TLS can't be used.
     #[allow(clippy::unused_async, reason = "a runtime is needed to register the socket")]
     pub async fn bind(settings: &Settings) -> Result<Listener, BindError> {
         let tls = settings.tls.clone().map(Tls::load).transpose()?.map(Arc::new);

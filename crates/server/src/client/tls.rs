@@ -181,9 +181,9 @@ async fn in_time<T>(limit: Duration, step: impl Future<Output = io::Result<T>>) 
     timeout(limit, step).await.map_err(late)?
 }
 
-fn client_verifier(authorities: &[u8]) -> Result<Arc<dyn ClientCertVerifier>, String> {
-    let authorities = Arc::new(tls::trust_store(authorities)?);
-    WebPkiClientVerifier::builder_with_provider(authorities, tls::provider())
+fn client_verifier(ca_certs: &[u8]) -> Result<Arc<dyn ClientCertVerifier>, String> {
+    let ca_certs = Arc::new(tls::trust_store(ca_certs)?);
+    WebPkiClientVerifier::builder_with_provider(ca_certs, tls::provider())
         .build()
         .map_err(|error| error.to_string())
 }

@@ -197,7 +197,7 @@ impl Network {
     ///
     /// # Errors
     ///
-    /// The operating system refuses a thread or a file descriptor.
+    /// Returns an error if the operating system refuses a thread or a file descriptor.
     pub fn start(threads: NonZero<usize>, inbox: &Inbox) -> io::Result<Network> {
         let mut network = Network { reactors: Vec::new(), threads: Vec::new() };
         for _ in 0..threads.get() {

@@ -82,8 +82,8 @@ impl JoinError {
 ///
 /// # Errors
 ///
-/// The member can't be reached, refuses, or gives no answer in time. Without an answer, the server
-/// may still have been added.
+/// Returns an error if the member can't be reached, refuses, or gives no answer in time. Without an
+/// answer, the server may still have been added.
 pub async fn join(contact: &str, identity: Identity) -> Result<Assignment, JoinError> {
     await_assignment(contact, Connection::open_to(contact, identity, Purpose::Join).await).await
 }

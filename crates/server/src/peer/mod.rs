@@ -130,7 +130,7 @@ pub(crate) fn place_of(members: &Members) -> Place {
 ///
 /// # Errors
 ///
-/// The address is invalid, in use, or not one of this machine.
+/// Returns an error if the address is invalid, in use, or not one of this machine.
 pub fn bind(address: &str) -> Result<TcpListener, BindError> {
     TcpListener::bind(address).map_err(|source| BindError { address: address.to_string(), source })
 }
@@ -141,7 +141,7 @@ impl Peers {
     ///
     /// # Errors
     ///
-    /// The listener can't be registered with the runtime.
+    /// Returns an error if the listener can't be registered with the runtime.
     pub fn start(
         listener: TcpListener,
         identity: Identity,

@@ -42,7 +42,7 @@ pub trait SnapshotSource {
     ///
     /// # Errors
     ///
-    /// The state can't be read. The transfer ends, and the text is logged.
+    /// Returns an error if the state can't be read. The transfer ends, and the text is logged.
     fn next_block(&mut self) -> Result<Option<Bytes>, String>;
 }
 
@@ -54,7 +54,8 @@ pub trait SnapshotSink: Send + Sync + 'static {
     ///
     /// # Errors
     ///
-    /// The message announces no snapshot of this group, or the server can't store one now.
+    /// Returns an error if the message announces no snapshot of this group, or the server can't
+    /// store one now.
     fn begin(&self, group: GroupId, message: &Message) -> Result<Box<dyn SnapshotStage>, String>;
 }
 
@@ -64,7 +65,8 @@ pub trait SnapshotStage: Send {
     ///
     /// # Errors
     ///
-    /// The block is corrupt, out of order or of another snapshot, or the disk fails.
+    /// Returns an error if the block is corrupt, out of order or of another snapshot, or the disk
+    /// fails.
     fn block(&mut self, block: Bytes) -> Result<(), String>;
 
     /// Checks that the snapshot is complete and makes it durable. Then keeps the snapshot only if
@@ -72,7 +74,7 @@ pub trait SnapshotStage: Send {
     ///
     /// # Errors
     ///
-    /// The snapshot is incomplete or no longer wanted, or the disk fails.
+    /// Returns an error if the snapshot is incomplete or no longer wanted, or the disk fails.
     fn finish(self: Box<Self>, is_wanted: &dyn Fn() -> bool) -> Result<(), String>;
 }
 

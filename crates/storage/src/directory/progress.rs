@@ -34,7 +34,7 @@ impl ProgressFile {
     ///
     /// # Errors
     ///
-    /// The file can't be read, or is corrupt ([`io::ErrorKind::InvalidData`]).
+    /// Returns an error if the file can't be read, or is corrupt ([`io::ErrorKind::InvalidData`]).
     pub fn read(&self) -> io::Result<Progress> {
         let sealed = match fs::read(&self.0) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Progress::new()),
@@ -54,7 +54,7 @@ impl ProgressFile {
     ///
     /// # Errors
     ///
-    /// The disk fails. The file then has either the old or the new contents.
+    /// Returns an error if the disk fails. The file then has either the old or the new contents.
     pub fn write(&self, progress: &Progress) -> io::Result<()> {
         let mut body = Vec::new();
         for (directory, index) in progress {

@@ -17,7 +17,7 @@ pub struct LogOptions {
 
 impl LogOptions {
     /// Returns options for a log that is trimmed when it exceeds `trim_bytes` (`maxraftstate` in
-    /// the MIT lab). `None`: the log is never trimmed.
+    /// the MIT lab). Pass `None` if the log is never trimmed.
     ///
     /// The files take about twice `trim_bytes`, or more while a leader keeps entries for its
     /// followers, and always a few megabytes.

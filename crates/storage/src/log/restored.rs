@@ -87,7 +87,7 @@ impl Log {
     ///
     /// # Errors
     ///
-    /// The entries can't be read, or fail a check.
+    /// Returns an error if the entries can't be read, or fail a check.
     pub fn restore(&self, group: GroupId) -> Result<RestoredLog, ReadError> {
         self.restore_end(group, Index(0), u64::MAX)
     }

@@ -69,7 +69,7 @@ impl StateHandle {
     ///
     /// # Errors
     ///
-    /// The thread that writes the snapshot can't start.
+    /// Returns an error if the thread that writes the snapshot can't start.
     pub fn stage(&self, index: Index) -> Result<Stage, StageError> {
         let Shared { directory, group, resources, next_generation, .. } = &*self.shared;
         Stage::start(directory, next_generation.fetch_add(1, Ordering::Relaxed), *group, index, resources)

@@ -84,7 +84,8 @@ impl Stage {
     ///
     /// # Errors
     ///
-    /// Writing these or earlier pairs has failed, or keys didn't ascend. Drop the stage.
+    /// Returns an error if writing these or earlier pairs has failed, or keys didn't ascend. Drop
+    /// the stage.
     pub fn push(&mut self, pairs: Vec<(Bytes, Bytes)>) -> Result<(), StageError> {
         self.send(Message::Block(pairs))
     }

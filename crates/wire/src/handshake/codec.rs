@@ -242,7 +242,7 @@ fn text(contents: &mut Bytes) -> Result<String, HandshakeError> {
         return Err(HandshakeError::Malformed("string too long in hello"));
     }
     String::from_utf8(contents.split_to(bytes).to_vec())
-        .map_err(|_| HandshakeError::Malformed("text that is not UTF-8"))
+        .map_err(|_| HandshakeError::Malformed("a string isn't valid UTF-8"))
 }
 
 /// Makes untrusted text safe to log by truncating it and replacing control characters.

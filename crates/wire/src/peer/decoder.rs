@@ -108,7 +108,7 @@ fn decode_body(kind: u8, mut body: Bytes) -> Result<Body, FrameError> {
         kind::SNAPSHOT_RESUME => Ok(Body::SnapshotResume(message::decode(body)?)),
         kind::SNAPSHOT_BLOCK => {
             if body.len() < 8 {
-                return Err(FrameError::Malformed("a snapshot block without a sequence number"));
+                return Err(FrameError::Malformed("a snapshot block has no sequence number"));
             }
             Ok(Body::SnapshotBlock { sequence: body.get_u64_le(), bytes: body })
         }
@@ -122,7 +122,7 @@ fn decode_body(kind: u8, mut body: Bytes) -> Result<Body, FrameError> {
         kind::PROGRESS => Ok(Body::Progress(Index(only_u64(&body)?))),
         kind::REDIRECT => match str::from_utf8(&body) {
             Ok(text) => Ok(Body::Redirect(text.split(',').map(str::to_string).collect())),
-            Err(_) => Err(FrameError::Malformed("addresses that aren't UTF-8")),
+            Err(_) => Err(FrameError::Malformed("the addresses aren't valid UTF-8")),
         },
         kind::GOSSIP => {
             let gossip = gossip::decode(body).ok_or(FrameError::Malformed("gossip"))?;
@@ -133,12 +133,12 @@ fn decode_body(kind: u8, mut body: Bytes) -> Result<Body, FrameError> {
         kind::REPLY => Ok(Body::Reply(body)),
         kind::JOINED => {
             let node =
-                body.try_get_u64_le().map_err(|_| FrameError::Malformed("a result without a node id"))?;
+                body.try_get_u64_le().map_err(|_| FrameError::Malformed("a join result has no node id"))?;
             let reason = String::from_utf8(body.to_vec()).ok();
             match (node, reason) {
                 (0, Some(reason)) => Ok(Body::Joined(Err(reason))),
                 (node, Some(reason)) if reason.is_empty() => Ok(Body::Joined(Ok(NodeId(node)))),
-                _ => Err(FrameError::Malformed("a node id with a reason, or a reason that isn't UTF-8")),
+                _ => Err(FrameError::Malformed("a join result has an unexpected or invalid reason")),
             }
         }
         other => Err(FrameError::UnknownKind(other)),
@@ -146,6 +146,6 @@ fn decode_body(kind: u8, mut body: Bytes) -> Result<Body, FrameError> {
 }
 
 fn only_u64(body: &[u8]) -> Result<u64, FrameError> {
-    let bytes = body.try_into().map_err(|_| FrameError::Malformed("a count that isn't 8 bytes long"))?;
+    let bytes = body.try_into().map_err(|_| FrameError::Malformed("a count must be 8 bytes long"))?;
     Ok(u64::from_le_bytes(bytes))
 }

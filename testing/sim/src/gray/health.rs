@@ -116,7 +116,7 @@ pub(super) fn await_full_health(world: &mut World) -> Result<(), Violation> {
     };
     let end = world.now() + RECOVERS_WITHIN_US;
     while !is_healthy(world) {
-        ensure!(world.now() < end, "a healthy cluster is healthy", "{:?}", world.health());
+        ensure!(world.now() < end, "a cluster without faults is reported as healthy", "{:?}", world.health());
         world.run_for(50 * MS)?;
     }
     Ok(())

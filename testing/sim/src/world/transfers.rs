@@ -82,7 +82,7 @@ impl World {
         let longest = if self.rng.chance(0.1) { 200 * MS } else { 2 * MS };
         let delay = self.rng.below(longest) + self.gray_faults.transmission_us(path, bytes);
         if let Some(block) = transfer.blocks.next() {
-            if let Part::Pairs(pairs) = transfer.reader.push(block).expect("a sent block is healthy") {
+            if let Part::Pairs(pairs) = transfer.reader.push(block).expect("a sent block is intact") {
                 transfer.pairs.extend(pairs);
             }
             self.transfers.insert(number, transfer);

@@ -165,8 +165,8 @@ impl Cursors {
         self.positions.insert(slots.shard(), Some(position));
     }
 
-    /// Records that no server in `shard` can resume its feed, which must restart at the current
-    /// end.
+    /// Records that no server in `shard` can resume its message feed. The feed has to skip ahead
+    /// to the newest message.
     pub fn on_gap(&mut self, shard: ShardId) {
         self.positions.insert(shard, None);
     }

@@ -95,7 +95,8 @@ impl<E: Into<Failure>> From<E> for Error {
 ///
 /// # Errors
 ///
-/// The sink fails, a state is unreadable or has a corrupt key, or the shards' functions differ.
+/// Returns an error if the sink fails, a state is unreadable or has a corrupt key, or the shards'
+/// functions differ.
 pub fn write(states: &[&dyn Reader], target: Target, sink: &mut dyn Sink) -> Result<(), Error> {
     let mut checked = Checksummed { sink, checksum: CRC64.digest() };
     let mut out = Output::of_export(target, &mut checked);

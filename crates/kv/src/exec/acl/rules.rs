@@ -136,7 +136,8 @@ impl User {
     ///
     /// # Errors
     ///
-    /// The rule is malformed, too long, or conflicts with existing rules. The user is unchanged.
+    /// Returns an error if the rule is malformed, too long, or conflicts with existing rules. The
+    /// user is unchanged.
     pub fn change(&mut self, rule: &[u8]) -> Result<(), RuleError> {
         if !RULE_BYTES.contains(&rule.len()) {
             return Err(if rule.is_empty() { RuleError::Syntax } else { RuleError::TooMany });

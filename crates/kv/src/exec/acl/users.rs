@@ -184,8 +184,8 @@ impl Users {
     ///
     /// # Errors
     ///
-    /// The name or a rule is invalid, or there are too many users. Discard this object, because
-    /// some rules may have been applied.
+    /// Returns an error if the name or a rule is invalid, or there are too many users. Discard this
+    /// object, because some rules may have been applied.
     pub fn set(&mut self, name: &Bytes, rules: &[Bytes]) -> Result<(), CommandError> {
         if name.is_empty() || name.len() > NAME_BYTES_MAX {
             let text = format!("ERR not executed: a username must be 1 to {NAME_BYTES_MAX} bytes long");

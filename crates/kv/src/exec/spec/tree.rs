@@ -24,7 +24,7 @@ pub trait CommandTree: Sized {
     ///
     /// # Errors
     ///
-    /// The subcommand is unknown, or the number of arguments is wrong.
+    /// Returns an error if the subcommand is unknown, or the number of arguments is wrong.
     fn resolve(&self, args: &[Bytes]) -> Result<&Self, CommandError> {
         let found = match args.first().filter(|_| !self.subcommands().is_empty()) {
             None => self,

@@ -64,7 +64,7 @@ impl Proposals {
     ///
     /// # Errors
     ///
-    /// The version is unknown, or the payload is malformed or has no proposal.
+    /// Returns an error if the version is unknown, or the payload is malformed or has no proposal.
     pub fn decode(data: Bytes) -> Result<Vec<Proposal>, DecodeError> {
         Proposals::decode_with_proposer(data).map(|(_, proposals)| proposals)
     }
@@ -84,7 +84,7 @@ impl Proposals {
             false => None,
         };
         if count == 0 {
-            return Err(DecodeError::Invalid("a log entry without proposals"));
+            return Err(DecodeError::Invalid("a log entry has no proposals"));
         }
         if count > from.remaining() / PROPOSAL_BYTES_MIN {
             return Err(DecodeError::Truncated);

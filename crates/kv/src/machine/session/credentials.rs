@@ -19,7 +19,7 @@ pub struct Credentials {
     pub grant: Option<Grant>,
 }
 
-/// A compact id of a user. The default value identifies the user `default`.
+/// A compact user id. `Principal::default()` is the user named `default`.
 ///
 /// The id survives changes of passwords and rules, but a recreated user gets a new one. It's a
 /// non-cryptographic hash, which is enough because only administrators choose user names.

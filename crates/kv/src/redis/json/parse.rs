@@ -21,7 +21,7 @@ const INVALID: CommandError = CommandError::new(
 ///
 /// # Errors
 ///
-/// The bytes aren't exactly one value, or it has more than 127 levels.
+/// Returns an error if the bytes aren't exactly one value, or it has more than 127 levels.
 pub fn canonical(input: &[u8]) -> Result<Vec<u8>, CommandError> {
     let mut parser = serde_json::Deserializer::from_str(str::from_utf8(input).map_err(|_| INVALID)?);
     let mut printer = Printer { out: Vec::with_capacity(input.len()), members: Vec::new() };

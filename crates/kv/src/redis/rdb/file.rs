@@ -43,7 +43,7 @@ pub enum Record {
 ///
 /// # Errors
 ///
-/// The input fails, or is not a Redis or Valkey RDB file.
+/// Returns an error if the input is unreadable or is not a Redis or Valkey RDB file.
 pub fn read_header<I: Input>(input: &mut I) -> Result<Version, I::Error> {
     let header: [u8; 9] = input.array()?;
     let digits = header.strip_prefix(b"REDIS").or_else(|| header.strip_prefix(b"VALKEY"));
@@ -55,7 +55,7 @@ pub fn read_header<I: Input>(input: &mut I) -> Result<Version, I::Error> {
 ///
 /// # Errors
 ///
-/// The input fails, or the record is [`Malformed`].
+/// Returns an error if reading fails, or the record is [`Malformed`].
 pub fn read_record<I: Input>(input: &mut I, version: Version) -> Result<Record, I::Error> {
     loop {
         match input.byte()? {

@@ -35,7 +35,7 @@ pub enum Part {
 ///
 /// # Errors
 ///
-/// The input or `visit` fails, or the value is [`Malformed`].
+/// Returns an error if the input or `visit` fails, or the value is [`Malformed`].
 pub fn read_value<I: Input>(
     input: &mut I,
     value_type: u8,

@@ -70,7 +70,7 @@ impl Port {
     ///
     /// # Errors
     ///
-    /// The port can't be opened. The next attempt is due soon.
+    /// Returns an error if the port can't be opened. The next attempt is due soon.
     pub(super) fn switch(&mut self, serve: impl FnMut(TcpStream, SocketAddr)) -> io::Result<()> {
         let closed_ms = CLOSED_MS_MIN + getrandom::u64().unwrap_or(0) % (CLOSED_MS_MAX - CLOSED_MS_MIN);
         self.switch_at = Some(Instant::now() + Duration::from_millis(closed_ms));

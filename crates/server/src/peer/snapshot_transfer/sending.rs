@@ -200,7 +200,7 @@ impl Outgoing<'_> {
 
     fn on_ack(&mut self, next: u64) -> Result<(), ConnectionError> {
         if !(self.acknowledged..=self.sent()).contains(&next) {
-            return Err(ConnectionError::Protocol("an acknowledgement of a block that isn't in flight"));
+            return Err(ConnectionError::Protocol("the receiver acknowledged a block that isn't in flight"));
         }
         // A repeated number is no progress: the link may lose only large packets.
         if next > self.acknowledged {
