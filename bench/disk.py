@@ -214,7 +214,7 @@ def sessions(server):
             is_back = lambda: directory_mib(server.directory / "state") <= empty_mib + (full_mib - empty_mib) / 4
             while not is_back() and waited() < SPACE_SECONDS_MAX:
                 time.sleep(1)
-            yield "seconds until three quarters of their space are back", waited() if is_back() else math.inf
+            yield "seconds to reclaim 75% of their space", waited() if is_back() else math.inf
 
 
 def large_hash(server):
@@ -329,7 +329,7 @@ def table(workloads, options):
         row = {name: round(combine(some), 2) for name, some in by_system.items()}
         ratio = f"{row['Pontoon'] / row['Kvrocks']:.2f}" if row.get("Kvrocks") and "Pontoon" in row else ""
         rows.append({"": title, **{name: text(row[name]) if name in row else "" for name in systems}, "Pontoon / Kvrocks": ratio})
-    runs = "One run." if options.runs == 1 else f"Medians of {options.runs} runs, and the longest request of all."
+    runs = "One run." if options.runs == 1 else f"Medians of {options.runs} runs, except that the longest request is the maximum."
     return f"{markdown(rows)}\n\n{runs}"
 
 

@@ -56,7 +56,7 @@ def table(options):
     rows, is_missed = [], False
     for title, figure, name, other, target in figures:
         compared, ratio = (f"{other:.2f}", f"{figure / other:.3f}") if other else ("not measured", "")
-        rows.append({"": title, "Pontoon": f"{figure:.2f}", "next to": f"{name}: {compared}", "ratio": ratio, "target": f"at most {target}"})
+        rows.append({"": title, "Pontoon": f"{figure:.2f}", "compared with": f"{name}: {compared}", "ratio": ratio, "target": f"at most {target}"})
         is_missed |= bool(other) and figure > target * other
     if is_missed and not options.short:
         raise Missed(markdown(rows))

@@ -86,6 +86,6 @@ def shards(options):
                 "one shard": f"{rates[0]:,.0f}",
                 "four shards": f"{rates[1]:,.0f}",
                 "four / one": f"{rates[1] / max(rates[0], 1):.2f}",
-                "the machine is idle, with four": f"{statistics.median(pair[1][1] for pair in pairs):.0%}",
+                "idle CPU with four shards": f"{statistics.median(pair[1][1] for pair in pairs):.0%}",
             })
     return f"{markdown(rows)}\n\nEach server has {QUOTA_US / PERIOD_US:.0%} of a core. Medians of {turns} turns."

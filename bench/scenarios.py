@@ -87,7 +87,7 @@ def fields(options):
         assert int(leader.connect().call("HLEN", "leases")) == 1
     share = statistics.harmonic_mean(rates) / before
     assert share >= 0.5, f"the other clients have kept only {share:.0%} of their throughput"
-    row = {"fields": f"{count:,}", "throughput that others keep": f"{share:.0%}", "removal": f"{seconds:.0f} s"}
+    row = {"fields": f"{count:,}", "other clients' relative throughput": f"{share:.0%}", "removal": f"{seconds:.0f} s"}
     return markdown([row])
 
 
@@ -119,7 +119,7 @@ def backup(options):
         row = {
             "size": f"{os.path.getsize(file) / MILLION:,.0f} MB",
             "backup": f"{saving.result()[0]:.1f} s",
-            "longest write meanwhile": f"{longest_ms:,.0f} ms",
+            "slowest concurrent write": f"{longest_ms:,.0f} ms",
             "verify": f"{timed(options.pontoon, 'verify', file)[0]:.1f} s",
             "restore": f"{timed(options.pontoon, 'restore', file, '--data', restored.directory / '1')[0]:.1f} s",
         }
@@ -159,7 +159,7 @@ def archive(options):
             shutil.rmtree(s3.directory / "data" / BUCKET / str(turn))
     share, replay = statistics.median(shares), statistics.median(replays)
     row = {
-        "throughput that clients keep": f"{share:.0%}",
+        "relative client throughput": f"{share:.0%}",
         "the archiver's memory": f"{peak_kib >> 10} MiB",
         "restore, compared with the writes": f"{replay:.1f} times as fast",
     }

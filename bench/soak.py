@@ -147,10 +147,10 @@ def table(options):
         "elections": str(elections),
         "p99": f"{report.latency_ms(0.99):,.0f} ms",
         "longest request": f"{report.latency_ms(1):,.0f} ms",
-        "without its wait for a client": f"{1000 * report.longest_round_trip:,.0f} ms",
+        "longest round trip": f"{1000 * report.longest_round_trip:,.0f} ms",
         "replacement": f"{replacement.result():.0f} s",
         "digests": "equal" if are_equal else "different",
-        "space in the last sixth, to the sixth before": f"{last / before:.2f}",
+        "disk usage, last sixth / previous sixth": f"{last / before:.2f}",
     }
     (options.directory / SOAK_CHART).write_text(chart(samples))
     text = f"{markdown([row])}\n\n![Disk space and the longest request over time](soak.svg)"
