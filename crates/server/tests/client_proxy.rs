@@ -63,7 +63,7 @@ async fn only_an_error_about_the_attempt_is_a_notice() {
 #[tokio::test]
 async fn a_router_hears_from_a_server_that_owes_a_reply() {
     let server = Server::start().await;
-    let mut router = server.send("PROXY PING 4 web1 1 .\r\n").await;
+    let mut router = server.send("PROXY PING 5 web1 1 .\r\n").await;
     server.next().await;
     for _ in 0..3 {
         assert!(matches!(notice(&mut router, 9).await, Notice::Status(status) if status.connections == 1));
@@ -75,7 +75,7 @@ async fn a_server_lists_each_proxy_once() {
     let server = Server::start().await;
     let mut routers = Vec::new();
     for words in ["web2 0", "web1 1", "web1 0"] {
-        routers.push(server.send(format!("PROXY PING 4 {words} .\r\n")).await);
+        routers.push(server.send(format!("PROXY PING 5 {words} .\r\n")).await);
         server.next().await;
     }
     let proxies = [("web1", true), ("web2", false)];
