@@ -87,6 +87,21 @@ fn with_full_disks_scripts_remove_data_but_store_none() {
     assert_eq!(group.get("new"), value("1"));
 }
 
+/// BullMQ renews the lock of a running job this way, and can't complete the job without the lock.
+#[test]
+fn with_full_disks_a_script_may_renew_a_lock() {
+    let mut group = Group::new();
+    group.run("SET lock me EX 10");
+    let mut call = |arguments| {
+        execute(&mut group, FULL, words(&["EVAL", &format!("redis.call({arguments}) return 1"), "0"]))
+    };
+    assert_eq!(call("'SET', 'lock', 'me', 'EX', 30"), integer(1));
+    for stores in ["'SET', 'lock', 'you', 'EX', 50", "'MSETEX', 2, 'lock', 'me', 'new', 1, 'EX', 50"] {
+        assert_eq!(call(stores), Outcome::Reply(CommandError::DISK_FULL_IN_SCRIPT.into()), "{stores}");
+    }
+    assert_eq!(group.run("TTL lock"), Reply::Integer(30));
+}
+
 #[test]
 fn with_full_disks_eval_stores_only_short_scripts() {
     let mut group = Group::new();

@@ -180,7 +180,7 @@ impl<'a, 's> Call<'a, 's> {
     /// and only this command's changes are undone.
     pub(crate) fn execute(&mut self, command: &Command) -> Result<Reply, Failure> {
         self.check_reach(command)?;
-        let key_changes = self.key_changes();
+        let (key_changes, renewals) = (self.key_changes(), self.budget.space.renewals);
         let state = match &mut self.state {
             State::Log(state) => {
                 let (outer, spec) = (self.command.spec(), command.spec());
@@ -200,9 +200,11 @@ impl<'a, 's> Call<'a, 's> {
         let mut call = Call::new(command, self.limits, self.budget, state);
         call.author = call.author.or(self.author);
         let reply = call.run()?;
-        if !matches!(reply, Reply::Error(_)) {
-            let has_changed_keys = self.key_changes() > key_changes;
-            self.budget.space.add(command.spec(), has_changed_keys);
+        let changed_keys = self.key_changes() - key_changes;
+        let is_renewal = changed_keys == 1 && self.budget.space.renewals > renewals;
+        if !is_renewal && !matches!(reply, Reply::Error(_)) {
+            // An empty `XREADGROUP` changes its key too, because it records its consumer's visit.
+            self.budget.space.add(command.spec(), changed_keys > 0 && !matches!(reply, Reply::NullArray));
         }
         self.check_slots()?;
         self.check_budget()?;

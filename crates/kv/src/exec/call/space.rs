@@ -1,11 +1,11 @@
 //! Database sizes, and the space that a request needs.
 
-use super::{Call, State};
+use super::{Call, OpenKey, State};
 use crate::{
     Database, Failure, StoreError,
     data::{
         counts::{Counts, key_bytes},
-        record::Revision,
+        record::{Revision, Stored},
     },
     exec::spec::{CONSUMES, CROSSES_DATABASES, Spec},
 };
@@ -17,6 +17,8 @@ pub(crate) struct SpaceUse {
     pub(crate) needs_quota: bool,
     /// Whether a command has really taken a queue element. Popping an empty queue doesn't count.
     pub(crate) has_consumed: bool,
+    /// Number of keys that were set to the value that they already had, with a new expiry.
+    pub(super) renewals: u64,
 }
 
 impl SpaceUse {
@@ -57,6 +59,14 @@ impl Call<'_, '_> {
             self.remove_as(opened, "evicted")?;
         }
         Ok(is_victim)
+    }
+
+    /// Notes if a write with an expiry merely renews a lock, which stores no more than `EXPIRE`. A
+    /// worker that can take a job while the disks are full must also be able to keep it.
+    #[cold]
+    pub(super) fn count_renewal(&mut self, opened: &OpenKey<'_>, value: &[u8]) {
+        let is_same = matches!(opened.string(), Ok(Some(Stored::Inline(old))) if old == value);
+        self.budget.space.renewals += u64::from(is_same);
     }
 
     /// A number that grows with each change of a key.

@@ -97,6 +97,9 @@ impl Call<'_, '_> {
         if expiry.is_some_and(|expiry| expiry <= self.expired_until()) {
             return self.remove(opened);
         }
+        if expiry.is_some() && self.are_disks_full() {
+            self.count_renewal(&opened, value);
+        }
         self.notify_new(&mut opened);
         self.log().set(opened.store_key, opened.key, opened.head.as_ref(), value, expiry)?;
         events.iter().for_each(|event| self.notify_of(opened.key, event));
