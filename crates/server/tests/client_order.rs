@@ -6,7 +6,7 @@
 use std::{collections::BTreeMap, num::NonZero};
 
 use bytes::BytesMut;
-use pontoon_kv::{Command, Guard, Refusal, Seq, SessionId};
+use pontoon_kv::{Command, Database, Guard, Refusal, Seq, SessionId};
 use pontoon_replica::{Answer, NotExecuted, Request};
 use pontoon_resp::{Protocol, Reply};
 use pontoon_server::core::{Inbox, reactor::Network};
@@ -253,4 +253,19 @@ async fn connections_on_several_network_threads_are_all_answered() {
     server.stop.send_replace(true);
     tokio::time::timeout(TIMEOUT, server.serving).await.expect("in time").expect("no panic");
     tokio::task::spawn_blocking(|| network.stop()).await.expect("all threads end");
+}
+
+#[tokio::test]
+async fn a_throttled_pipeline_is_refused_as_a_whole() {
+    let (server, mut client) = server_and_client().await;
+    server.core.throttle().set(Database::all());
+    client.send(frame(&["INCR", "n"]).repeat(3)).await;
+    tokio::time::pause();
+    let first = server.next_requests(1).await;
+    server.core.answer(vec![(first[0].0, Answer::NotExecuted(NotExecuted::NoMajority))]);
+    tokio::time::resume();
+    for _ in 0..3 {
+        client.expect_line("-NOREPLICAS not executed").await;
+    }
+    server.assert_nothing_submitted();
 }

@@ -209,7 +209,8 @@ impl CoreHandle {
         &self.shared.memory
     }
 
-    pub(crate) fn throttle(&self) -> &Throttle {
+    /// The databases whose writers are being slowed down.
+    pub fn throttle(&self) -> &Throttle {
         &self.shared.throttle
     }
 

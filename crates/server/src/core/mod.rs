@@ -21,6 +21,7 @@ pub use self::{
     handle::{CoreHandle, Notice, Successor},
     inbox::{Event, Inbox},
     memory::InTransit,
+    throttle::Throttle,
 };
 pub(crate) use self::{
     handle::{ClientHandle, connection_of, number_of},

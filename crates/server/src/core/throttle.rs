@@ -12,22 +12,23 @@ use pontoon_kv::Database;
 use pontoon_replica::Request;
 use tokio::sync::watch;
 
-/// Maximum delay per write. It's well below the time after which a proxy tries another server.
-const DELAY_MAX: Duration = Duration::from_millis(500);
+/// Maximum delay per write. After as little as 500 ms, a proxy would blame this server and retry.
+const DELAY_MAX: Duration = Duration::from_millis(250);
 
 /// Resolves when a throttled writer may continue.
 pub(crate) type Delay = Pin<Box<dyn Future<Output = ()> + Send>>;
 
 /// The set of throttled databases, with one bit for each.
 #[derive(Debug, Default)]
-pub(crate) struct Throttle {
+pub struct Throttle {
     /// Every request checks this copy, which needs no lock.
     current: AtomicU16,
     changes: watch::Sender<u16>,
 }
 
 impl Throttle {
-    pub(crate) fn set(&self, throttled: impl Iterator<Item = Database>) {
+    /// Replaces the set, and releases the writers of all other databases.
+    pub fn set(&self, throttled: impl Iterator<Item = Database>) {
         let throttled = bits(throttled);
         if self.current.swap(throttled, Ordering::Relaxed) != throttled {
             self.changes.send_replace(throttled);

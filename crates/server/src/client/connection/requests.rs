@@ -38,6 +38,8 @@ impl Connection<'_> {
         }
         if let Some(refusal) = self.machine.refusal() {
             self.refuse_large_write(refusal);
+            // A delay would outlast the refusal, and the rest of the pipeline would then run.
+            self.host.delay = None;
         }
         let (had_task, mut commands, mut is_over) = (self.machine.has_task(), 0, false);
         let next = loop {
