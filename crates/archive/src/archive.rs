@@ -25,7 +25,9 @@ use crate::{
     args::{InShard, ReadArgs},
     compression::decompress,
     encryption::{NO_KEY, PrivateKeys},
-    rules::{Kind, Moment, Object, Origin, Protection, Refusal, Segment, Shard, Target, Timeline},
+    rules::{
+        Kind, Moment, Object, Origin, Protection, Refusal, Segment, SegmentError, Shard, Target, Timeline,
+    },
     store::{Location, Store},
 };
 
@@ -55,7 +57,7 @@ pub(crate) enum ReadError {
     Corrupt(Failure),
     /// No private key fits the object's recipients.
     NoKey(Failure),
-    /// The store or this machine has failed.
+    /// The store or this machine has failed, or this binary doesn't support the object's format.
     Other(Failure),
 }
 
@@ -212,13 +214,13 @@ impl Archive {
         Failure::new(format_args!("cannot use the object {location}/{name}: {reason}; {advice}"))
     }
 
+    fn cannot_read(&self, object: &Object, reason: impl Display) -> Failure {
+        Failure::new(format_args!("cannot read the object {}/{}: {reason}", self.location, self.name(object)))
+    }
+
     /// Classifies a read error. A missing key or a network failure doesn't imply a corrupt object.
     fn unreadable(&self, object: &Object, error: io::Error) -> ReadError {
-        let failure = Failure::new(format_args!(
-            "cannot read the object {}/{}: {error}",
-            self.location,
-            self.name(object)
-        ));
+        let failure = self.cannot_read(object, &error);
         match error.kind() {
             ErrorKind::InvalidData | ErrorKind::UnexpectedEof => {
                 ReadError::Corrupt(self.refuse(object, error))
@@ -272,6 +274,7 @@ impl Archive {
     pub(crate) fn refuse_base(&self, object: &Object, error: backup::Error) -> ReadError {
         match error {
             backup::Error::Io(error) => self.unreadable(object, error),
+            backup::Error::Unsupported(reason) => ReadError::Other(self.cannot_read(object, reason)),
             error => ReadError::Corrupt(self.refuse(object, error)),
         }
     }
@@ -296,11 +299,7 @@ impl Archive {
             let readers: Vec<_> = (0..count.min(objects.len())).map(spawn_reader).collect();
             for (object, reader) in objects.iter().zip(readers.iter().cycle()) {
                 let frame = reader.recv().expect("a reader sends each of its segments");
-                visit(
-                    object,
-                    frame.and_then(|frame| self.decode(object, &frame).map_err(ReadError::Corrupt)),
-                    &progress,
-                )?;
+                visit(object, frame.and_then(|frame| self.decode(object, &frame)), &progress)?;
                 progress.advance(object.bytes);
             }
             Ok(())
@@ -313,14 +312,16 @@ impl Archive {
         read.map(|_| frame).map_err(|error| self.unreadable(object, error))
     }
 
-    fn decode(&self, object: &Object, frame: &[u8]) -> Result<(Origin, Segment), Failure> {
-        let bytes = decompress(frame).map_err(|error| self.refuse(object, error))?;
-        let (origin, segment) = Segment::decode(bytes.into()).map_err(|error| self.refuse(object, error))?;
+    fn decode(&self, object: &Object, frame: &[u8]) -> Result<(Origin, Segment), ReadError> {
+        let corrupt = |reason: &dyn Display| ReadError::Corrupt(self.refuse(object, reason));
+        let bytes = decompress(frame).map_err(|error| corrupt(&error))?;
+        let (origin, segment) = Segment::decode(bytes.into()).map_err(|error| match error {
+            SegmentError::Version(_) => ReadError::Other(self.cannot_read(object, error)),
+            error => corrupt(&error),
+        })?;
         if (origin.shard, segment.first(), segment.last()) != (self.shard, object.first, object.last) {
             let (shard, first, last) = (origin.shard, segment.first(), segment.last());
-            return Err(
-                self.refuse(object, format_args!("it contains the log of {shard} from {first} to {last}"))
-            );
+            return Err(corrupt(&format_args!("it contains the log of {shard} from {first} to {last}")));
         }
         Ok((origin, segment))
     }

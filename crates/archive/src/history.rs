@@ -8,7 +8,7 @@ use pontoon_cli_support::terminal::{
     output::{print_line, write_result},
     progress::Progress,
 };
-use pontoon_kv::{GroupId, Index};
+use pontoon_kv::{Entry, GroupId, Index, Proposals};
 
 use self::{effects::Effects, write::Write};
 use crate::{
@@ -111,10 +111,28 @@ impl Search<'_> {
             let (_, segment) = read?;
             // The segments of two archivers overlap.
             for entry in segment.entries().iter().filter(|entry| entry.index > seen) {
-                self.print(segment.moment(entry), Write::all_of(entry), progress)?;
+                let writes = Write::all_of(entry);
+                if writes.is_empty() && self.args.overlaps(segment.moment(entry), segment.moment(entry)) {
+                    self.check_supported(entry)?;
+                }
+                self.print(segment.moment(entry), writes, progress)?;
             }
             seen = seen.max(object.last.index);
             Ok(())
+        })
+    }
+
+    /// Fails if an entry can't be decoded, because the search could miss a write in it. The
+    /// segment's checksum has already ruled out corruption.
+    fn check_supported(&self, entry: &Entry) -> Result<(), Failure> {
+        if entry.data.is_empty() || entry.membership().is_some() {
+            return Ok(());
+        }
+        Proposals::decode(entry.data.clone()).map(drop).map_err(|error| {
+            let entry = self.archive.qualify(entry.index);
+            Failure::new(format_args!(
+                "this binary doesn't support entry {entry} ({error}): run a newer Pontoon"
+            ))
         })
     }
 

@@ -34,7 +34,7 @@ pub(crate) fn load(
     data: &Path,
 ) -> Result<(Restoring, Plan), Failure> {
     for name in &listing.unrecognized {
-        warn(format_args!("ignoring {name}: not a valid archive object name"));
+        warn(format_args!("ignoring {name}: not an archive object, unless a newer Pontoon wrote it"));
     }
     listing.corruption(archive).for_each(warn);
     let plan = listing.timelines(|_| true).plan(target).map_err(|refusal| archive.refusal(&refusal))?;

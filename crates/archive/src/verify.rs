@@ -71,7 +71,9 @@ fn check_listing(
     recent_ms: RangeInclusive<u64>,
 ) -> Result<(State, String), Failure> {
     if let Some(name) = listing.unrecognized.first() {
-        return Err(Failure::new(format_args!("unrecognized object {name}: move it out of the archive")));
+        return Err(Failure::new(format_args!(
+            "unrecognized object {name}: move it out of the archive, unless a newer Pontoon wrote it"
+        )));
     }
     listing.corruption(archive).try_for_each(Err)?;
     let (timelines, mut newest) = (listing.timelines(|_| true), None);

@@ -89,9 +89,8 @@ impl Applied {
 /// Reason why the state can't be read or written.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum StoreError {
-    /// A local failure, such as an I/O error, a checksum mismatch, or a format that this binary
-    /// doesn't support. The replica must stop. This never becomes a reply, because other replicas
-    /// are unaffected.
+    /// A local failure, such as an I/O error or a checksum mismatch. The replica must stop. This
+    /// never becomes a reply, because other replicas are unaffected.
     #[error("state store: {0}")]
     Failed(String),
     /// Records were read back intact but are malformed or inconsistent, which indicates a bug that
@@ -99,6 +98,10 @@ pub enum StoreError {
     /// command fails. Anywhere else, the replica must stop.
     #[error("{0}")]
     Corrupt(String),
+    /// The state is intact, but has a feature level or a format that this binary doesn't support.
+    /// The replica must stop.
+    #[error("{0}")]
+    Unsupported(String),
     /// A read outside the log was aborted because it exceeded its limits. The state is intact.
     #[error("the read was abandoned")]
     Abandoned,
@@ -106,7 +109,7 @@ pub enum StoreError {
 
 impl From<UnknownLevel> for StoreError {
     fn from(error: UnknownLevel) -> StoreError {
-        StoreError::Failed(error.to_string())
+        StoreError::Unsupported(error.to_string())
     }
 }
 

@@ -68,7 +68,9 @@ fn a_program_refuses_a_state_whose_level_it_does_not_know() {
 fn a_program_stops_at_the_entry_that_begins_an_unknown_level() {
     let mut machine = open(MemStore::new(), 1, levels(1, 1)).unwrap();
     (1..=3).for_each(|node| announce(&mut machine, node, levels(1, 2)));
-    let error = raise(&mut machine, 2).unwrap_err().to_string();
+    let Err(StoreError::Unsupported(error)) = raise(&mut machine, 2) else {
+        panic!("it must be unsupported")
+    };
     assert!(error.contains("the cluster has feature level 2"), "{error}");
 }
 
@@ -93,4 +95,10 @@ fn a_script_finds_no_command_of_a_later_level() {
     let machine = open(MemStore::new(), 0, levels(0, 1)).unwrap();
     let reply = machine.read(&words(&["EVAL_RO", "return redis.pcall('GET', 'k')", "0"])).unwrap();
     assert_eq!(reply, Reply::from(CommandError::new("ERR Unknown Redis command called from script")));
+}
+
+#[test]
+fn a_newer_applied_record_is_unsupported_and_not_corrupt() {
+    let opened = MemStore::from_pairs(vec![(vec![0].into(), vec![99].into())]);
+    assert!(matches!(opened, Err(StoreError::Unsupported(_))));
 }

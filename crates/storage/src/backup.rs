@@ -12,7 +12,8 @@ use std::{
 
 use bytes::{Buf, BufMut, Bytes};
 use pontoon_kv::{
-    Applied, ClusterId, Findings, GroupId, Reader, SnapshotError, SnapshotReader, StoreError,
+    Applied, ClusterId, DecodeError, Findings, GroupId, Levels, Reader, SnapshotError, SnapshotReader,
+    StoreError,
     snapshot::{FRAME_BYTES, Part, block_len},
 };
 use pontoon_resp::cluster::{Slot, SlotRange};
@@ -79,21 +80,15 @@ pub enum Error {
     /// The file doesn't start with a backup's magic number.
     #[error("not a Pontoon backup: choose a file written by `pontoon backup`")]
     NotABackup,
-    /// The file has this format version, which is newer than the binary supports.
-    #[error("its format version is {0}, but this binary supports version {VERSION}: run a newer Pontoon")]
-    Newer(u32),
-    /// The file has this format version, which is no longer supported.
-    #[error(
-        "it has format version {0} from an older, unreleased build, but this binary supports version \
-         {VERSION}: restore it with that build, and copy the keys with DUMP and RESTORE"
-    )]
-    Older(u32),
+    /// The file has a format version or a feature level that this binary doesn't support.
+    #[error("{0}")]
+    Unsupported(String),
     /// The header is malformed or fails its checksum.
     #[error("its header is corrupt: use another backup")]
     CorruptHeader,
     /// A snapshot block is invalid.
     #[error("it is corrupt: use another backup ({0})")]
-    Corrupt(#[from] SnapshotError),
+    Corrupt(SnapshotError),
     /// The file ends before the snapshot does.
     #[error("it is truncated, possibly by an interrupted copy: copy it again, or use another backup")]
     Truncated,
@@ -106,6 +101,17 @@ pub enum Error {
     /// The file couldn't be opened or read.
     #[error("read failed: check the path and permissions ({0})")]
     Io(io::Error),
+}
+
+impl From<SnapshotError> for Error {
+    fn from(error: SnapshotError) -> Error {
+        match error {
+            SnapshotError::Unreadable { error: error @ DecodeError::Version { .. }, .. } => {
+                Error::Unsupported(format!("its {error}: use the version of Pontoon that wrote it"))
+            }
+            error => Error::Corrupt(error),
+        }
+    }
 }
 
 impl From<io::Error> for Error {
@@ -154,8 +160,7 @@ impl Header {
         let body = disk::unseal(magic, VERSION, &record);
         let body = body.map_err(|error| match error {
             SealError::Corrupt => Error::CorruptHeader,
-            SealError::OtherVersion(version) if version < VERSION => Error::Older(version),
-            SealError::OtherVersion(version) => Error::Newer(version),
+            SealError::Unsupported(version) => Error::Unsupported(format!("it has {version}")),
         })?;
         Header::from_body(body, magic).ok_or(Error::CorruptHeader)
     }
@@ -195,6 +200,10 @@ impl<R: Read> BackupReader<R> {
         let mut reader = BackupReader { input, header, applied: Applied::default(), snapshot, offset };
         let block = reader.read_block()?;
         if let Part::Header(header) = reader.snapshot.push(block)? {
+            // At an unknown level, any later block or record could be mistaken for corruption.
+            Levels::KNOWN
+                .check(header.applied.level)
+                .map_err(|error| Error::Unsupported(error.to_string()))?;
             reader.applied = header.applied;
         }
         Ok(reader)

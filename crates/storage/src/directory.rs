@@ -30,7 +30,7 @@ pub use self::{
 };
 use crate::{
     AFTER_CORRUPTION,
-    disk::{self, SealError},
+    disk::{self, SealError, UnsupportedVersion},
     log::{self, secret::LogSecret},
 };
 
@@ -147,31 +147,13 @@ pub enum DirectoryError {
         /// The configured initial members.
         wanted: BTreeSet<NodeId>,
     },
-    /// The directory was written by a newer binary.
-    #[error(
-        "the data directory {} has format version {found}, but this binary supports version \
-         {FORMAT_VERSION}: run the version of Pontoon that wrote it",
-        path.display()
-    )]
-    Newer {
+    /// The directory has an unsupported format version.
+    #[error("the data directory {} has {version}", path.display())]
+    Unsupported {
         /// The data directory.
         path: PathBuf,
-        /// The directory's format version.
-        found: u32,
-    },
-    /// The directory uses a format that is no longer supported.
-    #[error(
-        "the data directory {} has format version {found} from an older, unreleased build, but this \
-         binary supports version {FORMAT_VERSION}: bootstrap a new cluster in an empty directory \
-         (--data). To keep the data, run the older build alongside it and copy the keys with DUMP and \
-         RESTORE",
-        path.display()
-    )]
-    Older {
-        /// The data directory.
-        path: PathBuf,
-        /// The directory's format version.
-        found: u32,
+        /// The format version.
+        version: UnsupportedVersion,
     },
     /// The directory has an identity, but its log is gone.
     #[error("the log in {} is missing, so this server has lost its votes and log entries. {AFTER_CORRUPTION}", .0.display())]
@@ -330,10 +312,7 @@ fn read_identity(path: &Path) -> Result<Option<Identity>, DirectoryError> {
     };
     let body = disk::unseal(MAGIC, FORMAT_VERSION, &bytes).map_err(|error| match error {
         SealError::Corrupt => DirectoryError::Corrupt(identity.clone()),
-        SealError::OtherVersion(found) if found < FORMAT_VERSION => {
-            DirectoryError::Older { path: path.to_owned(), found }
-        }
-        SealError::OtherVersion(found) => DirectoryError::Newer { path: path.to_owned(), found },
+        SealError::Unsupported(version) => DirectoryError::Unsupported { path: path.to_owned(), version },
     })?;
     Identity::from_bytes(body).map(Some).ok_or(DirectoryError::Corrupt(identity))
 }

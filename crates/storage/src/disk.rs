@@ -1,6 +1,7 @@
 //! File system helpers: locking, atomic replacement, and checksummed ("sealed") records.
 
 use std::{
+    fmt,
     fs::{self, File, TryLockError},
     io::{self, Write},
     path::Path,
@@ -52,9 +53,10 @@ pub(crate) fn replace_file(path: &Path, contents: &[u8]) -> io::Result<()> {
 }
 
 /// Returns the disk space available to this process on the file system that holds `directory`.
+#[allow(clippy::useless_conversion, reason = "block counts have 32 bits on macOS")]
 pub(crate) fn free_bytes(directory: &Path) -> io::Result<u64> {
     let disk = statvfs(directory)?;
-    Ok(disk.blocks_available() * disk.fragment_size())
+    Ok(u64::from(disk.blocks_available()) * disk.fragment_size())
 }
 
 /// Whether an error means that this machine has run out of disk space, memory or open files.
@@ -74,7 +76,31 @@ pub(crate) enum SealError {
     /// The record is too short, has another magic number, or doesn't match its checksum.
     Corrupt,
     /// The record is intact, but has another format version.
-    OtherVersion(u32),
+    Unsupported(UnsupportedVersion),
+}
+
+/// The format version of an intact file that this binary can't read. `Display` gives the rest of a
+/// sentence that begins with "the file has".
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct UnsupportedVersion {
+    /// The file's version.
+    pub found: u64,
+    /// The version that this binary reads and writes.
+    pub supported: u64,
+}
+
+impl fmt::Display for UnsupportedVersion {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let UnsupportedVersion { found, supported } = self;
+        let (origin, advice) = match found > supported {
+            true => ("", "run a newer Pontoon"),
+            false => (
+                " from an older, unreleased build",
+                "open it with that build, and copy the keys to a new cluster with DUMP and RESTORE",
+            ),
+        };
+        write!(f, "format version {found}{origin}, but this binary supports version {supported}: {advice}")
+    }
 }
 
 /// Frames a small record with a version and a checksum: `docs/formats.md`, section "Sealed
@@ -104,7 +130,10 @@ pub(crate) fn unseal<'a>(magic: &[u8; 8], version: u32, record: &'a [u8]) -> Res
     let found = u32::from_le_bytes(head[8..12].try_into().expect("four bytes"));
     let length = u32::from_le_bytes(head[12..16].try_into().expect("four bytes"));
     if found != version {
-        return Err(SealError::OtherVersion(found));
+        return Err(SealError::Unsupported(UnsupportedVersion {
+            found: found.into(),
+            supported: version.into(),
+        }));
     }
     if length as usize != body.len() {
         return Err(SealError::Corrupt);
@@ -137,6 +166,7 @@ mod tests {
 
     #[test]
     fn a_newer_record_is_not_reported_as_corrupt() {
-        assert_eq!(unseal(MAGIC, 1, &seal(MAGIC, 2, b"body")), Err(SealError::OtherVersion(2)));
+        let version = UnsupportedVersion { found: 2, supported: 1 };
+        assert_eq!(unseal(MAGIC, 1, &seal(MAGIC, 2, b"body")), Err(SealError::Unsupported(version)));
     }
 }

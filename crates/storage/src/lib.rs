@@ -37,7 +37,7 @@ pub mod state;
 pub mod stopped;
 
 pub use directory::{DataDirectory, DirectoryError, DirectoryWatch, Owner, Progress, ProgressFile, RunMark};
-pub use disk::has_run_out;
+pub use disk::{UnsupportedVersion, has_run_out};
 pub use disk_watch::DiskWatch;
 pub use log::{Log, LogOptions, RestoredLog, WriteError};
 pub use read_pool::{PARALLEL_READS_MAX, read_in_parallel};

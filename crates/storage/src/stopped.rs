@@ -57,7 +57,10 @@ pub enum Error {
     State(#[from] state::OpenError),
     /// A record in the state is unreadable or corrupt.
     #[error("the data is corrupt: {0}")]
-    Store(#[from] StoreError),
+    Store(StoreError),
+    /// The state or the log has a feature level or a format that this binary doesn't support.
+    #[error("{0}")]
+    Unsupported(String),
     /// The request to skip has already been applied.
     #[error("this server has already executed request {0}, so it can't be skipped: remove that --skip")]
     Executed(ProposalId),
@@ -74,6 +77,15 @@ pub enum Error {
         /// The underlying error.
         source: io::Error,
     },
+}
+
+impl From<StoreError> for Error {
+    fn from(error: StoreError) -> Error {
+        match error {
+            StoreError::Unsupported(reason) => Error::Unsupported(reason),
+            error => Error::Store(error),
+        }
+    }
 }
 
 impl StoppedServer {

@@ -100,16 +100,18 @@ fn a_newer_or_older_format_is_refused() {
     for (version, text) in
         [(99, "format version 99, but"), (3, "format version 3 from an older, unreleased build")]
     {
-        let directory = created();
-        let identity = directory.join("identity");
-        let mut bytes = fs::read(&identity).expect("readable");
-        bytes[8] = version;
-        let sealed = bytes.len() - 8;
-        let checksum = xxhash_rust::xxh3::xxh3_64(&bytes[..sealed]);
-        bytes[sealed..].copy_from_slice(&checksum.to_le_bytes());
-        fs::write(&identity, bytes).expect("writable");
-        let error = refusal(directory.path(), &owner());
-        assert!(error.to_string().contains(text), "{error}");
+        for name in ["identity", "log/log-secret"] {
+            let directory = created();
+            let file = directory.join(name);
+            let mut bytes = fs::read(&file).expect("readable");
+            bytes[8] = version;
+            let sealed = bytes.len() - 8;
+            let checksum = xxhash_rust::xxh3::xxh3_64(&bytes[..sealed]);
+            bytes[sealed..].copy_from_slice(&checksum.to_le_bytes());
+            fs::write(&file, bytes).expect("writable");
+            let error = refusal(directory.path(), &owner());
+            assert!(error.to_string().contains(text), "{error}");
+        }
     }
 }
 

@@ -50,7 +50,9 @@ fn a_flipped_bit_in_durable_bytes_is_refused() {
         flip(&file, offset);
         let before = files(crashed.path());
         match Log::open(crashed.path(), small()) {
-            Err(OpenError::Corrupt { path, .. } | OpenError::Newer { path, .. }) => assert_eq!(path, file),
+            Err(OpenError::Corrupt { path, .. } | OpenError::Unsupported { path, .. }) => {
+                assert_eq!(path, file)
+            }
             Err(other) => panic!("byte {offset}: {other}"),
             Ok(_) => panic!("byte {offset} is corrupt, and the log opens"),
         }

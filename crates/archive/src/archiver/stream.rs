@@ -1,4 +1,4 @@
-//! The client side of the `PONTOON LOG` protocol.
+//! The client side of the `PONTOON LOG` protocol. Fields appended by newer servers are ignored.
 
 use std::{
     mem,
@@ -73,6 +73,7 @@ impl<'a> Stream<'a> {
             Reply::Integer(cut @ 0..),
             Reply::Integer(clock),
             Reply::Integer(parent),
+            ..,
         ] = &fields[..]
         else {
             return Err(unexpected(Reply::Nil));
@@ -132,7 +133,7 @@ impl<'a> Stream<'a> {
                 Ok(Event::Entries(entries))
             }
             Reply::Array(fields) => match fields[..] {
-                [Reply::Integer(clock), Reply::Integer(level)] => Ok(Event::CaughtUp {
+                [Reply::Integer(clock), Reply::Integer(level), ..] => Ok(Event::CaughtUp {
                     clock: ClusterTime(clock.cast_unsigned()),
                     level: level.cast_unsigned(),
                 }),
@@ -148,7 +149,7 @@ pub(super) fn is_trimmed(error: &ConnectionError) -> bool {
 }
 
 pub(super) fn is_dead(error: &ConnectionError) -> bool {
-    matches!(error, ConnectionError::NotListening | ConnectionError::Unreachable(_))
+    matches!(error, ConnectionError::NotListening | ConnectionError::Unreachable(_) | ConnectionError::Tls(_))
 }
 
 /// Whether an error requires operator intervention.

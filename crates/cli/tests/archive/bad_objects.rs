@@ -254,3 +254,36 @@ fn an_archive_that_ends_in_the_future_is_not_intact() {
     jump_ahead(&archive);
     archive.run("verify", &[]).expect(1, &["ahead of this machine's clock"]);
 }
+
+#[test]
+fn objects_of_a_newer_version_are_not_called_corrupt() {
+    let cluster = Cluster::start(1, &PATIENT);
+    let archive = Archive::of(&cluster);
+    let archiver = archive.start(&cluster, &[]);
+    archive.await_writes(&cluster);
+    drop(archiver);
+    let copy_with_last = |kind| {
+        let copy = archive.copy();
+        let path = copy.objects(kind).pop().unwrap();
+        (copy, path)
+    };
+
+    let (copy, path) = copy_with_last("base");
+    let mut bytes = fs::read(&path).unwrap();
+    bytes[8] = 99;
+    let sealed = 16 + usize::from(bytes[12]);
+    let checksum = xxhash_rust::xxh3::xxh3_64(&bytes[..sealed]);
+    bytes[sealed..sealed + 8].copy_from_slice(&checksum.to_le_bytes());
+    forge(&path, &bytes);
+    copy.expect_refusal(&[], &["cannot read the object", "format version 99", "run a newer Pontoon"]);
+
+    let (copy, path) = copy_with_last("log");
+    let mut bytes = decompress(&fs::read(&path).unwrap()).unwrap();
+    bytes[8] = 99;
+    forge(&path, &compress(&bytes));
+    copy.expect_refusal(&[], &["cannot read the object", "format version is 99"]);
+
+    let (copy, path) = copy_with_last("log");
+    rewrite(&path, |_, entry| entry.data = vec![99].into());
+    copy.run("history", &["--command", "del"]).expect(1, &["run a newer Pontoon"]);
+}

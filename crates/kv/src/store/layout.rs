@@ -99,7 +99,13 @@ impl Applied {
     /// Returns an error if the store fails, or the record is malformed.
     pub fn load(reader: &dyn Reader) -> Result<Option<Applied>, StoreError> {
         let Some(record) = reader.get(APPLIED_KEY)? else { return Ok(None) };
-        Applied::decode(record).map(Some).map_err(|error| corrupt("the applied record", error))
+        Applied::decode(record).map(Some).map_err(|error| match error {
+            // This record contains the feature level, which guards all other records.
+            crate::DecodeError::Version { found, known, .. } if found > known => {
+                StoreError::Unsupported(format!("the {error}: run a newer version"))
+            }
+            error => corrupt("the applied record", error),
+        })
     }
 }
 

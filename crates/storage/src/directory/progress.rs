@@ -12,7 +12,7 @@ use std::{
 use bytes::{Buf, BufMut};
 use pontoon_kv::{DirectoryId, Index};
 
-use crate::disk;
+use crate::disk::{self, SealError};
 
 const MAGIC: &[u8; 8] = b"PNTNPROG";
 const FORMAT_VERSION: u32 = 1;
@@ -34,14 +34,20 @@ impl ProgressFile {
     ///
     /// # Errors
     ///
-    /// Returns an error if the file can't be read, or is corrupt ([`io::ErrorKind::InvalidData`]).
+    /// Returns an error if the file can't be read, is corrupt, or has an unsupported format
+    /// version.
     pub fn read(&self) -> io::Result<Progress> {
         let sealed = match fs::read(&self.0) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Progress::new()),
             read => read?,
         };
         let corrupt = || io::Error::new(io::ErrorKind::InvalidData, "the file is corrupt");
-        let mut body = disk::unseal(MAGIC, FORMAT_VERSION, &sealed).map_err(|_| corrupt())?;
+        let mut body = disk::unseal(MAGIC, FORMAT_VERSION, &sealed).map_err(|error| match error {
+            SealError::Corrupt => corrupt(),
+            SealError::Unsupported(version) => {
+                io::Error::new(io::ErrorKind::Unsupported, format!("the file has {version}"))
+            }
+        })?;
         let mut progress = Progress::new();
         while !body.is_empty() {
             let directory = DirectoryId(body.try_get_u128_le().map_err(|_| corrupt())?);
@@ -81,5 +87,7 @@ mod tests {
         let written = fs::read(&file.0).unwrap();
         fs::write(&file.0, &written[..written.len() - 1]).unwrap();
         assert_eq!(file.read().unwrap_err().kind(), io::ErrorKind::InvalidData);
+        fs::write(&file.0, disk::seal(MAGIC, FORMAT_VERSION + 1, &[])).unwrap();
+        assert_eq!(file.read().unwrap_err().kind(), io::ErrorKind::Unsupported);
     }
 }

@@ -7,7 +7,7 @@ use std::{
 
 use pontoon_kv::GroupId;
 
-use crate::AFTER_CORRUPTION;
+use crate::{AFTER_CORRUPTION, UnsupportedVersion};
 
 /// The log can't be opened. Nothing on disk was changed, unless truncating a torn tail failed.
 #[derive(Debug, thiserror::Error)]
@@ -44,16 +44,12 @@ pub enum OpenError {
         path: PathBuf,
     },
     /// A file has an unsupported format version.
-    #[error(
-        "the log file {} has format version {version}, which is newer than this binary supports: run a \
-         newer Pontoon",
-        path.display()
-    )]
-    Newer {
+    #[error("the log file {} has {version}", path.display())]
+    Unsupported {
         /// The unsupported file.
         path: PathBuf,
-        /// The file's format version.
-        version: u64,
+        /// The format version.
+        version: UnsupportedVersion,
     },
     /// raft-engine rejected files that passed this crate's own checks.
     #[error("the log in {} cannot be opened: {reason}. {AFTER_CORRUPTION}", path.display())]

@@ -212,7 +212,10 @@ fn check_file(
 ) -> Result<Option<u64>, OpenError> {
     let bytes = fs::read(path).map_err(OpenError::io(path))?;
     let (end, invalid) = match check_header(&bytes) {
-        Err(HeaderError::Newer(version)) => return Err(OpenError::Newer { path: path.to_owned(), version }),
+        Err(HeaderError::Newer(found)) => {
+            let version = crate::UnsupportedVersion { found, supported: VERSION };
+            return Err(OpenError::Unsupported { path: path.to_owned(), version });
+        }
         Err(HeaderError::Corrupt) => (0, Some("its header is corrupt")),
         Ok(()) => {
             let valid = valid_part(&bytes, number, secret);

@@ -54,9 +54,7 @@ impl LogSecret {
             || OpenError::Corrupt { path: path.clone(), offset: 0, reason: "it does not match its checksum" };
         let body = disk::unseal(MAGIC, FORMAT_VERSION, &record).map_err(|error| match error {
             SealError::Corrupt => corrupt(),
-            SealError::OtherVersion(version) => {
-                OpenError::Newer { path: path.clone(), version: version.into() }
-            }
+            SealError::Unsupported(version) => OpenError::Unsupported { path: path.clone(), version },
         })?;
         body.try_into().map(|bytes| Some(LogSecret(bytes))).map_err(|_| corrupt())
     }

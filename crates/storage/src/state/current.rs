@@ -36,7 +36,7 @@ impl Current {
         let corrupt = |reason: String| OpenError::Corrupt { path: path.clone(), reason };
         let body = disk::unseal(MAGIC, FORMAT_VERSION, &bytes).map_err(|error| match error {
             SealError::Corrupt => corrupt("it does not match its checksum".to_owned()),
-            SealError::OtherVersion(version) => OpenError::Newer { path: path.clone(), version },
+            SealError::Unsupported(version) => OpenError::Unsupported { path: path.clone(), version },
         })?;
         let numbers: Vec<u64> = body
             .chunks_exact(8)

@@ -5,7 +5,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use crate::AFTER_CORRUPTION;
+use crate::{AFTER_CORRUPTION, UnsupportedVersion};
 
 /// The state can't be opened. Nothing on disk was changed.
 #[derive(Debug, thiserror::Error)]
@@ -30,16 +30,12 @@ pub enum OpenError {
         reason: String,
     },
     /// A file has an unsupported format version.
-    #[error(
-        "the state at {} has format version {version}, which is newer than this binary supports: run a \
-         newer Pontoon",
-        path.display()
-    )]
-    Newer {
+    #[error("the state at {} has {version}", path.display())]
+    Unsupported {
         /// The unsupported file.
         path: PathBuf,
-        /// The file's format version.
-        version: u32,
+        /// The format version.
+        version: UnsupportedVersion,
     },
 }
 
