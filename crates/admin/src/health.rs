@@ -10,6 +10,7 @@ pub struct Health {
     /// The overall result, on which all exit codes and health checks are based.
     pub verdict: Verdict,
     /// A human-readable summary of the other fields.
+    #[serde(default)]
     pub reason: String,
     /// The leader that produced the verdict. `None` if no leader responded, in which case all
     /// fields below are empty or 0.
@@ -20,8 +21,10 @@ pub struct Health {
     pub commit_index: u64,
     /// How many more voters, chosen arbitrarily, could fail without stopping writes.
     pub failures_survived: usize,
-    /// All members including the leader, sorted by id.
+    /// All members except for standbys, including the leader, sorted by id.
     pub members: Vec<MemberHealth>,
+    /// The standbys, sorted by id. They never affect the verdict.
+    pub standbys: Vec<StandbyHealth>,
     /// Links that are down even though both servers are running.
     pub broken_links: Vec<Link>,
     /// The membership change in progress, if any.
@@ -42,6 +45,9 @@ pub enum Verdict {
     /// No leader is responding, or the leader can't replicate to a quorum.
     #[default]
     Unhealthy,
+    /// A verdict added by a newer version, which doesn't count as healthy.
+    #[serde(other)]
+    Unknown,
 }
 
 /// The health of one member.
@@ -59,7 +65,21 @@ pub struct MemberHealth {
     /// The last log entry that the member applied, or `None` if it hasn't reported recently.
     pub applied_index: Option<u64>,
     /// Recent round-trip times in microseconds, by peer id. Only working links are included.
+    #[serde(default)]
     pub round_trips_us: BTreeMap<u64, u64>,
+}
+
+/// The progress of a standby.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct StandbyHealth {
+    /// The server's id in its shard.
+    pub id: u64,
+    /// Whether the standby is responding to the leader.
+    pub is_responsive: bool,
+    /// Age in milliseconds of the oldest committed write that isn't known to be on the standby's
+    /// disk, or 0 if there is none. `None` if the standby still lacks writes from before it joined,
+    /// or from before the leader was elected.
+    pub lag_ms: Option<u64>,
 }
 
 /// The reason why a shard can't count on a member.
@@ -80,6 +100,9 @@ pub enum Fault {
     LongWrite,
     /// The member hasn't stored or applied entries that were committed seconds ago.
     Behind,
+    /// A fault added by a newer version.
+    #[serde(other)]
+    Unknown,
 }
 
 /// A component that is several times slower on one member than on the others.
@@ -103,6 +126,9 @@ pub enum Part {
     Log,
     /// An access to the data disk.
     State,
+    /// A component added by a newer version.
+    #[serde(other)]
+    Unknown,
 }
 
 /// One direction of the link between two members.
@@ -132,6 +158,16 @@ pub enum Change {
     },
     /// Learners are about to become voters.
     Promotion,
+    /// A server has returned, and will get its vote back from the spare that replaced it.
+    VoteReturn {
+        /// The returning server's id.
+        server: u64,
+        /// The spare's id.
+        spare: u64,
+    },
+    /// A kind of change added by a newer version.
+    #[serde(other)]
+    Unknown,
 }
 
 display_as_in_json!(Verdict, Fault, Part);
@@ -158,6 +194,11 @@ impl Health {
         self.members.iter().find(|member| member.id == id)
     }
 
+    /// Returns the standby with this id.
+    pub fn standby(&self, id: u64) -> Option<&StandbyHealth> {
+        self.standbys.iter().find(|standby| standby.id == id)
+    }
+
     /// Returns the fault of the member with this id.
     pub fn fault(&self, id: u64) -> Option<Fault> {
         self.member(id)?.fault
@@ -180,7 +221,11 @@ impl fmt::Display for Change {
         match self {
             Change::Removal { server, .. } => write!(f, "server {server} is leaving"),
             Change::Join { server } => write!(f, "server {server} is joining"),
+            Change::VoteReturn { server, spare } => {
+                write!(f, "server {server} will get its vote back from server {spare}")
+            }
             Change::Promotion => f.write_str("new servers aren't voters yet"),
+            Change::Unknown => f.write_str("its kind is unknown to this version"),
         }
     }
 }

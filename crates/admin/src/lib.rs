@@ -10,8 +10,15 @@
 //! The CLI, the console, the metrics and `INFO raft` all present these values. Code should rely
 //! only on the enums and numbers, because the human-readable text may change.
 //!
-//! Readers ignore unknown fields, so newer versions can add fields. A missing field is an error
-//! unless it's an `Option`.
+//! # Compatibility
+//!
+//! Tools and servers of different versions read each other's replies:
+//!
+//! - Unknown fields are ignored. A field added after a release needs `#[serde(default)]`.
+//! - Fields that are only displayed may be missing. Fields that decisions depend on are required,
+//!   because a default could pass for good news.
+//! - Every enum decodes a new variant as `Unknown`. Only enums tagged with `kind` may have variants
+//!   with fields.
 
 #![deny(missing_docs)]
 #![forbid(unsafe_code)]
@@ -36,15 +43,23 @@ use pontoon_resp::Reply;
 use serde::{Serialize, de::DeserializeOwned};
 
 pub use self::{
-    health::{Change, Fault, Health, Link, MemberHealth, Part, Slowness, Verdict},
+    health::{Change, Fault, Health, Link, MemberHealth, Part, Slowness, StandbyHealth, Verdict},
     problem::{Cause, Diagnosis, Problem},
     slow::{SlowReport, SlowRequest},
-    status::{CrossSlot, Member, MemberRole, Proxy, Role, ServerStatus, Split, SplitPhase, Upgrade},
+    status::{
+        Archiver, CrossSlot, DatabaseStatus, Eviction, Member, MemberRole, Proxy, Role, ServerStatus, Split,
+        SplitPhase, Upgrade,
+    },
 };
 
 /// Encodes a value as JSON in a bulk string reply.
 pub fn to_reply(value: &impl Serialize) -> Reply {
-    Reply::Bytes(serde_json::to_vec(value).expect("all keys of maps are texts or numbers").into())
+    Reply::Bytes(to_json(value).into())
+}
+
+/// Encodes a value as JSON.
+pub fn to_json(value: &impl Serialize) -> String {
+    serde_json::to_string(value).expect("all keys of maps are texts or numbers")
 }
 
 /// Decodes the JSON in a bulk string reply.
@@ -73,5 +88,38 @@ pub fn name_all(noun: &str, ids: &[impl std::fmt::Display]) -> String {
             let others: Vec<String> = others.iter().map(ToString::to_string).collect();
             format!("{noun}s {} and {last}", others.join(", "))
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::{Value, json};
+
+    use super::*;
+
+    fn decode<T: DeserializeOwned>(value: Value) -> T {
+        from_reply(&to_reply(&value)).unwrap()
+    }
+
+    #[test]
+    fn every_enum_accepts_the_variants_of_a_newer_version() {
+        macro_rules! check {
+            ($json:tt: $($name:ident),+) => { $(assert_eq!(decode::<$name>(json!($json)), $name::Unknown);)+ };
+        }
+        check!("new": Cause, Fault, MemberRole, Part, Role, SplitPhase, Verdict);
+        check!({ "kind": "new", "servers": "all" }: Change, Upgrade);
+    }
+
+    #[test]
+    fn problems_with_different_unknown_causes_are_all_kept() {
+        let problem = |cause| decode(json!({ "cause": cause, "sentence": cause, "is_past": false }));
+        assert_eq!(Problem::distinct(["new", "newer", "new"].map(problem).into()).len(), 2);
+    }
+
+    #[test]
+    fn a_field_that_is_only_displayed_may_be_missing() {
+        let mut status = json!(ServerStatus::default());
+        status.as_object_mut().unwrap().remove("sessions").unwrap();
+        assert_eq!(decode::<ServerStatus>(status), ServerStatus::default());
     }
 }

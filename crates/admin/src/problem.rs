@@ -15,6 +15,7 @@ pub struct Diagnosis {
     /// `health`.
     pub server: u64,
     /// How many seconds of history were examined, up to 15 minutes.
+    #[serde(default)]
     pub seconds: u64,
     /// The leader's verdict. Any verdict other than healthy is explained by a current problem.
     pub health: Health,
@@ -36,6 +37,7 @@ pub struct Problem {
     /// A human-readable description, with advice.
     pub sentence: String,
     /// The suggested shell command. Uppercase words are placeholders.
+    #[serde(default)]
     pub command: String,
     /// Whether the problem occurred in the last 15 minutes but has since cleared.
     pub is_past: bool,
@@ -100,8 +102,14 @@ pub enum Cause {
     OverLimit,
     /// The server's disk will soon be full.
     FillingDisk,
+    /// A database is refusing writes because of its size limit.
+    DatabaseFull,
+    /// The size limits of the databases add up to more than a third of a server's disk.
+    SmallDisk,
     /// The server's client-facing TLS certificate expires soon.
     ExpiringCertificate,
+    /// The server's TLS certificate doesn't cover the address that it advertises to clients.
+    CertificateMismatch,
     /// The server has become the leader.
     Elected,
     /// Elections are frequent.
@@ -116,6 +124,14 @@ pub enum Cause {
     LateArchive,
     /// The archive has a gap or a corrupt object.
     ArchiveGap,
+    /// An archiver doesn't support the feature level that the servers have or are ready for.
+    OutdatedArchiver,
+    /// An archiver can't store a base backup.
+    FailingBaseBackup,
+    /// A standby is not responding, or lacks writes that are more than a few seconds old.
+    LateStandby,
+    /// A shard has no standby, although other shards do.
+    NoStandby,
     /// None of a shard's servers is responding.
     SilentShard,
     /// A shard may have missed a cluster metadata change.
@@ -149,7 +165,11 @@ impl Problem {
     pub fn distinct(mut problems: Vec<Problem>) -> Vec<Problem> {
         problems.sort_by_key(|problem| problem.is_past);
         let mut seen = HashSet::new();
-        problems.retain(|problem| seen.insert((problem.cause, problem.server, problem.peer)));
+        problems.retain(|problem| {
+            // Only their sentences tell the causes of a newer version apart.
+            let sentence = (problem.cause == Cause::Unknown).then(|| problem.sentence.clone());
+            seen.insert((problem.cause, problem.server, problem.peer, sentence))
+        });
         problems
     }
 

@@ -6,6 +6,7 @@ use serde::{Deserialize, Serialize};
 
 /// The reply to `PONTOON SLOW`: slow requests from every server in a shard.
 #[derive(Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
 pub struct SlowReport {
     /// The most recent slow requests, newest first.
     pub requests: Vec<SlowRequest>,
@@ -21,6 +22,7 @@ pub struct SlowReport {
 
 /// A request that took longer than `slowlog-log-slower-than`.
 #[derive(Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
 pub struct SlowRequest {
     /// The id of the server that the client was connected to.
     pub server: u64,

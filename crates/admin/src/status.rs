@@ -44,14 +44,20 @@ pub struct ServerStatus {
     /// The last entry in the server's log.
     pub last_index: u64,
     /// The last entry trimmed from the server's log, or 0 if nothing has been trimmed.
+    #[serde(default)]
     pub trimmed_index: u64,
     /// Size of the entries after `trimmed_index`.
+    #[serde(default)]
     pub log_bytes: u64,
     /// Size of the data on the disk.
     pub state_bytes: u64,
+    /// The databases that have keys, a size limit or evictions in this shard, sorted by number.
+    pub databases: Vec<DatabaseStatus>,
     /// Number of open sessions in the shard.
+    #[serde(default)]
     pub sessions: u64,
     /// Number of requests still waiting for a reply.
+    #[serde(default)]
     pub waiting: u64,
     /// Number of keys in which commands have found a corrupt value.
     pub corrupt_keys: u64,
@@ -59,6 +65,7 @@ pub struct ServerStatus {
     /// leader.
     pub clock_ahead_ms: u64,
     /// The server's version of Pontoon, such as `0.1.0`.
+    #[serde(default)]
     pub binary_version: String,
     /// The level of commands and formats that the cluster has enabled.
     pub feature_level: u32,
@@ -77,7 +84,10 @@ pub struct ServerStatus {
     /// All members of the shard, sorted by id.
     pub members: Vec<Member>,
     /// The proxies connected to this server, sorted by name.
+    #[serde(default)]
     pub proxies: Vec<Proxy>,
+    /// The archivers that have recently announced themselves to this server, sorted by name.
+    pub archivers: Vec<Archiver>,
     /// The authenticated proxies and archiver that used this server in the last 12 s, such as
     /// `the proxy web-1/127.0.0.1:6379`. Each has the same name on every server.
     pub companions: Vec<String>,
@@ -99,6 +109,9 @@ pub enum Role {
     Candidate,
     /// Replicates the log, but has no vote.
     Learner,
+    /// A role added by a newer version.
+    #[serde(other)]
+    Unknown,
 }
 
 /// An entry in a shard's member list.
@@ -114,6 +127,8 @@ pub struct Member {
     pub peer: String,
     /// The server that has joined at this member's address, and will replace it.
     pub successor: Option<u64>,
+    /// The spare that is voting in this member's place until it gets its vote back.
+    pub replaced_by: Option<u64>,
 }
 
 /// A member's standing in its shard.
@@ -131,6 +146,44 @@ pub enum MemberRole {
     Leaving,
     /// Replicates the data, and will serve the new shard after a split.
     ForSplit,
+    /// Replicates the data for disaster recovery, and never votes.
+    Standby,
+    /// A role added by a newer version.
+    #[serde(other)]
+    Unknown,
+}
+
+/// The size and limit of a database in one shard. Counts can be up to a second old.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct DatabaseStatus {
+    /// The number that clients pass to `SELECT`.
+    pub number: u8,
+    /// Number of keys, including expired keys that haven't been removed yet.
+    pub keys: u64,
+    /// The sum of `MEMORY USAGE` over all keys.
+    pub bytes: u64,
+    /// The value of `dbN-bytes-max`, or `None` if there is no limit.
+    pub bytes_max: Option<u64>,
+    /// The value of `dbN-eviction`.
+    pub eviction: Eviction,
+    /// Number of keys evicted since the server started.
+    pub evicted_keys: u64,
+    /// Whether the database has reached the size at which writes that would grow it get `-OOM`.
+    pub is_full: bool,
+}
+
+/// The eviction policy of a database.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Eviction {
+    /// Keys are never evicted.
+    #[default]
+    #[serde(rename = "noeviction")]
+    Never,
+    /// Any key may be evicted.
+    AllKeys,
+    /// Only keys with a TTL may be evicted.
+    Volatile,
 }
 
 /// A proxy, as one server sees it. Each proxy keeps a connection to every server.
@@ -142,17 +195,37 @@ pub struct Proxy {
     pub is_route: bool,
 }
 
+/// A running archiver, as it announces itself to every server with `PONTOON ARCHIVED BY`.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Archiver {
+    /// The archiver's host name and process id, such as `backup-1/4711`.
+    pub name: String,
+    /// The archiver's version of Pontoon.
+    #[serde(default)]
+    pub binary_version: String,
+    /// The highest feature level at which the archiver can verify a base backup.
+    pub feature_level_max: u32,
+    /// Whether a base backup is due and the latest attempt has failed.
+    pub is_base_failing: bool,
+}
+
 /// Whether a cluster's feature level can be raised.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "kebab-case")]
+#[serde(rename_all = "kebab-case", tag = "kind")]
 pub enum Upgrade {
     /// No server supports a higher level.
     #[default]
     None,
     /// All servers support the next level.
     Ready,
-    /// The servers with these ids need a newer version first.
-    WaitsFor(Vec<u64>),
+    /// Some servers need a newer version first.
+    WaitsFor {
+        /// The ids of those servers.
+        servers: Vec<u64>,
+    },
+    /// A state added by a newer version.
+    #[serde(other)]
+    Unknown,
 }
 
 /// A split in progress.
@@ -175,6 +248,9 @@ pub enum SplitPhase {
     Copying,
     /// Writes are held until the new servers have all entries.
     Cut,
+    /// A step added by a newer version.
+    #[serde(other)]
+    Unknown,
 }
 
 /// Statistics on one server's cross-slot requests, which `cluster-mode strict` would reject.
@@ -185,12 +261,13 @@ pub struct CrossSlot {
     /// Number of such requests since the server started.
     pub count: u64,
     /// Name of the latest request's command, in lower case.
+    #[serde(default)]
     pub last_command: String,
     /// Seconds since the latest request.
     pub last_age_s: u64,
 }
 
-display_as_in_json!(Role, MemberRole, SplitPhase);
+display_as_in_json!(Role, Eviction, MemberRole, SplitPhase);
 
 impl ServerStatus {
     /// Returns the member with this id.
@@ -203,6 +280,16 @@ impl Member {
     /// Returns the host part of the peer address, or the placeholder `HOST` if it's unknown.
     pub fn host(&self) -> &str {
         Address::parse(&self.peer).map_or("HOST", |address| address.host)
+    }
+}
+
+impl Archiver {
+    /// Names archivers for a sentence, as in `archiver backup-1/4711 (version 0.1.0)`. Returns
+    /// `None` if there are none.
+    pub fn name_all<'a>(archivers: impl Iterator<Item = &'a Archiver>) -> Option<String> {
+        let name = |archiver: &Archiver| format!("{} (version {})", archiver.name, archiver.binary_version);
+        let names = Vec::from_iter(archivers.map(name).collect::<BTreeSet<_>>());
+        (!names.is_empty()).then(|| crate::name_all("archiver", &names))
     }
 }
 

@@ -7,9 +7,10 @@
 //! ```text
 //!  PONTOON LOG ────► reader ──► spool ──► uploader ──► log/, end/
 //!  PONTOON BACKUP ─► bases: verify, upload, retention ──► base/
-//!  PONTOON ARCHIVED ◄── reporter ◄── Progress, which all of them update
+//!  PONTOON ARCHIVED ◄── reporter, announcer ◄── Progress, which all of them update
 //! ```
 
+mod announcer;
 mod bases;
 mod check;
 mod progress;
@@ -48,7 +49,7 @@ use crate::{
     archive::{Archive, Hashing},
     args::{ArchiverArgs, now_ms},
     encryption::{PublicKey, encrypt, recipients},
-    rules::{Object, Recipients},
+    rules::{Kind, Object, Recipients},
     store::{Location, Scratch, Store},
 };
 
@@ -131,6 +132,7 @@ impl Archiver {
         })?;
         shared.spawn("pontoon-bases", bases::run)?;
         shared.spawn("pontoon-report", report)?;
+        shared.spawn("pontoon-announce", announcer::run)?;
         Ok(Archiver { shared, running, uploader_ended })
     }
 
@@ -202,7 +204,13 @@ impl Shared {
     /// Uploads an object, retrying indefinitely. Returns `None` if the archiver stops first.
     fn store(&self, object: &Object, file: &Scratch) -> Option<()> {
         let name = self.archive.name(object);
-        self.insist("writing to the archive", || self.archive.store.put(&name, &file.0))
+        self.insist("writing to the archive", || {
+            let stored = self.archive.store.put(&name, &file.0);
+            if stored.is_err() && object.kind == Kind::Base {
+                self.progress.lock().is_base_failing = true;
+            }
+            stored
+        })
     }
 }
 
@@ -245,10 +253,7 @@ fn find_cluster(servers: &[String], access: &Access) -> Result<ClusterId, Failur
         if client.is_permanent(&round) || round.errors().any(stream::is_permanent) {
             return Failure::new(round);
         }
-        Failure::with_code(
-            TEMPORARY,
-            format_args!("no server is responding: start one, or check --servers ({round})"),
-        )
+        Failure::with_code(TEMPORARY, round.summary())
     })
 }
 

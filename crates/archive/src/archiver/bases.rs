@@ -46,6 +46,7 @@ pub(super) fn run(shared: &Shared) {
         let is_due = shared.progress.lock().wants_base(shared.base_interval.as_millis() as u64);
         let made = is_due.then(|| make_base(shared));
         shared.progress.lock().witness.watch(None);
+        shared.progress.lock().is_base_failing = matches!(made, Some(Err(_)));
         match made {
             None => {}
             Some(Ok(())) => {

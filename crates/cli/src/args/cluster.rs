@@ -56,9 +56,11 @@ pub struct DrainArgs {
 Examples:
   pontoon config
   pontoon config value-bytes-max 64MiB
+  pontoon config db1-eviction allkeys
+  pontoon config db1-bytes-max 1GiB
 
 A new value takes effect on all servers at once and survives restarts. `pontoon serve --help` \
-describes each setting.")]
+describes each setting. The list omits per-database settings that have their default value.")]
 pub struct ConfigArgs {
     /// The setting's name
     #[arg(value_name = "NAME")]
@@ -84,7 +86,7 @@ pub struct TransferLeaderArgs {
 
 #[derive(Debug, Args)]
 #[command(after_help = "\
-Run this after you have restarted every server with the new version, one at a time. `pontoon status` \
+Run this after you have restarted every server and archiver with the new version. `pontoon status` \
 tells you when the cluster is ready. You can downgrade servers until you run this command, but not \
 afterward.")]
 pub struct UpgradeArgs {

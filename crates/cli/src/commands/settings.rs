@@ -5,10 +5,11 @@ use std::{
     time::{Duration, Instant},
 };
 
-use pontoon_admin::{ServerStatus, Upgrade, name_servers};
+use pontoon_admin::{Archiver, ServerStatus, Upgrade, name_servers};
 use pontoon_cli_support::{
     args::CallArgs,
     remote::{
+        import::fields,
         info::{self, ask_all},
         polling::Unmet,
         shards::{self, Shard},
@@ -34,25 +35,22 @@ const REMAINDER_MS: u64 = 1_000;
 pub fn config(args: ConfigArgs) -> Result<(), Failure> {
     let settings = match &args.name {
         None => Setting::ALL.to_vec(),
-        Some(name) => vec![Setting::find(name.as_bytes()).ok_or_else(|| {
-            let names = Setting::ALL.map(Setting::name).join(", ");
-            Failure::new(format_args!("the cluster has no setting {name:?}: use one of {names}"))
-        })?],
+        Some(name) => vec![Setting::find(name.as_bytes()).ok_or_else(|| unknown_setting(name))?],
     };
     let value =
         args.value.map(|value| parse_setting(settings[0], &value)).transpose().map_err(Failure::new)?;
     in_all_shards(&args.call, value.map(|_| ShardId::OWNER), |cluster| {
+        if let (&[setting], Some(value)) = (&settings[..], value) {
+            let is_flags = setting.unit() == pontoon_kv::Unit::Events;
+            let value = if is_flags { setting.format(value) } else { setting.to_config(value) };
+            cluster.call(&["CONFIG", "SET", setting.name(), &value])?;
+        }
+        let values = fields(cluster.call(&["CONFIG", "GET", args.name.as_deref().unwrap_or("*")])?);
         let mut text = String::new();
         for &setting in &settings {
-            if let Some(value) = value {
-                let is_flags = setting.unit() == pontoon_kv::Unit::Events;
-                let value = if is_flags { setting.format(value) } else { setting.to_config(value) };
-                cluster.call(&["CONFIG", "SET", setting.name(), &value])?;
-            }
             // A server of an older version may not know the setting.
-            if let Reply::Array(pair) = cluster.call(&["CONFIG", "GET", setting.name()])?
-                && let [_, Reply::Bytes(value)] = &pair[..]
-                && let Some(value) = setting.parse_config(&String::from_utf8_lossy(value))
+            if let Some(value) = values.get(setting.name()).and_then(|value| setting.parse_config(value))
+                && (args.name.is_some() || setting.is_listed(value))
             {
                 text += &format!("{} = {}\n", setting.name(), setting.format(value));
             }
@@ -61,19 +59,33 @@ pub fn config(args: ConfigArgs) -> Result<(), Failure> {
     })
 }
 
+fn unknown_setting(name: &str) -> Failure {
+    let shared = Setting::ALL.into_iter().filter(|setting| setting.database().is_none());
+    let names: Vec<_> = shared.map(Setting::name).chain(["dbN-bytes-max", "dbN-eviction"]).collect();
+    let choices = format!("use one of {}, or upgrade this binary if the servers are newer", names.join(", "));
+    let advice = Setting::advice_for(name).unwrap_or(&choices);
+    Failure::new(format_args!("the cluster has no setting {name:?}: {advice}"))
+}
+
 /// Raises the cluster's feature level to the highest level that all servers support.
 pub fn upgrade(args: CallArgs) -> Result<(), Failure> {
     in_all_shards(&args, None, |cluster| {
         let announced_by = Instant::now() + ANNOUNCEMENT_TIME;
         let level = cluster.wait_until(|cluster| {
-            if cluster.status()?.upgrade == Upgrade::Ready {
+            let status = cluster.status()?;
+            if status.upgrade == Upgrade::Ready {
+                check_archivers(&status, cluster)?;
                 cluster.call(&["PONTOON", "UPGRADE"])?;
             }
             let ServerStatus { feature_level, upgrade, .. } = cluster.status()?;
             let servers = match upgrade {
                 Upgrade::None => return Ok(feature_level),
                 Upgrade::Ready => return Err(Unmet::Because("the feature level hasn't changed yet".into())),
-                Upgrade::WaitsFor(servers) => name_servers(&servers),
+                Upgrade::WaitsFor { servers } => name_servers(&servers),
+                Upgrade::Unknown => {
+                    let reason = "this binary is too old to finish the upgrade: run the servers' version";
+                    return Err(Failure::new(reason).into());
+                }
             };
             let reason = format!(
                 "not all servers are running the new version: start it on {servers}, or remove any \
@@ -87,6 +99,21 @@ pub fn upgrade(args: CallArgs) -> Result<(), Failure> {
         })?;
         Ok(format!("the cluster is at feature level {level}, the highest that its servers support\n"))
     })
+}
+
+/// Fails if a running archiver doesn't support the next feature level. All members are asked,
+/// because a server that has just restarted doesn't know the archivers yet.
+fn check_archivers(status: &ServerStatus, cluster: &AdminClient) -> Result<(), Failure> {
+    let rows = ask_all(status.members.iter().map(|member| member.client.clone()).collect(), cluster.access());
+    let archivers = info::answers(&rows).flat_map(|(_, other)| &other.archivers).chain(&status.archivers);
+    let next = status.feature_level + 1;
+    match Archiver::name_all(archivers.filter(|archiver| archiver.feature_level_max < next)) {
+        None => Ok(()),
+        Some(names) => Err(Failure::new(format_args!(
+            "didn't enable feature level {next}, because the {names} could no longer make base backups: \
+             restart every archiver with the new version, and try again 15 seconds later"
+        ))),
+    }
 }
 
 /// Sets the cluster's time back, and waits until the leader has done that.

@@ -3,6 +3,7 @@
 mod bad_objects;
 mod faults;
 mod moments;
+mod monitoring;
 mod timelines;
 
 use std::{

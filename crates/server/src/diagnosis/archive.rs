@@ -32,13 +32,19 @@ impl ArchiveWatch {
 
     /// Returns the state of the archive, or `None` if no archiver has reported.
     pub(crate) fn state(&self) -> Option<ArchiveState> {
-        let record = self.core.members().cluster.archive?;
+        let members = self.core.members();
+        let record = members.cluster.archive?;
         let context = self.core.read_context();
         let oldest_ms = *self.oldest_unarchived.lock();
         let age = |unix_ms| Duration::from_millis(context.clock.unix_ms(context.now).saturating_sub(unix_ms));
         Some(ArchiveState {
             lag: oldest_ms.map_or(Duration::ZERO, age),
             gap_age: (record.gap_unix_ms > 0).then(|| age(record.gap_unix_ms)),
+            archivers: self.core.metrics().archivers.details(),
+            needed_level: match members.next_level() {
+                Some((next, unaware)) if unaware.is_empty() => next.0,
+                _ => members.limits.level.0,
+            },
         })
     }
 
@@ -68,7 +74,9 @@ impl ArchiveWatch {
                 let has_more = self.core.read_context().index.0 > record.restorable.0.saturating_add(1);
                 return Ok(has_more.then_some(record.restorable_unix_ms));
             };
-            if let Some(entry) = entries.iter().find(|entry| !entry.is_archive_report()) {
+            // A new leader's first entry has no timestamp, and no writes either.
+            if let Some(entry) = entries.iter().find(|entry| entry.clock.0 > 0 && !entry.is_archive_report())
+            {
                 return Ok(Some(self.core.read_context().clock.unix_ms(entry.clock)));
             }
             let Some(newest) = entries.last() else { return Ok(None) };

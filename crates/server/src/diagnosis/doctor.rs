@@ -7,6 +7,7 @@
 //! problem only if it exceeds its threshold in [`STREAK`] consecutive samples.
 
 mod archive;
+mod databases;
 mod leadership;
 mod limits;
 mod verdict;
@@ -16,7 +17,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use pontoon_admin::{Cause, Fault, Health, Member, Part, Problem};
+use pontoon_admin::{Cause, DatabaseStatus, Fault, Health, Member, Part, Problem};
 
 pub(crate) use self::archive::ArchiveState;
 use super::{
@@ -50,9 +51,10 @@ pub(crate) struct Case<'a> {
     pub(crate) members: &'a [Member],
     /// Empty in a server's first second.
     pub(crate) frames: &'a [Arc<Frame>],
+    pub(crate) databases: &'a [DatabaseStatus],
     /// `None`: the cluster has never had a backup.
     pub(crate) backup_age_s: Option<u64>,
-    pub(crate) archive: Option<ArchiveState>,
+    pub(crate) archive: Option<&'a ArchiveState>,
 }
 
 impl Case<'_> {
@@ -63,6 +65,7 @@ impl Case<'_> {
             None => leadership::no_leader(self),
         };
         found.extend(self.archive.into_iter().flat_map(ArchiveState::problems));
+        found.extend(databases::problems(self));
         if let Some(latest) = self.frames.last() {
             found.extend(of_cluster(self, latest));
             found.extend(limits::refusals(self));
@@ -187,6 +190,7 @@ impl Patient<'_> {
             Patient::corrupt_keys,
             Patient::filling_disk,
             Patient::expiring_certificate,
+            Patient::certificate_mismatch,
         ];
         let links = self
             .latest
@@ -202,6 +206,7 @@ impl Patient<'_> {
         let (Case { own, health, now, .. }, server) = (*self.case, self.server);
         let is_explained = health.leader.is_none()
             || health.fault(server).is_some()
+            || health.standby(server).is_some()
             || health.is_broken(own, server)
             || health.is_broken(server, own);
         let time = match () {
@@ -394,8 +399,20 @@ impl Patient<'_> {
             Some(left_s) => format!("will be full in {}", span(Duration::from_secs(left_s))),
             None => return None,
         };
-        let text = format!("The disk on server {} {state}: add space or delete data", self.server);
+        let text =
+            format!("The disk on server {} {state}: {}", self.server, databases::disk_advice(self.case));
         Some(self.problem(Cause::FillingDisk, text, "df -h", None))
+    }
+
+    fn certificate_mismatch(&self) -> Option<Problem> {
+        let sample = self.latest.get(self.server).filter(|sample| sample.has_certificate_mismatch)?;
+        let text = format!(
+            "The TLS certificate on server {} doesn't cover its address {}, so clients can't fail over to \
+             it: reissue the certificate, or set --advertise-client",
+            self.server, sample.address
+        );
+        let command = "openssl x509 -noout -ext subjectAltName -in CERTIFICATE";
+        Some(self.problem(Cause::CertificateMismatch, text, command, None))
     }
 
     fn expiring_certificate(&self) -> Option<Problem> {

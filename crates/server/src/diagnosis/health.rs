@@ -8,7 +8,8 @@ mod voter_set;
 use std::time::Duration;
 
 use pontoon_admin::{
-    Change, Fault, Health, Link, Member, MemberHealth, MemberRole, Part, Slowness, Verdict, name_servers,
+    Change, Fault, Health, Link, Member, MemberHealth, MemberRole, Part, Slowness, StandbyHealth, Verdict,
+    name_servers,
 };
 use pontoon_replica::{self as replica, reconciler::promotions};
 
@@ -19,6 +20,9 @@ use crate::core::CoreHandle;
 /// If the core loop is overdue by this much, its last health report is stale. The check is needed
 /// because the admin port responds even when the rest of the server is stuck.
 const CORE_DELAY_MAX: Duration = Duration::from_secs(2);
+
+/// A standby is late above this lag, which matches the alert in `packaging/alerts.yaml`.
+const STANDBY_LAG_MS_MAX: u64 = 5_000;
 
 /// Returns the cluster's current health if this server is the leader. Only the leader knows it.
 pub(crate) fn of_leader(core: &CoreHandle) -> Option<Health> {
@@ -49,6 +53,7 @@ fn convert(judged: &replica::Health, term: u64, members: &[Member]) -> Health {
         commit_index: judged.commit.0,
         failures_survived: judged.failures_survived,
         members: judged.members.iter().map(convert_member).collect(),
+        standbys: judged.standbys.iter().map(convert_standby).collect(),
         broken_links: judged.broken_links.iter().map(|(from, to)| Link { from: from.0, to: to.0 }).collect(),
         change,
     };
@@ -83,6 +88,10 @@ fn convert_member(member: &replica::MemberHealth) -> MemberHealth {
     }
 }
 
+fn convert_standby(standby: &replica::health::StandbyHealth) -> StandbyHealth {
+    StandbyHealth { id: standby.node.0, is_responsive: standby.is_responsive, lag_ms: standby.lag_ms }
+}
+
 fn change(judged: &replica::Health, members: &[Member]) -> Option<Change> {
     let with_role = |role| members.iter().filter(move |member| member.role == role).map(|member| member.id);
     if let Some(server) = with_role(MemberRole::Leaving).next() {
@@ -98,7 +107,13 @@ fn change(judged: &replica::Health, members: &[Member]) -> Option<Change> {
         return Some(Change::Join { server });
     }
     let due = promotions(count(members, MemberRole::Voter), count(members, MemberRole::Learner));
-    (due > 0).then_some(Change::Promotion)
+    if due > 0 {
+        return Some(Change::Promotion);
+    }
+    judged.members.iter().filter(|judged| judged.fault.is_none()).find_map(|judged| {
+        let member = members.iter().find(|member| member.id == judged.node.0)?;
+        Some(Change::VoteReturn { server: member.id, spare: member.replaced_by? })
+    })
 }
 
 fn count(members: &[Member], role: MemberRole) -> usize {
@@ -116,7 +131,9 @@ fn reason(health: &Health) -> String {
     let mut text = match health.verdict {
         _ if !findings.is_empty() => findings.join(", "),
         Verdict::Healthy | Verdict::Changing => "all servers are up".to_string(),
-        Verdict::Degraded | Verdict::Unhealthy => "probes between some servers are timing out".to_string(),
+        Verdict::Degraded | Verdict::Unhealthy | Verdict::Unknown => {
+            "probes between some servers are timing out".to_string()
+        }
     };
     text += &match (health.verdict, health.failures_survived) {
         (Verdict::Unhealthy, _) => ", and there is no quorum for writes".to_string(),
@@ -128,10 +145,24 @@ fn reason(health: &Health) -> String {
     for member in health.members.iter().filter(|member| member.slowness.is_some()) {
         text += &format!("; server {} is slow", member.id);
     }
+    for standby in &health.standbys {
+        if let Some(warning) = standby_warning(standby) {
+            text += &format!("; standby {} {warning}", standby.id);
+        }
+    }
     if let Some(change) = &health.change {
         text += &format!("; {}", describe_change(change, health));
     }
     text
+}
+
+/// Completes a sentence about a silent or late standby. Returns `None` if it's keeping up.
+pub(super) fn standby_warning(standby: &StandbyHealth) -> Option<String> {
+    match standby.lag_ms {
+        _ if !standby.is_responsive => Some("is not responding".to_string()),
+        None => Some("hasn't caught up yet".to_string()),
+        Some(lag_ms) => (lag_ms > STANDBY_LAG_MS_MAX).then(|| format!("is {} s behind", lag_ms / 1_000)),
+    }
 }
 
 fn describe_fault(fault: Fault, server: u64) -> String {
@@ -143,6 +174,7 @@ fn describe_fault(fault: Fault, server: u64) -> String {
         Fault::LogStalled => format!("log writes on server {server} have stalled"),
         Fault::LongWrite => format!("server {server} is executing a long write"),
         Fault::Behind => format!("server {server} is behind"),
+        Fault::Unknown => format!("server {server} is faulty"),
     }
 }
 

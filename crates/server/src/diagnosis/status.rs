@@ -1,7 +1,9 @@
 //! Describes this server and the members in the types of the admin API.
 
-use pontoon_admin::{CrossSlot, Member, MemberRole, Role, ServerStatus, Split, SplitPhase, Upgrade};
-use pontoon_kv::{ClusterMode, ConfState, NodeId};
+use pontoon_admin::{
+    CrossSlot, DatabaseStatus, Eviction, Member, MemberRole, Role, ServerStatus, Split, SplitPhase, Upgrade,
+};
+use pontoon_kv::{ClusterMode, ConfState, Database, EvictionPolicy, MemberPurpose, NodeId};
 
 use crate::{core::CoreHandle, settings::Settings};
 
@@ -33,6 +35,7 @@ pub(crate) fn of_server(core: &CoreHandle, settings: &Settings) -> ServerStatus 
         trimmed_index: replica.trimmed.0,
         log_bytes: replica.log_bytes,
         state_bytes: status.state_bytes,
+        databases: databases(core),
         sessions: status.sessions,
         waiting: replica.waiting,
         corrupt_keys: core.corrupt_keys().count() as u64,
@@ -44,12 +47,13 @@ pub(crate) fn of_server(core: &CoreHandle, settings: &Settings) -> ServerStatus 
         upgrade: match records.next_level() {
             None => Upgrade::None,
             Some((_, unaware)) if unaware.is_empty() => Upgrade::Ready,
-            Some((_, unaware)) => Upgrade::WaitsFor(ids(&unaware)),
+            Some((_, unaware)) => Upgrade::WaitsFor { servers: ids(&unaware) },
         },
         split: split(core),
         cross_slot: cross_slot(core),
         members: members(core),
         proxies: Vec::new(),
+        archivers: core.metrics().archivers.details(),
         companions: core.metrics().companions.names(),
         is_proxied: false,
     }
@@ -61,16 +65,48 @@ pub(crate) fn members(core: &CoreHandle) -> Vec<Member> {
     let records = core.members();
     let members = records.iter().map(|(node, record)| Member {
         id: node.0,
-        role: match () {
-            () if record.leaving => MemberRole::Leaving,
-            () if record.for_split.is_some() => MemberRole::ForSplit,
-            () => role(&membership, node),
+        role: match record.purpose {
+            _ if record.leaving => MemberRole::Leaving,
+            MemberPurpose::Voter => role(&membership, node),
+            MemberPurpose::Split { .. } => MemberRole::ForSplit,
+            MemberPurpose::Standby => MemberRole::Standby,
         },
         client: record.addresses.client.clone(),
         peer: record.addresses.peer.clone(),
         successor: records.successor(node).map(|successor| successor.0),
+        replaced_by: record.replacement.spare.map(|spare| spare.0),
     });
     members.collect()
+}
+
+/// Lists the databases that have keys, a size limit or evictions in this shard.
+pub(crate) fn databases(core: &CoreHandle) -> Vec<DatabaseStatus> {
+    let (status, records) = (core.status(), core.members());
+    let is_pinned_elsewhere =
+        |number| records.pins.iter().any(|(pinned, slot)| pinned == number && !records.slots.contains(slot));
+    let describe = |database: Database| {
+        let keyspace = status.keyspaces.iter().find(|keyspace| keyspace.database == database);
+        let (keys, bytes) = keyspace.map_or((0, 0), |keyspace| (keyspace.keys, keyspace.bytes));
+        let quota = records.limits.quotas.of(database);
+        DatabaseStatus {
+            number: database.number(),
+            keys,
+            bytes,
+            bytes_max: (quota.bytes_max > 0).then_some(quota.bytes_max),
+            eviction: match quota.policy {
+                EvictionPolicy::NoEviction => Eviction::Never,
+                EvictionPolicy::AllKeys => Eviction::AllKeys,
+                EvictionPolicy::Volatile => Eviction::Volatile,
+            },
+            evicted_keys: status.evicted_keys[usize::from(database.number())],
+            is_full: bytes >= quota.full_bytes(false),
+        }
+    };
+    Database::all()
+        .filter(|database| !is_pinned_elsewhere(database.number()))
+        .map(describe)
+        .filter(|database| database.keys > 0 || database.bytes_max.is_some() || database.evicted_keys > 0)
+        .collect()
 }
 
 pub(crate) fn split(core: &CoreHandle) -> Option<Split> {

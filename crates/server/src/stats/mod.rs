@@ -37,6 +37,7 @@ pub(crate) struct Metrics {
     pub(crate) cross_slot: cross_slot::CrossSlot,
     pub(crate) limit_refusals: refusals::Refusals,
     pub(crate) companions: companions::Companions,
+    pub(crate) archivers: companions::Companions<pontoon_admin::Archiver>,
     /// Hits and misses. Several threads execute commands, and each adds those of a whole batch.
     pub(crate) lookups: Mutex<pontoon_kv::Lookups>,
     /// Durations of writes to the log disk.

@@ -1,7 +1,10 @@
 //! The tables of `pontoon status`.
 
 use pontoon_admin::{Health, MemberHealth, MemberRole, Proxy, ServerStatus, Upgrade, name_servers};
-use pontoon_cli_support::remote::info::{Row, answers, leader};
+use pontoon_cli_support::{
+    remote::info::{Row, answers, leader},
+    terminal::units::ByteSize,
+};
 
 use super::conflict;
 
@@ -54,6 +57,22 @@ pub(super) fn round_trips(health: &Health) -> String {
     table(row("ROUND TRIP".to_string(), &|to| format!("TO {to}")), rows, &[0]) + "\n"
 }
 
+/// Returns the lag of each standby, or nothing if there are none.
+pub(super) fn standbys(health: &Health) -> String {
+    if health.standbys.is_empty() {
+        return String::new();
+    }
+    let rows = health.standbys.iter().map(|standby| {
+        let lag = match standby.lag_ms {
+            None => "unknown".to_string(),
+            Some(0) => "none".to_string(),
+            Some(ms) => format!("{:.3} s", ms as f64 / 1000.0),
+        };
+        vec![format!("server {}", standby.id), lag]
+    });
+    table(vec!["STANDBY".to_string(), "LAG".to_string()], rows, &[0, 1]) + "\n"
+}
+
 /// Returns the server that each proxy uses, or nothing if there is no proxy.
 pub(super) fn proxies(rows: &[Row]) -> String {
     let routes = Proxy::routes(answers(rows).map(|(_, status)| (status.node_id, &status.proxies)));
@@ -67,14 +86,33 @@ pub(super) fn proxies(rows: &[Row]) -> String {
     table(vec!["PROXY".to_string(), "USES".to_string()], rows, &[0, 1]) + "\n"
 }
 
+/// Returns the size and limit of each database in use, or nothing if there is none.
+pub(super) fn databases(rows: &[Row]) -> String {
+    let statuses = || answers(rows).map(|(_, status)| status);
+    let newest = leader(statuses()).or_else(|| statuses().max_by_key(|status| status.applied_index));
+    let Some(newest) = newest.filter(|status| !status.databases.is_empty()) else { return String::new() };
+    let rows = newest.databases.iter().map(|database| {
+        vec![
+            format!("db{}", database.number),
+            database.keys.to_string(),
+            ByteSize(database.bytes).to_string(),
+            database.bytes_max.map_or("none".to_string(), |bytes| ByteSize(bytes).to_string()),
+            database.eviction.to_string(),
+            database.evicted_keys.to_string(),
+        ]
+    });
+    let header = ["DATABASE", "KEYS", "SIZE", "LIMIT", "EVICTION", "EVICTED"];
+    table(header.map(String::from).into(), rows, &[0, 4]) + "\n"
+}
+
 /// Describes the cluster's feature level and the next upgrade step, if any.
 pub(super) fn feature_level(ServerStatus { feature_level, upgrade, .. }: &ServerStatus) -> String {
     let next = match upgrade {
-        Upgrade::None => String::new(),
+        Upgrade::None | Upgrade::Unknown => String::new(),
         Upgrade::Ready => {
             "; all servers support the next level: run `pontoon upgrade` to enable it".to_string()
         }
-        Upgrade::WaitsFor(servers) => {
+        Upgrade::WaitsFor { servers } => {
             format!("; to upgrade, start the new version on {}", name_servers(servers))
         }
     };
@@ -106,7 +144,9 @@ fn cells((server, status): &Row, leader: Option<&ServerStatus>) -> Vec<String> {
 fn role(status: &ServerStatus, leader: Option<&ServerStatus>) -> String {
     match leader.map(|leader| leader.member(status.node_id)) {
         Some(None) => "removed".to_string(),
-        Some(Some(member)) if member.role == MemberRole::ForSplit => member.role.to_string(),
+        Some(Some(member)) if matches!(member.role, MemberRole::ForSplit | MemberRole::Standby) => {
+            member.role.to_string()
+        }
         _ => status.role.to_string(),
     }
 }

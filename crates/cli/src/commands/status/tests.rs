@@ -1,4 +1,4 @@
-use pontoon_admin::{Link, Member, MemberHealth, Upgrade};
+use pontoon_admin::{DatabaseStatus, Eviction, Link, Member, MemberHealth, Upgrade};
 use pontoon_cli_support::remote::connection::ConnectionError;
 
 use super::*;
@@ -53,7 +53,10 @@ cluster id 0123456789abcdef, feature level 1
 fn an_upgrade_that_is_due_is_named() {
     let with = |upgrade| tables::feature_level(&ServerStatus { upgrade, ..status(1, Role::Leader, 3) });
     assert!(with(Upgrade::Ready).contains("`pontoon upgrade`"));
-    assert!(with(Upgrade::WaitsFor(vec![2, 3])).ends_with("start the new version on servers 2 and 3\n"));
+    assert!(
+        with(Upgrade::WaitsFor { servers: vec![2, 3] })
+            .ends_with("start the new version on servers 2 and 3\n")
+    );
 }
 
 #[test]
@@ -116,4 +119,25 @@ from 3      unknown  unknown        -
 
 ";
     assert_eq!(tables::round_trips(&health), expected);
+}
+
+#[test]
+fn each_database_in_use_has_a_row() {
+    assert_eq!(tables::databases(&rows()), "");
+    let queue = DatabaseStatus { keys: 2, bytes: 132, ..DatabaseStatus::default() };
+    let cache = DatabaseStatus {
+        number: 1,
+        bytes_max: Some(1 << 30),
+        eviction: Eviction::AllKeys,
+        evicted_keys: 7,
+        ..queue
+    };
+    let leader = ServerStatus { databases: vec![queue, cache], ..status(1, Role::Leader, 3) };
+    let expected = "\
+DATABASE  KEYS   SIZE    LIMIT  EVICTION    EVICTED
+db0          2  132 B     none  noeviction        0
+db1          2  132 B  1.0 GiB  allkeys           7
+
+";
+    assert_eq!(tables::databases(&[("a:1".to_string(), Ok(leader)), rows().remove(1)]), expected);
 }

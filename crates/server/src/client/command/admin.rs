@@ -3,7 +3,7 @@
 //! Permissions are per subcommand: `+pontoon|members` doesn't allow `PONTOON REMOVE`.
 
 use bytes::Bytes;
-use pontoon_admin::{ServerStatus, to_reply};
+use pontoon_admin::{Archiver, ServerStatus, to_reply};
 use pontoon_kv::{ArchiveRecord, Change, Index, NodeId, SplitStep, registry::*};
 use pontoon_replica::Input;
 use pontoon_resp::{
@@ -43,9 +43,9 @@ pub(super) const COMMANDS: &[ServerCommand] = &[container("pontoon", PONTOON).su
 )];
 
 const PONTOON: &[ServerCommand] = &[
-    command("pontoon|archived", 6, OPERATES.and(WRITE), Handler::Action(archived))
-        .takes("<stored entry> <restorable entry> <its time> <time of a gap>")
-        .summary("Records archive progress (used by pontoon archive)"),
+    command("pontoon|archived", -4, OPERATES.and(WRITE), Handler::Action(archived))
+        .takes("<stored entry> <restorable entry> <its time> <time of a gap> | BY <JSON>")
+        .summary("Records archive progress, or announces an archiver (used by pontoon archive)"),
     command("pontoon|backup", -2, OPERATES, Handler::Action(backup))
         .takes("[STALE]")
         .audited()
@@ -127,14 +127,25 @@ fn log(words: &[Bytes], state: &mut ConnectionState, _: &Service) -> Result<Acti
     Ok(Action::Replies(Vec::new()))
 }
 
-fn archived(words: &[Bytes], _: &mut ConnectionState, _: &Service) -> Result<Action, Reject> {
-    let record = ArchiveRecord {
-        stored: Index(integer(&words[2])?),
-        restorable: Index(integer(&words[3])?),
-        restorable_unix_ms: integer(&words[4])?,
-        gap_unix_ms: integer(&words[5])?,
-    };
-    Ok(report(Change::RecordArchive(record)))
+/// Both forms share one permission, so that no archiver can run without being listed.
+fn archived(words: &[Bytes], _: &mut ConnectionState, service: &Service) -> Result<Action, Reject> {
+    const JSON_BYTES_MAX: usize = 1 << 10;
+    match &words[2..] {
+        [by, json] if by.eq_ignore_ascii_case(b"by") && json.len() <= JSON_BYTES_MAX => {
+            let archiver: Archiver = serde_json::from_slice(json).map_err(|_| Reject::Syntax)?;
+            service.core.metrics().archivers.insert(archiver.name.clone(), archiver);
+            Ok(Action::Reply(Reply::Ok))
+        }
+        [stored, restorable, restorable_unix_ms, gap_unix_ms] => {
+            Ok(report(Change::RecordArchive(ArchiveRecord {
+                stored: Index(integer(stored)?),
+                restorable: Index(integer(restorable)?),
+                restorable_unix_ms: integer(restorable_unix_ms)?,
+                gap_unix_ms: integer(gap_unix_ms)?,
+            })))
+        }
+        _ => Err(Reject::Syntax),
+    }
 }
 
 fn forget_archive(_: &[Bytes], state: &mut ConnectionState, _: &Service) -> Result<Action, Reject> {
@@ -180,7 +191,7 @@ fn id(_: &[Bytes], _: &mut ConnectionState, service: &Service) -> Result<Reply, 
         cluster: members.cluster.id.map(|id| id.to_string()),
         member: service.settings.node.0,
         slots: members.slots,
-        is_for_split: members.get(service.settings.node).is_some_and(|own| own.for_split.is_some()),
+        is_reserved: members.is_reserved(service.settings.node),
     };
     Ok(identity.to_reply())
 }

@@ -42,7 +42,7 @@ const fn extra(title: &'static str, fields: fn(&ConnectionState) -> Fields) -> S
 const SECTIONS: [Section; 12] = [
     section("Server", server),
     section("Clients", |state| clients(&state.service)),
-    section("Memory", |state| memory(&state.service)),
+    section("Memory", memory),
     section("Persistence", |state| persistence(&state.service)),
     section("Stats", |state| requests::stats(&state.service)),
     section("Replication", |state| replication(&state.service)),
@@ -144,7 +144,11 @@ fn clients(service: &Service) -> Fields {
     ]
 }
 
-fn memory(service: &Service) -> Fields {
+/// `maxmemory` and its policy describe the selected database, because libraries such as BullMQ read
+/// them to find out whether their own keys can be evicted.
+fn memory(state: &ConnectionState) -> Fields {
+    let service = &state.service;
+    let quota = service.core.limits().quotas.of(state.database);
     let lua = service.core.status().interpreter_bytes as u64;
     let resident = pontoon_os::resident_bytes();
     let allocated = pontoon_os::allocated_bytes();
@@ -168,9 +172,9 @@ fn memory(service: &Service) -> Fields {
     }
     fields.extend([
         field("used_memory_vm_total", lua),
-        field("maxmemory", 0),
-        field("maxmemory_human", human(0)),
-        field("maxmemory_policy", "noeviction"),
+        field("maxmemory", quota.bytes_max),
+        field("maxmemory_human", human(quota.bytes_max)),
+        field("maxmemory_policy", quota.policy.redis_name()),
         field("mem_clients_slaves", 0),
         field(
             "mem_clients_normal",
@@ -256,9 +260,9 @@ fn raft(service: &Service) -> Fields {
     let status = status::of_server(&service.core, &service.settings);
     let leader = status.leader.and_then(|leader| status.member(leader));
     let upgrade = match &status.upgrade {
-        Upgrade::None => "none".to_string(),
+        Upgrade::None | Upgrade::Unknown => "none".to_string(),
         Upgrade::Ready => "ready".to_string(),
-        Upgrade::WaitsFor(servers) => list(servers),
+        Upgrade::WaitsFor { servers } => list(servers),
     };
     let mut fields = vec![
         field("raft_cluster_name", &status.cluster_name),

@@ -2,9 +2,10 @@
 
 use std::{collections::BTreeSet, time::Duration};
 
-use pontoon_admin::{Cause, Fault, Health, Link, Part, Problem, Slowness, Verdict};
+use pontoon_admin::{Cause, Fault, Health, Link, Part, Problem, Slowness, StandbyHealth, Verdict};
 
-use super::{Case, STREAK, last_seen, span};
+use super::{Case, STREAK, databases, last_seen, span};
+use crate::diagnosis::health::standby_warning;
 
 /// Arguments of the command that shows when the cluster has recovered.
 const WAIT: &str = "wait --timeout 10m";
@@ -20,13 +21,19 @@ pub(super) fn explain(case: &Case) -> Vec<Problem> {
         problems.push(Problem::new(Cause::NoQuorum, sentence, case.pontoon("status")));
     }
     problems.extend(of_servers(case));
+    problems.extend(health.standbys.iter().filter_map(|standby| late_standby(case, standby)));
     if let Some(change) = &health.change {
         let sentence = format!(
             "A membership change is in progress: {change}. Don't stop any server until it completes."
         );
         problems.push(Problem::new(Cause::Changing, sentence, case.pontoon(WAIT)));
     }
-    if !health.is_healthy() && !problems.iter().any(Problem::explains_verdict) {
+    if health.verdict == Verdict::Unknown {
+        let sentence = format!("The leader is running a newer version, and reports: {}.", health.reason);
+        problems.push(Problem::new(Cause::Unknown, sentence, case.pontoon("status")));
+    }
+    let explains = |problem: &Problem| problem.explains_verdict() || problem.cause == Cause::Unknown;
+    if !health.is_healthy() && !problems.iter().any(explains) {
         let sentence = "Probes between some servers are timing out, so don't stop any server now. If this \
              persists, look for a server with a CPU quota or a slow network.";
         problems.push(Problem::new(Cause::UnprovenLinks, sentence, case.pontoon(WAIT)));
@@ -88,7 +95,8 @@ fn fault(case: &Case, server: u64, fault: Fault) -> Problem {
             Problem { peer: Some(leader), ..problem(Cause::CutOff, &text, &large_ping(case, leader)) }
         }
         Fault::DiskFull => {
-            problem(Cause::DiskFull, "has a nearly full disk: add space or delete data", "df -h")
+            let text = format!("has a nearly full disk: {}", databases::disk_advice(case));
+            problem(Cause::DiskFull, &text, "df -h")
         }
         Fault::LogStalled => {
             problem(Cause::LogStalled, "can't write its log: the disk is not responding", "iostat -x 1")
@@ -106,11 +114,25 @@ fn fault(case: &Case, server: u64, fault: Fault) -> Problem {
                  run it again";
             problem(Cause::Behind, text, &case.pontoon(WAIT))
         }
+        Fault::Unknown => {
+            let text = "has a fault that only newer versions recognize: see the leader's verdict";
+            problem(Cause::Unknown, text, &case.log_command(server))
+        }
         Fault::Behind => {
             let text = "is behind the leader. If it doesn't catch up, check its disk and network";
             problem(Cause::Behind, text, &case.pontoon(WAIT))
         }
     }
+}
+
+fn late_standby(case: &Case, standby: &StandbyHealth) -> Option<Problem> {
+    let advice = match standby.is_responsive {
+        true => "If this persists, give it a faster link or disk",
+        false => "Start it, or check its network",
+    };
+    let (id, warning) = (standby.id, standby_warning(standby)?);
+    let sentence = format!("Standby {id} {warning}, so promoting it could lose many writes. {advice}.");
+    Some(Problem::new(Cause::LateStandby, sentence, format!("ping {}", case.host(id))).of(id))
 }
 
 /// Reports a broken link, unless a fault at either end already covers it.
@@ -144,6 +166,7 @@ fn slowness(case: &Case, server: u64, Slowness { part, own_us, others_us }: Slow
             let peer = case.members.iter().find(|member| member.id != server);
             (Cause::SlowServer, text, format!("ping {}", case.host(peer.map_or(server, |peer| peer.id))))
         }
+        Part::Unknown => (Cause::SlowServer, "is slow: an operation", case.log_command(server)),
         Part::Log => (Cause::SlowDisk, "has a slow disk: an fsync", "iostat -x 1".into()),
         Part::State => (Cause::SlowStateDisk, "has a slow data disk: an I/O operation", "iostat -x 1".into()),
     };

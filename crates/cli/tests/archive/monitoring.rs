@@ -1,0 +1,45 @@
+//! The servers' reports on the archive and its archivers.
+
+use pontoon_resp::Reply;
+use pontoon_storage::StoppedServer;
+
+use super::{Archive, PATIENT, metric};
+use crate::support::Cluster;
+
+#[test]
+fn an_outdated_archiver_is_named_and_blocks_the_upgrade() {
+    let mut cluster = Cluster::start(1, &[&PATIENT[..], &["--as-next-release"]].concat());
+    let archive = Archive::of(&cluster);
+    let _archiver = archive.start(&cluster, &[]);
+    let reports = |cause| cluster.run(&["doctor", "--json"]).stdout.contains(cause);
+    cluster.wait_until("the doctor names the archiver", || reports("outdated-archiver"));
+    let name = format!("archiver {}/", pontoon_os::host_name().unwrap());
+    cluster.run(&["upgrade"]).expect(1, &["didn't enable feature level 2", &name]);
+    assert_eq!(cluster.figure(1, "raft_feature_level"), Some(1));
+    assert!(!reports("failing-base-backup"));
+
+    assert_eq!(cluster.connect(1).ask("PONTOON UPGRADE"), Reply::Ok);
+    archive.await_writes(&cluster);
+    cluster.wait_until("the doctor reports the failure", || reports("failing-base-backup"));
+    assert!(reports("outdated-archiver"));
+
+    cluster.terminate(1);
+    let inspected = StoppedServer::open(&cluster.data(1), pontoon_server::GROUP).unwrap().members();
+    for text in [archive.log(), archive.restore(&[]).0.text(), inspected.unwrap_err().to_string()] {
+        assert!(text.contains("supports only level 1") && !text.contains("corrupt"), "{text}");
+    }
+}
+
+#[test]
+fn an_election_does_not_make_the_archive_decades_late() {
+    let mut cluster = Cluster::start(1, &PATIENT);
+    cluster.connect(1).ask("INCR counter");
+    let last = cluster.figure(1, "raft_applied_index").unwrap();
+    assert_eq!(cluster.connect(1).ask(&format!("PONTOON ARCHIVED {last} {last} 1 0")), Reply::Ok);
+    cluster.kill(1);
+    cluster.restart(1);
+    cluster.connect(cluster.await_leader()).ask("INCR counter");
+    let lag = || metric(&cluster, 1, "pontoon_archive_lag_seconds");
+    cluster.wait_until("the write counts as lag", || lag() > Some(0.0));
+    assert!(lag() < Some(3_600.0), "{:?}", lag());
+}
