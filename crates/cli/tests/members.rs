@@ -251,8 +251,9 @@ fn status_names_the_server_that_must_return() {
     remove(&cluster, 2, 1);
     cluster.kill(3);
     let status = || cluster.run_at(1, &["status"]).stdout;
-    eventually(|| status().contains("no leader is reachable: server 3 must return").then_some(()))
-        .unwrap_or_else(|| panic!("{}", status()));
+    let reason =
+        "server 1 is cut off from server 3; check its network, and if that works, server 3 must return";
+    eventually(|| status().contains(reason).then_some(())).unwrap_or_else(|| panic!("{}", status()));
 }
 
 #[test]

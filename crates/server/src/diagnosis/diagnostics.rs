@@ -85,10 +85,9 @@ impl Diagnostics {
 
     /// Returns the leader's current verdict. Without its answer, the cluster is unhealthy.
     pub(crate) async fn health(&self) -> Health {
-        let mut voter_sets = match self.view() {
-            View::Leader(health) => return health,
-            View::Other(own) => vec![own],
-        };
+        if let Some(health) = health::of_leader(&self.core) {
+            return health;
+        }
         // The leader is asked alone first, so that a hanging follower causes no delay.
         let leader = self.core.status().replica.leader.filter(|leader| *leader != self.settings.node);
         if let [(answer, _)] = &self.members.ask_some(leader.as_slice(), vec![HEALTH]).await[..]
@@ -96,16 +95,17 @@ impl Diagnostics {
         {
             return health;
         }
-        let mut verdicts = Vec::new();
-        for view in self.members.ask(vec![HEALTH]).await.iter().flat_map(from_reply) {
+        let (mut verdicts, mut voter_sets) = (Vec::new(), Vec::new());
+        let answers = self.members.ask(vec![HEALTH]).await;
+        for view in answers.iter().flat_map(from_reply).chain([self.view()]) {
             match view {
                 View::Leader(health) => verdicts.push(health),
                 View::Other(voter_set) => voter_sets.push(voter_set),
             }
         }
         verdicts.into_iter().max_by_key(Health::authority).unwrap_or_else(|| {
-            let missing = VoterSet::describe_missing(&voter_sets).map(|text| format!(": {text}"));
-            Health::without_leader(format!("no leader is reachable{}", missing.unwrap_or_default()))
+            let cause = VoterSet::explain(self.settings.node.0, &voter_sets).map(|text| format!(": {text}"));
+            Health::without_leader(format!("no leader is reachable{}", cause.unwrap_or_default()))
         })
     }
 
@@ -121,14 +121,16 @@ impl Diagnostics {
         let health = self.health().await;
         let (server, frames, members) =
             (self.settings.node.0, self.history.frames(), status::members(&self.core));
+        let archive = self.archive.state();
         let case = Case {
             own: server,
             now: Instant::now(),
             health: &health,
             members: &members,
             frames: &frames,
+            databases: &status::databases(&self.core),
             backup_age_s: self.backup_age_s(),
-            archive: self.archive.state(),
+            archive: archive.as_ref(),
         };
         let problems = case.examine();
         let seconds = frames.first().map_or(0, |first| first.at.elapsed().as_secs());
@@ -145,7 +147,9 @@ impl Diagnostics {
 
     /// Adds the slow requests of the other members to this server's own report.
     pub(crate) async fn slow_requests(&self, mut report: SlowReport) -> SlowReport {
-        let members: Vec<_> = self.core.members().iter().map(|(node, _)| node.0).collect();
+        let records = self.core.members();
+        let asked = records.iter().filter(|(node, _)| !records.is_standby(*node));
+        let members: Vec<_> = asked.map(|(node, _)| node.0).collect();
         let answers = self.members.ask(vec![SLOW]).await;
         report.merge(&members, answers.iter().flat_map(from_reply));
         report

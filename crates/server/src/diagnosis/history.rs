@@ -68,11 +68,16 @@ pub(crate) struct Sample {
     pub(crate) limits: BTreeMap<String, LimitSample>,
     /// Time until the certificate for clients expires.
     pub(crate) certificate_left_s: Option<u64>,
+    /// Whether that certificate is invalid for `address`.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) has_certificate_mismatch: bool,
     /// The first slot of the new shard, if a split holds writes.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) cut_at: Option<u16>,
     /// Index of the last entry of the log.
     pub(crate) last: u64,
+    /// The leader that the server knows.
+    pub(crate) leader: Option<u64>,
     /// The server's Unix time when it sent the sample.
     pub(crate) clock_ms: u64,
     /// Set by the receiver: the time from its question to this answer.
@@ -137,6 +142,7 @@ impl Frame {
         self.get(server).is_some()
             || self.leader().is_some_and(|(_, leader)| {
                 leader.health.member(server).is_some_and(|member| member.fault != Some(Fault::Silent))
+                    || leader.health.standby(server).is_some_and(|standby| standby.is_responsive)
             })
     }
 }

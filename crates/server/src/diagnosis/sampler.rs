@@ -38,6 +38,7 @@ pub(crate) struct ClientPort {
     pub(crate) uptime: Duration,
     pub(crate) clients: usize,
     pub(crate) proxies: Vec<Proxy>,
+    pub(crate) has_certificate_mismatch: bool,
     pub(crate) certificate_expiry: Option<SystemTime>,
 }
 
@@ -122,10 +123,12 @@ impl Sampler {
             disk_size_bytes: disk.map_or(0, |disk| disk.size_bytes),
             corrupt_keys: core.corrupt_keys().count() as u64,
             limits: limits(core),
+            has_certificate_mismatch: port.has_certificate_mismatch,
             certificate_left_s: port
                 .certificate_expiry
                 .map(|time| time.duration_since(SystemTime::now()).unwrap_or_default().as_secs()),
             last: status.replica.last.0,
+            leader: status.replica.leader.map(|leader| leader.0),
             clock_ms: unix_ms(),
             round_trip_us: 0,
             clock_offset_ms: 0,

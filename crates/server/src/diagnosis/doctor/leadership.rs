@@ -17,29 +17,44 @@ pub(super) fn no_leader(case: &Case) -> Vec<Problem> {
     let silent: Vec<u64> = case.members.iter().map(|member| member.id).filter(is_silent).collect();
     let voters = case.members.iter().filter(|member| member.role == MemberRole::Voter);
     let (missed, heard): (Vec<u64>, Vec<u64>) = voters.map(|voter| voter.id).partition(is_silent);
-    let (sentence, command) = match missed.is_empty() || heard.len() > missed.len() {
-        true => (
-            format!(
-                "Server {own} can't reach a leader. If this persists, check the network between the \
-                 servers, and their logs."
-            ),
-            case.log_command(own),
-        ),
-        false => (
-            format!(
-                "No quorum: server {own} can't reach {}. Requests will fail until a majority is back. \
-                 Recover from a surviving server only if the majority is permanently lost.",
-                name_servers(&missed)
-            ),
-            "pontoon recover --help".to_string(),
-        ),
-    };
+    let latest = heard.iter().filter_map(|voter| case.frames.last()?.get(*voter));
+    if let Some(leader) = latest.filter_map(|sample| sample.leader).find(is_silent) {
+        let sentence = format!(
+            "Server {own} is cut off from the leader, server {leader}, which is still running: check for a \
+             broken or saturated link."
+        );
+        let problem = Problem::new(Cause::CutOff, sentence, format!("ping {}", case.host(leader)));
+        return vec![Problem { peer: Some(leader), ..problem.of(own) }];
+    }
+    if !missed.is_empty() && heard.len() <= missed.len() {
+        return in_minority(case, &missed);
+    }
+    let sentence = format!(
+        "Server {own} can't reach a leader. If this persists, check the network between the servers, and \
+         their logs."
+    );
     let silent = silent.into_iter().map(|server| {
         let sentence =
             format!("Server {server} is unreachable from server {own}: start it, or check the network.");
         Problem::new(Cause::Silent, sentence, case.platform(server).status_command()).of(server)
     });
-    [Problem::new(Cause::NoLeader, sentence, command)].into_iter().chain(silent).collect()
+    [Problem::new(Cause::NoLeader, sentence, case.log_command(own))].into_iter().chain(silent).collect()
+}
+
+/// Advises a server that can't reach a quorum, and so can't know whether the `missed` voters work.
+fn in_minority(case: &Case, missed: &[u64]) -> Vec<Problem> {
+    let (own, others) = (case.own, name_servers(missed));
+    let cut_off = format!(
+        "Server {own} is cut off from {others}, which may still be running: check the network of server {own}."
+    );
+    let no_quorum = format!(
+        "No quorum: requests to server {own} will fail until it reaches a majority. Start any servers that \
+         are down. Recover from a surviving server only if the majority is permanently lost."
+    );
+    vec![
+        Problem::new(Cause::CutOff, cut_off, format!("ping {}", case.host(missed[0]))).of(own),
+        Problem::new(Cause::NoLeader, no_quorum, "pontoon recover --help"),
+    ]
 }
 
 /// Reports the latest election. Elections are a current problem only if they're frequent.

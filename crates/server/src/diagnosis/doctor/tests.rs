@@ -13,7 +13,7 @@ use crate::diagnosis::{
 
 fn case<'a>(health: &'a Health, members: &'a [Member], frames: &'a [Arc<Frame>]) -> Case<'a> {
     let now = frames.last().map_or_else(Instant::now, |latest| latest.at);
-    Case { own: 1, now, health, members, frames, backup_age_s: None, archive: None }
+    Case { own: 1, now, health, members, frames, databases: &[], backup_age_s: None, archive: None }
 }
 
 /// The problems of three voters, which are healthy unless the latest frame has no leader.
@@ -254,9 +254,18 @@ fn an_isolated_server_advises_no_replacement_of_the_others() {
         sample(frame, 1).leadership = None;
         frame.members.extend([(2, None), (3, None)]);
     }));
-    assert!(advice[0].starts_with("No quorum: server 1 can't reach servers 2 and 3"), "{advice:?}");
-    assert!(advice[0].ends_with("$ pontoon recover --help"), "{advice:?}");
-    assert!(advice[1].starts_with("Server 2 is unreachable from server 1: start it, or check the network."));
+    assert!(advice[0].starts_with("Server 1 is cut off from servers 2 and 3"), "{advice:?}");
+    assert!(advice.len() == 2 && advice[1].ends_with("$ pontoon recover --help"), "{advice:?}");
+}
+
+#[test]
+fn a_leader_that_a_voter_still_follows_is_not_blamed() {
+    let frames = frames(10, |_, frame| {
+        sample(frame, 1).leadership = None;
+        sample(frame, 2).leader = Some(3);
+        frame.members.insert(3, None);
+    });
+    assert_eq!(causes(&frames), [(Cause::CutOff, Some(1))]);
 }
 
 #[test]
@@ -359,4 +368,56 @@ fn repeated_refusals_are_a_problem_until_the_limit_is_raised() {
     assert!(current.command.starts_with("pontoon config value-bytes-max 32MiB"), "{current:?}");
     assert!(examine(&frames[..180], None)[0].is_past);
     assert_eq!(causes(&frames), []);
+}
+
+fn database(number: u8, gib: u64, gib_max: Option<u64>) -> DatabaseStatus {
+    DatabaseStatus {
+        number,
+        bytes: gib << 30,
+        bytes_max: gib_max.map(|max| max << 30),
+        is_full: gib_max.is_some_and(|max| gib >= max),
+        ..DatabaseStatus::default()
+    }
+}
+
+/// The problems that server 1 finds while it has this fault.
+fn with_databases(
+    databases: &[DatabaseStatus],
+    frames: &[Arc<Frame>],
+    fault: Option<replica::Fault>,
+) -> Vec<Problem> {
+    let health = health(&voters(3), |health| health.members[0].fault = fault);
+    Case { databases, ..case(&health, &voters(3), frames) }.examine()
+}
+
+#[test]
+fn a_filling_disk_is_reported_with_the_largest_database() {
+    let frames = frames(1, |_, frame| sample(frame, 2).disk_free_bytes = 1 << 30);
+    let databases = [database(0, 1, None), database(1, 40, None), database(2, 2, None)];
+    let problems = with_databases(&databases, &frames, Some(replica::Fault::DiskFull));
+    for Problem { sentence, .. } in &problems {
+        assert!(sentence.contains("Database 1 holds 40.0 GiB of the 43.0 GiB of data"), "{sentence}");
+    }
+    assert_eq!(named(problems), [(Cause::DiskFull, Some(1)), (Cause::FillingDisk, Some(2))]);
+}
+
+#[test]
+fn only_an_up_to_date_server_reports_full_databases() {
+    let databases = [database(0, 1, Some(2)), database(1, 2, Some(2)), database(2, 1, Some(1))];
+    let [problem] = &with_databases(&databases, &[], None)[..] else { panic!("one problem") };
+    assert!(problem.sentence.ends_with("Also full: database 2."), "{problem:?}");
+    assert!(problem.command.starts_with("pontoon config db1-bytes-max 4096MiB"), "{problem:?}");
+    let stale = with_databases(&databases, &[], Some(replica::Fault::Behind));
+    assert_eq!(named(stale), [(Cause::Behind, Some(1))]);
+}
+
+#[test]
+fn size_limits_may_add_up_to_a_third_of_the_smallest_disk() {
+    let frames = frames(1, |_, frame| {
+        sample(frame, 2).disk_size_bytes = 60 << 30;
+        sample(frame, 3).disk_size_bytes = 0;
+    });
+    let with =
+        |gib| named(with_databases(&[database(0, 0, Some(10)), database(1, 0, Some(gib))], &frames, None));
+    assert_eq!([10, 11].map(with), [vec![], vec![(Cause::SmallDisk, Some(2))]]);
 }
