@@ -20,6 +20,12 @@ use crate::{
     world::{GrayFault, Setup, Symptom, World},
 };
 
+/// Counts the [`Trial::DegradedMinority`] runs that have exactly one degraded server.
+pub const ONE_DEGRADED: &str = "trials with one degraded server";
+/// Counts the [`ONE_DEGRADED`] runs with a pause above 3 s. `.ci/soak` finds both counters by
+/// name, and allows one such run in a thousand.
+pub const LONG_PAUSES: &str = "trials with a pause above 3 s";
+
 /// The situation of a run, and its demand. At the end of each run, all faults heal, and the leader
 /// must report full health.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

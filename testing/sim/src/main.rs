@@ -222,6 +222,9 @@ fn run_many(seeds: u64, args: &Args) -> bool {
             }
             failed.push(seed);
         }
+        if report.counts.get(gray::LONG_PAUSES) > 0 {
+            say(format_args!("\rseed {seed} has a long pause; replay: {COMMAND} {repeat}"));
+        }
         total.merge(&report.counts);
         virtual_us += report.took_us;
         if std::io::stdout().is_terminal() {

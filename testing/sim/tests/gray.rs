@@ -26,6 +26,7 @@ fn run(trial: Trial) -> Counts {
 #[test]
 fn a_degraded_minority_costs_no_error_and_no_long_pause() {
     let total = run(Trial::DegradedMinority);
+    assert!(total.get(gray::ONE_DEGRADED) > 0 && total.get(gray::LONG_PAUSES) == 0, "{total}");
     assert!(
         total.get("timed replies") > scaled(5_000) && total.get("connections reset") > scaled(10),
         "{total}"

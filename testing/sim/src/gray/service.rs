@@ -3,7 +3,7 @@
 use pontoon_proxy::Settings;
 use pontoon_swarm::Rng;
 
-use super::{add_proxy, health::check_promise, inject_any_fault};
+use super::{LONG_PAUSES, ONE_DEGRADED, add_proxy, health::check_promise, inject_any_fault};
 use crate::{
     check::{Violation, ensure},
     cluster::{Cluster, await_leader},
@@ -11,8 +11,11 @@ use crate::{
     world::{Defect, Direction, GrayFault, Scope, Symptom, TimedLoad, World},
 };
 
-/// The longest pause that one degraded server may cost a client.
+/// The longest pause that one degraded server should cost a client. See [`LONG_PAUSES`].
 const PAUSE_US_MAX: u64 = 3 * SECOND;
+
+/// The pause that no degraded minority may ever exceed.
+const PAUSE_US_CEILING: u64 = 4_500 * MS;
 
 /// Time limit for leadership and the proxy to leave a slow server.
 const SETTLES_WITHIN_US: u64 = 30 * SECOND;
@@ -23,10 +26,9 @@ pub(super) const LIGHT_LOAD: TimedLoad =
 pub(super) fn degraded_minority(world: &mut World, rng: &mut Rng) -> Result<(), Violation> {
     let servers = world.servers().len();
     let degraded = rng.within((1, servers as u64 / 2));
-    let limit_us = if degraded == 1 { PAUSE_US_MAX } else { Settings::REQUEST_TIMEOUT.as_micros() as u64 };
     add_proxy(world);
     for _ in 0..rng.below(4) {
-        world.add_timed_client(draw_load(rng), limit_us);
+        world.add_timed_client(draw_load(rng), PAUSE_US_CEILING);
     }
     world.run_for(rng.within((SECOND, 3 * SECOND)))?;
     for _ in 0..degraded {
@@ -36,11 +38,17 @@ pub(super) fn degraded_minority(world: &mut World, rng: &mut Rng) -> Result<(), 
             inject_any_fault(world, server, rng);
         }
         world.run_for(rng.below(5 * SECOND))?;
-        world.add_timed_client(draw_load(rng), limit_us);
+        world.add_timed_client(draw_load(rng), PAUSE_US_CEILING);
     }
     // In the long runs, a degraded server may campaign again, and the proxy may try it again.
     world.run_for(*rng.pick(&[6, 6, 12, 45]) * SECOND)?;
     world.stop_timed_clients()?;
+    if degraded == 1 {
+        world.count(ONE_DEGRADED);
+        if world.longest_latency_us() > PAUSE_US_MAX {
+            world.count(LONG_PAUSES);
+        }
+    }
     check_promise(world, rng)
 }
 

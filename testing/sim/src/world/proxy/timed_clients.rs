@@ -144,6 +144,17 @@ impl World {
         all.get(all.len() / 2).copied()
     }
 
+    /// The longest latency of the timed clients since the last median was taken, or 0.
+    pub fn longest_latency_us(&mut self) -> u64 {
+        self.proxy()
+            .timed_clients
+            .values()
+            .flat_map(|client| &client.latencies_us)
+            .copied()
+            .max()
+            .unwrap_or(0)
+    }
+
     pub(super) fn send_timed_request(&mut self, id: usize) {
         let now = self.now;
         let client = self.timed_client(id);
