@@ -99,10 +99,12 @@ impl SpaceWatch {
 
 /// Returns the free space and the size of the directory's disk in bytes, or `None` if the system
 /// can't tell.
+#[allow(clippy::useless_conversion, reason = "block counts have 32 bits on macOS")]
 fn measure(directory: &Path) -> Option<(u64, u64)> {
     let disk = statvfs(directory).ok()?;
-    let size = usable_blocks(disk.blocks(), disk.blocks_free(), disk.blocks_available());
-    Some((disk.blocks_available() * disk.fragment_size(), size * disk.fragment_size()))
+    let [all, free, available] = [disk.blocks(), disk.blocks_free(), disk.blocks_available()].map(u64::from);
+    let size = usable_blocks(all, free, available);
+    Some((available * disk.fragment_size(), size * disk.fragment_size()))
 }
 
 /// The used blocks and the available ones. As for the percentage of `df`, blocks that are reserved,
