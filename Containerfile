@@ -7,6 +7,8 @@
 FROM rust:1.95.0-bookworm AS build
 # `dist` makes a faster program with profile-guided optimization, and takes much longer to compile.
 ARG PROFILE=release
+# For `pontoon --version`.
+ARG PONTOON_COMMIT
 WORKDIR /source
 COPY . .
 RUN if [ "$PROFILE" = dist ]; then \
@@ -23,6 +25,10 @@ COPY --from=build /etc/ssl/certs/ca-certificates.crt /etc/ssl/certs/
 COPY packaging/debian/copyright /usr/share/doc/pontoon/copyright
 # A new volume gets the owner of the directory at which it's mounted.
 RUN install --directory --owner=10001 --group=10001 --mode=700 /data /secrets /backups /spool
+
+ARG PONTOON_COMMIT
+ARG PONTOON_REPOSITORY
+LABEL org.opencontainers.image.revision="$PONTOON_COMMIT" org.opencontainers.image.source="$PONTOON_REPOSITORY"
 
 USER 10001:10001
 ENV PONTOON_DATA=/data PONTOON_LISTEN=0.0.0.0:7001 PONTOON_ADMIN_LISTEN=0.0.0.0:9001

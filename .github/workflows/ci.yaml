@@ -51,9 +51,9 @@ jobs:
         with: { persist-credentials: false }
       - run: testing/system/image
 
-  # For development on a laptop. The other tests need Linux, and so does all that a release ships.
+  # For development on a laptop. The other tests need Linux. A release has its own, optional macOS job.
   macos:
-    if: github.ref_type != 'tag'
+    if: github.workflow == 'CI'
     runs-on: macos-15
     timeout-minutes: 45
     steps:

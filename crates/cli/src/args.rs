@@ -3,6 +3,7 @@
 
 mod archive;
 pub mod bench;
+mod cert;
 mod cluster;
 mod containers;
 mod diagnosis;
@@ -23,11 +24,13 @@ use pontoon_cli_support::{
     login::PasswordArgs,
     terminal::failure::Failure,
 };
+use pontoon_kv::Setting;
 use pontoon_migrate::args::{CompareArgs, CopyArgs, ExportArgs, ImportArgs};
 use pontoon_resp::cluster::Pins;
 
 pub use self::archive::ArchiveArgs;
 use self::bench::BenchArgs;
+pub use self::cert::{CertArgs, Subject};
 pub use self::cluster::{
     ConfigArgs, DrainArgs, EachArgs, MeetArgs, RemoveServerArgs, TransferLeaderArgs, UpgradeArgs, WaitArgs,
 };
@@ -112,8 +115,9 @@ pub enum Command {
     /// Check whether one server or proxy can serve clients (readiness probe)
     Ready(ReadyArgs),
     /// Write random secrets to files that don't exist yet
-    #[command(hide = true)]
     Secret(SecretArgs),
+    /// Create a certificate authority, and issue or renew TLS certificates
+    Cert(CertArgs),
     /// Measure throughput and latency under load
     Bench(Box<BenchArgs>),
     /// Back up a running cluster
@@ -322,8 +326,8 @@ Columns:
   WAITING    requests waiting for a reply
   VERSION    the server's Pontoon version
 
-The table is followed by the round-trip times between servers, the connected proxies, any current \
-problems, and the leader's verdict on the cluster's health.
+The table is followed by the round-trip times between servers, the connected proxies, the size of \
+each database, any current problems, and the leader's verdict on the cluster's health.
 
 Use `pontoon doctor` to see past problems as well, and `pontoon wait` to wait until the cluster is \
 healthy.
@@ -361,13 +365,24 @@ pub struct ManArgs {
     pub directory: PathBuf,
 }
 
+/// Returns the text for `--version`. Only packaged builds know their commit, because asking Git in
+/// a build script would recompile this crate after every commit.
+fn version(commit: Option<&str>) -> &'static str {
+    const VERSION: &str = env!("CARGO_PKG_VERSION");
+    match commit {
+        None | Some("") => VERSION,
+        Some(commit) => format!("{VERSION} ({commit})").leak(),
+    }
+}
+
 /// Parses the process's arguments.
 ///
 /// # Errors
 ///
 /// Returns the exit code to use after printing a usage error, the help or the version.
 pub fn parse() -> Result<Cli, ExitCode> {
-    let matches = help::with_headings(Cli::command()).try_get_matches();
+    let matches =
+        help::with_headings(Cli::command()).version(version(option_env!("PONTOON_COMMIT"))).try_get_matches();
     matches.and_then(|matches| Cli::from_arg_matches(&matches)).map_err(|error| match error.kind() {
         ErrorKind::DisplayHelp | ErrorKind::DisplayVersion => {
             // Fails only if stdout is closed.
@@ -400,6 +415,13 @@ fn confuses_keep_and_retention(error: &clap::Error) -> bool {
 
 /// Shortens clap's error to one line.
 pub fn usage_error(error: &clap::Error) -> String {
+    if error.kind() == ErrorKind::UnknownArgument
+        && let Some(flag) = error.get(ContextKind::InvalidArg).map(ToString::to_string)
+        && let Some(name) = flag.strip_prefix("--").filter(|name| Setting::find(name.as_bytes()).is_none())
+        && let Some(advice) = Setting::advice_for(name)
+    {
+        return format!("unknown flag {flag}: {advice}");
+    }
     let text = error.render().to_string();
     let message = text
         .split("\n\nUsage:")
@@ -418,6 +440,12 @@ mod tests {
     #[test]
     fn the_command_line_is_consistent() {
         Cli::command().debug_assert();
+    }
+
+    #[test]
+    fn the_version_includes_the_commit_if_it_is_known() {
+        let plain = env!("CARGO_PKG_VERSION");
+        assert_eq!([None, Some(""), Some("abc")].map(version), [plain, plain, &format!("{plain} (abc)")]);
     }
 
     #[test]
