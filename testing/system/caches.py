@@ -96,7 +96,7 @@ def neighbors(options):
     install("python-applications", "node-applications")
     limit = (4 if options.short else 128) * MIB
     with Cluster(options.pontoon, options.port, *PATIENT, "--snapshot-log-bytes", "32MiB", "--store-bytes", "128MiB") as cluster:
-        cluster.found()
+        cluster.bootstrap()
         cluster.start_proxy("--request-timeout", "60s")
         cache, leader, done = Cache(cluster.port), cluster.leader(), cluster.directory / "done"
         survivor = leader % len(SERVERS) + 1
@@ -281,7 +281,7 @@ def flood(options):
     loads = [("leader", 8, 1000, 200), ("all servers", 12, 500, 2000), ("proxy", 50, 16, 2000), ("all servers", 30, 8, 100_000), ("leader", 50, 1000, 2000)]
     failures = []
     with Cluster(options.pontoon, options.port, "--memory-bytes", "1GiB", *(PATIENT if options.short else [])) as cluster:
-        cluster.found()
+        cluster.bootstrap()
         cluster.start_proxy(*(["--request-timeout", "60s"] if options.short else []))
         Cache(cluster.port).limit(limit)
         cluster.call(1, "RPUSH", "jobs", "job")
