@@ -164,7 +164,8 @@ fn a_server_that_waits_for_a_split_gets_no_call() {
 
     let bulk = |text: &'static str| Reply::Bytes(text.into());
     let row = |id, role, address| Reply::Array(vec![Reply::Integer(id), bulk(role), bulk(address)]);
-    script.reply("a:1", Reply::Array(vec![row(1, "voter", "a:1"), row(2, "for-split", "y:1")]));
+    let rows = vec![row(1, "voter", "a:1"), row(2, "for-split", "y:1"), row(3, "standby", "z:1")];
+    script.reply("a:1", Reply::Array(rows));
     script.pass(1_000);
     script.read(2, "GET foo");
     assert_eq!(script.attempts, ["x:1", "a:1"]);

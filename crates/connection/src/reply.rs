@@ -176,7 +176,9 @@ fn refused(refusal: Refusal) -> Reply {
         Refusal::Level => {
             "ERR not done: not all servers support the next feature level: `pontoon status` lists their versions"
         }
-        Refusal::LastMember => "ERR not executed: this is the last member: add another server first",
+        Refusal::LastMember => {
+            "ERR not executed: this is the last member that can vote: add another server first"
+        }
         Refusal::TooManyMembers => "ERR not executed: the cluster already has 32 members: remove one first",
         Refusal::Deferred => "ERR not executed: the read is too large for the log; send it without a number",
         Refusal::NotOwner => "TRYAGAIN not executed: this server has just moved to another shard; try again",

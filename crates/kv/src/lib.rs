@@ -89,7 +89,7 @@ pub use machine::{
     archive::{ArchiveRecord, Entries},
     evictor::{Evictor, Sweep},
     guard::Guard,
-    members::{Addresses, MEMBERS_MAX, Member, Members},
+    members::{Addresses, MEMBERS_MAX, Member, MemberPurpose, Members, Replacement},
     members_after,
     metadata::{Metadata, MetadataVersion},
     prefetch::Prefetch,
@@ -100,7 +100,7 @@ pub use machine::{
     session::{self, Credentials, Grant, Principal},
     shard_of,
     shards::{Origin, Shard, ShardServer},
-    split::{ForSplit, Split, SplitRefusal, SplitStep},
+    split::{Split, SplitRefusal, SplitStep},
     system::ClusterRecord,
     verify::{Findings, find_corruption, verify},
 };

@@ -3,9 +3,9 @@
 use ::bytes::Bytes;
 use pontoon_kv::{
     Addresses, Applied, CallId, Change, ClusterTime, Command, CommandError, ConfState, Database, DecodeError,
-    DirectoryId, Encoding, FeatureLevel, ForSplit, Index, Levels, Limits, Member, NodeId, Origin, Principal,
-    Proposal, Proposals, ProposalsBuilder, Reply, Seq, SessionId, SessionKind, Shard, ShardServer, Split,
-    SplitStep, Term, WriteId, WriteKind,
+    DirectoryId, Encoding, FeatureLevel, Index, Levels, Limits, Member, MemberPurpose, NodeId, Origin,
+    Principal, Proposal, Proposals, ProposalsBuilder, Replacement, Reply, Seq, SessionId, SessionKind, Shard,
+    ShardServer, Split, SplitStep, Term, WriteId, WriteKind,
 };
 use pontoon_resp::cluster::{ShardId, Slot};
 
@@ -70,7 +70,7 @@ fn proposals() -> Vec<Proposal> {
             directory: DirectoryId(u128::MAX),
             addresses: addresses(),
             levels: LEVELS,
-            for_split: Some(ForSplit::default()),
+            purpose: MemberPurpose::Split { at: None },
         }),
         propose(Change::Announce {
             node: NodeId(300),
@@ -164,9 +164,12 @@ fn values_round_trip_and_other_lengths_or_versions_are_refused() {
     round_trips(states().into_iter().map(|applied| applied.conf_state).collect());
     let split = |cut| Split { number: Index(7), at: Slot::LAST, servers: vec![NodeId(300)], cut };
     round_trips(vec![split(None), split(Some(Index(9)))]);
-    let (directory, for_split) = (DirectoryId(1 << 100), Some(ForSplit { at: Some(Slot::LAST) }));
-    let member = Member { directory, addresses: addresses(), leaving: true, levels: LEVELS, for_split };
-    round_trips(vec![Member::default(), member]);
+    let (directory, purpose) = (DirectoryId(1 << 100), MemberPurpose::Split { at: Some(Slot::LAST) });
+    let replacement = Replacement { spare: Some(NodeId(300)), count: 2, at: ClusterTime(1 << 40) };
+    let member =
+        Member { directory, addresses: addresses(), leaving: true, levels: LEVELS, purpose, replacement };
+    let standby = Member { purpose: MemberPurpose::Standby, ..Member::default() };
+    round_trips(vec![Member::default(), member, standby]);
 }
 
 #[test]

@@ -1,8 +1,8 @@
 //! Changes of the member records.
 
 use pontoon_kv::{
-    Addresses, Change, ConfState, DirectoryId, Entry, Index, Levels, Machine, MemStore, NodeId, Outcome,
-    Proposals, Refusal, Term,
+    Addresses, Change, ClusterTime, ConfState, DirectoryId, Entry, Index, Levels, Machine, MemStore,
+    MemberPurpose, NodeId, Outcome, Proposals, Refusal, Term,
 };
 
 use crate::common::{integer, members, open, propose};
@@ -28,7 +28,12 @@ impl Cluster {
 
     fn join(&mut self, directory: u128, address: &str) -> Outcome {
         let (directory, addresses) = (DirectoryId(directory), at(address));
-        self.change(Change::Join { directory, addresses, levels: Levels::default(), for_split: None })
+        self.change(Change::Join {
+            directory,
+            addresses,
+            levels: Levels::default(),
+            purpose: MemberPurpose::Voter,
+        })
     }
 
     fn remove(&mut self, node: u64) -> Outcome {
@@ -47,6 +52,29 @@ impl Cluster {
 
     fn set_voters(&mut self, voters: &[u64]) {
         self.apply(ConfState::of_voters(voters.iter().copied().map(NodeId)).to_payload());
+    }
+
+    /// Swaps a voter for a learner by joint consensus at this minute, and returns the claims.
+    fn swap(&mut self, demoted: u64, promoted: u64, minute: u64) -> Vec<(u64, u64, u8)> {
+        let [demoted, promoted] = [demoted, promoted].map(NodeId);
+        let old = self.0.applied().conf_state.voters.clone();
+        let mut voters: Vec<_> =
+            old.iter().map(|voter| if *voter == demoted { promoted } else { *voter }).collect();
+        voters.sort();
+        let next = ConfState::of_voters(voters);
+        let joint = ConfState { voters_outgoing: old, learners_next: vec![demoted], ..next.clone() };
+        for membership in [joint, next] {
+            let (index, clock) = (Index(self.0.applied().index.0 + 1), ClusterTime(minute * 60_000));
+            self.0.apply(&[Entry { index, term: Term(1), clock, data: membership.to_payload() }]).unwrap();
+        }
+        self.claims()
+    }
+
+    /// Each member that is owed a vote, with its spare and its count of replacements.
+    fn claims(&self) -> Vec<(u64, u64, u8)> {
+        let reopened = open(self.0.store().clone());
+        let records = reopened.members().iter().map(|(node, member)| (node, member.replacement));
+        records.filter_map(|(node, record)| Some((node.0, record.spare?.0, record.count))).collect()
     }
 
     fn leaving(&self) -> Vec<u64> {
@@ -136,4 +164,59 @@ fn a_cluster_has_at_most_32_members() {
     }
     assert_eq!(cluster.join(33, "33:8001"), Outcome::Refused(Refusal::TooManyMembers));
     assert_eq!(cluster.join(32, "32:8001"), integer(32));
+}
+
+#[test]
+fn a_standby_does_not_allow_removing_the_last_voter() {
+    let mut cluster = Cluster::new();
+    let (directory, purpose) = (DirectoryId(7), MemberPurpose::Standby);
+    cluster.change(Change::Join { directory, addresses: at("far:8001"), levels: Levels::default(), purpose });
+    assert!(cluster.0.members().is_standby(NodeId(4)));
+    assert_eq!(cluster.0.members().own_shard(Index(0)).servers, [], "other shards don't hear of it");
+    cluster.remove(1);
+    cluster.remove(2);
+    assert_eq!(cluster.remove(3), Outcome::Refused(Refusal::LastMember));
+}
+
+/// The spares are 4 and 5.
+fn with_spares() -> Cluster {
+    let mut cluster = Cluster::new();
+    cluster.join(7, "a:8001");
+    cluster.join(8, "b:8001");
+    cluster
+}
+
+#[test]
+fn replacements_within_an_hour_count_as_relapses() {
+    let mut cluster = with_spares();
+    for (minute, count) in [(100, 1), (159, 2), (218, 3), (278, 1)] {
+        assert_eq!(cluster.swap(3, 4, minute), [(3, 4, count)]);
+        assert_eq!(cluster.swap(4, 3, minute), []);
+    }
+}
+
+#[test]
+fn a_claim_follows_the_vote_through_later_changes() {
+    let mut cluster = with_spares();
+    cluster.swap(3, 4, 0);
+    assert_eq!(cluster.swap(4, 5, 0), [(3, 5, 1)], "the spare has failed, too");
+    assert_eq!(cluster.swap(2, 3, 0), [(2, 5, 1)], "3 votes again, and 5 is still the extra voter");
+    cluster.remove(1);
+    assert_eq!(cluster.swap(1, 2, 0), [], "a removed voter has no claim");
+}
+
+#[test]
+fn a_server_that_lost_its_disk_keeps_its_claim() {
+    for is_replaced_first in [true, false] {
+        let mut cluster = with_spares();
+        cluster.announce(3, 3);
+        if is_replaced_first {
+            cluster.swap(3, 4, 0);
+        }
+        assert_eq!(cluster.join(9, "new:8001"), integer(6));
+        if !is_replaced_first {
+            cluster.swap(3, 4, 0);
+        }
+        assert_eq!(cluster.claims(), [(6, 4, 1)]);
+    }
 }

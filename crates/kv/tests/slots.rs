@@ -5,9 +5,9 @@
 use std::sync::{Arc, Mutex};
 
 use pontoon_kv::{
-    Addresses, Change, ClusterMode, Command, CommandError, DirectoryId, EventFlags, ForSplit, Index, Levels,
-    Limits, Message, NodeId, Observer, Outcome, Refusal, Reply, Seq, SessionId, Slot, SplitStep, Unanswered,
-    WriteBatch, WriteId, WriteKind, blocking::Waiter, keyspaces, read, read_record,
+    Addresses, Change, ClusterMode, Command, CommandError, DirectoryId, EventFlags, Index, Levels, Limits,
+    MemberPurpose, Message, NodeId, Observer, Outcome, Refusal, Reply, Seq, SessionId, Slot, SplitStep,
+    Unanswered, WriteBatch, WriteId, WriteKind, blocking::Waiter, keyspaces, read, read_record,
 };
 use pontoon_resp::cluster::SlotRange;
 
@@ -26,7 +26,7 @@ pub(crate) fn split(group: &mut Group, at: u16, end: fn(Index) -> SplitStep) {
         directory: DirectoryId(number.0.into()),
         addresses: Addresses { peer: number.to_string(), client: String::new() },
         levels: Levels::default(),
-        for_split: Some(ForSplit::default()),
+        purpose: MemberPurpose::Split { at: None },
     };
     let begin = SplitStep::Begin { at: Slot::new(at).unwrap(), servers: 1 };
     let [begin, cut, end] = [begin, SplitStep::Cut(number), end(number)].map(Change::Split);

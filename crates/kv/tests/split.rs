@@ -1,8 +1,8 @@
 //! The steps of a split, in the parent's log and in the child's.
 
 use pontoon_kv::{
-    Addresses, Applied, Change, ClusterId, ClusterMode, Command, ConfState, DirectoryId, ForSplit, Index,
-    Levels, Limits, Machine, MetadataVersion, NodeId, Outcome, Proposal, Refusal, Reply, SessionKind,
+    Addresses, Applied, Change, ClusterId, ClusterMode, Command, ConfState, DirectoryId, Index, Levels,
+    Limits, Machine, MemberPurpose, MetadataVersion, NodeId, Outcome, Proposal, Refusal, Reply, SessionKind,
     SplitRefusal, SplitStep, Term, acl::UserChange,
 };
 use pontoon_resp::cluster::{ShardId, Slot};
@@ -29,12 +29,16 @@ fn join(group: &mut Group, at: Option<u16>) -> NodeId {
 }
 
 fn ask_to_join(group: &mut Group, at: Option<u16>) -> Outcome {
+    join_as(group, MemberPurpose::Split { at: at.map(slot) })
+}
+
+fn join_as(group: &mut Group, purpose: MemberPurpose) -> Outcome {
     let directory = group.machine.applied().index.0 + 100;
     let change = Change::Join {
         directory: DirectoryId(directory.into()),
         addresses: Addresses { peer: format!("{directory}:8001"), client: format!("{directory}:7001") },
         levels: Levels::default(),
-        for_split: Some(ForSplit { at: at.map(slot) }),
+        purpose,
     };
     group.apply_one(propose(change))
 }
@@ -262,4 +266,12 @@ fn shared_metadata_has_a_limit() {
     assert_eq!(outcomes[100], Outcome::Done);
     assert!(format!("{:?}", outcomes[104]).contains("limited to 4 MiB"));
     assert_eq!(open(owner.machine.store().clone()).users(), owner.machine.users());
+}
+
+#[test]
+fn a_split_never_takes_a_standby() {
+    let mut group = Group::new();
+    group.set_limits(strict());
+    join_as(&mut group, MemberPurpose::Standby);
+    assert_eq!(begin(&mut group, MIDDLE), refused(SplitRefusal::TooFewServers { needed: 1, waiting: 0 }));
 }

@@ -58,6 +58,10 @@ impl Gossiper {
             self.seeds.1 -= 1;
             addresses.clone_from(&self.seeds.0);
         }
+        // A standby may know its leader and still be hours behind, so it would spread old records.
+        if members.is_standby(config.node) {
+            return addresses;
+        }
         let due_at = |shard: &&Shard| self.contacts.get(&shard.id).map_or(0, |contact| contact.due_at);
         if let Some(shard) = members.shards().min_by_key(due_at).filter(|shard| due_at(shard) <= now) {
             let contact = self.contacts.entry(shard.id).or_default();

@@ -43,10 +43,32 @@ pub struct Health {
     pub failures_survived: usize,
     /// Whether a quorum is storing the leader's entries.
     pub has_quorum: bool,
-    /// All members, including the leader, in the order of their ids.
+    /// All members except for standbys, including the leader, in the order of their ids.
     pub members: Vec<MemberHealth>,
+    /// The standbys, which have no effect on any other field.
+    pub standbys: Vec<StandbyHealth>,
     /// The `(sender, receiver)` of each link that is down even though both members are running.
     pub broken_links: Vec<(NodeId, NodeId)>,
+}
+
+impl Health {
+    /// Returns the members that have no fault and no broken link.
+    pub(crate) fn healthy_members(&self) -> impl Iterator<Item = NodeId> {
+        let working = self.members.iter().filter(|member| member.fault.is_none()).map(|member| member.node);
+        working.filter(|node| self.broken_links.iter().all(|(from, to)| from != node && to != node))
+    }
+}
+
+/// The progress of a standby. Standbys aren't probed, because distance is no fault.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct StandbyHealth {
+    /// The standby's id.
+    pub node: NodeId,
+    /// Whether the standby is responding to the leader.
+    pub is_responsive: bool,
+    /// Milliseconds since the oldest entry that the standby lacks was committed, or 0 if it lacks
+    /// none. `None` if that happened before this leader was elected, or before the standby joined.
+    pub lag_ms: Option<u64>,
 }
 
 /// The health of one member.

@@ -298,6 +298,11 @@ pub enum Output {
     /// [`Input::SnapshotSent`] at the end. The follower's driver reports
     /// [`Input::SnapshotReceived`].
     SendSnapshot(Message),
+    /// Abort the transfer to this follower, if any, and release its view. No report is needed.
+    CancelSnapshot {
+        /// The follower whose snapshot is outdated.
+        to: NodeId,
+    },
     /// Durably replace the state with the received snapshot, after all earlier `Apply`s. Then
     /// report [`Input::SnapshotInstalled`].
     InstallSnapshot(SnapshotMeta),

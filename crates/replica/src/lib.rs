@@ -90,6 +90,7 @@
 //! | `apply_lag` | how long committed entries wait to be applied |
 //! | `commit_notifier` | notifies members of a commit at once if their clients wait for it |
 //! | `disk_space` | whether the cluster has disk space for more data |
+//! | `standby` | the lag of a standby, and the pauses between its snapshots |
 //! | `sharding` | a member's view of other shards, built from the next three rows |
 //! | `split` | both sides of a split: the parent's leader and the new servers |
 //! | [`gossip`], `gossiper`, `topology` | messages between shards, and the resulting shard map |
@@ -123,6 +124,7 @@ mod requests;
 mod seed;
 mod sharding;
 mod split;
+mod standby;
 mod status;
 mod topology;
 

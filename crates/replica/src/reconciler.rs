@@ -16,17 +16,25 @@
 //! 6. A voter is leaving, or silent: make it a learner, and promote a spare to voter in the same
 //!    step. A silent voter keeps its vote until there is a spare.
 //! 7. There are enough spares for the next odd number of voters: make them voters.
+//! 8. A voter that a spare replaced has stayed caught up: swap them back, so that the votes are in
+//!    the zones where the operator put them. Since this isn't urgent, it waits until all resulting
+//!    voters are healthy and no split is in progress.
 //!
-//! A *spare* is a learner that keeps up with the log, and doesn't wait for a split. Changes of
+//! A *spare* is a learner that keeps up with the log, and [may vote](Member::may_vote). Changes of
 //! voters are joint (Raft paper, section 6), and begin only if a majority of the resulting voters
 //! stores entries now. Otherwise, the cluster could commit nothing until a failed voter returns.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
-use pontoon_kv::{ConfState, Members, NodeId};
+use pontoon_kv::{ConfState, Member, Members, NodeId, Replacement};
 
 /// Maximum number of voters. More voters would make every write slower.
 const VOTERS_MAX: usize = 5;
+
+/// A replaced voter must stay caught up for this many checks to get its vote back.
+const RETURN_CHECKS: u32 = 20;
+/// Each relapse doubles [`RETURN_CHECKS`], up to this many times.
+const RETURN_DOUBLINGS_MAX: u8 = 5;
 
 /// How each member has been replicating, as observed at the leader's recent checks.
 #[derive(Debug, Clone, Default)]
@@ -40,6 +48,10 @@ pub struct Activity {
     pub silent: BTreeSet<NodeId>,
     /// Members that have kept up with the log for several checks in a row.
     pub caught_up: BTreeSet<NodeId>,
+    /// The number of consecutive checks at which each member was responsive and had kept up.
+    pub steady_checks: BTreeMap<NodeId, u32>,
+    /// Members that have no fault and no broken link.
+    pub healthy: BTreeSet<NodeId>,
 }
 
 /// The leader's next action to make Raft's membership agree with the member records.
@@ -73,8 +85,9 @@ pub fn next_step(leader: NodeId, now: &ConfState, members: &Members, activity: &
         return Some(with_learners(now, now.learners.iter().copied().filter(|learner| learner != node)));
     }
 
-    let waits = |node: &&NodeId| members.get(**node).is_some_and(|member| member.for_split.is_some());
-    let stays = |node: &&NodeId| !is_leaving(node) && !waits(node) && activity.responsive.contains(node);
+    let stays = |node: &&NodeId| {
+        !is_leaving(node) && !members.is_reserved(**node) && activity.responsive.contains(node)
+    };
     let (spares, lagging): (Vec<NodeId>, Vec<NodeId>) =
         now.learners.iter().filter(stays).partition(|node| activity.caught_up.contains(node));
     // Voters that don't answer leave first, so that more of the remaining voters answer.
@@ -89,12 +102,32 @@ pub fn next_step(leader: NodeId, now: &ConfState, members: &Members, activity: &
         None => (&spares[..promotions(now.voters.len(), spares.len())], None),
     };
     if promoted.is_empty() && demoted.is_none() {
-        return None;
+        return return_vote(now, members, activity);
     }
     let next = joint(now, promoted, demoted);
     let stores = |voter: &&NodeId| **voter == leader || activity.storing.contains(voter);
     let (storing, others): (Vec<NodeId>, Vec<NodeId>) = next.voters.iter().partition(stores);
     Some(if storing.len() > others.len() { Step::Change(next) } else { Step::Await(others) })
+}
+
+/// Returns the step that gives a replaced voter its vote back, if one is due.
+fn return_vote(now: &ConfState, members: &Members, activity: &Activity) -> Option<Step> {
+    if members.split.is_some() {
+        return None;
+    }
+    let swap = |(node, member): (NodeId, &Member)| {
+        let Replacement { spare, count, .. } = member.replacement;
+        let spare = spare.filter(|spare| now.voters.contains(spare))?;
+        let needed = RETURN_CHECKS << count.saturating_sub(1).min(RETURN_DOUBLINGS_MAX);
+        let is_due = now.learners.contains(&node) && *activity.steady_checks.get(&node)? >= needed;
+        is_due.then(|| joint(now, &[node], Some(spare)))
+    };
+    let is_healthy = |next: &ConfState| next.voters.iter().all(|voter| activity.healthy.contains(voter));
+    let next = members.iter().filter_map(swap).find(is_healthy)?;
+    // A member's health is up to a second old, so each one must also have responded just now.
+    let awaited: Vec<NodeId> =
+        next.voters.iter().copied().filter(|voter| !activity.storing.contains(voter)).collect();
+    Some(if awaited.is_empty() { Step::Change(next) } else { Step::Await(awaited) })
 }
 
 /// Returns the number of spares to promote, so that the number of voters is odd. An even number of

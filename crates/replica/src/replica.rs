@@ -11,9 +11,10 @@ mod proposals;
 mod ready;
 mod service;
 mod splitting;
+mod standbys;
 mod time;
 
-use std::sync::Arc;
+use std::{collections::BTreeMap, sync::Arc};
 
 use pontoon_kv::{
     ConfState, DiskSpace, Entry, Index, Members, NodeId, SessionId, Term,
@@ -37,6 +38,7 @@ use crate::{
     requests::Requests,
     sharding::Sharding,
     split::NewServer,
+    standby::Standby,
 };
 
 /// A member of a Raft group. See the [crate] for how to drive it.
@@ -66,6 +68,8 @@ pub struct Replica {
     /// The membership that raft-rs uses now, for elections and majorities.
     membership: Arc<ConfState>,
     membership_changes: MembershipChanges,
+    /// Empty unless this member leads.
+    standbys: BTreeMap<NodeId, Standby>,
     sharding: Sharding,
     new_server: NewServer,
 
@@ -107,6 +111,7 @@ impl Replica {
             membership: Arc::default(),
             membership_changes: MembershipChanges::default(),
             bootstrap_votes: BootstrapVotes::default(),
+            standbys: BTreeMap::new(),
             sharding: Sharding::default(),
             new_server: NewServer::default(),
             messages: Vec::new(),

@@ -14,4 +14,5 @@ mod sessions;
 mod slow_writes;
 mod snapshots;
 mod split;
+mod standby;
 mod writes;

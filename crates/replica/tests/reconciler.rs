@@ -6,8 +6,8 @@
 use std::collections::BTreeSet;
 
 use pontoon_kv::{
-    Addresses, Applied, CallId, Change, ConfState, DirectoryId, Entry, Index, Levels, Machine, MemStore,
-    NodeId, Proposal, Proposals, Term,
+    Addresses, Applied, CallId, Change, ClusterMode, ConfState, DirectoryId, Entry, Index, Levels, Limits,
+    Machine, MemStore, MemberPurpose, NodeId, Proposal, Proposals, Slot, SplitStep, Term,
 };
 use pontoon_replica::reconciler::{Activity, Step, next_step};
 
@@ -18,6 +18,8 @@ struct Cluster {
     dead: BTreeSet<NodeId>,
     /// Members that answer, but don't keep up with the log.
     lagging: BTreeSet<NodeId>,
+    /// The number of checks for which all other members have kept up.
+    steady_checks: u32,
 }
 
 impl Cluster {
@@ -25,7 +27,13 @@ impl Cluster {
     fn of(voters: &[u64]) -> Cluster {
         let initial = Applied::initial(voters.iter().copied().map(NodeId));
         let machine = Machine::open(MemStore::new(), initial).expect("an empty store");
-        Cluster { machine, leader: voters[0], dead: BTreeSet::new(), lagging: BTreeSet::new() }
+        Cluster {
+            machine,
+            leader: voters[0],
+            dead: BTreeSet::new(),
+            lagging: BTreeSet::new(),
+            steady_checks: 0,
+        }
     }
 
     fn apply(&mut self, data: bytes::Bytes) {
@@ -40,6 +48,10 @@ impl Cluster {
     }
 
     fn join(&mut self, servers: u128) {
+        self.join_as(servers, MemberPurpose::Voter);
+    }
+
+    fn join_as(&mut self, servers: u128, purpose: MemberPurpose) {
         for _ in 0..servers {
             let directory = self.machine.applied().index.0;
             let addresses = Addresses { peer: directory.to_string(), ..Addresses::default() };
@@ -48,7 +60,7 @@ impl Cluster {
                 directory: DirectoryId(directory.into()),
                 addresses,
                 levels,
-                for_split: None,
+                purpose,
             });
         }
     }
@@ -66,7 +78,14 @@ impl Cluster {
             let responsive: BTreeSet<NodeId> = nodes.difference(&self.dead).copied().collect();
             let caught_up: BTreeSet<NodeId> = responsive.difference(&self.lagging).copied().collect();
             let storing = caught_up.clone();
-            let activity = Activity { storing, responsive, silent: self.dead.clone(), caught_up };
+            let activity = Activity {
+                storing,
+                responsive,
+                silent: self.dead.clone(),
+                steady_checks: caught_up.iter().map(|node| (*node, self.steady_checks)).collect(),
+                healthy: caught_up.clone(),
+                caught_up,
+            };
             match next_step(NodeId(self.leader), &membership, self.machine.members(), &activity) {
                 None => return lines,
                 Some(Step::Await(members)) => {
@@ -205,4 +224,56 @@ fn a_cluster_of_one_moves_to_another_machine() {
     cluster.join(1);
     cluster.remove(1);
     assert_eq!(cluster.settle(), ["1 + 2", "2 (1)", "2 leads", "2 + 1", "2"]);
+}
+
+#[test]
+fn a_standby_never_votes_and_delays_no_change() {
+    let mut cluster = Cluster::of(&[1, 2, 3]);
+    cluster.join_as(3, MemberPurpose::Standby);
+    cluster.dead.insert(NodeId(3));
+    cluster.lagging.insert(NodeId(6));
+    assert_eq!(cluster.settle(), ["1 2 3 + 4", "1 2 3 + 4 5", "1 2 3 + 4 5 6"]);
+    cluster.remove(3);
+    assert_eq!(cluster.settle().last().unwrap(), "1 2 + 4 5 6");
+}
+
+/// Lets the spare 4 replace the voter 3, which then returns.
+fn replace_3(cluster: &mut Cluster) {
+    cluster.dead.insert(NodeId(3));
+    assert_eq!(cluster.settle().last().unwrap(), "1 2 4 + 3");
+    cluster.dead.clear();
+}
+
+#[test]
+fn a_voter_gets_its_vote_back_later_after_each_relapse() {
+    let mut cluster = Cluster::of(&[1, 2, 3]);
+    cluster.join(1);
+    for checks in [20, 40, 80, 160, 320, 640, 640] {
+        replace_3(&mut cluster);
+        cluster.steady_checks = checks - 1;
+        assert_eq!(cluster.settle(), [""; 0]);
+        cluster.steady_checks = checks;
+        assert_eq!(cluster.settle(), ["1 2 3 (1 2 4)", "1 2 3 + 4"]);
+    }
+}
+
+#[test]
+fn a_vote_returns_only_to_a_healthy_and_settled_shard() {
+    let mut cluster = Cluster::of(&[1, 2, 3]);
+    cluster.join(1);
+    replace_3(&mut cluster);
+    cluster.steady_checks = 20;
+    cluster.leader = 4;
+    cluster.lagging.insert(NodeId(2));
+    assert_eq!(cluster.settle(), [""; 0], "a resulting voter is unhealthy");
+    cluster.lagging.clear();
+
+    let settings = Limits { cluster_mode: ClusterMode::Strict, ..Limits::default() }.settings();
+    cluster.change(Change::Set { settings });
+    cluster.join_as(1, MemberPurpose::Split { at: None });
+    cluster.change(Change::Split(SplitStep::Begin { at: Slot::LAST, servers: 1 }));
+    assert_eq!(cluster.settle(), ["1 2 4 + 3 5"], "a split is in progress");
+
+    cluster.remove(5);
+    assert_eq!(cluster.settle(), ["1 2 4 + 3", "1 2 3 (1 2 4)", "1 leads", "1 2 3 + 4"]);
 }

@@ -1,8 +1,8 @@
 //! A split of a shard with one voter, n1, and one new server, n2.
 
 use pontoon_kv::{
-    Addresses, Applied, Change, ClusterMode, ClusterTime, ConfState, DirectoryId, Entry, ForSplit, GroupId,
-    Index, Levels, Limits, Machine, MemStore, NodeId, Refusal, Reply, SplitStep, Term,
+    Addresses, Applied, Change, ClusterMode, ClusterTime, ConfState, DirectoryId, Entry, GroupId, Index,
+    Levels, Limits, Machine, MemStore, MemberPurpose, NodeId, Refusal, Reply, SplitStep, Term,
 };
 use pontoon_replica::{
     Answer, Config, HardState, Input, Message, MessageKind, NotExecuted, Output, Persist, Recipient, Replica,
@@ -92,8 +92,8 @@ impl Pair {
     fn splitting() -> Pair {
         let mut pair = Pair([PARENT, NEW].map(|at| Server::start(at, Disk::default())));
         pair.pass(40);
-        let (addresses, for_split) = (addresses(NEW), Some(ForSplit::default()));
-        let join = Change::Join { directory: DirectoryId(2), addresses, levels: Levels::KNOWN, for_split };
+        let (addresses, purpose) = (addresses(NEW), MemberPurpose::Split { at: None });
+        let join = Change::Join { directory: DirectoryId(2), addresses, levels: Levels::KNOWN, purpose };
         pair.0[PARENT].replica.step(Input::Propose(join));
         pair.pass(200);
         assert_eq!(pair.0[NEW].replica.status().role, Role::Learner);

@@ -7,8 +7,8 @@ use crate::{
 
 /// The reply to `PONTOON ID`: `[cluster, member, first slot, last slot]`.
 ///
-/// A server that is waiting for a split sends a null cluster id so that clients move on. It appends
-/// the real id as a fifth element for tools that only observe it.
+/// A reserved server sends a null cluster id so that clients move on. It appends the real id
+/// as a fifth element for tools that only observe it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Identity {
     /// The cluster id, or `None` until the server has applied the cluster's first entries.
@@ -17,8 +17,8 @@ pub struct Identity {
     pub member: u64,
     /// The slots of the server's shard.
     pub slots: SlotRange,
-    /// Whether the server is waiting for a split, after which it will belong to the new shard.
-    pub is_for_split: bool,
+    /// Whether the server is a standby, or is waiting for a split that will move it to a new shard.
+    pub is_reserved: bool,
 }
 
 impl Identity {
@@ -28,7 +28,7 @@ impl Identity {
         let member = Reply::Integer(self.member.cast_signed());
         let [first, last] =
             [self.slots.first, self.slots.last].map(|slot| Reply::Integer(slot.number().into()));
-        Reply::Array(match self.is_for_split {
+        Reply::Array(match self.is_reserved {
             true => vec![Reply::Nil, member, first, last, cluster],
             false => vec![cluster, member, first, last],
         })
@@ -43,7 +43,7 @@ impl Identity {
         else {
             return None;
         };
-        let (cluster, is_for_split) = match (cluster, rest) {
+        let (cluster, is_reserved) = match (cluster, rest) {
             (Reply::Bytes(id), _) => (Some(id), false),
             (Reply::Nil, [Reply::Bytes(id), ..]) => (Some(id), true),
             (Reply::Nil, _) => (None, false),
@@ -53,7 +53,7 @@ impl Identity {
             cluster: cluster.map(|id| String::from_utf8_lossy(id).into_owned()),
             member: member.cast_unsigned(),
             slots: SlotRange { first: Slot::new(*first)?, last: Slot::new(*last)? },
-            is_for_split,
+            is_reserved,
         })
     }
 }
@@ -64,9 +64,9 @@ mod tests {
 
     #[test]
     fn each_kind_of_server_is_recognized_by_its_reply() {
-        for (cluster, is_for_split) in [(None, false), (Some("ab"), false), (Some("ab"), true)] {
+        for (cluster, is_reserved) in [(None, false), (Some("ab"), false), (Some("ab"), true)] {
             let slots = "100-8191".parse().unwrap();
-            let identity = Identity { cluster: cluster.map(String::from), member: 7, slots, is_for_split };
+            let identity = Identity { cluster: cluster.map(String::from), member: 7, slots, is_reserved };
             assert_eq!(Identity::from_reply(&identity.to_reply()), Some(identity));
         }
         assert_eq!(Identity::from_reply(&Reply::Array(vec![Reply::Nil, Reply::Integer(1)])), None);

@@ -113,6 +113,7 @@ impl Server {
         let (fatal, failed) = bounded(1);
         let fatal = Fatal(fatal);
         let recovered = Recovered::open(&directory, &settings, GROUP, notifier(core.clone(), fatal.clone()))?;
+        recovered.check_purpose(&settings)?;
 
         // Members refuse an old copy of a data directory, which they recognize by the end of its
         // log.
@@ -319,8 +320,12 @@ fn bind_peer_port(settings: &Settings) -> Result<TcpListener, StartError> {
 /// Refuses to advertise `0.0.0.0`, where other members would connect to themselves, and addresses
 /// that they wouldn't accept in a handshake.
 fn check_advertised(Addresses { peer, client }: &Addresses) -> Result<(), StartError> {
-    let text = if peer.parse().is_ok_and(|address: SocketAddr| address.ip().is_unspecified()) {
+    let is_unspecified =
+        |text: &str| text.parse().is_ok_and(|address: SocketAddr| address.ip().is_unspecified());
+    let text = if is_unspecified(peer) {
         format!("no other server can connect to {peer}: set --advertise to an address that they can reach")
+    } else if is_unspecified(client) {
+        format!("no client can connect to {client}: set --advertise-client to an address that they can reach")
     } else if let Some(long) = [peer, client].into_iter().find(|address| address.len() > TEXT_BYTES_MAX) {
         format!("this server's address {long} has more than {TEXT_BYTES_MAX} bytes: use a shorter host name")
     } else {

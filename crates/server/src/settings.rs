@@ -10,7 +10,7 @@ use std::{
     time::Duration,
 };
 
-use pontoon_kv::{Addresses, DirectoryId, GroupId, Index, Limits, NodeId, Setting};
+use pontoon_kv::{Addresses, DirectoryId, GroupId, Index, Limits, MemberPurpose, NodeId, Setting};
 use pontoon_replica::Config;
 use pontoon_resp::{Address, cluster::ShardId};
 use pontoon_storage::{DataDirectory, DirectoryError, Owner};
@@ -99,8 +99,9 @@ pub struct Settings {
     pub may_bootstrap: bool,
     /// The shard for a new server to join. `None` means the shard of the member it contacts.
     pub shard: Option<ShardId>,
-    /// Whether a new server waits for a split, unless its `shard` exists already.
-    pub for_split: bool,
+    /// The purpose for which a new server joins. It waits for a split only if its `shard` doesn't
+    /// exist yet.
+    pub purpose: MemberPurpose,
     /// The data directory. It's created if it doesn't exist.
     pub data: PathBuf,
     /// Client address, `host:port`.
@@ -116,6 +117,8 @@ pub struct Settings {
     pub admin_login_without_tls: bool,
     /// Address at which other members reach this server, `host:port`, if it isn't `peer_listen`.
     pub advertise: Option<String>,
+    /// Address at which clients reach this server, `host:port`, if it isn't `listen`.
+    pub advertise_client: Option<String>,
     /// The server's certificate, if clients can use TLS.
     pub tls: Option<TlsFiles>,
     /// Password of the `default` user, until the cluster has stored a password for this user.
@@ -189,7 +192,7 @@ impl Settings {
             join_lists_all: false,
             may_bootstrap: true,
             shard: None,
-            for_split: false,
+            purpose: MemberPurpose::Voter,
             data,
             listen: "127.0.0.1:7001".to_string(),
             peer_listen: Settings::PEER_LISTEN_DEFAULT.to_string(),
@@ -197,6 +200,7 @@ impl Settings {
             admin_names: Vec::new(),
             admin_login_without_tls: false,
             advertise: None,
+            advertise_client: None,
             tls: None,
             password: None,
             resets_default_user: false,
@@ -345,13 +349,60 @@ impl Settings {
     /// The addresses at which clients and other members reach this server. `client` and `peer` are
     /// the addresses at which the server listens.
     pub(crate) fn addresses(&self, client: SocketAddr, peer: SocketAddr) -> Addresses {
-        let initial_member =
-            self.cluster.initial_members.get(&self.node).filter(|address| !address.is_empty());
-        let peer = self.advertise.as_ref().or(initial_member).cloned().unwrap_or_else(|| peer.to_string());
-        let client = match client.ip().is_unspecified() {
-            true => Address { port: client.port(), ..Address::parse(&peer).unwrap_or_default() }.to_string(),
-            false => client.to_string(),
-        };
-        Addresses { peer, client }
+        let peer = self.given_peer_address().cloned().unwrap_or_else(|| named(&self.peer_listen, peer));
+        Addresses { peer, client: self.client_address(client) }
+    }
+
+    /// The address to advertise to clients, if the client port is bound to `bound`.
+    pub(crate) fn client_address(&self, bound: SocketAddr) -> String {
+        match &self.advertise_client {
+            Some(address) => address.clone(),
+            None if bound.ip().is_unspecified() => {
+                let peer = Address::parse(self.given_peer_address().unwrap_or(&self.peer_listen));
+                Address { port: bound.port(), ..peer.unwrap_or_default() }.to_string()
+            }
+            None => named(&self.listen, bound),
+        }
+    }
+
+    fn given_peer_address(&self) -> Option<&String> {
+        let initial_member = self.cluster.initial_members.get(&self.node);
+        self.advertise.as_ref().or(initial_member.filter(|address| !address.is_empty()))
+    }
+}
+
+/// Returns a bound address with the host name from its `listen` setting, if there is one. A
+/// certificate for that name doesn't cover the IP address that the name resolves to.
+fn named(listen: &str, bound: SocketAddr) -> String {
+    match Address::parse(listen) {
+        Some(listen) if listen.ip().is_none() && !bound.ip().is_unspecified() => {
+            Address { port: bound.port(), ..listen }.to_string()
+        }
+        _ => bound.to_string(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn configured_host_names_are_advertised() {
+        for (listen, bound, advertise_client, client) in [
+            ("db1:0", "10.0.0.1:7001", None, "db1:7001"),
+            ("[::1]:7001", "[::1]:7001", None, "[::1]:7001"),
+            ("0.0.0.0:7001", "0.0.0.0:7001", None, "internal:7001"),
+            ("0.0.0.0:7001", "0.0.0.0:7001", Some("public:6379"), "public:6379"),
+        ] {
+            let settings = Settings {
+                listen: listen.into(),
+                peer_listen: "internal:8001".into(),
+                advertise_client: advertise_client.map(String::from),
+                ..Settings::new(NodeId(1), "unused".into())
+            };
+            let addresses =
+                settings.addresses(bound.parse().expect("an address"), ([10, 0, 0, 1], 8001).into());
+            assert_eq!((&*addresses.client, &*addresses.peer), (client, "internal:8001"));
+        }
     }
 }

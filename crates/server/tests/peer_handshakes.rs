@@ -9,8 +9,8 @@ use std::{
 
 use bytes::{Bytes, BytesMut};
 use pontoon_kv::{
-    Addresses, Applied, CallId, Change, ClusterMode, ConfState, DirectoryId, Entry, ForSplit, Index, Levels,
-    Machine, MemStore, Members, NodeId, Proposal, Proposals, SplitStep, Term,
+    Addresses, Applied, CallId, Change, ClusterMode, ConfState, DirectoryId, Entry, Index, Levels, Machine,
+    MemStore, MemberPurpose, Members, NodeId, Proposal, Proposals, SplitStep, Term,
 };
 use pontoon_replica::{Input, MessageKind};
 use pontoon_resp::cluster::Slot;
@@ -139,8 +139,8 @@ fn a_server_of_a_split_is_not_told_to_delete_its_data() {
     let strict = (ClusterMode::Strict as u8).to_string();
     change(Change::Set { settings: vec![("cluster-mode".into(), strict.into())] });
     let addresses = Addresses { peer: "two:8001".to_string(), client: "two:7001".to_string() };
-    let for_split = Some(ForSplit { at: None });
-    change(Change::Join { directory: DirectoryId(2), addresses, levels: Levels::KNOWN, for_split });
+    let purpose = MemberPurpose::Split { at: None };
+    change(Change::Join { directory: DirectoryId(2), addresses, levels: Levels::KNOWN, purpose });
     let begun = change(Change::Split(SplitStep::Begin { at: Slot::new(8192).unwrap(), servers: 1 }));
     let cut = change(Change::Split(SplitStep::Cut(begun.split.as_ref().expect("it has begun").number)));
     change(Change::Split(SplitStep::Commit(cut.cut().expect("it has a cut"))));
@@ -240,8 +240,12 @@ fn a_new_server_joins_by_asking_a_member() {
         let (contact, new) = (settings[0].peer_listen.clone(), new.clone());
         async move { join(&contact, new).await }
     });
-    let wanted =
-        Change::Join { directory, addresses: addresses.clone(), levels: Levels::KNOWN, for_split: None };
+    let wanted = Change::Join {
+        directory,
+        addresses: addresses.clone(),
+        levels: Levels::KNOWN,
+        purpose: MemberPurpose::Voter,
+    };
     one.events_until("the proposal", |events| {
         inputs(events).any(|input| matches!(input, Input::Propose(change) if *change == wanted))
     });

@@ -165,6 +165,21 @@ fn transfers_without_blocks_or_receiver_end_too() {
 }
 
 #[test]
+fn a_canceled_transfer_releases_its_view() {
+    let (one, two) = pair();
+    let (held, released) = mpsc::channel::<()>();
+    let endless = Blocks(move || {
+        // Dropped with the source.
+        let _ = &held;
+        Ok(Some(Bytes::from_static(b"block")))
+    });
+    one.peers.send_snapshot(GROUP, snapshot_message(one.node, two.node, 3, 100), Box::new(endless));
+    await_that("it has begun", || *two.snapshots.stages_open.lock().unwrap() == 1);
+    one.peers.cancel_snapshot(GROUP, two.node);
+    assert_eq!(released.recv_timeout(TIMEOUT), Err(mpsc::RecvTimeoutError::Disconnected));
+}
+
+#[test]
 fn a_stalled_transfer_is_given_up() {
     let (one, two) = pair();
     let (release, wait) = mpsc::channel::<()>();

@@ -22,7 +22,7 @@ fn identity(node: u64) -> Identity {
         other_secrets: Vec::new(),
         build: Build::default(),
         log_end: Index(10 * node),
-        place: Place { cluster_id: Some(ClusterId(7)), shard: Some(ShardId::default()), for_split: false },
+        place: Place { cluster_id: Some(ClusterId(7)), shard: Some(ShardId::default()), ..Place::default() },
     }
 }
 

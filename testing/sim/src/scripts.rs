@@ -72,6 +72,10 @@ pub enum Script {
     SlowLearners,
     /// Slow writes on the leader don't starve the writes of followers
     SlowWrites,
+    /// Standbys never vote, delay no write, and can't make the log grow without limit
+    Standbys,
+    /// A voter gets its vote back from a spare, even after restarts, and later after a relapse
+    VoteReturns,
 }
 
 impl Script {
@@ -87,7 +91,7 @@ impl Script {
         match self {
             // With one entry per message, the old entry arrives before the new leader's own entry.
             Script::Figure8 => setup.config.append_bytes_max = 1,
-            Script::Import | Script::LateSnapshot | Script::LongSnapshot => {
+            Script::Import | Script::LateSnapshot | Script::LongSnapshot | Script::Standbys => {
                 setup.config.log_bytes_max = Some(LOG_BYTES_MAX)
             }
             // Syncs take long enough for a crash between two writes.
@@ -127,6 +131,8 @@ impl Script {
             Script::SlowClock => clocks::slow_clock(world, leader),
             Script::SlowLearners => membership::slow_learners(world, leader),
             Script::SlowWrites => slow_writes::run(world, leader, seed),
+            Script::Standbys => membership::standbys(world, leader),
+            Script::VoteReturns => membership::vote_returns(world),
         }?;
         settle(world).map(drop)
     }

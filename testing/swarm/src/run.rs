@@ -8,13 +8,18 @@ use std::{collections::VecDeque, env, iter, ops::Range, slice, sync::Mutex, thre
 use bytes::Bytes;
 use pontoon_kv::{
     Addresses, Applied, CallId, Change, ClusterTime, Command, CommandError, Database, DirectoryId, Entry,
-    ForSplit, Guard, Index, Levels, Limits, Machine, MemStore, NodeId, Outcome, Proposal, Proposals, Reader,
-    Refusal, Reply, Seq, SessionId, SessionKind, Slot, SplitStep, Store, Term, Unanswered, read, read_record,
-    sole_key, state_hash, verify,
+    Guard, Index, Levels, Limits, Machine, MemStore, MemberPurpose, NodeId, Outcome, Proposal, Proposals,
+    Reader, Refusal, Reply, Seq, SessionId, SessionKind, Slot, SplitStep, Store, Term, Unanswered, read,
+    read_record, sole_key, state_hash, verify,
 };
 use pontoon_resp::cluster::Moved;
 
-use crate::{Generator, Shape, Target, model::Model, waste};
+use crate::{
+    Generator, Shape, Target,
+    model::Model,
+    sizes::{self, FullDatabases},
+    waste,
+};
 
 const CALL: CallId = CallId { node: NodeId(1), nonce: 1 };
 /// Cluster time of the first entry: September 2001.
@@ -69,6 +74,8 @@ pub struct Run {
     pub generator: Generator,
     /// Number of commands so far. Each command of a transaction counts.
     pub commands: u64,
+    /// Number of requests that a full database has refused.
+    pub refusals: u64,
     machine: Machine<MemStore>,
     model: Model,
     log: Vec<Entry>,
@@ -90,6 +97,7 @@ impl Run {
             model: Model::new(&shape),
             generator: Generator::new(shape),
             commands: 0,
+            refusals: 0,
             machine: Machine::open(MemStore::new(), Applied::default()).expect("an empty store opens"),
             log: Vec::new(),
             earlier_entries: 0,
@@ -153,7 +161,7 @@ impl Run {
             directory: DirectoryId(number.0.into()),
             addresses: Addresses { peer: number.to_string(), client: String::new() },
             levels: Levels::default(),
-            for_split: Some(ForSplit::default()),
+            purpose: MemberPurpose::Split { at: None },
         };
         let end = if is_child { SplitStep::Bootstrap(number) } else { SplitStep::Commit(number) };
         let steps = [SplitStep::Begin { at: upper.first, servers: 1 }, SplitStep::Cut(number), end];
@@ -184,7 +192,10 @@ impl Run {
             || self.generator.shape.target == Target::Fuzzer
             || self.generator.rng.chance(0.1)
             || self.is_undecided(command);
+        let full = FullDatabases::of(&self.machine);
         let reply = if is_logged { self.write(command) } else { self.read(command) };
+        full.check(&self.machine, command, &reply);
+        self.refusals += u64::from(sizes::is_oom(&reply));
         (self.requests, self.commands) = (self.requests + 1, self.commands + command.parts().len() as u64);
         self.work += (command.bytes() + reply.bytes()) / 100;
         assert!(!reports_bug(&reply), "{reply:?}");
@@ -199,6 +210,7 @@ impl Run {
             self.model.unreaped = 0;
             if is_logged && self.requests.is_multiple_of(8) {
                 waste::check_free_pages(store);
+                sizes::check_sums(&self.machine, &state);
             }
         }
         // Comparing whole values after each write would take most of the time.

@@ -140,6 +140,8 @@ The new cluster contains only the writes that this server received, so acknowled
 missing. If several servers survive, run `pontoon inspect` on each and choose the highest last term, \
 breaking ties by the highest last index. OLD is not modified.
 
+This command also promotes a standby after the main region is lost. Stop or fence off all voters first.
+
 Examples:
   pontoon inspect /var/lib/pontoon
   pontoon recover /var/lib/pontoon --data /var/lib/pontoon-new --accept-loss

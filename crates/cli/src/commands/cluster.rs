@@ -74,6 +74,8 @@ pub fn drain(args: DrainArgs) -> Result<(), Failure> {
 fn drain_shard(shard: &Shard, id: Option<u64>, yes: bool, timeout: Duration) -> Result<(), Failure> {
     let (mut cluster, all) = (AdminClient::of_shard(shard, timeout), id.is_none());
     let mut members = cluster.members()?;
+    // A standby may be down in a healthy cluster, which must not keep the others from restarting.
+    members.sort_by_key(|member| member.role == MemberRole::Standby);
     let servers = match id {
         Some(id) => vec![find(&members, id)?],
         None => members.iter().collect(),

@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use pontoon_admin::{Cause, Diagnosis, Problem, SlowReport, SlowRequest};
+use pontoon_admin::{Cause, Diagnosis, MemberRole, Problem, SlowReport, SlowRequest};
 use pontoon_cli_support::{
     args::CallArgs,
     remote::{
@@ -23,11 +23,15 @@ pub fn doctor(args: DoctorArgs) -> Result<(), Failure> {
     let shards = find_shards(&args.call)?;
     let exams = shards::in_parallel(&shards, |shard| examine(shard, &args));
     let (mut text, mut is_well, mut answering, mut problems) = (String::new(), true, Vec::new(), Vec::new());
+    let mut unprotected = Vec::new();
     for (shard, exam) in shards.iter().zip(exams) {
         match exam {
-            Ok((report, has_problems)) => {
+            Ok((report, diagnosis)) => {
                 text += &report;
-                is_well &= !has_problems;
+                is_well &= diagnosis.problems.iter().all(|problem| problem.is_past);
+                if diagnosis.members.iter().all(|member| member.role != MemberRole::Standby) {
+                    unprotected.push(no_standby(shard, &diagnosis));
+                }
                 answering.push(shard.clone());
             }
             Err(failure) if shard.is_unsharded() => return Err(failure),
@@ -50,6 +54,9 @@ pub fn doctor(args: DoctorArgs) -> Result<(), Failure> {
             .iter_mut()
             .for_each(|problem| problem.command = format!("PONTOON_SERVERS={server} {}", problem.command));
     }
+    if unprotected.len() < answering.len() {
+        problems.extend(unprotected);
+    }
     text += &match args.json && shards.len() > 1 {
         true => format!("{}\n", json!({ "shard": null, "problems": problems })),
         false => describe_problems(&problems),
@@ -58,21 +65,32 @@ pub fn doctor(args: DoctorArgs) -> Result<(), Failure> {
     if is_well && problems.is_empty() { Ok(()) } else { Err(Failure::silent(FAILED)) }
 }
 
-/// Returns the report of one shard, and whether it has current problems.
-fn examine(shard: &Shard, args: &DoctorArgs) -> Result<(String, bool), Failure> {
+/// Reports a shard without a standby, such as the child of a split.
+fn no_standby(shard: &Shard, diagnosis: &Diagnosis) -> Problem {
+    let sentence = format!(
+        "Shard {} has no standby, so the standbys of the other shards lack slots {}: add one.",
+        shard.id(),
+        shard.slots
+    );
+    let contact = diagnosis.members.first().map_or("HOST:PORT", |member| &member.peer);
+    Problem::new(Cause::NoStandby, sentence, format!("pontoon serve --standby --join {contact} ..."))
+}
+
+/// Returns the report of one shard, with its diagnosis.
+fn examine(shard: &Shard, args: &DoctorArgs) -> Result<(String, Diagnosis), Failure> {
     /// Short, because without a leader no server can say whether an import is open.
     const IMPORT_TIMEOUT: Duration = Duration::from_secs(2);
     let diagnosis = examination::examine(&shard.servers, &shard.access, args.call.timeout.0)?;
     let Diagnosis { seconds, health, problems, .. } = &diagnosis;
     let has_problems = problems.iter().any(|problem| !problem.is_past);
     let text = match &problems[..] {
-        _ if args.json => return Ok((json_line(shard, json!(diagnosis)), has_problems)),
+        _ if args.json => return Ok((json_line(shard, json!(diagnosis)), diagnosis)),
         [] => format!("no problems in the last {}\n", age(*seconds)),
         current if has_problems => describe_problems(current),
         past => format!("no current problems. Earlier:\n{}", describe_problems(past)),
     };
     let import = AdminClient::of_shard(shard, IMPORT_TIMEOUT.min(args.call.timeout.0)).import_note();
-    Ok((shard.label(&format!("{text}{import}{health}\n")), has_problems))
+    Ok((shard.label(&format!("{text}{import}{health}\n")), diagnosis))
 }
 
 pub fn slow(args: SlowArgs) -> Result<(), Failure> {

@@ -354,7 +354,11 @@ pub fn inspect(args: InspectArgs) -> Result<(), Failure> {
     // This applies entries, so it may stop where the server did. The lines above are still needed.
     let (membership, members) = server.members().map_err(Failure::new)?;
     for (node, member) in members.iter() {
-        let role = if membership.voters.contains(&node) { "voter" } else { "learner" };
+        let role = match membership.voters.contains(&node) {
+            true => "voter",
+            false if members.is_standby(node) => "standby",
+            false => "learner",
+        };
         let leaving = if member.leaving { ", leaving" } else { "" };
         let line = format!("member      {node}  {role}{leaving}  {}", member.addresses.peer);
         output::print_line(line.trim_end());
@@ -437,7 +441,8 @@ fn print_id(initial_member: &InitialMember, is_first: bool) {
     }
 }
 
-/// Refuses recovery if `survivor` and the members that are still running form a quorum.
+/// Refuses recovery if `survivor` and the members that are still running form a quorum, or if
+/// `survivor` is a standby and any voter is running.
 fn check_majority_is_gone(
     membership: &ConfState,
     members: &Members,
@@ -452,6 +457,13 @@ fn check_majority_is_gone(
         .collect();
     let answering: Vec<String> =
         dials.into_iter().filter_map(|dial| dial.join().expect("a dial does not panic")).collect();
+    if members.is_standby(survivor) && !answering.is_empty() {
+        return Err(Failure::new(format_args!(
+            "nothing was done, because voters are still running at {}, and may have newer data: recover one \
+             of them instead, or stop them before you promote this standby",
+            answering.join(" and ")
+        )));
+    }
     if answering.is_empty() || answering.len() < membership.voters.len() / 2 {
         return Ok(());
     }

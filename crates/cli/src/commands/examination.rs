@@ -35,14 +35,9 @@ pub fn examine(given: &[String], access: &Access, timeout: Duration) -> Result<D
     // The given addresses may be the only ones that work from here, for example through a tunnel.
     rows.extend(others.into_iter().filter(|(_, answer)| match answer {
         Ok(diagnosis) => diagnosis.cluster_id.as_ref() == clusters.first(),
-        Err(error) => matches!(error, ConnectionError::Refused(_)),
+        Err(error) => matches!(error, ConnectionError::Refused(_) | ConnectionError::Tls(_)),
     }));
-    merge(&rows).ok_or_else(|| {
-        Failure::new(format_args!(
-            "no server is responding ({}); try others with --servers",
-            Unanswered::of(rows)
-        ))
-    })
+    merge(&rows).ok_or_else(|| Failure::new(Unanswered::of(rows).summary()))
 }
 
 /// Asks these servers for just their verdict, and returns the most authoritative one.
@@ -88,17 +83,19 @@ pub fn merge(rows: &[Row<Diagnosis>]) -> Option<Diagnosis> {
     Some(Diagnosis { seconds, problems: Problem::distinct(problems), ..Diagnosis::clone(best) })
 }
 
-/// Adds a problem for each member that hasn't answered, unless the verdict explains that.
+/// Adds a problem for each member that hasn't answered, unless the verdict explains that. Clients
+/// don't need to reach a standby.
 pub fn add_unreachable<T>(members: &[Member], rows: &[Row<T>], problems: &mut Vec<Problem>) {
     for (address, answer) in rows {
         if let Err(error) = answer
-            && let Some(&Member { id, .. }) = members.iter().find(|member| member.client == *address)
+            && let Some(&Member { id, role, .. }) = members.iter().find(|member| member.client == *address)
+            && role != MemberRole::Standby
             && !problems.iter().any(|problem| problem.server == Some(id) && problem.explains_verdict())
         {
-            let sentence = format!(
-                "Server {id} is unreachable from this client at {address} ({error}): check the port and \
-                 the server's connection count."
-            );
+            let advice =
+                if error.is_silence() { ": check the port and the server's connection count" } else { "" };
+            let sentence =
+                format!("Server {id} is unreachable from this client at {address} ({error}){advice}.");
             problems.push(
                 Problem::new(Cause::Unreachable, sentence, format!("pontoon status --servers {address}"))
                     .of(id),

@@ -47,7 +47,9 @@ pub fn run(args: SplitArgs) -> Result<(), Failure> {
     }
     // Use all members, because the given server may die or move to the new shard.
     let members = client(&shard).members()?;
-    let stays = |member: &Member| member.role != MemberRole::ForSplit && !member.client.is_empty();
+    let stays = |member: &Member| {
+        !matches!(member.role, MemberRole::ForSplit | MemberRole::Standby) && !member.client.is_empty()
+    };
     shard.servers.extend(members.into_iter().filter(stays).map(|member| member.client));
     shard.access.shard = Some(id);
     if args.cancel {

@@ -7,6 +7,7 @@ use std::collections::BTreeSet;
 use pontoon_admin::{Cause, Health, Problem, Role, ServerStatus, Verdict};
 use pontoon_cli_support::{
     remote::{
+        client::summarize,
         info::{ANSWER_TIMEOUT, Row, answers, ask_all, ask_each},
         shards::{self, Shard},
     },
@@ -74,6 +75,11 @@ impl Report {
                 Health::without_leader("no server address is known: provide one with `pontoon meet`"),
                 Vec::new(),
             ),
+            None if shard.servers.is_empty() => {
+                let errors =
+                    rows.iter().filter_map(|(server, answer)| Some((server, answer.as_ref().err()?)));
+                (Health::without_leader(summarize(errors)), Vec::new())
+            }
             None => ask_for_verdict(&shard, &rows[..given]),
         };
         Report { shard, rows: without_proxies(rows), health, problems }
@@ -86,7 +92,11 @@ impl Report {
 
     fn describe(&self) -> String {
         let Report { shard, rows, health, problems } = self;
-        let mut text = tables::servers(rows) + &tables::round_trips(health) + &tables::proxies(rows);
+        let mut text = tables::servers(rows)
+            + &tables::round_trips(health)
+            + &tables::standbys(health)
+            + &tables::proxies(rows);
+        text += &tables::databases(rows);
         text += &diagnosis::describe_problems(problems);
         text += &pins::note(rows);
         if health.leader.is_some() {

@@ -3,10 +3,11 @@
 //! The leader's verdict alone isn't enough, because the leader takes a moment to notice that a
 //! server is gone, and these commands often run right after a stop. Every member must therefore
 //! also respond, follow that leader, and have applied the entries committed before the wait began.
+//! Standbys are exempt.
 
 use std::time::{Duration, Instant};
 
-use pontoon_admin::{Health, Member, ServerStatus};
+use pontoon_admin::{Health, Member, MemberRole, ServerStatus};
 use pontoon_cli_support::{
     remote::{
         client::{Patience, ShardClient},
@@ -99,7 +100,8 @@ impl Watch {
         let ServerStatus { members, .. } =
             reply.and_then(|reply| info::decode(reply).map_err(Failure::new)).map_err(Unmet::Unanswered)?;
         let access = &self.client.access;
-        let mut servers: Vec<String> = members.iter().map(|member| member.client.clone()).collect();
+        let awaited = || members.iter().filter(|member| member.role != MemberRole::Standby);
+        let mut servers: Vec<String> = awaited().map(|member| member.client.clone()).collect();
         let aliases: Vec<_> =
             self.client.promising().into_iter().filter(|given| !servers.contains(given)).collect();
         servers.extend(aliases);
@@ -111,7 +113,7 @@ impl Watch {
         if health.leader.is_some() {
             self.committed.get_or_insert(health.commit_index);
         }
-        let doubt = members.iter().zip(&rows).find_map(|(member, row)| self.doubt(member, row, &health));
+        let doubt = awaited().zip(&rows).find_map(|(member, row)| self.doubt(member, row, &health));
         let has_all = health.members.iter().all(|judged| members.iter().any(|member| member.id == judged.id));
         Err(Unmet::Because(match (doubt, health.is_healthy()) {
             (None, true) if has_all => return Ok((health, members)),

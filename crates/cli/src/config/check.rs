@@ -11,7 +11,7 @@ use pontoon_cli_support::{
     login::{self, SECRET_BYTES_MAX},
     terminal::units::{ByteSize, HumanDuration},
 };
-use pontoon_kv::NodeId;
+use pontoon_kv::{MemberPurpose, NodeId};
 use pontoon_resp::{
     Address,
     cluster::{ShardId, Slot},
@@ -59,7 +59,7 @@ pub fn check(raw: RawSettings) -> Result<Settings, String> {
     }
     // This check is for new clusters. An existing cluster has its own users, which the server
     // checks once it has read or received them.
-    let is_new = raw.join.is_none() && !data.join("identity").exists();
+    let is_new = raw.join.is_none() && !raw.no_new_cluster && !data.join("identity").exists();
     let is_protected = password.is_some() || identifies_clients;
     if is_new && !is_protected && !raw.insecure && !members::is_loopback(&listen) {
         return Err(format!(
@@ -68,7 +68,7 @@ pub fn check(raw: RawSettings) -> Result<Settings, String> {
         ));
     }
     let (join, advertise) = contacts(&raw, &peer_listen)?;
-    let shard = shard(&raw)?;
+    let (shard, purpose) = (shard(&raw)?, purpose(&raw)?);
     let (heartbeat_ticks, election_ticks) = ticks(&raw, defaults.heartbeat_ticks, defaults.election_ticks)?;
     let secrets = cluster_secrets(&raw, &initial_members, &peer_listen, password.is_some())?;
     let mut secrets = secrets.lines().map(str::to_string);
@@ -86,8 +86,12 @@ pub fn check(raw: RawSettings) -> Result<Settings, String> {
         join_lists_all: raw.peers.is_some(),
         may_bootstrap: !raw.no_new_cluster,
         shard,
-        for_split: raw.for_split,
+        purpose,
         advertise,
+        advertise_client: raw
+            .advertise_client
+            .map(|given| address("--advertise-client", given, false))
+            .transpose()?,
         build: if raw.as_next_release { Build::next_release() } else { Build::default() },
         fault_hang_file: raw.fault_hang_file.map(|file| data.join(file)),
         data,
@@ -233,6 +237,21 @@ fn contacts(raw: &RawSettings, peer_listen: &str) -> Result<(Vec<String>, Option
         return Err("--peers needs two or more servers: list each server once".to_string());
     }
     Ok((peers, Some(own)))
+}
+
+/// Validates `--for-split` and `--standby`.
+fn purpose(raw: &RawSettings) -> Result<MemberPurpose, String> {
+    match (raw.for_split, raw.standby) {
+        (false, false) => Ok(MemberPurpose::Voter),
+        (true, false) => Ok(MemberPurpose::Split { at: None }),
+        (true, true) => Err("a standby can't take part in a split: remove --standby or --for-split".into()),
+        (false, true) if raw.join.is_some() => Ok(MemberPurpose::Standby),
+        (false, true) => {
+            Err("--standby works only with --join: add the peer address of a member, or remove \
+                              --standby if you have promoted this server"
+                .into())
+        }
+    }
 }
 
 /// Validates `--shard`. A server that bootstraps a cluster always belongs to shard 0.

@@ -82,14 +82,17 @@ settings! {
         data: Option<PathBuf> { value_name = "DIR" };
         /// Address to listen on for clients.
         listen: Option<String> { value_name = "HOST:PORT" } = DEFAULTS.listen;
+        /// Address that clients, proxies and tools use to reach this server. With TLS, the server's
+        /// certificate must cover this host.
+        advertise_client: Option<String> { value_name = "HOST:PORT" }
+            = "--listen, with the host of --advertise instead of 0.0.0.0";
         /// Address to listen on for other members. Required with --cluster.
         peer_listen: Option<String> { value_name = "HOST:PORT" } = DEFAULTS.peer_listen;
         /// Address for the console, Prometheus metrics and health checks. Metrics and health checks
         /// need no login.
         admin_listen: Option<String> { value_name = "HOST:PORT" } = "none";
         /// Additional host names that browsers may use to open the console. IP addresses,
-        /// localhost, and this server's hosts in --admin-listen, --advertise and --cluster are
-        /// always allowed.
+        /// localhost, and the hosts that this server listens on or advertises are always allowed.
         admin_names: Option<Vec<String>> { value_name = "NAME,...", value_delimiter = ',' };
         /// Allow browsers on other machines to use the console without TLS. Passwords and data then
         /// cross the network unencrypted.
@@ -140,6 +143,9 @@ settings! {
         /// With --join, copy the shard's data and wait for `pontoon split` to move this server into
         /// a new shard.
         for_split: bool;
+        /// With --join, keep a copy of the data for disaster recovery, usually in another region. A
+        /// standby never votes, and writes never wait for it.
+        standby: bool;
         /// With --join, join the shard that starts at this slot, even if the contacted server
         /// belongs to another shard. If no such shard exists yet, --for-split waits for a split at
         /// this slot.

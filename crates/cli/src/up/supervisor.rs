@@ -36,7 +36,7 @@ const LOG_TAIL_BYTES: u64 = 4096;
 const LOG_BYTES_MAX: u64 = 64 << 20;
 
 /// Environment variables that servers don't inherit, because `pontoon up` decides these settings.
-const ENVIRONMENT_OF_FLAGS: [&str; 15] = [
+const ENVIRONMENT_OF_FLAGS: &[&str] = &[
     "PONTOON_CONFIG",
     "PONTOON_ID",
     "PONTOON_DATA",
@@ -48,7 +48,12 @@ const ENVIRONMENT_OF_FLAGS: [&str; 15] = [
     "PONTOON_JOIN",
     "PONTOON_SHARD",
     "PONTOON_FOR_SPLIT",
+    "PONTOON_STANDBY",
     "PONTOON_PEERS",
+    "PONTOON_NO_NEW_CLUSTER",
+    "PONTOON_ADVERTISE",
+    "PONTOON_ADVERTISE_CLIENT",
+    "PONTOON_STANDBY",
     "PONTOON_PASSWORD_FILE",
     "PONTOON_SECRET",
     "PONTOON_SECRET_FILE",
@@ -101,7 +106,7 @@ struct Member {
 
 #[derive(Debug)]
 enum State {
-    /// The server starts when its shard's split is the next one.
+    /// The server is waiting for its turn to start. See [`Supervisor::start_due`].
     Early,
     /// The handle keeps the server's stdin open. If `pontoon up` dies, stdin ends, and the server
     /// stops.
@@ -139,11 +144,19 @@ impl Supervisor {
     }
 
     /// Starts the servers that have never run and aren't waiting for a later split.
+    ///
+    /// New servers join one at a time, so that the cluster assigns ids that match their numbers.
     pub fn start_due(&mut self, directory: &Directory) -> Result<(), SpawnError> {
+        let mut another_is_joining = false;
         for (&node, member) in &mut self.members {
-            if matches!(member.state, State::Early) && !directory.is_early(node) {
+            if member.replied || matches!(member.state, State::Dead) || directory.is_early(node) {
+                continue;
+            }
+            let needs_id = directory.needs_id(node);
+            if matches!(member.state, State::Early) && !(needs_id && another_is_joining) {
                 member.spawn(&self.executable).map_err(|error| SpawnError { node, error })?;
             }
+            another_is_joining |= needs_id;
         }
         Ok(())
     }

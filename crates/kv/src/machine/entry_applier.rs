@@ -140,7 +140,7 @@ impl EntryApplier<'_, '_> {
     }
 
     fn membership(&mut self, membership: ConfState) {
-        Arc::make_mut(self.members).on_membership(&membership, self.state);
+        Arc::make_mut(self.members).on_membership(&membership, self.applied.clock, self.state);
         self.applied.conf_state = membership;
     }
 

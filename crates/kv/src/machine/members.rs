@@ -5,20 +5,23 @@
 //! membership with them (`replica::reconciler`): a new member becomes a learner and then a voter,
 //! and a leaving member loses its vote and then its record.
 
+mod record;
+
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use pontoon_resp::cluster::{Pins, ShardId, SlotRange};
 
+pub use self::record::{Addresses, Member, MemberPurpose, Replacement};
 use super::{
     metadata::Metadata,
     shards::{Origin, Shard, ShardRecords, ShardServer},
-    split::{self, ForSplit, Split, SplitRefusal},
+    split::{self, Split, SplitRefusal},
 };
 use crate::{
-    Applied, ClockState, ClusterMode, ClusterRecord, ConfState, DecodeError, DirectoryId, FeatureLevel,
-    Index, Levels, Limits, NodeId, Outcome, Reader, Refusal, Reply, StoreError,
-    codec::{Decoder, Encoding, put_bytes, put_list, put_varint},
+    Applied, ClockState, ClusterMode, ClusterRecord, ClusterTime, ConfState, DecodeError, DirectoryId,
+    FeatureLevel, Index, Levels, Limits, NodeId, Outcome, Reader, Refusal, Reply, StoreError,
+    codec::{Decoder, Encoding, put_list, put_varint},
     commands::run_id,
     data::{
         overlay::Overlay,
@@ -36,34 +39,11 @@ pub const MEMBERS_MAX: usize = 32;
 /// Maximum number of removed members whose data directories the state remembers.
 const REMOVED_MAX: usize = 32;
 
-/// The addresses of a server, each `host:port`.
-#[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub struct Addresses {
-    /// The address that other members connect to.
-    pub peer: String,
-    /// The address that clients connect to.
-    pub client: String,
-}
-
-/// The record of one server in the replicated state.
-#[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub struct Member {
-    /// The member's data directory, or 0 for an initial member that hasn't announced itself yet.
-    pub directory: DirectoryId,
-    /// Where the member can be reached. Empty until an initial member announces itself.
-    pub addresses: Addresses,
-    /// Whether the member is being removed.
-    pub leaving: bool,
-    /// The feature levels that the member's binary supports.
-    pub levels: Levels,
-    /// Set if the member is reserved for the new shard of a split.
-    pub for_split: Option<ForSplit>,
-}
-
 /// The cluster's members, together with its settings, clock and shard layout.
 ///
 /// Invariants:
 /// - Every node of Raft's membership is in the list.
+/// - A vote is owed only by a voter, to at most one member, which doesn't vote.
 /// - The next id is higher than that of any present or former member.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Members {
@@ -92,13 +72,6 @@ struct FormerMembers {
     next: u64,
     /// The data directories of the latest removed members, oldest first.
     removed: Vec<DirectoryId>,
-}
-
-impl Member {
-    /// Whether clients may be sent to this member.
-    pub fn takes_clients(&self) -> bool {
-        !self.leaving && self.for_split.is_none() && !self.addresses.client.is_empty()
-    }
 }
 
 impl Members {
@@ -138,6 +111,17 @@ impl Members {
     /// Looks up a member by id.
     pub fn get(&self, node: NodeId) -> Option<&Member> {
         self.list.get(&node)
+    }
+
+    /// Whether the member with this id is a standby.
+    pub fn is_standby(&self, node: NodeId) -> bool {
+        self.get(node).is_some_and(|member| member.purpose == MemberPurpose::Standby)
+    }
+
+    /// Whether the member with this id is reserved for a split or as a standby, so that proxies and
+    /// Clerks must not use it.
+    pub fn is_reserved(&self, node: NodeId) -> bool {
+        self.get(node).is_some_and(|member| member.purpose != MemberPurpose::Voter)
     }
 
     /// All members in id order, including learners and leaving members.
@@ -236,7 +220,7 @@ impl Members {
 
     /// The record that other shards should have of this one. `index` is the last applied entry.
     pub fn own_shard(&self, index: Index) -> Shard {
-        let servers = self.servers(|_, member| !member.leaving && member.for_split.is_none());
+        let servers = self.servers(|_, member| member.may_vote());
         Shard { id: self.slots.shard(), origin: self.origin(), index, servers }
     }
 
@@ -276,13 +260,14 @@ impl Members {
     /// whichever member uses the address now.
     ///
     /// An existing member with the same peer address is marked as leaving: its data directory must
-    /// be gone, since the new server now answers at that address.
+    /// be gone, since the new server now answers at that address. If a spare owes that member a
+    /// vote, the new server inherits the claim.
     pub(crate) fn join(
         &mut self,
         directory: DirectoryId,
         addresses: &Addresses,
         levels: Levels,
-        for_split: Option<ForSplit>,
+        purpose: MemberPurpose,
         state: &mut Overlay<'_>,
     ) -> Outcome {
         if self.has_removed_directory(directory) {
@@ -291,7 +276,7 @@ impl Members {
         if let Some((node, _)) = self.iter().find(|(_, member)| member.directory == directory) {
             return Outcome::Reply(Reply::Integer(node.0 as i64));
         }
-        if let Some(at) = for_split.and_then(|wanted| wanted.at) {
+        if let MemberPurpose::Split { at: Some(at) } = purpose {
             if self.slots.split(at).is_none() {
                 return Outcome::Refused(Refusal::Split(SplitRefusal::SlotOutside));
             }
@@ -306,15 +291,22 @@ impl Members {
         let replaced =
             |(_, member): &(NodeId, &Member)| member.addresses.peer == addresses.peer && !member.leaving;
         let replaced: Vec<NodeId> = self.iter().filter(replaced).map(|(node, _)| node).collect();
+        let mut replacement = Replacement::default();
         for node in replaced {
-            self.change(node, state, |member| member.leaving = true);
+            self.change(node, state, |member| {
+                member.leaving = true;
+                replacement = std::mem::take(&mut member.replacement);
+            });
         }
         let node = NodeId(self.former.next);
         self.change(node, state, |member| {
             member.directory = directory;
             member.addresses = addresses.clone();
             member.levels = levels;
-            member.for_split = for_split;
+            member.purpose = purpose;
+            if member.may_vote() {
+                member.replacement = replacement;
+            }
         });
         split::check_servers(self, state);
         Outcome::Reply(Reply::Integer(node.0 as i64))
@@ -355,8 +347,7 @@ impl Members {
         if !self.list.contains_key(&node) {
             return Outcome::Refused(Refusal::NotAMember);
         }
-        let stays = |member: &Member| !member.leaving && member.for_split.is_none();
-        if !self.iter().any(|(other, member)| other != node && stays(member)) {
+        if !self.iter().any(|(other, member)| other != node && member.may_vote()) {
             return Outcome::Refused(Refusal::LastMember);
         }
         self.change(node, state, |member| member.leaving = true);
@@ -364,8 +355,17 @@ impl Members {
         Outcome::Done
     }
 
-    /// Forgets the removed members that are no longer in Raft's membership.
-    pub(crate) fn on_membership(&mut self, membership: &ConfState, state: &mut Overlay<'_>) {
+    /// Records who replaced whom, and forgets the removed members that are no longer in Raft's
+    /// membership.
+    pub(crate) fn on_membership(
+        &mut self,
+        membership: &ConfState,
+        now: ClusterTime,
+        state: &mut Overlay<'_>,
+    ) {
+        if membership.is_joint() {
+            self.record_replacement(membership, now, state);
+        }
         let is_gone = |(node, member): &(&NodeId, &Member)| {
             let has_record = **member != Member::default();
             (member.leaving || !has_record) && !membership.nodes().any(|remaining| remaining == **node)
@@ -375,6 +375,37 @@ impl Members {
             self.forget(node, state);
         }
         self.include(membership);
+    }
+
+    /// Updates the votes that spares owe when a change of voters begins. Deriving this from the
+    /// membership entry itself means that no leader can fail between the change and its record.
+    fn record_replacement(&mut self, joint: &ConfState, now: ClusterTime, state: &mut Overlay<'_>) {
+        // A member that regains a vote passes its claim on, because its own spare is still voting.
+        let mut spare = None;
+        for &promoted in joint.voters.iter().filter(|voter| !joint.voters_outgoing.contains(voter)) {
+            let own_spare = self.get(promoted).and_then(|member| member.replacement.spare);
+            if own_spare.is_some() {
+                self.change(promoted, state, |member| member.replacement.spare = None);
+            }
+            spare = own_spare.or(Some(promoted));
+        }
+        // A spare that is giving its vote back gets no claim in return.
+        let Some(&demoted) = joint.learners_next.first().filter(|demoted| spare != Some(**demoted)) else {
+            return;
+        };
+        let claimant = self.iter().find(|(_, member)| member.replacement.spare == Some(demoted));
+        if let Some((claimant, _)) = claimant {
+            return self.change(claimant, state, |member| member.replacement.spare = spare);
+        }
+        let owner = self.successor(demoted).unwrap_or(demoted);
+        if let Some(spare) = spare
+            && !joint.voters.contains(&owner)
+            && self.get(owner).is_some_and(Member::may_vote)
+        {
+            self.change(owner, state, |member| {
+                member.replacement = member.replacement.followed_by(spare, now)
+            });
+        }
     }
 
     /// Deletes a member's record.
@@ -432,59 +463,5 @@ impl Encoding for FormerMembers {
 
     fn read(from: &mut Decoder) -> Result<FormerMembers, DecodeError> {
         Ok(FormerMembers { next: from.varint()?, removed: from.list(16, DirectoryId::read)? })
-    }
-}
-
-impl Encoding for Member {
-    const NAME: &'static str = "member record";
-    const VERSION: u8 = 2;
-
-    fn write(&self, out: &mut Vec<u8>) {
-        self.directory.write(out);
-        self.addresses.write(out);
-        out.push(u8::from(self.leaving));
-        self.levels.write(out);
-        self.for_split.write(out);
-    }
-
-    fn read(from: &mut Decoder) -> Result<Member, DecodeError> {
-        Ok(Member {
-            directory: DirectoryId::read(from)?,
-            addresses: Addresses::read(from)?,
-            leaving: from.bool("leaving")?,
-            levels: Levels::read(from)?,
-            for_split: Encoding::read(from)?,
-        })
-    }
-}
-
-impl Encoding for Addresses {
-    const NAME: &'static str = "addresses";
-    const VERSION: u8 = 1;
-
-    fn write(&self, out: &mut Vec<u8>) {
-        put_bytes(out, self.peer.as_bytes());
-        put_bytes(out, self.client.as_bytes());
-    }
-
-    fn read(from: &mut Decoder) -> Result<Addresses, DecodeError> {
-        let mut text = || {
-            let text = String::from_utf8(from.bytes()?.to_vec());
-            text.map_err(|_| DecodeError::Invalid("an address isn't valid UTF-8"))
-        };
-        Ok(Addresses { peer: text()?, client: text()? })
-    }
-}
-
-impl Encoding for DirectoryId {
-    const NAME: &'static str = "directory id";
-    const VERSION: u8 = 1;
-
-    fn write(&self, out: &mut Vec<u8>) {
-        out.extend(self.0.to_le_bytes());
-    }
-
-    fn read(from: &mut Decoder) -> Result<DirectoryId, DecodeError> {
-        Ok(DirectoryId(u128::from_le_bytes(from.array()?)))
     }
 }

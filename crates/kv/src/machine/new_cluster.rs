@@ -180,7 +180,7 @@ mod tests {
             directory: DirectoryId(9),
             addresses: Addresses::default(),
             levels: Levels::default(),
-            for_split: None,
+            purpose: crate::MemberPurpose::Voter,
         };
         apply(&mut machine, Proposal::Admin { call: CALL, change });
         let change = Change::Initialize { id: ClusterId(1), settings: Vec::new() };

@@ -9,8 +9,8 @@ use pontoon_resp::cluster::Slot;
 pub use self::payload::{Proposals, ProposalsBuilder, Proposer};
 use crate::{
     Addresses, ArchiveRecord, ClockState, ClusterId, ClusterTime, Command, ConfState, Credentials, Database,
-    DecodeError, DirectoryId, FeatureLevel, ForSplit, Guard, Index, Levels, MetadataVersion, NodeId, Reply,
-    Seq, SessionId, Shard, SplitRefusal, SplitStep, Term,
+    DecodeError, DirectoryId, FeatureLevel, Guard, Index, Levels, MemberPurpose, MetadataVersion, NodeId,
+    Reply, Seq, SessionId, Shard, SplitRefusal, SplitStep, Term,
     exec::acl::{UserChange, UserId},
 };
 
@@ -169,8 +169,8 @@ pub enum Change {
         addresses: Addresses,
         /// The feature levels that the server's binary supports.
         levels: Levels,
-        /// Set if the server is reserved for the new shard of a split.
-        for_split: Option<ForSplit>,
+        /// Whether the server joins to vote, for a split, or as a standby.
+        purpose: MemberPurpose,
     },
     /// Updates a member's addresses and supported feature levels.
     Announce {

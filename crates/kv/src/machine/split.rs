@@ -16,8 +16,8 @@ use pontoon_resp::cluster::{ShardId, Slot, SlotRange};
 
 use super::shards::{Origin, Shard};
 use crate::{
-    Applied, CallId, Change, ClusterMode, ConfState, DecodeError, Entry, Index, Member, Members, NodeId,
-    Outcome, Proposal, Proposals, Reader, Refusal, SessionKind, StoreError, Term,
+    Applied, CallId, Change, ClusterMode, ConfState, DecodeError, Entry, Index, Member, MemberPurpose,
+    Members, NodeId, Outcome, Proposal, Proposals, Reader, Refusal, SessionKind, StoreError, Term,
     codec::{Decoder, Encoding, put_list, put_varint},
     data::{
         metadata::{LIBRARIES, USERS},
@@ -29,13 +29,6 @@ use crate::{
 
 /// No entry with only a [`SplitStep`] is longer than this.
 const STEP_BYTES_MAX: usize = 40;
-
-/// Marks a member as reserved for a split. Such a member never votes in the parent.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub struct ForSplit {
-    /// The first slot of the shard that the member is meant for. `None`: any.
-    pub at: Option<Slot>,
-}
 
 /// A split in progress.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -248,7 +241,10 @@ fn plan(
     if state.is_importing {
         return Err(SplitRefusal::Importing);
     }
-    let waits = |(node, member): (NodeId, &Member)| Some((node, member.for_split?.at));
+    let waits = |(node, member): (NodeId, &Member)| match member.purpose {
+        MemberPurpose::Split { at } => Some((node, at)),
+        MemberPurpose::Voter | MemberPurpose::Standby => None,
+    };
     let waiting: Vec<_> = members.iter().filter(|(_, member)| !member.leaving).filter_map(waits).collect();
     if waiting.iter().any(|(_, wanted)| wanted.is_some_and(|slot| slot != at && upper.contains(slot))) {
         return Err(SplitRefusal::HigherFirst);
@@ -283,7 +279,7 @@ fn bootstrap(split: &Split, origin: Origin, members: &mut Members, state: &mut O
     let nodes: Vec<NodeId> = members.iter().map(|(node, _)| node).collect();
     for node in nodes {
         match split.servers.contains(&node) {
-            true => members.change(node, state, |member| member.for_split = None),
+            true => members.change(node, state, |member| member.purpose = MemberPurpose::Voter),
             false => members.forget(node, state),
         }
     }
@@ -342,31 +338,6 @@ impl Encoding for SplitStep {
             6 => SplitStep::Retry(Index(from.varint()?)),
             7 => SplitStep::Check { at: Slot::read(from)?, servers: from.byte()? },
             tag => return Err(DecodeError::Tag { what: SplitStep::NAME, tag }),
-        })
-    }
-}
-
-impl Encoding for Option<ForSplit> {
-    const NAME: &'static str = "mark of a server for a split";
-    const VERSION: u8 = 1;
-
-    fn write(&self, out: &mut Vec<u8>) {
-        match self {
-            None => out.push(0),
-            Some(ForSplit { at: None }) => out.push(1),
-            Some(ForSplit { at: Some(slot) }) => {
-                out.push(2);
-                slot.write(out);
-            }
-        }
-    }
-
-    fn read(from: &mut Decoder) -> Result<Option<ForSplit>, DecodeError> {
-        Ok(match from.byte()? {
-            0 => None,
-            1 => Some(ForSplit { at: None }),
-            2 => Some(ForSplit { at: Some(Slot::read(from)?) }),
-            tag => return Err(DecodeError::Tag { what: Self::NAME, tag }),
         })
     }
 }

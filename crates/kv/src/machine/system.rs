@@ -147,8 +147,8 @@ pub(crate) fn change(
 ) -> Result<Outcome, StoreError> {
     Ok(match change {
         _ if change.changes_metadata() && members.adopts_metadata() => Outcome::Refused(Refusal::NotOwner),
-        Change::Join { directory, addresses, levels, for_split } => {
-            Arc::make_mut(members).join(*directory, addresses, *levels, *for_split, state)
+        Change::Join { directory, addresses, levels, purpose } => {
+            Arc::make_mut(members).join(*directory, addresses, *levels, *purpose, state)
         }
         Change::Announce { node, directory, addresses, levels } => {
             Arc::make_mut(members).announce(*node, *directory, addresses, *levels, state)

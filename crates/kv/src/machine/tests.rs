@@ -37,7 +37,7 @@ fn a_restart_loads_the_fields_that_were_in_memory() {
                 directory: DirectoryId(below(20).into()),
                 addresses: at.clone(),
                 levels,
-                for_split: None,
+                purpose: crate::MemberPurpose::Voter,
             },
             1 => Change::Remove { node },
             2 => Change::Users { author: None, change: user_change(&mut below) },

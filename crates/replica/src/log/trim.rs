@@ -8,6 +8,8 @@ use super::LogWindow;
 
 /// While followers need old entries, a leader's log may grow to this many times its size limit.
 const FOLLOWERS_LIMITS: u64 = 4;
+/// Even during a snapshot transfer, a standby lets the log grow to only this many times its limit.
+const STANDBY_LIMITS: u64 = 16;
 /// Maximum number of entries to retain for a follower that is receiving a snapshot. Indexing the
 /// on-disk log takes about 32 bytes of memory per entry.
 const CATCH_UP_ENTRIES_MAX: u64 = 1 << 23;
@@ -25,6 +27,8 @@ const CATCH_UP_ENTRIES_MAX: u64 = 1 << 23;
 ///   the log may still double. A follower that takes longer is slower than the cluster.
 /// - **The same holds for the new servers of a split, from `Cut` until the decision.** With a
 ///   snapshot, they would skip the entry at which they must stop.
+/// - **For a standby, the log never exceeds 16 times its limit.** A transfer over a slow link would
+///   otherwise fill the leader's disk.
 /// - An entry stays until its effects are durable in the state. So the state is flushed before the
 ///   log reaches its limit ([`flush_threshold`]).
 pub(crate) struct Trim {
@@ -47,12 +51,13 @@ pub(crate) struct Follower {
     /// Whether another snapshot would undo the follower's progress, because it's already receiving
     /// one or must stop at a `Cut`.
     pub(crate) pins_log: bool,
+    pub(crate) is_standby: bool,
 }
 
 impl Follower {
     /// The archiver, which has stored the entries up to `last`. No member has the id 0.
     pub(crate) fn archiver(last: Index) -> Follower {
-        Follower { node: NodeId(0), last, pins_log: false }
+        Follower { node: NodeId(0), last, pins_log: false, is_standby: false }
     }
 }
 
@@ -106,7 +111,8 @@ impl Trim {
         let half = log.trim_point(applied.min(self.durable), bytes_max / 2)?;
         let lagging = || followers.iter().filter(|follower| follower.last < half.0);
         for follower in lagging().filter(|follower| follower.pins_log) {
-            self.catching_up.insert(follower.node, 2 * log.bytes());
+            let cap = if follower.is_standby { bytes_max.saturating_mul(STANDBY_LIMITS) } else { u64::MAX };
+            self.catching_up.insert(follower.node, cap.min(2 * log.bytes()));
         }
         let may_grow = has_space && log.last().0 - log.trimmed().0 <= CATCH_UP_ENTRIES_MAX;
         self.catching_up.retain(|node, _| may_grow && lagging().any(|follower| follower.node == *node));
@@ -153,7 +159,7 @@ mod tests {
     }
 
     fn follower(node: u64, last: u64, pins_log: bool) -> Follower {
-        Follower { node: NodeId(node), last: Index(last), pins_log }
+        Follower { node: NodeId(node), last: Index(last), pins_log, is_standby: false }
     }
 
     #[test]

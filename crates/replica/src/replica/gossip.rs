@@ -131,7 +131,7 @@ impl Replica {
         }
         // A stopped server needs the decision even if all members that it knows are gone.
         if self.leads() && self.now.is_multiple_of(self.config.member_check_ticks.max(1)) {
-            self.gossip_to_members(|member| member.for_split.is_some());
+            self.gossip_to_members(|member| member.purpose.is_split());
         }
     }
 
@@ -139,7 +139,7 @@ impl Replica {
     /// for them.
     pub(super) fn greet_child(&mut self, before: &Members) {
         if before.split.is_some() && before.slots.last != self.members.slots.last {
-            self.gossip_to_members(|member| member.for_split.is_some());
+            self.gossip_to_members(|member| member.purpose.is_split());
         }
     }
 

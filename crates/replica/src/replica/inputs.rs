@@ -26,6 +26,7 @@ impl Replica {
         self.leave_again();
         self.append_empty_entry();
         self.check_members();
+        self.check_standbys();
         self.tick_split();
         self.gossip_if_due();
         // Only forwarded proposals can be lost, because a leader's are in its own log. During a
@@ -228,6 +229,9 @@ impl Replica {
         self.raft.mut_store().snapshot_done(to);
         let status = if ok { SnapshotStatus::Finish } else { SnapshotStatus::Failure };
         self.raft.report_snapshot(to.0, status);
+        if let Some(standby) = self.standbys.get_mut(&to) {
+            standby.on_snapshot_ended(self.clock.uptime_ms());
+        }
     }
 
     pub(super) fn on_snapshot_installed(&mut self, meta: &SnapshotMeta) {

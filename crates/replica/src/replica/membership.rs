@@ -50,6 +50,9 @@ pub(crate) struct MembershipChanges {
     last_checked: u64,
     /// The number of consecutive checks at which a member had all entries up to `last_checked`.
     checks_kept_up: BTreeMap<NodeId, u32>,
+    /// Like `checks_kept_up`, but silence also resets the count. In an idle group, even a dead
+    /// member has all entries.
+    steady_checks: BTreeMap<NodeId, u32>,
     /// The last entry that each member had stored at the last check.
     stored: BTreeMap<NodeId, u64>,
     /// Members that lacked entries at the last two checks, and stored none in between.
@@ -172,7 +175,7 @@ impl Replica {
         self.requests.withdraw_changes(|change| is_recorded(change, &members));
         let before = std::mem::replace(&mut self.members, members);
         // The servers of a split's child leave without the usual pause between two steps.
-        let has_left = |(_, member): (_, &Member)| member.leaving && member.for_split.is_some();
+        let has_left = |(_, member): (_, &Member)| member.leaving && member.purpose.is_split();
         self.membership_changes.is_due |= self.members.iter().any(has_left);
         if before.cut().is_some() && before.cut() != self.members.cut() {
             self.requests.on_cut_ended();
@@ -215,6 +218,12 @@ impl Replica {
             .map(|(id, _)| {
                 (NodeId(*id), changes.checks_kept_up.get(&NodeId(*id)).map_or(1, |checks| checks + 1))
             })
+            .collect();
+        changes.steady_checks = changes
+            .checks_kept_up
+            .keys()
+            .filter(|node| self.leadership.is_responsive(**node, self.now))
+            .map(|node| (*node, changes.steady_checks.get(node).map_or(1, |checks| checks.saturating_add(1))))
             .collect();
         let stored = raft.prs().iter().map(|(id, progress)| (NodeId(*id), progress.matched));
         let before = std::mem::replace(&mut changes.stored, stored.collect());
@@ -279,6 +288,8 @@ impl Replica {
                 .filter(|(_, checks)| **checks >= CAUGHT_UP_CHECKS)
                 .map(|(id, _)| *id)
                 .collect(),
+            steady_checks: changes.steady_checks.clone(),
+            healthy: self.health().map(|health| health.healthy_members().collect()).unwrap_or_default(),
         };
         if planted(Mutant::LearnerVotesEarly) {
             let caught_up = changes.stored.keys().copied().collect();

@@ -21,7 +21,8 @@ impl Replica {
             return None;
         }
         let group_view = self.group_view();
-        let nodes: BTreeSet<NodeId> = self.membership.nodes().collect();
+        let nodes: BTreeSet<NodeId> =
+            self.membership.nodes().filter(|node| !self.members.is_standby(*node)).collect();
         let members: Vec<_> = nodes.into_iter().map(|node| self.member_health(node, &group_view)).collect();
         let has_quorum = group_view.has_quorum();
         let mut failures_survived = if has_quorum { group_view.failures_survived(&members) } else { 0 };
@@ -36,6 +37,7 @@ impl Replica {
             has_quorum,
             broken_links: group_view.broken_links(&members),
             members,
+            standbys: self.standby_health(),
         })
     }
 
@@ -75,6 +77,9 @@ impl Replica {
         self.monitor.observe_commit(Index(raft.raft_log.committed), self.applied);
         // A new member knows only its leader, until it has caught up.
         let peers = self.membership.nodes().chain(self.leader()).filter(|node| *node != self.config.node);
+        // Links with a standby aren't probed, so that it can't influence any verdict.
+        let peers = peers
+            .filter(|peer| !self.members.is_standby(*peer) && !self.members.is_standby(self.config.node));
         self.monitor.probe(&peers.collect(), self.positions(), &mut self.messages);
         self.probe_log();
         self.review_leadership();
@@ -95,7 +100,11 @@ impl Replica {
 
     fn review_leadership(&mut self) {
         let sends_snapshot =
-            || self.raft.raft.prs().iter().any(|(_, to)| to.state == ProgressState::Snapshot);
+            || {
+                self.raft.raft.prs().iter().any(|(id, to)| {
+                    to.state == ProgressState::Snapshot && !self.members.is_standby(NodeId(*id))
+                })
+            };
         let verdict = match self.group_view().step_down_reason(|node| self.disk_space.has_space(node)) {
             // A snapshot would fill the link of the next leader, too, and would start over.
             Some((StepDownReason::Slow, _)) if sends_snapshot() => None,

@@ -255,6 +255,7 @@ impl Replica {
                 last: snapshot.filter(|_| last < log.trimmed()).unwrap_or(last),
                 pins_log: snapshot.is_some()
                     || self.sharding.coordinator().awaits_stop(node, Term(raft.term)),
+                is_standby: self.members.is_standby(node),
             }
         });
         // A new shard inherits its parent's position, but its archive begins with `Cut`. That entry
@@ -276,7 +277,9 @@ impl Replica {
             self.outputs.push(Output::ReadLog { low: Index(low), high: Index(high), bytes_max });
         }
         for to in requests.snapshots.into_iter().map(NodeId) {
-            if self.views.request(to, self.now) {
+            let is_due =
+                self.standbys.get(&to).is_none_or(|standby| standby.may_get_snapshot(self.clock.uptime_ms()));
+            if is_due && self.views.request(to, self.now) {
                 self.outputs.push(Output::BuildSnapshot { to });
             }
         }

@@ -231,7 +231,7 @@ impl Restored {
         node: NodeId,
         machine: &mut Machine<S>,
     ) -> Result<(), StoreError> {
-        if machine.members().get(node).is_none_or(|member| member.for_split.is_none()) {
+        if machine.members().get(node).is_none_or(|member| !member.purpose.is_split()) {
             return Ok(());
         }
         let up_to = |index| self.entries.partition_point(|entry| entry.index <= index);

@@ -417,6 +417,7 @@ impl Script {
             }
             Output::BuildSnapshot { to } => lines.push(format!("pin a view for n{}", to.0)),
             Output::ReleaseSnapshot { to } => lines.push(format!("release the view for n{}", to.0)),
+            Output::CancelSnapshot { to } => lines.push(format!("cancel the snapshot for n{}", to.0)),
             Output::SendSnapshot(message) => {
                 let meta = message.snapshot.expect("a snapshot has a position");
                 lines.push(format!("n{} < snapshot {}", message.to.0, self.relative(meta.index.0)));

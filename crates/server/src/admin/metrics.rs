@@ -3,7 +3,7 @@
 
 use std::time::{SystemTime, UNIX_EPOCH};
 
-use pontoon_admin::{Role, ServerStatus, Verdict};
+use pontoon_admin::{DatabaseStatus, Role, ServerStatus, Verdict};
 use pontoon_resp::cluster::SlotRange;
 
 use crate::{
@@ -21,7 +21,9 @@ pub(super) fn text(service: &Service) -> String {
     add_clients(&mut exposition, service);
     add_cluster(&mut exposition, service, &status);
     add_health(&mut exposition, service, &status);
+    add_standbys(&mut exposition, service);
     add_shard(&mut exposition, &status, slots);
+    add_databases(&mut exposition, &status.databases);
     add_disk(&mut exposition, service);
     add_process(&mut exposition, service);
     exposition.into_text()
@@ -199,6 +201,22 @@ fn add_health(exposition: &mut Exposition, service: &Service, status: &ServerSta
     );
 }
 
+fn add_standbys(exposition: &mut Exposition, service: &Service) {
+    let standbys = health::of_leader(&service.core).map(|health| health.standbys).unwrap_or_default();
+    exposition.gauges(
+        "pontoon_standby_up",
+        "Whether a standby is responding. Reported by the leader only.",
+        standbys.iter().map(|standby| (label("member", standby.id), u32::from(standby.is_responsive))),
+    );
+    exposition.gauges(
+        "pontoon_standby_lag_seconds",
+        "Age of the oldest write that a standby lacks. Reported by the leader only, and only if known.",
+        standbys
+            .iter()
+            .filter_map(|standby| Some((label("member", standby.id), standby.lag_ms? as f64 / 1e3))),
+    );
+}
+
 /// Adds the sharding metrics. `slots` is `None` in an unsharded cluster.
 fn add_shard(exposition: &mut Exposition, status: &ServerStatus, slots: Option<SlotRange>) {
     exposition.gauges(
@@ -211,6 +229,36 @@ fn add_shard(exposition: &mut Exposition, status: &ServerStatus, slots: Option<S
         "pontoon_split",
         "1 while a split is in progress, labeled with its phase.",
         phase.map(|phase| (label("phase", phase), 1)),
+    );
+}
+
+fn add_databases(exposition: &mut Exposition, databases: &[DatabaseStatus]) {
+    let each = |value: fn(&DatabaseStatus) -> u64| {
+        databases.iter().map(move |database| (label("database", database.number), value(database)))
+    };
+    exposition.gauges("pontoon_database_keys", "Keys, by database.", each(|database| database.keys));
+    exposition.gauges(
+        "pontoon_database_bytes",
+        "Uncompressed size of each database, as counted toward its limit.",
+        each(|database| database.bytes),
+    );
+    exposition.gauges(
+        "pontoon_database_limit_bytes",
+        "Size limit of each database that has one, labeled with its eviction policy.",
+        databases.iter().filter_map(|database| {
+            let labels = [label("database", database.number), label("eviction", database.eviction)];
+            Some((labels.concat(), database.bytes_max?))
+        }),
+    );
+    exposition.gauges(
+        "pontoon_database_full",
+        "Whether a database is refusing writes that would grow it.",
+        each(|database| database.is_full.into()),
+    );
+    exposition.counters(
+        "pontoon_evicted_keys_total",
+        "Evicted keys that this server has removed, by database.",
+        each(|database| database.evicted_keys),
     );
 }
 

@@ -80,7 +80,7 @@ pub(crate) async fn ready_for_clients(
 /// users as of that entry. Waiting to catch up fully could deadlock: in a busy shard that may
 /// happen only after the split starts, and the split waits for logins on this server.
 async fn has_joined_for_split(Service { core, settings, .. }: &Service) {
-    while core.members().get(settings.node).is_none_or(|own| own.for_split.is_none()) {
+    while core.members().get(settings.node).is_none_or(|own| !own.purpose.is_split()) {
         sleep(Duration::from_millis(200)).await;
     }
 }

@@ -153,11 +153,10 @@ impl Service {
     }
 
     /// The cluster id that clients verify. They check it only once per connection, so a server that
-    /// is about to move to a new shard reports `None`.
+    /// is about to move to a new shard reports `None`. So does a standby.
     pub(crate) fn cluster_id(&self) -> Option<ClusterId> {
         let members = self.core.members();
-        let waits = members.get(self.settings.node).is_some_and(|own| own.for_split.is_some());
-        if waits { None } else { members.cluster.id }
+        if members.is_reserved(self.settings.node) { None } else { members.cluster.id }
     }
 
     /// The other shards and their masters.
@@ -197,11 +196,7 @@ impl Service {
     /// The status that proxies use to choose a server.
     pub(crate) fn status_for_proxies(&self) -> Status {
         let status = self.core.status();
-        let is_leaving = self
-            .core
-            .members()
-            .get(self.settings.node)
-            .is_some_and(|own| own.leaving || own.for_split.is_some());
+        let is_leaving = self.core.members().get(self.settings.node).is_some_and(|own| !own.may_vote());
         let role = match status.replica.leader {
             _ if is_leaving || status.is_draining || self.core.notices().borrow().outage.is_some() => {
                 Role::Leaving
@@ -226,6 +221,7 @@ impl Service {
             uptime: self.started.elapsed(),
             clients: self.clients.len(),
             proxies: self.proxies(),
+            has_certificate_mismatch: self.tls.as_ref().is_some_and(|tls| !tls.covers_address()),
             certificate_expiry: self.tls.as_ref().and_then(|tls| tls.expiry()),
         }
     }

@@ -52,18 +52,23 @@ impl MemberQueries {
         !self.others().is_empty()
     }
 
+    /// The connected members except for standbys, which would keep clients waiting.
     fn others(&self) -> Vec<NodeId> {
-        self.core.status().connected
+        let (mut others, members) = (self.core.status().connected, self.core.members());
+        others.retain(|node| !members.is_standby(*node));
+        others
     }
 
-    /// Makes all other members execute a command, and returns the replies that arrive in time.
+    /// Makes all other members except for standbys execute a command, and returns the replies that
+    /// arrive in time.
     pub(crate) async fn ask(&self, words: Vec<Bytes>) -> Vec<Reply> {
-        self.ask_timed(words).await.into_iter().map(|(reply, _)| reply).collect()
+        self.ask_some(&self.others(), words).await.into_iter().map(|(reply, _)| reply).collect()
     }
 
-    /// Like [`MemberQueries::ask`], and also returns the time that each reply took.
+    /// Like [`MemberQueries::ask`], but includes standbys, and returns the time that each reply
+    /// took.
     pub(crate) async fn ask_timed(&self, words: Vec<Bytes>) -> Vec<(Reply, Duration)> {
-        self.ask_some(&self.others(), words).await
+        self.ask_some(&self.core.status().connected, words).await
     }
 
     /// Like [`MemberQueries::ask_timed`], but asks only these members.

@@ -15,7 +15,7 @@
 use std::{io, net::IpAddr, sync::Arc, time::Duration};
 
 use bytes::BytesMut;
-use pontoon_kv::{Change, DirectoryId, ForSplit, GroupId, Members, NodeId};
+use pontoon_kv::{Change, DirectoryId, GroupId, MemberPurpose, Members, NodeId};
 use pontoon_replica::{Input, Topology};
 use pontoon_resp::cluster::ShardId;
 use pontoon_wire::{
@@ -137,7 +137,7 @@ fn shard_at(address: &str, members: &Members) -> Option<ShardId> {
     if let Some((_, own)) =
         members.iter().find(|(_, member)| !member.leaving && member.addresses.peer == address)
     {
-        return own.for_split.is_none().then(|| members.slots.shard());
+        return own.may_vote().then(|| members.slots.shard());
     }
     let other =
         members.shards().find(|shard| shard.servers.iter().any(|server| server.addresses.peer == address));
@@ -154,10 +154,10 @@ async fn admit(
     let Peer { directory, addresses, build, place, .. } = peer;
     let result = async {
         check_secret(context)?;
-        let for_split = check_place(place, members)?;
+        let purpose = check_place(place, members)?;
         check_address(context, &addresses.peer, source).await?;
         check_leader(context)?;
-        add_member(context, directory, Change::Join { directory, addresses, levels: build.levels, for_split })
+        add_member(context, directory, Change::Join { directory, addresses, levels: build.levels, purpose })
             .await
     }
     .await;
@@ -171,16 +171,20 @@ async fn admit(
     result
 }
 
-/// Decides whether a server that wants this place joins as an ordinary member, or for a split.
-fn check_place(wanted: Place, members: &Members) -> Result<Option<ForSplit>, String> {
-    let Some(shard) = wanted.shard else { return Ok(wanted.for_split.then(ForSplit::default)) };
+/// Decides whether a server that wants this place joins to vote, for a split, or as a standby.
+fn check_place(wanted: Place, members: &Members) -> Result<MemberPurpose, String> {
+    let Some(shard) = wanted.shard else { return Ok(wanted.joins_as) };
     if members.is_empty() || !members.slots.contains(shard.0) {
         return Err(format!("this member doesn't know any server in shard {shard}: try another member"));
     }
-    match (shard == members.slots.shard(), wanted.for_split) {
-        (true, _) => Ok(None),
-        (false, true) => Ok(Some(ForSplit { at: Some(shard.0) })),
-        (false, false) => Err(format!("there is no shard {shard}: correct --shard, or add --for-split")),
+    match (shard == members.slots.shard(), wanted.joins_as) {
+        (true, MemberPurpose::Standby) => Ok(MemberPurpose::Standby),
+        (true, MemberPurpose::Voter | MemberPurpose::Split { .. }) => Ok(MemberPurpose::Voter),
+        (false, MemberPurpose::Split { .. }) => Ok(MemberPurpose::Split { at: Some(shard.0) }),
+        (false, MemberPurpose::Standby) => Err(format!("there is no shard {shard}: correct --shard")),
+        (false, MemberPurpose::Voter) => {
+            Err(format!("there is no shard {shard}: correct --shard, or add --for-split"))
+        }
     }
 }
 

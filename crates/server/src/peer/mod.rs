@@ -123,7 +123,7 @@ struct Shared {
 /// Derives a server's cluster and shard from its member records.
 pub(crate) fn place_of(members: &Members) -> Place {
     let shard = (!members.is_empty()).then(|| members.slots.shard());
-    Place { cluster_id: members.cluster.id, shard, for_split: false }
+    Place { cluster_id: members.cluster.id, shard, ..Place::default() }
 }
 
 /// Listens for members at this address. [`Peers::start`] accepts their connections.
@@ -262,6 +262,15 @@ impl Peers {
         let blocks = snapshot_transfer::read_ahead(&runtime, source);
         let task = runtime.spawn(snapshot_transfer::send(context, group, message, blocks));
         snapshots.insert((group, to), task.abort_handle());
+    }
+
+    /// Aborts an unfinished snapshot of the group to this member, without a report.
+    pub fn cancel_snapshot(&self, group: GroupId, to: NodeId) {
+        if let Some(unfinished) = self.shared.snapshots.lock().remove(&(group, to)) {
+            let reason = "the transfer is too slow for the write rate: use a faster link, or raise --snapshot-log-bytes";
+            tracing::warn!(peer = to.0, group = group.0, reason, "snapshot not sent");
+            unfinished.abort();
+        }
     }
 
     /// Writes queued messages for up to 200 ms, then closes all connections. Afterwards, no more

@@ -139,8 +139,7 @@ impl Newcomer<'_> {
     async fn join(&self, contacts: &[String]) -> Result<Settings, NotJoined> {
         // A new server has no node id yet, and gets the cluster's name from the members.
         let (node, cluster) = (NodeId(0), String::new());
-        let place =
-            Place { cluster_id: None, shard: self.settings.shard, for_split: self.settings.for_split };
+        let place = Place { cluster_id: None, shard: self.settings.shard, joins_as: self.settings.purpose };
         let new = Identity {
             node,
             cluster,

@@ -3,11 +3,11 @@
 
 use std::{sync::Arc, time::Instant};
 
-use pontoon_kv::{Applied, GroupId, Index, Machine};
+use pontoon_kv::{Applied, GroupId, Index, Machine, MemberPurpose};
 use pontoon_replica::{Persist, Restored, flush_threshold};
 use pontoon_storage::{DataDirectory, Log, LogOptions, RestoredLog, StateOptions, StateStore, state::Notify};
 
-use super::StartError;
+use super::{Cause, StartError};
 use crate::{
     Settings,
     workers::{Disk, Disks},
@@ -83,6 +83,28 @@ impl Recovered {
         let members: Vec<_> = self.machine.members().iter().collect();
         self.restored.entries.is_empty()
             && matches!(members[..], [(_, only)] if only.addresses.peer.is_empty())
+    }
+
+    /// Refuses a `--standby` flag that contradicts this server's member record, because the
+    /// operator would be wrong about whether the server can vote.
+    pub(crate) fn check_purpose(&self, settings: &Settings) -> Result<(), StartError> {
+        let node = settings.node;
+        // A new server learns its record from its first snapshot.
+        let Some(own) = self.machine.members().get(node) else { return Ok(()) };
+        let rejoin =
+            format!("run `pontoon remove-server {node}`, and join again with an empty data directory");
+        let text = match [own.purpose, settings.purpose].map(|purpose| purpose == MemberPurpose::Standby) {
+            [true, true] | [false, false] => return Ok(()),
+            [false, true] if self.bootstraps_cluster() => {
+                "this data directory starts a new cluster, so its server must vote: remove --standby and --join".into()
+            }
+            [false, true] => format!("server {node} didn't join as a standby: remove --standby, or {rejoin}"),
+            [true, false] => format!(
+                "server {node} is a standby: add --standby. To promote it after a disaster, use `pontoon \
+                 recover`. To make it an ordinary member, {rejoin}"
+            ),
+        };
+        Err(StartError { text, cause: Cause::Permanent })
     }
 
     /// The last entry of the log.

@@ -263,6 +263,7 @@ impl Core {
             Output::BuildSnapshot { to } => self.submit(ApplyJob::Pin(to)),
             Output::ReleaseSnapshot { to } => self.submit(ApplyJob::Unpin(to)),
             Output::SendSnapshot(message) => self.send_snapshot(message),
+            Output::CancelSnapshot { to } => self.peers.cancel_snapshot(self.group, to),
             Output::InstallSnapshot(meta) => {
                 if let Some(at) = self.received.iter().position(|received| *received == meta) {
                     self.received.remove(at);

@@ -2,9 +2,9 @@
 
 use bytes::Bytes;
 use pontoon_kv::{
-    Addresses, Applied, CallId, Change, ClusterMode, ClusterTime, Command, DirectoryId, Entry, ForSplit,
-    Guard, Index, Levels, Limits, Machine, NodeId, Outcome, Proposal, Proposals, Seq, SessionId, SessionKind,
-    SplitStep, Term,
+    Addresses, Applied, CallId, Change, ClusterMode, ClusterTime, Command, DirectoryId, Entry, Guard, Index,
+    Levels, Limits, Machine, MemberPurpose, NodeId, Outcome, Proposal, Proposals, Seq, SessionId,
+    SessionKind, SplitStep, Term,
 };
 use pontoon_storage::StateStore;
 
@@ -60,7 +60,7 @@ pub fn split_in_half(machine: &mut Machine<StateStore>) {
         (DirectoryId(number.0.into()), Addresses::default(), Levels::default());
     let changes = [
         Change::Set { settings },
-        Change::Join { directory, addresses, levels, for_split: Some(ForSplit::default()) },
+        Change::Join { directory, addresses, levels, purpose: MemberPurpose::Split { at: None } },
         Change::Split(SplitStep::Begin { at, servers: 1 }),
         Change::Split(SplitStep::Cut(number)),
         Change::Split(SplitStep::Commit(number)),

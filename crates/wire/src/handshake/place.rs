@@ -1,7 +1,7 @@
 //! The cluster id and shard that a server announces in its Hello.
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
-use pontoon_kv::ClusterId;
+use pontoon_kv::{ClusterId, MemberPurpose};
 use pontoon_resp::cluster::{ShardId, Slot};
 
 use super::{HandshakeError, Purpose};
@@ -9,6 +9,7 @@ use super::{HandshakeError, Purpose};
 const HAS_CLUSTER_ID: u8 = 1;
 const HAS_SHARD: u8 = 2;
 const FOR_SPLIT: u8 = 4;
+const STANDBY: u8 = 8;
 
 /// The cluster and the shard that a server claims in a handshake.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -18,8 +19,8 @@ pub struct Place {
     /// The server's shard, or `None` if it has no state yet. A joining server names the shard that
     /// it wants to join.
     pub shard: Option<ShardId>,
-    /// Whether the server is joining in order to serve the new shard of a future split.
-    pub for_split: bool,
+    /// The purpose for which a new server is joining. The slot of a split is sent as `shard`.
+    pub joins_as: MemberPurpose,
 }
 
 impl Place {
@@ -47,7 +48,8 @@ impl Place {
         out.put_u8(
             flag(self.cluster_id.is_some(), HAS_CLUSTER_ID)
                 | flag(self.shard.is_some(), HAS_SHARD)
-                | flag(self.for_split, FOR_SPLIT),
+                | flag(self.joins_as.is_split(), FOR_SPLIT)
+                | flag(self.joins_as == MemberPurpose::Standby, STANDBY),
         );
         if let Some(id) = self.cluster_id {
             out.put_u64_le(id.0);
@@ -58,9 +60,14 @@ impl Place {
     }
 
     pub(super) fn decode(from: &mut Bytes) -> Option<Place> {
-        let flags =
-            from.try_get_u8().ok().filter(|flags| *flags <= HAS_CLUSTER_ID | HAS_SHARD | FOR_SPLIT)?;
-        let mut place = Place { for_split: flags & FOR_SPLIT != 0, ..Place::default() };
+        let flags = from.try_get_u8().ok()?;
+        let joins_as = match flags & !(HAS_CLUSTER_ID | HAS_SHARD) {
+            0 => MemberPurpose::Voter,
+            FOR_SPLIT => MemberPurpose::Split { at: None },
+            STANDBY => MemberPurpose::Standby,
+            _ => return None,
+        };
+        let mut place = Place { joins_as, ..Place::default() };
         if flags & HAS_CLUSTER_ID != 0 {
             place.cluster_id = Some(ClusterId(from.try_get_u64_le().ok()?));
         }

@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use pontoon_replica::Role;
 
-use super::{append, next};
+use super::{LOG_BYTES_MAX, append, next};
 use crate::{
     check::{Violation, ensure},
     cluster::{Cluster, Server, outcome, put, wait_until},
@@ -94,5 +94,64 @@ pub(super) fn slow_learners(world: &mut World, leader: Server) -> Result<(), Vio
         world.run_for(500 * MS)?;
     }
     world.stall_transfers(leader, false);
+    Ok(())
+}
+
+/// Three standbys see a voter fail. Later, they fall behind, and their snapshots never arrive.
+pub(super) fn standbys(world: &mut World, leader: Server) -> Result<(), Violation> {
+    let follower = next(world, leader);
+    (0..3).for_each(|_| world.join_standby());
+    let have_caught_up = |world: &mut World| {
+        world.standbys(leader).iter().filter(|standby| standby.lag_ms == Some(0)).count() == 3
+    };
+    ensure!(wait_until(world, CHANGE_US, have_caught_up)?, "standbys catch up", "not after they join");
+    world.crash(follower);
+    world.run_for(5 * SECOND)?;
+
+    world.partition(&[3, 4, 5]);
+    append(world, leader, 60)?;
+    world.stall_transfers(leader, true);
+    world.connect();
+    let begun = wait_until(world, 5 * SECOND, |world| world.transfers_of(leader) == 3)?;
+    ensure!(begun, "the script continues", "no snapshots are on their way");
+    for _ in 0..25 {
+        append(world, leader, 10)?;
+        let bytes = world.log_bytes(leader);
+        ensure!(bytes <= 16 * LOG_BYTES_MAX, "standbys don't hold the log", "it has {bytes} bytes");
+    }
+    ensure!(world.counts().get("canceled snapshots") >= 3, "outdated snapshots end", "they don't");
+    world.stall_transfers(leader, false);
+    ensure!(wait_until(world, CHANGE_US, have_caught_up)?, "standbys catch up", "not after the stall");
+    Ok(())
+}
+
+/// A spare replaces a voter twice. Each time, all servers restart before the voter returns.
+pub(super) fn vote_returns(world: &mut World) -> Result<(), Violation> {
+    let await_voters = |world: &mut World, voters: [u64; 3]| {
+        let agrees = |world: &mut World| {
+            let membership = world.status(0).unwrap_or_default().membership;
+            !membership.is_joint() && membership.voters.iter().map(|voter| voter.0).eq(voters)
+        };
+        ensure!(wait_until(world, CHANGE_US, agrees)?, "the voters change", "not to {voters:?}");
+        Ok(())
+    };
+    world.join();
+    // In scripts, the leader checks its members every 100 ms.
+    for delay_us in [2 * SECOND, 4 * SECOND] {
+        world.crash(2);
+        await_voters(world, [1, 2, 4])?;
+        world.run_for(SECOND)?;
+        for server in [0, 1, 3] {
+            world.crash(server);
+            world.start(server);
+        }
+        world.run_for(3 * SECOND)?;
+        await_voters(world, [1, 2, 4])?;
+        let returned_at = world.now();
+        world.start(2);
+        await_voters(world, [1, 2, 3])?;
+        let took = world.now() - returned_at;
+        ensure!(took >= delay_us, "a voter must stay caught up first", "it votes after {} ms", took / MS);
+    }
     Ok(())
 }

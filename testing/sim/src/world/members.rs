@@ -3,20 +3,21 @@
 use std::collections::BTreeSet;
 
 use pontoon_kv::{
-    Addresses, Change, ConfState, DirectoryId, ForSplit, Levels, NodeId, Split,
+    Addresses, Change, ConfState, DirectoryId, Levels, Member, MemberPurpose, NodeId, Split,
     mutants::{Mutant, planted},
 };
 use pontoon_replica::{
-    Input, Request, Role,
+    Input, Request, Role, Status,
+    health::StandbyHealth,
     reconciler::{Activity, next_step},
 };
+use pontoon_swarm::Rng;
 
 use super::{
     Disk, Event, World,
     groups::{Group, GroupNumber},
     label,
     routes::address,
-    shards::serves_clients,
 };
 use crate::{
     check::{Violation, ensure},
@@ -46,7 +47,7 @@ const SETTLES_WITHIN_US: u64 = 120 * SECOND;
 pub(crate) struct Joiner {
     pub(super) group: GroupNumber,
     pub(super) addresses: Addresses,
-    pub(super) for_split: Option<ForSplit>,
+    pub(super) purpose: MemberPurpose,
 }
 
 impl World {
@@ -68,14 +69,45 @@ impl World {
 
     /// Starts a new server, which joins the first group.
     pub fn join(&mut self) {
-        self.join_group(0);
+        self.join_as(0, MemberPurpose::Voter);
     }
 
+    /// Starts a new server, which joins the first group as a standby.
+    pub fn join_standby(&mut self) {
+        self.join_as(0, MemberPurpose::Standby);
+    }
+
+    /// Starts a new server for a fault. In a quarter of the runs, every other one is a standby.
     pub(super) fn join_group(&mut self, group: GroupNumber) {
+        let is_standby = Rng::new(self.setup.seed ^ 0x57a7_db00).chance(0.25) && self.machines % 2 == 1;
+        self.join_as(group, if is_standby { MemberPurpose::Standby } else { MemberPurpose::Voter });
+    }
+
+    fn join_as(&mut self, group: GroupNumber, purpose: MemberPurpose) {
         if self.has_room(group) {
+            if purpose == MemberPurpose::Standby {
+                self.counts.add("standbys", 1);
+            }
             let addresses = self.new_machine();
-            self.begin_join(Joiner { group, addresses, for_split: None });
+            self.begin_join(Joiner { group, addresses, purpose });
         }
+    }
+
+    /// The standbys as a running server sees them. Empty unless that server leads.
+    pub fn standbys(&self, leader: Server) -> Vec<StandbyHealth> {
+        self.nodes[leader].running().replica.health().map(|health| health.standbys).unwrap_or_default()
+    }
+
+    /// Checks that a server counts no standby as a voter or leader, and doesn't campaign if it's a
+    /// standby itself.
+    pub(super) fn check_standbys(&self, server: Server, status: &Status) -> Result<(), Violation> {
+        let node = &self.nodes[server];
+        let members = &self.groups[node.disk.group].members;
+        let own = (status.role != Role::Learner).then_some(node.id);
+        let voters = status.membership.voters.iter().chain(&status.leader).chain(&own);
+        let standby = voters.copied().find(|voter| members.is_standby(*voter));
+        ensure!(standby.is_none(), "a standby never votes or leads", "{standby:?} does, in {status:?}");
+        Ok(())
     }
 
     pub(super) fn new_machine(&mut self) -> Addresses {
@@ -98,15 +130,15 @@ impl World {
     /// Has a new server ask a member to add it to the cluster. Starts the server if it has been
     /// added.
     pub(super) fn on_join(&mut self, directory: DirectoryId) {
-        let Some(Joiner { group, addresses, for_split }) = self.joiners.get(&directory).cloned() else {
+        let Some(Joiner { group, addresses, purpose }) = self.joiners.get(&directory).cloned() else {
             return;
         };
         // As with `--shard`, a server that comes too late for its split joins the new shard.
-        if let Some(at) = for_split.and_then(|wanted| wanted.at)
+        if let MemberPurpose::Split { at: Some(at) } = purpose
             && let Some(child) = self.groups.iter().position(|child| child.slots.first == at)
             && self.groups[group].members.iter().all(|(_, member)| member.directory != directory)
         {
-            self.joiners.insert(directory, Joiner { group: child, addresses, for_split: None });
+            self.joiners.insert(directory, Joiner { group: child, addresses, purpose: MemberPurpose::Voter });
             return self.schedule(0, Event::Join(directory));
         }
         let contacts = self.running(group);
@@ -120,12 +152,12 @@ impl World {
             // The operator deletes the data directory of the removed server, and starts the server
             // again.
             self.joiners.remove(&directory);
-            return self.begin_join(Joiner { group, addresses, for_split });
+            return self.begin_join(Joiner { group, addresses, purpose });
         }
         let Some(place) = place else {
             self.input(
                 contact,
-                Input::Propose(Change::Join { directory, addresses, levels: Levels::KNOWN, for_split }),
+                Input::Propose(Change::Join { directory, addresses, levels: Levels::KNOWN, purpose }),
             );
             return self.schedule(JOIN_EVERY_US, Event::Join(directory));
         };
@@ -134,7 +166,7 @@ impl World {
         self.joiners.remove(&directory);
         let node = &mut self.nodes[server];
         (node.directory, node.addresses) = (directory, addresses);
-        if for_split.is_some() {
+        if purpose.is_split() {
             self.set_clock_of_new_server(server);
         }
         self.boot(server);
@@ -149,7 +181,7 @@ impl World {
         }
         let stays = |other: &Server| {
             let record = group.members.get(self.node_id(*other));
-            !self.nodes[*other].is_removed && record.is_some_and(serves_clients)
+            !self.nodes[*other].is_removed && record.is_some_and(Member::may_vote)
         };
         self.living(self.nodes[server].group).iter().any(|other| *other != server && stays(other))
     }
@@ -176,8 +208,9 @@ impl World {
         self.nodes[server].is_lost = true;
         let (group, addresses) = (self.nodes[server].group, self.nodes[server].addresses.clone());
         self.groups[group].lost_disk_at = Some(self.now);
-        let for_split = self.groups[group].members.get(self.node_id(server)).and_then(|own| own.for_split);
-        self.begin_join(Joiner { group, addresses, for_split });
+        let purpose =
+            self.groups[group].members.get(self.node_id(server)).map(|own| own.purpose).unwrap_or_default();
+        self.begin_join(Joiner { group, addresses, purpose });
     }
 
     /// Starts a server with a disk that was believed to be lost, at another address.
@@ -278,7 +311,7 @@ impl World {
     /// Tells the clients about the present members of the first group.
     pub(super) fn tell_clients(&mut self) {
         let Group { members, servers, .. } = &self.groups[0];
-        let serving = members.iter().filter(|(_, member)| serves_clients(member));
+        let serving = members.iter().filter(|(_, member)| member.may_vote());
         let members: Vec<Server> = serving.map(|(node, _)| servers[&node]).collect();
         if members != self.known_to_clients && !members.is_empty() {
             self.known_to_clients = members.clone();
@@ -345,11 +378,22 @@ impl World {
                 return Some(format!("the record of n{node} is out of date: {member:?}"));
             }
         }
+        let standbys = self.standbys(leader);
+        if let Some(late) =
+            standbys.iter().find(|standby| standby.lag_ms.is_none_or(|ms| ms * MS > LATEST_US))
+        {
+            return Some(format!("a standby doesn't catch up: {late:?}"));
+        }
+        if let Some((node, _)) = members.iter().find(|(_, member)| member.replacement.spare.is_some()) {
+            return Some(format!("n{node} doesn't get its vote back"));
+        }
         let all: BTreeSet<NodeId> = members.iter().map(|(node, _)| node).collect();
         let health = Activity {
             storing: all.clone(),
             responsive: all.clone(),
             silent: BTreeSet::new(),
+            steady_checks: all.iter().map(|node| (*node, u32::MAX)).collect(),
+            healthy: all.clone(),
             caught_up: all,
         };
         let step = next_step(self.node_id(leader), &status.membership, members, &health);

@@ -449,6 +449,7 @@ impl World {
         status: &Status,
         outputs: &[Output],
     ) -> Result<(), Violation> {
+        self.check_standbys(server, status)?;
         let node = &self.nodes[server];
         let Group { checks, servers, .. } = &mut self.groups[node.disk.group];
         checks.on_iteration(node.id, status, || node.log_with(outputs))?;

@@ -11,7 +11,7 @@ use pontoon_swarm::Rng;
 
 use super::{Event, ProcessEvent, World, corruption::Corrupt, disk_faults::DiskFault, label};
 use crate::{
-    check::{Violation, check_log_continues},
+    check::{ProtectedKeys, Violation, check_log_continues},
     cluster::Server,
     trace::trace,
 };
@@ -101,6 +101,7 @@ impl World {
             Output::BuildSnapshot { to } => ProcessEvent::PinView(to),
             Output::ReleaseSnapshot { to } => return drop(self.nodes[server].process().pinned.remove(&to)),
             Output::SendSnapshot(message) => return self.send_snapshot(server, message),
+            Output::CancelSnapshot { to } => return self.cancel_snapshot(server, to),
             Output::Gossip { to, gossip } => return self.send_gossip(server, &to, &gossip),
             Output::FlushState => ProcessEvent::Flush { on_its_own: false },
         };
@@ -209,12 +210,15 @@ impl World {
             entries.append(more);
             process.jobs.pop_front();
         }
+        let protected = ProtectedKeys::of(&process.machine.store().pairs, &process.machine.limits().quotas);
         let outcomes = match process.machine.apply_for(process.replica.session(), &entries) {
             Ok(outcomes) => outcomes,
             Err(error) => return self.fail_stop(server, &error.to_string()),
         };
         let (index, clock) = (process.machine.applied().index, process.machine.applied().clock);
         let members = process.machine.members().clone();
+        let kept =
+            protected.check(&process.machine.store().pairs, &members.limits.quotas, members.slots, &entries);
         entries.retain(|entry| entry.index > index);
         if !entries.is_empty() {
             process.jobs.push_front(Job::Apply(entries));
@@ -229,7 +233,7 @@ impl World {
         }
         let limit = members.clock.cluster_time(self.clock_limit_ms());
         let result = self.checks_of(server).on_applied(index, clock, limit.0);
-        self.record(result);
+        self.record(result.and(kept));
         trace!(self, "n{} has applied {index}, {} outcomes", label(server), outcomes.len());
         // A child continues its parent's time as it was at the split's `Commit`.
         self.set_members(server, members);

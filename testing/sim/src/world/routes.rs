@@ -7,7 +7,7 @@
 use std::{fmt, mem, sync::Arc};
 
 use pontoon_kv::{
-    Addresses, Change, DirectoryId, Levels, Members,
+    Addresses, Change, DirectoryId, Levels, MemberPurpose, Members,
     mutants::{Mutant, planted},
 };
 use pontoon_replica::Input;
@@ -52,7 +52,7 @@ impl World {
             self.listeners.insert(
                 self.address_of(server),
                 server,
-                own.for_split.is_none().then_some(members.slots),
+                (own.purpose == MemberPurpose::Voter).then_some(members.slots),
             );
         }
         let result = self.on_members(self.nodes[server].disk.group, index, &members);

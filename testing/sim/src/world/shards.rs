@@ -1,7 +1,7 @@
 //! Shards as the servers know them: their gossip to one another, and their maps for clients.
 
 use bytes::Bytes;
-use pontoon_kv::{Member, Reader, Refusal, layout::USER_KEY_PREFIX_BYTES};
+use pontoon_kv::{Reader, Refusal, layout::USER_KEY_PREFIX_BYTES};
 use pontoon_replica::{Answer, Gossip, Input, NotExecuted, Recipient, Topology};
 use pontoon_resp::{
     Reply,
@@ -177,16 +177,11 @@ impl World {
 /// The reply to `PONTOON SHARDS`.
 pub(super) fn shards_in(topology: &Topology) -> Shards {
     let (own, mut map) = (topology.members.slots.shard(), ShardMap::default());
-    let members = topology.members.iter().filter(|(_, member)| serves_clients(member));
+    let members = topology.members.iter().filter(|(_, member)| member.may_vote());
     map.insert(own, members.map(|(_, member)| member.addresses.client.clone()).collect());
     for (shard, servers) in topology.others() {
         map.insert(shard, servers.iter().map(|server| server.addresses.client.clone()).collect());
     }
     map.set_pins(topology.members.pins);
     Shards { own, map }
-}
-
-/// Whether clients are told about this member.
-pub(super) fn serves_clients(member: &Member) -> bool {
-    !member.leaving && member.for_split.is_none()
 }

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use pontoon_kv::{Change, Database, ForSplit, SplitStep};
+use pontoon_kv::{Change, Database, MemberPurpose, SplitStep};
 use pontoon_replica::Request;
 use pontoon_resp::cluster::{Pins, Slot, SlotRange};
 use pontoon_swarm::Rng;
@@ -216,14 +216,14 @@ impl World {
             return;
         }
         let waiting =
-            members.iter().filter(|(_, member)| !member.leaving && member.for_split.is_some()).count();
+            members.iter().filter(|(_, member)| !member.leaving && member.purpose.is_split()).count();
         let joining =
-            self.joiners.values().filter(|joiner| joiner.group == group && joiner.for_split.is_some());
+            self.joiners.values().filter(|joiner| joiner.group == group && joiner.purpose.is_split());
         for _ in waiting + joining.count()..servers.into() {
             // A server that names its slot would be of no use for the next split.
             let at = (names_slot && self.shards() + 1 == self.operator().plan.shards).then_some(at);
             let addresses = self.new_machine();
-            self.begin_join(Joiner { group, addresses, for_split: Some(ForSplit { at }) });
+            self.begin_join(Joiner { group, addresses, purpose: MemberPurpose::Split { at } });
         }
         let pins = self.operator().plan.pins.unwrap_or_default();
         if self.pins() != pins {

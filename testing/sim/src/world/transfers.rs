@@ -1,7 +1,7 @@
 //! Snapshot transfers. Each has a connection of its own, which delivers everything or breaks.
 
 use bytes::Bytes;
-use pontoon_kv::{MemStore, SnapshotReader, SnapshotWriter, StoreError, snapshot::Part};
+use pontoon_kv::{MemStore, NodeId, SnapshotReader, SnapshotWriter, StoreError, snapshot::Part};
 use pontoon_replica::{Input, Message};
 
 use super::{Channel, Event, GROUP, ProcessEvent, World, gray_faults::Path};
@@ -51,6 +51,11 @@ impl World {
         self.next_transfer += 1;
         self.transfers.insert(self.next_transfer, transfer);
         self.schedule(MS, Event::Transfer(self.next_transfer));
+    }
+
+    pub(super) fn cancel_snapshot(&mut self, from: Server, to: NodeId) {
+        self.counts.add("canceled snapshots", 1);
+        self.transfers.retain(|_, transfer| (transfer.from, transfer.message.to) != (from, to));
     }
 
     /// Stalls a server's transfers, or lets them continue.

@@ -5,7 +5,7 @@
 //! or failed. If the answers disagree, the pool fails permanently, because asking again would pin
 //! whichever cluster happened to be up.
 
-use pontoon_resp::Reply;
+use pontoon_resp::{ErrorCode, Reply};
 use tracing::{error, warn};
 
 use super::{Pool, server::ServerState};
@@ -46,12 +46,17 @@ impl<T: Copy + PartialEq> Pool<T> {
         let identity = match Verdict::of(reply) {
             Verdict::Result(reply) => pontoon_resp::Identity::from_reply(&reply),
             Verdict::Retry { reason, .. } => return self.disconnect(at, reason),
+            Verdict::AuthFailed(error) | Verdict::Refused(error) | Verdict::Rejected(error)
+                if !ErrorCode::UnknownCommand.begins(&error) =>
+            {
+                return self.on_identity_refused(at, error);
+            }
             _ => None,
         };
         let (cluster, member, slots) = match identity {
-            // A server that waits for a split will change shards, and its sessions with it.
-            Some(pontoon_resp::Identity { cluster: Some(cluster), member, slots, is_for_split }) => {
-                (cluster, member, (!is_for_split).then_some(slots))
+            // A standby is far away, and a server that waits for a split will change shards.
+            Some(pontoon_resp::Identity { cluster: Some(cluster), member, slots, is_reserved }) => {
+                (cluster, member, (!is_reserved).then_some(slots))
             }
             Some(_) => {
                 return self.disconnect(
@@ -61,8 +66,7 @@ impl<T: Copy + PartialEq> Pool<T> {
             }
             None => {
                 let error = "PONTOON ID is not supported: is this a compatible Pontoon server?".to_string();
-                self.on_refusal(at, format!("{}: {error}", self.servers[at].endpoint.name));
-                return self.disconnect(at, error);
+                return self.on_identity_refused(at, error);
             }
         };
         let server = &mut self.servers[at];
@@ -83,6 +87,11 @@ impl<T: Copy + PartialEq> Pool<T> {
                 server.state = ServerState::Identified { connection, cluster, slots }
             }
         }
+    }
+
+    fn on_identity_refused(&mut self, at: usize, error: String) {
+        self.on_refusal(at, format!("{}: {error}", self.servers[at].endpoint.name));
+        self.disconnect(at, error);
     }
 
     /// Pins the id, once each given server has answered or failed.

@@ -103,11 +103,15 @@ impl<T: Copy + PartialEq> Pool<T> {
     }
 }
 
+/// Decodes the member list, leaving out standbys.
 fn parse(reply: &Reply) -> impl Iterator<Item = Row> {
     let rows = if let Reply::Array(rows) = reply { &rows[..] } else { &[] };
     rows.iter().filter_map(|row| {
         let Reply::Array(row) = row else { return None };
         let [Reply::Integer(id), role, Reply::Bytes(address), ..] = &row[..] else { return None };
+        if matches!(role, Reply::Bytes(role) if role == "standby") {
+            return None;
+        }
         Some(Row {
             id: *id,
             is_for_split: matches!(role, Reply::Bytes(role) if role == "for-split"),

@@ -53,7 +53,7 @@ impl<T: Copy + PartialEq> Pool<T> {
     }
 
     /// Handles a new connection to a server of the pinned cluster, whose shard has these slots.
-    /// `None`: it waits for a split.
+    /// `None` means that the server is a standby, or is waiting for a split.
     pub(super) fn on_slots(&mut self, at: usize, connection: ConnectionId, slots: Option<SlotRange>) {
         let server = &mut self.servers[at];
         if slots.map(SlotRange::shard) != Some(self.shard) {
@@ -89,7 +89,7 @@ impl<T: Copy + PartialEq> Pool<T> {
 
     pub(super) fn on_foreign_shards(&mut self, at: usize, reply: Reply) {
         self.events.push_back(Event::Shards(parse(reply)));
-        self.disconnect(at, "the server belongs to another shard".to_string());
+        self.disconnect(at, "the server belongs to another shard, or is a standby".to_string());
     }
 }
 

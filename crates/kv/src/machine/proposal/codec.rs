@@ -104,12 +104,12 @@ impl Encoding for Change {
 
     fn write(&self, out: &mut Vec<u8>) {
         match self {
-            Change::Join { directory, addresses, levels, for_split } => {
+            Change::Join { directory, addresses, levels, purpose } => {
                 out.push(1);
                 directory.write(out);
                 addresses.write(out);
                 levels.write(out);
-                for_split.write(out);
+                purpose.write(out);
             }
             Change::Announce { node, directory, addresses, levels } => {
                 out.push(2);
@@ -185,7 +185,7 @@ impl Encoding for Change {
                 directory: DirectoryId::read(from)?,
                 addresses: Addresses::read(from)?,
                 levels: Levels::read(from)?,
-                for_split: Encoding::read(from)?,
+                purpose: Encoding::read(from)?,
             },
             2 => Change::Announce {
                 node: NodeId(from.varint()?),

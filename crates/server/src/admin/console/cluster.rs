@@ -61,6 +61,7 @@ pub(super) async fn overview(service: &Service, after_ms: Option<u64>) -> Json {
         "problems": diagnosis.problems,
         "members": members(&diagnosis, &frames),
         "proxies": Proxy::routes(samples.map(|sample| (sample.server, &sample.proxies))),
+        "databases": status::databases(&service.core),
         "shards": shards(service),
         "points": new.map(|frame| point(frame, ms(frame.at))).collect::<Json>(),
         "events": events.collect::<Json>(),
@@ -125,7 +126,10 @@ fn members(Diagnosis { health, members, .. }: &Diagnosis, frames: &[Arc<Frame>])
             Some(judged) => judged.fault != Some(Fault::Silent),
             None => latest.is_none_or(|frame| frame.is_up(member.id)),
         };
-        let lag_ms = leader.and_then(|(_, leader)| leader.lag_ms.get(&member.id).copied());
+        let lag_ms = match health.standby(member.id) {
+            Some(standby) => standby.lag_ms,
+            None => leader.and_then(|(_, leader)| leader.lag_ms.get(&member.id).copied()),
+        };
         json!({
             "id": member.id,
             "role": member.role,
@@ -154,6 +158,7 @@ pub(super) async fn configuration(service: &Service, user: &User) -> Json {
         let [value, default] = [limits, Limits::DEFAULT].map(|limits| setting.format(limits.get(setting)));
         json!({ "name": setting.name(), "value": value, "default": default, "help": setting.help() })
     };
+    let listed = Setting::ALL.into_iter().filter(|setting| setting.is_listed(limits.get(*setting)));
     // Unlike `ACL LIST`, this leaves out the hashes of passwords.
     let describe = |user: &Arc<User>| {
         let rules = user.key_rules().chain(user.channel_rules()).chain(user.command_rules());
@@ -165,7 +170,7 @@ pub(super) async fn configuration(service: &Service, user: &User) -> Json {
         })
     };
     json!({
-        "settings": may(&["config", "get", "*"]).then(|| Setting::ALL.map(setting).to_vec()),
+        "settings": may(&["config", "get", "*"]).then(|| listed.map(setting).collect::<Json>()),
         "users": may(&["acl", "list"]).then(|| users.iter().map(describe).collect::<Json>()),
         "import": import,
     })

@@ -111,7 +111,8 @@ fn address(member: &Member) -> Address<'_> {
 
 /// Describes the leader, in the fields that client libraries read.
 fn describe_master(name: &str, leader: &Member, service: &Service) -> Reply {
-    let servers = service.core.members().iter().filter(|(_, member)| member.for_split.is_none()).count();
+    let members = service.core.members();
+    let servers = members.iter().filter(|(node, _)| !members.is_reserved(*node)).count();
     let numbers = [
         ("config-epoch", service.core.status().replica.term.0),
         ("num-slaves", 0),

@@ -30,6 +30,7 @@ fn healthy(members: &[Member]) -> replica::Health {
         failures_survived: (count(members, MemberRole::Voter) - 1) / 2,
         has_quorum: true,
         members: members.iter().map(member).collect(),
+        standbys: Vec::new(),
         broken_links: Vec::new(),
     }
 }
@@ -72,6 +73,34 @@ fn two_learners_are_a_change_and_one_is_a_spare() {
         health(&members, |_| {}).verdict
     };
     assert_eq!([4, 5].map(verdict), [Verdict::Healthy, Verdict::Changing]);
+}
+
+#[test]
+fn a_late_standby_is_named_but_blocks_no_restart() {
+    for (is_responsive, lag_ms, end) in [
+        (true, Some(300), "one more failure"),
+        (true, Some(7_000), "; standby 4 is 7 s behind"),
+        (true, None, "; standby 4 hasn't caught up yet"),
+        (false, Some(0), "; standby 4 is not responding"),
+    ] {
+        let standby = replica::health::StandbyHealth { node: NodeId(4), is_responsive, lag_ms };
+        let health = health(&voters(3), |judged| judged.standbys.push(standby));
+        assert!(health.is_healthy() && health.reason.ends_with(end), "{health}");
+    }
+}
+
+#[test]
+fn a_cluster_is_not_healthy_while_a_spare_owes_a_vote() {
+    let mut members = voters(4);
+    members[2].role = MemberRole::Learner;
+    members[2].replaced_by = Some(4);
+    let back = health(&members, |_| {});
+    assert_eq!(
+        (back.verdict, back.change),
+        (Verdict::Changing, Some(Change::VoteReturn { server: 3, spare: 4 }))
+    );
+    let away = health(&members, |judged| judged.members[2].fault = Some(replica::Fault::Silent));
+    assert_eq!((away.verdict, away.change), (Verdict::Degraded, None));
 }
 
 #[test]

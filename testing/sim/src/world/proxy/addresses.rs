@@ -6,7 +6,7 @@ use pontoon_connection::{
     protocol::{ApplyState, Condition, Control, Notice, Role, Status},
     proxy::check_cluster,
 };
-use pontoon_kv::{ClusterId, Member, NodeId};
+use pontoon_kv::{ClusterId, MemberPurpose, NodeId};
 use pontoon_replica::Topology;
 use pontoon_resp::{Parsed, Protocol, Reply, RequestLimits, RequestParser, cluster::SlotRange, encode};
 
@@ -58,14 +58,17 @@ impl AddressFault {
 /// The reply to `PONTOON ID`, `SHARDS` or `MEMBERS`.
 pub(in crate::world) fn describe(subcommand: &[u8], topology: &Topology, node: NodeId) -> Reply {
     let members = &topology.members;
-    let is_for_split = |member: &Member| member.for_split.is_some();
     match subcommand {
-        b"ID" if members.get(node).is_some_and(is_for_split) => identity(None, node, members.slots),
+        b"ID" if members.is_reserved(node) => identity(None, node, members.slots),
         b"ID" => identity(members.cluster.id, node, members.slots),
         b"SHARDS" => shards_in(topology).to_reply(),
         _ => {
             let rows = members.iter().map(|(node, member)| {
-                let role = if is_for_split(member) { Reply::Bytes("for-split".into()) } else { Reply::Nil };
+                let role = match member.purpose {
+                    MemberPurpose::Voter => Reply::Nil,
+                    MemberPurpose::Split { .. } => Reply::Bytes("for-split".into()),
+                    MemberPurpose::Standby => Reply::Bytes("standby".into()),
+                };
                 let address = Reply::Bytes(member.addresses.client.clone().into());
                 Reply::Array(vec![Reply::Integer(node.0.cast_signed()), role, address])
             });

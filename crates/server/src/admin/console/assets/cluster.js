@@ -1,14 +1,15 @@
-// The fourth page: members, backups, settings and users.
+// The fourth page: members, databases, backups, settings and users.
 
 import { role, serverName, snapshots } from "./overview.js";
 import { shardTable, splitNotice } from "./shards.js";
-import { bytes, command, empty, h, importNotice, notice, ownAddress, section, span, table } from "./view.js";
+import { bytes, command, count, empty, h, importNotice, notice, ownAddress, section, span, table } from "./view.js";
 
 /** The step of a change of the members, by the member's role. */
 const STEPS = {
   joining: "is joining and is receiving a copy of the data.",
   learner: "is a learner: it replicates the data, and becomes a voter when the cluster needs one.",
   "for-split": "is waiting for a split: it replicates the data, and will serve the new shard.",
+  standby: "is a standby: it replicates the data for disaster recovery, and never votes.",
   leaving: "is leaving: it will be removed once it's no longer a voter.",
 };
 
@@ -16,7 +17,7 @@ export function clusterPage({ session, overview, cluster, errors }) {
   return [
     h("div", h("h1", `Cluster ${session.cluster}`), importNotice(cluster), splitNotice({ overview })),
     h("div", shardTable({ session, overview })),
-    h("div", overview ? [members(overview, session), backup(overview, ownAddress({ session, overview }))]
+    h("div", overview ? [members(overview, session), databases(overview), backup(overview, ownAddress({ session, overview }))]
       : errors.overview && section("Members", null, empty(errors.overview.message))),
     cluster && [settings(cluster.settings), users(cluster.users)],
   ];
@@ -36,6 +37,16 @@ function members({ members, feature_level }, session) {
   const changing = members.filter(member => STEPS[member.role]);
   return section("Members", `feature level ${feature_level}`, table(columns, members.map(row)),
     changing.map(member => notice("past", `Server ${member.id} ${STEPS[member.role]}`)), snapshots(members));
+}
+
+function databases({ databases }) {
+  const row = database => [
+    h("b", `${database.number}`), database.eviction, count(database.keys), count(database.evicted_keys),
+    database.is_full ? h("b.bad", `${bytes(database.bytes)} (full)`) : bytes(database.bytes), database.bytes_max ? bytes(database.bytes_max) : "none",
+  ];
+  const columns = [["Database"], ["Eviction", "medium"], ["Keys", "number.medium"], ["Evicted", "number.wide"], ["Size", "number"], ["Limit", "number"]];
+  return section("Databases", ["limit one with ", h("code", "pontoon config dbN-bytes-max SIZE")],
+    databases.length ? table(columns, databases.map(row)) : empty("All databases are empty."));
 }
 
 const backup = ({ backup_age_s, archive_lag_s }, address) =>

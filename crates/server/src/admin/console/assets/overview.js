@@ -62,7 +62,8 @@ export function role(member) {
   return h(member.is_leader ? "span.role.leader" : "span.role", slowness && sign("warning"), slowness ? `slow ${name}` : name);
 }
 
-function roundTrips({ members, health }) {
+function roundTrips({ members: all, health }) {
+  const members = all.filter(member => member.role !== "standby");
   const cell = (from, to) => {
     if (health.broken_links.some(link => link.from === from.id && link.to === to.id)) return h("b.bad", "broken");
     const us = from.health?.round_trips_us[to.id];
