@@ -103,6 +103,23 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "the disk on {{ $labels.instance }} is 80% full, or will be full within 3 days"
+      - alert: PontoonDatabaseFilling
+        # A database that evicts normally stays at its limit.
+        expr: >-
+          max by (job, shard, database)
+          (pontoon_database_bytes / ignoring (eviction) pontoon_database_limit_bytes{eviction="noeviction"}) > 0.8
+          or max by (job, shard, database) (pontoon_database_bytes / ignoring (eviction) pontoon_database_limit_bytes{eviction="volatile"}) > 1.1
+        for: 10m
+        labels: { severity: warning }
+        annotations:
+          summary: "database {{ $labels.database }} of {{ $labels.job }}{{ with $labels.shard }} shard {{ . }}{{ end }} is at {{ $value | humanizePercentage }} of its size limit"
+      - alert: PontoonDatabaseFull
+        # A busy queue keeps dipping below its limit.
+        expr: max by (job, shard, database) (max_over_time(pontoon_database_full[1m])) > 0
+        for: 2m
+        labels: { severity: critical }
+        annotations:
+          summary: "database {{ $labels.database }} of {{ $labels.job }}{{ with $labels.shard }} shard {{ . }}{{ end }} is full: writes are failing"
       - alert: PontoonKeyCorrupt
         expr: max by (job, shard) (pontoon_corrupt_keys) > 0
         labels: { severity: critical }
@@ -134,6 +151,15 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "the archive of {{ $labels.job }}{{ with $labels.shard }} shard {{ . }}{{ end }} has a gap or a corrupt object: some points in time may not be restorable"
+      - alert: PontoonStandbyLate
+        # The lag is absent while it's unknown.
+        expr: >-
+          max by (job, shard, member) (pontoon_standby_up)
+          unless max by (job, shard, member) (pontoon_standby_up == 1 and pontoon_standby_lag_seconds <= 5)
+        for: 2m
+        labels: { severity: warning }
+        annotations:
+          summary: "standby {{ $labels.member }} of {{ $labels.job }}{{ with $labels.shard }} shard {{ . }}{{ end }} is down or lagging"
       - alert: PontoonCertificateExpires
         expr: pontoon_certificate_expiry_timestamp_seconds - time() < 14 * 24 * 3600
         labels: { severity: warning }

@@ -80,6 +80,23 @@ tests:
         eval_time: 20m
         exp_samples:
           - { labels: '{alertname="PontoonMetricsMissing"}', value: 1 }
+  - name: standbys that are current, late, down and new
+    interval: 1m
+    input_series:
+      - { series: 'pontoon_standby_up{job="pontoon",member="4"}', values: 1x10 }
+      - { series: 'pontoon_standby_lag_seconds{job="pontoon",member="4"}', values: 0x10 }
+      - { series: 'pontoon_standby_up{job="pontoon",member="5"}', values: 1x10 }
+      - { series: 'pontoon_standby_lag_seconds{job="pontoon",member="5"}', values: 9x10 }
+      - { series: 'pontoon_standby_up{job="pontoon",member="6"}', values: 0x10 }
+      - { series: 'pontoon_standby_lag_seconds{job="pontoon",member="6"}', values: 0x10 }
+      - { series: 'pontoon_standby_up{job="pontoon",member="7"}', values: 1x10 }
+    promql_expr_test:
+      - expr: count by (member) (ALERTS{alertname="PontoonStandbyLate",alertstate="firing"})
+        eval_time: 5m
+        exp_samples:
+          - { labels: '{member="5"}', value: 1 }
+          - { labels: '{member="6"}', value: 1 }
+          - { labels: '{member="7"}', value: 1 }
   - name: one limit refuses a request every minute, and another only once
     interval: 1m
     input_series:
@@ -95,3 +112,25 @@ tests:
               description: Raise it with `pontoon config write-steps-max VALUE`. `pontoon doctor` suggests a value.
       - alertname: PontoonOverLimit
         eval_time: 40m
+  - name: a filling queue, a cache at its limit, and a volatile database without TTLs
+    interval: 10s
+    input_series:
+      - { series: 'pontoon_database_bytes{job="pontoon",database="0"}', values: 90x120 }
+      - { series: 'pontoon_database_limit_bytes{job="pontoon",database="0",eviction="noeviction"}', values: 100x120 }
+      - { series: 'pontoon_database_full{job="pontoon",database="0"}', values: 0x120 }
+      - { series: 'pontoon_database_bytes{job="pontoon",database="1"}', values: 101x120 }
+      - { series: 'pontoon_database_limit_bytes{job="pontoon",database="1",eviction="allkeys"}', values: 100x120 }
+      - { series: 'pontoon_database_full{job="pontoon",database="1"}', values: 0x120 }
+      - { series: 'pontoon_database_bytes{job="pontoon",database="2"}', values: 125x120 }
+      - { series: 'pontoon_database_limit_bytes{job="pontoon",database="2",eviction="volatile"}', values: 100x120 }
+      - { series: 'pontoon_database_full{job="pontoon",database="2"}', values: 1x120 }
+      - { series: 'pontoon_database_bytes{job="pontoon",database="3"}', values: 101x120 }
+      - { series: 'pontoon_database_limit_bytes{job="pontoon",database="3",eviction="volatile"}', values: 100x120 }
+      - { series: 'pontoon_database_full{job="pontoon",database="3"}', values: 0x120 }
+    promql_expr_test:
+      - expr: count by (alertname, database) (ALERTS{alertstate="firing",database!=""})
+        eval_time: 20m
+        exp_samples:
+          - { labels: '{alertname="PontoonDatabaseFilling",database="0"}', value: 1 }
+          - { labels: '{alertname="PontoonDatabaseFilling",database="2"}', value: 1 }
+          - { labels: '{alertname="PontoonDatabaseFull",database="2"}', value: 1 }
