@@ -102,6 +102,13 @@ fn servers_without_an_id_are_reported_at_once() {
 }
 
 #[test]
+fn a_refused_id_request_reports_the_servers_error() {
+    let (mut script, error) = (Script::new(options(), 0), "NOAUTH this server needs TLS");
+    script.set(&["a", "b", "c"], Listener::Fails(error));
+    assert!(script.read(1, "GET k").last().unwrap().ends_with(error));
+}
+
+#[test]
 fn a_reply_without_members_changes_nothing() {
     let rows = [Reply::Integer(1), Reply::Array(vec![Reply::Integer(2)]), Reply::Nil];
     for reply in [

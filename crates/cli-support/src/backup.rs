@@ -188,12 +188,14 @@ impl Incoming {
     pub fn begin(servers: Vec<Row>, access: &Access, freshness: Freshness) -> Result<Incoming, Failure> {
         let infos = || servers.iter().filter_map(|(_, info)| info.as_ref().ok());
         let advice = match infos().next() {
-            None => NO_SERVER,
+            None if servers.iter().all(|(_, info)| info.as_ref().is_err_and(ConnectionError::is_silence)) => {
+                NO_SERVER
+            }
             Some(_) if freshness == Freshness::Current && infos().all(|info| info.leader.is_none()) => {
                 "there is no quorum. Start the servers that `pontoon status` reports as down, or back up a \
                  surviving server with `pontoon backup --accept-loss`"
             }
-            Some(_) => REFUSED,
+            _ => REFUSED,
         };
         let cluster = infos().next().map(|info| info.cluster_name.clone()).unwrap_or_default();
         let (prefer, request): (_, &[&str]) = match freshness {

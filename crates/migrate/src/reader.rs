@@ -91,9 +91,7 @@ impl Reader {
             true => client.retry(REPLY_TIMEOUT, ELECTION_TIMEOUT, |_| Ok(())),
             false => Err(Unanswered::of(servers)),
         };
-        connected.map_err(|round| {
-            Failure::new(format_args!("no server is responding: start one, or check --servers ({round})"))
-        })?;
+        connected.map_err(|round| Failure::new(round.summary()))?;
         Ok(Reader::new("Pontoon".to_string(), Side::Pontoon(client)))
     }
 

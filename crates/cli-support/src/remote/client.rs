@@ -277,10 +277,12 @@ impl ShardClient {
             Some(ErrorCode::Unknown) => 0,
             Some(ErrorCode::MaxClients) => 2,
             Some(_) => 1,
+            None if error.is_silence() => 4,
             None => 3,
         };
         Failure::new(match (round.errors().min_by_key(rank), self.access.shard) {
             (Some(ConnectionError::Refused(error)), _) => with_advice(error),
+            (Some(error), _) if !error.is_silence() => round.summary(),
             (Some(error), _) => format!("no server is responding: {error}; try others with --servers"),
             (None, Some(_)) => "no server address is known: provide one with `pontoon meet`".to_string(),
             (None, None) => "no servers given: set --servers".to_string(),
@@ -370,9 +372,24 @@ impl Unanswered {
         Unanswered(rows.into_iter().filter_map(|(server, info)| Some((server, info.err()?))).collect())
     }
 
+    /// Describes the failed round for the user. See [`summarize`].
+    pub fn summary(&self) -> String {
+        summarize(self.0.iter().map(|(server, error)| (server, error)))
+    }
+
     /// The errors, in the order of the attempts.
     pub fn errors(&self) -> impl Iterator<Item = &ConnectionError> {
         self.0.iter().map(|(_, error)| error)
+    }
+}
+
+/// Lists each server's error. Suggests that the servers are down only if none of them responded.
+pub fn summarize<'a>(errors: impl Iterator<Item = (&'a String, &'a ConnectionError)> + Clone) -> String {
+    let is_silent = errors.clone().all(|(_, error)| error.is_silence());
+    let reasons = errors.map(|(server, error)| format!("{server}: {error}")).collect::<Vec<_>>().join("; ");
+    match is_silent {
+        true => format!("no server is responding: start one, or check --servers ({reasons})"),
+        false => format!("cannot use any server: {reasons}"),
     }
 }
 

@@ -31,6 +31,9 @@ pub enum ConnectionError {
     /// The server can't be reached, or didn't reply in time.
     #[error("{0}")]
     Unreachable(String),
+    /// The server responded, but TLS failed, for example because of an untrusted certificate.
+    #[error("{0}")]
+    Tls(String),
     /// The connection was refused, because the server is down or out of service.
     #[error("connection refused")]
     NotListening,
@@ -74,6 +77,14 @@ impl ConnectionError {
     /// The error code of a Pontoon server's error reply, or `None` for any other error.
     pub fn code(&self) -> Option<ErrorCode> {
         if let ConnectionError::Refused(error) = self { ErrorCode::of(error) } else { None }
+    }
+
+    /// Whether the server gave no response at all, so it may be down.
+    pub fn is_silence(&self) -> bool {
+        matches!(
+            self,
+            ConnectionError::Unreachable(_) | ConnectionError::NotListening | ConnectionError::Closed
+        )
     }
 
     pub(crate) fn is_not_listening(&self) -> bool {
@@ -367,7 +378,7 @@ impl Remote {
             Remote::Pontoon => ("omit --tls-ca-cert-file", "set --tls-cert-file and --tls-key-file"),
             Remote::Source => ("use redis://", "set --source-cert-file and --source-key-file"),
         };
-        ConnectionError::Unreachable(match (error.kind(), tls_cause(&error)) {
+        ConnectionError::Tls(match (error.kind(), tls_cause(&error)) {
             (io::ErrorKind::ConnectionRefused, _) => return ConnectionError::NotListening,
             (io::ErrorKind::WouldBlock | io::ErrorKind::TimedOut, _) => return timed_out(),
             (
@@ -386,7 +397,8 @@ impl Remote {
             _ if self == Remote::Source && is_unknown_issuer(&error) => {
                 format!("{error}: specify its CA with --source-ca-cert-file")
             }
-            _ => error.to_string(),
+            (_, Some(_)) => error.to_string(),
+            (_, None) => return ConnectionError::Unreachable(error.to_string()),
         })
     }
 }

@@ -5,6 +5,7 @@ use std::{
     time::{Duration, Instant},
 };
 
+use super::connection::DEAD_AFTER;
 use crate::terminal::failure::Failure;
 
 /// Pause between two checks.
@@ -39,7 +40,9 @@ pub fn wait_until<T>(
         let reason = match check() {
             result @ (Ok(_) | Err(Unmet::Permanent(_))) => return result,
             // Close to the deadline, a call fails for lack of time. The earlier reason says more.
-            Err(Unmet::Unanswered(_)) if !shown.is_empty() => shown.clone(),
+            Err(Unmet::Unanswered(_)) if !shown.is_empty() && Instant::now() + DEAD_AFTER >= deadline => {
+                shown.clone()
+            }
             Err(unmet) => unmet.to_string(),
         };
         if Instant::now() >= deadline {
@@ -67,5 +70,20 @@ impl Unmet {
 impl From<Failure> for Unmet {
     fn from(failure: Failure) -> Unmet {
         Unmet::Permanent(failure)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_earlier_error_does_not_hide_the_current_one() {
+        let errors = ["connection refused", "wrong password"];
+        let (mut left, mut shown) = (errors.into_iter(), Vec::new());
+        let check = || left.next().map_or(Ok(()), |error| Err(Unmet::Unanswered(Failure::new(error))));
+        let deadline = Instant::now() + Duration::from_secs(600);
+        wait_until(deadline, |reason| shown.push(reason.to_string()), check).unwrap();
+        assert_eq!(shown, errors);
     }
 }
