@@ -9,8 +9,10 @@ use std::{
 use pontoon_resp::Address;
 use rustls::{
     ClientConfig, RootCertStore,
+    client::verify_server_name,
     crypto::{CryptoProvider, ring},
     pki_types::{CertificateDer, PrivateKeyDer, ServerName, pem::PemObject},
+    server::ParsedCertificate,
 };
 use yasna::{ASN1Result, BERReader, parse_der, tags::TAG_UTCTIME};
 
@@ -110,6 +112,14 @@ pub fn client_config(
 pub fn server_name(address: &str) -> Result<ServerName<'static>, String> {
     let host = Address::parse(address).map_or(address, |address| address.host);
     ServerName::try_from(host.to_string()).map_err(text)
+}
+
+/// Whether a server certificate is valid for the host in `address`. Ignores its issuer and expiry.
+pub fn covers(certificate: &CertificateDer<'_>, address: &str) -> bool {
+    match (ParsedCertificate::try_from(certificate), server_name(address)) {
+        (Ok(certificate), Ok(name)) => verify_server_name(&certificate, &name).is_ok(),
+        _ => false,
+    }
 }
 
 fn text(error: impl Display) -> String {

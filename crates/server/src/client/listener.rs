@@ -81,7 +81,6 @@ impl Listener {
     /// Returns an error if the address is invalid or in use, or the files for TLS can't be used.
     #[allow(clippy::unused_async, reason = "a runtime is needed to register the socket")]
     pub async fn bind(settings: &Settings) -> Result<Listener, BindError> {
-        let tls = settings.tls.clone().map(Tls::load).transpose()?.map(Arc::new);
         let listen = settings.listen.clone();
         let addresses: Vec<SocketAddr> = match listen.to_socket_addrs() {
             Ok(addresses) => addresses.collect(),
@@ -90,7 +89,11 @@ impl Listener {
         let mut failure = std::io::Error::other("the host name resolves to no address");
         for address in addresses {
             match Port::open(address) {
-                Ok(port) => return Ok(Listener { port, tls }),
+                Ok(port) => {
+                    let advertised = settings.client_address(port.address);
+                    let tls = settings.tls.clone().map(|files| Tls::load(files, advertised)).transpose()?;
+                    return Ok(Listener { port, tls: tls.map(Arc::new) });
+                }
                 Err(error) => failure = error,
             }
         }

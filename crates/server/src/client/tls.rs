@@ -48,6 +48,8 @@ pub struct TlsError {
 #[derive(Debug)]
 pub(crate) struct Tls {
     files: TlsFiles,
+    /// The address that this server advertises to clients.
+    advertised: String,
     current: Mutex<Loaded>,
 }
 
@@ -56,6 +58,7 @@ struct Loaded {
     contents: Contents,
     config: Arc<ServerConfig>,
     expiry: Option<SystemTime>,
+    covers_address: bool,
 }
 
 /// Contents of [`TlsFiles`].
@@ -73,14 +76,19 @@ pub(super) enum Stream {
 }
 
 impl Tls {
-    pub(crate) fn load(files: TlsFiles) -> Result<Tls, TlsError> {
-        let current = Mutex::new(files.load(files.read()?)?);
-        Ok(Tls { files, current })
+    pub(crate) fn load(files: TlsFiles, advertised: String) -> Result<Tls, TlsError> {
+        let current = Mutex::new(files.load(files.read()?, &advertised)?);
+        Ok(Tls { files, advertised, current })
     }
 
     /// The time at which the certificate expires. After that, clients refuse it.
     pub(crate) fn expiry(&self) -> Option<SystemTime> {
         self.current.lock().expiry
+    }
+
+    /// Whether clients accept the certificate when they connect to the advertised address.
+    pub(crate) fn covers_address(&self) -> bool {
+        self.current.lock().covers_address
     }
 
     /// Performs handshakes with the current certificate.
@@ -135,7 +143,7 @@ impl Tls {
         if self.current.lock().contents == contents {
             return Ok(false);
         }
-        let loaded = self.files.load(contents)?;
+        let loaded = self.files.load(contents, &self.advertised)?;
         *self.current.lock() = loaded;
         Ok(true)
     }
@@ -153,10 +161,11 @@ impl TlsFiles {
         })
     }
 
-    fn load(&self, contents: Contents) -> Result<Loaded, TlsError> {
+    fn load(&self, contents: Contents, advertised: &str) -> Result<Loaded, TlsError> {
         let certificates = tls::certificates(&contents.certificate)
             .map_err(|reason| TlsError::new(CERTIFICATE, &self.certificate, reason))?;
         let expiry = tls::expiry(&certificates);
+        let covers_address = tls::covers(&certificates[0], advertised);
         let key = |reason| TlsError::new(KEY, &self.key, reason);
         let private_key = tls::private_key(&contents.key).map_err(key)?;
         let config = ServerConfig::builder_with_provider(tls::provider())
@@ -172,7 +181,14 @@ impl TlsFiles {
         };
         let config = config.with_single_cert(certificates, private_key);
         let config = Arc::new(config.map_err(|error| key(error.to_string()))?);
-        Ok(Loaded { contents, config, expiry })
+        if !covers_address {
+            tracing::warn!(
+                advertised,
+                "the TLS certificate doesn't cover this server's advertised address, so clients can't fail \
+                 over to it: reissue the certificate, or set --advertise-client"
+            );
+        }
+        Ok(Loaded { contents, config, expiry, covers_address })
     }
 }
 
@@ -213,7 +229,8 @@ mod tests {
             generate_simple_self_signed(["localhost".to_string()]).expect("a valid name");
         fs::write(&certificate, cert.pem()).expect("a writable file");
         fs::write(&key, signing_key.serialize_pem()).expect("a writable file");
-        let tls = Tls::load(TlsFiles { certificate, key, client_ca: None }).expect("they match");
+        let tls = Tls::load(TlsFiles { certificate, key, client_ca: None }, "localhost:7001".into())
+            .expect("they match");
 
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("a free port");
         let address = listener.local_addr().expect("it is bound");

@@ -89,7 +89,7 @@ fn log_in(shard: &Shard) -> Result<Vec<(String, ServerStatus)>, Unmet> {
     let check = |(Member { id, .. }, (address, answer)): (&Member, Row)| match answer {
         Ok(status) if status.node_id == *id && status.slots == parent.slots => Ok((address, status)),
         Ok(_) => Err(Unmet::Because(format!(
-            "the server at {address} isn't server {id}: check server {id}'s --advertise"
+            "the server at {address} isn't server {id}: check server {id}'s --advertise-client"
         ))),
         Err(error) => Err(Unmet::Because(format!(
             "server {id} is still copying data, isn't running, or is unreachable at {address} ({error}): \

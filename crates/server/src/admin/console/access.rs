@@ -95,7 +95,8 @@ fn needs_certificate(settings: &Settings) -> bool {
 /// own name at this server and read the console through a visitor's browser (DNS rebinding).
 pub(super) fn check_host(header: Option<&HeaderValue>, settings: &Settings) -> Result<(), Refusal> {
     let host = host_of(header.and_then(|header| header.to_str().ok()).unwrap_or_default());
-    let own = [&settings.admin_listen, &settings.advertise].into_iter().flatten();
+    let own = [&settings.admin_listen, &settings.advertise, &settings.advertise_client];
+    let own = own.into_iter().flatten().chain([&settings.listen, &settings.peer_listen]);
     let own = own.chain(settings.cluster.initial_members.get(&settings.node));
     let mut names = own.chain(&settings.admin_names).map(|name| host_of(name)).chain(["localhost"]);
     if host.parse::<IpAddr>().is_ok() || names.any(|name| !name.is_empty() && name.eq_ignore_ascii_case(host))
@@ -238,9 +239,12 @@ mod tests {
 
     #[test]
     fn only_addresses_and_configured_names_are_hosts() {
-        let settings = Settings { admin_names: vec!["db.example".into()], ..settings() };
+        let settings =
+            Settings { admin_names: vec!["db.example".into()], listen: "db1:7001".into(), ..settings() };
         let is_known = |host| check_host(Some(&HeaderValue::from_static(host)), &settings).is_ok();
-        for host in ["10.0.0.1:9001", "10.0.0.1", "[::1]:9001", "[::1]", "localhost:1", "DB.example:9001"] {
+        for host in
+            ["10.0.0.1:9001", "10.0.0.1", "[::1]:9001", "[::1]", "localhost:1", "DB.example:9001", "db1:9001"]
+        {
             assert!(is_known(host), "{host}");
         }
         for host in
