@@ -3,6 +3,7 @@
 
 pub mod archive;
 pub mod backup;
+pub mod cert;
 pub mod client;
 pub mod cluster;
 pub mod containers;

@@ -24,7 +24,7 @@ use std::process::ExitCode;
 
 use args::Command;
 use commands::{
-    archive, backup, client, cluster, containers, diagnosis, directories, meet, pins, proxy, reference,
+    archive, backup, cert, client, cluster, containers, diagnosis, directories, meet, pins, proxy, reference,
     serve, settings, split, status, wait,
 };
 use nix::sys::stat::{Mode, umask};
@@ -65,6 +65,7 @@ fn main() -> ExitCode {
         Command::ResetClock(args) => settings::reset_clock(args),
         Command::Wait(args) => wait::run(args),
         Command::Ready(args) => containers::ready(args),
+        Command::Cert(args) => cert::run(args),
         Command::Secret(args) => containers::secret(args),
         Command::Status(args) => status::run(args),
         Command::Doctor(args) => diagnosis::doctor(args),

@@ -1,4 +1,6 @@
-//! Client commands over TLS.
+//! Client commands over TLS, and `pontoon cert`.
+
+use std::{fs, os::unix::fs::PermissionsExt, path::Path};
 
 use tempfile::TempDir;
 
@@ -21,7 +23,10 @@ fn client_commands_use_tls() {
     for command in [&["status"][..], &["wait"], &["config"], &["backup", backup.to_str().unwrap()], &bench] {
         run(command, &certificate).expect(0, &[]);
     }
-    run(&["status"], &other).expect(1, &["certificate"]);
+    for command in [&["status"][..], &["doctor"], &["config"], &["backup", "-"]] {
+        let text = run(command, &other).expect(1, &["certificate"]).text();
+        assert!(!text.contains("--servers") && !text.contains("responding"), "{text}");
+    }
 }
 
 #[test]
@@ -39,4 +44,72 @@ fn the_environment_can_name_a_clients_certificate() {
     let own = [("PONTOON_CERT_FILE", &certificate), ("PONTOON_KEY_FILE", &key)];
     wait_until("the server accepts the certificate", || status(&own).contains("leader"));
     wait_until("the error names the flag", || status(&[]).contains("set --tls-cert-file"));
+}
+
+#[test]
+fn a_certificate_must_cover_the_advertised_name() {
+    let mut cluster = Cluster::stopped(1, 1, &[]);
+    cert(&cluster.path(""), &["localhost"]).expect(0, &[]);
+    let [ca, certificate, key] =
+        ["ca.pem", "localhost.pem", "localhost.key"].map(|name| cluster.path(name).display().to_string());
+    let flags = ["--tls-cert-file", &certificate, "--tls-key-file", &key, "--tls-ca-cert-file", &ca];
+    let name = format!("localhost:{}", cluster.port(1));
+    let run = |words: &[&str]| Ended::of(pontoon(words).args(["--servers", &name]).args(flags));
+    let warning = "doesn't cover this server's advertised address";
+
+    cluster.set_flags(&flags);
+    cluster.spawn(1, &["--advertise-client", &name]);
+    run(&["wait", "--timeout", "1m"]).expect(0, &["healthy"]);
+    assert!(!cluster.log(1).contains(warning));
+
+    cluster.kill(1);
+    cluster.spawn(1, &[]);
+    cluster.await_log(1, warning);
+    wait_until("the doctor reports it", || {
+        run(&["doctor", "--json"]).stdout.contains("certificate-mismatch")
+    });
+}
+
+#[test]
+fn a_renewal_replaces_the_certificate_but_no_key() {
+    let directory = TempDir::new().unwrap();
+    let files = ["ca.key", "ca.pem", "db1.test.key", "db1.test.pem"].map(|name| directory.path().join(name));
+    let issue = || {
+        cert(directory.path(), &["db1.test,*.db1.test,::1"]).expect(0, &[]);
+        files.each_ref().map(|file| fs::read(file).unwrap())
+    };
+    let (first, second) = (issue(), issue());
+    assert_eq!(first[..3], second[..3]);
+    assert_ne!(first[3], second[3]);
+    let modes = files.each_ref().map(|file| file.metadata().unwrap().permissions().mode() & 0o777);
+    assert_eq!(modes, [0o600, 0o644, 0o600, 0o644]);
+
+    fs::write(&files[2], "unknown format").unwrap();
+    cert(directory.path(), &["db1.test"]).expect(1, &["db1.test.key"]);
+    assert_eq!(fs::read_to_string(&files[2]).unwrap(), "unknown format");
+}
+
+#[test]
+fn no_certificate_is_issued_without_the_key_of_the_ca() {
+    let directory = TempDir::new().unwrap();
+    let file = |name| directory.path().join(name);
+    cert(directory.path(), &["db1"]).expect(0, &[]);
+    fs::remove_file(file("ca.key")).unwrap();
+    cert(directory.path(), &["db2"]).expect(1, &["ca.key is missing"]);
+    fs::copy(file("db1.key"), file("ca.key")).unwrap();
+    cert(directory.path(), &["db2"]).expect(1, &["clients would reject it"]);
+    assert!(!file("db2.pem").exists());
+}
+
+#[test]
+fn an_invalid_certificate_name_creates_no_file() {
+    let directory = TempDir::new().unwrap();
+    for name in ["", "ca", "../db2", "db2:7001", "db2,"] {
+        cert(directory.path(), &["db1", name]).expect(1, &["invalid value"]);
+    }
+    assert_eq!(directory.path().read_dir().unwrap().count(), 0);
+}
+
+fn cert(directory: &Path, subjects: &[&str]) -> Ended {
+    Ended::of(pontoon(&["cert"]).args(subjects).current_dir(directory))
 }

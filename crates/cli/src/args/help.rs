@@ -5,6 +5,7 @@ use clap::Command;
 /// Each heading with its subcommands, in the order of `--help` and of the manual.
 pub const HEADINGS: &[(&str, &[&str])] = &[
     ("Run", &["up", "init", "serve", "proxy"]),
+    ("Security", &["cert", "secret"]),
     ("Data", &["get", "put", "append", "del", "each"]),
     ("Health", &["status", "doctor", "wait", "ready", "slow"]),
     (

@@ -79,7 +79,7 @@ fn ask_readyz(address: &str) -> io::Result<String> {
 pub fn secret(args: SecretArgs) -> Result<(), Failure> {
     for file in args.files {
         let name = file.display();
-        let is_new = create_secret(&file)
+        let is_new = create_secret(&file, &random_hex::<32>())
             .map_err(|error| Failure::new(format_args!("cannot create {name}: {error}")))?;
         output::print_line(format_args!("{name} {}", if is_new { "was created" } else { "already exists" }));
     }
@@ -88,14 +88,14 @@ pub fn secret(args: SecretArgs) -> Result<(), Failure> {
 
 /// Creates the file unless it exists, and returns whether it's new. The file appears complete or
 /// not at all, even after a power cut.
-fn create_secret(file: &Path) -> io::Result<bool> {
+pub(super) fn create_secret(file: &Path, secret: &str) -> io::Result<bool> {
     if file.try_exists()? {
         return Ok(false);
     }
     let file = path::absolute(file)?;
     let partial = file.with_extension(random_hex::<8>());
     let mut written = File::create_new(&partial)?;
-    writeln!(written, "{}", random_hex::<32>())?;
+    writeln!(written, "{secret}")?;
     written.sync_all()?;
     // Unlike a rename, a link never replaces a secret that another process has just created.
     let linked = fs::hard_link(&partial, &file);
