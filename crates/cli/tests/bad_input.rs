@@ -55,6 +55,15 @@ fn missing_arguments_are_named() {
 }
 
 #[test]
+fn a_bad_database_setting_is_told_the_choices() {
+    for (name, value, choices) in crate::databases::BAD_SETTINGS {
+        assert_contains(&serve_refusal(&[&format!("--{name}"), value]), &[name, choices]);
+        assert_contains(&file_refusal(&format!("{name} = '{value}'")), &[name, choices]);
+        assert_contains(&refusal(&mut pontoon(&["config", name, value])), &[name, choices]);
+    }
+}
+
+#[test]
 fn an_unknown_setting_in_a_file_is_named() {
     assert_contains(&file_refusal("id = 1\nlisen = \"127.0.0.1:1\"\n"), &["pontoon.toml", "\"lisen\""]);
 }
@@ -326,4 +335,13 @@ fn used_port() -> (TcpListener, u16) {
 fn an_error_hides_the_login_of_a_url() {
     let message = refusal(pontoon(&["proxy"]).env("PONTOON_SERVERS", "redis://shop:se@same@127.0.0.1:6379"));
     assert!(message.contains("://***@127.0.0.1") && !message.contains("same@"), "{message}");
+}
+
+#[test]
+fn only_an_enabled_wait_conflicts_with_a_request_timeout() {
+    // The invalid address stops a proxy that has accepted the other settings.
+    for (wait, error) in [("true", "conflicts with --request-timeout"), ("false", "cannot listen on")] {
+        let mut proxy = support::pontoon(&["proxy", "--request-timeout", "2s", "--listen", "127.0.0.1:none"]);
+        support::Ended::of(proxy.env("PONTOON_PROXY_WAIT_FOR_MAJORITY", wait)).expect(1, &[error]);
+    }
 }

@@ -1,5 +1,7 @@
 //! The options of `pontoon proxy`.
 
+use std::time::Duration;
+
 use clap::Args;
 use pontoon_cli_support::{
     args::ClientArgs,
@@ -41,12 +43,12 @@ pub struct ProxyArgs {
     #[command(flatten)]
     pub client: ClientArgs,
     /// How long a request waits for an available server before it fails. Keep this below your
-    /// clients' own timeout
-    #[arg(long, value_name = "TIME", env = "PONTOON_PROXY_REQUEST_TIMEOUT", default_value = "4500ms")]
-    pub request_timeout: HumanDuration,
+    /// clients' own timeout [default: 4500ms]
+    #[arg(long, value_name = "TIME", env = "PONTOON_PROXY_REQUEST_TIMEOUT")]
+    pub request_timeout: Option<HumanDuration>,
     /// Make requests wait indefinitely for an available server instead of failing. Use this for
     /// applications that drop or retry a write after any error
-    #[arg(long, conflicts_with = "request_timeout", env = "PONTOON_PROXY_WAIT_FOR_MAJORITY")]
+    #[arg(long, env = "PONTOON_PROXY_WAIT_FOR_MAJORITY")]
     pub wait_for_majority: bool,
     /// Split MGET, MSET, DEL, UNLINK, EXISTS and TOUCH into one command per slot, so that they work
     /// across shards. Split commands aren't atomic
@@ -83,6 +85,23 @@ pub struct ProxyArgs {
     /// Stop when stdin closes, so that the proxy doesn't outlive its parent process
     #[arg(long, hide = true)]
     pub stop_on_stdin_eof: bool,
+}
+
+impl ProxyArgs {
+    /// Returns the request timeout, or `None` to wait indefinitely.
+    pub fn timeout(&self) -> Result<Option<Duration>, &'static str> {
+        let allowed = Duration::from_millis(100)..=Duration::from_secs(3600);
+        // clap's `conflicts_with` would also reject a variable that is set to `false`.
+        match (self.wait_for_majority, self.request_timeout) {
+            (true, None) => Ok(None),
+            (true, Some(_)) => {
+                Err("--wait-for-majority conflicts with --request-timeout: remove one of them")
+            }
+            (false, None) => Ok(Some(Settings::REQUEST_TIMEOUT)),
+            (false, Some(timeout)) if allowed.contains(&timeout.0) => Ok(Some(timeout.0)),
+            (false, Some(_)) => Err("--request-timeout must be between 100ms and 1h"),
+        }
+    }
 }
 
 #[cfg(test)]

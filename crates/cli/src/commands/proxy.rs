@@ -1,6 +1,6 @@
 //! `pontoon proxy`: opens the listeners and runs the proxy until the process is told to stop.
 
-use std::{io, net::TcpListener, time::Duration};
+use std::{io, net::TcpListener};
 
 use crossbeam_channel::{never, select};
 use pontoon_cli_support::terminal::{
@@ -22,15 +22,12 @@ use crate::{
 };
 
 pub fn run(args: ProxyArgs) -> Result<(), Failure> {
-    let ProxyArgs { listen, request_timeout, .. } = args;
-    if !(Duration::from_millis(100)..=Duration::from_secs(3600)).contains(&request_timeout.0) {
-        return Err(Failure::new("--request-timeout must be between 100ms and 1h"));
-    }
+    let request_timeout = args.timeout().map_err(Failure::new)?;
     if args.connections_max == 0 || args.memory_bytes.0 < Settings::MEMORY_BYTES_MIN as u64 {
         return Err(Failure::new("--connections-max must be at least 1, and --memory-bytes at least 256MiB"));
     }
     let settings = Settings {
-        request_timeout: (!args.wait_for_majority).then_some(request_timeout.0),
+        request_timeout,
         splits_commands: args.split_commands,
         connections_max: connections_max(args.connections_max),
         memory_bytes: usize::try_from(args.memory_bytes.0).unwrap_or(usize::MAX),
@@ -38,7 +35,7 @@ pub fn run(args: ProxyArgs) -> Result<(), Failure> {
     };
     let listener = match inherited_listener() {
         Ok(Some(listener)) => listener,
-        Ok(None) => bind(&listen, "--listen", args.reuse_port)?,
+        Ok(None) => bind(&args.listen, "--listen", args.reuse_port)?,
         Err(error) => {
             return Err(Failure::new(format_args!(
                 "cannot use the service manager's socket: {error}; give the socket unit one ListenStream, \
