@@ -88,7 +88,8 @@ pub fn run(mut args: UpArgs) -> Result<(), Failure> {
         for event in supervisor.poll(Instant::now(), report.was_ready(), &plan, &mut directory) {
             report.print_event(&event);
         }
-        if let Err(failure) = split(&mut splitter, &mut supervisor, &plan, &mut directory) {
+        let split = splitter.poll(Instant::now(), &plan, &mut directory);
+        if let Err(failure) = split.and_then(|()| supervisor.start_due(&directory).map_err(Failure::new)) {
             break Err(failure);
         }
         if splitter.is_done(&directory) {
@@ -113,17 +114,6 @@ pub fn run(mut args: UpArgs) -> Result<(), Failure> {
         output::print_line("stopped; to continue with the same data, use the same --dir");
     }
     end
-}
-
-/// Advances the planned splits. After each, starts the servers for the next one.
-fn split(
-    splitter: &mut Splitter,
-    supervisor: &mut Supervisor,
-    plan: &Plan,
-    directory: &mut Directory,
-) -> Result<(), Failure> {
-    let has_split = splitter.poll(Instant::now(), plan, directory)?;
-    if has_split { supervisor.start_due(directory).map_err(Failure::new) } else { Ok(()) }
 }
 
 fn servers(count: u16) -> String {

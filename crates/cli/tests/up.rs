@@ -15,7 +15,7 @@ use nix::{
     sys::signal::{Signal, kill},
     unistd::Pid,
 };
-use pontoon_resp::Reply;
+use pontoon_resp::{Identity, Reply};
 use pontoon_watchdog::Watchdog;
 
 use crate::support::{Cluster, Connection, Process, free_ports, pontoon, run, wait_until};
@@ -57,6 +57,10 @@ impl Up {
         let mut process = pontoon(&["up", "--port", &port.to_string(), "--dir"])
             .arg(dir)
             .args(flags)
+            // No cluster would start if the servers inherited any of these.
+            .env("PONTOON_NO_NEW_CLUSTER", "true")
+            .env("PONTOON_ADVERTISE", "0.0.0.0:1")
+            .env("PONTOON_ADVERTISE_CLIENT", "0.0.0.0:1")
             .stdout(Stdio::piped())
             .stderr(log)
             .spawn()
@@ -223,6 +227,18 @@ fn a_cluster_grows_by_shards_and_their_servers_restart() {
     client(&["pin"]).expect(0, &["1:9000"]);
     client(&["get", "a"]).expect(0, &["kept"]);
     client(&["wait"]).expect(0, &["healthy"]);
+}
+
+#[test]
+fn the_servers_of_new_shards_have_their_numbers_as_ids() {
+    let directory = tempfile::tempdir().unwrap();
+    let (dir, port) = (directory.path().join("data"), free_ports(7) + 1);
+    let mut up = Up::spawn_with(&dir, port, &["--size", "2", "--shards", "3"]);
+    up.expect("ready: 3 shards");
+    for number in 1..=6 {
+        let reply = Connection::open(port + number - 1).unwrap().ask("PONTOON ID");
+        assert_eq!(Identity::from_reply(&reply).unwrap().member.to_string(), number.to_string());
+    }
 }
 
 #[test]

@@ -115,7 +115,8 @@ impl Cluster {
         if count > 1 {
             self.shards.resize(self.shards.len().max(self.size.into()), 0);
             self.shards.extend(old.iter().flat_map(|shard| iter::repeat_n(shard, (size - self.size).into())));
-            self.shards.extend(new.iter().flat_map(|shard| iter::repeat_n(shard, size.into())));
+            // Number the servers in the order in which they join: the highest shard comes first.
+            self.shards.extend(new.iter().rev().flat_map(|shard| iter::repeat_n(shard, size.into())));
         }
         self.planned.extend(new);
         self.size = size;
@@ -249,6 +250,11 @@ impl Directory {
     pub fn is_early(&self, node: u64) -> bool {
         let shard = self.shard_of(node).0.number();
         self.cluster.planned.contains(&shard) && self.cluster.planned.last() != Some(&shard)
+    }
+
+    /// Whether the server has yet to join the cluster, which assigns its id.
+    pub fn needs_id(&self, node: u64) -> bool {
+        self.cluster.joined.contains(&node) && !self.has_data(node)
     }
 
     pub fn mark_split(&mut self, child: ShardId) -> Result<(), DirectoryError> {

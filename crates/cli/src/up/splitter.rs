@@ -74,18 +74,17 @@ impl Splitter {
         self.pins.map(Step::Pin).or_else(|| directory.next_split().map(of_split))
     }
 
-    /// Starts the next step, or checks on the running one. Returns whether a split has just
-    /// finished.
-    pub fn poll(&mut self, now: Instant, plan: &Plan, directory: &mut Directory) -> Result<bool, Failure> {
-        let Some(step) = self.next_step(directory) else { return Ok(false) };
+    /// Starts the next step, or checks on the running one.
+    pub fn poll(&mut self, now: Instant, plan: &Plan, directory: &mut Directory) -> Result<(), Failure> {
+        let Some(step) = self.next_step(directory) else { return Ok(()) };
         let failed = |error| Failure::new(format_args!("cannot run `pontoon {}`: {error}", step.command()));
         let Some(child) = &mut self.running else {
             if now >= self.next_attempt {
                 self.running = Some(step.spawn(plan).map_err(failed)?);
             }
-            return Ok(false);
+            return Ok(());
         };
-        let Some(status) = child.try_wait().map_err(failed)? else { return Ok(false) };
+        let Some(status) = child.try_wait().map_err(failed)? else { return Ok(()) };
         let mut errors = String::new();
         child.stderr.take().expect("stderr is a pipe").read_to_string(&mut errors).map_err(failed)?;
         self.running = None;
@@ -100,7 +99,7 @@ impl Splitter {
                     reason.trim()
                 ));
             }
-            return Ok(false);
+            return Ok(());
         }
         self.next_complaint = now + QUIET_TIME;
         match step {
@@ -111,7 +110,7 @@ impl Splitter {
                 output::print_line(format_args!("shard {child} has been split off"));
             }
         }
-        Ok(matches!(step, Step::Split(_)))
+        Ok(())
     }
 }
 
