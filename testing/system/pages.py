@@ -3,28 +3,20 @@
 
 import re
 import shlex
-import shutil
-import subprocess
 
 from cluster import PATIENT, ROOT, SERVERS, TOOLS, Cluster, argument_parser, install, run, run_client, wait_for
 
 # Only the address differs from the page.
-TLS = (ROOT / "docs/operations/tls.md").read_text().replace("10.0.0.1", "127.0.0.1").replace("\\\n", "")
+TLS = (ROOT / "docs/operations/tls.md").read_text().replace("10.0.0.4", "127.0.0.1")
 USERS = (ROOT / "docs/operations/users.md").read_text()
 TUTORIAL = (ROOT / "docs/tutorial.md").read_text()
 
 
-def make_certificates(directory):
-    for command in re.findall(r"^openssl .*", TLS, re.MULTILINE):
-        run("bash", "-ec", command, cwd=directory, stderr=subprocess.STDOUT)
-    (directory / "client").mkdir()
-    for file in directory.glob("ca.*"):
-        shutil.copy(file, directory / "client")
-    for command in re.findall(r"^openssl .*server\..*", TLS, re.MULTILINE):
-        for_client = re.sub('subjectAltName=[^"]*', "extendedKeyUsage=clientAuth", command)
-        run("bash", "-ec", for_client, cwd=directory / "client", stderr=subprocess.STDOUT)
-    for certificate in "server.pem", "client/server.pem":
-        run("openssl", "verify", "-x509_strict", "-CAfile", "ca.pem", certificate, cwd=directory)
+def make_certificates(cluster):
+    for arguments in re.findall(r"^ *pontoon (cert .*)", TLS, re.MULTILINE):
+        run(cluster.binary, *arguments.split(), cwd=cluster.directory)
+    for check in "sslserver -verify_hostname db4.example.com db4.pem", "sslclient app.pem":
+        run("openssl", "verify", "-x509_strict", "-CAfile", "ca.pem", "-purpose", *check.split(), cwd=cluster.directory)
 
 
 def follow_tutorial(cluster):
@@ -65,8 +57,8 @@ def follow_tutorial(cluster):
 options = argument_parser(__doc__, 17000).parse_args()
 install("redis", "python-strict", "node-clients")
 with Cluster(options.pontoon, options.port, *PATIENT) as cluster:
-    make_certificates(cluster.directory)
-    cluster.up("--tls-cert-file", cluster.directory / "server.pem", "--tls-key-file", cluster.directory / "server.key")
+    make_certificates(cluster)
+    cluster.up("--tls-cert-file", cluster.directory / "db4.pem", "--tls-key-file", cluster.directory / "db4.key")
     port, ca = cluster.ports()[0], cluster.directory / "ca.pem"
 
     client = f"redis.Redis('127.0.0.1', {port}, ssl=True, ssl_ca_certs='{ca}')"

@@ -162,6 +162,7 @@ mod tests {
         assert!(accepted(&format!("--listen 0.0.0.0:7001 --password-file {}", password.path().display())));
         // A new member gets the cluster's users, so it needs no password of its own.
         assert!(accepted("--listen 0.0.0.0:7001 --join 127.0.0.1:8001"));
+        assert!(accepted("--listen 0.0.0.0:7001 --peers a:1,b:1 --advertise a:1 --no-new-cluster"));
     }
 
     #[test]
