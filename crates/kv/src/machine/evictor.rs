@@ -99,6 +99,11 @@ impl Evictor {
         Evictor { hands: BTreeMap::new(), memory_bytes_max }
     }
 
+    /// The memory currently used to remember evictions, in bytes.
+    pub fn memory_bytes(&self) -> usize {
+        self.hands.values().map(|hand| hand.ghosts.bytes()).sum()
+    }
+
     /// Picks a bounded number of victims in each database that exceeds its limit. `context` must
     /// [belong to the view](ReadContext::on_view).
     ///

@@ -48,6 +48,7 @@ const UNPACED_BYTES_MAX: usize = 1 << 20;
 #[derive(Debug)]
 pub(crate) struct Memory {
     share_bytes: AtomicUsize,
+    reserved_bytes: AtomicUsize,
     /// Sums over the holders. They change only under the lock of `holders`.
     total: Counters,
     /// Replies between the thread that has made them and their connections.
@@ -128,6 +129,7 @@ impl Default for Memory {
     fn default() -> Memory {
         Memory {
             share_bytes: AtomicUsize::new(0),
+            reserved_bytes: AtomicUsize::new(0),
             total: Counters::default(),
             in_transit_bytes: AtomicUsize::new(0),
             holders: Mutex::default(),
@@ -141,6 +143,11 @@ impl Memory {
     /// Sets the clients' share of the server's memory.
     pub(crate) fn set_share(&self, bytes: usize) {
         self.share_bytes.store(bytes, Ordering::Relaxed);
+    }
+
+    /// Sets the part of the share that buffers can't use, because the key evictor has it.
+    pub(crate) fn set_reserved(&self, bytes: usize) {
+        self.reserved_bytes.store(bytes, Ordering::Relaxed);
     }
 
     pub(crate) fn open(&self) -> Share<'_> {
@@ -163,12 +170,16 @@ impl Memory {
         self.share_bytes.load(Ordering::Relaxed)
     }
 
+    fn buffer_bytes_max(&self) -> usize {
+        self.share_bytes().saturating_sub(self.reserved_bytes.load(Ordering::Relaxed))
+    }
+
     /// Evicts connections until the buffers fit the limit. The single largest request is exempt.
     fn limit_buffers(&self, holders: &mut Holders, limits: &Limits) {
         let fit = |holders: &Holders| {
             let usages = holders.values().map(|holder| holder.usage.get());
             let largest = usages.map(|usage| usage.buffers - usage.small_replies).max().unwrap_or(0);
-            self.total.get().buffers - largest.min(request_bytes_max(limits)) <= self.share_bytes()
+            self.total.get().buffers - largest.min(request_bytes_max(limits)) <= self.buffer_bytes_max()
         };
         while !fit(holders) {
             let (_, id) = self.victim(holders, |usage| usage.buffers).expect("the buffers have holders");
@@ -257,14 +268,14 @@ impl Share<'_> {
         }
         holder.usage.replace(before, usage);
         memory.total.replace(before, usage);
-        if usage.buffers > before.buffers && memory.total.get().buffers > memory.share_bytes() {
+        if usage.buffers > before.buffers && memory.total.get().buffers > memory.buffer_bytes_max() {
             memory.limit_buffers(&mut holders, limits);
         }
     }
 
     /// Whether the buffers take less than half of the share, so that connections may read ahead.
     pub(crate) fn is_ample(&self) -> bool {
-        self.memory.total.get().buffers < self.memory.share_bytes() / 2
+        self.memory.total.get().buffers < self.memory.buffer_bytes_max() / 2
     }
 
     /// Waits until the connection must be closed.
@@ -335,6 +346,18 @@ mod tests {
 
     fn is_evicted(share: &Share<'_>) -> bool {
         share.holder.evicted.load(Ordering::Relaxed)
+    }
+
+    #[test]
+    fn reserved_memory_is_unavailable_to_buffers() {
+        for reserved in [0, MIB] {
+            let memory = memory();
+            memory.set_reserved(reserved);
+            let [mut largest, mut other] = [(); 2].map(|()| memory.open());
+            largest.set(buffers(20), None, LIMITS);
+            other.set(buffers(10), None, LIMITS);
+            assert_eq!(is_evicted(&largest), reserved > 0);
+        }
     }
 
     #[tokio::test(start_paused = true)]

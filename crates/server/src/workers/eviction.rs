@@ -38,6 +38,7 @@ pub(crate) async fn evict(mut evictor: Evictor, core: CoreHandle, state: StateHa
             // The task only fails when the runtime is stopping.
             let Ok(swept) = swept.await else { return };
             (sweep, evictor) = swept;
+            core.memory().set_reserved(evictor.memory_bytes());
         }
         match sweep {
             Ok(Sweep::Evict(commands)) => {

@@ -27,6 +27,10 @@ impl Ghosts {
         }
     }
 
+    pub(super) fn bytes(&self) -> usize {
+        self.counters.len()
+    }
+
     /// The number of recent evictions of a key. Collisions can make it too high.
     pub(super) fn count(&self, key: &[u8]) -> u64 {
         let [first, second] = self.places(key).map(|(at, shift)| self.counters[at] >> shift & COUNT_MAX);
