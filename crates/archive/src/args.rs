@@ -84,7 +84,8 @@ pub struct TargetArgs {
 #[command(after_help = "\
 Without filters, lists the time ranges that can be restored. With filters, lists the writes that match \
 all of them, showing the time, log entry, database, command and keys. Commands inside transactions are \
-included. Unless you use --key, the list can include failed requests and retries.
+included, and evictions appear as the command EVICT. Unless you use --key, the list can include failed \
+requests, retries, and keys that were picked for eviction but then kept.
 
 The log records scripts, but not the commands they call. To find a script's effects, use --key, which \
 replays the log in TMPDIR and needs enough space there for the data set. Add --since to speed it up.
@@ -139,10 +140,13 @@ impl<T: FromStr> FromStr for InShard<T> {
 
 /// The command name under which `history` lists ACL changes.
 pub(crate) const USERS_COMMAND: &str = "acl";
+/// The command name under which `history` lists evictions.
+pub(crate) const EVICTION_COMMAND: &str = "evict";
 
 fn command(text: &str) -> Result<String, &'static str> {
     let name = text.to_ascii_lowercase();
-    let is_known = name == USERS_COMMAND || registry::find(name.as_bytes()).is_some();
+    let is_known =
+        [USERS_COMMAND, EVICTION_COMMAND].contains(&&*name) || registry::find(name.as_bytes()).is_some();
     is_known.then_some(name).ok_or("unknown command: use a command name such as flushall or xgroup")
 }
 

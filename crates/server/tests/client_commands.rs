@@ -71,8 +71,8 @@ async fn requests_that_are_answered_without_the_core() {
         (
             "CONFIG SET hash-max-listpack-entries 8 maxmemory 1",
             "-ERR CONFIG SET failed (possibly related to argument 'maxmemory') - can't set immutable config: \
-             Pontoon keeps its data on disk and never evicts a key. Let keys expire, and size the caches with \
-             --memory-bytes",
+             size limits and eviction are per database: use dbN-bytes-max and dbN-eviction, with N from 0 \
+             to 15",
         ),
         (
             "CONFIG REWRITE",

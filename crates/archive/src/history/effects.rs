@@ -99,6 +99,9 @@ fn request(entry: &Entry, touch: &Touch) -> Option<Command> {
 
 /// The commands of a request that may have changed these keys, or flushed some.
 fn culprits(request: &Command, changed: &BTreeSet<&Bytes>, is_flushed: bool) -> Vec<Write> {
+    if request.is_eviction() {
+        return vec![Write::Eviction(request.database(), changed.iter().copied().cloned().collect())];
+    }
     let parts = || request.parts().iter().filter(|part| !part.is_read());
     let named: BTreeSet<&Bytes> = parts().flat_map(Command::keys).collect();
     let unnamed: Vec<Bytes> = changed.difference(&named).copied().cloned().collect();

@@ -3,10 +3,12 @@
 use std::fmt;
 
 use bytes::Bytes;
-use pontoon_kv::{Change, Command, Entry, Proposal, Proposals, acl::UserChange, registry::RUNS_SCRIPT};
+use pontoon_kv::{
+    Change, Command, Database, Entry, Proposal, Proposals, acl::UserChange, registry::RUNS_SCRIPT,
+};
 use sha1::{Digest, Sha1};
 
-use crate::args::USERS_COMMAND;
+use crate::args::{EVICTION_COMMAND, USERS_COMMAND};
 
 /// Limits on the number of keys per line and on the displayed length of each key.
 const KEYS_MAX: usize = 8;
@@ -19,6 +21,8 @@ pub(super) enum Write {
     Users(UserChange),
     /// A key has expired, or some of its fields have.
     Expiry(Bytes),
+    /// The matching keys that an eviction removed. Its command names too many others to show them.
+    Eviction(Database, Vec<Bytes>),
 }
 
 impl Write {
@@ -45,6 +49,7 @@ impl Write {
         match self {
             Write::Command(command, _) => Some(command.name()),
             Write::Users(_) => Some(USERS_COMMAND),
+            Write::Eviction(..) => Some(EVICTION_COMMAND),
             Write::Expiry(_) => None,
         }
     }
@@ -63,6 +68,7 @@ impl fmt::Display for Write {
                 return list(f, "ACL SETUSER", [name]);
             }
             Write::Users(UserChange::Delete { names }) => return list(f, "ACL DELUSER", names),
+            Write::Eviction(database, keys) => return list(f, &format!("db {database}  EVICT"), keys),
             Write::Expiry(key) => return list(f, "expiry of", [key]),
         };
         write!(

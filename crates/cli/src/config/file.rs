@@ -3,6 +3,7 @@
 use std::{fs, ops::Range, path::Path};
 
 use clap::Args;
+use pontoon_kv::Setting;
 
 use super::{RawSettings, limits::GivenLimits};
 
@@ -13,10 +14,9 @@ pub fn read(path: &Path) -> Result<RawSettings, String> {
     let table: toml::Table = text.parse().map_err(|error| malformed(path, &text, &error))?;
     let known = keys();
     if let Some(key) = table.keys().find(|key| !known.contains(key)) {
-        return Err(format!(
-            "{}: unknown setting {key:?}: correct or remove it (`pontoon serve --help` lists all settings)",
-            path.display()
-        ));
+        let advice = Setting::advice_for(key)
+            .unwrap_or("correct or remove it (`pontoon serve --help` lists all settings)");
+        return Err(format!("{}: unknown setting {key:?}: {advice}", path.display()));
     }
     let limits = GivenLimits::from_table(&table).map_err(|error| format!("{}: {error}", path.display()))?;
     Ok(RawSettings { limits, ..toml::from_str(&text).map_err(|error| malformed(path, &text, &error))? })

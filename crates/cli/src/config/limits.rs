@@ -62,22 +62,25 @@ pub fn parse_setting(setting: Setting, text: &str) -> Result<u64, String> {
         // A configuration file may have a Boolean.
         Unit::Mode => (text.parse::<bool>().ok().map(u64::from).or(setting.parse_config(text)))
             .ok_or_else(|| format!("{text:?} isn't a mode: use no, yes or strict")),
-        Unit::Eviction => {
-            setting.parse_config(text).ok_or_else(|| "use noeviction, allkeys or volatile".to_string())
-        }
+        Unit::Eviction => setting
+            .parse_config(text)
+            .ok_or_else(|| format!("{text:?} isn't a policy: use noeviction, allkeys or volatile")),
         Unit::Events => setting.parse_config(text).ok_or_else(|| format!("use {}", EventFlags::VALID)),
     };
     let value = value.map_err(|error| format!("{name}: {error}"))?;
-    if !setting.range().contains(&value) {
-        let (min, max) = setting.range().into_inner();
-        return Err(format!("{name} must be from {} to {}", setting.format(min), setting.format(max)));
+    if !setting.accepts(value) {
+        return Err(format!("{name} must be {}", setting.describe_range()));
     }
     Ok(value)
 }
 
 fn flag(setting: Setting) -> Arg {
     let default = setting.format(Limits::DEFAULT.get(setting));
+    // The help shows the flags of database 1 in place of all 32.
+    let database = setting.database().map(|database| database.number());
+    let others = database.map_or("", |_| " Replace the 1 with any database number from 0 to 15.");
     Arg::new(setting.name())
+        .hide(database.is_some_and(|number| number != 1))
         .long(setting.name())
         .env(variable(setting.name()))
         .value_name(match setting.unit() {
@@ -89,7 +92,11 @@ fn flag(setting: Setting) -> Arg {
             Unit::Eviction => "POLICY",
         })
         .value_parser(move |text: &str| parse_setting(setting, text))
-        .help(format!("{} [default: {}]", setting.help(), if default.is_empty() { "none" } else { &default }))
+        .help(format!(
+            "{}{others} [default: {}]",
+            setting.help(),
+            if default.is_empty() { "none" } else { &default }
+        ))
         .help_heading(HEADING)
 }
 
@@ -122,7 +129,9 @@ mod tests {
     fn a_printed_value_can_be_read_again() {
         for setting in Setting::ALL {
             let (min, max) = setting.range().into_inner();
-            for value in [min, min + 1, Limits::DEFAULT.get(setting), max - 1, max] {
+            let is_size_limit = setting.database().is_some() && setting.unit() == Unit::Bytes;
+            let next = if is_size_limit { 1 << 20 } else { min + 1 };
+            for value in [min, next, Limits::DEFAULT.get(setting), max - 1, max] {
                 assert_eq!(parse_setting(setting, &setting.format(value)), Ok(value), "{setting:?}");
             }
             assert!(parse_setting(setting, &setting.format(max + 1)).is_err(), "{setting:?}");

@@ -8,7 +8,10 @@ use pontoon_archive::rules::time;
 use pontoon_resp::Reply;
 
 use super::{Archive, PATIENT, copy_into, metric, now_ms, parse};
-use crate::support::{Cluster, SingleServer, bulk, eventually, wait_until};
+use crate::{
+    databases::overfill_cache,
+    support::{Cluster, SingleServer, array, bulk, eventually, wait_until},
+};
 
 #[test]
 fn a_mistake_is_found_and_undone() {
@@ -249,4 +252,23 @@ fn a_restored_cluster_misses_its_archiver() {
     cluster.spawn(1, &[]);
     cluster.await_leader();
     cluster.wait_until("the lag grows", || lag(&cluster) > Some(0.0));
+}
+
+#[test]
+fn history_and_restores_include_evictions() {
+    let cluster = Cluster::start(1, &PATIENT);
+    let archive = Archive::of(&cluster);
+    let archiver = archive.start(&cluster, &[]);
+    let mut client = cluster.connect(1);
+    client.ask("CONFIG SET db1-bytes-max 1mb db1-eviction allkeys");
+    let key = overfill_cache(&mut client).remove(0);
+    archive.await_writes(&cluster);
+    drop(archiver);
+
+    archive.run("history", &["--command", "evict"]).expect(0, &["db 1  EVICT \"page:"]);
+    archive.run("history", &["--key", &key]).expect(0, &[&format!("db 1  EVICT \"{key}\"\n")]);
+    let restored = archive.serve(&[]);
+    let keys = ["EVAL", "redis.call('SELECT', 1) return redis.call('KEYS', '*')", "0"];
+    assert_eq!(restored.call(&keys), client.call(&keys));
+    assert_eq!(restored.call(&["CONFIG", "GET", "db1-eviction"]), array(&["db1-eviction", "allkeys"]));
 }

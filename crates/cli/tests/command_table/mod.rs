@@ -26,7 +26,7 @@ Give redlock only one address, because all servers share the same locks.
 
 These differences apply to all commands:
 
-- **Keys are never evicted.** There is no `maxmemory`, so give cache keys a TTL or they will [fill the disks](operations/disks.md#the-disk-is-full).
+- **Eviction is per database, and off by default.** Instead of setting `maxmemory`, give your cache [its own database with a size limit](caches.md).
 - A request can fail with an [unknown outcome](clients.md#replies).
 - Keys expire according to the cluster time, which `TIME` returns.
 - A floating-point number may be printed with different trailing digits than in Redis, but parses to the same value.

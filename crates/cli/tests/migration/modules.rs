@@ -118,7 +118,10 @@ fn a_check_names_what_the_application_would_lack() {
         let checked = pontoon(&cluster, &["import", &redis.url(), "--check"]);
         assert!(!checked.expect(0, &["everything fits"]).text().contains("warning"), "{}", checked.text());
     }
-    run(&mut redis.connect(), "ARLEN none; MEMORY MALLOC-STATS; CONFIG SET maxmemory-policy allkeys-lru");
+    run(
+        &mut redis.connect(),
+        "ARLEN none; MEMORY MALLOC-STATS; CONFIG SET maxmemory-policy allkeys-lru maxmemory 1gb",
+    );
     let with_index = disguise(redis.port, |reply| match reply {
         Reply::Error(error) if error.contains("FT._LIST") => Reply::Array(vec![bulk("by_color")]),
         reply => reply,
@@ -127,6 +130,7 @@ fn a_check_names_what_the_application_would_lack() {
         "ARLEN (calls=1)",
         "MEMORY MALLOC-STATS",
         "allkeys-lru",
+        "`pontoon config db0-eviction allkeys` and `pontoon config db0-bytes-max 1024MiB`",
         "\"by_color\"",
         "Compatibility warnings: 4",
     ];

@@ -78,7 +78,12 @@ fn a_transaction_counts_the_keys_at_the_place_of_its_info() {
         MULTI;SET k2 1;INFO keyspace;SELECT 3;SET k 1;INFO cluster keyspace;INFO cluster;FLUSHALL;INFO keyspace;EXEC";
     let [expected, direct, proxied] = [redis.port(), pontoon.port(1), proxy.port()].map(|port| {
         let mut client = Connection::open(port).unwrap();
-        requests.split(';').map(|request| client.ask(request)).collect::<Vec<_>>()
+        format!("{:?}", requests.split(';').map(|request| client.ask(request)).collect::<Vec<_>>())
+    });
+    // Only Pontoon reports sizes.
+    let expected = [(1, 66), (2, 133)].into_iter().fold(expected, |replies, (keys, bytes)| {
+        let counts = format!("keys={keys},expires=0,avg_ttl=0,subexpiry=0");
+        replies.replace(&counts, &format!("{counts},bytes={bytes}"))
     });
     assert_eq!(direct, expected);
     assert_eq!(proxied, expected);

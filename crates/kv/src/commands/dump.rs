@@ -100,7 +100,7 @@ fn restore(call: &mut Call) -> Result<Reply, Failure> {
         match &*option {
             "replace" => replaces = true,
             "absttl" => is_absolute = true,
-            // `IDLETIME` and `FREQ` are checked but not stored, because Pontoon evicts no keys.
+            // `IDLETIME` and `FREQ` are checked but not stored, because eviction ignores reads.
             "idletime" if options.len() > 0 && !has_frequency => {
                 has_idle_time = true;
                 if options.integer()? < 0 {

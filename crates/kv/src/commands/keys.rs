@@ -80,7 +80,7 @@ pub(crate) const SPECS: &[Spec] = &[
     )
     .summary("Swaps the keys of two small databases"),
     container(66, "memory", class(&[READONLY]), MEMORY)
-        .summary("Estimates the memory usage of a key: MEMORY USAGE key"),
+        .summary("Returns the size of a key in bytes: MEMORY USAGE key"),
     KEY_COUNTS,
 ];
 
@@ -109,7 +109,7 @@ const MEMORY: &[Spec] = &[
     help(66, "memory|help", class(&[])),
     spec(66, "memory|usage", -3, class(&[READONLY]), SECOND, Inspects, memory)
         .takes("<key> [SAMPLES <count>]")
-        .summary("Estimates the memory usage of a key"),
+        .summary("Returns the size of a key in bytes"),
 ];
 
 const NO_FREQUENCY: CommandError = CommandError::new(

@@ -196,6 +196,16 @@ impl Setting {
         Setting::ALL.into_iter().find(|setting| setting.name.as_bytes() == name)
     }
 
+    /// Returns advice for an unknown name that looks like an attempt to limit a database.
+    pub fn advice_for(name: &str) -> Option<&'static str> {
+        let is_similar = matches!(name.as_bytes(), [b'd', b'b', b'0'..=b'9' | b'N' | b'n' | b'-', ..])
+            || matches!(name, "maxmemory" | "maxmemory-policy");
+        is_similar.then_some(
+            "size limits and eviction are per database: use dbN-bytes-max and dbN-eviction, with N from 0 \
+             to 15",
+        )
+    }
+
     /// The setting that raises a limit.
     pub fn of_limit(limit: Limit) -> Setting {
         Setting::find(limit.name().as_bytes()).expect("each limit is in the table")
@@ -222,6 +232,20 @@ impl Setting {
         self.range().contains(&value) && !(is_size_limit && (1..Quota::BYTES_MIN).contains(&value))
     }
 
+    /// Describes the [accepted](Setting::accepts) values of a numeric setting: `from 1 to 1MiB`.
+    pub fn describe_range(self) -> String {
+        let max = self.format(*self.range().end());
+        match self.database {
+            Some(_) => format!("from {} to {max}, or 0 for no limit", self.format(Quota::BYTES_MIN)),
+            None => format!("from {} to {max}", self.format(self.min)),
+        }
+    }
+
+    /// Whether lists for operators show the setting. They omit unchanged per-database settings.
+    pub fn is_listed(self, value: u64) -> bool {
+        self.database.is_none() || value != Limits::DEFAULT.get(self)
+    }
+
     /// The database that the setting applies to, or `None` if it applies to all of them.
     pub fn database(self) -> Option<Database> {
         self.database.and_then(Database::new)
@@ -246,7 +270,7 @@ impl Setting {
         }
     }
 
-    /// Parses the output of [`Setting::to_config`], without checking the range.
+    /// Parses a value for `CONFIG SET`, without checking the range.
     pub fn parse_config(self, text: &str) -> Option<u64> {
         match self.unit {
             Unit::Mode => {
@@ -257,7 +281,8 @@ impl Setting {
                 .find(|policy| policy.name().eq_ignore_ascii_case(text))
                 .map(|policy| policy as u64),
             Unit::Events => EventFlags::parse(text).map(|flags| flags.0.into()),
-            _ => text.parse().ok().filter(|value: &u64| value.to_string() == text),
+            Unit::Bytes => parse_size(text),
+            Unit::Count | Unit::Milliseconds => parse_number(text),
         }
     }
 
@@ -268,7 +293,7 @@ impl Setting {
             Unit::Events if self.range().contains(&value) => return EventFlags(value as u16).letters(),
             Unit::Eviction if value < 3 => return EvictionPolicy::ALL[value as usize].name().to_string(),
             Unit::Count | Unit::Mode | Unit::Events | Unit::Eviction => &[],
-            Unit::Bytes => &[("MiB", 1 << 20), ("KiB", 1 << 10)],
+            Unit::Bytes => &[("TiB", 1 << 40), ("GiB", 1 << 30), ("MiB", 1 << 20), ("KiB", 1 << 10)],
             Unit::Milliseconds => {
                 &[("d", 86_400_000), ("h", 3_600_000), ("m", 60_000), ("s", 1_000), ("ms", 1)]
             }
@@ -276,6 +301,27 @@ impl Setting {
         let unit = units.iter().find(|(_, factor)| value > 0 && value.is_multiple_of(*factor));
         unit.map_or(value.to_string(), |(name, factor)| format!("{}{name}", value / factor))
     }
+}
+
+fn parse_number(text: &str) -> Option<u64> {
+    text.parse().ok().filter(|value: &u64| value.to_string() == text)
+}
+
+/// Parses a size with the units of Redis, where `1mb` is 1 MiB, or with binary units.
+fn parse_size(text: &str) -> Option<u64> {
+    let number = text.trim_end_matches(|letter: char| letter.is_ascii_alphabetic());
+    let factor = match &*text[number.len()..].to_ascii_lowercase() {
+        "" | "b" => 1,
+        "k" => 1_000,
+        "m" => 1_000_000,
+        "g" => 1_000_000_000,
+        "kb" | "kib" => 1 << 10,
+        "mb" | "mib" => 1 << 20,
+        "gb" | "gib" => 1 << 30,
+        "tib" => 1 << 40,
+        _ => return None,
+    };
+    parse_number(number)?.checked_mul(factor)
 }
 
 impl Default for Limits {
@@ -321,7 +367,7 @@ impl Limits {
     ///
     /// # Errors
     ///
-    /// The cluster's feature level is lower.
+    /// Returns an error if the cluster's feature level is lower.
     pub fn check_level(&self, name: &'static str, since: FeatureLevel) -> Result<(), LimitExceeded> {
         match since <= self.level {
             true => Ok(()),

@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use pontoon_cli_support::terminal::{failure::Failure, output::print_line};
-use pontoon_kv::registry;
+use pontoon_kv::{Database, EvictionPolicy, registry};
 use pontoon_resp::Reply;
 
 use crate::{
@@ -84,19 +84,45 @@ fn indexes(reader: &mut Reader) -> Result<Vec<String>, Failure> {
 }
 
 fn eviction(reader: &mut Reader) -> Result<Vec<String>, Failure> {
-    let policy = reader.info("memory")?.remove("maxmemory_policy");
+    let memory = reader.info("memory")?;
+    let policy = memory.get("maxmemory_policy");
     let policy = policy.ok_or_else(|| Failure::new("INFO memory has no maxmemory_policy"))?;
-    Ok(Vec::from_iter((policy != "noeviction").then(|| {
-        format!(
-            "the source has maxmemory-policy {policy}, but Pontoon never evicts: set a TTL on every \
-             cache key"
-        )
-    })))
+    if policy == "noeviction" {
+        return Ok(Vec::new());
+    }
+    let bytes_max = memory.get("maxmemory").and_then(|bytes| bytes.parse().ok()).unwrap_or(0);
+    let mut databases = reader.databases()?;
+    databases.retain(|number, keys| *keys > 0 && *number < u64::from(Database::COUNT));
+    Ok(vec![propose_eviction(policy, bytes_max, &Vec::from_iter(databases.into_keys()))])
+}
+
+/// Proposes the settings that come closest to a source's `maxmemory-policy` and `maxmemory`. Only
+/// the operator knows which of the `databases` are caches, so nothing is set automatically.
+fn propose_eviction(policy: &str, bytes_max: u64, databases: &[u64]) -> String {
+    let closest =
+        if policy.starts_with("volatile") { EvictionPolicy::Volatile } else { EvictionPolicy::AllKeys };
+    let size = if bytes_max > 0 { format!("{}MiB", bytes_max.div_ceil(1 << 20)) } else { "SIZE".to_string() };
+    let (number, sharing) = match databases {
+        [only] => (only.to_string(), ""),
+        _ => ("N".to_string(), ", dividing that size if you have several caches"),
+    };
+    format!(
+        "the source has maxmemory-policy {policy}, but Pontoon evicts nothing by default. If database \
+         {number} is a cache without jobs, locks or sessions, run `pontoon config db{number}-eviction {}` and \
+         `pontoon config db{number}-bytes-max {size}`{sharing} (docs/caches.md)",
+        closest.name()
+    )
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_proposal_has_placeholders_for_unknown_values() {
+        let text = propose_eviction("volatile-ttl", 0, &[0, 1]);
+        assert!(text.contains("dbN-eviction volatile`") && text.contains("dbN-bytes-max SIZE`"), "{text}");
+    }
 
     #[test]
     fn only_an_old_module_keeps_empty_roots() {

@@ -38,6 +38,7 @@ pub(crate) struct Totals {
     pub(crate) accepted: u64,
     pub(crate) refused: u64,
     pub(crate) expired_keys: u64,
+    pub(crate) evicted_keys: u64,
     pub(crate) lookups: Lookups,
 }
 
@@ -50,6 +51,7 @@ impl Statistics {
         totals.accepted -= at_reset.accepted;
         totals.refused -= at_reset.refused;
         totals.expired_keys -= at_reset.expired_keys;
+        totals.evicted_keys -= at_reset.evicted_keys;
         totals.lookups.hits -= at_reset.lookups.hits;
         totals.lookups.misses -= at_reset.lookups.misses;
         totals
@@ -90,6 +92,7 @@ impl Totals {
             accepted: core.metrics().accepted.get(),
             refused: core.metrics().refused.get(),
             expired_keys: core.status().expired_keys,
+            evicted_keys: core.status().evicted_keys.iter().sum(),
             lookups: *core.metrics().lookups.lock(),
         }
     }

@@ -129,9 +129,8 @@ fn settings_page(root: &Command) -> String {
 
 /// Describes the valid values of a numeric cluster setting.
 fn range(setting: Setting) -> Option<String> {
-    let (min, max) = setting.range().into_inner();
-    let is_numeric = !matches!(setting.unit(), Unit::Mode | Unit::Events);
-    is_numeric.then(|| format!("Range: {} to {}.", setting.format(min), setting.format(max)))
+    let is_numeric = !matches!(setting.unit(), Unit::Mode | Unit::Events | Unit::Eviction);
+    is_numeric.then(|| format!("Range: {}.", setting.describe_range()))
 }
 
 fn arguments(command: &Command) -> impl Iterator<Item = &Arg> {

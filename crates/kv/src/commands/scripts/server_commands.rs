@@ -19,7 +19,7 @@ pub(super) type ServerCommand = (Spec, fn(&[Bytes], &mut Call, &mut Database) ->
 
 static COMMANDS: [ServerCommand; 6] = [
     (ECHO, |args, _, _| Ok(Value::Bytes(args[0].clone()))),
-    (INFO, |args, call, _| info(args, call)),
+    (INFO, |args, call, database| info(args, call, *database)),
     (PING, |args, _, _| match args {
         [] => Ok(Value::Status("PONG".into())),
         [text] => Ok(Value::Bytes(text.clone())),
@@ -49,7 +49,7 @@ pub(crate) fn run_id(members: &[Bytes]) -> String {
     sha1_hex(&members.concat())
 }
 
-fn info(args: &[Bytes], call: &mut Call) -> Result<Value, Failure> {
+fn info(args: &[Bytes], call: &mut Call, database: Database) -> Result<Value, Failure> {
     let names: Vec<Word> = args.iter().map(|name| Word::new(name)).collect();
     let is_named = |section: &str| names.iter().any(|name| name.eq_ignore_ascii_case(section));
     if let Some(section) = SECTIONS_OF_ONE_SERVER.into_iter().find(|section| is_named(section)) {
@@ -63,9 +63,11 @@ fn info(args: &[Bytes], call: &mut Call) -> Result<Value, Failure> {
         false => ("standalone", "cluster_enabled:0"),
     };
     let server = format!("redis_version:{REDIS_VERSION}\r\nredis_mode:{mode}\r\nrun_id:{}", run_id(&members));
+    let quota = call.limits().quotas.of(database);
+    let memory = format!("maxmemory:{}\r\nmaxmemory_policy:{}", quota.bytes_max, quota.policy.redis_name());
     let sections = [
         ("Server", &*server),
-        ("Memory", "maxmemory:0\r\nmaxmemory_policy:noeviction"),
+        ("Memory", &*memory),
         ("Persistence", "loading:0\r\naof_enabled:1"),
         ("Replication", "role:master\r\nconnected_slaves:0"),
         ("Cluster", cluster),

@@ -37,10 +37,10 @@ const SUBCOMMANDS: &[ServerCommand] = &[
         .summary("Changes settings. Some Redis settings are accepted but have no effect"),
 ];
 
-fn get(words: &[Bytes], _: &mut ConnectionState, service: &Service) -> Result<Reply, Reject> {
+fn get(words: &[Bytes], state: &mut ConnectionState, service: &Service) -> Result<Reply, Reject> {
     let patterns: Vec<Vec<u8>> = words[2..].iter().map(|pattern| pattern.to_ascii_lowercase()).collect();
     let is_wanted = |name: &str| patterns.iter().any(|pattern| matches(pattern, name.as_bytes()));
-    let found = settings(service).into_iter().filter(|(name, _)| is_wanted(name));
+    let found = settings(state.database, service).into_iter().filter(|(name, _)| is_wanted(name));
     Ok(Reply::Map(found.map(|(name, value)| (bulk(name), bulk(value))).collect()))
 }
 
@@ -52,7 +52,7 @@ fn set(words: &[Bytes], state: &mut ConnectionState, service: &Service) -> Resul
         pairs.iter().filter_map(|[name, value]| Some((Setting::find(text(name).as_bytes())?, value)));
     let of_cluster: Vec<_> = of_cluster.collect();
     match of_cluster.len() {
-        0 => set_own(pairs, service).map(|()| Action::Reply(Reply::Ok)),
+        0 => set_own(pairs, state.database, service).map(|()| Action::Reply(Reply::Ok)),
         count if count == pairs.len() => {
             Ok(change(check_settings(of_cluster, &service.core.limits())?, state))
         }
@@ -63,12 +63,16 @@ fn set(words: &[Bytes], state: &mut ConnectionState, service: &Service) -> Resul
     }
 }
 
-fn set_in_transaction(words: &[Bytes], _: &mut ConnectionState, service: &Service) -> Result<Reply, Reject> {
+fn set_in_transaction(
+    words: &[Bytes],
+    state: &mut ConnectionState,
+    service: &Service,
+) -> Result<Reply, Reject> {
     let pairs = pairs(words)?;
     if let Some(setting) = pairs.iter().find_map(|[name, _]| Setting::find(text(name).as_bytes())) {
         return Err(failed(setting.name(), "change cluster settings outside of a transaction"));
     }
-    set_own(pairs, service).map(|()| Reply::Ok)
+    set_own(pairs, state.database, service).map(|()| Reply::Ok)
 }
 
 /// Returns the names and values of a `CONFIG SET`.
@@ -86,11 +90,11 @@ fn check_settings(settings: Vec<(Setting, &Bytes)>, limits: &Limits) -> Result<C
     for (setting, value) in settings {
         limits.check_level(setting.name(), setting.since())?;
         let number = setting.parse_config(&String::from_utf8_lossy(value));
-        let number = number.filter(|number| setting.range().contains(number));
+        let number = number.filter(|number| setting.accepts(*number));
         let (min, max) = setting.range().into_inner();
         let valid = match setting.unit() {
             Unit::Count => format!("a number from {min} to {max}"),
-            Unit::Bytes => format!("a number of bytes from {min} to {max}"),
+            Unit::Bytes => format!("a size {}", setting.describe_range()),
             Unit::Milliseconds => format!("a number of milliseconds from {min} to {max}"),
             Unit::Mode => "no, yes or strict".to_string(),
             Unit::Eviction => "noeviction, allkeys or volatile".to_string(),
@@ -102,8 +106,8 @@ fn check_settings(settings: Vec<(Setting, &Bytes)>, limits: &Limits) -> Result<C
     Ok(Change::Set { settings: changes })
 }
 
-fn set_own(pairs: &[[Bytes; 2]], service: &Service) -> Result<(), Reject> {
-    let present = settings(service);
+fn set_own(pairs: &[[Bytes; 2]], database: Database, service: &Service) -> Result<(), Reject> {
+    let present = settings(database, service);
     let mut adjustable = service.adjustable.0.lock();
     let mut changed = adjustable.clone();
     for [name, value] in pairs {
@@ -127,10 +131,6 @@ fn set_own(pairs: &[[Bytes; 2]], service: &Service) -> Result<(), Reject> {
 /// Suggests an alternative for a setting that `CONFIG SET` can't change.
 fn advice(name: &str) -> Option<&'static str> {
     Some(match name {
-        "maxmemory" | "maxmemory-policy" | "maxmemory-samples" => {
-            "Pontoon keeps its data on disk and never evicts a key. Let keys expire, and size the caches with \
-             --memory-bytes"
-        }
         "maxmemory-clients" => {
             "restart the server with a different --memory-bytes: clients get a quarter of it"
         }
@@ -141,7 +141,7 @@ fn advice(name: &str) -> Option<&'static str> {
         "lua-time-limit" | "busy-reply-threshold" => "scripts are limited by write-steps-max instead",
         "latency-monitor-threshold" => "use SLOWLOG and slowlog-log-slower-than",
         "requirepass" => "use ACL SETUSER default resetpass >password",
-        _ => return None,
+        _ => return Setting::advice_for(name),
     })
 }
 
@@ -161,12 +161,14 @@ fn rewrite(_: &[Bytes], _: &mut ConnectionState, _: &Service) -> Result<Reply, R
     Err(Reject::Other(text.to_string()))
 }
 
-fn settings(service: &Service) -> Vec<(String, String)> {
+/// Returns all names and values. `maxmemory` and its policy describe the selected `database`.
+fn settings(database: Database, service: &Service) -> Vec<(String, String)> {
     let settings = &service.settings;
     let limits = service.core.limits();
+    let quota = limits.quotas.of(database);
     let log_bytes = settings.snapshot_log_bytes.map_or("-1".to_string(), |bytes| bytes.to_string());
     let fixed = [
-        // The values of a Redis server that loses nothing and evicts nothing.
+        // The values of a Redis server that loses nothing.
         ("save", String::new()),
         ("appendonly", "yes".to_string()),
         ("appendfsync", "always".to_string()),
@@ -175,9 +177,9 @@ fn settings(service: &Service) -> Vec<(String, String)> {
         ("databases", Database::COUNT.to_string()),
         ("latency-monitor-threshold", "0".to_string()),
         ("maxclients", settings.connections_max.to_string()),
-        ("maxmemory", "0".to_string()),
+        ("maxmemory", quota.bytes_max.to_string()),
         ("maxmemory-clients", settings.client_memory_bytes_max.to_string()),
-        ("maxmemory-policy", "noeviction".to_string()),
+        ("maxmemory-policy", quota.policy.redis_name().to_string()),
         ("maxmemory-samples", "5".to_string()),
         ("port", service.listen.port().to_string()),
         ("proto-max-bulk-len", BULK_BYTES_HARD_MAX.to_string()),

@@ -11,7 +11,8 @@ use crate::{
 };
 
 pub(super) fn stats(service: &Service) -> Fields {
-    let Totals { requests, accepted, refused, expired_keys, lookups } = service.statistics.now(&service.core);
+    let Totals { requests, accepted, refused, expired_keys, evicted_keys, lookups } =
+        service.statistics.now(&service.core);
     let (tracked, rates) = (service.core.trackers().counts(), service.statistics.rates());
     let kibibytes = |bytes: f64| format!("{:.2}", bytes / 1024.0);
     let names = |topic| service.core.subscribers().count_names(topic);
@@ -28,7 +29,7 @@ pub(super) fn stats(service: &Service) -> Fields {
         field("sync_partial_ok", 0),
         field("sync_partial_err", 0),
         field("expired_keys", expired_keys),
-        field("evicted_keys", 0),
+        field("evicted_keys", evicted_keys),
         field("evicted_clients", service.statistics.evicted_clients.load(Ordering::Relaxed)),
         field("total_eviction_exceeded_time", 0),
         field("current_eviction_exceeded_time", 0),

@@ -1,0 +1,75 @@
+//! Finds full databases, and relates database sizes and limits to the disks.
+
+use pontoon_admin::{Cause, DatabaseStatus, Eviction, Fault, Problem, name_all};
+
+use super::Case;
+
+/// Data that is constantly replaced takes up to this many times its size on disk.
+const SPACE_AMPLIFICATION: u64 = 3;
+
+pub(super) fn problems(case: &Case) -> Vec<Problem> {
+    // The sizes and limits are this server's, so they are stale if it isn't keeping up.
+    match (case.health.leader, case.health.fault(case.own)) {
+        (Some(_), None | Some(Fault::DiskFull)) => full(case).into_iter().chain(small_disk(case)).collect(),
+        _ => Vec::new(),
+    }
+}
+
+/// Returns the advice for a disk that is filling up, which names the largest database.
+pub(super) fn disk_advice(case: &Case) -> String {
+    let advice = "add space or delete data";
+    let total = case.databases.iter().map(|database| database.bytes).fold(0, u64::saturating_add);
+    match case.databases.iter().max_by_key(|database| database.bytes) {
+        Some(&DatabaseStatus { number, bytes: bytes @ 1.., bytes_max, .. }) => format!(
+            "{advice}. Database {number} holds {} of the {} of data, and {}",
+            size(bytes),
+            size(total),
+            bytes_max.map_or("has no size limit".to_string(), |max| format!("is limited to {}", size(max)))
+        ),
+        _ => advice.to_string(),
+    }
+}
+
+fn full(case: &Case) -> Option<Problem> {
+    let mut full = case.databases.iter().filter(|database| database.is_full);
+    let &DatabaseStatus { number, bytes, bytes_max, eviction, .. } = full.next()?;
+    let advice = match eviction {
+        Eviction::Never => "Delete keys, let its queues drain,",
+        Eviction::AllKeys => "Wait for eviction to catch up,",
+        Eviction::Volatile => "Only keys with a TTL can be evicted, so set TTLs, delete keys,",
+    };
+    let mut sentence = format!(
+        "Database {number} is full ({}, with a limit of {}), so writes that would grow it are refused. \
+         {advice} or raise the limit.",
+        size(bytes),
+        size(bytes_max?)
+    );
+    let others: Vec<u8> = full.map(|database| database.number).collect();
+    if !others.is_empty() {
+        sentence += &format!(" Also full: {}.", name_all("database", &others));
+    }
+    let raise = format!("config db{number}-bytes-max {}MiB", 2 * (bytes >> 20).max(1));
+    Some(Problem::new(Cause::DatabaseFull, sentence, case.pontoon(&raise)))
+}
+
+/// Reports the smallest disk, if the databases could fill it without exceeding their limits.
+fn small_disk(case: &Case) -> Option<Problem> {
+    let limits: u64 = case.databases.iter().filter_map(|database| database.bytes_max).sum();
+    let disks = case.frames.last()?.samples().map(|sample| (sample.disk_size_bytes, sample.server));
+    let (disk_bytes, server) = disks.filter(|(bytes, _)| *bytes > 0).min()?;
+    let sentence = format!(
+        "The database size limits add up to {}, more than a third of the {} disk on server {server}, so \
+         the disk may fill up first. Lower the limits or add space.",
+        size(limits),
+        size(disk_bytes)
+    );
+    (limits > disk_bytes / SPACE_AMPLIFICATION)
+        .then(|| Problem::new(Cause::SmallDisk, sentence, case.pontoon("config")).of(server))
+}
+
+/// Formats a size for a sentence: `1.5 GiB`.
+fn size(bytes: u64) -> String {
+    let units = [("TiB", 1_u64 << 40), ("GiB", 1 << 30), ("MiB", 1 << 20)];
+    let (unit, factor) = units.into_iter().find(|(_, factor)| bytes >= *factor).unwrap_or(("KiB", 1 << 10));
+    format!("{:.1} {unit}", bytes as f64 / factor as f64)
+}
