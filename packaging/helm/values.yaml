@@ -35,6 +35,10 @@ resources:
   requests: { cpu: 500m, memory: 2Gi }
   limits: { memory: 2Gi }
 
+# Cluster settings, which a job applies without restarting servers: { db1-bytes-max: 1GiB, db1-eviction: allkeys }
+# Removing an entry leaves the setting unchanged.
+settings: {}
+
 # Additional `pontoon serve` settings, as environment variables: { PONTOON_LOG_FORMAT: json }
 env: {}
 

@@ -137,3 +137,45 @@ projected:
           {{- end }}
     {{- end }}
 {{- end }}
+
+{{/* A job that runs `pontoon` commands in order. Takes a list: the context, the component, and the steps, each with a name and args. */}}
+{{- define "pontoon.job" -}}
+{{- $root := first . -}}
+{{- $component := index . 1 -}}
+{{- $steps := last . -}}
+{{- with $root -}}
+apiVersion: batch/v1
+kind: Job
+metadata:
+  {{- /* Jobs are immutable, so the name changes with the values. */}}
+  name: {{ include "pontoon.name" . }}-{{ $component }}-{{ list .Values .Chart.Version .Chart.AppVersion | toJson | sha256sum | trunc 8 }}
+  labels:
+    {{- include "pontoon.labels" . | nindent 4 }}
+    app.kubernetes.io/component: {{ $component }}
+spec:
+  backoffLimit: 1000
+  template:
+    metadata:
+      labels:
+        {{- include "pontoon.labels" . | nindent 8 }}
+        app.kubernetes.io/component: {{ $component }}
+    spec:
+      {{- include "pontoon.pod" . | nindent 6 }}
+      restartPolicy: OnFailure
+      {{- range $field, $some := dict "initContainers" (initial $steps) "containers" (list (last $steps)) }}
+      {{ $field }}:
+        {{- range $some }}
+        - name: {{ .name }}
+          args: {{ toJson .args }}
+          {{- include "pontoon.container" $root | nindent 10 }}
+            {{- if $root.Values.tls.existingSecret }}
+            - { name: PONTOON_CA_CERT_FILE, value: /secrets/ca.crt }
+            {{- end }}
+          volumeMounts:
+            - { name: secrets, mountPath: /secrets, readOnly: true }
+        {{- end }}
+      {{- end }}
+      volumes:
+        - {{- include "pontoon.secretsVolume" (list . false) | nindent 10 }}
+{{- end }}
+{{- end }}

@@ -9,37 +9,5 @@
 {{- end }}
 {{- $steps = append $steps (dict "name" "wait" "args" (list "wait" "--timeout" "10m")) }}
 # Splits off the shards that don't exist yet. A step fails until its servers have joined, and is then retried.
-apiVersion: batch/v1
-kind: Job
-metadata:
-  {{- /* Jobs are immutable, so the name changes with the values. */}}
-  name: {{ include "pontoon.name" . }}-split-{{ list .Values .Chart.Version .Chart.AppVersion | toJson | sha256sum | trunc 8 }}
-  labels:
-    {{- include "pontoon.labels" . | nindent 4 }}
-    app.kubernetes.io/component: split
-spec:
-  backoffLimit: 1000
-  template:
-    metadata:
-      labels:
-        {{- include "pontoon.labels" . | nindent 8 }}
-        app.kubernetes.io/component: split
-    spec:
-      {{- include "pontoon.pod" . | nindent 6 }}
-      restartPolicy: OnFailure
-      {{- range $field, $some := dict "initContainers" (initial $steps) "containers" (list (last $steps)) }}
-      {{ $field }}:
-        {{- range $some }}
-        - name: {{ .name }}
-          args: {{ toJson .args }}
-          {{- include "pontoon.container" $ | nindent 10 }}
-            {{- if $.Values.tls.existingSecret }}
-            - { name: PONTOON_CA_CERT_FILE, value: /secrets/ca.crt }
-            {{- end }}
-          volumeMounts:
-            - { name: secrets, mountPath: /secrets, readOnly: true }
-        {{- end }}
-      {{- end }}
-      volumes:
-        - {{- include "pontoon.secretsVolume" (list . false) | nindent 10 }}
+{{ include "pontoon.job" (list . "split" $steps) }}
 {{- end }}

@@ -8,6 +8,7 @@ from control_plane import CHART, get, kubectl
 from machine import attempt, run, step, succeeds, wait_for
 
 OPTIONS = [
+    "settings.db1-bytes-max=1GiB,settings.db1-eviction=allkeys,settings.sessions-max=1000000",
     "tls.existingSecret=tls,backup.enabled=true,serviceMonitor.enabled=true,example.enabled=true,env.PONTOON_SESSIONS_MAX=1000000",
     "existingSecret=own,antiAffinity=preferred,storage.className=fast,backup.existingClaim=own,priorityClassName=high",
     "shards={4096,8192},pins={1:0,2:8192},acceptReordering=true,archive.url=s3://backups/orders,archive.existingSecret=s3,archive.serviceAccountName=own,archive.env.AWS_REGION=here",
@@ -48,6 +49,7 @@ step("Chart: fewer replicas than members, long names, and a second rendering of 
 ready = '{"status": {"conditions": [{"type": "Ready", "status": "True"}]}}'
 wait_for("pod 3", lambda: succeeds("kubectl", "patch", "pod/pontoon-3", "--subresource", "status", "--patch", ready))
 assert_refused("is still a member", "helm", "upgrade", "pontoon", CHART, "--set", "replicas=3")
+assert_refused("db1-eviction", "helm", "template", "other", CHART, "--set", "settings.db1-eviction=allkeys-lru")
 assert_refused("more than 128 characters", "helm", "template", "r" * 30, CHART, "--namespace", "n" * 30)
 kubectl("apply", "--filename", "-", input=render_secret())
 assert_refused("immutable", "kubectl", "apply", "--filename", "-", input=render_secret())
