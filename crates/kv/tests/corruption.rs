@@ -167,6 +167,12 @@ fn a_key_with_a_corrupt_head_is_listed_and_removed() {
                 pair.run(removal);
             }
             pair.run("SET good w");
+            // The length of the lost value is unknown, so it counts until the database is empty.
+            let own_bytes = if removal == "SET bad v" { 69 + 68 } else { 69 };
+            let lost_bytes = if removal == "FLUSHALL" { 0 } else { "value".len() as u64 };
+            assert_eq!(crate::quotas::size(&pair.group, 0), own_bytes + lost_bytes, "after {removal}");
+            assert_eq!(pair.corrupt_keys().len(), 0, "after {removal}");
+            pair.run("DEL good bad");
             // A head without its expiry leaves its expiry record behind.
             let Findings { keys, leftover } = pair.findings();
             assert_eq!((keys, leftover.is_some()), (Vec::new(), is_cut), "after {removal}");

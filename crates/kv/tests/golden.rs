@@ -171,7 +171,12 @@ fn what_missing_settings_stand_for() {
         ("cluster-mode", "0"),
         ("notify-keyspace-events", "0"),
     ];
-    let settings = settings.map(|(name, text)| (bytes(name), bytes(text)));
+    let mut settings = settings.map(|(name, text)| (bytes(name), bytes(text))).to_vec();
+    for database in 0..16 {
+        settings.extend(
+            ["bytes-max", "eviction"].map(|name| (bytes(format!("db{database}-{name}")), bytes("0"))),
+        );
+    }
     assert_eq!(Group::new().machine.limits().settings(), settings);
 }
 
