@@ -23,6 +23,7 @@ mod model;
 mod repetition;
 mod run;
 mod shape;
+mod sizes;
 mod waste;
 
 pub use generator::{Generator, Words};

@@ -31,7 +31,7 @@ use pontoon_kv::{
 use pontoon_resp::cluster::{Pins, SlotRange};
 
 use self::value::{Key, Value};
-use crate::{Shape, exceeds_limit, generator::SCRIPT};
+use crate::{Shape, exceeds_limit, generator::SCRIPT, sizes::is_oom};
 
 /// Number of databases that the generator names.
 const DATABASES: usize = 3;
@@ -100,7 +100,7 @@ impl Model {
             database.retain(|_, key| key.survives(now_ms));
             self.unreaped += len - database.len();
         }
-        if self.check_slots(request, reply) {
+        if is_oom(reply) || self.check_slots(request, reply) {
             return self.compare_keys_of(request, state);
         }
         let replies = match (request.name(), reply) {

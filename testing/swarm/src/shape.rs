@@ -3,7 +3,7 @@
 use std::fmt;
 
 use pontoon_kv::{
-    ClusterMode, Limits, SIZE_THRESHOLDS,
+    ClusterMode, Database, Limits, Quota, SIZE_THRESHOLDS,
     layout::{CHUNK_BYTES, USER_KEY_PREFIX_BYTES},
 };
 use pontoon_resp::cluster::{Pins, Slot};
@@ -105,7 +105,7 @@ impl Shape {
         match target {
             // Only the state machine alone is fast enough for the long runs of a narrow shape.
             Target::Machine if rng.chance(0.6) => wide.narrow(rng),
-            Target::Machine => wide.with_slots(rng),
+            Target::Machine => wide.with_slots(rng).with_quotas(rng),
             Target::Server => wide.heavy(rng),
             Target::Fuzzer => wide.hostile(),
             _ => wide,
@@ -176,6 +176,17 @@ impl Shape {
                 if rng.chance(0.3) {
                     self.pins.set(database, Slot::new(*rng.pick(&[0, 5_000, 11_000, 16_383])));
                 }
+            }
+        }
+        self
+    }
+
+    /// Sometimes draws size limits that the databases soon reach.
+    fn with_quotas(mut self, rng: &mut Rng) -> Shape {
+        if rng.chance(0.25) {
+            for database in Database::all().take(3) {
+                let bytes_max = *rng.pick(&[1, 300, 3_000, 30_000]);
+                self.limits.quotas.set(database, Quota { bytes_max, ..Quota::NONE });
             }
         }
         self
@@ -274,7 +285,8 @@ impl Shape {
 
     /// Whether a valid command may be refused for the size of its arguments or of its reply.
     pub(crate) fn has_low_limits(&self) -> bool {
-        Limits { chunks_freed_max: Limits::default().chunks_freed_max, ..self.limits } != Limits::default()
+        let Limits { chunks_freed_max, quotas, .. } = Limits::DEFAULT;
+        Limits { chunks_freed_max, quotas, ..self.limits } != Limits::DEFAULT
     }
 }
 

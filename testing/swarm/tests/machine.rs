@@ -14,7 +14,7 @@ use pontoon_swarm::{Run, Shape, Syntax, Target, in_parallel, seeds};
 #[expect(clippy::print_stdout, reason = "a long run says how far it got")]
 fn random_commands_do_what_the_model_says() {
     let open = |store| Machine::open(store, Applied::default()).unwrap();
-    let (seeds, commands) = (seeds(300), AtomicU64::new(0));
+    let (seeds, commands, refusals) = (seeds(300), AtomicU64::new(0), AtomicU64::new(0));
     in_parallel(seeds.clone(), |seed| {
         let (mut run, mut replica) = (Run::new(Shape::draw(seed, Target::Machine)), open(MemStore::new()));
         while !run.is_over() {
@@ -25,8 +25,10 @@ fn random_commands_do_what_the_model_says() {
             }
         }
         commands.fetch_add(run.commands, Ordering::Relaxed);
+        refusals.fetch_add(run.refusals, Ordering::Relaxed);
     });
     println!("seeds {seeds:?}: {} commands", commands.into_inner());
+    assert!(seeds.count() < 50 || refusals.into_inner() > 0, "no database was ever full");
 }
 
 /// No random command reaches the lowest `write-steps-max`, so this test draws the limit.
