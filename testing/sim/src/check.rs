@@ -6,6 +6,7 @@ mod cluster_clock;
 mod durable_majority;
 mod durable_promises;
 mod election_safety;
+mod eviction_policy;
 mod exactly_once;
 mod fresh_cache;
 mod job_delivery;
@@ -32,6 +33,7 @@ use self::{
 use crate::world::{Disk, DiskLog, Synced};
 
 pub use bounded_memory::{Leftovers, check_sessions};
+pub(crate) use eviction_policy::{ProtectedKeys, VOLATILE_PREFIX};
 pub use exactly_once::check_exactly_once;
 pub(crate) use fresh_cache::{CacheRequest, FreshCache};
 pub(crate) use job_delivery::{JobDelivery, Queue};

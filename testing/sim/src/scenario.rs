@@ -13,7 +13,7 @@ use crate::{
     time::{MS, SECOND},
     trace::Trace,
     workload::Workload,
-    world::{FaultKind, FaultPlan, Idioms, Links, Setup, SplitPlan, World},
+    world::{FaultKind, FaultPlan, Idioms, Links, Setup, SplitPlan, World, tiny_quotas},
 };
 
 /// Maximum session lifetime, in milliseconds, at which a run also checks that unused sessions
@@ -115,6 +115,9 @@ impl Scenario {
         }
         // This kind stands for many faults, so it gets more weight.
         faults.kinds.extend(vec![FaultKind::Gray; *rng.pick(&[0, 0, 1, 4])]);
+        if seed % 5 == 2 {
+            setup.config.limits.quotas = tiny_quotas();
+        }
         Scenario {
             setup,
             clerks,
@@ -197,6 +200,9 @@ impl Scenario {
         if self.applications {
             world.add_applications();
         }
+        if self.setup.config.limits.quotas.has_limit() {
+            world.step_eviction();
+        }
         world.add_archivers();
         if let Some(plan) = &self.splits {
             world.begin_splits(plan.clone());
@@ -211,6 +217,7 @@ impl Scenario {
         }
         let healthy = settle(world)?;
         world.check_shards(&healthy)?;
+        world.check_durable_keys(&healthy)?;
         world.check_jobs()?;
         world.check_applications(&healthy)?;
         let shards = world.by_group(&healthy);

@@ -25,6 +25,7 @@ mod corruption;
 mod disk;
 mod disk_faults;
 mod event;
+mod eviction;
 mod faults;
 mod gray_faults;
 mod groups;
@@ -68,6 +69,7 @@ use self::{
 };
 pub(crate) use self::{
     disk::{Disk, DiskLog, Synced},
+    eviction::tiny_quotas,
     idioms::LOCK_MS_MAX,
     network::{UNRELIABLE_DELAY_MS, UNRELIABLE_LOSS},
 };
@@ -176,6 +178,7 @@ pub struct World {
     connections: Connections,
     proxy: Option<proxy::Proxy>,
     archive: Option<archive::Archive>,
+    eviction: eviction::Eviction,
     history: History,
     jobs: JobDelivery,
     /// The scripts that all servers know, or all those that will ever have a slot.
@@ -227,6 +230,7 @@ impl World {
             connections: Connections::default(),
             proxy: None,
             archive: None,
+            eviction: eviction::Eviction::new(setup.seed),
             history: History::default(),
             jobs: JobDelivery::default(),
             known_scripts: BTreeSet::new(),
@@ -367,6 +371,7 @@ impl World {
                     self.resume(server);
                 }
             }
+            Event::Eviction => self.step_eviction(),
             Event::Fault => self.on_fault(),
             Event::EndFault(number) => self.on_fault_end(number),
         }

@@ -17,6 +17,9 @@ fn some_seeds_pass() {
     {
         assert!(total.get(checked) >= scaled(min), "too few {checked}:\n{total}");
     }
+    for reached in ["keys evicted", "evictions after a policy change", "writes to full databases"] {
+        assert!(total.get(reached) > 0, "no {reached}:\n{total}");
+    }
 }
 
 #[test]
@@ -67,6 +70,7 @@ fn some_seeds_pass_with_splits() {
         "splits aborted after the cut",
         "faults aimed at splits",
         "redirects",
+        "keys evicted after a split",
         "changes that several shards have confirmed",
         "changes that have missed a shard",
     ] {

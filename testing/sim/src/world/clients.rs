@@ -12,6 +12,7 @@ use super::{
     Event, FaultKind, World,
     archive::ARCHIVER,
     connections::CONNECTED,
+    eviction::CACHE_CLIENT,
     idioms::{KnownScript, Lock, Transaction},
     intruder::INTRUDER,
     label,
@@ -287,6 +288,9 @@ impl World {
         trace!(self, "n{} answers c{client}: {answer:?}", label(server));
         if client == ADMINISTRATOR {
             return self.on_administrator_answer(server, attempt, &answer);
+        }
+        if client == CACHE_CLIENT {
+            return self.on_cache_client_answer(attempt, &answer);
         }
         if client == CONNECTED {
             return self.on_connection_answer(attempt, answer);

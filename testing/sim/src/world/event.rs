@@ -57,6 +57,8 @@ pub(crate) enum Event {
     /// A new server with this data directory asks to join the cluster.
     Join(DirectoryId),
     Resume(Server, u64),
+    /// A client writes to a database with a size limit, and the leaders evict.
+    Eviction,
     /// The next fault of the plan strikes.
     Fault,
     EndFault(u64),
