@@ -128,7 +128,7 @@ def follow_guide():
 def check_access():
     """Checks that the cluster rejects incomplete credentials, and that the tools say why."""
     for missing, error in [("CA_CERT_FILE", "needs TLS"), ("PASSWORD_FILE", "NOAUTH"), ("{CA_CERT,PASSWORD}_FILE", "needs TLS")]:
-        for tool in "status", "doctor", "wait --timeout 3s", "get greeting", "config", "backup denied", "export denied", "drain 1":
+        for tool in "status", "doctor", "wait --timeout 3s", "get greeting", "config", "backup denied", "export denied --for redis-8.8", "drain 1":
             output = admin.shell(f"unset PONTOON_{missing}; ! pontoon {tool}")
             assert error in output.splitlines()[-1] and "responding" not in output, f"{tool} without {missing}: {output}"
 
