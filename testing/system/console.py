@@ -146,6 +146,14 @@ def pages_through_keys():
     see("billing / ada")
 
 
+def shows_databases():
+    cluster.call(1, "CONFIG", "SET", "db1-bytes-max", "1mb")
+    cluster.call(1, "EVAL", "redis.call('SELECT', 1) redis.call('SET', 'page', string.rep('x', 2^20))", 0)
+    press("link", "Cluster")
+    see("1.0 MiB (full)")
+    see("db1-bytes-max")
+
+
 def is_accessible():
     texts = {"Keys": "billing / ada", "Overview": "Requests per second", "Slow": "Commands that take", "Cluster": "key-bytes-max"}
     for name, text in texts.items():
@@ -205,7 +213,7 @@ def check():
     errors = []
     page.on("pageerror", lambda error: errors.append(error.message))
     page.on("console", lambda message: errors.append(message.text) if message.type == "error" else None)
-    for step in logs_in, shows_import, finds_slow_disk, pages_through_keys, is_accessible, refuses_key, shows_new_server, shows_failover:
+    for step in logs_in, shows_import, finds_slow_disk, pages_through_keys, shows_databases, is_accessible, refuses_key, shows_new_server, shows_failover:
         progress(step.__name__)
         step()
         # Refused and failed requests are part of the test. Other errors aren't, such as a breach of the content security policy.
