@@ -225,7 +225,7 @@ fn report_check(checked: &Checked) -> Result<(), Failure> {
 enum Start {
     /// Resume this open import, or start a new one if `None`.
     At(Option<Status>),
-    /// The same import, from this source, has already completed.
+    /// This import has already completed.
     Finished(String),
 }
 

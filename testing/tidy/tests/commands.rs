@@ -14,7 +14,7 @@ const COMPARISONS: [(&str, usize); 10] = [
     ("connection", 6),
     ("migrate", 50),
     ("proxy", 26),
-    ("server", 21),
+    ("server", 20),
     // The word is something else there, such as an option, an event or a type.
     ("archive", 1),
     ("cli", 4),

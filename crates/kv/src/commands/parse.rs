@@ -94,7 +94,7 @@ impl Command {
     /// of them is a `BATCH`.
     pub fn batch(commands: impl Into<Arc<[Command]>>) -> Command {
         let commands = commands.into();
-        assert!(commands.iter().all(|command| !command.spec().has(BATCH)), "BATCH cannot be nested");
+        assert!(commands.iter().all(|command| !command.spec().has(BATCH)), "batches cannot be nested");
         let spec = registry::find(b"batch").expect("the registry has it");
         Command::from_parts(spec, Database::default(), Args::Commands(commands))
     }

@@ -121,7 +121,7 @@ impl Quota {
 }
 
 impl Quotas {
-    /// The same quota for every database.
+    /// Gives every database the same quota.
     pub const fn all(quota: Quota) -> Quotas {
         Quotas {
             bytes_max: [quota.bytes_max; DATABASES],

@@ -131,7 +131,7 @@ impl Tls {
                 Ok(Ok(true)) => tracing::info!("reloaded the TLS certificate"),
                 Ok(Ok(false)) | Err(_) => {}
                 Ok(Err(error)) => {
-                    tracing::warn!(%error, "TLS reload failed; keeping the previous certificate")
+                    tracing::warn!(%error, "reloading TLS failed; keeping the previous certificate")
                 }
             }
         }
