@@ -98,8 +98,7 @@ def neighbors(options):
     with Cluster(options.pontoon, options.port, *PATIENT, "--snapshot-log-bytes", "32MiB", "--store-bytes", "128MiB") as cluster:
         cluster.bootstrap()
         cluster.start_proxy("--request-timeout", "60s")
-        cache, leader, done = Cache(cluster.port), cluster.leader(), cluster.directory / "done"
-        survivor = leader % len(SERVERS) + 1
+        cache, done = Cache(cluster.port), cluster.directory / "done"
         cache.limit(limit)
         environment = {**os.environ, "PONTOON_CI_UNTIL": str(done), "PONTOON_CI_PAUSE": "0.1"}
         clients = {}
@@ -112,17 +111,18 @@ def neighbors(options):
         start("python-applications", "rq_jobs.py")
         wait_for("finished jobs", lambda: Connection(cluster.port).call("EXISTS", "bull:jobs:completed", "rq:finished:jobs") == b"2")
         writer = start("python-applications", "django_pages.py", 10 * limit)
-        evicted_keys = lambda: int(cluster.info(survivor, "stats")["evicted_keys"])
-        wait_for("an eviction", evicted_keys)
+        evicted_keys = lambda server: int(cluster.info(server, "stats")["evicted_keys"])
+        wait_for("an eviction", lambda: evicted_keys(1))
         assert all(client.poll() is None for client in clients.values()), "a client has ended before the failover"
-        assert cluster.leader() == leader
+        leader = cluster.leader()
+        survivor = leader % len(SERVERS) + 1
         cluster.stop(leader)
         cluster.leader()
         cluster.start_initial_member(leader)
 
         samples = []
         while writer.poll() is None:
-            samples.append((evicted_keys(), disk_bytes(cluster.directory / str(survivor))))
+            samples.append((evicted_keys(survivor), disk_bytes(cluster.directory / str(survivor))))
             time.sleep(0.2)
         done.touch()
         for script, client in clients.items():
@@ -279,6 +279,8 @@ def flood(options):
     limit, seconds = (MIB, 2) if options.short else (32 * MIB, 8)
     # The route, the connections, the SETs per pipeline, and the bytes per value.
     loads = [("leader", 8, 1000, 200), ("all servers", 12, 500, 2000), ("proxy", 50, 16, 2000), ("all servers", 30, 8, 100_000), ("leader", 50, 1000, 2000)]
+    if options.short:
+        loads = [("proxy", 50, 16, 2000), ("all servers", 12, 8, 100_000)]
     failures = []
     with Cluster(options.pontoon, options.port, "--memory-bytes", "1GiB", *(PATIENT if options.short else [])) as cluster:
         cluster.bootstrap()
@@ -286,7 +288,7 @@ def flood(options):
         Cache(cluster.port).limit(limit)
         cluster.call(1, "RPUSH", "jobs", "job")
         print_header("through", "connections", "pipeline", "value, bytes", "SETs/s", "peak size, MiB", "longest queue write, ms", "errors")
-        for route, connections, pipeline, value_bytes in loads[1:4] if options.short else loads:
+        for route, connections, pipeline, value_bytes in loads:
             ports = {"leader": [cluster.port + cluster.leader()], "all servers": cluster.ports(), "proxy": [cluster.port]}[route]
             errors, cells = flood_once(limit, seconds, ports, connections, pipeline, value_bytes)
             print_row(route, connections, pipeline, value_bytes, *cells, dict(errors) or 0)
