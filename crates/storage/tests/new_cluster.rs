@@ -225,3 +225,18 @@ fn a_server_that_has_flushed_nothing_is_recovered_from_its_log() {
     let reply = machine.read(&Command::get("key-2")).expect("the state is readable");
     assert_eq!(reply, pontoon_kv::Reply::Bytes(value(2).into()));
 }
+
+#[test]
+fn a_server_without_its_first_snapshot_is_not_recovered() {
+    let directory = Directory::in_memory();
+    let (old, new) = (directory.join("old"), directory.join("new"));
+    let owner = Owner { node: NodeId(4), initial_members: [NodeId(1)].into(), cluster: "shop".to_string() };
+    let data = DataDirectory::open(&old, &owner, DirectoryId(7)).expect("a new directory");
+    drop(Log::open(&data.log(), LogOptions::for_trim_bytes(Some(0))).expect("a log"));
+    drop(open_with(&data.state(GROUP), StateOptions::default()));
+    drop(data);
+    let standby = StoppedServer::open(&old, GROUP).expect("the server has stopped");
+    assert!(standby.members().expect("the state is readable").1.is_empty());
+    let result = new_cluster::recover(&standby, None, None, &new, GROUP);
+    assert!(matches!(result, Err(new_cluster::Error::NoData)), "{result:?}");
+}
