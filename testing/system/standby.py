@@ -153,7 +153,7 @@ def disaster(network, options, shards):
         proxy = cluster.promote(standbys)
         lost = [times[count_writes(cluster.port, tag) - 1 :] for tag, times in acknowledged.items()]
         lost_seconds = max((times[-1] - times[0] for times in lost if times), default=0)
-        print(json.dumps({f"writes lost with {options.trial}": f"{lost_seconds:.2f} s"}))
+        print(json.dumps({f"writes lost with {options.trial}": f"{sum(len(times[1:]) for times in lost)}, or {lost_seconds:.2f} s"}))
         assert lost_seconds <= LOST_SECONDS_MAX
 
         for first, offset in itertools.product(standbys, [1, 2]):
