@@ -212,9 +212,9 @@ fn the_pages_of_collections() {
     assert_eq!(
         hashes,
         [
-            "43d6d622d159f327b74af95f4dd0c91f",
-            "6b385af81899e4e57a64362a848040a0",
-            "4d3c6c8939e9f82e2b1750d3b5f646fe"
+            "3f93d324c7c0af925e37a9b171751ee8",
+            "5e49ec7dc9f98b27e4ac28519270ed3d",
+            "b22e08ca0fa6329e349b09daeee9294e"
         ]
     );
 }
