@@ -77,9 +77,10 @@ fn make_full(group: &mut Group) {
     set_quota(group, 0, size(group, 0), NoEviction);
 }
 
-/// All records except for the sessions and the log position.
+/// All records except for the sessions, the log position and the count of work done.
 fn data(group: &Group) -> Vec<(Bytes, Bytes)> {
-    (HEAD..u8::MAX).flat_map(|space| group.pairs(space)).collect()
+    const SLOW_STEPS: &[u8] = &[SYSTEM, 0x0c];
+    (HEAD..u8::MAX).flat_map(|space| group.pairs(space)).filter(|(key, _)| *key != SLOW_STEPS).collect()
 }
 
 fn with_queues() -> Group {
