@@ -71,6 +71,7 @@ impl World {
         let number = self.eviction.rng.below(60);
         match self.eviction.rng.below(8) {
             0 => self.change_policy(),
+            6.. if !self.eviction.delayed.is_empty() => self.change_policy(),
             1..3 => self.write_limited(DURABLE, &durable_key(number), "", number),
             3..5 => {
                 let (key, ttl) = (format!("{VOLATILE_PREFIX}{number}"), format!(" EX {TTL_SECONDS}"));
