@@ -278,7 +278,7 @@ def flood_once(limit, seconds, ports, connections, pipeline, value_bytes):
 def flood(options):
     limit, seconds = (MIB, 2) if options.short else (32 * MIB, 8)
     # The route, the connections, the SETs per pipeline, and the bytes per value.
-    loads = [("leader", 8, 1000, 200), ("all servers", 12, 500, 2000), ("proxy", 50, 16, 2000), ("all servers", 30, 8, 100_000), ("leader", 50, 1000, 2000)]
+    loads = [("leader", 8, 1000, 200), ("all servers", 12, 500, 2000), ("proxy", 50, 16, 2000), ("all servers", 30, 8, 100_000), ("leader", 50, 1000, 2000), ("leader", 100, 1, 1_000_000)]
     if options.short:
         loads = [("proxy", 50, 16, 2000), ("all servers", 12, 8, 100_000)]
     failures = []
@@ -292,8 +292,8 @@ def flood(options):
             ports = {"leader": [cluster.port + cluster.leader()], "all servers": cluster.ports(), "proxy": [cluster.port]}[route]
             errors, cells = flood_once(limit, seconds, ports, connections, pipeline, value_bytes)
             print_row(route, connections, pipeline, value_bytes, *cells, dict(errors) or 0)
-            # Writes that are already in flight can't be slowed down, so they must fit into the headroom.
-            if connections * pipeline * value_bytes > HEADROOM_BYTES:
+            # Small writes that are already in flight can't be slowed down, so they must fit into the headroom.
+            if connections * pipeline * value_bytes > HEADROOM_BYTES and value_bytes < 4096:
                 del errors["-OOM"]
             failures += errors
         check_replicas(cluster)

@@ -21,8 +21,6 @@ use parking_lot::Mutex;
 use pontoon_replica::{Request, Ticket};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-use super::throttle::Delay;
-
 /// Minimum size of a write that needs a permit. A connection has at most 1,024 requests in flight,
 /// so its shorter writes take at most 4 MiB.
 const LARGE_WRITE_BYTES: u64 = 4 << 10;
@@ -90,16 +88,11 @@ impl Admission {
         Some(Permit { _bytes: bytes })
     }
 
-    /// Waits for the `delay`, if any, and then for a permit, behind the writes that are waiting.
-    pub(crate) fn admit(&self, bytes: u64, delay: Option<Delay>) -> PermitFuture {
+    /// Waits for a permit, behind the writes that are already waiting.
+    pub(crate) fn admit(&self, bytes: u64) -> PermitFuture {
         let bytes = self.free.clone().acquire_many_owned(self.share(bytes));
         let bytes = tokio::time::timeout(self.timeout, bytes);
-        Box::pin(async {
-            if let Some(delay) = delay {
-                delay.await;
-            }
-            Some(Permit { _bytes: bytes.await.ok()?.ok()? })
-        })
+        Box::pin(async { Some(Permit { _bytes: bytes.await.ok()?.ok()? }) })
     }
 
     fn share(&self, bytes: u64) -> u32 {
@@ -155,14 +148,14 @@ mod tests {
     async fn writes_are_admitted_in_order_while_bytes_are_free() {
         let admission = Admission::new(100, TIMEOUT);
         let first = admission.try_admit(60).expect("bytes are free");
-        let mut second = admission.admit(50, None);
-        let mut third = admission.admit(10, None);
+        let mut second = admission.admit(50);
+        let mut third = admission.admit(10);
         assert!(is_waiting(&mut second) && is_waiting(&mut third), "a small write doesn't overtake");
         assert!(admission.try_admit(10).is_none(), "neither does one that can't wait");
         drop(first);
         let second = second.await.expect("bytes are free now");
         let third = third.await.expect("bytes are free now");
-        let mut fourth = admission.admit(50, None);
+        let mut fourth = admission.admit(50);
         assert!(is_waiting(&mut fourth));
         drop((second, third));
         assert!(fourth.await.is_some());
@@ -171,8 +164,8 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_write_over_the_limit_is_admitted_alone() {
         let admission = Admission::new(100, TIMEOUT);
-        let first = admission.admit(u64::MAX, None).await.expect("bytes are free");
-        let mut second = admission.admit(1, None);
+        let first = admission.admit(u64::MAX).await.expect("bytes are free");
+        let mut second = admission.admit(1);
         assert!(is_waiting(&mut second));
         drop(first);
         assert!(second.await.is_some());
@@ -181,9 +174,9 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_write_that_times_out_leaves_the_queue() {
         let admission = Admission::new(100, TIMEOUT);
-        let _first = admission.admit(60, None).await.expect("bytes are free");
-        assert!(admission.admit(50, None).await.is_none());
-        assert!(admission.admit(40, None).await.is_some());
+        let _first = admission.admit(60).await.expect("bytes are free");
+        assert!(admission.admit(50).await.is_none());
+        assert!(admission.admit(40).await.is_some());
     }
 
     #[tokio::test(start_paused = true)]

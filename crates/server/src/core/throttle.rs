@@ -35,25 +35,25 @@ impl Throttle {
         }
     }
 
-    /// Returns a delay if the request may grow a throttled database.
+    /// Whether the request may grow a throttled database.
     #[inline]
-    pub(crate) fn delay(&self, request: &Request) -> Option<Delay> {
-        match self.current.load(Ordering::Relaxed) {
-            0 => None,
-            throttled => self.delay_for(throttled & bits(request.command()?.growing_databases())),
-        }
+    pub(crate) fn applies_to(&self, request: &Request) -> bool {
+        let throttled = self.current.load(Ordering::Relaxed);
+        throttled != 0 && throttled & growing(request) != 0
     }
 
-    fn delay_for(&self, databases: u16) -> Option<Delay> {
-        if databases == 0 {
-            return None;
-        }
-        let mut changes = self.changes.subscribe();
-        Some(Box::pin(async move {
+    /// Returns the delay for a request. It only starts, and checks the throttle, once it's polled.
+    pub(crate) fn delay(&self, request: &Request) -> Delay {
+        let (databases, mut changes) = (growing(request), self.changes.subscribe());
+        Box::pin(async move {
             let _ = tokio::time::timeout(DELAY_MAX, changes.wait_for(|throttled| throttled & databases == 0))
                 .await;
-        }))
+        })
     }
+}
+
+fn growing(request: &Request) -> u16 {
+    request.command().map_or(0, |command| bits(command.growing_databases()))
 }
 
 fn bits(databases: impl Iterator<Item = Database>) -> u16 {

@@ -53,20 +53,27 @@ impl Host for ServerHost<'_> {
     }
 
     fn submit(&mut self, number: u32, request: Request) {
-        let (admission, delay) = (&self.service.admission, self.service.core.throttle().delay(&request));
+        let (admission, throttle) = (&self.service.admission, self.service.core.throttle());
         let Some(bytes) = Admission::bytes_needed(&request) else {
             // A small write may be part of a chain, so the delay comes after it.
-            if delay.is_some() {
-                self.delay = delay;
+            if throttle.applies_to(&request) {
+                self.delay = Some(throttle.delay(&request));
             }
             return self.core.add(number, request, None);
         };
-        if delay.is_none()
+        if !throttle.applies_to(&request)
             && let Some(permit) = admission.try_admit(bytes)
         {
             return self.core.add(number, request, Some(permit));
         }
-        let earlier = self.large_write.replace((number, request, admission.admit(bytes, delay)));
+        // The delay comes last, because the writes ahead of this one may trigger the throttle.
+        let (permit, delay) = (admission.admit(bytes), throttle.delay(&request));
+        let permit = Box::pin(async {
+            let permit = permit.await?;
+            delay.await;
+            Some(permit)
+        });
+        let earlier = self.large_write.replace((number, request, permit));
         assert!(earlier.is_none(), "a write has overtaken one that waits for its permit");
     }
 
