@@ -58,7 +58,7 @@ fn status_and_the_first_split_suggest_the_pins() {
     assert_eq!(elements(cluster.connect(1).ask("CLUSTER SLOTS")).len(), 1);
 
     at(&["split", "--shard", "0"])
-        .expect(1, &["the keys of database 0.", "--accept-reordering", "`pontoon pin 0:0`"]);
+        .expect(1, &["database 0 across shards", "--accept-reordering", "`pontoon pin 0:0`"]);
     at(&["pin", "0:0"]).expect(0, &[]);
     at(&["split", "--shard", "0"]).expect(0, &[]);
     at(&["unpin", "1"]).expect(1, &["only before the first split"]);
