@@ -146,7 +146,10 @@ impl World {
             ProxyEvent::Replies(link, bytes) => (Side::Server, link, bytes),
             _ => unreachable!("a wire has only requests and replies"),
         };
-        if bytes.is_none() && !self.setup.steady_proxy_links && self.rng.chance(0.03) {
+        // This fault must end with the others. Each refusal closes a link, so a backlog at a busy
+        // server would keep breaking the transport that it needs to drain.
+        let may_break = !self.setup.steady_proxy_links && !self.applications.are_stopped;
+        if bytes.is_none() && may_break && self.rng.chance(0.03) {
             self.counts.add("broken transports", 1);
             self.schedule(0, Event::Proxy(ProxyEvent::Replies(id, None)));
         }
