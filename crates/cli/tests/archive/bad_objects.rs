@@ -217,7 +217,7 @@ fn retention_spares_the_state_that_a_new_shard_refers_to() {
         !base.exists()
     };
     cluster.wait_until("retention runs", || {
-        is_deleted() || archive.log().contains("older objects are being kept")
+        is_deleted() || archive.log().contains("keeping expired objects")
     });
     assert!(base.exists());
     plant(parse(&archive.objects("base")[1]));
