@@ -73,7 +73,7 @@ impl World {
             0 => self.change_policy(),
             6.. if !self.eviction.delayed.is_empty() => self.change_policy(),
             1..3 => self.write_limited(DURABLE, &durable_key(number), "", number),
-            3..5 => {
+            3 | 4 => {
                 let (key, ttl) = (format!("{VOLATILE_PREFIX}{number}"), format!(" EX {TTL_SECONDS}"));
                 self.write_limited(CACHE, &key, &ttl, UNCHECKED);
             }
