@@ -181,8 +181,8 @@ impl<S> ConnectionMachine<S> {
         }
     }
 
-    /// Reports that the machine is ready but no more requests have arrived. Returns whether the
-    /// connection is closing, which it starts to do now if its client has been sent away.
+    /// Call this when the machine is ready for a request but none has arrived. Starts closing the
+    /// connection if the client must switch servers, and returns whether it's closing.
     pub fn on_input_drained(&mut self) -> bool {
         if let Phase::Refusing(_) = self.phase {
             self.close();

@@ -221,8 +221,8 @@ fn split_refused(refusal: SplitRefusal) -> Reply {
             "ERR not executed: an import is in progress: end it with `pontoon import --finish` or --abort"
         }
         SplitRefusal::PinsAreFinal => {
-            "ERR not executed: pins can change only before the first split: use a database that `pontoon pin` \
-             lists, or export the data into a new cluster"
+            "ERR not executed: pins can change only before the first split: use a database that is already \
+             pinned (see `pontoon pin`), or export the data into a new cluster"
         }
         SplitRefusal::StaysStrict => {
             "ERR not executed: a cluster that has several shards, or is being split, must keep cluster-mode strict"

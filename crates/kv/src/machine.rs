@@ -160,7 +160,8 @@ impl<S: Store> Machine<S> {
         Ok(before.store)
     }
 
-    /// Log position of the last applied entry, with the clock and the membership after it.
+    /// The last applied entry's log position, and the cluster clock and membership as of that
+    /// entry.
     pub fn applied(&self) -> &Applied {
         &self.applied
     }

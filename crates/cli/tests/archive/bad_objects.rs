@@ -216,9 +216,8 @@ fn retention_spares_the_state_that_a_new_shard_refers_to() {
         cluster.connect(1).ask("INCR counter");
         !base.exists()
     };
-    cluster.wait_until("retention runs", || {
-        is_deleted() || archive.log().contains("keeping expired objects")
-    });
+    cluster
+        .wait_until("retention runs", || is_deleted() || archive.log().contains("keeping expired objects"));
     assert!(base.exists());
     plant(parse(&archive.objects("base")[1]));
     cluster.wait_until("a real base frees the parent's", is_deleted);

@@ -120,8 +120,9 @@ pub fn shard_of(state: &dyn Reader) -> Result<(Option<ClusterId>, SlotRange), St
     Ok((ClusterRecord::load(state)?.id, Placement::load(state)?.slots))
 }
 
-/// Computes Raft's membership and the members after these entries. The first entry must be the one
-/// after `applied`. All other effects of the entries are left out, so this is quick.
+/// Computes the Raft configuration and the member records that `entries` would lead to. The first
+/// entry must be the one after `applied`. All other effects of the entries are left out, so this is
+/// quick.
 ///
 /// # Errors
 ///

@@ -27,7 +27,7 @@ impl CommandError {
         CommandError::new("WRONGTYPE Operation against a key holding the wrong kind of value");
     /// An argument or a value isn't a decimal 64-bit integer.
     pub const NOT_AN_INTEGER: CommandError = CommandError::new("ERR value is not an integer or out of range");
-    /// With `cluster-mode strict`, the request uses keys of several slots.
+    /// The request's keys hash to different slots, which `cluster-mode strict` forbids.
     pub const CROSS_SLOT: CommandError =
         CommandError::new("CROSSSLOT Keys in request don't hash to the same slot");
     /// The key is longer than `key-bytes-max`.

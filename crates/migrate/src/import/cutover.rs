@@ -35,7 +35,7 @@ pub(crate) fn finish(cluster: &mut ImportClient, forced: Option<&PathBuf>) -> Re
     let at = Position::parse(&first.position).unwrap_or(Position::START);
     if first.is_open() && (at.section != Position::STREAM || forced.is_some() && at.done > 0) {
         return Err(Failure::new(format_args!(
-            "the import of {} is still loading data: let the importer continue, or rerun it",
+            "the import of {} is still loading data: wait, or restart the importer if it has stopped",
             first.source
         )));
     }

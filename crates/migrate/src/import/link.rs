@@ -105,7 +105,7 @@ impl SourceState {
         let field = |name| info.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(':'));
         if field("cluster_enabled") == Some("1") {
             let advice = "stop all writes, save each shard with BGSAVE, and run `pontoon import` with all of these RDB files";
-            return Err(failure(&format_args!("a Redis Cluster can't be followed: {advice}")));
+            return Err(failure(&format_args!("Redis Cluster can't be imported live: {advice}")));
         }
         let cursor = field("master_replid")
             .zip(field("master_repl_offset"))

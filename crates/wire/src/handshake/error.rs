@@ -100,7 +100,7 @@ impl HandshakeError {
         }
     }
 
-    /// Whether either side has refused only because a new server doesn't know its cluster yet.
+    /// Whether the handshake failed only because one side is a new server without a cluster id.
     pub fn is_premature(&self) -> bool {
         matches!(
             self,
