@@ -156,7 +156,7 @@ fn writes_are_refused_while_the_importer_awaits_a_snapshot() {
     // The next importer takes over from one that was killed, and obeys an abort.
     drop(start(connection));
     let importer = start(connection);
-    pontoon(&cluster, &["import", "--finish"]).expect(1, &["let the importer continue"]);
+    pontoon(&cluster, &["import", "--finish"]).expect(1, &["restart the importer"]);
     pontoon(&cluster, &["import", "--abort"]).expect(0, &[]);
     run(connection, "CONFIG SET repl-diskless-sync-delay 0");
     importer.end().expect(1, &["the import has ended"]);
