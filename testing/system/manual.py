@@ -51,7 +51,9 @@ def overflowing_blocks(name):
     return [f"{name}: {excess} px too wide: {text[:60]!r}" for excess, text in measured if excess > 1]
 
 
-argparse.ArgumentParser(description=__doc__).parse_args()
+parser = argparse.ArgumentParser(description=__doc__)
+parser.add_argument("--short", action="store_true", help="measure only the first five pages")
+pages = USER_PAGES[:5] if parser.parse_args().short else USER_PAGES
 install("mdbook", "browser")
 site.addsitedir(next(TOOLS.glob("browser/python/lib/*/site-packages")))
 from playwright.sync_api import sync_playwright  # Only now is it installed.
@@ -62,7 +64,7 @@ with sync_playwright() as playwright:
     # The machine may be very busy.
     page.set_default_timeout(120_000)
     found = {term: open_first_result(term) for term in FIRST_RESULTS}
-    problems = [block for name in USER_PAGES for block in overflowing_blocks(name)]
+    problems = [block for name in pages for block in overflowing_blocks(name)]
 for term, url in found.items():
     if url != f"{book}/docs/{FIRST_RESULTS[term]}.html":
         problems.append(f"searching for {term!r} finds {url} first")
