@@ -6,7 +6,7 @@ use pontoon_swarm::{in_parallel, scaled, seeds, short_or_long};
 #[test]
 fn some_seeds_pass() {
     let mut total = Counts::default();
-    for seed in 1..=short_or_long(30, 60) {
+    for seed in 1..=short_or_long(35, 60) {
         let report = Scenario::from_seed(seed).run(Trace::Off);
         let replay = format!("cargo run --release -p pontoon-sim -- --seed {seed} --trace");
         assert_eq!(report.violation, None, "seed {seed}, replay: {replay}");
