@@ -6,7 +6,7 @@
 //!
 //! - [`client`] serves Redis clients.
 //! - [`peer`] exchanges Raft messages and snapshots with the other members.
-//! - [`core`](crate::core) queues events for the replica and routes its answers back.
+//! - [`core`] queues events for the replica and routes its answers back.
 //! - [`workers`] runs the core loop and the threads that do its disk I/O.
 //! - `admin` serves metrics, health checks and the web console over HTTP.
 //! - `diagnosis` turns the counters in `stats` into health reports and advice.
