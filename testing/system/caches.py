@@ -292,8 +292,8 @@ def flood(options):
             ports = {"leader": [cluster.port + cluster.leader()], "all servers": cluster.ports(), "proxy": [cluster.port]}[route]
             errors, cells = flood_once(limit, seconds, ports, connections, pipeline, value_bytes)
             print_row(route, connections, pipeline, value_bytes, *cells, dict(errors) or 0)
-            # Small writes that are already in flight can't be slowed down, so they must fit into the headroom.
-            if connections * pipeline * value_bytes > HEADROOM_BYTES and value_bytes < 4096:
+            # Writes that are already in flight can't be held back for long, so they must fit into the headroom.
+            if connections * pipeline * value_bytes > HEADROOM_BYTES:
                 del errors["-OOM"]
             failures += errors
         check_replicas(cluster)

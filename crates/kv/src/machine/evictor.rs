@@ -129,7 +129,10 @@ impl Evictor {
             }
             hand.ghosts.fit(counts.keys, self.memory_bytes_max / quotas.evicting().count());
             let overrun = Overrun { view, context, database, quota, counts };
-            let oversized = if growth > quota.bytes_max { overrun.find_oversized()? } else { None };
+            // A flood also grows the database quickly, and the search would only delay its
+            // eviction.
+            let may_be_one_key = growth.min(context.limits.value_bytes_max.into()) > quota.bytes_max;
+            let oversized = if may_be_one_key { overrun.find_oversized()? } else { None };
             let victims = match oversized {
                 Some(victim) => {
                     // There may be another one.
@@ -157,8 +160,12 @@ impl Hand {
         let Overrun { view, context, database, quota, counts } = *overrun;
         let own = context.databases.own.positions(database);
         let [start, end] = [own.start, own.end].map(|position| position_key(database, position));
-        // A hand that is behind is less choosy, which halves its reads.
-        let keys_per_victim = if counts.bytes > quota.bytes_max / 10 * 11 { 2 } else { 4 };
+        // A hand that is behind is less choosy, so that it reads fewer records per victim.
+        let keys_per_victim = match counts.bytes {
+            bytes if bytes > quota.throttle_bytes().max(quota.bytes_max / 4 * 5) => 1,
+            bytes if bytes > quota.bytes_max / 10 * 11 => 2,
+            _ => 4,
+        };
         let (mut victims, mut excess_bytes) = (Vec::new(), counts.bytes - quota.target_bytes());
         let mut pick = |window: &mut Vec<Candidate>| {
             for candidate in window.iter_mut() {

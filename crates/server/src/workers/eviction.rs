@@ -22,8 +22,9 @@ use crate::core::CoreHandle;
 const IDLE_INTERVAL: Duration = Duration::from_secs(1);
 /// Pause after a sweep that evicted nothing, so that a hopeless overrun costs little.
 const PAUSE: Duration = Duration::from_millis(10);
-/// If a database has evicted nothing for this long, delaying its writers wouldn't help.
-const STUCK_AFTER: Duration = Duration::from_secs(2);
+/// If a database has evicted nothing for this long, delaying its writers wouldn't help. A sweep
+/// over many tombstones takes seconds, and releasing the writers then would starve it.
+const STUCK_AFTER: Duration = Duration::from_secs(10);
 
 /// Proposes evictions while this server is the leader. `overrun` is notified by a [`QuotaWatch`].
 pub(crate) async fn evict(mut evictor: Evictor, core: CoreHandle, state: StateHandle, overrun: Arc<Notify>) {
