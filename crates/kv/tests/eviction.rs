@@ -247,7 +247,7 @@ fn nothing_is_evicted_during_an_import() {
 fn a_shard_evicts_only_its_own_keys_after_recounting() {
     let mut foreign_victims = 0;
     for side in [SplitStep::Commit, SplitStep::Bootstrap] {
-        let mut group = overrun(SLOW, 20);
+        let mut group = overrun(SLOW, 30);
         let late = pick(&group);
         slots::split(&mut group, 8192, side);
         assert_eq!(sweep(&mut evictor(), &group), Sweep::Idle);
@@ -263,7 +263,7 @@ fn a_shard_evicts_only_its_own_keys_after_recounting() {
         foreign_victims += late.keys().count() - own;
         assert_eq!(group.execute(late), Reply::length(own as u64));
         settle(&mut evictor(), &mut group);
-        assert!((19..=20).contains(&count_existing(&group, 0..200)));
+        assert!((29..=30).contains(&count_existing(&group, 0..200)));
     }
     assert!(foreign_victims > 0);
 }
