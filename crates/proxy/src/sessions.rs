@@ -146,7 +146,7 @@ impl Sessions {
     pub(crate) fn on_call_failed(&mut self, call: Call) {
         let is_retried = match call {
             Call::KeepAlive(session) => self.open.contains_key(&session),
-            Call::Requeue(session, _) => self.requeues.contains(&session),
+            Call::Requeue(session, _) => self.is_requeuing(session),
             Call::Open | Call::Close(_) => false,
         };
         if is_retried {
@@ -162,6 +162,10 @@ impl Sessions {
     pub(crate) fn on_requeued(&mut self, session: SessionId) {
         self.requeues.remove(&session);
         self.close(session);
+    }
+
+    pub(crate) fn is_requeuing(&self, session: SessionId) -> bool {
+        self.requeues.contains(&session)
     }
 
     pub(crate) fn requeues(&self) -> usize {

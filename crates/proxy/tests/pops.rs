@@ -67,6 +67,22 @@ fn a_requeue_outlasts_an_outage_and_a_refusal() {
 }
 
 #[test]
+fn a_late_copy_of_a_requeue_is_not_counted() {
+    let mut script = with_pop("BRPOP foo 0");
+    script.set(&["a"], Server::Silent);
+    script.close(1);
+    for _ in 0..1_000 {
+        if script.requeues.is_empty() {
+            script.pass(10);
+        }
+    }
+    script.set(&["a"], Server::Serves(Role::Follower));
+    script.pass(100);
+    assert_eq!(script.requeues.len(), 2, "two servers have answered");
+    assert_eq!(requeue_counts(&script), (1, 0, 0));
+}
+
+#[test]
 fn a_requeue_follows_its_key_into_a_new_shard() {
     let mut script = with_pop("BRPOP foo 0");
     script.requeue_replies.push_back(Reply::Error("MOVED 12182 x:1".into()));

@@ -344,6 +344,8 @@ impl Shard {
             }
             (Call::KeepAlive(session), Verdict::SessionExpired(_)) => self.sessions.forget(session),
             (Call::KeepAlive(_), Verdict::Result(_)) => {}
+            // A call to a silent server is repeated elsewhere, and only the first result counts.
+            (Call::Requeue(session, _), _) if !self.sessions.is_requeuing(session) => {}
             (
                 Call::Requeue(session, seq),
                 verdict @ (Verdict::Result(_)
