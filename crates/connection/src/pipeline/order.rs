@@ -8,8 +8,8 @@
 //! write goes through the log as a [`Request::LoggedRead`]. `ONCE` requests are unordered.
 //!
 //! A read whose cost depends on the data, such as `HGETALL`, is logged as a [trial](Guard::Trial).
-//! It starts a **chain**, in which the following requests are executed only if the trial was. The
-//! core must receive a whole chain at once, so requests that arrive later wait for its answers.
+//! A trial starts a **chain**, in which the following requests are executed only if the trial was.
+//! The core must receive a whole chain at once, so requests that arrive later wait for its answers.
 
 use pontoon_kv::{
     Command, Guard,

@@ -1,6 +1,7 @@
 //! Slows down the writers of databases that are growing faster than they can evict.
 //!
-//! Only those connections wait, so a flooded cache doesn't delay a queue in another database.
+//! Only those connections are paused. However, a delayed large write keeps its admission permit,
+//! so large writes to other databases may queue behind it.
 
 use std::{
     pin::Pin,

@@ -1,8 +1,8 @@
 //! Preflight checks for a split, which can't be undone.
 //!
 //! Only a proxy or an archiver can tell whether it can reach a server and trusts its certificate.
-//! They therefore log in to the servers that are waiting for a split, and each server reports them
-//! as its companions.
+//! Proxies and archivers therefore log in to the servers that are waiting for a split, and each
+//! server reports them as its companions.
 
 use std::{
     collections::BTreeSet,

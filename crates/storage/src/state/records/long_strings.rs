@@ -1,6 +1,6 @@
 //! Caches reassembled long strings in the record table, under the same memory limit.
 //!
-//! They are keyed by [immutable version](LongString), so writes don't need to invalidate them.
+//! Strings are keyed by [immutable version](LongString), so writes don't need to invalidate them.
 //! Stale versions are evicted like any other unused record.
 
 use std::sync::atomic::Ordering;
