@@ -47,9 +47,9 @@ class Cache(Connection):
         self.call("CONFIG", "SET", f"db{CACHE}-bytes-max", bytes_max, f"db{CACHE}-eviction", "allkeys")
 
     def size(self):
-        for line in self.call("INFO", "keyspace").decode().split():
-            if line.startswith(f"db{CACHE}:"):
-                return int(dict(field.split("=") for field in line.split(","))["bytes"])
+        for line in self.call("INFO", "databases").decode().split():
+            if line.startswith(f"bytes_db{CACHE}:"):
+                return int(line.split(":")[1])
         return 0
 
     def set_new_keys(self, count, value_bytes):

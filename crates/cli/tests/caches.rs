@@ -10,11 +10,10 @@ use crate::support::{Cluster, Connection, SingleServer, array, bulk, proxy::Prox
 const MIB: u64 = 1 << 20;
 const PIPELINED_WRITES: usize = 64;
 
-/// The size of a database according to `INFO keyspace`.
+/// The size of a database according to `INFO databases`.
 fn size(connection: &mut Connection, database: u8) -> u64 {
-    let info = text(&connection.ask("INFO keyspace"));
-    let line = info.lines().find(|line| line.starts_with(&format!("db{database}:")));
-    let bytes = line.and_then(|line| line.split(',').find_map(|field| field.strip_prefix("bytes=")));
+    let info = text(&connection.ask("INFO databases"));
+    let bytes = info.lines().find_map(|line| line.strip_prefix(&format!("bytes_db{database}:")));
     bytes.unwrap_or_else(|| panic!("{info}")).parse().unwrap()
 }
 

@@ -113,7 +113,8 @@ fn all_tools_report_the_same_sizes_and_evictions() {
         r#"pontoon_database_full{database="0"} 1"#,
         r#"pontoon_evicted_keys_total{database="1"} 5"#,
         "evicted_keys:5",
-        "db1:keys=10,expires=0,avg_ttl=0,subexpiry=0,bytes=1000000",
+        "db1:keys=10,expires=0,avg_ttl=0,subexpiry=0",
+        "bytes_db1:1000000",
     ] {
         assert!(reports.lines().any(|found| found == line), "{line} is missing in {reports}");
     }

@@ -172,7 +172,7 @@ fn an_operator_sees_and_closes_the_clients_of_all_shards() {
     assert!(direct.error_of("DEL a").starts_with("NOPERM"));
     assert!(matches!(admin.ask("ACL LOG"), Reply::Array(entries) if entries.len() == 1));
     let info = text(&admin.ask("INFO"));
-    assert!(info.contains("db0:keys=2,expires=1,avg_ttl=9") && info.contains(",bytes=132\r\n"), "{info}");
+    assert!(info.contains("db0:keys=2,expires=1,avg_ttl=9") && info.contains(",subexpiry=0\r\n"), "{info}");
     let clients = text(&admin.ask("CLIENT LIST"));
     assert_eq!(["name=admin", "user=shop"].map(|field| clients.matches(field).count()), [1, 1], "{clients}");
     assert!(admin.error_of("SESSION OPEN").contains("applies to a single shard"));

@@ -80,11 +80,6 @@ fn a_transaction_counts_the_keys_at_the_place_of_its_info() {
         let mut client = Connection::open(port).unwrap();
         format!("{:?}", requests.split(';').map(|request| client.ask(request)).collect::<Vec<_>>())
     });
-    // Only Pontoon reports sizes.
-    let expected = [(1, 66), (2, 133)].into_iter().fold(expected, |replies, (keys, bytes)| {
-        let counts = format!("keys={keys},expires=0,avg_ttl=0,subexpiry=0");
-        replies.replace(&counts, &format!("{counts},bytes={bytes}"))
-    });
     assert_eq!(direct, expected);
     assert_eq!(proxied, expected);
 }

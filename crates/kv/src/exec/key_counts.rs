@@ -23,11 +23,13 @@ pub struct Keyspace {
 
 impl fmt::Display for Keyspace {
     /// Writes the database's `INFO keyspace` line, including the trailing CRLF.
+    ///
+    /// The line has only the fields of Redis, because monitoring agents reject additional ones.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Keyspace { database, keys, expires, average_ttl_ms, expiring_hashes, bytes } = self;
+        let Keyspace { database, keys, expires, average_ttl_ms, expiring_hashes, .. } = self;
         write!(
             f,
-            "db{database}:keys={keys},expires={expires},avg_ttl={average_ttl_ms},subexpiry={expiring_hashes},bytes={bytes}\r\n"
+            "db{database}:keys={keys},expires={expires},avg_ttl={average_ttl_ms},subexpiry={expiring_hashes}\r\n"
         )
     }
 }

@@ -86,27 +86,23 @@ pub(super) fn shard_names(pieces: &[Piece]) -> String {
 }
 
 /// Returns the first `INFO` text with its keyspace lines, such as
-/// `db0:keys=2,expires=1,avg_ttl=9,subexpiry=0,bytes=132`, summed over all texts.
+/// `db0:keys=2,expires=1,avg_ttl=9,subexpiry=0`, summed over all texts.
 fn add_keyspaces(texts: &[String]) -> String {
     let Some((start, _)) = texts[0].split_once(KEYSPACE) else { return texts[0].clone() };
-    let mut sums: BTreeMap<u128, [u128; 5]> = BTreeMap::new();
+    let mut sums: BTreeMap<u128, [u128; 4]> = BTreeMap::new();
     for line in texts.iter().filter_map(|text| text.split_once(KEYSPACE)).flat_map(|(_, rest)| rest.lines()) {
         let numbers = line.split(|c: char| !c.is_ascii_digit()).flat_map(str::parse::<u64>).map(u128::from);
-        if let [database, keys, expires, ttl, hashes, bytes] = numbers.collect::<Vec<_>>()[..] {
-            for (sum, own) in sums.entry(database).or_default().iter_mut().zip([
-                keys,
-                expires,
-                expires * ttl,
-                hashes,
-                bytes,
-            ]) {
+        if let [database, keys, expires, ttl, hashes] = numbers.collect::<Vec<_>>()[..] {
+            for (sum, own) in
+                sums.entry(database).or_default().iter_mut().zip([keys, expires, expires * ttl, hashes])
+            {
                 *sum = sum.saturating_add(own);
             }
         }
     }
-    let line = |(database, [keys, expires, ttls, hashes, bytes]): (u128, [u128; 5])| {
+    let line = |(database, [keys, expires, ttls, hashes]): (u128, [u128; 4])| {
         format!(
-            "db{database}:keys={keys},expires={expires},avg_ttl={},subexpiry={hashes},bytes={bytes}\r\n",
+            "db{database}:keys={keys},expires={expires},avg_ttl={},subexpiry={hashes}\r\n",
             ttls / expires.max(1)
         )
     };

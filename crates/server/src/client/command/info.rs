@@ -13,7 +13,7 @@ use std::{
 };
 
 use pontoon_admin::{ServerStatus, Upgrade};
-use pontoon_kv::{ClusterMode, REDIS_VERSION};
+use pontoon_kv::{ClusterMode, Keyspace, REDIS_VERSION};
 
 use crate::{
     client::{service::Service, state::ConnectionState},
@@ -38,7 +38,7 @@ const fn extra(title: &'static str, fields: fn(&ConnectionState) -> Fields) -> S
     Section { title, fields, is_extra: true }
 }
 
-/// All sections in the order of Redis. [`with_keyspace`] adds one more at the end.
+/// All sections in the order of Redis. [`with_counts`] adds two more at the end.
 const SECTIONS: [Section; 12] = [
     section("Server", server),
     section("Clients", |state| clients(&state.service)),
@@ -68,6 +68,24 @@ pub(crate) fn text(names: &[String], state: &ConnectionState) -> String {
 
 pub(crate) fn wants_keyspace(names: &[String]) -> bool {
     is_wanted(names, "Keyspace", false)
+}
+
+/// Whether any of these sections needs the key counts, which are read from the state store.
+pub(crate) fn wants_counts(names: &[String]) -> bool {
+    wants_keyspace(names) || is_wanted(names, "Databases", false)
+}
+
+/// Adds the sections `Databases` and `Keyspace`, if `names` selects them.
+pub(crate) fn with_counts(mut text: String, names: &[String], keyspaces: &[Keyspace]) -> String {
+    if is_wanted(names, "Databases", false) {
+        // Monitoring agents would mistake a name that starts with `db` for a keyspace line.
+        let size = |keyspace: &Keyspace| field(format!("bytes_db{}", keyspace.database), keyspace.bytes);
+        add_section(&mut text, "Databases", keyspaces.iter().map(size).collect());
+    }
+    if !wants_keyspace(names) {
+        return text;
+    }
+    with_keyspace(text, &keyspaces.iter().map(ToString::to_string).collect::<String>())
 }
 
 /// Adds the section `Keyspace`, which takes a moment to compute.

@@ -103,16 +103,14 @@ fn info_with_keyspace(
 ) -> Result<Action, Reject> {
     let sections = sections(words);
     let text = info::text(&sections, state);
-    if !info::wants_keyspace(&sections) {
+    if !info::wants_counts(&sections) {
         return Ok(Action::Reply(verbatim(text)));
     }
     let counted = service.keyspaces.clone().next();
-    Ok(later(async {
+    Ok(later(async move {
         // If the state disk hangs, the client still gets the other sections.
         verbatim(match timeout(COUNT_TIMEOUT, counted).await {
-            Ok(Ok(keyspaces)) => {
-                info::with_keyspace(text, &keyspaces.iter().map(ToString::to_string).collect::<String>())
-            }
+            Ok(Ok(keyspaces)) => info::with_counts(text, &sections, &keyspaces),
             _ => text,
         })
     }))
