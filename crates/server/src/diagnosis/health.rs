@@ -43,7 +43,7 @@ fn convert(judged: &replica::Health, term: u64, members: &[Member]) -> Health {
         verdict: match () {
             () if !judged.has_quorum => Verdict::Unhealthy,
             () if has_faults || !judged.broken_links.is_empty() => Verdict::Degraded,
-            () if change.is_some() => Verdict::Changing,
+            () if change.as_ref().is_some_and(blocks_restarts) => Verdict::Changing,
             () if judged.failures_survived < voters.saturating_sub(1) / 2 => Verdict::Degraded,
             () => Verdict::Healthy,
         },
@@ -114,6 +114,12 @@ fn change(judged: &replica::Health, members: &[Member]) -> Option<Change> {
         let member = members.iter().find(|member| member.id == judged.node.0)?;
         Some(Change::VoteReturn { server: member.id, spare: member.replaced_by? })
     })
+}
+
+/// Whether operators must wait for this change before they stop a server. A vote return can be
+/// pending for minutes, and the shard tolerates as many failures before and during it as afterward.
+pub(super) fn blocks_restarts(change: &Change) -> bool {
+    !matches!(change, Change::VoteReturn { .. })
 }
 
 fn count(members: &[Member], role: MemberRole) -> usize {

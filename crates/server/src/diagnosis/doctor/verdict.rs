@@ -5,7 +5,7 @@ use std::{collections::BTreeSet, time::Duration};
 use pontoon_admin::{Cause, Fault, Health, Link, Part, Problem, Slowness, StandbyHealth, Verdict};
 
 use super::{Case, STREAK, databases, last_seen, span};
-use crate::diagnosis::health::standby_warning;
+use crate::diagnosis::health::{blocks_restarts, standby_warning};
 
 /// Arguments of the command that shows when the cluster has recovered.
 const WAIT: &str = "wait --timeout 10m";
@@ -22,7 +22,9 @@ pub(super) fn explain(case: &Case) -> Vec<Problem> {
     }
     problems.extend(of_servers(case));
     problems.extend(health.standbys.iter().filter_map(|standby| late_standby(case, standby)));
-    if let Some(change) = &health.change {
+    if let Some(change) = &health.change
+        && blocks_restarts(change)
+    {
         let sentence = format!(
             "A membership change is in progress: {change}. Don't stop any server until it completes."
         );

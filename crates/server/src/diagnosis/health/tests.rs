@@ -90,14 +90,15 @@ fn a_late_standby_is_named_but_blocks_no_restart() {
 }
 
 #[test]
-fn a_cluster_is_not_healthy_while_a_spare_owes_a_vote() {
+fn a_pending_vote_return_is_shown_but_blocks_no_restart() {
     let mut members = voters(4);
     members[2].role = MemberRole::Learner;
     members[2].replaced_by = Some(4);
     let back = health(&members, |_| {});
+    assert!(back.reason.ends_with("; server 3 will get its vote back from server 4"), "{back}");
     assert_eq!(
         (back.verdict, back.change),
-        (Verdict::Changing, Some(Change::VoteReturn { server: 3, spare: 4 }))
+        (Verdict::Healthy, Some(Change::VoteReturn { server: 3, spare: 4 }))
     );
     let away = health(&members, |judged| judged.members[2].fault = Some(replica::Fault::Silent));
     assert_eq!((away.verdict, away.change), (Verdict::Degraded, None));
