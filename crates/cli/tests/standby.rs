@@ -61,3 +61,22 @@ fn a_standby_stays_out_of_the_way_until_it_is_promoted() {
     cluster.await_leader();
     assert_eq!(cluster.connect(2).call(&["GET", "key"]), bulk("value"));
 }
+
+#[test]
+fn a_standby_takes_a_voters_address_only_after_its_removal() {
+    let mut cluster = Cluster::start(3, &[]);
+    cluster.run(&["wait"]).expect(0, &[]);
+    cluster.kill(3);
+    fs::remove_dir_all(cluster.data(3)).unwrap();
+    let contact = format!("127.0.0.1:{}", cluster.peer_port(1));
+    cluster.spawn(3, &["--join", &contact, "--standby"]);
+    cluster
+        .wait_until("the standby is refused", || cluster.log(3).contains("`pontoon remove-server 3` first"));
+    assert_eq!(cluster.members(1).unwrap()[2..], [(3, "voter".to_string())]);
+
+    run(&["remove-server", "3", "--yes", "--servers", &format!("127.0.0.1:{}", cluster.port(1))])
+        .expect(0, &[]);
+    cluster.wait_until("the standby joins", || {
+        cluster.members(1).unwrap().contains(&(4, "standby".to_string()))
+    });
+}

@@ -156,6 +156,7 @@ async fn admit(
         check_secret(context)?;
         let purpose = check_place(place, members)?;
         check_address(context, &addresses.peer, source).await?;
+        check_replacement(purpose, &addresses.peer, members)?;
         check_leader(context)?;
         add_member(context, directory, Change::Join { directory, addresses, levels: build.levels, purpose })
             .await
@@ -185,6 +186,18 @@ fn check_place(wanted: Place, members: &Members) -> Result<MemberPurpose, String
         (false, MemberPurpose::Voter) => {
             Err(format!("there is no shard {shard}: correct --shard, or add --for-split"))
         }
+    }
+}
+
+/// Refuses a standby at the address of a voter or spare. Joining removes the member at the same
+/// address, so the shard would silently tolerate fewer failures.
+fn check_replacement(purpose: MemberPurpose, address: &str, members: &Members) -> Result<(), String> {
+    match members.iter().find(|(_, member)| member.may_vote() && member.addresses.peer == address) {
+        Some((NodeId(id), _)) if purpose == MemberPurpose::Standby => Err(format!(
+            "a standby can't replace server {id} at {address}, because a standby never votes: remove \
+             --standby, or run `pontoon remove-server {id}` first"
+        )),
+        _ => Ok(()),
     }
 }
 
