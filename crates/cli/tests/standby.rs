@@ -1,6 +1,6 @@
 //! A standby, from its first start to its promotion. `testing/system/standby.py` adds distance.
 
-use std::fs;
+use std::{fs, thread};
 
 use pontoon_resp::Reply;
 
@@ -48,6 +48,12 @@ fn a_standby_stays_out_of_the_way_until_it_is_promoted() {
     assert_refused(&mut cluster, 2, &flags[..2], "server 2 is a standby");
     cluster.wait_until("the doctor warns", || cluster.run(&["doctor"]).stdout.contains("Standby 2 is not"));
     cluster.run(&["wait"]).expect(0, &["healthy: ", "standby 2 is not responding"]);
+    let voter = format!("127.0.0.1:{}", cluster.port(1));
+    let drain =
+        thread::spawn(move || run(&["drain", "--all", "--yes", "--timeout", "60s", "--servers", &voter]));
+    assert!(cluster.await_end(1).success());
+    cluster.restart(1);
+    drain.join().unwrap().expect(0, &["server 1 has stopped", "skipped standby 2 at "]);
 
     let [old, new] = [cluster.path("old"), cluster.data(2)].map(|path| path.display().to_string());
     fs::rename(&new, &old).unwrap();

@@ -74,7 +74,7 @@ pub fn drain(args: DrainArgs) -> Result<(), Failure> {
 fn drain_shard(shard: &Shard, id: Option<u64>, yes: bool, timeout: Duration) -> Result<(), Failure> {
     let (mut cluster, all) = (AdminClient::of_shard(shard, timeout), id.is_none());
     let mut members = cluster.members()?;
-    // A standby may be down in a healthy cluster, which must not keep the others from restarting.
+    // Health checks don't cover standbys, so a faulty one must not get ahead of the other servers.
     members.sort_by_key(|member| member.role == MemberRole::Standby);
     let servers = match id {
         Some(id) => vec![find(&members, id)?],
@@ -93,7 +93,15 @@ fn drain_shard(shard: &Shard, id: Option<u64>, yes: bool, timeout: Duration) -> 
                 Failure::new(format_args!("didn't stop server {id}: {reason}{advice}"))
             })?;
         }
-        stop(find(&members, id)?, &shard.prefix(), &cluster)?;
+        let server = find(&members, id)?;
+        if all
+            && server.role == MemberRole::Standby
+            && let [(address, Err(error))] = &info::ask_all(vec![server.client.clone()], cluster.access())[..]
+        {
+            output::print_line(format_args!("{}skipped standby {id} at {address}: {error}", shard.prefix()));
+        } else {
+            stop(server, &shard.prefix(), &cluster)?;
+        }
         cluster.deadline = Instant::now() + timeout;
     }
     Ok(())
