@@ -219,6 +219,7 @@ mod tests {
     fn peers_list_this_server_and_others_once_each() {
         let alone = load(flags("--data d --no-new-cluster"), None);
         assert!(alone.unwrap_err().to_string().contains("only with --peers"));
+        assert!(load(flags("--data d --no-new-cluster --join 127.0.0.1:8002"), None).is_ok());
         let load = |line: &str| load(flags(&format!("--data d --peers {line}")), None);
         assert!(load("127.0.0.1:8001,127.0.0.1:8002").unwrap().settings.join_lists_all);
         let password = file("p");

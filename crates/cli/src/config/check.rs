@@ -216,8 +216,10 @@ fn contacts(raw: &RawSettings, peer_listen: &str) -> Result<(Vec<String>, Option
     };
     let advertise = raw.advertise.clone().map(|given| address("--advertise", given, false)).transpose()?;
     let Some(peers) = &raw.peers else {
-        if raw.no_new_cluster {
-            return Err("--no-new-cluster works only with --peers: remove it, or list the peers".to_string());
+        // A server with --join never bootstraps a cluster anyway.
+        if raw.no_new_cluster && raw.join.as_ref().is_none_or(Vec::is_empty) {
+            return Err("--no-new-cluster works only with --peers or --join: remove it, or list the peers"
+                .to_string());
         }
         return Ok((list("--join", raw.join.as_deref().unwrap_or_default())?, advertise));
     };
