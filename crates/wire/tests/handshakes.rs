@@ -263,7 +263,7 @@ fn a_wrong_cluster_and_a_wrong_address_have_their_own_errors() {
     let (left, right) = run_unchanged(identity(1), Identity { cluster: "lagoon".to_string(), ..identity(2) });
     assert!(matches!(right, Err(HandshakeError::Cluster { .. })));
     assert!(
-        matches!(left, Err(HandshakeError::Refused(why)) if why.text.contains("harbour") && why.text.contains("lagoon"))
+        matches!(left, Err(HandshakeError::Refused(why)) if why.text.contains(r#""lagoon", but this member belongs to "harbour""#))
     );
     let (_, right) = run_unchanged(identity(1), identity(3));
     assert_eq!(right, Err(HandshakeError::WrongMember { wanted: NodeId(2), found: NodeId(3) }));
@@ -290,7 +290,7 @@ fn programs_without_a_common_protocol_name_each_other() {
     let (ours, theirs) = (Build::default(), newer.build);
     assert_eq!(right, Err(HandshakeError::Version { ours, theirs }));
     let Err(HandshakeError::Refused(Refusal { text: why, .. })) = left else { panic!("{left:?}") };
-    assert!(why.contains("runs Pontoon 9.1 (protocols 90 to 100), but this member runs Pontoon "), "{why}");
+    assert!(why.contains("but this member runs Pontoon 9.1 (protocols 90 to 100)"), "{why}");
     assert!(why.ends_with("upgrade the older one"), "{why}");
 }
 

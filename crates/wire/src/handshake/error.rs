@@ -87,16 +87,25 @@ pub enum HandshakeError {
 }
 
 impl HandshakeError {
-    /// The refusal to send to the other side.
+    /// The refusal to send to the other side, worded from that side's point of view.
     pub(super) fn refusal(&self) -> Refusal {
+        let text = match self.clone() {
+            HandshakeError::Version { ours, theirs } => {
+                HandshakeError::Version { ours: theirs, theirs: ours }
+            }
+            HandshakeError::Cluster { ours, theirs } => {
+                HandshakeError::Cluster { ours: theirs, theirs: ours }
+            }
+            HandshakeError::Shard { ours, theirs } => HandshakeError::Shard { ours: theirs, theirs: ours },
+            error => error,
+        }
+        .to_string();
         match self {
             HandshakeError::NotAdmitted(refusal) => refusal.clone(),
-            HandshakeError::WrongSecret(_) => {
-                Refusal { code: RefusalCode::UnknownSecret, text: self.to_string() }
-            }
-            HandshakeError::Shard { .. } => Refusal { code: RefusalCode::OtherShard, text: self.to_string() },
-            HandshakeError::NoClusterId => Refusal { code: RefusalCode::NoClusterId, text: self.to_string() },
-            error => error.to_string().into(),
+            HandshakeError::WrongSecret(_) => Refusal { code: RefusalCode::UnknownSecret, text },
+            HandshakeError::Shard { .. } => Refusal { code: RefusalCode::OtherShard, text },
+            HandshakeError::NoClusterId => Refusal { code: RefusalCode::NoClusterId, text },
+            _ => text.into(),
         }
     }
 
