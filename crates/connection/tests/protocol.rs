@@ -1,4 +1,4 @@
-//! Version 3 of the proxy's protocol, as released proxies speak it. These texts never change.
+//! Version 5 of the proxy's protocol, as released proxies speak it. These texts never change.
 
 use std::time::Duration;
 
@@ -7,7 +7,7 @@ use pontoon_connection::protocol::{
     Announcement, ApplyState, Cause, Changes, Condition, Control, Envelope, Notice, Position, ReportedState,
     Role, Status,
 };
-use pontoon_kv::{Database, Seq, SessionId, Topic};
+use pontoon_kv::{Database, Grant, Seq, SessionId, Topic};
 
 fn words(text: &'static str) -> Vec<Bytes> {
     text.split(' ').map(Bytes::from).collect()
@@ -24,7 +24,7 @@ fn assert_notice(notice: Notice, array: &str) {
 }
 
 #[test]
-fn requests_of_version_3_are_understood() {
+fn requests_of_version_5_are_understood() {
     let topics = [(Topic::Channel, "a"), (Topic::Pattern, "b"), (Topic::ShardChannel, "c")];
     let topics = topics.map(|(topic, name)| (topic, Bytes::from(name))).to_vec();
     let ping = |name: &str, is_route, is_padded| Control::Ping {
@@ -34,10 +34,13 @@ fn requests_of_version_3_are_understood() {
     for (request, control) in [
         (
             "PROXY BEGIN 5 id 8192 4503599627370496 secret",
-            Control::Begin("id".into(), "8192".parse().unwrap(), 1 << 52, pontoon_kv::Grant::of(b"secret")),
+            Control::Begin("id".into(), "8192".parse().unwrap(), 1 << 52, Grant::of(b"secret")),
         ),
         ("PROXY PING 5 web1/:6379 1 ", ping("web1/:6379", true, false)),
         ("PROXY PING 5 a\nb 0 ...", ping("a?b", false, true)),
+        ("PROXY STREAMS 5", Control::Streams),
+        ("PROXY OPEN secret", Control::Open(Grant::of(b"secret"))),
+        ("PROXY REQUEUE secret 3 5", Control::Requeue(Grant::of(b"secret"), SessionId(3), Seq(5))),
         ("PROXY STATE", Control::State),
         ("PROXY ABORT", Control::Abort),
         ("PROXY DISCARD", Control::Discard),
@@ -54,7 +57,7 @@ fn requests_of_version_3_are_understood() {
 }
 
 #[test]
-fn notices_are_those_of_version_3() {
+fn notices_are_those_of_version_5() {
     for (cause, name) in [
         (Cause::Unavailable, "unavailable"),
         (Cause::Rejected, "rejected"),

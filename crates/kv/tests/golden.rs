@@ -2,7 +2,9 @@
 //! test asks for a new version, not for new bytes in the test.
 
 use pontoon_kv::{
-    Change, Command, GroupId, Limits, Outcome, Proposal, Proposals, SessionId, SessionKind, SnapshotWriter,
+    Addresses, ArchiveRecord, Change, ClockMode, ClockState, ClusterId, Command, Database, DirectoryId,
+    FeatureLevel, GroupId, Index, Levels, Limits, MemberPurpose, MetadataVersion, NodeId, Outcome, Proposal,
+    Proposals, SessionId, SessionKind, Slot, SnapshotWriter, SplitStep,
     acl::{User, UserChange},
 };
 
@@ -65,6 +67,51 @@ fn a_log_entry() {
         "06 01 0700000000000000 05 01 0c73657373696f6e732d6d6178 0139",
     ]);
     assert_eq!(hex(Proposals::encode(&proposals)), expected);
+}
+
+#[test]
+fn administrative_changes() {
+    let (node, directory, at) = (NodeId(4), DirectoryId(5), Slot::LAST);
+    let addresses = Addresses { peer: "p".to_string(), client: "c".to_string() };
+    let levels = Levels { lowest: FeatureLevel(1), highest: FeatureLevel(2) };
+    // directory, peer address, client address, levels
+    let server = "05000000000000000000000000000000 0170 0163 01 02";
+    let check = |change, expected: &str| {
+        let proposals = [Proposal::Admin { call: CALL, change }];
+        let payload = Proposals::encode(&proposals);
+        assert_eq!(hex(&payload), fields(&["02 0100 06 01 0700000000000000", expected]));
+        assert_eq!(Proposals::decode(payload).unwrap(), proposals);
+    };
+    for (purpose, expected) in [
+        (MemberPurpose::Voter, "00"),
+        (MemberPurpose::Split { at: None }, "01"),
+        (MemberPurpose::Split { at: Some(at) }, "02 ff7f"),
+        (MemberPurpose::Standby, "03"),
+    ] {
+        let join = Change::Join { directory, addresses: addresses.clone(), levels, purpose };
+        check(join, &format!("01 {server} {expected}"));
+    }
+    check(Change::Announce { node, directory, addresses, levels }, &format!("02 04 {server}"));
+    check(Change::Remove { node }, "03 04");
+    check(Change::RaiseLevel { level: FeatureLevel(1) }, "07 01");
+    check(Change::SetClock(ClockState { offset_ms: -2, mode: ClockMode::Holdover }), "0a 03 01");
+    check(Change::ResetClock, "0b");
+    check(Change::Initialize { id: ClusterId(9), settings: Vec::new() }, "0c 0900000000000000 00");
+    check(Change::RecordBackup { unix_seconds: 300 }, "0d ac02");
+    check(Change::Split(SplitStep::Begin { at, servers: 3 }), "14 01 ff7f 03");
+    check(Change::Split(SplitStep::Cut(Index(9))), "14 02 09");
+    check(Change::Split(SplitStep::Commit(Index(9))), "14 03 09");
+    check(Change::Split(SplitStep::Abort(Index(9))), "14 04 09");
+    check(Change::Split(SplitStep::Bootstrap(Index(9))), "14 05 09");
+    check(Change::Split(SplitStep::Retry(Index(9))), "14 06 09");
+    check(Change::Split(SplitStep::Check { at, servers: 3 }), "14 07 ff7f 03");
+    check(Change::Adopt { version: MetadataVersion(2), copy: bytes("c") }, "18 02 0163");
+    check(Change::Rejoin, "19");
+    let record =
+        ArchiveRecord { stored: Index(1), restorable: Index(2), restorable_unix_ms: 3, gap_unix_ms: 4 };
+    check(Change::RecordArchive(record), "20 01 02 03 04");
+    check(Change::ForgetArchive, "21");
+    check(Change::Pin { database: Database::new(3).unwrap(), slot: Some(at) }, "28 03 01 ff7f");
 }
 
 #[test]

@@ -185,6 +185,26 @@ fn what_earlier_programs_send_is_understood() {
     }
 }
 
+/// The sample has every kind of frame in 0.1.0, including those for joining and between shards.
+#[test]
+fn released_frames_keep_their_encoding() {
+    let released = &include_bytes!("compatibility/frame-kinds-13")[..];
+    let (mut frames, mut decoder) = (BytesMut::from(released), Decoder::new(1 << 20));
+    let mut sent = BytesMut::new();
+    while let Some(frame) = decoder.decode(&mut frames).unwrap() {
+        encode(&frame, &mut sent);
+    }
+    assert_eq!(sent, released);
+}
+
+#[test]
+fn released_message_kinds_keep_their_numbers() {
+    for (number, kind) in (1_u8..).zip(KINDS) {
+        let body = Body::Message(Message::new(kind, NodeId(1), NodeId(2)));
+        assert_eq!(bytes_of(&Frame { group: GroupId(1), body })[HEADER_BYTES], number, "{kind:?}");
+    }
+}
+
 #[test]
 fn every_frame_survives_encoding_and_any_split() {
     for_seeds(0..500, |seed| {

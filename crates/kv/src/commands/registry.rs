@@ -207,23 +207,9 @@ mod tests {
     /// Numbers of released commands. Log entries and snapshots contain them.
     #[test]
     fn a_released_command_keeps_its_number() {
-        let released = [
-            (1, "get"),
-            (2, "set"),
-            (3, "append"),
-            (4, "strlen"),
-            (5, "mget"),
-            (6, "mset"),
-            (7, "incr"),
-            (8, "decr"),
-            (9, "incrby"),
-            (10, "decrby"),
-            (48, "del"),
-            (49, "exists"),
-            (96, "batch"),
-        ];
-        for (number, name) in released {
-            assert_eq!(by_number(number).map(|spec| spec.name), Some(name));
+        for line in include_str!("../../tests/released-commands.txt").lines() {
+            let (number, name) = line.split_once(' ').unwrap();
+            assert_eq!(by_number(number.parse().unwrap()).map(|spec| spec.name), Some(name));
         }
     }
 }

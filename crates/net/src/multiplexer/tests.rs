@@ -179,3 +179,18 @@ fn arbitrary_frames_stay_within_the_windows() {
         }
     }
 }
+
+/// Released proxies and servers rely on these bytes and sizes, so they never change.
+#[test]
+fn frames_are_those_of_proxy_protocol_5() {
+    let kinds = [Kind::Open, Kind::Data, Kind::Shared, Kind::Repeat, Kind::Credit, Kind::Close];
+    for (number, kind) in (0_u8..).zip(kinds) {
+        let (released, mut sent) = ([number, 0xac, 0x02, 7], BytesMut::new());
+        Header(kind, 300, 7).encode(&mut sent);
+        assert_eq!(sent[..], released);
+        let header = Header::decode(&mut &released[..]).unwrap().unwrap();
+        assert_eq!((header.0, header.1, header.2), (kind, 300, 7));
+    }
+    let windows = [Side::Server, Side::Proxy].map(|receiver| FrameBytes::DEFAULT.window(receiver));
+    assert_eq!((FrameBytes::DEFAULT.0, windows, HISTORY_FRAMES), (32 << 10, [256 << 10, 1 << 20], 64));
+}
