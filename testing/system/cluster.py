@@ -209,7 +209,7 @@ class Programs:
 class Cluster(Programs):
     """Servers that come and go, all with these flags. Server N has the port `port` + N, and the proxy has `port`.
 
-    Begin with `found`, with `up`, or with `start(1)` for a single server.
+    Begin with `bootstrap`, with `up`, or with `start(1)` for a single server.
     """
 
     def __init__(self, binary, port, *flags, password=None):

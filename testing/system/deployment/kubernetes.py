@@ -352,6 +352,13 @@ def with_two_shards():
     assert all(written) and lists("two") == written
 
 
+def change_settings():
+    step("Kubernetes: the chart changes cluster settings")
+    upgrade("settings.db2-bytes-max=1GiB,settings.db2-eviction=allkeys")
+    await_condition("complete", "job", "--selector=app.kubernetes.io/component=config")
+    assert "allkeys" in run(*pontoon(), "config", "db2-eviction", TIMEOUT)
+
+
 machine.prepare(node.save_logs)
 step("Kubernetes: the control plane and the node start")
 control_plane.start()
@@ -359,4 +366,5 @@ node.start(sys.argv[1])
 install()
 with_one_shard()
 with_two_shards()
+change_settings()
 step("Kubernetes: passed")
