@@ -2,7 +2,7 @@
 
 use bytes::{BufMut, Bytes, BytesMut};
 
-use crate::{Protocol, Reply, format_double};
+use crate::{Protocol, Reply, Table, format_double};
 
 /// The destination of [`encode`]. An implementation may hold on to long strings by reference and
 /// write them to a socket without copying. A [`BytesMut`] copies them.
@@ -90,6 +90,7 @@ pub fn encode(reply: &Reply, protocol: Protocol, sink: &mut impl Sink) {
         }
         Reply::Verbatim(text) => bulk(text, out),
         Reply::ByProtocol(forms) => encode(&forms[usize::from(resp3)], protocol, sink),
+        Reply::Table(results) => table(results, protocol, sink),
     }
 }
 
@@ -118,6 +119,33 @@ fn all(kind: u8, values: &[Reply], protocol: Protocol, sink: &mut impl Sink) {
     for value in values {
         encode(value, protocol, sink);
     }
+}
+
+/// Encodes the result of [`Table::into_reply`] without building it.
+fn table(table: &Table, protocol: Protocol, sink: &mut impl Sink) {
+    let out = sink.text();
+    if protocol == Protocol::Resp2 {
+        header(b'*', length(table.cells.len() + 1), out);
+        header(b':', table.total, out);
+        for cell in &table.cells {
+            encode(cell, protocol, sink);
+        }
+        return;
+    }
+    let rows = table.cells.chunks(table.columns.len());
+    out.put_slice(b"%5\r\n+attributes\r\n*0\r\n+total_results\r\n");
+    header(b':', table.total, out);
+    out.put_slice(b"+format\r\n+STRING\r\n+results\r\n");
+    header(b'*', length(rows.len()), out);
+    for row in rows {
+        header(b'%', length(row.len() + 1), sink.text());
+        for (column, cell) in table.columns.iter().zip(row) {
+            encode(column, protocol, sink);
+            encode(cell, protocol, sink);
+        }
+        sink.text().put_slice(b"+values\r\n*0\r\n");
+    }
+    sink.text().put_slice(b"+warning\r\n*0\r\n");
 }
 
 fn bulk(bytes: &[u8], out: &mut BytesMut) {

@@ -39,6 +39,7 @@ mod numbers;
 mod reply;
 mod reply_parser;
 mod request;
+mod table;
 
 pub use address::Address;
 pub use encode::{Sink, encode, encode_request, encode_request_start, encode_word};
@@ -49,6 +50,7 @@ pub use numbers::{format_double, parse_integer};
 pub use reply::{Double, Reply};
 pub use reply_parser::{ReplyLimits, ReplyParser};
 pub use request::{BULK_BYTES_HARD_MAX, Parsed, RequestLimits, RequestParser};
+pub use table::Table;
 
 /// A connection's protocol version, which the client selects with `HELLO`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]

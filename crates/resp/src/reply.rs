@@ -4,6 +4,8 @@ use std::borrow::Cow;
 
 use bytes::Bytes;
 
+use crate::Table;
+
 /// A reply, or an element of a reply.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Reply {
@@ -48,6 +50,8 @@ pub enum Reply {
     /// A reply whose shape depends on the protocol: `[RESP2, RESP3]`. Parsers return whichever form
     /// was sent.
     ByProtocol(Box<[Reply; 2]>),
+    /// Search results. Parsers return an array or a map.
+    Table(Box<Table>),
 }
 
 impl Reply {
@@ -62,33 +66,38 @@ impl Reply {
     /// Estimates the reply's memory usage in bytes. The estimate is platform-independent because
     /// replicas must make identical decisions based on it.
     pub fn bytes(&self) -> u64 {
-        self.value_bytes() + Reply::PART_BYTES * self.nested_parts()
+        self.size(Reply::PART_BYTES)
     }
 
     /// Returns the total length of all strings in the reply, in bytes.
     pub fn value_bytes(&self) -> u64 {
+        self.size(0)
+    }
+
+    /// Adds up the lengths of all strings, and `part_bytes` for each nested reply.
+    #[inline]
+    fn size(&self, part_bytes: u64) -> u64 {
         match self {
             Reply::Bytes(value) | Reply::Verbatim(value) => value.len() as u64,
             Reply::Status(text) | Reply::Error(text) | Reply::BigNumber(text) | Reply::Decimal(text) => {
                 text.len() as u64
             }
-            _ => self.sum_of_parts(Reply::value_bytes),
+            _ => self.size_of_parts(part_bytes),
         }
     }
 
-    fn nested_parts(&self) -> u64 {
-        self.sum_of_parts(|part| 1 + part.nested_parts())
-    }
-
-    fn sum_of_parts(&self, figure: impl Fn(&Reply) -> u64) -> u64 {
+    #[inline(never)]
+    fn size_of_parts(&self, part_bytes: u64) -> u64 {
+        let size = |part: &Reply| part_bytes + part.size(part_bytes);
         match self {
             Reply::Array(replies) | Reply::Set(replies) | Reply::Push(replies) => {
-                replies.iter().map(figure).sum()
+                replies.iter().map(size).sum()
             }
             Reply::Map(pairs) | Reply::Pairs(pairs) | Reply::Streams(pairs) => {
-                pairs.iter().map(|(key, value)| figure(key) + figure(value)).sum()
+                pairs.iter().map(|(key, value)| size(key) + size(value)).sum()
             }
-            Reply::ByProtocol(forms) => forms.iter().map(figure).sum(),
+            Reply::ByProtocol(forms) => forms.iter().map(size).sum(),
+            Reply::Table(table) => table.columns.iter().chain(&table.cells).map(size).sum(),
             _ => 0,
         }
     }

@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use pontoon_tidy::{read, sources};
 
 /// For each crate, the lines that compare a word with the name of a command. Others have none.
-const COMPARISONS: [(&str, usize); 10] = [
+const COMPARISONS: [(&str, usize); 11] = [
     // They see commands without a spec in `kv`: those of a connection, or of another server.
     ("clerk", 10),
     ("connection", 6),
@@ -21,6 +21,7 @@ const COMPARISONS: [(&str, usize); 10] = [
     ("kv", 38),
     ("lua", 1),
     ("os", 1),
+    ("search", 4),
 ];
 
 /// Texts in front of a string that is compared.

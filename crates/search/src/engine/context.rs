@@ -1,0 +1,105 @@
+//! A query's access to its index, and its memory account.
+
+use std::collections::BTreeMap;
+
+use crate::{Corrections, Index, Meter, Result, Row, Schema, Unindexed};
+
+/// Number of bytes that can be copied for the price of an element.
+const BYTES_PER_ELEMENT: usize = 16;
+/// Number of list names that are read at once.
+const NAMES_PER_BATCH: usize = 1024;
+
+pub(super) struct Context<'a> {
+    pub(super) index: &'a mut dyn Index,
+    pub(super) schema: &'a Schema,
+    /// Ids whose postings don't count, in ascending order.
+    hidden: Vec<u64>,
+    pub(super) unindexed: BTreeMap<u64, Unindexed>,
+    /// Matching, scoring and loading all need the same row in turn.
+    last_row: Option<(u64, Row)>,
+    held_bytes: usize,
+    temporary_bytes: usize,
+}
+
+impl<'a> Context<'a> {
+    pub(super) fn open(index: &'a mut dyn Index, schema: &'a Schema) -> Result<Self> {
+        let Corrections { mut hidden, documents } = index.corrections()?;
+        hidden.sort_unstable();
+        let held_bytes = 8 * hidden.len() + documents.iter().map(Unindexed::bytes).sum::<usize>();
+        let unindexed = documents.into_iter().map(|document| (document.id, document)).collect();
+        Ok(Context { index, schema, hidden, unindexed, last_row: None, held_bytes, temporary_bytes: 0 })
+    }
+
+    pub(super) fn is_hidden(&self, id: u64) -> bool {
+        self.hidden.binary_search(&id).is_ok()
+    }
+
+    pub(super) fn has_corrections(&self) -> bool {
+        !self.hidden.is_empty() || !self.unindexed.is_empty()
+    }
+
+    pub(super) fn row(&mut self, id: u64) -> Result<Row> {
+        match (self.unindexed.get(&id), &self.last_row) {
+            (Some(document), _) => Ok(document.row.clone()),
+            (None, Some((last, row))) if *last == id => Ok(row.clone()),
+            (None, _) => {
+                let row = self.index.row(id)?;
+                self.last_row = Some((id, row.clone()));
+                Ok(row)
+            }
+        }
+    }
+
+    pub(super) fn list_len(&mut self, list: &[u8]) -> Result<u64> {
+        self.index.count(list, 0..=u64::MAX)
+    }
+
+    /// Visits the name of each list that starts with `prefix`.
+    pub(super) fn for_each_list(
+        &mut self,
+        prefix: &[u8],
+        mut visit: impl FnMut(&mut Self, &[u8]) -> Result<()>,
+    ) -> Result<()> {
+        let mut names = self.index.list_names(prefix, None, NAMES_PER_BATCH)?;
+        loop {
+            names.iter().try_for_each(|name| visit(self, name))?;
+            let Some(last) = names.get(NAMES_PER_BATCH - 1) else { return Ok(()) };
+            names = self.index.list_names(prefix, Some(last), NAMES_PER_BATCH)?;
+        }
+    }
+
+    /// Charges for copying or comparing this many bytes.
+    pub(super) fn spend_on_bytes(&mut self, bytes: usize) -> Result<()> {
+        self.spend(1 + (bytes / BYTES_PER_ELEMENT) as u64)
+    }
+
+    /// Gives back memory that was [held](Meter::hold).
+    pub(super) fn release(&mut self, bytes: usize) {
+        self.held_bytes = self.held_bytes.saturating_sub(bytes);
+    }
+
+    /// Counts memory that is needed only for the current record.
+    pub(super) fn hold_temporary(&mut self, bytes: usize) -> Result<()> {
+        self.temporary_bytes += bytes;
+        self.spend_on_bytes(bytes)?;
+        self.index.check_memory(self.held_bytes + self.temporary_bytes)
+    }
+
+    /// Gives back the temporary memory of the previous record.
+    pub(super) fn start_record(&mut self) {
+        self.temporary_bytes = 0;
+    }
+}
+
+impl Meter for Context<'_> {
+    fn spend(&mut self, elements: u64) -> Result<()> {
+        self.index.spend(elements)
+    }
+
+    fn hold(&mut self, bytes: usize) -> Result<()> {
+        self.held_bytes += bytes;
+        self.spend_on_bytes(bytes)?;
+        // Temporary values are left out, because they're what the caller is about to keep.
+        self.index.check_memory(self.held_bytes)
+    }
+}

@@ -1,0 +1,168 @@
+//! Turns a query into a cursor over its candidates.
+//!
+//! The lists of words and tags are ordered by id, so they're streamed. Ranges and patterns have to
+//! be collected into a bitmap first. If the rest of the query leaves so few candidates that reading
+//! their rows is cheaper, the plan omits such a condition and is marked as inexact.
+
+use super::{
+    context::Context,
+    cursor::{Cursor, IdSet, ListCursor, scan},
+    distance::Target,
+};
+use crate::{ListEntry, Meter, Node, Result, geo::Point, list};
+
+/// The estimate of a cursor that may also contain ids of no document.
+pub(super) const UNBOUNDED: u64 = u64::MAX;
+
+/// Costs, relative to collecting one posting. A pattern's real cost is unknown until it's paid.
+const ROW_COST: u64 = 32;
+const VECTOR_COST: u64 = 4;
+const PATTERN_COST: u64 = 4096;
+
+/// Price of a distance on the Earth's surface, in elements.
+const GEO_ELEMENTS: u64 = 4;
+
+pub(super) struct Plan {
+    /// Contains at least every stored document that matches.
+    pub(super) cursor: Cursor,
+    /// Upper bound for the number of ids in the cursor.
+    pub(super) estimate: u64,
+    /// Whether every document in the cursor matches.
+    pub(super) is_exact: bool,
+}
+
+impl Plan {
+    /// Plans a node that will be intersected with at most `candidates` documents.
+    pub(super) fn new(context: &mut Context, node: &Node, candidates: u64) -> Result<Plan> {
+        context.spend(8)?;
+        Ok(match node {
+            Node::All | Node::Optional(_) => Plan::everything(),
+            Node::Nothing => Plan::union(Vec::new()),
+            Node::Weighted(_, child) => Plan::new(context, child, candidates)?,
+            Node::Term(term) => {
+                Plan::union(term.lists.iter().map(|name| Plan::list(context, name)).collect::<Result<_>>()?)
+            }
+            Node::Or(children) => {
+                let plans = children.iter().map(|child| Plan::new(context, child, candidates));
+                Plan::union(plans.collect::<Result<_>>()?)
+            }
+            Node::And(children) => Plan::intersection(context, children, candidates)?,
+            Node::Near { children, .. } => Plan::intersection(context, children, candidates)?.inexact(),
+            Node::Not(child) => match Plan::new(context, child, candidates)? {
+                Plan { cursor, is_exact: true, .. } => {
+                    Plan { cursor: Cursor::Complement(Box::new(cursor)), ..Plan::everything() }
+                }
+                _ => Plan::everything().inexact(),
+            },
+            Node::Pattern(_) | Node::Range { .. } | Node::Geo { .. } | Node::VectorRange(_) => {
+                if candidates != UNBOUNDED && startup_cost(context, node)? / ROW_COST >= candidates {
+                    Plan::everything().inexact()
+                } else {
+                    Plan::collect(context, node)?
+                }
+            }
+        })
+    }
+
+    fn everything() -> Plan {
+        Plan { cursor: Cursor::Intersection(Vec::new()), estimate: UNBOUNDED, is_exact: true }
+    }
+
+    fn inexact(self) -> Plan {
+        Plan { is_exact: false, ..self }
+    }
+
+    fn list(context: &mut Context, name: &[u8]) -> Result<Plan> {
+        let list = ListCursor::open(context, name)?;
+        Ok(Plan { estimate: list.len, cursor: Cursor::List(list), is_exact: true })
+    }
+
+    fn union(mut plans: Vec<Plan>) -> Plan {
+        plans.retain(|plan| plan.estimate > 0);
+        let estimate = plans.iter().map(|plan| plan.estimate).fold(0, u64::saturating_add);
+        Plan::combine(plans, estimate, Cursor::union)
+    }
+
+    fn intersection(context: &mut Context, children: &[Node], candidates: u64) -> Result<Plan> {
+        let costs = children.iter().map(|child| Ok((startup_cost(context, child)?, child)));
+        let mut costs = costs.collect::<Result<Vec<_>>>()?;
+        costs.sort_by_key(|(cost, _)| *cost);
+        let mut plans = Vec::new();
+        let mut estimate = UNBOUNDED;
+        for (_, child) in costs {
+            let plan = Plan::new(context, child, candidates.min(estimate))?;
+            estimate = estimate.min(plan.estimate);
+            plans.push(plan);
+        }
+        plans.sort_by_key(|plan| plan.estimate);
+        Ok(Plan::combine(plans, estimate, Cursor::Intersection))
+    }
+
+    fn combine(mut plans: Vec<Plan>, estimate: u64, cursor: fn(Vec<Cursor>) -> Cursor) -> Plan {
+        if plans.len() == 1 {
+            return plans.remove(0);
+        }
+        let is_exact = plans.iter().all(|plan| plan.is_exact);
+        Plan { cursor: cursor(plans.into_iter().map(|plan| plan.cursor).collect()), estimate, is_exact }
+    }
+
+    /// Collects the ids of a range or a pattern into a bitmap.
+    fn collect(context: &mut Context, node: &Node) -> Result<Plan> {
+        let mut ids = IdSet::default();
+        let mut is_exact = true;
+        let mut insert_all = |context: &mut Context, batch: &[ListEntry]| {
+            batch.iter().try_for_each(|posting| ids.insert(context, posting.id))
+        };
+        match node {
+            Node::Range { field, orders } => {
+                scan(context, &list::ordered(*field), orders.clone(), insert_all)?
+            }
+            Node::Geo { field, circle } => {
+                scan(context, &list::ordered(*field), circle.orders(), |context, batch| {
+                    context.spend(GEO_ELEMENTS * batch.len() as u64)?;
+                    let mut inside = batch.iter().filter(|posting| circle.contains(Point(posting.order)));
+                    inside.try_for_each(|posting| ids.insert(context, posting.id))
+                })?
+            }
+            Node::VectorRange(range) => {
+                let target = Target::new(context, range.field, &range.vector)?;
+                scan(context, &list::vectors(range.field), 0..=0, |context, batch| {
+                    let distances = batch.iter().zip(target.distances(context, batch)?);
+                    let mut inside = distances.filter(|(_, distance)| *distance <= range.radius);
+                    inside.try_for_each(|(posting, _)| ids.insert(context, posting.id))
+                })?;
+            }
+            Node::Pattern(pattern) => {
+                for prefix in pattern.prefixes() {
+                    context.for_each_list(&prefix, |context, name| {
+                        match pattern.matches_list(name, context)? {
+                            Some(false) => return Ok(()),
+                            Some(true) => {}
+                            None => is_exact = false,
+                        }
+                        scan(context, name, 0..=0, &mut insert_all)
+                    })?;
+                }
+            }
+            _ => return Ok(Plan::everything().inexact()),
+        }
+        Ok(Plan { estimate: ids.len(), cursor: Cursor::Set(ids), is_exact })
+    }
+}
+
+/// Estimates the cost of the bitmaps that a node needs before it can yield its first id.
+fn startup_cost(context: &mut Context, node: &Node) -> Result<u64> {
+    context.spend(1)?;
+    match node {
+        Node::Pattern(_) => Ok(PATTERN_COST),
+        Node::Range { field, orders } => context.index.count(&list::ordered(*field), orders.clone()),
+        Node::Geo { field, circle } => context.index.count(&list::ordered(*field), circle.orders()),
+        Node::VectorRange(range) => {
+            Ok(context.list_len(&list::vectors(range.field))?.saturating_mul(VECTOR_COST))
+        }
+        _ => node
+            .children()
+            .iter()
+            .try_fold(0, |sum, child| Ok(startup_cost(context, child)?.saturating_add(sum))),
+    }
+}

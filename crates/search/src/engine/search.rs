@@ -1,0 +1,230 @@
+//! `FT.SEARCH`.
+
+use std::{collections::BTreeSet, iter, mem};
+
+use bytes::Bytes;
+use pontoon_resp::Reply;
+
+use super::{
+    columns::{Columns, Source, property_error, push_cell, table},
+    context::Context,
+    request::{Page, Request, alias},
+    score::Scorer,
+    selection::{Keys, Selection},
+    top::{Direction, Top},
+    value::{Value, View},
+};
+use crate::{Arguments, Error, Index, KeyType, Meter, Node, Result, Schema};
+
+/// Executes `FT.SEARCH` with the arguments after the index name.
+///
+/// Returns a [`Reply::Table`] with the exact total. Without `SORTBY`, documents are ordered by
+/// their `KNN` distance or else by descending score, and then by id.
+///
+/// # Errors
+///
+/// [`Error::Invalid`] for a malformed or unsupported request, and any error of the index.
+pub fn search(index: &mut dyn Index, schema: &Schema, arguments: &[Bytes]) -> Result<Reply> {
+    let context = &mut Context::open(index, schema)?;
+    let mut options = Options { cells: [Cell::Key, Cell::Content].into(), ..Options::default() };
+    let request = Request::parse(context, arguments, |keyword, rest| options.parse(schema, keyword, rest))?;
+    let mut query = request.query(context)?;
+    if !options.filters.is_empty() {
+        options.filters.push(query.filter);
+        query.filter = Node::And(mem::take(&mut options.filters));
+    }
+    let distances = Columns::distances(context, &query)?;
+    let sort = options.sort_source(context, &distances)?;
+    let columns = options.columns(context, distances)?;
+    let mut scorer = Scorer::new(context, &query.filter)?;
+
+    let selection = Selection::open(context, &query, options.keys)?;
+    let order = match (&sort, &mut scorer) {
+        _ if options.page.count == 0 => Order::Selection,
+        (Some((source, direction)), _) => Order::Value(source, *direction),
+        (None, Some(scorer)) if query.knn.is_none() => Order::Score(scorer),
+        (None, _) => Order::Selection,
+    };
+    let (total, ids) = find_page(context, selection, order, options.page)?;
+
+    let mut cells = Vec::new();
+    for id in ids {
+        for cell in &options.cells {
+            let reply = match (cell, &sort) {
+                (Cell::Key, _) => Reply::Bytes(Bytes::copy_from_slice(context.row(id)?.key())),
+                (Cell::Score, _) => {
+                    Reply::Double(scorer.as_mut().map_or(Ok(0.0), |scorer| scorer.score(context, id))?.into())
+                }
+                (Cell::Payload, _) | (Cell::SortKey, None) => Reply::Nil,
+                (Cell::SortKey, Some((source, _))) => {
+                    sort_key(source.read(context, id)?).map_or(Reply::Nil, Reply::Bytes)
+                }
+                (Cell::Content, _) => {
+                    let record = columns.read(context, id, request.options.dialect)?;
+                    columns.reply(context, record)?
+                }
+            };
+            push_cell(context, &mut cells, reply)?;
+        }
+    }
+    Ok(table(total, options.cells.into_iter().map(Cell::name), cells))
+}
+
+/// What a reply can show about each document, in order.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Cell {
+    Key,
+    Score,
+    /// Always nil, because no index has a `PAYLOAD_FIELD`.
+    Payload,
+    SortKey,
+    Content,
+}
+
+impl Cell {
+    fn name(self) -> &'static str {
+        match self {
+            Cell::Key => "id",
+            Cell::Score => "score",
+            Cell::Payload => "payload",
+            Cell::SortKey => "sortkey",
+            Cell::Content => "extra_attributes",
+        }
+    }
+}
+
+#[derive(Default)]
+struct Options<'a> {
+    cells: BTreeSet<Cell>,
+    page: Page,
+    sort: Option<(&'a Bytes, Direction)>,
+    /// The arguments of `RETURN`. Without any, the whole document is returned.
+    returned: &'a [Bytes],
+    filters: Vec<Node>,
+    keys: Option<Keys<'a>>,
+}
+
+impl<'a> Options<'a> {
+    fn parse(&mut self, schema: &Schema, keyword: &str, arguments: &mut Arguments<'a>) -> Result<bool> {
+        match keyword {
+            "WITHSCORES" => _ = self.cells.insert(Cell::Score),
+            "WITHPAYLOADS" => _ = self.cells.insert(Cell::Payload),
+            "WITHSORTKEYS" => _ = self.cells.insert(Cell::SortKey),
+            "NOCONTENT" => _ = self.cells.remove(&Cell::Content),
+            "RETURN" => match arguments.list(keyword)? {
+                [] => _ = self.cells.remove(&Cell::Content),
+                returned => self.returned = returned,
+            },
+            "LIMIT" => self.page = Page::parse(arguments)?,
+            "SORTBY" if self.sort.is_some() => {
+                return Err(Error::invalid("Multiple SORTBY steps are not allowed"));
+            }
+            "SORTBY" => self.sort = Some((arguments.value(keyword)?, Direction::parse(arguments))),
+            "FILTER" => self.filters.push(Node::numeric_filter(schema, arguments)?),
+            "GEOFILTER" => self.filters.push(Node::geo_filter(schema, arguments)?),
+            "INKEYS" => self.keys = Some(arguments.list(keyword)?.iter().map(|key| &key[..]).collect()),
+            _ => return Ok(false),
+        }
+        Ok(true)
+    }
+
+    fn sort_source<'q>(
+        &self,
+        context: &mut Context,
+        distances: &Columns<'q>,
+    ) -> Result<Option<(Source<'q>, Direction)>> {
+        let Some((name, direction)) = self.sort else { return Ok(None) };
+        match (distances.position(context, name)?, context.schema.field(name)) {
+            (Some(position), _) => Ok(Some((distances.sources[position].clone(), direction))),
+            (None, Some(field)) => Ok(Some((Source::Row(field), direction))),
+            (None, None) => Err(property_error(name, "not loaded nor in schema")),
+        }
+    }
+
+    /// Returns the columns of a document's content. As in Redis, distances come first, followed by
+    /// the sort field.
+    fn columns<'q>(&self, context: &mut Context, distances: Columns<'q>) -> Result<Columns<'q>> {
+        let schema = context.schema;
+        let sorted = self.sort.map(|(name, _)| name);
+        if self.returned.is_empty() {
+            let mut columns = distances;
+            let mut first = None;
+            if let Some(name) = sorted {
+                match Source::named(schema, name) {
+                    // The returned hash already has this field, in its own spelling.
+                    Source::Document { path, .. } if schema.key_type == KeyType::Hash && path == *name => {
+                        first = Some(path);
+                    }
+                    source => _ = columns.add(context, name, source)?,
+                }
+            }
+            columns.add_document(context, first)?;
+            return Ok(columns);
+        }
+        let mut returned = Vec::new();
+        let mut arguments = Arguments::new(self.returned);
+        while let Some(path) = arguments.next() {
+            returned.push((distances.position(context, path)?, path, alias(&mut arguments)?.unwrap_or(path)));
+        }
+        returned.sort_by_key(|(distance, _, name)| (distance.unwrap_or(usize::MAX), Some(*name) != sorted));
+        let mut columns = Columns::default();
+        for (distance, path, name) in returned {
+            let source =
+                distance.map_or_else(|| Source::named(schema, path), |at| distances.sources[at].clone());
+            columns.add(context, name, source)?;
+        }
+        Ok(columns)
+    }
+}
+
+enum Order<'s, 'q> {
+    Selection,
+    Score(&'s mut Scorer<'q>),
+    Value(&'s Source<'q>, Direction),
+}
+
+/// Returns the number of selected documents, and the ids on a page.
+fn find_page(
+    context: &mut Context,
+    mut selection: Selection,
+    mut order: Order,
+    page: Page,
+) -> Result<(u64, Vec<u64>)> {
+    let known_total = if matches!(order, Order::Selection) { selection.known_total(context) } else { None };
+    let mut top = Top::new(page.end());
+    let mut ids = Vec::new();
+    let mut seen = 0;
+    while (known_total.is_none() || seen < page.end())
+        && let Some(id) = selection.next(context)?
+    {
+        seen += 1;
+        let (key, tiebreaker) = match &mut order {
+            Order::Selection => {
+                if page.offset < seen && seen <= page.end() {
+                    context.hold(2 * size_of::<u64>())?;
+                    ids.push(id);
+                }
+                continue;
+            }
+            Order::Score(scorer) => {
+                (Direction::Descending.key(Some(Value::Computed(scorer.score(context, id)?))), seen)
+            }
+            Order::Value(source, direction) => {
+                (direction.key(source.read(context, id)?), direction.tiebreaker(seen))
+            }
+        };
+        let bytes = key.bytes();
+        top.offer(context, (key, tiebreaker), id, bytes)?;
+    }
+    ids.extend(iter::from_fn(|| top.pop(context)).skip(page.offset as usize));
+    Ok((known_total.unwrap_or(seen), ids))
+}
+
+/// Formats a value for `WITHSORTKEYS`.
+fn sort_key(value: Option<Value>) -> Option<Bytes> {
+    match value?.view() {
+        View::Number(number) => Some([b"#", &Value::Stored(number.0).to_text()?[..]].concat().into()),
+        View::Text(text) => Some([b"$", text].concat().into()),
+        View::Null | View::List(_) => None,
+    }
+}

@@ -1,0 +1,130 @@
+//! The exact stream of the documents that a query selects.
+
+use std::{collections::BTreeSet, vec};
+
+use super::{
+    context::Context,
+    cursor::{BATCH_MAX, Cursor, END, ListCursor},
+    distance::{Target, document_matches},
+    plan::{Plan, UNBOUNDED},
+    top::Top,
+    value::Ordered,
+};
+use crate::{Knn, Node, Query, Result, list};
+
+/// The keys to which `INKEYS` limits a query.
+pub(super) type Keys<'a> = BTreeSet<&'a [u8]>;
+
+pub(super) enum Selection<'q> {
+    /// Ids in ascending order.
+    Filtered(Box<Filter<'q>>),
+    /// The result of `KNN`, nearest first.
+    Nearest(vec::IntoIter<u64>),
+}
+
+impl<'q> Selection<'q> {
+    pub(super) fn open(context: &mut Context, query: &'q Query, keys: Option<Keys<'q>>) -> Result<Self> {
+        let plan = Plan::new(context, &query.filter, UNBOUNDED)?;
+        let universe = match &query.knn {
+            Some(knn) => Some(ListCursor::open(context, &list::vectors(knn.field))?),
+            None if plan.estimate == UNBOUNDED => Some(ListCursor::open(context, list::ALL)?),
+            None => None,
+        };
+        let filter = Filter { node: &query.filter, keys, plan, universe, next_id: 0 };
+        Ok(match &query.knn {
+            Some(knn) => Selection::Nearest(filter.nearest(context, knn)?.into_iter()),
+            None => Selection::Filtered(Box::new(filter)),
+        })
+    }
+
+    pub(super) fn next(&mut self, context: &mut Context) -> Result<Option<u64>> {
+        match self {
+            Selection::Filtered(filter) => filter.next(context),
+            Selection::Nearest(ids) => Ok(ids.next()),
+        }
+    }
+
+    /// Returns the number of selected documents, if it's known without visiting them.
+    pub(super) fn known_total(&self, context: &Context) -> Option<u64> {
+        let Selection::Filtered(filter) = self else { return None };
+        if !filter.plan.is_exact || filter.keys.is_some() || context.has_corrections() {
+            return None;
+        }
+        match (filter.node, &filter.plan.cursor) {
+            (Node::All, _) => filter.universe.as_ref().map(|all| all.len),
+            (_, Cursor::List(_) | Cursor::Set(_)) => Some(filter.plan.estimate),
+            _ => None,
+        }
+    }
+}
+
+/// Merges a plan's candidates with the unindexed documents, and drops those that don't match.
+pub(super) struct Filter<'q> {
+    node: &'q Node,
+    keys: Option<Keys<'q>>,
+    plan: Plan,
+    /// A list that must also contain each stored candidate.
+    universe: Option<ListCursor>,
+    next_id: u64,
+}
+
+impl Filter<'_> {
+    fn next(&mut self, context: &mut Context) -> Result<Option<u64>> {
+        while self.next_id != END {
+            let id = self.next_id;
+            // The universe goes first, because a complement alone never reaches the end.
+            let mut stored = self.universe.as_mut().map_or(Ok(id), |universe| universe.seek(context, id))?;
+            if stored == id {
+                stored = self.plan.cursor.seek(context, id)?;
+            }
+            let unindexed = context.unindexed.range(id..).next().map_or(END, |(id, _)| *id);
+            self.next_id = stored.min(unindexed).max(id + 1);
+            let is_match = if unindexed == id {
+                document_matches(context, self.node, id)?
+            } else {
+                stored == id
+                    && !context.is_hidden(id)
+                    && (self.plan.is_exact || document_matches(context, self.node, id)?)
+            };
+            if is_match && self.allows_key(context, id)? {
+                return Ok(Some(id));
+            }
+        }
+        Ok(None)
+    }
+
+    fn allows_key(&self, context: &mut Context, id: u64) -> Result<bool> {
+        let Some(keys) = &self.keys else { return Ok(true) };
+        Ok(keys.contains(context.row(id)?.key()))
+    }
+
+    /// Finds the nearest matches. The universe is the field's list, whose postings lead straight to
+    /// the vectors.
+    fn nearest(mut self, context: &mut Context, knn: &Knn) -> Result<Vec<u64>> {
+        let target = Target::new(context, knn.field, &knn.vector)?;
+        let mut nearest = Top::new(knn.count);
+        let mut batch = Vec::with_capacity(BATCH_MAX);
+        let selects_all = matches!(self.node, Node::All) && self.keys.is_none() && !context.has_corrections();
+        while self.next_id != END {
+            if selects_all && let Some(all) = &mut self.universe {
+                all.seek(context, self.next_id)?;
+                batch.extend_from_slice(all.buffered());
+                self.next_id = batch.last().map_or(END, |last| last.id + 1);
+            }
+            while !selects_all
+                && batch.len() < BATCH_MAX
+                && let Some(id) = self.next(context)?
+            {
+                if !context.unindexed.contains_key(&id) {
+                    batch.extend(self.universe.as_ref().and_then(ListCursor::current));
+                } else if let Some(distance) = target.distance(context, id)? {
+                    nearest.offer(context, (Ordered(distance), id), id, 0)?;
+                }
+            }
+            for (distance, posting) in target.distances(context, &batch)?.into_iter().zip(batch.drain(..)) {
+                nearest.offer(context, (Ordered(distance), posting.id), posting.id, 0)?;
+            }
+        }
+        Ok(nearest.into_values().collect())
+    }
+}

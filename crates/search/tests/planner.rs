@@ -1,0 +1,187 @@
+//! Compares planned queries with a scan of all rows, and bounds what they read.
+
+use pontoon_random::{Rng, for_seeds, short_or_long};
+use pontoon_search::{Matcher, Meter, Query, QueryOptions, Result, Unmetered, VectorRange, tag_values};
+
+use crate::memory::{MemoryIndex, show, words};
+
+const FIELDS: &str =
+    "t TEXT g TAG INDEXMISSING n NUMERIC l GEO v VECTOR FLAT 6 TYPE UINT8 DIM 1 DISTANCE_METRIC L2";
+const OPTIONS: &str = "NOCONTENT PARAMS 2 v 3 DIALECT 2";
+
+/// A document's distance from the vector in `OPTIONS`.
+#[derive(Clone, Copy)]
+struct Distance(Option<u8>);
+
+impl Meter for Distance {
+    fn spend(&mut self, _: u64) -> Result<()> {
+        Ok(())
+    }
+
+    fn hold(&mut self, _: usize) -> Result<()> {
+        Ok(())
+    }
+}
+
+impl Matcher for Distance {
+    fn is_in_range(&mut self, range: &VectorRange) -> Result<bool> {
+        Ok(f64::from(self.0.unwrap()) <= range.radius)
+    }
+}
+
+fn word(rng: &mut Rng) -> &'static str {
+    ["run", "running", "runs", "red", "bed", "blue"][rng.index(6)]
+}
+
+/// Returns a common tag, a rare tag, or one whose list name is shortened.
+fn tag(rng: &mut Rng) -> String {
+    match rng.below(20) {
+        0 => "x".repeat(300) + word(rng),
+        1..5 => format!("rare{}", rng.below(30)),
+        _ => word(rng).to_string(),
+    }
+}
+
+fn point(rng: &mut Rng) -> String {
+    format!("{} {}", rng.pick(&[-179.5, 0.0, 1.0, 180.0]), rng.pick(&[-85.0, -0.5, 0.5, 84.0, 85.0]))
+}
+
+fn document(rng: &mut Rng) -> String {
+    let mut fields = vec![
+        format!("t `{} {} {}`", word(rng), word(rng), word(rng)),
+        format!("g {},{}", tag(rng), tag(rng)),
+        format!("n {}", rng.below(10)),
+        format!("l `{}`", point(rng)),
+        format!("v {}", rng.below(10)),
+    ];
+    fields.retain(|_| !rng.one_in(6));
+    fields.join(" ")
+}
+
+fn query(rng: &mut Rng, depth: u64) -> String {
+    let child = |rng: &mut Rng| {
+        let depth = rng.below(depth);
+        query(rng, depth)
+    };
+    match if depth == 0 { rng.below(11) } else { 11 + rng.below(8) } {
+        0 => word(rng).to_string(),
+        1 => format!("\"{} {}\"", word(rng), word(rng)),
+        2 => rng.pick(&["ru*", "*ed", "%rad%", "@g:{*ed}", "@g:{rare1*}", "@g:{xx*}"]).to_string(),
+        3 | 4 => format!("@g:{{{}}}", tag(rng)),
+        5 => format!("@g:{{{} | {}}}", tag(rng), tag(rng)),
+        6 => format!("@g:{{rare{}}}", rng.below(30)),
+        7 => format!("@n:[{} ({}]", rng.below(5), 4 + rng.below(7)),
+        8 => format!("@l:[{} {} km]", point(rng), rng.pick(&[1, 112, 1200, 30_000])),
+        9 => format!("@v:[VECTOR_RANGE {} $v]", rng.below(20)),
+        10 => "ismissing(@g)".to_string(),
+        11..14 => format!("({}) ({})", child(rng), child(rng)),
+        14 | 15 => format!("({}) | ({})", child(rng), child(rng)),
+        16 | 17 => format!("-({})", child(rng)),
+        _ => format!("~({})", child(rng)),
+    }
+}
+
+fn random_index(rng: &mut Rng) -> MemoryIndex {
+    let mut index = MemoryIndex::new(FIELDS);
+    let gap_max = *rng.pick(&[1, 3, 200]);
+    let outdated = *rng.pick(&[0.0, 0.03]);
+    let mut id = 0;
+    for _ in 0..*rng.pick(&[3, 32, 100, 400]) {
+        index.insert(id, &document(rng));
+        if rng.chance(outdated) {
+            index.change(id, rng.one_in(2).then(|| document(rng)).as_deref());
+        }
+        id += 1 + rng.below(gap_max);
+    }
+    if outdated > 0.0 {
+        index.change(id, Some(&document(rng)));
+    }
+    index
+}
+
+#[test]
+fn plans_find_what_a_scan_of_all_rows_finds() {
+    for_seeds(0..short_or_long(20, 1000), |seed| {
+        let rng = &mut Rng::new(seed);
+        let mut index = random_index(rng);
+        let digit = |id, name| index.field(id, name).map(|value| value[0] - b'0');
+        let documents = Vec::from_iter(index.hashes.keys().map(|&id| {
+            let distance = Distance(digit(id, b"v").map(|digit| digit.abs_diff(3).pow(2)));
+            (id, digit(id, b"n"), distance, index.analyze(id).row)
+        }));
+        let options = QueryOptions { dialect: 2, params: &words("v 3"), ..QueryOptions::default() };
+        for depth in (0..6).cycle().take(40) {
+            let text = query(rng, depth);
+            let node = Query::parse(text.as_bytes(), &index.schema, &options, &mut Unmetered).unwrap().filter;
+            let mut found = Vec::from_iter(&documents);
+            found.retain(|(_, _, distance, row)| node.matches(row, &mut Distance(distance.0)).unwrap());
+            let count = index.search(&format!("`{text}` LIMIT 0 0 {OPTIONS}"));
+            assert_eq!(count, format!("{}:", found.len()), "{text}");
+
+            let (offset, count) = (rng.index(3), *rng.pick(&[1, 10, 1000]));
+            let request = if rng.one_in(2) {
+                found.sort_by_key(|(_, number, ..)| number.unwrap_or(u8::MAX));
+                format!("`{text}` SORTBY n")
+            } else {
+                let neighbors = *rng.pick(&[5, 1000]);
+                found.retain(|(_, _, distance, _)| distance.0.is_some());
+                found.sort_by_key(|(_, _, distance, _)| distance.0);
+                found.truncate(neighbors);
+                format!("`({text})=>[KNN {neighbors} @v $v]`")
+            };
+            let page: String =
+                found.iter().skip(offset).take(count).map(|(id, ..)| format!(" {id}")).collect();
+            let reply = index.search(&format!("{request} LIMIT {offset} {count} {OPTIONS}"));
+            assert_eq!(reply, format!("{}:{page}", found.len()), "{request}");
+        }
+    });
+}
+
+#[test]
+fn queries_read_and_hold_only_what_they_need() {
+    let mut index = MemoryIndex::new(FIELDS);
+    for id in 0..3000 {
+        index.insert(id, &format!("g all,id{id},of{} n {id} v {}", id % 1000, id % 10));
+    }
+    for (request, reply, postings_max, rows_max) in [
+        ("*", "3000: 0 1", 32, 2),
+        ("`@g:{all} @g:{of500}`", "3: 500 1500", 60, 2),
+        ("`@g:{of500} -@g:{all}`", "0:", 60, 0),
+        ("`@n:[600 inf] @g:{of500}`", "2: 1500 2500", 3, 5),
+        ("`@v:[VECTOR_RANGE 9 $v] @g:{of500}`", "3: 500 1500", 6, 5),
+        ("`@g:{all} @n:[2000 2002]`", "3: 2000 2001", 80, 2),
+        ("@g:{id*}", "3000: 0 1", 3000, 2),
+        ("`*=>[KNN 2 @v $v]`", "2: 3 13", 3000, 2),
+        ("@g:{all} SORTBY n DESC", "3000: 2999 2998", 3000, 3002),
+    ] {
+        assert_eq!(index.search(&format!("{request} LIMIT 0 2 {OPTIONS}")), reply, "{request}");
+        let usage = index.usage;
+        assert!(usage.postings <= postings_max && usage.rows <= rows_max, "{request}: {usage:?}");
+        assert!(usage.peak_bytes < 20_000, "{request}: {usage:?}");
+    }
+    assert_eq!(
+        index.aggregate("* APPLY @n%2 AS odd GROUPBY 1 @odd REDUCE MAX 1 n AS n"),
+        "2: {odd 0 n 2998} {odd 1 n 2999}"
+    );
+    assert!(index.usage.peak_bytes < 20_000);
+    assert_eq!(index.aggregate("* LOAD 1 n LIMIT 1 1"), "2: {n 1}");
+    assert_eq!(index.usage.rows, 2);
+}
+
+#[test]
+fn tag_values_reflect_documents_that_are_not_indexed_yet() {
+    let mut index = MemoryIndex::example();
+    let long = "x".repeat(300);
+    index.insert(5, &format!("g {long}1"));
+    index.change(1, Some(&format!("g c,{long}2")));
+    let schema = index.schema.clone();
+    assert_eq!(show(tag_values(&mut index, &schema, b"g").unwrap()), format!("[b c {long}1 {long}2]"));
+}
+
+#[test]
+fn unindexed_documents_count_toward_the_memory_of_a_query() {
+    let mut index = MemoryIndex::new("g TAG");
+    index.change(1, Some(&format!("g {}", "x".repeat(100_000))));
+    assert_eq!(index.search("* NOCONTENT"), "1: 1");
+    assert!(index.usage.peak_bytes > 100_000);
+}

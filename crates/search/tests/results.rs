@@ -1,0 +1,108 @@
+//! The options and replies of `FT.SEARCH`.
+
+use bytes::BytesMut;
+use half::{bf16, f16};
+use pontoon_resp::{Protocol, Reply, encode};
+use pontoon_search::{KeyType, search};
+
+use crate::memory::{MemoryIndex, show};
+
+#[test]
+fn options_select_order_and_shape_the_results() {
+    let mut index = MemoryIndex::example();
+    for (request, reply) in [
+        ("* LIMIT 2 5", "4: 3 {t foo} 4 {g b n 10 v 00}"),
+        ("* SORTBY n DESC LIMIT 0 1", "4: 4 {n 10 g b v 00}"),
+        ("* SORTBY n DESC RETURN 0", "4: 4 2 1 3"),
+        ("* SORTBY t NOCONTENT", "4: 1 2 3 4"),
+        ("hello SORTBY s WITHSORTKEYS RETURN 1 s", "2: 2 $aa {s aa} 1 $bb {s Bb}"),
+        ("world RETURN 7 n n nothing x AS y __key", "1: 1 {n 2.5 y 10 __key 1}"),
+        ("* INKEYS 3 4 2 9 NOCONTENT", "2: 2 4"),
+        ("* FILTER n 0 10 GEOFILTER l 2 2 1 km NOCONTENT", "1: 2"),
+        ("`*=>[KNN 2 @v $v AS d]` RETURN 2 n d", "2: 4 {d 0 n 10} 2 {d 2 n 10}"),
+        ("`*=>[KNN 1 @v $v]` FILTER n 0 5 RETURN 1 __v_score", "1: 1 {__v_score 18}"),
+        ("`world | @v:[VECTOR_RANGE 1 $v]=>{$YIELD_DISTANCE_AS: d}` RETURN 1 d", "2: 1 {} 4 {d 0}"),
+        ("`*=>[KNN 2 @v $v AS n]`", "Property `n` already exists in schema"),
+        ("* SORTBY x", "Property `x` not loaded nor in schema"),
+        ("* HIGHLIGHT", "ERR HIGHLIGHT is not supported by Pontoon"),
+        ("* foo", "Unknown argument `foo` at position 1 for <main>"),
+    ] {
+        assert_eq!(index.search(&format!("{request} PARAMS 2 v 00 DIALECT 2")), reply, "{request}");
+    }
+}
+
+#[test]
+fn stored_numbers_and_long_sort_values_stay_exact() {
+    let mut index = MemoryIndex::new("n NUMERIC g TAG");
+    let long = "x".repeat(500);
+    index.insert(1, &format!("n 1735689600.123456 g {long}b"));
+    index.insert(2, &format!("n 9007199254740993 g {long}a"));
+    assert_eq!(index.search("* SORTBY g RETURN 1 n"), "2: 2 {n 9007199254740993} 1 {n 1735689600.123456}");
+}
+
+#[test]
+fn dialect_3_shows_arrays_except_for_sortable_scalars() {
+    let mut index = MemoryIndex::new("n NUMERIC a TAG SORTABLE b TAG SORTABLE");
+    index.insert(1, r#"n 1 n* [1] a x",y a* ["x\",y"] b x b* ["x","y"]"#);
+    index.schema.key_type = KeyType::Json;
+    assert_eq!(index.search("* RETURN 3 n a b DIALECT 3"), r#"1: 1 {n [1] a x",y b ["x","y"]}"#);
+    assert_eq!(index.aggregate("* APPLY @n+1 AS m DIALECT 3"), "1: {n [1] m 2}");
+}
+
+#[test]
+fn text_is_ranked_by_bm25() {
+    let mut index = MemoryIndex::new("t TEXT");
+    index.insert(1, "t `foo baz`");
+    index.insert(2, "t `foo bar`");
+    let mut scores = |query: &str| index.search(&format!("`{query}` WITHSCORES NOCONTENT DIALECT 2"));
+    // A word in both documents scores ln 1.2, and a word in one of them ln 2.
+    assert_eq!(scores("foo ~bar"), "2: 2 0.875 1 0.182");
+    assert_eq!(scores("foo | (bar baz)"), "2: 1 0.182 2 0.182");
+    assert_eq!(scores("baz | (bar=>{$weight: 2})"), "2: 2 1.386 1 0.693");
+    assert_eq!(MemoryIndex::example().search("hello WITHSCORES NOCONTENT"), "2: 2 0.744 1 0.575");
+}
+
+#[test]
+fn every_vector_type_gives_the_same_distances() {
+    for component in ["FLOAT32", "FLOAT64", "FLOAT16", "BFLOAT16", "INT8", "UINT8"] {
+        let encode = |number: u8| match component {
+            "FLOAT32" => f32::from(number).to_le_bytes().to_vec(),
+            "FLOAT64" => f64::from(number).to_le_bytes().to_vec(),
+            "FLOAT16" => f16::from(number).to_le_bytes().to_vec(),
+            "BFLOAT16" => bf16::from(number).to_le_bytes().to_vec(),
+            _ => vec![number],
+        };
+        // Two full blocks of lanes, and a remainder.
+        let vector =
+            |pair: [u8; 2]| String::from_iter(pair.repeat(18).into_iter().flat_map(encode).map(char::from));
+        let cosine = if component == "FLOAT64" { "0.04" } else { "0.0399999991059" };
+        for (metric, near, zero) in [("L2", "36", "450"), ("IP", "-431", "1"), ("COSINE", cosine, "nan")] {
+            let mut index = MemoryIndex::new(&format!(
+                "v VECTOR FLAT 6 TYPE {component} DIM 36 DISTANCE_METRIC {metric}"
+            ));
+            index.insert(1, &format!("v `{}`", vector([0, 0])));
+            index.insert(2, &format!("v `{}`", vector([3, 4])));
+            let request =
+                format!("`*=>[KNN 2 @v $v AS d]` RETURN 1 d PARAMS 2 v `{}` DIALECT 2", vector([4, 3]));
+            assert_eq!(index.search(&request), format!("2: 2 {{d {near}}} 1 {{d {zero}}}"), "{component}");
+        }
+    }
+}
+
+#[test]
+fn one_table_serves_both_protocols() {
+    let reply = MemoryIndex::example().run(search, "hello WITHPAYLOADS RETURN 1 n").unwrap();
+    let Reply::Table(table) = reply.clone() else { panic!("not a table") };
+    for protocol in [Protocol::Resp2, Protocol::Resp3] {
+        let (mut direct, mut expanded) = (BytesMut::new(), BytesMut::new());
+        encode(&reply, protocol, &mut direct);
+        encode(&table.clone().into_reply(protocol), protocol, &mut expanded);
+        assert_eq!(direct, expanded);
+    }
+    assert_eq!(
+        show(table.into_reply(Protocol::Resp3)),
+        "{attributes [] total_results 2: format STRING results [\
+         {id 2 payload Nil extra_attributes {n 10} values []} \
+         {id 1 payload Nil extra_attributes {n 2.5} values []}] warning []}"
+    );
+}
