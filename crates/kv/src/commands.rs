@@ -22,6 +22,7 @@ pub mod registry;
 pub(crate) mod requeue;
 mod scan;
 pub(crate) mod scripts;
+pub(crate) mod search;
 pub(crate) mod sets;
 pub(crate) mod sort;
 pub(crate) mod sorted_sets;

@@ -10,6 +10,7 @@ pub(crate) mod databases;
 pub(crate) mod expiry;
 pub(crate) mod failure;
 pub(crate) mod import;
+pub(crate) mod index;
 pub(crate) mod metadata;
 pub(crate) mod observer;
 pub(crate) mod overlay;

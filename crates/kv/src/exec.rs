@@ -5,6 +5,7 @@ pub mod acl;
 pub mod blocking;
 pub(crate) mod call;
 pub mod command;
+pub(crate) mod json;
 pub(crate) mod key_counts;
 pub(crate) mod read;
 pub(crate) mod spec;

@@ -85,6 +85,7 @@ pub fn store_record(data: &[u8]) {
 pub fn dry_run(machine: &Machine<MemStore>, command: &Command, steps_max: u64) -> (Reply, u64) {
     let (context, mut arena) = (machine.read_context(), Arena::default());
     let mut state = Overlay::new(machine.store(), context.index, context.databases, &mut arena);
+    state.indexes = crate::data::index::Catalog::load(machine.store()).expect("the catalog is intact");
     state.begin(Index(context.index.0 + 1), context.applied);
     let mut budget = Budget::new(context.limits.write_reply_bytes_max(), true);
     budget.trial_steps = Some(steps_max);

@@ -77,7 +77,10 @@ pub use data::{
 };
 pub use exec::{
     acl, blocking,
-    call::Call,
+    call::{
+        Call,
+        index::summary::{IndexSummary, indexes},
+    },
     command::{self, Command},
     key_counts::{Keyspace, keyspaces},
     read::{ReadContext, Unanswered, read, read_record, read_record_counting, sole_key},
@@ -122,4 +125,5 @@ pub use store::{
     quota::{DiskSpace, EvictionPolicy, Quota, Quotas},
     snapshot::{self, SnapshotError, SnapshotReader, SnapshotWriter},
     state_hash::state_hash,
+    vector::{VisitVector, read_vector},
 };

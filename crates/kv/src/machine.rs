@@ -30,8 +30,8 @@ use crate::{
     Members, Observer, Outcome, Prefetch, Reply, Seq, SessionId, SessionKind, Store, StoreError, WaitKey,
     codec::Encoding,
     data::{
-        counts::Counts, databases::Databases, expiry::ExpiryIndex, import::Import, overlay::Overlay,
-        reaper::Reaper,
+        counts::Counts, databases::Databases, expiry::ExpiryIndex, import::Import, index::Catalog,
+        overlay::Overlay, reaper::Reaper,
     },
     exec::{
         acl::Users,
@@ -68,6 +68,7 @@ pub struct Machine<S> {
     users: Arc<Users>,
     sessions: Sessions,
     databases: Databases,
+    indexes: Catalog,
     /// Whether an import is open.
     is_importing: bool,
     expiry: ExpiryIndex,
@@ -113,6 +114,7 @@ impl<S: Store> Machine<S> {
         let users = Arc::new(Users::load(&store)?);
         let sessions = Sessions::load(&store)?;
         let databases = Databases::load(&store)?;
+        let indexes = Catalog::load(&store)?;
         let is_importing = Import::is_open_in(&store)?;
         let expiry = ExpiryIndex::load(&store)?;
         let reaper = Reaper::load(&store)?;
@@ -124,6 +126,7 @@ impl<S: Store> Machine<S> {
             users,
             sessions,
             databases,
+            indexes,
             is_importing,
             expiry,
             reaper,
@@ -181,22 +184,23 @@ impl<S: Store> Machine<S> {
         &self.users
     }
 
-    /// Whether the reaper has records to delete. The reaper only runs when a log entry is applied.
+    /// Whether the reaper or an index has background work, which runs only in log entries.
     /// So if there's nothing else to append, the leader should append an empty entry.
     pub fn has_work(&self) -> bool {
-        self.reaper.has_work() || self.databases.has_work() || self.next_expiry_ms() <= self.applied.clock.0
+        self.reaper.has_work() || self.databases.has_work() || self.next_due_ms() <= self.applied.clock.0
     }
 
-    /// Cluster time at which [`Machine::has_work`] becomes true. `None`: no key will expire.
+    /// Cluster time at which [`Machine::has_work`] becomes true. `None`: nothing is scheduled.
     pub fn next_work(&self) -> Option<ClusterTime> {
         if self.has_work() {
             return Some(self.applied.clock);
         }
-        Some(ClusterTime(self.next_expiry_ms())).filter(|next| next.0 < u64::MAX)
+        Some(ClusterTime(self.next_due_ms())).filter(|next| next.0 < u64::MAX)
     }
 
-    fn next_expiry_ms(&self) -> u64 {
-        if self.is_importing { u64::MAX } else { self.expiry.next_ms() }
+    fn next_due_ms(&self) -> u64 {
+        let expiry_ms = if self.is_importing { u64::MAX } else { self.expiry.next_ms() };
+        expiry_ms.min(self.indexes.next_work_ms())
     }
 
     /// The limits, position and clock with which [`read()`] executes a command on this state.
@@ -370,6 +374,7 @@ impl<S: Store> Machine<S> {
             Arc::make_mut(&mut self.members).limits.value_bytes_max = bytes;
         }
         let mut state = Overlay::new(&self.store, self.applied.index, self.databases, &mut self.arena);
+        state.indexes = mem::take(&mut self.indexes);
         state.time_us = self.applied.time_us;
         state.clock = self.members.clock;
         state.is_importing = self.is_importing;
@@ -420,6 +425,7 @@ impl<S: Store> Machine<S> {
         }
         self.sessions.write_changed(&mut state);
         let slots_before = mem::replace(&mut self.databases, state.databases).own.slots;
+        self.indexes = mem::take(&mut state.indexes).finish();
         self.is_importing = state.is_importing;
         self.applied.time_us = state.time_us;
         state.put(APPLIED_KEY.into(), Some(self.applied.encode()));

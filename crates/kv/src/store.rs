@@ -13,9 +13,14 @@ pub(crate) mod memory;
 pub(crate) mod quota;
 pub mod snapshot;
 pub(crate) mod state_hash;
+pub(crate) mod vector;
 
 use bytes::Bytes;
 
+use self::{
+    layout::ValueId,
+    vector::{VisitVector, read_vector},
+};
 use crate::{
     ClusterTime, Corruption, Database, FeatureLevel, Index, Limit, LongString, Lookups, NodeId, Term,
     UnknownLevel,
@@ -76,6 +81,11 @@ pub struct Applied {
 }
 
 impl Applied {
+    /// The record of an empty state without members, at a given feature level.
+    pub fn at_level(level: FeatureLevel) -> Applied {
+        Applied { level, ..Applied::default() }
+    }
+
     /// The initial state of a newly bootstrapped cluster. It counts as entry 1, which no log
     /// contains, so a server that joins later always starts from a snapshot and learns the
     /// membership from it.
@@ -149,6 +159,23 @@ pub trait Reader {
     /// Like [`Reader::get`].
     fn long_string(&self, _: LongString) -> Result<Option<Bytes>, StoreError> {
         Ok(None)
+    }
+
+    /// Visits the vectors with these ids, in order. Each is `bytes` long. Pass at most a few
+    /// hundred ids, which must come from this reader. `visit` must not use the reader, because it
+    /// may run under the lock of a cache.
+    ///
+    /// A vector never changes under its id, so a view can cache it without invalidation until the
+    /// state is replaced. Commands in the log bypass that cache, so it never sees undone changes.
+    ///
+    /// # Errors
+    ///
+    /// Like [`read_vector`]. Some vectors may have been visited.
+    fn vectors(&self, ids: &[ValueId], bytes: usize, visit: VisitVector<'_>) -> Result<(), StoreError> {
+        for id in ids {
+            visit(&read_vector(*id, bytes, |key| self.get(key))?);
+        }
+        Ok(())
     }
 
     /// Hints that these keys are about to be read, so the store can pull their records into the CPU

@@ -174,7 +174,7 @@ fn a_key_with_a_corrupt_head_is_listed_and_removed() {
             assert_eq!(pair.corrupt_keys().len(), 0, "after {removal}");
             pair.run("DEL good bad");
             // A head without its expiry leaves its expiry record behind.
-            let Findings { keys, leftover } = pair.findings();
+            let Findings { keys, leftover, .. } = pair.findings();
             assert_eq!((keys, leftover.is_some()), (Vec::new(), is_cut), "after {removal}");
         }
     }

@@ -50,6 +50,11 @@ fn replies() -> Vec<Reply> {
         Reply::BigNumber("18446744073709551616".into()),
         Reply::ByProtocol([value("1"), Reply::Array(vec![Reply::Integer(1)])].into()),
         Reply::Decimal("38.11555639549629859".into()),
+        Reply::Table(Box::new(pontoon_resp::Table {
+            total: 7,
+            columns: vec![Reply::Status("id".into())],
+            cells: vec![value("a"), value("b")],
+        })),
     ]);
     let nested = vec![Reply::Ok, Reply::Array(replies.clone()), Reply::Array(vec![])];
     replies.extend([Reply::Array(vec![]), Reply::Array(nested)]);

@@ -95,7 +95,7 @@ fn with_queues() -> Group {
 }
 
 /// Executes a write with an id, whose proposer has seen this much disk space.
-fn execute_with(group: &mut Group, disk_space: DiskSpace, command: Command) -> Reply {
+pub(crate) fn execute_with(group: &mut Group, disk_space: DiskSpace, command: Command) -> Reply {
     let (client, server) = (group.open(), group.open_server());
     let proposals = [with_id(server, 1, write_id(client, 1, 1), command)];
     let data = Proposals::encode_with_proposer(Some(Proposer { slow_steps: 0, disk_space }), &proposals);

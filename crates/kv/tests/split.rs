@@ -174,7 +174,7 @@ fn a_restore_keeps_the_map_but_no_server_and_no_split() {
 }
 
 /// Returns the parent and the child of a split.
-fn two_shards(mut parent: Group) -> (Group, Group) {
+pub(crate) fn two_shards(mut parent: Group) -> (Group, Group) {
     let cut = cut(&mut parent);
     let mut child =
         Group { machine: open(parent.machine.store().clone()), limits: parent.limits, clock: parent.clock };
@@ -196,7 +196,7 @@ fn a_child_requeues_a_pop_from_before_the_split() {
     assert_eq!(child.read("LRANGE a 0 -1"), Reply::Array(vec![value("job")]));
 }
 
-fn copy_of(group: &Group) -> Proposal {
+pub(crate) fn copy_of(group: &Group) -> Proposal {
     let metadata = group.machine.members().metadata.clone();
     propose(Change::Adopt { version: metadata.version, copy: metadata.copy.unwrap() })
 }

@@ -8,7 +8,9 @@
 
 use std::{fmt::Write, fs};
 
-use pontoon_kv::{Command, Database, Reader, Reply, numbers::format_double, read_record, sole_key};
+use pontoon_kv::{
+    Command, Database, FeatureLevel, Reader, Reply, numbers::format_double, read_record, sole_key,
+};
 
 use crate::common::*;
 
@@ -20,7 +22,8 @@ fn commands_reply_as_in_the_transcripts() {
     for file in fs::read_dir(directory).unwrap() {
         let path = file.unwrap().path();
         let expected = fs::read_to_string(&path).unwrap();
-        let actual = replay(&expected);
+        let level = if expected.contains("> FT.") { FeatureLevel::SEARCH } else { FeatureLevel::FIRST };
+        let actual = replay(&expected, level);
         files += 1;
         if update {
             fs::write(&path, &actual).unwrap();
@@ -35,11 +38,12 @@ fn commands_reply_as_in_the_transcripts() {
 }
 
 /// The transcript with the actual replies.
-fn replay(transcript: &str) -> String {
-    let (mut group, mut actual) = (Group::new(), String::new());
+fn replay(transcript: &str, level: FeatureLevel) -> String {
+    let new_group = || if level == FeatureLevel::FIRST { Group::new() } else { Group::at_level(level) };
+    let (mut group, mut actual) = (new_group(), String::new());
     for line in transcript.lines() {
         if line.starts_with('#') {
-            group = Group::new();
+            group = new_group();
         }
         if line.is_empty() || line.starts_with('#') {
             writeln!(actual, "{line}").unwrap();
@@ -96,6 +100,9 @@ fn print(reply: &Reply, indent: &str, out: &mut String) {
             print(&forms[0], indent, out);
             write!(out, "{indent}RESP3: ").unwrap();
             return print(&forms[1], &format!("{indent}       "), out);
+        }
+        Reply::Table(table) => {
+            return print(&table.clone().into_reply(pontoon_resp::Protocol::Resp2), indent, out);
         }
         Reply::Ok => out.push_str("OK"),
         Reply::Nil | Reply::NullArray => out.push_str("(nil)"),

@@ -298,7 +298,7 @@ fn programs_without_a_common_protocol_name_each_other() {
 fn a_newer_version_is_named_before_its_fields_are_parsed() {
     let mut hello = BytesMut::from(&b"PONT\x01\x0f\0\0\0\x5a\0\x64\0\x01\08\x01\0\0\0\x01\0\0\0"[..]);
     let end = responder(identity(2)).step(&mut hello, &mut BytesMut::new());
-    let (ours, theirs) = (Build::default(), build("8", 90..=100));
+    let (ours, theirs) = (Build::default(), Build { levels: Default::default(), ..build("8", 90..=100) });
     assert_eq!(end, Err(HandshakeError::Version { ours, theirs }));
 }
 

@@ -1,5 +1,6 @@
 //! Draws the requests of a run.
 
+mod indexes;
 mod json;
 
 use std::{

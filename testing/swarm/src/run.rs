@@ -8,9 +8,9 @@ use std::{collections::VecDeque, env, iter, ops::Range, slice, sync::Mutex, thre
 use bytes::Bytes;
 use pontoon_kv::{
     Addresses, Applied, CallId, Change, ClusterTime, Command, CommandError, Database, DirectoryId, Entry,
-    Guard, Index, Levels, Limits, Machine, MemStore, MemberPurpose, NodeId, Outcome, Proposal, Proposals,
-    Reader, Refusal, Reply, Seq, SessionId, SessionKind, Slot, SplitStep, Store, Term, Unanswered, read,
-    read_record, sole_key, state_hash, verify,
+    FeatureLevel, Guard, Index, Levels, Limits, Machine, MemStore, MemberPurpose, NodeId, Outcome, Proposal,
+    Proposals, Reader, Refusal, Reply, Seq, SessionId, SessionKind, Slot, SplitStep, Store, Term, Unanswered,
+    indexes, read, read_record, sole_key, state_hash, verify,
 };
 use pontoon_resp::cluster::Moved;
 
@@ -114,6 +114,12 @@ impl Run {
                 run.apply(&[Proposal::Admin { call: CALL, change: Change::Pin { database, slot } }]);
             }
         }
+        if run.generator.shape.has_indexes() {
+            // A cluster without members can't raise its level.
+            run.apply(&[Proposal::Admin { call: CALL, change: join(1, MemberPurpose::Voter) }]);
+            let change = Change::RaiseLevel { level: FeatureLevel::SEARCH };
+            assert_eq!(run.apply(&[Proposal::Admin { call: CALL, change }]), Some(Outcome::Done));
+        }
         run.begin(limits);
         run
     }
@@ -138,6 +144,10 @@ impl Run {
             }
             let (command, is_well_formed) = self.draw();
             self.execute(&command, is_well_formed);
+            if self.generator.shape.has_indexes() && self.generator.rng.chance(0.03) {
+                let change = Command::parse(command.database(), &self.generator.index_command()).unwrap();
+                assert!(!reports_bug(&self.write(&change)), "{change:?}");
+            }
             let splits = self.generator.shape.splits;
             if splits > 0.0 && self.splits < SPLITS_MAX && self.generator.rng.chance(splits) {
                 self.split(command.slot_with(&self.model.pins));
@@ -157,12 +167,7 @@ impl Run {
             kept.filter(|slot| slots.contains(*slot)).map_or(rng.chance(0.5), |slot| upper.contains(slot));
         self.splits += 1;
         let number = Index(self.log.len() as u64 + 1);
-        let join = Change::Join {
-            directory: DirectoryId(number.0.into()),
-            addresses: Addresses { peer: number.to_string(), client: String::new() },
-            levels: Levels::default(),
-            purpose: MemberPurpose::Split { at: None },
-        };
+        let join = join(number.0, MemberPurpose::Split { at: None });
         let end = if is_child { SplitStep::Bootstrap(number) } else { SplitStep::Commit(number) };
         let steps = [SplitStep::Begin { at: upper.first, servers: 1 }, SplitStep::Cut(number), end];
         let changes = iter::once(join).chain(steps.map(Change::Split));
@@ -297,6 +302,8 @@ impl Run {
         self.log.push(entry);
         verify(self.machine.store()).unwrap();
         self.work += self.machine.store().len() as u64;
+        self.work +=
+            indexes(self.machine.store()).unwrap().iter().map(|index| 10 + index.bytes / 100).sum::<u64>();
         outcomes.into_iter().next().map(|(_, outcome)| outcome)
     }
 
@@ -324,6 +331,11 @@ impl Run {
     pub fn store(&self) -> &MemStore {
         self.machine.store()
     }
+}
+
+fn join(number: u64, purpose: MemberPurpose) -> Change {
+    let addresses = Addresses { peer: number.to_string(), client: String::new() };
+    Change::Join { directory: DirectoryId(number.into()), addresses, levels: Levels::KNOWN, purpose }
 }
 
 fn has_error(reply: &Reply) -> bool {

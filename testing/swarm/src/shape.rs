@@ -17,6 +17,8 @@ const TYPES: [&str; 9] =
 /// Families with most of the code, and most of the thresholds.
 const COLLECTIONS: [&str; 5] = ["hashes", "lists", "sets", "sorted sets", "streams"];
 
+/// The family that only `tests/work.rs` uses. Random requests must be valid at feature level 1.
+const SEARCH: &str = "search";
 /// The family of documents has keys of its own, too. A plain `redis-server` lacks it.
 const JSON: &str = "json";
 
@@ -250,7 +252,9 @@ impl Shape {
 
     /// Turns a shape into one in which a few hundred choices can reach any command and any limit.
     fn hostile(mut self) -> Shape {
-        self.commands.0.extend(Syntax::all().iter().filter(|syntax| syntax.family != "connection"));
+        self.commands
+            .0
+            .extend(Syntax::all().iter().filter(|syntax| !["connection", SEARCH].contains(&syntax.family)));
         let limits = Limits {
             key_bytes_max: 64,
             value_bytes_max: 18_000,
@@ -269,6 +273,14 @@ impl Shape {
             limits,
             ..self
         }
+    }
+
+    /// Whether the run should also [change indexes](crate::Generator::index_command).
+    pub fn has_indexes(&self) -> bool {
+        let has_documents = self.types.contains(&"hashes") || self.types.contains(&JSON);
+        has_documents
+            && matches!(self.target, Target::Machine | Target::Simulator)
+            && !self.seed.is_multiple_of(3)
     }
 
     /// Whether all members and values are short, and no hash, set or sorted set has more than a
@@ -302,8 +314,9 @@ fn draw_commands(rng: &mut Rng, types: &[&str], target: Target) -> Commands {
     let (share, growth) = if target == Target::Server { (1.0, 10) } else { (share, growth) };
     let mut commands = Vec::new();
     for syntax in Syntax::all() {
-        let is_allowed =
-            !left_out.0.contains(&syntax.family) && !left_out.1.iter().any(|mark| syntax.has_mark(*mark));
+        let is_allowed = syntax.family != SEARCH
+            && !left_out.0.contains(&syntax.family)
+            && !left_out.1.iter().any(|mark| syntax.has_mark(*mark));
         let times =
             match (types.contains(&syntax.family), TYPES.contains(&syntax.family) || syntax.family == JSON) {
                 _ if !is_allowed || target == Target::Server && syntax.line.contains("soon-ms") => 0,

@@ -1,7 +1,7 @@
 //! Checks of database sizes and their limits. `verify` also recomputes the sizes after each entry.
 
 use bytes::Bytes;
-use pontoon_kv::{Command, Database, Machine, MemStore, Reply, keyspaces};
+use pontoon_kv::{Command, Database, Machine, MemStore, Reply, indexes, keyspaces};
 use pontoon_resp::ErrorCode;
 
 use crate::model::State;
@@ -46,8 +46,8 @@ pub(crate) fn is_oom(reply: &Reply) -> bool {
     matches!(reply, Reply::Error(error) if ErrorCode::OutOfMemory.begins(error))
 }
 
-/// Checks that each database's size is the sum of its keys' `MEMORY USAGE`. The reaper must have no
-/// work, because expired keys count until they are removed.
+/// Checks that each database's size is the sum of its keys' `MEMORY USAGE` and its indexes. The
+/// reaper must have no work, because expired keys count until they are removed.
 pub(crate) fn check_sums(machine: &Machine<MemStore>, state: State) {
     for keyspace in keyspaces(machine.store(), &machine.read_context()).unwrap() {
         let read = |words: &[Bytes]| state(&Command::parse(keyspace.database, words).unwrap());
@@ -59,6 +59,12 @@ pub(crate) fn check_sums(machine: &Machine<MemStore>, state: State) {
             };
             bytes as u64
         };
-        assert_eq!(keys.into_iter().map(usage).sum::<u64>(), keyspace.bytes, "{keyspace:?}");
+        let indexes =
+            indexes(machine.store()).unwrap().into_iter().filter(|index| index.database == keyspace.database);
+        assert_eq!(
+            keys.into_iter().map(usage).chain(indexes.map(|index| index.bytes)).sum::<u64>(),
+            keyspace.bytes,
+            "{keyspace:?}"
+        );
     }
 }

@@ -11,8 +11,8 @@ use std::{
 
 use bytes::Bytes;
 use pontoon_kv::{
-    Applied, CallId, Change, ClusterTime, Command, CommandError, Database, Entry, Guard, Index, Machine,
-    MemStore, NodeId, Outcome, Proposal, Proposals, Reply, Seq, SessionKind, Term,
+    Applied, CallId, Change, ClusterTime, Command, CommandError, Database, Entry, FeatureLevel, Guard, Index,
+    Machine, MemStore, NodeId, Outcome, Proposal, Proposals, Reply, Seq, SessionKind, Term,
     fuzz::dry_run,
     registry::{self, CommandTree, Keys},
 };
@@ -122,6 +122,9 @@ fn only_known_writes_grow_with_the_size_of_a_key() {
         "xackdel xadd xautoclaim xdelex xtrim zrangestore zremrangebylex zremrangebyrank zremrangebyscore";
     /// Writes that search a whole document, if their path says so, without a reply for each match.
     const SEARCHING: &str = "json.arrtrim json.clear json.del json.forget json.merge json.mset json.set";
+    /// Writes that change the catalog of indexes, which has a high fixed price, or that delete all
+    /// documents of an index.
+    const INDEXING: &str = "ft.aliasadd ft.aliasdel ft.aliasupdate ft.create ft.drop ft.dropindex";
     /// Writes whose steps don't depend on a key.
     const SCRIPTS: &str = "eval evalsha fcall script|flush";
     const STEPS_MAX: u64 = 300;
@@ -139,7 +142,10 @@ fn only_known_writes_grow_with_the_size_of_a_key() {
     });
     assert_eq!(
         growing,
-        [COPYING, SPLITTABLE, SEARCHING, SCRIPTS].iter().flat_map(|names| names.split(' ')).collect()
+        [COPYING, SPLITTABLE, SEARCHING, INDEXING, SCRIPTS]
+            .iter()
+            .flat_map(|names| names.split(' '))
+            .collect()
     );
 }
 
@@ -206,9 +212,10 @@ fn with_more_keys(command: &Command, repeats: usize) -> Option<Command> {
     Command::new(command.spec(), command.database(), &args).ok()
 }
 
-/// Returns a machine with a library, a script, and two keys of each family and size.
+/// Returns a machine with a library, a script, two keys of each family and size, and an index of
+/// each size.
 fn filled_machine() -> Machine<MemStore> {
-    let mut machine = Machine::open(MemStore::new(), Applied::default()).unwrap();
+    let mut machine = Machine::open(MemStore::new(), Applied::at_level(FeatureLevel::SEARCH)).unwrap();
     let call = CallId { node: NodeId(1), nonce: 1 };
     let opened = apply(&mut machine, Proposal::Open { call, kind: SessionKind::Server, random: 0 });
     let Outcome::Opened(session) = opened else { panic!("{opened:?}") };
@@ -252,6 +259,13 @@ fn filled_machine() -> Machine<MemStore> {
                 }
             }
             execute(&mut machine, family, size, "COPY key key", 0);
+        }
+        let create = "FT.CREATE index-name PREFIX 1 index-name SKIPINITIALSCAN SCHEMA T TEXT G TAG N NUMERIC \
+            V VECTOR FLAT 6 TYPE FLOAT32 DIM 1 DISTANCE_METRIC L2";
+        execute(&mut machine, "search", size, create, 0);
+        execute(&mut machine, "search", size, "FT.ALIASUPDATE ALIAS index-name", 0);
+        for number in 0..size.members.min(300) {
+            execute(&mut machine, "search", size, "HSET indexed T member G target N score V BBBB", number);
         }
     }
     for line in ["SCRIPT LOAD script", "FUNCTION LOAD library", "SET number 1"] {
@@ -358,6 +372,11 @@ impl Arguments<'_> {
             "database" => (1 - number % 2).to_string(),
             "seconds" | "milliseconds" | "soon-ms" | "later" | "later-ms" | "time" | "time-ms"
             | "distance" => "100000".into(),
+            "index-name" => self.first.name.into(),
+            "indexed" => format!("{} {number}", self.first.name),
+            "attribute" => format!("a{number}"),
+            "text-query" => r#"-(%%%x0001%%% | *01* | w'*0?0*x' | "x0 x1" | @G:{*02} | @N:[5 9])"#.into(),
+            "vector-query" => "@N:[1 +inf]=>[KNN 1000 @V $V]".into(),
             "lookup" => "*".into(),
             "type" => "i64".into(),
             "type-name" => "hash".into(),

@@ -12,7 +12,9 @@ use crate::{
     exec::{
         acl::UserId,
         command::{Args, Sender},
-        spec::{BATCH, CHANGES_METADATA, Categories, CommandTree, RUNS_SCRIPT, Spec, WHOLE_DATABASE},
+        spec::{
+            BATCH, CHANGES_METADATA, Categories, CommandTree, RUNS_SCRIPT, Spec, USES_INDEXES, WHOLE_DATABASE,
+        },
         turn::{Claim, Turn, Waiter},
     },
 };
@@ -87,7 +89,7 @@ fn read(from: &mut Decoder, may_hold_commands: bool) -> Result<Command, DecodeEr
         _ => (Sender::Client, database),
     };
     let flag = match database & (BY_USER | BY_AUTHOR) {
-        BY_USER if spec.has(RUNS_SCRIPT) => BY_USER,
+        BY_USER if spec.has(RUNS_SCRIPT | USES_INDEXES) => BY_USER,
         BY_AUTHOR if !spec.has(BATCH) && spec.number != CLAIM.number => BY_AUTHOR,
         _ => 0,
     };

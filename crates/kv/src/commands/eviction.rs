@@ -36,7 +36,7 @@ fn evict(call: &mut Call) -> Result<Reply, Failure> {
         return Ok(Reply::Integer(0));
     }
     for [key, revision] in call.args().as_chunks().0 {
-        if call.counts(call.database())?.bytes <= quota.target_bytes() {
+        if call.counts(call.database())?.bytes <= quota.target_bytes() || !call.can_afford_eviction() {
             break;
         }
         let revision = revision[..].try_into().map_err(|_| CommandError::SYNTAX)?;

@@ -154,7 +154,7 @@ fn execute(call: &mut Call, at: usize, database: Database, words: &[Bytes]) -> R
         let code = if error.is_of_limit() { ErrorCode::Exceeded } else { ErrorCode::Failed };
         Failure::from(CommandError::from(format!("{code} {at} {error}")))
     };
-    let command = Command::parse(database, words).map_err(failed)?;
+    let command = Command::parse_at_level(call.level(), database, words).map_err(failed)?;
     command.check(call.limits()).map_err(|error| CommandError::from(format!("EXCEEDED {at} ERR {error}")))?;
     match call.execute(&command) {
         Ok(Reply::Error(text)) => Err(failed(text.into())),

@@ -1,18 +1,14 @@
 //! JSON commands, documented for users in `docs/json.md`.
 //!
-//! A command loads an [`excerpt`], which is the text of the document or of the entries that its
-//! path can reach, and [`search`] finds the matches in it. A write then builds a new text with
-//! [`rewrite`], and only the changed entries are stored. The [`meter`] accounts for all this work.
+//! A command loads an excerpt, which is the text of the document or of the entries that its path
+//! can reach, and finds the matches in it with [`crate::exec::json`]. A write then builds a new
+//! text with [`rewrite`], and only the changed entries are stored.
 //!
 //! A `$` path returns one result per match. With a legacy path, a read reports on the first match
 //! and a write on the last match of the right type.
 
-mod excerpt;
-mod meter;
-mod pattern;
 mod reads;
 mod rewrite;
-mod search;
 mod updates;
 mod writes;
 

@@ -6,7 +6,7 @@ use bytes::Bytes;
 
 use super::{registry, transactions::parse_batch};
 use crate::{
-    Command, CommandError, Database,
+    Command, CommandError, Database, FeatureLevel, Levels,
     exec::{
         command::Args,
         spec::{BATCH, CommandTree, Spec},
@@ -20,8 +20,17 @@ impl Command {
     ///
     /// Returns an error if the name is not a state machine command, or [`Command::new`] fails.
     pub fn parse(database: Database, words: &[Bytes]) -> Result<Command, CommandError> {
-        let spec = words.first().and_then(|name| registry::find(name)).ok_or(CommandError::NOT_ON_DATA)?;
-        Command::new(spec, database, &words[1..])
+        Command::parse_at_level(Levels::KNOWN.highest, database, words)
+    }
+
+    /// Like [`Command::parse`], but fails exactly as a binary that knows no later level does.
+    pub(crate) fn parse_at_level(
+        level: FeatureLevel,
+        database: Database,
+        words: &[Bytes],
+    ) -> Result<Command, CommandError> {
+        let spec = words.first().and_then(|name| registry::find(name)).filter(|spec| spec.since <= level);
+        Command::new_at_level(level, spec.ok_or(CommandError::NOT_ON_DATA)?, database, &words[1..])
     }
 
     /// Creates a command. `args` don't include its name, but they do include a subcommand.
@@ -31,9 +40,19 @@ impl Command {
     /// Returns an error if the subcommand is unknown, the number of arguments is wrong, or a
     /// `BATCH` is malformed.
     pub fn new(spec: &'static Spec, database: Database, args: &[Bytes]) -> Result<Command, CommandError> {
+        Command::new_at_level(Levels::KNOWN.highest, spec, database, args)
+    }
+
+    #[inline]
+    fn new_at_level(
+        level: FeatureLevel,
+        spec: &'static Spec,
+        database: Database,
+        args: &[Bytes],
+    ) -> Result<Command, CommandError> {
         let spec = spec.resolve(args)?;
         let args = match args {
-            _ if spec.has(BATCH) => Args::Commands(parse_batch(database, args)?.into()),
+            _ if spec.has(BATCH) => Args::Commands(parse_batch(level, database, args)?.into()),
             [] => Args::Zero,
             [one] => Args::One(one.clone()),
             [first, second] => Args::Two([first.clone(), second.clone()]),

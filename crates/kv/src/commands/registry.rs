@@ -26,7 +26,7 @@
 //! - **Number**: identifies the command in the log, so it is never changed or reused. Take the
 //!   lowest free number of the file's range: strings 1, bits 32, keys 48, expiry 80, transactions
 //!   96, scripts 104, pub/sub 120, hashes 128, lists 160, sets 192, sorted sets 224, streams 272,
-//!   geo 304, HyperLogLog 320, JSON 336.
+//!   geo 304, HyperLogLog 320, JSON 336, search 368.
 //! - **Arity, [`Class`] and [`Keys`]**: as Redis shows them in `COMMAND INFO`. Arity counts
 //!   the command's name, and a negative arity is a minimum. An arity must never become stricter,
 //!   because replicas would refuse old log entries. `READONLY` commands are executed without a log
@@ -59,11 +59,11 @@
 
 use super::{
     bits, blocking, dump, eviction, expiry, functions, geo, hashes, hyperloglog, import, json, keys, lists,
-    pubsub, scripts, sets, sort, sorted_sets, streams, strings, transactions, turns,
+    pubsub, scripts, search, sets, sort, sorted_sets, streams, strings, transactions, turns,
 };
 pub use crate::exec::spec::*;
 
-const TABLES: [&[Spec]; 25] = [
+const TABLES: [&[Spec]; 26] = [
     strings::SPECS,
     bits::SPECS,
     keys::SPECS,
@@ -89,6 +89,7 @@ const TABLES: [&[Spec]; 25] = [
     hyperloglog::SPECS,
     streams::SPECS,
     json::SPECS,
+    search::SPECS,
 ];
 
 /// All commands of the state machine that clients can send, without their subcommands.

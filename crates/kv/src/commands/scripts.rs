@@ -161,7 +161,7 @@ pub(super) fn run(call: &mut Call, text: &[u8], function: Option<&Function>) -> 
     let script = Script { text, keys, arguments, seed };
     let flags = function.map_or_else(|| Flags::of(text).unwrap_or_default(), |function| function.flags);
     let only_reads = call.spec().has(READONLY) || flags.no_writes();
-    let (database, user) = (call.database(), call.script_user()?);
+    let (database, user) = (call.database(), call.user()?);
     let mut host =
         Data { account: Account::open(call), call, only_reads, user, compared: 0, database, failure: None };
     let (result, cost) = with_interpreter(|interpreter| {
@@ -235,7 +235,10 @@ impl Data<'_, '_, '_> {
         if spec.has(BLOCKING) && !matches!(spec.keys, Keys::Streams) {
             command.blocking_call()?;
         }
-        Ok(command)
+        Ok(match &self.user {
+            Some(user) if spec.has(USES_INDEXES) => command.run_by(user),
+            _ => command,
+        })
     }
 
     /// Checks the permissions of the script's user.
@@ -401,6 +404,10 @@ fn value_of(reply: Reply, protocol: Protocol) -> Value {
             let [resp2, resp3] = *forms;
             value_of(if protocol == Protocol::Resp3 { resp3 } else { resp2 })
         }
+        Reply::Table(table) => value_of(table.into_reply(match protocol {
+            Protocol::Resp2 => pontoon_resp::Protocol::Resp2,
+            Protocol::Resp3 => pontoon_resp::Protocol::Resp3,
+        })),
         Reply::Set(replies) => Value::Set(all(replies)),
         Reply::Verbatim(text) => Value::Verbatim(*b"txt", text),
         Reply::BigNumber(digits) => Value::BigNumber(digits.into_owned().into()),

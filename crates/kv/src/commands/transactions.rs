@@ -4,7 +4,7 @@ use bytes::Bytes;
 
 use super::registry::find;
 use crate::{
-    Call, Command, CommandError, Database, Failure, Reply,
+    Call, Command, CommandError, Database, Failure, FeatureLevel, Reply,
     exec::spec::*,
     redis::{argv::integer, numbers::parse_integer},
     store::limits::COMMAND_PARTS_MAX,
@@ -104,7 +104,11 @@ fn unchanged(call: &mut Call) -> Result<Reply, Failure> {
 }
 
 /// Parses `count {argc command args...}...`, where `argc` counts the command's name, too.
-pub(crate) fn parse_batch(database: Database, args: &[Bytes]) -> Result<Vec<Command>, CommandError> {
+pub(crate) fn parse_batch(
+    level: FeatureLevel,
+    database: Database,
+    args: &[Bytes],
+) -> Result<Vec<Command>, CommandError> {
     let count = parse_size(&args[0])?;
     if count == 0 || count > COMMAND_PARTS_MAX {
         let text = format!("ERR not executed: BATCH takes 1 to {COMMAND_PARTS_MAX} commands");
@@ -121,7 +125,7 @@ pub(crate) fn parse_batch(database: Database, args: &[Bytes]) -> Result<Vec<Comm
         if find(name).is_some_and(|spec| spec.has(BATCH)) {
             return Err(CommandError::new("ERR not executed: BATCH cannot be nested"));
         }
-        commands.push(Command::parse(database, words)?);
+        commands.push(Command::parse_at_level(level, database, words)?);
         rest = after;
     }
     if rest.is_empty() { Ok(commands) } else { Err(CommandError::SYNTAX) }

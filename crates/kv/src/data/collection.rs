@@ -26,6 +26,7 @@ mod member;
 mod page;
 mod paged;
 mod pages;
+mod postings;
 mod records;
 mod sorted_set;
 mod stream;
@@ -42,6 +43,7 @@ pub(crate) use self::{
     page::Entry,
     paged::Paged,
     pages::Pages,
+    postings::PostingList,
     records::{GROWTH_BYTES, Record, Records, copy_to_splice, fetch_page, splice},
     sorted_set::SortedSet,
     stream::{

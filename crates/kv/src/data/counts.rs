@@ -20,7 +20,7 @@ pub(crate) struct Counts {
     pub(crate) expiries_ms: u128,
     /// Hashes in which a field has an expiry.
     pub(crate) expiring_hashes: u64,
-    /// Total [size](key_bytes) of the keys.
+    /// Total [size](key_bytes) of the keys, plus the size of their indexes.
     pub(crate) bytes: u64,
 }
 

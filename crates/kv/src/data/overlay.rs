@@ -24,6 +24,7 @@ use super::{
     audits::Audits,
     counts::Counts,
     databases::{Databases, Emptied, database_key},
+    index::{Catalog, CatalogMark},
     reaper::Orphan,
     record::{Chunked, Head, Stored, Value},
     touches::Touches,
@@ -55,6 +56,7 @@ pub(crate) struct Overlay<'a> {
 
     // Decoded copies of system records, which the machine carries from batch to batch.
     pub(crate) databases: Databases,
+    pub(crate) indexes: Catalog,
     pub(crate) clock: ClockState,
     /// The last time that `TIME` returned, in microseconds.
     pub(crate) time_us: u64,
@@ -80,6 +82,7 @@ pub(crate) struct Overlay<'a> {
 pub(crate) struct Savepoint {
     cleanup: cleanup::Mark,
     databases: usize,
+    pub(crate) indexes: CatalogMark,
     touches: usize,
     audits: usize,
     outbox: usize,
@@ -105,6 +108,7 @@ impl<'a> Overlay<'a> {
             undo_databases: Vec::new(),
             expected_key: None,
             databases,
+            indexes: Catalog::default(),
             clock: ClockState::default(),
             time_us: 0,
             is_importing: false,
@@ -170,7 +174,8 @@ impl<'a> Overlay<'a> {
     pub(crate) fn finish(mut self) -> (WriteBatch, Vec<Message>) {
         assert!(self.savepoints.is_empty(), "a savepoint is still open");
         for (database, counts) in self.ledger.changed(0) {
-            let change = if counts.keys == 0 { Change::Deleted } else { Change::Replaced(counts.encode()) };
+            let change =
+                if counts == Counts::default() { Change::Deleted } else { Change::Replaced(counts.encode()) };
             self.batch.put(self.arena.copy(&Counts::key(database)), change);
         }
         (self.batch.finish(), self.outbox.finish())
@@ -184,6 +189,7 @@ impl<'a> Overlay<'a> {
         Savepoint {
             cleanup: self.cleanup.mark(),
             databases: self.undo_databases.len(),
+            indexes: self.indexes.mark(),
             touches: self.touches.list.len(),
             audits: self.audits.list.len(),
             outbox: self.outbox.mark(),
@@ -208,6 +214,7 @@ impl<'a> Overlay<'a> {
         for (database, before) in self.undo_databases.drain(savepoint.databases..).rev() {
             self.databases[database] = before;
         }
+        self.indexes.undo(savepoint.indexes);
         self.touches.list.truncate(savepoint.touches);
         self.audits.list.truncate(savepoint.audits);
         self.ledger.undo(self.savepoints.len());
@@ -239,6 +246,7 @@ impl<'a> Overlay<'a> {
         let before = mem::replace(&mut self.databases[database], emptied);
         self.undo_databases.push((database, before));
         self.touches.add_all();
+        self.drop_indexes(database);
         self.put(database_key(database), Some(emptied.encode()));
         self.ledger.set(database, self.savepoints.len(), Counts::default());
     }

@@ -105,6 +105,7 @@ pub(crate) fn reap(
     if !state.databases.has_lost_slots {
         return Ok(());
     }
+    state.drop_lost_indexes()?;
     let mut all = LostSlots::load_all(&*state)?;
     // The entry of the split counts as much as an entry ever does. So a small shard never shows
     // wrong counts.

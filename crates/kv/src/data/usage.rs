@@ -11,7 +11,7 @@ pub(crate) const ELEMENTS_PER_STEP: u64 = 32;
 /// Number of bytes that can be copied into new memory for the price of an element.
 pub(crate) const BYTES_PER_ELEMENT: u64 = 16;
 /// Number of bytes that weigh as much as a step: see [`Usage::weight`].
-const STEP_WEIGHT: u64 = 512;
+pub(crate) const STEP_WEIGHT: u64 = 512;
 
 /// Price of the first change of a record, in elements. It includes the insert into the memtable.
 const CHANGE_ELEMENTS: u64 = 48;

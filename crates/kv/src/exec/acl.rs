@@ -2,8 +2,9 @@
 //!
 //! Users are part of the replicated state, and a server checks each request on arrival
 //! ([`User::permit`]). A script's commands are known only at run time, so its log entry carries the
-//! user and every replica checks them. Replicas also recheck the author of an ACL change, because
-//! the proposing server may not yet have seen a revocation.
+//! user and every replica checks them. The same applies to the key prefixes of a search index.
+//! Replicas also recheck the author of an ACL change, because the proposing server may not yet have
+//! seen a revocation.
 
 mod rules;
 mod users;
@@ -23,7 +24,7 @@ pub use self::{
 use super::spec::{Access, BATCH, Effect, KEY_PATTERNS, KeyFlags, NO_AUTH, Spec};
 use crate::{
     Command, Index,
-    redis::glob::{matches, matches_counting},
+    redis::glob::{is_open_ended, matches, matches_counting},
 };
 
 /// Name of the user whose permissions a client has until it authenticates.
@@ -228,6 +229,15 @@ impl User {
             }
         }
         Ok(())
+    }
+
+    /// Whether a single pattern gives the user this access to every key that starts with `prefix`.
+    /// Adds the number of character comparisons to `compared`.
+    pub(crate) fn may_access_prefix(&self, prefix: &[u8], access: Access, compared: &mut u64) -> bool {
+        self.keys.iter().filter(|own| own.access.contains(access)).any(|own| {
+            *compared += 1 + own.pattern.len() as u64;
+            is_open_ended(&own.pattern) && matches_counting(&own.pattern, prefix, compared)
+        })
     }
 
     /// Number of the user's passwords, patterns and rules for commands.

@@ -8,6 +8,7 @@ mod collections;
 mod corruption;
 mod expiries;
 mod import;
+pub(crate) mod index;
 mod key_events;
 mod scans;
 mod scripts;
@@ -21,10 +22,15 @@ use std::ops::Range;
 
 use bytes::Bytes;
 
-pub(crate) use self::{budget::Budget, slots::SlotUse, space::SpaceUse, writes::OpenKey};
+pub(crate) use self::{
+    budget::Budget,
+    slots::SlotUse,
+    space::{SpaceUse, database_full},
+    writes::OpenKey,
+};
 use super::{
     command::{Args, Sender},
-    spec::{INTERNAL, READONLY, RUNS_SCRIPT, Spec},
+    spec::{INTERNAL, READONLY, RUNS_SCRIPT, Spec, USES_INDEXES},
 };
 use crate::{
     CachedStrings, ClockState, ClusterTime, Command, CommandError, Database, Failure, FeatureLevel, Limit,
@@ -134,7 +140,14 @@ impl<'a, 's> Call<'a, 's> {
         };
         let result = self.use_named_keys().and_then(|()| self.check_import());
         let result = result.and_then(|()| (self.command.spec().function)(&mut self));
-        let result = result.and_then(|reply| self.check_saved(reply));
+        let mut result = result.and_then(|reply| self.check_saved(reply));
+        if let (State::Log(state), Some(savepoint)) = (&self.state, &savepoint)
+            && !state.indexes.changes.is_empty()
+            && result.is_ok()
+            && let Err(failure) = self.update_indexes(savepoint.indexes.changes)
+        {
+            result = Err(failure);
+        }
         if let (State::Log(state), Some(savepoint)) = (&mut self.state, savepoint) {
             match &result {
                 Ok(_) => state.close_savepoint(),
@@ -153,6 +166,9 @@ impl<'a, 's> Call<'a, 's> {
             Err(Failure::WrongSlot) => (CommandError::CROSS_SLOT, 0),
             Err(Failure::Store(StoreError::Corrupt(reason))) if self.uses_only_values() => {
                 self.blame(reason)?
+            }
+            Err(Failure::Store(StoreError::Corrupt(reason))) if self.spec().has(USES_INDEXES) => {
+                (index::corruption_error(&reason), 0)
             }
             Err(Failure::Store(error)) => return Err(error),
             Err(Failure::Undecided) => {

@@ -12,7 +12,7 @@ use super::{
     blocking::BlockingCall,
     spec::{
         ANY_SLOT, CHANGES_METADATA, CONSUMES, DENYOOM, Keys, PUBSUB, READONLY, RETURNS_VALUES, RUNS_SCRIPT,
-        Spec, TAKES_DUMP, WHOLE_DATABASE, WRITE,
+        Spec, TAKES_DUMP, USES_INDEXES, WHOLE_DATABASE, WRITE,
     },
     turn::{Claim, Turn},
 };
@@ -52,7 +52,7 @@ pub(crate) enum Args {
     One(Bytes),
     Two([Bytes; 2]),
     Many(Arc<[Bytes]>),
-    /// Arguments of a script that runs with a user's permissions. Other scripts may do everything.
+    /// Arguments of a script or a search command that is limited to a user's permissions.
     ByUser(UserId, Arc<[Bytes]>),
     /// A username and the arguments of an auditable command. The name is used only for auditing.
     ByAuthor(Bytes, Arc<[Bytes]>),
@@ -112,7 +112,7 @@ impl Command {
         self.args.as_slice()
     }
 
-    /// The user whose permissions apply to the command's script. `None`: the script may do
+    /// The user whose permissions are checked during execution. `None`: the command may do
     /// everything.
     pub(crate) fn user(&self) -> Option<&UserId> {
         match &self.args {
@@ -129,7 +129,7 @@ impl Command {
         }
     }
 
-    /// Attaches the user to the command, to restrict its scripts and to attribute audit records.
+    /// Attaches the user to the command, to restrict its execution and attribute audit records.
     pub(crate) fn run_by(mut self, user: &User) -> Command {
         if let Args::Commands(commands) = &self.args {
             if commands.iter().any(|part| part.is_restricted_for(user) || part.names(user)) {
@@ -145,6 +145,7 @@ impl Command {
 
     fn is_restricted_for(&self, user: &User) -> bool {
         self.spec.has(RUNS_SCRIPT) && !user.is_unrestricted()
+            || self.spec.has(USES_INDEXES) && !user.has_all_keys()
     }
 
     /// Whether the log needs the user's name. Only a write that may change any key can be or call
@@ -217,14 +218,15 @@ impl Command {
     }
 
     /// The slot of each key and shard channel that the command names. In a pinned database, a
-    /// script and a proxy's `SCAN` name the pin even without a key.
+    /// script, a search command and a proxy's `SCAN` name the pin even without a key.
     pub(crate) fn slots(&self, pins: Pins) -> impl Iterator<Item = Slot> {
         let parts = self.parts().iter().filter(|part| !part.spec.has(ANY_SLOT));
         parts.flat_map(move |part| {
             // Channels belong to no database.
             let pin = if part.spec.has(PUBSUB) { None } else { pins.get(part.database.number()) };
             let covers_database = part.sender == Sender::Proxy && part.spec.has(WHOLE_DATABASE);
-            let implied = if part.spec.has(RUNS_SCRIPT) || covers_database { pin } else { None };
+            let implied =
+                if part.spec.has(RUNS_SCRIPT | USES_INDEXES) || covers_database { pin } else { None };
             let named = part.spec.keys_and_channels(part.args());
             named.map(move |key| pin.unwrap_or_else(|| Slot::of(key))).chain(implied)
         })

@@ -17,7 +17,7 @@ pub struct Keyspace {
     pub average_ttl_ms: u64,
     /// Hashes in which a field has a time to live.
     pub expiring_hashes: u64,
-    /// Total size of the keys: the sum of their `MEMORY USAGE`.
+    /// Total size of the keys: the sum of their `MEMORY USAGE`, plus the size of their indexes.
     pub bytes: u64,
 }
 

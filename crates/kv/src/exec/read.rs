@@ -11,6 +11,10 @@ use crate::{
     store::layout::head_key,
 };
 
+/// A query whose documents may have just expired is repeated in the log, unless it has more steps
+/// than this. A longer one would hold up the writes.
+const LOGGED_QUERY_STEPS_MAX: u64 = 8_192;
+
 /// Everything that a read depends on, except for the records. The context must be at least as new
 /// as the read index.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -153,7 +157,11 @@ pub fn read(
     assert!(command.is_read(), "a write came in as a read");
     let mut budget = Budget::new(context.reply_bytes_max(), true);
     let reply = Call::on_view(command, context, &mut budget, reader).run()?;
-    if budget.is_undecided {
+    let is_short = || {
+        budget.read_steps() <= LOGGED_QUERY_STEPS_MAX
+            && reply.bytes() <= context.limits.write_reply_bytes_max()
+    };
+    if budget.is_undecided || budget.has_pending_expiry && is_short() {
         return Ok(Err(Unanswered::Undecided));
     }
     if let SlotUse::Unowned(slot) = budget.slots {

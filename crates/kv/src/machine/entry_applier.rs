@@ -23,7 +23,7 @@ use crate::{
     },
     exec::{
         acl::Users,
-        call::{Budget, Call, SlotUse},
+        call::{Budget, Call, SlotUse, index::background},
     },
     mutants::{self, Mutant, planted},
 };
@@ -136,6 +136,8 @@ impl EntryApplier<'_, '_> {
         }
         Databases::reap(self.state, share)?;
         slots::reap(self.state, share, entry.data.is_empty(), &self.members.limits)?;
+        let weight = background::share(elapsed_ms, entry.data.is_empty(), &self.members.limits);
+        background::after_entry(self.state, weight, &self.members.limits)?;
         self.reaper.run(share, self.state)
     }
 
@@ -149,6 +151,7 @@ impl EntryApplier<'_, '_> {
             Proposals::decode_with_proposer(entry.data.clone()).map_err(|error| unreadable(entry, error))?;
         if let Some(proposer) = proposer {
             self.state.entry.set_disk_space(proposer.disk_space);
+            self.state.update_backfill_pause();
         }
         let seen = proposer.map(|proposer| self.slow_steps.seen_by(proposer));
         outcomes.reserve(proposals.len());
@@ -178,6 +181,9 @@ impl EntryApplier<'_, '_> {
             };
             let steps_before = self.state.usage.steps;
             let outcome = self.proposal(position, proposal, wanted, must_wait, proposer.is_some())?;
+            if !self.state.indexes.debts.is_empty() {
+                background::after_request(self.state, &self.members.limits)?;
+            }
             if let Proposal::Server { command, .. } = proposal {
                 self.slow_steps.count(command, self.state.usage.steps - steps_before, is_late, self.state);
             }

@@ -17,6 +17,7 @@ use crate::{
         counts::{Counts, key_bytes},
         databases::scan_heads,
         import::Import,
+        index,
         record::{Head, Revision},
     },
     redis::slot::ScanPosition,
@@ -166,7 +167,7 @@ impl Hand {
             bytes if bytes > quota.bytes_max / 10 * 11 => 2,
             _ => 4,
         };
-        let (mut victims, mut excess_bytes) = (Vec::new(), counts.bytes - quota.target_bytes());
+        let (mut victims, mut excess_bytes) = (Vec::new(), overrun.excess_key_bytes()?);
         let mut pick = |window: &mut Vec<Candidate>| {
             for candidate in window.iter_mut() {
                 candidate.score /= 1 + GHOST_WEIGHT * self.ghosts.count(&candidate.key);
@@ -220,6 +221,13 @@ impl Lap {
 }
 
 impl Overrun<'_> {
+    /// The total size of the keys to evict, if each takes a proportional part of the indexes along.
+    fn excess_key_bytes(&self) -> Result<u64, StoreError> {
+        let (total, excess) = (self.counts.bytes, self.counts.bytes - self.quota.target_bytes());
+        let key_bytes = total.saturating_sub(index::bytes_in(self.view, self.database)?).max(1);
+        Ok((u128::from(excess) * u128::from(key_bytes)).div_ceil(total.into()) as u64)
+    }
+
     /// Scores a key by its age, if it may be evicted.
     fn candidate(&self, store_key: &Bytes, record: Bytes) -> Option<Candidate> {
         let (head, tail) = Head::of_scan(store_key, record);

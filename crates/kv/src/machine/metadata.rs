@@ -108,7 +108,7 @@ pub(super) fn adopt(
         return Ok(Outcome::Done);
     }
     let level = members.limits.level;
-    // A setting may need a feature level that this shard gets later.
+    // A setting or an ACL category may need a feature level that this shard gets later.
     let Some(new) = Records::decode(copy.clone()).ok().filter(|new| new.check(level).is_ok()) else {
         return Ok(Outcome::Refused(Refusal::Setting));
     };
@@ -142,7 +142,9 @@ impl Records {
     /// Fails if a server couldn't run with these records.
     fn check(&self, level: FeatureLevel) -> Result<(), StoreError> {
         let store = MemStore::from_pairs(self.0.clone())?;
-        Users::load(&store)?;
+        for user in Users::load(&store)?.iter() {
+            user.check_level(level).map_err(|error| corrupt("a user record", error))?;
+        }
         Limits::load(&store, level)?;
         check_functions(&store)
     }

@@ -6,7 +6,7 @@
 use crate::{
     Command, CommandError, DiskSpace, Limits, Reply, StoreError,
     data::overlay::Overlay,
-    exec::call::{Budget, Call, SpaceUse},
+    exec::call::{Budget, Call, SpaceUse, database_full},
 };
 
 /// Executes a request, unless it lacks space. The reply is then an error, and nothing has changed.
@@ -48,11 +48,7 @@ fn refusal(
         && let Some(database) = state.grown_beyond(full_bytes)?
         && !state.are_quotas_suspended()?
     {
-        let state =
-            if limits.quotas.of(database).evicts() { "full, and eviction hasn't made room" } else { "full" };
-        return Ok(Some(CommandError::from(format!(
-            "OOM not executed: database {database} is {state}; delete keys, or raise db{database}-bytes-max"
-        ))));
+        return Ok(Some(database_full(database, limits)));
     }
     Ok(None)
 }

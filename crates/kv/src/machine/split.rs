@@ -16,8 +16,9 @@ use pontoon_resp::cluster::{ShardId, Slot, SlotRange};
 
 use super::shards::{Origin, Shard};
 use crate::{
-    Applied, CallId, Change, ClusterMode, ConfState, DecodeError, Entry, Index, Member, MemberPurpose,
-    Members, NodeId, Outcome, Proposal, Proposals, Reader, Refusal, SessionKind, StoreError, Term,
+    Applied, CallId, Change, ClusterMode, ConfState, Database, DecodeError, Entry, Index, Member,
+    MemberPurpose, Members, NodeId, Outcome, Proposal, Proposals, Reader, Refusal, SessionKind, StoreError,
+    Term,
     codec::{Decoder, Encoding, put_list, put_varint},
     data::{
         metadata::{LIBRARIES, USERS},
@@ -103,6 +104,9 @@ pub enum SplitRefusal {
     /// An import is open.
     #[error("an import is open")]
     Importing,
+    /// This database isn't pinned, and its search indexes can't span shards.
+    #[error("database {0} has a search index, but isn't pinned")]
+    SpreadIndex(Database),
     /// `cluster-mode` can't be changed once the first split has begun.
     #[error("a cluster with several shards must keep cluster-mode strict")]
     StaysStrict,
@@ -240,6 +244,9 @@ fn plan(
     }
     if state.is_importing {
         return Err(SplitRefusal::Importing);
+    }
+    if let Some(database) = state.spread_indexed_database() {
+        return Err(SplitRefusal::SpreadIndex(database));
     }
     let waits = |(node, member): (NodeId, &Member)| match member.purpose {
         MemberPurpose::Split { at } => Some((node, at)),

@@ -217,7 +217,7 @@ fn change_users(
     state: &mut Overlay<'_>,
 ) -> Result<Outcome, StoreError> {
     let (mut changed, savepoint) = (Users::clone(users), state.open_savepoint());
-    let reply = changed.change(author, change, state);
+    let reply = changed.change(author, change, members.limits.level, state);
     if members.has_shards() && USERS.used_bytes(state)?.is_none() {
         state.undo(savepoint);
         return Ok(Outcome::Reply(USERS.error.into()));

@@ -9,21 +9,22 @@ use bytes::Bytes;
 
 use super::{session::Sessions, slow_steps::SlowSteps, system::calls::LatestCalls};
 use crate::{
-    Applied, Corruption, Database, Encoding, Levels, Members, Reader, StoreError, Topic,
+    Applied, Corruption, Database, Encoding, Levels, Limits, Members, ReadContext, Reader, StoreError, Topic,
     commands::functions::FunctionRecord,
     data::{
         counts::Counts,
         databases::Databases,
         import::Import,
+        index::{self, Catalog},
         reaper::Orphan,
         record::{Chunked, Head, Stored, Value},
         slots::LostSlots,
         subscriptions::{SubscribingServers, load_counts},
     },
-    exec::acl::Users,
+    exec::{acl::Users, call::index::verify::verify as verify_indexes},
     store::{
         layout::{
-            CHUNK, EXPIRY, FUNCTION, HEAD, LIBRARY, ORPHAN, SYSTEM, ValueId, corrupt, database_of,
+            CHUNK, EXPIRY, FUNCTION, HEAD, INDEX, LIBRARY, ORPHAN, SYSTEM, ValueId, corrupt, database_of,
             expiry_key, is_head_key, parse_chunk_key, system_key, user_key,
         },
         try_scan,
@@ -35,6 +36,8 @@ use crate::{
 pub struct Findings {
     /// The keys whose values are corrupt.
     pub keys: Vec<Corruption>,
+    /// The first problem in a search index. Creating that index again fixes it.
+    pub index: Option<String>,
     /// The first inconsistency that affects no key, such as the pages that a corrupt value has left
     /// behind when it was removed.
     pub leftover: Option<String>,
@@ -46,8 +49,13 @@ pub struct Findings {
 ///
 /// Returns an error if the store fails, or has any corruption. The error names the first finding.
 pub fn verify(reader: &dyn Reader) -> Result<(), StoreError> {
-    let Findings { keys, leftover } = find_corruption(reader)?;
-    keys.first().map(Corruption::to_string).or(leftover).map(StoreError::Corrupt).map_or(Ok(()), Err)
+    let Findings { keys, index, leftover } = find_corruption(reader)?;
+    keys.first()
+        .map(Corruption::to_string)
+        .or(index)
+        .or(leftover)
+        .map(StoreError::Corrupt)
+        .map_or(Ok(()), Err)
 }
 
 /// Checks that all records can be decoded, that each chunk belongs to exactly one value, recorded
@@ -107,9 +115,10 @@ pub fn find_corruption(reader: &dyn Reader) -> Result<Findings, StoreError> {
         owners.add(orphan.id, orphan.next..orphan.end, None);
         Ok(())
     })?;
+    let index = check_indexes(reader, &applied, &databases, &mut owners)?;
     let by_value = owners.check(reader)?;
     let leftover = expiry_keys.first().map(|_| "an expiry record belongs to no key".to_owned());
-    let mut findings = Findings { leftover: census.check(reader)?.or(leftover), keys: Vec::new() };
+    let mut findings = Findings { leftover: census.check(reader)?.or(leftover), index, keys: Vec::new() };
     if by_key.is_empty() && by_value.is_empty() {
         return Ok(findings);
     }
@@ -127,6 +136,26 @@ pub fn find_corruption(reader: &dyn Reader) -> Result<Findings, StoreError> {
         Ok(())
     })?;
     Ok(Findings { leftover: unnamed.into_values().next().or(findings.leftover), ..findings })
+}
+
+/// Returns the first problem in an index.
+fn check_indexes(
+    reader: &dyn Reader,
+    applied: &Applied,
+    databases: &Databases,
+    owners: &mut Owners,
+) -> Result<Option<String>, StoreError> {
+    reader.scan(&[INDEX], &[INDEX + 1], &mut |key, record| {
+        for (id, numbers) in index::chunks_of(&key, record) {
+            owners.add(id, numbers, None);
+        }
+        true
+    })?;
+    let context = ReadContext::new(&Limits::LARGEST, applied.index, applied.clock, databases);
+    match verify_indexes(reader, &Catalog::load(reader)?, &context) {
+        Err(StoreError::Corrupt(reason)) => Ok(Some(reason)),
+        result => result.map(|()| None),
+    }
 }
 
 fn check_subscriptions(reader: &dyn Reader, owners: &mut Owners) -> Result<(), StoreError> {
@@ -197,7 +226,8 @@ impl Census {
 
     /// Returns an inconsistency, if there is one.
     fn check(self, reader: &dyn Reader) -> Result<Option<String>, StoreError> {
-        for (database, counts) in Database::all().zip(self.counts) {
+        for (database, mut counts) in Database::all().zip(self.counts) {
+            counts.bytes = counts.bytes.saturating_add(index::bytes_in(reader, database)?);
             if Counts::load(reader, database)? != counts {
                 return Ok(Some(format!("the key counts of database {database} are wrong")));
             }

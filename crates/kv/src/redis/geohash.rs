@@ -8,12 +8,10 @@
 //! Distances can differ in their last digits, because replicas must agree and so use `libm` instead
 //! of the C library for trigonometry.
 
-use std::{f64::consts::PI, ops::Range};
+use std::ops::Range;
 
-const LONGITUDE_MAX: f64 = 180.0;
-const LATITUDE_MAX: f64 = 85.051_128_78;
-const EARTH_RADIUS_M: f64 = 6_372_797.560_856;
-const RADIANS: f64 = PI / 180.0;
+use pontoon_search::geo::{self, EARTH_RADIUS_M, LATITUDE_MAX, LONGITUDE_MAX, RADIANS};
+
 /// Steps of the finest grid, which has 2^26 columns and rows. Each of its cells stands for a single
 /// position.
 const STEPS: u32 = 26;
@@ -56,14 +54,7 @@ impl Position {
 
     /// Distance on the surface in meters.
     pub(crate) fn distance(self, other: Position) -> f64 {
-        let east = libm::sin((other.longitude * RADIANS - self.longitude * RADIANS) / 2.0);
-        if east == 0.0 {
-            return self.distance_north(other);
-        }
-        let (latitude, other_latitude) = (self.latitude * RADIANS, other.latitude * RADIANS);
-        let north = libm::sin((other_latitude - latitude) / 2.0);
-        let chord = north * north + libm::cos(latitude) * libm::cos(other_latitude) * east * east;
-        2.0 * EARTH_RADIUS_M * libm::asin(chord.sqrt())
+        geo::distance((self.longitude, self.latitude), (other.longitude, other.latitude))
     }
 
     /// Distance between the latitudes in meters.

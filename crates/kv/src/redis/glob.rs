@@ -20,6 +20,16 @@ pub(crate) fn matches_counting(pattern: &[u8], text: &[u8], compared: &mut u64) 
     matches_within(pattern, text, compared, max)
 }
 
+/// Whether the pattern ends with a wildcard `*`, rather than with one that is escaped or in a
+/// character class. If such a pattern matches a text, it also matches every extension of that text.
+pub(crate) fn is_open_ended(pattern: &[u8]) -> bool {
+    let mut at = 0;
+    while at + 1 < pattern.len() {
+        at += match_one(pattern, at, 0).0;
+    }
+    pattern.get(at) == Some(&b'*')
+}
+
 /// Whether the whole text matches. Adds the number of comparisons to `compared`. In the worst case,
 /// each byte of the pattern is compared with each byte of the text. If `compared` exceeds `max`,
 /// the pattern doesn't match.

@@ -34,6 +34,9 @@ impl FeatureLevel {
     /// Level 1, the lowest level.
     pub const FIRST: FeatureLevel = FeatureLevel(1);
 
+    /// Level 2, from version 0.2.0: search indexes, their commands and their ACL category.
+    pub const SEARCH: FeatureLevel = FeatureLevel(2);
+
     /// The level after this one.
     pub fn next(self) -> FeatureLevel {
         FeatureLevel(self.0 + 1)
@@ -76,7 +79,7 @@ pub struct UnknownLevel {
 
 impl Levels {
     /// The levels that this binary supports.
-    pub const KNOWN: Levels = Levels { lowest: FeatureLevel::FIRST, highest: FeatureLevel::FIRST };
+    pub const KNOWN: Levels = Levels { lowest: FeatureLevel::FIRST, highest: FeatureLevel::SEARCH };
 
     /// Checks that a binary with these levels can use a state at `level`.
     ///

@@ -42,6 +42,7 @@ pub(crate) const CHUNK: u8 = 0x03;
 pub(crate) const EXPIRY: u8 = 0x05;
 pub(crate) const SYSTEM: u8 = 0x06;
 pub(crate) const ORPHAN: u8 = 0x07;
+pub(crate) const INDEX: u8 = 0x08;
 // The second byte of a system record's store key is one of these kinds.
 pub(crate) const FORMER_MEMBERS: u8 = 0x00;
 pub(crate) const MEMBER: u8 = 0x01;
@@ -67,6 +68,10 @@ pub(crate) const SHARD: u8 = 0x15;
 pub(crate) const LOST_SLOTS: u8 = 0x18;
 pub(crate) const METADATA: u8 = 0x1c;
 pub(crate) const LATEST_CALLS: u8 = 0x1d;
+pub(crate) const INDEX_DEFINITION: u8 = 0x20;
+pub(crate) const INDEX_NAME: u8 = 0x21;
+pub(crate) const DROPPED_INDEX: u8 = 0x22;
+pub(crate) const BACKFILL_PAUSE: u8 = 0x23;
 
 /// Length of a head record's store key before the user key.
 const HEAD_PREFIX_BYTES: usize = 1 + 1 + 6;
@@ -75,7 +80,7 @@ pub(crate) const VALUE_COUNTER_BITS: u32 = 20;
 
 /// Id of a value in chunks, or of a collection's pages.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default)]
-pub(crate) struct ValueId(pub(crate) u64);
+pub struct ValueId(pub u64);
 
 impl ValueId {
     /// Returns the id of the `counter`th value that the log entry creates.

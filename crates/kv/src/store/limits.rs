@@ -122,7 +122,7 @@ const BYTES_MAX: Setting = Setting {
     min: 0,
     since: FeatureLevel::FIRST,
     help: "Size limit of the database in each shard: at least 1 MiB, or 0 for no limit. The size is the \
-           sum of `MEMORY USAGE` over all keys.",
+           sum of `MEMORY USAGE` over all keys, plus their search indexes.",
     database: None,
 };
 

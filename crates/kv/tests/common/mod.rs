@@ -8,9 +8,9 @@ use std::{
 
 use bytes::Bytes;
 use pontoon_kv::{
-    Applied, CallId, Change, ClusterTime, Command, ConfState, Database, Entry, Guard, Index, Limits, Machine,
-    MemStore, NodeId, Outcome, Proposal, Proposals, Reader, Refusal, Reply, Seq, SessionId, SessionKind,
-    Store, StoreError, Term, WriteBatch, WriteId, WriteKind,
+    Applied, CallId, Change, ClusterTime, Command, ConfState, Database, Entry, FeatureLevel, Guard, Index,
+    Limits, Machine, MemStore, NodeId, Outcome, Proposal, Proposals, Reader, Refusal, Reply, Seq, SessionId,
+    SessionKind, Store, StoreError, Term, WriteBatch, WriteId, WriteKind,
 };
 pub use pontoon_random::{Rng, for_seeds};
 
@@ -34,6 +34,15 @@ pub struct Group {
 impl Group {
     pub fn new() -> Group {
         Group { machine: open(MemStore::new()), limits: Limits::default(), clock: 1000 }
+    }
+
+    /// A group at a later feature level. Its first entry is empty, and stores the level.
+    pub fn at_level(level: FeatureLevel) -> Group {
+        let initial = Applied { conf_state: members(), ..Applied::at_level(level) };
+        let machine = Machine::open(MemStore::new(), initial).unwrap();
+        let mut group = Group { machine, limits: Limits { level, ..Limits::default() }, ..Group::new() };
+        group.apply(&[]);
+        group
     }
 
     /// A group whose first entry sets these limits.

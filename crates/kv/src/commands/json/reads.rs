@@ -5,17 +5,17 @@ use std::{collections::BTreeSet, iter};
 use bytes::Bytes;
 use pontoon_lua::REPLY_DEPTH_MAX;
 
-use super::{
-    EXPECTED_STRING, NO_ARRAY, NO_KEY,
-    excerpt::{ALL_CHILDREN, END, Excerpt, Window},
-    meter::Meter,
-    search::{are_same, search},
-};
+use super::{EXPECTED_STRING, NO_ARRAY, NO_KEY};
 use crate::{
     Call, CommandError, Failure, Reply,
     data::{
         collection::{Document, Kind},
         record::Value,
+    },
+    exec::json::{
+        excerpt::{ALL_CHILDREN, END, Excerpt, Window},
+        meter::Meter,
+        search::{are_same, search},
     },
     redis::{
         argv::{Word, integer},

@@ -2,9 +2,9 @@
 
 use std::{cmp::Reverse, collections::BTreeMap};
 
-use super::meter::Meter;
 use crate::{
     CommandError, Failure,
+    exec::json::meter::Meter,
     redis::json::{DEPTH_MAX, Node, TOO_DEEP, Type, value_len},
 };
 

@@ -6,15 +6,17 @@ use bytes::Bytes;
 
 use super::{
     EXPECTED_STRING, NO_ARRAY, NO_KEY,
-    excerpt::{ALL_CHILDREN, END, Excerpt, Window},
-    meter::Meter,
     reads::nested,
     rewrite::{check_depth, rewrite},
-    search::search,
     writes::open,
 };
 use crate::{
     Call, CommandError, Failure, Reply,
+    exec::json::{
+        excerpt::{ALL_CHILDREN, END, Excerpt, Window},
+        meter::Meter,
+        search::search,
+    },
     redis::{
         argv::integer,
         json::{

@@ -4,15 +4,19 @@ use bytes::Bytes;
 
 use super::{
     NO_KEY,
-    excerpt::{ALL_CHILDREN, END, Excerpt, replace},
-    meter::Meter,
     rewrite::{check_depth, outermost, put_merged, remove, rewrite},
-    search::search,
 };
 use crate::{
     Call, CommandError, Failure, Reply,
     data::collection::{Document, Kind},
-    exec::call::OpenKey,
+    exec::{
+        call::OpenKey,
+        json::{
+            excerpt::{ALL_CHILDREN, END, Excerpt, replace},
+            meter::Meter,
+            search::search,
+        },
+    },
     redis::{
         argv::Word,
         json::{

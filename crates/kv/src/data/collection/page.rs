@@ -219,6 +219,11 @@ impl Item<'_> {
         Ok(Contents { value, expiry })
     }
 
+    /// The value of an entry that is neither long nor expiring.
+    pub(super) fn short_value(&self) -> Result<&[u8], Fault> {
+        if self.flags == 0 { Ok(self.value) } else { Err(Fault::Malformed) }
+    }
+
     /// Length of an entry's value in bytes.
     #[inline]
     pub(super) fn value_len(&self) -> Result<usize, Fault> {

@@ -247,6 +247,19 @@ impl Tree {
         Ok(first.unwrap_or(self.len))
     }
 
+    /// Like [`Tree::visit_from`], but lends out keys and values, which must all be short.
+    pub(super) fn visit_short<R: Records>(
+        &self,
+        records: &mut R,
+        pages: &Pages,
+        key: &[u8],
+        visit: &mut impl FnMut(&[u8], &[u8]) -> Result<bool, Failure>,
+    ) -> Result<(), Failure> {
+        records.spend_on_elements(SEARCH_ELEMENTS)?;
+        let visit: VisitItem<R> = &mut |_, item, _, _| visit(item.key, item.short_value()?);
+        self.walk(records, pages, self.root(), Walk::From(At::Bound { skip: 0, key }), visit).map(drop)
+    }
+
     /// Returns the lengths of the values at these positions, in bytes. Reads no long value.
     pub(super) fn value_lens<R: Records>(
         &self,

@@ -30,7 +30,7 @@ impl Cleanup {
         !self.orphans.is_empty()
     }
 
-    pub(super) fn add_orphan(&mut self, orphan: Orphan) {
+    pub(crate) fn add_orphan(&mut self, orphan: Orphan) {
         self.orphans.push(orphan);
     }
 

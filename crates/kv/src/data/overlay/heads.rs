@@ -1,7 +1,7 @@
 //! Changes to keys: their head records, and the records that are derived from them.
 //!
 //! Each function gets the key's current head record as `old`, and ends in [`Overlay::change_key`].
-//! That keeps the per-database counts exact, whichever command makes the change.
+//! That keeps the per-database counts and the indexes exact, whichever command makes the change.
 
 use bytes::Bytes;
 
@@ -10,6 +10,7 @@ use crate::{
     ClusterTime, Database, Encoding, StoreError, Touch,
     data::{
         counts::{Counts, key_bytes},
+        index::ChangeKind,
         record::{Head, Revision, Value},
         removals::Removal,
     },
@@ -62,6 +63,22 @@ impl Overlay<'_> {
         self.change_key(store_key, user_key, old, Some(&head))
     }
 
+    /// Changes only the expiry of a key, which spares its indexes from reading the value.
+    pub(crate) fn set_expiry(
+        &mut self,
+        store_key: Bytes,
+        user_key: &[u8],
+        old: &Head,
+        expiry: Option<ClusterTime>,
+    ) -> Result<(), StoreError> {
+        let first = self.indexes.changes.len();
+        self.put_value(store_key, user_key, Some(old), old.value.clone(), expiry)?;
+        for change in &mut self.indexes.changes[first..] {
+            change.kind = ChangeKind::Expiry;
+        }
+        Ok(())
+    }
+
     /// Writes or deletes a head record. Every change to a key passes through this function, except
     /// for [`Overlay::empty`], which drops all keys of a database at once.
     ///
@@ -76,6 +93,7 @@ impl Overlay<'_> {
         new: Option<&Head>,
     ) -> Result<(), StoreError> {
         self.entry.count_key_change();
+        self.note_change(&store_key, user_key, old, new);
         self.recount(database_of(&store_key), user_key, old, new)?;
         match new {
             Some(head) => self.put_head(store_key, user_key, head),
@@ -206,8 +224,11 @@ impl Overlay<'_> {
     ) -> Result<(), StoreError> {
         let mut counts = self.counts(database)?;
         change(&mut counts);
-        // An empty database has no record, so it also forgets any bytes of corrupt keys.
-        let counts = if counts.keys == 0 { Counts::default() } else { counts };
+        // An empty database has no record, so it also forgets any bytes of corrupt keys. Indexes
+        // subtract their bytes only after the last key is gone, and a new one may come first.
+        if counts.keys == 0 && !self.indexes.has_index_in(database) {
+            counts = Counts::default();
+        }
         self.ledger.set(database, self.savepoints.len(), counts);
         Ok(())
     }

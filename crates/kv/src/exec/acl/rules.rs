@@ -5,7 +5,10 @@ use std::ops::RangeInclusive;
 use bytes::Bytes;
 
 use super::{KeyPattern, PasswordHash, User, hash_password};
-use crate::exec::spec::{Access, Categories, Spec};
+use crate::{
+    FeatureLevel,
+    exec::spec::{Access, Categories, Spec},
+};
 
 /// Maximum total number of a user's passwords, patterns and command rules.
 const RULES_MAX: usize = 256;
@@ -196,7 +199,7 @@ impl User {
         self.commands.iter().all(|rule| rule.permits) && self.has_all_keys() && self.has_all_channels()
     }
 
-    fn has_all_keys(&self) -> bool {
+    pub(crate) fn has_all_keys(&self) -> bool {
         self.keys.iter().any(|own| own.pattern == "*" && own.access == Access::BOTH)
     }
 
@@ -256,6 +259,16 @@ impl User {
     fn add_command_rule(&mut self, rule: CommandRule) {
         self.commands.retain(|earlier| !rule.replaces(earlier));
         self.commands.push(rule);
+    }
+
+    /// Refuses a user whose rules name a category that doesn't exist at this level, because an
+    /// older binary couldn't load the user's record.
+    pub(crate) fn check_level(&self, level: FeatureLevel) -> Result<(), RuleError> {
+        let is_known = |rule: &CommandRule| match rule.commands {
+            Commands::Category(category) => Categories::at_level(level).contains(category),
+            Commands::All | Commands::Named(..) => true,
+        };
+        if self.commands.iter().all(is_known) { Ok(()) } else { Err(RuleError::UnknownCommand) }
     }
 
     /// Refuses a user with so many rules that checks would take too long.

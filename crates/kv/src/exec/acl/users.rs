@@ -6,7 +6,7 @@ use bytes::Bytes;
 
 use super::{DEFAULT_USER, Denied, RuleError, User, UserId, hash_passwords};
 use crate::{
-    CommandError, DecodeError, Index, Reader, Reply, StoreError,
+    CommandError, DecodeError, FeatureLevel, Index, Reader, Reply, StoreError,
     codec::{Decoder, Encoding, put_bytes, put_list, put_varint},
     data::overlay::Overlay,
     exec::spec::{ACL_DELUSER, ACL_SETUSER, Spec},
@@ -120,6 +120,7 @@ impl Users {
         &mut self,
         author: Option<&UserId>,
         change: &UserChange,
+        level: FeatureLevel,
         state: &mut Overlay<'_>,
     ) -> Option<Reply> {
         let spec = match change {
@@ -130,7 +131,7 @@ impl Users {
             let denied = Denied::Command { user: author.name.clone(), command: spec.name };
             return Some(Reply::Error(denied.to_string().into()));
         }
-        match self.try_change(change, state) {
+        match self.try_change(change, level, state) {
             Ok(reply) => reply,
             Err(error) => Some(error.into()),
         }
@@ -139,6 +140,7 @@ impl Users {
     fn try_change(
         &mut self,
         change: &UserChange,
+        level: FeatureLevel,
         state: &mut Overlay<'_>,
     ) -> Result<Option<Reply>, CommandError> {
         let mut changed = self.clone();
@@ -147,7 +149,7 @@ impl Users {
             UserChange::Set { name, rules } | UserChange::Create { name, rules } => {
                 let create = || Arc::new(User { created: state.entry.index(), ..User::new(name.clone()) });
                 changed.by_name.entry(name.clone()).or_insert_with(create);
-                changed.set(name, rules)?;
+                changed.set(name, rules, level)?;
                 let record = UserRecord::of(&changed.by_name[name]);
                 (None, vec![(record_key(name), Some(record.encode()))])
             }
@@ -180,13 +182,14 @@ impl Users {
         self.by_name.contains_key(name) && (name != DEFAULT_USER || self.has_default_record)
     }
 
-    /// Applies rules to a user, which is created if it doesn't exist.
+    /// Applies rules to a user, which is created if it doesn't exist. `level` determines which
+    /// categories the rules may name.
     ///
     /// # Errors
     ///
     /// Returns an error if the name or a rule is invalid, or there are too many users. Discard this
     /// object, because some rules may have been applied.
-    pub fn set(&mut self, name: &Bytes, rules: &[Bytes]) -> Result<(), CommandError> {
+    pub fn set(&mut self, name: &Bytes, rules: &[Bytes], level: FeatureLevel) -> Result<(), CommandError> {
         if name.is_empty() || name.len() > NAME_BYTES_MAX {
             let text = format!("ERR not executed: a username must be 1 to {NAME_BYTES_MAX} bytes long");
             return Err(CommandError::from(text));
@@ -203,7 +206,9 @@ impl Users {
         for rule in rules {
             // Check the size after each rule, because the next rule is compared with all earlier
             // ones.
-            user.change(rule).and_then(|()| user.check_size()).map_err(|error| refuse(rule, error))?;
+            user.change(rule)
+                .and_then(|()| user.check_level(level).and(user.check_size()))
+                .map_err(|error| refuse(rule, error))?;
         }
         // The user is recreated from its record, as after a restart. If that fails, the rules are
         // refused.

@@ -51,6 +51,8 @@ pub(crate) struct Budget {
     pub(crate) trial_steps: Option<u64>,
     /// Steps since the command last reported its progress.
     unreported_steps: u64,
+    /// Steps before that report.
+    reported_steps: u64,
     /// Elements that the command has looked at, and that don't make a whole step yet.
     uncounted_elements: u64,
     /// Size of the records of which the command may have kept slices.
@@ -61,6 +63,8 @@ pub(crate) struct Budget {
     pub(super) seeds: u64,
     /// Whether the read ended with [`Failure::Undecided`], so that its reply doesn't count.
     pub(crate) is_undecided: bool,
+    /// See [`Call::note_pending_expiry`].
+    pub(crate) has_pending_expiry: bool,
     pub(crate) slots: SlotUse,
     pub(crate) space: SpaceUse,
     pub(crate) lookups: Lookups,
@@ -89,16 +93,23 @@ impl Budget {
             working_bytes: 0,
             trial_steps: None,
             unreported_steps: 0,
+            reported_steps: 0,
             uncounted_elements: 0,
             shared_bytes: 0,
             scanned: None,
             seeds: 0,
             is_undecided: false,
+            has_pending_expiry: false,
             slots: SlotUse::None,
             space: SpaceUse::default(),
             lookups: Lookups::default(),
             refused_by: None,
         }
+    }
+
+    /// The steps that a read has taken so far.
+    pub(crate) fn read_steps(&self) -> u64 {
+        self.reported_steps + self.unreported_steps
     }
 
     /// Whether the command may keep slices of a record of this size, instead of copies.
@@ -140,7 +151,7 @@ impl Call<'_, '_> {
         // Only earlier steps cause a report, so that a read isn't given up right after its script
         // has finished.
         if self.budget.unreported_steps >= STEPS_PER_REPORT {
-            self.budget.unreported_steps = 0;
+            self.budget.reported_steps += mem::take(&mut self.budget.unreported_steps);
             self.reader().on_progress()?;
         }
         self.budget.unreported_steps += steps;
@@ -249,8 +260,9 @@ impl Call<'_, '_> {
             {
                 Err(CommandError::TOO_MUCH_MEMORY.into())
             }
-            // The last quarter is a margin: a command checks only after each of its writes.
-            State::Log(state) if state.entry.used_id_quarters() >= 3 => {
+            // The last quarter is a margin: a command checks only after each of its writes. Work
+            // that has no limits must not fail, and needs few ids.
+            State::Log(state) if state.entry.used_id_quarters() >= 3 && self.budget.steps_end < u64::MAX => {
                 Err(CommandError::TOO_MANY_CHANGES.into())
             }
             _ => Ok(()),

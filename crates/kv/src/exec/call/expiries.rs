@@ -63,6 +63,12 @@ impl Call<'_, '_> {
         }
     }
 
+    /// Notes that a query has used data that may have just expired. Unlike [`Failure::Undecided`],
+    /// this sends the request through the log only if the whole request turns out to be short.
+    pub(crate) fn note_pending_expiry(&mut self) {
+        self.budget.has_pending_expiry = true;
+    }
+
     /// Whether an expiry time has passed. Fails if it has by this server's clock but not the log's.
     pub(crate) fn has_passed(&self, expiry: ClusterTime) -> Result<bool, Failure> {
         let (applied, now) = match &self.state {

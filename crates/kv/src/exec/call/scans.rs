@@ -12,11 +12,11 @@ use crate::{
 };
 
 /// Steps of each record that a scan visits.
-const RECORD_STEPS: u64 = 2;
+pub(super) const RECORD_STEPS: u64 = 2;
 /// Steps that a scan of a database costs, in addition to those of its records. This covers removed
 /// records, of which the store may have to skip many. Their real number can't be counted, because
 /// it differs between replicas.
-const SCAN_STEPS: u64 = 1 << 12;
+pub(super) const SCAN_STEPS: u64 = 1 << 12;
 /// Base cost of a scan that resumes the previous one, and so skips no tombstone twice.
 const CONTINUED_SCAN_STEPS: u64 = 8;
 /// A scan that finds a key which may have just expired is repeated in the log, unless it has more

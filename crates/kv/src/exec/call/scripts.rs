@@ -25,8 +25,8 @@ impl Call<'_, '_> {
         Ok(record)
     }
 
-    /// The user whose permissions apply to the script. `None`: the script may do everything.
-    pub(crate) fn script_user(&mut self) -> Result<Option<User>, Failure> {
+    /// The user whose permissions apply during execution. `None`: the command may do everything.
+    pub(crate) fn user(&mut self) -> Result<Option<User>, Failure> {
         let Some(user) = self.command.user() else { return Ok(None) };
         let user = User::load(self.reader(), user)?;
         self.spend(1 + user.rule_count() as u64 / 2)?;

@@ -2,7 +2,8 @@
 //!
 //! A command's declared keys are checked before it starts, and every key is checked again on
 //! lookup. The first key that a script touches therefore fixes its slot, whether declared or not.
-//! All keys in a pinned database belong to the pin's slot.
+//! All keys in a pinned database belong to the pin's slot. A search index is always in the same
+//! shard as all of its documents, so a search command checks only the pin.
 //!
 //! Only `MOVED` depends on which slots the shard owns, so a single-shard cluster refuses the same
 //! requests as a sharded one.
@@ -15,7 +16,7 @@ use super::{Call, State};
 use crate::{
     ClusterMode, Command, CommandError, Database, Failure,
     data::slots::Placement,
-    exec::spec::{ANY_SLOT, Keys, WHOLE_DATABASE},
+    exec::spec::{ANY_SLOT, Keys, USES_INDEXES, WHOLE_DATABASE},
 };
 
 /// The slots that a request has used so far. Without `cluster-mode`, it's always `None`.
@@ -81,7 +82,7 @@ impl Call<'_, '_> {
     /// Checks the slot of a key that the command looks up.
     #[inline]
     pub(super) fn use_key(&mut self, database: Database, key: &[u8]) -> Result<(), Failure> {
-        if self.is_cluster_mode() && !self.spec().has(ANY_SLOT) {
+        if self.is_cluster_mode() && !self.spec().has(ANY_SLOT | USES_INDEXES) {
             let pin = self.placement().pins.get(database.number());
             return self.use_slots(iter::once_with(|| pin.unwrap_or_else(|| Slot::of(key))));
         }
@@ -92,7 +93,8 @@ impl Call<'_, '_> {
     /// miss the other shards unnoticed.
     pub(super) fn check_reach(&mut self, inner: &Command) -> Result<(), Failure> {
         let is_wide = matches!(inner.spec().keys, Keys::Any) && self.is_cluster_mode();
-        if !is_wide || self.is_imported() || self.command.names_last_slot() {
+        if !is_wide || inner.spec().has(USES_INDEXES) || self.is_imported() || self.command.names_last_slot()
+        {
             return Ok(());
         }
         let covers_database = inner.spec().has(WHOLE_DATABASE);

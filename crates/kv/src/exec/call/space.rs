@@ -2,7 +2,7 @@
 
 use super::{Call, OpenKey, State};
 use crate::{
-    Database, Failure, StoreError,
+    CommandError, Database, Failure, Limits, StoreError,
     data::{
         counts::{Counts, key_bytes},
         record::{Revision, Stored},
@@ -41,6 +41,17 @@ impl Call<'_, '_> {
         self.log().are_quotas_suspended()
     }
 
+    /// Fails if the command's database is full. Only a command that makes the database grow after
+    /// it has ended needs this, because all other growth is checked at the end of the request.
+    pub(crate) fn check_quota(&mut self) -> Result<(), Failure> {
+        let database = self.database();
+        let is_full = self.counts(database)?.bytes >= self.limits.quotas.of(database).full_bytes(false);
+        if is_full && !self.are_quotas_suspended()? {
+            return Err(database_full(database, self.limits).into());
+        }
+        Ok(())
+    }
+
     /// Evicts a key if the policy allows that, and the key still has the revision for which it was
     /// chosen. A key larger than the limit goes even if it has changed. Returns whether it did.
     pub(crate) fn evict(&mut self, key: &[u8], revision: Revision) -> Result<bool, Failure> {
@@ -50,6 +61,7 @@ impl Call<'_, '_> {
         if !state.databases.owns(&store_key) {
             return Ok(false);
         }
+        let first_change = state.indexes.changes.len();
         let opened = self.open_to_remove(database, key)?;
         let is_victim = opened.head.as_ref().is_some_and(|head| {
             quota.policy.covers(head.expiry.is_some())
@@ -58,7 +70,16 @@ impl Call<'_, '_> {
         if is_victim {
             self.remove_as(opened, "evicted")?;
         }
+        // The size must be exact before the next victim is considered.
+        self.update_indexes(first_change)?;
         Ok(is_victim)
+    }
+
+    /// Whether the budget certainly covers another eviction. Only indexes can make one expensive.
+    pub(crate) fn can_afford_eviction(&mut self) -> bool {
+        self.log().indexes.is_empty()
+            || self.spare_steps() > self.steps_max().0 / 2
+                && self.buffer_bytes_max() > self.limits.write_memory_max / 8 * 3
     }
 
     /// Notes if a write with an expiry merely renews a lock, which stores no more than `EXPIRE`. A
@@ -76,4 +97,13 @@ impl Call<'_, '_> {
             State::View(..) | State::Record(..) => 0,
         }
     }
+}
+
+/// The error for a request that would make a full database grow.
+pub(crate) fn database_full(database: Database, limits: &Limits) -> CommandError {
+    let state =
+        if limits.quotas.of(database).evicts() { "full, and eviction hasn't made room" } else { "full" };
+    CommandError::from(format!(
+        "OOM not executed: database {database} is {state}; delete keys, or raise db{database}-bytes-max"
+    ))
 }

@@ -127,7 +127,7 @@ impl Call<'_, '_> {
             return self.remove(opened);
         }
         let head = opened.head.expect("only a key that exists has an expiry");
-        self.log().put_value(opened.store_key, opened.key, Some(&head), head.value.clone(), expiry)?;
+        self.log().set_expiry(opened.store_key, opened.key, &head, expiry)?;
         self.notify_of(opened.key, if expiry.is_some() { "expire" } else { "persist" });
         self.check_budget()
     }

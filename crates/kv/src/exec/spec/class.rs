@@ -3,6 +3,7 @@
 use bitflags::bitflags;
 
 use super::{Keys, Spec};
+use crate::FeatureLevel;
 
 /// Defines [`Flags`], and a constant for each flag, which keeps the tables of specs short.
 macro_rules! flags {
@@ -45,6 +46,11 @@ flags! {
     PUBSUB = 12;
 
     // Redis lacks the flags from here on, so `COMMAND` doesn't show them.
+    /// The command uses the search indexes of its database. Only the index knows which keys that
+    /// involves, so the user's key permissions are checked during execution.
+    USES_INDEXES = 14;
+    /// The command queries a search index, so it may take seconds on a healthy server.
+    QUERY = 15;
     /// The command runs a script, with the permissions of the user that the log entry names.
     RUNS_SCRIPT = 16;
     /// The command executes other commands as one step.
@@ -121,16 +127,23 @@ bitflags! {
         const TRANSACTION = 1 << 17;
         /// JSON commands.
         const JSON = 1 << 18;
+        /// Search commands.
+        const SEARCH = 1 << 19;
         /// Connection commands.
-        const CONNECTION = 1 << 19;
+        const CONNECTION = 1 << 20;
         /// Commands that take constant or logarithmic time.
-        const FAST = 1 << 20;
+        const FAST = 1 << 21;
         /// All commands that are not in `FAST`.
-        const SLOW = 1 << 21;
+        const SLOW = 1 << 22;
     }
 }
 
 impl Categories {
+    /// The categories that exist at a feature level.
+    pub fn at_level(level: FeatureLevel) -> Categories {
+        if level < FeatureLevel::SEARCH { Categories::SEARCH.complement() } else { Categories::all() }
+    }
+
     /// Finds a category by its name without `@`, in any case.
     pub fn find(name: &[u8]) -> Option<Categories> {
         Categories::from_name(str::from_utf8(&name.to_ascii_uppercase()).ok()?)

@@ -82,6 +82,11 @@ type Table = &'static [(RequestPolicy, &'static [&'static str])];
 #[rustfmt::skip]
 const ON_DATA: Table = &[
     (Key, &["batch"]),
+    // In a sharded cluster, only a pinned database has indexes, and its pin takes the key's place.
+    (Key, &[
+        "ft._list", "ft.aggregate", "ft.aliasadd", "ft.aliasdel", "ft.aliasupdate", "ft.alter", "ft.create",
+        "ft.drop", "ft.dropindex", "ft.info", "ft.search", "ft.tagvals",
+    ]),
     (MultiShard(Concatenate), &["json.mget", "mget"]),
     (MultiShard(AllSucceeded), &["json.mset", "mset"]),
     (MultiShard(AggSum), &["del", "exists", "touch", "unlink"]),

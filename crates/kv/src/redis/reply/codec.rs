@@ -4,6 +4,7 @@
 use std::borrow::Cow;
 
 use bytes::BufMut;
+use pontoon_resp::Table;
 
 use crate::{
     Reply,
@@ -45,6 +46,11 @@ impl Encoding for Reply {
             Reply::ByProtocol(forms) => {
                 out.push(19);
                 forms.iter().for_each(|form| form.write(out));
+            }
+            Reply::Table(table) => {
+                put_replies(out, 20, &table.columns);
+                put_list(out, &table.cells, |out, cell| cell.write(out));
+                put_signed(out, table.total);
             }
             Reply::Push(_) => unreachable!("no command on data replies with a push"),
         }
@@ -107,6 +113,13 @@ fn read(from: &mut Decoder, tag: u8, depth: u32) -> Result<Reply, DecodeError> {
         17 => Reply::Decimal(Cow::Owned(read_text(from)?)),
         18 => Reply::Streams(from.list(2, |from| Ok((inner(from)?, inner(from)?)))?),
         19 => Reply::ByProtocol([inner(from)?, inner(from)?].into()),
+        20 => {
+            let columns = from.list(1, inner)?;
+            if columns.is_empty() {
+                return Err(DecodeError::Invalid("a table has no columns"));
+            }
+            Reply::Table(Box::new(Table { columns, cells: from.list(1, inner)?, total: from.signed()? }))
+        }
         tag => return Err(DecodeError::Tag { what: "reply", tag }),
     })
 }

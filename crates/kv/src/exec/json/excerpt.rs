@@ -17,21 +17,21 @@ use crate::{
 const CHANGE_COST: usize = 16;
 
 /// Maps the root's child count to the range of children that a command needs.
-pub(super) type Window<'w> = &'w dyn Fn(usize) -> Range<usize>;
+pub(crate) type Window<'w> = &'w dyn Fn(usize) -> Range<usize>;
 
-pub(super) const ALL_CHILDREN: Window = &|len| 0..len;
+pub(crate) const ALL_CHILDREN: Window = &|len| 0..len;
 /// The empty window after the last child, used for appending.
-pub(super) const END: Window = &|len| len..len;
+pub(crate) const END: Window = &|len| len..len;
 
 /// A document's text, possibly omitting leading and trailing children of the root.
-pub(super) struct Excerpt {
-    pub(super) text: Vec<u8>,
+pub(crate) struct Excerpt {
+    pub(crate) text: Vec<u8>,
     omitted: (usize, usize),
 }
 
 impl Excerpt {
     /// Loads everything that a path can reach. `of_root` is the window for the root path.
-    pub(super) fn load(
+    pub(crate) fn load(
         meter: &mut Meter,
         document: &Document,
         path: &Path,
@@ -57,18 +57,18 @@ impl Excerpt {
         Ok(Excerpt { text, omitted })
     }
 
-    pub(super) fn root(&self) -> Node<'_> {
+    pub(crate) fn root(&self) -> Node<'_> {
         let mut root = Node::new(&self.text);
         root.omitted = self.omitted;
         root
     }
 
-    pub(super) fn is_whole(&self) -> bool {
+    pub(crate) fn is_whole(&self) -> bool {
         self.omitted == (0, 0)
     }
 
     /// Saves the document with a new text in place of the excerpt.
-    pub(super) fn save(
+    pub(crate) fn save(
         &self,
         meter: &mut Meter,
         opened: OpenKey,
@@ -92,7 +92,7 @@ impl Excerpt {
 }
 
 /// Replaces a whole document, and keeps the key's expiry.
-pub(super) fn replace(
+pub(crate) fn replace(
     meter: &mut Meter,
     opened: OpenKey,
     old: &Document,

@@ -20,7 +20,7 @@ const NEEDS_UNICODE: CommandError = CommandError::new(
      characters in brackets, as in [0-9]",
 );
 
-pub(super) struct Pattern {
+pub(crate) struct Pattern {
     regex: Regex,
     size: usize,
     /// Whether Redis, which is Unicode-aware, might match non-ASCII input differently.
@@ -28,7 +28,7 @@ pub(super) struct Pattern {
 }
 
 impl Pattern {
-    pub(super) fn compile(meter: &mut Meter, text: &[u8]) -> Result<Pattern, Failure> {
+    pub(crate) fn compile(meter: &mut Meter, text: &[u8]) -> Result<Pattern, Failure> {
         let text = str::from_utf8(text).map_err(|_| INVALID)?;
         for size in SIZES {
             // A search has room for each group in each state.
@@ -41,7 +41,7 @@ impl Pattern {
     }
 
     /// Whether any part of a string matches.
-    pub(super) fn matches(&self, meter: &mut Meter, text: &[u8]) -> Result<bool, Failure> {
+    pub(crate) fn matches(&self, meter: &mut Meter, text: &[u8]) -> Result<bool, Failure> {
         meter.work((text.len() + 1) * (self.size / SIZE_PER_WORK))?;
         if self.needs_ascii && !text.is_ascii() {
             return Err(NEEDS_UNICODE.into());

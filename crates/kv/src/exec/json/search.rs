@@ -20,7 +20,7 @@ use crate::{
 const SORT_COST: usize = 16;
 
 /// Returns the matches in the order of Redis. A value may occur several times, or inside another.
-pub(super) fn search<'t>(
+pub(crate) fn search<'t>(
     meter: &mut Meter,
     root: Node<'t>,
     steps: &'t [Step],
@@ -31,7 +31,7 @@ pub(super) fn search<'t>(
 }
 
 /// Whether two values differ at most in the order of their members. `2` isn't `2.0`.
-pub(super) fn are_same(meter: &mut Meter, one: Node, other: Node) -> Result<bool, Failure> {
+pub(crate) fn are_same(meter: &mut Meter, one: Node, other: Node) -> Result<bool, Failure> {
     let (text, other_text) = (one.text(), other.text());
     meter.work(text.len())?;
     if text == other_text || !one.is_container() || text.len() != other_text.len() {

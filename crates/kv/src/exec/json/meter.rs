@@ -16,21 +16,21 @@ const NODE_BYTES: usize = 32;
 /// Work and memory of parsing a path, for each of its bytes.
 const PATH_COST: usize = 64;
 
-pub(super) struct Meter<'c, 'a, 's> {
-    pub(super) call: &'c mut Call<'a, 's>,
+pub(crate) struct Meter<'c, 'a, 's> {
+    pub(crate) call: &'c mut Call<'a, 's>,
     /// Remaining work. Reads are limited too, because a path's cost can be exponential.
     elements_left: u64,
     /// Memory that the command holds, in addition to its reply.
-    pub(super) held_bytes: usize,
+    pub(crate) held_bytes: usize,
 }
 
 impl<'c, 'a, 's> Meter<'c, 'a, 's> {
-    pub(super) fn new(call: &'c mut Call<'a, 's>) -> Self {
+    pub(crate) fn new(call: &'c mut Call<'a, 's>) -> Self {
         Meter { elements_left: call.steps_max().0 * ELEMENTS_PER_STEP, held_bytes: 0, call }
     }
 
     /// Counts the work of reading a value of this length.
-    pub(super) fn work(&mut self, bytes: usize) -> Result<(), Failure> {
+    pub(crate) fn work(&mut self, bytes: usize) -> Result<(), Failure> {
         let elements = (bytes + NODE_BYTES).div_ceil(BYTES_PER_ELEMENT) as u64;
         self.elements_left = self.elements_left.checked_sub(elements).ok_or(CommandError::TOO_MANY_STEPS)?;
         self.call.spend_on_elements(elements)
@@ -38,7 +38,7 @@ impl<'c, 'a, 's> Meter<'c, 'a, 's> {
 
     /// Counts memory before it's allocated. A write is bounded by `write-memory-max`, and a read by
     /// the room in its reply.
-    pub(super) fn hold(&mut self, bytes: usize) -> Result<(), Failure> {
+    pub(crate) fn hold(&mut self, bytes: usize) -> Result<(), Failure> {
         self.held_bytes += bytes;
         if self.call.spec().has(READONLY) {
             self.call.check_memory(self.held_bytes)?;
@@ -47,7 +47,7 @@ impl<'c, 'a, 's> Meter<'c, 'a, 's> {
     }
 
     /// Appends to a vector, and counts its growth.
-    pub(super) fn extend<T: Copy>(&mut self, all: &mut Vec<T>, more: &[T]) -> Result<(), Failure> {
+    pub(crate) fn extend<T: Copy>(&mut self, all: &mut Vec<T>, more: &[T]) -> Result<(), Failure> {
         let len = all.len() + more.len();
         if len > all.capacity() {
             let capacity = (len + 2).max(all.len() / 2 * 3);
@@ -59,13 +59,13 @@ impl<'c, 'a, 's> Meter<'c, 'a, 's> {
     }
 
     /// Parses a JSON argument.
-    pub(super) fn value(&mut self, text: &[u8]) -> Result<Vec<u8>, Failure> {
+    pub(crate) fn value(&mut self, text: &[u8]) -> Result<Vec<u8>, Failure> {
         self.hold(text.len() * PARSE_COST)?;
         Ok(canonical(text)?)
     }
 
     /// Parses a path. The default is the legacy path of the root.
-    pub(super) fn path(&mut self, text: Option<&Bytes>) -> Result<Path, Failure> {
+    pub(crate) fn path(&mut self, text: Option<&Bytes>) -> Result<Path, Failure> {
         let text = text.map_or(&b"."[..], |text| text);
         self.work(text.len() * PATH_COST)?;
         Ok(Path::parse(text)?)

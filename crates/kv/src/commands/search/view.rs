@@ -1,0 +1,243 @@
+//! Presents a stored index and its documents to the `search` crate.
+//!
+//! Outside the log, a query runs at the time of the last applied entry. If something that it has
+//! seen may have expired since, [`crate::read()`] repeats a short request in the log. A long one
+//! keeps its reply, which is linearizable because no client can have observed that expiry yet.
+
+use std::ops::RangeInclusive;
+
+use bytes::Bytes;
+use pontoon_search::{
+    Content, Corrections, Error, Index, KeyType, ListEntry, Matches, Row, Schema, Statistics,
+};
+
+use crate::{
+    Call, ClusterTime, Failure,
+    data::{
+        collection::{Collection, Document, Hash, Kind},
+        index::DUE_LIST,
+        record::Value,
+    },
+    exec::{
+        call::index::{StoredIndex, search_failure},
+        json::{
+            excerpt::{ALL_CHILDREN, Excerpt},
+            meter::Meter,
+            search::search,
+        },
+    },
+    redis::json::{Node, Number, Type, enclose, path::Path, unquote},
+};
+
+/// Memory of a string, in addition to its bytes.
+const STRING_BYTES: usize = 48;
+/// Price of parsing a path, in elements per byte.
+const PATH_ELEMENTS: u64 = 4;
+
+struct View<'c, 'a, 's> {
+    call: &'c mut Call<'a, 's>,
+    index: &'c StoredIndex,
+    /// This server's estimate of the cluster time, which may be ahead of the call's time.
+    estimated_now: ClusterTime,
+    /// The cause of [`Error::Interrupted`].
+    failure: Option<Failure>,
+}
+
+/// Runs a query on an index, and charges its work to the call.
+pub(super) fn run<T>(
+    call: &mut Call,
+    index: &StoredIndex,
+    query: impl FnOnce(&mut dyn Index, &Schema) -> Result<T, Error>,
+) -> Result<T, Failure> {
+    let estimated_now = call.expired_until();
+    call.at_applied_time(|call| {
+        let undecided = call.expired_until().0 + 1..=estimated_now.0;
+        if !undecided.is_empty() && index.count(call, DUE_LIST, undecided)? > 0 {
+            call.note_pending_expiry();
+        }
+        let mut view = View { call, index, estimated_now, failure: None };
+        let result = query(&mut view, &index.definition.schema);
+        match view.failure {
+            Some(failure) => Err(failure),
+            None => result.map_err(search_failure),
+        }
+    })
+}
+
+impl View<'_, '_, '_> {
+    /// Runs an operation on the store, and keeps the cause if it fails.
+    fn attempt<T>(
+        &mut self,
+        operation: impl FnOnce(&mut Call, &StoredIndex) -> Result<T, Failure>,
+    ) -> Result<T, Error> {
+        operation(self.call, self.index).map_err(|failure| {
+            self.failure.get_or_insert(failure);
+            Error::Interrupted
+        })
+    }
+
+    /// Reads from a document that the index lists. The query accounts for whatever it keeps.
+    fn read_document<T>(
+        &mut self,
+        key: &[u8],
+        kind: Kind,
+        read: impl FnOnce(&mut Meter, &Collection) -> Result<T, Failure>,
+    ) -> Result<T, Error> {
+        let head = self.attempt(|call, _| call.peek(key))?.ok_or(Error::Corrupt)?;
+        // The due list doesn't cover fields outside the schema.
+        if head.has_expired_fields(self.estimated_now) {
+            self.call.note_pending_expiry();
+        }
+        match &head.value {
+            Value::Collection(document) if document.kind == kind => self
+                .attempt(|call, _| call.with_temporary_memory(|call| read(&mut Meter::new(call), document))),
+            _ => Err(Error::Corrupt),
+        }
+    }
+}
+
+impl pontoon_search::Meter for View<'_, '_, '_> {
+    fn spend(&mut self, elements: u64) -> Result<(), Error> {
+        self.attempt(|call, _| call.spend_on_elements(elements))
+    }
+
+    fn hold(&mut self, bytes: usize) -> Result<(), Error> {
+        self.attempt(|call, _| call.hold(bytes))
+    }
+}
+
+impl Index for View<'_, '_, '_> {
+    fn check_memory(&mut self, bytes: usize) -> Result<(), Error> {
+        self.attempt(|call, _| Ok(call.check_memory(bytes)?))
+    }
+
+    fn statistics(&mut self) -> Result<Statistics, Error> {
+        Ok(self.index.statistics())
+    }
+
+    fn corrections(&mut self) -> Result<Corrections, Error> {
+        self.attempt(|call, index| index.corrections(call))
+    }
+
+    fn count(&mut self, list: &[u8], orders: RangeInclusive<u64>) -> Result<u64, Error> {
+        self.attempt(|call, index| index.count(call, list, orders))
+    }
+
+    fn postings(&mut self, list: &[u8], from: (u64, u64), count: usize) -> Result<Vec<ListEntry>, Error> {
+        self.attempt(|call, index| index.postings(call, list, from, count))
+    }
+
+    fn list_names(&mut self, prefix: &[u8], after: Option<&[u8]>, count: usize) -> Result<Vec<Bytes>, Error> {
+        self.attempt(|call, index| index.list_names(call, prefix, after, count))
+    }
+
+    fn row(&mut self, id: u64) -> Result<Row, Error> {
+        self.attempt(|call, index| index.row(call, id))
+    }
+
+    fn vectors(
+        &mut self,
+        postings: &[ListEntry],
+        vector_bytes: usize,
+        visit: &mut dyn FnMut(&[u8]),
+    ) -> Result<(), Error> {
+        self.attempt(|call, _| call.vectors(postings, vector_bytes, visit))
+    }
+
+    fn load(&mut self, key: &[u8], paths: &[Bytes], matches: Matches) -> Result<Vec<Option<Content>>, Error> {
+        let schema = &*self.index.definition.schema;
+        match schema.key_type {
+            KeyType::Hash => {
+                self.read_document(key, Kind::Hash, |meter, hash| load_fields(meter, hash, paths))
+            }
+            KeyType::Json => self.read_document(key, Kind::Json, |meter, json| {
+                load_paths(meter, schema, json, paths, matches)
+            }),
+        }
+    }
+
+    fn load_hash(&mut self, key: &[u8]) -> Result<Vec<(Bytes, Bytes)>, Error> {
+        self.read_document(key, Kind::Hash, |meter, collection| {
+            let (hash, mut pairs, mut total_bytes) = (Hash::open(collection)?, Vec::new(), 0);
+            hash.visit(meter.call, &mut |call, entry| {
+                let (field, value) = hash.pair(call, entry)?;
+                let bytes = 2 * STRING_BYTES + field.len() + value.len();
+                total_bytes += bytes;
+                call.check_memory(total_bytes)?;
+                call.hold(bytes)?;
+                pairs.push((field, value));
+                Ok(true)
+            })?;
+            Ok(pairs)
+        })
+    }
+}
+
+fn load_fields(
+    meter: &mut Meter,
+    collection: &Collection,
+    fields: &[Bytes],
+) -> Result<Vec<Option<Content>>, Failure> {
+    let (hash, mut contents) = (Hash::open(collection)?, Vec::new());
+    for field in fields {
+        let value = hash.get(meter.call, field)?;
+        meter.hold(STRING_BYTES + value.as_ref().map_or(0, Bytes::len))?;
+        // A slice could keep the whole record in memory.
+        contents.push(value.map(|value| Content::Text(Bytes::copy_from_slice(&value))));
+    }
+    Ok(contents)
+}
+
+fn load_paths(
+    meter: &mut Meter,
+    schema: &Schema,
+    collection: &Collection,
+    paths: &[Bytes],
+    matches: Matches,
+) -> Result<Vec<Option<Content>>, Failure> {
+    let (document, mut contents, mut whole) = (Document::open(collection)?, Vec::new(), None);
+    for path in paths {
+        let Some(path) = parse_path(meter.call, schema, path)? else {
+            contents.push(None);
+            continue;
+        };
+        let excerpt = match whole {
+            Some(excerpt) => excerpt,
+            None => Excerpt::load(meter, &document, &path, ALL_CHILDREN)?,
+        };
+        let mut found = search(meter, excerpt.root(), &path.steps)?;
+        if matches == Matches::First {
+            found.truncate(1);
+        }
+        meter.hold(found.iter().map(|node| STRING_BYTES + node.text().len()).sum())?;
+        contents.push(found.first().map(|first| match matches {
+            Matches::First => content_of(*first),
+            Matches::All => Content::Text(enclose(b'[', found.iter().map(|node| node.text())).into()),
+        }));
+        whole = excerpt.is_whole().then_some(excerpt);
+    }
+    Ok(contents)
+}
+
+/// Returns `None` for an invalid path. A name without `$` is a path only if the schema says so.
+fn parse_path(call: &mut Call, schema: &Schema, text: &Bytes) -> Result<Option<Path>, Failure> {
+    call.spend_on_elements(1 + PATH_ELEMENTS * text.len() as u64)?;
+    if Path::is_legacy(text) {
+        call.spend_on_elements(schema.fields.len() as u64)?;
+        if schema.fields.iter().all(|field| field.path != text) {
+            return Ok(None);
+        }
+    }
+    Ok(Path::parse(text).ok())
+}
+
+fn content_of(node: Node) -> Content {
+    match (node.kind(), node.number()) {
+        (Type::Null, _) => Content::Null,
+        (Type::Boolean, _) => Content::Integer((node.text() == b"true").into()),
+        (Type::String, _) => Content::Text(unquote(node.text()).into_owned().into()),
+        (_, Some(Number::Float(number))) => Content::Float(number),
+        (_, Some(number)) if let Some(integer) = number.to_i64() => Content::Integer(integer),
+        _ => Content::Text(Bytes::copy_from_slice(node.text())),
+    }
+}

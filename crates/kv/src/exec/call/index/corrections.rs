@@ -1,0 +1,121 @@
+//! Keeps queries exact while background work is pending, by hiding outdated rows and analyzing
+//! their documents on the fly.
+
+use pontoon_search::{Analyzed, Corrections, Unindexed, printable};
+
+use super::{SCAN_STEPS, StoredIndex, inconsistent, successor};
+use crate::{
+    Call, CommandError, Failure,
+    data::index::{DUE_LIST, KEY_EXPIRES, REMOVED, RowRecord, Status},
+    store::layout::head_key,
+};
+
+/// Maximum number of keys that a query visits in place of the backfill.
+const UNVISITED_KEYS_MAX: u64 = 100_000;
+/// Maximum memory of the documents that a query analyzes.
+const ANALYZED_BYTES_MAX: usize = 16 << 20;
+
+struct Collector<'i> {
+    index: &'i StoredIndex,
+    corrections: Corrections,
+    analyzed_bytes: usize,
+}
+
+impl StoredIndex {
+    /// Returns the differences between the index and its documents. Fails with `LOADING` if there
+    /// are too many.
+    pub(crate) fn corrections(&self, call: &mut Call) -> Result<Corrections, Failure> {
+        self.check_intact()?;
+        let mut collector = Collector { index: self, corrections: Corrections::default(), analyzed_bytes: 0 };
+        collector.add_due(call)?;
+        if self.state.is_backfilling() {
+            collector.add_unvisited(call)?;
+        }
+        Ok(collector.corrections)
+    }
+
+    pub(super) fn check_intact(&self) -> Result<(), Failure> {
+        if self.state.is_corrupt { Err(inconsistent()) } else { Ok(()) }
+    }
+}
+
+impl Collector<'_> {
+    fn add_due(&mut self, call: &mut Call) -> Result<(), Failure> {
+        let (now_ms, mut changed) = (call.expired_until().0, Vec::new());
+        let (hidden, ids_max) = (&mut self.corrections.hidden, call.buffer_bytes_max() as usize / 16);
+        self.index.list(call, DUE_LIST)?.visit(call, (0, 0), &mut |due| {
+            if due.order > now_ms {
+                return false;
+            }
+            let is_gone = due.order == REMOVED || due.value == KEY_EXPIRES;
+            if is_gone {
+                hidden.push(due.id)
+            } else {
+                changed.push(due.id)
+            }
+            hidden.len() + changed.len() <= ids_max
+        })?;
+        if hidden.len() + changed.len() > ids_max {
+            return self.give_up(call);
+        }
+        for id in changed {
+            let row = self.index.row_record(call, id)?;
+            self.add(call, row.key(), matches!(row, RowRecord::Indexed(..)).then_some(id))?;
+        }
+        Ok(())
+    }
+
+    fn add_unvisited(&mut self, call: &mut Call) -> Result<(), Failure> {
+        let (index, now_ms) = (self.index, call.expired_until().0);
+        if call.counts(index.definition.database)?.keys > index.state.visited + UNVISITED_KEYS_MAX {
+            return self.give_up(call);
+        }
+        call.spend(SCAN_STEPS)?;
+        let (mut from, mut visited) = (index.state.backfill.clone(), 0);
+        while visited <= UNVISITED_KEYS_MAX {
+            let heads = index.next_heads(call, &from)?;
+            let Some((last, _)) = heads.last() else { return Ok(()) };
+            from = successor(last);
+            visited += heads.len() as u64;
+            for (store_key, record) in heads {
+                let Some((key, old)) = index.needs_backfill(call, &store_key, record)? else { continue };
+                // `add_due` has covered the others.
+                if old.and_then(|old| old.due()).is_none_or(|due| due.order > now_ms) {
+                    self.add(call, &key, old.filter(|old| old.status == Status::Indexed).map(|old| old.id))?;
+                }
+            }
+        }
+        self.give_up(call)
+    }
+
+    /// Analyzes the current value of a key, in place of the row that it may have under `id`.
+    fn add(&mut self, call: &mut Call, key: &[u8], id: Option<u64>) -> Result<(), Failure> {
+        let Corrections { hidden, documents } = &mut self.corrections;
+        hidden.extend(id);
+        if let Some(head) = self.index.document(call, &head_key(self.index.definition.database, key), key)?
+            && let Ok(Analyzed { row, vectors }) = self.index.analyze(call, key, &head, None)?.result
+        {
+            let id = id.unwrap_or(self.index.state.last_id + 1 + documents.len() as u64);
+            let document = Unindexed { id, row, vectors };
+            self.analyzed_bytes += document.bytes();
+            documents.push(document);
+        }
+        // The query itself needs the other half of the memory.
+        if self.analyzed_bytes > ANALYZED_BYTES_MAX || call.check_memory(2 * self.analyzed_bytes).is_err() {
+            return self.give_up(call);
+        }
+        Ok(())
+    }
+
+    fn give_up(&self, call: &mut Call) -> Result<(), Failure> {
+        let activity = match self.index.summary(call)?.progress {
+            Some(progress) => format!("being built ({}% done)", (100.0 * progress) as u8),
+            None => "catching up with deleted or expired data".to_owned(),
+        };
+        let name = printable(&self.index.definition.name);
+        Err(CommandError::from(format!(
+            "LOADING not executed: index '{name}' is {activity}; try again later"
+        ))
+        .into())
+    }
+}

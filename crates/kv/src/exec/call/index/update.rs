@@ -1,0 +1,311 @@
+//! Index maintenance: compares a document with its row, and writes the difference.
+
+use bytes::Bytes;
+use pontoon_search::{Analyzed, Change, FieldId, Row, list};
+
+use super::{StoredIndex, analysis::Analysis, inconsistent};
+use crate::{
+    Call, Encoding, Failure, StoreError,
+    data::{
+        collection::PostingList,
+        index::{
+            ChangeKind, DUE_LIST, DocumentRecord, IndexState, LAST_FAILURE, LIST, LastFailure, REMOVED,
+            RowRecord, STATE, Status,
+        },
+        record::{Chunked, Head},
+    },
+};
+
+/// Size that a document counts for, besides its key, row, postings and vectors.
+const DOCUMENT_BYTES: u64 = 64;
+/// Size that a posting counts for.
+const POSTING_BYTES: u64 = 12;
+/// Price of finding a posting in a row and comparing it, in elements.
+const POSTING_ELEMENTS: u64 = 4;
+/// Number of a removed document's postings that are purged in one go.
+const PURGED_AT_ONCE: usize = 512;
+
+type Vectors = Vec<(FieldId, Chunked)>;
+
+#[derive(Clone, Copy)]
+enum Edit {
+    Insert(u64),
+    Update(u64),
+    Remove,
+}
+
+impl Call<'_, '_> {
+    /// Applies the noted changes, from position `first` on, to their indexes. This is the only way
+    /// in which a write reaches an index.
+    #[inline(never)]
+    pub(crate) fn update_indexes(&mut self, first: usize) -> Result<(), Failure> {
+        let mut changes = self.log().indexes.changes.split_off(first);
+        // Replacing a value removes the key and then writes it, but one update covers both.
+        changes.sort_by_key(|change| change.index);
+        changes.dedup_by(|later, earlier| {
+            earlier.kind != ChangeKind::Expiry
+                && earlier.index == later.index
+                && earlier.store_key == later.store_key
+        });
+        for changes in changes.chunk_by(|one, other| one.index == other.index) {
+            let Some(definition) = self.log().indexes.get(changes[0].index) else { continue };
+            StoredIndex::open(self, definition)?.maintain(self, |index, call| {
+                changes
+                    .iter()
+                    .try_for_each(|change| index.update(call, &change.store_key, &change.key, change.kind))
+            })?;
+        }
+        Ok(())
+    }
+}
+
+impl StoredIndex {
+    /// Runs `work` on the index, and saves its state and size. Corruption disables the index
+    /// instead of failing the write, so that its documents can still be changed and removed.
+    pub(super) fn maintain(
+        &mut self,
+        call: &mut Call,
+        work: impl FnOnce(&mut StoredIndex, &mut Call) -> Result<(), Failure>,
+    ) -> Result<(), Failure> {
+        if self.state.is_corrupt {
+            return Ok(());
+        }
+        let before = self.state.clone();
+        match work(self, call) {
+            Err(Failure::Store(StoreError::Corrupt(_))) => {
+                call.unsaved.clear();
+                self.state = IndexState::corrupt();
+            }
+            result => result?,
+        }
+        if self.state == before {
+            return call.check_budget();
+        }
+        call.log().resize_index(&self.definition, before.totals.bytes, self.state.totals.bytes)?;
+        self.save_state(call)
+    }
+
+    pub(super) fn save_state(&self, call: &mut Call) -> Result<(), Failure> {
+        call.log().put(self.id().key(STATE, b""), Some(self.state.encode()));
+        call.check_budget()
+    }
+
+    pub(super) fn document_record(
+        &self,
+        call: &mut Call,
+        store_key: &[u8],
+    ) -> Result<Option<DocumentRecord>, Failure> {
+        call.index_record(&self.id().document_key(store_key))
+    }
+
+    /// Makes the index reflect the current value of a key that it covers.
+    pub(super) fn update(
+        &mut self,
+        call: &mut Call,
+        store_key: &[u8],
+        key: &[u8],
+        kind: ChangeKind,
+    ) -> Result<(), Failure> {
+        let old = self.document_record(call, store_key)?;
+        let new = match (self.document(call, store_key, key)?, old) {
+            (None, _) => None,
+            (Some(head), Some(old)) if kind == ChangeKind::Expiry => {
+                Some(DocumentRecord { end: head.end(), ..old })
+            }
+            (Some(head), _) => Some(self.index_document(call, key, &head, old)?),
+        };
+        self.replace_document(call, store_key, old, new)
+    }
+
+    /// Writes the row, postings and vectors of a document, and returns its new record.
+    fn index_document(
+        &mut self,
+        call: &mut Call,
+        key: &[u8],
+        head: &Head,
+        old: Option<DocumentRecord>,
+    ) -> Result<DocumentRecord, Failure> {
+        let start_weight = call.log().usage.weight();
+        let old_id = old.filter(|old| old.status == Status::Indexed).map(|old| old.id);
+        let (old_row, vectors) = old_id.map(|id| self.row_and_vectors(call, id)).transpose()?.unzip();
+        let Analysis { result, field_expiry } = self.analyze(call, key, head, old_row.as_ref())?;
+        let record = match result {
+            Ok(analyzed) => {
+                let record = self.new_record(old_id, Status::Indexed, key);
+                let length = analyzed.row.length().into();
+                let bytes =
+                    self.write_row(call, record.id, old_row, vectors.unwrap_or_default(), analyzed)?;
+                DocumentRecord { length, bytes: record.bytes + bytes, ..record }
+            }
+            Err(reason) => self.write_failure(call, key, Status::Invalid, reason),
+        };
+        // Writes must not create background work faster than it gets done.
+        if self.state.totals.removed > 0 || field_expiry.is_some() {
+            let state = call.log();
+            *state.indexes.debts.entry(self.id()).or_default() += 2 * (state.usage.weight() - start_weight);
+        }
+        Ok(DocumentRecord { end: head.end(), field_expiry, ..record })
+    }
+
+    /// Records why a document can't be indexed, and returns its new record.
+    pub(super) fn write_failure(
+        &mut self,
+        call: &mut Call,
+        key: &[u8],
+        status: Status,
+        reason: String,
+    ) -> DocumentRecord {
+        let (record, key) = (self.new_record(None, status, key), Bytes::copy_from_slice(key));
+        call.log().put(self.id().row_key(record.id), Some(RowRecord::Failed(key.clone()).encode()));
+        call.log().put(self.id().key(LAST_FAILURE, b""), Some(LastFailure(key, reason).encode()));
+        record
+    }
+
+    fn new_record(&mut self, id: Option<u64>, status: Status, key: &[u8]) -> DocumentRecord {
+        self.state.last_id += u64::from(id.is_none());
+        DocumentRecord {
+            id: id.unwrap_or(self.state.last_id),
+            status,
+            fields: self.definition.schema.fields.len() as u64,
+            length: 0,
+            bytes: DOCUMENT_BYTES + key.len() as u64,
+            end: None,
+            field_expiry: None,
+        }
+    }
+
+    /// Replaces a row, and returns the size of the new one with its postings and vectors.
+    fn write_row(
+        &self,
+        call: &mut Call,
+        id: u64,
+        old: Option<Row>,
+        mut vectors: Vectors,
+        new: Analyzed,
+    ) -> Result<u64, Failure> {
+        let postings = new.row.postings().count() as u64;
+        call.spend_on_elements(POSTING_ELEMENTS * postings)?;
+        if old.is_none() {
+            self.edit(call, list::ALL, (0, id), Edit::Insert(1))?;
+        }
+        for change in Row::difference(old.as_ref(), &new.row) {
+            let (edit, posting) = match change {
+                Change::Insert(posting) => (Edit::Insert(posting.frequency.into()), posting),
+                Change::Update(posting) => (Edit::Update(posting.frequency.into()), posting),
+                Change::Remove(posting) => (Edit::Remove, posting),
+            };
+            self.edit(call, &posting.list, (posting.order, id), edit)?;
+        }
+        for (field, bytes) in &new.vectors {
+            if let Some(position) = vectors.iter().position(|(other, _)| other == field) {
+                self.remove_vector(call, id, vectors.remove(position))?;
+            }
+            if let Some(bytes) = bytes {
+                // Servers cache vectors by their value ids, so each version gets a new one.
+                let vector = call.log().store_chunks(bytes);
+                self.edit(call, &list::vectors(*field), (0, id), Edit::Insert(vector.id.0))?;
+                vectors.push((*field, vector));
+            }
+        }
+        let vector_bytes: u64 = vectors.iter().map(|(_, vector)| POSTING_BYTES + vector.len).sum();
+        let bytes = new.row.encoded().len() as u64 + POSTING_BYTES * postings + vector_bytes;
+        if old.as_ref() != Some(&new.row) || !new.vectors.is_empty() {
+            call.log().put(self.id().row_key(id), Some(RowRecord::Indexed(new.row, vectors).encode()));
+        }
+        Ok(bytes)
+    }
+
+    /// Replaces the record of a key, and adjusts the totals and the due list. An id that falls out
+    /// of use keeps its postings for now, so the cost doesn't depend on the document's size.
+    pub(super) fn replace_document(
+        &mut self,
+        call: &mut Call,
+        store_key: &[u8],
+        old: Option<DocumentRecord>,
+        new: Option<DocumentRecord>,
+    ) -> Result<(), Failure> {
+        if old == new {
+            return Ok(());
+        }
+        let [old_due, new_due] = [old, new].map(|record| record?.due());
+        if old_due != new_due {
+            if let Some(due) = old_due {
+                self.edit(call, DUE_LIST, (due.order, due.id), Edit::Remove)?;
+            }
+            if let Some(due) = new_due {
+                self.edit(call, DUE_LIST, (due.order, due.id), Edit::Insert(due.value))?;
+                call.log().indexes.schedule(self.id(), due.order);
+            }
+        }
+        if let Some(old) = old {
+            self.state.totals.add(-1, &old);
+            match old.status {
+                _ if new.is_some_and(|new| new.id == old.id) => {}
+                Status::Indexed => {
+                    self.edit(call, DUE_LIST, (REMOVED, old.id), Edit::Insert(0))?;
+                    self.state.totals.removed += 1;
+                    call.log().indexes.schedule(self.id(), 0);
+                }
+                Status::Invalid | Status::OverBudget => call.log().put(self.id().row_key(old.id), None),
+            }
+        }
+        if let Some(new) = new {
+            self.state.totals.add(1, &new);
+        }
+        call.log().put(self.id().document_key(store_key), new.map(|new| new.encode()));
+        Ok(())
+    }
+
+    /// Purges more postings of a removed document that has already lost the first `purged`. Its
+    /// vectors and its row go last.
+    pub(super) fn purge(&mut self, call: &mut Call, id: u64, purged: u64) -> Result<(), Failure> {
+        let (row, vectors) = self.row_and_vectors(call, id)?;
+        let mut postings = row.postings().skip(purged as usize);
+        for posting in postings.by_ref().take(PURGED_AT_ONCE) {
+            self.edit(call, &posting.list, (posting.order, id), Edit::Remove)?;
+        }
+        if postings.next().is_some() {
+            return self.edit(call, DUE_LIST, (REMOVED, id), Edit::Update(purged + PURGED_AT_ONCE as u64));
+        }
+        for vector in vectors {
+            self.remove_vector(call, id, vector)?;
+        }
+        self.edit(call, list::ALL, (0, id), Edit::Remove)?;
+        self.edit(call, DUE_LIST, (REMOVED, id), Edit::Remove)?;
+        call.log().put(self.id().row_key(id), None);
+        self.state.totals.removed = self.state.totals.removed.saturating_sub(1);
+        Ok(())
+    }
+
+    pub(super) fn row_and_vectors(&self, call: &mut Call, id: u64) -> Result<(Row, Vectors), Failure> {
+        match self.row_record(call, id)? {
+            RowRecord::Indexed(row, vectors) => Ok((row, vectors)),
+            RowRecord::Failed(_) => Err(inconsistent()),
+        }
+    }
+
+    fn remove_vector(
+        &self,
+        call: &mut Call,
+        id: u64,
+        (field, vector): (FieldId, Chunked),
+    ) -> Result<(), Failure> {
+        call.log().discard_chunks(&vector);
+        self.edit(call, &list::vectors(field), (0, id), Edit::Remove)
+    }
+
+    /// Changes the posting at `(order, id)` in a list. An empty list has no record.
+    fn edit(&self, call: &mut Call, name: &[u8], place: (u64, u64), edit: Edit) -> Result<(), Failure> {
+        let key = self.id().key(LIST, name);
+        let mut list: PostingList = call.index_record(&key)?.unwrap_or_default();
+        let (should_exist, value) = match edit {
+            Edit::Insert(value) => (false, Some(value)),
+            Edit::Update(value) => (true, Some(value)),
+            Edit::Remove => (true, None),
+        };
+        let existed = list.set(call, place, value)?;
+        call.prepare_save(&mut list)?;
+        call.log().put(key, (!list.is_empty()).then(|| list.encode()));
+        if existed == should_exist { Ok(()) } else { Err(inconsistent()) }
+    }
+}
