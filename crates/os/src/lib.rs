@@ -35,3 +35,19 @@ pub fn host_name() -> Option<String> {
     let name = std::ffi::CStr::from_bytes_until_nul(&name).ok()?;
     (code == 0).then(|| name.to_string_lossy().into_owned())
 }
+
+/// Asks the CPU to load these bytes into its cache, without waiting for them. Does nothing except
+/// on x86-64.
+#[inline]
+pub fn prefetch(bytes: &[u8]) {
+    #[cfg(target_arch = "x86_64")]
+    for cache_line in bytes.chunks(64) {
+        use std::arch::x86_64::{_MM_HINT_T0, _mm_prefetch};
+        #[expect(unsafe_code, reason = "every x86-64 CPU has this instruction, and it never faults")]
+        unsafe {
+            _mm_prefetch::<_MM_HINT_T0>(cache_line.as_ptr().cast());
+        }
+    }
+    #[cfg(not(target_arch = "x86_64"))]
+    let _ = bytes;
+}

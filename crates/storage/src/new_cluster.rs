@@ -115,7 +115,7 @@ pub struct InitialMember {
 /// Fails if the `data` directory isn't empty, is in use, or can't be written.
 pub fn create(cluster: String, data: &Path, group: GroupId) -> Result<InitialMember, Error> {
     let new = NewCluster::create(data, group)?;
-    let initial = Applied { level: Levels::KNOWN.highest, ..Applied::default() };
+    let initial = Applied::at_level(Levels::KNOWN.highest);
     let machine = Machine::open(new.open_state()?, initial)?;
     new.begin(machine, cluster, None, None, None, 0)
 }

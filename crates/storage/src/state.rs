@@ -29,6 +29,7 @@ mod stage;
 mod stall_watch;
 mod stopped;
 mod trees;
+mod vectors;
 mod workers;
 
 use std::{
@@ -41,7 +42,9 @@ use std::{
 use bytes::Bytes;
 use lsm_tree::Cache;
 use parking_lot::RwLock;
-use pontoon_kv::{GroupId, Index, LongString, Reader, Store, StoreError, WriteBatch};
+use pontoon_kv::{
+    GroupId, Index, LongString, Reader, Store, StoreError, VisitVector, WriteBatch, layout::ValueId,
+};
 
 pub(crate) use self::stopped::view_stopped;
 use self::{
@@ -370,6 +373,10 @@ impl Reader for View {
 
     fn long_string(&self, string: LongString) -> Result<Option<Bytes>, StoreError> {
         self.generation.long_string(string, Some(&self.read_point))
+    }
+
+    fn vectors(&self, ids: &[ValueId], bytes: usize, visit: VisitVector<'_>) -> Result<(), StoreError> {
+        self.generation.vectors(ids, bytes, &self.read_point, visit)
     }
 
     fn on_progress(&self) -> Result<(), StoreError> {

@@ -16,3 +16,4 @@ mod state_corruption;
 mod state_garbage;
 mod state_views;
 mod swarm;
+mod vectors;

@@ -47,6 +47,7 @@ use super::{
     records::Records,
     signals::{Pending, Signals},
     trees::{self, BLOB_DIRECTORY},
+    vectors::Vectors,
 };
 use crate::DiskWatch;
 
@@ -83,6 +84,7 @@ pub(super) struct Generation {
     tree: AnyTree,
     blobs: Blobs,
     pub(super) records: Records,
+    vectors: Vectors,
     memtables: Mutex<Memtables>,
     watermarks: Watermarks,
     sizes: TreeSizes,
@@ -130,6 +132,7 @@ impl Generation {
             tree,
             blobs,
             records: Records::new(resources.records_bytes, applied),
+            vectors: Vectors::new(resources.records_bytes),
             memtables: Mutex::new(Memtables::new(applied)),
             sizes: TreeSizes::default(),
             estimates: EstimateCache::default(),
@@ -197,6 +200,7 @@ impl Generation {
     /// removed when the last view is dropped.
     pub(super) fn make_obsolete(&self) {
         self.status.make_obsolete();
+        self.vectors.stop_caching();
         self.records.stop_caching();
     }
 }

@@ -186,6 +186,20 @@ impl Records {
         self.flushed.store(index.0, Ordering::Release);
     }
 
+    /// Changes the limit for flushed records, without evicting any. Returns whether it has shrunk.
+    pub(super) fn set_bytes_max(&self, bytes: usize) -> bool {
+        self.bytes_max.swap(bytes, Ordering::Relaxed) > bytes
+    }
+
+    /// Evicts a record, unless it's unflushed.
+    pub(super) fn evict(&self, key: &[u8]) {
+        let (hash, holds) = (self.hash(key), self.holds.read());
+        let mut shard = self.shard(hash).write();
+        if shard.find(hash, key).is_some_and(|entry| entry.written <= self.flushed()) {
+            shard.remove(hash, key, &holds);
+        }
+    }
+
     pub(super) fn set_unflushed_bytes(&self, bytes: u64) {
         self.unflushed_bytes.store(bytes as usize, Ordering::Relaxed);
     }

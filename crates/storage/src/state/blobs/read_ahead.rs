@@ -79,10 +79,14 @@ impl<'a> ReadAhead<'a> {
         let mut runs = version.iter_levels().flat_map(|level| level.iter());
         let Some(table) = runs.find_map(|run| run.get_for_key(from)) else { return Ok(()) };
         let id = GlobalTableId::from((tree.id(), table.id()));
-        let open = tree.tree_config().descriptor_table.as_ref().and_then(|files| files.access_for_table(&id));
-        let file = match open {
+        let files = tree.tree_config().descriptor_table.as_ref().expect("`trees::open` sets one");
+        let file = match files.access_for_table(&id) {
             Some(file) => file,
-            None => Arc::new(File::open(&*table.path)?),
+            None => {
+                let file = Arc::new(File::open(&*table.path)?);
+                files.insert_for_table(id, file.clone());
+                file
+            }
         };
         let handles =
             TableIndex { table, id, file: FileAccessor::File(file.clone()) }.data_blocks(from, to)?;

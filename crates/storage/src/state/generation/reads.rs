@@ -4,7 +4,11 @@ use std::{iter, ops::Bound, sync::Arc};
 
 use bytes::Bytes;
 use lsm_tree::{AbstractTree, Guard, SeqNo, Slice};
-use pontoon_kv::{LongString, StoreError, layout::CHUNK_BYTES};
+use pontoon_kv::{
+    LongString, StoreError, VisitVector,
+    layout::{CHUNK_BYTES, ValueId},
+    read_vector,
+};
 
 use super::{Generation, read_seqno};
 use crate::{
@@ -117,6 +121,42 @@ impl Generation {
         let resolve: Resolve<'_> = &mut |key, value, seqno| blobs.resolve(key, value, seqno);
         self.scan_with(from.as_ref(), to.as_ref(), view, resolve, &mut copy)?;
         Ok((copied == string.chunks()).then_some(joined))
+    }
+
+    /// Implements [`Reader::vectors`](pontoon_kv::Reader::vectors).
+    pub(in crate::state) fn vectors(
+        &self,
+        ids: &[ValueId],
+        bytes: usize,
+        view: &ReadPoint,
+        visit: VisitVector<'_>,
+    ) -> Result<(), StoreError> {
+        let (now, mut at) = (self.vectors.now(), 0);
+        loop {
+            self.vectors.visit(&ids[at..], bytes, now, |vector| {
+                visit(vector);
+                at += 1;
+            });
+            let Some(&missing) = ids.get(at) else { return Ok(()) };
+            let vector = read_vector(missing, bytes, |key| self.vector_chunk(key, view))?;
+            self.disk.progress();
+            visit(&vector);
+            at += 1;
+            self.vectors.insert(missing, vector, now, &self.records);
+        }
+    }
+
+    /// Reads a vector's chunk, and leaves no copy in the record cache or, if the chunk is a blob,
+    /// in the block cache.
+    fn vector_chunk(&self, key: &[u8], view: &ReadPoint) -> Result<Option<Bytes>, StoreError> {
+        if let Some(record) = self.records.peek(key, view.hold.last).or_else(|| view.hold.get(key)) {
+            self.records.evict(key);
+            return Ok(record.map(Bytes::from_owner));
+        }
+        let seqno = seqno_for(Some(view));
+        let resolve = |value| ReadAhead::new(&self.blobs, key).resolve(key, &value, seqno);
+        let chunk = self.tree.get(key, seqno).and_then(|value| value.map(resolve).transpose());
+        Ok(chunk.map_err(|error| self.read_error(&error))?.map(Bytes::from_owner))
     }
 
     /// Visits pairs in key order. `view` is as for [`Generation::get`].

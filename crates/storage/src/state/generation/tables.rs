@@ -42,6 +42,7 @@ impl Generation {
             flushing.unlock_fair();
             self.update_tree_size();
             self.announce_durable();
+            self.vectors.evict_idle(self.vectors.now(), &self.records);
             self.records.evict_excess();
             Ok(true)
         })
