@@ -20,7 +20,7 @@ use pontoon_kv::{
     ConfState, DiskSpace, Entry, Index, Members, NodeId, SessionId, Term,
     mutants::{Mutant, planted},
 };
-use raft::{RawNode, StateRole};
+use raft::{GetEntriesContext, RawNode, StateRole, eraftpb};
 
 use self::{bootstrap::BootstrapVotes, membership::MembershipChanges};
 use crate::{
@@ -262,6 +262,12 @@ impl Replica {
         // (This would hide a planted bug: a removed server could no longer keep its session alive.)
         let keeps_leader = self.raft.raft.promotable() || planted(Mutant::RemovedMemberHeard);
         (keeps_leader || self.leadership.is_responsive(leader, self.now)).then_some(leader)
+    }
+
+    fn unapplied_entries(&self) -> Vec<eraftpb::Entry> {
+        let log = &self.raft.raft.raft_log;
+        let first = (self.applied.0 + 1).max(log.first_index());
+        log.entries(first, None, GetEntriesContext::empty(false)).expect("unapplied entries are in memory")
     }
 
     fn is_cluster_full(&self) -> bool {

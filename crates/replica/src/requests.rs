@@ -53,6 +53,8 @@ pub(crate) struct Requests {
     slow_steps: u64,
     /// The last term in which this member proposed to initialize the cluster.
     initialized_term: u64,
+    /// Whether the cluster's disks were full at the session's last call.
+    reported_full: bool,
     /// Whether the server is shutting down and must refuse new requests.
     is_stopping: bool,
 }
@@ -83,6 +85,7 @@ impl Requests {
             repeat_at: None,
             slow_steps: 0,
             initialized_term: 0,
+            reported_full: false,
             is_stopping: false,
         }
     }
@@ -177,10 +180,12 @@ impl Requests {
         self.forwarded.clear();
     }
 
-    /// Opens the server's session if there is none, or keeps it alive if it has been idle.
+    /// Opens the server's session if there is none, or keeps it alive if it has been idle. A change
+    /// of `disks_full` also causes a keepalive, whose payload pauses or resumes index backfills.
     #[inline]
-    pub(crate) fn maintain_session(&mut self, now: u64, idle_ticks_max: u64) {
-        if self.session.needs_call(now, idle_ticks_max) {
+    pub(crate) fn maintain_session(&mut self, now: u64, idle_ticks_max: u64, disks_full: bool) {
+        if self.session.needs_call(now, if disks_full == self.reported_full { idle_ticks_max } else { 0 }) {
+            self.reported_full = disks_full;
             let call = self.call_id();
             let proposal = self.session.start_call(call, self.ids.random(call), now);
             self.calls.push_own(proposal);

@@ -1,7 +1,7 @@
 //! Writes don't queue up behind slow ones. See [`script`] for the lines.
 
-use pontoon_kv::{CallId, Command, NodeId, Proposal, Reply, SessionId, SessionKind};
-use pontoon_replica::{Input, Request};
+use pontoon_kv::{CallId, Command, Levels, NodeId, Proposal, Reply, SessionId, SessionKind};
+use pontoon_replica::{Config, DiskSpace, Input, Request};
 
 use crate::script::{NOTHING, Script, command, config, once, write};
 
@@ -132,9 +132,25 @@ fn skipped_writes_run_in_order_if_their_clients_still_wait() {
 #[test]
 fn a_member_tells_the_state_machine_that_disks_are_full() {
     let mut leader = Script::leader(1);
-    leader.step(Input::DiskSpace(pontoon_replica::DiskSpace::Low));
+    leader.step(Input::DiskSpace(DiskSpace::Low));
     let lines = leader.client(1, "EVAL return(redis.call('INCR','n')) 0");
     assert!(lines.iter().any(|line| line.contains("DISKFULL")), "{lines:?}");
+}
+
+/// Index backfills run in empty entries, which don't report the disk space.
+#[test]
+fn an_idle_member_logs_each_change_of_disk_space() {
+    let mut leader = Script::new(Config { levels: Levels::KNOWN, ..config() }, 1);
+    leader.step(Input::Members(leader.machine.members().clone()));
+    leader.pass(100);
+    // The replica learns of the raised feature level from the member records.
+    leader.step(Input::Members(leader.machine.members().clone()));
+    for space in [DiskSpace::Low, DiskSpace::Enough] {
+        let before = leader.machine.applied().index;
+        leader.step(Input::DiskSpace(space));
+        leader.pass(10);
+        assert_eq!(leader.machine.applied().index.0, before.0 + 1, "{space:?}");
+    }
 }
 
 /// Before each attempt of the follower, the leader appends two slow writes of its own.

@@ -6,10 +6,14 @@
 //! empty, so a unanimous vote proves that no initial member has data.
 //!
 //! This deviates from the Raft paper, in which no server loses its disk.
+//!
+//! The first leader also raises the new cluster to the highest feature level that all initial
+//! members support.
 
 use std::collections::BTreeMap;
 
-use pontoon_kv::NodeId;
+use pontoon_kv::{Change, FeatureLevel, NodeId, Proposal, Proposals};
+use raft::eraftpb;
 
 use super::Replica;
 use crate::{Config, Message};
@@ -51,4 +55,30 @@ impl Replica {
             self.step_raft(grant);
         }
     }
+
+    /// If this new leader is about to initialize its cluster, queues the changes that raise the
+    /// feature level. They share the cluster's first entry, so no request sees a lower level.
+    ///
+    /// The other members' announcements are already queued, because they all connected to this
+    /// server for the first election. If one of them runs an older binary, every replica refuses
+    /// the raise, and the cluster waits for `pontoon upgrade`.
+    pub(super) fn raise_initial_level(&mut self) {
+        // After a restart, an existing cluster's id may be only in the part of the log that hasn't
+        // been replayed yet.
+        if self.members.is_empty()
+            || self.members.cluster.id.is_some()
+            || self.unapplied_entries().iter().any(initializes_cluster)
+        {
+            return;
+        }
+        self.announce();
+        for level in self.members.limits.level.next().0..=self.config.levels.highest.0 {
+            self.requests.propose_change(Change::RaiseLevel { level: FeatureLevel(level) });
+        }
+    }
+}
+
+fn initializes_cluster(entry: &eraftpb::Entry) -> bool {
+    let proposals = Proposals::decode(entry.data.clone()).unwrap_or_default();
+    matches!(proposals.first(), Some(Proposal::Admin { change: Change::Initialize { .. }, .. }))
 }

@@ -160,7 +160,7 @@ impl Replica {
 
     /// Proposes to update this server's member record if its addresses or feature levels are
     /// outdated.
-    fn announce(&mut self) {
+    pub(super) fn announce(&mut self) {
         let (node, directory, levels) = (self.config.node, self.config.directory, self.config.levels);
         let change = Change::Announce { node, directory, addresses: self.config.addresses.clone(), levels };
         let is_outdated = self.members.get(node).is_some() && !is_recorded(&change, &self.members);

@@ -28,6 +28,7 @@ impl Replica {
         }
         if changed && self.leads() {
             self.begin_clock();
+            self.raise_initial_level();
             self.membership_changes.on_leading(self.now);
         }
         if !self.leads() {

@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use pontoon_kv::{Change, ClockState, Entry, Index, NodeId, Proposal, Proposals};
-use raft::{GetEntriesContext, eraftpb};
+use raft::eraftpb;
 
 use super::Replica;
 
@@ -24,10 +24,7 @@ impl Replica {
 
     /// Sets the clock of a new leader, whose log may contain a correction that isn't applied yet.
     pub(super) fn begin_clock(&mut self) {
-        let log = &self.raft.raft.raft_log;
-        let first = (self.applied.0 + 1).max(log.first_index());
-        let unapplied = log.entries(first, None, GetEntriesContext::empty(false));
-        let unapplied = unapplied.expect("unapplied entries are in memory");
+        let unapplied = self.unapplied_entries();
         let correction =
             unapplied.iter().rev().find_map(|entry| Some((Index(entry.index), correction_in(&entry.data)?)));
         self.clock.set_logged(correction);

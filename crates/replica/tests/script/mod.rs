@@ -22,8 +22,8 @@ mod peers;
 
 use bytes::Bytes;
 use pontoon_kv::{
-    Applied, ClusterTime, Command, ConfState, Database, Entry, GroupId, Guard, Index, Machine, MemStore,
-    NodeId, Proposal, Proposals, Seq, SessionId, Term,
+    Applied, ClusterTime, Command, ConfState, Database, Entry, GroupId, Guard, Index, Levels, Machine,
+    MemStore, NodeId, Proposal, Proposals, Seq, SessionId, Term,
 };
 use pontoon_replica::{
     Answer, Config, HardState, Input, LogRead, Message, MessageKind, Output, Persist, Replica, Request,
@@ -65,8 +65,9 @@ pub struct Script {
     clock_ms: u64,
 }
 
+/// Matches an empty member record, so that no announcement appears in the transcripts.
 pub fn config() -> Config {
-    Config::new(GroupId(1), NodeId(1), 7)
+    Config { levels: Levels::default(), ..Config::new(GroupId(1), NodeId(1), 7) }
 }
 
 /// Parses a command, such as `INCR key`.

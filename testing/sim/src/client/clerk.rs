@@ -246,6 +246,7 @@ pub(crate) fn as_received(sent: Reply) -> Reply {
             Reply::Array(pairs.into_iter().flat_map(<[Reply; 2]>::from).map(as_received).collect())
         }
         Reply::ByProtocol(forms) => as_received(forms[0].clone()),
+        Reply::Table(table) => as_received(table.into_reply(pontoon_resp::Protocol::Resp2)),
         Reply::Decimal(text) => Reply::Bytes(text.into_owned().into()),
         Reply::Double(score) => Reply::Bytes(f64::from(score).to_string().into()),
         other => other,

@@ -7,7 +7,7 @@
 use std::{fmt, mem, sync::Arc};
 
 use pontoon_kv::{
-    Addresses, Change, DirectoryId, Levels, MemberPurpose, Members,
+    Addresses, Change, DirectoryId, Levels, Member, MemberPurpose, Members,
     mutants::{Mutant, planted},
 };
 use pontoon_replica::Input;
@@ -106,8 +106,12 @@ impl World {
             {
                 self.input(server, Input::Removed);
             }
-            let known = self.nodes[other].process.as_ref().map(|process| process.routes.get(&node));
-            if known.is_some_and(|known| known != Some(&address)) && self.can_connect(server, other) {
+            // The initial members know each other's addresses before they have any records.
+            let is_new = self.nodes[other].process.as_ref().is_some_and(|process| {
+                process.routes.get(&node) != Some(&address)
+                    || process.members.get(node) == Some(&Member::default())
+            });
+            if is_new && self.can_connect(server, other) {
                 let process = self.nodes[other].process();
                 process.routes.insert(node, address.clone());
                 if process.members.get(node).is_some_and(|member| member.addresses != address) {

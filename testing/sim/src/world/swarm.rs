@@ -4,7 +4,7 @@
 //! No other client uses its keys. So each reply must be that of a single state machine that
 //! executes each command once, whatever fails in the cluster meanwhile.
 
-use pontoon_kv::{ClusterMode, Command, Limits, Reply};
+use pontoon_kv::{ClusterMode, Command, FeatureLevel, Limits, Reply};
 use pontoon_swarm::{Run, Shape, Target, exceeds_limit};
 
 use super::{World, faults::LOW_VALUE_LIMITS};
@@ -22,7 +22,8 @@ use crate::{
 pub(super) struct SwarmClient {
     /// The single state machine.
     reference: Run,
-    /// The request in flight, and whether it's well-formed.
+    /// The request in flight, and whether it's well-formed. `None` for a change to an index, which
+    /// only the final `verify` and state hashes check.
     pending: Option<(Command, bool)>,
     /// Whether the reference has executed the same commands as the cluster.
     is_in_step: bool,
@@ -41,9 +42,20 @@ impl World {
     }
 
     pub(super) fn send_swarm_request(&mut self, id: ClientId) {
+        let has_search = self.groups.iter().all(|group| group.members.limits.level >= FeatureLevel::SEARCH);
         let Some(swarm) = self.clients[id].swarm.as_mut().filter(|swarm| !swarm.reference.is_over()) else {
             return;
         };
+        let generator = &mut swarm.reference.generator;
+        if has_search
+            && generator.shape.has_indexes()
+            && generator.shape.key_prefix.is_empty()
+            && generator.rng.chance(0.1)
+        {
+            let (words, op) = (transaction([generator.index_command()]), self.history.call_unchecked());
+            self.count("index commands");
+            return self.start_request(id, op, words);
+        }
         let (words, is_well_formed) = swarm.reference.generator.request();
         // In a transaction, an error is a part of the reply, which the Clerk passes on as it is.
         let words = if words[0] == "BATCH" { words } else { transaction([words]) };
@@ -57,7 +69,7 @@ impl SwarmClient {
     /// Checks the outcome of the request in flight. Returns whether a reply was compared.
     /// `lowered`: the cluster's usual limits, if a fault may have lowered them.
     pub(super) fn check(&mut self, outcome: &Outcome, lowered: Option<Limits>) -> Result<bool, Violation> {
-        let (command, is_well_formed) = self.pending.take().expect("a request is in flight");
+        let Some((command, is_well_formed)) = self.pending.take() else { return Ok(false) };
         let reply: &Reply = match outcome {
             Outcome::NotExecuted => return Ok(false),
             // Only the cluster's limits can have been lowered.
