@@ -104,6 +104,10 @@ pub enum Cause {
     FillingDisk,
     /// A database is refusing writes because of its size limit.
     DatabaseFull,
+    /// A search index lacks documents that can't be indexed.
+    IndexingFailures,
+    /// A search index was disabled because its records are corrupt.
+    CorruptIndex,
     /// The size limits of the databases add up to more than a third of a server's disk.
     SmallDisk,
     /// The server's client-facing TLS certificate expires soon.

@@ -160,7 +160,7 @@ pub struct DatabaseStatus {
     pub number: u8,
     /// Number of keys, including expired keys that haven't been removed yet.
     pub keys: u64,
-    /// The sum of `MEMORY USAGE` over all keys.
+    /// The sum of `MEMORY USAGE` over all keys, plus their search indexes.
     pub bytes: u64,
     /// The value of `dbN-bytes-max`, or `None` if there is no limit.
     pub bytes_max: Option<u64>,

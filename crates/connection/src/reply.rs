@@ -220,6 +220,12 @@ fn split_refused(refusal: SplitRefusal) -> Reply {
         SplitRefusal::Importing => {
             "ERR not executed: an import is in progress: end it with `pontoon import --finish` or --abort"
         }
+        SplitRefusal::SpreadIndex(database) => {
+            return error(format_args!(
+                "ERR not executed: database {database} has a search index, which can't span shards: keep the \
+                 database in one shard with `pontoon pin {database}:SLOT`, or drop its indexes"
+            ));
+        }
         SplitRefusal::PinsAreFinal => {
             "ERR not executed: pins can change only before the first split: use a database that is already \
              pinned (see `pontoon pin`), or export the data into a new cluster"

@@ -39,4 +39,4 @@ mod server;
 
 pub use server::{Server, StartError};
 pub use settings::{ClusterSettings, GROUP, Settings, TlsFiles};
-pub use stats::status::Status;
+pub use stats::status::{IndexStatus, Status};

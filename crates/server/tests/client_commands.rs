@@ -54,7 +54,22 @@ async fn requests_that_are_answered_without_the_core() {
         ("CLIENT KILL MAXAGE 0", "-ERR maxage should be greater than 0"),
         ("CLIENT KILL MAXAGE old", "-ERR maxage is not an integer or out of range"),
         ("CLIENT KILL MAXAGE 3600 SKIPME NO", ":0"),
+        // At feature level 1, only a search command itself reveals that search exists.
         ("MODULE LIST", "*0"),
+        (
+            "FT.INFO index",
+            "-OVERLIMIT not executed by this attempt: ft.info needs feature level 2, but the cluster is at level 1: \
+             upgrade the binary on all servers, then run `pontoon upgrade`",
+        ),
+        ("INFO modules", "$0\r\n"),
+        ("COMMAND INFO ft.search", "*1\r\n$-1"),
+        ("COMMAND LIST FILTERBY PATTERN ft.*", "*0"),
+        ("ACL CAT search", "-ERR Unknown category 'search'"),
+        ("ACL DRYRUN default FT._LIST", "-ERR Command 'FT._LIST' not found"),
+        (
+            "ACL SETUSER ann +ft.info",
+            "-ERR Error in ACL SETUSER modifier '+ft.info': Unknown command or category name in ACL",
+        ),
         ("LASTSAVE", ":0"),
         ("CONFIG SET set-max-listpack-entries 5 set-max-listpack-value 5", "+OK"),
         ("CONFIG SET maxmemory-policy NOEVICTION latency-monitor-threshold 0", "+OK"),

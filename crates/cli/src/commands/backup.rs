@@ -158,6 +158,7 @@ fn write_shards(
     for file in directory.files.iter().filter(|_| keep.is_some()) {
         let found = verify_backup(&file.path)?.findings;
         findings.keys.extend(found.keys);
+        findings.index = findings.index.or(found.index);
         findings.leftover = findings.leftover.or(found.leftover);
     }
     directory.complete(if received.is_ok() { &target } else { &incomplete }).map_err(failed)?;

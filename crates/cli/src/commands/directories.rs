@@ -366,10 +366,11 @@ pub fn inspect(args: InspectArgs) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Prints the findings, and fails with this advice if keys are corrupt.
+/// Prints the findings, and fails with this advice if keys are corrupt. Also fails for an index.
 pub fn check_findings(findings: &Findings, advice: &str) -> Result<(), Failure> {
     print_findings(findings);
     match findings.keys.len() {
+        0 if findings.index.is_some() => Err(Failure::new("an index is corrupt, but all keys are intact")),
         0 => Ok(()),
         count => {
             Err(Failure::new(format_args!("corrupt keys: {count}; all other keys are intact: {advice}")))
@@ -379,6 +380,9 @@ pub fn check_findings(findings: &Findings, advice: &str) -> Result<(), Failure> 
 
 fn print_findings(findings: &Findings) {
     findings.keys.iter().for_each(output::print_line);
+    if let Some(problem) = &findings.index {
+        output::print_line(format_args!("{problem}; drop it without DD, wait a minute, and create it again"));
+    }
     if let Some(leftover) = &findings.leftover {
         // An error doesn't matter: stderr may be closed.
         let _ = writeln!(io::stderr(), "found harmless records that belong to no key: {leftover}");

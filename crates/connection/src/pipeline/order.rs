@@ -14,6 +14,7 @@
 use pontoon_kv::{
     Command, Guard,
     mutants::{Mutant, planted},
+    registry::QUERY,
 };
 use pontoon_replica::Request;
 
@@ -23,6 +24,9 @@ use super::WRITE_VALUES_MAX;
 pub const UNCHAINED_BYTES: u64 = 4 << 10;
 /// A chain ends once its requests have this size. It must fit into one log entry.
 const CHAIN_BYTES_MAX: u64 = 64 << 10;
+/// A search query waits while this many reads are in flight, so that it doesn't spend its timeout
+/// behind a long pipeline of other queries.
+const READS_BEFORE_QUERY_MAX: u32 = 16;
 
 /// Counts a connection's requests in flight.
 ///
@@ -77,6 +81,9 @@ impl Order {
     }
 
     fn read_access(&self, command: &Command, chaining: impl FnOnce() -> Chaining) -> Option<Access> {
+        if self.reads >= READS_BEFORE_QUERY_MAX && command.spec().has(QUERY) {
+            return None;
+        }
         if self.writes == 0 || planted(Mutant::PipelineOrderedByKey) {
             // If this read followed the logged reads into the log, one write could send an endless
             // stream of reads there.

@@ -85,10 +85,14 @@ async fn has_joined_for_split(Service { core, settings, .. }: &Service) {
     }
 }
 
-/// Waits until this server has applied all entries that are committed now.
+/// Waits until this server has applied all entries that are committed now. In a new cluster,
+/// also waits for the entry that sets the id, the settings and the feature level.
 async fn catch_up(core: &CoreHandle) {
     while !matches!(core.probe().await, Answer::Reply(_)) {
         sleep(RETRY_PAUSE).await;
+    }
+    while core.members().cluster.id.is_none() {
+        sleep(RETRY_PAUSE / 20).await;
     }
 }
 
@@ -142,9 +146,6 @@ pub(crate) async fn report_ignored_flags(cluster: ClusterSettings, core: CoreHan
     if cluster.given_limits.is_empty() {
         return;
     }
-    while core.members().cluster.id.is_none() {
-        sleep(RETRY_PAUSE).await;
-    }
     catch_up(&core).await;
     for setting in cluster.given_limits {
         let [given, in_force] =
@@ -175,7 +176,7 @@ mod tests {
         let mut users = Users::default();
         assert!(is_served(&users), "the given password counts until the state has one");
         for (rule, expected) in [("nopass", false), (">sesame", true)] {
-            users.set(&DEFAULT_USER.into(), &[rule.into()]).expect("the rule is valid");
+            users.set(&DEFAULT_USER.into(), &[rule.into()], Default::default()).expect("the rule is valid");
             assert_eq!(is_served(&users), expected, "{rule}");
         }
     }

@@ -9,7 +9,7 @@ use std::{
 use pontoon_admin::{Proxy, SlowReport};
 use pontoon_connection::protocol::{Role, Status};
 use pontoon_kv::{
-    ClusterId, ClusterMode, Keyspace, Limits, Slot,
+    ClusterId, ClusterMode, FeatureLevel, Keyspace, Limits, Slot,
     acl::{User, Users},
 };
 use pontoon_net::unauthenticated::UnauthenticatedList;
@@ -127,6 +127,11 @@ impl Service {
     /// Limits the table of the keys that clients cache. With 0, only its memory is limited.
     pub(crate) fn limit_tracked_keys(&self, keys_max: i64) {
         self.core.trackers().set_limits(keys_max as usize, self.settings.client_memory_bytes_max / 4);
+    }
+
+    /// The cluster's feature level, as far as this server has applied the log.
+    pub(crate) fn level(&self) -> FeatureLevel {
+        self.core.limits().level
     }
 
     /// The limits that requests are checked against before they're proposed: the cluster's limits,

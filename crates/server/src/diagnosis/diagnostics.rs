@@ -129,6 +129,7 @@ impl Diagnostics {
             members: &members,
             frames: &frames,
             databases: &status::databases(&self.core),
+            indexes: &self.core.status().indexes,
             backup_age_s: self.backup_age_s(),
             archive: archive.as_ref(),
         };

@@ -24,6 +24,7 @@ use super::{
     history::{Frame, HISTORY_TIME, SAMPLE_INTERVAL, Sample},
     platform::Platform,
 };
+use crate::stats::status::IndexStatus;
 
 const STREAK: usize = 5;
 /// A problem that was last seen this long ago is reported as a past one.
@@ -52,6 +53,7 @@ pub(crate) struct Case<'a> {
     /// Empty in a server's first second.
     pub(crate) frames: &'a [Arc<Frame>],
     pub(crate) databases: &'a [DatabaseStatus],
+    pub(crate) indexes: &'a [IndexStatus],
     /// `None`: the cluster has never had a backup.
     pub(crate) backup_age_s: Option<u64>,
     pub(crate) archive: Option<&'a ArchiveState>,

@@ -14,7 +14,9 @@ use tokio::{
 use super::{
     Context,
     connection::{Connection, ConnectionError},
-    feeds, gossip, join, receiver,
+    feeds, gossip, join,
+    newcomer::BOOTSTRAP_LOG_END,
+    receiver,
     sink::deliver,
     snapshot_transfer,
 };
@@ -96,8 +98,11 @@ async fn serve(context: Arc<Context>, stream: TcpStream, address: IpAddr, unauth
     }
     // The member may have moved, or may not be in this server's records yet.
     context.set_route(node, &addresses.peer);
-    let record = context.routes.members.borrow().get(node).cloned();
-    if record.is_some_and(|record| record.addresses != addresses) {
+    let members = context.routes.members.borrow().clone();
+    // A cluster's first leader must announce every member to raise the feature level, even those
+    // that connect before this server has loaded its member records.
+    let is_first_start = members.is_empty() && context.identity.log_end == BOOTSTRAP_LOG_END;
+    if is_first_start || members.get(node).is_some_and(|record| record.addresses != addresses) {
         // Propose the new address on behalf of the member. After a long outage, the member may not
         // know the leader, and the leader may only know the member's old address.
         let change = Change::Announce { node, directory, addresses, levels: build.levels };

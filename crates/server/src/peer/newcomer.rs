@@ -20,7 +20,7 @@ use super::{
 };
 
 /// The end of an initial member's log before the first election.
-const BOOTSTRAP_LOG_END: Index = Index(1);
+pub(super) const BOOTSTRAP_LOG_END: Index = Index(1);
 
 /// A newcomer's knowledge about one of the other initial members.
 #[derive(Debug, PartialEq, Eq)]

@@ -5,7 +5,32 @@ use std::{
     time::{Duration, Instant},
 };
 
-use pontoon_kv::{Database, Keyspace};
+use pontoon_kv::{Database, IndexSummary, Keyspace};
+use serde::Serialize;
+
+use crate::net::text::escape;
+
+/// The parts of an [`IndexSummary`] that reveal no keys or values.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize)]
+pub struct IndexStatus {
+    pub(crate) database: u8,
+    pub(crate) name: String,
+    pub(crate) documents: u64,
+    pub(crate) bytes: u64,
+    pub(crate) failures: u64,
+    /// `None` once the backfill is complete.
+    pub(crate) backfill_percent: Option<u8>,
+    pub(crate) is_corrupt: bool,
+}
+
+impl From<IndexSummary> for IndexStatus {
+    fn from(index: IndexSummary) -> IndexStatus {
+        let IndexSummary { documents, bytes, failures, is_corrupt, .. } = index;
+        let (database, name) = (index.database.number(), escape(&index.name));
+        let backfill_percent = index.progress.map(|share| (100.0 * share) as u8);
+        IndexStatus { database, name, documents, bytes, failures, backfill_percent, is_corrupt }
+    }
+}
 
 /// A server's status, as most recently published by its threads.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
@@ -30,6 +55,8 @@ pub struct Status {
     pub evicted_keys: [u64; Database::COUNT as usize],
     /// The databases that aren't empty, as of up to a second ago.
     pub keyspaces: Arc<[Keyspace]>,
+    /// The search indexes, as of up to a second ago.
+    pub indexes: Arc<[IndexStatus]>,
     /// Steps spent on log entries since the server started, in the unit of `write-steps-max`.
     pub write_steps: u64,
     /// Memory used by the apply thread's Lua interpreter, in bytes.

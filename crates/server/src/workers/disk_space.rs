@@ -10,7 +10,7 @@ use std::{
 
 use crossbeam_channel::{Receiver, RecvTimeoutError};
 use nix::sys::statvfs::statvfs;
-use pontoon_kv::keyspaces;
+use pontoon_kv::{indexes, keyspaces};
 use pontoon_replica::{DiskSpace, Input};
 use pontoon_storage::{DirectoryWatch, state::StateHandle};
 
@@ -55,6 +55,10 @@ impl SpaceWatch {
             // A failing disk is reported by the threads that depend on it.
             if let Ok(keyspaces) = keyspaces(&self.state.view(), &self.core.read_context()) {
                 self.core.update_status(|status| status.keyspaces = keyspaces.into());
+            }
+            if let Ok(indexes) = indexes(&self.state.view()) {
+                let indexes = indexes.into_iter().map(Into::into).collect();
+                self.core.update_status(|status| status.indexes = indexes);
             }
             let disks = self.directories.iter().filter_map(|directory| measure(directory));
             let Some((free_bytes, size_bytes)) = disks.min() else { continue };

@@ -157,7 +157,7 @@ impl Server {
     pub fn publish_user(&self, name: &'static str, rules: &str) {
         let rules: Vec<Bytes> = rules.split(' ').map(|rule| rule.to_string().into()).collect();
         let mut users = Users::default();
-        users.set(&name.into(), &rules).expect("the rules are valid");
+        users.set(&name.into(), &rules, self.core.limits().level).expect("the rules are valid");
         self.core.publish_users(&Arc::new(users));
     }
 

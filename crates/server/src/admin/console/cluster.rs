@@ -62,6 +62,7 @@ pub(super) async fn overview(service: &Service, after_ms: Option<u64>) -> Json {
         "members": members(&diagnosis, &frames),
         "proxies": Proxy::routes(samples.map(|sample| (sample.server, &sample.proxies))),
         "databases": status::databases(&service.core),
+        "indexes": *service.core.status().indexes,
         "shards": shards(service),
         "points": new.map(|frame| point(frame, ms(frame.at))).collect::<Json>(),
         "events": events.collect::<Json>(),

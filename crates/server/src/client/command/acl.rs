@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use pontoon_connection::copies;
 use pontoon_kv::{
-    Change, Command,
+    Change, Command, FeatureLevel,
     acl::{Denied, RuleError, User, UserChange, Users, hash_passwords},
     registry::{self, *},
 };
@@ -82,7 +82,7 @@ fn get_user(words: &[Bytes], _: &mut ConnectionState, service: &Service) -> Resu
 
 fn set_user(words: &[Bytes], state: &mut ConnectionState, service: &Service) -> Result<Action, Reject> {
     let (name, rules) = (&words[2], &words[3..]);
-    let users = service.users();
+    let (users, level) = (service.users(), service.level());
     if service.settings.password.is_some() && !users.has_default_record() {
         let text =
             "TRYAGAIN not executed: the default user's initial password is still being stored; try again";
@@ -92,14 +92,14 @@ fn set_user(words: &[Bytes], state: &mut ConnectionState, service: &Service) -> 
     // commands. So it would miss some errors.
     for rule in rules {
         if let [sign @ (b'+' | b'-'), command @ ..] = &rule[..] {
-            check_command(command, *sign == b'+').map_err(|error| {
+            check_command(command, *sign == b'+', level).map_err(|error| {
                 let rule = String::from_utf8_lossy(rule);
                 Reject::Other(format!("ERR Error in ACL SETUSER modifier '{rule}': {error}"))
             })?;
         }
     }
     let mut changed = Users::clone(&users);
-    changed.set(name, rules)?;
+    changed.set(name, rules, level)?;
     let is_safe = |users| first_users::check(&service.settings, service.listen, users).is_ok();
     if is_safe(&users) && !is_safe(&changed) {
         let text = "ERR not executed: this would let anyone who can reach this server read and change the \
@@ -121,11 +121,11 @@ fn change_users(users: UserChange, state: &mut ConnectionState) -> Action {
 
 /// Refuses a rule for an unknown command or category. As in Redis, a rule can permit a command with
 /// one specific first argument, such as `+select|0`.
-fn check_command(name: &[u8], permits: bool) -> Result<(), RuleError> {
+fn check_command(name: &[u8], permits: bool, level: FeatureLevel) -> Result<(), RuleError> {
     let name = text(name);
     let (command, subcommand) = name.split_once('|').map_or((&*name, None), |(name, sub)| (name, Some(sub)));
-    let Some(spec) = command_info::find(command.as_bytes()) else {
-        let is_category = |name: &str| name == "all" || Categories::find(name.as_bytes()).is_some();
+    let Some(spec) = command_info::find(command.as_bytes(), level) else {
+        let is_category = |name: &str| name == "all" || find_category(name.as_bytes(), level).is_some();
         return name
             .strip_prefix('@')
             .is_some_and(is_category)
@@ -151,14 +151,19 @@ fn wrong_arguments(words: &[Bytes]) -> Reject {
     Reject::Other(format!("ERR unknown subcommand or wrong number of arguments for '{name}'. Try ACL HELP."))
 }
 
-fn categories(words: &[Bytes], _: &mut ConnectionState, _: &Service) -> Result<Reply, Reject> {
+fn find_category(name: &[u8], level: FeatureLevel) -> Option<Categories> {
+    Categories::find(name).filter(|category| Categories::at_level(level).contains(*category))
+}
+
+fn categories(words: &[Bytes], _: &mut ConnectionState, service: &Service) -> Result<Reply, Reject> {
+    let level = service.level();
     Ok(match &words[2..] {
-        [] => Reply::Array(Categories::all().names().map(bulk).collect()),
+        [] => Reply::Array(Categories::at_level(level).names().map(bulk).collect()),
         [name] => {
-            let known = Categories::find(name).ok_or_else(|| {
+            let known = find_category(name, level).ok_or_else(|| {
                 Reject::Other(format!("ERR Unknown category '{}'", String::from_utf8_lossy(name)))
             })?;
-            command_info::names_if(|spec| spec.is_in(known))
+            command_info::names_if(level, |spec| spec.is_in(known))
         }
         _ => return Err(wrong_arguments(words)),
     })
@@ -188,7 +193,7 @@ fn dry_run(words: &[Bytes], state: &mut ConnectionState, service: &Service) -> R
     let user =
         users.get(&words[2]).ok_or_else(|| Reject::Other(format!("ERR User '{}' not found", name())))?;
     let request = &words[3..];
-    let checked = match registry::find(&request[0]) {
+    let checked = match registry::find(&request[0]).filter(|spec| spec.since <= service.level()) {
         Some(spec) => user.permit(Command::new(spec, state.database, &request[1..])?).map(drop),
         None if find_server_command(&request[0]).is_none() => {
             let name = String::from_utf8_lossy(&request[0]);

@@ -1,17 +1,17 @@
-//! `COMMAND`: descriptions of all commands, from their specs.
+//! `COMMAND`: descriptions of the commands that exist at the cluster's feature level.
 
 use std::iter::{once, repeat};
 
 use bytes::Bytes;
 use pontoon_kv::{
-    Command, Database,
+    Command, Database, FeatureLevel,
     glob::matches,
     registry::{self, *},
 };
 use pontoon_resp::Reply;
 
 use super::{
-    Reject, session,
+    Reject, modules, session,
     table::{Handler, SERVER_COMMANDS, ServerCommand, command, find_server_command, help},
     words::{bulk, text},
 };
@@ -42,12 +42,9 @@ const SUBCOMMANDS: &[ServerCommand] = &[
         .summary("Returns the names of all commands"),
 ];
 
-/// Version of Pontoon that introduced all commands so far.
-const SINCE: &str = "0.1.0";
-
 /// Reply to `COMMAND` without a subcommand.
-pub(super) fn all() -> Reply {
-    Reply::Array(specs().map(describe).collect())
+pub(super) fn all(level: FeatureLevel) -> Reply {
+    Reply::Array(specs(level).map(describe).collect())
 }
 
 /// Returns the command names in a request. Limits their number, because the reply describes each
@@ -61,47 +58,52 @@ fn names(words: &[Bytes]) -> Result<&[Bytes], Reject> {
     }
 }
 
-fn info(words: &[Bytes], _: &mut ConnectionState, _: &Service) -> Result<Reply, Reject> {
-    let describe = |name: &Bytes| find(name).map_or(Reply::Nil, describe);
+fn info(words: &[Bytes], _: &mut ConnectionState, service: &Service) -> Result<Reply, Reject> {
+    let describe = |name: &Bytes| find(name, service.level()).map_or(Reply::Nil, describe);
     Ok(match names(words)? {
-        [] => all(),
+        [] => all(service.level()),
         names => Reply::Array(names.iter().map(describe).collect()),
     })
 }
 
-fn docs(words: &[Bytes], _: &mut ConnectionState, _: &Service) -> Result<Reply, Reject> {
+fn docs(words: &[Bytes], _: &mut ConnectionState, service: &Service) -> Result<Reply, Reject> {
     Ok(Reply::Map(match names(words)? {
-        [] => specs().map(document).collect(),
-        names => names.iter().filter_map(|name| find(name)).map(document).collect(),
+        [] => specs(service.level()).map(document).collect(),
+        names => names.iter().filter_map(|name| find(name, service.level())).map(document).collect(),
     }))
 }
 
-fn count(_: &[Bytes], _: &mut ConnectionState, _: &Service) -> Result<Reply, Reject> {
-    Ok(Reply::Integer(specs().count() as i64))
+fn count(_: &[Bytes], _: &mut ConnectionState, service: &Service) -> Result<Reply, Reject> {
+    Ok(Reply::Integer(specs(service.level()).count() as i64))
 }
 
-fn list(words: &[Bytes], _: &mut ConnectionState, _: &Service) -> Result<Reply, Reject> {
+fn list(words: &[Bytes], _: &mut ConnectionState, service: &Service) -> Result<Reply, Reject> {
+    let level = service.level();
     let [_, _, filter, kind, value] = words else {
-        return if words.len() == 2 { Ok(names_if(|_| true)) } else { Err(Reject::Syntax) };
+        return if words.len() == 2 { Ok(names_if(level, |_| true)) } else { Err(Reject::Syntax) };
     };
     if text(filter) != "filterby" {
         return Err(Reject::Syntax);
     }
     let value = text(value);
     match &*text(kind) {
-        "module" => Ok(Reply::Array(Vec::new())),
+        "module" => {
+            let module =
+                modules::at_level(level).iter().find(|module| module.name.eq_ignore_ascii_case(&value));
+            Ok(names_if(level, |spec| module.is_some_and(|module| spec.is_in(module.commands))))
+        }
         "aclcat" => {
             let category = Categories::find(value.as_bytes()).unwrap_or(Categories::empty());
-            Ok(names_if(|spec| spec.is_in(category)))
+            Ok(names_if(level, |spec| spec.is_in(category)))
         }
-        "pattern" => Ok(names_if(|spec| matches(value.as_bytes(), spec.name.as_bytes()))),
+        "pattern" => Ok(names_if(level, |spec| matches(value.as_bytes(), spec.name.as_bytes()))),
         _ => Err(Reject::Syntax),
     }
 }
 
 /// Names of the commands and subcommands that a filter accepts.
-pub(super) fn names_if(is_wanted: impl Fn(&Spec) -> bool) -> Reply {
-    let all = specs().flat_map(|spec| [spec].into_iter().chain(subcommands(spec)));
+pub(super) fn names_if(level: FeatureLevel, is_wanted: impl Fn(&Spec) -> bool) -> Reply {
+    let all = specs(level).flat_map(|spec| [spec].into_iter().chain(subcommands(spec)));
     Reply::Array(all.filter(|spec| is_wanted(spec)).map(|spec| bulk(spec.name)).collect())
 }
 
@@ -111,33 +113,37 @@ pub(super) fn subcommands(spec: &'static Spec) -> impl Iterator<Item = &'static 
     spec.subcommands().iter().chain(of_server.map(ServerCommand::spec))
 }
 
-fn specs() -> impl Iterator<Item = &'static Spec> {
-    registry::specs().chain(SERVER_COMMANDS.into_iter().flatten().map(|command| &command.spec))
+fn specs(level: FeatureLevel) -> impl Iterator<Item = &'static Spec> {
+    let on_data = registry::specs().filter(move |spec| spec.since <= level);
+    on_data.chain(SERVER_COMMANDS.into_iter().flatten().map(|command| &command.spec))
 }
 
 /// Finds a command, or a subcommand by a name such as `config|get`.
-pub(super) fn find(name: &[u8]) -> Option<&'static Spec> {
+pub(super) fn find(name: &[u8], level: FeatureLevel) -> Option<&'static Spec> {
     let command = name.split(|byte| *byte == b'|').next()?;
-    let spec = registry::find(command).or_else(|| find_server_command(command).map(ServerCommand::spec))?;
+    let on_data = registry::find(command).filter(|spec| spec.since <= level);
+    let spec = on_data.or_else(|| find_server_command(command).map(ServerCommand::spec))?;
     [spec].into_iter().chain(subcommands(spec)).find(|spec| spec.name.as_bytes().eq_ignore_ascii_case(name))
 }
 
-fn get_keys(words: &[Bytes], _: &mut ConnectionState, _: &Service) -> Result<Reply, Reject> {
-    Ok(Reply::Array(keys(&words[2..])?.into_iter().map(|(key, _)| Reply::Bytes(key)).collect()))
+fn get_keys(words: &[Bytes], _: &mut ConnectionState, service: &Service) -> Result<Reply, Reject> {
+    Ok(Reply::Array(
+        keys(&words[2..], service.level())?.into_iter().map(|(key, _)| Reply::Bytes(key)).collect(),
+    ))
 }
 
-fn get_keys_and_flags(words: &[Bytes], _: &mut ConnectionState, _: &Service) -> Result<Reply, Reject> {
+fn get_keys_and_flags(words: &[Bytes], _: &mut ConnectionState, service: &Service) -> Result<Reply, Reject> {
     let describe =
         |(key, flags): (Bytes, KeyFlags)| Reply::Array(vec![Reply::Bytes(key), set_of(flags.names())]);
-    Ok(Reply::Array(keys(&words[2..])?.into_iter().map(describe).collect()))
+    Ok(Reply::Array(keys(&words[2..], service.level())?.into_iter().map(describe).collect()))
 }
 
 /// Returns the keys that a request names, with their flags.
-fn keys(words: &[Bytes]) -> Result<Vec<(Bytes, KeyFlags)>, Reject> {
+fn keys(words: &[Bytes], level: FeatureLevel) -> Result<Vec<(Bytes, KeyFlags)>, Reject> {
     let refuse = |text: &str| Err(Reject::Other(format!("ERR {text}")));
     let (name, args) = (&words[0], &words[1..]);
-    let found = find(name).and_then(|spec| match args.first() {
-        Some(own) if subcommands(spec).next().is_some() => find(&[&name[..], b"|", own].concat()),
+    let found = find(name, level).and_then(|spec| match args.first() {
+        Some(own) if subcommands(spec).next().is_some() => find(&[&name[..], b"|", own].concat(), level),
         _ => Some(spec),
     });
     let Some(spec) = found.filter(|_| !name.contains(&b'|')) else {
@@ -220,6 +226,7 @@ fn set_of(names: impl Iterator<Item = String>) -> Reply {
 }
 
 fn document(spec: &'static Spec) -> (Reply, Reply) {
-    let fields = [("summary", spec.summary.into()), ("since", SINCE.into()), ("group", spec.group())];
+    let since = if spec.since < FeatureLevel::SEARCH { "0.1.0" } else { "0.2.0" };
+    let fields = [("summary", spec.summary.into()), ("since", since.into()), ("group", spec.group())];
     (bulk(spec.name), Reply::Map(fields.into_iter().map(|(name, text)| (bulk(name), bulk(text))).collect()))
 }

@@ -12,6 +12,7 @@ use tokio::time::{Instant, sleep};
 use super::{
     Action, Reject,
     client::rename,
+    modules,
     pubsub::is_subscriber,
     table::{Handler, ServerCommand, command},
     words::{bulk, integer, text},
@@ -214,6 +215,6 @@ fn greeting(state: &ConnectionState) -> Reply {
         (bulk("mode"), bulk(state.mode())),
         // Every server takes writes.
         (bulk("role"), bulk("master")),
-        (bulk("modules"), Reply::Array(Vec::new())),
+        (bulk("modules"), modules::list(state.service.level())),
     ])
 }

@@ -190,7 +190,7 @@ pub(super) fn answer(
         // In a transaction, the reply can't wait for other servers.
         Handler::All(execute, combine) => Ok(combine(vec![execute(words, Some(state), service)?])),
         // Only COMMAND may come without a subcommand.
-        Handler::Subcommands(_) => Ok(command_info::all()),
+        Handler::Subcommands(_) => Ok(command_info::all(service.level())),
         Handler::Help => {
             let lines = find_server_command(&words[0]).expect("HELP belongs to a command").help();
             Ok(Reply::Array(lines.into_iter().map(|line| Reply::Status(line.into())).collect()))

@@ -13,8 +13,9 @@ use std::{
 };
 
 use pontoon_admin::{ServerStatus, Upgrade};
-use pontoon_kv::{ClusterMode, Keyspace, REDIS_VERSION};
+use pontoon_kv::{ClusterMode, FeatureLevel, Keyspace, REDIS_VERSION};
 
+use super::modules::{self, Module};
 use crate::{
     client::{service::Service, state::ConnectionState},
     diagnosis::status,
@@ -28,18 +29,19 @@ struct Section {
     fields: fn(&ConnectionState) -> Fields,
     /// Whether a plain `INFO` omits this section.
     is_extra: bool,
+    since: FeatureLevel,
 }
 
 const fn section(title: &'static str, fields: fn(&ConnectionState) -> Fields) -> Section {
-    Section { title, fields, is_extra: false }
+    Section { title, fields, is_extra: false, since: FeatureLevel::FIRST }
 }
 
 const fn extra(title: &'static str, fields: fn(&ConnectionState) -> Fields) -> Section {
-    Section { title, fields, is_extra: true }
+    Section { is_extra: true, ..section(title, fields) }
 }
 
 /// All sections in the order of Redis. [`with_counts`] adds two more at the end.
-const SECTIONS: [Section; 12] = [
+const SECTIONS: [Section; 14] = [
     section("Server", server),
     section("Clients", |state| clients(&state.service)),
     section("Memory", memory),
@@ -47,10 +49,12 @@ const SECTIONS: [Section; 12] = [
     section("Stats", |state| requests::stats(&state.service)),
     section("Replication", |state| replication(&state.service)),
     section("CPU", |state| cpu(&state.service)),
+    Section { since: FeatureLevel::SEARCH, ..section("Modules", |state| modules(&state.service)) },
     extra("Commandstats", |state| requests::command_stats(&state.service)),
     section("Errorstats", |state| requests::error_stats(&state.service)),
     extra("Latencystats", |state| requests::latency_stats(&state.service)),
     section("Cluster", cluster),
+    Section { since: FeatureLevel::SEARCH, ..extra("Search", |_| vec![field("search_default_dialect", 1)]) },
     section("Raft", |state| raft(&state.service)),
 ];
 
@@ -58,8 +62,8 @@ const SECTIONS: [Section; 12] = [
 /// aren't extra. Unknown names are ignored.
 pub(crate) fn text(names: &[String], state: &ConnectionState) -> String {
     let mut text = String::new();
-    for Section { title, fields, is_extra } in SECTIONS {
-        if is_wanted(names, title, is_extra) {
+    for Section { title, fields, is_extra, since } in SECTIONS {
+        if is_wanted(names, title, is_extra) && since <= state.service.level() {
             add_section(&mut text, title, fields(state));
         }
     }
@@ -271,6 +275,13 @@ fn cpu(_: &Service) -> Fields {
         field("used_cpu_sys_children", seconds(Duration::ZERO)),
         field("used_cpu_user_children", seconds(Duration::ZERO)),
     ]
+}
+
+fn modules(service: &Service) -> Fields {
+    let describe = |Module { name, version, .. }: &Module| {
+        field("module", format!("name={name},ver={version},api=1,filters=0,usedby=[],using=[],options=[]"))
+    };
+    modules::at_level(service.level()).iter().map(describe).collect()
 }
 
 /// Formats `PONTOON STATUS` as an `INFO` section, for people and for monitoring agents.

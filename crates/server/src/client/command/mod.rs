@@ -22,6 +22,7 @@ mod diagnosis;
 mod dispatch;
 mod info;
 mod metadata;
+mod modules;
 mod monitor;
 mod proxy;
 mod pubsub;
@@ -61,6 +62,11 @@ pub(crate) enum Reject {
         "ERR unknown command '{0}': for an RDB file, run `pontoon export`; for a backup, `pontoon backup`"
     )]
     NoSnapshot(String),
+    #[error(
+        "ERR unknown command '{0}': Pontoon doesn't support this search command; query with FT.SEARCH or \
+         FT.AGGREGATE"
+    )]
+    UnsupportedSearch(String),
     #[error("ERR wrong number of arguments for '{0}' command")]
     Arity(&'static str),
     #[error("ERR syntax error")]

@@ -11,7 +11,7 @@ use tokio::time::timeout;
 use super::{
     Action, Reject,
     dispatch::later,
-    info,
+    info, modules,
     table::{Handler, ServerCommand, command, container, help},
     words::{text, verbatim},
 };
@@ -32,7 +32,7 @@ pub(super) const COMMANDS: &[ServerCommand] = &[
     ServerCommand::new(INFO, Handler::Slow(info, info_with_keyspace)),
     command("lastsave", 1, class(&[ADMIN, LOADING, STALE, FAST]), Handler::Reply(last_save))
         .summary("Returns the Unix time of the last backup, or 0"),
-    container("module", MODULE).summary("Shows that there are no modules"),
+    container("module", MODULE).summary("Describes the built-in modules"),
     command("save", 1, MANAGES, Handler::Reply(save)).summary(SAVES_NOTHING),
     command("shutdown", -1, class(&[ADMIN, NOSCRIPT, LOADING, STALE, ALLOW_BUSY]), Handler::Action(shutdown))
         .takes("[NOSAVE | SAVE] [NOW] [FORCE]")
@@ -42,8 +42,8 @@ pub(super) const COMMANDS: &[ServerCommand] = &[
 
 const MODULE: &[ServerCommand] = &[
     help("module|help"),
-    command("module|list", 2, MANAGES, Handler::Reply(|_, _, _| Ok(Reply::Array(Vec::new()))))
-        .summary("Returns an empty list: Redis modules aren't supported"),
+    command("module|list", 2, MANAGES, Handler::Reply(|_, _, service| Ok(modules::list(service.level()))))
+        .summary("Lists the Redis modules whose commands are built in"),
 ];
 
 /// Refuses to save. After an `OK`, a backup script would copy a dump file that doesn't exist.

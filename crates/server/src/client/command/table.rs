@@ -148,6 +148,9 @@ fn unknown_command(words: &[Bytes]) -> Reject {
     if replication::asks_for_snapshot(&words[0]) {
         return Reject::NoSnapshot(shown(&words[0], SHOWN_BYTES_MAX));
     }
+    if words[0].get(..3).is_some_and(|family| family.eq_ignore_ascii_case(b"ft.")) {
+        return Reject::UnsupportedSearch(shown(&words[0], SHOWN_BYTES_MAX));
+    }
     let mut rest = String::new();
     for argument in &words[1..] {
         if rest.len() >= SHOWN_BYTES_MAX {
@@ -170,7 +173,12 @@ mod tests {
     #[test]
     fn each_row_of_the_routing_table_has_a_command() {
         for (name, policy) in registry::server_policies() {
-            assert_eq!(command_info::find(name.as_bytes()).map(Spec::request_policy), Some(policy), "{name}");
+            assert_eq!(
+                command_info::find(name.as_bytes(), pontoon_kv::Levels::KNOWN.highest)
+                    .map(Spec::request_policy),
+                Some(policy),
+                "{name}"
+            );
         }
     }
 

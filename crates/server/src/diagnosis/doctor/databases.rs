@@ -1,8 +1,9 @@
-//! Finds full databases, and relates database sizes and limits to the disks.
+//! Finds full databases and incomplete indexes, and relates database sizes and limits to the disks.
 
 use pontoon_admin::{Cause, DatabaseStatus, Eviction, Fault, Problem, name_all};
 
 use super::Case;
+use crate::stats::status::IndexStatus;
 
 /// Data that is constantly replaced takes up to this many times its size on disk.
 const SPACE_AMPLIFICATION: u64 = 3;
@@ -10,7 +11,10 @@ const SPACE_AMPLIFICATION: u64 = 3;
 pub(super) fn problems(case: &Case) -> Vec<Problem> {
     // The sizes and limits are this server's, so they are stale if it isn't keeping up.
     match (case.health.leader, case.health.fault(case.own)) {
-        (Some(_), None | Some(Fault::DiskFull)) => full(case).into_iter().chain(small_disk(case)).collect(),
+        (Some(_), None | Some(Fault::DiskFull)) => [full, small_disk, indexing_failures, corrupt_index]
+            .iter()
+            .filter_map(|rule| rule(case))
+            .collect(),
         _ => Vec::new(),
     }
 }
@@ -65,6 +69,32 @@ fn small_disk(case: &Case) -> Option<Problem> {
     );
     (limits > disk_bytes / SPACE_AMPLIFICATION)
         .then(|| Problem::new(Cause::SmallDisk, sentence, case.pontoon("config")).of(server))
+}
+
+/// Reports the index with the most failures. Keys are left to `FT.INFO`, which checks permissions.
+fn indexing_failures(case: &Case) -> Option<Problem> {
+    let failing = || case.indexes.iter().filter(|index| index.failures > 0);
+    let IndexStatus { database, name, failures, .. } = failing().max_by_key(|index| index.failures)?;
+    let mut sentence = format!(
+        "Index \"{name}\" in database {database} is missing documents that can't be indexed ({failures} in \
+         total), so searches don't find them. FT.INFO shows the last one and the reason."
+    );
+    if let others @ 1.. = failing().count() - 1 {
+        sentence += &format!(" Other indexes with failures: {others}.");
+    }
+    Some(Problem::new(
+        Cause::IndexingFailures,
+        sentence,
+        format!("redis-cli -u URL -n {database} ft.info NAME"),
+    ))
+}
+
+fn corrupt_index(case: &Case) -> Option<Problem> {
+    let IndexStatus { database, name, .. } = case.indexes.iter().find(|index| index.is_corrupt)?;
+    let sentence = format!(
+        "Index \"{name}\" in database {database} is corrupt: drop it without DD, and create it again."
+    );
+    Some(Problem::new(Cause::CorruptIndex, sentence, format!("redis-cli -u URL -n {database} ft.info NAME")))
 }
 
 /// Formats a size for a sentence: `1.5 GiB`.

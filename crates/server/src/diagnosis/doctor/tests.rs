@@ -13,7 +13,17 @@ use crate::diagnosis::{
 
 fn case<'a>(health: &'a Health, members: &'a [Member], frames: &'a [Arc<Frame>]) -> Case<'a> {
     let now = frames.last().map_or_else(Instant::now, |latest| latest.at);
-    Case { own: 1, now, health, members, frames, databases: &[], backup_age_s: None, archive: None }
+    Case {
+        own: 1,
+        now,
+        health,
+        members,
+        frames,
+        databases: &[],
+        indexes: &[],
+        backup_age_s: None,
+        archive: None,
+    }
 }
 
 /// The problems of three voters, which are healthy unless the latest frame has no leader.
@@ -420,4 +430,17 @@ fn size_limits_may_add_up_to_a_third_of_the_smallest_disk() {
     let with =
         |gib| named(with_databases(&[database(0, 0, Some(10)), database(1, 0, Some(gib))], &frames, None));
     assert_eq!([10, 11].map(with), [vec![], vec![(Cause::SmallDisk, Some(2))]]);
+}
+
+#[test]
+fn indexes_are_reported_for_failures_and_corruption() {
+    let (members, health) = (voters(3), health(&voters(3), |_| {}));
+    let with = |failures, is_corrupt| {
+        let indexes =
+            [IndexStatus::default(), IndexStatus { failures, is_corrupt, ..IndexStatus::default() }];
+        named(Case { indexes: &indexes, ..case(&health, &members, &[]) }.examine())
+    };
+    assert_eq!(with(0, false), []);
+    assert_eq!(with(1, false), [(Cause::IndexingFailures, None)]);
+    assert_eq!(with(0, true), [(Cause::CorruptIndex, None)]);
 }

@@ -10,6 +10,8 @@ use std::{
 use bytes::Bytes;
 use pontoon_kv::{
     Corruption, Database, Limit, LongString, Lookups, ReadContext, Reader, StoreError, Unanswered,
+    VisitVector,
+    layout::{CHUNK_BYTES, ValueId},
 };
 use pontoon_replica::{Answer, Input, NotExecuted, Ticket};
 
@@ -86,6 +88,8 @@ impl Executed {
 
 /// Number of records between two reports of progress to the reader.
 const RECORDS_PER_PROGRESS: usize = 1024;
+/// Number of vectors between two checks of the bounds. Each of them may need a disk access.
+const VECTORS_PER_CHECK: usize = 64;
 
 /// Limits for the reads in one job.
 #[derive(Clone, Copy)]
@@ -266,6 +270,16 @@ impl<R: Reader> Reader for Bounded<'_, R> {
         Ok(bytes)
     }
 
+    fn vectors(&self, ids: &[ValueId], bytes: usize, visit: VisitVector<'_>) -> Result<(), StoreError> {
+        // Cached vectors count too, so a long search is restarted after about a millisecond.
+        self.records.set(self.records.get() + ids.len() * bytes.div_ceil(CHUNK_BYTES));
+        for part in ids.chunks(VECTORS_PER_CHECK) {
+            self.check()?;
+            self.reader.vectors(part, bytes, visit)?;
+        }
+        Ok(())
+    }
+
     fn on_progress(&self) -> Result<(), StoreError> {
         self.reader.on_progress()?;
         self.check()
@@ -393,6 +407,15 @@ mod tests {
         let reads = [1 << 32, 1 << 32 | 1, 2 << 32].map(|id| (Ticket(id), Command::get("k")));
         let bounds = ReadBounds { time_max: Duration::ZERO, ..records(10) };
         assert_eq!(execute(&MemStore::new(), reads.to_vec(), &bounds).left, reads[1..2]);
+    }
+
+    #[test]
+    fn a_long_vector_search_is_left_before_it_reads_a_vector() {
+        let (store, bounds) = (MemStore::new(), records(10));
+        let read = |count| {
+            Bounded::new(&store, 0, &bounds).vectors(&vec![ValueId(1); count], 2 * CHUNK_BYTES, &mut |_| {})
+        };
+        assert!(matches!([read(5), read(6)], [Err(StoreError::Corrupt(_)), Err(StoreError::Abandoned)]));
     }
 
     #[test]

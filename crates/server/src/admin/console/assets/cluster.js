@@ -1,4 +1,4 @@
-// The fourth page: members, databases, backups, settings and users.
+// The fourth page: members, databases, indexes, backups, settings and users.
 
 import { role, serverName, snapshots } from "./overview.js";
 import { shardTable, splitNotice } from "./shards.js";
@@ -17,7 +17,7 @@ export function clusterPage({ session, overview, cluster, errors }) {
   return [
     h("div", h("h1", `Cluster ${session.cluster}`), importNotice(cluster), splitNotice({ overview })),
     h("div", shardTable({ session, overview })),
-    h("div", overview ? [members(overview, session), databases(overview), backup(overview, ownAddress({ session, overview }))]
+    h("div", overview ? [members(overview, session), databases(overview), indexes(overview), backup(overview, ownAddress({ session, overview }))]
       : errors.overview && section("Members", null, empty(errors.overview.message))),
     cluster && [settings(cluster.settings), users(cluster.users)],
   ];
@@ -47,6 +47,16 @@ function databases({ databases }) {
   const columns = [["Database"], ["Eviction", "medium"], ["Keys", "number.medium"], ["Evicted", "number.wide"], ["Size", "number"], ["Limit", "number"]];
   return section("Databases", ["limit one with ", h("code", "pontoon config dbN-bytes-max SIZE")],
     databases.length ? table(columns, databases.map(row)) : empty("All databases are empty."));
+}
+
+function indexes({ indexes }) {
+  const state = ({ is_corrupt, backfill_percent }) =>
+    (is_corrupt ? h("b.bad", "corrupt") : backfill_percent === null ? "ready" : `backfilling, ${backfill_percent}%`);
+  const row = index => [
+    index.name, `${index.database}`, state(index), count(index.documents), h(index.failures ? "b.bad" : "span", count(index.failures)), bytes(index.bytes),
+  ];
+  const columns = [["Index", "data"], ["Database", "medium"], ["State"], ["Documents", "number"], ["Failures", "number.medium"], ["Size", "number.wide"]];
+  return indexes.length ? section("Search indexes", ["inspect one with ", h("code", "FT.INFO NAME")], table(columns, indexes.map(row))) : null;
 }
 
 const backup = ({ backup_age_s, archive_lag_s }, address) =>
