@@ -81,6 +81,51 @@ fn a_slow_command_is_retried_once_and_blames_no_server() {
 }
 
 #[test]
+fn a_slow_query_runs_once_and_delays_no_other_retry() {
+    let mut script = with_request("FT.SEARCH i *");
+    assert_eq!(script.pass(2_500), NOTHING);
+    script.connect(2);
+    script.send(2, "GET k");
+    assert_eq!(script.pass(1_600), NOTHING);
+    assert_eq!(script.reply(1, ":1"), ["1 < :1"]);
+    assert_eq!(script.pass(205), ["2 -> b"]);
+    assert_eq!(script.failovers(), NOTHING);
+}
+
+#[test]
+fn a_slow_query_in_a_read_only_transaction_runs_once() {
+    for (read, is_retried) in [("FT.SEARCH i *", false), ("KEYS *", true)] {
+        let mut script = with_request(&format!("MULTI;{read};EXEC"));
+        script.reply(1, "+OK");
+        script
+            .notify(1, Notice::State(ReportedState { transaction: Some(true), ..ReportedState::default() }));
+        script.reply(1, "+QUEUED");
+        assert_eq!(script.pass(2_000).iter().any(|line| line == "1 -> b"), is_retried, "{read}");
+    }
+}
+
+#[test]
+fn a_query_is_retried_if_its_server_does_not_work_on_it() {
+    let mut busy = with_request("FT.SEARCH i *");
+    busy.set(&["a"], Server::Busy);
+    assert_eq!(busy.pass(1_805), ["1 -> b"]);
+
+    let mut refused = with_request("FT.SEARCH i *");
+    refused.notify(1, Notice::Refused(Cause::Unavailable, "TRYAGAIN".into()));
+    assert_eq!(refused.pass(300), ["1 -> a"]);
+    refused.reply(1, "+OK");
+    assert_eq!(refused.pass(1_505), ["1 -> b"]);
+
+    assert_eq!(with_request("FT.SEARCH i *").pass(4_800), ["1 -> b"], "the server's own timeout has passed");
+}
+
+#[test]
+fn a_query_between_writes_gets_no_number() {
+    let mut script = with_request("INCR n");
+    assert_eq!(script.send(1, "FT.SEARCH i *;INCR m"), ["a < FT.SEARCH i *"]);
+}
+
+#[test]
 fn a_request_whose_links_break_is_retried_elsewhere() {
     let mut script = with_request("INCR n");
     script.lose_link(1);

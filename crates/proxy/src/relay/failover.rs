@@ -7,7 +7,9 @@
 
 use std::time::Duration;
 
+use bytes::Bytes;
 use pontoon_connection::protocol::Notice;
+use pontoon_kv::registry::{self, QUERY};
 
 use super::{
     Env,
@@ -83,6 +85,9 @@ impl Lane {
         let (Some(first), Some(stalled_at)) = (self.queue.first(), self.stalled_at(env.router)) else {
             return;
         };
+        if self.is_running_query(first, env) {
+            return;
+        }
         let awaits_server = !matches!(self.session, Session::Wanted(_)) && !self.is_at_barrier();
         let is_slow = self.deadline.began_at(first.received_at) + env.router.stall_timeout / 2 <= env.now;
         let failover = self.failover.get_or_insert_default();
@@ -102,6 +107,22 @@ impl Lane {
         } else if !is_slow_everywhere {
             self.retry(client, env);
         }
+    }
+
+    /// Whether the first request is a search query, or a read-only transaction with one, that a
+    /// healthy server still has time to answer. A retry would only start it from the beginning.
+    fn is_running_query(&self, first: &PendingRequest, env: &Env) -> bool {
+        let is_query = |words: &[Bytes]| registry::find(&words[0]).is_some_and(|spec| spec.has(QUERY));
+        let has_query = match first.kind {
+            Kind::Exec { has_write: false } => self.transaction.requests().any(|words| is_query(&words)),
+            kind => kind == Kind::Read && is_query(&first.words),
+        };
+        let began_at = self.deadline.began_at(first.received_at);
+        has_query
+            && self.queue.sent() > 0
+            && self.link.state.failures() == 0
+            && self.link.state.route().is_some_and(|id| env.router.shard(self.shard).is_steady(id, env.now))
+            && env.router.request_timeout.is_none_or(|timeout| env.now < began_at + timeout)
     }
 
     /// Retries on another server after two links in a row have broken. A single broken link says
