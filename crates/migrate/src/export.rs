@@ -112,7 +112,39 @@ pub fn run(args: ExportArgs, group: GroupId) -> Result<(), Failure> {
              {documents}"
         ));
     }
+    print_indexes(&states)
+}
+
+/// Prints the commands that recreate the search indexes, in the syntax of `redis-cli`.
+fn print_indexes(states: &[Box<dyn State>]) -> Result<(), Failure> {
+    let mut indexes = Vec::new();
+    for state in states {
+        indexes.extend(pontoon_kv::indexes(&**state).map_err(Failure::new)?);
+    }
+    if !indexes.is_empty() {
+        output::print_line(
+            "The file has no search indexes. To recreate them, pass these lines to redis-cli:",
+        );
+    }
+    for index in indexes {
+        let name = argument(&index.name);
+        let arguments: Vec<_> = index.arguments.iter().map(|word| argument(word)).collect();
+        output::print_line(format_args!(
+            "SELECT {}\nFT.CREATE {name} {}",
+            index.database,
+            arguments.join(" ")
+        ));
+        for alias in &index.aliases {
+            output::print_line(format_args!("FT.ALIASADD {} {name}", argument(alias)));
+        }
+    }
     Ok(())
+}
+
+/// Quotes an argument for `redis-cli` if necessary.
+fn argument(word: &[u8]) -> String {
+    let escaped = word.escape_ascii().to_string();
+    if escaped.is_empty() || escaped.contains([' ', '\\']) { format!("\"{escaped}\"") } else { escaped }
 }
 
 fn count_keys(shard: &mut Reader) -> Result<u64, Failure> {

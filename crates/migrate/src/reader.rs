@@ -302,6 +302,11 @@ pub(crate) fn on_key(command: &'static str, key: &Bytes, rest: &[&[u8]]) -> Word
     command.split(' ').map(Bytes::from).chain([key.clone()]).chain(rest).collect()
 }
 
+/// Returns an option followed by the number of its values, and the values.
+pub(crate) fn counted(option: &'static str, values: Vec<Bytes>) -> Words {
+    [vec![option.into(), values.len().to_string().into()], values].concat()
+}
+
 /// Returns a string or a number as text.
 pub(crate) fn text(value: Reply) -> Option<Bytes> {
     match value {

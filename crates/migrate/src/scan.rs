@@ -4,6 +4,7 @@
 //! Keys are read at different times, so the copy is only consistent if the source receives no
 //! writes.
 
+mod indexes;
 mod streams;
 
 use std::{collections::BTreeMap, io::Write, slice::Chunks};
@@ -73,7 +74,7 @@ fn cannot_write(error: std::io::Error) -> Failure {
     Failure::new(format_args!("cannot write the copy of the source: {error}; choose another --spool"))
 }
 
-/// Writes commands that create the functions and the wanted keys of the source, like an append-only
+/// Writes commands that create the source's functions, indexes and wanted keys, like an append-only
 /// file. They may create a key twice. `out` should be buffered.
 pub(crate) fn copy(source: &Source, filter: &Filter, out: &mut impl Write) -> Result<(), Failure> {
     let mut reader = Reader::of_source(source)?;
@@ -98,6 +99,7 @@ pub(crate) fn copy(source: &Source, filter: &Filter, out: &mut impl Write) -> Re
         commands.put([words(&["FUNCTION", "LOAD", "REPLACE"]), vec![code]].concat())?;
     }
     let mut scanner = Scanner::new(reader, &progress)?;
+    indexes::copy(&mut scanner, filter, &mut commands)?;
     for database in databases.into_keys().filter(|database| !filter.skips_database(*database)) {
         scanner.reader.select(database)?;
         commands.put(words(&["SELECT", &database.to_string()]))?;

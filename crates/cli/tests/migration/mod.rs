@@ -9,6 +9,7 @@ mod encode;
 mod export;
 mod import_files;
 mod import_link;
+mod indexes;
 mod modules;
 mod round_trip;
 mod server;

@@ -122,19 +122,14 @@ fn a_check_names_what_the_application_would_lack() {
         &mut redis.connect(),
         "ARLEN none; MEMORY MALLOC-STATS; CONFIG SET maxmemory-policy allkeys-lru maxmemory 1gb",
     );
-    let with_index = disguise(redis.port, |reply| match reply {
-        Reply::Error(error) if error.contains("FT._LIST") => Reply::Array(vec![bulk("by_color")]),
-        reply => reply,
-    });
     let named = [
         "ARLEN (calls=1)",
         "MEMORY MALLOC-STATS",
         "allkeys-lru",
         "`pontoon config db0-eviction allkeys` and `pontoon config db0-bytes-max 1024MiB`",
-        "\"by_color\"",
-        "Compatibility warnings: 4",
+        "Compatibility warnings: 3",
     ];
-    pontoon(&cluster, &["import", &url(with_index), "--scan", "--check"]).expect(0, &named);
+    pontoon(&cluster, &["import", &redis.url(), "--scan", "--check"]).expect(0, &named);
 }
 
 #[test]

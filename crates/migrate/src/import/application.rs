@@ -3,15 +3,14 @@
 use bytes::Bytes;
 use pontoon_cli_support::terminal::{failure::Failure, output::print_line};
 use pontoon_kv::{Database, EvictionPolicy, registry};
-use pontoon_resp::Reply;
 
 use crate::{
-    reader::{Reader, is_unknown, quoted, text, texts, words},
+    reader::{Reader, text, words},
     source::Source,
 };
 
 /// Commands sent by replicas and by the importer rather than by applications.
-const OF_TOOLS: [&str; 4] = ["ft._list", "psync", "replconf", "sync"];
+const OF_TOOLS: [&str; 3] = ["psync", "replconf", "sync"];
 
 const OLD_DEL: &str = "when JSON.DEL empties a document, the source keeps the key but Pontoon deletes it, even during a \
      live import: check the copy with `pontoon compare`";
@@ -20,7 +19,7 @@ const OLD_DEL: &str = "when JSON.DEL empties a document, the source keeps the ke
 /// count. Subcommands are only checked if `known` holds the cluster's `COMMAND LIST`.
 pub(super) fn warn(source: &Source, known: Option<&[Bytes]>) -> usize {
     let answers = match Reader::of_source(source) {
-        Ok(ref mut reader) => vec![missing_commands(reader, known), indexes(reader), eviction(reader)],
+        Ok(ref mut reader) => vec![missing_commands(reader, known), eviction(reader)],
         Err(reason) => vec![Err(reason)],
     };
     let or_reason = |answer: Result<_, _>| {
@@ -69,18 +68,6 @@ fn missing_commands(reader: &mut Reader, known: Option<&[Bytes]>) -> Result<Vec<
 fn keeps_empty_roots(modules: &str) -> bool {
     let version = modules.split_once("name=ReJSON,ver=").and_then(|(_, rest)| rest.split(',').next());
     version.is_some_and(|version| version.parse::<u32>().is_ok_and(|version| version < 80_000))
-}
-
-fn indexes(reader: &mut Reader) -> Result<Vec<String>, Failure> {
-    let names = match reader.try_call(words(&["FT._LIST"]))? {
-        reply if is_unknown(&reply) => Vec::new(),
-        error @ Reply::Error(_) => return Err(reader.unexpected("FT._LIST", &error)),
-        reply => texts(reply).ok_or_else(|| reader.unexpected("FT._LIST", &Reply::Nil))?,
-    };
-    let names = names.iter().map(|name| quoted(name));
-    Ok(names
-        .map(|name| format!("the search index {name} is skipped: Pontoon doesn't support FT.SEARCH"))
-        .collect())
 }
 
 fn eviction(reader: &mut Reader) -> Result<Vec<String>, Failure> {

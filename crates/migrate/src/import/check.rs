@@ -1,7 +1,9 @@
 //! Validates all input before the first write, reporting corrupt, unsupported and oversized data.
 
+mod definitions;
+mod dry_run;
 mod fit;
-mod libraries;
+mod indexes;
 
 use std::{
     collections::{BTreeMap, HashSet},
@@ -22,7 +24,8 @@ use pontoon_kv::{
 };
 use pontoon_resp::cluster::Pins;
 
-use self::{fit::Inspection, libraries::Libraries};
+pub(crate) use self::indexes::INDEX_DEFINITIONS;
+use self::{dry_run::DryRun, fit::Inspection};
 use super::{
     Filter,
     commands::{CommandReader, Translator, Words, payload_of},
@@ -64,6 +67,8 @@ pub(crate) struct Section {
     pub(crate) range: Range<u64>,
     /// The RDB version, or `None` if the section contains commands.
     pub(crate) version: Option<Version>,
+    /// The commands that create a snapshot's search indexes and their aliases.
+    pub(crate) indexes: Vec<Words>,
 }
 
 /// The input files after successful validation.
@@ -78,6 +83,7 @@ pub(crate) struct Checked {
     pub(crate) on_failure: OnFailure,
     keys: BTreeMap<&'static str, u64>,
     libraries: u64,
+    indexes: u64,
     pub(crate) commands: u64,
     skipped: u64,
     /// Number of warnings about data that the import leaves out.
@@ -104,7 +110,7 @@ pub(crate) fn run(
         shards: shards.len(),
         pins,
         keys: HashSet::new(),
-        libraries: Libraries::new(),
+        dry_run: DryRun::new(),
         fields: HashSet::new(),
         problems: 0,
         done: 0,
@@ -142,7 +148,7 @@ struct Checker<'a> {
     pins: Option<Pins>,
     /// Hashes of the keys so far.
     keys: HashSet<u64>,
-    libraries: Libraries,
+    dry_run: DryRun,
     /// Names of the auxiliary fields that have caused a warning.
     fields: HashSet<Vec<u8>>,
     problems: u64,
@@ -158,6 +164,7 @@ struct Snapshot {
     last_key: Option<Bytes>,
     /// Whether the snapshot says that it's the beginning of an append-only file.
     is_preamble: bool,
+    indexes: Vec<Words>,
 }
 
 impl Checker<'_> {
@@ -207,34 +214,31 @@ impl Checker<'_> {
                 Record::Database(number) => self.place.database = number,
                 Record::Library(text) => {
                     self.checked.libraries += 1;
-                    if let Err(error) = self.libraries.execute(&values::load_library(text)) {
+                    if let Err(error) = self.dry_run.execute(0, &values::load_library(text)) {
                         self.refuse(format_args!(
                             "a library failed to load: {error}. Delete it in the source"
                         ));
                     }
                 }
                 Record::Aux(name, value) => self.field(&mut snapshot, &name, &value),
-                Record::ModuleData(data) => self.module_data(&data),
+                Record::ModuleData(data) => self.module_data(&mut snapshot, &data, input),
                 Record::End { checksum } => {
                     let actual = self.checksum(input, 0..self.place.offset + 1)?;
                     if checksum.is_some_and(|checksum| checksum != actual) {
                         return Err(rdb::Malformed::Bytes("the file's checksum doesn't match").into());
                     }
-                    self.add_section(start..self.place.offset, Some(version));
+                    self.add_section(start..self.place.offset, Some(version), snapshot.indexes);
                     return if snapshot.is_preamble { Ok(()) } else { self.trailer(input) };
                 }
             }
         }
     }
 
-    fn module_data(&mut self, data: &ModuleData) {
+    fn module_data(&mut self, snapshot: &mut Snapshot, data: &ModuleData, input: &mut FileInput) {
         match (&*data.name(), &data.first_string) {
             // RediSearch writes these even when it has no indexes or dictionaries.
-            ("ft_index0" | "scdtype00", None) => {}
-            ("ft_index0", Some(index)) => self.lose(format_args!(
-                "search indexes are skipped, such as {}: Pontoon doesn't support FT.SEARCH",
-                quoted(index.strip_suffix(b"\0").unwrap_or(index))
-            )),
+            (INDEX_DEFINITIONS | "scdtype00", None) => {}
+            (INDEX_DEFINITIONS, _) => snapshot.indexes = self.indexes(input),
             (name, _) => self.lose(format_args!("the auxiliary data of module {name} is skipped")),
         }
     }
@@ -365,7 +369,7 @@ impl Checker<'_> {
             return Err(Fault::Unfit(reason.into()));
         }
         self.checksum(input, start..input.len)?;
-        self.add_section(start..input.len, None);
+        self.add_section(start..input.len, None, Vec::new());
         Ok(())
     }
 
@@ -380,6 +384,11 @@ impl Checker<'_> {
                 self.refuse(problem);
             } else if operation.words[0].eq_ignore_ascii_case(b"function") {
                 self.function(&operation.words);
+            } else if operation.is_on_index() {
+                self.try_index_operation(&operation);
+            } else if operation.words[0].get(..5).is_some_and(|start| start.eq_ignore_ascii_case(b"flush")) {
+                // A flush drops indexes, so that their names can be used again.
+                let _ = self.dry_run.execute(operation.database, &operation.words);
             }
             Ok(())
         });
@@ -403,7 +412,7 @@ impl Checker<'_> {
 
     /// Executes a `FUNCTION` command, whose result depends on no key.
     fn function(&mut self, words: &[Bytes]) {
-        let Err(error) = self.libraries.execute(words) else { return };
+        let Err(error) = self.dry_run.execute(0, words) else { return };
         let name = shown(&words[..2]);
         match self.checked.on_failure {
             OnFailure::Skip => self.lose(format_args!("{name} fails and is skipped: {error}")),
@@ -426,8 +435,8 @@ impl Checker<'_> {
         Ok(checksum)
     }
 
-    fn add_section(&mut self, range: Range<u64>, version: Option<Version>) {
-        self.checked.sections.push(Section { path: self.place.path.clone(), range, version });
+    fn add_section(&mut self, range: Range<u64>, version: Option<Version>, indexes: Vec<Words>) {
+        self.checked.sections.push(Section { path: self.place.path.clone(), range, version, indexes });
     }
 
     fn warn(&self, text: impl fmt::Display) {
@@ -461,6 +470,7 @@ impl fmt::Display for Checked {
         let keys = format!("{} keys ({})", HumanCount(self.keys.values().sum()), types.join(", "));
         let others = [
             (self.libraries, "libraries"),
+            (self.indexes, "indexes"),
             (self.commands, "commands"),
             (self.skipped, "keys skipped"),
             (self.losses, "warnings about skipped data"),

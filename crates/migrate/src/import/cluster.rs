@@ -19,7 +19,7 @@ use pontoon_cli_support::{
     },
     terminal::failure::Failure,
 };
-use pontoon_kv::{Limits, Setting};
+use pontoon_kv::{FeatureLevel, Levels, Limits, Setting};
 use pontoon_resp::{ErrorCode, Reply, cluster::SlotRange};
 
 /// Time limit for a reply. A server answers each request within seconds.
@@ -180,20 +180,24 @@ impl ImportClient {
         Ok(!info.contains("keys="))
     }
 
-    /// Returns the key and value size limits. With `or_defaults`, falls back to the defaults if the
-    /// cluster is unavailable.
+    /// Returns the key and value size limits, and the feature level. With `or_defaults`, falls back
+    /// to a new cluster's values if the cluster is unavailable.
     pub(crate) fn limits(&mut self, or_defaults: bool) -> Result<Limits, Failure> {
         let fields = match self.briefly_if(or_defaults, &["CONFIG", "GET", "*-bytes-max"]) {
             Err(failure) if or_defaults => {
                 let _ = writeln!(io::stderr(), "checking against the default limits, because {failure}");
-                return Ok(Limits::default());
+                return Ok(Limits { level: Levels::KNOWN.highest, ..Limits::default() });
             }
             reply => fields(reply?),
         };
         let with = |limits: Limits, (name, value): (&String, &String)| {
             limits.with_value(Setting::find(name.as_bytes())?, value.parse().ok()?)
         };
-        Ok(fields.iter().fold(Limits::default(), |limits, field| with(limits, field).unwrap_or(limits)))
+        let info = text(self.call(&["INFO", "raft"])?);
+        let level = info.lines().find_map(|line| line.strip_prefix("raft_feature_level:")?.parse().ok());
+        let defaults =
+            Limits { level: level.map_or(Levels::KNOWN.highest, FeatureLevel), ..Limits::default() };
+        Ok(fields.iter().fold(defaults, |limits, field| with(limits, field).unwrap_or(limits)))
     }
 
     /// Like [`ImportClient::try_call`], but an error reply is a failure.

@@ -33,6 +33,16 @@ const FOREIGN_WITH_ONE_KEY: &str = "ardel ardelrange arinsert armset arring arse
     tdigest.create tdigest.reset topk.add topk.incrby topk.reserve ts.add ts.alter ts.create ts.decrby \
     ts.del ts.incrby";
 
+/// The names under which RediSearch replicates changes to indexes, and their public names.
+const INDEX_COMMANDS: [(&str, &str); 6] = [
+    ("ft._createifnx", "FT.CREATE"),
+    ("ft._alterifnx", "FT.ALTER"),
+    ("ft._dropindexifx", "FT.DROPINDEX"),
+    ("ft._dropifx", "FT.DROP"),
+    ("ft._aliasaddifnx", "FT.ALIASADD"),
+    ("ft._aliasdelifx", "FT.ALIASDEL"),
+];
+
 /// An incremental parser for records, each of which is a command or a transaction.
 pub(crate) struct CommandReader {
     parser: ReplyParser,
@@ -121,6 +131,7 @@ pub(crate) struct Translator<'a> {
 impl Translator<'_> {
     /// Emits the operations of a command, which has at least a name.
     pub(crate) fn translate(&mut self, mut words: Words, emit: Emit) -> Result<(), Fault> {
+        use_public_name(&mut words);
         let name = words[0].to_ascii_lowercase();
         match (&name[..], &words[1..]) {
             (b"ping" | b"replconf" | b"publish" | b"spublish" | b"pfdebug", _) => return Ok(()),
@@ -255,6 +266,20 @@ impl Translator<'_> {
             let expiry_ms = ttl.saturating_mul(scale).saturating_add_unsigned(self.arrival_ms);
             (words[at], words[time]) = (absolute.into(), expiry_ms.to_string().into());
         }
+    }
+}
+
+/// Rewrites one of RediSearch's internal commands, whose names begin with `_` in Redis 8.
+fn use_public_name(words: &mut Words) {
+    let name = words[0].strip_prefix(b"_").unwrap_or(&words[0]);
+    match INDEX_COMMANDS.iter().find(|(internal, _)| name.eq_ignore_ascii_case(internal.as_bytes())) {
+        // The source replicates the deletion of each document separately.
+        Some(_) if words.len() == 3 && words[2] == "_FORCEKEEPDOCS" => {
+            *words = vec!["FT.DROPINDEX".into(), words[1].clone()]
+        }
+        Some((_, public)) => words[0] = Bytes::from(*public),
+        None if words[0].starts_with(b"_FT.") => words[0].advance(1),
+        None => {}
     }
 }
 

@@ -30,7 +30,7 @@ use super::{
     position::Position,
     report_check,
     spool::{Cursor, Spool, SpoolReader, SpoolWriter},
-    writer::{OnFailure, Writer},
+    writer::{OnFailure, Skipped, Writer},
 };
 use crate::{args::ImportArgs, source::Source};
 
@@ -230,6 +230,9 @@ impl<'a> Follower<'a> {
     /// Waits until the cluster has all whole records so far, and returns the offset after them.
     fn commit(&mut self) -> Result<u64, Failure> {
         self.writer.flush()?;
+        for Skipped { text, .. } in self.writer.skipped.drain(..) {
+            self.progress.println(&format!("warning: {}, {text}. The command was skipped", self.source));
+        }
         self.shared.committed.store(self.writer.position().offset, SeqCst);
         Ok(self.writer.position().offset)
     }

@@ -11,7 +11,7 @@ use pontoon_kv::rdb::{self, Record, Version};
 
 use super::{
     Filter,
-    check::{Checked, Place, Section},
+    check::{Checked, INDEX_DEFINITIONS, Place, Section},
     commands::{CommandReader, Translator},
     input::{Fault, FileInput},
     position::Position,
@@ -57,7 +57,7 @@ pub(crate) fn run(
             let loaded = input.and_then(|mut input| {
                 input.offset = loader.writer.position().offset;
                 match section.version {
-                    Some(version) => loader.snapshot(&mut input, section.range.end, version),
+                    Some(version) => loader.snapshot(&mut input, section, version),
                     None => loader.commands(&mut input, section.range.end),
                 }
             });
@@ -90,9 +90,9 @@ struct Loader<'a, 'c> {
 }
 
 impl Loader<'_, '_> {
-    fn snapshot(&mut self, input: &mut FileInput, end: u64, version: Version) -> Result<(), Fault> {
+    fn snapshot(&mut self, input: &mut FileInput, section: &Section, version: Version) -> Result<(), Fault> {
         let (mut database, mut expiry_ms) = (self.writer.position().database, None);
-        while input.offset < end {
+        while input.offset < section.range.end {
             self.begin_record()?;
             match rdb::read_record(input, version)? {
                 Record::Expiry(ms) => expiry_ms = Some(ms),
@@ -113,6 +113,11 @@ impl Loader<'_, '_> {
                 }
                 Record::Database(number) => database = number,
                 Record::Library(text) => self.writer.push(Operation::new(0, values::load_library(text)))?,
+                Record::ModuleData(data) if data.name() == INDEX_DEFINITIONS => {
+                    for words in &section.indexes {
+                        self.writer.push(Operation::new(0, words.clone()))?;
+                    }
+                }
                 Record::Aux(..) | Record::ModuleData(_) | Record::End { .. } => {}
             }
             // Don't checkpoint between an expiry time and its key, or a resumed import would lose

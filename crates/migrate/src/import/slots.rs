@@ -21,6 +21,8 @@ pub(crate) fn part_for(shard: &Shard, mut operation: Operation) -> Option<Operat
             operation.words = words;
             (operation.words.len() > 1).then_some(operation)
         }
+        // Only a pinned database can have indexes, and all its keys are in one shard.
+        None if operation.is_on_index() => is_own(&Bytes::new()).then_some(operation),
         None => {
             let slot = parse(&operation).and_then(|command| command.slot_with(&shard.pins));
             slot.is_none_or(|slot| shard.slots.contains(slot)).then_some(operation)

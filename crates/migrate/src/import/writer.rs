@@ -8,7 +8,7 @@ use std::{collections::VecDeque, mem};
 
 use bytes::{Bytes, BytesMut};
 use pontoon_cli_support::terminal::failure::Failure;
-use pontoon_kv::registry::{self, CommandTree};
+use pontoon_kv::registry::{self, CommandTree, USES_INDEXES};
 use pontoon_resp::{ErrorCode, Protocol, Reply};
 
 use super::{
@@ -39,6 +39,11 @@ pub(crate) struct Operation {
 impl Operation {
     pub(crate) fn new(database: u64, words: Vec<Bytes>) -> Operation {
         Operation { database, weight: words.len() as u64 / 2, words }
+    }
+
+    /// Whether the operation creates, changes or drops a search index or an alias.
+    pub(crate) fn is_on_index(&self) -> bool {
+        self.words.first().and_then(|name| registry::find(name)).is_some_and(|spec| spec.has(USES_INDEXES))
     }
 }
 
@@ -162,7 +167,9 @@ impl<'c> Writer<'c> {
             self.send_until(WINDOW)?;
         }
         self.position.done += 1;
-        self.filling.add(operation, self.position, self.on_failure);
+        // An unsupported index must not stop the import, because it holds no data of its own.
+        let on_failure = if operation.is_on_index() { OnFailure::Skip } else { self.on_failure };
+        self.filling.add(operation, self.position, on_failure);
         Ok(())
     }
 

@@ -1,31 +1,33 @@
-//! Dry-runs `FUNCTION` commands against an in-memory state machine.
+//! Dry-runs commands on functions and indexes against an in-memory state machine.
 
 use bytes::Bytes;
 use pontoon_kv::{
-    Applied, CallId, ClusterTime, Command, CommandError, Database, Entry, Guard, Index, Machine, MemStore,
-    NodeId, Outcome, Proposal, Proposals, Reply, Seq, SessionId, SessionKind, Term,
+    Applied, CallId, ClusterTime, Command, CommandError, Database, Entry, Guard, Index, Levels, Machine,
+    MemStore, NodeId, Outcome, Proposal, Proposals, Reply, Seq, SessionId, SessionKind, Term,
 };
 
-/// The function libraries loaded so far. Libraries that are valid on their own can still conflict.
-pub(crate) struct Libraries {
+/// The function libraries and indexes so far, which can conflict even if each is valid.
+pub(crate) struct DryRun {
     machine: Machine<MemStore>,
     session: SessionId,
     requests: u64,
 }
 
-impl Libraries {
-    pub(crate) fn new() -> Libraries {
-        let mut machine = Machine::open(MemStore::new(), Applied::default()).expect("an empty store opens");
+impl DryRun {
+    pub(crate) fn new() -> DryRun {
+        let mut machine = Machine::open(MemStore::new(), Applied::at_level(Levels::KNOWN.highest))
+            .expect("an empty store opens");
         let call = CallId { node: NodeId(1), nonce: 1 };
         match apply(&mut machine, Proposal::Open { call, kind: SessionKind::Server, random: 0 }) {
-            Outcome::Opened(session) => Libraries { machine, session, requests: 0 },
+            Outcome::Opened(session) => DryRun { machine, session, requests: 0 },
             outcome => unreachable!("an empty state has room for a session: {outcome:?}"),
         }
     }
 
-    /// Executes a `FUNCTION` command.
-    pub(crate) fn execute(&mut self, words: &[Bytes]) -> Result<(), CommandError> {
-        let command = Command::parse(Database::default(), words)?;
+    /// Executes a command whose result depends on no key.
+    pub(crate) fn execute(&mut self, database: u64, words: &[Bytes]) -> Result<(), CommandError> {
+        let database = Database::new(database as u8).expect("the translator has checked the database");
+        let command = Command::parse(database, words)?;
         self.requests += 1;
         let (session, seq) = (self.session, Seq(self.requests));
         match apply(

@@ -1,0 +1,79 @@
+//! Search indexes move in and out.
+
+use super::{
+    data::run,
+    encode::{commands, file},
+    import_files::{expect, import},
+    pontoon, start_cluster,
+};
+use crate::support::Cluster;
+
+/// Saved by RediSearch 2.10.5 after the commands in `files/redisearch.txt`.
+const SAVED: &[u8] = include_bytes!("files/redisearch-2.10.5.rdb");
+
+/// Returns the commands that an export prints, sorted.
+fn exported(cluster: &Cluster) -> Vec<String> {
+    let ended = pontoon(cluster, &["export", "out.rdb", "--for", "redis-8.8"]);
+    let mut lines: Vec<_> = ended
+        .expect(0, &[])
+        .stdout
+        .lines()
+        .filter(|line| line.starts_with("FT."))
+        .map(String::from)
+        .collect();
+    lines.sort();
+    lines
+}
+
+#[test]
+fn indexes_move_with_a_snapshot_a_scan_and_an_export() {
+    let [imported, other] = [start_cluster(), start_cluster()];
+    let report = ["FT.CREATE \"odd\" is skipped", "FILTER", "FT.SYNUPDATE \"syn\" is skipped", "4 indexes"];
+    import(&imported, SAVED, &["--check"]).expect(0, &report).expect(0, &["the rest fits"]);
+    import(&imported, SAVED, &[]).expect(0, &report);
+    let queries =
+        [("FT.SEARCH full @tags:{Y} NOCONTENT", "1 a:1"), ("FT.SEARCH docs @t:{x\\,y} NOCONTENT", "1 d:1")];
+    expect(&imported, &queries);
+
+    for line in include_str!("files/redisearch.txt").lines() {
+        other.connect(1).ask(line);
+    }
+    let definitions = exported(&imported);
+    assert_eq!(definitions, exported(&other));
+    assert_eq!(definitions[0], "FT.ALIASADD current full");
+
+    run(&mut other.connect(1), "FLUSHALL");
+    let source = format!("redis://{}", imported.address(1));
+    pontoon(&other, &["import", &source, "--scan"]).expect(0, &["without any aliases"]);
+    assert_eq!(definitions[1..], exported(&other));
+    expect(&other, &queries);
+}
+
+#[test]
+fn replicated_changes_to_indexes_are_followed() {
+    let cluster = start_cluster();
+    let bytes = commands(
+        "FT._CREATEIFNX a SCHEMA old TAG; FLUSHALL; FT._CREATEIFNX a SCHEMA t TAG; HSET key t x u y; \
+         _FT._ALTERIFNX a SCHEMA ADD u TAG; FT._CREATEIFNX b SCHEMA t TEXT; FT._ALIASADDIFNX c b; \
+         _FT.ALIASUPDATE c a; FT._ALIASADDIFNX d a; FT._ALIASDELIFX d; FT._DROPINDEXIFX b _FORCEKEEPDOCS; \
+         FT._CREATEIFNX shapes SCHEMA s GEOSHAPE; FT._ALIASADDIFNX it's a",
+    );
+    import(&cluster, &bytes, &["--check"]).expect(0, &["GEOSHAPE", " 1 warnings"]);
+    import(&cluster, &bytes, &[]).expect(0, &["were skipped: 1."]);
+    expect(&cluster, &[("FT._LIST", "a"), ("FT.SEARCH c @u:{y} NOCONTENT", "1 key")]);
+    assert_eq!(exported(&cluster)[..2], [r#"FT.ALIASADD "it\'s" a"#, "FT.ALIASADD c a"]);
+}
+
+#[test]
+fn indexes_in_an_unknown_encoding_are_reported() {
+    let cluster = start_cluster();
+    let mut records = SAVED[9..SAVED.len() - 9].to_vec();
+    // The version is the last byte of the module type's id, which begins with "ft_i".
+    let version = records.windows(5).position(|bytes| bytes == b"\xf7\x81\x7e\xdf\xe2").unwrap() + 9;
+    // Version 24 is known, but has another layout.
+    for other in [24, 99] {
+        records[version] = other;
+        let bytes = file("REDIS0014", std::slice::from_ref(&records));
+        import(&cluster, &bytes, &["--check"]).expect(0, &["unknown encoding", "the rest fits: 2 keys"]);
+    }
+}
