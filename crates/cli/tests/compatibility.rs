@@ -9,7 +9,7 @@ use std::{fs, path::Path, process::Command};
 
 use age::{pq::Identity, secrecy::ExposeSecret};
 use bytes::BytesMut;
-use pontoon_kv::Levels;
+use pontoon_kv::{FeatureLevel, Levels};
 use pontoon_resp::{Protocol, Reply, encode};
 use pontoon_watchdog::Watchdog;
 use tempfile::TempDir;
@@ -51,14 +51,45 @@ const VALUES: [(&str, &str); 29] = [
     ("ACL SETUSER shop on >password ~cart:* +get", "ACL GETUSER shop"),
 ];
 
+/// Like [`VALUES`], for [`FeatureLevel::SEARCH`].
+const INDEXES: [(&str, &str); 9] = [
+    ("JSON.SET document $ {\"a\":[1,2.5,null,\"text\"]}", "JSON.GET document"),
+    ("HSET h:0 text running\tdogs tag a,b number 1.5 place 2,48 vector AAAABBBB", "EXISTS h:0"),
+    (
+        "FT.CREATE hashes PREFIX 1 h: SCHEMA text TEXT tag TAG INDEXMISSING number NUMERIC SORTABLE \
+         place GEO vector VECTOR FLAT 6 TYPE FLOAT32 DIM 2 DISTANCE_METRIC L2",
+        "FT.SEARCH hashes run WITHSCORES NOCONTENT",
+    ),
+    (
+        "EVAL for\ti=1,1500\tdo\tredis.call('HSET','h:'..i,'number',i,'tag','b')end 0",
+        "FT.SEARCH hashes @tag:{b}@number:[9\t1400] NOCONTENT SORTBY number DESC",
+    ),
+    ("HSET h:1 vector BBBBAAAA", "FT.SEARCH hashes *=>[KNN\t2\t@vector\t$v] PARAMS 2 v AAAABBBC DIALECT 2"),
+    ("HSET h:2 number invalid", "FT.SEARCH hashes * LIMIT 0 0"),
+    ("EXPIREAT h:0 9000000000", "FT.SEARCH hashes @place:[2\t48\t1\tkm] NOCONTENT"),
+    ("FT.CREATE documents ON JSON PREFIX 1 doc SCHEMA $.a[3] AS word TAG", "FT.TAGVALS documents word"),
+    ("FT.ALIASADD alias documents", "FT.SEARCH alias @word:{text}"),
+];
+
+/// Each level's sample has the records that the level introduced.
+fn values(level: FeatureLevel) -> &'static [(&'static str, &'static str)] {
+    if level < FeatureLevel::SEARCH { &VALUES } else { &INDEXES }
+}
+
+#[track_caller]
+fn assert_level(server: &SingleServer, level: FeatureLevel) {
+    let info = text(&server.call(&["INFO", "raft"]));
+    assert!(info.contains(&format!("raft_feature_level:{level}\r")), "{info}");
+}
+
 /// Returns each read with its reply in RESP, which outlasts the names of our types.
-fn replies(server: &SingleServer) -> String {
+fn replies(server: &SingleServer, level: FeatureLevel) -> String {
     let line = |read| {
         let mut reply = BytesMut::new();
         encode(&server.call(&words(read)), Protocol::Resp2, &mut reply);
         format!("{read}: {}\n", reply.escape_ascii())
     };
-    VALUES.iter().map(|(_, read)| line(read)).collect()
+    values(level).iter().map(|(_, read)| line(read)).collect()
 }
 
 fn words(line: &str) -> Vec<&str> {
@@ -74,7 +105,7 @@ fn run(program: &str, args: &[&str], directory: &Path) {
 }
 
 /// Unpacks the sample of each known level. `write` fills a directory with that of a new level.
-fn samples(suffix: &str, write: fn(&Path)) -> Vec<TempDir> {
+fn samples(suffix: &str, write: fn(&Path)) -> Vec<(FeatureLevel, TempDir)> {
     let file = |level| format!("{}/tests/compatibility/{level}{suffix}.tgz", env!("CARGO_MANIFEST_DIR"));
     let newest = file(Levels::KNOWN.highest.0);
     if std::env::var_os("PONTOON_UPDATE").is_some() && !Path::new(&newest).exists() {
@@ -85,7 +116,7 @@ fn samples(suffix: &str, write: fn(&Path)) -> Vec<TempDir> {
     let unpack = |level| {
         let directory = tempfile::tempdir().unwrap();
         run("tar", &["-xzf", &file(level)], directory.path());
-        directory
+        (FeatureLevel(level), directory)
     };
     (Levels::KNOWN.lowest.0..=Levels::KNOWN.highest.0).map(unpack).collect()
 }
@@ -98,7 +129,7 @@ fn write_one_shard(directory: &Path) {
     let archiver =
         Process::spawn(pontoon(&["archive", "archive", "--servers", &address]).current_dir(directory));
     wait_until("the archive has a base", || !history(&[], directory).is_empty());
-    for (write, _) in VALUES {
+    for (write, _) in values(Levels::KNOWN.highest) {
         let reply = server.call(&words(write));
         assert!(!matches!(reply, Reply::Error(_)), "{write}: {reply:?}");
     }
@@ -114,7 +145,7 @@ fn write_one_shard(directory: &Path) {
     run(PONTOON, &["restore", "backup", "--data", "data"], directory);
     let server = SingleServer::start(&directory.join("data"), &[]);
     server.call(&["SET", "last", "entry"]);
-    fs::write(directory.join("replies"), replies(&server)).unwrap();
+    fs::write(directory.join("replies"), replies(&server, Levels::KNOWN.highest)).unwrap();
     server.stop();
 }
 
@@ -152,8 +183,9 @@ fn write_two_shards(directory: &Path) {
 
 #[test]
 fn data_of_all_known_feature_levels_is_readable() {
-    let _watchdog = Watchdog::start();
-    for directory in samples("", write_one_shard) {
+    let watchdog = Watchdog::start();
+    for (level, directory) in samples("", write_one_shard) {
+        watchdog.reset();
         for name in ["data", "backup", "archive"] {
             run(PONTOON, &["verify", name, "--max-age", "36500d"], directory.path());
         }
@@ -161,15 +193,20 @@ fn data_of_all_known_feature_levels_is_readable() {
         for (data, last) in [("data", "entry"), ("replayed", "archived")] {
             let server = SingleServer::start(&directory.path().join(data), &[]);
             assert_eq!(server.call(&["GET", "last"]), bulk(last));
-            assert_eq!(replies(&server), fs::read_to_string(directory.path().join("replies")).unwrap());
+            assert_level(&server, level);
+            assert_eq!(
+                replies(&server, level),
+                fs::read_to_string(directory.path().join("replies")).unwrap()
+            );
         }
     }
 }
 
 #[test]
 fn shards_of_all_known_feature_levels_are_readable() {
-    let _watchdog = Watchdog::start();
-    for directory in samples("-shards", write_two_shards) {
+    let watchdog = Watchdog::start();
+    for (level, directory) in samples("-shards", write_two_shards) {
+        watchdog.reset();
         for line in [
             "verify data/shard-0",
             "verify data/shard-8192",
@@ -186,6 +223,7 @@ fn shards_of_all_known_feature_levels_are_readable() {
             for (server, key) in [(&parent, "b"), (&child, "a")] {
                 assert_eq!(server.call(&["GET", key]), bulk("before,after"), "{data}");
                 assert_eq!(server.call(&["DBSIZE"]), Reply::Integer(1), "{data}");
+                assert_level(server, level);
             }
             assert_eq!(parent.call(&["ACL", "USERS"]), array(&["default", "shop"]), "{data}");
             let mut pinned = Connection::open(child.port).unwrap();

@@ -350,3 +350,21 @@ fn the_overview_has_shards_only_after_a_split() {
         json!({ "id": 0, "slots": "0-99", "pinned": [], "servers": [cluster.address(1)] })
     );
 }
+
+#[test]
+fn indexes_and_their_failures_are_shown_without_any_data() {
+    let cluster = patient_server(&[]);
+    let (browser, mut client) = (Browser::of(&cluster, 1), cluster.connect(1));
+    for line in ["SELECT 2", "FT.CREATE prices SCHEMA n NUMERIC", "HSET a n 1", "HSET hidden n hidden"] {
+        call(&mut client, line);
+    }
+    let index = || browser.get("/api/overview").json()["indexes"][0].clone();
+    cluster.wait_until("the failure is shown", || index()["failures"] == 1);
+    let shown = ["name", "database", "documents", "backfill_percent"].map(|field| index()[field].clone());
+    assert_eq!(json!(shown), json!(["prices", 2, 1, null]));
+    assert!(!browser.get("/api/overview").body.contains("hidden"));
+    let is_reported = || cluster.run(&["doctor"]).stdout.contains("Index \"prices\" in database 2");
+    assert!(is_reported());
+    call(&mut client, "HSET hidden n 2");
+    cluster.wait_until("the problem clears", || !is_reported());
+}

@@ -111,3 +111,24 @@ fn a_read_that_times_out_blames_no_replica() {
         cluster.wait_until("the thread is free", || client.ask("KEYS none*") == Reply::Array(Vec::new()));
     }
 }
+
+/// In the log, the query would fail with another error when its steps run out.
+#[test]
+fn a_slow_query_behind_a_write_times_out_as_a_read() {
+    let cluster = Cluster::start(1, &["--request-timeout", "2s"]);
+    let proxy = Proxy::start(&cluster, &[]);
+    let mut client = proxy.connect();
+    let fill = ["EVAL", "for key = 1, 1000 do redis.call('HSET', key, 't', 'x') end", "0"];
+    cluster.wait_until("the documents are indexed", || {
+        client.ask("FT.CREATE i SCHEMA t TAG");
+        client.call(&fill) == Reply::Nil && matches!(client.ask("FT.INFO i"), Reply::Array(_))
+    });
+    let (text, steps) = ("x".repeat(30_000), " APPLY upper(@s) AS s".repeat(1000));
+    let pipeline = format!("DEL k\r\nFT.AGGREGATE i * APPLY \"'{text}'\" AS s{steps} GROUPBY 1 @s\r\n");
+    cluster.wait_until("the error names the slow read", || {
+        client.send(pipeline.as_bytes()).unwrap();
+        client.receive();
+        matches!(client.receive(), Some(Reply::Error(text)) if text.starts_with("ERR not executed: this read"))
+    });
+    cluster.wait_until("the thread is free", || matches!(client.ask("FT.SEARCH i *"), Reply::Array(_)));
+}

@@ -1,10 +1,13 @@
 //! Servers with different versions work together. `--as-next-release` stands for a program that
 //! doesn't exist yet: it knows one more feature level, and one more version of the peer protocol.
 
+use pontoon_kv::Levels;
+use pontoon_resp::Reply;
 use tokio::task::block_in_place;
 
 use crate::support::{Cluster, Ended, run, tokens, wait_until};
 
+const LEVEL: u32 = Levels::KNOWN.highest.0;
 const NEW: &[&str] = &["--as-next-release"];
 const OLD: &[&str] = &[];
 
@@ -35,7 +38,7 @@ async fn no_write_is_lost_during_an_upgrade_and_on_the_way_back() {
     block_in_place(|| {
         let is_due = || at_initial_members(&cluster, "status").text().contains("`pontoon upgrade`");
         wait_until("the status reminds of the upgrade", is_due);
-        at_initial_members(&cluster, "upgrade").expect(0, &["feature level 2"]);
+        at_initial_members(&cluster, "upgrade").expect(0, &[&format!("feature level {}", LEVEL + 1)]);
     });
     load.await_progress(50).await;
     load.stop_and_check(&tokens::clerk(cluster.addresses()[..3].to_vec())).await;
@@ -48,7 +51,9 @@ async fn no_write_is_lost_during_an_upgrade_and_on_the_way_back() {
         for id in [2, 4] {
             assert!(!cluster.await_end(id).success());
             let log = cluster.log(id);
-            assert!(log.contains("feature level 2, but this binary supports only level 1"), "{log}");
+            let refusal =
+                format!("feature level {}, but this binary supports only levels 1 to {LEVEL}", LEVEL + 1);
+            assert!(log.contains(&refusal), "{log}");
         }
     });
 }
@@ -56,11 +61,15 @@ async fn no_write_is_lost_during_an_upgrade_and_on_the_way_back() {
 #[test]
 fn a_server_with_the_old_version_prevents_the_upgrade() {
     let mut cluster = Cluster::start(3, OLD);
+    for id in 1..=3 {
+        let created = cluster.connect(id).ask(&format!("FT.CREATE index{id} SCHEMA a TAG"));
+        assert_eq!(created, Reply::Ok, "a new cluster needs no upgrade");
+    }
     install(&mut cluster, NEW, &[1, 2]);
     let names_it =
         || at_initial_members(&cluster, "status").text().contains("start the new version on server 3");
     wait_until("the status names the old server", names_it);
     let refused = at_initial_members(&cluster, "upgrade");
     assert!(refused.code != 0 && refused.text().contains("start it on server 3"), "{refused:?}");
-    assert_eq!(cluster.figure(1, "raft_feature_level"), Some(1));
+    assert_eq!(cluster.figure(1, "raft_feature_level"), Some(LEVEL.into()));
 }

@@ -9,6 +9,7 @@ mod timelines;
 use std::{
     fs::{self, File},
     path::{Path, PathBuf},
+    process::Command,
     sync::atomic::{AtomicUsize, Ordering},
 };
 
@@ -18,24 +19,29 @@ use pontoon_resp::Reply;
 use crate::support::{Cluster, Ended, Process, SingleServer, eventually, files, http_get, pontoon, run};
 
 /// With these flags, requests on a busy machine wait instead of failing.
-const PATIENT: [&str; 2] = ["--request-timeout", "1m"];
+pub(crate) const PATIENT: [&str; 2] = ["--request-timeout", "1m"];
 
-const ENDS: &str = "the archive ends at";
+pub(crate) const ENDS: &str = "the archive ends at";
 
 /// The archive of a cluster, in a directory.
-struct Archive {
-    path: PathBuf,
+pub(crate) struct Archive {
+    pub(crate) path: PathBuf,
 }
 
 impl Archive {
-    fn of(cluster: &Cluster) -> Archive {
+    pub(crate) fn of(cluster: &Cluster) -> Archive {
         Archive { path: cluster.path("archive") }
     }
 
     /// Starts an archiver, and waits until the archive has all writes.
-    fn start(&self, cluster: &Cluster, flags: &[&str]) -> Process {
+    pub(crate) fn start(&self, cluster: &Cluster, flags: &[&str]) -> Process {
+        self.start_program(pontoon(&[]), cluster, flags)
+    }
+
+    /// Like [`Archive::start`], with another `pontoon` binary.
+    pub(crate) fn start_program(&self, mut command: Command, cluster: &Cluster, flags: &[&str]) -> Process {
         let log = File::options().create(true).append(true).open(self.path.with_extension("log")).unwrap();
-        let mut command = pontoon(&["archive", "--servers", &cluster.addresses().join(",")]);
+        command.args(["archive", "--servers", &cluster.addresses().join(",")]);
         let archiver = Process::spawn(command.arg(&self.path).args(flags).stderr(log));
         self.await_writes(cluster);
         archiver
@@ -46,7 +52,7 @@ impl Archive {
     }
 
     /// Writes a key, and waits until the archive can restore it.
-    fn await_writes(&self, cluster: &Cluster) {
+    pub(crate) fn await_writes(&self, cluster: &Cluster) {
         let leader = cluster.await_leader();
         let now = now_ms(cluster, leader);
         let is_archived =
@@ -65,7 +71,7 @@ impl Archive {
     }
 
     /// The files of a kind, oldest first.
-    fn objects(&self, kind: &str) -> Vec<PathBuf> {
+    pub(crate) fn objects(&self, kind: &str) -> Vec<PathBuf> {
         let clusters = fs::read_dir(&self.path).into_iter().flatten();
         let directories = clusters.map(|cluster| cluster.unwrap().path().join("0").join(kind));
         let mut objects: Vec<_> = directories
@@ -95,7 +101,7 @@ impl Archive {
 
     /// Like [`Archive::serve`], with exactly these warnings.
     #[track_caller]
-    fn serve_despite(&self, flags: &[&str], warnings: &[&str]) -> SingleServer {
+    pub(crate) fn serve_despite(&self, flags: &[&str], warnings: &[&str]) -> SingleServer {
         let (ended, data) = self.restore(flags);
         assert_eq!(ended.expect(0, warnings).stderr.matches("warning").count(), warnings.len(), "{ended:?}");
         SingleServer::start(&data, &PATIENT)
@@ -123,7 +129,7 @@ impl Archive {
 }
 
 fn copy_into(from: &Path, to: &Path) {
-    Ended::of(std::process::Command::new("cp").arg("-rT").args([from, to])).expect(0, &[]);
+    Ended::of(Command::new("cp").arg("-rT").args([from, to])).expect(0, &[]);
 }
 
 fn name(object: &Path) -> &str {

@@ -1,5 +1,6 @@
 //! The servers' reports on the archive and its archivers.
 
+use pontoon_kv::Levels;
 use pontoon_resp::Reply;
 use pontoon_storage::StoppedServer;
 
@@ -8,14 +9,20 @@ use crate::support::Cluster;
 
 #[test]
 fn an_outdated_archiver_is_named_and_blocks_the_upgrade() {
-    let mut cluster = Cluster::start(1, &[&PATIENT[..], &["--as-next-release"]].concat());
+    let mut cluster = Cluster::start(1, &PATIENT);
+    let level = Levels::KNOWN.highest;
+    cluster.connect(1).ask("INCR counter");
+    // The state has never been flushed, so the new version must not take it for a new cluster's.
+    cluster.kill(1);
+    cluster.set_flags(&[&PATIENT[..], &["--as-next-release"]].concat());
+    cluster.restart(1);
     let archive = Archive::of(&cluster);
     let _archiver = archive.start(&cluster, &[]);
     let reports = |cause| cluster.run(&["doctor", "--json"]).stdout.contains(cause);
     cluster.wait_until("the doctor names the archiver", || reports("outdated-archiver"));
     let name = format!("archiver {}/", pontoon_os::host_name().unwrap());
-    cluster.run(&["upgrade"]).expect(1, &["didn't enable feature level 2", &name]);
-    assert_eq!(cluster.figure(1, "raft_feature_level"), Some(1));
+    cluster.run(&["upgrade"]).expect(1, &[&format!("didn't enable feature level {}", level.next()), &name]);
+    assert_eq!(cluster.figure(1, "raft_feature_level"), Some(level.0.into()));
     assert!(!reports("failing-base-backup"));
 
     assert_eq!(cluster.connect(1).ask("PONTOON UPGRADE"), Reply::Ok);
@@ -26,7 +33,10 @@ fn an_outdated_archiver_is_named_and_blocks_the_upgrade() {
     cluster.terminate(1);
     let inspected = StoppedServer::open(&cluster.data(1), pontoon_server::GROUP).unwrap().members();
     for text in [archive.log(), archive.restore(&[]).0.text(), inspected.unwrap_err().to_string()] {
-        assert!(text.contains("supports only level 1") && !text.contains("corrupt"), "{text}");
+        assert!(
+            text.contains(&format!("supports only levels 1 to {level}")) && !text.contains("corrupt"),
+            "{text}"
+        );
     }
 }
 

@@ -45,8 +45,9 @@ fn users() -> Vec<String> {
     let permissions = ["%R~", "%W~", "~", "~no"];
     let on_keys =
         permissions.map(|first| permissions.map(|others| format!("+@all {first}k1 {others}k[2-9]")));
-    // This Redis has no module for JSON.
-    let on_categories = Categories::JSON.complement().names().map(|name| format!("+@{name} ~* &*"));
+    // This Redis has no modules for JSON and search.
+    let on_categories =
+        (Categories::JSON | Categories::SEARCH).complement().names().map(|name| format!("+@{name} ~* &*"));
     on_keys.into_iter().flatten().chain(on_categories).chain(["+@all ~* &1".into()]).collect()
 }
 

@@ -2,7 +2,7 @@
 
 use std::{
     io::{BufRead, BufReader},
-    process::{ExitStatus, Stdio},
+    process::{Command, ExitStatus, Stdio},
 };
 
 use super::{Cluster, Connection, Process, pontoon};
@@ -17,13 +17,19 @@ pub struct Proxy {
 impl Proxy {
     /// Starts a proxy that is given all servers of the cluster. `extra` may override the flags.
     pub fn start(cluster: &Cluster, extra: &[&str]) -> Proxy {
+        Proxy::start_program(pontoon(&[]), cluster, extra)
+    }
+
+    /// Like [`Proxy::start`], with another `pontoon` binary.
+    pub fn start_program(mut program: Command, cluster: &Cluster, extra: &[&str]) -> Proxy {
         let servers = cluster.addresses().join(",");
         let defaults = [["--listen", "127.0.0.1:0"], ["--servers", &servers], ["--request-timeout", "60s"]];
         let is_given = |flag: &str| {
             extra.contains(&flag) || flag == "--request-timeout" && extra.contains(&"--wait-for-majority")
         };
         let mut process = Process::spawn(
-            pontoon(&["proxy", "--stop-on-stdin-eof", "--log-level", "off"])
+            program
+                .args(["proxy", "--stop-on-stdin-eof", "--log-level", "off"])
                 .args(defaults.iter().filter(|[flag, _]| !is_given(flag)).flatten())
                 .args(extra)
                 .stdin(Stdio::piped())
