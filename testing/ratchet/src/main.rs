@@ -17,7 +17,7 @@ mod workloads;
 
 use std::{collections::BTreeMap, env, fs, process::ExitCode, thread};
 
-use self::workloads::WORKLOADS;
+use self::workloads::{UNINDEXED, WORKLOADS};
 
 /// The server's allocator.
 #[global_allocator]
@@ -42,12 +42,17 @@ fn main() -> ExitCode {
     match args.iter().map(String::as_str).collect::<Vec<_>>()[..] {
         [] => return check(&count_all()),
         ["--record"] => record(&count_all()),
+        ["--unindexed"] => print_unindexed(),
         ["--run", name] => {
-            let workload = WORKLOADS.iter().find(|workload| workload.name == name).expect("a workload");
+            let workload = WORKLOADS
+                .iter()
+                .chain(&UNINDEXED)
+                .find(|workload| workload.name == name)
+                .expect("a workload");
             println!("{}", (workload.run)());
         }
         _ => {
-            eprintln!("usage: testing/ratchet/run [--short | --record]");
+            eprintln!("usage: testing/ratchet/run [--short | --record | --unindexed]");
             return ExitCode::FAILURE;
         }
     }
@@ -60,6 +65,14 @@ fn count_all() -> Vec<(&'static str, u64)> {
     let runs: Vec<_> =
         names.iter().map(|&name| (name, thread::spawn(move || callgrind::count(name)))).collect();
     runs.into_iter().map(|(name, run)| (name, run.join().expect("the workload runs"))).collect()
+}
+
+/// Prints the counts of writes without and with an index on other keys, for `bench/run search`.
+fn print_unindexed() {
+    for workload in UNINDEXED {
+        let plain = workload.name.trim_start_matches("unindexed-");
+        println!("{plain} {} {}", callgrind::count(plain), callgrind::count(workload.name));
+    }
 }
 
 fn check(counts: &[(&str, u64)]) -> ExitCode {

@@ -25,7 +25,7 @@ pub(crate) const WORKLOADS: [Workload; 12] = [
     Workload { name: "get", run: || get(strings()) },
     Workload { name: "set", run: || set(strings()) },
     Workload { name: "incr", run: incr },
-    Workload { name: "hset-small", run: hset_small },
+    Workload { name: "hset-small", run: || hset_small(Server::new()) },
     Workload { name: "hset-large", run: hset_large },
     Workload { name: "list", run: list },
     Workload { name: "zadd", run: zadd },
@@ -34,6 +34,12 @@ pub(crate) const WORKLOADS: [Workload; 12] = [
     Workload { name: "job", run: job },
     Workload { name: "proxy-get", run: || get(Proxy::new(&value(0))) },
     Workload { name: "proxy-set", run: || set(Proxy::new(&value(0))) },
+];
+
+/// Variants of [`WORKLOADS`] in a database with a search index that doesn't cover their keys.
+pub(crate) const UNINDEXED: [Workload; 2] = [
+    Workload { name: "unindexed-set", run: || set(with_index(strings())) },
+    Workload { name: "unindexed-hset-small", run: || hset_small(with_index(Server::new())) },
 ];
 
 pub(crate) struct Workload {
@@ -73,8 +79,7 @@ fn incr() -> u64 {
 }
 
 /// Changes fields of hashes that have ten each.
-fn hset_small() -> u64 {
-    let mut server = Server::new();
+fn hset_small(mut server: Server) -> u64 {
     let fields: String = (0..10).map(|field| format!(" field:{field:012} {field:032}")).collect();
     for first in (0..ITEMS / 10).step_by(100) {
         send(
@@ -143,6 +148,11 @@ fn value(number: u64) -> String {
 
 fn strings() -> Server {
     filled("MSET", |item| format!("key:{item:012} {}", value(item)))
+}
+
+fn with_index(mut server: Server) -> Server {
+    send(&mut server, vec![vec!["FT.CREATE index PREFIX 1 doc: SKIPINITIALSCAN SCHEMA tag TAG".to_string()]]);
+    server
 }
 
 fn leaderboard() -> Server {

@@ -1,0 +1,117 @@
+"""The table of search: CPU time and memory next to RediSearch, and the cost for unindexed keys."""
+
+import contextlib
+import pathlib
+import re
+import signal
+import statistics
+
+import rates
+from cluster import PATIENT, Cluster, progress, run
+from large_index import VECTOR_FIELD, knn, memory_bytes, pipelined, start, vector
+from pages import NO_FIGURE, Missed, markdown
+from workloads import Target
+
+DOCUMENTS = 100_000
+MATCHES = 20
+TURNS = 10
+# The vector cache of this server holds 140,000 vectors.
+MEMORY = "2560MiB"
+
+
+@contextlib.contextmanager
+def systems(options, schema):
+    """Runs new servers with an empty index. Yields Pontoon's cluster, and the targets by name."""
+    with contextlib.ExitStack() as stack:
+        cluster = stack.enter_context(Cluster(options.pontoon, options.port, "--memory-bytes", MEMORY, *PATIENT))
+        targets = {"Pontoon": started(cluster)}
+        if options.redis_search:
+            # Timeouts would give partial results, and log rewrites would add to the CPU time.
+            flags = ["--loadmodule", options.redis_search, "TIMEOUT", 0, "--auto-aof-rewrite-percentage", 0]
+            targets["RediSearch"] = stack.enter_context(rates.redis(options.port + rates.PORTS_PER_SYSTEM, flags=flags))
+        for target in targets.values():
+            target.connect().call(*f"FT.CREATE index PREFIX 1 doc: SCHEMA {schema}".split())
+        yield cluster, targets
+
+
+def started(cluster):
+    start(cluster)
+    return Target(cluster.port + 1, [cluster.processes[1].pid])
+
+
+def cpu_us(targets, count, command, is_right, in_flight=500, average=statistics.median):
+    """Sends `command(n)` for each n below `count`, in turns. Returns each target's CPU time per command."""
+    connections = {name: target.connect() for name, target in targets.items()}
+    clocks = {name: [rates.usage(target)[0]] for name, target in targets.items()}
+    size = count // TURNS
+    for turn in range(TURNS):
+        numbers = range(turn * size, (turn + 1) * size)
+        commands = [command(n) for n in numbers]
+        for name, connection in connections.items():
+            for n, reply in zip(numbers, pipelined(connection, commands, in_flight)):
+                assert is_right(n, reply), f"{name} has a wrong reply to command {n}: {reply}"
+        for name, target in targets.items():
+            clocks[name].append(rates.usage(target)[0])
+    return {name: average([end - begin for begin, end in zip(own, own[1:])]) / size for name, own in clocks.items()}
+
+
+def store(targets, count, fields):
+    # This is a mean, because few turns have a flush.
+    command = lambda n: ["HSET", f"doc:{n}", *fields(n)]
+    return cpu_us(targets, count, command, lambda _, added: int(added) > 0, average=statistics.mean)
+
+
+def tags(options, count):
+    users = count // MATCHES
+    fields = lambda n: ["user", f"u{n % users}", "kind", f"k{n % 100}", "state", f"s{n % 4}", "time", n]
+    query = lambda n: ["FT.SEARCH", "index", f"@user:{{u{n % users}}}", "SORTBY", "time", "DESC"]
+    is_right = lambda n, reply: reply[:2] == [b"%d" % MATCHES, b"doc:%d" % (count - users + n % users)]
+    with systems(options, "user TAG kind TAG state TAG time NUMERIC") as (_, targets):
+        yield "indexed `HSET`, µs", store(targets, count, fields), 2
+        yield "sorted tag query, µs", cpu_us(targets, count // 5, query, is_right, in_flight=16), 1
+
+
+def vectors(options, count):
+    is_right = lambda n, reply: reply[:2] == [b"10", b"doc:%d" % n]
+    with systems(options, VECTOR_FIELD) as (cluster, targets):
+        search = lambda queries: cpu_us(targets, queries, lambda n: knn("index", n), is_right, in_flight=1)
+        memory = lambda: {name: memory_bytes(target.pids[0]) / (1 << 20) for name, target in targets.items()}
+        yield "`HSET` of a vector, µs", store(targets, count, lambda n: ["embedding", vector(n)]), None
+        yield "KNN, µs", search(TURNS if options.short else 5 * TURNS), 1.5
+        yield "memory after loading and searching, MiB", memory(), 0.5
+        # This flushes the state, so that no log replay refills the write buffers.
+        cluster.call(1, "DEBUG", "DIGEST")
+        cluster.stop(1, signal.SIGTERM)
+        targets["Pontoon"] = restarted = started(cluster)
+        before, _ = rates.usage(restarted)
+        assert is_right(0, restarted.connect().call(*knn("index", 0)))
+        yield "first KNN after a restart, µs", {"Pontoon": rates.usage(restarted)[0] - before}, None
+        yield "KNN after Pontoon's restart, µs", search(TURNS), 1.5
+        yield "memory after Pontoon's restart and searching, MiB", memory(), 0.5
+
+
+def unindexed(options, _):
+    ratchet = pathlib.Path(options.pontoon).with_name("ratchet")
+    if not ratchet.exists():
+        yield "unindexed writes, instructions", {}, 1.01
+        return
+    for name, without, beside in map(str.split, run(ratchet, "--unindexed").splitlines()):
+        yield f"unindexed `{name}`, instructions", {"Pontoon": int(beside), "no index": int(without)}, 1.01
+
+
+def table(options):
+    count, rows, is_missed = max(100, round(int(DOCUMENTS * options.scale), -2)), [], False
+    for part in (tags, vectors, unindexed):
+        if not re.search(options.only, part.__name__):
+            continue
+        for title, figures, target in part(options, count):
+            progress(f"  {title}: {figures}")
+            own = figures.pop("Pontoon", None)
+            row = {"": title, "Pontoon": f"{own:,.0f}" if own else NO_FIGURE, "compared with": "", "ratio": ""}
+            for name, other in figures.items():
+                row |= {"compared with": f"{name}: {other:,.0f}", "ratio": f"{own / other:.3f}"}
+                is_missed |= bool(target) and own > target * other
+            rows.append(row | {"target": f"at most {target}" if target else ""})
+    if is_missed and not options.short:
+        raise Missed(markdown(rows))
+    return markdown(rows)
