@@ -151,6 +151,8 @@ def shows_databases():
     cluster.call(1, "EVAL", "redis.call('SELECT', 1) redis.call('SET', 'page', string.rep('x', 2^20))", 0)
     press("link", "Cluster")
     see("1.0 MiB (full)")
+    cluster.call(1, "FT.CREATE", "by_color", "PREFIX", 1, "item:", "SCHEMA", "color", "TAG")
+    see("by_color")
     see("db1-bytes-max")
 
 
