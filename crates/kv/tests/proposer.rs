@@ -4,6 +4,7 @@ use pontoon_kv::{
     CallId, Change, Command, CommandError, Database, DiskSpace, Entry, NodeId, Outcome, Proposal, Proposals,
     Proposer, Refusal, Reply, SessionId, Slot, SplitStep, acl::UserChange,
 };
+use pontoon_resp::ErrorCode;
 
 use crate::common::*;
 
@@ -39,13 +40,29 @@ fn with_full_disks_only_consumers_store_large_replies() {
     assert_eq!(record("GET k"), id_refused(Refusal::Deferred));
     for line in ["GETEX k EX 99", "EVAL \"return redis.call('GET', 'k')\" 0", "BATCH 2 2 GET k 2 DEL jobs"] {
         assert!(
-            matches!(record(line), Outcome::Reply(Reply::Error(text)) if text.starts_with("DISKFULL ")),
+            matches!(record(line), Outcome::Reply(Reply::Error(text)) if text.starts_with("DISKFULLSCRIPT ")),
             "{line}"
         );
     }
     assert_eq!(record("TTL k"), integer(-1));
     for line in ["RPOP jobs", "GETDEL k"] {
         assert!(record(line) == Outcome::Reply(value(&large)), "{line}");
+    }
+}
+
+#[test]
+fn stored_refusals_dont_ask_for_a_retry() {
+    let mut group = Group::new();
+    group.execute(set("k", [b'x'; 10_000]));
+    for line in ["GETEX k EX 99", "EVAL \"return redis.call('SET', 'new', 1)\" 0"] {
+        let session = group.open();
+        let refusal = record_on_full_disks(&mut group, session, line, 1).remove(0);
+        let Outcome::Reply(Reply::Error(text)) = &refusal else { panic!("{line} was executed") };
+        assert!(!ErrorCode::of(text).unwrap().is_retryable(), "{text}");
+        // The disks have space again, but only a new sequence number benefits.
+        assert_eq!(group.once(session, 1, 1, command(line)), refusal);
+        let retried = group.once(session, 2, 2, command(line));
+        assert!(matches!(retried, Outcome::Reply(reply) if !matches!(reply, Reply::Error(_))), "{line}");
     }
 }
 

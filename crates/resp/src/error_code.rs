@@ -76,7 +76,8 @@ codes! {
     OverLimit = "OVERLIMIT",
     /// Not executed: too many disks are full.
     DiskFull = "DISKFULL",
-    /// A script or transaction was undone because the disks are full. Sessions record this reply.
+    /// A script, a transaction or a write with a large reply was undone because the disks are full.
+    /// Sessions record this reply.
     DiskFullScript = "DISKFULLSCRIPT",
     /// Not executed: the request would grow a full database. Sessions record this reply.
     OutOfMemory = "OOM",
@@ -157,7 +158,8 @@ impl ErrorCode {
     }
 
     /// Whether the same request may succeed later, or on another server of the shard. After
-    /// [`ErrorCode::Unknown`], retry only a request that is safe to execute twice.
+    /// [`ErrorCode::Unknown`], retry only a request that is safe to execute twice. The state
+    /// machine must not reply with these codes: a session would repeat the reply to every retry.
     pub const fn is_retryable(self) -> bool {
         use ErrorCode::*;
         matches!(

@@ -93,9 +93,10 @@ pub(super) fn on_full_disks(
     limits: &Limits,
     budget: &mut Budget,
 ) -> Result<Option<Reply>, StoreError> {
+    // The session stores this reply, so its code must not ask for a retry with the same id.
     const REFUSAL: CommandError = CommandError::new(
-        "DISKFULL not executed: the disks are too full to store this write's large reply; read the data with a \
-         separate command, delete data, or add space",
+        "DISKFULLSCRIPT not executed: the disks are too full to store this write's large reply; read the data \
+         with a separate command, delete data, or add space",
     );
     let bytes_max = if has_room { FULL_DISK_REPLY_BYTES_MAX } else { FULL_SHARE_REPLY_BYTES_MAX };
     let is_small = |reply: &Reply| reply.bytes() <= bytes_max;

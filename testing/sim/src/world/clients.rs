@@ -3,9 +3,9 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use pontoon_kv::{CommandError, Reply};
+use pontoon_kv::Reply;
 use pontoon_replica::{Answer, Input, NotExecuted, Request, Ticket};
-use pontoon_resp::cluster::Moved;
+use pontoon_resp::{ErrorCode, cluster::Moved};
 use pontoon_swarm::Rng;
 
 use super::{
@@ -169,6 +169,12 @@ impl World {
             return self.history.end(op, if is_command { outcome(answer) } else { Outcome::Unknown });
         }
         trace!(self, "c{client} gets the answer to attempt {attempt}: {answer:?}");
+        if let Some(Answer::Reply(Reply::Error(error))) = &answer
+            && ErrorCode::of(error).is_some_and(ErrorCode::is_retryable)
+        {
+            let details = format!("client {client} gets {error}");
+            self.record(Err(Violation::new("a reply that a session may store is final", details)));
+        }
         if let Some(Answer::Reply(reply)) = &answer
             && is_error(reply)
             && !matches!(reply, Reply::Error(error) if Moved::parse(error).is_some())
@@ -183,9 +189,9 @@ impl World {
         self.perform_effects(client);
     }
 
-    /// Whether this is the refusal of a script that stores data, in a run with full disks.
+    /// Whether this is the refusal to store a script's data or a large reply on full disks.
     fn is_refused_for_space(&self, reply: &Reply) -> bool {
-        *reply == Reply::from(CommandError::DISK_FULL_IN_SCRIPT)
+        matches!(reply, Reply::Error(error) if ErrorCode::DiskFullScript.begins(error))
             && self.counts.get(&FaultKind::LittleSpace.name()) > 0
     }
 
