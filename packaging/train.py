@@ -27,6 +27,7 @@ SERVERS, CLIENTS, IN_FLIGHT = 3, 50, 16
 REQUESTS = 12_000
 LONE_REQUESTS = 200
 MEMBERS = 100_000
+COMPONENT_BYTES = {"FLOAT32": 4, "FLOAT64": 8, "FLOAT16": 2, "BFLOAT16": 2, "INT8": 1, "UINT8": 1}
 
 # Like BullMQ's scripts, these call about ten commands for each job.
 SCRIPTS = {
@@ -92,6 +93,17 @@ WORKLOADS = [
     ["SETBIT bits:{few} {few} 1", "BITCOUNT bits:{few}", "PFADD visitors:{own} {any}", "GEOADD places 13.{any} 52.{few} {few}"],
     ["PUBLISH news {value}", "PING", "SCAN 0 COUNT 10", "HSCAN hash 0 COUNT 10"],
 ]  # fmt: skip
+# These run last, because most clusters have no index.
+SEARCH_WORKLOADS = [
+    ["HSET item:{any} user u{few} time {next} body words,w{few},w{own}", "EXPIRE item:{any} 60"],
+    ['JSON.SET state:{few} $ {{"user":"u{own}","time":{next},"log":["{value}"]}}', "JSON.GET state:{few} $.log"],
+    [
+        "FT.SEARCH items @user:{{u{few}}} SORTBY time DESC",
+        "FT.SEARCH items (w{few})(word)(@time>{few}) RETURN 1 body DIALECT 2",
+        "FT.SEARCH states @user:{{u{own}}} SORTBY time LIMIT 0 1",
+        "FT.AGGREGATE items w{few} GROUPBY 1 @user REDUCE SUM 1 @time",
+    ],
+]  # fmt: skip
 
 repetitions = itertools.count(1)
 
@@ -130,11 +142,14 @@ def main():
     with cluster(program, directory) as (proxy, leader, follower):
         store(Client(leader))
         for port in (proxy, leader, follower):
-            run_workloads(port)
+            run_workloads(port, WORKLOADS)
         # These loads are large enough for flushes and compactions. They also train the load generator.
         run = lambda *words: subprocess.run([program, *words], check=True, stdout=subprocess.DEVNULL, timeout=600)
         for operation in ("put", "get"):
             run("bench", "--servers", f"127.0.0.1:{leader}", "--op", operation, "--load", "--seconds", "3")
+        create_indexes(Client(leader))
+        run_workloads(proxy, SEARCH_WORKLOADS)
+        search_vectors(Client(leader))
         run("backup", "--servers", f"127.0.0.1:{leader}", directory / "backup")
         run("verify", directory / "backup")
 
@@ -179,7 +194,9 @@ def await_servers(up):
 
 def await_voters(client):
     for _ in range(600):
-        if [member[1] for member in client.call("PONTOON", "MEMBERS")] == [b"voter"] * SERVERS:
+        roles = [member[1] for member in client.call("PONTOON", "MEMBERS")]
+        # Search appears once the cluster has raised its feature level.
+        if roles == [b"voter"] * SERVERS and any(b"search" in module for module in client.call("MODULE", "LIST")):
             return
         time.sleep(0.1)
     sys.exit("error: not all servers have joined the cluster")
@@ -209,13 +226,31 @@ def store(client):
         client.call("SCRIPT", "LOAD", script)
 
 
-def run_workloads(port):
+def create_indexes(client):
+    client.call(*"FT.CREATE items PREFIX 1 item: SKIPINITIALSCAN SCHEMA user TAG time NUMERIC body TEXT".split())
+    client.call(*"FT.CREATE states ON JSON PREFIX 1 state: SKIPINITIALSCAN SCHEMA $.user AS user TAG $.time AS time NUMERIC".split())
+
+
+def search_vectors(client):
+    """Runs the distance loop of each type and metric, because the compiler doesn't vectorize cold loops."""
+    for (kind, size), metric in itertools.product(COMPONENT_BYTES.items(), ["L2", "IP", "COSINE"]):
+        name = f"{kind}:{metric}"
+        # Hexadecimal digits are finite numbers in every type.
+        vector = lambda: random.randbytes(384 * size).hex()
+        field = f"v VECTOR FLAT 6 TYPE {kind} DIM 768 DISTANCE_METRIC {metric}"
+        client.call(*f"FT.CREATE {name} PREFIX 1 {name} SKIPINITIALSCAN SCHEMA {field}".split())
+        for number in range(200):
+            client.call("HSET", f"{name}:{number}", "v", vector())
+            client.call("FT.SEARCH", name, "*=>[KNN 10 @v $v]", "NOCONTENT", "PARAMS", "2", "v", vector(), "DIALECT", "2")
+
+
+def run_workloads(port, workloads):
     clients = [Client(port) for _ in range(CLIENTS)]
     for client in clients[::4]:
         client.call("HELLO", "3")
     subscriber = Client(port)
     subscriber.call("SUBSCRIBE", "news")
-    for commands in WORKLOADS:
+    for commands in workloads:
         run_workload(commands, clients, IN_FLIGHT, REQUESTS)
         run_workload(commands, clients[:1], 1, LONE_REQUESTS)
 
