@@ -56,7 +56,8 @@ impl Allocator {
     /// Releases the blocks of this thread that other threads have freed. A thread that has stopped
     /// allocating must call this now and then.
     pub fn collect() {
-        mi_collect(false);
+        // Without force, mimalloc 2.3.2 keeps the freed pages resident while the thread is idle.
+        mi_collect(true);
     }
 }
 
