@@ -89,11 +89,25 @@ fn cluster_with_keys(request_timeout: &str) -> Cluster {
 fn a_pipeline_of_long_reads_holds_up_no_other_client() {
     let cluster = cluster_with_keys("10m");
     let proxy = Proxy::start(&cluster, &[]);
-    let (mut busy, others) = (cluster.connect(1), [cluster.connect(1), proxy.connect()]);
+    let mut one_per_lane = [cluster.connect(1), cluster.connect(1)];
+    let others = [cluster.connect(1), proxy.connect()];
     let slow = "EVAL_RO \"for i = 1, 50 do redis.call('KEYS', 'none*') end\" 0\r\n";
-    busy.send((slow.repeat(500) + ENDLESS_READ).as_bytes()).unwrap();
-    assert_eq!(busy.receive(), Some(Reply::Nil));
+    for busy in &mut one_per_lane {
+        busy.send((slow.repeat(500) + ENDLESS_READ).as_bytes()).unwrap();
+        assert_eq!(busy.receive(), Some(Reply::Nil));
+    }
     for mut other in others {
+        assert_eq!(other.ask("KEYS none*"), Reply::Array(Vec::new()));
+    }
+}
+
+#[test]
+fn an_endless_read_holds_up_no_other_long_read() {
+    let cluster = cluster_with_keys("10m");
+    let (mut busy, mut other) = (cluster.connect(1), cluster.connect(1));
+    busy.send(format!("KEYS none*\r\n{ENDLESS_READ}").as_bytes()).unwrap();
+    assert_eq!(busy.receive(), Some(Reply::Array(Vec::new())));
+    for _ in 0..3 {
         assert_eq!(other.ask("KEYS none*"), Reply::Array(Vec::new()));
     }
 }

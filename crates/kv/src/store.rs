@@ -209,7 +209,8 @@ pub trait Reader {
     /// share a slot. The arguments are the command's name and database.
     fn on_cross_slot(&self, _: &'static str, _: Database) {}
 
-    /// Reports that a limit has refused a read, or a command in its script or transaction.
+    /// Reports that a limit has refused or shortened a read, or a command in its script or
+    /// transaction.
     fn on_refusal(&self, _: Limit) {}
 
     /// Reports the hits and misses of a read that has a reply.

@@ -6,7 +6,7 @@ use pontoon_resp::cluster::{Slot, SlotRange};
 use super::call::{Budget, Call, SlotUse};
 use crate::{
     Applied, CachedStrings, ClockState, ClusterMode, ClusterTime, Command, CommandError, Database, Index,
-    Limit, Limits, Lookups, Reader, Reply, StoreError,
+    Limits, Lookups, Reader, Reply, StoreError,
     data::{databases::Databases, record::Revision},
     store::layout::head_key,
 };
@@ -170,8 +170,7 @@ pub fn read(
     if let Some((name, database)) = budget.slots.unnamed_in(command, &context.databases.own.pins) {
         reader.on_cross_slot(name, database);
     }
-    // A read's reply is limited by its server's memory, which no cluster setting raises.
-    if let Some(limit) = budget.refused_by.filter(|limit| *limit != Limit::ReplyBytes) {
+    if let Some(limit) = budget.refused_by {
         reader.on_refusal(limit);
     }
     reader.on_lookups(budget.lookups);

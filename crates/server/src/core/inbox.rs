@@ -22,7 +22,7 @@ use pontoon_replica::{Answer, Gossip, Input, Message, Request, Ticket};
 use pontoon_resp::cluster::ShardId;
 use tokio::sync::oneshot;
 
-use super::{CommittedEntries, InTransit};
+use super::{CommittedEntries, InTransit, Turn};
 
 /// Input for the core loop.
 #[derive(Debug)]
@@ -56,13 +56,8 @@ pub enum Event {
     ReadsDone(Vec<(Ticket, Answer)>, Option<InTransit>),
     /// The read thread hands back reads that take too long for it, with their time of submission.
     ReadsLeft(Vec<(Ticket, Command)>, Instant),
-    /// The long-read thread has ended a connection's turn.
-    TurnEnded {
-        /// The unfinished reads, in order.
-        left: Vec<(Ticket, Command)>,
-        /// Total size of the connection's replies in this turn and its earlier turns.
-        reply_bytes: u64,
-    },
+    /// A long-read thread has ended a connection's turn, and hands back the unfinished reads.
+    TurnEnded(Turn, Vec<(Ticket, Command)>),
     /// Requests committed entries from the on-disk log.
     ReadCommitted {
         /// The first entry to read.

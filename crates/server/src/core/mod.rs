@@ -6,6 +6,7 @@
 //! - [`reactor`] is the event loop of a network thread.
 //! - `admission` limits the large writes in flight, and `memory` the memory of all connections.
 //! - `member_queries` queries the other members.
+//! - `turns` decides whose long read runs next.
 
 pub(crate) mod admission;
 mod committed;
@@ -15,6 +16,7 @@ pub(crate) mod member_queries;
 pub(crate) mod memory;
 pub mod reactor;
 pub(crate) mod throttle;
+pub(crate) mod turns;
 
 pub use self::{
     committed::CommittedEntries,
@@ -22,6 +24,7 @@ pub use self::{
     inbox::{Event, Inbox},
     memory::InTransit,
     throttle::Throttle,
+    turns::Turn,
 };
 pub(crate) use self::{
     handle::{ClientHandle, connection_of, number_of},

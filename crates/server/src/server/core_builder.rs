@@ -128,7 +128,10 @@ impl CoreBuilder {
         };
         let apply = spawner.spawn_worker("pontoon-apply", applier)?;
         let reader = || ReadWorker::new(settings, state.clone(), core());
-        let long_reads = spawner.spawn_worker("pontoon-long", LongReadWorker(reader()))?;
+        let long_reads = [
+            spawner.spawn_worker("pontoon-long", LongReadWorker(reader()))?,
+            spawner.spawn_worker("pontoon-express", LongReadWorker(reader()))?,
+        ];
         let reads = spawner.spawn_worker("pontoon-read", reader())?;
 
         let (log_reader, jobs) = unbounded();

@@ -21,10 +21,10 @@ use super::{
     ApplyJob, ApplyWatch, DiskDelay, LogReadJob, PinnedViews, QueuedBytes, ReadJob,
     apply_thread::entry_bytes,
     counted_source::CountedSource,
-    reads::{ReadBatch, ReadScheduler, Turn},
+    reads::{ReadBatch, ReadScheduler},
 };
 use crate::{
-    core::{CommittedEntries, CoreHandle, CoreLoop, Event, InTransit, handle::unix_ms},
+    core::{CommittedEntries, CoreHandle, CoreLoop, Event, InTransit, Turn, handle::unix_ms},
     peer::{Peers, place_of},
     stats::trace::Position,
 };
@@ -66,7 +66,8 @@ pub(crate) struct DiskThreads {
     pub(crate) log: UnboundedSender<(GroupId, Persist)>,
     pub(crate) log_reader: Sender<LogReadJob>,
     pub(crate) apply: UnboundedSender<ApplyJob>,
-    pub(crate) long_reads: UnboundedSender<(Turn, ReadBatch)>,
+    /// Indexed by [`Turn::lane`].
+    pub(crate) long_reads: [UnboundedSender<(Turn, ReadBatch)>; 2],
     pub(crate) reads: UnboundedSender<ReadJob>,
     pub(crate) state: StateHandle,
     pub(crate) apply_watch: Arc<ApplyWatch>,
@@ -167,7 +168,7 @@ impl Core {
                 self.replica.step(Input::ReadsDone(answers));
             }
             Event::ReadsLeft(reads, since) => self.on_reads_left(reads, since),
-            Event::TurnEnded { left, reply_bytes } => self.on_turn_ended(left, reply_bytes),
+            Event::TurnEnded(turn, left) => self.on_turn_ended(&turn, left),
             Event::ReadCommitted { low, bytes_max, answer } => {
                 let status = self.replica.status();
                 let high = Index(status.committed_on_disk().0 + 1);
@@ -310,6 +311,7 @@ impl Core {
         let disk_delay = || Duration::from_micros(self.disk_threads.state_delay.micros());
         if let Some(since) = self.read_scheduler.on_answers(&mut answers, disk_delay) {
             self.handle.metrics().trace.on_read(since, Instant::now());
+            self.begin_turns();
         }
         self.handle.answer(answers);
     }
@@ -317,18 +319,18 @@ impl Core {
     fn on_reads_left(&mut self, reads: ReadBatch, since: Instant) {
         let next = self.read_scheduler.on_left(reads, since);
         self.submit_reads(next);
-        self.begin_turn();
+        self.begin_turns();
     }
 
-    fn on_turn_ended(&mut self, left: ReadBatch, reply_bytes: u64) {
-        let next = self.read_scheduler.end_turn(left, reply_bytes, Instant::now());
+    fn on_turn_ended(&mut self, turn: &Turn, left: ReadBatch) {
+        let next = self.read_scheduler.end_turn(turn, left, Instant::now());
         self.submit_reads(next);
-        self.begin_turn();
+        self.begin_turns();
     }
 
-    fn begin_turn(&mut self) {
-        if let Some(job) = self.read_scheduler.begin_turn(Instant::now()) {
-            let _ = self.disk_threads.long_reads.send(job);
+    fn begin_turns(&mut self) {
+        while let Some((turn, reads)) = self.read_scheduler.begin_turn(Instant::now()) {
+            let _ = self.disk_threads.long_reads[turn.lane as usize].send((turn, reads));
         }
     }
 

@@ -3,7 +3,6 @@
 
 mod execution;
 pub(crate) mod threads;
-mod turns;
 
 use std::{
     collections::{BTreeMap, HashSet},
@@ -15,9 +14,10 @@ use bytes::Bytes;
 use pontoon_kv::{CachedStrings, Command, Lookups, ReadContext, Reply};
 use pontoon_replica::{Answer, NotExecuted, Read, Ticket};
 
-pub(crate) use self::turns::Turn;
-use self::turns::Turns;
-use crate::core::handle::connection_of;
+use crate::core::{
+    handle::connection_of,
+    turns::{Turn, Turns},
+};
 
 /// Number of records that are looked up together, so that the CPU can fetch them from memory
 /// in parallel.
@@ -41,7 +41,7 @@ const SLOW_READ: &str = "ERR not executed: this read, or a slow read ahead of it
 pub(crate) type ReadBatch = Vec<(Ticket, Command)>;
 
 /// Keeps track of *submitted* reads, which other threads execute, and of *waiting* reads, which are
-/// behind submitted reads of the same connection, or need a [turn](turns) on the long-read thread.
+/// behind submitted reads of the same connection, or need a [`Turn`] on a long-read thread.
 ///
 /// - Reads of one connection are executed in order. So a client never gets an older value of a key
 ///   after a newer one.
@@ -140,7 +140,7 @@ impl ReadScheduler {
 
     /// Cancels the reads that the replica has answered at their deadline. The replica can't tell
     /// why a read is late, so this replaces its answer if long reads are the cause. In that case,
-    /// returns the time since which the read has needed the long-read thread.
+    /// returns the time since which the read has needed a long-read thread.
     pub(crate) fn on_answers(
         &mut self,
         answers: &mut [(Ticket, Answer)],
@@ -161,6 +161,7 @@ impl ReadScheduler {
             if !self.turns.contains(connection) {
                 continue;
             }
+            self.turns.on_read_dropped(connection);
             if *answer == Answer::NotExecuted(NotExecuted::TimedOut) && disk_delay() < self.disk_delay_max {
                 *answer = Answer::Reply(Reply::Error(SLOW_READ.into()));
                 slow_since = self.turns.joined_at(connection);
@@ -198,7 +199,7 @@ impl ReadScheduler {
         submit
     }
 
-    /// Begins the next turn on the long-read thread, with all waiting reads of one connection.
+    /// Begins the next turn on a long-read thread, with all waiting reads of one connection.
     pub(crate) fn begin_turn(&mut self, now: Instant) -> Option<(Turn, ReadBatch)> {
         let turn = self.turns.begin(now)?;
         let reads = self.submit_waiting(turn.connection);
@@ -207,8 +208,9 @@ impl ReadScheduler {
 
     /// Ends a turn. If none of its reads remains, the connection's later reads count as short
     /// again, and are returned for submission.
-    pub(crate) fn end_turn(&mut self, left: ReadBatch, reply_bytes: u64, now: Instant) -> ReadBatch {
-        let connection = self.turns.end(reply_bytes, now);
+    pub(crate) fn end_turn(&mut self, turn: &Turn, left: ReadBatch, now: Instant) -> ReadBatch {
+        let connection = turn.connection;
+        self.turns.end(turn, now);
         if left.iter().all(|(ticket, _)| self.submitted[ticket].has_timed_out) {
             self.turns.leave(connection);
         }
@@ -353,10 +355,11 @@ mod tests {
                 .is_empty()
         );
         for expected in [(ticket(1, 1), 0), (ticket(2, 1), 0), (ticket(1, 2), 10), (ticket(2, 2), 10)] {
-            let (turn, mut reads) = scheduler.begin_turn(now).expect("a read is waiting");
+            let (mut turn, mut reads) = scheduler.begin_turn(now).expect("a read is waiting");
             assert_eq!((reads.remove(0).0, turn.account.reply_bytes), expected);
             assert!(scheduler.on_done([expected.0].into_iter()).is_empty());
-            assert!(scheduler.end_turn(reads, turn.account.reply_bytes + 10, now).is_empty());
+            turn.account.reply_bytes += 10;
+            assert!(scheduler.end_turn(&turn, reads, now).is_empty());
         }
         assert!(scheduler.begin_turn(now).is_none());
     }
@@ -371,7 +374,7 @@ mod tests {
         let later =
             scheduler.schedule(vec![get(1, 2), get(2, 2)], all_cached, NO_STRINGS, ReadContext::default());
         assert_eq!(tickets(&later.answers), [ticket(2, 2)]);
-        assert_eq!(tickets(&scheduler.end_turn(reads, 0, now)), [ticket(1, 2)]);
+        assert_eq!(tickets(&scheduler.end_turn(&turn, reads, now)), [ticket(1, 2)]);
         assert!(scheduler.begin_turn(now).is_none());
     }
 

@@ -95,7 +95,11 @@ fn has_room(call: &Call, fields: &[Bytes]) -> bool {
     /// Upper bound for the memory of an entry or a field in the reply, in addition to its bytes.
     const OVERHEAD_BYTES: u64 = 64;
     let bytes = fields.iter().map(|field| field.len() as u64 + OVERHEAD_BYTES).sum::<u64>();
-    bytes + OVERHEAD_BYTES <= call.reply_bytes_left()
+    let fits = bytes + OVERHEAD_BYTES <= call.reply_bytes_left();
+    if !fits {
+        call.report_lack_of_room();
+    }
+    fits
 }
 
 /// Returns the number of a stream's entries before the id `first`, and as many of the others as fit

@@ -250,6 +250,13 @@ impl Call<'_, '_> {
         if bytes as u64 > self.budget.left { Err(self.budget.out_of_room()) } else { Ok(()) }
     }
 
+    /// Tells a read's server that more memory might have given a better result.
+    pub(crate) fn report_lack_of_room(&self) {
+        if let State::View(view, _) = self.state {
+            view.on_refusal(Limit::ReplyBytes);
+        }
+    }
+
     pub(super) fn check_budget(&self) -> Result<(), Failure> {
         match &self.state {
             State::Log(state) if state.usage.steps > self.budget.steps_end => {

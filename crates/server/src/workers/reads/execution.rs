@@ -32,6 +32,8 @@ pub(crate) struct ReplyBounds {
     /// reads in flight by the expected size of their values. This limit is for values that are
     /// larger than expected, and for many connections.)
     pub(super) job_bytes_max: u64,
+    /// Whether a read that hits a limit is left for a thread with more memory.
+    is_reduced: bool,
 }
 
 impl ReplyBounds {
@@ -39,7 +41,12 @@ impl ReplyBounds {
         ReplyBounds {
             one_bytes_max: settings.client_memory_bytes_max as u64,
             job_bytes_max: settings.queue_bytes_max(),
+            is_reduced: false,
         }
+    }
+
+    pub(super) fn reduced(self, divisor: u32) -> ReplyBounds {
+        ReplyBounds { one_bytes_max: self.one_bytes_max / u64::from(divisor), is_reduced: true, ..self }
     }
 }
 
@@ -152,9 +159,15 @@ pub(crate) fn execute(
         usage.time += elapsed - before;
         usage.records = bounded.records.get();
         bounded.corruption.take().into_iter().for_each(|found| found.add_to(&mut corruption));
+        if replies.is_reduced && bounded.refusal.get().is_some() && result.is_ok() {
+            usage.is_left = true;
+            left.push((ticket, command));
+            continue;
+        }
         cross_slot.extend(bounded.cross_slot.get());
         lookups += bounded.lookups.get();
-        refusals.extend(bounded.refusal.get());
+        // A read's reply is limited by its server's memory, which no cluster setting raises.
+        refusals.extend(bounded.refusal.get().filter(|limit| *limit != Limit::ReplyBytes));
         match result {
             Ok(Ok(reply)) => {
                 usage.has_reply = true;
@@ -280,6 +293,10 @@ impl<R: Reader> Reader for Bounded<'_, R> {
         Ok(())
     }
 
+    fn preload(&self, keys: &[&[u8]]) {
+        self.reader.preload(keys);
+    }
+
     fn on_progress(&self) -> Result<(), StoreError> {
         self.reader.on_progress()?;
         self.check()
@@ -314,7 +331,7 @@ mod tests {
     }
 
     fn execute(state: &MemStore, reads: ReadBatch, bounds: &ReadBounds) -> Executed {
-        let replies = ReplyBounds { one_bytes_max: 1 << 20, job_bytes_max: 100_000 };
+        let replies = ReplyBounds { one_bytes_max: 1 << 20, job_bytes_max: 100_000, is_reduced: false };
         super::execute(state, ReadContext::default(), reads, bounds, replies).expect("the store works")
     }
 
@@ -343,6 +360,19 @@ mod tests {
         let Executed { answers, .. } = execute(&MemStore::new(), reads, &records(10));
         let too_large = Answer::Reply(pontoon_kv::Reply::from(pontoon_kv::CommandError::REPLY_TOO_LARGE));
         assert_eq!(answers.iter().map(|(_, answer)| *answer == too_large).collect::<Vec<_>>(), [true, false]);
+    }
+
+    #[test]
+    fn a_reply_that_exceeds_reduced_bounds_is_left() {
+        let replies = ReplyBounds { one_bytes_max: 16 << 20, job_bytes_max: u64::MAX, is_reduced: false };
+        let large = read_of(18, 1 << 20);
+        for (read, left) in [(read_of(16, 1 << 20), 0), (large.clone(), 1), (Command::batch(vec![large]), 1)]
+        {
+            let (reads, context) = (vec![(Ticket(1), read)], ReadContext::default());
+            let executed =
+                super::execute(&MemStore::new(), context, reads, &records(10), replies.reduced(16));
+            assert_eq!(executed.expect("the store works").left.len(), left);
+        }
     }
 
     /// Executes `MGET`s, each given as (connection, number of keys), with a limit of 10 records per

@@ -13,16 +13,19 @@ use pontoon_storage::state::StateHandle;
 use super::{
     ReadBatch,
     execution::{ReadBounds, ReplyBounds, execute},
-    turns::Turn,
 };
 use crate::{
-    core::{CoreHandle, Event, memory::Pacer},
+    core::{
+        CoreHandle, Event,
+        memory::Pacer,
+        turns::{EXPRESS_DIVISOR, Lane, Turn},
+    },
     settings::Settings,
     workers::{Prefetcher, Worker},
 };
 
 /// Limits for short reads: a few milliseconds of work for each connection. A read that exceeds them
-/// starts again on the thread for long reads.
+/// starts again on a thread for long reads.
 const SHORT_READS: ReadBounds = ReadBounds { records_max: 2048, time_max: TURN_TIME, ..UNBOUNDED };
 const UNBOUNDED: ReadBounds =
     ReadBounds { records_max: usize::MAX, time_max: Duration::MAX, until: None, interrupt: None };
@@ -49,7 +52,7 @@ pub(crate) struct ReadWorker {
     core: CoreHandle,
 }
 
-/// Executes long reads, one [`Turn`] at a time.
+/// Executes the long reads of a [`Lane`], one [`Turn`] at a time.
 pub(crate) struct LongReadWorker(pub(crate) ReadWorker);
 
 impl ReadWorker {
@@ -102,30 +105,33 @@ impl Worker for LongReadWorker {
     const JOBS_MAX: usize = 1;
 
     fn perform(&mut self, jobs: Vec<Self::Job>) -> Result<(), StoreError> {
-        jobs.into_iter().try_for_each(|(turn, reads)| self.take_turn(&turn, reads))
+        jobs.into_iter().try_for_each(|(turn, reads)| self.take_turn(turn, reads))
     }
 }
 
 impl LongReadWorker {
     /// Executes at least one read, and answers each before it starts the next, which may be slow.
-    fn take_turn(&mut self, turn: &Turn, reads: ReadBatch) -> Result<(), StoreError> {
-        let ReadWorker { state, replies, pacer, core, .. } = &mut self.0;
+    fn take_turn(&mut self, mut turn: Turn, reads: ReadBatch) -> Result<(), StoreError> {
+        let ReadWorker { state, request_timeout, replies, pacer, core, .. } = &mut self.0;
         let (started, context) = (Instant::now(), core.read_context());
         let view = state.view();
         let context = state.disk().run(|| context.on_view(&view))?;
-        let bounds = ReadBounds { interrupt: Some(&turn.interrupt), ..UNBOUNDED };
-        let (mut reads, mut left, mut reply_bytes) =
-            (reads.into_iter(), Vec::new(), turn.account.reply_bytes);
+        let (time_max, replies) = match turn.lane {
+            Lane::Main => (Duration::MAX, *replies),
+            Lane::Express => (*request_timeout / EXPRESS_DIVISOR, replies.reduced(EXPRESS_DIVISOR)),
+        };
+        let bounds = ReadBounds { time_max, interrupt: Some(&turn.interrupt), ..UNBOUNDED };
+        let (mut reads, mut left) = (reads.into_iter(), Vec::new());
         while let Some(read) = reads.next() {
             pacer.wait(core.memory(), &context.limits);
-            let mut executed = state.disk().run(|| execute(&view, context, vec![read], &bounds, *replies))?;
+            let mut executed = state.disk().run(|| execute(&view, context, vec![read], &bounds, replies))?;
             // The wait for a turn counts as execution, unless the read has arrived since.
             for since in [turn.account.joined_at, started] {
                 core.metrics().trace.on_read(since, Instant::now());
             }
             pacer.add(executed.reply_bytes as usize);
-            reply_bytes += executed.reply_bytes;
-            if reply_bytes > replies.job_bytes_max {
+            turn.account.reply_bytes += executed.reply_bytes;
+            if turn.account.reply_bytes > replies.job_bytes_max {
                 let postpone = |(ticket, _)| (ticket, Answer::NotExecuted(NotExecuted::Postponed));
                 executed.answers.extend(reads.by_ref().map(postpone));
             }
@@ -134,8 +140,9 @@ impl LongReadWorker {
                 break;
             }
         }
+        turn.account.needs_main_lane = !left.is_empty();
         left.extend(reads);
-        core.blocking_submit(Event::TurnEnded { left, reply_bytes });
+        core.blocking_submit(Event::TurnEnded(turn, left));
         Ok(())
     }
 }

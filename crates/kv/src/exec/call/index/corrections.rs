@@ -56,6 +56,7 @@ impl Collector<'_> {
             hidden.len() + changed.len() <= ids_max
         })?;
         if hidden.len() + changed.len() > ids_max {
+            call.report_lack_of_room();
             return self.give_up(call);
         }
         for id in changed {
@@ -101,10 +102,11 @@ impl Collector<'_> {
             documents.push(document);
         }
         // The query itself needs the other half of the memory.
-        if self.analyzed_bytes > ANALYZED_BYTES_MAX || call.check_memory(2 * self.analyzed_bytes).is_err() {
+        if call.check_memory(2 * self.analyzed_bytes).is_err() {
+            call.report_lack_of_room();
             return self.give_up(call);
         }
-        Ok(())
+        if self.analyzed_bytes > ANALYZED_BYTES_MAX { self.give_up(call) } else { Ok(()) }
     }
 
     fn give_up(&self, call: &mut Call) -> Result<(), Failure> {
