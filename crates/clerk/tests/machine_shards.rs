@@ -153,6 +153,27 @@ fn an_idle_shard_names_the_new_servers_of_another() {
 }
 
 #[test]
+fn an_idle_shard_asks_its_servers_for_the_map_in_turn() {
+    let mut script = given("a:1");
+    split(&mut script);
+    script.set(&["y:1"], Listener::OfShard(8192, 16_383));
+    let mut shards = Shards::from_reply(&two_shards(8192)).unwrap();
+    shards.map.insert(shards.own, vec!["x:1".to_string(), "y:1".to_string()]);
+    script.read(1, "GET bar");
+    script.error("a:1", "NOPERM");
+    script.reply("a:1", shards.to_reply());
+    script.reply("a:1", Reply::Nil);
+
+    script.kill(&["a:1"]);
+    for (call, server) in [(2, "x:1"), (3, "y:1")] {
+        script.read(call, "GET bar");
+        assert!((0..180).any(|_| script.pass(50).contains(&format!("{server} < PONTOON SHARDS"))));
+        script.error(server, "NOPERM");
+        script.reply(server, shards.to_reply());
+    }
+}
+
+#[test]
 fn a_server_that_waits_for_a_split_gets_no_call() {
     let mut script = given("x:1");
     script.set(&["x:1"], Listener::ForSplit);

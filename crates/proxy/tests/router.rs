@@ -98,6 +98,16 @@ fn a_server_that_is_cut_off_or_stops_is_left_quickly() {
 }
 
 #[test]
+fn a_removed_server_is_not_asked_for_the_members() {
+    let mut script = Script::new();
+    script.set(&["a"], Server::Serves(Role::Leaving));
+    let before = script.profile("a").member_lists;
+    script.pass(11_000);
+    assert_eq!(script.profile("a").member_lists, before);
+    assert!(before > 0 && script.profile("b").member_lists > 0);
+}
+
+#[test]
 fn a_stall_of_all_servers_moves_nobody() {
     for server in [Server::Waits(Role::Leaderless), Server::Waits(Role::Follower), Server::Silent] {
         let mut script = with_request();

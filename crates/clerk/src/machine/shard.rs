@@ -134,6 +134,7 @@ impl Shard {
                 Event::Shards(Ok(map)) => {
                     self.map_error = None;
                     self.maps.push(map);
+                    self.rotate_if_idle();
                 }
                 Event::Shards(Err(error)) => self.map_error = Some(error),
                 Event::Silent(pending) => self.hedge(pending),
@@ -148,6 +149,17 @@ impl Shard {
         self.send_requests();
         self.close_if_done();
         self.check();
+    }
+
+    /// Takes the next map from another server. A removed server's map never changes, and without
+    /// calls, nothing would reveal that it was removed.
+    fn rotate_if_idle(&mut self) {
+        let preferred = self.pool.usable().next().map(|(connection, _)| connection);
+        if self.calls.is_empty()
+            && let Some(connection) = preferred
+        {
+            self.pool.avoid(connection);
+        }
     }
 
     /// Whether calls keep failing, so that other shards should be asked for this one's servers.

@@ -22,7 +22,7 @@ use pontoon_clerk::{
     ClerkOptions, Reply,
     machine::{ConnectionId, Event, Input, Pool, Verdict, WireRequest},
 };
-use pontoon_connection::protocol::{Announcement, ApplyState, Notice, PROXY, UnknownNotice};
+use pontoon_connection::protocol::{Announcement, ApplyState, Notice, PROXY, Role, UnknownNotice};
 use pontoon_kv::{Seq, SessionId};
 use pontoon_resp::cluster::{ShardId, Shards, Slot, SlotRange};
 use tracing::warn;
@@ -287,6 +287,10 @@ impl Shard {
                 match elements.get(1).and_then(Notice::of_array) {
                     Some(Notice::Status(status)) => {
                         probe.on_status(status, now);
+                        // A removed server's member list and shard map never change.
+                        if status.role == Role::Leaving {
+                            self.pool.avoid(connection);
+                        }
                         // A standby that is replaying its log delays nobody while the others serve.
                         let is_used = self.routes.iter().any(|route| route.endpoint == probe.endpoint);
                         if status.apply_state == ApplyState::LongWrite && (is_used || self.is_stalled(now)) {

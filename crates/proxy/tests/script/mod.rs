@@ -57,6 +57,8 @@ pub struct Profile {
     pub condition: Condition,
     /// The proxy's words in its latest heartbeat.
     pub announcement: Option<Announcement>,
+    /// Number of member lists that the server has sent.
+    pub member_lists: u64,
 }
 
 pub struct Script {
@@ -360,6 +362,7 @@ impl Script {
                     )
                 }
                 WireRequest::Members => {
+                    self.profiles.entry(name.clone()).or_default().member_lists += 1;
                     let row = |(id, name)| Reply::Array(vec![Reply::Integer(id), Reply::Nil, bulk(name)]);
                     let names: &[&str] = if name == "x" { &["x:1"] } else { &["a:1", "b:1", "c:1"] };
                     Reply::Array((1..).zip(names.iter().copied()).map(row).collect())
