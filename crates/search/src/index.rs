@@ -38,9 +38,6 @@ pub trait Index: Meter {
     /// Returns the row of a document that has a posting and isn't hidden.
     fn row(&mut self, id: u64) -> Result<Row>;
 
-    /// Hints that the rows of these documents, at most a few dozen, are about to be read.
-    fn preload_rows(&mut self, _ids: &[u64]) {}
-
     /// Calls `visit` with the vector of each posting, in order. The postings come from the list of
     /// a vector field, each of whose vectors is `vector_bytes` long.
     fn vectors(

@@ -379,10 +379,6 @@ impl Reader for View {
         self.generation.vectors(ids, bytes, &self.read_point, visit)
     }
 
-    fn preload(&self, keys: &[&[u8]]) {
-        self.generation.records.preload(keys.iter().copied());
-    }
-
     fn on_progress(&self) -> Result<(), StoreError> {
         self.generation.disk.progress();
         Ok(())

@@ -1,6 +1,6 @@
 //! A query's access to its index, and its memory account.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::BTreeMap;
 
 use crate::{Corrections, Index, Meter, Result, Row, Schema, Unindexed};
 
@@ -8,10 +8,6 @@ use crate::{Corrections, Index, Meter, Result, Row, Schema, Unindexed};
 const BYTES_PER_ELEMENT: usize = 16;
 /// Number of list names that are read at once.
 const NAMES_PER_BATCH: usize = 1024;
-/// Number of rows that are preloaded together, and that the query remembers.
-pub(super) const ROWS_PER_BATCH: usize = 32;
-/// A larger row is remembered only until the next one is read.
-const SMALL_ROW_BYTES: usize = 16 << 10;
 
 pub(super) struct Context<'a> {
     pub(super) index: &'a mut dyn Index,
@@ -19,8 +15,8 @@ pub(super) struct Context<'a> {
     /// Ids whose postings don't count, in ascending order.
     hidden: Vec<u64>,
     pub(super) unindexed: BTreeMap<u64, Unindexed>,
-    /// Matching, scoring and loading all need the same rows in turn.
-    recent_rows: VecDeque<(u64, Row)>,
+    /// Matching, scoring and loading all need the same row in turn.
+    last_row: Option<(u64, Row)>,
     held_bytes: usize,
     temporary_bytes: usize,
 }
@@ -31,8 +27,7 @@ impl<'a> Context<'a> {
         hidden.sort_unstable();
         let held_bytes = 8 * hidden.len() + documents.iter().map(Unindexed::bytes).sum::<usize>();
         let unindexed = documents.into_iter().map(|document| (document.id, document)).collect();
-        let recent_rows = VecDeque::with_capacity(ROWS_PER_BATCH);
-        Ok(Context { index, schema, hidden, unindexed, recent_rows, held_bytes, temporary_bytes: 0 })
+        Ok(Context { index, schema, hidden, unindexed, last_row: None, held_bytes, temporary_bytes: 0 })
     }
 
     pub(super) fn is_hidden(&self, id: u64) -> bool {
@@ -44,17 +39,15 @@ impl<'a> Context<'a> {
     }
 
     pub(super) fn row(&mut self, id: u64) -> Result<Row> {
-        if let Some(document) = self.unindexed.get(&id) {
-            return Ok(document.row.clone());
+        match (self.unindexed.get(&id), &self.last_row) {
+            (Some(document), _) => Ok(document.row.clone()),
+            (None, Some((last, row))) if *last == id => Ok(row.clone()),
+            (None, _) => {
+                let row = self.index.row(id)?;
+                self.last_row = Some((id, row.clone()));
+                Ok(row)
+            }
         }
-        if let Some((_, row)) = self.recent_rows.iter().find(|(recent, _)| *recent == id) {
-            return Ok(row.clone());
-        }
-        let row = self.index.row(id)?;
-        self.recent_rows.pop_front_if(|(_, last)| last.encoded().len() > SMALL_ROW_BYTES);
-        self.recent_rows.truncate(ROWS_PER_BATCH - 1);
-        self.recent_rows.push_front((id, row.clone()));
-        Ok(row)
     }
 
     pub(super) fn list_len(&mut self, list: &[u8]) -> Result<u64> {

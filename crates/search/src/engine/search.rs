@@ -7,7 +7,7 @@ use pontoon_resp::Reply;
 
 use super::{
     columns::{Columns, Source, property_error, push_cell, table},
-    context::{Context, ROWS_PER_BATCH},
+    context::Context,
     request::{Page, Request, alias},
     score::Scorer,
     selection::{Keys, Selection},
@@ -197,9 +197,6 @@ fn find_page(
     while (known_total.is_none() || seen < page.end())
         && let Some(id) = selection.next(context)?
     {
-        if seen % ROWS_PER_BATCH as u64 == 0 && !matches!(order, Order::Selection) {
-            selection.preload_rows(context);
-        }
         seen += 1;
         let (key, tiebreaker) = match &mut order {
             Order::Selection => {

@@ -3,7 +3,7 @@
 use std::{collections::BTreeSet, vec};
 
 use super::{
-    context::{Context, ROWS_PER_BATCH},
+    context::Context,
     cursor::{BATCH_MAX, Cursor, END, ListCursor},
     distance::{Target, document_matches},
     plan::{Plan, UNBOUNDED},
@@ -41,16 +41,6 @@ impl<'q> Selection<'q> {
         match self {
             Selection::Filtered(filter) => filter.next(context),
             Selection::Nearest(ids) => Ok(ids.next()),
-        }
-    }
-
-    /// Preloads the rows of the next matches, if a single list already tells which they are.
-    pub(super) fn preload_rows(&self, context: &mut Context) {
-        if let Selection::Filtered(filter) = self
-            && let Cursor::List(list) = &filter.plan.cursor
-        {
-            let ids = list.buffered().iter().take(ROWS_PER_BATCH).map(|posting| posting.id);
-            context.index.preload_rows(&ids.collect::<Vec<_>>());
         }
     }
 

@@ -135,10 +135,6 @@ impl Index for View<'_, '_, '_> {
         self.attempt(|call, index| index.row(call, id))
     }
 
-    fn preload_rows(&mut self, ids: &[u64]) {
-        self.index.preload_rows(self.call, ids);
-    }
-
     fn vectors(
         &mut self,
         postings: &[ListEntry],

@@ -126,11 +126,6 @@ impl StoredIndex {
         self.row_and_vectors(call, id).map(|(row, _)| row)
     }
 
-    pub(crate) fn preload_rows(&self, call: &Call, ids: &[u64]) {
-        let keys: Vec<_> = ids.iter().map(|id| self.id().row_key(*id)).collect();
-        call.reader().preload(&keys.iter().map(|key| &key[..]).collect::<Vec<_>>());
-    }
-
     fn open(call: &mut Call, definition: Arc<Definition>) -> Result<StoredIndex, Failure> {
         call.spend(1)?;
         Ok(StoredIndex { state: IndexState::load(call.reader(), definition.id)?, definition })

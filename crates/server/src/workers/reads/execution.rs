@@ -293,10 +293,6 @@ impl<R: Reader> Reader for Bounded<'_, R> {
         Ok(())
     }
 
-    fn preload(&self, keys: &[&[u8]]) {
-        self.reader.preload(keys);
-    }
-
     fn on_progress(&self) -> Result<(), StoreError> {
         self.reader.on_progress()?;
         self.check()
