@@ -1,5 +1,7 @@
 //! The differences from Redis that `docs/commands.md` names, and how to tell each from a new one.
 
+use std::time::Duration;
+
 use bytes::BytesMut;
 use pontoon_resp::{Reply, ReplyParser};
 use pontoon_swarm::Words;
@@ -202,7 +204,8 @@ fn each_accepted_difference_is_real_and_documented() {
         let requests = parse(example);
         let [redis, pontoon] = servers.replies(&requests);
         let last = requests.len() - 1;
-        assert_eq!(first_difference(&requests, &redis, &pontoon, true), Some(last), "{documented_as}");
+        let first = first_difference(&requests, &redis, &pontoon, true, Duration::ZERO);
+        assert_eq!(first, Some(last), "{documented_as}");
         let difference = Difference {
             servers: &servers,
             requests: &requests,

@@ -54,8 +54,11 @@ impl Servers {
     }
 
     fn compare(&self, requests: &[Words], is_tiny: bool) -> Verdict {
+        let began = Instant::now();
         let [redis, pontoon] = self.replies(requests);
-        let Some(at) = first_difference(requests, &redis, &pontoon, is_tiny) else { return Verdict::Alike };
+        let Some(at) = first_difference(requests, &redis, &pontoon, is_tiny, began.elapsed()) else {
+            return Verdict::Alike;
+        };
         let difference = Difference {
             servers: self,
             requests: &requests[..=at],
@@ -85,7 +88,10 @@ fn replies_are_those_of_redis() {
         compared += requests.len();
         accepted += u32::from(verdict == Verdict::AcceptedDifference);
         if verdict == Verdict::NewDifference {
-            let requests = shrink(requests, |requests| servers.compare(requests, is_tiny) == verdict);
+            let requests = shrink(requests, |requests| {
+                pontoon.watchdog.reset();
+                servers.compare(requests, is_tiny) == verdict
+            });
             let [redis, pontoon] = servers.replies(&requests);
             println!("PONTOON_SEED={seed}, {protocol:?}:\n{}", transcript(&requests, &redis, &pontoon));
             differences += 1;

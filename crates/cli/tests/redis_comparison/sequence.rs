@@ -1,6 +1,6 @@
 //! A sequence of requests: comparing its replies, shrinking it, and printing it.
 
-use std::fmt::Write;
+use std::{fmt::Write, time::Duration};
 
 use pontoon_kv::numbers::format_double;
 use pontoon_swarm::{Syntax, Words};
@@ -16,6 +16,8 @@ const REMAINING: [&str; 4] = ["TTL", "PTTL", "HTTL", "HPTTL"];
 const EXPIRING_FIELDS: [&str; 6] = ["HEXPIRE", "HPEXPIRE", "HEXPIREAT", "HPEXPIREAT", "HSETEX", "HGETEX"];
 /// Commands that reply when entries of a stream were delivered: these numbers aren't compared.
 const DELIVERIES: [&str; 2] = ["XPENDING", "XINFO"];
+/// How far the cluster time may be from Redis's clock.
+const CLOCK_SKEW: Duration = Duration::from_secs(1);
 
 pub(crate) fn is_one_of(request: &Words, names: &[&str]) -> bool {
     names.iter().any(|name| request[0].eq_ignore_ascii_case(name.as_bytes()))
@@ -94,12 +96,13 @@ fn may_be_excluded(request: &Words) -> bool {
 }
 
 /// Finds the first request whose replies differ. `is_tiny` says that all collections have a few
-/// short members.
+/// short members. `elapsed` is the time that both servers took together.
 pub(crate) fn first_difference(
     requests: &[Words],
     redis: &[Vec<u8>],
     pontoon: &[Vec<u8>],
     is_tiny: bool,
+    elapsed: Duration,
 ) -> Option<usize> {
     let calls = |names: &[&str]| requests.iter().any(|request| may_call(request, names));
     // `SORT` converts a small sorted set of Redis to the form of a large one.
@@ -115,7 +118,8 @@ pub(crate) fn first_difference(
             without_times(redis) == without_times(pontoon)
         }
         () if is_one_of(request, &REMAINING) => {
-            let tolerance = if is_one_of(request, &["TTL", "HTTL"]) { 2 } else { 2_000 };
+            let unit_ms = if is_one_of(request, &["TTL", "HTTL"]) { 1_000 } else { 1 };
+            let tolerance = (elapsed + CLOCK_SKEW).as_millis().div_ceil(unit_ms) as u64;
             let [redis, pontoon] = [redis, pontoon].map(|reply| reply.split(|byte| *byte == b'\n'));
             redis.zip(pontoon).all(|(redis, pontoon)| {
                 let times = integer(redis).zip(integer(pontoon));
@@ -223,4 +227,15 @@ pub(crate) fn transcript(requests: &[Words], redis: &[Vec<u8>], pontoon: &[Vec<u
         }
     }
     text
+}
+
+#[test]
+fn remaining_times_may_differ_by_the_elapsed_time() {
+    for (name, redis, pontoon) in [("TTL", ":100\r\n", ":95\r\n"), ("PTTL", ":9000\r\n", ":4000\r\n")] {
+        let after = |elapsed| {
+            first_difference(&[vec![name.into()]], &[redis.into()], &[pontoon.into()], true, elapsed)
+        };
+        assert_eq!(after(Duration::from_secs(3)), Some(0));
+        assert_eq!(after(Duration::from_secs(5)), None);
+    }
 }
