@@ -90,6 +90,12 @@ WORKLOADS = [
     [f"EVALSHA {ADD} 1 jobs:{{own}} {{value}}", f"EVALSHA {FINISH} 1 jobs:{{own}} {{any}}"],
     ["MULTI", "INCR rate:{any}", "PEXPIRE rate:{any} 1000", "HSET user:{any} seen {next}", "EXEC"],
     ["SETBIT bits:{few} {few} 1", "BITCOUNT bits:{few}", "PFADD visitors:{own} {any}", "GEOADD places 13.{any} 52.{few} {few}"],
+    [
+        'JSON.SET doc:{few} $ {{"user":"u{own}","visits":{next},"log":["{value}"]}}',
+        "JSON.NUMINCRBY doc:{few} $.visits 1",
+        "JSON.ARRAPPEND doc:{few} $.log {next}",
+        "JSON.GET doc:{few} $.log",
+    ],
     ["PUBLISH news {value}", "PING", "SCAN 0 COUNT 10", "HSCAN hash 0 COUNT 10"],
 ]  # fmt: skip
 
