@@ -44,7 +44,8 @@ struct Servers {
 enum Verdict {
     Alike,
     AcceptedDifference,
-    NewDifference,
+    /// With the transcript of the first request that differs.
+    NewDifference(String),
 }
 
 impl Servers {
@@ -65,7 +66,10 @@ impl Servers {
             redis: &redis[at],
             pontoon: &pontoon[at],
         };
-        if difference.is_accepted() { Verdict::AcceptedDifference } else { Verdict::NewDifference }
+        if difference.is_accepted() {
+            return Verdict::AcceptedDifference;
+        }
+        Verdict::NewDifference(transcript(&requests[at..=at], &redis[at..], &pontoon[at..]))
     }
 }
 
@@ -87,13 +91,15 @@ fn replies_are_those_of_redis() {
         let verdict = servers.compare(&requests, is_tiny);
         compared += requests.len();
         accepted += u32::from(verdict == Verdict::AcceptedDifference);
-        if verdict == Verdict::NewDifference {
+        if let Verdict::NewDifference(first) = verdict {
+            // A difference that depends on timing may not show again.
+            println!("PONTOON_SEED={seed}, {protocol:?}:\n{first}");
             let requests = shrink(requests, |requests| {
                 pontoon.watchdog.reset();
-                servers.compare(requests, is_tiny) == verdict
+                matches!(servers.compare(requests, is_tiny), Verdict::NewDifference(_))
             });
             let [redis, pontoon] = servers.replies(&requests);
-            println!("PONTOON_SEED={seed}, {protocol:?}:\n{}", transcript(&requests, &redis, &pontoon));
+            println!("After shrinking:\n{}", transcript(&requests, &redis, &pontoon));
             differences += 1;
             assert!(differences < DIFFERENCES_MAX, "too many sequences differ");
         }
