@@ -64,7 +64,9 @@ def busy(options):
         term = lambda: max(int(cluster.info(server)["raft_term"]) for server in SERVERS)
         first_term, end, times = term(), time.monotonic() + options.minutes * 60, []
         commands = [["SET", "key:__rand_int__", "v" * 64], ["GET", "key:__rand_int__"], ["ZADD", "board", 1, "__rand_int__"]]
-        load = ["redis-benchmark", "-p", cluster.port, "-c", 17, "-P", 16, "-r", 100_000, "-n", 2_000_000_000]
+        # The load uses all spare CPU time. At the servers' priority, it would also take the time
+        # that a server needs to catch up after a slow write, so the cluster wouldn't be healthy.
+        load = ["nice", "-n", 19, "redis-benchmark", "-p", cluster.port, "-c", 17, "-P", 16, "-r", 100_000, "-n", 2_000_000_000]
         start = lambda words: cluster.spawn("load", [*load, *words])
         processes, errors = [start(words) for words in commands], 0
         for script in itertools.takewhile(lambda _: time.monotonic() < end, itertools.cycle(SLOW_SCRIPTS)):
