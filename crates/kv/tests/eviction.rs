@@ -67,7 +67,7 @@ fn sweep(evictor: &mut Evictor, group: &Group) -> Sweep {
 }
 
 /// Returns a new leader's first eviction, without executing it.
-fn pick(group: &Group) -> Command {
+pub(crate) fn pick(group: &Group) -> Command {
     let mut evictor = evictor();
     // The first sweep may start behind the last key.
     let found = (0..2).find_map(|_| match sweep(&mut evictor, group) {

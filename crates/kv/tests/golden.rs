@@ -3,12 +3,12 @@
 
 use pontoon_kv::{
     Addresses, ArchiveRecord, Change, ClockMode, ClockState, ClusterId, Command, Database, DirectoryId,
-    FeatureLevel, GroupId, Index, Levels, Limits, MemberPurpose, MetadataVersion, NodeId, Outcome, Proposal,
-    Proposals, SessionId, SessionKind, Slot, SnapshotWriter, SplitStep,
+    EvictionPolicy, FeatureLevel, GroupId, Index, Levels, Limits, MemberPurpose, MetadataVersion, NodeId,
+    Outcome, Proposal, Proposals, SessionId, SessionKind, Slot, SnapshotWriter, SplitStep,
     acl::{User, UserChange},
 };
 
-use crate::common::*;
+use crate::{common::*, eviction::pick, quotas::set_quota};
 
 fn hex(bytes: impl AsRef<[u8]>) -> String {
     bytes.as_ref().iter().map(|byte| format!("{byte:02x}")).collect()
@@ -67,6 +67,20 @@ fn a_log_entry() {
         "06 01 0700000000000000 05 01 0c73657373696f6e732d6d6178 0139",
     ]);
     assert_eq!(hex(Proposals::encode(&proposals)), expected);
+}
+
+#[test]
+fn an_eviction() {
+    let mut group = Group::new();
+    group.execute(set("k", "v"));
+    set_quota(&mut group, 0, 1, EvictionPolicy::AllKeys);
+    let expected = fields(&[
+        // version, one proposal; server: session, seq, ack, attempt
+        "02 0100 05 808004 01 01 01",
+        // evict: number, database, two arguments, key, revision
+        "48 00 02 016b 080000000000400001",
+    ]);
+    assert_eq!(hex(Proposals::encode(&[plain(SessionId(1 << 16), 1, pick(&group))])), expected);
 }
 
 #[test]

@@ -338,3 +338,46 @@ impl Link {
 fn parse<T: std::str::FromStr>(word: &[u8]) -> Result<T, ConnectionError> {
     str::from_utf8(word).ok().and_then(|text| text.parse().ok()).ok_or(MALFORMED)
 }
+
+#[cfg(test)]
+mod tests {
+    use pontoon_kv::ClusterId;
+    use pontoon_wire::handshake::{Identity, Place};
+    use tokio::net::TcpListener;
+
+    use super::*;
+
+    /// Requests a feed from a server that expects exactly `request`, and answers with `response`.
+    async fn exchange(after: Option<Position>, request: &str, response: &str) -> Option<Batch> {
+        let listener = TcpListener::bind("127.0.0.1:0").await.expect("a free port");
+        let address = listener.local_addr().expect("it is bound").to_string();
+        let place = Place { cluster_id: Some(ClusterId(1)), shard: Some(ShardId::OWNER), ..Place::default() };
+        let identity = || Identity { place, ..Identity::default() };
+        let server = async {
+            let (stream, _) = listener.accept().await?;
+            let mut link = Link::new(Connection::respond(identity(), Box::new(|_| Ok(())), stream).await?);
+            while link.input.len() < request.len() && link.reader.read_buf(&mut link.input).await? > 0 {}
+            assert_eq!(link.input, request);
+            link.send(&mut response.into()).await.map(|()| link)
+        };
+        let follower = async {
+            let connection = Connection::open_to(&address, identity(), Purpose::Feed).await?;
+            Link::request(connection, ShardId::OWNER, after).await
+        };
+        let (_, opened) = tokio::try_join!(server, follower).expect("both sides understand each other");
+        opened.map(|(_, batch)| batch)
+    }
+
+    #[tokio::test]
+    async fn the_feed_of_peer_protocol_13_is_understood() {
+        let response = "*3\r\n$7\r\nmessage\r\n$4\r\nnews\r\n$2\r\nhi\r\n\
+                        *3\r\n$8\r\nposition\r\n$20\r\n18446744073709551618\r\n$6\r\n0-8191\r\n";
+        let batch = exchange(None, "*1\r\n$3\r\nnow\r\n", response).await.expect("there is no gap");
+        assert_eq!(batch.messages, [(Bytes::from("news"), Bytes::from("hi"))]);
+        assert_eq!(batch.position, Position((1 << 64) + 2));
+        assert_eq!(batch.slots.to_string(), "0-8191");
+
+        let request = "*2\r\n$5\r\nafter\r\n$20\r\n18446744073709551618\r\n";
+        assert!(exchange(Some(batch.position), request, "*1\r\n$3\r\ngap\r\n").await.is_none());
+    }
+}
