@@ -84,6 +84,10 @@ fn a_renewal_replaces_the_certificate_but_no_key() {
     let modes = files.each_ref().map(|file| file.metadata().unwrap().permissions().mode() & 0o777);
     assert_eq!(modes, [0o600, 0o644, 0o600, 0o644]);
 
+    fs::remove_file(&files[1]).unwrap();
+    cert(directory.path(), &["db1.test"]).expect(0, &["renewed the CA"]);
+    assert_eq!(fs::read(&files[0]).unwrap(), first[0]);
+
     fs::write(&files[2], "unknown format").unwrap();
     cert(directory.path(), &["db1.test"]).expect(1, &["db1.test.key"]);
     assert_eq!(fs::read_to_string(&files[2]).unwrap(), "unknown format");

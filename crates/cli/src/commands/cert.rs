@@ -62,13 +62,14 @@ impl Authority {
             let reason = "ca.key is missing; restore it, or choose another --dir for a new CA";
             return Err(failed("use", &file)(reason));
         }
+        let action = if key_file.exists() { "renewed the CA" } else { "created a CA" };
         let key = load_or_create_key(&key_file)?;
         let params = authority_params(&key);
         if !exists {
             let certificate = params.self_signed(&key).map_err(failed("sign", &file))?;
             write_certificate(&file, &certificate.pem()).map_err(failed("write", &file))?;
             output::print_line(format_args!(
-                "created a CA: give {} to clients, and keep {} secret",
+                "{action}: give {} to clients, and keep {} secret",
                 file.display(),
                 key_file.display()
             ));
