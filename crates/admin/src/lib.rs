@@ -117,7 +117,7 @@ mod tests {
     }
 
     #[test]
-    fn a_field_that_is_only_displayed_may_be_missing() {
+    fn a_display_only_field_may_be_missing() {
         let mut status = json!(ServerStatus::default());
         status.as_object_mut().unwrap().remove("sessions").unwrap();
         assert_eq!(decode::<ServerStatus>(status), ServerStatus::default());

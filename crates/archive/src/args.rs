@@ -173,7 +173,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_time_is_in_utc_or_an_age() {
+    fn a_time_is_parsed_as_a_utc_timestamp_or_an_age() {
         assert_eq!(unix_ms("2026-12-24T03:06:09Z"), Ok(1_798_081_569_000));
         assert_eq!(unix_ms("2026-12-24 03:06:09.123Z"), Ok(1_798_081_569_123));
         assert!(unix_ms("2026-12-24T03:06:09").is_err() && unix_ms("2026-12-24T03:06:09+02:00").is_err());

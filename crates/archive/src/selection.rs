@@ -289,7 +289,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_nearest_moments_are_in_no_hole() {
+    fn the_nearest_restore_points_lie_outside_every_hole() {
         let around = |hole, holes: &[Range<u64>]| nearest(hole, holes).collect::<Vec<_>>();
         assert_eq!(around(20..30, &[0..5, 20..30]), [19, 30]);
         assert_eq!(around(20..30, &[0..5, 15..22, 10..15, 28..40]), [9, 40]);

@@ -30,7 +30,7 @@ fn with_gap() -> Vec<Object> {
 }
 
 #[test]
-fn a_plan_has_the_newest_base_before_its_target() {
+fn a_plan_uses_the_newest_base_before_its_target() {
     let catalog = Catalog::new(with_gap());
     let plan = |target| catalog.plan(target).map(|plan| (plan.base, plan.segments));
     assert_eq!(plan(Target::Newest), Ok((base(31), vec![log(30, 33), log(34, 40)])));
@@ -43,7 +43,7 @@ fn a_plan_has_the_newest_base_before_its_target() {
 }
 
 #[test]
-fn only_the_moments_of_the_windows_are_restored() {
+fn only_times_within_a_restore_window_can_be_restored() {
     let catalog = Catalog::new(with_gap());
     let windows: Vec<_> =
         catalog.windows().iter().map(|window| window.first.index.0..=window.last.index.0).collect();
@@ -61,7 +61,7 @@ fn only_the_moments_of_the_windows_are_restored() {
 }
 
 #[test]
-fn a_refusal_names_the_nearest_moments_that_work() {
+fn a_refusal_suggests_the_nearest_restore_points() {
     let catalog = Catalog::new(with_gap());
     let refusal = |target| catalog.plan(target).unwrap_err().to_string();
     let gap = refusal(Target::Until(250));
@@ -73,7 +73,7 @@ fn a_refusal_names_the_nearest_moments_that_work() {
 }
 
 #[test]
-fn only_a_moment_after_the_end_gets_a_warning() {
+fn only_a_target_past_the_end_gets_a_warning() {
     let catalog = Catalog::new([base(5), log(6, 9), end(7, 75), end(9, 500)]);
     let warns = |target| catalog.plan(target).unwrap().fit == Fit::AfterEnd;
     assert_eq!([500, 501].map(|unix_ms| warns(Target::Until(unix_ms))), [false, true]);
@@ -81,21 +81,21 @@ fn only_a_moment_after_the_end_gets_a_warning() {
 }
 
 #[test]
-fn an_end_shows_that_the_last_segment_is_missing() {
+fn an_end_marker_reveals_a_missing_last_segment() {
     let catalog = Catalog::new([base(5), log(6, 9), end(12, 500)]);
     assert!(matches!(catalog.plan(Target::Newest), Err(Refusal::Gap { after: None, .. })));
     assert_eq!(catalog.gaps().len(), 1);
 }
 
 #[test]
-fn no_time_is_restored_without_a_missing_last_write() {
+fn a_time_is_not_restored_if_its_last_write_is_missing() {
     let catalog = Catalog::new([base(5), log(6, 9), end(10, 500)]);
     assert!(matches!(catalog.plan(Target::Until(400)), Err(Refusal::Gap { .. })));
     assert!(catalog.plan(Target::Until(89)).is_ok());
 }
 
 #[test]
-fn the_end_of_any_archiver_counts_until_a_clock_reset() {
+fn any_archivers_end_marker_counts_until_a_clock_reset() {
     // The second archiver has also stored two reports, and has stopped.
     assert_eq!(Catalog::new([base(5), log(6, 7), log(6, 9), end(7, 900)]).end_ms(), 900);
     let reset = Moment { unix_ms: 40, offset_ms: 870, ..moment(8) };
@@ -131,7 +131,7 @@ fn a_time_that_has_occurred_twice_is_refused() {
 }
 
 #[test]
-fn retention_keeps_each_moment_that_is_promised() {
+fn retention_keeps_every_promised_restore_point() {
     let (all, now) = (with_gap(), 400);
     let before = Catalog::new(all.clone());
     for keep_ms in 0..=now {
@@ -155,7 +155,7 @@ fn one_wrong_clock_deletes_nothing() {
 }
 
 #[test]
-fn a_jump_of_both_clocks_deletes_no_promised_moment() {
+fn a_jump_of_both_clocks_deletes_no_promised_restore_point() {
     let mut bases = [10, 20, 30, 40].map(base).to_vec();
     let oldest = |bases: &[Object], now| Retention::new(bases, 200, 100, ClusterTime(now), now).unwrap().base;
     assert_eq!([oldest(&bases, 450), oldest(&bases, 1_000_000)], [base(20); 2]);
@@ -164,7 +164,7 @@ fn a_jump_of_both_clocks_deletes_no_promised_moment() {
 }
 
 #[test]
-fn a_time_that_was_jumped_over_has_not_occurred() {
+fn a_time_skipped_by_a_clock_jump_has_not_occurred() {
     const DAY_MS: i64 = 86_400_000;
     let shifted = |object: Object, ahead_ms: i64, offset_ms| {
         let shift =
@@ -199,7 +199,7 @@ fn forked(object: Object, timeline: u32, later_ms: u64) -> Object {
 }
 
 #[test]
-fn no_plan_guesses_between_timelines() {
+fn a_plan_never_guesses_between_timelines() {
     let plan = |later_ms, target| {
         let objects = [base(5), log(6, 20), forked(base(10), 2, later_ms), forked(log(11, 15), 2, later_ms)];
         Timelines::new(objects).plan(target).map(|plan| plan.base.timeline.0)
@@ -217,7 +217,7 @@ fn no_plan_guesses_between_timelines() {
 }
 
 #[test]
-fn names_show_two_histories_in_one_timeline() {
+fn object_names_reveal_a_fork_within_a_timeline() {
     let catalog = Catalog::new([base(5), log(6, 10), log(11, 20), forked(log(11, 15), 1, 3)]);
     assert_eq!(catalog.plan(Target::Newest), Err(Refusal::Forked(Index(11))));
     assert!(catalog.plan(Target::Before(Index(11))).is_ok());

@@ -20,7 +20,7 @@ fn entry(index: u64, changes: &[Change]) -> Entry {
 }
 
 #[test]
-fn reports_of_archivers_alone_need_no_segment() {
+fn archiver_reports_alone_do_not_need_a_segment() {
     let report = || Change::RecordArchive(ArchiveRecord::default());
     let mut cutter = Cutter::new(Moment::default(), usize::MAX);
     assert_eq!((cutter.push(entry(1, &[report(), report()])), cutter.has_writes()), (None, false));
@@ -30,7 +30,7 @@ fn reports_of_archivers_alone_need_no_segment() {
 }
 
 #[test]
-fn a_correction_of_the_time_begins_a_segment() {
+fn a_clock_correction_starts_a_new_segment() {
     let mut cutter = Cutter::new(Moment::default(), usize::MAX);
     assert_eq!(cutter.push(entry(1, &[Change::ResetClock])), None);
     let correction = Change::SetClock(ClockState { offset_ms: 1_500, ..ClockState::default() });
@@ -42,14 +42,14 @@ fn a_correction_of_the_time_begins_a_segment() {
 }
 
 #[test]
-fn an_earlier_stamp_gets_the_time_of_the_state_machine() {
+fn an_earlier_timestamp_is_raised_to_the_state_machines_time() {
     let mut cutter = Cutter::new(Moment::new(Index(1), Term(1), ClusterTime(2_500), 0), usize::MAX);
     assert_eq!(cutter.push(entry(2, &[Change::ResetClock])), None);
     assert_eq!(cutter.cut().unwrap().last().unix_ms, 2_500);
 }
 
 #[test]
-fn a_full_segment_ends() {
+fn a_segment_is_cut_when_it_is_full() {
     let mut cutter = Cutter::new(Moment::default(), 1);
     assert_eq!(cutter.push(entry(1, &[Change::ResetClock])), None);
     assert_eq!(cutter.push(entry(2, &[Change::ResetClock])).unwrap().last().index, Index(1));
@@ -77,7 +77,7 @@ fn segment(first: u64, last: u64, fork: u64) -> Segment {
 }
 
 #[test]
-fn a_replay_joins_no_two_histories() {
+fn a_replay_never_mixes_two_histories() {
     let all = segment(3, 9, 99);
     let objects = [(Kind::Base, all.previous(), all.previous()), (Kind::Log, all.first(), all.last())];
     let catalog =
@@ -96,7 +96,7 @@ fn a_replay_joins_no_two_histories() {
 }
 
 #[test]
-fn many_requests_and_slow_ones_cost_more_than_their_bytes() {
+fn many_or_slow_requests_cost_more_than_their_size_implies() {
     let estimate_ms = |requests: usize, steps: u64| {
         let mut cutter = Cutter::new(Moment::default(), usize::MAX);
         for index in 1..=20 {

@@ -57,7 +57,7 @@ async fn a_transaction_is_one_request_with_a_reply_per_command() {
 }
 
 #[tokio::test]
-async fn nothing_is_connected_before_the_first_call() {
+async fn no_connection_is_opened_before_the_first_call() {
     let (cluster, _server, clerk) = with_one_server().await;
     let early = cluster.wait_until(|| cluster.connections() > 0);
     assert!(tokio::time::timeout(Duration::from_millis(50), early).await.is_err(), "nothing was asked");
@@ -92,7 +92,7 @@ async fn a_refused_call_is_sent_to_another_server() {
 }
 
 #[tokio::test]
-async fn no_timeout_passes_when_a_server_is_killed() {
+async fn a_killed_server_is_detected_without_a_timeout() {
     let cluster = Cluster::new();
     let (one, two) = (cluster.serve().await, cluster.serve().await);
     let servers = [one.address.clone(), two.address.clone()];
@@ -110,7 +110,7 @@ async fn no_timeout_passes_when_a_server_is_killed() {
 }
 
 #[tokio::test]
-async fn members_replace_the_given_server() {
+async fn discovered_members_replace_the_seed_server() {
     let cluster = Cluster::new();
     let (one, two) = (cluster.serve().await, cluster.serve().await);
     cluster.set_members(&[&one, &two]);
@@ -121,7 +121,7 @@ async fn members_replace_the_given_server() {
 }
 
 #[tokio::test]
-async fn concurrent_calls_of_clones_share_one_connection() {
+async fn concurrent_calls_from_clones_share_one_connection() {
     let (cluster, _server, clerk) = with_one_server().await;
     clerk.put("k", "").await.expect("no fault");
     cluster.hold_replies_until(200);
@@ -214,7 +214,7 @@ async fn a_call_is_abandoned_when_its_future_is_dropped() {
 }
 
 #[tokio::test]
-async fn a_call_after_a_rejected_one_works() {
+async fn a_rejected_call_does_not_affect_the_next_one() {
     let (cluster, _server, clerk) = with_one_server().await;
     clerk.put("k", "v").await.expect("no fault yet");
     cluster.fault(Fault::Say("ERR string exceeds maximum allowed size (value-bytes-max)"));

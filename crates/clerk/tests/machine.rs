@@ -14,7 +14,7 @@ fn outcomes_of_call_1(outputs: Vec<String>) -> Vec<String> {
 }
 
 #[test]
-fn a_read_needs_no_session_and_nothing_is_sent_earlier() {
+fn a_read_connects_lazily_and_needs_no_session() {
     let mut script = Script::new(options(), 0);
     assert_eq!((script.pass(100_000).len(), script.attempts.len()), (0, 0));
     assert_eq!(script.read(1, "GET k"), ["a < GET k"]);
@@ -33,7 +33,7 @@ fn the_first_write_opens_the_session_and_later_ones_share_it() {
 }
 
 #[test]
-fn the_server_of_a_seed_is_asked_first() {
+fn the_random_seed_selects_the_first_server() {
     let mut script = Script::new(options(), 4);
     assert_eq!(script.read(1, "GET k"), ["b < GET k"]);
 }
@@ -134,7 +134,7 @@ fn an_unsent_or_refused_write_ends_as_not_executed() {
 }
 
 #[test]
-fn a_write_that_may_be_executed_ends_as_unknown() {
+fn a_write_that_may_have_run_ends_as_unknown() {
     // The connection is lost, the server says so, or no reply comes.
     for end in [
         Script::lost as fn(&mut Script, &str) -> Vec<String>,
@@ -174,7 +174,7 @@ fn a_lowered_limit_leaves_an_earlier_attempt_unknown() {
 }
 
 #[test]
-fn an_error_that_no_attempt_can_change_ends_the_call() {
+fn a_permanent_error_ends_the_call() {
     // Each error, and whether it also settles an earlier attempt with an unknown outcome.
     let recorded = ["NOGROUP", "CORRUPT", "DISKFULLSCRIPT", "ERR not executed"].map(|error| (error, true));
     for (error, settles) in recorded.into_iter().chain([("NEWCODE", false)]) {
@@ -202,7 +202,7 @@ fn a_result_settles_an_unknown_attempt() {
 }
 
 #[test]
-fn ack_moves_past_a_call_that_was_given_up() {
+fn the_ack_advances_past_an_abandoned_call() {
     let mut script = Script::with_session();
     script.write(1, "SET k 1");
     script.kill(&["a", "b", "c"]);
@@ -214,7 +214,7 @@ fn ack_moves_past_a_call_that_was_given_up() {
 }
 
 #[test]
-fn a_late_reply_to_a_call_that_ended_is_dropped() {
+fn a_late_reply_to_a_finished_call_is_dropped() {
     let mut options = options();
     options.hedge_after = Duration::from_secs(60);
     options.silence_max = Duration::from_secs(60);
@@ -228,7 +228,7 @@ fn a_late_reply_to_a_call_that_ended_is_dropped() {
 }
 
 #[test]
-fn an_expired_session_is_replaced_for_calls_not_executed() {
+fn unexecuted_calls_move_from_an_expired_session_to_a_new_one() {
     let mut script = Script::with_session();
     script.write(1, "SET k 1");
     script.write(2, "SET k 2");
@@ -253,7 +253,7 @@ fn an_expired_session_is_replaced_for_calls_not_executed() {
 }
 
 #[test]
-fn an_attempt_of_an_expired_session_is_never_retried() {
+fn a_write_sent_in_an_expired_session_is_never_retried() {
     let mut script = Script::with_session();
     script.write(1, "SET k 1");
     script.write(2, "SET k 2");
@@ -329,7 +329,7 @@ fn reads_are_retried_freely_and_never_unknown() {
 }
 
 #[test]
-fn pauses_between_attempts_to_connect_double() {
+fn the_reconnect_delay_doubles_after_each_attempt() {
     let mut script = Script::new(options(), 0);
     script.set(&["a", "b", "c"], Listener::Refusing);
     script.read(1, "GET k");
@@ -359,7 +359,7 @@ fn a_missing_password_sends_a_call_to_another_server() {
 }
 
 #[test]
-fn a_full_server_does_not_refuse_the_password() {
+fn a_full_server_is_not_mistaken_for_a_wrong_password() {
     let mut script = Script::new(options(), 0);
     script.set(&["a", "b", "c"], Listener::AuthFails("ERR max number of clients reached"));
     assert_eq!(script.read(1, "GET k"), NOTHING);
@@ -368,14 +368,14 @@ fn a_full_server_does_not_refuse_the_password() {
 }
 
 #[test]
-fn a_reply_without_a_request_ends_the_connection() {
+fn an_unsolicited_reply_closes_the_connection() {
     let mut script = Script::with_session();
     assert_eq!(script.reply("a", Reply::Ok), ["disconnect a"]);
     assert_eq!(script.read(1, "GET k"), ["b < GET k"]);
 }
 
 #[test]
-fn events_of_a_lost_connection_are_ignored() {
+fn events_from_a_lost_connection_are_ignored() {
     let mut script = Script::with_session();
     let old = script.connections["a"];
     script.write(1, "SET k 1");

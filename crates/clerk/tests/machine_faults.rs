@@ -20,7 +20,7 @@ use pontoon_resp::{Parsed, Reply, RequestLimits, RequestParser};
 const WINDOW: u64 = 8;
 
 #[test]
-fn every_outcome_is_true_and_comes_in_time() {
+fn every_outcome_is_accurate_and_arrives_in_time() {
     let seeds = match std::env::var("CLERK_SEED") {
         Ok(seed) => seed.parse().map(|seed: u64| seed..seed + 1).expect("CLERK_SEED is a number"),
         Err(_) => 0..400,
@@ -405,7 +405,7 @@ impl Cluster {
 }
 
 #[test]
-fn one_seed_decides_the_same_every_time() {
+fn a_run_is_deterministic_for_a_given_seed() {
     let lines = |world: World| -> BTreeSet<String> {
         world.outcomes.iter().map(|(call, outcome)| format!("{call} {outcome:?}")).collect()
     };

@@ -39,7 +39,7 @@ fn learned(script: &mut Script) -> Vec<String> {
 }
 
 #[test]
-fn members_are_learned_behind_any_alias() {
+fn members_are_discovered_through_any_alias() {
     let mut script = script_with(members(&[(1, "a.internal:1"), (2, "b:1")]));
     script.set(&["a.internal:1"], Listener::Refusing);
     script.kill(&["a:1"]);
@@ -77,7 +77,7 @@ fn a_server_of_another_cluster_gets_no_request() {
 }
 
 #[test]
-fn given_servers_that_disagree_never_serve() {
+fn seed_servers_that_disagree_are_never_used() {
     let mut script = Script::new(options(), 0);
     script.set(&["c"], Listener::Of("staging"));
     let error = "the configured servers belong to different clusters (a to ours, b to ours, c to staging)";
@@ -88,7 +88,7 @@ fn given_servers_that_disagree_never_serve() {
 }
 
 #[test]
-fn an_id_in_the_options_chooses_the_cluster() {
+fn a_configured_id_selects_the_cluster() {
     let mut script = Script::new(ClerkOptions { cluster_id: Some("staging".to_string()), ..options() }, 0);
     script.set(&["c"], Listener::Of("staging"));
     assert_eq!(script.read(1, "GET k"), ["disconnect a", "disconnect b", "c < GET k"]);
@@ -122,7 +122,7 @@ fn a_reply_without_members_changes_nothing() {
 }
 
 #[test]
-fn a_refused_question_for_the_members_is_retried() {
+fn a_refused_member_list_request_is_retried() {
     let mut script = script_with(Reply::Error("NOPERM".into()));
     script.pass(5_000);
     list(&mut script, 1, members(&[(1, "a:1"), (2, "b:1")]));

@@ -65,7 +65,7 @@ fn finish_in_new_shard(script: &mut Script, lines: &[String]) {
 }
 
 #[test]
-fn a_moved_write_goes_on_in_a_session_of_its_new_shard() {
+fn a_moved_write_continues_in_a_session_on_its_new_shard() {
     let mut script = write_before_a_split();
     assert_eq!(script.error("a:1", MOVED), ["a:1 < PONTOON SHARDS"]);
     let parent = script.connections["a:1"];
@@ -110,7 +110,7 @@ fn moved_proves_nothing_if_the_server_is_stopping() {
 }
 
 #[test]
-fn a_server_of_another_shard_only_gives_the_map() {
+fn a_server_in_another_shard_only_provides_the_slot_map() {
     let mut script = given("x:1");
     split(&mut script);
     assert_eq!(script.read(1, "GET bar"), ["x:1 < PONTOON SHARDS"]);
@@ -124,7 +124,7 @@ fn a_server_of_another_shard_only_gives_the_map() {
 }
 
 #[test]
-fn a_dead_shard_holds_up_no_call_of_another() {
+fn a_dead_shard_does_not_delay_calls_to_other_shards() {
     let mut script = given("x:1");
     split(&mut script);
     script.set(&["a:1"], Listener::Refusing);
@@ -134,7 +134,7 @@ fn a_dead_shard_holds_up_no_call_of_another() {
 }
 
 #[test]
-fn an_idle_shard_names_the_new_servers_of_another() {
+fn an_idle_shard_reports_another_shards_new_servers() {
     let mut script = given("a:1");
     split(&mut script);
     script.set(&["b:1"], Listener::OfShard(0, 8191));
@@ -174,7 +174,7 @@ fn an_idle_shard_asks_its_servers_for_the_map_in_turn() {
 }
 
 #[test]
-fn a_server_that_waits_for_a_split_gets_no_call() {
+fn a_server_awaiting_a_split_receives_no_calls() {
     let mut script = given("x:1");
     script.set(&["x:1"], Listener::ForSplit);
     assert_eq!(script.read(1, "GET foo"), ["x:1 < PONTOON SHARDS"]);

@@ -6,7 +6,7 @@ use pontoon_resp::Reply;
 use crate::script::{Listener, NOTHING, Script, options, session_id};
 
 #[test]
-fn after_a_silence_another_server_gets_the_requests_too() {
+fn requests_to_a_silent_server_are_also_sent_to_another() {
     let mut script = Script::with_session();
     script.write(1, "SET k 1");
     script.read(2, "GET k");
@@ -30,7 +30,7 @@ fn a_lone_slow_server_gets_each_request_once() {
 }
 
 #[test]
-fn a_server_is_not_silent_while_bytes_pass() {
+fn a_server_is_not_silent_while_data_is_flowing() {
     let mut script = Script::with_session();
     script.read(1, "GET film");
     for _ in 0..4 {
@@ -41,7 +41,7 @@ fn a_server_is_not_silent_while_bytes_pass() {
 }
 
 #[test]
-fn a_server_that_was_silent_gets_no_request_twice() {
+fn a_silent_server_never_receives_a_request_twice() {
     let mut script = Script::with_session();
     script.write(1, "SET k 1");
     script.kill(&["b", "c"]);
@@ -51,7 +51,7 @@ fn a_server_that_was_silent_gets_no_request_twice() {
 }
 
 #[test]
-fn a_connection_that_stays_silent_is_given_up() {
+fn a_connection_that_stays_silent_is_dropped() {
     let mut script = Script::with_session();
     script.read(1, "GET k");
     assert_eq!(script.pass(3_000), ["b < GET k"]);
@@ -73,7 +73,7 @@ fn a_second_session_is_closed() {
 }
 
 #[test]
-fn a_refusal_stands_if_another_attempt_has_no_time() {
+fn a_refusal_is_final_if_there_is_no_time_to_retry() {
     let mut script = Script::with_session();
     script.write(1, "SET k 1");
     script.kill(&["b", "c"]);
@@ -90,7 +90,7 @@ fn closing_does_not_wait_for_silent_servers() {
 }
 
 #[test]
-fn a_slow_server_that_replies_is_not_given_up() {
+fn a_slow_server_that_still_replies_is_not_dropped() {
     let mut script = Script::with_session();
     for call in 1..=4 {
         script.write(call, "SET k v");
@@ -102,7 +102,7 @@ fn a_slow_server_that_replies_is_not_given_up() {
 }
 
 #[test]
-fn an_abandoned_write_gives_up_its_number() {
+fn an_abandoned_write_releases_its_sequence_number() {
     let mut script = Script::with_session();
     script.write(1, "SET k old");
     assert_eq!(script.abandon(1), ["1: unknown"]);

@@ -449,7 +449,7 @@ mod tests {
     }
 
     #[test]
-    fn a_usage_error_has_one_line() {
+    fn a_usage_error_fits_on_one_line() {
         for args in [
             vec!["pontoon", "serve", "--dta", "x"],
             vec!["pontoon", "put", "key"],

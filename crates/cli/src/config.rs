@@ -154,7 +154,7 @@ mod tests {
     }
 
     #[test]
-    fn clients_on_a_network_need_a_password_or_insecure() {
+    fn remote_clients_require_a_password_or_the_insecure_flag() {
         let accepted = |line: &str| load(flags(&format!("--data d {line}")), None).is_ok();
         let password = file("p");
         assert!(!accepted("--listen 0.0.0.0:7001"));
@@ -181,7 +181,7 @@ mod tests {
     }
 
     #[test]
-    fn a_flag_for_the_secret_overrides_the_secret_in_the_file() {
+    fn the_secret_flag_overrides_the_configuration_file() {
         let (secret, file) = (file("0123456789abcdef"), file("data = 'd'\nsecret = 'another one'\n"));
         let line = format!("--secret-file {}", secret.path().display());
         let settings = load(flags(&line), Some(file.path())).unwrap().settings;
@@ -189,7 +189,7 @@ mod tests {
     }
 
     #[test]
-    fn the_line_break_of_a_secret_file_does_not_count() {
+    fn a_trailing_newline_in_a_secret_file_is_ignored() {
         let secret = file("0123456789abcdef\n");
         let settings = load(flags(&format!("--data d --secret-file {}", secret.path().display())), None)
             .unwrap()
@@ -239,7 +239,7 @@ mod tests {
     }
 
     #[test]
-    fn a_cluster_of_one_can_have_any_id() {
+    fn a_single_server_cluster_can_use_any_id() {
         let settings = load(flags("--data d --id 7 --peer-listen 127.0.0.1:9"), None).unwrap().settings;
         assert_eq!(settings.node, NodeId(7));
         assert_eq!(settings.cluster.initial_members, [(NodeId(7), String::new())].into());

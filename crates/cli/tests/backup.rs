@@ -79,7 +79,7 @@ fn fill(cluster: &Cluster, keys: usize) {
 }
 
 #[test]
-fn a_backup_under_load_has_the_state_of_its_entry() {
+fn a_backup_under_load_is_consistent_with_its_log_entry() {
     let cluster = Cluster::start(3, &["--tick-ms", "10"]);
     fill(&cluster, 300);
     let servers = cluster.addresses().join(",");
@@ -141,7 +141,7 @@ fn a_backup_under_load_has_the_state_of_its_entry() {
 }
 
 #[test]
-fn a_restored_cluster_is_told_apart_from_the_old_one() {
+fn a_restored_cluster_is_distinguishable_from_the_old_one() {
     let cluster = Cluster::start(1, &[]);
     let old = &cluster.address(1);
     let (file, data) = (cluster.path("a.backup"), cluster.path("restored"));
@@ -206,7 +206,7 @@ fn only_a_stored_backup_counts_as_the_last_one() {
 }
 
 #[test]
-fn a_backup_replaces_no_device() {
+fn a_backup_never_replaces_a_device_file() {
     let mut backup = pontoon(&["backup", "/dev/stdin", "--servers", "127.0.0.1:1"]);
     let said = Ended::of(backup.stdin(Stdio::piped())).stderr;
     assert!(said.contains("/dev/stdin isn't a regular file"), "{said}");
@@ -260,7 +260,7 @@ fn the_last_server_is_recovered_only_if_the_others_are_gone() {
 }
 
 #[test]
-fn a_survivor_is_backed_up_only_if_a_loss_is_accepted() {
+fn backing_up_a_survivor_requires_accepting_data_loss() {
     let mut cluster = Cluster::start(3, &[]);
     fill(&cluster, 3);
     cluster.await_caught_up(1);
@@ -295,7 +295,7 @@ fn a_backup_is_verified_from_a_pipe() {
 }
 
 #[test]
-fn each_restore_and_recovery_renews_the_cluster_id() {
+fn every_restore_and_recovery_assigns_a_new_cluster_id() {
     let id_of = |server: &SingleServer| {
         assert_eq!(server.call(&["SET", "k", "v"]), Reply::Ok);
         let Reply::Array(ids) = server.call(&["PONTOON", "ID"]) else { panic!("no ids") };
@@ -324,7 +324,7 @@ fn each_restore_and_recovery_renews_the_cluster_id() {
 }
 
 #[test]
-fn a_backup_needs_servers_of_one_cluster_or_its_id() {
+fn a_backup_from_mixed_clusters_requires_a_cluster_id() {
     let [own, other] = [(); 2].map(|()| Cluster::start(1, &[]));
     fill(&own, 1);
     fill(&other, 1);

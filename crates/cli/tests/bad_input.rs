@@ -40,7 +40,7 @@ fn assert_contains(message: &str, parts: &[&str]) {
 const THREE: &str = "1=127.0.0.1:8001,2=127.0.0.1:8002,3=127.0.0.1:8003";
 
 #[test]
-fn unknown_commands_and_flags_are_named() {
+fn unknown_commands_and_flags_are_reported() {
     assert_contains(&refusal(&mut pontoon(&["sreve"])), &["'sreve'", "serve"]);
     assert_contains(&serve_refusal(&["--lisen", "127.0.0.1:1"]), &["'--lisen'", "--listen"]);
     assert_contains(&refusal(&mut pontoon(&["up", "--siz", "3"])), &["'--siz'", "--size"]);
@@ -48,14 +48,14 @@ fn unknown_commands_and_flags_are_named() {
 }
 
 #[test]
-fn missing_arguments_are_named() {
+fn missing_arguments_are_reported() {
     assert_contains(&refusal(&mut pontoon(&["put", "key"])), &["<VALUE>"]);
     assert_contains(&refusal(&mut pontoon(&["del"])), &["<KEY>"]);
     assert_contains(&refusal(&mut pontoon(&["serve"])), &["--data"]);
 }
 
 #[test]
-fn a_bad_database_setting_is_told_the_choices() {
+fn a_bad_database_setting_error_lists_the_choices() {
     for (name, value, choices) in crate::databases::BAD_SETTINGS {
         assert_contains(&serve_refusal(&[&format!("--{name}"), value]), &[name, choices]);
         assert_contains(&file_refusal(&format!("{name} = '{value}'")), &[name, choices]);
@@ -64,12 +64,12 @@ fn a_bad_database_setting_is_told_the_choices() {
 }
 
 #[test]
-fn an_unknown_setting_in_a_file_is_named() {
+fn an_unknown_setting_in_a_file_is_reported() {
     assert_contains(&file_refusal("id = 1\nlisen = \"127.0.0.1:1\"\n"), &["pontoon.toml", "\"lisen\""]);
 }
 
 #[test]
-fn a_wrong_value_in_a_file_is_named_with_its_line() {
+fn an_invalid_value_in_a_file_is_reported_with_its_line() {
     assert_contains(&file_refusal("id = 1\nrequest-timeout = \"5\"\n"), &["pontoon.toml, line 2", "500ms"]);
     assert_contains(&file_refusal("id = \"one\"\n"), &["pontoon.toml, line 1"]);
     assert_contains(&file_refusal("id 1\n"), &["pontoon.toml, line 1"]);
@@ -77,18 +77,18 @@ fn a_wrong_value_in_a_file_is_named_with_its_line() {
 }
 
 #[test]
-fn a_missing_configuration_file_is_named() {
+fn a_missing_configuration_file_is_reported() {
     assert_contains(&serve_refusal(&["--config", "/nowhere/pontoon.toml"]), &["/nowhere/pontoon.toml"]);
 }
 
 #[test]
-fn a_wrong_value_in_the_environment_is_named() {
+fn an_invalid_value_in_the_environment_is_reported() {
     let message = refusal(pontoon(&["serve", "--data", "/nowhere/data"]).env("PONTOON_TICK_MS", "fast"));
     assert_contains(&message, &["'fast'", "--tick-ms"]);
 }
 
 #[test]
-fn a_bad_cluster_is_refused() {
+fn an_invalid_cluster_configuration_is_refused() {
     assert_contains(&serve_refusal(&["--id", "1", "--cluster", "1"]), &["ID=HOST:PORT"]);
     assert_contains(
         &serve_refusal(&["--id", "1", "--cluster", "1=a:1,1=b:1"]),
@@ -100,7 +100,7 @@ fn a_bad_cluster_is_refused() {
 }
 
 #[test]
-fn a_cluster_that_others_can_reach_needs_a_secret() {
+fn a_remotely_reachable_cluster_needs_a_secret() {
     let args =
         ["--id", "1", "--peer-listen", "127.0.0.1:8001", "--cluster", "1=127.0.0.1:8001,2=10.0.0.2:8001"];
     assert_contains(&serve_refusal(&args), &["member 2", "10.0.0.2:8001", "--secret-file"]);
@@ -109,7 +109,7 @@ fn a_cluster_that_others_can_reach_needs_a_secret() {
 }
 
 #[test]
-fn clients_on_a_network_need_a_password() {
+fn remote_clients_need_a_password() {
     assert_contains(
         &serve_refusal(&["--listen", "0.0.0.0:0"]),
         &["--listen 0.0.0.0:0", "--password-file", "--insecure"],
@@ -117,7 +117,7 @@ fn clients_on_a_network_need_a_password() {
 }
 
 #[test]
-fn settings_out_of_range_are_named_with_the_range() {
+fn an_out_of_range_setting_is_reported_with_its_range() {
     for (flag, value, range) in [
         ("--id", "0", "from 1"),
         ("--tick-ms", "0", "from 1 to 1000"),
@@ -138,7 +138,7 @@ fn settings_out_of_range_are_named_with_the_range() {
 }
 
 #[test]
-fn a_secret_is_given_once_and_can_be_read() {
+fn a_secret_must_be_given_once_and_be_readable() {
     assert_contains(
         &file_refusal("secret = 'a'\nsecret-file = 'b'\n"),
         &["secret (or PONTOON_SECRET) and --secret-file"],
@@ -150,7 +150,7 @@ fn a_secret_is_given_once_and_can_be_read() {
 }
 
 #[test]
-fn a_secret_can_be_a_credential_of_systemd() {
+fn a_secret_can_be_a_systemd_credential() {
     let credentials = tempfile::tempdir().unwrap();
     fs::write(credentials.path().join("secret"), "short").unwrap();
     let message = refusal(
@@ -166,7 +166,7 @@ fn a_pipe_cannot_be_verified() {
 }
 
 #[test]
-fn a_server_without_its_port_creates_no_files() {
+fn a_server_whose_port_is_taken_creates_no_files() {
     let (_held, port) = used_port();
     let dir = tempfile::tempdir().unwrap();
     let data = dir.path().join("data");
@@ -182,7 +182,7 @@ fn a_server_without_its_port_creates_no_files() {
 }
 
 #[test]
-fn a_cluster_without_its_ports_creates_no_files() {
+fn a_cluster_whose_ports_are_taken_creates_no_files() {
     let (_held, port) = used_port();
     let dir = tempfile::tempdir().unwrap();
     let data = dir.path().join("cluster");
@@ -200,14 +200,14 @@ fn a_cluster_without_its_ports_creates_no_files() {
 }
 
 #[test]
-fn a_directory_without_permission_is_named() {
+fn an_inaccessible_directory_is_reported() {
     let port = free_port().to_string();
     let message = refusal(&mut pontoon(&["up", "--dir", "/proc/pontoon", "--size", "1", "--port", &port]));
     assert_contains(&message, &["/proc/pontoon", "--dir"]);
 }
 
 #[test]
-fn clients_need_well_formed_servers_and_times() {
+fn clients_reject_malformed_addresses_and_durations() {
     assert_contains(&refusal(&mut pontoon(&["get", "k", "--servers", "nowhere"])), &["HOST:PORT"]);
     assert_contains(&refusal(&mut pontoon(&["get", "k", "--timeout", "5"])), &["500ms"]);
 }
@@ -233,14 +233,14 @@ fn the_status_of_a_stopped_cluster_is_a_table() {
 }
 
 #[test]
-fn set_points_to_put_and_to_config() {
+fn set_suggests_put_and_config() {
     let output = pontoon(&["set", "greeting", "hello"]).output().unwrap();
     assert_eq!(output.status.code(), Some(1));
     assert_contains(&String::from_utf8(output.stderr).unwrap(), &["pontoon put KEY VALUE", "pontoon config"]);
 }
 
 #[test]
-fn keep_and_retention_point_to_each_other() {
+fn keep_and_retention_suggest_each_other() {
     for (args, flag) in [
         (["archive", "unused", "--keep", "7d"], "--retention TIME"),
         (["backup", "unused", "--retention", "7d"], "--keep N"),
@@ -262,7 +262,7 @@ fn help_and_version_exit_with_success() {
 }
 
 #[test]
-fn the_defaults_in_the_help_are_those_of_the_server() {
+fn the_defaults_in_the_help_match_the_server() {
     let output = pontoon(&["serve", "--help"]).output().unwrap();
     let help = String::from_utf8(output.stdout).unwrap().split_whitespace().collect::<Vec<_>>().join(" ");
     let defaults = pontoon_server::Settings::new(pontoon_kv::NodeId(1), Path::new("data").to_path_buf());
@@ -332,7 +332,7 @@ fn used_port() -> (TcpListener, u16) {
 }
 
 #[test]
-fn an_error_hides_the_login_of_a_url() {
+fn an_error_hides_the_credentials_in_a_url() {
     let message = refusal(pontoon(&["proxy"]).env("PONTOON_SERVERS", "redis://shop:se@same@127.0.0.1:6379"));
     assert!(message.contains("://***@127.0.0.1") && !message.contains("same@"), "{message}");
 }

@@ -33,7 +33,7 @@ fn assert_consistent(report: &Value) {
 }
 
 #[test]
-fn the_report_of_each_kind_of_load_is_consistent() {
+fn the_report_is_consistent_for_every_workload() {
     let cluster = Cluster::start(3, &[]);
     let length =
         |cluster: &Cluster, key: u64| match cluster.connect(1).call(&["STRLEN", &format!("key:{key:012}")]) {
@@ -72,7 +72,7 @@ fn requests_that_never_started_are_reported() {
 }
 
 #[test]
-fn a_failed_measurement_has_a_message_of_one_line() {
+fn a_failed_benchmark_prints_a_one_line_error() {
     let cluster = Cluster::start(1, &[]);
     let (address, unused) = (cluster.address(1), free_port());
     for (flags, sentence) in [

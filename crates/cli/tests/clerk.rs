@@ -107,7 +107,7 @@ async fn commands_take_effect_once_when_the_leader_is_killed() {
 }
 
 #[tokio::test]
-async fn no_error_of_a_script_is_taken_for_a_refusal() {
+async fn a_script_error_is_never_mistaken_for_a_refusal() {
     let cluster = Cluster::start(1, &[]);
     let clerk = clerk(cluster.addresses());
     let body = "redis.call('INCR', KEYS[1]) return {err = ARGV[1]}";
@@ -165,7 +165,7 @@ async fn a_wrong_or_unsupported_command_is_rejected() {
 }
 
 #[tokio::test]
-async fn typed_calls_and_conditions_have_the_results_of_redis() {
+async fn typed_calls_and_conditions_behave_as_in_redis() {
     let cluster = Cluster::start(1, &[]);
     let clerk = clerk(cluster.addresses());
     assert_eq!(clerk.incr_by("number", -5).await, Ok(-5));

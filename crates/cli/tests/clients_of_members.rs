@@ -6,7 +6,7 @@ use crate::support::{Cluster, Connection, array, bulk, eventually, text, wait_un
 
 /// One of two voters is never out of service, so it closes no connection.
 #[test]
-fn a_server_that_cannot_read_empties_the_caches() {
+fn a_server_that_cannot_serve_reads_flushes_client_caches() {
     let mut cluster = Cluster::start(2, &["--request-timeout", "1s"]);
     cluster.await_leader();
     let mut caching = cluster.connect(1);
@@ -17,7 +17,7 @@ fn a_server_that_cannot_read_empties_the_caches() {
 }
 
 #[test]
-fn a_client_waits_through_a_change_of_leaders() {
+fn a_blocked_client_survives_a_leader_change() {
     let mut cluster = Cluster::start(3, &[]);
     let leader = cluster.await_leader();
     let [waits_at, pushes_at] = [1, 2].map(|next| (leader + next - 1) % 3 + 1);
@@ -34,7 +34,7 @@ fn a_client_waits_through_a_change_of_leaders() {
 }
 
 #[test]
-fn a_client_of_sentinels_finds_each_new_leader() {
+fn a_sentinel_client_finds_each_new_leader() {
     let mut cluster = Cluster::start(3, &[]);
     let leader = cluster.await_leader();
     let follower = leader % 3 + 1;

@@ -43,7 +43,7 @@ fn each_new_leader_is_the_master_of_all_slots() {
 }
 
 #[test]
-fn the_mode_is_off_until_an_operator_sets_it() {
+fn cluster_mode_is_off_until_an_operator_enables_it() {
     let cluster = Cluster::start(1, &[]);
     let mut client = cluster.connect(1);
     assert!(matches!(client.call(&["CLUSTER", "SLOTS"]), Reply::Error(_)));
@@ -133,7 +133,7 @@ fn a_strict_server_redirects_its_clients_before_it_stops() {
 
 /// The tag `{b}` has the slot 3300, and `{a}` has 15495.
 #[test]
-fn clients_that_wait_learn_that_their_slot_has_left() {
+fn blocked_clients_learn_that_their_slot_has_moved() {
     let mut cluster = Cluster::start_some(1, 2, &["--cluster-mode", "strict"]);
     let [mut blocked, mut stays, mut subscriber, mut watcher, mut cache] =
         [(); 5].map(|()| cluster.connect(1));

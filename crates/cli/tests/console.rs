@@ -112,7 +112,7 @@ fn patient_server(flags: &[&str]) -> Cluster {
 }
 
 #[test]
-fn the_console_has_strict_headers_and_knows_its_names() {
+fn the_console_sets_strict_headers_and_checks_the_host_name() {
     let cluster = patient_server(&["--admin-names", "db.example"]);
     let browser = Browser::of(&cluster, 1);
     for (path, media_type) in
@@ -138,7 +138,7 @@ fn the_console_has_strict_headers_and_knows_its_names() {
 }
 
 #[test]
-fn a_session_ends_with_a_logout_its_password_or_its_user() {
+fn logout_a_password_change_or_user_removal_ends_a_session() {
     let cluster = patient_server(&[]);
     let (mut root, stranger) = (cluster.connect(1), Browser::of(&cluster, 1));
     assert_eq!(
@@ -214,7 +214,7 @@ fn a_user_without_permissions_sees_no_key_by_any_route() {
 }
 
 #[test]
-fn the_pages_of_each_type_have_each_element_once() {
+fn paging_returns_each_element_once_for_every_type() {
     let cluster = patient_server(&[]);
     let (mut client, browser) = (cluster.connect(1), Browser::of(&cluster, 1));
     let script = "redis.call('JSON.MSET', 'array', '$', '[]', 'object', '$', '{}', 'scalar', '$', '1') \
@@ -258,7 +258,7 @@ fn the_pages_of_each_type_have_each_element_once() {
 }
 
 #[test]
-fn a_page_of_large_elements_is_short_and_says_what_is_cut() {
+fn a_page_of_large_elements_is_short_and_marks_truncation() {
     let cluster = patient_server(&[]);
     let (mut client, browser) = (cluster.connect(1), Browser::of(&cluster, 1));
     let script = "local fields = {} \
@@ -278,7 +278,7 @@ fn a_page_of_large_elements_is_short_and_says_what_is_cut() {
 }
 
 #[test]
-fn the_cluster_page_has_settings_users_and_the_import() {
+fn the_cluster_page_shows_settings_users_and_the_import() {
     let cluster = patient_server(&[]);
     let (mut client, browser) = (cluster.connect(1), Browser::of(&cluster, 1));
     call(&mut client, "CONFIG SET key-bytes-max 1024");
@@ -294,7 +294,7 @@ fn the_cluster_page_has_settings_users_and_the_import() {
 }
 
 #[test]
-fn the_overview_shows_all_members_also_without_a_leader() {
+fn the_overview_shows_all_members_even_without_a_leader() {
     let mut cluster = Cluster::start(3, &[]);
     let browser = Browser::of(&cluster, 1);
     let await_overview = |holds: &dyn Fn(&Json) -> bool| {
@@ -336,7 +336,7 @@ fn with_a_certificate_the_console_speaks_tls() {
 }
 
 #[test]
-fn the_overview_has_shards_only_after_a_split() {
+fn the_overview_shows_shards_only_after_a_split() {
     let mut cluster = Cluster::start_some(1, 2, &[]);
     let shards =
         |cluster: &Cluster, id| Browser::of(cluster, id).get("/api/overview").json()["shards"].clone();
@@ -352,7 +352,7 @@ fn the_overview_has_shards_only_after_a_split() {
 }
 
 #[test]
-fn indexes_and_their_failures_are_shown_without_any_data() {
+fn indexes_and_their_failures_are_shown_without_leaking_data() {
     let cluster = patient_server(&[]);
     let (browser, mut client) = (Browser::of(&cluster, 1), cluster.connect(1));
     for line in ["SELECT 2", "FT.CREATE prices SCHEMA n NUMERIC", "HSET a n 1", "HSET hidden n hidden"] {

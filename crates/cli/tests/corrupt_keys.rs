@@ -52,7 +52,7 @@ fn begin(cluster: &mut Cluster) {
 }
 
 #[test]
-fn a_corrupt_key_is_reported_and_all_others_go_on() {
+fn a_corrupt_key_is_reported_and_other_keys_keep_working() {
     const NAMED: &str = "the key \"bad\" in database 0 has a corrupt value";
     let mut cluster = with_backup(|store| {
         let mut last_chunk = Bytes::new();

@@ -124,7 +124,7 @@ fn assert_not_served_corrupt(cluster: &Cluster, id: usize, n: usize) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn corruption_to_the_end_of_the_log_stops_the_server() {
+async fn corruption_at_the_end_of_the_log_stops_the_server() {
     let (mut cluster, clerk, down) = cluster_with_a_follower_down().await;
     let log = files(&cluster.data(down).join("log"), ".raftlog").pop().unwrap();
     let bytes = fs::read(&log).unwrap();

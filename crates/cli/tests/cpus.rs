@@ -67,7 +67,7 @@ keep(redis.call('ZRANGE', 'weighted', 0, -1, 'WITHSCORES'))
 ";
 
 #[test]
-fn members_compute_the_same_bytes() {
+fn members_compute_byte_identical_state() {
     let mut cluster = Cluster::stopped(3, 3, &["--request-timeout", "60s"]);
     (1..=2).for_each(|id| cluster.restart(id));
     if let Ok(command) = env::var("PONTOON_OTHER_BINARY") {

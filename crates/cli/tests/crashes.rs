@@ -51,7 +51,7 @@ async fn no_write_is_lost_when_all_servers_are_killed_under_load() {
 
 /// After a restart, a server repeats all work since the last flush.
 #[test]
-fn the_state_is_flushed_after_some_seconds_of_work() {
+fn the_state_is_flushed_after_a_few_seconds_of_work() {
     let cluster = Cluster::start(1, &[]);
     let (mut client, data) = (cluster.connect(1), cluster.data(1));
     let script = "for i = 1, 5e6 do end return redis.call('INCR', KEYS[1])";
@@ -96,7 +96,7 @@ async fn a_server_that_caught_up_by_snapshot_completes_a_majority() {
 /// `PONTOON_KILLS=20 cargo test --release -p pontoon-cli outage -- --nocapture`
 /// prints the times.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_median_outage_after_a_leaders_death_is_short() {
+async fn the_median_outage_after_a_leader_crash_is_short() {
     let kills: usize = std::env::var("PONTOON_KILLS").map_or(5, |kills| kills.parse().unwrap());
     let mut cluster = Cluster::start(3, &[]);
     let clerk = clerk(&cluster);

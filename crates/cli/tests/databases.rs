@@ -34,7 +34,7 @@ fn get_json(cluster: &Cluster, path: &str) -> Json {
 }
 
 #[test]
-fn config_set_takes_sizes_and_names_the_choices() {
+fn config_set_accepts_sizes_and_lists_the_choices() {
     let cluster = Cluster::start(1, &FLAGS);
     let mut client = cluster.connect(1);
     for (name, value, choices) in BAD_SETTINGS {
@@ -51,7 +51,7 @@ fn config_set_takes_sizes_and_names_the_choices() {
 }
 
 #[test]
-fn lists_of_settings_omit_unchanged_databases() {
+fn setting_lists_omit_unchanged_databases() {
     let cluster = Cluster::start(1, &FLAGS);
     cluster.run(&["config", "db15-bytes-max", "2GiB"]).expect(0, &["db15-bytes-max = 2GiB\n"]);
     cluster.run(&["config", "db0-eviction"]).expect(0, &["db0-eviction = noeviction\n"]);

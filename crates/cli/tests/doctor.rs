@@ -14,14 +14,14 @@ fn await_line(cluster: &Cluster, [at, asked]: [usize; 2], command: &str, parts: 
 }
 
 #[test]
-fn the_doctor_mentions_an_open_import() {
+fn the_doctor_mentions_an_unfinished_import() {
     let cluster = Cluster::start(1, &["--request-timeout", "1m"]);
     cluster.connect(1).call(&["IMPORT", "BEGIN", "0", "first", "old:6379"]);
     await_line(&cluster, [1, 1], "doctor", &["an import of old:6379 is open"]);
 }
 
 #[test]
-fn slow_disks_are_named_with_their_servers() {
+fn slow_disks_are_reported_with_their_servers() {
     let mut cluster = Cluster::stopped(3, 3, &[]);
     cluster.restart(1);
     cluster.set_flags(&["--fault-fsync-delay-ms", "100"]);
@@ -35,7 +35,7 @@ fn slow_disks_are_named_with_their_servers() {
 }
 
 #[test]
-fn a_crash_and_its_election_are_named_but_no_orderly_stop() {
+fn a_crash_and_its_election_are_reported_but_not_a_clean_stop() {
     let mut cluster = Cluster::start(3, &[]);
     let leader = cluster.await_leader();
     let (asked, stopped) = (leader % 3 + 1, (leader + 1) % 3 + 1);

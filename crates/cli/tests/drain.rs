@@ -65,7 +65,7 @@ fn a_rolling_restart_leaves_no_outcome_unknown() {
 }
 
 #[test]
-fn a_stopping_server_names_a_ready_one_and_serves_meanwhile() {
+fn a_stopping_server_names_a_successor_and_keeps_serving() {
     let mut cluster = Cluster::start(3, &[]);
     let mut client = cluster.connect(1);
     let all_are_ready = || matches!(client.call(&["PONTOON", "READY"]), Reply::Array(all) if all.len() == 3);
@@ -98,7 +98,7 @@ fn all_servers_are_drained_one_after_the_other() {
 }
 
 #[test]
-fn a_server_without_which_requests_would_fail_keeps_running() {
+fn a_server_keeps_running_if_requests_would_fail_without_it() {
     let mut cluster = Cluster::start(3, &[]);
     await_all(&cluster);
     cluster.kill(3);
@@ -127,7 +127,7 @@ fn a_server_that_moves_during_the_wait_is_stopped() {
 }
 
 #[test]
-fn a_server_at_the_address_of_another_is_not_stopped() {
+fn a_different_server_at_the_same_address_is_not_stopped() {
     let mut cluster = Cluster::start(3, &[]);
     await_all(&cluster);
     cluster.terminate(3);
@@ -141,7 +141,7 @@ fn a_server_at_the_address_of_another_is_not_stopped() {
 }
 
 #[test]
-fn a_server_that_hangs_does_not_keep_others_from_answering() {
+fn a_hung_server_does_not_keep_others_from_answering() {
     let cluster = Cluster::start(1, &[]);
     let hanging = TcpListener::bind("127.0.0.1:0").unwrap();
     let servers = format!("{},{}", hanging.local_addr().unwrap(), cluster.address(1));
@@ -150,7 +150,7 @@ fn a_server_that_hangs_does_not_keep_others_from_answering() {
 
 /// A server with TLS does that if it has too many clients.
 #[test]
-fn a_server_that_refuses_the_connection_has_not_stopped() {
+fn a_refused_connection_does_not_prove_that_a_server_stopped() {
     let _watchdog = pontoon_watchdog::Watchdog::start();
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let address = listener.local_addr().unwrap().to_string();
@@ -177,7 +177,7 @@ fn a_server_that_refuses_the_connection_has_not_stopped() {
 }
 
 #[test]
-fn a_dead_address_gets_no_share_of_a_long_timeout() {
+fn a_dead_address_does_not_use_up_a_long_timeout() {
     let cluster = Cluster::start(1, &[]);
     // Linux drops attempts to connect while a listener's queue is full.
     let gone = Socket::new(Domain::IPV4, Type::STREAM, None).unwrap();

@@ -39,7 +39,7 @@ fn writes_are_refused_only_while_no_majority_has_space() {
 }
 
 #[test]
-fn writes_return_after_clients_have_deleted_data() {
+fn writes_resume_after_clients_delete_data() {
     let Some(cluster) = cluster_on_small_disks(1) else { return };
     store_large_values(&cluster, 150);
     set_free_space(&cluster, 1, 900 * MIB);
@@ -52,7 +52,7 @@ fn writes_return_after_clients_have_deleted_data() {
 }
 
 #[test]
-fn writes_return_after_few_large_values_are_deleted() {
+fn writes_resume_after_a_few_large_values_are_deleted() {
     let Some(cluster) = cluster_on_small_disks(1) else { return };
     store_keys(&cluster, 100_000, "");
     store_large_values(&cluster, 80);

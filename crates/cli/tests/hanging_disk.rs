@@ -51,7 +51,7 @@ fn a_server_stops_in_time_while_its_disk_hangs() {
 }
 
 #[test]
-fn a_server_that_fails_does_not_drain() {
+fn a_failing_server_does_not_drain() {
     let flags = ["--fault-hang-file", "hang", "--disk-timeout", "3s", "--drain-time", "1m"];
     let mut cluster = Cluster::start(1, &flags);
     File::create(cluster.path("data-1/hang")).unwrap();

@@ -31,7 +31,7 @@ fn executions(cluster: &Cluster, leader: usize, port: u16) -> i64 {
 }
 
 #[test]
-fn the_proxy_collects_no_copies_in_an_outage() {
+fn retries_do_not_pile_up_in_the_proxy_during_an_outage() {
     let cluster = Cluster::start(3, &[]);
     let leader = cluster.await_leader();
     let proxy = Proxy::start(&cluster, &[]);
@@ -39,7 +39,7 @@ fn the_proxy_collects_no_copies_in_an_outage() {
 }
 
 #[test]
-fn a_server_collects_no_copies_in_an_outage() {
+fn retries_do_not_pile_up_in_a_server_during_an_outage() {
     let cluster = Cluster::start(3, &[]);
     let leader = cluster.await_leader();
     let count = executions(&cluster, leader, cluster.port(leader));
@@ -47,7 +47,7 @@ fn a_server_collects_no_copies_in_an_outage() {
 }
 
 #[test]
-fn clients_that_close_at_once_get_their_writes_executed() {
+fn writes_are_executed_even_if_the_client_closes_at_once() {
     let cluster = Cluster::start(1, &[]);
     let proxy = Proxy::start(&cluster, &[]);
     for _ in 0..200 {

@@ -13,7 +13,7 @@ fn log_in(mut connection: Connection, login: &str) -> Connection {
 }
 
 #[test]
-fn no_user_sees_or_uses_the_session_of_another() {
+fn a_user_cannot_see_or_use_another_users_session() {
     let cluster = Cluster::start(1, &[]);
     let mut root = cluster.connect(1);
     assert_eq!(root.ask("ACL SETUSER shop on >sesame ~* +@all"), Reply::Ok);
@@ -48,7 +48,7 @@ fn revoking_a_user_ends_its_log_stream() {
 }
 
 #[test]
-fn a_login_at_the_proxy_evicts_an_idle_stranger() {
+fn a_proxy_login_evicts_an_idle_unauthenticated_client() {
     let cluster = Cluster::start(1, &[]);
     assert_eq!(cluster.connect(1).ask("ACL SETUSER default >sesame"), Reply::Ok);
     let password = cluster.path("password");
@@ -103,7 +103,7 @@ fn a_large_read_keeps_its_place_between_writes() {
 }
 
 #[test]
-fn links_share_a_socket_but_not_their_fate() {
+fn links_share_a_socket_but_fail_independently() {
     let cluster = Cluster::start(1, &[]);
     let proxy = Proxy::start(&cluster, &[]);
     let [mut first, mut second] = [proxy.connect(), proxy.connect()];
@@ -119,7 +119,7 @@ fn links_share_a_socket_but_not_their_fate() {
 }
 
 #[test]
-fn replies_that_wait_for_a_transport_evict_nobody() {
+fn replies_waiting_for_a_transport_cause_no_evictions() {
     let (_, files) = getrlimit(Resource::RLIMIT_NOFILE).unwrap();
     setrlimit(Resource::RLIMIT_NOFILE, files, files).unwrap();
     let cluster = Cluster::start(1, &["--memory-bytes", "256MiB"]);

@@ -41,14 +41,14 @@ fn a_server_works_when_its_log_cannot_be_written() {
 }
 
 #[test]
-fn a_server_works_without_a_reader_of_its_log() {
+fn a_server_works_when_nothing_reads_its_log() {
     let (reader, writer) = std::io::pipe().unwrap();
     drop(reader);
     assert_works(writer);
 }
 
 #[test]
-fn a_server_works_while_the_reader_of_its_log_stalls() {
+fn a_server_works_while_its_log_reader_is_stalled() {
     let (_reader, mut writer) = std::io::pipe().unwrap();
     fcntl(&writer, FcntlArg::F_SETFL(OFlag::O_NONBLOCK)).unwrap();
     let full = loop {
@@ -62,7 +62,7 @@ fn a_server_works_while_the_reader_of_its_log_stalls() {
 }
 
 #[test]
-fn a_log_in_json_has_an_object_in_each_line() {
+fn a_json_log_has_one_object_per_line() {
     let (directory, taken) =
         (tempfile::tempdir().unwrap(), std::net::TcpListener::bind("127.0.0.1:0").unwrap());
     let (data, admin) = (directory.path().to_str().unwrap(), taken.local_addr().unwrap().to_string());

@@ -63,7 +63,7 @@ async fn no_write_is_lost_while_a_cluster_grows_and_shrinks() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_clerk_outlives_the_server_that_it_was_given() {
+async fn a_clerk_outlives_its_seed_server() {
     let mut cluster = Cluster::start_some(1, 3, &[]);
     block_in_place(|| {
         cluster.join(2);
@@ -85,7 +85,7 @@ async fn a_clerk_outlives_the_server_that_it_was_given() {
 }
 
 #[test]
-fn clients_that_wait_at_a_removed_server_are_disconnected() {
+fn clients_blocked_on_a_removed_server_are_disconnected() {
     let cluster = Cluster::start(3, &[]);
     let [mut worker, mut subscriber] = [cluster.connect(3), cluster.connect(3)];
     subscriber.call(&["SUBSCRIBE", "news"]);
@@ -96,7 +96,7 @@ fn clients_that_wait_at_a_removed_server_are_disconnected() {
 }
 
 #[test]
-fn a_server_that_lost_its_disk_takes_a_new_place() {
+fn a_server_that_lost_its_disk_rejoins_as_a_new_member() {
     let mut cluster = Cluster::start(3, &[]);
     await_announcements(&cluster);
     cluster.connect(1).call(&["SET", "key", "value"]);
@@ -153,7 +153,7 @@ fn two_members_that_lost_their_disks_form_no_second_cluster() {
 }
 
 #[test]
-fn rolling_restarts_replace_the_secret() {
+fn the_secret_can_be_rotated_with_rolling_restarts() {
     let mut cluster = Cluster::start(3, &[]);
     let file = cluster.path("secret");
     for secrets in ["0123456789abcdef\nfedcba9876543210", "fedcba9876543210"] {
@@ -194,7 +194,7 @@ fn an_old_copy_of_a_data_directory_is_refused() {
 }
 
 #[test]
-fn a_cluster_on_a_network_begins_with_init() {
+fn a_networked_cluster_is_bootstrapped_with_init() {
     let (directory, _watchdog) = (tempfile::tempdir().unwrap(), Watchdog::start());
     let data = directory.path().join("data");
     let run = |args: &[&str]| Ended::of(pontoon(args).arg("--data").arg(&data));
@@ -214,7 +214,7 @@ fn a_cluster_on_a_network_begins_with_init() {
 }
 
 #[test]
-fn any_server_can_hand_leadership_to_any_other_one() {
+fn any_server_can_transfer_leadership_to_any_other() {
     let cluster = Cluster::start(3, &[]);
     let leader = cluster.await_leader();
     let [asked, next] = [1, 2].map(|distance| (leader + distance - 1) % 3 + 1);
@@ -230,7 +230,7 @@ fn any_server_can_hand_leadership_to_any_other_one() {
 }
 
 #[test]
-fn a_removal_names_the_server_for_which_it_waits() {
+fn a_removal_reports_which_server_it_is_waiting_for() {
     let mut cluster = Cluster::start(3, &[]);
     await_announcements(&cluster);
     cluster.kill(3);

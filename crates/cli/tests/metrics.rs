@@ -32,7 +32,7 @@ fn requests(metrics: &BTreeMap<String, f64>, command: &str) -> f64 {
 }
 
 #[test]
-fn metrics_agree_with_what_clients_have_counted() {
+fn metrics_agree_with_client_side_counts() {
     const CLIENTS: usize = 8;
     const REQUESTS: usize = 200;
     let cluster = Cluster::start(3, &[]);
@@ -65,7 +65,7 @@ fn metrics_agree_with_what_clients_have_counted() {
 
 /// The expiry is that of the certificate that expires first.
 #[test]
-fn a_metric_has_the_expiry_of_the_certificate() {
+fn a_metric_reports_the_certificate_expiry() {
     let directory = tempfile::tempdir().unwrap();
     let [certificate, key] = ["certificate.pem", "key.pem"].map(|name| directory.path().join(name));
     let pair = KeyPair::generate().unwrap();
@@ -83,7 +83,7 @@ fn a_metric_has_the_expiry_of_the_certificate() {
 }
 
 #[test]
-fn health_checks_tell_what_is_wrong() {
+fn health_checks_report_what_is_wrong() {
     let mut cluster = Cluster::start(3, &[]);
     let page = |cluster: &Cluster, path| http_get(cluster.admin_port(1), path);
     let await_page = |cluster: &Cluster, path, status, text: &str| {
@@ -147,7 +147,7 @@ fn the_dashboard_and_the_alerts_use_existing_metrics() {
 }
 
 #[test]
-fn info_has_the_fields_that_agents_for_redis_read() {
+fn info_has_the_fields_that_redis_monitoring_agents_read() {
     const COLLECTD: &str = "uptime_in_seconds connected_clients blocked_clients used_memory used_memory_lua \
         rdb_changes_since_last_save total_connections_received total_commands_processed \
         instantaneous_ops_per_sec expired_keys evicted_keys pubsub_channels pubsub_patterns connected_slaves \

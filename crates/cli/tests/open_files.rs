@@ -56,12 +56,12 @@ fn assert_works_with(server: &Limited, connections_max: usize) {
 }
 
 #[test]
-fn the_soft_limit_of_open_files_is_raised_for_clients() {
+fn the_soft_open_file_limit_is_raised_for_clients() {
     assert_works_with(&Limited::start("ulimit -Sn 100", "150"), 150);
 }
 
 #[test]
-fn a_low_hard_limit_of_open_files_lowers_connections_max() {
+fn a_low_hard_open_file_limit_lowers_connections_max() {
     assert_works_with(&Limited::start("ulimit -n 400", "10000"), 200);
 }
 

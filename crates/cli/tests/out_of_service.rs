@@ -7,7 +7,7 @@ use pontoon_resp::Reply;
 use crate::support::{Cluster, Connection, eventually, proxy::Proxy, wait_until};
 
 #[test]
-fn a_server_without_a_majority_sends_its_clients_away() {
+fn a_server_without_a_majority_disconnects_its_clients() {
     let cluster = Cluster::start(3, &[]);
     let [mut worker, mut subscriber, mut writer, mut idle] = [(); 4].map(|()| cluster.connect(3));
     subscriber.call(&["SUBSCRIBE", "news"]);

@@ -46,7 +46,7 @@ fn is_ready(cluster: &Cluster, id: usize) -> bool {
 }
 
 #[test]
-fn peers_begin_a_cluster_once_all_of_them_run() {
+fn peers_bootstrap_a_cluster_once_all_are_running() {
     let mut cluster = Cluster::stopped(3, 3, &[]);
     (1..=2).for_each(|id| start(&mut cluster, id, 3));
     (1..=2).for_each(|id| cluster.await_log(id, WAITS));
@@ -76,7 +76,7 @@ fn a_peer_without_its_data_waits_for_a_majority_and_joins() {
 }
 
 #[test]
-fn a_majority_without_data_begins_no_second_cluster() {
+fn a_majority_without_data_never_bootstraps_a_second_cluster() {
     let mut cluster = three_of(3);
     cluster.kill(3);
     (1..=2).for_each(|id| lose(&mut cluster, id));
@@ -90,7 +90,7 @@ fn a_majority_without_data_begins_no_second_cluster() {
 }
 
 #[test]
-fn with_no_new_cluster_peers_without_data_wait() {
+fn the_no_new_cluster_flag_makes_empty_peers_wait() {
     let mut cluster = Cluster::stopped(2, 2, &["--no-new-cluster"]);
     (1..=2).for_each(|id| start(&mut cluster, id, 2));
     (1..=2).for_each(|id| cluster.await_log(id, "restore a backup"));
@@ -98,7 +98,7 @@ fn with_no_new_cluster_peers_without_data_wait() {
 }
 
 #[test]
-fn a_restore_on_each_server_gives_only_one_leader() {
+fn restoring_on_every_server_yields_only_one_leader() {
     let mut cluster = three_of(3);
     let backup = cluster.path("backup").display().to_string();
     cluster.run(&["backup", &backup]).expect(0, &[]);
@@ -124,7 +124,7 @@ fn a_restore_on_each_server_gives_only_one_leader() {
 }
 
 #[test]
-fn further_peers_join_and_outlive_all_initial_members() {
+fn additional_peers_join_and_outlive_all_initial_members() {
     let mut cluster = three_of(5);
     (4..=5).for_each(|id| start(&mut cluster, id, 5));
     cluster.await_voters(1, &[1, 2, 3, 4, 5]);
@@ -136,7 +136,7 @@ fn further_peers_join_and_outlive_all_initial_members() {
 }
 
 #[test]
-fn an_outdated_name_leads_no_peer_into_another_cluster() {
+fn a_stale_name_never_makes_a_peer_join_another_cluster() {
     let mut cluster = Cluster::start_some(1, 2, &[]);
     // Server 1 advertises its IP address. So it isn't the server that this name stands for.
     start(&mut cluster, 2, 2);
@@ -146,7 +146,7 @@ fn an_outdated_name_leads_no_peer_into_another_cluster() {
 }
 
 #[test]
-fn a_server_that_joins_waits_for_its_contact() {
+fn a_joining_server_waits_for_its_contact() {
     let mut cluster = Cluster::stopped(1, 2, &[]);
     let contact = peer_address(&cluster, 1);
     cluster.spawn(2, &["--join", &format!("not-yet.invalid:8001,{contact}")]);
@@ -165,7 +165,7 @@ fn a_name_too_long_for_the_handshake_is_refused() {
 }
 
 #[test]
-fn peers_with_different_secrets_begin_no_cluster() {
+fn peers_with_different_secrets_do_not_form_a_cluster() {
     let mut cluster = Cluster::stopped(2, 2, &[]);
     start(&mut cluster, 1, 2);
     cluster.await_log(1, WAITS);
@@ -176,7 +176,7 @@ fn peers_with_different_secrets_begin_no_cluster() {
 }
 
 #[test]
-fn the_check_of_a_proxy_needs_only_the_permissions_of_the_proxy() {
+fn the_proxy_readiness_check_needs_no_extra_permissions() {
     let mut cluster = Cluster::start(1, &[]);
     let user = ["ACL", "SETUSER", "proxy", "on", ">sesame", "+session", "+pontoon|members"];
     assert_eq!(cluster.connect(1).call(&user), Reply::Ok);

@@ -74,7 +74,7 @@ fn status_and_the_first_split_suggest_the_pins() {
 }
 
 #[test]
-fn a_proxys_clients_follow_their_database_to_another_shard() {
+fn proxy_clients_follow_their_database_to_another_shard() {
     let mut cluster = start(&[]);
     let proxy = Proxy::start(&cluster, &["--servers", &cluster.address(1)]);
     let [mut client, mut worker, mut watcher, mut cache, mut subscriber] = [(); 5].map(|()| proxy.connect());
@@ -126,7 +126,7 @@ async fn the_clerk_finds_a_pinned_database() {
 }
 
 #[test]
-fn all_tools_take_a_pinned_database_to_its_shard() {
+fn all_tools_route_a_pinned_database_to_its_shard() {
     let mut old = start(&[]);
     let [archive, backup, file] = ["archive", "backup", "dump.rdb"].map(|name| old.path(name));
     let _archiver = Process::spawn(&mut pontoon(&["archive", name(&archive), "--servers", &old.address(1)]));
@@ -155,7 +155,7 @@ fn all_tools_take_a_pinned_database_to_its_shard() {
 /// The state machine's tests compare many more arguments. This one adds the commands that a server
 /// or the proxy answers itself.
 #[test]
-fn strict_and_two_shards_refuse_the_same_through_a_proxy() {
+fn strict_mode_and_two_shards_refuse_the_same_proxied_requests() {
     /// These end the connection or the server, change its protocol, or wait.
     const LEFT_OUT: &str = "shutdown quit monitor client|reply client|pause wait waitaof pontoon import";
     let (one, two) = (start(&[]), start_pinned());

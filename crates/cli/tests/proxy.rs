@@ -40,7 +40,7 @@ pub(crate) fn await_all(cluster: &Cluster) {
 }
 
 #[test]
-fn a_pipeline_survives_each_way_to_lose_a_server() {
+fn a_pipeline_survives_every_kind_of_server_loss() {
     const ROUNDS: i64 = 300;
     let mut cluster = Cluster::start(3, &[]);
     await_all(&cluster);
@@ -78,7 +78,7 @@ fn a_pipeline_survives_each_way_to_lose_a_server() {
 }
 
 #[test]
-fn the_state_of_a_connection_moves_with_it() {
+fn connection_state_survives_a_failover() {
     let mut cluster = Cluster::start(3, &[]);
     let proxy = Proxy::start(&cluster, &[]);
     let [mut named, mut unchanged, mut changed, mut broken, mut other] = [(); 5].map(|()| proxy.connect());
@@ -130,7 +130,7 @@ fn a_dump_that_fits_into_a_request_is_restored() {
 }
 
 #[test]
-fn a_request_for_a_snapshot_is_told_about_the_export() {
+fn a_snapshot_request_gets_an_error_that_suggests_export() {
     let cluster = Cluster::start(1, &[]);
     let proxy = Proxy::start(&cluster, &[]);
     for client in [&mut cluster.connect(cluster.await_leader()), &mut proxy.connect()] {
@@ -218,7 +218,7 @@ fn each_client_has_its_own_permissions_on_each_server() {
 }
 
 #[test]
-fn without_a_majority_an_error_tells_what_happened() {
+fn without_a_majority_errors_report_what_happened() {
     let mut cluster = Cluster::start(3, &[]);
     let proxy = Proxy::start(&cluster, &["--request-timeout", "2s"]);
     let mut client = proxy.connect();
@@ -255,7 +255,7 @@ fn many_short_connections_share_few_sessions() {
 }
 
 #[test]
-fn limits_of_sessions_cost_no_error() {
+fn session_limits_cause_no_client_errors() {
     let cluster = Cluster::start(1, &["--request-timeout", "60s"]);
     assert_eq!(cluster.connect(cluster.await_leader()).ask("CONFIG SET session-window 4"), Reply::Ok);
     let proxy = Proxy::start(&cluster, &[]);
@@ -272,7 +272,7 @@ fn limits_of_sessions_cost_no_error() {
 }
 
 #[test]
-fn a_script_that_fails_like_a_server_runs_once() {
+fn a_script_that_mimics_a_server_error_runs_once() {
     let cluster = Cluster::start(1, &[]);
     let proxy = Proxy::start(&cluster, &[]);
     let mut client = proxy.connect();
@@ -305,7 +305,7 @@ fn client_kill_and_shutdown_act_once() {
 }
 
 #[test]
-fn the_client_with_the_most_memory_is_closed() {
+fn the_client_using_the_most_memory_is_disconnected() {
     let cluster = Cluster::start(1, &[]);
     let proxy = Proxy::start(&cluster, &["--memory-bytes", "256MiB"]);
     let [mut greedy, mut modest] = [(); 2].map(|()| proxy.connect());
@@ -339,7 +339,7 @@ fn clients_learn_why_the_proxy_cannot_serve() {
 }
 
 #[test]
-fn a_reader_of_new_entries_skips_none_in_a_failover() {
+fn a_stream_reader_skips_no_new_entries_during_a_failover() {
     let mut cluster = Cluster::start(3, &["--request-timeout", "60s"]);
     let proxy = Proxy::start(&cluster, &[]);
     let mut reader = proxy.connect();
@@ -353,7 +353,7 @@ fn a_reader_of_new_entries_skips_none_in_a_failover() {
 }
 
 #[test]
-fn a_pipeline_gets_the_replies_of_a_direct_connection() {
+fn a_pipeline_gets_the_same_replies_as_on_a_direct_connection() {
     let cluster = Cluster::start(1, &["--request-timeout", "60s", "--key-bytes-max", "8"]);
     let proxy = Proxy::start(&cluster, &[]);
     wait_until("it serves", || proxy.connect().ask("DEL q") == Reply::Integer(0));
@@ -373,7 +373,7 @@ fn a_pipeline_gets_the_replies_of_a_direct_connection() {
 }
 
 #[test]
-fn a_failover_empties_a_cache_and_ends_a_redirect() {
+fn a_failover_flushes_client_caches_and_ends_redirects() {
     let mut cluster = Cluster::start(3, &[]);
     await_all(&cluster);
     let proxy = Proxy::start(&cluster, &[]);

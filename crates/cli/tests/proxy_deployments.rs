@@ -52,7 +52,7 @@ fn one_alias_is_enough_to_fail_over() {
 }
 
 #[test]
-fn servers_of_two_clusters_need_a_choice() {
+fn servers_from_two_clusters_force_an_explicit_choice() {
     let (real, staging) = (Cluster::start(1, &[]), Cluster::start(1, &[]));
     let (id, _) = (cluster_id(&real), cluster_id(&staging));
     let both = [staging.addresses(), real.addresses()].concat().join(",");
@@ -68,7 +68,7 @@ fn servers_of_two_clusters_need_a_choice() {
 }
 
 #[test]
-fn clients_spread_over_servers_that_are_full() {
+fn clients_spread_out_when_servers_are_full() {
     let cluster = Cluster::start(3, &["--connections-max", "20"]);
     await_all(&cluster);
     let proxy = Proxy::start(&cluster, &[]);

@@ -22,7 +22,7 @@ fn stop_amid_pipeline(proxy: &mut Process, mut client: Connection, port: u16) ->
 }
 
 #[test]
-fn a_socket_of_the_service_manager_outlives_the_proxy() {
+fn a_service_manager_socket_outlives_the_proxy() {
     let cluster = Cluster::start(1, &[]);
     let socket = TcpListener::bind("127.0.0.1:0").unwrap();
     let port = socket.local_addr().unwrap().port();
@@ -44,7 +44,7 @@ fn a_socket_of_the_service_manager_outlives_the_proxy() {
 }
 
 #[test]
-fn a_new_proxy_starts_next_to_the_old_one() {
+fn a_new_proxy_starts_alongside_the_old_one() {
     let cluster = Cluster::start(1, &[]);
     let [listen, admin] = [free_port(), free_port()].map(|port| format!("127.0.0.1:{port}"));
     let start = || Proxy::start(&cluster, &["--reuse-port", "--listen", &listen, "--admin-listen", &admin]);

@@ -187,7 +187,7 @@ fn an_operator_sees_and_closes_the_clients_of_all_shards() {
 }
 
 #[test]
-fn tools_take_no_proxy_for_a_server_of_one_shard() {
+fn tools_never_mistake_a_proxy_for_a_single_shard_server() {
     let (source, (_cluster, proxy)) = (Cluster::start(1, &[]), three_shards());
     assert_eq!(source.connect(1).ask("MSET a a b b c c d d"), Reply::Ok);
     let tool = |args: &[&str]| run(&[&args[..1], &["--servers", &proxy.address], &args[1..]].concat());
@@ -196,7 +196,7 @@ fn tools_take_no_proxy_for_a_server_of_one_shard() {
 }
 
 #[test]
-fn a_login_outlasts_its_password_in_all_shards() {
+fn a_login_survives_a_password_change_in_all_shards() {
     let (cluster, proxy) = three_shards();
     let (mut admin, mut client) = (proxy.connect(), proxy.connect());
     assert_eq!(admin.ask("ACL SETUSER shop on >old +@all ~*"), Reply::Ok);
@@ -213,7 +213,7 @@ fn a_login_outlasts_its_password_in_all_shards() {
 }
 
 #[test]
-fn an_aborted_transaction_has_not_loaded_its_script() {
+fn an_aborted_transaction_does_not_load_its_script() {
     let (_cluster, proxy) = three_shards();
     let mut client = proxy.connect();
     assert_eq!(client.ask("EVAL \"return 1\" 1 b"), Reply::Integer(1));
@@ -225,7 +225,7 @@ fn an_aborted_transaction_has_not_loaded_its_script() {
 }
 
 #[tokio::test]
-async fn the_clerk_refuses_each_command_for_all_shards() {
+async fn the_clerk_refuses_commands_that_span_all_shards() {
     let (cluster, _) = three_shards();
     let clerk = Clerk::connect(ClerkOptions::new([cluster.address(1)])).unwrap();
     for spec in registry::specs().flat_map(|spec| [spec].into_iter().chain(spec.subcommands())) {

@@ -9,7 +9,7 @@ use crate::{
 };
 
 #[test]
-fn a_subscriber_gets_the_key_events_of_a_failover() {
+fn a_subscriber_misses_no_key_events_during_a_failover() {
     let mut cluster = Cluster::start(3, &["--request-timeout", "60s"]);
     await_all(&cluster);
     assert_eq!(cluster.connect(1).ask("CONFIG SET notify-keyspace-events E$x"), Reply::Ok);
@@ -43,7 +43,7 @@ fn id_of(client: &mut Connection) -> i64 {
 }
 
 #[test]
-fn a_client_keeps_its_id_in_a_failover() {
+fn a_client_keeps_its_id_across_a_failover() {
     let mut cluster = Cluster::start(3, &[]);
     await_all(&cluster);
     let [proxy, other] = [(); 2].map(|()| Proxy::start(&cluster, &[]));
@@ -63,7 +63,7 @@ fn a_client_keeps_its_id_in_a_failover() {
 }
 
 #[test]
-fn an_id_and_key_events_hold_in_a_new_shard() {
+fn the_client_id_and_key_events_carry_over_to_a_new_shard() {
     let mut cluster = Cluster::start_some(1, 2, &[]);
     let proxy = Proxy::start(&cluster, &["--servers", &cluster.address(1)]);
     let [mut worker, mut subscriber, mut admin] = [(); 3].map(|()| proxy.connect());

@@ -15,7 +15,7 @@ const ROUNDS: u64 = 60;
 
 /// Each write gives all keys the number of its round. Every fourth one empties the database first.
 #[test]
-fn no_read_sees_half_of_a_write() {
+fn a_read_never_sees_a_partial_write() {
     let cluster = Cluster::start(1, &["--store-bytes", "1MiB", "--request-timeout", "1m"]);
     cluster.await_leader();
     let script = "if ARGV[1] % 4 == 0 then redis.call('FLUSHDB') end \
@@ -86,7 +86,7 @@ fn cluster_with_keys(request_timeout: &str) -> Cluster {
 
 /// The pipeline ends in a read that never finishes, so each reply proves that it didn't wait.
 #[test]
-fn a_pipeline_of_long_reads_holds_up_no_other_client() {
+fn a_pipeline_of_long_reads_does_not_delay_other_clients() {
     let cluster = cluster_with_keys("10m");
     let proxy = Proxy::start(&cluster, &[]);
     let mut one_per_lane = [cluster.connect(1), cluster.connect(1)];
@@ -102,7 +102,7 @@ fn a_pipeline_of_long_reads_holds_up_no_other_client() {
 }
 
 #[test]
-fn an_endless_read_holds_up_no_other_long_read() {
+fn an_endless_read_does_not_block_other_long_reads() {
     let cluster = cluster_with_keys("10m");
     let (mut busy, mut other) = (cluster.connect(1), cluster.connect(1));
     busy.send(format!("KEYS none*\r\n{ENDLESS_READ}").as_bytes()).unwrap();
@@ -113,7 +113,7 @@ fn an_endless_read_holds_up_no_other_long_read() {
 }
 
 #[test]
-fn a_read_that_times_out_blames_no_replica() {
+fn a_read_timeout_is_not_blamed_on_the_replicas() {
     let cluster = cluster_with_keys("2s");
     let proxy = Proxy::start(&cluster, &[]);
     for mut client in [cluster.connect(1), proxy.connect()] {

@@ -59,7 +59,7 @@ fn each_refused_request_counts_once_for_its_limit() {
 }
 
 #[test]
-fn the_doctor_gives_the_command_that_ends_the_refusals() {
+fn the_doctor_suggests_the_command_that_stops_the_refusals() {
     let cluster = Cluster::start(1, &FLAGS);
     let mut client = cluster.connect(cluster.await_leader());
     let is_reported = || cluster.run(&["doctor"]).text().contains("pontoon config value-bytes-max 16MiB");

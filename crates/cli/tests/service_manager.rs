@@ -8,7 +8,7 @@ use pontoon_watchdog::Watchdog;
 use crate::support::{Connection, Process, free_port, pontoon};
 
 #[test]
-fn the_service_manager_knows_whether_the_server_works() {
+fn the_service_manager_is_told_whether_the_server_is_working() {
     let _watchdog = Watchdog::start();
     let directory = tempfile::tempdir().unwrap();
     let socket = UnixDatagram::bind(directory.path().join("notify")).unwrap();

@@ -55,7 +55,7 @@ fn a_lower_limit_leaves_existing_values_unchanged() {
 
 /// New members once started a second cluster next to the old one.
 #[test]
-fn a_server_with_data_refuses_other_members() {
+fn a_server_with_data_refuses_a_different_member_list() {
     for flags in [&[][..], &["--store-bytes", "256KiB"]] {
         let mut cluster = Cluster::start(1, flags);
         let mut connection = cluster.connect(1);
@@ -92,7 +92,7 @@ fn pontoon(cluster: &Cluster, args: &[&str]) -> String {
 
 /// Each new leader once proposed its flags again, and so undid the operator's change.
 #[test]
-fn no_new_leader_and_no_restart_undoes_a_setting() {
+fn a_setting_survives_leader_changes_and_restarts() {
     let mut cluster = Cluster::start(3, &["--value-bytes-max", "8MiB", "--session-ttl", "30d"]);
     await_value_bytes_max(&cluster, 8 << 20);
     assert_eq!(pontoon(&cluster, &["config", "value-bytes-max", "4KiB"]), "value-bytes-max = 4KiB\n");

@@ -33,7 +33,7 @@ fn expect(subscriber: &mut Connection, text: &str) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_message_arrives_once_through_splits_and_deaths() {
+async fn a_message_arrives_once_despite_splits_and_crashes() {
     let mut cluster = two_shards(5);
     publish(&cluster, 2, "too early");
     let [mut first, mut second] = [1, 2].map(|id| subscribe(&cluster, id));
@@ -122,7 +122,7 @@ async fn count_keys(clerk: &Clerk) -> Vec<Reply> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_clerk_never_takes_one_shard_for_the_whole_cluster() {
+async fn a_clerk_never_mistakes_one_shard_for_the_whole_cluster() {
     let mut cluster = Cluster::start_some(1, 2, &["--cluster-mode", "yes"]);
     let clerk = clerk(vec![cluster.address(1)]);
     for key in ["a", "b", "c"] {
@@ -146,7 +146,7 @@ async fn a_clerk_never_takes_one_shard_for_the_whole_cluster() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn clerks_follow_a_given_server_into_its_new_shard() {
+async fn clerks_follow_a_seed_server_into_its_new_shard() {
     let mut cluster = Cluster::start_some(1, 2, &["--cluster-mode", "strict"]);
     cluster.start_for_split(1, &[2]);
     let load = append_tokens(&[cluster.address(2)], 4, 8);

@@ -68,7 +68,7 @@ fn concurrent_changes_leave_all_shards_with_the_same_code() {
 }
 
 #[test]
-fn a_missing_shard_is_named_and_catches_up_by_itself() {
+fn a_missing_shard_is_reported_and_catches_up_by_itself() {
     let mut cluster = start(&[8192, 4096]);
     assert_eq!(cluster.connect(1).ask(SHOP), Reply::Ok);
     cluster.kill(2);
@@ -104,7 +104,7 @@ fn with_outdated_backup() -> Cluster {
 }
 
 #[test]
-fn the_restore_of_one_shard_brings_no_deleted_user_back() {
+fn restoring_one_shard_does_not_revive_a_deleted_user() {
     for (lost, other, shard, slots) in [(1, 2, "0", "0-8191"), (2, 1, "8192", "8192-16383")] {
         let mut cluster = with_outdated_backup();
         let id = &cluster.raft_info(1).unwrap()["raft_cluster_id"];
@@ -169,7 +169,7 @@ fn a_restored_cluster_has_the_users_of_its_shard_0() {
 }
 
 #[test]
-fn the_first_password_of_any_server_counts_in_all_shards() {
+fn the_first_password_on_any_server_applies_to_all_shards() {
     let mut cluster = start(&[8192]);
     let file = cluster.path("password");
     std::fs::write(&file, "sesame").unwrap();

@@ -157,7 +157,7 @@ fn four_shards_are_restored_with_one_new_id() {
 }
 
 #[test]
-fn a_dead_shard_stops_only_its_part_until_it_is_recovered() {
+fn a_dead_shard_affects_only_its_slots_until_it_is_recovered() {
     let mut cluster = start(&[8192]);
     fill(&cluster, "kept");
     let id = word_after(&cluster.run_at(1, &["status"]), "cluster id").replace(',', "");
@@ -211,7 +211,7 @@ fn a_dead_shard_stops_only_its_part_until_it_is_recovered() {
 }
 
 #[test]
-fn old_data_gives_up_the_slots_of_a_split_that_it_has_missed() {
+fn old_data_releases_the_slots_of_a_split_that_it_missed() {
     let mut cluster = start(&[]);
     fill(&cluster, "old");
     let id = word_after(&cluster.run_at(1, &["status"]), "cluster id").replace(',', "");
@@ -283,7 +283,7 @@ fn old_data_gives_up_the_slots_of_a_split_that_it_has_missed() {
 }
 
 #[test]
-fn a_mistake_in_slots_gives_the_others_no_new_shard() {
+fn recovering_with_the_wrong_slots_creates_no_extra_shard() {
     let mut cluster = start(&[8192]);
     cluster.kill(2);
     let (old, data) = (cluster.data(2), cluster.path("recovered"));
@@ -300,7 +300,7 @@ fn a_mistake_in_slots_gives_the_others_no_new_shard() {
 }
 
 #[test]
-fn an_export_and_an_import_take_each_key_to_its_shard() {
+fn export_and_import_route_each_key_to_its_shard() {
     let (old, new) = (start(&[8192]), start(&[5000]));
     fill(&old, "moved");
     run(&["each", "--servers", &old.address(1), "FUNCTION", "LOAD", LIBRARY]).expect(0, &[]);
@@ -325,7 +325,7 @@ fn an_export_and_an_import_take_each_key_to_its_shard() {
 }
 
 #[test]
-fn an_archive_restores_only_moments_with_all_slots() {
+fn a_restore_point_must_cover_all_slots() {
     let mut cluster = start(&[]);
     let (archive, address) = (cluster.path("archive"), cluster.address(1));
     let archiver = Process::spawn(&mut pontoon(&["archive", name(&archive), "--servers", &address]));

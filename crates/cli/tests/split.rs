@@ -82,7 +82,7 @@ fn shards_and_their_children_split_and_survive_a_restart() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_split_outlives_the_leader_and_a_new_server() {
+async fn a_split_survives_losing_the_leader_and_a_new_server() {
     let mut cluster = Cluster::start_some(3, 6, &[&STRICT[..], &["--fault-hang-file", "hang"]].concat());
     let parent = cluster.addresses()[..3].to_vec();
     let load = append_tokens(&parent, 3, 8);
@@ -122,7 +122,7 @@ fn hold_at_cut(cluster: &Cluster, slow: usize) {
 }
 
 #[test]
-fn a_cut_without_an_answer_holds_writes_only_for_a_while() {
+fn an_unanswered_cut_blocks_writes_only_temporarily() {
     let mut cluster = Cluster::start_some(3, 6, &[&STRICT[..], &["--fault-hang-file", "hang"]].concat());
     cluster.start_for_split(1, &[4, 5, 6]);
     [4, 5, 6].into_iter().for_each(|id| cluster.await_applied(id, 2));
@@ -235,7 +235,7 @@ fn a_check_refuses_libraries_that_shards_cannot_share() {
 }
 
 #[test]
-fn a_split_is_withdrawn_while_a_new_server_takes_no_login() {
+fn a_split_is_withdrawn_if_a_new_server_rejects_logins() {
     let mut cluster = Cluster::start_some(1, 2, &STRICT);
     cluster.start_for_split(1, &[2]);
     cluster.kill(2);

@@ -30,7 +30,7 @@ fn client_commands_use_tls() {
 }
 
 #[test]
-fn the_environment_can_name_a_clients_certificate() {
+fn a_client_certificate_can_be_set_in_the_environment() {
     let directory = TempDir::new().unwrap();
     let [certificate, key] = write_certificate(directory.path(), "127.0.0.1");
     let flags = ["--tls-cert-file", &certificate, "--tls-key-file", &key, "--tls-ca-cert-file", &certificate];
@@ -71,7 +71,7 @@ fn a_certificate_must_cover_the_advertised_name() {
 }
 
 #[test]
-fn a_renewal_replaces_the_certificate_but_no_key() {
+fn a_renewal_replaces_the_certificate_but_not_the_key() {
     let directory = TempDir::new().unwrap();
     let files = ["ca.key", "ca.pem", "db1.test.key", "db1.test.pem"].map(|name| directory.path().join(name));
     let issue = || {
@@ -94,7 +94,7 @@ fn a_renewal_replaces_the_certificate_but_no_key() {
 }
 
 #[test]
-fn no_certificate_is_issued_without_the_key_of_the_ca() {
+fn issuing_a_certificate_requires_the_ca_key() {
     let directory = TempDir::new().unwrap();
     let file = |name| directory.path().join(name);
     cert(directory.path(), &["db1"]).expect(0, &[]);

@@ -68,7 +68,7 @@ fn cluster_with_a_key() -> Cluster {
 }
 
 #[test]
-fn a_full_server_stops_no_tool() {
+fn tools_keep_working_when_a_server_is_full() {
     let cluster = cluster_with_a_key();
     let file = cluster.path("copy").display().to_string();
     for command in [
@@ -83,7 +83,7 @@ fn a_full_server_stops_no_tool() {
 }
 
 #[test]
-fn a_change_without_an_outcome_goes_to_the_next_server() {
+fn an_unanswered_change_is_retried_on_the_next_server() {
     let cluster = cluster_with_a_key();
     for reply in [UNKNOWN, ""] {
         Degraded { word: "CONFIG", reply }.expect(&cluster, &["config", "key-bytes-max", "2000"], 0);
@@ -91,12 +91,12 @@ fn a_change_without_an_outcome_goes_to_the_next_server() {
 }
 
 #[test]
-fn a_users_command_is_not_retried_after_unknown() {
+fn a_user_command_with_an_unknown_outcome_is_not_retried() {
     Degraded { word: "INCR", reply: UNKNOWN }.expect(&cluster_with_a_key(), &["each", "INCR", "n"], 1);
 }
 
 #[test]
-fn a_backup_that_fails_early_comes_from_the_next_server() {
+fn a_backup_that_fails_early_is_retried_on_the_next_server() {
     let cluster = cluster_with_a_key();
     let file = cluster.path("copy").display().to_string();
     let reply = "+BACKUP 7\r\n$4\r\nPNTN\r\n-ERR the disk has failed\r\n";
@@ -105,7 +105,7 @@ fn a_backup_that_fails_early_comes_from_the_next_server() {
 }
 
 #[test]
-fn readers_and_importers_go_on_at_the_next_server() {
+fn readers_and_importers_resume_on_the_next_server() {
     let (source, target) = (cluster_with_a_key(), Cluster::start(1, &[]));
     let file = source.path("dump.rdb").display().to_string();
     Degraded { word: "keyspace", reply: "-TRYAGAIN busy\r\n" }.expect(

@@ -170,7 +170,7 @@ fn servers_stop_when_up_is_killed() {
 }
 
 #[test]
-fn a_server_returns_once_its_port_is_free() {
+fn a_server_restarts_once_its_port_is_free() {
     let dir = tempfile::tempdir().unwrap();
     let port = first_port();
     let mut up = Up::start(&dir.path().join("cluster"), port);
@@ -184,7 +184,7 @@ fn a_server_returns_once_its_port_is_free() {
 }
 
 #[test]
-fn a_server_that_lost_its_data_directory_joins_again() {
+fn a_server_that_lost_its_data_directory_rejoins() {
     let dir = tempfile::tempdir().unwrap();
     let (dir, port) = (dir.path().join("cluster"), first_port());
     drop(Up::start(&dir, port));
@@ -230,7 +230,7 @@ fn a_cluster_grows_by_shards_and_their_servers_restart() {
 }
 
 #[test]
-fn the_servers_of_new_shards_have_their_numbers_as_ids() {
+fn servers_in_new_shards_use_their_numbers_as_ids() {
     let directory = tempfile::tempdir().unwrap();
     let (dir, port) = (directory.path().join("data"), free_ports(7) + 1);
     let mut up = Up::spawn_with(&dir, port, &["--size", "2", "--shards", "3"]);
@@ -267,7 +267,7 @@ fn a_refused_first_split_leaves_the_cluster_as_it_was() {
 }
 
 #[test]
-fn other_pins_are_refused_after_a_split() {
+fn different_pins_are_refused_after_a_split() {
     let directory = tempfile::tempdir().unwrap();
     let (dir, port) = (directory.path().join("data"), free_ports(3) + 1);
     let start = |pins: &str| Up::spawn_with(&dir, port, &["--size", "1", "--shards", "2", "--pin", pins]);
@@ -297,7 +297,7 @@ fn no_cluster_is_bootstrapped_next_to_restored_data() {
 }
 
 #[test]
-fn a_temporary_cluster_ends_with_its_stdin() {
+fn a_temporary_cluster_exits_when_its_stdin_closes() {
     let _watchdog = Watchdog::start();
     let mut command = pontoon(&["up", "--temporary", "--json"]);
     command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::null());

@@ -27,7 +27,7 @@ fn at_initial_members(cluster: &Cluster, command: &str) -> Ended {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn no_write_is_lost_during_an_upgrade_and_on_the_way_back() {
+async fn no_write_is_lost_during_an_upgrade_or_a_rollback() {
     let mut cluster = Cluster::start_some(3, 4, OLD);
     let load = tokens::append_tokens(&cluster.addresses()[..3], 8, 4);
     load.await_progress(50).await;

@@ -26,7 +26,7 @@ fn assert_denied(connection: &mut Connection, words: &[&str]) {
 }
 
 #[test]
-fn each_subcommand_of_pontoon_has_its_own_right() {
+fn each_pontoon_subcommand_has_its_own_permission() {
     let cluster = Cluster::start(1, &[]);
     let mut root = cluster.connect(1);
     assert_eq!(root.call(&["ACL", "SETUSER", "clerk", "on", ">sesame", "+pontoon|members"]), Reply::Ok);
@@ -41,7 +41,7 @@ fn each_subcommand_of_pontoon_has_its_own_right() {
 }
 
 #[test]
-fn no_way_in_ignores_the_permissions_of_a_user() {
+fn every_entry_point_enforces_user_permissions() {
     let cluster = Cluster::start(3, &[]);
     let mut root = cluster.connect(1);
     let rules = "ACL SETUSER anna on >sesame ~own:* &own +@read +@write +@scripting +@pubsub +@transaction +@blocking \
@@ -81,7 +81,7 @@ fn no_way_in_ignores_the_permissions_of_a_user() {
 
 /// The other servers learn of the user a moment later, and let the client wait for that.
 #[test]
-fn a_new_user_can_greet_all_servers_at_once() {
+fn a_new_user_can_log_in_to_every_server_immediately() {
     let cluster = Cluster::start(3, &[]);
     let mut root = cluster.connect(1);
     for user in (0..5).map(|number| format!("user{number}")) {
@@ -95,7 +95,7 @@ fn a_new_user_can_greet_all_servers_at_once() {
 }
 
 #[test]
-fn a_change_of_permissions_reaches_the_clients_of_all_servers() {
+fn a_permission_change_reaches_the_clients_of_all_servers() {
     let cluster = Cluster::start(3, &[]);
     let mut root = cluster.connect(1);
     let mut set = |rules: &str| {
@@ -155,7 +155,7 @@ fn a_user_that_sets_its_own_password_stays_logged_in() {
 }
 
 #[test]
-fn a_server_that_other_machines_can_reach_keeps_its_password() {
+fn a_remotely_reachable_server_keeps_its_password() {
     let directory = tempfile::tempdir().unwrap();
     let file = directory.path().join("password");
     fs::write(&file, "sesame").unwrap();
@@ -173,7 +173,7 @@ fn a_server_that_other_machines_can_reach_keeps_its_password() {
 }
 
 #[test]
-fn other_users_of_the_machine_cannot_read_the_data() {
+fn other_local_users_cannot_read_the_data() {
     let cluster = Cluster::start(1, &[]);
     let data = cluster.data(1);
     for path in [data.clone(), data.join("identity"), data.join("log")] {
@@ -228,7 +228,7 @@ fn a_restarted_server_can_replace_a_lost_password() {
 }
 
 #[test]
-fn a_reset_counts_changes_that_are_only_in_the_log() {
+fn a_reset_accounts_for_changes_that_are_only_in_the_log() {
     let directory = tempfile::tempdir().unwrap();
     let (file, data) = (directory.path().join("password"), directory.path().join("data"));
     fs::write(&file, "sesame").unwrap();
@@ -246,7 +246,7 @@ fn a_reset_counts_changes_that_are_only_in_the_log() {
 }
 
 #[test]
-fn a_reset_leaves_the_user_default_one_password() {
+fn a_reset_leaves_the_default_user_with_one_password() {
     let mut cluster = Cluster::start(1, &[]);
     let file = cluster.path("password");
     for (rule, password) in [("nopass", "first"), (">other", "second")] {
@@ -312,7 +312,7 @@ fn the_log_records_refused_logins_and_admin_commands() {
 }
 
 #[test]
-fn each_server_logs_who_has_removed_the_data() {
+fn each_server_logs_who_deleted_the_data() {
     let cluster = Cluster::start(3, &["--request-timeout", "1m"]);
     let mut admin = cluster.connect(1);
     admin.call(&["ACL", "SETUSER", "anna", "on", ">a", "~*", "&*", "+@all"]);

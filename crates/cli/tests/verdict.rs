@@ -93,7 +93,7 @@ fn a_member_with_a_closed_peer_port_is_cut_off() {
 }
 
 #[test]
-fn a_hanging_disk_is_noticed_without_any_write() {
+fn a_hung_disk_is_detected_without_any_writes() {
     let cluster = start_healthy(3, &["--fault-hang-file", "hang", "--disk-timeout", "5m"]);
     let leader = cluster.await_leader();
     let (degraded, other) = (leader % 3 + 1, (leader + 1) % 3 + 1);
@@ -112,7 +112,7 @@ fn a_hanging_disk_is_noticed_without_any_write() {
 }
 
 #[test]
-fn the_doctor_names_a_full_server_and_asks_the_others() {
+fn the_doctor_reports_a_full_server_and_queries_the_others() {
     let cluster = start_healthy(3, &["--connections-max", "20"]);
     let mut crowd: Vec<Connection> = Vec::new();
     cluster.wait_until("the server is full", || {

@@ -49,7 +49,7 @@ fn no_job_is_lost(cluster: &Cluster, trouble: impl FnOnce(&(dyn Fn() + Sync))) {
 }
 
 #[test]
-fn no_job_is_lost_in_an_outage_of_the_majority() {
+fn no_job_is_lost_while_the_majority_is_down() {
     let cluster = Cluster::start(3, &[]);
     no_job_is_lost(&cluster, |await_progress| {
         (1..=2).for_each(|id| cluster.pause(id));

@@ -295,7 +295,7 @@ mod tests {
 
     /// Sidekiq retries a request if one of these words is anywhere in the error.
     #[test]
-    fn only_refusals_contain_words_on_which_clients_retry() {
+    fn only_refusals_contain_words_that_trigger_client_retries() {
         const WORDS: [&str; 3] = ["NOREPLICAS", "READONLY", "UNBLOCKED"];
         let unknown = [Unknown::TimedOut, Unknown::Missed, Unknown::Stopping].map(unknown);
         let refusals = REASONS.map(|reason| refusal(&reason, false));

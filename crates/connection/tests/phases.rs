@@ -67,7 +67,7 @@ fn the_last_request_of_an_idle_client_is_refused() {
 }
 
 #[test]
-fn a_stopping_server_answers_and_lets_the_proxy_move() {
+fn a_stopping_server_answers_and_lets_the_proxy_fail_over() {
     let mut driver = Driver::proxied();
     driver.request(get());
     driver.stop();
@@ -77,7 +77,7 @@ fn a_stopping_server_answers_and_lets_the_proxy_move() {
 }
 
 #[test]
-fn an_idle_client_stays_for_a_request_timeout_of_outage() {
+fn an_outage_closes_idle_clients_after_the_request_timeout() {
     let mut driver = Driver::direct();
     driver.set_outage(CUT_OFF);
     driver.now += 1000 * MS;
@@ -93,7 +93,7 @@ fn an_idle_client_stays_for_a_request_timeout_of_outage() {
 }
 
 #[test]
-fn a_client_that_connects_in_an_outage_stays_for_a_second() {
+fn a_client_that_connects_during_an_outage_gets_one_second() {
     let mut driver = Driver::during(CUT_OFF);
     driver.set_outage(CUT_OFF);
     driver.request(Action::Reply(Reply::Ok));
@@ -103,7 +103,7 @@ fn a_client_that_connects_in_an_outage_stays_for_a_second() {
 }
 
 #[test]
-fn a_failed_request_sends_its_client_away_only_in_an_outage() {
+fn a_failed_request_closes_its_client_only_during_an_outage() {
     for (outage, end) in [(None, None), (CUT_OFF, Some(End::Orderly))] {
         let mut driver = Driver::during(outage);
         driver.request(get());
@@ -114,7 +114,7 @@ fn a_failed_request_sends_its_client_away_only_in_an_outage() {
 }
 
 #[test]
-fn subscribers_leave_an_outage_without_an_error() {
+fn an_outage_disconnects_subscribers_without_an_error() {
     static SUBSCRIBE: Spec = Spec::of_server("subscribe", -2, class(&[PUBSUB, FOR_SUBSCRIBERS]));
     let (mut early, mut late) = (Driver::direct(), Driver::during(CUT_OFF));
     early.host.recipient.is_subscriber = true;
@@ -124,7 +124,7 @@ fn subscribers_leave_an_outage_without_an_error() {
 }
 
 #[test]
-fn an_outage_empties_a_cache_once_even_behind_an_attempt() {
+fn an_outage_flushes_a_cache_once_even_with_a_pop_in_flight() {
     for is_closing in [false, true] {
         let mut driver = Driver::direct();
         driver.host.tracking.turn_on(Options::default()).unwrap();
@@ -154,7 +154,7 @@ fn a_proxy_learns_of_a_dismissal_after_the_last_reply() {
 }
 
 #[test]
-fn an_abrupt_close_waits_only_for_an_attempt_to_take_data() {
+fn an_abrupt_close_waits_only_for_a_pop_in_flight() {
     let (mut reader, mut worker) = (Driver::proxied(), Driver::proxied());
     for (driver, action) in [(&mut reader, get()), (&mut worker, pop())] {
         driver.request(action);
@@ -177,7 +177,7 @@ fn a_subscriber_that_has_missed_messages_is_disconnected() {
 }
 
 #[test]
-fn the_attempt_of_a_client_that_has_left_is_reported_once() {
+fn the_attempt_of_a_disconnected_client_is_reported_once() {
     let mut driver = Driver::direct();
     driver.request(pop());
     assert_eq!([(); 2].map(|()| driver.machine.on_client_left()), [Some(driver.host.submitted[0]), None]);
@@ -186,7 +186,7 @@ fn the_attempt_of_a_client_that_has_left_is_reported_once() {
 }
 
 #[test]
-fn only_a_client_that_holds_up_its_connection_times_out() {
+fn only_a_client_that_stalls_its_connection_times_out() {
     let mut driver = Driver::direct();
     driver.host.stalled_since = Some(driver.now);
     driver.request(Action::Reply(Reply::Ok));
@@ -214,7 +214,7 @@ fn only_a_proxied_subscriber_wakes_for_its_position() {
 }
 
 #[test]
-fn the_successor_is_named_once_and_after_the_handshake() {
+fn the_successor_is_announced_once_after_the_handshake() {
     let mut driver = Driver::direct();
     driver.machine.on_successor();
     driver.run();

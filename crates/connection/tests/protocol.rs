@@ -24,7 +24,7 @@ fn assert_notice(notice: Notice, array: &str) {
 }
 
 #[test]
-fn requests_of_version_5_are_understood() {
+fn version_5_requests_are_understood() {
     let topics = [(Topic::Channel, "a"), (Topic::Pattern, "b"), (Topic::ShardChannel, "c")];
     let topics = topics.map(|(topic, name)| (topic, Bytes::from(name))).to_vec();
     let ping = |name: &str, is_route, is_padded| Control::Ping {
@@ -57,7 +57,7 @@ fn requests_of_version_5_are_understood() {
 }
 
 #[test]
-fn notices_are_those_of_version_5() {
+fn notices_keep_their_version_5_encoding() {
     for (cause, name) in [
         (Cause::Unavailable, "unavailable"),
         (Cause::Rejected, "rejected"),

@@ -289,7 +289,7 @@ mod tests {
     }
 
     #[test]
-    fn a_number_has_one_form_only() {
+    fn a_number_has_exactly_one_encoding() {
         let refused: [&[u8]; 4] = [
             &[0x80, 0x00],
             &[0x81, 0x80, 0x00],

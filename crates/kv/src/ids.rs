@@ -121,7 +121,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_cluster_id_has_only_one_text() {
+    fn a_cluster_id_has_exactly_one_text_form() {
         assert_eq!("00000000000000ab".parse(), Ok(ClusterId(0xab)));
         for text in ["", "ab", "00000000000000AB", "+0000000000000ab", "000000000000000ab"] {
             assert!(text.parse::<ClusterId>().is_err(), "{text}");

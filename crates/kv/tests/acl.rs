@@ -47,7 +47,7 @@ fn run(group: &mut Group, name: &str, command: Command) -> Reply {
 }
 
 #[test]
-fn documents_need_their_category_and_their_keys() {
+fn json_commands_need_category_and_key_permissions() {
     let user = user("+@json %R~r %W~w");
     for line in ["JSON.MGET r r $", "JSON.DEBUG MEMORY r", "JSON.MSET w $ 1 w $ 2"] {
         assert!(user.permit(command(line)).is_ok(), "{line}");
@@ -59,7 +59,7 @@ fn documents_need_their_category_and_their_keys() {
 }
 
 #[test]
-fn the_last_rule_about_a_command_decides() {
+fn the_last_rule_for_a_command_wins() {
     for (rules, permitted, denied) in [
         ("+@read -get", "strlen k", "get k"),
         ("+@all -@dangerous +keys", "keys *", "flushall"),
@@ -126,7 +126,7 @@ fn every_key_of_a_request_is_checked() {
 }
 
 #[test]
-fn checking_the_permissions_for_a_request_is_bounded() {
+fn the_cost_of_a_permission_check_is_bounded() {
     let patterns: String = (0..100).map(|number| format!(" ~*:{number}")).collect();
     let mut group = Group::new();
     set_user(&mut group, &format!("anna on nopass +@all{patterns}"));
@@ -140,7 +140,7 @@ fn checking_the_permissions_for_a_request_is_bounded() {
 }
 
 #[test]
-fn a_batch_needs_a_right_of_its_own() {
+fn a_batch_needs_its_own_permission() {
     let permit = |rules| user(rules).permit(command("BATCH 1 2 GET k"));
     assert!(permit("~* +get +batch").is_ok());
     assert!(permit("~* +get").is_err());
@@ -183,7 +183,7 @@ fn a_restart_yields_the_same_users() {
 }
 
 #[test]
-fn the_log_and_the_state_have_hashes_and_no_passwords() {
+fn the_log_and_state_contain_hashes_but_no_passwords() {
     let has_password = |bytes: &Bytes| bytes.windows(6).any(|part| part == b"sesame");
     for rule in [">sesame", "<sesame"] {
         assert!(!has_password(&hash_passwords(&bytes(rule))), "{rule}");
@@ -200,7 +200,7 @@ fn the_log_and_the_state_have_hashes_and_no_passwords() {
 }
 
 #[test]
-fn a_change_of_a_user_is_made_as_a_whole() {
+fn a_user_change_is_atomic() {
     let mut group = Group::new();
     let refusal = error(set_user(&mut group, "anna on +get (~a)"));
     assert!(refusal.contains("modifier '(~a)': selectors aren't supported"), "{refusal}");
@@ -227,7 +227,7 @@ fn a_cluster_has_at_most_1000_users() {
 }
 
 #[test]
-fn somebody_can_always_change_users() {
+fn at_least_one_user_can_always_manage_users() {
     let mut group = Group::new();
     for line in ["default off", "default resetpass", "default -@admin", "default -acl"] {
         assert!(error(set_user(&mut group, line)).contains("no user able to manage users"), "{line}");
@@ -242,7 +242,7 @@ fn somebody_can_always_change_users() {
 }
 
 #[test]
-fn who_has_lost_the_right_changes_no_users() {
+fn a_user_who_lost_the_permission_cannot_change_users() {
     let mut group = Group::new();
     set_user(&mut group, "boss on >sesame +@admin");
     let boss = group.machine.users().get(b"boss").unwrap().id();
@@ -263,7 +263,7 @@ fn who_has_lost_the_right_changes_no_users() {
 }
 
 #[test]
-fn a_new_user_differs_from_a_removed_one_of_its_name() {
+fn a_recreated_user_is_distinct_from_the_deleted_one() {
     let mut group = Group::new();
     let created = |group: &Group| group.machine.users().get(b"anna").unwrap().created();
     set_user(&mut group, "anna on");
@@ -276,7 +276,7 @@ fn a_new_user_differs_from_a_removed_one_of_its_name() {
 }
 
 #[test]
-fn the_first_password_replaces_no_later_decision() {
+fn the_first_password_never_overrides_a_later_change() {
     let mut group = Group::new();
     let create = |group: &mut Group, rules: &str| {
         change(group, UserChange::Create { name: DEFAULT_USER.into(), rules: split(rules) })
@@ -317,7 +317,7 @@ fn a_script_has_the_permissions_of_its_caller() {
 }
 
 #[test]
-fn a_script_obeys_the_permissions_at_its_log_entry() {
+fn a_script_uses_the_permissions_as_of_its_log_entry() {
     let mut group = Group::new();
     set_user(&mut group, "anna on nopass ~* +@all -flushall");
     let session = group.open();
@@ -344,7 +344,7 @@ fn a_script_obeys_the_permissions_at_its_log_entry() {
 }
 
 #[test]
-fn the_unrestricted_user_changes_no_request() {
+fn requests_of_the_unrestricted_user_pass_through_unchanged() {
     let group = Group::new();
     let script: Command = command("EVAL x 0");
     assert_eq!(group.machine.users().default_user().permit(script.clone()), Ok(script));
@@ -353,7 +353,7 @@ fn the_unrestricted_user_changes_no_request() {
 }
 
 #[test]
-fn an_audit_has_the_user_and_the_entry_of_its_command() {
+fn an_audit_record_has_the_user_and_log_entry_of_its_command() {
     let mut group = Group::new();
     set_user(&mut group, "anna on nopass ~* &* +@all");
     let anna = group.machine.users().get(b"anna").unwrap().clone();

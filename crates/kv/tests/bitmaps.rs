@@ -6,7 +6,7 @@ use crate::common::*;
 
 /// The replies are those of Redis 8.8.
 #[test]
-fn a_bitmap_takes_every_offset_that_redis_takes() {
+fn a_bitmap_accepts_every_offset_that_redis_accepts() {
     let mut group = Group::new();
     for (line, expected) in [
         ("SETBIT k 7 1", 0),

@@ -60,7 +60,7 @@ fn running_out_of_memory_undoes_the_whole_write() {
 }
 
 #[test]
-fn only_what_clients_receive_counts_as_the_reply() {
+fn only_data_sent_to_the_client_counts_as_the_reply() {
     let mut group = Group::with(Limits { value_bytes_max: 10_000, ..SMALL });
     group.execute(eval("for i = 1, 1000 do call('GEOADD', 'all', i / 1e4, 0, i) end"));
     for write in [
@@ -79,7 +79,7 @@ fn only_what_clients_receive_counts_as_the_reply() {
 }
 
 #[test]
-fn a_script_earns_time_in_lua_by_calling_commands() {
+fn a_script_earns_lua_time_by_calling_commands() {
     let mut group = Group::with(FEW_STEPS);
     let before = group.machine.steps();
     let work = |call| eval(&format!("for i = 1, 20000 do for j = 1, 400 do end {call} end"));
@@ -123,7 +123,7 @@ fn appending_to_the_same_pages_is_cheap() {
 
 /// The state records the steps of slow writes, so a replica with other prices would diverge.
 #[test]
-fn prices_do_not_depend_on_the_batch() {
+fn step_costs_do_not_depend_on_batching() {
     let mut group = Group::new();
     let session = group.open_server();
     let mut in_one_batch = open(group.machine.store().clone());

@@ -10,7 +10,7 @@ use crate::common::*;
 
 /// Makes a tree of many levels, whose keys are all equal or almost so.
 #[test]
-fn long_members_are_in_the_order_of_their_bytes() {
+fn long_members_sort_in_byte_order() {
     for prefix_bytes in [230, 238, 240, 600] {
         let (mut group, mut model) = (Group::new(), BTreeSet::new());
         let member = |number: u64| format!("{}{}", "/".repeat(prefix_bytes), number * 7_919 % 601);
@@ -78,7 +78,7 @@ fn removing_a_missing_field_changes_no_page() {
 }
 
 #[test]
-fn a_scan_finds_each_member_that_stays() {
+fn a_scan_finds_every_member_that_is_present_throughout() {
     let mut group = Group::new();
     for number in 0..2_000 {
         group.run(&format!("SADD s member-{number}"));
@@ -103,7 +103,7 @@ fn a_scan_finds_each_member_that_stays() {
 }
 
 #[test]
-fn a_removed_collection_gives_its_pages_back() {
+fn a_deleted_collection_frees_its_pages() {
     let mut group = Group::new();
     for number in 0..3_000 {
         group.run(&format!("RPUSH l element-{number}"));
@@ -121,7 +121,7 @@ fn a_removed_collection_gives_its_pages_back() {
 
 /// Each case has the commands that add an element, remove one, and read all.
 #[test]
-fn a_drained_collection_gives_its_pages_back() {
+fn a_drained_collection_frees_its_pages() {
     for (add, remove, read) in [
         ("RPUSH k @", "LPOP k", "LRANGE k 0 -1"),
         ("HSET k # @", "HDEL k #", "HGETALL k"),

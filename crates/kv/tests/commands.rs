@@ -22,7 +22,7 @@ fn a_value_does_not_outgrow_its_limit() {
 
 /// So a full disk refuses them.
 #[test]
-fn texts_of_scripts_and_functions_are_data() {
+fn loading_scripts_or_functions_counts_as_storing_data() {
     for line in ["SET k v", "SCRIPT LOAD text", "function load text", "FUNCTION RESTORE payload"] {
         assert!(command(line).stores_data(), "{line}");
     }
@@ -32,7 +32,7 @@ fn texts_of_scripts_and_functions_are_data() {
 }
 
 #[test]
-fn reads_at_the_same_time_choose_different_elements() {
+fn simultaneous_random_reads_choose_different_elements() {
     let mut group = Group::new();
     let members = (0..100).map(|member| member.to_string()).collect::<Vec<_>>();
     group.run(&format!("SADD s {}", members.join(" ")));
@@ -67,7 +67,7 @@ fn a_reply_does_not_outgrow_its_limit() {
 }
 
 #[test]
-fn a_command_over_a_limit_is_told_which_setting_says_so() {
+fn a_limit_error_names_the_responsible_setting() {
     let limits = Limits { key_bytes_max: 4, value_bytes_max: 10, ..Limits::default() };
     let check = |command: Command| command.check(&limits);
     assert_eq!(check(set("1234", "1234567890")), Ok(()));
@@ -87,7 +87,7 @@ fn a_command_over_a_limit_is_told_which_setting_says_so() {
 }
 
 #[test]
-fn keys_of_64_kib_are_keys_as_any_other() {
+fn keys_of_64_kib_behave_like_any_other_key() {
     let mut group = Group::new();
     let long = |last| format!("{}{last}", "k".repeat((64 << 10) - 1));
     let session = group.open();
@@ -179,7 +179,7 @@ fn bitop_with_too_many_large_sources_says_so() {
 /// Commands of one log entry had the same revision. So an `UNCHANGED` overlooked changes that came
 /// after a `REVISION` in its entry.
 #[test]
-fn each_command_gives_a_key_another_revision() {
+fn each_command_gives_a_key_a_new_revision() {
     let mut group = Group::new();
     let session = group.open_server();
     let commands = ["SET k 1", "BATCH 2 2 REVISION k 3 SET other x", "INCR k"].map(command);
@@ -194,7 +194,7 @@ fn each_command_gives_a_key_another_revision() {
 }
 
 #[test]
-fn a_pattern_cannot_take_long() {
+fn pattern_matching_time_is_bounded() {
     let mut group = Group::new();
     group.execute(set(&"a".repeat(60_000), ""));
     let keys = |pattern: &str| command(&format!("KEYS {pattern}"));
@@ -211,7 +211,7 @@ fn a_pattern_cannot_take_long() {
 
 /// A `KEYS` in a transaction with writes kept all replicas busy, however many keys there were.
 #[test]
-fn a_scan_in_the_log_stops_at_the_bound_of_steps() {
+fn a_scan_in_the_log_stops_at_the_step_limit() {
     const KEYS: usize = 300_000;
     let mut machine = open(Spy::default());
     let session = SessionId(1 << 16);
@@ -242,7 +242,7 @@ fn log_of(commands: impl IntoIterator<Item = Command>) -> Vec<Entry> {
 
 /// After millions of keys had expired, `SCAN` and `DBSIZE` took so long that they failed.
 #[test]
-fn a_scan_steps_over_few_keys_that_are_gone() {
+fn a_scan_skips_a_bounded_number_of_dead_keys() {
     let mut machine = open(Spy::default());
     let gone = Command::mset((0..50_000).map(|number| (bytes(number.to_string()), Bytes::new())));
     let commands = [gone, command("FLUSHDB"), set("new", "v")];
@@ -315,7 +315,7 @@ fn most_of_a_large_sorted_set_can_be_removed_at_once() {
 
 /// Some applications call `HSCAN` only once.
 #[test]
-fn a_small_collection_is_scanned_at_once() {
+fn a_small_collection_is_scanned_in_one_call() {
     let mut group = Group::new();
     let fields: String = (0..500).map(|number| format!(" field:{number} value")).collect();
     group.run(&format!("HSET h{fields}"));
@@ -337,7 +337,7 @@ fn a_hash_with_long_fields_is_scanned_in_parts() {
 
 /// Redis 8.8 keeps this order, and applications rely on it (redis/jedis #1286).
 #[test]
-fn a_small_hash_keeps_the_order_of_insertion() {
+fn a_small_hash_keeps_insertion_order() {
     let (mut group, long) = (Group::new(), "v".repeat(64));
     let fields: Vec<_> = (0..128).map(|number| format!("{number:064}")).collect();
     let pairs: String = fields.iter().map(|field| format!(" {field} {long}")).collect();
@@ -352,7 +352,7 @@ fn a_small_hash_keeps_the_order_of_insertion() {
 
 /// Redis 8.8 stores such a set as a sorted array.
 #[test]
-fn a_small_set_of_integers_is_in_their_order() {
+fn a_small_integer_set_is_sorted_numerically() {
     let mut group = Group::new();
     let members: String = (-256..256).rev().map(|number| format!(" {number}")).collect();
     group.run(&format!("SADD s{members}"));
@@ -364,7 +364,7 @@ fn a_small_set_of_integers_is_in_their_order() {
 
 /// A restart executed a minute of work in one batch, and took its disk for a hanging one.
 #[test]
-fn a_batch_ends_after_some_work() {
+fn the_work_per_batch_is_bounded() {
     let mut machine = open(Spy::default());
     let text = "a".repeat(4_000);
     let work = || command("BATCH 2 4 LCS a b LEN 3 SET k v");
@@ -385,7 +385,7 @@ fn random_elements_count_as_work() {
 }
 
 #[test]
-fn watch_sees_a_write_without_effect_only_if_redis_does() {
+fn watch_sees_a_no_op_write_only_if_redis_does() {
     let mut group = Group::new();
     group.run("SET s 0");
     group.run("RPUSH l a");

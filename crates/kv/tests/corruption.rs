@@ -101,7 +101,7 @@ fn replicas_that_skip_replies_reach_the_same_state() {
 }
 
 #[test]
-fn a_corrupt_reply_takes_its_room_on_all_replicas() {
+fn a_corruption_error_uses_the_same_reply_space_on_all_replicas() {
     let mut pair = with_corrupt_string();
     let limit =
         admin(vec![(bytes("reply-bytes-max"), bytes("16384")), (bytes("value-bytes-max"), bytes("16384"))]);
@@ -181,7 +181,7 @@ fn a_key_with_a_corrupt_head_is_listed_and_removed() {
 }
 
 #[test]
-fn a_corrupt_recorded_reply_is_not_executed_again() {
+fn a_request_with_a_corrupt_recorded_reply_is_not_rerun() {
     let mut group = Group::new();
     group.execute(set("k", [b'v'; 1000]));
     let session = group.open();
@@ -261,7 +261,7 @@ const TYPES: [&[&str]; 7] = [
 
 /// Plants what a bug leaves: a page or head that is missing, stale, misplaced, changed or cut off.
 #[test]
-fn no_corrupt_collection_stops_the_machine() {
+fn a_corrupt_collection_never_stops_the_state_machine() {
     let found = std::cell::Cell::new(0);
     for_seeds(0..300, |seed| {
         let (mut random, mut pair) = (Rng::new(seed), Pair::new());
@@ -310,7 +310,7 @@ fn no_corrupt_collection_stops_the_machine() {
 }
 
 #[test]
-fn a_failure_of_the_store_stops_the_machine() {
+fn a_store_failure_stops_the_state_machine() {
     let mut group = Group::new();
     let session = group.open_server();
     let requests = [plain(session, 1, set("k", "v")), plain(session, 2, command("HSET bad field secret"))];

@@ -65,7 +65,7 @@ fn copy(group: &mut Group, key: &str) -> Bytes {
 }
 
 #[test]
-fn the_limit_on_values_applies_to_the_elements_of_a_payload() {
+fn the_value_limit_applies_to_the_elements_of_a_payload() {
     let limits = Limits { value_bytes_max: 300, ..Limits::default() };
     let mut group = Group::with(limits);
     for (key, add) in
@@ -235,7 +235,7 @@ fn a_stream_is_dumped_in_the_oldest_type_that_suffices() {
 /// The payload is from Redis 8.8.0, after `XADD s IDMPAUTO p * a 1 b 2`, `XADD s IDMP q i * f v`,
 /// `XREADGROUP GROUP g c STREAMS s >`, and an `XNACK` of the second entry.
 #[test]
-fn a_stream_of_redis_keeps_released_entries_and_ids() {
+fn a_redis_stream_keeps_released_entries_and_ids() {
     let payload = Bytes::from_static(
         b"\x1b\x01\x10\0\0\x01\xa2\xb1\x57\xec\x57\0\0\0\0\0\0\0\0\x31\x31\0\0\0\x13\0\x02\x01\0\x01\x02\
           \x01\x81\x61\x02\x81\x62\x02\0\x01\x02\x01\0\x01\0\x01\x01\x01\x02\x01\x05\x01\0\x01\0\x01\x01\

@@ -198,7 +198,7 @@ fn a_payload_round_trips_and_knows_its_size_while_it_is_built() {
 }
 
 #[test]
-fn a_payload_holds_up_to_65535_proposals_and_not_none() {
+fn a_payload_holds_between_1_and_65535_proposals() {
     let proposal = plain(SessionId(1), 1, get(""));
     let full = vec![proposal; Proposals::PROPOSALS_MAX];
     assert_eq!(Proposals::decode(Proposals::encode(&full)).unwrap().len(), 65_535);
@@ -220,7 +220,7 @@ fn decoded_keys_and_values_are_slices_of_the_payload() {
 }
 
 #[test]
-fn a_batch_in_a_batch_is_refused() {
+fn a_nested_batch_is_refused() {
     // Version, batch of one: batch of none.
     assert_eq!(
         Command::decode(Bytes::from_static(&[2, 96, 0, 1, 96, 0, 0])),
@@ -242,7 +242,7 @@ fn replies_nest_at_most_128_deep() {
 }
 
 #[test]
-fn what_decodes_is_what_was_encoded_whatever_the_bytes() {
+fn any_bytes_that_decode_encode_back_to_the_same_bytes() {
     fn decode_all(data: &Bytes) {
         if let Ok(proposals) = Proposals::decode(data.clone()) {
             assert_eq!(Proposals::encode(&proposals), data);

@@ -143,7 +143,7 @@ fn no_client_can_send_an_eviction() {
 }
 
 #[test]
-fn keys_larger_than_the_limit_go_first() {
+fn keys_larger_than_the_limit_are_evicted_first() {
     let (mut group, mut evictor) = (overrun(Limits::DEFAULT, 210), evictor());
     settle(&mut evictor, &mut group);
     execute_all(&mut group, ["huge", "vast"].map(|key| set(key, [0; 22_000])));

@@ -33,7 +33,7 @@ fn raise(machine: &mut Machine<MemStore>, level: u32) -> Result<Outcome, StoreEr
 }
 
 #[test]
-fn the_level_rises_one_by_one_once_all_members_know_the_next() {
+fn the_level_rises_by_one_once_all_members_support_the_next() {
     let refused = Outcome::Refused(Refusal::Level);
     let mut machine = open(MemStore::new(), 1, levels(1, 3)).unwrap();
     assert_eq!(machine.members().next_level(), None, "no binary supports another level");
@@ -51,7 +51,7 @@ fn the_level_rises_one_by_one_once_all_members_know_the_next() {
 }
 
 #[test]
-fn a_program_refuses_a_state_whose_level_it_does_not_know() {
+fn a_binary_refuses_a_state_with_an_unknown_level() {
     let mut machine = open(MemStore::new(), 2, levels(1, 2)).unwrap();
     announce(&mut machine, 1, levels(1, 2));
     let open = |known| open(machine.store().clone(), 0, known).map(drop).map_err(|error| error.to_string());
@@ -65,7 +65,7 @@ fn a_program_refuses_a_state_whose_level_it_does_not_know() {
 }
 
 #[test]
-fn a_program_stops_at_the_entry_that_begins_an_unknown_level() {
+fn a_binary_stops_at_the_entry_that_enables_an_unknown_level() {
     let mut machine = open(MemStore::new(), 1, levels(1, 1)).unwrap();
     (1..=3).for_each(|node| announce(&mut machine, node, levels(1, 2)));
     let Err(StoreError::Unsupported(error)) = raise(&mut machine, 2) else {
@@ -91,7 +91,7 @@ fn commands_and_settings_of_a_later_level_are_refused() {
 /// A member with an older binary, which doesn't know the command, gives the script this error. It
 /// may become a part of the state.
 #[test]
-fn a_script_finds_no_command_of_a_later_level() {
+fn a_script_cannot_call_commands_of_a_later_level() {
     let machine = open(MemStore::new(), 0, levels(0, 1)).unwrap();
     let reply = machine.read(&words(&["EVAL_RO", "return redis.pcall('GET', 'k')", "0"])).unwrap();
     assert_eq!(reply, Reply::from(CommandError::new("ERR Unknown Redis command called from script")));

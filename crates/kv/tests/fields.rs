@@ -30,7 +30,7 @@ fn reap(group: &mut Group) -> usize {
 }
 
 #[test]
-fn a_field_is_gone_before_the_reaper_has_removed_it() {
+fn an_expired_field_is_hidden_before_the_reaper_removes_it() {
     let mut group = expiring(600);
     group.clock += 99;
     assert_eq!(group.run("HLEN h"), Reply::Integer(601));
@@ -66,7 +66,7 @@ fn a_field_is_gone_before_the_reaper_has_removed_it() {
 }
 
 #[test]
-fn a_hash_ends_with_its_last_field() {
+fn a_hash_is_deleted_when_its_last_field_expires() {
     let mut group = expiring(600);
     group.run("HPEXPIRE h 200 FIELDS 1 kept");
     assert_eq!(group.read("TTL h"), Reply::Integer(-1));
@@ -96,7 +96,7 @@ fn only_the_log_decides_that_a_field_has_expired() {
 }
 
 #[test]
-fn a_transaction_notices_the_end_of_each_field() {
+fn a_transaction_notices_each_field_expiry() {
     let mut group = expiring(600);
     for (field, ms) in [("first", 150), ("second", 200)] {
         group.run(&format!("HSETEX h PX {ms} FIELDS 1 {field} owner"));
@@ -131,7 +131,7 @@ fn the_reaper_removes_a_few_fields_in_each_entry() {
 }
 
 #[test]
-fn writes_to_a_hash_do_not_keep_the_reaper_away() {
+fn writes_to_a_hash_do_not_starve_the_reaper() {
     let mut group = expiring(200);
     let session = group.open();
     group.clock += 100;

@@ -36,7 +36,7 @@ fn group() -> Group {
 }
 
 #[test]
-fn a_log_entry() {
+fn the_log_entry_encoding_is_frozen() {
     let session = SessionId(1 << 16);
     let proposals = [
         Proposal::Open { call: CALL, kind: SessionKind::Server, random: 300 },
@@ -70,7 +70,7 @@ fn a_log_entry() {
 }
 
 #[test]
-fn an_eviction() {
+fn the_eviction_encoding_is_frozen() {
     let mut group = Group::new();
     group.execute(set("k", "v"));
     set_quota(&mut group, 0, 1, EvictionPolicy::AllKeys);
@@ -84,7 +84,7 @@ fn an_eviction() {
 }
 
 #[test]
-fn administrative_changes() {
+fn the_encoding_of_administrative_changes_is_frozen() {
     let (node, directory, at) = (NodeId(4), DirectoryId(5), Slot::LAST);
     let addresses = Addresses { peer: "p".to_string(), client: "c".to_string() };
     let levels = Levels { lowest: FeatureLevel(1), highest: FeatureLevel(2) };
@@ -129,7 +129,7 @@ fn administrative_changes() {
 }
 
 #[test]
-fn a_user_and_its_script() {
+fn the_encoding_of_a_user_and_its_script_is_frozen() {
     let change = UserChange::Set { name: bytes("anna"), rules: vec![bytes("on")] };
     let change = propose(Change::Users { author: None, change });
     let author = Some(User::new(bytes("bob")).id().into());
@@ -162,7 +162,7 @@ fn a_user_and_its_script() {
 }
 
 #[test]
-fn the_records_of_a_store() {
+fn the_store_record_encoding_is_frozen() {
     let group = group();
     let records = |space| -> Vec<(String, String)> {
         let shown =
@@ -206,7 +206,7 @@ fn the_records_of_a_store() {
 }
 
 #[test]
-fn a_setting() {
+fn the_setting_encoding_is_frozen() {
     let group = Group::with(Limits { sessions_max: 9, ..Limits::default() });
     let key = [&b"\x06\x03"[..], b"sessions-max"].concat();
     // Version, length, text.
@@ -218,7 +218,7 @@ fn a_setting() {
 }
 
 #[test]
-fn what_missing_settings_stand_for() {
+fn the_defaults_of_missing_settings_are_frozen() {
     let settings = [
         ("key-bytes-max", "65536"),
         ("value-bytes-max", "16777216"),
@@ -242,7 +242,7 @@ fn what_missing_settings_stand_for() {
 }
 
 #[test]
-fn an_orphan_record() {
+fn the_orphan_record_encoding_is_frozen() {
     let mut group = Group::with(Limits { chunks_freed_max: 1, ..Limits::default() });
     let session = group.open();
     group.once(session, 1, 1, set("big", vec![b'x'; 3 * 4096]));
@@ -255,7 +255,7 @@ fn an_orphan_record() {
 
 /// Replicas must divide collections into the same pages, whichever version they run.
 #[test]
-fn the_pages_of_collections() {
+fn the_collection_page_encoding_is_frozen() {
     let (mut random, mut group, mut hashes) = (Rng::new(1), Group::new(), Vec::new());
     let growing = "HSET h @ @;SADD s @;LPUSH l @;RPUSH l @;LINSERT l BEFORE 0 @;ZADD z # @;XADD x * f @";
     let copying = "SUNIONSTORE s2 s;SORT l ALPHA STORE l2;ZRANGESTORE z2 z 0 #";
@@ -281,7 +281,7 @@ fn the_pages_of_collections() {
 }
 
 #[test]
-fn a_snapshot() {
+fn the_snapshot_encoding_is_frozen() {
     let mut group = Group::new();
     group.apply(&[]);
     let mut writer = SnapshotWriter::new(group.machine.view(), GroupId(1)).unwrap();

@@ -35,7 +35,7 @@ fn a_costly_read_defers_the_rest_of_its_chain() {
 }
 
 #[test]
-fn a_trial_read_has_its_whole_reply_or_none() {
+fn a_trial_read_returns_its_whole_reply_or_nothing() {
     let reads = [
         "HGETALL h",
         "HSCAN h 0 COUNT 5000",
@@ -81,7 +81,7 @@ fn a_chain_ends_with_its_entry() {
 }
 
 #[test]
-fn a_deferred_read_holds_a_proxys_writes_until_its_ack() {
+fn a_deferred_read_blocks_proxied_writes_until_its_ack() {
     let (mut group, session) = Group::with_session();
     let send = |group: &mut Group, seq: u64, ack, line| {
         let id = WriteId { kind: WriteKind::Ordered { after: Seq(seq - 1) }, ..write_id(session, seq, ack) };

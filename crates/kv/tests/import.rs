@@ -44,7 +44,7 @@ fn an_operation_takes_effect_once_and_in_order() {
 }
 
 #[test]
-fn an_exceeded_limit_has_a_code_of_its_own() {
+fn an_exceeded_limit_has_its_own_error_code() {
     let mut group = begun();
     group.set_limits(Limits { value_bytes_max: 3, ..Limits::default() });
     run(
@@ -88,7 +88,7 @@ fn a_later_importer_locks_out_the_earlier_one() {
 }
 
 #[test]
-fn other_clients_can_only_read_until_the_end() {
+fn other_clients_are_read_only_until_the_import_ends() {
     run(
         &mut begun(),
         &[

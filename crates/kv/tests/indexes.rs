@@ -110,7 +110,7 @@ fn a_backfill_survives_restarts_and_waits_for_disk_space() {
 }
 
 #[test]
-fn a_query_far_ahead_of_the_backfill_gets_loading() {
+fn a_query_far_ahead_of_the_backfill_gets_a_loading_error() {
     let mut group = slow_group();
     for number in 0..140 {
         apply(&mut group, [words(&[b"HSET".to_vec(), vec![number], b"v".to_vec(), vec![0; 128 << 10]])]);
@@ -198,7 +198,7 @@ fn a_document_over_budget_is_refused_or_reported() {
 }
 
 #[test]
-fn keys_can_be_evicted_from_the_most_indexes_allowed() {
+fn keys_can_be_evicted_with_the_maximum_number_of_indexes() {
     let mut group = slow_group();
     for number in 0..512 {
         assert_eq!(run(&mut group, &format!("FT.CREATE i{number} SCHEMA t TAG")), Reply::Ok);

@@ -28,7 +28,7 @@ fn assert_refused(group: &mut Group, line: &str, reason: &str) {
 }
 
 #[test]
-fn random_doubles_keep_all_bits() {
+fn random_doubles_round_trip_exactly() {
     let mut rng = Rng::new(1);
     let doubles: Vec<_> =
         (0..10_000).map(|_| f64::from_bits(rng.next())).filter(|it| it.is_finite()).collect();
@@ -38,7 +38,7 @@ fn random_doubles_keep_all_bits() {
 }
 
 #[test]
-fn a_document_has_at_most_127_levels() {
+fn a_document_nests_at_most_127_levels_deep() {
     let cases = [("SET k $", 127), ("SET k $[0]", 126), ("MERGE k $[0]", 126), ("SET k $[1].a", 125)];
     for (request, levels) in cases.into_iter().chain([("ARRAPPEND k $", 126), ("ARRINSERT k $[0] 0", 125)]) {
         let group = &mut group_with("[[],{}]");
@@ -60,7 +60,7 @@ fn a_session_can_record_the_deepest_reply() {
 }
 
 #[test]
-fn the_limit_on_values_applies_to_each_child_of_the_root() {
+fn the_value_limit_applies_to_each_child_of_the_root() {
     let (group, text) = (&mut group_with("[]"), format!("'\"{}\"'", "x".repeat(98)));
     group.set_limits(Limits { value_bytes_max: 100, ..Limits::DEFAULT });
     assert_eq!(group.run(&format!("JSON.ARRAPPEND k . {text} {text}")), Reply::Integer(2));
@@ -94,7 +94,7 @@ fn matches_copies_and_patterns_count_as_steps() {
 }
 
 #[test]
-fn a_read_holds_no_more_than_its_reply_may() {
+fn the_memory_of_a_read_is_bounded_by_the_reply_limit() {
     let group = group_with(&nested(100));
     let context = group.machine.read_context().with_reply_memory(0);
     for line in [format!("JSON.GET k INDENT {}", "x".repeat(2_000)), "JSON.TYPE k ..*..*..*..*".into()] {
@@ -163,7 +163,7 @@ fn cbor_is_restored_with_arrays_of_each_type() {
 }
 
 #[test]
-fn unknown_forms_of_documents_are_refused() {
+fn unknown_document_formats_are_refused() {
     let deep = [vec![0x81; 127], b"\xd8\x40\x40".to_vec()].concat();
     for (version, string, reason) in [
         (2, &b"1"[..], "an old version"),

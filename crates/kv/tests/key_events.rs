@@ -200,7 +200,7 @@ impl Observer for Subscriber {
 }
 
 #[test]
-fn subscribers_get_the_events_of_redis() {
+fn subscribers_get_the_same_events_as_in_redis() {
     let mut group = group_with("KA");
     let subscriber = Subscriber::of(&mut group);
     for line in EVENTS.lines() {
@@ -213,7 +213,7 @@ fn subscribers_get_the_events_of_redis() {
 }
 
 #[test]
-fn documents_have_the_events_of_a_module() {
+fn documents_emit_module_events() {
     let mut group = group_with("Kdg");
     let subscriber = Subscriber::of(&mut group);
     for (request, events) in [
@@ -241,7 +241,7 @@ fn documents_have_the_events_of_a_module() {
 }
 
 #[test]
-fn a_key_that_is_set_again_has_expired_once() {
+fn overwriting_an_expired_key_emits_one_expired_event() {
     let mut group = group_with("KA");
     let session = group.open();
     group.once(session, 1, 1, command("SET k old PX 100"));
@@ -277,7 +277,7 @@ fn expired_fields_are_reported_once() {
 }
 
 #[test]
-fn the_keys_of_an_emptied_database_do_not_expire() {
+fn the_keys_of_a_flushed_database_emit_no_expired_events() {
     let mut group = Group::with(Limits { chunks_freed_max: 1, ..limits("KA") });
     for key in 0..20 {
         group.run(&format!("SET {key} v EX 1"));
@@ -292,7 +292,7 @@ fn the_keys_of_an_emptied_database_do_not_expire() {
 }
 
 #[test]
-fn the_consumers_of_a_restored_stream_are_no_events() {
+fn restoring_a_stream_emits_no_consumer_events() {
     let mut group = group_with("KA");
     for request in ["XGROUP CREATE stream g 0 MKSTREAM", "XGROUP CREATECONSUMER stream g c"] {
         group.run(request);
@@ -334,7 +334,7 @@ fn an_entry_has_the_same_events_in_any_batch() {
 /// Listeners took each message for an expiry (redis/redis-rb #824, redis/redis #1855). The classes
 /// are those of Redis 8.8.0.
 #[test]
-fn the_flags_choose_the_events() {
+fn the_flags_select_which_events_are_emitted() {
     let classes = [
         ("", ""),
         ("A", ""),
@@ -364,7 +364,7 @@ fn the_flags_choose_the_events() {
 }
 
 #[test]
-fn new_keys_are_reported_as_by_redis_8_8() {
+fn new_keys_are_reported_as_in_redis_8_8() {
     let keys: Vec<_> = events_with("Kn").into_iter().map(|(key, _)| key).collect();
     assert_eq!(
         keys.join(" "),

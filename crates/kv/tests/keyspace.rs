@@ -52,7 +52,7 @@ fn a_random_key_is_random_among_keys_with_one_tag() {
 }
 
 #[test]
-fn a_key_that_came_and_went_has_another_revision() {
+fn creating_and_deleting_a_key_changes_its_revision() {
     let ways = [
         ["SET k v", "DEL k"],
         ["RPUSH k v", "LPOP k"],
@@ -100,7 +100,7 @@ fn hashes_count_as_expiring_while_a_field_has_an_expiry() {
 }
 
 #[test]
-fn no_listing_has_a_key_after_its_expiry() {
+fn an_expired_key_is_never_listed() {
     let mut group = Group::new();
     group.run("SET k v PX 100");
     let context = group.machine.read_context();

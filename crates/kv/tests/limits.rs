@@ -12,7 +12,7 @@ fn low() -> Limits {
 }
 
 #[test]
-fn a_command_over_the_limit_in_force_changes_nothing() {
+fn a_command_over_the_current_limit_changes_nothing() {
     let mut group = Group::with(low());
     let pairs = |key, value| Command::mset([(bytes("a"), bytes("b")), (bytes(key), bytes(value))]);
     for (command, error) in [
@@ -51,7 +51,7 @@ fn in_a_batch_only_the_commands_over_a_limit_fail() {
 }
 
 #[test]
-fn a_lower_limit_leaves_what_is_stored_as_it_is() {
+fn a_lower_limit_leaves_stored_data_unchanged() {
     let mut group = Group::new();
     group.execute(set("long", "more than ten bytes"));
     group.set_limits(low());
@@ -61,7 +61,7 @@ fn a_lower_limit_leaves_what_is_stored_as_it_is() {
 }
 
 #[test]
-fn a_change_with_a_refused_setting_changes_none() {
+fn one_refused_setting_rejects_the_whole_change() {
     let mut group = Group::new();
     for (name, text) in [
         ("value-bytes-max", "0"),
@@ -80,7 +80,7 @@ fn a_change_with_a_refused_setting_changes_none() {
 }
 
 #[test]
-fn a_setting_takes_the_ends_of_its_range() {
+fn a_setting_accepts_both_ends_of_its_range() {
     let mut group = Group::new();
     for setting in Setting::ALL {
         for value in [*setting.range().start(), *setting.range().end()] {
@@ -122,7 +122,7 @@ fn a_replay_from_any_point_obeys_the_limits_of_each_entry() {
 
 /// A text of 5 MB was one record, and no snapshot could be sent any more.
 #[test]
-fn a_script_over_1_mib_runs_but_is_not_known() {
+fn a_script_over_1_mib_runs_but_is_not_cached() {
     let mut group = Group::new();
     let script = |bytes: usize| format!("return 1 --{}", " ".repeat(bytes - 11));
     let mut run = |request: &[&str]| group.execute(words(request));
@@ -170,7 +170,7 @@ fn eval_keeps_its_newest_500_scripts_and_evicts_no_loaded_one() {
 }
 
 #[test]
-fn there_are_up_to_1000_functions_in_libraries_of_1_mib() {
+fn libraries_are_limited_to_1000_functions_and_1_mib() {
     let mut group = Group::new();
     let mut load = |name: &str, text: String| {
         group.execute(words(&["FUNCTION", "LOAD", &format!("#!lua name={name}\n{text}")]))

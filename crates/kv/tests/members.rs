@@ -126,7 +126,7 @@ fn the_id_of_a_removed_server_is_never_used_again() {
 }
 
 #[test]
-fn a_late_copy_of_a_join_does_not_bring_a_removed_server_back() {
+fn a_delayed_duplicate_join_does_not_revive_a_removed_server() {
     let mut cluster = Cluster::new();
     assert_eq!(cluster.join(7, "a:8001"), integer(4));
     assert_eq!(cluster.join(8, "a:8001"), integer(5));
@@ -138,7 +138,7 @@ fn a_late_copy_of_a_join_does_not_bring_a_removed_server_back() {
 }
 
 #[test]
-fn the_last_member_that_stays_cannot_be_removed() {
+fn the_last_remaining_member_cannot_be_removed() {
     let mut cluster = Cluster::new();
     assert_eq!(cluster.remove(1), Outcome::Done);
     assert_eq!(cluster.remove(2), Outcome::Done);

@@ -48,7 +48,7 @@ fn open_all(group: &mut Group, owner: Credentials) -> usize {
 }
 
 #[test]
-fn a_known_session_id_grants_nothing() {
+fn knowing_a_session_id_grants_no_access() {
     for owner in [Credentials::DEFAULT, user(1), linked(1, "secret")] {
         let mut group = Group::new();
         group.run("SET token private");
@@ -82,7 +82,7 @@ fn a_grant_allows_writes_but_only_the_owner_can_close() {
 }
 
 #[test]
-fn a_borrower_sees_no_reply_of_an_earlier_one() {
+fn a_borrower_never_sees_an_earlier_borrowers_replies() {
     let mut group = Group::new();
     let [proxy, first, second] = [1, 2, 3].map(|id| linked(id, "secret"));
     let session = group.open_kind(SessionKind::Client(proxy));
@@ -98,7 +98,7 @@ fn a_borrower_sees_no_reply_of_an_earlier_one() {
 }
 
 #[test]
-fn one_user_gets_most_sessions_but_never_all() {
+fn one_user_can_take_most_sessions_but_never_all() {
     let mut group = Group::with(Limits { sessions_max: 320, ..Limits::default() });
     assert_eq!(open_all(&mut group, user(1)), 300);
     group.restart();

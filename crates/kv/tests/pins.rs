@@ -62,7 +62,7 @@ fn pins_change_only_before_the_first_split() {
 }
 
 #[test]
-fn a_pinned_database_is_one_redis_in_its_shard() {
+fn a_pinned_database_behaves_like_a_standalone_redis() {
     let ([mut parent, mut child], mut single) = (shards(), Group::new());
     for line in [
         "MSET a 1 b 2 w1 5",
@@ -106,7 +106,7 @@ fn a_key_moves_only_to_a_database_with_the_same_pin() {
 
 /// `Group::apply` verifies the counts and the pages after each entry.
 #[test]
-fn the_reaper_keeps_or_removes_a_pinned_database_whole() {
+fn the_reaper_keeps_or_removes_a_pinned_database_as_a_whole() {
     for (side, slots, kept) in [(SIDES[0], "0-8191", 0), (SIDES[1], "8192-16383", 200)] {
         let mut group = Group::with(SLOW);
         let spread = fill(&mut group, &slots.parse::<SlotRange>().unwrap());
@@ -166,7 +166,7 @@ fn is_refusal(reply: &Reply) -> bool {
 }
 
 #[test]
-fn yes_counts_and_strict_refuses_what_shards_refuse() {
+fn yes_mode_counts_and_strict_mode_refuses_cross_slot_requests() {
     let leaves = |spec: &'static Spec| {
         if spec.subcommands().is_empty() { std::slice::from_ref(spec) } else { spec.subcommands() }
     };

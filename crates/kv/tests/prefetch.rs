@@ -57,7 +57,7 @@ fn the_declared_keys_of_a_script_are_prefetched() {
 }
 
 #[test]
-fn a_long_command_is_prefetched_in_part() {
+fn a_long_command_is_partially_prefetched() {
     let mut group = with_leaderboard();
     let keys: String = (0..300).map(|number| format!(" key{number}")).collect();
     for (line, records_max) in [("ZREMRANGEBYRANK board 1 9000", 48), (&format!("DEL{keys}"), 256)] {
@@ -135,7 +135,7 @@ fn a_write_of_many_elements_prefetches_their_pages() {
 
 /// With a share that grew with the time, each late entry made the next one later.
 #[test]
-fn a_late_entry_removes_no_more_expired_keys() {
+fn a_late_entry_does_not_remove_extra_expired_keys() {
     let mut group = Group::new();
     group.run(&format!("MSETEX 500 {} PX 50", words(500, |number| format!("key{number} value"))));
     let session = group.open_server();
@@ -147,7 +147,7 @@ fn a_late_entry_removes_no_more_expired_keys() {
 }
 
 #[test]
-fn frequent_writes_do_not_speed_up_the_expiry() {
+fn frequent_writes_do_not_speed_up_expiry() {
     for interval_ms in [1, 2, 5] {
         let mut group = Group::new();
         group.run(&format!("MSETEX 2000 {} PX 50", words(2000, |number| format!("key{number} value"))));

@@ -51,7 +51,7 @@ fn with_full_disks_only_consumers_store_large_replies() {
 }
 
 #[test]
-fn stored_refusals_dont_ask_for_a_retry() {
+fn stored_refusals_do_not_ask_for_a_retry() {
     let mut group = Group::new();
     group.execute(set("k", [b'x'; 10_000]));
     for line in ["GETEX k EX 99", "EVAL \"return redis.call('SET', 'new', 1)\" 0"] {
@@ -184,7 +184,7 @@ fn apply_call(group: &mut Group, node: u64, nonce: u64, change: &Change) -> Outc
 }
 
 #[test]
-fn a_late_copy_of_a_change_brings_no_deleted_user_back() {
+fn a_delayed_duplicate_change_does_not_revive_a_deleted_user() {
     let users = |change| Change::Users { author: None, change };
     let create = users(UserChange::Set { name: "shop".into(), rules: Vec::new() });
     let delete = users(UserChange::Delete { names: vec!["shop".into()] });
@@ -201,7 +201,7 @@ fn a_late_copy_of_a_change_brings_no_deleted_user_back() {
 }
 
 #[test]
-fn copies_are_refused_for_the_latest_256_processes() {
+fn duplicates_are_refused_for_the_latest_256_processes() {
     for change in [
         Change::Set { settings: Vec::new() },
         Change::Pin { database: Database::FIRST, slot: None },

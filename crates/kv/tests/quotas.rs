@@ -143,7 +143,7 @@ fn memory_usage_is_close_to_the_length_of_the_elements() {
 }
 
 #[test]
-fn verify_finds_a_wrong_size() {
+fn verify_detects_an_incorrect_size() {
     let key = sole_key(&get("k")).unwrap();
     let (long, longer) = ("v".repeat(500), "v".repeat(501));
     let list = format!("RPUSH k a{}", " element".repeat(1_000));
@@ -222,7 +222,7 @@ fn deleting_or_raising_the_limit_lets_writes_resume() {
 }
 
 #[test]
-fn a_late_copy_of_a_refused_write_is_refused_too() {
+fn a_delayed_duplicate_of_a_refused_write_is_refused_too() {
     let mut group = with_queues();
     make_full(&mut group);
     let session = group.open();
@@ -233,7 +233,7 @@ fn a_late_copy_of_a_refused_write_is_refused_too() {
 }
 
 #[test]
-fn consumers_work_without_any_room() {
+fn consumers_keep_working_in_a_full_database() {
     let (mut full, mut roomy) = (with_queues(), with_queues());
     set_quota(&mut full, 0, 1, NoEviction);
     for line in CONSUMERS {

@@ -18,7 +18,7 @@ fn large(chunks: usize) -> Vec<u8> {
 }
 
 #[test]
-fn a_removal_costs_the_same_whatever_the_values_size() {
+fn deleting_a_value_costs_the_same_at_any_size() {
     let read = || command("MGET k");
     let removals = [
         ("DEL", del(&["k"]), 2),
@@ -62,7 +62,7 @@ fn add_members(members: u64) -> Command {
 }
 
 #[test]
-fn a_change_of_a_whole_key_costs_the_same_at_any_size() {
+fn a_whole_key_change_costs_the_same_at_any_size() {
     let changes = [
         "DEL k",
         "UNLINK k",
@@ -152,7 +152,7 @@ fn chunks_are_freed_without_a_scan() {
 
 /// Otherwise, clients that always overwrite large values would fill the disk.
 #[test]
-fn more_chunks_are_freed_than_created() {
+fn chunks_are_freed_faster_than_they_are_created() {
     let mut group = Group::with(limits());
     let session = group.open();
     group.once(session, 1, 1, set("k", large(50)));
@@ -180,7 +180,7 @@ fn a_batch_ends_when_it_has_many_records() {
 }
 
 #[test]
-fn expired_keys_leave_memory_however_many_expire_at_once() {
+fn expired_keys_are_freed_however_many_expire_at_once() {
     let mut group = Group::with(limits());
     for key in 0..100 {
         group.run(&format!("SET k{key} v PXAT 50000"));
@@ -211,7 +211,7 @@ fn an_empty_entry_removes_more_expired_keys() {
 }
 
 #[test]
-fn a_timer_does_not_wait_for_earlier_keys() {
+fn a_newly_expired_key_does_not_wait_for_the_expiry_backlog() {
     let mut group = Group::with(Limits { chunks_freed_max: 80, ..Limits::default() });
     let keys = (0..1000).map(|key| command(&format!("SET {key} v PX 50")));
     group.execute(Command::batch(keys.chain([command("SET timer v PX 150")]).collect::<Vec<_>>()));
@@ -224,7 +224,7 @@ fn a_timer_does_not_wait_for_earlier_keys() {
 }
 
 #[test]
-fn an_expiry_record_goes_with_its_expiry() {
+fn an_expiry_record_is_removed_along_with_its_expiry() {
     for change in
         ["DEL k", "PERSIST k", "SET k v", "LPOP k", "RENAME other k", "FLUSHALL", "SORT none STORE k"]
     {

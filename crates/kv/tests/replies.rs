@@ -57,14 +57,14 @@ fn an_entry_is_full_after_a_large_write_or_reply() {
 }
 
 #[test]
-fn the_channels_of_messages_count_toward_the_limit() {
+fn channel_names_count_toward_the_limit() {
     let publish = command(&format!("PUBLISH {} \"\"", "c".repeat(4_000)));
     let Reply::Array(replies) = group().execute(Command::batch(vec![publish; 4])) else { panic!("an array") };
     assert_eq!(replies[2..], [Reply::Integer(0), Reply::from(CommandError::REPLY_TOO_LARGE)]);
 }
 
 #[test]
-fn the_replies_of_scripts_count_toward_the_limit() {
+fn script_replies_count_toward_the_limit() {
     let mut group = group();
     for returned in ["s", "{ok = s}", "{err = s}", "{s:byte(1, 100)}"] {
         let script = command(&format!("EVAL \"local s = string.rep('x', 6000) return {returned}\" 0"));
@@ -77,7 +77,7 @@ fn the_replies_of_scripts_count_toward_the_limit() {
 }
 
 #[test]
-fn a_value_that_a_script_passes_on_counts_once() {
+fn a_value_that_a_script_passes_through_counts_once() {
     let mut group = group();
     group.execute(set("k", [b'x'; 6_000]));
     let script = command("EVAL \"return redis.call('GET', 'k')\" 0");
@@ -138,7 +138,7 @@ fn recorded_replies_count_like_new_ones() {
 }
 
 #[test]
-fn outcomes_of_other_servers_sessions_are_left_out() {
+fn outcomes_for_other_servers_sessions_are_omitted() {
     let (mut all, mut own) = (group(), group());
     for group in [&mut all, &mut own] {
         group.execute(set("k", [b'x'; 5_000]));
@@ -161,7 +161,7 @@ fn group_session(group: &Group) -> SessionId {
 }
 
 #[test]
-fn a_write_tells_how_many_values_it_asks_for() {
+fn a_write_reports_how_many_values_it_requests() {
     for (line, values) in [
         ("SET k get EX 5", 0),
         ("SET k v GET", 1),

@@ -84,7 +84,7 @@ fn a_requeue_fences_a_pop_that_has_taken_nothing() {
 }
 
 #[test]
-fn a_requeue_needs_the_grant_and_the_next_number() {
+fn a_requeue_needs_the_grant_and_the_next_sequence_number() {
     let mut group = Group::new();
     group.run("RPUSH l job");
     let session = pop(&mut group, &command("BRPOP l 0"));

@@ -84,7 +84,7 @@ fn a_query_needs_read_access_to_every_key_of_every_prefix() {
 }
 
 #[test]
-fn no_command_reaches_the_index_of_another_user() {
+fn no_command_can_access_another_users_index() {
     let mut group = shop();
     set_user(&mut group, "+@search %R~own:*");
     for line in ["FT.CREATE own PREFIX 1 own: SCHEMA g TAG", "FT.ALIASADD current own"] {
@@ -112,7 +112,7 @@ fn no_command_reaches_the_index_of_another_user() {
 }
 
 #[test]
-fn level_1_knows_nothing_of_search() {
+fn search_is_unavailable_at_level_1() {
     let mut group = Group::new();
     for line in [
         "EVAL \"return redis.pcall('FT.INFO', 'i')\" 0",

@@ -26,12 +26,12 @@ fn apply_all(machine: &mut Machine<MemStore>, entries: &[Entry]) -> Vec<(WaitKey
 }
 
 #[test]
-fn a_random_log_comes_to_what_the_model_says() {
+fn a_random_log_produces_the_same_results_as_the_model() {
     for_seeds(0..150, |seed| fuzz::machine(&Rng::new(seed).bytes(LOG_BYTES)));
 }
 
 #[test]
-fn where_batches_end_and_restarts_happen_makes_no_difference() {
+fn batch_boundaries_and_restarts_do_not_affect_the_results() {
     for_seeds(0..100, |seed| {
         let entries = log(seed);
         let mut steady = open(MemStore::new());
@@ -57,7 +57,7 @@ fn where_batches_end_and_restarts_happen_makes_no_difference() {
 
 /// The random logs are of use only if they reach the rules.
 #[test]
-fn the_random_logs_reach_every_rule() {
+fn the_random_logs_exercise_every_rule() {
     let mut seen = String::new();
     for seed in 0..100 {
         let mut machine = open(MemStore::new());

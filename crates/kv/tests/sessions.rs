@@ -12,7 +12,7 @@ fn draw(random: u64) -> Proposal {
 }
 
 #[test]
-fn a_session_id_has_63_bits_that_its_proposer_drew() {
+fn a_session_id_has_63_random_bits_from_its_proposer() {
     let ids = [1, u64::MAX, 0x1234_5678_9abc_def0].map(|random| {
         let Outcome::Opened(id) = Group::new().apply_one(draw(random)) else { panic!("it opens") };
         id.0 ^ 1 << 16
@@ -21,7 +21,7 @@ fn a_session_id_has_63_bits_that_its_proposer_drew() {
 }
 
 #[test]
-fn the_id_of_an_open_session_is_refused() {
+fn a_session_id_that_is_already_in_use_is_refused() {
     let (mut group, session) = Group::with_session();
     group.once(session, 1, 1, append("k", "x"));
     let same = draw(session.0 ^ 3 << 16);
@@ -31,7 +31,7 @@ fn the_id_of_an_open_session_is_refused() {
 
 /// If it did, late copies of the session's requests would execute again.
 #[test]
-fn a_late_copy_of_an_open_never_brings_a_session_back() {
+fn a_delayed_duplicate_open_never_revives_a_session() {
     let mut group = Group::new();
     let open = draw(77);
     let Outcome::Opened(session) = group.apply_one(open.clone()) else { panic!("it opens") };
@@ -65,7 +65,7 @@ fn a_repeated_request_gets_the_first_reply_and_changes_nothing() {
 }
 
 #[test]
-fn a_copy_within_the_same_entry_or_batch_is_a_copy() {
+fn duplicates_are_detected_within_an_entry_or_batch() {
     let (mut group, session) = Group::with_session();
     let copy = |seq| (write_id(session, seq, 1), append("k", "x"));
     assert_eq!(group.apply_with_ids([copy(1), copy(1)]), [integer(1), integer(1)]);
@@ -77,7 +77,7 @@ fn a_copy_within_the_same_entry_or_batch_is_a_copy() {
 }
 
 #[test]
-fn a_late_copy_of_a_set_does_not_undo_a_newer_one() {
+fn a_delayed_duplicate_set_does_not_undo_a_newer_one() {
     let mut group = Group::new();
     let (session, other) = (group.open(), group.open());
     group.once(session, 1, 1, set("k", "old"));
@@ -87,7 +87,7 @@ fn a_late_copy_of_a_set_does_not_undo_a_newer_one() {
 }
 
 #[test]
-fn a_copy_of_a_pop_takes_no_second_element() {
+fn a_duplicate_pop_does_not_take_a_second_element() {
     let (mut group, session) = Group::with_session();
     group.run("RPUSH k a b");
     for _ in 0..2 {
@@ -97,7 +97,7 @@ fn a_copy_of_a_pop_takes_no_second_element() {
 }
 
 #[test]
-fn a_proxys_writes_take_effect_only_in_their_order() {
+fn proxied_writes_take_effect_only_in_order() {
     let (mut group, session) = Group::with_session();
     let mut write = |seq, after| {
         let id = WriteId { kind: WriteKind::Ordered { after: Seq(after) }, ..write_id(session, seq, 1) };
@@ -109,7 +109,7 @@ fn a_proxys_writes_take_effect_only_in_their_order() {
 }
 
 #[test]
-fn an_error_reply_is_recorded_as_any_other() {
+fn an_error_reply_is_recorded_like_any_other() {
     let (mut group, session) = Group::with_session();
     group.execute(set("k", "text"));
     let first = group.once(session, 1, 1, increment("k", 1));
@@ -120,7 +120,7 @@ fn an_error_reply_is_recorded_as_any_other() {
 }
 
 #[test]
-fn requests_of_a_window_are_executed_in_any_order_each_once() {
+fn requests_within_the_window_run_once_in_any_order() {
     let (mut group, session) = Group::with_session();
     for seq in [3, 1, 4, 2] {
         let text = seq.to_string();
@@ -133,7 +133,7 @@ fn requests_of_a_window_are_executed_in_any_order_each_once() {
 }
 
 #[test]
-fn the_window_reaches_from_the_floor_or_a_higher_ack() {
+fn the_window_starts_at_the_floor_or_a_higher_ack() {
     let mut group = Group::with(Limits { session_window: 4, ..Limits::default() });
     let session = group.open();
     assert_eq!(group.once(session, 5, 1, append("k", "5")), id_refused(Refusal::OutsideWindow));
@@ -145,7 +145,7 @@ fn the_window_reaches_from_the_floor_or_a_higher_ack() {
 }
 
 #[test]
-fn a_session_keeps_64_mib_of_replies_without_an_acknowledgement() {
+fn a_session_keeps_64_mib_of_unacknowledged_replies() {
     let mut group = Group::with(Limits { value_bytes_max: 32 << 20, ..Limits::default() });
     let session = group.open();
     group.execute(set("k", "x".repeat(30 << 20)));
@@ -161,7 +161,7 @@ fn a_session_keeps_64_mib_of_replies_without_an_acknowledgement() {
 }
 
 #[test]
-fn a_whole_window_of_replies_may_be_in_chunks() {
+fn a_whole_window_of_replies_can_be_stored_in_chunks() {
     let (mut group, session) = Group::with_session();
     group.execute(set("k", "x".repeat(200)));
     let writes = (1..=1024).map(|seq| (write_id(session, seq, 1), command("GETEX k PERSIST")));
@@ -192,7 +192,7 @@ fn an_acknowledgement_drops_the_records_below_it() {
 }
 
 #[test]
-fn a_copy_with_a_higher_ack_raises_the_floor() {
+fn a_duplicate_with_a_higher_ack_raises_the_floor() {
     let (mut group, session) = Group::with_session();
     for seq in 1..=3 {
         group.once(session, seq, 1, append("k", "x"));
@@ -227,7 +227,7 @@ fn a_large_reply_is_stored_separately_until_it_is_acknowledged() {
 }
 
 #[test]
-fn large_replies_go_with_a_closed_or_expired_session() {
+fn large_replies_are_freed_when_a_session_closes_or_expires() {
     let mut group = Group::new();
     group.execute(set("k", "v".repeat(200)));
     for end in ["close", "expiry"] {
@@ -261,7 +261,7 @@ fn a_server_session_executes_in_order_and_keeps_no_replies() {
 }
 
 #[test]
-fn what_a_server_session_has_acknowledged_past_never_executes() {
+fn a_server_session_never_executes_requests_below_its_ack() {
     let mut group = Group::new();
     let session = group.open_server();
     assert_eq!(group.server_request(session, 5, 5, 1, append("k", "5")), integer(1));
@@ -300,7 +300,7 @@ fn at_the_cap_an_open_is_refused_and_no_session_is_evicted() {
 }
 
 #[test]
-fn the_cap_neither_counts_nor_refuses_the_sessions_of_servers() {
+fn server_sessions_are_exempt_from_the_cap() {
     let mut group = Group::with(Limits { sessions_max: 1, ..Limits::default() });
     group.open_server();
     group.open();
@@ -323,7 +323,7 @@ fn an_idle_session_expires_by_the_cluster_clock_at_any_entry() {
 }
 
 #[test]
-fn a_session_that_expires_with_the_entry_does_not_execute_in_it() {
+fn a_request_does_not_run_in_the_entry_that_expires_its_session() {
     let (mut group, session) = Group::with_session();
     group.once(session, 1, 1, append("k", "x"));
     group.pass(group.limits.session_ttl_ms);
@@ -366,7 +366,7 @@ fn a_refused_request_changes_nothing_in_its_session() {
 }
 
 #[test]
-fn a_client_neither_closes_nor_keeps_alive_a_servers_session() {
+fn a_client_cannot_close_or_keep_alive_a_server_session() {
     let mut group = Group::new();
     let session = group.open_server();
     group.pass(group.limits.session_ttl_ms - 1);
@@ -393,7 +393,7 @@ fn the_cluster_clock_never_goes_back() {
 }
 
 #[test]
-fn after_a_restart_a_copy_is_still_a_copy() {
+fn duplicates_are_still_detected_after_a_restart() {
     let mut group = Group::new();
     let (client, server) = (group.open(), group.open_server());
     group.once(client, 2, 1, append("k", "c"));

@@ -81,7 +81,7 @@ pub(crate) fn reap(group: &mut Group) {
 }
 
 #[test]
-fn a_request_with_several_slots_changes_nothing() {
+fn a_cross_slot_request_changes_nothing() {
     let mut group = Group::with(STRICT);
     for line in [
         "MSET a 1 b 1",
@@ -102,7 +102,7 @@ fn a_request_with_several_slots_changes_nothing() {
 }
 
 #[test]
-fn only_unnamed_slots_are_reported_without_strict() {
+fn without_strict_only_undeclared_cross_slot_access_is_reported() {
     let mut group = Group::with(Limits { cluster_mode: ClusterMode::Yes, ..STRICT });
     for (line, expected) in [
         (&format!("{SET_BOTH} a b")[..], &["eval"][..]),
@@ -184,7 +184,7 @@ fn every_shard_answers_a_barrier() {
 }
 
 #[test]
-fn a_recorded_reply_comes_before_moved() {
+fn a_recorded_reply_takes_precedence_over_moved() {
     let mut group = Group::with(STRICT);
     let session = group.open();
     assert_eq!(group.once(session, 1, 1, increment("a", 1)), integer(1));
@@ -231,7 +231,7 @@ fn scans_stay_within_the_slots_while_unowned_keys_remain() {
 }
 
 #[test]
-fn a_small_shard_has_exact_counts_from_the_split_on() {
+fn a_small_shard_has_exact_counts_right_after_the_split() {
     let mut group = Group::with(STRICT);
     let own = fill(&mut group, &slots(8192, 16_383)) as u64;
     split(&mut group, 8192, SplitStep::Bootstrap);
@@ -273,7 +273,7 @@ fn a_shard_keeps_the_keys_at_both_ends_of_its_slots() {
 }
 
 #[test]
-fn a_flush_at_any_point_of_the_reaper_leaves_nothing() {
+fn a_flush_at_any_stage_of_reaping_leaves_nothing_behind() {
     for entries in [0, 5, 30] {
         let mut group = Group::with(SLOW);
         fill(&mut group, &SlotRange::ALL);
@@ -311,7 +311,7 @@ impl Observer for Events {
 }
 
 #[test]
-fn unowned_keys_expire_and_leave_without_events() {
+fn unowned_keys_expire_and_are_removed_without_events() {
     let (mut group, events, kept) = (Group::with(SLOW), Events::default(), slots(0, 8191));
     fill(&mut group, &kept);
     group.machine.set_observer(Box::new(events.clone()));

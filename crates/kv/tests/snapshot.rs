@@ -81,7 +81,7 @@ fn a_duplicate_request_is_recognized_after_a_snapshot() {
 }
 
 #[test]
-fn the_header_is_that_of_the_state() {
+fn the_header_matches_the_state() {
     let group = small();
     let writer = SnapshotWriter::new(group.machine.view(), GROUP).unwrap();
     assert_eq!(writer.header().applied, *group.machine.applied());
@@ -156,7 +156,7 @@ fn a_missing_repeated_or_swapped_block_is_refused() {
 }
 
 #[test]
-fn a_snapshot_cut_short_is_refused() {
+fn a_truncated_snapshot_is_refused() {
     let blocks = blocks(small().machine.store());
     for len in 0..blocks.len() {
         let error = install(blocks[..len].to_vec()).unwrap_err();
@@ -194,7 +194,7 @@ fn a_snapshot_of_another_group_is_refused() {
 }
 
 #[test]
-fn noise_is_refused() {
+fn random_bytes_are_refused() {
     for_seeds(0..1000, |seed| {
         let mut random = Rng::new(seed);
         let len = random.below(100) as usize;
@@ -204,7 +204,7 @@ fn noise_is_refused() {
 
 /// A valid checksum doesn't prove that the contents are right: their writer may have a bug.
 #[test]
-fn nonsense_under_a_valid_checksum_is_refused() {
+fn garbage_with_a_valid_checksum_is_refused() {
     let group = small();
     let blocks = blocks(group.machine.store());
     for_seeds(0..2000, |seed| {
@@ -243,7 +243,7 @@ fn a_snapshot_after_800_operations_on_one_key_fits_in_500_bytes() {
 }
 
 #[test]
-fn a_session_costs_a_snapshot_little() {
+fn a_session_adds_little_to_the_snapshot_size() {
     let mut group = Group::new();
     for at in 0..1000 {
         let session = group.open();

@@ -91,7 +91,7 @@ fn a_split_that_cannot_begin_changes_nothing() {
 }
 
 #[test]
-fn a_held_write_uses_up_no_number() {
+fn a_held_write_consumes_no_sequence_number() {
     let mut group = Group::with(strict());
     let server = group.open_server();
     let cut = cut(&mut group);
@@ -106,7 +106,7 @@ fn a_held_write_uses_up_no_number() {
 }
 
 #[test]
-fn a_decision_counts_only_for_its_own_cut() {
+fn a_decision_applies_only_to_its_own_cut() {
     let mut group = Group::with(strict());
     let first = cut(&mut group);
     step(&mut group, SplitStep::Retry(first));
@@ -118,7 +118,7 @@ fn a_decision_counts_only_for_its_own_cut() {
 }
 
 #[test]
-fn the_removal_of_a_new_server_ends_its_split() {
+fn removing_a_new_server_cancels_its_split() {
     let mut group = Group::with(strict());
     group.apply(&[]);
     let cut = cut(&mut group);
@@ -129,7 +129,7 @@ fn the_removal_of_a_new_server_ends_its_split() {
 }
 
 #[test]
-fn the_child_has_the_sessions_and_the_clock_of_its_parent() {
+fn the_child_inherits_the_sessions_and_clock_of_its_parent() {
     let mut parent = Group::with(strict());
     let session = parent.open();
     assert_eq!(parent.once(session, 1, 1, command("INCR a")), integer(1));
@@ -159,7 +159,7 @@ fn the_child_has_the_sessions_and_the_clock_of_its_parent() {
 }
 
 #[test]
-fn a_restore_keeps_the_map_but_no_server_and_no_split() {
+fn a_restore_keeps_the_map_but_drops_servers_and_splits() {
     let mut group = Group::with(strict());
     let cut = cut(&mut group);
     step(&mut group, SplitStep::Commit(cut));
@@ -207,7 +207,7 @@ fn load(name: &str, padding: usize) -> Command {
 }
 
 #[test]
-fn a_child_takes_only_newer_metadata_and_none_in_a_cut() {
+fn a_child_adopts_only_newer_metadata_and_none_during_a_cut() {
     let (mut owner, mut child) = two_shards(Group::with(strict()));
     assert_eq!(child.apply_one(admin(strict().settings())), Outcome::Refused(Refusal::NotOwner));
     assert!(matches!(child.execute(load("own", 0)), Reply::Error(_)));
@@ -234,7 +234,7 @@ fn a_child_takes_only_newer_metadata_and_none_in_a_cut() {
 }
 
 #[test]
-fn only_a_cluster_client_may_repeat_a_change_of_functions() {
+fn only_a_cluster_client_may_repeat_a_function_change() {
     let (mut owner, _) = two_shards(Group::with(strict()));
     for (change, reply) in [(load("shop", 0), value("shop")), (command("FUNCTION DELETE shop"), Reply::Ok)] {
         assert_eq!(owner.execute(change.clone().through_proxy()), reply);
@@ -269,7 +269,7 @@ fn shared_metadata_has_a_limit() {
 }
 
 #[test]
-fn a_split_never_takes_a_standby() {
+fn a_split_never_uses_a_standby() {
     let mut group = Group::new();
     group.set_limits(strict());
     join_as(&mut group, MemberPurpose::Standby);

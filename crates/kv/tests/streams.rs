@@ -57,7 +57,7 @@ fn with_few_steps() -> Group {
 
 /// Names of any length and many groups have numbers of their own, and are listed in order.
 #[test]
-fn groups_and_consumers_keep_their_numbers_apart() {
+fn groups_and_consumers_get_distinct_numbers() {
     let (mut random, mut group) = (Rng::new(1), Group::new());
     group.serve("XADD s 1 f v");
     let mut names = BTreeSet::new();
@@ -83,7 +83,7 @@ fn groups_and_consumers_keep_their_numbers_apart() {
 
 /// A server that waits for entries repeats `XREAD`, and `$` must not move on meanwhile.
 #[test]
-fn a_repeated_read_continues_after_the_first_last_id() {
+fn a_repeated_xread_resolves_the_last_id_only_once() {
     let mut group = Group::new();
     group.serve("XADD s 5 f v");
     let read = command("XREAD BLOCK 0 STREAMS s other t $ 0 $");
@@ -126,7 +126,7 @@ fn an_approximate_trim_removes_whole_nodes() {
 
 /// Otherwise a consumer with many new entries would get an error forever.
 #[test]
-fn an_approximate_trim_keeps_few_large_entries_too_many() {
+fn an_approximate_trim_keeps_few_excess_large_entries() {
     // Redis 8.8.0 trims with each of these limits.
     for (bytes, node_len) in [(5_000, 1), (3_000, 1), (1_500, 2), (1_000, 4), (60, 60)] {
         let len_max = 10 + node_len - 1;
@@ -142,7 +142,7 @@ fn an_approximate_trim_keeps_few_large_entries_too_many() {
 }
 
 #[test]
-fn a_group_reads_as_many_entries_as_a_reply_can_have() {
+fn a_group_reads_as_many_entries_as_fit_in_a_reply() {
     let limits = Limits { value_bytes_max: 100_000, reply_bytes_max: 500_000, ..Limits::default() };
     let mut group = Group::with(limits);
     for id in 1..=10 {
@@ -157,7 +157,7 @@ fn a_group_reads_as_many_entries_as_a_reply_can_have() {
 }
 
 #[test]
-fn a_consumer_is_idle_and_inactive_since_different_times() {
+fn consumer_idle_and_inactive_times_are_tracked_separately() {
     let mut group = Group::new();
     fill(&mut group, 2);
     for (line, idle, inactive) in [
@@ -201,7 +201,7 @@ fn a_waiting_consumer_learns_when_an_entry_is_due() {
 
 /// Each call examines a bounded number of entries, so it must not meet the same ones again.
 #[test]
-fn a_claim_gets_past_any_number_of_deleted_entries() {
+fn a_claim_skips_any_number_of_deleted_entries() {
     let mut group = with_few_steps();
     fill(&mut group, 1_000);
     group.serve("XREADGROUP GROUP g c STREAMS s >");
@@ -212,7 +212,7 @@ fn a_claim_gets_past_any_number_of_deleted_entries() {
 }
 
 #[test]
-fn deliveries_and_trims_stay_within_the_steps_of_a_write() {
+fn deliveries_and_trims_stay_within_the_step_budget() {
     let mut group = with_few_steps();
     fill(&mut group, 18_000);
     while !delivered(group.serve("XREADGROUP GROUP g c STREAMS s >")).is_empty() {}
@@ -227,7 +227,7 @@ fn deliveries_and_trims_stay_within_the_steps_of_a_write() {
 }
 
 #[test]
-fn a_stream_remembers_ids_for_a_time_and_up_to_a_number() {
+fn remembered_stream_ids_are_bounded_in_age_and_number() {
     let (mut random, mut group) = (Rng::new(1), Group::new());
     group.serve("XADD s 1 f v");
     group.serve("XCFGSET s IDMP-DURATION 1 IDMP-MAXSIZE 3");
@@ -257,7 +257,7 @@ fn a_stream_remembers_ids_for_a_time_and_up_to_a_number() {
 }
 
 #[test]
-fn the_ids_of_producers_that_are_gone_free_their_space() {
+fn the_ids_of_departed_producers_are_freed() {
     let mut group = Group::new();
     let add = |producer| command(&format!("XADD s MAXLEN 1 IDMP {producer} i * f v"));
     let mut sizes = Vec::new();
@@ -348,7 +348,7 @@ fn a_delivery_reads_only_the_page_of_its_entry() {
 /// The acknowledgements leave only keys of the second group in the last page. So the latest
 /// delivery is on the page before the one that a search for the next delivery's place finds.
 #[test]
-fn deliveries_of_one_millisecond_keep_their_order() {
+fn deliveries_in_the_same_millisecond_keep_their_order() {
     let mut group = Group::new();
     fill(&mut group, 201);
     group.serve("XGROUP CREATE s other 0");

@@ -22,7 +22,7 @@ fn receivers(group: &mut Group) -> Reply {
 /// Redisson 4.7 stops announcing expired entries if `PUBLISH` returns 0 in its script
 /// (redisson/redisson #2077). The replies are those of Redis 8.8.0.
 #[test]
-fn the_subscribers_of_all_servers_count() {
+fn subscribers_on_all_servers_are_counted() {
     let mut group = Group::new();
     report(&mut group, (1, 1), true, &[(Topic::Channel, "news", 2), (Topic::Pattern, "n*", 1)]);
     let counts = [(Topic::Channel, "news", 1), (Topic::Pattern, "n*", 4), (Topic::Pattern, "x*", 9)];
@@ -47,7 +47,7 @@ fn the_subscribers_of_all_servers_count() {
 }
 
 #[test]
-fn the_subscribers_of_a_silent_server_stop_counting() {
+fn subscribers_on_a_silent_server_are_no_longer_counted() {
     let mut group = Group::new();
     report(&mut group, (1, 1), true, &[(Topic::Channel, "news", 1)]);
     group.clock += SUBSCRIPTION_LEASE_MS - 1;
@@ -101,7 +101,7 @@ fn large_tables_leave_no_pages_behind() {
 }
 
 #[test]
-fn the_servers_with_tables_are_bounded() {
+fn the_number_of_servers_with_tables_is_bounded() {
     let mut group = Group::new();
     (1..=70).for_each(|node| assert!(report(&mut group, (node, 1), true, &[(Topic::Channel, "news", 1)])));
     assert_eq!(receivers(&mut group), Reply::Integer(64));

@@ -70,7 +70,7 @@ fn claims_are_served_in_order_before_other_clients() {
 }
 
 #[test]
-fn the_claim_of_a_client_that_is_gone_ends_soon() {
+fn the_claim_of_a_disconnected_client_expires_soon() {
     for (claim_ms, held_ms) in [(10_000, GRACE_MS), (20, 20)] {
         let mut group = Group::new();
         for waiter in ['a', 'b'] {
@@ -88,7 +88,7 @@ fn the_claim_of_a_client_that_is_gone_ends_soon() {
 
 /// In Redis, a client goes on waiting if its source gets another type, unlike its destination.
 #[test]
-fn an_error_of_the_source_differs_from_one_of_the_destination() {
+fn source_and_destination_errors_are_distinguishable() {
     let (mut group, error) = (Group::new(), CommandError::WRONG_TYPE);
     group.run("RPUSH k 1");
     group.run("SET taken x");
@@ -99,7 +99,7 @@ fn an_error_of_the_source_differs_from_one_of_the_destination() {
 
 /// All attempts of a proxy's pop have one number.
 #[test]
-fn a_session_records_no_miss_of_any_kind() {
+fn a_session_never_records_a_miss() {
     let mut group = Group::new();
     let (server, client) = (group.open_server(), group.open());
     let write_id = WriteId { kind: WriteKind::Attempt { after: Seq(0) }, ..write_id(client, 1, 1) };

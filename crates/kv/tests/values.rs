@@ -10,7 +10,7 @@ fn pattern(len: usize) -> Vec<u8> {
 }
 
 #[test]
-fn values_of_all_sizes_around_a_chunk_are_read_as_written() {
+fn values_round_trip_at_all_sizes_near_a_chunk_boundary() {
     let mut group = Group::new();
     for len in
         [0, 1, CHUNK_BYTES - 1, CHUNK_BYTES, CHUNK_BYTES + 1, 2 * CHUNK_BYTES, 3 * CHUNK_BYTES + 5, 1 << 20]
@@ -108,7 +108,7 @@ fn revision(group: &Group) -> u64 {
 }
 
 #[test]
-fn every_record_knows_the_command_that_last_changed_it() {
+fn every_record_identifies_the_command_that_last_changed_it() {
     let (mut group, session) = Group::with_session();
     for (seq, command) in
         (1..).zip([set("k", "v"), append("k", "w"), append("k", pattern(5000)), append("k", "x")])
@@ -123,7 +123,7 @@ fn every_record_knows_the_command_that_last_changed_it() {
 }
 
 #[test]
-fn a_value_with_a_missing_or_misshapen_chunk_is_refused() {
+fn a_value_with_a_missing_or_malformed_chunk_is_refused() {
     let mut group = Group::new();
     group.execute(set("k", pattern(10_000)));
     let valid = group.machine.store().clone();
@@ -158,7 +158,7 @@ fn a_corrupt_head_record_is_refused() {
 }
 
 #[test]
-fn an_entry_that_cannot_be_read_stops_the_machine_and_is_named() {
+fn an_unreadable_entry_stops_the_machine_and_is_reported() {
     let mut group = Group::new();
     let session = group.open_server();
     let mut entry = group.entry(&[plain(session, 1, set("k", "v"))]);
@@ -169,7 +169,7 @@ fn an_entry_that_cannot_be_read_stops_the_machine_and_is_named() {
 
 #[test]
 #[should_panic(expected = "entry 7 came to be applied where 2 is next")]
-fn an_entry_out_of_turn_is_a_fault_of_the_caller() {
+fn an_out_of_order_entry_is_a_bug_in_the_caller() {
     let mut group = Group::new();
     group.open();
     let mut entry = group.entry(&[]);
@@ -178,7 +178,7 @@ fn an_entry_out_of_turn_is_a_fault_of_the_caller() {
 }
 
 #[test]
-fn a_view_stays_as_it_was() {
+fn a_view_is_unaffected_by_later_writes() {
     let mut group = Group::new();
     group.execute(set("k", "old"));
     let view = group.machine.view();
@@ -187,7 +187,7 @@ fn a_view_stays_as_it_was() {
 }
 
 #[test]
-fn no_record_holds_on_to_the_entry_that_it_came_in() {
+fn a_record_does_not_retain_its_log_entry() {
     let (mut group, session) = Group::with_session();
     let commands = [set("short", "value"), set("long", pattern(10_000)), append("long", pattern(10_000))];
     let entry = group.entry(&with_ids(2, (1..).map(|seq| write_id(session, seq, 1)).zip(commands)));

@@ -27,7 +27,7 @@ fn numbers(count: usize) -> String {
 /// Redis 7.0.15 does each of these in half a second. WordPress's object cache flushes a site with
 /// such a loop, django-cacheops runs such a script, and django-redis sends such a transaction.
 #[test]
-fn the_cleanups_of_applications_fit_the_default() {
+fn typical_application_cleanups_fit_the_default_budget() {
     let mut group = Group::new();
     let eval = |script: &str| command(&format!("EVAL \"{script}\" 0"));
     let fill = |keys| eval(&format!("for n = 1, {keys} do redis.call('SET', n, 'v') end"));
@@ -53,14 +53,14 @@ fn a_write_with_many_steps_does_not_run_out_of_revisions() {
 }
 
 #[test]
-fn a_scan_that_begins_again_is_expensive() {
+fn restarting_a_scan_is_expensive() {
     let mut group = Group::with(FEW_STEPS);
     group.execute(set("other", ""));
     assert!(repeat(&mut group, "SCAN 0 COUNT 1", 70) == too_many_steps());
 }
 
 #[test]
-fn hashing_a_long_member_counts() {
+fn hashing_a_long_member_is_metered() {
     let mut group = Group::with(FEW_STEPS);
     group.run(&format!("SADD long {}", "x".repeat(100_000)));
     group.run("SADD other a");
@@ -74,7 +74,7 @@ fn hashing_a_long_member_counts() {
 }
 
 #[test]
-fn hashing_the_long_keys_and_fields_of_a_sort_counts() {
+fn hashing_the_long_keys_and_fields_of_a_sort_is_metered() {
     let (mut group, long) = (Group::with(FEW_STEPS), "x".repeat(100_000));
     group.run(&format!("RPUSH list{}", " 1".repeat(400)));
     group.run("HSET hash1 field value");
@@ -88,7 +88,7 @@ fn hashing_the_long_keys_and_fields_of_a_sort_counts() {
 }
 
 #[test]
-fn looking_at_the_members_of_small_sets_counts() {
+fn visiting_the_members_of_small_sets_is_metered() {
     let mut group = Group::with(FEW_STEPS);
     group.run(&format!("SADD set{}", numbers(100)));
     for name in ["ZUNIONSTORE", "ZINTERSTORE"] {
@@ -99,7 +99,7 @@ fn looking_at_the_members_of_small_sets_counts() {
 }
 
 #[test]
-fn looking_up_members_in_missing_sets_counts() {
+fn looking_up_members_in_missing_sets_is_metered() {
     let mut group = Group::with(FEW_STEPS);
     group.run(&format!("SADD set{}", numbers(100)));
     let line = |missing| format!("ZDIFFSTORE result {} set{}", missing + 1, " none".repeat(missing));
@@ -113,7 +113,7 @@ fn repeat(group: &mut Group, line: &str, times: usize) -> Reply {
 }
 
 #[test]
-fn commands_that_do_much_with_few_records_cannot_repeat_long() {
+fn cpu_heavy_commands_on_few_records_exhaust_the_budget() {
     let mut group = Group::new();
     group.run(&format!("SADD set{}", numbers(100)));
     group.run(&format!("XADD stream *{}", " \"\"".repeat(100_000)));
@@ -132,7 +132,7 @@ fn commands_that_do_much_with_few_records_cannot_repeat_long() {
 }
 
 #[test]
-fn the_work_of_a_command_counts_if_its_reply_is_too_large() {
+fn work_is_metered_even_if_the_reply_is_too_large() {
     let limits = Limits { value_bytes_max: 10_000, reply_bytes_max: 1 << 20, ..FEW_STEPS };
     let mut group = Group::with(limits);
     group.run(&format!("RPUSH list{}", numbers(100)));
@@ -147,7 +147,7 @@ fn the_work_of_a_command_counts_if_its_reply_is_too_large() {
 }
 
 #[test]
-fn long_members_that_a_command_keeps_in_memory_count() {
+fn long_members_held_in_memory_count_toward_the_budget() {
     let mut group = Group::with(FEW_STEPS);
     for number in 0..8 {
         group.run(&format!("ZADD long {number} {number}{}", "x".repeat(400_000)));
@@ -166,7 +166,7 @@ fn a_short_value_does_not_keep_its_long_field_in_memory() {
 }
 
 #[test]
-fn the_short_parts_of_a_long_reply_keep_no_records() {
+fn the_short_parts_of_a_long_reply_retain_no_records() {
     let mut group = Group::new();
     group.execute(set("string", [b'x'; 4_000]));
     group.run(&format!("HSET hash f {}", "v".repeat(200)));
@@ -199,7 +199,7 @@ fn the_reaper_limits_its_work_in_a_large_entry() {
 }
 
 #[test]
-fn the_memory_of_many_open_sets_counts() {
+fn many_open_sets_count_toward_the_memory_budget() {
     let mut group = Group::with(Limits { write_memory_max: 16 << 20, ..Limits::default() });
     group.run(&format!("SADD set{}", numbers(100)));
     let line = |sets| command(&format!("SINTERSTORE result{}", " set".repeat(sets)));
@@ -209,7 +209,7 @@ fn the_memory_of_many_open_sets_counts() {
 }
 
 #[test]
-fn a_read_that_computes_for_long_checks_its_time() {
+fn a_long_running_read_checks_its_deadline() {
     let mut group = Group::with(FEW_STEPS);
     group.run(&format!("SADD set{}", numbers(100)));
     let mut reader = Spy::on(group.machine.store().clone());
@@ -223,7 +223,7 @@ fn a_read_that_computes_for_long_checks_its_time() {
 }
 
 #[test]
-fn a_write_that_computes_for_long_reports_its_progress() {
+fn a_long_running_write_reports_its_progress() {
     let mut group = Group::with(FEW_STEPS);
     group.run(&format!("SADD set{}", numbers(100)));
     let session = group.open_server();

@@ -175,7 +175,7 @@ mod tests {
     }
 
     #[test]
-    fn a_number_ends_where_its_text_stops_to_be_one() {
+    fn parsing_a_number_consumes_the_longest_valid_prefix() {
         let cases = [
             ("1.5e3,", Some((1500.0, 5))),
             ("1e", Some((1.0, 1))),

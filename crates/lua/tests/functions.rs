@@ -18,7 +18,7 @@ fn call(interpreter: &mut Interpreter, library: &str, function: &str) -> String 
 }
 
 #[test]
-fn each_call_finds_the_library_as_it_was_loaded() {
+fn each_call_sees_the_library_in_its_freshly_loaded_state() {
     let mut interpreter = Interpreter::new();
     let result = call(&mut interpreter, CURIOUS, "show");
     assert!(result.starts_with("[1, \"table: ") && result.ends_with(", \"k1\", \"10\"]"), "{result}");
@@ -29,7 +29,7 @@ fn each_call_finds_the_library_as_it_was_loaded() {
 }
 
 #[test]
-fn a_library_is_no_script_even_after_its_load() {
+fn a_library_cannot_run_as_a_script_even_once_loaded() {
     let mut interpreter = Interpreter::new();
     let result = run(&mut interpreter, CURIOUS, &mut Data::default());
     assert_eq!(show(&result), "-ERR Unknown lua shebang option: name=curious");
@@ -38,7 +38,7 @@ fn a_library_is_no_script_even_after_its_load() {
 }
 
 #[test]
-fn a_load_ends_within_its_bounds() {
+fn loading_a_library_is_bounded() {
     let mut interpreter = Interpreter::new();
     let bounds = Bounds { cost_max: 2_000_000, ..Bounds::default() };
     for text in [

@@ -161,7 +161,7 @@ fn similar_strings_cost_no_more_than_unrelated_ones() {
 }
 
 #[test]
-fn deep_recursion_fits_into_the_stack_of_a_thread() {
+fn deep_recursion_fits_in_a_thread_stack() {
     let watchdog = Watchdog::start();
     let mut interpreter = Interpreter::new();
     for script in ALLOWED {
@@ -172,7 +172,7 @@ fn deep_recursion_fits_into_the_stack_of_a_thread() {
 }
 
 #[test]
-fn a_host_that_ends_a_script_is_obeyed() {
+fn the_host_can_stop_a_script_even_inside_pcall() {
     let mut interpreter = Interpreter::new();
     let text = b"while true do pcall(redis.call, 'PING') end";
     let script: Script<'_, &str> = Script { text, keys: &[], arguments: &[], seed: 0 };
@@ -184,7 +184,7 @@ fn a_host_that_ends_a_script_is_obeyed() {
 
 #[test]
 #[should_panic(expected = "the host fails")]
-fn a_panic_of_the_host_reaches_the_caller() {
+fn a_host_panic_propagates_to_the_caller() {
     struct Panics;
     impl pontoon_lua::Host for Panics {
         fn call(&mut self, _: &[&[u8]], _: pontoon_lua::Protocol) -> Result<Value, pontoon_lua::Stopped> {

@@ -10,7 +10,7 @@ use crate::common::{data::Data, files, run, server::Server, show};
 /// After adding a script, `PONTOON_WRITE_REPLIES=1 cargo test -p pontoon-lua redis_server::`
 /// writes its reply into the file.
 #[test]
-fn the_recorded_replies_are_those_of_redis() {
+fn the_recorded_replies_match_redis() {
     let Some(mut server) = Server::start() else { return };
     let writes = std::env::var_os("PONTOON_WRITE_REPLIES").is_some();
     for (path, cases) in files() {
@@ -33,7 +33,7 @@ fn the_recorded_replies_are_those_of_redis() {
 }
 
 #[test]
-fn random_calls_have_the_same_results() {
+fn random_calls_give_the_same_results_as_in_redis() {
     let Some(mut server) = Server::start() else { return };
     let mut interpreter = Interpreter::new();
     let mut wrong = Vec::new();

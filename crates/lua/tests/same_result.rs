@@ -15,7 +15,7 @@ const CURIOUS: &str = "
     }";
 
 #[test]
-fn earlier_scripts_change_nothing() {
+fn earlier_scripts_do_not_affect_later_ones() {
     let mut first = Interpreter::new();
     let result = run(&mut first, CURIOUS, &mut Data::default());
     assert!(result.is_ok(), "{result:?}");
@@ -39,7 +39,7 @@ fn earlier_scripts_change_nothing() {
 }
 
 #[test]
-fn the_seed_decides_random_numbers() {
+fn the_seed_determines_the_random_numbers() {
     let mut interpreter = Interpreter::new();
     let mut random = |seed| {
         let text = b"return {math.random(1e9), math.random(1e9)}";

@@ -5,7 +5,7 @@ use pontoon_lua::Interpreter;
 use crate::common::{data::Data, files, run, show};
 
 #[test]
-fn scripts_answer_as_in_redis() {
+fn scripts_reply_as_in_redis() {
     let mut interpreter = Interpreter::new();
     let mut wrong = Vec::new();
     for (path, cases) in files() {

@@ -312,7 +312,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_product_with_a_version_of_its_own_is_unknown() {
+    fn a_product_with_its_own_versioning_is_treated_as_unknown() {
         assert!(is_known_product(["redis_version", "valkey_version", "gcc_version", "os"]));
         assert!(!is_known_product(["redis_version", "kvrocks_version"]));
     }

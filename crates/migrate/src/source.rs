@@ -147,7 +147,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_url_has_an_address_and_perhaps_a_login() {
+    fn a_url_has_an_address_and_optional_credentials() {
         for (url, address, login) in [
             ("redis://old", "old:6379", None),
             ("valkey://old:7000/0", "old:7000", None),
@@ -163,7 +163,7 @@ mod tests {
     }
 
     #[test]
-    fn the_error_for_a_bad_url_has_no_password() {
+    fn the_error_for_a_bad_url_omits_the_password() {
         for url in ["old:6379", "redis://", "redis://:secret@old:x", "redis://:secret@old/3", "redis://:1"] {
             let error = Source::new(url, &SourceArgs::default()).unwrap_err().to_string();
             assert!(!error.contains("secret"), "{error}");

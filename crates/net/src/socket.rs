@@ -30,7 +30,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn the_system_closes_the_connection_of_a_lost_client() {
+    async fn the_kernel_closes_the_connection_of_a_lost_client() {
         let listener = std::net::TcpListener::bind("127.0.0.1:0").expect("a free port");
         let address = listener.local_addr().expect("the listener is bound");
         let stream = TcpStream::connect(address).await.expect("the listener accepts");

@@ -124,7 +124,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_lowest_limit_of_a_group_and_its_ancestors_counts() {
+    fn the_lowest_limit_of_a_cgroup_and_its_ancestors_applies() {
         let mount = tempfile::tempdir().expect("a directory");
         for (file, limit) in [
             ("system.slice/pontoon.service/memory.max", "max\n"),
@@ -148,7 +148,7 @@ mod tests {
     }
 
     #[test]
-    fn the_machine_has_the_memory_that_the_kernel_reports() {
+    fn total_memory_matches_what_the_kernel_reports() {
         assert_eq!(Some(crate::machine_memory_bytes() / 1024), figure("/proc/meminfo", "MemTotal:"));
     }
 }

@@ -49,7 +49,7 @@ fn an_older_connection_does_not_wait() {
 }
 
 #[test]
-fn clients_that_send_and_close_pass_together() {
+fn clients_that_send_and_close_pass_a_barrier_together() {
     let mut script = with_abandoned_write(0);
     for client in [2, 3] {
         assert_eq!(arrive(&mut script, client, "INCR n"), NOTHING);
@@ -77,7 +77,7 @@ fn an_unknown_write_is_fenced_before_later_ones() {
 }
 
 #[test]
-fn a_long_abandoned_pipeline_ends_only_if_others_wait() {
+fn a_long_abandoned_pipeline_is_cut_only_if_others_are_waiting() {
     let mut script = Script::new();
     script.connect(1);
     script.send(1, &["INCR n"; 10].join(";"));
@@ -120,7 +120,7 @@ fn a_stalled_reader_with_writes_delays_others_briefly() {
 }
 
 #[test]
-fn a_new_connection_waits_while_no_server_serves() {
+fn a_new_connection_waits_while_no_server_is_available() {
     let mut script = Script::new();
     script.set(&ALL, Server::Waits(Role::Leader));
     script.pass(600);
@@ -130,7 +130,7 @@ fn a_new_connection_waits_while_no_server_serves() {
 }
 
 #[test]
-fn a_shard_that_is_down_holds_only_its_own_requests() {
+fn a_shard_that_is_down_blocks_only_its_own_requests() {
     let mut script = Script::new();
     script.has_split = true;
     script.pass(500);
@@ -144,7 +144,7 @@ fn a_shard_that_is_down_holds_only_its_own_requests() {
 }
 
 #[test]
-fn no_abandoned_write_follows_a_later_one_into_a_child() {
+fn no_abandoned_write_reaches_a_child_after_a_later_write() {
     let mut script = Script::new();
     script.connect(1);
     assert_eq!(script.send(1, "INCR a"), ["a < WRITE 1 1 1 INCR a"]);

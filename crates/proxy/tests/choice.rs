@@ -32,7 +32,7 @@ fn a_proxy_starts_in_its_own_zone_and_returns_there() {
 }
 
 #[test]
-fn a_server_whose_heartbeats_are_all_late_is_left() {
+fn the_proxy_leaves_a_server_whose_heartbeats_are_all_late() {
     for round_trip_ms in [100, 200] {
         let mut script = Script::new();
         script.profile("a").round_trip_ms = round_trip_ms;
@@ -43,7 +43,7 @@ fn a_server_whose_heartbeats_are_all_late_is_left() {
 }
 
 #[test]
-fn with_equal_distances_the_proxy_follows_the_leader() {
+fn with_equal_latencies_the_proxy_follows_the_leader() {
     let mut script = Script::new();
     set_round_trips(&mut script, [40; 3]);
     script.pass(60_000);
@@ -55,7 +55,7 @@ fn with_equal_distances_the_proxy_follows_the_leader() {
 }
 
 #[test]
-fn a_near_follower_that_is_far_from_the_leader_is_left() {
+fn the_proxy_leaves_a_nearby_follower_far_from_the_leader() {
     let mut script = Script::with(&["a:1", "b:1", "c:1"], None);
     choose_c(&mut script);
     script.profile("c").read_ms = 140;
@@ -78,7 +78,7 @@ fn ten_minutes_of_load_cause_no_failover() {
 }
 
 #[test]
-fn a_server_that_is_slow_only_in_use_is_avoided() {
+fn a_server_that_is_slow_only_while_in_use_is_avoided() {
     let mut script = Script::new();
     script.profile("a").condition = Condition::Slow;
     script.pass(5_500);
@@ -88,7 +88,7 @@ fn a_server_that_is_slow_only_in_use_is_avoided() {
 }
 
 #[test]
-fn a_client_follows_between_its_requests() {
+fn a_client_moves_to_the_new_route_between_requests() {
     let mut script = Script::new();
     script.connect(1);
     script.send(1, "BLPOP jobs 0");
@@ -99,7 +99,7 @@ fn a_client_follows_between_its_requests() {
 }
 
 #[test]
-fn a_pipeline_that_never_ends_follows_too() {
+fn an_endless_pipeline_also_moves_to_the_new_route() {
     let mut script = Script::new();
     script.connect(1);
     script.profile("a").condition = Condition::Slow;
@@ -111,7 +111,7 @@ fn a_pipeline_that_never_ends_follows_too() {
 }
 
 #[test]
-fn a_client_that_could_notice_stays() {
+fn a_client_is_not_moved_if_it_could_notice() {
     let one = || Changes { is_reset: false, elements: vec![(vec!["0".into(), "k".into()], true)] };
     for (request, state) in [
         ("WATCH k", ReportedState { watched: one(), ..ReportedState::default() }),

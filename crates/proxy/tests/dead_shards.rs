@@ -15,7 +15,7 @@ fn with_dead_shard() -> Script {
 }
 
 #[test]
-fn no_request_waits_beyond_the_timeout_of_the_outage() {
+fn requests_to_a_dead_shard_share_one_timeout() {
     let mut script = after_split();
     script.set(&["x"], Server::Silent);
     script.pass(4_000);
@@ -72,7 +72,7 @@ fn a_subscriber_is_closed_when_a_skipped_shard_returns() {
 }
 
 #[test]
-fn counts_of_keys_never_hide_a_missing_shard() {
+fn key_counts_never_hide_a_missing_shard() {
     let mut script = with_dead_shard();
     script.send(1, "DBSIZE");
     assert_eq!(script.reply(1, "*2;:1;:8191"), ["1 < -NOREPLICAS"]);
@@ -84,7 +84,7 @@ fn counts_of_keys_never_hide_a_missing_shard() {
 }
 
 #[test]
-fn a_write_outlasts_a_long_write_in_its_shard() {
+fn a_write_waits_out_a_long_write_in_its_shard() {
     let mut script = after_split();
     script.send(1, "INCR foo");
     script.pass(100);

@@ -16,7 +16,7 @@ fn with_requests(requests: &str) -> Script {
 }
 
 #[test]
-fn a_whole_pipeline_ends_before_five_seconds() {
+fn a_whole_pipeline_is_answered_within_five_seconds() {
     let mut script = with_requests(&["GET k"; 3_000].join(";"));
     script.set(&ALL, Server::Silent);
     assert_eq!(script.pass(4_400), NOTHING);
@@ -33,7 +33,7 @@ fn each_error_says_whether_its_request_may_have_run() {
 }
 
 #[test]
-fn a_slow_request_goes_on_while_its_server_serves() {
+fn a_slow_request_continues_while_its_server_is_responsive() {
     let mut script = with_requests("GET k");
     script.set(&["b", "c"], Server::Silent);
     assert_eq!(script.pass(10_000), NOTHING);
@@ -41,7 +41,7 @@ fn a_slow_request_goes_on_while_its_server_serves() {
 }
 
 #[test]
-fn a_stall_of_the_proxy_ends_no_request() {
+fn a_proxy_stall_does_not_time_out_requests() {
     let mut script = with_requests("GET k");
     script.now += Duration::from_secs(6);
     let now = script.now;
@@ -52,7 +52,7 @@ fn a_stall_of_the_proxy_ends_no_request() {
 }
 
 #[test]
-fn the_time_of_a_client_that_reads_late_does_not_count() {
+fn time_spent_waiting_for_a_slow_reader_does_not_count() {
     let mut script = with_requests("GET k;GET k");
     let now = script.now;
     let reply = format!("${}\r\n{}\r\n", 16 << 20, "v".repeat(16 << 20));

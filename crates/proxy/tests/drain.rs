@@ -29,7 +29,7 @@ fn a_busy_client_is_closed_between_two_requests() {
 }
 
 #[test]
-fn a_client_that_never_pauses_is_closed_in_the_end() {
+fn a_client_that_never_pauses_is_eventually_closed() {
     let mut script = Script::new();
     script.connect(1);
     let began_at = script.now;
@@ -62,7 +62,7 @@ fn a_client_that_leaves_during_a_drain_has_its_pop_requeued() {
 }
 
 #[test]
-fn a_stranger_cannot_prolong_a_drain() {
+fn an_unauthenticated_client_cannot_prolong_a_drain() {
     let mut script = Script::with_password();
     let began_at = script.now;
     script.send(1, "*2;$3;GET");

@@ -16,7 +16,7 @@ fn select_pinned(script: &mut Script, has_split: bool) {
 }
 
 #[test]
-fn all_shards_work_at_once_and_replies_keep_their_order() {
+fn shards_work_in_parallel_and_replies_keep_their_order() {
     let mut script = after_split();
     let sent = script.send(1, "INCR bar;INCR foo;INCR bar");
     assert_eq!(sent, ["a < WRITE 1 1 1 INCR bar", "a < WRITE 1 2 1 INCR bar", "x < WRITE 2 1 1 INCR foo"]);
@@ -25,7 +25,7 @@ fn all_shards_work_at_once_and_replies_keep_their_order() {
 }
 
 #[test]
-fn a_new_shard_waits_for_what_its_parent_may_refuse() {
+fn a_new_shard_waits_for_writes_that_its_parent_may_refuse() {
     let mut script = before_split();
     script.send(1, "SET foo 1");
     script.has_split = true;
@@ -47,7 +47,7 @@ fn whole_transactions_do_not_wait_for_other_shards() {
 }
 
 #[test]
-fn a_change_of_the_connection_waits_for_all_shards() {
+fn a_connection_state_change_waits_for_all_shards() {
     let mut script = after_split();
     assert_eq!(script.send(1, "GET bar;GET foo;SELECT 3;GET foo"), ["a < GET bar", "x < GET foo"]);
     assert_eq!(script.reply_from(1, "x", ":1"), ["a < SELECT 3", "a < STATE"]);
@@ -71,7 +71,7 @@ fn a_killed_client_learns_of_each_executed_write() {
 }
 
 #[test]
-fn early_replies_have_a_limit() {
+fn early_replies_are_bounded() {
     let mut script = after_split();
     script.send(1, "GET bar;GET foo;GET foo");
     script.reply_from(1, "x", &format!("${};{}", 16 << 20, "v".repeat(16 << 20)));

@@ -25,7 +25,7 @@ fn large_request() -> String {
 }
 
 #[test]
-fn a_stranger_gets_no_session_and_no_warnings() {
+fn an_unauthenticated_client_gets_no_session_or_warnings() {
     let mut script = Script::with_password();
     assert_eq!(arrive(&mut script, 1, "INCR n"), ["a < INCR n"]);
     assert_eq!(script.sessions, 0);
@@ -33,7 +33,7 @@ fn a_stranger_gets_no_session_and_no_warnings() {
 }
 
 #[test]
-fn a_large_request_before_the_login_closes_the_client() {
+fn a_large_request_before_login_disconnects_the_client() {
     let mut script = Script::with_password();
     assert_eq!(arrive(&mut script, 1, &large_request()), ["a < PING", "a < STATE"]);
     assert!(!script.parts(1).0.takes_requests());
@@ -90,7 +90,7 @@ fn a_client_that_needs_no_password_keeps_its_place() {
 }
 
 #[test]
-fn a_reset_before_the_login_keeps_the_link() {
+fn a_reset_before_login_keeps_the_link() {
     let mut script = Script::with_password();
     arrive(&mut script, 1, "RESET");
     script.reply(1, "+RESET");

@@ -21,7 +21,7 @@ fn requeue_counts(script: &Script) -> (u64, u64, usize) {
 }
 
 #[test]
-fn the_pop_of_a_client_that_has_left_is_requeued() {
+fn the_pop_of_a_disconnected_client_is_requeued() {
     for pop in ["BLPOP foo 0", "BRPOP foo 0", "BLMPOP 0 1 foo LEFT", "BZPOPMIN foo 0", "BZMPOP 0 1 foo MAX"] {
         let mut script = with_pop(pop);
         assert_eq!(script.close(1), ["1 is closed"]);
@@ -53,7 +53,7 @@ fn a_pop_behind_unread_replies_is_requeued() {
 }
 
 #[test]
-fn a_requeue_outlasts_an_outage_and_a_refusal() {
+fn a_requeue_survives_an_outage_and_a_refusal() {
     let mut script = with_pop("BRPOP foo 0");
     script.set(&["a", "b", "c"], Server::Silent);
     script.close(1);
@@ -67,7 +67,7 @@ fn a_requeue_outlasts_an_outage_and_a_refusal() {
 }
 
 #[test]
-fn a_late_copy_of_a_requeue_is_not_counted() {
+fn a_delayed_duplicate_of_a_requeue_is_not_counted() {
     let mut script = with_pop("BRPOP foo 0");
     script.set(&["a"], Server::Silent);
     script.close(1);
@@ -96,7 +96,7 @@ fn a_requeue_follows_its_key_into_a_new_shard() {
 }
 
 #[test]
-fn a_failed_requeue_is_counted_and_holds_up_nobody() {
+fn a_failed_requeue_is_counted_and_blocks_nobody() {
     let wrong_type = Reply::Array(vec![Reply::Error("WRONGTYPE text".into())]);
     for reply in [wrong_type, Reply::Error("SESSIONEXPIRED text".into())] {
         let mut script = with_pop("BRPOP foo 0");
@@ -134,7 +134,7 @@ fn one_users_pops_leave_sessions_for_others() {
 }
 
 #[test]
-fn a_pipeline_behind_a_pop_does_not_hide_the_end() {
+fn a_pipeline_behind_a_pop_does_not_hide_a_disconnect() {
     let mut script = Script::new();
     script.connect(1);
     script.send(1, &format!("BRPOP jobs 0{}", ";INCR n".repeat(20_000)));

@@ -20,7 +20,7 @@ fn with_retried_write() -> Script {
 }
 
 #[test]
-fn a_write_keeps_its_number_on_the_next_link() {
+fn a_write_keeps_its_sequence_number_on_the_next_link() {
     let mut script = with_retried_write();
     assert_eq!(script.reply(1, ":1"), ["1 < :1"]);
     assert_eq!(script.send(1, "INCR n"), ["a < WRITE 1 2 2 INCR n"]);
@@ -92,7 +92,7 @@ fn after_two_timeouts_only_one_request_is_retried() {
 }
 
 #[test]
-fn a_command_of_an_operator_waits_for_trial_reads() {
+fn an_admin_command_waits_for_trial_reads() {
     let mut script = Script::new();
     script.connect(1);
     assert_eq!(script.send(1, "INCR n;HGETALL h;DEL h;ACL DELUSER u").len(), 3);
@@ -100,7 +100,7 @@ fn a_command_of_an_operator_waits_for_trial_reads() {
 }
 
 #[test]
-fn an_error_is_final_whatever_its_text_is() {
+fn an_error_is_final_regardless_of_its_text() {
     for text in ["NOREPLICAS not executed: quota", "UNKNOWN it may have been executed", "ERR Protocol error"]
     {
         let mut script = with_retried_write();
@@ -129,7 +129,7 @@ fn a_rejection_leaves_an_earlier_attempt_unknown() {
 }
 
 #[test]
-fn a_write_of_an_expired_session_is_never_retried() {
+fn a_write_in_an_expired_session_is_never_retried() {
     let mut script = with_retried_write();
     assert_eq!(script.send(1, "INCR m"), ["a < WRITE 1 2 1 INCR m"]);
     assert_eq!(script.notify(1, refused(Cause::SessionExpired)), ["1 < -UNKNOWN"]);
@@ -162,7 +162,7 @@ fn a_transaction_ends_with_the_session_of_its_writes() {
 }
 
 #[test]
-fn a_command_of_an_operator_is_not_retried() {
+fn an_admin_command_is_not_retried() {
     let mut script = Script::new();
     script.connect(1);
     assert_eq!(script.send(1, "CONFIG SET x 1"), ["a < CONFIG SET x 1", "a < STATE"]);
@@ -171,7 +171,7 @@ fn a_command_of_an_operator_is_not_retried() {
 }
 
 #[test]
-fn a_refused_state_says_nothing_about_its_request() {
+fn a_refused_state_query_does_not_mean_its_request_failed() {
     let mut script = Script::new();
     script.connect(1);
     assert_eq!(script.send(1, "EXEC"), ["a < WRITE 1 1 1 EXEC", "a < STATE"]);
@@ -211,7 +211,7 @@ fn a_pop_is_cancelled_before_it_waits_elsewhere() {
 }
 
 #[test]
-fn an_unknown_notice_reaches_no_client() {
+fn an_unknown_notice_is_not_forwarded_to_the_client() {
     let mut script = Script::new();
     script.connect(1);
     script.send(1, "GET k");
@@ -220,7 +220,7 @@ fn an_unknown_notice_reaches_no_client() {
 }
 
 #[test]
-fn a_link_that_does_not_open_is_replaced() {
+fn a_link_that_fails_to_open_is_replaced() {
     let mut script = Script::new();
     assert_eq!(script.send(1, "BLPOP jobs 0"), ["1 -> a"]);
     assert_eq!(script.pass(2_995), NOTHING);
@@ -228,7 +228,7 @@ fn a_link_that_does_not_open_is_replaced() {
 }
 
 #[test]
-fn the_proxy_keeps_the_mode_of_replies() {
+fn the_proxy_preserves_the_reply_mode() {
     let mut script = Script::new();
     script.connect(1);
     assert_eq!(script.send(1, "CLIENT REPLY SKIP;GET a;GET b"), ["a < GET a", "a < GET b"]);
@@ -238,7 +238,7 @@ fn the_proxy_keeps_the_mode_of_replies() {
 }
 
 #[test]
-fn a_cache_is_emptied_when_no_server_answers() {
+fn a_client_cache_is_flushed_when_no_server_answers() {
     let mut script = Script::new();
     script.connect_with_cache(1);
     script.connect(2);

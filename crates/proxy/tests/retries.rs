@@ -44,7 +44,7 @@ fn a_reply_cancels_a_retry_that_has_not_begun() {
 }
 
 #[test]
-fn a_server_whose_requests_fail_is_avoided_ever_longer() {
+fn a_failing_server_is_avoided_with_increasing_backoff() {
     let mut script = Script::new();
     for (client, ejection_ms) in [(1, 300_000), (3, 600_000)] {
         stall(&mut script, client, 0);
@@ -105,7 +105,7 @@ fn a_slow_query_in_a_read_only_transaction_runs_once() {
 }
 
 #[test]
-fn a_query_is_retried_if_its_server_does_not_work_on_it() {
+fn a_query_is_retried_if_its_server_is_not_working_on_it() {
     let mut busy = with_request("FT.SEARCH i *");
     busy.set(&["a"], Server::Busy);
     assert_eq!(busy.pass(1_805), ["1 -> b"]);
@@ -120,7 +120,7 @@ fn a_query_is_retried_if_its_server_does_not_work_on_it() {
 }
 
 #[test]
-fn a_query_between_writes_gets_no_number() {
+fn a_query_between_writes_gets_no_sequence_number() {
     let mut script = with_request("INCR n");
     assert_eq!(script.send(1, "FT.SEARCH i *;INCR m"), ["a < FT.SEARCH i *"]);
 }
@@ -136,7 +136,7 @@ fn a_request_whose_links_break_is_retried_elsewhere() {
 }
 
 #[test]
-fn refusals_are_no_progress() {
+fn refusals_do_not_count_as_progress() {
     let mut script = with_request("INCR n");
     for _ in 0..5 {
         script.notify(1, Notice::Refused(Cause::Unavailable, "TRYAGAIN".into()));
@@ -147,7 +147,7 @@ fn refusals_are_no_progress() {
 }
 
 #[test]
-fn a_reply_that_arrives_slowly_is_progress() {
+fn a_slowly_arriving_reply_counts_as_progress() {
     let mut script = with_request("LRANGE l 0 -1");
     for part in ["*5", ":1", ":2", ":3"] {
         script.reply(1, part);
@@ -236,7 +236,7 @@ fn a_retry_that_becomes_a_long_write_is_not_repeated() {
 }
 
 #[test]
-fn a_long_queue_that_moves_causes_no_retry() {
+fn a_long_queue_that_is_advancing_causes_no_retry() {
     let mut script = Script::new();
     for client in 0..20 {
         script.connect(client);
@@ -249,14 +249,14 @@ fn a_long_queue_that_moves_causes_no_retry() {
 }
 
 #[test]
-fn blocking_commands_and_those_of_operators_never_stall() {
+fn blocking_and_admin_commands_never_count_as_stalled() {
     for request in ["BLPOP jobs 0", "XREAD BLOCK 0 STREAMS s 0", "CONFIG SET x 1", "GET k;SHUTDOWN"] {
         assert_eq!(with_request(request).pass(10_000), NOTHING, "{request}");
     }
 }
 
 #[test]
-fn a_retry_empties_a_cache_and_spares_a_redirect() {
+fn a_retry_flushes_a_client_cache_but_skips_redirecting_clients() {
     let mut script = Script::new();
     script.connect_with_cache(1);
     script.connect_with(2, "CLIENT TRACKING ON REDIRECT 7", ReportedState::default());
@@ -280,7 +280,7 @@ fn a_blocked_client_leaves_a_server_that_reports_a_fault() {
 }
 
 #[test]
-fn a_server_that_loses_large_packets_is_left_once() {
+fn a_server_that_drops_large_packets_causes_one_failover() {
     let mut script = with_request("BLPOP jobs 0");
     script.profile("a").loses_large_packets = true;
     assert_eq!(script.pass(2_000), ["1 -> b"]);

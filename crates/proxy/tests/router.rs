@@ -20,7 +20,7 @@ fn with_request() -> Script {
 }
 
 #[test]
-fn the_leader_is_preferred_at_the_start_and_in_a_failover() {
+fn the_leader_is_preferred_at_startup_and_in_a_failover() {
     let mut script = started(&["b:1", "c:1", "a:1"]);
     assert_eq!(script.route(), "a");
     script.set(&["a"], Server::Serves(Role::Follower));
@@ -45,7 +45,7 @@ fn dead_addresses_do_not_delay_a_failover() {
 }
 
 #[test]
-fn a_busy_server_is_left_only_after_a_long_time() {
+fn the_proxy_leaves_a_busy_server_only_after_a_long_time() {
     for (server, ms) in [(Server::Busy, 8_000), (Server::Waits(Role::Leader), 2_000)] {
         let mut script = Script::new();
         script.set(&["a"], server);
@@ -81,7 +81,7 @@ fn many_replies_excuse_a_silent_server_for_a_second() {
 }
 
 #[test]
-fn a_busy_server_is_named_before_dead_addresses() {
+fn a_busy_server_is_reported_ahead_of_dead_addresses() {
     let mut script = started(&["0:1", "a:1"]);
     script.set(&["a", "b", "c"], Server::Waits(Role::Follower));
     script.pass(2_000);
@@ -89,7 +89,7 @@ fn a_busy_server_is_named_before_dead_addresses() {
 }
 
 #[test]
-fn a_server_that_is_cut_off_or_stops_is_left_quickly() {
+fn the_proxy_quickly_leaves_a_partitioned_or_stopping_server() {
     for server in [Server::Waits(Role::Leaderless), Server::Serves(Role::Leaving)] {
         let mut script = with_request();
         script.set(&["a"], server);
@@ -108,7 +108,7 @@ fn a_removed_server_is_not_asked_for_the_members() {
 }
 
 #[test]
-fn a_stall_of_all_servers_moves_nobody() {
+fn a_stall_of_all_servers_causes_no_failover() {
     for server in [Server::Waits(Role::Leaderless), Server::Waits(Role::Follower), Server::Silent] {
         let mut script = with_request();
         script.set(&["a", "b", "c"], server);
@@ -139,7 +139,7 @@ fn a_server_of_another_cluster_is_never_used() {
 }
 
 #[test]
-fn given_servers_that_disagree_get_no_client() {
+fn seed_servers_that_disagree_get_no_clients() {
     let mut script = Script::with(&["a:1", "b:1"], Some(Settings::REQUEST_TIMEOUT));
     script.set(&["b"], Server::OfOtherCluster);
     script.send(1, "SET k 1");
@@ -168,7 +168,7 @@ fn a_refused_link_goes_to_another_server() {
 }
 
 #[test]
-fn a_proxy_that_could_not_fail_over_says_so() {
+fn a_proxy_reports_when_it_would_be_unable_to_fail_over() {
     let mut script = Script::with(&["a:1"], None);
     script.set(&["b", "c"], Server::Silent);
     script.pass(2_000);

@@ -49,7 +49,7 @@ pub(crate) fn after_split() -> Script {
 }
 
 #[test]
-fn a_refused_pipeline_goes_on_in_order_with_new_numbers() {
+fn a_refused_pipeline_resumes_in_order_with_new_numbers() {
     let mut script = before_split();
     assert_eq!(script.send(1, "INCR foo;INCR bar").len(), 2);
     assert_eq!(script.notify(1, moved(FOO)), NOTHING);
@@ -115,7 +115,7 @@ fn no_uncertain_write_in_the_backlog_gets_a_new_session() {
 }
 
 #[test]
-fn a_pop_waits_on_in_the_new_shard() {
+fn a_pop_keeps_waiting_in_the_new_shard() {
     let mut script = before_split();
     script.send(1, "BLPOP foo 9");
     script.has_split = true;
@@ -125,7 +125,7 @@ fn a_pop_waits_on_in_the_new_shard() {
 }
 
 #[test]
-fn a_script_that_two_shards_refuse_uses_several_slots() {
+fn a_script_refused_by_two_shards_counts_as_cross_slot() {
     let mut script = after_split();
     assert_eq!(script.send(1, "EVAL text 0"), ["a < WRITE 1 1 1 EVAL text 0"]);
     assert_eq!(script.notify(1, moved(FOO)), ["x < WRITE 2 1 1 EVAL text 0"]);
@@ -133,7 +133,7 @@ fn a_script_that_two_shards_refuse_uses_several_slots() {
 }
 
 #[test]
-fn each_shard_gets_the_text_of_a_script_once() {
+fn each_shard_receives_the_script_source_once() {
     const SHA: &str = "372ea08cab33e71c02c651dbc83a474d32c676ea";
     let mut script = after_split();
     let sent = script.send(1, &format!("EVAL text 1 bar;EVALSHA {SHA} 1 foo"));
@@ -158,7 +158,7 @@ fn a_transaction_moves_to_the_shard_of_its_first_key() {
 
 /// The link may lead to another cluster, which must get no request.
 #[test]
-fn a_transaction_leaves_an_unaccepted_link_without_a_word() {
+fn a_transaction_leaves_an_unaccepted_link_silently() {
     let mut script = before_split();
     script.send(1, "MULTI");
     script.reply(1, "+OK");
@@ -196,7 +196,7 @@ fn watched_keys_follow_a_transaction_through_a_split() {
 }
 
 #[test]
-fn the_database_holds_on_all_links() {
+fn the_selected_database_applies_to_all_links() {
     let mut script = after_split();
     script.send(1, "SELECT 3;GET foo");
     script.reply(1, "+OK");
@@ -207,7 +207,7 @@ fn the_database_holds_on_all_links() {
 }
 
 #[test]
-fn a_flush_finds_a_shard_that_the_proxy_did_not_know() {
+fn a_flush_discovers_a_shard_unknown_to_the_proxy() {
     let mut script = before_split();
     assert_eq!(script.send(1, "FLUSHALL;GET bar"), ["a < RANGE WRITE 1 1 1 FLUSHALL"]);
     assert_eq!(script.reply(1, "*2;+OK;:8191"), NOTHING);
@@ -227,7 +227,7 @@ fn a_flush_skips_a_shard_that_has_inherited_it() {
 }
 
 #[test]
-fn the_replies_of_all_shards_become_one() {
+fn replies_from_all_shards_are_merged() {
     for (request, lower, upper, merged) in [
         ("DBSIZE", ":2", ":3", ":5"),
         ("KEYS *", "*1;+bar", "*2;+foo;+a", "*3 +bar +foo +a"),
@@ -248,7 +248,7 @@ fn the_replies_of_all_shards_become_one() {
 }
 
 #[test]
-fn a_scan_goes_on_in_the_next_shard() {
+fn a_scan_continues_in_the_next_shard() {
     let mut script = before_split();
     let cursor = (9000_u64 << 32).to_string();
     assert_eq!(script.send(1, "SCAN 0"), ["a < RANGE SCAN 0"]);
@@ -268,7 +268,7 @@ fn a_scan_goes_on_in_the_next_shard() {
 }
 
 #[test]
-fn a_change_in_some_shards_is_never_called_not_executed() {
+fn a_partly_applied_change_is_never_reported_as_not_executed() {
     let mut script = after_split();
     script.send(1, "CONFIG RESETSTAT");
     script.reply(1, "+OK");
@@ -344,7 +344,7 @@ fn a_subscription_is_confirmed_once_and_before_its_messages() {
 }
 
 #[test]
-fn a_subscriber_gets_a_new_shard_from_its_beginning() {
+fn a_subscriber_receives_a_new_shards_messages_from_the_start() {
     let mut script = before_split();
     script.send(1, "SUBSCRIBE news");
     script.reply(1, "+confirmed");
@@ -371,7 +371,7 @@ fn a_split_during_a_subscription_leaves_no_gap() {
 }
 
 #[test]
-fn a_split_empties_each_cache() {
+fn a_split_flushes_every_client_cache() {
     let mut script = Script::new();
     script.connect_with_cache(1);
     script.connect(2);
@@ -400,7 +400,7 @@ fn a_shard_without_a_majority_stops_only_its_own_slots() {
 }
 
 #[test]
-fn a_map_that_cannot_be_read_is_named() {
+fn an_unreadable_slot_map_is_reported() {
     let mut script = before_split();
     script.has_split = true;
     script.map_error = Some("NOPERM");

@@ -280,7 +280,7 @@ mod tests {
     const RIGHT: Errors = [Some(0); 3];
 
     #[test]
-    fn the_time_of_an_outage_counts() {
+    fn the_clock_advances_by_the_length_of_an_outage() {
         for errors in [RIGHT, [Some(0), Some(0), None], [Some(60_000), Some(0), Some(0)]] {
             let leader = Leader::new(500, ClockState::default(), errors);
             assert_eq!((leader.clock.now_ms, leader.state), (START_MS, ClockState::default()));
@@ -288,7 +288,7 @@ mod tests {
     }
 
     #[test]
-    fn one_wrong_clock_never_makes_the_clock_gain() {
+    fn one_wrong_clock_never_makes_the_cluster_clock_run_fast() {
         for error in [-60_000, -5_000, 5_000, 60_000] {
             for outage_ms in [0, 12_000] {
                 for errors in [[Some(error), Some(0), None], [Some(0), Some(error), None]] {
@@ -305,7 +305,7 @@ mod tests {
     }
 
     #[test]
-    fn a_late_report_is_no_second_slow_clock() {
+    fn a_late_report_is_not_mistaken_for_a_second_slow_clock() {
         for (outage_ms, late_ms) in [(1_000, 900), (12_000, 5_000), (12_000, 12_000)] {
             let errors = [Some(-60_000), Some(0), None];
             let mut leader = Leader::new(START_MS - outage_ms, ClockState::default(), errors);
@@ -329,7 +329,7 @@ mod tests {
     }
 
     #[test]
-    fn a_report_returns_the_origin_of_the_latest_request() {
+    fn a_report_echoes_the_origin_of_the_latest_request() {
         let mut clock = ClusterClock::new(0);
         for (from, term, origin_ms) in [(2, 5, 70), (2, 5, 60), (2, 4, 9_000), (3, 6, 8_000)] {
             let heartbeat = Message::new(MessageKind::Heartbeat, NodeId(from), VOTERS[0]);
@@ -357,7 +357,7 @@ mod tests {
     }
 
     #[test]
-    fn a_step_of_all_clocks_expires_no_key() {
+    fn a_jump_of_all_clocks_expires_no_keys() {
         let mut leader = Leader::new(START_MS, ClockState::default(), RIGHT);
         assert_eq!((leader.run([Some(60_000); 3]), leader.error_ms()), (10_000, 60_000));
     }

@@ -151,7 +151,7 @@ mod tests {
     }
 
     #[test]
-    fn a_commit_beyond_a_members_entries_counts_up_to_those() {
+    fn a_sent_commit_index_counts_only_up_to_the_members_last_entry() {
         let mut notifier = CommitNotifier::default();
         notifier.on_sent(&message(MsgAppend, 3, 2, 9));
         notifier.notify_at(Index(6), MEMBER);

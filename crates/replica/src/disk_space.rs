@@ -121,7 +121,7 @@ mod tests {
     }
 
     #[test]
-    fn a_silent_voter_has_no_space() {
+    fn a_silent_voter_counts_as_having_no_space() {
         let mut space = ClusterSpace::default();
         assert!(!is_full(&space, true, &[]), "no disk is full");
         space.on_response(NodeId(3), DiskSpace::Low);
@@ -129,7 +129,7 @@ mod tests {
     }
 
     #[test]
-    fn a_follower_believes_its_leader() {
+    fn a_follower_trusts_its_leader() {
         let mut space = ClusterSpace { own: DiskSpace::Low, ..ClusterSpace::default() };
         assert!(!is_full(&space, false, &[]));
         space.on_heartbeat(DiskSpace::Low);

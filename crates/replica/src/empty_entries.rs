@@ -51,7 +51,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_entry_that_is_shorter_than_a_tick_earns_a_rest_too() {
+    fn even_an_entry_shorter_than_a_tick_is_followed_by_a_pause() {
         let mut entries = EmptyEntries::default();
         entries.on_appended(Index(1), 100);
         entries.on_applied(Index(1), Some(ClusterTime(0)), 124);

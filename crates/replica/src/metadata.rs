@@ -157,7 +157,7 @@ mod tests {
     }
 
     #[test]
-    fn a_change_waits_for_a_child_that_the_map_lacks() {
+    fn a_change_waits_for_a_child_missing_from_the_map() {
         let mut waiters = ShardWaiters::default();
         waiters.push(Ticket(1), MetadataVersion(5), 100);
         for (slots, version, missing) in

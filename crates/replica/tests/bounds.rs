@@ -31,7 +31,7 @@ fn unanswered_writes_of_all_clients_are_bounded_in_bytes() {
 }
 
 #[test]
-fn a_write_may_be_larger_than_the_limit_of_all_writes() {
+fn a_single_write_may_exceed_the_limit_for_all_writes() {
     let mut leader = Script::leader_with(Config { waiting_bytes_max: 10_000, ..config() }, 3);
     let busy = |lines: Vec<String>| lines.iter().any(|line| line.contains("Busy"));
     assert!(!busy(leader.request(1, Request::Plain(append_of(20_000)))));
@@ -52,7 +52,7 @@ fn a_leaders_uncommitted_entries_are_bounded() {
 }
 
 #[test]
-fn a_leader_tells_members_whose_proposals_it_drops() {
+fn a_leader_notifies_members_when_it_drops_their_proposals() {
     let config = Config { uncommitted_bytes_max: 400, append_bytes_max: 400, ..config() };
     let mut leader = Script::leader_with(config, 3);
     leader.disk_hangs = true;
@@ -66,7 +66,7 @@ fn a_leader_tells_members_whose_proposals_it_drops() {
 }
 
 #[test]
-fn dropped_proposals_are_repeated_without_a_timeout() {
+fn dropped_proposals_are_retried_without_a_timeout() {
     let mut follower = Script::follower();
     let index = Index(follower.replica.status().last.0 + 1);
     follower.client(1, "INCR n");
@@ -81,7 +81,7 @@ fn dropped_proposals_are_repeated_without_a_timeout() {
 }
 
 #[test]
-fn entries_on_their_way_to_a_follower_are_bounded() {
+fn entries_in_flight_to_a_follower_are_bounded() {
     let mut leader = Script::leader(3);
     let to_n3 = |lines: Vec<String>| lines.into_iter().filter(|line| line.starts_with("n3 <")).count();
     let mut appends = 0;
@@ -95,7 +95,7 @@ fn entries_on_their_way_to_a_follower_are_bounded() {
 }
 
 #[test]
-fn applied_and_written_entries_leave_memory() {
+fn applied_and_written_entries_are_freed_from_memory() {
     let mut leader = Script::leader_with(Config { window_bytes_max: 5_000, ..config() }, 3);
     for seq in 1..=20 {
         leader.request(seq, append(seq, 1_000));
@@ -107,7 +107,7 @@ fn applied_and_written_entries_leave_memory() {
 }
 
 #[test]
-fn a_member_that_applies_entries_late_accepts_no_requests() {
+fn a_member_that_lags_in_applying_accepts_no_requests() {
     let mut leader = Script::leader(3);
     leader.applies_nothing = true;
     leader.client(1, "INCR n");

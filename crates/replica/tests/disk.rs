@@ -6,7 +6,7 @@ use pontoon_replica::{Config, DiskSpace, Input, Message, MessageKind};
 use crate::script::{NOTHING, Script, append_of, config, message, once};
 
 #[test]
-fn a_follower_acknowledges_an_append_after_its_disk_has_it() {
+fn a_follower_acknowledges_an_append_once_it_is_durable() {
     let mut follower = Script::follower();
     follower.disk_hangs = true;
     assert_eq!(follower.append(1, 10, 0), ["write 0+1"]);

@@ -14,7 +14,7 @@ fn probing_leader() -> Script {
 }
 
 #[test]
-fn a_response_to_a_heartbeat_repeats_no_entry() {
+fn a_heartbeat_response_does_not_resend_entries() {
     let mut leader = probing_leader();
     assert_eq!(leader.confirm_heartbeat(3), ["n3 < append 0+0 commit 0"]);
     assert_eq!(leader.confirm_heartbeat(3), NOTHING, "once in a tick is enough");
@@ -23,7 +23,7 @@ fn a_response_to_a_heartbeat_repeats_no_entry() {
 }
 
 #[test]
-fn lost_entries_follow_the_response_to_an_empty_append() {
+fn lost_entries_are_resent_after_an_empty_append_is_answered() {
     let mut leader = probing_leader();
     leader.confirm_heartbeat(3);
     assert_eq!(leader.acknowledge(3, 0), ["n3 < append 0+1 commit 0"]);
@@ -31,7 +31,7 @@ fn lost_entries_follow_the_response_to_an_empty_append() {
 }
 
 #[test]
-fn heartbeats_do_not_widen_the_window_of_appends() {
+fn heartbeats_do_not_widen_the_append_window() {
     let mut leader = Script::leader_with(Config { append_inflight_max: 2, ..config() }, 3);
     for ticket in 1..=3 {
         leader.client(ticket, "INCR n");
@@ -41,7 +41,7 @@ fn heartbeats_do_not_widen_the_window_of_appends() {
 
 /// raft-rs 0.7.0 lacks the fix of its pull request 557, and would send entry 1 again.
 #[test]
-fn an_overtaken_rejection_repeats_no_acknowledged_entry() {
+fn a_stale_rejection_does_not_resend_acknowledged_entries() {
     let mut leader = Script::leader(3);
     leader.client(1, "INCR n");
     let index = leader.replica.status().last;
@@ -64,7 +64,7 @@ fn an_empty_append_never_overtakes_entries() {
 }
 
 #[test]
-fn a_new_connection_to_the_leader_repeats_lost_proposals() {
+fn reconnecting_to_the_leader_resends_lost_proposals() {
     let mut follower = Script::follower();
     follower.client(1, "INCR n");
     follower.lose_forwarded();

@@ -36,7 +36,7 @@ fn a_group_survives_the_failure_of_any_minority() {
 }
 
 #[test]
-fn heartbeats_alone_make_no_member_healthy() {
+fn heartbeats_alone_do_not_make_a_member_healthy() {
     let mut leader = healthy_leader(3);
     for _ in 0..SECOND {
         leader.pass_in_silence(1);
@@ -47,7 +47,7 @@ fn heartbeats_alone_make_no_member_healthy() {
 }
 
 #[test]
-fn any_broken_link_of_an_idle_group_is_named() {
+fn any_broken_link_in_an_idle_group_is_reported() {
     for (from, to) in [(1, 2), (2, 1), (1, 3), (3, 1), (2, 3), (3, 2)] {
         for members in [3, 5] {
             let mut leader = healthy_leader(members);
@@ -83,7 +83,7 @@ fn a_leader_that_cannot_replicate_steps_down_and_abstains() {
 }
 
 #[test]
-fn a_large_entry_may_take_its_time() {
+fn a_large_entry_is_allowed_extra_time() {
     let mut leader = healthy_leader(3);
     leader.network.holds_appends = true;
     leader.network.is_receiving = true;
@@ -121,7 +121,7 @@ fn a_leader_that_applies_nothing_hands_over() {
 }
 
 #[test]
-fn a_leader_may_end_a_slow_write_later_than_the_others() {
+fn a_leader_may_finish_a_slow_write_later_than_the_others() {
     let mut leader = healthy_leader(3);
     leader.applies_nothing = true;
     leader.network.applied = Some(leader.replica.status().commit);
@@ -157,7 +157,7 @@ fn a_long_write_unseats_only_a_much_slower_leader() {
 }
 
 #[test]
-fn a_long_write_does_not_excuse_a_disk_that_hangs() {
+fn a_long_write_does_not_excuse_a_hung_disk() {
     let mut leader = leader_in_long_write();
     leader.is_in_long_write = false;
     leader.pass(3 * SECOND);
@@ -166,7 +166,7 @@ fn a_long_write_does_not_excuse_a_disk_that_hangs() {
 }
 
 #[test]
-fn a_slow_write_excuses_no_later_stall() {
+fn a_slow_write_does_not_excuse_a_later_stall() {
     let mut leader = healthy_leader(3);
     leader.network.applied = Some(leader.replica.status().commit);
     leader.client(1, "INCR n");
@@ -191,7 +191,7 @@ fn a_slow_leader_hands_over_but_has_no_fault() {
 }
 
 #[test]
-fn a_slow_leader_that_misses_ticks_hands_over_as_soon() {
+fn missed_ticks_do_not_delay_the_handover_of_a_slow_leader() {
     let mut leader = healthy_leader(3);
     leader.network.to_n1 = always_ms(100);
     leader.tick_ms *= 4;
@@ -199,7 +199,7 @@ fn a_slow_leader_that_misses_ticks_hands_over_as_soon() {
 }
 
 #[test]
-fn a_leader_that_is_slow_and_stalled_in_turns_hands_over() {
+fn an_alternately_slow_and_stalled_leader_hands_over() {
     let mut leader = healthy_leader(3);
     assert!([500_000, 3_000_000].repeat(12).into_iter().any(|delay_us| {
         leader.state_delay_us = delay_us;

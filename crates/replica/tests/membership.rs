@@ -119,7 +119,7 @@ fn repeated_announcements(follower: &mut Script) -> Vec<Change> {
 
 /// The leader may still take its proposals for a moment, but sends it no more entries.
 #[test]
-fn a_member_that_has_applied_its_removal_begins_no_pop() {
+fn a_member_that_has_applied_its_removal_starts_no_pops() {
     let mut follower = Script::follower();
     let others = Machine::open(MemStore::new(), Applied::initial([NodeId(2), NodeId(3)])).unwrap();
     follower.step(Input::Members(others.members().clone()));

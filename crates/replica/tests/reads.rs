@@ -19,7 +19,7 @@ fn a_follower_asks_for_a_read_index_in_its_term() {
 }
 
 #[test]
-fn a_question_confirms_a_leader_if_both_are_a_majority() {
+fn a_read_index_request_counts_toward_the_read_quorum() {
     let mut leader = Script::leader(3);
     assert_eq!(leader.ask_read_index(2, leader.term()), ["n2 < read index for x: 0"]);
     let mut leader = Script::leader(5);
@@ -30,7 +30,7 @@ fn a_question_confirms_a_leader_if_both_are_a_majority() {
 }
 
 #[test]
-fn a_question_of_another_term_confirms_nothing() {
+fn a_read_index_request_from_another_term_confirms_nothing() {
     for offset in [-1, 1] {
         let mut leader = Script::leader(3);
         let outputs = leader.ask_read_index(2, leader.term().wrapping_add_signed(offset));
@@ -39,7 +39,7 @@ fn a_question_of_another_term_confirms_nothing() {
 }
 
 #[test]
-fn a_new_leader_answers_questions_after_its_first_commit() {
+fn a_new_leader_serves_read_indexes_after_its_first_commit() {
     let mut leader = Script::new(config(), 3);
     leader.other_disks_hang = true;
     while leader.replica.status().role != Role::Leader {
@@ -88,7 +88,7 @@ fn in_a_group_of_five_a_single_read_asks_two_followers() {
 }
 
 #[test]
-fn further_reads_ask_all_followers() {
+fn additional_reads_ask_all_followers() {
     let mut leader = leader_that_asks_n3();
     assert_eq!(leader.client(3, "GET k"), ["n2 < confirm c", "n3 < confirm c"]);
     assert_eq!(leader.confirm(2, 'c'), ["2: Nil", "3: Nil"], "a later round confirms earlier ones");
@@ -112,7 +112,7 @@ fn a_deposed_leader_sends_no_withheld_heartbeats() {
 }
 
 #[test]
-fn a_read_that_depends_on_the_time_is_executed_in_the_log() {
+fn a_time_dependent_read_is_executed_in_the_log() {
     let mut leader = Script::leader(1);
     leader.step(Input::ReadsBegun(vec![(Ticket(1), u64::MAX)]));
     let undecided = Input::ReadsUndecided(vec![(Ticket(1), command("GET k"))]);
@@ -131,7 +131,7 @@ fn a_local_read_waits_only_for_committed_entries() {
 }
 
 #[test]
-fn further_rounds_are_paced_and_bounded() {
+fn additional_rounds_are_paced_and_bounded() {
     for (pause_us, rounds) in [(10, 2), (1_000, 16)] {
         let (mut follower, mut asked) = (Script::follower(), 0);
         for ticket in 1..=30 {

@@ -147,14 +147,14 @@ fn a_learner_votes_only_after_it_has_caught_up() {
 }
 
 #[test]
-fn a_leader_that_leaves_hands_leadership_over_first() {
+fn a_departing_leader_transfers_leadership_first() {
     let mut cluster = Cluster::of(&[1, 2, 3]);
     cluster.remove(1);
     assert_eq!(cluster.settle(), ["2 3 (1 2 3)", "2 leads", "2 3 + 1", "2 3"]);
 }
 
 #[test]
-fn a_spare_takes_the_place_of_a_voter_that_leaves() {
+fn a_spare_replaces_a_departing_voter() {
     let mut cluster = Cluster::of(&[1, 2, 3]);
     cluster.join(1);
     cluster.settle();
@@ -163,7 +163,7 @@ fn a_spare_takes_the_place_of_a_voter_that_leaves() {
 }
 
 #[test]
-fn a_voter_that_leaves_waits_for_a_learner_to_catch_up() {
+fn a_departing_voter_waits_for_a_learner_to_catch_up() {
     let mut cluster = Cluster::of(&[1, 2, 3]);
     cluster.join(1);
     cluster.lagging.insert(NodeId(4));
@@ -174,7 +174,7 @@ fn a_voter_that_leaves_waits_for_a_learner_to_catch_up() {
 }
 
 #[test]
-fn a_spare_takes_the_place_of_a_silent_voter() {
+fn a_spare_replaces_a_silent_voter() {
     let mut cluster = Cluster::of(&[1, 2, 3]);
     cluster.dead.insert(NodeId(3));
     assert_eq!(cluster.settle(), [""; 0], "without a spare, the silent one keeps its vote");
@@ -193,7 +193,7 @@ fn no_change_begins_without_a_majority_of_the_resulting_voters() {
 }
 
 #[test]
-fn a_voter_whose_disk_hangs_agrees_to_no_change() {
+fn a_voter_with_a_hung_disk_does_not_count_toward_a_change() {
     let mut cluster = Cluster::of(&[1, 2, 3]);
     cluster.lagging.insert(NodeId(3));
     cluster.remove(2);
@@ -201,7 +201,7 @@ fn a_voter_whose_disk_hangs_agrees_to_no_change() {
 }
 
 #[test]
-fn a_server_that_leaves_before_it_was_a_learner_is_forgotten() {
+fn a_server_removed_before_becoming_a_learner_is_forgotten() {
     let mut cluster = Cluster::of(&[1, 2, 3]);
     cluster.join(1);
     cluster.remove(4);
@@ -210,7 +210,7 @@ fn a_server_that_leaves_before_it_was_a_learner_is_forgotten() {
 }
 
 #[test]
-fn a_voter_that_does_not_answer_leaves_first() {
+fn an_unresponsive_voter_leaves_first() {
     let mut cluster = Cluster::of(&[1, 2, 3, 4, 5]);
     cluster.dead.extend([NodeId(4), NodeId(5)]);
     [1, 2, 4, 5].into_iter().for_each(|node| cluster.remove(node));
@@ -219,7 +219,7 @@ fn a_voter_that_does_not_answer_leaves_first() {
 }
 
 #[test]
-fn a_cluster_of_one_moves_to_another_machine() {
+fn a_single_server_cluster_moves_to_another_machine() {
     let mut cluster = Cluster::of(&[1]);
     cluster.join(1);
     cluster.remove(1);
@@ -245,7 +245,7 @@ fn replace_3(cluster: &mut Cluster) {
 }
 
 #[test]
-fn a_voter_gets_its_vote_back_later_after_each_relapse() {
+fn a_voter_waits_longer_for_its_vote_after_each_relapse() {
     let mut cluster = Cluster::of(&[1, 2, 3]);
     cluster.join(1);
     for checks in [20, 40, 80, 160, 320, 640, 640] {

@@ -25,21 +25,21 @@ fn a_member_without_a_leader_goes_out_of_service() {
 }
 
 #[test]
-fn an_election_is_no_outage_whatever_the_request_timeout() {
+fn an_election_is_not_an_outage_at_any_request_timeout() {
     let mut member = Script::follower_with(Config { request_timeout_ticks: 5, ..config() });
     silence(&mut member, 4 * u64::from(config().election_ticks));
     assert!(!member.replica.is_out_of_service());
 }
 
 #[test]
-fn a_member_that_each_majority_needs_stays_in_service() {
+fn a_member_needed_for_every_majority_stays_in_service() {
     let mut member = Script::follower_among(config(), 2);
     silence(&mut member, 2 * config().request_timeout_ticks);
     assert!(!member.replica.is_out_of_service());
 }
 
 #[test]
-fn a_member_that_is_cut_off_answers_all_requests_but_pops() {
+fn a_partitioned_member_answers_all_requests_except_pops() {
     let mut member = Script::follower();
     member.request(1, Request::Take(command("LPOP jobs")));
     silence(&mut member, config().request_timeout_ticks - 10);

@@ -7,7 +7,7 @@ use pontoon_replica::{Input, Request};
 use crate::script::{NOTHING, Script, command, config, once};
 
 #[test]
-fn a_once_in_a_servers_session_leaves_its_writes_alone() {
+fn a_once_request_cannot_disturb_a_server_session() {
     let mut leader = Script::leader(1);
     let session = leader.replica.session().expect("the session is open");
     for number in 1..=3 {
@@ -47,7 +47,7 @@ fn a_write_whose_id_is_refused_is_not_executed() {
 }
 
 #[test]
-fn a_once_that_waits_twice_is_executed_once() {
+fn a_once_request_submitted_twice_is_executed_once() {
     let mut follower = Script::follower();
     follower.request(1, Request::OpenSession { random: 0, owner: Default::default() });
     follower.commit_forwarded();
@@ -61,7 +61,7 @@ fn a_once_that_waits_twice_is_executed_once() {
 
 /// Otherwise the client would hear *not executed*, and nothing else, about a write in the log.
 #[test]
-fn a_proposed_once_ends_before_its_unproposed_repetition() {
+fn a_proposed_once_request_ends_before_its_unproposed_retry() {
     let mut leader = Script::leader(1);
     leader.disk_hangs = true;
     assert_eq!(leader.request(1, once(SessionId(7), 1, command("INCR n"))), ["write 0+1"]);
@@ -70,14 +70,14 @@ fn a_proposed_once_ends_before_its_unproposed_repetition() {
 }
 
 #[test]
-fn a_once_of_a_read_stays_out_of_the_log() {
+fn a_read_in_a_once_request_stays_out_of_the_log() {
     let mut leader = Script::leader(1);
     leader.request(1, once(SessionId(7), 1, command("GET n")));
     assert_eq!(leader.last(), 0);
 }
 
 #[test]
-fn a_client_neither_closes_nor_keeps_alive_a_servers_session() {
+fn a_client_cannot_close_or_keep_alive_a_server_session() {
     let mut leader = Script::leader(1);
     let session = leader.replica.session().expect("the session is open");
     for request in [
@@ -155,7 +155,7 @@ fn a_gap_in_another_servers_session_reaches_no_client() {
 }
 
 #[test]
-fn a_proxys_read_never_stores_a_large_reply() {
+fn a_proxied_read_never_stores_a_large_reply() {
     let mut leader = Script::leader(1);
     leader.request(1, Request::OpenSession { random: 0, owner: Default::default() });
     let (session, kind) =

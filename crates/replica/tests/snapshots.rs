@@ -30,7 +30,7 @@ fn write_until_trimmed(leader: &mut Script, followers: &[u64]) -> Vec<String> {
 }
 
 #[test]
-fn a_follower_that_lags_delays_the_trimming_of_the_log() {
+fn a_lagging_follower_delays_log_trimming() {
     assert_eq!(write_until_trimmed(&mut leader(), &[2, 3]), ["write 11: trim to 6"]);
     assert_eq!(write_until_trimmed(&mut leader(), &[2]), ["write 43: trim to 36"]);
 }

@@ -167,7 +167,7 @@ fn a_child_has_a_leader_without_an_election_timeout() {
 }
 
 #[test]
-fn empty_entries_leave_the_quota_of_a_split_to_writes() {
+fn empty_entries_do_not_use_up_the_write_quota_of_a_split() {
     let mut pair = Pair::splitting();
     (pair.0[PARENT].misses_gossip, pair.0[PARENT].next_work) = (true, Some(ClusterTime(0)));
     let mut gossip = pair.0[NEW].replica.gossip();
@@ -222,7 +222,7 @@ fn a_stopped_server_waits_for_the_decision_after_a_crash() {
 
 /// A stopped server applies no new addresses, so those of its state may all be out of date.
 #[test]
-fn a_stopped_server_reports_by_the_routes_of_raft() {
+fn a_stopped_server_reports_over_its_raft_routes() {
     let mut pair = Pair::cut();
     pair.0[NEW].replica.step(Input::Tick);
     let outputs = pair.0[NEW].replica.outputs();

@@ -44,7 +44,7 @@ fn write_until(leader: &mut Script, wanted: &str) -> u64 {
 }
 
 #[test]
-fn a_late_standby_has_a_lag_but_no_fault() {
+fn a_lagging_standby_reports_lag_but_no_fault() {
     let mut leader = leader();
     leader.client(1, "INCR n");
     leader.pass(5 * SECOND + 4);

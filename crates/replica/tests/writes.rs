@@ -36,7 +36,7 @@ fn requests_during_a_leaders_write_share_the_next_one() {
 /// Found by the simulator: with a timeout shorter than an election, a lost proposal was never
 /// repeated.
 #[test]
-fn a_lost_proposal_is_repeated_before_the_timeout() {
+fn a_lost_proposal_is_retried_before_the_timeout() {
     let mut follower = Script::follower_with(Config { request_timeout_ticks: 20, ..config() });
     assert_eq!(follower.client(1, "INCR n"), ["n2 < propose 1"]);
     let outputs = follower.pass(20);
@@ -44,7 +44,7 @@ fn a_lost_proposal_is_repeated_before_the_timeout() {
 }
 
 #[test]
-fn a_proposed_take_has_no_deadline_until_its_client_leaves() {
+fn a_proposed_pop_has_no_deadline_until_its_client_leaves() {
     let mut follower = Script::follower_with(Config { request_timeout_ticks: 20, ..config() });
     for ticket in [1, 2] {
         follower.request(ticket, Request::Take(command("INCR n")));
@@ -57,14 +57,14 @@ fn a_proposed_take_has_no_deadline_until_its_client_leaves() {
 }
 
 #[test]
-fn a_take_that_is_not_proposed_in_time_is_not_executed() {
+fn a_pop_that_is_not_proposed_in_time_is_not_executed() {
     let mut alone = Script::new(Config { request_timeout_ticks: 5, ..config() }, 3);
     alone.request(1, Request::Take(command("INCR n")));
     assert_eq!(alone.pass(5), ["+5 1: not executed (NoMajority)"]);
 }
 
 #[test]
-fn after_a_change_of_leaders_a_follower_proposes_again() {
+fn a_follower_proposes_again_after_a_leader_change() {
     let mut follower = Script::follower();
     follower.client(1, "INCR n");
     let outputs = follower.heartbeat(3, 6);
@@ -118,7 +118,7 @@ fn after_a_restart_the_clock_continues_from_the_log() {
 }
 
 #[test]
-fn the_first_leader_gives_the_cluster_its_settings() {
+fn the_first_leader_initializes_the_cluster_settings() {
     let mut config = config();
     config.limits.sessions_max = 7;
     let mut leader = Script::leader_with(config, 1);
@@ -180,7 +180,7 @@ fn no_voter_leaves_while_another_one_misses_heartbeats() {
 }
 
 #[test]
-fn a_leader_rests_for_as_long_as_an_empty_entry_took() {
+fn a_leader_pauses_for_as_long_as_an_empty_entry_took() {
     let mut leader = Script::leader(3);
     leader.applies_nothing = true;
     let finish = |leader: &mut Script| {

@@ -69,7 +69,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_address_is_written_as_it_was_read() {
+    fn an_address_round_trips() {
         for (text, is_ip) in
             [("db-1.example:1", false), ("10.0.0.1:0", true), ("[::]:65535", true), ("[fe80::1%2]:7", true)]
         {
@@ -80,7 +80,7 @@ mod tests {
     }
 
     #[test]
-    fn other_forms_are_refused() {
+    fn malformed_addresses_are_refused() {
         let long = format!("{}:1", "a".repeat(254));
         for text in ["", "a", "a:", ":1", "a:65536", "::1:7", "[::1]", "[a]:1", "a b:1", "x://a:1", &long] {
             assert_eq!(Address::parse(text), None, "{text}");

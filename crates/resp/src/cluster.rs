@@ -409,7 +409,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn key_slots_are_those_of_redis_cluster() {
+    fn key_slots_match_redis_cluster() {
         for (key, slot) in [("foo", 12182), ("{user1000}.following", 3443), ("{}foo", 9500)] {
             assert_eq!(Slot::of(key.as_bytes()), Slot(slot), "{key}");
         }
@@ -465,7 +465,7 @@ mod tests {
     }
 
     #[test]
-    fn a_redirect_is_read_as_it_was_written() {
+    fn a_redirect_round_trips() {
         let moved = Moved { slot: Slot(7), address: "[::1]:7001".to_string() };
         assert_eq!(Moved::parse(&moved.to_string()), Some(moved));
         for text in ["MOVED", "MOVED 16384 a:1", "MOVEDX 1 a:1", "ERR MOVED 1 a:1"] {

@@ -180,7 +180,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_code_is_found_by_its_own_text() {
+    fn each_code_is_parsed_from_its_own_text() {
         for code in ErrorCode::ALL {
             for rest in ["", " and more", ": why"] {
                 assert_eq!(ErrorCode::of(&format!("{code}{rest}")), Some(*code));

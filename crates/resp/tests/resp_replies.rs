@@ -15,7 +15,7 @@ fn parse(bytes: &[u8]) -> Result<Option<Reply>, ProtocolError> {
 }
 
 #[test]
-fn each_type_has_its_bytes_in_each_protocol() {
+fn each_type_is_encoded_correctly_in_both_protocols() {
     let bulk = |text: &'static str| Reply::Bytes(Bytes::from(text));
     for (value, resp2, resp3) in [
         (Reply::Ok, "+OK\r\n", "+OK\r\n"),
@@ -51,7 +51,7 @@ fn each_type_has_its_bytes_in_each_protocol() {
 }
 
 #[test]
-fn a_text_cannot_forge_a_second_reply() {
+fn a_string_cannot_forge_a_second_reply() {
     let forged = Reply::Error("ERR unknown command 'x\r\n+OK'".into());
     assert_eq!(encoded(&forged, Protocol::Resp2), &b"-ERR unknown command 'x  +OK'\r\n"[..]);
 }
@@ -111,7 +111,7 @@ fn value(random: &mut Rng, depth: usize) -> Reply {
 }
 
 #[test]
-fn both_nulls_of_resp2_and_long_errors_are_parsed() {
+fn both_resp2_nulls_and_long_errors_are_parsed() {
     assert_eq!(parse(b"$-1\r\n"), Ok(Some(Reply::Nil)));
     assert_eq!(parse(b"*-1\r\n"), Ok(Some(Reply::Nil)));
     assert_eq!(parse(b"!8\r\nERR a\r\nb\r\n"), Ok(Some(Reply::Error("ERR a\r\nb".into()))));

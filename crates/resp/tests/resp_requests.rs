@@ -76,7 +76,7 @@ fn inline_requests_follow_redis_quoting_rules() {
 }
 
 #[test]
-fn errors_have_the_texts_of_redis() {
+fn error_messages_match_redis() {
     for (bytes, text) in [
         (&b"*x\r\n"[..], "Protocol error: invalid multibulk length"),
         (b"*99999999999999999999\r\n", "Protocol error: invalid multibulk length"),

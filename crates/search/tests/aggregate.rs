@@ -75,7 +75,7 @@ fn expressions_compute_and_print_their_values() {
 }
 
 #[test]
-fn aggregations_stay_within_stack_memory_and_work() {
+fn aggregations_stay_within_stack_memory_and_work_limits() {
     let mut index = MemoryIndex::example();
     for nested in ["(", "!", "-", "abs(", "2^"] {
         let reply = index.aggregate(&format!("* FILTER {}1", nested.repeat(5000)));

@@ -60,7 +60,7 @@ fn schemas_rows_queries_and_expressions() {
 }
 
 #[test]
-fn the_deepest_tree_runs_in_half_of_a_threads_stack() {
+fn the_deepest_tree_runs_in_half_a_thread_stack() {
     let input = format!("SCHEMA\tt\tTEXT\nx\n{}x{}\tDIALECT\t2", "(y|x ".repeat(64), ")".repeat(64));
     let thread = std::thread::Builder::new().stack_size(1 << 20);
     thread.spawn(move || target::check(input.as_bytes())).unwrap().join().unwrap();

@@ -100,7 +100,7 @@ fn random_index(rng: &mut Rng) -> MemoryIndex {
 }
 
 #[test]
-fn plans_find_what_a_scan_of_all_rows_finds() {
+fn plans_return_the_same_rows_as_a_full_scan() {
     for_seeds(0..short_or_long(20, 1000), |seed| {
         let rng = &mut Rng::new(seed);
         let mut index = random_index(rng);

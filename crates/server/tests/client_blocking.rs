@@ -39,7 +39,7 @@ async fn next(server: &Server) -> (Ticket, Command) {
 }
 
 #[tokio::test]
-async fn clients_get_elements_in_the_order_in_which_they_came() {
+async fn blocked_clients_are_served_in_arrival_order() {
     let server = Server::executing().await;
     let mut pusher = server.connect().await;
     let mut waiting = Vec::new();
@@ -73,7 +73,7 @@ async fn each_of_many_elements_reaches_a_waiting_client() {
 }
 
 #[tokio::test]
-async fn a_client_that_has_left_takes_nothing() {
+async fn a_disconnected_client_pops_nothing() {
     let server = Server::executing().await;
     let mut pusher = server.connect().await;
     let client = server.send("BLPOP k 0\r\n").await;
@@ -85,7 +85,7 @@ async fn a_client_that_has_left_takes_nothing() {
 }
 
 #[tokio::test]
-async fn a_wait_ends_in_time_without_a_log_entry() {
+async fn a_blocking_call_times_out_without_a_log_entry() {
     let server = Server::start().await;
     let mut client = server.send_pop("BLPOP k 0.001\r\n").await;
     let (ticket, look) = next(&server).await;
@@ -96,7 +96,7 @@ async fn a_wait_ends_in_time_without_a_log_entry() {
 }
 
 #[tokio::test]
-async fn a_new_password_does_not_end_a_wait() {
+async fn a_password_change_does_not_unblock_a_client() {
     let server = Server::executing().await;
     let mut pusher = server.connect().await;
     let mut client = block_anna(&server, &mut pusher).await;
@@ -117,7 +117,7 @@ async fn a_worker_outlives_the_password_that_it_used() {
 }
 
 #[tokio::test]
-async fn a_deleted_user_takes_nothing() {
+async fn a_deleted_user_pops_nothing() {
     let server = Server::executing().await;
     let mut pusher = server.connect().await;
     let mut client = block_anna(&server, &mut pusher).await;
@@ -129,7 +129,7 @@ async fn a_deleted_user_takes_nothing() {
 
 /// A client of another server may take the element first, and the cluster may have no leader.
 #[tokio::test]
-async fn a_failed_attempt_does_not_end_the_wait() {
+async fn a_failed_attempt_does_not_unblock_the_client() {
     let server = Server::start().await;
     let mut client = server.send_pop("BLPOP k 0\r\n").await;
     let one = || Reply::Array(vec![Reply::Integer(1)]);
@@ -161,7 +161,7 @@ async fn an_unknown_outcome_closes_the_connection() {
 
 /// Only a proxy's attempts have an id. Its session would refuse each further attempt, too.
 #[tokio::test]
-async fn a_refusal_by_the_proxys_session_ends_the_wait() {
+async fn a_refusal_by_the_proxy_session_unblocks_the_client() {
     let server = Server::start().await;
     let mut client = server.send("BLPOP k 0\r\n").await;
     server.answer(next(&server).await.0, Reply::Array(vec![Reply::Integer(1)]));
@@ -171,7 +171,7 @@ async fn a_refusal_by_the_proxys_session_ends_the_wait() {
 }
 
 #[tokio::test]
-async fn a_stopping_server_closes_connections_that_wait() {
+async fn a_stopping_server_closes_blocked_connections() {
     let server = Server::executing().await;
     let mut client = server.send("BLPOP k 0\r\n").await;
     server.connect().await.until_blocked(1).await;
@@ -180,7 +180,7 @@ async fn a_stopping_server_closes_connections_that_wait() {
 }
 
 #[tokio::test]
-async fn another_client_can_end_a_wait() {
+async fn one_client_can_unblock_another() {
     let server = Server::executing().await;
     let mut other = server.connect().await;
     let ends = [("TIMEOUT", "*-1\r\n"), ("ERROR", "-UNBLOCKED client unblocked via CLIENT UNBLOCK\r\n")];
@@ -213,7 +213,7 @@ async fn subscribers_get_messages_by_channel_and_by_pattern() {
 
 /// Each message is compared with all patterns.
 #[tokio::test]
-async fn a_pattern_cannot_take_long() {
+async fn pattern_matching_time_is_bounded() {
     let server = Server::executing().await;
     let mut client = server.send(frame(&["PSUBSCRIBE", &"x".repeat(4097)])).await;
     client.expect_line("-ERR not executed: channel names are limited to 4096 bytes").await;
@@ -221,7 +221,7 @@ async fn a_pattern_cannot_take_long() {
 
 /// A client would take such a message for the reply to its next request.
 #[tokio::test]
-async fn no_message_comes_after_the_end_of_its_subscription() {
+async fn no_message_arrives_after_unsubscribing() {
     let server = Server::executing().await;
     let mut subscriber = subscribe(&server).await;
     subscriber.send("UNSUBSCRIBE c\r\n").await;
@@ -254,14 +254,14 @@ async fn a_subscription_begins_after_the_replies_before_it() {
 }
 
 #[tokio::test]
-async fn a_client_waits_also_after_a_request_without_a_reply() {
+async fn a_client_can_block_after_a_request_without_a_reply() {
     let server = Server::executing().await;
     let mut client = server.send("CLIENT REPLY SKIP\r\nPING\r\nBLPOP k 0.001\r\n").await;
     client.expect("*-1\r\n").await;
 }
 
 #[tokio::test]
-async fn a_message_of_an_undone_script_is_not_sent() {
+async fn a_rolled_back_script_publishes_no_messages() {
     let server = Server::executing().await;
     let mut subscriber = subscribe(&server).await;
     let mut publisher = server.connect().await;
@@ -281,7 +281,7 @@ async fn subscribers_that_missed_messages_are_disconnected() {
 }
 
 #[tokio::test]
-async fn a_subscriber_that_takes_no_messages_is_disconnected() {
+async fn a_subscriber_that_reads_no_messages_is_disconnected() {
     let server = Server::executing().await;
     let _subscriber = subscribe(&server).await;
     let mut publisher = server.connect().await;
@@ -332,7 +332,7 @@ async fn a_consumer_with_claim_wakes_when_an_entry_is_due() {
 }
 
 #[tokio::test]
-async fn a_read_of_streams_that_is_wrong_does_not_wait() {
+async fn an_invalid_stream_read_does_not_block() {
     let server = Server::executing().await;
     let mut client = server.send("XREAD BLOCK 0 STREAMS s $ x\r\n").await;
     client.expect_line("-ERR Unbalanced 'xread' list of streams").await;
@@ -340,7 +340,7 @@ async fn a_read_of_streams_that_is_wrong_does_not_wait() {
 
 /// The key changed after the server had looked up its last id.
 #[tokio::test]
-async fn a_client_waits_for_new_entries_from_its_first_look_on() {
+async fn a_stream_reader_stays_blocked_once_it_has_the_last_id() {
     let server = Server::start().await;
     let mut client = server.send("XREAD BLOCK 0 STREAMS k $\r\n").await;
     server.answer(next(&server).await.0, Reply::Array(vec![Reply::Bytes("0-0".into())]));
@@ -405,7 +405,7 @@ async fn subscribers_learn_of_changed_keys() {
 }
 
 #[tokio::test]
-async fn patterns_of_subscribers_are_bounded() {
+async fn subscription_patterns_are_bounded() {
     let server = Server::executing().await;
     let mut client = server.connect().await;
     let patterns: Vec<String> = (0..1000).map(|number| format!("{number}{}", "?".repeat(2200))).collect();
@@ -417,7 +417,7 @@ async fn patterns_of_subscribers_are_bounded() {
 
 /// The key held a stream, and was replaced in the same transaction.
 #[tokio::test]
-async fn a_client_goes_on_waiting_if_its_key_gets_another_type() {
+async fn a_client_stays_blocked_if_its_key_changes_type() {
     let server = Server::start().await;
     let mut client = server.send("XREAD BLOCK 0 STREAMS k 0\r\n").await;
     for reply in [Reply::NullArray, Reply::from(CommandError::WRONG_TYPE)] {

@@ -16,7 +16,7 @@ use crate::client_support::{
 };
 
 #[tokio::test]
-async fn at_most_1024_requests_of_a_connection_are_in_flight() {
+async fn at_most_1024_requests_per_connection_are_in_flight() {
     let server = Server::with(patient_settings(), 1024).await;
     let mut client = server.send(frame(&["SUNIONSTORE", "k", "l"]).repeat(3000)).await;
     for count in [128, 256, 512, 1024, 1024, 56] {
@@ -132,7 +132,7 @@ async fn a_large_write_without_a_permit_is_refused_in_time() {
 
 /// Otherwise a client that reconnects and repeats its writes could have any number in flight.
 #[tokio::test]
-async fn large_writes_of_a_client_that_left_keep_their_permits() {
+async fn large_writes_keep_their_permits_after_a_disconnect() {
     let settings = Settings { request_timeout: Duration::from_millis(100), ..settings() };
     let server = Server::with(settings, 16).await;
     let [(first, ticket), (second, _)] = take_all_permits(&server).await;
@@ -150,7 +150,7 @@ async fn large_writes_of_a_client_that_left_keep_their_permits() {
 }
 
 #[tokio::test]
-async fn a_client_that_takes_no_replies_holds_no_permit() {
+async fn a_client_that_reads_no_replies_holds_no_permit() {
     let server = Server::start().await;
     let [(_first, ticket), _second] = take_all_permits(&server).await;
     let mut client = server.connect().await;
@@ -169,7 +169,7 @@ async fn a_client_that_takes_no_replies_holds_no_permit() {
 }
 
 #[tokio::test]
-async fn a_stopping_server_refuses_large_writes_that_wait() {
+async fn a_stopping_server_refuses_queued_large_writes() {
     let server = Server::start().await;
     let full = take_all_permits(&server).await;
     let mut late = server.send(large_write()).await;
@@ -257,7 +257,7 @@ async fn large_writes_that_arrive_together_wait_only_once() {
 
 /// go-redis repeats a whole pipeline if its first request fails with a word such as `NOREPLICAS`.
 #[tokio::test]
-async fn no_refusal_invites_a_client_to_repeat_later_writes() {
+async fn a_refusal_never_prompts_a_client_to_repeat_later_writes() {
     let (server, mut client) = server_and_client().await;
     let refused = || Answer::NotExecuted(NotExecuted::NoMajority);
     for (write, first) in [
@@ -293,7 +293,7 @@ async fn requests_that_the_core_does_not_accept_are_refused() {
 }
 
 #[tokio::test]
-async fn garbage_gets_the_error_of_redis_and_ends_the_connection() {
+async fn garbage_gets_the_redis_error_and_closes_the_connection() {
     let server = Server::start().await;
     for (garbage, error) in [
         ("*x\r\n", "-ERR Protocol error: invalid multibulk length\r\n"),
@@ -310,7 +310,7 @@ async fn garbage_gets_the_error_of_redis_and_ends_the_connection() {
 }
 
 #[tokio::test]
-async fn the_error_of_a_request_over_a_limit_names_the_limit() {
+async fn the_error_for_an_oversized_request_names_the_limit() {
     let limits = Limits { key_bytes_max: 10, value_bytes_max: 1000, ..Limits::default() };
     let mut settings = settings();
     settings.cluster.limits = limits;
@@ -338,7 +338,7 @@ async fn the_error_of_a_request_over_a_limit_names_the_limit() {
 }
 
 #[tokio::test]
-async fn a_transaction_with_a_too_large_command_is_not_executed() {
+async fn a_transaction_with_an_oversized_command_is_not_executed() {
     let limits = Limits { value_bytes_max: 1000, ..Limits::default() };
     let mut settings = settings();
     settings.cluster.limits = limits;
@@ -355,7 +355,7 @@ async fn a_transaction_with_a_too_large_command_is_not_executed() {
 
 /// After a restart, a legitimate write was refused until the server had applied the log.
 #[tokio::test]
-async fn a_higher_limit_of_this_server_is_left_to_the_machine() {
+async fn a_higher_local_limit_defers_the_check_to_the_state_machine() {
     let server = Server::start().await;
     publish_limits(&server, Limits { key_bytes_max: 10, value_bytes_max: 1000, ..Limits::default() });
     let mut client = server.send(frame(&["SET", "elevenbytes", &"x".repeat(2 << 20)])).await;
@@ -413,7 +413,7 @@ async fn a_stopping_server_answers_only_requests_in_flight() {
 }
 
 #[tokio::test]
-async fn the_error_of_an_unusable_port_names_the_setting() {
+async fn the_error_for_an_unusable_port_names_the_setting() {
     let server = Server::start().await;
     let mut settings = settings();
     settings.listen = server.address.to_string();

@@ -125,7 +125,7 @@ async fn an_attempt_in_flight_gets_its_reply_whatever_ends_the_wait() {
 }
 
 #[tokio::test]
-async fn a_connection_that_must_close_begins_no_further_attempt() {
+async fn a_closing_connection_starts_no_further_attempts() {
     for end in ENDS.into_iter().filter(|end| ![End::Timeout, End::Unblock].contains(end)) {
         let (mut scene, attempt) = Scene::start(end).await;
         scene.end_wait().await;
@@ -149,7 +149,7 @@ async fn the_core_learns_that_the_client_of_an_attempt_has_left() {
 }
 
 #[tokio::test]
-async fn a_client_that_only_stops_sending_gets_its_element() {
+async fn a_half_closed_client_still_gets_its_element() {
     let (Scene { server, mut worker, .. }, attempt) = Scene::start(End::Timeout).await;
     worker.stream.shutdown().await.expect("half of it can be closed");
     expect_client_left(&server, attempt).await;

@@ -10,7 +10,7 @@ use tokio::io::AsyncWriteExt;
 use crate::client_support::{Server, command, frame, server_and_client, settings};
 
 #[tokio::test]
-async fn requests_that_are_answered_without_the_core() {
+async fn some_requests_are_answered_without_the_core() {
     let (server, mut client) = server_and_client().await;
     for (request, reply) in [
         ("PING", "+PONG"),
@@ -184,7 +184,7 @@ async fn a_transaction_with_a_refused_command_is_not_executed() {
 
 /// Their places are among the replies of the commands that the core executes.
 #[tokio::test]
-async fn exec_answers_commands_about_the_connection() {
+async fn exec_answers_connection_commands() {
     let server = Server::start().await;
     let mut client = server.send("MULTI\r\nPING\r\nSELECT 20\r\nEXEC\r\n").await;
     client.expect("+OK\r\n+QUEUED\r\n+QUEUED\r\n*2\r\n+PONG\r\n-ERR DB index is out of range\r\n").await;
@@ -213,7 +213,7 @@ async fn exec_answers_commands_about_the_connection() {
 }
 
 #[tokio::test]
-async fn client_reply_silences_requests() {
+async fn client_reply_suppresses_replies() {
     let (server, mut client) = server_and_client().await;
     client
         .send("CLIENT REPLY SKIP\r\nPING a\r\nPING b\r\nCLIENT REPLY OFF\r\nINCR k\r\nCLIENT REPLY SKIP\r\n")
@@ -224,7 +224,7 @@ async fn client_reply_silences_requests() {
 }
 
 #[tokio::test]
-async fn a_silenced_client_still_learns_of_its_subscriptions() {
+async fn a_silenced_client_still_gets_subscription_confirmations() {
     let server = Server::start().await;
     let mut client = server.send("CLIENT REPLY OFF\r\nSUBSCRIBE c\r\n").await;
     server.run_machine();
@@ -276,7 +276,7 @@ async fn a_key_that_is_watched_twice_keeps_its_first_revision() {
 }
 
 #[tokio::test]
-async fn the_name_of_a_connection_has_up_to_1024_bytes() {
+async fn a_connection_name_is_limited_to_1024_bytes() {
     let (_server, mut client) = server_and_client().await;
     client.ask(&["CLIENT", "SETNAME", &"x".repeat(1024)], "+OK\r\n").await;
     let refusal = "-ERR Client names cannot be longer than 1024 bytes.\r\n";
@@ -284,7 +284,7 @@ async fn the_name_of_a_connection_has_up_to_1024_bytes() {
 }
 
 #[tokio::test]
-async fn requests_as_the_core_sees_them() {
+async fn commands_are_translated_into_core_requests() {
     let (server, mut client) = server_and_client().await;
     let plain = |line| (line, Request::Plain(command(line)));
     for (line, request) in [
@@ -340,7 +340,7 @@ async fn every_outcome_has_its_code_and_says_whether_it_happened() {
 }
 
 #[tokio::test]
-async fn hello_changes_the_protocol_from_its_own_reply_on() {
+async fn hello_switches_the_protocol_starting_with_its_own_reply() {
     let (server, mut client) = server_and_client().await;
     client.send("LPOP k\r\nHELLO 3 SETNAME me\r\nLPOP k\r\nCONFIG GET save\r\nCLIENT GETNAME\r\nHELLO 2\r\nLPOP k\r\n").await;
     let batch = server.next().await;
@@ -365,7 +365,7 @@ async fn hello_changes_the_protocol_from_its_own_reply_on() {
 }
 
 #[tokio::test]
-async fn without_the_password_nothing_is_done() {
+async fn nothing_is_executed_without_the_password() {
     let server = Server::with(Settings { password: Some("secret".to_string()), ..settings() }, 16).await;
     let mut client = server.connect().await;
     let wrong = "-WRONGPASS invalid username-password pair or user is disabled.\r\n";
@@ -405,7 +405,7 @@ async fn without_the_password_nothing_is_done() {
 }
 
 #[tokio::test]
-async fn auth_without_a_password_set_says_so_as_redis_does() {
+async fn auth_without_a_configured_password_fails_as_in_redis() {
     let server = Server::start().await;
     let mut client = server.send("AUTH secret\r\n").await;
     client.expect_line("-ERR AUTH <password> called without any password configured").await;
@@ -414,7 +414,7 @@ async fn auth_without_a_password_set_says_so_as_redis_does() {
 }
 
 #[tokio::test]
-async fn info_tells_of_the_server_in_sections() {
+async fn info_describes_the_server_in_sections() {
     let server = Server::start().await;
     server.core.update_status(|status| {
         status.replica.term = pontoon_kv::Term(7);

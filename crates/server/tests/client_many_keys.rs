@@ -21,7 +21,7 @@ async fn await_keys(client: &mut Client, count: usize) {
 }
 
 #[tokio::test]
-async fn the_last_of_thousands_of_keys_ends_a_wait() {
+async fn the_last_of_thousands_of_keys_can_unblock_a_client() {
     for (request, write, start) in [
         ("BRPOP KEYS 0", "LPUSH k5000 x", "*2"),
         ("BZMPOP 0 5000 KEYS MIN", "ZADD k5000 1 x", "*2"),
@@ -36,7 +36,7 @@ async fn the_last_of_thousands_of_keys_ends_a_wait() {
 }
 
 #[tokio::test]
-async fn awaited_keys_count_as_the_memory_of_their_client() {
+async fn awaited_keys_count_toward_client_memory() {
     for request in ["BRPOP KEYS 0", "XREAD BLOCK 0 STREAMS KEYS IDS"] {
         let server = Server::with(Settings { client_memory_bytes_max: 4 << 20, ..settings() }, 1024).await;
         server.run_machine();

@@ -71,7 +71,7 @@ async fn a_client_may_send_its_whole_pipeline_before_it_reads() {
 }
 
 #[tokio::test]
-async fn a_client_that_leaves_replies_behind_is_disconnected() {
+async fn a_client_that_lets_replies_pile_up_is_disconnected() {
     let server = Server::start().await;
     answer_all(&server, Reply::Bytes(vec![b'x'; 16 * MIB].into()));
     let mut client = server.send(frame(&["GET", "k"])).await;
@@ -84,7 +84,7 @@ async fn a_client_that_leaves_replies_behind_is_disconnected() {
 }
 
 #[tokio::test]
-async fn a_client_that_takes_no_replies_gets_no_further_ones() {
+async fn a_client_that_reads_no_replies_gets_no_further_ones() {
     let server = Server::start().await;
     let answered = answer_all(&server, Reply::Bytes(vec![b'x'; MIB].into()));
     let mut client = server.send(frame(&["GET", "k"]).repeat(500)).await;
@@ -114,7 +114,7 @@ async fn clients_never_see_that_a_read_was_postponed() {
 }
 
 #[tokio::test]
-async fn the_parts_of_unfinished_requests_count_as_memory() {
+async fn partial_requests_count_toward_client_memory() {
     const ARGUMENTS: usize = 200_000;
     let server = Server::with(Settings { client_memory_bytes_max: 16 * MIB, ..settings() }, 1024).await;
     let request = [format!("*{ARGUMENTS}\r\n").into_bytes(), b"$0\r\n\r\n".repeat(ARGUMENTS - 1)].concat();
@@ -143,7 +143,7 @@ async fn a_request_may_have_as_many_arguments_as_a_command_needs() {
 
 /// Watched keys took 160 bytes each, and two of them were counted.
 #[tokio::test]
-async fn watched_keys_count_as_memory() {
+async fn watched_keys_count_toward_client_memory() {
     const KEYS: usize = 20_000;
     let server = Server::with(Settings { client_memory_bytes_max: 16 * MIB, ..settings() }, 1024).await;
     answer_all(&server, Reply::Array(vec![Reply::Integer(1); KEYS]));
@@ -162,7 +162,7 @@ async fn watched_keys_count_as_memory() {
 
 /// Small writes that waited for a majority took gigabytes: each kept a buffer with unrelated input.
 #[tokio::test]
-async fn requests_that_wait_long_keep_no_buffers() {
+async fn long_waiting_requests_retain_no_buffers() {
     let (server, mut client) = server_and_client().await;
     let mut next_is_copied = async || {
         client.send(frame(&["INCR", "k"])).await;

@@ -33,7 +33,7 @@ async fn a_client_learns_of_the_successor_once() {
 }
 
 #[tokio::test]
-async fn without_tls_an_ip_address_serves_for_a_name() {
+async fn without_tls_an_ip_address_replaces_the_host_name() {
     let server = Server::start().await;
     let mut client = connect(&server).await;
     client.ask(&[&ON[..4], &["internal-fqdn"]].concat(), "+OK\r\n").await;
@@ -43,7 +43,7 @@ async fn without_tls_an_ip_address_serves_for_a_name() {
 
 /// node-redis would go on without its subscriptions, or in the wrong database.
 #[tokio::test]
-async fn only_clients_in_the_state_of_their_handshake_are_moved() {
+async fn only_clients_with_no_state_beyond_the_handshake_are_moved() {
     let server = Server::start().await;
     let (mut subscriber, mut other) = (connect(&server).await, connect(&server).await);
     other.ask(&ON, "+OK\r\n").await;

@@ -24,7 +24,7 @@ fn command_of(request: &Request) -> &Command {
 }
 
 #[tokio::test]
-async fn replies_leave_in_the_order_of_their_requests() {
+async fn replies_are_sent_in_request_order() {
     let server = Server::start().await;
     let mut client = server.send("SET a 1\r\nPING\r\nSET b 2\r\nAPPEND c xyz\r\nECHO hi\r\n").await;
     let batch = server.next().await;
@@ -81,7 +81,7 @@ async fn reads_and_writes_keep_their_order_across_keys() {
 }
 
 #[tokio::test]
-async fn queries_stay_out_of_the_log_and_go_a_few_at_a_time() {
+async fn queries_stay_out_of_the_log_and_run_a_few_at_a_time() {
     let server = Server::start().await;
     let mut link = server.connect_proxy().await;
     let limits = Limits { level: FeatureLevel::SEARCH, ..Limits::default() };
@@ -124,7 +124,7 @@ async fn a_refused_read_ends_the_writes_that_it_has_deferred() {
 }
 
 #[tokio::test]
-async fn reads_leave_the_log_once_the_writes_are_answered() {
+async fn reads_bypass_the_log_once_the_writes_are_answered() {
     let server = Server::start().await;
     let mut client = server.send("SET a 1\r\nGET b\r\n").await;
     let batch = server.next_requests(2).await;
@@ -151,7 +151,7 @@ async fn a_read_that_overtakes_an_earlier_one_is_repeated() {
 }
 
 #[tokio::test]
-async fn requests_of_sessions_hold_nothing_and_are_not_held() {
+async fn session_requests_neither_block_nor_wait_for_others() {
     let (server, mut client) = server_and_client().await;
     client.send("SET k 1\r\nONCE 7 1 1 GET k\r\nONCE 7 2 1 SET k 2\r\nSESSION OPEN\r\n").await;
     let batch = server.next().await;
@@ -172,7 +172,7 @@ async fn requests_of_sessions_hold_nothing_and_are_not_held() {
 }
 
 #[tokio::test]
-async fn a_digest_is_of_the_state_after_all_earlier_requests() {
+async fn a_digest_reflects_all_earlier_requests() {
     let server = Server::start().await;
     let mut client = server.send("SET k 1\r\nDEBUG DIGEST\r\nGET k\r\n").await;
     let batch = server.next().await;

@@ -41,7 +41,7 @@ async fn requests_in_flight_are_answered_before_the_client_leaves() {
 }
 
 #[tokio::test]
-async fn an_idle_client_stays_only_through_a_short_outage() {
+async fn an_idle_client_stays_connected_only_through_a_short_outage() {
     let (server, mut client) = start().await;
     let timeout = patient_settings().request_timeout;
     for is_out_of_service in [true, false, true] {
@@ -55,7 +55,7 @@ async fn an_idle_client_stays_only_through_a_short_outage() {
 }
 
 #[tokio::test]
-async fn subscribers_leave_without_an_error() {
+async fn subscribers_are_disconnected_without_an_error() {
     let (server, mut late) = start().await;
     let mut subscriber = server.send("SUBSCRIBE c\r\n").await;
     server.accept_subscription().await;
@@ -67,7 +67,7 @@ async fn subscribers_leave_without_an_error() {
 }
 
 #[tokio::test]
-async fn the_port_opens_only_for_moments() {
+async fn the_port_opens_only_briefly_during_an_outage() {
     let (server, _client) = start().await;
     set_out_of_service(&server, true);
     for is_open in [false, true, false] {
@@ -83,7 +83,7 @@ async fn the_port_opens_only_for_moments() {
 
 /// An empty reply would tell the client that the list is empty.
 #[tokio::test]
-async fn a_wait_without_a_successful_look_gets_no_empty_reply() {
+async fn a_blocked_client_gets_no_empty_reply_if_every_check_failed() {
     let (server, mut client) = start().await;
     client.send("BLPOP k 1\r\n").await;
     let look = server.next().await[0].0;
@@ -93,7 +93,7 @@ async fn a_wait_without_a_successful_look_gets_no_empty_reply() {
 }
 
 #[tokio::test]
-async fn a_refusal_names_the_one_cause_of_the_outage() {
+async fn a_refusal_names_the_specific_cause_of_the_outage() {
     let causes =
         [(Outage::CutOff, "no quorum"), (Outage::Removed, "was removed"), (Outage::DiskFull, "is full")];
     for (outage, cause) in causes {

@@ -17,7 +17,7 @@ async fn notice(link: &mut Client, lines: usize) -> Notice {
 }
 
 #[tokio::test]
-async fn a_link_needs_this_version_and_this_cluster() {
+async fn a_link_requires_a_matching_version_and_cluster() {
     let server = Server::start().await;
     let mut early = server.send("PROXY BEGIN 5 00000000000000ab 0 4503599627370496 secret\r\n").await;
     early.expect_line("-TRYAGAIN this server is starting").await;
@@ -37,7 +37,7 @@ async fn a_link_needs_this_version_and_this_cluster() {
 }
 
 #[tokio::test]
-async fn only_an_error_about_the_attempt_is_a_notice() {
+async fn only_errors_about_the_attempt_itself_become_notices() {
     let server = Server::start().await;
     for (reason, cause) in [
         (NotExecuted::Busy, Cause::Unavailable),

@@ -74,7 +74,7 @@ async fn errors_of_blocking_and_queued_commands_are_counted() {
 }
 
 #[tokio::test]
-async fn a_reset_sets_the_counts_to_0() {
+async fn a_reset_zeroes_the_counters() {
     let (_server, mut client) = connect().await;
     send_all(&mut client, &["SET k v", "nosuch", "CONFIG RESETSTAT", "PING"]).await;
     let lines = info(&mut client, "commandstats").await;
@@ -110,7 +110,7 @@ async fn slow_requests_are_in_the_slow_log() {
 }
 
 #[tokio::test]
-async fn the_slow_log_can_have_all_requests_or_none() {
+async fn the_slow_log_can_record_all_requests_or_none() {
     let (_server, mut client) = connect().await;
     send_all(&mut client, &["CONFIG SET slowlog-log-slower-than 0", "SET k v", "AUTH secret"]).await;
     client.send("PONTOON STATUS\r\n").await;
@@ -128,7 +128,7 @@ async fn the_slow_log_can_have_all_requests_or_none() {
 }
 
 #[tokio::test]
-async fn info_shows_the_percentiles_that_are_set() {
+async fn info_shows_the_configured_percentiles() {
     let (_server, mut client) = connect().await;
     client.ask(&["CONFIG", "SET", "latency-tracking-info-percentiles", "0.0 99.95"], "+OK\r\n").await;
     let lines = info(&mut client, "latencystats").await;

@@ -14,7 +14,7 @@ async fn subscriber(server: &Server, protocol: u8) -> Client {
 }
 
 #[tokio::test]
-async fn an_own_message_comes_between_its_reply_and_unsubscribe() {
+async fn a_publisher_gets_its_own_message_right_after_the_reply() {
     const MESSAGE: &str = ">3\r\n$7\r\nmessage\r\n$1\r\nc\r\n$1\r\nx\r\n";
     let server = Server::start().await;
     let mut client = subscriber(&server, 3).await;
@@ -26,7 +26,7 @@ async fn an_own_message_comes_between_its_reply_and_unsubscribe() {
 }
 
 #[tokio::test]
-async fn a_wrong_request_is_reported_before_the_subscriber_mode() {
+async fn syntax_errors_take_precedence_over_subscriber_mode_errors() {
     let server = Server::start().await;
     let mut client = subscriber(&server, 2).await;
     for (request, error) in [
@@ -58,7 +58,7 @@ async fn counts_that_the_state_may_lack_are_reported_again() {
 }
 
 #[tokio::test]
-async fn thousands_of_channels_count_from_their_confirmation() {
+async fn thousands_of_channels_are_counted_as_soon_as_confirmed() {
     let server = Server::start().await;
     let mut client = subscriber(&server, 3).await;
     let names: Vec<String> = (0..2000).map(|number| format!("n{number}")).collect();

@@ -52,7 +52,7 @@ async fn a_changed_certificate_needs_no_restart() {
 }
 
 #[tokio::test]
-async fn clients_may_need_a_certificate() {
+async fn client_certificates_can_be_required() {
     let (authority, directory) = (Authority::new(), TempDir::new().expect("a directory"));
     let file = directory.path().join("authority.pem");
     fs::write(&file, &authority.pem).expect("a writable file");
@@ -72,7 +72,7 @@ async fn clients_may_need_a_certificate() {
 }
 
 #[tokio::test]
-async fn unfinished_handshakes_keep_no_client_out() {
+async fn unfinished_handshakes_do_not_lock_clients_out() {
     let (authority, directory) = (Authority::new(), TempDir::new().expect("a directory"));
     let settings = Settings { tls: Some(authority.files(&directory)), connections_max: 2, ..settings() };
     let server = Server::with(settings, 16).await;
@@ -89,7 +89,7 @@ async fn unfinished_handshakes_keep_no_client_out() {
 
 /// An error in plain text would look like a broken handshake.
 #[tokio::test]
-async fn a_full_server_with_tls_closes_without_a_word() {
+async fn a_full_server_with_tls_closes_connections_silently() {
     let (authority, directory) = (Authority::new(), TempDir::new().expect("a directory"));
     let settings = Settings { tls: Some(authority.files(&directory)), connections_max: 1, ..settings() };
     let server = Server::with(settings, 16).await;
@@ -99,7 +99,7 @@ async fn a_full_server_with_tls_closes_without_a_word() {
 }
 
 #[tokio::test]
-async fn an_unusable_certificate_is_named_at_the_start() {
+async fn an_unusable_certificate_is_reported_at_startup() {
     let (authority, directory) = (Authority::new(), TempDir::new().expect("a directory"));
     let files = authority.files(&directory);
     fs::write(&files.certificate, "text").expect("a writable file");

@@ -38,7 +38,7 @@ async fn expect_nothing(client: &mut Client) {
 }
 
 #[tokio::test]
-async fn each_kind_of_change_invalidates() {
+async fn every_kind_of_change_sends_an_invalidation() {
     let (_server, mut client, mut other) = start("").await;
     let key = invalidation("k");
     for (before, change, expected) in [
@@ -95,7 +95,7 @@ async fn caching_lasts_for_one_command_or_transaction() {
 }
 
 #[tokio::test]
-async fn tracking_that_begins_in_a_transaction_empties_the_cache() {
+async fn enabling_tracking_in_a_transaction_flushes_the_cache() {
     let (_server, mut client, _) = start("").await;
     client.send("CLIENT TRACKING OFF\r\nMULTI\r\nCLIENT TRACKING ON\r\nGET k\r\nEXEC\r\n").await;
     client.expect(format!("+OK\r\n+OK\r\n+QUEUED\r\n+QUEUED\r\n*2\r\n+OK\r\n_\r\n{ALL}")).await;
@@ -121,7 +121,7 @@ async fn an_invalidation_waits_for_earlier_replies() {
 }
 
 #[tokio::test]
-async fn noloop_hides_no_equal_write_of_another_client() {
+async fn noloop_does_not_hide_another_clients_identical_write() {
     let server = Server::start().await;
     let mut client = track(&server, "BCAST NOLOOP").await;
     let pop = Touch::Request(command("LPOP k").fingerprint());
@@ -154,7 +154,7 @@ async fn each_matching_prefix_of_any_client_is_found() {
 }
 
 #[tokio::test]
-async fn a_snapshot_or_a_lost_leader_empties_the_cache() {
+async fn a_snapshot_or_a_lost_leader_flushes_the_cache() {
     let server = Server::with(patient_settings(), 16).await;
     let mut client = track(&server, "").await;
     server.core.notifier().on_snapshot();
@@ -181,7 +181,7 @@ async fn a_full_table_invalidates_its_oldest_keys() {
 }
 
 #[tokio::test]
-async fn too_many_keys_at_once_empty_the_cache() {
+async fn too_many_keys_at_once_flush_the_cache() {
     let (server, mut client, _) = start("").await;
     client.send(frame(&[vec!["EXISTS"], vec!["k"; 65_537]].concat())).await;
     client.expect(format!(":0\r\n{ALL}")).await;

@@ -61,7 +61,7 @@ async fn a_new_consumer_leaves_the_entry_to_a_waiting_one() {
 }
 
 #[tokio::test]
-async fn a_client_that_wants_another_type_holds_nobody_up() {
+async fn a_client_waiting_for_another_type_does_not_block_others() {
     let server = Server::executing().await;
     let _of_set = block(&server, "BZPOPMIN k 0\r\n", 1).await;
     let mut of_list = block(&server, "BLPOP k 0\r\n", 2).await;
@@ -91,7 +91,7 @@ async fn a_client_that_keeps_losing_claims_its_queue() {
 }
 
 #[tokio::test]
-async fn a_client_that_closes_its_side_at_once_takes_nothing() {
+async fn a_client_that_half_closes_immediately_pops_nothing() {
     let server = Server::start().await;
     let mut client = server.send_pop("BLPOP k 0\r\n").await;
     let look = server.next().await[0].0;
@@ -103,7 +103,7 @@ async fn a_client_that_closes_its_side_at_once_takes_nothing() {
 
 /// Otherwise, a `SET` that follows the `INFO` could make the command fail.
 #[tokio::test]
-async fn a_client_counts_as_blocked_only_after_its_first_look() {
+async fn a_client_counts_as_blocked_only_after_its_first_check() {
     let server = Server::start().await;
     let _client = server.send_pop("BLPOP k 0\r\n").await;
     let look = server.next().await[0].0;
@@ -113,7 +113,7 @@ async fn a_client_counts_as_blocked_only_after_its_first_look() {
 }
 
 #[tokio::test]
-async fn a_key_replaced_before_the_attempt_fails_only_a_first_look() {
+async fn a_key_replaced_before_the_attempt_fails_only_a_first_check() {
     let replaced = || Reply::from(Miss::SourceFailed(CommandError::WRONG_TYPE));
     for (replies, expected) in [
         (vec![count(1), replaced()], "-WRONGTYPE"),

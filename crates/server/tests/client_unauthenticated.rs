@@ -90,7 +90,7 @@ async fn the_acl_log_remembers_the_latest_128_refusals() {
 }
 
 #[tokio::test]
-async fn the_ids_need_no_login_and_no_core() {
+async fn reading_the_ids_needs_neither_a_login_nor_the_core() {
     let mut settings = settings();
     settings.password = Some("sesame".to_string());
     let reply = format!("*4\r\n$-1\r\n:{}\r\n:0\r\n:16383\r\n", settings.node);

@@ -42,7 +42,7 @@ fn refused(change: impl FnOnce(&mut Settings), named: &str) {
 }
 
 #[test]
-fn a_member_with_another_secret_is_refused_by_name() {
+fn a_member_with_a_different_secret_is_refused_by_name() {
     refused(
         |settings| settings.cluster.secret = "a guess".to_string(),
         "member 2 does not know the cluster's secret",
@@ -50,7 +50,7 @@ fn a_member_with_another_secret_is_refused_by_name() {
 }
 
 #[test]
-fn one_common_secret_is_enough() {
+fn one_shared_secret_is_enough() {
     let mut settings = members(2);
     let old = std::mem::replace(&mut settings[0].cluster.secret, "a new secret".to_string());
     settings[0].cluster.other_secrets = vec!["another one".to_string(), old];
@@ -77,7 +77,7 @@ fn a_member_of_a_cluster_with_other_initial_members_is_refused() {
 }
 
 #[test]
-fn members_with_other_limits_and_addresses_talk() {
+fn members_with_different_limits_and_addresses_can_connect() {
     let mut settings = members(2);
     settings[1].cluster.limits.value_bytes_max = 12345;
     settings[1].cluster.initial_members.insert(NodeId(1), "localhost:1".to_string());
@@ -120,13 +120,13 @@ fn refused_by(records: &Arc<Members>, named: &str) -> bool {
 }
 
 #[test]
-fn a_removed_server_learns_how_to_join_again() {
+fn a_removed_server_is_told_how_to_rejoin() {
     let removed = records(&[Change::Remove { node: NodeId(2) }], &[1]);
     assert!(refused_by(&removed, "server 2 was removed from the cluster: to add this machine again, delete"));
 }
 
 #[test]
-fn a_server_of_a_split_is_not_told_to_delete_its_data() {
+fn a_server_in_a_split_is_not_told_to_delete_its_data() {
     let mut parent = Machine::open(MemStore::new(), Applied::initial([NodeId(1)])).expect("an empty store");
     let mut apply = |data| {
         let entry =
@@ -177,7 +177,7 @@ fn a_wrong_directory_that_has_connected_is_refused_later() {
 }
 
 #[test]
-fn a_stranger_cannot_make_a_server_stop_with_a_refusal() {
+fn an_unauthenticated_refusal_cannot_stop_a_server() {
     let settings = members(2);
     let stranger = TcpListener::bind(&settings[0].peer_listen).expect("the port is free");
     let two = Member::start(&settings[1]);
@@ -193,7 +193,7 @@ fn a_stranger_cannot_make_a_server_stop_with_a_refusal() {
 }
 
 #[test]
-fn members_report_the_new_address_of_another_one() {
+fn members_report_each_others_new_addresses() {
     let settings = members(2);
     let (one, two) = (Member::start(&settings[0]), NodeId(2));
     let levels = Levels::KNOWN;
@@ -276,7 +276,7 @@ fn no_server_joins_without_a_secret_if_clients_need_a_password() {
 }
 
 #[test]
-fn a_taken_port_is_one_clear_sentence() {
+fn a_port_in_use_is_reported_in_one_clear_sentence() {
     let settings = members(2);
     let _one = Member::start(&settings[0]);
     let error = peer::bind(&settings[0].peer_listen).expect_err("it is taken");
@@ -303,7 +303,7 @@ fn garbage_and_silence_end_only_their_own_connections() {
 }
 
 #[test]
-fn a_member_connects_while_strangers_hold_all_places() {
+fn a_member_connects_despite_a_flood_of_unauthenticated_peers() {
     let settings = members(2);
     let two = Member::start(&settings[1]);
     let mut strangers: Vec<TcpStream> = (0..257).map(|_| connect(&settings[1])).collect();
@@ -315,7 +315,7 @@ fn a_member_connects_while_strangers_hold_all_places() {
 }
 
 #[test]
-fn log_lines_about_strangers_do_not_displace_others() {
+fn log_lines_about_unknown_peers_do_not_displace_others() {
     let settings = members(2);
     let two = Member::start(&settings[1]);
     for stranger in 0..100 {

@@ -32,7 +32,7 @@ fn messages_arrive_complete_in_order_and_in_batches() {
 }
 
 #[test]
-fn each_of_three_members_reaches_each_other() {
+fn all_three_members_can_reach_each_other() {
     let settings = members(3);
     let running: Vec<Member> = settings.iter().map(Member::start).collect();
     for from in &running {
@@ -69,7 +69,7 @@ fn short_messages_overtake_megabytes_of_appends() {
 
 /// On a slow network, a large entry takes longer than an election.
 #[test]
-fn a_heartbeat_waits_for_no_large_entry() {
+fn a_heartbeat_never_waits_for_a_large_entry() {
     let settings = members(2);
     let listener = TcpListener::bind(&settings[1].peer_listen).expect("the port is free");
     let one = Member::start(&settings[0]);
@@ -119,7 +119,7 @@ fn a_lost_member_is_reported_and_reached_after_its_restart() {
 }
 
 #[test]
-fn messages_that_wait_for_a_stalled_member_are_bounded() {
+fn messages_queued_for_a_stalled_member_are_bounded() {
     let (one, two) = connect_two(&members(2));
     two.refuse_appends(true);
     const APPENDS: usize = 400;

@@ -107,7 +107,7 @@ fn has_stage(store: &SnapshotStore) -> bool {
 }
 
 #[test]
-fn a_transfer_resumes_after_each_cut() {
+fn a_transfer_resumes_after_each_interruption() {
     for noticed in [Noticed::ByBoth, Noticed::BySender] {
         let network = Network::new(SOME_BLOCKS_BYTES, noticed);
         let (one, two) = connect_two(&network.settings);
@@ -120,7 +120,7 @@ fn a_transfer_resumes_after_each_cut() {
 }
 
 #[test]
-fn a_receiver_that_has_restarted_resumes_nothing() {
+fn a_restarted_receiver_does_not_resume_a_transfer() {
     let network = Network::new(0, Noticed::ByBoth);
     let (one, two) = connect_two(&network.settings);
     let is_released = send(&one.peers);
@@ -136,7 +136,7 @@ fn a_receiver_that_has_restarted_resumes_nothing() {
 }
 
 #[test]
-fn a_later_term_ends_both_sides_of_a_cut_transfer() {
+fn a_later_term_ends_both_sides_of_an_interrupted_transfer() {
     let network = Network::new(0, Noticed::ByBoth);
     let (one, two) = connect_two(&network.settings);
     [&one, &two].iter().for_each(|member| member.peers.set_term(Term(3)));
@@ -150,7 +150,7 @@ fn a_later_term_ends_both_sides_of_a_cut_transfer() {
 }
 
 #[test]
-fn a_transfer_that_cannot_resume_is_given_up() {
+fn a_transfer_that_cannot_resume_is_abandoned() {
     // The second link carries each `SnapshotResume`, but no block.
     for later_bytes in [0, SMALL_BYTES] {
         let network = Network::new(later_bytes, Noticed::ByBoth);

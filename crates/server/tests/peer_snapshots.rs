@@ -180,7 +180,7 @@ fn a_canceled_transfer_releases_its_view() {
 }
 
 #[test]
-fn a_stalled_transfer_is_given_up() {
+fn a_stalled_transfer_is_abandoned() {
     let (one, two) = pair();
     let (release, wait) = mpsc::channel::<()>();
     two.snapshots.on_block(move |_| wait.recv().map_err(|error| error.to_string()));

@@ -151,7 +151,7 @@ mod tests {
     const MAGIC: &[u8; 8] = b"PNTNTEST";
 
     #[test]
-    fn any_corruption_to_a_sealed_record_is_detected() {
+    fn any_corruption_of_a_sealed_record_is_detected() {
         let record = seal(MAGIC, 1, b"body");
         assert_eq!(unseal(MAGIC, 1, &record), Ok(&b"body"[..]));
         for bit in 0..record.len() * 8 {

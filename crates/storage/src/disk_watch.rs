@@ -179,7 +179,7 @@ mod tests {
     /// prefetching.
     #[cfg(target_os = "linux")]
     #[test]
-    fn only_a_read_that_sleeps_is_slow() {
+    fn only_a_read_that_sleeps_counts_as_slow() {
         let disk = DiskWatch::default();
         let compute = || {
             let started = Instant::now();
@@ -214,7 +214,7 @@ mod tests {
 
     #[cfg(target_os = "linux")]
     #[test]
-    fn computing_excuses_other_threads_only_under_their_lock() {
+    fn cpu_work_excuses_other_threads_only_while_it_blocks_them() {
         let (disk, barrier) = (DiskWatch::default(), std::sync::Barrier::new(2));
         let excused = thread::scope(|scope| {
             scope.spawn(|| disk.run(|| [barrier.wait(), barrier.wait()]));
@@ -231,7 +231,7 @@ mod tests {
     }
 
     #[test]
-    fn an_operation_stalls_from_its_last_progress_to_its_end() {
+    fn a_stall_lasts_from_the_last_progress_until_completion() {
         let disk = DiskWatch::default();
         disk.progress();
         assert_eq!(disk.stalled_for(), Duration::ZERO);

@@ -93,7 +93,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn later_jobs_use_the_threads_of_earlier_ones() {
+    fn later_jobs_reuse_existing_threads() {
         const JOBS: usize = 100;
         let (_watchdog, readers) = (Watchdog::start(), Arc::new(Mutex::new(Vec::new())));
         for job in 1..=JOBS {

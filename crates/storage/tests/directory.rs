@@ -44,7 +44,7 @@ fn refusal(path: &Path, wanted: &Owner) -> DirectoryError {
 }
 
 #[test]
-fn a_new_directory_is_created_and_opens_again() {
+fn a_new_directory_is_created_and_can_be_reopened() {
     let directory = Directory::new();
     let path = directory.join("deep").join("data");
     let data = open(&path).expect("it is created");
@@ -71,7 +71,7 @@ fn the_directory_of_another_server_or_cluster_is_refused() {
 }
 
 #[test]
-fn other_members_are_refused_with_advice() {
+fn a_different_member_list_is_refused_with_advice() {
     let directory = created();
     for members in [servers([3]), servers(1..=4), servers([1, 3, 4])] {
         let error = refusal(directory.path(), &Owner { initial_members: members, ..owner() }).to_string();
@@ -82,7 +82,7 @@ fn other_members_are_refused_with_advice() {
 }
 
 #[test]
-fn any_corruption_to_the_identity_is_refused() {
+fn any_corruption_of_the_identity_is_refused() {
     let directory = created();
     let identity = directory.join("identity");
     let intact = fs::read(&identity).expect("readable");
@@ -116,7 +116,7 @@ fn a_newer_or_older_format_is_refused() {
 }
 
 #[test]
-fn a_directory_with_other_files_is_refused() {
+fn a_directory_with_unrelated_files_is_refused() {
     let directory = Directory::new();
     fs::write(directory.join("thesis.txt"), b"irreplaceable").expect("writable");
     assert!(matches!(refusal(directory.path(), &owner()), DirectoryError::Foreign(_)));
@@ -155,7 +155,7 @@ fn a_server_without_its_log_is_refused() {
 }
 
 #[test]
-fn a_log_of_another_directory_is_refused() {
+fn a_log_from_another_directory_is_refused() {
     let [mine, other] = [(); 2].map(|()| {
         let directory = Directory::new();
         drop(worked(directory.path(), false));
@@ -190,14 +190,14 @@ fn a_path_that_cannot_be_a_directory_is_refused() {
 
 #[test]
 #[cfg(target_os = "linux")]
-fn a_directory_without_permission_is_refused() {
+fn an_inaccessible_directory_is_refused() {
     // Not even root can create directories there.
     let error = refusal(Path::new("/sys/kernel/pontoon"), &owner());
     assert!(matches!(error, DirectoryError::Permission(_)), "{error}");
 }
 
 #[test]
-fn a_directory_that_is_deleted_or_replaced_is_noticed() {
+fn a_deleted_or_replaced_directory_is_detected() {
     let directory = Directory::new();
     let path = directory.join("data");
     let data = open(&path).expect("a new directory");

@@ -23,7 +23,7 @@ fn a_new_log_is_empty() {
 }
 
 #[test]
-fn hard_state_and_entries_come_back_after_a_restart() {
+fn hard_state_and_entries_survive_a_restart() {
     let directory = Directory::new();
     let state = hard_state(3, 2, 4);
     write(&open(directory.path()), Persist { hard_state: Some(state), ..append(entries(1..=5, 3, 100)) });
@@ -50,7 +50,7 @@ fn the_files_of_a_new_log_do_not_grow() {
 }
 
 #[test]
-fn entries_replace_all_from_the_first_ones_index_on() {
+fn an_append_replaces_all_entries_from_its_first_index_onward() {
     let directory = Directory::new();
     let expected = [entries(1..=3, 1, 10), entries(4..=5, 2, 10)].concat();
     let log = open(directory.path());
@@ -94,7 +94,7 @@ fn a_trimmed_log_remembers_the_position_before_its_first_entry() {
 }
 
 #[test]
-fn only_the_end_of_a_long_log_is_restored() {
+fn only_the_tail_of_a_long_log_is_restored() {
     let directory = Directory::new();
     let log = open(directory.path());
     write(&log, append(entries(1..=9, 4, 10)));
@@ -233,7 +233,7 @@ fn run_random_steps(seed: u64) {
 }
 
 #[test]
-fn the_disk_use_of_a_trimmed_log_is_bounded() {
+fn the_disk_usage_of_a_trimmed_log_is_bounded() {
     let directory = Directory::new();
     let log = open(directory.path());
     for index in 1..=1000 {

@@ -115,7 +115,7 @@ fn any_corruption_in_an_older_file_is_refused() {
 }
 
 #[test]
-fn any_corruption_to_entries_that_a_purge_copied_is_refused() {
+fn any_corruption_of_entries_copied_by_a_purge_is_refused() {
     let directory = Directory::new();
     let log = open(directory.path());
     for index in 1..=30 {
@@ -179,7 +179,7 @@ fn an_interrupted_rotation_is_recovered() {
 }
 
 #[test]
-fn after_a_failed_write_the_log_refuses_all_others() {
+fn after_a_failed_write_the_log_refuses_further_writes() {
     let directory = Directory::new();
     let path = directory.join("log");
     let log = open(&path);

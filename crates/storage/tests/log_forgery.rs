@@ -26,7 +26,7 @@ fn write_forged(log: &Log, index: u64) {
 }
 
 #[test]
-fn a_value_after_the_logs_end_never_becomes_part_of_it() {
+fn a_value_past_the_end_of_the_log_never_becomes_part_of_it() {
     let directory = Directory::new();
     let log = open(directory.path());
     write_forged(&log, 1);

@@ -167,7 +167,7 @@ fn a_string_with_a_corrupt_chunk_is_never_served() {
 
 #[cfg(target_os = "linux")]
 #[test]
-fn a_cold_string_takes_a_few_read_calls() {
+fn a_cold_string_takes_only_a_few_read_calls() {
     let read_calls = || {
         let counters = std::fs::read_to_string("/proc/thread-self/io").expect("Linux counts reads");
         counters.lines().find_map(|line| line.strip_prefix("syscr: ")?.parse::<u64>().ok()).unwrap()

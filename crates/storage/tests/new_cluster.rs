@@ -93,7 +93,7 @@ fn a_new_cluster_has_one_member_and_the_highest_level() {
 }
 
 #[test]
-fn a_backup_has_the_state_of_its_index_and_is_restored() {
+fn a_backup_restores_the_state_as_of_its_index() {
     let directory = Directory::in_memory();
     let (old, file, new) = (directory.join("old"), directory.join("backup"), directory.join("new"));
     let mut server = start_member(&old);
@@ -175,7 +175,7 @@ fn an_interrupted_restore_can_be_repeated_but_not_started() {
 }
 
 #[test]
-fn a_recovery_keeps_the_uncommitted_end_and_changes_nothing() {
+fn a_recovery_keeps_the_uncommitted_tail_and_changes_nothing() {
     let directory = Directory::in_memory();
     let (old, new) = (directory.join("old"), directory.join("new"));
     let mut server = start_member(&old);

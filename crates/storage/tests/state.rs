@@ -27,7 +27,7 @@ fn a_new_state_is_empty() {
 
 /// Removed records are small, so nothing else would start a flush or a compaction.
 #[test]
-fn the_space_of_removed_records_comes_back() {
+fn the_space_of_deleted_records_is_reclaimed() {
     let directory = Directory::new();
     let mut store = open(directory.path());
     let key = |number: u64| Bytes::from(format!("\x01key{number}"));
@@ -48,14 +48,14 @@ fn the_space_of_removed_records_comes_back() {
 
 /// A trimmed stream replaces its pages with short records, and removes none.
 #[test]
-fn a_full_disk_gets_the_space_of_overwritten_records_back() {
+fn a_full_disk_reclaims_the_space_of_overwritten_records() {
     let directory = Directory::new();
     let store = with_few_long_records_shrunk(directory.path(), Some("free"));
     await_space(&store, 500_000);
 }
 
 #[test]
-fn the_space_of_few_long_records_comes_back_by_itself() {
+fn the_space_of_a_few_long_records_is_reclaimed_automatically() {
     let directory = Directory::new();
     let store = with_few_long_records_shrunk(directory.path(), None);
     store.handle().request_flush();
@@ -104,7 +104,7 @@ fn a_scan_finds_a_new_record_among_many_removed_ones() {
 }
 
 #[test]
-fn a_reopened_state_is_that_of_an_earlier_batch() {
+fn a_reopened_state_matches_an_earlier_batch() {
     let seed = pontoon_random::fresh_seed();
     let mut random = Rng::new(seed);
     let directory = Directory::new();
@@ -325,7 +325,7 @@ fn a_writer_that_outruns_the_disk_stalls() {
 }
 
 #[test]
-fn overwritten_values_and_old_versions_leave_the_disk() {
+fn overwritten_values_and_old_versions_are_reclaimed() {
     let directory = Directory::new();
     let (mut store, heard) = open_with_notices(directory.path(), small());
     let mut random = Rng::new(9);

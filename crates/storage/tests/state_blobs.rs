@@ -22,7 +22,7 @@ fn blobs(rng: &mut Rng, numbers: impl Iterator<Item = u64>) -> WriteBatch {
 }
 
 #[test]
-fn no_compaction_copies_a_blob() {
+fn compactions_never_copy_blobs() {
     let (directory, mut model, mut rng) = (Directory::in_memory(), Model::new(), Rng::new(1));
     let mut store = open_with_tiny_tables(directory.path());
     write_durably(&mut store, &mut model, blobs(&mut rng, 0..5));
@@ -38,7 +38,7 @@ fn no_compaction_copies_a_blob() {
 }
 
 #[test]
-fn dead_blobs_leave_the_disk_once_no_view_needs_them() {
+fn dead_blobs_are_reclaimed_once_no_view_needs_them() {
     for stub in [None, Some(Bytes::from("free"))] {
         let (directory, mut model, mut rng) = (Directory::in_memory(), Model::new(), Rng::new(1));
         let mut store = open(directory.path());
@@ -66,7 +66,7 @@ fn dead_blobs_leave_the_disk_once_no_view_needs_them() {
 
 /// An estimate that counted blocks took a fifth of this table for garbage, instead of nearly all.
 #[test]
-fn dead_blobs_leave_the_disk_among_many_that_compress_well() {
+fn dead_blobs_are_reclaimed_among_many_compressible_ones() {
     let (directory, mut model) = (Directory::in_memory(), Model::new());
     let mut store = open(directory.path());
     let mut batch = blobs(&mut Rng::new(1), 0..100);
@@ -81,7 +81,7 @@ fn dead_blobs_leave_the_disk_among_many_that_compress_well() {
 
 /// An estimate that looked at each block's last record found no garbage in some of these.
 #[test]
-fn dead_blobs_leave_the_disk_in_any_pattern() {
+fn dead_blobs_are_reclaimed_in_any_pattern() {
     for lens in [&[3900, 1100][..], &[1100, 3900], &[1900, 1900, 1100], &[1900, 1100, 1900]] {
         let (directory, mut model, mut rng) = (Directory::in_memory(), Model::new(), Rng::new(1));
         let mut store = open(directory.path());
@@ -97,7 +97,7 @@ fn dead_blobs_leave_the_disk_in_any_pattern() {
 
 /// Evenly spaced samples saw only the survivors if these had the same period.
 #[test]
-fn dead_blobs_leave_the_disk_whatever_their_period() {
+fn dead_blobs_are_reclaimed_at_any_spacing() {
     for (period, kept) in (4..=8).flat_map(|period| (0..period).map(move |kept| (period, kept))) {
         let (directory, mut model) = (Directory::in_memory(), Model::new());
         let mut store = open(directory.path());
@@ -129,7 +129,7 @@ fn dead_blobs_are_weighed_by_their_compressed_size() {
 }
 
 #[test]
-fn corruption_that_no_read_has_met_says_what_to_do() {
+fn corruption_found_in_the_background_is_reported_with_advice() {
     let directory = Directory::in_memory();
     write_durably(&mut open(directory.path()), &mut Model::new(), blobs(&mut Rng::new(1), 0..5));
     for path in files(&directory.join("gen-1/blob-tree/tables")).keys() {
@@ -144,7 +144,7 @@ fn corruption_that_no_read_has_met_says_what_to_do() {
 }
 
 #[test]
-fn small_tables_of_blobs_are_merged() {
+fn small_blob_tables_are_merged() {
     let (directory, mut model, mut rng) = (Directory::in_memory(), Model::new(), Rng::new(1));
     let mut store = open(directory.path());
     for number in 0..40 {

@@ -30,7 +30,7 @@ fn all_records(rng: &mut Rng) -> WriteBatch {
 }
 
 #[test]
-fn a_large_state_gets_the_space_of_its_garbage_back() {
+fn a_large_state_reclaims_its_garbage() {
     for stub in [None, Some(Bytes::from("free"))] {
         let (directory, mut model) = (Directory::in_memory(), Model::new());
         let mut rng = Rng::new(1);
@@ -44,7 +44,7 @@ fn a_large_state_gets_the_space_of_its_garbage_back() {
 }
 
 #[test]
-fn a_full_disk_gets_the_space_of_the_newest_file_back() {
+fn a_full_disk_reclaims_space_in_the_newest_file() {
     let (directory, mut model) = (Directory::in_memory(), Model::new());
     let options = StateOptions { table_bytes: 64 << 10, ..small() };
     let mut store = open_with(directory.path(), options);
@@ -57,7 +57,7 @@ fn a_full_disk_gets_the_space_of_the_newest_file_back() {
 
 /// Scans find the newest record by its number, and lookups by the order of the tables.
 #[test]
-fn compactions_of_ranges_change_no_read() {
+fn range_compactions_do_not_affect_reads() {
     let seed = pontoon_random::fresh_seed();
     let mut rng = Rng::new(seed);
     let (directory, mut model, mut view) = (Directory::in_memory(), Model::new(), None);

@@ -15,7 +15,7 @@ use crate::common::{
 };
 
 #[test]
-fn a_command_that_computes_is_no_hanging_disk() {
+fn a_cpu_bound_command_is_not_mistaken_for_a_hung_disk() {
     let directory = Directory::new();
     let store = open(directory.path());
     let disk = store.handle().disk().clone();
@@ -74,7 +74,7 @@ fn another_thread_can_read_a_view_during_writes() {
 }
 
 #[test]
-fn a_view_of_another_thread_is_of_a_single_batch() {
+fn a_view_on_another_thread_reflects_a_single_batch() {
     const KEYS: usize = 40;
     let directory = Directory::new();
     let mut store = open(directory.path());
@@ -105,7 +105,7 @@ fn a_view_of_another_thread_is_of_a_single_batch() {
 }
 
 #[test]
-fn flushes_and_evictions_never_show_half_of_a_batch() {
+fn flushes_and_evictions_never_expose_a_partial_batch() {
     const KEYS: u64 = 40;
     let directory = Directory::in_memory();
     // Nearly all records are only in the tree.

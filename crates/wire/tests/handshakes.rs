@@ -85,7 +85,7 @@ fn the_purpose_reaches_the_responder() {
 }
 
 #[test]
-fn single_bytes_are_enough_and_frames_stay_in_the_buffer() {
+fn a_handshake_works_byte_by_byte_and_leaves_frames_buffered() {
     let (mut left, mut right) = (initiator(identity(1)), responder(identity(2)));
     let (mut to_left, mut to_right) = (BytesMut::new(), BytesMut::new());
     assert_eq!(left.step(&mut to_left, &mut to_right), Ok(None));
@@ -138,7 +138,7 @@ fn a_proof_is_only_valid_on_its_own_channel() {
 }
 
 #[test]
-fn while_a_secret_is_replaced_members_may_prove_either() {
+fn either_secret_is_accepted_during_a_rotation() {
     let secrets = |node, secret: &[u8], others: &[&[u8]]| Identity {
         secret: secret.to_vec(),
         other_secrets: others.iter().map(|other| other.to_vec()).collect(),
@@ -154,7 +154,7 @@ fn while_a_secret_is_replaced_members_may_prove_either() {
 }
 
 #[test]
-fn the_secret_never_travels() {
+fn the_secret_is_never_transmitted() {
     let _ = run(initiator(identity(1)), responder(identity(2)), |_, bytes| {
         assert!(!bytes.windows(8).any(|window| window == b"a secret"));
     });
@@ -248,7 +248,7 @@ fn a_member_that_is_not_admitted_learns_why_and_gets_no_proof() {
 }
 
 #[test]
-fn a_server_that_joins_needs_the_secret_and_an_address() {
+fn a_joining_server_needs_the_secret_and_an_address() {
     let new = Identity { cluster: String::new(), ..identity(0) };
     let join = |identity| Handshake::initiator(identity, NodeId(0), Purpose::Join, [1; 32]);
     let (left, right) = run(join(new.clone()), responder(identity(2)), |_, _| {});
@@ -276,7 +276,7 @@ fn build(version: &str, protocols: RangeInclusive<u16>) -> Build {
 }
 
 #[test]
-fn two_programs_use_the_lower_of_their_highest_protocols() {
+fn two_binaries_use_their_highest_common_protocol() {
     let [old, new, newest] = [build("1", 2..=3), build("2", 3..=4), build("3", 4..=5)];
     assert_eq!((old.common_protocol(&new), new.common_protocol(&old)), (Some(3), Some(3)));
     assert_eq!(new.common_protocol(&newest), Some(4));
@@ -284,7 +284,7 @@ fn two_programs_use_the_lower_of_their_highest_protocols() {
 }
 
 #[test]
-fn programs_without_a_common_protocol_name_each_other() {
+fn binaries_without_a_common_protocol_report_each_other() {
     let newer = Identity { build: build("9.1", 90..=100), ..identity(1) };
     let (left, right) = run_unchanged(newer.clone(), identity(2));
     let (ours, theirs) = (Build::default(), newer.build);
@@ -295,7 +295,7 @@ fn programs_without_a_common_protocol_name_each_other() {
 }
 
 #[test]
-fn a_newer_version_is_named_before_its_fields_are_parsed() {
+fn a_newer_version_is_reported_before_its_fields_are_parsed() {
     let mut hello = BytesMut::from(&b"PONT\x01\x0f\0\0\0\x5a\0\x64\0\x01\08\x01\0\0\0\x01\0\0\0"[..]);
     let end = responder(identity(2)).step(&mut hello, &mut BytesMut::new());
     let (ours, theirs) = (Build::default(), Build { levels: Default::default(), ..build("8", 90..=100) });
@@ -330,7 +330,7 @@ fn another_protocol_is_refused_at_its_first_byte() {
 }
 
 #[test]
-fn a_hello_with_a_long_text_is_refused() {
+fn a_hello_with_an_overlong_string_is_refused() {
     let hello = |bytes| run_unchanged(Identity { cluster: "x".repeat(bytes), ..identity(1) }, identity(2)).1;
     let Err(HandshakeError::Cluster { theirs, .. }) = hello(TEXT_BYTES_MAX) else { panic!("it is accepted") };
     assert_eq!(theirs.len(), TEXT_BYTES_MAX);
@@ -385,7 +385,7 @@ fn shards_exchange_nothing_but_gossip_and_only_in_a_cluster() {
 }
 
 #[test]
-fn a_server_without_a_cluster_id_is_early_and_no_stranger() {
+fn a_server_without_a_cluster_id_is_premature_not_foreign() {
     let new = |node| Identity { place: Place::default(), ..identity(node) };
     for (asking, answering) in [(new(1), identity(2)), (identity(1), new(2)), (new(1), new(2))] {
         let initiator = Handshake::initiator(asking, NodeId(2), Purpose::Gossip, [1; 32]);

@@ -162,7 +162,7 @@ fn reseal(header: &mut [u8]) {
 /// version of the peer protocol sends them. That of a released version never changes. This writes
 /// the file of a new version: `PONTOON_UPDATE=1 cargo test -p pontoon-wire peer_frames::`.
 #[test]
-fn what_earlier_programs_send_is_understood() {
+fn frames_from_earlier_versions_are_understood() {
     const FRAMES: usize = 40;
     let directory = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/compatibility");
     let protocols = Build::default().protocols;
@@ -271,7 +271,7 @@ fn entries_of_a_long_frame_are_not_copied() {
 }
 
 #[test]
-fn a_frame_over_the_bound_is_refused_by_its_header_alone() {
+fn an_oversized_frame_is_refused_from_its_header_alone() {
     let bytes = bytes_of(&Frame {
         group: GroupId(1),
         body: Body::SnapshotBlock { sequence: 0, bytes: Bytes::from(vec![0; 92]) },
@@ -282,7 +282,7 @@ fn a_frame_over_the_bound_is_refused_by_its_header_alone() {
 }
 
 #[test]
-fn other_versions_and_unknown_kinds_are_named() {
+fn other_versions_and_unknown_kinds_are_reported() {
     assert_eq!(decode(&sealed(77, b"")), Err(FrameError::UnknownKind(77)));
     let mut newer = sealed(1, b"");
     newer[4] = 2;
@@ -295,7 +295,7 @@ fn other_versions_and_unknown_kinds_are_named() {
 }
 
 #[test]
-fn a_truncated_or_longer_body_is_refused() {
+fn a_truncated_or_overlong_body_is_refused() {
     for_seeds(0..60, |seed| {
         let random = &mut Rng::new(seed);
         let body = bytes_of(&Frame { group: GroupId(1), body: Body::Message(message(random)) })
@@ -336,7 +336,7 @@ fn a_malformed_body_with_valid_checksums_causes_no_panic() {
 }
 
 #[test]
-fn a_kept_entry_keeps_only_its_frame_in_memory() {
+fn a_retained_entry_keeps_only_its_frame_in_memory() {
     for data_bytes in [100, 1 << 20] {
         let data = Bytes::from(vec![7; data_bytes]);
         let entry = Entry { index: Index(1), term: Term(1), clock: ClusterTime(1), data };

@@ -177,7 +177,7 @@ mod tests {
     }
 
     #[test]
-    fn tokens_that_cannot_be_told_apart_make_no_grammar() {
+    fn indistinguishable_tokens_do_not_form_a_grammar() {
         assert!(grammar(&["ab", "cd"], &[]).is_some());
         assert!(grammar(&["ab", "ab"], &[]).is_none());
         assert!(grammar(&["ab", "x", "abc"], &[]).is_none());

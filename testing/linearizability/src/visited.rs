@@ -85,7 +85,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_configuration_that_has_taken_more_counts_as_visited() {
+    fn a_dominated_configuration_counts_as_visited() {
         let mut visited = Visited::default();
         assert!(visited.insert(1, 10, &[1, 0, 2]));
         assert!(!visited.insert(1, 10, &[1, 0, 2]));

@@ -55,7 +55,7 @@ fn conflict(history: &[Operation]) -> Conflict {
 }
 
 #[test]
-fn operations_in_sequence_are_linearizable() {
+fn sequential_operations_are_linearizable() {
     assert!(is_legal(&[]));
     assert!(is_legal(&[
         get(1, 0, 1, None),
@@ -253,7 +253,7 @@ fn brute_force(operations: &[Operation]) -> bool {
 }
 
 #[test]
-fn the_verdict_equals_that_of_brute_force() {
+fn the_verdict_matches_a_brute_force_search() {
     let mut illegal = 0;
     let count = 12_000;
     for seed in 0..count {

@@ -72,7 +72,7 @@ fn porcupine_accepts(history: &[Operation]) -> bool {
 }
 
 #[test]
-fn verdicts_on_small_histories_are_equal() {
+fn verdicts_on_small_histories_match_porcupine() {
     const COUNT: u64 = 3000;
     let mut legal = 0;
     for seed in 0..COUNT {
@@ -94,7 +94,7 @@ fn verdicts_on_small_histories_are_equal() {
 }
 
 #[test]
-fn verdicts_on_histories_with_planted_faults_are_equal() {
+fn verdicts_on_histories_with_planted_faults_match_porcupine() {
     let mut planted = 0;
     for seed in 0..200 {
         let mut history = generate(Shape { put_percent: 15, ..Shape::lab(3, 40, 1) }, seed);

@@ -72,7 +72,7 @@ mod tests {
     }
 
     #[test]
-    fn a_scenario_stays_if_no_smaller_one_fails() {
+    fn a_scenario_is_kept_if_no_smaller_one_fails() {
         let scenario = Scenario::from_seed(1);
         let shrunk = shrink(&scenario, |_| false);
         assert_eq!(shrunk.clerks, scenario.clerks);

@@ -24,7 +24,7 @@ fn run(trial: Trial) -> Counts {
 }
 
 #[test]
-fn a_degraded_minority_costs_no_error_and_no_long_pause() {
+fn a_degraded_minority_causes_no_errors_or_long_pauses() {
     let total = run(Trial::DegradedMinority);
     assert!(total.get(gray::ONE_DEGRADED) > 0 && total.get(gray::LONG_PAUSES) == 0, "{total}");
     assert!(
@@ -34,7 +34,7 @@ fn a_degraded_minority_costs_no_error_and_no_long_pause() {
 }
 
 #[test]
-fn a_cluster_survives_the_failures_that_it_promises() {
+fn a_cluster_survives_the_failures_it_claims_to_tolerate() {
     let total = run(Trial::HonestHealth);
     assert!(
         total.get("promises proved") >= scaled(5) && total.get("promises withheld") >= scaled(5),
@@ -43,7 +43,7 @@ fn a_cluster_survives_the_failures_that_it_promises() {
 }
 
 #[test]
-fn a_server_too_distant_for_an_election_is_no_spare() {
+fn a_server_too_distant_for_an_election_adds_no_fault_tolerance() {
     for (by_us, survived) in [(100 * MS, 1), (250 * MS, 0)] {
         let mut world = World::new(Setup::new(1, 3), Trace::Off);
         let server = (await_leader(&mut world).unwrap() + 1) % 3;
@@ -55,7 +55,7 @@ fn a_server_too_distant_for_an_election_is_no_spare() {
 }
 
 #[test]
-fn a_server_that_keeps_pausing_is_no_spare() {
+fn a_server_that_keeps_pausing_adds_no_fault_tolerance() {
     for (period_us, survived) in [(100 * MS, 1), (250 * MS, 1), (500 * MS, 0), (700 * MS, 0)] {
         let mut world = World::new(Setup::new(1, 3), Trace::Off);
         let server = (await_leader(&mut world).unwrap() + 1) % 3;
@@ -84,7 +84,7 @@ fn an_idle_leader_with_a_wrong_mtu_is_replaced_in_time() {
 }
 
 #[test]
-fn a_log_that_stalls_in_each_write_shows_its_fault() {
+fn a_log_that_stalls_on_every_write_is_reported_as_faulty() {
     let mut world = World::new(Setup::new(1, 3), Trace::Off);
     let server = (await_leader(&mut world).unwrap() + 1) % 3;
     world.run_for(SECOND).unwrap();
@@ -146,7 +146,7 @@ fn a_slow_leader_hands_over() {
 }
 
 #[test]
-fn catching_up_on_a_thin_link_sends_each_entry_once() {
+fn catching_up_over_a_slow_link_sends_each_entry_once() {
     run(Trial::CatchUp);
 }
 

@@ -44,21 +44,21 @@ fn median_pause(fault: Fault, uses_leader: bool) -> u64 {
 }
 
 #[test]
-fn a_killed_server_costs_a_short_pause() {
+fn a_killed_server_causes_only_a_short_pause() {
     check_pauses(|world, server| world.crash(server), [200, 700]);
 }
 
 #[test]
-fn a_silent_server_costs_a_short_pause() {
+fn a_silent_server_causes_only_a_short_pause() {
     check_pauses(|world, server| world.pause(server, 10 * SECOND), [400, 900]);
 }
 
 #[test]
-fn a_server_that_is_cut_off_costs_a_short_pause() {
+fn a_partitioned_server_causes_only_a_short_pause() {
     check_pauses(|world, server| world.partition(&[server]), [1_100, 1_100]);
 }
 
 #[test]
-fn a_planned_stop_costs_a_short_pause() {
+fn a_planned_stop_causes_only_a_short_pause() {
     check_pauses(|world, server| world.terminate(server, false), [450, 600]);
 }

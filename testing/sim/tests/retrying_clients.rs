@@ -24,7 +24,7 @@ fn executions(seed: u64, libraries: &[Library], event: impl Fn(&mut World)) -> u
 }
 
 #[test]
-fn an_outage_costs_one_extra_execution_at_most() {
+fn an_outage_causes_at_most_one_extra_execution() {
     let libraries = [100, 250, 500, 1_000].map(|ms| Library {
         timeout_us: ms * MS,
         pipeline: 1,
@@ -44,7 +44,7 @@ fn an_outage_costs_one_extra_execution_at_most() {
 }
 
 #[test]
-fn a_restart_of_the_proxy_doubles_no_write() {
+fn a_proxy_restart_never_duplicates_a_write() {
     let libraries = [(1, MS), (20, MS), (100, 200 * MS)].map(|(pipeline, pause_us_max)| Library {
         timeout_us: 5 * SECOND,
         pipeline,

@@ -69,7 +69,7 @@ fn repeat(world: &mut World, requests: &[&str]) -> Vec<u64> {
 }
 
 #[test]
-fn single_requests_take_only_the_trips_of_raft() {
+fn single_requests_take_only_the_round_trips_that_raft_needs() {
     check_trips([1, 1], |world| repeat(world, &["HELLO 3", "GET k"]));
     check_trips([1, 2], |world| repeat(world, &["SET k v"]));
     check_trips([1, 2], |world| repeat(world, &["MULTI", "INCR n", "HGETALL h", "INCR n", "EXEC"]));
@@ -102,12 +102,12 @@ fn a_deferred_read_sees_no_later_write() {
 }
 
 #[test]
-fn a_thousand_writes_travel_together() {
+fn a_thousand_writes_share_their_round_trips() {
     check_trips([1, 2], |world| repeat(world, &["SET k v"; 1000]));
 }
 
 #[test]
-fn a_read_among_many_hardly_waits_for_its_round() {
+fn concurrent_reads_barely_wait_for_their_round() {
     check_trips([1, 1], |world| {
         let clients: Vec<_> = (0..64).map(|_| world.add_manual_client()).collect();
         let (mut sent_at, mut durations) = ([None; 64], Vec::new());
@@ -128,7 +128,7 @@ fn a_read_among_many_hardly_waits_for_its_round() {
 }
 
 #[test]
-fn a_pop_of_a_present_element_is_one_write() {
+fn popping_an_available_element_takes_one_write() {
     check_trips([1, 2], |world| {
         exchange(world, &["RPUSH jobs job"; 11]);
         repeat(world, &["BLPOP jobs 0"])
@@ -184,7 +184,7 @@ fn work(world: &mut World, push: &str, take: &str) -> Vec<u64> {
 }
 
 #[test]
-fn busy_workers_of_a_list_do_not_wait_for_each_other() {
+fn busy_list_workers_do_not_wait_for_each_other() {
     check_trips([3, 5], |world| {
         let key = world.now();
         work(world, &format!("RPUSH {key} #"), &format!("BLPOP {key} 0"))

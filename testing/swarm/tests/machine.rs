@@ -12,7 +12,7 @@ use pontoon_swarm::{Run, Shape, Syntax, Target, in_parallel, seeds};
 
 #[test]
 #[expect(clippy::print_stdout, reason = "a long run says how far it got")]
-fn random_commands_do_what_the_model_says() {
+fn random_commands_match_the_model() {
     let open = |store| Machine::open(store, Applied::default()).unwrap();
     let (seeds, commands, refusals) = (seeds(300), AtomicU64::new(0), AtomicU64::new(0));
     in_parallel(seeds.clone(), |seed| {
@@ -52,7 +52,7 @@ fn a_write_that_runs_out_of_steps_anywhere_changes_nothing() {
 }
 
 #[test]
-fn the_generator_knows_every_command() {
+fn the_generator_covers_every_command() {
     let names = Syntax::all().iter().filter_map(|syntax| syntax.line.split(' ').next());
     // These two wrap other commands. `import.rs` sends random ones through `IMPORT`.
     let known: BTreeSet<_> = names.chain(["BATCH", "IMPORT"]).map(str::to_lowercase).collect();

@@ -69,7 +69,7 @@ const REFUSING: [&str; 4] = ["function|kill", "object|freq", "object|idletime", 
 
 #[test]
 #[expect(clippy::print_stdout, reason = "a contributor wants to know how close the limit is")]
-fn no_command_takes_much_time_for_a_step() {
+fn no_command_takes_too_long_per_step() {
     let machine = filled_machine();
     let (mut measured, mut usual_ns, mut executed) = (Vec::new(), Vec::new(), BTreeSet::from(REFUSING));
     for_each_command(&machine, &CASES, |description, command| {

@@ -67,7 +67,7 @@ fn command_names() -> BTreeSet<String> {
 }
 
 #[test]
-fn no_further_line_compares_the_name_of_a_command() {
+fn no_new_code_compares_command_names() {
     let (names, mut found) = (command_names(), BTreeMap::<_, Vec<_>>::new());
     for (path, line) in product_lines().into_iter().filter(|(_, line)| compares(line, &names)) {
         let defines = line.trim_start().starts_with("spec(") || line.contains("Spec::of_server(");
@@ -84,7 +84,7 @@ fn no_further_line_compares_the_name_of_a_command() {
 }
 
 #[test]
-fn the_rule_about_names_finds_the_usual_ways() {
+fn the_command_name_rule_detects_the_usual_patterns() {
     let names = command_names();
     for line in [
         r#""mget" => Merge::Values,"#,

@@ -24,7 +24,7 @@ fn comments_name_the_thing() {
 }
 
 #[test]
-fn each_rule_finds_its_breach() {
+fn each_rule_detects_a_violation() {
     let long = " word".repeat(21);
     let comments = ["/ It runs.", "/ It may continue like this.", &long, " So what?"];
     let mut package = Package::default();

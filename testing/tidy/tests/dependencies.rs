@@ -8,7 +8,7 @@ use pontoon_tidy::root;
 const CRATES_MAX: usize = 40;
 
 #[test]
-fn the_clerk_needs_few_crates_and_of_ours_only_resp() {
+fn the_clerk_depends_on_resp_and_few_external_crates() {
     let tree = Command::new(env!("CARGO"))
         .args(["tree", "--locked", "--package=pontoon-clerk", "--edges=normal", "--prefix=none"])
         .current_dir(root())

@@ -36,7 +36,7 @@ fn every_error_that_is_sent_has_a_known_code() {
 }
 
 #[test]
-fn the_rule_about_codes_finds_errors() {
+fn the_error_code_rule_detects_errors() {
     let line = r#"reply("SOLDOUT try later", b"-GONE for {id}", "PONTOON ID", "Not this")"#;
     assert_eq!(codes(line).collect::<Vec<_>>(), ["SOLDOUT", "GONE"]);
 }

@@ -12,7 +12,7 @@ fn no_file_is_longer_than_500_lines() {
 }
 
 #[test]
-fn a_check_runs_every_system_test() {
+fn every_system_test_is_run_by_a_check() {
     let checks = [".ci/run", ".ci/release", ".github/workflows/ci.yaml"].map(read).concat();
     let mut programs = 0;
     for entry in root().join("testing/system").read_dir().unwrap().map(Result::unwrap) {
@@ -28,7 +28,7 @@ fn a_check_runs_every_system_test() {
 }
 
 #[test]
-fn every_file_of_tests_belongs_to_a_program() {
+fn every_test_file_belongs_to_a_test_binary() {
     let sources = sources();
     for (path, _) in sources.iter().filter(|(path, _)| path.parent().unwrap().ends_with("tests")) {
         let (directory, name) = (path.parent().unwrap(), path.file_stem().unwrap().to_str().unwrap());
@@ -91,7 +91,7 @@ fn every_function_that_the_architecture_names_exists() {
 }
 
 #[test]
-fn every_test_of_a_limit_or_a_guarantee_exists() {
+fn every_test_cited_for_a_limit_or_guarantee_exists() {
     let sources = sources();
     for page in ["docs/limits.md", "docs/design/internal-limits.md", "docs/guarantees.md"] {
         for (file, test) in functions_named_in(&read(page)) {
@@ -172,7 +172,7 @@ fn anchors(document: &str) -> Vec<String> {
 }
 
 #[test]
-fn fewer_than_30_lines_of_the_product_plant_a_bug() {
+fn planted_bugs_take_fewer_than_30_lines_of_production_code() {
     let product = sources().into_iter().filter(|(path, _)| path.starts_with("crates"));
     let count: usize =
         product.map(|(_, text)| text.lines().filter(|line| line.contains("planted(")).count()).sum();

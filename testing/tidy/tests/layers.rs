@@ -40,7 +40,7 @@ fn crates_depend_only_on_lower_layers() {
 }
 
 #[test]
-fn only_replica_and_storage_know_raft_rs_and_its_protobuf() {
+fn only_replica_and_storage_depend_on_raft_rs_and_protobuf() {
     for directory in std::fs::read_dir(root().join("crates")).unwrap() {
         let name = directory.unwrap().file_name().into_string().unwrap();
         let manifest: toml::Table = read(format!("crates/{name}/Cargo.toml")).parse().unwrap();

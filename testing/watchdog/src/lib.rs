@@ -60,7 +60,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_test_that_hangs_is_named_and_ended() {
+    fn a_hung_test_is_reported_and_killed() {
         const HANGS: &str = "PONTOON_TEST_HANGS";
         if env::var_os(HANGS).is_some() {
             let watchdog = Watchdog::with_limit(Duration::from_millis(50));
@@ -69,7 +69,7 @@ mod tests {
                 thread::park();
             }
         }
-        let name = "tests::a_test_that_hangs_is_named_and_ended";
+        let name = "tests::a_hung_test_is_reported_and_killed";
         let this_program = env::current_exe().expect("a test is a program");
         let child = Command::new(this_program).args(["--exact", name]).env(HANGS, "1").output();
         let output = child.expect("the program starts");

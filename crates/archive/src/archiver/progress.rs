@@ -210,7 +210,7 @@ mod tests {
     }
 
     #[test]
-    fn age_a_slow_replay_and_an_upgrade_each_call_for_a_base() {
+    fn age_slow_replay_or_an_upgrade_triggers_a_base_backup() {
         let wants = |replay_ms, now, level| {
             let mut progress =
                 after(Object { bytes: 600_000 * BASE_BYTES_PER_MS, ..object(Kind::Base, 1, 5) });
@@ -224,7 +224,7 @@ mod tests {
     }
 
     #[test]
-    fn a_base_of_another_history_has_no_witness() {
+    fn the_witness_rejects_a_base_from_another_history() {
         let (mut witness, base) = (Witness::default(), object(Kind::Base, 1, 5));
         witness.on_read(base.timeline, base.last);
         witness.watch(Some(Index(0)..=Index(u64::MAX)));

@@ -48,7 +48,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_first_key_is_found_wherever_it_stands() {
+    fn the_first_key_is_found_at_any_position() {
         for (command, has_key) in [
             ("SET key value", true),
             ("zunion 2 key other", true),

@@ -428,7 +428,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_silent_server_ends_the_handshake_of_tls() {
+    fn a_tls_handshake_with_a_silent_server_times_out() {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let access = Access {
             tls: tls::client_config(rustls::RootCertStore::empty(), None).ok(),

@@ -132,14 +132,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_redis_server_is_told_from_a_refusal() {
+    fn a_redis_server_is_distinguished_from_a_refusal() {
         let error = |text: &'static str| decode::<ServerStatus>(Reply::Error(text.into())).unwrap_err();
         assert!(matches!(error("ERR unknown command 'PONTOON'"), ConnectionError::NotPontoon(_)));
         assert!(matches!(error("NOPERM no"), ConnectionError::Refused(_)));
     }
 
     #[test]
-    fn the_leader_with_the_highest_term_counts() {
+    fn the_leader_with_the_highest_term_wins() {
         let statuses = [(1, Role::Leader, 3), (2, Role::Leader, 4), (3, Role::Follower, 5)]
             .map(|(node_id, role, term)| ServerStatus { node_id, role, term, ..ServerStatus::default() });
         assert_eq!(leader(&statuses).map(|status| status.node_id), Some(2));

@@ -96,7 +96,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_first_id_is_pinned_and_no_other_server_passes() {
+    fn the_first_cluster_id_is_pinned_and_others_are_rejected() {
         let pin = Pin::new(None);
         assert!(pin.check("new:1", None).is_ok() && !pin.is_set());
         assert!(pin.check("a:1", Some(ClusterId(1))).is_ok());

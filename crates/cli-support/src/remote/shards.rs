@@ -266,14 +266,14 @@ mod tests {
     }
 
     #[test]
-    fn each_shard_corrects_what_the_others_say_of_it() {
+    fn each_shard_overrides_what_the_others_report_about_it() {
         let rows: Vec<_> =
             three().iter().map(|shard| format!("{} {}", shard.slots, shard.servers[0])).collect();
         assert_eq!(rows, ["0-8191 a:1", "8192-12287 b:1", "12288-16383 c:1"]);
     }
 
     #[test]
-    fn one_of_several_shards_is_never_guessed() {
+    fn the_shard_is_never_guessed_if_there_are_several() {
         let error = select(three(), None).unwrap_err().to_string();
         assert!(error.ends_with("choose one of 0, 8192, 12288 with --shard"), "{error}");
         assert!(select(three(), "5".parse().ok()).is_err());

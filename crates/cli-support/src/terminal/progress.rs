@@ -137,7 +137,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn figures_show_only_what_is_known() {
+    fn progress_shows_only_the_known_figures() {
         let figures = |unit, done, total, rate| figures(unit, done, total, rate, Duration::from_secs(20));
         assert_eq!(
             figures(Unit::Bytes, 1 << 20, Some(4 << 20), 102_400.0),

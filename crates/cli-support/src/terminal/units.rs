@@ -125,7 +125,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn sizes_are_read_with_binary_and_decimal_units() {
+    fn sizes_are_parsed_with_binary_and_decimal_units() {
         for (text, bytes) in [
             ("0", Some(0)),
             ("1000", Some(1000)),
@@ -147,7 +147,7 @@ mod tests {
     }
 
     #[test]
-    fn a_time_is_a_date_in_utc() {
+    fn a_time_is_formatted_as_a_utc_date() {
         assert_eq!(utc(1_798_081_569), "2026-12-24T03:06:09Z");
         assert_eq!(utc(u64::MAX), "9999-12-31T23:59:59Z");
     }
@@ -161,7 +161,7 @@ mod tests {
     }
 
     #[test]
-    fn a_duration_needs_its_unit() {
+    fn a_duration_requires_a_unit() {
         assert_eq!("500ms".parse(), Ok(HumanDuration(Duration::from_millis(500))));
         assert_eq!("1.5s".parse(), Ok(HumanDuration(Duration::from_millis(1500))));
         assert_eq!("2h".parse(), Ok(HumanDuration(Duration::from_secs(7200))));

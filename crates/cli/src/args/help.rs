@@ -57,7 +57,7 @@ mod tests {
     }
 
     #[test]
-    fn each_visible_command_stands_under_exactly_one_heading() {
+    fn each_visible_command_is_listed_under_exactly_one_heading() {
         let help = help();
         let (list, _) = help.split_once("\nOptions:\n").unwrap();
         for command in Cli::command().get_subcommands() {

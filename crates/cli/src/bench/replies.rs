@@ -45,7 +45,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_kind_and_length_of_a_reply_are_found() {
+    fn the_kind_and_length_of_a_reply_are_parsed() {
         for (bytes, reply) in [
             (&b"+OK\r\n"[..], ReplyKind::Result),
             (b":12\r\n", ReplyKind::Result),

@@ -265,7 +265,7 @@ mod tests {
     }
 
     #[test]
-    fn an_unknown_put_is_repeated_a_limited_number_of_times() {
+    fn a_put_with_an_unknown_outcome_has_limited_retries() {
         let mut requests = Requests::new(0, 1, all(3), Rc::new(Values::new(0)));
         let key = |requests: &mut Requests| {
             let mut out = Vec::new();

@@ -170,7 +170,7 @@ mod tests {
     }
 
     #[test]
-    fn an_isolated_server_is_believed_only_about_itself() {
+    fn an_isolated_server_is_trusted_only_about_itself() {
         let isolated = [
             (Cause::NoLeader, None),
             (Cause::Silent, Some(2)),
@@ -186,20 +186,20 @@ mod tests {
     }
 
     #[test]
-    fn a_replaced_leader_has_no_say() {
+    fn the_report_of_a_deposed_leader_is_ignored() {
         let rows = [row(1, 4, &[(Cause::NoQuorum, None)]), row(2, 5, &[(Cause::Behind, Some(1))])];
         assert_eq!(merged(&rows), [(Cause::Behind, Some(1))]);
     }
 
     #[test]
-    fn no_recovery_is_advised_while_a_majority_runs() {
+    fn recovery_is_not_advised_while_a_majority_is_running() {
         let rows = [1, 2].map(|server| row(server, 0, &[(Cause::NoLeader, None)]));
         let command = |count| merge(&rows[..count]).unwrap().problems.remove(0).command;
         assert_eq!([1, 2].map(command), ["original", "ping HOST"]);
     }
 
     #[test]
-    fn a_member_without_an_answer_is_one_problem() {
+    fn an_unresponsive_member_is_reported_as_one_problem() {
         let down = |server| (format!("host:{server}"), Err(ConnectionError::NotListening));
         let rows = [down(1), row(2, 5, &[(Cause::Silent, Some(3))]), down(3), down(9)];
         assert_eq!(merged(&rows), [(Cause::Silent, Some(3)), (Cause::Unreachable, Some(1))]);

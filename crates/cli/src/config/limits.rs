@@ -126,7 +126,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_printed_value_can_be_read_again() {
+    fn a_printed_value_can_be_parsed_back() {
         for setting in Setting::ALL {
             let (min, max) = setting.range().into_inner();
             let is_size_limit = setting.database().is_some() && setting.unit() == Unit::Bytes;

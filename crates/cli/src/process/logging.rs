@@ -146,7 +146,7 @@ mod tests {
     }
 
     #[test]
-    fn log_lines_beyond_the_limit_are_left_out() {
+    fn log_lines_beyond_the_limit_are_dropped() {
         let (lines, pending) = bounded(2);
         let mut log = Log { lines, format: LogFormat::Text };
         for line in ["first", "second", "third"] {

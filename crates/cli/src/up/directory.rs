@@ -378,7 +378,7 @@ mod tests {
     }
 
     #[test]
-    fn a_directory_has_one_user_at_a_time() {
+    fn a_directory_can_be_used_by_one_process_at_a_time() {
         let dir = tempfile::tempdir().unwrap();
         let _first = Directory::open(dir.path(), 3, 1).unwrap();
         assert!(matches!(Directory::open(dir.path(), 3, 1), Err(DirectoryError::InUse { .. })));
@@ -394,7 +394,7 @@ mod tests {
     }
 
     #[test]
-    fn a_directory_of_another_version_is_not_called_corrupt() {
+    fn a_version_mismatch_is_not_reported_as_corruption() {
         let dir = tempfile::tempdir().unwrap();
         drop(Directory::open(dir.path(), 3, 1).unwrap());
         for (text, age) in [
@@ -408,7 +408,7 @@ mod tests {
     }
 
     #[test]
-    fn a_server_that_has_lost_its_data_joins_the_others_again() {
+    fn a_server_that_lost_its_data_rejoins_the_cluster() {
         let dir = tempfile::tempdir().unwrap();
         let initial_member = Entrance::InitialMember { initial_members: 3 };
         let create_data = |node: u64| {
@@ -435,7 +435,7 @@ mod tests {
     }
 
     #[test]
-    fn more_servers_join_the_first_ones() {
+    fn additional_servers_join_the_existing_cluster() {
         let dir = tempfile::tempdir().unwrap();
         drop(Directory::open(dir.path(), 3, 1).unwrap());
         let mut directory = Directory::open(dir.path(), 5, 1).unwrap();
@@ -446,7 +446,7 @@ mod tests {
     }
 
     #[test]
-    fn shards_are_as_even_as_the_earlier_ones_allow() {
+    fn shards_are_as_even_as_existing_boundaries_allow() {
         assert_eq!(boundaries(&[0].into(), 4), [4096, 8192, 12288]);
         assert_eq!(boundaries(&[0].into(), 3), [5461, 10922]);
         assert_eq!(boundaries(&[0, 4096].into(), 4), [8192, 12288]);
@@ -473,7 +473,7 @@ mod tests {
     }
 
     #[test]
-    fn a_corrupt_cluster_file_is_named() {
+    fn a_corrupt_cluster_file_is_reported() {
         let dir = tempfile::tempdir().unwrap();
         drop(Directory::open(dir.path(), 3, 1).unwrap());
         fs::write(dir.path().join("cluster.toml"), "size = ").unwrap();

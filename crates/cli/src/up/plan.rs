@@ -246,7 +246,7 @@ mod tests {
     }
 
     #[test]
-    fn an_error_about_ports_names_the_flag_to_change() {
+    fn a_port_error_names_the_flag_to_change() {
         for (line, setting) in
             [("--port 65534", "--port"), ("--port 64999", "--peer-port"), ("--peer-port 7003", "--peer-port")]
         {
@@ -256,7 +256,7 @@ mod tests {
     }
 
     #[test]
-    fn serve_options_are_validated_before_the_start() {
+    fn serve_options_are_validated_before_startup() {
         assert!(plan("-- --snapshot-log-bytes 1MiB").is_ok());
         let error = plan("-- --snapshot-log-byte 1MiB").unwrap_err();
         assert!(error.contains("--snapshot-log-byte"), "{error}");

@@ -349,19 +349,19 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_end_of_a_process_is_described() {
+    fn the_exit_status_of_a_process_is_described() {
         assert_eq!(how(ExitStatus::from_raw(1 << 8)).to_string(), "exit code 1");
         assert_eq!(how(ExitStatus::from_raw(9)).to_string(), "killed by SIGKILL");
     }
 
     #[test]
-    fn pauses_between_starts_grow_to_a_minute() {
+    fn the_restart_delay_grows_to_a_minute() {
         let seconds = [0, 1, 2, 3, 6, 7, u32::MAX].map(|failed| restart_pause(failed).as_secs());
         assert_eq!(seconds, [1, 1, 2, 4, 32, 60, 60]);
     }
 
     #[test]
-    fn the_last_line_with_text_counts() {
+    fn the_last_nonblank_line_is_used() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("log");
         assert_eq!(last_line(&path), None);
@@ -382,7 +382,7 @@ mod tests {
     }
 
     #[test]
-    fn a_full_log_is_replaced_when_a_server_starts() {
+    fn a_full_log_is_rotated_when_a_server_starts() {
         let dir = tempfile::tempdir().unwrap();
         let log = dir.path().join("server-1.log");
         rotate(&log).unwrap();

@@ -66,7 +66,7 @@ fn expect_refusal(archive: &Archive, parts: &[&str]) {
 }
 
 #[test]
-fn a_bad_object_is_named_and_leaves_no_data() {
+fn a_bad_object_is_reported_and_leaves_no_data_behind() {
     let clusters = [(); 2].map(|()| Cluster::start(1, &PATIENT));
     let [archive, other] = clusters.each_ref().map(filled);
     for kind in ["base", "log"] {
@@ -140,7 +140,7 @@ fn retention_reports_and_replaces_a_corrupt_base() {
 }
 
 #[test]
-fn a_replay_that_may_differ_or_does_differ_is_reported() {
+fn a_possible_or_actual_replay_divergence_is_reported() {
     let cluster = Cluster::start(1, &PATIENT);
     let archive = filled(&cluster);
     let (copy, path) = copy_with(&archive, "log");
@@ -237,7 +237,7 @@ fn jump_ahead(archive: &Archive) -> Object {
 }
 
 #[test]
-fn the_entry_before_a_clock_jump_keeps_its_lifetimes() {
+fn the_entry_before_a_clock_jump_keeps_its_ttls() {
     let cluster = Cluster::start(1, &PATIENT);
     cluster.connect(1).ask("SET key value EX 3600");
     let archive = filled(&cluster);
@@ -255,7 +255,7 @@ fn an_archive_that_ends_in_the_future_is_not_intact() {
 }
 
 #[test]
-fn objects_of_a_newer_version_are_not_called_corrupt() {
+fn objects_from_a_newer_version_are_not_reported_as_corrupt() {
     let cluster = Cluster::start(1, &PATIENT);
     let archive = Archive::of(&cluster);
     let archiver = archive.start(&cluster, &[]);

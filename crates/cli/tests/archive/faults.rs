@@ -40,7 +40,7 @@ fn followers_keep_their_log_for_a_dead_archiver() {
 }
 
 #[test]
-fn two_archivers_survive_the_death_of_each_server() {
+fn two_archivers_survive_the_loss_of_any_server() {
     let mut cluster = Cluster::start(3, &PATIENT);
     let archive = Archive::of(&cluster);
     let archivers = [(); 2].map(|()| archive.start(&cluster, &[]));
@@ -79,7 +79,7 @@ fn a_trimmed_log_leaves_a_gap_and_a_new_base() {
 }
 
 #[test]
-fn a_late_archiver_continues_after_the_other_one() {
+fn a_lagging_archiver_resumes_where_the_other_left_off() {
     let mut cluster = Cluster::start(1, &SHORT_LOG);
     let archive = Archive::of(&cluster);
     let late = archive.start(&cluster, &[]);
@@ -102,7 +102,7 @@ fn a_late_archiver_continues_after_the_other_one() {
 }
 
 #[test]
-fn an_archiver_ends_if_only_another_cluster_answers() {
+fn an_archiver_exits_if_only_another_cluster_answers() {
     let mut cluster = Cluster::start(3, &PATIENT);
     let archive = Archive::of(&cluster);
     let mut archiver = archive.start(&cluster, &[]);
@@ -118,7 +118,7 @@ fn an_archiver_ends_if_only_another_cluster_answers() {
 }
 
 #[test]
-fn the_spool_bridges_an_outage_that_the_log_does_not() {
+fn the_spool_covers_an_outage_that_outlasts_the_log() {
     let cluster = Cluster::start(1, &SHORT_LOG);
     let archive = Archive::of(&cluster);
     // A link is replaced atomically, so the archiver can't create the directory again.

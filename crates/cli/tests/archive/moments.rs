@@ -62,7 +62,7 @@ fn a_mistake_is_found_and_undone() {
 }
 
 #[test]
-fn a_time_gives_the_writes_and_lifetimes_of_that_time() {
+fn a_restore_has_the_writes_and_ttls_as_of_its_target_time() {
     let cluster = Cluster::start(1, &PATIENT);
     let archive = Archive::of(&cluster);
     let _archiver = archive.start(&cluster, &[]);
@@ -152,7 +152,7 @@ fn one_of_several_clusters_must_be_chosen() {
 }
 
 #[test]
-fn retention_leaves_an_archive_that_verifies() {
+fn an_archive_still_verifies_after_retention() {
     let cluster = Cluster::start(1, &PATIENT);
     let archive = Archive::of(&cluster);
     let archiver = archive.start(&cluster, &["--retention", "4s", "--base-interval", "1s"]);
@@ -170,7 +170,7 @@ fn retention_leaves_an_archive_that_verifies() {
 }
 
 #[test]
-fn a_key_leads_to_the_writes_that_have_changed_it() {
+fn the_history_of_a_key_lists_the_writes_that_changed_it() {
     let cluster = Cluster::start(1, &PATIENT);
     let archive = Archive::of(&cluster);
     let _archiver = archive.start(&cluster, &[]);
@@ -197,7 +197,7 @@ fn a_key_leads_to_the_writes_that_have_changed_it() {
 }
 
 #[test]
-fn lifetimes_count_from_the_moment_and_not_its_last_write() {
+fn ttls_count_from_the_restore_point_not_the_last_write() {
     let cluster = Cluster::start(1, &PATIENT);
     let archive = Archive::of(&cluster);
     let _archiver = archive.start(&cluster, &[]);
@@ -215,7 +215,7 @@ fn lifetimes_count_from_the_moment_and_not_its_last_write() {
 }
 
 #[test]
-fn a_new_key_makes_a_base_and_no_key_needs_a_flag() {
+fn a_new_key_triggers_a_base_and_removing_keys_needs_a_flag() {
     let cluster = Cluster::start(1, &PATIENT);
     let archive = Archive::of(&cluster);
     let [lost, new] = [(); 2].map(|()| Identity::generate());
@@ -238,7 +238,7 @@ fn a_new_key_makes_a_base_and_no_key_needs_a_flag() {
 }
 
 #[test]
-fn a_restored_cluster_misses_its_archiver() {
+fn a_restored_cluster_reports_lag_until_it_has_an_archiver() {
     let mut cluster = Cluster::start(1, &PATIENT);
     let archive = Archive::of(&cluster);
     let archiver = archive.start(&cluster, &[]);

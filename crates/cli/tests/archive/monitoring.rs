@@ -8,7 +8,7 @@ use super::{Archive, PATIENT, metric};
 use crate::support::Cluster;
 
 #[test]
-fn an_outdated_archiver_is_named_and_blocks_the_upgrade() {
+fn an_outdated_archiver_is_reported_and_blocks_the_upgrade() {
     let mut cluster = Cluster::start(1, &PATIENT);
     let level = Levels::KNOWN.highest;
     cluster.connect(1).ask("INCR counter");
@@ -41,7 +41,7 @@ fn an_outdated_archiver_is_named_and_blocks_the_upgrade() {
 }
 
 #[test]
-fn an_election_does_not_make_the_archive_decades_late() {
+fn an_election_does_not_inflate_the_archive_lag() {
     let mut cluster = Cluster::start(1, &PATIENT);
     cluster.connect(1).ask("INCR counter");
     let last = cluster.figure(1, "raft_applied_index").unwrap();

@@ -21,7 +21,7 @@ fn count(cluster: &Cluster, key: &str, times: usize) {
 }
 
 #[test]
-fn a_disk_that_goes_back_begins_a_timeline() {
+fn a_rolled_back_disk_starts_a_new_timeline() {
     // The new log is shorter than the archive, or longer.
     for writes in [1, 100] {
         let mut cluster = Cluster::start(1, &PATIENT);
@@ -49,7 +49,7 @@ fn a_disk_that_goes_back_begins_a_timeline() {
 }
 
 #[test]
-fn two_running_copies_of_a_cluster_need_a_choice() {
+fn two_running_copies_of_a_cluster_force_an_explicit_choice() {
     let mut cluster = Cluster::start(1, &PATIENT);
     let archive = Archive::of(&cluster);
     take_snapshot(&mut cluster, &archive);

@@ -34,7 +34,7 @@ These differences apply to all commands:
 ";
 
 #[test]
-fn the_table_of_commands_is_current() {
+fn the_command_table_is_up_to_date() {
     let cluster = Cluster::start(1, &[]);
     let document = document(&summaries(&cluster));
     if std::env::var_os("PONTOON_UPDATE").is_some() {

@@ -101,7 +101,7 @@ fn the_largest_permitted_replies_are_delivered() {
 
 /// Together, the replies have more than the 144 MiB that a server keeps for clients.
 #[test]
-fn a_slow_reader_gets_all_that_its_pipeline_has_popped() {
+fn a_slow_reader_receives_everything_its_pipeline_popped() {
     check_both_ways(|client| {
         for _ in 0..5 {
             call(client, with("EVAL for\ti=1,50\tdo\tredis.call('RPUSH','list',ARGV[1])end 0", [text(MIB)]));
@@ -117,7 +117,7 @@ fn a_slow_reader_gets_all_that_its_pipeline_has_popped() {
 }
 
 #[test]
-fn a_proxy_passes_the_largest_request_of_any_cluster() {
+fn a_proxy_forwards_the_largest_request_any_cluster_allows() {
     let _turn = take_turn();
     let cluster = start(&Limits::DEFAULT);
     let len = Limits::LARGEST.value_bytes_max as usize;

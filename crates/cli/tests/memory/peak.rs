@@ -57,7 +57,7 @@ fn catching_up_with_large_replies_takes_bounded_memory() {
 }
 
 #[test]
-fn the_log_that_a_start_has_read_leaves_the_memory() {
+fn log_entries_read_at_startup_are_released_from_memory() {
     const LOG_MIB: u64 = 200;
     let mut cluster = Cluster::start(1, &["--snapshot-log-bytes=1GiB"]);
     let (mut client, value) = (cluster.connect(1), "x".repeat(MIB));

@@ -23,7 +23,7 @@ const REPEATED_COMMANDS: usize = 8;
 const REQUEST_BYTES_MAX: usize = 48 * MIB;
 
 #[test]
-fn requests_at_the_limits_get_replies_within_the_memory() {
+fn requests_at_the_limits_are_answered_within_the_memory_limit() {
     let _turn = take_turn();
     for seed in seeds(1) {
         let shape = Shape::draw(seed, Target::Server);

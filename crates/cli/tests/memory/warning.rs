@@ -12,7 +12,7 @@ fn figures(cluster: &Cluster) -> Vec<u64> {
 }
 
 #[test]
-fn the_warning_follows_the_limits_in_force() {
+fn the_warning_reflects_the_current_limits() {
     // No machine has enough memory for such a log.
     let mut cluster = Cluster::start(1, &["--memory-bytes=256MiB", "--snapshot-log-bytes=10000GiB"]);
     assert_eq!(cluster.connect(1).call(&["CONFIG", "SET", "value-bytes-max", "33554432"]), Reply::Ok);

@@ -43,7 +43,7 @@ const PLANTED: [(&str, &str, &str); 22] = [
 ];
 
 #[test]
-fn each_planted_difference_is_named() {
+fn each_planted_difference_is_reported() {
     let Some(redis) = Program::Redis88.start(None) else { return };
     let cluster = start_cluster();
     let (mut source, mut own) = (redis.connect(), cluster.connect(1));
@@ -87,7 +87,7 @@ fn a_difference_on_a_late_page_is_found() {
 }
 
 #[test]
-fn a_refused_login_names_the_flags_of_the_source() {
+fn a_refused_source_login_names_the_flags_to_use() {
     let Some(redis) = Program::Redis88.start(None) else { return };
     let cluster = start_cluster();
     run(

@@ -78,7 +78,7 @@ fn a_key_is_replaced_only_if_asked_and_if_it_fits() {
 }
 
 #[test]
-fn a_copy_outlasts_the_loss_of_its_server() {
+fn a_copy_survives_the_loss_of_its_server() {
     let (source, mut target) = (with_long_list(), Cluster::start(3, &PATIENT));
     let mut copy = command(&target, &["copy", &url(&source), "--match", "*"]);
     let copy = thread::spawn(move || Ended::of(&mut copy));
@@ -89,7 +89,7 @@ fn a_copy_outlasts_the_loss_of_its_server() {
 }
 
 #[test]
-fn clients_never_get_a_part_of_a_key() {
+fn clients_never_see_a_partially_copied_key() {
     let (source, target) = (with_long_list(), start_cluster());
     let mut client = target.connect(1);
     for (request, value) in [("FLUSHALL", Reply::Nil), ("SET list new", bulk("new"))] {
@@ -105,7 +105,7 @@ fn clients_never_get_a_part_of_a_key() {
 }
 
 #[test]
-fn a_field_that_expires_during_a_copy_does_not_stay() {
+fn a_field_that_expires_during_a_copy_is_removed() {
     let (source, target) = (start_cluster(), start_cluster());
     // One field expires each millisecond, so some do between their page and their expiries.
     let fill = "redis.call('HSET', 'h', 'lasting', 1) \

@@ -13,7 +13,7 @@ use super::{
 use crate::support::{bulk, files};
 
 #[test]
-fn all_that_pontoon_holds_goes_back_to_redis() {
+fn all_data_can_be_exported_back_to_redis() {
     let cluster = start_cluster();
     write_random(cluster.port(1), 1000..1060);
     write_large(cluster.port(1), Program::Redis88);
@@ -26,7 +26,7 @@ fn all_that_pontoon_holds_goes_back_to_redis() {
 }
 
 #[test]
-fn an_export_loses_nothing_unless_that_is_accepted() {
+fn a_lossy_export_must_be_explicitly_accepted() {
     let cluster = start_cluster();
     let stream = |key: &str| format!("XADD {key} 1-1 a 1; XADD {key} 2-1 a 2; XGROUP CREATE {key} g 0;");
     let commands = [

@@ -49,7 +49,7 @@ pub(crate) fn import(cluster: &Cluster, bytes: &[u8], options: &[&str]) -> Ended
 
 /// `files/make.sh` has written these files. The other tests run Redis 7.0, 8.8 and Valkey 9.1.
 #[test]
-fn files_of_redis_6_2_and_7_4_and_8_6_are_imported() {
+fn files_from_redis_6_2_and_7_4_and_8_6_are_imported() {
     let (cluster, long) = (start_cluster(), "x".repeat(100));
     for (version, expiries) in
         [("6.2.6", ["-1"; 2]), ("7.4.7", [LATER, "33177117420001"]), ("8.6.2", [LATER, "33177117420001"])]
@@ -139,7 +139,7 @@ fn old_and_rare_records_are_imported() {
 }
 
 #[test]
-fn an_expiry_belongs_to_the_next_key_whatever_comes_first() {
+fn an_expiry_applies_to_the_next_key_despite_other_records() {
     let cluster = start_cluster();
     let others = [
         field("mvcc-tstamp", "1"),
@@ -167,7 +167,7 @@ fn an_expiry_belongs_to_the_next_key_whatever_comes_first() {
 }
 
 #[test]
-fn all_that_a_file_has_and_the_import_drops_is_named() {
+fn everything_that_the_import_drops_is_reported() {
     let cluster = start_cluster();
     let set = |name| {
         let members = [field("keydb-subexpire-key", "m"), field("keydb-subexpire-when", LATER)].concat();
@@ -192,7 +192,7 @@ fn all_that_a_file_has_and_the_import_drops_is_named() {
 
 /// A small hash is one `RESTORE`, and a large one goes in pieces.
 #[test]
-fn a_hash_of_any_size_keeps_expiries_of_any_distance() {
+fn a_hash_of_any_size_keeps_far_future_expiries() {
     let (cluster, mut records, mut reads) = (start_cluster(), Vec::new(), Vec::new());
     for len in [1, 3 << 20] {
         for ms in [(1 << 46) - 1, 1 << 46, 1 << 48, i64::MAX] {
@@ -259,7 +259,7 @@ fn a_bad_file_is_refused_before_the_first_write() {
 }
 
 #[test]
-fn a_check_names_all_that_would_not_fit() {
+fn a_check_reports_everything_that_would_not_fit() {
     let cluster = start_cluster();
     run(&mut cluster.connect(1), "CONFIG SET value-bytes-max 100 key-bytes-max 10");
     let bytes = file(
@@ -294,7 +294,7 @@ fn a_check_names_all_that_would_not_fit() {
 }
 
 #[test]
-fn an_append_only_file_is_replayed_with_held_expiries() {
+fn an_append_only_file_is_replayed_with_expiry_suspended() {
     let cluster = start_cluster();
     fs::create_dir(cluster.path("directory")).unwrap();
     let manifest = "file a.2.incr.aof seq 2 type i startoffset 7\nfile a.1.base.rdb seq 1 type b\n\
@@ -347,7 +347,7 @@ fn an_append_only_file_is_replayed_with_held_expiries() {
 }
 
 #[test]
-fn a_command_that_fails_is_named_and_left_out_as_in_redis() {
+fn a_failing_command_is_reported_and_skipped_as_in_redis() {
     let cluster = start_cluster();
     let bytes = [
         commands("INCRBY a x; INCR a; LPUSH a 1; RENAME none b; MULTI; SADD a 1; INCR a; EXEC"),
@@ -414,7 +414,7 @@ fn a_check_accepts_exactly_what_the_import_does() {
 }
 
 #[test]
-fn an_import_continues_after_kills_inside_large_keys() {
+fn an_import_resumes_after_a_kill_in_the_middle_of_a_large_key() {
     const ELEMENTS: usize = 60_000;
     let mut cluster = Cluster::start(3, &["--request-timeout", "30s"]);
     let text: Vec<u8> = (0..3_000_000).map(|at| (at % 251) as u8).collect();

@@ -122,17 +122,17 @@ fn follows_all_commands(program: Program, own: &[&str]) {
 }
 
 #[test]
-fn the_stream_of_redis_7_0_is_followed() {
+fn the_importer_replicates_from_redis_7_0() {
     follows_all_commands(Program::Redis70, &[]);
 }
 
 #[test]
-fn the_stream_of_redis_8_8_is_followed() {
+fn the_importer_replicates_from_redis_8_8() {
     follows_all_commands(Program::Redis88, &[IN_VALKEY_AND_REDIS_8, IN_REDIS_8]);
 }
 
 #[test]
-fn the_stream_of_valkey_9_1_is_followed() {
+fn the_importer_replicates_from_valkey_9_1() {
     follows_all_commands(Program::Valkey9, &[IN_VALKEY_AND_REDIS_8, IN_VALKEY]);
 }
 
@@ -164,7 +164,7 @@ fn writes_are_refused_while_the_importer_awaits_a_snapshot() {
 }
 
 #[test]
-fn leases_outlive_an_importer_that_is_late() {
+fn leases_do_not_expire_while_the_importer_lags() {
     let Some(source) = Program::Redis88.start(None) else { return };
     let (cluster, connection) = (start_cluster(), &mut source.connect());
     drop(Importer::following(&cluster, &source.url(), &[]));
@@ -183,7 +183,7 @@ fn leases_outlive_an_importer_that_is_late() {
 }
 
 #[test]
-fn each_write_arrives_once_whatever_is_killed() {
+fn each_write_arrives_once_whichever_process_is_killed() {
     let Some(source) = Program::Redis88.start(None) else { return };
     let (mut cluster, url) = (Cluster::start(3, &["--request-timeout", "30s"]), source.url());
     let fill = "for i = 1, 60000 do redis.call('RPUSH', 'large', i) end";
@@ -267,7 +267,7 @@ fn a_replica_can_be_the_source_and_be_promoted() {
 }
 
 #[test]
-fn an_importer_stops_at_what_it_cannot_follow() {
+fn an_importer_stops_at_anything_it_cannot_replicate() {
     let Some(source) = Program::Redis88.start(None) else { return };
     let (cluster, connection, url) = (start_cluster(), &mut source.connect(), &source.url());
     run(
@@ -308,7 +308,7 @@ fn an_importer_stops_at_what_it_cannot_follow() {
 }
 
 #[test]
-fn there_is_no_cutover_while_the_source_takes_writes() {
+fn cutover_is_refused_while_the_source_is_taking_writes() {
     let Some(source) = Program::Redis88.start(None) else { return };
     let (cluster, connection) = (start_cluster(), &mut source.connect());
     let importer = Importer::following(&cluster, &source.url(), &[]);
@@ -331,7 +331,7 @@ fn there_is_no_cutover_while_the_source_takes_writes() {
 }
 
 #[test]
-fn the_importer_refuses_another_cluster_and_goes_on() {
+fn the_importer_refuses_another_cluster_and_keeps_running() {
     let Some(source) = Program::Redis88.start(None) else { return };
     let mut cluster = start_cluster();
     let importer = Importer::following(&cluster, &source.url(), &[]);

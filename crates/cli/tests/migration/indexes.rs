@@ -26,7 +26,7 @@ fn exported(cluster: &Cluster) -> Vec<String> {
 }
 
 #[test]
-fn indexes_move_with_a_snapshot_a_scan_and_an_export() {
+fn indexes_are_migrated_by_snapshot_scan_and_export() {
     let [imported, other] = [start_cluster(), start_cluster()];
     let report = ["FT.CREATE \"odd\" is skipped", "FILTER", "FT.SYNUPDATE \"syn\" is skipped", "4 indexes"];
     import(&imported, SAVED, &["--check"]).expect(0, &report).expect(0, &["the rest fits"]);
@@ -50,7 +50,7 @@ fn indexes_move_with_a_snapshot_a_scan_and_an_export() {
 }
 
 #[test]
-fn replicated_changes_to_indexes_are_followed() {
+fn index_changes_are_replicated() {
     let cluster = start_cluster();
     let bytes = commands(
         "FT._CREATEIFNX a SCHEMA old TAG; FLUSHALL; FT._CREATEIFNX a SCHEMA t TAG; HSET key t x u y; \

@@ -29,7 +29,7 @@ fn url(port: u16) -> String {
 }
 
 #[test]
-fn documents_of_any_size_move_in_and_out() {
+fn documents_of_any_size_can_be_imported_and_exported() {
     let many = |child: fn(u32) -> String| (0..60_000).map(child).collect::<Vec<_>>().join(",");
     let texts = [
         ("array", format!("[{}]", many(|n| format!(r#"{{"n":{n},"f":0.5}}"#)))),
@@ -65,7 +65,7 @@ fn documents_of_any_size_move_in_and_out() {
 }
 
 #[test]
-fn skip_drops_no_key_that_it_does_not_match() {
+fn skip_drops_only_the_keys_that_it_matches() {
     let (cluster, skip) = (start_cluster(), ["--skip", "no:*"]);
     for (command, reason) in [
         ("JSON.MSET no:1 $ 1 wanted $ 2", "both imported and excluded"),
@@ -109,7 +109,7 @@ fn disguise(port: u16, change: fn(Reply) -> Reply) -> u16 {
 }
 
 #[test]
-fn a_check_names_what_the_application_would_lack() {
+fn a_check_reports_what_the_application_would_be_missing() {
     let Some(redis) = Program::Redis88.start(None) else { return };
     let cluster = start_cluster();
     run(&mut redis.connect(), "SET a 1; CLIENT ID");
@@ -133,7 +133,7 @@ fn a_check_names_what_the_application_would_lack() {
 }
 
 #[test]
-fn a_scan_reads_a_key_whose_dump_has_an_unknown_form() {
+fn a_scan_reads_a_key_whose_dump_format_is_unknown() {
     let Some(redis) = Program::Redis88.start(None) else { return };
     let cluster = start_cluster();
     run(&mut redis.connect(), &format!("HSET hash a 1; PEXPIREAT hash {LATER}"));

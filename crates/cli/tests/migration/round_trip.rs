@@ -22,22 +22,22 @@ use crate::support::{Cluster, Ended};
 const SEQUENCES: u64 = 40;
 
 #[test]
-fn redis_7_0_moves_in_and_out_without_a_difference() {
+fn redis_7_0_data_round_trips_unchanged() {
     round_trip(Program::Redis70);
 }
 
 #[test]
-fn redis_8_8_moves_in_and_out_without_a_difference() {
+fn redis_8_8_data_round_trips_unchanged() {
     round_trip(Program::Redis88);
 }
 
 #[test]
-fn valkey_9_moves_in_and_out_without_a_difference() {
+fn valkey_9_data_round_trips_unchanged() {
     round_trip(Program::Valkey9);
 }
 
 #[test]
-fn a_flag_that_comes_and_goes_is_no_difference() {
+fn a_short_lived_key_is_not_reported_as_a_difference() {
     let Some(source) = Program::Redis88.start(None) else { return };
     let cluster = start_cluster();
     let _importer = Importer::following(&cluster, &source.url(), &[]);

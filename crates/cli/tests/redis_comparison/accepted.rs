@@ -218,7 +218,7 @@ fn each_accepted_difference_is_real_and_documented() {
 }
 
 #[test]
-fn other_differences_of_the_same_commands_are_new() {
+fn other_differences_in_the_same_commands_count_as_new() {
     let Some(redis) = RedisServer::start() else { return };
     let pontoon = Cluster::start(1, &[]);
     let servers = Servers { ports: [redis.port(), pontoon.port(1)], protocol: Protocol::Resp2 };

@@ -19,7 +19,7 @@ fn take_lookups(client: &mut Connection) -> Vec<String> {
 }
 
 #[test]
-fn random_commands_have_the_hits_and_misses_of_redis() {
+fn hit_and_miss_counts_of_random_commands_match_redis() {
     let Some(redis) = RedisServer::start() else { return };
     let pontoon = Cluster::start(1, &["--request-timeout", "60s"]);
     let mut differences = BTreeMap::new();
@@ -51,7 +51,7 @@ fn random_commands_have_the_hits_and_misses_of_redis() {
 }
 
 #[test]
-fn a_read_counts_once_on_any_way_and_a_wait_never() {
+fn reads_count_once_on_every_path_and_blocked_waits_never() {
     let Some(redis) = RedisServer::start() else { return };
     let pontoon = Cluster::start(3, &["--request-timeout", "60s"]);
     let pipeline = "HSET h a 1;HGET h a;HGET h b;GET h;MGET x y h;WATCH h x;MULTI;EXISTS h x;INCR n;EXEC;\
@@ -69,7 +69,7 @@ fn a_read_counts_once_on_any_way_and_a_wait_never() {
 }
 
 #[test]
-fn a_transaction_counts_the_keys_at_the_place_of_its_info() {
+fn info_in_a_transaction_counts_the_keys_at_that_point() {
     let Some(redis) = RedisServer::start() else { return };
     let pontoon = Cluster::start(1, &["--request-timeout", "60s"]);
     let proxy = Proxy::start(&pontoon, &[]);

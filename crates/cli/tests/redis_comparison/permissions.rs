@@ -11,7 +11,7 @@ use super::redis::{Protocol, RedisServer, Session};
 use crate::support::Cluster;
 
 #[test]
-fn commands_need_the_permissions_that_they_need_in_redis() {
+fn commands_need_the_same_permissions_as_in_redis() {
     let Some(redis) = RedisServer::start() else { return };
     let pontoon = Cluster::start(1, &[]);
     let mut sessions = [redis.port(), pontoon.port(1)].map(|port| Session::open(port, Protocol::Resp2));

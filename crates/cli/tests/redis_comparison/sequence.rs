@@ -230,7 +230,7 @@ pub(crate) fn transcript(requests: &[Words], redis: &[Vec<u8>], pontoon: &[Vec<u
 }
 
 #[test]
-fn remaining_times_may_differ_by_the_elapsed_time() {
+fn ttls_may_differ_by_the_elapsed_time() {
     for (name, redis, pontoon) in [("TTL", ":100\r\n", ":95\r\n"), ("PTTL", ":9000\r\n", ":4000\r\n")] {
         let after = |elapsed| {
             first_difference(&[vec![name.into()]], &[redis.into()], &[pontoon.into()], true, elapsed)

@@ -20,7 +20,7 @@ WATCH a; MULTI; SET {a}b 1; PING; EXEC
 "#;
 
 #[test]
-fn errors_about_slots_are_those_of_a_redis_cluster() {
+fn slot_errors_match_redis_cluster() {
     let bus = free_port().to_string();
     let Some(redis) = RedisServer::start_with(&["--cluster-enabled", "yes", "--cluster-port", &bus]) else {
         return;

@@ -13,7 +13,7 @@ use crate::support::{Cluster, Connection};
 const TRANSCRIPT: &str = include_str!("users.txt");
 
 #[test]
-fn replies_about_users_are_those_of_redis() {
+fn acl_replies_match_redis() {
     let pontoon = Cluster::start(1, &[]);
     assert_replies(pontoon.port(1));
     if let Some(redis) = RedisServer::start() {

@@ -319,7 +319,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn few_of_many_woken_clients_walk_their_queue() {
+    fn few_clients_scan_the_queue_when_many_are_woken() {
         const CLIENTS: usize = 4_000;
         let pop = Command::parse(Database::FIRST, &["BRPOP", "jobs", "0"].map(Bytes::from)).unwrap();
         let sources = pop.blocking_call().unwrap().unwrap().sources;

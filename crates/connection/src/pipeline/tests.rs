@@ -42,7 +42,7 @@ fn requests_in_flight_are_bounded_in_bytes() {
 }
 
 #[test]
-fn untaken_replies_are_bounded_in_bytes() {
+fn unread_replies_are_bounded_in_bytes() {
     let mut pipeline = Pipeline::default();
     assert!(pipeline.has_room(REPLY_BYTES_MAX - 1) && !pipeline.has_room(REPLY_BYTES_MAX));
     pipeline.complete(Reply::Bytes(vec![0; REPLY_BYTES_MAX].into()), Some(Protocol::Resp2));
@@ -71,7 +71,7 @@ fn large_values_limit_the_reads_in_flight() {
 }
 
 #[test]
-fn only_a_write_for_many_values_holds_up_later_requests() {
+fn only_a_write_returning_many_values_delays_later_requests() {
     let pop = |count: &'static str| {
         Command::parse(Database::default(), &["LPOP", "k", count].map(Into::into)).expect("a command")
     };
@@ -88,7 +88,7 @@ fn only_a_write_for_many_values_holds_up_later_requests() {
 }
 
 #[test]
-fn postponed_reads_and_those_behind_them_are_repeated() {
+fn postponed_reads_and_their_successors_are_retried() {
     let mut pipeline = Pipeline { first: u32::MAX - 1, ..Pipeline::default() };
     let numbers: Vec<u32> = (0..5).map(|_| submit(&mut pipeline, get())).collect();
     let reply = |number| Answer::Reply(Reply::Integer(number));
@@ -139,7 +139,7 @@ fn request_numbers_wrap_around() {
 }
 
 #[test]
-fn a_finished_reply_may_stand_between_postponed_reads() {
+fn a_finished_reply_may_sit_between_postponed_reads() {
     let mut pipeline = Pipeline::default();
     let first = submit(&mut pipeline, get());
     pipeline.complete(Reply::Ok, Some(Protocol::Resp2));

@@ -182,7 +182,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_command_is_found_by_its_name_in_any_case() {
+    fn command_lookup_is_case_insensitive() {
         for spec in specs() {
             assert_eq!(find(spec.name.as_bytes()), Some(spec));
             assert_eq!(find(spec.name.to_uppercase().as_bytes()), Some(spec));

@@ -376,7 +376,7 @@ mod tests {
     use crate::{Command, Limits, MemStore, exec::call::Budget, machine::execute};
 
     #[test]
-    fn a_value_that_was_read_keeps_no_memory_of_its_batch() {
+    fn a_value_that_was_read_does_not_retain_its_batch() {
         let (store, mut arena) = (MemStore::new(), Arena::default());
         let mut batch = |value: &'static str| {
             let mut overlay = Overlay::new(&store, Index(0), Databases::default(), &mut arena);
@@ -392,7 +392,7 @@ mod tests {
     }
 
     #[test]
-    fn a_reply_from_a_root_keeps_no_memory_of_its_batch() {
+    fn a_reply_from_a_root_page_does_not_retain_its_batch() {
         let (store, mut arena) = (MemStore::new(), Arena::default());
         let mut batch = || {
             let mut overlay = Overlay::new(&store, Index(0), Databases::default(), &mut arena);

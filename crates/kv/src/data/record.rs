@@ -413,7 +413,7 @@ mod tests {
     const DATABASE: Database = Database::FIRST;
 
     #[test]
-    fn what_decodes_as_a_head_record_is_what_was_encoded() {
+    fn head_record_encoding_is_canonical() {
         let long = vec![b'k'; USER_KEY_PREFIX_BYTES + 3];
         let inline = Stored::Inline(Bytes::from_static(b"value"));
         let chunked = Stored::Chunked(Chunked::new(ValueId(7 << 20), 5000));
@@ -444,7 +444,7 @@ mod tests {
     }
 
     #[test]
-    fn a_short_keys_record_has_one_form_only() {
+    fn the_record_of_a_short_key_has_exactly_one_encoding() {
         assert!(!Head::decode(Bytes::from_static(&[FORM_INLINE, 2, 0])).0.is_corrupt);
         assert!(Head::decode(Bytes::from_static(&[FORM_INLINE | FORM_LONG_KEY, 2, 0, 0])).0.is_corrupt);
     }

@@ -65,7 +65,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn too_many_touches_stand_for_all_keys() {
+    fn too_many_touches_count_as_touching_all_keys() {
         let mut touches = Touches { are_wanted: true, ..Touches::default() };
         (0..BYTES_MAX >> 15).for_each(|_| touches.add_key(Touch::Write, &[0; 1 << 16]));
         assert!(touches.list.len() <= BYTES_MAX >> 16);

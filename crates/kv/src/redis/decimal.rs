@@ -160,7 +160,7 @@ mod tests {
     }
 
     #[test]
-    fn other_texts_are_no_numbers() {
+    fn non_numeric_strings_are_rejected() {
         for text in ["", " 1", "1 ", "abc", "nan", "1.2.3", "0x", "--1", "1e", "."] {
             assert_eq!(Decimal::parse(text.as_bytes()), None, "{text:?}");
         }

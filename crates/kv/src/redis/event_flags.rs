@@ -70,7 +70,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn flags_are_shown_as_by_redis_8_8() {
+    fn flags_are_formatted_as_in_redis_8_8() {
         let cases = [
             ("", ""),
             ("KA", "AK"),
@@ -87,7 +87,7 @@ mod tests {
     }
 
     #[test]
-    fn flags_of_missing_events_are_refused() {
+    fn flags_for_unsupported_events_are_refused() {
         for letter in "mocSTIVQ".chars() {
             assert_eq!(EventFlags::parse(&format!("KA{letter}")), None);
         }

@@ -69,7 +69,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn doubles_are_read_as_in_redis_8_8() {
+    fn doubles_are_parsed_as_in_redis_8_8() {
         for (text, number) in [
             ("+1", 1.0),
             ("0e999", 0.0),

@@ -50,7 +50,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_made_stays_while_more_is_made() {
+    fn earlier_allocations_survive_later_ones() {
         let mut arena = Arena::default();
         let lens = [0, 1, 300, PIECE_BYTES - 1, PIECE_BYTES, PIECE_BYTES + 1, 2];
         let made: Vec<_> = lens.iter().map(|len| make(&mut arena, *len, *len as u8)).collect();
@@ -60,7 +60,7 @@ mod tests {
     }
 
     #[test]
-    fn a_batch_reuses_the_last_ones_memory_once_it_is_released() {
+    fn a_batch_reuses_memory_that_the_previous_one_released() {
         let mut arena = Arena::default();
         let mut batch = |records| {
             arena.begin();

@@ -254,7 +254,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_store_key_is_short_and_its_own() {
+    fn every_store_key_is_short_and_unique() {
         let mut keys = BTreeSet::new();
         for len in (1..400).chain([64 << 10, 1 << 20]) {
             let mut user_key = vec![b'k'; len];
@@ -268,7 +268,7 @@ mod tests {
     }
 
     #[test]
-    fn a_store_key_is_taken_for_no_other_user_key() {
+    fn a_store_key_matches_only_its_own_user_key() {
         let [first, second] = [0, 1].map(|number| Database::new(number).unwrap());
         assert!(is_head_key_of(&head_key(first, b"key"), first, b"key"));
         assert!(!is_head_key_of(&head_key(first, b"key"), second, b"key"));
@@ -278,7 +278,7 @@ mod tests {
     }
 
     #[test]
-    fn a_store_key_tells_the_user_key_and_its_position() {
+    fn a_store_key_encodes_the_user_key_and_its_position() {
         let long = vec![b'k'; USER_KEY_PREFIX_BYTES + 3];
         for key in [&b""[..], b"k", b"{tag}k", &long] {
             let store_key = head_key(Database::default(), key);

@@ -108,7 +108,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn nothing_of_a_batch_is_held_when_it_is_written() {
+    fn a_written_batch_is_not_retained() {
         let mut store = MemStore::new();
         let message: Arc<[u8]> = (*b"key value").into();
         let bytes = Bytes::from_owner(message.clone());

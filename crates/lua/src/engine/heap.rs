@@ -254,7 +254,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_small_size_has_a_class_of_its_own_size() {
+    fn every_small_size_has_an_exact_size_class() {
         let mut sizes = [0; CLASSES];
         for bytes in 1..=SMALL_BYTES_MAX {
             let (class, size) = class(bytes);
@@ -266,7 +266,7 @@ mod tests {
     }
 
     #[test]
-    fn two_heaps_place_small_blocks_alike() {
+    fn two_heaps_lay_out_small_blocks_identically() {
         let places = || {
             let heap = Heap::new();
             let mut blocks = Vec::new();

@@ -301,7 +301,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn another_bound_on_cost_keeps_the_compiled_scripts() {
+    fn changing_the_cost_limit_keeps_the_compiled_scripts() {
         let mut interpreter = Interpreter::new();
         for (cost_max, text) in [(1_000_000, "return 1"), (2_000_000, "return 2")] {
             interpreter.compile(text.as_bytes(), Bounds { cost_max, ..Bounds::default() }).expect("a script");
@@ -310,7 +310,7 @@ mod tests {
     }
 
     #[test]
-    fn a_cached_script_exceeds_the_cost_where_a_new_one_does() {
+    fn cached_and_new_scripts_hit_the_cost_limit_at_the_same_point() {
         let text = "local x = {1, 2, 3} ".repeat(100);
         let (mut new, mut used) = (Interpreter::new(), Interpreter::new());
         used.compile(text.as_bytes(), Bounds::default()).expect("a script");

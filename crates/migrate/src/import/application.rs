@@ -106,7 +106,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_proposal_has_placeholders_for_unknown_values() {
+    fn a_suggested_command_has_placeholders_for_unknown_values() {
         let text = propose_eviction("volatile-ttl", 0, &[0, 1]);
         assert!(text.contains("dbN-eviction volatile`") && text.contains("dbN-bytes-max SIZE`"), "{text}");
     }

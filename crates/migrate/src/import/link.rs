@@ -357,7 +357,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_snapshot_ends_wherever_its_reads_are_split() {
+    fn the_end_of_a_snapshot_is_found_however_reads_are_split() {
         let mark = "m".repeat(MARK_BYTES - 1) + "!";
         for (header, sent, rest) in
             [(format!("$EOF:{mark}"), format!("data{mark}"), ""), ("$4".into(), "data*1".into(), "*1")]

@@ -114,7 +114,7 @@ mod tests {
     }
 
     #[test]
-    fn a_command_that_joins_slots_is_a_problem() {
+    fn a_cross_slot_command_is_reported_as_a_problem() {
         for text in ["RENAME a b", "SWAPDB 0 1", "MOVE a 1", "COPY a a DB 2", "SORT a BY w* STORE {a}2"] {
             assert!(is_problem(0, text), "{text}");
         }

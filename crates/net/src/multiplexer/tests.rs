@@ -60,7 +60,7 @@ fn read(end: &mut Multiplexer, id: StreamId) -> Option<BytesMut> {
 }
 
 #[test]
-fn streams_arrive_whole_next_to_one_that_is_never_read() {
+fn an_unread_stream_does_not_block_other_streams() {
     for seed in 0..200 {
         let rng = &mut Rng::new(seed);
         let count = 2 + rng.below(40);
@@ -108,7 +108,7 @@ fn streams_arrive_whole_next_to_one_that_is_never_read() {
 }
 
 #[test]
-fn a_large_reply_takes_turns_with_its_neighbors() {
+fn a_large_reply_is_interleaved_with_other_streams() {
     let (mut server, mut proxy) = connected(3);
     while write(&mut server, 0, &[0; 64], false) {}
     assert!(write(&mut server, 1, b"ok", false) && !write(&mut server, 2, &[2; 64], false));
@@ -127,7 +127,7 @@ fn a_shared_frame_crosses_the_connection_once() {
 }
 
 #[test]
-fn references_are_expanded_a_little_at_a_time() {
+fn references_are_expanded_incrementally() {
     let ((mut server, mut proxy), mut bytes) = (connected(100), BytesMut::new());
     assert!((0..100).all(|id| write(&mut server, id, &[7; 64], true)));
     server.take_output(&mut bytes, Waker::noop());
@@ -182,7 +182,7 @@ fn arbitrary_frames_stay_within_the_windows() {
 
 /// Released proxies and servers rely on these bytes and sizes, so they never change.
 #[test]
-fn frames_are_those_of_proxy_protocol_5() {
+fn frames_match_proxy_protocol_5() {
     let kinds = [Kind::Open, Kind::Data, Kind::Shared, Kind::Repeat, Kind::Credit, Kind::Close];
     for (number, kind) in (0_u8..).zip(kinds) {
         let (released, mut sent) = ([number, 0xac, 0x02, 7], BytesMut::new());

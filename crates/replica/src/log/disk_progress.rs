@@ -95,7 +95,7 @@ mod tests {
     }
 
     #[test]
-    fn replaced_entries_are_not_written() {
+    fn replaced_entries_do_not_count_as_written() {
         let mut disk = DiskProgress::new(Index(10));
         disk.begin(&append(1, 11..=20));
         disk.begin(&append(2, 8..=9));
@@ -107,7 +107,7 @@ mod tests {
     }
 
     #[test]
-    fn a_log_that_starts_after_a_snapshot_is_written_up_to_there() {
+    fn a_reset_log_counts_as_written_up_to_its_snapshot() {
         let mut disk = DiskProgress::new(Index(200));
         let reset_to = Some((Index(150), Term(2)));
         disk.begin(&Persist { number: 1, sync: true, reset_to, ..Persist::default() });

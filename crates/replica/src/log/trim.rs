@@ -185,7 +185,7 @@ mod tests {
     }
 
     #[test]
-    fn a_log_over_its_limit_is_cut_to_half_of_it() {
+    fn a_log_over_its_limit_is_trimmed_to_half_the_limit() {
         assert_eq!(cut(100, None), None);
         assert_eq!(cut(101, None), Some(51));
         assert_eq!(cut(101, Some(60)), Some(51));
@@ -199,7 +199,7 @@ mod tests {
     }
 
     #[test]
-    fn a_cut_frees_a_quarter_of_the_log() {
+    fn a_trim_frees_a_quarter_of_the_log() {
         assert_eq!(cut(120, Some(29)), None);
         assert_eq!(cut(120, Some(30)), Some(30));
     }
@@ -239,7 +239,7 @@ mod tests {
     }
 
     #[test]
-    fn only_applied_entries_are_worth_a_flush() {
+    fn only_applied_entries_trigger_a_flush() {
         let mut trim = Trim::new(NodeId(4), Some(BYTES_MAX), Index(20));
         let log = log_of(500);
         assert!((20..=95).all(|applied| !trim.wants_flush(&log, Index(applied))));

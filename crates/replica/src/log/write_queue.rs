@@ -175,7 +175,7 @@ mod tests {
     /// Without this rule, a follower could wait for a trim forever, and never acknowledge an
     /// append.
     #[test]
-    fn no_message_waits_for_a_write_that_is_not_synced() {
+    fn messages_never_wait_for_an_unsynced_write() {
         let mut writes = WriteQueue::default();
         writes.push(synced());
         assert!(writes.hold(1, Vec::new(), true).is_none());
@@ -219,7 +219,7 @@ mod tests {
     }
 
     #[test]
-    fn a_write_releases_the_pre_votes_of_one_candidate() {
+    fn a_write_releases_pre_votes_for_only_one_candidate() {
         let vote = |to| Message::new(MessageKind::RequestVoteResponse, NodeId(1), NodeId(to));
         let pre_vote = |to| Message { kind: MessageKind::RequestPreVoteResponse, ..vote(to) };
         let reject = |grant| Message { reject: true, ..grant };

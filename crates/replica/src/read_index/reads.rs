@@ -236,7 +236,7 @@ mod tests {
     }
 
     #[test]
-    fn members_questions_share_a_round_with_the_leaders_reads() {
+    fn read_index_requests_share_a_round_with_the_leaders_reads() {
         let mut reads = Reads::default();
         read(&mut reads, 1);
         reads.push_request(request("asked before"));
@@ -250,7 +250,7 @@ mod tests {
     }
 
     #[test]
-    fn waiting_questions_of_members_are_bounded() {
+    fn pending_read_index_requests_are_bounded() {
         let mut reads = Reads::default();
         (0..1_000).for_each(|_| reads.push_request(request("again")));
         reads.start_round("round".into(), 0);
@@ -293,7 +293,7 @@ mod tests {
     }
 
     #[test]
-    fn during_two_rounds_more_reads_wait_and_share_the_next() {
+    fn with_two_rounds_in_flight_new_reads_share_the_next() {
         let mut reads = Reads::default();
         for name in ["first", "second"] {
             read(&mut reads, 1);

@@ -210,7 +210,7 @@ mod tests {
     }
 
     #[test]
-    fn a_change_is_known_until_its_outcome() {
+    fn a_change_is_tracked_until_its_outcome_arrives() {
         let mut calls = empty();
         let change = Change::Remove { node: NodeId(3) };
         calls.push_own(Proposal::Admin { call: id(1), change: change.clone() });
@@ -251,7 +251,7 @@ mod tests {
     /// If each timeout searched the whole queue, many timeouts at once would block the core for
     /// seconds.
     #[test]
-    fn a_timeout_searches_no_queue() {
+    fn a_timeout_does_not_scan_the_queue() {
         // A search for each client would take longer than the watchdog allows.
         const CLIENTS: u64 = 1_000_000;
         let _watchdog = Watchdog::start();

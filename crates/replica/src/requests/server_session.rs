@@ -469,7 +469,7 @@ mod tests {
     }
 
     #[test]
-    fn a_write_that_ran_unseen_is_unknown() {
+    fn a_write_whose_outcome_was_missed_is_unknown() {
         let mut session = session_with(1);
         propose(&mut session, 0);
         let answers = on_outcome(&mut session, 1, Outcome::Refused(Refusal::Stale), 0);

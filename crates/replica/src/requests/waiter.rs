@@ -172,7 +172,7 @@ mod tests {
     }
 
     #[test]
-    fn a_request_is_unknown_from_its_first_proposal_on() {
+    fn a_request_counts_as_unknown_once_it_is_proposed() {
         let [not_ready, stopping] = [NotExecuted::NoMajority, NotExecuted::Stopping].map(Answer::NotExecuted);
         let [timed_out, stopped] = [Unknown::TimedOut, Unknown::Stopping].map(Answer::Unknown);
         assert_eq!(answers(&[]), [not_ready.clone(), stopping.clone(), REFUSED]);

@@ -147,7 +147,7 @@ mod tests {
     }
 
     #[test]
-    fn progress_that_shows_only_every_few_seconds_counts() {
+    fn progress_counts_even_if_reported_only_every_few_seconds() {
         let ticks = Shard { ticks_per_report: 120, ..SHARD }.run();
         assert_eq!(ticks[400..].iter().sum::<u64>(), 10_000);
     }

@@ -116,7 +116,7 @@ fn ranges_respect_their_bounds() {
 }
 
 #[test]
-fn null_is_not_missing() {
+fn null_is_distinct_from_missing() {
     let is_missing = |value| matches("ON JSON SCHEMA $.f AS f TAG INDEXMISSING", "ismissing(@f)", value);
     assert_eq!([Value::Missing, Value::Null].map(is_missing), [Ok(true), Ok(false)]);
 }

@@ -63,7 +63,7 @@ fn the_encoding_is_frozen() {
 }
 
 #[test]
-fn a_difference_has_only_the_changed_postings() {
+fn a_diff_contains_only_the_changed_postings() {
     let schema = schema("SCHEMA t TEXT");
     let [old, new] = ["w x y", "y y z w"].map(|text| build(&schema, &[string(text)]).unwrap());
     let posting = |term, frequency| Posting { list: vec![0, 0, term].into(), order: 0, frequency };

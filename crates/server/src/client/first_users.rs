@@ -168,7 +168,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_network_is_not_served_before_the_reset_of_default() {
+    fn remote_clients_wait_until_the_default_user_is_reset() {
         let mut settings = Settings::new(NodeId(1), "unused".into());
         settings.password = Some("sesame".to_string());
         settings.resets_default_user = true;

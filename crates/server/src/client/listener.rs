@@ -264,7 +264,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn some_connections_are_reserved_for_this_machine() {
+    fn some_connections_are_reserved_for_local_clients() {
         let own: SocketAddr = "10.0.0.2:7001".parse().expect("an address");
         let limit =
             |address: &str| connections_max(1000, is_local(address.parse().expect("an address"), own));

@@ -29,7 +29,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_right_to_write_shows_no_key() {
+    fn write_permission_alone_reveals_no_keys() {
         let mut user = User::new("ada".into());
         for rule in ["~a:*", "%R~b:*", "%RW~c:*", "%W~*", "+@all"] {
             user.change(rule.as_bytes()).expect("a valid rule");

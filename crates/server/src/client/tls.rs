@@ -222,7 +222,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn clients_on_other_machines_need_tls() {
+    async fn remote_clients_need_tls() {
         let directory = tempfile::tempdir().expect("a directory");
         let [certificate, key] = ["certificate.pem", "key.pem"].map(|name| directory.path().join(name));
         let CertifiedKey { cert, signing_key } =

@@ -145,7 +145,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn writes_are_admitted_in_order_while_bytes_are_free() {
+    async fn writes_are_admitted_in_order_while_there_is_capacity() {
         let admission = Admission::new(100, TIMEOUT);
         let first = admission.try_admit(60).expect("bytes are free");
         let mut second = admission.admit(50);

@@ -267,7 +267,7 @@ mod tests {
     }
 
     #[test]
-    fn the_core_thread_takes_the_events_that_an_iteration_leaves() {
+    fn the_core_thread_handles_events_left_over_by_an_iteration() {
         let (inbox, taken) = open();
         let core_thread = start_core_thread(&inbox);
         let events = 0..=NETWORK_THREAD_EVENTS_MAX as u64;
@@ -281,7 +281,7 @@ mod tests {
     }
 
     #[test]
-    fn every_event_is_taken_whichever_threads_compete() {
+    fn every_event_is_handled_however_threads_race() {
         const EACH: u64 = 20_000;
         let (inbox, taken) = open();
         let core_thread = start_core_thread(&inbox);

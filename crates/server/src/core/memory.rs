@@ -361,7 +361,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn the_largest_client_that_takes_no_replies_is_evicted_first() {
+    async fn the_largest_client_that_is_not_reading_is_evicted_first() {
         let memory = memory();
         let [mut lazy, mut lazier, mut busy, mut busier, mut newcomer] = [(); 5].map(|()| memory.open());
         let then = Instant::now();
@@ -391,7 +391,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn small_replies_get_none_of_the_room_for_a_request() {
+    async fn small_replies_cannot_use_the_headroom_for_a_request() {
         let memory = memory();
         let mut only = memory.open();
         only.set(Usage { small_replies: 10 * MIB, ..buffers(50) }, None, LIMITS);
@@ -401,7 +401,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn memory_that_a_client_gives_back_is_free_for_others() {
+    async fn memory_released_by_a_client_is_available_to_others() {
         let memory = memory();
         let [mut first, mut second] = [(); 2].map(|()| memory.open());
         first.set(buffers(90), None, LIMITS);

@@ -263,7 +263,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn the_history_has_fifteen_minutes() {
+    fn the_history_covers_fifteen_minutes() {
         let history = History::default();
         frames(1_000, |_, _| {}).iter().for_each(|frame| history.add(Frame::clone(frame)));
         assert_eq!(history.frames().len(), FRAMES_MAX);

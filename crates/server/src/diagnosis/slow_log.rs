@@ -293,7 +293,7 @@ mod tests {
     }
 
     #[test]
-    fn long_requests_are_shortened() {
+    fn long_requests_are_truncated() {
         let long = Bytes::from(vec![b'x'; WORD_BYTES_MAX + 7]);
         let request: Vec<Bytes> = std::iter::repeat_n(long, 40).collect();
         let entry = shown(&first_words(request));
@@ -314,7 +314,7 @@ mod tests {
     }
 
     #[test]
-    fn an_overload_adds_few_entries_but_the_slowest() {
+    fn an_overload_adds_few_entries_but_keeps_the_slowest() {
         let now = Instant::now();
         let quota = Quota::new(now);
         // In a growing queue, each request is slower than all before it.

@@ -372,7 +372,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn members_shake_hands_by_tls_unless_somebody_decrypts_it() {
+    async fn a_tls_handshake_between_members_fails_if_intercepted() {
         let relayed = shake_hands_by_tls(async |mut near, mut far| {
             let _ = copy_bidirectional(&mut near, &mut far).await;
         });
@@ -387,7 +387,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_slow_lookup_leaves_the_time_to_connect() {
+    async fn a_slow_lookup_does_not_use_up_the_connect_timeout() {
         let listener = std::net::TcpListener::bind("127.0.0.1:0").expect("a free port");
         let lookup = async {
             tokio::time::sleep(CONNECT_TIMEOUT * 3).await;
@@ -400,7 +400,7 @@ mod tests {
 
     #[cfg(target_os = "linux")]
     #[tokio::test]
-    async fn an_attempt_to_connect_ends_after_a_second() {
+    async fn a_connection_attempt_times_out_after_a_second() {
         use socket2::{Domain, Socket, Type};
 
         // Linux doesn't answer attempts to connect while the listener's queue is full.
@@ -416,7 +416,7 @@ mod tests {
 
     #[cfg(target_os = "linux")]
     #[tokio::test]
-    async fn the_system_ends_a_connection_after_4_s_of_silence() {
+    async fn the_kernel_closes_a_connection_after_4_s_of_silence() {
         let listener = std::net::TcpListener::bind("127.0.0.1:0").expect("a free port");
         let address = listener.local_addr().expect("it is bound");
         let stream = TcpStream::connect(address).await.expect("the listener is there");

@@ -121,7 +121,7 @@ mod tests {
     }
 
     #[test]
-    fn the_default_memory_fits_each_limit_from_2_gib_on() {
+    fn the_default_memory_fits_any_limit_of_2_gib_or_more() {
         for usable in (2048..20_000).step_by(128).map(|mib| mib << 20) {
             assert!(peak(memory_bytes_within(usable)) <= usable, "{usable}");
         }
@@ -139,7 +139,7 @@ mod tests {
     }
 
     #[test]
-    fn a_server_fits_into_the_limit_that_it_has_asked_for() {
+    fn a_server_fits_within_the_limit_that_it_recommends() {
         let fixed = Settings::new(NodeId(1), PathBuf::new()).with_memory(Settings::MEMORY_BYTES_MIN);
         let within =
             |usable| Settings::new(NodeId(1), PathBuf::new()).divide_memory(memory_bytes_within(usable));
@@ -157,7 +157,7 @@ mod tests {
     }
 
     #[test]
-    fn the_defaults_of_the_chart_and_of_compose_fit_their_limits() {
+    fn the_helm_and_compose_defaults_fit_their_limits() {
         let limit = size_after(include_str!("../../../../packaging/helm/values.yaml"), "limits: { memory: ");
         assert!(peak(memory_bytes_within(limit)) <= limit);
         let compose = include_str!("../../../../compose.yaml");

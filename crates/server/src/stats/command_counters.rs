@@ -203,7 +203,7 @@ mod tests {
     }
 
     #[test]
-    fn codes_of_errors_are_bounded() {
+    fn the_number_of_error_codes_is_bounded() {
         let counters = CommandCounters::default();
         counters.on_error("ERR syntax error");
         counters.on_error("ERR");
@@ -215,7 +215,7 @@ mod tests {
     }
 
     #[test]
-    fn rejected_requests_are_no_calls() {
+    fn rejected_requests_do_not_count_as_calls() {
         let counters = CommandCounters::default();
         let get = registry::find(b"get").expect("a command");
         let outcomes = [Outcome::Done, Outcome::Done, Outcome::Failed, Outcome::Rejected];

@@ -144,7 +144,7 @@ requests_total{command=\"get\"} 7
     }
 
     #[test]
-    fn the_buckets_of_a_histogram_are_cumulative() {
+    fn histogram_buckets_are_cumulative() {
         let histogram = Histogram::default();
         [50, 100, 5_000_000].map(Duration::from_micros).iter().for_each(|time| histogram.record(*time));
         let mut exposition = Exposition::new(Vec::new());

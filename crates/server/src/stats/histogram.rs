@@ -137,7 +137,7 @@ mod tests {
     }
 
     #[test]
-    fn earlier_durations_can_be_left_out() {
+    fn earlier_durations_can_be_subtracted() {
         let mut now = times([5, 6, 700]);
         now.subtract(&times([5, 700]));
         assert_eq!(now, times([6]));

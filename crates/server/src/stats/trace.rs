@@ -271,7 +271,7 @@ mod tests {
     }
 
     #[test]
-    fn each_moment_of_a_write_counts_for_one_stage() {
+    fn the_time_of_a_write_is_split_into_disjoint_stages() {
         let start = Instant::now();
         let rows = [[0, 4, 4, 4, 4], [1, 5, 4, 4, 4], [41, 5, 5, 4, 4], [48, 5, 5, 5, 4], [51, 5, 5, 5, 5]];
         let trace = trace(start, &rows);
@@ -296,7 +296,7 @@ mod tests {
     }
 
     #[test]
-    fn a_paused_server_blames_no_disk() {
+    fn a_server_pause_is_not_blamed_on_the_disk() {
         let start = Instant::now();
         let trace = trace(start, &[[0, 5, 4, 4, 4]]);
         trace.on_tick(start + ms(20), start + ms(300));

@@ -61,7 +61,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_server_makes_four_backups_at_a_time() {
+    fn a_server_runs_at_most_four_backups_at_a_time() {
         let applied = Applied::initial([]);
         let pair = (Bytes::from(APPLIED_KEY), applied.encode());
         let store = MemStore::from_pairs([pair]).expect("a state");

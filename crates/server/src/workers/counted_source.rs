@@ -37,7 +37,7 @@ mod tests {
     }
 
     #[test]
-    fn a_snapshot_has_a_progress_until_its_transfer_ends() {
+    fn a_snapshot_reports_progress_until_its_transfer_ends() {
         let transfers = Transfers::default();
         let mut source = CountedSource { source: Box::new(Endless), bytes: transfers.begin(4) };
         (0..3).for_each(|_| drop(source.next_block()));

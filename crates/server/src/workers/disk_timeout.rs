@@ -128,7 +128,7 @@ mod tests {
     }
 
     #[test]
-    fn a_hanging_disk_stops_the_server_once() {
+    fn a_hung_disk_stops_the_server_once() {
         let _watchdog = Watchdog::start();
         let (mut disk_timeout, failed) = start(TIMEOUT);
         let watch = disk_timeout.disks.state.watch.clone();

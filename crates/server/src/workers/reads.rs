@@ -298,7 +298,7 @@ mod tests {
 
     /// In an older version, a `GET k` could return an older value than the `MGET k` before it.
     #[test]
-    fn no_read_overtakes_another_of_its_connection() {
+    fn reads_on_one_connection_never_overtake_each_other() {
         let mut scheduler = ReadScheduler::new(TIMEOUT);
         let reads = vec![get(1, 1), mget(1, 2), get(1, 3), get(2, 1)];
         let scheduled = scheduler.schedule(reads, all_cached, NO_STRINGS, ReadContext::default());
@@ -392,7 +392,7 @@ mod tests {
     /// Before there was a limit, a hanging disk could fill the memory with reads: the reads timed
     /// out, and clients sent new ones.
     #[test]
-    fn reads_that_no_thread_finishes_take_bounded_memory() {
+    fn unfinished_reads_use_bounded_memory() {
         let mut scheduler = ReadScheduler::new(TIMEOUT);
         let key = Bytes::from(vec![b'k'; 1 << 20]);
         let read = |number| Read { command: Command::get(key.clone()), ..get(number, 1) };

@@ -198,7 +198,7 @@ mod tests {
     }
 
     #[test]
-    fn corruption_that_a_snapshot_finds_stops_the_server() {
+    fn corruption_found_by_a_snapshot_stops_the_server() {
         let (fatal, failed) = crossbeam_channel::bounded(1);
         let snapshot = SnapshotWriter::new(Corrupt, GroupId(1)).expect("its header can be made");
         let mut view = PinnedView { snapshot, fatal: Fatal(fatal) };

@@ -64,7 +64,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_wait_for_a_hanging_thread_is_bounded() {
+    fn the_wait_for_a_hung_thread_is_bounded() {
         let (fatal, _failed) = bounded(1);
         let (threads, spawner) = Threads::new(Fatal(fatal));
         let (release, released) = mpsc::channel::<()>();

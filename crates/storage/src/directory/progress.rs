@@ -76,7 +76,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_progress_survives_a_restart_but_no_corruption() {
+    fn progress_survives_a_restart_but_not_corruption() {
         let directory = tempfile::tempdir().unwrap();
         let file = ProgressFile::of(directory.path());
         assert_eq!(file.read().unwrap(), Progress::new());

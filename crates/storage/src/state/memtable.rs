@@ -256,7 +256,7 @@ mod tests {
 
     /// Regression: scans that needed only a few records gathered all records of their range.
     #[test]
-    fn a_range_comes_in_parts() {
+    fn a_range_is_returned_in_parts() {
         let mut state = State::new();
         state.write(1, &[("a", Some("1")), ("c", Some("1")), ("e", Some("1")), ("g", Some("1"))]);
         assert!(state.seal());
@@ -273,7 +273,7 @@ mod tests {
     }
 
     #[test]
-    fn unflushed_records_raise_the_limit_of_the_cache() {
+    fn unflushed_records_raise_the_cache_limit() {
         let mut state = State::new();
         state.records = Records::new(0, Index(0));
         let cached = |state: &State| {

@@ -302,7 +302,7 @@ mod tests {
     }
 
     #[test]
-    fn a_cached_record_follows_later_writes() {
+    fn a_cached_record_reflects_later_writes() {
         let records = records();
         assert_eq!(cached(&records, "k"), None);
         records.insert_clean(b"k", record("old"), records.flushed());
@@ -326,7 +326,7 @@ mod tests {
     }
 
     #[test]
-    fn a_hold_gets_its_records_when_they_leave_the_table() {
+    fn a_hold_retains_records_that_leave_the_table() {
         let records = records();
         put(&records, "flushed", Some("old"), 1);
         records.set_flushed(Index(1));
@@ -348,7 +348,7 @@ mod tests {
     }
 
     #[test]
-    fn only_a_record_that_nothing_needs_is_overwritten_in_place() {
+    fn only_an_unreferenced_record_is_overwritten_in_place() {
         let records = records();
         put(&records, "k", Some("own"), 1);
         let before = address(&records, "k");

@@ -214,7 +214,7 @@ mod tests {
     }
 
     #[test]
-    fn vectors_borrow_the_memory_of_records_until_they_are_idle() {
+    fn vectors_borrow_record_cache_memory_until_they_are_idle() {
         let caches = Caches::new();
         caches.fill_records();
         let alone = caches.records();

@@ -85,7 +85,7 @@ fn cut_during(moments: &[Moment]) {
 
 /// After a failed sync, Linux keeps the data in memory, but never writes it to the disk.
 #[test]
-fn a_restart_writes_the_end_of_the_log_again() {
+fn a_restart_rewrites_the_tail_of_the_log() {
     let directory = Directory::in_memory();
     let log = log::open(directory.path());
     let entry = log::entry(1, 1, 100);

@@ -22,7 +22,7 @@ fn value(number: u8) -> Option<Bytes> {
 }
 
 #[test]
-fn a_power_cut_during_the_compaction_of_a_range_loses_nothing() {
+fn a_power_cut_during_a_range_compaction_loses_nothing() {
     let key = |number: u8| Bytes::from(vec![1, number]);
     cut_everywhere(key, |path, model| {
         let records = (0..KEYS).map(|number| (key(number), value(number))).collect();
@@ -37,7 +37,7 @@ fn a_power_cut_during_the_compaction_of_a_range_loses_nothing() {
 }
 
 #[test]
-fn a_power_cut_during_a_copy_of_blobs_loses_nothing() {
+fn a_power_cut_while_copying_blobs_loses_nothing() {
     let key = |number: u8| Bytes::from(vec![3, number]);
     cut_everywhere(key, |path, model| {
         let mut store = open_with_tiny_tables(path);

@@ -138,7 +138,7 @@ mod tests {
     }
 
     #[test]
-    fn an_acknowledged_job_is_left_or_finished() {
+    fn an_acknowledged_job_is_either_still_queued_or_finished() {
         let (mut jobs, job) = pushed(Queue::List);
         assert!(jobs.check(&[]).is_err(), "it's lost");
         assert!(jobs.check(&[job.clone(), job.clone()]).is_err(), "it's there twice");

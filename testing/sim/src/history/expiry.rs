@@ -145,7 +145,7 @@ mod tests {
     }
 
     #[test]
-    fn a_value_expires_after_its_time_in_cluster_time() {
+    fn a_value_expires_after_its_ttl_in_cluster_time() {
         let by = |at| Outcome::Returned { at, response: Response::Done };
         assert_eq!(expiry_after(&[]), Some((12, by(14))));
         assert_eq!(expiry_after(&[(5, Some(6), Some(200))]), Some((25, by(26))), "it was extended");

@@ -54,7 +54,7 @@ mod tests {
     use crate::ClerkOptions;
 
     #[test]
-    fn a_waiting_server_gets_one_visit_for_each_list() {
+    fn a_waiting_server_is_visited_once_per_member_list() {
         let mut pool = Pool::<()>::new(ClerkOptions::new(["old:1"]), 0);
         let row = vec![Reply::Integer(2), Reply::Bytes("for-split".into()), Reply::Bytes("new:1".into())];
         pool.on_members(&Reply::Array(vec![Reply::Array(row)]));

@@ -50,7 +50,7 @@ cluster id 0123456789abcdef, feature level 1
 }
 
 #[test]
-fn an_upgrade_that_is_due_is_named() {
+fn a_pending_upgrade_is_reported() {
     let with = |upgrade| tables::feature_level(&ServerStatus { upgrade, ..status(1, Role::Leader, 3) });
     assert!(with(Upgrade::Ready).contains("`pontoon upgrade`"));
     assert!(
@@ -60,7 +60,7 @@ fn an_upgrade_that_is_due_is_named() {
 }
 
 #[test]
-fn servers_of_different_clusters_are_noticed() {
+fn servers_from_different_clusters_are_detected() {
     let row = |server: &str, info| (server.to_string(), Ok(info));
     let one = status(1, Role::Leader, 2);
     let own = ServerStatus { directory_id: "other".to_string(), ..one.clone() };
@@ -82,7 +82,7 @@ fn servers_of_different_clusters_are_noticed() {
 }
 
 #[test]
-fn json_has_the_verdict_and_each_server() {
+fn json_output_includes_the_verdict_and_every_server() {
     let shard = Shard::unsharded(Vec::new(), Default::default());
     let report = Report { shard, rows: rows(), health: Health::without_leader(""), problems: Vec::new() };
     let object: serde_json::Value = serde_json::from_str(&report.to_json()).unwrap();
@@ -103,7 +103,7 @@ fn a_proxy_is_never_listed_as_a_server() {
 }
 
 #[test]
-fn a_link_has_a_time_or_is_broken_or_unknown() {
+fn a_link_shows_its_latency_or_is_broken_or_unknown() {
     let member = |id, times: &[_]| MemberHealth {
         id,
         round_trips_us: times.iter().copied().collect(),

@@ -220,7 +220,7 @@ mod tests {
     }
 
     #[test]
-    fn other_shards_concern_only_direct_subscribers_of_channels() {
+    fn other_shards_affect_only_direct_channel_subscribers() {
         let subscribers = Arc::<Subscribers>::default();
         let subscribe = |mut subscription: Subscription, topic| {
             subscription.add(topic, &"c".into());

@@ -27,7 +27,7 @@ fn a_client_whose_patterns_take_too_long_is_disconnected() {
 }
 
 #[test]
-fn a_usual_pattern_misses_nothing_when_others_reach_the_limit() {
+fn a_typical_pattern_misses_nothing_when_others_hit_the_limit() {
     let subscribers = Arc::<Subscribers>::default();
     let channel = "a".repeat(1_000);
     // Each of these patterns takes 1,000 comparisons. The usual one comes last, and exceeds the

@@ -416,7 +416,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn scores_sort_by_their_bytes() {
+    fn encoded_scores_sort_in_numeric_order() {
         let scores = [f64::NEG_INFINITY, -1e300, -1.0, -1e-300, 0.0, 1e-300, 0.5, 1.0, 1e300, f64::INFINITY];
         for pair in scores.windows(2) {
             assert!(sortable(pair[0]) < sortable(pair[1]), "{pair:?}");

@@ -121,7 +121,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn keys_are_found_behind_numbers_and_words() {
+    fn keys_are_found_after_counts_and_keywords() {
         let cases = [
             (ALL, "a b c", "a b c"),
             (PAIRS, "a 1 b 2", "a b"),

@@ -131,7 +131,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_decodes_as_a_session_record_is_what_was_encoded() {
+    fn session_record_encoding_is_canonical() {
         let chunked = Recorded::Chunked(Box::new(Chunked::new(ValueId(7 << 20), 5000)));
         let small = Recorded::small(&Reply::Array(vec![Reply::Nil, Reply::Bytes("v".into())]).encode());
         let replies =

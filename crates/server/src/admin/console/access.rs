@@ -238,7 +238,7 @@ mod tests {
     }
 
     #[test]
-    fn only_addresses_and_configured_names_are_hosts() {
+    fn only_addresses_and_configured_names_are_accepted_as_hosts() {
         let settings =
             Settings { admin_names: vec!["db.example".into()], listen: "db1:7001".into(), ..settings() };
         let is_known = |host| check_host(Some(&HeaderValue::from_static(host)), &settings).is_ok();
@@ -256,7 +256,7 @@ mod tests {
     }
 
     #[test]
-    fn other_machines_need_tls_unless_the_operator_allows_it() {
+    fn remote_clients_need_tls_unless_the_operator_opts_out() {
         let (local, remote) = (browser([127, 0, 0, 1]), browser([10, 0, 0, 9]));
         let browsers = [local, remote, Browser { has_tls: true, ..remote }];
         let admitted =
@@ -270,7 +270,7 @@ mod tests {
     }
 
     #[test]
-    fn no_other_machine_logs_in_as_a_user_without_a_password() {
+    fn remote_clients_cannot_log_in_as_a_passwordless_user() {
         let (users, any) = (Users::default(), hash_password(b"any"));
         let logs_in = |ip, settings| accepts(users.default_user(), &any, browser(ip), &settings);
         assert!(logs_in([127, 0, 0, 1], settings()));
@@ -279,7 +279,7 @@ mod tests {
     }
 
     #[test]
-    fn many_logins_end_no_session_of_another_user() {
+    fn many_logins_do_not_evict_another_users_session() {
         let (sessions, now) = (Sessions::default(), Instant::now());
         let token = |number: usize| hash_password(&number.to_le_bytes());
         for number in 0..=2 * SESSIONS_MAX {

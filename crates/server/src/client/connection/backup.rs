@@ -142,14 +142,14 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn no_part_of_a_backup_stays_in_the_buffer_of_tls() {
+    async fn no_part_of_a_backup_is_left_in_the_tls_buffer() {
         let mut writer = BufWriter::new(Vec::new());
         write(&mut writer, &Reply::Ok).await.expect("memory takes all bytes");
         assert_eq!(writer.get_ref(), b"+OK\r\n");
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_client_that_takes_nothing_is_disconnected() {
+    async fn a_client_that_reads_nothing_is_disconnected() {
         let listener = std::net::TcpListener::bind("127.0.0.1:0").expect("a free port");
         let address = listener.local_addr().expect("it is bound");
         let mut stream = TcpStream::connect(address).await.expect("the listener is there");

@@ -24,7 +24,7 @@ async fn a_write_that_is_never_submitted_frees_its_permit() {
 }
 
 #[tokio::test]
-async fn a_connection_keeps_its_id_when_ids_start_again() {
+async fn a_connection_keeps_its_id_when_ids_wrap_around() {
     let (inbox, _events) = Inbox::new(1);
     let core = CoreHandle::new(vec![Reactor::start(Handle::current(), inbox)]);
     let first = core.connect();

@@ -66,7 +66,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_minute_of_lag_and_a_gap_of_today_are_problems() {
+    fn a_minute_of_lag_or_a_gap_in_the_last_day_is_a_problem() {
         let causes = |lag_s, gap_s: Option<u64>| {
             let state = ArchiveState {
                 lag: Duration::from_secs(lag_s),

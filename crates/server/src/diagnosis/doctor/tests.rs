@@ -55,7 +55,7 @@ fn advice(frames: &[Arc<Frame>]) -> Vec<String> {
 }
 
 #[test]
-fn each_fault_is_named_with_its_server_and_no_other() {
+fn each_fault_is_attributed_to_the_right_server_only() {
     type Fault = fn(&mut Sample);
     let faults: [(Cause, Fault); 9] = [
         (Cause::LowMemoryLimit, |sample| {
@@ -93,7 +93,7 @@ fn a_stall_is_blamed_on_the_work_that_writes_wait_for() {
 }
 
 #[test]
-fn a_split_hangs_if_it_holds_writes_for_seconds() {
+fn a_split_that_blocks_writes_for_seconds_is_reported_as_stuck() {
     let cut_from =
         |first| frames(10, |number, frame| sample(frame, 1).cut_at = (number >= first).then_some(8192));
     assert_eq!(causes(&cut_from(8)), []);
@@ -101,7 +101,7 @@ fn a_split_hangs_if_it_holds_writes_for_seconds() {
 }
 
 #[test]
-fn a_few_bad_seconds_are_no_problem() {
+fn a_few_bad_seconds_are_not_reported() {
     let frames = frames(900, |number, frame| {
         let sample = sample(frame, 2);
         (sample.disk_reads, sample.certificate_left_s) = (900, Some(14 * DAY_S));
@@ -114,7 +114,7 @@ fn a_few_bad_seconds_are_no_problem() {
 }
 
 #[test]
-fn a_past_problem_is_named_with_its_age() {
+fn a_past_problem_is_reported_with_its_age() {
     let frames = frames(190, |number, frame| sample(frame, 3).fsync_us = (number < 10).then_some(40_000));
     let [problem] = &examine(&frames, None)[..] else { panic!("one problem") };
     assert_eq!(problem.sentence, "Server 3 has a slow disk: an fsync takes 40 ms (last seen 3 min ago).");
@@ -122,7 +122,7 @@ fn a_past_problem_is_named_with_its_age() {
 }
 
 #[test]
-fn a_server_finds_that_its_own_clock_is_the_wrong_one() {
+fn a_server_detects_that_its_own_clock_is_wrong() {
     let frames =
         frames(1, |_, frame| (2..=3).for_each(|other| sample(frame, other).clock_offset_ms = -60_000));
     let sentences: Vec<_> = examine(&frames, None).into_iter().map(|problem| problem.sentence).collect();
@@ -130,7 +130,7 @@ fn a_server_finds_that_its_own_clock_is_the_wrong_one() {
 }
 
 #[test]
-fn a_disk_is_named_an_hour_before_it_is_full() {
+fn a_disk_is_reported_an_hour_before_it_fills_up() {
     let filling = |mebibytes_per_s: u64| {
         let used_bytes = |number| (u64::from(number) * mebibytes_per_s) << 20;
         causes(&frames(700, |number, frame| sample(frame, 3).disk_free_bytes -= used_bytes(number)))
@@ -139,7 +139,7 @@ fn a_disk_is_named_an_hour_before_it_is_full() {
 }
 
 #[test]
-fn problems_of_the_whole_cluster_name_no_server() {
+fn cluster_wide_problems_name_no_server() {
     let with = |leadership: fn(u64) -> Option<Leadership>| {
         causes(&frames(10, |number, frame| sample(frame, 1).leadership = leadership(number.into())))
     };
@@ -161,7 +161,7 @@ fn a_backup_is_due_after_26_hours() {
 }
 
 #[test]
-fn each_fault_of_the_verdict_is_named_without_any_sample() {
+fn each_fault_in_the_verdict_is_reported_even_without_samples() {
     let faults = [
         (replica::Fault::Silent, Cause::Silent),
         (replica::Fault::CutOff, Cause::CutOff),
@@ -183,7 +183,7 @@ fn each_fault_of_the_verdict_is_named_without_any_sample() {
 }
 
 #[test]
-fn each_slow_part_is_named_once() {
+fn each_slow_component_is_reported_once() {
     use replica::Part::*;
     for (part, cause) in [(Network, Cause::SlowServer), (Log, Cause::SlowDisk), (State, Cause::SlowStateDisk)]
     {
@@ -197,7 +197,7 @@ fn each_slow_part_is_named_once() {
 }
 
 #[test]
-fn broken_links_are_blamed_on_their_common_end() {
+fn broken_links_are_blamed_on_their_common_endpoint() {
     let problems = judged(&[], |health| {
         health.members[1].fault = Some(replica::Fault::CutOff);
         health.broken_links = [(2, 1), (2, 3), (3, 2)].map(|(from, to)| (NodeId(from), NodeId(to))).into();
@@ -250,7 +250,7 @@ fn a_link_is_slow_unless_a_busy_server_explains_it() {
 }
 
 #[test]
-fn a_server_that_hears_a_majority_advises_no_recovery() {
+fn a_server_that_reaches_a_majority_does_not_advise_recovery() {
     let advice = advice(&frames(10, |_, frame| {
         sample(frame, 1).leadership = None;
         frame.members.insert(2, None);
@@ -259,7 +259,7 @@ fn a_server_that_hears_a_majority_advises_no_recovery() {
 }
 
 #[test]
-fn an_isolated_server_advises_no_replacement_of_the_others() {
+fn an_isolated_server_does_not_advise_replacing_the_others() {
     let advice = advice(&frames(10, |_, frame| {
         sample(frame, 1).leadership = None;
         frame.members.extend([(2, None), (3, None)]);
@@ -279,7 +279,7 @@ fn a_leader_that_a_voter_still_follows_is_not_blamed() {
 }
 
 #[test]
-fn of_two_clocks_neither_is_called_the_others() {
+fn skew_between_only_two_clocks_names_both_servers() {
     let advice = advice(&frames(1, |_, frame| {
         frame.members.remove(&3);
         sample(frame, 2).clock_offset_ms = 60_000;
@@ -291,7 +291,7 @@ fn of_two_clocks_neither_is_called_the_others() {
 }
 
 #[test]
-fn one_large_file_is_no_trend_of_a_disk() {
+fn one_large_file_is_not_a_disk_usage_trend() {
     let after = |second: u32| {
         causes(&frames(700, |number, frame| {
             sample(frame, 3).disk_free_bytes -= u64::from(number.saturating_sub(second).min(60)) << 29;
@@ -301,7 +301,7 @@ fn one_large_file_is_no_trend_of_a_disk() {
 }
 
 #[test]
-fn a_rolling_restart_and_old_elections_are_no_current_problem() {
+fn rolling_restarts_and_old_elections_are_not_current_problems() {
     let are_past = |seconds, servers: u64| {
         let frames = frames(seconds, |number, frame| {
             sample(frame, 1).leadership.as_mut().unwrap().term = number.min(5).into();
@@ -315,7 +315,7 @@ fn a_rolling_restart_and_old_elections_are_no_current_problem() {
 }
 
 #[test]
-fn an_expired_certificate_is_called_expired() {
+fn an_expired_certificate_is_reported_as_expired() {
     let with =
         |left_s| advice(&frames(1, |_, frame| sample(frame, 2).certificate_left_s = Some(left_s))).concat();
     assert!(with(0).contains("has expired") && with(DAY_S / 2).contains("expires in 12 hours"));
@@ -338,7 +338,7 @@ fn crashes_are_counted_for_fifteen_minutes() {
 }
 
 #[test]
-fn advice_has_the_commands_of_the_platform() {
+fn advice_uses_platform_specific_commands() {
     let on = |platform: Platform| {
         let frames = frames(10, |_, frame| {
             (1..=3).for_each(|server| sample(frame, server).platform = platform.clone());
@@ -356,7 +356,7 @@ fn advice_has_the_commands_of_the_platform() {
 }
 
 #[test]
-fn nobody_is_told_to_start_a_replaced_server() {
+fn the_doctor_never_advises_starting_a_replaced_server() {
     let mut members = voters(4);
     members[2].successor = Some(4);
     let health = health(&members, |health| health.members[2].fault = Some(replica::Fault::Silent));

@@ -59,7 +59,7 @@ fn only_a_cluster_that_is_known_to_work_is_healthy() {
 }
 
 #[test]
-fn a_slow_server_is_named_but_blocks_no_restart() {
+fn a_slow_server_is_reported_but_does_not_block_restarts() {
     let slowness = replica::Slowness { part: replica::Part::Log, own_us: 90_000, others_us: 900 };
     let health = health(&voters(3), |judged| judged.members[1].slowness = Some(slowness));
     assert!(health.is_healthy() && health.reason.ends_with("; server 2 is slow"), "{health}");
@@ -76,7 +76,7 @@ fn two_learners_are_a_change_and_one_is_a_spare() {
 }
 
 #[test]
-fn a_late_standby_is_named_but_blocks_no_restart() {
+fn a_lagging_standby_is_reported_but_does_not_block_restarts() {
     for (is_responsive, lag_ms, end) in [
         (true, Some(300), "one more failure"),
         (true, Some(7_000), "; standby 4 is 7 s behind"),
@@ -105,7 +105,7 @@ fn a_pending_vote_return_is_shown_but_blocks_no_restart() {
 }
 
 #[test]
-fn a_removal_names_no_healthy_voter() {
+fn a_removal_does_not_list_healthy_voters_as_awaited() {
     let mut members = voters(4);
     members[2].role = MemberRole::Leaving;
     members[3].role = MemberRole::Learner;
@@ -114,7 +114,7 @@ fn a_removal_names_no_healthy_voter() {
 }
 
 #[test]
-fn a_leader_that_hangs_does_not_repeat_its_last_health() {
+fn a_hung_leader_does_not_report_stale_health() {
     let with = |leader, due| {
         let replica = replica::Status { leader: Some(NodeId(leader)), ..Default::default() };
         is_current(

@@ -115,7 +115,7 @@ mod tests {
     }
 
     #[test]
-    fn a_server_that_is_cut_off_says_so() {
+    fn a_partitioned_server_reports_that_it_is_cut_off() {
         let [own, other] = [1, 2].map(|node| answer(node, 8, [&[1, 2, 3], &[]]));
         let explain = |known: &[VoterSet]| VoterSet::explain(1, known).unwrap();
         let follows = |server: &VoterSet| VoterSet { leader: Some(3), ..server.clone() };
@@ -131,7 +131,7 @@ mod tests {
     }
 
     #[test]
-    fn all_initial_members_must_run_before_a_cluster_begins() {
+    fn all_initial_members_must_be_running_to_bootstrap_a_cluster() {
         assert_eq!(missing(&[2, 3].map(|node| answer(node, 1, [&[1, 2, 3], &[]]))).unwrap(), "server 1");
     }
 }

@@ -351,7 +351,7 @@ mod tests {
     }
 
     #[test]
-    fn a_reply_must_fit_into_the_memory_of_the_clients() {
+    fn a_reply_must_fit_in_the_client_memory_budget() {
         let reads = vec![(Ticket(1 << 32), read_of(18, 1 << 20)), (Ticket(2 << 32), read_of(16, 1 << 20))];
         let Executed { answers, .. } = execute(&MemStore::new(), reads, &records(10));
         let too_large = Answer::Reply(pontoon_kv::Reply::from(pontoon_kv::CommandError::REPLY_TOO_LARGE));
@@ -359,7 +359,7 @@ mod tests {
     }
 
     #[test]
-    fn a_reply_that_exceeds_reduced_bounds_is_left() {
+    fn a_read_whose_reply_exceeds_reduced_bounds_is_handed_off() {
         let replies = ReplyBounds { one_bytes_max: 16 << 20, job_bytes_max: u64::MAX, is_reduced: false };
         let large = read_of(18, 1 << 20);
         for (read, left) in [(read_of(16, 1 << 20), 0), (large.clone(), 1), (Command::batch(vec![large]), 1)]
@@ -385,14 +385,14 @@ mod tests {
     }
 
     #[test]
-    fn a_long_read_and_those_behind_it_are_left() {
+    fn a_long_read_and_those_behind_it_are_handed_off() {
         assert_eq!(execute_mgets(&[(1, 6), (1, 5), (2, 10), (1, 1)]), (vec![0, 2], vec![1, 3]));
     }
 
     /// Before reads had a deadline, a script that called `KEYS` in a loop could keep the thread
     /// busy forever.
     #[test]
-    fn a_read_whose_time_is_over_is_given_up() {
+    fn a_read_past_its_deadline_is_abandoned() {
         let script = ["EVAL_RO", "while true do redis.call('KEYS', 'k') end", "0"].map(Bytes::from);
         let script = Command::parse(Database::default(), &script).expect("a read");
         let reads = vec![(Ticket(1), script), (Ticket(2), Command::get("k"))];
@@ -415,7 +415,7 @@ mod tests {
     }
 
     #[test]
-    fn reads_of_several_keys_are_left_after_some_time() {
+    fn multi_key_reads_are_handed_off_after_a_time_limit() {
         let reads = vec![
             (Ticket(1 << 32), Command::get("k")),
             (Ticket(1 << 32 | 1), Command::mget(["k", "l"].map(Bytes::from))),
@@ -429,14 +429,14 @@ mod tests {
     }
 
     #[test]
-    fn the_reads_of_a_connection_share_its_time() {
+    fn reads_on_one_connection_share_its_time_budget() {
         let reads = [1 << 32, 1 << 32 | 1, 2 << 32].map(|id| (Ticket(id), Command::get("k")));
         let bounds = ReadBounds { time_max: Duration::ZERO, ..records(10) };
         assert_eq!(execute(&MemStore::new(), reads.to_vec(), &bounds).left, reads[1..2]);
     }
 
     #[test]
-    fn a_long_vector_search_is_left_before_it_reads_a_vector() {
+    fn a_long_vector_search_is_handed_off_before_it_reads_a_vector() {
         let (store, bounds) = (MemStore::new(), records(10));
         let read = |count| {
             Bounded::new(&store, 0, &bounds).vectors(&vec![ValueId(1); count], 2 * CHUNK_BYTES, &mut |_| {})
@@ -445,7 +445,7 @@ mod tests {
     }
 
     #[test]
-    fn corruption_that_a_read_finds_is_reported() {
+    fn corruption_found_by_a_read_is_reported() {
         let reads = vec![(Ticket(1), Command::get("k"))];
         let Executed { answers, corruption, .. } = execute(&head_without_chunks(), reads, &records(10));
         assert!(matches!(answers[..], [(_, Answer::Reply(pontoon_kv::Reply::Error(_)))]), "{answers:?}");
@@ -456,7 +456,7 @@ mod tests {
     }
 
     #[test]
-    fn a_slow_read_of_one_key_is_left_before_its_next_record() {
+    fn a_slow_single_key_read_is_handed_off_before_its_next_record() {
         let reads = vec![(Ticket(1), Command::get("k"))];
         let bounds = ReadBounds { time_max: Duration::ZERO, ..records(10) };
         assert_eq!(execute(&head_without_chunks(), reads, &bounds).left.len(), 1);

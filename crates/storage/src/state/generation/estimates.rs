@@ -89,7 +89,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_wide_range_comes_after_those_inside_of_it() {
+    fn a_wide_range_comes_after_the_ranges_it_contains() {
         let dead = |first: u8, last: u8| Estimate {
             keys: KeyRange::new((vec![1, first].into(), vec![1, last].into())),
             bytes: 100,

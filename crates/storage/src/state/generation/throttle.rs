@@ -137,7 +137,7 @@ mod tests {
     use crate::state::StateOptions;
 
     #[test]
-    fn the_pauses_outlast_a_compaction_of_a_minute() {
+    fn the_pauses_outlast_a_one_minute_compaction() {
         let memtable_bytes = StateOptions::default().memtable_bytes;
         let times: Vec<_> =
             (0..LEVEL0_RUNS_MAX).map(|runs| pause_for_compactions(runs, memtable_bytes)).collect();

@@ -275,7 +275,7 @@ mod tests {
     }
 
     #[test]
-    fn a_search_of_a_leaf_finds_keys_of_any_length() {
+    fn a_leaf_search_finds_keys_of_any_length() {
         for_seeds(0..500, |seed| {
             let rng = &mut Rng::new(seed);
             let (mut keys, is_sorted, mut page) = (random_keys(rng), rng.one_in(2), vec![0]);
@@ -301,7 +301,7 @@ mod tests {
     }
 
     #[test]
-    fn a_search_of_an_inner_page_finds_keys_and_positions() {
+    fn an_inner_page_search_finds_keys_and_positions() {
         for_seeds(0..500, |seed| {
             let rng = &mut Rng::new(seed);
             let (keys, mut page) = (random_keys(rng), vec![1]);
