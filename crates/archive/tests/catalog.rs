@@ -1,11 +1,11 @@
-//! The moments that a list of objects can restore, and those that retention keeps.
+//! The restore points that a set of objects provides, and which of them retention keeps.
 
 use pontoon_archive::rules::{
     Catalog, Fit, Kind, Moment, Object, Refusal, Retention, Target, Timeline, Timelines,
 };
 use pontoon_kv::{ClusterTime, Index};
 
-/// Entry N has the time 10 × N.
+/// Entry N has timestamp 10 × N.
 fn moment(index: u64) -> Moment {
     Moment { index: Index(index), unix_ms: 10 * index, ..Moment::default() }
 }
@@ -51,7 +51,7 @@ fn only_times_within_a_restore_window_can_be_restored() {
     for index in 0..=40 {
         let is_inside = windows.iter().any(|window| window.contains(&index));
         assert_eq!(catalog.plan(Target::Before(Index(index + 1))).is_ok(), is_inside, "entry {index}");
-        // Nothing tells when entry 21 came.
+        // There is no way to tell when entry 21 was written.
         assert_eq!(
             catalog.plan(Target::Until(10 * index + 5)).is_ok(),
             is_inside && index != 20,
@@ -192,7 +192,7 @@ fn a_time_skipped_by_a_clock_jump_has_not_occurred() {
     }
 }
 
-/// The object of a second history, whose entries came this much later.
+/// The same object in a forked history, whose entries were written this much later.
 fn forked(object: Object, timeline: u32, later_ms: u64) -> Object {
     let shift = |moment: Moment| Moment { unix_ms: moment.unix_ms + later_ms, ..moment };
     Object { timeline: Timeline(timeline), first: shift(object.first), last: shift(object.last), ..object }

@@ -1,4 +1,4 @@
-//! The places where the log is cut into segments, and their compression.
+//! Segment boundaries and compression.
 
 use pontoon_archive::{
     compression::{compress, decompress},
@@ -66,7 +66,7 @@ fn only_one_whole_frame_is_decompressed() {
     }
 }
 
-/// The entries `first` to `last` of a history whose times differ from `fork` on.
+/// Entries `first` to `last` of a history whose timestamps diverge at `fork`.
 fn segment(first: u64, last: u64, fork: u64) -> Segment {
     let clock = |index| ClusterTime(1_000 * index + u64::from(index >= fork));
     let mut cutter = Cutter::new(Moment::new(Index(first - 1), Term(1), clock(first - 1), 0), usize::MAX);

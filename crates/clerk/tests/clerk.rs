@@ -13,7 +13,7 @@ fn clerk_of(servers: &[&fake::Server]) -> Clerk {
         .expect("good options")
 }
 
-/// Starts a cluster of one server, and a Clerk for it.
+/// Starts a single-server cluster and a Clerk for it.
 async fn with_one_server() -> (Cluster, fake::Server, Clerk) {
     let cluster = Cluster::new();
     let server = cluster.serve().await;
@@ -96,7 +96,7 @@ async fn a_killed_server_is_detected_without_a_timeout() {
     let cluster = Cluster::new();
     let (one, two) = (cluster.serve().await, cluster.serve().await);
     let servers = [one.address.clone(), two.address.clone()];
-    // No timeout ends within this test.
+    // No timeout can expire during this test.
     let (deadline, hedge_after) = (Duration::from_secs(3600), Duration::from_secs(3600));
     let options = ClerkOptions { deadline, hedge_after, ..ClerkOptions::new(servers) };
     let clerk = Clerk::connect(options).expect("good options");

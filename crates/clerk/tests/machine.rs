@@ -135,7 +135,7 @@ fn an_unsent_or_refused_write_ends_as_not_executed() {
 
 #[test]
 fn a_write_that_may_have_run_ends_as_unknown() {
-    // The connection is lost, the server says so, or no reply comes.
+    // Either the connection is lost, the server reports an unknown outcome, or no reply arrives.
     for end in [
         Script::lost as fn(&mut Script, &str) -> Vec<String>,
         |script, a| script.error(a, "UNKNOWN"),

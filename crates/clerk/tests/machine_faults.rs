@@ -1,4 +1,4 @@
-//! The machine on a hostile network: the outcomes that it reports are true.
+//! Checks that the machine reports accurate outcomes on a hostile network.
 //!
 //! The servers are a model of the exactly-once rules: sessions, windows and recorded replies. An
 //! attempt without a definite reply may be executed now, much later, or never.
@@ -85,7 +85,7 @@ struct Cluster {
     next_sid: u64,
     /// Number of executions of each call.
     executed: BTreeMap<u64, u64>,
-    /// Unknown calls that ended before the start of a call that has a result.
+    /// Calls with an unknown outcome that ended before a successful call started.
     over: BTreeSet<u64>,
     joined: u64,
     stale: u64,
@@ -258,7 +258,7 @@ impl World {
         }
     }
 
-    /// Ends a connection. Requests on the way may still arrive.
+    /// Closes a connection. Requests in flight may still arrive.
     fn cut(&mut self, connection: ConnectionId) {
         if let Some(line) = self.connections.remove(&connection) {
             self.limbo.extend(line.requests.into_iter().filter(|words| words[0] == "ONCE"));
@@ -326,7 +326,7 @@ impl World {
         self.step(Input::Reply(connection, reply));
     }
 
-    /// Executes or loses one of the attempts in limbo, now and then.
+    /// Occasionally executes or drops one of the attempts in limbo.
     fn late_attempts(&mut self, one_in: u64) {
         if !self.limbo.is_empty() && self.random.below(one_in) == 0 {
             let at = self.random.below(self.limbo.len() as u64) as usize;

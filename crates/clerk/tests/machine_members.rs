@@ -16,7 +16,7 @@ fn members(members: &[(i64, &str)]) -> Reply {
     Reply::Array(members.iter().map(row).collect())
 }
 
-/// A machine that was given server a:1, and has got this list of members from it.
+/// A machine that was seeded with server a:1 and has received this member list from it.
 fn script_with(reply: Reply) -> Script {
     let given = vec!["a:1".to_string()];
     let mut script = Script::new(ClerkOptions { servers: given, members_max: 32, ..options() }, 0);
@@ -24,7 +24,7 @@ fn script_with(reply: Reply) -> Script {
     script
 }
 
-/// Makes a call on a:1, before which the machine asks for the members.
+/// Makes a call on a:1, which the machine precedes with a member list request.
 fn list(script: &mut Script, call: u64, reply: Reply) {
     assert_eq!(script.read(call, "GET k"), ["a:1 < PONTOON MEMBERS", "a:1 < GET k"]);
     assert_eq!(script.reply("a:1", reply), NOTHING);

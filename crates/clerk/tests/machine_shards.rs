@@ -19,7 +19,7 @@ fn two_shards(own: u16) -> Reply {
     Shards { own: shard(own), map }.to_reply()
 }
 
-/// A machine that was given this server, and may learn others.
+/// A machine that is seeded with this server and may discover others.
 fn given(server: &str) -> Script {
     Script::new(ClerkOptions { servers: vec![server.to_string()], members_max: 32, ..options() }, 0)
 }
@@ -29,7 +29,7 @@ fn split(script: &mut Script) {
     script.set(&["x:1"], Listener::OfShard(8192, 16_383));
 }
 
-/// A machine that has opened session 7 on a:1, and sent `INCR foo`. Then the shard has split.
+/// A machine that opened session 7 on a:1 and sent `INCR foo` just before the shard split.
 fn write_before_a_split() -> Script {
     let mut script = given("a:1");
     assert_eq!(script.write(1, "INCR foo"), ["a:1 < PONTOON MEMBERS", "a:1 < SESSION OPEN"]);
@@ -39,7 +39,7 @@ fn write_before_a_split() -> Script {
     script
 }
 
-/// Goes on from [`write_before_a_split`]: the reply is lost, and the machine learns the new map
+/// Continues from [`write_before_a_split`]: the reply is lost, and the machine learns the new map
 /// during the pause before a third attempt. That attempt is in flight.
 fn unknown_write_and_new_map() -> Script {
     let mut script = write_before_a_split();

@@ -1,4 +1,4 @@
-//! Backups of running clusters, and new clusters that begin with old data.
+//! Backups of running clusters, and new clusters bootstrapped from old data.
 
 use std::{
     fs,
@@ -30,7 +30,7 @@ fn fail(args: &[&str]) -> String {
     ended.stderr
 }
 
-/// A client that counts up, ten times a second.
+/// A client that increments a counter ten times a second.
 struct Load {
     acknowledged: Arc<AtomicU64>,
     stop: Arc<AtomicBool>,
@@ -88,7 +88,7 @@ fn a_backup_under_load_is_consistent_with_its_log_entry() {
     let load = Load::start(cluster.port(1));
     wait_until("the load begins", || load.acknowledged() > 0);
 
-    // A digest of the same entry as the backup takes a few attempts.
+    // Getting a digest at the same entry as the backup can take a few attempts.
     let mut acknowledged = 0;
     let hash = eventually(|| {
         acknowledged = load.acknowledged();
@@ -102,7 +102,7 @@ fn a_backup_under_load_is_consistent_with_its_log_entry() {
     });
     hash.expect("a backup has the hash of its entry");
 
-    // A backup that nobody reads stays open, because it's larger than the buffers of a socket.
+    // A backup that nobody reads stays open, because it's larger than the socket buffers.
     assert!(fs::metadata(file).unwrap().len() > 12 << 20);
     let mut unread = cluster.connect(1);
     let first = unread.call(&["PONTOON", "BACKUP"]);
@@ -174,7 +174,7 @@ fn regular_backups_replace_the_oldest_ones() {
     assert_eq!(left, [Path::new(written.trim_end())]);
     assert!(succeed(&["verify", written.trim_end()]).starts_with("intact"));
 
-    // All servers know that there was a backup, also after a restart.
+    // All servers remember the backup, even after a restart.
     cluster.kill_all();
     cluster.restart_all();
     for id in cluster.ids() {
@@ -269,7 +269,7 @@ fn backing_up_a_survivor_requires_accepting_data_loss() {
     let (file, data) = (cluster.path("a.backup"), cluster.path("restored"));
     let [file, data] = [&file, &data].map(|path| path.to_str().unwrap());
     let backup = ["backup", file, "--servers", &cluster.address(1), "--accept-loss"];
-    // On a busy machine, a command may miss the moments in which the port is open.
+    // On a busy machine, a command may miss the brief periods when the port is open.
     let refusal =
         eventually(|| Some(fail(&backup[..4])).filter(|error| !error.contains("connection refused")));
     let refusal = refusal.expect("the command reaches the server");

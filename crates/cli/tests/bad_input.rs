@@ -15,7 +15,7 @@ use crate::support::{self, free_ports};
 fn serve_refusal(args: &[&str]) -> String {
     let dir = tempfile::tempdir().unwrap();
     let data = dir.path().join("data");
-    // If the server starts nevertheless, it stops immediately, because its stdin is empty.
+    // If the server starts anyway, it stops immediately, because its stdin is empty.
     let serve = ["serve", "--stop-on-stdin-eof", "--data", data.to_str().unwrap()];
     let message = refusal(pontoon(&serve).args(args));
     assert_absent(&data);
@@ -294,7 +294,7 @@ fn the_defaults_in_the_help_match_the_server() {
     }
 }
 
-/// Returns a free port. The one before it is free for the proxy of `pontoon up`.
+/// Returns a free port. The preceding port is also free, for the proxy that `pontoon up` starts.
 fn free_port() -> u16 {
     free_ports(2) + 1
 }

@@ -16,7 +16,7 @@ fn report(cluster: &Cluster, flags: &str) -> Value {
     serde_json::from_str(&ended.stdout).unwrap()
 }
 
-/// Checks the numbers of a run without faults against each other.
+/// Checks that the figures from a fault-free run are consistent with each other.
 fn assert_consistent(report: &Value) {
     let number = |name: &str| report[name].as_f64().unwrap_or_else(|| panic!("no {name} in {report}"));
     let operations = number("operations");

@@ -1,4 +1,4 @@
-//! The Clerk with server processes: any command takes effect once, and each error tells the truth.
+//! The Clerk against real servers: every command takes effect once, and every error is accurate.
 
 use std::{
     io::{self, Read, Write},
@@ -21,7 +21,7 @@ fn clerk(servers: Vec<String>) -> Clerk {
     Clerk::connect(ClerkOptions { deadline, members_max: 0, ..ClerkOptions::new(servers) }).unwrap()
 }
 
-/// A proxy that can lose the replies of one server.
+/// A proxy that can drop one server's replies.
 #[derive(Default)]
 struct Proxy {
     /// Port of the server for new connections.
@@ -31,7 +31,7 @@ struct Proxy {
 }
 
 impl Proxy {
-    /// Starts to accept connections, and returns the address.
+    /// Starts accepting connections and returns the address.
     fn start(self: Arc<Proxy>) -> String {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let address = listener.local_addr().unwrap().to_string();
@@ -198,7 +198,7 @@ async fn typed_calls_and_conditions_behave_as_in_redis() {
 /// The Clerk can't depend on the registry, so it has its own lists of names.
 #[tokio::test]
 async fn the_clerk_knows_which_commands_write_wait_or_run_scripts() {
-    // This user can't open a session. So only commands that the Clerk sends as reads can arrive.
+    // This user can't open a session, so only commands that the Clerk sends as reads can arrive.
     let cluster = Cluster::start(1, &[]);
     let rules = ["ACL", "SETUSER", "ann", "on", ">secret", "~*", "&*", "+@all", "-session"];
     assert_eq!(cluster.connect(1).call(&rules), Reply::Ok);

@@ -1,10 +1,10 @@
-//! Clients that wait on one server for those of another, and questions about the clients of all.
+//! Clients that wait for a client on another server, and cluster-wide client queries.
 
 use pontoon_resp::Reply;
 
 use crate::support::{Cluster, Connection, array, bulk, eventually, text, wait_until};
 
-/// One of two voters is never out of service, so it closes no connection.
+/// With only two voters, neither goes out of service, so no connections are closed.
 #[test]
 fn a_server_that_cannot_serve_reads_flushes_client_caches() {
     let mut cluster = Cluster::start(2, &["--request-timeout", "1s"]);

@@ -6,7 +6,7 @@ use pontoon_resp::Reply;
 
 use crate::support::{Cluster, array, bulk, eventually, http_get, text, wait_until};
 
-/// The ports that a server names in `CLUSTER SLOTS`, that of the master first.
+/// The ports that a server lists in `CLUSTER SLOTS`, starting with the master's.
 fn ports(cluster: &Cluster, id: usize) -> Option<Vec<u16>> {
     let Reply::Array(ranges) = cluster.connect(id).try_call(&["CLUSTER", "SLOTS"])? else { return None };
     let [Reply::Array(range)] = &ranges[..] else { panic!("not one range: {ranges:?}") };
@@ -131,7 +131,7 @@ fn a_strict_server_redirects_its_clients_before_it_stops() {
     assert!(client.error_of("GET a").starts_with("CLUSTERDOWN not executed"));
 }
 
-/// The tag `{b}` has the slot 3300, and `{a}` has 15495.
+/// The tag `{b}` hashes to slot 3300, and `{a}` to 15495.
 #[test]
 fn blocked_clients_learn_that_their_slot_has_moved() {
     let mut cluster = Cluster::start_some(1, 2, &["--cluster-mode", "strict"]);

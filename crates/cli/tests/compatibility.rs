@@ -1,9 +1,9 @@
-//! Each version reads the data of earlier ones.
+//! Every version can read the data written by earlier versions.
 //!
-//! `compatibility/<level>.tgz` has a data directory, a backup and an archive of the version that
-//! introduced this feature level. `<level>-shards.tgz` has the same from a cluster that has split,
-//! and its archive is encrypted. `PONTOON_UPDATE=1 cargo test -p pontoon-cli compatibility::`
-//! writes the samples of a new level. Those of a released version never change.
+//! `compatibility/<level>.tgz` contains a data directory, a backup and an archive from the version
+//! that introduced this feature level. `<level>-shards.tgz` has the same from a cluster that has
+//! split, and its archive is encrypted. `PONTOON_UPDATE=1 cargo test -p pontoon-cli
+//! compatibility::` writes the samples of a new level. A released version's samples never change.
 
 use std::{fs, path::Path, process::Command};
 
@@ -18,7 +18,8 @@ use crate::support::{Connection, Ended, Process, SingleServer, array, bulk, pont
 
 const PONTOON: &str = env!("CARGO_BIN_EXE_pontoon");
 
-/// Commands that write values of all types, and reads of them. Tabs don't separate arguments.
+/// Commands that write values of all types, and commands that read them back. Tabs don't separate
+/// arguments.
 const VALUES: [(&str, &str); 29] = [
     ("SET string text", "GET string"),
     ("SETRANGE long 9000 end", "GETRANGE long 8999 -1"),
@@ -82,7 +83,7 @@ fn assert_level(server: &SingleServer, level: FeatureLevel) {
     assert!(info.contains(&format!("raft_feature_level:{level}\r")), "{info}");
 }
 
-/// Returns each read with its reply in RESP, which outlasts the names of our types.
+/// Returns each read with its reply in RESP, which stays stable even if we rename our types.
 fn replies(server: &SingleServer, level: FeatureLevel) -> String {
     let line = |read| {
         let mut reply = BytesMut::new();
@@ -104,7 +105,7 @@ fn run(program: &str, args: &[&str], directory: &Path) {
     Ended::of(Command::new(program).args(args).current_dir(directory)).expect(0, &[]);
 }
 
-/// Unpacks the sample of each known level. `write` fills a directory with that of a new level.
+/// Unpacks the sample for each known level. `write` generates the sample for a new level.
 fn samples(suffix: &str, write: fn(&Path)) -> Vec<(FeatureLevel, TempDir)> {
     let file = |level| format!("{}/tests/compatibility/{level}{suffix}.tgz", env!("CARGO_MANIFEST_DIR"));
     let newest = file(Levels::KNOWN.highest.0);
@@ -125,7 +126,8 @@ fn write_one_shard(directory: &Path) {
     let first = tempfile::tempdir().unwrap();
     let server = SingleServer::start(first.path(), &[]);
     let address = format!("127.0.0.1:{}", server.port);
-    // The archive has all values in its log, so a later version must execute these commands alike.
+    // The archive's log contains all values, so later versions must execute these commands
+    // identically.
     let archiver =
         Process::spawn(pontoon(&["archive", "archive", "--servers", &address]).current_dir(directory));
     wait_until("the archive has a base", || !history(&[], directory).is_empty());
@@ -149,11 +151,11 @@ fn write_one_shard(directory: &Path) {
     server.stop();
 }
 
-/// The backup has the records of shards in its state. The logs and the archive have the split.
+/// The backup's state contains the shard records, and the logs and archive contain the split.
 fn write_two_shards(directory: &Path) {
     let tool = |line: &str| run(PONTOON, &words(line), directory);
     let spawn = |line: &str| Process::spawn(pontoon(&words(line)).current_dir(directory));
-    // The shards keep calling each other at these ports, which no other test has.
+    // The shards keep dialing each other on these ports, which no other test uses.
     let servers = "--servers 127.0.0.1:7771";
     let _parent = spawn("serve --data data/shard-0 --listen 127.0.0.1:7771 --peer-listen 127.0.0.1:8771");
     tool(&format!("wait {servers}"));

@@ -133,7 +133,7 @@ fn the_console_sets_strict_headers_and_checks_the_host_name() {
     assert_eq!(["db.example:9001", "127.0.0.1"].map(|host| status(host, "/api/overview")), [200, 200]);
     let form = browser.request("/api/keys", Some(&json!({}))).replace("application/json", "text/plain");
     assert_eq!(Response::of(browser.socket(), &form).status, 404, "a form of another site gets nothing");
-    // With its frame of ten bytes, this body is one byte too long.
+    // With its ten bytes of framing, this body is one byte too long.
     assert_eq!(browser.post("/api/key", json!({ "key": "k".repeat((512 << 10) - 9) })).status, 413);
 }
 

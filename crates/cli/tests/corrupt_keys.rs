@@ -17,8 +17,8 @@ fn expect(cluster: &Cluster, line: &str, succeeds: bool, text: &str) -> String {
     ended.text()
 }
 
-/// Returns three stopped servers without data. Their directory has the file `backup`, with the long
-/// strings `good` and `bad`, after `tamper` has changed its records.
+/// Returns three stopped servers without data. Their directory contains the file `backup`, with the
+/// long strings `good` and `bad`, after `tamper` has changed its records.
 fn with_backup(tamper: impl FnOnce(&mut MemStore)) -> Cluster {
     let mut cluster = Cluster::start_some(1, 3, &[]);
     for key in ["good", "bad"] {
@@ -98,7 +98,7 @@ fn a_corrupt_key_is_reported_and_other_keys_keep_working() {
 /// Follows `docs/operations/request-stops-servers.md`.
 #[test]
 fn a_request_that_stops_all_servers_is_skipped() {
-    // Each new script reads the directory of evaluated scripts, which is no key's value.
+    // Each new script reads the directory of evaluated scripts, which doesn't belong to any key.
     let mut cluster = with_backup(|store| store.tamper(b"\x06\x09eval"[..].into(), Some("x".into())));
     expect(&cluster, "restore backup --data data-1", true, "");
     begin(&mut cluster);

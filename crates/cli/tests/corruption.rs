@@ -28,7 +28,7 @@ async fn cluster_with_a_follower_down() -> (Cluster, Clerk, usize) {
         wait_until("the state is flushed", || !tables(&cluster.data(down)).is_empty());
         down
     });
-    // The comparison of states flushed everything. These keys are only in the follower's log.
+    // Comparing states flushed everything, so these keys are only in the follower's log.
     for n in 300..309 {
         clerk.put(key(n), value(n)).await.unwrap();
     }
@@ -64,7 +64,7 @@ async fn a_server_with_corrupt_files_starts_once_they_are_restored() {
     let data = cluster.data(down);
     let version = fs::read(generation(&data).join("current")).unwrap()[0];
     let manifest = generation(&data).join(format!("v{version}"));
-    // The log is corrupt in its first batch. Later ones prove that this batch was durable.
+    // Corrupt the log's first batch. The later batches prove that it was durable.
     let log = files(&data.join("log"), ".raftlog").pop().unwrap();
     for (file, offset) in
         [(log, 100), (data.join("identity"), 20), (data.join("state/1/CURRENT"), 20), (manifest, 50)]
@@ -130,8 +130,8 @@ async fn corruption_at_the_end_of_the_log_stops_the_server() {
     let bytes = fs::read(&log).unwrap();
     flip(&log, bytes.windows(8).rposition(|part| part == b"309-309-").unwrap());
     cluster.restart(down);
-    // Recovery takes the corruption for an unfinished write and removes it. Then the leader
-    // mentions an entry that the server has acknowledged and no longer has.
+    // Recovery mistakes the corruption for a torn write and removes it. Then the leader refers to
+    // an entry that the server has acknowledged and no longer has.
     assert!(!block_in_place(|| cluster.await_end(down)).success());
     clerk.put("meanwhile", "1").await.expect("the other servers continue");
 }

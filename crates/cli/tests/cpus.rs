@@ -1,7 +1,7 @@
 //! Members compute the same bytes, even on different CPUs.
 //!
-//! `testing/arm` sets `PONTOON_OTHER_BINARY` to the command that runs an ARM program under qemu.
-//! Without that variable, all members run the same program.
+//! `testing/arm` sets `PONTOON_OTHER_BINARY` to the command that runs an ARM binary under qemu.
+//! Without that variable, all members run the same binary.
 
 #![expect(clippy::print_stdout, reason = "the digests are the result of `testing/arm`")]
 
@@ -13,7 +13,8 @@ use pontoon_swarm::{Generator, Rng, Shape, Target, seeds};
 
 use crate::support::{Cluster, Connection};
 
-/// The start of each script. `keep` stores the bits and texts of numbers, also within replies.
+/// The prelude of each script. `keep` stores numbers as both bits and text, including numbers
+/// nested in replies.
 const KEEP: &str = "
 local function keep(...)
     for _, value in ipairs{...} do
@@ -89,7 +90,7 @@ fn members_compute_byte_identical_state() {
     }
 }
 
-/// Runs a script with random coordinates and the number of the round.
+/// Runs a script with random coordinates and the round number.
 fn run_script(client: &mut Connection, script: &str) {
     let mut rng = Rng::new(1);
     for round in 1..=NUMBERS {

@@ -49,7 +49,7 @@ async fn no_write_is_lost_when_all_servers_are_killed_under_load() {
     block_in_place(|| cluster.assert_states_equal());
 }
 
-/// After a restart, a server repeats all work since the last flush.
+/// After a restart, a server replays all work since the last flush.
 #[test]
 fn the_state_is_flushed_after_a_few_seconds_of_work() {
     let cluster = Cluster::start(1, &[]);
@@ -124,7 +124,7 @@ async fn the_median_outage_after_a_leader_crash_is_short() {
         ms(median),
         ms(max)
     );
-    // An election waits for several writes to the disks.
+    // An election waits for several disk writes.
     let limit = Duration::from_secs(1) + 10 * writes[writes.len() / 2];
     assert!(median < limit, "median outage {median:?} of {outages:?}, limit {limit:?}");
 }

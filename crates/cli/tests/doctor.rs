@@ -1,9 +1,10 @@
-//! `pontoon doctor` and `pontoon slow`. A busy machine may have further problems, so these tests
-//! look only for the planted one.
+//! `pontoon doctor` and `pontoon slow`. A busy machine may have other problems, so these tests look
+//! only for the planted one.
 
 use crate::support::{Cluster, eventually, wait_until};
 
-/// Writes at server `at`, until the command's output at server `asked` has a line with all parts.
+/// Writes to server `at` until the command's output on server `asked` has a line containing all
+/// parts.
 fn await_line(cluster: &Cluster, [at, asked]: [usize; 2], command: &str, parts: &[&str]) -> i32 {
     let found = eventually(|| {
         cluster.connect(at).try_call(&["SET", &format!("cart:{at}"), "x"]);
@@ -29,7 +30,8 @@ fn slow_disks_are_reported_with_their_servers() {
     cluster.await_leader();
     assert_eq!(await_line(&cluster, [1, 1], "doctor", &["Server 3 has a slow disk"]), 1);
     await_line(&cluster, [1, 2], "status", &["Server 3 has a slow disk"]);
-    // Each majority has a slow disk. A server blames its own, or finds those of the others.
+    // Every majority includes a slow disk, so a server blames either its own disk or its peers'
+    // disks.
     await_line(&cluster, [2, 1], "slow", &["SET cart:2 x: ", "ms fsync on server 2"]);
     await_line(&cluster, [1, 3], "slow", &["SET cart:1 x: ", "ms fsync on servers 2 and 3"]);
 }
@@ -42,7 +44,7 @@ fn a_crash_and_its_election_are_reported_but_not_a_clean_stop() {
     assert!(cluster.terminate(stopped).0.success());
     cluster.restart(stopped);
     cluster.await_caught_up(stopped);
-    // An election is a change between two samples.
+    // An election is detected as a change between two samples.
     let has_samples = || {
         let report = format!("{:?}", cluster.connect(asked).call(&["PONTOON", "DOCTOR"]));
         (3..100).any(|seconds| report.contains(&format!("seconds\\\":{seconds},")))

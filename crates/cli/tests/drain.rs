@@ -1,4 +1,4 @@
-//! `pontoon drain`: servers stop one after the other, and clients continue.
+//! `pontoon drain`: servers stop one at a time while clients keep working.
 
 use std::{
     io::{BufRead, BufReader, Read, Write},
@@ -20,7 +20,7 @@ fn drain(cluster: &Cluster, id: usize, timeout: &str) -> Ended {
     cluster.run(&["drain", &id.to_string(), "--timeout", timeout])
 }
 
-/// Counts up at one server, and at the next one when that one stops. Returns the last count.
+/// Increments a counter on one server, moving to the next when it stops. Returns the last count.
 fn count(ports: &[u16], client: usize, stop: &AtomicBool) -> i64 {
     let (key, mut counted, mut server) = (format!("count-{client}"), 0, client);
     while !stop.load(Ordering::Relaxed) {
@@ -148,7 +148,7 @@ fn a_hung_server_does_not_keep_others_from_answering() {
     run(&["config", "--timeout", "6s", "--servers", &servers]).expect(0, &[]);
 }
 
-/// A server with TLS does that if it has too many clients.
+/// A server with TLS refuses connections this way when it has too many clients.
 #[test]
 fn a_refused_connection_does_not_prove_that_a_server_stopped() {
     let _watchdog = pontoon_watchdog::Watchdog::start();
@@ -179,7 +179,7 @@ fn a_refused_connection_does_not_prove_that_a_server_stopped() {
 #[test]
 fn a_dead_address_does_not_use_up_a_long_timeout() {
     let cluster = Cluster::start(1, &[]);
-    // Linux drops attempts to connect while a listener's queue is full.
+    // Linux drops connection attempts while a listener's queue is full.
     let gone = Socket::new(Domain::IPV4, Type::STREAM, None).unwrap();
     gone.bind(&SocketAddr::from(([127, 0, 0, 1], 0)).into()).unwrap();
     gone.listen(0).unwrap();
@@ -190,12 +190,12 @@ fn a_dead_address_does_not_use_up_a_long_timeout() {
     for command in [&["wait"][..], &["config", "key-bytes-max"]] {
         let started = Instant::now();
         run(&[command, &["--servers", &servers, "--timeout", "2m"]].concat()).expect(0, &[]);
-        // The share of each address would be 40 s.
+        // Splitting the timeout evenly would give each address 40 s.
         assert!(started.elapsed() < Duration::from_secs(30), "{command:?} took {:?}", started.elapsed());
     }
 }
 
-/// Each connection to the silent server stands for a wait of the command.
+/// Each connection to the silent server means that the command waited once.
 #[test]
 fn a_command_waits_only_once_for_a_silent_server() {
     let cluster = Cluster::start(1, &[]);

@@ -12,7 +12,7 @@ use pontoon_watchdog::tools;
 use crate::support::{Cluster, Connection, bulk, eventually, noise, tables, wait_until};
 
 const MIB: u64 = 1 << 20;
-/// Free space with which a server works normally.
+/// Enough free space for a server to work normally.
 const PLENTY: u64 = 4096 * MIB;
 const DECLINED_REWRITE: &str = "deleted data stays on the disk";
 
@@ -45,7 +45,7 @@ fn writes_resume_after_clients_delete_data() {
     set_free_space(&cluster, 1, 900 * MIB);
     await_reply(&cluster, 1, &["SET", "job", "1"], "DISKFULL");
     await_reply(&cluster, 1, &["PONTOON", "HEALTH"], "the disk on server 1 is nearly full");
-    // Writes return at 1,280 MiB, so 60 MiB must come from the deleted values.
+    // Writes resume at 1,280 MiB, so 60 MiB must come from the deleted values.
     set_free_space(&cluster, 1, 1220 * MIB);
     await_reply(&cluster, 1, &["FLUSHALL"], "Ok");
     await_reply(&cluster, 1, &["SET", "job", "1"], "Ok");
@@ -60,7 +60,7 @@ fn writes_resume_after_a_few_large_values_are_deleted() {
     for deleted in [0..40, 40..80] {
         set_free_space(&cluster, 1, 900 * MIB);
         await_reply(&cluster, 1, &["SET", "job", "1"], "DISKFULL");
-        // Writes return at 1,280 MiB, so 25 MiB must come from the deleted values.
+        // Writes resume at 1,280 MiB, so 25 MiB must come from the deleted values.
         set_free_space(&cluster, 1, 1255 * MIB);
         delete(&cluster, deleted.map(|number| format!("large{number}")));
         await_reply(&cluster, 1, &["SET", "job", "1"], "Ok");
@@ -87,7 +87,7 @@ fn deleting_long_keys_starts_no_rewrite_that_fills_the_disk() {
     let padding = noise(8_000);
     store_keys(&cluster, 9_000, &padding);
     await_tables(&cluster, 68 * MIB);
-    // The remaining keys have 46 MiB.
+    // The remaining keys take 46 MiB.
     set_free_space(&cluster, 1, 47 * MIB);
     delete(&cluster, (1..=3_000).map(|number| format!("{number}{padding}")));
     cluster.await_log(1, DECLINED_REWRITE);
@@ -191,7 +191,7 @@ fn await_tables(cluster: &Cluster, bytes_min: u64) {
 
 /// Stores values of 1 MiB.
 fn store_large_values(cluster: &Cluster, count: usize) {
-    // Tables compress each block by itself. So only the log gains from the repetition.
+    // Tables compress each block separately, so only the log benefits from the repetition.
     let value = noise(4096).repeat(256);
     for number in 0..count {
         await_reply(cluster, 1, &["SET", &format!("large{number}"), &value], "Ok");

@@ -1,4 +1,4 @@
-//! A hanging disk: the cluster continues without the server, and the server stops.
+//! A hung disk: the server stops, and the cluster continues without it.
 
 use std::{
     fs::{self, File},
@@ -18,7 +18,7 @@ fn a_leader_whose_disk_hangs_hands_over_and_stops() {
 
     let mut connections = cluster.ids().into_iter().map(|id| cluster.connect(id)).collect::<Vec<_>>();
     let hands_over = || {
-        // Clients of all servers are served meanwhile.
+        // Meanwhile, clients on all servers are still served.
         for connection in &mut connections {
             assert_eq!(connection.call(&["SET", "k", "v"]), Reply::Ok, "{}", cluster.logs());
         }

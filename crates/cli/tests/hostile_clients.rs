@@ -17,17 +17,18 @@ use pontoon_resp::Reply;
 
 use crate::support::{Cluster, Connection, eventually};
 
-/// Time for measurements under attack.
+/// How long to measure while under attack.
 const ATTACK: Duration = Duration::from_secs(4);
 
-/// A request's latency is measured in CPU time of its server, so that other programs on the
-/// machine don't count. This is the limit for the median of `PING`.
+/// A request's latency is measured in server CPU time, so that other processes on the machine don't
+/// count. This is the limit for the median of `PING`.
 const PING_MAX: Duration = Duration::from_millis(100);
 /// Limit for the median of `SET` on a follower, which needs the disks and the busy leader.
 const SET_MAX: Duration = Duration::from_millis(500);
 /// Limit for every request.
 const LONGEST_MAX: Duration = Duration::from_secs(4);
-/// Limit for the median in real time. A server that waits for a disk or a lock uses no CPU.
+/// Limit for the median in wall-clock time, because a server that waits for a disk or a lock uses
+/// no CPU.
 const WAIT_MAX: Duration = Duration::from_secs(2);
 
 /// All clients of a server may use 1 GiB of the 4 GiB (docs/limits.md). There's little data, so
@@ -77,7 +78,7 @@ fn hostile_clients_do_not_stop_others() {
         let clients = measured.map(|(connection, clock, request)| {
             scope.spawn(move || measure(connection, clock, request, stop))
         });
-        // By then, strangers hold all connections to the peer ports.
+        // By then, unauthenticated connections occupy every slot on the peer ports.
         thread::sleep(Duration::from_secs(1));
         cluster.kill(restarted);
         cluster.restart(restarted);
@@ -143,7 +144,7 @@ fn keep_busy(port: u16, stop: &AtomicBool) {
     while !stop.load(Ordering::Relaxed) && connection.send(&request).is_ok() {}
 }
 
-/// Repeats a request until `stop`. Returns the time that each took by this clock, and in real time.
+/// Repeats a request until `stop`. Returns each latency, by the given clock and in wall-clock time.
 fn measure(
     mut connection: Connection,
     clock: ClockId,

@@ -12,7 +12,7 @@ use crate::support::{Cluster, Connection, bulk, proxy::Proxy};
 const FLAGS: [&str; 4] =
     ["--request-timeout=2s", "--disk-timeout=3s", "--write-steps-max=67108864", "--election-ticks=40"];
 
-/// Calls as many commands as its argument says, and returns how often it has run.
+/// Calls the given number of commands, and returns how many times the script has run.
 const SCRIPT: &str =
     "for i = 1, ARGV[1] do redis.call('EXISTS', KEYS[1]) end return redis.call('INCR', KEYS[1])";
 

@@ -14,7 +14,7 @@ fn remove(cluster: &Cluster, member: usize, at: usize) {
     succeed(cluster, &["remove-server", &member.to_string(), "--yes"], at);
 }
 
-/// Runs a command of `pontoon` at this server.
+/// Runs a `pontoon` subcommand against this server.
 fn succeed(cluster: &Cluster, args: &[&str], at: usize) {
     let ended = cluster.run_at(at, &[args, &["--timeout", "1m"]].concat());
     assert_eq!(ended.code, 0, "{}\n{}", ended.stderr, cluster.logs());
@@ -139,7 +139,7 @@ fn two_members_that_lost_their_disks_form_no_second_cluster() {
     let mut cluster = Cluster::start(3, &[]);
     await_announcements(&cluster);
     assert_eq!(cluster.connect(1).call(&["SET", "key", "value"]), Reply::Ok);
-    // Server 1 is away, so nobody refuses the empty directories.
+    // Server 1 is down, so nobody refuses the empty directories.
     cluster.kill_all();
     for id in [2, 3] {
         cluster.delete_data(id);
@@ -167,7 +167,7 @@ fn the_secret_can_be_rotated_with_rolling_restarts() {
     }
 }
 
-/// As after the return of a virtual machine to an earlier state.
+/// This simulates rolling a virtual machine back to a snapshot.
 #[test]
 fn an_old_copy_of_a_data_directory_is_refused() {
     let mut cluster = Cluster::start(3, &[]);
@@ -220,7 +220,7 @@ fn any_server_can_transfer_leadership_to_any_other() {
     let [asked, next] = [1, 2].map(|distance| (leader + distance - 1) % 3 + 1);
     let leads = || {
         let leads = cluster.figure(next, "raft_leader") == Some(next as u64);
-        // The server asked may not know the leader yet, and a transfer ends after a while.
+        // The contacted server may not know the leader yet, and a transfer can time out.
         if !leads {
             cluster.connect(asked).call(&["PONTOON", "TRANSFER", &next.to_string()]);
         }

@@ -63,7 +63,7 @@ fn metrics_agree_with_client_side_counts() {
     assert!(metrics["process_cpu_seconds_total"] > 0.0 && metrics["process_resident_memory_bytes"] > 1e6);
 }
 
-/// The expiry is that of the certificate that expires first.
+/// The metric reports whichever certificate expires first.
 #[test]
 fn a_metric_reports_the_certificate_expiry() {
     let directory = tempfile::tempdir().unwrap();
@@ -123,7 +123,7 @@ fn promtool_accepts_the_metrics() {
     assert!(promtool.wait().unwrap().success(), "see its output above");
 }
 
-/// Names in the text of a file of `packaging`.
+/// The metric names that appear in a file under `packaging`.
 fn names_in(text: &str) -> BTreeSet<&str> {
     let words = text.split(|letter: char| !letter.is_ascii_alphanumeric() && letter != '_');
     let names = words.filter(|word| word.starts_with("pontoon_") || word.starts_with("process_"));

@@ -1,4 +1,4 @@
-//! Servers with a low limit of open files.
+//! Servers with a low open-file limit.
 
 use std::process::{Command, Stdio};
 

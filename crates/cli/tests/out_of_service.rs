@@ -1,4 +1,4 @@
-//! A server that can't serve sends its clients away, and operators still reach it.
+//! An out-of-service server disconnects its clients, but operators can still reach it.
 
 use std::io::ErrorKind;
 

@@ -68,7 +68,7 @@ fn a_peer_without_its_data_waits_for_a_majority_and_joins() {
     start(&mut cluster, 2, 3);
     cluster.await_log(1, "this member has no leader");
     assert!(!has_identity(&cluster, 1));
-    // The next process has another directory id. The earlier attempts must have left no proposal.
+    // The next process has a new directory id, so earlier attempts must not have left a proposal.
     cluster.kill(1);
     [1, 3].into_iter().for_each(|id| start(&mut cluster, id, 3));
     cluster.await_voters(2, &[2, 3, 4]);
@@ -81,7 +81,7 @@ fn a_majority_without_data_never_bootstraps_a_second_cluster() {
     cluster.kill(3);
     (1..=2).for_each(|id| lose(&mut cluster, id));
     (1..=2).for_each(|id| start(&mut cluster, id, 3));
-    // The two have heard of each other when only the third is missing.
+    // Once only the third is reported missing, the other two have found each other.
     let reason = format!("\"no answer from {}", peer_address(&cluster, 3));
     (1..=2).for_each(|id| cluster.await_log(id, &reason));
     start(&mut cluster, 3, 3);
@@ -114,7 +114,7 @@ fn restoring_on_every_server_yields_only_one_leader() {
         assert_eq!(cluster.await_end(2).code(), Some(1));
     }
     assert!(cluster.log(2).contains("on only one server"), "{}", cluster.logs());
-    // This server asks no other, as if the network were down.
+    // This server contacts no peers, as if the network were down.
     cluster.spawn(3, &[]);
     cluster.await_log(1, "detected a second cluster");
     cluster.kill(3);
@@ -138,7 +138,7 @@ fn additional_peers_join_and_outlive_all_initial_members() {
 #[test]
 fn a_stale_name_never_makes_a_peer_join_another_cluster() {
     let mut cluster = Cluster::start_some(1, 2, &[]);
-    // Server 1 advertises its IP address. So it isn't the server that this name stands for.
+    // Server 1 advertises its IP address, so this name doesn't identify it.
     start(&mut cluster, 2, 2);
     cluster.await_log(2, &format!("advertises 127.0.0.1:{}", cluster.peer_port(1)));
     assert!(!has_identity(&cluster, 2));

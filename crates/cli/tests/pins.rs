@@ -1,4 +1,4 @@
-//! Pinned databases with real processes. The keys `b` and `a` have the slots 3300 and 15495.
+//! Pinned databases with real processes. The keys `b` and `a` hash to slots 3300 and 15495.
 
 use std::collections::BTreeSet;
 
@@ -156,7 +156,7 @@ fn all_tools_route_a_pinned_database_to_its_shard() {
 /// or the proxy answers itself.
 #[test]
 fn strict_mode_and_two_shards_refuse_the_same_proxied_requests() {
-    /// These end the connection or the server, change its protocol, or wait.
+    /// These close the connection, stop the server, switch protocols or block.
     const LEFT_OUT: &str = "shutdown quit monitor client|reply client|pause wait waitaof pontoon import";
     let (one, two) = (start(&[]), start_pinned());
     one.run_at(1, &["pin", "0:9000"]).expect(0, &[]);

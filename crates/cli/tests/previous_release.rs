@@ -122,7 +122,7 @@ impl Deployment {
         Ended::of(command.current_dir(self.cluster.directory.path()))
     }
 
-    /// Checks that the old version can read all that the new version writes before the upgrade.
+    /// Checks that the old version can read everything the new version writes before the upgrade.
     fn check_ways_back(&mut self) {
         self.tool(NEW, "backup before").expect(0, &[]);
         self.tool(NEW, "restore before --data restored").expect(0, &[]);

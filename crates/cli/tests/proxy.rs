@@ -121,7 +121,7 @@ fn a_dump_that_fits_into_a_request_is_restored() {
         assert_eq!(client.ask("EXEC"), Reply::Array(vec![Reply::Integer(1), Reply::Ok]));
         assert_eq!(client.ask("HLEN copy"), Reply::Integer(2000));
         client.ask("DEL copy");
-        // Too long with its key, and too long by itself.
+        // One is too long only together with its key, and the other is too long by itself.
         for len in [(2 << 20) + 2000, 3 << 20] {
             let reply = restore(client, &vec![0; len]);
             assert!(matches!(&reply, Reply::Error(text) if text.contains("`pontoon import`")), "{reply:?}");
@@ -167,7 +167,7 @@ fn workers_and_subscribers_miss_nothing() {
     }
     other.ask("LPUSH jobs first second");
     assert_eq!(worker.receive(), Some(Reply::Array(vec![bulk("jobs"), bulk("first")])));
-    // The old server still waits for the worker, but takes nothing.
+    // The worker is still blocked on the old server, which pops nothing for it.
     cluster.resume(id);
     cluster.await_caught_up(id);
     assert_eq!(worker.ask("BRPOP jobs 0"), Reply::Array(vec![bulk("jobs"), bulk("second")]));

@@ -11,7 +11,7 @@ use pontoon_resp::Reply;
 
 use crate::support::{Cluster, Connection, Process, bulk, free_port, proxy::Proxy};
 
-/// Stops a proxy amid a pipeline. Returns a client that has connected afterward.
+/// Stops a proxy in the middle of a pipeline. Returns a client that connected afterward.
 fn stop_amid_pipeline(proxy: &mut Process, mut client: Connection, port: u16) -> Connection {
     const WRITES: usize = 3_000;
     client.send("INCR n\r\n".repeat(WRITES).as_bytes()).unwrap();

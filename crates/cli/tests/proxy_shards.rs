@@ -15,7 +15,7 @@ use crate::{
     support::{Cluster, Connection, array, bulk, proxy::Proxy, run, text, wait_until},
 };
 
-/// A key in each quarter of the slots, in their order.
+/// One key from each quarter of the slot range, in slot order.
 const KEYS: [&str; 4] = ["b", "c", "d", "a"];
 
 fn texts(reply: Reply) -> BTreeSet<String> {
@@ -150,7 +150,7 @@ fn commands_without_keys_reach_all_shards() {
     ready.expect(0, &["ready", "warning: shard 0: "]);
 }
 
-/// Servers 1, 2 and 3 are shards. They have the keys `b`, `d` and `a`.
+/// Servers 1, 2 and 3 each form a shard, and own the keys `b`, `d` and `a` respectively.
 fn three_shards() -> (Cluster, Proxy) {
     let mut cluster = Cluster::start_some(1, 3, &[]);
     cluster.split(1, 8192, &[2]);

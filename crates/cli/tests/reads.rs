@@ -1,4 +1,4 @@
-//! Reads beside writes, and beside other reads.
+//! Reads that run concurrently with writes and other reads.
 
 use std::{
     sync::atomic::{AtomicBool, Ordering},
@@ -13,7 +13,7 @@ use crate::support::{Cluster, Connection, proxy::Proxy, text};
 const KEYS: usize = 3_000;
 const ROUNDS: u64 = 60;
 
-/// Each write gives all keys the number of its round. Every fourth one empties the database first.
+/// Each write sets all keys to its round number. Every fourth write flushes the database first.
 #[test]
 fn a_read_never_sees_a_partial_write() {
     let cluster = Cluster::start(1, &["--store-bytes", "1MiB", "--request-timeout", "1m"]);
@@ -126,7 +126,7 @@ fn a_read_timeout_is_not_blamed_on_the_replicas() {
     }
 }
 
-/// In the log, the query would fail with another error when its steps run out.
+/// In the log, the query would fail with a different error when it ran out of steps.
 #[test]
 fn a_slow_query_behind_a_write_times_out_as_a_read() {
     let cluster = Cluster::start(1, &["--request-timeout", "2s"]);

@@ -1,4 +1,4 @@
-//! Restarts with other settings of the cluster.
+//! Restarts with different cluster settings.
 
 use pontoon_resp::Reply;
 
@@ -33,7 +33,7 @@ fn assert_length(cluster: &Cluster, bytes: usize) {
     cluster.assert_states_equal();
 }
 
-/// Servers once replayed their logs under the new limit, which shortened acknowledged values.
+/// Servers used to replay their logs under the new limit, which truncated acknowledged values.
 #[test]
 fn a_lower_limit_leaves_existing_values_unchanged() {
     let mut cluster = Cluster::start(3, &["--tick-ms", "10", "--value-bytes-max", "1MiB"]);
@@ -53,7 +53,7 @@ fn a_lower_limit_leaves_existing_values_unchanged() {
     assert!(matches!(&refused, Reply::Error(why) if why.contains("value-bytes-max")), "{refused:?}");
 }
 
-/// New members once started a second cluster next to the old one.
+/// A changed member list used to start a second cluster alongside the old one.
 #[test]
 fn a_server_with_data_refuses_a_different_member_list() {
     for flags in [&[][..], &["--store-bytes", "256KiB"]] {
@@ -78,19 +78,19 @@ fn a_server_with_data_refuses_a_different_member_list() {
             "set --cluster to the initial members, or omit it. To add a server, start it with --join";
         assert!(cluster.log(1).contains(message), "{}", cluster.log(1));
 
-        // Another port is as good as another machine.
+        // A different port stands in for a different machine.
         cluster.restart_among(1, vec![(1, free_port())]);
         cluster.await_leader();
         assert_eq!(cluster.connect(1).call(&["GET", "19"]), bulk(&value));
     }
 }
 
-/// Runs a command of `pontoon` against all servers, and returns its output.
+/// Runs a `pontoon` subcommand against all servers, and returns its output.
 fn pontoon(cluster: &Cluster, args: &[&str]) -> String {
     cluster.run(&[args, &["--timeout", "1m"]].concat()).expect(0, &[]).stdout.clone()
 }
 
-/// Each new leader once proposed its flags again, and so undid the operator's change.
+/// Each new leader used to propose its flags again, which undid the operator's change.
 #[test]
 fn a_setting_survives_leader_changes_and_restarts() {
     let mut cluster = Cluster::start(3, &["--value-bytes-max", "8MiB", "--session-ttl", "30d"]);

@@ -8,7 +8,7 @@ use crate::support::{
     tokens::{append_tokens, clerk},
 };
 
-/// Servers 1 and 2 as the shards 0 and 8192, and this many servers in all.
+/// Starts servers 1 and 2 as shards 0 and 8192, out of this many servers in total.
 fn two_shards(total: usize) -> Cluster {
     let mut cluster = Cluster::start_some(1, total, &["--cluster-mode", "strict"]);
     cluster.split(1, 8192, &[2]);

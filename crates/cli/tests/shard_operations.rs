@@ -1,4 +1,4 @@
-//! The commands of operators on a cluster with several shards.
+//! Operator commands on a sharded cluster.
 
 use std::{fs, path::Path};
 
@@ -15,7 +15,7 @@ use crate::support::{
 
 const LIBRARY: &str = "#!lua name=shop\nredis.register_function('one', function() return 1 end)";
 
-/// Starts shards of one server each. Server 1 has shard 0, and the next ones the shards `at`.
+/// Starts single-server shards. Server 1 runs shard 0, and the others run the shards in `at`.
 pub(crate) fn start(at: &[u16]) -> Cluster {
     let mut cluster = Cluster::start_some(1, 4, &[]);
     cluster.await_leader();
@@ -66,7 +66,7 @@ pub(crate) fn meet(ports: &[u16]) -> Ended {
     run(&["meet", "--servers", &servers.join(","), "--timeout", "1m"])
 }
 
-/// Starts a restored server, and waits until it leads.
+/// Starts a restored server, and waits until it becomes leader.
 pub(crate) fn serve(data: &Path) -> SingleServer {
     let server = SingleServer::start(data, &[]);
     server.call(&["DBSIZE"]);
@@ -231,7 +231,7 @@ fn old_data_releases_the_slots_of_a_split_that_it_missed() {
     run(&[&recover[..], &["--slots", "0-8191", "--pins", "3:9000"]].concat())
         .expect(0, &["slots 0-8191", "remains part of"]);
 
-    // An archiver would take two logs with the same indexes for one.
+    // An archiver would confuse two logs that have the same indexes.
     let again = cluster.path("again");
     run(&[
         "recover",
@@ -332,7 +332,8 @@ fn a_restore_point_must_cover_all_slots() {
     let history = |flags: &[&str]| run(&[&["history", name(&archive)], flags].concat());
     wait_until("the first base", || history(&[]).code == 0);
     fill(&cluster, "before");
-    // The archiver notices the new shard late, so the moments in between need its parent's state.
+    // The archiver notices the new shard late, so the restore points in between need its parent's
+    // state.
     archiver.signal(Signal::SIGSTOP);
     cluster.split(1, 8192, &[2]);
     fill(&cluster, "between");

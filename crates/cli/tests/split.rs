@@ -15,7 +15,7 @@ use crate::support::{
 
 const STRICT: [&str; 2] = ["--cluster-mode", "strict"];
 
-/// A key in each quarter of the slots, in their order.
+/// One key from each quarter of the slot range, in slot order.
 const KEYS: [&str; 4] = ["b", "c", "d", "a"];
 
 fn map(cluster: &Cluster, id: usize) -> Vec<(u16, Vec<String>)> {
@@ -36,7 +36,7 @@ fn await_child(cluster: &Cluster, ids: &[usize]) {
     cluster.wait_until("the child exists", || ids.iter().all(|id| cluster.shard_of(*id) == Some(8192)));
 }
 
-/// Checks that only the server at `owners[n]` has the n-th key, and that the others name it.
+/// Checks that only the server at `owners[n]` has the n-th key, and that the others redirect to it.
 fn assert_owners(cluster: &Cluster, owners: [usize; 4]) {
     for (key, owner) in KEYS.into_iter().zip(owners) {
         let moved = Moved { slot: Slot::of(key.as_bytes()), address: cluster.address(owner) };
@@ -61,7 +61,7 @@ fn shards_and_their_children_split_and_survive_a_restart() {
     cluster.run_at(2, &["split", "--shard", "0", "--at", "8192"]).expect(0, &["shard 8192 has 8192-16383"]);
     assert_owners(&cluster, [1, 1, 2, 2]);
 
-    // Each asks the other shard, which sends it on.
+    // Each contacts the other shard, which redirects it.
     for (id, contact, shard) in [(3, 1, "12288"), (4, 2, "4096")] {
         let contact = format!("127.0.0.1:{}", cluster.peer_port(contact));
         cluster.spawn(id, &["--join", &contact, "--for-split", "--shard", shard]);
@@ -75,7 +75,7 @@ fn shards_and_their_children_split_and_survive_a_restart() {
     let ranges: Vec<_> = nodes.lines().filter_map(|line| line.rsplit(' ').next()).collect();
     assert_eq!(ranges, ["0-4095", "4096-8191", "8192-12287", "12288-16383"]);
 
-    // No state was flushed, so only the logs tell the servers their shards.
+    // No state was flushed, so the servers can learn their shards only from their logs.
     cluster.kill_all();
     cluster.restart_all();
     assert_owners(&cluster, [1, 4, 2, 3]);
@@ -89,7 +89,7 @@ async fn a_split_survives_losing_the_leader_and_a_new_server() {
     cluster.start_for_split(1, &[4, 5, 6]);
     load.await_progress(20).await;
 
-    // While the new servers copy.
+    // While the new servers are copying the data.
     cluster.kill(6);
     let leader = cluster.await_leader();
     begin(&cluster, leader);
@@ -113,8 +113,8 @@ async fn a_split_survives_losing_the_leader_and_a_new_server() {
     cluster.await_voters(4, &[4, 5, 6]);
 }
 
-/// Begins a split, and returns when the parent holds writes for the new server `slow`, whose disk
-/// hangs. An idle log leaves nothing but the steps of the split to write.
+/// Starts a split, and returns once the parent is holding writes for the new server `slow`, whose
+/// disk is hung. The log is otherwise idle, so only the split's steps are written.
 fn hold_at_cut(cluster: &Cluster, slow: usize) {
     begin(cluster, cluster.await_leader());
     await_phase(cluster, slow, "copying");
@@ -197,7 +197,7 @@ fn a_replacement_in_a_new_shard_is_reached_despite_a_stale_name() {
     let mut cluster = Cluster::start_some(1, 3, &[]);
     cluster.split(1, 8192, &[2]);
     let contacts = [1, 2].map(|id| format!("127.0.0.1:{}", cluster.peer_port(id))).join(",");
-    // The system reads this name as 127.0.0.2, where the server doesn't listen.
+    // This name resolves to 127.0.0.2, where the server isn't listening.
     let name = format!("127.2:{}", cluster.peer_port(3));
     let flags = ["--join", &contacts, "--shard", "8192", "--for-split"];
     let with_name = [&flags[..], &["--advertise", &name]].concat();

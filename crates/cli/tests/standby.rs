@@ -1,4 +1,4 @@
-//! A standby, from its first start to its promotion. `testing/system/standby.py` adds distance.
+//! A standby, from its first start to its promotion. `testing/system/standby.py` adds latency.
 
 use std::{fs, thread};
 

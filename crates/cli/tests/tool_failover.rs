@@ -1,4 +1,4 @@
-//! The tools go on with the next server if the first one is full, or only half alive.
+//! The tools fail over to the next server if the first one is full or degraded.
 
 use std::{
     io::{self, Read, Write},
@@ -14,7 +14,7 @@ use crate::support::{Cluster, run};
 const FULL: &str = "-ERR max number of clients reached\r\n";
 const UNKNOWN: &str = "-UNKNOWN no majority has answered\r\n";
 
-/// A second address of a server. Requests that contain `word` get `reply`, and don't reach it.
+/// A second address for a server, which intercepts requests containing `word` and sends `reply`.
 struct Degraded {
     word: &'static str,
     reply: &'static str,

@@ -110,7 +110,8 @@ fn printed(text: &str) -> (i32, String) {
     (0, format!("{text}\n"))
 }
 
-/// Returns a value for `--port`: the proxy takes the port before it, and three servers begin at it.
+/// Returns a value for `--port`: the proxy takes the port before it, and three servers use
+/// consecutive ports from it.
 fn first_port() -> u16 {
     free_ports(4) + 1
 }
@@ -301,9 +302,9 @@ fn a_temporary_cluster_exits_when_its_stdin_closes() {
     let _watchdog = Watchdog::start();
     let mut command = pontoon(&["up", "--temporary", "--json"]);
     command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::null());
-    // Two clusters that start at the same time get ports of their own.
+    // Two clusters that start at the same time get different ports.
     for mut up in [Process::spawn(&mut command), Process::spawn(&mut command)] {
-        // Nothing follows the line, so stdout has its end there.
+        // Nothing is printed after this line, so stdout ends here.
         let cluster: serde_json::Value = serde_json::from_reader(up.child.stdout.take().unwrap()).unwrap();
         let servers = cluster["servers"].as_array().unwrap();
         let pid = |server: &serde_json::Value| Pid::from_raw(server["pid"].as_i64().unwrap() as i32);

@@ -1,5 +1,5 @@
-//! Servers with different versions work together. `--as-next-release` stands for a program that
-//! doesn't exist yet: it knows one more feature level, and one more version of the peer protocol.
+//! Servers with different versions work together. `--as-next-release` simulates a future binary
+//! that supports one more feature level and one more peer protocol version.
 
 use pontoon_kv::Levels;
 use pontoon_resp::Reply;
@@ -21,7 +21,7 @@ fn install(cluster: &mut Cluster, version: &[&str], servers: &[usize]) {
     }
 }
 
-/// Runs a command of `pontoon` for the three initial members.
+/// Runs a `pontoon` subcommand against the three initial members.
 fn at_initial_members(cluster: &Cluster, command: &str) -> Ended {
     run(&[command, "--servers", &cluster.addresses()[..3].join(",")])
 }

@@ -1,4 +1,4 @@
-//! Users and passwords of a cluster: every server knows them, and no way in goes around them.
+//! Users and passwords: every server knows them, and no entry point bypasses them.
 
 use std::{fs, os::unix::fs::PermissionsExt};
 
@@ -79,7 +79,7 @@ fn every_entry_point_enforces_user_permissions() {
     cluster.await_voters(1, &[1, 2, 3]);
 }
 
-/// The other servers learn of the user a moment later, and let the client wait for that.
+/// The other servers learn of the user a moment later, and make the client wait until then.
 #[test]
 fn a_new_user_can_log_in_to_every_server_immediately() {
     let cluster = Cluster::start(3, &[]);
@@ -111,14 +111,14 @@ fn a_permission_change_reaches_the_clients_of_all_servers() {
     queueing.call(&["RPUSH", "jobs", "job"]);
     wait_until("the client waits", || cluster.has_blocked_client(3));
     set("resetkeys ~own:* resetchannels");
-    // Their clients connect and ask again, and are refused.
+    // Their clients reconnect and retry, and are refused.
     assert_eq!(waiting.receive(), None);
     assert_eq!(subscriber.receive(), None);
     assert_denied(&mut idle, &["GET", "jobs"]);
     assert_denied(&mut queueing, &["EXEC"]);
     assert_eq!(cluster.connect(1).call(&["EXISTS", "jobs"]), Reply::Integer(0));
     assert_eq!(cluster.connect(1).call(&["ACL", "DELUSER", "anna"]), Reply::Integer(1));
-    // No request of the client is needed to close its connection.
+    // The connection is closed even though the client sends no request.
     let is_gone = || !text(&cluster.connect(1).call(&["CLIENT", "LIST"])).contains("user=anna");
     wait_until("the connections of a deleted user are closed", is_gone);
 }
@@ -160,7 +160,7 @@ fn a_remotely_reachable_server_keeps_its_password() {
     let file = directory.path().join("password");
     fs::write(&file, "sesame").unwrap();
     let flags = ["--password-file", file.to_str().unwrap()];
-    // Not a loopback address by its form.
+    // Syntactically, this isn't a loopback address.
     let server =
         SingleServer::start_at("[::ffff:127.0.0.1]", free_port(), &directory.path().join("data"), &flags);
     let mut root = log_in(server.port, "default", "sesame");
@@ -200,7 +200,7 @@ fn a_password_for_a_running_cluster_reaches_all_servers() {
         let mut client = log_in(cluster.port(server), "default", "sesame");
         assert_eq!(client.call(&["ACL", "WHOAMI"]), bulk("default"));
     }
-    // The state has the password now: the flag can go.
+    // The password is now in the state, so the flag is no longer needed.
     cluster.set_flags(&[]);
     cluster.terminate(1);
     cluster.restart(1);
@@ -219,7 +219,7 @@ fn a_restarted_server_can_replace_a_lost_password() {
     cluster.terminate(1);
     cluster.set_flags(&["--password-file", file.to_str().unwrap(), "--reset-default-user"]);
     cluster.restart(1);
-    // Server 3 may be a moment behind. There, `default` still needs no password.
+    // Server 3 may lag briefly, in which case `default` still needs no password there.
     let removes_anna = || {
         let mut root = log_in(cluster.port(3), "default", "sesame");
         (root.try_call(&["ACL", "DELUSER", "anna"])? == Reply::Integer(1)).then_some(())
@@ -303,7 +303,7 @@ fn the_log_records_refused_logins_and_admin_commands() {
         ["admin command", "user=\"default\"", "command=\"acl|deluser\"", "outcome=\"accepted\""],
         ["admin command", "user=\"default\"", "command=\"client|kill\"", "outcome=\"accepted\""],
     ];
-    // Repeated refusals and those of strangers are missing.
+    // Repeated refusals, and refusals of unauthenticated clients, aren't logged.
     assert_eq!(lines.len(), expected.len(), "{lines:#?}");
     for (line, parts) in lines.iter().zip(expected) {
         parts.iter().for_each(|part| assert!(line.contains(part), "{part} is missing in {line}"));

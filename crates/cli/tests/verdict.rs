@@ -21,7 +21,7 @@ fn leader_metrics(cluster: &Cluster) -> String {
     http_get(cluster.admin_port(cluster.await_leader()), "/metrics").1
 }
 
-/// Waits until each tool has shown this verdict, and each page of the `asked` server.
+/// Waits until every tool, and every page on the `asked` server, has shown this verdict.
 fn await_verdict(cluster: &Cluster, asked: usize, verdict: Verdict, reason: &str) {
     let is_healthy = verdict == Verdict::Healthy;
     let sentence = format!("{verdict}: {reason}");
@@ -39,7 +39,7 @@ fn await_verdict(cluster: &Cluster, asked: usize, verdict: Verdict, reason: &str
             (ended.code == 0, ended.text())
         });
     }
-    // A busy machine may give the doctor further problems.
+    // On a busy machine, the doctor may report other problems too.
     await_view("doctor", &|| {
         let ended = cluster.run(&["doctor"]);
         (is_healthy || ended.code == 0, ended.text())
@@ -54,7 +54,7 @@ fn await_verdict(cluster: &Cluster, asked: usize, verdict: Verdict, reason: &str
     cluster.wait_until("the metrics agree", || leader_metrics(cluster).contains(&gauge));
 }
 
-/// Waits until `pontoon doctor` has this current problem.
+/// Waits until `pontoon doctor` reports this problem as current.
 fn await_problem(cluster: &Cluster, cause: Cause, server: usize) -> Diagnosis {
     let has_it = |diagnosis: &Diagnosis| {
         let mut current = diagnosis.problems.iter().filter(|problem| !problem.is_past);
@@ -106,7 +106,7 @@ fn a_hung_disk_is_detected_without_any_writes() {
     );
     await_problem(&cluster, Cause::LogStalled, degraded);
     cluster.run(&["drain", &other.to_string(), "--timeout", "2s"]).expect(1, &[]);
-    // An orchestrator must not restart a server for this, or send the clients of the others away.
+    // An orchestrator must not restart a server for this, or divert clients from the others.
     assert_eq!(http_get(cluster.admin_port(degraded), "/livez").0, 200);
     cluster.wait_until("it's ready", || http_get(cluster.admin_port(other), "/readyz").0 == 200);
 }

@@ -1,4 +1,4 @@
-//! Workers that wait in `BRPOP` get every job, while their server's cluster has trouble.
+//! Workers blocked in `BRPOP` receive every job, even while the cluster is having trouble.
 
 use std::{
     sync::atomic::{AtomicBool, AtomicI64, Ordering},

@@ -1,4 +1,4 @@
-//! Version 5 of the proxy's protocol, as released proxies speak it. These texts never change.
+//! Version 5 of the proxy's protocol, as released proxies speak it. These strings never change.
 
 use std::time::Duration;
 

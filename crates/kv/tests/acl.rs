@@ -40,7 +40,7 @@ fn error(outcome: Outcome) -> String {
     }
 }
 
-/// Runs a command with the present permissions of a user. A refusal is a reply.
+/// Runs a command with a user's current permissions. A refusal is returned as a reply.
 fn run(group: &mut Group, name: &str, command: Command) -> Reply {
     let permitted = group.machine.users().get(name.as_bytes()).unwrap().permit(command);
     permitted.map_or_else(|denied| value(denied.to_string()), |command| group.execute(command))

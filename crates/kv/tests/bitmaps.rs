@@ -4,7 +4,7 @@ use pontoon_kv::{CommandError, Limits, Reply};
 
 use crate::common::*;
 
-/// The replies are those of Redis 8.8.
+/// The expected replies come from Redis 8.8.
 #[test]
 fn a_bitmap_accepts_every_offset_that_redis_accepts() {
     let mut group = Group::new();
@@ -33,7 +33,7 @@ fn a_bitmap_accepts_every_offset_that_redis_accepts() {
 
 #[test]
 fn a_sparse_bitmap_replies_like_a_dense_one() {
-    // `K` stands for a key, `B` for the position of a bit, `Y` of a byte, and `D` for 0 or 1.
+    // `K` stands for a key, `B` for a bit offset, `Y` for a byte offset, and `D` for 0 or 1.
     const LINES: [&str; 19] = [
         "SETBIT K B D",
         "SETBIT K B 1",

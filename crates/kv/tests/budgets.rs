@@ -30,7 +30,7 @@ fn the_heap_and_the_changes_share_the_memory_budget() {
         assert_eq!(group.execute(script), CommandError::TOO_MUCH_MEMORY.into());
         assert_eq!(group.run("DBSIZE"), Reply::Integer(0));
     }
-    // A script's heap is free again when the next one starts.
+    // A script's heap is freed before the next one starts.
     let in_turn = Command::batch([heap(10), heap(10), changes(10)].map(|script| eval(&script)));
     assert_eq!(group.execute(in_turn), Reply::Array(vec![Reply::Nil; 3]));
     group.set_limits(Limits { write_memory_max: 24 * MIB, ..SMALL });
@@ -121,7 +121,8 @@ fn appending_to_the_same_pages_is_cheap() {
     assert_eq!(group.execute(words(&push)), Reply::Integer(100_000));
 }
 
-/// The state records the steps of slow writes, so a replica with other prices would diverge.
+/// The state records the steps of slow writes, so a replica with different step costs would
+/// diverge.
 #[test]
 fn step_costs_do_not_depend_on_batching() {
     let mut group = Group::new();

@@ -1,4 +1,4 @@
-//! A correction of the time changes the Unix time that commands see, and nothing else.
+//! A clock correction changes the Unix time that commands see, and nothing else.
 
 use pontoon_kv::{Change, ClockState, Reply};
 
@@ -21,7 +21,7 @@ fn set_back(group: &mut Group) {
 #[test]
 fn keys_keep_their_time_to_live_when_the_time_is_set_back() {
     let mut group = ahead();
-    // The reaper comes up to 1/64 of the lifetime late, so the record of this key stays.
+    // The reaper may run up to 1/64 of the TTL late, so this key's record remains.
     group.run("SET expired x PX 6400001");
     group.clock += 6_400_001;
     group.run("SET lock me PX 5000");

@@ -1,5 +1,5 @@
-//! Collections of many pages. Each step checks the whole state, too. The crate `swarm` compares
-//! random commands with a model.
+//! Multi-page collections. Each step checks the whole state, too. The `swarm` crate compares random
+//! commands with a model.
 
 use std::collections::BTreeSet;
 
@@ -8,7 +8,7 @@ use pontoon_kv::{Command, MemStore, Reader, Reply, StoreError};
 
 use crate::common::*;
 
-/// Makes a tree of many levels, whose keys are all equal or almost so.
+/// Builds a deep tree whose keys are all identical or nearly so.
 #[test]
 fn long_members_sort_in_byte_order() {
     for prefix_bytes in [230, 238, 240, 600] {
@@ -58,8 +58,8 @@ fn a_failed_command_undoes_only_its_own_splices() {
     assert!(states[0].len() > 4 && states[0] == states[1]);
 }
 
-/// Entries of half a page once left a page that was too large, which later became the root. The
-/// order of fields depends on their names, so the test tries several.
+/// Half-page entries used to leave an oversized page, which later became the root. The order of
+/// fields depends on their names, so the test tries several.
 #[test]
 fn removing_a_missing_field_changes_no_page() {
     for number in 0..40 {
@@ -95,7 +95,7 @@ fn a_scan_finds_every_member_that_is_present_throughout() {
             if cursor == value("0") {
                 break;
             }
-            // Others come and go meanwhile.
+            // Meanwhile, other members are added and removed.
             group.run(&format!("SADD s new-{replies}"));
         }
         assert!(found.len() >= 2_000 && replies > 100, "{} found in {replies} replies", found.len());

@@ -20,7 +20,7 @@ fn a_value_does_not_outgrow_its_limit() {
     assert_eq!((group.get("k"), group.get("n")), (value("123456789a"), Reply::Nil));
 }
 
-/// So a full disk refuses them.
+/// This classification is why they are refused when the disks are full.
 #[test]
 fn loading_scripts_or_functions_counts_as_storing_data() {
     for line in ["SET k v", "SCRIPT LOAD text", "function load text", "FUNCTION RESTORE payload"] {
@@ -56,7 +56,7 @@ fn a_reply_does_not_outgrow_its_limit() {
     let read = |count| group.machine.read(&Command::mget(vec![bytes("k"); count])).unwrap();
     assert_eq!(read(34), too_large);
     assert!(matches!(read(3), Reply::Array(values) if values.len() == 3));
-    // A command of the log may reply with 80 MiB. The batch's fifth value exceeds that, so its
+    // A command in the log may reply with 80 MiB. The batch's fifth value exceeds that, so its
     // command changes nothing.
     let swap = || command("SET k lost GET");
     let mut commands = vec![get("k"); 4];
@@ -76,7 +76,7 @@ fn a_limit_error_names_the_responsible_setting() {
     assert_eq!(key.to_string(), "a key of 5 bytes is longer than key-bytes-max (4)");
     assert_eq!(check(append("k", "12345678901")), Err(LimitExceeded::Value { bytes: 11, max: 10 }));
     assert_eq!(check(Command::batch([increment("12345", 1)])), Err(LimitExceeded::Key { bytes: 5, max: 4 }));
-    // Keys that were stored under a higher limit can still be named.
+    // Keys that were stored under a higher limit can still be accessed.
     let keys = |count| Command::del(vec![vec![0; 1 << 20].into(); count]);
     assert_eq!(check(keys(2)), Ok(()));
     let max = (2 << 20) + 20;
@@ -139,8 +139,7 @@ fn a_command_that_fails_midway_changes_nothing() {
     let session = group.open();
     let records = |group: &Group| [HEAD, CHUNK].map(|space| group.pairs(space));
     let before = records(&group);
-    // It has replaced the old value, and created chunks, when it comes to the value that is too
-    // large.
+    // By the time it reaches the oversized value, it has replaced the old value and created chunks.
     let pairs = [("old", 5_000), ("new", 9_000), ("old", 1), ("bad", 10_001)];
     let pairs = pairs.map(|(key, len)| (bytes(key), vec![b'y'; len].into()));
     let failed = Outcome::Reply(Reply::from(CommandError::VALUE_TOO_LARGE));
@@ -165,7 +164,7 @@ fn a_command_that_needs_too_many_steps_changes_nothing() {
     assert_eq!(group.get("n"), value("1"));
 }
 
-/// One command with 60 sources of 16 MB held up all writes for seconds.
+/// One command with 60 sources of 16 MB used to block all writes for seconds.
 #[test]
 fn bitop_with_too_many_large_sources_says_so() {
     let mut group = Group::with(FEW_STEPS);
@@ -176,8 +175,8 @@ fn bitop_with_too_many_large_sources_says_so() {
     assert_eq!(group.read("GETRANGE result 0 1"), value([1, 1]));
 }
 
-/// Commands of one log entry had the same revision. So an `UNCHANGED` overlooked changes that came
-/// after a `REVISION` in its entry.
+/// Commands in one log entry used to share a revision, so `UNCHANGED` missed changes that followed
+/// a `REVISION` in the same entry.
 #[test]
 fn each_command_gives_a_key_a_new_revision() {
     let mut group = Group::new();
@@ -209,7 +208,7 @@ fn pattern_matching_time_is_bounded() {
     assert!(matches!(group.execute(list), Reply::Error(_)), "all replicas run it, although it's a read");
 }
 
-/// A `KEYS` in a transaction with writes kept all replicas busy, however many keys there were.
+/// A `KEYS` in a transaction with writes used to keep all replicas busy without any limit.
 #[test]
 fn a_scan_in_the_log_stops_at_the_step_limit() {
     const KEYS: usize = 300_000;
@@ -240,7 +239,7 @@ fn log_of(commands: impl IntoIterator<Item = Command>) -> Vec<Entry> {
     (1..).zip(proposals).map(|(index, proposal)| entry_at(index, proposal)).collect()
 }
 
-/// After millions of keys had expired, `SCAN` and `DBSIZE` took so long that they failed.
+/// After millions of keys had expired, `SCAN` and `DBSIZE` used to take so long that they failed.
 #[test]
 fn a_scan_skips_a_bounded_number_of_dead_keys() {
     let mut machine = open(Spy::default());
@@ -287,7 +286,7 @@ fn scan_returns_keys_that_share_a_position_together() {
     assert_eq!((&reply[0], found.len()), (&value("0"), 2), "{shared:?}");
 }
 
-/// Rate limiters use it as a unique name.
+/// Rate limiters use the time as a unique name.
 #[test]
 fn no_two_scripts_get_the_same_time() {
     let mut group = Group::new();
@@ -362,7 +361,7 @@ fn a_small_integer_set_is_sorted_numerically() {
     assert_eq!(group.run("SSCAN s 0"), Reply::Array(vec![value("0"), Reply::Array(sorted)]));
 }
 
-/// A restart executed a minute of work in one batch, and took its disk for a hanging one.
+/// A restart used to replay a minute of work in one batch, which was mistaken for a hung disk.
 #[test]
 fn the_work_per_batch_is_bounded() {
     let mut machine = open(Spy::default());

@@ -1,5 +1,5 @@
 //! Corruption inside a value fails the commands on its key, and nothing else. A request that stops
-//! the machine is named, and can be skipped.
+//! the machine is reported, and can be skipped.
 
 use std::slice;
 
@@ -11,7 +11,7 @@ use pontoon_kv::{
 
 use crate::common::*;
 
-/// Two replicas. Only the first one has the client, so the second one skips the work for replies.
+/// Two replicas. Only the first one has the client, so the second one skips building replies.
 struct Pair {
     group: Group,
     other: Machine<MemStore>,
@@ -144,7 +144,7 @@ fn an_intact_key_is_never_blamed() {
 fn a_key_with_a_corrupt_head_is_listed_and_removed() {
     let key = sole_key(&get("bad")).unwrap();
     for removal in ["DEL bad", "UNLINK bad", "FLUSHALL", "SET bad v", "expiry"] {
-        // A record of one byte has no expiry left.
+        // A record truncated to one byte has lost its expiry.
         for is_cut in [false, true].into_iter().filter(|is_cut| !is_cut || removal != "expiry") {
             let mut pair = Pair::new();
             for line in ["FLUSHALL", "SET good v", "SET bad value EX 10"] {
@@ -259,7 +259,7 @@ const TYPES: [&[&str]; 7] = [
     ],
 ];
 
-/// Plants what a bug leaves: a page or head that is missing, stale, misplaced, changed or cut off.
+/// Simulates a bug by making a page or head missing, stale, misplaced, changed or truncated.
 #[test]
 fn a_corrupt_collection_never_stops_the_state_machine() {
     let found = std::cell::Cell::new(0);

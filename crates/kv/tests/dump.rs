@@ -1,4 +1,4 @@
-//! `DUMP` and `RESTORE` of large values. The transcript `dump.txt` has the encodings of Redis.
+//! `DUMP` and `RESTORE` of large values. The transcript `dump.txt` covers Redis's encodings.
 
 use bytes::Bytes;
 use crc::{CRC_64_REDIS, Crc};
@@ -51,7 +51,8 @@ fn the_longest_value_can_be_restored() {
     assert_eq!(group.get("copy"), group.get("k"));
 }
 
-/// Dumps a key, and restores it as `copy` after the check of a server. Returns the payload.
+/// Dumps a key, validates the payload as a server would, and restores it as `copy`. Returns the
+/// payload.
 #[track_caller]
 fn copy(group: &mut Group, key: &str) -> Bytes {
     let payload = group.dump(key);
@@ -96,12 +97,12 @@ fn length(len: usize) -> Vec<u8> {
     [&[0x80][..], &(len as u32).to_be_bytes()].concat()
 }
 
-/// Returns a number, and as many records.
+/// Returns a count followed by that many records.
 fn counted(count: usize, record: impl Fn(usize) -> Vec<u8>) -> Vec<u8> {
     length(count).into_iter().chain((0..count).flat_map(record)).collect()
 }
 
-/// The limits have the ratio of the defaults: 34 bytes of a request for every four steps.
+/// The limits keep the default ratio of 34 request bytes per four steps.
 #[test]
 fn a_request_full_of_tiny_elements_is_restored() {
     const STEPS: usize = 1 << 19;
@@ -163,7 +164,7 @@ fn only_the_budgets_limit_a_compressed_payload() {
     assert!(error == CommandError::TOO_MANY_STEPS.text() && error.contains("pontoon import"), "{error}");
 }
 
-/// Elements were added one by one, and each of them wrote a page. So one command could store about
+/// Elements used to be added one at a time, each writing a page, which limited a command to about
 /// 100,000.
 #[test]
 fn two_hundred_thousand_elements_are_stored_at_once() {

@@ -1,4 +1,4 @@
-//! Values survive encoding and decoding, and decoders refuse wrong bytes without a panic.
+//! Values survive encoding and decoding, and decoders refuse invalid bytes without panicking.
 
 use ::bytes::Bytes;
 use pontoon_kv::{
@@ -221,7 +221,7 @@ fn decoded_keys_and_values_are_slices_of_the_payload() {
 
 #[test]
 fn a_nested_batch_is_refused() {
-    // Version, batch of one: batch of none.
+    // The version, then a batch that contains one empty batch.
     assert_eq!(
         Command::decode(Bytes::from_static(&[2, 96, 0, 1, 96, 0, 0])),
         Err(DecodeError::Invalid("a BATCH contains another BATCH"))

@@ -69,7 +69,7 @@ fn sweep(evictor: &mut Evictor, group: &Group) -> Sweep {
 /// Returns a new leader's first eviction, without executing it.
 pub(crate) fn pick(group: &Group) -> Command {
     let mut evictor = evictor();
-    // The first sweep may start behind the last key.
+    // The first sweep may start after the last key.
     let found = (0..2).find_map(|_| match sweep(&mut evictor, group) {
         Sweep::Evict(mut commands) => commands.pop(),
         Sweep::Idle => None,

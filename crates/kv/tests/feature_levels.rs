@@ -88,8 +88,8 @@ fn commands_and_settings_of_a_later_level_are_refused() {
     assert_eq!(outcome, Outcome::Refused(Refusal::Setting));
 }
 
-/// A member with an older binary, which doesn't know the command, gives the script this error. It
-/// may become a part of the state.
+/// A member with an older binary, which doesn't know the command, gives the script this error,
+/// which may become part of the state.
 #[test]
 fn a_script_cannot_call_commands_of_a_later_level() {
     let machine = open(MemStore::new(), 0, levels(0, 1)).unwrap();

@@ -1,4 +1,4 @@
-//! Fields of hashes that expire. The transcript `fields.txt` has the replies of the commands.
+//! Hash field expiry. The transcript `fields.txt` covers the commands' replies.
 
 use pontoon_kv::{Command, Limits, Outcome, Reply, read};
 
@@ -18,7 +18,7 @@ fn numbers<const N: usize>(numbers: [i64; N]) -> Reply {
     Reply::Array(numbers.map(Reply::Integer).into())
 }
 
-/// Applies empty entries while the reaper has work in the next 100 ms. Returns their number.
+/// Applies empty entries while the reaper has work in the next 100 ms. Returns how many.
 fn reap(group: &mut Group) -> usize {
     let mut entries = 0;
     while group.machine.next_work().is_some_and(|next| next.0 <= group.clock + 100) {
@@ -41,7 +41,7 @@ fn an_expired_field_is_hidden_before_the_reaper_removes_it() {
     assert_eq!(group.read("HRANDFIELD h 5"), kept());
     assert_eq!(group.read("HRANDFIELD h -2"), Reply::Array(vec![value("kept"); 2]));
     assert_eq!(group.read("HSCAN h 0 COUNT 1000 NOVALUES"), Reply::Array(vec![value("0"), kept()]));
-    // The clock stands still, so the reaper removes nothing more.
+    // The clock is stopped, so the reaper removes nothing more.
     for (line, reply) in [
         ("HGET h 1", Reply::Nil),
         ("HTTL h FIELDS 1 1", numbers([-2])),

@@ -1,5 +1,5 @@
 //! The formats of docs/formats.md, byte for byte. Every version must stay readable, so a failing
-//! test asks for a new version, not for new bytes in the test.
+//! test calls for a new version, not for new bytes in the test.
 
 use pontoon_kv::{
     Addresses, ArchiveRecord, Change, ClockMode, ClockState, ClusterId, Command, Database, DirectoryId,

@@ -89,7 +89,7 @@ fn a_deferred_read_blocks_proxied_writes_until_its_ack() {
         group.apply_one(guarded(Guard::Trial, with_id(server, 1, id, command(line))))
     };
     group.execute(set("k", vec![1; 32 << 10]));
-    // The second time, these are late copies, and the read would be cheap.
+    // The second time, these are delayed duplicates, and the read would be cheap.
     for _ in 0..2 {
         assert_eq!(send(&mut group, 1, 1, "MGET k"), DEFERRED);
         assert_eq!(send(&mut group, 2, 1, "INCR n"), id_refused(Refusal::OutsideWindow));

@@ -1,11 +1,11 @@
-//! HyperLogLogs of many elements have the bytes and the estimates of Redis 7.0.15.
+//! Large HyperLogLogs have the same bytes and estimates as in Redis 7.0.15.
 
 use pontoon_kv::Reply;
 use sha2::{Digest, Sha256};
 
 use crate::common::*;
 
-/// Length of a value in the dense form.
+/// Length of a value in the dense encoding.
 const DENSE_BYTES: usize = 12_304;
 
 /// Adds `element-0`, `element-1`... with these numbers.

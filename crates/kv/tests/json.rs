@@ -136,7 +136,7 @@ fn restored(version: u8, string: &[u8]) -> Reply {
     }
 }
 
-/// These bytes follow RFC 8949 and RFC 8746. No Redis has written them.
+/// These bytes were built from RFC 8949 and RFC 8746, not captured from Redis.
 #[test]
 fn cbor_is_restored_with_arrays_of_each_type() {
     assert_eq!(restored(3, b"[1e2, {}]"), value("[100.0,{}]"));

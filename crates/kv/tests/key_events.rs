@@ -1,4 +1,4 @@
-//! Keyspace notifications have the names and the order of Redis 8.8.0.
+//! Keyspace notifications have the same names and order as in Redis 8.8.0.
 
 use std::sync::{Arc, Mutex};
 
@@ -6,7 +6,7 @@ use pontoon_kv::{EventFlags, Limits, Message, Observer, Reply, WriteBatch};
 
 use crate::common::{Group, command, entry_at, plain, restore};
 
-/// Commands, and the events that Redis sends to `__keyspace@0__:*`.
+/// Commands, and the events that Redis publishes to `__keyspace@0__:*`.
 const EVENTS: &str = "\
 SET a 1 = a set
 SET a 1 EX 100 = a set, a expire
@@ -168,7 +168,7 @@ fn events_with(flags: &str) -> Vec<(String, String)> {
     subscriber.take().iter().map(|event| split(event).unwrap()).collect()
 }
 
-/// Subscriber of `__keyspace@0__:*`.
+/// A subscriber to `__keyspace@0__:*`.
 #[derive(Debug, Default, Clone)]
 struct Subscriber(Arc<Mutex<Vec<String>>>);
 
@@ -331,8 +331,8 @@ fn an_entry_has_the_same_events_in_any_batch() {
     assert_eq!([events(1), events(2)], [267, 267]);
 }
 
-/// Listeners took each message for an expiry (redis/redis-rb #824, redis/redis #1855). The classes
-/// are those of Redis 8.8.0.
+/// Listeners mistook every message for an expiry (redis/redis-rb #824, redis/redis #1855). The
+/// classes match Redis 8.8.0.
 #[test]
 fn the_flags_select_which_events_are_emitted() {
     let classes = [

@@ -1,4 +1,4 @@
-//! The numbers of keys that `INFO` shows.
+//! The key counts that `INFO` shows.
 
 use pontoon_kv::{Command, Database, Keyspace, Outcome, Reply, keyspaces, read};
 

@@ -1,4 +1,4 @@
-//! The limits are a part of the state: log entries change them, and nothing else does.
+//! Limits are part of the state, so only log entries can change them.
 
 use pontoon_kv::{
     Applied, Change, ClusterId, Command, CommandError, Limits, Machine, Outcome, Refusal, Reply, Setting,
@@ -92,8 +92,8 @@ fn a_setting_accepts_both_ends_of_its_range() {
     assert_eq!(group.machine.limits().settings(), Limits::LARGEST.settings());
 }
 
-/// A restart with another limit shortened acknowledged values, on the members that had not flushed
-/// them.
+/// Restarting with a different limit used to truncate acknowledged values on members that hadn't
+/// flushed them.
 #[test]
 fn a_replay_from_any_point_obeys_the_limits_of_each_entry() {
     let mut group = Group::new();
@@ -120,7 +120,7 @@ fn a_replay_from_any_point_obeys_the_limits_of_each_entry() {
     }
 }
 
-/// A text of 5 MB was one record, and no snapshot could be sent any more.
+/// A 5 MB script used to be stored as one record, which made snapshots impossible to send.
 #[test]
 fn a_script_over_1_mib_runs_but_is_not_cached() {
     let mut group = Group::new();
@@ -134,7 +134,7 @@ fn a_script_over_1_mib_runs_but_is_not_cached() {
     assert_eq!(group.pairs(SYSTEM).len(), 2, "a script, and its catalog");
 }
 
-/// Returns the numbers N whose script `return N` is known.
+/// Returns the numbers N whose script `return N` is cached.
 fn known_scripts(group: &mut Group, numbers: &[i64]) -> Vec<i64> {
     let is_known = |number: &i64| {
         let digest = pontoon_lua::sha1_hex(format!("return {number}").as_bytes());
@@ -145,7 +145,7 @@ fn known_scripts(group: &mut Group, numbers: &[i64]) -> Vec<i64> {
 
 #[test]
 fn script_load_keeps_its_newest_1000_scripts() {
-    // Some applications load a new text for each call. Redis 8.8 refuses none of them.
+    // Some applications load a new script for each call. Redis 8.8 refuses none of them.
     let mut group = Group::new();
     for number in (0..1000).chain([1]).chain(1000..1002) {
         let reply = group.run(&format!("SCRIPT LOAD \"return {number}\""));

@@ -1,4 +1,4 @@
-//! Changes of the member records.
+//! Changes to the member records.
 
 use pontoon_kv::{
     Addresses, Change, ClusterTime, ConfState, DirectoryId, Entry, Index, Levels, Machine, MemStore,

@@ -1,4 +1,4 @@
-//! The fuzz targets of this crate, on valid bytes changed at random.
+//! Runs this crate's fuzz targets on random mutations of valid input.
 
 mod common;
 
@@ -12,7 +12,7 @@ use pontoon_kv::{
     layout::{CHUNK_BYTES, USER_KEY_PREFIX_BYTES},
 };
 
-/// Sessions of both kinds with all kinds of recorded replies, values in a record and in chunks.
+/// Both kinds of session, with every kind of recorded reply, and both inline and chunked values.
 fn group() -> Group {
     let mut group = Group::new();
     let (client, server) = (group.open(), group.open_server());

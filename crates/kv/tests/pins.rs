@@ -1,6 +1,6 @@
-//! Pinned databases, and `cluster-mode strict` as the rehearsal of a split.
+//! Pinned databases, and `cluster-mode strict` as a rehearsal for a split.
 //!
-//! The keys `b` and `a` have the slots 3300 and 15495.
+//! The keys `b` and `a` hash to slots 3300 and 15495.
 
 use bytes::Bytes;
 use pontoon_kv::{
@@ -85,7 +85,7 @@ fn a_pinned_database_behaves_like_a_standalone_redis() {
             "{line}"
         );
     }
-    // A direct client adds up the parts of all shards.
+    // A direct client adds up the results from all shards.
     assert_eq!((parent.read("DBSIZE"), parent.read("RANDOMKEY")), (Reply::Integer(0), Reply::Nil));
     // A channel keeps its own slot.
     assert_eq!(parent.run("SPUBLISH b x"), Reply::Integer(0));

@@ -7,8 +7,8 @@ use pontoon_kv::{Proposal, Store};
 
 use crate::common::*;
 
-/// Returns the store keys that a command's prefetches read, and those that the command reads.
-/// Leaves out system records such as the counts of keys, which all commands keep in the cache.
+/// Returns the store keys that a command's prefetches read, and those that the command reads. Omits
+/// system records such as the key counts, which all commands keep in the cache.
 fn prefetched_and_needed(group: &mut Group, line: &str) -> [BTreeSet<Bytes>; 2] {
     let session = group.open_server();
     let entries = [group.entry(&[plain(session, 1, command(line))])];
@@ -133,7 +133,7 @@ fn a_write_of_many_elements_prefetches_their_pages() {
     }
 }
 
-/// With a share that grew with the time, each late entry made the next one later.
+/// When the quota grew with elapsed time, each late entry made the next one even later.
 #[test]
 fn a_late_entry_does_not_remove_extra_expired_keys() {
     let mut group = Group::new();

@@ -47,7 +47,7 @@ fn deleting_a_value_costs_the_same_at_any_size() {
     }
 }
 
-/// Applies entries of one proposal each, 1 ms after another.
+/// Applies single-proposal entries, 1 ms apart.
 fn apply_all(machine: &mut Machine<Spy>, log: impl IntoIterator<Item = Proposal>) {
     for proposal in log {
         let index = machine.applied().index.0 + 1;
@@ -89,8 +89,8 @@ fn a_whole_key_change_costs_the_same_at_any_size() {
     }
 }
 
-/// Both the elements and the share of an entry are a fiftieth here. Each element has a page of its
-/// own. An idle cluster has at least ten entries a second while there is work.
+/// The element count and the per-entry quota are both scaled down by 50. Each element has its own
+/// page. An idle cluster has at least ten entries a second while there is work.
 #[test]
 fn a_million_elements_free_their_space_within_a_minute() {
     let limits = Limits::default();
@@ -118,7 +118,7 @@ fn later_entries_free_the_chunks_of_removed_values() {
         group.once(session, seq, seq, set(key, large(25)));
     }
     group.once(session, 4, 4, del(&["a", "b", "c"]));
-    // An entry frees a chunk at least, and more in proportion to the time since the last one. The
+    // An entry frees at least one chunk, and more in proportion to the time since the last one. The
     // oldest go first.
     let mut seen = vec![(group.pairs(ORPHAN).len(), group.pairs(CHUNK).len())];
     while group.machine.has_work() {
@@ -129,8 +129,8 @@ fn later_entries_free_the_chunks_of_removed_values() {
     assert_eq!(seen, [(3, 74), (3, 64), (3, 54), (2, 44), (2, 34), (1, 24), (1, 14), (1, 4), (0, 0)]);
 }
 
-/// A scan collects all keys of its range that the store has not flushed. So each entry took as long
-/// as all removed values together.
+/// A scan collects every unflushed key in its range, so each entry used to take time proportional
+/// to all deleted values.
 #[test]
 fn chunks_are_freed_without_a_scan() {
     let mut machine = open(Spy::default());
@@ -238,8 +238,8 @@ fn an_expiry_record_is_removed_along_with_its_expiry() {
     }
 }
 
-/// The machine asks for an entry at each expiry, however far away it was, and also after a
-/// restart or a change of the expiry.
+/// The machine asks for an entry at each expiry, however far away it was, even after a restart or a
+/// TTL change.
 #[test]
 fn a_key_is_removed_exactly_at_its_expiry() {
     for_seeds(0..20, |seed| {

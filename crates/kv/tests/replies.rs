@@ -1,4 +1,4 @@
-//! Limits of replies: of a command, a log entry, a batch.
+//! Reply size limits per command, log entry and batch.
 
 use pontoon_kv::{
     Command, CommandError, Entry, Index, Limits, Outcome, Proposal, Proposals, Refusal, Reply, SessionId,
@@ -7,7 +7,7 @@ use pontoon_kv::{
 
 use crate::common::*;
 
-/// Values in the replies of one entry, in bytes.
+/// Total size of the values in one entry's replies, in bytes.
 const REPLY_BYTES_MAX: u32 = 10_000;
 
 fn group() -> Group {
@@ -42,7 +42,8 @@ fn a_batch_ends_when_its_replies_exceed_their_bound() {
     assert_eq!((second.len(), group.machine.applied().index), (1, entries[2].index));
 }
 
-/// An entry is a part of one batch. Its requests could take 512 MiB before the last one began.
+/// An entry can't span batches, so its requests used to take up to 512 MiB before the last one
+/// began.
 #[test]
 fn an_entry_is_full_after_a_large_write_or_reply() {
     let mut group = Group::new();

@@ -1,5 +1,5 @@
-//! Random logs of sessions: the machine behaves like a naive model, wherever batches end and
-//! restarts happen.
+//! Random session logs: the machine behaves like a naive model, wherever batches end and restarts
+//! happen.
 
 use pontoon_kv::{
     Entry, Machine, MemStore, Outcome, Reply, Store, WaitKey,
@@ -9,14 +9,14 @@ use pontoon_kv::{
 
 use crate::common::*;
 
-/// About 150 entries come of it.
+/// This yields about 150 entries.
 const LOG_BYTES: usize = 5000;
 
 fn log(seed: u64) -> Vec<Entry> {
     SessionLog::new(&Rng::new(seed).bytes(LOG_BYTES)).map(|step| step.entry).collect()
 }
 
-/// Applies all entries, in as many batches as the machine makes of them.
+/// Applies all entries, letting the machine split them into batches.
 fn apply_all(machine: &mut Machine<MemStore>, entries: &[Entry]) -> Vec<(WaitKey, Outcome)> {
     let mut outcomes = Vec::new();
     while let Some(at) = entries.iter().position(|entry| entry.index > machine.applied().index) {
@@ -55,7 +55,7 @@ fn batch_boundaries_and_restarts_do_not_affect_the_results() {
     });
 }
 
-/// The random logs are of use only if they reach the rules.
+/// The random logs are useful only if they exercise the rules.
 #[test]
 fn the_random_logs_exercise_every_rule() {
     let mut seen = String::new();

@@ -1,4 +1,4 @@
-//! Exactly once: each rule of `pontoon_kv::session` under its name.
+//! Exactly-once execution, with one test for each rule in `pontoon_kv::session`.
 
 use pontoon_kv::{
     Entry, Index, Limits, Outcome, Proposal, Refusal, Reply, Seq, SessionId, SessionKind, WriteId, WriteKind,
@@ -29,7 +29,7 @@ fn a_session_id_that_is_already_in_use_is_refused() {
     assert_eq!(group.once(session, 1, 1, append("k", "x")), integer(1), "the open one stays as it was");
 }
 
-/// If it did, late copies of the session's requests would execute again.
+/// Otherwise, delayed duplicates of the session's requests would execute again.
 #[test]
 fn a_delayed_duplicate_open_never_revives_a_session() {
     let mut group = Group::new();
@@ -427,7 +427,8 @@ fn a_session_record_is_written_once_per_batch() {
     assert_eq!(keys, [0, 1, 1, 2, 6], "applied record, sessions, head, counts: one write for 202 proposals");
 }
 
-/// Clients can't keep their sessions alive meanwhile, and must be able to repeat requests later.
+/// Clients can't keep their sessions alive during an outage, and must be able to retry requests
+/// later.
 #[test]
 fn an_outage_ends_no_session() {
     let (mut group, session) = Group::with_session();

@@ -1,6 +1,6 @@
 //! `cluster-mode strict`, and the slots that a shard has lost.
 //!
-//! The tags `{b}`, `{c}` and `{a}` have the slots 3300, 7365 and 15495.
+//! The tags `{b}`, `{c}` and `{a}` hash to slots 3300, 7365 and 15495.
 
 use std::sync::{Arc, Mutex};
 
@@ -18,7 +18,7 @@ pub(crate) const STRICT: Limits = Limits { cluster_mode: ClusterMode::Strict, ..
 pub(crate) const SLOW: Limits = Limits { chunks_freed_max: 1, keyspace_events: EventFlags::MAX.0, ..STRICT };
 const SET_BOTH: &str = r#"EVAL "redis.call('SET', ARGV[1], 1) redis.pcall('SET', ARGV[2], 1) return 1" 0"#;
 
-/// Splits the shard in one entry, and goes on as the parent (`Commit`) or as the child
+/// Splits the shard in one entry, and continues as the parent (`Commit`) or as the child
 /// (`Bootstrap`).
 pub(crate) fn split(group: &mut Group, at: u16, end: fn(Index) -> SplitStep) {
     let number = Index(group.machine.applied().index.0 + 1);
@@ -91,7 +91,7 @@ fn a_cross_slot_request_changes_nothing() {
         r#"EVAL "return redis.call('SET', 'a', 1)" 1 b"#,
         &format!("{SET_BOTH} a b"),
         r#"BATCH 2 3 SET a 1 3 EVAL "return redis.pcall('GET', 'b')" 0"#,
-        // A command that fails has fixed the slot, too.
+        // Even a failed command determines the slot.
         r#"EVAL "redis.pcall('LSET', 'b', 0, 0) redis.call('SET', 'a', 1)" 0"#,
         r#"EVAL_RO "redis.pcall('GET', 'a') redis.pcall('GET', 'b')" 0"#,
     ] {

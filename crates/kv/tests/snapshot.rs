@@ -1,4 +1,4 @@
-//! Snapshots are complete, in order and as announced, or they are refused.
+//! A snapshot is refused unless it's complete, in order and consistent with its header.
 
 use ::bytes::Bytes;
 use pontoon_kv::{
@@ -29,7 +29,7 @@ fn install(blocks: impl IntoIterator<Item = Bytes>) -> Result<MemStore, Snapshot
     Ok(MemStore::from_pairs(pairs).unwrap())
 }
 
-/// A state with sessions, small and chunked values and a kept reply.
+/// A state with sessions, small and chunked values and a recorded reply.
 fn small() -> Group {
     let (mut group, session) = Group::with_session();
     group.open_server();
@@ -212,13 +212,13 @@ fn garbage_with_a_valid_checksum_is_refused() {
         let mut forged = blocks.clone();
         let at = random.below(forged.len() as u64) as usize;
         let mut block = forged[at][..forged[at].len() - 8].to_vec();
-        // Past the frame, to be about contents.
+        // Skip the framing, so that the change hits the contents.
         let place = 9 + random.index(block.len() - 9);
         block[place] = block[place].wrapping_add(random.within((1, 255)) as u8);
         block.extend(xxhash_rust::xxh3::xxh3_64(&block).to_le_bytes());
         forged[at] = block.into();
         let pairs = |blocks: &[Bytes]| pairs_of(&blocks[at]).ok();
-        // LZ4 has several forms of the same bytes.
+        // LZ4 can encode the same bytes in several ways.
         let is_same = blocks[at][0] == COMPRESSED_PAIRS && pairs(&forged) == pairs(&blocks);
         assert_eq!(install(forged).is_ok(), is_same);
     });

@@ -1,4 +1,4 @@
-//! Streams of many pages. Each step checks the whole state, too. The crate `swarm` compares random
+//! Multi-page streams. Each step checks the whole state, too. The `swarm` crate compares random
 //! commands with a model.
 
 use std::collections::BTreeSet;
@@ -13,7 +13,7 @@ fn number(reply: Reply) -> u64 {
     number as u64
 }
 
-/// First elements of an array's arrays.
+/// The first element of each nested array.
 fn first_elements(reply: Reply) -> Vec<String> {
     let first = elements(reply).into_iter().map(|item| match item {
         Reply::Array(mut fields) => fields.swap_remove(0),
@@ -55,7 +55,7 @@ fn with_few_steps() -> Group {
     Group::with(Limits { write_steps_max: 1 << 17, ..Limits::default() })
 }
 
-/// Names of any length and many groups have numbers of their own, and are listed in order.
+/// Many groups with names of any length get distinct numbers, and are listed in order.
 #[test]
 fn groups_and_consumers_get_distinct_numbers() {
     let (mut random, mut group) = (Rng::new(1), Group::new());
@@ -81,7 +81,7 @@ fn groups_and_consumers_get_distinct_numbers() {
     assert_eq!(found.map(text).collect::<Vec<_>>(), Vec::from_iter(names));
 }
 
-/// A server that waits for entries repeats `XREAD`, and `$` must not move on meanwhile.
+/// A server repeats `XREAD` while waiting for entries, and `$` must not advance in the meantime.
 #[test]
 fn a_repeated_xread_resolves_the_last_id_only_once() {
     let mut group = Group::new();
@@ -111,7 +111,7 @@ fn a_long_stream_is_trimmed_by_one_command() {
     assert_eq!(first_elements(group.serve("XRANGE s - +")), ["999-0", "1000-0"]);
 }
 
-/// As in Redis, nodes are counted from the first entry on.
+/// As in Redis, nodes are counted from the first entry.
 #[test]
 fn an_approximate_trim_removes_whole_nodes() {
     let mut group = Group::new();
@@ -199,7 +199,7 @@ fn a_waiting_consumer_learns_when_an_entry_is_due() {
     assert_eq!(count(&group), Reply::Integer(0));
 }
 
-/// Each call examines a bounded number of entries, so it must not meet the same ones again.
+/// Each call examines a bounded number of entries, so it must not revisit the same ones.
 #[test]
 fn a_claim_skips_any_number_of_deleted_entries() {
     let mut group = with_few_steps();
@@ -231,7 +231,7 @@ fn remembered_stream_ids_are_bounded_in_age_and_number() {
     let (mut random, mut group) = (Rng::new(1), Group::new());
     group.serve("XADD s 1 f v");
     group.serve("XCFGSET s IDMP-DURATION 1 IDMP-MAXSIZE 3");
-    // The producer, the name, the time and the entry of each id, from the oldest on.
+    // The producer, name, time and entry of each id, oldest first.
     let mut known: Vec<(u64, u64, u64, Reply)> = Vec::new();
     for _ in 0..600 {
         group.pass([0, 0, 0, 0, 0, 1, 50, 100, 100, 999][random.below(10) as usize]);
@@ -292,7 +292,7 @@ fn finish_work(group: &mut Group) {
     }
 }
 
-/// One machine removes everything at once, and the other one leaves almost all to the reaper.
+/// One machine removes everything at once, and the other leaves almost everything to the reaper.
 #[test]
 fn no_command_sees_what_the_reaper_has_yet_to_remove() {
     let usual = "XADD s * f v;XADD s IDMP p% # * f v;XREADGROUP GROUP g% c% COUNT 9 STREAMS s >";
@@ -345,8 +345,8 @@ fn a_delivery_reads_only_the_page_of_its_entry() {
     assert_eq!(group.pairs(CHUNK).iter().filter(|(key, _)| asked.contains(key)).count(), 1);
 }
 
-/// The acknowledgements leave only keys of the second group in the last page. So the latest
-/// delivery is on the page before the one that a search for the next delivery's place finds.
+/// The acknowledgements leave only keys of the second group in the last page, so the latest
+/// delivery is on the page before the one that a search for the next delivery's position finds.
 #[test]
 fn deliveries_in_the_same_millisecond_keep_their_order() {
     let mut group = Group::new();

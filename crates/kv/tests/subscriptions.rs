@@ -20,7 +20,7 @@ fn receivers(group: &mut Group) -> Reply {
 }
 
 /// Redisson 4.7 stops announcing expired entries if `PUBLISH` returns 0 in its script
-/// (redisson/redisson #2077). The replies are those of Redis 8.8.0.
+/// (redisson/redisson #2077). The replies match Redis 8.8.0.
 #[test]
 fn subscribers_on_all_servers_are_counted() {
     let mut group = Group::new();

@@ -1,4 +1,4 @@
-//! An attempt of a waiting client leaves elements for earlier claims.
+//! A blocked client's attempt leaves elements for earlier claims.
 
 use pontoon_kv::{
     Command, CommandError, Guard, NodeId, Outcome, Proposal, Reply, Seq, WriteId, WriteKind,
@@ -28,7 +28,7 @@ fn attempt(group: &mut Group, name: char) -> Result<Reply, Miss> {
     Miss::of(&reply).map_or(Ok(reply), Err)
 }
 
-/// The client of the leader comes first in each race.
+/// The leader's client wins every race.
 #[test]
 fn a_slower_client_starves_unless_it_claims() {
     for (claims, expected) in [(false, 0), (true, 10)] {
@@ -59,7 +59,7 @@ fn claims_are_served_in_order_before_other_clients() {
         ['c', 'b', 'a'].map(|waiter| attempt(&mut group, waiter)),
         [Err(Miss::LeftForOthers), Err(Miss::LeftForOthers), Ok(value("1"))]
     );
-    // The claim of b outlasts the time for which the element was left for a.
+    // Client b's claim outlasts the period for which the element was reserved for a.
     group.clock += 2 * GRACE_MS;
     group.run("RPUSH k 2 3");
     assert_eq!(
@@ -86,7 +86,7 @@ fn the_claim_of_a_disconnected_client_expires_soon() {
     }
 }
 
-/// In Redis, a client goes on waiting if its source gets another type, unlike its destination.
+/// In Redis, a client stays blocked if its source changes type, but not if its destination does.
 #[test]
 fn source_and_destination_errors_are_distinguishable() {
     let (mut group, error) = (Group::new(), CommandError::WRONG_TYPE);
@@ -97,7 +97,7 @@ fn source_and_destination_errors_are_distinguishable() {
     assert_eq!(attempt(&mut group, 'a'), Err(Miss::SourceFailed(error)));
 }
 
-/// All attempts of a proxy's pop have one number.
+/// All attempts of a proxied pop share one sequence number.
 #[test]
 fn a_session_never_records_a_miss() {
     let mut group = Group::new();

@@ -1,4 +1,4 @@
-//! Values in chunks: their cost, and corruption to them, which is never served.
+//! Chunked values: their cost, and the detection of corrupt chunks.
 
 use pontoon_kv::{Index, Reader, Reply, layout::CHUNK_BYTES, read_record, sole_key};
 

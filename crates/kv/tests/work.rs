@@ -1,5 +1,5 @@
-//! All work of a command counts, also if it needs no record. Otherwise, one request could keep all
-//! replicas busy for hours, and again after each restart.
+//! All of a command's work is metered, even if it touches no records. Otherwise, one request could
+//! keep all replicas busy for hours, and again after each restart.
 
 use pontoon_kv::{Command, CommandError, Limits, Reply};
 
@@ -107,7 +107,7 @@ fn looking_up_members_in_missing_sets_is_metered() {
     assert_eq!(execute_late(&mut group, &line(1_000)), too_many_steps());
 }
 
-/// Executes a transaction that repeats a command. A write at its start takes it into the log.
+/// Executes a transaction that repeats a command. A leading write forces it into the log.
 fn repeat(group: &mut Group, line: &str, times: usize) -> Reply {
     group.execute(Command::batch([vec![set("first", "")], vec![command(line); times]].concat()))
 }
@@ -182,8 +182,8 @@ fn the_short_parts_of_a_long_reply_retain_no_records() {
     }
 }
 
-/// The reaper rewrites a head record if its expiry was extended. It did so for as many keys as
-/// the entry had set expiries, however long their records were.
+/// The reaper rewrites a head record if its expiry was extended. It used to do so for as many keys
+/// as the entry had set expiries, however long their records were.
 #[test]
 fn the_reaper_limits_its_work_in_a_large_entry() {
     let mut group = Group::new();

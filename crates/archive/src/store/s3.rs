@@ -363,7 +363,7 @@ mod tests {
         Bucket::open(&builder, "", SILENCE)?.put("object", &file)
     }
 
-    /// Answers any request of an upload. The body of a `PUT` takes longer than `SILENCE` to arrive.
+    /// Answers any upload request. The body of a `PUT` takes longer than `SILENCE` to arrive.
     fn answer_slowly(stream: TcpStream) -> io::Result<()> {
         let mut stream = BufReader::new(stream);
         let head: Vec<_> =

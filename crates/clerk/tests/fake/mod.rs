@@ -39,7 +39,7 @@ pub struct Cluster {
 #[derive(Default)]
 struct State {
     password: Option<String>,
-    /// The reply to `PONTOON MEMBERS`, which isn't among `requests`. `None`: an error.
+    /// The reply to `PONTOON MEMBERS`, which isn't recorded in `requests`. `None` returns an error.
     members: Option<Reply>,
     data: BTreeMap<Bytes, Vec<u8>>,
     sessions: BTreeMap<u64, BTreeMap<u64, Reply>>,
@@ -47,7 +47,7 @@ struct State {
     faults: VecDeque<Fault>,
     requests: Vec<String>,
     connections: usize,
-    /// Replies are held back until this number of requests has arrived.
+    /// Replies are held back until this many requests have arrived.
     hold: usize,
     widest_window: u64,
     _watchdog: Option<Watchdog>,

@@ -1,5 +1,5 @@
 //! A machine with its clock and connections. Each method is an event, and returns the machine's
-//! outputs as lines. Connections open and are verified by themselves, without lines.
+//! outputs as lines. Connections are opened and verified automatically, and produce no lines.
 
 #![allow(unreachable_pub, reason = "a module of a test")]
 
@@ -16,7 +16,7 @@ use pontoon_clerk::{
 };
 use pontoon_resp::Reply;
 
-/// The outputs of an event that has none.
+/// The result of an event that produces no output.
 pub const NOTHING: [&str; 0] = [];
 
 /// The reply to `SESSION OPEN`.
@@ -36,13 +36,13 @@ pub enum Listener {
     Of(&'static str),
     /// The server belongs to the cluster `ours`, and its shard has this first and last slot.
     OfShard(i64, i64),
-    /// The server waits for a split of the cluster `ours`.
+    /// The server is waiting for a split of the cluster `ours`.
     ForSplit,
     Refusing,
     Dropping,
     /// The server replies to the password with this error.
     AuthFails(&'static str),
-    /// The server replies to the question for its id with this error.
+    /// The server replies to the id request with this error.
     Fails(&'static str),
 }
 
@@ -51,11 +51,11 @@ pub struct Script {
     now: Duration,
     /// The latest connection to each server.
     pub connections: BTreeMap<String, ConnectionId>,
-    /// The server of each connection. Each shard's pool has its own ones.
+    /// The server of each connection. Each shard's pool has its own connections.
     names: BTreeMap<ConnectionId, String>,
     /// The servers that don't simply belong to the cluster `ours`.
     listeners: BTreeMap<String, Listener>,
-    /// The server of each connection that the machine has begun.
+    /// The server of each connection that the machine has initiated.
     pub attempts: Vec<String>,
 }
 
@@ -124,7 +124,7 @@ impl Script {
         self.reply(server, Reply::Error(text.into()))
     }
 
-    /// Lets time pass, and wakes the machine at the moments that it chose.
+    /// Advances time, waking the machine whenever it asked to be woken.
     pub fn pass(&mut self, ms: u64) -> Vec<String> {
         let end = self.now + Duration::from_millis(ms);
         let mut outputs = Vec::new();

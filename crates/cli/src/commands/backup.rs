@@ -302,7 +302,7 @@ mod tests {
         left.sort();
         assert_eq!(names(), left);
 
-        // The clock was wrong before, and the latest backup seems to be the oldest.
+        // The clock used to be wrong, so the latest backup appears to be the oldest.
         remove_old(directory.path(), "orders", &backups[2], 1).unwrap();
         assert!(names().contains(&backups[2]) && !names().contains(&backups[4]));
     }

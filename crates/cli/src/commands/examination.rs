@@ -149,7 +149,7 @@ mod tests {
 
     type Finding = (Cause, Option<u64>);
 
-    /// The answer of one of three servers. In term 0, it finds no leader.
+    /// The report from one of three servers. Term 0 means that it sees no leader.
     fn row(server: u64, term: u64, findings: &[Finding]) -> Row<Diagnosis> {
         let health = match term {
             0 => Health::without_leader("no leader answers"),

@@ -374,7 +374,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("log");
         fs::write(&path, "").unwrap();
-        // A sparse file, larger than any memory.
+        // A sparse file that is too large to fit in memory.
         let mut log = File::options().append(true).open(&path).unwrap();
         log.set_len(1 << 40).unwrap();
         log.write_all(b"\npontoon: the port is in use\n").unwrap();

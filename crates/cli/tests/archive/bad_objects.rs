@@ -1,4 +1,4 @@
-//! Missing, cut, changed and foreign objects.
+//! Missing, truncated, modified and foreign objects.
 
 use std::{fs, path::Path};
 
@@ -18,7 +18,7 @@ fn filled(cluster: &Cluster) -> Archive {
         cluster.connect(1).ask("INCR counter");
         archive.await_writes(cluster);
     }
-    // Only an end can show that the last segment is missing.
+    // Only an end marker can reveal that the last segment is missing.
     let newest = |kind| archive.objects(kind).iter().map(|object| parse(object).last.index).max();
     cluster.wait_until("an end follows the last segment", || newest("end") >= newest("log"));
     archive
@@ -31,7 +31,7 @@ fn copy_with(archive: &Archive, kind: &str) -> (Archive, std::path::PathBuf) {
     (copy, objects[objects.len().saturating_sub(2)].clone())
 }
 
-/// Replaces an object, and gives its name the new checksum. Returns that name.
+/// Replaces an object and updates the checksum in its name. Returns the new name.
 fn forge(path: &Path, bytes: &[u8]) -> String {
     let checksum = xxhash_rust::xxh3::xxh3_64(bytes);
     let forged = Object { checksum, bytes: bytes.len() as u64, ..parse(path) }.to_string();
@@ -40,7 +40,7 @@ fn forge(path: &Path, bytes: &[u8]) -> String {
     forged
 }
 
-/// Replaces a segment with a valid one that has other contents.
+/// Replaces a segment with a valid one that has different contents.
 fn rewrite(path: &Path, change: impl Fn(&mut Origin, &mut Entry)) {
     let (mut origin, segment) =
         Segment::decode(decompress(&fs::read(path).unwrap()).unwrap().into()).unwrap();
@@ -112,7 +112,7 @@ fn a_bad_object_is_reported_and_leaves_no_data_behind() {
     archive.run("verify", &["--max-age", "1ms"]).expect(1, &[ENDS, "--max-age"]);
 }
 
-/// Waits until the doctor knows of a bad base, and a new one restores the data.
+/// Waits until the doctor reports a bad base backup and a new one can restore the data.
 fn await_repair(cluster: &Cluster, archive: &Archive, bad: &Path) {
     cluster.wait_until("the doctor names it", || cluster.run(&["doctor"]).stdout.contains("corrupt object"));
     cluster.wait_until("there's a new base", || archive.objects("base").iter().any(|base| base != bad));
@@ -206,7 +206,7 @@ fn retention_spares_the_state_that_a_new_shard_refers_to() {
     let cluster = Cluster::start(1, &PATIENT);
     let archive = filled(&cluster);
     let base = archive.objects("base").remove(0);
-    // Retention reads only the names of another shard.
+    // Retention reads only the object names of other shards.
     let shard = base.ancestors().nth(3).unwrap().join("8192");
     fs::create_dir_all(shard.join("base")).unwrap();
     let plant = |object: Object| fs::write(shard.join(object.to_string()), "").unwrap();

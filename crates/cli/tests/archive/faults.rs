@@ -1,4 +1,4 @@
-//! Archivers that are killed, that lose their server or their directory, or that come too late.
+//! Archivers that are killed, lose their server or directory, or fall too far behind.
 
 use std::fs;
 
@@ -10,7 +10,7 @@ use crate::support::{Cluster, bulk, eventually, run};
 
 const SHORT_LOG: [&str; 4] = ["--snapshot-log-bytes", "1MiB", PATIENT[0], PATIENT[1]];
 
-/// Writes this many times 100 kB to the log.
+/// Writes the given multiple of 100 kB to the log.
 fn fill_log(cluster: &Cluster, values: usize) {
     let mut client = cluster.connect(cluster.await_leader());
     for _ in 0..values {

@@ -92,7 +92,8 @@ impl Archive {
         (self.run("restore", &[flags, &["--data", data.to_str().unwrap()]].concat()), data)
     }
 
-    /// Restores a moment, and starts a server with it. Only the newest moment may cause a warning.
+    /// Restores to a point in time and starts a server on the result. Only the latest restore point
+    /// may cause a warning.
     #[track_caller]
     fn serve(&self, flags: &[&str]) -> SingleServer {
         let is_newest = !flags.contains(&"--until") && !flags.contains(&"--before-entry");
@@ -107,7 +108,7 @@ impl Archive {
         SingleServer::start(&data, &PATIENT)
     }
 
-    /// Asserts that `restore` fails with these texts, and leaves no data.
+    /// Asserts that `restore` fails with these messages, and leaves no data.
     #[track_caller]
     fn expect_refusal(&self, flags: &[&str], parts: &[&str]) {
         let (ended, data) = self.restore(flags);

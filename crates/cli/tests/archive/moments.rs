@@ -1,4 +1,4 @@
-//! Finds moments in an archive, and restores them.
+//! Finding restore points in an archive, and restoring them.
 
 use std::fs;
 
@@ -93,7 +93,7 @@ fn an_idle_cluster_writes_nothing_and_has_no_lag() {
     let lag = || metric(&cluster, 1, "pontoon_archive_lag_seconds");
     let end_ms = || archive.objects("end").last().map_or(0, |end| parse(end).last.unix_ms);
     let figures = || (cluster.figure(1, "raft_last_index").unwrap(), archive.objects("log"));
-    // The end moves without any entry or segment.
+    // The end of the archive advances without any new entry or segment.
     let idle_ms = eventually(|| {
         let (before, since_ms) = (figures(), end_ms());
         wait_until("the end moves", || end_ms() > since_ms + 2_000);

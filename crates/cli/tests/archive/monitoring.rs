@@ -12,7 +12,7 @@ fn an_outdated_archiver_is_reported_and_blocks_the_upgrade() {
     let mut cluster = Cluster::start(1, &PATIENT);
     let level = Levels::KNOWN.highest;
     cluster.connect(1).ask("INCR counter");
-    // The state has never been flushed, so the new version must not take it for a new cluster's.
+    // The state has never been flushed, so the new version must not mistake it for a new cluster's.
     cluster.kill(1);
     cluster.set_flags(&[&PATIENT[..], &["--as-next-release"]].concat());
     cluster.restart(1);

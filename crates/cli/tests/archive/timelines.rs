@@ -22,7 +22,7 @@ fn count(cluster: &Cluster, key: &str, times: usize) {
 
 #[test]
 fn a_rolled_back_disk_starts_a_new_timeline() {
-    // The new log is shorter than the archive, or longer.
+    // The new log may be shorter or longer than the archive.
     for writes in [1, 100] {
         let mut cluster = Cluster::start(1, &PATIENT);
         let archive = Archive::of(&cluster);

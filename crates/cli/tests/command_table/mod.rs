@@ -47,7 +47,7 @@ fn the_command_table_is_up_to_date() {
     assert_eq!(current.len(), document.len(), "run this test with PONTOON_UPDATE=1");
 }
 
-/// Names of a server's commands, in capitals, with their summaries.
+/// A server's command names in uppercase, with their summaries.
 fn summaries(cluster: &Cluster) -> BTreeMap<String, String> {
     let Reply::Array(docs) = cluster.connect(1).call(&["COMMAND", "DOCS"]) else { panic!("no array") };
     let (pairs, _) = docs.as_chunks();
@@ -92,7 +92,7 @@ struct Row {
     remark: &'static str,
 }
 
-/// Commands of a line, each with the line's remark.
+/// The commands on a line, each paired with the line's remark.
 fn commands(line: &'static str) -> impl Iterator<Item = (&'static str, &'static str, &'static str)> {
     let (names, remark) = line.split_once(": ").unwrap_or((line, ""));
     let (names, works) = match (names.strip_suffix(" differs"), names.strip_suffix(" no")) {

@@ -11,7 +11,8 @@ use pontoon_swarm::{Words, short_or_long};
 use super::{MIB, call, check_peak, pipeline, start, take_turn, words};
 use crate::support::{Connection, proxy::Proxy};
 
-/// A limit: the largest size that it permits, a part of its error, and a request of any size.
+/// A limit: the largest permitted size, part of its error message, and a way to build a request of
+/// any size.
 type Case = (usize, &'static str, fn(usize) -> Words);
 
 const REQUESTS: [Case; 12] = [
@@ -48,7 +49,7 @@ fn len(reply: &Reply) -> usize {
     elements.len()
 }
 
-/// Runs a check on a server with the minimum of memory, through such a proxy. The long form also
+/// Runs a check through a proxy, with minimal memory for both server and proxy. The long form also
 /// runs it directly.
 fn check_both_ways(check: impl Fn(&mut Connection)) {
     let _turn = take_turn();
@@ -73,7 +74,7 @@ fn the_largest_permitted_requests_are_executed() {
     });
 }
 
-/// The limit of a reply is 80 MiB, and the clients' share of the memory only 64 MiB.
+/// The reply limit is 80 MiB, but clients get only 64 MiB of memory.
 #[test]
 fn the_largest_permitted_replies_are_delivered() {
     check_both_ways(|client| {
@@ -90,7 +91,7 @@ fn the_largest_permitted_replies_are_delivered() {
         }
         let requests = ["LRANGE list 0 78", "LRANGE list 0 78", "LPOP list 79", "LPOP list 79"].map(words);
         assert_eq!(pipeline(client, &requests).iter().map(len).collect::<Vec<_>>(), [79, 79, 79, 11]);
-        // These end their replies just below the limit.
+        // These commands cut their replies off just below the limit.
         for request in ["XREAD STREAMS stream 0", "XREADGROUP GROUP group c STREAMS stream >"] {
             let Reply::Array(streams) = call(client, words(request)) else { panic!("{request} has failed") };
             let Reply::Array(stream) = &streams[0] else { panic!("{request} has no stream") };
@@ -99,14 +100,14 @@ fn the_largest_permitted_replies_are_delivered() {
     });
 }
 
-/// Together, the replies have more than the 144 MiB that a server keeps for clients.
+/// Together, the replies exceed the 144 MiB that a server reserves for clients.
 #[test]
 fn a_slow_reader_receives_everything_its_pipeline_popped() {
     check_both_ways(|client| {
         for _ in 0..5 {
             call(client, with("EVAL for\ti=1,50\tdo\tredis.call('RPUSH','list',ARGV[1])end 0", [text(MIB)]));
         }
-        // From these replies, the connection expects small values.
+        // These replies lead the connection to expect small values.
         pipeline(client, &vec![words("LPOP empty"); 100]);
         client.send("LPOP list 50\r\n".repeat(5).as_bytes()).unwrap();
         thread::sleep(Duration::from_secs(5));

@@ -1,4 +1,4 @@
-//! Real servers with the minimum of memory: their peak, and requests at their limits.
+//! Real servers with minimal memory: peak usage, and requests at the limits.
 
 #![cfg(target_os = "linux")]
 
@@ -21,16 +21,16 @@ use pontoon_swarm::Words;
 use crate::support::{Cluster, Connection};
 
 const MIB: usize = 1 << 20;
-/// Time limit of servers and clients. The heaviest requests compute for several seconds.
+/// Timeout for servers and clients. The heaviest requests compute for several seconds.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(100);
 
-/// Lets one test run at a time. Each takes a gigabyte, and all the CPU time that it gets.
+/// Serializes the tests, because each takes a gigabyte and all available CPU time.
 fn take_turn() -> MutexGuard<'static, ()> {
     static TURN: Mutex<()> = Mutex::new(());
     TURN.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// Starts one server with the minimum of memory, and with time for slow requests.
+/// Starts one server with minimal memory and a timeout long enough for slow requests.
 fn start(limits: &Limits) -> Cluster {
     let steps = format!("--write-steps-max={}", limits.write_steps_max);
     let memory = format!("--write-memory-max={}", limits.write_memory_max);
@@ -41,12 +41,12 @@ fn start(limits: &Limits) -> Cluster {
     cluster
 }
 
-/// A server's peak memory since its start, in MiB, without the pages of the program's file.
+/// A server's peak memory since startup, in MiB, excluding the binary's file-backed pages.
 fn peak_mib(cluster: &Cluster, id: usize) -> u64 {
     memory_mib(cluster, id, "VmHWM:")
 }
 
-/// A field of a server's status in `/proc`, in MiB, without the pages of the program's file.
+/// A field of a server's status in `/proc`, in MiB, excluding the binary's file-backed pages.
 fn memory_mib(cluster: &Cluster, id: usize, field: &str) -> u64 {
     let status = fs::read_to_string(format!("/proc/{}/status", cluster.pid(id))).unwrap();
     let kib = |name| {
@@ -56,8 +56,8 @@ fn memory_mib(cluster: &Cluster, id: usize, field: &str) -> u64 {
     (kib(field) - kib("RssFile:")) / 1024
 }
 
-/// Checks the peak of a server from [`start`], and returns it. The bound has three terms of the
-/// formula in `docs/operations/memory.md`. The others are for full queues and a long log.
+/// Checks the peak memory of a server from [`start`], and returns it. The bound uses three terms of
+/// the formula in `docs/operations/memory.md`. The others are for full queues and a long log.
 fn check_peak(cluster: &Cluster, limits: &Limits) -> u64 {
     let bytes = limits.write_memory_max * 3 / 2 + 16 * u64::from(limits.value_bytes_max);
     let (peak, peak_max) = (peak_mib(cluster, 1), 256 + (bytes >> 20));
@@ -65,7 +65,7 @@ fn check_peak(cluster: &Cluster, limits: &Limits) -> u64 {
     peak
 }
 
-/// Kills a server from [`start`], and waits until it has executed its log again.
+/// Kills a server from [`start`], and waits until it has replayed its log.
 fn replay(cluster: &mut Cluster) {
     let committed = cluster.figure(1, "raft_commit_index").unwrap();
     cluster.kill(1);
@@ -73,12 +73,12 @@ fn replay(cluster: &mut Cluster) {
     cluster.await_applied(1, committed);
 }
 
-/// The words of a line. Tabs don't separate them.
+/// Splits a line into words. Tabs aren't separators.
 fn words(line: &str) -> Words {
     line.split(' ').map(|word| Bytes::from(word.to_owned())).collect()
 }
 
-/// Sends requests at once, and returns their replies.
+/// Pipelines requests and returns their replies.
 fn pipeline(client: &mut Connection, requests: &[Words]) -> Vec<Reply> {
     client.set_timeout(REQUEST_TIMEOUT);
     client.pipeline(requests)

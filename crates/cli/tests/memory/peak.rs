@@ -1,4 +1,4 @@
-//! The peak memory of a server under the heaviest requests that are known.
+//! A server's peak memory under the heaviest known requests.
 
 use std::thread;
 
@@ -11,7 +11,7 @@ use crate::support::{Cluster, wait_until};
 /// Number and size of the values in a reply of 20 MiB, to a command of about 200 bytes.
 const VALUES: usize = 20;
 const VALUE_BYTES: usize = 1 << 20;
-/// Together, the replies have 400 MiB.
+/// The replies total 400 MiB.
 const COMMANDS: u64 = 20;
 
 /// Limit for a server that executes these commands from its log, in MiB. An idle server needs about
@@ -69,7 +69,7 @@ fn log_entries_read_at_startup_are_released_from_memory() {
     wait_until("the memory is released", || memory_mib(&cluster, 1, "VmRSS:") < LOG_MIB * 2 / 3);
 }
 
-/// Each of these scripts holds up to 450 MiB. A server held up to four of them at once.
+/// Each of these scripts holds up to 450 MiB, and a server used to hold up to four of them at once.
 #[test]
 fn a_server_never_holds_two_large_writes() {
     let _turn = take_turn();
@@ -93,7 +93,7 @@ fn a_server_never_holds_two_large_writes() {
     assert_eq!(cluster.connect(1).call(&["DBSIZE"]), Reply::Integer(3 * 27 + 70_000));
 }
 
-/// Together, the replies have four times the memory that the server may need.
+/// The replies total four times the server's memory bound.
 #[test]
 fn large_replies_wait_for_clients_that_read() {
     let _turn = take_turn();

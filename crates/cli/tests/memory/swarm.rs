@@ -1,7 +1,7 @@
 //! Random commands with sizes around the limits, each repeated until a limit refuses the request.
 //!
-//! The checks: each request gets a reply, a refused one changes nothing, and the server's memory
-//! stays within its bound, also in a replay.
+//! The test checks that each request gets a reply, a refused one changes nothing, and the server's
+//! memory stays within its bound, even during a replay.
 
 #![expect(clippy::print_stdout, reason = "a failed test shows its seed and its requests")]
 
@@ -15,11 +15,11 @@ use pontoon_swarm::{Generator, Repetition, Shape, Target, seeds};
 use super::{MIB, call, check_peak, pipeline, replay, start, take_turn, words};
 use crate::support::{Connection, proxy::Proxy};
 
-/// Commands that give the keys their first values, and commands that are taken to a limit.
+/// Commands that initialize the keys, and commands that are pushed to a limit.
 const FIRST_COMMANDS: usize = 20;
 const REPEATED_COMMANDS: usize = 8;
 
-/// The size above which no request is tried. Servers refuse less.
+/// The largest request size to try, which is above the servers' limit.
 const REQUEST_BYTES_MAX: usize = 48 * MIB;
 
 #[test]
@@ -44,7 +44,7 @@ fn requests_at_the_limits_are_answered_within_the_memory_limit() {
             let count = client.find_limit(&repetition, count_max);
             cluster.watchdog.reset();
             if (1..count_max).contains(&count) {
-                // Together, large requests may exceed the memory of clients. Large replies wait.
+                // Together, large requests may exceed the client memory budget. Large replies wait.
                 let is_small = repetition.request_bytes(count) < 4 * MIB;
                 let clients = if is_small && count < 10_000 && proxy.is_none() { 3 } else { 1 };
                 send_at_once(&repetition, count, (0..clients).map(|_| connect()));
@@ -68,7 +68,7 @@ fn send_at_once(repetition: &Repetition, count: usize, connections: impl Iterato
     });
 }
 
-/// A server that has time for all requests must execute each, or refuse it permanently.
+/// Given enough time, a server must either execute each request or refuse it permanently.
 fn check_reply(reply: &Reply) {
     if let Reply::Error(text) = reply {
         assert!(["ERR ", "EXECABORT ", "OVERLIMIT "].iter().any(|code| text.starts_with(code)), "{text}");
@@ -81,8 +81,7 @@ struct Client {
 }
 
 impl Client {
-    /// Returns a number of repetitions that is permitted: `count_max`, or at most a sixth below the
-    /// highest.
+    /// Returns a permitted repeat count: `count_max`, or a count within a sixth of the maximum.
     fn find_limit(&mut self, repetition: &Repetition, count_max: usize) -> usize {
         let (mut permitted, mut refused) = (0, 1);
         while self.is_permitted(repetition, refused) {

@@ -1,10 +1,10 @@
-//! The warning of a server that has less memory than it can need.
+//! The warning that a server logs when it has less memory than it may need.
 
 use pontoon_resp::Reply;
 
 use crate::support::{Cluster, wait_until};
 
-/// The memory that each warning of the server asks for, in MiB.
+/// The amount of memory that each of the server's warnings recommends, in MiB.
 fn figures(cluster: &Cluster) -> Vec<u64> {
     let figure =
         |line: &str| line.split_once("container or machine memory to ")?.1.split_once(' ')?.0.parse().ok();

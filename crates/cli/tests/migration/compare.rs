@@ -1,4 +1,4 @@
-//! `pontoon compare` finds each kind of difference, and no other.
+//! `pontoon compare` finds every kind of difference, with no false positives.
 
 use super::{
     data::{LATER, LIBRARY, run, write_large},

@@ -51,7 +51,7 @@ fn keys_of_all_types_and_sizes_reach_their_shards() {
     for field in 0..36 {
         client.call(&["HSET", "odd}{name", &field.to_string(), &"x".repeat(1 << 20)]);
     }
-    // Without `DUMP`, the random keys take the path of large ones.
+    // Without `DUMP`, the random keys take the same code path as large keys.
     for (permissions, pattern) in [("+dump", "*"), ("-dump", "?:*")] {
         run(&mut client, &format!("ACL SETUSER default {permissions}"));
         pontoon(&target, &["copy", &url(&source), "--match", pattern, "--replace"]).expect(0, &["failed: 0"]);
@@ -107,7 +107,8 @@ fn clients_never_see_a_partially_copied_key() {
 #[test]
 fn a_field_that_expires_during_a_copy_is_removed() {
     let (source, target) = (start_cluster(), start_cluster());
-    // One field expires each millisecond, so some do between their page and their expiries.
+    // One field expires every millisecond, so some expire between reading their page and their
+    // TTLs.
     let fill = "redis.call('HSET', 'h', 'lasting', 1) \
                 for i = 1, 5000 do redis.call('HSETEX', 'h', 'PX', i, 'FIELDS', 1, i, i) end";
     assert_eq!(source.connect(1).call(&["EVAL", fill, "0"]), Reply::Nil);

@@ -1,5 +1,4 @@
-//! Data for the tests: random sequences of the swarm test, and values that cross the thresholds of
-//! pages and pieces.
+//! Test data: random swarm sequences, and values that cross the page and piece size thresholds.
 
 use std::ops::Range;
 
@@ -11,7 +10,7 @@ use super::server::Program;
 use crate::support::Connection;
 
 const REQUESTS_MAX: usize = 150;
-/// A sequence ends early once its requests have this many bytes.
+/// A sequence ends early once its requests total this many bytes.
 const BYTES_MAX: usize = 100_000;
 
 pub(crate) const LIBRARY: &str =
@@ -51,8 +50,8 @@ pub(crate) fn write_random(port: u16, seeds: Range<u64>) {
 
 fn sequence(seed: u64) -> Vec<Words> {
     let mut shape = Shape::draw(seed, Target::Redis);
-    // Only the results count here, so commands with random replies take part, too. Not those that
-    // wait, or whose results depend on the speed of this test.
+    // Only the resulting data matters here, so commands with random replies are included. Commands
+    // that block or depend on timing are not.
     let is_added = |syntax: &&Syntax| {
         syntax.has_mark('?')
             && !["soon-ms", "BL", "BR", "BZ"].iter().any(|word| syntax.line.contains(word))
@@ -69,7 +68,7 @@ fn sequence(seed: u64) -> Vec<Words> {
     (0..REQUESTS_MAX).map(|_| generator.command()).take_while(fits).filter(is_replicable).collect()
 }
 
-/// Whether the source's stream determines the result of a request.
+/// Whether the source's replication stream determines the result of a request.
 fn is_replicable(request: &Words) -> bool {
     let has = |word: &str| request.iter().any(|argument| argument.eq_ignore_ascii_case(word.as_bytes()));
     // The result is undefined if the scores differ.

@@ -25,7 +25,7 @@ pub(crate) fn expiry(unix_ms: &str) -> Vec<u8> {
     [&[252][..], &unix_ms.parse::<u64>().unwrap().to_le_bytes()].concat()
 }
 
-/// Returns a value with a number, and a record for each.
+/// Returns a value that consists of a count followed by that many records.
 pub(crate) fn counted(count: usize, record: impl Fn(usize) -> Vec<u8>) -> Vec<u8> {
     length(count).into_iter().chain((0..count).flat_map(record)).collect()
 }

@@ -1,4 +1,4 @@
-//! Real servers load the files of `pontoon export`, with all checks on.
+//! Real servers load the files from `pontoon export` with all checks enabled.
 
 use std::fs;
 

@@ -18,7 +18,7 @@ use super::{
 };
 use crate::support::{Cluster, Ended, eventually};
 
-/// Returns a reply as words with spaces between them.
+/// Formats a reply as space-separated words.
 pub(crate) fn words(reply: Reply) -> String {
     match reply {
         Reply::Array(values) => values.into_iter().map(words).collect::<Vec<_>>().join(" "),
@@ -47,7 +47,7 @@ pub(crate) fn import(cluster: &Cluster, bytes: &[u8], options: &[&str]) -> Ended
     pontoon(cluster, &[&["import", "dump.rdb"], options].concat())
 }
 
-/// `files/make.sh` has written these files. The other tests run Redis 7.0, 8.8 and Valkey 9.1.
+/// `files/make.sh` generated these files. The other tests run Redis 7.0, 8.8 and Valkey 9.1.
 #[test]
 fn files_from_redis_6_2_and_7_4_and_8_6_are_imported() {
     let (cluster, long) = (start_cluster(), "x".repeat(100));
@@ -106,7 +106,7 @@ fn old_and_rare_records_are_imported() {
         key(2, "empty", &[0]),
         key(15, "stream", &[&[1][..], &string([0; 16]), &entries, &[1, 0, 2, 0]].concat()),
     ];
-    // Valkey 9 has another type 22. The file has no checksum, and a key that is due.
+    // Type 22 means something else in Valkey 9. The file has no checksum, and one key has expired.
     let valkey = [
         b"VALKEY080".to_vec(),
         key(22, "valkey", &[&b"\x01\x01f\x01v"[..], &later.to_le_bytes()].concat()),
@@ -190,7 +190,7 @@ fn everything_that_the_import_drops_is_reported() {
     expect(&cluster, &[("SMEMBERS online", "m")]);
 }
 
-/// A small hash is one `RESTORE`, and a large one goes in pieces.
+/// A small hash is sent as one `RESTORE`, and a large one in pieces.
 #[test]
 fn a_hash_of_any_size_keeps_far_future_expiries() {
     let (cluster, mut records, mut reads) = (start_cluster(), Vec::new(), Vec::new());
@@ -312,7 +312,7 @@ fn an_append_only_file_is_replayed_with_expiry_suspended() {
     );
     write(&cluster, "directory/a.4.incr.aof", &[]);
     pontoon(&cluster, &["import", "directory/a.2.incr.aof"]).expect(1, &["specify its directory"]);
-    // The import stops in front of a command that exceeds a limit.
+    // The import stops before a command that exceeds a limit.
     run(&mut cluster.connect(1), "CONFIG SET value-bytes-max 100");
     for _ in 0..2 {
         pontoon(&cluster, &["import", "directory"])
@@ -331,7 +331,8 @@ fn an_append_only_file_is_replayed_with_expiry_suspended() {
             ("CONFIG SET value-bytes-max 1000", "OK"),
         ],
     );
-    // Redis 6.2 has the snapshot and the commands in one file. It sends times to live to replicas.
+    // Redis 6.2 keeps the snapshot and the commands in one file, and sends relative TTLs to
+    // replicas.
     let relative = "SET a 1 PX 100000; SET b 1; EXPIRE b 100; SETEX c 100 1; SCRIPT LOAD return; PUBLISH x y; XADD s 1-1 f v; XIDMPRECORD s p i 1-1";
     import(&cluster, &[file("REDIS0009", &[key(0, "d", &string("1"))]), commands(relative)].concat(), &[])
         .expect(0, &[]);
@@ -450,7 +451,7 @@ fn an_import_resumes_after_a_kill_in_the_middle_of_a_large_key() {
         cluster.restart(leader);
     }
     pontoon(&cluster, &["import", "dump.rdb"]).expect(0, &["imported 3 keys"]);
-    // A server refuses reads while it executes its log again.
+    // A server refuses reads while it is replaying its log.
     cluster.assert_states_equal();
     let mut connection = cluster.connect(cluster.await_leader());
     let elements: Vec<_> = (0..ELEMENTS).map(|number| number.to_string()).collect();

@@ -1,4 +1,4 @@
-//! `pontoon import` of a running server: the commands of its stream, and failures on both sides.
+//! `pontoon import` from a running server: replicated commands, and failures on both sides.
 
 use std::{
     fs::{self, File},
@@ -33,7 +33,7 @@ impl Importer {
         Importer { process: Process::spawn(command.stdout(output()).stderr(output())), log }
     }
 
-    /// Starts an importer, and waits until it follows the stream.
+    /// Starts an importer, and waits until it's replicating.
     pub(crate) fn following(cluster: &Cluster, url: &str, options: &[&str]) -> Importer {
         let importer = Importer::start(cluster, url, options);
         importer.await_following();
@@ -49,7 +49,7 @@ impl Importer {
         fs::read_to_string(self.log.path()).unwrap()
     }
 
-    /// Waits until the cluster has all writes of a connection to the source.
+    /// Waits until the cluster has every write that this connection made to the source.
     fn await_writes(&self, source: &mut Connection) {
         let has_all = eventually(|| (source.call(&["WAIT", "1", "100"]) == Reply::Integer(1)).then_some(()));
         assert!(has_all.is_some(), "{}", self.text());
@@ -72,7 +72,7 @@ fn assert_equal(cluster: &Cluster, source: &Server) {
     pontoon(cluster, &["compare", &source.url()]).expect(0, &[]);
 }
 
-/// Commands that reach a replica in another form, or that it must treat in a special way.
+/// Commands that are rewritten for replication, or that a replica must treat specially.
 const IN_ALL: &str = "SET a 1 EX 1000; SETEX b 1000 1; SET c 1; EXPIRE c 1000 NX; GETEX c EX 2000; SET d 1; GETDEL d;
     SET e 1; EXPIRE e -1; SADD s 1 2 3; SPOP s; SADD t 1; SPOP t 5; INCRBYFLOAT a 0.1; GETSET b 2; GEOADD g 13.3 38.1 p;
     RPUSH l 1 2 3 4 5; BLPOP l 1; LMPOP 1 l LEFT; BLMOVE l m LEFT RIGHT 1; ZADD z 1 a 2 b 3 c; BZPOPMIN z 1; ZMPOP 1 z MIN;
@@ -101,7 +101,7 @@ fn follows_all_commands(program: Program, own: &[&str]) {
     run(connection, "FLUSHALL");
     connection.call(&["FUNCTION", "LOAD", LIBRARY]);
     [IN_ALL].iter().chain(own).for_each(|commands| run(connection, commands));
-    // A command and a stream that go in pieces. The entries of some pending ids are gone.
+    // A command and a stream that are sent in pieces. The entries of some pending ids are gone.
     let numbers: Vec<_> = (0..10_000).map(|number| number.to_string()).collect();
     run(connection, &format!("LPUSH long {0}; ZADD sorted NX CH {0}", numbers.join(" ")));
     connection.call(&["EVAL", "for i = 1, 5000 do redis.call('XADD', 'from', i .. '-1', 'f', i) end", "0"]);
@@ -205,7 +205,7 @@ fn each_write_arrives_once_whichever_process_is_killed() {
             }
         });
         let _stop = SetOnDrop(&must_stop);
-        // At once, while it loads, and while it follows.
+        // Immediately, while loading the snapshot, and while replicating.
         drop(Importer::start(&cluster, &url, &[]));
         let importer = Importer::start(&cluster, &url, &[]);
         wait_until("the import loads", || cluster.connect(1).call(&["EXISTS", "large"]) == Reply::Integer(1));
@@ -281,7 +281,7 @@ fn an_importer_stops_at_anything_it_cannot_replicate() {
     run(connection, "SET before 1; ARSET no:array 0 x; VADD no:vectors VALUES 2 1 1 element; SET after 1");
     importer.end().expect(1, &["database 0: ARSET \"no:array\"", "--skip"]);
     expect(&cluster, &[("MGET before after", "1 nil")]);
-    // Neither a check nor a restart that fails removes anything.
+    // Neither a check nor a failed restart removes anything.
     pontoon(&cluster, &["import", url, "--check"]).expect(1, &["an array", "vectorset"]);
     pontoon(&cluster, &["import", "redis://127.0.0.1:1", "--restart"]).expect(1, &["refused"]);
     pontoon(&cluster, &["import", url, "--scan"]).expect(1, &["the original command"]);
@@ -291,7 +291,7 @@ fn an_importer_stops_at_anything_it_cannot_replicate() {
     run(connection, "ARSET no:array 1 x; DEL no:vectors before");
     importer.await_writes(connection);
     expect(&cluster, &[("KEYS *", "after")]);
-    // The source forgets writes while the importer is away.
+    // The source discards writes from its backlog while the importer is down.
     drop(importer);
     wait_until("the link is gone", || {
         words(connection.call(&["INFO", "replication"])).contains("connected_slaves:0")
@@ -312,7 +312,7 @@ fn cutover_is_refused_while_the_source_is_taking_writes() {
     let Some(source) = Program::Redis88.start(None) else { return };
     let (cluster, connection) = (start_cluster(), &mut source.connect());
     let importer = Importer::following(&cluster, &source.url(), &[]);
-    // A client's `DEL` looks like that of an expired key.
+    // A client's `DEL` is indistinguishable from the `DEL` for an expired key.
     let mut keys = (0..10_000).map(|number| format!("key{number}"));
     connection.call(&["EVAL", "for i = 0, 9999 do redis.call('SET', 'key' .. i, 1) end", "0"]);
     importer.await_writes(connection);

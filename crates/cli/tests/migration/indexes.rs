@@ -1,4 +1,4 @@
-//! Search indexes move in and out.
+//! Importing and exporting search indexes.
 
 use super::{
     data::run,
@@ -70,7 +70,7 @@ fn indexes_in_an_unknown_encoding_are_reported() {
     let mut records = SAVED[9..SAVED.len() - 9].to_vec();
     // The version is the last byte of the module type's id, which begins with "ft_i".
     let version = records.windows(5).position(|bytes| bytes == b"\xf7\x81\x7e\xdf\xe2").unwrap() + 9;
-    // Version 24 is known, but has another layout.
+    // Version 24 is known, but has a different layout.
     for other in [24, 99] {
         records[version] = other;
         let bytes = file("REDIS0014", std::slice::from_ref(&records));

@@ -1,4 +1,4 @@
-//! Data moves between Pontoon and real servers of Redis and Valkey, without a difference.
+//! Data moves unchanged between Pontoon and real Redis and Valkey servers.
 
 #![allow(clippy::print_stderr, reason = "prints a table")]
 

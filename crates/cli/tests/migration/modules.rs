@@ -1,4 +1,4 @@
-//! JSON documents move in and out, and an import names the features that Pontoon lacks.
+//! Importing and exporting JSON documents, and reporting the features that Pontoon lacks.
 
 use std::{
     fs,
@@ -80,7 +80,7 @@ fn skip_drops_only_the_keys_that_it_matches() {
     expect(&cluster, &[("KEYS *", "wanted"), ("JSON.GET wanted", "[2]")]);
 }
 
-/// Returns a port that leads to a server, and changes its replies.
+/// Returns the port of a proxy that rewrites a server's replies.
 fn disguise(port: u16, change: fn(Reply) -> Reply) -> u16 {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let own_port = listener.local_addr().unwrap().port();

@@ -1,4 +1,4 @@
-//! Each program's data is imported in each way, exported, and loaded into that program again.
+//! Each product's data is imported by every method, exported, and loaded back into that product.
 
 use std::{
     sync::atomic::{AtomicBool, Ordering},
@@ -17,7 +17,7 @@ use super::{
 };
 use crate::support::{Cluster, Ended};
 
-/// Number of random sequences before the import, while it begins, and while it follows.
+/// Number of random sequences to run before the import, as it starts, and while it's replicating.
 /// `PONTOON_SEEDS` changes it.
 const SEQUENCES: u64 = 40;
 
@@ -95,7 +95,7 @@ fn round_trip(program: Program) {
     assert_eq!(counts, [0; 5], "{}", results.map(|(_, text)| text).join("\n"));
 }
 
-/// Fills the source, and goes on writing while a new cluster imports it.
+/// Fills the source, and keeps writing while a new cluster imports it.
 fn import_by_link(source: &Server, program: Program) -> (u64, String) {
     let count = pontoon_swarm::seeds(SEQUENCES).count() as u64;
     write_random(source.port, 0..count);

@@ -1,4 +1,4 @@
-//! Processes of Redis and Valkey.
+//! Redis and Valkey processes.
 
 use std::{
     fs,
@@ -12,7 +12,7 @@ use tempfile::TempDir;
 
 use crate::support::{Connection, Process, eventually, free_port};
 
-/// A program that data comes from and goes back to.
+/// A product to import from and export to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Program {
     Redis70,
@@ -21,7 +21,7 @@ pub(crate) enum Program {
 }
 
 impl Program {
-    /// Its name in `pontoon export --for`.
+    /// The product's name in `pontoon export --for`.
     pub(crate) fn name(self) -> &'static str {
         match self {
             Program::Redis70 => "redis-7.0",
@@ -30,8 +30,8 @@ impl Program {
         }
     }
 
-    /// Starts a server, with the data of an RDB file if there is one. `None`: the test is skipped,
-    /// see [`tools`].
+    /// Starts a server, optionally from an RDB file. Returns `None` if the test is skipped (see
+    /// [`tools`]).
     pub(crate) fn start(self, file: Option<&Path>) -> Option<Server> {
         let path = match self {
             Program::Redis70 => tools::redis_7_server(),
@@ -61,7 +61,7 @@ impl Program {
     }
 }
 
-/// A running server. Dropping it ends the process.
+/// A running server. Dropping it kills the process.
 pub(crate) struct Server {
     process: Process,
     pub(crate) port: u16,

@@ -1,4 +1,4 @@
-//! The differences from Redis that `docs/commands.md` names, and how to tell each from a new one.
+//! The differences from Redis listed in `docs/commands.md`, and how to tell them from new ones.
 
 use std::time::Duration;
 
@@ -14,7 +14,7 @@ use super::{
 };
 use crate::support::Cluster;
 
-/// The first replies of a sequence that differ. The later ones can't be compared.
+/// The first differing replies in a sequence. Later replies can't be compared.
 pub(super) struct Difference<'a> {
     pub(super) servers: &'a Servers,
     /// The sequence up to the request that has these replies.
@@ -24,7 +24,7 @@ pub(super) struct Difference<'a> {
 }
 
 struct Accepted {
-    /// Words from `docs/commands.md`.
+    /// A quotation from `docs/commands.md`.
     documented_as: &'static str,
     explains: fn(&Difference<'_>) -> bool,
     /// Requests with this difference. `|` separates the words of a request.
@@ -52,7 +52,7 @@ const ACCEPTED: [Accepted; 5] = [
             "ZRANGE|h|0|-1",
         ],
     },
-    // Lua leaves this order open. It follows from the size with which a table was created.
+    // Lua leaves this order unspecified. It depends on the table's initial size.
     Accepted {
         documented_as: "`cmsgpack.pack` may traverse a sparse table in a different order.",
         explains: packs_in_another_order,
@@ -92,8 +92,9 @@ impl Difference<'_> {
         if is_one_of(&self.requests[last], &["EXEC"]) { self.requests } else { &self.requests[last..] }
     }
 
-    /// Finds the wanted commands, also in scripts. Returns each with requests that lead to the data
-    /// before it. Such a command may have changed the data long before a reply shows that.
+    /// Finds the given commands, including inside scripts, and returns each with the requests that
+    /// rebuild the data before it. Such a command may change the data long before a reply reveals
+    /// it.
     fn find(&self, is_wanted: fn(&Words) -> bool) -> Vec<(Vec<Words>, Words)> {
         let mut found = Vec::new();
         for (at, request) in self.requests.iter().enumerate() {
@@ -117,7 +118,7 @@ impl Difference<'_> {
 
 /// Whether the replies about a sorted set are equal except for the signs of zeros.
 fn has_negative_zero(difference: &Difference<'_>) -> bool {
-    /// A zero in RESP2, in RESP3, in JSON as a text and as a number, and in MessagePack.
+    /// A zero in RESP2, in RESP3, in JSON as a string and as a number, and in MessagePack.
     const ZEROS: [[&str; 2]; 5] = [
         [r"\n-0\r", r"\n0\r"],
         [r",-0\r", r",0\r"],
@@ -129,7 +130,7 @@ fn has_negative_zero(difference: &Difference<'_>) -> bool {
     let lines = |reply: &[u8]| {
         let text = reply.escape_ascii().to_string();
         let text = ZEROS.iter().fold(text, |text, [signed, unsigned]| text.replace(signed, unsigned));
-        // The length of a text includes the sign.
+        // A string's length includes the sign.
         let mut lines: Vec<_> =
             text.split(r"\n").filter(|line| !line.starts_with('$')).map(String::from).collect();
         if sources.iter().all(is_unordered) {
@@ -141,7 +142,7 @@ fn has_negative_zero(difference: &Difference<'_>) -> bool {
         && lines(difference.redis) == lines(difference.pontoon)
 }
 
-/// Whether a search with `COUNT` finds other members than in Redis, at the same distances.
+/// Whether a search with `COUNT` finds different members than Redis does, at the same distances.
 fn has_tied_members(difference: &Difference<'_>) -> bool {
     let searches = difference.find(|call| call[0].starts_with(b"GEO") && has(call, "COUNT"));
     let sources: Vec<Words> = difference.sources().iter().flat_map(calls).collect();
@@ -162,7 +163,7 @@ fn has_tied_members(difference: &Difference<'_>) -> bool {
     })
 }
 
-/// Whether a script packs the same bytes in another order. Only RESP3's null leaves gaps.
+/// Whether a script packs the same bytes in a different order. Only RESP3's null leaves gaps.
 fn packs_in_another_order(difference: &Difference<'_>) -> bool {
     let packs = |request: &Words| {
         let script = String::from_utf8_lossy(request.get(1).map_or(&b""[..], |script| &script[..]));
@@ -193,7 +194,7 @@ fn parse(requests: &[&'static str]) -> Vec<Words> {
     requests.iter().map(|request| request.split('|').map(Into::into).collect()).collect()
 }
 
-/// A difference that has disappeared must leave the list, or it could hide a new one.
+/// A difference that no longer exists must be removed from the list, or it could hide a new one.
 #[test]
 fn each_accepted_difference_is_real_and_documented() {
     let Some(redis) = RedisServer::start() else { return };

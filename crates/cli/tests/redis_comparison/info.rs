@@ -39,7 +39,7 @@ fn hit_and_miss_counts_of_random_commands_match_redis() {
                 break;
             }
             let redis_counts_twice = is_one_of(&request, &["XREAD", "XREADGROUP"]);
-            // Before an error, they may check arguments and keys in another order.
+            // Before an error, they may check arguments and keys in a different order.
             if expected != found && !redis_counts_twice && !matches!(replies[0], Reply::Error(_)) {
                 let shown =
                     format!("seed {seed}: {found:?}, not {expected:?}: {:.150}", format!("{request:?}"));

@@ -7,7 +7,7 @@ use pontoon_resp::Reply;
 use super::{permissions::requests, redis::RedisServer};
 use crate::support::{Cluster, Connection};
 
-/// Pontoon's `PFCOUNT` only reads. That of Redis stores its result in the key.
+/// Pontoon's `PFCOUNT` is read-only, whereas Redis caches the result in the key.
 const ONLY_READS: &str = "pfcount";
 
 #[test]
@@ -43,7 +43,7 @@ fn keys_are_described_as_in_redis() {
     assert!(differences.is_empty(), "{}", differences.join("\n"));
 }
 
-/// Pontoon's commands that need fewer servers than those of Redis, and those that say more.
+/// Commands that need fewer servers in Pontoon than in Redis, or that declare more routing tips.
 const OTHER_POLICIES: [(&str, &str); 4] = [
     (
         "The cluster passes the change on",
@@ -91,7 +91,7 @@ fn keys_by_command(commands: &Reply) -> BTreeMap<String, Vec<Reply>> {
     let mut found = BTreeMap::new();
     for fields in parts(commands).iter().map(parts) {
         let Reply::Bytes(name) = &fields[0] else { panic!("{fields:?} has no name") };
-        // Only Redis's begin with notes for people.
+        // Only Redis's specifications start with human-readable notes.
         let key_specs =
             parts(&fields[8]).iter().map(parts).map(|spec| Reply::Array(spec[spec.len() - 6..].into()));
         found

@@ -1,5 +1,5 @@
-//! Random sequences of commands get the same replies from Pontoon and `redis-server`, to the byte.
-//! The exceptions are listed in [`accepted`].
+//! Random sequences of commands get the same replies from Pontoon and `redis-server`, byte for
+//! byte. The exceptions are listed in [`accepted`].
 //!
 //! Each sequence draws its own commands and sizes: see the crate `swarm`. `PONTOON_SEEDS=100000`
 //! makes the test longer, and `PONTOON_SEED=17` repeats one sequence. When replies differ, the
@@ -24,14 +24,14 @@ use sequence::{claims, first_difference, is_comparable, is_one_of, shrink, trans
 
 use crate::support::{Cluster, proxy::Proxy};
 
-/// Commands that aren't compared in transactions, besides those with replies in any order: they
-/// reply times that differ by some milliseconds.
+/// Commands that aren't compared in transactions because they return times that differ by a few
+/// milliseconds. Commands with unordered replies are excluded too.
 const NOT_IN_TRANSACTIONS: [&str; 6] = ["TTL", "PTTL", "HTTL", "HPTTL", "XPENDING", "XINFO"];
 
 const REQUESTS_MAX: u64 = 200;
-/// A sequence ends early once its requests have this many bytes.
+/// A sequence ends early once its requests total this many bytes.
 const BYTES_MAX: usize = 200_000;
-/// A long run goes on after a new difference, until it has found this many.
+/// A long run continues after a new difference, until it has found this many.
 const DIFFERENCES_MAX: u32 = 20;
 
 /// Redis and Pontoon, in this order.
@@ -44,12 +44,12 @@ struct Servers {
 enum Verdict {
     Alike,
     AcceptedDifference,
-    /// With the transcript of the first request that differs.
+    /// Carries the transcript of the first request whose replies differ.
     NewDifference(String),
 }
 
 impl Servers {
-    /// Runs a sequence on both servers, which begin without data.
+    /// Runs a sequence on both servers, starting with no data.
     fn replies(&self, requests: &[Words]) -> [Vec<Vec<u8>>; 2] {
         self.ports.map(|port| Session::open(port, self.protocol).replies(requests))
     }
@@ -92,7 +92,7 @@ fn replies_are_those_of_redis() {
         compared += requests.len();
         accepted += u32::from(verdict == Verdict::AcceptedDifference);
         if let Verdict::NewDifference(first) = verdict {
-            // A difference that depends on timing may not show again.
+            // A timing-dependent difference may not reproduce.
             println!("PONTOON_SEED={seed}, {protocol:?}:\n{first}");
             let requests = shrink(requests, |requests| {
                 pontoon.watchdog.reset();

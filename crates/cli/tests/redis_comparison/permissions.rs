@@ -1,5 +1,4 @@
-//! Each form of each command needs the same permissions as in Redis: to its keys, channels and
-//! category.
+//! Every form of every command needs the same key, channel and category permissions as in Redis.
 
 use std::collections::BTreeSet;
 
@@ -39,8 +38,8 @@ fn commands_need_the_same_permissions_as_in_redis() {
     assert!(differences.is_empty(), "{}", differences.join("\n"));
 }
 
-/// Rules of a user for each right to the first key with each right to the others, and of a user for
-/// each category.
+/// ACL rules for one user per combination of permissions on the first key and the other keys, and
+/// for one user per category.
 fn users() -> Vec<String> {
     let permissions = ["%R~", "%W~", "~", "~no"];
     let on_keys =

@@ -15,7 +15,7 @@ use tempfile::TempDir;
 
 use crate::support::{Process, eventually, free_port};
 
-/// A `redis-server` with an empty directory. Dropping it ends the process.
+/// A `redis-server` with an empty directory. Dropping it kills the process.
 pub(crate) struct RedisServer {
     _process: Process,
     port: u16,
@@ -23,7 +23,7 @@ pub(crate) struct RedisServer {
 }
 
 impl RedisServer {
-    /// Starts one. None: the test is skipped, see [`tools::redis_server`].
+    /// Starts a server. Returns `None` if the test is skipped (see [`tools::redis_server`]).
     pub(crate) fn start() -> Option<RedisServer> {
         RedisServer::start_with(&[])
     }

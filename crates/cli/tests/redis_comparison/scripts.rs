@@ -7,9 +7,9 @@ use pontoon_swarm::{Generator, Rng, Words};
 
 use super::sequence::{claims, is_comparable, is_one_of, is_unordered};
 
-/// Commands that scripts don't execute, besides those with replies in any order: they are about the
-/// connection, reply times, or have subcommands, which Redis checks earlier there. Redis counts
-/// `PFCOUNT` as a write there.
+/// Commands that scripts don't call, in addition to those with unordered replies. They affect the
+/// connection, return times, or have subcommands, which Redis validates earlier in a script. Redis
+/// also treats `PFCOUNT` in a script as a write.
 const NOT_IN_SCRIPTS: [&str; 17] = [
     "PING", "ECHO", "SELECT", "MULTI", "EXEC", "DISCARD", "WATCH", "UNWATCH", "TTL", "PTTL", "HTTL", "HPTTL",
     "SCRIPT", "XPENDING", "XINFO", "XGROUP", "PFCOUNT",

@@ -5,16 +5,16 @@ use std::{fmt::Write, time::Duration};
 use pontoon_kv::numbers::format_double;
 use pontoon_swarm::{Syntax, Words};
 
-/// Commands that reply keys in any order: the lines of their replies are sorted before comparison.
+/// Commands that return keys in any order, so their reply lines are sorted before comparison.
 const UNORDERED: [&str; 9] =
     ["KEYS", "SCAN", "SMEMBERS", "SINTER", "SUNION", "SDIFF", "SSCAN", "HRANDFIELD", "ZRANDMEMBER"];
-/// Commands whose replies have an order only while the hash or sorted set is small.
+/// Commands whose replies are ordered only while the hash or sorted set is small.
 const ORDERED_IF_SMALL: [&str; 5] = ["HGETALL", "HKEYS", "HVALS", "HSCAN", "ZSCAN"];
-/// Commands that reply a remaining time: it may differ by the time that the sequence takes.
+/// Commands that return a TTL, which may differ by the time that the sequence takes.
 const REMAINING: [&str; 4] = ["TTL", "PTTL", "HTTL", "HPTTL"];
 /// Commands that can give a field an expiry. Redis then sorts a small hash by the expiries.
 const EXPIRING_FIELDS: [&str; 6] = ["HEXPIRE", "HPEXPIRE", "HEXPIREAT", "HPEXPIREAT", "HSETEX", "HGETEX"];
-/// Commands that reply when entries of a stream were delivered: these numbers aren't compared.
+/// Commands that return the delivery times of stream entries, which aren't compared.
 const DELIVERIES: [&str; 2] = ["XPENDING", "XINFO"];
 /// How far the cluster time may be from Redis's clock.
 const CLOCK_SKEW: Duration = Duration::from_secs(1);
@@ -37,24 +37,24 @@ pub(crate) fn is_unordered(request: &Words) -> bool {
     is_one_of(request, &UNORDERED) || is_one_of(request, &ORDERED_IF_SMALL)
 }
 
-/// Whether two correct servers give the same reply. A wrong argument can turn any request into one
-/// for which they needn't.
+/// Whether two correct servers must give the same reply. A bad argument can make any request
+/// nondeterministic.
 pub(crate) fn is_comparable(request: &Words) -> bool {
     let has = |word: &str| has(request, word);
     match () {
         // The id comes from the server's clock.
         () if is_one_of(request, &["XADD"]) => !has("*"),
-        // A scan that doesn't cover everything returns any part.
+        // A partial scan may return any subset.
         () if is_one_of(request, &["SCAN"]) => has("100000") && request[1] == "0",
         () if is_one_of(request, &["HSCAN", "SSCAN", "ZSCAN"]) => has("100000") && request[2] == "0",
         () if is_one_of(request, &["HRANDFIELD", "ZRANDMEMBER"]) => has("100000"),
         // With a single key, Redis keeps the estimate in the value.
         () if is_one_of(request, &["PFCOUNT"]) => request.len() != 2,
-        // Redis ignores a comparison that `NX` follows. Pontoon refuses that, as Valkey does.
+        // Redis ignores a comparison followed by `NX`. Pontoon refuses that, as Valkey does.
         () if is_one_of(request, &["SET"]) && has("NX") => {
             !["IFEQ", "IFNE", "IFDEQ", "IFDNE"].into_iter().any(has)
         }
-        // Redis ignores `CLAIM` for all streams behind one with an explicit id: see `findings`.
+        // Redis ignores `CLAIM` for all streams after one with an explicit id: see `findings`.
         () if is_one_of(request, &["XREADGROUP"]) && has("CLAIM") => {
             request.iter().rev().nth(2).is_some_and(|word| word.eq_ignore_ascii_case(b"STREAMS"))
                 && !may_be_excluded(request)
@@ -68,7 +68,7 @@ pub(crate) fn is_comparable(request: &Words) -> bool {
     }
 }
 
-/// Whether a long or binary word follows the fields. Each server shortens it in its own way for the
+/// Whether a long or binary word follows the fields. Each server truncates it differently in the
 /// error.
 fn has_odd_word_after_fields(request: &Words) -> bool {
     let width = if is_one_of(request, &["HSETEX"]) { 2 } else { 1 };
@@ -105,7 +105,7 @@ pub(crate) fn first_difference(
     elapsed: Duration,
 ) -> Option<usize> {
     let calls = |names: &[&str]| requests.iter().any(|request| may_call(request, names));
-    // `SORT` converts a small sorted set of Redis to the form of a large one.
+    // In Redis, `SORT` converts a small sorted set to the large encoding.
     let (expires_fields, sorts) = (calls(&EXPIRING_FIELDS), calls(&["SORT"]));
     let has_order =
         |request: &Words| is_tiny && if is_one_of(request, &["ZSCAN"]) { !sorts } else { !expires_fields };
@@ -133,8 +133,8 @@ pub(crate) fn first_difference(
     (0..requests.len()).find(|&at| !are_alike(&requests[at], &redis[at], &pontoon[at]))
 }
 
-/// Leaves out the times in the reply: a number in front of another one, or behind a name. Also
-/// leaves out the size of Redis's own data structure.
+/// Strips the times from a reply, which are numbers that precede another number or follow a name.
+/// Also strips the size of Redis's internal data structure.
 fn without_times(reply: &[u8]) -> Vec<&[u8]> {
     let lines: Vec<&[u8]> = reply.split(|byte| *byte == b'\n').collect();
     let is_number = |at: usize| lines.get(at).is_some_and(|line| line.starts_with(b":"));
@@ -184,7 +184,7 @@ fn integer(reply: &[u8]) -> Option<i64> {
     std::str::from_utf8(reply.strip_prefix(b":")?).ok()?.trim().parse().ok()
 }
 
-/// Leaves out requests and arguments as long as `differs` still holds.
+/// Removes requests and arguments as long as `differs` still holds.
 pub(crate) fn shrink(mut requests: Vec<Words>, differs: impl Fn(&[Words]) -> bool) -> Vec<Words> {
     let mut size = requests.len();
     while size > 0 {
@@ -212,7 +212,7 @@ pub(crate) fn shrink(mut requests: Vec<Words>, differs: impl Fn(&[Words]) -> boo
     requests
 }
 
-/// The requests with the replies of both servers; once where they are the same.
+/// Formats the requests with both servers' replies, showing identical replies only once.
 pub(crate) fn transcript(requests: &[Words], redis: &[Vec<u8>], pontoon: &[Vec<u8>]) -> String {
     let mut text = String::new();
     for (request, (redis, pontoon)) in requests.iter().zip(redis.iter().zip(pontoon)) {

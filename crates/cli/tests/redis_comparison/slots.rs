@@ -1,4 +1,4 @@
-//! With `cluster-mode strict`, requests over several slots get the errors of a Redis Cluster.
+//! With `cluster-mode strict`, cross-slot requests get the same errors as in Redis Cluster.
 
 use pontoon_resp::Reply;
 

@@ -1,4 +1,4 @@
-//! Replies about users and permissions: `users.txt` has those of Redis.
+//! ACL replies, compared with the Redis replies recorded in `users.txt`.
 //!
 //! A line such as `anna> GET a` is a request, with the name of its connection. The next line is the
 //! reply, or `closed`.

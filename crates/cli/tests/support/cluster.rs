@@ -23,10 +23,10 @@ use super::{Connection, Ended, Process, eventually, free_port, pontoon, run};
 
 /// A cluster of server processes. Dropping it kills them.
 pub struct Cluster {
-    /// The processes end before their directory is deleted.
+    /// The processes are killed before their directory is deleted.
     servers: Vec<Server>,
     pub directory: TempDir,
-    /// The words in front of `serve`.
+    /// The command-line words that precede `serve`.
     program: Vec<String>,
     extra: Vec<String>,
     pub watchdog: Watchdog,
@@ -38,7 +38,7 @@ struct Server {
     peer_port: u16,
     admin_port: u16,
     process: Option<Process>,
-    /// Whether it has joined the cluster, and isn't an initial member.
+    /// Whether the server joined later, rather than being an initial member.
     joined: bool,
 }
 
@@ -95,7 +95,7 @@ impl Cluster {
         self.restart_among(id, initial_members.map(|server| (server.id, server.peer_port)).collect());
     }
 
-    /// Starts a server that asks the others for a place in the cluster, if it has none yet.
+    /// Starts a server that joins the cluster, unless it's already a member.
     pub fn join(&mut self, id: usize) {
         self.servers[id - 1].joined = true;
         let others = self.servers.iter().filter(|server| server.id != id && server.process.is_some());
@@ -122,7 +122,7 @@ impl Cluster {
         self.spawn(id, &["--id", &id.to_string(), "--cluster", &members.join(",")]);
     }
 
-    /// Starts a stopped server with these flags about its membership.
+    /// Starts a stopped server with these membership flags.
     pub fn spawn(&mut self, id: usize, membership: &[&str]) {
         let log = self.directory.path().join(format!("server-{id}.log"));
         let log = File::options().create(true).append(true).open(log).unwrap();
@@ -130,7 +130,7 @@ impl Cluster {
         let server = &mut self.servers[id - 1];
         assert!(server.process.is_none(), "server {id} is running");
         let process = Process::spawn(
-            // The server stops when this process ends, even if a watchdog ends it.
+            // The server stops when this process exits, even if the watchdog kills it.
             Command::new(&self.program[0])
                 .args(&self.program[1..])
                 .args(["serve", "--stop-on-stdin-eof"])
@@ -141,7 +141,7 @@ impl Cluster {
                 .args(["--admin-listen", &format!("127.0.0.1:{}", server.admin_port)])
                 .args(membership)
                 .args(&self.extra)
-                // The memory of this machine must not decide when a server flushes.
+                // Flush timing must not depend on how much memory this machine has.
                 .env("PONTOON_STORE_BYTES", "192MiB")
                 .stdin(Stdio::piped())
                 .stdout(Stdio::null())
@@ -172,7 +172,7 @@ impl Cluster {
         assert_eq!(status, Ok(WaitStatus::Stopped(pid, Signal::SIGSTOP)));
     }
 
-    /// Lets a paused server continue.
+    /// Resumes a paused server.
     pub fn resume(&self, id: usize) {
         self.process(id).signal(Signal::SIGCONT);
     }
@@ -219,7 +219,7 @@ impl Cluster {
         self.servers[id - 1].process.as_ref().expect("the server runs")
     }
 
-    /// Returns the ids of the servers that run.
+    /// Returns the ids of the running servers.
     pub fn running(&self) -> Vec<usize> {
         self.servers.iter().filter(|server| server.process.is_some()).map(|server| server.id).collect()
     }
@@ -248,12 +248,12 @@ impl Cluster {
         self.ids().into_iter().map(|id| self.address(id)).collect()
     }
 
-    /// Runs a command of `pontoon` that is given all servers.
+    /// Runs a `pontoon` subcommand against all servers.
     pub fn run(&self, args: &[&str]) -> Ended {
         run(&[args, &["--servers", &self.addresses().join(",")]].concat())
     }
 
-    /// Runs a command of `pontoon` that is given one server.
+    /// Runs a `pontoon` subcommand against one server.
     pub fn run_at(&self, id: usize, args: &[&str]) -> Ended {
         run(&[args, &["--servers", &self.address(id)]].concat())
     }
@@ -264,7 +264,7 @@ impl Cluster {
             .unwrap_or_else(|| panic!("server {id} does not accept connections\n{}", self.log(id)))
     }
 
-    /// Returns the fields of a server's `INFO raft`. `None`: the server can't be reached.
+    /// Returns the fields of a server's `INFO raft`, or `None` if it's unreachable.
     pub fn raft_info(&self, id: usize) -> Option<BTreeMap<String, String>> {
         let mut connection = Connection::open(self.port(id)).ok()?;
         let Reply::Bytes(text) = connection.try_call(&["INFO", "raft"])? else { return None };
@@ -283,13 +283,13 @@ impl Cluster {
         assert!(eventually(|| condition().then_some(())).is_some(), "not in time: {event}\n{}", self.logs());
     }
 
-    /// Waits until a server's log has this text.
+    /// Waits until a server's log contains this text.
     #[track_caller]
     pub fn await_log(&self, id: usize, text: &str) {
         self.wait_until(&format!("server {id} says {text:?}"), || self.log(id).contains(text));
     }
 
-    /// Returns whether one client of a server waits for data.
+    /// Returns whether a server has one blocked client.
     pub fn has_blocked_client(&self, id: usize) -> bool {
         format!("{:?}", self.connect(id).call(&["INFO", "clients"])).contains("blocked_clients:1")
     }
@@ -331,7 +331,7 @@ impl Cluster {
         reached.unwrap_or_else(|| panic!("members {:?}, not {voters:?}\n{}", self.members(id), self.logs()));
     }
 
-    /// Waits until a server has applied all that is committed now.
+    /// Waits until a server has applied everything committed so far.
     pub fn await_caught_up(&self, id: usize) {
         let committed = self.figure(self.await_leader(), "raft_commit_index");
         self.await_applied(id, committed.expect("the leader runs"));
@@ -392,7 +392,7 @@ impl SingleServer {
         SingleServer { process, port }
     }
 
-    /// Executes a command as soon as the server leads.
+    /// Executes a command as soon as the server becomes leader.
     pub fn call(&self, args: &[&str]) -> Reply {
         let executed = || match Connection::open(self.port).ok()?.try_call(args)? {
             Reply::Error(why) if why.starts_with("NOREPLICAS") => None,

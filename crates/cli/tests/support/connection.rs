@@ -1,4 +1,4 @@
-//! Clients of a server's ports: RESP and HTTP.
+//! RESP and HTTP clients for a server's ports.
 
 use std::{
     io::{Read, Write},
@@ -47,7 +47,7 @@ impl Connection {
         }
     }
 
-    /// Sends requests at once, and returns their replies.
+    /// Pipelines requests and returns their replies.
     pub fn pipeline(&mut self, requests: &[Words]) -> Vec<Reply> {
         let mut bytes = BytesMut::new();
         requests.iter().for_each(|words| encode_request(words, &mut bytes));
@@ -78,7 +78,7 @@ impl Connection {
         matches!(read.map_err(|error| error.kind()), Ok(0) | Err(std::io::ErrorKind::ConnectionReset))
     }
 
-    /// Returns the next reply. `None`: the connection has ended, or was silent for 30 s.
+    /// Returns the next reply, or `None` if the connection closes or is silent for 30 s.
     pub fn receive(&mut self) -> Option<Reply> {
         loop {
             if let Some(value) = self.parser.parse(&mut self.buffer).expect("the server speaks RESP") {
@@ -108,7 +108,7 @@ pub fn text(reply: &Reply) -> String {
     String::from_utf8(text.to_vec()).unwrap()
 }
 
-/// Returns the status and the text of a page.
+/// Returns a page's HTTP status and body.
 pub fn http_get(port: u16, path: &str) -> (u16, String) {
     let mut socket = TcpStream::connect(("127.0.0.1", port)).unwrap();
     write!(socket, "GET {path} HTTP/1.1\r\nHost: localhost\r\n\r\n").unwrap();

@@ -1,4 +1,4 @@
-//! Helpers for all subjects: processes, connections, waiting, ports and files.
+//! Shared helpers: processes, connections, waiting, ports and files.
 
 #![allow(unreachable_pub, reason = "a module of a test")]
 
@@ -50,7 +50,7 @@ pub fn wait_until(event: &str, mut condition: impl FnMut() -> bool) {
     eventually(|| condition().then_some(())).expect(event);
 }
 
-/// Tells the threads of a test to end, also after a panic.
+/// Tells a test's threads to stop, even after a panic.
 pub struct SetOnDrop<'a>(pub &'a AtomicBool);
 
 impl Drop for SetOnDrop<'_> {
@@ -74,13 +74,13 @@ pub fn free_port() -> u16 {
 }
 
 /// Returns the first of `count` consecutive free ports. The default peer ports, 1000 higher, are
-/// free, too. Each process starts its search elsewhere, below the ports of outgoing connections.
+/// free, too. Each process starts its search at a different port, below the ephemeral range.
 pub fn free_ports(count: u16) -> u16 {
     static NEXT: AtomicU16 = AtomicU16::new(0);
     let start = (std::process::id() % 200) as u16 * 50;
     for _ in 0..10_000 {
         let number = (start + NEXT.fetch_add(count, Ordering::Relaxed)) % 10_000;
-        // Every other thousand is left to the peer ports.
+        // Every other block of 1,000 ports is reserved for peer ports.
         let first = 10_000 + number / 1000 * 2000 + number % 1000;
         let fits = number % 1000 + count <= 1000;
         if fits && (first..first + count).all(|port| is_free(port) && is_free(port + 1000)) {
@@ -90,7 +90,7 @@ pub fn free_ports(count: u16) -> u16 {
     panic!("no free port");
 }
 
-/// Returns the files in a directory with this ending, the newest last.
+/// Returns the files in a directory with this suffix, newest last.
 pub fn files(directory: &Path, ending: &str) -> Vec<PathBuf> {
     let entries = fs::read_dir(directory).unwrap().map(|entry| entry.unwrap().path());
     let mut files: Vec<PathBuf> =
@@ -110,14 +110,14 @@ pub fn tables(data: &Path) -> Vec<PathBuf> {
     ["tables", "blob-tree/tables"].map(|directory| files(&generation(data).join(directory), "")).concat()
 }
 
-/// Returns a text that LZ4 can't make shorter.
+/// Returns a string that LZ4 can't compress.
 pub fn noise(bytes: usize) -> String {
     let mut random = Xoshiro256StarStar::seed_from_u64(0);
     (0..bytes).map(|_| char::from(b'0' + (random.next_u32() % 64) as u8)).collect()
 }
 
-/// Binds the port, but doesn't listen. A process that another test starts now holds a copy of the
-/// socket for a moment: clients of the port's server could connect to that.
+/// Binds the port without listening. A process spawned by another test may briefly inherit the
+/// socket, and clients could otherwise connect to that copy instead of their server.
 fn is_free(port: u16) -> bool {
     let socket = Socket::new(Domain::IPV4, Type::STREAM, None).unwrap();
     socket.set_reuse_address(true).unwrap();

@@ -1,4 +1,4 @@
-//! Runs of `pontoon` and other programs.
+//! Helpers for running `pontoon` and other programs.
 
 use std::process::{Child, Command};
 
@@ -13,22 +13,22 @@ pub fn pontoon(args: &[&str]) -> Command {
     command
 }
 
-/// Runs `pontoon` to its end.
+/// Runs `pontoon` to completion.
 pub fn run(args: &[&str]) -> Ended {
     Ended::of(&mut pontoon(args))
 }
 
-/// The exit code of a command, and all that it has printed.
+/// A command's exit code and output.
 #[derive(Debug)]
 pub struct Ended {
-    /// -1: a signal has ended the process.
+    /// The exit code, or -1 if the process was killed by a signal.
     pub code: i32,
     pub stdout: String,
     pub stderr: String,
 }
 
 impl Ended {
-    /// Runs a command to its end.
+    /// Runs a command to completion.
     pub fn of(command: &mut Command) -> Ended {
         let output = command.output().unwrap();
         let [stdout, stderr] =
@@ -41,7 +41,7 @@ impl Ended {
         format!("{}{}", self.stdout, self.stderr)
     }
 
-    /// Asserts the exit code, and that the output has all these parts.
+    /// Asserts the exit code, and that the output contains all these parts.
     #[track_caller]
     pub fn expect(&self, code: i32, parts: &[&str]) -> &Ended {
         let text = self.text();

@@ -15,7 +15,7 @@ pub struct Proxy {
 }
 
 impl Proxy {
-    /// Starts a proxy that is given all servers of the cluster. `extra` may override the flags.
+    /// Starts a proxy seeded with all of the cluster's servers. `extra` may override the flags.
     pub fn start(cluster: &Cluster, extra: &[&str]) -> Proxy {
         Proxy::start_program(pontoon(&[]), cluster, extra)
     }

@@ -12,7 +12,7 @@ impl Cluster {
         for id in ids {
             self.spawn(*id, &["--join", &contact_address, "--for-split"]);
         }
-        // Only after this line does a server keep its id in a restart.
+        // A server keeps its id across a restart only after it has logged this line.
         ids.iter().for_each(|id| self.await_log(*id, "recovered"));
     }
 
@@ -32,7 +32,7 @@ impl Cluster {
         });
     }
 
-    /// Returns the first slot of a server's shard. `None`: the server can't be reached, or the
+    /// Returns the first slot of a server's shard, or `None` if the server is unreachable or the
     /// cluster isn't `strict`.
     pub fn shard_of(&self, id: usize) -> Option<u64> {
         self.figure(id, "raft_shard")

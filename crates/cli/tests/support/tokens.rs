@@ -69,7 +69,7 @@ impl Load {
         self.acknowledged.load(Ordering::Relaxed)
     }
 
-    /// Waits until this number of further appends is acknowledged.
+    /// Waits until this many more appends have been acknowledged.
     pub async fn await_progress(&self, more: usize) {
         let target = self.acknowledged() + more;
         let progress = async {

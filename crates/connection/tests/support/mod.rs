@@ -1,4 +1,4 @@
-//! A driver of one connection in virtual time. The test plays the client and the core.
+//! Drives one connection in virtual time. The test acts as both the client and the core.
 
 use std::{
     sync::Arc,
@@ -124,7 +124,7 @@ impl Driver {
         Driver { machine: ConnectionMachine::new(Waker::noop().clone(), outage, now), host, now }
     }
 
-    /// Advances the machine while no request has arrived.
+    /// Advances the machine without a new request.
     pub fn run(&mut self) {
         if self.machine.advance(&mut self.host, self.now) && self.machine.on_input_drained() {
             self.machine.advance(&mut self.host, self.now);
@@ -159,7 +159,7 @@ impl Driver {
         self.run();
     }
 
-    /// Lets the time pass until the machine's timer fires, and returns that time.
+    /// Advances time until the machine's timer fires, and returns the elapsed time.
     pub fn sleep(&mut self) -> Duration {
         let time = self.machine.wake_at().expect("a timer runs") - self.now;
         self.now += time;

@@ -1,4 +1,4 @@
-//! Shared parts of the tests: a group with one machine, and random numbers from a seed.
+//! Shared test helpers: a group with one machine, and seeded random numbers.
 #![allow(dead_code, unreachable_pub, unused_imports, reason = "`mutations` uses only a part of this")]
 
 use std::{
@@ -16,7 +16,7 @@ pub use pontoon_random::{Rng, for_seeds};
 
 pub const CALL: CallId = CallId { node: NodeId(1), nonce: 7 };
 
-// The first bytes of store keys, by the kind of their record.
+// The first byte of a store key, for each kind of record.
 pub const SESSION: u8 = 1;
 pub const HEAD: u8 = 2;
 pub const CHUNK: u8 = 3;
@@ -64,7 +64,7 @@ impl Group {
         self.limits = limits;
     }
 
-    /// The next entry, of these proposals.
+    /// Builds the next entry from these proposals.
     pub fn entry(&self, proposals: &[Proposal]) -> Entry {
         let data = if proposals.is_empty() { Bytes::new() } else { Proposals::encode(proposals) };
         Entry {
@@ -75,7 +75,7 @@ impl Group {
         }
     }
 
-    /// Lets time pass, with an empty entry now and then.
+    /// Advances time, applying an occasional empty entry.
     pub fn pass(&mut self, mut ms: u64) {
         let step = self.limits.session_ttl_ms / 2;
         while ms > step {
@@ -86,7 +86,7 @@ impl Group {
         self.clock += ms;
     }
 
-    /// Lets time pass, and applies an empty entry at its end.
+    /// Advances time, and then applies an empty entry.
     pub fn idle(&mut self, ms: u64) {
         self.pass(ms);
         self.apply(&[]);
@@ -95,7 +95,7 @@ impl Group {
     /// Applies one entry.
     pub fn apply(&mut self, proposals: &[Proposal]) -> Vec<Outcome> {
         let entry = self.entry(proposals);
-        // No prefetch may panic, wherever it ends.
+        // A prefetch must not panic, wherever it stops.
         for prefetch in self.machine.prefetches(std::slice::from_ref(&entry)) {
             for records_max in [0, 1, 2, 3, 5, 32] {
                 prefetch.run_up_to(records_max, self.machine.store(), &self.machine.read_context());
@@ -158,7 +158,7 @@ impl Group {
         reply
     }
 
-    /// Executes a line of `redis-cli` in the log.
+    /// Executes a `redis-cli` command line in the log.
     pub fn run(&mut self, line: &str) -> Reply {
         self.execute(command(line))
     }
@@ -248,7 +248,7 @@ pub fn with_id(session: SessionId, seq: u64, write_id: WriteId, command: Command
 }
 
 /// The proposals of the entry at `index`: a server opens its session, proposes these writes, and
-/// closes the session. So the state has no trace of that session.
+/// closes the session, so the state has no trace of that session.
 pub fn with_ids(index: u64, writes: impl IntoIterator<Item = (WriteId, Command)>) -> Vec<Proposal> {
     let (kind, session) = (SessionKind::Server, SessionId(index << 16));
     let mut proposals = vec![opening(kind)];
@@ -354,8 +354,8 @@ pub fn words(words: &[impl AsRef<[u8]>]) -> Command {
     Command::parse(Database::default(), &words).unwrap()
 }
 
-/// Splits a line into words. Words in double quotes may contain spaces and escapes. Words in
-/// single quotes are taken as they are.
+/// Splits a line into words. Words in double quotes may contain spaces and escapes. Words in single
+/// quotes are taken literally.
 pub fn split(line: &str) -> Vec<Bytes> {
     let (mut words, mut word, mut quoted) = (Vec::new(), None, false);
     let mut rest = line.bytes();
@@ -394,19 +394,19 @@ pub struct Spy {
     pub last: WriteBatch,
     pub asked: Cell<u64>,
     pub asked_keys: RefCell<BTreeSet<Bytes>>,
-    /// The keys that were read or prefetched. `None`: the store isn't cold.
+    /// The keys that were read or prefetched, or `None` if the store isn't cold.
     pub cached_keys: Option<RefCell<BTreeSet<Bytes>>>,
     /// Number of lookups and prefetches that a cold store has had to read from its disk.
     pub waits: Cell<u64>,
     pub scans: Cell<u64>,
     pub visits: Cell<u64>,
-    /// Number of calls of `on_progress`.
+    /// Number of calls to `on_progress`.
     pub reports: Cell<u64>,
     /// Whether readers have no time left.
     pub is_late: bool,
-    /// Lookups of keys with this end fail.
+    /// Lookups of keys with this suffix fail.
     pub failing_suffix: Option<&'static [u8]>,
-    /// The place that a panic hook would have reported at the last failed lookup.
+    /// The location that a panic hook would have reported at the last failed lookup.
     pub failure_place: RefCell<Option<String>>,
 }
 
@@ -415,7 +415,7 @@ impl Spy {
         Spy { store, ..Spy::default() }
     }
 
-    /// Bytes of the last batch.
+    /// Size of the last batch in bytes.
     pub fn written(&self) -> usize {
         self.last.iter().map(|(key, value)| key.len() + value.as_ref().map_or(0, |value| value.len())).sum()
     }

@@ -30,8 +30,8 @@ fn a_client_whose_patterns_take_too_long_is_disconnected() {
 fn a_typical_pattern_misses_nothing_when_others_hit_the_limit() {
     let subscribers = Arc::<Subscribers>::default();
     let channel = "a".repeat(1_000);
-    // Each of these patterns takes 1,000 comparisons. The usual one comes last, and exceeds the
-    // limit.
+    // Each of these patterns takes 1,000 comparisons. The typical pattern comes last, and exceeds
+    // the limit.
     let count = (COMPARED_MIN + COMPARED_PER_BYTE * 1_000) / 1_000;
     let hostile = subscribe(&subscribers, (0..count).map(|number| format!("*b{number}")));
     let usual = subscribe(&subscribers, [format!("{channel}*")].into_iter());

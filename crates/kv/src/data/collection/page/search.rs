@@ -263,7 +263,7 @@ mod tests {
         *,
     };
 
-    /// Bytes with a length around that of a prefix, which often begin alike.
+    /// Byte strings of roughly the prefix length, which often share a prefix.
     fn random_bytes(rng: &mut Rng) -> Vec<u8> {
         let byte = |rng: &mut Rng| if rng.one_in(4) { *rng.pick(&[1, 0xff]) } else { 0 };
         (0..rng.index(2 * PREFIX_BYTES + 2)).map(|_| byte(rng)).collect()
