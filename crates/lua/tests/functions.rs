@@ -1,4 +1,4 @@
-//! A library of functions is loaded within bounds, and each call finds it as it was loaded.
+//! Loading a function library is bounded, and each call sees it in its freshly loaded state.
 
 use pontoon_lua::{Bounds, Failure, Interpreter, Script};
 

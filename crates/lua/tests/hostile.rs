@@ -1,11 +1,11 @@
-//! Scripts that want too much end within their bounds, and nothing they do prevents it.
+//! Scripts that exceed their limits are stopped, and can do nothing to prevent it.
 
 use pontoon_lua::{Bound, Bounds, Failure, Interpreter, Script, Value};
 use pontoon_watchdog::Watchdog;
 
 use crate::common::data::Data;
 
-/// The default time, and little memory.
+/// The default time limit, with a small memory limit.
 const BOUNDS: Bounds = Bounds { cost_max: 100_000_000, heap_bytes_max: 16 << 20, block_bytes_max: 4 << 20 };
 
 const COST: &[&str] = &[
@@ -55,7 +55,7 @@ const COST: &[&str] = &[
     "while true do tostring(setmetatable({}, {__tostring = function() return 'x' end})) end",
     "local t = setmetatable({}, {__index = function(t, k) return t[k + 1] end}) while true do pcall(function() return t[1] end) end",
     "local t = {} for i = 1, 24 do t = {t, t} end return t",
-    // Single instructions that take long.
+    // Single instructions that take a long time.
     "local a = ('x'):rep(1000000) local b = a .. 'y' while true do local less = a < b end",
     "local a = ('x'):rep(1000000) local b = a .. a while true do local same = a .. a end",
     "local a = ('x'):rep(1000000) local b = a:sub(2) while true do a:sub(2) end",
@@ -93,7 +93,7 @@ const BLOCK: &[&str] = &[
     "local t = {} for i = 1, 25 do t = {t, t} end cjson.encode_max_depth(30) return cjson.encode(t)",
 ];
 
-/// Scripts that end by themselves, since Lua has bounds of its own.
+/// Scripts that are stopped by Lua's own limits.
 const ALLOWED: &[&str] = &[
     "local function f() return f() + 1 end return pcall(f)",
     "local function f() return pcall(f) end return f()",

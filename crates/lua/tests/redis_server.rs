@@ -1,4 +1,4 @@
-//! The libraries do the same as those of a real `redis-server`.
+//! The Lua libraries behave as they do in a real `redis-server`.
 
 use std::fs;
 

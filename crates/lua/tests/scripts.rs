@@ -1,4 +1,4 @@
-//! Scripts have the replies that `redis-server` 8.8.0 gave. `tests/scripts` contains them.
+//! Scripts return the replies recorded from `redis-server` 8.8.0 in `tests/scripts`.
 
 use pontoon_lua::Interpreter;
 

@@ -6,7 +6,7 @@ use crate::script::{NOTHING, Script, Server};
 
 const ALL: [&str; 3] = ["a", "b", "c"];
 
-/// Client 1 sends a write, and closes this much later.
+/// Client 1 sends a write, and disconnects after this delay.
 fn with_abandoned_write(after_ms: u64) -> Script {
     let mut script = Script::new();
     script.connect(1);
@@ -16,7 +16,7 @@ fn with_abandoned_write(after_ms: u64) -> Script {
     script
 }
 
-/// Lets a new client send a request. Returns the lines after the server has accepted its link.
+/// Sends a request from a new client. Returns the lines after the server has accepted its link.
 fn arrive(script: &mut Script, client: u64, request: &str) -> Vec<String> {
     script.send(client, request);
     script.reply(client, "+OK")

@@ -1,4 +1,4 @@
-//! Failovers by choice: to a nearer or faster server.
+//! Voluntary failovers to a nearer or faster server.
 
 use pontoon_connection::protocol::{Announcement, Changes, Condition, Notice, ReportedState, Role};
 

@@ -1,4 +1,4 @@
-//! When a relay gives up its requests.
+//! When a relay times out its requests.
 
 use std::time::Duration;
 

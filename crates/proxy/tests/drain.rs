@@ -1,4 +1,4 @@
-//! When the relay of a proxy that stops closes its client.
+//! When a relay disconnects its client during proxy shutdown.
 
 use std::time::Duration;
 

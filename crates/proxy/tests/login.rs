@@ -9,7 +9,7 @@ pub(crate) fn logged_in() -> ReportedState {
     ReportedState { login, ..ReportedState::default() }
 }
 
-/// Lets a new client send requests. Returns the lines up to the server's acceptance of its link.
+/// Sends requests from a new client. Returns the lines until the server accepts its link.
 fn arrive(script: &mut Script, client: u64, requests: &str) -> Vec<String> {
     assert_eq!(script.send(client, requests), [format!("{client} -> a")]);
     script.reply(client, "+ANONYMOUS")

@@ -14,7 +14,7 @@ pub(crate) fn with_pop(pop: &str) -> Script {
     script
 }
 
-/// The numbers of requeued elements, of failed requeues, and of pending ones.
+/// The counts of requeued elements, failed requeues and pending requeues.
 fn requeue_counts(script: &Script) -> (u64, u64, usize) {
     let counts = script.router.counts();
     (counts.requeued_elements, counts.failed_requeues, script.router.requeues())

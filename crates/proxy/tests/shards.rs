@@ -35,7 +35,7 @@ pub(crate) fn before_split() -> Script {
     script
 }
 
-/// Client 1 has links to both shards, and that to a is active.
+/// Client 1 has links to both shards, and the link to a is active.
 pub(crate) fn after_split() -> Script {
     let mut script = before_split();
     script.has_split = true;

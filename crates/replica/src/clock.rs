@@ -222,7 +222,7 @@ mod tests {
     const START_MS: u64 = 1_000_000;
     const TERM: Term = Term(2);
 
-    /// The errors of the voters' clocks. The first is the leader's. `None`: the voter is away.
+    /// Each voter's clock error, starting with the leader's. `None` means that the voter is down.
     type Errors = [Option<i64>; 3];
 
     struct Leader {
@@ -255,7 +255,7 @@ mod tests {
             assert_eq!(self.clock.correction(self.state), None, "one correction is enough");
         }
 
-        /// Lets ten seconds pass. Returns by how much the cluster clock has advanced.
+        /// Advances time by ten seconds, and returns how far the cluster clock has moved.
         fn run(&mut self, errors: Errors) -> u64 {
             let before = self.clock.now_ms;
             for _ in 0..400 {

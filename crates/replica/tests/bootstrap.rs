@@ -26,7 +26,7 @@ fn the_first_election_needs_pre_votes_from_all_initial_members() {
     assert!(campaigns(&mut Script::initial_member(5), &[2, 3, 4, 5]));
 }
 
-/// In between, n2 may have got data, and n3 may have lost it.
+/// In the meantime, n2 may have received data, and n3 may have lost it.
 #[test]
 fn an_old_pre_vote_does_not_count_for_the_first_election() {
     let mut initial_member = Script::initial_member(3);

@@ -1,4 +1,4 @@
-//! Clients and followers can't fill a member's memory. See [`script`] for the lines.
+//! Clients and followers can't fill a member's memory. See [`script`] for the notation.
 
 use pontoon_kv::{Index, SessionId};
 use pontoon_replica::{Config, Input, Message, MessageKind, Request};
@@ -38,7 +38,7 @@ fn a_single_write_may_exceed_the_limit_for_all_writes() {
     assert!(busy(leader.request(2, Request::Plain(append_of(20_000)))));
 }
 
-/// Requests that time out make room for new ones, but their entries stay.
+/// Timed-out requests make room for new ones, but their entries remain in the log.
 #[test]
 fn a_leaders_uncommitted_entries_are_bounded() {
     let config = Config { uncommitted_bytes_max: 10_000, append_bytes_max: 10_000, ..config() };

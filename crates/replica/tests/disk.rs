@@ -1,4 +1,4 @@
-//! A slow or hanging disk, as transcripts. See [`script`] for the lines.
+//! A slow or hanging disk, as transcripts. See [`script`] for the notation.
 
 use pontoon_kv::SessionId;
 use pontoon_replica::{Config, DiskSpace, Input, Message, MessageKind};

@@ -1,4 +1,4 @@
-//! A follower on a slow link, as transcripts. See [`script`] for the lines.
+//! A follower on a slow link, as transcripts. See [`script`] for the notation.
 
 use pontoon_kv::{Index, NodeId};
 use pontoon_replica::{Config, Input, Message, MessageKind};
@@ -39,7 +39,7 @@ fn heartbeats_do_not_widen_the_append_window() {
     assert_eq!(leader.confirm_heartbeat(3), ["n3 < append 2+0 commit 0"]);
 }
 
-/// raft-rs 0.7.0 lacks the fix of its pull request 557, and would send entry 1 again.
+/// raft-rs 0.7.0 lacks the fix from its pull request 557, and would send entry 1 again.
 #[test]
 fn a_stale_rejection_does_not_resend_acknowledged_entries() {
     let mut leader = Script::leader(3);

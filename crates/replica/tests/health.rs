@@ -1,4 +1,4 @@
-//! Members that are half alive, as transcripts. See [`script`] for the lines.
+//! Degraded members, as transcripts. See [`script`] for the notation.
 
 use pontoon_kv::NodeId;
 use pontoon_replica::{Condition, Fault, Input, MessageKind, Part, Role, health::Latency};
@@ -21,7 +21,7 @@ fn verdict(leader: &Script) -> (usize, Vec<(u64, Fault)>) {
     (health.failures_survived, faults.collect())
 }
 
-/// Ticks pass until n1 tells another member to lead. Returns whether it has.
+/// Ticks until n1 hands over leadership, and returns whether it did.
 fn resigns_within(leader: &mut Script, ticks: u64) -> bool {
     (0..ticks).any(|_| leader.pass(1).iter().any(|line| line.ends_with("lead")))
 }

@@ -1,4 +1,4 @@
-//! Changes of the members and their addresses, as transcripts. See [`script`] for the lines.
+//! Membership and address changes, as transcripts. See [`script`] for the notation.
 
 use pontoon_kv::{
     Addresses, Applied, CallId, Change, ClusterTime, ConfState, DirectoryId, Entry, Index, Levels, Machine,
@@ -98,7 +98,7 @@ fn an_announcement_ends_when_the_records_agree_with_it() {
     assert_eq!(repeated_announcements(&mut follower), []);
 }
 
-/// The change that says that n3 has moved to this host.
+/// The change announcing that n3 has moved to this host.
 fn announcement(host: &str) -> Change {
     let addresses = Addresses { peer: format!("{host}:8001"), client: format!("{host}:7001") };
     Change::Announce { node: NodeId(3), directory: DirectoryId(3), addresses, levels: Levels::KNOWN }

@@ -1,4 +1,4 @@
-//! Linearizable reads (ReadIndex) as transcripts. See [`script`] for the lines.
+//! Linearizable reads (ReadIndex) as transcripts. See [`script`] for the notation.
 
 use pontoon_kv::NodeId;
 use pontoon_replica::{Input, Request, Role, Ticket};

@@ -1,4 +1,4 @@
-//! The steps from a membership to the one that the member records ask for.
+//! The steps from the current membership to the one that the member records call for.
 //!
 //! A line shows a membership: voters, `+` and learners. During a joint change, the old voters are
 //! in parentheses.
@@ -237,7 +237,7 @@ fn a_standby_never_votes_and_delays_no_change() {
     assert_eq!(cluster.settle().last().unwrap(), "1 2 + 4 5 6");
 }
 
-/// Lets the spare 4 replace the voter 3, which then returns.
+/// Replaces voter 3 with spare 4, and then brings server 3 back.
 fn replace_3(cluster: &mut Cluster) {
     cluster.dead.insert(NodeId(3));
     assert_eq!(cluster.settle().last().unwrap(), "1 2 4 + 3");

@@ -1,4 +1,4 @@
-//! A member that can't serve clients says so. See [`script`] for the lines.
+//! A member that can't serve clients says so. See [`script`] for the notation.
 
 use pontoon_replica::{Config, DiskSpace, Input, Request};
 

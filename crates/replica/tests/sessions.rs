@@ -1,5 +1,4 @@
-//! Clients' sessions and the server's own, on a member that is its own majority. See [`script`] for
-//! the lines.
+//! Client and server sessions on a single-voter cluster. See [`script`] for the notation.
 
 use pontoon_kv::{Index, Outcome, Refusal, Seq, SessionId, WaitKey, WriteId, WriteKind};
 use pontoon_replica::{Input, Request};
@@ -18,8 +17,8 @@ fn a_once_request_cannot_disturb_a_server_session() {
     }
 }
 
-/// The server must not take the refusal for one of its own session, which would end that session
-/// or make the write unknown.
+/// The server must not attribute the refusal to its own session, which would end that session or
+/// make the write unknown.
 #[test]
 fn a_write_whose_id_is_refused_is_not_executed() {
     let mut leader = Script::leader(1);
@@ -105,7 +104,7 @@ fn a_session_that_opens_too_late_for_its_client_is_closed() {
     assert_eq!(leader.machine.sessions(), 1, "only the server's own is left");
 }
 
-/// A copy of the proposal opened another session, which stayed open.
+/// A duplicate of the proposal used to open a second session, which leaked.
 #[test]
 fn a_client_that_opens_a_session_gets_one() {
     let mut follower = Script::follower();
@@ -121,7 +120,7 @@ fn a_client_that_opens_a_session_gets_one() {
     assert_eq!(follower.machine.sessions(), 2, "the server's own, and the client's");
 }
 
-/// A copy of the proposal opened another session, which stayed open.
+/// A duplicate of the proposal used to open a second session, which leaked.
 #[test]
 fn a_server_has_one_session_for_itself() {
     let mut follower = Script::new(config(), 3);

@@ -1,4 +1,4 @@
-//! Writes don't queue up behind slow ones. See [`script`] for the lines.
+//! Writes don't queue up behind slow ones. See [`script`] for the notation.
 
 use pontoon_kv::{CallId, Command, Levels, NodeId, Proposal, Reply, SessionId, SessionKind};
 use pontoon_replica::{Config, DiskSpace, Input, Request};
@@ -153,7 +153,7 @@ fn an_idle_member_logs_each_change_of_disk_space() {
     }
 }
 
-/// Before each attempt of the follower, the leader appends two slow writes of its own.
+/// Before each of the follower's attempts, the leader appends two slow writes of its own.
 #[test]
 fn a_followers_write_is_skipped_only_once() {
     for has_session in [false, true] {

@@ -1,5 +1,5 @@
-//! The size of the log, and snapshots for followers that need more, as transcripts. See [`script`]
-//! for the lines.
+//! Log trimming, and snapshots for lagging followers, as transcripts. See [`script`] for the
+//! notation.
 
 use pontoon_replica::{Config, Input, Request};
 
@@ -35,7 +35,7 @@ fn a_lagging_follower_delays_log_trimming() {
     assert_eq!(write_until_trimmed(&mut leader(), &[2]), ["write 43: trim to 36"]);
 }
 
-/// The log no longer has the next entries of n3.
+/// The log no longer has the entries that n3 needs next.
 fn leader_without_entries_for_n3() -> Script {
     let mut leader = leader();
     write_until_trimmed(&mut leader, &[2]);
@@ -50,7 +50,7 @@ fn a_follower_that_needs_trimmed_entries_gets_a_snapshot() {
     assert_eq!(leader.step(pinned), ["n3 < snapshot 43"]);
 }
 
-/// Found by the simulator: the announcement left as an ordinary message, without the contents.
+/// Found by the simulator: the announcement was sent as an ordinary message, without the contents.
 #[test]
 fn a_deposed_leader_sends_a_snapshot_with_its_contents() {
     let mut leader = leader_without_entries_for_n3();

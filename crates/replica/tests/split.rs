@@ -102,7 +102,7 @@ impl Pair {
         pair
     }
 
-    /// Runs until the parent has cut, and loses the new server's gossip that it has stopped.
+    /// Runs until the parent has cut, and drops the new server's report that it has stopped.
     fn cut() -> Pair {
         let mut pair = Pair::splitting();
         pair.0[PARENT].misses_gossip = true;
@@ -171,7 +171,7 @@ fn empty_entries_do_not_use_up_the_write_quota_of_a_split() {
     let mut pair = Pair::splitting();
     (pair.0[PARENT].misses_gossip, pair.0[PARENT].next_work) = (true, Some(ClusterTime(0)));
     let mut gossip = pair.0[NEW].replica.gossip();
-    // The new server seems to apply one entry in each second.
+    // The new server seems to apply one entry per second.
     for second in 0..10 {
         gossip.shard.index = Index(second);
         pair.0[PARENT].replica.step(Input::Gossip(gossip.clone()));
@@ -220,7 +220,7 @@ fn a_stopped_server_waits_for_the_decision_after_a_crash() {
     assert_eq!(pair.0[NEW].slots(), "8192-16383", "before it talks to anybody");
 }
 
-/// A stopped server applies no new addresses, so those of its state may all be out of date.
+/// A stopped server applies no new addresses, so the ones in its state may all be out of date.
 #[test]
 fn a_stopped_server_reports_over_its_raft_routes() {
     let mut pair = Pair::cut();

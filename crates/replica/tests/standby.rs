@@ -1,4 +1,4 @@
-//! A leader of three voters with a standby, n4. See [`script`](crate::script) for the lines.
+//! A leader of three voters with a standby, n4. See [`script`](crate::script) for the notation.
 
 use pontoon_kv::{
     Addresses, Applied, CallId, Change, DirectoryId, Entry, Index, Levels, Machine, MemStore, MemberPurpose,
@@ -30,7 +30,7 @@ fn leader() -> Script {
     leader
 }
 
-/// Writes once per tick until the leader outputs this line. Returns the log's greatest size.
+/// Writes once per tick until the leader outputs this line. Returns the log's peak size.
 fn write_until(leader: &mut Script, wanted: &str) -> u64 {
     let mut peak_bytes = 0;
     for ticket in 1..500 {

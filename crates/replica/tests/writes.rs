@@ -1,4 +1,4 @@
-//! Writes, from the client to the reply, as transcripts. See [`script`] for the lines.
+//! Writes, from the client to the reply, as transcripts. See [`script`] for the notation.
 
 use pontoon_kv::{Change, ClusterTime, NodeId};
 use pontoon_replica::{Config, Input, MessageKind, Request, Ticket};
@@ -89,7 +89,8 @@ fn a_member_that_waits_for_a_commit_is_notified_at_once() {
     assert_eq!(leader.acknowledge(3, 1), NOTHING, "n2 gets the commit index with the next message");
 }
 
-/// Only the last commit was notified: the client of the first waited for that of the second.
+/// Only the last commit used to be announced, so the first client had to wait for the second
+/// commit.
 #[test]
 fn a_member_that_waits_for_two_commits_is_notified_of_each() {
     let mut leader = Script::leader(3);

@@ -1,4 +1,4 @@
-//! Replies: encoded, parsed or refused.
+//! Encoding, parsing and rejecting replies.
 
 use bytes::{Bytes, BytesMut};
 use pontoon_random::{Rng, for_seeds};

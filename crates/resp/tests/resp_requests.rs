@@ -1,4 +1,4 @@
-//! Requests: parsed, skipped or refused.
+//! Parsing, skipping and rejecting requests.
 
 use bytes::{Bytes, BytesMut};
 use pontoon_random::{Rng, for_seeds};

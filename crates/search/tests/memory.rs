@@ -1,4 +1,4 @@
-//! An index of hashes in memory, which counts what queries read and hold.
+//! An in-memory index of hashes that counts the reads and memory of each query.
 
 use std::{
     collections::{BTreeMap, BTreeSet},

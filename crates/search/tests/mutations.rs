@@ -1,4 +1,4 @@
-//! The fuzz target of this crate, on schemas, rows, queries and expressions changed at random.
+//! Runs this crate's fuzz target on randomly mutated schemas, rows, queries and expressions.
 
 mod target;
 

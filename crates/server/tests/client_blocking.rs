@@ -9,8 +9,7 @@ use crate::client_support::{Client, Server, command, frame, pass};
 
 const ELEMENT: &str = "*2\r\n$1\r\nk\r\n$1\r\nx\r\n";
 
-/// Connects a new user with all permissions, who waits for an element of `k`. Returns the user's
-/// client.
+/// Connects as a new user with all permissions, blocks on `k`, and returns the client.
 async fn block_anna(server: &Server, other: &mut Client) -> Client {
     server.publish_user("anna", "on >sesame allkeys allchannels allcommands");
     let mut client = server.connect().await;
@@ -20,7 +19,7 @@ async fn block_anna(server: &Server, other: &mut Client) -> Client {
     client
 }
 
-/// Connects a subscriber of the channel `c`.
+/// Connects a subscriber to the channel `c`.
 async fn subscribe(server: &Server) -> Client {
     let mut client = server.connect().await;
     client.ask(&["SUBSCRIBE", "c"], "*3\r\n$9\r\nsubscribe\r\n$1\r\nc\r\n:1\r\n").await;
@@ -148,7 +147,7 @@ async fn a_failed_attempt_does_not_unblock_the_client() {
     client.expect(ELEMENT).await;
 }
 
-/// An empty reply would look like a timeout, and some job runners end after an error.
+/// An empty reply would look like a timeout, and some job runners exit after an error.
 #[tokio::test]
 async fn an_unknown_outcome_closes_the_connection() {
     let server = Server::start().await;
@@ -219,7 +218,7 @@ async fn pattern_matching_time_is_bounded() {
     client.expect_line("-ERR not executed: channel names are limited to 4096 bytes").await;
 }
 
-/// A client would take such a message for the reply to its next request.
+/// A client would mistake such a message for the reply to its next request.
 #[tokio::test]
 async fn no_message_arrives_after_unsubscribing() {
     let server = Server::executing().await;

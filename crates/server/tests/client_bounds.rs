@@ -1,4 +1,4 @@
-//! Bounds of client connections: requests in flight, memory, time, number.
+//! Limits on client connections: requests in flight, memory, time and connection count.
 
 use std::time::Duration;
 
@@ -77,7 +77,7 @@ async fn requests_in_flight_are_bounded_in_bytes() {
         }
         writer
     });
-    // 32 MiB are exceeded by the last of these.
+    // The last of these exceeds 32 MiB.
     let requests = server.next_requests(55).await;
     server.assert_nothing_submitted();
     for (ticket, _) in requests {
@@ -97,7 +97,7 @@ async fn large_writes_of_all_connections_are_bounded_in_bytes() {
         clients.push(server.send(large_write()).await);
     }
     read_by_now(&server, 5).await;
-    // 32 MiB hold two of them.
+    // Two of them fit in 32 MiB.
     let mut waiting = server.next_requests(2).await;
     let mut other = server.connect().await;
     for small in [frame(&["SET", "k", "small"]), frame(&["GET", "k"])] {
@@ -157,7 +157,8 @@ async fn a_client_that_reads_no_replies_holds_no_permit() {
     // The write would wait for plain reads, and not for its permit.
     client.send([frame(&["ONCE", "7", "1", "1", "GET", "other"]).repeat(20), large_write()].concat()).await;
     let reads = server.next_requests(20).await;
-    // Before the replies: a connection with 32 MiB of them pending reads no further request.
+    // Do this before replying, because a connection with 32 MiB of pending replies stops reading
+    // requests.
     read_by_now(&server, 23).await;
     let value = Bytes::from(vec![b'x'; 4 << 20]);
     for (read, _) in reads {
@@ -182,7 +183,7 @@ async fn a_stopping_server_refuses_queued_large_writes() {
     }
 }
 
-/// Waits until the server has read this many requests, without those of this function.
+/// Waits until the server has read this many requests, not counting this function's own.
 async fn read_by_now(server: &Server, requests: usize) {
     let mut observer = server.connect().await;
     for observed in 0.. {
@@ -317,7 +318,7 @@ async fn the_error_for_an_oversized_request_names_the_limit() {
     let server = Server::with(settings, 16).await;
     let mut client = server.connect().await;
     client.ask(&["PING"], "+PONG\r\n").await;
-    // The change reaches connections that are open.
+    // The change also applies to open connections.
     publish_limits(&server, limits);
     for (request, named) in [
         (frame(&["SET", "k", &"x".repeat(1001)]), "value-bytes-max (1000)"),
@@ -353,7 +354,7 @@ async fn a_transaction_with_an_oversized_command_is_not_executed() {
     server.assert_nothing_submitted();
 }
 
-/// After a restart, a legitimate write was refused until the server had applied the log.
+/// After a restart, a legitimate write used to be refused until the server had applied the log.
 #[tokio::test]
 async fn a_higher_local_limit_defers_the_check_to_the_state_machine() {
     let server = Server::start().await;

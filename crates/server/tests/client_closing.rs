@@ -1,4 +1,4 @@
-//! A connection that must close loses no data that its blocking command is taking.
+//! A connection that must close doesn't lose the data that its blocking command is popping.
 
 use std::{sync::Arc, time::Duration};
 

@@ -1,4 +1,4 @@
-//! Transcripts of requests and replies. Error texts are those of Redis 8.8.
+//! Transcripts of requests and replies. Error messages match Redis 8.8.
 
 use std::time::Duration;
 
@@ -182,7 +182,7 @@ async fn a_transaction_with_a_refused_command_is_not_executed() {
     server.assert_nothing_submitted();
 }
 
-/// Their places are among the replies of the commands that the core executes.
+/// Their replies are interleaved with the replies to commands that the core executes.
 #[tokio::test]
 async fn exec_answers_connection_commands() {
     let server = Server::start().await;
@@ -452,7 +452,7 @@ async fn info_describes_the_server_in_sections() {
     client.ask(&["INFO", "foo"], "$0\r\n\r\n").await;
 }
 
-/// A server that was removed from the cluster refuses requests, and its process continues.
+/// A server that was removed from the cluster refuses requests, and its process keeps running.
 #[tokio::test]
 async fn a_refused_shutdown_keeps_no_socket_open() {
     let server = Server::start().await;
@@ -463,7 +463,7 @@ async fn a_refused_shutdown_keeps_no_socket_open() {
         client.expect_line("-READONLY").await;
     }
     client.expect_closed().await;
-    // The system only refuses further bytes if the server has closed the socket.
+    // The kernel refuses further bytes only if the server has closed the socket.
     let is_open = async {
         while client.stream.write_all(b"PING\r\n").await.is_ok() {
             tokio::time::sleep(Duration::from_millis(10)).await;

@@ -1,4 +1,4 @@
-//! Memory that clients use: replies that they don't take, and requests that they don't finish.
+//! Client memory: unread replies and incomplete requests.
 
 use std::{
     sync::{
@@ -43,10 +43,10 @@ async fn read_replies(client: &mut Client, count: usize, value: &[u8]) {
     }
 }
 
-/// Lets minutes pass until the server has closed all connections but this one.
+/// Advances time by minutes until the server has closed all connections but this one.
 async fn await_disconnect(server: &Server) {
     let mut observer = server.connect().await;
-    // A minute begins again whenever the sockets' buffers accept more of a reply.
+    // The one-minute timeout restarts whenever the socket buffers accept more of a reply.
     for minute in 1.. {
         if observer.figure("clients", "connected_clients").await == 1 {
             return;
@@ -141,7 +141,7 @@ async fn a_request_may_have_as_many_arguments_as_a_command_needs() {
     client.expect("+OK\r\n").await;
 }
 
-/// Watched keys took 160 bytes each, and two of them were counted.
+/// Each watched key took 160 bytes, of which only two used to be counted.
 #[tokio::test]
 async fn watched_keys_count_toward_client_memory() {
     const KEYS: usize = 20_000;
@@ -160,7 +160,8 @@ async fn watched_keys_count_toward_client_memory() {
     assert!(closed.is_ok(), "the client is still connected");
 }
 
-/// Small writes that waited for a majority took gigabytes: each kept a buffer with unrelated input.
+/// Small writes waiting for a majority used to take gigabytes, because each retained a buffer of
+/// unrelated input.
 #[tokio::test]
 async fn long_waiting_requests_retain_no_buffers() {
     let (server, mut client) = server_and_client().await;

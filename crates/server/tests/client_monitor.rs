@@ -9,7 +9,7 @@ async fn start() -> (Server, Client, Client) {
     (server, monitor, client)
 }
 
-/// The lines are those of Redis 8.8.0. Tools parse them (microsoft/garnet #538).
+/// The lines match Redis 8.8.0, because tools parse them (microsoft/garnet #538).
 #[tokio::test]
 async fn a_monitor_sees_requests_without_their_secrets() {
     let (_server, mut monitor, mut client) = start().await;

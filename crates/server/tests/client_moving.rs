@@ -1,4 +1,4 @@
-//! `CLIENT MAINT_NOTIFICATIONS`, and the push `MOVING`.
+//! `CLIENT MAINT_NOTIFICATIONS`, and the `MOVING` push message.
 
 use std::time::Duration;
 
@@ -41,7 +41,7 @@ async fn without_tls_an_ip_address_replaces_the_host_name() {
     client.expect(">4\r\n+MOVING\r\n:7\r\n:15\r\n$13\r\n10.0.0.2:7001\r\n").await;
 }
 
-/// node-redis would go on without its subscriptions, or in the wrong database.
+/// node-redis would continue without its subscriptions, or in the wrong database.
 #[tokio::test]
 async fn only_clients_with_no_state_beyond_the_handshake_are_moved() {
     let server = Server::start().await;

@@ -1,4 +1,4 @@
-//! The replies to a pipeline are as if the server had executed one request after the other.
+//! A pipeline gets the same replies as if its requests had run one at a time.
 
 // The seed of a failure is printed.
 #![allow(clippy::print_stderr)]
@@ -92,7 +92,7 @@ async fn queries_stay_out_of_the_log_and_run_a_few_at_a_time() {
         assert_eq!(batches(&server, &mut client, &pipeline, "x").await, ["W", "R", "WT", "R"]);
         assert_eq!(batches(&server, &mut client, &[query; 17], "x").await, [&"R".repeat(16), "R"]);
     }
-    // A proxy from before search numbers a query, like any command that it doesn't know.
+    // A proxy that predates search gives a query a sequence number, as it does any unknown command.
     let pipeline = ["DEL a", "PROXY WRITE 7 1 1 FT.SEARCH i *"];
     assert_eq!(batches(&server, &mut link, &pipeline, "x").await, ["W", "R"]);
 }

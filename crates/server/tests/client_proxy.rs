@@ -1,4 +1,4 @@
-//! The server's side of the proxy's protocol.
+//! The server side of the proxy protocol.
 
 use pontoon_admin::Proxy;
 use pontoon_connection::protocol::{Cause, Notice};
@@ -95,7 +95,7 @@ async fn a_link_cannot_take_the_invalidations_of_another_client() {
     let mut twin = server.connect_proxy().await;
     client.send(redirect).await;
     client.expect_line("-ERR The client ID").await;
-    // This id is one of a direct client.
+    // This id belongs to a direct client.
     twin.send("PROXY BEGIN 5 00000000000000ab 0 1099511627777 secret\r\n").await;
     twin.expect_line("-ERR").await;
 }

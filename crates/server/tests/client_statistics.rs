@@ -1,4 +1,4 @@
-//! Counts of requests in `INFO`, and the slow log.
+//! Request counters in `INFO`, and the slow log.
 
 use crate::client_support::{Client, Server, frame};
 
@@ -8,7 +8,7 @@ async fn connect() -> (Server, Client) {
     (server, client)
 }
 
-/// Sends requests one after the other. Each has a reply of one line.
+/// Sends requests one at a time. Each must have a one-line reply.
 async fn send_all(client: &mut Client, requests: &[&str]) {
     for request in requests {
         client.send(format!("{request}\r\n")).await;
@@ -22,7 +22,7 @@ async fn info(client: &mut Client, section: &str) -> Vec<String> {
     client.text().await.lines().skip(1).map(str::to_string).collect()
 }
 
-/// The number of calls, of rejected ones and of failed ones from a line of `INFO commandstats`.
+/// Parses the total, rejected and failed call counts from a line of `INFO commandstats`.
 fn calls(line: &str) -> (&str, [u64; 3]) {
     let (name, fields) = line.split_once(':').expect("a field");
     let figure = |name: &str| {

@@ -1,4 +1,4 @@
-//! The replies to a subscriber and their order are those of Redis 8.8.0.
+//! A subscriber gets the same replies, in the same order, as in Redis 8.8.0.
 
 use pontoon_kv::Reply;
 use pontoon_replica::{Answer, Request, Unknown};

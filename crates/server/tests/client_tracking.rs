@@ -1,5 +1,5 @@
-//! `CLIENT TRACKING`. Valkey's suite has the modes and the errors. These are the cases that come
-//! from the log, and the limits.
+//! `CLIENT TRACKING`. Valkey's suite covers the modes and errors, so these tests cover the limits
+//! and the cases specific to a replicated log.
 
 use pontoon_kv::{Observer, Reply, Touch};
 use pontoon_replica::{Answer, Outage, Request, Unknown};
@@ -169,7 +169,7 @@ async fn a_full_table_invalidates_its_oldest_keys() {
     let server = Server::with(Settings { client_memory_bytes_max: 4 << 20, ..patient_settings() }, 16).await;
     server.run_machine();
     let mut client = track(&server, "").await;
-    // The table has a quarter of the clients' memory.
+    // The table gets a quarter of the client memory budget.
     let keys: Vec<String> = (0..18).map(|number| format!("{number:0>60000}")).collect();
     for key in &keys {
         client.ask(&["GET", key], "_\r\n").await;

@@ -1,4 +1,4 @@
-//! Waiting clients get data in turn.
+//! Blocked clients are served in turn.
 
 use pontoon_kv::{CommandError, Reply, blocking::Miss};
 use pontoon_replica::Request;
@@ -6,7 +6,7 @@ use tokio::io::AsyncWriteExt;
 
 use crate::client_support::{Client, Server};
 
-/// Sends a request on a new connection, and waits until it's the `count`th client that waits.
+/// Sends a request on a new connection, and waits until it's the `count`th blocked client.
 async fn block(server: &Server, request: &str, count: usize) -> Client {
     let client = server.send(request).await;
     while !counts_as_blocked(server, count).await {}

@@ -1,4 +1,4 @@
-//! Unwanted clients: web pages, and clients without the password or a right.
+//! Unwanted clients: web pages, and clients without the password or permissions.
 
 use std::sync::Arc;
 
@@ -7,7 +7,8 @@ use pontoon_server::Settings;
 
 use crate::client_support::{Server, settings};
 
-/// The request of Firefox when a page calls `fetch` with the method `POST` and the mode `no-cors`.
+/// The request that Firefox sends when a page calls `fetch` with the method `POST` and the mode
+/// `no-cors`.
 const FROM_A_WEB_PAGE: &str = "POST / HTTP/1.1\r\nHost: 127.0.0.1:7001\r\nConnection: keep-alive\r\nContent-Length: 15\r\n\
     Content-Type: text/plain;charset=UTF-8\r\nOrigin: https://evil.example\r\n\r\nSET owned yes\r\n";
 

@@ -290,7 +290,7 @@ fn garbage_and_silence_end_only_their_own_connections() {
     let (one, two) = connect_two(&settings);
     for garbage in [&b"GET / HTTP/1.1\r\n\r\n"[..], &[0xff; 100_000], b"PONT\xff\xff\xff\xff\xff"] {
         let mut stream = connect(&settings[1]);
-        // The member may close it before all is written.
+        // The member may close it before everything is written.
         let _ = stream.write_all(garbage);
         assert!(is_closed(&mut stream));
     }
@@ -379,7 +379,7 @@ fn connect(settings: &Settings) -> TcpStream {
     stream
 }
 
-/// Whether the other side closes the connection. Skips bytes before the end.
+/// Whether the other side closes the connection. Any remaining input is discarded.
 fn is_closed(stream: &mut TcpStream) -> bool {
     let mut rest = [0; 4096];
     loop {

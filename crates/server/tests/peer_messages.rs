@@ -131,7 +131,7 @@ fn messages_queued_for_a_stalled_member_are_bounded() {
         one.peers.send(GROUP, vec![append(one.node, two.node, index, data.clone())]);
         slowest = slowest.max(sending.elapsed());
     }
-    // A report may be due a moment later: one was made while the connection was set up.
+    // The report may be slightly delayed, because one was already made during connection setup.
     let more = append(one.node, two.node, APPENDS as u64, data.clone());
     let mut events = Vec::new();
     await_that("a report", || {
@@ -200,7 +200,7 @@ fn a_stopping_member_sends_its_queue_first() {
 fn a_member_is_reached_although_its_name_is_out_of_date() {
     let mut settings = members(2);
     let port = Address::parse(&settings[1].peer_listen).expect("it has a port").port;
-    // The system reads this name as 127.0.0.2, where the member doesn't listen.
+    // This name resolves to 127.0.0.2, where the member isn't listening.
     let name = format!("127.2:{port}");
     for member in &mut settings {
         member.cluster.initial_members.insert(NodeId(2), name.clone());

@@ -1,5 +1,5 @@
-//! A snapshot resumes after a cut. One that can't resume releases its view and its stage, and its
-//! failure is reported, which releases the log.
+//! A snapshot transfer resumes after its connection is cut. A transfer that can't resume releases
+//! its view and its stage, and its failure is reported, which releases the log.
 
 use std::{
     sync::{

@@ -81,7 +81,7 @@ fn a_snapshot_arrives_whole_while_messages_go_both_ways() {
 fn a_broken_transfer_is_reported_and_can_be_repeated() {
     let settings = members(2);
     let (one, two) = connect_two(&settings);
-    // An endless source: only the cut ends it.
+    // An endless source, so only cutting the connection ends the transfer.
     let block = Bytes::from(vec![1; BLOCK_BYTES]);
     let source_of_all = Blocks(move || Ok(Some(block.clone())));
     let (sender, third) = mpsc::channel();
@@ -222,9 +222,10 @@ impl PeerSink for Ends {
 #[test]
 fn a_transfer_may_take_hours_while_it_makes_progress() {
     const HOUR: Duration = Duration::from_secs(60 * 60);
-    /// Less than the time without progress after which a transfer ends.
+    /// Shorter than the transfer's stall timeout.
     const STEP: Duration = Duration::from_secs(9);
-    // Only the test lets time pass: tokio doesn't skip any while the source has a thread.
+    // Only the test advances time, because tokio doesn't auto-advance while the source's thread
+    // runs.
     let runtime =
         tokio::runtime::Builder::new_current_thread().enable_all().start_paused(true).build().unwrap();
     let settings = members(2);

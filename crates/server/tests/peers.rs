@@ -1,4 +1,4 @@
-//! The tests of connections between members.
+//! Tests for connections between members.
 
 mod peer_handshakes;
 mod peer_messages;

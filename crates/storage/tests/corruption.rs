@@ -92,7 +92,7 @@ fn append(server: &mut Server, index: u64) {
     server.store.write(Index(index), batch_of(&entry_at(index))).expect("the state accepts it");
 }
 
-/// Writes an entry that isn't durable, then replaces it by a durable one.
+/// Writes an entry that isn't durable, then replaces it with a durable one.
 fn writes(index: u64) -> [Persist; 2] {
     let hard_state = Some(HardState { term: term_at(index), vote: NODE, commit: Index(index - 1) });
     let junk = Persist { entries: vec![junk_at(index)], hard_state, ..Persist::default() };

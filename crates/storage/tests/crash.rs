@@ -1,8 +1,8 @@
 //! `kill -9` at random times: afterwards, the state and the replayed log equal a model.
 //!
 //! A child process writes entries to the log, applies them, flushes, trims, purges, and sometimes
-//! installs a snapshot, as fast as possible, until it's killed. Everything that it writes follows
-//! from the log index, so the parent knows the expected contents.
+//! installs a snapshot, as fast as possible, until it's killed. Everything that it writes is
+//! derived from the log index, so the parent knows the expected contents.
 
 mod common;
 
@@ -37,7 +37,7 @@ fn after_kill_9_the_state_equals_the_model() {
     let (mut durable, mut model) = (Index(0), Model::new());
     let (mut replayed, mut trimmed) = (0, 0);
     for kill in 1..=KILLS {
-        // One in four is killed while it starts.
+        // One child in four is killed during startup.
         let (writes, pause_us) = match random.below(4) {
             0 => (0, random.below(50_000)),
             _ => (1 + random.below(300), random.below(2_000)),
@@ -96,7 +96,7 @@ fn run_and_kill(data: &Path, writes: u64, pause: Duration) -> Index {
     Index(acknowledged.last().unwrap_or(last))
 }
 
-/// Ends the child if the test fails.
+/// Kills the child if the test fails.
 struct Reaped(Child);
 
 impl Drop for Reaped {

@@ -1,4 +1,4 @@
-//! The data directory of another server is refused with one sentence, and isn't changed.
+//! Another server's data directory is refused with a one-sentence error, and left unchanged.
 
 use std::{collections::BTreeSet, fs, path::Path};
 

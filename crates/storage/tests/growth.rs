@@ -20,7 +20,7 @@ use pontoon_storage::StateOptions;
 use self::shard::{Event, Shard};
 use crate::common::{Rng, contents, state::await_space};
 
-/// A run that gets no further for this long has stalled permanently.
+/// A run that makes no progress for this long has stalled permanently.
 const PATIENCE: Duration = Duration::from_secs(90);
 const SYSTEM_PREFIX: u8 = 0x06;
 /// Average disk space of a system record, with some room for garbage.
@@ -83,7 +83,7 @@ struct Run {
     pairs: Vec<(Bytes, Bytes)>,
     next_key: u64,
     rng: Rng,
-    /// Gets the number of keys after each batch.
+    /// Receives the number of keys after each batch.
     progress: Sender<usize>,
 }
 

@@ -1,4 +1,4 @@
-//! The log: written entries are there after a restart, and trims, resets and purges keep the rest.
+//! The log: written entries survive a restart, and trims, resets and purges keep the rest.
 
 use std::{
     fs,

@@ -1,4 +1,4 @@
-//! Clients' values that contain batches of the log.
+//! Client values that contain forged log batches.
 //!
 //! The log stores values verbatim, and a recycled file keeps its old contents. So after a crash,
 //! such batches can be anywhere after the log's end.

@@ -1,4 +1,4 @@
-//! Long strings are cached whole, and no reader gets another version than that of its state.
+//! Long strings are cached whole, and every reader gets the version that belongs to its state.
 
 use bytes::Bytes;
 use pontoon_kv::{
@@ -203,7 +203,7 @@ fn no_write_leaves_a_stale_string_in_the_cache() {
     pontoon_random::for_seeds(pontoon_swarm::seeds(40), check_random_writes);
 }
 
-/// Compares all ways to read with a copy of the records in a store that has no cache.
+/// Compares every read path against a copy of the records in an uncached store.
 fn check_random_writes(seed: u64) {
     let mut rng = Rng::new(seed);
     let mut replica = Replica::with(StateOptions {

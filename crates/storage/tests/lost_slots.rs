@@ -1,4 +1,4 @@
-//! After a split, a shard gives back the disk space of the other half by itself.
+//! After a split, a shard automatically reclaims the disk space of the other half.
 
 use pontoon_kv::{Applied, Command, Machine, verify};
 
@@ -8,7 +8,7 @@ use crate::common::{
     state::open_with_tiny_tables,
 };
 
-/// Head records are in the order of their slots, but the chunks of long values aren't.
+/// Head records are sorted by slot, but the chunks of long values aren't.
 #[test]
 fn a_split_frees_the_space_of_the_other_half() {
     const STORED_BYTES: usize = 2_000_000;

@@ -1,4 +1,4 @@
-//! New clusters begin with the data of a backup, or of the last server of an old cluster.
+//! Bootstrapping a new cluster from a backup, or from the last server of an old cluster.
 
 use std::{fs, path::Path};
 
@@ -31,7 +31,7 @@ fn fill(server: &mut Member, keys: usize) {
     }
 }
 
-/// Writes a backup while the server goes on. Returns the state that it has.
+/// Writes a backup while the server keeps running. Returns the state that the backup contains.
 fn back_up(server: &mut Member, file: &Path) -> Model {
     let view = server.machine.view();
     let expected = contents(&view);

@@ -91,7 +91,7 @@ fn many_removed_keys_are_flushed() {
     await_none(|| (store.durable() < Index(2)).then(|| "the removals aren't on the disk".into()));
 }
 
-/// The store remembers the ranges that a scan took long to cross.
+/// The store remembers the ranges that were slow to scan.
 #[test]
 fn a_scan_finds_a_new_record_among_many_removed_ones() {
     let directory = Directory::new();

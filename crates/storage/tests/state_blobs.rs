@@ -1,4 +1,4 @@
-//! Blobs are written once, and their space comes back.
+//! Blobs are written once, and their space is reclaimed.
 
 use std::{iter, time::Duration};
 
@@ -64,7 +64,8 @@ fn dead_blobs_are_reclaimed_once_no_view_needs_them() {
     }
 }
 
-/// An estimate that counted blocks took a fifth of this table for garbage, instead of nearly all.
+/// An earlier estimate, which counted blocks, found only a fifth of this table to be garbage
+/// instead of nearly all of it.
 #[test]
 fn dead_blobs_are_reclaimed_among_many_compressible_ones() {
     let (directory, mut model) = (Directory::in_memory(), Model::new());
@@ -95,7 +96,7 @@ fn dead_blobs_are_reclaimed_in_any_pattern() {
     }
 }
 
-/// Evenly spaced samples saw only the survivors if these had the same period.
+/// Evenly spaced samples used to see only the survivors when both had the same period.
 #[test]
 fn dead_blobs_are_reclaimed_at_any_spacing() {
     for (period, kept) in (4..=8).flat_map(|period| (0..period).map(move |kept| (period, kept))) {

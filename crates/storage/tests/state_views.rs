@@ -145,7 +145,7 @@ fn flushes_and_evictions_never_expose_a_partial_batch() {
     reader.join().expect("every read is valid");
 }
 
-/// Next to a few long reads a second, a server once wrote hundreds of times as much to its disk.
+/// A few long reads per second used to make a server write hundreds of times as much to disk.
 #[test]
 fn a_view_causes_no_flush() {
     let directory = Directory::new();
@@ -169,7 +169,7 @@ fn open_table_files_are_bounded() {
     let directory = Directory::in_memory();
     let options = StateOptions { cache_bytes: 0, open_files_max: OPEN_MAX, ..small() };
     let (mut store, heard) = open_with_notices(directory.path(), options);
-    // Each view keeps the tables of its time, which later compactions replace.
+    // Each view pins the tables that existed when it was opened, which later compactions replace.
     let views: Vec<_> = (1..=100)
         .map(|index| {
             store.write(Index(index), put("key", &index.to_string())).expect("the store accepts it");

@@ -1,5 +1,5 @@
 //! Random commands on the real store, with flushes, restarts and snapshots. Each run draws its own
-//! commands and sizes: see the crate `swarm`.
+//! commands and sizes: see the `swarm` crate.
 
 use pontoon_kv::{Applied, Machine, Reader, state_hash, verify};
 use pontoon_storage::{StateOptions, StateStore};
@@ -55,7 +55,7 @@ fn run(seed: u64) {
     verify(&replica.view()).unwrap();
 }
 
-/// Checks that the readers of other threads see the records that the writer sees.
+/// Checks that readers on other threads see the records that the writer sees.
 fn check_readers(store: &StateStore) {
     let (handle, records) = (store.handle(), contents(store));
     assert_eq!(contents(&handle.view()), records);

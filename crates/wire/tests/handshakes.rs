@@ -43,7 +43,7 @@ fn responder(identity: Identity) -> Handshake {
 type End = Result<Option<Peer>, HandshakeError>;
 
 /// Runs a handshake between two sides. `change` may alter the bytes in transit; its first argument
-/// is true for those of the initiator.
+/// is true for the initiator's bytes.
 fn run(mut left: Handshake, mut right: Handshake, mut change: impl FnMut(bool, &mut BytesMut)) -> (End, End) {
     let (mut to_left, mut to_right) = (BytesMut::new(), BytesMut::new());
     let (mut left_end, mut right_end) = (Ok(None), Ok(None));
@@ -162,7 +162,8 @@ fn the_secret_is_never_transmitted() {
 
 #[test]
 fn an_initiator_does_not_trust_a_responder_without_the_secret() {
-    // The responder has another secret and accepts every initiator: it replies with its own proof.
+    // The responder has a different secret and accepts every initiator: it replies with its own
+    // proof.
     let rogue = Identity { secret: b"a guess".to_vec(), ..identity(2) };
     let accomplice = Identity { secret: b"a guess".to_vec(), ..identity(1) };
     let (mut left, mut right, mut shadow) = (initiator(identity(1)), responder(rogue), initiator(accomplice));
@@ -368,7 +369,7 @@ fn a_proxy_can_peek_at_a_handshake() {
 #[test]
 fn shards_exchange_nothing_but_gossip_and_only_in_a_cluster() {
     let connect = |place, purpose| {
-        // A restored shard has other initial members, and may have the same node ids.
+        // A restored shard has different initial members, and may have the same node ids.
         let (node, cluster) = if purpose == Purpose::Gossip { (2, "other") } else { (1, "harbour") };
         let identity = Identity { place, cluster: cluster.to_string(), ..identity(node) };
         let initiator = Handshake::initiator(identity, NodeId(2), purpose, [1; 32]);

@@ -1,11 +1,11 @@
-//! Measures the memory of a function. All tests that link this crate use its counting allocator.
+//! Measures a function's memory usage. All tests that link this crate use its counting allocator.
 
 use std::{
     alloc::{GlobalAlloc, Layout, System},
     cell::Cell,
 };
 
-/// Peak of the memory that `work` holds on this thread, in bytes.
+/// Peak memory that `work` holds on this thread, in bytes.
 pub(crate) fn peak_bytes(work: impl FnOnce()) -> usize {
     let before = HELD.get();
     PEAK.set(before);

@@ -70,7 +70,7 @@ fn insert(bytes: &mut Vec<u8>, at: usize, piece: &[u8]) {
     bytes.splice(at..at, piece.iter().copied());
 }
 
-/// Changes the bytes at `at` as if they were a length of fixed width.
+/// Changes the bytes at `at` as if they were a fixed-width length.
 fn change_fixed(bytes: &mut [u8], at: usize, random: &mut Rng) {
     let width = *random.pick(&[1, 2, 4, 8]);
     let rest = bytes.len() - at;

@@ -14,7 +14,7 @@ use crate::{corpus, cpu::Cpu, memory, mutation::mutate};
 pub struct Target {
     /// Name of the target in `fuzz/`, and of its directory in `fuzz/corpus`.
     pub name: &'static str,
-    /// Entry point. Panics if the parser breaks a promise.
+    /// Entry point. Panics if the parser violates an invariant.
     pub check: fn(&[u8]),
     /// Memory that `check` may hold, in bytes, in addition to 128 bytes per byte of the input.
     pub held_bytes_max: usize,

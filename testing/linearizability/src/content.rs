@@ -6,8 +6,8 @@
 
 const MODULUS: u64 = (1 << 61) - 1;
 const BASES: [u64; 2] = [0x0b8c_51d6_6f0a_9e37, 0x15a3_7ec1_92d4_4b6b];
-/// Takes the place of the hash of a value that no read returned. No bytes have this hash, because
-/// both of its numbers exceed [`MODULUS`].
+/// Stands in for the hash of a value that no read returned. No bytes have this hash, because both
+/// of its numbers exceed [`MODULUS`].
 const UNSEEN: [u64; 2] = [u64::MAX; 2];
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]

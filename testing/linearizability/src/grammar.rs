@@ -7,7 +7,7 @@
 
 use std::mem;
 
-/// The parts of which values can consist: bases, which were put, and tokens, which were appended.
+/// The building blocks of values: bases, which were put, and tokens, which were appended.
 pub(super) struct Grammar<'a> {
     /// The tokens, sorted, each with the index of its append. No token is empty or a prefix of
     /// another one.

@@ -93,7 +93,7 @@ pub enum Verdict {
     Linearizable,
     /// No order of the operations explains all results.
     Violation(Conflict),
-    /// The search for some key reached its limit of steps.
+    /// The search for some key reached its step limit.
     Undecided {
         /// Number of search steps that the checker spent on `key`.
         steps: u64,
@@ -109,8 +109,8 @@ pub fn check(history: &[Operation]) -> Verdict {
     check_within(history, STEPS_MAX)
 }
 
-/// Works like [`check`], with another limit of steps for each key. A violation on one key takes
-/// precedence over an undecided key.
+/// Like [`check`], with a different per-key step limit. A violation on one key takes precedence
+/// over an undecided key.
 pub fn check_within(history: &[Operation], steps_max: u64) -> Verdict {
     let mut by_key: BTreeMap<&Bytes, Vec<&Operation>> = BTreeMap::new();
     for operation in history {

@@ -45,7 +45,7 @@ impl Level {
 /// The operations of one key, with everything that is known about their order.
 pub(super) struct Problem {
     pub(super) ops: Vec<Op>,
-    /// Calls and returns of the required operations, in order of time.
+    /// Calls and returns of the required operations, in chronological order.
     pub(super) events: Vec<Event>,
     /// Groups of interchangeable operations of unknown outcome, each in order of the calls. The
     /// search tries only the first unused operation of each class. Appends that a read shows belong
@@ -113,7 +113,7 @@ pub(super) struct Node {
     pub(super) successors: Vec<usize>,
 }
 
-/// The key at one moment.
+/// The key's state at one point in time.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct State {
     pub(super) present: bool,

@@ -19,7 +19,7 @@ use crate::{
     visited::Visited,
 };
 
-/// Looks for a valid order, and takes at most `steps_max` operations on the way.
+/// Looks for a valid order within `steps_max` steps.
 pub(super) fn search(problem: &Problem, steps_max: u64) -> Decision {
     Search::new(problem).run(steps_max)
 }
@@ -282,7 +282,7 @@ impl<'p> Search<'p> {
         }
     }
 
-    /// The remaining operation that replaces a value which never comes again.
+    /// The remaining operation that replaces a value that never recurs.
     fn successor(&self, node: usize) -> Successor {
         let mut left = self.problem.nodes[node].successors.iter().copied().filter(|&op| !self.taken[op]);
         match (left.next(), left.next()) {
@@ -359,7 +359,8 @@ struct Window {
     unseen_len_max: Option<u64>,
     /// Whether a write's response says that the key was present.
     expects_presence: bool,
-    /// Whether a conditional delete's response says that the key had another value than now.
+    /// Whether a conditional delete's response says that the key had a value other than the current
+    /// one.
     expects_change: bool,
 }
 

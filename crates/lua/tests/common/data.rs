@@ -9,11 +9,11 @@ pub(crate) struct Data {
     strings: BTreeMap<Vec<u8>, Vec<u8>>,
     lists: BTreeMap<Vec<u8>, Vec<Vec<u8>>>,
     pub(crate) log: Vec<(LogLevel, Vec<u8>)>,
-    /// Commands until the host ends the script.
+    /// Number of commands left before the host stops the script.
     pub(crate) calls_left: Option<u32>,
 }
 
-/// Names and the least number of arguments, including the name.
+/// Each command's name and minimum number of arguments, including the name.
 const COMMANDS: [(&str, usize); 10] = [
     ("debug", 3),
     ("del", 2),
@@ -96,7 +96,7 @@ impl Host for Data {
     }
 }
 
-/// `DEBUG PROTOCOL`, which answers one value of each type.
+/// `DEBUG PROTOCOL`, which returns one value of each type.
 fn protocol_example(name: &[u8]) -> Value {
     let numbers = || (0..3).map(Value::Integer).collect();
     match name {

@@ -18,8 +18,8 @@ pub(crate) struct Case {
     pub(crate) reply: String,
 }
 
-/// Files with cases. Cases are separated by empty lines, and the reply stands behind `=> `. The
-/// cases of one file share their data.
+/// The test case files. Cases are separated by empty lines, and the reply follows `=> `. The cases
+/// of one file share their data.
 pub(crate) fn files() -> Vec<(PathBuf, Vec<Case>)> {
     let directory = PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("tests/scripts");
     let mut paths: Vec<_> = fs::read_dir(directory).unwrap().map(|entry| entry.unwrap().path()).collect();
@@ -43,7 +43,7 @@ pub(crate) fn run(interpreter: &mut Interpreter, text: &str, host: &mut dyn Host
     interpreter.run(&script, Bounds::default(), host)
 }
 
-/// A reply as it stands in the files.
+/// Formats a reply as it appears in the files.
 pub(crate) fn show(result: &Result<Value, Failure>) -> String {
     match result {
         Ok(value) => show_value(value),

@@ -20,7 +20,7 @@ pub(crate) struct Server {
 }
 
 impl Server {
-    /// Starts a server. None: the test is skipped, see [`tools::redis_server`].
+    /// Starts a server. Returns `None` if the test is skipped (see [`tools::redis_server`]).
     pub(crate) fn start() -> Option<Server> {
         let program = tools::redis_server()?;
         let directory = tempfile::tempdir().unwrap();
@@ -77,7 +77,7 @@ impl Server {
             assert!(self.connection.read_until(b'\n', &mut line).unwrap() > 0, "the server answers");
         }
         line.truncate(line.len() - 2);
-        // Pontoon replaces line ends in the text of an error.
+        // Pontoon replaces line breaks in error messages.
         let line: Vec<u8> = line.into_iter().map(|byte| if byte == b'\n' { b' ' } else { byte }).collect();
         let text = std::str::from_utf8(&line[1..]).unwrap_or("0");
         let count = || text.parse::<usize>().unwrap();

@@ -95,7 +95,7 @@ mod tests {
 
     #[test]
     fn a_shard_gets_its_own_keys_and_all_functions() {
-        // The slot of `b` is 3300, and that of `a` is 15495.
+        // `b` hashes to slot 3300, and `a` to 15495.
         for (text, part) in [
             ("SET b 1", Some("SET b 1")),
             ("SET a 1", None),

@@ -1,9 +1,9 @@
-//! A router and its relays in virtual time. The servers a, b and c answer the router by themselves,
-//! and a is the leader. After a split, so does x, for the upper half of the slots. It has the
+//! A router and its relays in virtual time. The servers a, b and c answer the router automatically,
+//! and a is the leader. After a split, so does x, for the upper half of the slots. It owns the
 //! pinned database 2. The test plays their part on the links.
 //!
-//! Each event returns the lines that follow from it: `1 -> a` is a new link of client 1,
-//! `a < GET k` is a request on a link, and `1 < +OK` is a reply to client 1.
+//! Each event returns the lines that it produces: `1 -> a` is a new link for client 1, `a < GET k`
+//! is a request on a link, and `1 < +OK` is a reply to client 1.
 
 #![allow(unreachable_pub, reason = "a module of a test")]
 
@@ -34,9 +34,9 @@ const STEP: Duration = Duration::from_millis(5);
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Server {
     Serves(Role),
-    /// The server sends its status, and answers nothing that needs the cluster.
+    /// The server sends its status, but doesn't answer requests that need the cluster.
     Waits(Role),
-    /// Like `Waits`, because the server is behind with its log.
+    /// Like `Waits`, because the server is lagging behind the log.
     Busy,
     /// Like `Waits`, because the server is executing a long write.
     LongWrite,
@@ -45,7 +45,7 @@ pub enum Server {
     OfOtherCluster,
 }
 
-/// The figures of a server, and of the way to it.
+/// Performance figures for a server and the network path to it.
 #[derive(Debug, Default)]
 pub struct Profile {
     pub round_trip_ms: u64,
@@ -55,7 +55,7 @@ pub struct Profile {
     pub read_ms: u64,
     pub loses_large_packets: bool,
     pub condition: Condition,
-    /// The proxy's words in its latest heartbeat.
+    /// The arguments of the proxy's latest heartbeat.
     pub announcement: Option<Announcement>,
     /// Number of member lists that the server has sent.
     pub member_lists: u64,
@@ -68,15 +68,16 @@ pub struct Script {
     profiles: BTreeMap<String, Profile>,
     /// Number of the router's requests so far.
     requests: u64,
-    /// The router's connections, each with its server, and its unanswered requests by arrival.
+    /// The router's connections, each with its server, and its unanswered requests in arrival
+    /// order.
     connections: BTreeMap<ConnectionId, (String, VecDeque<(Duration, WireRequest)>)>,
     /// Number of sessions that the servers have opened.
     pub sessions: u64,
-    /// Number of times that they have kept one alive.
+    /// Number of session keepalives that the servers have handled.
     pub renewals: u64,
-    /// The requeues that they have answered.
+    /// The requeues that the servers have answered.
     pub requeues: Vec<String>,
-    /// Their replies to the next ones, in place of `:1`.
+    /// The replies to the next requeues, instead of `:1`.
     pub requeue_replies: VecDeque<Reply>,
     /// The error with which the servers refuse to close a session.
     pub close_error: Option<&'static str>,
@@ -146,7 +147,7 @@ impl Script {
         self.profiles.entry(server.to_string()).or_default()
     }
 
-    /// The reason of each change of the route so far, in alphabetical order.
+    /// The reason for each route change so far, in alphabetical order.
     pub fn failovers(&self) -> Vec<&str> {
         self.router
             .counts()
@@ -156,7 +157,7 @@ impl Script {
             .collect()
     }
 
-    /// Lets a client connect, and send a request after which its connection has this state.
+    /// Connects a client, and sends a request that leaves its connection in this state.
     pub fn connect_with(&mut self, client: u64, request: &str, state: ReportedState) {
         self.connect(client);
         self.send(client, request);
@@ -169,20 +170,20 @@ impl Script {
         self.router.server().map_or("", |server| host(&server.name))
     }
 
-    /// Lets a client connect to server a, which accepts its link.
+    /// Connects a client to server a, which accepts its link.
     pub fn connect(&mut self, client: u64) {
         assert_eq!(self.send(client, "GET first"), [format!("{client} -> a")]);
         assert_eq!(self.reply(client, "+OK"), ["a < GET first"]);
         assert_eq!(self.reply(client, ":0"), [format!("{client} < :0")]);
     }
 
-    /// Lets a client connect, and turn on the tracking of its cache.
+    /// Connects a client and enables cache tracking.
     pub fn connect_with_cache(&mut self, client: u64) {
         let state = ReportedState { has_cache: true, ..ReportedState::default() };
         self.connect_with(client, "CLIENT TRACKING ON", state);
     }
 
-    /// Passes on a client's requests, which `;` separates.
+    /// Delivers a client's requests, separated by `;`.
     pub fn send(&mut self, client: u64, requests: &str) -> Vec<String> {
         self.relay(client)
             .buffers()
@@ -191,7 +192,7 @@ impl Script {
         self.settle(client)
     }
 
-    /// Passes on the replies on a client's active link, which `;` separates.
+    /// Delivers replies, separated by `;`, on a client's active link.
     pub fn reply(&mut self, client: u64, replies: &str) -> Vec<String> {
         self.link(client, None, |link| {
             link.from_server.extend(format!("{}\r\n", replies.replace(';', "\r\n")).bytes())
@@ -217,14 +218,14 @@ impl Script {
         self.settle(client)
     }
 
-    /// Lets a client close its connection.
+    /// Closes a connection from the client's side.
     pub fn close(&mut self, client: u64) -> Vec<String> {
         let now = self.now;
         self.relay(client).on_input_ended(now);
         self.settle(client)
     }
 
-    /// Lets a client stop reading, with this many bytes of replies left in the proxy.
+    /// Makes a client stop reading, with this many bytes of replies left in the proxy.
     pub fn stop_reading(&mut self, client: u64, unread_bytes: usize) {
         self.stalled.insert(client);
         self.relay(client).buffers().to_client.resize(unread_bytes, 0);
@@ -243,14 +244,14 @@ impl Script {
         self.settle(client)
     }
 
-    /// Lends a client's link to a server, or else its active one.
+    /// Borrows a client's link to the given server, or its active link by default.
     pub fn link<T>(&mut self, client: u64, server: Option<&str>, work: impl FnOnce(LinkEnd) -> T) -> T {
         let mut links = self.relay(client).ends().1;
         let link = links.each().find(|link| server.is_none_or(|server| server == host(&link.server.name)));
         work(link.expect("the client has such a link"))
     }
 
-    /// Lends a client's relay and the router, for steps without lines.
+    /// Borrows a client's relay and the router, for steps that produce no lines.
     pub fn parts(&mut self, client: u64) -> (&mut Relay, &mut Router) {
         (&mut self.relays.get_mut(&client).expect("the client is connected").0, &mut self.router)
     }
@@ -277,7 +278,7 @@ impl Script {
         lines
     }
 
-    /// Steps the router with all that its servers say now, and advances the woken relays.
+    /// Feeds the servers' pending responses to the router, and advances the relays that it wakes.
     fn run_router(&mut self) -> Vec<String> {
         let mut inputs = VecDeque::from([Input::Tick]);
         for connection in self.connections.keys().copied().collect::<Vec<_>>() {

@@ -150,7 +150,8 @@ mod tests {
         eraftpb::Entry { index, term: 1, data: vec![0; 68].into(), ..Default::default() }
     }
 
-    /// Returns where a log with this many entries is cut, if all of them are applied and durable.
+    /// Returns where a log with this many entries is trimmed, if all of them are applied and
+    /// durable.
     fn cut(entries: u64, needed: Option<u64>) -> Option<u64> {
         let log = log_of(entries);
         let mut trim = Trim::new(NodeId(1), Some(BYTES_MAX), log.last());

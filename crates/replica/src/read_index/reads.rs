@@ -271,7 +271,7 @@ mod tests {
         assert_eq!(reads.len(), 0);
     }
 
-    /// With a fixed timeout and a round trip of 350 ms, every round would be given up before its
+    /// With a fixed timeout and a round trip of 350 ms, every round would be abandoned before its
     /// answer arrives.
     #[test]
     fn a_slow_network_gets_longer_rounds() {

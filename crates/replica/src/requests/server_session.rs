@@ -311,8 +311,7 @@ mod tests {
 
     const CALL: CallId = CallId { node: NodeId(1), nonce: 1 };
 
-    /// An open session with this many writes. The deadline of write 1 is at tick 100, that of write
-    /// 2 at 200.
+    /// An open session with this many writes. Write 1 times out at tick 100, and write 2 at 200.
     fn session_with(writes: u64) -> ServerSession {
         let config = Config::new(GroupId(1), NodeId(1), 7);
         let mut session = ServerSession::new(RetryTimeout::new(&config));

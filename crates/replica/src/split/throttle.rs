@@ -93,7 +93,7 @@ mod tests {
 
     use super::*;
 
-    /// A shard whose clients want 100 entries at each tick, which are 4,000 in a second.
+    /// A shard whose clients offer 100 entries per tick, or 4,000 per second.
     struct Shard {
         entries_per_batch: u64,
         applied_per_tick: u64,

@@ -34,22 +34,22 @@ use self::{lines::describe_answer, peers::Network};
 
 pub const NOTHING: [&str; 0] = [];
 
-/// The leader of a follower's script.
+/// The leader in scripts where n1 is a follower.
 const LEADER: u64 = 2;
 
 pub struct Script {
     pub replica: Replica,
     pub machine: Machine<MemStore>,
-    /// Whether n1's disk finishes no writes.
+    /// Whether n1's disk is hung.
     pub disk_hangs: bool,
-    /// Whether the disks of the other members finish no writes.
+    /// Whether the other members' disks are hung.
     pub other_disks_hang: bool,
     /// Whether n1's state machine applies no entries.
     pub applies_nothing: bool,
     pub network: Network,
     /// The time between two ticks. A member that lacks CPU time gets fewer than it should.
     pub tick_ms: u64,
-    /// The speed of the disk with n1's state.
+    /// The speed of n1's state disk.
     pub state_delay_us: u64,
     /// Whether the state machine reports a long write at each tick.
     pub is_in_long_write: bool,
@@ -99,7 +99,7 @@ pub fn write(session: SessionId, seq: u64, command: Command) -> Proposal {
 }
 
 impl Script {
-    /// A new member of a group with this many.
+    /// A new member of a group of this size.
     pub fn new(config: Config, members: u64) -> Script {
         Script::restored(config, members, Vec::new())
     }
@@ -113,7 +113,7 @@ impl Script {
         Script::of(config, Restored { hard_state, applied, entries, ..Restored::default() })
     }
 
-    /// An initial member of a cluster with this many, at its first start.
+    /// An initial member of a cluster of this size, at its first start.
     pub fn initial_member(members: u64) -> Script {
         let applied = Applied::initial((1..=members).map(NodeId));
         let hard_state = HardState { term: applied.term, vote: NodeId(0), commit: applied.index };
@@ -213,8 +213,7 @@ impl Script {
         self.request(ticket, Request::Plain(command(text)))
     }
 
-    /// Ticks pass while all members exchange heartbeats. Returns the other lines, each with its
-    /// tick.
+    /// Ticks while all members exchange heartbeats. Returns the other lines, each with its tick.
     pub fn pass(&mut self, ticks: u64) -> Vec<String> {
         let mut lines = Vec::new();
         for tick in 1..=ticks {
@@ -238,7 +237,7 @@ impl Script {
         lines
     }
 
-    /// Ticks pass, and n1 gets no messages.
+    /// Ticks without delivering any messages to n1.
     pub fn pass_in_silence(&mut self, ticks: u64) -> Vec<String> {
         (0..ticks).flat_map(|_| self.step(Input::Tick)).collect()
     }
@@ -355,7 +354,7 @@ impl Script {
         self.step(Input::Message(message(MessageKind::HeartbeatResponse, from, self.term())))
     }
 
-    /// A view of n1's present state is pinned for this follower.
+    /// Pins a view of n1's current state for this follower.
     pub fn view_pinned(&self, to: u64) -> Input {
         let Applied { index, term, clock, conf_state, .. } = self.machine.applied().clone();
         Input::SnapshotBuilt { to: NodeId(to), meta: SnapshotMeta { index, term, clock, conf_state } }
@@ -431,7 +430,7 @@ impl Script {
         }
     }
 
-    /// Ends [`Script::applies_nothing`], and applies the entries that have waited.
+    /// Clears [`Script::applies_nothing`], and applies the pending entries.
     pub fn catch_up(&mut self) -> Vec<String> {
         self.applies_nothing = false;
         let entries = std::mem::take(&mut self.unapplied);

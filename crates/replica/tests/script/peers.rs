@@ -15,15 +15,15 @@ pub struct Network {
     pub cuts: Vec<(u64, u64)>,
     /// Whether n1's appends don't arrive, although its probes do.
     pub holds_appends: bool,
-    /// Whether the others say that a large message of n1 is arriving.
+    /// Whether the others report that a large message from n1 is arriving.
     pub is_receiving: bool,
     /// Whether the others' large probes get lost.
     pub loses_padding: bool,
-    /// Whether the others say that they have much work.
+    /// Whether the others report a heavy load.
     pub is_loaded: bool,
-    /// The entry after which the others' state machines are busy. `None`: they keep up.
+    /// The entry after which the others' state machines are busy, or `None` if they keep up.
     pub applied: Option<Index>,
-    /// The round trips that the others measure to n1. Those that n1 measures take no time.
+    /// The round-trip times that the others measure to n1. n1 itself always measures zero.
     pub to_n1: Latency,
     /// The round trips between the others.
     pub between_others: Latency,
@@ -34,7 +34,7 @@ impl Network {
         !self.holds_appends && !self.cuts.contains(&(1, to.0))
     }
 
-    /// The response to a probe of n1, and its receiver's own probe.
+    /// The response to one of n1's probes, plus the receiver's own probe.
     pub fn answer(&self, probe: &Message, n1: &Status, log_hangs: bool) -> Vec<Message> {
         let own = probe.to.0;
         let link = |peer: NodeId| LinkVitals {

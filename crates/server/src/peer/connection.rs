@@ -349,8 +349,8 @@ mod tests {
 
     use super::*;
 
-    /// Connects two members by TLS, and returns whether each handshake succeeds. `between` gets two
-    /// sockets, and must pass the traffic of each on to the other.
+    /// Connects two members over TLS, and returns whether each handshake succeeds. `between` gets
+    /// two sockets, and must relay traffic between them.
     async fn shake_hands_by_tls(between: impl AsyncFnOnce(TcpStream, TcpStream)) -> [bool; 2] {
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("a free port");
         let address = listener.local_addr().expect("it is bound");
@@ -391,7 +391,7 @@ mod tests {
         let listener = std::net::TcpListener::bind("127.0.0.1:0").expect("a free port");
         let lookup = async {
             tokio::time::sleep(CONNECT_TIMEOUT * 3).await;
-            // While tokio's clock is paused, the timeout of the connect would pass immediately.
+            // While tokio's clock is paused, the connect timeout would expire immediately.
             tokio::time::resume();
             Ok([listener.local_addr()?].into_iter())
         };
@@ -403,7 +403,7 @@ mod tests {
     async fn a_connection_attempt_times_out_after_a_second() {
         use socket2::{Domain, Socket, Type};
 
-        // Linux doesn't answer attempts to connect while the listener's queue is full.
+        // Linux doesn't answer connection attempts while the listener's queue is full.
         let listener = Socket::new(Domain::IPV4, Type::STREAM, None).expect("a socket");
         listener.bind(&std::net::SocketAddr::from(([127, 0, 0, 1], 0)).into()).expect("a free port");
         listener.listen(0).expect("it is bound");

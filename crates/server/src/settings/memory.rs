@@ -113,7 +113,7 @@ mod tests {
         Settings::new(NodeId(1), PathBuf::new()).with_memory(memory_bytes).peak_memory_bytes(&Limits::DEFAULT)
     }
 
-    /// The size in the first line of a file that has this text in front of it.
+    /// The size that follows the first occurrence of this text in a file.
     fn size_after(file: &str, text: &str) -> u64 {
         let (_, rest) = file.split_once(text).unwrap_or_else(|| panic!("{text} is missing"));
         let (number, unit) = rest.split_at(rest.find(char::is_alphabetic).expect("a unit"));

@@ -178,7 +178,7 @@ mod tests {
 
     use super::*;
 
-    /// A state with corruption in every block except that of the applied record.
+    /// A state with corruption in every block except the one holding the applied record.
     struct Corrupt;
 
     impl Reader for Corrupt {

@@ -1,7 +1,7 @@
 //! A server without a core: the test receives the requests that connections submit, and answers
 //! them.
 
-// Each test file uses a part of this one, and prints the seed of a failure.
+// Each test file uses only part of this module, and prints the seed on failure.
 #![allow(unreachable_pub, clippy::print_stderr)]
 
 use std::{
@@ -34,7 +34,7 @@ use tokio::{
     task::JoinHandle,
 };
 
-/// No event that a test awaits takes this long.
+/// Upper bound on how long a test waits for an event.
 pub const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A listener on a free port, and the inbox of the missing core.
@@ -172,12 +172,12 @@ impl Server {
         assert!(self.inbox.is_empty(), "{:?}", self.inbox.try_recv());
     }
 
-    /// Executes all requests from now on, as a cluster of one server would.
+    /// Executes all requests from now on, as a single-server cluster would.
     pub fn run_machine(&self) {
         self.run_machine_with(None);
     }
 
-    /// Like [`Server::run_machine`], with these settings of the cluster.
+    /// Like [`Server::run_machine`], with these cluster settings.
     pub fn run_machine_with(&self, limits: Option<pontoon_kv::Limits>) {
         let (inbox, core) = (self.inbox.clone(), self.core.clone());
         std::thread::spawn(move || {
@@ -300,7 +300,7 @@ pub fn settings() -> Settings {
     settings
 }
 
-/// Settings with which no test takes a noticeable part of the request timeout.
+/// Settings with a request timeout far longer than any test takes.
 pub fn patient_settings() -> Settings {
     Settings { request_timeout: Duration::from_secs(24 * 3600), ..settings() }
 }
@@ -339,7 +339,7 @@ impl Client {
         }
     }
 
-    /// Waits for a line, and returns it without its end.
+    /// Waits for a line, and returns it without its terminator.
     pub async fn line(&mut self) -> String {
         let mut line = Vec::new();
         while !line.ends_with(b"\r\n") {
@@ -363,7 +363,7 @@ impl Client {
         figure.expect("INFO has the figure").parse().expect("a number")
     }
 
-    /// Waits until this number of clients wait for data.
+    /// Waits until this many clients are blocked.
     pub async fn until_blocked(&mut self, count: usize) {
         while self.figure("clients", "blocked_clients").await != count {}
     }
@@ -381,7 +381,7 @@ impl Client {
         let mut rest = Vec::new();
         let read =
             tokio::time::timeout(TIMEOUT, self.stream.read_to_end(&mut rest)).await.expect("closed in time");
-        // The system resets a connection that was closed with unread bytes.
+        // The kernel resets a connection that was closed with unread bytes.
         assert!(read.is_err() || rest.is_empty(), "before the end: {}", rest.escape_ascii());
     }
 
@@ -392,7 +392,7 @@ impl Client {
     }
 }
 
-/// Lets this time pass at once for all timers.
+/// Fast-forwards all timers by this duration.
 pub async fn pass(time: Duration) {
     tokio::time::pause();
     tokio::time::advance(time).await;

@@ -1,4 +1,4 @@
-//! Members on loopback addresses that keep the events and snapshots that they receive.
+//! Members on loopback addresses that record the events and snapshots that they receive.
 
 use std::{
     collections::BTreeMap,
@@ -26,7 +26,7 @@ use pontoon_wire::handshake::Identity;
 use socket2::{Domain, Socket, Type};
 
 pub(crate) const GROUP: GroupId = GroupId(1);
-/// No condition that a test awaits takes this long.
+/// Upper bound on how long a test waits for a condition.
 pub(crate) const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The settings of members 1 to `count`, on free ports.
@@ -77,7 +77,7 @@ pub(crate) fn start_peers(
     peers.expect("the listener works")
 }
 
-/// The claims of this member. Its data directory has its id.
+/// The identity that this member claims. Its directory id equals its node id.
 pub(crate) fn identity(of: &Settings) -> Identity {
     let peer = of.cluster.initial_members.get(&of.node).cloned().unwrap_or_default();
     of.identity(DirectoryId(of.node.0.into()), Addresses { peer, client: String::new() })
@@ -242,7 +242,7 @@ pub(crate) fn await_that(name: &str, mut condition: impl FnMut() -> bool) {
     }
 }
 
-/// A source that gets its blocks from a function of the test.
+/// A source that gets its blocks from a closure supplied by the test.
 pub(crate) struct Blocks<F>(pub(crate) F);
 
 impl<F: FnMut() -> Result<Option<Bytes>, String>> SnapshotSource for Blocks<F> {

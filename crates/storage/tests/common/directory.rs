@@ -16,7 +16,7 @@ impl Directory {
         Directory::from(tempfile::tempdir().expect("a directory"))
     }
 
-    /// A directory in memory, if the system has that, for tests with thousands of syncs.
+    /// An in-memory directory, where available, for tests with thousands of syncs.
     pub fn in_memory() -> Directory {
         tempfile::tempdir_in("/dev/shm").map_or_else(|_| Directory::new(), Directory::from)
     }

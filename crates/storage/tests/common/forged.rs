@@ -1,4 +1,4 @@
-//! Values of a malicious client: batches that look like the log's own.
+//! Values from a malicious client: batches that look like the log's own.
 
 use std::iter;
 

@@ -1,4 +1,4 @@
-//! Helpers for tests of the log.
+//! Helpers for log tests.
 
 use std::{
     fs,

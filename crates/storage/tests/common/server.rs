@@ -1,4 +1,4 @@
-//! A server's log and state in a data directory, with entries that follow from their index.
+//! A server's log and state in a data directory, with entries derived from their index.
 
 use std::{path::Path, sync::mpsc::Receiver};
 
@@ -113,7 +113,8 @@ pub fn term_at(index: u64) -> Term {
     Term(1 + index / 1000)
 }
 
-/// The changes that an entry makes to the state. Long records of every other key are blobs.
+/// The changes that an entry makes to the state. For every other key, long records are stored as
+/// blobs.
 pub fn batch_of(entry: &Entry) -> WriteBatch {
     let key = |number: u64| {
         Bytes::from(format!("{}key-{}", ["\x01", "\x03"][number as usize % 97 % 2], number % 97))

@@ -1,4 +1,4 @@
-//! Helpers for tests of the state.
+//! Helpers for state store tests.
 
 use std::{iter, path::Path, sync::mpsc::Receiver};
 
@@ -35,7 +35,7 @@ pub fn open_with_tiny_tables(directory: &Path) -> StateStore {
     open_with(directory, StateOptions { table_bytes: 4 << 10, ..small() })
 }
 
-/// Creates such a state with these records, in the last level of its tree.
+/// Creates a range-compacting state with these records, in the last level of its tree.
 pub fn create_with_tiny_tables(directory: &Path, model: &mut Model, records: WriteBatch) -> StateStore {
     let mut store = open_with_tiny_tables(directory);
     // The first flush may move to the last level as it is. The others start a compaction, which

@@ -43,7 +43,7 @@ pub struct Cuts {
 const FAILURES_MAX: usize = 10;
 
 impl Cuts {
-    /// Cuts the power after each of the steps. `again`: also cuts it during some recoveries.
+    /// Cuts the power after each step. With `again`, also cuts it during some recoveries.
     pub fn enumerate(
         &mut self,
         context: &str,
@@ -128,7 +128,7 @@ impl fmt::Display for Cuts {
     }
 }
 
-/// Starts the server. `go_on`: also lets it continue to work.
+/// Starts the server. With `go_on`, also lets it continue working.
 fn recover(data: &Path, history: &History, expected: &Expected, go_on: bool) -> Result<(), String> {
     catch_unwind(AssertUnwindSafe(|| try_recover(data, history, expected, go_on)))
         .unwrap_or_else(|_panic| Err("it panicked".to_owned()))

@@ -2,7 +2,7 @@
 //!
 //! An `fsync` or `fdatasync` of a file makes its bytes and its size durable, but not its name. An
 //! `fsync` of a directory makes its names durable, but not the contents of its files. After a power
-//! cut, all other changes may be there or not:
+//! cut, all other changes may or may not survive:
 //!
 //! - Each sector of 512 bytes has its contents after any of the writes since the last sync. The
 //!   same goes for the size of the file. If the size is newer than the bytes, they are zeros. (A
@@ -29,7 +29,7 @@ pub type NodeId = usize;
 /// The directory that contains all others.
 pub const ROOT: NodeId = 0;
 
-/// A change of the disk, or an event of the server between two changes.
+/// A change to the disk, or a server event between two changes.
 #[derive(Debug, Clone)]
 pub enum Step {
     Create { directory: NodeId, name: OsString, node: NodeId, is_directory: bool },
@@ -64,7 +64,7 @@ enum Node {
     Directory { durable: Names, changes: Vec<Renaming> },
 }
 
-/// An unsynced change of a file.
+/// An unsynced change to a file.
 #[derive(Clone)]
 enum Change {
     Write { offset: usize, bytes: Vec<u8> },
@@ -73,7 +73,7 @@ enum Change {
 
 type Names = BTreeMap<OsString, NodeId>;
 
-/// Changes of names that are atomic: one, or two for a rename.
+/// Directory entry changes that happen atomically: one, or two for a rename.
 type Renaming = Vec<(OsString, Option<NodeId>)>;
 
 /// Directories and files after a power cut.
@@ -84,9 +84,9 @@ pub type Image = BTreeMap<PathBuf, Option<Vec<u8>>>;
 pub enum Luck {
     Nothing,
     Everything,
-    /// All changes of names, but none of contents.
+    /// All changes to names, but none to contents.
     Names,
-    /// All changes of contents, but none of names.
+    /// All changes to contents, but none to names.
     Contents,
     /// Everything except a sector of the first of several writes to a file, because a disk may
     /// reorder writes.

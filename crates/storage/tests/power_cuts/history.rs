@@ -25,10 +25,10 @@ const FILE_BYTES: u64 = 8 << 10;
 /// copies in four writes.
 const LARGE_FILE_BYTES: u64 = 512 << 10;
 
-/// Events of the server that are recorded between changes of the disk.
+/// Server events that are recorded between disk changes.
 #[derive(Debug, Clone, Copy)]
 pub enum Said {
-    /// This write of the log has returned.
+    /// This log write has returned.
     Wrote(usize),
     /// The server is about to apply this batch, or to install this snapshot.
     Applying(Index),
@@ -38,7 +38,7 @@ pub enum Said {
     Moment,
 }
 
-/// The time of a power cut in a server with large entries, during several writes of the log.
+/// When to cut the power in a server with large entries. Each case spans several log writes.
 #[derive(Debug, Clone, Copy)]
 pub enum Moment {
     /// A purge copies entries.
@@ -49,7 +49,7 @@ pub enum Moment {
     PurgeAndReplace,
     /// The server closes, and its last write wasn't synced.
     Close,
-    /// A split's new server replaces committed entries by the first entry of the child.
+    /// A split's new server replaces committed entries with the child's first entry.
     Found,
 }
 
@@ -68,9 +68,9 @@ pub struct History {
 /// The possible contents after a power cut.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub struct Expected {
-    /// The log is that after one of these writes.
+    /// The log must match the result of one of these writes.
     writes: RangeInclusive<usize>,
-    /// The state is that after one of these batches.
+    /// The state must match the result of one of these batches.
     batches: RangeInclusive<u64>,
 }
 
@@ -96,7 +96,7 @@ impl Expected {
 }
 
 impl History {
-    /// Adds a write of the log, and returns its number.
+    /// Adds a log write, and returns its number.
     fn add(&mut self, persist: &Persist) -> usize {
         self.logs.push(after(self.logs.last().expect("there is a first"), persist));
         self.synced.push(persist.sync);
@@ -144,8 +144,8 @@ pub struct Work {
 }
 
 impl Work {
-    /// Works for some turns in a new data directory: appends, replaces, applies, flushes, trims,
-    /// purges, installs snapshots, and sometimes closes the server and opens it again.
+    /// Runs several rounds of work in a new data directory: appends, replaces, applies, flushes,
+    /// trims, purges, installs snapshots, and sometimes closes the server and opens it again.
     pub fn run(data: &Path, seed: u64, turns: u64) -> History {
         let mut work = Work::start(data, seed, FILE_BYTES);
         for turn in 1..=turns {
@@ -165,7 +165,7 @@ impl Work {
         work.history
     }
 
-    /// Works with large entries until this has happened.
+    /// Runs a workload of large entries until the given event has happened.
     pub fn run_until(moment: Moment, data: &Path) -> History {
         let mut work = Work::start(data, 1, LARGE_FILE_BYTES);
         work.install(Index(LARGE_FROM), Model::from([(Bytes::from_static(b"\x01key"), Bytes::new())]));
@@ -333,13 +333,13 @@ impl Work {
     }
 }
 
-/// Replaces all entries from `index` on by an uncommitted one.
+/// Replaces all entries from `index` onward with an uncommitted one.
 fn replace(index: u64) -> Persist {
     let hard_state = Some(HardState { term: term_at(index), vote: NODE, commit: Index(index - 1) });
     Persist { sync: true, hard_state, entries: vec![junk_at(index)], ..Persist::default() }
 }
 
-/// Writes entries together with the fact that they are committed.
+/// Writes entries and marks them committed in the same write.
 fn committed(entries: Vec<Entry>) -> Persist {
     let last = entries.last().expect("there are entries");
     let hard_state = Some(HardState { term: last.term, vote: NODE, commit: last.index });

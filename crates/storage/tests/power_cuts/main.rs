@@ -1,8 +1,8 @@
-//! Power cuts: after each operation of a real server's disk, this test builds the directories that
-//! a power cut could leave. The real recovery opens them, and must find all acknowledged writes.
-//! (The method is that of Pillai et al., *All file systems are not created equal*, OSDI 2014.)
+//! Power cuts: after each disk operation by a real server, this test builds the directories that a
+//! power cut could leave. The real recovery opens them, and must find all acknowledged writes. (The
+//! method follows Pillai et al., *All file systems are not created equal*, OSDI 2014.)
 //!
-//! - `recorder` records each write, sync and renaming of the log, the state and the data directory.
+//! - `recorder` records each write, sync and rename in the log, the state and the data directory.
 //! - `disk` builds the directories that a power cut could leave.
 //! - `history` is the server's work, and the expected contents after each step.
 //! - `cuts` runs the recovery on each directory.
@@ -31,7 +31,7 @@ use recorder::record;
 /// Environment variable with the number of servers to record.
 const SERVERS_VARIABLE: &str = "PONTOON_POWER_CUTS";
 
-/// Number of turns that each server works.
+/// Number of rounds of work per server.
 fn turns() -> u64 {
     pontoon_random::short_or_long(8, 20)
 }

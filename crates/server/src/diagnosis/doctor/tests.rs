@@ -48,7 +48,7 @@ fn causes(frames: &[Arc<Frame>]) -> Vec<(Cause, Option<u64>)> {
     named(examine(frames, None))
 }
 
-/// The sentence and the command of each problem.
+/// The message and suggested command for each problem.
 fn advice(frames: &[Arc<Frame>]) -> Vec<String> {
     let line = |problem: Problem| format!("{} $ {}", problem.sentence, problem.command);
     examine(frames, None).into_iter().map(line).collect()

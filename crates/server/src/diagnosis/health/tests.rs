@@ -35,7 +35,7 @@ fn healthy(members: &[Member]) -> replica::Health {
     }
 }
 
-/// The health of healthy members, of which the first leads, after a change.
+/// The health report after applying a change to healthy members, the first of which is the leader.
 pub(crate) fn health(members: &[Member], change: impl FnOnce(&mut replica::Health)) -> Health {
     let mut judged = healthy(members);
     change(&mut judged);

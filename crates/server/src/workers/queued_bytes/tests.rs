@@ -27,7 +27,7 @@ fn idle_core() -> (CoreHandle, Receiver<Event>) {
     (CoreHandle::new(vec![Reactor::start(Handle::current(), inbox)]), events)
 }
 
-/// Returns when the thread waits for the queue. Panics if it ends instead.
+/// Returns once the thread is waiting on the queue. Panics if the thread exits instead.
 fn await_wait(thread: &JoinHandle<()>, queued: &QueuedBytes) {
     while queued.drained.notify_all() == 0 {
         assert!(!thread.is_finished(), "the thread hasn't waited");

@@ -403,7 +403,8 @@ mod tests {
         assert!(left.is_empty());
     }
 
-    /// A transaction of such scripts ran for minutes, and the server took that for a hanging disk.
+    /// A transaction of such scripts used to run for minutes, which the server mistook for a hung
+    /// disk.
     #[test]
     fn a_read_that_needs_no_records_has_a_deadline_too() {
         let script = ["EVAL_RO", "return 1", "0"].map(Bytes::from);
