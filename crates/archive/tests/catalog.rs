@@ -192,7 +192,7 @@ fn a_time_skipped_by_a_clock_jump_has_not_occurred() {
     }
 }
 
-/// The same object in a forked history, whose entries were written this much later.
+/// An object's counterpart in a forked history, whose entries were written this much later.
 fn forked(object: Object, timeline: u32, later_ms: u64) -> Object {
     let shift = |moment: Moment| Moment { unix_ms: moment.unix_ms + later_ms, ..moment };
     Object { timeline: Timeline(timeline), first: shift(object.first), last: shift(object.last), ..object }

@@ -1,9 +1,9 @@
 //! Every version can read the data written by earlier versions.
 //!
-//! `compatibility/<level>.tgz` contains a data directory, a backup and an archive from the version
-//! that introduced this feature level. `<level>-shards.tgz` has the same from a cluster that has
-//! split, and its archive is encrypted. `PONTOON_UPDATE=1 cargo test -p pontoon-cli
-//! compatibility::` writes the samples of a new level. A released version's samples never change.
+//! `compatibility/<level>.tgz` has a data directory, a backup and an archive of the version that
+//! introduced this feature level. `<level>-shards.tgz` has the same from a cluster that has split,
+//! and its archive is encrypted. `PONTOON_UPDATE=1 cargo test -p pontoon-cli compatibility::`
+//! writes the samples of a new level. Those of a released version never change.
 
 use std::{fs, path::Path, process::Command};
 

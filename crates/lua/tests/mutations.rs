@@ -1,4 +1,4 @@
-//! Runs this crate's fuzz target on randomly mutated scripts.
+//! The fuzz target of this crate, on scripts changed at random.
 
 use pontoon_fuzz_support::Target;
 use pontoon_lua::fuzz;

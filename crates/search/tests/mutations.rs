@@ -1,4 +1,4 @@
-//! Runs this crate's fuzz target on randomly mutated schemas, rows, queries and expressions.
+//! The fuzz target of this crate, on schemas, rows, queries and expressions changed at random.
 
 mod target;
 

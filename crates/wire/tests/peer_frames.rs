@@ -158,9 +158,9 @@ fn reseal(header: &mut [u8]) {
     header[24..32].copy_from_slice(&checksum.to_le_bytes());
 }
 
-/// `compatibility/protocol-<version>` has a Hello and frames, as the first build with this version
-/// of the peer protocol sends them. A released version's file never changes. To write the file for
-/// a new version, run `PONTOON_UPDATE=1 cargo test -p pontoon-wire peer_frames::`.
+/// `compatibility/protocol-<version>` has a Hello and frames, as the first build with this
+/// version of the peer protocol sends them. That of a released version never changes. This writes
+/// the file of a new version: `PONTOON_UPDATE=1 cargo test -p pontoon-wire peer_frames::`.
 #[test]
 fn frames_from_earlier_versions_are_understood() {
     const FRAMES: usize = 40;

@@ -16,7 +16,7 @@ use crate::{
 };
 
 const CHECKS_MAX: u32 = 400;
-/// Limit of a check's steps, relative to the search that found the violation.
+/// Step limit for each check, relative to the search that found the violation.
 const STEPS_FACTOR: u64 = 2;
 const STEPS_MIN: u64 = 5_000;
 const STEPS_MAX: u64 = 100_000;

@@ -8,11 +8,11 @@ use crate::{
     history::{Action, Operation, Outcome, Response},
 };
 
-/// Approximate limit of the bars' width, in characters.
+/// Approximate maximum width of the bars, in characters.
 const BARS_WIDTH_MAX: usize = 64;
 /// Maximum length of a value in the text. Longer values are shortened in the middle.
 const VALUE_BYTES_MAX: usize = 80;
-/// Number of bytes that are shown of a long prefix that all values share.
+/// Number of bytes to show from a long prefix that all values share.
 const COMMON_BYTES_KEPT: usize = 12;
 
 /// Draws one row per operation, with a bar from its call to its return and the times of both.

@@ -206,7 +206,7 @@ key \"k\": no order of the operations agrees with their times and results
     assert_eq!(conflict(&history).to_string(), expected);
 }
 
-/// Tries all orders of all choices of operations: obviously right, and hopelessly slow.
+/// Tries every order of every subset of operations, which is obviously correct but hopelessly slow.
 fn brute_force(operations: &[Operation]) -> bool {
     fn apply(state: &Option<Vec<u8>>, operation: &Operation) -> Option<Option<Vec<u8>>> {
         let (next, expected) = match &operation.action {

@@ -1,4 +1,4 @@
-//! Verdicts equal those of `porcupine-rs`, a checker that shares no code with this one.
+//! Verdicts must match `porcupine-rs`, a checker that shares no code with ours.
 
 use std::collections::BTreeMap;
 
@@ -50,8 +50,8 @@ impl Model for Register {
     }
 }
 
-/// The other checker's verdict. An operation of unknown outcome returns after all others: that it
-/// takes effect last is as good as never.
+/// The other checker's verdict. An operation of unknown outcome returns after all others, because
+/// taking effect last is equivalent to never taking effect.
 fn porcupine_accepts(history: &[Operation]) -> bool {
     let mut by_key: BTreeMap<_, Vec<porcupine_rs::Operation<Register>>> = BTreeMap::new();
     for operation in history {

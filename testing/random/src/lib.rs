@@ -1,4 +1,4 @@
-//! Random numbers for tests. They come from a seed, so that a failure can be repeated.
+//! Seeded random numbers for tests, so that failures are reproducible.
 
 use std::{ops::Range, time::SystemTime, vec};
 
@@ -11,7 +11,7 @@ use rand_xoshiro::{
 #[derive(Debug, Clone)]
 pub struct Rng {
     state: Xoshiro256StarStar,
-    /// A fuzzer's bytes, which come before the numbers of `state`.
+    /// Bytes from a fuzzer, which are consumed before any numbers from `state`.
     choices: vec::IntoIter<u8>,
 }
 
@@ -60,7 +60,7 @@ impl Rng {
         self.next() >> bits
     }
 
-    /// Draws a number from `low` to `high`, both included.
+    /// Draws a number from `low` to `high`, inclusive.
     pub fn within(&mut self, (low, high): (u64, u64)) -> u64 {
         low + self.below(high - low + 1)
     }
@@ -81,7 +81,7 @@ impl Rng {
     ///
     /// # Panics
     ///
-    /// If there is none.
+    /// If there are no elements.
     pub fn pick<'a, T>(&mut self, from: &'a [T]) -> &'a T {
         &from[self.index(from.len())]
     }

@@ -1,4 +1,4 @@
-//! Counts instructions with Valgrind's tool callgrind.
+//! Counts instructions with Valgrind's callgrind tool.
 
 use std::{
     env, fs,
@@ -6,7 +6,7 @@ use std::{
     process::{Command, Stdio},
 };
 
-/// Makes glibc choose the same `memcpy` and `memcmp` on each CPU: those for SSE2.
+/// Makes glibc use the SSE2 versions of `memcpy` and `memcmp` on every CPU.
 const GLIBC_TUNABLES: &str = "glibc.cpu.hwcaps=-AVX2,-AVX_Fast_Unaligned_Load,-ERMS,-SSSE3,-SSE4_1,-SSE4_2";
 
 /// Client requests, as in `callgrind.h`.
@@ -40,7 +40,7 @@ fn program() -> PathBuf {
     env::current_exe().expect("the program has a path")
 }
 
-/// Ends the preparation, in which the program runs several times as fast, and nothing counts.
+/// Ends the setup phase, which isn't counted and runs several times faster.
 pub(crate) fn start() {
     request(START_INSTRUMENTATION);
 }

@@ -2,8 +2,8 @@
 //! table in `counts.txt`. Run it with `testing/ratchet/run`. A debug build is the short form: it
 //! has fewer workloads, and the table `short-counts.txt`.
 //!
-//! On a shared machine, times are too noisy to show a loss of 5%. Counts of instructions aren't.
-//! But they don't show the waits for memory, the kernel's work, or that of Raft and the disks.
+//! On a shared machine, timings are too noisy to reveal a 5% regression, but instruction counts
+//! aren't. However, they don't capture memory stalls, kernel work, Raft or disk I/O.
 //!
 //! For each of the [`workloads`], this program starts itself under [`callgrind`]. There, it drives
 //! a [`server`] or a [`proxy`] on one thread, without sockets.
@@ -32,9 +32,9 @@ const TABLE: &str = match IS_SHORT {
 };
 const TABLE_HEADER: &str = "# Instructions per operation. `testing/ratchet/run --record` writes this file.\n";
 
-/// A count may be this much above its row in the table.
+/// How far a count may exceed its recorded value.
 const RISE_PERCENT_MAX: f64 = 5.0;
-/// A count that is this much below its row should be recorded. Two runs differ by less.
+/// A count this far below its recorded value should be re-recorded. Run-to-run noise is smaller.
 const GAIN_PERCENT_MIN: f64 = 2.0;
 
 fn main() -> ExitCode {

@@ -1,4 +1,4 @@
-//! A proxy without sockets, in front of a server that only pretends. Only the relays' work counts.
+//! A proxy without sockets, in front of a fake server. Only the relays' work counts.
 
 use std::{collections::VecDeque, time::Duration};
 
@@ -16,7 +16,7 @@ use crate::{
     workloads::{CLIENTS, System},
 };
 
-/// Time that passes until the router has chosen its server. From then on, the clock stands still.
+/// How long the router gets to choose its server. After that, the clock is frozen.
 const START: Duration = Duration::from_millis(100);
 
 pub(crate) struct Proxy {
@@ -95,7 +95,7 @@ impl Proxy {
         self.router.take_woken();
     }
 
-    /// Answers a request of the router.
+    /// Answers a request from the router.
     fn answer(&mut self, connection: ConnectionId, request: &WireRequest) -> Vec<Input> {
         let text = match request {
             WireRequest::Identify => "*4\r\n$7\r\ncluster\r\n:1\r\n:0\r\n:16383\r\n",

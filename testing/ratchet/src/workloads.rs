@@ -17,7 +17,7 @@ const IN_FLIGHT: u64 = 16;
 /// Number of keys, or of entries in a collection.
 const ITEMS: u64 = 100_000;
 
-/// Rounds before the count begins. They let buffers grow, and split the preparation's full pages.
+/// Number of warm-up rounds, which let buffers grow and split the pages that setup left full.
 const WARM_ROUNDS: u64 = 20;
 const COUNTED_ROUNDS: u64 = 5;
 
@@ -50,7 +50,7 @@ pub(crate) struct Workload {
 
 /// A server or a proxy with [`CLIENTS`] connections.
 pub(crate) trait System {
-    /// Takes the bytes of each client, and returns the bytes for each once all is answered.
+    /// Takes each client's input, and returns each client's output once every request is answered.
     fn exchange(&mut self, requests: Vec<BytesMut>) -> Vec<BytesMut>;
 }
 
@@ -61,7 +61,7 @@ struct Operation {
     number: u64,
     /// A random number below [`ITEMS`].
     item: u64,
-    /// Another such number.
+    /// A second, independent random number in the same range.
     other: u64,
 }
 
@@ -78,7 +78,7 @@ fn incr() -> u64 {
     measure(server, |Operation { item, .. }| [format!("INCR counter:{item:012}")])
 }
 
-/// Changes fields of hashes that have ten each.
+/// Updates fields in hashes of ten fields each.
 fn hset_small(mut server: Server) -> u64 {
     let fields: String = (0..10).map(|field| format!(" field:{field:012} {field:032}")).collect();
     for first in (0..ITEMS / 10).step_by(100) {

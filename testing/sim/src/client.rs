@@ -23,9 +23,9 @@ pub(crate) use plain::outcome;
 /// Identifies an attempt to send a request. A client uses each number once.
 pub type Attempt = u64;
 
-/// The server at each address for clients, with the slots of its shard. Connections take no time
-/// in the simulator, so all clients share this list. A split's new server has no slots until it has
-/// left its parent.
+/// The server at each client address, with the slots of its shard. Connections take no time in the
+/// simulator, so all clients share this list. A split's new server has no slots until it has left
+/// its parent.
 #[derive(Debug, Clone, Default)]
 pub struct Listeners(Rc<RefCell<BTreeMap<String, Listener>>>);
 
@@ -63,7 +63,7 @@ pub enum Effect {
         subcommand: &'static str,
     },
     End(Op, Outcome),
-    /// Asks for a call of [`Client::on_wake`] at this time.
+    /// Requests a call to [`Client::on_wake`] at this time.
     WakeAt(u64),
 }
 

@@ -69,10 +69,10 @@ pub trait Cluster {
     /// Asks a server to stop, and waits until it has stopped.
     fn stop(&mut self, server: Server) -> Result<(), Violation>;
 
-    /// Starts a server, unless it runs.
+    /// Starts a server unless it's already running.
     fn start(&mut self, server: Server);
 
-    /// Ends all faults: every link works, and every server with a healthy disk runs.
+    /// Ends all faults: every link works, and every server with a healthy disk is running.
     fn heal(&mut self);
 
     /// Waits until no server is about to join or to leave. Returns the members.

@@ -12,7 +12,7 @@ pub(crate) const APPEND: &str = "local v = redis.call('GET', KEYS[1]) or '' \
     if #v > 2000 then return redis.call('APPEND', KEYS[1], ARGV[1]) end \
     redis.call('SET', KEYS[1], v .. ARGV[1]) return #v + #ARGV[1]";
 
-/// Releases a lock if its value is `ARGV[1]`. This script is from the documentation of Redis.
+/// Releases a lock if its value is `ARGV[1]`. This script is from the Redis documentation.
 pub(crate) const RELEASE: &str = "if redis.call('GET', KEYS[1]) == ARGV[1] \
     then return redis.call('DEL', KEYS[1]) else return 0 end";
 

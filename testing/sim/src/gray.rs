@@ -1,7 +1,7 @@
 //! Random runs with gray faults and default settings, which check liveness in virtual time.
 //!
-//! A [scenario](crate::scenario) injects so many faults that it can demand service only after
-//! they end. A run here has a few that stay, and demands service meanwhile.
+//! A [scenario](crate::scenario) injects so many faults that it can demand service only after they
+//! end. These runs inject a few persistent faults, and require service throughout.
 
 mod catch_up;
 mod health;
@@ -26,21 +26,22 @@ pub const ONE_DEGRADED: &str = "trials with one degraded server";
 /// name, and allows one such run in a thousand.
 pub const LONG_PAUSES: &str = "trials with a pause above 3 s";
 
-/// The situation of a run, and its demand. At the end of each run, all faults heal, and the leader
-/// must report full health.
+/// The conditions of a run, and the behavior that it requires. At the end of each run, all faults
+/// heal, and the leader must report full health.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Trial {
     /// A minority of the servers is degraded. The proxy's clients get no error and no long pause.
     DegradedMinority,
-    /// Any servers and links are degraded. The cluster survives as many failures as its leader
-    /// says.
+    /// Arbitrary servers and links are degraded. The cluster survives as many failures as its
+    /// leader says.
     HonestHealth,
     /// All servers are equally slow or overloaded. There's no election, and no failover except the
     /// proxy's move from a follower to the leader.
     EquallySlow,
     /// The leader is much slower than the others. It hands over, and the proxy leaves it.
     SlowLeader,
-    /// A follower catches up on a thin link. It gets little more than the bytes that it lacks.
+    /// A follower catches up on a low-bandwidth link. It gets little more than the bytes that it
+    /// lacks.
     CatchUp,
     /// One write takes up to minutes on every server. It causes no election, its client gets the
     /// reply, and no other client gets `-UNKNOWN`.
@@ -48,7 +49,7 @@ pub enum Trial {
 }
 
 impl Trial {
-    /// The trial of a seed. Any twenty seeds in a row have all trials.
+    /// The trial for a seed. Any twenty consecutive seeds cover all trials.
     pub fn of(seed: u64) -> Trial {
         match seed % 10 {
             0..4 => Trial::DegradedMinority,

@@ -91,13 +91,14 @@ impl History {
         op
     }
 
-    /// Records that a request sets the time to live of a value. `None`: the value never expires.
+    /// Records that a request sets the time to live of a value. `None` means that the value never
+    /// expires.
     pub(crate) fn set_deadline(&mut self, op: Op, value: Bytes, after_ms: Option<u64>) {
         let operation = self.requests[op].operation.expect("the checkers see requests with a deadline");
         self.deadlines.push(Deadline { operation, value, after_ms });
     }
 
-    /// Records the pin of the clients' database, whose shard's clock counts for all keys.
+    /// Records the pin of the clients' database, whose shard's clock applies to all keys.
     pub(crate) fn set_pin(&mut self, pin: Option<Slot>) {
         self.clocks.pin = pin;
     }

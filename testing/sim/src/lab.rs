@@ -24,7 +24,7 @@ use crate::{
 /// Limit for the Raft log (`maxraftstate`) in the original lab's tests with snapshots, in bytes.
 const MAXRAFTSTATE: u64 = 1_000;
 
-/// Limit of the log in lab tests with snapshots. While a follower needs old entries, a leader's log
+/// Log size limit in lab tests with snapshots. While a follower needs old entries, a leader's log
 /// may grow to four times this limit, which is twice `maxraftstate`.
 pub(crate) const LOG_BYTES_MAX: u64 = MAXRAFTSTATE / 2;
 

@@ -32,7 +32,7 @@ pub(super) struct Args {
     /// Run fewer rounds with fewer clients on real processes
     #[arg(long, conflicts_with = "simulated")]
     quick: bool,
-    /// The binary under test [default: the one of this build]
+    /// The binary under test [default: the one from this build]
     #[arg(long, value_name = "FILE", conflicts_with = "simulated")]
     pontoon: Option<PathBuf>,
 }

@@ -3,7 +3,7 @@
 //! - [`world`]: a simulated cluster, in one thread and virtual time. One seed decides all
 //!   randomness.
 //! - [`scenario`]: random runs, drawn from a seed. [`shrink`] makes a failing scenario smaller.
-//! - [`gray`]: random runs in which a cluster must serve while servers are half alive.
+//! - [`gray`]: random runs in which a cluster must serve while servers are degraded.
 //! - [`scripts`]: runs that reach a rare situation on purpose.
 //! - [`lab`]: the tests of MIT's Raft-based key-value lab, for any [`cluster`]: simulated, or of
 //!   real [`processes`].

@@ -1,4 +1,4 @@
-//! The program `pontoon-sim`: runs random tests, each from a seed, and the lab suite.
+//! The `pontoon-sim` binary: runs random tests, each from a seed, and the lab suite.
 
 mod lab_command;
 #[cfg(feature = "mutants")]
@@ -43,10 +43,10 @@ struct Args {
     /// Replace most clients with applications: pipelines, blocking pops and subscriptions
     #[arg(long)]
     applications: bool,
-    /// Like --applications, and they use a proxy
+    /// Like --applications, but through a proxy
     #[arg(long)]
     proxy: bool,
-    /// Check that clusters with default settings serve while servers are half alive
+    /// Check that clusters with default settings keep serving while servers are degraded
     #[arg(long, conflicts_with_all = ["applications", "proxy", "splits"])]
     #[arg(conflicts_with_all = ["faults", "clerks", "plain_clients", "swarm", "faults_for_us"])]
     gray: bool,
@@ -85,10 +85,10 @@ enum Command {
     Mutants {
         /// Plant only bugs with one of these words in their names
         names: Vec<String>,
-        /// Run the test of this case only
+        /// Run only this case's test
         #[arg(long, requires = "seed")]
         case: Option<usize>,
-        /// Plant the bug of the case
+        /// Plant the case's bug
         #[arg(long)]
         plant: bool,
         #[arg(long)]
@@ -208,7 +208,7 @@ fn run_many(seeds: u64, args: &Args) -> bool {
         let run = || if args.gray { gray::run(seed, Trace::Off) } else { draw(seed, args).run(Trace::Off) };
         let repeat = repeat(seed, args);
         report_panics(&repeat);
-        // In release builds, a panic ends the program, after the panic hook has printed the seed.
+        // In release builds, a panic aborts the process, after the panic hook has printed the seed.
         let Ok(report) = std::panic::catch_unwind(run) else {
             failed.push(seed);
             continue;

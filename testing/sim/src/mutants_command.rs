@@ -14,10 +14,10 @@ use pontoon_sim::{
 
 use super::say;
 
-/// Time limit of a run. A longer run counts as hanging, and a test that hangs has found the bug.
+/// Time limit for a run. A longer run counts as hanging, and a test that hangs has found the bug.
 const RUN_MAX: Duration = Duration::from_secs(60);
 
-/// Runs the test of a case in this process, with its bug or without. Returns whether it passed.
+/// Runs a case's test in this process, with or without its bug. Returns whether it passed.
 pub(super) fn run(case: usize, plant: bool, seed: u64, trace: Trace) -> bool {
     let (mutant, test, _) = CASES[case];
     if plant {
@@ -95,7 +95,7 @@ fn failure(case: usize, plant: bool, seed: u64) -> Option<String> {
     let mut text = Vec::new();
     output.rewind().and_then(|()| output.read_to_end(&mut text)).expect("the output can be read");
     let text = String::from_utf8_lossy(&text);
-    // The checker of linearizability reports the reason on the second line.
+    // The linearizability checker reports the reason on the second line.
     let line: String = text.lines().filter(|line| !line.is_empty()).take(2).collect();
     Some(if line.is_empty() { "an assertion".into() } else { line.chars().take(100).collect() })
 }

@@ -38,7 +38,7 @@ use crate::{
     lab::{Feature, LOG_BYTES_MAX, Row},
 };
 
-/// Time limit of a lab test, from the start of its cluster to its last check, as in the original
+/// Time limit for a lab test, from the start of its cluster to its last check, as in the original
 /// lab.
 const ROW_MAX: Duration = Duration::from_secs(120);
 
@@ -62,7 +62,7 @@ pub struct Processes {
     started: Instant,
     /// Time of the next check for servers that have crashed by themselves.
     next_look: Instant,
-    /// Number of sessions that a lab test of memory has opened.
+    /// Number of sessions that a lab memory test has opened.
     sessions: u64,
     runtime: Option<Runtime>,
 }
@@ -130,7 +130,7 @@ impl Processes {
         self.runtime.as_ref().expect("it ends with the cluster")
     }
 
-    /// Fails if a server has ended by itself, or if the row takes too long.
+    /// Fails if a server has exited unexpectedly, or if the row takes too long.
     fn check(&mut self) -> Result<(), Violation> {
         if self.started.elapsed() > ROW_MAX {
             return Err(Violation::new("a row takes at most 120 s", "this one takes longer".to_string()));

@@ -38,7 +38,7 @@ pub struct Scenario {
     pub faults: FaultPlan,
     pub faults_for_us: u64,
     pub splits: Option<SplitPlan>,
-    /// The clients go on after the faults until there are this many shards.
+    /// The clients continue after the faults until there are this many shards.
     pub shards_min: usize,
 }
 
@@ -182,7 +182,7 @@ impl Scenario {
             world.await_pins(pins)?;
         }
         for number in 0..self.clerks {
-            // The first clerk is impatient: it gives up requests that may still be executed.
+            // The first clerk is impatient: it abandons requests that may still be executed.
             let timeout_us = if number == 0 { 2 * SECOND } else { 60 * SECOND };
             world.add_clerk_with(Some(self.workload.clone()), timeout_us);
         }

@@ -1,4 +1,4 @@
-//! Scripted runs: rare situations that random faults would take long to reach.
+//! Scripted runs: rare situations that random faults would take a long time to reach.
 
 mod clocks;
 mod figure_8;
@@ -34,9 +34,9 @@ const LOG_BYTES_MAX: u64 = 1_000;
 pub enum Script {
     /// Requests to a deposed leader end within a second after the partition heals
     BlockedCallsEnd,
-    /// Members that are two changes behind elect no leader by the old membership
+    /// Members that are two changes behind can't elect a leader under the old membership
     CandidateBehind,
-    /// An operator sets a time back that ran a year ahead, and keys keep their time to live
+    /// An operator resets a clock that ran a year ahead, and keys keep their TTLs
     ClockReset,
     /// A request in an expired session is refused
     ExpiredStaysExpired,
@@ -44,7 +44,7 @@ pub enum Script {
     ExpiryIsTheSameEverywhere,
     /// A majority doesn't commit an entry of an earlier term (Raft paper, figure 8)
     Figure8,
-    /// A new server that replays its split at a start keeps the log for another crash
+    /// A new server that replays its split at startup keeps the log in case of another crash
     InitialMemberRestarts,
     /// A leader with a hanging disk hands over, and clients of all servers continue
     HangingDisk,
@@ -64,9 +64,9 @@ pub enum Script {
     LongSnapshot,
     /// A single voter loses its first writes as the leader after a learner has received them
     PowerCuts,
-    /// A split ends although the log is shorter than the lag of its new servers
+    /// A split completes even if its new servers lag by more than the log's length
     ShortLogSplit,
-    /// One slow clock shortens no lock, whichever servers are away
+    /// One slow clock shortens no lock, whichever servers are down
     SlowClock,
     /// New servers don't stop writes before they have the data
     SlowLearners,

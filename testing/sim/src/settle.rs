@@ -47,7 +47,7 @@ fn serves(cluster: &mut dyn Cluster, server: Server) -> Result<bool, Violation> 
     Ok(written == Outcome::Reply(Reply::Ok) && read == Outcome::Reply(Reply::Bytes("yes".into())))
 }
 
-/// Reads each key a last time. Checks that its value has every acknowledged append once and in
+/// Reads each key one last time. Checks that its value has every acknowledged append once and in
 /// order, and that the whole history is linearizable.
 fn check_history(cluster: &mut dyn Cluster) -> Result<(), Violation> {
     let reader = cluster.add_clerk(None);

@@ -1,4 +1,4 @@
-//! The trace of a run, for people and for comparing two runs.
+//! The trace of a run, for debugging and for comparing two runs.
 
 use std::fmt::{Arguments, Write};
 
@@ -9,7 +9,7 @@ pub enum Trace {
     /// No trace, because formatting the lines would take longer than the run.
     #[default]
     Off,
-    /// A text in memory.
+    /// An in-memory string.
     Kept(String),
     /// Standard output, line by line. If a run panics, the last lines show why.
     Printed,

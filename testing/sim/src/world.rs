@@ -113,9 +113,9 @@ pub struct Setup {
     pub intruder: bool,
     /// The share of requests that clients make with locks, transactions, scripts and job queues.
     pub idioms: Idioms,
-    /// Limit of the servers' clock drift, in percent.
+    /// Maximum server clock drift, in percent.
     pub drift_percent: u64,
-    /// Limit of the time that a thread may wait for a CPU, in microseconds.
+    /// Maximum time that a thread may wait for a CPU, in microseconds.
     pub scheduling_us_max: u64,
     /// Whether log writes that need no sync wait for the next write that needs one.
     pub lazy_writes: bool,
@@ -162,7 +162,7 @@ pub struct World {
     rng: Rng,
     network: Network,
     tcp: tcp::Tcp,
-    /// All servers that are or were members, in the order of their joins. A server is a data
+    /// All servers that are or were members, in the order in which they joined. A server is a data
     /// directory: if a machine loses its disk, the machine comes back as another server.
     nodes: Vec<Node>,
     /// New servers that want to join and aren't members yet.
@@ -197,7 +197,7 @@ pub struct World {
     ticks_jumped: u64,
     /// The servers whose clocks are or were wrong.
     wrong_clocks: BTreeSet<Server>,
-    /// The most that a clock was set ahead, in milliseconds.
+    /// The furthest that any clock was set ahead, in milliseconds.
     clock_error_ms_max: u64,
     counts: Counts,
     trace: Trace,

@@ -109,8 +109,8 @@ fn a_bare_majority_with_slow_logs_elects_a_leader() {
     }
 }
 
-/// Kills the largest minority, with the leader. Returns whether the others execute a write within
-/// 13 s, although `slow` of them need `by_us` longer for each sync.
+/// Kills the largest minority, including the leader. Returns whether the others execute a write
+/// within 13 s, even though `slow` of them need `by_us` longer for each sync.
 fn serves_with_slow_logs(setup: Setup, slow: usize, by_us: u64) -> bool {
     let mut rng = Rng::new(setup.seed);
     let mut world = World::new(setup, Trace::Off);

@@ -6,7 +6,7 @@ use pontoon_sim::{
 };
 use pontoon_swarm::{in_parallel, short_or_long};
 
-/// Runs these rows on seeds from 1 on.
+/// Runs these rows with seeds starting at 1.
 fn pass(rows: impl Fn(&Row) -> bool, seeds: u64) {
     let rows: Vec<Row> = ROWS.into_iter().filter(rows).collect();
     let runs = rows.into_iter().flat_map(|row| (1..=seeds).map(move |seed| (row, seed)));

@@ -1,4 +1,4 @@
-//! Quick runs of lab rows on real processes. Together they have all kinds of faults and checks.
+//! Quick runs of lab rows on real processes. Together they cover all kinds of faults and checks.
 //! `cargo run --release -p pontoon-sim -- lab` runs the whole suite.
 
 use pontoon_sim::{

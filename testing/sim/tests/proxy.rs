@@ -1,4 +1,4 @@
-//! The pauses of a proxy's clients after the faults of the failover table, in virtual time.
+//! The pauses that proxy clients see after each fault in the failover table, in virtual time.
 //!
 //! The limits are for the median, because the simulator's connections sometimes stall for seconds.
 //! Those connections are also slower than the benchmark's, so some limits exceed its figures.
@@ -13,13 +13,13 @@ use pontoon_sim::{
 
 type Fault = fn(&mut World, Server);
 
-/// Checks the pauses after a fault of the proxy's server, if that is a follower and the leader.
+/// Checks the pauses after the proxy's server fails, both as a follower and as the leader.
 fn check_pauses(fault: Fault, limits_ms: [u64; 2]) {
     let pauses_ms = [false, true].map(|uses_leader| median_pause(fault, uses_leader) / MS);
     assert!(pauses_ms[0] <= limits_ms[0] && pauses_ms[1] <= limits_ms[1], "{pauses_ms:?} ms");
 }
 
-/// The median pause after a fault, in microseconds. Four given addresses are dead.
+/// The median pause after a fault, in microseconds. Four seed addresses are dead.
 fn median_pause(fault: Fault, uses_leader: bool) -> u64 {
     let pause = |seed| {
         let mut world = World::new(Setup { scheduling_us_max: MS, ..Setup::new(seed, 3) }, Trace::Off);
@@ -34,7 +34,7 @@ fn median_pause(fault: Fault, uses_leader: bool) -> u64 {
         world.write_through_proxy().unwrap();
         let route = world.route_of_proxy().unwrap();
         fault(&mut world, route);
-        // A stall of its connection may have moved the proxy before.
+        // A stalled connection may already have made the proxy fail over.
         ((route == leader) == uses_leader).then(|| world.write_through_proxy().unwrap())
     };
     let mut pauses: Vec<u64> = (0..21).filter_map(pause).collect();

@@ -8,7 +8,7 @@ use pontoon_sim::{
     world::{Library, Setup, World},
 };
 
-/// Returns the most executions of any write, in a run with these clients and this event.
+/// Returns the highest execution count of any write, in a run with these clients and this event.
 fn executions(seed: u64, libraries: &[Library], event: impl Fn(&mut World)) -> u64 {
     let setup = Setup { scheduling_us_max: MS, steady_proxy_links: true, ..Setup::new(seed, 3) };
     let mut world = World::new(setup, Trace::Off);

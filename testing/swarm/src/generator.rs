@@ -41,8 +41,8 @@ const CALLERS: [[&str; 3]; 6] = [
 /// Wrong arguments for any target.
 const JUNK: [&str; 8] = ["", "junk", "-1", "1.5", "99999999999999999999", " 1", "NX", "*"];
 
-/// Arguments at the end of some range. Only a fuzzer uses them, because some would occupy a
-/// `redis-server` for hours.
+/// Boundary-value arguments. Only a fuzzer uses them, because some would occupy a `redis-server`
+/// for hours.
 const EXTREMES: &str = "\
     0,1,2,7,64,100,4095,4096,9000,100000,4294967296,9223372036854775807,-9223372036854775808,\
     18446744073709551615,-0.1,1e300,inf,nan,01,+1,#1,?\\,HYLL\x01\0\0\0\0\0\0\0\0\0\0\0\x7f\x7f";
@@ -64,7 +64,7 @@ pub struct Generator {
     last_id: u64,
     /// Number of the last key that was drawn.
     last_key: u64,
-    /// For the numbers of a key and of a member: how often the member was replaced by a new one.
+    /// How often each member has been replaced, indexed by key number and member number.
     renewals: BTreeMap<(u64, u64), u64>,
     /// The values that were drawn last, which keys may still have.
     values: VecDeque<Bytes>,
@@ -132,7 +132,7 @@ impl Generator {
         words
     }
 
-    /// Takes the reply to a `DUMP`, for later commands that restore it.
+    /// Records the reply to a `DUMP`, for later commands that restore it.
     pub(crate) fn on_dump(&mut self, dump: &Bytes) {
         (self.dump, self.restores) = (dump.clone(), self.rng.chance(0.5));
     }
@@ -276,7 +276,7 @@ impl Generator {
         (self.last_id + 1).saturating_sub(self.rng.below(self.shape.members + 2))
     }
 
-    /// Draws a key of a family. A family without keys of its own gets a key of any type.
+    /// Draws a key of a family. A family without its own keys gets a key of any type.
     fn key(&mut self, family: &str) -> Bytes {
         let Shape { types, keys, key_sizes, tags, mixes_types, .. } = &self.shape;
         let number = self.rng.below(*keys);
@@ -338,7 +338,7 @@ fn special(kind: &str) -> &'static [&'static str] {
         "type-name" => &["string", "hash", "list", "set", "zset", "stream"],
         "database" => &["0", "0", "0", "1", "2"],
         "pattern" => &["*", "a*", "?", "[ab]", "[^a]", "{a}?", "\\a", "x", "*1*", "[0-4]*.", "[\\a1]*", "[1"],
-        // Expiries that are long over or far away: neither server's clock matters.
+        // Expiries in the distant past or future, so that neither server's clock matters.
         "seconds" => &["1000", "2000", "100000"],
         "milliseconds" => &["1000000", "2000000", "100000000"],
         // Redis counts a key that has already expired, if `SET` has created it like this.

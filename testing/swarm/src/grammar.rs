@@ -63,13 +63,13 @@ impl Syntax {
         Syntax { line, family, marks: &marked[..marked.len() - line.len()], parts }
     }
 
-    /// Whether this mark is in front of the line.
+    /// Whether the line is prefixed with this mark.
     pub fn has_mark(&self, mark: char) -> bool {
         self.marks.contains(mark)
     }
 
     /// The words of the line's shortest form, and of a form for each option and alternative. Each
-    /// `{...}` is there `repeats` times. Words in lower case are kinds of arguments, such as `key`.
+    /// `{...}` appears `repeats` times. Words in lower case are kinds of arguments, such as `key`.
     pub fn forms(&self, repeats: usize) -> Vec<Vec<&str>> {
         forms(&self.parts, repeats)
     }

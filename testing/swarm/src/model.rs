@@ -282,7 +282,7 @@ fn add(value: Option<&[u8]>, delta: i64) -> Result<i64, NoReply> {
     number.and_then(|number| number.checked_add(delta)).ok_or(NoReply::Error)
 }
 
-/// Positions from `first` to `last`, both included. Negative ones count from the end.
+/// Positions from `first` to `last`, inclusive. Negative ones count from the end.
 fn positions(first: &[u8], last: &[u8], len: usize) -> Result<Range<usize>, NoReply> {
     let from_start = |index: i64| if index < 0 { index + len as i64 } else { index };
     let (start, end) = (from_start(parse(first)?).max(0), (from_start(parse(last)?) + 1).min(len as i64));

@@ -1,4 +1,4 @@
-//! Requests that repeat one command until they reach a limit of a server.
+//! Requests that repeat one command until they reach a server limit.
 
 use std::fmt;
 
@@ -56,7 +56,8 @@ impl Repetition {
     }
 
     /// The requests that execute the command `count` times. The reply to the last one is an array,
-    /// or the error with which the server refuses all. Each `tag` gives other keys or members.
+    /// or the error with which the server refuses all of them. Each `tag` gives different keys or
+    /// members.
     pub fn requests(&self, count: usize, tag: &str) -> Vec<Words> {
         let text = |number: usize| Bytes::from(number.to_string());
         let later = (2..=count).map(|number| self.command(&format!("{tag}{number}")));

@@ -28,7 +28,7 @@ const START_MS: u64 = 1_000_000_000_000;
 /// A run ends early after this much work, so that a large state doesn't take the time of a thousand
 /// small ones. Checking a record counts 1, and so does each 100 bytes of a request or a reply.
 const WORK_MAX: u64 = 100_000;
-/// After more splits, hardly a key would be left.
+/// With more splits, hardly any keys would be left.
 const SPLITS_MAX: u64 = 3;
 /// Number of requests that a failed run prints.
 const SHOWN_REQUESTS: usize = 12;
@@ -58,7 +58,7 @@ pub fn in_parallel<T>(cases: impl Iterator<Item = T> + Send, test: impl Fn(T) + 
     });
 }
 
-/// Whether the reply, or a part of it, is the error of a limit.
+/// Whether the reply, or a part of it, is a limit error.
 pub fn exceeds_limit(reply: &Reply) -> bool {
     match reply {
         Reply::Error(error) => error.contains("exceeds maximum allowed size"),
@@ -155,7 +155,7 @@ impl Run {
         }
     }
 
-    /// Splits the shard at a random slot. Goes on as the part with the slot `kept`, if any.
+    /// Splits the shard at a random slot. Continues as the part with the slot `kept`, if any.
     fn split(&mut self, kept: Option<Slot>) {
         let (slots, rng) = (self.model.slots, &mut self.generator.rng);
         let at = match kept {
@@ -228,7 +228,7 @@ impl Run {
         reply
     }
 
-    /// Returns the reply that the last request would have got if the limits had changed just
+    /// Returns the reply that the last request would have received if the limits had changed just
     /// before it.
     pub fn last_reply_with(&self, limits: Limits) -> Reply {
         let mut other = Run::new(self.generator.shape.clone());
@@ -319,7 +319,7 @@ impl Run {
         for command in self.recent.iter().rev().take(2).filter(|command| command.is_read()) {
             assert_eq!(replica.read(command).unwrap(), self.machine.read(command).unwrap(), "{command:?}");
         }
-        // A difference rarely goes away again, and a hash reads every byte.
+        // A divergence rarely disappears, and hashing has to read every byte.
         if self.is_over() || self.generator.rng.chance(self.generator.shape.batch_entries_max as f64 / 100.0)
         {
             let hashes = [state_hash(replica.store()).unwrap(), state_hash(self.machine.store()).unwrap()];

@@ -24,7 +24,7 @@ const JSON: &str = "json";
 
 const KEY_PREFIX_BYTES: u64 = USER_KEY_PREFIX_BYTES as u64;
 
-/// Receiver of the requests. It decides which commands a run may have.
+/// The receiver of the requests, which determines the commands that a run may use.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Target {
     /// A state machine whose clock the test controls: all commands on data.
@@ -61,7 +61,7 @@ pub struct Shape {
     /// Share of requests after which the shard loses slots.
     pub(crate) splits: f64,
     pub(crate) pins: Pins,
-    /// The beginning of all keys: empty, or a `{tag}` that puts them into one slot.
+    /// The prefix of all keys: empty, or a `{tag}` that puts them into one slot.
     pub key_prefix: String,
     /// Number of different members, fields or elements.
     pub(crate) members: u64,
@@ -95,7 +95,7 @@ pub struct Shape {
 #[derive(Clone)]
 pub struct Commands(pub Vec<&'static Syntax>);
 
-/// Ranges of lengths in bytes, both ends included. Each range is drawn equally often.
+/// Ranges of lengths in bytes, inclusive. Each range is drawn equally often.
 #[derive(Debug, Clone)]
 pub(crate) struct Sizes(Vec<(u64, u64)>);
 
@@ -105,7 +105,7 @@ impl Shape {
         let rng = &mut Rng::new(seed);
         let wide = Shape::wide(seed, target, rng);
         match target {
-            // Only the state machine alone is fast enough for the long runs of a narrow shape.
+            // Only a bare state machine is fast enough for the long runs of a narrow shape.
             Target::Machine if rng.chance(0.6) => wide.narrow(rng),
             Target::Machine => wide.with_slots(rng).with_quotas(rng),
             Target::Server => wide.heavy(rng),
@@ -114,7 +114,7 @@ impl Shape {
         }
     }
 
-    /// Draws each parameter by itself.
+    /// Draws each parameter independently.
     fn wide(seed: u64, target: Target, rng: &mut Rng) -> Shape {
         let mut types = [&TYPES[..], &COLLECTIONS, &COLLECTIONS].concat();
         rng.shuffle(&mut types);
@@ -133,7 +133,7 @@ impl Shape {
             1..4 => Sizes(vec![(0, 0), (0, 300)]),
             _ => Sizes(vec![(0, 0)]),
         };
-        // What a server does with a HyperLogLog that `SETBIT` has changed isn't defined.
+        // The behavior of a HyperLogLog that `SETBIT` has modified is undefined.
         let may_mix = target != Target::Redis || types.len() == 1 || !types.contains(&"hyperloglogs");
         Shape {
             seed,

@@ -1,4 +1,4 @@
-//! Checks for waste that no reply shows: pages that are read or kept without need.
+//! Checks for waste that no reply shows: pages that are read or kept unnecessarily.
 
 use std::{cell::Cell, collections::BTreeMap};
 

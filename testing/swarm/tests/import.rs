@@ -9,7 +9,7 @@ use pontoon_swarm::{Generator, Shape, Syntax, Target, Words, seeds};
 
 /// A time after all expiries of the generator.
 const LATE: ClusterTime = ClusterTime(1 << 45);
-/// Parts of a syntax whose effect depends on the time. A source sends no such command.
+/// Syntax elements whose effect depends on the time. A source never sends such commands.
 const TIMED: [&str; 6] = ["seconds", "soon-ms", "SPOP", "BLOCK", "EVAL", "FCALL"];
 
 #[test]
@@ -44,7 +44,7 @@ fn import(requests: &[Words], clock: ClusterTime) -> (Vec<Reply>, Vec<(Bytes, By
         let (index, data) = (Index(machine.applied().index.0 + 1), Proposals::encode(&[proposal]));
         machine.apply(&[Entry { index, term: Term(1), clock, data }]).unwrap().remove(0).1
     };
-    // The first entry takes the jump of the clock, in which the reaper may do more.
+    // The first entry absorbs the clock jump, during which the reaper may do extra work.
     let open =
         Proposal::Open { call: CallId { node: NodeId(1), nonce: 1 }, kind: SessionKind::Server, random: 0 };
     let Outcome::Opened(session) = apply(open) else { panic!("no session") };

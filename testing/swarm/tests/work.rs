@@ -1,4 +1,4 @@
-//! No command takes much more CPU time for a step than the others do.
+//! No command takes much more CPU time per step than the others do.
 //!
 //! Each form of each line of `commands.txt` runs on large values, with many or long arguments. The
 //! limits on requests and replies bound the work for their bytes, so those count like steps. The
@@ -21,14 +21,14 @@ use pontoon_swarm::Syntax;
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
-/// Maximum time of a command's step, as a multiple of the median of commands with many steps.
-/// The slowest commands take about 12 times as much, and a loop without steps takes hundreds.
+/// Maximum time per step, as a multiple of the median of commands with many steps. The slowest
+/// commands take about 12 times as long, and an unmetered loop takes hundreds.
 const RATIO_MAX: u64 = 60;
 /// Steps after which a command is stopped.
 const STEPS_MAX: u64 = 10_000;
-/// Steps that stand for the work that any command has.
+/// The fixed overhead of any command, in steps.
 const FIXED_STEPS: u64 = 20;
-/// Bytes of a request or a reply that count like a step.
+/// Number of request or reply bytes that count as one step.
 const BYTES_PER_STEP: u64 = 1024;
 
 /// The values of a key of each type.
@@ -83,7 +83,7 @@ fn no_command_takes_too_long_per_step() {
     usual_ns.sort_unstable();
     let median_ns = usual_ns[usual_ns.len() / 2];
     assert!(median_ns > 0, "the clock of this thread is too coarse");
-    // Caches, page faults and other virtual machines only ever add time, so the least time counts.
+    // Caches, page faults and other virtual machines only ever add time, so we use the minimum.
     for (step_ns, _, command) in &mut measured {
         for _ in 0..5 {
             if *step_ns > RATIO_MAX * median_ns / 4 {
@@ -103,7 +103,7 @@ fn no_command_takes_too_long_per_step() {
         [] => slice::from_ref(spec),
         subcommands => subcommands,
     });
-    // `IMPORT` needs an empty cluster. Its work is that of its operations, and of `RESTORE`.
+    // `IMPORT` needs an empty cluster. Its cost is covered by its operations and by `RESTORE`.
     let specs = specs.filter(|spec| spec.names().0 != "import");
     let missing: Vec<_> = specs.filter(|spec| !executed.contains(spec.name)).collect();
     assert!(missing.is_empty(), "no request gets past the errors of {missing:?}");
@@ -111,7 +111,7 @@ fn no_command_takes_too_long_per_step() {
     assert!(*step_ns <= RATIO_MAX * median_ns, "{description} must count its work: see `Call::spend`");
 }
 
-/// A client can't split a write that fails for the size of its key.
+/// A client can't split a write that fails because of the size of its key.
 #[test]
 fn only_known_writes_grow_with_the_size_of_a_key() {
     /// Writes that must read or copy all of their sources.
@@ -122,7 +122,7 @@ fn only_known_writes_grow_with_the_size_of_a_key() {
         "xackdel xadd xautoclaim xdelex xtrim zrangestore zremrangebylex zremrangebyrank zremrangebyscore";
     /// Writes that search a whole document, if their path says so, without a reply for each match.
     const SEARCHING: &str = "json.arrtrim json.clear json.del json.forget json.merge json.mset json.set";
-    /// Writes that change the catalog of indexes, which has a high fixed price, or that delete all
+    /// Writes that change the index catalog, which has a high fixed cost, or that delete all
     /// documents of an index.
     const INDEXING: &str = "ft.aliasadd ft.aliasdel ft.aliasupdate ft.create ft.drop ft.dropindex";
     /// Writes whose steps don't depend on a key.
@@ -198,7 +198,7 @@ fn for_each_command(
     visit("BATCH".into(), Command::batch(vec![Command::strlen("strings small 0"); 1_000]));
 }
 
-/// Repeats the last key of a command that has the number of its keys as an argument.
+/// Repeats the last key of a command that takes a key count as an argument.
 fn with_more_keys(command: &Command, repeats: usize) -> Option<Command> {
     let (keys, mut args) = (command.spec().keys, command.args().to_vec());
     let count_at = match keys {
@@ -335,7 +335,7 @@ impl Arguments<'_> {
         const SCRIPT: &str = "local sum = 0 for number = 1, 100000 do sum = sum + number end return sum";
         let (Size { members, string_bytes, .. }, member_bytes) = (self.first, self.others.member_bytes);
         let either = |low: &str, high: &dyn ToString| if is_low { low.to_string() } else { high.to_string() };
-        // Members are numbers that differ only at their end.
+        // Members are numbers that differ only in their last digits.
         let padded = |number: usize| {
             "0".repeat(member_bytes.saturating_sub(number.to_string().len())) + &number.to_string()
         };

@@ -1,7 +1,7 @@
 //! A command's spec describes it, so code asks the spec instead of comparing names.
 //!
-//! The rule looks for the spelled name, so it doesn't matter how the other side of a comparison got
-//! there. Code may send any command.
+//! The rule looks for the literal name, regardless of where the other operand comes from. Code may
+//! send any command.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -9,13 +9,14 @@ use pontoon_tidy::{read, sources};
 
 /// For each crate, the lines that compare a word with the name of a command. Others have none.
 const COMPARISONS: [(&str, usize); 11] = [
-    // They see commands without a spec in `kv`: those of a connection, or of another server.
+    // These crates see commands that have no spec in `kv`: connection commands, or another
+    // server's.
     ("clerk", 10),
     ("connection", 6),
     ("migrate", 50),
     ("proxy", 26),
     ("server", 20),
-    // The word is something else there, such as an option, an event or a type.
+    // In these crates, the word means something else, such as an option, an event or a type.
     ("archive", 1),
     ("cli", 4),
     ("kv", 38),
@@ -24,7 +25,7 @@ const COMPARISONS: [(&str, usize); 11] = [
     ("search", 4),
 ];
 
-/// Texts in front of a string that is compared.
+/// Code fragments that precede a string in a comparison.
 const BEFORE: [&str; 8] = ["== ", "!= ", "matches!(", "_case(", "_with(", "is(", "is_", "contains("];
 
 fn compares(line: &str, names: &BTreeSet<String>) -> bool {
@@ -35,7 +36,7 @@ fn compares(line: &str, names: &BTreeSet<String>) -> bool {
     let count = strings.clone().count();
     strings.any(|at| {
         let (before, after) = (pieces[..at].concat(), pieces[at + 1..].concat());
-        // Commands that are sent have upper case.
+        // Commands that are being sent are written in uppercase.
         let is_in_list = (count > 1 || before.contains("const ")) && pieces[at] == pieces[at].to_lowercase();
         let is_pattern = after.contains("=>") || after.starts_with(" | ") || before.trim() == "|";
         let condition = before.rsplit(['{', '>']).next().unwrap();
@@ -43,7 +44,7 @@ fn compares(line: &str, names: &BTreeSet<String>) -> bool {
     })
 }
 
-/// The lines of the product without comments and tests, each with its path in `crates/`.
+/// The lines of production code, excluding comments and tests, each with its path in `crates/`.
 fn product_lines() -> Vec<(String, String)> {
     let mut lines = Vec::new();
     for (path, text) in sources() {

@@ -1,13 +1,13 @@
 //! The language of comments: name the thing, then say what it does (CONTRIBUTING.md).
 //!
-//! Programs can't judge prose, but three marks of unclear comments are easy to find.
+//! Programs can't judge prose, but three signs of unclear comments are easy to find.
 
 use std::{collections::BTreeMap, path::Path};
 
 use pontoon_tidy::sources;
 
 const COLUMNS_MAX: usize = 100;
-/// Limit for each 1,000 words of a package's comments.
+/// Limit per 1,000 words of a package's comments.
 const WHATS_MAX: usize = 2;
 /// A doc comment that opens like this makes no sense in an editor's hover text.
 const VAGUE_OPENINGS: [&str; 4] = ["It", "They", "The same", "Of"];

@@ -1,4 +1,4 @@
-//! Applications compile everything that the Clerk depends on, so that must stay little.
+//! Applications compile everything that the Clerk depends on, so its dependencies must stay few.
 
 use std::{collections::BTreeSet, process::Command};
 

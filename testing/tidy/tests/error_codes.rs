@@ -4,7 +4,7 @@ use pontoon_tidy::{read, sources};
 
 /// The crates that write replies.
 const SENDERS: [&str; 5] = ["connection", "kv", "lua", "proxy", "server"];
-/// Words in capitals that begin other texts than errors.
+/// Uppercase words that begin strings other than errors.
 const NO_CODES: [&str; 11] =
     ["CPU", "BACKUP", "BYRADIUS", "CLIENT", "FROMMEMBER", "HELP", "JSON", "LIMIT", "RESP", "STORE", "XTRIM"];
 

@@ -1,4 +1,4 @@
-//! The shape of files and the truth of documents.
+//! Checks file conventions, and that documents match the code.
 
 use std::path::{Path, PathBuf};
 
@@ -148,7 +148,7 @@ fn only_headings_have_anchors() {
     assert_eq!(anchors(document), ["a-set-step-by-step", "whats-new"]);
 }
 
-/// The Markdown files in a directory and below it, without hidden directories and those of builds.
+/// The Markdown files in a directory and below it, excluding hidden and build directories.
 fn documents(directory: &Path) -> Vec<PathBuf> {
     let mut found = Vec::new();
     for entry in directory.read_dir().unwrap().map(Result::unwrap) {

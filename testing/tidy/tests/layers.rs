@@ -1,4 +1,4 @@
-//! A crate depends only on lower layers: ARCHITECTURE.md's table against the manifests.
+//! A crate depends only on lower layers. Checks the manifests against ARCHITECTURE.md's table.
 
 use std::collections::BTreeMap;
 

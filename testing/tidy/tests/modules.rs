@@ -1,4 +1,4 @@
-//! Inside the large crates, a module at the top uses only those that are declared before it.
+//! Inside the large crates, a top-level module uses only the modules declared before it.
 
 use std::{collections::BTreeMap, path::Path};
 
@@ -47,10 +47,10 @@ fn an_import_of_a_later_module_is_found_in_each_form() {
     }
 }
 
-/// The modules at the top of a crate.
+/// A crate's top-level modules.
 struct Order {
     modules: Vec<String>,
-    /// Position of the module behind each name in the crate's root, also if it's a re-export.
+    /// Position of the module behind each name in the crate's root, including re-exports.
     positions: BTreeMap<String, usize>,
 }
 

@@ -29,7 +29,7 @@ impl Watchdog {
         Watchdog::with_limit(LIMIT)
     }
 
-    /// Starts the time limit again, in a test of many steps.
+    /// Restarts the timer, for tests with many steps.
     pub fn reset(&self) {
         self.resets.send(()).expect("the watchdog waits for this");
     }

@@ -9,11 +9,11 @@ use std::{
     thread,
 };
 
-/// The version of Redis whose replies Pontoon gives. Other versions reply differently.
+/// The Redis version whose replies Pontoon matches. Other versions reply differently.
 const REDIS_VERSION: &str = "8.8.0";
 
-/// Path of `redis-server` in the version whose replies Pontoon gives: the one that `.ci/install`
-/// has installed, or the one in `PATH`. The variable `PONTOON_REDIS_SERVER` names another one.
+/// Path of `redis-server` in the version whose replies Pontoon matches: the one that `.ci/install`
+/// has installed, or the one in `PATH`. `PONTOON_REDIS_SERVER` overrides the path.
 ///
 /// # Panics
 ///
@@ -67,7 +67,7 @@ fn find(programs: Vec<String>, wanted: &str, tool: &str) -> Option<String> {
     if has(&needed, found.is_some()) { found } else { None }
 }
 
-/// Whether a program is installed, in any version. The program must know `--version`.
+/// Whether a program is installed, in any version. The program must support `--version`.
 ///
 /// # Panics
 ///

@@ -14,7 +14,7 @@ pub(crate) struct Shape {
     pub(crate) clients: usize,
     /// Total number of operations.
     pub(crate) operations: usize,
-    /// Keys, chosen evenly.
+    /// Number of keys, chosen uniformly.
     pub(crate) keys: usize,
     /// Reads.
     pub(crate) get_percent: u64,
@@ -186,8 +186,8 @@ impl Run {
     }
 }
 
-/// Generates a small history that may be legal or not, with few tokens, all kinds of outcomes, and
-/// some changed responses.
+/// Generates a small history that may or may not be legal, with few tokens, all kinds of outcomes,
+/// and some changed responses.
 pub(crate) fn ambiguous(seed: u64, keys: usize) -> Vec<Operation> {
     let mut rng = Rng::new(seed);
     let (put_percent, delete_percent) = (10 + rng.below(20), rng.below(20));
@@ -288,7 +288,7 @@ fn plant_at(history: &mut [Operation], fault: Fault, read: usize, rng: &mut Rng)
         }
     }
     shown.sort_unstable();
-    // The first token must stay: an empty value can come again.
+    // The first token must stay: an empty value can recur.
     shown.retain(|(position, _)| *position > 0);
     let chosen = rng.index(shown.len().max(1));
     let &(position, append) = shown.get(chosen)?;

@@ -1,8 +1,8 @@
-//! Bounded memory: a cluster at rest holds no requests, no queued work and no unused sessions.
+//! Bounded memory: an idle cluster holds no requests, no queued work and no unused sessions.
 
 use super::{Violation, ensure};
 
-/// Unfinished work of a server. A server at rest has none.
+/// A server's unfinished work, which must be zero when it's idle.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Leftovers {
     /// Requests that wait for an answer, as the replica counts them.

@@ -26,7 +26,7 @@ impl ClockRate {
         ClockRate { is_disabled: self.is_disabled, lags_ms: BTreeMap::new(), greatest }
     }
 
-    /// Ends the check, because too many clocks are wrong.
+    /// Disables the check, because too many clocks are wrong.
     pub(crate) fn disable(&mut self) {
         self.is_disabled = true;
     }

@@ -43,7 +43,7 @@ impl DurableMajority {
             |voters: &[NodeId]| voters.is_empty() || voters.iter().filter(holds).count() * 2 > voters.len();
         let decides =
             |(_, now): &(_, &ConfState)| has_majority(&now.voters) && has_majority(&now.voters_outgoing);
-        // Until a leader has applied a membership change, it commits by the previous membership.
+        // Until a leader has applied a membership change, it commits under the previous membership.
         let latest: Vec<_> = self.memberships.range(..entry.index).rev().take(2).collect();
         ensure!(
             latest.iter().any(decides),

@@ -1,10 +1,11 @@
 //! Client-side caching: a cached value that has changed is invalidated.
 //!
-//! At the end of a run, each cache must have the values of the cluster. A lost connection empties a
+//! At the end of a run, each cache must match the cluster's values. A lost connection empties a
 //! cache, and would hide most mistakes from that check. So a client also *probes* its cache, with a
-//! command that isn't tracked. If that finds another value, the invalidation must arrive before the
-//! reply to any request that is sent later. A proxy has a link to each shard, and those have no
-//! common order. So with several, that holds for the later requests with the same key.
+//! command that isn't tracked. If that finds a different value, the invalidation must arrive before
+//! the reply to any request that is sent later. A proxy has a link to each shard, and those have no
+//! common order. With several shards, the rule therefore applies only to later requests for the
+//! same key.
 
 use std::collections::BTreeMap;
 
@@ -29,7 +30,7 @@ struct Entry {
     due: Option<usize>,
 }
 
-/// The meaning of a request for the cache.
+/// How a request affects the cache.
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum CacheRequest {
     Read(&'static str),
@@ -49,14 +50,14 @@ impl CacheRequest {
 }
 
 impl FreshCache {
-    /// Takes the keys of an invalidation. Anything but an array stands for all keys.
+    /// Handles an invalidation. Anything other than an array invalidates all keys.
     pub(crate) fn on_invalidation(&mut self, keys: &Reply) {
         let Reply::Array(keys) = keys else { return self.entries.clear() };
         self.entries.retain(|key, _| !keys.contains(&Reply::Bytes(key.clone())));
     }
 
-    /// Takes a reply. `unanswered` counts the later requests that the client has already sent.
-    /// `shards` counts those that the connection reaches.
+    /// Handles a reply. `unanswered` counts the later requests that the client has already sent.
+    /// `shards` counts the shards that the connection reaches.
     pub(crate) fn on_reply(
         &mut self,
         request: CacheRequest,
@@ -93,7 +94,8 @@ impl FreshCache {
     }
 }
 
-/// The value in the reply to a `GET`, or to a transaction with one. `None`: the request has failed.
+/// The value in the reply to a `GET`, or to a transaction with one. `None` means that the request
+/// has failed.
 fn value(reply: &Reply) -> Option<Option<Bytes>> {
     match reply {
         Reply::Nil => Some(None),

@@ -1,5 +1,5 @@
 //! Job queues: every acknowledged job stays until a worker finishes it, and then never comes back.
-//! This holds for the queues that the documentation of Redis calls reliable (`LMOVE`, consumer
+//! This holds for the queues that the Redis documentation calls reliable (`LMOVE`, consumer
 //! groups), and for pops that take effect exactly once.
 
 use std::collections::BTreeMap;

@@ -1,5 +1,5 @@
 //! Subscriptions: a subscriber gets the messages of a channel in the order of each shard's log,
-//! without gaps or copies. It gets none whose publisher had its reply before the subscriber asked.
+//! without gaps or duplicates. It gets no message that was acknowledged before it subscribed.
 
 use std::collections::BTreeMap;
 
@@ -18,7 +18,7 @@ pub(crate) struct MessageOrder {
     executed: BTreeMap<Bytes, (ShardId, usize)>,
     /// The position of each shard's first message.
     firsts: BTreeMap<ShardId, usize>,
-    /// The latest position whose publisher has its reply.
+    /// The latest position that has been acknowledged to its publisher.
     latest: usize,
     /// For each subscription: the latest position at its request, and its messages.
     subscriptions: Vec<(usize, Vec<Bytes>)>,

@@ -33,7 +33,7 @@ pub(crate) fn check_new_server(disk: &Disk, cut: Index) -> Result<(), Violation>
     Ok(())
 }
 
-/// Checks a child's first entry on a disk. `cut` is that of the committed split, if there is one.
+/// Checks a child's first entry on a disk. `cut` comes from the committed split, if there is one.
 pub(crate) fn check_bootstrap(first: Index, cut: Option<Index>) -> Result<(), Violation> {
     let follows = cut.is_some_and(|cut| first.0 == cut.0 + 1);
     ensure!(follows, PROPERTY, "a child begins with entry {first}, and the committed cut is {cut:?}");

@@ -1,9 +1,9 @@
-//! Program order: the requests of a client take effect in the order in which it sent them, also in
-//! a pipeline, and also if their keys differ.
+//! Program order: a client's requests take effect in the order in which it sent them, even in a
+//! pipeline and across keys.
 
 use super::{Violation, ensure};
 
-/// The latest value that a client has seen of counters that only grow, and are always equal.
+/// The latest value that a client has seen for a set of equal, monotonic counters.
 #[derive(Debug, Default)]
 pub(crate) struct ProgramOrder {
     latest: i64,

@@ -12,7 +12,7 @@ const KEYS: usize = 6;
 #[derive(Debug, Default)]
 pub(crate) struct SlotOrder {
     prefix: Option<String>,
-    /// The least and the greatest value that each counter may have.
+    /// The minimum and maximum possible value of each counter.
     bounds: [(i64, i64); KEYS],
 }
 

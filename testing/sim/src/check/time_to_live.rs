@@ -1,5 +1,5 @@
 //! Time to live: `GET` and `PTTL` in one transaction agree on whether a key exists, and no lock
-//! stays longer than its client has asked for.
+//! outlives the TTL that its client requested.
 
 use pontoon_kv::Reply;
 

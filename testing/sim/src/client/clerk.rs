@@ -102,7 +102,7 @@ impl ClerkClient {
             Output::Connect { connection, server } => {
                 let given =
                     server.parse().ok().map(|number: usize| self.servers[number % self.servers.len()]);
-                // A pool must not take a new server for one of its parent.
+                // A pool must not mistake a split's new server for one of the parent's.
                 let listener = self.listeners.get(&server).filter(|(_, slots)| slots.is_some());
                 let Some(server) = given.or(listener.map(|(server, _)| server)) else {
                     return Some(Input::Lost(connection, "nobody has the address".to_string()));
@@ -232,7 +232,7 @@ fn value(answer: Answer) -> Reply {
     }
 }
 
-/// Returns a reply as it comes out of a [`ClerkClient`]: with the types of RESP2.
+/// Returns a reply as it comes out of a [`ClerkClient`], using only RESP2 types.
 pub(crate) fn as_received(sent: Reply) -> Reply {
     match sent {
         Reply::Array(replies) | Reply::Set(replies) => {

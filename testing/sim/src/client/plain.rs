@@ -16,7 +16,7 @@ use crate::{
     time::MS,
 };
 
-/// Time limit of a request, longer than a server's request timeout.
+/// Time limit for a request, longer than a server's request timeout.
 const TIMEOUT_US: u64 = 7_000 * MS;
 
 /// Maximum number of redirects that a request follows.

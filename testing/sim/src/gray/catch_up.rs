@@ -1,4 +1,4 @@
-//! The trial in which a follower catches up on a thin link.
+//! The trial in which a follower catches up on a low-bandwidth link.
 
 use pontoon_swarm::Rng;
 
@@ -15,7 +15,7 @@ pub(super) fn thin_link(world: &mut World, rng: &mut Rng) -> Result<(), Violatio
     let server = draw_other(world, leader, rng);
     let defect = |defect| GrayFault { server, symptom: Symptom::Network(Scope::PEERS, defect) };
     world.crash(server);
-    // The sizes are around those of one append, and of the entries in a leader's memory.
+    // The sizes are close to the size of one append, and of the entries in a leader's memory.
     let value_bytes: u64 = *rng.pick(&[10_000, 100_000, 900_000]);
     let values = rng.pick(&[900_000_u64, 1_200_000, 4_000_000, 9_000_000]).div_ceil(value_bytes);
     let write = format!("SET large {}", "x".repeat(value_bytes as usize));

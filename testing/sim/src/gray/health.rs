@@ -1,5 +1,5 @@
-//! Checks that the leader's health is true: it promises no more than the cluster survives, and
-//! finds no fault in a healthy cluster.
+//! Checks that the leader's health report is accurate: it promises no more than the cluster
+//! survives, and finds no fault in a healthy cluster.
 
 use pontoon_kv::Reply;
 use pontoon_swarm::Rng;
@@ -20,14 +20,14 @@ const PROMISED_FOR_US: u64 = 5 * SECOND;
 /// Time limit for each request after the promised failures. The survivors may be slow.
 const SERVES_WITHIN_US: u64 = 10 * SECOND;
 
-/// The delay of logs that are slow together. An election and a write take about ten syncs then,
+/// The delay when several logs slow down together. An election plus a write takes about ten syncs,
 /// which must fit into [`SERVES_WITHIN_US`].
 const SHARED_LOG_DELAY_US: (u64, u64) = (200 * MS, 750 * MS);
 
 /// Time limit for health to become good after the faults.
 const RECOVERS_WITHIN_US: u64 = 15 * SECOND;
 
-/// The size of a value that fits into no packet.
+/// A value size that doesn't fit in one packet.
 const LARGE_BYTES: usize = 12_000;
 
 pub(super) fn honest_health(world: &mut World, rng: &mut Rng) -> Result<(), Violation> {
@@ -59,8 +59,8 @@ pub(super) fn honest_health(world: &mut World, rng: &mut Rng) -> Result<(), Viol
     check_promise(world, rng)
 }
 
-/// Kills as many random servers as the leader has steadily promised to survive, and checks that
-/// the others serve.
+/// Kills as many random servers as the leader has consistently promised to survive, and checks that
+/// the others keep serving.
 pub(super) fn check_promise(world: &mut World, rng: &mut Rng) -> Result<(), Violation> {
     let mut promised = usize::MAX;
     let end = world.now() + PROMISED_FOR_US;

@@ -21,7 +21,7 @@ const BYTES: usize = 20_000;
 /// scheduling delays.
 const REFUSAL_US_MAX: u64 = 5_500 * MS;
 
-/// The way in which the long write reaches the cluster.
+/// How the long write reaches the cluster.
 #[derive(Debug, Clone, Copy)]
 enum Client {
     Direct,

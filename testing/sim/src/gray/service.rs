@@ -1,4 +1,4 @@
-//! The trials that judge a cluster by the clients of its proxy.
+//! Trials that evaluate a cluster from the perspective of its proxy's clients.
 
 use pontoon_proxy::Settings;
 use pontoon_swarm::Rng;
@@ -72,12 +72,13 @@ pub(super) fn equally_slow(world: &mut World, rng: &mut Rng) -> Result<(), Viola
     world.add_timed_client(LIGHT_LOAD, PAUSE_US_MAX);
     world.run_for(15 * SECOND)?;
 
-    // The proxy prefers the leader. With throttled CPUs, it may see only late that it's as near.
+    // The proxy prefers the leader. With throttled CPUs, it may take a while to see that the leader
+    // is equally near.
     let count_failovers = |world: &mut World| {
         world.counts().get("failovers of the proxy") - world.failovers_of_proxy("follower")
     };
     let failovers = count_failovers(world);
-    // This load keeps a slow part busy all the time.
+    // This load keeps a slow component busy all the time.
     let full_load =
         TimedLoad { pause_us_max: 20 * MS, writes_percent: 70, values_percent: 50, value_bytes: 12_000 };
     let (clients, load) = if rng.chance(0.5) { (8, full_load) } else { (2, draw_load(rng)) };

@@ -18,7 +18,7 @@ pub(super) struct Deadline {
     /// Index of the request's operation.
     pub(super) operation: usize,
     pub(super) value: Bytes,
-    /// Remaining time in milliseconds. `None`: the value never expires.
+    /// Remaining time in milliseconds. `None` means that the value never expires.
     pub(super) after_ms: Option<u64>,
 }
 

@@ -15,7 +15,7 @@ use crate::{
     time::{MS, SECOND},
 };
 
-/// Time limit of an operation and its retries, in microseconds.
+/// Time limit for an operation and its retries, in microseconds.
 const SUBMIT_US: u64 = 10 * SECOND;
 
 /// Time limit for all servers to have the expected value, in microseconds.
@@ -82,7 +82,7 @@ pub(super) fn restart_replay(cluster: &mut dyn Cluster, _: &Run) -> Result<(), V
     count(cluster, 101, 101)
 }
 
-/// Requests end although their servers stop.
+/// Requests complete even though their servers stop.
 pub(super) fn shutdown(cluster: &mut dyn Cluster, _: &Run) -> Result<(), Violation> {
     let ops = null_operations(cluster)?;
     cluster.servers().try_for_each(|server| cluster.stop(server))?;
@@ -131,7 +131,7 @@ fn increment_to(cluster: &mut dyn Cluster, servers: &[Server], value: i64) -> Re
     Ok(())
 }
 
-/// Starts 100 operations without an effect.
+/// Starts 100 no-op operations.
 fn null_operations(cluster: &mut dyn Cluster) -> Result<Vec<Op>, Violation> {
     let leader = await_leader(cluster)?;
     let ops = (0..100).map(|_| cluster.ask(leader, "INCRBY null 0")).collect();

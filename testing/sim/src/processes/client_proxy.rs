@@ -1,8 +1,8 @@
 //! A proxy between one client and one server.
 //!
 //! On an unreliable network, requests are delayed, and requests and replies get lost. The
-//! probabilities are those of labrpc, the network of the original lab suite. On a TCP connection,
-//! loss means that the connection breaks: before the request is forwarded, or instead of the reply.
+//! probabilities come from labrpc, the network of the original lab suite. On a TCP connection, loss
+//! means that the connection breaks: before the request is forwarded, or instead of the reply.
 
 use std::{io, sync::Arc};
 

@@ -22,7 +22,7 @@ use crate::{
     workload::Workload,
 };
 
-/// Time limit of a clerk's call. Each test of the lab suite has the same limit, so no call times
+/// Time limit for a clerk's call. Each test of the lab suite has the same limit, so no call times
 /// out during a test.
 const CLERK_TIMEOUT: Duration = Duration::from_secs(120);
 

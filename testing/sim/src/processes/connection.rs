@@ -12,7 +12,7 @@ use pontoon_resp::{Reply, ReplyLimits, ReplyParser, encode_request};
 
 use crate::history::Outcome;
 
-/// Time limit of a read, longer than a server's request timeout of 4 s.
+/// Time limit for a read, longer than a server's request timeout of 4 s.
 const TIMEOUT: Duration = Duration::from_secs(8);
 
 #[derive(Debug)]

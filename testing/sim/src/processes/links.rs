@@ -59,7 +59,7 @@ impl Links {
         Some(self.up.get(from)?.get(to)?.subscribe())
     }
 
-    /// Draws the delay of a request or message. `None`: it's lost.
+    /// Draws the delay of a request or message. `None` means that it's lost.
     pub(super) fn request(&self) -> Option<Duration> {
         let delay = Duration::from_millis(self.state().0.below(UNRELIABLE_DELAY_MS));
         self.reply().then_some(delay)

@@ -27,14 +27,14 @@ pub(super) const PASSES: u64 = 4;
 /// Maximum number of additional passes that give the allocator time to return memory.
 const PASSES_MORE: u64 = 12;
 
-/// Memory that a server may keep by its settings: the store's 512 KiB, and the tables and
-/// free blocks around them.
+/// Memory that a server may keep under its settings: the store's 512 KiB, and the tables and free
+/// blocks around them.
 const KEPT_BYTES: u64 = (1 << 20) + 5 * (64 << 10);
 
 /// Memory allowed for each open session, in addition to the 200 bytes that the original lab allows.
 /// A server of the original lab keeps one number and one reply for a client. A session also has a
-/// window, an entry in the order of expiry, and room for four replies. These are in two ordered
-/// maps, whose nodes are about half full.
+/// window, an entry in the expiry queue, and room for four replies. These are in two ordered maps,
+/// whose nodes are about half full.
 const SESSION_BYTES: u64 = 300;
 
 /// Number of sessions on one connection.

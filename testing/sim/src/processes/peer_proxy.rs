@@ -103,8 +103,8 @@ async fn messages(
         return forward(from, to).await;
     }
     let mut decoder = Decoder::new(FRAME_BYTES_MAX);
-    // Delayed messages by the time when they are due. The number distinguishes messages that are
-    // due at the same time.
+    // Delayed messages keyed by due time. The number distinguishes messages that are due at the
+    // same time.
     let mut delayed: BTreeMap<(Instant, u64), BytesMut> = BTreeMap::new();
     let mut number = 0;
     loop {

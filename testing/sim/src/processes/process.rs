@@ -42,22 +42,22 @@ impl Process {
         self.flags.extend_from_slice(flags);
     }
 
-    /// Starts the process, unless it runs.
+    /// Starts the process unless it's already running.
     pub(super) fn start(&mut self) -> io::Result<()> {
         if self.child.is_none() {
             let log = File::options().create(true).append(true).open(&self.log)?;
             let mut command = Command::new(&self.binary);
-            // Without the environment, only flags change a setting.
+            // Clear the environment, so that only flags can change settings.
             command.args(&self.flags).env_clear();
             self.child = Some(command.stdin(Stdio::piped()).stdout(Stdio::null()).stderr(log).spawn()?);
         }
         Ok(())
     }
 
-    /// Kills the process (SIGKILL), if it runs.
+    /// Kills the process (SIGKILL) if it's running.
     pub(super) fn kill(&mut self) {
         if let Some(mut child) = self.child.take() {
-            // An error means that the process has already ended.
+            // An error means that the process has already exited.
             let _ = child.kill();
             let _ = child.wait();
         }
@@ -70,7 +70,7 @@ impl Process {
         Some(child)
     }
 
-    /// The exit status, if the process has ended by itself.
+    /// The exit status, if the process has exited on its own.
     pub(super) fn has_ended(&mut self) -> Option<ExitStatus> {
         self.child.as_mut()?.try_wait().ok()?
     }
@@ -90,8 +90,8 @@ impl Drop for Process {
     }
 }
 
-/// Finds a free port below the range of outgoing connections. Programs that run at the same time
-/// start their search at different ports.
+/// Finds a free port below the ephemeral range. Programs that run at the same time start their
+/// search at different ports.
 fn free_port() -> io::Result<u16> {
     static NEXT: AtomicU16 = AtomicU16::new(0);
     let first = (std::process::id() % 400) as u16 * 50;

@@ -13,7 +13,7 @@ use crate::{
 
 const YEAR_MS: i64 = 365 * 24 * 3_600_000;
 
-/// After an outage, two servers start whose clocks disagree. Then the third one returns.
+/// After an outage, two servers start with clocks that disagree. Then the third one returns.
 pub(super) fn slow_clock(world: &mut World, absent: Server) -> Result<(), Violation> {
     let slow = next(world, absent);
     let right = next(world, slow);
@@ -23,7 +23,7 @@ pub(super) fn slow_clock(world: &mut World, absent: Server) -> Result<(), Violat
     [slow, right].into_iter().for_each(|server| world.start(server));
     world.run_for(3 * SECOND)?;
     expect(world, right, "SET lock first NX PX 8000", Reply::Ok)?;
-    // The next leader must know of the doubt, too.
+    // The next leader must also know that the time is in doubt.
     let leader = await_leader(world)?;
     world.crash(leader);
     [leader, absent].into_iter().for_each(|server| world.start(server));

@@ -12,8 +12,7 @@ use crate::{
 /// Limit of a leader's entries that aren't committed, or not on its disk, in bytes.
 pub(super) const UNCOMMITTED_BYTES_MAX: u64 = 4_000;
 
-/// Limit of a write's duration: four election timeouts until the leader hands over, and an
-/// election.
+/// Time limit for a write: four election timeouts until the leader hands over, and an election.
 const WRITE_US_MAX: u64 = 3 * SECOND;
 
 pub(super) fn run(world: &mut World, old: Server) -> Result<(), Violation> {

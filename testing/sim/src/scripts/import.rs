@@ -15,8 +15,8 @@ use crate::{
 const PROPERTY: &str = "an import writes each operation once, and keeps its keys";
 const OPERATIONS: u64 = 60;
 
-/// Returns the arguments of an operation. The source has extended two leases again and again, but
-/// each deadline has passed before the cluster gets it. Only the end makes them last.
+/// Returns the arguments of an operation. The source has extended two leases repeatedly, but each
+/// deadline has passed before the cluster gets it. Only the final operations make them last.
 fn operation(number: u64) -> String {
     match number {
         0 => "0 5 SET lease 0 PXAT 1".into(),
@@ -43,7 +43,7 @@ pub(super) fn run(world: &mut World, seed: u64) -> Result<(), Violation> {
         if epoch == 0 || rng.chance(0.05) {
             world.ask(server, &format!("IMPORT BEGIN {epoch} id source"));
         }
-        // A pipeline of requests, and a late copy of an earlier one.
+        // A pipeline of requests, and a delayed duplicate of an earlier one.
         let mut from = done;
         while from < OPERATIONS.min(done + 4) {
             let to = OPERATIONS.min(from + 1 + rng.below(2));

@@ -1,5 +1,5 @@
 //! A follower asks its leader for the read index, and asks again because no answer comes. In
-//! between, a write is acknowledged. The late answer to the first question must not count for the
+//! between, a write is acknowledged. The late answer to the first request must not count for the
 //! second one, or the read would miss the write.
 
 use bytes::Bytes;
@@ -29,7 +29,7 @@ pub(super) fn run(world: &mut World, leader: Server) -> Result<(), Violation> {
     world.call(early, &key, Action::Get);
     // The follower's core may take 20 ms to ask.
     world.run_for(25 * MS)?;
-    // From now on, only messages that are already on their way arrive.
+    // From now on, only messages that are already in flight arrive.
     world.set_link(leader, follower, false);
     put(world, writer, "k", "new;")?;
     world.call(late, &key, Action::Get);

@@ -16,7 +16,7 @@ use crate::{
 const CHANGE_US: u64 = 30 * SECOND;
 
 /// A cluster of three grows to five voters. Two initial members learn of both changes and restart.
-/// By the initial membership, they would be a majority.
+/// Under the initial membership, they would be a majority.
 pub(super) fn candidate_behind(world: &mut World, leader: Server) -> Result<(), Violation> {
     world.join();
     world.join();

@@ -1,4 +1,4 @@
-//! Clients of all servers repeat slow writes, and those of the leader never pause.
+//! Clients on all servers repeat slow writes, and the leader's clients never pause.
 
 use pontoon_swarm::Rng;
 
@@ -12,8 +12,8 @@ use crate::{
 
 const PROPERTY: &str = "no write starves behind slow ones";
 
-/// Limit of a write's duration. A slow write takes no more time than others here, so this is enough
-/// for many attempts.
+/// Time limit for a write. A slow write takes no more time than others here, so this is enough for
+/// many attempts.
 const WRITE_US_MAX: u64 = 300 * MS;
 
 /// Returns a transaction that counts as slow: with five flushes, it makes the next write late.

@@ -1,4 +1,4 @@
-//! Splits under clients that write all the time.
+//! Splits under continuous write load.
 
 use pontoon_kv::{Change, Reply};
 use pontoon_replica::Request;
@@ -50,7 +50,7 @@ pub(super) fn held_writes(world: &mut World, leader: Server) -> Result<(), Viola
     writers.run_until(world, HELD_US_MAX, |world| world.now() >= end)
 }
 
-/// The new servers flush nothing from their first snapshot on. They restart in the child, twice.
+/// The new servers flush nothing after their first snapshot. They restart in the child, twice.
 pub(super) fn initial_member_restarts(world: &mut World, leader: Server) -> Result<(), Violation> {
     let mut writers = Writers::new(world, leader);
     world.begin_splits(SplitPlan::QUIET);

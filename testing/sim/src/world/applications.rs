@@ -52,7 +52,7 @@ pub(super) struct Applications {
     pub(super) jobs: JobDelivery,
     messages: MessageOrder,
     expiries: MessageOrder,
-    /// Number of names that jobs and ticks have got.
+    /// Number of names assigned to jobs and ticks so far.
     names: u64,
 }
 
@@ -60,7 +60,7 @@ pub(super) struct Applications {
 struct Application {
     role: Role,
     rng: Rng,
-    /// Limit of the pause between two steps, in microseconds.
+    /// Maximum pause between two steps, in microseconds.
     pause_us_max: u64,
     connection: Option<ConnectionId>,
     /// The address in the last `MOVED`.
@@ -240,7 +240,7 @@ impl Applications {
             (Some(Expected::Own(request)), ..) => self.all[id].counters.on_reply(request, &reply)?,
             (Some(Expected::Watched), ..) => *watched = (error.is_none(), None),
             (Some(Expected::WatchedCounter), ..) => watched.1 = counter(&reply).filter(|_| watched.0),
-            // Only the end of its session makes the proxy give up a pop.
+            // The proxy abandons a pop only when its session ends.
             (Some(Expected::Popped(_)), _, Some(error)) if error.starts_with("UNKNOWN") => {
                 self.jobs.on_lost_take(Queue::PoppedList);
             }
@@ -418,7 +418,8 @@ impl World {
         let ((database, key), end) = (self.key_of(members[0], "counted"), self.now + 60 * SECOND);
         loop {
             self.run_for(2 * SECOND)?;
-            // With a write, the clock of a log entry decides about the leases.
+            // A write is used so that a log entry's clock determines whether the leases have
+            // expired.
             let found =
                 outcome(self, members[0], &format!("{database}BATCH 2 2 DEL {key} 3 PUBSUB NUMSUB ticks"))?;
             let count =
@@ -442,7 +443,7 @@ impl World {
     ///
     /// # Errors
     ///
-    /// A request on a member waits without a reason, a job or a message is lost, or a cache is
+    /// A request on a member is stuck for no reason, a job or a message is lost, or a cache is
     /// stale.
     pub fn check_applications(&mut self, members: &[Server]) -> Result<(), Violation> {
         if self.applications.all.is_empty() {

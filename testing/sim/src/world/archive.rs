@@ -1,8 +1,8 @@
 //! Two archivers that read from any server of the first shard, and the check that their archive
 //! restores the states that the servers had.
 //!
-//! The cutting of segments, their names and bytes, retention, plans and the replay are the real
-//! ones. The archivers are killed now and then, and the servers' short logs leave gaps.
+//! Segmentation, naming, encoding, retention, planning and replay all use the production code. The
+//! archivers are killed now and then, and the servers' short logs leave gaps.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -38,18 +38,18 @@ type State = Machine<Corrupt<MemStore>>;
 
 #[derive(Debug)]
 pub(super) struct Archive {
-    /// Separate, so that archivers change a run only by their reports.
+    /// Kept separate, so that archivers affect a run only through their reports.
     rng: Rng,
     reports: bool,
     /// Whether a report has no answer yet. Like the real archiver, these send one at a time.
     pub(super) is_reporting: bool,
-    /// `None`: the archiver has no base to continue from.
+    /// `None` means that the archiver has no base to continue from.
     archivers: [Option<Archiver>; 2],
-    /// The objects, by their names.
+    /// The objects, keyed by name.
     objects: BTreeMap<String, Contents>,
     /// Entries that an archiver has stored after a base, without a hole.
     promised: Vec<RangeInclusive<Index>>,
-    /// Retention may have deleted the moments before this time.
+    /// Retention may have deleted the restore points before this time.
     kept_since: ClusterTime,
     /// Moments and state hashes of servers, chosen evenly from `offered` states.
     samples: Vec<(Moment, u128)>,
@@ -85,7 +85,7 @@ impl World {
         });
     }
 
-    /// May let an archiver read from a server, after an iteration of its core loop.
+    /// Occasionally lets an archiver read from a server, after an iteration of its core loop.
     pub(super) fn step_archiver(&mut self, server: Server, status: &Status) {
         let Some(archive) = &mut self.archive else { return };
         let node = &self.nodes[server];
@@ -104,7 +104,7 @@ impl World {
         }
     }
 
-    /// Restores the sampled moments, by their entries and by their times.
+    /// Restores each sampled point, both by entry and by time.
     pub fn check_archive(&mut self) -> Result<(), Violation> {
         let Some(archive) = &self.archive else { return Ok(()) };
         let catalog = archive.catalog();
@@ -140,8 +140,8 @@ impl World {
     }
 }
 
-/// Checks that an entry has a plan exactly if a base and all entries after that are stored. Gaps
-/// are short, so samples miss them. But each gap ends before the first entry of an object.
+/// Checks that an entry has a plan if and only if a base and all entries after that are stored.
+/// Gaps are short, so samples miss them. But each gap ends before the first entry of an object.
 fn check_gaps(catalog: &Catalog) -> Result<(), Violation> {
     let (bases, segments) = (catalog.objects(Kind::Base), catalog.objects(Kind::Log));
     let mut restorable: BTreeSet<u64> = bases.iter().map(|base| base.last.index.0).collect();
@@ -164,7 +164,7 @@ fn catalog_has_correction(catalog: &Catalog) -> bool {
 }
 
 impl Archive {
-    /// May remember the state of a server that has applied entries (reservoir sampling).
+    /// Occasionally records the state of a server that has applied entries (reservoir sampling).
     pub(super) fn sample(&mut self, machine: &State) {
         self.offered += 1;
         let place = self.rng.below(self.offered) as usize;

@@ -46,7 +46,7 @@ pub(super) fn draw(rng: &mut Rng, name: &str) -> Vec<(String, CacheRequest)> {
 }
 
 impl World {
-    /// Checks that the caches have the values of the cluster, once the last key has expired.
+    /// Checks that the caches match the cluster's values, once the last key has expired.
     pub(super) fn check_caches(&mut self, members: &[Server]) -> Result<(), Violation> {
         self.run_for(3 * SECOND)?;
         for key in KEYS {

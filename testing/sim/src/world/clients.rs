@@ -189,7 +189,8 @@ impl World {
         self.perform_effects(client);
     }
 
-    /// Whether this is the refusal to store a script's data or a large reply on full disks.
+    /// Whether this is a refusal to store a script's data or a large reply because the disks are
+    /// full.
     fn is_refused_for_space(&self, reply: &Reply) -> bool {
         matches!(reply, Reply::Error(error) if ErrorCode::DiskFullScript.begins(error))
             && self.counts.get(&FaultKind::LittleSpace.name()) > 0

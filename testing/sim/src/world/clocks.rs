@@ -22,7 +22,7 @@ const FAR_AHEAD_MS: i64 = 3_600_000;
 const REPAIRED_MS: u64 = 1_000;
 
 impl World {
-    /// Sets the error of a server's clock, which stays through restarts. Its ticks don't change.
+    /// Sets the error of a server's clock, which persists across restarts. Its ticks don't change.
     pub fn set_clock_error(&mut self, server: Server, error_ms: i64) {
         trace!(self, "n{}'s clock is off by {error_ms} ms", label(server));
         self.nodes[server].clock_ahead_ms = error_ms;
@@ -81,7 +81,7 @@ impl World {
         unix_ms.abs_diff(EPOCH_MS + self.now / MS)
     }
 
-    /// Limit of the cluster's Unix time: the fastest server's time.
+    /// Upper bound on the cluster's Unix time: the fastest server's time.
     pub(super) fn clock_limit_ms(&self) -> u64 {
         let fastest = EPOCH_MS + self.now * 100 / (100 - self.setup.drift_percent) / MS;
         fastest + (self.ticks_jumped + 1) * self.setup.config.tick_ms + self.clock_error_ms_max

@@ -49,7 +49,7 @@ use crate::{
 /// server in place of the number.
 pub(super) const CONNECTED: ClientId = ClientId::MAX - 2;
 
-/// The usual number of a server's connections.
+/// The typical number of connections per server.
 const PLACES: u64 = 10;
 
 static SUBSCRIBE: Spec = Spec::of_server("subscribe", -2, class(&[PUBSUB, FOR_SUBSCRIBERS]));
@@ -295,7 +295,7 @@ impl World {
     /// Opens a connection to a running server.
     pub(super) fn connect_to(&mut self, server: Server, peer: Peer) -> ConnectionId {
         let notifier = &self.nodes[server].running().notifier;
-        // Some servers have room for only two keys of their clients' caches.
+        // Some servers have room for only two keys in their tracking table.
         notifier.trackers.set_limits([0, 2, 0][server % 3], usize::MAX);
         let state = State {
             protocol: Protocol::Resp2,
@@ -385,7 +385,8 @@ impl World {
             connection.host.state.status = self.status_for_router(id, server);
         }
         for (number, answer) in mem::take(&mut connection.answers) {
-            // Only a server that stops, or that skips log entries, may fail to learn the outcome.
+            // Only a server that is stopping, or that skips log entries, may fail to learn the
+            // outcome.
             if connection.pop.take_if(|pop| *pop == number).is_some()
                 && matches!(answer, Answer::Unknown(Unknown::Stopping | Unknown::Missed))
             {

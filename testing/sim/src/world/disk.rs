@@ -222,8 +222,8 @@ impl Disk {
     ///
     /// # Errors
     ///
-    /// The server refuses to start: the disk is corrupt, or it belongs to a cluster that began with
-    /// other members.
+    /// The server refuses to start: the disk is corrupt, or it belongs to a cluster that was
+    /// bootstrapped with different members.
     pub(crate) fn recover(
         &mut self,
         node: NodeId,

@@ -28,7 +28,7 @@ pub struct Hangs {
     pub flushes: bool,
     /// Reads of the state.
     pub reads: bool,
-    /// The application of entries, as when it reads a cold key or has no room for another memtable.
+    /// Applying entries, as when that reads a cold key or finds no room for another memtable.
     pub applies: bool,
 }
 
@@ -96,7 +96,7 @@ impl World {
         age_us.max(node.rng.within(node.sync_us) + self.gray_faults.state_delay_us(server))
     }
 
-    /// Ends a hang. The operations that hung finish.
+    /// Ends a hang, letting the stuck operations finish.
     pub fn release_disk(&mut self, server: Server) {
         let Some(hang) = self.nodes[server].hang.take() else { return };
         trace!(self, "n{}'s disk works again", label(server));

@@ -1,4 +1,4 @@
-//! Scheduled events, in order of time.
+//! Scheduled events, in chronological order.
 
 use std::collections::BTreeMap;
 
@@ -52,7 +52,7 @@ pub(crate) enum Event {
     /// An application connects, or sends its next requests.
     Application(usize),
     Proxy(super::proxy::ProxyEvent),
-    /// A server starts, unless it runs.
+    /// A server starts unless it's already running.
     Start(Server),
     /// A new server with this data directory asks to join the cluster.
     Join(DirectoryId),

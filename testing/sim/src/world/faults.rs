@@ -37,7 +37,7 @@ pub enum FaultKind {
     Flap,
     /// Messages between servers are lost, duplicated, late and out of order
     BadLinks,
-    /// A disk needs long for each sync
+    /// A disk's syncs are slow
     SlowDisk,
     /// A disk is full
     FullDisk,
@@ -51,13 +51,14 @@ pub enum FaultKind {
     BitFlip,
     /// A clock jumps ahead or stands still
     ClockJump,
-    /// One server's clock is wrong from now on, often while another server is away
+    /// One server's clock is wrong from now on, often while another server is down
     WrongClock,
     /// All clocks are an hour ahead for a while, then an operator resets the cluster's time
     ClocksAhead,
-    /// An operator changes limits, and servers restart with other flags, one by one or all at once
+    /// An operator changes limits, and servers restart with different flags, one by one or all at
+    /// once
     NewLimits,
-    /// A server restarts with other members, which it refuses, and then with its own
+    /// A server restarts with a different member list, which it refuses, and then with its own
     OtherMembers,
     /// A new server joins
     Join,
@@ -71,7 +72,7 @@ pub enum FaultKind {
     Move,
     /// Leadership is handed over to any server
     Transfer,
-    /// A server is half alive: connections lose packets or are thin, or its CPU or disk is slow
+    /// A server is degraded: its connections lose packets or bandwidth, or its CPU or disk is slow
     Gray,
 }
 
@@ -98,7 +99,8 @@ pub(crate) struct Faults {
     plan: Option<FaultPlan>,
     temporary: BTreeMap<u64, Temporary>,
     next: u64,
-    /// Whether a wrong clock has come with an outage. More than one would leave no time to run.
+    /// Whether a wrong clock has been combined with an outage. More than one would leave no time to
+    /// run.
     had_outage: bool,
 }
 
@@ -130,7 +132,7 @@ impl Faults {
 }
 
 impl World {
-    /// Starts to inject faults, until [`Cluster::heal`].
+    /// Starts injecting faults, until [`Cluster::heal`].
     pub fn inject(&mut self, plan: FaultPlan) {
         if !plan.kinds.is_empty() {
             let first = self.faults.rng.within(plan.every_us);

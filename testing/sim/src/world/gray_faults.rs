@@ -39,7 +39,7 @@ pub enum Symptom {
 /// The connections of a server that a [`Defect`] affects.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Scope {
-    /// The other end. `None`: any.
+    /// The other end, or `None` for any.
     pub peer: Option<Host>,
     pub channels: &'static [Channel],
     pub direction: Direction,
@@ -90,7 +90,7 @@ pub enum Defect {
     },
 }
 
-/// The way of a connection's bytes in one direction.
+/// The path that a connection's bytes take in one direction.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Path {
     pub(super) from: Host,
@@ -98,7 +98,7 @@ pub(crate) struct Path {
     pub(super) channel: Channel,
 }
 
-/// The faults in force.
+/// The active faults.
 #[derive(Debug, Default)]
 pub(super) struct GrayFaults(Vec<GrayFault>);
 
@@ -201,7 +201,8 @@ impl GrayFaults {
         self.symptoms(server).map(|own| if let Symptom::SlowState { by_us } = own { by_us } else { 0 }).sum()
     }
 
-    /// Ends a server's [`Symptom::SlowWrite`] if an entry of this size has it. Returns its delay.
+    /// Ends a server's [`Symptom::SlowWrite`] if an entry of this size triggers it. Returns its
+    /// delay.
     pub(super) fn take_slow_write_us(&mut self, server: Server, entry_bytes: usize) -> Option<u64> {
         let (at, by_us) = self.0.iter().enumerate().find_map(|(at, fault)| match fault.symptom {
             Symptom::SlowWrite { bytes, by_us } if fault.server == server && entry_bytes >= bytes => {

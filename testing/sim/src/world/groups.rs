@@ -87,7 +87,7 @@ impl World {
         self.groups[group].servers.get(&latest.leader?).copied()
     }
 
-    /// Sorts servers by their groups.
+    /// Partitions servers by group.
     pub(crate) fn by_group(&self, servers: &[Server]) -> Vec<Vec<Server>> {
         let mut groups: BTreeMap<GroupNumber, Vec<Server>> = BTreeMap::new();
         servers.iter().for_each(|server| groups.entry(self.nodes[*server].group).or_default().push(*server));
@@ -101,7 +101,7 @@ impl World {
         owner.and_then(|group| group.recorded().next()).expect("each slot has an owner with members")
     }
 
-    /// Takes note of the member records that a server of a group has after the entry `index`.
+    /// Records the member records that a server in a group has after the entry `index`.
     pub(super) fn on_members(
         &mut self,
         number: GroupNumber,
@@ -142,7 +142,7 @@ impl World {
     fn add_child(&mut self, number: GroupNumber, last: Slot) -> Result<(), Violation> {
         let parent = &self.groups[number];
         let first = Slot::new(parent.slots.last.number() + 1);
-        // Without a record, the check of the ranges fails.
+        // Without a record, the slot range check fails.
         let Some(record) = first.and_then(|first| parent.members.shard(ShardId(first))) else {
             return Ok(());
         };

@@ -37,9 +37,9 @@ pub(crate) const LOCK_MS_MAX: u64 = 3_000;
 #[derive(Debug, Clone, Copy, Default)]
 pub struct Idioms {
     pub locks: u64,
-    /// Appends by a transaction.
+    /// Appends made in a transaction.
     pub transactions: u64,
-    /// Appends by a script.
+    /// Appends made in a script.
     pub scripts: u64,
     /// Requests that use a job queue.
     pub queues: u64,
@@ -127,7 +127,8 @@ impl World {
         self.known_scripts.contains(&self.known_script(text.into(), key))
     }
 
-    /// The knowledge that follows from an `EVAL` on this key. Each shard has its own scripts.
+    /// The script that is known to be cached after an `EVAL` on this key. Each shard has its own
+    /// scripts.
     pub(super) fn known_script(&self, text: Bytes, key: &[u8]) -> KnownScript {
         (text, (self.setup.config.limits.cluster_mode == ClusterMode::Strict).then(|| Slot::of(key)))
     }

@@ -1,4 +1,4 @@
-//! An intruder: a client that sends arbitrary commands, and requests in sessions of other clients.
+//! An intruder: a client that sends arbitrary commands, and requests in other clients' sessions.
 
 use bytes::Bytes;
 use pontoon_kv::{
@@ -125,8 +125,8 @@ fn append(sender: Credentials, session: SessionId, seq: u64, ack: u64) -> Reques
     Request::WithId(write_id.into(), parse(&words("APPEND k0 intruder;")))
 }
 
-/// A script whose result depends on all that could differ between two servers: random numbers, the
-/// order of a table, memory addresses and the clock.
+/// A script whose result depends on everything that could differ between two servers: random
+/// numbers, table iteration order, memory addresses and the clock.
 const SCRIPT: &str = "local t = {math.random(1e6), tostring({}), redis.call('TIME')[2]} \
     for k in pairs({a = 1, b = 2, [type] = 3, [{}] = 4}) do t[#t + 1] = tostring(k) end \
     redis.call('SET', KEYS[1], table.concat(t, ' ')) return #t";

@@ -1,4 +1,4 @@
-//! Changes of the members: servers join and leave, lose their disks, and move to other addresses.
+//! Membership changes: servers join and leave, lose their disks, and move to other addresses.
 
 use std::collections::BTreeSet;
 
@@ -32,10 +32,10 @@ const JOIN_EVERY_US: u64 = 300 * MS;
 /// Maximum number of members, so that a run doesn't take long.
 const MEMBERS_MAX: usize = 9;
 
-/// Time in which a leader notices that a member is gone, in microseconds.
+/// How long a leader takes to notice that a member is gone, in microseconds.
 const NOTICED_WITHIN_US: u64 = 2 * SECOND;
 
-/// Time in which late proposals reach the leader after the faults, in microseconds.
+/// How long late proposals may take to reach the leader after the faults, in microseconds.
 const LATEST_US: u64 = 4 * SECOND;
 
 /// Time limit for the membership to agree with the member records after the faults, in
@@ -62,7 +62,7 @@ impl World {
         self.servers().filter(lives).collect()
     }
 
-    /// The living servers of a group that are neither down nor paused.
+    /// A group's surviving servers that are neither down nor paused.
     pub(super) fn running(&self, group: GroupNumber) -> Vec<Server> {
         self.living(group).into_iter().filter(|server| self.is_running(*server)).collect()
     }
@@ -308,7 +308,7 @@ impl World {
             && living.iter().all(|member| self.memberships(*member).iter().all(survives))
     }
 
-    /// Tells the clients about the present members of the first group.
+    /// Tells the clients about the current members of the first group.
     pub(super) fn tell_clients(&mut self) {
         let Group { members, servers, .. } = &self.groups[0];
         let serving = members.iter().filter(|(_, member)| member.may_vote());
@@ -324,7 +324,7 @@ impl World {
         }
     }
 
-    /// Waits until the membership agrees with the member records, and each member runs.
+    /// Waits until the membership agrees with the member records, and each member is running.
     pub(super) fn await_members(&mut self) -> Result<Vec<Server>, Violation> {
         let end = self.now + SETTLES_WITHIN_US;
         let mut settled_since = self.now;

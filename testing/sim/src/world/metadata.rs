@@ -15,14 +15,14 @@ use crate::{
 
 pub(super) const ADMINISTRATOR: ClientId = ClientId::MAX - 20;
 
-/// Attempt number of a change. That of the wait for the shards is the version that they need.
+/// Attempt number of a change. A wait for the shards uses the required version instead.
 const CHANGE: Attempt = Attempt::MAX;
 
 /// Time limit for all shards to catch up after the faults, in microseconds.
 const AGREE_WITHIN_US: u64 = 30 * SECOND;
 
 impl World {
-    /// Sometimes sends a change to a server. Those of other shards than the owner must refuse it.
+    /// Sometimes sends a change to a server. Servers outside the owning shard must refuse it.
     pub(super) fn change_metadata(&mut self) {
         let group = if self.rng.chance(0.8) { 0 } else { self.rng.below(self.groups.len() as u64) as usize };
         let servers = self.running(group);

@@ -17,7 +17,8 @@ const SESSION: u8 = 1;
 type View = <Corrupt<MemStore> as Store>::View;
 
 impl World {
-    /// Handles a request wrongly if a planted bug says so. Returns whether the request was handled.
+    /// Handles a request incorrectly if a planted bug says so. Returns whether the request was
+    /// handled.
     pub(super) fn mishandle(
         &mut self,
         server: Server,

@@ -6,8 +6,8 @@ use pontoon_swarm::Rng;
 use super::Setup;
 use crate::{cluster::Server, time::MS};
 
-/// Limit of a request's delay on an unreliable network, in milliseconds, as in the original lab
-/// suite (labrpc).
+/// Maximum request delay on an unreliable network, in milliseconds, as in the original lab suite
+/// (labrpc).
 pub(crate) const UNRELIABLE_DELAY_MS: u64 = 27;
 
 /// Probability that a request or a reply is lost on an unreliable network (labrpc).
@@ -23,7 +23,7 @@ pub struct Links {
     pub duplicate: f64,
     /// Probability that a message is late by up to `late_us`.
     pub late: f64,
-    /// Limit of a late message's additional delay, in microseconds.
+    /// Maximum additional delay of a late message, in microseconds.
     pub late_us: u64,
     /// Whether the messages of each link keep their order.
     pub ordered: bool,

@@ -60,7 +60,7 @@ pub(crate) struct Node {
     pub(crate) is_lost: bool,
     /// Whether an operator has removed the server, or is about to.
     pub(crate) is_removed: bool,
-    /// The clock stands still until this time.
+    /// The clock is frozen until this time.
     pub(crate) clock_stops_until: u64,
     /// Milliseconds by which the clock has jumped ahead or was set back.
     pub(crate) clock_ahead_ms: i64,
@@ -198,7 +198,7 @@ impl Process {
 }
 
 impl World {
-    /// Starts a server, unless it runs or its disk is unusable.
+    /// Starts a server unless it's already running or its disk is unusable.
     pub(super) fn boot(&mut self, server: Server) {
         let node = &self.nodes[server];
         let disk_works = node.disk_fault.is_none() && node.hang.is_none() && !node.is_lost;
@@ -267,7 +267,7 @@ impl World {
         self.input(server, Input::DiskSpace(space));
     }
 
-    /// Ends a process at once. Its clients' connections break.
+    /// Kills a process. Its clients' connections break.
     pub(super) fn kill(&mut self, server: Server) {
         let node = &mut self.nodes[server];
         let Some(process) = node.process.take() else { return };

@@ -1,5 +1,5 @@
 //! Performs a replica's outputs, each after a random delay and in a random order. But writes to the
-//! log keep their order, and so do changes of the state.
+//! log keep their order, and so do state changes.
 
 use pontoon_kv::{
     Command, Entry, Index, MemStore, NodeId,

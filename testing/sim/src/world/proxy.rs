@@ -55,7 +55,7 @@ pub(super) struct Proxy {
     /// See [`random_runs`].
     is_calm: bool,
     router: Router,
-    /// The time of the router's next tick that is scheduled.
+    /// The time of the router's next scheduled tick.
     ticks_at: u64,
     /// The relay of each connected application, and the time of its next scheduled step.
     relays: BTreeMap<usize, (Relay, u64)>,
@@ -83,7 +83,7 @@ struct Wire {
     owner: Owner,
     address: String,
     listener: Listener,
-    /// The arrival of the latest bytes at the server, and at the proxy.
+    /// When the latest bytes arrive at the server and at the proxy.
     arrivals: [u64; 2],
 }
 
@@ -109,14 +109,15 @@ pub(crate) enum ProxyEvent {
     Restart(RestartEvent),
     /// An address gets a random fault.
     Fault,
-    /// Whole requests arrive at a server. `None`: the server learns that the proxy has left.
+    /// Whole requests arrive at a server. `None` means that the server learns that the proxy has
+    /// left.
     Requests(ConnectionId, Option<Bytes>),
-    /// Whole replies arrive at the proxy. `None`: the connection has ended.
+    /// Whole replies arrive at the proxy. `None` means that the connection has ended.
     Replies(ConnectionId, Option<Bytes>),
 }
 
 impl World {
-    /// Starts a proxy with these names of servers: see [`World::address_of`].
+    /// Starts a proxy with these server names: see [`World::address_of`].
     pub fn add_proxy(&mut self, given: Vec<String>, request_timeout: Option<Duration>) {
         self.add_proxy_with(Settings { request_timeout, ..Settings::new(ClerkOptions::new(given)) });
     }
@@ -146,7 +147,7 @@ impl World {
         self.schedule(0, Event::Proxy(ProxyEvent::Tick));
     }
 
-    /// The status that a connection sends, if it's that of the router.
+    /// The status that a connection sends, if it's the router's connection.
     pub(super) fn status_for_router(&self, id: ConnectionId, server: Server) -> Option<Status> {
         let wire =
             self.proxy.as_ref()?.wires.get(&id).filter(|wire| matches!(wire.owner, Owner::Router(_)))?;
@@ -209,7 +210,7 @@ impl World {
         }
     }
 
-    /// Passes on a server's bytes for the proxy. `None`: the connection has ended.
+    /// Forwards a server's bytes to the proxy. `None` means that the connection has ended.
     pub(super) fn reply_to_proxy(&mut self, id: ConnectionId, bytes: Option<Bytes>) {
         // A crash may take the last replies with it.
         let is_lost = bytes.is_none() && self.rng.chance(0.5);

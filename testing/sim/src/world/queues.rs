@@ -144,7 +144,7 @@ impl World {
     ///
     /// # Errors
     ///
-    /// A job is lost or there twice, or the server doesn't return the jobs.
+    /// A job is lost or duplicated, or the server doesn't return the jobs.
     pub fn check_jobs(&mut self) -> Result<(), Violation> {
         if self.setup.idioms.queues == 0 {
             return Ok(());
@@ -165,7 +165,7 @@ impl World {
         self.jobs.check(&jobs)
     }
 
-    /// Executes commands on the slot of a key in one transaction, and returns the texts in each
+    /// Executes commands on the slot of a key in one transaction, and returns the strings in each
     /// reply. Creates the consumer group if it's missing in that shard.
     pub(super) fn read_all(&mut self, key: &str, reads: &[String]) -> Result<Vec<Vec<Bytes>>, Violation> {
         let parts = reads.iter().map(|read| format!(" {} {read}", read.split(' ').count()));
@@ -184,12 +184,12 @@ impl World {
     }
 }
 
-/// Returns the jobs of the stream that are pending, or that no worker has got yet. `texts` has the
-/// replies about the stream's entries, the group, the group's pending entries, and each consumer's
-/// pending entries.
+/// Returns the jobs of the stream that are pending, or that no worker has received yet. `texts` has
+/// the replies about the stream's entries, the group, the group's pending entries, and each
+/// consumer's pending entries.
 fn unfinished_in_stream(texts: &[Vec<Bytes>]) -> Result<Vec<Bytes>, Violation> {
     let [entries, group, pending, by_consumer @ ..] = texts else { panic!("each read has a reply") };
-    // A pending entry has two texts: its id and its consumer.
+    // A pending entry has two strings: its id and its consumer.
     let ids = |texts: &[Bytes]| -> BTreeSet<Bytes> { texts.iter().step_by(2).cloned().collect() };
     let by_consumer = by_consumer.concat();
     let are_equal = by_consumer.len() == pending.len() && ids(&by_consumer) == ids(pending);

@@ -2,7 +2,7 @@
 //!
 //! As in `server::peer::routes`, a server learns the addresses of other servers from its member
 //! records, and when they connect to it. It refuses servers that were removed, or whose data
-//! directory isn't that of the member record.
+//! directory doesn't match the member record.
 
 use std::{fmt, mem, sync::Arc};
 
@@ -60,7 +60,7 @@ impl World {
         self.input(server, Input::Members(members));
     }
 
-    /// Whether `from` knows the present address of `to`, and accepts it as a member.
+    /// Whether `from` knows the current address of `to`, and accepts it as a member.
     pub(super) fn has_route(&self, from: Server, to: Server) -> bool {
         let process = self.nodes[from].process.as_ref();
         let route = process.and_then(|process| process.routes.get(&self.node_id(to)));
@@ -131,7 +131,7 @@ impl World {
         peers.filter(|peer| *peer != server).collect()
     }
 
-    /// Gives a server without a leader the addresses of all present members, as if its operator had
+    /// Gives a server without a leader the addresses of all current members, as if its operator had
     /// named them.
     fn ask_contacts(&mut self, server: Server) {
         for contact in self.groups[self.nodes[server].disk.group].recorded().collect::<Vec<_>>() {

@@ -28,7 +28,7 @@ const HEAD: u8 = 2;
 /// Length of a head record's store key before the user's key.
 const HEAD_PREFIX_BYTES: usize = 8;
 
-/// Gossip on its way.
+/// Gossip in flight.
 #[derive(Debug)]
 pub(crate) struct SentGossip {
     from: Server,
@@ -38,13 +38,13 @@ pub(crate) struct SentGossip {
 }
 
 impl World {
-    /// The shard of a server that is up. `None`: the server has no state yet.
+    /// The shard of a server that is up. `None` means that the server has no state yet.
     pub(super) fn shard_of(&self, server: Server) -> Option<ShardId> {
         let members = &self.nodes[server].running().members;
         (!members.is_empty()).then(|| members.slots.shard())
     }
 
-    /// Whether a server that is up takes Raft's messages from a server of this shard.
+    /// Whether a running server accepts Raft messages from a server in this shard.
     pub(super) fn hears(&self, server: Server, shard: Option<ShardId>) -> bool {
         self.shard_of(server).zip(shard).is_none_or(|(own, other)| own == other)
     }
@@ -131,7 +131,8 @@ impl World {
     ///
     /// # Errors
     ///
-    /// A shard has another cluster id, or a server has an outdated map or a key of another shard.
+    /// A shard has a different cluster id, or a server has an outdated map or a key of another
+    /// shard.
     pub fn check_shards(&mut self, members: &[Server]) -> Result<(), Violation> {
         check_cluster_ids(&self.groups.iter().map(|group| group.members.cluster.id).collect::<Vec<_>>())?;
         for server in members {

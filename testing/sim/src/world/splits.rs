@@ -18,8 +18,7 @@ use crate::{
 /// Time limit for one split without faults, in microseconds.
 const SPLIT_WITHIN_US: u64 = 60 * SECOND;
 
-/// Keys of the clients. A split at the slot of one, or just above it, finds mistakes at the ends of
-/// a range.
+/// The clients' keys. Splitting at or just above one of their slots exposes off-by-one errors.
 const KEYS: [&str; 8] = ["k0", "k1", "lock0", "lease", "jobs-list", "left", "awaited", "shared"];
 
 #[derive(Debug, Clone)]
@@ -30,7 +29,7 @@ pub struct SplitPlan {
     pub concurrent_max: usize,
     /// The number of servers of each new shard.
     pub servers: u8,
-    /// Limit of the time between two steps of the operator, in microseconds.
+    /// Maximum time between two operator steps, in microseconds.
     pub pause_us_max: u64,
     /// Probability that a step cancels a split in progress.
     pub cancels: f64,
@@ -124,7 +123,7 @@ impl World {
     ///
     /// # Errors
     ///
-    /// That takes too long.
+    /// Setting the pins takes too long.
     pub fn await_pins(&mut self, pins: Pins) -> Result<(), Violation> {
         let end = self.now + SPLIT_WITHIN_US;
         while self.pins() != pins {
@@ -272,7 +271,7 @@ impl World {
     }
 }
 
-/// Draws the first slot of a child. `None`: the range has only one slot.
+/// Draws the first slot of a child. `None` means that the range has only one slot.
 fn draw_slot(slots: SlotRange, rng: &mut Rng) -> Option<Slot> {
     let at = match rng.below(3) {
         0 => Slot::new(u64::from(Slot::of(rng.pick(&KEYS).as_bytes()).number()) + rng.below(2)),
@@ -282,7 +281,8 @@ fn draw_slot(slots: SlotRange, rng: &mut Rng) -> Option<Slot> {
     at.filter(|at| slots.split(*at).is_some()).or(slots.middle())
 }
 
-/// Pins the clients' database, that of the intruder, or both. Some splits are right at these slots.
+/// Pins the clients' database, the intruder's database, or both. Some splits are right at these
+/// slots.
 fn draw_pins(rng: &mut Rng) -> Pins {
     let mut pins = Pins::default();
     for database in *rng.pick(&[&[0][..], &[0], &[0, 1], &[1]]) {

@@ -1,8 +1,8 @@
 //! A client that sends the random commands of [`pontoon_swarm`], one at a time and through the
 //! Clerk.
 //!
-//! No other client uses its keys. So each reply must be that of a single state machine that
-//! executes each command once, whatever fails in the cluster meanwhile.
+//! No other client uses its keys, so each reply must match a single state machine that executes
+//! each command once, whatever fails in the cluster meanwhile.
 
 use pontoon_kv::{ClusterMode, Command, FeatureLevel, Limits, Reply};
 use pontoon_swarm::{Run, Shape, Target, exceeds_limit};
@@ -20,7 +20,7 @@ use crate::{
 
 #[derive(Debug)]
 pub(super) struct SwarmClient {
-    /// The single state machine.
+    /// The reference state machine.
     reference: Run,
     /// The request in flight, and whether it's well-formed. `None` for a change to an index, which
     /// only the final `verify` and state hashes check.
@@ -74,7 +74,7 @@ impl SwarmClient {
             Outcome::NotExecuted => return Ok(false),
             // Only the cluster's limits can have been lowered.
             Outcome::Reply(reply) if self.is_in_step && !exceeds_limit(reply) => reply,
-            // The commands go on, because all replicas must still have the same valid state.
+            // The commands continue, because all replicas must still have the same valid state.
             Outcome::Reply(_) | Outcome::Unknown => {
                 self.is_in_step = false;
                 self.reference.execute(&command, is_well_formed);
@@ -82,7 +82,7 @@ impl SwarmClient {
             }
         };
         let expected = as_received(self.reference.execute(&command, is_well_formed));
-        // A read of streams returns only the entries that fit into a reply.
+        // A stream read returns only the entries that fit into a reply.
         if *reply != expected && lowered.is_some_and(|usual| self.is_due_to_limits(reply, usual)) {
             self.is_in_step = false;
             return Ok(true);

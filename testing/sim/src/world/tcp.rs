@@ -1,9 +1,9 @@
 //! TCP on paths with a [gray fault](super::gray_faults).
 //!
-//! Bytes keep their order, so a lost packet holds up all later messages of its connection, also
-//! the small ones. As in `server::peer`, a server resets a connection to another member after four
-//! seconds without progress, and drops its messages until it has a new one. The proxy's
-//! connections have no such limit.
+//! Bytes keep their order, so a lost packet holds up all later messages of its connection, even the
+//! small ones. As in `server::peer`, a server resets a connection to another member after four
+//! seconds without progress, and drops its messages until it has a new one. The proxy's connections
+//! have no such limit.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -20,11 +20,11 @@ use crate::{
     trace::trace,
 };
 
-/// Maximum size of a burst: the packets that leave together. The connections of a thin link take
-/// turns with their bursts.
+/// Maximum size of a burst: the packets that leave together. The connections of a low-bandwidth
+/// link take turns with their bursts.
 const BURST_BYTES_MAX: u64 = 16 << 10;
 
-/// The first retransmission timeout of Linux. It doubles with each further loss.
+/// Linux's initial retransmission timeout, which doubles with each further loss.
 const RETRANSMIT_AFTER_US: u64 = 200 * MS;
 
 /// A connection between members is reset after this time without progress.
@@ -32,7 +32,7 @@ const SILENCE_US_MAX: u64 = 4 * SECOND;
 
 const HANDSHAKE_BYTES: u64 = 300;
 
-/// Time between two attempts to connect.
+/// Interval between connection attempts.
 const RECONNECT_AFTER_US: u64 = SECOND;
 
 /// Time between two reports that a member is unreachable.
@@ -48,9 +48,9 @@ pub(crate) struct StreamId {
 
 #[derive(Debug, Default)]
 pub(super) struct Tcp {
-    /// The streams that have a fault, or still carry bytes from the time of one.
+    /// The streams that have a fault, or still carry bytes that were sent during a fault.
     streams: BTreeMap<StreamId, Stream>,
-    /// The time until which the thin link from one host to another is occupied.
+    /// The time until which the low-bandwidth link from one host to another is occupied.
     busy_until: BTreeMap<(Host, Host), u64>,
 }
 
@@ -58,7 +58,7 @@ pub(super) struct Tcp {
 struct Stream {
     state: State,
     unsent: VecDeque<Write>,
-    /// The time of the next burst or attempt to connect, if one is scheduled.
+    /// The time of the next burst or connection attempt, if one is scheduled.
     wakes_at: Option<u64>,
     last_arrival: u64,
 }

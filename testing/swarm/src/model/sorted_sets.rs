@@ -124,7 +124,7 @@ impl Call<'_> {
     fn in_order(&mut self, key: &Bytes, is_reversed: bool) -> Result<Scored, NoReply> {
         let mut all: Scored =
             self.scores(key)?.iter().map(|(member, score)| (member.clone(), *score)).collect();
-        // The sort is stable, so members with the same score stay in the order of their bytes.
+        // The sort is stable, so members with the same score stay in byte order.
         all.sort_by(|one, other| one.1.partial_cmp(&other.1).expect("no score is NaN"));
         if is_reversed {
             all.reverse();

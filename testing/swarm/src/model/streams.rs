@@ -24,7 +24,7 @@ struct Group {
 }
 
 impl Call<'_> {
-    /// Has an opinion only on streams that exist.
+    /// Models only streams that already exist.
     pub(super) fn stream_command(&mut self) -> Expected {
         let (name, args) = (self.name, self.args);
         let key = match (name, args) {
@@ -163,8 +163,8 @@ impl Stream {
         if self.entries.remove(&id).is_some() { 1 } else { -1 }
     }
 
-    /// Gives up to `most` pending entries to a consumer, as `CLAIM 0` does. The model knows no
-    /// times of deliveries, so it takes the order and the idle times from the actual reply.
+    /// Gives up to `most` pending entries to a consumer, as `CLAIM 0` does. The model doesn't track
+    /// delivery times, so it takes the order and the idle times from the actual reply.
     fn claim(
         &mut self,
         group: &Bytes,

@@ -26,7 +26,7 @@ pub(super) enum Value {
 }
 
 impl Value {
-    /// Whether the value is a collection that doesn't outlive its last element.
+    /// Whether the value is a collection that is deleted when it becomes empty.
     pub(super) fn is_empty(&self) -> bool {
         match self {
             Value::Hash(hash) => hash.is_empty(),

@@ -1,4 +1,4 @@
-//! Events that concern all connections of a server.
+//! Events that affect all of a server's connections.
 
 use std::task::Wake;
 

@@ -19,11 +19,11 @@ use crate::{
     world::shards::shards_in,
 };
 
-/// A name that always leads to a member, as a service of Kubernetes does. Without it, all addresses
+/// A name that always resolves to a member, like a Kubernetes service. Without it, all addresses
 /// that the proxy knows could be outdated at the end of a run.
 const SERVICE: &str = "service:7001";
 
-/// A name with this prefix leads to the address behind it.
+/// A name with this prefix resolves to the address that follows the prefix.
 const ALIAS: &str = "alias-";
 
 /// Addresses with this prefix drop all packets.
@@ -84,17 +84,17 @@ fn identity(cluster: Option<ClusterId>, node: NodeId, slots: SlotRange) -> Reply
 }
 
 impl World {
-    /// A server's address for clients.
+    /// A server's client address.
     pub fn address_of(&self, server: Server) -> String {
         self.nodes[server].addresses.client.clone()
     }
 
-    /// That many addresses that drop all packets.
+    /// Returns this many addresses that drop all packets.
     pub fn dead_addresses(count: u64) -> impl Iterator<Item = String> {
         (0..count).map(|number| format!("{DEAD}{number}:7001"))
     }
 
-    /// Gives an address a fault, for a time in microseconds.
+    /// Injects a fault at an address, for a duration in microseconds.
     pub fn break_address(&mut self, address: String, fault: AddressFault, duration_us: u64) {
         trace!(self, "{address} has the fault {fault:?} for {duration_us} µs");
         let until = self.now + duration_us;

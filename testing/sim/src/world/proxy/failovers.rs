@@ -14,7 +14,7 @@ use crate::{
     time::{MS, SECOND},
 };
 
-/// Stands for the application of a client that only these checks use.
+/// The application id of a client that only these checks use.
 pub(super) const PROBE: usize = u32::MAX as usize;
 
 /// Time limit for a write while the cluster is healthy, and one address isn't. A failover takes
@@ -22,7 +22,7 @@ pub(super) const PROBE: usize = u32::MAX as usize;
 const SERVES_WITHIN_US: u64 = 8 * SECOND;
 
 impl World {
-    /// The server that new links of the proxy go to.
+    /// The server that the proxy's new links go to.
     pub fn route_of_proxy(&mut self) -> Option<Server> {
         let member = self.proxy().router.server()?.member;
         Some(self.groups[0].servers[&NodeId(member)])
@@ -33,12 +33,12 @@ impl World {
         self.proxy().router.counts().failovers[reason]
     }
 
-    /// Lets a new client write through the proxy until that succeeds. Returns the microseconds that
-    /// this has taken.
+    /// Has a new client write through the proxy until that succeeds. Returns the elapsed
+    /// microseconds.
     ///
     /// # Errors
     ///
-    /// The write takes too long, or the cluster lacks it.
+    /// The write takes too long, or is lost.
     pub fn write_through_proxy(&mut self) -> Result<u64, Violation> {
         let start = self.now;
         loop {
@@ -63,7 +63,7 @@ impl World {
         let took_us = self.now - start;
         let mut found = self.read_probe()?;
         if found == Outcome::NotExecuted {
-            // A retry on another server can succeed before the router has left one that stops.
+            // A retry on another server can succeed before the router has left a stopping server.
             self.run_for(SECOND)?;
             found = self.read_probe()?;
         }
@@ -72,9 +72,9 @@ impl World {
         Ok(took_us)
     }
 
-    /// Takes the server in use away from the proxy, in a random way, while the cluster is healthy.
+    /// Makes the proxy's current server unavailable in a random way, while the cluster is healthy.
     pub(in crate::world) fn check_failovers(&mut self) -> Result<(), Violation> {
-        // The last faults end, and the proxy learns of the last members.
+        // The last faults end, and the proxy learns of the latest members.
         self.run_for(10 * SECOND)?;
         self.write_through_proxy()?;
         let subscribers = self.applications.subscribers();

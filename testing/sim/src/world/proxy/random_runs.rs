@@ -24,7 +24,7 @@ impl World {
         self.draw_frame_bytes(is_calm);
         let mut options = ClerkOptions::new(self.draw_given_servers());
         options.password = self.rng.chance(0.6).then(|| PASSWORD.to_string());
-        // A proxy may have a user of its own although `default` needs no password.
+        // A proxy may have its own user even though `default` needs no password.
         let needs_login = options.password.is_some() && self.rng.chance(0.75);
         trace!(self, "the proxy has the password {:?}; clients need one: {needs_login}", options.password);
         let request_timeout = self.rng.chance(0.75).then_some(Settings::REQUEST_TIMEOUT);

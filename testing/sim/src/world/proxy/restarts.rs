@@ -1,5 +1,5 @@
 //! Restarts of the proxy after SIGTERM, behind a port that stays open. The phases and their time
-//! limits are those of `Proxy::serve`.
+//! limits match `Proxy::serve`.
 
 use std::time::Duration;
 
@@ -43,7 +43,8 @@ pub(crate) enum RestartEvent {
 }
 
 impl Phase {
-    /// Takes the next step of a relay's drain, if there is one. Returns the time of the following.
+    /// Takes the next step of a relay's drain, if there is one. Returns the time of the step after
+    /// that.
     pub(super) fn drain(self, relay: &mut Relay, now: Duration) -> Option<Duration> {
         let Phase::Draining(since) = self else { return None };
         match relay.drain(Duration::from_micros(since), now) {
@@ -56,7 +57,7 @@ impl Phase {
         }
     }
 
-    /// Whether the proxy closes a client, although it may lack replies.
+    /// Whether the proxy disconnects a client even if it's still owed replies.
     pub(super) fn cuts_off(self, relay: &Relay, now: Duration) -> bool {
         match self {
             Phase::Draining(since) => relay.drain(Duration::from_micros(since), now) == Drain::Evict,
@@ -125,7 +126,8 @@ impl World {
         Ok(())
     }
 
-    /// Takes the counts of a router that has ended. Each failure that it reports excuses one job.
+    /// Collects the counters of a router that has exited. Each failure that it reports excuses one
+    /// job.
     pub(super) fn count_requeues(&mut self) {
         let counts = self.proxy().router.counts().clone();
         self.counts.add("requeued jobs", counts.requeued_elements);

@@ -1,8 +1,8 @@
-//! Retrying clients: clients of the proxy that behave like the usual Redis libraries.
+//! Retrying clients: clients of the proxy that behave like typical Redis libraries.
 //!
-//! After a timeout, an error or a lost connection, each closes, connects, greets, and sends its
-//! whole pipeline again. Each write appends the number of its pipeline to the client's list. So the
-//! list shows how often and in which order the attempts were executed.
+//! After a timeout, an error or a lost connection, each reconnects, repeats its handshake and
+//! resends its whole pipeline. Each write appends the number of its pipeline to the client's list.
+//! So the list shows how often and in which order the attempts were executed.
 
 use bytes::BytesMut;
 use pontoon_resp::{Reply, ReplyParser, parse_integer};
@@ -21,11 +21,11 @@ pub(super) const FIRST: usize = 1 << 33;
 /// The behavior of a retrying client.
 #[derive(Debug, Clone, Copy)]
 pub struct Library {
-    /// The time after which the client gives up a reply.
+    /// How long the client waits for a reply.
     pub timeout_us: u64,
     /// Number of writes in a pipeline. They are sent up to a millisecond apart.
     pub pipeline: u64,
-    /// Limit of the pause between two pipelines.
+    /// Maximum pause between two pipelines.
     pub pause_us_max: u64,
     pub greets: bool,
 }
@@ -66,7 +66,7 @@ impl World {
         self.enter(id, Phase::Pausing, 1);
     }
 
-    /// Reads the lists of the retrying clients. Returns the most executions of any one write.
+    /// Reads the lists of the retrying clients. Returns the highest execution count of any write.
     ///
     /// # Errors
     ///
@@ -104,7 +104,7 @@ impl World {
         match (phase, connection) {
             _ if steps_at != self.now => {}
             (Phase::Pausing, _) if self.applications.are_stopped => {}
-            // The connection waits in the backlog of the port.
+            // The connection waits in the listen backlog.
             (Phase::Pausing, None) if self.awaits_next_proxy(FIRST) => self.enter(id, phase, MS),
             (Phase::Pausing, None) => {
                 self.proxy().retrying_connections += 1;

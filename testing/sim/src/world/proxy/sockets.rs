@@ -15,7 +15,7 @@ const READ_BYTES: usize = 16 << 10;
 pub(super) struct Socket {
     /// Bytes that the client has sent, and the proxy hasn't read.
     pub(super) input: BytesMut,
-    /// Whether the client has closed its sending side behind `input`.
+    /// Whether the client has closed its sending side after `input`.
     pub(super) is_shut_down: bool,
     /// Whether the client has stopped reading, and the kernel's buffers are full.
     pub(super) is_stalled: bool,

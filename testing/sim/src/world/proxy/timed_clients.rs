@@ -25,7 +25,7 @@ const PROPERTY: &str = "the proxy serves while a majority is healthy";
 /// The requests of a timed client.
 #[derive(Debug, Clone, Copy)]
 pub struct TimedLoad {
-    /// Limit of the pause between a reply and the next request.
+    /// Maximum pause between a reply and the next request.
     pub pause_us_max: u64,
     pub writes_percent: u64,
     /// The share of requests for the value. The others are for the counter.
@@ -38,20 +38,20 @@ pub(super) struct TimedClient {
     /// `None` once the client has stopped.
     load: Option<TimedLoad>,
     latency_us_max: u64,
-    /// The time within which the client accepts a refusal. `None`: it accepts none.
+    /// The time within which the client accepts a refusal. `None` means that it accepts none.
     refusal_us_max: Option<u64>,
     /// The counter and the value before the unanswered request, which a refusal restores.
     before: (i64, Reply),
     rng: Rng,
     counter: i64,
     value: Reply,
-    /// The time at which the unanswered request was sent, and its right reply.
+    /// The time at which the unanswered request was sent, and its expected reply.
     pending: Option<(u64, Reply)>,
     latencies_us: Vec<u64>,
 }
 
 impl TimedClient {
-    /// Draws a request, and returns it with its right reply.
+    /// Draws a request, and returns it with its expected reply.
     fn draw(&mut self, id: usize, load: TimedLoad) -> (String, Reply) {
         self.before = (self.counter, self.value.clone());
         let writes = self.rng.below(100) < load.writes_percent;
@@ -136,7 +136,8 @@ impl World {
         Ok(())
     }
 
-    /// The median latency of the timed clients since the last call. `None`: they got no reply.
+    /// The median latency of the timed clients since the last call. `None` means that they got no
+    /// reply.
     pub fn take_median_latency_us(&mut self) -> Option<u64> {
         let clients = self.proxy().timed_clients.values_mut();
         let mut all: Vec<u64> = clients.flat_map(|client| mem::take(&mut client.latencies_us)).collect();

@@ -1,6 +1,7 @@
 //! The real multiplexer between relays and server connections, with scaled-down windows.
 //!
-//! A transport is a wire of its own. Its links still have wires, whose bytes take it as streams.
+//! A transport has its own wire. Its links still have wires too, whose bytes travel over it as
+//! streams.
 
 use std::{
     collections::BTreeMap,
@@ -17,7 +18,8 @@ use crate::time::{MS, SECOND};
 
 #[derive(Debug, Default)]
 pub(in crate::world) struct Transports {
-    /// `None`: each link has a connection of its own, so their delays and failures are independent.
+    /// `None` means that each link has a connection of its own, so their delays and failures are
+    /// independent.
     frame_bytes: Option<FrameBytes>,
     open: BTreeMap<ConnectionId, Transport>,
     of_link: BTreeMap<ConnectionId, ConnectionId>,
@@ -27,7 +29,7 @@ pub(in crate::world) struct Transports {
 struct Transport {
     /// Indexed by [`Side`].
     ends: [End; 2],
-    /// The time of the latest bytes at the proxy, which replaces a silent transport.
+    /// When the proxy last received bytes, which it uses to replace a silent transport.
     heard_at: u64,
     /// The time at which relays that aren't reading are asked again.
     polls_at: u64,
@@ -161,7 +163,8 @@ impl World {
         self.flush_transport(id, side);
     }
 
-    /// Handles the bytes that have arrived at one side of a transport. `None`: it has ended.
+    /// Handles the bytes that have arrived at one side of a transport. `None` means that it has
+    /// ended.
     pub(super) fn on_frames(&mut self, id: ConnectionId, side: Side, bytes: Option<Bytes>) {
         let event = if side == Side::Proxy { ProxyEvent::Replies } else { ProxyEvent::Requests };
         if side == Side::Proxy && !self.has_wire(id) {
@@ -232,7 +235,7 @@ impl World {
             && !frames.is_empty()
             && self.has_wire(id)
         {
-            // TCP may cut a frame anywhere.
+            // TCP may split a frame anywhere.
             let cut = if self.rng.chance(0.1) { self.rng.index(frames.len()) } else { 0 };
             for part in [frames.split_to(cut), frames].into_iter().filter(|part| !part.is_empty()) {
                 let at = self.arrival(id, side as usize);

@@ -19,7 +19,7 @@ impl World {
         self.proxy().wires.iter().find(|(_, wire)| wire.owner == owner).map(|(id, _)| *id)
     }
 
-    /// Returns whether somebody accepts the connection.
+    /// Returns whether the connection is accepted.
     pub(super) fn open_wire(&mut self, address: &str, owner: Owner) -> bool {
         let listener = self.listener(address);
         let id = match listener {
@@ -96,7 +96,7 @@ impl World {
         let Some(Proxy { wires, faults, distances_us, .. }) = &mut self.proxy else { return at };
         let Some(wire) = wires.get_mut(&id) else { return at };
         at += distances_us.get(&wire.address).unwrap_or(&0);
-        // TCP sends lost packets again.
+        // TCP retransmits lost packets.
         if let Some((AddressFault::Drops, until)) = faults.get(&wire.address) {
             at = at.max(*until);
         }

@@ -39,7 +39,7 @@ impl World {
         client
     }
 
-    /// Sends a request of a manual client.
+    /// Sends a request from a manual client.
     pub fn send_request_of(&mut self, client: usize, request: &str) {
         self.send_to_proxy(client, &words(request));
     }

@@ -1,7 +1,8 @@
 //! Impatient workers: visitors that wait for the applications' jobs, and close or half-close early.
 //!
-//! Leaving excuses no loss. A job must either reach its worker or go back to its list. The proxy
-//! sees a close at once, because it couldn't save a reply that crosses the close on the network.
+//! Disconnecting doesn't excuse a lost job, which must either reach its worker or go back to its
+//! list. The proxy sees a close at once, because it couldn't save a reply that crosses the close on
+//! the network.
 
 use pontoon_resp::Reply;
 

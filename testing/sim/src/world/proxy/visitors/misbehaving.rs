@@ -1,5 +1,5 @@
 //! Misbehaving visitors. Each draws its own mix: it fails to log in, floods, names other users'
-//! sessions, breaks off within a request, stops reading, and half-closes.
+//! sessions, stops in the middle of a request, stops reading, and half-closes.
 
 use pontoon_proxy::{Relay, RelayId};
 use pontoon_resp::Reply;
@@ -20,7 +20,7 @@ const FLOOD_REQUESTS: u64 = 1_200;
 
 #[derive(Debug)]
 pub(super) struct Misbehaving {
-    /// Whether the client needs a login, and has none.
+    /// Whether the client needs to log in but hasn't.
     is_locked_out: bool,
 }
 
