@@ -110,7 +110,7 @@ fn moved_proves_nothing_if_the_server_is_stopping() {
 }
 
 #[test]
-fn a_server_in_another_shard_only_provides_the_slot_map() {
+fn a_server_in_another_shard_only_provides_the_shard_map() {
     let mut script = given("x:1");
     split(&mut script);
     assert_eq!(script.read(1, "GET bar"), ["x:1 < PONTOON SHARDS"]);

@@ -400,7 +400,7 @@ fn a_shard_without_a_majority_stops_only_its_own_slots() {
 }
 
 #[test]
-fn an_unreadable_slot_map_is_reported() {
+fn an_unreadable_shard_map_is_reported() {
     let mut script = before_split();
     script.has_split = true;
     script.map_error = Some("NOPERM");

@@ -168,7 +168,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn remote_clients_wait_until_the_default_user_is_reset() {
+    fn no_remote_access_until_the_default_user_is_reset() {
         let mut settings = Settings::new(NodeId(1), "unused".into());
         settings.password = Some("sesame".to_string());
         settings.resets_default_user = true;
