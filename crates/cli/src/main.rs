@@ -20,7 +20,10 @@ mod bench;
 
 mod up;
 
-use std::process::ExitCode;
+use std::{
+    io::{self, Write},
+    process::ExitCode,
+};
 
 use args::Command;
 use commands::{
@@ -28,13 +31,14 @@ use commands::{
     serve, settings, split, status, wait,
 };
 use nix::sys::stat::{Mode, umask};
-use process::allocator;
+use process::{allocator, panics};
 
 #[global_allocator]
 static ALLOCATOR: allocator::Allocator = allocator::Allocator;
 
 fn main() -> ExitCode {
     allocator::Allocator::set_up();
+    panics::report_and_abort(|report| drop(io::stderr().write_all(report.as_bytes())));
     let cli = match args::parse() {
         Ok(cli) => cli,
         Err(exit) => return exit,

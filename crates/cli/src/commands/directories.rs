@@ -7,7 +7,6 @@ use std::{
     fs::File,
     io::{self, IsTerminal, Read, Write},
     net::{TcpStream, ToSocketAddrs},
-    panic,
     path::{Path, PathBuf},
     thread,
     time::Duration,
@@ -93,7 +92,6 @@ pub fn verify(args: VerifyArgs) -> Result<(), Failure> {
     let (location, store) = (&args.location, args.location.open()?);
     match Source::at(location, &*store)? {
         Source::Archive => {
-            name_request_on_panic();
             for (findings, text) in
                 pontoon_archive::verify::run(&Archive::open(location, &args.read, GROUP)?, args.max_age.0)?
             {
@@ -184,7 +182,6 @@ pub fn verify_named(file: &File, name: &str) -> Result<Verified, Failure> {
 }
 
 pub fn restore(args: RestoreArgs) -> Result<(), Failure> {
-    name_request_on_panic();
     let location = &args.location;
     let store = location.open()?;
     let from_file = |path: &Path, data: &Path| {
@@ -314,7 +311,6 @@ pub fn recover(args: RecoverArgs) -> Result<(), Failure> {
              servers instead, or add --accept-loss",
         ));
     }
-    name_request_on_panic();
     let mut survivor = StoppedServer::open(&args.old, GROUP).map_err(Failure::new)?;
     for id in args.skip {
         let request = survivor.skip(id).map_err(Failure::new)?;
@@ -344,7 +340,6 @@ pub fn recover(args: RecoverArgs) -> Result<(), Failure> {
 }
 
 pub fn inspect(args: InspectArgs) -> Result<(), Failure> {
-    name_request_on_panic();
     let server = StoppedServer::open(&args.directory, GROUP).map_err(Failure::new)?;
     let (term, index) = server.last();
     output::print_line(format_args!("cluster     {}", server.owner.cluster));
@@ -387,17 +382,6 @@ fn print_findings(findings: &Findings) {
         // An error doesn't matter: stderr may be closed.
         let _ = writeln!(io::stderr(), "found harmless records that belong to no key: {leftover}");
     }
-}
-
-/// Adds the request that is being applied to the report of a panic.
-fn name_request_on_panic() {
-    let report = panic::take_hook();
-    panic::set_hook(Box::new(move |panic| {
-        report(panic);
-        if let Some(place) = pontoon_kv::applying() {
-            Failure::new(place).report();
-        }
-    }));
 }
 
 fn print_next_step(initial_member: &InitialMember, data: &Path) {

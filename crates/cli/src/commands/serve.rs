@@ -1,17 +1,10 @@
 //! `pontoon serve`: runs one server until it's told to stop or fails.
 
-use std::{
-    backtrace::{Backtrace, BacktraceStatus},
-    io, panic, process, thread,
-    time::Duration,
-};
+use std::{io, time::Duration};
 
 use crossbeam_channel::{Receiver, bounded, select, tick};
 use nix::sys::signal::Signal;
-use pontoon_cli_support::terminal::{
-    failure::{FAILED, Failure, TEMPORARY},
-    output,
-};
+use pontoon_cli_support::terminal::failure::{FAILED, Failure, TEMPORARY};
 use pontoon_server::{Server, Settings};
 use tracing::info;
 
@@ -20,8 +13,7 @@ use crate::{
     config::{self, Config},
     process::{
         allocator::Allocator,
-        logging::{self, Log},
-        open_files,
+        logging, open_files, panics,
         service_manager::{NotifyState, Watchdog, notify},
         signals, threads,
     },
@@ -45,7 +37,8 @@ pub fn run(args: ServeArgs) -> Result<(), Failure> {
     let Config { settings, log_level, log_format } = config::load(args.settings, args.config.as_deref())?;
     let signals = signals::listen()?;
     let log = logging::start(&log_level, log_format)?;
-    abort_on_panic(log.clone());
+    let panic_log = log.clone();
+    panics::report_and_abort(move |report| panic_log.finish(report));
     match serve(settings, &signals, args.stop_on_stdin_eof) {
         Ok(()) => {
             log.finish("");
@@ -124,24 +117,6 @@ pub fn stdin_end() -> Result<Receiver<()>, Failure> {
     };
     threads::spawn("pontoon-parent", drain)?;
     Ok(closed)
-}
-
-/// Aborts the process when a thread panics. Otherwise, the server would continue without that
-/// thread, and only seem to work.
-fn abort_on_panic(log: Log) {
-    panic::set_hook(Box::new(move |panic| {
-        let thread = thread::current();
-        let mut report = format!("thread '{}' {panic}\n", thread.name().unwrap_or("unnamed"));
-        let backtrace = Backtrace::capture();
-        if backtrace.status() == BacktraceStatus::Captured {
-            report += &format!("{backtrace}\n");
-        }
-        if let Some(place) = pontoon_kv::applying() {
-            report += &output::error_line(&place);
-        }
-        log.finish(&report);
-        process::abort();
-    }));
 }
 
 /// Caps `--connections-max` at the number of connections that the open-file limit allows.
