@@ -117,7 +117,10 @@ fn a_request_that_stops_all_servers_is_skipped() {
     assert!(message.contains("at EVAL \"poison\" in database 0"), "{log}");
     let request = message.rsplit_once("--skip ").unwrap().1;
 
-    cluster.kill_all();
+    // The third server may stop by itself at any moment.
+    for id in cluster.running() {
+        cluster.terminate(id);
+    }
     let last_entry = |id: &usize| {
         let said = expect(&cluster, &format!("inspect data-{id}"), true, "last term");
         let lines = said.lines().filter(|line| line.starts_with("last "));

@@ -132,6 +132,6 @@ async fn corruption_at_the_end_of_the_log_stops_the_server() {
     cluster.restart(down);
     // Recovery mistakes the corruption for a torn write and removes it. Then the leader refers to
     // an entry that the server has acknowledged and no longer has.
-    assert!(!block_in_place(|| cluster.await_end(down)).success());
+    block_in_place(|| cluster.await_panic(down, "is out of range"));
     clerk.put("meanwhile", "1").await.expect("the other servers continue");
 }

@@ -31,7 +31,7 @@ fn assert_works(stderr: impl Into<Stdio>) {
         assert_eq!(client.call(&["SET", "k", "v"]), Reply::Ok);
     }
     server.signal(Signal::SIGTERM);
-    let status = eventually(|| server.child.try_wait().unwrap()).expect("the server stops");
+    let status = eventually(|| server.try_wait()).expect("the server stops");
     assert_eq!(status.code(), Some(0));
 }
 

@@ -52,6 +52,7 @@ mod shard_operations;
 mod split;
 mod standby;
 mod support;
+mod teardown;
 mod tls;
 mod tool_failover;
 mod up;

@@ -191,6 +191,7 @@ fn an_old_copy_of_a_data_directory_is_refused() {
     let advice = "its data directory is an old copy. Delete the directory, and start the server with --join";
     cluster.await_log(3, advice);
     assert_eq!(cluster.figure(3, "raft_leader"), None, "it takes no part in the cluster");
+    cluster.kill(3);
 }
 
 #[test]
@@ -258,7 +259,7 @@ fn status_names_the_server_that_must_return() {
 
 #[test]
 fn status_shows_all_members_and_marks_a_removed_server() {
-    let cluster = Cluster::start(3, &[]);
+    let mut cluster = Cluster::start(3, &[]);
     await_announcements(&cluster);
     let addresses = cluster.addresses();
     let await_row = |asked: &str, server: &str, word: &str| {
@@ -269,6 +270,7 @@ fn status_shows_all_members_and_marks_a_removed_server() {
     await_row(&addresses[0], &addresses[2], env!("CARGO_PKG_VERSION"));
     remove(&cluster, 3, 1);
     await_row(&addresses.join(","), &addresses[2], "removed");
+    cluster.kill(3);
 }
 
 #[test]

@@ -87,6 +87,7 @@ fn a_majority_without_data_never_bootstraps_a_second_cluster() {
     start(&mut cluster, 3, 3);
     (1..=2).for_each(|id| cluster.await_log(id, "this member has no leader"));
     assert!((1..=2).all(|id| !has_identity(&cluster, id) && !cluster.log(id).contains(BEGINS)));
+    cluster.skip_final_comparison("only one server has a state");
 }
 
 #[test]
@@ -95,6 +96,7 @@ fn the_no_new_cluster_flag_makes_empty_peers_wait() {
     (1..=2).for_each(|id| start(&mut cluster, id, 2));
     (1..=2).for_each(|id| cluster.await_log(id, "restore a backup"));
     assert!((1..=2).all(|id| !has_identity(&cluster, id) && !is_ready(&cluster, id)));
+    cluster.skip_final_comparison("no server has a state");
 }
 
 #[test]
@@ -133,6 +135,7 @@ fn additional_peers_join_and_outlive_all_initial_members() {
     (1..=3).for_each(|id| start(&mut cluster, id, 5));
     (1..=3).for_each(|id| cluster.await_log(id, WAITS));
     assert!((1..=3).all(|id| !has_identity(&cluster, id)));
+    cluster.skip_final_comparison("the cluster has lost its quorum");
 }
 
 #[test]
@@ -143,6 +146,7 @@ fn a_stale_name_never_makes_a_peer_join_another_cluster() {
     cluster.await_log(2, &format!("advertises 127.0.0.1:{}", cluster.peer_port(1)));
     assert!(!has_identity(&cluster, 2));
     cluster.await_voters(1, &[1]);
+    cluster.skip_final_comparison("only one server has a state");
 }
 
 #[test]
@@ -173,6 +177,7 @@ fn peers_with_different_secrets_do_not_form_a_cluster() {
     start(&mut cluster, 2, 2);
     cluster.wait_until("the reason is reported", || cluster.logs().contains("set the same secret"));
     assert!(!has_identity(&cluster, 1) && !has_identity(&cluster, 2));
+    cluster.skip_final_comparison("no server has a state");
 }
 
 #[test]

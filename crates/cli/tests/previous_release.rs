@@ -12,7 +12,9 @@ use pontoon_swarm::{Generator, Shape, Target, Words, seeds};
 
 use crate::{
     archive::{Archive, ENDS, PATIENT},
-    support::{Cluster, Connection, Ended, SingleServer, bulk, proxy::Proxy, text},
+    support::{
+        Cluster, Connection, Ended, SingleServer, binary_with_changed_error, bulk, proxy::Proxy, text,
+    },
 };
 
 const NEW: &str = env!("CARGO_BIN_EXE_pontoon");
@@ -220,21 +222,12 @@ fn a_new_cluster_with_an_old_member_keeps_the_old_level() {
 #[ignore = "testing/upgrade runs it with the previous release"]
 #[should_panic(expected = "states differ")]
 fn a_changed_write_result_is_caught() {
-    const TEXT: &[u8] = b"Operation against a key holding the wrong kind";
-    let mut binary = fs::read(NEW).unwrap();
-    for at in 0..binary.len() {
-        if binary[at..].starts_with(TEXT) {
-            binary[at].make_ascii_lowercase();
-        }
-    }
     let directory = tempfile::tempdir().unwrap();
-    let changed = directory.path().join("pontoon");
-    fs::write(&changed, binary).unwrap();
-    fs::set_permissions(&changed, fs::metadata(NEW).unwrap().permissions()).unwrap();
+    let changed = binary_with_changed_error(directory.path());
 
     let old = &old();
     let mut deployment = Deployment::start([old, old, old]);
     // No more commands than the real upgrade runs while the versions are mixed.
-    deployment.install(1, changed.to_str().unwrap());
+    deployment.install(1, &changed);
     (0..6).for_each(|_| deployment.swarm());
 }

@@ -190,6 +190,7 @@ fn each_client_has_its_own_permissions_on_each_server() {
     {
         assert_eq!(admin.ask(&format!("ACL SETUSER {rules}")), Reply::Ok);
     }
+    cluster.password = Some("root");
     let login = ["--tls-ca-cert-file", &certificate, "--user", "proxy", "--password-file", &password];
     let proxy = Proxy::start(&cluster, &login);
 

@@ -17,7 +17,7 @@ fn stop_amid_pipeline(proxy: &mut Process, mut client: Connection, port: u16) ->
     client.send("INCR n\r\n".repeat(WRITES).as_bytes()).unwrap();
     proxy.signal(Signal::SIGTERM);
     assert_eq!(std::iter::from_fn(|| client.receive()).count(), WRITES);
-    assert!(proxy.child.wait().unwrap().success());
+    assert!(proxy.wait().success());
     Connection::open(port).expect("the port stays open")
 }
 

@@ -36,5 +36,5 @@ fn the_service_manager_is_told_whether_the_server_is_working() {
     let last = std::iter::repeat_with(receive).find(|message| message != "WATCHDOG=1");
     assert_eq!(last.as_deref(), Some("STOPPING=1"));
     assert_eq!(receive(), "EXTEND_TIMEOUT_USEC=61000000", "the time to drain comes on top");
-    assert!(server.child.wait().unwrap().success());
+    assert!(server.wait().success());
 }

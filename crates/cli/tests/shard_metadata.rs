@@ -173,6 +173,7 @@ fn the_first_password_on_any_server_applies_to_all_shards() {
     let mut cluster = start(&[8192]);
     let file = cluster.path("password");
     std::fs::write(&file, "sesame").unwrap();
+    cluster.password = Some("sesame");
     cluster.kill(2);
     cluster.spawn(2, &["--password-file", name(&file)]);
     wait_until("shard 0 has the password", || {

@@ -246,7 +246,7 @@ fn a_split_is_withdrawn_if_a_new_server_rejects_logins() {
     await_phase(&cluster, 1, "none");
     cluster.restart(2);
     await_child(&cluster, &[2]);
-    assert!(eventually(|| split.child.try_wait().unwrap()).expect("the command ends").success());
+    assert!(eventually(|| split.try_wait()).expect("the command ends").success());
 }
 
 #[test]

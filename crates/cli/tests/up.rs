@@ -4,8 +4,8 @@ use std::{
     fs::{self, File},
     io::{BufRead, BufReader},
     net::{TcpListener, TcpStream},
-    path::Path,
-    process::{Child, Stdio},
+    path::{Path, PathBuf},
+    process::Stdio,
     sync::mpsc::{self, Receiver},
     thread,
     time::{Duration, Instant},
@@ -18,14 +18,19 @@ use nix::{
 use pontoon_resp::{Identity, Reply};
 use pontoon_watchdog::Watchdog;
 
-use crate::support::{Cluster, Connection, Process, free_ports, pontoon, run, wait_until};
+use crate::support::{
+    Cluster, Connection, Process, assert_no_panic, digests, files, free_ports, pontoon, run, wait_until,
+};
 
 /// Time limit for each condition.
 const TIMEOUT: Duration = Duration::from_secs(60);
 
-/// A running `pontoon up`. Dropping it stops the cluster.
+/// A running `pontoon up`. Dropping it stops the cluster, and checks it like a [`Cluster`].
 struct Up {
-    process: Child,
+    process: Process,
+    dir: PathBuf,
+    /// The first server's client port.
+    port: u16,
     lines: Receiver<String>,
     /// The servers' process ids, as `up` printed them.
     pids: Vec<i32>,
@@ -54,21 +59,21 @@ impl Up {
 
     fn spawn_with(dir: &Path, port: u16, flags: &[&str]) -> Up {
         let log = File::create(dir.with_extension("err")).unwrap();
-        let mut process = pontoon(&["up", "--port", &port.to_string(), "--dir"])
-            .arg(dir)
-            .args(flags)
-            // No cluster would start if the servers inherited any of these.
-            .env("PONTOON_NO_NEW_CLUSTER", "true")
-            .env("PONTOON_ADVERTISE", "0.0.0.0:1")
-            .env("PONTOON_ADVERTISE_CLIENT", "0.0.0.0:1")
-            .stdout(Stdio::piped())
-            .stderr(log)
-            .spawn()
-            .unwrap();
-        let stdout = BufReader::new(process.stdout.take().unwrap());
+        let mut process = Process::spawn(
+            pontoon(&["up", "--port", &port.to_string(), "--dir"])
+                .arg(dir)
+                .args(flags)
+                // No cluster would start if the servers inherited any of these.
+                .env("PONTOON_NO_NEW_CLUSTER", "true")
+                .env("PONTOON_ADVERTISE", "0.0.0.0:1")
+                .env("PONTOON_ADVERTISE_CLIENT", "0.0.0.0:1")
+                .stdout(Stdio::piped())
+                .stderr(log),
+        );
+        let stdout = BufReader::new(process.take_stdout());
         let (sender, lines) = mpsc::channel();
         thread::spawn(move || stdout.lines().map_while(Result::ok).try_for_each(|line| sender.send(line)));
-        Up { process, lines, pids: Vec::new(), _watchdog: Watchdog::start() }
+        Up { process, dir: dir.to_path_buf(), port, lines, pids: Vec::new(), _watchdog: Watchdog::start() }
     }
 
     /// Waits for a line that starts with `start`.
@@ -78,25 +83,34 @@ impl Up {
             let left = deadline.saturating_duration_since(Instant::now());
             match self.lines.recv_timeout(left) {
                 Ok(line) if line.starts_with(start) => return line,
-                Ok(_) => {}
+                Ok(line) => assert_no_death(&line),
                 Err(error) => panic!("no line starts with {start:?}: {error}"),
             }
         }
-    }
-
-    fn signal(&self, signal: Signal) {
-        kill(Pid::from_raw(self.process.id() as i32), signal).unwrap();
     }
 }
 
 impl Drop for Up {
     fn drop(&mut self) {
-        // The process hasn't been waited for, so its id isn't reused.
-        if let Ok(None) = self.process.try_wait() {
-            self.signal(Signal::SIGTERM);
-            let _ = self.process.wait();
+        if thread::panicking() {
+            return;
         }
+        let logs = files(&self.dir, ".log");
+        if !self.process.is_reaped() {
+            let ports: Vec<u16> = (self.port..).take(logs.len()).collect();
+            digests::compare(&ports, None).unwrap();
+            self.process.signal(Signal::SIGTERM);
+            assert!(self.process.wait().success());
+        }
+        logs.iter().for_each(|log| assert_no_panic(&fs::read_to_string(log).unwrap()));
+        self.lines.iter().for_each(|line| assert_no_death(&line));
     }
+}
+
+/// Checks a line that the test didn't expect. `up` restarts a dead server, so nothing else would
+/// reveal its death.
+fn assert_no_death(line: &str) {
+    assert!(!line.contains(" died ("), "unexpectedly, {line}");
 }
 
 /// Runs a client command. Returns its exit code and output.
@@ -151,8 +165,8 @@ fn a_cluster_survives_a_kill_and_a_restart() {
     up.expect("server 1 died (killed by SIGKILL)");
     up.expect("server 1 is back");
 
-    up.signal(Signal::SIGTERM);
-    assert_eq!(up.process.wait().unwrap().code(), Some(0));
+    up.process.signal(Signal::SIGTERM);
+    assert_eq!(up.process.wait().code(), Some(0));
     up.expect("stopped");
     assert_eq!(client(port, &["status"]).0, 1, "no server runs");
 
@@ -161,11 +175,20 @@ fn a_cluster_survives_a_kill_and_a_restart() {
 }
 
 #[test]
+#[should_panic(expected = "unexpectedly, server 2 died (killed by SIGABRT)")]
+fn a_crash_fails_the_test_although_up_restarts_the_server() {
+    let dir = tempfile::tempdir().unwrap();
+    let up = Up::start(&dir.path().join("cluster"), first_port());
+    kill(Pid::from_raw(up.pids[1]), Signal::SIGABRT).unwrap();
+}
+
+#[test]
 fn servers_stop_when_up_is_killed() {
     let dir = tempfile::tempdir().unwrap();
     let port = first_port();
-    let up = Up::start(&dir.path().join("cluster"), port);
-    up.signal(Signal::SIGKILL);
+    let mut up = Up::start(&dir.path().join("cluster"), port);
+    up.process.signal(Signal::SIGKILL);
+    up.process.wait();
     let is_down = |port: u16| TcpStream::connect(("127.0.0.1", port)).is_err();
     wait_until("the end of the servers", || (port..port + 3).all(is_down));
 }
@@ -201,8 +224,8 @@ fn a_server_that_does_not_stop_is_killed() {
     let mut up = Up::start(&dir.path().join("cluster"), first_port());
     let hanging = Pid::from_raw(up.pids[0]);
     kill(hanging, Signal::SIGSTOP).unwrap();
-    up.signal(Signal::SIGINT);
-    wait_until("the end of `up`", || up.process.try_wait().unwrap().is_some());
+    up.process.signal(Signal::SIGINT);
+    wait_until("the end of `up`", || up.process.try_wait().is_some());
     assert!(kill(hanging, None).is_err(), "the server is still there");
 }
 
@@ -219,6 +242,7 @@ fn a_cluster_grows_by_shards_and_their_servers_restart() {
     client(&["put", "a", "kept"]).expect(0, &[]);
     let pid = line.split("pid ").nth(1).and_then(|text| text.split(' ').next()).unwrap();
     kill(Pid::from_raw(pid.parse().unwrap()), Signal::SIGKILL).unwrap();
+    up.expect("server 3 died (killed by SIGKILL)");
     up.expect("server 3 is back");
     drop(up);
 
@@ -261,7 +285,7 @@ fn a_refused_first_split_leaves_the_cluster_as_it_was() {
     let start = |flags: &[&str]| Up::spawn_with(&dir, port, &[&["--size", "1"], flags].concat());
     start(&[]).expect("ready: server 1");
     let mut up = start(&["--shards", "2"]);
-    wait_until("`up` has ended", || up.process.try_wait().unwrap().is_some());
+    wait_until("`up` has ended", || up.process.try_wait().is_some());
     assert!(fs::read_to_string(dir.with_extension("err")).unwrap().contains("--accept-reordering"));
     start(&[]).expect("ready: server 1");
     start(&["--shards", "2", "--accept-reordering"]).expect("ready: 2 shards");
@@ -276,8 +300,8 @@ fn different_pins_are_refused_after_a_split() {
         start(pins).expect("ready: 2 shards");
     }
     let mut up = start("1:5");
-    wait_until("`up` has ended", || up.process.try_wait().unwrap().is_some());
-    assert_eq!(up.process.wait().unwrap().code(), Some(1));
+    wait_until("`up` has ended", || up.process.try_wait().is_some());
+    assert_eq!(up.process.wait().code(), Some(1));
     let errors = fs::read_to_string(dir.with_extension("err")).unwrap();
     assert!(errors.contains("'1:9000,2:0'") && errors.contains("--pin"), "{errors}");
 }
@@ -305,7 +329,7 @@ fn a_temporary_cluster_exits_when_its_stdin_closes() {
     // Two clusters that start at the same time get different ports.
     for mut up in [Process::spawn(&mut command), Process::spawn(&mut command)] {
         // Nothing is printed after this line, so stdout ends here.
-        let cluster: serde_json::Value = serde_json::from_reader(up.child.stdout.take().unwrap()).unwrap();
+        let cluster: serde_json::Value = serde_json::from_reader(up.take_stdout()).unwrap();
         let servers = cluster["servers"].as_array().unwrap();
         let pid = |server: &serde_json::Value| Pid::from_raw(server["pid"].as_i64().unwrap() as i32);
         let leader = servers.iter().find(|server| server["leads"] == true).unwrap();
@@ -316,8 +340,7 @@ fn a_temporary_cluster_exits_when_its_stdin_closes() {
         assert_eq!(client.ask("INCR visits"), Reply::Integer(2));
 
         up.signal(Signal::SIGHUP);
-        drop(up.child.stdin.take());
-        assert!(up.child.wait().unwrap().success());
+        assert!(up.wait().success());
         assert!(servers.iter().all(|server| kill(pid(server), None).is_err()), "a server is left");
         assert!(!Path::new(cluster["dir"].as_str().unwrap()).exists());
     }

@@ -188,6 +188,7 @@ fn a_password_for_a_running_cluster_reaches_all_servers() {
     let file = cluster.path("password");
     fs::write(&file, "sesame\n").unwrap();
     let flags = ["--password-file", file.to_str().unwrap()];
+    cluster.password = Some("sesame");
     cluster.terminate(1);
     cluster.set_flags(&flags);
     cluster.restart(1);
@@ -216,6 +217,7 @@ fn a_restarted_server_can_replace_a_lost_password() {
     assert_eq!(root.call(&["ACL", "SETUSER", "default", "off", "-@admin"]), Reply::Ok);
     let file = cluster.path("password");
     fs::write(&file, "sesame").unwrap();
+    cluster.password = Some("sesame");
     cluster.terminate(1);
     cluster.set_flags(&["--password-file", file.to_str().unwrap(), "--reset-default-user"]);
     cluster.restart(1);

@@ -90,6 +90,7 @@ fn a_member_with_a_closed_peer_port_is_cut_off() {
     assert_eq!(http_get(cluster.admin_port(1), "/clusterz").0, 503);
     let fault = "pontoon_member_fault{member=\"1\",fault=\"cut-off\"} 1";
     cluster.wait_until("a metric names the fault", || leader_metrics(&cluster).contains(fault));
+    cluster.kill(1);
 }
 
 #[test]

@@ -110,7 +110,7 @@ fn an_archiver_exits_if_only_another_cluster_answers() {
     cluster.delete_data(1);
     archive.run("restore", &["--data", cluster.data(1).to_str().unwrap()]).expect(0, &[]);
     cluster.spawn(1, &[]);
-    let status = eventually(|| archiver.child.try_wait().unwrap());
+    let status = eventually(|| archiver.try_wait());
     assert_eq!(status.and_then(|status| status.code()), Some(1), "{}", archive.log());
     assert!(archive.log().contains("cannot read the log"));
     let lag = || metric(&cluster, 1, "pontoon_archive_lag_seconds");

@@ -34,7 +34,7 @@ fn a_mistake_is_found_and_undone() {
     }
     archive.await_writes(&cluster);
     archiver.signal(Signal::SIGTERM);
-    assert!(archiver.child.wait().unwrap().success());
+    assert!(archiver.wait().success());
 
     let found = archive.run("history", &["--command", "flushdb,flushall"]).stdout;
     let [when, "entry", entry, "db", "0", "FLUSHALL"] = found.split_whitespace().collect::<Vec<_>>()[..]

@@ -56,7 +56,7 @@ impl Importer {
     }
 
     fn end(mut self) -> Ended {
-        let status = eventually(|| self.process.child.try_wait().unwrap());
+        let status = eventually(|| self.process.try_wait());
         let code = status.and_then(|status| status.code()).unwrap_or(-1);
         Ended { code, stdout: self.text(), stderr: String::new() }
     }

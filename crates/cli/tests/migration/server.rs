@@ -50,7 +50,7 @@ impl Program {
                 .stdout(Stdio::null()),
         );
         let mut server = Server { process, port, directory };
-        let has_loaded = eventually(|| match server.process.child.try_wait().unwrap() {
+        let has_loaded = eventually(|| match server.process.try_wait() {
             Some(_) => Some(false),
             None => (Connection::open(port).ok()?.try_call(&["PING"])? == Reply::Status("PONG".into()))
                 .then_some(true),

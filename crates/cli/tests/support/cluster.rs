@@ -5,6 +5,7 @@ use std::{
     fs::{self, File},
     path::{Path, PathBuf},
     process::{Command, ExitStatus, Stdio},
+    thread,
     time::{Duration, Instant},
 };
 
@@ -19,9 +20,16 @@ use pontoon_resp::Reply;
 use pontoon_watchdog::Watchdog;
 use tempfile::TempDir;
 
-use super::{Connection, Ended, Process, eventually, free_port, pontoon, run};
+use super::{
+    Connection, Ended, Process, assert_no_panic,
+    digests::{self, Digest},
+    eventually, free_port, pontoon, run,
+};
 
-/// A cluster of server processes. Dropping it kills them.
+/// A cluster of server processes.
+///
+/// Dropping it kills them, and fails the test if a server has crashed or exited unexpectedly, or if
+/// the running replicas of a shard have different states.
 pub struct Cluster {
     /// The processes are killed before their directory is deleted.
     servers: Vec<Server>,
@@ -29,6 +37,9 @@ pub struct Cluster {
     /// The command-line words that precede `serve`.
     program: Vec<String>,
     extra: Vec<String>,
+    /// The default user's password, which is needed to compare the states.
+    pub password: Option<&'static str>,
+    compares_states: bool,
     pub watchdog: Watchdog,
 }
 
@@ -73,7 +84,13 @@ impl Cluster {
         let (directory, watchdog) = (tempfile::tempdir().unwrap(), Watchdog::start());
         fs::write(directory.path().join("secret"), "0123456789abcdef").unwrap();
         let program = vec![env!("CARGO_BIN_EXE_pontoon").to_string()];
-        Cluster { directory, servers, program, extra, watchdog }
+        Cluster { directory, servers, program, extra, password: None, compares_states: true, watchdog }
+    }
+
+    /// Skips the comparison of states at the end of the test.
+    pub fn skip_final_comparison(&mut self, reason: &str) {
+        assert!(!reason.is_empty(), "say why the replicas can't be compared");
+        self.compares_states = false;
     }
 
     /// Changes the command that runs `pontoon` for servers that are started later.
@@ -182,13 +199,13 @@ impl Cluster {
         let mut process = self.servers[id - 1].process.take().expect("the server runs");
         let started = Instant::now();
         process.signal(Signal::SIGTERM);
-        (process.child.wait().unwrap(), started.elapsed())
+        (process.wait(), started.elapsed())
     }
 
     /// Returns the exit status of a server that has stopped by itself.
     pub fn try_end(&mut self, id: usize) -> Option<ExitStatus> {
         let process = &mut self.servers[id - 1].process;
-        let status = process.as_mut().expect("the server runs").child.try_wait().unwrap()?;
+        let status = process.as_mut().expect("the server runs").try_wait()?;
         *process = None;
         Some(status)
     }
@@ -197,6 +214,14 @@ impl Cluster {
     pub fn await_end(&mut self, id: usize) -> ExitStatus {
         eventually(|| self.try_end(id))
             .unwrap_or_else(|| panic!("server {id} doesn't stop\n{}", self.log(id)))
+    }
+
+    /// Waits until a server has aborted with this panic message, and deletes its log so that the
+    /// panic doesn't fail the test.
+    pub fn await_panic(&mut self, id: usize, message: &str) {
+        self.await_log(id, message);
+        self.servers[id - 1].process.take().expect("the server runs").await_abort();
+        fs::remove_file(self.path(&format!("server-{id}.log"))).unwrap();
     }
 
     pub fn port(&self, id: usize) -> u16 {
@@ -343,21 +368,11 @@ impl Cluster {
         eventually(applied).unwrap_or_else(|| panic!("server {id} doesn't catch up\n{}", self.logs()));
     }
 
-    /// Waits until all running servers have applied the same entries, and compares their states.
-    /// Returns their digest.
-    pub fn assert_states_equal(&self) -> Reply {
-        let digests = || {
-            let digest = |id| Connection::open(self.port(id)).ok()?.try_call(&["DEBUG", "DIGEST"]);
-            self.running().into_iter().map(digest).collect::<Option<Vec<Reply>>>()
-        };
-        let index = |digest: &Reply| format!("{digest:?}").split(':').next().map(str::to_string);
-        let equal_index =
-            || digests().filter(|digests| digests.iter().all(|digest| index(digest) == index(&digests[0])));
-        let digests =
-            eventually(equal_index).unwrap_or_else(|| panic!("the servers don't catch up\n{}", self.logs()));
-        assert!(digests.iter().all(|digest| *digest == digests[0]), "states differ: {digests:?}");
-        assert!(matches!(digests[0], Reply::Status(_) | Reply::Bytes(_)), "no digest: {digests:?}");
-        digests[0].clone()
+    /// Waits until the running replicas of each shard have applied the same entries, and compares
+    /// their states. Returns one digest per shard.
+    pub fn assert_states_equal(&self) -> Vec<Digest> {
+        let ports: Vec<u16> = self.running().into_iter().map(|id| self.port(id)).collect();
+        digests::compare(&ports, self.password).unwrap_or_else(|error| panic!("{error}\n{}", self.logs()))
     }
 
     pub fn log(&self, id: usize) -> String {
@@ -366,6 +381,25 @@ impl Cluster {
 
     pub fn logs(&self) -> String {
         self.ids().iter().map(|id| format!("--- server {id}\n{}", self.log(*id))).collect()
+    }
+}
+
+impl Drop for Cluster {
+    #[expect(clippy::print_stdout, reason = "explains a failed test")]
+    fn drop(&mut self) {
+        if thread::panicking() {
+            // The logs are about to be deleted.
+            return println!("{}", self.logs());
+        }
+        assert_no_panic(&self.logs());
+        for id in self.running() {
+            assert_eq!(self.try_end(id), None, "server {id} exited unexpectedly:\n{}", self.log(id));
+            self.resume(id);
+        }
+        if self.compares_states && self.running().len() > 1 {
+            self.watchdog.reset();
+            self.assert_states_equal();
+        }
     }
 }
 
@@ -403,7 +437,6 @@ impl SingleServer {
 
     /// Waits until the server has stopped by itself.
     pub fn stop(mut self) {
-        drop(self.process.child.stdin.take());
-        assert!(self.process.child.wait().unwrap().success());
+        assert!(self.process.wait().success());
     }
 }

@@ -4,6 +4,7 @@
 
 mod cluster;
 mod connection;
+pub mod digests;
 mod process;
 pub mod proxy;
 mod shards;
@@ -27,7 +28,7 @@ use socket2::{Domain, Socket, Type};
 pub use self::{
     cluster::{Cluster, SingleServer},
     connection::{Connection, array, bulk, http_get, text},
-    process::{Ended, Process, pontoon, run},
+    process::{Ended, Process, assert_no_panic, binary_with_changed_error, pontoon, run},
 };
 
 /// Polls until there's a result, for a minute at most: test machines may be slow.

@@ -35,8 +35,7 @@ impl Proxy {
                 .stdin(Stdio::piped())
                 .stdout(Stdio::piped()),
         );
-        let line =
-            BufReader::new(process.child.stdout.take().unwrap()).lines().next().expect("it starts").unwrap();
+        let line = BufReader::new(process.take_stdout()).lines().next().expect("it starts").unwrap();
         Proxy { process, address: line.rsplit(' ').next().unwrap().to_string() }
     }
 
@@ -50,6 +49,6 @@ impl Proxy {
 
     /// Stops the proxy as SIGTERM does.
     pub fn stop(&mut self) -> ExitStatus {
-        self.process.child.wait().unwrap()
+        self.process.wait()
     }
 }
