@@ -37,6 +37,7 @@ use std::{
     fs::File,
     path::{Path, PathBuf},
     sync::{Arc, atomic::AtomicU64},
+    time::Duration,
 };
 
 use bytes::Bytes;
@@ -61,7 +62,7 @@ pub use self::{
 };
 use crate::{DiskWatch, disk, read_in_parallel};
 
-/// Memory and file limits for a [`StateStore`].
+/// Memory limits, file limits and timing for a [`StateStore`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct StateOptions {
     /// The size at which a memtable is flushed. Writes stall when unflushed data reaches twice this
@@ -74,6 +75,8 @@ pub struct StateOptions {
     pub table_bytes: u64,
     /// Capacity of each generation's cache of open table files.
     pub open_files_max: usize,
+    /// Interval between garbage checks while the store is idle.
+    pub garbage_interval: Duration,
 }
 
 impl Default for StateOptions {
@@ -89,7 +92,13 @@ impl StateOptions {
         // Unflushed records must fit into the space that a server keeps free on its disk.
         let memtable_bytes = (bytes / 4).min(256 << 20);
         let cache_bytes = bytes - 2 * memtable_bytes;
-        StateOptions { memtable_bytes, cache_bytes, table_bytes: 32 << 20, open_files_max: 256 }
+        StateOptions {
+            memtable_bytes,
+            cache_bytes,
+            table_bytes: 32 << 20,
+            open_files_max: 256,
+            garbage_interval: Duration::from_secs(10),
+        }
     }
 }
 
@@ -133,6 +142,7 @@ struct Shared {
 struct Resources {
     memtable_bytes: u64,
     table_bytes: u64,
+    garbage_interval: Duration,
     /// Maximum size of the cached records that are also in the tree.
     records_bytes: u64,
     cache: Arc<Cache>,
@@ -146,6 +156,7 @@ impl Resources {
         Resources {
             memtable_bytes: options.memtable_bytes,
             table_bytes: options.table_bytes,
+            garbage_interval: options.garbage_interval,
             records_bytes: options.cache_bytes / 4 * 3,
             cache: Arc::new(Cache::with_capacity_bytes(options.cache_bytes / 4)),
             open_files_max: options.open_files_max,

@@ -52,6 +52,7 @@ fn run(seed: u64, progress: Sender<usize>) {
         memtable_bytes: table_bytes * rng.within((2, 8)),
         cache_bytes: 1 << 20,
         open_files_max: 64,
+        ..StateOptions::default()
     };
     // The first seeds stay small, because choosing a compaction among thousands of tables is slow.
     let initial_bytes = table_bytes * rng.within((60, 70 + 2 * seed.min(40)));

@@ -1,11 +1,12 @@
 //! After a split, a shard automatically reclaims the disk space of the other half.
 
 use pontoon_kv::{Applied, Command, Machine, verify};
+use pontoon_storage::StateOptions;
 
 use crate::common::{
     Directory, Rng, await_none,
     machine::{Session, apply, split_in_half},
-    state::open_with_tiny_tables,
+    state::{impatient, open_with},
 };
 
 /// Head records are sorted by slot, but the chunks of long values aren't.
@@ -14,7 +15,8 @@ fn a_split_frees_the_space_of_the_other_half() {
     const STORED_BYTES: usize = 2_000_000;
     for value_bytes in [1_000, 10_000] {
         let (directory, mut rng) = (Directory::in_memory(), Rng::new(1));
-        let mut machine = Machine::open(open_with_tiny_tables(directory.path()), Applied::default()).unwrap();
+        let store = open_with(directory.path(), StateOptions { table_bytes: 4 << 10, ..impatient() });
+        let mut machine = Machine::open(store, Applied::default()).unwrap();
         let mut session = Session::open(&mut machine);
         for number in 1..=STORED_BYTES / value_bytes {
             session.execute(&mut machine, vec![Command::set(format!("key{number}"), rng.bytes(value_bytes))]);

@@ -8,7 +8,10 @@ use pontoon_storage::{AFTER_CORRUPTION, state::Notice};
 
 use crate::common::{
     Directory, Model, Rng, await_none, contents, files, flip,
-    state::{await_space, open, open_with_notices, open_with_tiny_tables, small, write_durably},
+    state::{
+        await_space, impatient, open, open_with, open_with_notices, open_with_tiny_tables, small,
+        write_durably,
+    },
 };
 
 const BLOB_BYTES: u64 = 4096;
@@ -41,7 +44,7 @@ fn compactions_never_copy_blobs() {
 fn dead_blobs_are_reclaimed_once_no_view_needs_them() {
     for stub in [None, Some(Bytes::from("free"))] {
         let (directory, mut model, mut rng) = (Directory::in_memory(), Model::new(), Rng::new(1));
-        let mut store = open(directory.path());
+        let mut store = open_with(directory.path(), impatient());
         write_durably(&mut store, &mut model, blobs(&mut rng, 0..640));
         // The later rounds copy a copy.
         for live in [160, 40, 0] {
@@ -69,7 +72,7 @@ fn dead_blobs_are_reclaimed_once_no_view_needs_them() {
 #[test]
 fn dead_blobs_are_reclaimed_among_many_compressible_ones() {
     let (directory, mut model) = (Directory::in_memory(), Model::new());
-    let mut store = open(directory.path());
+    let mut store = open_with(directory.path(), impatient());
     let mut batch = blobs(&mut Rng::new(1), 0..100);
     batch.extend((100..500).map(|number| (key(number), Some(vec![0; BLOB_BYTES as usize].into()))));
     write_durably(&mut store, &mut model, batch);
@@ -85,7 +88,7 @@ fn dead_blobs_are_reclaimed_among_many_compressible_ones() {
 fn dead_blobs_are_reclaimed_in_any_pattern() {
     for lens in [&[3900, 1100][..], &[1100, 3900], &[1900, 1900, 1100], &[1900, 1100, 1900]] {
         let (directory, mut model, mut rng) = (Directory::in_memory(), Model::new(), Rng::new(1));
-        let mut store = open(directory.path());
+        let mut store = open_with(directory.path(), impatient());
         let records = || (0..600).map(key).zip(lens.iter().copied().cycle());
         let batch = records().map(|(key, len)| (key, Some(rng.bytes(len).into())));
         write_durably(&mut store, &mut model, batch.collect());
@@ -101,7 +104,7 @@ fn dead_blobs_are_reclaimed_in_any_pattern() {
 fn dead_blobs_are_reclaimed_at_any_spacing() {
     for (period, kept) in (4..=8).flat_map(|period| (0..period).map(move |kept| (period, kept))) {
         let (directory, mut model) = (Directory::in_memory(), Model::new());
-        let mut store = open(directory.path());
+        let mut store = open_with(directory.path(), impatient());
         write_durably(&mut store, &mut model, blobs(&mut Rng::new(1), 0..32 * period));
         let before = store.disk_bytes();
         let removed = (0..32 * period).filter(|number| number % period != kept);
@@ -115,7 +118,7 @@ fn dead_blobs_are_reclaimed_at_any_spacing() {
 #[test]
 fn dead_blobs_are_weighed_by_their_compressed_size() {
     let (directory, mut model, mut rng) = (Directory::in_memory(), Model::new(), Rng::new(1));
-    let mut store = open(directory.path());
+    let mut store = open_with(directory.path(), impatient());
     let mut value = |number| if number % 2 == 0 { rng.bytes(1030) } else { vec![0; BLOB_BYTES as usize] };
     write_durably(
         &mut store,
@@ -147,7 +150,7 @@ fn corruption_found_in_the_background_is_reported_with_advice() {
 #[test]
 fn small_blob_tables_are_merged() {
     let (directory, mut model, mut rng) = (Directory::in_memory(), Model::new(), Rng::new(1));
-    let mut store = open(directory.path());
+    let mut store = open_with(directory.path(), impatient());
     for number in 0..40 {
         write_durably(&mut store, &mut model, blobs(&mut rng, number..number + 1));
     }
@@ -159,7 +162,7 @@ fn small_blob_tables_are_merged() {
 #[test]
 fn records_and_blobs_are_compressed_and_can_be_prefetched() {
     let (directory, mut model, mut rng) = (Directory::in_memory(), Model::new(), Rng::new(1));
-    let mut store = open(directory.path());
+    let mut store = open_with(directory.path(), impatient());
     let record =
         |number| (key(number), Some(rng.bytes(if number < 400 { 500 } else { 2000 }).repeat(2).into()));
     write_durably(&mut store, &mut model, (0..500).map(record).collect());

@@ -1,6 +1,8 @@
 //! Random commands on the real store, with flushes, restarts and snapshots. Each run draws its own
 //! commands and sizes: see the `swarm` crate.
 
+use std::time::Duration;
+
 use pontoon_kv::{Applied, Machine, Reader, state_hash, verify};
 use pontoon_storage::{StateOptions, StateStore};
 use pontoon_swarm::{Run, Shape, Target, seeds};
@@ -20,6 +22,7 @@ fn run(seed: u64) {
         cache_bytes: *rng.pick(&[4 << 10, 64 << 10, 8 << 20]),
         table_bytes: *rng.pick(&[32 << 10, 32 << 20]),
         open_files_max: 16,
+        garbage_interval: Duration::from_millis(*rng.pick(&[20, 10_000])),
     };
     let open = || {
         let store = open_with(directory.path(), options);

@@ -27,7 +27,7 @@ mod tables;
 mod throttle;
 mod watermarks;
 
-use std::{fs, path::PathBuf, sync::Arc};
+use std::{fs, path::PathBuf, sync::Arc, time::Duration};
 
 use lsm_tree::{AbstractTree, AnyTree, SeqNo, SequenceNumberCounter};
 use parking_lot::Mutex;
@@ -81,6 +81,7 @@ pub(super) struct Generation {
     group: GroupId,
     memtable_bytes: u64,
     table_bytes: u64,
+    pub(super) garbage_interval: Duration,
     tree: AnyTree,
     blobs: Blobs,
     pub(super) records: Records,
@@ -128,6 +129,7 @@ impl Generation {
             group,
             memtable_bytes: resources.memtable_bytes,
             table_bytes: resources.table_bytes,
+            garbage_interval: resources.garbage_interval,
             watermarks: Watermarks::new(applied, seqno, blobs.tree.next_table_id()),
             tree,
             blobs,

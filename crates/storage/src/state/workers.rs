@@ -15,8 +15,6 @@ use crate::{AFTER_CORRUPTION, panic_message};
 /// Interval for dropping old versions of the tree, while there are any.
 const OLD_VERSIONS_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Interval between garbage checks while the tree is idle.
-const GARBAGE_INTERVAL: Duration = Duration::from_secs(10);
 /// The pause after a garbage check, as a multiple of that check's duration.
 const GARBAGE_PAUSE_FACTOR: u32 = 30;
 /// Maximum pause, unless the check itself took longer. On a busy machine, even a cheap check is
@@ -91,7 +89,8 @@ fn flush(generation: &Generation) -> lsm_tree::Result<()> {
 
 fn compact(generation: &Generation) -> lsm_tree::Result<()> {
     loop {
-        let timeout = if generation.has_old_versions() { OLD_VERSIONS_INTERVAL } else { GARBAGE_INTERVAL };
+        let idle = generation.garbage_interval;
+        let timeout = if generation.has_old_versions() { OLD_VERSIONS_INTERVAL.min(idle) } else { idle };
         generation.signals.wait(Some(timeout), |pending| {
             (pending.stop || std::mem::take(&mut pending.compact)).then_some(())
         });
@@ -112,7 +111,7 @@ fn compact(generation: &Generation) -> lsm_tree::Result<()> {
 
 /// Looks for garbage after each turn of the compaction thread, and when the disk is full.
 fn remove_garbage(generation: &Generation) -> lsm_tree::Result<()> {
-    let mut next_tree_look = Instant::now() + GARBAGE_INTERVAL;
+    let mut next_tree_look = Instant::now() + generation.garbage_interval;
     let mut next_blob_look = Instant::now();
     // The durable index at the last complete blob collection. Only a flush creates more garbage.
     let mut cleaned: Option<Index> = None;

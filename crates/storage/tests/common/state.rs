@@ -1,6 +1,6 @@
 //! Helpers for state store tests.
 
-use std::{iter, path::Path, sync::mpsc::Receiver};
+use std::{iter, path::Path, sync::mpsc::Receiver, time::Duration};
 
 use bytes::Bytes;
 use pontoon_kv::{Index, Store, WriteBatch};
@@ -14,7 +14,13 @@ pub fn small() -> StateOptions {
         cache_bytes: 64 << 10,
         table_bytes: 32 << 20,
         open_files_max: 16,
+        ..StateOptions::default()
     }
+}
+
+/// Like [`small`], for tests that wait for an idle store to collect its garbage.
+pub fn impatient() -> StateOptions {
+    StateOptions { garbage_interval: Duration::from_millis(300), ..small() }
 }
 
 pub fn open(directory: &Path) -> StateStore {
