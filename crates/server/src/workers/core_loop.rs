@@ -412,6 +412,6 @@ impl Core {
             }
             tracing::info!(role, term = now.term.0, leader, last, commit = now.commit.0, "role changed");
         }
-        debug_assert!(now.role != Role::Leader || now.leader.is_some(), "a leader knows that it leads");
+        assert!(now.role != Role::Leader || now.leader.is_some(), "a leader knows that it leads");
     }
 }

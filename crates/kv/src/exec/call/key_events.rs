@@ -1,7 +1,7 @@
 //! Keyspace notifications: the messages in which a command announces the keys that it changed.
 
 use super::{Call, OpenKey};
-use crate::{exec::spec::BY_FUNCTION, store::layout::database_of};
+use crate::store::layout::database_of;
 
 impl Call<'_, '_> {
     /// Tells subscribers that the command has changed a key.
@@ -19,7 +19,13 @@ impl Call<'_, '_> {
     /// Name of the command's own event.
     pub(super) fn event(&self) -> &'static str {
         let event = self.spec().effect.event();
-        debug_assert!(event != BY_FUNCTION, "the spec of {} must name an event", self.spec().name);
+        // Only tests enable this feature. A misnamed event is no reason to stop every replica.
+        #[cfg(feature = "fuzz")]
+        assert!(
+            event != crate::exec::spec::BY_FUNCTION,
+            "the spec of {} must name an event",
+            self.spec().name
+        );
         event
     }
 
