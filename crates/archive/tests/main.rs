@@ -2,4 +2,5 @@
 //! are in `crates/cli/tests/archive`.
 
 mod catalog;
+mod mutations;
 mod segments;

@@ -18,3 +18,8 @@ mod client_tls;
 mod client_tracking;
 mod client_turns;
 mod client_unauthenticated;
+mod peer_handshakes;
+mod peer_messages;
+mod peer_snapshot_cuts;
+mod peer_snapshots;
+mod peer_support;

@@ -9,6 +9,7 @@ mod log_corruption;
 mod log_forgery;
 mod long_strings;
 mod lost_slots;
+mod mutations;
 mod new_cluster;
 mod state;
 mod state_blobs;

@@ -1,14 +1,13 @@
 //! The fuzz targets of this crate, with random mutations of valid input.
 
-mod common;
-
 use std::fs;
 
-use common::{Directory, forged::forged_batch, log::*};
 use pontoon_fuzz_support::Target;
 use pontoon_kv::Entry;
 use pontoon_replica::Persist;
 use pontoon_storage::log::fuzz;
+
+use crate::common::{Directory, forged::forged_batch, log::*};
 
 /// A log file after a crash, without most of the zeros at its end. `value` is the data of an entry.
 fn log_file(value: Vec<u8>) -> Vec<u8> {

@@ -7,3 +7,4 @@ mod error_codes;
 mod files;
 mod layers;
 mod modules;
+mod targets;
