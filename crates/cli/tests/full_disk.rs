@@ -9,7 +9,7 @@ use nix::sys::statvfs::statvfs;
 use pontoon_resp::Reply;
 use pontoon_watchdog::tools;
 
-use crate::support::{Cluster, Connection, bulk, eventually, noise, tables, wait_until};
+use crate::support::{Cluster, Connection, FULL_SIZE_LOG, bulk, eventually, noise, tables, wait_until};
 
 const MIB: u64 = 1 << 20;
 /// Enough free space for a server to work normally.
@@ -119,7 +119,7 @@ fn cluster_on_small_disks(count: usize) -> Option<Cluster> {
         run_test_in_namespace();
         return None;
     }
-    let mut cluster = Cluster::stopped(count, count, &[]);
+    let mut cluster = Cluster::stopped(count, count, &[FULL_SIZE_LOG]);
     for id in cluster.ids() {
         fs::create_dir(cluster.data(id)).unwrap();
         assert!(mount(&cluster, id, &format!("size={PLENTY}")));

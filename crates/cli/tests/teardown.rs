@@ -59,9 +59,10 @@ fn an_aborted_proxy_fails_the_test() {
 #[test]
 #[should_panic(expected = "states differ")]
 fn diverged_replicas_fail_the_test() {
+    let directory = tempfile::tempdir().unwrap();
     let mut cluster = Cluster::stopped(2, 2, &[]);
     cluster.restart(1);
-    cluster.set_program(&binary_with_changed_error(cluster.directory.path()));
+    cluster.set_program(&binary_with_changed_error(directory.path()));
     cluster.restart(2);
     let script =
         "redis.call('SET', 'key', 1) return redis.call('SET', 'key', redis.pcall('LLEN', 'key').err)";

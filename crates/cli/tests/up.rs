@@ -19,7 +19,8 @@ use pontoon_resp::{Identity, Reply};
 use pontoon_watchdog::Watchdog;
 
 use crate::support::{
-    Cluster, Connection, Process, assert_no_panic, digests, files, free_ports, pontoon, run, wait_until,
+    Cluster, Connection, Process, assert_no_panic, data_directory, digests, files, free_ports, pontoon, run,
+    wait_until,
 };
 
 /// Time limit for each condition.
@@ -144,7 +145,7 @@ fn take(port: u16) -> TcpListener {
 
 #[test]
 fn a_cluster_survives_a_kill_and_a_restart() {
-    let dir = tempfile::tempdir().unwrap();
+    let dir = data_directory();
     let (dir, port) = (dir.path().join("cluster"), first_port());
 
     let mut up = Up::start(&dir, port);
@@ -177,14 +178,14 @@ fn a_cluster_survives_a_kill_and_a_restart() {
 #[test]
 #[should_panic(expected = "unexpectedly, server 2 died (killed by SIGABRT)")]
 fn a_crash_fails_the_test_although_up_restarts_the_server() {
-    let dir = tempfile::tempdir().unwrap();
+    let dir = data_directory();
     let up = Up::start(&dir.path().join("cluster"), first_port());
     kill(Pid::from_raw(up.pids[1]), Signal::SIGABRT).unwrap();
 }
 
 #[test]
 fn servers_stop_when_up_is_killed() {
-    let dir = tempfile::tempdir().unwrap();
+    let dir = data_directory();
     let port = first_port();
     let mut up = Up::start(&dir.path().join("cluster"), port);
     up.process.signal(Signal::SIGKILL);
@@ -195,7 +196,7 @@ fn servers_stop_when_up_is_killed() {
 
 #[test]
 fn a_server_restarts_once_its_port_is_free() {
-    let dir = tempfile::tempdir().unwrap();
+    let dir = data_directory();
     let port = first_port();
     let mut up = Up::start(&dir.path().join("cluster"), port);
     kill(Pid::from_raw(up.pids[1]), Signal::SIGKILL).unwrap();
@@ -209,7 +210,7 @@ fn a_server_restarts_once_its_port_is_free() {
 
 #[test]
 fn a_server_that_lost_its_data_directory_rejoins() {
-    let dir = tempfile::tempdir().unwrap();
+    let dir = data_directory();
     let (dir, port) = (dir.path().join("cluster"), first_port());
     drop(Up::start(&dir, port));
     fs::remove_dir_all(dir.join("server-3")).unwrap();
@@ -220,7 +221,7 @@ fn a_server_that_lost_its_data_directory_rejoins() {
 
 #[test]
 fn a_server_that_does_not_stop_is_killed() {
-    let dir = tempfile::tempdir().unwrap();
+    let dir = data_directory();
     let mut up = Up::start(&dir.path().join("cluster"), first_port());
     let hanging = Pid::from_raw(up.pids[0]);
     kill(hanging, Signal::SIGSTOP).unwrap();
@@ -231,7 +232,7 @@ fn a_server_that_does_not_stop_is_killed() {
 
 #[test]
 fn a_cluster_grows_by_shards_and_their_servers_restart() {
-    let directory = tempfile::tempdir().unwrap();
+    let directory = data_directory();
     let (dir, port) = (directory.path().join("data"), free_ports(7) + 1);
     let servers = format!("127.0.0.1:{port}");
     let client = |args: &[&str]| run(&[args, &["--servers", &servers, "--timeout", "1m"]].concat());
@@ -256,7 +257,7 @@ fn a_cluster_grows_by_shards_and_their_servers_restart() {
 
 #[test]
 fn servers_in_new_shards_use_their_numbers_as_ids() {
-    let directory = tempfile::tempdir().unwrap();
+    let directory = data_directory();
     let (dir, port) = (directory.path().join("data"), free_ports(7) + 1);
     let mut up = Up::spawn_with(&dir, port, &["--size", "2", "--shards", "3"]);
     up.expect("ready: 3 shards");
@@ -268,7 +269,7 @@ fn servers_in_new_shards_use_their_numbers_as_ids() {
 
 #[test]
 fn a_server_that_has_joined_is_shown_with_its_id() {
-    let directory = tempfile::tempdir().unwrap();
+    let directory = data_directory();
     let (dir, port) = (directory.path().join("data"), first_port());
     let up = Up::start(&dir, port);
     wait_until("the cluster is healthy", || client(port, &["status"]).0 == 0);
@@ -280,7 +281,7 @@ fn a_server_that_has_joined_is_shown_with_its_id() {
 
 #[test]
 fn a_refused_first_split_leaves_the_cluster_as_it_was() {
-    let directory = tempfile::tempdir().unwrap();
+    let directory = data_directory();
     let (dir, port) = (directory.path().join("data"), free_ports(3) + 1);
     let start = |flags: &[&str]| Up::spawn_with(&dir, port, &[&["--size", "1"], flags].concat());
     start(&[]).expect("ready: server 1");
@@ -293,7 +294,7 @@ fn a_refused_first_split_leaves_the_cluster_as_it_was() {
 
 #[test]
 fn different_pins_are_refused_after_a_split() {
-    let directory = tempfile::tempdir().unwrap();
+    let directory = data_directory();
     let (dir, port) = (directory.path().join("data"), free_ports(3) + 1);
     let start = |pins: &str| Up::spawn_with(&dir, port, &["--size", "1", "--shards", "2", "--pin", pins]);
     for pins in ["1:9000,2:0", "1:9000"] {

@@ -18,7 +18,7 @@ use pontoon_kv::Limits;
 use pontoon_resp::Reply;
 use pontoon_swarm::Words;
 
-use crate::support::{Cluster, Connection};
+use crate::support::{Cluster, Connection, FULL_SIZE_LOG};
 
 const MIB: usize = 1 << 20;
 /// Timeout for servers and clients. The heaviest requests compute for several seconds.
@@ -35,8 +35,10 @@ fn start(limits: &Limits) -> Cluster {
     let steps = format!("--write-steps-max={}", limits.write_steps_max);
     let memory = format!("--write-memory-max={}", limits.write_memory_max);
     let timeout = format!("--request-timeout={}s", REQUEST_TIMEOUT.as_secs());
-    let cluster =
-        Cluster::start(1, &["--memory-bytes=256MiB", "--store-bytes=128MiB", &timeout, &steps, &memory]);
+    let cluster = Cluster::start(
+        1,
+        &["--memory-bytes=256MiB", "--store-bytes=128MiB", FULL_SIZE_LOG, &timeout, &steps, &memory],
+    );
     assert_eq!(cluster.connect(1).call(&["DEL", "k"]), Reply::Integer(0));
     cluster
 }

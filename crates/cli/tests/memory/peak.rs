@@ -6,7 +6,7 @@ use pontoon_kv::Limits;
 use pontoon_resp::Reply;
 
 use super::{MIB, call, check_peak, memory_mib, peak_mib, pipeline, replay, start, take_turn, words};
-use crate::support::{Cluster, wait_until};
+use crate::support::{Cluster, FULL_SIZE_LOG, wait_until};
 
 /// Number and size of the values in a reply of 20 MiB, to a command of about 200 bytes.
 const VALUES: usize = 20;
@@ -21,7 +21,7 @@ const MEMORY_MIB_MAX: u64 = 250;
 #[test]
 fn catching_up_with_large_replies_takes_bounded_memory() {
     let _turn = take_turn();
-    let mut cluster = Cluster::start(3, &[]);
+    let mut cluster = Cluster::start(3, &[FULL_SIZE_LOG]);
     let leader = cluster.await_leader();
     let follower = leader % 3 + 1;
     let mut client = cluster.connect(leader);

@@ -21,10 +21,13 @@ use pontoon_watchdog::Watchdog;
 use tempfile::TempDir;
 
 use super::{
-    Connection, Ended, Process, assert_no_panic,
+    Connection, Ended, Process, assert_no_panic, data_directory,
     digests::{self, Digest},
     eventually, free_port, pontoon, run,
 };
+
+/// Restores the default log size, for tests that depend on a long log.
+pub const FULL_SIZE_LOG: &str = "--snapshot-log-bytes=128MiB";
 
 /// A cluster of server processes.
 ///
@@ -81,7 +84,7 @@ impl Cluster {
         };
         let servers = (1..=total).map(server).collect();
         let extra = extra.iter().map(|flag| flag.to_string()).collect();
-        let (directory, watchdog) = (tempfile::tempdir().unwrap(), Watchdog::start());
+        let (directory, watchdog) = (data_directory(), Watchdog::start());
         fs::write(directory.path().join("secret"), "0123456789abcdef").unwrap();
         let program = vec![env!("CARGO_BIN_EXE_pontoon").to_string()];
         Cluster { directory, servers, program, extra, password: None, compares_states: true, watchdog }
@@ -160,6 +163,8 @@ impl Cluster {
                 .args(&self.extra)
                 // Flush timing must not depend on how much memory this machine has.
                 .env("PONTOON_STORE_BYTES", "192MiB")
+                // With the default, each start would fill 32 MiB of log files with zeros.
+                .env("PONTOON_SNAPSHOT_LOG_BYTES", "16MiB")
                 .stdin(Stdio::piped())
                 .stdout(Stdio::null())
                 .stderr(log),

@@ -11,22 +11,25 @@ mod shards;
 pub mod tokens;
 
 use std::{
-    fs,
+    env, fs,
     net::SocketAddr,
     path::{Path, PathBuf},
     sync::atomic::{AtomicBool, AtomicU16, Ordering},
     time::{Duration, Instant},
 };
 
+use nix::sys::statvfs::statvfs;
+use pontoon_swarm::short_or_long;
 use rand_xoshiro::{
     Xoshiro256StarStar,
     rand_core::{Rng, SeedableRng},
 };
 use rcgen::{CertifiedKey, generate_simple_self_signed};
 use socket2::{Domain, Socket, Type};
+use tempfile::TempDir;
 
 pub use self::{
-    cluster::{Cluster, SingleServer},
+    cluster::{Cluster, FULL_SIZE_LOG, SingleServer},
     connection::{Connection, array, bulk, http_get, text},
     process::{Ended, Process, assert_no_panic, binary_with_changed_error, pontoon, run},
 };
@@ -58,6 +61,16 @@ impl Drop for SetOnDrop<'_> {
     fn drop(&mut self) {
         self.0.store(true, Ordering::SeqCst);
     }
+}
+
+/// Creates a directory for servers' data. A killed process loses nothing from the page cache, so a
+/// real disk would only make the tests wait. Their long forms use one anyway.
+pub fn data_directory() -> TempDir {
+    const MEMORY: &str = "/dev/shm";
+    let has_room =
+        statvfs(MEMORY).is_ok_and(|memory| memory.blocks_available() * memory.fragment_size() > 6 << 30);
+    let is_in_memory = short_or_long(has_room, false) && env::var_os("TMPDIR").is_none();
+    if is_in_memory { tempfile::tempdir_in(MEMORY) } else { tempfile::tempdir() }.unwrap()
 }
 
 /// Writes a self-signed certificate for `host`, and its key. Returns the paths of both files.
