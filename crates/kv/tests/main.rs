@@ -43,3 +43,6 @@ mod transcripts;
 mod turns;
 mod values;
 mod work;
+
+#[global_allocator]
+static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;

@@ -8,3 +8,6 @@ mod retrying_clients;
 mod scripts;
 mod seeds;
 mod zones;
+
+#[global_allocator]
+static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;

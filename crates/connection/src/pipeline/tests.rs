@@ -55,13 +55,15 @@ fn unread_replies_are_bounded_in_bytes() {
 #[test]
 fn large_values_limit_the_reads_in_flight() {
     let mut pipeline = Pipeline::default();
+    let mut output = BytesMut::new();
     let mut answer_all = |bytes: usize| {
         let numbers = reads_that_have_room(&mut pipeline);
         let value = bytes::Bytes::from(vec![0; bytes]);
         for &number in &numbers {
             pipeline.answer(number, Answer::Reply(Reply::Bytes(value.clone())), wording);
+            pipeline.encode(&mut output);
+            output.clear();
         }
-        pipeline.encode(&mut BytesMut::new());
         numbers.len()
     };
     assert_eq!(answer_all(100), 32, "before the first value");

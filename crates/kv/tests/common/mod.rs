@@ -94,6 +94,12 @@ impl Group {
 
     /// Applies one entry.
     pub fn apply(&mut self, proposals: &[Proposal]) -> Vec<Outcome> {
+        let outcomes = self.apply_unverified(proposals);
+        pontoon_kv::verify(self.machine.store()).unwrap();
+        outcomes
+    }
+
+    fn apply_unverified(&mut self, proposals: &[Proposal]) -> Vec<Outcome> {
         let entry = self.entry(proposals);
         // A prefetch must not panic, wherever it stops.
         for prefetch in self.machine.prefetches(std::slice::from_ref(&entry)) {
@@ -102,7 +108,6 @@ impl Group {
             }
         }
         let outcomes = self.machine.apply(&[entry]).unwrap();
-        pontoon_kv::verify(self.machine.store()).unwrap();
         outcomes.into_iter().map(|(_, outcome)| outcome).collect()
     }
 
@@ -152,9 +157,11 @@ impl Group {
 
     /// The reply of a command that is executed in a fresh session.
     pub fn execute(&mut self, command: Command) -> Reply {
-        let session = self.open();
+        // Verifying a large state is slow, so it happens only after the command's own entry.
+        let opened = self.apply_unverified(&[opening(SessionKind::Client(Default::default()))]);
+        let [Outcome::Opened(session)] = opened[..] else { panic!("no session: {opened:?}") };
         let Outcome::Reply(reply) = self.once(session, 1, 1, command) else { panic!("not executed") };
-        self.apply_one(close(session));
+        self.apply_unverified(&[close(session)]);
         reply
     }
 

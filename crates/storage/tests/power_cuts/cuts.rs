@@ -3,7 +3,7 @@
 use std::{
     collections::HashSet,
     fmt,
-    hash::{DefaultHasher, Hash, Hasher},
+    hash::{Hash, Hasher},
     panic::{AssertUnwindSafe, catch_unwind},
     path::Path,
 };
@@ -78,7 +78,7 @@ impl Cuts {
     }
 
     fn is_new(&mut self, image: &Image, expected: &Expected) -> bool {
-        let mut hasher = DefaultHasher::new();
+        let mut hasher = xxhash_rust::xxh3::Xxh3Default::new();
         (image, expected).hash(&mut hasher);
         self.seen.insert(hasher.finish())
     }
