@@ -37,11 +37,12 @@ impl Account {
         Ok(())
     }
 
-    /// Charges the rest of a script's total cost.
+    /// Charges the rest of a script's total cost. The total can also fall, because `collectgarbage`
+    /// has a fixed price, and takes back any cost that was reported during the collection.
     pub(super) fn charge(&mut self, call: &mut Call, cost: u64) -> Result<(), Failure> {
-        let steps = cost / COST_PER_STEP - self.lua_steps;
-        self.lua_steps += steps;
-        call.spend(steps)
+        let charged = std::mem::replace(&mut self.lua_steps, cost / COST_PER_STEP);
+        call.refund(charged.saturating_sub(self.lua_steps));
+        call.spend(self.lua_steps.saturating_sub(charged))
     }
 }
 

@@ -145,6 +145,13 @@ impl Call<'_, '_> {
         self.check_budget()
     }
 
+    /// Returns steps that the command has [spent](Call::spend) to a write's budget.
+    pub(crate) fn refund(&mut self, steps: u64) {
+        if let State::Log(state) = &mut self.state {
+            state.usage.steps -= steps;
+        }
+    }
+
     /// Periodically tells the reader that the command is still making progress.
     #[inline]
     pub(super) fn report_progress(&mut self, steps: u64) -> Result<(), Failure> {
