@@ -29,6 +29,8 @@ mod prefetch;
 mod proposer;
 mod quotas;
 mod reaper;
+mod replay;
+mod replay_coverage;
 mod replies;
 mod requeues;
 mod search_commands;

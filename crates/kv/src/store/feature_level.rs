@@ -18,6 +18,8 @@
 //!   must behave exactly as before.
 //! - Write a new version of a record only from the new level on. Keep the code that reads the old
 //!   version.
+//!
+//! `tests/replay.rs` fails if a released level's replies, step counts or state change.
 
 use std::fmt;
 
