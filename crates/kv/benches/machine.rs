@@ -87,7 +87,7 @@ fn of_client(server_seq: u64, seq: u64) -> Proposal {
 
 /// Applies the requests 1, 2, 3... The measurement begins with their third entry.
 fn measure(bencher: Bencher, request: impl Fn(u64) -> Proposal, is_expected: impl Fn(&Outcome) -> bool) {
-    let mut machine = Machine::open(MemStore::new(), Applied::default()).unwrap();
+    let mut machine = Machine::open(MemStore::new(), Applied::at_newest_level()).unwrap();
     let call = CallId { node: NodeId(1), nonce: 1 };
     let open = |kind| Proposal::Open { call, kind, random: 0 };
     machine

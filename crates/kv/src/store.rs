@@ -22,7 +22,7 @@ use self::{
     vector::{VisitVector, read_vector},
 };
 use crate::{
-    ClusterTime, Corruption, Database, FeatureLevel, Index, Limit, LongString, Lookups, NodeId, Term,
+    ClusterTime, Corruption, Database, FeatureLevel, Index, Levels, Limit, LongString, Lookups, NodeId, Term,
     UnknownLevel,
     mutants::{Mutant, planted},
 };
@@ -84,6 +84,12 @@ impl Applied {
     /// The record of an empty state without members, at a given feature level.
     pub fn at_level(level: FeatureLevel) -> Applied {
         Applied { level, ..Applied::default() }
+    }
+
+    /// The record of an empty state without members, at the newest feature level. Tests start from
+    /// this unless they need an older level.
+    pub fn at_newest_level() -> Applied {
+        Applied::at_level(Levels::KNOWN.highest)
     }
 
     /// The initial state of a newly bootstrapped cluster. It counts as entry 1, which no log

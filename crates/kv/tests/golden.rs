@@ -21,7 +21,7 @@ fn fields(lines: &[&str]) -> String {
 
 /// A group with two entries: one opens both kinds of sessions, and the other uses them.
 fn group() -> Group {
-    let mut group = Group::new();
+    let mut group = Group::at_level(FeatureLevel::FIRST);
     group.apply(&[opening(SessionKind::Client(Default::default())), opening(SessionKind::Server)]);
     let (client, server) = (SessionId(1 << 16), SessionId(1 << 16 | 1));
     let writes = [
@@ -71,7 +71,7 @@ fn the_log_entry_encoding_is_frozen() {
 
 #[test]
 fn the_eviction_encoding_is_frozen() {
-    let mut group = Group::new();
+    let mut group = Group::at_level(FeatureLevel::FIRST);
     group.execute(set("k", "v"));
     set_quota(&mut group, 0, 1, EvictionPolicy::AllKeys);
     let expected = fields(&[
@@ -153,7 +153,7 @@ fn the_encoding_of_a_user_and_its_script_is_frozen() {
         "05 808004 01 01 01 68 80 02 0178 0130 04616e6e61 00",
     ]);
     assert_eq!(hex(Proposals::encode(&[change.clone(), plain(SessionId(1 << 16), 1, script)])), expected);
-    let mut group = Group::new();
+    let mut group = Group::at_level(FeatureLevel::FIRST);
     assert_eq!(group.apply_one(change), Outcome::Done);
     let records: Vec<_> = group.pairs(6).iter().map(|(key, record)| (hex(key), hex(record))).collect();
     // Version, creating entry; three rules: on, resetchannels, -@all.
@@ -207,7 +207,8 @@ fn the_store_record_encoding_is_frozen() {
 
 #[test]
 fn the_setting_encoding_is_frozen() {
-    let group = Group::with(Limits { sessions_max: 9, ..Limits::default() });
+    let mut group = Group::at_level(FeatureLevel::FIRST);
+    group.set_limits(Limits { sessions_max: 9, ..Limits::default() });
     let key = [&b"\x06\x03"[..], b"sessions-max"].concat();
     // Version, length, text.
     assert_eq!(
@@ -238,12 +239,13 @@ fn the_defaults_of_missing_settings_are_frozen() {
             ["bytes-max", "eviction"].map(|name| (bytes(format!("db{database}-{name}")), bytes("0"))),
         );
     }
-    assert_eq!(Group::new().machine.limits().settings(), settings);
+    assert_eq!(Group::at_level(FeatureLevel::FIRST).machine.limits().settings(), settings);
 }
 
 #[test]
 fn the_orphan_record_encoding_is_frozen() {
-    let mut group = Group::with(Limits { chunks_freed_max: 1, ..Limits::default() });
+    let mut group = Group::at_level(FeatureLevel::FIRST);
+    group.set_limits(Limits { chunks_freed_max: 1, ..Limits::default() });
     let session = group.open();
     group.once(session, 1, 1, set("big", vec![b'x'; 3 * 4096]));
     group.once(session, 2, 1, del(&["big"]));
@@ -256,7 +258,7 @@ fn the_orphan_record_encoding_is_frozen() {
 /// Replicas must divide collections into the same pages, whichever version they run.
 #[test]
 fn the_collection_page_encoding_is_frozen() {
-    let (mut random, mut group, mut hashes) = (Rng::new(1), Group::new(), Vec::new());
+    let (mut random, mut group, mut hashes) = (Rng::new(1), Group::at_level(FeatureLevel::FIRST), Vec::new());
     let growing = "HSET h @ @;SADD s @;LPUSH l @;RPUSH l @;LINSERT l BEFORE 0 @;ZADD z # @;XADD x * f @";
     let copying = "SUNIONSTORE s2 s;SORT l ALPHA STORE l2;ZRANGESTORE z2 z 0 #";
     let shrinking =
@@ -282,7 +284,7 @@ fn the_collection_page_encoding_is_frozen() {
 
 #[test]
 fn the_snapshot_encoding_is_frozen() {
-    let mut group = Group::new();
+    let mut group = Group::at_level(FeatureLevel::FIRST);
     group.apply(&[]);
     let mut writer = SnapshotWriter::new(group.machine.view(), GroupId(1)).unwrap();
     let blocks: Vec<_> = std::iter::from_fn(|| writer.next_block().unwrap()).map(hex).collect();

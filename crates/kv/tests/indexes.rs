@@ -5,9 +5,8 @@ mod scan;
 
 use ::bytes::Bytes;
 use pontoon_kv::{
-    ClusterId, ClusterMode, Command, Database, DiskSpace, Entry, EvictionPolicy, Evictor, FeatureLevel,
-    IndexSummary, Limits, Outcome, Proposals, Proposer, Quota, Reply, Slot, Sweep, find_corruption, indexes,
-    verify,
+    ClusterId, ClusterMode, Command, Database, DiskSpace, Entry, EvictionPolicy, Evictor, IndexSummary,
+    Limits, Outcome, Proposals, Proposer, Quota, Reply, Slot, Sweep, find_corruption, indexes, verify,
 };
 use pontoon_resp::cluster::SlotRange;
 
@@ -20,7 +19,7 @@ const CREATE: &str =
 
 /// A group whose background work takes one small step per entry.
 fn slow_group() -> Group {
-    let mut group = Group::at_level(FeatureLevel::SEARCH);
+    let mut group = Group::new();
     group.set_limits(Limits { chunks_freed_max: 1, ..group.limits });
     group
 }

@@ -75,7 +75,7 @@ fn one_refused_setting_rejects_the_whole_change() {
     ] {
         let settings = vec![(bytes("sessions-max"), bytes("7")), (bytes(name), bytes(text))];
         assert_eq!(group.apply_one(admin(settings)), refused(Refusal::Setting), "{name} {text:?}");
-        assert_eq!((group.machine.limits(), group.pairs(SYSTEM).len()), (&Limits::default(), 0));
+        assert_eq!((group.machine.limits(), group.pairs(SYSTEM).len()), (&group.limits, 0));
     }
 }
 

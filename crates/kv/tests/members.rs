@@ -31,7 +31,7 @@ impl Cluster {
         self.change(Change::Join {
             directory,
             addresses,
-            levels: Levels::default(),
+            levels: Levels::KNOWN,
             purpose: MemberPurpose::Voter,
         })
     }
@@ -42,12 +42,7 @@ impl Cluster {
 
     fn announce(&mut self, node: u64, directory: u128) -> Outcome {
         let (node, directory) = (NodeId(node), DirectoryId(directory));
-        self.change(Change::Announce {
-            node,
-            directory,
-            addresses: at("new:8001"),
-            levels: Levels::default(),
-        })
+        self.change(Change::Announce { node, directory, addresses: at("new:8001"), levels: Levels::KNOWN })
     }
 
     fn set_voters(&mut self, voters: &[u64]) {
@@ -170,7 +165,7 @@ fn a_cluster_has_at_most_32_members() {
 fn a_standby_does_not_allow_removing_the_last_voter() {
     let mut cluster = Cluster::new();
     let (directory, purpose) = (DirectoryId(7), MemberPurpose::Standby);
-    cluster.change(Change::Join { directory, addresses: at("far:8001"), levels: Levels::default(), purpose });
+    cluster.change(Change::Join { directory, addresses: at("far:8001"), levels: Levels::KNOWN, purpose });
     assert!(cluster.0.members().is_standby(NodeId(4)));
     assert_eq!(cluster.0.members().own_shard(Index(0)).servers, [], "other shards don't hear of it");
     cluster.remove(1);

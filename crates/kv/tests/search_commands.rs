@@ -20,7 +20,7 @@ const SCRIPT: &str = r#"EVAL "return redis.pcall(unpack(ARGV))" 0"#;
 
 /// A group with the index `shop` and two documents in different slots.
 fn shop() -> Group {
-    let mut group = Group::at_level(FeatureLevel::SEARCH);
+    let mut group = Group::new();
     assert_eq!(group.run(CREATE), Reply::Ok);
     group.run("HSET a:1 g x");
     group.run("HSET b:1 g x");
@@ -113,7 +113,7 @@ fn no_command_can_access_another_users_index() {
 
 #[test]
 fn search_is_unavailable_at_level_1() {
-    let mut group = Group::new();
+    let mut group = Group::at_level(FeatureLevel::FIRST);
     for line in [
         "EVAL \"return redis.pcall('FT.INFO', 'i')\" 0",
         "EVAL \"return {pcall(redis.acl_check_cmd, 'FT.INFO', 'i')}\" 0",
@@ -131,7 +131,7 @@ fn search_is_unavailable_at_level_1() {
 
 #[test]
 fn a_reader_from_level_1_may_query_but_not_create() {
-    let mut group = Group::new();
+    let mut group = Group::at_level(FeatureLevel::FIRST);
     set_user(&mut group, "+@read ~*");
     let anna = group.machine.users().get(b"anna").unwrap();
     for line in ["FT.SEARCH i *", "FT.AGGREGATE i *", "FT.TAGVALS i g", "FT.INFO i", "FT._LIST"] {
@@ -144,9 +144,11 @@ fn a_reader_from_level_1_may_query_but_not_create() {
 
 #[test]
 fn a_shard_at_level_1_adopts_no_user_with_the_category() {
-    let mut upgraded = Group::at_level(FeatureLevel::SEARCH);
+    let mut upgraded = Group::new();
+    let mut outdated = Group::at_level(FeatureLevel::FIRST);
     make_strict(&mut upgraded);
-    let ((mut owner, mut new), (_, mut old)) = (two_shards(upgraded), two_shards(Group::with(slots::STRICT)));
+    make_strict(&mut outdated);
+    let ((mut owner, mut new), (_, mut old)) = (two_shards(upgraded), two_shards(outdated));
     set_user(&mut owner, "+@search");
     assert_eq!(old.apply_one(copy_of(&owner)), refused(Refusal::Setting));
     assert_eq!(new.apply_one(copy_of(&owner)), Outcome::Done);

@@ -25,7 +25,7 @@ pub(crate) fn split(group: &mut Group, at: u16, end: fn(Index) -> SplitStep) {
     let join = Change::Join {
         directory: DirectoryId(number.0.into()),
         addresses: Addresses { peer: number.to_string(), client: String::new() },
-        levels: Levels::default(),
+        levels: Levels::KNOWN,
         purpose: MemberPurpose::Split { at: None },
     };
     let begin = SplitStep::Begin { at: Slot::new(at).unwrap(), servers: 1 };

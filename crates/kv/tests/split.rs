@@ -37,7 +37,7 @@ fn join_as(group: &mut Group, purpose: MemberPurpose) -> Outcome {
     let change = Change::Join {
         directory: DirectoryId(directory.into()),
         addresses: Addresses { peer: format!("{directory}:8001"), client: format!("{directory}:7001") },
-        levels: Levels::default(),
+        levels: Levels::KNOWN,
         purpose,
     };
     group.apply_one(propose(change))

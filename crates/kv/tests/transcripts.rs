@@ -8,9 +8,7 @@
 
 use std::{fmt::Write, fs};
 
-use pontoon_kv::{
-    Command, Database, FeatureLevel, Reader, Reply, numbers::format_double, read_record, sole_key,
-};
+use pontoon_kv::{Command, Database, Reader, Reply, numbers::format_double, read_record, sole_key};
 
 use crate::common::*;
 
@@ -22,8 +20,7 @@ fn commands_reply_as_in_the_transcripts() {
     for file in fs::read_dir(directory).unwrap() {
         let path = file.unwrap().path();
         let expected = fs::read_to_string(&path).unwrap();
-        let level = if expected.contains("> FT.") { FeatureLevel::SEARCH } else { FeatureLevel::FIRST };
-        let actual = replay(&expected, level);
+        let actual = replay(&expected);
         files += 1;
         if update {
             fs::write(&path, &actual).unwrap();
@@ -38,12 +35,11 @@ fn commands_reply_as_in_the_transcripts() {
 }
 
 /// The transcript with the actual replies.
-fn replay(transcript: &str, level: FeatureLevel) -> String {
-    let new_group = || if level == FeatureLevel::FIRST { Group::new() } else { Group::at_level(level) };
-    let (mut group, mut actual) = (new_group(), String::new());
+fn replay(transcript: &str) -> String {
+    let (mut group, mut actual) = (Group::new(), String::new());
     for line in transcript.lines() {
         if line.starts_with('#') {
-            group = new_group();
+            group = Group::new();
         }
         if line.is_empty() || line.starts_with('#') {
             writeln!(actual, "{line}").unwrap();

@@ -36,7 +36,8 @@ fn an_old_pre_vote_does_not_count_for_the_first_election() {
 
 /// Returns the feature level after a sole voter has started with this log and has led for a while.
 fn level_after_start(log: Vec<Entry>) -> FeatureLevel {
-    let mut member = Script::restored(Config { levels: Levels::KNOWN, ..config() }, 1, log);
+    let mut member =
+        Script::at_level(FeatureLevel::FIRST, Config { levels: Levels::KNOWN, ..config() }, 1, log);
     member.step(Input::Members(member.machine.members().clone()));
     member.pass(100);
     assert_eq!(member.machine.members().get(NodeId(1)).unwrap().levels, Levels::KNOWN);
@@ -55,7 +56,12 @@ fn only_a_new_cluster_raises_its_feature_level() {
 #[test]
 fn a_new_cluster_gets_the_level_of_its_oldest_member() {
     for oldest in [Levels::default(), Levels::KNOWN] {
-        let mut leader = Script::new(Config { levels: Levels::KNOWN, ..config() }, 3);
+        let mut leader = Script::at_level(
+            FeatureLevel::FIRST,
+            Config { levels: Levels::KNOWN, ..config() },
+            3,
+            Vec::new(),
+        );
         leader.step(Input::Members(leader.machine.members().clone()));
         for (node, levels) in [(NodeId(2), Levels::KNOWN), (NodeId(3), oldest)] {
             let (directory, addresses) = (DirectoryId(node.0.into()), Addresses::default());

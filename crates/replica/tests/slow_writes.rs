@@ -140,7 +140,9 @@ fn a_member_tells_the_state_machine_that_disks_are_full() {
 /// Index backfills run in empty entries, which don't report the disk space.
 #[test]
 fn an_idle_member_logs_each_change_of_disk_space() {
-    let mut leader = Script::new(Config { levels: Levels::KNOWN, ..config() }, 1);
+    // The member raises the level itself, as in a new cluster.
+    let mut leader =
+        Script::at_level(Levels::KNOWN.lowest, Config { levels: Levels::KNOWN, ..config() }, 1, Vec::new());
     leader.step(Input::Members(leader.machine.members().clone()));
     leader.pass(100);
     // The replica learns of the raised feature level from the member records.

@@ -41,7 +41,7 @@ fn addresses(at: usize) -> Addresses {
 impl Server {
     /// Starts with an empty state, as after a crash before the first flush.
     fn start(at: usize, disk: Disk) -> Server {
-        let applied = Applied { conf_state: ConfState::of_voters([NodeId(1)]), ..Applied::default() };
+        let applied = Applied { conf_state: ConfState::of_voters([NodeId(1)]), ..Applied::at_newest_level() };
         let mut machine = Machine::open(MemStore::new(), applied.clone()).unwrap();
         // A new server's first state is a snapshot with its own record.
         let joined = disk.log.iter().position(Entry::is_membership).map_or(0, |at| at + 1);

@@ -436,5 +436,6 @@ async fn the_error_for_an_unusable_port_names_the_setting() {
 
 /// Changes the limits in force, as an applied log entry would.
 fn publish_limits(server: &Server, limits: Limits) {
+    let limits = Limits { level: server.core.limits().level, ..limits };
     server.core.publish_read_context(ReadContext::default().with_limits(limits));
 }

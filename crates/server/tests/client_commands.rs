@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use pontoon_kv::{CommandError, Refusal, Reply, SessionId};
+use pontoon_kv::{CommandError, FeatureLevel, Refusal, Reply, SessionId};
 use pontoon_replica::{Answer, NotExecuted, Request, Unknown};
 use pontoon_server::Settings;
 use tokio::io::AsyncWriteExt;
@@ -54,22 +54,6 @@ async fn some_requests_are_answered_without_the_core() {
         ("CLIENT KILL MAXAGE 0", "-ERR maxage should be greater than 0"),
         ("CLIENT KILL MAXAGE old", "-ERR maxage is not an integer or out of range"),
         ("CLIENT KILL MAXAGE 3600 SKIPME NO", ":0"),
-        // At feature level 1, only a search command itself reveals that search exists.
-        ("MODULE LIST", "*0"),
-        (
-            "FT.INFO index",
-            "-OVERLIMIT not executed by this attempt: ft.info needs feature level 2, but the cluster is at level 1: \
-             upgrade the binary on all servers, then run `pontoon upgrade`",
-        ),
-        ("INFO modules", "$0\r\n"),
-        ("COMMAND INFO ft.search", "*1\r\n$-1"),
-        ("COMMAND LIST FILTERBY PATTERN ft.*", "*0"),
-        ("ACL CAT search", "-ERR Unknown category 'search'"),
-        ("ACL DRYRUN default FT._LIST", "-ERR Command 'FT._LIST' not found"),
-        (
-            "ACL SETUSER ann +ft.info",
-            "-ERR Error in ACL SETUSER modifier '+ft.info': Unknown command or category name in ACL",
-        ),
         ("LASTSAVE", ":0"),
         ("CONFIG SET set-max-listpack-entries 5 set-max-listpack-value 5", "+OK"),
         ("CONFIG SET maxmemory-policy NOEVICTION latency-monitor-threshold 0", "+OK"),
@@ -342,6 +326,7 @@ async fn every_outcome_has_its_code_and_says_whether_it_happened() {
 #[tokio::test]
 async fn hello_switches_the_protocol_starting_with_its_own_reply() {
     let (server, mut client) = server_and_client().await;
+    server.set_level(FeatureLevel::FIRST); // Later levels add their modules to the greeting.
     client.send("LPOP k\r\nHELLO 3 SETNAME me\r\nLPOP k\r\nCONFIG GET save\r\nCLIENT GETNAME\r\nHELLO 2\r\nLPOP k\r\n").await;
     let batch = server.next().await;
     assert_eq!(batch.len(), 3);
@@ -470,4 +455,32 @@ async fn a_refused_shutdown_keeps_no_socket_open() {
         }
     };
     tokio::time::timeout(Duration::from_secs(10), is_open).await.expect("the socket is closed");
+}
+
+#[tokio::test]
+async fn at_level_1_only_a_search_command_reveals_search() {
+    let server = Server::start().await;
+    server.set_level(FeatureLevel::FIRST);
+    let mut client = server.connect().await;
+    for (request, reply) in [
+        ("MODULE LIST", "*0"),
+        (
+            "FT.INFO index",
+            "-OVERLIMIT not executed by this attempt: ft.info needs feature level 2, but the cluster is at level 1: \
+             upgrade the binary on all servers, then run `pontoon upgrade`",
+        ),
+        ("INFO modules", "$0\r\n"),
+        ("COMMAND INFO ft.search", "*1\r\n$-1"),
+        ("COMMAND LIST FILTERBY PATTERN ft.*", "*0"),
+        ("ACL CAT search", "-ERR Unknown category 'search'"),
+        ("ACL DRYRUN default FT._LIST", "-ERR Command 'FT._LIST' not found"),
+        (
+            "ACL SETUSER ann +ft.info",
+            "-ERR Error in ACL SETUSER modifier '+ft.info': Unknown command or category name in ACL",
+        ),
+    ] {
+        client.send(format!("{request}\r\n")).await;
+        client.expect(format!("{reply}\r\n")).await;
+    }
+    server.assert_nothing_submitted();
 }

@@ -9,8 +9,8 @@ use crate::client_support::{Client, Server, pass, settings};
 const ON: [&str; 5] = ["CLIENT", "MAINT_NOTIFICATIONS", "ON", "moving-endpoint-type", "internal-ip"];
 
 async fn connect(server: &Server) -> Client {
-    let mut client = server.send("HELLO 3\r\n").await;
-    while client.line().await != "*0" {}
+    let mut client = server.send("HELLO 3\r\nPING\r\n").await;
+    while client.line().await != "+PONG" {}
     client
 }
 

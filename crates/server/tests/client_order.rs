@@ -6,7 +6,7 @@
 use std::{collections::BTreeMap, num::NonZero};
 
 use bytes::BytesMut;
-use pontoon_kv::{Command, Database, FeatureLevel, Guard, Limits, ReadContext, Refusal, Seq, SessionId};
+use pontoon_kv::{Command, Database, Guard, Refusal, Seq, SessionId};
 use pontoon_replica::{Answer, NotExecuted, Request};
 use pontoon_resp::{Protocol, Reply};
 use pontoon_server::core::{Inbox, reactor::Network};
@@ -84,8 +84,6 @@ async fn reads_and_writes_keep_their_order_across_keys() {
 async fn queries_stay_out_of_the_log_and_run_a_few_at_a_time() {
     let server = Server::start().await;
     let mut link = server.connect_proxy().await;
-    let limits = Limits { level: FeatureLevel::SEARCH, ..Limits::default() };
-    server.core.publish_read_context(ReadContext::default().with_limits(limits));
     let mut client = server.connect().await;
     for query in ["FT.SEARCH i *", "FT.AGGREGATE i *", "FT.TAGVALS i t"] {
         let pipeline = ["DEL a", query, "DEL a", "HGETALL b", query];

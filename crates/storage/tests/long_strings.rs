@@ -29,7 +29,8 @@ impl Replica {
 
     fn with(options: StateOptions) -> Replica {
         let directory = Directory::in_memory();
-        let mut machine = Machine::open(open_with(directory.path(), options), Applied::default()).unwrap();
+        let mut machine =
+            Machine::open(open_with(directory.path(), options), Applied::at_newest_level()).unwrap();
         Replica { session: Session::open(&mut machine), machine, directory }
     }
 

@@ -16,7 +16,7 @@ fn a_split_frees_the_space_of_the_other_half() {
     for value_bytes in [1_000, 10_000] {
         let (directory, mut rng) = (Directory::in_memory(), Rng::new(1));
         let store = open_with(directory.path(), StateOptions { table_bytes: 4 << 10, ..impatient() });
-        let mut machine = Machine::open(store, Applied::default()).unwrap();
+        let mut machine = Machine::open(store, Applied::at_newest_level()).unwrap();
         let mut session = Session::open(&mut machine);
         for number in 1..=STORED_BYTES / value_bytes {
             session.execute(&mut machine, vec![Command::set(format!("key{number}"), rng.bytes(value_bytes))]);

@@ -14,8 +14,8 @@ use pontoon_connection::{
     tracking::{Recipient, Tracking},
 };
 use pontoon_kv::{
-    Applied, CallId, ClusterTime, Command, Database, Entry, FeatureLevel, GroupId, Guard, Index, Limits,
-    Machine, NodeId, Outcome, Proposal, Proposals, ProposalsBuilder, Seq, SessionId, SessionKind, Term,
+    Applied, CallId, ClusterTime, Command, Database, Entry, GroupId, Guard, Index, Limits, Machine, NodeId,
+    Outcome, Proposal, Proposals, ProposalsBuilder, Seq, SessionId, SessionKind, Term,
 };
 use pontoon_replica::{Answer, Request};
 use pontoon_resp::{Parsed, Protocol, RequestLimits, RequestParser, Sink};
@@ -76,8 +76,8 @@ impl Server {
         let directory = tempfile::tempdir().expect("a temporary directory");
         let options = StateOptions::for_memory(STATE_BYTES);
         let store = StateStore::open(&directory.path().join("state"), GroupId(1), options, Arc::new(|_| {}));
-        let mut machine = Machine::open(store.expect("a new store"), Applied::at_level(FeatureLevel::SEARCH))
-            .expect("a machine");
+        let mut machine =
+            Machine::open(store.expect("a new store"), Applied::at_newest_level()).expect("a machine");
         machine.set_observer(Box::new(Notifier::default()));
         let call = CallId { node: NodeId(1), nonce: 1 };
         let open = Proposals::encode(&[Proposal::Open { call, kind: SessionKind::Server, random: 0 }]);

@@ -114,10 +114,10 @@ impl Run {
                 run.apply(&[Proposal::Admin { call: CALL, change: Change::Pin { database, slot } }]);
             }
         }
-        if run.generator.shape.has_indexes() {
+        for level in (2..=run.generator.shape.level().0).map(FeatureLevel) {
             // A cluster without members can't raise its level.
             run.apply(&[Proposal::Admin { call: CALL, change: join(1, MemberPurpose::Voter) }]);
-            let change = Change::RaiseLevel { level: FeatureLevel::SEARCH };
+            let change = Change::RaiseLevel { level };
             assert_eq!(run.apply(&[Proposal::Admin { call: CALL, change }]), Some(Outcome::Done));
         }
         run.begin(limits);

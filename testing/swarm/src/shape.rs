@@ -3,7 +3,7 @@
 use std::fmt;
 
 use pontoon_kv::{
-    ClusterMode, Database, Limits, Quota, SIZE_THRESHOLDS,
+    ClusterMode, Database, FeatureLevel, Levels, Limits, Quota, SIZE_THRESHOLDS,
     layout::{CHUNK_BYTES, USER_KEY_PREFIX_BYTES},
 };
 use pontoon_resp::cluster::{Pins, Slot};
@@ -275,11 +275,22 @@ impl Shape {
         }
     }
 
+    /// The run's feature level. Every sixth seed of [`Target::Machine`] uses an older level.
+    pub fn level(&self) -> FeatureLevel {
+        let newest = Levels::KNOWN.highest;
+        if self.target == Target::Machine && self.seed % 6 == 3 {
+            FeatureLevel(1 + (self.seed / 6) as u32 % (newest.0 - 1))
+        } else {
+            newest
+        }
+    }
+
     /// Whether the run should also [change indexes](crate::Generator::index_command).
     pub fn has_indexes(&self) -> bool {
         let has_documents = self.types.contains(&"hashes") || self.types.contains(&JSON);
         has_documents
             && matches!(self.target, Target::Machine | Target::Simulator)
+            && self.level() >= FeatureLevel::SEARCH
             && !self.seed.is_multiple_of(3)
     }
 

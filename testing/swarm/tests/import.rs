@@ -39,7 +39,7 @@ const EXPIRY: u8 = 5;
 
 /// Returns the replies, and the records of the data.
 fn import(requests: &[Words], clock: ClusterTime) -> (Vec<Reply>, Vec<(Bytes, Bytes)>) {
-    let mut machine = Machine::open(MemStore::new(), Applied::default()).unwrap();
+    let mut machine = Machine::open(MemStore::new(), Applied::at_newest_level()).unwrap();
     let mut apply = |proposal| {
         let (index, data) = (Index(machine.applied().index.0 + 1), Proposals::encode(&[proposal]));
         machine.apply(&[Entry { index, term: Term(1), clock, data }]).unwrap().remove(0).1

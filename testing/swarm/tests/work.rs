@@ -11,8 +11,8 @@ use std::{
 
 use bytes::Bytes;
 use pontoon_kv::{
-    Applied, CallId, Change, ClusterTime, Command, CommandError, Database, Entry, FeatureLevel, Guard, Index,
-    Machine, MemStore, NodeId, Outcome, Proposal, Proposals, Reply, Seq, SessionKind, Term,
+    Applied, CallId, Change, ClusterTime, Command, CommandError, Database, Entry, Guard, Index, Machine,
+    MemStore, NodeId, Outcome, Proposal, Proposals, Reply, Seq, SessionKind, Term,
     fuzz::dry_run,
     registry::{self, CommandTree, Keys},
 };
@@ -215,7 +215,7 @@ fn with_more_keys(command: &Command, repeats: usize) -> Option<Command> {
 /// Returns a machine with a library, a script, two keys of each family and size, and an index of
 /// each size.
 fn filled_machine() -> Machine<MemStore> {
-    let mut machine = Machine::open(MemStore::new(), Applied::at_level(FeatureLevel::SEARCH)).unwrap();
+    let mut machine = Machine::open(MemStore::new(), Applied::at_newest_level()).unwrap();
     let call = CallId { node: NodeId(1), nonce: 1 };
     let opened = apply(&mut machine, Proposal::Open { call, kind: SessionKind::Server, random: 0 });
     let Outcome::Opened(session) = opened else { panic!("{opened:?}") };

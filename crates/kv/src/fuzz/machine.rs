@@ -69,7 +69,7 @@ pub fn free_all(machine: &mut Machine<MemStore>) {
 }
 
 fn open(store: MemStore) -> Machine<MemStore> {
-    Machine::open(store, Applied::default()).expect("a valid state can be opened")
+    Machine::open(store, Applied::at_newest_level()).expect("a valid state can be opened")
 }
 
 /// Store of a member that has received a snapshot of `store`.

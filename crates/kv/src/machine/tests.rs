@@ -15,7 +15,7 @@ fn a_restart_loads_the_fields_that_were_in_memory() {
         chunks_freed_max: 1,
         ..Limits::default()
     };
-    let mut machine = Machine::open(MemStore::new(), Applied::default()).unwrap();
+    let mut machine = Machine::open(MemStore::new(), Applied::at_newest_level()).unwrap();
     let mut state = 1_u64;
     let mut below = |bound: u64| {
         state = state.wrapping_mul(0x5851_f42d_4c95_7f2d).wrapping_add(0x1405_7b7e_f767_814f);
@@ -81,7 +81,7 @@ fn a_restart_loads_the_fields_that_were_in_memory() {
         if opened.len() > 8 {
             opened.remove(0);
         }
-        let reopened = Machine::open(machine.store().clone(), Applied::default()).unwrap();
+        let reopened = Machine::open(machine.store().clone(), Applied::at_newest_level()).unwrap();
         assert_eq!(machine.applied, reopened.applied, "after entry {index}");
         assert_eq!(machine.members, reopened.members, "after entry {index}");
         assert_eq!(machine.users, reopened.users, "after entry {index}");

@@ -9,8 +9,8 @@ use std::{
 use bytes::Bytes;
 use pontoon_kv::{
     Applied, CallId, Change, ClusterTime, Command, ConfState, Database, Entry, FeatureLevel, Guard, Index,
-    Limits, Machine, MemStore, NodeId, Outcome, Proposal, Proposals, Reader, Refusal, Reply, Seq, SessionId,
-    SessionKind, Store, StoreError, Term, WriteBatch, WriteId, WriteKind,
+    Levels, Limits, Machine, MemStore, NodeId, Outcome, Proposal, Proposals, Reader, Refusal, Reply, Seq,
+    SessionId, SessionKind, Store, StoreError, Term, WriteBatch, WriteId, WriteKind,
 };
 pub use pontoon_random::{Rng, for_seeds};
 
@@ -32,17 +32,15 @@ pub struct Group {
 }
 
 impl Group {
+    /// A group at the newest feature level.
     pub fn new() -> Group {
-        Group { machine: open(MemStore::new()), limits: Limits::default(), clock: 1000 }
+        Group::at_level(Levels::KNOWN.highest)
     }
 
-    /// A group at a later feature level. Its first entry is empty, and stores the level.
     pub fn at_level(level: FeatureLevel) -> Group {
         let initial = Applied { conf_state: members(), ..Applied::at_level(level) };
         let machine = Machine::open(MemStore::new(), initial).unwrap();
-        let mut group = Group { machine, limits: Limits { level, ..Limits::default() }, ..Group::new() };
-        group.apply(&[]);
-        group
+        Group { limits: *machine.limits(), machine, clock: 1000 }
     }
 
     /// A group whose first entry sets these limits.
@@ -61,7 +59,7 @@ impl Group {
 
     pub fn set_limits(&mut self, limits: Limits) {
         assert_eq!(self.apply_one(admin(limits.settings())), Outcome::Done);
-        self.limits = limits;
+        self.limits = Limits { level: self.limits.level, ..limits };
     }
 
     /// Builds the next entry from these proposals.
@@ -205,7 +203,7 @@ impl Group {
 }
 
 pub fn open<S: Store>(store: S) -> Machine<S> {
-    Machine::open(store, Applied { conf_state: members(), ..Applied::default() }).unwrap()
+    Machine::open(store, Applied { conf_state: members(), ..Applied::at_newest_level() }).unwrap()
 }
 
 pub fn admin(settings: Vec<(Bytes, Bytes)>) -> Proposal {

@@ -68,7 +68,7 @@ fn command_in(database: Database, line: &str) -> Command {
 
 impl Run {
     fn new(seed: u64) -> Run {
-        let (mut rng, mut group) = (Rng::new(seed), Group::at_level(FeatureLevel::SEARCH));
+        let (mut rng, mut group) = (Rng::new(seed), Group::new());
         group.set_limits(Limits { chunks_freed_max: *rng.pick(&[1, 1, 40, 4_096]), ..group.limits });
         // Only the largest runs have posting lists of several pages, and retire indexes.
         let (keys, replica) = ([1, 2, 4, 8, 4, 150][seed as usize % 6], open(group.machine.store().clone()));

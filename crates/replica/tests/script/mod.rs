@@ -22,8 +22,8 @@ mod peers;
 
 use bytes::Bytes;
 use pontoon_kv::{
-    Applied, ClusterTime, Command, ConfState, Database, Entry, GroupId, Guard, Index, Levels, Machine,
-    MemStore, NodeId, Proposal, Proposals, Seq, SessionId, Term,
+    Applied, ClusterTime, Command, ConfState, Database, Entry, FeatureLevel, GroupId, Guard, Index, Levels,
+    Machine, MemStore, NodeId, Proposal, Proposals, Seq, SessionId, Term,
 };
 use pontoon_replica::{
     Answer, Config, HardState, Input, LogRead, Message, MessageKind, Output, Persist, Replica, Request,
@@ -106,10 +106,15 @@ impl Script {
 
     /// A member that starts with this log, and with an empty state.
     pub fn restored(config: Config, members: u64, entries: Vec<Entry>) -> Script {
+        Script::at_level(Levels::KNOWN.highest, config, members, entries)
+    }
+
+    /// Like [`Script::restored`], but at a given feature level instead of the newest.
+    pub fn at_level(level: FeatureLevel, config: Config, members: u64, entries: Vec<Entry>) -> Script {
         let conf_state = ConfState { voters: (1..=members).map(NodeId).collect(), ..ConfState::default() };
         let term = entries.last().map_or(Term(0), |entry| entry.term);
         let hard_state = HardState { term, ..HardState::default() };
-        let applied = Applied { conf_state, ..Applied::default() };
+        let applied = Applied { conf_state, ..Applied::at_level(level) };
         Script::of(config, Restored { hard_state, applied, entries, ..Restored::default() })
     }
 

@@ -14,8 +14,9 @@ use std::{
 use bytes::{Buf, Bytes};
 use crossbeam_channel::Receiver;
 use pontoon_kv::{
-    Applied, CallId, ClusterTime, Command, Database, Entry, Guard, Index, Machine, MemStore, NodeId,
-    Observer, Outcome, Proposal, Proposals, Refusal, Reply, Seq, SessionKind, Term, acl::Users,
+    Applied, CallId, ClusterTime, Command, Database, Entry, FeatureLevel, Guard, Index, Levels, Limits,
+    Machine, MemStore, NodeId, Observer, Outcome, Proposal, Proposals, ReadContext, Refusal, Reply, Seq,
+    SessionKind, Term, acl::Users,
 };
 pub use pontoon_random::Rng;
 use pontoon_replica::{Answer, NotExecuted, Request, Ticket};
@@ -80,7 +81,16 @@ impl Server {
         let pin_view = Arc::new(|| Err("there is no state".to_string()));
         let service = Service::new(settings, core.clone(), &listener, digests, pin_view, keyspaces);
         let serving = tokio::spawn(listener.serve(service.clone(), stopped));
-        Server { address, core, service, inbox, stop, serving, digest, _watchdog: Watchdog::start() }
+        let server =
+            Server { address, core, service, inbox, stop, serving, digest, _watchdog: Watchdog::start() };
+        server.set_level(Levels::KNOWN.highest);
+        server
+    }
+
+    /// Switches to a feature level, with default limits. A server starts at the newest level.
+    pub fn set_level(&self, level: FeatureLevel) {
+        self.core
+            .publish_read_context(ReadContext::default().with_limits(Limits { level, ..Limits::DEFAULT }));
     }
 
     pub async fn connect(&self) -> Client {
@@ -178,10 +188,11 @@ impl Server {
     }
 
     /// Like [`Server::run_machine`], with these cluster settings.
-    pub fn run_machine_with(&self, limits: Option<pontoon_kv::Limits>) {
+    pub fn run_machine_with(&self, limits: Option<Limits>) {
         let (inbox, core) = (self.inbox.clone(), self.core.clone());
         std::thread::spawn(move || {
-            let mut machine = Machine::open(MemStore::new(), Applied::default()).expect("an empty store");
+            let mut machine =
+                Machine::open(MemStore::new(), Applied::at_newest_level()).expect("an empty store");
             machine.set_observer(Box::new(core.notifier()));
             let call = CallId { node: NodeId(1), nonce: 1 };
             let opened = apply(&mut machine, Proposal::Open { call, kind: SessionKind::Server, random: 1 });

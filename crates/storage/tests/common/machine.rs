@@ -56,8 +56,7 @@ pub fn split_in_half(machine: &mut Machine<StateStore>) {
     let (number, call) = (Index(machine.applied().index.0 + 1), next_call(machine));
     let at = machine.members().slots.middle().expect("the shard has several slots");
     let settings = Limits { cluster_mode: ClusterMode::Strict, ..Limits::DEFAULT }.settings();
-    let (directory, addresses, levels) =
-        (DirectoryId(number.0.into()), Addresses::default(), Levels::default());
+    let (directory, addresses, levels) = (DirectoryId(number.0.into()), Addresses::default(), Levels::KNOWN);
     let changes = [
         Change::Set { settings },
         Change::Join { directory, addresses, levels, purpose: MemberPurpose::Split { at: None } },

@@ -38,7 +38,8 @@ impl Member {
         let directory = DataDirectory::open(path, &owner, DirectoryId(7)).expect("a new directory");
         let log = Log::open(&directory.log(), log_options).expect("a log");
         let (state, notices) = open_with_notices(&directory.state(GROUP), state_options);
-        let initial = Applied::initial(owner.initial_members);
+        let initial =
+            Applied { level: pontoon_kv::Levels::KNOWN.highest, ..Applied::initial(owner.initial_members) };
         log::write(&log, Persist::continue_state(&initial, HardState::default()));
         let machine = Machine::open(state, initial).expect("an empty machine");
         let mut member =

@@ -106,7 +106,8 @@ impl Shard {
         let initial_member = write_directory(&directory.join("data")).unwrap();
         let data =
             DataDirectory::open(&directory.join("data"), &initial_member.owner, DirectoryId(0)).unwrap();
-        let mut machine = Machine::open(open_with(&data.state(GROUP), options), Applied::default()).unwrap();
+        let mut machine =
+            Machine::open(open_with(&data.state(GROUP), options), Applied::at_newest_level()).unwrap();
         Shard { session: Session::open(&mut machine), machine, options, directory }
     }
 }
