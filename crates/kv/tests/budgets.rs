@@ -138,3 +138,11 @@ fn step_costs_do_not_depend_on_batching() {
     assert!(in_one_batch.slow_steps() > 0);
     assert_eq!(in_one_batch.slow_steps(), group.machine.slow_steps());
 }
+
+/// The collection reports a cost while it shrinks the string table, and then takes that cost back.
+#[test]
+fn a_script_survives_a_refund_from_collectgarbage() {
+    let script = "local t = {} for i = 1, 5000 do t[i] = 'k' .. i end t = nil collectgarbage() return 1";
+    let mut group = Group::at_level(pontoon_kv::FeatureLevel::FIRST);
+    assert_eq!(group.execute(words(&["EVAL", script, "0"])), Reply::Integer(1));
+}
