@@ -14,10 +14,8 @@ step() {
     record "$@"
 }
 
-# Starts a step in the background, as soon as there's room for it: start NAME COMMAND...
+# Starts a step in the background: start NAME COMMAND...
 start() {
-    # Most of these steps wait more than they compute.
-    while [ "$(jobs -rp | wc -l)" -ge $((3 * $(nproc))) ]; do wait -n || true; done
     echo "== $1 starts (after $SECONDS s)"
     { record "$@" >/dev/null && echo "== $1 has passed" || echo "== $1 has FAILED"; } &
 }
@@ -26,16 +24,6 @@ start() {
 join() {
     wait
     [ ! -e "$failed" ]
-}
-
-# Runs a command with its own ports, processes and /dev/shm, for at most 20 minutes. All of that ends with the command.
-isolated() {
-    TMPDIR=$records unshare --net --pid --fork --kill-child --mount-proc bash -ec '
-        ip link set lo up
-        mount -t tmpfs shm /dev/shm
-        trap "exit 1" TERM
-        timeout --verbose --kill-after 30 1200 "$@" &
-        wait $!' isolated "$@"
 }
 
 record() {

@@ -1,11 +1,10 @@
 """Starts clusters, talks to them, and injects faults. System tests and benchmarks build on this module."""
 
-import argparse
+import collections
 import contextlib
-import csv
 import functools
-import json
 import os
+import re
 import shutil
 import signal
 import socket
@@ -14,39 +13,24 @@ import sys
 import tempfile
 import time
 import urllib.request
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 SYSTEM = Path(__file__).resolve().parent
 ROOT = SYSTEM.parent.parent
 TOOLS = ROOT / "target/tools"
 SERVERS = [1, 2, 3]
-# Distances from a server's port for clients to its other two ports.
+# The proxy's port, as in the manual. It's always free, because each test has its own network.
+PORT = 7000
+# The offsets of a server's peer and admin ports from its client port.
 PEER, ADMIN = 1000, 2000
 WAIT_SECONDS_MAX = 120
+# A digest reads the whole dataset, which can be many gigabytes.
+DIGEST_SECONDS_MAX = 600
 # With these flags, requests on a busy machine wait instead of failing.
 PATIENT = ["--request-timeout", "30s"]
 
 os.environ["PATH"] = f"{TOOLS}/redis/bin:{os.environ['PATH']}"
-
-
-def argument_parser(documentation, port=None):
-    """Returns a parser for the path of the program, and for the first port if the servers are on loopback."""
-    parser = argparse.ArgumentParser(description=documentation, formatter_class=argparse.RawDescriptionHelpFormatter)
-    help_text = "the program; otherwise $PONTOON_CI_BINARY, or cargo makes a debug build"
-    parser.add_argument("--pontoon", type=find_program, default=os.environ.get("PONTOON_CI_BINARY", ""), help=help_text)
-    if port:
-        parser.add_argument("--port", type=int, default=port)
-    return parser
-
-
-def find_program(path):
-    if not path:
-        run("cargo", "build", "--locked", "--quiet", cwd=ROOT)
-    return os.path.abspath(path or ROOT / "target/debug/pontoon")
-
-
-def keep_data_in_memory():
-    tempfile.tempdir = "/dev/shm"
 
 
 def progress(*words):
@@ -54,7 +38,8 @@ def progress(*words):
 
 
 def print_header(*titles):
-    """Begins a Markdown table."""
+    """Starts a Markdown table."""
+    print()
     print_row(*titles)
     print_row(*["---"] * len(titles))
 
@@ -64,7 +49,7 @@ def print_row(*cells):
 
 
 def wait_for(description, attempt, seconds=WAIT_SECONDS_MAX, errors=OSError):
-    """Returns the first true result of `attempt`. The errors, by default those of connections, count as false."""
+    """Retries `attempt` until it returns a true value, and returns that value. Ignores the exceptions in `errors`."""
     deadline, failure = time.monotonic() + seconds, None
     while time.monotonic() < deadline:
         try:
@@ -77,14 +62,14 @@ def wait_for(description, attempt, seconds=WAIT_SECONDS_MAX, errors=OSError):
 
 
 def eventually(attempt, seconds=WAIT_SECONDS_MAX, errors=OSError):
-    """Returns the first result of `attempt`, even a false one."""
+    """Retries `attempt` until it raises none of the `errors`, and returns its result."""
     return wait_for("a reply", lambda: [attempt()], seconds, errors)[0]
 
 
 def run(*command, **options):
     """Runs a program, which must succeed. Returns its output."""
     done = subprocess.run([*map(str, command)], stdout=subprocess.PIPE, text=True, **options)
-    assert done.returncode == 0, f"{command} has failed:\n{done.stdout}"
+    assert done.returncode == 0, f"{command} failed:\n{done.stdout}"
     return done.stdout
 
 
@@ -98,15 +83,21 @@ def running(command, **options):
             process.terminate()
 
 
+def disk_bytes(directory):
+    # Ignore the exit status, because `du` fails if a file is deleted while it's running.
+    return int(subprocess.run(["du", "-s", "-B1", directory], capture_output=True).stdout.split()[0])
+
+
 def install(*tools):
     """Installs missing tools into `TOOLS`."""
-    run(ROOT / ".ci/install", *tools)
+    # Parallel tests may need the same tool.
+    run("flock", "--close", SYSTEM, ROOT / ".ci/install", *tools)
 
 
 @functools.cache
 def preload(library):
-    """Compiles a library of preload/, and returns the environment in which a program loads it."""
-    # The directory for temporary files may forbid programs.
+    """Compiles a library in preload/, and returns the environment variables that load it."""
+    # The temporary directory may be mounted with `noexec`.
     built = ROOT / f"target/{library}.so"
     built.parent.mkdir(exist_ok=True)
     # Other tests may be loading the library now.
@@ -117,11 +108,11 @@ def preload(library):
 
 
 def client_command(tool, script, *arguments):
-    """Returns the command for a script of clients/, with the libraries of an installed tool."""
+    """Returns the command for a script in clients/, with the libraries of an installed tool."""
     interpreters = {
         ".py": [f"PYTHONPATH={SYSTEM}", TOOLS / tool / "bin/python"],
         ".js": [f"NODE_PATH={TOOLS / tool}/node_modules", "node"],
-        # Debian's version of redis-rb warns of what Sidekiq calls.
+        # Debian's version of redis-rb warns about Sidekiq's deprecated calls.
         ".rb": ["RUBYOPT=-W0", "ruby"],
         ".php": ["php", "-d", "memory_limit=-1"],
     }
@@ -129,7 +120,7 @@ def client_command(tool, script, *arguments):
 
 
 def run_client(tool, script, *arguments):
-    """Runs a script of clients/, which must succeed."""
+    """Runs a script in clients/, which must succeed."""
     subprocess.run(["timeout", "600", *map(str, client_command(tool, script, *arguments))], check=True)
 
 
@@ -141,8 +132,8 @@ def encode(words):
 class Connection:
     """A client for RESP2. An error reply raises `ConnectionError`."""
 
-    def __init__(self, port, host="127.0.0.1", password=None):
-        self.socket = socket.create_connection((host, port), 60)
+    def __init__(self, port, host="127.0.0.1", password=None, timeout=60):
+        self.socket = socket.create_connection((host, port), timeout)
         self.replies = self.socket.makefile("rb")
         if password:
             self.call("AUTH", password)
@@ -165,15 +156,57 @@ class Connection:
 
 
 def info(port, *sections, **options):
-    """Returns the fields of a server's `INFO`. The options are those of `Connection`."""
+    """Returns the fields of a server's `INFO`. The options are passed to `Connection`."""
     text = Connection(port, **options).call("INFO", *sections).decode()
     return dict(line.split(":", 1) for line in text.split("\r\n") if ":" in line)
 
 
-class Programs:
-    """Programs in the background, and a temporary directory with their logs. Both end with the `with` block.
+def compare_digests(replicas, digest):
+    """Fails unless all replicas have the same hash at a common log index. `digest` sends `DEBUG DIGEST` to a replica."""
 
-    After an exception, the end of each log is printed.
+    def at_same_index():
+        with ThreadPoolExecutor(len(replicas)) as threads:
+            digests = dict(zip(replicas, threads.map(digest, replicas)))
+        assert all(re.fullmatch(r"\d+:[0-9a-f]{32}", text) for text in digests.values()), f"invalid digests: {digests}"
+        if len({text.partition(":")[0] for text in digests.values()}) > 1:
+            raise TimeoutError(f"the log indexes differ: {digests}")
+        return digests
+
+    digests = wait_for("digests at the same log index", at_same_index, DIGEST_SECONDS_MAX)
+    assert len(set(digests.values())) == 1, f"the replicas have diverged: {digests}"
+
+
+def panics(logs):
+    return [f"{log.name}: {text}" for log in logs for text in re.findall(r"panicked at .*\n?.*", log.read_text(errors="replace"))]
+
+
+class Process(subprocess.Popen):
+    """A child process that knows whether the test has asked it to exit."""
+
+    def __init__(self, name, command, **options):
+        super().__init__([*map(str, command)], **options)
+        # A test that stops the process without a signal, as with `pontoon drain`, adds the status here.
+        self.name, self.expected_statuses = name, set()
+
+    def send_signal(self, how):
+        if self.poll() is None:
+            self.expected_statuses |= {signal.SIGKILL: {-how}, signal.SIGTERM: {0, -how}}.get(how, set())
+        super().send_signal(how)
+
+    def cpu_seconds(self):
+        fields = Path(f"/proc/{self.pid}/stat").read_text().rpartition(")")[2].split()
+        return (int(fields[11]) + int(fields[12])) / os.sysconf("SC_CLK_TCK")
+
+    def has_crashed(self):
+        is_service = {"serve", "proxy", "archive", "up"} & set(self.args)
+        return is_service and self.poll() not in {None, *self.expected_statuses}
+
+
+class Programs:
+    """Background processes, and a temporary directory for their logs. Both last until the end of the `with` block.
+
+    The block fails if any process has panicked, or if a server, proxy or archiver has exited unexpectedly.
+    After a failure, the tail of each log is printed.
     """
 
     def __enter__(self):
@@ -182,57 +215,123 @@ class Programs:
         return self
 
     def __exit__(self, error, *_):
-        if error:
-            self.print_logs()
-        for child in self.children:
-            child.kill()
-            child.wait()
-        shutil.rmtree(self.directory)
+        with contextlib.ExitStack() as steps:
+            # These run in reverse order, even after a failure, whose cause may well be a crash.
+            steps.callback(shutil.rmtree, self.directory)
+            steps.push(lambda failure, *_: self.print_logs() if error or failure else None)
+            steps.callback(self.check_crashes)
+            steps.callback(self.stop_all)
+            if not error:
+                self.check_final_state()
+
+    def check_final_state(self):
+        """Lets a subclass inspect the processes before they are stopped."""
+
+    def stop_all(self, keep=()):
+        # Clients stop before the servers that they depend on.
+        for child in reversed(self.children):
+            if child not in keep:
+                # `pontoon up` needs a chance to stop its servers.
+                child.send_signal(signal.SIGTERM if "up" in child.args else signal.SIGKILL)
+                child.wait()
+
+    def crashes(self):
+        exits = [f"process {child.name} exited with status {child.returncode}" for child in self.children if child.has_crashed()]
+        return exits + panics(self.logs())
+
+    def check_crashes(self):
+        crashes = self.crashes()
+        assert not crashes, "\n".join(["unexpected exit or panic:", *crashes])
 
     def spawn(self, name, command, **options):
         with open(self.directory / f"{name}.log", "a") as log:
-            self.children.append(subprocess.Popen([*map(str, command)], **{"stdout": log, "stderr": log, **options}))
+            self.children.append(Process(name, command, **{"stdout": log, "stderr": log, **options}))
         return self.children[-1]
+
+    def logs(self):
+        """Returns the paths of all logs, including the server logs of `pontoon up`."""
+        return sorted([*self.directory.glob("*.log"), *self.directory.glob("*/server-*.log*")])
 
     def log(self, name):
         return (self.directory / f"{name}.log").read_text(errors="replace")
 
     def await_log(self, name, text):
-        wait_for(f"{name} to say {text!r}", lambda: text in self.log(name))
+        wait_for(f"{name} to log {text!r}", lambda: text in self.log(name))
 
     def print_logs(self):
-        for path in sorted(self.directory.glob("*.log")):
-            for line in self.log(path.stem).splitlines()[-20:]:
+        for path in self.logs():
+            for line in path.read_text(errors="replace").splitlines()[-20:]:
                 progress(f"  {path.stem}: {line[:400]}")
 
 
 class Cluster(Programs):
-    """Servers that come and go, all with these flags. Server N has the port `port` + N, and the proxy has `port`.
+    """Servers that share these flags. The proxy listens on `port`, and server N on `port` + N.
 
-    Begin with `bootstrap`, with `up`, or with `start(1)` for a single server.
+    Start them with `bootstrap` or `up`, or start a single server with `start(1)`. At the end of the `with` block,
+    the running replicas of each shard must have the same digest, unless the test has called `skip_digests`.
     """
 
     def __init__(self, binary, port, *flags, password=None):
         self.binary, self.port, self.flags, self.password = binary, port, flags, password
         self.environment = {**os.environ, **({"PONTOON_PASSWORD": password} if password else {})}
         self.processes, self.supervisor = {}, None
+        self.had_several_servers, self.skip_reason = False, None
+        # How many times the test and its clients send SIGKILL to a server of `pontoon up`.
+        self.expected_kills = 0
 
-    def __exit__(self, *error):
+    def skip_digests(self, reason):
+        """Turns off the final comparison of the replicas. Crashes still fail the test."""
+        self.skip_reason = reason
+
+    def crashes(self):
+        output = "".join(map(self.log, {child.name for child in self.children if "up" in child.args}))
+        deaths = re.findall(r"server \d+ died \(.*", output)
+        is_expected = len(deaths) <= self.expected_kills and all("(killed by SIGKILL)" in death for death in deaths)
+        return super().crashes() + ([] if is_expected else deaths)
+
+    def check_final_state(self):
         if self.supervisor:
-            self.supervisor.terminate()
-            self.supervisor.wait()
-        super().__exit__(*error)
+            # Once a server responds, `pontoon up` has reported all of its deaths.
+            for server in self.servers():
+                eventually(lambda: self.check_crashes() or self.call(server, "PING"))
+        if self.skip_reason:
+            progress(f"not comparing digests: {self.skip_reason}")
+        elif self.supervisor or self.had_several_servers:
+            self.stop_all(keep=[self.supervisor, *self.processes.values()])
+            self.check_replicas()
+
+    def check_replicas(self):
+        """Compares the digests of each shard's running servers. No client may be writing."""
+
+        def ask(server, *words):
+            # There's no point in waiting for a server that has crashed.
+            self.check_crashes()
+            return self.call(server, *words, timeout=DIGEST_SECONDS_MAX).decode()
+
+        shards, advice = collections.defaultdict(dict), "restart the stopped servers, or call `skip_digests`"
+        for server in self.servers():
+            wait_for(f"server {server} to join", lambda: re.search(r"raft_cluster_id:\w", ask(server, "INFO", "raft")))
+            fields = self.info(server)
+            shards[fields.get("raft_shard", "0")][server] = int(fields["raft_members"])
+        assert shards, f"no replicas are left to compare: {advice}"
+        for shard, member_counts in shards.items():
+            if len(member_counts) > 1:
+                compare_digests([*member_counts], lambda server: ask(server, "DEBUG", "DIGEST"))
+            else:
+                assert [*member_counts.values()] == [1], f"only one replica of shard {shard} is left to compare: {advice}"
 
     def servers(self):
-        return SERVERS if self.supervisor else list(self.processes)
+        if self.supervisor:
+            return sorted(int(log.stem.removeprefix("server-")) for log in self.directory.glob("*/server-*.log"))
+        return list(self.processes)
 
     def endpoint(self, server):
-        """Returns a server's host, and its port for clients."""
+        """Returns a server's host and client port."""
         return "127.0.0.1", self.port + server
 
-    def address(self, server, distance=0):
+    def address(self, server, offset=0):
         host, port = self.endpoint(server)
-        return f"{host}:{port + distance}"
+        return f"{host}:{port + offset}"
 
     def addresses(self):
         return ",".join(map(self.address, self.servers()))
@@ -241,11 +340,12 @@ class Cluster(Programs):
         return [self.endpoint(server)[1] for server in self.servers()]
 
     def start(self, server, *flags, env=None, **options):
-        """Starts a server. `env` has additional variables, and the options are those of `Popen`."""
+        """Starts a server. `env` adds environment variables, and the options are passed to `Popen`."""
         command = [self.binary, "serve", "--data", self.directory / str(server), "--listen", self.address(server)]
         command += ["--peer-listen", self.address(server, PEER), "--admin-listen", self.address(server, ADMIN)]
         environment = {**self.environment, **(env or {})}
         self.processes[server] = self.spawn(server, [*command, *self.flags, *flags], env=environment, **options)
+        self.had_several_servers |= len(self.processes) > 1
 
     def start_initial_member(self, server, *flags, **options):
         initial_members = ",".join(f"{initial_member}={self.address(initial_member, PEER)}" for initial_member in SERVERS)
@@ -261,14 +361,14 @@ class Cluster(Programs):
         self.start(server, "--join", ",".join(self.address(other, PEER) for other in self.processes if other != server))
 
     def start_for_split(self, servers, contact=1):
-        """Starts servers that wait for a split of the shard of `contact`, and waits until they are its members."""
+        """Adds servers to `contact`'s shard in preparation for a split, and waits until they have joined."""
         for server in servers:
             self.start(server, "--join", self.address(contact, PEER), "--for-split")
         wanted = {self.address(server).encode() for server in servers}
         wait_for("the new servers", lambda: wanted <= {member[2] for member in self.call(contact, "PONTOON", "MEMBERS")})
 
     def split(self, servers, at=8192, contact=1):
-        """Splits the shard of `contact` at this slot. `servers` are new, and as many as it has voters. Sets `strict`."""
+        """Enables strict cluster mode, and splits `contact`'s shard at a slot. Needs one new server per voter."""
         self.start_for_split(servers, contact)
         self.call(contact, "CONFIG", "SET", "cluster-mode", "strict")
         command = ["split", "--at", at, "--accept-reordering", "--skip-logins", "--servers", self.address(contact), "--timeout", "10m"]
@@ -279,10 +379,10 @@ class Cluster(Programs):
         command = [self.binary, "up", "--dir", self.directory / "data", "--port", self.port + 1, "--proxy-port", self.port]
         self.supervisor = self.spawn("up", [*command, "--", *self.flags, *flags], env=self.environment)
         wait_for("three servers", lambda: self.supervisor.poll() is not None or "redis-cli" in self.log("up"))
-        assert self.supervisor.poll() is None, "pontoon up has ended"
+        assert self.supervisor.poll() is None, "pontoon up has exited"
 
     def start_proxy(self, *flags, servers=None):
-        """Starts a proxy, and waits until it serves. Its metrics have the port `port` + `ADMIN`."""
+        """Starts a proxy, and waits until it's ready. It serves metrics on `port` + `ADMIN`."""
         command = [self.binary, "proxy", "--servers", servers or self.addresses(), "--listen", f"127.0.0.1:{self.port}"]
         process = self.spawn("proxy", [*command, "--admin-listen", f"127.0.0.1:{self.port + ADMIN}", *flags], env=self.environment)
         wait_for("the proxy", lambda: Connection(self.port, password=self.password).call("SET", "ready", "yes"))
@@ -298,12 +398,12 @@ class Cluster(Programs):
         return self.spawn("load", [self.binary, "bench", "--seconds", 3600, *flags], env=self.environment)
 
     def run(self, *command):
-        """Runs a command of `pontoon` on the cluster, and returns its output."""
+        """Runs a `pontoon` subcommand against the cluster, and returns its output."""
         return run(self.binary, *command, "--servers", self.addresses(), "--timeout", "10m", env=self.environment)
 
-    def call(self, server, *words):
+    def call(self, server, *words, **options):
         host, port = self.endpoint(server)
-        return Connection(port, host, self.password).call(*words)
+        return Connection(port, host, self.password, **options).call(*words)
 
     def info(self, server, section="raft"):
         host, port = self.endpoint(server)
@@ -314,7 +414,7 @@ class Cluster(Programs):
         return wait_for("a leader", lambda: next(filter(is_leader, among or self.servers()), None))
 
     def await_voters(self, gone=b""):
-        """Waits until all running servers vote, and the one with the id `gone` isn't a member any more."""
+        """Waits until all running servers are voters, and the member with the id `gone` has been removed."""
 
         def is_complete():
             members = {member[0]: member[1] for member in self.call(self.servers()[0], "PONTOON", "MEMBERS")}
@@ -329,108 +429,37 @@ class Cluster(Programs):
 
     @contextlib.contextmanager
     def frozen(self, server):
-        """Halts a server until the end of the `with` block. Its connections stay open."""
+        """Suspends a server until the end of the `with` block. Its connections stay open."""
         self.processes[server].send_signal(signal.SIGSTOP)
         yield
         self.processes[server].send_signal(signal.SIGCONT)
 
+    def kill(self, *servers):
+        """Kills servers that were started by `up`, which then restarts them."""
+        self.expected_kills += len(servers)
+        for process in [int(self.info(server, "server")["process_id"]) for server in servers]:
+            os.kill(process, signal.SIGKILL)
+
     def kill_each_in_turn(self):
-        """Kills each server of `up` once. So the leader dies at least once, and so does the proxy's server."""
+        """Kills each server of `up` once, which is sure to hit both the leader and the proxy's server."""
         roles = lambda: sorted(self.info(server)["raft_role"] for server in SERVERS)
         for victim in SERVERS:
             time.sleep(2)
-            # The last victim must be back, so that a majority stays.
+            # Wait for the previous victim to return, so that the cluster keeps its quorum.
             wait_for("three servers", lambda: roles() == ["follower", "follower", "leader"])
-            os.kill(int(self.info(victim, "server")["process_id"]), signal.SIGKILL)
+            self.kill(victim)
 
-
-# Namespaces keep the network, the mounts and the processes apart from the real machine. They end with the command.
-ISOLATED = ["unshare", "--net", "--mount", "--pid", "--fork", "--kill-child", "--mount-proc"]
-
-
-def run_isolated(title, arguments, seconds):
-    """Runs this script again in new namespaces, with further arguments. Returns the JSON that it prints, and whether it passed."""
-    # A script that runs out of time can't remove its own directory.
-    with tempfile.TemporaryDirectory() as directory:
-        command = [*ISOLATED, sys.executable, *sys.argv, *arguments]
-        result = subprocess.run(command, capture_output=True, text=True, timeout=seconds, env={**os.environ, "TMPDIR": directory})
-    progress(f"{result.stderr}{title}: {'FAILED' if result.returncode else 'done'}")
-    return json.loads(result.stdout or "{}"), result.returncode == 0
-
-
-class Machines:
-    """Three machines that can fail, each a network namespace, and numbered like `SERVERS`.
-
-    The calling process plays a fourth machine, that of the application. It must have been started by `run_isolated`.
-    """
-
-    HOSTS = {1: "10.0.0.1", 2: "10.0.0.2", 3: "10.0.0.3"}
-    OWN_HOST = "10.0.0.100"
-    # The DNS name of all three.
-    NAME = "store.test"
-
-    def __init__(self):
-        run("mount", "-t", "tmpfs", "run", "/run")
-        Path("/run/hosts").write_text("127.0.0.1 localhost\n" + "".join(f"{host} {self.NAME}\n" for host in self.HOSTS.values()))
-        run("mount", "--bind", "/run/hosts", "/etc/hosts")
-        run("ip", "-batch", "-", input=f"link set lo up\nlink add name switch up type bridge\naddress add {self.OWN_HOST}/24 dev switch\n")
-        for host in self.HOSTS.values():
-            run("ip", "netns", "add", host)
-            run(*f"ip link add name to-{host} up master switch type veth peer name eth0 netns {host}".split())
-            run("ip", "-n", host, "-batch", "-", input=f"link set lo up\nlink set eth0 up\naddress add {host}/24 dev eth0\n")
-
-    def on(self, machine, command):
-        """Returns a command that runs `command` on a machine."""
-        return ["ip", "netns", "exec", self.HOSTS[machine], *command]
-
-    def processes(self, machine):
-        return [*map(int, run("ip", "netns", "pids", self.HOSTS[machine]).split())]
-
-    def kill(self, machine, how=signal.SIGKILL):
-        processes = self.processes(machine)
-        assert processes, f"nothing runs on machine {machine}"
-        for process in processes:
-            os.kill(process, how)
-
-    def drain(self, machine):
-        self.kill(machine, signal.SIGTERM)
-
-    def silent(self, machine):
-        self.drop(machine, "10.0.0.0/24")
-
-    def cut(self, machine):
-        self.drop(machine, ",".join(host for other, host in self.HOSTS.items() if other != machine))
-
-    def drop(self, machine, others):
-        rules = f"""table ip fault {{
-            chain input {{ type filter hook input priority 0; ip saddr {{ {others} }} drop; }}
-            chain output {{ type filter hook output priority 0; ip daddr {{ {others} }} drop; }}
-        }}\n"""
-        run(*self.on(machine, ["nft", "--file", "-"]), input=rules)
-
-
-class ClusterOnMachines(Cluster):
-    """Three servers, each on its own machine. They and the proxy have the same port."""
-
-    def __init__(self, machines, program, port, *flags):
-        super().__init__(program, port, "--insecure", *flags)
-        self.machines = machines
-        self.environment["PONTOON_SECRET"] = os.urandom(16).hex()
-
-    def endpoint(self, server):
-        return Machines.HOSTS[server], self.port
-
-    def spawn(self, name, command, **options):
-        return super().spawn(name, self.machines.on(name, command) if name in SERVERS else command, **options)
-
-
-def redis_benchmark(port, words, requests, keys=100_000, in_flight=16):
-    """Returns the requests per second by test, with 50 clients and `in_flight` requests in flight each.
-
-    `words` is a command, or options. Without a command, redis-benchmark runs its own tests.
-    """
-    output = run("redis-benchmark", "-p", port, "-c", 50, "-P", in_flight, "-r", keys, "-n", requests, "--csv", *words)
-    return {test[0]: float(test[1]) for test in list(csv.reader(output.splitlines()))[1:]}
+    def run_client_with_kills(self, tool, script):
+        """Kills each server in turn under a client that creates a marker file and works until it's deleted."""
+        marker = self.directory / "working"
+        with ThreadPoolExecutor(1) as background:
+            client = background.submit(run_client, tool, script, self.port, marker)
+            try:
+                wait_for(script, lambda: marker.exists() or client.done(), 600)
+                self.kill_each_in_turn()
+            finally:
+                marker.unlink(missing_ok=True)
+            client.result()
 
 
 def store_megabytes(port, megabytes):
@@ -438,11 +467,3 @@ def store_megabytes(port, megabytes):
     connection = eventually(lambda: Connection(port))
     for number in range(megabytes * 10):
         connection.call("SET", f"preload-{number}", os.urandom(50_000).hex())
-
-
-def store_leaderboard(port, members):
-    """Fills the sorted set `board`. Its members match `player:__rand_int__` of redis-benchmark."""
-    connection = Connection(port)
-    for first in range(0, members, 1000):
-        pairs = ((number, f"player:{number:012}") for number in range(first, min(first + 1000, members)))
-        connection.call("ZADD", "board", *(word for pair in pairs for word in pair))

@@ -1,6 +1,6 @@
-"""Faults that leave a server half alive: bad links, a slow disk, and little CPU time.
+"""Simulated machines and their faults: partitions, bad links, slow disks and CPU starvation.
 
-Each lasts until the calling process ends. Those of the network hit the packets between `Machines`, so TCP reacts as usual.
+A fault lasts until the calling process exits. Network faults affect real packets, so TCP reacts as it would in production.
 """
 
 import fcntl
@@ -10,13 +10,14 @@ import signal
 import struct
 import threading
 import time
+from pathlib import Path
 
-from cluster import Machines, preload, run
+from cluster import SERVERS, Cluster, preload, run
 
-# The machine of the calling process, next to those that are numbered like the servers.
+# The calling process's machine. The other machines are numbered like the servers.
 APPLICATION = 0
-HOSTS = {APPLICATION: Machines.OWN_HOST, **Machines.HOSTS}
-# A delay of the disk that outlasts any test, in seconds.
+HOSTS = {APPLICATION: "10.0.0.100", 1: "10.0.0.1", 2: "10.0.0.2", 3: "10.0.0.3"}
+# A disk delay that outlasts any test, in seconds.
 FOREVER = 3600
 # From linux/if_tun.h.
 TUNSETIFF, IFF_TUN, IFF_NO_PI = 0x400454CA, 0x1, 0x1000
@@ -26,6 +27,60 @@ def in_background(function, *arguments):
     thread = threading.Thread(target=function, args=arguments, daemon=True)
     thread.start()
     return thread
+
+
+class Machines:
+    """Three network namespaces that act as machines, numbered like `SERVERS`.
+
+    The calling process, which must be `isolated`, acts as the application's machine.
+    """
+
+    HOSTS = {server: HOSTS[server] for server in SERVERS}
+    # This name resolves to all three machines.
+    NAME = "store.test"
+
+    def __init__(self):
+        assert os.getppid() <= 1, "these mounts need their own namespace"
+        run("mount", "-t", "tmpfs", "run", "/run")
+        Path("/run/hosts").write_text("127.0.0.1 localhost\n" + "".join(f"{host} {self.NAME}\n" for host in self.HOSTS.values()))
+        run("mount", "--bind", "/run/hosts", "/etc/hosts")
+        run("ip", "-batch", "-", input=f"link set lo up\nlink add name switch up type bridge\naddress add {HOSTS[APPLICATION]}/24 dev switch\n")
+        for host in self.HOSTS.values():
+            run("ip", "netns", "add", host)
+            run(*f"ip link add name to-{host} up master switch type veth peer name eth0 netns {host}".split())
+            run("ip", "-n", host, "-batch", "-", input=f"link set lo up\nlink set eth0 up\naddress add {host}/24 dev eth0\n")
+
+    def on(self, machine, command):
+        """Returns a command that runs `command` on a machine."""
+        return ["ip", "netns", "exec", self.HOSTS[machine], *command]
+
+    def silent(self, machine):
+        self.drop(machine, "10.0.0.0/24")
+
+    def cut(self, machine):
+        self.drop(machine, ",".join(host for other, host in self.HOSTS.items() if other != machine))
+
+    def drop(self, machine, others):
+        rules = f"""table ip fault {{
+            chain input {{ type filter hook input priority 0; ip saddr {{ {others} }} drop; }}
+            chain output {{ type filter hook output priority 0; ip daddr {{ {others} }} drop; }}
+        }}\n"""
+        run(*self.on(machine, ["nft", "--file", "-"]), input=rules)
+
+
+class ClusterOnMachines(Cluster):
+    """Three servers, each on its own machine. The servers and the proxy all use the same port number."""
+
+    def __init__(self, machines, binary, port, *flags):
+        super().__init__(binary, port, "--insecure", *flags)
+        self.machines = machines
+        self.environment["PONTOON_SECRET"] = os.urandom(16).hex()
+
+    def endpoint(self, server):
+        return Machines.HOSTS[server], self.port
+
+    def spawn(self, name, command, **options):
+        return super().spawn(name, self.machines.on(name, command) if name in SERVERS else command, **options)
 
 
 class Network(Machines):
@@ -41,7 +96,7 @@ class Network(Machines):
         return command if machine == APPLICATION else super().on(machine, command)
 
     def lose(self, source, target, condition):
-        """Drops the packets in one direction that meet a condition of nft. The sender isn't told."""
+        """Silently drops the packets from `source` to `target` that match an nftables expression."""
         rules = f"""table ip loss {{
             chain input {{ type filter hook input priority 0; ip saddr {HOSTS[source]} {condition} drop; }}
         }}\n"""
@@ -92,7 +147,7 @@ def forward_late(source, target, seconds):
 
 
 def disk_variables(cluster, server):
-    """Returns the environment with which a server must start for `delay_disk`."""
+    """Returns the environment variables that a server needs for `delay_disk` to work."""
     return {**preload("slow_disk"), "SLOW_DISK": cluster.directory.resolve() / str(server)}
 
 

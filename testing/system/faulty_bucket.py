@@ -1,4 +1,4 @@
-"""A bucket in memory with the faults of real S3 servers. It knows only the requests of a small archive."""
+"""An in-memory bucket that imitates the faults of real S3 servers. It supports only what a small archive needs."""
 
 import base64
 import hashlib
@@ -9,12 +9,12 @@ import threading
 import urllib.parse
 
 URL = "s3://backups/orders"
-# As in a versioned bucket of SeaweedFS, a listing ends after this many deleted names.
+# As in a versioned SeaweedFS bucket, a listing ends after this many deleted names.
 DELETED_MAX = 1000
 
 
 class FaultyBucket(http.server.ThreadingHTTPServer):
-    """Serves until the end of the `with` block. Sets the variables of AWS for all later programs."""
+    """Serves until the end of the `with` block. Sets the AWS environment variables for later processes."""
 
     request_queue_size = 256
 
@@ -24,7 +24,7 @@ class FaultyBucket(http.server.ThreadingHTTPServer):
         # Names that are listed, but can't be read.
         self.ghosts = set()
         self.lists_directories = True
-        # Gets the name of each object that is read. If it returns true, the connection is closed.
+        # Called with the name of each object that is read. If it returns true, the connection is closed.
         self.on_read = lambda name: False
         os.environ.update(AWS_ENDPOINT=f"http://127.0.0.1:{self.server_port}", AWS_REGION="here", no_proxy="127.0.0.1")
         os.environ.update(AWS_ACCESS_KEY_ID="any", AWS_SECRET_ACCESS_KEY="any")
@@ -35,13 +35,13 @@ class FaultyBucket(http.server.ThreadingHTTPServer):
         super().__exit__(*error)
 
     def handle_error(self, *_):
-        """Clients are killed in the middle of requests."""
+        """Ignores errors, because the tests kill clients in the middle of requests."""
 
     def names(self, part=""):
         return sorted(name for name in [*self.objects] if part in name)
 
     def age(self):
-        """Adds the deleted names that retention leaves before the log."""
+        """Adds the delete markers that a long period of retention would leave in front of the log."""
         for directory in {name.rpartition("/")[0] for name in self.names() if "/base/" not in name}:
             self.deleted |= {f"{directory}/000000_{number}" for number in range(DELETED_MAX)}
 
@@ -76,7 +76,7 @@ class Handler(http.server.BaseHTTPRequestHandler):
 
     def do_PUT(self):
         body = self.body()
-        # A bucket with object lock demands a checksum, and its algorithm.
+        # A bucket with object lock requires both a checksum and its algorithm.
         checksum = base64.b64encode(hashlib.sha256(body).digest()).decode()
         if (self.headers["x-amz-sdk-checksum-algorithm"], self.headers["x-amz-checksum-sha256"]) != ("SHA256", checksum):
             return self.reply(400)

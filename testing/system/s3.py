@@ -1,9 +1,9 @@
-"""Servers that speak the protocol of S3, each with the bucket `backups`."""
+"""S3-compatible servers, each with a bucket called `backups`."""
 
 import os
 import socket
 
-from cluster import TOOLS, install, run, wait_for
+from cluster import TOOLS, run, wait_for
 
 BUCKET = "backups"
 # Garage accepts only keys of this form.
@@ -27,12 +27,9 @@ s3_region = "{region}"
 
 
 class S3:
-    """One of the `KINDS`, as one of these `Programs`. Sets the variables of AWS for all later programs."""
-
-    KINDS = ["minio", "seaweedfs", "garage"]
+    """Runs `minio`, `seaweedfs` or `garage`, and sets the AWS environment variables for later processes."""
 
     def __init__(self, programs, kind, port):
-        install(kind)
         self.programs, self.kind, self.port, self.directory = programs, kind, port, programs.directory / "s3"
         self.endpoint = f"http://127.0.0.1:{port}"
         self.directory.mkdir()
@@ -50,7 +47,7 @@ class S3:
     def start(self):
         programs = TOOLS / self.kind / "bin"
         parts = {"s3": 0, "master": 1, "volume": 2, "filer": 3}
-        weed_ports = [f"-{part}.port={self.port + distance}" for part, distance in parts.items()]
+        weed_ports = [f"-{part}.port={self.port + offset}" for part, offset in parts.items()]
         commands = {
             "minio": [programs / "minio", "server", self.directory / "data", "--address", f"127.0.0.1:{self.port}"],
             "seaweedfs": [programs / "weed", "server", "-s3", "-ip=127.0.0.1", f"-dir={self.directory}", "-master.volumeSizeLimitMB=64", *weed_ports],
@@ -74,9 +71,3 @@ class S3:
         """Repeats a request without a body until it succeeds."""
         command = [*CURL, "--request", method, "--data", "", f"{self.endpoint}/{path}"]
         wait_for(f"{method} {path}", lambda: [run(*command)], errors=AssertionError)
-
-    def upload(self, directory):
-        """Copies a directory into the bucket, under its own name."""
-        files = (path for path in directory.rglob("*") if path.is_file())
-        lines = (f'upload-file = "{path}"\nurl = "{self.endpoint}/{BUCKET}/{path.relative_to(directory.parent)}"\n' for path in files)
-        run(*CURL, "--no-progress-meter", "--parallel", "--parallel-max", 8, "--fail-early", "--config", "-", input="".join(lines))

@@ -1,5 +1,5 @@
-//! The console's JSON, logins, permissions and headers. `testing/system/console.py` tests the page
-//! in a browser.
+//! The console's JSON, logins, permissions and headers. `testing/system/test_console.py` tests the
+//! page in a browser.
 
 use std::{
     collections::BTreeSet,

@@ -1,4 +1,4 @@
-//! A standby, from its first start to its promotion. `testing/system/standby.py` adds latency.
+//! A standby, from its first start to its promotion. `testing/system/test_standby.py` adds latency.
 
 use std::{fs, thread};
 

@@ -1,4 +1,4 @@
-// The BullMQ cases of backlogs.py: node backlog.js bullmq-complete|bullmq-drain HOST PORT JOBS TIMEOUT_SECONDS fill|work.
+// The BullMQ cases of test_backlogs.py: node backlog.js bullmq-complete|bullmq-drain HOST PORT JOBS TIMEOUT_SECONDS fill|work.
 // `work` prints how many seconds the library's call took.
 
 const assert = require("node:assert");

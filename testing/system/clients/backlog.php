@@ -1,5 +1,5 @@
 <?php
-// The Laravel case of backlogs.py: php backlog.php laravel HOST PORT JOBS TIMEOUT_SECONDS fill|work.
+// The Laravel case of test_backlogs.py: php backlog.php laravel HOST PORT JOBS TIMEOUT_SECONDS fill|work.
 // Each `pop` first moves all due jobs to the queue. They have 1 KB each. `work` prints how many seconds that call took.
 
 require 'Illuminate/Queue/autoload.php';

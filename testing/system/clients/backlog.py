@@ -1,4 +1,4 @@
-"""The Python cases of backlogs.py: backlog.py huey|saq|rq HOST PORT JOBS TIMEOUT_SECONDS fill|work.
+"""The Python cases of test_backlogs.py: backlog.py huey|saq|rq HOST PORT JOBS TIMEOUT_SECONDS fill|work.
 
 `work` prints how many seconds the library's call took.
 """

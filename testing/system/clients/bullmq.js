@@ -1,5 +1,5 @@
 // Works through a BullMQ queue while servers die: node bullmq.js PROXY_PORT.
-// Every job succeeds once: plain, delayed, prioritized and failing ones. A repeated job goes on.
+// Every job succeeds once: plain, delayed, prioritized and failing ones. A repeatable job keeps running.
 
 const assert = require("node:assert/strict");
 const { setTimeout: sleep } = require("node:timers/promises");

@@ -1,5 +1,5 @@
 // Adds jobs to a BullMQ queue and works through them, while its data moves to another server: node bullmq_move.js PORT.
-// The file `address` has the address of the name `db`. The file `moved` appears after the move.
+// The file `address` holds the address that the name `db` resolves to. The file `moved` appears after the move.
 
 const assert = require("node:assert/strict");
 const dns = require("node:dns");

@@ -14,8 +14,8 @@ IDLE_SECONDS_MAX = 60
 URL = os.environ.get("CELERY_URL") or f"redis://127.0.0.1:{sys.argv[1]}/1"
 
 app = Celery("celery_tasks", broker=URL, backend=URL)
-# The proxy closes a subscriber that may have missed messages. Then the worker would drop all of its connections, also
-# one that is about to get a task. So it has no subscriptions here.
+# The proxy closes a subscriber that may have missed messages. Then the worker would drop all of its connections, even
+# one that is about to get a task. The worker therefore runs without subscriptions.
 app.conf.worker_enable_remote_control = False
 # On a busy machine, a call may take longer than the default of 5 seconds.
 client = redis.Redis.from_url(URL, socket_timeout=None)

@@ -44,7 +44,7 @@ def session_of(cache, key=None):
 
 
 def check_sessions():
-    """Each visitor comes twice. Returns their number."""
+    """Simulates two requests per visitor, and returns the number of visitors."""
     sessions = []
     for visitor in job_numbers(0.003):
         cache = ["django", "django_redis"][visitor % 2]

@@ -7,7 +7,7 @@ from dramatiq.brokers.redis import RedisBroker
 
 from job_numbers import job_numbers
 
-# The maintenance lists keys in a script. Here, it runs in each tenth call.
+# Dramatiq's maintenance lists keys in a script. Run it on a tenth of the calls.
 broker = RedisBroker(url=f"redis://127.0.0.1:{sys.argv[1]}/4?socket_timeout=60", maintenance_chance=100_000)
 
 

@@ -29,7 +29,7 @@ def takes(lock):
 
 
 def check_huey():
-    """The lock of a worker that has died ends by itself. Other locks are in the same hash, and stay."""
+    """A dead worker's lock expires, while other locks in the same hash remain."""
     huey = RedisHuey("locks", url=URL)
     long, short = huey.lock_task("long", ttl=600), huey.lock_task("short", ttl=1)
     assert takes(long) and takes(short)

@@ -1,4 +1,4 @@
-// An application of failover.py, whose `Application` describes its arguments, input and output.
+// A client for test_failover.py, where `Application` documents its arguments, input and output.
 
 const { once } = require("node:events");
 const { createInterface } = require("node:readline");
@@ -10,7 +10,7 @@ const LISTS = Number(process.argv[5]);
 const WRITERS = 4;
 const [CHANNEL, SUBSCRIBER] = ["news", -1];
 const ERROR_PAUSE_MS = 100;
-// Seconds between the calls of a writer. `null` ends the program.
+// Seconds between each writer's calls, or `null` to exit.
 let pace;
 
 const report = (kind, worker, text) => console.log(JSON.stringify([kind, worker, Date.now() / 1000, text]));
@@ -27,7 +27,7 @@ function ioredis() {
 const key = (id) => (LISTS > 1 ? `${name}:${id.split("-")[1] % LISTS}` : name);
 const onMessage = (text) => report("message", SUBSCRIBER, text);
 
-/** Each function connects, and returns functions that write an id, and that publish a text. */
+/** Each function connects, and returns one function that writes an id and one that publishes a message. */
 const clients = {
   async ioredis() {
     const client = ioredis();

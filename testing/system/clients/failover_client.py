@@ -1,4 +1,4 @@
-"""An application of failover.py, whose `Application` describes its arguments, input and output."""
+"""A client for test_failover.py, where `Application` documents its arguments, input and output."""
 
 import asyncio
 import atexit
@@ -15,7 +15,7 @@ LISTS = int(sys.argv[4])
 WRITERS = 4
 CHANNEL, SUBSCRIBER = "news", -1
 ERROR_PAUSE_SECONDS = 0.1
-# Seconds between the calls of a writer. `None` ends the program.
+# Seconds between each writer's calls, or `None` to exit.
 pace = float(input())
 
 
@@ -108,7 +108,7 @@ def with_redis_py(consumers=0):
 
 
 class RedisCli:
-    """A process of `redis-cli -c`, with the methods of redis-py that this program uses."""
+    """Wraps `redis-cli -c` in the subset of the redis-py API that this script uses."""
 
     def __init__(self):
         command = ["redis-cli", "-c", "-h", ADDRESSES[0][0], "-p", str(ADDRESSES[0][1])]

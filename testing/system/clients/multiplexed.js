@@ -1,4 +1,4 @@
-// Many callers on one connection of ioredis: node multiplexed.js PORT COMMAND SECONDS.
+// Many callers on one ioredis connection: node multiplexed.js PORT COMMAND SECONDS.
 // Prints the calls for each quarter of the slots, by the second in which they began.
 
 const Redis = require("ioredis");

@@ -15,7 +15,7 @@ const TAKE = `
   redis.call('SET', KEYS[1], left - 1, 'PX', ARGV[2])
   return left - 1`;
 
-/** Repeats a call that may fail while there is no leader. */
+/** Retries a call that may fail while there is no leader. */
 async function eventually(attempt, seconds = 120) {
   const deadline = Date.now() + seconds * 1000;
   for (;;) {
@@ -55,7 +55,7 @@ async function withIoredis([a, b]) {
   assert.deepEqual(keys.sort(), ["text", "tokens"]);
 }
 
-/** A user with few permissions works over TLS, and is refused where it has none. */
+/** A restricted user can work over TLS, and is denied everything outside its permissions. */
 async function withFewRights([root]) {
   await root.acl("SETUSER", "shop", "on", ">sesame", "~cart:*", "+@all", "-@dangerous");
   const login = { username: "shop", password: "sesame", enableReadyCheck: false };
@@ -99,7 +99,7 @@ async function losesNothing(clients) {
   }
 }
 
-/** An application that looks for a master through Redis Sentinel finds the leader, also after a failover. */
+/** An application that looks for a master through Redis Sentinel finds the leader, even after a failover. */
 async function withSentinel(clients) {
   const sentinels = ports.map((port) => ({ host: "127.0.0.1", port }));
   const master = new Redis({ sentinels, name: "mymaster" }).on("error", () => {});

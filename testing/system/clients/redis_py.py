@@ -23,7 +23,7 @@ def connect(port, **options):
 
 
 def eventually(attempt):
-    """Repeats a call that may fail while there is no leader."""
+    """Retries a call that may fail while there is no leader."""
     return cluster.eventually(attempt, errors=(redis.ConnectionError, redis.TimeoutError, redis.ResponseError))
 
 
@@ -102,7 +102,7 @@ def locks(a, b):
 
 
 def users(port, protocol):
-    """A user with few permissions works over TLS, and is refused where it has none."""
+    """A restricted user can work over TLS, and is denied everything outside its permissions."""
     root, password = connect(PORTS[0], protocol=protocol), connect(PORTS[0]).acl_genpass()
     assert root.acl_setuser(
         "shop", enabled=True, reset=True, passwords=[f"+{password}"], keys=["cart:*"], categories=["+@all", "-@dangerous"]
@@ -128,7 +128,7 @@ def users(port, protocol):
 
 
 def sentinel():
-    """An application that looks for a master through Redis Sentinel finds the leader, also after a failover."""
+    """An application that looks for a master through Redis Sentinel finds the leader, even after a failover."""
     options = {"decode_responses": True, "socket_timeout": 60}
     sentinels = redis.sentinel.Sentinel([("127.0.0.1", port) for port in PORTS], **options)
     master, replica = sentinels.master_for("mymaster"), sentinels.slave_for("mymaster")

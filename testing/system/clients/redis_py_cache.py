@@ -25,7 +25,7 @@ def until(what, condition):
 
 
 def is_hit(client, value):
-    """Whether the client gets the value without a request. A request would be its connection's last command."""
+    """Returns whether the value comes from the cache. A request would show up as the connection's last command."""
     own = client.client_id()
     return client.get(KEY) == value and [line["cmd"] for line in writer.client_list(client_id=[str(own)])] == ["client|id"]
 

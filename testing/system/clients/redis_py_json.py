@@ -7,7 +7,7 @@ import pytest
 
 
 class SkipNothing:
-    """Some tests ask `INFO` for a module, and Pontoon's JSON is built in."""
+    """Runs the tests that would skip themselves because `INFO` lists no JSON module."""
 
     def pytest_itemcollected(self, item):
         item.own_markers = [marker for marker in item.own_markers if marker.name != "skipif"]

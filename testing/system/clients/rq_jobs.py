@@ -19,7 +19,7 @@ def work(job):
 
 
 class ThreadWorker(SimpleWorker):
-    """Signals belong to the main thread."""
+    """Installs no signal handlers, because only the main thread can."""
 
     death_penalty_class = timeouts.TimerDeathPenalty
 

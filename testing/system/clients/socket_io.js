@@ -1,4 +1,4 @@
-// Two socket.io servers with Redis's adapter at different servers: node socket_io.js PORT PORT PORT.
+// Two socket.io servers whose Redis adapters use different Pontoon servers: node socket_io.js PORT PORT PORT.
 
 const assert = require("node:assert/strict");
 const { createServer } = require("node:http");
@@ -25,7 +25,7 @@ async function main(ports) {
   const received = clients.map((client) => once(client, "news"));
   one.io.emit("news", "hello");
   assert.deepEqual(await Promise.all(received), [["hello"], ["hello"], ["hello"]]);
-  // The adapter waits for as many answers as PUBSUB NUMSUB counts servers.
+  // The adapter expects one reply per subscriber that PUBSUB NUMSUB reports.
   assert.equal((await one.io.fetchSockets()).length, 3);
   console.log("socket.io: a message reached the clients of all servers");
 }

@@ -1,4 +1,4 @@
-"""The control plane of Kubernetes: etcd, the API server and the controllers."""
+"""The Kubernetes control plane: etcd, the API server and the controllers."""
 
 import json
 import os
@@ -23,7 +23,7 @@ def create(*objects):
 
 
 def start():
-    """Starts the control plane. From now on, `kubectl` and `helm` reach it."""
+    """Starts the control plane, and points `kubectl` and `helm` at it."""
     token = secrets.token_hex()
     (WORK / "tokens").write_text(f"{token},admin,admin,system:masters\n")
     run("openssl", "ecparam", "-name", "prime256v1", "-genkey", "-noout", "-out", WORK / "accounts.key")
@@ -46,13 +46,13 @@ def start():
     spawn("kube-controller-manager", ["kube-controller-manager", *flags, f"--flex-volume-plugin-dir={WORK}/plugins"])
     wait_for("the controllers", lambda: succeeds("kubectl", "get", "serviceaccount/default"))
 
-    # Kubernetes refuses the pods unless they meet its strictest standard of security.
+    # Enforce the strictest Pod Security Standard.
     kubectl("label", "namespace", "default", *(f"pod-security.kubernetes.io/{mode}=restricted" for mode in ("enforce", "warn")))
     define_service_monitors()
 
 
 def define_service_monitors():
-    """Stands in for the definition of the Prometheus Operator, and accepts any fields."""
+    """Stands in for the Prometheus Operator's custom resource definition, and accepts any fields."""
     name = "servicemonitors.monitoring.coreos.com"
     schema = {"openAPIV3Schema": {"type": "object", "x-kubernetes-preserve-unknown-fields": True}}
     spec = {"group": "monitoring.coreos.com", "scope": "Namespaced", "names": {"plural": "servicemonitors", "kind": "ServiceMonitor"}}

@@ -7,14 +7,14 @@ from pathlib import Path
 from machine import TOOLS, WORK, run, spawn, succeeds, wait_for
 
 PATH = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
-# Instead of compiling, this `cargo` checks what .dockerignore lets through, and copies the program.
+# Instead of compiling, this `cargo` checks what .dockerignore lets through, and copies the binary.
 CARGO = """#!/bin/sh
 test -f Cargo.lock -a -d crates/cli -a -d testing/sim -a ! -e README.md && install -D /built "target/$PROFILE/pontoon"
 """
 
 
-def start(program):
-    """Starts the engine, with the two images that the Containerfile begins with. Returns its process."""
+def start(binary):
+    """Starts the engine, with stand-ins for the Containerfile's two base images. Returns its process."""
     plugins = WORK / ".docker/cli-plugins"
     plugins.mkdir(parents=True)
     (plugins / "docker-compose").symlink_to(shutil.which("docker-compose"))
@@ -27,7 +27,7 @@ def start(program):
     compiler, runtime = re.findall(r"^FROM (\S+)", Path("Containerfile").read_text(), re.MULTILINE)
     (WORK / "cargo").write_text(CARGO)
     (WORK / "cargo").chmod(0o755)
-    run("strip", "-o", WORK / "built", program)
+    run("strip", "-o", WORK / "built", binary)
     lines = ["COPY cargo /usr/local/bin/", "COPY built /", "RUN ln -s /bin/true /usr/local/bin/strip"]
     derive(compiler, lines, WORK / "cargo", WORK / "built")
     derive(runtime, ["RUN rm -r /etc/ssl"])
@@ -35,7 +35,7 @@ def start(program):
 
 
 def derive(name, lines, *files):
-    """Builds an image from the small Debian, the lines of a Dockerfile, and the files that they copy."""
+    """Builds an image from the minimal Debian image, these Dockerfile lines, and the files that they copy."""
     context = WORK / "context"
     context.mkdir()
     (context / "Dockerfile").write_text("\n".join(["FROM debian", *lines]))

@@ -1,6 +1,6 @@
-"""Appends unique tokens to lists until stdin ends, and never repeats a write: load.py PORT KEY...
+"""Appends unique tokens to lists until stdin ends, and never retries a write: load.py PORT KEY...
 
-Then compares the lists with the replies. Fails after any error, and for any write that is lost or was done twice.
+Then compares the lists with the replies. Fails on any error, and on any lost or duplicated write.
 """
 
 import collections

@@ -1,8 +1,9 @@
-"""The machine on which Docker and Kubernetes run: this one, seen from the namespaces that `testing/system/deploy` creates.
+"""Prepares a test's namespaces to host Docker and Kubernetes.
 
-The host's root and the settings of its kernel are read-only there. All new files are in memory, and end with the test.
+The root file system and the kernel settings become read-only. New files are kept in memory, and disappear with the test.
 """
 
+import contextlib
 import os
 import re
 import subprocess
@@ -13,7 +14,8 @@ from pathlib import Path
 import cluster
 
 WORK = Path("/run/deploy")
-TOOLS = Path("target/tools").resolve()
+TOOLS = cluster.TOOLS
+PATH = f"{TOOLS}/docker/usr/bin:{TOOLS}/docker/usr/sbin:{TOOLS}/deployment/bin"
 ADDRESS = "10.0.0.1"
 WAIT_SECONDS_MAX = 240
 
@@ -42,22 +44,30 @@ route add default dev switch
 """
 
 
-def prepare(save_logs=lambda: None):
-    """Sets up the mounts and the network. From now on, a failure calls `save_logs`, and prints the end of each log."""
-    assert os.getppid() == 1, "run testing/system/deploy, which creates the namespaces"
+@contextlib.contextmanager
+def prepared(save_logs=lambda: None):
+    """Sets up the mounts and the network. After a failure, calls `save_logs` and prints the tail of each log."""
+    assert "0::/\n" in Path("/proc/self/cgroup").read_text() and os.getppid() == 1, "the test needs the `containers` marker"
     os.umask(0o022)
     run("sh", "-ec", MOUNTS)
     run("ip", "-batch", "-", input=NETWORK)
-    os.environ.update(HOME=str(WORK), TMPDIR=str(WORK / "tmp"))
-    sys.excepthook = lambda *failure: report(failure, save_logs)
+    # Settings such as DOCKER_HOST and HTTP proxies must not apply here.
+    for name in set(os.environ) - {"PATH", "PYTEST_CURRENT_TEST"}:
+        del os.environ[name]
+    os.environ.update(HOME=str(WORK), TMPDIR=str(WORK / "tmp"), PATH=f"{PATH}:{os.environ['PATH']}", PYTHONPATH=str(cluster.SYSTEM))
+    try:
+        yield
+    except BaseException:
+        save_logs()
+        for log in sorted(WORK.glob("*.log")):
+            lines = log.read_text(errors="replace").splitlines()[-25:]
+            print(f"--- {log.stem}", *(line[:400] for line in lines), sep="\n", file=sys.stderr)
+        raise
 
 
-def report(failure, save_logs):
-    save_logs()
-    for log in sorted(WORK.glob("*.log")):
-        lines = log.read_text(errors="replace").splitlines()[-25:]
-        print(f"--- {log.stem}", *(line[:400] for line in lines), sep="\n", file=sys.stderr)
-    sys.__excepthook__(*failure)
+def check_panics():
+    panics = cluster.panics(WORK.glob("*.log"))
+    assert not panics, "\n".join(panics)
 
 
 def attempt(*command, **options):
@@ -81,17 +91,17 @@ def spawn(name, command, **options):
         return subprocess.Popen(list(map(str, command)), **{"stdin": subprocess.DEVNULL, "stdout": log, "stderr": log, **options})
 
 
-def step(text, began=time.monotonic()):
-    print(f"{time.monotonic() - began:4.0f} s  {text}", flush=True)
+def step(text):
+    print(time.strftime("%X"), text, flush=True)
 
 
 def wait_for(description, condition):
-    # Most conditions start a large program, so they pause after a failure.
+    # Most conditions start a large program, so poll them less often.
     return cluster.wait_for(description, lambda: condition() or time.sleep(0.5), WAIT_SECONDS_MAX)
 
 
 def members(pontoon, count):
-    """Returns the ids of the servers by host, once there are `count` healthy voters. `pontoon` is the start of a command."""
+    """Returns the ids of the servers by host, once there are `count` healthy voters. `pontoon` is a command prefix."""
 
     def voters():
         run(*pontoon, "wait", "--timeout", f"{WAIT_SECONDS_MAX}s")
@@ -107,7 +117,7 @@ def keys(name):
 
 
 class Load:
-    """Runs `load.py` during a `with` block, with the keys of this name, in the network of the process `pid`."""
+    """Runs `load.py` during a `with` block, on `keys(name)` and in the network namespace of process `pid`."""
 
     def __init__(self, name, port, password, pid=1):
         self.command = ["nsenter", "--net", "--target", pid, sys.executable, "-B", Path(__file__).with_name("load.py"), port, *keys(name)]
@@ -115,7 +125,7 @@ class Load:
 
     def __enter__(self):
         self.process = spawn("load", self.command, env=self.environment, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True)
-        assert self.process.stdout.readline() == "writing\n", "the load doesn't start"
+        assert self.process.stdout.readline() == "writing\n", "the load didn't start"
         return self
 
     def __exit__(self, error, *_):

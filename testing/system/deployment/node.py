@@ -1,4 +1,4 @@
-"""One node of Kubernetes: containerd, the kubelet, the scheduler, kube-proxy, CoreDNS and local volumes."""
+"""A Kubernetes node: containerd, the kubelet, the scheduler, kube-proxy, CoreDNS and local volumes."""
 
 import json
 import re
@@ -23,7 +23,7 @@ disable_apparmor = true
 restrict_oom_score_adj = true
 cni = {{ bin_dir = "{TOOLS}/docker/usr/lib/cni", conf_dir = "{WORK}/cni" }}
 """
-# Each pod gets an address that no other one has had.
+# Pod addresses are never reused.
 ADDRESSES = {"type": "host-local", "subnet": "10.0.0.0/24", "routes": [{"dst": "0.0.0.0/0"}]}
 CNI = {"cniVersion": "0.4.0", "name": "pods", "type": "bridge", "bridge": "switch", "isGateway": True, "ipam": ADDRESSES}
 KUBELET = {
@@ -40,7 +40,7 @@ KUBELET = {
     "clusterDomain": "cluster.local",
     "volumePluginDir": f"{WORK}/plugins",
 }
-# These are the times that kubeadm sets.
+# The TTLs are kubeadm's defaults.
 COREFILE = f"""
 .:53 {{
     bind {ADDRESS}
@@ -52,7 +52,7 @@ COREFILE = f"""
     cache 30
 }}
 """
-# The kubelet insists on these settings of the kernel. It gets plain files instead, so the host keeps its own.
+# The kubelet insists on these kernel settings. It gets plain files instead, so the host keeps its own.
 KERNEL_SETTINGS = {
     "vm/overcommit_memory": 1,
     "vm/panic_on_oom": 0,
@@ -63,9 +63,9 @@ KERNEL_SETTINGS = {
 }
 
 
-def start(program):
+def start(binary):
     """Starts the node. The control plane must be running."""
-    images = build_images(program)
+    images = build_images(binary)
     (WORK / "cni").mkdir()
     write("cni/pods.conf", json.dumps(CNI))
     spawn("containerd", ["containerd", "--config", write("containerd.toml", CONTAINERD)])
@@ -89,9 +89,9 @@ def write(name, text):
     return WORK / name
 
 
-def build_images(program):
+def build_images(binary):
     """Returns a file with Pontoon's image, and with stand-ins for the others that the chart names."""
-    docker = engine.start(program)
+    docker = engine.start(binary)
     values = Path(f"{CHART}/values.yaml").read_text()
     (version,) = re.findall(r"^appVersion: (.*)", Path(f"{CHART}/Chart.yaml").read_text(), re.MULTILINE)
     (kubectl_image,) = re.findall(r"^kubectlImage: (.*)", values, re.MULTILINE)
@@ -130,7 +130,7 @@ def process_of(pod):
 
 
 def unplug(pod):
-    """From now on, packets for this pod vanish, as if its machine had died."""
+    """Drops all further packets to this pod, as if its machine had died."""
     run("nsenter", "--net", "--target", process_of(pod), "ip", "link", "set", "eth0", "down")
 
 

@@ -14,17 +14,19 @@ fn no_file_is_longer_than_500_lines() {
 #[test]
 fn every_system_test_is_run_by_a_check() {
     let checks = [".ci/run", ".ci/release", ".github/workflows/ci.yaml"].map(read).concat();
-    let mut programs = 0;
+    let mut modules = 0;
     for entry in root().join("testing/system").read_dir().unwrap().map(Result::unwrap) {
-        let name = entry.file_name().into_string().unwrap();
-        // No registry has the module that `redis_json.py` needs.
-        if entry.path().is_file() && read(entry.path()).starts_with("#!") && name != "redis_json.py" {
-            let is_run = ['/', ' '].iter().any(|between| checks.contains(&format!("system{between}{name}")));
-            assert!(is_run, "{name} never runs: add it to .ci/run or .ci/release");
-            programs += 1;
+        if !entry.path().is_file() {
+            continue;
         }
+        let (name, text) = (entry.file_name().into_string().unwrap(), read(entry.path()));
+        let is_run = !text.starts_with("#!") || checks.contains(&format!("testing/system/{name}"));
+        assert!(is_run, "{name} never runs: make it a pytest module, or add it to .ci/release");
+        let has_tests = text.contains("\ndef test_");
+        assert_eq!(has_tests, name.starts_with("test_"), "pytest collects nothing from {name}");
+        modules += usize::from(has_tests);
     }
-    assert!(programs > 15, "the programs are found");
+    assert!(modules > 15, "only {modules} test modules were found");
 }
 
 #[test]

@@ -1,4 +1,4 @@
-//! Continuous backup to a directory. `testing/system/archive.py` tests S3.
+//! Continuous backup to a directory. `testing/system/test_archive.py` tests S3.
 
 mod bad_objects;
 mod faults;

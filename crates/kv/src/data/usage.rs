@@ -3,7 +3,7 @@
 //! Both figures can cause a write to be refused, so every replica must charge a request exactly the
 //! same amounts. Costs are therefore constants, independent of clocks, allocators, caches and the
 //! other requests in the batch. `bench/run steps` compares them with measured CPU time, and
-//! `testing/system/memory.py` with measured memory.
+//! `testing/system/test_memory.py` with measured memory.
 
 /// A step stands for about a microsecond. Smaller amounts of work are priced in elements: the work
 /// of looking at one element of a collection that is in memory.

@@ -1,4 +1,4 @@
-"""The workloads of LangGraph and mem0. See workloads.py."""
+"""Workloads for LangGraph and mem0. See workloads.py."""
 
 import operator
 import os

@@ -1,4 +1,4 @@
-"""The workload of LlamaIndex. See workloads.py."""
+"""Workload for LlamaIndex. See workloads.py."""
 
 from llama_index.core.schema import NodeRelationship, RelatedNodeInfo, TextNode
 from llama_index.core.vector_stores import MetadataFilter, MetadataFilters, VectorStoreQuery

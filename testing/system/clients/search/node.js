@@ -1,4 +1,4 @@
-// The workloads of LangGraph.js and redis-om: node node.js PROXY_PORT MARKER. See workloads.py.
+// Workloads for LangGraph.js and redis-om: node node.js PROXY_PORT MARKER. See workloads.py.
 
 const assert = require("node:assert/strict");
 const fs = require("node:fs");
@@ -10,7 +10,7 @@ const { createClient } = require("redis");
 const { Repository, Schema } = require("redis-om");
 
 const [port, marker] = process.argv.slice(2);
-// In another database than LangGraph for Python, whose indexes have the same names.
+// Use a different database from LangGraph for Python, whose indexes have the same names.
 const url = `redis://127.0.0.1:${port}/1`;
 const OWNERS = 3;
 const owner = (number) => `user-${number % OWNERS}`;

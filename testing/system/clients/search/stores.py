@@ -1,4 +1,4 @@
-"""The workloads of redis-om, redisvl, LiteLLM, AutoGen and LangChain. See workloads.py."""
+"""Workloads for redis-om, redisvl, LiteLLM, AutoGen and LangChain. See workloads.py."""
 
 import asyncio
 import os

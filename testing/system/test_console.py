@@ -1,0 +1,248 @@
+"""Uses the console in Chromium like an operator, against real servers."""
+
+import re
+import time
+import urllib.request
+
+import pytest
+
+from cluster import ADMIN, ROOT, SERVERS, TOOLS, progress, wait_for
+
+pytestmark = pytest.mark.tools("browser")
+
+FLAGS = ["--cluster-name", "orders", "--request-timeout", "1m", "--election-ticks", 40]
+PASSWORD = "sesame"
+MARKUP = "<img src=x onerror=document.title=1>"
+ELEMENTS = 600
+FILL = f"""
+  for n = 1, {ELEMENTS} do
+    redis.call('RPUSH', 'shop:jobs', 'element-' .. n)
+    redis.call('SADD', 'shop:tags', 'element-' .. n)
+    redis.call('HSET', 'shop:prices', 'element-' .. n, n)
+    redis.call('ZADD', 'shop:ranking', n / 4, 'element-' .. n)
+    redis.call('XADD', 'shop:orders', n .. '-0', 'item', 'element-' .. n, 'state', 'paid')
+    redis.call('APPEND', 'shop:notes', 'element-' .. n .. ' ')
+    redis.call('SET', 'session:' .. n, 'x', 'EX', 7200)
+  end
+  redis.call('SET', 'shop:' .. ARGV[1], ARGV[1] .. '\\0\\255', 'EX', 86400)
+  redis.call('XGROUP', 'CREATE', 'shop:orders', 'billing', '0')"""
+
+
+@pytest.fixture(autouse=True)
+def console(request, new_cluster, teardown):
+    """Provides the cluster and the page as globals, because every step uses them."""
+    global cluster, page
+    cluster, page = new_cluster(password=PASSWORD), request.getfixturevalue("page")
+    cluster.environment["PONTOON_SECRET"] = "0123456789abcdef"
+    page.set_viewport_size({"width": 1280, "height": 900})
+    teardown.push(lambda error, *_: progress(page.locator("body").inner_text()[:3000]) if error else None)
+
+
+def see(text):
+    page.get_by_text(text).first.wait_for()
+
+
+def press(role, name):
+    page.get_by_role(role, name=name, exact=True).press("Enter")
+
+
+def settle():
+    page.locator("[aria-busy=true]").first.wait_for(state="detached")
+
+
+def open_console(server):
+    address = f"http://{cluster.address(server, ADMIN)}/"
+    wait_for(f"server {server}", lambda: urllib.request.urlopen(f"{address}readyz"))
+    page.goto(address)
+
+
+def log_in(user="default", password=PASSWORD):
+    page.get_by_label("User", exact=True).fill(user)
+    page.get_by_label("Password").fill(password)
+    page.keyboard.press("Enter")
+
+
+def search(prefix):
+    press("link", "Keys")
+    page.get_by_label("Prefix").fill(prefix)
+    page.keyboard.press("Enter")
+    settle()
+
+
+def inspect(name):
+    """Checks a page with axe, and checks that it fits a phone."""
+    page.evaluate((TOOLS / "browser/node_modules/axe-core/axe.js").read_text())
+    for scheme, width in ("dark", 360), ("light", 1280):
+        page.emulate_media(color_scheme=scheme)
+        page.set_viewport_size({"width": width, "height": 900})
+        wait_for(f"{name} to fit into {width} px", lambda: page.evaluate("document.documentElement.scrollWidth <= innerWidth"))
+        violations = page.evaluate("axe.run({ resultTypes: ['violations'] }).then(results => results.violations)")
+        assert not violations, (name, scheme, width, [f"{one['id']}: {one['nodes'][0]['html']}" for one in violations])
+
+
+def logs_in():
+    cluster.start_initial_member(1, *FLAGS)
+    cluster.start_initial_member(2, *FLAGS)
+    cluster.start_initial_member(3, *FLAGS, "--fault-fsync-delay-ms", 60)
+    open_console(1)
+    log_in(password="wrong")
+    see("Wrong username or password")
+    inspect("login")
+    log_in()
+    see("Healthy:")
+    page.get_by_role("group", name="Round trips").get_by_text(re.compile("[mµ]s$")).first.wait_for()
+    see("No proxy is connected")
+
+
+def shows_import():
+    cluster.call(1, "IMPORT", "BEGIN", 0, "first", "old:6379")
+    press("link", "Cluster")
+    see(f"pontoon backup pontoon.backup --servers {cluster.address(1)}")
+    press("link", "Overview")
+    see("Requests per second")
+    see("An import of old:6379 is in progress")
+    cluster.call(1, "IMPORT", "ABORT", 1)
+
+
+def finds_slow_disk():
+    load = cluster.start_load("--servers", cluster.address(1), "--clients", 2, "--rate", 50)
+    see("Server 3 has a slow disk")
+    press("link", "Slow")
+    page.get_by_role("heading", name="Doctor").wait_for()
+    see("Server 3 has a slow disk")
+    # Stop the load, which would push the next requests out of the slow log.
+    load.kill()
+    cluster.call(1, "EVAL", FILL, 0, MARKUP)
+    cluster.call(2, "DEBUG", "SLEEP", "0.1")
+    see("execution on server 2")
+    page.get_by_role("group", name="Slowest requests").wait_for()
+
+
+def read_contents():
+    """Returns the text of each page of the open key. There must be several."""
+    button, texts = page.get_by_role("button", name="Next", disabled=False), []
+    while True:
+        settle()
+        texts.append(page.get_by_label("Contents").inner_text())
+        if len(texts) > 1 and not button.count():
+            return texts
+        button.press("Enter")
+
+
+def pages_through_keys():
+    cluster.call(1, "XREADGROUP", "GROUP", "billing", "ada", "COUNT", 3, "STREAMS", "shop:orders", ">")
+    search("session:")
+    while (more := page.get_by_role("button", name="More keys")).count():
+        more.press("Enter")
+        settle()
+    see(f"{ELEMENTS} keys")
+
+    search("shop:")
+    press("button", f"shop:{MARKUP}")
+    settle()
+    assert page.locator("pre").text_content() == rf"{MARKUP}\x00\xff"
+    assert page.locator("main img").count() == 0
+
+    for key in "notes", "jobs", "tags", "prices", "ranking", "orders":
+        press("button", f"shop:{key}")
+        elements = re.findall(r"element-\d+", ("" if key == "notes" else "\n").join(read_contents()))
+        assert len(elements) == len(set(elements)) == ELEMENTS, (key, len(elements), len(set(elements)))
+    press("button", "Previous")
+    see("Page 5")
+    see("billing / ada")
+
+
+def shows_databases():
+    cluster.call(1, "CONFIG", "SET", "db1-bytes-max", "1mb")
+    cluster.call(1, "EVAL", "redis.call('SELECT', 1) redis.call('SET', 'page', string.rep('x', 2^20))", 0)
+    press("link", "Cluster")
+    see("1.0 MiB (full)")
+    cluster.call(1, "FT.CREATE", "by_color", "PREFIX", 1, "item:", "SCHEMA", "color", "TAG")
+    see("by_color")
+    see("db1-bytes-max")
+
+
+def is_accessible():
+    texts = {"Keys": "billing / ada", "Overview": "Requests per second", "Slow": "Commands that take", "Cluster": "key-bytes-max"}
+    for name, text in texts.items():
+        press("link", name)
+        see(text)
+        inspect(name.lower())
+
+
+def refuses_key():
+    cluster.call(1, "ACL", "SETUSER", "ada", "on", ">lovelace", "+@all", "~shop:*")
+    press("button", "Log out")
+    log_in("ada", "lovelace")
+    press("link", "Slow")
+    see("To see arguments, you need permission")
+    search("session:")
+    see("No matching keys")
+    search("shop:")
+    cluster.call(1, "ACL", "SETUSER", "ada", "resetkeys")
+    press("button", "shop:prices")
+    see("permission to read this key")
+    assert page.get_by_text("element-").count() == 0
+
+
+def shows_new_server():
+    cluster.join(4)
+    press("link", "Cluster")
+    page.get_by_role("link", name=cluster.address(4, ADMIN)).wait_for()
+    press("link", "Overview")
+    see("server 4 joined")
+
+
+def shows_failover():
+    old = cluster.leader()
+    own = 1 if old == 2 else 2
+    page.context.clear_cookies()
+    open_console(own)
+    log_in()
+    page.locator(".role.leader").wait_for()
+    page.locator(".role", has_text="follower").first.wait_for()
+    cluster.stop(old)
+    see(f"Server {old} is unreachable")
+    see(re.compile("Degraded: no answer"))
+    page.locator("line.mark").first.wait_for(state="attached")
+
+    cluster.stop(own)
+    see("These metrics are")
+    assert page.get_by_role("link", name="server 4").get_attribute("href") == f"http://{cluster.address(4, ADMIN)}/"
+    assert page.get_by_role("link", name=f"server {old}").count() == 0
+    assert page.locator(".stale .servers tbody tr").count() == 4
+    # Without a quorum, the survivors might never reach the same log index for the final comparison.
+    for server in old, own:
+        cluster.start_initial_member(server, *FLAGS)
+
+
+# With the data in memory, the only slow disk is the injected one.
+@pytest.mark.in_memory
+def test_console():
+    errors = []
+    page.on("pageerror", lambda error: errors.append(error.message))
+    page.on("console", lambda message: errors.append(message.text) if message.type == "error" else None)
+    for step in logs_in, shows_import, finds_slow_disk, pages_through_keys, shows_databases, is_accessible, refuses_key, shows_new_server, shows_failover:
+        progress(step.__name__)
+        step()
+        # Refused and failed requests are part of the test. Other errors aren't, such as a breach of the content security policy.
+        assert all(error.startswith("Failed to load") for error in errors), errors
+
+
+@pytest.mark.manual
+def test_picture():
+    """Regenerates docs/console.png. Use an optimized build."""
+    for server in SERVERS:
+        cluster.start_initial_member(server, "--cluster-name", "orders")
+    old = cluster.leader()
+    others = [server for server in SERVERS if server != old]
+    page.set_viewport_size({"width": 1120, "height": 640})
+    open_console(others[0])
+    log_in()
+    flags = ["--servers", ",".join(map(cluster.address, others)), "--keys", 1000]
+    cluster.start_load(*flags, "--op", "get", "--rate", 12000)
+    cluster.start_load(*flags, "--rate", 4000)
+    time.sleep(48)
+    cluster.stop(old)
+    time.sleep(18)
+    page.screenshot(path=ROOT / "docs/console.png", full_page=True)

@@ -1,0 +1,40 @@
+"""Installs the wheel in a new virtual environment, and runs the pytest and Node examples, which kill the leader."""
+
+import os
+import tempfile
+from pathlib import Path
+
+import pytest
+
+from cluster import ROOT, TOOLS, run
+
+# The wheel's fixture must shut down even though the worker has inherited the cluster's stdin.
+WITH_WORKER = """
+import multiprocessing, signal, redis
+def test_worker(pontoon):
+    multiprocessing.get_context("fork").Process(target=signal.pause, daemon=True).start()
+    assert redis.Redis.from_url(pontoon.url).incr("jobs") == 1
+"""
+
+
+@pytest.mark.tools("wheel", "node-clients")
+def test_examples(pontoon):
+    directory = Path(tempfile.mkdtemp())
+    wheel = run(ROOT / "packaging/wheel", pontoon, directory).strip()
+    environment, temporary = directory / "environment", directory / "temporary"
+    temporary.mkdir()
+    # The examples must get the binary from the wheel.
+    os.environ["PATH"] = ":".join(path for path in os.get_exec_path() if not Path(path, "pontoon").exists())
+    variables = {**os.environ, "TMPDIR": str(temporary), "PYTHONDONTWRITEBYTECODE": "1"}
+
+    run("python3", "-m", "venv", "--without-pip", environment)
+    pip = [TOOLS / "wheel/bin/pip", "--python", environment]
+    run(*pip, "install", "--no-index", "--find-links", TOOLS / "wheel/downloads", wheel, "redis")
+    run(environment / "bin/pytest", "-p", "no:cacheprovider", ROOT / "examples/test_failover.py", env=variables)
+
+    (worker := directory / "test_worker.py").write_text(WITH_WORKER)
+    run("timeout", 120, environment / "bin/pytest", worker, env=variables | {"PONTOON_PASSWORD": "of another cluster"})
+
+    variables |= {"PATH": f"{environment}/bin:{os.environ['PATH']}", "NODE_PATH": f"{TOOLS}/node-clients/node_modules"}
+    run("node", "--test", ROOT / "examples/failover.test.js", env=variables)
+    assert not list(temporary.glob("pontoon*")), "a cluster has left its directory behind"

@@ -1,0 +1,60 @@
+"""Builds the manual and checks its links. Then checks in Chromium that search finds common terms, and that tables and code fit the page."""
+
+import re
+from pathlib import Path
+
+import pytest
+
+from cluster import ROOT, run
+from harness import both_forms
+
+FIRST_RESULTS = {
+    "point-in-time recovery": "operations/undo-mistake",
+    "high availability": "guarantees",
+    "disaster recovery": "operations/backup",
+    "resharding": "operations/shards",
+    "backpressure": "design/overload",
+    "network partition": "guarantees",
+    "split brain": "guarantees",
+    "hash tag": "operations/shards",
+    "CPU": "design/throughput",
+    "troubleshooting": "operations/README",
+    "corruption": "operations/corrupt-files",
+    "mTLS": "operations/tls",
+    "downgrade": "operations/upgrade",
+    "bootstrap": "operations/start",
+    "hardware": "operations/start",
+}
+# The pages for users and operators, without their extension and relative to docs/.
+USER_PAGES = re.findall(r"\]\((.*)\.md\)", (ROOT / "docs/SUMMARY.md").read_text().split("\n# Internals\n")[0])
+
+
+def open_first_result(page, book, term):
+    page.goto(f"{book}/index.html")
+    page.get_by_role("button", name="Toggle Searchbar").click()
+    page.get_by_role("searchbox").press_sequentially(term)
+    page.get_by_text(f"for '{term}'").wait_for()
+    results = page.locator("#mdbook-searchresults a")
+    assert results.count(), f"the search doesn't find {term!r}"
+    results.first.click()
+    page.locator("main mark").first.wait_for()
+    return page.url.partition("?")[0]
+
+
+def overflowing_blocks(page, book, name):
+    """Describes each table or code block of a page that needs horizontal scrolling."""
+    page.goto(f"{book}/docs/{name}.html")
+    page.evaluate("document.fonts.ready")
+    blocks = page.locator("main .table-wrapper, main pre, main pre > code")
+    measured = blocks.evaluate_all("blocks => blocks.map(block => [block.scrollWidth - block.clientWidth, block.innerText])")
+    return [f"{name}: {excess} px too wide: {text[:60]!r}" for excess, text in measured if excess > 1]
+
+
+@pytest.mark.tools("mdbook", "browser")
+@both_forms()
+def test_manual(page, short):
+    book = Path(run(ROOT / "packaging/manual").strip()).as_uri()
+    found = {term: open_first_result(page, book, term) for term in FIRST_RESULTS}
+    assert found == {term: f"{book}/docs/{name}.html" for term, name in FIRST_RESULTS.items()}
+    problems = [block for name in (USER_PAGES[:5] if short else USER_PAGES) for block in overflowing_blocks(page, book, name)]
+    assert not problems, "\n".join(problems)
