@@ -12,14 +12,13 @@ import re
 from cluster import ROOT, run
 
 PAGE, README, CHART = "bench/README.md", "README.md", "bench/throughput.svg"
-SOAK_CHART = "bench/soak.svg"
 
 # The chart's bars, and its panels by their rows in the table `compare`.
 SYSTEMS = ["Pontoon", "etcd", "Redis", "Valkey", "Kvrocks"]
 PANELS = {"`SET`, 16 x 64": "`SET`s per second, 1,024 in flight", "`GET`, 16 x 64": "`GET`s per second, 1,024 in flight"}
 # The builds, by the directory in a stamp.
 BUILDS = {
-    "pgo": "the packaged build, which uses profile-guided optimization. A `cargo install` build [is slower](bench/README.md#cpu-time-and-bytes-per-operation)",
+    "pgo": "the packaged build, which uses profile-guided optimization. A `cargo install` build is slower",
     "dist": "`cargo build --profile dist`, which is more optimized than a `cargo install` build",
     "release": "a `cargo install` build",
 }
@@ -77,7 +76,7 @@ def build(program):
 def stamp(program):
     """Returns the day, the commit, the program with the directory that names its profile, and the machine."""
     git = lambda *words: run("git", "-C", ROOT, *words).strip()
-    changes = git("status", "--porcelain", "--", ".", *(f":!{path}" for path in (PAGE, README, CHART, SOAK_CHART)))
+    changes = git("status", "--porcelain", "--", ".", *(f":!{path}" for path in (PAGE, README, CHART)))
     commit = f"`{git('rev-parse', '--short', 'HEAD')}`{' with changes' if changes else ''}"
     profile = pathlib.Path(program).parent.name
     model = re.search(r"model name\s*: (.*)", pathlib.Path("/proc/cpuinfo").read_text())

@@ -153,7 +153,7 @@ def systems(options):
 
 def take_turn(target, workload, seconds):
     """Runs a load. CPU time is sampled, so that connecting, warming up and disconnecting don't count."""
-    sample = lambda: (time.monotonic(), rates.usage(target)[0])
+    sample = lambda: (time.monotonic(), rates.usage(target).cpu_us)
     with concurrent.futures.ThreadPoolExecutor() as threads:
         samples, load = [sample()], threads.submit(workload.load, target, workload, seconds)
         while concurrent.futures.wait([load], SAMPLE_SECONDS).not_done or len(samples) < 3:

@@ -4,24 +4,19 @@ All servers of a table run all the time, and one system is loaded at a time. So 
 machine affects all systems alike, and a ratio is the median of the ratios of single turns.
 """
 
-import concurrent.futures
+import collections
 import contextlib
 import dataclasses
-import functools
 import os
 import pathlib
 import re
 import statistics
-import tempfile
 import time
-import urllib.request
 
 import etcd
-from cluster import ADMIN, ROOT, SERVERS, SYSTEM, TOOLS, Cluster, Connection, Programs, eventually, progress, run
-from memory import Group
+from cluster import TOOLS, Cluster, Connection, Programs, eventually, progress
 from pages import markdown
-from workloads import COLD, COMMANDS, COSTS, GET, JOB, LARGE_ZADD, LARGE_ZRANK, LONE, MIXED, SET, UNTRAINED, ZADD
-from workloads import Target, runs, store
+from workloads import COMMANDS, GET, JOB, LARGE_ZADD, LARGE_ZRANK, SET, Target, runs, store
 
 # Distance between the ports of two systems.
 PORTS_PER_SYSTEM = 10
@@ -39,42 +34,30 @@ class Pace:
 
 
 RATES = Pace(turns=3, seconds=1)
-RATIOS = Pace(turns=15, seconds=0.25)
+Usage = collections.namedtuple("Usage", "cpu_us written_bytes read_bytes")
 
 
 @dataclasses.dataclass
 class Turn:
     rate: float
     p99_ms: float
-    cpu_us: float  # per operation
     written_bytes: float  # per operation
 
-    @property
-    def latency_us(self):
-        """The mean latency, if a lone client waits for each reply."""
-        return 1e6 / self.rate
-
 
 @contextlib.contextmanager
-def pontoon(program, port, *flags, servers=3, proxy=False, environment=None):
-    """Runs one server or three. Yields the leader, or the proxy."""
+def pontoon(program, port, *flags):
+    """Runs three servers, and yields the leader."""
     with Cluster(program, port, *flags) as cluster:
-        cluster.environment.update(environment or {})
-        if servers == 1:
-            cluster.start(1)
-        else:
-            cluster.bootstrap()
+        cluster.bootstrap()
         eventually(lambda: cluster.call(1, "GET", "ready"))
-        if proxy:
-            cluster.start_proxy()
-        yield Target(port if proxy else port + cluster.leader(), [child.pid for child in cluster.children])
+        yield Target(port + cluster.leader(), [child.pid for child in cluster.children])
 
 
 @contextlib.contextmanager
-def redis(port, durable=True, program="redis-server", flags=()):
+def redis(port, program="redis-server", flags=()):
     with Programs() as programs:
         command = [program, "--port", port, "--dir", programs.directory, "--save", "", *flags]
-        command += ["--appendonly", "yes", "--appendfsync", "always"] if durable else []
+        command += ["--appendonly", "yes", "--appendfsync", "always"]
         process = programs.spawn("redis", command)
         eventually(lambda: Connection(port).call("PING"))
         yield Target(port, [process.pid])
@@ -111,14 +94,16 @@ def started(options, systems):
 
 def usage(target):
     """Returns the CPU time in µs and the bytes written, of all processes and their ended children."""
-    micros = written = 0
+    micros = written = read = 0
     for pid in target.pids:
         # This is the clock of `clock_getcpuclockid`. The times in /proc have steps of 10 ms.
         micros += time.clock_gettime(~pid << 3 | 2) * 1e6
         stat = pathlib.Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
         micros += (int(stat[13]) + int(stat[14])) * 1e6 / os.sysconf("SC_CLK_TCK")
-        written += int(pathlib.Path(f"/proc/{pid}/io").read_text().partition("write_bytes:")[2].split()[0])
-    return micros, written
+        io = dict(line.split(": ") for line in pathlib.Path(f"/proc/{pid}/io").read_text().splitlines())
+        written += int(io["write_bytes"])
+        read += int(io["read_bytes"])
+    return Usage(micros, written, read)
 
 
 def take_turns(targets, workload, pace):
@@ -136,8 +121,8 @@ def take_turns(targets, workload, pace):
     for name, target in targets.items():
         usages[name].append(usage(target))
         for (operations, result), before, after in zip(results[name], usages[name], usages[name][1:]):
-            used = ((end - start) / operations for start, end in zip(before, after))
-            turns[name].append(Turn(operations / result.seconds, result.p99_ms, *used))
+            written = (after.written_bytes - before.written_bytes) / operations
+            turns[name].append(Turn(operations / result.seconds, result.p99_ms, written))
     return {name: some[pace.warmups :] for name, some in turns.items()}
 
 
@@ -165,9 +150,9 @@ def chosen(options, workloads):
     return [workload.scaled(options.scale) for workload in workloads if re.search(options.only, workload.title.replace("`", ""))]
 
 
-def table(options, targets, workloads, cells=medians, pace=RATES):
+def table(options, targets, workloads, cells):
     """Returns a table with a row for each workload, whose data must be stored."""
-    pace = options.pace or pace
+    pace = options.pace or RATES
     rows = [{"workload": row.title, **cells(take_turns(targets, row, pace))} for row in workloads]
     return f"{markdown(rows)}\n\n{pace}"
 
@@ -179,12 +164,8 @@ def next_to_redis(options, workloads, cells, *flags):
         return table(options, targets, workloads, cells)
 
 
-def shaped(options, *shapes):
-    return chosen(options, [workload.shaped(*shape) for workload in (SET, GET) for shape in shapes])
-
-
 def compare(options):
-    workloads = shaped(options, (1, 1), (64, 1), (16, 64))
+    workloads = chosen(options, [workload.shaped(*shape) for workload in (SET, GET) for shape in [(1, 1), (64, 1), (16, 64)]])
     systems = {
         "Pontoon": lambda port: pontoon(options.pontoon, port),
         "etcd": lambda port: etcd.members(port, workloads[0].keys),
@@ -196,49 +177,6 @@ def compare(options):
         return table(options, targets, workloads, cells)
 
 
-def costs(options):
-    systems = {name: functools.partial(pontoon, program, servers=1) for name, program in options.builds.items()}
-    workloads = chosen(options, COSTS + UNTRAINED)
-    pace = options.pace or RATIOS
-    rows = {workload: {"workload": workload.title} for workload in workloads}
-    # Each data set gets new servers, so that no row pays for the compactions of another set.
-    for data_set in dict.fromkeys((workload.data, workload.keys) for workload in workloads):
-        sharing = [workload for workload in workloads if (workload.data, workload.keys) == data_set]
-        with started(options, systems | {"Redis": redis}) as targets:
-            store(targets.values(), sharing)
-            for workload in sharing:
-                turns = take_turns(targets, workload, pace)
-                rows[workload] |= ratios(turns, options.reference or "Redis", "cpu_us")
-                rows[workload] |= medians(turns, "cpu_us", ", µs", ",.1f") | bytes_written(turns)
-    return f"{markdown(list(rows.values()))}\n\n{pace}"
-
-
-def builds(options):
-    assert options.reference, "this table needs --baseline"
-    systems = {name: functools.partial(pontoon, program, proxy=True) for name, program in options.builds.items()}
-    busy = chosen(options, [SET, ZADD, JOB])
-    lone = chosen(options, LONE)
-    rates = lambda turns: ratios(turns, options.reference) | medians(turns, unit=", per second")
-    latencies = lambda turns: ratios(turns, options.reference, "latency_us") | medians(turns, "latency_us", ", µs")
-    with started(options, systems) as targets:
-        store(targets.values(), busy + lone)
-        parts = [(busy, rates), (lone, latencies)]
-        return "\n\n".join(table(options, targets, rows, cells, RATIOS) for rows, cells in parts if rows)
-
-
-def pipelines(options):
-    assert options.reference, "this table needs --baseline"
-    workloads, pace, rows = chosen(options, MIXED), options.pace or RATIOS, []
-    for way, has_proxy in ("direct", False), ("proxy", True):
-        systems = {name: functools.partial(pontoon, program, proxy=has_proxy) for name, program in options.builds.items()}
-        with started(options, systems) as targets:
-            store(targets.values(), workloads)
-            for workload in workloads:
-                turns = take_turns(targets, workload, pace)
-                rows.append({"pipeline": f"{workload.title}, {way}"} | ratios(turns, options.reference) | medians(turns, unit=", per second"))
-    return f"{markdown(rows)}\n\n{pace}"
-
-
 def commands(options):
     return next_to_redis(options, chosen(options, COMMANDS), lambda turns: medians(turns) | ratios(turns, "Redis"))
 
@@ -247,71 +185,3 @@ def leaderboard(options):
     workloads = chosen(options, [LARGE_ZADD, LARGE_ZRANK])
     cells = lambda turns: medians(turns) | bytes_written(turns)
     return next_to_redis(options, workloads, cells, "--memory-bytes", "256MiB")
-
-
-@contextlib.contextmanager
-def contained(program, port):
-    """Runs one server with default settings, in a control group with the Helm chart's 2 GiB."""
-    group = Group(port, 2 << 30)
-    try:
-        with Cluster(program, port) as cluster:
-            cluster.start(1, preexec_fn=group.enter)
-            eventually(lambda: cluster.call(1, "GET", "ready"))
-            yield Target(port + 1, [cluster.processes[1].pid])
-    finally:
-        group.path.rmdir()
-
-
-def container(options):
-    assert options.reference, "this table needs --baseline"
-    workloads = chosen(options, [LARGE_ZADD])
-    cells = lambda turns: ratios(turns, options.reference) | medians(turns, unit=", per second") | medians(turns, "cpu_us", ", µs")
-    with started(options, {name: functools.partial(contained, program) for name, program in options.builds.items()}) as targets:
-        store(targets.values(), workloads)
-        return table(options, targets, workloads, cells, Pace(turns=3, seconds=options.seconds or 5, warmups=3))
-
-
-def cold(options):
-    workloads = chosen(options, COLD)
-    # The directory of temporary files may forbid programs.
-    with tempfile.TemporaryDirectory(dir=ROOT / "target") as directory:
-        library = f"{directory}/slow_reads.so"
-        run("cc", "-shared", "-fPIC", "-o", library, SYSTEM / "preload/slow_reads.c")
-        environment = {"LD_PRELOAD": library, "SLOW_READS_FILE": f"{directory}/slow"}
-        with pontoon(options.pontoon, options.port, "--store-bytes", "16MiB", environment=environment) as leader:
-            store([leader], workloads)
-            pathlib.Path(directory, "slow").touch()
-            return table(options, {"Pontoon": leader}, workloads)
-
-
-@dataclasses.dataclass
-class Scraped(Target):
-    """A target whose servers are asked for their metrics each second."""
-
-    admin_ports: list = ()
-
-    def run(self, workload, operations):
-        with concurrent.futures.ThreadPoolExecutor() as threads:
-            load = threads.submit(super().run, workload, operations)
-            while not load.done():
-                for port in self.admin_ports:
-                    urllib.request.urlopen(f"http://127.0.0.1:{port}/metrics").read()
-                concurrent.futures.wait([load], timeout=1)
-            return load.result()
-
-
-def tls(options):
-    workloads = shaped(options, (64, 1), (16, 64))
-    with tempfile.TemporaryDirectory() as directory:
-        certificate, key = f"{directory}/server.pem", f"{directory}/server.key"
-        request = "openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -subj /CN=pontoon"
-        run(*request.split(), "-out", certificate, "-keyout", key)
-        with pontoon(options.pontoon, options.port, "--tls-cert-file", certificate, "--tls-key-file", key) as leader:
-            store([leader], workloads)
-            targets = {
-                "plain": leader,
-                "scraped": Scraped(leader.port, admin_ports=[options.port + ADMIN + server for server in SERVERS]),
-                "TLS": Target(leader.port, flags=["--tls", "--cacert", certificate]),
-            }
-            # Each turn begins with handshakes, which must not weigh much.
-            return table(options, targets, workloads, pace=Pace(turns=3, seconds=3))

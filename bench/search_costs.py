@@ -42,7 +42,7 @@ def started(cluster):
 def cpu_us(targets, count, command, is_right, in_flight=500, average=statistics.median):
     """Sends `command(n)` for each n below `count`, in turns. Returns each target's CPU time per command."""
     connections = {name: target.connect() for name, target in targets.items()}
-    clocks = {name: [rates.usage(target)[0]] for name, target in targets.items()}
+    clocks = {name: [rates.usage(target).cpu_us] for name, target in targets.items()}
     size = count // TURNS
     for turn in range(TURNS):
         numbers = range(turn * size, (turn + 1) * size)
@@ -51,7 +51,7 @@ def cpu_us(targets, count, command, is_right, in_flight=500, average=statistics.
             for n, reply in zip(numbers, pipelined(connection, commands, in_flight)):
                 assert is_right(n, reply), f"{name} has a wrong reply to command {n}: {reply}"
         for name, target in targets.items():
-            clocks[name].append(rates.usage(target)[0])
+            clocks[name].append(rates.usage(target).cpu_us)
     return {name: average([end - begin for begin, end in zip(own, own[1:])]) / size for name, own in clocks.items()}
 
 
@@ -83,9 +83,9 @@ def vectors(options, count):
         cluster.call(1, "DEBUG", "DIGEST")
         cluster.stop(1, signal.SIGTERM)
         targets["Pontoon"] = restarted = started(cluster)
-        before, _ = rates.usage(restarted)
+        before = rates.usage(restarted).cpu_us
         assert is_right(0, restarted.connect().call(*knn("index", 0)))
-        yield "first KNN after a restart, µs", {"Pontoon": rates.usage(restarted)[0] - before}, None
+        yield "first KNN after a restart, µs", {"Pontoon": rates.usage(restarted).cpu_us - before}, None
         yield "KNN after Pontoon's restart, µs", search(TURNS), 1.5
         yield "memory after Pontoon's restart and searching, MiB", memory(), 0.5
 

@@ -9,7 +9,6 @@ import urllib.request
 from pathlib import Path
 
 from cluster import ADMIN, Cluster, Connection, eventually, progress
-from json_costs import ITEM
 from pages import Missed, markdown
 
 RATIO_MAX = 4
@@ -17,6 +16,7 @@ SECONDS_MAX = 8
 # Elements per request while the data is being stored.
 BATCH = 50_000
 
+ITEM = {"id": 123456, "name": "product-123456", "price": 19.99, "tags": ["new", "sale"], "stock": True, "note": "x" * 9}
 JOB = """'{"type":"reminder","user":' .. (1e6 + i) .. ',"text":"' .. ('Your week in review. '):rep(46) .. '"}'"""
 SCATTERED = "i * 7919 % 1000003"
 

@@ -35,7 +35,6 @@ return 1"""
 class Result:
     seconds: float
     p99_ms: float | None = None
-    max_ms: float | None = None
 
 
 @dataclasses.dataclass
@@ -44,7 +43,6 @@ class Target:
 
     port: int
     pids: list = ()
-    flags: list = ()  # of redis-benchmark
     bullmq: Popen | None = None
 
     def connect(self):
@@ -55,21 +53,14 @@ class Target:
 
 
 def generate(target, workload, operations):
-    """The load generator. Shares the operations among the lines, and fails at the first error."""
-    command = ["redis-benchmark", "--csv", "-p", target.port, *target.flags]
-    requests = operations // len(workload.lines)
-    command += ["-c", workload.clients, "-P", workload.in_flight, "-r", workload.keys, "-n", requests]
-    reports = []
-    for line in workload.lines:
-        # The first column has the request, whose quotes aren't escaped.
-        reports += csv.DictReader(run(*command, *line.split()).replace(line, "request").splitlines())
-    rates = [float(report["rps"]) for report in reports]
-    return Result(
-        # The rate is 0 if the requests took less than a millisecond.
-        seconds=sum(requests / rate if rate else 0.001 for rate in rates),
-        p99_ms=max(float(report["p99_latency_ms"]) for report in reports),
-        max_ms=max(float(report["max_latency_ms"]) for report in reports),
-    )
+    """Sends a single-command workload with redis-benchmark, which fails at the first error."""
+    [line] = workload.lines
+    command = ["redis-benchmark", "--csv", "-p", target.port, "-n", operations]
+    command += ["-c", workload.clients, "-P", workload.in_flight, "-r", workload.keys]
+    [report] = csv.DictReader(run(*command, *line.split()).splitlines())
+    # The rate is 0 if the requests took less than a millisecond.
+    rate = float(report["rps"])
+    return Result(operations / rate if rate else 0.001, float(report["p99_latency_ms"]))
 
 
 def sustain(port, lines, clients, keys, seconds, warmup=0, flags=()):
@@ -85,18 +76,14 @@ def sustain(port, lines, clients, keys, seconds, warmup=0, flags=()):
 
 
 def converse(target, workload, operations):
-    """Sends all lines as one operation, which redis-benchmark can't. Each has a higher `{id}`."""
-    connections = [target.connect() for _ in range(workload.clients)]
-    operation = "".join(f"{line}\r\n" for line in workload.lines)
-    now_ms = time.time_ns() // MILLION
+    """Sends a multi-command workload from one client, because redis-benchmark can't."""
+    connection, lines = target.connect(), workload.lines * workload.in_flight
+    pipeline = "".join(f"{line}\r\n" for line in lines).encode()
     started = time.monotonic()
-    for first in range(0, operations // workload.clients, workload.in_flight):
-        ids = [f"{now_ms}-{first + number}" for number in range(workload.in_flight)]
-        for client, connection in enumerate(connections):
-            connection.socket.sendall("".join(operation.format(client=client, id=id) for id in ids).encode())
-        for connection in connections:
-            for _ in range(len(ids) * len(workload.lines)):
-                connection.read()
+    for _ in range(0, operations, workload.in_flight):
+        connection.socket.sendall(pipeline)
+        for _ in lines:
+            connection.read()
     return Result(time.monotonic() - started)
 
 
@@ -132,17 +119,6 @@ LIST = items("RPUSH list", "job:#")
 HASH = items("HSET hash", "field:# #")
 MEMBERS = items("SADD set", "member:#")
 BOARD = items("ZADD board", "# player:#")
-
-
-def small_hashes(keys):
-    fields = [word for number in range(10) for word in (f"field:{number}", 10**11)]
-    return (["HSET", f"user:{key:012}", *fields] for key in range(keys))
-
-
-def streams(_keys):
-    for client in range(Workload.clients):
-        yield ["DEL", f"stream:{client}"]
-        yield ["XGROUP", "CREATE", f"stream:{client}", "workers", "$", "MKSTREAM"]
 
 
 def scripts(_keys):
@@ -181,19 +157,9 @@ GET = Workload("`GET`", "GET key:#", strings)
 SET = Workload("`SET`", f"SET key:# {VALUE}", strings)
 INCR = Workload("`INCR`", "INCR counter:#", strings)
 ZADD = Workload("`ZADD`, 100,000 members", "ZADD board # player:#", BOARD)
-ZRANK = Workload("`ZRANK`, 100,000 members", "ZRANK board player:#", BOARD)
 LARGE_ZADD = Workload("`ZADD`, 2 million members", ZADD.requests, BOARD, 2 * MILLION)
-LARGE_ZRANK = Workload("`ZRANK`, 2 million members", ZRANK.requests, BOARD, 2 * MILLION)
+LARGE_ZRANK = Workload("`ZRANK`, 2 million members", "ZRANK board player:#", BOARD, 2 * MILLION)
 JOB = Workload("BullMQ job", "", in_flight=1, load=bullmq)
-MESSAGE = Workload(
-    "stream message: `XADD`, `XREADGROUP`, `XACK`",
-    f"XADD stream:{{client}} {{id}} job {SHORT_VALUE}; "
-    "XREADGROUP GROUP workers me COUNT 1 STREAMS stream:{client} >; "
-    "XACK stream:{client} workers {id}",
-    streams,
-    in_flight=5,
-    load=converse,
-)
 TRANSACTION = Workload(
     "`MULTI` with five commands, one client",
     "MULTI; INCR orders; SET last v; LPUSH recent v; LTRIM recent 0 99; GET orders; EXEC",
@@ -202,27 +168,6 @@ TRANSACTION = Workload(
     load=converse,
 )
 
-COSTS = [
-    GET,
-    SET,
-    INCR,
-    Workload("`LPUSH` and `RPOP`, list of a million", "LPUSH list job:#; RPOP list", LIST, MILLION),
-    Workload("`HSET`, small hashes", "HSET user:# field:5 #", small_hashes, 30_000),
-    Workload("`HSET`, a million fields", "HSET hash field:# #", HASH, MILLION),
-    ZADD,
-    ZRANK,
-    LARGE_ZADD,
-    MESSAGE,
-    JOB,
-]
-# The training of profile-guided builds leaves these commands out. They show whether that harms them.
-UNTRAINED = [
-    Workload("`APPEND`", "APPEND key:# #", strings),
-    Workload("`GETRANGE`", "GETRANGE key:# 10 99", strings),
-    Workload("`HINCRBY`", "HINCRBY user:# field:6 1", small_hashes, 30_000),
-    Workload("`SISMEMBER`", "SISMEMBER set member:#", MEMBERS),
-    Workload("`ZCOUNT`", "ZCOUNT board # +inf", BOARD),
-]
 COMMANDS = [
     Workload("`SET` with `EX`", f"SET page:# {VALUE} EX 3600"),
     INCR,
@@ -238,22 +183,6 @@ COMMANDS = [
     TRANSACTION,
     JOB,
 ]
-COLD = [
-    Workload("`GET`", "GET key:#", strings, 300_000),
-    Workload("`EXPIRE`", "EXPIRE key:# 3600", strings, 300_000),
-    Workload("`ZSCORE`", "ZSCORE board player:#", BOARD, 300_000),
-    Workload("`ZINCRBY`", "ZINCRBY board 1 player:#", BOARD, 300_000),
-]
-USER = "user:000000000001"
-MIXED = [
-    Workload(title, "; ".join([requests] * times), data, keys=1000, clients=1, in_flight=1, load=converse)
-    for title, times, requests, data in [
-        ("10 x (`HGETALL`, `EXPIRE`)", 10, f"HGETALL {USER}; EXPIRE {USER} 3600", small_hashes),
-        ("100 x (`HGETALL`, `EXPIRE`)", 100, f"HGETALL {USER}; EXPIRE {USER} 3600", small_hashes),
-        ("5 x (`SET`, `GET`, `SET`, `ZRANGE`)", 5, "SET a 1; GET a; SET b 2; ZRANGE board 0 9", BOARD),
-    ]
-]
-LONE = [SET.shaped(1, 1), GET.shaped(1, 1)]
 
 
 def store(targets, workloads):
@@ -271,8 +200,7 @@ def store(targets, workloads):
 
 def runs(target, workload, seconds):
     """Yields the operations and the result of one run after another, each of about these seconds."""
-    lines = len(workload.lines) if workload.load is generate else 1
-    operations = step = workload.clients * workload.in_flight * lines
+    operations = step = workload.clients * workload.in_flight
     while True:
         result = target.run(workload, operations)
         yield operations, result

@@ -1,4 +1,4 @@
-//! The workloads, which are like those of `bench/run costs`.
+//! The typical requests whose instructions are counted.
 //!
 //! Their collections have 100,000 entries, because the preparation runs under Valgrind, too. With
 //! two million, a tree would have one more level of the same pages.
