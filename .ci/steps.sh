@@ -43,7 +43,7 @@ finish() {
     if [ -e "$failed" ]; then
         for name in $(<"$failed"); do
             printf '\n== The output of %s\n' "$name"
-            # Of the Rust tests, only the failures are repeated.
+            # For the Rust tests, repeat only the failures.
             sed -n '/^failures:$/,/^test result:/p; /^error: [0-9]* targets\? failed/,$p' "$records/$name.log" | grep '' || cat "$records/$name.log"
         done
         echo "FAILED:" $(<"$failed")

@@ -1,7 +1,7 @@
-// Adds and finishes empty jobs: node bullmq.js PORT CONCURRENCY
+// Adds and completes empty jobs: node bullmq.js PORT CONCURRENCY
 //
-// Each line of input is a number of jobs, and the answer is their seconds. The process lasts as
-// long as its server, so that a short turn measures neither its start nor its compiler.
+// Reads a job count from each input line, and prints how many seconds those jobs took. The process
+// is reused across turns, so that startup and JIT compilation don't distort short ones.
 
 const readline = require("node:readline");
 const { Queue, Worker } = require("bullmq");
@@ -18,7 +18,7 @@ async function produce() {
 }
 
 function end(error) {
-  if (unfinished) console.error(error ?? "the connection or the input has ended");
+  if (unfinished) console.error(error ?? "the connection or stdin was closed");
   process.exit(unfinished ? 1 : 0);
 }
 

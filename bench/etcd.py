@@ -1,8 +1,8 @@
-"""Three members of etcd, and a gRPC client that puts and gets keys.
+"""A three-member etcd cluster, and a gRPC client that puts and gets keys.
 
-The client shares its cores with the members, so it must be cheap. It writes the frames of HTTP/2
+The client shares its cores with the members, so it must be cheap. It writes HTTP/2 frames
 (RFC 9113) itself, and reads only their headers. The requests in flight on a connection are
-far smaller than the window of flow control, so the client ignores that window.
+far smaller than the flow-control window, so the client ignores it.
 """
 
 import contextlib
@@ -23,7 +23,7 @@ DATA, HEADERS, RESET, SETTINGS, PING, GO_AWAY, WINDOW_UPDATE = 0, 1, 3, 4, 6, 7,
 END_STREAM, ACK, END_HEADERS = 1, 1, 4
 # A frame starts with its length in three bytes and its type in one, its flags, and its stream.
 FRAME_HEADER = struct.Struct(">IBI")
-# The index of the newest header in the dynamic table of HPACK (RFC 7541).
+# The index of the newest header in HPACK's dynamic table (RFC 7541).
 NEWEST_HEADER = 62
 REPLY_SECONDS_MAX = 60
 
@@ -33,13 +33,13 @@ def frame(kind, flags, stream, payload=b""):
 
 
 def field(number, text):
-    """Returns a field of a protocol buffer, with less than 16 KiB of text."""
+    """Encodes a protobuf string field shorter than 16 KiB."""
     length = [len(text)] if len(text) < 128 else [len(text) & 127 | 128, len(text) >> 7]
     return bytes([number << 3 | 2, *length]) + text.encode()
 
 
 class Client:
-    """A connection that calls `Put` or `Range`. Without further fields, a range is linearizable."""
+    """A connection that calls `Put` or `Range`. Ranges are linearizable by default."""
 
     def __init__(self, port, method):
         self.socket = socket.create_connection(("127.0.0.1", port))
@@ -72,7 +72,7 @@ class Client:
             self.unsent = b""
 
     def receive(self):
-        """Yields the seconds of each call that has ended. A call that fails has no data."""
+        """Yields each completed call's latency in seconds. A reply without a body means that the call failed."""
         received = self.socket.recv(1 << 16)
         assert received, "etcd has closed a connection"
         self.received += received
@@ -84,7 +84,7 @@ class Client:
                 return
             payload = self.received[FRAME_HEADER.size : end]
             self.received = self.received[end:]
-            assert kind not in (RESET, GO_AWAY), f"etcd has ended a call or a connection: {payload}"
+            assert kind not in (RESET, GO_AWAY), f"etcd aborted a call or a connection: {payload}"
             if kind in (SETTINGS, PING) and not flags & ACK:
                 self.unsent += frame(kind, ACK, 0, payload if kind == PING else b"")
             elif kind == DATA:
@@ -95,7 +95,7 @@ class Client:
 
 
 class Etcd(Target):
-    """The leader. It takes the workloads of `SET` and `GET`."""
+    """The etcd leader, which supports only the `SET` and `GET` workloads."""
 
     def run(self, workload, operations):
         method = {"SET": "Put", "GET": "Range"}[workload.requests.split()[0]]
@@ -112,7 +112,7 @@ class Etcd(Target):
                 client.send(keys, in_flight)
             while any(client.started for client in clients):
                 events = selector.select(REPLY_SECONDS_MAX)
-                assert events, "etcd doesn't answer"
+                assert events, "etcd is not responding"
                 for event, _ in events:
                     latencies += event.data.receive()
                     event.data.send(keys, in_flight)
@@ -129,7 +129,7 @@ def leader(ports):
 
 
 def command(member, endpoints, directory):
-    """Returns the command line of a member. `endpoints` has each member's host, and its port for clients."""
+    """Returns a member's command line. `endpoints` maps each member to its host and client port."""
     peers = {other: f"http://{host}:{port + PEER}" for other, (host, port) in endpoints.items()}
     initial_members = ",".join(f"{other}={peer}" for other, peer in peers.items())
     url = "http://{}:{}".format(*endpoints[member])
@@ -142,7 +142,7 @@ def command(member, endpoints, directory):
 
 @contextlib.contextmanager
 def members(port, keys):
-    """Runs three members, and stores this many keys. Yields the leader."""
+    """Runs three members, loads `keys` keys, and yields the leader."""
     install("deployment")
     endpoints = {member: ("127.0.0.1", port + member) for member in SERVERS}
     with Programs() as programs:

@@ -1,7 +1,7 @@
-"""Reads and writes the tables of the documents, and draws the chart.
+"""Reads and writes the tables in the documents, and draws the chart.
 
-A table stands between `<!-- NAME -->` and `<!-- /NAME -->`, and its last line is its stamp. The
-chart shows only figures of bench/README.md, so it can't disagree with it.
+Each table sits between `<!-- NAME -->` and `<!-- /NAME -->`, and ends with a line that says how it
+was measured. The chart is drawn from the figures in bench/README.md, so the two always agree.
 """
 
 import datetime
@@ -13,10 +13,10 @@ from cluster import ROOT, run
 
 PAGE, README, CHART = "bench/README.md", "README.md", "bench/throughput.svg"
 
-# The chart's bars, and its panels by their rows in the table `compare`.
+# The chart has one bar per system, and one panel for each of these rows of the `compare` table.
 SYSTEMS = ["Pontoon", "etcd", "Redis", "Valkey", "Kvrocks"]
 PANELS = {"`SET`, 16 x 64": "`SET`s per second, 1,024 in flight", "`GET`, 16 x 64": "`GET`s per second, 1,024 in flight"}
-# The builds, by the directory in a stamp.
+# Build descriptions, keyed by the binary's directory.
 BUILDS = {
     "pgo": "the packaged build, which uses profile-guided optimization. A `cargo install` build is slower",
     "dist": "`cargo build --profile dist`, which is more optimized than a `cargo install` build",
@@ -46,14 +46,14 @@ class Missed(Exception):
 
 
 def markdown(rows):
-    """Returns a table. Each row has its cells by the titles of the columns."""
+    """Formats a Markdown table. Each row maps column titles to cells."""
     titles = dict.fromkeys(title for row in rows for title in row)
     lines = [titles, ["---"] * len(titles), *([row.get(title, NO_FIGURE) for title in titles] for row in rows)]
     return "\n".join(f"| {' | '.join(line)} |" for line in lines)
 
 
 def rows_of(table):
-    """Undoes `markdown`."""
+    """Parses a Markdown table into the rows that `markdown` takes."""
     lines = (line.split("|")[1:-1] for line in table.splitlines() if line.startswith("|"))
     titles, _, *rows = ([cell.strip() for cell in line] for line in lines)
     return [dict(zip(titles, row)) for row in rows]
@@ -74,7 +74,7 @@ def build(program):
 
 
 def stamp(program):
-    """Returns the day, the commit, the program with the directory that names its profile, and the machine."""
+    """Returns a table's footer: the date, commit, build profile and machine."""
     git = lambda *words: run("git", "-C", ROOT, *words).strip()
     changes = git("status", "--porcelain", "--", ".", *(f":!{path}" for path in (PAGE, README, CHART)))
     commit = f"`{git('rev-parse', '--short', 'HEAD')}`{' with changes' if changes else ''}"
@@ -99,7 +99,7 @@ def write(path, name, table):
 
 
 def by_fault(table):
-    """Gives the table of failover.py a column for each fault."""
+    """Pivots the failover test's table to one column per fault."""
     rows = {}
     for row in rows_of(table):
         system, client = WAYS[row["way"]], row["client"]
@@ -117,7 +117,7 @@ def draw(directory):
 
 
 def chart(panels):
-    """Returns bars that are readable on light and dark pages. A panel is a title and each system's rate."""
+    """Returns an SVG bar chart that is readable on light and dark pages. A panel is a title and each system's rate."""
     lines = [CHART_START]
     for panel, (title, *rates) in enumerate(panels):
         top = panel * PANEL_HEIGHT

@@ -1,4 +1,4 @@
-"""The tables of what applications get through the proxy, next to a single and a replicated Redis."""
+"""Compares Pontoon through its proxy with standalone and replicated Redis."""
 
 import concurrent.futures
 import contextlib
@@ -20,7 +20,7 @@ PROXY, DIRECT, REDIS, REPLICATED = "proxy", "direct", "Redis", "replicated"
 SECONDS = 10
 SAMPLE_SECONDS = 0.1
 SHORT_CLIENTS_MAX = 8
-# Each further this many connections get another second of warm-up, in which they connect.
+# Connecting takes time, so the warm-up grows with the number of connections.
 CONNECTIONS_PER_WARMUP_SECOND = 2000
 
 
@@ -32,11 +32,11 @@ class Replicated(Target):
 class Turn:
     rate: float
     p99_ms: float | None
-    cpu_us: float  # of the leader, per operation
+    cpu_us: float  # on the leader, per operation
 
 
 def send(target, workload, seconds, lines, *flags):
-    """Has each client send these lines at once, repeatedly. Returns the operations per second, and p99."""
+    """Repeatedly pipelines the lines from each client. Returns operations per second, and p99."""
     warmup = 1 + workload.clients // CONNECTIONS_PER_WARMUP_SECOND
     rate, p99_ms = sustain(target.port, lines, workload.clients, workload.keys, seconds, warmup, flags)
     return rate * workload.in_flight, p99_ms
@@ -165,7 +165,7 @@ def take_turn(target, workload, seconds):
 
 
 def measure(options, names, workloads):
-    """Yields each workload with the turns of each target."""
+    """Yields each workload with each target's turns."""
     resource.setrlimit(resource.RLIMIT_NOFILE, (resource.getrlimit(resource.RLIMIT_NOFILE)[1],) * 2)
     known, workloads = systems(options), rates.chosen(options, workloads)
     assert set(names) <= set(known), f"the targets are: {', '.join(known)}"
@@ -198,7 +198,7 @@ def median(turns, figure):
 
 
 def p99(workload, name, turns):
-    """The generator times only the first reply of a pipeline, which comes before that of `WAIT`."""
+    """Formats p99, as a lower bound if the pipeline ends in `WAIT`: only the first reply is timed."""
     return ("≥ " if (name, workload.load) == (REPLICATED, write) else "") + median(turns, "p99_ms")
 
 
@@ -216,7 +216,7 @@ def table(options):
 
 
 def summary(options):
-    """Returns the table of the README."""
+    """Returns the README's table."""
     workloads = [
         dataclasses.replace(workload.shaped(*shape), title=f"{workload.title}, {title}")
         for workload in BASIC

@@ -1,7 +1,7 @@
-"""The tables in which systems take turns under the same workloads.
+"""Compares the throughput of several systems, which take turns under the same workloads.
 
-All servers of a table run all the time, and one system is loaded at a time. So a drift of the
-machine affects all systems alike, and a ratio is the median of the ratios of single turns.
+All servers keep running, but only one system is under load at a time. Changes in the machine's
+speed therefore affect all systems alike. Each ratio is the median of the per-turn ratios.
 """
 
 import collections
@@ -26,7 +26,7 @@ PORTS_PER_SYSTEM = 10
 class Pace:
     turns: int
     seconds: float
-    # Earlier turns that don't count. They grow until they take about `seconds`.
+    # Warm-up turns aren't measured. They grow until they take about `seconds`.
     warmups: int = 2
 
     def __str__(self):
@@ -70,7 +70,7 @@ def valkey(port):
 @contextlib.contextmanager
 def kvrocks(port):
     with Programs() as programs:
-        # A worker waits for the fsync of each command, so only the writes of different workers share one.
+        # Each worker waits for one fsync per command, so group commit needs several workers.
         flags = ["--port", port, "--dir", programs.directory, "--rocksdb.write_options.sync", "yes", "--workers", 16]
         process = programs.spawn("kvrocks", [TOOLS / "kvrocks/bin/kvrocks", *flags])
         eventually(lambda: Connection(port).call("PING"))
@@ -78,13 +78,13 @@ def kvrocks(port):
 
 
 PEERS = {"Redis": redis, "Valkey": valkey, "Kvrocks": kvrocks}
-# BullMQ refuses the version that Kvrocks reports. A rank takes it a scan, so one turn would take minutes.
+# BullMQ refuses the version that Kvrocks reports. Its `ZRANK` scans the set, so one turn would take minutes.
 NOT_RUN = {("Kvrocks", JOB.title), ("Kvrocks", LARGE_ZRANK.title)}
 
 
 @contextlib.contextmanager
 def started(options, systems):
-    """Runs systems, each of which is a function of its port. Yields their targets by name."""
+    """Starts each system by calling it with a port, and yields the targets by name."""
     with contextlib.ExitStack() as stack:
         yield {
             name: stack.enter_context(start(options.port + number * PORTS_PER_SYSTEM))
@@ -93,10 +93,10 @@ def started(options, systems):
 
 
 def usage(target):
-    """Returns the CPU time in µs and the bytes written, of all processes and their ended children."""
+    """Returns the total resource usage of a target's processes, including children that have exited."""
     micros = written = read = 0
     for pid in target.pids:
-        # This is the clock of `clock_getcpuclockid`. The times in /proc have steps of 10 ms.
+        # Use the `clock_getcpuclockid` clock, because /proc has a resolution of only 10 ms.
         micros += time.clock_gettime(~pid << 3 | 2) * 1e6
         stat = pathlib.Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
         micros += (int(stat[13]) + int(stat[14])) * 1e6 / os.sysconf("SC_CLK_TCK")
@@ -107,7 +107,7 @@ def usage(target):
 
 
 def take_turns(targets, workload, pace):
-    """Returns the turns of each target. A turn is charged until the next one, so that flushes count."""
+    """Returns each target's turns. Usage is counted until the next turn starts, to include flushes."""
     progress(f"  {workload.title}")
     targets = {name: target for name, target in targets.items() if (name, workload.title) not in NOT_RUN}
     loads = {name: runs(target, workload, pace.seconds) for name, target in targets.items()}
@@ -141,7 +141,7 @@ def ratios(turns, reference, figure="rate"):
 
 
 def bytes_written(turns):
-    # This is a mean, because few turns have a flush.
+    # Use the mean, because the median would miss the few turns that include a flush.
     mean = lambda name: statistics.mean(turn.written_bytes for turn in turns[name])
     return {f"{name}, bytes written": f"{mean(name):,.0f}" for name in ("Pontoon", "Redis")}
 
@@ -151,7 +151,7 @@ def chosen(options, workloads):
 
 
 def table(options, targets, workloads, cells):
-    """Returns a table with a row for each workload, whose data must be stored."""
+    """Returns a table with one row per workload. The data must already be loaded."""
     pace = options.pace or RATES
     rows = [{"workload": row.title, **cells(take_turns(targets, row, pace))} for row in workloads]
     return f"{markdown(rows)}\n\n{pace}"

@@ -1,4 +1,4 @@
-"""The table of search: CPU time and memory next to RediSearch, and the cost for unindexed keys."""
+"""Compares search CPU time and memory with RediSearch, and measures the overhead on unindexed keys."""
 
 import contextlib
 import pathlib
@@ -15,7 +15,7 @@ from workloads import Target
 DOCUMENTS = 100_000
 MATCHES = 20
 TURNS = 10
-# The vector cache of this server holds 140,000 vectors.
+# With this much memory, the vector cache holds 140,000 vectors.
 MEMORY = "2560MiB"
 
 
@@ -49,14 +49,14 @@ def cpu_us(targets, count, command, is_right, in_flight=500, average=statistics.
         commands = [command(n) for n in numbers]
         for name, connection in connections.items():
             for n, reply in zip(numbers, pipelined(connection, commands, in_flight)):
-                assert is_right(n, reply), f"{name} has a wrong reply to command {n}: {reply}"
+                assert is_right(n, reply), f"{name} sent a wrong reply to command {n}: {reply}"
         for name, target in targets.items():
             clocks[name].append(rates.usage(target).cpu_us)
     return {name: average([end - begin for begin, end in zip(own, own[1:])]) / size for name, own in clocks.items()}
 
 
 def store(targets, count, fields):
-    # This is a mean, because few turns have a flush.
+    # Use the mean, because the median would miss the few turns that include a flush.
     command = lambda n: ["HSET", f"doc:{n}", *fields(n)]
     return cpu_us(targets, count, command, lambda _, added: int(added) > 0, average=statistics.mean)
 

@@ -1,6 +1,6 @@
-"""The table of CPU time per step, which shows whether the prices behind `write-steps-max` are fair.
+"""Measures CPU time per step, to check the cost model behind `write-steps-max`.
 
-Each heavy write runs on a new server. The time is that of the thread that applies the log, because other requests wait for it.
+Each heavy write runs on a new server. Only the apply thread is timed, because other requests wait for it.
 """
 
 import json
@@ -22,7 +22,7 @@ SCATTERED = "i * 7919 % 1000003"
 
 
 def script(text):
-    """Returns a write that runs a script, in which `first` and `n` are the bounds of its elements."""
+    """Returns a write that runs a script, which processes elements `first` to `n`."""
     return lambda _, n, first=1: ["EVAL", f"local first, n, call = {first}, {n}, redis.call {text}", 0]
 
 

@@ -1,4 +1,4 @@
-"""The workloads of all benchmarks. Each is a row: its requests, its data, and its clients."""
+"""Benchmark workloads. Each one defines the requests, data and clients for one table row."""
 
 import csv
 import dataclasses
@@ -13,12 +13,12 @@ from subprocess import PIPE, Popen
 from cluster import ROOT, TOOLS, Connection, encode, run
 
 MILLION = 1_000_000
-# 256 bytes. With its random numbers, each value is different, and compresses to about half.
+# 256 bytes. The random numbers make each value unique, and compressible to about half.
 VALUE = "data" + "#" * 21
 SHORT_VALUE = os.urandom(16).hex()
 ITEMS_PER_COMMAND = 1_000
 STORING_IN_FLIGHT = 16
-# A run has at most this many times the operations of the run before it.
+# The maximum growth in operations from one run to the next.
 GROWTH_MAX = 30
 
 RELEASE = "if redis.call('GET', KEYS[1]) == ARGV[1] then return redis.call('DEL', KEYS[1]) end return 0"
@@ -39,7 +39,7 @@ class Result:
 
 @dataclasses.dataclass
 class Target:
-    """A port that takes load, and the processes behind it."""
+    """The port to send load to, and the processes whose usage is measured."""
 
     port: int
     pids: list = ()
@@ -64,7 +64,7 @@ def generate(target, workload, operations):
 
 
 def sustain(port, lines, clients, keys, seconds, warmup=0, flags=()):
-    """Has each client send the lines as one pipeline, for whole seconds. Returns pipelines per second, and p99 in ms.
+    """Repeatedly sends the lines as one pipeline from each client. Returns pipelines per second, and p99 in ms.
 
     This needs Valkey's version of redis-benchmark. With 0 seconds, it sends only a few pipelines.
     """
@@ -186,7 +186,7 @@ COMMANDS = [
 
 
 def store(targets, workloads):
-    """Stores the data of these workloads. All targets work on it at the same time."""
+    """Loads the workloads' data into all targets concurrently."""
     connections = [target.connect() for target in targets]
     for data, keys in dict.fromkeys((workload.data, workload.keys) for workload in workloads):
         commands = data(keys)
@@ -199,7 +199,7 @@ def store(targets, workloads):
 
 
 def runs(target, workload, seconds):
-    """Yields the operations and the result of one run after another, each of about these seconds."""
+    """Yields the operation count and result of successive runs, each sized to take about `seconds`."""
     operations = step = workload.clients * workload.in_flight
     while True:
         result = target.run(workload, operations)

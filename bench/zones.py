@@ -1,7 +1,7 @@
 #!/usr/bin/env python3
-"""Counts the round trips between three zones that a request takes, through the proxy and in etcd. Needs root.
+"""Counts the cross-zone round trips per request, through the proxy and in etcd. Needs root.
 
-The clients and the proxy are in the zone of server 1. That server leads at first, and then server 2 does.
+The clients and the proxy are in server 1's zone. Leadership starts there, and then moves to server 2.
 The run fails if a median exceeds its target by more than a quarter of a round trip.
 """
 
@@ -49,7 +49,7 @@ def exchange(connection, lines):
 
 
 def pipeline(*lines):
-    """Each sample has its own connection, so that no limit has grown."""
+    """Times a pipeline on new connections, so that adaptive limits start from their initial values."""
 
     def samples():
         for _ in range(SAMPLES):
@@ -114,7 +114,7 @@ def group():
     await_waiters(0)
 
 
-# The function that yields a row's samples in seconds, and the targets near the leader and far from it.
+# Each row has a function that yields latencies in seconds, and its near and far targets.
 ROWS = {
     "`GET`": (pipeline("GET key"), 1, 1),
     "a new connection, `AUTH`, `SELECT`, `GET`": (new_connection, 1, 1),
@@ -185,12 +185,12 @@ def trial(options):
 
 def main():
     arguments = argument_parser(__doc__)
-    arguments.add_argument("--delay-ms", type=float, default=20, help="the delay of each direction (default: %(default)s)")
-    arguments.add_argument("--any-time", action="store_true", help="for a busy machine or a debug build: a missed target is no failure")
+    arguments.add_argument("--delay-ms", type=float, default=20, help="the one-way delay (default: %(default)s)")
+    arguments.add_argument("--any-time", action="store_true", help="for a busy machine or a debug build: don't fail on a missed target")
     arguments.add_argument("--trial", action="store_true", help=argparse.SUPPRESS)
     options = arguments.parse_args()
     if options.trial:
-        # Round trips count here, and no fsync.
+        # Exclude fsync time, which would distort the round-trip count.
         keep_data_in_memory()
         return trial(options)
     install("network", "deployment")

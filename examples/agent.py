@@ -13,7 +13,7 @@ from langgraph.checkpoint.redis import RedisSaver
 from langgraph.graph import END, START, StateGraph
 
 STEPS = 20
-# The default is the proxy of `pontoon up`.
+# Defaults to the proxy that `pontoon up` starts.
 URL = sys.argv[1] if len(sys.argv) > 1 else "redis://127.0.0.1:7000"
 THREAD = "example"
 

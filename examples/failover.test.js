@@ -1,4 +1,4 @@
-// Tests an application while the leader is killed. The program `pontoon` must be in the PATH.
+// Tests an application while the leader is killed. The `pontoon` binary must be in the PATH.
 //
 //     npm install ioredis
 //     node --test examples/failover.test.js
@@ -9,7 +9,7 @@ const { createInterface } = require("node:readline");
 const { test } = require("node:test");
 const Redis = require("ioredis");
 
-// Starts three servers and a proxy on free ports. They end with the test, or with this process.
+// Starts three servers and a proxy on free ports. They stop when the test or this process ends.
 async function startCluster(context) {
   const up = spawn("pontoon", ["up", "--temporary", "--json"], { stdio: ["pipe", "pipe", "inherit"] });
   context.after(() => up.stdin.end());

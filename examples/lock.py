@@ -11,7 +11,7 @@ import redis
 
 WORKERS, TURNS = 3, 20
 
-# The proxy of `pontoon up`.
+# The proxy that `pontoon up` starts.
 client = redis.Redis(port=7000)
 
 

@@ -1,17 +1,17 @@
-// A rate limiter: at most 10 requests per second and user.
+// A rate limiter: at most 10 requests per second for each user.
 // Needs `npm install ioredis`.
 
 const Redis = require("ioredis");
 
 const LIMIT = 10;
 
-// The script runs as one step. The count of a user is forgotten one second after the first request.
+// The script is atomic. A user's counter expires one second after their first request.
 const COUNT = `
   local count = redis.call('INCR', KEYS[1])
   if count == 1 then redis.call('PEXPIRE', KEYS[1], 1000) end
   return count`;
 
-// The proxy of `pontoon up`.
+// The proxy that `pontoon up` starts.
 const client = new Redis(7000);
 client.defineCommand("countRequest", { numberOfKeys: 1, lua: COUNT });
 

@@ -1,4 +1,4 @@
-"""Tests an application while the leader fails. The fixture `pontoon` comes from the wheel pytest-pontoon.
+"""Tests an application while the leader fails. The `pontoon` fixture comes from pytest-pontoon.
 
     pip install redis pytest
     PYTHONPATH=packaging/python pytest -p pytest_pontoon examples/test_failover.py
@@ -11,7 +11,7 @@ import redis
 
 
 class Shop:
-    """Stands for your application."""
+    """A stand-in for your application."""
 
     def __init__(self, url):
         self.store = redis.Redis.from_url(url)
@@ -29,7 +29,7 @@ def test_each_order_counts_once(pontoon, fault):
         orders = []
         for item in range(400):
             orders.append(customers.submit(shop.order, item))
-            # The leader fails twice, while orders are on their way.
+            # The leader fails twice, while orders are in flight.
             if item in (100, 300):
                 orders[item - 50].result()
                 getattr(pontoon, fault)()

@@ -1,12 +1,11 @@
 #!/usr/bin/env python3
 """Runs three servers and the proxy under load, for `packaging/optimize`: packaging/train.py PROGRAM DIR
 
-Each process of an instrumented program leaves its counts in DIR. The compiler makes code that has run often
-quick, and code that hasn't run small. So the loads cover all kinds of commands, in about the shapes that
-applications give them.
+Each instrumented process writes its profile to DIR. The compiler optimizes hot code for speed and cold code
+for size, so the workloads cover all kinds of commands, roughly as applications use them.
 
-APPEND, SISMEMBER, HINCRBY, GETRANGE and ZCOUNT are left out on purpose. They show whether the profile harms
-commands that it doesn't know.
+APPEND, SISMEMBER, HINCRBY, GETRANGE and ZCOUNT are left out on purpose, so that you can measure whether
+the profile slows down untrained commands.
 """
 
 import contextlib
@@ -23,7 +22,7 @@ import time
 from pathlib import Path
 
 SERVERS, CLIENTS, IN_FLIGHT = 3, 50, 16
-# Requests of each workload, on each of its three ways: through the proxy, to the leader, and to a follower.
+# Requests per workload on each of three routes: through the proxy, to the leader, and to a follower.
 REQUESTS = 12_000
 LONE_REQUESTS = 200
 MEMBERS = 100_000
@@ -59,8 +58,8 @@ SCRIPTS = {
 }
 ADD, FINISH = (hashlib.sha1(script.encode()).hexdigest() for script in SCRIPTS.values())
 
-# Each workload repeats its commands. {any} is a random number below MEMBERS, {few} one below 1,000, {own} that of
-# the client, and {next} counts the repetitions. Within one repetition, each stands for one number.
+# Each workload repeats its commands. {any} is a random number below MEMBERS, {few} one below 1,000, {own} is the
+# client's number, and {next} counts the repetitions. Within one repetition, each placeholder keeps its value.
 WORKLOADS = [
     ["SET key:{any} {value}"],
     ["GET key:{any}"],
@@ -129,7 +128,7 @@ class Client:
         line = self.replies.readline()
         kind, text = line[:1], line[1:-2]
         if kind in (b"", b"-"):
-            sys.exit(f"error: the training has failed: {text.decode() or 'a connection was closed'}")
+            sys.exit(f"error: training failed: {text.decode() or 'a connection was closed'}")
         if kind == b"$" and text != b"-1":
             return self.replies.read(int(text) + 2)[:-2]
         if kind in b"*~>%":
@@ -166,7 +165,7 @@ def cluster(program, directory):
     proxy = free_ports(1 + 3 * SERVERS)
     ports = range(proxy + 1, proxy + 1 + SERVERS)
     command = [program, "up", "--dir", directory / "data", "--port", ports.start, "--peer-port", ports.stop]
-    # Without a restart, a crash can't go unnoticed. With little memory, the state is soon flushed.
+    # Disabling restarts exposes crashes, and a small memory limit causes early flushes.
     command += ["--no-restart", "--", "--memory-bytes", "256MiB", "--request-timeout", "30s"]
     up = subprocess.Popen(list(map(str, command)), stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True)
     try:
@@ -174,17 +173,17 @@ def cluster(program, directory):
         await_voters(Client(ports[0]))
         leader, follower, *_ = sorted(ports, key=lambda port: b"raft_role:leader" not in Client(port).call("INFO", "raft"))
         yield proxy, leader, follower
-        # `pontoon up` would kill a server that needs over ten seconds to stop. It ends after the last one.
+        # `pontoon up` would kill a server that needs over ten seconds to stop. It exits once all servers have.
         for pid in pids:
             os.kill(int(pid), signal.SIGTERM)
         up.wait(timeout=300)
     finally:
         up.send_signal(signal.SIGTERM)
         output, _ = up.communicate()
-    # Only a process that returns from `main` writes its counts.
+    # Only a process that returns from `main` writes its profile.
     counts = [directory / f"{pid}.profraw" for pid in [up.pid, *pids]]
     if not all(file.exists() and file.stat().st_size > 0 for file in counts):
-        sys.exit(f"error: a process has left no counts: is {program} instrumented?\n{output}")
+        sys.exit(f"error: a process wrote no profile: is {program} instrumented?\n{output}")
 
 
 def await_servers(up):
@@ -209,7 +208,7 @@ def await_voters(client):
 
 
 def free_ports(count):
-    """Returns the first of this many free ports in a row, below those that the kernel gives to clients."""
+    """Returns the start of a range of free ports, below the ephemeral range."""
     for first in range(21_000, 22_000, count):
         with contextlib.suppress(OSError):
             for port in range(first, first + count):
@@ -219,7 +218,7 @@ def free_ports(count):
 
 
 def store(client):
-    """Stores large collections, whose trees have several levels, and all else that the workloads expect."""
+    """Stores large collections, whose trees have several levels, and everything else that the workloads expect."""
     for first in range(0, MEMBERS, 500):
         numbers = [f"{number:012}" for number in range(first, first + 500)]
         client.call("MSET", *(word for number in numbers for word in (f"key:{number}", value())))

@@ -31,12 +31,12 @@ jobs:
         with: { init-shell: none }
       - run: apt-get update && apt-get install --yes --no-install-recommends python3-venv
       - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
-      # Cargo's downloads and the compiled dependencies. The action leaves out the workspace's own crates.
+      # Caches Cargo's downloads and compiled dependencies, but not the workspace's own crates.
       - uses: Swatinem/rust-cache@v2
         with:
           key: ${{ matrix.group }}
           save-if: ${{ github.ref == 'refs/heads/main' }}
-      # This step comes later, so it saves the tools before the other one prunes `target`.
+      # Caches are saved in reverse order, so the tools are saved before rust-cache prunes `target`.
       - uses: actions/cache@v4
         with:
           path: target/tools
@@ -51,7 +51,7 @@ jobs:
         with: { persist-credentials: false }
       - run: testing/system/image
 
-  # For development on a laptop. The other tests need Linux. A release has its own, optional macOS job.
+  # A smoke test for development on a Mac, because the other tests need Linux. Releases have their own macOS job.
   macos:
     if: github.workflow == 'CI'
     runs-on: macos-15

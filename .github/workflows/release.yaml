@@ -76,7 +76,7 @@ jobs:
           cp "$package" "files/$(basename "$package" | tr '~' .)"
           packaging/archive target/pgo/pontoon files
           packaging/wheel target/pgo/pontoon files
-          # With this profile, anyone can build the same package again.
+          # With this profile, anyone can reproduce the package.
           cp target/pgo/pontoon.profdata "files/pontoon-$VERSION-$(uname -m).profdata"
         env:
           VERSION: ${{ needs.version.outputs.version }}
@@ -161,7 +161,7 @@ jobs:
           path: release/
           if-no-files-found: error
 
-  # After a failure, this job can be rerun. The release's page comes last, because it advertises the rest.
+  # After a failure, this job can be rerun. The release page comes last, because it links to everything else.
   publish:
     if: github.event_name == 'push'
     needs: [version, checks, advisories, image, assemble]

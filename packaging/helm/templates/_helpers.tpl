@@ -81,7 +81,7 @@ app.kubernetes.io/component: server
 pontoon/shard: {{ last . | quote }}
 {{- end }}
 
-{{/* The fields that all pods have. */}}
+{{/* Fields shared by all pods. */}}
 {{- define "pontoon.pod" -}}
 automountServiceAccountToken: false
 {{- /* Service link variables could collide with PONTOON_* settings. */}}
@@ -99,7 +99,7 @@ securityContext:
   capabilities: { drop: [ALL] }
 {{- end }}
 
-{{/* The fields that all containers of Pontoon have. The list `env` comes last, so you can continue it. */}}
+{{/* Fields shared by all Pontoon containers. `env` comes last, so that you can append to it. */}}
 {{- define "pontoon.container" -}}
 image: {{ printf "%s:%s" .Values.image.repository (.Values.image.tag | default .Chart.AppVersion) | quote }}
 imagePullPolicy: {{ .Values.image.pullPolicy }}
