@@ -1,4 +1,4 @@
-# Runs the short form of each check. The long forms are in `.ci/release`, which runs before a tag.
+# Runs the short form of each check. The long forms are in `.ci/release`, and run nightly or before a release.
 name: CI
 
 on:
@@ -59,6 +59,7 @@ jobs:
     steps:
       - uses: actions/checkout@v4
         with: { persist-credentials: false }
-      - run: cargo build --locked
+      - run: .ci/install protoc-macos
+      - run: PROTOC=$PWD/target/tools/protoc-macos/bin/protoc cargo build --locked
       - run: npm install ioredis@6.2.0
       - run: PATH=$PWD/target/debug:$PATH node --test examples/failover.test.js

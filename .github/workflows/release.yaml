@@ -103,7 +103,8 @@ jobs:
     steps:
       - uses: actions/checkout@v4
         with: { persist-credentials: false }
-      - run: cargo build --locked --release
+      - run: .ci/install protoc-macos
+      - run: PROTOC=$PWD/target/tools/protoc-macos/bin/protoc cargo build --locked --release
       - run: |
           mkdir files
           python3 -m venv target/tools/wheel
